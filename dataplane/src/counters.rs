@@ -21,9 +21,9 @@ pub struct Traffic {
 /// Counters since the maps were made; they outlive the daemon.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Counters {
-    /// Traffic by the name of its path (`mesh_abi::counter::Path`); paths that were taken.
+    /// Traffic by the name of its path (`mesh_abi::counter::Path`).
     pub paths: BTreeMap<&'static str, Traffic>,
-    /// Dropped packets by the name of the reason (`mesh_abi::drop::DropReason`); reasons that occurred.
+    /// Dropped packets by the name of the reason (`mesh_abi::drop::DropReason`).
     pub drops: BTreeMap<&'static str, u64>,
     /// Steps that repaired what somebody else had changed, since this daemon started.
     pub healed: u64,
@@ -41,17 +41,13 @@ pub(crate) fn read_counters(pins: &Pins) -> Result<Counters, BpfMapError> {
             packets: sum.packets.wrapping_add(count.packets),
             bytes: sum.bytes.wrapping_add(count.bytes),
         });
-        if sum != Traffic::default() {
-            counters.paths.insert(path.name(), sum);
-        }
+        counters.paths.insert(path.name(), sum);
     }
     let drops = pins.per_cpu::<u64>(map::DROPS)?;
     for reason in DropReason::ALL {
         let values = drops.get(&(*reason as u32), 0).map_err(BpfMapError::new("read", map::DROPS))?;
         let sum = values.iter().fold(0_u64, |sum, count| sum.wrapping_add(*count));
-        if sum != 0 {
-            counters.drops.insert(reason.name(), sum);
-        }
+        counters.drops.insert(reason.name(), sum);
     }
     Ok(counters)
 }

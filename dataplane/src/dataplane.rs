@@ -19,6 +19,7 @@ use crate::desired::DesiredState;
 use crate::devices::dns_netns;
 use crate::error::{ApplyErrors, DataplaneError};
 use crate::flow::{self, Collector, FlowRecord, LiveFlow};
+use crate::holdings::Holdings;
 use crate::host::{self, HostError};
 use crate::netlink::NetEvents;
 use crate::netns::Netns;
@@ -116,6 +117,11 @@ impl Dataplane {
         Ok(())
     }
 
+    /// Somebody begins or ceases to watch the questions that the DNS server answers. Meanwhile the programs answer none.
+    pub async fn watch_names(&self, begins: bool) -> Result<(), DataplaneError> {
+        Ok(self.reconciler.lock().await.names.watch(begins)?)
+    }
+
     /// Reads every device, program and map entry again and repairs what is not as last applied; repairs are
     /// counted.
     pub async fn resync(&self) -> Result<Report, ApplyErrors> {
@@ -147,6 +153,11 @@ impl Dataplane {
             counted.map_err(|error| background("the reading of counters", io::Error::other(error)))??;
         let healed = self.healed.load(Ordering::Relaxed);
         Ok(Counters { healed, flows_expired: self.collector.collected(), ..counted })
+    }
+
+    /// How much it holds, as last applied, and of flows as last counted.
+    pub fn holdings(&self) -> Holdings {
+        Holdings::new(self.applied.borrow().state.as_deref(), self.collector.tables())
     }
 
     /// Namespace that the DNS server belongs in; it exists once a state was applied. The server listens there

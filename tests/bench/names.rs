@@ -167,14 +167,17 @@ pub fn from_a_task(rows: &mut Vec<Row>) -> Result<(), Failed> {
     let [asked_server, _] = node.times(NAMES_FEW, TXT)?;
     let [few, few_p99] = node.times(NAMES_FEW, A)?;
     drop(server);
-    let [killed, _] = node.times(NAMES_FEW, A)?;
+    let [killed, killed_p99] = node.times(NAMES_FEW, A)?;
     let [told_many, changed_many] = node.tell(NAMES_MANY)?;
-    let [many, _] = node.times(NAMES_MANY, A)?;
-    let reference = format!("{asked_server:.1}");
-    let p99 = format!("p99 {few_p99:.1}");
-    rows.push(Row::new("own name, p50", &reference, few, "µs", AtMost(10.0)).with(&p99));
-    rows.push(Row::new("own name, p50, DNS server killed", "", killed, "µs", AtMost(10.0)));
-    rows.push(Row::new("own name, p50, 100,000 names", &format!("{few:.1}"), many, "µs", AtMost(10.0)));
+    let [many, many_p99] = node.times(NAMES_MANY, A)?;
+    let (server, few_names) = (format!("{asked_server:.1}"), format!("{few:.1}"));
+    for (what, reference, p50, p99) in [
+        ("own name, p50", server.as_str(), few, few_p99),
+        ("own name, p50, DNS server killed", "", killed, killed_p99),
+        ("own name, p50, 100,000 names", &few_names, many, many_p99),
+    ] {
+        rows.push(Row::new(what, reference, p50, "µs", AtMost(10.0)).with(&format!("p99 {p99:.1}")));
+    }
     let millis = |duration: Duration| duration.as_secs_f64() * 1e3;
     rows.push(Row::figure("names told to the kernel, 1,000", "", millis(told), "ms"));
     rows.push(Row::figure("one more", "", millis(changed), "ms"));

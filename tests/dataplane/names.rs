@@ -59,6 +59,25 @@ async fn own_names_are_answered_without_a_dns_server_and_without_a_daemon() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn who_watches_the_dns_server_sees_every_question() {
+    let mut world = World::new(1).await;
+    let address = Ipv4Addr::new(10, 0, 1, 3);
+    world.add_task(1, 0, VNI, address);
+    world.apply().await;
+    let dataplane = world.nodes[0].dataplane();
+    let is_answered = || resolve(&world).is_ok_and(|found| found == address);
+    name_web(dataplane, address).await;
+    dataplane.watch_names(true).await.unwrap();
+    dataplane.watch_names(true).await.unwrap();
+    assert!(!is_answered());
+    dataplane.watch_names(false).await.unwrap();
+    name_web(dataplane, address).await;
+    assert!(!is_answered(), "one still watches");
+    dataplane.watch_names(false).await.unwrap();
+    assert!(is_answered());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn names_that_somebody_else_deletes_come_back() {
     let mut world = World::new(1).await;
     let address = Ipv4Addr::new(10, 0, 1, 3);

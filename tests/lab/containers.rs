@@ -114,7 +114,7 @@ fn processes_usage_and_files_of_any_task_are_in_reach_of_every_manager() {
         }
         let missing = lab.ctl_on(manager, &["cp", "web.1:/none", "-"]);
         let words = "Error response from daemon: Could not find the file /none in container web.1";
-        assert_eq!((missing.code, missing.stderr.trim()), (1, words));
+        assert!(missing.code == 1 && missing.stderr.starts_with(words), "{missing:?}");
     }
 }
 

@@ -1,7 +1,7 @@
-//! `meshctl dns`: what tasks are answered when they ask for names.
+//! `meshctl dns`: what tasks ask for, and what they are answered.
 
 use clap::{Args, Subcommand};
-use mesh_api::mesh::{Counters, NameAnswer};
+use mesh_api::mesh::{Counters, NameAnswer, NameQuestion};
 
 use crate::client::{Client, percent_encode};
 use crate::error::CliError;
@@ -16,8 +16,21 @@ pub enum Verb {
         after_help = "Examples:\n  meshctl dns query web\n  meshctl dns query --from app.1 tasks.web\n  meshctl dns query 10.0.1.2\n  meshctl dns query -t SRV web"
     )]
     Query(QueryArgs),
-    /// Show how many questions the DNS server of the node has answered
+    /// Show how many questions the node has answered: its programs, and its DNS server
     Stats,
+    /// Stream questions as the node answers them
+    #[command(
+        after_help = "At most 500 a second are shown.\n\nExamples:\n  meshctl dns watch\n  meshctl --node n2 dns watch --format '{{.Task}} {{.Name}} {{.Code}}'"
+    )]
+    Watch(WatchArgs),
+}
+
+/// `meshctl dns watch`
+#[derive(Debug, Args)]
+pub struct WatchArgs {
+    /// Format output: 'json' or a Go template such as '{{.Name}}'
+    #[arg(long, value_name = "FORMAT")]
+    format: Option<String>,
 }
 
 /// `meshctl dns query`
@@ -41,6 +54,7 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
     match verb {
         Verb::Query(args) => query(&args, client, output).await,
         Verb::Stats => stats(client, output).await,
+        Verb::Watch(args) => watch(&args, client, output).await,
     }
 }
 
@@ -65,6 +79,33 @@ fn pretty(answer: &NameAnswer) -> String {
 
 async fn stats(client: &Client, output: &mut Output) -> Result<(), CliError> {
     let counters: Counters = client.http().get("/mesh/v1/counters").await?;
-    let lines = counters.dns.iter().map(|(name, count)| format!("{name}: {count}\n"));
+    // These questions never get to the server.
+    let by_programs = counters.paths.get("dns-own-name").map(|traffic| ("by-programs", traffic.packets));
+    let by_server = counters.dns.iter().map(|(name, count)| (name.as_str(), *count));
+    let lines = by_programs.into_iter().chain(by_server).map(|(name, count)| format!("{name}: {count}\n"));
     Ok(output.raw(&lines.collect::<String>())?)
+}
+
+async fn watch(args: &WatchArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
+    let mut lines = client.http().json_lines("/mesh/v1/dns/questions").await?;
+    while let Some(question) = lines.next::<NameQuestion>().await? {
+        let line = match &args.format {
+            None => question_line(&question),
+            Some(format) => {
+                let value =
+                    serde_json::to_value(&question).map_err(|error| CliError::Output(error.into()))?;
+                formatted(format, &value)?
+            }
+        };
+        output.line(&line)?;
+    }
+    Ok(())
+}
+
+fn question_line(question: &NameQuestion) -> String {
+    let NameQuestion { time, task, name, kind, code, answers, left_out } = question;
+    let task = if task.is_empty() { "node" } else { task };
+    let before = if *left_out > 0 { format!("… {left_out} more\n") } else { String::new() };
+    let answers = answers.iter().flat_map(|answer| [" ", answer.as_str()]).collect::<String>();
+    format!("{before}{time} {task} {name} {kind}: {code}{answers}")
 }

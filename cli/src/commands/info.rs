@@ -31,7 +31,7 @@ pub async fn run(args: &InfoArgs, client: &Client, output: &mut Output) -> Resul
 fn pretty(info: &SystemInfo) -> String {
     let mut lines = vec![
         format!("Server Version: {}", info.server_version),
-        format!("Tasks Running: {}", info.containers_running),
+        format!("Containers Running: {}", info.containers_running),
         format!("Network: {}", info.plugins.network.join(" ")),
     ];
     lines.extend(swarm(&info.swarm));

@@ -21,7 +21,20 @@ async fn an_answer_with_where_it_comes_from() {
 
 #[tokio::test]
 async fn counters_by_name() {
-    let counters = r#"{"DNS":{"cached":1,"queries":7}}"#;
+    let counters = r#"{"DNS":{"cached":1,"queries":7},"Paths":{"dns-own-name":{"Packets":9,"Bytes":1},"egress":{"Packets":2}}}"#;
     let daemon = FakeDaemon::new(&[("GET /mesh/v1/counters", 200, counters)]);
-    assert_eq!(daemon.meshctl(&["dns", "stats"]).await, "cached: 1\nqueries: 7\n");
+    assert_eq!(daemon.meshctl(&["dns", "stats"]).await, "by-programs: 9\ncached: 1\nqueries: 7\n");
+}
+
+#[tokio::test]
+async fn questions_as_they_are_answered() {
+    let questions = r#"{"Time":"2026-01-01T00:00:00Z","Task":"app.1.x","Name":"web.","Type":"A","Code":"NOERROR","Answers":["10.0.1.2"]}
+{"Time":"2026-01-01T00:00:01Z","Name":"nosuch.","Type":"AAAA","Code":"REFUSED","Answers":[],"LeftOut":7}
+"#;
+    let daemon = FakeDaemon::new(&[("GET /mesh/v1/dns/questions", 200, questions)]);
+    assert_eq!(
+        daemon.meshctl(&["dns", "watch"]).await,
+        "2026-01-01T00:00:00Z app.1.x web. A: NOERROR 10.0.1.2\n… 7 more\n2026-01-01T00:00:01Z node nosuch. AAAA: REFUSED\n"
+    );
+    assert_eq!(daemon.meshctl(&["dns", "watch", "--format", "{{.Code}}"]).await, "NOERROR\nREFUSED\n");
 }

@@ -158,7 +158,7 @@ async fn a_deployment_is_done_when_its_tasks_stay_up() {
         daemon_with_stack("services: {web: {image: 'app:1'}, old: {image: 'app:1'}}\n");
     let words = ["stack", "deploy", "-c", &path, "--detach=false", "shop"];
     daemon.add("POST /services/oldid/update", 200, "{}");
-    daemon.add("GET /mesh/v1/convergence", 200, r#"{"Converged":true}"#);
+    daemon.add("GET /mesh/v1/convergence", 200, r#"{"Converged":false,"Waiting":["n2"]}"#);
     daemon.add("GET /mesh/v1/watch", 200, &watched("", "running").replace("MONITOR", "1"));
     let told = daemon.meshctl(&words).await;
     assert_eq!(
@@ -166,6 +166,8 @@ async fn a_deployment_is_done_when_its_tasks_stay_up() {
         [
             "shop_old: overall progress: 1 out of 1 tasks",
             "shop_web: overall progress: 1 out of 1 tasks",
+            // A late node is waited for once, not for each service.
+            "not every node has applied the change yet: until then requests to n2 may fail",
             "verify: Waiting 1 seconds to verify that tasks are stable...",
             "shop_old: verify: Service converged",
             "shop_web: verify: Service converged",

@@ -128,7 +128,7 @@ fn a_task_without_a_namespace_yet_is_nowhere() {
     let state = desired_state(&samples::set(), &facts);
     assert_eq!(state.endpoints.keys().copied().collect::<Vec<_>>(), [3, 103]);
     assert_eq!(vip(&state, 4097).backends, ids(&[103]));
-    assert!(dns_table(&samples::set(), &facts, 1).clients.is_empty());
+    assert_eq!(dns_table(&samples::set(), &facts, 1).clients.len(), 1, "the node itself");
 }
 
 #[test]

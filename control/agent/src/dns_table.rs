@@ -10,9 +10,10 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::{IpNet, Ipv4Net};
 use mesh_core::assignment::{AssignmentSet, EndpointView, NetworkView, PublishedView, ServiceView};
 use mesh_core::id::{NetworkId, ServiceId, TaskId};
+use mesh_core::port::PublishMode;
 use mesh_core::{name, port};
 use mesh_dataplane::validate::DNS_CLIENTS;
-use mesh_dns::table::{Client, NameKind, NameTarget, ServicePort, Table, Zone};
+use mesh_dns::table::{Client, NODE, NODE_ZONE, NameKind, NameTarget, ServicePort, Table, Zone};
 use mesh_dns::top_level::is_top_level_domain;
 
 use super::desired_network::serves;
@@ -22,8 +23,8 @@ use super::resolver_config::DNS_PORT;
 /// Addresses that mean something on this node alone: the DNS server's, and those that tasks' questions come from.
 const NODE_RANGES: [Ipv4Net; 2] = [Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0, 0), 16), DNS_CLIENTS];
 
-/// The names that this node's tasks can ask for. The ingress network has none: who shares nothing but
-/// published ports does not see each other. `version` is the table's number.
+/// The names that this node's tasks can ask for, and its own processes. In the ingress network tasks have none: who shares
+/// nothing but published ports does not see each other. `version` is the table's number.
 pub fn dns_table(set: &AssignmentSet, facts: &LocalFacts, version: u64) -> Table {
     let networks = set.networks.iter().filter(|(_, view)| !view.ingress);
     let (tasks, searched) = (tasks_by_network(set), searched_endings(facts));
@@ -38,14 +39,20 @@ pub fn dns_table(set: &AssignmentSet, facts: &LocalFacts, version: u64) -> Table
         let zone = ZoneBuilder { facts, network: *id, zone }.build(&services, tasks.get(id).unwrap_or(&none));
         (view.vni.0, zone)
     };
+    let published = published_names(set, facts, &tasks).map(|zone| (NODE_ZONE, zone));
+    let node = (NODE, Client { zones: vec![NODE_ZONE], ..Client::default() });
+    let clients = facts.tasks.iter().map(|(id, local)| client(set, *id, local));
+    // Where the node's resolver asks us for `SERVICE.ingress`.
+    let is_own = |domain: &&String| published.iter().any(|(_, zone)| zone.network == **domain);
+    let search = facts.node.resolver.search.iter().filter(|domain| !is_own(domain)).cloned().collect();
     Table {
         version,
-        clients: facts.tasks.iter().map(|(id, local)| client(set, *id, local)).collect(),
-        zones: networks.map(zone).collect(),
+        clients: clients.chain([node]).collect(),
+        zones: networks.map(zone).chain(published).collect(),
         subnets: set.networks.values().map(|view| view.subnet).chain(NODE_RANGES.map(IpNet::V4)).collect(),
         services: set.services.values().map(|service| service.name.to_ascii_lowercase()).collect(),
         upstreams: facts.node.resolver.servers.clone(),
-        search: facts.node.resolver.search.clone(),
+        search,
     }
 }
 
@@ -62,6 +69,30 @@ fn client(set: &AssignmentSet, task: TaskId, local: &LocalTask) -> (Ipv4Addr, Cl
         upstreams: servers.collect(),
     };
     (local.dns_client, client)
+}
+
+/// What the node's own processes find: services whose published ports answer on this node, at its address. They are in no
+/// network, so no other address would be of use to them.
+///
+/// No task has upstream servers asked for these names, with which it might get here: `SERVICE` is none that it may know from
+/// elsewhere, and nobody outside has `SERVICE.ingress`.
+fn published_names(
+    set: &AssignmentSet,
+    facts: &LocalFacts,
+    tasks: &BTreeMap<NetworkId, Tasks<'_>>,
+) -> Option<Zone> {
+    let (ingress, view) = set.networks.iter().find(|(_, view)| view.ingress)?;
+    let has_task_here = |service: &ServiceId| {
+        let tasks = tasks.get(ingress).and_then(|tasks| tasks.get(service));
+        tasks.into_iter().flatten().any(|view| view.node == facts.node.id)
+    };
+    let answers = |(id, service): &(&ServiceId, &ServiceView)| {
+        service.published.iter().any(|port| port.mode == PublishMode::Ingress || has_task_here(id))
+    };
+    let target = NameTarget { kind: NameKind::Service, addresses: vec![facts.node.data_path_addr] };
+    let published = set.services.iter().filter(answers);
+    let names = published.map(|(_, service)| (service.name.to_ascii_lowercase(), target.clone())).collect();
+    Some(Zone { network: view.name.to_ascii_lowercase(), exclusive: true, names, ..Zone::default() })
 }
 
 /// Last labels of the domains in which short names are looked for.

@@ -148,6 +148,27 @@ fn who_asks_sees_its_own_networks_and_no_names_of_ingress() {
 }
 
 #[test]
+fn the_nodes_own_processes_find_services_with_published_ports_at_its_address() {
+    let found = |set: &AssignmentSet| {
+        let table = dns_table(set, &samples::facts(), 1);
+        assert_eq!(table.clients[&NODE].zones, [NODE_ZONE]);
+        let zone = &table.zones[&NODE_ZONE];
+        assert_eq!((zone.network.as_str(), zone.exclusive), ("ingress", true));
+        zone.names.clone()
+    };
+    let mut facts = samples::facts();
+    facts.node.resolver.search = ["corp", "ingress"].map(str::to_owned).to_vec();
+    assert_eq!(dns_table(&samples::set(), &facts, 1).search, ["corp"], "we would ask ourselves");
+    let mut set = samples::set();
+    let web = BTreeMap::from([("web".to_owned(), is(NameKind::Service, &[samples::node().data_path_addr]))]);
+    assert_eq!(found(&set), web);
+    service(&mut set, WEB).published[0].mode = PublishMode::Host;
+    assert_eq!(found(&set), web, "a task of it is here");
+    set.endpoints.retain(|_, view| view.node != samples::node().id);
+    assert_eq!(found(&set), BTreeMap::new(), "the port may be another service's here");
+}
+
+#[test]
 fn a_network_named_as_domains_end_outside_has_only_the_names_that_exist() {
     let mut set = samples::set();
     let mut facts = samples::facts();

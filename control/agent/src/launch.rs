@@ -5,7 +5,7 @@ use mesh_core::object::Task;
 use mesh_core::spec::{ContainerOptions, MountSource};
 use mesh_core::template::TaskValues;
 use mesh_dataplane::desired::DNS_SERVER;
-use mesh_runtime::task::{TaskLaunch, signal_number};
+use mesh_runtime::task::{TaskLaunch, TaskNetwork, signal_number};
 
 use crate::contents::{self, ContentError};
 use crate::facts::NodeFacts;
@@ -49,6 +49,8 @@ pub fn launch(task: &Task, node: &NodeFacts, set: &AssignmentSet) -> Result<Task
         health: spec.health.clone(),
         resolv_conf: resolv_conf(task),
         options: options(&spec.options, &values),
+        networks: networks(task, set),
+        host_ports: task.host_ports.clone(),
         files: contents::files(set, &values)?,
     })
 }
@@ -64,6 +66,14 @@ fn options(options: &ContainerOptions, values: &TaskValues<'_>) -> ContainerOpti
         }
     }
     filled
+}
+
+fn networks(task: &Task, set: &AssignmentSet) -> Vec<TaskNetwork> {
+    let joined = task.endpoints.iter().filter_map(|endpoint| {
+        let network = set.networks.get(&endpoint.network)?.clone();
+        Some(TaskNetwork { endpoint: endpoint.clone(), network })
+    });
+    joined.collect()
 }
 
 fn resolv_conf(task: &Task) -> Vec<String> {
@@ -128,6 +138,16 @@ mod tests {
             Some("{{.Service.Name}}-{{.Task.Slot}}".into());
         let launch = launch(&task, &samples::node(), &AssignmentSet::default()).unwrap();
         assert_eq!(launch.hostname, Some(format!("{}-1", task.service_name)));
+    }
+
+    #[test]
+    fn the_networks_of_the_task_are_known_by_name() {
+        let launch = launch(&samples::task(2, 1), &samples::node(), &samples::set()).unwrap();
+        let joined = launch.networks.iter().map(|joined| (&*joined.network.name, joined.endpoint.address));
+        assert_eq!(
+            joined.collect::<Vec<_>>(),
+            [("ingress", samples::address(0, 2)), ("Front", samples::address(1, 2))]
+        );
     }
 
     #[test]

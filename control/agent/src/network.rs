@@ -12,10 +12,11 @@ use mesh_dataplane::desired::DNS_SERVER;
 use mesh_dataplane::{ApplyErrors, Dataplane, DataplaneError, Report};
 use mesh_dns::client::{ControlError, DnsControl, Launch};
 use mesh_dns::kernel_names::KernelNames;
-use mesh_dns::table::Table;
+use mesh_dns::table::{NODE, Table};
 use tokio::sync::Mutex;
 
 use super::node_network::{DesiredNetwork, NetworkError, NodeNetwork};
+use super::resolver_config::DNS_PORT;
 
 /// The hidden subcommand that is the DNS server.
 pub const DNS_SUBCOMMAND: &str = "dns-server";
@@ -82,7 +83,8 @@ fn dns_launch(run_dir: &Path, netns: PathBuf, own: SocketAddr) -> Launch {
         exe: PathBuf::from("/proc/self/exe"),
         subcommand: vec![OsString::from(DNS_SUBCOMMAND)],
         netns: Some(netns),
-        listen: SocketAddr::new(DNS_SERVER.into(), 53),
+        listen: SocketAddr::new(DNS_SERVER.into(), DNS_PORT),
+        node: Some(SocketAddr::new(NODE.into(), DNS_PORT)),
         control: dns_socket(run_dir),
         state: run_dir.join("dns.table"),
         hold: Some(own),

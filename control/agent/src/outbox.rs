@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use mesh_core::id::TaskId;
-use mesh_core::object::{Health, TaskStatus};
+use mesh_core::object::{Health, TaskState, TaskStatus};
 use tokio::sync::{Notify, watch};
 
 /// Statuses on their way to the managers; clones share them.
@@ -37,10 +37,21 @@ struct Statuses {
     taken: u64,
     /// Version of the assignments that the network holds, until it is told.
     applied: Option<u64>,
+    /// How many tasks have ended, by how.
+    ended: BTreeMap<TaskState, u64>,
     /// What keeps the node from taking new tasks.
     hindrances: BTreeMap<Obstacle, String>,
     /// The managers do not know of it.
     hindrance_untold: bool,
+}
+
+/// The tasks of this node, counted by their states.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct TaskCounts {
+    /// Those that the managers know of, ended ones included.
+    pub known: BTreeMap<TaskState, u64>,
+    /// Those that have ended since this daemon began.
+    pub ended: BTreeMap<TaskState, u64>,
 }
 
 /// Where something may keep a node from taking new tasks.
@@ -61,6 +72,24 @@ impl Statuses {
         (self.said, self.taken) = (0, 0);
         self.applied = None;
         self.hindrance_untold = !self.hindrances.is_empty();
+    }
+
+    fn put(&mut self, task: TaskId, status: TaskStatus) {
+        let state = status.state;
+        let former = self.last.insert(task, status);
+        // What an earlier daemon saw end is put here as the first.
+        if state.is_final() && former.is_some_and(|former| !former.state.is_final()) {
+            *self.ended.entry(state).or_default() += 1;
+        }
+        self.unsaid.insert(task);
+    }
+
+    fn counts(&self) -> TaskCounts {
+        let mut known = BTreeMap::new();
+        for status in self.last.values() {
+            *known.entry(status.state).or_default() += 1;
+        }
+        TaskCounts { known, ended: self.ended.clone() }
     }
 
     fn report(&mut self) -> Option<Report> {
@@ -96,11 +125,13 @@ impl Outbox {
             Some(health) => known.insert(task, health) != Some(health),
             None => known.remove(&task).is_some(),
         });
-        self.with(|statuses| {
-            statuses.last.insert(task, status);
-            statuses.unsaid.insert(task);
-        });
+        self.with(|statuses| statuses.put(task, status));
         self.inner.changed.notify_one();
+    }
+
+    /// The tasks, counted.
+    pub fn task_counts(&self) -> TaskCounts {
+        self.with(|statuses| statuses.counts())
     }
 
     /// The managers have forgotten the task.
@@ -214,6 +245,19 @@ mod tests {
         assert_eq!(outbox.report(), None);
         outbox.begin_session();
         assert_eq!(outbox.report(), Some((1, told[1..].to_vec())));
+    }
+
+    #[test]
+    fn a_task_is_counted_once_when_it_ends() {
+        let outbox = Outbox::default();
+        outbox.put(ONE, status(TaskState::Failed));
+        for state in [TaskState::Running, TaskState::Failed, TaskState::Failed] {
+            outbox.put(TWO, status(state));
+        }
+        let ended = [(TaskState::Failed, 1)].into();
+        assert_eq!(outbox.task_counts(), TaskCounts { known: [(TaskState::Failed, 2)].into(), ended });
+        outbox.forget(TWO);
+        assert_eq!(outbox.task_counts().ended[&TaskState::Failed], 1, "it is no less true");
     }
 
     #[test]

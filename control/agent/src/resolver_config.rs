@@ -3,6 +3,8 @@
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 
+use mesh_dns::table::NODE;
+
 /// The resolver configuration of the node.
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 
@@ -35,7 +37,7 @@ impl ResolverConfig {
     }
 
     /// The `nameserver`, `search` and `domain` lines (resolv.conf(5)). Servers with a zone, such as `fe80::1%eth0`, are left
-    /// out; of the domains the last line counts.
+    /// out, and so is our own; of the domains the last line counts.
     fn parse(text: &str) -> Self {
         let mut config = Self::default();
         for line in text.lines() {
@@ -43,7 +45,8 @@ impl ResolverConfig {
             match words.next() {
                 Some("nameserver") => {
                     let address = words.next().and_then(|word| word.parse::<IpAddr>().ok());
-                    config.servers.extend(address.map(|address| SocketAddr::new(address, DNS_PORT)));
+                    let other = address.filter(|address| *address != NODE);
+                    config.servers.extend(other.map(|address| SocketAddr::new(address, DNS_PORT)));
                 }
                 Some("search" | "domain") => {
                     let domains = words.map(|word| word.trim_end_matches('.').to_ascii_lowercase());
@@ -62,7 +65,7 @@ mod tests {
 
     #[test]
     fn servers_and_domains_in_their_order() {
-        let text = "# nameserver 192.0.2.1\nsearch lan\nnameserver 127.0.0.53\nnameserver\t192.0.2.2 # x\n\
+        let text = "# nameserver 192.0.2.1\nsearch lan\nnameserver 127.53.53.53\nnameserver 127.0.0.53\nnameserver\t192.0.2.2 # x\n\
                     nameserver fe80::1%eth0\nnameserver\nnameserver 2001:db8::1\noptions edns0\n\
                     search Corp.Example. .  eu.corp.example\n";
         let config = ResolverConfig::parse(text);

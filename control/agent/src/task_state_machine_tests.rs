@@ -11,8 +11,6 @@ fn prepared() -> PreparedTask {
         netns: PathBuf::from("/run/mesh/netns/t"),
         container_id: "c".repeat(64),
         health: None,
-        command_line: Vec::new(),
-        exposed_ports: Vec::new(),
     }
 }
 

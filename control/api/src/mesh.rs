@@ -143,6 +143,29 @@ pub struct NameAnswer {
     pub reason: String,
 }
 
+/// A question for a name, as the DNS server of the asked node has answered it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NameQuestion {
+    /// RFC 3339.
+    pub time: String,
+    /// The task that asked: its name where the asked node knows it, else its id. Empty for a process of the node itself.
+    #[serde(skip_serializing_if = "blank")]
+    pub task: String,
+    /// What was asked for.
+    pub name: String,
+    /// `A`, `AAAA` and so on.
+    #[serde(rename = "Type")]
+    pub kind: String,
+    /// `NOERROR`, `NXDOMAIN` and so on.
+    pub code: String,
+    /// What the records of the answer say.
+    pub answers: Vec<String>,
+    /// Questions before this one that are not told of, because there were too many.
+    #[serde(skip_serializing_if = "blank")]
+    pub left_out: u64,
+}
+
 /// Packets and bytes that took one way.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

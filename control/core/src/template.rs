@@ -110,6 +110,25 @@ pub fn sample(text: &str) -> String {
     fill(text, |_| Ok::<_, TemplateError>("x".to_owned())).unwrap_or_else(|_| text.to_owned())
 }
 
+/// Whether a text becomes this one for some task.
+pub fn may_become(text: &str, filled: &str) -> bool {
+    let Ok(parts) = parse(text) else { return text == filled };
+    // What is between two templates may be empty; there is something before the first, and after the last.
+    let texts = parts.iter().filter_map(|part| match part {
+        Part::Text(text) => Some(*text),
+        Part::Value(_) => None,
+    });
+    let texts: Vec<_> = texts.collect();
+    let Some((first, others)) = texts.split_first() else { return false };
+    let Some(mut rest) = filled.strip_prefix(first) else { return false };
+    let Some((last, between)) = others.split_last() else { return rest.is_empty() };
+    for text in between {
+        let Some((_, after)) = rest.split_once(text) else { return false };
+        rest = after;
+    }
+    rest.ends_with(last)
+}
+
 /// Fills in the templates of a text; `value` gives what each asks for, or an error.
 pub fn fill<E: From<TemplateError>>(
     text: &str,
@@ -191,6 +210,17 @@ mod tests {
             ("{{env \"A B\"}}{{secret `key`}}", "<Env(\"A B\")><Secret(\"key\")>"),
         ] {
             assert_eq!(filled(text).as_deref(), Ok(becomes), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_template_is_known_by_what_it_becomes() {
+        let named = "{{.Service.Name}}-{{.Task.Slot}}-data";
+        for (text, filled) in [("data", "data"), ("data-{{.Task.Slot}}", "data-12"), (named, "db-1-data")] {
+            assert!(may_become(text, filled), "{text} {filled}");
+        }
+        for (text, filled) in [("data", "data2"), ("data-{{.Task.Slot}}", "date-1"), (named, "db-1-cache")] {
+            assert!(!may_become(text, filled), "{text} {filled}");
         }
     }
 

@@ -107,8 +107,8 @@ pub struct Settings {
     /// Most connections that this node keeps track of at once [default: by the machine's memory].
     #[arg(long, value_name = "NUMBER", env = "MESHD_MAX_CONNECTIONS")]
     pub max_connections: Option<u32>,
-    /// Address to serve metrics on.
-    #[arg(long, value_name = "ADDR", env = "MESHD_METRICS_ADDR")]
+    /// Address to serve metrics for Prometheus on, such as 127.0.0.1:9323 [default: none].
+    #[arg(long, value_name = "ADDR[:PORT]", env = "MESHD_METRICS_ADDR")]
     pub metrics_addr: Option<String>,
     /// Parent cgroup for tasks [default: mesh].
     #[arg(long, value_name = "PATH", env = "MESHD_CGROUP_PARENT")]

@@ -13,6 +13,9 @@ use serde::Deserialize;
 use crate::args::Settings;
 use crate::runtime_choice::{RuntimeChoice, parse_docker_host};
 
+/// Port of metrics where none is given: the one that Docker's manual has.
+const METRICS_PORT: u16 = 9323;
+
 /// A setting that cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
@@ -65,6 +68,8 @@ pub struct Config {
     pub uplinks: Vec<String>,
     /// Connections that the dataplane keeps track of at most; `None`: by the machine's memory.
     pub max_connections: Option<u32>,
+    /// Where metrics are served, beside the API's socket.
+    pub metrics_addr: Option<SocketAddr>,
     /// Generic resources that tasks may use here, by kind.
     pub generic: BTreeMap<String, GenericAmount>,
     /// What runs tasks, where nothing else is said when this node becomes part of a cluster.
@@ -119,6 +124,7 @@ impl Config {
             .map_err(|(text, reason)| wrong("node-generic-resource", &text, reason))?;
         let host = settings.host.or(file.host);
         let listen = settings.listen_addr.or(file.listen_addr);
+        let metrics = settings.metrics_addr.or(file.metrics_addr);
         let cgroup = settings.cgroup_parent.or(file.cgroup_parent);
         let runtime = settings.runtime.or(file.runtime).unwrap_or_else(|| "auto".to_owned());
         let docker = settings.docker_host.or(file.docker_host);
@@ -139,6 +145,7 @@ impl Config {
             data_path_port: settings.data_path_port.or(file.data_path_port),
             uplinks,
             max_connections: settings.max_connections.or(file.max_connections),
+            metrics_addr: metrics.map(|text| address("metrics-addr", &text, METRICS_PORT)).transpose()?,
             generic,
             runtime: runtime.parse().map_err(|reason: &str| wrong("runtime", &runtime, reason))?,
             docker_socket: parse_docker_host(&docker)
@@ -176,16 +183,12 @@ fn refuse_unavailable(settings: &Settings, file: &ConfigFile) -> Result<(), Conf
     let choices = [
         ("xdp", settings.xdp.as_ref().or(file.xdp.as_ref()), &["auto", "off"][..]),
         ("socket-lb", settings.socket_lb.as_ref().or(file.socket_lb.as_ref()), &["auto", "off"]),
-        ("metrics-addr", settings.metrics_addr.as_ref().or(file.metrics_addr.as_ref()), &[]),
     ];
     for (setting, value, available) in choices {
         let Some(value) = value else { continue };
         if !available.contains(&value.as_str()) {
-            let instead = match available {
-                [] => "leave it out".to_owned(),
-                some => format!("use {}", some.join(" or ")),
-            };
-            return Err(wrong(setting, value, format!("not available in this version: {instead}")));
+            let reason = format!("not available in this version: use {}", available.join(" or "));
+            return Err(wrong(setting, value, reason));
         }
     }
     Ok(())
@@ -209,16 +212,20 @@ fn socket(host: &str) -> Result<PathBuf, ConfigError> {
 
 /// Reads `ADDR`, `ADDR:PORT` or `:PORT`; the port defaults to 2377.
 pub fn listen_addr(text: &str) -> Result<SocketAddr, ConfigError> {
+    address("listen-addr", text, MANAGEMENT_PORT)
+}
+
+fn address(setting: &'static str, text: &str, default_port: u16) -> Result<SocketAddr, ConfigError> {
     if let Ok(addr) = text.parse::<SocketAddr>() {
         return Ok(addr);
     }
     if let Ok(addr) = text.parse::<IpAddr>() {
-        return Ok(SocketAddr::new(addr, MANAGEMENT_PORT));
+        return Ok(SocketAddr::new(addr, default_port));
     }
     text.strip_prefix(':')
         .and_then(|port| port.parse().ok())
         .map(|port| SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port))
-        .ok_or_else(|| wrong("listen-addr", text, "give ADDR, ADDR:PORT or :PORT"))
+        .ok_or_else(|| wrong(setting, text, "give ADDR, ADDR:PORT or :PORT"))
 }
 
 fn cgroup_parent(text: &str) -> Result<String, ConfigError> {
@@ -240,6 +247,7 @@ mod tests {
         fs::write(
             &path,
             "data-dir = \"/srv/mesh\"\nuplinks = [\"eth1\"]\nlisten-addr = \":2400\"\n\
+            metrics-addr = \"127.0.0.1\"\n\
             node-generic-resources = [\"gpu=UUID1\", \"ssd=2\"]\n",
         )
         .unwrap();
@@ -248,6 +256,7 @@ mod tests {
         assert_eq!(config.data_dir, Path::new("/flag"));
         assert_eq!(config.uplinks, ["eth1"]);
         assert_eq!(config.listen_addr.to_string(), "0.0.0.0:2400");
+        assert_eq!(config.metrics_addr, Some(([127, 0, 0, 1], 9323).into()));
         assert_eq!(config.run_dir, Path::new("/run/mesh"));
         assert_eq!(config.generic["ssd"], GenericAmount::Discrete(2));
         assert_eq!(config.generic["gpu"], GenericAmount::Named(["UUID1".to_owned()].into()));
@@ -273,7 +282,7 @@ mod tests {
             ("--runtime", |s| s.runtime = Some("podman".into())),
             ("--docker-host", |s| s.docker_host = Some("tcp://192.0.2.1:2375".into())),
             ("--xdp", |s| s.xdp = Some("native".into())),
-            ("--metrics-addr", |s| s.metrics_addr = Some("127.0.0.1:9000".into())),
+            ("--metrics-addr", |s| s.metrics_addr = Some("127.0.0.1:x".into())),
             ("--host", |s| s.host = Some("tcp://0.0.0.0:2375".into())),
             ("--host", |s| s.host = Some("unix://relative".into())),
             ("--listen-addr", |s| s.listen_addr = Some("somewhere".into())),

@@ -1,6 +1,7 @@
 //! What the rest of the daemon (the API first of all) may ask of this node: become part of a cluster, leave
 //! it, tell how it stands, and hand out the parts that serve reads.
 
+mod figures;
 mod info;
 mod init;
 mod join;
@@ -19,7 +20,7 @@ use mesh_agent::session::SessionState;
 use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::Health;
 use mesh_dataplane::Dataplane;
-use mesh_dns::client::DnsControl;
+use mesh_dns::client::{DnsControl, QuestionWatch};
 use mesh_identity::LockError;
 use mesh_manager::convergence::ConvergenceWatch;
 use mesh_manager::transport::LocalManager;
@@ -287,6 +288,13 @@ impl Daemon {
         self.member()?;
         let connected = DnsControl::connect(&dns_socket(&self.inner.config.run_dir)).await;
         connected.map_err(|error| DaemonError::part("DNS server", &error))
+    }
+
+    /// What the node's DNS server answers from now on.
+    pub async fn watch_questions(&self) -> Result<QuestionWatch, DaemonError> {
+        self.member()?;
+        let watch = QuestionWatch::start(&dns_socket(&self.inner.config.run_dir)).await;
+        watch.map_err(|error| DaemonError::part("DNS server", &error))
     }
 
     /// What runs the tasks of this node, when it is in a cluster.

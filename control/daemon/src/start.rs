@@ -121,11 +121,14 @@ async fn serve(config: Config) -> Result<(), StartError> {
     let mut ends = Ends::new()?;
     // The socket first: while the node comes up, clients wait instead of being refused.
     let listener = api::socket::bind(&config.socket).await?;
-    let socket = config.socket.clone();
+    let (socket, metrics_addr) = (config.socket.clone(), config.metrics_addr);
     let daemon = Daemon::open(config).await?;
     let stop = CancellationToken::new();
     let mut server =
         tokio::spawn(api::daemon::serve(daemon.clone(), listener, stop.clone().cancelled_owned()));
+    if let Some(addr) = metrics_addr {
+        tokio::spawn(api::daemon::serve_metrics(daemon.clone(), addr, stop.clone()));
+    }
     tracing::info!(socket = %socket.display(), "meshd is ready");
     notify(sd_notify::NotifyState::Ready);
     let ended = tokio::select! {

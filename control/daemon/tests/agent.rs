@@ -149,6 +149,8 @@ async fn with_task(runs: bool) -> (FakeRuntime, TaskId) {
         resolv_conf: Vec::new(),
         hosts: Vec::new(),
         options: ContainerOptions::default(),
+        networks: Vec::new(),
+        host_ports: Vec::new(),
         files: Vec::new(),
     };
     runtime.prepare(&launch).await.unwrap();

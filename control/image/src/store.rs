@@ -41,6 +41,8 @@ pub struct Summary {
     pub created: String,
     /// Bytes in its files.
     pub size: u64,
+    /// Its layers, the lowest first, each with the bytes in its files; empty where an engine keeps them.
+    pub layers: Vec<(Digest, u64)>,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
 }
@@ -182,7 +184,9 @@ impl Store {
 
     fn summary(&self, id: Digest, references: &References) -> Result<Summary, ImageError> {
         let document = self.document(id)?;
-        let sizes = document.rootfs.diff_ids.iter().map(|layer| Ok(self.layer(*layer).size()?.files));
+        let layers = document.rootfs.diff_ids.iter();
+        let layers = layers.map(|layer| Ok((*layer, self.layer(*layer).size()?.files)));
+        let layers: Vec<_> = layers.collect::<Result<_, ImageError>>()?;
         let named =
             references.iter().filter(|(_, named)| **named == id).map(|(reference, _)| reference.clone());
         let (digests, references) = named.partition(|reference| digest_of(reference).is_some());
@@ -191,7 +195,8 @@ impl Store {
             references,
             digests,
             created: document.created,
-            size: sizes.sum::<Result<u64, ImageError>>()?,
+            size: layers.iter().map(|(_, size)| size).sum(),
+            layers,
             labels: document.config.labels,
         })
     }

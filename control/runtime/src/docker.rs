@@ -63,7 +63,7 @@ use crate::native::usage;
 use crate::netns;
 use crate::runtime::Runtime;
 use crate::sockets::Connections;
-use crate::task::{ExistingTask, PreparedTask, RunState, RuntimeEvent, TaskLaunch};
+use crate::task::{ExistingTask, PreparedTask, RunState, RunTimes, RuntimeEvent, TaskLaunch};
 use crate::task_locks::TaskLocks;
 use crate::task_state::{Listeners, TaskState};
 use crate::usage::{ProcessTable, Usage};
@@ -155,8 +155,8 @@ impl Drop for ExitWatcher {
 }
 
 impl TaskEntry {
-    fn new(record: TaskRecord, state: RunState) -> Arc<Self> {
-        let (state, grace) = (TaskState::new(state), GracePeriod::default());
+    fn new(record: TaskRecord, state: TaskState) -> Arc<Self> {
+        let grace = GracePeriod::default();
         Arc::new(Self { record, state, grace, watcher: Mutex::default() })
     }
 
@@ -292,8 +292,10 @@ impl Runtime for DockerRuntime {
         let found = tasks.values().map(|entry| ExistingTask {
             launch: entry.record.launch.clone(),
             prepared: entry.record.prepared.clone(),
+            image: entry.record.image.clone(),
             created: entry.record.created,
             state: entry.state.now(),
+            times: entry.state.times(),
         });
         found.collect()
     }
@@ -310,7 +312,8 @@ impl Runtime for DockerRuntime {
                 Ok(record) => {
                     let prepared = record.prepared.clone();
                     inner.container_events.tell(ContainerAction::Create, &launch, &prepared);
-                    locked(&inner.tasks).insert(launch.id, TaskEntry::new(record, RunState::Prepared));
+                    let state = TaskState::new(RunState::Prepared, RunTimes::default());
+                    locked(&inner.tasks).insert(launch.id, TaskEntry::new(record, state));
                     Ok(prepared)
                 }
                 Err(error) => {
@@ -376,11 +379,11 @@ impl Runtime for DockerRuntime {
     }
 
     async fn look(&self, task: &TaskId, path: &str) -> Result<FileInfo, RuntimeError> {
-        copy::look(&self.inner.engine, self.running(*task)?.container(), path).await
+        copy::look(&self.inner.engine, &self.running(*task)?.record, path).await
     }
 
     async fn copy_from(&self, task: &TaskId, path: &str) -> Result<(FileInfo, Receiver), RuntimeError> {
-        copy::read(&self.inner.engine, self.running(*task)?.container(), path).await
+        copy::read(&self.inner.engine, &self.running(*task)?.record, path).await
     }
 
     async fn copy_to(

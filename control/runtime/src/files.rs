@@ -4,7 +4,9 @@ use std::fs::{self, DirBuilder, OpenOptions, Permissions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
+use std::time::UNIX_EPOCH;
 
+use mesh_core::time::Timestamp;
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 
@@ -60,6 +62,12 @@ pub fn disk_usage(dir: &Path) -> u64 {
         Err(_) => 0,
     });
     sizes.sum()
+}
+
+/// When a file was last written; `None` when there is none.
+pub fn written_at(path: &Path) -> Option<Timestamp> {
+    let time = fs::metadata(path).and_then(|found| found.modified()).ok()?;
+    Some(Timestamp::ZERO + time.duration_since(UNIX_EPOCH).ok()?)
 }
 
 /// 256 random bits in hexadecimal, as Docker has them.

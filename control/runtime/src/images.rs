@@ -70,6 +70,6 @@ pub trait Images: Send + Sync + 'static {
     /// Gets an image from its registry, where a login that is not given may be one that root has kept on this machine.
     async fn pull(&self, reference: &str, login: Option<Login>, steps: Steps) -> Result<(), RuntimeError>;
 
-    /// Removes what no task uses and, unless it is `all`, has no reference.
-    async fn prune(&self, all: bool) -> Result<Removed, RuntimeError>;
+    /// Removes what no task uses, is not among `kept` and, unless it is `all`, has no reference.
+    async fn prune(&self, all: bool, kept: BTreeSet<Digest>) -> Result<Removed, RuntimeError>;
 }

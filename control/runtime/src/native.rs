@@ -62,7 +62,7 @@ use crate::mutex::locked;
 use crate::netns::run_in;
 use crate::runtime::Runtime;
 use crate::sockets::Connections;
-use crate::task::{ExistingTask, PreparedTask, RunState, RuntimeEvent, TaskFile, TaskLaunch};
+use crate::task::{ExistingTask, PreparedTask, RunState, RunTimes, RuntimeEvent, TaskFile, TaskLaunch};
 use crate::task_locks::TaskLocks;
 use crate::task_state::{Listeners, TaskState};
 use crate::usage::{ProcessTable, Usage};
@@ -123,7 +123,7 @@ impl Inner {
         })?;
         let prepared = record.prepared.clone();
         self.container_events.tell(ContainerAction::Create, launch, &prepared);
-        let entry = TaskEntry::new(record, RunState::Prepared);
+        let entry = TaskEntry::new(record, TaskState::new(RunState::Prepared, RunTimes::default()));
         *locked(&entry.files) = files;
         locked(&self.tasks).insert(launch.id, entry);
         Ok(prepared)
@@ -142,8 +142,8 @@ struct TaskEntry {
 }
 
 impl TaskEntry {
-    fn new(record: TaskRecord, state: RunState) -> Arc<Self> {
-        let (state, grace) = (TaskState::new(state), GracePeriod::default());
+    fn new(record: TaskRecord, state: TaskState) -> Arc<Self> {
+        let grace = GracePeriod::default();
         Arc::new(Self { record, files: Mutex::default(), state, grace, exit_watcher: Mutex::default() })
     }
 }
@@ -170,7 +170,8 @@ impl NativeRuntime {
         let runtime = Self { inner: Arc::new(inner) };
         for (record, recovered) in found {
             let id = record.launch.id;
-            let entry = TaskEntry::new(record, recovered.state);
+            let times = runtime.inner.provisioner.task_dir(id).times();
+            let entry = TaskEntry::new(record, TaskState::new(recovered.state, times));
             if let Some(shim) = recovered.shim {
                 ExitWatcher::start(&runtime.inner, id, &entry, shim);
             }
@@ -215,8 +216,10 @@ impl Runtime for NativeRuntime {
         let found = tasks.values().map(|entry| ExistingTask {
             launch: entry.record.launch.clone(),
             prepared: entry.record.prepared.clone(),
+            image: entry.record.image.clone(),
             created: entry.record.created,
             state: entry.state.now(),
+            times: entry.state.times(),
         });
         found.collect()
     }

@@ -5,14 +5,18 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mesh_core::assignment::NetworkView;
 use mesh_core::content::Data;
 use mesh_core::id::TaskId;
+use mesh_core::object::{AllocatedPort, TaskEndpoint};
 use mesh_core::spec::{ContainerOptions, FileTarget, HealthConfig, Resources};
 use mesh_core::time::Timestamp;
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 
 use crate::health::HealthCheck;
+use crate::native::container::command::merge;
+pub use crate::native::image::{Image, ImageConfig};
 
 /// Highest signal number of Linux.
 pub(crate) const SIGNAL_MAX: i32 = 64;
@@ -63,6 +67,12 @@ pub struct TaskLaunch {
     pub hosts: Vec<String>,
     /// What is applied as the spec says it.
     pub options: ContainerOptions,
+    /// Its networks, the first as `eth0`. No runtime does anything with them: they are for those who ask.
+    #[serde(default)]
+    pub networks: Vec<TaskNetwork>,
+    /// Ports of the node that lead to it alone; likewise.
+    #[serde(default)]
+    pub host_ports: Vec<AllocatedPort>,
     /// Secrets and configs. Never part of what is written down about a task.
     #[serde(skip)]
     pub files: Vec<TaskFile>,
@@ -99,6 +109,15 @@ impl TaskLaunch {
     }
 }
 
+/// A network that a task is in.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskNetwork {
+    /// The task's place in it.
+    pub endpoint: TaskEndpoint,
+    /// The network.
+    pub network: NetworkView,
+}
+
 /// A file that a task gets, kept in memory only.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TaskFile {
@@ -118,12 +137,6 @@ pub struct PreparedTask {
     /// How it is to be probed; `None`: not at all.
     #[serde(default)]
     pub health: Option<HealthCheck>,
-    /// Its program and arguments, where the launch gives none those of the image.
-    #[serde(default)]
-    pub command_line: Vec<String>,
-    /// Ports that the image says its program listens on, `80/tcp`.
-    #[serde(default)]
-    pub exposed_ports: Vec<String>,
 }
 
 /// State of a task's process.
@@ -150,10 +163,30 @@ pub struct ExistingTask {
     pub launch: TaskLaunch,
     /// Namespace and container id.
     pub prepared: PreparedTask,
+    /// What it was made from; the layers are the runtime's own business.
+    pub image: Image,
     /// When it was prepared.
     pub created: Timestamp,
     /// State of its process.
     pub state: RunState,
+    /// Since when that is so.
+    pub times: RunTimes,
+}
+
+impl ExistingTask {
+    /// Its environment as the image and the launch give it.
+    pub fn environment(&self) -> Vec<String> {
+        merge(self.image.config.env.iter().chain(&self.launch.env))
+    }
+}
+
+/// When a task's process was started and when it ended, as far as that is known.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RunTimes {
+    /// When it was started.
+    pub started: Option<Timestamp>,
+    /// When it ended.
+    pub ended: Option<Timestamp>,
 }
 
 /// What happened to a task by itself.

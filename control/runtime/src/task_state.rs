@@ -7,7 +7,8 @@ use tokio::sync::{mpsc, watch};
 
 use crate::error::RuntimeError;
 use crate::mutex::locked;
-use crate::task::{RunState, RuntimeEvent};
+use crate::native::clock::now;
+use crate::task::{RunState, RunTimes, RuntimeEvent};
 
 /// Events that a slow subscriber may leave unread before the runtime waits for it.
 const EVENTS_MAX: usize = 256;
@@ -15,32 +16,44 @@ const EVENTS_MAX: usize = 256;
 /// Exit status of a killed task, also assumed where nobody saw the real one.
 pub const EXIT_KILLED: i32 = 128 + nix::libc::SIGKILL;
 
-/// The state of one task's process.
+/// The state of one task's process, and since when it is so.
 #[derive(Debug)]
-pub struct TaskState(watch::Sender<RunState>);
+pub struct TaskState(watch::Sender<(RunState, RunTimes)>);
 
 impl TaskState {
-    /// A process in this state.
-    pub fn new(state: RunState) -> Self {
-        Self(watch::channel(state).0)
+    /// A process in this state since these times.
+    pub fn new(state: RunState, times: RunTimes) -> Self {
+        Self(watch::channel((state, times)).0)
     }
 
     /// The state now.
     pub fn now(&self) -> RunState {
-        self.0.borrow().clone()
+        self.0.borrow().0.clone()
     }
 
-    /// Tells all who wait that the state is another.
+    /// Since when it is so.
+    pub fn times(&self) -> RunTimes {
+        self.0.borrow().1
+    }
+
+    /// Tells all who wait that the state is another from now on.
     pub fn set(&self, state: RunState) {
-        self.0.send_replace(state);
+        self.0.send_modify(|(known, times)| {
+            match state {
+                RunState::Prepared => {}
+                RunState::Running { .. } => times.started = Some(now()),
+                RunState::Exited { .. } => times.ended = Some(now()),
+            }
+            *known = state;
+        });
     }
 
     /// Waits for the exit status.
     pub async fn ended(&self) -> i32 {
         let mut state = self.0.subscribe();
-        let ended = state.wait_for(|state| matches!(state, RunState::Exited { .. })).await;
+        let ended = state.wait_for(|(state, _)| matches!(state, RunState::Exited { .. })).await;
         match ended.as_deref() {
-            Ok(RunState::Exited { code }) => *code,
+            Ok((RunState::Exited { code }, _)) => *code,
             // The sender is this one, so the channel is open.
             _ => EXIT_KILLED,
         }

@@ -1,5 +1,6 @@
 //! Answers a packet from the table: the node's own names, and what is refused or left to upstreams.
 
+use std::iter;
 use std::net::IpAddr;
 use std::time::Instant;
 
@@ -9,8 +10,9 @@ use hickory_proto::rr::{Name, RData, Record};
 use mesh_abi::dns;
 
 use crate::index::{Absence, Answer, Index, Listener, Upstreams};
-use crate::message::{Body, Rejected, Request, encode, encode_refusal};
+use crate::message::{Body, Rejected, Request, encode, encode_addresses, encode_refusal};
 use crate::stats::{Counter, Counters};
+use crate::table::NODE;
 
 /// Longest answer over TCP.
 pub const TCP_MAX: u16 = u16::MAX;
@@ -61,25 +63,38 @@ pub fn answer_from_table(
         Err(rejected) => return reject(&rejected, counters, out),
     };
     let limit = transport.limit(&request);
-    let mut send = |counter, body: Body<'_>| {
+    let send = |counter, body: Body<'_>, out: &mut Vec<u8>| {
         counters.add(counter);
         encode(&request, body, limit, out);
         Outcome::Reply
     };
     let Some(table) = table else {
-        return send(Counter::Failed, Body::code(ResponseCode::ServFail));
+        return send(Counter::Failed, Body::code(ResponseCode::ServFail), out);
     };
     let Some(client) = table.client(source) else {
-        return send(Counter::Refused, Body::code(ResponseCode::Refused));
+        return send(Counter::Refused, Body::code(ResponseCode::Refused), out);
     };
     let answer = table.lookup(client, &request.key, request.query.query_type);
+    let is_written = match &answer {
+        Answer::Addresses(list) => encode_addresses(&request, list.iter(), limit, out),
+        Answer::Empty => encode_addresses(&request, iter::empty(), limit, out),
+        _ => false,
+    };
+    if is_written {
+        counters.add(Counter::Own);
+        return Outcome::Reply;
+    }
     let Some(OwnAnswer { code, answers, additionals }) = records(&answer, &request.query.name) else {
+        if source == NODE {
+            // Its resolver asks the next server. The one that we would ask may be that resolver.
+            return send(Counter::Refused, Body::code(ResponseCode::Refused), out);
+        }
         let upstreams = table.upstreams_for(client, &request.key, request.query.query_type);
         return Outcome::Forward(Box::new(request), upstreams);
     };
     let counter = if code == ResponseCode::NXDomain { Counter::NxDomain } else { Counter::Own };
     let (answers, additionals) = (&answers[..], &additionals[..]);
-    send(counter, Body { code, authoritative: true, answers, additionals, ..Body::default() })
+    send(counter, Body { code, authoritative: true, answers, additionals, ..Body::default() }, out)
 }
 
 fn reject(rejected: &Rejected, counters: &Counters, out: &mut Vec<u8>) -> Outcome {

@@ -1,6 +1,7 @@
 //! The daemon's side of the control socket: finds or starts the server, and feeds it.
 
 mod launch;
+mod question_watch;
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,6 +21,7 @@ use crate::question::{Explanation, Question};
 use crate::stats::Stats;
 use crate::table::Table;
 pub use launch::{Launch, SpawnError, spawn_server};
+pub use question_watch::QuestionWatch;
 
 /// A server that does not answer for so long hangs.
 const ANSWER: Duration = Duration::from_secs(5);
@@ -90,14 +92,7 @@ struct Exchange {
 impl DnsControl {
     /// Connects to the server that listens at `control`.
     pub async fn connect(control: &Path) -> Result<Self, ControlError> {
-        let connected = UnixStream::connect(control).await;
-        let mut stream = connected
-            .map_err(|error| ControlError::Connect { path: control.display().to_string(), error })?;
-        let identity =
-            timeout(ANSWER, lifecycle::hello(&mut stream)).await.map_err(|_| ControlError::TimedOut)??;
-        if identity.protocol != PROTOCOL {
-            return Err(ControlError::Incompatible { protocol: identity.protocol, pid: identity.pid });
-        }
+        let (stream, identity) = open(control).await?;
         let (requests, received) = mpsc::channel(16);
         let (gone, is_gone) = watch::channel(false);
         tokio::spawn(async move {
@@ -141,7 +136,7 @@ impl DnsControl {
     pub async fn stats(&self) -> Result<Stats, ControlError> {
         match self.command(&CommandRef::Stats).await? {
             CommandReply::Stats(stats) => Ok(stats),
-            CommandReply::Published(_) | CommandReply::Explained(_) => Err(ControlError::Unexpected),
+            _ => Err(ControlError::Unexpected),
         }
     }
 
@@ -149,7 +144,7 @@ impl DnsControl {
     pub async fn explain(&self, question: &Question) -> Result<Explanation, ControlError> {
         match self.command(&CommandRef::Explain(question)).await? {
             CommandReply::Explained(explanation) => Ok(explanation),
-            CommandReply::Published(_) | CommandReply::Stats(_) => Err(ControlError::Unexpected),
+            _ => Err(ControlError::Unexpected),
         }
     }
 
@@ -181,6 +176,19 @@ impl DnsControl {
         self.requests.send(Exchange { frame, answer }).await.map_err(|_| ControlError::Gone)?;
         answered.await.map_err(|_| ControlError::Gone)?
     }
+}
+
+/// A connection to the server that listens at `control`, and who it is.
+async fn open(control: &Path) -> Result<(UnixStream, Identity), ControlError> {
+    let connected = UnixStream::connect(control).await;
+    let mut stream =
+        connected.map_err(|error| ControlError::Connect { path: control.display().to_string(), error })?;
+    let identity =
+        timeout(ANSWER, lifecycle::hello(&mut stream)).await.map_err(|_| ControlError::TimedOut)??;
+    if identity.protocol != PROTOCOL {
+        return Err(ControlError::Incompatible { protocol: identity.protocol, pid: identity.pid });
+    }
+    Ok((stream, identity))
 }
 
 /// The connection's task: one exchange after the other, and between them an eye on the other side.

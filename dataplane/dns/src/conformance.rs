@@ -14,11 +14,14 @@ use crate::answer::{Outcome, Transport, answer_from_table};
 use crate::index::{Index, tests::table};
 use crate::message::code_text;
 use crate::stats::Counters;
-use crate::table::{NameKind, NameTarget};
+use crate::table::{Client, NODE, NODE_ZONE, NameKind, NameTarget, Zone};
 
 const ID: u16 = 0x1234;
 
 fn client(name: &str) -> IpAddr {
+    if name == "node" {
+        return NODE.into();
+    }
     let names = ["front", "back", "both", "internal", "nowhere", "ndots", "search", "stranger"];
     let place = names.iter().position(|known| *known == name).unwrap();
     Ipv4Addr::new(198, 18, 0, u8::try_from(place + 1).unwrap()).into()
@@ -95,6 +98,11 @@ fn every_question_has_its_whole_answer() {
     let many = (1..=100).map(|last| Ipv4Addr::new(10, 0, 1, last).into()).collect();
     let many = NameTarget { kind: NameKind::Service, addresses: many };
     table.zones.get_mut(&0x1001).unwrap().names.insert("many".to_owned(), many);
+    let published = NameTarget { kind: NameKind::Service, addresses: vec![[192, 0, 2, 11].into()] };
+    let names = [("web".to_owned(), published)].into();
+    let ingress = Zone { network: "ingress".to_owned(), exclusive: true, names, ..Zone::default() };
+    table.zones.insert(NODE_ZONE, ingress);
+    table.clients.insert(NODE, Client { zones: vec![NODE_ZONE], ..Client::default() });
     let (index, _) = Index::build(&table, None, Instant::now());
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/conformance.txt");
     let expected = std::fs::read_to_string(path).unwrap();

@@ -15,7 +15,7 @@ use hickory_proto::rr::{Name, RecordType};
 use ipnet::IpNet;
 
 use crate::name_key::{NameKey, labels, split_last};
-use crate::table::{Client, NameKind, ServicePort, Table, ZoneId};
+use crate::table::{Client, NODE_ZONE, NameKind, ServicePort, Table, ZoneId};
 use crate::top_level::is_top_level_domain;
 use zone::{Entry, ZoneIndex, absolute};
 pub use zone::{Listener, Rotation};
@@ -184,9 +184,10 @@ impl Index {
         self.clients.values().find(|client| client.task == task)
     }
 
-    /// One who would see every zone.
+    /// One who would be in every network.
     pub fn everybody(&self) -> Client {
-        Client { zones: self.zones.keys().copied().collect(), ..Client::default() }
+        let networks = self.zones.keys().copied().filter(|id| *id != NODE_ZONE);
+        Client { zones: networks.collect(), ..Client::default() }
     }
 
     /// Answers a question of class IN.

@@ -12,7 +12,7 @@ use mesh_abi::dns::{DnsAddresses, DnsName, DnsNetworks, SERVER_ONLY};
 use mesh_abi::map::DNS_NAMES_LEN;
 
 use crate::name_key::NameKey;
-use crate::table::{Client, NameTarget, Table, Zone, ZoneId};
+use crate::table::{Client, NODE_ZONE, NameTarget, Table, Zone, ZoneId};
 
 /// What the programs are to know.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -62,7 +62,9 @@ fn known_zones(table: &Table, mut room: usize) -> BTreeMap<ZoneId, &str> {
         room = rest.unwrap_or(room);
         rest.is_some()
     };
-    table.zones.iter().filter(|(_, zone)| fits(zone)).map(|(id, zone)| (*id, zone.network.as_str())).collect()
+    // No program sees what the node's own processes ask.
+    let networks = table.zones.iter().filter(|(id, zone)| **id != NODE_ZONE && fits(zone));
+    networks.map(|(id, zone)| (*id, zone.network.as_str())).collect()
 }
 
 /// `None` when there are none, or more than the programs look through.

@@ -1,12 +1,15 @@
 //! Questions from the wire and answers to it, on top of hickory's encoding. Nothing that arrives panics: what
 //! cannot be read is answered FORMERR when there is somebody to answer, and dropped when there is not.
 
+use std::net::IpAddr;
+
 use hickory_proto::ProtoError;
 use hickory_proto::op::{
     Edns, Header, HeaderCounts, Message, MessageType, Metadata, OpCode, Query, ResponseCode,
 };
 use hickory_proto::rr::{DNSClass, Name, Record, RecordType};
 use hickory_proto::serialize::binary::{BinDecodable, BinDecoder, BinEncodable, BinEncoder};
+use mesh_abi::dns::TTL;
 
 use crate::name_key::NameKey;
 
@@ -179,6 +182,48 @@ pub fn encode(request: &Request, body: Body<'_>, limit: u16, out: &mut Vec<u8>) 
     metadata.authentic_data = body.authentic;
     metadata.truncation = body.truncated;
     write_or_fail(metadata, Some(&request.query), body, request.edns, limit, out);
+}
+
+/// Writes what nearly all answers are, the IPv4 addresses of an own name: the same bytes as [`encode`], in a tenth of its
+/// time. `false` when it is something else, or does not fit.
+pub fn encode_addresses(
+    request: &Request,
+    addresses: impl Iterator<Item = IpAddr>,
+    limit: u16,
+    out: &mut Vec<u8>,
+) -> bool {
+    let Metadata { id, recursion_desired, checking_disabled, .. } = request.metadata;
+    let flags = [0x84 | u8::from(recursion_desired), 0x80 | u8::from(checking_disabled) << 4];
+    out.clear();
+    out.extend(id.to_be_bytes());
+    out.extend(flags);
+    out.extend([0, 1, 0, 0, 0, 0, 0, u8::from(request.edns.is_some())]);
+    for label in request.query.name.iter() {
+        out.extend(u8::try_from(label.len()));
+        out.extend(label);
+    }
+    out.push(0);
+    out.extend(u16::from(request.query.query_type).to_be_bytes());
+    out.extend(u16::from(request.query.query_class).to_be_bytes());
+    let (mut count, room) = (0_u16, usize::from(limit - OPT_LENGTH));
+    for address in addresses {
+        let IpAddr::V4(address) = address else { return false };
+        // The name is the question's, at byte 12 (RFC 1035 section 4.1.4).
+        out.extend([0xc0, 12, 0, 1, 0, 1]);
+        out.extend(TTL.to_be_bytes());
+        out.extend([0, 4]);
+        out.extend(address.octets());
+        count += 1;
+        if out.len() > room {
+            return false;
+        }
+    }
+    out[6..8].copy_from_slice(&count.to_be_bytes());
+    if let Some(edns) = request.edns {
+        let [high, low] = UDP_MAX.to_be_bytes();
+        out.extend([0, 0, 41, high, low, 0, 0, u8::from(edns.dnssec_ok) << 7, 0, 0, 0]);
+    }
+    true
 }
 
 /// Writes an answer that holds nothing but a code.

@@ -84,6 +84,34 @@ fn answers_echo_the_question_and_the_flags() {
 }
 
 #[test]
+fn addresses_are_written_as_every_answer_is() {
+    let (mut plain, mut whole) = (Vec::new(), Vec::new());
+    for (edns, count) in [(None, 0), (None, 3), (Some(edns(1232, 0)), 0), (Some(edns(4096, 0)), 3)] {
+        for flags in 0..4 {
+            let mut message = query("WeB.Front.");
+            message.edns = edns.clone();
+            if let Some(edns) = &mut message.edns {
+                edns.set_dnssec_ok(flags & 1 == 1);
+            }
+            message.metadata.recursion_desired = flags & 1 == 1;
+            message.metadata.checking_disabled = flags & 2 == 2;
+            let request = Request::parse(&message.to_vec().unwrap()).unwrap();
+            let mut answers = records(count);
+            answers.iter_mut().for_each(|record| record.name = request.query.name.clone());
+            let addresses = || answers.iter().map(|record| record.data.ip_addr().unwrap());
+            let body = Body { authoritative: true, answers: &answers, ..Body::default() };
+            encode(&request, body, 512, &mut whole);
+            assert!(encode_addresses(&request, addresses(), 512, &mut plain));
+            assert_eq!(plain, whole);
+        }
+    }
+    let request = Request::parse(&query("web.").to_vec().unwrap()).unwrap();
+    let (many, six) = (vec![IpAddr::from([10, 0, 0, 1]); 100], "fd00::1".parse().unwrap());
+    assert!(!encode_addresses(&request, many.into_iter(), 512, &mut plain), "they do not fit");
+    assert!(!encode_addresses(&request, std::iter::once(six), 512, &mut plain));
+}
+
+#[test]
 fn answers_keep_to_what_the_client_takes() {
     let mut signed = query("web.");
     signed.edns = Some(edns(1232, 0));

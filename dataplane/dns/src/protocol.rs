@@ -11,14 +11,14 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use crate::question::{Explanation, Question};
+use crate::question::{AnsweredQuestion, Explanation, Question};
 use crate::stats::Stats;
 use crate::table::Table;
 
 /// Protocol of [`Lifecycle`] and [`LifecycleReply`], the same for ever.
 pub const LIFECYCLE: u16 = 0;
 /// Protocol of [`Command`] and [`CommandReply`]; a change of these or of [`Table`] takes the next number.
-pub const PROTOCOL: u16 = 2;
+pub const PROTOCOL: u16 = 3;
 /// The longest frame: a table of some 500,000 tasks.
 pub const FRAME_MAX: usize = 64 << 20;
 
@@ -71,6 +71,8 @@ pub enum Command {
     Stats,
     /// Asks a question as a task would.
     Explain(Question),
+    /// Wants to be told of every question, until the connection ends. It carries nothing else from then on.
+    Watch,
 }
 
 /// [`Command`] as it is sent, in the same encoding.
@@ -82,6 +84,8 @@ pub enum CommandRef<'a> {
     Stats,
     /// See [`Command::Explain`].
     Explain(&'a Question),
+    /// See [`Command::Watch`].
+    Watch,
 }
 
 /// Replies to [`Command`].
@@ -93,6 +97,10 @@ pub enum CommandReply {
     Stats(Stats),
     /// The answer, with where it comes from.
     Explained(Explanation),
+    /// Every question that is answered from now on is told of.
+    Watching,
+    /// A question that was answered.
+    Answered(AnsweredQuestion),
 }
 
 /// Acknowledgement of a table.

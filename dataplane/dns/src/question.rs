@@ -1,4 +1,5 @@
-//! Questions that people ask the server in the name of a task, and answers that say where they come from.
+//! Questions that people ask the server in the name of a task, with answers that say where they come from, and those that
+//! tasks have asked.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -68,6 +69,23 @@ pub enum AnswerSource {
     Upstream(SocketAddr),
     /// No upstream has answered.
     Nobody,
+}
+
+/// A question that was answered, for one who watches.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AnsweredQuestion {
+    /// Id of the task that asked; empty for a process of the node, and for one that nobody knows.
+    pub task: String,
+    /// The name as it was asked for; empty when it could not be read.
+    pub name: String,
+    /// `A`, `AAAA` and so on.
+    pub kind: String,
+    /// `NOERROR`, `NXDOMAIN` and so on.
+    pub code: String,
+    /// What the records of the answer say.
+    pub answers: Vec<String>,
+    /// Questions before this one that are not told of, because there were too many.
+    pub left_out: u64,
 }
 
 #[cfg(test)]

@@ -8,6 +8,8 @@ mod batch;
 mod control;
 mod explain;
 mod held_port;
+mod node_processes;
+mod question_log;
 mod resolver;
 mod sockets;
 mod table_writer;
@@ -35,7 +37,7 @@ use crate::protocol::{Identity, PROTOCOL};
 use crate::table_file::{self, TableFileError};
 use control::{Control, ControlFile};
 pub use resolver::{Action, Resolver};
-pub use sockets::{ListenError, Sockets, netns_inode};
+pub use sockets::{Askers, ListenError, Sockets, netns_inode};
 use table_writer::TableWriter;
 use takeover::Predecessor;
 
@@ -57,6 +59,9 @@ pub struct Args {
     /// Address to listen on, UDP and TCP.
     #[arg(long, default_value = "169.254.53.53:53")]
     pub listen: SocketAddr,
+    /// Address in the process' own namespace that the node's own processes ask; none when not given.
+    #[arg(long)]
+    pub node: Option<SocketAddr>,
     /// Unix socket to be controlled through.
     #[arg(long)]
     pub control: PathBuf,
@@ -142,7 +147,7 @@ async fn run(args: &Args) -> Result<(), ServerError> {
     let found = Predecessor::find(&args.control).await;
     let mut predecessor = found.map_err(io("end the running server"))?;
     let sockets = sockets(args, predecessor.as_mut()).await?;
-    let server = Server::start(sockets, &args.control, &args.state)?;
+    let server = Server::start(sockets, args)?;
     if let Some(predecessor) = predecessor {
         predecessor.end().await.map_err(io("end the running server"))?;
     }
@@ -183,7 +188,7 @@ fn say_ready() {
 /// A server that answers.
 struct Server {
     end: watch::Sender<Option<End>>,
-    datagrams: udp::Stop,
+    datagrams: udp::Answering,
     connections: CancellationToken,
     under_way: mpsc::Receiver<()>,
     table_writer: Arc<TableWriter>,
@@ -193,7 +198,8 @@ struct Server {
 
 impl Server {
     /// Starts answering. Has to be called on the runtime.
-    fn start(sockets: Sockets, control: &Path, state: &Path) -> Result<Self, ServerError> {
+    fn start(sockets: Sockets, args: &Args) -> Result<Self, ServerError> {
+        let Args { control, state, .. } = args;
         let resolver = Arc::new(Resolver::default());
         restore(&resolver, state)?;
         let listen = sockets.address().map_err(io("read the listening address"))?;
@@ -203,10 +209,14 @@ impl Server {
         let second = control::second_descriptor(&tcp).map_err(io("duplicate the TCP socket"))?;
         let connections = CancellationToken::new();
         let (alive, under_way) = mpsc::channel(1);
-        let datagrams = udp::start(Arc::clone(&resolver), Arc::clone(&udp), alive.clone());
+        let datagrams = udp::start(Arc::clone(&resolver), Arc::clone(&udp), Askers::Tasks, alive.clone());
         let datagrams = datagrams.map_err(io("start the thread that answers datagrams"))?;
-        tokio::spawn(tcp::serve(Arc::clone(&resolver), tcp, connections.clone(), alive));
-        let table_writer = Arc::new(TableWriter::new(state.to_owned()));
+        if let Some(address) = args.node {
+            let (resolver, stop) = (Arc::clone(&resolver), connections.clone());
+            tokio::spawn(node_processes::serve(resolver, address, stop, alive.clone()));
+        }
+        tokio::spawn(tcp::serve(Arc::clone(&resolver), tcp, Askers::Tasks, connections.clone(), alive));
+        let table_writer = Arc::new(TableWriter::new(state.clone()));
         let (end, _) = watch::channel(None);
         let name = control.display().to_string();
         let (listener, file) =
@@ -236,7 +246,7 @@ impl Server {
     /// Takes no more questions, answers those that are under way, and saves what is to be saved.
     async fn finish(mut self, end: End) {
         tracing::info!(?end, "the DNS server ends");
-        self.datagrams.stop();
+        drop(self.datagrams);
         self.connections.cancel();
         let last = tokio::time::timeout(LAST_ANSWERS, self.under_way.recv());
         if last.await.is_err() {

@@ -10,6 +10,12 @@ use serde::{Deserialize, Serialize};
 /// Number of a zone; the agent uses the network's VNI.
 pub type ZoneId = u32;
 
+/// Where the node's own processes ask: a loopback address, which nobody else reaches. They are one client, with this address
+/// in [`Table::clients`].
+pub const NODE: Ipv4Addr = Ipv4Addr::new(127, 53, 53, 53);
+/// The zone that they see. No network has this number.
+pub const NODE_ZONE: ZoneId = 0;
+
 /// Everything the server answers from. Names are in lower case, without a trailing dot.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Table {

@@ -15,6 +15,10 @@ use super::pins::{BpfMapError, Pins};
 pub struct NameMaps {
     names: Mirror<DnsName, DnsAddresses>,
     networks: Mirror<Be32, DnsNetworks>,
+    /// Networks that each client sees.
+    clients: HashMap<Be32, DnsNetworks>,
+    /// How many watch the questions that the DNS server answers. Until none does, it answers all of them.
+    watchers: usize,
     /// Until then they hold what an earlier daemon has written.
     are_told: bool,
 }
@@ -23,7 +27,7 @@ impl NameMaps {
     /// Opens the pinned maps.
     pub fn open(pins: &Pins) -> Result<Self, BpfMapError> {
         let (names, networks) = (Mirror::open(pins, map::DNS_NAMES)?, Mirror::open(pins, map::DNS_NETWORKS)?);
-        Ok(Self { names, networks, are_told: false })
+        Ok(Self { names, networks, clients: HashMap::new(), watchers: 0, are_told: false })
     }
 
     /// Makes `networks` the clients' networks, and changes these names; if they are `all`, there are no others. Gives the
@@ -38,13 +42,26 @@ impl NameMaps {
         if all {
             self.names.forget();
         }
-        let gone = self.networks.wanted.keys().filter(|client| !networks.contains_key(client));
-        let gone: Vec<_> = gone.map(|client| (*client, None)).collect();
-        let there = networks.into_iter().map(|(client, networks)| (client, Some(networks)));
+        self.clients = networks;
         // A network's names come before the clients that see it, who would be told of their next network's instead.
         let written = self.names.change(names);
-        let clients = self.networks.change(gone.into_iter().chain(there).collect());
+        let clients = self.change_clients();
         self.or_nobody(written.and_then(|names| Ok(names + clients?)))
+    }
+
+    /// One more watches the questions that the DNS server answers, or one less.
+    pub fn watch(&mut self, begins: bool) -> Result<(), BpfMapError> {
+        self.watchers = if begins { self.watchers + 1 } else { self.watchers.saturating_sub(1) };
+        let written = self.change_clients();
+        self.or_nobody(written).map(drop)
+    }
+
+    fn change_clients(&mut self) -> Result<u64, BpfMapError> {
+        let answered = if self.watchers == 0 { self.clients.clone() } else { HashMap::new() };
+        let gone = self.networks.wanted.keys().filter(|client| !answered.contains_key(client));
+        let gone: Vec<_> = gone.map(|client| (*client, None)).collect();
+        let there = answered.into_iter().map(|(client, networks)| (client, Some(networks)));
+        self.networks.change(gone.into_iter().chain(there).collect())
     }
 
     /// Reads both maps again, and repairs what is not as it should be; gives the number of such entries.

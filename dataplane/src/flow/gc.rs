@@ -17,6 +17,7 @@ use super::monotonic_now;
 use super::task_sockets::TaskSockets;
 use crate::bpf::maps::{is_missing, walk};
 use crate::bpf::pins::{BpfMapError, Pins};
+use crate::holdings::FlowTable;
 use crate::reconciler::Applied;
 
 /// Pause between two passes over the maps.
@@ -31,11 +32,21 @@ const SPARED_FOR: u64 = 60 * SECOND;
 /// Entries that are deleted in one go.
 const AT_ONCE: usize = 16_384;
 
+/// How full a map is.
+#[derive(Debug, Clone)]
+struct Fill {
+    table: &'static str,
+    limit: u64,
+    /// Counted in each pass: the kernel does not tell.
+    entries: Arc<AtomicU64>,
+}
+
 /// The thread that ages flows; it ends when this value is dropped.
 #[derive(Debug)]
 pub struct Collector {
     stop: Arc<AtomicBool>,
     collected: Arc<AtomicU64>,
+    fills: Vec<Fill>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -45,6 +56,7 @@ impl Collector {
         let stop = Arc::new(AtomicBool::new(false));
         let collected = Arc::new(AtomicU64::new(0));
         let mut maps = FlowMaps { maps: open(pins)?, tasks: TaskSockets::new(applied) };
+        let fills = maps.maps.iter().map(|map| map.fill.clone()).collect();
         let (stopped, count) = (Arc::clone(&stop), Arc::clone(&collected));
         let thread = thread::Builder::new().name("flow-gc".to_owned()).spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
@@ -57,7 +69,17 @@ impl Collector {
                 thread::park_timeout(PAUSE);
             }
         })?;
-        Ok(Self { stop, collected, thread: Some(thread) })
+        Ok(Self { stop, collected, fills, thread: Some(thread) })
+    }
+
+    /// How full the maps were in the last pass.
+    pub fn tables(&self) -> Vec<FlowTable> {
+        let read = |fill: &Fill| FlowTable {
+            name: fill.table,
+            entries: fill.entries.load(Ordering::Relaxed),
+            limit: fill.limit,
+        };
+        self.fills.iter().map(read).collect()
     }
 
     /// Entries deleted so far.
@@ -116,6 +138,7 @@ impl FlowMaps {
 struct FlowMap {
     name: &'static str,
     map: HashMap<MapData, FlowKey, Flow>,
+    fill: Fill,
     /// Number of entries from which on closed flows have to go.
     half: usize,
     /// Whether there were more in the last pass.
@@ -134,18 +157,24 @@ fn is_doubtful(key: &FlowKey, flow: &Flow) -> bool {
 
 impl FlowMap {
     fn open(pins: &Pins, name: &'static str) -> Result<Self, BpfMapError> {
+        let limit = pins.entries(name);
         // The others make room by themselves.
-        let room = pins.entries(name).filter(|_| name == map::FLOWS);
+        let room = limit.filter(|_| name == map::FLOWS);
         let half = room.map_or(usize::MAX, |entries| entries as usize / 2);
+        let fill = Fill {
+            table: FlowTable::name_of(name),
+            limit: limit.unwrap_or_default().into(),
+            entries: Arc::default(),
+        };
         let spared = Remembered::new();
-        Ok(Self { name, map: pins.hash(name)?, half, crowded: false, tasks_known: false, spared })
+        Ok(Self { name, map: pins.hash(name)?, fill, half, crowded: false, tasks_known: false, spared })
     }
 
     /// Finds entries and deletes them, a bounded number at a time.
     fn delete_idle(&mut self, now: u64, tasks: &mut TaskSockets) -> Result<u64, BpfMapError> {
         let mut total = 0;
         loop {
-            let (mut seen, mut found) = (0, Vec::new());
+            let (mut seen, mut found, before) = (0, Vec::new(), total);
             walk(&self.map, |key, flow| {
                 seen += 1;
                 if self.is_idle(&key, &flow, now) && !self.spared.contains_key(&key) {
@@ -172,6 +201,8 @@ impl FlowMap {
             }
             if found.len() < AT_ONCE {
                 self.crowded = seen > self.half;
+                let left = (seen as u64).saturating_sub(total - before);
+                self.fill.entries.store(left, Ordering::Relaxed);
                 return Ok(total);
             }
         }

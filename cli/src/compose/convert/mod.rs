@@ -9,13 +9,11 @@ mod service;
 use mesh_api::engine::Map;
 use mesh_api::engine::content::ContentSpec;
 use mesh_api::engine::network::NetworkCreate;
+pub use mesh_api::engine::service::NAMESPACE_LABEL;
 use mesh_api::engine::service::ServiceSpec;
 
 use super::model::Project;
 use super::{ComposeError, Surroundings};
-
-/// The label by which everything of a stack is known.
-pub const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
 
 /// The label with the image of a service as its file names it.
 pub const IMAGE_LABEL: &str = "com.docker.stack.image";

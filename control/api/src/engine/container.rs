@@ -1,8 +1,12 @@
 //! Containers, which are the tasks of a node, and commands in them.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::Map;
+use super::container_spec::Healthcheck;
+use super::container_state::{HostConfig, MountPoint, NetworkSettings};
 use crate::blank;
 
 /// A container in a list.
@@ -30,10 +34,12 @@ pub struct ContainerSummary {
     pub state: String,
     /// The state in words, such as `Up 5 minutes`.
     pub status: String,
-    /// How it is connected.
+    /// How it is connected,
     pub host_config: NetworkMode,
+    /// and to what.
+    pub network_settings: NetworkSettings,
     /// Mounts.
-    pub mounts: Vec<serde_json::Value>,
+    pub mounts: Vec<MountPoint>,
 }
 
 /// A port of a container.
@@ -75,16 +81,22 @@ pub struct Container {
     pub args: Vec<String>,
     /// How it is.
     pub state: ContainerState,
-    /// Image reference.
+    /// The image's id; of a built-in one, its reference.
     pub image: String,
     /// Name, with a slash in front.
     pub name: String,
+    /// How often it was started again: never, since another takes its place.
+    pub restart_count: i64,
+    /// `linux`
+    pub platform: String,
     /// What it was started with.
     pub config: ContainerConfig,
-    /// How it is connected.
-    pub host_config: NetworkMode,
+    /// What it may use of the node.
+    pub host_config: HostConfig,
     /// Mounts.
-    pub mounts: Vec<serde_json::Value>,
+    pub mounts: Vec<MountPoint>,
+    /// Its networks and ports.
+    pub network_settings: NetworkSettings,
 }
 
 /// How a container is.
@@ -95,10 +107,20 @@ pub struct ContainerState {
     pub status: String,
     /// Whether it runs.
     pub running: bool,
+    /// Never.
+    pub paused: bool,
+    /// Never.
+    pub restarting: bool,
+    /// Never.
+    pub dead: bool,
     /// Its first process on the node; 0 when it does not run.
     pub pid: i64,
     /// How it ended.
     pub exit_code: i64,
+    /// RFC 3339, of the year 1 before it was started.
+    pub started_at: String,
+    /// Likewise, before it ended.
+    pub finished_at: String,
     /// What its probe says, if it has one.
     #[serde(skip_serializing_if = "blank")]
     pub health: Option<ContainerHealth>,
@@ -124,21 +146,39 @@ pub struct ContainerConfig {
     pub hostname: String,
     /// User.
     pub user: String,
+    /// Ports that its program listens on, `80/tcp`.
+    pub exposed_ports: BTreeMap<String, Empty>,
     /// Whether it has a terminal.
     pub tty: bool,
+    /// Whether its standard input stays open.
+    pub open_stdin: bool,
     /// Environment.
     pub env: Vec<String>,
     /// Arguments.
     pub cmd: Vec<String>,
+    /// How it is probed by a command.
+    #[serde(skip_serializing_if = "blank")]
+    pub healthcheck: Option<Healthcheck>,
     /// Image reference.
     pub image: String,
+    /// Places that are volumes by its image.
+    pub volumes: BTreeMap<String, Empty>,
     /// Working directory.
     pub working_dir: String,
     /// Program.
     pub entrypoint: Vec<String>,
     /// Labels.
     pub labels: Map,
+    /// Signal that asks it to stop, by name; empty: `SIGTERM`.
+    #[serde(skip_serializing_if = "blank")]
+    pub stop_signal: String,
+    /// Seconds from that signal to `SIGKILL`.
+    pub stop_timeout: i64,
 }
+
+/// `{}`: what Docker has at each key of a set.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Empty {}
 
 /// Answer of `POST /containers/create`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use regex_lite::Regex;
 use serde_json::Value;
 
 /// What a list is narrowed to: values by filter, any of which may match.
@@ -102,9 +103,20 @@ impl Filters {
         self.get(name).is_none_or(|values| values.iter().any(test))
     }
 
+    /// Whether the filter is not set, or one of its values is this text or, as a regular expression, found in it.
+    pub fn matches(&self, name: &str, text: &str) -> bool {
+        self.any(name, |wanted| wanted == text || Regex::new(wanted).is_ok_and(|wanted| wanted.is_match(text)))
+    }
+
     /// Whether all values of a label filter (`KEY` or `KEY=VALUE`) hold of these labels.
     pub fn labels(&self, name: &str, labels: &super::Map) -> bool {
         self.get(name).is_none_or(|values| values.iter().all(|wanted| label_matches(wanted, labels)))
+    }
+
+    /// Whether a prune by `label` and `label!` takes what has these labels.
+    pub fn prunes(&self, labels: &super::Map) -> bool {
+        let kept = self.get("label!").into_iter().flatten().any(|unwanted| label_matches(unwanted, labels));
+        self.labels("label", labels) && !kept
     }
 
     /// Whether nothing is filtered.
@@ -168,6 +180,30 @@ mod tests {
         }
         let filters = Filters::parse(r#"{"bad":["x"]}"#).unwrap();
         assert_eq!(filters.check(&["name"]).unwrap_err().to_string(), "Invalid filter 'bad'");
+    }
+
+    #[test]
+    fn names_match_as_dockers() {
+        let found = |wanted: &str| {
+            let mut filters = Filters::default();
+            filters.add("name", wanted);
+            filters.matches("name", "/web.1")
+        };
+        for wanted in ["/web.1", "web", "^/web", "1$", "db|web", "/w.*1"] {
+            assert!(found(wanted), "{wanted}");
+        }
+        for wanted in ["^web", "db", "("] {
+            assert!(!found(wanted), "{wanted}");
+        }
+        assert!(Filters::default().matches("name", ""));
+    }
+
+    #[test]
+    fn a_prune_keeps_what_has_a_label_or_lacks_it() {
+        let labels = super::super::Map::from([("a".to_owned(), "1".to_owned())]);
+        let prunes = |text: &str| Filters::parse(text).unwrap().prunes(&labels);
+        assert!(prunes("{}") && prunes(r#"{"label":["a"]}"#) && prunes(r#"{"label!":["b"]}"#));
+        assert!(!prunes(r#"{"label!":["a=1"]}"#) && !prunes(r#"{"label":["b"]}"#));
     }
 
     #[test]

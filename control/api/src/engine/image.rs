@@ -65,6 +65,24 @@ pub struct ImageInspect {
     pub metadata: BTreeMap<String, Value>,
 }
 
+/// A step that made an image, in the answer to `GET /images/{name}/history`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct HistoryStep {
+    /// The image's id at the last step; else `<missing>`.
+    pub id: String,
+    /// When, in seconds since 1970.
+    pub created: i64,
+    /// The instruction.
+    pub created_by: String,
+    /// References of the image at the last step.
+    pub tags: Vec<String>,
+    /// Bytes that it added.
+    pub size: u64,
+    /// Words about it.
+    pub comment: String,
+}
+
 /// The layers of an image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

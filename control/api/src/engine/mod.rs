@@ -4,6 +4,7 @@
 pub mod archive;
 pub mod container;
 pub mod container_spec;
+pub mod container_state;
 pub mod content;
 pub mod event;
 pub mod filter;

@@ -123,6 +123,14 @@ pub struct IpamConfig {
     pub auxiliary_addresses: Map,
 }
 
+/// Answer of `POST /networks/prune`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NetworksPruned {
+    /// Names.
+    pub networks_deleted: Vec<String>,
+}
+
 /// Answer to a creation.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

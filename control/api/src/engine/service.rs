@@ -9,6 +9,9 @@ use super::generic::GenericResource;
 use super::{Map, Version};
 use crate::blank;
 
+/// Label of all that belongs to a stack, with the stack's name.
+pub const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
+
 /// A service as the API shows it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::stream::BoxStream;
-use mesh_api::mesh::{Counters, Flow, Vip};
+use mesh_api::mesh::{Counters, Flow, NameQuestion, Vip};
 use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::Health;
 use mesh_dns::question::{Explanation, Question};
 use mesh_manager::convergence::ConvergenceStatus;
 use mesh_manager::forward::LeaderClient;
 use mesh_manager::node_clients::NodeClients;
+use mesh_metrics::Figures;
 use mesh_raft::{Committed, ForcedCluster, StoreAccess};
 use mesh_rpc::proto::AttachRequest;
 use mesh_runtime::Runtime;
@@ -100,6 +101,12 @@ pub trait Backend: Send + Sync + 'static {
 
     /// The counters of this node's dataplane and DNS server.
     async fn counters(&self) -> Result<Counters, ApiError>;
+
+    /// What this node measures, but for what its store tells.
+    async fn figures(&self) -> Figures;
+
+    /// What this node's DNS server is asked from now on.
+    async fn follow_questions(&self) -> Result<BoxStream<'static, NameQuestion>, ApiError>;
 
     /// Asks this node's DNS server.
     async fn ask_name(&self, question: &Question) -> Result<Explanation, ApiError>;

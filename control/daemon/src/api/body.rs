@@ -121,7 +121,13 @@ async fn skip(mut body: Body) {
 mod tests {
     use std::convert::Infallible;
 
+    use axum::Router;
+    use axum::http::StatusCode;
+    use axum::middleware::from_fn_with_state;
+    use axum::routing::post;
     use futures_util::{StreamExt, stream};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::{UnixListener, UnixStream};
     use tokio::time::Instant;
 
     use super::*;
@@ -150,5 +156,25 @@ mod tests {
             assert!(asked.elapsed() <= READ_TIMEOUT + Duration::from_secs(1), "{:?}", asked.elapsed());
         }
         assert_eq!(places.available_permits(), LARGE_AT_ONCE);
+    }
+
+    #[tokio::test]
+    async fn a_refusal_arrives_though_nobody_wanted_the_body() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("api.sock");
+        let reading = from_fn_with_state(LargeBodies::default(), read_body);
+        let router = Router::new().route("/", post(async || StatusCode::FORBIDDEN)).layer(reading);
+        tokio::spawn(mesh_http::serve(UnixListener::bind(&path).unwrap(), 1, router, std::future::pending()));
+        for size in [1 << 20, 20 << 20] {
+            let mut client = UnixStream::connect(&path).await.unwrap();
+            let head =
+                format!("POST / HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: {size}\r\n\r\n");
+            client.write_all(head.as_bytes()).await.unwrap();
+            client.write_all(&vec![b'x'; size]).await.expect("all of it is taken");
+            let mut answer = String::new();
+            client.read_to_string(&mut answer).await.unwrap();
+            let status = if size > 2 << 20 { "413" } else { "403" };
+            assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{answer}");
+        }
     }
 }

@@ -6,12 +6,14 @@ mod beside_others;
 pub mod dns;
 pub mod exec;
 pub mod exec_sessions;
+mod filter;
 pub mod logs;
 pub mod remote;
 pub mod service_logs;
 mod show;
 pub mod stats;
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -22,18 +24,19 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, post};
-use mesh_api::engine::container::{Container, ContainerWait};
+use mesh_api::engine::container::{Container, ContainerSummary, ContainerWait};
 use mesh_core::id::TaskId;
-use mesh_core::image::is_meant;
 use mesh_core::object::Health;
+use mesh_core::spec::MountSource;
 use mesh_core::store::{ObjectKind, pick_one};
 use mesh_runtime::Runtime;
 use mesh_runtime::task::{ExistingTask, RunState, RuntimeEvent, signal_number};
 use nix::sys::signal::Signal;
+use serde_json::{Value, json};
 
+use self::filter::Wanted;
 use super::Api;
 use super::answer;
-use super::convert::event::health_word;
 use super::error::ApiError;
 use super::extract::{Params, Path};
 
@@ -59,8 +62,6 @@ pub fn routes() -> Router<Api> {
         .route("/exec/{id}/json", get(exec::inspect))
 }
 
-const FILTERS: [&str; 7] = ["id", "name", "label", "status", "is-task", "ancestor", "health"];
-
 /// What the probes of this node's tasks say.
 struct HealthOfTasks(BTreeMap<TaskId, Health>);
 
@@ -74,46 +75,42 @@ fn health(api: &Api) -> HealthOfTasks {
     HealthOfTasks(api.backend.health().borrow().clone())
 }
 
-/// `GET /containers/json`
+/// `GET /containers/json`: the newest first.
 async fn list(State(api): State<Api>, uri: Uri, params: Params) -> Result<Response, ApiError> {
-    if let Some(engine) = api.backend.engine()
-        && let Some(listed) = beside_others::list(&api, &engine, &uri, params.switch("all")).await
-    {
-        return listed;
-    }
-    let filters = params.filters(&FILTERS)?;
-    let found = match api.backend.runtime() {
-        Ok(runtime) => runtime.list().await,
-        // A node that is in no cluster has none.
-        Err(_) => Vec::new(),
-    };
-    let named = filters.get("status").is_some();
-    let all = params.switch("all") || named;
+    let tasks = all(&api).await;
+    let wanted = Wanted::read(&api, &params, &tasks).await?;
     let health = health(&api);
-    let is_asked_for = |task: &&ExistingTask| {
-        let word = health_word(health.of(task));
-        (all || is_running(task)) && filters.any("health", |wanted| wanted == word)
-    };
-    let mut containers: Vec<_> =
-        found.iter().filter(is_asked_for).map(|task| show::summary(task, health.of(task))).collect();
-    containers.retain(|container| {
-        filters.any("id", |id| container.id.starts_with(id.as_str()))
-            && filters.any("name", |name| container.names.iter().any(|own| own.contains(name.as_str())))
-            && filters.any("status", |status| *status == container.state)
-            && filters.allows("is-task", true)
-            && filters.any("ancestor", |image| is_meant(&container.image, image))
-            && filters.labels("label", &container.labels)
-    });
-    containers.sort_by_key(|container| std::cmp::Reverse(container.created));
-    let limit =
-        params.number("limit")?.and_then(|limit| usize::try_from(limit).ok()).filter(|limit| *limit > 0);
-    answer::list(containers.into_iter().take(limit.unwrap_or(usize::MAX)))
+    let own = tasks.iter().filter(|task| wanted.has(task, health.of(task)));
+    let mut found: Vec<Value> = own.map(|task| json!(show::summary(task, health.of(task)))).collect();
+    if let Some(engine) = api.backend.engine().filter(|_| wanted.has_others()) {
+        found.extend(beside_others::list(&engine, &uri, &wanted).await?);
+    }
+    found.sort_by_key(|container| Reverse(container["Created"].as_i64()));
+    answer::list(found.into_iter().take(wanted.limit))
+}
+
+/// The tasks of this node; one that is in no cluster has none.
+pub async fn all(api: &Api) -> Vec<ExistingTask> {
+    match api.backend.runtime() {
+        Ok(runtime) => runtime.list().await,
+        Err(_) => Vec::new(),
+    }
+}
+
+/// Tasks of this node as containers in a list.
+pub fn summaries(api: &Api, tasks: &[ExistingTask]) -> Vec<ContainerSummary> {
+    let health = health(api);
+    tasks.iter().map(|task| show::summary(task, health.of(task))).collect()
 }
 
 /// `GET /containers/ID/json`
 async fn inspect(State(api): State<Api>, Path(id): Path) -> Result<axum::Json<Container>, ApiError> {
     let (_, found) = find(&api, &id).await?;
-    Ok(axum::Json(show::container(&found, health(&api).of(&found))))
+    let has_volumes = found.launch.options.mounts.iter().any(|it| matches!(it.source, MountSource::Volume { .. }));
+    let volumes = if has_volumes { api.backend.volumes().list().await } else { Ok(Vec::new()) };
+    // An engine that is away does not say where they are.
+    let volumes = volumes.unwrap_or_default();
+    Ok(axum::Json(show::container(&found, health(&api).of(&found), &volumes)))
 }
 
 /// `POST /containers/ID/stop` and `restart`: the task ends as its spec says, and its service replaces it.
@@ -194,14 +191,18 @@ fn runtime(api: &Api, reference: &str) -> Result<Arc<dyn Runtime>, ApiError> {
     api.backend.runtime().map_err(|_| ApiError::NoContainer { reference: reference.to_owned() })
 }
 
-/// By the name, by the id of the container or task, or by the beginning of either where no other task has it.
 async fn find_in(runtime: &dyn Runtime, reference: &str) -> Result<ExistingTask, ApiError> {
+    pick(runtime.list().await, reference)
+}
+
+/// By the name, by the id of the container or task, or by the beginning of either where no other task has it.
+fn pick(tasks: Vec<ExistingTask>, reference: &str) -> Result<ExistingTask, ApiError> {
     let name = reference.trim_start_matches('/');
     let has_id = |task: &ExistingTask, test: &dyn Fn(&str) -> bool| {
         test(&task.prepared.container_id) || test(&task.launch.id.to_string())
     };
     let is_called = |task: &ExistingTask| task.launch.name == name || has_id(task, &|id| id == name);
-    let (called, others): (Vec<_>, Vec<_>) = runtime.list().await.into_iter().partition(is_called);
+    let (called, others): (Vec<_>, Vec<_>) = tasks.into_iter().partition(is_called);
     let begins = |task: &ExistingTask| !name.is_empty() && has_id(task, &|id| id.starts_with(name));
     let begin = || others.into_iter().filter(begins);
     let found = pick_one(ObjectKind::Container, name, called, begin, |task| task.launch.name.clone());

@@ -1,13 +1,14 @@
 //! The real daemon and its raft, as the API's [`Backend`] and [`ReplicatedStore`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
-use mesh_api::mesh::{Counters, Flow, Vip};
+use mesh_api::mesh::{Counters, Flow, NameQuestion, Vip};
 use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::Health;
 use mesh_dns::question::{Explanation, Question};
@@ -15,6 +16,7 @@ use mesh_dns::stats::Stats;
 use mesh_manager::convergence::ConvergenceStatus;
 use mesh_manager::forward::LeaderClient;
 use mesh_manager::node_clients::NodeClients;
+use mesh_metrics::Figures;
 use mesh_raft::{ForcedCluster, Raft, RaftRole};
 use mesh_rpc::proto::AttachRequest;
 use mesh_runtime::Runtime;
@@ -23,11 +25,12 @@ use mesh_runtime::volume::Volumes;
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 use tokio_stream::wrappers::{BroadcastStream, WatchStream};
+use tokio_util::sync::CancellationToken;
 
 use super::backend::{Backend, Peers, ReplicatedStore, StoreEvent};
 use super::engine::{Engine, SharedNetwork};
 use super::error::ApiError;
-use super::serve_backend;
+use super::{metrics, question_watch, serve_backend};
 use super::view::{self, LatestNames, Names};
 use crate::daemon::{Daemon, InitRequest, JoinRequest, JoinTokens, NodeInfo};
 use crate::error::DaemonError;
@@ -40,6 +43,15 @@ pub async fn serve(
 ) {
     let remote = daemon.remote_api().clone();
     serve_backend(Arc::new(daemon), remote, listener, shutdown).await;
+}
+
+/// Serves the metrics of `daemon` to whoever reaches `addr`, until `stop`.
+pub async fn serve_metrics(daemon: Daemon, addr: SocketAddr, stop: CancellationToken) {
+    let scrape = move || {
+        let daemon = daemon.clone();
+        async move { metrics::text(&daemon).await }
+    };
+    mesh_metrics::serve(addr, scrape, stop).await;
 }
 
 #[async_trait]
@@ -150,6 +162,14 @@ impl Backend for Daemon {
         let names = async { self.dns_server().await.ok()?.stats().await.ok() }.await;
         let dns = names.iter().flat_map(Stats::by_name).map(|(name, count)| (name.to_owned(), count));
         Ok(Counters { dns: dns.collect(), ..view::counters(seen) })
+    }
+
+    async fn figures(&self) -> Figures {
+        Daemon::figures(self).await
+    }
+
+    async fn follow_questions(&self) -> Result<BoxStream<'static, NameQuestion>, ApiError> {
+        question_watch::follow(self).await
     }
 
     async fn ask_name(&self, question: &Question) -> Result<Explanation, ApiError> {

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::Api;
 use super::error::ApiError;
-use super::{images, volumes};
+use super::{containers, images, volumes};
 
 /// `GET /plugins`: there are none.
 pub async fn plugins() -> Answer<Vec<Value>> {
@@ -16,18 +16,15 @@ pub async fn plugins() -> Answer<Vec<Value>> {
 
 /// `GET /system/df`
 pub async fn of_node(State(api): State<Api>) -> Result<Answer<Value>, ApiError> {
-    let tasks = match api.backend.runtime() {
-        Ok(runtime) => runtime.list().await,
-        // A node that is in no cluster has none.
-        Err(_) => Vec::new(),
-    };
-    let mut images = images::all(&api).await?;
+    let tasks = containers::all(&api).await;
+    let containers = containers::summaries(&api, &tasks);
+    let (mut images, layers_size) = images::measured(&api).await?;
     for image in &mut images {
         let is_used = |used: &str| {
             mesh_core::image::is_meant(used, &image.id) || image.repo_tags.iter().any(|tag| tag == used)
         };
         let users = tasks.iter().filter(|task| is_used(&task.launch.image)).count();
-        (image.shared_size, image.containers) = (0, i64::try_from(users).unwrap_or(i64::MAX));
+        image.containers = i64::try_from(users).unwrap_or(i64::MAX);
     }
     let volumes = api.backend.volumes().list().await?;
     let measured = tokio::task::spawn_blocking(move || {
@@ -42,9 +39,9 @@ pub async fn of_node(State(api): State<Api>) -> Result<Answer<Value>, ApiError> 
     let volumes =
         measured.await.map_err(|error| ApiError::Cluster { message: error.to_string(), retry: true })?;
     Ok(Answer(json!({
-        "LayersSize": images.iter().map(|image| image.size).sum::<u64>(),
+        "LayersSize": layers_size,
         "Images": images,
-        "Containers": [],
+        "Containers": containers,
         "Volumes": volumes,
         "BuildCache": [],
     })))

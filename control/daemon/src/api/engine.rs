@@ -5,6 +5,7 @@
 
 mod attachments;
 mod connection;
+mod networks;
 
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -39,6 +40,9 @@ pub async fn pass_to_engine(State(api): State<Api>, request: Request, next: Next
         (_, "/_ping") => Ok(engine.mark(next.run(request).await).await),
         (Method::POST, "/containers/create") => create(&api, &engine, request).await,
         (Method::POST, "/containers/prune") => prune(&api, &engine, request).await,
+        (_, path) if is_under(path, "/networks") => networks::answer(&api, &engine, request, next).await,
+        // It knows nothing of services.
+        (Method::POST, "/images/prune") => return next.run(request).await,
         // Its own import understands fewer instructions.
         (Method::POST, "/images/create") if Params::of(request.uri()).text("fromSrc") == "-" => {
             return next.run(request).await;

@@ -51,10 +51,10 @@ pub async fn events(State(api): State<Api>, params: Params) -> Result<Response, 
     let (lines, reader) = mpsc::channel(WAITING);
     let audience = Audience { filters, since, until, lines };
     // Whoever has the answer's head misses nothing from then on: each of them listens before it looks.
-    let replicated = api.backend.manager();
+    let (replicated, mut past) = (api.backend.manager(), Vec::new());
     let mut tellers: Vec<BoxFuture<'static, Result<(), Over>>> = Vec::new();
     if let Ok(replicated) = &replicated {
-        tellers.push(tell_of_cluster(replicated, audience.clone()).boxed());
+        tellers.push(tell_of_cluster(replicated, audience.clone(), &mut past).boxed());
     }
     let runtime = api.backend.runtime().ok();
     // It knows nothing of tasks.
@@ -68,16 +68,25 @@ pub async fn events(State(api): State<Api>, params: Params) -> Result<Response, 
         tellers.push(EngineTeller::open(engine, own, audience.clone()).await.run().boxed());
     }
     if let Some(runtime) = &runtime {
-        tellers.push(containers::tell(runtime, api.backend.health(), audience.clone()).boxed());
+        tellers.push(containers::tell(runtime, api.backend.health(), audience.clone(), &mut past).boxed());
     }
+    past.sort_by_key(|news| news.event.time_nano);
     if let (true, Err(error)) = (tellers.is_empty(), replicated) {
         return Err(error.into());
     }
     let mut closing = api.closing.clone();
+    let teller = audience.clone();
+    let telling = async move {
+        // What is past is told whole and in order, however slow the reader; then each tells what comes.
+        for news in past {
+            teller.tell(&news).await?;
+        }
+        try_join_all(tellers).await
+    };
     tokio::spawn(async move {
         tokio::select! {
             // The reader went away, or one of those who tell; nothing is left to do.
-            _ = try_join_all(tellers) => {}
+            _ = telling => {}
             () = audience.lines.closed() => {}
             // A closed channel means that the server is gone, which is the same.
             _ = closing.wait_for(|closing| *closing) => {}
@@ -124,10 +133,11 @@ struct Sources {
     replicated: Arc<dyn ReplicatedStore>,
 }
 
-/// Tells what happens in the cluster from when it is called.
+/// Tells what happens in the cluster from when it is called. What the store knows of the past is put into `past`.
 fn tell_of_cluster(
     replicated: &Arc<dyn ReplicatedStore>,
     audience: Audience,
+    past: &mut Vec<News>,
 ) -> impl Future<Output = Result<(), Over>> + Send + use<> {
     // News is asked for first, the store looked at second.
     let news = Sources {
@@ -136,6 +146,7 @@ fn tell_of_cluster(
         replicated: Arc::clone(replicated),
     };
     let mut teller = ClusterTeller { audience, store: replicated.store(), peers: replicated.peers() };
+    past.extend(teller.audience.since.into_iter().flat_map(|since| event::of_past(&teller.store, since)));
     async move { teller.run(news).await }
 }
 
@@ -151,12 +162,6 @@ struct ClusterTeller {
 impl ClusterTeller {
     async fn run(&mut self, news: Sources) -> Result<(), Over> {
         let Sources { mut store_events, mut peers, replicated } = news;
-        if let Some(since) = self.audience.since {
-            for news in event::of_past(&self.store, since) {
-                self.audience.tell(&news).await?;
-            }
-        }
-        // What is past is told whole, however slow the reader; the time is up for what comes after.
         let mut end = pin!(sleep_until(self.audience.until));
         loop {
             tokio::select! {

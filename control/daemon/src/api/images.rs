@@ -2,7 +2,8 @@
 //! of another node lacks, the leader asks for here.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use axum::Json as Answer;
 use axum::body::Body;
@@ -10,7 +11,10 @@ use axum::extract::{Query, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use mesh_api::engine::filter::Filters;
-use mesh_api::engine::image::{ImageInspect, ImageRemoval, ImageSummary, ImagesPruned, Progress, RootFs};
+use mesh_api::engine::image::{
+    HistoryStep, ImageInspect, ImageRemoval, ImageSummary, ImagesPruned, Progress, RootFs,
+};
+use mesh_core::time::Timestamp;
 use mesh_runtime::images::{Details, Digest, Import, Removal, Removed, Summary};
 use serde_json::Value;
 
@@ -18,10 +22,15 @@ use super::Api;
 use super::body::drop_rest;
 use super::error::ApiError;
 use super::extract::{Params, Path};
+use super::prune::{ServiceNeeds, Wanted};
 use super::registries;
 use super::transfer::download;
 
 const FILTERS: [&str; 3] = ["reference", "dangling", "label"];
+
+/// What is said of the rest of Docker's API for images.
+pub const NEEDS_ENGINE: &str =
+    "this needs a Docker Engine, which this node does not use: ask Docker itself, or a node with it";
 
 /// `GET /images/json`
 pub async fn list(State(api): State<Api>, params: Params) -> Result<Answer<Vec<ImageSummary>>, ApiError> {
@@ -33,8 +42,23 @@ pub async fn list(State(api): State<Api>, params: Params) -> Result<Answer<Vec<I
 }
 
 /// All images of this node.
-pub async fn all(api: &Api) -> Result<Vec<ImageSummary>, ApiError> {
+async fn all(api: &Api) -> Result<Vec<ImageSummary>, ApiError> {
     Ok(api.backend.images().list().await?.into_iter().map(show).collect())
+}
+
+/// The same with the bytes of each that others have, too, and the bytes of all together.
+pub async fn measured(api: &Api) -> Result<(Vec<ImageSummary>, u64), ApiError> {
+    let images = api.backend.images().list().await?;
+    let mut layers: BTreeMap<Digest, (u64, usize)> = BTreeMap::new();
+    for (layer, size) in images.iter().flat_map(|image| &image.layers) {
+        layers.entry(*layer).or_insert((*size, 0)).1 += 1;
+    }
+    let shown = images.into_iter().map(|image| {
+        let shared = image.layers.iter().filter(|(layer, _)| layers.get(layer).is_some_and(|it| it.1 > 1));
+        let shared: u64 = shared.map(|(_, size)| size).sum();
+        ImageSummary { shared_size: i64::try_from(shared).unwrap_or(i64::MAX), ..show(image) }
+    });
+    Ok((shown.collect(), layers.values().map(|(size, _)| size).sum()))
 }
 
 fn matches(image: &ImageSummary, filters: &Filters) -> bool {
@@ -64,12 +88,19 @@ fn glob(pattern: &[u8], text: &[u8]) -> bool {
     }
 }
 
+/// When an image was made, since 1970.
+fn created(image: &Summary) -> Duration {
+    let time = image.created.parse().map_or(0, jiff::Timestamp::as_second);
+    Duration::from_secs(time.try_into().unwrap_or(0))
+}
+
 fn show(image: Summary) -> ImageSummary {
+    let created = created(&image);
     ImageSummary {
         id: image.id.to_string(),
         repo_tags: image.references,
         repo_digests: image.digests,
-        created: image.created.parse().map_or(0, jiff::Timestamp::as_second),
+        created: i64::try_from(created.as_secs()).unwrap_or(i64::MAX),
         size: image.size,
         shared_size: -1,
         labels: image.labels,
@@ -78,16 +109,42 @@ fn show(image: Summary) -> ImageSummary {
     }
 }
 
-/// `GET /images/NAME/json` and `GET /images/NAME/get`; a name may have slashes.
+/// `GET /images/NAME/json`, `history` and `get`; a name may have slashes.
 pub async fn read(State(api): State<Api>, Path(path): Path) -> Result<Response, ApiError> {
     match path.rsplit_once('/') {
         Some((name, "json")) => {
             let image = api.backend.images().inspect(name).await?;
             Ok(Answer(describe(image)).into_response())
         }
+        Some((name, "history")) => {
+            let image = api.backend.images().inspect(name).await?;
+            Ok(Answer(history(&image)).into_response())
+        }
         Some((name, "get")) => archive(&api, BTreeSet::new(), vec![name.to_owned()]).await,
-        _ => Err(ApiError::NotImplemented { what: format!("GET /images/{path}") }),
+        _ => Err(ApiError::NoEngine { reason: NEEDS_ENGINE }),
     }
+}
+
+/// The steps that made an image, the last first.
+fn history(Details { summary, document }: &Details) -> Vec<HistoryStep> {
+    let mut sizes = summary.layers.iter().map(|(_, size)| *size);
+    let steps = document["history"].as_array().into_iter().flatten().map(|step| {
+        let text = |field: &str| step[field].as_str().unwrap_or_default().to_owned();
+        HistoryStep {
+            id: "<missing>".to_owned(),
+            created: text("created").parse().map_or(0, jiff::Timestamp::as_second),
+            created_by: text("created_by"),
+            tags: Vec::new(),
+            size: if step["empty_layer"] == true { 0 } else { sizes.next().unwrap_or(0) },
+            comment: text("comment"),
+        }
+    });
+    let mut steps: Vec<_> = steps.collect();
+    steps.reverse();
+    if let Some(last) = steps.first_mut() {
+        (last.id, last.tags) = (summary.id.to_string(), summary.references.clone());
+    }
+    steps
 }
 
 fn describe(Details { summary, mut document }: Details) -> ImageInspect {
@@ -175,7 +232,7 @@ pub async fn create(
 /// `POST /images/NAME/tag?repo=&tag=`
 pub async fn tag(State(api): State<Api>, Path(path): Path, params: Params) -> Result<StatusCode, ApiError> {
     let Some((name, "tag")) = path.rsplit_once('/') else {
-        return Err(ApiError::NotImplemented { what: format!("POST /images/{path}") });
+        return Err(ApiError::NoEngine { reason: NEEDS_ENGINE });
     };
     let reference = match (params.text("repo"), params.text("tag")) {
         (name, "") => name.to_owned(),
@@ -197,9 +254,14 @@ pub async fn remove(
 
 /// `POST /images/prune`
 pub async fn prune(State(api): State<Api>, params: Params) -> Result<Answer<ImagesPruned>, ApiError> {
-    let filters = params.filters(&["dangling"])?;
-    let all = !filters.allows("dangling", true);
-    let removed = api.backend.images().prune(all).await?;
+    let wanted = Wanted::read(&params, &["dangling"])?;
+    let all = !wanted.filters.allows("dangling", true);
+    let (images, needs) = (api.backend.images(), ServiceNeeds::read(&api).await?);
+    let is_kept = |image: &Summary| {
+        needs.has_image(image) || !wanted.takes(&image.labels, Timestamp::ZERO + created(image))
+    };
+    let kept = images.list().await?.into_iter().filter(is_kept).map(|image| image.id);
+    let removed = images.prune(all, kept.collect()).await?;
     let space_reclaimed = removed.reclaimed;
     let images_deleted = Some(removals(removed)).filter(|removals| !removals.is_empty());
     Ok(Answer(ImagesPruned { images_deleted, space_reclaimed }))

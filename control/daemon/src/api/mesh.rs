@@ -10,9 +10,11 @@ use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
+use futures_util::stream::BoxStream;
 use mesh_api::mesh::{Convergence, Counters, Digest, Vip};
 use mesh_core::id::NodeId;
 use mesh_core::store::Store;
+use serde::Serialize;
 
 use super::Api;
 use super::error::ApiError;
@@ -29,14 +31,23 @@ pub async fn flows(State(api): State<Api>, params: Params) -> Result<Response, A
         let lines: Vec<Bytes> = api.backend.flows().await?.iter().map(line).collect();
         return Ok(json_lines(Body::from(lines.concat())));
     }
-    let flows = api.backend.follow_flows().await?;
+    Ok(endless(&api, api.backend.follow_flows().await?))
+}
+
+/// `GET /mesh/v1/dns/questions`: what the node's DNS server is asked from now on, without end
+pub async fn questions(State(api): State<Api>) -> Result<Response, ApiError> {
+    Ok(endless(&api, api.backend.follow_questions().await?))
+}
+
+/// Each value as a line, until the server closes.
+fn endless<T: Serialize + 'static>(api: &Api, values: BoxStream<'static, T>) -> Response {
     let mut closing = api.closing.clone();
     let closed = async move {
         // A closed channel means that the server is gone, which is the same.
         let _ = closing.wait_for(|closing| *closing).await;
     };
-    let lines = flows.take_until(Box::pin(closed)).map(|flow| Ok::<_, Infallible>(line(&flow)));
-    Ok(json_lines(Body::from_stream(lines)))
+    let lines = values.take_until(Box::pin(closed)).map(|value| Ok::<_, Infallible>(line(&value)));
+    json_lines(Body::from_stream(lines))
 }
 
 /// `GET /mesh/v1/counters`
@@ -90,7 +101,7 @@ fn node_name(store: &Store, id: NodeId) -> String {
 }
 
 /// A value as one line.
-pub fn line(value: &impl serde::Serialize) -> Bytes {
+pub fn line(value: &impl Serialize) -> Bytes {
     let mut text = serde_json::to_vec(value).unwrap_or_default();
     text.push(b'\n');
     Bytes::from(text)

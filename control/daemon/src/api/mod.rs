@@ -9,7 +9,6 @@ mod answer;
 pub mod backend;
 mod body;
 mod change;
-mod connections;
 mod containers;
 mod contents;
 mod convert;
@@ -23,11 +22,13 @@ pub mod forward;
 mod image_pin;
 mod images;
 mod mesh;
+mod metrics;
 mod names;
 mod networks;
 mod nodes;
 mod paths;
-mod patient_stream;
+mod prune;
+mod question_watch;
 mod registries;
 mod router;
 mod services;
@@ -52,6 +53,9 @@ use self::backend::Backend;
 use self::containers::exec_sessions::ExecSessions;
 use self::forward::{RemoteApi, RemoteRouters};
 use self::transfer::Uploads;
+
+/// Connections to the API at once.
+const CONNECTIONS: usize = 256;
 
 /// What every handler gets.
 #[derive(Clone)]
@@ -91,6 +95,6 @@ pub async fn serve_backend(
         // Nobody listens any more when every answer is given already.
         let _ = close.send(true);
     };
-    connections::serve(listener, router::service(api), closed).await;
+    mesh_http::serve(listener, CONNECTIONS, router::service(api), closed).await;
     remote.set(None);
 }

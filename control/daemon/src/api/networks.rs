@@ -1,42 +1,86 @@
 //! Networks: list, create, inspect, delete.
 
+use std::collections::BTreeMap;
+
 use axum::Json as Answer;
 use axum::extract::State;
 use axum::http::StatusCode;
+use ipnet::IpNet;
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::network::{Network as WireNetwork, NetworkCreate, NetworkCreated, OVERLAY};
 use mesh_core::command::{Refusal, create_network, remove_network, subnet_warning};
-use mesh_core::id::NodeId;
-use mesh_core::object::{Network, TaskState};
-use mesh_core::store::Store;
+use mesh_core::id::{NetworkId, NodeId};
+use mesh_core::object::{Network, TaskEndpoint, TaskState};
+use mesh_core::store::{LookupError, Store};
 use mesh_rpc::clock::now;
+use mesh_runtime::task::TaskNetwork;
+use serde_json::{Value, json};
 
 use super::Api;
 use super::change::commit;
+use super::containers;
 use super::convert::network;
 use super::error::ApiError;
 use super::extract::{Json, Params, Path};
+use crate::error::DaemonError;
 
 const FILTERS: [&str; 7] = ["id", "name", "label", "driver", "scope", "type", "dangling"];
 
-/// `GET /networks`
+/// `GET /networks`: on a worker those of its tasks.
 pub async fn list(State(api): State<Api>, params: Params) -> Result<Answer<Vec<WireNetwork>>, ApiError> {
-    let replicated = api.backend.manager()?;
     let filters = params.filters(&FILTERS)?;
+    let replicated = match api.backend.manager() {
+        Err(DaemonError::NotManager) => {
+            let joined = joined(&api).await.into_iter().filter(|found| matches(found, &filters, false));
+            return Ok(Answer(joined.map(|it| WireNetwork { containers: BTreeMap::new(), ..it }).collect()));
+        }
+        replicated => replicated?,
+    };
     let store = replicated.read().await?;
-    let wanted = store.networks().filter(|found| matches(found, &filters, &store));
-    Ok(Answer(wanted.map(|found| network::show(found)).collect()))
+    let wanted = store.networks().filter_map(|found| {
+        let is_unused = store.network_services(found.id).next().is_none();
+        Some(network::show(found)).filter(|shown| matches(shown, &filters, is_unused))
+    });
+    Ok(Answer(wanted.collect()))
 }
 
-fn matches(network: &Network, filters: &Filters, store: &Store) -> bool {
-    let unused = || store.network_services(network.id).next().is_none();
-    filters.any("id", |id| network.id.to_string().starts_with(id.as_str()))
-        && filters.any("name", |name| network.spec.name.as_str().contains(name.as_str()))
+fn matches(network: &WireNetwork, filters: &Filters, is_unused: bool) -> bool {
+    filters.any("id", |id| network.id.starts_with(id.as_str()))
+        && filters.matches("name", &network.name)
         && filters.any("driver", |driver| driver == OVERLAY)
         && filters.any("scope", |scope| scope == "swarm")
-        && filters.any("type", |kind| (kind == "builtin") == network.spec.ingress)
-        && filters.allows("dangling", unused())
-        && filters.labels("label", &network.spec.labels)
+        && filters.any("type", |kind| (kind == "builtin") == network.ingress)
+        && filters.allows("dangling", is_unused)
+        && filters.labels("label", &network.labels)
+}
+
+/// The networks that tasks of this node are in, with their containers: all that a worker knows of.
+async fn joined(api: &Api) -> Vec<WireNetwork> {
+    let mut found: BTreeMap<NetworkId, WireNetwork> = BTreeMap::new();
+    for task in containers::all(api).await {
+        for TaskNetwork { endpoint, network } in &task.launch.networks {
+            let shown = found.entry(endpoint.network);
+            let shown = shown.or_insert_with(|| network::show_view(endpoint.network, network));
+            let container = container(&task.launch.name, endpoint, network.subnet);
+            shown.containers.insert(task.prepared.container_id.clone(), container);
+        }
+    }
+    found.into_values().collect()
+}
+
+/// Whether a name or id means a network of the mesh, as far as this node knows.
+pub async fn is_known(api: &Api, reference: &str) -> bool {
+    match api.backend.manager() {
+        Ok(replicated) => !matches!(
+            replicated.store().find_network(reference),
+            Err(LookupError::NotFound { .. })
+        ),
+        Err(_) => joined(api).await.iter().any(|network| is_called(network, reference)),
+    }
+}
+
+fn is_called(network: &WireNetwork, reference: &str) -> bool {
+    network.name == reference || network.id.starts_with(reference)
 }
 
 /// `POST /networks/create`
@@ -61,48 +105,45 @@ pub async fn inspect(
     Path(id): Path,
     params: Params,
 ) -> Result<Answer<WireNetwork>, ApiError> {
-    let store = api.backend.manager()?.read().await?;
+    let missing = || ApiError::NotFound { kind: "network", reference: id.clone() };
     if !matches!(params.text("scope"), "" | "swarm" | "global") {
-        return Err(ApiError::NotFound { kind: "network", reference: id });
+        return Err(missing());
     }
+    let store = match api.backend.manager() {
+        Err(DaemonError::NotManager) => {
+            let found = joined(&api).await.into_iter().find(|network| is_called(network, &id));
+            return found.map(Answer).ok_or_else(missing);
+        }
+        replicated => replicated?.read().await?,
+    };
     let found = store.find_network(&id).map_err(Refusal::from)?;
     let mut shown = network::show(found);
     if let Some(node) = api.backend.info().node {
-        shown.containers = containers(found, node, &store);
+        shown.containers = containers_in(found, node, &store);
     }
     Ok(Answer(shown))
 }
 
-/// Running tasks of this node that are in the network.
-fn containers(
-    network: &Network,
-    node: NodeId,
-    store: &Store,
-) -> std::collections::BTreeMap<String, serde_json::Value> {
+/// Running tasks of this node that are in the network, by their containers' ids.
+fn containers_in(network: &Network, node: NodeId, store: &Store) -> BTreeMap<String, Value> {
     let here = store.node_tasks(node).filter(|task| task.status.state == TaskState::Running);
     here.filter_map(|task| {
         let place = task.endpoints.iter().find(|endpoint| endpoint.network == network.id)?;
-        let shown = serde_json::json!({
-            "Name": task.name(),
-            "EndpointID": place.id.0.to_string(),
-            "MacAddress": mac(place.address),
-            "IPv4Address": format!("{}/{}", place.address, network.subnet.prefix_len()),
-            "IPv6Address": "",
-        });
-        Some((task.id.to_string(), shown))
+        let id = task.status.container.as_ref()?.container_id.clone();
+        Some((id, container(&task.name(), place, network.subnet)))
     })
     .collect()
 }
 
-/// The address that the dataplane gives the task's interface: `02:42` and the IPv4 address.
-fn mac(address: std::net::IpAddr) -> String {
-    match address {
-        std::net::IpAddr::V4(address) => {
-            let [a, b, c, d] = address.octets();
-            format!("02:42:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
-        }
-        std::net::IpAddr::V6(_) => String::new(),
-    }
+/// A container as its network shows it.
+fn container(name: &str, place: &TaskEndpoint, subnet: IpNet) -> Value {
+    json!({
+        "Name": name,
+        "EndpointID": place.id.0.to_string(),
+        "MacAddress": network::mac(place.address),
+        "IPv4Address": format!("{}/{}", place.address, subnet.prefix_len()),
+        "IPv6Address": "",
+    })
 }
 
 /// `DELETE /networks/ID`

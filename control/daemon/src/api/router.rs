@@ -17,8 +17,8 @@ use super::error::ApiError;
 use super::forward::pass_on;
 use super::paths::{check_version, is_under, split_version};
 use super::{
-    Api, containers, contents, disk_usage, events, images, mesh, networks, nodes, registries, services,
-    swarm, system, tasks, volumes, watch,
+    Api, containers, contents, disk_usage, events, images, mesh, metrics, networks, nodes, prune,
+    registries, services, swarm, system, tasks, volumes, watch,
 };
 
 /// The router behind the rewriting of versioned paths.
@@ -82,8 +82,11 @@ fn router(api: Api) -> Router {
         .route("/tasks/{id}/logs", get(service_logs::of_task))
         .route("/networks", get(networks::list))
         .route("/networks/create", post(networks::create))
+        .route("/networks/prune", post(prune::networks))
         .route("/networks/{id}", get(networks::inspect))
         .route("/networks/{id}", delete(networks::remove))
+        .route("/containers/prune", post(prune::containers))
+        .route("/build/prune", post(prune::builds))
         .route("/volumes", get(volumes::list))
         .route("/volumes/create", post(volumes::create))
         .route("/volumes/prune", post(volumes::prune))
@@ -100,10 +103,12 @@ fn router(api: Api) -> Router {
         .route("/plugins", get(disk_usage::plugins))
         .route("/system/df", get(disk_usage::of_node));
     let own = Router::new()
+        .route("/metrics", get(metrics::metrics))
         .route("/mesh/v1/vips", get(mesh::vips))
         .route("/mesh/v1/flows", get(mesh::flows))
         .route("/mesh/v1/counters", get(mesh::counters))
         .route("/mesh/v1/dns", get(containers::dns::of_node))
+        .route("/mesh/v1/dns/questions", get(mesh::questions))
         .route("/mesh/v1/digest", get(mesh::digest))
         .route("/mesh/v1/convergence", get(mesh::convergence))
         .route("/mesh/v1/services/{id}/rebalance", post(services::rebalance))
@@ -128,10 +133,7 @@ const NOT_ANSWERED: [(&str, &str); 8] = [
         "a task's container is started and changed by its service alone; one outside of services needs a node with a Docker \
          Engine",
     ),
-    (
-        "/images",
-        "this needs a Docker Engine, which this node does not use: ask Docker itself, or a node with it",
-    ),
+    ("/images", images::NEEDS_ENGINE),
     ("/plugins", "plugins need a Docker Engine, which this node does not use"),
     ("/build", BUILD),
     ("/session", BUILD),
@@ -146,6 +148,9 @@ const NOT_ANSWERED: [(&str, &str); 8] = [
 const BUILD: &str = "building images needs a Docker Engine, which this node does not use: build with Docker itself, then \
                      bring the image to any node with `docker save IMAGE | meshctl image load`";
 
+const READING: &str = "what a task has changed in its file system is told by none: look with `docker exec`, or copy it with \
+                       `docker cp TASK:/PATH .`";
+
 const JOINING: &str = "changing the networks of a container that is there (it joins them when it is made, with \
                        `docker run --network NAME`, and leaves them when it is removed)";
 
@@ -155,11 +160,12 @@ async fn unknown(request: Request) -> ApiError {
     }
     let (method, path) = (request.method(), request.uri().path());
     let joining = path.starts_with("/networks/") && path.ends_with("connect");
+    let reads = path.starts_with("/containers/") && (path.ends_with("/changes") || path.ends_with("/export"));
     let known = NOT_ANSWERED.iter().find(|(prefix, _)| is_under(path, prefix)).map(|(_, what)| *what);
     match known {
+        Some(_) if reads => ApiError::NoEngine { reason: READING },
         Some(reason) => ApiError::NoEngine { reason },
         None if joining => ApiError::NotImplemented { what: JOINING.to_owned() },
-        None if path == "/networks/prune" => ApiError::NotImplemented { what: format!("{method} {path}") },
         None => ApiError::NoEndpoint { method: method.to_string(), path: path.to_owned() },
     }
 }

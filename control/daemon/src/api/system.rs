@@ -12,8 +12,12 @@ use mesh_api::engine::system::{
 use mesh_api::{API_VERSION, MIN_API_VERSION};
 use mesh_core::spec::Role;
 use mesh_core::store::Store;
+use mesh_runtime::task::{ExistingTask, RunState};
+use mesh_runtime::volume::LOCAL;
+use serde_json::Value;
 
 use super::Api;
+use super::containers;
 use super::convert::{cluster, time_text};
 use crate::daemon::{LocalState, NodeInfo};
 
@@ -92,7 +96,41 @@ pub async fn info(State(api): State<Api>) -> Json<SystemInfo> {
     let store = replicated.as_ref().map(|replicated| replicated.store());
     let alarm = replicated.and_then(|replicated| replicated.alarm());
     let warnings = warnings(alarm, store.as_ref());
-    Json(SystemInfo { warnings, ..describe(&node, store.as_ref()) })
+    let mut info = SystemInfo { warnings, ..describe(&node, store.as_ref()) };
+    match api.backend.engine() {
+        Some(engine) => add_engines(&mut info, &engine.inspect("/info").await.unwrap_or_default()),
+        None => add_own(&mut info, &api).await,
+    }
+    Json(info)
+}
+
+/// What a node without a Docker Engine has.
+async fn add_own(info: &mut SystemInfo, api: &Api) {
+    let tasks = containers::all(api).await;
+    let runs = |task: &&ExistingTask| matches!(task.state, RunState::Running { .. });
+    info.containers = tasks.len() as u64;
+    info.containers_running = tasks.iter().filter(runs).count() as u64;
+    info.containers_stopped = info.containers - info.containers_running;
+    info.images = api.backend.images().list().await.map_or(0, |images| images.len() as u64);
+    info.driver = "overlayfs".to_owned();
+    info.plugins.volume = vec![LOCAL.to_owned()];
+    info.plugins.log = ["json-file", "local", "none"].map(str::to_owned).to_vec();
+}
+
+/// What an engine says that it has, the containers of tasks among it.
+fn add_engines(info: &mut SystemInfo, said: &Value) {
+    let count = |field: &str| said[field].as_u64().unwrap_or(0);
+    let names = |kind: &str| {
+        let names = said["Plugins"][kind].as_array().into_iter().flatten().filter_map(Value::as_str);
+        names.map(str::to_owned).collect()
+    };
+    info.containers = count("Containers");
+    info.containers_running = count("ContainersRunning");
+    info.containers_paused = count("ContainersPaused");
+    info.containers_stopped = count("ContainersStopped");
+    info.images = count("Images");
+    info.driver = said["Driver"].as_str().unwrap_or_default().to_owned();
+    (info.plugins.volume, info.plugins.log) = (names("Volume"), names("Log"));
 }
 
 /// What the operator should know, each with the word before it that docker's CLI leaves to the daemon.
@@ -112,13 +150,9 @@ fn managers(store: &Store) -> u64 {
 
 fn describe(node: &NodeInfo, store: Option<&Store>) -> SystemInfo {
     let told = &node.description;
-    let running = node.running_tasks as u64;
     let runtime = told.engine_labels.get(RUNTIME_LABEL).map_or("native", String::as_str);
     SystemInfo {
         id: node.node.map(|id| id.to_string()).unwrap_or_default(),
-        containers: running,
-        containers_running: running,
-        driver: "overlayfs".to_owned(),
         plugins: Plugins { network: vec!["overlay".to_owned()], ..Plugins::default() },
         memory_limit: true,
         cpu_cfs_period: true,

@@ -14,6 +14,8 @@ mod events;
 mod fakes;
 mod images;
 mod lines;
+mod prune;
+mod metrics;
 mod refusals;
 mod service_logs;
 mod services;

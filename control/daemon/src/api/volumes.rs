@@ -14,9 +14,9 @@ use super::Api;
 use super::convert::{labels, time_text};
 use super::error::ApiError;
 use super::extract::{Json, Params, Path};
+use super::prune::{ServiceNeeds, Wanted};
 
 const FILTERS: [&str; 4] = ["dangling", "driver", "label", "name"];
-const PRUNE_FILTERS: [&str; 2] = ["all", "label"];
 
 /// `GET /volumes`
 pub async fn list(State(api): State<Api>, params: Params) -> Result<Answer<VolumeList>, ApiError> {
@@ -30,7 +30,7 @@ fn matches(volume: &Volume, filters: &Filters) -> bool {
     let unused = volume.users.is_empty();
     filters.allows("dangling", unused)
         && filters.any("driver", |driver| driver == volume.spec.driver())
-        && filters.any("name", |name| volume.spec.name.contains(name.as_str()))
+        && filters.matches("name", &volume.spec.name)
         && filters.labels("label", &volume.spec.labels)
 }
 
@@ -86,17 +86,19 @@ pub async fn remove(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// `POST /volumes/prune`: removes what no task has; only volumes that were created without a name, unless the filter
+/// `POST /volumes/prune`: removes what no container and no service has; only volumes that were created without a name, unless the filter
 /// `all` says more.
 pub async fn prune(State(api): State<Api>, params: Params) -> Result<Answer<VolumesPruned>, ApiError> {
-    let filters = params.filters(&PRUNE_FILTERS)?;
+    let wanted = Wanted::read(&params, &["all"])?;
+    let needs = ServiceNeeds::read(&api).await?;
     let volumes = api.backend.volumes();
     let mut pruned = VolumesPruned::default();
     for volume in volumes.list().await? {
         let anonymous = volume.spec.labels.contains_key(ANONYMOUS_LABEL);
         // Without the filter any value fits.
-        let all = filters.get("all").is_some() && filters.allows("all", true);
-        if !(anonymous || all) || !volume.users.is_empty() || !filters.labels("label", &volume.spec.labels) {
+        let all = wanted.filters.get("all").is_some() && wanted.filters.allows("all", true);
+        let is_used = !volume.users.is_empty() || needs.has_volume(&volume.spec.name);
+        if !(anonymous || all) || is_used || !wanted.takes(&volume.spec.labels, volume.created_at) {
             continue;
         }
         match volumes.remove(&volume.spec.name).await {

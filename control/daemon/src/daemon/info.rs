@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use mesh_agent::node_description::describe;
 use mesh_agent::session::SessionState;
+use mesh_core::object::NodeDescription;
 use mesh_core::spec::Role;
 use mesh_identity::{JoinToken, TrustBundle};
 
@@ -15,6 +16,11 @@ use crate::manager_lifecycle::{ActiveManager, ManagerPhase};
 impl Daemon {
     /// This node, as it sees itself.
     pub fn info(&self) -> NodeInfo {
+        NodeInfo { description: describe(), ..self.standing() }
+    }
+
+    /// The same without its description, which takes a look at the whole machine.
+    pub(super) fn standing(&self) -> NodeInfo {
         let mut membership = None;
         let (state, member) = match &*self.status() {
             Status::Inactive | Status::Changing => (LocalState::Inactive, None),
@@ -34,7 +40,7 @@ impl Daemon {
             role: member.as_deref().map(role_of),
             addr: membership.as_ref().map(|membership| membership.advertise_addr),
             managers: membership.map(|membership| membership.managers).unwrap_or_default(),
-            description: describe(),
+            description: NodeDescription::default(),
             running_tasks: member.map_or(0, |member| member.agent().state.borrow().running),
         }
     }

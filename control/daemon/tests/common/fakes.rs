@@ -20,7 +20,9 @@ use mesh_runtime::health::{HealthCheck, Probe, ProbeOutcome};
 use mesh_runtime::images::transfer::Receiver;
 use mesh_runtime::logs::{LogQuery, LogStream};
 use mesh_runtime::sockets::Connections;
-use mesh_runtime::task::{ExistingTask, PreparedTask, RunState, RuntimeEvent, TaskLaunch};
+use mesh_runtime::task::{
+    ExistingTask, Image, PreparedTask, RunState, RunTimes, RuntimeEvent, TaskLaunch,
+};
 use mesh_runtime::usage::{ProcessTable, Usage};
 use tokio::sync::{Notify, mpsc, watch};
 
@@ -46,6 +48,8 @@ pub struct FakeRuntime {
     changed: Arc<Notify>,
     /// How tasks are probed that are prepared from now on,
     check: Arc<Mutex<Option<HealthCheck>>>,
+    /// of which image they are,
+    pub image: Arc<Mutex<Image>>,
     /// and what their probes say.
     healthy: Arc<Mutex<bool>>,
     /// How many are connected to a task.
@@ -194,12 +198,16 @@ impl Runtime for FakeRuntime {
             netns: netns(launch.id).into(),
             container_id: format!("{:064x}", launch.id.bits()),
             health,
-            command_line: Vec::new(),
-            exposed_ports: Vec::new(),
         };
         self.container_events.tell(ContainerAction::Create, launch, &prepared);
-        let (launch, created) = (launch.clone(), Timestamp::ZERO);
-        let found = ExistingTask { launch, prepared: prepared.clone(), created, state: RunState::Prepared };
+        let found = ExistingTask {
+            launch: launch.clone(),
+            prepared: prepared.clone(),
+            image: self.image.lock().unwrap().clone(),
+            created: Timestamp::ZERO,
+            state: RunState::Prepared,
+            times: RunTimes::default(),
+        };
         self.tasks.lock().unwrap().insert(found.launch.id, found);
         Ok(prepared)
     }

@@ -5,10 +5,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use mesh_core::store::{Store, Transaction};
+use prometheus_client::metrics::histogram::Histogram;
 use raft::eraftpb::Message;
 use tokio::sync::{broadcast, oneshot, watch};
 
@@ -31,6 +32,9 @@ const QUEUE: usize = 8_192;
 /// Entries that a receiver of [`Raft::commits`] may lag behind before it loses some.
 const COMMITS: usize = 4_096;
 
+/// Bounds of [`Raft::commit_latency`], in seconds.
+const LATENCIES: [f64; 12] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0];
+
 /// A manager's raft: the replicated store and its members. The thread behind it ends with [`Raft::shutdown`], or when the
 /// last handle is dropped.
 #[derive(Clone)]
@@ -47,6 +51,7 @@ struct Shared {
     shown: watch::Sender<RaftStatus>,
     origin: u64,
     proposals: AtomicU64,
+    commit_latency: Histogram,
     propose_deadline: Duration,
     read_deadline: Duration,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -124,6 +129,7 @@ impl Raft {
             shown: status.clone(),
             origin: splitmix64(config.replica.seed ^ splitmix64(config.raft_id)),
             proposals: AtomicU64::new(0),
+            commit_latency: Histogram::new(LATENCIES),
             propose_deadline: config.propose_deadline,
             read_deadline: config.read_deadline,
             thread: Mutex::new(None),
@@ -164,6 +170,7 @@ impl Raft {
         deadline: Duration,
     ) -> Result<Arc<Committed>, ProposeError> {
         self.alive().map_err(ProposeError::ReadOnly)?;
+        let begun = Instant::now();
         let id = self.next_id();
         let entry = proposal::encode(id, &transaction)?;
         let (reply, outcome) = oneshot::channel();
@@ -178,7 +185,12 @@ impl Raft {
             alarm = self.hangs() => return Err(ProposeError::Interrupted { reason: alarm.to_string() }),
         };
         match outcome {
-            Ok(Ok(outcome)) => outcome,
+            Ok(Ok(outcome)) => {
+                if outcome.is_ok() {
+                    self.shared.commit_latency.observe(begun.elapsed().as_secs_f64());
+                }
+                outcome
+            }
             Ok(Err(_)) => Err(ProposeError::Interrupted { reason: self.stopped().to_string() }),
             Err(_) => Err(ProposeError::Timeout { after: deadline }),
         }
@@ -250,6 +262,11 @@ impl Raft {
             Some(sender) => sender.subscribe(),
             None => broadcast::channel(1).1,
         }
+    }
+
+    /// How long the transactions took, in seconds, that were proposed here and committed.
+    pub fn commit_latency(&self) -> Histogram {
+        self.shared.commit_latency.clone()
     }
 
     /// Role, term, leader and alarm of this manager, as they change.

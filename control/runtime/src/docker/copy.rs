@@ -11,7 +11,8 @@ use bollard::{Docker, body_try_stream};
 
 use super::engine::Engine;
 use super::images::body;
-use crate::copy::{CopyTarget, FileInfo};
+use super::task_dir::TaskRecord;
+use crate::copy::{CopyFailure, CopyTarget, FileInfo};
 use crate::error::RuntimeError;
 use crate::images::transfer::{self, Receiver};
 
@@ -30,22 +31,30 @@ const KINDS: [(u32, u32); 6] = [
 const SPECIAL: [(u32, u32); 3] = [(1 << 23, 0o4000), (1 << 22, 0o2000), (1 << 20, 0o1000)];
 
 /// What is at a path.
-pub async fn look(engine: &Engine, container: &str, path: &str) -> Result<FileInfo, RuntimeError> {
+pub async fn look(engine: &Engine, task: &TaskRecord, path: &str) -> Result<FileInfo, RuntimeError> {
+    let container = &task.prepared.container_id;
     let options = ContainerArchiveInfoOptions { path: path.to_owned() };
     let asked =
         engine.ask(async |docker| docker.get_container_archive_info(container, Some(options)).await).await;
-    asked.map(info)
+    asked.map(info).map_err(|error| match error {
+        // The answer to such a request has no words.
+        RuntimeError::Engine { status: 404, .. } => RuntimeError::Copy {
+            failure: CopyFailure::NotFound,
+            reason: format!("Could not find the file {path} in container {}", task.launch.name),
+        },
+        other => other,
+    })
 }
 
 /// What is at a path, and an archive of it.
 pub async fn read(
     engine: &Engine,
-    container: &str,
+    task: &TaskRecord,
     path: &str,
 ) -> Result<(FileInfo, Receiver), RuntimeError> {
-    let found = look(engine, container, path).await?;
+    let found = look(engine, task, path).await?;
     let (sender, archive) = transfer::channel();
-    let (engine, container) = (engine.clone(), container.to_owned());
+    let (engine, container) = (engine.clone(), task.prepared.container_id.clone());
     let options = DownloadFromContainerOptions { path: path.to_owned() };
     tokio::spawn(async move {
         let request = async |docker: Docker| {

@@ -8,8 +8,8 @@ use async_trait::async_trait;
 use bollard::auth::DockerCredentials;
 use bollard::models::{CreateImageInfo, ImageDeleteResponseItem, ImageInspect, ImageSummary};
 use bollard::query_parameters::{
-    CreateImageOptions, ImportImageOptions, ListImagesOptions, PruneImagesOptions, RemoveImageOptions,
-    TagImageOptions,
+    CreateImageOptions, ImportImageOptions, ListContainersOptions, ListImagesOptions, PruneImagesOptions,
+    RemoveImageOptions, TagImageOptions,
 };
 use bollard::{Docker, body_try_stream};
 use futures_util::StreamExt;
@@ -125,6 +125,7 @@ fn summary(image: ImageSummary) -> Result<Summary, RuntimeError> {
         digests: named(image.repo_digests),
         created: created.to_string(),
         size: bytes(Some(image.size)),
+        layers: Vec::new(),
         labels: image.labels.into_iter().collect(),
     })
 }
@@ -149,6 +150,7 @@ fn details(image: ImageInspect) -> Result<Details, RuntimeError> {
             digests: named(image.repo_digests.unwrap_or_default()),
             created,
             size: bytes(image.size),
+            layers: Vec::new(),
             labels: config.labels.unwrap_or_default().into_iter().collect(),
         },
     })
@@ -258,7 +260,16 @@ impl Images for DockerImages {
         Ok(removed(gone?, 0))
     }
 
-    async fn prune(&self, all: bool) -> Result<Removed, RuntimeError> {
+    async fn prune(&self, all: bool, kept: BTreeSet<Digest>) -> Result<Removed, RuntimeError> {
+        let options = ListImagesOptions { shared_size: true, ..Default::default() };
+        let listed = self.engine.ask(async |docker| docker.list_images(Some(options)).await).await?;
+        let is_wanted = |image: &ImageSummary| all || named(image.repo_tags.clone()).is_empty();
+        let wanted: Vec<_> = listed.into_iter().filter(is_wanted).collect();
+        let is_kept = |image: &ImageSummary| image.id.parse().is_ok_and(|id: Digest| kept.contains(&id));
+        if wanted.iter().any(is_kept) {
+            // The engine knows no way to leave some out.
+            return self.remove_unused(wanted.into_iter().filter(|image| !is_kept(image)).collect()).await;
+        }
         let dangling = HashMap::from([("dangling".to_owned(), vec![(!all).to_string()])]);
         let options = PruneImagesOptions { filters: Some(dangling) };
         let pruned = self.engine.transfer(async |docker| docker.prune_images(Some(options)).await).await?;
@@ -280,6 +291,28 @@ impl Images for DockerImages {
 }
 
 impl DockerImages {
+    /// Removes those of these images that no container has.
+    async fn remove_unused(&self, images: Vec<ImageSummary>) -> Result<Removed, RuntimeError> {
+        let options = ListContainersOptions { all: true, ..Default::default() };
+        let containers = self.engine.ask(async |docker| docker.list_containers(Some(options)).await).await?;
+        let used: BTreeSet<_> = containers.into_iter().filter_map(|container| container.image_id).collect();
+        let mut all = Removed::default();
+        for image in images.into_iter().filter(|image| !used.contains(&image.id)) {
+            let tags = named(image.repo_tags);
+            let names = if tags.is_empty() { vec![image.id] } else { tags };
+            for name in names {
+                match self.remove(&name, false).await {
+                    Ok(removed) => all.removals.extend(removed.removals),
+                    // A container has begun to use it, or somebody was faster.
+                    Err(RuntimeError::Engine { status: 404 | 409, .. }) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            all.reclaimed += bytes(Some(image.size - image.shared_size.max(0)));
+        }
+        Ok(all)
+    }
+
     async fn pull_from_registry(
         &self,
         reference: &str,

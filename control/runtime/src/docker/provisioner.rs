@@ -94,16 +94,10 @@ impl Inner {
         give_etc(launch, &container_id, pidfd.ok_or_else(ended_early)?).await?;
         let health = HealthCheck::resolve(&launch.health, &resolved.image.health_config(launch));
         let stop_signal = launch.stop_signal.or(resolved.image.config.stop_signal).unwrap_or(SIGTERM);
-        let prepared = PreparedTask {
-            netns,
-            container_id,
-            health,
-            command_line: resolved.command_line(launch),
-            exposed_ports: resolved.image.config.exposed_ports,
-        };
+        let prepared = PreparedTask { netns, container_id, health };
         // Secrets are nobody's business any more.
         let launch = TaskLaunch { files: Vec::new(), ..launch.clone() };
-        let record = TaskRecord::new(launch, prepared, stop_signal, process);
+        let record = TaskRecord::new(launch, prepared, resolved.image, stop_signal, process);
         self.task_dir(record.launch.id).write_record(&record)?;
         Ok(record)
     }

@@ -16,6 +16,7 @@ use crate::native::container::api_socket;
 use crate::native::mounts::api_sockets;
 use crate::netns;
 use crate::task::RunState;
+use crate::task_state::TaskState;
 
 /// How long a start waits for the engine's word on a task that ended meanwhile.
 const ANSWER: Duration = Duration::from_secs(1);
@@ -29,7 +30,7 @@ pub async fn adopt_tasks(inner: &Arc<Inner>) -> Result<(), RuntimeError> {
         if let Some(record) = dir.record()?
             && let Some(state) = state_of(inner, &dir, &record).await?
         {
-            let entry = TaskEntry::new(record, state);
+            let entry = TaskEntry::new(record, TaskState::new(state, dir.times()));
             if matches!(entry.state.now(), RunState::Running { .. }) {
                 exit_watcher::start(inner, task, &entry);
             }

@@ -11,12 +11,12 @@ use super::create::Binding;
 use super::engine::Engine;
 use super::{gate, memory_files, release};
 use crate::error::RuntimeError;
-use crate::files::{create_owned, create_private_dir, remove_dir_all, remove_file};
+use crate::files::{create_owned, create_private_dir, remove_dir_all, remove_file, written_at};
 use crate::native::clock::now;
 use crate::native::process::ProcessIdentity;
 use crate::native::provisioner::etc_files;
 use crate::native::task_dir::{read, write};
-use crate::task::{PreparedTask, TaskLaunch};
+use crate::task::{Image, PreparedTask, RunTimes, TaskLaunch};
 
 /// Version of [`TaskRecord`]'s format.
 const FORMAT: u32 = 1;
@@ -29,7 +29,10 @@ pub struct TaskRecord {
     pub launch: TaskLaunch,
     /// What [`crate::Runtime::prepare`] returned.
     pub prepared: PreparedTask,
-    /// When that was.
+    /// Its image, which the engine has.
+    #[serde(default)]
+    pub image: Image,
+    /// When it was prepared.
     pub created: Timestamp,
     /// Number of the signal that asks the task to stop.
     pub stop_signal: i32,
@@ -42,10 +45,11 @@ impl TaskRecord {
     pub fn new(
         launch: TaskLaunch,
         prepared: PreparedTask,
+        image: Image,
         stop_signal: i32,
         process: ProcessIdentity,
     ) -> Self {
-        Self { format: FORMAT, launch, prepared, created: now(), stop_signal, process }
+        Self { format: FORMAT, launch, prepared, image, created: now(), stop_signal, process }
     }
 }
 
@@ -84,6 +88,11 @@ impl TaskDir {
     /// Whether the task was told to pass its gate.
     pub fn is_started(&self) -> bool {
         self.0.join("started.json").exists()
+    }
+
+    /// When the task passed its gate. When it ended is not written down.
+    pub fn times(&self) -> RunTimes {
+        RunTimes { started: written_at(&self.0.join("started.json")), ended: None }
     }
 
     /// Remembers that the task is told to pass its gate.

@@ -6,7 +6,7 @@
 pub mod built_in;
 pub mod config;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -20,7 +20,7 @@ use crate::error::RuntimeError;
 use crate::task::TaskLaunch;
 
 /// An image, ready to be used.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
     /// Its id in the node's store; `None` for a built-in image.
     #[serde(default)]
@@ -50,6 +50,9 @@ pub struct ImageConfig {
     /// Ports that the program listens on, `80/tcp`.
     #[serde(default)]
     pub exposed_ports: Vec<String>,
+    /// Labels, which its containers have, too.
+    #[serde(default)]
+    pub labels: BTreeMap<String, String>,
     /// Signal number that asks the program to stop.
     #[serde(default)]
     pub stop_signal: Option<i32>,
@@ -62,9 +65,15 @@ impl ImageConfig {
     /// The command line of a task with this command and these arguments, by Docker's rules: a command
     /// replaces the entry point and drops the image's arguments, arguments replace the image's.
     pub fn command_line(&self, command: &[String], args: &[String]) -> Vec<String> {
+        let (program, arguments) = self.command(command, args);
+        [program, arguments].concat()
+    }
+
+    /// The same in its two parts: the entry point, and what follows it.
+    pub fn command<'a>(&'a self, command: &'a [String], args: &'a [String]) -> (&'a [String], &'a [String]) {
         let program = if command.is_empty() { &self.entrypoint } else { command };
         let arguments = if args.is_empty() && command.is_empty() { &self.cmd } else { args };
-        program.iter().chain(arguments).cloned().collect()
+        (program, arguments)
     }
 }
 

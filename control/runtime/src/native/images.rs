@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use async_trait::async_trait;
-use mesh_image::{Details, Digest, Loaded, Removed, Store, Summary, Writer};
+use mesh_image::{Details, Digest, InUse, Loaded, Removed, Store, Summary, Writer};
 
 use super::blocking;
 use super::provisioner::Provisioner;
@@ -38,7 +38,7 @@ impl NativeImages {
     /// Does a removal, while no task begins to use an image.
     async fn without_use(
         &self,
-        work: impl FnOnce(&mut Writer, &mesh_image::InUse) -> Result<Removed, mesh_image::ImageError>
+        work: impl FnOnce(&mut Writer, &InUse) -> Result<Removed, mesh_image::ImageError>
         + Send
         + 'static,
     ) -> Result<Removed, RuntimeError> {
@@ -129,7 +129,11 @@ impl Images for NativeImages {
         pull(self, reference, login, &steps).await
     }
 
-    async fn prune(&self, all: bool) -> Result<Removed, RuntimeError> {
-        self.without_use(move |writer, in_use| writer.prune(all, in_use)).await
+    async fn prune(&self, all: bool, kept: BTreeSet<Digest>) -> Result<Removed, RuntimeError> {
+        let prune = move |writer: &mut Writer, in_use: &InUse| {
+            let kept = kept.into_iter().map(|id| (id, String::new()));
+            writer.prune(all, &in_use.clone().into_iter().chain(kept).collect())
+        };
+        self.without_use(prune).await
     }
 }

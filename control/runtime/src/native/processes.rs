@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::process::Stdio;
+use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use tokio::process::Command;
@@ -16,16 +16,27 @@ const LIMIT: Duration = Duration::from_secs(10);
 
 /// Runs `ps OPTIONS` and keeps the processes with these ids.
 pub async fn list(pids: &BTreeSet<u32>, options: &str) -> Result<ProcessTable, RuntimeError> {
-    let mut ps = Command::new("ps");
-    ps.args(options.split_whitespace()).env("LC_ALL", "C").stdin(Stdio::null()).kill_on_drop(true);
-    let ran = timeout(LIMIT, ps.output()).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-    let output = ran.map_err(RuntimeError::io("run", "ps (of Debian's package procps)"))?;
+    // By itself it shows those of its own user and terminal.
+    let chosen = pids.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
+    let mut output = run(options, &["-q", &chosen]).await?;
+    if !output.status.success() {
+        // Some options go with no choice.
+        output = run(options, &[]).await?;
+    }
     if !output.status.success() {
         let said = String::from_utf8_lossy(&output.stderr);
         return Err(invalid(said.lines().find(|line| !line.trim().is_empty()).unwrap_or("it failed").trim()));
     }
     parse(&String::from_utf8_lossy(&output.stdout), pids)
         .ok_or_else(|| invalid("the output has no column PID"))
+}
+
+async fn run(options: &str, choice: &[&str]) -> Result<Output, RuntimeError> {
+    let mut ps = Command::new("ps");
+    ps.args(options.split_whitespace()).args(choice).env("LC_ALL", "C");
+    let ran = timeout(LIMIT, ps.stdin(Stdio::null()).kill_on_drop(true).output()).await;
+    let ran = ran.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    ran.map_err(RuntimeError::io("run", "ps (of Debian's package procps)"))
 }
 
 fn invalid(reason: &str) -> RuntimeError {
@@ -64,6 +75,13 @@ mod tests {
         let own = BTreeSet::from([std::process::id()]);
         let table = list(&own, "-e -o pid,comm").await.expect("ps");
         assert_eq!((table.titles.len(), table.rows.len()), (2, 1), "{table:?}");
+        let mut other = Command::new("sleep").arg("60").uid(65534).kill_on_drop(true).spawn().expect("sleep");
+        let other_id = BTreeSet::from([other.id().expect("it runs")]);
+        for options in ["-o pid,user", "-ef", "-eo pid"] {
+            let table = list(&other_id, options).await.expect("ps");
+            assert_eq!(table.rows.len(), 1, "another user's with {options}: {table:?}");
+        }
+        other.kill().await.expect("killed");
         let error = list(&own, "--no-such-option").await.expect_err("refused").to_string();
         assert!(error.starts_with("invalid options of ps: "), "{error}");
     }

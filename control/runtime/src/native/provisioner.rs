@@ -113,8 +113,6 @@ impl Provisioner {
             netns: self.netns.join(&name),
             container_id: random_id()?,
             health,
-            command_line: image.config.command_line(&launch.command, &launch.args),
-            exposed_ports: image.config.exposed_ports.clone(),
         };
         let overlay = self.overlays.join(&name);
         create_private_dir(dir.path())?;

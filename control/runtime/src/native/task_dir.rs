@@ -16,8 +16,8 @@ use super::image::Image;
 use super::mounts::TaskMount;
 use super::process::ProcessIdentity;
 use crate::error::{RuntimeError, StartFailure};
-use crate::files::remove_file;
-use crate::task::{PreparedTask, TaskLaunch};
+use crate::files::{remove_file, written_at};
+use crate::task::{PreparedTask, RunTimes, TaskLaunch};
 
 /// Version of [`TaskRecord`]'s format.
 const FORMAT: u32 = 1;
@@ -183,6 +183,14 @@ impl TaskDir {
     /// How the task ended, if it has.
     pub fn exit(&self) -> Result<Option<Exit>, RuntimeError> {
         read(&self.file("exit.json"))
+    }
+
+    /// When the task was started, and when it ended.
+    pub fn times(&self) -> RunTimes {
+        RunTimes {
+            started: written_at(&self.file("init.json")),
+            ended: written_at(&self.file("exit.json")),
+        }
     }
 
     /// Takes the room on the disk that [`Self::write_exit`] needs: the disk may be full by then.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mesh_core::spec::LogDriver;
 use mesh_runtime::Runtime;
-use mesh_runtime::copy::CopyTarget;
+use mesh_runtime::copy::{CopyFailure, CopyTarget};
 use mesh_runtime::error::{Origin, RuntimeError};
 use mesh_runtime::images::transfer::{Receiver, channel};
 use tar::{Archive, Builder, Header};
@@ -52,7 +52,9 @@ async fn files_processes_and_usage_of_containers_are_in_reach() {
     assert_eq!((found.name.as_str(), found.size, found.mode), ("note", 4, 0o100_640));
     assert_eq!(text(copied).await, "kept");
     let missing = runtime.look(&launch.id, "/nothing").await.expect_err("nothing is there");
-    assert!(matches!(missing, RuntimeError::Engine { status: 404, .. }), "{missing}");
+    let words = format!("Could not find the file /nothing in container {}", launch.name);
+    assert!(matches!(missing, RuntimeError::Copy { failure: CopyFailure::NotFound, .. }), "{missing}");
+    assert_eq!(missing.to_string(), words);
 
     let table = runtime.processes(&launch.id, "-o pid,comm").await.expect("processes");
     assert_eq!((&table.titles[..], table.rows.len()), (&["PID".to_owned(), "COMMAND".to_owned()][..], 1));

@@ -231,6 +231,8 @@ pub fn launch(bits: u128) -> TaskLaunch {
         resolv_conf: vec!["nameserver 169.254.53.53".to_owned()],
         hosts: vec!["10.0.0.9\tdb".to_owned()],
         options: mesh_core::spec::ContainerOptions::default(),
+        networks: Vec::new(),
+        host_ports: Vec::new(),
         files: Vec::new(),
     }
 }

@@ -29,6 +29,8 @@ pub struct Launch {
     pub netns: Option<PathBuf>,
     /// Address that it listens on.
     pub listen: SocketAddr,
+    /// Address that the node's own processes ask.
+    pub node: Option<SocketAddr>,
     /// Its control socket.
     pub control: PathBuf,
     /// Where it keeps the last table.
@@ -52,6 +54,9 @@ impl Launch {
         command.arg("--control").arg(&self.control).arg("--state").arg(&self.state);
         if let Some(netns) = &self.netns {
             command.arg("--netns").arg(netns);
+        }
+        if let Some(address) = self.node {
+            command.arg("--node").arg(address.to_string());
         }
         if let Some(address) = self.hold {
             command.arg("--hold").arg(address.to_string());

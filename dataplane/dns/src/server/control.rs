@@ -7,8 +7,9 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, UnixListener, UnixStream};
+use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Mutex, watch};
 
 use super::End;
@@ -152,8 +153,26 @@ impl Control {
             Command::Publish(table) => CommandReply::Published(self.publish(table).await),
             Command::Stats => CommandReply::Stats(self.resolver.stats()),
             Command::Explain(question) => CommandReply::Explained(self.resolver.explain(&question).await),
+            Command::Watch => return self.tell_questions(stream).await,
         };
         reply(stream, PROTOCOL, &answer).await
+    }
+
+    /// Tells of every question until the other side closes the connection.
+    async fn tell_questions(&self, stream: &mut UnixStream) -> Result<(), FrameError> {
+        let mut answered = self.resolver.log.watch();
+        reply(stream, PROTOCOL, &CommandReply::Watching).await?;
+        loop {
+            tokio::select! {
+                // It has nothing more to say.
+                _ = stream.read_u8() => return Ok(()),
+                next = answered.recv() => match next {
+                    Ok(question) => reply(stream, PROTOCOL, &CommandReply::Answered(question)).await?,
+                    Err(RecvError::Lagged(_)) => {}
+                    Err(RecvError::Closed) => return Ok(()),
+                },
+            }
+        }
     }
 
     /// Large tables take milliseconds to index: not on a thread that answers questions.

@@ -7,6 +7,7 @@ use std::time::Instant;
 use arc_swap::ArcSwapOption;
 use hickory_proto::op::ResponseCode;
 
+use super::question_log::QuestionLog;
 use crate::answer::{self, Outcome, Transport};
 use crate::forward::Forwarder;
 use crate::index::{Index, UnusableName, Upstreams};
@@ -30,6 +31,8 @@ pub struct Resolver {
     connections: Limiter,
     /// Counts of questions and answers.
     pub counters: Arc<Counters>,
+    /// Tells of them.
+    pub log: QuestionLog,
 }
 
 /// What is to be done with a packet.
@@ -46,6 +49,7 @@ pub enum Action {
 /// A question that upstreams have to be asked.
 #[derive(Debug)]
 pub struct Pending {
+    source: IpAddr,
     request: Box<Request>,
     upstreams: Upstreams,
     limit: u16,
@@ -61,6 +65,7 @@ impl Default for Resolver {
             waiting: Limiter::new(WAITING),
             connections: Limiter::new(CONNECTIONS),
             counters,
+            log: QuestionLog::default(),
         }
     }
 }
@@ -104,6 +109,14 @@ impl Resolver {
 
     /// Answers a packet as far as the table and the cache can.
     pub fn answer(&self, source: IpAddr, transport: Transport, packet: &[u8], out: &mut Vec<u8>) -> Action {
+        let action = self.answer_now(source, transport, packet, out);
+        if matches!(action, Action::Reply) {
+            self.log.tell(out, || self.task(source));
+        }
+        action
+    }
+
+    fn answer_now(&self, source: IpAddr, transport: Transport, packet: &[u8], out: &mut Vec<u8>) -> Action {
         let table = self.table.load();
         match answer::answer_from_table(table.as_deref(), source, transport, packet, &self.counters, out) {
             Outcome::Reply => Action::Reply,
@@ -133,12 +146,20 @@ impl Resolver {
             encode(&request, Body::code(ResponseCode::ServFail), limit, out);
             return Action::Reply;
         };
-        Action::Forward(Pending { request, upstreams, limit, _slot: slot })
+        Action::Forward(Pending { source, request, upstreams, limit, _slot: slot })
     }
 
     /// Asks upstreams and writes the answer.
     pub async fn forward(&self, pending: Pending, out: &mut Vec<u8>) {
         let answer = self.forwarder.query(&pending.request, &pending.upstreams).await;
         encode(&pending.request, answer.body(), pending.limit, out);
+        self.log.tell(out, || self.task(pending.source));
+    }
+
+    /// The task that asks from this address.
+    fn task(&self, source: IpAddr) -> String {
+        let table = self.table.load();
+        let client = table.as_ref().and_then(|table| table.client(source));
+        client.map(|client| client.task.clone()).unwrap_or_default()
     }
 }

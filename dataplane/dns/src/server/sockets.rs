@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io;
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -10,12 +10,33 @@ use std::path::{Path, PathBuf};
 use nix::sched::{CloneFlags, setns};
 use socket2::{Domain, Protocol, Socket, Type};
 
+use crate::table::NODE;
+
 /// Room for datagrams that arrive while the server is not running: about 1,000 questions.
 const RECEIVE_BUFFER: usize = 1 << 20;
 /// Connections that may wait to be accepted.
 const BACKLOG: i32 = 256;
 /// The namespace that a process is in, when no other is named.
 const OWN_NETNS: &str = "/proc/self/ns/net";
+
+/// Who asks at a socket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Askers {
+    /// Tasks, each from an address of its own.
+    Tasks,
+    /// The node's own processes.
+    Node,
+}
+
+impl Askers {
+    /// The address that a client has in the table.
+    pub fn client(self, source: SocketAddr) -> IpAddr {
+        match self {
+            Self::Tasks => source.ip(),
+            Self::Node => NODE.into(),
+        }
+    }
+}
 
 /// Why the server cannot listen.
 #[derive(Debug, thiserror::Error)]
@@ -104,9 +125,19 @@ fn enter(path: &Path) -> io::Result<()> {
     Ok(setns(File::open(path)?, CloneFlags::CLONE_NEWNET)?)
 }
 
+/// Opens a socket for the node's own processes in the calling thread's namespace.
+pub fn open_for_node(address: SocketAddr, kind: Type) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(address), kind, None::<Protocol>)?;
+    // Where the kernel routes loopback addresses from outside (`route_localnet`), others would get here, too.
+    socket.bind_device(Some(b"lo"))?;
+    // A server that takes over listens beside the one that ends, both beside one that has the port of every address.
+    socket.set_reuse_port(true)?;
+    socket.set_reuse_address(true)?;
+    bind(socket, address, kind)
+}
+
 fn open(address: SocketAddr, kind: Type) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind, None::<Protocol>)?;
-    socket.set_nonblocking(true)?;
     if address.is_ipv4() {
         // The address may come to its interface after the server has started.
         socket.set_freebind_v4(true)?;
@@ -116,6 +147,11 @@ fn open(address: SocketAddr, kind: Type) -> io::Result<Socket> {
     } else {
         socket.set_recv_buffer_size(RECEIVE_BUFFER)?;
     }
+    bind(socket, address, kind)
+}
+
+fn bind(socket: Socket, address: SocketAddr, kind: Type) -> io::Result<Socket> {
+    socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
     if kind == Type::STREAM {
         socket.listen(BACKLOG)?;

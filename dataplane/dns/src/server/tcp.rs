@@ -1,7 +1,7 @@
 //! Questions over connections (RFC 7766), one after the other on each.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::resolver::{Action, Resolver};
+use super::sockets::Askers;
 use crate::answer::Transport;
 
 /// Longest question; a connection that announces more is closed.
@@ -27,6 +28,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 pub async fn serve(
     resolver: Arc<Resolver>,
     listener: TcpListener,
+    askers: Askers,
     stop: CancellationToken,
     alive: mpsc::Sender<()>,
 ) {
@@ -36,7 +38,9 @@ pub async fn serve(
             accepted = listener.accept() => accepted,
         };
         match accepted {
-            Ok((stream, peer)) => connection(&resolver, stream, peer, stop.clone(), alive.clone()),
+            Ok((stream, peer)) => {
+                connection(&resolver, stream, askers.client(peer), stop.clone(), alive.clone());
+            }
             Err(error) => {
                 tracing::warn!(%error, "accepting a connection failed");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -48,15 +52,15 @@ pub async fn serve(
 fn connection(
     resolver: &Arc<Resolver>,
     stream: TcpStream,
-    peer: SocketAddr,
+    client: IpAddr,
     stop: CancellationToken,
     alive: mpsc::Sender<()>,
 ) {
-    let Some(slot) = resolver.connection(peer.ip()) else { return };
+    let Some(slot) = resolver.connection(client) else { return };
     let resolver = Arc::clone(resolver);
     tokio::spawn(async move {
-        if let Err(error) = converse(&resolver, stream, peer.ip(), &stop).await {
-            tracing::debug!(%error, %peer, "a connection ended");
+        if let Err(error) = converse(&resolver, stream, client, &stop).await {
+            tracing::debug!(%error, %client, "a connection ended");
         }
         drop((slot, alive));
     });
@@ -65,7 +69,7 @@ fn connection(
 async fn converse(
     resolver: &Resolver,
     mut stream: TcpStream,
-    peer: IpAddr,
+    client: IpAddr,
     stop: &CancellationToken,
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
@@ -80,7 +84,7 @@ async fn converse(
         }
         packet.resize(usize::from(length), 0);
         timeout(TRANSFER, stream.read_exact(&mut packet)).await??;
-        match resolver.answer(peer, Transport::Tcp, &packet, &mut out) {
+        match resolver.answer(client, Transport::Tcp, &packet, &mut out) {
             Action::Reply => {}
             Action::Drop => return Ok(()),
             Action::Forward(pending) => resolver.forward(pending, &mut out).await,
@@ -106,7 +110,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
         let (alive, mut under_way) = mpsc::channel(1);
-        let server = tokio::spawn(serve(Arc::default(), listener, stop.clone(), alive));
+        let server = tokio::spawn(serve(Arc::default(), listener, Askers::Tasks, stop.clone(), alive));
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(sent).await.unwrap();
         let start = Instant::now();

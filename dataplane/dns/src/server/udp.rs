@@ -14,18 +14,18 @@ use tokio::sync::mpsc;
 
 use super::batch::{Answers, Received};
 use super::resolver::{Action, Pending, Resolver};
+use super::sockets::Askers;
 use crate::answer::Transport;
 
-/// Pause after such a refusal.
+/// Pause after a refusal of the kernel.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Ends the thread.
+/// The thread. Once this is dropped, it answers what it has taken from the socket and ends.
 #[derive(Debug)]
-pub struct Stop(Arc<EventFd>);
+pub struct Answering(Arc<EventFd>);
 
-impl Stop {
-    /// The thread answers what it has taken from the socket and ends.
-    pub fn stop(&self) {
+impl Drop for Answering {
+    fn drop(&mut self) {
         if let Err(error) = self.0.write(1) {
             tracing::warn!(%error, "the thread that answers datagrams is not told to end");
         }
@@ -34,10 +34,15 @@ impl Stop {
 
 /// Starts the thread. Every datagram that it takes from the socket is answered, so that another process that
 /// shares the socket finds all the others. `alive` is held until the last answer is sent.
-pub fn start(resolver: Arc<Resolver>, socket: Arc<UdpSocket>, alive: mpsc::Sender<()>) -> io::Result<Stop> {
+pub fn start(
+    resolver: Arc<Resolver>,
+    socket: Arc<UdpSocket>,
+    askers: Askers,
+    alive: mpsc::Sender<()>,
+) -> io::Result<Answering> {
     let stop = Arc::new(EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?);
     let thread_stop = Arc::clone(&stop);
-    let server = DatagramServer { runtime: Handle::current(), resolver, socket, alive };
+    let server = DatagramServer { runtime: Handle::current(), resolver, socket, askers, alive };
     let work = move || {
         // A server that is deaf but lives would not be replaced; one that is gone is.
         if catch_unwind(AssertUnwindSafe(|| server.serve(&thread_stop))).is_err() {
@@ -45,7 +50,7 @@ pub fn start(resolver: Arc<Resolver>, socket: Arc<UdpSocket>, alive: mpsc::Sende
         }
     };
     std::thread::Builder::new().name("dns-udp".to_owned()).spawn(work)?;
-    Ok(Stop(stop))
+    Ok(Answering(stop))
 }
 
 /// The kernel refused to wait or to receive, for want of memory for instance.
@@ -59,6 +64,7 @@ struct DatagramServer {
     runtime: Handle,
     resolver: Arc<Resolver>,
     socket: Arc<UdpSocket>,
+    askers: Askers,
     alive: mpsc::Sender<()>,
 }
 
@@ -91,7 +97,7 @@ impl DatagramServer {
     fn answer(&self, received: &Received, answers: &mut Answers) {
         for (packet, source) in received.iter() {
             let Some(out) = answers.next() else { break };
-            match self.resolver.answer(source.ip(), Transport::Udp, packet, out) {
+            match self.resolver.answer(self.askers.client(source), Transport::Udp, packet, out) {
                 Action::Reply => answers.add(source),
                 Action::Drop => {}
                 Action::Forward(pending) => self.forward(pending, source),

@@ -2,6 +2,7 @@
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{RData, RecordType};
+use mesh_dns::client::QuestionWatch;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout};
 
@@ -61,6 +62,23 @@ async fn addresses_pointers_and_who_may_ask() {
     assert_eq!(internal.addresses("web.").await.1.len(), 1);
     assert_eq!(internal.addresses("nosuch.").await.0, ResponseCode::NXDomain);
     assert_eq!(internal.addresses("example.com.").await.0, ResponseCode::NXDomain);
+}
+
+#[tokio::test]
+async fn who_watches_is_told_of_every_question() {
+    let (place, upstream) = (Place::new(), Upstream::start(found).await);
+    place.serving(&table(1, 3, &[upstream.address])).await;
+    let mut watch = QuestionWatch::start(&place.launch.control).await.unwrap();
+    for (from, name, expected) in [
+        (CLIENT, "Web.", ["ann", "Web.", "A", "NOERROR", "10.0.1.2"]),
+        (INTERNAL, "nosuch.", ["", "nosuch.", "A", "NXDOMAIN", ""]),
+        (CLIENT, "example.com.", ["ann", "example.com.", "A", "NOERROR", "192.0.2.80"]),
+    ] {
+        place.asks(from).addresses(name).await;
+        let told = timeout(PATIENCE, watch.next()).await.unwrap().unwrap();
+        let answers = told.answers.join(" ");
+        assert_eq!([&told.task, &told.name, &told.kind, &told.code, &answers], expected);
+    }
 }
 
 #[tokio::test]

@@ -9,5 +9,6 @@ mod answers;
 mod forwarding;
 mod fuzz;
 mod namespace;
+mod node_processes;
 mod process;
 mod support;

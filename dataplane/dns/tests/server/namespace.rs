@@ -17,14 +17,14 @@ const SERVER: Ipv4Addr = Ipv4Addr::new(169, 254, 53, 53);
 type Job = Box<dyn FnOnce() + Send>;
 
 /// A network namespace that lives as long as its one thread, and runs jobs on it.
-struct Netns {
-    path: PathBuf,
+pub struct Netns {
+    pub path: PathBuf,
     jobs: Option<mpsc::Sender<Job>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Netns {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let (jobs, received) = mpsc::channel::<Job>();
         let (ready, is_ready) = mpsc::channel();
         let thread = std::thread::spawn(move || {
@@ -42,7 +42,7 @@ impl Netns {
         Self { path, jobs: Some(jobs), thread: Some(thread) }
     }
 
-    fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> T {
+    pub fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> T {
         let (done, result) = mpsc::channel();
         let job = move || done.send(job()).unwrap();
         self.jobs.as_ref().unwrap().send(Box::new(job)).unwrap();
@@ -50,7 +50,7 @@ impl Netns {
     }
 
     /// The answer to a question that is asked inside.
-    fn ask(&self, server: SocketAddr, question: &Message) -> Message {
+    pub fn ask(&self, server: SocketAddr, question: &Message) -> Message {
         let packet = question.to_vec().unwrap();
         let answer = self.run(move || {
             let socket = UdpSocket::bind((CLIENT, 0)).unwrap();

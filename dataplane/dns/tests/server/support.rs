@@ -44,6 +44,7 @@ impl Place {
             subcommand: Vec::new(),
             netns: None,
             listen: free_address(),
+            node: None,
             control: directory.join("dns.sock"),
             state: directory.join("dns.state"),
             hold: None,
@@ -131,7 +132,7 @@ pub fn table(version: u64, tasks: u8, upstreams: &[SocketAddr]) -> Table {
     Table {
         version,
         clients: BTreeMap::from([
-            (CLIENT, Client { zones: vec![1], ..Client::default() }),
+            (CLIENT, Client { task: "ann".to_owned(), zones: vec![1], ..Client::default() }),
             (INTERNAL, Client { zones: vec![1], internal: true, ..Client::default() }),
         ]),
         zones: BTreeMap::from([(1, zone)]),

@@ -79,17 +79,15 @@ impl Container<'_> {
         let http = self.client.http();
         let text = match http.head(&self.target(path), PATH_STAT).await {
             Ok(text) => text,
-            // A response to HEAD has no words.
+            // A response to HEAD has no words; the same request by GET has.
             Err(CliError::Daemon { status, .. }) => {
-                let about = format!("/containers/{}/json", percent_encode(self.name));
-                http.get::<serde_json::Value>(&about).await?;
-                let message = match status {
-                    404 => format!("Could not find the file {path} in container {}", self.name),
-                    409 => format!("Container {} is not running", self.name),
-                    status => {
-                        format!("cannot look at {path} in container {}: HTTP status {status}", self.name)
-                    }
-                };
+                if let Err(error @ CliError::Daemon { .. }) =
+                    http.get::<serde_json::Value>(&self.target(path)).await
+                {
+                    return Err(error);
+                }
+                let message =
+                    format!("cannot look at {path} in container {}: HTTP status {status}", self.name);
                 return Err(CliError::Daemon { status, message });
             }
             Err(error) => return Err(error),

@@ -48,15 +48,25 @@ impl Waiter<'_> {
         let all = changes.iter().map(|change| Pending { change, prefix: prefix(change), failures: 0 });
         let mut pending: Vec<_> = all.collect();
         while !pending.is_empty() {
-            let mut running = Vec::new();
+            let mut complete = Vec::new();
             for one in pending {
                 match self.wait_complete(&one).await {
-                    Ok(Completion::Running { monitor }) if self.flags.monitor => {
+                    Ok(completion) => complete.push((one, completion)),
+                    Err(error) => self.fail(&one, error)?,
+                }
+            }
+            if !complete.is_empty() {
+                // Of all together: a node that is late is waited for once.
+                wait_converged(self.client, self.output).await?;
+            }
+            let mut running = Vec::new();
+            for (one, completion) in complete {
+                match completion {
+                    Completion::Running { monitor } if self.flags.monitor => {
                         running.push((one, monitor.unwrap_or(DEFAULT_MONITOR)));
                     }
-                    Ok(Completion::Running { .. }) => self.say(&one, "verify: Service converged"),
-                    Ok(Completion::JobComplete) => self.say(&one, "job complete"),
-                    Err(error) => self.fail(&one, error)?,
+                    Completion::Running { .. } => self.say(&one, "verify: Service converged"),
+                    Completion::JobComplete => self.say(&one, "job complete"),
                 }
             }
             pending = self.monitor(running).await?;
@@ -68,9 +78,7 @@ impl Waiter<'_> {
         let mut progress = Progress::new(self.flags.quiet, self.output.interactive).with_prefix(&one.prefix);
         let completion = wait_complete(one.change, &mut progress, self.client, self.output).await;
         progress.finish(self.output);
-        let completion = completion?;
-        wait_converged(self.client, self.output).await?;
-        Ok(completion)
+        completion
     }
 
     /// Monitors services whose tasks run, each for its period. Returns those of which a task has failed.

@@ -1,8 +1,10 @@
 //! Finds the node that runs a task, and has it answer: this one, or another through the manager that leads.
 
 use axum::extract::{Request, State};
+use axum::http::{Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use mesh_api::engine::container::ContainerWait;
 use mesh_core::id::TaskId;
 use mesh_core::object::Task;
 use mesh_core::store::Store;
@@ -47,7 +49,21 @@ pub fn is_about_container(path: &str) -> bool {
 
 /// The layer before the API of this node's socket.
 pub async fn pass_to_node(State(api): State<Api>, request: Request, next: Next) -> Response {
-    if is_about_container(request.uri().path()) { ask(&api, request).await } else { next.run(request).await }
+    let path = request.uri().path();
+    if let Some(reference) = task_to_inspect(path) {
+        return ApiError::NoContainer { reference }.into_response();
+    }
+    if is_about_container(path) { ask(&api, request).await } else { next.run(request).await }
+}
+
+/// The id of a task whose container is asked about. `docker inspect` asks for a container of any name first, and shows the
+/// task when there is none; its id does for every other request.
+fn task_to_inspect(path: &str) -> Option<String> {
+    let (Subject::Container(name), "json") = subject(path)? else { return None };
+    // Containers have a point in their names, and hexadecimal ids.
+    let is_task = name.bytes().all(|byte| byte.is_ascii_alphanumeric())
+        && !name.bytes().all(|byte| byte.is_ascii_hexdigit());
+    is_task.then_some(name)
 }
 
 /// Has the node answer that runs the task. Bodies stream both ways.
@@ -113,7 +129,25 @@ fn find_known<'a>(store: &'a Store, name: &str, rest: &str) -> Result<&'a Task, 
             next.name(),
             next.status.state.as_str()
         ))),
+        None if has_ended => Err(conflict(format!("Container {name} is not running"))),
         None => Ok(task),
+    }
+}
+
+/// What is said of a task that has ended without asking its node, which has removed its container.
+fn answer_for_ended(task: &Task, method: &Method, rest: &str) -> Option<Response> {
+    if !task.status.state.is_final() {
+        return None;
+    }
+    let exit_code = task.status.container.as_ref().and_then(|container| container.exit_code);
+    match (method, rest) {
+        (&Method::POST, "stop") => Some(StatusCode::NOT_MODIFIED.into_response()),
+        (&Method::POST, "wait") => {
+            let answer = ContainerWait { status_code: exit_code.unwrap_or(0).into() };
+            Some(axum::Json(answer).into_response())
+        }
+        (&Method::DELETE, "") => Some(StatusCode::NO_CONTENT.into_response()),
+        _ => None,
     }
 }
 
@@ -152,11 +186,21 @@ async fn send(api: &Api, mut request: Request) -> Result<Response, ApiError> {
         Subject::Container(name) => find_known(&store, name, rest)?,
         Subject::Exec(task) => store.task(*task).ok_or_else(|| unknown(*task))?,
     };
+    if let Some(answer) = answer_for_ended(task, request.method(), rest) {
+        return Ok(answer);
+    }
     let node = task.node.ok_or_else(|| unknown(task.id))?;
     check_is_there(&store, node).map_err(|error| unanswered(&error))?;
     aim(&mut request, &subject, task.id, rest)?;
     let clients = api.backend.node_clients().ok_or(crate::error::DaemonError::NotManager)?;
-    clients.send(node, request).await.map_err(|error| unanswered(&error))
+    let answer = clients.send(node, request).await.map_err(|error| unanswered(&error))?;
+    match subject {
+        // The node was asked by the task's id, which the user may never have seen.
+        Subject::Container(reference) if rest == "json" && answer.status() == StatusCode::NOT_FOUND => {
+            Err(ApiError::NoContainer { reference })
+        }
+        _ => Ok(answer),
+    }
 }
 
 fn unanswered(error: &NodeRequestError) -> ApiError {
@@ -190,6 +234,31 @@ mod tests {
         assert_eq!(find(&cluster, "logs"), Ok(old.id), "what it wrote is there");
         let (status, message) = find(&cluster, "exec").unwrap_err();
         assert!(status == 409 && message.contains(&format!("{}, is running", next.name())), "{message}");
+    }
+
+    #[test]
+    fn a_task_that_has_ended_is_stopped_waited_for_and_removed_as_in_docker() {
+        let mut task = mesh_agent::samples::task(1, 1);
+        let status = |task: &Task, method, rest| Some(answer_for_ended(task, &method, rest)?.status().as_u16());
+        assert_eq!(status(&task, Method::POST, "stop"), None, "its node knows");
+        task.status.state = TaskState::Failed;
+        for (method, rest, answer) in [
+            (Method::POST, "stop", Some(304)),
+            (Method::POST, "wait", Some(200)),
+            (Method::DELETE, "", Some(204)),
+            (Method::GET, "logs", None),
+        ] {
+            assert_eq!(status(&task, method, rest), answer, "{rest}");
+        }
+    }
+
+    #[test]
+    fn a_task_is_inspected_by_its_id_and_a_container_by_its_own() {
+        let id = TaskId::from_bits(u128::MAX >> 10).to_string();
+        let asked = |name: &str, rest| task_to_inspect(&format!("/containers/{name}/{rest}")).is_some();
+        assert!(asked(&id, "json") && asked(&id[..12], "json"));
+        assert!(!asked(&id, "logs") && !asked("web.1", "json") && !asked("0123456789ab", "json"));
+        assert!(!asked(&format!("web.1.{id}"), "json"));
     }
 
     #[test]

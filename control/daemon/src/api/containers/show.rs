@@ -1,15 +1,32 @@
-//! Tasks of a runtime as Docker shows containers.
+//! Tasks of a runtime as Docker shows containers. What is shown is what the task's service asked for and what its image adds,
+//! on every runtime the same; secrets and configs are no part of it.
 
+mod mounts;
+mod networks;
+
+use mesh_api::engine::Map;
 use mesh_api::engine::container::{
-    Container, ContainerConfig, ContainerHealth, ContainerPort, ContainerState, ContainerSummary, NetworkMode,
+    Container, ContainerConfig, ContainerHealth, ContainerState, ContainerSummary, Empty, NetworkMode,
 };
+use mesh_api::engine::container_spec::ContainerSpec;
+use mesh_api::engine::container_state::{HostConfig, LogConfig, NetworkSettings, RestartPolicy};
 use mesh_api::human::human_duration;
 use mesh_core::object::Health;
+use mesh_core::spec::LogDriver;
+use mesh_core::time::Timestamp;
 use mesh_rpc::clock::now;
 use mesh_runtime::task::{ExistingTask, RunState};
+use mesh_runtime::volume::Volume;
+use nix::sys::signal::Signal;
 
+use self::mounts::mount_points;
+use self::networks::{listed_ports, network_settings, ports};
 use crate::api::convert::event::health_word;
-use crate::api::convert::time_text;
+use crate::api::convert::health::show_check;
+use crate::api::convert::{container_options, time_text};
+
+/// How Docker calls the network of a container that is in those that it was given.
+const NETWORK_MODE: &str = "default";
 
 /// What a list says of the health of a container that runs.
 fn health_text(health: Health) -> &'static str {
@@ -22,74 +39,174 @@ fn health_text(health: Health) -> &'static str {
     }
 }
 
+/// Docker's word for the state of a task's process.
+pub fn state_word(state: &RunState) -> &'static str {
+    match state {
+        RunState::Prepared => "created",
+        RunState::Running { .. } => "running",
+        RunState::Exited { .. } => "exited",
+    }
+}
+
 /// A container in a list, whose probe says `health`.
 pub fn summary(task: &ExistingTask, health: Health) -> ContainerSummary {
-    let created = i64::try_from(task.created.0 / 1_000_000_000).unwrap_or(i64::MAX);
-    let age = i64::try_from(now().since(task.created).as_secs()).unwrap_or(i64::MAX);
-    let (state, status) = match task.state {
-        RunState::Prepared => ("created", "Created".to_owned()),
-        RunState::Running { .. } => ("running", format!("Up {}{}", human_duration(age), health_text(health))),
-        RunState::Exited { code } => ("exited", format!("Exited ({code})")),
+    let since = |time: Timestamp| human_duration(signed(now().since(time).as_secs()));
+    let status = match task.state {
+        RunState::Prepared => "Created".to_owned(),
+        RunState::Running { .. } => {
+            format!("Up {}{}", since(task.times.started.unwrap_or(task.created)), health_text(health))
+        }
+        RunState::Exited { code } => {
+            let ended = task.times.ended.map(|ended| format!(" {} ago", since(ended)));
+            format!("Exited ({code}){}", ended.unwrap_or_default())
+        }
     };
+    let networks = network_settings(task).networks;
     ContainerSummary {
         id: task.prepared.container_id.clone(),
         names: vec![format!("/{}", task.launch.name)],
         image: task.launch.image.clone(),
-        command: one_line(&task.prepared.command_line),
-        created,
-        ports: task.prepared.exposed_ports.iter().filter_map(|text| port(text)).collect(),
-        labels: task.launch.container_labels(),
-        state: state.to_owned(),
+        image_id: image_id(task),
+        command: one_line(&command_line(task)),
+        created: signed(task.created.0 / 1_000_000_000),
+        ports: listed_ports(&ports(task)),
+        labels: labels(task),
+        state: state_word(&task.state).to_owned(),
         status,
-        host_config: network_mode(),
-        ..ContainerSummary::default()
+        host_config: NetworkMode { network_mode: NETWORK_MODE.to_owned() },
+        network_settings: NetworkSettings { networks, ..NetworkSettings::default() },
+        mounts: mount_points(task, &[]),
     }
 }
 
-/// A container in full, whose probe says `health`.
-pub fn container(task: &ExistingTask, health: Health) -> Container {
-    let launch = &task.launch;
-    let (status, pid, exit_code) = match task.state {
-        RunState::Prepared => ("created", 0, 0),
-        RunState::Running { pid } => ("running", i64::from(pid), 0),
-        RunState::Exited { code } => ("exited", 0, i64::from(code)),
-    };
+/// A container in full, whose probe says `health`. `volumes` are those of the node.
+pub fn container(task: &ExistingTask, health: Health, volumes: &[Volume]) -> Container {
+    let mut line = command_line(task).into_iter();
     Container {
         id: task.prepared.container_id.clone(),
         created: time_text(task.created),
-        path: task.prepared.command_line.first().cloned().unwrap_or_default(),
-        args: task.prepared.command_line.iter().skip(1).cloned().collect(),
-        state: ContainerState {
-            status: status.to_owned(),
-            running: pid != 0,
-            pid,
-            exit_code,
-            health: (health != Health::None).then(|| ContainerHealth {
-                status: health_word(health).to_owned(),
-                failing_streak: i64::from(health == Health::Failing),
-                log: Vec::new(),
-            }),
-        },
-        image: launch.image.clone(),
-        name: format!("/{}", launch.name),
-        config: ContainerConfig {
-            hostname: launch.hostname.clone().unwrap_or_default(),
-            user: launch.user.clone().unwrap_or_default(),
-            tty: launch.options.tty,
-            env: launch.env.clone(),
-            cmd: launch.args.clone(),
-            image: launch.image.clone(),
-            working_dir: launch.dir.clone().unwrap_or_default(),
-            entrypoint: launch.command.clone(),
-            labels: launch.container_labels(),
-        },
-        host_config: network_mode(),
-        mounts: Vec::new(),
+        path: line.next().unwrap_or_default(),
+        args: line.collect(),
+        state: state(task, health),
+        image: image_id(task),
+        name: format!("/{}", task.launch.name),
+        restart_count: 0,
+        platform: "linux".to_owned(),
+        config: config(task),
+        host_config: host_config(task),
+        mounts: mount_points(task, volumes),
+        network_settings: network_settings(task),
     }
 }
 
-fn network_mode() -> NetworkMode {
-    NetworkMode { network_mode: "default".to_owned() }
+fn state(task: &ExistingTask, health: Health) -> ContainerState {
+    let (pid, exit_code) = match task.state {
+        RunState::Prepared => (0, 0),
+        RunState::Running { pid } => (i64::from(pid), 0),
+        RunState::Exited { code } => (0, i64::from(code)),
+    };
+    // What Go writes for no time.
+    let time = |time: Option<Timestamp>| time.map_or_else(|| "0001-01-01T00:00:00Z".to_owned(), time_text);
+    ContainerState {
+        status: state_word(&task.state).to_owned(),
+        running: pid != 0,
+        pid,
+        exit_code,
+        started_at: time(task.times.started),
+        finished_at: time(task.times.ended),
+        health: (health != Health::None).then(|| ContainerHealth {
+            status: health_word(health).to_owned(),
+            failing_streak: i64::from(health == Health::Failing),
+            log: Vec::new(),
+        }),
+        ..ContainerState::default()
+    }
+}
+
+fn config(task: &ExistingTask) -> ContainerConfig {
+    let (launch, image) = (&task.launch, &task.image.config);
+    let (entrypoint, cmd) = image.command(&launch.command, &launch.args);
+    let or_image = |given: &Option<String>, of_image: &String| given.as_ref().unwrap_or(of_image).clone();
+    let stop_signal = launch.stop_signal.or(image.stop_signal);
+    let stop_signal = stop_signal.map(|number| {
+        Signal::try_from(number).map_or_else(|_| number.to_string(), |signal| signal.as_str().to_owned())
+    });
+    let volumes = image.volumes.iter().map(|path| (path.clone(), Empty {}));
+    ContainerConfig {
+        hostname: launch.hostname_in(&task.prepared.container_id).to_owned(),
+        user: or_image(&launch.user, &image.user),
+        exposed_ports: ports(task).into_keys().map(|port| (port, Empty {})).collect(),
+        tty: launch.options.tty,
+        open_stdin: launch.options.open_stdin,
+        env: task.environment(),
+        cmd: cmd.to_vec(),
+        healthcheck: task.prepared.health.as_ref().and_then(show_check),
+        image: launch.image.clone(),
+        volumes: volumes.collect(),
+        working_dir: or_image(&launch.dir, &image.working_dir),
+        entrypoint: entrypoint.to_vec(),
+        labels: labels(task),
+        stop_signal: stop_signal.unwrap_or_default(),
+        stop_timeout: signed(launch.stop_grace_period.as_secs()),
+    }
+}
+
+fn host_config(task: &ExistingTask) -> HostConfig {
+    let launch = &task.launch;
+    let mut spec = ContainerSpec::default();
+    container_options::show(&launch.options, &mut spec);
+    let log = launch.options.log_driver.clone();
+    let LogDriver { name, options } =
+        log.unwrap_or_else(|| LogDriver { name: "json-file".to_owned(), options: Map::new() });
+    let mut port_bindings = ports(task);
+    port_bindings.retain(|_, bindings| bindings.is_some());
+    HostConfig {
+        log_config: LogConfig { kind: name, config: options },
+        network_mode: NETWORK_MODE.to_owned(),
+        port_bindings,
+        restart_policy: RestartPolicy { name: "no".to_owned(), maximum_retry_count: 0 },
+        cap_add: spec.capability_add,
+        cap_drop: spec.capability_drop,
+        extra_hosts: launch.hosts.iter().flat_map(|line| extra_hosts(line)).collect(),
+        group_add: spec.groups,
+        oom_score_adj: spec.oom_score_adj,
+        readonly_rootfs: launch.read_only,
+        sysctls: spec.sysctls,
+        memory: signed(launch.resources.limits.memory_bytes),
+        memory_reservation: signed(launch.resources.reservations.memory_bytes),
+        nano_cpus: signed(launch.resources.limits.nano_cpus),
+        pids_limit: Some(signed(launch.resources.pids_limit)).filter(|limit| *limit != 0),
+        ulimits: spec.ulimits,
+        mounts: spec.mounts,
+        init: spec.init,
+        ..HostConfig::default()
+    }
+}
+
+/// A line of the hosts file as Docker's clients write it: `NAME:ADDRESS` for each of its names.
+fn extra_hosts(line: &str) -> Vec<String> {
+    let mut words = line.split_whitespace();
+    let address = words.next().unwrap_or_default();
+    words.map(|name| format!("{name}:{address}")).collect()
+}
+
+/// Its image's labels, over which its own go.
+pub fn labels(task: &ExistingTask) -> Map {
+    task.image.config.labels.clone().into_iter().chain(task.launch.container_labels()).collect()
+}
+
+/// The id of its image; a built-in one has none but its reference.
+fn image_id(task: &ExistingTask) -> String {
+    task.image.id.map_or_else(|| task.launch.image.clone(), |id| id.to_string())
+}
+
+fn command_line(task: &ExistingTask) -> Vec<String> {
+    task.image.config.command_line(&task.launch.command, &task.launch.args)
+}
+
+/// Docker's numbers have a sign.
+fn signed(number: u64) -> i64 {
+    i64::try_from(number).unwrap_or(i64::MAX)
 }
 
 /// A command line as Docker writes it: words with blanks in them stand in quotes.
@@ -98,23 +215,14 @@ fn one_line(words: &[String]) -> String {
     words.iter().map(quoted).collect::<Vec<_>>().join(" ")
 }
 
-/// A port as an image names it, `80/tcp`.
-fn port(text: &str) -> Option<ContainerPort> {
-    let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-    let private_port = number.parse().ok()?;
-    Some(ContainerPort { private_port, protocol: protocol.to_owned(), ..ContainerPort::default() })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn command_lines_and_ports_read_as_dockers() {
+    fn command_lines_and_hosts_read_as_dockers() {
         let words = ["/bin/sh", "-c", "echo hello world"].map(str::to_owned);
         assert_eq!(one_line(&words), "/bin/sh -c 'echo hello world'");
-        let shown = |text| serde_json::to_value(port(text)).unwrap();
-        assert_eq!(shown("3306/tcp"), serde_json::json!({"PrivatePort": 3306, "Type": "tcp"}));
-        assert_eq!(port("http"), None);
+        assert_eq!(extra_hosts("192.0.2.1 db cache"), ["db:192.0.2.1", "cache:192.0.2.1"]);
     }
 }

@@ -9,6 +9,7 @@ use mesh_api::engine::container_spec::{ContainerSpec as WireContainer, Healthche
 use mesh_api::mesh::HEALTH_HTTP_LABEL;
 use mesh_core::port::Port;
 use mesh_core::spec::{ContainerSpec, HealthConfig, HealthTest};
+use mesh_runtime::health::{HealthCheck, Probe};
 
 use super::super::error::ApiError;
 use super::{nanos, process_text, span};
@@ -116,6 +117,23 @@ pub fn show(health: &HealthConfig) -> Option<Healthcheck> {
         retries: health.retries.map_or(0, i64::from),
     };
     Some(shown).filter(|shown| *shown != Healthcheck::default())
+}
+
+/// The probe of a container, whose defaults are filled in, as the API shows it; `None` for one that is no command.
+pub fn show_check(check: &HealthCheck) -> Option<Healthcheck> {
+    let test = match &check.probe {
+        Probe::Exec(line) => HealthTest::Exec(line.clone()),
+        Probe::Shell(line) => HealthTest::Shell(line.clone()),
+        Probe::Http { .. } => return None,
+    };
+    show(&HealthConfig {
+        test,
+        interval: Some(check.interval),
+        timeout: Some(check.timeout),
+        start_period: Some(check.start_period),
+        start_interval: Some(check.start_interval),
+        retries: Some(check.retries),
+    })
 }
 
 /// The container's labels, as the API shows them.

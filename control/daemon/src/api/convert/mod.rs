@@ -3,7 +3,7 @@
 
 pub mod cluster;
 pub mod container;
-mod container_options;
+pub mod container_options;
 pub mod content;
 pub mod event;
 pub mod forced;

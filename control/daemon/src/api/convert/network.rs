@@ -8,6 +8,8 @@ use mesh_api::engine::Map;
 use mesh_api::engine::network::{
     Ipam, IpamConfig, MTU_OPTION, Network as WireNetwork, NetworkCreate, OVERLAY, VNI_OPTION,
 };
+use mesh_core::assignment::NetworkView;
+use mesh_core::id::NetworkId;
 use mesh_core::object::Network;
 use mesh_core::spec::NetworkSpec;
 
@@ -35,7 +37,11 @@ pub fn spec(wire: &NetworkCreate) -> Result<NetworkSpec, ApiError> {
 
 fn refuse_unsupported(wire: &NetworkCreate) -> Result<(), ApiError> {
     if wire.driver != OVERLAY {
-        let reason = format!("{:?}: every network of the mesh is an overlay (-d overlay)", wire.driver);
+        let reason = format!(
+            "{:?}: networks of one node, as `docker compose up` makes them, need a Docker Engine, which this node does not \
+             use; those of the mesh are overlays (`-d overlay`), and `docker stack deploy` makes them",
+            wire.driver
+        );
         return Err(ApiError::field("Driver", reason));
     }
     if !matches!(wire.scope.as_str(), "" | "swarm") {
@@ -146,6 +152,39 @@ pub fn show(network: &Network) -> WireNetwork {
         containers: BTreeMap::new(),
         options,
         labels: network.spec.labels.clone(),
+    }
+}
+
+/// The same of what a node without a store knows of it.
+pub fn show_view(id: NetworkId, network: &NetworkView) -> WireNetwork {
+    let range = IpamConfig {
+        subnet: network.subnet.to_string(),
+        gateway: network.gateway.to_string(),
+        ..IpamConfig::default()
+    };
+    WireNetwork {
+        name: network.name.clone(),
+        id: id.to_string(),
+        scope: "swarm".to_owned(),
+        driver: OVERLAY.to_owned(),
+        ipam: Ipam { driver: "default".to_owned(), config: vec![range], ..Ipam::default() },
+        internal: network.internal,
+        ingress: network.ingress,
+        options: Map::from([(VNI_OPTION.to_owned(), network.vni.0.to_string())]),
+        // What Go writes for no time.
+        created: "0001-01-01T00:00:00Z".to_owned(),
+        ..WireNetwork::default()
+    }
+}
+
+/// The address that the dataplane gives a task's interface: `02:42` and the IPv4 address.
+pub fn mac(address: IpAddr) -> String {
+    match address {
+        IpAddr::V4(address) => {
+            let [a, b, c, d] = address.octets();
+            format!("02:42:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
+        }
+        IpAddr::V6(_) => String::new(),
     }
 }
 

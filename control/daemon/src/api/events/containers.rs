@@ -12,22 +12,23 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
 
 use super::{Audience, Over, sleep_until};
-use crate::api::convert::event::{self, health_word};
+use crate::api::convert::event::{self, News, health_word};
 
-/// Tells what happens from when it is called, and what of the past is remembered; ends when this node leaves its cluster.
+/// Tells what happens from when it is called; ends when this node leaves its cluster. What is remembered of the past is put into
+/// `past`.
 pub fn tell(
     runtime: &Arc<dyn Runtime>,
     mut health: watch::Receiver<BTreeMap<TaskId, Health>>,
     audience: Audience,
+    past: &mut Vec<News>,
 ) -> impl Future<Output = Result<(), Over>> + Send + use<> {
-    let (past, mut news) = runtime.container_events().follow();
+    let (remembered, mut news) = runtime.container_events().follow();
+    let is_asked_for = |event: &&Arc<ContainerEvent>| audience.since.is_some_and(|since| event.time >= since);
+    past.extend(remembered.iter().filter(is_asked_for).map(|event| event::of_container(event)));
     let mut known = health.borrow_and_update().clone();
     // Its own news would never end.
     let runtime = Arc::downgrade(runtime);
     async move {
-        for event in past.iter().filter(|event| audience.since.is_some_and(|since| event.time >= since)) {
-            audience.tell(&event::of_container(event)).await?;
-        }
         let mut end = pin!(sleep_until(audience.until));
         loop {
             tokio::select! {

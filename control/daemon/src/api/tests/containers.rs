@@ -1,14 +1,21 @@
 //! Containers of the node's own tasks: which one is meant, what they are shown as, and what is told of them.
 
+use std::sync::Arc;
+
 use mesh_agent::{launch, samples};
+use mesh_api::decode::decode;
 use mesh_api::engine::event::Event;
-use mesh_core::assignment::AssignmentSet;
+use mesh_core::content::Data;
 use mesh_core::id::TaskId;
-use mesh_core::object::{Health, Task};
+use mesh_core::object::{AllocatedPort, Health, Task};
+use mesh_core::port::{Port, Protocol, PublishMode};
+use mesh_core::spec::{FileTarget, ResourceAmount};
 use mesh_runtime::Runtime;
+use mesh_runtime::task::{Image, ImageConfig, TaskFile, TaskLaunch};
 use serde_json::json;
 use tokio::sync::watch;
 
+use super::super::convert;
 use super::double::{Client, Parts, Standing};
 use super::engine::escape;
 use super::fakes::FakeRuntime;
@@ -22,10 +29,13 @@ pub fn task_id(beginning: &str) -> TaskId {
 /// Runs a task of the service web whose id begins so.
 pub async fn run(runtime: &FakeRuntime, beginning: &str) -> TaskId {
     let task = Task { id: task_id(beginning), ..samples::task(1, 1) };
-    let launch = launch::launch(&task, &samples::node(), &AssignmentSet::default()).unwrap();
+    start(runtime, launch::launch(&task, &samples::node(), &samples::set()).unwrap()).await
+}
+
+async fn start(runtime: &FakeRuntime, launch: TaskLaunch) -> TaskId {
     runtime.prepare(&launch).await.unwrap();
-    runtime.start(&task.id).await.unwrap();
-    task.id
+    runtime.start(&launch.id).await.unwrap();
+    launch.id
 }
 
 fn worker() -> (Client, FakeRuntime, watch::Sender<std::collections::BTreeMap<TaskId, Health>>) {
@@ -77,6 +87,135 @@ async fn a_list_says_what_the_probes_say() {
         let listed = client.get(&format!("/containers/json?filters={filter}")).await;
         assert_eq!(listed.as_array().unwrap().len(), 1, "{word:?}");
     }
+}
+
+/// A task with something of everything, of an image that adds to it.
+async fn run_full(runtime: &FakeRuntime) -> TaskId {
+    let config = ImageConfig {
+        entrypoint: vec!["/entry".to_owned()],
+        env: vec!["A=image".to_owned(), "B=image".to_owned()],
+        exposed_ports: vec!["80/tcp".to_owned()],
+        volumes: vec!["/cache".to_owned()],
+        labels: [("of".to_owned(), "image".to_owned())].into(),
+        ..ImageConfig::default()
+    };
+    *runtime.image.lock().unwrap() = Image { config, ..Image::default() };
+    let wanted = json!({
+        "Image": "app:1", "Args": ["serve"], "Env": ["A=spec"], "Labels": {"tier": "front"}, "Hostname": "h",
+        "User": "www", "ReadOnly": true, "CapabilityAdd": ["NET_ADMIN"], "Hosts": ["192.0.2.1 db"],
+        "Ulimits": [{"Name": "nofile", "Soft": 10, "Hard": 20}],
+        "Mounts": [
+            {"Type": "volume", "Source": "data", "Target": "/data"},
+            {"Type": "bind", "Source": "/srv", "Target": "/srv", "ReadOnly": true},
+        ],
+    });
+    let mut task = Task { id: task_id("abc"), ..samples::task(1, 1) };
+    let spec = Arc::make_mut(&mut task.spec);
+    spec.container = convert::container::container(&decode(wanted.to_string().as_bytes()).unwrap()).unwrap();
+    spec.resources.limits = ResourceAmount { nano_cpus: 500_000_000, memory_bytes: 64 << 20 };
+    spec.resources.pids_limit = 50;
+    let port = |number| Port::new(number).unwrap();
+    let (protocol, mode) = (Protocol::Tcp, PublishMode::Host);
+    task.host_ports = vec![AllocatedPort { published: port(8080), target: port(80), protocol, mode }];
+    let mut launch = launch::launch(&task, &samples::node(), &samples::set()).unwrap();
+    let target = FileTarget { path: "/run/secrets/key".into(), uid: "0".into(), gid: "0".into(), mode: 0o400 };
+    launch.files = vec![TaskFile { target, data: Data::new(&b"canary"[..]) }];
+    start(runtime, launch).await
+}
+
+#[tokio::test]
+async fn a_container_is_shown_with_all_that_it_has_but_its_secrets() {
+    let (client, runtime, _) = worker();
+    client.post("/volumes/create", r#"{"Name":"data"}"#).await;
+    run_full(&runtime).await;
+    let shown = client.get("/containers/abc/json").await;
+    let at = |pointer: &str| shown.pointer(pointer).unwrap_or_else(|| panic!("{pointer}: {shown}"));
+    let address = samples::address(1, 1).to_string();
+    for (pointer, value) in [
+        ("/Path", json!("/entry")),
+        ("/Config/Entrypoint", json!(["/entry"])),
+        ("/Config/Cmd", json!(["serve"])),
+        ("/Config/Hostname", json!("h")),
+        ("/Config/User", json!("www")),
+        ("/Config/Labels/of", json!("image")),
+        ("/Config/Labels/tier", json!("front")),
+        ("/Config/ExposedPorts", json!({"80/tcp": {}})),
+        ("/HostConfig/Memory", json!(64 << 20)),
+        ("/HostConfig/NanoCpus", json!(500_000_000)),
+        ("/HostConfig/PidsLimit", json!(50)),
+        ("/HostConfig/ReadonlyRootfs", json!(true)),
+        ("/HostConfig/CapAdd", json!(["CAP_NET_ADMIN"])),
+        ("/HostConfig/ExtraHosts", json!(["db:192.0.2.1"])),
+        ("/HostConfig/Ulimits", json!([{"Name": "nofile", "Soft": 10, "Hard": 20}])),
+        ("/HostConfig/RestartPolicy/Name", json!("no")),
+        ("/NetworkSettings/Ports/80~1tcp", json!([{"HostIp": "0.0.0.0", "HostPort": "8080"}])),
+        ("/NetworkSettings/Networks/Front/IPAddress", json!(address)),
+        ("/Mounts/0/Name", json!("data")),
+        ("/Mounts/1/Source", json!("/srv")),
+        ("/Mounts/1/RW", json!(false)),
+        ("/Mounts/2/Destination", json!("/cache")),
+    ] {
+        assert_eq!(*at(pointer), value, "{pointer}");
+    }
+    assert!(at("/Mounts/0/Source").as_str().unwrap().ends_with("/volumes/data/_data"), "{shown}");
+    let env = at("/Config/Env").as_array().unwrap();
+    assert!(env[..2] == [json!("A=spec"), json!("B=image")], "{env:?}");
+    assert!(!at("/State/StartedAt").as_str().unwrap().is_empty());
+    let text = shown.to_string();
+    assert!(!text.contains("canary") && !text.contains("/run/secrets"), "{text}");
+}
+
+#[tokio::test]
+async fn containers_are_found_by_every_filter_that_docker_has() {
+    let (client, runtime, _) = worker();
+    run_full(&runtime).await;
+    let (old, network) = (run(&runtime, "b").await, samples::net(samples::FRONT).to_string());
+    runtime.kill(old, 3).await;
+    let names = async |filters: &str| {
+        let path = format!("/containers/json?all=1&filters={}", escape(filters));
+        let (_, found) = client.ask("GET", &path, "").await;
+        found.as_array().unwrap_or_else(|| panic!("{found}")).len()
+    };
+    let by_id = format!(r#"{{"network":["{}"]}}"#, &network[..20]);
+    for (filters, count) in [
+        (r#"{"name":["^/web.1"]}"#, 2),
+        (r#"{"name":["^web.*c0"]}"#, 1),
+        (r#"{"label":["of=image","tier"]}"#, 1),
+        (r#"{"ancestor":["app:1"]}"#, 1),
+        (r#"{"network":["Front"]}"#, 2),
+        (&by_id, 2),
+        (r#"{"network":["none"]}"#, 0),
+        (r#"{"volume":["data"]}"#, 1),
+        (r#"{"volume":["/srv"]}"#, 1),
+        (r#"{"publish":["80"]}"#, 1),
+        (r#"{"publish":["81-90/tcp"]}"#, 0),
+        (r#"{"expose":["80/tcp"]}"#, 2),
+        (r#"{"exited":["3"]}"#, 1),
+        (r#"{"status":["running"]}"#, 1),
+        (r#"{"is-task":["false"]}"#, 0),
+    ] {
+        assert_eq!(names(filters).await, count, "{filters}");
+    }
+    for filter in [r#"{"status":["ran"]}"#, r#"{"exited":["x"]}"#, r#"{"publish":["http"]}"#, r#"{"x":["y"]}"#] {
+        let path = format!("/containers/json?filters={}", escape(filter));
+        let (status, message) = client.refusal("GET", &path, "").await;
+        assert!(status == 400 && message.starts_with("Invalid filter '"), "{filter}: {message}");
+    }
+    assert_eq!(client.refusal("GET", "/containers/json?filters=%7B%22since%22%3A%5B%22x%22%5D%7D", "").await.0, 404);
+}
+
+#[tokio::test]
+async fn a_worker_knows_the_networks_of_its_tasks() {
+    let (client, runtime, _) = worker();
+    assert_eq!(client.get("/networks").await, json!([]));
+    let task = run(&runtime, "abc").await;
+    let listed = client.get("/networks?filters=%7B%22name%22%3A%5B%22Front%22%5D%7D").await;
+    assert_eq!((listed.as_array().unwrap().len(), &listed[0]["Driver"]), (1, &json!("overlay")));
+    let shown = client.get("/networks/Front").await;
+    let container = &shown["Containers"][format!("{:064x}", task.bits())];
+    assert_eq!(container["Name"], format!("web.1.{task}"), "{shown}");
+    assert_eq!(client.refusal("GET", "/networks/back", "").await.0, 404);
+    assert_eq!(client.refusal("POST", "/networks/create", r#"{"Name":"a","Driver":"overlay"}"#).await.0, 503);
 }
 
 #[tokio::test]

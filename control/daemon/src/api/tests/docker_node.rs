@@ -13,11 +13,12 @@ use axum::{Json, Router};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use mesh_agent::samples;
-use mesh_core::object::Task;
+use mesh_core::object::{Health, Task};
 use mesh_runtime::docker::LABEL_OWNER;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::PATIENCE;
@@ -165,6 +166,70 @@ async fn what_is_not_the_meshs_is_the_engines() {
     let ping = client.send_body("GET", "/_ping", Body::empty()).await;
     let (version, builder) = (&ping.headers()["api-version"], &ping.headers()["builder-version"]);
     assert!(version == "1.41" && builder == "2", "{:?}", ping.headers());
+}
+
+/// To the engine every task is a healthy container without networks, and the newest one is all that it lists.
+#[tokio::test]
+async fn tasks_are_listed_by_what_the_mesh_knows_of_them() {
+    let (runtime, health) = (FakeRuntime::default(), watch::Sender::default());
+    let parts = Parts { runtime: runtime.clone(), health: health.clone(), ..Parts::default() };
+    let client = Client::with_parts(Standing::Manager, parts);
+    let task = run(&runtime, "abc").await;
+    health.send_replace([(task, Health::Unhealthy)].into());
+    let list = async |request: Request| {
+        let query = request.uri().query().unwrap_or_default().to_owned();
+        let own = json!({"Id": "x", "Names": ["/own"], "Labels": {(LABEL_OWNER): "/a"}, "Created": 9});
+        let other = json!({"Id": "y", "Names": ["/other"], "Labels": {}, "Created": 8});
+        let narrowed = ["health", "network", "limit"].iter().any(|word| query.contains(word));
+        Json(if narrowed { json!([own]) } else { json!([own, other]) })
+    };
+    let engine = Router::new().route("/_ping", get(async || "")).route("/containers/json", get(list));
+    serve(&client, engine);
+    let names = async |query: &str| {
+        let listed = client.get(&format!("/containers/json?{query}")).await;
+        let names = listed.as_array().unwrap().iter().map(|it| it["Names"][0].as_str().unwrap().to_owned());
+        names.collect::<Vec<_>>()
+    };
+    let (own, other) = (format!("/web.1.{task}"), "/other".to_owned());
+    for (query, found) in [
+        ("all=1", vec![other.clone(), own.clone()]),
+        ("limit=1", vec![other]),
+        ("filters=%7B%22health%22%3A%5B%22unhealthy%22%5D%7D", vec![own.clone()]),
+        ("filters=%7B%22health%22%3A%5B%22healthy%22%5D%7D", vec![]),
+        ("filters=%7B%22network%22%3A%5B%22Front%22%5D%7D", vec![own]),
+        ("filters=%7B%22network%22%3A%5B%22none%22%5D%7D", vec![]),
+    ] {
+        assert_eq!(names(query).await, found, "{query}");
+    }
+}
+
+#[tokio::test]
+async fn networks_of_one_machine_are_the_engines_and_overlays_the_meshs() {
+    let client = Client::manager();
+    let named = |name: &str| Json(json!({"Name": name, "Driver": "bridge"}));
+    let engine = Router::new()
+        .route("/_ping", get(async || ""))
+        .route("/networks", get(async || Json(json!([{"Name": "shop_default", "Driver": "bridge"}]))))
+        .route("/networks/create", post(async || (StatusCode::CREATED, Json(json!({"Id": "engines"})))))
+        .route("/networks/prune", post(async || Json(json!({"NetworksDeleted": ["old"]}))))
+        .route("/networks/shop_default", get(async move || named("engine")).delete(async || StatusCode::NO_CONTENT))
+        .route("/networks/app", get(async move || named("app")));
+    serve(&client, engine);
+    client.post("/networks/create", r#"{"Name":"app","Driver":"overlay"}"#).await;
+    client.post("/networks/create", r#"{"Name":"idle","Driver":"overlay"}"#).await;
+    for driver in ["", "bridge"] {
+        let wanted = json!({"Name": "shop_default", "Driver": driver}).to_string();
+        assert_eq!(client.post("/networks/create", &wanted).await["Id"], "engines");
+    }
+    let listed = client.get("/networks").await;
+    let names: Vec<_> = listed.as_array().unwrap().iter().map(|it| it["Name"].as_str().unwrap()).collect();
+    assert!(names.len() == 4 && names.contains(&"shop_default") && names.contains(&"ingress"), "{names:?}");
+    assert_eq!(client.get("/networks/shop_default").await["Name"], "engine");
+    assert_eq!(client.get("/networks/app").await["Driver"], "overlay", "a name that both have");
+    assert_eq!(client.ask("DELETE", "/networks/shop_default", "").await.0, StatusCode::NO_CONTENT);
+    assert_eq!(client.refusal("GET", "/networks/nobodys", "").await.0, 404);
+    let pruned = client.post("/networks/prune", "").await;
+    assert!(pruned["NetworksDeleted"].as_array().unwrap().contains(&json!("old")), "{pruned}");
 }
 
 #[tokio::test]

@@ -11,7 +11,7 @@ use axum::body::Body;
 use axum::http::{Request, StatusCode};
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
-use mesh_api::mesh::{Counters, Flow, Vip};
+use mesh_api::mesh::{Counters, Flow, NameQuestion, Vip};
 use mesh_core::command::{InitCluster, JoinNode, init_cluster};
 use mesh_core::id::{ClusterId, Entropy, NodeId, TaskId};
 use mesh_core::object::{Health, ManagerStatus, NodeDescription, Task};
@@ -24,6 +24,7 @@ use mesh_identity::{CertificateAuthority, LockError, UnlockKey};
 use mesh_manager::convergence::ConvergenceStatus;
 use mesh_manager::forward::LeaderClient;
 use mesh_manager::node_clients::NodeClients;
+use mesh_metrics::{Figures, NodeFigures};
 use mesh_raft::{Committed, ForcedCluster, LogPosition, ProposeError, ReadError, StoreAccess};
 use mesh_rpc::proto::AttachRequest;
 use mesh_runtime::Runtime;
@@ -37,9 +38,8 @@ use tokio::sync::{broadcast, oneshot, watch};
 use tokio_stream::wrappers::{BroadcastStream, WatchStream};
 use tower::ServiceExt;
 
-use super::super::Api;
+use super::super::{Api, CONNECTIONS};
 use super::super::backend::{Backend, Peers, ReplicatedStore, StoreEvent};
-use super::super::connections;
 use super::super::engine::{Engine, SharedNetwork};
 use super::super::error::ApiError;
 use super::super::router;
@@ -325,6 +325,16 @@ impl Backend for Double {
         Ok(Counters { healed: 1, ..Counters::default() })
     }
 
+    async fn figures(&self) -> Figures {
+        let is_manager = self.standing == Standing::Manager;
+        Figures { node: NodeFigures { is_manager, ..NodeFigures::default() }, ..Figures::default() }
+    }
+
+    async fn follow_questions(&self) -> Result<BoxStream<'static, NameQuestion>, ApiError> {
+        let told = futures_util::stream::iter([NameQuestion { name: "web.".to_owned(), ..NameQuestion::default() }]);
+        Ok(told.chain(futures_util::stream::pending()).boxed())
+    }
+
     async fn ask_name(&self, question: &Question) -> Result<Explanation, ApiError> {
         Ok(Explanation {
             code: "NXDOMAIN".to_owned(),
@@ -437,7 +447,12 @@ impl Client {
     /// Serves it on a socket, as a daemon does.
     pub fn listen(&self, path: &Path) {
         let listener = UnixListener::bind(path).unwrap();
-        tokio::spawn(connections::serve(listener, self.service.clone(), std::future::pending()));
+        tokio::spawn(mesh_http::serve(
+            listener,
+            CONNECTIONS,
+            self.service.clone(),
+            std::future::pending(),
+        ));
     }
 
     pub async fn send(&self, method: &str, path: &str, body: &str) -> axum::response::Response {

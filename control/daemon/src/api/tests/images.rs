@@ -27,7 +27,7 @@ fn root() -> Vec<u8> {
     [header.as_slice(), &[0; 1024]].concat()
 }
 
-async fn import(client: &Client, query: &str) -> StatusCode {
+pub async fn import(client: &Client, query: &str) -> StatusCode {
     let path = format!("/v1.50/images/create?fromSrc=-&{query}");
     client.send_body("POST", &path, Body::from(root())).await.status()
 }
@@ -63,6 +63,9 @@ async fn an_image_goes_in_and_out_and_away_on_a_node_without_a_cluster() {
         );
         assert_eq!(client.get(&path).await.as_array().unwrap().len(), found, "{filter}");
     }
+    let steps = client.get("/images/me/app:1/history").await;
+    assert_eq!((steps.as_array().unwrap().len(), &steps[0]["Id"]), (1, &shown["Id"]));
+    assert_eq!((&steps[0]["Comment"], &steps[0]["Size"]), (&json!("mine"), &listed[0]["Size"]));
     let (_, removed) = client.ask("DELETE", "/images/me/app:1", "").await;
     assert_eq!(removed, json!([{"Untagged": "me/app:1"}]));
     let (_, removed) = client.ask("DELETE", "/images/app?force=0", "").await;

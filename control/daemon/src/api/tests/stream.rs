@@ -138,9 +138,12 @@ async fn endless_answers_end_when_the_server_closes() {
     watch.beginning().await;
     let mut flows = Lines::open(&client, "/mesh/v1/flows?follow=1").await;
     assert!(flows.next_line().await.is_some());
+    let mut questions = Lines::open(&client, "/mesh/v1/dns/questions").await;
+    assert!(questions.next_line().await.is_some());
     client.close.send(true).unwrap();
     assert!(watch.next_line().await.is_none());
     assert!(flows.next_line().await.is_none());
+    assert!(questions.next_line().await.is_none());
 }
 
 #[tokio::test]

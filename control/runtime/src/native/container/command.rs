@@ -23,7 +23,7 @@ pub fn environment(record: &TaskRecord, user: &User) -> Vec<String> {
 }
 
 /// Later variables replace earlier ones; a name without a value removes its variable, as with Docker.
-fn merge<'a>(entries: impl Iterator<Item = &'a String>) -> Vec<String> {
+pub fn merge<'a>(entries: impl Iterator<Item = &'a String>) -> Vec<String> {
     let mut environment: Vec<String> = Vec::new();
     for entry in entries {
         let name = entry.split('=').next().unwrap_or_default();

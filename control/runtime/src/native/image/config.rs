@@ -23,6 +23,7 @@ pub fn read(config: mesh_image::ImageConfig) -> Result<ImageConfig, RuntimeError
         working_dir: config.working_dir,
         volumes: config.volumes.into_iter().collect(),
         exposed_ports: config.exposed_ports.into_iter().collect(),
+        labels: config.labels,
         stop_signal,
         health: config.healthcheck.map(health).transpose()?.unwrap_or_default(),
     })

@@ -1,4 +1,8 @@
-//! The API's connections: bounded in number, and closed when a request's head does not come or nobody reads the answer.
+//! Serves HTTP to whoever connects to a socket of this node: connections are bounded in number, and closed when a
+//! request's head does not come or nobody reads the answer.
+
+mod listener;
+mod patient_stream;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -15,17 +19,14 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::GracefulShutdown;
 use hyper_util::service::TowerToHyperService;
-use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 use tower::{Service, ServiceExt};
 
 use mesh_rpc::descriptors::is_one_of_the_last;
 
-use super::patient_stream::PatientStream;
-
-/// Connections at once; more wait in the socket's queue.
-const CONNECTIONS: usize = 256;
+pub use listener::Listener;
+use patient_stream::PatientStream;
 
 /// The time in which the head of a request has to arrive. A connection without one is closed after it, too.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -36,13 +37,19 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The largest head, in bytes: the credentials of a registry travel in it.
 const HEAD_MAX: usize = 128 << 10;
 
-/// Serves `service` until `shutdown` resolves; requests under way are answered first.
-pub async fn serve<S>(listener: UnixListener, service: S, shutdown: impl Future<Output = ()>)
-where
+/// Serves `service` until `shutdown` resolves; requests under way are answered first. At most `connections` are open at
+/// once; more wait in the socket's queue.
+pub async fn serve<L, S>(
+    listener: L,
+    connections: usize,
+    service: S,
+    shutdown: impl Future<Output = ()> + Send,
+) where
+    L: Listener,
     S: Service<Request, Response = Response, Error = Infallible> + Clone + Send + 'static,
     S::Future: Send,
 {
-    let places = Arc::new(Semaphore::new(CONNECTIONS));
+    let places = Arc::new(Semaphore::new(connections));
     let open = GracefulShutdown::new();
     let mut shutdown = std::pin::pin!(shutdown);
     loop {
@@ -69,7 +76,7 @@ where
         let connection = open.watch(connection.into_owned());
         tokio::spawn(async move {
             if let Err(error) = connection.await {
-                tracing::debug!(%error, "a connection to the API broke");
+                tracing::debug!(%error, "a client's connection broke");
             }
             drop(place);
         });
@@ -77,23 +84,23 @@ where
     open.shutdown().await;
 }
 
-async fn accept(
-    listener: &UnixListener,
+async fn accept<L: Listener>(
+    listener: &L,
     places: &Arc<Semaphore>,
-) -> (UnixStream, Option<OwnedSemaphorePermit>) {
+) -> (L::Stream, Option<OwnedSemaphorePermit>) {
     // The semaphore is never closed.
     let place = Arc::clone(places).acquire_owned().await.ok();
     loop {
         match listener.accept().await {
-            Ok((stream, _)) if is_one_of_the_last(&stream) => {
-                tracing::warn!("too few descriptors are left for a connection to the API");
+            Ok(stream) if is_one_of_the_last(&stream) => {
+                tracing::warn!("too few descriptors are left for a client's connection");
                 drop(stream);
                 sleep(Duration::from_secs(1)).await;
             }
-            Ok((stream, _)) => return (stream, place),
+            Ok(stream) => return (stream, place),
             Err(error) => {
                 // Out of file descriptors, most likely: others may be closed meanwhile.
-                tracing::warn!(%error, "cannot accept a connection to the API");
+                tracing::warn!(%error, "cannot accept a client's connection");
                 sleep(Duration::from_secs(1)).await;
             }
         }
@@ -103,26 +110,25 @@ async fn accept(
 #[cfg(test)]
 mod tests {
     use axum::Router;
-    use axum::routing::{get, post};
+    use axum::routing::get;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::{UnixListener, UnixStream};
 
     use super::*;
-    use crate::api::body::{LargeBodies, read_body};
 
-    /// Serves a path that refuses everything before it has looked at the body.
-    async fn connect(dir: &tempfile::TempDir) -> UnixStream {
-        let path = dir.path().join("api.sock");
+    /// Serves a long answer, to so many clients at once, and connects.
+    async fn connect(dir: &tempfile::TempDir, connections: usize) -> UnixStream {
+        let path = dir.path().join("server.sock");
+        let router = Router::new().route("/", get(async || "x".repeat(4 << 20)));
         let listener = UnixListener::bind(&path).unwrap();
-        let reading = axum::middleware::from_fn_with_state(LargeBodies::default(), read_body);
-        let router = Router::new().route("/", post(async || StatusCode::FORBIDDEN)).layer(reading);
-        tokio::spawn(serve(listener, router, std::future::pending()));
+        tokio::spawn(serve(listener, connections, router, std::future::pending()));
         UnixStream::connect(path).await.unwrap()
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_request_that_never_ends_is_closed() {
         let dir = tempfile::tempdir().unwrap();
-        let mut client = connect(&dir).await;
+        let mut client = connect(&dir, 1).await;
         client.write_all(b"POST / HTTP/1.1\r\nhost: x\r\n").await.unwrap();
         let begun = tokio::time::Instant::now();
         let mut answer = Vec::new();
@@ -133,10 +139,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_client_that_never_reads_is_closed() {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("api.sock");
-        let router = Router::new().route("/", get(async || "x".repeat(4 << 20)));
-        tokio::spawn(serve(UnixListener::bind(&path).unwrap(), router, std::future::pending()));
-        let mut client = UnixStream::connect(path).await.unwrap();
+        let mut client = connect(&dir, 1).await;
         client.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
         sleep(WRITE_TIMEOUT * 2).await;
         let mut answer = Vec::new();
@@ -144,20 +147,17 @@ mod tests {
         assert!(answer.len() < 4 << 20, "the rest was not kept for it");
     }
 
-    #[tokio::test]
-    async fn a_refusal_arrives_though_nobody_wanted_the_body() {
+    #[tokio::test(start_paused = true)]
+    async fn one_client_too_many_waits_until_another_is_gone() {
         let dir = tempfile::tempdir().unwrap();
-        for size in [1 << 20, 20 << 20] {
-            let dir = tempfile::tempdir_in(dir.path()).unwrap();
-            let mut client = connect(&dir).await;
-            let head =
-                format!("POST / HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: {size}\r\n\r\n");
-            client.write_all(head.as_bytes()).await.unwrap();
-            client.write_all(&vec![b'x'; size]).await.expect("all of it is taken");
-            let mut answer = String::new();
-            client.read_to_string(&mut answer).await.unwrap();
-            let status = if size > 2 << 20 { "413" } else { "403" };
-            assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{answer}");
-        }
+        let first = connect(&dir, 1).await;
+        let mut second = UnixStream::connect(dir.path().join("server.sock")).await.unwrap();
+        second.write_all(b"HEAD / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
+        let mut answer = [0; 12];
+        let early = tokio::time::timeout(HEAD_TIMEOUT / 2, second.read_exact(&mut answer)).await;
+        assert!(early.is_err(), "it is served beside the first");
+        drop(first);
+        second.read_exact(&mut answer).await.unwrap();
+        assert_eq!(&answer, b"HTTP/1.1 200");
     }
 }

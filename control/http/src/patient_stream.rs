@@ -8,22 +8,21 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::UnixStream;
 use tokio::time::{Sleep, sleep};
 
 /// The connection.
 #[derive(Debug)]
-pub struct PatientStream {
-    stream: UnixStream,
+pub struct PatientStream<S> {
+    stream: S,
     limit: Duration,
     is_patient: Arc<AtomicBool>,
     /// Runs while the client takes nothing.
     waiting: Option<Pin<Box<Sleep>>>,
 }
 
-impl PatientStream {
+impl<S> PatientStream<S> {
     /// A write that waits longer than `limit` fails, unless the flag is set that is returned.
-    pub fn new(stream: UnixStream, limit: Duration) -> (Self, Arc<AtomicBool>) {
+    pub fn new(stream: S, limit: Duration) -> (Self, Arc<AtomicBool>) {
         let is_patient = Arc::new(AtomicBool::new(false));
         (Self { stream, limit, is_patient: Arc::clone(&is_patient), waiting: None }, is_patient)
     }
@@ -40,7 +39,7 @@ impl PatientStream {
     }
 }
 
-impl AsyncRead for PatientStream {
+impl<S: AsyncRead + Unpin> AsyncRead for PatientStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -50,7 +49,7 @@ impl AsyncRead for PatientStream {
     }
 }
 
-impl AsyncWrite for PatientStream {
+impl<S: AsyncWrite + Unpin> AsyncWrite for PatientStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -1,0 +1,118 @@
+//! Metrics over TCP, for a Prometheus elsewhere.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::http::header::CONTENT_TYPE;
+use axum::routing::get;
+use bytes::Bytes;
+use tokio::net::TcpListener;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use crate::CONTENT_TYPE as TEXT;
+
+/// Connections at once.
+const CONNECTIONS: usize = 32;
+
+/// Whoever asks again within this time gets the same, so that nobody keeps the node busy by asking.
+const FRESH: Duration = Duration::from_secs(1);
+
+/// Pause before an address is tried again that could not be had.
+const RETRY: Duration = Duration::from_secs(5);
+
+/// Answers `GET /metrics` at `addr` with what `scrape` gives, until `stop`. An address that is taken, or not there yet, is
+/// waited for: nothing else of the node depends on it.
+pub async fn serve<F: Future<Output = String> + Send + 'static>(
+    addr: SocketAddr,
+    scrape: impl Fn() -> F + Send + Sync + 'static,
+    stop: CancellationToken,
+) {
+    if !addr.ip().is_loopback() {
+        tracing::warn!(%addr, "whoever reaches this address can read the metrics of this node");
+    }
+    let Some(listener) = stop.run_until_cancelled(listen(addr)).await else { return };
+    let latest = Arc::new(Latest { scrape, last: Mutex::default() });
+    let answer = async move || ([(CONTENT_TYPE, TEXT)], latest.text().await);
+    let router = Router::new().route("/metrics", get(answer));
+    mesh_http::serve(listener, CONNECTIONS, router, stop.cancelled_owned()).await;
+}
+
+async fn listen(addr: SocketAddr) -> TcpListener {
+    let mut is_told = false;
+    loop {
+        match TcpListener::bind(addr).await {
+            Ok(listener) => return listener,
+            Err(error) if !is_told => tracing::error!(%addr, %error, "cannot serve metrics yet"),
+            Err(_) => {}
+        }
+        is_told = true;
+        sleep(RETRY).await;
+    }
+}
+
+/// The last scrape, and the way to the next.
+struct Latest<S> {
+    scrape: S,
+    last: Mutex<Option<(Instant, Bytes)>>,
+}
+
+impl<F: Future<Output = String>, S: Fn() -> F> Latest<S> {
+    async fn text(&self) -> Bytes {
+        let mut last = self.last.lock().await;
+        match &*last {
+            Some((at, text)) if at.elapsed() < FRESH => text.clone(),
+            _ => {
+                let text = Bytes::from((self.scrape)().await);
+                *last = Some((Instant::now(), text.clone()));
+                text
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpStream;
+
+    use super::*;
+
+    async fn ask(addr: SocketAddr, path: &str) -> Option<String> {
+        let mut stream = TcpStream::connect(addr).await.ok()?;
+        let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).await.unwrap();
+        Some(answer)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_taken_address_is_waited_for_and_a_scrape_serves_all_who_ask_in_a_second() {
+        let holder = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let addr = holder.local_addr().unwrap();
+        let scrapes = Arc::new(AtomicUsize::new(0));
+        let scrape = move || {
+            let number = scrapes.fetch_add(1, Ordering::Relaxed);
+            async move { format!("scrape {number}\n") }
+        };
+        let stop = CancellationToken::new();
+        let served = tokio::spawn(serve(addr, scrape, stop.clone()));
+        sleep(RETRY).await;
+        drop(holder);
+        sleep(RETRY).await;
+        let first = ask(addr, "/metrics").await.expect("it is there by now");
+        assert!(first.contains(TEXT) && first.ends_with("\r\n\r\nscrape 0\n"), "{first}");
+        assert!(ask(addr, "/metrics").await.unwrap().ends_with("scrape 0\n"));
+        sleep(FRESH).await;
+        assert!(ask(addr, "/metrics").await.unwrap().ends_with("scrape 1\n"));
+        assert!(ask(addr, "/").await.unwrap().starts_with("HTTP/1.1 404"));
+        stop.cancel();
+        served.await.unwrap();
+    }
+}

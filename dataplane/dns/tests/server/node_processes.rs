@@ -1,0 +1,71 @@
+//! The node's own processes ask at a loopback address.
+
+use std::net::{SocketAddr, TcpStream, UdpSocket};
+use std::process::Command;
+
+use hickory_proto::op::ResponseCode;
+use hickory_proto::rr::RecordType;
+use mesh_dns::client::{DnsControl, spawn_server};
+use mesh_dns::table::{Client, NODE, NODE_ZONE, NameKind, NameTarget, Table, Zone};
+
+use crate::namespace::Netns;
+use crate::support::*;
+
+/// `web` publishes a port, `db` does not.
+fn published(upstream: SocketAddr) -> Table {
+    let mut table = table(1, 3, &[upstream]);
+    table.services.insert("db".to_owned());
+    let target = NameTarget { kind: NameKind::Service, addresses: vec![[192, 0, 2, 11].into()] };
+    let names = [("web".to_owned(), target)].into();
+    table.zones.insert(NODE_ZONE, Zone { network: "ingress".to_owned(), names, ..Zone::default() });
+    table.clients.insert(NODE, Client { zones: vec![NODE_ZONE], ..Client::default() });
+    table
+}
+
+/// Runs `ip` with these arguments in the calling thread's namespace.
+fn ip(arguments: &str) {
+    assert!(Command::new("ip").args(arguments.split(' ')).status().unwrap().success(), "ip {arguments}");
+}
+
+/// As on a node whose kernel routes loopback addresses from outside, as kube-proxy has it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_nodes_own_processes_find_published_services_and_nobody_else_reaches_their_server() {
+    let (node, neighbour, upstream) = (Netns::new(), Netns::new(), Upstream::start(found).await);
+    let (mut place, server) = (Place::new(), SocketAddr::from((NODE, 53)));
+    place.launch.node = Some(server);
+    let launch = place.launch.clone();
+    node.run(move || {
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        runtime.block_on(spawn_server(&launch)).unwrap();
+    });
+    let control = DnsControl::connect(&place.launch.control).await.unwrap();
+    control.publish(&published(upstream.address)).await.unwrap();
+
+    let outside = neighbour.path.display().to_string();
+    node.run(move || {
+        ip(&format!("link add veth0 type veth peer name veth0 netns {outside}"));
+        ip("address add 192.0.2.11/24 dev veth0");
+        ip("link set veth0 up");
+        std::fs::write("/proc/sys/net/ipv4/conf/all/route_localnet", "1").unwrap();
+    });
+    neighbour.run(move || {
+        ip("address add 192.0.2.12/24 dev veth0");
+        ip("link set veth0 up");
+        ip("route delete table local local 127.0.0.0/8 dev lo");
+        ip(&format!("route add {NODE} via 192.0.2.11"));
+        // Finds out the link-layer address, so that the datagram arrives while it is sent.
+        assert!(TcpStream::connect("192.0.2.11:9").is_err());
+        let packet = question("web.", RecordType::A).to_vec().unwrap();
+        UdpSocket::bind("192.0.2.12:0").unwrap().send_to(&packet, server).unwrap();
+    });
+
+    let ask = |name: &str| addresses(&node.ask(server, &question(name, RecordType::A)));
+    for name in ["web.", "web.ingress."] {
+        assert_eq!(ask(name), (ResponseCode::NoError, vec!["192.0.2.11".parse().unwrap()]), "{name}");
+    }
+    assert_eq!(ask("db.").0, ResponseCode::NXDomain);
+    assert_eq!(ask("example.com.").0, ResponseCode::Refused, "its resolver asks the next server");
+    assert_eq!(upstream.count(), (0, 0));
+    assert!(node.run(move || TcpStream::connect(server)).is_ok());
+    assert_eq!(control.stats().await.unwrap().queries, 4, "the neighbour's question did not get here");
+}
