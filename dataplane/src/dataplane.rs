@@ -23,6 +23,7 @@ use crate::holdings::Holdings;
 use crate::host::{self, HostError};
 use crate::netlink::NetEvents;
 use crate::netns::Netns;
+use crate::probes::{ProbeResults, Probes};
 use crate::reconciler::{Applied, Reconciler, Report};
 use crate::vips::{self, VipView};
 
@@ -63,6 +64,7 @@ pub struct Dataplane {
     healed: Arc<AtomicU64>,
     records: broadcast::Sender<FlowRecord>,
     collector: Collector,
+    probes: Probes,
     tasks: Vec<JoinHandle<()>>,
 }
 
@@ -95,7 +97,8 @@ impl Dataplane {
         let tasks = start_tasks(&config, &netns, &pins, &reconciler, &applied, &records)?;
         let collector = Collector::start(&pins, applied.clone())
             .map_err(|error| background("the deletion of idle flows", io::Error::other(error)))?;
-        Ok(Self { reconciler, pins, run_dir, applied, healed, records, collector, tasks })
+        let probes = Probes::start(&netns, &pins, applied.clone())?;
+        Ok(Self { reconciler, pins, run_dir, applied, healed, records, collector, probes, tasks })
     }
 
     /// Makes the node's network as `state` says: only what differs is touched, and the same state again is
@@ -126,6 +129,11 @@ impl Dataplane {
     /// counted.
     pub async fn resync(&self) -> Result<Report, ApplyErrors> {
         self.reconciler.lock().await.resync().await
+    }
+
+    /// What probes tell of the nodes in [`DesiredState::probed`], now and from now on. The dataplane draws no conclusions.
+    pub fn probe_results(&self) -> watch::Receiver<ProbeResults> {
+        self.probes.results.clone()
     }
 
     /// Virtual addresses and published ports as last applied, with their backends.

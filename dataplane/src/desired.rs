@@ -41,6 +41,9 @@ pub struct DesiredState {
     pub node: LocalNode,
     /// Addresses that other nodes' tunnels end at; encapsulated packets from anyone else are dropped.
     pub peers: BTreeSet<IpAddr>,
+    /// Those of them that are probed, because they have tasks that this node sends to.
+    #[serde(default)]
+    pub probed: BTreeSet<IpAddr>,
     /// Networks by VNI.
     pub networks: BTreeMap<Vni, Network>,
     /// Tasks in networks, on this and on other nodes.

@@ -257,6 +257,7 @@ impl World {
                 ingress_reply: self.reply,
             },
             peers: others.filter(|address| *address != here).collect(),
+            probed: BTreeSet::new(),
             networks: self.networks.clone(),
             endpoints: self.tasks.iter().map(|task| (task.id, self.endpoint(task, node))).collect(),
             vips: self.vips.clone(),

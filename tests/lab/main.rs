@@ -24,6 +24,7 @@ mod ingress;
 mod isolation;
 mod kills;
 mod long;
+mod lost_nodes;
 mod metrics;
 mod name_changes;
 mod names;

@@ -32,6 +32,7 @@ mod load;
 mod mutants;
 mod network;
 mod own_names;
+mod probes;
 mod published;
 mod reopening;
 mod sums;

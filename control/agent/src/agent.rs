@@ -15,6 +15,7 @@ use std::time::Duration;
 use mesh_core::assignment::{AssignmentDigest, AssignmentSet, AssignmentUpdate, NodeRoleSpec};
 use mesh_core::id::TaskId;
 use mesh_core::object::{TaskDeparture, TaskState};
+use mesh_dataplane::ProbeResults;
 use mesh_identity::files::FileError;
 use mesh_runtime::Runtime;
 use mesh_runtime::error::Origin;
@@ -42,6 +43,7 @@ use super::task_state_machine::{
 /// The agent.
 pub struct Agent {
     node: NodeFacts,
+    probed: ProbeResults,
     runtime: Arc<dyn Runtime>,
     /// Where images come from that the runtime lacks; `None`: from nowhere.
     images: Option<Arc<ImageFetcher>>,
@@ -92,6 +94,7 @@ pub async fn start<N: NodeNetwork>(
     tokio::spawn(network_reconciler::run(network, placed, handle.events.clone(), stop.clone()));
     let mut agent = Agent {
         node,
+        probed: ProbeResults::new(),
         runtime,
         images,
         file,
@@ -167,6 +170,7 @@ impl Agent {
                 }
             }
             Event::Node(node) => self.node = *node,
+            Event::Probed(results) => self.probed = results,
             Event::Again => {}
             Event::Attest(reply) => drop(reply.send(())),
             Event::DiskHangs => self.disk_hangs(),

@@ -47,7 +47,7 @@ fn facts(cluster: &VirtualCluster, id: NodeId) -> LocalFacts {
         path_mtu: 1500,
         resolver: ResolverConfig::default(),
     };
-    LocalFacts { node, tasks }
+    LocalFacts { node, tasks, peers: [].into() }
 }
 
 type Serving = BTreeMap<(String, ServiceId), BTreeSet<IpAddr>>;

@@ -13,15 +13,18 @@ use mesh_dataplane::desired::{
 };
 
 use super::facts::{LocalFacts, LocalTask};
+use super::reachability::{is_away, is_lost, prefer};
 use super::way_out;
 
 /// The node's network.
 pub fn desired_state(set: &AssignmentSet, facts: &LocalFacts) -> DesiredState {
     let endpoints = endpoints(set, facts);
     let backends = backends(set, facts, &endpoints);
+    let others = others(set, facts);
     DesiredState {
         node: local_node(set, facts),
-        peers: others(set, facts).values().copied().collect(),
+        peers: others.values().copied().collect(),
+        probed: set.endpoints.values().filter_map(|view| others.get(&view.node)).copied().collect(),
         networks: networks(set, facts),
         vips: vips(set, &backends),
         published: published(set, &backends, &endpoints),
@@ -61,11 +64,12 @@ fn others(set: &AssignmentSet, facts: &LocalFacts) -> BTreeMap<NodeId, IpAddr> {
     set.peers.iter().filter(|peer| !here(peer)).map(|(id, address)| (*id, *address)).collect()
 }
 
-/// Every endpoint that packets can be brought to: those of other nodes, and those of this node's tasks that
+/// Every endpoint that packets can be brought to: those of other nodes that are not dead, and those of this node's tasks that
 /// have a namespace.
 fn endpoints(set: &AssignmentSet, facts: &LocalFacts) -> BTreeMap<u32, Endpoint> {
     let others = others(set, facts);
-    let remote = set.endpoints.iter().filter_map(|(id, view)| {
+    let living = set.endpoints.iter().filter(|(_, view)| !(view.node_is_away && is_lost(view, facts)));
+    let remote = living.filter_map(|(id, view)| {
         let location = Location::Remote(*others.get(&view.node)?);
         let vni = set.networks.get(&view.network)?.vni.0;
         Some((id.0, Endpoint { vni, address: view.address, location }))
@@ -97,20 +101,24 @@ type Backends = BTreeMap<(ServiceId, NetworkId), BTreeSet<u32>>;
 /// Endpoints that take new flows, by service and network. This node's own tasks count only while they
 /// really serve, which is known here before any manager can say so.
 fn backends(set: &AssignmentSet, facts: &LocalFacts, present: &BTreeMap<u32, Endpoint>) -> Backends {
-    let mut backends = Backends::new();
+    let mut serving = BTreeMap::<_, Vec<_>>::new();
     for (id, view) in set.endpoints.iter().filter(|(id, view)| present.contains_key(&id.0) && view.active) {
         if serves(view, facts) {
-            backends.entry((view.service, view.network)).or_default().insert(id.0);
+            serving.entry((view.service, view.network)).or_default().push((id.0, view));
         }
     }
-    backends
+    let choose = |((service, network), mut tasks): ((ServiceId, NetworkId), Vec<(u32, &EndpointView)>)| {
+        prefer(&mut tasks, |(_, view)| !is_lost(view, facts));
+        ((service, network), tasks.into_iter().map(|(id, _)| id).collect())
+    };
+    serving.into_iter().map(choose).collect()
 }
 
 pub(crate) fn serves(view: &EndpointView, facts: &LocalFacts) -> bool {
     if view.node == facts.node.id {
         facts.tasks.get(&view.task).is_some_and(|task| task.serving)
     } else {
-        !view.node_is_away
+        !is_away(view, facts)
     }
 }
 

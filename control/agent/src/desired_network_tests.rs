@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::EndpointId;
+use mesh_dataplane::Reachability;
 
 use super::*;
 use crate::dns_table::dns_table;
@@ -167,4 +168,33 @@ fn a_task_without_networks_has_a_way_out_and_asks_for_outside_names() {
     let table = dns_table(&samples::set(), &facts, 1);
     let client = &table.clients[&samples::local().dns_client];
     assert!(client.zones.is_empty() && !client.internal);
+}
+
+#[test]
+fn probes_amend_what_the_managers_say_of_a_node_and_never_take_out_the_last_backend() {
+    use Reachability::{Lost, Reachable};
+    // Whether the node is away, what probes tell, whether the task here serves; backends, and whether connections go on.
+    let cases: [(_, _, _, &[u8], _); 5] = [
+        (false, Lost, true, &[2], true),
+        (false, Lost, false, &[3], true),
+        (true, Reachable, true, &[2, 3], true),
+        (true, Lost, true, &[2], false),
+        (true, Lost, false, &[], false),
+    ];
+    for case @ (away, probed, serving, tasks, lives) in cases {
+        let (mut set, mut facts) = (samples::set(), samples::facts());
+        set.endpoints.get_mut(&EndpointId(103)).unwrap().node_is_away = away;
+        facts.peers.insert(NodeId::from_bits(samples::THERE), probed);
+        facts.tasks.get_mut(&TaskId::from_bits(2)).unwrap().serving = serving;
+        let state = desired_state(&set, &facts);
+        let backends = tasks.iter().map(|task| 100 + u32::from(*task)).collect();
+        assert_eq!(
+            (&vip(&state, 4097).backends, state.endpoints.contains_key(&103)),
+            (&backends, lives),
+            "{case:?}"
+        );
+        let named: Vec<_> = tasks.iter().map(|task| address(1, *task)).collect();
+        assert_eq!(dns_table(&set, &facts, 1).zones[&4097].names["tasks.web"].addresses, named, "{case:?}");
+        assert_eq!(state.probed, state.peers, "its return is noticed");
+    }
 }

@@ -18,6 +18,7 @@ use mesh_dns::top_level::is_top_level_domain;
 
 use super::desired_network::serves;
 use super::facts::{LocalFacts, LocalTask};
+use super::reachability::{is_away, is_lost, prefer};
 use super::resolver_config::DNS_PORT;
 
 /// Addresses that mean something on this node alone: the DNS server's, and those that tasks' questions come from.
@@ -137,11 +138,12 @@ impl ZoneBuilder<'_> {
         }
         let mut taken = BTreeMap::new();
         for (id, service) in services {
+            let listed = BTreeSet::from_iter(self.listed(service, of_service(id)));
             for view in of_service(id) {
                 let hostname = view.hostname.as_ref().map(|text| text.to_ascii_lowercase());
                 let Some(hostname) = hostname.filter(|text| !name::is_reserved(text)) else { continue };
                 if taken.entry(hostname.clone()).or_insert(id) == &id {
-                    let address = self.is_listed(service, view).then_some(view.address);
+                    let address = listed.get(&view.address).copied();
                     self.add(&hostname, NameKind::Hostname, address.as_slice());
                 }
             }
@@ -163,8 +165,7 @@ impl ZoneBuilder<'_> {
 
     /// A name of a service, and `tasks.NAME`.
     fn add_service(&mut self, service: &ServiceView, kind: NameKind, name: &str, tasks: &[&EndpointView]) {
-        let listed = tasks.iter().filter(|view| self.is_listed(service, view));
-        let tasks: Vec<IpAddr> = listed.map(|view| view.address).collect();
+        let tasks = self.listed(service, tasks);
         match service.vips.get(&self.network) {
             Some(vip) => self.add(name, kind, &[*vip]),
             None => self.add(name, kind, &tasks),
@@ -178,7 +179,7 @@ impl ZoneBuilder<'_> {
     /// A task's own name leads to it from the beginning: members of a database cluster find each other by it before they
     /// serve. What is on a silent node has none.
     fn add_task(&mut self, view: &EndpointView) {
-        if self.is_in_reach(view) {
+        if !is_away(view, self.facts) {
             self.add(&view.task_name, NameKind::Task, &[view.address]);
         }
         self.add_pointer(view.address, &view.task_name);
@@ -196,14 +197,15 @@ impl ZoneBuilder<'_> {
         self.zone.ports.extend(addresses.map(|address| (address, ports.clone())));
     }
 
-    /// Whether names that stand for several tasks lead to this one: it serves, or its service wants it to be found before.
-    fn is_listed(&self, service: &ServiceView, view: &EndpointView) -> bool {
-        let is_ready = view.active && serves(view, self.facts);
-        is_ready || service.publish_not_ready && !view.leaves && self.is_in_reach(view)
-    }
-
-    fn is_in_reach(&self, view: &EndpointView) -> bool {
-        view.node == self.facts.node.id || !view.node_is_away
+    /// Where names lead that stand for several tasks: to those that serve, or that their service wants to be found before.
+    fn listed(&self, service: &ServiceView, tasks: &[&EndpointView]) -> Vec<IpAddr> {
+        let is_listed = |view: &&EndpointView| {
+            let is_ready = view.active && serves(view, self.facts);
+            is_ready || service.publish_not_ready && !view.leaves && !is_away(view, self.facts)
+        };
+        let mut listed: Vec<&EndpointView> = tasks.iter().copied().filter(is_listed).collect();
+        prefer(&mut listed, |view| !is_lost(view, self.facts));
+        listed.into_iter().map(|view| view.address).collect()
     }
 }
 

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::TaskEndpoint;
 use mesh_core::spec::DnsConfig;
+use mesh_dataplane::Reachability;
 
 use super::resolver_config::ResolverConfig;
 
@@ -49,6 +50,8 @@ pub struct LocalFacts {
     pub node: NodeFacts,
     /// Its tasks that have a namespace.
     pub tasks: BTreeMap<TaskId, LocalTask>,
+    /// Other nodes, as far as probes tell of them.
+    pub peers: BTreeMap<NodeId, Reachability>,
 }
 
 /// First of the addresses that tasks ask for names from, 198.18.0.0/15 (RFC 2544).

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use mesh_core::assignment::{AssignmentDigest, AssignmentUpdate, NodeRoleSpec};
 use mesh_core::id::TaskId;
 use mesh_core::object::Health;
+use mesh_dataplane::ProbeResults;
 use mesh_runtime::task::RuntimeEvent;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -47,6 +48,8 @@ pub enum Event {
     },
     /// The machine is not as it was.
     Node(Box<NodeFacts>),
+    /// Probes tell something else of other nodes than before.
+    Probed(ProbeResults),
     /// Tasks are to be looked at again, with what is known already.
     Again,
     /// Somebody wants to know whether the agent takes in what happens.

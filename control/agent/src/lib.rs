@@ -26,6 +26,7 @@ pub mod network_reconciler;
 pub mod node_description;
 pub mod node_network;
 pub mod outbox;
+pub mod reachability;
 pub mod resolver_config;
 #[cfg(any(test, feature = "testing"))]
 pub mod samples;

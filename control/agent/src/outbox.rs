@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use mesh_core::id::TaskId;
+use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::{Health, TaskState, TaskStatus};
 use tokio::sync::{Notify, watch};
 
@@ -43,6 +43,10 @@ struct Statuses {
     hindrances: BTreeMap<Obstacle, String>,
     /// The managers do not know of it.
     hindrance_untold: bool,
+    /// Nodes that the managers do not hear of, and that answer this one's probes.
+    reachable: BTreeSet<NodeId>,
+    /// Those that this session has told of.
+    reachable_told: BTreeSet<NodeId>,
 }
 
 /// The tasks of this node, counted by their states.
@@ -72,6 +76,7 @@ impl Statuses {
         (self.said, self.taken) = (0, 0);
         self.applied = None;
         self.hindrance_untold = !self.hindrances.is_empty();
+        self.reachable_told.clear();
     }
 
     fn put(&mut self, task: TaskId, status: TaskStatus) {
@@ -173,6 +178,21 @@ impl Outbox {
         self.with(|statuses| {
             let hindrances = || statuses.hindrances.values().cloned().collect::<Vec<_>>().join("; ");
             std::mem::take(&mut statuses.hindrance_untold).then(hindrances)
+        })
+    }
+
+    /// These nodes, which the managers do not hear of, answer this one's probes.
+    pub fn put_reachable(&self, nodes: BTreeSet<NodeId>) {
+        if self.with(|statuses| std::mem::replace(&mut statuses.reachable, nodes) != statuses.reachable) {
+            self.inner.changed.notify_one();
+        }
+    }
+
+    /// Those nodes, if they are others than were told.
+    pub fn take_reachable(&self) -> Option<BTreeSet<NodeId>> {
+        self.with(|statuses| {
+            let told = std::mem::replace(&mut statuses.reachable_told, statuses.reachable.clone());
+            (told != statuses.reachable).then(|| statuses.reachable.clone())
         })
     }
 

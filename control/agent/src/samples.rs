@@ -43,7 +43,7 @@ pub fn node() -> NodeFacts {
 
 /// What this node knows: itself, and task 2.
 pub fn facts() -> LocalFacts {
-    LocalFacts { node: node(), tasks: [(TaskId::from_bits(2), local())].into() }
+    LocalFacts { node: node(), tasks: [(TaskId::from_bits(2), local())].into(), peers: [].into() }
 }
 
 /// Task `id` of web: in ingress and front, with the addresses 10.0.0.`id` and 10.0.1.`id`.

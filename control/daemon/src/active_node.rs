@@ -337,6 +337,7 @@ async fn start_agent(
     let runtime = runtime.map_err(|error| DaemonError::part("runtime", &error))?;
     let facts = node_facts::gather(config, membership).await;
     tokio::spawn(node_facts::follow(facts.clone(), inbox.events(), stop.clone()));
+    tokio::spawn(mesh_agent::reachability::follow(dataplane.probe_results(), inbox.events()));
     let file = SavedStateFile::new(state.view());
     let images = Some(Arc::new(images));
     agent::start(facts, Arc::clone(&runtime), images, network.clone(), file, inbox, stop).await?;

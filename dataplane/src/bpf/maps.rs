@@ -201,7 +201,7 @@ fn all<K: Pod, V: Pod, T>(
 }
 
 /// Every entry of a hash.
-pub(super) fn read_all<K: Pod, V: Pod, C: Default + Extend<(K, V)>>(
+pub(crate) fn read_all<K: Pod, V: Pod, C: Default + Extend<(K, V)>>(
     hash: &Hash<K, V>,
     name: &'static str,
 ) -> Result<C, BpfMapError> {
@@ -231,7 +231,7 @@ pub(crate) fn walk<K: Pod, V: Pod>(hash: &Hash<K, V>, mut visit: impl FnMut(K, V
     }
 }
 
-pub(super) fn insert<K: Pod, V: Pod>(
+pub(crate) fn insert<K: Pod, V: Pod>(
     hash: &mut Hash<K, V>,
     name: &'static str,
     key: K,
@@ -240,7 +240,7 @@ pub(super) fn insert<K: Pod, V: Pod>(
     hash.insert(key, value, 0).map_err(BpfMapError::new("write", name))
 }
 
-pub(super) fn remove<K: Pod, V: Pod>(
+pub(crate) fn remove<K: Pod, V: Pod>(
     hash: &mut Hash<K, V>,
     name: &'static str,
     key: &K,

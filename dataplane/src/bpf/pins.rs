@@ -17,6 +17,7 @@ use mesh_abi::drop::DROPS_LEN;
 use mesh_abi::net::{
     DnsClient, Endpoint, EndpointKey, Frontend, NodeAddress, NodeConfig, Peer, PublishedKey, TaskInterface,
 };
+use mesh_abi::probe::ProbedPeer;
 use mesh_abi::{Be32, SCHEMA_VERSION, map};
 
 use crate::bpf::tcx::deepest;
@@ -100,6 +101,7 @@ fn layouts() -> Vec<MapLayout> {
         layout::<PublishedKey, Frontend>(map::PUBLISHED_PORTS, MapType::Hash, None),
         layout::<u32, u32>(map::BACKEND_SLICES, MapType::Array, Some(map::BACKEND_SLICES_LEN)),
         layout::<u32, u32>(map::ROUND_ROBIN, MapType::PerCpuArray, Some(map::ROUND_ROBIN_LEN)),
+        layout::<Be32, ProbedPeer>(map::PROBED_PEERS, MapType::Hash, None),
         layout::<Be32, DnsClient>(map::DNS_CLIENTS, MapType::Hash, None),
         layout::<Be32, DnsNetworks>(map::DNS_NETWORKS, MapType::Hash, None),
         layout::<DnsName, DnsAddresses>(map::DNS_NAMES, MapType::Hash, None),

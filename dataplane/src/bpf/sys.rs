@@ -1,4 +1,4 @@
-//! System calls on BPF maps that aya, nix and tokio do not wrap. All unsafe code of this crate is
+//! System calls that aya, nix and tokio do not wrap. All unsafe code of this crate is
 //! here.
 #![allow(unsafe_code)]
 
@@ -95,6 +95,14 @@ pub fn watch_ring(ring: RingBuf<MapData>) -> io::Result<AsyncFd<RingBuf<MapData>
     // SAFETY: the ring owns its map's descriptor, which is open and the same until the ring is dropped, and
     // `AsyncFd` owns the ring.
     unsafe { AsyncFd::register_with_interest(ring, Interest::READABLE) }.map_err(|error| error.into_parts().1)
+}
+
+/// Has the calling thread run before all ordinary ones (`SCHED_FIFO`, its lowest priority).
+pub fn run_in_real_time() -> io::Result<()> {
+    let lowest = libc::sched_param { sched_priority: 1 };
+    // SAFETY: the parameter lives through the call, which only reads it.
+    let result = unsafe { libc::sched_setscheduler(0, libc::SCHED_FIFO, &raw const lowest) };
+    Ok(nix::Error::result(result).map(drop)?)
 }
 
 fn address<T>(pointer: *mut T) -> u64 {

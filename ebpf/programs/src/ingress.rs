@@ -25,6 +25,7 @@ use crate::{
     maps::{NODE_ADDRESSES, PEERS, PUBLISHED_PORTS},
     nat, overlay,
     parse::{ETH_IPV4, FIN, Frame, Header, Packet, PacketKind, RST, SYN},
+    probe,
     skb::{Skb, now},
     task,
     verdict::{Reject, Verdict, count},
@@ -36,6 +37,9 @@ pub fn from_uplink(skb: Skb) -> Result<Verdict, Reject> {
     let mut header = Header::new(INGRESS_VNI);
     let mut packet = Packet::new(skb, &mut header);
     let frontend = requested(&mut packet);
+    if probe::is_probe(&packet) {
+        return probe::receive(&mut packet);
+    }
     let came = known_flows::key(&packet, known_flows::by_uplink(skb.ifindex()));
     let verdict = match frontend {
         Some(_) if packet.has_options() => return Err(DropReason::IpOptions.into()),

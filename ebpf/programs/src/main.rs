@@ -23,6 +23,7 @@ mod next_hop;
 mod overlay;
 mod own_names;
 mod parse;
+mod probe;
 mod skb;
 mod socket;
 mod task;

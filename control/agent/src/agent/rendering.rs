@@ -6,12 +6,13 @@ use crate::handle::Event;
 use crate::node_network::DesiredNetwork;
 use crate::outbox::Obstacle;
 use crate::task_state_machine::EndpointPhase;
-use crate::{desired_network, dns_table, network_reconciler};
+use crate::{desired_network, dns_table, network_reconciler, reachability};
 
 impl Agent {
     fn facts(&self) -> LocalFacts {
         let local = self.tasks.iter().filter_map(|(id, entry)| Some((*id, entry.local()?)));
-        LocalFacts { node: self.node.clone(), tasks: local.collect() }
+        let peers = reachability::by_node(&self.set, &self.probed);
+        LocalFacts { node: self.node.clone(), tasks: local.collect(), peers }
     }
 
     /// Hands the network a new view when it differs from the last, and notes which view brings each task to
@@ -22,6 +23,7 @@ impl Agent {
             return;
         }
         let facts = self.facts();
+        self.outbox.put_reachable(reachability::reachable_though_away(&self.set, &facts));
         let state = desired_network::desired_state(&self.set, &facts);
         let names = dns_table::dns_table(&self.set, &facts, 0);
         let fresh = DesiredNetwork { state, names };

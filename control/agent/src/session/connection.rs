@@ -11,8 +11,8 @@ use mesh_rpc::client::{self, Liveness};
 use mesh_rpc::entropy::SystemEntropy;
 use mesh_rpc::proto::dispatcher_client::DispatcherClient;
 use mesh_rpc::proto::{
-    self, AgentMessage, Applied, Heartbeat, Hello, Hindered, Leave, ManagerMessage, RestartAnnounced,
-    Statuses, agent_message, manager_message,
+    self, AgentMessage, Applied, Heartbeat, Hello, Hindered, Leave, ManagerMessage, Reachable,
+    RestartAnnounced, Statuses, agent_message, manager_message,
 };
 use mesh_rpc::{MESSAGE_MAX, envelope};
 use tokio::sync::{mpsc, oneshot};
@@ -257,6 +257,10 @@ impl<'a> Connection<'a> {
         }
         if let Some(reason) = outbox.take_hindrance() {
             send(to, agent_message::Kind::Hindered(Hindered { reason })).await?;
+        }
+        if let Some(nodes) = outbox.take_reachable() {
+            let nodes = Some(envelope::seal("reachable nodes", &nodes)?);
+            send(to, agent_message::Kind::Reachable(Reachable { nodes })).await?;
         }
         match outbox.take_applied() {
             Some(version) => send(to, agent_message::Kind::Applied(Applied { version })).await,

@@ -1,5 +1,6 @@
 //! What the leader is told, and what it wants done.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use crate::assignment::{AssignmentDigest, AssignmentUpdate};
@@ -67,6 +68,15 @@ pub enum Event {
         session: SessionId,
         /// What it is; empty when it is over.
         reason: String,
+    },
+    /// The node reaches the dataplanes of others that are down; counts as a heartbeat.
+    Reachable {
+        /// The node.
+        node: NodeId,
+        /// Its session.
+        session: SessionId,
+        /// All of those others.
+        nodes: BTreeSet<NodeId>,
     },
     /// The agent is there.
     Heartbeat {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::allowance::Allowance;
 use super::registration::Registration;
+use super::witnesses::Witnesses;
 use crate::draft::Draft;
 use crate::id::{NodeId, SessionId};
 use crate::object::{Node, NodeState};
@@ -33,6 +34,8 @@ pub(super) struct Liveness {
     by_time: BTreeSet<(Timestamp, NodeId)>,
     /// Silent nodes whose time is over.
     silent: BTreeMap<NodeId, Deadline>,
+    /// Who has said that it reaches each of them.
+    witnesses: Witnesses,
     /// Nodes that announced a restart: what else comes over their old sessions does not shorten their time.
     restarting: BTreeSet<NodeId>,
     /// Nodes whose state in the store may not be what it should be.
@@ -89,6 +92,7 @@ impl Liveness {
             deadlines: BTreeMap::new(),
             by_time: BTreeSet::new(),
             silent: BTreeMap::new(),
+            witnesses: Witnesses::default(),
             restarting: BTreeSet::new(),
             changed: BTreeSet::new(),
             writes: Allowance::new(WRITES.0, WRITES.1),
@@ -123,6 +127,7 @@ impl Liveness {
         }
         self.by_time.insert((down_at, node));
         self.silent.remove(&node);
+        self.witnesses.forget(node);
     }
 
     /// When the leader's own wake-up comes late by a heartbeat, it was stopped itself and has heard nobody:
@@ -138,7 +143,7 @@ impl Liveness {
             self.set_deadline(node, until, now);
         }
         for (node, deadline) in &mut self.silent {
-            if deadline.replace_at(self.replace_after) > self.decided {
+            if deadline.replace_at(self.witnesses.patience(*node, self.replace_after)) > self.decided {
                 *deadline = Deadline { down_at: until, heard: deadline.heard + now.since(alarm) };
                 self.changed.insert(*node);
             }
@@ -201,6 +206,15 @@ impl Liveness {
         }
     }
 
+    /// Of the silent nodes, `witness` reaches these.
+    pub(super) fn set_reachable(&mut self, witness: NodeId, nodes: &BTreeSet<NodeId>) {
+        for node in self.silent.keys() {
+            if self.witnesses.hear(witness, *node, nodes.contains(node)) {
+                self.changed.insert(*node);
+            }
+        }
+    }
+
     /// Gives a node that restarts its time.
     pub(super) fn announce_restart(&mut self, node: NodeId, id: SessionId, now: Timestamp) {
         if self.sessions.get(&node).is_some_and(|session| session.id == id) {
@@ -255,6 +269,7 @@ impl Liveness {
         let deadline = self.deadlines.remove(&node);
         deadline.map(|deadline| self.by_time.remove(&(deadline.down_at, node)));
         self.silent.remove(&node);
+        self.witnesses.forget(node);
         self.restarting.remove(&node);
         self.changed.remove(&node);
         self.postponed.remove(&node);
@@ -313,7 +328,8 @@ impl Liveness {
     fn seen(&self, store: &Store, mut node: Node, decided: Timestamp) -> Node {
         let here = self.deadlines.contains_key(&node.id);
         let deadline = self.silent.get(&node.id);
-        let replace_at = deadline.map(|deadline| deadline.replace_at(self.replace_after));
+        let patience = self.witnesses.patience(node.id, self.replace_after);
+        let replace_at = deadline.map(|deadline| deadline.replace_at(patience));
         // The next leader has to know, too, that it restarts.
         let restarts = self.deadlines.get(&node.id).filter(|_| self.restarting.contains(&node.id));
         let restarted_by = restarts.map(|deadline| deadline.down_at);

@@ -18,6 +18,7 @@ mod removed_networks;
 mod reports;
 #[cfg(test)]
 mod tests;
+mod witnesses;
 
 pub use crate::dispatch::Convergence;
 pub use event::{Actions, Event, SessionEnd};
@@ -163,6 +164,11 @@ impl Leader {
                 text::tidy(&mut reason, text::MESSAGE_MAX);
                 if self.record_heartbeat(node, session, now, actions) {
                     self.liveness.set_hindrance(node, reason);
+                }
+            }
+            Event::Reachable { node, session, nodes } => {
+                if self.record_heartbeat(node, session, now, actions) {
+                    self.liveness.set_reachable(node, &nodes);
                 }
             }
             Event::RestartAnnounced { node, session } => {

@@ -12,8 +12,8 @@ use mesh_rpc::entropy::SystemEntropy;
 use mesh_rpc::envelope;
 use mesh_rpc::proto::dispatcher_server::Dispatcher;
 use mesh_rpc::proto::{
-    self, AgentMessage, Applied, Heartbeat, Hello, Hindered, ManagerMessage, Statuses, agent_message,
-    manager_message,
+    self, AgentMessage, Applied, Heartbeat, Hello, Hindered, ManagerMessage, Reachable, Statuses,
+    agent_message, manager_message,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
@@ -23,6 +23,9 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::authorize::caller;
 use crate::leader::{Inbox, Input, Opened};
+
+/// Silent nodes that one node is heard about.
+const REACHABLE_MAX: usize = 4096;
 
 /// Messages that may wait for a slow agent; with more its session is ended, and it starts anew.
 const QUEUE: usize = 256;
@@ -203,6 +206,11 @@ fn understand(
         }
         agent_message::Kind::Hindered(Hindered { reason }) => {
             Input::Said(Event::Hindered { node, session, reason })
+        }
+        agent_message::Kind::Reachable(Reachable { nodes }) => {
+            let nodes: Vec<NodeId> = envelope::open("reachable nodes", nodes.as_ref())?;
+            let nodes = nodes.into_iter().take(REACHABLE_MAX).collect();
+            Input::Said(Event::Reachable { node, session, nodes })
         }
         agent_message::Kind::Restart(_) => Input::Said(Event::RestartAnnounced { node, session }),
         agent_message::Kind::Leave(_) => Input::Leave { node, session },

@@ -385,3 +385,26 @@ fn a_node_with_more_routes_than_are_kept_is_served_and_told_of() {
     assert!(found.status.message.contains("more than 4096 routes"), "{}", found.status.message);
     assert!(found.description.routes.contains(&"10.0.1.0/24".parse().unwrap()), "private ones come first");
 }
+
+#[test]
+fn a_silent_node_that_answers_its_peers_keeps_its_tasks_for_thirty_seconds() {
+    // What a peer says 12 s after the node is down, and how much later the tasks are replaced.
+    let (reached, lost) = (&[node(3)][..], &[][..]);
+    for (words, expected) in [(vec![], 14..16), (vec![lost], 0..1), (vec![lost, reached], 0..1)] {
+        let mut cluster = VirtualCluster::new(3, 1);
+        let service = cluster.create_service(service_spec("web", 3)).unwrap();
+        cluster.run_for(SOON);
+        cluster.silence(node(3));
+        until(&mut cluster, 3, NodeState::Down).unwrap();
+        cluster.tell_reachable(node(2), reached);
+        cluster.run_for(secs(12));
+        let moved =
+            |cluster: &VirtualCluster| cluster.live(service).iter().all(|task| task.node != Some(node(3)));
+        assert!(!moved(&cluster));
+        for nodes in &words {
+            cluster.tell_reachable(node(2), nodes);
+        }
+        let took = cluster.run_until(secs(60), moved).unwrap();
+        assert!(expected.contains(&took.as_secs()), "{words:?}: {took:?}");
+    }
+}

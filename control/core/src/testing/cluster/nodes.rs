@@ -52,6 +52,12 @@ impl VirtualCluster {
         self.step(Event::Hindered { node: id, session, reason: reason.to_owned() });
     }
 
+    /// A node says which of those that are down answer its probes.
+    pub fn tell_reachable(&mut self, id: NodeId, nodes: &[NodeId]) {
+        let session = self.nodes.get(&id).and_then(|node| node.session).expect("a session");
+        self.step(Event::Reachable { node: id, session, nodes: nodes.iter().copied().collect() });
+    }
+
     /// A node is heard again.
     pub fn resume(&mut self, id: NodeId) {
         let now = self.now;
