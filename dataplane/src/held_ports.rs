@@ -1,6 +1,6 @@
 //! Published ports, held so that no process of the node can listen on them: its own requests to them would go there.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
@@ -27,7 +27,7 @@ impl HeldPorts {
 
     /// Holds these ports and lets go of others. A port that a process listens on stays that process's for the node itself.
     pub fn set(&mut self, published: &[PublishedPort]) -> Result<(), NetnsError> {
-        let wanted: Vec<PortKey> =
+        let wanted: BTreeSet<PortKey> =
             published.iter().map(|port| (port.published.get(), port.protocol)).collect();
         self.held.retain(|key, _| wanted.contains(key));
         let free: Vec<PortKey> =
@@ -61,7 +61,6 @@ fn hold((port, protocol): PortKey) -> io::Result<Socket> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
     use std::net::{TcpListener, UdpSocket};
 
     use super::*;

@@ -29,6 +29,7 @@ mod probes;
 mod reconciler;
 mod reserved_ports;
 pub mod sysctl;
+pub mod uplinks;
 pub mod validate;
 mod vips;
 

@@ -182,8 +182,12 @@ impl Reconciler {
     /// Follows a change of the uplinks.
     pub async fn uplinks_changed(&mut self) -> Result<Report, ApplyErrors> {
         self.known_interfaces = None;
-        let on_uplinks: BTreeSet<_> =
-            self.attached.iter().filter(|at| at.hook == Hook::UplinkIngress).cloned().collect();
+        let on_uplinks: BTreeSet<_> = self
+            .attached
+            .iter()
+            .filter(|at| matches!(at.hook, Hook::UplinkIngress | Hook::UplinkEgress))
+            .cloned()
+            .collect();
         // An uplink that came back is another device, without the program.
         let (still_attached, errors) = self.programs.upgrade_links(on_uplinks.clone());
         self.attached.retain(|at| !on_uplinks.contains(at) || still_attached.contains(at));

@@ -19,7 +19,7 @@ fn serve_and_outlive() {
     let lab = Lab::up("docker", 2);
     assert_eq!(lab.ctl(&["info", "--format", "{{.DefaultRuntime}}"]).ok().trim(), "docker");
     let node = lab.ctl(&["node", "inspect", "--format", "{{json .Description.Engine.Labels}}", "n2"]).ok();
-    assert_eq!(node.trim(), r#"{"runtime":"docker"}"#);
+    assert!(node.contains(r#""runtime":"docker""#), "{node}");
     lab.ctl(&["network", "create", "-d", "overlay", "--attachable", "app"]).ok();
     let create = ["service", "create", "--name", "web", "--replicas", "4", "--restart-delay", "0s"];
     let constraint = ["--constraint", "engine.labels.runtime==docker", "--network", "app", "-p", "8080:80"];

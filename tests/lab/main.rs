@@ -21,6 +21,7 @@ mod headless;
 mod health;
 mod images;
 mod ingress;
+mod interfaces;
 mod isolation;
 mod kills;
 mod long;

@@ -27,6 +27,7 @@ mod fabric;
 mod floods;
 mod forged;
 mod fragments;
+mod interfaces;
 mod known;
 mod load;
 mod mutants;

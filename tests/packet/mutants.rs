@@ -145,7 +145,7 @@ const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "every node's reply taken for our own",
-        file: "ingress.rs",
+        file: "ingress_reply.rs",
         right: "if node == config.data_path_addr {",
         wrong: "if node != Be32::ZERO {",
     },
@@ -158,8 +158,8 @@ const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "invented reply to a process of the node",
         file: "ingress.rs",
-        right: "|| !conntrack::awaits_remote_reply(&key, now())",
-        wrong: "",
+        right: "None if own_client ||",
+        wrong: "None if",
     },
     Mutant {
         name: "packet inside an ICMP error left as it was",
@@ -191,6 +191,15 @@ const MUTANTS: &[Mutant] = &[
 const STRIDE: usize = 5;
 
 #[test]
+fn every_mutant_has_its_place() {
+    let programs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../ebpf/programs/src");
+    for mutant in MUTANTS {
+        let source = fs::read_to_string(programs.join(mutant.file)).unwrap();
+        assert_eq!(source.matches(mutant.right).count(), 1, "{}", mutant.name);
+    }
+}
+
+#[test]
 fn every_mutant_is_caught() {
     let folder = Scratch::new();
     folder.copy_programs();
@@ -205,7 +214,6 @@ fn every_mutant_is_caught() {
 fn is_caught(folder: &Scratch, mutant: &Mutant) -> bool {
     let file = folder.programs().join("src").join(mutant.file);
     let source = fs::read_to_string(&file).unwrap();
-    assert_eq!(source.matches(mutant.right).count(), 1, "{}: the place is gone", mutant.name);
     fs::write(&file, source.replace(mutant.right, mutant.wrong)).unwrap();
     let tally = run_fixtures(&folder.build());
     fs::write(&file, source).unwrap();

@@ -18,8 +18,8 @@ use mesh_abi::dns::{DnsAddresses, DnsName, DnsNetworks};
 use mesh_abi::drop::DropReason;
 use mesh_abi::map::FLOW_MAPS;
 use mesh_abi::net::{
-    DRAINING, DnsClient, EGRESS, Endpoint, EndpointKey, FabricKey, Frontend, NodeAddress, NodeConfig, Peer,
-    PublishedKey, TaskInterface,
+    ClientKey, DRAINING, DnsClient, EGRESS, Endpoint, EndpointKey, FabricKey, Frontend, NodeAddress,
+    NodeConfig, Peer, PublishedKey, TaskInterface,
 };
 use mesh_abi::record::FlowRecord;
 use mesh_abi::{Be16, Be32, map, program};
@@ -214,9 +214,9 @@ impl World {
         self.port(BOB_IF, BLUE, "10.0.1.11", "0.0.0.0");
         self.port(CID_IF, RED, "10.0.1.11", "198.18.0.2");
         self.put(map::DNS_CLIENTS, ip("198.18.0.1"), DnsClient { ifindex: ANN_IF, address: ip("10.0.1.10") });
-        self.put(map::PEERS, ip(PEER), Peer { tunnel_mtu: 1450, reserved: 0 });
-        self.put(map::PEERS, ip(PEER2), Peer { tunnel_mtu: 0, reserved: 0 });
-        let local = NodeAddress { ifindex: UPLINK, mac: UPLINK_MAC, reserved: [0; 2] };
+        self.put(map::PEERS, ip(PEER), Peer { tunnel_mtu: 1450, flags: 0 });
+        self.put(map::PEERS, ip(PEER2), Peer { tunnel_mtu: 0, flags: 0 });
+        let local = NodeAddress { ifindex: UPLINK, mac: UPLINK_MAC, flags: 0 };
         self.put(map::NODE_ADDRESSES, ip(NODE), local);
     }
 
@@ -508,6 +508,7 @@ fn clear(ebpf: &mut Ebpf) {
     clear_map::<Be32, Peer>(ebpf, map::PEERS);
     clear_map::<Be32, NodeAddress>(ebpf, map::NODE_ADDRESSES);
     clear_map::<u32, Be32>(ebpf, map::EGRESS_SOURCES);
+    clear_map::<ClientKey, u8>(ebpf, map::ROUTED_CLIENTS);
     clear_map::<EndpointKey, Frontend>(ebpf, map::VIPS);
     clear_map::<PublishedKey, Frontend>(ebpf, map::PUBLISHED_PORTS);
     clear_map::<Be32, DnsClient>(ebpf, map::DNS_CLIENTS);

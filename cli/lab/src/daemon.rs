@@ -12,7 +12,7 @@ use nix::unistd::Pid;
 
 use crate::cgroup;
 use crate::error::LabError;
-use crate::layout::{Layout, Machine, NodeName, UPLINK};
+use crate::layout::{Layout, Machine, NodeName};
 use crate::namespaces::{Namespaces, open_log};
 use crate::process::{self, process_stat};
 use crate::state::{NodeRecord, NodeSettings};
@@ -54,7 +54,7 @@ pub fn start(layout: &Layout, record: &mut NodeRecord, settings: &NodeSettings) 
             .arg(&disk)
             .args(["--advertise-addr", &node.address().to_string()])
             .args(["--data-path-addr", &node.address().to_string()])
-            .args(["--uplink", UPLINK, "--runtime", runtime.as_str()])
+            .args(["--runtime", runtime.as_str()])
             .args(["--max-connections", MAX_CONNECTIONS])
             .args(["--metrics-addr", "0.0.0.0"])
             .args(["--docker-host", &format!("unix://{}", layout.engine_socket().display())])

@@ -45,6 +45,10 @@ fn pretty(info: &SystemInfo) -> String {
         format!("Total Memory: {}", human_size(info.mem_total)),
         format!("Name: {}", info.name),
     ]);
+    if !info.labels.is_empty() {
+        lines.push("Labels:".to_owned());
+        lines.extend(info.labels.iter().map(|label| format!(" {label}")));
+    }
     lines.extend(info.warnings.iter().cloned());
     lines.join("\n") + "\n"
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::Ipv4Addr;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use ipnet::{IpNet, Ipv4Net};
 use mesh_core::object::NodeDescription;
@@ -22,24 +22,43 @@ pub fn offer(generic: BTreeMap<String, GenericAmount>) {
     OFFERED.get_or_init(|| generic);
 }
 
-/// What runs this node's tasks, once it is in a cluster.
-static RUNTIME: Mutex<Option<&'static str>> = Mutex::new(None);
+/// What the daemon has found out about this node since it is in a cluster.
+static ENGINE_LABELS: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
 
 /// The engine label that names the runtime, so that `--constraint engine.labels.runtime==docker` finds its nodes.
 pub const RUNTIME_LABEL: &str = "runtime";
+/// The engine label with the addresses that published ports answer on.
+pub const PUBLISHED_ON_LABEL: &str = "published-on";
+/// The engine label with the interfaces that they cannot answer on.
+pub const LEFT_OUT_LABEL: &str = "not-published-on";
+
+/// Items that an engine label lists at most.
+const LISTED: usize = 32;
 
 /// Says what runs this node's tasks from now on.
 pub fn set_runtime(runtime: &'static str) {
-    *RUNTIME.lock().unwrap_or_else(PoisonError::into_inner) = Some(runtime);
+    set_list(RUNTIME_LABEL, [runtime]);
 }
 
-fn engine_labels() -> BTreeMap<String, String> {
-    let runtime = *RUNTIME.lock().unwrap_or_else(PoisonError::into_inner);
-    runtime.map(|name| (RUNTIME_LABEL.to_owned(), name.to_owned())).into_iter().collect()
+/// Has an engine label list these items from now on; without any it is left out.
+pub fn set_list(label: &str, items: impl IntoIterator<Item: ToString>) {
+    let mut items = items.into_iter().map(|item| item.to_string());
+    let mut listed: Vec<String> = items.by_ref().take(LISTED).collect();
+    listed.extend(items.next().map(|_| "…".to_owned()));
+    if listed.is_empty() {
+        engine_labels().remove(label);
+    } else {
+        engine_labels().insert(label.to_owned(), listed.join(","));
+    }
+}
+
+fn engine_labels() -> MutexGuard<'static, BTreeMap<String, String>> {
+    ENGINE_LABELS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Describes this node as it is now.
 pub fn describe() -> NodeDescription {
+    let engine_labels = engine_labels().clone();
     NodeDescription {
         hostname: hostname(),
         os: std::env::consts::OS.to_owned(),
@@ -47,7 +66,7 @@ pub fn describe() -> NodeDescription {
         resources: ResourceAmount { nano_cpus: nano_cpus(), memory_bytes: memory_bytes() },
         generic: OFFERED.get().cloned().unwrap_or_default(),
         engine_version: env!("CARGO_PKG_VERSION").to_owned(),
-        engine_labels: engine_labels(),
+        engine_labels,
         routes: routes(&read("/proc/net/route")),
         listening: listening::now(),
     }

@@ -336,7 +336,7 @@ async fn start_agent(
     let runtime = membership.runtime.config(config).open().await;
     let runtime = runtime.map_err(|error| DaemonError::part("runtime", &error))?;
     let facts = node_facts::gather(config, membership).await;
-    tokio::spawn(node_facts::follow(facts.clone(), inbox.events(), stop.clone()));
+    tokio::spawn(node_facts::follow(facts.clone(), config.uplinks.clone(), inbox.events(), stop.clone()));
     tokio::spawn(mesh_agent::reachability::follow(dataplane.probe_results(), inbox.events()));
     let file = SavedStateFile::new(state.view());
     let images = Some(Arc::new(images));

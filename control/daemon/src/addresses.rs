@@ -2,17 +2,12 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use mesh_dataplane::netlink::Netlink;
-use mesh_dataplane::netns::Netns;
 use mesh_rpc::MANAGEMENT_PORT;
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 
 use crate::config::listen_addr;
 use crate::error::DaemonError;
-
-/// The MTU that is taken when an uplink does not tell its own: Ethernet's.
-const DEFAULT_MTU: u16 = 1500;
 
 /// An IPv4 address of an interface of this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -162,32 +157,6 @@ pub fn remote(text: &str) -> Result<String, DaemonError> {
     if named && port != 0 { Ok(format!("{host}:{port}")) } else { Err(refused()) }
 }
 
-/// The uplinks: those that were named, else the interface that has the data path address.
-pub fn uplinks(named: &[String], data_path: IpAddr, machine: &[Local]) -> Vec<String> {
-    if named.is_empty() {
-        let holds = machine.iter().filter(|local| local.address == data_path);
-        holds.map(|local| local.interface.clone()).collect()
-    } else {
-        named.to_vec()
-    }
-}
-
-/// The largest IP packet that every uplink carries.
-pub async fn path_mtu(uplinks: &[String]) -> u16 {
-    let Ok(netlink) = Netns::current().map_err(drop).and_then(|netns| Netlink::open(&netns).map_err(drop))
-    else {
-        return DEFAULT_MTU;
-    };
-    let mut smallest = None;
-    for name in uplinks {
-        if let Ok(link) = netlink.link(name).await {
-            let mtu = u16::try_from(link.mtu).unwrap_or(u16::MAX);
-            smallest = Some(smallest.map_or(mtu, |least: u16| least.min(mtu)));
-        }
-    }
-    smallest.unwrap_or(DEFAULT_MTU)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -254,11 +223,5 @@ mod tests {
         for text in ["", ":", "n1:", "n1:0", "n1:99999", "1.2.3", "a b", "http://n1", "192.0.2.11:0"] {
             assert!(remote(text).is_err(), "{text}");
         }
-    }
-
-    #[test]
-    fn uplinks_follow_the_data_path_unless_they_are_named() {
-        assert_eq!(uplinks(&[], [192, 0, 2, 11].into(), &machine()), ["eth0"]);
-        assert_eq!(uplinks(&["x".into()], [192, 0, 2, 11].into(), &machine()), ["x"]);
     }
 }

@@ -75,8 +75,8 @@ pub struct Settings {
     /// UDP port for data path traffic in a swarm that is initialized on this node [default: 4789].
     #[arg(long, value_name = "PORT", env = "MESHD_DATA_PATH_PORT")]
     pub data_path_port: Option<u16>,
-    /// Network interface towards clients and other nodes; may be repeated [default: the one with the data path
-    /// address].
+    /// Network interface that published ports answer on and tasks send out by, beside the one with the data path address;
+    /// may be repeated [default: all].
     #[arg(long = "uplink", value_name = "IFACE", env = "MESHD_UPLINK", value_delimiter = ',')]
     pub uplinks: Vec<String>,
     /// Generic resource of this node, such as gpu=2 or gpu=UUID1; may be repeated.

@@ -64,7 +64,7 @@ pub struct Config {
     pub data_path_addr: Option<String>,
     /// UDP port of the overlay in a cluster that is made here.
     pub data_path_port: Option<u16>,
-    /// Interfaces that clients and peers are reached through; empty: the one with the data path address.
+    /// Interfaces that published ports answer on, beside the one with the data path address; empty: all.
     pub uplinks: Vec<String>,
     /// Connections that the dataplane keeps track of at most; `None`: by the machine's memory.
     pub max_connections: Option<u32>,

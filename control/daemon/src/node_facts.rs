@@ -1,17 +1,20 @@
 //! What the agent has to know of this machine, and what of it changes while the daemon runs: a lease brings another name
 //! server, an operator renames the machine.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use mesh_agent::facts::NodeFacts;
 use mesh_agent::handle::Event;
-use mesh_agent::node_description::hostname;
+use mesh_agent::node_description::{self, LEFT_OUT_LABEL, PUBLISHED_ON_LABEL, hostname};
 use mesh_agent::resolver_config::ResolverConfig;
+use mesh_dataplane::netlink::{Netlink, NetlinkError};
+use mesh_dataplane::netns::Netns;
+use mesh_dataplane::uplinks::{self, Uplinks};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::addresses::{local_addresses, path_mtu, uplinks};
 use crate::config::Config;
 use crate::state::Membership;
 
@@ -20,27 +23,42 @@ const LOOK: Duration = Duration::from_secs(2);
 
 /// The facts as they are now.
 pub async fn gather(config: &Config, membership: &Membership) -> NodeFacts {
-    let uplinks = uplinks(&config.uplinks, membership.data_path_addr, &local_addresses());
     let facts = NodeFacts {
         id: membership.node,
         hostname: String::new(),
         data_path_addr: membership.data_path_addr,
         path_mtu: 0,
-        uplinks,
+        uplinks: Vec::new(),
         resolver: ResolverConfig::default(),
     };
-    look_again(facts).await
+    look_again(facts, &config.uplinks).await
 }
 
-/// The same with what may have changed.
-async fn look_again(facts: NodeFacts) -> NodeFacts {
-    let path_mtu = path_mtu(&facts.uplinks).await;
-    NodeFacts { hostname: hostname(), path_mtu, resolver: ResolverConfig::read(), ..facts }
+/// The same with what may have changed; `named` are the uplinks that the settings name.
+async fn look_again(mut facts: NodeFacts, named: &[String]) -> NodeFacts {
+    match find_uplinks(named, facts.data_path_addr).await {
+        Ok(Uplinks { names, addresses, path_mtu, left_out }) => {
+            node_description::set_list(PUBLISHED_ON_LABEL, addresses);
+            node_description::set_list(LEFT_OUT_LABEL, left_out);
+            (facts.uplinks, facts.path_mtu) = (names, path_mtu);
+        }
+        Err(error) => tracing::warn!(%error, "the interfaces of this machine cannot be read"),
+    }
+    NodeFacts { hostname: hostname(), resolver: ResolverConfig::read(), ..facts }
+}
+
+async fn find_uplinks(named: &[String], data_path_addr: IpAddr) -> Result<Uplinks, NetlinkError> {
+    uplinks::find(&Netlink::open(&Netns::current()?)?, named, data_path_addr).await
 }
 
 /// Tells the agent whenever its facts have changed, until `stop` says so.
-pub async fn follow(facts: NodeFacts, agent: UnboundedSender<Event>, stop: CancellationToken) {
-    stop.run_until_cancelled(tell_changes(facts, agent, look_again)).await;
+pub async fn follow(
+    facts: NodeFacts,
+    named: Vec<String>,
+    agent: UnboundedSender<Event>,
+    stop: CancellationToken,
+) {
+    stop.run_until_cancelled(tell_changes(facts, agent, |known| look_again(known, &named))).await;
 }
 
 async fn tell_changes<Look: Future<Output = NodeFacts>>(
@@ -53,8 +71,8 @@ async fn tell_changes<Look: Future<Output = NodeFacts>>(
         let seen = look(known.clone()).await;
         if seen != known {
             known = seen;
-            let NodeFacts { hostname, path_mtu, resolver, .. } = &known;
-            tracing::info!(hostname, path_mtu, ?resolver, "this machine has changed");
+            let NodeFacts { hostname, path_mtu, uplinks, resolver, .. } = &known;
+            tracing::info!(hostname, path_mtu, ?uplinks, ?resolver, "this machine has changed");
             // An agent that has ended needs no facts.
             let _ = agent.send(Event::Node(Box::new(known.clone())));
         }

@@ -15,7 +15,8 @@ use mesh_abi::counter::{COUNTERS_LEN, Count};
 use mesh_abi::dns::{DnsAddresses, DnsName, DnsNetworks};
 use mesh_abi::drop::DROPS_LEN;
 use mesh_abi::net::{
-    DnsClient, Endpoint, EndpointKey, Frontend, NodeAddress, NodeConfig, Peer, PublishedKey, TaskInterface,
+    ClientKey, DnsClient, Endpoint, EndpointKey, Frontend, NodeAddress, NodeConfig, Peer, PublishedKey,
+    TaskInterface,
 };
 use mesh_abi::probe::ProbedPeer;
 use mesh_abi::{Be32, SCHEMA_VERSION, map};
@@ -102,6 +103,7 @@ fn layouts() -> Vec<MapLayout> {
         layout::<u32, u32>(map::BACKEND_SLICES, MapType::Array, Some(map::BACKEND_SLICES_LEN)),
         layout::<u32, u32>(map::ROUND_ROBIN, MapType::PerCpuArray, Some(map::ROUND_ROBIN_LEN)),
         layout::<Be32, ProbedPeer>(map::PROBED_PEERS, MapType::Hash, None),
+        layout::<ClientKey, u8>(map::ROUTED_CLIENTS, MapType::LruHash, None),
         layout::<Be32, DnsClient>(map::DNS_CLIENTS, MapType::Hash, None),
         layout::<Be32, DnsNetworks>(map::DNS_NETWORKS, MapType::Hash, None),
         layout::<DnsName, DnsAddresses>(map::DNS_NAMES, MapType::Hash, None),

@@ -216,8 +216,8 @@ impl FlowMap {
     /// Whether the entry was not used for so long that its flow may be over.
     fn is_idle(&self, key: &FlowKey, flow: &Flow, now: u64) -> bool {
         let closed = flow.state == State::Closing as u8;
-        let ending =
-            key.protocol == TCP && (closed || (flow.state == State::Established as u8 && flow.fins != 0));
+        let ending = key.protocol == TCP
+            && (closed || (flow.state == State::Established as u8 && flow.fins & conntrack::ENDING != 0));
         // What was passed on to another node has no task here: as long as there is room, it stays.
         let asked = if flow.kind == Kind::Remote as u8 { self.crowded } else { self.tasks_known };
         let limit = if ending && (flow.is_over() || asked) {

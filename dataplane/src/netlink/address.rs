@@ -1,5 +1,6 @@
 //! Addresses and neighbours.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use futures_util::TryStreamExt;
@@ -24,16 +25,17 @@ impl Netlink {
     /// Addresses of one link.
     pub async fn addresses(&self, link: &str) -> Result<Vec<IpNet>, NetlinkError> {
         let index = self.link(link).await?.index;
-        let messages: Vec<AddressMessage> = self
-            .handle
-            .address()
-            .get()
-            .set_link_index_filter(index)
-            .execute()
-            .try_collect()
-            .await
-            .map_err(|error| NetlinkError::new(format!("list the addresses of {link}"), error))?;
-        Ok(messages.iter().filter_map(read_address).collect())
+        Ok(self.all_addresses().await?.remove(&index).unwrap_or_default())
+    }
+
+    /// Addresses of all links that have any, by their indexes.
+    pub async fn all_addresses(&self) -> Result<BTreeMap<u32, Vec<IpNet>>, NetlinkError> {
+        let listed = self.handle.address().get().execute().try_collect::<Vec<AddressMessage>>().await;
+        let mut all = BTreeMap::<_, Vec<_>>::new();
+        for message in listed.map_err(|error| NetlinkError::new("list addresses".to_owned(), error))? {
+            all.entry(message.header.index).or_default().extend(read_address(&message));
+        }
+        Ok(all)
     }
 
     /// Takes an address off a link; `false` when it was not there.

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
+use ipnet::Ipv4Net;
 use mesh_abi::net::{
-    DRAINING, DnsClient, EGRESS, Endpoint, HOST_TUNNELS, NodeAddress, NodeConfig, PUBLISHED_ONLY, Peer,
-    REPLY_DIRECT, SERVICE_TOLD, TaskInterface,
+    DRAINING, DnsClient, EGRESS, Endpoint, HOST_TUNNELS, NodeAddress, NodeConfig, OFF_LINK, PUBLISHED_ONLY,
+    Peer, REPLY_DIRECT, SERVICE_TOLD, SHARED, TaskInterface,
 };
 use mesh_abi::{Be16, Be32};
 
@@ -46,6 +47,10 @@ pub struct Uplink {
     pub mtu: u16,
     /// Its IPv4 addresses.
     pub addresses: BTreeSet<Ipv4Addr>,
+    /// The subnets that they are in.
+    pub subnets: BTreeSet<Ipv4Net>,
+    /// It is no card of its own, such as `docker0` or `lo`: other machines may have its addresses, too.
+    pub is_virtual: bool,
 }
 
 impl Uplink {
@@ -108,14 +113,11 @@ impl DesiredMaps {
             let frontend = maps.frontend(&vip.backends, services.number(&vip.service), 0);
             maps.frontends.insert(FrontendKey::Vip(vip.vni, address), frontend);
         }
-        let addresses: BTreeSet<Ipv4Addr> =
-            interfaces.uplinks.values().flat_map(|uplink| uplink.addresses.iter().copied()).collect();
+        let IpAddr::V4(address) = state.node.data_path_addr else { return maps };
         for port in &state.published {
             let frontend = maps.frontend(&port.backends, services.number(&port.service), port.target.get());
-            for address in &addresses {
-                let key = FrontendKey::Published(*address, port.published.get(), port.protocol);
-                maps.frontends.insert(key, frontend.clone());
-            }
+            maps.frontends
+                .insert(FrontendKey::Published(address, port.published.get(), port.protocol), frontend);
         }
         maps
     }
@@ -137,7 +139,10 @@ impl DesiredMaps {
         self.entries.insert(MapKey::Config, MapValue::Config(config));
         for peer in &state.peers {
             if let IpAddr::V4(peer) = peer {
-                self.entries.insert(MapKey::Peer(*peer), MapValue::Peer(Peer::default()));
+                let on_link =
+                    uplink.is_some_and(|uplink| uplink.subnets.iter().any(|net| net.contains(peer)));
+                let entry = Peer { tunnel_mtu: 0, flags: if on_link { 0 } else { OFF_LINK } };
+                self.entries.insert(MapKey::Peer(*peer), MapValue::Peer(entry));
             }
         }
         for uplink in interfaces.uplinks.values() {
@@ -145,7 +150,8 @@ impl DesiredMaps {
                 self.entries.insert(MapKey::EgressSource(uplink.ifindex), MapValue::EgressSource(source));
             }
             for address in &uplink.addresses {
-                let entry = NodeAddress { ifindex: uplink.ifindex, mac: uplink.mac, reserved: [0; 2] };
+                let flags = if uplink.is_virtual && *address != data_path_addr { SHARED } else { 0 };
+                let entry = NodeAddress { ifindex: uplink.ifindex, mac: uplink.mac, flags };
                 self.entries.insert(MapKey::NodeAddress(*address), MapValue::NodeAddress(entry));
             }
         }

@@ -145,7 +145,8 @@ impl DeviceState {
             Attachment::new(Hook::DnsReply, interface_names::DNS),
         ]);
         for hook in [Hook::UplinkIngress, Hook::UplinkEgress] {
-            attached.extend(state.node.uplinks.iter().map(|uplink| Attachment::new(hook, uplink)));
+            let wired = state.node.uplinks.iter().filter(|uplink| *uplink != interface_names::LOOPBACK);
+            attached.extend(wired.map(|uplink| Attachment::new(hook, uplink)));
         }
         let endpoints: BTreeMap<_, _> = state
             .endpoints

@@ -29,6 +29,8 @@ impl Model {
             mac: [2, 0, 0, 0, 0, 2],
             mtu: 1500,
             addresses: BTreeSet::from([Ipv4Addr::new(192, 0, 2, 11)]),
+            subnets: BTreeSet::from(["192.0.2.0/24".parse().unwrap()]),
+            is_virtual: false,
         };
         Self {
             devices: DeviceState::default(),

@@ -57,7 +57,7 @@ pub enum MapValue {
 pub enum FrontendKey {
     /// A virtual address in a network.
     Vip(Vni, Ipv4Addr),
-    /// A published port on an address of this node.
+    /// A published port, under the address of this node's tunnels.
     Published(Ipv4Addr, u16, Protocol),
 }
 

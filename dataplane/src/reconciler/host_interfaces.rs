@@ -7,7 +7,8 @@ use super::Reconciler;
 use crate::desired::{DesiredState, LocalNode};
 use crate::error::DataplaneError;
 use crate::netlink::Netlink;
-use crate::plan::{HostInterfaces, Uplink};
+use crate::plan::HostInterfaces;
+use crate::uplinks;
 
 impl Reconciler {
     /// The state for the uplinks that are there: one that is gone keeps nothing from the others. It is taken up again when it
@@ -55,13 +56,7 @@ async fn read_uplinks(netlink: &Netlink, node: &LocalNode) -> Result<HostInterfa
         HostInterfaces { has_ipsec: netlink.has_ipsec_policies(), ..HostInterfaces::default() };
     for name in &node.uplinks {
         let Some(link) = netlink.find_link(name).await? else { continue };
-        let addresses = netlink.addresses(name).await?;
-        let uplink = Uplink {
-            ifindex: link.index,
-            mac: link.mac.map_or([0; 6], |mac| mac.0),
-            mtu: u16::try_from(link.mtu).unwrap_or(u16::MAX),
-            addresses: addresses.iter().filter_map(|net| ipv4(net.addr())).collect(),
-        };
+        let uplink = uplinks::read(netlink, &link, node.data_path_addr).await?;
         interfaces.uplinks.insert(name.clone(), uplink);
     }
     match node.uplinks.first().filter(|_| interfaces.uplinks.is_empty()) {

@@ -64,7 +64,7 @@ shared! {
         pub direction: u8,
         /// A [`Kind`] as number.
         pub kind: u8,
-        /// Bits [`FIN_FORWARD`], [`FIN_REVERSE`] and [`RESET_OUTSIDE`].
+        /// Bits [`ENDING`] and [`REPLY_THROUGH`].
         pub fins: u8,
         /// When the last packet of this direction came, `CLOCK_MONOTONIC` nanoseconds; at most a few seconds old
         /// while packets come.
@@ -269,6 +269,10 @@ pub const FIN_FORWARD: u8 = 1;
 pub const FIN_REVERSE: u8 = 2;
 /// [`Flow::fins`]: only a reset from outside closed the flow, which anybody may have sent.
 pub const RESET_OUTSIDE: u8 = 4;
+/// [`Flow::fins`]: all bits that tell of its end.
+pub const ENDING: u8 = FIN_FORWARD | FIN_REVERSE | RESET_OUTSIDE;
+/// [`Flow::fins`]: only the node that received the request reaches its client.
+pub const REPLY_THROUGH: u8 = 8;
 
 /// IP protocol number of ICMP.
 pub const ICMP: u8 = 1;

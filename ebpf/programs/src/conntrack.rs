@@ -7,7 +7,7 @@ use aya_ebpf::{
 use mesh_abi::{
     Be16, Be32,
     conntrack::{
-        Direction, FIN_FORWARD, FIN_REVERSE, Flow, FlowKey, ICMP, Kind, REOPEN_AFTER, RESET_OUTSIDE, SECOND,
+        Direction, ENDING, FIN_FORWARD, FIN_REVERSE, Flow, FlowKey, ICMP, Kind, REOPEN_AFTER, RESET_OUTSIDE, SECOND,
         State, TCP, idle_limit,
     },
     counter::Path,
@@ -167,9 +167,9 @@ fn may_finish(flow: &Flow, said: &Said) -> bool {
 /// A SYN followed a flow that may have been over, and was answered: so it was.
 #[inline(always)]
 fn begin_again(key: &FlowKey, flow: &mut Flow, said: &Said) {
-    (flow.state, flow.fins) = (State::Replied as u8, 0);
+    (flow.state, flow.fins) = (State::Replied as u8, flow.fins & !ENDING);
     if let Some(other) = find(&flow.partner(key.protocol)) {
-        other.fins = 0;
+        other.fins = flow.fins;
         answer(other, said);
     }
 }

@@ -27,12 +27,13 @@ use crate::{
     conntrack,
     flow_tables::find,
     load_balancer,
-    maps::{EGRESS_SOURCES, NODE_ADDRESSES},
+    maps::EGRESS_SOURCES,
     nat,
     next_hop::{INET, LOOPBACK_IFINDEX},
     overlay,
     parse::{Packet, PacketKind, port},
     skb::{Cover, Skb, now},
+    uplinks::own_address,
     verdict::{NET, Reject, Verdict, count},
 };
 
@@ -107,8 +108,7 @@ pub fn send(packet: &mut Packet, new: &Tuple, config: &NodeConfig) -> Result<Ver
         nat::set_macs(packet.skb, [0; 6], [0; 6])?;
         return Ok(Verdict::inject(LOOPBACK_IFINDEX));
     }
-    // SAFETY: as in `source`.
-    let local = unsafe { NODE_ADDRESSES.get(new.src) }.ok_or(Reject::reset(DropReason::NoRoute))?;
+    let local = own_address(new.src).ok_or(Reject::reset(DropReason::NoRoute))?;
     let mtu = config.tunnel_mtu + OVERHEAD;
     overlay::fits(packet, mtu)?;
     count(packet.skb, Path::EgressOut);

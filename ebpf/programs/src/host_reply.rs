@@ -8,18 +8,17 @@ use mesh_abi::{
 };
 
 use crate::{
-    maps::NODE_ADDRESSES,
     nat,
     next_hop::LOOPBACK_IFINDEX,
     parse::Packet,
+    uplinks::own_address,
     verdict::{Reject, Verdict, count},
 };
 
 /// Whether a reply is for a process of this node.
 #[inline(always)]
 pub fn is_own_client(address: Be32) -> bool {
-    // SAFETY: map memory outlives the run; entries are replaced as a whole.
-    matches!(address, LOOPBACK_CLIENT | TASK_CLIENT) || unsafe { NODE_ADDRESSES.get(address) }.is_some()
+    matches!(address, LOOPBACK_CLIENT | TASK_CLIENT) || own_address(address).is_some()
 }
 
 /// A reply to a process of this node, as if it came over the loopback interface.

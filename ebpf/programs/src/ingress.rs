@@ -6,28 +6,26 @@
 
 use mesh_abi::{
     Be32,
-    addressing::{
-        INGRESS_VNI, LOOPBACK_CLIENT, REPLY_MARK, REQUEST_MARK, TASK_CLIENT, mac_number, mac_of, reply_mac,
-        request_mac,
-    },
-    conntrack::{Direction, Flow, FlowKey, Kind, State, Tuple, UDP},
+    addressing::{INGRESS_VNI, REPLY_MARK, REQUEST_MARK, THROUGH_MAC, mac_number, mac_of, request_mac},
+    conntrack::{Direction, Flow, FlowKey, Kind, REPLY_THROUGH, State, Tuple, UDP},
     counter::Path,
     drop::DropReason,
-    net::{Endpoint, Frontend, NodeConfig, PublishedKey, REPLY_DIRECT},
+    net::{Endpoint, Frontend, NodeConfig, PublishedKey, SHARED},
 };
 
 use crate::{
     conntrack, egress,
     flow_tables::find,
-    host_reply, known_flows,
+    host_reply, ingress_reply, known_flows,
     load_balancer::{self, Balance},
     local_reply,
-    maps::{NODE_ADDRESSES, PEERS, PUBLISHED_PORTS},
+    maps::{CONFIG, PEERS, PUBLISHED_PORTS},
     nat, overlay,
-    parse::{ETH_IPV4, FIN, Frame, Header, Packet, PacketKind, RST, SYN},
+    parse::{ETH_IPV4, Frame, Header, Packet, PacketKind},
     probe,
     skb::{Skb, now},
     task,
+    uplinks::{self, own_address},
     verdict::{Reject, Verdict, count},
 };
 
@@ -79,14 +77,19 @@ fn requested(packet: &mut Packet) -> Option<&'static Frontend> {
 /// The published port that a packet with this tuple is for, as this node has it on `address`.
 #[inline(always)]
 pub fn published(tuple: &Tuple, protocol: u8, address: Be32) -> Option<&'static Frontend> {
-    let key = PublishedKey { address, port: tuple.dport, protocol, reserved: 0 };
+    let key = PublishedKey { address: CONFIG.get(0)?.data_path_addr, port: tuple.dport, protocol, reserved: 0 };
     // SAFETY: map memory outlives the run; entries are replaced as a whole.
-    unsafe { PUBLISHED_PORTS.get(key) }
+    let frontend = unsafe { PUBLISHED_PORTS.get(key) }?;
+    (address == key.address || own_address(address).is_some()).then_some(frontend)
 }
 
 /// A request that a client sent to this node: refusals go back out of the uplink.
 #[inline(always)]
 fn request(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) -> Result<Verdict, Reject> {
+    if packet.tuple.src.bytes()[0] == 127 || packet.dst.bytes()[0] == 127 {
+        return Err(DropReason::Martian.into());
+    }
+    uplinks::note_request(packet.skb, packet.tuple.src, packet.dst);
     let uplink = packet.skb.ifindex();
     match receive(packet, frontend, config) {
         Ok(verdict) => Ok(verdict),
@@ -109,7 +112,11 @@ pub fn receive(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) ->
             // The port was published while a task used it.
             return egress::to_task(packet, flow);
         }
-        known = load_balancer::backend_of_flow(packet, &key, flow, now)?;
+        if flow.kind == Kind::Published as u8 && is_taken_over(packet, flow, config.data_path_addr) {
+            conntrack::forget(&key, flow);
+        } else {
+            known = load_balancer::backend_of_flow(packet, &key, flow, now)?;
+        }
         if let Some(backend) = known {
             if backend.ifindex != 0 {
                 return follow(packet, &key, flow, backend, Path::IngressLocal, now);
@@ -126,6 +133,13 @@ pub fn receive(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) ->
         return pass_on(packet, backend, config);
     }
     start(packet, &key, backend, frontend, config.data_path_addr, Path::IngressLocal, now)
+}
+
+/// Whether a request that `node` has received begins anew what another node did. Whoever asks first is not who gets the replies
+/// for ever: the request may have been invented, or its address moved.
+#[inline(always)]
+fn is_taken_over(packet: &Packet, flow: &Flow, node: Be32) -> bool {
+    flow.node != node && packet.starts() && (packet.protocol == UDP || flow.state == State::Opening as u8)
 }
 
 /// The backend of a request of no known flow. One on another node is remembered here.
@@ -155,7 +169,9 @@ fn pass_on(packet: &mut Packet, backend: &Endpoint, config: &NodeConfig) -> Resu
     overlay::fits(packet, mtu)?;
     nat::clamp_mss(packet, mtu)?;
     count(packet.skb, Path::IngressOut);
-    nat::set_macs(packet.skb, mac_of(config.data_path_addr), request_mac(backend.id))?;
+    let beside_tunnels = packet.skb.ifindex() == config.uplink_ifindex;
+    let from = if beside_tunnels { mac_of(config.data_path_addr) } else { THROUGH_MAC };
+    nat::set_macs(packet.skb, from, request_mac(backend.id))?;
     Ok(overlay::encapsulate(packet, INGRESS_VNI, backend.node, mtu, config))
 }
 
@@ -198,7 +214,7 @@ fn start(
         state: State::Opening as u8,
         direction: Direction::Forward as u8,
         kind: Kind::Published as u8,
-        fins: 0,
+        fins: if packet.skb.peek::<6, 6>() == Some(THROUGH_MAC) { REPLY_THROUGH } else { 0 },
         seen: now,
         number: packet.ack,
         created: 0,
@@ -253,7 +269,7 @@ fn tunnelled_request(
         Err(reject) => reject,
     };
     let source = packet.dst;
-    if local_reply::reject(packet, &reject, source) { reply(packet, node, config) } else { Ok(Verdict::DROP) }
+    if local_reply::reject(packet, &reject, source) { ingress_reply::send(packet, node, true, config) } else { Ok(Verdict::DROP) }
 }
 
 #[inline(always)]
@@ -262,8 +278,7 @@ fn accept(packet: &mut Packet, id: u32, node: Be32, config: &NodeConfig) -> Resu
         return Err(DropReason::Protocol.into());
     }
     // Requests to this node come in here: whoever sends one through the tunnel wants their replies.
-    // SAFETY: as in `published`.
-    if unsafe { NODE_ADDRESSES.get(packet.tuple.dst) }.is_some() {
+    if own_address(packet.tuple.dst).is_some_and(|own| own.flags & SHARED == 0) {
         return Err(DropReason::TunnelMark.into());
     }
     // The same holds for a request to another node than the one that passes it on.
@@ -274,9 +289,10 @@ fn accept(packet: &mut Packet, id: u32, node: Be32, config: &NodeConfig) -> Resu
     let now = now();
     let key = packet.key();
     if let Some(flow) = find(&key) {
-        // Whoever asks first is not who gets the replies for ever: the request may have been invented, or its address moved.
-        let unproven = packet.protocol == UDP || flow.state == State::Opening as u8;
-        if flow.node != node && packet.starts() && unproven {
+        if flow.kind == Kind::Egress as u8 {
+            return Err(DropReason::TunnelMark.into());
+        }
+        if is_taken_over(packet, flow, node) {
             conntrack::forget(&key, flow);
         } else if let Some(backend) = load_balancer::backend_of_flow(packet, &key, flow, now)? {
             return follow(packet, &key, flow, backend, Path::IngressIn, now);
@@ -298,8 +314,7 @@ fn accept(packet: &mut Packet, id: u32, node: Be32, config: &NodeConfig) -> Resu
 /// the request is remembered, otherwise only in the name of a published port, and not by the node's own processes.
 #[inline(always)]
 fn tunnelled_reply(packet: &mut Packet, node: Be32, config: &NodeConfig) -> Result<Verdict, Reject> {
-    // SAFETY: as in `published`.
-    let local = unsafe { NODE_ADDRESSES.get(packet.src) }.ok_or(DropReason::TunnelReply)?;
+    own_address(packet.src).ok_or(DropReason::TunnelReply)?;
     let asked = packet.tuple.reversed();
     let key = FlowKey::new(INGRESS_VNI, asked, packet.protocol);
     let own_client = host_reply::is_own_client(packet.dst);
@@ -325,48 +340,8 @@ fn tunnelled_reply(packet: &mut Packet, node: Be32, config: &NodeConfig) -> Resu
     if packet.protocol == UDP && packet.tuple.dport == config.data_path_port {
         return Err(DropReason::ForgedTunnel.into());
     }
+    let uplink = uplinks::to_client(packet.skb, packet.dst, packet.src).ok_or(DropReason::NoRoute)?;
     packet.settled = 1;
     count(packet.skb, Path::ReplyIn);
-    Ok(Verdict::uplink(local.ifindex))
-}
-
-/// A reply in the name of `node`, already rewritten.
-#[inline(always)]
-pub fn reply(packet: &mut Packet, node: Be32, config: &NodeConfig) -> Result<Verdict, Reject> {
-    if node == config.data_path_addr {
-        if host_reply::is_own_client(packet.dst) {
-            return host_reply::send(packet);
-        }
-        count(packet.skb, Path::ReplyLocal);
-        // SAFETY: as in `published`.
-        let local = unsafe { NODE_ADDRESSES.get(packet.src) };
-        return Ok(Verdict::uplink(local.map_or(config.uplink_ifindex, |local| local.ifindex)));
-    }
-    let mtu = overlay::tunnel_mtu(node, config);
-    nat::clamp_mss(packet, mtu)?;
-    // A process of the receiving node itself is reached there alone. And that node has to see how a connection begins and
-    // ends: its client is told from strangers, who use his name, by what the backend says.
-    let own_client = matches!(packet.dst, LOOPBACK_CLIENT | TASK_CLIENT) || packet.dst == packet.src;
-    if config.flags & REPLY_DIRECT != 0 && !own_client {
-        if packet.flags & (SYN | FIN | RST) == 0 {
-            return direct(packet, config);
-        }
-        packet.settled = 0;
-    }
-    count(packet.skb, Path::ReplyOut);
-    nat::set_macs(packet.skb, mac_of(config.data_path_addr), reply_mac(node))?;
-    Ok(overlay::encapsulate(packet, INGRESS_VNI, node, mtu, config))
-}
-
-/// Straight to the client; when that is this node itself, into its stack as if it came from outside.
-#[inline(always)]
-fn direct(packet: &Packet, config: &NodeConfig) -> Result<Verdict, Reject> {
-    // SAFETY: as in `published`.
-    let Some(own) = (unsafe { NODE_ADDRESSES.get(packet.dst) }) else {
-        count(packet.skb, Path::ReplyDirect);
-        return Ok(Verdict::uplink(config.uplink_ifindex));
-    };
-    count(packet.skb, Path::ReplyInject);
-    nat::set_macs(packet.skb, mac_of(packet.src), own.mac)?;
-    Ok(Verdict::inject(own.ifindex))
+    Ok(Verdict::uplink(uplink))
 }

@@ -13,6 +13,7 @@ mod flow;
 mod flow_tables;
 mod host_reply;
 mod ingress;
+mod ingress_reply;
 mod known_flows;
 mod load_balancer;
 mod local_reply;
@@ -29,6 +30,7 @@ mod socket;
 mod task;
 mod tunnel;
 mod tunnel_header;
+mod uplinks;
 mod verdict;
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
@@ -76,6 +78,9 @@ pub fn overlay_ingress(ctx: TcContext) -> i32 {
 /// Ingress of an uplink.
 #[classifier]
 pub fn uplink_ingress(ctx: TcContext) -> i32 {
+    if Skb(ctx.skb.skb).is_of_vlan() {
+        return finish(Skb(ctx.skb.skb), Verdict::PASS);
+    }
     run!(ctx, from_uplink, known_flows::on_uplink)
 }
 

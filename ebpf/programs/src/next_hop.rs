@@ -3,7 +3,7 @@
 use core::mem::size_of;
 
 use aya_ebpf::{
-    bindings::bpf_fib_lookup as FibLookup,
+    bindings::{BPF_FIB_LOOKUP_SKIP_NEIGH, bpf_fib_lookup as FibLookup},
     helpers::{bpf_fib_lookup, bpf_jiffies64, bpf_redirect, bpf_redirect_neigh},
 };
 use mesh_abi::{Be32, cache::NextHop, map::NEXT_HOPS_LEN};
@@ -38,18 +38,33 @@ pub fn between(skb: Skb, source: Be32, address: Be32) -> Option<&'static mut Nex
     if hop.ifindex == 0 { None } else { Some(hop) }
 }
 
+/// Index of the interface that the node's routes pick; 0 when there is none.
+#[inline(always)]
+pub fn interface(skb: Skb, source: Be32, address: Be32) -> u32 {
+    // SAFETY: zero is a valid question.
+    let mut fib: FibLookup = unsafe { core::mem::zeroed() };
+    // Without a length that of the packet has to fit.
+    fib.__bindgen_anon_1.tot_len = 1;
+    if route(skb, source, address, &mut fib, BPF_FIB_LOOKUP_SKIP_NEIGH) { fib.ifindex } else { 0 }
+}
+
+/// Asks the node's routes, whose answer is in `fib`; gives whether they have a way.
+#[inline(always)]
+fn route(skb: Skb, source: Be32, address: Be32, fib: &mut FibLookup, flags: u32) -> bool {
+    fib.family = INET;
+    // What the node sends itself is routed as if it came from there.
+    fib.ifindex = LOOPBACK_IFINDEX;
+    fib.__bindgen_anon_3.ipv4_src = source.raw();
+    fib.__bindgen_anon_4.ipv4_dst = address.raw();
+    // SAFETY: the question has this size.
+    unsafe { bpf_fib_lookup(skb.0.cast(), fib, size_of::<FibLookup>() as i32, flags) == 0 }
+}
+
 #[inline(never)]
 fn ask(skb: Skb, hop: &mut NextHop) {
     // SAFETY: zero is a valid question.
     let mut fib: FibLookup = unsafe { core::mem::zeroed() };
-    fib.family = INET;
-    // What the node sends itself is routed as if it came from there.
-    fib.ifindex = LOOPBACK_IFINDEX;
-    fib.__bindgen_anon_3.ipv4_src = hop.source.raw();
-    fib.__bindgen_anon_4.ipv4_dst = hop.address.raw();
-    let size = size_of::<FibLookup>() as i32;
-    // SAFETY: the question has this size.
-    if unsafe { bpf_fib_lookup(skb.0.cast(), &raw mut fib, size, 0) } != 0 {
+    if !route(skb, hop.source, hop.address, &mut fib, 0) {
         return;
     }
     let pair = |bytes: [u8; 6], at: usize| u16::from_ne_bytes([bytes[at], bytes[at + 1]]);

@@ -56,6 +56,13 @@ impl Skb {
         unsafe { (*self.0).ingress_ifindex }
     }
 
+    /// Whether it belongs to a VLAN, whose own device sees it next.
+    #[inline(always)]
+    pub fn is_of_vlan(self) -> bool {
+        // SAFETY: as in `len`.
+        unsafe { (*self.0).vlan_present != 0 && (&raw const (*self.0).vlan_tci).read_volatile() & 0xfff != 0 }
+    }
+
     /// Marks the packet as one of this node's tunnel, for [`crate::tunnel::to_uplink`]. The field goes with it through the
     /// VXLAN device and into its fragments; no process can set it, and nobody's firewall writes to it.
     #[inline(always)]

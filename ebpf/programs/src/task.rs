@@ -3,7 +3,7 @@
 use mesh_abi::{
     Be32,
     addressing::{DNS_SERVER, INGRESS_VNI, mac_of},
-    conntrack::{Direction, Flow, FlowKey, Kind, State, Tuple},
+    conntrack::{Direction, Flow, FlowKey, Kind, REPLY_THROUGH, State, Tuple},
     counter::Path,
     drop::DropReason,
     net::{Endpoint, EndpointKey, Frontend, NodeConfig, PUBLISHED_ONLY, TaskInterface},
@@ -12,7 +12,7 @@ use mesh_abi::{
 use crate::{
     arp, conntrack, dns, egress,
     flow_tables::find,
-    ingress, known_flows,
+    ingress_reply, known_flows,
     load_balancer::{self, Balance},
     local_reply,
     maps::{CONFIG, TASK_INTERFACES, VIPS},
@@ -188,10 +188,11 @@ fn reply(
     now: u64,
 ) -> Result<Verdict, Reject> {
     let (rewrite, node, kind) = (flow.rewrite, flow.node, flow.kind);
+    let through = flow.fins & REPLY_THROUGH != 0;
     conntrack::touch(packet, key, flow, now);
     nat::rewrite(packet, &rewrite)?;
     if kind == Kind::Published as u8 {
-        return ingress::reply(packet, node, config);
+        return ingress_reply::send(packet, node, through, config);
     }
     overlay::count_reverse(packet.skb, kind);
     match overlay::endpoint(packet.vni, packet.dst) {

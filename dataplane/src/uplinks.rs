@@ -1,0 +1,93 @@
+//! Which interfaces of a machine published ports answer on.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+
+use ipnet::{IpNet, Ipv4Net};
+
+use crate::interface_names::{DNS, LOOPBACK, OVERLAY};
+use crate::netlink::{Link, LinkKind, Netlink, NetlinkError};
+use crate::plan::Uplink;
+
+/// The MTU that is taken where no interface tells of the way to other machines: Ethernet's.
+const DEFAULT_MTU: u16 = 1500;
+
+/// The uplinks of a machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Uplinks {
+    /// Their names.
+    pub names: Vec<String>,
+    /// Their addresses.
+    pub addresses: BTreeSet<Ipv4Addr>,
+    /// The largest IP packet that every one of them carries to other machines.
+    pub path_mtu: u16,
+    /// Interfaces that would be some, but whose packets have no Ethernet header: tunnels and VPNs.
+    pub left_out: Vec<String>,
+}
+
+/// The interfaces that are `named`, or without any, all that are up and have an IPv4 address, but for veths, ports of bridges
+/// and bonds, and the dataplane's own. The one with the tunnels' address is always among them.
+pub async fn find(
+    netlink: &Netlink,
+    named: &[String],
+    data_path_addr: IpAddr,
+) -> Result<Uplinks, NetlinkError> {
+    let mut names: BTreeSet<String> = named.iter().cloned().collect();
+    let (mut addresses, mut mtus, mut left_out) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+    let all = netlink.all_addresses().await?;
+    for link in netlink.links().await? {
+        let Some(own) = all.get(&link.index) else { continue };
+        let uplink = describe(&link, own, data_path_addr);
+        let has_tunnels = own.iter().any(|net| net.addr() == data_path_addr);
+        let is_wanted = if named.is_empty() { is_public(&link) } else { named.contains(&link.name) };
+        if uplink.addresses.is_empty() || !(is_wanted || has_tunnels) {
+            continue;
+        }
+        if link.mac.is_none() {
+            left_out.push(link.name.clone());
+        } else {
+            addresses.extend(uplink.addresses);
+        }
+        if link.mac.is_some() || has_tunnels {
+            mtus.extend((has_tunnels || !uplink.is_virtual).then_some(uplink.mtu));
+            names.insert(link.name);
+        }
+    }
+    let path_mtu = mtus.first().copied().unwrap_or(DEFAULT_MTU);
+    Ok(Uplinks { names: names.into_iter().collect(), addresses, path_mtu, left_out })
+}
+
+fn is_public(link: &Link) -> bool {
+    link.up
+        && link.controller.is_none()
+        && link.kind != LinkKind::Veth
+        && ![OVERLAY, DNS].contains(&&*link.name)
+}
+
+/// An uplink as it is now.
+pub(crate) async fn read(
+    netlink: &Netlink,
+    link: &Link,
+    data_path_addr: IpAddr,
+) -> Result<Uplink, NetlinkError> {
+    Ok(describe(link, &netlink.addresses(&link.name).await?, data_path_addr))
+}
+
+fn describe(link: &Link, addresses: &[IpNet], data_path_addr: IpAddr) -> Uplink {
+    let is_loopback = link.name == LOOPBACK;
+    // Further addresses of `lo` are routed to the machine from outside.
+    let is_private = |address: Ipv4Addr| is_loopback && (address.is_loopback() || address.is_link_local());
+    let usable = addresses.iter().filter_map(|net| match net {
+        IpNet::V4(net) if net.addr() == data_path_addr || !is_private(net.addr()) => Some(net),
+        _ => None,
+    });
+    Uplink {
+        ifindex: link.index,
+        mac: link.mac.map_or([0; 6], |mac| mac.0),
+        mtu: if is_loopback { DEFAULT_MTU } else { u16::try_from(link.mtu).unwrap_or(u16::MAX) },
+        addresses: usable.clone().map(Ipv4Net::addr).collect(),
+        subnets: usable.map(Ipv4Net::trunc).collect(),
+        is_virtual: is_loopback
+            || [LinkKind::Bridge, LinkKind::Other("dummy".to_owned())].contains(&link.kind),
+    }
+}

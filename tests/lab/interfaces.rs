@@ -1,0 +1,66 @@
+//! Published ports answer on every interface of a node.
+
+use std::net::SocketAddrV4;
+use std::path::Path;
+
+use mesh_dataplane::netns::Netns;
+use mesh_lab::layout::Machine;
+
+use crate::harness::{Lab, node_name};
+use crate::ingress::{on, task_ids};
+use crate::traffic::{Answer, met, whoami};
+
+/// A bridge with a container behind it, with the same addresses on every machine; an anycast address; a VPN.
+const INTERFACES: &str = "
+    ip link add bridge0 up type bridge; ip address add 198.51.100.1/24 dev bridge0
+    ip netns add guest; ip link add port0 up master bridge0 type veth peer name eth0 netns guest
+    ip -n guest address add 198.51.100.2/24 dev eth0; ip -n guest link set eth0 up
+    ip -n guest route add default via 198.51.100.1
+    ip tuntap add vpn0 mode tun; ip address add 203.0.113.77/32 dev vpn0; ip link set vpn0 up
+    ip address add 203.0.113.1/32 dev lo";
+
+fn run(lab: &Lab, machine: &str, script: &str) {
+    lab.lab(&["exec", machine, "--", "sh", "-ec", script]).ok();
+}
+
+fn from_guest(lab: &Lab, to: SocketAddrV4) -> std::io::Result<Answer> {
+    let ask = || Netns::open(Path::new("/run/netns/guest")).unwrap().run(|| whoami(to)).unwrap();
+    lab.inside(Machine::Node(node_name(1)), ask)
+}
+
+#[test]
+fn a_port_answers_on_every_address_by_every_interface_with_both_ways_of_replies() {
+    let lab = Lab::up("ifaces", 2);
+    lab.ctl(&["service", "create", "--name", "web", "--mode", "global", "-p", "8080:80", "mesh/whoami:1"])
+        .ok();
+    let tasks = task_ids(&lab, "web");
+    run(&lab, "n1", INTERFACES);
+    run(&lab, "n2", INTERFACES);
+    run(&lab, "client", "ip route add 203.0.113.1 via 192.0.2.11; ip route add 198.51.100.1 via 192.0.2.11");
+    let [bridge, anycast] = ["198.51.100.1:8080", "203.0.113.1:8080"].map(|text| text.parse().unwrap());
+    for node in [1, 2] {
+        lab.wait("the last address", || lab.inside(Machine::Node(node_name(node)), || whoami(anycast).ok()));
+    }
+    for reply in ["direct", "through"] {
+        lab.ctl(&["swarm", "update", "--ingress-reply", reply]).ok();
+        lab.wait_converged();
+        for to in [on(1, 8080), bridge, anycast] {
+            assert_eq!(met(8, || from_guest(&lab, to)), tasks, "{reply}: {to}");
+            assert_eq!(lab.client(|| met(8, || whoami(to))), tasks, "{reply}: {to}");
+        }
+    }
+    let info = lab.ctl(&["info"]).ok();
+    assert!(info.contains("published-on=192.0.2.11,198.51.100.1,203.0.113.1\n"), "{info}");
+    assert!(info.contains("not-published-on=vpn0"), "{info}");
+}
+
+#[test]
+fn a_node_that_advertises_localhost_publishes_all_the_same() {
+    let lab = Lab::up("local", 1);
+    lab.ctl(&["swarm", "leave", "--force"]).ok();
+    run(&lab, "n1", INTERFACES);
+    lab.ctl(&["swarm", "init", "--advertise-addr", "127.0.0.1", "--data-path-addr", "127.0.0.1"]).ok();
+    lab.ctl(&["service", "create", "--name", "web", "-p", "8080:80", "mesh/whoami:1"]).ok();
+    from_guest(&lab, "198.51.100.1:8080".parse().unwrap()).unwrap();
+    lab.inside(Machine::Node(node_name(1)), || whoami("127.0.0.1:8080".parse().unwrap())).unwrap();
+}
