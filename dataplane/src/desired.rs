@@ -140,6 +140,26 @@ pub enum Protocol {
     Udp,
 }
 
+/// How a backend is chosen for a new flow.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Balancing {
+    /// Without one backends take turns, but for datagrams and crowds at published ports, which go by a hash.
+    pub method: Option<Method>,
+    /// Flows from one address go to one backend; without a method, to the same on every node.
+    pub affinity: bool,
+}
+
+/// A way to choose a backend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Method {
+    /// One after the other.
+    RoundRobin,
+    /// By a consistent hash of the flow.
+    Maglev,
+    /// Of two the one with fewer connections.
+    LeastConnections,
+}
+
 /// A virtual address: packets for it, whatever their port, go to one of the backends.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vip {
@@ -151,6 +171,9 @@ pub struct Vip {
     pub service: String,
     /// Endpoints that take new flows. Empty: refused with RST or ICMP.
     pub backends: BTreeSet<EndpointId>,
+    /// How one of them is chosen.
+    #[serde(default)]
+    pub balancing: Balancing,
 }
 
 /// A port that answers on every node.
@@ -166,6 +189,9 @@ pub struct PublishedPort {
     pub service: String,
     /// Endpoints, in the ingress network, that take new flows. Empty: refused with RST or ICMP.
     pub backends: BTreeSet<EndpointId>,
+    /// How one of them is chosen.
+    #[serde(default)]
+    pub balancing: Balancing,
     /// The service's other endpoints there, which start, are unhealthy or leave. Another node may not know yet, and send one
     /// of them a request to this port.
     #[serde(default)]

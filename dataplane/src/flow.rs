@@ -1,5 +1,6 @@
 //! Flows as people see them: records of the ring buffer, and what the programs remember now.
 
+mod connection_counts;
 mod gc;
 mod live;
 mod record;

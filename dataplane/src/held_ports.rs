@@ -73,6 +73,7 @@ mod tests {
             protocol,
             service: "web".into(),
             backends: BTreeSet::new(),
+            balancing: crate::desired::Balancing::default(),
             inactive: BTreeSet::new(),
         }
     }

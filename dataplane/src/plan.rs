@@ -10,6 +10,7 @@
 mod desired_maps;
 mod devices;
 mod display;
+mod maglev;
 mod maps;
 mod service_numbers;
 mod slice_allocator;
@@ -21,6 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use mesh_abi::Be16;
+use mesh_abi::balancing::TABLE;
 use mesh_abi::map::ROUND_ROBIN_LEN;
 use mesh_abi::net::Frontend;
 
@@ -30,7 +32,7 @@ pub use desired_maps::{DesiredFrontend, DesiredMaps, HostInterfaces, Uplink};
 pub use devices::{Attachment, DeviceOperation, DeviceState, EndpointDevice, Hook, OverlayDevice};
 pub use maps::{CapacityError, FrontendKey, InstalledFrontend, MapKey, MapOperation, MapState, MapValue};
 pub use service_numbers::ServiceNumbers;
-pub use slice_allocator::{Slice, SliceAllocator};
+pub use slice_allocator::SliceAllocator;
 
 /// Devices that have to be made, or made anew, before the maps can name them.
 pub fn prepare_devices(observed: &DeviceState, desired: &DeviceState) -> Vec<DeviceOperation> {
@@ -95,13 +97,12 @@ pub fn update_maps(
         if there.is_some_and(|there| is_current(there, wanted)) {
             continue;
         }
-        let slice = slices.allocate(u32::try_from(wanted.backends.len()).unwrap_or(u32::MAX), now)?;
         let round_robin = match there {
             Some(there) => there.entry.round_robin,
             None => indexes.allocate()?,
         };
         let generation = there.map_or(1, |there| there.entry.generation.wrapping_add(1));
-        let installed = install(wanted, slice, round_robin, generation);
+        let installed = install(wanted, (round_robin, generation), slices, now)?;
         operations.push(MapOperation::PutFrontend(*key, installed));
         if let Some(there) = there {
             slices.release(there.slice(), now);
@@ -121,21 +122,35 @@ pub fn update_maps(
 /// Whether a frontend does what is wanted; where its backends lie in the array does not matter.
 fn is_current(there: &InstalledFrontend, wanted: &DesiredFrontend) -> bool {
     there.backends == wanted.backends
+        && there.owners == wanted.owners
+        && there.entry.flags == wanted.flags
         && there.entry.service == wanted.service
         && there.entry.target_port.get() == wanted.target_port
 }
 
-fn install(wanted: &DesiredFrontend, slice: Slice, round_robin: u32, generation: u32) -> InstalledFrontend {
-    let entry = Frontend {
+/// Gives a frontend a slice. One whose table finds no room does without, until the next plan.
+fn install(
+    wanted: &DesiredFrontend,
+    (round_robin, generation): (u32, u16),
+    slices: &mut SliceAllocator,
+    now: Instant,
+) -> Result<InstalledFrontend, CapacityError> {
+    let mut entry = Frontend {
         service: wanted.service,
         round_robin,
-        offset: slice.offset,
-        count: slice.len,
+        offset: 0,
+        count: u32::try_from(wanted.backends.len()).unwrap_or(u32::MAX),
         generation,
+        owners: u16::try_from(wanted.owners.len()).unwrap_or(u16::MAX),
         target_port: Be16::new(wanted.target_port),
-        reserved: 0,
+        flags: wanted.flags,
     };
-    InstalledFrontend { entry, backends: wanted.backends.clone() }
+    let slice = slices.allocate(entry.places(), now).or_else(|_| {
+        entry.flags &= !TABLE;
+        slices.allocate(entry.places(), now)
+    })?;
+    entry.offset = slice.offset;
+    Ok(InstalledFrontend { entry, backends: wanted.backends.clone(), owners: wanted.owners.clone() })
 }
 
 /// Free indexes of the array of round-robin counters, lowest first.

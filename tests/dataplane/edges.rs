@@ -74,7 +74,13 @@ async fn a_task_in_two_networks_answers_in_both() {
     world.add_task(22, 1, 4100, Ipv4Addr::new(10, 0, 9, 4));
     let vip = Ipv4Addr::new(10, 0, 9, 2);
     let backends = [21].into();
-    world.vips.push(Vip { vni: 4100, address: vip.into(), service: "inner".to_owned(), backends });
+    world.vips.push(Vip {
+        vni: 4100,
+        address: vip.into(),
+        service: "inner".to_owned(),
+        backends,
+        ..world.vips[0]
+    });
     world.apply().await;
     let task = world.task(1);
     tcp_server(&task.netns, TARGET, "1");

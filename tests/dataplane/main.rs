@@ -2,6 +2,7 @@
 // Clippy knows test functions, not the helpers of a test.
 #![allow(clippy::unwrap_used)]
 
+mod balancing;
 mod edges;
 mod floods;
 mod lifetimes;

@@ -244,6 +244,7 @@ async fn one_more_service_among_thousands_touches_no_other() {
             address: address(100_000 + number),
             service: format!("service-{number}"),
             backends: (100 + number * 10..110 + number * 10).collect(),
+            ..state.vips[0]
         });
     }
     let last = state.vips.pop().unwrap();

@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use aya::maps::{Map, MapData};
 use ipnet::IpNet;
 use mesh_dataplane::desired::{
-    DesiredState, Endpoint, EndpointId, IngressReply, LocalEndpoint, LocalNode, Location, Network, Protocol,
-    PublishedPort, Vip, Vni,
+    Balancing, DesiredState, Endpoint, EndpointId, IngressReply, LocalEndpoint, LocalNode, Location, Network,
+    Protocol, PublishedPort, Vip, Vni,
 };
 use mesh_dataplane::netlink::{Netlink, Veth, VethEnd};
 use mesh_dataplane::netns::Netns;
@@ -212,6 +212,7 @@ impl World {
             address: VIP.into(),
             service: "web".to_owned(),
             backends: backends.clone(),
+            balancing: Balancing::default(),
         });
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             world.published.push(PublishedPort {
@@ -220,6 +221,7 @@ impl World {
                 protocol,
                 service: "web".to_owned(),
                 backends: backends.clone(),
+                balancing: Balancing::default(),
                 inactive: BTreeSet::new(),
             });
         }

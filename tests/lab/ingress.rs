@@ -134,3 +134,24 @@ fn published_udp_answers_on_every_node() {
         assert_eq!(lab.client(|| met(200, || whoami_udp(to))), all, "through n{node}");
     }
 }
+
+#[test]
+fn labels_choose_how_connections_are_dealt_and_replace_no_task() {
+    let lab = Lab::up("dealt", 2);
+    lab.ctl(&["service", "create", "--name", "web", "--replicas", "4", "-p", "8080:80", "mesh/whoami:1"])
+        .ok();
+    let tasks = task_ids(&lab, "web");
+    for (label, reached) in [
+        ("mesh.lb=maglev", 4),
+        ("mesh.lb=least", 4),
+        ("mesh.prefer=local", 2),
+        ("mesh.affinity=client-ip", 1),
+    ] {
+        lab.ctl(&["service", "update", "--label-add", label, "web"]).ok();
+        lab.wait_converged();
+        let answered = lab.client(|| met(100, || whoami(on(2, 8080))));
+        assert!(answered.len() == reached && answered.is_subset(&tasks), "{label}: {answered:?}");
+    }
+    let refused = lab.ctl(&["service", "update", "--label-add", "mesh.lb=best", "web"]).stderr;
+    assert!(refused.contains("mesh.lb") && refused.contains("rr, maglev, least"), "{refused}");
+}

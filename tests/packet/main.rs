@@ -33,6 +33,7 @@ mod load;
 mod mutants;
 mod network;
 mod own_names;
+mod owners;
 mod probes;
 mod published;
 mod reopening;

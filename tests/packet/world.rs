@@ -304,7 +304,7 @@ impl World {
             count,
             generation: 1,
             target_port: Be16::new(target),
-            reserved: 0,
+            ..Frontend::default()
         }
     }
 

@@ -6,10 +6,10 @@ use std::net::IpAddr;
 
 use mesh_core::assignment::{AssignmentSet, EndpointView, NetworkView, PublishedView, ServiceView};
 use mesh_core::id::{NetworkId, NodeId, ServiceId};
-use mesh_core::{port, spec};
+use mesh_core::{balancing, port, spec};
 use mesh_dataplane::desired::{
-    DesiredState, Endpoint, IngressReply, LocalEndpoint, LocalNode, Location, Network, Protocol,
-    PublishedPort, VXLAN_OVERHEAD, Vip,
+    Balancing, DesiredState, Endpoint, IngressReply, LocalEndpoint, LocalNode, Location, Method, Network,
+    Protocol, PublishedPort, VXLAN_OVERHEAD, Vip,
 };
 
 use super::facts::{LocalFacts, LocalTask};
@@ -109,6 +109,9 @@ fn backends(set: &AssignmentSet, facts: &LocalFacts, present: &BTreeMap<u32, End
     }
     let choose = |((service, network), mut tasks): ((ServiceId, NetworkId), Vec<(u32, &EndpointView)>)| {
         prefer(&mut tasks, |(_, view)| !is_lost(view, facts));
+        if set.services.get(&service).is_some_and(|service| service.balancing.prefer_local) {
+            prefer(&mut tasks, |(_, view)| view.node == facts.node.id);
+        }
         ((service, network), tasks.into_iter().map(|(id, _)| id).collect())
     };
     serving.into_iter().map(choose).collect()
@@ -129,7 +132,7 @@ fn vips(set: &AssignmentSet, backends: &Backends) -> Vec<Vip> {
         let vips = service.vips.clone().into_iter().filter_map(move |(network, address)| {
             let vni = set.networks.get(&network)?.vni.0;
             let backends = backends.get(&(id, network)).cloned().unwrap_or_default();
-            Some(Vip { vni, address, service: name.clone(), backends })
+            Some(Vip { vni, address, service: name.clone(), backends, balancing: balancing_of(service) })
         });
         vips.collect::<Vec<_>>()
     };
@@ -155,7 +158,7 @@ fn published(
                 port::PublishMode::Host if here.is_empty() => return None,
                 port::PublishMode::Host => &here,
             };
-            Some(published_port(&service.name, *port, backends.clone(), inactive.clone()))
+            Some(published_port(service, *port, backends.clone(), inactive.clone()))
         })
     });
     ports.collect()
@@ -179,7 +182,7 @@ fn inactive(
 }
 
 fn published_port(
-    service: &str,
+    service: &ServiceView,
     port: PublishedView,
     backends: BTreeSet<u32>,
     inactive: BTreeSet<u32>,
@@ -188,8 +191,25 @@ fn published_port(
         port::Protocol::Tcp => Protocol::Tcp,
         port::Protocol::Udp => Protocol::Udp,
     };
-    let service = service.to_owned();
-    PublishedPort { published: port.published, target: port.target, protocol, service, backends, inactive }
+    let (balancing, service) = (balancing_of(service), service.name.clone());
+    PublishedPort {
+        published: port.published,
+        target: port.target,
+        protocol,
+        service,
+        backends,
+        balancing,
+        inactive,
+    }
+}
+
+fn balancing_of(service: &ServiceView) -> Balancing {
+    let method = service.balancing.method.map(|method| match method {
+        balancing::Method::RoundRobin => Method::RoundRobin,
+        balancing::Method::Maglev => Method::Maglev,
+        balancing::Method::LeastConnections => Method::LeastConnections,
+    });
+    Balancing { method, affinity: service.balancing.affinity }
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use mesh_core::assignment::{AssignmentSet, EndpointView, NetworkView, PublishedView, ServiceView};
+use mesh_core::balancing::Balancing;
 use mesh_core::id::{NetworkId, NodeId, ServiceId, TaskId};
 use mesh_core::object::{EndpointId, Meta, Task, TaskEndpoint, TaskState, TaskStatus, Vni};
 use mesh_core::port::{Port, Protocol, PublishMode};
@@ -124,6 +125,7 @@ pub fn set() -> AssignmentSet {
     let web = ServiceView {
         name: "Web".into(),
         created: 1,
+        balancing: Balancing::default(),
         publish_not_ready: false,
         vips: [(net(INGRESS), address(0, 250)), (net(FRONT), address(1, 250))].into(),
         aliases: [(net(INGRESS), vec![]), (net(FRONT), vec!["WWW".into()])].into(),
@@ -137,6 +139,7 @@ pub fn set() -> AssignmentSet {
     let db = ServiceView {
         name: "db".into(),
         created: 2,
+        balancing: Balancing::default(),
         publish_not_ready: false,
         vips: [(net(BACK), address(2, 250))].into(),
         aliases: [(net(BACK), vec![])].into(),

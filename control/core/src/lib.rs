@@ -10,6 +10,7 @@
 
 mod allocate;
 pub mod assignment;
+pub mod balancing;
 pub mod base36;
 pub mod command;
 pub mod content;

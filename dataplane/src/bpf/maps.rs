@@ -13,7 +13,7 @@ use mesh_abi::net::{
 use mesh_abi::{Be16, Be32, map};
 
 use super::pins::{BpfMapError, Pins};
-use super::sys::{Batch, Cursor};
+use super::sys::{Batch, Cursor, write_array};
 use crate::desired::{EndpointId, Protocol, Vni};
 use crate::plan::{FrontendKey, InstalledFrontend, MapKey, MapOperation, MapState, MapValue};
 
@@ -89,7 +89,9 @@ impl Maps {
         let published =
             all(&self.published, map::PUBLISHED_PORTS, |key, entry| (read_published(key), entry))?;
         for (key, entry) in vips.into_iter().chain(published) {
-            state.frontends.insert(key, InstalledFrontend { entry, backends: self.slice(&entry) });
+            let backends = self.slice(entry.offset, entry.count);
+            let owners = self.slice(entry.offset.saturating_add(entry.count), entry.owners.into());
+            state.frontends.insert(key, InstalledFrontend { entry, backends, owners });
         }
         Ok(state)
     }
@@ -149,11 +151,8 @@ impl Maps {
     }
 
     fn put_frontend(&mut self, key: FrontendKey, frontend: &InstalledFrontend) -> Result<(), BpfMapError> {
-        for (place, backend) in (frontend.entry.offset..).zip(&frontend.backends) {
-            self.backend_slices
-                .set(place, *backend, 0)
-                .map_err(BpfMapError::new("write", map::BACKEND_SLICES))?;
-        }
+        write_array(&self.backend_slices, frontend.entry.offset, &frontend.content())
+            .map_err(|error| BpfMapError::new("write", map::BACKEND_SLICES)(MapError::IoError(error)))?;
         match key {
             FrontendKey::Vip(vni, address) => {
                 insert(&mut self.vips, map::VIPS, endpoint_key(vni, address), frontend.entry)
@@ -185,9 +184,9 @@ impl Maps {
 
     /// What a slice holds; a place beyond the array reads as no endpoint, so that a damaged entry differs from
     /// every wanted one and is written anew.
-    fn slice(&self, entry: &Frontend) -> Vec<EndpointId> {
-        let end = entry.offset.saturating_add(entry.count.min(map::BACKEND_SLICES_LEN));
-        (entry.offset..end).map(|place| self.backend_slices.get(&place, 0).unwrap_or(0)).collect()
+    fn slice(&self, offset: u32, len: u32) -> Vec<EndpointId> {
+        let end = offset.saturating_add(len.min(map::BACKEND_SLICES_LEN));
+        (offset..end).map(|place| self.backend_slices.get(&place, 0).unwrap_or(0)).collect()
     }
 }
 

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use aya::Pod;
 use aya::maps::{Array, HashMap, Map, MapData, MapError, MapInfo, MapType, PerCpuArray, RingBuf};
+use mesh_abi::balancing::{Affinity, AffinityKey};
 use mesh_abi::conntrack::{Flow, FlowKey, FragmentKey, FragmentPorts, RequestRate};
 use mesh_abi::counter::{COUNTERS_LEN, Count};
 use mesh_abi::dns::{DnsAddresses, DnsName, DnsNetworks};
@@ -104,6 +105,9 @@ fn layouts() -> Vec<MapLayout> {
         layout::<u32, u32>(map::ROUND_ROBIN, MapType::PerCpuArray, Some(map::ROUND_ROBIN_LEN)),
         layout::<Be32, ProbedPeer>(map::PROBED_PEERS, MapType::Hash, None),
         layout::<ClientKey, u8>(map::ROUTED_CLIENTS, MapType::LruHash, None),
+        layout::<AffinityKey, Affinity>(map::AFFINITIES, MapType::LruHash, None),
+        layout::<u32, u32>(map::CONNECTIONS, MapType::LruHash, None),
+        layout::<u32, RequestRate>(map::SEARCH_RATE, MapType::Array, Some(1)),
         layout::<Be32, DnsClient>(map::DNS_CLIENTS, MapType::Hash, None),
         layout::<Be32, DnsNetworks>(map::DNS_NETWORKS, MapType::Hash, None),
         layout::<DnsName, DnsAddresses>(map::DNS_NAMES, MapType::Hash, None),

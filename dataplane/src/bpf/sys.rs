@@ -4,19 +4,22 @@
 
 use std::io;
 use std::mem::MaybeUninit;
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
 use aya::Pod;
-use aya::maps::{MapData, RingBuf};
+use aya::maps::{Array, IterableMap, MapData, RingBuf};
 use nix::libc;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 /// `BPF_MAP_LOOKUP_BATCH` (kernel commit aa2e93b8e58e, Linux 5.6).
 const MAP_LOOKUP_BATCH: libc::c_long = 24;
+/// `BPF_MAP_UPDATE_BATCH`, of the same age.
+const MAP_UPDATE_BATCH: libc::c_long = 26;
 
 /// The `batch` part of `union bpf_attr`.
 #[repr(C)]
+#[derive(Default)]
 struct BatchAttr {
     in_batch: u64,
     out_batch: u64,
@@ -88,6 +91,22 @@ impl<K: Pod, V: Pod> Batch<K, V> {
         *cursor = Cursor { bucket: next, started: true };
         Ok(!at_end)
     }
+}
+
+/// Writes values to an array from the place `first` on, with one system call.
+pub fn write_array(array: &Array<MapData, u32>, first: u32, values: &[u32]) -> io::Result<()> {
+    let mut keys: Vec<u32> = (first..).take(values.len()).collect();
+    let mut attr = BatchAttr {
+        keys: address(keys.as_mut_ptr()),
+        values: address(values.as_ptr().cast_mut()),
+        count: u32::try_from(values.len()).unwrap_or(u32::MAX),
+        map_fd: array.map().fd().as_fd().as_raw_fd().cast_unsigned(),
+        ..BatchAttr::default()
+    };
+    // SAFETY: the attribute is laid out as the kernel's, which reads `count` keys and values of the array's own types.
+    let result =
+        unsafe { libc::syscall(libc::SYS_bpf, MAP_UPDATE_BATCH, &raw mut attr, size_of::<BatchAttr>()) };
+    Ok(nix::Error::result(result).map(drop)?)
 }
 
 /// Registers a ring buffer with tokio. Must be called in a tokio runtime.

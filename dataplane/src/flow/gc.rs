@@ -13,6 +13,7 @@ use mesh_abi::conntrack::{self, Flow, FlowKey, Kind, SECOND, State, TCP, idle_li
 use mesh_abi::map;
 use tokio::sync::watch;
 
+use super::connection_counts::recount;
 use super::monotonic_now;
 use super::task_sockets::TaskSockets;
 use crate::bpf::maps::{is_missing, walk};
@@ -58,6 +59,7 @@ impl Collector {
         let mut maps = FlowMaps { maps: open(pins)?, tasks: TaskSockets::new(applied) };
         let fills = maps.maps.iter().map(|map| map.fill.clone()).collect();
         let (stopped, count) = (Arc::clone(&stop), Arc::clone(&collected));
+        let pins = pins.clone();
         let thread = thread::Builder::new().name("flow-gc".to_owned()).spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
                 match maps.pass(monotonic_now()) {
@@ -65,6 +67,9 @@ impl Collector {
                         count.fetch_add(gone, Ordering::Relaxed);
                     }
                     Err(error) => tracing::warn!(%error, "idle flows could not be deleted"),
+                }
+                if let Err(error) = recount(&pins) {
+                    tracing::warn!(%error, "connections of backends could not be counted");
                 }
                 thread::park_timeout(PAUSE);
             }

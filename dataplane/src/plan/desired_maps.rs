@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::Ipv4Net;
+use mesh_abi::balancing::{self, table_len};
+use mesh_abi::map::BACKEND_SLICES_LEN;
 use mesh_abi::net::{
     DRAINING, DnsClient, EGRESS, Endpoint, HOST_TUNNELS, NodeAddress, NodeConfig, OFF_LINK, PUBLISHED_ONLY,
     Peer, REPLY_DIRECT, SERVICE_TOLD, SHARED, TaskInterface,
@@ -12,7 +14,10 @@ use mesh_abi::{Be16, Be32};
 
 use super::maps::{FrontendKey, MapKey, MapValue};
 use super::service_numbers::ServiceNumbers;
-use crate::desired::{self, DesiredState, EndpointId, IngressReply, LocalEndpoint, Location, Network};
+use crate::desired::{
+    self, Balancing, DesiredState, EndpointId, IngressReply, LocalEndpoint, Location, Method, Network,
+    Protocol, PublishedPort,
+};
 use crate::interface_names;
 use crate::mtu::overlay_mtu;
 
@@ -25,6 +30,10 @@ pub struct DesiredFrontend {
     pub target_port: u16,
     /// The backends, in the order in which flows are given to them.
     pub backends: Vec<EndpointId>,
+    /// See [`mesh_abi::net::Frontend::owners`].
+    pub owners: Vec<EndpointId>,
+    /// Bits of [`mesh_abi::balancing`].
+    pub flags: u16,
 }
 
 /// What the maps should hold.
@@ -110,16 +119,33 @@ impl DesiredMaps {
         }
         for vip in &state.vips {
             let IpAddr::V4(address) = vip.address else { continue };
-            let frontend = maps.frontend(&vip.backends, services.number(&vip.service), 0);
+            let frontend = maps.frontend(&vip.backends, services.number(&vip.service), vip.balancing);
             maps.frontends.insert(FrontendKey::Vip(vip.vni, address), frontend);
         }
         let IpAddr::V4(address) = state.node.data_path_addr else { return maps };
         for port in &state.published {
-            let frontend = maps.frontend(&port.backends, services.number(&port.service), port.target.get());
+            let frontend = maps.frontend(&port.backends, services.number(&port.service), port.balancing);
+            let frontend =
+                DesiredFrontend { target_port: port.target.get(), owners: owners(state, port), ..frontend };
             maps.frontends
                 .insert(FrontendKey::Published(address, port.published.get(), port.protocol), frontend);
         }
+        maps.grant_tables();
         maps
+    }
+
+    /// Gives frontends that go by a hash their Maglev tables, as long as these leave half of the array to all others.
+    fn grant_tables(&mut self) {
+        let mut room = BACKEND_SLICES_LEN / 2;
+        let wants = |frontend: &&mut DesiredFrontend| {
+            frontend.flags & balancing::HASH != 0 && frontend.backends.len() > 1
+        };
+        for frontend in self.frontends.values_mut().rev().filter(wants) {
+            let len = table_len(u32::try_from(frontend.backends.len()).unwrap_or(u32::MAX));
+            if let Some(left) = room.checked_sub(len) {
+                (room, frontend.flags) = (left, frontend.flags | balancing::TABLE);
+            }
+        }
     }
 
     fn node(&mut self, state: &DesiredState, interfaces: &HostInterfaces) {
@@ -203,8 +229,34 @@ impl DesiredMaps {
         }
     }
 
-    fn frontend(&self, backends: &BTreeSet<EndpointId>, service: u32, target_port: u16) -> DesiredFrontend {
+    fn frontend(
+        &self,
+        backends: &BTreeSet<EndpointId>,
+        service: u32,
+        balancing: Balancing,
+    ) -> DesiredFrontend {
         let known = |id: &&EndpointId| self.entries.contains_key(&MapKey::EndpointById(**id));
-        DesiredFrontend { service, target_port, backends: backends.iter().filter(known).copied().collect() }
+        let backends = backends.iter().filter(known).copied().collect();
+        DesiredFrontend { service, target_port: 0, backends, owners: Vec::new(), flags: flags(balancing) }
     }
+}
+
+fn flags(Balancing { method, affinity }: Balancing) -> u16 {
+    let method = match method.or(affinity.then_some(Method::Maglev)) {
+        None => 0,
+        Some(Method::RoundRobin) => balancing::ROUND_ROBIN,
+        Some(Method::Maglev) => balancing::HASH,
+        Some(Method::LeastConnections) => balancing::LEAST,
+    };
+    method | if affinity { balancing::AFFINITY } else { 0 }
+}
+
+/// A task of each other node that may own connections to the port.
+fn owners(state: &DesiredState, port: &PublishedPort) -> Vec<EndpointId> {
+    let tasks = port.inactive.iter().chain(&port.backends).filter(|_| port.protocol == Protocol::Tcp);
+    let by_node = tasks.filter_map(|id| match state.endpoints.get(id)?.location {
+        Location::Remote(node) => Some((node, *id)),
+        Location::Local(_) => None,
+    });
+    by_node.collect::<BTreeMap<_, _>>().into_values().take(u16::MAX.into()).collect()
 }

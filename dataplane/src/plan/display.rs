@@ -87,9 +87,17 @@ impl fmt::Display for MapOperation {
                 write!(
                     f,
                     "put {key} = slice {}+{} round-robin {}",
-                    entry.offset, entry.count, entry.round_robin
+                    entry.offset,
+                    entry.places(),
+                    entry.round_robin
                 )?;
                 write!(f, " generation {} backends {:?}", entry.generation, frontend.backends)?;
+                if !frontend.owners.is_empty() {
+                    write!(f, " owners {:?}", frontend.owners)?;
+                }
+                if entry.flags != 0 {
+                    write!(f, " flags {}", entry.flags)?;
+                }
                 if entry.target_port == Be16::ZERO {
                     Ok(())
                 } else {

@@ -9,6 +9,7 @@ use std::net::Ipv4Addr;
 use mesh_abi::map::ROUND_ROBIN_LEN;
 use mesh_abi::net::{DnsClient, Endpoint, Frontend, NodeAddress, NodeConfig, Peer, TaskInterface};
 
+use super::maglev;
 use super::slice_allocator::{Slice, SlicesFull};
 use crate::desired::{EndpointId, Protocol, Vni};
 
@@ -66,14 +67,25 @@ pub enum FrontendKey {
 pub struct InstalledFrontend {
     /// Its entry.
     pub entry: Frontend,
-    /// What its slice holds.
+    /// What its slice holds first,
     pub backends: Vec<EndpointId>,
+    /// and then: [`Frontend::owners`].
+    pub owners: Vec<EndpointId>,
 }
 
 impl InstalledFrontend {
     /// The slice that the entry points to.
     pub fn slice(&self) -> Slice {
-        Slice { offset: self.entry.offset, len: self.entry.count }
+        Slice { offset: self.entry.offset, len: self.entry.places() }
+    }
+
+    /// All that the slice holds.
+    pub fn content(&self) -> Vec<EndpointId> {
+        let table = match self.entry.places() - self.entry.listed() {
+            0 => Vec::new(),
+            len => maglev::table(&self.backends, len),
+        };
+        [&self.backends[..], &self.owners, &table].concat()
     }
 }
 

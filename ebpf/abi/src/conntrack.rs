@@ -64,7 +64,7 @@ shared! {
         pub direction: u8,
         /// A [`Kind`] as number.
         pub kind: u8,
-        /// Bits [`ENDING`] and [`REPLY_THROUGH`].
+        /// Bits [`ENDING`], [`REPLY_THROUGH`] and [`SOUGHT`].
         pub fins: u8,
         /// When the last packet of this direction came, `CLOCK_MONOTONIC` nanoseconds; at most a few seconds old
         /// while packets come.
@@ -128,6 +128,27 @@ impl FlowKey {
 }
 
 impl Flow {
+    /// The one entry of a request that is passed on to a backend of another node.
+    #[inline(always)]
+    #[expect(clippy::cast_possible_truncation, reason = "seconds since the machine was started")]
+    pub const fn remote(key: &FlowKey, backend: u32, service: u32, now: u64) -> Self {
+        Self {
+            rewrite: key.tuple.reversed(),
+            partner_vni: key.vni,
+            backend,
+            service,
+            node: Be32::ZERO,
+            // Answers to datagrams may take another way.
+            state: if key.protocol == TCP { State::Opening as u8 } else { State::Replied as u8 },
+            direction: Direction::Forward as u8,
+            kind: Kind::Remote as u8,
+            fins: 0,
+            seen: now,
+            number: 0,
+            created: (now / SECOND) as u32,
+        }
+    }
+
     /// Key of the other direction.
     #[inline(always)]
     pub const fn partner(&self, protocol: u8) -> FlowKey {
@@ -273,6 +294,9 @@ pub const RESET_OUTSIDE: u8 = 4;
 pub const ENDING: u8 = FIN_FORWARD | FIN_REVERSE | RESET_OUTSIDE;
 /// [`Flow::fins`]: only the node that received the request reaches its client.
 pub const REPLY_THROUGH: u8 = 8;
+/// [`Flow::fins`] of [`Kind::Remote`]: it was met in mid-stream. [`Flow::number`] tells which of the frontend's owners is asked
+/// for it, and [`Flow::backend`] is any task on that node, or 0 when the one before has just said no.
+pub const SOUGHT: u8 = 16;
 
 /// IP protocol number of ICMP.
 pub const ICMP: u8 = 1;

@@ -5,7 +5,7 @@ use aya_ebpf::{
     helpers::bpf_get_prandom_u32,
 };
 use mesh_abi::{
-    Be16, Be32,
+    Be16,
     conntrack::{
         Direction, ENDING, FIN_FORWARD, FIN_REVERSE, Flow, FlowKey, ICMP, Kind, REOPEN_AFTER, RESET_OUTSIDE, SECOND,
         State, TCP, idle_limit,
@@ -17,9 +17,10 @@ use mesh_abi::{
 };
 
 use crate::{
+    backend_choice::count_connection,
     flow::record,
     flow_tables::{EXISTS, find, keep, mirror, opening, remove_pair},
-    parse::{ACK, FIN, Packet, PacketKind, RST, SYN},
+    parse::{ACK, FIN, Header, Packet, PacketKind, RST, SYN},
     skb::Skb,
     socket,
     verdict::count,
@@ -42,14 +43,25 @@ const CLOSED_FROM: u32 = 9;
 /// Whether the packet ends what the entry remembers, so that its flow is balanced anew: a SYN when the flow
 /// is over, or was not answered for a second; any first packet when the flow has been idle for too long.
 /// A task's kernel sends a SYN only when the old connection is over there; a stranger's SYN says nothing.
-#[inline(never)]
+#[inline(always)]
 pub fn reopens(packet: &Packet, key: &FlowKey, flow: &Flow, now: u64) -> bool {
+    reopens_flow(packet.header, key, flow, now) != 0
+}
+
+/// A global function, as [`open_flow`] is.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn reopens_flow(packet: *const Header, key: *const FlowKey, flow: *const Flow, now: u64) -> i32 {
+    // SAFETY: `reopens` alone calls it, with references.
+    let (Some(packet), Some(key)) = (unsafe { packet.as_ref() }, unsafe { key.as_ref() }) else { return 0 };
+    // SAFETY: as above.
+    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
     let opening = flow.state < State::Established as u8;
     let over = flow.is_over() || (flow.state == State::Closing as u8 && !flow.is_outside(true));
     if packet.is_syn() && (over || (opening && since(flow.seen, now) >= REOPEN_AFTER)) {
-        return true;
+        return 1;
     }
-    packet.starts() && is_idle(key, flow, now)
+    i32::from(packet.starts() && is_idle(key, flow, now))
 }
 
 /// Whether neither direction was seen for as long as the protocol allows.
@@ -141,7 +153,11 @@ extern "C" fn touch_flow(
         return 1;
     }
     if key.protocol == TCP {
-        flow.follow(said.seq);
+        if flow.is_outside(said.is_forward()) {
+            flow.follow(said.seq);
+        } else {
+            flow.number = said.seq;
+        }
         if later && said.is_forward() {
             // There may have been no room when it was proven.
             keep(key, flow);
@@ -183,6 +199,9 @@ fn finish(skb: Skb, key: &FlowKey, flow: &mut Flow, said: &Said, now: u64) {
     let over = said.has(RST) || flow.is_finished();
     let closes = over && flow.state != State::Closing as u8;
     if closes {
+        if flow.state == State::Established as u8 {
+            count_connection(&flow.backend, -1);
+        }
         flow.state = State::Closing as u8;
         flow.fins |= RESET_OUTSIDE;
     }
@@ -240,6 +259,9 @@ fn answer(flow: &mut Flow, said: &Said) -> bool {
 #[inline(always)]
 fn establish(key: &FlowKey, flow: &mut Flow, opener: u32, answerer: u32) {
     (flow.state, flow.number) = (State::Established as u8, opener);
+    if key.protocol == TCP {
+        count_connection(&flow.backend, 1);
+    }
     if flow.kind != Kind::Remote as u8
         && let Some(other) = find(&flow.partner(key.protocol))
     {
@@ -361,21 +383,7 @@ fn remember(skb: Skb, key: &FlowKey, flow: &Flow, now: u64) {
 /// hash.
 #[inline(never)]
 pub fn remember_remote(packet: &Packet, key: &FlowKey, backend: u32, service: u32, now: u64) {
-    let flow = Flow {
-        rewrite: key.tuple.reversed(),
-        partner_vni: key.vni,
-        backend,
-        service,
-        node: Be32::ZERO,
-        // Answers to datagrams may take another way.
-        state: if key.protocol == TCP { State::Opening as u8 } else { State::Replied as u8 },
-        direction: Direction::Forward as u8,
-        kind: Kind::Remote as u8,
-        fins: 0,
-        seen: now,
-        number: packet.ack,
-        created: (now / SECOND) as u32,
-    };
+    let flow = Flow { number: packet.ack, ..Flow::remote(key, backend, service, now) };
     let _ = opening(flow.kind).insert(key, flow, u64::from(BPF_ANY));
 }
 

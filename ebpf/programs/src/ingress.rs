@@ -6,8 +6,8 @@
 
 use mesh_abi::{
     Be32,
-    addressing::{INGRESS_VNI, REPLY_MARK, REQUEST_MARK, THROUGH_MAC, mac_number, mac_of, request_mac},
-    conntrack::{Direction, Flow, FlowKey, Kind, REPLY_THROUGH, State, Tuple, UDP},
+    addressing::{INGRESS_VNI, REPLY_MARK, REQUEST_MARK, SEARCH_MARK, THROUGH_MAC, UNKNOWN_MARK, mac_number, mac_of, marked_mac},
+    conntrack::{Direction, Flow, FlowKey, Kind, REPLY_THROUGH, SOUGHT, State, Tuple, UDP},
     counter::Path,
     drop::DropReason,
     net::{Endpoint, Frontend, NodeConfig, PublishedKey, SHARED},
@@ -20,7 +20,7 @@ use crate::{
     load_balancer::{self, Balance},
     local_reply,
     maps::{CONFIG, PEERS, PUBLISHED_PORTS},
-    nat, overlay,
+    nat, overlay, owner_search,
     parse::{ETH_IPV4, Frame, Header, Packet, PacketKind},
     probe,
     skb::{Skb, now},
@@ -106,8 +106,8 @@ fn request(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) -> Res
 pub fn receive(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) -> Result<Verdict, Reject> {
     let now = now();
     let key = packet.key();
-    let (mut known, mut anew) = (None, false);
-    if let Some(flow) = find(&key) {
+    let (mut known, mut anew, mut mark) = (None, false, REQUEST_MARK);
+    if let Some(flow) = find(&key).filter(|flow| flow.fins & SOUGHT == 0) {
         if flow.kind == Kind::Egress as u8 {
             // The port was published while a task used it.
             return egress::to_task(packet, flow);
@@ -119,18 +119,21 @@ pub fn receive(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) ->
         }
         if let Some(backend) = known {
             if backend.ifindex != 0 {
+                owner_search::follow_client(packet, flow, config.data_path_addr);
                 return follow(packet, &key, flow, backend, Path::IngressLocal, now);
             }
             conntrack::touch(packet, &key, flow, now);
         }
         anew = known.is_none();
+    } else if let Some(owner) = owner_search::next_owner(packet, &key, frontend) {
+        (known, mark) = (Some(owner), SEARCH_MARK);
     }
     let backend = match known {
         Some(backend) => backend,
         None => select_backend(packet, &key, frontend, Balance::of_request(packet, anew, now), now)?,
     };
     if backend.ifindex == 0 {
-        return pass_on(packet, backend, config);
+        return pass_on(packet, mark, backend, config);
     }
     start(packet, &key, backend, frontend, config.data_path_addr, Path::IngressLocal, now)
 }
@@ -164,14 +167,14 @@ fn select_backend(
 
 /// Sends a request on to its backend's node, unmodified but for the segment size that it offers.
 #[inline(always)]
-fn pass_on(packet: &mut Packet, backend: &Endpoint, config: &NodeConfig) -> Result<Verdict, Reject> {
+fn pass_on(packet: &mut Packet, mark: u8, backend: &Endpoint, config: &NodeConfig) -> Result<Verdict, Reject> {
     let mtu = overlay::tunnel_mtu(backend.node, config);
     overlay::fits(packet, mtu)?;
     nat::clamp_mss(packet, mtu)?;
     count(packet.skb, Path::IngressOut);
     let beside_tunnels = packet.skb.ifindex() == config.uplink_ifindex;
     let from = if beside_tunnels { mac_of(config.data_path_addr) } else { THROUGH_MAC };
-    nat::set_macs(packet.skb, from, request_mac(backend.id))?;
+    nat::set_macs(packet.skb, from, marked_mac(mark, backend.id))?;
     Ok(overlay::encapsulate(packet, INGRESS_VNI, backend.node, mtu, config))
 }
 
@@ -238,7 +241,11 @@ fn to_backend(packet: &mut Packet, new: &Tuple, backend: &Endpoint, path: Path) 
 pub fn from_tunnel(packet: &mut Packet, node: Be32, config: &NodeConfig) -> Result<Verdict, Reject> {
     let marked = marked(packet.skb);
     match (marked >> 32) as u8 {
-        REQUEST_MARK => tunnelled_request(packet, marked as u32, node, config),
+        SEARCH_MARK if find(&packet.key()).is_none_or(|flow| flow.kind != Kind::Published as u8) => {
+            owner_search::disown(packet, node, config)
+        }
+        UNKNOWN_MARK => owner_search::disowned(packet, node),
+        REQUEST_MARK | SEARCH_MARK => tunnelled_request(packet, marked as u32, node, config),
         REPLY_MARK => tunnelled_reply(packet, node, config),
         _ => Err(DropReason::TunnelMark.into()),
     }
@@ -295,6 +302,7 @@ fn accept(packet: &mut Packet, id: u32, node: Be32, config: &NodeConfig) -> Resu
         if is_taken_over(packet, flow, node) {
             conntrack::forget(&key, flow);
         } else if let Some(backend) = load_balancer::backend_of_flow(packet, &key, flow, now)? {
+            owner_search::follow_client(packet, flow, node);
             return follow(packet, &key, flow, backend, Path::IngressIn, now);
         }
     }
@@ -324,7 +332,7 @@ fn tunnelled_reply(packet: &mut Packet, node: Be32, config: &NodeConfig) -> Resu
             if load_balancer::endpoint_by_id(flow.backend).is_some_and(|backend| backend.node != node) {
                 return Err(DropReason::TunnelReply.into());
             }
-            if packet.kind == PacketKind::Transport {
+            if packet.kind == PacketKind::Transport && flow.fins & SOUGHT == 0 {
                 conntrack::note_remote_reply(packet, &key, flow);
             }
         }

@@ -5,6 +5,7 @@
 #![allow(missing_docs)]
 
 mod arp;
+mod backend_choice;
 mod conntrack;
 mod dns;
 mod egress;
@@ -23,6 +24,7 @@ mod nat;
 mod next_hop;
 mod overlay;
 mod own_names;
+mod owner_search;
 mod parse;
 mod probe;
 mod skb;

@@ -166,6 +166,25 @@ impl Header {
             settled: 0,
         }
     }
+
+    /// Whether the packet opens a TCP connection.
+    #[inline(always)]
+    pub fn is_syn(&self) -> bool {
+        self.kind == PacketKind::Transport && self.flags & (SYN | ACK | RST) == SYN
+    }
+
+    /// Whether a flow may start with the packet.
+    #[inline(always)]
+    pub fn starts(&self) -> bool {
+        self.is_syn()
+            || (self.protocol == UDP && matches!(self.kind, PacketKind::Transport | PacketKind::Fragment))
+    }
+
+    /// Whether the packet goes on with a TCP connection. Its receiver alone knows whether there is one.
+    #[inline(always)]
+    pub fn goes_on(&self) -> bool {
+        self.kind == PacketKind::Transport && self.flags & (SYN | ACK | RST) == ACK
+    }
 }
 
 impl<'a> Packet<'a> {
@@ -226,25 +245,6 @@ impl<'a> Packet<'a> {
     #[inline(always)]
     fn rest(&self) -> u32 {
         u32::from(self.total) + ETH_LEN - self.l4
-    }
-
-    /// Whether the packet opens a TCP connection.
-    #[inline(always)]
-    pub fn is_syn(&self) -> bool {
-        self.kind == PacketKind::Transport && self.flags & (SYN | ACK | RST) == SYN
-    }
-
-    /// Whether a flow may start with the packet.
-    #[inline(always)]
-    pub fn starts(&self) -> bool {
-        self.is_syn()
-            || (self.protocol == UDP && matches!(self.kind, PacketKind::Transport | PacketKind::Fragment))
-    }
-
-    /// Whether the packet goes on with a TCP connection. Its receiver alone knows whether there is one.
-    #[inline(always)]
-    pub fn goes_on(&self) -> bool {
-        self.kind == PacketKind::Transport && self.flags & (SYN | ACK | RST) == ACK
     }
 
     /// Key of its flow.

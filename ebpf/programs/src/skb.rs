@@ -45,8 +45,8 @@ impl Skb {
     /// Index of the interface that the program runs at.
     #[inline(always)]
     pub fn ifindex(self) -> u32 {
-        // SAFETY: as in `len`.
-        unsafe { (*self.0).ifindex }
+        // SAFETY: as in `len`. Volatile, so that no pointer to the field is kept: the verifier refuses those.
+        unsafe { (&raw const (*self.0).ifindex).read_volatile() }
     }
 
     /// Index of the interface that the packet came in by.

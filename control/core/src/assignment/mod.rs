@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use compare::{directory_digest, is_same_work};
 
+use crate::balancing::Balancing;
 use crate::content::ContentView;
 use crate::id::{ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId};
 use crate::object::{EndpointId, Task, Vni};
@@ -140,6 +141,8 @@ pub struct ServiceView {
     pub name: String,
     /// Log index at which it was made: the order in which services came.
     pub created: u64,
+    /// How its new flows are dealt.
+    pub balancing: Balancing,
     /// Its tasks are found by names before they are healthy.
     pub publish_not_ready: bool,
     /// Virtual address by network; empty with DNS round robin.

@@ -87,6 +87,7 @@ fn sample(bits: u8) -> AssignmentSet {
     let service = ServiceView {
         name: format!("web{bits}"),
         created: 1,
+        balancing: Balancing::default(),
         publish_not_ready: false,
         vips: [(NetworkId::from_bits(1), address)].into(),
         aliases: BTreeMap::new(),

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::content_references;
+use crate::balancing::Balancing;
 use crate::port::PublishMode;
 use crate::refusal::{Refusal, excerpt};
 use crate::spec::{
@@ -125,6 +126,8 @@ fn mode(mode: ServiceMode) -> Checked {
 
 /// Labels that are options of this project.
 fn mesh_labels(labels: &Labels) -> Checked {
+    Balancing::of(labels)
+        .map_err(|error| Refusal::invalid(format!("label {}", error.label), error.to_string()))?;
     let field = format!("label {}", label::DRAIN);
     let drain = label::drain(labels).map_err(|error| Refusal::invalid(&field, error.to_string()))?;
     duration(drain.unwrap_or_default(), &field)?;

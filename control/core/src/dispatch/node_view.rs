@@ -8,6 +8,7 @@ use crate::assignment::{
     AssignmentSet, ClusterSettings, EndpointView, NetworkView, NodeRoleSpec, PublishedView, ServiceView,
     directory_digest,
 };
+use crate::balancing::Balancing;
 use crate::content::Data;
 use crate::id::{NetworkId, NodeId, TaskId};
 use crate::object::{Cluster, EndpointId, Network, Node, NodeState, Service, Task, TaskState};
@@ -213,6 +214,7 @@ pub(super) fn service(
     let view = ServiceView {
         name: service.spec.name.to_string(),
         created: service.meta.created_version,
+        balancing: Balancing::of(&service.spec.labels).unwrap_or_default(),
         publish_not_ready: service.spec.publishes_not_ready(),
         vips: vips.map(|(network, address)| (*network, *address)).collect(),
         aliases: joined.map(|attachment| (attachment.network, attachment.aliases.clone())).collect(),

@@ -8,6 +8,7 @@ use mesh_api::engine::service::{
     VirtualIp,
 };
 use mesh_api::engine::{Version, says_nothing};
+use mesh_core::balancing;
 use mesh_core::id::NetworkId;
 use mesh_core::label;
 use mesh_core::name::{Name, is_alias};
@@ -24,7 +25,14 @@ use super::super::error::ApiError;
 use super::{container, container_options, labels_with, mode, nanos, placement, policy, standing, time_text};
 
 /// Labels that are options of a service.
-const OPTIONS: [&str; 3] = [label::DRAIN, label::MOVE_WITHOUT_DATA, label::PUBLISH_NOT_READY];
+const OPTIONS: [&str; 6] = [
+    balancing::METHOD,
+    balancing::AFFINITY,
+    balancing::PREFER,
+    label::DRAIN,
+    label::MOVE_WITHOUT_DATA,
+    label::PUBLISH_NOT_READY,
+];
 
 /// The wanted service; names of networks are resolved in `store`.
 pub fn spec(wire: &WireSpec, store: &Store) -> Result<ServiceSpec, ApiError> {

@@ -1,0 +1,133 @@
+//! The backend's node owns a client's connection; the node that receives its packets may forget it, or never have known it.
+//!
+//! That node asks those with tasks of the service, draining ones included, one after the other: each takes the packet or sends
+//! it back. So a connection is found however its backend was chosen, and however the service has changed since. Packets that
+//! strangers invent would cost a question to every node, so there are only so many in a second.
+
+use mesh_abi::{
+    Be32,
+    addressing::{INGRESS_VNI, UNKNOWN_MARK, mac_of, marked_mac},
+    conntrack::{Flow, FlowKey, Kind, SOUGHT, State},
+    counter::Path,
+    drop::DropReason,
+    net::{Endpoint, Frontend, NodeConfig},
+};
+
+use crate::{
+    flow_tables::find,
+    load_balancer::endpoint_by_id,
+    maps::{BACKEND_SLICES, REQUEST_FLOWS, SEARCH_RATE},
+    nat,
+    next_hop::LOOPBACK_IFINDEX,
+    overlay,
+    parse::{Header, Packet},
+    skb::now,
+    uplinks,
+    verdict::{Reject, Verdict, count},
+};
+
+/// Questions within a few seconds ([`mesh_abi::conntrack::RequestRate`]); about 7,000 a second in the long run.
+const QUESTIONS: u32 = 1 << 16;
+
+/// A task on the node that is asked for the packet's connection, which is unknown or sought. `None` when the packet is to be
+/// balanced; nothing is remembered of it then.
+#[inline(always)]
+pub fn next_owner(packet: &Packet, key: &FlowKey, frontend: &Frontend) -> Option<&'static Endpoint> {
+    // The node's own processes do not outlive what it knows of them.
+    if packet.skb.ifindex() == LOOPBACK_IFINDEX {
+        return None;
+    }
+    match seek_owner(packet.header, key, frontend) {
+        0 => None,
+        id => endpoint_by_id(id),
+    }
+}
+
+/// A global function; see [`Packet`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn seek_owner(header: *const Header, key: *const FlowKey, frontend: *const Frontend) -> u32 {
+    // SAFETY: `next_owner` alone calls it, with references.
+    let (Some(header), Some(key)) = (unsafe { header.as_ref() }, unsafe { key.as_ref() }) else { return 0 };
+    // SAFETY: as above.
+    let Some(frontend) = (unsafe { frontend.as_ref() }) else { return 0 };
+    let mut place = 0;
+    if let Some(flow) = sought(key) {
+        if !header.is_syn() && endpoint_by_id(flow.backend).is_some() {
+            flow.seen = now();
+            return flow.backend;
+        }
+        // When a task has gone, the owners may have other places.
+        place = if flow.backend == 0 { flow.number } else { 0 };
+        let _ = REQUEST_FLOWS.remove(key);
+    }
+    if header.goes_on() && place < u32::from(frontend.owners) { ask(key, frontend, place).unwrap_or(0) } else { 0 }
+}
+
+/// Notes that the owner in this place is asked, and gives its task.
+#[inline(always)]
+fn ask(key: &FlowKey, frontend: &Frontend, place: u32) -> Option<u32> {
+    let now = now();
+    // SAFETY: map memory outlives the run; two CPUs that count at once may lose a question.
+    let rate = unsafe { &mut *SEARCH_RATE.get_ptr_mut(0)? };
+    rate.count(now);
+    if rate.opened > QUESTIONS {
+        rate.opened = QUESTIONS;
+        return None;
+    }
+    let task = *BACKEND_SLICES.get(frontend.offset + frontend.count + place)?;
+    let flow = Flow { fins: SOUGHT, number: place, ..Flow::remote(key, task, frontend.service, now) };
+    REQUEST_FLOWS.insert(key, &flow, 0).ok().map(|()| task)
+}
+
+#[inline(always)]
+fn sought(key: &FlowKey) -> Option<&'static mut Flow> {
+    // SAFETY: as in `flow_tables::find`.
+    REQUEST_FLOWS.get_ptr_mut(key).map(|flow| unsafe { &mut *flow }).filter(|flow| flow.fins & SOUGHT != 0)
+}
+
+/// Sends a packet back to the node that has asked: its connection is not here.
+#[inline(always)]
+pub fn disown(packet: &Packet, node: Be32, config: &NodeConfig) -> Result<Verdict, Reject> {
+    if !packet.goes_on() {
+        return Err(DropReason::NoFlow.into());
+    }
+    count(packet.skb, Path::NotOwned);
+    nat::set_macs(packet.skb, mac_of(config.data_path_addr), marked_mac(UNKNOWN_MARK, 0))?;
+    Ok(overlay::encapsulate(packet, INGRESS_VNI, node, overlay::tunnel_mtu(node, config), config))
+}
+
+/// A packet that `node` has sent back is received anew, for the next owner. Only who was asked is believed.
+#[inline(always)]
+pub fn disowned(packet: &Packet, node: Be32) -> Result<Verdict, Reject> {
+    let flow = sought(&packet.key()).ok_or(DropReason::NoFlow)?;
+    if !packet.goes_on() || endpoint_by_id(flow.backend).is_none_or(|asked| asked.node != node) {
+        return Err(DropReason::NoFlow.into());
+    }
+    (flow.backend, flow.number) = (0, flow.number + 1);
+    Ok(Verdict::inject(uplinks::to_client(packet.skb, packet.src, packet.dst).ok_or(DropReason::NoRoute)?))
+}
+
+/// Has the replies of a connection go through `node`, where its client comes in now. Any node may say so: it has to know
+/// where both sides are.
+#[inline(always)]
+pub fn follow_client(packet: &Packet, flow: &mut Flow, node: Be32) {
+    if flow.node != node {
+        move_flow(packet.header, flow, node.raw());
+    }
+}
+
+/// A global function; see [`Packet`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn move_flow(header: *const Header, flow: *mut Flow, node: u32) -> i32 {
+    // SAFETY: `follow_client` alone calls it, with references.
+    let (Some(header), Some(flow)) = (unsafe { header.as_ref() }, unsafe { flow.as_mut() }) else { return 1 };
+    let is_open = flow.kind == Kind::Published as u8 && flow.state == State::Established as u8;
+    if !is_open || !header.goes_on() || !flow.is_at(header.seq) {
+        return 1;
+    }
+    let Some(other) = find(&flow.partner(header.protocol)).filter(|other| other.is_at(header.ack)) else { return 1 };
+    (flow.node, other.node) = (Be32::from_raw(node), Be32::from_raw(node));
+    0
+}

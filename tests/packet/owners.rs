@@ -1,0 +1,72 @@
+//! The search for the node that owns a connection, and what nodes and strangers cannot do by it.
+
+use aya::maps::Array;
+use mesh_abi::addressing::{INGRESS_VNI, SEARCH_MARK, UNKNOWN_MARK, mac_of, marked_mac, request_mac};
+use mesh_abi::conntrack::{RequestRate, TCP};
+use mesh_abi::drop::DropReason;
+use mesh_abi::map;
+use mesh_abi::net::{Frontend, PublishedKey};
+
+use crate::packet::{ACK, Packet, SYN, syn, tcp};
+use crate::world::{BOB, BOB_IF, NODE, PEER, PEER2, RIA, UPLINK, World, ip};
+
+const FROM: &str = "192.0.2.200:40000";
+const HERE: &str = "192.0.2.11:8080";
+const BOB_PORT: &str = "10.0.1.11:80";
+
+/// BOB takes new connections, and RIA drains; so many questions were asked just now.
+fn world(asked: u32) -> World {
+    let mut world = World::new();
+    world.publish(8080, 80, TCP, &[BOB, RIA]);
+    let (key, frontend) = world.all::<PublishedKey, Frontend>(map::PUBLISHED_PORTS)[0];
+    world.put(map::PUBLISHED_PORTS, key, Frontend { count: 1, owners: 1, ..frontend });
+    let rate = RequestRate { moment: u32::MAX, opened: asked };
+    world.map::<Array<_, RequestRate>>(map::SEARCH_RATE).set(0, rate, 0).unwrap();
+    world
+}
+
+fn marked(packet: &Packet, mark: u8, number: u32) -> Packet {
+    packet.clone().smac(mac_of(ip(NODE))).dmac(marked_mac(mark, number))
+}
+
+#[test]
+fn only_who_was_asked_says_no_and_what_nobody_owns_is_balanced() {
+    let (mut world, segment) = (world(0), tcp(FROM, HERE, ACK));
+    let no = marked(&segment, UNKNOWN_MARK, 0);
+    world.tunnel(INGRESS_VNI, PEER, &no).dropped(DropReason::NoFlow);
+    world.uplink(&segment).enters_tunnel(INGRESS_VNI, PEER, marked(&segment, SEARCH_MARK, RIA));
+    world.tunnel(INGRESS_VNI, PEER2, &no).dropped(DropReason::NoFlow);
+    world.tunnel(INGRESS_VNI, PEER, &no).injected(UPLINK, &no);
+    world.uplink(&segment).reaches_task(BOB_IF, tcp(FROM, BOB_PORT, ACK));
+}
+
+#[test]
+fn a_flood_sets_off_only_so_many_questions() {
+    world(1 << 16).uplink(&tcp(FROM, HERE, ACK)).bytes_to(BOB_IF);
+}
+
+#[test]
+fn a_node_that_does_not_own_a_connection_sends_the_packet_back_and_remembers_nothing() {
+    let (mut world, segment) = (world(0), tcp(FROM, "192.0.2.12:8080", ACK));
+    let back = marked(&segment, UNKNOWN_MARK, 0);
+    world.tunnel(INGRESS_VNI, PEER, &marked(&segment, SEARCH_MARK, BOB)).enters_tunnel(
+        INGRESS_VNI,
+        PEER,
+        back,
+    );
+    assert_eq!(world.flows(), (0, 0));
+}
+
+#[test]
+fn replies_follow_a_client_to_a_node_that_knows_where_both_sides_are() {
+    let (mut world, floating) = (world(0), "192.0.2.99:8080");
+    let segment = |seq, ack| tcp(FROM, floating, ACK).seq(seq, ack).dmac(request_mac(BOB));
+    world.tunnel(INGRESS_VNI, PEER, &syn(FROM, floating).dmac(request_mac(BOB))).way();
+    world.task(BOB_IF, &tcp(BOB_PORT, FROM, SYN | ACK)).way();
+    world.tunnel(INGRESS_VNI, PEER, &segment(1001, 1001)).way();
+    for (seq, ack, node) in [(1 << 30, 1001, PEER), (1001, 1 << 30, PEER), (1001, 1001, PEER2)] {
+        world.tunnel(INGRESS_VNI, PEER2, &segment(seq, ack)).way();
+        world.forget_known_flows();
+        assert_eq!(world.task(BOB_IF, &tcp(BOB_PORT, FROM, ACK)).way()[3], ip(node).get(), "{seq}, {ack}");
+    }
+}
