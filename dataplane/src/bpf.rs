@@ -8,3 +8,4 @@ pub(crate) mod pins;
 pub(crate) mod programs;
 pub(crate) mod sys;
 pub mod tcx;
+pub(crate) mod xdp;

@@ -14,6 +14,7 @@ use tokio::task::JoinHandle;
 
 use crate::bpf::pins::{FlowCapacity, Pins};
 use crate::bpf::programs::Programs;
+use crate::bpf::xdp::{XdpMode, XdpStatus};
 use crate::counters::{Counters, read_counters};
 use crate::desired::DesiredState;
 use crate::devices::dns_netns;
@@ -41,6 +42,8 @@ pub struct Config {
     pub flow_capacity: Option<FlowCapacity>,
     /// How often everything is read again from the kernel and repaired; `None` is never.
     pub resync_every: Option<Duration>,
+    /// Whether XDP is used.
+    pub xdp: XdpMode,
 }
 
 impl Default for Config {
@@ -50,6 +53,7 @@ impl Default for Config {
             netns: None,
             flow_capacity: None,
             resync_every: Some(Duration::from_secs(30)),
+            xdp: XdpMode::default(),
         }
     }
 }
@@ -90,7 +94,7 @@ impl Dataplane {
         for error in errors {
             tracing::warn!(%error, "a program of an earlier daemon could not be upgraded");
         }
-        let reconciler = Reconciler::new(&netns, &run_dir, programs, attached)?;
+        let reconciler = Reconciler::new(&netns, &run_dir, programs, attached, config.xdp)?;
         let (applied, healed) = (reconciler.applied(), reconciler.healed());
         let reconciler = Arc::new(Mutex::new(reconciler));
         let (records, _) = broadcast::channel(RECORDS_KEPT);
@@ -129,6 +133,11 @@ impl Dataplane {
     /// counted.
     pub async fn resync(&self) -> Result<Report, ApplyErrors> {
         self.reconciler.lock().await.resync().await
+    }
+
+    /// What has come of [`Config::xdp`], now and from now on; nothing before the first state.
+    pub async fn xdp_status(&self) -> watch::Receiver<Option<XdpStatus>> {
+        self.reconciler.lock().await.xdp_status.subscribe()
     }
 
     /// What probes tell of the nodes in [`DesiredState::probed`], now and from now on. The dataplane draws no conclusions.

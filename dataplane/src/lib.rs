@@ -35,6 +35,7 @@ mod vips;
 
 pub use bpf::pins::{BpfMapError, FlowCapacity};
 pub use bpf::programs::LoadError;
+pub use bpf::xdp::{XdpMode, XdpStatus};
 pub use counters::{Counters, Traffic};
 pub use dataplane::{Config, Dataplane};
 pub use devices::DeviceError;

@@ -59,9 +59,13 @@ impl Probes {
                 }
             }
         };
-        drop(netns.spawn(probe)?);
+        drop(netns.spawn(probe).map_err(failed)?);
         Ok(Self { results, _running: running })
     }
+}
+
+fn failed(source: io::Error) -> DataplaneError {
+    DataplaneError::Background { what: "probes", source }
 }
 
 fn tell(told: &watch::Sender<ProbeResults>, results: ProbeResults) {
@@ -93,7 +97,7 @@ impl Prober {
         }
         self.read_answers(state)?;
         let socket = self.socket.take().map_or_else(|| open(state.node.data_path_addr), Ok);
-        let socket = socket.map_err(|source| DataplaneError::Background { what: "probes", source })?;
+        let socket = socket.map_err(failed)?;
         for (address, peer) in &mut self.peers {
             peer.ask(*address, &socket);
         }

@@ -20,6 +20,7 @@ use crate::bpf::maps::Maps;
 use crate::bpf::names::NameMaps;
 use crate::bpf::pins::Pins;
 use crate::bpf::programs::Programs;
+use crate::bpf::xdp::{XdpMode, XdpStatus};
 use crate::desired::{DesiredState, EndpointId};
 use crate::devices::{DeviceError, Devices, open_loopback};
 use crate::error::{ApplyErrors, DataplaneError};
@@ -93,6 +94,11 @@ pub struct Reconciler {
     left_out: Vec<Problem>,
     /// Uplinks that were not there at the last look.
     missing_uplinks: Vec<String>,
+    xdp: XdpMode,
+    /// Index of the uplink that it was settled for. That is tried once: some cards lose their link over it.
+    xdp_uplink: Option<u32>,
+    /// What came of it.
+    pub xdp_status: watch::Sender<Option<XdpStatus>>,
     healed: Arc<AtomicU64>,
 }
 
@@ -103,6 +109,7 @@ impl Reconciler {
         run_dir: &Path,
         programs: Programs,
         attached: BTreeSet<Attachment>,
+        xdp: XdpMode,
     ) -> Result<Self, DataplaneError> {
         let pins = Pins::new(run_dir);
         open_loopback(netns)?;
@@ -122,6 +129,9 @@ impl Reconciler {
             known_interfaces: None,
             left_out: Vec::new(),
             missing_uplinks: Vec::new(),
+            xdp,
+            xdp_uplink: None,
+            xdp_status: watch::Sender::default(),
             healed: Arc::default(),
         })
     }
@@ -237,6 +247,7 @@ impl Reconciler {
         };
         let interfaces = HostInterfaces { indexes, ..interfaces };
         errors.extend(self.update_maps(&state, &interfaces, &mut report).err());
+        self.settle_xdp(&state.node, &interfaces);
         self.known_interfaces = Some(interfaces);
 
         for operation in plan::finish_devices(&observed, &desired) {

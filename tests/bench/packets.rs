@@ -2,12 +2,13 @@
 //! run both in turns to compare them.
 
 use mesh_abi::addressing::{INGRESS_VNI, reply_mac};
+use mesh_abi::program::UPLINK_XDP;
 
 use super::Failed;
 use super::packet::{ACK, Packet, SYN, syn, tcp};
 use super::run::Context;
 use super::table::{Row, Target};
-use super::world::{ANN_IF, At, BLUE, BOB, BOB_IF, NODE, PEER, RIA, World, ip};
+use super::world::{ANN_IF, At, BLUE, BOB, BOB_IF, NEIGHBOUR, NODE, PEER, RIA, World, ip};
 
 /// What a known flow may take above an empty program.
 const KNOWN: Target = Target::AtMost(230.0);
@@ -47,13 +48,19 @@ impl Bench<'_> {
         let taken = self.world.time(program, Context { ifindex, ..Context::default() }, &frame);
         self.rows.push(Row::new(what, "", f64::from(taken), "ns", KNOWN));
     }
+
+    fn time_xdp(&mut self, what: &str, at: At, packet: &Packet, target: f64) {
+        let (_, ifindex, frame) = at.frame(packet);
+        let taken = self.world.time(UPLINK_XDP, Context { ifindex, xdp: true, ..Context::default() }, &frame);
+        self.rows.push(Row::new(what, "", f64::from(taken), "ns", Target::AtMost(target)));
+    }
 }
 
 /// Times every way of a packet.
 #[expect(clippy::unnecessary_wraps, reason = "as every part")]
 pub fn known_flows(rows: &mut Vec<Row>) -> Result<(), Failed> {
     let mut bench = Bench { world: World::new(), rows };
-    let (ann, vip, client) = ("10.0.1.10:40000", "10.0.1.100:80", "192.0.2.200:40000");
+    let (ann, vip, client) = ("10.0.1.10:40000", "10.0.1.100:80", &*format!("{NEIGHBOUR}:40000"));
     let (bob, ria) = ("10.0.1.11:80", "10.0.1.20:80");
     let task = At::Task(ANN_IF);
     bench.world.vip(&[BOB]);
@@ -76,5 +83,9 @@ pub fn known_flows(rows: &mut Vec<Row>) -> Result<(), Failed> {
     let ways = [At::Uplink, At::Tunnel(INGRESS_VNI)];
     bench.connection("published port, backend elsewhere", ways, [client, published, published]);
     bench.time("on an uplink, not of the mesh", At::Uplink, &tcp(client, "192.0.2.11:22", ACK));
+    let reply = tcp(published, client, ACK).seq(1001, 1001).dmac(reply_mac(ip(NODE)));
+    bench.time_xdp("XDP: into the tunnel", At::Uplink, &tcp(client, published, ACK).seq(1001, 1001), 80.0);
+    bench.time_xdp("XDP: its answer", At::Tunnel(INGRESS_VNI), &reply, 80.0);
+    bench.time_xdp("XDP: not of the mesh", At::Uplink, &tcp(client, "192.0.2.11:22", ACK), 10.0);
     Ok(())
 }

@@ -13,3 +13,4 @@ mod paths;
 mod takeover;
 mod traffic;
 mod world;
+mod xdp;

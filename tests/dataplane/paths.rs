@@ -99,7 +99,8 @@ async fn a_published_port_answers_on_every_node_and_keeps_the_clients_address() 
     serve(&world, 2);
     for node in &world.nodes {
         let (mut met_tcp, mut met_udp) = (BTreeSet::new(), BTreeSet::new());
-        for _ in 0..8 {
+        // Datagrams go by their hash: so many that chance leaves out no backend.
+        for _ in 0..40 {
             let mut greeted = tcp(&world.client, (node.address, PUBLISHED)).unwrap();
             assert_eq!(greeted.seen, SocketAddr::new(CLIENT.into(), greeted.local.port()));
             assert!(greeted.echo(100_000).unwrap());

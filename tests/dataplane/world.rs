@@ -16,7 +16,7 @@ use mesh_dataplane::desired::{
 };
 use mesh_dataplane::netlink::{Netlink, Veth, VethEnd};
 use mesh_dataplane::netns::Netns;
-use mesh_dataplane::{Config, Dataplane, FlowCapacity};
+use mesh_dataplane::{Config, Dataplane, FlowCapacity, XdpMode};
 use nix::mount::{MntFlags, umount2};
 
 /// The client's address.
@@ -90,6 +90,7 @@ pub struct Node {
     pub run_dir: PathBuf,
     netns_path: PathBuf,
     pub dataplane: Option<Dataplane>,
+    pub xdp: XdpMode,
 }
 
 impl Node {
@@ -114,6 +115,7 @@ impl Node {
                 requests: REQUESTS_ROOM,
             }),
             resync_every: None,
+            xdp: self.xdp,
         };
         self.dataplane = Some(Dataplane::open(config).await.unwrap());
     }
@@ -162,7 +164,7 @@ pub struct World {
     pub vips: Vec<Vip>,
     pub published: Vec<PublishedPort>,
     pub reply: IngressReply,
-    _switch: Netns,
+    pub switch: Netns,
     folder: Folder,
 }
 
@@ -184,7 +186,7 @@ impl World {
             vips: Vec::new(),
             published: Vec::new(),
             reply: IngressReply::Through,
-            _switch: switch,
+            switch,
             folder,
         };
         for index in 0..nodes {
@@ -193,7 +195,7 @@ impl World {
             let netns = Netns::create(&netns_path).unwrap();
             let address = Ipv4Addr::new(192, 0, 2, 11 + index);
             plug(&fabric, &netns, &format!("n{index}"), address).await;
-            let mut node = Node { netns, address, run_dir, netns_path, dataplane: None };
+            let mut node = Node { netns, address, run_dir, netns_path, dataplane: None, xdp: XdpMode::Off };
             node.open().await;
             world.nodes.push(node);
         }

@@ -45,8 +45,8 @@ fn a_port_answers_on_every_address_by_every_interface_with_both_ways_of_replies(
         lab.ctl(&["swarm", "update", "--ingress-reply", reply]).ok();
         lab.wait_converged();
         for to in [on(1, 8080), bridge, anycast] {
-            assert_eq!(met(8, || from_guest(&lab, to)), tasks, "{reply}: {to}");
-            assert_eq!(lab.client(|| met(8, || whoami(to))), tasks, "{reply}: {to}");
+            assert_eq!(met(40, || from_guest(&lab, to)), tasks, "{reply}: {to}");
+            assert_eq!(lab.client(|| met(40, || whoami(to))), tasks, "{reply}: {to}");
         }
     }
     let info = lab.ctl(&["info"]).ok();

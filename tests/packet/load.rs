@@ -48,5 +48,5 @@ fn object_holds_what_the_abi_names() {
         ebpf.maps().map(|(name, _)| name).filter(|name| !name.starts_with('.')).collect();
     assert_eq!(maps, BTreeSet::from(map::ALL));
     let programs: BTreeSet<&str> = ebpf.programs().map(|(name, _)| name).collect();
-    assert_eq!(programs, BTreeSet::from(program::ALL));
+    assert_eq!(programs, program::ALL.into_iter().chain([program::UPLINK_XDP]).collect());
 }

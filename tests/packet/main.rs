@@ -40,3 +40,4 @@ mod reopening;
 mod sums;
 mod tunnelled;
 mod vip;
+mod xdp;

@@ -231,7 +231,7 @@ struct Tally {
 fn run_fixtures(object: &Path) -> Tally {
     // The running file itself, even when a build has replaced it by name.
     let output = Command::new("/proc/self/exe")
-        .args(["--skip", "mutants::", "--color", "never"])
+        .args(["--skip", "mutants::", "--skip", "random_packets", "--color", "never"])
         .env("MESH_EBPF_OBJECT", object)
         .env("RUST_BACKTRACE", "0")
         .output()

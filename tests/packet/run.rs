@@ -32,6 +32,8 @@ pub struct Context {
     /// The packet comes with its sum, as from most devices, and the kernel checks that the sum is still right
     /// after the program. It does not know that one which was resized has none any more.
     pub summed: bool,
+    /// It is for an XDP program, which knows the interface alone.
+    pub xdp: bool,
 }
 
 /// What a run left behind.
@@ -84,7 +86,12 @@ pub fn test_run(program: BorrowedFd<'_>, context: Context, packet: &[u8]) -> io:
     words[GSO_SIZE] = context.gso_size;
     let mut after = [0u32; CONTEXT_WORDS];
     let mut bytes = vec![0; packet.len() + 512];
-    let context_size = u32::try_from(size_of_val(&words)).unwrap();
+    let mut context_size = u32::try_from(size_of_val(&words)).unwrap();
+    if context.xdp {
+        // `struct xdp_md`
+        words[..6].copy_from_slice(&[0, u32::try_from(packet.len()).unwrap(), 0, context.ifindex, 0, 0]);
+        context_size = 24;
+    }
     let mut run = TestRun {
         prog_fd: program.as_raw_fd().cast_unsigned(),
         data_size_in: u32::try_from(packet.len()).unwrap(),
@@ -153,11 +160,12 @@ pub const fn insn(code: u8, dst: u8, src: u8, offset: i16, immediate: i32) -> u6
     u64::from_le_bytes([code, src << 4 | dst, o0, o1, i0, i1, i2, i3])
 }
 
-/// Loads a program for packets.
-pub fn load(code: &[u64]) -> io::Result<OwnedFd> {
+/// Loads a program for tc or XDP.
+pub fn load(code: &[u64], xdp: bool) -> io::Result<OwnedFd> {
     const SCHED_CLS: u32 = 3;
+    const XDP: u32 = 6;
     let mut load = ProgLoad {
-        prog_type: SCHED_CLS,
+        prog_type: if xdp { XDP } else { SCHED_CLS },
         insn_cnt: u32::try_from(code.len()).unwrap(),
         insns: code.as_ptr() as u64,
         license: c"GPL".as_ptr() as u64,
@@ -173,7 +181,7 @@ impl Tunnel {
         let mut create = MapCreate { map_type: PROG_ARRAY, key_size: 4, value_size: 4, max_entries: 1 };
         // SAFETY: a new descriptor of this call alone.
         let array = unsafe { OwnedFd::from_raw_fd(bpf(MAP_CREATE, &mut create)?) };
-        let program = load(&Self::code(array.as_raw_fd()))?;
+        let program = load(&Self::code(array.as_raw_fd()), false)?;
         let (key, value) = (0u32, next.as_raw_fd());
         let mut update = MapUpdate {
             map_fd: array.as_raw_fd().cast_unsigned(),

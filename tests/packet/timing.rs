@@ -2,6 +2,8 @@
 
 use std::os::fd::AsFd;
 
+use mesh_abi::program::UPLINK_INGRESS;
+
 use crate::run::{Context, insn, load, test_run};
 use crate::world::{World, stay_on_one_cpu};
 
@@ -14,10 +16,17 @@ impl World {
         let loaded = &*self.loaded;
         let fd = loaded.program(program);
         // r0 = 0, and the end.
-        let empty = load(&[insn(0xb7, 0, 0, 0, 0), insn(0x95, 0, 0, 0, 0)]).unwrap();
+        let empty = load(&[insn(0xb7, 0, 0, 0, 0), insn(0x95, 0, 0, 0, 0)], context.xdp).unwrap();
         let middle = |fd| {
-            let mut taken: Vec<u32> =
-                (0..RUNS).map(|_| test_run(fd, context, frame).unwrap().duration).collect();
+            let run = |number: usize| {
+                if context.xdp && number.is_multiple_of(64) {
+                    // XDP knows what tc has done lately.
+                    test_run(loaded.program(UPLINK_INGRESS), Context { xdp: false, ..context }, frame)
+                        .unwrap();
+                }
+                test_run(fd, context, frame).unwrap().duration
+            };
+            let mut taken: Vec<u32> = (0..RUNS).map(run).collect();
             *taken.select_nth_unstable(RUNS / 2).1
         };
         let measure = || {

@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 
 use aya::maps::{Array, HashMap, MapData, PerCpuArray, RingBuf};
-use aya::programs::SchedClassifier;
+use aya::programs::{SchedClassifier, Xdp};
 use aya::{Ebpf, EbpfLoader, Pod};
 use mesh_abi::addressing::INGRESS_VNI;
 use mesh_abi::conntrack::{Flow, FlowKey, FragmentKey, FragmentPorts, RequestRate, SECOND, Tuple};
@@ -38,6 +38,8 @@ pub const NODE: &str = "192.0.2.11";
 pub const PEER: &str = "192.0.2.12";
 pub const PEER2: &str = "192.0.2.13";
 pub const CLIENT: &str = "192.0.2.200";
+/// A client whose link-layer address the node knows.
+pub const NEIGHBOUR: &str = "192.0.2.199";
 
 pub const ANN: u32 = 1;
 pub const BOB: u32 = 2;
@@ -74,8 +76,7 @@ pub struct Loaded {
 
 impl Loaded {
     pub fn program(&self, name: &str) -> BorrowedFd<'_> {
-        let program: &SchedClassifier = self.ebpf.program(name).unwrap().try_into().unwrap();
-        program.fd().unwrap().as_fd()
+        self.ebpf.program(name).unwrap().fd().unwrap().as_fd()
     }
 }
 
@@ -126,6 +127,7 @@ fn load() -> Loaded {
         let program: &mut SchedClassifier = ebpf.program_mut(name).unwrap().try_into().unwrap();
         program.load().unwrap();
     }
+    <&mut Xdp>::try_from(ebpf.program_mut(program::UPLINK_XDP).unwrap()).unwrap().load().unwrap();
     let overlay: &SchedClassifier = ebpf.program(program::OVERLAY_INGRESS).unwrap().try_into().unwrap();
     let tunnel = Tunnel::before(overlay.fd().unwrap().as_fd()).unwrap();
     Loaded { ebpf, netns, tunnel }
@@ -140,6 +142,10 @@ fn make_interfaces() {
         let (one, other) = (index, index + 1);
         ip(&format!("link add if{one} index {one} type veth peer name if{other} index {other}"));
     }
+    // XDP is run on a queue of the interface, which a veth has only so.
+    assert!(
+        std::process::Command::new("ethtool").args(["-K", "if6", "gro", "on"]).status().unwrap().success()
+    );
     // The node's own routes: by the uplink to everywhere but one network, and by no uplink to another.
     for interface in ["lo", "if4", "if5", "if6", "if7"] {
         ip(&format!("link set {interface} up"));
@@ -149,6 +155,7 @@ fn make_interfaces() {
     ip(&format!("route add default via 192.0.2.1 dev if{UPLINK}"));
     // The headers of what goes to the other peer, whom the node has not met, are left to the VXLAN device.
     ip(&format!("neighbour add {PEER} lladdr 02:00:00:00:00:12 dev if{UPLINK} nud permanent"));
+    ip(&format!("neighbour add {NEIGHBOUR} lladdr 02:00:00:00:00:99 dev if{UPLINK} nud permanent"));
     ip("route add unreachable 198.51.100.0/24");
     ip("route add 203.0.113.0/24 dev if4");
 }

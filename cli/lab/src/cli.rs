@@ -79,8 +79,8 @@ struct UpArgs {
     /// MTU of the network between the nodes, in bytes
     #[arg(long, default_value_t = 1500)]
     mtu: u16,
-    /// XDP mode of the nodes' uplinks
-    #[arg(long, default_value = "off", value_parser = ["off"])]
+    /// XDP mode of the nodes' uplinks, which are veths and gain nothing by it
+    #[arg(long, env = "MESH_LAB_XDP", default_value = "off", value_parser = ["off", "auto", "generic"])]
     xdp: String,
 }
 
@@ -204,8 +204,13 @@ pub fn run(args: LabArgs, default: LabName, output: &mut dyn Output) -> Result<u
 }
 
 async fn bring_up(layout: &Layout, args: UpArgs, output: &mut dyn Output) -> Result<(), LabError> {
-    let options =
-        up::Options { nodes: args.nodes, managers: args.managers, mtu: args.mtu, runtime: args.runtime };
+    let options = up::Options {
+        nodes: args.nodes,
+        managers: args.managers,
+        mtu: args.mtu,
+        runtime: args.runtime,
+        xdp: args.xdp,
+    };
     up::run(layout, &options, output).await?;
     let name = &layout.name;
     let named = if name.to_string() == DEFAULT_NAME { String::new() } else { format!(" --name {name}") };

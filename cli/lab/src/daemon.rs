@@ -40,7 +40,7 @@ pub fn program() -> Result<PathBuf, LabError> {
 /// Starts the meshd of a node, waits until it listens on its socket, and records its pid.
 pub fn start(layout: &Layout, record: &mut NodeRecord, settings: &NodeSettings) -> Result<(), LabError> {
     let node = record.name;
-    let NodeSettings { program, runtime, .. } = settings;
+    let NodeSettings { program, runtime, xdp, .. } = settings;
     let log = open_log(&layout.log(node))?;
     let disk = layout.disk(node);
     fs::create_dir_all(&disk).map_err(LabError::file("make", &disk))?;
@@ -55,6 +55,7 @@ pub fn start(layout: &Layout, record: &mut NodeRecord, settings: &NodeSettings) 
             .args(["--advertise-addr", &node.address().to_string()])
             .args(["--data-path-addr", &node.address().to_string()])
             .args(["--runtime", runtime.as_str()])
+            .args(["--xdp", xdp.as_deref().unwrap_or("off")])
             .args(["--max-connections", MAX_CONNECTIONS])
             .args(["--metrics-addr", "0.0.0.0"])
             .args(["--docker-host", &format!("unix://{}", layout.engine_socket().display())])

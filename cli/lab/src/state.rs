@@ -21,6 +21,8 @@ pub struct NodeSettings {
     pub mtu: u16,
     /// Runtime of every node.
     pub runtime: String,
+    /// XDP mode of every node; none in labs of earlier versions.
+    pub xdp: Option<String>,
 }
 
 /// The state of a lab that is up.

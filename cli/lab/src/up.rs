@@ -25,6 +25,8 @@ pub struct Options {
     pub mtu: u16,
     /// Runtime of the nodes.
     pub runtime: String,
+    /// XDP mode of the nodes.
+    pub xdp: String,
 }
 
 impl Options {
@@ -46,8 +48,12 @@ impl Options {
 /// Creates a lab and its cluster.
 pub async fn run(layout: &Layout, options: &Options, output: &mut dyn Output) -> Result<(), LabError> {
     options.check()?;
-    let settings =
-        NodeSettings { program: daemon::program()?, mtu: options.mtu, runtime: options.runtime.clone() };
+    let settings = NodeSettings {
+        program: daemon::program()?,
+        mtu: options.mtu,
+        runtime: options.runtime.clone(),
+        xdp: Some(options.xdp.clone()),
+    };
     if layout.state().exists() {
         return Err(LabError::AlreadyUp { name: layout.name.clone() });
     }
@@ -134,7 +140,8 @@ mod tests {
 
     #[test]
     fn options_out_of_range_are_refused_by_their_flag() {
-        let good = Options { nodes: 3, managers: 1, mtu: 1500, runtime: "native".to_owned() };
+        let good =
+            Options { nodes: 3, managers: 1, mtu: 1500, runtime: "native".to_owned(), xdp: "off".to_owned() };
         assert!(good.check().is_ok());
         let cases = [
             ("nodes", Options { nodes: 0, ..good.clone() }),

@@ -9,7 +9,9 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use ipnet::{IpNet, Ipv4Net};
 use mesh_core::object::NodeDescription;
 use mesh_core::spec::{GenericAmount, ResourceAmount};
+use mesh_dataplane::XdpStatus;
 use nix::unistd::{SysconfVar, gethostname, sysconf};
+use tokio::sync::watch;
 
 pub mod listening;
 
@@ -38,6 +40,13 @@ const LISTED: usize = 32;
 /// Says what runs this node's tasks from now on.
 pub fn set_runtime(runtime: &'static str) {
     set_list(RUNTIME_LABEL, [runtime]);
+}
+
+/// Has the engine label `xdp` tell whether XDP is used and why, for as long as the dataplane is there.
+pub async fn follow_xdp(mut status: watch::Receiver<Option<XdpStatus>>) {
+    while status.changed().await.is_ok() {
+        set_list("xdp", status.borrow().clone());
+    }
 }
 
 /// Has an engine label list these items from now on; without any it is left out.

@@ -77,6 +77,7 @@ pub fn dataplane_config(config: &Config) -> mesh_dataplane::Config {
     mesh_dataplane::Config {
         run_dir: config.run_dir.clone(),
         flow_capacity: config.max_connections.map(FlowCapacity::of_connections),
+        xdp: config.xdp,
         ..mesh_dataplane::Config::default()
     }
 }
@@ -337,6 +338,7 @@ async fn start_agent(
     let runtime = runtime.map_err(|error| DaemonError::part("runtime", &error))?;
     let facts = node_facts::gather(config, membership).await;
     tokio::spawn(node_facts::follow(facts.clone(), config.uplinks.clone(), inbox.events(), stop.clone()));
+    tokio::spawn(node_description::follow_xdp(dataplane.xdp_status().await));
     tokio::spawn(mesh_agent::reachability::follow(dataplane.probe_results(), inbox.events()));
     let file = SavedStateFile::new(state.view());
     let images = Some(Arc::new(images));

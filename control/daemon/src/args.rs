@@ -98,7 +98,7 @@ pub struct Settings {
     /// [default: docker in the run directory].
     #[arg(long, value_name = "DIR", env = "MESHD_DOCKER_DIR", hide = true)]
     pub docker_dir: Option<PathBuf>,
-    /// XDP mode on the uplinks: auto, off [default: auto].
+    /// XDP on the interface with the data path address; auto: native where its driver gains by it, else off [default: auto].
     #[arg(long, value_name = "auto|native|generic|off", env = "MESHD_XDP")]
     pub xdp: Option<String>,
     /// Load balancing when a socket connects: auto, off [default: auto].

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use mesh_agent::generic_resources;
 use mesh_core::spec::GenericAmount;
+use mesh_dataplane::XdpMode;
 use mesh_rpc::MANAGEMENT_PORT;
 use serde::Deserialize;
 
@@ -66,6 +67,8 @@ pub struct Config {
     pub data_path_port: Option<u16>,
     /// Interfaces that published ports answer on, beside the one with the data path address; empty: all.
     pub uplinks: Vec<String>,
+    /// Whether XDP is used.
+    pub xdp: XdpMode,
     /// Connections that the dataplane keeps track of at most; `None`: by the machine's memory.
     pub max_connections: Option<u32>,
     /// Where metrics are served, beside the API's socket.
@@ -127,6 +130,7 @@ impl Config {
         let metrics = settings.metrics_addr.or(file.metrics_addr);
         let cgroup = settings.cgroup_parent.or(file.cgroup_parent);
         let runtime = settings.runtime.or(file.runtime).unwrap_or_else(|| "auto".to_owned());
+        let xdp = settings.xdp.or(file.xdp).unwrap_or_else(|| "auto".to_owned());
         let docker = settings.docker_host.or(file.docker_host);
         let docker = docker.unwrap_or_else(|| "unix:///var/run/docker.sock".to_owned());
         let run_dir = absolute("run-dir", settings.run_dir.or(file.run_dir), "/run/mesh")?;
@@ -144,6 +148,7 @@ impl Config {
             data_path_addr: settings.data_path_addr.or(file.data_path_addr),
             data_path_port: settings.data_path_port.or(file.data_path_port),
             uplinks,
+            xdp: xdp.parse().map_err(|reason: &str| wrong("xdp", &xdp, reason))?,
             max_connections: settings.max_connections.or(file.max_connections),
             metrics_addr: metrics.map(|text| address("metrics-addr", &text, METRICS_PORT)).transpose()?,
             generic,
@@ -180,18 +185,10 @@ fn wrong(setting: &'static str, value: &str, reason: impl Into<String>) -> Confi
 
 /// What this version cannot do is refused, not ignored.
 fn refuse_unavailable(settings: &Settings, file: &ConfigFile) -> Result<(), ConfigError> {
-    let choices = [
-        ("xdp", settings.xdp.as_ref().or(file.xdp.as_ref()), &["auto", "off"][..]),
-        ("socket-lb", settings.socket_lb.as_ref().or(file.socket_lb.as_ref()), &["auto", "off"]),
-    ];
-    for (setting, value, available) in choices {
-        let Some(value) = value else { continue };
-        if !available.contains(&value.as_str()) {
-            let reason = format!("not available in this version: use {}", available.join(" or "));
-            return Err(wrong(setting, value, reason));
-        }
+    match settings.socket_lb.as_deref().or(file.socket_lb.as_deref()) {
+        None | Some("auto" | "off") => Ok(()),
+        Some(value) => Err(wrong("socket-lb", value, "not available in this version: use auto or off")),
     }
-    Ok(())
 }
 
 fn absolute(setting: &'static str, given: Option<PathBuf>, default: &str) -> Result<PathBuf, ConfigError> {
@@ -281,7 +278,7 @@ mod tests {
             ("--node-generic-resource", |s| s.node_generic_resources = vec!["gpu".into()]),
             ("--runtime", |s| s.runtime = Some("podman".into())),
             ("--docker-host", |s| s.docker_host = Some("tcp://192.0.2.1:2375".into())),
-            ("--xdp", |s| s.xdp = Some("native".into())),
+            ("--xdp", |s| s.xdp = Some("fast".into())),
             ("--metrics-addr", |s| s.metrics_addr = Some("127.0.0.1:x".into())),
             ("--host", |s| s.host = Some("tcp://0.0.0.0:2375".into())),
             ("--host", |s| s.host = Some("unix://relative".into())),

@@ -74,7 +74,7 @@ fn read(text: &str) -> BTreeMap<String, Family> {
 }
 
 fn everything() -> Figures {
-    let mut cluster = VirtualCluster::new(1, 2);
+    let mut cluster = VirtualCluster::new(2, 1);
     cluster.create_service(service_spec("web", 3)).unwrap();
     cluster.run_for(Duration::from_secs(5));
     let traffic = Traffic { packets: 7, bytes: 700 };

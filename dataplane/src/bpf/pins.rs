@@ -20,7 +20,7 @@ use mesh_abi::net::{
     TaskInterface,
 };
 use mesh_abi::probe::ProbedPeer;
-use mesh_abi::{Be32, SCHEMA_VERSION, map};
+use mesh_abi::{Be32, SCHEMA_VERSION, map, program};
 
 use crate::bpf::tcx::deepest;
 use crate::host::{self, HostError};
@@ -157,6 +157,18 @@ impl Pins {
     /// Where the link of an attachment is pinned.
     pub fn link(&self, at: &Attachment) -> PathBuf {
         self.links().join(interface_names::link_pin(at.hook.program(), &at.interface))
+    }
+
+    /// Where a link of the XDP program is pinned that this word tells from others.
+    pub fn xdp_link(&self, word: &str) -> PathBuf {
+        self.links().join(interface_names::link_pin(program::UPLINK_XDP, word))
+    }
+
+    /// Those that are pinned.
+    pub fn xdp_links(&self) -> impl Iterator<Item = PathBuf> {
+        let all = fs::read_dir(self.links()).into_iter().flatten().flatten();
+        all.filter(|pin| pin.file_name().to_string_lossy().starts_with(program::UPLINK_XDP))
+            .map(|pin| pin.path())
     }
 
     /// Attachments whose links are pinned. What is no link of the dataplane there is left alone.

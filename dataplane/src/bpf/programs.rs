@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use aya::programs::SchedClassifier;
 use aya::{Ebpf, EbpfError, EbpfLoader};
-use mesh_abi::map;
+use mesh_abi::{map, program};
 
 use super::pins::{FlowCapacity, Pins, RECORD_BYTES};
 use super::tcx::{self, TcxError, deepest};
+use super::xdp::{self, XdpMode, XdpStatus};
 use crate::bpf::object::OBJECT;
 use crate::netns::Netns;
 use crate::plan::{Attachment, Hook};
@@ -100,6 +101,12 @@ impl Programs {
         let netns = self.netns.clone();
         let Ok(program) = self.program(at.hook) else { return Ok(()) };
         tcx::attach_pinned(program, &netns, &at.interface, at.hook.direction(), &pin).map(drop)
+    }
+
+    /// Has the XDP program on this uplink as `wanted` says; see [`xdp::settle`].
+    pub fn settle_xdp(&mut self, wanted: XdpMode, uplink: (&str, u32)) -> Option<XdpStatus> {
+        let program = self.object.program_mut(program::UPLINK_XDP)?.try_into().ok()?;
+        Some(xdp::settle(program, &self.netns, &self.pins, wanted, uplink))
     }
 
     /// Detaches a program.

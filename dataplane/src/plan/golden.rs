@@ -168,7 +168,7 @@ fn a_new_task_takes_the_place_of_an_old_one_in_the_same_namespace() {
 }
 
 #[test]
-fn an_uplinks_new_address_gets_every_published_port() {
+fn an_uplinks_new_address_is_one_entry_for_all_published_ports() {
     let mut model = Model::new();
     let wanted = example();
     model.apply(&wanted);

@@ -31,6 +31,17 @@ impl Reconciler {
         Arc::new(present)
     }
 
+    /// Has XDP follow the uplink that tunnels end at.
+    pub(super) fn settle_xdp(&mut self, node: &LocalNode, interfaces: &HostInterfaces) {
+        let Some(address) = ipv4(node.data_path_addr) else { return };
+        if let Some((name, uplink)) =
+            interfaces.uplinks.iter().find(|(_, uplink)| uplink.addresses.contains(&address))
+            && self.xdp_uplink.replace(uplink.ifindex) != Some(uplink.ifindex)
+        {
+            self.xdp_status.send_replace(self.programs.settle_xdp(self.xdp, (name, uplink.ifindex)));
+        }
+    }
+
     /// The interfaces of the host: an uplink must be there and hold the tunnel's address.
     pub(super) async fn interfaces(
         &mut self,

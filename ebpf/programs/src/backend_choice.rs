@@ -23,7 +23,9 @@ pub fn choose(frontend: &Frontend, key: &FlowKey, method: u16) -> u32 {
 #[inline(never)]
 extern "C" fn choose_backend(frontend: *const Frontend, tuple: *const Tuple, usual: u32) -> u32 {
     // SAFETY: `choose` alone calls it, with references.
-    let (Some(frontend), Some(tuple)) = (unsafe { frontend.as_ref() }, unsafe { tuple.as_ref() }) else { return 0 };
+    let (Some(frontend), Some(tuple)) = (unsafe { frontend.as_ref() }, unsafe { tuple.as_ref() }) else {
+        return 0;
+    };
     let own = frontend.flags & (balancing::ROUND_ROBIN | HASH | LEAST);
     let method = if own == 0 { usual as u16 } else { own };
     if frontend.flags & AFFINITY == 0 {

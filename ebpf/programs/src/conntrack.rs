@@ -7,8 +7,8 @@ use aya_ebpf::{
 use mesh_abi::{
     Be16,
     conntrack::{
-        Direction, ENDING, FIN_FORWARD, FIN_REVERSE, Flow, FlowKey, ICMP, Kind, REOPEN_AFTER, RESET_OUTSIDE, SECOND,
-        State, TCP, idle_limit,
+        Direction, ENDING, FIN_FORWARD, FIN_REVERSE, Flow, FlowKey, ICMP, Kind, REOPEN_AFTER, RESET_OUTSIDE,
+        SECOND, State, TCP, idle_limit,
     },
     counter::Path,
     drop::DropReason,

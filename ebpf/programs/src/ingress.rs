@@ -6,7 +6,10 @@
 
 use mesh_abi::{
     Be32,
-    addressing::{INGRESS_VNI, REPLY_MARK, REQUEST_MARK, SEARCH_MARK, THROUGH_MAC, UNKNOWN_MARK, mac_number, mac_of, marked_mac},
+    addressing::{
+        INGRESS_VNI, REPLY_MARK, REQUEST_MARK, SEARCH_MARK, THROUGH_MAC, UNKNOWN_MARK, mac_number, mac_of,
+        marked_mac,
+    },
     conntrack::{Direction, Flow, FlowKey, Kind, REPLY_THROUGH, SOUGHT, State, Tuple, UDP},
     counter::Path,
     drop::DropReason,
@@ -14,6 +17,7 @@ use mesh_abi::{
 };
 
 use crate::{
+    buffer::Buffer,
     conntrack, egress,
     flow_tables::find,
     host_reply, ingress_reply, known_flows,
@@ -69,7 +73,11 @@ fn requested(packet: &mut Packet) -> Option<&'static Frontend> {
     packet.read_ip().ok()?;
     packet.read_transport().ok()?;
     let flow = matches!(packet.kind, PacketKind::Transport | PacketKind::Fragment | PacketKind::IcmpError);
-    let frontend = if flow && packet.dst == packet.tuple.dst { published(&packet.tuple, packet.protocol, packet.dst) } else { None };
+    let frontend = if flow && packet.dst == packet.tuple.dst {
+        published(&packet.tuple, packet.protocol, packet.dst)
+    } else {
+        None
+    };
     // The node's own processes ask over the loopback interface: here somebody uses their name, to be answered there.
     frontend.filter(|_| !host_reply::is_own_client(packet.tuple.src))
 }
@@ -77,7 +85,8 @@ fn requested(packet: &mut Packet) -> Option<&'static Frontend> {
 /// The published port that a packet with this tuple is for, as this node has it on `address`.
 #[inline(always)]
 pub fn published(tuple: &Tuple, protocol: u8, address: Be32) -> Option<&'static Frontend> {
-    let key = PublishedKey { address: CONFIG.get(0)?.data_path_addr, port: tuple.dport, protocol, reserved: 0 };
+    let key =
+        PublishedKey { address: CONFIG.get(0)?.data_path_addr, port: tuple.dport, protocol, reserved: 0 };
     // SAFETY: map memory outlives the run; entries are replaced as a whole.
     let frontend = unsafe { PUBLISHED_PORTS.get(key) }?;
     (address == key.address || own_address(address).is_some()).then_some(frontend)
@@ -167,7 +176,12 @@ fn select_backend(
 
 /// Sends a request on to its backend's node, unmodified but for the segment size that it offers.
 #[inline(always)]
-fn pass_on(packet: &mut Packet, mark: u8, backend: &Endpoint, config: &NodeConfig) -> Result<Verdict, Reject> {
+fn pass_on(
+    packet: &mut Packet,
+    mark: u8,
+    backend: &Endpoint,
+    config: &NodeConfig,
+) -> Result<Verdict, Reject> {
     let mtu = overlay::tunnel_mtu(backend.node, config);
     overlay::fits(packet, mtu)?;
     nat::clamp_mss(packet, mtu)?;
@@ -276,7 +290,11 @@ fn tunnelled_request(
         Err(reject) => reject,
     };
     let source = packet.dst;
-    if local_reply::reject(packet, &reject, source) { ingress_reply::send(packet, node, true, config) } else { Ok(Verdict::DROP) }
+    if local_reply::reject(packet, &reject, source) {
+        ingress_reply::send(packet, node, true, config)
+    } else {
+        Ok(Verdict::DROP)
+    }
 }
 
 #[inline(always)]
@@ -307,8 +325,8 @@ fn accept(packet: &mut Packet, id: u32, node: Be32, config: &NodeConfig) -> Resu
         }
     }
     let backend = load_balancer::endpoint_by_id(id).ok_or(Reject::reset(DropReason::UnknownBackend))?;
-    let frontend =
-        published(&packet.tuple, packet.protocol, config.data_path_addr).ok_or(Reject::reset(DropReason::UnknownPublished))?;
+    let frontend = published(&packet.tuple, packet.protocol, config.data_path_addr)
+        .ok_or(Reject::reset(DropReason::UnknownPublished))?;
     if backend.ifindex == 0 {
         return Err(Reject::reset(DropReason::NotLocal));
     }

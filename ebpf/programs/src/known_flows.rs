@@ -15,6 +15,7 @@ use mesh_abi::{
 };
 
 use crate::{
+    buffer::Buffer,
     maps::{FLOW_EPOCHS, GENERATION, KNOWN_FLOWS},
     nat,
     next_hop::moment,
@@ -36,7 +37,7 @@ const DATAGRAM: u32 = 1 << 29;
 const FARTHEST: u32 = 1 << 15;
 
 /// Offset of an inner packet behind the tunnel's headers.
-const INNER: usize = OVERHEAD as usize;
+pub const INNER: usize = OVERHEAD as usize;
 
 /// The place of packets that the task behind an interface sends.
 #[inline(always)]
@@ -84,7 +85,7 @@ pub fn on_uplink(skb: Skb) -> Option<Verdict> {
 
 /// The flow of the packet that begins at `AT`, if its next packet is to be treated like the last one.
 #[inline(always)]
-fn find<const AT: usize>(skb: Skb, place: u32, from: Be32) -> Option<&'static KnownFlow> {
+pub fn find<const AT: usize>(skb: impl Buffer, place: u32, from: Be32) -> Option<&'static KnownFlow> {
     let (data, end) = skb.linear();
     if data + AT + 54 > end {
         return None;
@@ -139,8 +140,7 @@ fn find<const AT: usize>(skb: Skb, place: u32, from: Be32) -> Option<&'static Kn
 /// Changes the packet as the last one was changed, and counts it.
 #[inline(always)]
 fn apply(skb: Skb, flow: &KnownFlow) -> Option<Verdict> {
-    count_number(skb, flow.paths & 0xff);
-    count_number(skb, flow.paths >> 8 & 0xff);
+    count(skb, flow);
     let verdict = Verdict::recall(flow.verdict);
     if verdict.passes() {
         return Some(verdict);
@@ -164,6 +164,13 @@ fn apply(skb: Skb, flow: &KnownFlow) -> Option<Verdict> {
         let _ = skb.fix_checksum(check, ports, Cover::Body, datagram);
     }
     Some(verdict)
+}
+
+/// Counts the packet on the paths of the last one.
+#[inline(always)]
+pub fn count(skb: impl Buffer, flow: &KnownFlow) {
+    count_number(skb, flow.paths & 0xff);
+    count_number(skb, flow.paths >> 8 & 0xff);
 }
 
 /// The key of a packet as it comes, before anything is done to it.

@@ -1,11 +1,13 @@
 //! Entry points of the mesh's eBPF programs; `mesh_abi::program` tells where each is attached.
 #![no_std]
 #![no_main]
+#![feature(asm_experimental_arch)]
 // The macro that makes entry points documents nothing of what it makes.
 #![allow(missing_docs)]
 
 mod arp;
 mod backend_choice;
+mod buffer;
 mod conntrack;
 mod dns;
 mod egress;
@@ -34,8 +36,12 @@ mod tunnel;
 mod tunnel_header;
 mod uplinks;
 mod verdict;
+mod xdp;
 
-use aya_ebpf::{macros::classifier, programs::TcContext};
+use aya_ebpf::{
+    macros::{classifier, xdp},
+    programs::{TcContext, XdpContext},
+};
 
 use crate::{
     skb::Skb,
@@ -84,6 +90,12 @@ pub fn uplink_ingress(ctx: TcContext) -> i32 {
         return finish(Skb(ctx.skb.skb), Verdict::PASS);
     }
     run!(ctx, from_uplink, known_flows::on_uplink)
+}
+
+/// In the driver of the uplink that tunnels end at.
+#[xdp(frags)]
+pub fn uplink_xdp(ctx: XdpContext) -> u32 {
+    xdp::from_uplink(xdp::XdpFrame(ctx.ctx))
 }
 
 /// Egress of an uplink.

@@ -8,7 +8,7 @@ use aya_ebpf::{
 };
 use mesh_abi::{Be32, cache::NextHop, map::NEXT_HOPS_LEN};
 
-use crate::{maps::NEXT_HOPS, skb::Skb};
+use crate::{buffer::Buffer, maps::NEXT_HOPS, skb::Skb};
 
 /// Index of the loopback interface in every network namespace (`LOOPBACK_IFINDEX` of `net/flow.h`).
 pub const LOOPBACK_IFINDEX: u32 = 1;
@@ -27,15 +27,31 @@ pub fn moment() -> u32 {
 /// address first.
 #[inline(always)]
 pub fn between(skb: Skb, source: Be32, address: Be32) -> Option<&'static mut NextHop> {
-    let mixed = (address.get() ^ source.get().rotate_left(16)).wrapping_mul(0x9e37_79b1);
-    // SAFETY: per-CPU memory that outlives the run; tc programs do not interrupt each other on a CPU.
-    let hop = unsafe { &mut *NEXT_HOPS.get_ptr_mut(mixed >> (32 - NEXT_HOPS_LEN.trailing_zeros()))? };
-    if hop.address != address || hop.source != source || hop.since != moment() {
+    let hop = place(source, address)?;
+    if !is_current(hop, source, address) {
         (hop.address, hop.source, hop.since) = (address, source, moment());
         (hop.ifindex, hop.used) = (0, 0);
         ask(skb, hop);
     }
     if hop.ifindex == 0 { None } else { Some(hop) }
+}
+
+/// The same where a packet has gone that way in this moment.
+#[inline(always)]
+pub fn known(source: Be32, address: Be32) -> Option<&'static mut NextHop> {
+    place(source, address).filter(|hop| is_current(hop, source, address) && hop.used != 0)
+}
+
+#[inline(always)]
+fn place(source: Be32, address: Be32) -> Option<&'static mut NextHop> {
+    let mixed = (address.get() ^ source.get().rotate_left(16)).wrapping_mul(0x9e37_79b1);
+    // SAFETY: per-CPU memory that outlives the run; programs do not interrupt each other on a CPU.
+    Some(unsafe { &mut *NEXT_HOPS.get_ptr_mut(mixed >> (32 - NEXT_HOPS_LEN.trailing_zeros()))? })
+}
+
+#[inline(always)]
+fn is_current(hop: &NextHop, source: Be32, address: Be32) -> bool {
+    hop.address == address && hop.source == source && hop.since == moment()
 }
 
 /// Index of the interface that the node's routes pick; 0 when there is none.

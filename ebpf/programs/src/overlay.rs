@@ -9,6 +9,7 @@ use mesh_abi::{
 };
 
 use crate::{
+    buffer::Buffer,
     maps::{ENDPOINTS, PEERS},
     nat,
     parse::{ETH_LEN, Packet},

@@ -14,6 +14,7 @@ use mesh_abi::{
 };
 
 use crate::{
+    buffer::Buffer,
     flow_tables::find,
     load_balancer::endpoint_by_id,
     maps::{BACKEND_SLICES, REQUEST_FLOWS, SEARCH_RATE},
@@ -61,7 +62,11 @@ extern "C" fn seek_owner(header: *const Header, key: *const FlowKey, frontend: *
         place = if flow.backend == 0 { flow.number } else { 0 };
         let _ = REQUEST_FLOWS.remove(key);
     }
-    if header.goes_on() && place < u32::from(frontend.owners) { ask(key, frontend, place).unwrap_or(0) } else { 0 }
+    if header.goes_on() && place < u32::from(frontend.owners) {
+        ask(key, frontend, place).unwrap_or(0)
+    } else {
+        0
+    }
 }
 
 /// Notes that the owner in this place is asked, and gives its task.
@@ -127,7 +132,9 @@ extern "C" fn move_flow(header: *const Header, flow: *mut Flow, node: u32) -> i3
     if !is_open || !header.goes_on() || !flow.is_at(header.seq) {
         return 1;
     }
-    let Some(other) = find(&flow.partner(header.protocol)).filter(|other| other.is_at(header.ack)) else { return 1 };
+    let Some(other) = find(&flow.partner(header.protocol)).filter(|other| other.is_at(header.ack)) else {
+        return 1;
+    };
     (flow.node, other.node) = (Be32::from_raw(node), Be32::from_raw(node));
     0
 }

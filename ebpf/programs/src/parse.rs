@@ -9,7 +9,7 @@ use mesh_abi::{
     drop::DropReason,
 };
 
-use crate::{maps::FRAGMENTS, skb::Skb};
+use crate::{buffer::Buffer, maps::FRAGMENTS, skb::Skb};
 
 /// Bytes of the Ethernet header; the offset of the IP header.
 pub const ETH_LEN: u32 = 14;

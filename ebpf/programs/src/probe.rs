@@ -4,6 +4,7 @@
 use mesh_abi::{Be16, conntrack::UDP, counter::Path, probe::PROBE_PORT};
 
 use crate::{
+    buffer::Buffer,
     maps::{CONFIG, PEERS, PROBED_PEERS},
     nat,
     parse::{Packet, PacketKind},

@@ -4,7 +4,10 @@
 //! to be pulled first and no bounds have to be proved; each failure is a value. Headers at fixed places are reached
 //! directly where they lie in the linear part: that costs a tenth.
 
-use core::mem::{MaybeUninit, size_of};
+use core::{
+    arch::asm,
+    mem::{MaybeUninit, offset_of, size_of},
+};
 
 use aya_ebpf::{
     bindings::{__sk_buff, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, BPF_F_RECOMPUTE_CSUM},
@@ -14,6 +17,8 @@ use aya_ebpf::{
     },
 };
 use mesh_abi::drop::DropReason;
+
+use crate::buffer::Buffer;
 
 /// `PACKET_HOST` of `linux/if_packet.h`: addressed to the one who receives it.
 const PACKET_HOST: u32 = 0;
@@ -34,21 +39,43 @@ pub enum Cover {
     Body,
 }
 
-impl Skb {
-    /// Bytes from the Ethernet header to the end.
+impl Buffer for Skb {
     #[inline(always)]
-    pub fn len(self) -> u32 {
+    fn len(self) -> u32 {
         // SAFETY: the kernel hands in a valid context; the verifier checks the access.
         unsafe { (*self.0).len }
     }
 
-    /// Index of the interface that the program runs at.
     #[inline(always)]
-    pub fn ifindex(self) -> u32 {
-        // SAFETY: as in `len`. Volatile, so that no pointer to the field is kept: the verifier refuses those.
-        unsafe { (&raw const (*self.0).ifindex).read_volatile() }
+    fn ifindex(self) -> u32 {
+        let index: u64;
+        // SAFETY: as in `len`. One instruction, or the compiler may keep a pointer to the field, which the verifier refuses.
+        unsafe {
+            asm!(
+                "{index} = *(u32 *)({skb} + {field})",
+                index = lateout(reg) index,
+                skb = in(reg) self.0,
+                field = const offset_of!(__sk_buff, ifindex),
+                options(readonly, nostack),
+            );
+        }
+        index as u32
     }
 
+    #[inline(always)]
+    fn gso_size(self) -> u32 {
+        // SAFETY: as in `len`.
+        unsafe { (*self.0).gso_size }
+    }
+
+    #[inline(always)]
+    fn linear(self) -> (usize, usize) {
+        // SAFETY: as in `len`.
+        unsafe { ((*self.0).data as usize, (*self.0).data_end as usize) }
+    }
+}
+
+impl Skb {
     /// Index of the interface that the packet came in by.
     #[inline(always)]
     pub fn ingress_ifindex(self) -> u32 {
@@ -76,13 +103,6 @@ impl Skb {
     pub fn is_own_tunnel(self) -> bool {
         // SAFETY: as in `len`.
         unsafe { (*self.0).tc_index == OWN_TUNNEL }
-    }
-
-    /// Payload of each segment that a GSO packet will be cut into; 0 when it is none.
-    #[inline(always)]
-    pub fn gso_size(self) -> u32 {
-        // SAFETY: as in `len`.
-        unsafe { (*self.0).gso_size }
     }
 
     /// Writes four words to the control buffer, where later programs, and tests, can read them.
@@ -152,13 +172,6 @@ impl Skb {
         unsafe { bpf_skb_load_bytes(self.0.cast(), offset, to.as_mut_ptr().cast(), length) == 0 }
     }
 
-    /// The linear part: its first byte, and the one after the last.
-    #[inline(always)]
-    pub fn linear(self) -> (usize, usize) {
-        // SAFETY: as in `len`.
-        unsafe { ((*self.0).data as usize, (*self.0).data_end as usize) }
-    }
-
     /// `N` bytes, an even number, at the even offset `AT`.
     #[inline(always)]
     pub fn peek<const AT: usize, const N: usize>(self) -> Option<[u8; N]> {
@@ -176,23 +189,6 @@ impl Skb {
         }
         // SAFETY: written above.
         Some(unsafe { bytes.assume_init() })
-    }
-
-    /// Writes 16-bit parts from the even offset `AT` on, where [`Self::store`] would do, too. Gives whether they lie in the
-    /// linear part.
-    #[inline(always)]
-    pub fn poke<const AT: usize, const N: usize>(self, halves: [u16; N]) -> bool {
-        let (data, end) = self.linear();
-        if data + AT + N * 2 > end {
-            return false;
-        }
-        let mut half = 0;
-        while half < N {
-            // SAFETY: within bounds; packets begin at even addresses.
-            unsafe { ((data + AT + half * 2) as *mut u16).write_volatile(halves[half]) };
-            half += 1;
-        }
-        true
     }
 
     /// Fills what was just inserted behind the Ethernet header, and amends the sum that a device may have left. Gives

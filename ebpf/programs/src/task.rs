@@ -10,7 +10,9 @@ use mesh_abi::{
 };
 
 use crate::{
-    arp, conntrack, dns, egress,
+    arp,
+    buffer::Buffer,
+    conntrack, dns, egress,
     flow_tables::find,
     ingress_reply, known_flows,
     load_balancer::{self, Balance},

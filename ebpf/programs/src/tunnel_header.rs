@@ -9,9 +9,16 @@ use aya_ebpf::{
     },
     helpers::{bpf_get_prandom_u32, bpf_skb_adjust_room, bpf_skb_pull_data},
 };
-use mesh_abi::{Be32, addressing::OVERHEAD, checksum, conntrack::UDP, net::{HOST_TUNNELS, NodeConfig}};
+use mesh_abi::{
+    Be32,
+    addressing::OVERHEAD,
+    checksum,
+    conntrack::UDP,
+    net::{HOST_TUNNELS, NodeConfig},
+};
 
 use crate::{
+    buffer::Buffer,
     maps::CONFIG,
     nat, next_hop,
     parse::ETH_IPV4,
@@ -36,18 +43,7 @@ const HEADERS: usize = 64;
 #[inline(always)]
 pub fn send(skb: Skb, vni: u32, node: Be32) -> Option<i64> {
     let config = CONFIG.get(0)?;
-    let (data, end) = skb.linear();
-    if data + 38 > end || skb.len() > LARGEST || config.flags & HOST_TUNNELS != 0 {
-        return None;
-    }
-    // SAFETY: within bounds.
-    let half = |at: usize| unsafe { half_at(data + at) };
-    let inner = [half(0), half(2), half(4), half(6), half(8), half(10)];
-    let congestion = half(14).to_be() & 3;
-    let addresses = u32::from(half(26) ^ half(30)) << 16 | u32::from(half(28) ^ half(32));
-    // Fragments of one packet go one way.
-    let ports = if half(20).to_be() & 0x3fff == 0 { u32::from(half(34) ^ half(36)) } else { 0 };
-    let from = 0xc000 | ((addresses ^ ports).wrapping_mul(0x9e37_79b1) >> 18) as u16;
+    let (inner, congestion, from) = inner_facts(skb, config)?;
     let hop = next_hop::between(skb, config.data_path_addr, node)?;
     let flags = BPF_F_ADJ_ROOM_FIXED_GSO
         | BPF_F_ADJ_ROOM_ENCAP_L3_IPV4
@@ -67,9 +63,28 @@ pub fn send(skb: Skb, vni: u32, node: Be32) -> Option<i64> {
     Some(next_hop::send(skb, hop))
 }
 
+/// What the headers take from a packet: its link-layer addresses, its word of congestion, and the source port of its flow. `None`
+/// when it is the VXLAN device's.
+#[inline(always)]
+pub fn inner_facts(skb: impl Buffer, config: &NodeConfig) -> Option<([u16; 6], u16, u16)> {
+    let (data, end) = skb.linear();
+    if data + 38 > end || skb.len() > LARGEST || config.flags & HOST_TUNNELS != 0 {
+        return None;
+    }
+    // SAFETY: within bounds.
+    let half = |at: usize| unsafe { half_at(data + at) };
+    let inner = [half(0), half(2), half(4), half(6), half(8), half(10)];
+    let congestion = half(14).to_be() & 3;
+    let addresses = u32::from(half(26) ^ half(30)) << 16 | u32::from(half(28) ^ half(32));
+    // Fragments of one packet go one way.
+    let ports = if half(20).to_be() & 0x3fff == 0 { u32::from(half(34) ^ half(36)) } else { 0 };
+    let from = 0xc000 | ((addresses ^ ports).wrapping_mul(0x9e37_79b1) >> 18) as u16;
+    Some((inner, congestion, from))
+}
+
 /// IP and UDP header, the tunnel's own, and the inner Ethernet header.
 #[inline(always)]
-fn outer_headers(
+pub fn outer_headers(
     config: &NodeConfig,
     node: Be32,
     congestion: u16,
@@ -128,6 +143,12 @@ pub fn read(skb: Skb) -> Option<(u32, Be32)> {
         // SAFETY: plain helper call; without success the bounds are checked in vain below.
         unsafe { bpf_skb_pull_data(skb.0, HEADERS as u32 + 40) };
     }
+    origin(skb)
+}
+
+/// The same of a packet that [`is_tunnels`], with its headers in the linear part.
+#[inline(always)]
+pub fn origin(skb: impl Buffer) -> Option<(u32, Be32)> {
     let (data, end) = skb.linear();
     if data + HEADERS > end {
         return None;
@@ -163,7 +184,7 @@ pub fn take_off(skb: Skb) -> bool {
 /// Whether it is a packet to this node's end of the tunnel that can be taken as it is: whole, without a checksum of its own
 /// (the inner one has), and without word of congestion, which would have to be passed on (RFC 6040).
 #[inline(always)]
-fn is_tunnels(skb: Skb, config: &NodeConfig) -> bool {
+pub fn is_tunnels(skb: impl Buffer, config: &NodeConfig) -> bool {
     let (data, end) = skb.linear();
     // What comes in elsewhere has to pass the node's own checks of its source.
     let elsewhere = skb.ifindex() != config.uplink_ifindex || config.flags & HOST_TUNNELS != 0;

@@ -2,9 +2,13 @@
 //! was asked, or else the one that the node's routes lead to the client by: nobody draws replies elsewhere by using his name.
 
 use aya_ebpf::bindings::__sk_buff;
-use mesh_abi::{Be32, net::{ClientKey, NodeAddress}};
+use mesh_abi::{
+    Be32,
+    net::{ClientKey, NodeAddress},
+};
 
 use crate::{
+    buffer::Buffer,
     maps::{NODE_ADDRESSES, ROUTED_CLIENTS},
     next_hop::{self, LOOPBACK_IFINDEX},
     skb::Skb,

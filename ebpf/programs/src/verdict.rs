@@ -9,6 +9,7 @@ use aya_ebpf::{
 use mesh_abi::{Be32, counter::Path, drop::DropReason};
 
 use crate::{
+    buffer::Buffer,
     maps::{CONFIG, COUNTERS, DROPS},
     next_hop,
     skb::{Skb, word_at},
@@ -82,6 +83,18 @@ impl Verdict {
     #[inline(always)]
     pub fn passes(&self) -> bool {
         self.action == Action::Pass
+    }
+
+    /// Network and node, if the packet goes into the tunnel.
+    #[inline(always)]
+    pub fn to_tunnel(self) -> Option<(u32, Be32)> {
+        (self.action == Action::Tunnel).then_some((self.vni, self.node))
+    }
+
+    /// Whether the packet goes out of this uplink.
+    #[inline(always)]
+    pub fn leaves_by(&self, ifindex: u32) -> bool {
+        self.action == Action::Uplink && self.ifindex == ifindex
     }
 
     /// Whether it may be remembered for the next packets of a flow.
@@ -207,7 +220,7 @@ pub fn count(skb: Skb, path: Path) {
 
 /// Counts a packet on the path with this number plus one; 0 is none.
 #[inline(always)]
-pub fn count_number(skb: Skb, path: u32) {
+pub fn count_number(skb: impl Buffer, path: u32) {
     if path == 0 {
         return;
     }

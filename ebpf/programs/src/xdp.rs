@@ -1,0 +1,135 @@
+//! What only passes through this node turns around in the driver: requests of known flows on their way to a backend elsewhere,
+//! and their replies. It is done as `uplink_ingress` did it to the last packet, which gets everything else untouched.
+
+use aya_ebpf::{
+    bindings::{
+        xdp_action::{XDP_DROP, XDP_PASS, XDP_TX},
+        xdp_md,
+    },
+    helpers::bpf_xdp_adjust_head,
+};
+use mesh_abi::{
+    Be32,
+    addressing::OVERHEAD,
+    cache::{KnownFlow, NextHop},
+    counter::Path,
+    drop::DropReason,
+    net::NodeConfig,
+};
+
+use crate::{
+    buffer::Buffer,
+    known_flows::{self, INNER, by_tunnel, by_uplink},
+    maps::CONFIG,
+    next_hop,
+    parse::ETH_IPV4,
+    tunnel_header,
+    verdict::{Verdict, count_drop, count_number},
+};
+
+/// A frame in the driver's memory. Of one in several pieces only the first counts, so it is never found whole.
+#[derive(Clone, Copy)]
+pub struct XdpFrame(pub *mut xdp_md);
+
+impl Buffer for XdpFrame {
+    #[inline(always)]
+    fn len(self) -> u32 {
+        let (data, end) = self.linear();
+        // Or the compiler would cut the pointers before it subtracts them, which the verifier refuses.
+        core::hint::black_box(end - data) as u32
+    }
+
+    #[inline(always)]
+    fn ifindex(self) -> u32 {
+        // SAFETY: the kernel hands in a valid context; the verifier checks the access.
+        unsafe { (&raw const (*self.0).ingress_ifindex).read_volatile() }
+    }
+
+    #[inline(always)]
+    fn gso_size(self) -> u32 {
+        0
+    }
+
+    #[inline(always)]
+    fn linear(self) -> (usize, usize) {
+        // SAFETY: as in `ifindex`.
+        unsafe {
+            (
+                (&raw const (*self.0).data).read_volatile() as usize,
+                (&raw const (*self.0).data_end).read_volatile() as usize,
+            )
+        }
+    }
+}
+
+impl XdpFrame {
+    /// Moves its beginning by so many bytes; without success it is as it was.
+    #[inline(always)]
+    fn move_head(self, bytes: i32) -> Option<()> {
+        // SAFETY: plain helper call.
+        (unsafe { bpf_xdp_adjust_head(self.0, bytes) } == 0).then_some(())
+    }
+}
+
+/// What is done with a frame that comes in.
+#[inline(always)]
+pub fn from_uplink(frame: XdpFrame) -> u32 {
+    let Some(config) = CONFIG.get(0) else { return XDP_PASS };
+    let written =
+        if tunnel_header::is_tunnels(frame, config) { reply(frame) } else { request(frame, config) };
+    match written {
+        None => XDP_PASS,
+        Some(true) => {
+            count_number(frame, Path::Xdp as u32 + 1);
+            XDP_TX
+        }
+        Some(false) => {
+            count_drop(DropReason::Helper);
+            XDP_DROP
+        }
+    }
+}
+
+/// Puts a request into the tunnel. `None` leaves it as it is; otherwise: whether it could be written.
+#[inline(always)]
+fn request(frame: XdpFrame, config: &NodeConfig) -> Option<bool> {
+    let flow = known_flows::find::<0>(frame, by_uplink(frame.ifindex()), Be32::ZERO)?;
+    let (vni, node) = unchanged(flow)?.to_tunnel()?;
+    let hop = way_back(frame, config.data_path_addr, node)?;
+    let (_, congestion, from) = tunnel_header::inner_facts(frame, config)?;
+    let total = (frame.len() + OVERHEAD - 14) as u16;
+    known_flows::count(frame, flow);
+    frame.move_head(-(OVERHEAD as i32))?;
+    let outer = tunnel_header::outer_headers(config, node, congestion, total, from, vni, flow.macs);
+    Some(frame.poke::<14, 25>(outer) && address(frame, hop))
+}
+
+/// Takes a reply out of the tunnel, likewise.
+#[inline(always)]
+fn reply(frame: XdpFrame) -> Option<bool> {
+    let (vni, node) = tunnel_header::origin(frame)?;
+    let flow = known_flows::find::<INNER>(frame, by_tunnel(vni), node)?;
+    unchanged(flow).filter(|verdict| verdict.leaves_by(frame.ifindex()))?;
+    let hop = way_back(frame, flow.src, flow.dst)?;
+    frame.move_head(OVERHEAD as i32)?;
+    known_flows::count(frame, flow);
+    Some(address(frame, hop))
+}
+
+/// Where the flow's packets go, unless their addresses or ports are rewritten.
+#[inline(always)]
+fn unchanged(flow: &KnownFlow) -> Option<Verdict> {
+    (flow.addresses_sum == 0 && flow.ports_sum == 0).then_some(Verdict::recall(flow.verdict))
+}
+
+/// The next hop, if it is on the interface that the frame came in by.
+#[inline(always)]
+fn way_back(frame: XdpFrame, source: Be32, address: Be32) -> Option<&'static mut NextHop> {
+    next_hop::known(source, address).filter(|hop| hop.ifindex == frame.ifindex())
+}
+
+#[inline(always)]
+fn address(frame: XdpFrame, hop: &NextHop) -> bool {
+    let [a, b, c, d, e, f] = hop.macs;
+    frame.poke::<0, 7>([a, b, c, d, e, f, ETH_IPV4.to_be()])
+}

@@ -1,0 +1,42 @@
+//! XDP on the uplink, with real packets.
+
+use std::process::Command;
+
+use mesh_dataplane::XdpMode;
+use mesh_dataplane::desired::IngressReply;
+use mesh_dataplane::netns::Netns;
+
+use crate::traffic::{tcp, tcp_server};
+use crate::world::{PUBLISHED, TARGET, World};
+
+fn offloads(netns: &Netns, settings: &str) {
+    let set = || Command::new("ethtool").arg("-K").args(settings.split(' ')).output().unwrap();
+    assert!(netns.run(set).unwrap().status.success());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connection_lives_through_every_mode_and_xdp_carries_it_where_it_is_on() {
+    let mut world = World::with_service(2, 1).await;
+    // As a wire does: whole checksums and no joined segments, and somebody who takes what XDP sends back.
+    offloads(&world.switch, "n1 tx off gro on");
+    tcp_server(&world.task(1).netns, TARGET, "1");
+    let mut connection = tcp(&world.client, (world.nodes[1].address, PUBLISHED)).unwrap();
+    for mode in [XdpMode::Generic, XdpMode::Native, XdpMode::Native, XdpMode::Off] {
+        (world.nodes[1].dataplane, world.nodes[1].xdp) = (None, mode);
+        world.nodes[1].open().await;
+        for reply in [IngressReply::Through, IngressReply::Direct] {
+            world.reply = reply;
+            world.apply().await;
+            let node = &world.nodes[1];
+            let status = node.dataplane().xdp_status().await.borrow().clone().unwrap();
+            assert_eq!(status.mode, mode, "{status}");
+            let before = node.packets("xdp").await;
+            assert!([100; 50].into_iter().chain([1_000_000]).all(|bytes| connection.echo(bytes).unwrap()));
+            let carried = node.packets("xdp").await - before;
+            assert!(
+                if mode == XdpMode::Off { carried == 0 } else { carried > 20 },
+                "{mode:?}, {reply:?}: {carried}"
+            );
+        }
+    }
+}

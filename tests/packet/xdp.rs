@@ -1,0 +1,87 @@
+//! XDP does to a packet what tc would, or nothing.
+
+use mesh_abi::addressing::{INGRESS_VNI, reply_mac};
+use mesh_abi::conntrack::{TCP, UDP};
+use mesh_abi::program::{UPLINK_INGRESS, UPLINK_XDP};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use crate::packet::{ACK, FIN, RST, SYN, checksum, tcp, udp};
+use crate::run::{Context, Output, test_run};
+use crate::world::{At, BOB, NEIGHBOUR, NODE, RIA, UPLINK, World, ip, stay_on_one_cpu};
+
+const XDP_PASS: i32 = 2;
+const XDP_TX: i32 = 3;
+const PACKETS: usize = 100_000;
+
+/// A request or a reply of one of a few flows; some are too large, damaged, or cut short.
+fn random_frame(random: &mut StdRng) -> Vec<u8> {
+    let client = format!("{NEIGHBOUR}:{}", random.random_range(40_000..40_004));
+    let published = format!("{NODE}:{}", random.random_range(8080..8083));
+    let is_reply = random.random_bool(0.5);
+    let (from, to) = if is_reply { (&published, &client) } else { (&client, &published) };
+    let packet = match random.random_range(0..64) {
+        0..4 => tcp(from, to, if is_reply { SYN | ACK } else { SYN }),
+        4 => tcp(from, to, [RST, FIN | ACK][random.random_range(0..2)]),
+        5..24 => udp(from, to),
+        _ => tcp(from, to, ACK).seq(1001, 1001),
+    };
+    let packet = packet.payload(&vec![7; random.random_range(0..1460)]);
+    let (.., mut frame) = if is_reply {
+        At::Tunnel(INGRESS_VNI).frame(&packet.dmac(reply_mac(ip(NODE))))
+    } else {
+        At::Uplink.frame(&packet)
+    };
+    let place = random.random_range(14..frame.len().min(110));
+    match random.random_range(0..16) {
+        0..3 => frame[place] ^= 1 << random.random_range(0..8),
+        3 => frame.truncate(place.max(34)),
+        _ => {}
+    }
+    frame
+}
+
+/// From the Ethernet type on, and without the random identification of a tunnel's header.
+fn comparable(Output { mut bytes, .. }: Output, sent: &[u8]) -> Vec<u8> {
+    if bytes.len() > sent.len() {
+        assert_eq!(checksum(&bytes[14..34]), 0);
+        bytes[18..20].fill(0);
+        bytes[24..26].fill(0);
+    }
+    bytes.split_off(12)
+}
+
+#[test]
+fn random_packets_fare_the_same_with_xdp_and_without() {
+    let mut world = World::new();
+    for protocol in [TCP, UDP] {
+        world.publish(8080, 80, protocol, &[RIA]);
+        world.publish(8081, 80, protocol, &[BOB]);
+    }
+    let loaded = &*world.loaded;
+    let compare = || {
+        stay_on_one_cpu();
+        let (mut random, mut turned, mut differ) = (StdRng::seed_from_u64(1), [0; 2], 0);
+        for _ in 0..PACKETS {
+            let frame = random_frame(&mut random);
+            let run = |name, xdp| {
+                test_run(loaded.program(name), Context { ifindex: UPLINK, xdp, ..Context::default() }, &frame)
+                    .unwrap()
+            };
+            let (by_xdp, by_tc) = (run(UPLINK_XDP, true), run(UPLINK_INGRESS, false));
+            if by_xdp.result == XDP_PASS {
+                assert_eq!(by_xdp.bytes, frame);
+                continue;
+            }
+            let is_reply = by_xdp.bytes.len() < frame.len();
+            assert_eq!((by_xdp.result, by_xdp.bytes[5]), (XDP_TX, if is_reply { 0x99 } else { 0x12 }));
+            turned[usize::from(is_reply)] += 1;
+            // What was known may have expired between the two; then tc has looked closer.
+            let is_same = by_tc.result == 7 && comparable(by_xdp, &frame) == comparable(by_tc, &frame);
+            differ += usize::from(!is_same && run(UPLINK_XDP, true).result == XDP_TX);
+        }
+        (turned, differ)
+    };
+    let (turned, differ) = loaded.netns.run(compare).unwrap();
+    assert!(differ == 0 && turned.iter().all(|count| *count > PACKETS / 50), "{differ} of {turned:?}");
+}
