@@ -17,6 +17,7 @@ use crate::bpf::programs::Programs;
 use crate::counters::{Counters, read_counters};
 use crate::desired::DesiredState;
 use crate::devices::dns_netns;
+use crate::early_fragments::Reorderer;
 use crate::error::{ApplyErrors, DataplaneError};
 use crate::flow::{self, Collector, FlowRecord, LiveFlow};
 use crate::holdings::Holdings;
@@ -63,6 +64,7 @@ pub struct Dataplane {
     healed: Arc<AtomicU64>,
     records: broadcast::Sender<FlowRecord>,
     collector: Collector,
+    _reorderer: Reorderer,
     tasks: Vec<JoinHandle<()>>,
 }
 
@@ -84,6 +86,8 @@ impl Dataplane {
         }
         let capacity = config.flow_capacity.unwrap_or_else(|| FlowCapacity::of_memory(host::memory()));
         let mut programs = load(pins.clone(), netns.clone(), capacity).await?;
+        let reorderer = Reorderer::start(&mut programs, &netns)
+            .map_err(|source| background("the ordering of fragments", source))?;
         let (attached, errors) = programs.upgrade_links(pins.attachments()?);
         for error in errors {
             tracing::warn!(%error, "a program of an earlier daemon could not be upgraded");
@@ -95,7 +99,17 @@ impl Dataplane {
         let tasks = start_tasks(&config, &netns, &pins, &reconciler, &applied, &records)?;
         let collector = Collector::start(&pins, applied.clone())
             .map_err(|error| background("the deletion of idle flows", io::Error::other(error)))?;
-        Ok(Self { reconciler, pins, run_dir, applied, healed, records, collector, tasks })
+        Ok(Self {
+            reconciler,
+            pins,
+            run_dir,
+            applied,
+            healed,
+            records,
+            collector,
+            _reorderer: reorderer,
+            tasks,
+        })
     }
 
     /// Makes the node's network as `state` says: only what differs is touched, and the same state again is

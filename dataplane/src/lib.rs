@@ -15,6 +15,7 @@ mod counters;
 mod dataplane;
 pub mod desired;
 mod devices;
+mod early_fragments;
 mod error;
 mod flow;
 mod held_ports;

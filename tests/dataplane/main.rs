@@ -4,6 +4,7 @@
 
 mod edges;
 mod floods;
+mod fragments;
 mod lifetimes;
 mod links;
 mod names;

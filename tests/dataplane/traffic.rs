@@ -167,7 +167,12 @@ impl RawSocket {
         packet.extend(source.octets());
         packet.extend(to.octets());
         packet.extend(payload);
-        self.0.send_to(&packet, &SockAddr::from(SocketAddrV4::new(to, 0)))?;
+        self.send_packet(to, &packet)
+    }
+
+    /// Sends a packet that has its IP header.
+    pub fn send_packet(&self, to: Ipv4Addr, packet: &[u8]) -> std::io::Result<()> {
+        self.0.send_to(packet, &SockAddr::from(SocketAddrV4::new(to, 0)))?;
         Ok(())
     }
 
@@ -211,7 +216,7 @@ pub fn ping(netns: &Netns, source: Ipv4Addr, to: Ipv4Addr, payload: usize) -> bo
     netns.run(exchange).unwrap().unwrap_or(false)
 }
 
-fn checksum(bytes: &[u8]) -> u16 {
+pub fn checksum(bytes: &[u8]) -> u16 {
     let mut sum: u32 = bytes
         .chunks(2)
         .map(|pair| u32::from(pair[0]) << 8 | pair.get(1).map_or(0, |low| u32::from(*low)))

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use aya::programs::SchedClassifier;
+use aya::maps::{Map, MapError};
+use aya::programs::{ProgramFd, SchedClassifier};
 use aya::{Ebpf, EbpfError, EbpfLoader};
 use mesh_abi::map;
 
-use super::pins::{FlowCapacity, Pins, RECORD_BYTES};
+use super::pins::{BpfMapError, FlowCapacity, Pins, RECORD_BYTES};
 use super::tcx::{self, TcxError, deepest};
 use crate::bpf::object::OBJECT;
 use crate::netns::Netns;
@@ -107,6 +108,23 @@ impl Programs {
         tcx::unpin(&self.pins.link(at)).map(drop)
     }
 
+    /// Loads a program that the daemon runs itself.
+    pub fn load_unattached(&mut self, program: &'static str) -> Result<&ProgramFd, LoadError> {
+        let refused = |source| LoadError::Refused { program, source };
+        let found = self.named(program)?;
+        found.load().map_err(refused)?;
+        found.fd().map_err(refused)
+    }
+
+    /// Hands out a map, pinned or not; each only once. It has to be kept while programs that use it are yet to be loaded.
+    pub fn take_map<T: TryFrom<Map, Error = MapError>>(
+        &mut self,
+        name: &'static str,
+    ) -> Result<T, BpfMapError> {
+        let map = self.object.take_map(name).ok_or_else(|| MapError::InvalidName { name: name.to_owned() });
+        map.and_then(T::try_from).map_err(BpfMapError::new("open", name))
+    }
+
     fn upgrade(&mut self, at: &Attachment) -> Result<bool, TcxError> {
         let pin = self.pins.link(at);
         let Ok(program) = self.program(at.hook) else { return Ok(false) };
@@ -114,7 +132,10 @@ impl Programs {
     }
 
     fn program(&mut self, hook: Hook) -> Result<&mut SchedClassifier, LoadError> {
-        let program = hook.program();
+        self.named(hook.program())
+    }
+
+    fn named(&mut self, program: &'static str) -> Result<&mut SchedClassifier, LoadError> {
         self.object
             .program_mut(program)
             .and_then(|program| program.try_into().ok())

@@ -1,4 +1,4 @@
-//! System calls on BPF maps that aya, nix and tokio do not wrap. All unsafe code of this crate is
+//! System calls that aya, nix and tokio do not wrap. All unsafe code of this crate is
 //! here.
 #![allow(unsafe_code)]
 
@@ -88,6 +88,41 @@ impl<K: Pod, V: Pod> Batch<K, V> {
         *cursor = Cursor { bucket: next, started: true };
         Ok(!at_end)
     }
+}
+
+/// `BPF_PROG_RUN`.
+const PROG_RUN: libc::c_long = 10;
+
+/// The beginning of the `test` part of `union bpf_attr`, as far as the kernel writes to it.
+#[repr(C)]
+#[derive(Default)]
+struct RunAttr {
+    prog_fd: u32,
+    retval: u32,
+    data_size_in: u32,
+    data_size_out: u32,
+    data_in: u64,
+    data_out: u64,
+    repeat: u32,
+    duration: u32,
+}
+
+/// Runs a traffic control program on a blank frame, in the calling thread's network namespace. An error unless it gives 0.
+pub fn run_once(program: BorrowedFd<'_>) -> io::Result<()> {
+    const LENGTH: u32 = 64;
+    let mut frame = [0_u8; LENGTH as usize];
+    let mut attr = RunAttr {
+        prog_fd: program.as_raw_fd().cast_unsigned(),
+        data_size_in: LENGTH,
+        data_in: address(frame.as_mut_ptr()),
+        ..RunAttr::default()
+    };
+    // SAFETY: the attribute is laid out as the kernel's and lives through the call, as does the frame. Without a context the
+    // kernel writes nothing behind `duration`.
+    if unsafe { libc::syscall(libc::SYS_bpf, PROG_RUN, &raw mut attr, size_of::<RunAttr>()) } < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    if attr.retval == 0 { Ok(()) } else { Err(io::Error::other("the program has failed")) }
 }
 
 /// Registers a ring buffer with tokio. Must be called in a tokio runtime.

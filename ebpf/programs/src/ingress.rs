@@ -17,7 +17,7 @@ use mesh_abi::{
 };
 
 use crate::{
-    conntrack, egress,
+    conntrack, early_fragments, egress,
     flow_tables::find,
     host_reply, known_flows,
     load_balancer::{self, Balance},
@@ -52,6 +52,7 @@ fn no_request(packet: &mut Packet) -> Result<Verdict, Reject> {
     if let Some(flow) = egress::answered(packet) {
         return egress::to_task(packet, flow);
     }
+    early_fragments::keep(packet, Be32::ZERO);
     packet.settled = 1;
     count(packet.skb, Path::Pass);
     Ok(Verdict::PASS)

@@ -7,6 +7,7 @@
 mod arp;
 mod conntrack;
 mod dns;
+mod early_fragments;
 mod egress;
 mod fabric;
 mod flow;
@@ -47,13 +48,14 @@ macro_rules! run {
             Some(verdict) => verdict,
             None => {
                 skb.forget_paths();
-                match $program(skb) {
+                let verdict = match $program(skb) {
                     Ok(verdict) => verdict,
                     Err(Reject { reason, .. }) => {
                         count_drop(reason);
                         Verdict::DROP
                     }
-                }
+                };
+                early_fragments::settle(skb, verdict)
             }
         };
         finish(skb, verdict)
@@ -94,6 +96,12 @@ pub fn loopback_ingress(ctx: TcContext) -> i32 {
 #[classifier]
 pub fn dns_reply(ctx: TcContext) -> i32 {
     run!(ctx, dns::from_server)
+}
+
+/// Run by the daemon; gives 0 when the fragment is on its way.
+#[classifier]
+pub fn fragment_replay(ctx: TcContext) -> i32 {
+    i32::from(early_fragments::replay(Skb(ctx.skb.skb)).is_none())
 }
 
 /// Egress of a port of the lab's fabric.

@@ -9,7 +9,10 @@ use mesh_abi::{
     drop::DropReason,
 };
 
-use crate::{maps::FRAGMENTS, skb::Skb};
+use crate::{
+    maps::{AWAITED_FRAGMENTS, EARLY_FRAGMENTS, FRAGMENTS},
+    skb::Skb,
+};
 
 /// Bytes of the Ethernet header; the offset of the IP header.
 pub const ETH_LEN: u32 = 14;
@@ -345,8 +348,9 @@ impl<'a> Packet<'a> {
         self.kind = PacketKind::IcmpError;
     }
 
+    /// What it has in common with the other fragments of its packet.
     #[inline(always)]
-    fn fragment_key(&self) -> FragmentKey {
+    pub fn fragment_key(&self) -> FragmentKey {
         FragmentKey {
             vni: self.vni,
             src: self.src,
@@ -362,6 +366,11 @@ impl<'a> Packet<'a> {
         let ports = FragmentPorts { sport: self.tuple.sport, dport: self.tuple.dport };
         // Without the entry the later fragments are counted drops.
         let _ = FRAGMENTS.insert(self.fragment_key(), ports, 0);
+        let key = self.fragment_key();
+        if AWAITED_FRAGMENTS.get_ptr(&key).is_some() {
+            // Without this word the copies that the daemon keeps expire.
+            let _ = EARLY_FRAGMENTS.output::<FragmentKey>(&key, 0);
+        }
     }
 
     #[inline(always)]

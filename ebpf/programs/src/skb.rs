@@ -21,6 +21,9 @@ const PACKET_HOST: u32 = 0;
 /// Value of `tc_index`, 16 bits, in packets of this node's tunnel.
 const OWN_TUNNEL: u32 = 0x6d65;
 
+/// Its value in a fragment that comes in for the second time.
+const REPLAYED: u32 = 0x6d66;
+
 /// A packet buffer.
 #[derive(Clone, Copy)]
 pub struct Skb(pub *mut __sk_buff);
@@ -69,6 +72,36 @@ impl Skb {
     pub fn is_own_tunnel(self) -> bool {
         // SAFETY: as in `len`.
         unsafe { (*self.0).tc_index == OWN_TUNNEL }
+    }
+
+    /// Marks the packet as a fragment that comes in again, with the network and the node of its tunnel in host byte order.
+    #[inline(always)]
+    pub fn mark_replayed(self, vni: u32, node: u32) {
+        self.set_cb([0, 0, vni, node]);
+        // SAFETY: as in `len`.
+        unsafe { (*self.0).tc_index = REPLAYED };
+    }
+
+    /// Whether it was marked so.
+    #[inline(always)]
+    pub fn is_replayed(self) -> bool {
+        // SAFETY: as in `len`.
+        unsafe { (*self.0).tc_index == REPLAYED }
+    }
+
+    /// Node (upper half) and network (lower half) that it was marked with.
+    #[inline(always)]
+    pub fn replayed_tunnel(self) -> u64 {
+        // SAFETY: as in `set_cb`.
+        let word = |index: usize| u64::from(unsafe { (&raw const (*self.0).cb[index]).read_volatile() });
+        word(3) << 32 | word(2)
+    }
+
+    /// Takes the mark off, which would go with the packet through a veth.
+    #[inline(always)]
+    pub fn unmark(self) {
+        // SAFETY: as in `len`.
+        unsafe { (*self.0).tc_index = 0 };
     }
 
     /// Payload of each segment that a GSO packet will be cut into; 0 when it is none.

@@ -10,7 +10,7 @@ use mesh_abi::{
 };
 
 use crate::{
-    arp, conntrack, dns, egress,
+    arp, conntrack, dns, early_fragments, egress,
     flow_tables::find,
     ingress, known_flows,
     load_balancer::{self, Balance},
@@ -63,6 +63,7 @@ fn from_address(skb: Skb, interface: &TaskInterface, config: &NodeConfig) -> Res
     }
     packet.read_transport()?;
     if packet.kind == PacketKind::LostFragment {
+        early_fragments::keep(&mut packet, Be32::ZERO);
         return Err(DropReason::FragmentUnknown.into());
     }
     let came = known_flows::key(&packet, known_flows::from_task(skb.ifindex()));

@@ -14,7 +14,7 @@ use mesh_abi::{
 };
 
 use crate::{
-    conntrack,
+    conntrack, early_fragments,
     flow_tables::find,
     ingress, known_flows,
     maps::PEERS,
@@ -60,6 +60,7 @@ pub fn from_peer(skb: Skb, vni: u32, node: Be32) -> Result<Verdict, Reject> {
         return Err(DropReason::IpOptions.into());
     }
     packet.read_transport()?;
+    early_fragments::keep(&mut packet, node);
     let came = known_flows::key(&packet, known_flows::by_tunnel(vni));
     let verdict = if vni == INGRESS_VNI {
         ingress::from_tunnel(&mut packet, node, config)?
@@ -138,7 +139,7 @@ fn tunnel_key(skb: Skb) -> u64 {
     let size = size_of::<bpf_tunnel_key>() as u32;
     // SAFETY: the key has this size.
     if unsafe { bpf_skb_get_tunnel_key(skb.0, &raw mut key, size, 0) } != 0 {
-        return 0;
+        return if skb.is_replayed() { skb.replayed_tunnel() } else { 0 };
     }
     // SAFETY: without the IPv6 flag the kernel filled the IPv4 member.
     let source = unsafe { key.__bindgen_anon_1.remote_ipv4 };
