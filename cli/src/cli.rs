@@ -81,7 +81,7 @@ enum Command {
     /// Show the virtual IPs and published ports of a node, with their backends
     #[command(subcommand)]
     Vip(vip::Verb),
-    /// Show the network flows of a node
+    /// Show the network flows of the swarm
     #[command(subcommand)]
     Flow(flow::Verb),
     /// Look up names as tasks do

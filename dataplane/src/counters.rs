@@ -31,6 +31,13 @@ pub struct Counters {
     pub flows_expired: u64,
 }
 
+impl Counters {
+    /// Records of flows that the programs had no room for.
+    pub fn records_lost(&self) -> u64 {
+        self.paths.get(Path::RecordLost.name()).map_or(0, |traffic| traffic.packets)
+    }
+}
+
 /// Sums the counters of the programs over the CPUs.
 pub(crate) fn read_counters(pins: &Pins) -> Result<Counters, BpfMapError> {
     let mut counters = Counters::default();

@@ -1,6 +1,6 @@
 //! The dataplane of one node as the daemon, the command line and the tests use it.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,7 +20,7 @@ use crate::devices::dns_netns;
 use crate::early_fragments::Reorderer;
 use crate::error::{ApplyErrors, DataplaneError};
 use crate::flow::{self, Collector, FlowRecord, LiveFlow};
-use crate::holdings::Holdings;
+use crate::holdings::{Holdings, map_bytes};
 use crate::host::{self, HostError};
 use crate::netlink::NetEvents;
 use crate::netns::Netns;
@@ -65,6 +65,7 @@ pub struct Dataplane {
     records: broadcast::Sender<FlowRecord>,
     collector: Collector,
     _reorderer: Reorderer,
+    map_ids: BTreeSet<u32>,
     tasks: Vec<JoinHandle<()>>,
 }
 
@@ -88,6 +89,7 @@ impl Dataplane {
         let mut programs = load(pins.clone(), netns.clone(), capacity).await?;
         let reorderer = Reorderer::start(&mut programs, &netns)
             .map_err(|source| background("the ordering of fragments", source))?;
+        let map_ids = programs.map_ids();
         let (attached, errors) = programs.upgrade_links(pins.attachments()?);
         for error in errors {
             tracing::warn!(%error, "a program of an earlier daemon could not be upgraded");
@@ -108,6 +110,7 @@ impl Dataplane {
             records,
             collector,
             _reorderer: reorderer,
+            map_ids,
             tasks,
         })
     }
@@ -155,8 +158,17 @@ impl Dataplane {
     /// At most `limit` flows that are remembered now. Reads the maps in the calling thread, a thousand entries
     /// for each system call.
     pub fn flows_now(&self, limit: usize) -> Result<Vec<LiveFlow>, DataplaneError> {
+        self.flows_where(limit, |_| true)
+    }
+
+    /// As [`Dataplane::flows_now`], of those that are `wanted`.
+    pub fn flows_where(
+        &self,
+        limit: usize,
+        wanted: impl Fn(&LiveFlow) -> bool,
+    ) -> Result<Vec<LiveFlow>, DataplaneError> {
         let services = Arc::clone(&self.applied.borrow().services);
-        Ok(flow::live_flows(&self.pins, &services, flow::monotonic_now(), limit)?)
+        Ok(flow::live_flows(&self.pins, &services, flow::monotonic_now(), limit, wanted)?)
     }
 
     /// Counters of the programs, summed over the CPUs, and of this daemon.
@@ -171,7 +183,11 @@ impl Dataplane {
 
     /// How much it holds, as last applied, and of flows as last counted.
     pub fn holdings(&self) -> Holdings {
-        Holdings::new(self.applied.borrow().state.as_deref(), self.collector.tables())
+        let map_bytes = self.map_ids.iter().copied().filter_map(map_bytes).sum();
+        Holdings {
+            map_bytes,
+            ..Holdings::new(self.applied.borrow().state.as_deref(), self.collector.tables())
+        }
     }
 
     /// Namespace that the DNS server belongs in; it exists once a state was applied. The server listens there

@@ -1,5 +1,8 @@
 //! How much the dataplane holds.
 
+use std::os::fd::{AsFd, AsRawFd};
+
+use aya::maps::MapData;
 use mesh_abi::map;
 
 use crate::desired::{DesiredState, Location};
@@ -21,6 +24,8 @@ pub struct Holdings {
     pub remote_endpoints: u64,
     /// What is remembered of flows.
     pub flow_tables: Vec<FlowTable>,
+    /// Bytes of the kernel's memory that its BPF maps take now.
+    pub map_bytes: u64,
 }
 
 /// How full a table of flows is.
@@ -59,6 +64,14 @@ impl Holdings {
             local_endpoints: local as u64,
             remote_endpoints: (state.endpoints.len() - local) as u64,
             flow_tables,
+            map_bytes: 0,
         }
     }
+}
+
+/// Bytes that the kernel says the map with this number takes (`proc_pid_fdinfo(5)`).
+pub(crate) fn map_bytes(id: u32) -> Option<u64> {
+    let map = MapData::from_id(id).ok()?;
+    let told = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", map.fd().as_fd().as_raw_fd())).ok()?;
+    told.lines().find_map(|line| line.strip_prefix("memlock:")?.trim().parse().ok())
 }

@@ -28,6 +28,7 @@ mod metrics;
 mod name_changes;
 mod names;
 mod node_names;
+mod observe;
 mod operate;
 mod path;
 mod ports;

@@ -1,30 +1,45 @@
-//! `meshctl flow`: the flows (connections) in the dataplane of one node.
+//! `meshctl flow`: the flows (connections) of the whole cluster, or of one node.
 
 use clap::{Args, Subcommand};
 use mesh_api::engine::filter::Filters;
 use mesh_api::mesh::Flow;
+use mesh_api::percent_encode;
 
 use crate::client::Client;
 use crate::error::CliError;
+use crate::http::JsonLines;
 use crate::output::Output;
-use crate::output::list::{ListArgs, Listing, Row};
+use crate::output::list::{ListArgs, Listing, Row, key_value};
 use crate::output::template::Template;
-use crate::output::text::go_duration;
+use crate::output::text::{go_duration, printable};
 
 /// `meshctl flow …`
 #[derive(Debug, Subcommand)]
 pub enum Verb {
-    /// List the flows that the node tracks
+    /// List the flows that are tracked: by all nodes on a manager, by itself on a worker
     #[command(
         alias = "list",
-        after_help = "Examples:\n  meshctl flow ls\n  meshctl --node n2 flow ls --filter service=web"
+        after_help = "Filters: node, service, kind, protocol, address, port, state\n\nExamples:\n  meshctl flow ls\n  meshctl flow ls --filter service=web --filter node=n2"
     )]
-    Ls(ListArgs),
+    Ls(LsArgs),
     /// Stream flows as they begin and end
     #[command(
         after_help = "Examples:\n  meshctl flow watch\n  meshctl flow watch --filter service=web --format json"
     )]
     Watch(WatchArgs),
+}
+
+/// `meshctl flow ls`
+#[derive(Debug, Args)]
+pub struct LsArgs {
+    #[command(flatten)]
+    list: ListArgs,
+    /// Limit the number of flows, in equal shares of the nodes (20000 at most)
+    #[arg(long, value_name = "N", default_value_t = 20_000)]
+    limit: u32,
+    /// Show the flows of this node alone; needs no other manager
+    #[arg(long)]
+    local: bool,
 }
 
 /// `meshctl flow watch`
@@ -33,16 +48,12 @@ pub struct WatchArgs {
     /// Format output: 'json' or a Go template such as '{{.Event}} {{.Client}}'
     #[arg(long, value_name = "FORMAT")]
     format: Option<String>,
-    #[command(flatten)]
-    list: FilterArgs,
-}
-
-/// Filters of `flow watch`.
-#[derive(Debug, Args)]
-pub struct FilterArgs {
-    /// Filter output by service=, kind=, protocol= or state=
-    #[arg(short, long = "filter", value_name = "KEY=VALUE")]
-    filters: Vec<String>,
+    /// Filter output by node=, service=, kind=, protocol=, address=, port= or event=
+    #[arg(short, long = "filter", value_name = "KEY=VALUE", value_parser = key_value)]
+    filters: Vec<(String, String)>,
+    /// Show the flows of this node alone; needs no other manager
+    #[arg(long)]
+    local: bool,
 }
 
 const FIELDS: &[(&str, &str)] = &[
@@ -57,11 +68,11 @@ const FIELDS: &[(&str, &str)] = &[
     ("Task", "TASK"),
     ("IngressNode", "INGRESS NODE"),
     ("VNI", "VNI"),
+    ("Node", "NODE"),
 ];
 
-const COLUMNS: &[&str] = &["Protocol", "Client", "Frontend", "Backend", "Service", "Kind", "State", "Idle"];
-
-const FILTERS: [&str; 4] = ["service", "kind", "protocol", "state"];
+const COLUMNS: &[&str] =
+    &["Node", "Protocol", "Client", "Frontend", "Backend", "Service", "Kind", "State", "Idle"];
 
 /// Runs the command.
 pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(), CliError> {
@@ -71,28 +82,47 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
     }
 }
 
-async fn list(args: &ListArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let filters = args.filters();
-    check(&filters)?;
-    let mut lines = client.http().json_lines("/mesh/v1/flows").await?;
+async fn list(args: &LsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
+    let mut flows =
+        Flows::open(client, args.local, &args.list.filters(), &format!("limit={}", args.limit)).await?;
     let mut rows = Vec::new();
-    while let Some(flow) = lines.next::<Flow>().await? {
-        if matches(&flow, &filters) {
-            rows.push(row(flow));
+    while let Some(flow) = flows.next(output).await? {
+        rows.push(row(flow));
+    }
+    Listing { fields: FIELDS, columns: COLUMNS, rows }.show(&args.list, output)
+}
+
+/// The flows that the daemon tells of.
+struct Flows {
+    lines: JsonLines,
+    /// The node, where one alone is asked.
+    node: Option<String>,
+}
+
+impl Flows {
+    async fn open(client: &Client, local: bool, filters: &Filters, query: &str) -> Result<Self, CliError> {
+        let info = client.info().await?;
+        let node = (local || !info.swarm.control_available).then_some(info.name);
+        let path = if node.is_some() { "/mesh/v1/flows" } else { "/mesh/v1/cluster/flows" };
+        let target = format!("{path}?{query}&filters={}", percent_encode(&filters.to_json()));
+        match client.http().json_lines(&target).await {
+            Err(CliError::Daemon { status: 400, message }) => Err(CliError::Usage(message)),
+            lines => Ok(Self { lines: lines?, node }),
         }
     }
-    Listing { fields: FIELDS, columns: COLUMNS, rows }.show(args, output)
-}
 
-fn check(filters: &Filters) -> Result<(), CliError> {
-    filters.check(&FILTERS).map_err(|error| CliError::Usage(error.to_string()))
-}
-
-fn matches(flow: &Flow, filters: &Filters) -> bool {
-    filters.any("service", |service| *service == flow.service)
-        && filters.any("kind", |kind| *kind == flow.kind)
-        && filters.any("protocol", |protocol| *protocol == flow.protocol)
-        && filters.any("state", |state| *state == flow.state)
+    /// The next flow; warnings before it go to standard error.
+    async fn next(&mut self, output: &mut Output) -> Result<Option<Flow>, CliError> {
+        while let Some(mut flow) = self.lines.next::<Flow>().await? {
+            flow.node = self.node.clone().unwrap_or(flow.node);
+            match (flow.node.as_str(), printable(&flow.warning).as_str()) {
+                (_, "") => return Ok(Some(flow)),
+                ("", warning) => output.note(&format!("WARNING: {warning}")),
+                (node, warning) => output.note(&format!("WARNING: node {node}: {warning}")),
+            }
+        }
+        Ok(None)
+    }
 }
 
 fn row(flow: Flow) -> Row {
@@ -109,28 +139,20 @@ fn row(flow: Flow) -> Row {
         flow.task,
         flow.ingress_node,
         flow.vni.to_string(),
+        flow.node,
     ];
     Row::new(FIELDS, cells)
 }
 
 async fn watch(args: &WatchArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let mut filters = Filters::default();
-    for text in &args.list.filters {
-        let (key, value) = text
-            .split_once('=')
-            .ok_or_else(|| CliError::Usage(format!("invalid filter {text:?}: expected KEY=VALUE")))?;
-        filters.add(key, value);
-    }
-    check(&filters)?;
+    let filters = ListArgs { filters: args.filters.clone(), ..ListArgs::default() }.filters();
     let template =
         args.format.as_deref().filter(|format| *format != "json").map(Template::parse).transpose()?;
-    let mut lines = client.http().json_lines("/mesh/v1/flows?follow=1").await?;
-    while let Some(flow) = lines.next::<Flow>().await? {
-        if matches(&flow, &filters) {
-            output.raw(&format_flow(&flow, args.format.is_some(), template.as_ref())?)?;
-        }
+    let mut flows = Flows::open(client, args.local, &filters, "follow=1").await?;
+    while let Some(flow) = flows.next(output).await? {
+        output.raw(&format_flow(&flow, args.format.is_some(), template.as_ref())?)?;
     }
-    Ok(())
+    Err(CliError::Failed("meshd has ended the stream of flows: run the command again".to_owned()))
 }
 
 fn format_flow(flow: &Flow, as_json: bool, template: Option<&Template>) -> Result<String, CliError> {
@@ -142,8 +164,8 @@ fn format_flow(flow: &Flow, as_json: bool, template: Option<&Template>) -> Resul
             let service =
                 if flow.service.is_empty() { String::new() } else { format!(" ({})", flow.service) };
             format!(
-                "{} {:<6} {} {} -> {} -> {}{service}\n",
-                flow.time, flow.event, flow.protocol, flow.client, flow.frontend, flow.backend
+                "{} {} {:<6} {} {} -> {} -> {}{service}\n",
+                flow.time, flow.node, flow.event, flow.protocol, flow.client, flow.frontend, flow.backend
             )
         }
     })
@@ -163,6 +185,7 @@ mod tests {
             backend: "10.0.0.3:80".to_owned(),
             service: "web".to_owned(),
             kind: "published".to_owned(),
+            node: "n1".to_owned(),
             ..Flow::default()
         }
     }
@@ -171,20 +194,9 @@ mod tests {
     fn a_flow_in_one_line() {
         assert_eq!(
             format_flow(&flow(), false, None).unwrap(),
-            "2026-01-01T00:00:00Z new    tcp 192.0.2.200:40000 -> 192.0.2.11:8080 -> 10.0.0.3:80 (web)\n"
+            "2026-01-01T00:00:00Z n1 new    tcp 192.0.2.200:40000 -> 192.0.2.11:8080 -> 10.0.0.3:80 (web)\n"
         );
         let template = Template::parse("{{.Event}} {{.Service}}").unwrap();
         assert_eq!(format_flow(&flow(), true, Some(&template)).unwrap(), "new web\n");
-    }
-
-    #[test]
-    fn flows_are_filtered() {
-        let mut filters = Filters::default();
-        filters.add("service", "web");
-        assert!(matches(&flow(), &filters));
-        filters.add("kind", "vip");
-        assert!(!matches(&flow(), &filters));
-        filters.add("colour", "red");
-        assert_eq!(check(&filters).unwrap_err().exit_status(), 64);
     }
 }

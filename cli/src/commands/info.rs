@@ -2,14 +2,14 @@
 
 use clap::Args;
 use mesh_api::engine::swarm::{Swarm, SwarmSpec};
-use mesh_api::engine::system::{SwarmInfo, SystemInfo};
+use mesh_api::engine::system::{Holdings, SwarmInfo, SystemInfo};
 use mesh_api::mesh::{REPLACE_AFTER_DEFAULT, REPLACE_AFTER_LABEL};
 
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::Output;
 use crate::output::template::formatted;
-use crate::output::text::{go_duration, human_size};
+use crate::output::text::{go_duration, human_size, plural};
 use crate::parse::units;
 
 /// `meshctl info`
@@ -35,6 +35,7 @@ fn pretty(info: &SystemInfo) -> String {
         format!("Network: {}", info.plugins.network.join(" ")),
     ];
     lines.extend(swarm(&info.swarm));
+    lines.extend(info.dataplane.iter().flat_map(dataplane));
     lines.extend([
         format!("Default Runtime: {}", info.default_runtime),
         format!("Kernel Version: {}", info.kernel_version),
@@ -76,6 +77,23 @@ fn swarm(swarm: &SwarmInfo) -> Vec<String> {
         lines.push(" Manager Addresses:".to_owned());
         lines.extend(addresses);
     }
+    lines
+}
+
+fn dataplane(held: &Holdings) -> Vec<String> {
+    let mut lines = vec![
+        "Dataplane:".to_owned(),
+        format!(" Virtual IPs: {} ({})", held.vips, plural(held.vip_backends, "backend")),
+        format!(
+            " Published Ports: {} ({})",
+            held.published_ports,
+            plural(held.published_backends, "backend")
+        ),
+        format!(" Endpoints: {} local, {} remote", held.local_endpoints, held.remote_endpoints),
+        format!(" Kernel Memory of Maps: {}", human_size(held.map_bytes)),
+        " Flow Entries:".to_owned(),
+    ];
+    lines.extend(held.flow_tables.iter().map(|it| format!("  {}: {} of {}", it.name, it.entries, it.limit)));
     lines
 }
 

@@ -68,7 +68,7 @@ pub struct Backend {
     pub node: String,
 }
 
-/// One flow of the asked node's dataplane: remembered now (`State`), or told of as it happens (`Event`).
+/// One flow of a node's dataplane: remembered now (`State`), or told of as it happens (`Event`).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Flow {
@@ -107,6 +107,12 @@ pub struct Flow {
     /// Node that received the request for a published port, when that is another.
     #[serde(skip_serializing_if = "blank")]
     pub ingress_node: String,
+    /// Host name of the node that tells of it; in answers for the cluster only.
+    #[serde(skip_serializing_if = "blank")]
+    pub node: String,
+    /// Which flows are missing, and why. A line that has this is no flow.
+    #[serde(skip_serializing_if = "blank")]
+    pub warning: String,
 }
 
 /// Counters of the asked node's dataplane since its maps were made.

@@ -116,6 +116,15 @@ impl Programs {
         found.fd().map_err(refused)
     }
 
+    /// The kernel's numbers of the maps that the loaded programs use.
+    pub fn map_ids(&self) -> BTreeSet<u32> {
+        self.object
+            .programs()
+            .filter_map(|(_, program)| program.info().ok()?.map_ids().ok()?)
+            .flatten()
+            .collect()
+    }
+
     /// Hands out a map, pinned or not; each only once. It has to be kept while programs that use it are yet to be loaded.
     pub fn take_map<T: TryFrom<Map, Error = MapError>>(
         &mut self,

@@ -9,19 +9,20 @@ use crate::bpf::maps::walk;
 use crate::bpf::pins::{BpfMapError, Pins};
 use crate::plan::ServiceNumbers;
 
-/// At most `limit` flows, in the order in which they lie in the maps.
+/// At most `limit` flows that are `wanted`, in the order in which they lie in the maps.
 pub fn live_flows(
     pins: &Pins,
     services: &ServiceNumbers,
     now: u64,
     limit: usize,
+    wanted: impl Fn(&LiveFlow) -> bool,
 ) -> Result<Vec<LiveFlow>, BpfMapError> {
     let mut flows = Vec::new();
     for name in map::FLOW_MAPS {
         let map: HashMap<MapData, FlowKey, Flow> = pins.hash(name)?;
         walk(&map, |key, flow| {
             if flows.len() < limit {
-                flows.extend(read(&key, &flow, services, now));
+                flows.extend(read(&key, &flow, services, now).filter(&wanted));
             }
             flows.len() < limit
         })

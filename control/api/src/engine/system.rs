@@ -128,6 +128,43 @@ pub struct SystemInfo {
     pub system_time: String,
     /// What the operator should know.
     pub warnings: Vec<String>,
+    /// What the dataplane holds, on a node of a cluster. The mesh's own.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dataplane: Option<Holdings>,
+}
+
+/// How much a node's dataplane holds.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Holdings {
+    /// Virtual addresses.
+    pub vips: u64,
+    /// Backends that take new flows, counted for each virtual address.
+    pub vip_backends: u64,
+    /// Published ports.
+    pub published_ports: u64,
+    /// Backends that take new flows, counted for each published port.
+    pub published_backends: u64,
+    /// Endpoints of tasks on this node.
+    pub local_endpoints: u64,
+    /// Endpoints of tasks on other nodes.
+    pub remote_endpoints: u64,
+    /// What is remembered of flows, as counted a few seconds ago.
+    pub flow_tables: Vec<FlowTable>,
+    /// Bytes of the kernel's memory that BPF maps take.
+    pub map_bytes: u64,
+}
+
+/// How full a table of flows is.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct FlowTable {
+    /// `established`, `opening` or `requests`.
+    pub name: String,
+    /// Entries; a flow has two.
+    pub entries: u64,
+    /// Entries that it has room for.
+    pub limit: u64,
 }
 
 /// Plugins by kind.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::stream::BoxStream;
+use mesh_api::engine::system::Holdings;
 use mesh_api::mesh::{Counters, Flow, NameQuestion, Vip};
 use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::Health;
@@ -14,6 +15,7 @@ use mesh_manager::convergence::ConvergenceStatus;
 use mesh_manager::forward::LeaderClient;
 use mesh_manager::node_clients::NodeClients;
 use mesh_metrics::Figures;
+use mesh_observe::flows::query::FlowQuery;
 use mesh_raft::{Committed, ForcedCluster, StoreAccess};
 use mesh_rpc::proto::AttachRequest;
 use mesh_runtime::Runtime;
@@ -94,10 +96,13 @@ pub trait Backend: Send + Sync + 'static {
     async fn vips(&self) -> Result<Vec<Vip>, ApiError>;
 
     /// The flows that this node's dataplane remembers.
-    async fn flows(&self) -> Result<Vec<Flow>, ApiError>;
+    async fn flows(&self, query: FlowQuery) -> Result<Vec<Flow>, ApiError>;
 
     /// What happens to the flows of this node's dataplane from now on.
-    async fn follow_flows(&self) -> Result<BoxStream<'static, Flow>, ApiError>;
+    async fn follow_flows(&self, query: FlowQuery) -> Result<BoxStream<'static, Flow>, ApiError>;
+
+    /// What this node's dataplane holds, when it is in a cluster.
+    fn holdings(&self) -> Option<Holdings>;
 
     /// The counters of this node's dataplane and DNS server.
     async fn counters(&self) -> Result<Counters, ApiError>;

@@ -8,15 +8,20 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
+use mesh_api::engine::system::Holdings;
 use mesh_api::mesh::{Counters, Flow, NameQuestion, Vip};
 use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::Health;
+use mesh_core::store::Store;
 use mesh_dns::question::{Explanation, Question};
 use mesh_dns::stats::Stats;
 use mesh_manager::convergence::ConvergenceStatus;
 use mesh_manager::forward::LeaderClient;
 use mesh_manager::node_clients::NodeClients;
 use mesh_metrics::Figures;
+use mesh_observe::flows::node as flows;
+use mesh_observe::flows::query::FlowQuery;
+use mesh_observe::view::{self, Names};
 use mesh_raft::{ForcedCluster, Raft, RaftRole};
 use mesh_rpc::proto::AttachRequest;
 use mesh_runtime::Runtime;
@@ -31,7 +36,6 @@ use super::backend::{Backend, Peers, ReplicatedStore, StoreEvent};
 use super::engine::{Engine, SharedNetwork};
 use super::error::ApiError;
 use super::{metrics, question_watch, serve_backend};
-use super::view::{self, LatestNames, Names};
 use crate::daemon::{Daemon, InitRequest, JoinRequest, JoinTokens, NodeInfo};
 use crate::error::DaemonError;
 
@@ -138,23 +142,24 @@ impl Backend for Daemon {
 
     async fn vips(&self) -> Result<Vec<Vip>, ApiError> {
         let seen = self.dataplane()?.vips();
-        let names = Names::of(self);
+        let names = Names::read(store(self).as_ref());
         Ok(seen.into_iter().map(|vip| names.vip(vip)).collect())
     }
 
-    async fn flows(&self) -> Result<Vec<Flow>, ApiError> {
-        let flows = self.dataplane()?.flows_now(FLOWS_MAX).map_err(|error| broken(&error))?;
-        let names = Names::of(self);
-        Ok(flows.into_iter().map(|flow| names.live_flow(flow)).collect())
+    async fn flows(&self, query: FlowQuery) -> Result<Vec<Flow>, ApiError> {
+        let (dataplane, store) = (self.dataplane()?, store(self));
+        let list = move || flows::list(&dataplane, &query, &Names::read(store.as_ref()));
+        let listed = tokio::task::spawn_blocking(list).await.map_err(|error| broken(&error))?;
+        listed.map_err(|error| broken(&error))
     }
 
-    async fn follow_flows(&self) -> Result<BoxStream<'static, Flow>, ApiError> {
-        let records = self.dataplane()?.flows();
-        let (daemon, mut names) = (self.clone(), LatestNames::default());
-        // A follower that reads too slowly misses records; the programs drop them in the same way.
-        let told = BroadcastStream::new(records).filter_map(|record| std::future::ready(record.ok()));
-        let store = move || Daemon::manager(&daemon).ok().map(|raft| raft.store());
-        Ok(told.map(move |record| names.of(store().as_ref()).flow_event(record)).boxed())
+    async fn follow_flows(&self, query: FlowQuery) -> Result<BoxStream<'static, Flow>, ApiError> {
+        let daemon = self.clone();
+        Ok(flows::follow(&self.dataplane()?, query, move || store(&daemon)).await)
+    }
+
+    fn holdings(&self) -> Option<Holdings> {
+        Some(view::holdings(&self.dataplane().ok()?.holdings()))
     }
 
     async fn counters(&self) -> Result<Counters, ApiError> {
@@ -178,10 +183,12 @@ impl Backend for Daemon {
     }
 }
 
-/// As many flows as one answer tells.
-const FLOWS_MAX: usize = 100_000;
+/// The store, on a manager.
+fn store(daemon: &Daemon) -> Option<Store> {
+    Daemon::manager(daemon).ok().map(|raft| raft.store())
+}
 
-fn broken(error: &mesh_dataplane::DataplaneError) -> ApiError {
+fn broken(error: &dyn std::error::Error) -> ApiError {
     DaemonError::part("dataplane", error).into()
 }
 

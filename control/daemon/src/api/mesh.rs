@@ -1,4 +1,4 @@
-//! The mesh's own: virtual addresses, flows, the store's digest, and whether the nodes have what it says.
+//! The mesh's own: virtual addresses, counters, the store's digest, and whether the nodes have what it says.
 
 use std::convert::Infallible;
 use std::fmt::Write as _;
@@ -25,22 +25,13 @@ pub async fn vips(State(api): State<Api>) -> Result<Answer<Vec<Vip>>, ApiError> 
     Ok(Answer(api.backend.vips().await?))
 }
 
-/// `GET /mesh/v1/flows`: those remembered now; with `follow=1` what happens from now on, without end
-pub async fn flows(State(api): State<Api>, params: Params) -> Result<Response, ApiError> {
-    if !params.switch("follow") {
-        let lines: Vec<Bytes> = api.backend.flows().await?.iter().map(line).collect();
-        return Ok(json_lines(Body::from(lines.concat())));
-    }
-    Ok(endless(&api, api.backend.follow_flows().await?))
-}
-
 /// `GET /mesh/v1/dns/questions`: what the node's DNS server is asked from now on, without end
 pub async fn questions(State(api): State<Api>) -> Result<Response, ApiError> {
     Ok(endless(&api, api.backend.follow_questions().await?))
 }
 
 /// Each value as a line, until the server closes.
-fn endless<T: Serialize + 'static>(api: &Api, values: BoxStream<'static, T>) -> Response {
+pub fn endless<T: Serialize + 'static>(api: &Api, values: BoxStream<'static, T>) -> Response {
     let mut closing = api.closing.clone();
     let closed = async move {
         // A closed channel means that the server is gone, which is the same.

@@ -18,6 +18,7 @@ pub mod engine;
 mod error;
 mod events;
 mod extract;
+mod flows;
 pub mod forward;
 mod image_pin;
 mod images;
@@ -39,7 +40,6 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 mod transfer;
-mod view;
 mod volumes;
 mod watch;
 

@@ -17,7 +17,7 @@ use super::error::ApiError;
 use super::forward::pass_on;
 use super::paths::{check_version, is_under, split_version};
 use super::{
-    Api, containers, contents, disk_usage, events, images, mesh, metrics, networks, nodes, prune,
+    Api, containers, contents, disk_usage, events, flows, images, mesh, metrics, networks, nodes, prune,
     registries, services, swarm, system, tasks, volumes, watch,
 };
 
@@ -51,7 +51,11 @@ pub fn remote(api: Api) -> Router {
 pub fn node(api: Api) -> Router {
     let images =
         Router::new().route("/images/get", get(images::save)).route("/images/{*name}", get(images::read));
-    containers::routes().merge(images).fallback(unknown).with_state(api)
+    containers::routes()
+        .merge(images)
+        .route("/mesh/v1/flows", get(flows::of_node))
+        .fallback(unknown)
+        .with_state(api)
 }
 
 fn router(api: Api) -> Router {
@@ -105,7 +109,8 @@ fn router(api: Api) -> Router {
     let own = Router::new()
         .route("/metrics", get(metrics::metrics))
         .route("/mesh/v1/vips", get(mesh::vips))
-        .route("/mesh/v1/flows", get(mesh::flows))
+        .route("/mesh/v1/flows", get(flows::of_node))
+        .route("/mesh/v1/cluster/flows", get(flows::of_cluster))
         .route("/mesh/v1/counters", get(mesh::counters))
         .route("/mesh/v1/dns", get(containers::dns::of_node))
         .route("/mesh/v1/dns/questions", get(mesh::questions))

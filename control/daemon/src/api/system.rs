@@ -97,6 +97,7 @@ pub async fn info(State(api): State<Api>) -> Json<SystemInfo> {
     let alarm = replicated.and_then(|replicated| replicated.alarm());
     let warnings = warnings(alarm, store.as_ref());
     let mut info = SystemInfo { warnings, ..describe(&node, store.as_ref()) };
+    info.dataplane = api.backend.holdings();
     match api.backend.engine() {
         Some(engine) => add_engines(&mut info, &engine.inspect("/info").await.unwrap_or_default()),
         None => add_own(&mut info, &api).await,

@@ -24,18 +24,12 @@ use std::time::Duration;
 
 use mesh_core::spec::Labels;
 use mesh_core::time::Timestamp;
+pub use mesh_observe::view::time_text;
 
 use super::error::ApiError;
 
 /// Labels of this prefix are options of the mesh.
 const OPTION_PREFIX: &str = "mesh.";
-
-/// The time as RFC 3339 with nanoseconds, as Go writes it.
-pub fn time_text(time: Timestamp) -> String {
-    let nanos = i128::from(time.0);
-    jiff::Timestamp::from_nanosecond(nanos)
-        .map_or_else(|_| "0001-01-01T00:00:00Z".to_owned(), |stamp| stamp.to_string())
-}
 
 /// The time in seconds since 1970, as Docker's parameters have it.
 pub fn seconds_text(time: Timestamp) -> String {

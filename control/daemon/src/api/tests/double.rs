@@ -11,6 +11,7 @@ use axum::body::Body;
 use axum::http::{Request, StatusCode};
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
+use mesh_api::engine::system::Holdings;
 use mesh_api::mesh::{Counters, Flow, NameQuestion, Vip};
 use mesh_core::command::{InitCluster, JoinNode, init_cluster};
 use mesh_core::id::{ClusterId, Entropy, NodeId, TaskId};
@@ -25,6 +26,7 @@ use mesh_manager::convergence::ConvergenceStatus;
 use mesh_manager::forward::LeaderClient;
 use mesh_manager::node_clients::NodeClients;
 use mesh_metrics::{Figures, NodeFigures};
+use mesh_observe::flows::query::FlowQuery;
 use mesh_raft::{Committed, ForcedCluster, LogPosition, ProposeError, ReadError, StoreAccess};
 use mesh_rpc::proto::AttachRequest;
 use mesh_runtime::Runtime;
@@ -38,11 +40,11 @@ use tokio::sync::{broadcast, oneshot, watch};
 use tokio_stream::wrappers::{BroadcastStream, WatchStream};
 use tower::ServiceExt;
 
-use super::super::{Api, CONNECTIONS};
 use super::super::backend::{Backend, Peers, ReplicatedStore, StoreEvent};
 use super::super::engine::{Engine, SharedNetwork};
 use super::super::error::ApiError;
 use super::super::router;
+use super::super::{Api, CONNECTIONS};
 use super::fakes::FakeRuntime;
 use crate::daemon::{InitRequest, JoinRequest, JoinTokens, LocalState, NodeInfo};
 use crate::error::DaemonError;
@@ -312,13 +314,17 @@ impl Backend for Double {
         Ok(Vec::new())
     }
 
-    async fn flows(&self) -> Result<Vec<Flow>, ApiError> {
+    async fn flows(&self, _: FlowQuery) -> Result<Vec<Flow>, ApiError> {
         Ok(vec![Flow { state: "established".to_owned(), ..Flow::default() }])
     }
 
-    async fn follow_flows(&self) -> Result<BoxStream<'static, Flow>, ApiError> {
+    async fn follow_flows(&self, _: FlowQuery) -> Result<BoxStream<'static, Flow>, ApiError> {
         let told = futures_util::stream::iter([Flow { event: "new".to_owned(), ..Flow::default() }]);
         Ok(told.chain(futures_util::stream::pending()).boxed())
+    }
+
+    fn holdings(&self) -> Option<Holdings> {
+        None
     }
 
     async fn counters(&self) -> Result<Counters, ApiError> {
@@ -331,7 +337,8 @@ impl Backend for Double {
     }
 
     async fn follow_questions(&self) -> Result<BoxStream<'static, NameQuestion>, ApiError> {
-        let told = futures_util::stream::iter([NameQuestion { name: "web.".to_owned(), ..NameQuestion::default() }]);
+        let told =
+            futures_util::stream::iter([NameQuestion { name: "web.".to_owned(), ..NameQuestion::default() }]);
         Ok(told.chain(futures_util::stream::pending()).boxed())
     }
 
@@ -447,12 +454,7 @@ impl Client {
     /// Serves it on a socket, as a daemon does.
     pub fn listen(&self, path: &Path) {
         let listener = UnixListener::bind(path).unwrap();
-        tokio::spawn(mesh_http::serve(
-            listener,
-            CONNECTIONS,
-            self.service.clone(),
-            std::future::pending(),
-        ));
+        tokio::spawn(mesh_http::serve(listener, CONNECTIONS, self.service.clone(), std::future::pending()));
     }
 
     pub async fn send(&self, method: &str, path: &str, body: &str) -> axum::response::Response {

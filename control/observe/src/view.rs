@@ -3,15 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mesh_api::engine::system::{FlowTable, Holdings};
 use mesh_api::mesh::{Backend, Counters, Flow, Traffic, Vip};
 use mesh_core::store::Store;
 use mesh_core::time::Timestamp;
 use mesh_dataplane::desired::Protocol;
 use mesh_dataplane::{BackendView, FlowEvent, FlowKind, FlowPath, FlowRecord, FlowState, LiveFlow, VipView};
 use mesh_rpc::clock::now;
-
-use super::convert::time_text;
-use crate::daemon::Daemon;
 
 /// Names of networks, tasks and nodes; empty on a worker, which knows numbers and addresses.
 #[derive(Default)]
@@ -22,12 +20,8 @@ pub struct Names {
 }
 
 impl Names {
-    /// The names that `daemon` knows now.
-    pub fn of(daemon: &Daemon) -> Self {
-        Self::read(Daemon::manager(daemon).ok().map(|raft| raft.store()).as_ref())
-    }
-
-    fn read(store: Option<&Store>) -> Self {
+    /// The names that this store has.
+    pub fn read(store: Option<&Store>) -> Self {
         let mut names = Self::default();
         let Some(store) = store else { return names };
         for network in store.networks() {
@@ -74,15 +68,9 @@ impl Names {
 
     /// A flow that is remembered.
     pub fn live_flow(&self, seen: LiveFlow) -> Flow {
-        let state = match seen.state {
-            FlowState::Opening => "opening",
-            FlowState::Replied => "replied",
-            FlowState::Established => "established",
-            FlowState::Closing => "closing",
-        };
         Flow {
             time: time_text(now() - Duration::from_nanos(seen.age)),
-            state: state.to_owned(),
+            state: state_word(seen.state).to_owned(),
             idle: seen.idle,
             ..self.path(seen.path)
         }
@@ -90,30 +78,28 @@ impl Names {
 
     /// Something that happened to a flow.
     pub fn flow_event(&self, seen: FlowRecord) -> Flow {
-        let event = match seen.event {
-            FlowEvent::New => "new",
-            FlowEvent::Closed => "closed",
-        };
-        Flow { time: time_text(wall_clock(seen.at)), event: event.to_owned(), ..self.path(seen.path) }
+        Flow {
+            time: time_text(wall_clock(seen.at)),
+            event: event_word(seen.event).to_owned(),
+            ..self.path(seen.path)
+        }
+    }
+
+    /// The task that has an endpoint; empty when it is not known.
+    pub fn task(&self, endpoint: u32) -> String {
+        self.endpoints.get(&endpoint).map(|(task, _)| task.clone()).unwrap_or_default()
     }
 
     fn path(&self, path: FlowPath) -> Flow {
-        let kind = match path.kind {
-            FlowKind::Vip => "vip",
-            FlowKind::Direct => "direct",
-            FlowKind::Published => "published",
-            FlowKind::Egress => "egress",
-        };
-        let task = self.endpoints.get(&path.endpoint).map(|(task, _)| task.clone());
         Flow {
-            kind: kind.to_owned(),
+            kind: kind_word(path.kind).to_owned(),
             protocol: protocol_word(path.protocol).to_owned(),
             vni: path.network.unwrap_or(0),
             client: path.client.to_string(),
             frontend: path.frontend.to_string(),
             backend: path.backend.to_string(),
             endpoint: path.endpoint,
-            task: task.unwrap_or_default(),
+            task: self.task(path.endpoint),
             service: path.service.unwrap_or_default(),
             ingress_node: path.ingress_node.map(|node| node.to_string()).unwrap_or_default(),
             ..Flow::default()
@@ -140,11 +126,43 @@ impl LatestNames {
     }
 }
 
-fn protocol_word(protocol: Protocol) -> &'static str {
+pub(crate) fn state_word(state: FlowState) -> &'static str {
+    match state {
+        FlowState::Opening => "opening",
+        FlowState::Replied => "replied",
+        FlowState::Established => "established",
+        FlowState::Closing => "closing",
+    }
+}
+
+pub(crate) fn event_word(event: FlowEvent) -> &'static str {
+    match event {
+        FlowEvent::New => "new",
+        FlowEvent::Closed => "closed",
+    }
+}
+
+pub(crate) fn kind_word(kind: FlowKind) -> &'static str {
+    match kind {
+        FlowKind::Vip => "vip",
+        FlowKind::Direct => "direct",
+        FlowKind::Published => "published",
+        FlowKind::Egress => "egress",
+    }
+}
+
+pub(crate) fn protocol_word(protocol: Protocol) -> &'static str {
     match protocol {
         Protocol::Tcp => "tcp",
         Protocol::Udp => "udp",
     }
+}
+
+/// The time as RFC 3339 with nanoseconds, as Go writes it.
+pub fn time_text(time: Timestamp) -> String {
+    let nanos = i128::from(time.0);
+    jiff::Timestamp::from_nanosecond(nanos)
+        .map_or_else(|_| "0001-01-01T00:00:00Z".to_owned(), |stamp| stamp.to_string())
 }
 
 /// The time of day at a reading of `CLOCK_MONOTONIC`, in nanoseconds.
@@ -164,6 +182,25 @@ pub fn counters(seen: mesh_dataplane::Counters) -> Counters {
         healed: seen.healed,
         flows_expired: seen.flows_expired,
         dns: BTreeMap::new(),
+    }
+}
+
+/// What the dataplane holds.
+pub fn holdings(seen: &mesh_dataplane::Holdings) -> Holdings {
+    let table = |table: &mesh_dataplane::FlowTable| FlowTable {
+        name: table.name.to_owned(),
+        entries: table.entries,
+        limit: table.limit,
+    };
+    Holdings {
+        vips: seen.vips,
+        vip_backends: seen.vip_backends,
+        published_ports: seen.published_ports,
+        published_backends: seen.published_backends,
+        local_endpoints: seen.local_endpoints,
+        remote_endpoints: seen.remote_endpoints,
+        flow_tables: seen.flow_tables.iter().map(table).collect(),
+        map_bytes: seen.map_bytes,
     }
 }
 

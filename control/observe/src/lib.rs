@@ -1,0 +1,7 @@
+//! What people are shown of the traffic: the dataplane's numbers in the API's words ([`view`]), and the flows of a node or of the
+//! whole cluster ([`flows`]).
+//!
+//! Nothing here changes anything, and nothing knows HTTP. Whatever is told is bounded, and what is left out is said.
+
+pub mod flows;
+pub mod view;
