@@ -11,6 +11,7 @@
 //! daemon runs, and the next one takes them over.
 
 pub mod bpf;
+pub mod capture;
 mod counters;
 mod dataplane;
 pub mod desired;

@@ -8,7 +8,7 @@ use tempfile::NamedTempFile;
 
 use crate::harness::{Lab, bin};
 use crate::ingress::on;
-use crate::traffic::{met, whoami};
+use crate::traffic::{met, whoami, whoami_udp};
 
 /// A meshctl at n2 that runs beside the test, and is ended with this value.
 struct Background {
@@ -78,4 +78,40 @@ fn flows_of_all_nodes_are_seen_from_any_manager_and_gaps_are_told() {
     let gap = "WARNING: node n3: its flows are missing: it is down\n";
     assert!(!lab.wait("word of the silent node", || watch.said(gap)).contains(" closed "));
     assert_eq!((list(2, &[]).stderr.as_str(), seen(2, &[]).as_str()), (gap, "n1:web n2:web"));
+}
+
+#[test]
+fn a_tasks_packets_are_captured_from_any_manager_no_longer_than_they_are_read() {
+    let lab = Lab::with_managers("capture", 3, 2);
+    let create =
+        "service create --name web --constraint node.hostname==n3 -p 8080:80 -p 8080:80/udp mesh/whoami:1";
+    lab.ctl(&Vec::from_iter(create.split(' '))).ok();
+    let start = |flags: &[&str]| {
+        let capture = Background::start(&lab, &[&["capture", "web.1"], flags].concat());
+        lab.wait("the capture's beginning", || capture.said("Capturing"));
+        capture
+    };
+    let file = NamedTempFile::new().unwrap();
+    let mut saved = start(&["-p", "80", "-c", "2", "-o", file.path().to_str().unwrap()]);
+    let (all, other_port) = (start(&["--text"]), start(&["--text", "-p", "81"]));
+    lab.client(|| whoami_udp(on(1, 8080)).and_then(|_| whoami(on(1, 8080)))).unwrap();
+    let lines = lab.wait("the handshake", || all.said("[SYN,ACK]"));
+    assert!(lines.contains(" in  tcp 192.0.2.200:") && lines.contains(" out udp 10."), "{lines}");
+
+    assert!(lab.wait("the count", || saved.child.try_wait().unwrap()).success());
+    let pcap = fs::read(file.path()).unwrap();
+    let length = |record: &[u8]| 16 + usize::from(u16::from_be_bytes([record[10], record[11]]));
+    let (request, reply) = pcap[24..].split_at(length(&pcap[24..]));
+    assert_eq!((&pcap[..4], reply.len()), (&[0xa1, 0xb2, 0xc3, 0xd4][..], length(reply)));
+    assert_eq!([&request[44..48], &reply[48..52]], [[192, 0, 2, 200]; 2]);
+
+    let more: Vec<_> = (0..6).map(|_| start(&["--text"])).collect();
+    let refused = Background::start(&lab, &["capture", "web.1"]);
+    lab.wait("the refusal", || refused.said("8 other captures"));
+    drop((more, all));
+    let task = lab.running("web").remove(0);
+    let sockets = || fs::read_to_string("/proc/thread-self/net/packet").unwrap().lines().count() - 1;
+    lab.wait("the end of what nobody reads", || (lab.inside_task(3, &task.id, sockets) == 1).then_some(()));
+    lab.ctl(&["kill", "web.1"]).ok();
+    lab.wait("the end with the task", || other_port.said("The task has ended. Packets captured: 0,"));
 }

@@ -1,5 +1,6 @@
 //! The commands: one file or folder for each, named after it.
 
+pub mod capture;
 pub mod completion;
 pub mod container;
 pub mod dns;

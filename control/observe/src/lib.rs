@@ -1,7 +1,8 @@
-//! What people are shown of the traffic: the dataplane's numbers in the API's words ([`view`]), and the flows of a node or of the
-//! whole cluster ([`flows`]).
+//! What people are shown of the traffic: the dataplane's numbers in the API's words ([`view`]), the flows of a node or of the
+//! whole cluster ([`flows`]), and the packets of a task ([`capture`]).
 //!
 //! Nothing here changes anything, and nothing knows HTTP. Whatever is told is bounded, and what is left out is said.
 
+pub mod capture;
 pub mod flows;
 pub mod view;

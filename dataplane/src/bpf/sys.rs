@@ -4,7 +4,7 @@
 
 use std::io;
 use std::mem::MaybeUninit;
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
 use aya::Pod;
 use aya::maps::{MapData, RingBuf};
@@ -130,6 +130,13 @@ pub fn watch_ring(ring: RingBuf<MapData>) -> io::Result<AsyncFd<RingBuf<MapData>
     // SAFETY: the ring owns its map's descriptor, which is open and the same until the ring is dropped, and
     // `AsyncFd` owns the ring.
     unsafe { AsyncFd::register_with_interest(ring, Interest::READABLE) }.map_err(|error| error.into_parts().1)
+}
+
+/// Registers a socket with tokio. Must be called in a tokio runtime.
+pub fn watch_socket(socket: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+    // SAFETY: an owned descriptor is open and the same until it is dropped, and `AsyncFd` owns it.
+    unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) }
+        .map_err(|error| error.into_parts().1)
 }
 
 fn address<T>(pointer: *mut T) -> u64 {

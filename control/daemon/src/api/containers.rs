@@ -3,6 +3,7 @@
 
 mod archive;
 mod beside_others;
+mod capture;
 pub mod dns;
 pub mod exec;
 pub mod exec_sessions;
@@ -49,6 +50,7 @@ pub fn routes() -> Router<Api> {
         .route("/containers/{id}/top", get(stats::top))
         .route("/containers/{id}/stats", get(stats::of_container))
         .route("/containers/{id}/dns", get(dns::of_container))
+        .route("/containers/{id}/capture", get(capture::of_container))
         .route("/containers/{id}/archive", get(archive::read).head(archive::look).put(archive::write))
         .route("/containers/{id}/stop", post(stop))
         .route("/containers/{id}/restart", post(stop))
@@ -106,7 +108,8 @@ pub fn summaries(api: &Api, tasks: &[ExistingTask]) -> Vec<ContainerSummary> {
 /// `GET /containers/ID/json`
 async fn inspect(State(api): State<Api>, Path(id): Path) -> Result<axum::Json<Container>, ApiError> {
     let (_, found) = find(&api, &id).await?;
-    let has_volumes = found.launch.options.mounts.iter().any(|it| matches!(it.source, MountSource::Volume { .. }));
+    let has_volumes =
+        found.launch.options.mounts.iter().any(|it| matches!(it.source, MountSource::Volume { .. }));
     let volumes = if has_volumes { api.backend.volumes().list().await } else { Ok(Vec::new()) };
     // An engine that is away does not say where they are.
     let volumes = volumes.unwrap_or_default();

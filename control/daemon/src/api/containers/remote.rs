@@ -114,7 +114,7 @@ async fn own_task(api: &Api, subject: &Subject, rest: &str) -> Option<TaskId> {
 }
 
 /// What is asked of a container needs its process.
-const NEED_PROCESS: [&str; 5] = ["exec", "kill", "top", "stats", "archive"];
+const NEED_PROCESS: [&str; 6] = ["exec", "capture", "kill", "top", "stats", "archive"];
 
 /// The task of the cluster whose container is called so, for a request for `rest` of it.
 fn find_known<'a>(store: &'a Store, name: &str, rest: &str) -> Result<&'a Task, ApiError> {
@@ -239,7 +239,8 @@ mod tests {
     #[test]
     fn a_task_that_has_ended_is_stopped_waited_for_and_removed_as_in_docker() {
         let mut task = mesh_agent::samples::task(1, 1);
-        let status = |task: &Task, method, rest| Some(answer_for_ended(task, &method, rest)?.status().as_u16());
+        let status =
+            |task: &Task, method, rest| Some(answer_for_ended(task, &method, rest)?.status().as_u16());
         assert_eq!(status(&task, Method::POST, "stop"), None, "its node knows");
         task.status.state = TaskState::Failed;
         for (method, rest, answer) in [

@@ -1,0 +1,116 @@
+//! A packet in one line, of numbers and fixed words alone. Pure.
+
+use std::net::Ipv4Addr;
+
+use mesh_dataplane::capture::CapturedPacket;
+
+/// TCP's flags from the lowest bit on.
+const FLAGS: [&str; 6] = ["FIN", "SYN", "RST", "PSH", "ACK", "URG"];
+
+/// Time of day in UTC, direction, and what the headers say; without an end of line.
+pub fn line(packet: &CapturedPacket) -> String {
+    let read = match packet.ether_type {
+        0x0800 => ipv4(&packet.bytes),
+        0x0806 => arp(&packet.bytes),
+        _ => None,
+    };
+    let what =
+        read.unwrap_or_else(|| format!("ethertype {:#06x}, length {}", packet.ether_type, packet.length));
+    let (seconds, micros) = (packet.time.as_secs(), packet.time.subsec_micros());
+    let direction = if packet.outgoing { "out" } else { "in " };
+    format!(
+        "{:02}:{:02}:{:02}.{micros:06} {direction} {what}",
+        seconds / 3600 % 24,
+        seconds / 60 % 60,
+        seconds % 60
+    )
+}
+
+fn ipv4(packet: &[u8]) -> Option<String> {
+    let header = usize::from(packet.first()? & 0x0f) * 4;
+    let (from, to) = (address(packet, 12)?, address(packet, 16)?);
+    let (body, length) = (packet.get(header..)?, usize::from(half(packet, 2)?).checked_sub(header)?);
+    let ends = || Some(format!("{from}:{} -> {to}:{}", half(body, 0)?, half(body, 2)?));
+    Some(match (packet.get(9)?, (half(packet, 6)? & 0x1fff) * 8) {
+        (6, 0) => format!("tcp {} {}", ends()?, tcp(body, length)?),
+        (17, 0) => format!("udp {} length {}", ends()?, half(body, 4)?.checked_sub(8)?),
+        (1, 0) => format!("icmp {from} -> {to} {}", icmp(body)?),
+        (protocol, 0) => format!("ip {from} -> {to} protocol {protocol}, length {length}"),
+        (_, offset) => format!("ip {from} -> {to} fragment at {offset}, length {length}"),
+    })
+}
+
+fn tcp(segment: &[u8], length: usize) -> Option<String> {
+    let [words, bits] = half(segment, 12)?.to_be_bytes();
+    let flags: Vec<_> =
+        (0..).zip(FLAGS).filter(|(bit, _)| bits & (1_u8 << bit) != 0).map(|(_, name)| name).collect();
+    let length = length.checked_sub(usize::from(words >> 4) * 4)?;
+    Some(format!(
+        "[{}] seq {}, ack {}, length {length}",
+        flags.join(","),
+        word(segment, 4)?,
+        word(segment, 8)?
+    ))
+}
+
+fn icmp(message: &[u8]) -> Option<String> {
+    Some(match half(message, 0)?.to_be_bytes() {
+        [0, _] => "echo reply".to_owned(),
+        [8, _] => "echo request".to_owned(),
+        [3, 3] => "port unreachable".to_owned(),
+        [3, 4] => format!("fragmentation needed, mtu {}", half(message, 6)?),
+        [3, code] => format!("unreachable, code {code}"),
+        [kind, code] => format!("type {kind}, code {code}"),
+    })
+}
+
+fn arp(packet: &[u8]) -> Option<String> {
+    let (sender, target) = (address(packet, 14)?, address(packet, 24)?);
+    Some(format!("arp {sender} -> {target} {}", if half(packet, 6)? == 1 { "request" } else { "reply" }))
+}
+
+fn half(bytes: &[u8], at: usize) -> Option<u16> {
+    bytes.get(at..)?.first_chunk().copied().map(u16::from_be_bytes)
+}
+
+fn word(bytes: &[u8], at: usize) -> Option<u32> {
+    bytes.get(at..)?.first_chunk().copied().map(u32::from_be_bytes)
+}
+
+fn address(bytes: &[u8], at: usize) -> Option<Ipv4Addr> {
+    word(bytes, at).map(Ipv4Addr::from_bits)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn packet(protocol: u8, offset: u8, body: &[u8]) -> CapturedPacket {
+        let total = u8::try_from(20 + body.len()).unwrap();
+        let header = [0x45, 0, 0, total, 0, 0, 0, offset, 64, protocol, 0, 0, 10, 0, 0, 1, 10, 0, 0, 2];
+        let (time, bytes) = (Duration::from_millis(90_123_004), [&header, body].concat());
+        CapturedPacket { time, ether_type: 0x0800, length: bytes.len(), bytes, ..CapturedPacket::default() }
+    }
+
+    #[test]
+    fn packets_in_one_line_however_they_are_cut() {
+        let segment = [0, 80, 1, 0, 0, 0, 0, 7, 0, 0, 0, 9, 0x50, 0x12, 0, 0, 0, 0, 0, 0, 1];
+        for (mut packet, text) in [
+            (packet(6, 0, &segment), "tcp 10.0.0.1:80 -> 10.0.0.2:256 [SYN,ACK] seq 7, ack 9, length 1"),
+            (packet(17, 0, &[0, 53, 0, 99, 0, 9, 0, 0, 1]), "udp 10.0.0.1:53 -> 10.0.0.2:99 length 1"),
+            (packet(17, 2, &[0; 3]), "ip 10.0.0.1 -> 10.0.0.2 fragment at 16, length 3"),
+            (
+                packet(1, 0, &[3, 4, 0, 0, 0, 0, 5, 0]),
+                "icmp 10.0.0.1 -> 10.0.0.2 fragmentation needed, mtu 1280",
+            ),
+            (packet(6, 0, &[0xff; 20]), "ethertype 0x0800, length 40"),
+        ] {
+            assert_eq!(line(&packet), format!("01:02:03.004000 in  {text}"));
+            while packet.bytes.pop().is_some() {
+                assert!(line(&packet).ends_with(text) || line(&packet).contains("ethertype"));
+            }
+        }
+    }
+}
