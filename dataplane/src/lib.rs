@@ -11,10 +11,12 @@
 //! daemon runs, and the next one takes them over.
 
 pub mod bpf;
+pub mod capture;
 mod counters;
 mod dataplane;
 pub mod desired;
 mod devices;
+mod early_fragments;
 mod error;
 mod flow;
 mod held_ports;

@@ -5,6 +5,7 @@
 mod balancing;
 mod edges;
 mod floods;
+mod fragments;
 mod lifetimes;
 mod links;
 mod names;

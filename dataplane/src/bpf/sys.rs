@@ -4,7 +4,7 @@
 
 use std::io;
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use aya::Pod;
 use aya::maps::{Array, IterableMap, MapData, RingBuf};
@@ -109,6 +109,41 @@ pub fn write_array(array: &Array<MapData, u32>, first: u32, values: &[u32]) -> i
     Ok(nix::Error::result(result).map(drop)?)
 }
 
+/// `BPF_PROG_RUN`.
+const PROG_RUN: libc::c_long = 10;
+
+/// The beginning of the `test` part of `union bpf_attr`, as far as the kernel writes to it.
+#[repr(C)]
+#[derive(Default)]
+struct RunAttr {
+    prog_fd: u32,
+    retval: u32,
+    data_size_in: u32,
+    data_size_out: u32,
+    data_in: u64,
+    data_out: u64,
+    repeat: u32,
+    duration: u32,
+}
+
+/// Runs a traffic control program on a blank frame, in the calling thread's network namespace. An error unless it gives 0.
+pub fn run_once(program: BorrowedFd<'_>) -> io::Result<()> {
+    const LENGTH: u32 = 64;
+    let mut frame = [0_u8; LENGTH as usize];
+    let mut attr = RunAttr {
+        prog_fd: program.as_raw_fd().cast_unsigned(),
+        data_size_in: LENGTH,
+        data_in: address(frame.as_mut_ptr()),
+        ..RunAttr::default()
+    };
+    // SAFETY: the attribute is laid out as the kernel's and lives through the call, as does the frame. Without a context the
+    // kernel writes nothing behind `duration`.
+    if unsafe { libc::syscall(libc::SYS_bpf, PROG_RUN, &raw mut attr, size_of::<RunAttr>()) } < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    if attr.retval == 0 { Ok(()) } else { Err(io::Error::other("the program has failed")) }
+}
+
 /// Registers a ring buffer with tokio. Must be called in a tokio runtime.
 pub fn watch_ring(ring: RingBuf<MapData>) -> io::Result<AsyncFd<RingBuf<MapData>>> {
     // SAFETY: the ring owns its map's descriptor, which is open and the same until the ring is dropped, and
@@ -122,6 +157,13 @@ pub fn run_in_real_time() -> io::Result<()> {
     // SAFETY: the parameter lives through the call, which only reads it.
     let result = unsafe { libc::sched_setscheduler(0, libc::SCHED_FIFO, &raw const lowest) };
     Ok(nix::Error::result(result).map(drop)?)
+}
+
+/// Registers a socket with tokio. Must be called in a tokio runtime.
+pub fn watch_socket(socket: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+    // SAFETY: an owned descriptor is open and the same until it is dropped, and `AsyncFd` owns it.
+    unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) }
+        .map_err(|error| error.into_parts().1)
 }
 
 fn address<T>(pointer: *mut T) -> u64 {

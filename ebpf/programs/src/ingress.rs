@@ -17,8 +17,7 @@ use mesh_abi::{
 };
 
 use crate::{
-    buffer::Buffer,
-    conntrack, egress,
+buffer::Buffer,    conntrack, early_fragments, egress,
     flow_tables::find,
     host_reply, ingress_reply, known_flows,
     load_balancer::{self, Balance},
@@ -58,6 +57,7 @@ fn no_request(packet: &mut Packet) -> Result<Verdict, Reject> {
     if let Some(flow) = egress::answered(packet) {
         return egress::to_task(packet, flow);
     }
+    early_fragments::keep(packet, Be32::ZERO);
     packet.settled = 1;
     count(packet.skb, Path::Pass);
     Ok(Verdict::PASS)

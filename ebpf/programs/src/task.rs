@@ -10,9 +10,7 @@ use mesh_abi::{
 };
 
 use crate::{
-    arp,
-    buffer::Buffer,
-    conntrack, dns, egress,
+buffer::Buffer,    arp, conntrack, dns, early_fragments, egress,
     flow_tables::find,
     ingress_reply, known_flows,
     load_balancer::{self, Balance},
@@ -65,6 +63,7 @@ fn from_address(skb: Skb, interface: &TaskInterface, config: &NodeConfig) -> Res
     }
     packet.read_transport()?;
     if packet.kind == PacketKind::LostFragment {
+        early_fragments::keep(&mut packet, Be32::ZERO);
         return Err(DropReason::FragmentUnknown.into());
     }
     let came = known_flows::key(&packet, known_flows::from_task(skb.ifindex()));

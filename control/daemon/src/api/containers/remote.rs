@@ -114,7 +114,7 @@ async fn own_task(api: &Api, subject: &Subject, rest: &str) -> Option<TaskId> {
 }
 
 /// What is asked of a container needs its process.
-const NEED_PROCESS: [&str; 5] = ["exec", "kill", "top", "stats", "archive"];
+const NEED_PROCESS: [&str; 6] = ["exec", "capture", "kill", "top", "stats", "archive"];
 
 /// The task of the cluster whose container is called so, for a request for `rest` of it.
 fn find_known<'a>(store: &'a Store, name: &str, rest: &str) -> Result<&'a Task, ApiError> {

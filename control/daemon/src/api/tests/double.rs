@@ -11,6 +11,7 @@ use axum::body::Body;
 use axum::http::{Request, StatusCode};
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
+use mesh_api::engine::system::Holdings;
 use mesh_api::mesh::{Counters, Flow, NameQuestion, Vip};
 use mesh_core::command::{InitCluster, JoinNode, init_cluster};
 use mesh_core::id::{ClusterId, Entropy, NodeId, TaskId};
@@ -25,6 +26,7 @@ use mesh_manager::convergence::ConvergenceStatus;
 use mesh_manager::forward::LeaderClient;
 use mesh_manager::node_clients::NodeClients;
 use mesh_metrics::{Figures, NodeFigures};
+use mesh_observe::flows::query::FlowQuery;
 use mesh_raft::{Committed, ForcedCluster, LogPosition, ProposeError, ReadError, StoreAccess};
 use mesh_rpc::proto::AttachRequest;
 use mesh_runtime::Runtime;
@@ -312,13 +314,17 @@ impl Backend for Double {
         Ok(Vec::new())
     }
 
-    async fn flows(&self) -> Result<Vec<Flow>, ApiError> {
+    async fn flows(&self, _: FlowQuery) -> Result<Vec<Flow>, ApiError> {
         Ok(vec![Flow { state: "established".to_owned(), ..Flow::default() }])
     }
 
-    async fn follow_flows(&self) -> Result<BoxStream<'static, Flow>, ApiError> {
+    async fn follow_flows(&self, _: FlowQuery) -> Result<BoxStream<'static, Flow>, ApiError> {
         let told = futures_util::stream::iter([Flow { event: "new".to_owned(), ..Flow::default() }]);
         Ok(told.chain(futures_util::stream::pending()).boxed())
+    }
+
+    fn holdings(&self) -> Option<Holdings> {
+        None
     }
 
     async fn counters(&self) -> Result<Counters, ApiError> {
