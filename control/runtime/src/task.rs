@@ -1,5 +1,7 @@
 //! Tasks as runtimes know them.
 
+mod image;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -14,9 +16,9 @@ use mesh_core::time::Timestamp;
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::image::merge;
+pub use self::image::{Image, ImageConfig};
 use crate::health::HealthCheck;
-use crate::native::container::command::merge;
-pub use crate::native::image::{Image, ImageConfig};
 
 /// Highest signal number of Linux.
 pub(crate) const SIGNAL_MAX: i32 = 64;

@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use futures_util::stream::BoxStream;
 use mesh_api::engine::system::Holdings;
 use mesh_api::mesh::{Counters, Flow, NameQuestion, Vip};
+pub use mesh_convert::peers::Peers;
 use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::Health;
 use mesh_dns::question::{Explanation, Question};
@@ -134,46 +135,6 @@ pub trait ReplicatedStore: StoreAccess + 'static {
 
     /// The managers as this one sees them, whenever that changes; now for a start.
     fn follow_peers(&self) -> BoxStream<'static, Peers>;
-}
-
-/// The managers as one of them sees them, by raft's numbers.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Peers {
-    /// The leader, when it is known.
-    pub leader: Option<u64>,
-    /// Whether the one who looks leads. Only a leader hears from everybody.
-    pub leads: bool,
-    /// Those heard from within an election timeout.
-    pub heard: BTreeSet<u64>,
-}
-
-/// Whether a manager takes part.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reachability {
-    /// It does.
-    Reachable,
-    /// It was not heard of within an election timeout.
-    Unreachable,
-    /// Who was asked cannot tell.
-    Unknown,
-}
-
-impl Peers {
-    /// Whether this manager leads.
-    pub fn is_leader(&self, raft_id: u64) -> bool {
-        self.leader == Some(raft_id)
-    }
-
-    /// Whether this manager takes part.
-    pub fn reachability(&self, raft_id: u64) -> Reachability {
-        if self.is_leader(raft_id) || self.heard.contains(&raft_id) {
-            Reachability::Reachable
-        } else if self.leads {
-            Reachability::Unreachable
-        } else {
-            Reachability::Unknown
-        }
-    }
 }
 
 impl Reachability {

@@ -8,13 +8,13 @@ use axum::{Json as Answer, Router};
 use mesh_api::engine::CreateResponse;
 use mesh_api::engine::content::{Content as WireContent, ContentSpec};
 use mesh_api::engine::filter::Filters;
+use mesh_convert::content;
 use mesh_core::command::{Refusal, create_content, remove_content, update_content};
 use mesh_core::content::Content;
 use mesh_core::store::ContentKind;
 use mesh_rpc::clock::now;
 
 use super::change::commit;
-use super::convert::content;
 use super::error::ApiError;
 use super::extract::{Json, Params, Path};
 use super::{Api, answer};

@@ -9,6 +9,7 @@ use axum::response::{IntoResponse, Response};
 use mesh_api::decode::DecodeError;
 use mesh_api::engine::ErrorResponse;
 use mesh_api::engine::filter::FilterError;
+use mesh_convert::ConvertError;
 use mesh_core::command::{Refusal, RefusalKind};
 use mesh_core::store::LookupError;
 use mesh_runtime::copy::CopyFailure;
@@ -48,22 +49,9 @@ pub enum ApiError {
         /// How many are taken at once.
         limit: usize,
     },
-    /// A field has a value that it cannot have.
-    #[error("invalid value for {field}: {reason}")]
-    Field {
-        /// The field, as `EndpointSpec.Ports[0].TargetPort`.
-        field: String,
-        /// Why.
-        reason: String,
-    },
-    /// A field asks for something that this mesh does not do.
-    #[error("{field} is not supported: {reason}")]
-    Unsupported {
-        /// The field.
-        field: String,
-        /// What to do instead.
-        reason: String,
-    },
+    /// What was asked for is wrong, or not done here.
+    #[error(transparent)]
+    Convert(ConvertError),
     /// A filter cannot be used.
     #[error(transparent)]
     Filter(#[from] FilterError),
@@ -191,12 +179,12 @@ fn image_status(error: &ImageError) -> StatusCode {
 impl ApiError {
     /// A field with a value that it cannot have.
     pub fn field(field: impl Into<String>, reason: impl Into<String>) -> Self {
-        Self::Field { field: field.into(), reason: reason.into() }
+        ConvertError::field(field, reason).into()
     }
 
     /// A field that asks for something that is not done here.
     pub fn unsupported(field: impl Into<String>, reason: impl Into<String>) -> Self {
-        Self::Unsupported { field: field.into(), reason: reason.into() }
+        ConvertError::unsupported(field, reason).into()
     }
 
     /// No container is the one that a user means, or several could be.
@@ -212,8 +200,7 @@ impl ApiError {
         match self {
             Self::Body(_)
             | Self::BrokenBody { .. }
-            | Self::Field { .. }
-            | Self::Unsupported { .. }
+            | Self::Convert(_)
             | Self::Filter(_)
             | Self::NoVersion { .. }
             | Self::ApiVersion(_) => StatusCode::BAD_REQUEST,
@@ -244,6 +231,15 @@ impl IntoResponse for ApiError {
             tracing::debug!(%status, %message, "request failed");
         }
         (status, Json(ErrorResponse { message })).into_response()
+    }
+}
+
+impl From<ConvertError> for ApiError {
+    fn from(error: ConvertError) -> Self {
+        match error {
+            ConvertError::Refused(refusal) => refusal.into(),
+            other => Self::Convert(other),
+        }
     }
 }
 

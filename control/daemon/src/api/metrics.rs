@@ -3,13 +3,13 @@
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
+use mesh_convert::standing::counts;
 use mesh_core::object::Service;
 use mesh_core::store::Store;
 use mesh_metrics::{ClusterFigures, Figures};
 
 use super::Api;
 use super::backend::Backend;
-use super::convert::standing::counts;
 
 /// `GET /metrics`
 pub async fn metrics(State(api): State<Api>) -> Response {

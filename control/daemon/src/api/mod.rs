@@ -11,7 +11,6 @@ mod body;
 mod change;
 mod containers;
 mod contents;
-mod convert;
 pub mod daemon;
 mod disk_usage;
 pub mod engine;

@@ -8,6 +8,7 @@ use axum::http::StatusCode;
 use futures_util::StreamExt;
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::node::{Node as WireNode, NodeSpec};
+use mesh_convert::node::{self, View};
 use mesh_core::command::{Refusal, remove_node, update_node};
 use mesh_core::id::NodeId;
 use mesh_core::object::Node;
@@ -19,7 +20,6 @@ use tokio::time::timeout;
 use super::Api;
 use super::backend::ReplicatedStore;
 use super::change::commit;
-use super::convert::node::{self, View};
 use super::error::ApiError;
 use super::extract::{Json, Params, Path};
 

@@ -3,6 +3,7 @@
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use mesh_api::mesh::NameQuestion;
+use mesh_convert::time_text;
 use mesh_core::id::TaskId;
 use mesh_core::store::Store;
 use mesh_dns::client::QuestionWatch;
@@ -11,7 +12,6 @@ use mesh_rpc::clock::now;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::convert::time_text;
 use super::error::ApiError;
 use crate::daemon::Daemon;
 

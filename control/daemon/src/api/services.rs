@@ -7,6 +7,7 @@ use axum::response::Response;
 use mesh_api::engine::CreateResponse;
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::service::{Service as WireService, ServiceSpec};
+use mesh_convert::{mode, service, standing};
 use mesh_core::command::{
     Refusal, create_service, rebalance_service, remove_service, rollback_service, update_service,
 };
@@ -21,7 +22,6 @@ use mesh_runtime::images::registries::Login;
 use super::Api;
 use super::answer;
 use super::change::commit;
-use super::convert::{mode, service, standing};
 use super::error::ApiError;
 use super::extract::{Json, Params, Path};
 use super::image_pin;

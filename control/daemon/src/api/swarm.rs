@@ -7,6 +7,7 @@ use axum::response::{IntoResponse, Response};
 use mesh_api::engine::swarm::{
     InitRequest, JoinRequest, JoinTokens, Swarm, SwarmSpec, UnlockKey as WireUnlockKey,
 };
+use mesh_convert::{cluster, forced, node};
 use mesh_core::command::{UpdateCluster, update_cluster};
 use mesh_core::id::Entropy;
 use mesh_core::secret::SecretString;
@@ -15,7 +16,6 @@ use mesh_rpc::clock::now;
 
 use super::Api;
 use super::change::commit;
-use super::convert::{cluster, forced, node};
 use super::error::ApiError;
 use super::extract::{Json, Params};
 use crate::daemon;

@@ -10,6 +10,7 @@ use mesh_api::engine::system::{
     Component, PlatformName, Plugins, RemoteManager, SwarmInfo, SystemInfo, VersionResponse,
 };
 use mesh_api::{API_VERSION, MIN_API_VERSION};
+use mesh_convert::{cluster, time_text};
 use mesh_core::spec::Role;
 use mesh_core::store::Store;
 use mesh_runtime::task::{ExistingTask, RunState};
@@ -18,7 +19,6 @@ use serde_json::Value;
 
 use super::Api;
 use super::containers;
-use super::convert::{cluster, time_text};
 use crate::daemon::{LocalState, NodeInfo};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -6,13 +6,13 @@ use axum::response::Response;
 use mesh_api::engine::Map;
 use mesh_api::engine::filter::{FilterError, Filters};
 use mesh_api::engine::task::Task as WireTask;
+use mesh_convert::task;
 use mesh_core::command::Refusal;
 use mesh_core::object::{Task, TaskState};
 use mesh_core::store::Store;
 
 use super::Api;
 use super::answer;
-use super::convert::task;
 use super::error::ApiError;
 use super::extract::{Params, Path};
 

@@ -7,11 +7,11 @@ use mesh_api::engine::filter::Filters;
 use mesh_api::engine::volume::{
     ANONYMOUS_LABEL, Volume as WireVolume, VolumeCreate, VolumeList, VolumesPruned,
 };
+use mesh_convert::{labels, time_text};
 use mesh_runtime::error::RuntimeError;
 use mesh_runtime::volume::{Volume, VolumeSpec};
 
 use super::Api;
-use super::convert::{labels, time_text};
 use super::error::ApiError;
 use super::extract::{Json, Params, Path};
 use super::prune::{ServiceNeeds, Wanted};

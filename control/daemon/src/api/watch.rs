@@ -14,6 +14,7 @@ use axum::extract::State;
 use axum::response::Response;
 use futures_util::StreamExt;
 use mesh_api::mesh::{Object, ObjectKind, WatchEvent};
+use mesh_convert::{network, node, service, task};
 use mesh_core::command::Refusal;
 use mesh_core::id::ServiceId;
 use mesh_core::object::Task;
@@ -23,7 +24,6 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::Api;
 use super::backend::{ReplicatedStore, StoreEvent};
-use super::convert::{network, node, service, task};
 use super::error::ApiError;
 use super::extract::Params;
 use super::mesh::{json_lines, line};

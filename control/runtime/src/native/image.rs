@@ -6,7 +6,7 @@
 pub mod built_in;
 pub mod config;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -14,68 +14,10 @@ use std::path::{Path, PathBuf};
 
 use mesh_core::spec::HealthConfig;
 use mesh_image::{Digest, ImageError, Store};
-use serde::{Deserialize, Serialize};
 
 use crate::error::RuntimeError;
 use crate::task::TaskLaunch;
-
-/// An image, ready to be used.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Image {
-    /// Its id in the node's store; `None` for a built-in image.
-    #[serde(default)]
-    pub id: Option<Digest>,
-    /// Directories of the layers, the topmost first.
-    pub layers: Vec<PathBuf>,
-    /// Defaults of the process.
-    pub config: ImageConfig,
-}
-
-/// What an image says of its process, in the words of the OCI image configuration.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ImageConfig {
-    /// The program and its first arguments.
-    pub entrypoint: Vec<String>,
-    /// Arguments that a task's own replace.
-    pub cmd: Vec<String>,
-    /// Environment, `KEY=value`.
-    pub env: Vec<String>,
-    /// User, empty for root.
-    pub user: String,
-    /// Working directory, empty for `/`.
-    pub working_dir: String,
-    /// Places where each task gets a volume of its own.
-    #[serde(default)]
-    pub volumes: Vec<String>,
-    /// Ports that the program listens on, `80/tcp`.
-    #[serde(default)]
-    pub exposed_ports: Vec<String>,
-    /// Labels, which its containers have, too.
-    #[serde(default)]
-    pub labels: BTreeMap<String, String>,
-    /// Signal number that asks the program to stop.
-    #[serde(default)]
-    pub stop_signal: Option<i32>,
-    /// How a task is probed; the probe of a built-in image depends on the task ([`Image::health_config`]).
-    #[serde(default)]
-    pub health: HealthConfig,
-}
-
-impl ImageConfig {
-    /// The command line of a task with this command and these arguments, by Docker's rules: a command
-    /// replaces the entry point and drops the image's arguments, arguments replace the image's.
-    pub fn command_line(&self, command: &[String], args: &[String]) -> Vec<String> {
-        let (program, arguments) = self.command(command, args);
-        [program, arguments].concat()
-    }
-
-    /// The same in its two parts: the entry point, and what follows it.
-    pub fn command<'a>(&'a self, command: &'a [String], args: &'a [String]) -> (&'a [String], &'a [String]) {
-        let program = if command.is_empty() { &self.entrypoint } else { command };
-        let arguments = if args.is_empty() && command.is_empty() { &self.cmd } else { args };
-        (program, arguments)
-    }
-}
+pub use crate::task::{Image, ImageConfig};
 
 impl Image {
     /// The health check that the image brings for a task that is started so. A built-in image serves at the

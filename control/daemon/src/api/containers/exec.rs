@@ -15,6 +15,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use mesh_api::engine::container::{ExecCreate, ExecCreated, ExecInspect, ExecStart};
 use mesh_api::engine::frames::{self, FrameKind};
+use mesh_convert::process_text;
 use mesh_core::id::Entropy;
 use mesh_rpc::entropy::SystemEntropy;
 use mesh_runtime::exec::{ExecCommand, ExecSession, TerminalSize};
@@ -26,7 +27,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::exec_sessions::{ExecId, ExecState};
 use super::{conflict, find_running, find_task, logs, remote};
 use crate::api::Api;
-use crate::api::convert::process_text;
 use crate::api::error::ApiError;
 use crate::api::extract::{Json, Params, Path};
 

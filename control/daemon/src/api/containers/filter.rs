@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 
 use mesh_api::engine::container::ContainerSummary;
 use mesh_api::engine::filter::{FilterError, Filters};
+use mesh_convert::event::health_word;
 use mesh_core::image::is_meant;
 use mesh_core::object::Health;
 use mesh_core::time::Timestamp;
@@ -12,7 +13,6 @@ use mesh_runtime::task::{ExistingTask, RunState};
 
 use super::{pick, show};
 use crate::api::Api;
-use crate::api::convert::event::health_word;
 use crate::api::error::ApiError;
 use crate::api::extract::Params;
 

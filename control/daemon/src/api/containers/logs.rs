@@ -9,13 +9,13 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use futures_util::{Stream, StreamExt};
 use mesh_api::engine::frames::{self, FrameKind};
+use mesh_convert::nano_time_text;
 use mesh_core::time::Timestamp;
 use mesh_runtime::logs::{LogQuery, LogRecord, OutputStream};
 
 use super::find;
 use crate::api::Api;
 use crate::api::answer::until_closed;
-use crate::api::convert::nano_time_text;
 use crate::api::error::ApiError;
 use crate::api::extract::{Params, Path};
 

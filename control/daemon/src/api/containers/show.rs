@@ -11,6 +11,9 @@ use mesh_api::engine::container::{
 use mesh_api::engine::container_spec::ContainerSpec;
 use mesh_api::engine::container_state::{HostConfig, LogConfig, NetworkSettings, RestartPolicy};
 use mesh_api::human::human_duration;
+use mesh_convert::event::health_word;
+use mesh_convert::health::show_check;
+use mesh_convert::{container_options, time_text};
 use mesh_core::object::Health;
 use mesh_core::spec::LogDriver;
 use mesh_core::time::Timestamp;
@@ -21,9 +24,6 @@ use nix::sys::signal::Signal;
 
 use self::mounts::mount_points;
 use self::networks::{listed_ports, network_settings, ports};
-use crate::api::convert::event::health_word;
-use crate::api::convert::health::show_check;
-use crate::api::convert::{container_options, time_text};
 
 /// How Docker calls the network of a container that is in those that it was given.
 const NETWORK_MODE: &str = "default";

@@ -15,13 +15,13 @@ use mesh_api::engine::container::ContainerTop;
 use mesh_api::engine::stats::{
     BlockEntry, BlockStats, CpuStats, CpuUsage, InterfaceStats, MemoryStats, PidsStats, Stats, Throttling,
 };
+use mesh_convert::nano_time_text;
 use mesh_core::id::TaskId;
 use mesh_runtime::Runtime;
 use mesh_runtime::usage::{InterfaceUsage, Usage};
 use tokio::time::sleep;
 
 use super::find_running;
-use crate::api::convert::nano_time_text;
 use crate::api::error::ApiError;
 use crate::api::extract::{Params, Path};
 use crate::api::{Api, answer};

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 
+use mesh_convert::event::{self, News, health_word};
 use mesh_core::id::TaskId;
 use mesh_core::object::Health;
 use mesh_runtime::Runtime;
@@ -12,7 +13,6 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
 
 use super::{Audience, Over, sleep_until};
-use crate::api::convert::event::{self, News, health_word};
 
 /// Tells what happens from when it is called; ends when this node leaves its cluster. What is remembered of the past is put into
 /// `past`.

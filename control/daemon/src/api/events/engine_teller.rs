@@ -6,6 +6,7 @@ use std::time::Duration;
 use axum::body::Body;
 use futures_util::StreamExt;
 use mesh_api::percent_encode;
+use mesh_convert::seconds_text;
 use mesh_core::time::Timestamp;
 use mesh_rpc::clock::now;
 use mesh_runtime::docker::LABEL_OWNER;
@@ -13,7 +14,6 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use super::{Audience, Over};
-use crate::api::convert::seconds_text;
 use crate::api::engine::Engine;
 
 /// Pause before an engine that went away is asked again.

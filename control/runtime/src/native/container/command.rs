@@ -8,6 +8,7 @@ use std::path::Path;
 use super::SetupError;
 use super::user::User;
 use crate::native::task_dir::TaskRecord;
+use crate::task::merge;
 
 /// Where programs are looked for when neither image nor launch says.
 const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -20,24 +21,6 @@ pub fn environment(record: &TaskRecord, user: &User) -> Vec<String> {
         format!("HOME={}", user.home),
     ];
     merge(defaults.iter().chain(&record.image.config.env).chain(&record.launch.env))
-}
-
-/// Later variables replace earlier ones; a name without a value removes its variable, as with Docker.
-pub fn merge<'a>(entries: impl Iterator<Item = &'a String>) -> Vec<String> {
-    let mut environment: Vec<String> = Vec::new();
-    for entry in entries {
-        let name = entry.split('=').next().unwrap_or_default();
-        let same = |other: &String| other.split('=').next() == Some(name);
-        if !entry.contains('=') {
-            environment.retain(|other| !same(other));
-            continue;
-        }
-        match environment.iter_mut().find(|other| same(other)) {
-            Some(earlier) => earlier.clone_from(entry),
-            None => environment.push(entry.clone()),
-        }
-    }
-    environment
 }
 
 /// The working directory.

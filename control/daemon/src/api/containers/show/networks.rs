@@ -2,9 +2,8 @@
 
 use mesh_api::engine::container::ContainerPort;
 use mesh_api::engine::container_state::{EndpointSettings, NetworkSettings, PortBinding, Ports};
+use mesh_convert::network::mac;
 use mesh_runtime::task::{ExistingTask, TaskNetwork};
-
-use crate::api::convert::network::mac;
 
 /// How a container is connected.
 pub fn network_settings(task: &ExistingTask) -> NetworkSettings {

@@ -5,19 +5,22 @@ use mesh_api::engine::service::{
 };
 use mesh_core::spec::{Constraint, Placement, Platform, SpreadPreference};
 
-use super::super::error::ApiError;
+use super::ConvertError;
 
 /// Where a task may run.
-pub fn placement(wire: &WirePlacement) -> Result<Placement, ApiError> {
+pub fn placement(wire: &WirePlacement) -> Result<Placement, ConvertError> {
     const FIELD: &str = "TaskTemplate.Placement";
     let constraint = |(at, text): (usize, &String)| {
         text.parse::<Constraint>()
-            .map_err(|error| ApiError::field(format!("{FIELD}.Constraints[{at}]"), error.to_string()))
+            .map_err(|error| ConvertError::field(format!("{FIELD}.Constraints[{at}]"), error.to_string()))
     };
     let preference = |(at, wanted): (usize, &PlacementPreference)| {
         let descriptor = wanted.spread.as_ref().map_or("", |spread| spread.spread_descriptor.as_str());
         descriptor.parse::<SpreadPreference>().map_err(|error| {
-            ApiError::field(format!("{FIELD}.Preferences[{at}].Spread.SpreadDescriptor"), error.to_string())
+            ConvertError::field(
+                format!("{FIELD}.Preferences[{at}].Spread.SpreadDescriptor"),
+                error.to_string(),
+            )
         })
     };
     Ok(Placement {

@@ -10,8 +10,8 @@ use mesh_core::store::{Change, ContentKind, Delta, Store};
 use mesh_core::time::Timestamp;
 use mesh_runtime::container_events::{ContainerAction, ContainerEvent};
 
-use super::super::backend::{Peers, Reachability};
 use super::node::{availability_word, state_word};
+use super::peers::{Peers, Reachability};
 
 /// What Docker's clients filter by. Of `daemon`, `plugin` and `volume` there are no events here, so nothing matches.
 pub const FILTERS: [&str; 15] = [

@@ -5,6 +5,7 @@ pub mod cluster;
 pub mod container;
 pub mod container_options;
 pub mod content;
+mod error;
 pub mod event;
 pub mod forced;
 pub mod generic;
@@ -13,6 +14,7 @@ pub mod mode;
 mod mount;
 pub mod network;
 pub mod node;
+pub mod peers;
 pub mod placement;
 pub mod policy;
 pub mod service;
@@ -26,7 +28,7 @@ use mesh_core::spec::Labels;
 use mesh_core::time::Timestamp;
 pub use mesh_observe::view::time_text;
 
-use super::error::ApiError;
+pub use self::error::ConvertError;
 
 /// Labels of this prefix are options of the mesh.
 const OPTION_PREFIX: &str = "mesh.";
@@ -48,14 +50,14 @@ pub fn nanos(span: Duration) -> i64 {
 }
 
 /// A span out of nanoseconds; a negative one is refused.
-pub fn span(field: &str, nanos: i64) -> Result<Duration, ApiError> {
+pub fn span(field: &str, nanos: i64) -> Result<Duration, ConvertError> {
     u64::try_from(nanos)
         .map(Duration::from_nanos)
-        .map_err(|_| ApiError::field(field, format!("a duration cannot be negative ({nanos} ns)")))
+        .map_err(|_| ConvertError::field(field, format!("a duration cannot be negative ({nanos} ns)")))
 }
 
 /// Labels, each with a key; options of the mesh are refused.
-pub fn labels(field: &str, labels: &mesh_api::engine::Map) -> Result<Labels, ApiError> {
+pub fn labels(field: &str, labels: &mesh_api::engine::Map) -> Result<Labels, ConvertError> {
     labels_with(field, labels, &[])
 }
 
@@ -65,13 +67,13 @@ pub fn labels_with(
     field: &str,
     labels: &mesh_api::engine::Map,
     options: &[&str],
-) -> Result<Labels, ApiError> {
+) -> Result<Labels, ConvertError> {
     for key in labels.keys() {
         if key.trim().is_empty() {
-            return Err(ApiError::field(field, "a label needs a key"));
+            return Err(ConvertError::field(field, "a label needs a key"));
         }
         if key.starts_with(OPTION_PREFIX) && !options.contains(&key.as_str()) {
-            return Err(ApiError::unsupported(
+            return Err(ConvertError::unsupported(
                 format!("{field}[{key}]"),
                 "labels that begin with \"mesh.\" are options of the mesh, and it has none of this name",
             ));
@@ -81,9 +83,9 @@ pub fn labels_with(
 }
 
 /// Text that becomes part of a process: no NUL byte fits in there.
-pub fn process_text(field: &str, text: &str) -> Result<(), ApiError> {
+pub fn process_text(field: &str, text: &str) -> Result<(), ConvertError> {
     if text.contains('\0') {
-        return Err(ApiError::field(field, "a NUL byte cannot be part of it"));
+        return Err(ConvertError::field(field, "a NUL byte cannot be part of it"));
     }
     Ok(())
 }

@@ -15,14 +15,14 @@ use mesh_core::store::ContentKind;
 use mesh_core::template::{self, TemplateError};
 use serde_json::{Value, json};
 
-use super::super::error::ApiError;
+use super::ConvertError;
 use super::{labels, time_text};
 
 /// What docker calls its templates.
 const TEMPLATE_DRIVER: &str = "golang";
 
 /// The wanted secret or config.
-pub fn spec(wire: &WireSpec) -> Result<ContentSpec, ApiError> {
+pub fn spec(wire: &WireSpec) -> Result<ContentSpec, ConvertError> {
     let is_template = is_template(wire)?;
     let name = wire.name.parse().map_err(rule)?;
     let mut labels = labels("Labels", &wire.labels)?;
@@ -35,7 +35,7 @@ pub fn spec(wire: &WireSpec) -> Result<ContentSpec, ApiError> {
 }
 
 /// What of it may be updated: labels; and the data, to be compared.
-pub fn update(wire: &WireSpec) -> Result<(mesh_core::spec::Labels, Option<Data>), ApiError> {
+pub fn update(wire: &WireSpec) -> Result<(mesh_core::spec::Labels, Option<Data>), ConvertError> {
     let mut labels = labels("Labels", &wire.labels)?;
     if is_template(wire)? {
         labels.insert(label::TEMPLATE.to_owned(), TEMPLATE_DRIVER.to_owned());
@@ -44,37 +44,37 @@ pub fn update(wire: &WireSpec) -> Result<(mesh_core::spec::Labels, Option<Data>)
 }
 
 /// A rule of Swarm's that needs no field before it.
-fn rule(error: impl std::fmt::Display) -> ApiError {
-    ApiError::Refused { status: axum::http::StatusCode::BAD_REQUEST, message: error.to_string() }
+fn rule(error: impl std::fmt::Display) -> ConvertError {
+    ConvertError::Rule { message: error.to_string() }
 }
 
 /// Whether its data is a template; the language is the one that docker has.
-fn is_template(wire: &WireSpec) -> Result<bool, ApiError> {
+fn is_template(wire: &WireSpec) -> Result<bool, ConvertError> {
     let said = |value: &Option<Value>| value.as_ref().is_some_and(|value| !says_nothing(value));
     if said(&wire.driver) {
-        return Err(ApiError::unsupported("Driver", "the mesh keeps secrets itself"));
+        return Err(ConvertError::unsupported("Driver", "the mesh keeps secrets itself"));
     }
     match wire.templating.as_ref().filter(|value| !says_nothing(value)) {
         None => Ok(false),
         Some(driver) if driver["Name"] == TEMPLATE_DRIVER => Ok(true),
-        Some(_) => Err(ApiError::unsupported("Templating", "the only driver is golang")),
+        Some(_) => Err(ConvertError::unsupported("Templating", "the only driver is golang")),
     }
 }
 
 /// Refuses at once what no task could be started with.
-fn check_template(data: &Data) -> Result<(), ApiError> {
+fn check_template(data: &Data) -> Result<(), ConvertError> {
     let text = str::from_utf8(data.expose());
-    let text = text.map_err(|_| ApiError::field("Data", "a template has to be text in UTF-8"))?;
+    let text = text.map_err(|_| ConvertError::field("Data", "a template has to be text in UTF-8"))?;
     let checked = template::fill(text, |_| Ok::<_, TemplateError>(String::new()));
-    checked.map(drop).map_err(|error| ApiError::field("Data", error.to_string()))
+    checked.map(drop).map_err(|error| ConvertError::field("Data", error.to_string()))
 }
 
 /// The bytes. What cannot be read is not said back.
-fn data(wire: Option<&Base64>) -> Result<Option<Data>, ApiError> {
+fn data(wire: Option<&Base64>) -> Result<Option<Data>, ConvertError> {
     let Some(Base64(text)) = wire else { return Ok(None) };
     match STANDARD.decode(text) {
         Ok(bytes) => Ok(Some(Data::new(bytes))),
-        Err(_) => Err(ApiError::field("Data", "it is no base64 (RFC 4648, with padding)")),
+        Err(_) => Err(ConvertError::field("Data", "it is no base64 (RFC 4648, with padding)")),
     }
 }
 
@@ -99,7 +99,7 @@ pub fn show<K: ContentKind>(content: &Content<K>) -> WireContent {
 }
 
 /// The secrets that a service's tasks get.
-pub fn secrets(field: &str, wire: &[WireSecretReference]) -> Result<Vec<SecretReference>, ApiError> {
+pub fn secrets(field: &str, wire: &[WireSecretReference]) -> Result<Vec<SecretReference>, ConvertError> {
     let read = |(at, wire): (usize, &WireSecretReference)| {
         let field = format!("{field}[{at}]");
         let file = file(&field, wire.file.as_ref())?;
@@ -113,11 +113,11 @@ pub fn secrets(field: &str, wire: &[WireSecretReference]) -> Result<Vec<SecretRe
 }
 
 /// The configs that a service's tasks get.
-pub fn configs(field: &str, wire: &[WireConfigReference]) -> Result<Vec<ConfigReference>, ApiError> {
+pub fn configs(field: &str, wire: &[WireConfigReference]) -> Result<Vec<ConfigReference>, ConvertError> {
     let read = |(at, wire): (usize, &WireConfigReference)| {
         let field = format!("{field}[{at}]");
         if wire.runtime.as_ref().is_some_and(|value| !value.is_null()) {
-            return Err(ApiError::unsupported(format!("{field}.Runtime"), "it is for Windows"));
+            return Err(ConvertError::unsupported(format!("{field}.Runtime"), "it is for Windows"));
         }
         Ok(ConfigReference {
             config: reference(&field, "ConfigID", &wire.config_id)?,
@@ -128,22 +128,22 @@ pub fn configs(field: &str, wire: &[WireConfigReference]) -> Result<Vec<ConfigRe
     wire.iter().enumerate().map(read).collect()
 }
 
-fn reference<K>(field: &str, part: &str, text: &str) -> Result<Id<K>, ApiError> {
+fn reference<K>(field: &str, part: &str, text: &str) -> Result<Id<K>, ConvertError> {
     text.parse().map_err(|error: mesh_core::id::ParseIdError| {
-        ApiError::field(format!("{field}.{part}"), error.to_string())
+        ConvertError::field(format!("{field}.{part}"), error.to_string())
     })
 }
 
-fn named(field: &str, part: &str, text: &str) -> Result<String, ApiError> {
+fn named(field: &str, part: &str, text: &str) -> Result<String, ConvertError> {
     match text {
-        "" => Err(ApiError::field(format!("{field}.{part}"), "it is missing")),
+        "" => Err(ConvertError::field(format!("{field}.{part}"), "it is missing")),
         name => Ok(name.to_owned()),
     }
 }
 
-fn file(field: &str, wire: Option<&WireFile>) -> Result<FileTarget, ApiError> {
+fn file(field: &str, wire: Option<&WireFile>) -> Result<FileTarget, ConvertError> {
     let Some(wire) = wire else {
-        return Err(ApiError::field(format!("{field}.File"), "a file is expected as target"));
+        return Err(ConvertError::field(format!("{field}.File"), "a file is expected as target"));
     };
     let owner = |text: &str| if text.is_empty() { "0".to_owned() } else { text.to_owned() };
     Ok(FileTarget { path: wire.name.clone(), uid: owner(&wire.uid), gid: owner(&wire.gid), mode: wire.mode })
@@ -180,7 +180,7 @@ mod tests {
 
     use super::*;
 
-    fn refusal<T: std::fmt::Debug>(outcome: Result<T, ApiError>) -> String {
+    fn refusal<T: std::fmt::Debug>(outcome: Result<T, ConvertError>) -> String {
         outcome.expect_err("refused").to_string()
     }
 

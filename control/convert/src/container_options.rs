@@ -8,7 +8,7 @@ use mesh_api::engine::container_spec::{
 
 use mesh_core::spec::{ContainerOptions, DnsConfig, HostEntry, LogDriver, Ulimit};
 
-use super::super::error::ApiError;
+use super::ConvertError;
 use super::container::{FIELD, user_part};
 use super::{mount, process_text};
 
@@ -90,7 +90,7 @@ const SYSCTLS: [&str; 8] = [
 ];
 
 /// What the runtime applies as it is.
-pub fn options(wire: &WireContainer) -> Result<ContainerOptions, ApiError> {
+pub fn options(wire: &WireContainer) -> Result<ContainerOptions, ConvertError> {
     let oom_score_adj = i16::try_from(wire.oom_score_adj).ok().filter(|score| (-1000..=1000).contains(score));
     Ok(ContainerOptions {
         mounts: mount::mounts(&wire.mounts)?,
@@ -106,7 +106,7 @@ pub fn options(wire: &WireContainer) -> Result<ContainerOptions, ApiError> {
         ulimits: wire.ulimits.iter().enumerate().map(ulimit).collect::<Result<_, _>>()?,
         oom_score_adj: oom_score_adj.ok_or_else(|| {
             let reason = format!("{}: -1000 to 1000 is expected", wire.oom_score_adj);
-            ApiError::field(format!("{FIELD}.OomScoreAdj"), reason)
+            ConvertError::field(format!("{FIELD}.OomScoreAdj"), reason)
         })?,
     })
 }
@@ -127,7 +127,7 @@ pub fn show(options: &ContainerOptions, wire: &mut WireContainer) {
 }
 
 /// Where the output goes.
-pub fn log_driver(wire: Option<&WireLogDriver>) -> Result<Option<LogDriver>, ApiError> {
+pub fn log_driver(wire: Option<&WireLogDriver>) -> Result<Option<LogDriver>, ConvertError> {
     let Some(wire) = wire.filter(|wire| **wire != WireLogDriver::default()) else { return Ok(None) };
     process_text("TaskTemplate.LogDriver.Name", &wire.name)?;
     Ok(Some(LogDriver { name: wire.name.clone(), options: wire.options.clone() }))
@@ -138,22 +138,22 @@ pub fn show_log_driver(driver: Option<&LogDriver>) -> Option<WireLogDriver> {
     driver.map(|driver| WireLogDriver { name: driver.name.clone(), options: driver.options.clone() })
 }
 
-fn groups(groups: &[String]) -> Result<Vec<String>, ApiError> {
+fn groups(groups: &[String]) -> Result<Vec<String>, ConvertError> {
     if let Some(at) = groups.iter().position(|group| !user_part(group)) {
         let reason = format!("{:?}: a group by name or number is expected", groups[at]);
-        return Err(ApiError::field(format!("{FIELD}.Groups[{at}]"), reason));
+        return Err(ConvertError::field(format!("{FIELD}.Groups[{at}]"), reason));
     }
     Ok(groups.to_vec())
 }
 
-fn capabilities(list: &str, names: &[String]) -> Result<Vec<String>, ApiError> {
+fn capabilities(list: &str, names: &[String]) -> Result<Vec<String>, ConvertError> {
     let known = |(at, name): (usize, &String)| {
         let upper = name.to_ascii_uppercase();
         let plain = upper.strip_prefix("CAP_").unwrap_or(&upper);
         match CAPABILITIES.contains(&plain) {
             true if plain == "ALL" => Ok(plain.to_owned()),
             true => Ok(format!("CAP_{plain}")),
-            false => Err(ApiError::field(
+            false => Err(ConvertError::field(
                 format!("{FIELD}.{list}[{at}]"),
                 format!("{name:?} is no capability: give a name such as CAP_NET_ADMIN, or ALL"),
             )),
@@ -162,7 +162,7 @@ fn capabilities(list: &str, names: &[String]) -> Result<Vec<String>, ApiError> {
     names.iter().enumerate().map(known).collect()
 }
 
-fn sysctls(wire: &WireContainer) -> Result<mesh_api::engine::Map, ApiError> {
+fn sysctls(wire: &WireContainer) -> Result<mesh_api::engine::Map, ConvertError> {
     for (name, value) in &wire.sysctls {
         let field = format!("{FIELD}.Sysctls[{name}]");
         process_text(&field, value)?;
@@ -172,15 +172,15 @@ fn sysctls(wire: &WireContainer) -> Result<mesh_api::engine::Map, ApiError> {
             name.starts_with("net.") || name.starts_with("fs.mqueue.") || SYSCTLS.contains(&name.as_str());
         if !parts || !own {
             let reason = "it is the node's: only net.*, fs.mqueue.*, kernel.msg*, kernel.sem and kernel.shm* are a task's";
-            return Err(ApiError::field(field, reason));
+            return Err(ConvertError::field(field, reason));
         }
     }
     Ok(wire.sysctls.clone())
 }
 
-fn ulimit((at, wire): (usize, &WireUlimit)) -> Result<Ulimit, ApiError> {
+fn ulimit((at, wire): (usize, &WireUlimit)) -> Result<Ulimit, ConvertError> {
     let WireUlimit { name, hard, soft } = wire.clone();
-    let refuse = |reason: String| Err(ApiError::field(format!("{FIELD}.Ulimits[{at}]"), reason));
+    let refuse = |reason: String| Err(ConvertError::field(format!("{FIELD}.Ulimits[{at}]"), reason));
     if !ULIMITS.contains(&name.as_str()) {
         return refuse(format!("{name:?} is no limit: give one of {}", ULIMITS.join(", ")));
     }
@@ -196,18 +196,18 @@ fn ulimit((at, wire): (usize, &WireUlimit)) -> Result<Ulimit, ApiError> {
 }
 
 /// How it resolves names.
-pub fn dns(wire: Option<&WireDns>) -> Result<DnsConfig, ApiError> {
+pub fn dns(wire: Option<&WireDns>) -> Result<DnsConfig, ConvertError> {
     let Some(wire) = wire else { return Ok(DnsConfig::default()) };
     let server = |(at, text): (usize, &String)| {
         let reason = || format!("{text:?} is no address");
         text.parse::<IpAddr>()
-            .map_err(|_| ApiError::field(format!("{FIELD}.DNSConfig.Nameservers[{at}]"), reason()))
+            .map_err(|_| ConvertError::field(format!("{FIELD}.DNSConfig.Nameservers[{at}]"), reason()))
     };
     for (list, name) in [(&wire.search, "Search"), (&wire.options, "Options")] {
         let bad = |word: &String| word.is_empty() || word.contains(|letter: char| !letter.is_ascii_graphic());
         if let Some(at) = list.iter().position(bad) {
             let reason = format!("{:?}: one word is expected", list[at]);
-            return Err(ApiError::field(format!("{FIELD}.DNSConfig.{name}[{at}]"), reason));
+            return Err(ConvertError::field(format!("{FIELD}.DNSConfig.{name}[{at}]"), reason));
         }
     }
     Ok(DnsConfig {
@@ -227,7 +227,7 @@ pub fn show_dns(dns: &DnsConfig) -> Option<WireDns> {
 }
 
 /// Lines of the hosts file, `ADDRESS NAME…`.
-pub fn hosts(lines: &[String]) -> Result<Vec<HostEntry>, ApiError> {
+pub fn hosts(lines: &[String]) -> Result<Vec<HostEntry>, ConvertError> {
     let entry = |(at, line): (usize, &String)| {
         let mut words = line.split_whitespace();
         let address = words.next().and_then(|word| word.parse().ok());
@@ -235,7 +235,7 @@ pub fn hosts(lines: &[String]) -> Result<Vec<HostEntry>, ApiError> {
         let plain = |name: &String| name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'#');
         match address.filter(|_| !names.is_empty() && names.iter().all(plain)) {
             Some(address) => Ok(HostEntry { address, names }),
-            None => Err(ApiError::field(
+            None => Err(ConvertError::field(
                 format!("{FIELD}.Hosts[{at}]"),
                 format!("{line:?}: an address and names are expected, such as \"192.0.2.1 db\""),
             )),

@@ -21,7 +21,7 @@ use mesh_core::spec::{
 };
 use mesh_core::store::Store;
 
-use super::super::error::ApiError;
+use super::ConvertError;
 use super::{container, container_options, labels_with, mode, nanos, placement, policy, standing, time_text};
 
 /// Labels that are options of a service.
@@ -35,11 +35,11 @@ const OPTIONS: [&str; 6] = [
 ];
 
 /// The wanted service; names of networks are resolved in `store`.
-pub fn spec(wire: &WireSpec, store: &Store) -> Result<ServiceSpec, ApiError> {
+pub fn spec(wire: &WireSpec, store: &Store) -> Result<ServiceSpec, ConvertError> {
     let mode = mode::mode(wire.mode.as_ref())?;
     let replacement = |field: &str, config: Option<&WireUpdate>, may_roll_back| match config {
         None => Ok(UpdateConfig::default()),
-        Some(_) if mode.is_job() => Err(ApiError::field(field, "Jobs may not have an update config")),
+        Some(_) if mode.is_job() => Err(ConvertError::field(field, "Jobs may not have an update config")),
         Some(config) => policy::update(field, config, may_roll_back),
     };
     Ok(ServiceSpec {
@@ -56,19 +56,19 @@ pub fn spec(wire: &WireSpec, store: &Store) -> Result<ServiceSpec, ApiError> {
 }
 
 /// A name, by the field that it stands in.
-pub fn name(field: &str, text: &str) -> Result<Name, ApiError> {
+pub fn name(field: &str, text: &str) -> Result<Name, ConvertError> {
     text.parse().map_err(|error: mesh_core::name::NameError| {
-        ApiError::field(field, format!("{:?}: {error}", error.text))
+        ConvertError::field(field, format!("{:?}: {error}", error.text))
     })
 }
 
-fn task(service: &WireSpec, store: &Store) -> Result<TaskSpec, ApiError> {
+fn task(service: &WireSpec, store: &Store) -> Result<TaskSpec, ConvertError> {
     let wire = &service.task_template;
     refuse_unsupported(wire)?;
     let process = wire
         .container_spec
         .as_ref()
-        .ok_or_else(|| ApiError::field("TaskTemplate.ContainerSpec", "a container is needed"))?;
+        .ok_or_else(|| ConvertError::field("TaskTemplate.ContainerSpec", "a container is needed"))?;
     let attachments = wire.networks.as_ref().or(service.networks.as_ref());
     let mut container = container::container(process)?;
     container.options.log_driver = container_options::log_driver(wire.log_driver.as_ref())?;
@@ -82,42 +82,45 @@ fn task(service: &WireSpec, store: &Store) -> Result<TaskSpec, ApiError> {
     })
 }
 
-fn refuse_unsupported(wire: &WireTask) -> Result<(), ApiError> {
+fn refuse_unsupported(wire: &WireTask) -> Result<(), ConvertError> {
     let raw = [("PluginSpec", &wire.plugin_spec), ("NetworkAttachmentSpec", &wire.network_attachment_spec)];
     for (field, value) in raw {
         if value.as_ref().is_some_and(|value| !says_nothing(value)) {
-            return Err(ApiError::unsupported(format!("TaskTemplate.{field}"), "leave it out"));
+            return Err(ConvertError::unsupported(format!("TaskTemplate.{field}"), "leave it out"));
         }
     }
     if !matches!(wire.runtime.as_str(), "" | "container") {
-        return Err(ApiError::unsupported("TaskTemplate.Runtime", "container is what tasks are"));
+        return Err(ConvertError::unsupported("TaskTemplate.Runtime", "container is what tasks are"));
     }
     Ok(())
 }
 
 /// Networks in the order given; one that is named twice is joined once, with all aliases.
-fn networks(wire: &[WireAttachment], store: &Store) -> Result<Vec<NetworkAttachment>, ApiError> {
+fn networks(wire: &[WireAttachment], store: &Store) -> Result<Vec<NetworkAttachment>, ConvertError> {
     let mut joined: Vec<NetworkAttachment> = Vec::new();
     for (at, wanted) in wire.iter().enumerate() {
         let field = format!("TaskTemplate.Networks[{at}]");
         if !wanted.driver_opts.is_empty() {
-            return Err(ApiError::unsupported(format!("{field}.DriverOpts"), "leave it out"));
+            return Err(ConvertError::unsupported(format!("{field}.DriverOpts"), "leave it out"));
         }
         let network = store
             .find_network(&wanted.target)
             .map_err(mesh_core::command::Refusal::Lookup)
-            .map_err(ApiError::from)?;
+            .map_err(ConvertError::from)?;
         if network.spec.ingress {
             let reason = format!(
                 "Service cannot be explicitly attached to the ingress network \"{}\"",
                 network.spec.name
             );
-            return Err(ApiError::field(format!("{field}.Target"), reason));
+            return Err(ConvertError::field(format!("{field}.Target"), reason));
         }
         for alias in &wanted.aliases {
             if !is_alias(alias) {
                 let shown: String = alias.chars().take(64).collect();
-                return Err(ApiError::field(format!("{field}.Aliases"), format!("{shown:?} is no DNS name")));
+                return Err(ConvertError::field(
+                    format!("{field}.Aliases"),
+                    format!("{shown:?} is no DNS name"),
+                ));
             }
         }
         match joined.iter_mut().find(|known| known.network == network.id) {
@@ -130,20 +133,23 @@ fn networks(wire: &[WireAttachment], store: &Store) -> Result<Vec<NetworkAttachm
     Ok(joined)
 }
 
-fn endpoint(wire: Option<&WireEndpoint>) -> Result<EndpointSpec, ApiError> {
+fn endpoint(wire: Option<&WireEndpoint>) -> Result<EndpointSpec, ConvertError> {
     let Some(wire) = wire else { return Ok(EndpointSpec::default()) };
     let mode = match wire.mode.as_str() {
         "" | "vip" => EndpointMode::Vip,
         "dnsrr" => EndpointMode::Dnsrr,
         other => {
-            return Err(ApiError::field("EndpointSpec.Mode", format!("{other:?}: vip or dnsrr is expected")));
+            return Err(ConvertError::field(
+                "EndpointSpec.Mode",
+                format!("{other:?}: vip or dnsrr is expected"),
+            ));
         }
     };
     let ports: Vec<PublishedPort> =
         wire.ports.iter().enumerate().map(|(at, wire)| port(at, wire)).collect::<Result<_, _>>()?;
     let ingress = ports.iter().any(|port| port.mode == PublishMode::Ingress);
     if mode == EndpointMode::Dnsrr && ingress {
-        return Err(ApiError::field(
+        return Err(ConvertError::field(
             "EndpointSpec.Ports",
             "port published with ingress mode can't be used with dnsrr mode",
         ));
@@ -151,29 +157,29 @@ fn endpoint(wire: Option<&WireEndpoint>) -> Result<EndpointSpec, ApiError> {
     Ok(EndpointSpec { mode, ports })
 }
 
-fn port(at: usize, wire: &PortConfig) -> Result<PublishedPort, ApiError> {
+fn port(at: usize, wire: &PortConfig) -> Result<PublishedPort, ConvertError> {
     let field = |name: &str| format!("EndpointSpec.Ports[{at}].{name}");
     let number = |name: &str, value: u32| {
         u16::try_from(value)
             .ok()
             .and_then(Port::new)
-            .ok_or_else(|| ApiError::field(field(name), format!("{value} is not between 1 and 65535")))
+            .ok_or_else(|| ConvertError::field(field(name), format!("{value} is not between 1 and 65535")))
     };
     let protocol = match wire.protocol.as_str() {
         "" | "tcp" => Protocol::Tcp,
         "udp" => Protocol::Udp,
         "sctp" => {
-            return Err(ApiError::unsupported(field("Protocol"), "sctp is not balanced; use tcp or udp"));
+            return Err(ConvertError::unsupported(field("Protocol"), "sctp is not balanced; use tcp or udp"));
         }
         other => {
-            return Err(ApiError::field(field("Protocol"), format!("{other:?}: tcp or udp is expected")));
+            return Err(ConvertError::field(field("Protocol"), format!("{other:?}: tcp or udp is expected")));
         }
     };
     let mode = match wire.publish_mode.as_str() {
         "" | "ingress" => PublishMode::Ingress,
         "host" => PublishMode::Host,
         other => {
-            return Err(ApiError::field(
+            return Err(ConvertError::field(
                 field("PublishMode"),
                 format!("{other:?}: ingress or host is expected"),
             ));

@@ -6,34 +6,34 @@ use mesh_api::engine::container_spec::{
 use mesh_core::spec::{Mount, MountSource};
 use mesh_core::template;
 
-use super::super::error::ApiError;
+use super::ConvertError;
 use super::container::FIELD;
 use super::{labels, process_text};
 
 /// The mounts.
-pub fn mounts(wire: &[WireMount]) -> Result<Vec<Mount>, ApiError> {
+pub fn mounts(wire: &[WireMount]) -> Result<Vec<Mount>, ConvertError> {
     let mut read: Vec<Mount> = Vec::with_capacity(wire.len());
     for (at, wire) in wire.iter().enumerate() {
         let field = format!("{FIELD}.Mounts[{at}]");
         let mount = mount(&field, wire)?;
         if read.iter().any(|other| other.target == mount.target) {
-            return Err(ApiError::field(field, format!("Duplicate mount point: {}", mount.target)));
+            return Err(ConvertError::field(field, format!("Duplicate mount point: {}", mount.target)));
         }
         read.push(mount);
     }
     Ok(read)
 }
 
-fn mount(field: &str, wire: &WireMount) -> Result<Mount, ApiError> {
+fn mount(field: &str, wire: &WireMount) -> Result<Mount, ConvertError> {
     let part = |name: &str| format!("{field}.{name}");
     process_text(&part("Target"), &wire.target)?;
     process_text(&part("Source"), &wire.source)?;
     if !wire.target.starts_with('/') || wire.target.split('/').any(|part| part == "..") || wire.target == "/"
     {
         let reason = format!("{:?}: an absolute path below / is expected", wire.target);
-        return Err(ApiError::field(part("Target"), reason));
+        return Err(ConvertError::field(part("Target"), reason));
     }
-    template::check(&wire.source).map_err(|error| ApiError::field(part("Source"), error.to_string()))?;
+    template::check(&wire.source).map_err(|error| ConvertError::field(part("Source"), error.to_string()))?;
     for (kind, given, name) in [
         ("bind", wire.bind_options.is_some(), "BindOptions"),
         ("volume", wire.volume_options.is_some(), "VolumeOptions"),
@@ -41,7 +41,7 @@ fn mount(field: &str, wire: &WireMount) -> Result<Mount, ApiError> {
     ] {
         if given && wire.kind != kind {
             let reason = format!("must not be specified for type {:?}", wire.kind);
-            return Err(ApiError::field(part(name), reason));
+            return Err(ConvertError::field(part(name), reason));
         }
     }
     let source = match wire.kind.as_str() {
@@ -50,32 +50,32 @@ fn mount(field: &str, wire: &WireMount) -> Result<Mount, ApiError> {
         "tmpfs" => tmpfs(field, wire)?,
         other => {
             let reason = format!("mount type unknown: {other:?}; bind, volume and tmpfs are known");
-            return Err(ApiError::field(part("Type"), reason));
+            return Err(ConvertError::field(part("Type"), reason));
         }
     };
     Ok(Mount { target: wire.target.clone(), read_only: wire.read_only, source })
 }
 
-fn bind(field: &str, wire: &WireMount) -> Result<MountSource, ApiError> {
+fn bind(field: &str, wire: &WireMount) -> Result<MountSource, ConvertError> {
     if !wire.source.starts_with('/') {
         let reason = format!("invalid mount path: '{}' mount path must be absolute", wire.source);
-        return Err(ApiError::field(format!("{field}.Source"), reason));
+        return Err(ConvertError::field(format!("{field}.Source"), reason));
     }
     let options = wire.bind_options.clone().unwrap_or_default();
     let plain = matches!(options.propagation.as_str(), "" | "rprivate");
     let others = BindOptions { propagation: String::new(), ..options };
     if !plain || others != BindOptions::default() {
         let reason = "a path is mounted with all below it, and later mounts stay where they are made";
-        return Err(ApiError::unsupported(format!("{field}.BindOptions"), reason));
+        return Err(ConvertError::unsupported(format!("{field}.BindOptions"), reason));
     }
     Ok(MountSource::Bind { path: wire.source.clone() })
 }
 
-fn volume(field: &str, wire: &WireMount) -> Result<MountSource, ApiError> {
+fn volume(field: &str, wire: &WireMount) -> Result<MountSource, ConvertError> {
     let options = wire.volume_options.clone().unwrap_or_default();
     if !options.subpath.is_empty() {
         let reason = "a volume is mounted whole";
-        return Err(ApiError::unsupported(format!("{field}.VolumeOptions.Subpath"), reason));
+        return Err(ConvertError::unsupported(format!("{field}.VolumeOptions.Subpath"), reason));
     }
     let driver = options.driver_config.unwrap_or_default();
     Ok(MountSource::Volume {
@@ -87,24 +87,24 @@ fn volume(field: &str, wire: &WireMount) -> Result<MountSource, ApiError> {
     })
 }
 
-fn tmpfs(field: &str, wire: &WireMount) -> Result<MountSource, ApiError> {
+fn tmpfs(field: &str, wire: &WireMount) -> Result<MountSource, ConvertError> {
     let options = wire.tmpfs_options.clone().unwrap_or_default();
     if !wire.source.is_empty() {
-        return Err(ApiError::field(format!("{field}.Source"), "a mount of type tmpfs has none"));
+        return Err(ConvertError::field(format!("{field}.Source"), "a mount of type tmpfs has none"));
     }
     if !options.options.is_empty() {
         let field = format!("{field}.TmpfsOptions.Options");
-        return Err(ApiError::unsupported(field, "size and mode can be given"));
+        return Err(ConvertError::unsupported(field, "size and mode can be given"));
     }
     let size_bytes = u64::try_from(options.size_bytes).map_err(|_| {
-        ApiError::field(
+        ConvertError::field(
             format!("{field}.TmpfsOptions.SizeBytes"),
             format!("{} is negative", options.size_bytes),
         )
     })?;
     if options.mode > 0o7777 {
         let reason = format!("{:o} has more than permission bits", options.mode);
-        return Err(ApiError::field(format!("{field}.TmpfsOptions.Mode"), reason));
+        return Err(ConvertError::field(format!("{field}.TmpfsOptions.Mode"), reason));
     }
     Ok(MountSource::Tmpfs { size_bytes, mode: Some(options.mode).filter(|mode| *mode != 0) })
 }

@@ -3,10 +3,10 @@
 use mesh_api::engine::service::{Global, Replicated, ReplicatedJob, ServiceMode as WireMode};
 use mesh_core::spec::ServiceMode;
 
-use super::super::error::ApiError;
+use super::ConvertError;
 
 /// How many tasks; one when nothing is said.
-pub fn mode(wire: Option<&WireMode>) -> Result<ServiceMode, ApiError> {
+pub fn mode(wire: Option<&WireMode>) -> Result<ServiceMode, ConvertError> {
     let Some(wire) = wire else { return Ok(ServiceMode::Replicated { replicas: 1 }) };
     let WireMode { replicated, global, replicated_job, global_job } = wire;
     match (replicated, global, replicated_job, global_job) {
@@ -18,28 +18,29 @@ pub fn mode(wire: Option<&WireMode>) -> Result<ServiceMode, ApiError> {
         (None, Some(Global {}), None, None) => Ok(ServiceMode::Global),
         (None, None, Some(job), None) => replicated_job_of(*job),
         (None, None, None, Some(Global {})) => Ok(ServiceMode::GlobalJob),
-        _ => Err(ApiError::field(
+        _ => Err(ConvertError::field(
             "Mode",
             "one of Replicated, Global, ReplicatedJob and GlobalJob is expected, not several",
         )),
     }
 }
 
-fn replicated_job_of(wire: ReplicatedJob) -> Result<ServiceMode, ApiError> {
+fn replicated_job_of(wire: ReplicatedJob) -> Result<ServiceMode, ConvertError> {
     const MOST: &str = "ReplicatedJob.MaxConcurrent";
     let most = wire.max_concurrent.unwrap_or(1);
     let max_concurrent = number(MOST, most)?;
     let total_completions = number("ReplicatedJob.TotalCompletions", wire.total_completions.unwrap_or(most))?;
     if max_concurrent == 0 && total_completions > 0 {
         let reason = "a job of which nothing may run at once does not come to its end";
-        return Err(ApiError::field(format!("Mode.{MOST}"), reason));
+        return Err(ConvertError::field(format!("Mode.{MOST}"), reason));
     }
     Ok(ServiceMode::ReplicatedJob { max_concurrent, total_completions })
 }
 
-fn number(field: &str, wanted: u64) -> Result<u32, ApiError> {
-    u32::try_from(wanted)
-        .map_err(|_| ApiError::field(format!("Mode.{field}"), format!("{wanted} are more than {}", u32::MAX)))
+fn number(field: &str, wanted: u64) -> Result<u32, ConvertError> {
+    u32::try_from(wanted).map_err(|_| {
+        ConvertError::field(format!("Mode.{field}"), format!("{wanted} are more than {}", u32::MAX))
+    })
 }
 
 /// How many tasks, as the API shows it.

@@ -10,23 +10,23 @@ use mesh_core::object::{Node, NodeState};
 use mesh_core::spec::{Availability, NodeSpec, Role};
 use mesh_core::store::Store;
 
-use super::super::backend::Peers;
-use super::super::error::ApiError;
+use super::ConvertError;
 use super::container::show_amount;
+use super::peers::Peers;
 use super::tls::Roots;
 use super::{generic, labels, time_text};
 
 /// What the operator wants of a node.
-pub fn spec(wire: &WireSpec) -> Result<NodeSpec, ApiError> {
+pub fn spec(wire: &WireSpec) -> Result<NodeSpec, ConvertError> {
     let role = match wire.role.as_str() {
         "worker" => Role::Worker,
         "manager" => Role::Manager,
         other => {
-            return Err(ApiError::field("Role", format!("{other:?}: worker or manager is expected")));
+            return Err(ConvertError::field("Role", format!("{other:?}: worker or manager is expected")));
         }
     };
     if wire.availability.is_empty() {
-        return Err(ApiError::field("Availability", "active, pause or drain is expected"));
+        return Err(ConvertError::field("Availability", "active, pause or drain is expected"));
     }
     Ok(NodeSpec {
         name: Some(wire.name.clone()).filter(|name| !name.is_empty()),
@@ -37,14 +37,14 @@ pub fn spec(wire: &WireSpec) -> Result<NodeSpec, ApiError> {
 }
 
 /// Whether a node takes tasks; it does when nothing is said.
-pub fn availability(text: &str) -> Result<Availability, ApiError> {
+pub fn availability(text: &str) -> Result<Availability, ConvertError> {
     Ok(match text {
         "" | "active" => Availability::Active,
         "pause" => Availability::Pause,
         "drain" => Availability::Drain,
         other => {
             let reason = format!("{other:?}: active, pause or drain is expected");
-            return Err(ApiError::field("Availability", reason));
+            return Err(ConvertError::field("Availability", reason));
         }
     })
 }

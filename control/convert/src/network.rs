@@ -13,14 +13,14 @@ use mesh_core::id::NetworkId;
 use mesh_core::object::Network;
 use mesh_core::spec::NetworkSpec;
 
-use super::super::error::ApiError;
+use super::ConvertError;
 use super::{labels, service, time_text};
 
 /// Least MTU that IPv4 allows (RFC 791), and the largest packet there is.
 const MTU_RANGE: std::ops::RangeInclusive<u16> = 68..=65_535;
 
 /// The wanted network.
-pub fn spec(wire: &NetworkCreate) -> Result<NetworkSpec, ApiError> {
+pub fn spec(wire: &NetworkCreate) -> Result<NetworkSpec, ConvertError> {
     refuse_unsupported(wire)?;
     let (subnet, gateway) = range(wire.ipam.as_ref())?;
     Ok(NetworkSpec {
@@ -35,94 +35,96 @@ pub fn spec(wire: &NetworkCreate) -> Result<NetworkSpec, ApiError> {
     })
 }
 
-fn refuse_unsupported(wire: &NetworkCreate) -> Result<(), ApiError> {
+fn refuse_unsupported(wire: &NetworkCreate) -> Result<(), ConvertError> {
     if wire.driver != OVERLAY {
         let reason = format!(
             "{:?}: networks of one node, as `docker compose up` makes them, need a Docker Engine, which this node does not \
              use; those of the mesh are overlays (`-d overlay`), and `docker stack deploy` makes them",
             wire.driver
         );
-        return Err(ApiError::field("Driver", reason));
+        return Err(ConvertError::field("Driver", reason));
     }
     if !matches!(wire.scope.as_str(), "" | "swarm") {
-        return Err(ApiError::field("Scope", format!("{:?}: swarm is expected", wire.scope)));
+        return Err(ConvertError::field("Scope", format!("{:?}: swarm is expected", wire.scope)));
     }
     if wire.enable_ipv6 == Some(true) {
-        return Err(ApiError::unsupported("EnableIPv6", "networks carry IPv4"));
+        return Err(ConvertError::unsupported("EnableIPv6", "networks carry IPv4"));
     }
     if wire.enable_ipv4 == Some(false) {
-        return Err(ApiError::unsupported("EnableIPv4", "networks carry IPv4"));
+        return Err(ConvertError::unsupported("EnableIPv4", "networks carry IPv4"));
     }
     if wire.config_only || wire.config_from.is_some() {
-        return Err(ApiError::unsupported("ConfigOnly", "leave it out"));
+        return Err(ConvertError::unsupported("ConfigOnly", "leave it out"));
     }
     match wire.options.keys().find(|key| key.as_str() != MTU_OPTION) {
         Some(key) => {
-            Err(ApiError::unsupported(format!("Options[{key}]"), format!("{MTU_OPTION} is the only one")))
+            Err(ConvertError::unsupported(format!("Options[{key}]"), format!("{MTU_OPTION} is the only one")))
         }
         None => Ok(()),
     }
 }
 
-fn mtu(options: &Map) -> Result<Option<u16>, ApiError> {
+fn mtu(options: &Map) -> Result<Option<u16>, ConvertError> {
     let Some(text) = options.get(MTU_OPTION) else { return Ok(None) };
     match text.parse() {
         Ok(mtu) if MTU_RANGE.contains(&mtu) => Ok(Some(mtu)),
-        _ => Err(ApiError::field(format!("Options[{MTU_OPTION}]"), format!("{text:?} is no MTU in bytes"))),
+        _ => {
+            Err(ConvertError::field(format!("Options[{MTU_OPTION}]"), format!("{text:?} is no MTU in bytes")))
+        }
     }
 }
 
-fn range(ipam: Option<&Ipam>) -> Result<(Option<IpNet>, Option<IpAddr>), ApiError> {
+fn range(ipam: Option<&Ipam>) -> Result<(Option<IpNet>, Option<IpAddr>), ConvertError> {
     let Some(ipam) = ipam else { return Ok((None, None)) };
     if !matches!(ipam.driver.as_str(), "" | "default") || !ipam.options.is_empty() {
-        return Err(ApiError::unsupported("IPAM.Driver", "the mesh gives the addresses"));
+        return Err(ConvertError::unsupported("IPAM.Driver", "the mesh gives the addresses"));
     }
     let config = match ipam.config.as_slice() {
         [] => return Ok((None, None)),
         [one] => one,
-        _ => return Err(ApiError::unsupported("IPAM.Config", "a network has one address range")),
+        _ => return Err(ConvertError::unsupported("IPAM.Config", "a network has one address range")),
     };
     if !config.ip_range.is_empty() {
-        return Err(ApiError::unsupported("IPAM.Config[0].IPRange", "give the range as the subnet"));
+        return Err(ConvertError::unsupported("IPAM.Config[0].IPRange", "give the range as the subnet"));
     }
     if !config.auxiliary_addresses.is_empty() {
-        return Err(ApiError::unsupported("IPAM.Config[0].AuxiliaryAddresses", "leave it out"));
+        return Err(ConvertError::unsupported("IPAM.Config[0].AuxiliaryAddresses", "leave it out"));
     }
     let subnet = subnet("IPAM.Config[0].Subnet", &config.subnet)?;
     Ok((subnet, gateway(&config.gateway, subnet)?))
 }
 
 /// A range whose host bits are zero; `None` for empty text.
-pub fn subnet(field: &str, text: &str) -> Result<Option<IpNet>, ApiError> {
+pub fn subnet(field: &str, text: &str) -> Result<Option<IpNet>, ConvertError> {
     if text.is_empty() {
         return Ok(None);
     }
     let net: IpNet = text
         .parse()
-        .map_err(|_| ApiError::field(field, format!("{text:?} is no CIDR such as 10.1.0.0/24")))?;
+        .map_err(|_| ConvertError::field(field, format!("{text:?} is no CIDR such as 10.1.0.0/24")))?;
     if net.trunc() != net {
-        return Err(ApiError::field(
+        return Err(ConvertError::field(
             field,
             format!("{text} has bits beyond its prefix; {} is meant?", net.trunc()),
         ));
     }
     match net {
         IpNet::V4(_) => Ok(Some(net)),
-        IpNet::V6(_) => Err(ApiError::unsupported(field, "networks carry IPv4")),
+        IpNet::V6(_) => Err(ConvertError::unsupported(field, "networks carry IPv4")),
     }
 }
 
-fn gateway(text: &str, subnet: Option<IpNet>) -> Result<Option<IpAddr>, ApiError> {
+fn gateway(text: &str, subnet: Option<IpNet>) -> Result<Option<IpAddr>, ConvertError> {
     const FIELD: &str = "IPAM.Config[0].Gateway";
     if text.is_empty() {
         return Ok(None);
     }
     let address: IpAddr =
-        text.parse().map_err(|_| ApiError::field(FIELD, format!("{text:?} is no address")))?;
+        text.parse().map_err(|_| ConvertError::field(FIELD, format!("{text:?} is no address")))?;
     match subnet {
         Some(subnet) if subnet.contains(&address) => Ok(Some(address)),
-        Some(subnet) => Err(ApiError::field(FIELD, format!("{address} is outside of {subnet}"))),
-        None => Err(ApiError::field(FIELD, "a gateway needs a subnet (--subnet)")),
+        Some(subnet) => Err(ConvertError::field(FIELD, format!("{address} is outside of {subnet}"))),
+        None => Err(ConvertError::field(FIELD, "a gateway needs a subnet (--subnet)")),
     }
 }
 

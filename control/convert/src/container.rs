@@ -7,7 +7,7 @@ use mesh_core::spec::{ContainerSpec, ResourceAmount, Resources};
 use mesh_core::{name, template};
 use mesh_runtime::task::signal_number;
 
-use super::super::error::ApiError;
+use super::ConvertError;
 use super::{container_options, content, generic, health, labels, nanos, process_text, span};
 
 pub(super) const FIELD: &str = "TaskTemplate.ContainerSpec";
@@ -19,7 +19,7 @@ const CPU_MIN: i64 = 1_000_000;
 const MEMORY_MIN: i64 = 4 * 1024 * 1024;
 
 /// The process.
-pub fn container(wire: &WireContainer) -> Result<ContainerSpec, ApiError> {
+pub fn container(wire: &WireContainer) -> Result<ContainerSpec, ConvertError> {
     refuse_unsupported(wire)?;
     for (list, name) in [(&wire.command, "Command"), (&wire.args, "Args")] {
         for (at, text) in list.iter().enumerate() {
@@ -81,57 +81,57 @@ fn some<T>(list: Vec<T>) -> Option<Vec<T>> {
     (!list.is_empty()).then_some(list)
 }
 
-fn image(reference: &str) -> Result<String, ApiError> {
+fn image(reference: &str) -> Result<String, ConvertError> {
     mesh_core::image::normalize(reference)
-        .map_err(|error| ApiError::field(format!("{FIELD}.Image"), error.to_string()))
+        .map_err(|error| ConvertError::field(format!("{FIELD}.Image"), error.to_string()))
 }
 
-fn refuse_unsupported(wire: &WireContainer) -> Result<(), ApiError> {
+fn refuse_unsupported(wire: &WireContainer) -> Result<(), ConvertError> {
     if wire.privileges.as_ref().is_some_and(|value| !says_nothing(value)) {
-        return Err(ApiError::unsupported(format!("{FIELD}.Privileges"), "leave it out"));
+        return Err(ConvertError::unsupported(format!("{FIELD}.Privileges"), "leave it out"));
     }
     if !matches!(wire.isolation.as_str(), "" | "default") {
-        return Err(ApiError::unsupported(format!("{FIELD}.Isolation"), "it is for Windows"));
+        return Err(ConvertError::unsupported(format!("{FIELD}.Isolation"), "it is for Windows"));
     }
     Ok(())
 }
 
 /// Text in which templates are filled in for each task.
-fn template_text(field: &str, text: &str) -> Result<(), ApiError> {
-    template::check(text).map_err(|error| ApiError::field(field, error.to_string()))?;
+fn template_text(field: &str, text: &str) -> Result<(), ConvertError> {
+    template::check(text).map_err(|error| ConvertError::field(field, error.to_string()))?;
     process_text(field, text)
 }
 
-fn environment(env: &[String]) -> Result<Vec<String>, ApiError> {
+fn environment(env: &[String]) -> Result<Vec<String>, ConvertError> {
     for (at, entry) in env.iter().enumerate() {
         let field = format!("{FIELD}.Env[{at}]");
         template_text(&field, entry)?;
         if entry.is_empty() || entry.starts_with('=') {
-            return Err(ApiError::field(field, format!("{entry:?}: KEY=value is expected")));
+            return Err(ConvertError::field(field, format!("{entry:?}: KEY=value is expected")));
         }
     }
     Ok(env.to_vec())
 }
 
-fn hostname(text: &str) -> Result<Option<String>, ApiError> {
+fn hostname(text: &str) -> Result<Option<String>, ConvertError> {
     let field = format!("{FIELD}.Hostname");
     template_text(&field, text)?;
     if text.is_empty() {
         return Ok(None);
     }
     if !name::is_container_hostname(&template::sample(text)) {
-        return Err(ApiError::field(field, format!("{text:?} is no host name")));
+        return Err(ConvertError::field(field, format!("{text:?} is no host name")));
     }
     Ok(Some(text.to_owned()))
 }
 
-fn directory(text: &str) -> Result<Option<String>, ApiError> {
+fn directory(text: &str) -> Result<Option<String>, ConvertError> {
     let field = format!("{FIELD}.Dir");
     process_text(&field, text)?;
     match text {
         "" => Ok(None),
         path if path.starts_with('/') => Ok(Some(path.to_owned())),
-        path => Err(ApiError::field(field, format!("{path:?}: an absolute path is expected"))),
+        path => Err(ConvertError::field(field, format!("{path:?}: an absolute path is expected"))),
     }
 }
 
@@ -141,45 +141,45 @@ pub(super) fn user_part(part: &str) -> bool {
     !part.is_empty() && part.bytes().all(plain)
 }
 
-fn user(text: &str) -> Result<Option<String>, ApiError> {
+fn user(text: &str) -> Result<Option<String>, ConvertError> {
     let mut parts = text.splitn(2, ':');
     match text {
         "" => Ok(None),
         _ if parts.all(user_part) => Ok(Some(text.to_owned())),
-        _ => Err(ApiError::field(
+        _ => Err(ConvertError::field(
             format!("{FIELD}.User"),
             format!("{text:?}: a user, or USER:GROUP, by name or number is expected"),
         )),
     }
 }
 
-fn stop_signal(text: &str) -> Result<Option<String>, ApiError> {
+fn stop_signal(text: &str) -> Result<Option<String>, ConvertError> {
     match text {
         "" => Ok(None),
         _ if signal_number(text).is_some() => Ok(Some(text.to_owned())),
-        _ => Err(ApiError::field(format!("{FIELD}.StopSignal"), format!("{text:?} is no signal"))),
+        _ => Err(ConvertError::field(format!("{FIELD}.StopSignal"), format!("{text:?} is no signal"))),
     }
 }
 
 /// Limits and reservations.
-pub fn resources(wire: &WireResources) -> Result<Resources, ApiError> {
+pub fn resources(wire: &WireResources) -> Result<Resources, ConvertError> {
     let none = WireAmount::default();
     let limits = wire.limits.as_ref().unwrap_or(&none);
     let reservations = wire.reservations.as_ref().unwrap_or(&none);
     if reservations.pids != 0 {
-        return Err(ApiError::field(
+        return Err(ConvertError::field(
             "TaskTemplate.Resources.Reservations.Pids",
             "processes can be limited only",
         ));
     }
     if !limits.generic_resources.is_empty() {
-        return Err(ApiError::field(
+        return Err(ConvertError::field(
             "TaskTemplate.Resources.Limits.GenericResources",
             "generic resources can be reserved only",
         ));
     }
     let pids_limit = u64::try_from(limits.pids).map_err(|_| {
-        ApiError::field("TaskTemplate.Resources.Limits.Pids", format!("{} is negative", limits.pids))
+        ConvertError::field("TaskTemplate.Resources.Limits.Pids", format!("{} is negative", limits.pids))
     })?;
     let resources = Resources {
         limits: amount("TaskTemplate.Resources.Limits", limits)?,
@@ -191,7 +191,7 @@ pub fn resources(wire: &WireResources) -> Result<Resources, ApiError> {
     Ok(resources)
 }
 
-fn check_order(resources: &Resources) -> Result<(), ApiError> {
+fn check_order(resources: &Resources) -> Result<(), ConvertError> {
     let (limits, reserved) = (resources.limits, resources.reservations);
     let above = |limit: u64, reserved: u64| limit != 0 && reserved > limit;
     let field = if above(limits.nano_cpus, reserved.nano_cpus) {
@@ -201,22 +201,22 @@ fn check_order(resources: &Resources) -> Result<(), ApiError> {
     } else {
         return Ok(());
     };
-    Err(ApiError::field(
+    Err(ConvertError::field(
         format!("TaskTemplate.Resources.Reservations.{field}"),
         "more than the limit is reserved",
     ))
 }
 
-fn amount(field: &str, wire: &WireAmount) -> Result<ResourceAmount, ApiError> {
+fn amount(field: &str, wire: &WireAmount) -> Result<ResourceAmount, ConvertError> {
     let cpus = wire.nano_cpus;
     if cpus != 0 && cpus < CPU_MIN {
         let reason = format!("invalid cpu value {cpus} (10⁻⁹ cores): Must be at least 0.001");
-        return Err(ApiError::field(format!("{field}.NanoCPUs"), reason));
+        return Err(ConvertError::field(format!("{field}.NanoCPUs"), reason));
     }
     let memory = wire.memory_bytes;
     if memory != 0 && memory < MEMORY_MIN {
         let reason = format!("invalid memory value {memory}: Must be at least 4MiB");
-        return Err(ApiError::field(format!("{field}.MemoryBytes"), reason));
+        return Err(ConvertError::field(format!("{field}.MemoryBytes"), reason));
     }
     Ok(ResourceAmount { nano_cpus: cpus.unsigned_abs(), memory_bytes: memory.unsigned_abs() })
 }

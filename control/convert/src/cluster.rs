@@ -13,7 +13,7 @@ use mesh_core::object::Cluster;
 use mesh_core::spec::{ClusterSpec, IngressReply};
 use serde_json::Value;
 
-use super::super::error::ApiError;
+use super::ConvertError;
 use super::tls::Roots;
 use super::{labels, nanos, network, span, time_text};
 
@@ -24,7 +24,7 @@ const HEARTBEAT: std::ops::RangeInclusive<Duration> = Duration::from_millis(100)
 const TICKS: (i64, i64) = (10, 1);
 
 /// Settings of a new cluster.
-pub fn init_spec(request: &InitRequest) -> Result<ClusterSpec, ApiError> {
+pub fn init_spec(request: &InitRequest) -> Result<ClusterSpec, ConvertError> {
     let mut spec = ClusterSpec::default();
     change(&mut spec, &request.spec)?;
     spec.autolock |= request.auto_lock_managers;
@@ -40,22 +40,22 @@ pub fn init_spec(request: &InitRequest) -> Result<ClusterSpec, ApiError> {
     Ok(spec)
 }
 
-fn pool(ranges: &[String]) -> Result<Vec<IpNet>, ApiError> {
+fn pool(ranges: &[String]) -> Result<Vec<IpNet>, ConvertError> {
     let mut pool: Vec<IpNet> = Vec::new();
     for (at, text) in ranges.iter().enumerate() {
         let field = format!("DefaultAddrPool[{at}]");
         let net = network::subnet(&field, text)?
-            .ok_or_else(|| ApiError::field(&field, "a CIDR such as 10.0.0.0/8 is expected"))?;
+            .ok_or_else(|| ConvertError::field(&field, "a CIDR such as 10.0.0.0/8 is expected"))?;
         if let Some(other) = pool.iter().find(|other| other.contains(&net) || net.contains(*other)) {
-            return Err(ApiError::field(field, format!("{net} overlaps {other}")));
+            return Err(ConvertError::field(field, format!("{net} overlaps {other}")));
         }
         pool.push(net);
     }
     Ok(pool)
 }
 
-fn prefix_len(size: u32, pool: &[IpNet]) -> Result<u8, ApiError> {
-    let refused = |reason: String| ApiError::field("SubnetSize", reason);
+fn prefix_len(size: u32, pool: &[IpNet]) -> Result<u8, ConvertError> {
+    let refused = |reason: String| ConvertError::field("SubnetSize", reason);
     let len = u8::try_from(size).ok().filter(|len| (1..=29).contains(len));
     let len = len.ok_or_else(|| refused(format!("{size} is not between 1 and 29")))?;
     match pool.iter().find(|net| net.prefix_len() > len) {
@@ -64,16 +64,16 @@ fn prefix_len(size: u32, pool: &[IpNet]) -> Result<u8, ApiError> {
     }
 }
 
-fn data_path_port(port: u32) -> Result<u16, ApiError> {
+fn data_path_port(port: u32) -> Result<u16, ConvertError> {
     // As Swarm: below are system ports, above the kernel's own (and no room for probing).
     u16::try_from(port)
         .ok()
         .filter(|port| (1024..=49_151).contains(port))
-        .ok_or_else(|| ApiError::field("DataPathPort", format!("{port} is not between 1024 and 49151")))
+        .ok_or_else(|| ConvertError::field("DataPathPort", format!("{port} is not between 1024 and 49151")))
 }
 
 /// Applies the settings that a client sent to those in force; what it left out stays.
-pub fn change(spec: &mut ClusterSpec, wire: &SwarmSpec) -> Result<(), ApiError> {
+pub fn change(spec: &mut ClusterSpec, wire: &SwarmSpec) -> Result<(), ConvertError> {
     refuse_unsupported(wire)?;
     let mut plain = wire.labels.clone();
     spec.ingress_reply = ingress_reply(plain.remove(INGRESS_REPLY_LABEL).as_deref())?;
@@ -81,7 +81,7 @@ pub fn change(spec: &mut ClusterSpec, wire: &SwarmSpec) -> Result<(), ApiError> 
     spec.labels = labels("Labels", &plain)?;
     if let Some(limit) = wire.orchestration.task_history_retention_limit {
         spec.task_history_limit = u64::try_from(limit).map_err(|_| {
-            ApiError::field("Orchestration.TaskHistoryRetentionLimit", format!("{limit} is negative"))
+            ConvertError::field("Orchestration.TaskHistoryRetentionLimit", format!("{limit} is negative"))
         })?;
     }
     if wire.dispatcher.heartbeat_period != 0 {
@@ -102,34 +102,34 @@ pub fn change(spec: &mut ClusterSpec, wire: &SwarmSpec) -> Result<(), ApiError> 
     Ok(())
 }
 
-fn ingress_reply(word: Option<&str>) -> Result<IngressReply, ApiError> {
+fn ingress_reply(word: Option<&str>) -> Result<IngressReply, ConvertError> {
     match word {
         None | Some("through") => Ok(IngressReply::Through),
         Some("direct") => Ok(IngressReply::Direct),
-        Some(other) => Err(ApiError::field(
+        Some(other) => Err(ConvertError::field(
             format!("Labels[{INGRESS_REPLY_LABEL}]"),
             format!("{other:?}: through or direct is expected"),
         )),
     }
 }
 
-fn replace_after(text: Option<&str>) -> Result<Duration, ApiError> {
+fn replace_after(text: Option<&str>) -> Result<Duration, ConvertError> {
     let Some(text) = text else { return Ok(ClusterSpec::default().replace_after) };
-    let refused = |reason: String| ApiError::field(format!("Labels[{REPLACE_AFTER_LABEL}]"), reason);
+    let refused = |reason: String| ConvertError::field(format!("Labels[{REPLACE_AFTER_LABEL}]"), reason);
     duration(text).map_err(|error| refused(error.to_string()))
 }
 
-fn heartbeat(nanos: i64) -> Result<Duration, ApiError> {
+fn heartbeat(nanos: i64) -> Result<Duration, ConvertError> {
     const FIELD: &str = "Dispatcher.HeartbeatPeriod";
     let period = span(FIELD, nanos)?;
     if HEARTBEAT.contains(&period) {
         return Ok(period);
     }
     let reason = format!("{period:?} is not between {:?} and {:?}", HEARTBEAT.start(), HEARTBEAT.end());
-    Err(ApiError::field(FIELD, reason))
+    Err(ConvertError::field(FIELD, reason))
 }
 
-fn refuse_unsupported(wire: &SwarmSpec) -> Result<(), ApiError> {
+fn refuse_unsupported(wire: &SwarmSpec) -> Result<(), ConvertError> {
     let (told, ca) = (&wire.raft, &wire.ca_config);
     let differs = |told: i64, fixed: i64| told != 0 && told != fixed;
     let asks = |value: &Option<Value>| value.as_ref().is_some_and(|value| !says_nothing(value));
@@ -159,7 +159,7 @@ fn refuse_unsupported(wire: &SwarmSpec) -> Result<(), ApiError> {
         ("TaskDefaults.LogDriver", asks(&wire.task_defaults.log_driver), "leave it out"),
     ] {
         if wrong {
-            return Err(ApiError::unsupported(field, reason));
+            return Err(ConvertError::unsupported(field, reason));
         }
     }
     Ok(())
@@ -219,7 +219,7 @@ mod tests {
 
     use super::*;
 
-    fn init(text: &str) -> Result<ClusterSpec, ApiError> {
+    fn init(text: &str) -> Result<ClusterSpec, ConvertError> {
         init_spec(&decode(text.as_bytes()).unwrap())
     }
 

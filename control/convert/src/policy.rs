@@ -3,11 +3,11 @@
 use mesh_api::engine::service::{RestartPolicy as WireRestart, UpdateConfig as WireUpdate};
 use mesh_core::spec::{FailureAction, RestartCondition, RestartPolicy, UpdateConfig, UpdateOrder};
 
-use super::super::error::ApiError;
+use super::ConvertError;
 use super::{nanos, span};
 
 /// When a task is started again.
-pub fn restart(wire: &WireRestart) -> Result<RestartPolicy, ApiError> {
+pub fn restart(wire: &WireRestart) -> Result<RestartPolicy, ConvertError> {
     const FIELD: &str = "TaskTemplate.RestartPolicy";
     let default = RestartPolicy::default();
     let condition = match wire.condition.as_str() {
@@ -17,7 +17,7 @@ pub fn restart(wire: &WireRestart) -> Result<RestartPolicy, ApiError> {
         "any" => RestartCondition::Any,
         other => {
             let reason = format!("{other:?}: none, on-failure or any is expected");
-            return Err(ApiError::field(format!("{FIELD}.Condition"), reason));
+            return Err(ConvertError::field(format!("{FIELD}.Condition"), reason));
         }
     };
     let time = |name: &str, nanos: Option<i64>, unset| {
@@ -47,14 +47,14 @@ pub fn show_restart(policy: &RestartPolicy) -> WireRestart {
 }
 
 /// How tasks are replaced; `field` is `UpdateConfig` or `RollbackConfig`.
-pub fn update(field: &str, wire: &WireUpdate, may_roll_back: bool) -> Result<UpdateConfig, ApiError> {
+pub fn update(field: &str, wire: &WireUpdate, may_roll_back: bool) -> Result<UpdateConfig, ConvertError> {
     let failure_action = match wire.failure_action.as_str() {
         "" | "pause" => FailureAction::Pause,
         "continue" => FailureAction::Continue,
         "rollback" if may_roll_back => FailureAction::Rollback,
         other => {
             let reason = format!("{other:?} is not one of pause, continue and (for updates) rollback");
-            return Err(ApiError::field(format!("{field}.FailureAction"), reason));
+            return Err(ConvertError::field(format!("{field}.FailureAction"), reason));
         }
     };
     let order = match wire.order.as_str() {
@@ -62,13 +62,13 @@ pub fn update(field: &str, wire: &WireUpdate, may_roll_back: bool) -> Result<Upd
         "start-first" => UpdateOrder::StartFirst,
         other => {
             let reason = format!("{other:?}: stop-first or start-first is expected");
-            return Err(ApiError::field(format!("{field}.Order"), reason));
+            return Err(ConvertError::field(format!("{field}.Order"), reason));
         }
     };
     let ratio = wire.max_failure_ratio;
     if !(0.0..=1.0).contains(&ratio) {
         let reason = format!("{ratio} is not between 0 and 1");
-        return Err(ApiError::field(format!("{field}.MaxFailureRatio"), reason));
+        return Err(ConvertError::field(format!("{field}.MaxFailureRatio"), reason));
     }
     let monitor = match wire.monitor {
         0 => UpdateConfig::default().monitor,

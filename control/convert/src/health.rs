@@ -11,7 +11,7 @@ use mesh_core::port::Port;
 use mesh_core::spec::{ContainerSpec, HealthConfig, HealthTest};
 use mesh_runtime::health::{HealthCheck, Probe};
 
-use super::super::error::ApiError;
+use super::ConvertError;
 use super::{nanos, process_text, span};
 
 const FIELD: &str = "TaskTemplate.ContainerSpec.Healthcheck";
@@ -21,14 +21,14 @@ const LABEL_FIELD: &str = "TaskTemplate.ContainerSpec.Labels[mesh.health-http]";
 const TIME_MIN: Duration = Duration::from_millis(1);
 
 /// The probe, and the container's labels without the one that is about it.
-pub fn read(wire: &WireContainer) -> Result<(HealthConfig, Map), ApiError> {
+pub fn read(wire: &WireContainer) -> Result<(HealthConfig, Map), ConvertError> {
     let mut labels = wire.labels.clone();
     let none = Healthcheck::default();
     let given = wire.healthcheck.as_ref().unwrap_or(&none);
     let test = match labels.remove(HEALTH_HTTP_LABEL) {
         Some(_) if !given.test.is_empty() => {
             let reason = format!("the label {HEALTH_HTTP_LABEL} asks for another probe: give one of them");
-            return Err(ApiError::field(format!("{FIELD}.Test"), reason));
+            return Err(ConvertError::field(format!("{FIELD}.Test"), reason));
         }
         Some(text) => http(&text)?,
         None => test(&given.test)?,
@@ -44,12 +44,12 @@ pub fn read(wire: &WireContainer) -> Result<(HealthConfig, Map), ApiError> {
     Ok((health, labels))
 }
 
-fn test(words: &[String]) -> Result<HealthTest, ApiError> {
+fn test(words: &[String]) -> Result<HealthTest, ConvertError> {
     let field = || format!("{FIELD}.Test");
     for (at, word) in words.iter().enumerate() {
         process_text(&format!("{FIELD}.Test[{at}]"), word)?;
     }
-    let refuse = |reason: String| Err(ApiError::field(field(), reason));
+    let refuse = |reason: String| Err(ConvertError::field(field(), reason));
     let Some((kind, rest)) = words.split_first() else { return Ok(HealthTest::Inherit) };
     match (kind.as_str(), rest) {
         ("NONE", []) => Ok(HealthTest::Disabled),
@@ -66,9 +66,9 @@ fn test(words: &[String]) -> Result<HealthTest, ApiError> {
 }
 
 /// Reads `PORT` or `PORT/PATH`.
-fn http(text: &str) -> Result<HealthTest, ApiError> {
+fn http(text: &str) -> Result<HealthTest, ConvertError> {
     let refused =
-        || ApiError::field(LABEL_FIELD, format!("{text:?}: PORT/PATH is expected, as in 80/healthz"));
+        || ConvertError::field(LABEL_FIELD, format!("{text:?}: PORT/PATH is expected, as in 80/healthz"));
     let (port, path) = match text.find('/') {
         Some(at) => text.split_at(at),
         None => (text, "/"),
@@ -81,18 +81,18 @@ fn http(text: &str) -> Result<HealthTest, ApiError> {
 }
 
 /// Zero is not said.
-fn time(name: &str, nanos: i64) -> Result<Option<Duration>, ApiError> {
+fn time(name: &str, nanos: i64) -> Result<Option<Duration>, ConvertError> {
     let field = format!("{FIELD}.{name}");
     let time = span(&field, nanos)?;
     if !time.is_zero() && time < TIME_MIN {
-        return Err(ApiError::field(field, format!("{nanos} ns: cannot be less than 1ms")));
+        return Err(ConvertError::field(field, format!("{nanos} ns: cannot be less than 1ms")));
     }
     Ok(Some(time).filter(|time| !time.is_zero()))
 }
 
 /// Zero is not said.
-fn retries(count: i64) -> Result<Option<u32>, ApiError> {
-    let refused = |reason: &str| ApiError::field(format!("{FIELD}.Retries"), format!("{count} {reason}"));
+fn retries(count: i64) -> Result<Option<u32>, ConvertError> {
+    let refused = |reason: &str| ConvertError::field(format!("{FIELD}.Retries"), format!("{count} {reason}"));
     if count < 0 {
         return Err(refused("cannot be negative"));
     }
@@ -150,7 +150,7 @@ mod tests {
     use mesh_api::decode::decode;
 
     use super::*;
-    use crate::api::convert::container;
+    use crate::container;
 
     /// A container with this health check, as JSON, and these labels.
     fn wire(check: &str, labels: &[(&str, &str)]) -> WireContainer {

@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use mesh_api::engine::generic::GenericResource;
 use mesh_core::spec::GenericAmount;
 
-use super::super::error::ApiError;
+use super::ConvertError;
 
 const FIELD: &str = "TaskTemplate.Resources.Reservations.GenericResources";
 
 /// What a service reserves, by kind. Services reserve a number; which pieces a task gets is decided when it is
 /// placed.
-pub fn reserved(wire: &[GenericResource]) -> Result<BTreeMap<String, u64>, ApiError> {
+pub fn reserved(wire: &[GenericResource]) -> Result<BTreeMap<String, u64>, ConvertError> {
     let mut reserved = BTreeMap::new();
     for (at, resource) in wire.iter().enumerate() {
-        let wrong = |reason: String| ApiError::field(format!("{FIELD}[{at}]"), reason);
+        let wrong = |reason: String| ConvertError::field(format!("{FIELD}[{at}]"), reason);
         let Some(discrete) = &resource.discrete_resource_spec else {
             let kind = resource.named_resource_spec.as_ref().map_or("", |named| named.kind.as_str());
             return Err(wrong(format!("invalid argument for resource {kind}: give a number, not a name")));
