@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 use ipnet::{IpNet, Ipv4Net};
-use mesh_abi::addressing::TASK_CLIENT;
+use mesh_abi::addressing::{DOCKER_DNS_SERVER, TASK_CLIENT};
 
 use crate::desired::{DNS_SERVER, DesiredState, EndpointId, Location};
 use crate::interface_names;
@@ -291,7 +291,7 @@ async fn read_inside(path: &Path, device: &str, host: &Link) -> Result<Option<En
         address: if let [one] = addresses[..] { Some(one) } else { None },
         mtu: if link.mtu == host.mtu { u16::try_from(link.mtu).unwrap_or(u16::MAX) } else { 0 },
         gateway: default.and_then(|route| route.gateway),
-        dns_route: routes.contains(&dns_route(device)),
+        dns_route: dns_routes(device).iter().all(|route| routes.contains(route)),
         up: host.up && link.up,
     }))
 }
@@ -307,6 +307,9 @@ async fn configure_interface(inside: &Netlink, device: &EndpointDevice) -> Resul
     // machine, which a task would fill.
     inside.without_arp(name).await?;
     inside.set_up(name, true).await?;
+    if device.dns_route {
+        sysctl::write_known(inside.netns(), &[(&format!("net/ipv4/conf/{name}/route_localnet"), "1")])?;
+    }
     for route in routes(device) {
         inside.set_route(&route).await?;
     }
@@ -316,17 +319,18 @@ async fn configure_interface(inside: &Netlink, device: &EndpointDevice) -> Resul
 /// Routes that the dataplane sets inside a task.
 fn routes(device: &EndpointDevice) -> Vec<Route> {
     let default = device.gateway.map(|gateway| Route::default_via(gateway, &device.inside));
-    default.into_iter().chain(device.dns_route.then(|| dns_route(&device.inside))).collect()
+    default.into_iter().chain(dns_routes(&device.inside).into_iter().filter(|_| device.dns_route)).collect()
 }
 
-/// The default route and the one to the DNS server over this device; the kernel makes the connected ones.
+/// The default route and those to the DNS server over this device; the kernel makes the connected ones.
 fn is_ours(route: &Route, device: &str) -> bool {
-    route.link == device
-        && (route.destination.prefix_len() == 0 || route.destination == host_route(DNS_SERVER))
+    let to_dns = dns_routes(device).iter().any(|ours| ours.destination == route.destination);
+    route.link == device && (route.destination.prefix_len() == 0 || to_dns)
 }
 
-fn dns_route(device: &str) -> Route {
-    Route::on_link(host_route(DNS_SERVER), device)
+/// The one to Docker's address goes before that of the loopback's range, as long as the task makes no routing rules.
+fn dns_routes(device: &str) -> [Route; 2] {
+    [DNS_SERVER, DOCKER_DNS_SERVER.into()].map(|server| Route::on_link(host_route(server), device))
 }
 
 fn host_route(address: Ipv4Addr) -> IpNet {

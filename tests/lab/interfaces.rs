@@ -59,7 +59,7 @@ fn a_node_that_advertises_localhost_publishes_all_the_same() {
     let lab = Lab::up("local", 1);
     lab.ctl(&["swarm", "leave", "--force"]).ok();
     run(&lab, "n1", INTERFACES);
-    lab.ctl(&["swarm", "init", "--advertise-addr", "127.0.0.1", "--data-path-addr", "127.0.0.1"]).ok();
+    lab.ctl(&["swarm", "init", "--advertise-addr", "127.0.0.1"]).ok();
     lab.ctl(&["service", "create", "--name", "web", "-p", "8080:80", "mesh/whoami:1"]).ok();
     from_guest(&lab, "198.51.100.1:8080".parse().unwrap()).unwrap();
     lab.inside(Machine::Node(node_name(1)), || whoami("127.0.0.1:8080".parse().unwrap())).unwrap();

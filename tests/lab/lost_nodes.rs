@@ -49,7 +49,7 @@ fn wait_n3_down(lab: &Lab) {
     lab.wait_converged();
 }
 
-/// Loses n3 under 1,000 connections a second; gives the time from the fault's beginning until n2 knew.
+/// Loses n3 under 1,000 connections a second; gives the time until n2 knew.
 fn lose_n3(lab: &Lab, fault: &str, task: &str) -> Duration {
     let stop = AtomicBool::new(false);
     let connect = |_| {
@@ -60,8 +60,12 @@ fn lose_n3(lab: &Lab, fault: &str, task: &str) -> Duration {
     thread::scope(|scope| {
         let _stopped = Raised(&stop);
         scope.spawn(|| lab.client(|| paced(1000, &stop, connect)));
+        // A crash begins with the cable and goes on for long; an isolation is the last that its command does.
+        let faulting = scope.spawn(|| lab.fault(&[fault, "n3"]));
+        if fault == "isolate" {
+            faulting.join().unwrap();
+        }
         let begun = Instant::now();
-        scope.spawn(|| lab.fault(&[fault, "n3"]));
         // The balancers are changed before the names.
         lab.wait("n3 to leave the names of n2", || (named(lab, task) == 2).then_some(()));
         let took = begun.elapsed();
@@ -98,6 +102,9 @@ fn a_node_whose_daemon_is_silent_serves_on_and_a_dead_ones_connections_are_reset
     let lab = lab("silent");
     let (tasks, task, to) = (task_ids(&lab, "web"), task_on_n2(&lab), on(2, 8080));
     for fault in ["stop", "kill"] {
+        if fault == "kill" {
+            lab.fault(&["start", "n3"]);
+        }
         lab.fault(&[fault, "n3"]);
         wait_n3_down(&lab);
         assert_eq!(

@@ -17,9 +17,11 @@ use crate::names::addresses;
 const OUTSIDE: (&str, Ipv4Addr) = ("outside.corp.test", Ipv4Addr::new(198, 51, 100, 7));
 
 /// What resolvers look names up with. `LOOKUP` is [`lookup.c`](lookup.c) with musl.
-const PROGRAMS: [&str; 7] = [
+const PROGRAMS: [&str; 9] = [
     "dig +short NAME A",
     "dig +short +tcp NAME A",
+    "dig +short @127.0.0.11 NAME A",
+    "dig +short +tcp @127.0.0.11 NAME A",
     "kdig +short NAME A",
     "kdig +short +tcp NAME A",
     "getent ahostsv4 NAME",
@@ -130,4 +132,10 @@ fn every_resolver_finds_the_names_of_its_network_and_none_leaves_the_node() {
         assert_eq!(look_up(&lab, task, &lookup, "getent hosts NAME", &own), vip);
     }
     assert_eq!(*heard.lock().unwrap(), [OUTSIDE.0, "outside"].map(str::to_owned).into(), "asked outside");
+    let stranger = format!(
+        "south-web.1.{}",
+        lab.running("south-web").iter().find(|task| task.value["Slot"] == 1).unwrap().id
+    );
+    let told = lab.ctl(&["dns", "query", "-t", "A", "--from", "north-web.1", &stranger]).ok();
+    assert!(told.contains("in network south, which the task is not in"), "{told}");
 }

@@ -37,6 +37,8 @@ fn replies_leave_where_requests_came_in_unless_a_name_is_borrowed() {
 #[test]
 fn loopback_addresses_from_outside_are_dropped() {
     world(0).uplink(&syn("127.0.0.1:40000", "192.0.2.11:8080")).dropped(DropReason::Martian);
+    let passed_on = syn("127.0.0.2:40000", "192.0.2.12:8080").dmac(request_mac(BOB));
+    world(0).tunnel(INGRESS_VNI, PEER, &passed_on).dropped(DropReason::Martian);
 }
 
 #[test]
@@ -50,7 +52,7 @@ fn another_node_passes_on_requests_to_an_address_of_this_one_only_where_both_may
 fn a_request_from_another_interface_is_passed_on_as_such() {
     let mut world = world(0);
     world.publish(8080, 80, TCP, &[RIA]);
-    let request = syn(FROM, "203.0.113.1:8080");
+    let request = tcp(FROM, "203.0.113.1:8080", SYN);
     let passed_on = request.clone().smac(THROUGH_MAC).dmac(request_mac(RIA));
     world.frame(program::UPLINK_INGRESS, SECOND, &request.bytes()).enters_tunnel(
         INGRESS_VNI,

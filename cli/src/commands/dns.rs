@@ -11,12 +11,12 @@ use crate::output::template::formatted;
 /// `meshctl dns …`
 #[derive(Debug, Subcommand)]
 pub enum Verb {
-    /// Look up a name as a task does, and show where the answer comes from
+    /// Ask a task's name server, and show where the answer comes from
     #[command(
-        after_help = "Examples:\n  meshctl dns query web\n  meshctl dns query --from app.1 tasks.web\n  meshctl dns query 10.0.1.2\n  meshctl dns query -t SRV web"
+        after_help = "The task's /etc/hosts and its own search domains are left to its resolver: give the whole name.\n\nExamples:\n  meshctl dns query web\n  meshctl dns query --from app.1 tasks.web\n  meshctl dns query 10.0.1.2\n  meshctl dns query -t SRV web"
     )]
     Query(QueryArgs),
-    /// Show how many questions the node has answered: its programs, and its DNS server
+    /// Show how many questions the node has answered: in the kernel, and all others by its DNS server
     Stats,
     /// Stream questions as the node answers them
     #[command(
@@ -38,11 +38,11 @@ pub struct WatchArgs {
 pub struct QueryArgs {
     /// Name to look up, or an address to find the name of
     name: String,
-    /// Ask as this container, on whichever node it is [default: as one in all networks of the node]
+    /// Ask as this container, on whichever node it is [default: as one in all networks of the node, of which the first with the name answers]
     #[arg(long, value_name = "CONTAINER")]
     from: Option<String>,
     /// Type of the records, such as A, AAAA, PTR or SRV
-    #[arg(short, long = "type", value_name = "TYPE", default_value = "", hide_default_value = true)]
+    #[arg(short = 't', long = "type", value_name = "TYPE", default_value = "", hide_default_value = true)]
     kind: String,
     /// Format output: 'json' or a Go template such as '{{.Code}}'
     #[arg(long, value_name = "FORMAT")]
@@ -80,7 +80,7 @@ fn pretty(answer: &NameAnswer) -> String {
 async fn stats(client: &Client, output: &mut Output) -> Result<(), CliError> {
     let counters: Counters = client.http().get("/mesh/v1/counters").await?;
     // These questions never get to the server.
-    let by_programs = counters.paths.get("dns-own-name").map(|traffic| ("by-programs", traffic.packets));
+    let by_programs = counters.paths.get("dns-own-name").map(|traffic| ("kernel", traffic.packets));
     let by_server = counters.dns.iter().map(|(name, count)| (name.as_str(), *count));
     let lines = by_programs.into_iter().chain(by_server).map(|(name, count)| format!("{name}: {count}\n"));
     Ok(output.raw(&lines.collect::<String>())?)

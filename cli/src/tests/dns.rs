@@ -23,7 +23,7 @@ async fn an_answer_with_where_it_comes_from() {
 async fn counters_by_name() {
     let counters = r#"{"DNS":{"cached":1,"queries":7},"Paths":{"dns-own-name":{"Packets":9,"Bytes":1},"egress":{"Packets":2}}}"#;
     let daemon = FakeDaemon::new(&[("GET /mesh/v1/counters", 200, counters)]);
-    assert_eq!(daemon.meshctl(&["dns", "stats"]).await, "by-programs: 9\ncached: 1\nqueries: 7\n");
+    assert_eq!(daemon.meshctl(&["dns", "stats"]).await, "kernel: 9\ncached: 1\nqueries: 7\n");
 }
 
 #[tokio::test]

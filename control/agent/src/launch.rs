@@ -1,7 +1,9 @@
 //! From a task of the store to what the runtime is asked to run.
 
+use std::net::IpAddr;
+
 use mesh_core::assignment::AssignmentSet;
-use mesh_core::object::Task;
+use mesh_core::object::{Task, TaskEndpoint};
 use mesh_core::spec::{ContainerOptions, MountSource};
 use mesh_core::template::TaskValues;
 use mesh_dataplane::desired::DNS_SERVER;
@@ -39,7 +41,7 @@ pub fn launch(task: &Task, node: &NodeFacts, set: &AssignmentSet) -> Result<Task
         labels: spec.labels.clone(),
         hosts: spec.hosts.iter().map(|host| format!("{} {}", host.address, host.names.join(" "))).collect(),
         hostname: spec.hostname.as_ref().map(|text| values.fill(text)),
-        address: task.endpoints.first().map(|endpoint| endpoint.address),
+        address: own_address(task, set),
         dir: spec.dir.clone(),
         user: spec.user.clone(),
         resources: task.spec.resources.clone(),
@@ -53,6 +55,13 @@ pub fn launch(task: &Task, node: &NodeFacts, set: &AssignmentSet) -> Result<Task
         host_ports: task.host_ports.clone(),
         files: contents::files(set, &values)?,
     })
+}
+
+/// The address of its own host name, which programs listen on and tell others: one that these reach, where it has any.
+fn own_address(task: &Task, set: &AssignmentSet) -> Option<IpAddr> {
+    let is_ingress =
+        |endpoint: &&TaskEndpoint| set.networks.get(&endpoint.network).is_some_and(|view| view.ingress);
+    task.endpoints.iter().min_by_key(is_ingress).map(|endpoint| endpoint.address)
 }
 
 /// Where templates may stand, they are filled in.
@@ -112,6 +121,12 @@ fn stop_signal(text: Option<&str>) -> Result<Option<i32>, LaunchError> {
 mod tests {
     use super::*;
     use crate::samples;
+
+    #[test]
+    fn its_host_name_has_an_address_that_other_tasks_reach() {
+        let launch = launch(&samples::task(2, 1), &samples::node(), &samples::set()).unwrap();
+        assert_eq!(launch.address, Some(samples::address(1, 2)));
+    }
 
     #[test]
     fn the_task_knows_who_it_is_whatever_its_spec_says() {

@@ -79,6 +79,10 @@ impl Addresses {
         };
         let data_path = match asked.data_path {
             Some(text) => reachable("DataPathAddr", text, machine)?.0,
+            // Installers of a single machine send it, and no tunnel can end there.
+            None if advertise.is_loopback() => {
+                machine.iter().find(|local| local.usable).map_or(advertise, |local| local.address)
+            }
             None => advertise,
         };
         Ok(Self { listen, advertise, advertise_port: advertise_port.unwrap_or(listen.port()), data_path })

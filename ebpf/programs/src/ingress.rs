@@ -95,7 +95,7 @@ pub fn published(tuple: &Tuple, protocol: u8, address: Be32) -> Option<&'static 
 /// A request that a client sent to this node: refusals go back out of the uplink.
 #[inline(always)]
 fn request(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) -> Result<Verdict, Reject> {
-    if packet.tuple.src.bytes()[0] == 127 || packet.dst.bytes()[0] == 127 {
+    if is_martian(packet) {
         return Err(DropReason::Martian.into());
     }
     uplinks::note_request(packet.skb, packet.tuple.src, packet.dst);
@@ -108,6 +108,12 @@ fn request(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) -> Res
             Ok(if made { Verdict::uplink(uplink) } else { Verdict::DROP })
         }
     }
+}
+
+/// Whether it is from or to a loopback address, which a task would take for its own.
+#[inline(always)]
+fn is_martian(packet: &Packet) -> bool {
+    packet.src.bytes()[0] == 127 || packet.dst.bytes()[0] == 127
 }
 
 /// Brings a request for a published port to a backend, here or elsewhere.
@@ -301,6 +307,9 @@ fn tunnelled_request(
 fn accept(packet: &mut Packet, id: u32, node: Be32, config: &NodeConfig) -> Result<Verdict, Reject> {
     if matches!(packet.kind, PacketKind::EchoRequest | PacketKind::Other) {
         return Err(DropReason::Protocol.into());
+    }
+    if is_martian(packet) {
+        return Err(DropReason::Martian.into());
     }
     // Requests to this node come in here: whoever sends one through the tunnel wants their replies.
     if own_address(packet.tuple.dst).is_some_and(|own| own.flags & SHARED == 0) {

@@ -2,7 +2,7 @@
 
 use mesh_abi::{
     Be32,
-    addressing::{DNS_SERVER, INGRESS_VNI, mac_of},
+    addressing::{DNS_SERVER, DOCKER_DNS_SERVER, INGRESS_VNI, mac_of},
     conntrack::{Direction, Flow, FlowKey, Kind, REPLY_THROUGH, State, Tuple},
     counter::Path,
     drop::DropReason,
@@ -83,7 +83,7 @@ fn from_address(skb: Skb, interface: &TaskInterface, config: &NodeConfig) -> Res
 
 #[inline(always)]
 fn send(packet: &mut Packet, interface: &TaskInterface, config: &NodeConfig) -> Result<Verdict, Reject> {
-    if packet.dst == DNS_SERVER {
+    if matches!(packet.dst, DNS_SERVER | DOCKER_DNS_SERVER) {
         return dns::question(packet, interface, config);
     }
     if !is_unicast(packet.dst, interface) {

@@ -1,7 +1,7 @@
 //! What a node without a Docker Engine says of its disk, and of plugins.
 
 use axum::Json as Answer;
-use axum::extract::State;
+use axum::extract::{Path, State};
 use mesh_runtime::volume::{Volume, disk_usage};
 use serde_json::{Value, json};
 
@@ -12,6 +12,11 @@ use super::{containers, images, volumes};
 /// `GET /plugins`: there are none.
 pub async fn plugins() -> Answer<Vec<Value>> {
     Answer(Vec::new())
+}
+
+/// `GET /plugins/{name}/json`, which `docker inspect` tries with every name.
+pub async fn plugin(Path(reference): Path<String>) -> ApiError {
+    ApiError::NotFound { kind: "plugin", reference }
 }
 
 /// `GET /system/df`

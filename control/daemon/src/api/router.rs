@@ -105,6 +105,7 @@ fn router(api: Api) -> Router {
         .route("/distribution/{*name}", get(registries::look_up))
         .route("/auth", post(registries::check_login))
         .route("/plugins", get(disk_usage::plugins))
+        .route("/plugins/{name}/json", get(disk_usage::plugin))
         .route("/system/df", get(disk_usage::of_node));
     let own = Router::new()
         .route("/metrics", get(metrics::metrics))

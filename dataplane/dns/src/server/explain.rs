@@ -44,6 +44,11 @@ impl Resolver {
             Some(from) if is_cached => (AnswerSource::Cache, format!("{from} has said so")),
             Some(from) => (AnswerSource::Upstream(from), "it is no name of the cluster".to_owned()),
         };
+        let reason = match table.owner(&table.everybody(), &request.key) {
+            Some((kind, network)) => format!("{kind} in network {network}, which the task is not in"),
+            None if answer.from.is_none() => format!("no name in its networks, and {reason}"),
+            None => reason,
+        };
         let records = texts(answer.body().answers);
         Explanation { code: code_text(answer.code), records, source, reason }
     }

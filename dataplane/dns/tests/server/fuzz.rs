@@ -1,6 +1,7 @@
 //! A million datagrams that are no questions, or nearly none.
 
 use std::net::{SocketAddr, UdpSocket};
+use std::time::{Duration, Instant};
 
 use hickory_proto::rr::RecordType;
 
@@ -71,14 +72,14 @@ fn memory(pid: u32) -> u64 {
 }
 
 /// Returns how much memory the server has taken after the first tenth and at the end.
-fn send_all(server: SocketAddr, pid: u32) -> (u64, u64) {
+fn send_all(server: SocketAddr, pid: u32, seed: u64) -> (u64, u64) {
     let [noise, good] = [0; 2].map(|_| {
         let socket = UdpSocket::bind((CLIENT, 0)).unwrap();
         socket.connect(server).unwrap();
         socket
     });
     good.set_read_timeout(Some(PATIENCE)).unwrap();
-    let (mut numbers, questions, mut packet) = (Numbers(3), questions(), Vec::new());
+    let (mut numbers, questions, mut packet) = (Numbers(seed), questions(), Vec::new());
     let (plain, mut first) = (questions[0].clone(), 0);
     for number in 1..=DATAGRAMS {
         spoil(&mut numbers, &questions, &mut packet);
@@ -102,8 +103,16 @@ async fn a_million_bad_datagrams_hurt_nobody_and_take_no_memory() {
     let place = Place::new();
     let control = place.serving(&table(1, 3, &[])).await;
     let (server, pid) = (place.launch.listen, control.pid());
-    let (first, last) = tokio::task::spawn_blocking(move || send_all(server, pid)).await.unwrap();
-    assert!(last < first + GROWTH, "{first} KiB, then {last}");
-    let stats = control.stats().await.unwrap();
-    assert_eq!(stats.queries, u64::from(DATAGRAMS + DATAGRAMS / BATCH), "each was looked at");
+    // `make test-long` goes on with further millions.
+    let until =
+        Instant::now() + Duration::from_mins(if std::env::var_os("MESH_LONG").is_some() { 10 } else { 0 });
+    let mut first = None;
+    for round in (1..).take_while(|round| *round == 1 || Instant::now() < until) {
+        let (early, last) = tokio::task::spawn_blocking(move || send_all(server, pid, round)).await.unwrap();
+        let first = *first.get_or_insert(early);
+        println!("{round} millions: {first} KiB, then {last}");
+        assert!(last < first + GROWTH);
+        let stats = control.stats().await.unwrap();
+        assert_eq!(stats.queries, round * u64::from(DATAGRAMS + DATAGRAMS / BATCH), "each was looked at");
+    }
 }

@@ -195,9 +195,9 @@ pub fn labels(task: &ExistingTask) -> Map {
     task.image.config.labels.clone().into_iter().chain(task.launch.container_labels()).collect()
 }
 
-/// The id of its image; a built-in one has none but its reference.
+/// The id of its image; a built-in one has none.
 fn image_id(task: &ExistingTask) -> String {
-    task.image.id.map_or_else(|| task.launch.image.clone(), |id| id.to_string())
+    task.image.id.map(|id| id.to_string()).unwrap_or_default()
 }
 
 fn command_line(task: &ExistingTask) -> Vec<String> {

@@ -1,7 +1,11 @@
 """Tells an address outside of the cluster of each order, at least once."""
 
 import os
+import time
 from urllib.request import urlopen
+
+import psycopg2
+import redis
 
 from stores import cache, orders
 
@@ -23,8 +27,13 @@ def tell():
 
 
 while True:
-    while tell():
-        pass
-    # What was taken from now on wakes it again.
-    cache.brpop("new-orders", timeout=5)
-    cache.delete("new-orders")
+    try:
+        while tell():
+            pass
+        # What was taken from now on wakes it again.
+        cache.brpop("new-orders", timeout=5)
+        cache.delete("new-orders")
+    except (psycopg2.OperationalError, redis.ConnectionError):
+        # The services of a stack start in any order.
+        print("waiting for PostgreSQL and Redis", flush=True)
+        time.sleep(1)
