@@ -150,6 +150,17 @@ fn is_of(task: &Value, release: &str) -> bool {
 #[test]
 fn a_real_stack_loses_nothing_while_it_is_updated_and_a_node_drained() {
     let commands = readme("A whole stack");
+    let by_the_other = |command: &String| match command.split_once("docker stack") {
+        Some((before, after)) => format!("{before}meshctl stack{after}"),
+        None => command.replace("meshctl stack", "docker stack"),
+    };
+    let swapped = commands.iter().map(by_the_other).collect();
+    for commands in &[commands, swapped][..count(1, 2)] {
+        loses_nothing(commands);
+    }
+}
+
+fn loses_nothing(commands: &[String]) {
     let update = commands.iter().position(|command| command.starts_with("RELEASE=2 ")).unwrap();
     // The lab is there already.
     let first = commands.iter().position(|command| command.starts_with("examples/")).unwrap();

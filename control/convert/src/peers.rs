@@ -41,3 +41,14 @@ impl Peers {
         }
     }
 }
+
+impl Reachability {
+    /// The word that Docker has for it.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Reachable => "reachable",
+            Self::Unreachable => "unreachable",
+            Self::Unknown => "unknown",
+        }
+    }
+}

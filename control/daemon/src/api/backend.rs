@@ -137,16 +137,6 @@ pub trait ReplicatedStore: StoreAccess + 'static {
     fn follow_peers(&self) -> BoxStream<'static, Peers>;
 }
 
-impl Reachability {
-    /// The word that Docker has for it.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Reachable => "reachable",
-            Self::Unreachable => "unreachable",
-            Self::Unknown => "unknown",
-        }
-    }
-}
 
 /// What happens to the store.
 #[derive(Debug, Clone)]

@@ -13,7 +13,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use mesh_core::spec::HealthConfig;
-use mesh_image::{Digest, ImageError, Store};
+use mesh_image::{ImageError, Store};
 
 use crate::error::RuntimeError;
 use crate::task::TaskLaunch;
