@@ -45,6 +45,9 @@ pub struct DesiredState {
     pub networks: BTreeMap<Vni, Network>,
     /// Tasks in networks, on this and on other nodes.
     pub endpoints: BTreeMap<EndpointId, Endpoint>,
+    /// Addresses of tasks that lead to their services.
+    #[serde(default)]
+    pub kept_addresses: Vec<KeptAddresses>,
     /// Virtual addresses.
     pub vips: Vec<Vip>,
     /// Published ports, answered on the addresses of the uplinks.
@@ -148,6 +151,31 @@ pub struct Vip {
     pub service: String,
     /// Endpoints that take new flows. Empty: refused with RST or ICMP.
     pub backends: BTreeSet<EndpointId>,
+}
+
+/// The addresses that one service keeps in one network.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptAddresses {
+    /// The network.
+    pub vni: Vni,
+    /// Service's name, for people who look at flows.
+    pub service: String,
+    /// Who takes the connections.
+    pub leads_to: KeptFor,
+    /// Addresses that its tasks have given up: new TCP connections to them are balanced. All else goes to the endpoint that
+    /// still has the address, if there is one.
+    pub given_up: BTreeSet<IpAddr>,
+    /// Addresses of its other tasks on this node. Their connections to a given-up address are refused.
+    pub members: BTreeSet<IpAddr>,
+}
+
+/// Who takes new connections to given-up addresses.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KeptFor {
+    /// The backends of this virtual address in the same network.
+    Vip(IpAddr),
+    /// These endpoints, of a service without a virtual address.
+    Backends(BTreeSet<EndpointId>),
 }
 
 /// A port that answers on every node.

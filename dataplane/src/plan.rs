@@ -10,6 +10,7 @@
 mod desired_maps;
 mod devices;
 mod display;
+mod kept_addresses;
 mod maps;
 mod service_numbers;
 mod slice_allocator;
@@ -115,6 +116,8 @@ pub fn update_maps(
     }
     let gone = observed.entries.keys().rev().filter(|key| !desired.entries.contains_key(key));
     operations.extend(gone.map(|key| MapOperation::Delete(*key)));
+    // An address is kept no more before its new owner is added. The order of all others stays.
+    operations.sort_by_key(|operation| !matches!(operation, MapOperation::Delete(MapKey::KeptAddress(..))));
     Ok(operations)
 }
 

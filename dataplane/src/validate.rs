@@ -10,7 +10,7 @@ use ipnet::Ipv4Net;
 use serde::Serialize;
 
 use crate::desired::{
-    DesiredState, EndpointId, INGRESS_TUNNEL_VNI, LOCAL_VNIS, LocalEndpoint, Location, Network, Vni,
+    DesiredState, EndpointId, INGRESS_TUNNEL_VNI, KeptFor, LOCAL_VNIS, LocalEndpoint, Location, Network, Vni,
 };
 
 /// Where tasks' DNS questions come from.
@@ -145,6 +145,8 @@ fn remove(state: &mut DesiredState, subjects: &BTreeSet<Subject>) {
     state.vips.retain(|_| index.next().is_none_or(|index| !is_bad(Subject::Vip(index))));
     let mut index = 0..;
     state.published.retain(|_| index.next().is_none_or(|index| !is_bad(Subject::Published(index))));
+    let mut index = 0..;
+    state.kept_addresses.retain(|_| index.next().is_none_or(|index| !is_bad(Subject::Kept(index))));
 }
 
 type Addresses = BTreeMap<(Vni, IpAddr), EndpointId>;
@@ -156,6 +158,7 @@ enum Subject {
     Peers,
     Network(Vni),
     Endpoint(EndpointId),
+    Kept(usize),
     Vip(usize),
     VipBackend(usize, EndpointId),
     Published(usize),
@@ -169,6 +172,7 @@ impl fmt::Display for Subject {
             Self::Peers => f.write_str("peers"),
             Self::Network(vni) => write!(f, "networks.{vni}"),
             Self::Endpoint(id) => write!(f, "endpoints.{id}"),
+            Self::Kept(index) => write!(f, "kept_addresses[{index}]"),
             Self::Vip(index) => write!(f, "vips[{index}]"),
             Self::Published(index) => write!(f, "published[{index}]"),
             Self::VipBackend(index, _) => write!(f, "vips[{index}].backends"),
@@ -195,6 +199,7 @@ impl Problems {
         let addresses = problems.endpoints(state);
         problems.vips(state, &addresses);
         problems.published(state);
+        problems.kept_addresses(state);
         problems
     }
 
@@ -317,6 +322,17 @@ impl Problems {
             let fresh = seen.insert((port.published, port.protocol));
             self.require_free(fresh, subject, "published", "is published twice");
             self.backends(state, |id| Subject::PublishedBackend(index, id), &port.backends, None);
+        }
+    }
+
+    fn kept_addresses(&mut self, state: &DesiredState) {
+        for (index, kept) in state.kept_addresses.iter().enumerate() {
+            for address in &kept.given_up {
+                self.address(state, Subject::Kept(index), kept.vni, *address);
+            }
+            if let KeptFor::Backends(backends) = &kept.leads_to {
+                self.backends(state, |_| Subject::Kept(index), backends, Some(kept.vni));
+            }
         }
     }
 

@@ -259,6 +259,7 @@ impl World {
             peers: others.filter(|address| *address != here).collect(),
             networks: self.networks.clone(),
             endpoints: self.tasks.iter().map(|task| (task.id, self.endpoint(task, node))).collect(),
+            kept_addresses: Vec::new(),
             vips: self.vips.clone(),
             published: self.published.clone(),
         }

@@ -1,6 +1,7 @@
 //! Nodes whose tasks are containers of a Docker Engine. `make test-long` runs every other test of labs there, too.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::path::Path;
 use std::process::Command;
 
 use mesh_lab::layout::Machine;
@@ -99,16 +100,21 @@ fn an_engine_with_its_default_flags_is_in_nobodys_way() {
     });
 }
 
+/// Copies a program of this machine, and the libraries that it needs, to the same paths below `root`.
+pub fn copy_program(program: &str, root: &Path) {
+    let needed = Command::new("ldd").arg(program).output().unwrap().stdout;
+    let needed = String::from_utf8(needed).unwrap();
+    for file in needed.split_whitespace().filter(|word| word.starts_with('/')).chain([program]) {
+        let to = root.join(&file[1..]);
+        std::fs::create_dir_all(to.parent().unwrap()).unwrap();
+        std::fs::copy(file, to).unwrap_or_else(|error| panic!("{file}: {error}"));
+    }
+}
+
 /// A folder with a shell and what it needs, to be made an image.
 fn build_context() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
-    let needed = Command::new("ldd").arg("/bin/sh").output().unwrap().stdout;
-    let needed = String::from_utf8(needed).unwrap();
-    for file in needed.split_whitespace().filter(|word| word.starts_with('/')).chain(["/bin/sh"]) {
-        let to = dir.path().join("root").join(&file[1..]);
-        std::fs::create_dir_all(to.parent().unwrap()).unwrap();
-        std::fs::copy(file, to).unwrap();
-    }
+    copy_program("/bin/sh", &dir.path().join("root"));
     std::fs::write(dir.path().join("Dockerfile"), "FROM scratch\nCOPY root /\nCMD [\"/bin/sh\"]\n").unwrap();
     dir
 }

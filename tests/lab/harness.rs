@@ -183,6 +183,12 @@ impl Lab {
         self.ctl_on(1, arguments)
     }
 
+    /// Runs a command line of meshctl against n1, split at spaces; it must succeed.
+    #[track_caller]
+    pub fn must(&self, line: &str) -> String {
+        self.ctl(&line.split_whitespace().collect::<Vec<_>>()).ok()
+    }
+
     pub fn ctl_on(&self, node: u8, arguments: &[&str]) -> Ran {
         let host = format!("unix://{}", self.socket(node).display());
         meshctl(&[&["-H", &host], arguments].concat())
@@ -301,6 +307,15 @@ impl Lab {
         self.wait(&format!("n{node} to be {state}"), || {
             (self.api(node, "/info")["Swarm"]["LocalNodeState"] == state).then_some(())
         });
+    }
+
+    /// Waits until the managers see a node in this state, `ready` or `down`, and every node has applied that.
+    #[track_caller]
+    pub fn wait_seen(&self, node: u8, state: &str) {
+        self.wait(&format!("n{node} to be seen {state}"), || {
+            (self.cluster(&format!("/nodes/n{node}"))["Status"]["State"] == state).then_some(())
+        });
+        self.wait_converged();
     }
 
     /// Waits until `condition` gives a value.

@@ -16,7 +16,8 @@ fn value(text: &str, series: &str) -> Option<f64> {
 fn a_scrape_tells_of_traffic_tasks_and_the_cluster() {
     let lab = Lab::up("metrics", 2);
     let scrape = |node| lab.client(|| get(on(node, PORT), "/metrics")).unwrap();
-    lab.ctl(&["service", "create", "--name", "web", "--replicas", "2", "-p", "8080:80", "mesh/whoami:1"]).ok();
+    lab.ctl(&["service", "create", "--name", "web", "--replicas", "2", "-p", "8080:80", "mesh/whoami:1"])
+        .ok();
     let packets = "mesh_dataplane_packets_total{path=\"ingress-local\"}";
     let before = value(&scrape(2), packets).unwrap();
     assert_eq!(lab.client(|| met(20, || whoami(on(2, 8080)))).len(), 2);

@@ -27,6 +27,7 @@ mod fabric;
 mod floods;
 mod forged;
 mod fragments;
+mod kept_addresses;
 mod known;
 mod load;
 mod mutants;

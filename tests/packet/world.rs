@@ -16,6 +16,7 @@ use mesh_abi::conntrack::{Flow, FlowKey, FragmentKey, FragmentPorts, RequestRate
 use mesh_abi::counter::{Count, Path};
 use mesh_abi::dns::{DnsAddresses, DnsName, DnsNetworks};
 use mesh_abi::drop::DropReason;
+use mesh_abi::kept::KeptAddress;
 use mesh_abi::map::FLOW_MAPS;
 use mesh_abi::net::{
     DRAINING, DnsClient, EGRESS, Endpoint, EndpointKey, FabricKey, Frontend, NodeAddress, NodeConfig, Peer,
@@ -504,6 +505,7 @@ fn read_record(bytes: &[u8]) -> FlowRecord {
 fn clear(ebpf: &mut Ebpf) {
     clear_map::<u32, TaskInterface>(ebpf, map::TASK_INTERFACES);
     clear_map::<EndpointKey, Endpoint>(ebpf, map::ENDPOINTS);
+    clear_map::<EndpointKey, KeptAddress>(ebpf, map::KEPT_ADDRESSES);
     clear_map::<u32, Endpoint>(ebpf, map::ENDPOINTS_BY_ID);
     clear_map::<Be32, Peer>(ebpf, map::PEERS);
     clear_map::<Be32, NodeAddress>(ebpf, map::NODE_ADDRESSES);

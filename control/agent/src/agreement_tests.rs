@@ -36,6 +36,7 @@ fn facts(cluster: &VirtualCluster, id: NodeId) -> LocalFacts {
         dns: task.spec.container.dns.clone(),
         endpoints: task.endpoints.clone(),
         serving: serves(task),
+        has_ended: false,
     };
     let here = cluster.store.node_tasks(id).filter(|task| task.status.state == TaskState::Running);
     let tasks = here.zip(0..).map(|(task, last)| (task.id, local((task, last)))).collect();

@@ -13,6 +13,7 @@ use mesh_dataplane::desired::{
 };
 
 use super::facts::{LocalFacts, LocalTask};
+use super::kept_addresses::kept_addresses;
 use super::way_out;
 
 /// The node's network.
@@ -23,6 +24,7 @@ pub fn desired_state(set: &AssignmentSet, facts: &LocalFacts) -> DesiredState {
         node: local_node(set, facts),
         peers: others(set, facts).values().copied().collect(),
         networks: networks(set, facts),
+        kept_addresses: kept_addresses(set, facts, &backends),
         vips: vips(set, &backends),
         published: published(set, &backends, &endpoints),
         endpoints,

@@ -40,6 +40,8 @@ pub struct LocalTask {
     pub endpoints: Vec<TaskEndpoint>,
     /// New flows may go to it: its process has not ended and it was not told to stop.
     pub serving: bool,
+    /// Its process has ended.
+    pub has_ended: bool,
 }
 
 /// Everything the agent knows by itself.

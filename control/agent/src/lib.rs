@@ -18,6 +18,7 @@ pub mod generic_resources;
 pub mod handle;
 mod heartbeat;
 pub mod image_fetcher;
+mod kept_addresses;
 pub mod launch;
 mod managed_task;
 mod manager_selector;

@@ -205,6 +205,7 @@ impl ManagedTask {
             dns: self.task.spec.container.dns.clone(),
             endpoints: self.task.endpoints.clone(),
             serving: self.run.serves(),
+            has_ended: self.run.process.has_ended(),
         })
     }
 }

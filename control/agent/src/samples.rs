@@ -124,6 +124,7 @@ pub fn set() -> AssignmentSet {
     let web = ServiceView {
         name: "Web".into(),
         created: 1,
+        keeps_addresses: true,
         publish_not_ready: false,
         vips: [(net(INGRESS), address(0, 250)), (net(FRONT), address(1, 250))].into(),
         aliases: [(net(INGRESS), vec![]), (net(FRONT), vec!["WWW".into()])].into(),
@@ -137,6 +138,7 @@ pub fn set() -> AssignmentSet {
     let db = ServiceView {
         name: "db".into(),
         created: 2,
+        keeps_addresses: true,
         publish_not_ready: false,
         vips: [(net(BACK), address(2, 250))].into(),
         aliases: [(net(BACK), vec![])].into(),
@@ -167,5 +169,6 @@ pub fn local() -> LocalTask {
         dns: DnsConfig::default(),
         endpoints: task(2, 1).endpoints,
         serving: true,
+        has_ended: false,
     }
 }

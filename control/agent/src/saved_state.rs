@@ -16,9 +16,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 /// Begins the file; the digit is the version of the form.
-const MAGIC: &[u8; 8] = b"meshvw4\n";
-/// The form of earlier versions, whose assignments held less: the managers are asked for all of it anew.
-const FORM_BEFORE: &[u8; 8] = b"meshvw3\n";
+const MAGIC: &[u8; 8] = b"meshvw5\n";
+/// The forms of earlier versions, whose assignments held less: the managers are asked for all of it anew.
+const FORMS_BEFORE: [&[u8]; 2] = [b"meshvw3\n", b"meshvw4\n"];
 
 /// Bytes of the checksum behind it.
 const DIGEST: usize = 32;
@@ -82,7 +82,7 @@ impl SavedStateFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(SavedState::default()),
             Err(source) => return Err(FileError::Access { path: self.path.clone(), source }),
         };
-        if bytes.starts_with(FORM_BEFORE) {
+        if FORMS_BEFORE.iter().any(|form| bytes.starts_with(form)) {
             tracing::warn!("what an earlier version of meshd knew is asked of the managers anew");
             return Ok(SavedState::default());
         }
@@ -156,8 +156,10 @@ mod tests {
     async fn what_an_earlier_version_wrote_keeps_no_daemon_from_starting() {
         let dir = tempfile::tempdir().unwrap();
         let file = SavedStateFile::new(dir.path().join("view"));
-        fs::write(file.path(), [FORM_BEFORE.as_slice(), b"whatever it held"].concat()).unwrap();
-        assert_eq!(file.load().unwrap(), SavedState::default());
+        for form in FORMS_BEFORE {
+            fs::write(file.path(), [form, b"whatever it held"].concat()).unwrap();
+            assert_eq!(file.load().unwrap(), SavedState::default());
+        }
     }
 
     #[tokio::test]

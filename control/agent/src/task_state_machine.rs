@@ -58,7 +58,7 @@ pub enum Process {
 }
 
 impl Process {
-    fn has_ended(self) -> bool {
+    pub(crate) fn has_ended(self) -> bool {
         matches!(self, Self::Gone | Self::Exited { .. })
     }
 }

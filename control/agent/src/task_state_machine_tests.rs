@@ -7,11 +7,7 @@ use mesh_core::spec::{HealthConfig, HealthTest};
 use super::*;
 
 fn prepared() -> PreparedTask {
-    PreparedTask {
-        netns: PathBuf::from("/run/mesh/netns/t"),
-        container_id: "c".repeat(64),
-        health: None,
-    }
+    PreparedTask { netns: PathBuf::from("/run/mesh/netns/t"), container_id: "c".repeat(64), health: None }
 }
 
 /// Of an image that brings a probe.

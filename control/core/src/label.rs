@@ -19,6 +19,10 @@ pub const MOVE_WITHOUT_DATA: &str = "mesh.move-without-data";
 /// default. For members of a database cluster that need each other to become healthy.
 pub const PUBLISH_NOT_READY: &str = "mesh.publish-not-ready";
 
+/// Whether the address of a task that leaves or has ended leads on to the service's other tasks: `on` or `off`. The default
+/// is told by [`ServiceSpec::keeps_addresses`](crate::spec::ServiceSpec::keeps_addresses).
+pub const KEEP_ADDRESS: &str = "mesh.keep-address";
+
 /// Language of a secret or config whose data is a template that is filled in for each task. Only `golang` is there, as far
 /// as [`template`](crate::template) knows it. Like the data, it never changes.
 pub const TEMPLATE: &str = "mesh.template";

@@ -67,6 +67,22 @@ impl ServiceSpec {
         label::switch(&self.labels, label::PUBLISH_NOT_READY).unwrap_or_default()
     }
 
+    /// Whether addresses that its tasks give up lead on to its other tasks. The label [`KEEP_ADDRESS`](label::KEEP_ADDRESS)
+    /// decides; without it they do unless one task cannot stand in for another: with DNS round robin, in global mode, with
+    /// several replicas that have volumes, and for a container outside of services.
+    pub fn keeps_addresses(&self) -> bool {
+        if self.labels.contains_key(label::KEEP_ADDRESS) {
+            return label::switch(&self.labels, label::KEEP_ADDRESS).unwrap_or_default();
+        }
+        let is_volume = |mount: &Mount| matches!(mount.source, MountSource::Volume { .. });
+        let each_has_data = matches!(self.mode, ServiceMode::Replicated { replicas: 2.. })
+            && self.task.container.options.mounts.iter().any(is_volume);
+        self.endpoint.mode == EndpointMode::Vip
+            && !self.mode.is_global()
+            && !each_has_data
+            && !self.is_attachment()
+    }
+
     /// Whether its task is there for a container outside of services ([`ATTACHMENT`](label::ATTACHMENT)): it never
     /// moves, and the service ends with it.
     pub fn is_attachment(&self) -> bool {

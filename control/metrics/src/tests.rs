@@ -145,5 +145,8 @@ fn however_many_services_lack_tasks_a_hundred_are_named() {
     let cluster = ClusterFigures { missing_tasks, ..ClusterFigures::default() };
     let families = read(&Figures { cluster: Some(cluster), ..Figures::default() }.into_text());
     assert_eq!(families["mesh_service_missing_tasks"].samples.len(), 100);
-    assert!((families["mesh_cluster_degraded_services"].samples["mesh_cluster_degraded_services"] - 1000.0).abs() < 1.0);
+    assert!(
+        (families["mesh_cluster_degraded_services"].samples["mesh_cluster_degraded_services"] - 1000.0).abs()
+            < 1.0
+    );
 }

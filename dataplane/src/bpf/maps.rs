@@ -7,6 +7,7 @@ use std::os::fd::AsFd as _;
 use aya::Pod;
 use aya::maps::{Array, HashMap, IterableMap as _, MapData, MapError};
 use mesh_abi::conntrack::{TCP, UDP};
+use mesh_abi::kept::KeptAddress;
 use mesh_abi::net::{
     DnsClient, Endpoint, EndpointKey, Frontend, NodeAddress, NodeConfig, Peer, PublishedKey, TaskInterface,
 };
@@ -27,6 +28,7 @@ pub struct Maps {
     config: Array<MapData, NodeConfig>,
     peers: Hash<Be32, Peer>,
     task_interfaces: Hash<u32, TaskInterface>,
+    kept_addresses: Hash<EndpointKey, KeptAddress>,
     endpoints: Hash<EndpointKey, Endpoint>,
     endpoints_by_id: Hash<u32, Endpoint>,
     node_addresses: Hash<Be32, NodeAddress>,
@@ -45,6 +47,7 @@ impl Maps {
             config: pins.array(map::CONFIG)?,
             peers: pins.hash(map::PEERS)?,
             task_interfaces: pins.hash(map::TASK_INTERFACES)?,
+            kept_addresses: pins.hash(map::KEPT_ADDRESSES)?,
             endpoints: pins.hash(map::ENDPOINTS)?,
             endpoints_by_id: pins.hash(map::ENDPOINTS_BY_ID)?,
             node_addresses: pins.hash(map::NODE_ADDRESSES)?,
@@ -68,6 +71,9 @@ impl Maps {
         plain(all(&self.peers, map::PEERS, |key, value| (MapKey::Peer(key.into()), MapValue::Peer(value)))?);
         plain(all(&self.task_interfaces, map::TASK_INTERFACES, |key, value| {
             (MapKey::TaskInterface(key), MapValue::TaskInterface(value))
+        })?);
+        plain(all(&self.kept_addresses, map::KEPT_ADDRESSES, |key, value| {
+            (MapKey::KeptAddress(key.vni, key.address.into()), MapValue::KeptAddress(value))
         })?);
         plain(all(&self.endpoints, map::ENDPOINTS, |key, value| {
             (MapKey::Endpoint(key.vni, key.address.into()), MapValue::Endpoint(value))
@@ -129,6 +135,9 @@ impl Maps {
             (MapKey::TaskInterface(key), MapValue::TaskInterface(value)) => {
                 insert(&mut self.task_interfaces, map::TASK_INTERFACES, key, value)
             }
+            (MapKey::KeptAddress(vni, address), MapValue::KeptAddress(value)) => {
+                insert(&mut self.kept_addresses, map::KEPT_ADDRESSES, endpoint_key(vni, address), value)
+            }
             (MapKey::Endpoint(vni, address), MapValue::Endpoint(value)) => {
                 insert(&mut self.endpoints, map::ENDPOINTS, endpoint_key(vni, address), value)
             }
@@ -173,6 +182,9 @@ impl Maps {
             }
             MapKey::Peer(key) => remove(&mut self.peers, map::PEERS, &key.into()),
             MapKey::TaskInterface(key) => remove(&mut self.task_interfaces, map::TASK_INTERFACES, &key),
+            MapKey::KeptAddress(vni, address) => {
+                remove(&mut self.kept_addresses, map::KEPT_ADDRESSES, &endpoint_key(vni, address))
+            }
             MapKey::Endpoint(vni, address) => {
                 remove(&mut self.endpoints, map::ENDPOINTS, &endpoint_key(vni, address))
             }

@@ -14,6 +14,7 @@ use mesh_abi::conntrack::{Flow, FlowKey, FragmentKey, FragmentPorts, RequestRate
 use mesh_abi::counter::{COUNTERS_LEN, Count};
 use mesh_abi::dns::{DnsAddresses, DnsName, DnsNetworks};
 use mesh_abi::drop::DROPS_LEN;
+use mesh_abi::kept::KeptAddress;
 use mesh_abi::net::{
     DnsClient, Endpoint, EndpointKey, Frontend, NodeAddress, NodeConfig, Peer, PublishedKey, TaskInterface,
 };
@@ -92,6 +93,7 @@ fn layouts() -> Vec<MapLayout> {
         layout::<u32, NodeConfig>(map::CONFIG, MapType::Array, Some(1)),
         layout::<u32, TaskInterface>(map::TASK_INTERFACES, MapType::Hash, None),
         layout::<EndpointKey, Endpoint>(map::ENDPOINTS, MapType::Hash, None),
+        layout::<EndpointKey, KeptAddress>(map::KEPT_ADDRESSES, MapType::Hash, None),
         layout::<u32, Endpoint>(map::ENDPOINTS_BY_ID, MapType::Hash, None),
         layout::<Be32, Peer>(map::PEERS, MapType::Hash, None),
         layout::<Be32, NodeAddress>(map::NODE_ADDRESSES, MapType::Hash, None),

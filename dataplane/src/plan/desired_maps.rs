@@ -9,6 +9,7 @@ use mesh_abi::net::{
 };
 use mesh_abi::{Be16, Be32};
 
+use super::kept_addresses;
 use super::maps::{FrontendKey, MapKey, MapValue};
 use super::service_numbers::ServiceNumbers;
 use crate::desired::{self, DesiredState, EndpointId, IngressReply, LocalEndpoint, Location, Network};
@@ -94,7 +95,8 @@ impl DesiredMaps {
             .collect();
         let of_vips = state.vips.iter().flat_map(|vip| &vip.backends);
         let of_ports = state.published.iter().flat_map(|port| &port.backends);
-        let serving: BTreeSet<EndpointId> = of_vips.chain(of_ports).copied().collect();
+        let of_kept = kept_addresses::frontends(state, services).flat_map(|(_, _, backends)| backends);
+        let serving: BTreeSet<EndpointId> = of_vips.chain(of_ports).chain(of_kept).copied().collect();
         for (id, endpoint) in &state.endpoints {
             let ingress = state.networks.get(&endpoint.vni).is_some_and(|network| network.ingress);
             let flags = SERVICE_TOLD
@@ -102,6 +104,10 @@ impl DesiredMaps {
                 | if ingress { PUBLISHED_ONLY } else { 0 }
                 | publishing.get(id).map_or(0, |service| Endpoint::publishes(*service));
             maps.endpoint(state, interfaces, (*id, flags), endpoint);
+        }
+        maps.entries.extend(kept_addresses::entries(state, services));
+        for (key, service, backends) in kept_addresses::frontends(state, services) {
+            maps.frontends.insert(key, maps.frontend(backends, service, 0));
         }
         for vip in &state.vips {
             let IpAddr::V4(address) = vip.address else { continue };

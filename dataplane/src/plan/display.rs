@@ -3,6 +3,7 @@
 use std::fmt;
 
 use mesh_abi::Be16;
+use mesh_abi::kept::GIVEN_UP;
 use mesh_abi::net::{DRAINING, EGRESS};
 
 use super::devices::{DeviceOperation, EndpointDevice};
@@ -16,6 +17,7 @@ impl fmt::Display for MapKey {
             Self::Config => f.write_str("config"),
             Self::Peer(address) => write!(f, "peer {address}"),
             Self::TaskInterface(ifindex) => write!(f, "task-interface {ifindex}"),
+            Self::KeptAddress(vni, address) => write!(f, "kept-address {vni}/{address}"),
             Self::Endpoint(vni, address) => write!(f, "endpoint {vni}/{address}"),
             Self::EndpointById(id) => write!(f, "endpoint-by-id {id}"),
             Self::NodeAddress(address) => write!(f, "node-address {address}"),
@@ -52,6 +54,10 @@ impl fmt::Display for MapValue {
                 interface.mtu,
                 if interface.flags & EGRESS == 0 { " internal" } else { "" }
             ),
+            Self::KeptAddress(kept) => {
+                let state = if kept.flags & GIVEN_UP == 0 { "member of" } else { "given up to" };
+                write!(f, "{state} vip {}/{:?}", kept.frontend.vni, kept.frontend.address)
+            }
             Self::Endpoint(at) => {
                 write!(f, "{}/{:?} id {} at ", at.vni, at.address, at.id)?;
                 if at.ifindex != 0 {

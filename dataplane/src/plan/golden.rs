@@ -199,6 +199,33 @@ fn entries_that_somebody_altered_or_deleted_are_put_right() {
 }
 
 #[test]
+fn a_kept_address_shares_the_vips_slice_and_goes_before_its_new_owner_comes() {
+    use crate::desired::{KeptAddresses, KeptFor};
+
+    let (mut model, mut state) = (Model::new(), example());
+    state.published.clear();
+    model.apply(&state);
+    let ended = state.endpoints.remove(&2).unwrap();
+    state.vips[0].backends.remove(&2);
+    state.kept_addresses.push(KeptAddresses {
+        vni: ended.vni,
+        service: state.vips[0].service.clone(),
+        leads_to: KeptFor::Vip(state.vips[0].address),
+        given_up: [ended.address].into(),
+        members: [state.endpoints[&1].address].into(),
+    });
+    let mut told = vec![("task 2 has ended", model.apply(&state))];
+
+    state.kept_addresses[0].leads_to = KeptFor::Backends(state.vips.remove(0).backends);
+    told.push(("the service has no virtual address", model.apply(&state)));
+
+    state.kept_addresses[0].given_up.clear();
+    state.endpoints.insert(3, ended);
+    told.push(("task 3 gets the address", model.apply(&state)));
+    golden("kept.txt", &told);
+}
+
+#[test]
 fn an_orphan_goes_before_anything_is_made() {
     let mut model = Model::new();
     let wanted = example();

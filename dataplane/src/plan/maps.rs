@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
+use mesh_abi::kept::KeptAddress;
 use mesh_abi::map::ROUND_ROBIN_LEN;
 use mesh_abi::net::{DnsClient, Endpoint, Frontend, NodeAddress, NodeConfig, Peer, TaskInterface};
 
@@ -21,6 +22,8 @@ pub enum MapKey {
     Peer(Ipv4Addr),
     /// A task's interface, by its index.
     TaskInterface(u32),
+    /// An address that a service keeps.
+    KeptAddress(Vni, Ipv4Addr),
     /// An endpoint by network and address.
     Endpoint(Vni, Ipv4Addr),
     /// An endpoint by its id.
@@ -42,6 +45,8 @@ pub enum MapValue {
     Peer(Peer),
     /// A task's interface.
     TaskInterface(TaskInterface),
+    /// An address that a service keeps.
+    KeptAddress(KeptAddress),
     /// An endpoint, in either map.
     Endpoint(Endpoint),
     /// An address of this node.

@@ -16,8 +16,9 @@ impl ServiceNumbers {
     /// Numbers for all services of a state.
     pub fn of(state: &DesiredState) -> Self {
         let vips = state.vips.iter().map(|vip| vip.service.as_str());
+        let kept = state.kept_addresses.iter().map(|kept| kept.service.as_str());
         let names: BTreeSet<&str> =
-            vips.chain(state.published.iter().map(|port| port.service.as_str())).collect();
+            vips.chain(kept).chain(state.published.iter().map(|port| port.service.as_str())).collect();
         Self::of_names(names, fnv1a)
     }
 

@@ -13,6 +13,7 @@ mod flow;
 mod flow_tables;
 mod host_reply;
 mod ingress;
+mod kept_addresses;
 mod known_flows;
 mod load_balancer;
 mod local_reply;

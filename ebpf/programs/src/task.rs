@@ -12,7 +12,7 @@ use mesh_abi::{
 use crate::{
     arp, conntrack, dns, egress,
     flow_tables::find,
-    ingress, known_flows,
+    ingress, kept_addresses, known_flows,
     load_balancer::{self, Balance},
     local_reply,
     maps::{CONFIG, TASK_INTERFACES, VIPS},
@@ -166,7 +166,9 @@ fn send_flow(packet: &mut Packet, interface: &TaskInterface, config: &NodeConfig
         if flow.direction == Direction::Reverse as u8 {
             return reply(packet, &key, flow, config, now);
         }
-        if let Some(backend) = load_balancer::backend_of_flow(packet, &key, flow, now)? {
+        if kept_addresses::supersedes(packet, flow) {
+            conntrack::forget(&key, flow);
+        } else if let Some(backend) = load_balancer::backend_of_flow(packet, &key, flow, now)? {
             known = Some((flow.rewrite, flow.kind, backend));
             conntrack::touch(packet, &key, flow, now);
         }
@@ -234,7 +236,11 @@ fn start(
     now: u64,
 ) -> Result<(Tuple, u8, &'static Endpoint), Reject> {
     let mut rewrite = packet.tuple;
-    let (backend, kind, service) = match frontend(packet) {
+    let frontend = match frontend(packet) {
+        None => kept_addresses::frontend(packet)?,
+        vip => vip,
+    };
+    let (backend, kind, service) = match frontend {
         Some(_) if !packet.starts() => return Err(Reject::reset(DropReason::NoFlow)),
         Some(frontend) => match load_balancer::select_backend(frontend, key, Balance::RoundRobin) {
             Some(backend) => (backend, Kind::Vip, frontend.service),

@@ -105,7 +105,9 @@ impl Filters {
 
     /// Whether the filter is not set, or one of its values is this text or, as a regular expression, found in it.
     pub fn matches(&self, name: &str, text: &str) -> bool {
-        self.any(name, |wanted| wanted == text || Regex::new(wanted).is_ok_and(|wanted| wanted.is_match(text)))
+        self.any(name, |wanted| {
+            wanted == text || Regex::new(wanted).is_ok_and(|wanted| wanted.is_match(text))
+        })
     }
 
     /// Whether all values of a label filter (`KEY` or `KEY=VALUE`) hold of these labels.

@@ -18,7 +18,7 @@ pub(crate) fn service_endpoint(
 ) -> Result<ServiceEndpoint, Refusal> {
     check_networks(store, spec)?;
     let ports = published_ports(store, id, &spec.endpoint.ports, &have.ports)?;
-    let vips = vips(store, spec, &have.vips)?;
+    let vips = vips(store, id, spec, &have.vips)?;
     Ok(ServiceEndpoint { vips, ports })
 }
 

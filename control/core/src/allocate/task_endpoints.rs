@@ -35,7 +35,7 @@ pub(crate) fn task_endpoints(store: &Store, task: &Task) -> Result<Vec<TaskEndpo
     let mut endpoints = Vec::new();
     for network in task_networks(store, task) {
         let network = store.network(network).ok_or(AddressError::Missing)?;
-        let address = next_address(store, network).ok_or_else(|| full(network))?;
+        let address = next_address(store, network, task.service).ok_or_else(|| full(network))?;
         endpoints.push(TaskEndpoint { id, network: network.id, address });
         id = EndpointId(id.0.checked_add(1).ok_or(AddressError::Numbers)?);
     }

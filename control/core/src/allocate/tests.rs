@@ -1,5 +1,7 @@
 //! Who gets what: never twice, in rotation, nothing lost.
 
+mod kept_addresses;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;

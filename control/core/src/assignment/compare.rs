@@ -64,11 +64,12 @@ impl AssignmentSet {
 
     /// SHA-256 over what all nodes in the same networks have alike. It is the larger part of a set.
     pub(crate) fn common_digest(&self) -> [u8; 32] {
-        let Self { networks, endpoints, services, .. } = self;
+        let Self { networks, endpoints, services, kept_addresses, .. } = self;
         let mut common = Summary(Sha256::new());
         common.add(networks);
         common.add(endpoints);
         common.add(services);
+        common.add(kept_addresses);
         common.0.finalize().into()
     }
 
@@ -95,6 +96,7 @@ impl AssignmentSet {
             networks: table(&self.networks, &new.networks, PartialEq::eq),
             endpoints: table(&self.endpoints, &new.endpoints, PartialEq::eq),
             services: table(&self.services, &new.services, PartialEq::eq),
+            kept_addresses: table(&self.kept_addresses, &new.kept_addresses, PartialEq::eq),
             secrets: table(&self.secrets, &new.secrets, |_, _| true),
             configs: table(&self.configs, &new.configs, |_, _| true),
         }

@@ -40,6 +40,8 @@ pub struct AssignmentSet {
     pub endpoints: BTreeMap<EndpointId, EndpointView>,
     /// Services with a VIP, a name or a published port in those networks.
     pub services: BTreeMap<ServiceId, ServiceView>,
+    /// Addresses in those networks whose tasks have ended, with the service that keeps each.
+    pub kept_addresses: BTreeMap<(NetworkId, IpAddr), ServiceId>,
     /// Secrets that the tasks of this node get. What one holds never changes, so its id stands for it.
     pub secrets: BTreeMap<SecretId, ContentView>,
     /// Configs that they get; likewise.
@@ -140,6 +142,8 @@ pub struct ServiceView {
     pub name: String,
     /// Log index at which it was made: the order in which services came.
     pub created: u64,
+    /// Addresses that its tasks give up lead on to its other tasks.
+    pub keeps_addresses: bool,
     /// Its tasks are found by names before they are healthy.
     pub publish_not_ready: bool,
     /// Virtual address by network; empty with DNS round robin.
@@ -203,6 +207,8 @@ pub struct AssignmentChanges {
     pub endpoints: BTreeMap<EndpointId, Option<EndpointView>>,
     /// Services.
     pub services: BTreeMap<ServiceId, Option<ServiceView>>,
+    /// Kept addresses.
+    pub kept_addresses: BTreeMap<(NetworkId, IpAddr), Option<ServiceId>>,
     /// Secrets.
     pub secrets: BTreeMap<SecretId, Option<ContentView>>,
     /// Configs.
@@ -287,5 +293,6 @@ impl AssignmentSet {
         merge(&mut self.configs, changes.configs);
         merge(&mut self.endpoints, changes.endpoints);
         merge(&mut self.services, changes.services);
+        merge(&mut self.kept_addresses, changes.kept_addresses);
     }
 }

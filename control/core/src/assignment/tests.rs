@@ -87,6 +87,7 @@ fn sample(bits: u8) -> AssignmentSet {
     let service = ServiceView {
         name: format!("web{bits}"),
         created: 1,
+        keeps_addresses: true,
         publish_not_ready: false,
         vips: [(NetworkId::from_bits(1), address)].into(),
         aliases: BTreeMap::new(),
@@ -101,6 +102,7 @@ fn sample(bits: u8) -> AssignmentSet {
         networks: [(NetworkId::from_bits(1), network(&format!("net{bits}")))].into(),
         endpoints: [(EndpointId(1), endpoint)].into(),
         services: [(ServiceId::from_bits(1), service)].into(),
+        kept_addresses: [((NetworkId::from_bits(1), address), ServiceId::from_bits(1))].into(),
         secrets: [(SecretId::from_bits(number), content(b"key"))].into(),
         configs: [(ConfigId::from_bits(number), content(b"app"))].into(),
     }
@@ -114,7 +116,7 @@ fn every_table_counts_in_the_digest() {
         change(&mut set);
         set
     };
-    let changes: [Change; 9] = [
+    let changes: [Change; 10] = [
         |set| set.settings = ClusterSettings::default(),
         |set| set.role_spec = NodeRoleSpec::default(),
         |set| set.managers.clear(),
@@ -122,6 +124,7 @@ fn every_table_counts_in_the_digest() {
         |set| set.networks.clear(),
         |set| set.endpoints.clear(),
         |set| set.services.clear(),
+        |set| set.kept_addresses.clear(),
         |set| set.secrets.clear(),
         |set| set.configs.clear(),
     ];

@@ -128,7 +128,7 @@ fn mesh_labels(labels: &Labels) -> Checked {
     let field = format!("label {}", label::DRAIN);
     let drain = label::drain(labels).map_err(|error| Refusal::invalid(&field, error.to_string()))?;
     duration(drain.unwrap_or_default(), &field)?;
-    for name in [label::MOVE_WITHOUT_DATA, label::PUBLISH_NOT_READY] {
+    for name in [label::KEEP_ADDRESS, label::MOVE_WITHOUT_DATA, label::PUBLISH_NOT_READY] {
         let read = label::switch(labels, name);
         read.map_err(|error| Refusal::invalid(format!("label {name}"), error.to_string()))?;
     }

@@ -164,6 +164,7 @@ impl Dispatcher {
             }
         }
         self.tell_contents(entry, &mut updates, changes);
+        self.tell_kept_addresses(entry, &mut updates);
         self.tell_members(entry, &mut updates);
         updates.into_iter().filter_map(|(node, changes)| self.increment(after, node, changes)).collect()
     }
@@ -340,6 +341,15 @@ impl Dispatcher {
         }
     }
 
+    /// Tells of the addresses that services keep now, or keep no more.
+    fn tell_kept_addresses(&self, entry: Entry<'_>, updates: &mut ChangesByNode) {
+        for (key, service) in entry.before.kept_addresses().difference(entry.after.kept_addresses()) {
+            self.to_network(entry, updates, key.0, |changes| {
+                changes.kept_addresses.insert(key, service);
+            });
+        }
+    }
+
     /// Tells the nodes that came into a network, or left it, of everything in it.
     fn tell_members(&self, entry: Entry<'_>, updates: &mut ChangesByNode) {
         for (node, change) in
@@ -352,6 +362,8 @@ impl Dispatcher {
                 changes.networks.insert(*network, None);
                 let endpoints = node_view::endpoints(entry.before, *network);
                 changes.endpoints.extend(endpoints.into_keys().map(|id| (id, None)));
+                let kept = node_view::kept_addresses(entry.before, *network);
+                changes.kept_addresses.extend(kept.map(|(key, _)| (key, None)));
             }
             for network in &change.gained {
                 services.extend(entry.after.network_services(*network).map(|service| service.id));
@@ -360,6 +372,8 @@ impl Dispatcher {
                     .insert(*network, entry.after.network(*network).map(|it| node_view::network(it)));
                 let endpoints = node_view::endpoints(entry.after, *network);
                 changes.endpoints.extend(endpoints.into_iter().map(|(id, view)| (id, Some(view))));
+                let kept = node_view::kept_addresses(entry.after, *network);
+                changes.kept_addresses.extend(kept.map(|(key, service)| (key, Some(service))));
             }
             for service in services {
                 self.tell_service(entry, updates, *node, service);

@@ -9,7 +9,7 @@ use crate::assignment::{
     directory_digest,
 };
 use crate::content::Data;
-use crate::id::{NetworkId, NodeId, TaskId};
+use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::object::{Cluster, EndpointId, Network, Node, NodeState, Service, Task, TaskState};
 use crate::store::Store;
 use crate::template::TaskValues;
@@ -38,14 +38,15 @@ impl NodeDirectory {
 
 /// Everything that a node is told.
 pub(crate) fn full(store: &Store, node: NodeId, directory: &NodeDirectory) -> AssignmentSet {
-    let AssignmentSet { networks, endpoints, services, .. } = common(store, &visible_networks(store, node));
-    AssignmentSet { networks, endpoints, services, ..own(store, node, directory) }
+    let AssignmentSet { networks, endpoints, services, kept_addresses, .. } =
+        common(store, &visible_networks(store, node));
+    AssignmentSet { networks, endpoints, services, kept_addresses, ..own(store, node, directory) }
 }
 
 /// Most bytes of secrets and configs that one node is told: an update is one message.
 pub(super) const CONTENT_BYTES_MAX: usize = 16 << 20;
 
-/// What a node has for itself: all but networks, endpoints and services.
+/// What a node has for itself: all but networks and what is in them.
 pub(super) fn own(store: &Store, node: NodeId, directory: &NodeDirectory) -> AssignmentSet {
     let tasks = store.node_tasks(node).filter(|task| is_told(task));
     AssignmentSet {
@@ -98,6 +99,7 @@ pub(super) fn common(store: &Store, networks: &BTreeSet<NetworkId>) -> Assignmen
     AssignmentSet {
         networks: networks.iter().filter_map(|id| Some((*id, network(store.network(*id)?)))).collect(),
         endpoints: networks.iter().flat_map(|id| endpoints(store, *id)).collect(),
+        kept_addresses: networks.iter().flat_map(|id| kept_addresses(store, *id)).collect(),
         services: services
             .filter_map(|it| {
                 service(store, it, |network| networks.contains(&network)).map(|view| (it.id, view))
@@ -172,6 +174,14 @@ pub(super) fn endpoints(store: &Store, network: NetworkId) -> BTreeMap<EndpointI
         .collect()
 }
 
+/// The addresses of a network that services keep.
+pub(super) fn kept_addresses(
+    store: &Store,
+    network: NetworkId,
+) -> impl Iterator<Item = ((NetworkId, IpAddr), ServiceId)> {
+    store.kept_addresses().in_network(network).map(|kept| ((kept.network, kept.address), kept.service))
+}
+
 /// The endpoints of one task; none before it has a node and after it ended.
 pub(super) fn task_endpoints(store: &Store, task: Option<&Arc<Task>>) -> BTreeMap<EndpointId, EndpointView> {
     let Some((task, node)) = task.filter(|task| is_told(task)).and_then(|task| Some((task, task.node?)))
@@ -213,6 +223,7 @@ pub(super) fn service(
     let view = ServiceView {
         name: service.spec.name.to_string(),
         created: service.meta.created_version,
+        keeps_addresses: service.spec.keeps_addresses(),
         publish_not_ready: service.spec.publishes_not_ready(),
         vips: vips.map(|(network, address)| (*network, *address)).collect(),
         aliases: joined.map(|attachment| (attachment.network, attachment.aliases.clone())).collect(),

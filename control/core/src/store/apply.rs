@@ -36,7 +36,7 @@ impl Store {
     }
 
     /// Takes back the changes of a log entry, so that the objects are as they were at `index`. What was given
-    /// meanwhile (numbers, the last address of a network) stays given.
+    /// meanwhile (numbers, the last address of a network) stays given, and kept addresses are not brought back.
     pub(crate) fn revert(&mut self, index: u64, changes: &[Change]) {
         fn reverse<T>(delta: &Delta<T>) -> Delta<T> {
             Delta { old: delta.new.clone(), new: delta.old.clone() }

@@ -15,7 +15,7 @@ pub const TRANSACTION_FORMAT: u16 = 3;
 pub const TRANSACTION_MAX: usize = 16 << 20;
 
 /// Version of the snapshot's encoding.
-pub const SNAPSHOT_FORMAT: u16 = 3;
+pub const SNAPSHOT_FORMAT: u16 = 4;
 
 /// Largest snapshot, in bytes.
 pub const SNAPSHOT_MAX: usize = 4 << 30;

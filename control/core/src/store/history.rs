@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
+use super::kept_addresses::KeptAddresses;
 use super::{Change, Delta, Store, encoded_len};
 
 /// Most changes that can be taken back. Each keeps one object as it was, about a kibibyte; a larger one counts for more.
@@ -20,6 +21,8 @@ pub struct History {
     newest: Option<Store>,
     /// Log index of the oldest state that is known.
     oldest: u64,
+    /// The kept addresses of that state.
+    oldest_kept: KeptAddresses,
     /// What happened since, oldest first.
     entries: VecDeque<Entry>,
     /// Weight of the changes in all entries together.
@@ -32,12 +35,19 @@ struct Entry {
     index: u64,
     changes: Arc<[Change]>,
     weight: usize,
+    /// The kept addresses after it: changes do not tell who kept an address before it was given.
+    kept: KeptAddresses,
 }
 
 impl History {
     /// Begins with a state whose past is not known.
     pub fn new(store: &Store) -> Self {
-        Self { newest: Some(store.clone()), oldest: store.index(), ..Self::default() }
+        Self {
+            newest: Some(store.clone()),
+            oldest: store.index(),
+            oldest_kept: store.kept.clone(),
+            ..Self::default()
+        }
     }
 
     /// Log entry `index` was applied, and did this. Without a state to begin with nothing is kept.
@@ -60,6 +70,8 @@ impl History {
         for entry in self.entries.iter().rev().take_while(|entry| entry.index > index) {
             store.revert(index, &entry.changes);
         }
+        let last = self.entries.iter().rfind(|entry| entry.index <= index);
+        store.kept = last.map_or(&self.oldest_kept, |entry| &entry.kept).clone();
         Some(store)
     }
 
@@ -79,13 +91,18 @@ impl History {
     pub(crate) fn push(&mut self, store: Store, changes: &[Change]) {
         let weight = changes.iter().map(weigh).sum();
         self.changes += weight;
-        self.entries.push_back(Entry { index: store.index(), changes: changes.into(), weight });
+        self.entries.push_back(Entry {
+            index: store.index(),
+            changes: changes.into(),
+            weight,
+            kept: store.kept.clone(),
+        });
         self.newest = Some(store);
         while self.changes > HISTORY_CHANGES
             && let Some(entry) = self.entries.pop_front()
         {
             self.changes -= entry.weight;
-            self.oldest = entry.index;
+            (self.oldest, self.oldest_kept) = (entry.index, entry.kept);
         }
     }
 }

@@ -1,5 +1,5 @@
 //! The indexes over the objects, brought forward with each change: names, addresses, ports, slots, and the numbers
-//! that are given next. An address is free again when the task that had it has ended.
+//! that are given next. An address has no owner when the task that had it has ended; its service may keep it.
 
 use std::sync::Arc;
 
@@ -37,6 +37,7 @@ impl Store {
         self.secrets.index_user(old, new);
         self.configs.index_user(old, new);
         if let Some(old) = old {
+            self.kept.release(old, new);
             self.service_names.remove(&old.spec.name.as_str().to_ascii_lowercase());
             for network in self.networks_of(old) {
                 self.service_networks.remove(&(network, old.id));
@@ -64,6 +65,7 @@ impl Store {
             self.addresses.insert((*network, *address), Key::Service(new.id));
             if old.is_none_or(|old| old.endpoint.vips.get(network) != Some(address)) {
                 self.cursors.insert(*network, *address);
+                self.kept.remove(*network, *address);
             }
         }
         for port in &new.endpoint.ports {
@@ -85,6 +87,9 @@ impl Store {
             }
             for endpoint in held(old) {
                 self.addresses.remove(&(endpoint.network, endpoint.address));
+                if !new.is_some_and(|new| held(new).any(|still| still == endpoint)) {
+                    self.keep_address(old.service, endpoint);
+                }
             }
         }
         let Some(new) = new else { return };
@@ -96,6 +101,7 @@ impl Store {
         }
         for endpoint in held(new) {
             self.addresses.insert((endpoint.network, endpoint.address), Key::Task(new.id));
+            self.kept.remove(endpoint.network, endpoint.address);
             if !has_endpoint(old, endpoint.id) {
                 self.cursors.insert(endpoint.network, endpoint.address);
                 self.take_endpoint(endpoint.id);

@@ -12,6 +12,7 @@ mod format;
 mod history;
 mod index;
 mod integrity;
+mod kept_addresses;
 mod lookup;
 mod read;
 mod snapshot;
@@ -49,6 +50,8 @@ pub struct Store {
     configs: ContentTable<ConfigKind>,
     /// Address given last in each network, so that the next one is given after it.
     cursors: OrdMap<NetworkId, IpAddr>,
+    /// Addresses of tasks that have ended, as far as their services keep them.
+    kept: kept_addresses::KeptAddresses,
     /// What each service's tasks are now, for the tasks to share.
     task_specs: OrdMap<ServiceId, Arc<TaskSpec>>,
     service_names: OrdMap<String, ServiceId>,

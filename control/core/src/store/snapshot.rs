@@ -8,11 +8,15 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::format::{self, DecodeError, SNAPSHOT_FORMAT, SNAPSHOT_MAX};
+use super::kept_addresses::KeptAddress;
 use super::{Change, Delta, Store};
 use crate::content::{Config, Secret};
 use crate::id::{NetworkId, ServiceId};
 use crate::object::{Cluster, Network, Node, Service, Task};
 use crate::spec::TaskSpec;
+
+/// The format that ends with [`Contents`]; since then the kept addresses follow.
+const FORMAT_WITHOUT_KEPT: u16 = 3;
 
 /// What a snapshot holds, in the order in which it is read back: what is referred to comes first.
 #[derive(Serialize, Deserialize)]
@@ -43,6 +47,10 @@ impl Store {
         absorb(&mut all, &mut buffer, self.secrets.iter());
         absorb(&mut all, &mut buffer, self.configs.iter());
         absorb(&mut all, &mut buffer, self.cursors.iter());
+        // Without any, the digest is the one that snapshots of the format before were written with.
+        if self.kept.iter().next().is_some() {
+            absorb(&mut all, &mut buffer, self.kept.iter());
+        }
         all.finalize().into()
     }
 
@@ -60,15 +68,18 @@ impl Store {
             tasks: self.tasks.values().cloned().collect(),
             cursors: self.cursors.iter().map(|(network, address)| (*network, *address)).collect(),
         };
-        format::encode(&contents, SNAPSHOT_FORMAT)
+        format::encode(&(contents, self.kept.iter().collect::<Vec<_>>()), SNAPSHOT_FORMAT)
     }
 
     /// Reads a snapshot back; its indexes are built anew, its claims and its digest checked.
     pub fn from_snapshot(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let contents: Contents = format::decode(bytes, SNAPSHOT_FORMAT, SNAPSHOT_MAX)?;
+        let (contents, kept) = decode(bytes)?;
         let (cluster, digest) = (contents.cluster.clone(), contents.digest);
         let mut store = Self { cluster: cluster.clone(), ..Self::default() };
         store.fill(contents)?;
+        for address in kept {
+            store.kept.insert(address);
+        }
         store.cluster = cluster;
         if store.digest() == digest {
             Ok(store)
@@ -118,6 +129,16 @@ impl Store {
         self.check_unique(&change).map_err(damaged)?;
         self.apply_change(change);
         Ok(())
+    }
+}
+
+/// Reads a snapshot of this format or the one before.
+fn decode(bytes: &[u8]) -> Result<(Contents, Vec<KeptAddress>), DecodeError> {
+    match format::decode(bytes, SNAPSHOT_FORMAT, SNAPSHOT_MAX) {
+        Err(DecodeError::Older { .. }) => {
+            Ok((format::decode(bytes, FORMAT_WITHOUT_KEPT, SNAPSHOT_MAX)?, Vec::new()))
+        }
+        read => read,
     }
 }
 

@@ -106,7 +106,8 @@ pub fn summaries(api: &Api, tasks: &[ExistingTask]) -> Vec<ContainerSummary> {
 /// `GET /containers/ID/json`
 async fn inspect(State(api): State<Api>, Path(id): Path) -> Result<axum::Json<Container>, ApiError> {
     let (_, found) = find(&api, &id).await?;
-    let has_volumes = found.launch.options.mounts.iter().any(|it| matches!(it.source, MountSource::Volume { .. }));
+    let has_volumes =
+        found.launch.options.mounts.iter().any(|it| matches!(it.source, MountSource::Volume { .. }));
     let volumes = if has_volumes { api.backend.volumes().list().await } else { Ok(Vec::new()) };
     // An engine that is away does not say where they are.
     let volumes = volumes.unwrap_or_default();

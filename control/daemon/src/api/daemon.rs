@@ -30,8 +30,8 @@ use tokio_util::sync::CancellationToken;
 use super::backend::{Backend, Peers, ReplicatedStore, StoreEvent};
 use super::engine::{Engine, SharedNetwork};
 use super::error::ApiError;
-use super::{metrics, question_watch, serve_backend};
 use super::view::{self, LatestNames, Names};
+use super::{metrics, question_watch, serve_backend};
 use crate::daemon::{Daemon, InitRequest, JoinRequest, JoinTokens, NodeInfo};
 use crate::error::DaemonError;
 

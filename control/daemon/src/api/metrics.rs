@@ -19,8 +19,7 @@ pub async fn metrics(State(api): State<Api>) -> Response {
 /// What a scrape is answered.
 pub async fn text(backend: &dyn Backend) -> String {
     let store = backend.manager().ok().map(|replicated| replicated.store());
-    let cluster =
-        store.map(|store| ClusterFigures::new(&store, |service| missing_tasks(service, &store)));
+    let cluster = store.map(|store| ClusterFigures::new(&store, |service| missing_tasks(service, &store)));
     Figures { cluster, ..backend.figures().await }.into_text()
 }
 

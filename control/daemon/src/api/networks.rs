@@ -71,10 +71,9 @@ async fn joined(api: &Api) -> Vec<WireNetwork> {
 /// Whether a name or id means a network of the mesh, as far as this node knows.
 pub async fn is_known(api: &Api, reference: &str) -> bool {
     match api.backend.manager() {
-        Ok(replicated) => !matches!(
-            replicated.store().find_network(reference),
-            Err(LookupError::NotFound { .. })
-        ),
+        Ok(replicated) => {
+            !matches!(replicated.store().find_network(reference), Err(LookupError::NotFound { .. }))
+        }
         Err(_) => joined(api).await.iter().any(|network| is_called(network, reference)),
     }
 }

@@ -17,8 +17,8 @@ use super::error::ApiError;
 use super::forward::pass_on;
 use super::paths::{check_version, is_under, split_version};
 use super::{
-    Api, containers, contents, disk_usage, events, images, mesh, metrics, networks, nodes, prune,
-    registries, services, swarm, system, tasks, volumes, watch,
+    Api, containers, contents, disk_usage, events, images, mesh, metrics, networks, nodes, prune, registries,
+    services, swarm, system, tasks, volumes, watch,
 };
 
 /// The router behind the rewriting of versioned paths.

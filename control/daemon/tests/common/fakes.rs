@@ -20,9 +20,7 @@ use mesh_runtime::health::{HealthCheck, Probe, ProbeOutcome};
 use mesh_runtime::images::transfer::Receiver;
 use mesh_runtime::logs::{LogQuery, LogStream};
 use mesh_runtime::sockets::Connections;
-use mesh_runtime::task::{
-    ExistingTask, Image, PreparedTask, RunState, RunTimes, RuntimeEvent, TaskLaunch,
-};
+use mesh_runtime::task::{ExistingTask, Image, PreparedTask, RunState, RunTimes, RuntimeEvent, TaskLaunch};
 use mesh_runtime::usage::{ProcessTable, Usage};
 use tokio::sync::{Notify, mpsc, watch};
 

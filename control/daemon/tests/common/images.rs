@@ -1,5 +1,6 @@
 //! A manager that passes one image on, and a store that takes it in.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -138,7 +139,7 @@ impl Images for FakeImages {
         no_such_image()
     }
 
-    async fn prune(&self, _: bool) -> Result<Removed, RuntimeError> {
+    async fn prune(&self, _: bool, _: BTreeSet<Digest>) -> Result<Removed, RuntimeError> {
         no_such_image()
     }
 }

@@ -38,9 +38,7 @@ impl NativeImages {
     /// Does a removal, while no task begins to use an image.
     async fn without_use(
         &self,
-        work: impl FnOnce(&mut Writer, &InUse) -> Result<Removed, mesh_image::ImageError>
-        + Send
-        + 'static,
+        work: impl FnOnce(&mut Writer, &InUse) -> Result<Removed, mesh_image::ImageError> + Send + 'static,
     ) -> Result<Removed, RuntimeError> {
         let config = self.config.clone();
         blocking(move || {

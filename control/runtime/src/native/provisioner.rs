@@ -109,11 +109,7 @@ impl Provisioner {
         let image = self.images.resolve(&launch.image)?;
         let dir = self.task_dir(launch.id);
         let health = HealthCheck::resolve(&launch.health, &image.health_config(launch));
-        let prepared = PreparedTask {
-            netns: self.netns.join(&name),
-            container_id: random_id()?,
-            health,
-        };
+        let prepared = PreparedTask { netns: self.netns.join(&name), container_id: random_id()?, health };
         let overlay = self.overlays.join(&name);
         create_private_dir(dir.path())?;
         for part in ["upper", "work", "root"] {

@@ -187,10 +187,7 @@ impl TaskDir {
 
     /// When the task was started, and when it ended.
     pub fn times(&self) -> RunTimes {
-        RunTimes {
-            started: written_at(&self.file("init.json")),
-            ended: written_at(&self.file("exit.json")),
-        }
+        RunTimes { started: written_at(&self.file("init.json")), ended: written_at(&self.file("exit.json")) }
     }
 
     /// Takes the room on the disk that [`Self::write_exit`] needs: the disk may be full by then.

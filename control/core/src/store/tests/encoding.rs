@@ -64,12 +64,20 @@ fn snapshots_come_back_whole() {
 }
 
 #[test]
+fn a_snapshot_from_before_addresses_were_kept_is_read() {
+    let (store, _) = small();
+    let bytes = store.to_snapshot().unwrap();
+    let before = [&3_u16.to_le_bytes(), bytes[2..].strip_suffix(&[0]).unwrap()].concat();
+    assert_eq!(Store::from_snapshot(&before).unwrap().digest(), store.digest());
+}
+
+#[test]
 fn a_snapshot_of_another_format_or_with_a_flipped_bit_is_refused() {
     let (store, _) = small();
     let bytes = store.to_snapshot().unwrap();
     let newer = [&7_u16.to_le_bytes(), &bytes[2..]].concat();
     let refusal = Store::from_snapshot(&newer).unwrap_err();
-    assert_eq!(refusal.to_string(), "format 7 is newer than this meshd knows (3): upgrade it");
+    assert_eq!(refusal.to_string(), "format 7 is newer than this meshd knows (4): upgrade it");
     let older = [&1_u16.to_le_bytes(), &bytes[2..]].concat();
     assert!(matches!(Store::from_snapshot(&older), Err(DecodeError::Older { found: 1, known: 3 })));
     for short in [0, 1, 2, bytes.len() / 2, bytes.len() - 1] {

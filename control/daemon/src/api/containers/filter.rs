@@ -96,9 +96,7 @@ impl Wanted {
     pub fn has(&self, task: &ExistingTask, health: Health) -> bool {
         let filters = &self.filters;
         let runs = matches!(task.state, RunState::Running { .. });
-        let exited = |code: &String| {
-            matches!(task.state, RunState::Exited { code: found } if code.parse() == Ok(found))
-        };
+        let exited = |code: &String| matches!(task.state, RunState::Exited { code: found } if code.parse() == Ok(found));
         (self.all || runs)
             && self.before.as_ref().is_none_or(|it| task.created < it.created)
             && self.since.as_ref().is_none_or(|it| task.created > it.created)

@@ -239,7 +239,8 @@ mod tests {
     #[test]
     fn a_task_that_has_ended_is_stopped_waited_for_and_removed_as_in_docker() {
         let mut task = mesh_agent::samples::task(1, 1);
-        let status = |task: &Task, method, rest| Some(answer_for_ended(task, &method, rest)?.status().as_u16());
+        let status =
+            |task: &Task, method, rest| Some(answer_for_ended(task, &method, rest)?.status().as_u16());
         assert_eq!(status(&task, Method::POST, "stop"), None, "its node knows");
         task.status.state = TaskState::Failed;
         for (method, rest, answer) in [

@@ -24,7 +24,8 @@ use super::super::error::ApiError;
 use super::{container, container_options, labels_with, mode, nanos, placement, policy, standing, time_text};
 
 /// Labels that are options of a service.
-const OPTIONS: [&str; 3] = [label::DRAIN, label::MOVE_WITHOUT_DATA, label::PUBLISH_NOT_READY];
+const OPTIONS: [&str; 4] =
+    [label::DRAIN, label::KEEP_ADDRESS, label::MOVE_WITHOUT_DATA, label::PUBLISH_NOT_READY];
 
 /// The wanted service; names of networks are resolved in `store`.
 pub fn spec(wire: &WireSpec, store: &Store) -> Result<ServiceSpec, ApiError> {

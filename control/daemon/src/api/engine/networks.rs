@@ -17,12 +17,7 @@ use crate::api::error::ApiError;
 use crate::api::networks::is_known;
 
 /// Has the mesh answer, the engine, or both.
-pub async fn answer(
-    api: &Api,
-    engine: &Engine,
-    request: Request,
-    next: Next,
-) -> Result<Response, ApiError> {
+pub async fn answer(api: &Api, engine: &Engine, request: Request, next: Next) -> Result<Response, ApiError> {
     let path = request.uri().path().to_owned();
     match (request.method(), path.as_str()) {
         (&Method::GET, "/networks") => list(engine, request, next).await,
@@ -30,8 +25,8 @@ pub async fn answer(
         (&Method::POST, "/networks/prune") => prune(api, engine, request, next).await,
         (_, path) => {
             let name = path.split('/').nth(2).unwrap_or_default();
-            let is_engines = !is_known(api, name).await
-                && engine.inspect(&format!("/networks/{name}")).await.is_some();
+            let is_engines =
+                !is_known(api, name).await && engine.inspect(&format!("/networks/{name}")).await.is_some();
             if is_engines { engine.pass(request, api).await } else { Ok(next.run(request).await) }
         }
     }

@@ -118,7 +118,8 @@ async fn run_full(runtime: &FakeRuntime) -> TaskId {
     let (protocol, mode) = (Protocol::Tcp, PublishMode::Host);
     task.host_ports = vec![AllocatedPort { published: port(8080), target: port(80), protocol, mode }];
     let mut launch = launch::launch(&task, &samples::node(), &samples::set()).unwrap();
-    let target = FileTarget { path: "/run/secrets/key".into(), uid: "0".into(), gid: "0".into(), mode: 0o400 };
+    let target =
+        FileTarget { path: "/run/secrets/key".into(), uid: "0".into(), gid: "0".into(), mode: 0o400 };
     launch.files = vec![TaskFile { target, data: Data::new(&b"canary"[..]) }];
     start(runtime, launch).await
 }
@@ -196,12 +197,17 @@ async fn containers_are_found_by_every_filter_that_docker_has() {
     ] {
         assert_eq!(names(filters).await, count, "{filters}");
     }
-    for filter in [r#"{"status":["ran"]}"#, r#"{"exited":["x"]}"#, r#"{"publish":["http"]}"#, r#"{"x":["y"]}"#] {
+    for filter in
+        [r#"{"status":["ran"]}"#, r#"{"exited":["x"]}"#, r#"{"publish":["http"]}"#, r#"{"x":["y"]}"#]
+    {
         let path = format!("/containers/json?filters={}", escape(filter));
         let (status, message) = client.refusal("GET", &path, "").await;
         assert!(status == 400 && message.starts_with("Invalid filter '"), "{filter}: {message}");
     }
-    assert_eq!(client.refusal("GET", "/containers/json?filters=%7B%22since%22%3A%5B%22x%22%5D%7D", "").await.0, 404);
+    assert_eq!(
+        client.refusal("GET", "/containers/json?filters=%7B%22since%22%3A%5B%22x%22%5D%7D", "").await.0,
+        404
+    );
 }
 
 #[tokio::test]

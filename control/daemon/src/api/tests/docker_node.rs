@@ -212,7 +212,10 @@ async fn networks_of_one_machine_are_the_engines_and_overlays_the_meshs() {
         .route("/networks", get(async || Json(json!([{"Name": "shop_default", "Driver": "bridge"}]))))
         .route("/networks/create", post(async || (StatusCode::CREATED, Json(json!({"Id": "engines"})))))
         .route("/networks/prune", post(async || Json(json!({"NetworksDeleted": ["old"]}))))
-        .route("/networks/shop_default", get(async move || named("engine")).delete(async || StatusCode::NO_CONTENT))
+        .route(
+            "/networks/shop_default",
+            get(async move || named("engine")).delete(async || StatusCode::NO_CONTENT),
+        )
         .route("/networks/app", get(async move || named("app")));
     serve(&client, engine);
     client.post("/networks/create", r#"{"Name":"app","Driver":"overlay"}"#).await;

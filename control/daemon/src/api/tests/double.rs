@@ -38,11 +38,11 @@ use tokio::sync::{broadcast, oneshot, watch};
 use tokio_stream::wrappers::{BroadcastStream, WatchStream};
 use tower::ServiceExt;
 
-use super::super::{Api, CONNECTIONS};
 use super::super::backend::{Backend, Peers, ReplicatedStore, StoreEvent};
 use super::super::engine::{Engine, SharedNetwork};
 use super::super::error::ApiError;
 use super::super::router;
+use super::super::{Api, CONNECTIONS};
 use super::fakes::FakeRuntime;
 use crate::daemon::{InitRequest, JoinRequest, JoinTokens, LocalState, NodeInfo};
 use crate::error::DaemonError;
@@ -331,7 +331,8 @@ impl Backend for Double {
     }
 
     async fn follow_questions(&self) -> Result<BoxStream<'static, NameQuestion>, ApiError> {
-        let told = futures_util::stream::iter([NameQuestion { name: "web.".to_owned(), ..NameQuestion::default() }]);
+        let told =
+            futures_util::stream::iter([NameQuestion { name: "web.".to_owned(), ..NameQuestion::default() }]);
         Ok(told.chain(futures_util::stream::pending()).boxed())
     }
 
@@ -447,12 +448,7 @@ impl Client {
     /// Serves it on a socket, as a daemon does.
     pub fn listen(&self, path: &Path) {
         let listener = UnixListener::bind(path).unwrap();
-        tokio::spawn(mesh_http::serve(
-            listener,
-            CONNECTIONS,
-            self.service.clone(),
-            std::future::pending(),
-        ));
+        tokio::spawn(mesh_http::serve(listener, CONNECTIONS, self.service.clone(), std::future::pending()));
     }
 
     pub async fn send(&self, method: &str, path: &str, body: &str) -> axum::response::Response {

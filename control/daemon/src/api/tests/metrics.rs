@@ -10,9 +10,13 @@ async fn a_manager_tells_of_services_that_lack_tasks_and_of_no_secrets() {
     let secret = r#"{"Name":"key","Data":"aHVudGVyMg=="}"#;
     client.post("/secrets/create", secret).await;
     let container = r#"{"Image":"mesh/whoami:1","Env":["PASSWORD=hunter2"]}"#;
-    let web = format!(r#"{{"Name":"web","TaskTemplate":{{"ContainerSpec":{container}}},"Mode":{{"Replicated":{{"Replicas":3}}}}}}"#);
+    let web = format!(
+        r#"{{"Name":"web","TaskTemplate":{{"ContainerSpec":{container}}},"Mode":{{"Replicated":{{"Replicas":3}}}}}}"#
+    );
     client.post("/services/create", &web).await;
-    let job = format!(r#"{{"Name":"job","TaskTemplate":{{"ContainerSpec":{container}}},"Mode":{{"ReplicatedJob":{{}}}}}}"#);
+    let job = format!(
+        r#"{{"Name":"job","TaskTemplate":{{"ContainerSpec":{container}}},"Mode":{{"ReplicatedJob":{{}}}}}}"#
+    );
     client.post("/services/create", &job).await;
     let answer = client.send("GET", "/v1.41/metrics", "").await;
     assert_eq!(answer.headers()["content-type"], mesh_metrics::CONTENT_TYPE);

@@ -49,7 +49,8 @@ async fn what_a_service_needs_stays_also_while_none_of_its_tasks_runs() {
     assert_eq!(pruned[0], json!({"ContainersDeleted": null, "SpaceReclaimed": 0}));
     assert_eq!(pruned[1], json!({"NetworksDeleted": ["unused"]}));
     assert_eq!(pruned[2]["VolumesDeleted"], json!(["stacks-1", "unused-1"]));
-    let untagged = pruned[3]["ImagesDeleted"].as_array().unwrap().iter().filter_map(|it| it["Untagged"].as_str());
+    let untagged =
+        pruned[3]["ImagesDeleted"].as_array().unwrap().iter().filter_map(|it| it["Untagged"].as_str());
     assert_eq!(untagged.collect::<Vec<_>>(), ["stacks:1", "unused:1"]);
     assert_eq!(pruned[4], json!({"CachesDeleted": null, "SpaceReclaimed": 0}));
     client.ask("DELETE", "/services/web", "").await;

@@ -1,0 +1,114 @@
+//! Which addresses of tasks lead to their services: those that the managers keep for tasks that have ended, and those of
+//! tasks that still have them and take no new connections for good. Pure functions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use mesh_core::assignment::{AssignmentSet, EndpointView};
+use mesh_core::id::{NetworkId, ServiceId};
+use mesh_dataplane::desired::{EndpointId, KeptAddresses, KeptFor};
+
+use super::facts::LocalFacts;
+
+/// Whether a task has given up the address that it still has: it leaves, has ended, or its node is away. An unhealthy task
+/// has not: whoever names it may want to look at it.
+fn is_given_up(view: &EndpointView, facts: &LocalFacts) -> bool {
+    let is_lost = if view.node == facts.node.id {
+        // A task without a namespace is yet to start, unless the managers believe that it serves.
+        facts.tasks.get(&view.task).map_or(view.active, |task| task.has_ended)
+    } else {
+        view.node_is_away
+    };
+    view.leaves || is_lost
+}
+
+/// Addresses of one service's tasks in one network.
+#[derive(Default)]
+struct TaskAddresses {
+    given_up: BTreeSet<IpAddr>,
+    members: BTreeSet<IpAddr>,
+}
+
+/// What each service keeps in each of its networks; `backends` are the endpoints that take new flows.
+pub(crate) fn kept_addresses(
+    set: &AssignmentSet,
+    facts: &LocalFacts,
+    backends: &BTreeMap<(ServiceId, NetworkId), BTreeSet<EndpointId>>,
+) -> Vec<KeptAddresses> {
+    let kept = task_addresses(set, facts).into_iter().filter_map(|((id, network), addresses)| {
+        let service =
+            set.services.get(&id).filter(|it| it.keeps_addresses && it.aliases.contains_key(&network))?;
+        let vni = set.networks.get(&network).filter(|view| !view.ingress)?.vni.0;
+        let leads_to = match service.vips.get(&network) {
+            Some(vip) => KeptFor::Vip(*vip),
+            None => KeptFor::Backends(backends.get(&(id, network)).cloned().unwrap_or_default()),
+        };
+        let TaskAddresses { given_up, members } = addresses;
+        Some(KeptAddresses { vni, service: service.name.clone(), leads_to, given_up, members })
+    });
+    kept.collect()
+}
+
+fn task_addresses(
+    set: &AssignmentSet,
+    facts: &LocalFacts,
+) -> BTreeMap<(ServiceId, NetworkId), TaskAddresses> {
+    let mut all = BTreeMap::<_, TaskAddresses>::new();
+    for ((network, address), service) in &set.kept_addresses {
+        all.entry((*service, *network)).or_default().given_up.insert(*address);
+    }
+    for view in set.endpoints.values() {
+        if is_given_up(view, facts) {
+            all.entry((view.service, view.network)).or_default().given_up.insert(view.address);
+        } else if view.node == facts.node.id {
+            all.entry((view.service, view.network)).or_default().members.insert(view.address);
+        }
+    }
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::samples::{self, FRONT, WEB, address, net};
+
+    fn given_up(change: impl Fn(&mut EndpointView), facts: &LocalFacts) -> Vec<IpAddr> {
+        let mut set = samples::set();
+        set.endpoints.values_mut().for_each(change);
+        kept_addresses(&set, facts, &BTreeMap::new()).into_iter().flat_map(|kept| kept.given_up).collect()
+    }
+
+    #[test]
+    fn a_task_gives_up_its_address_when_it_leaves_or_ends_or_its_node_is_away_and_not_when_it_is_unhealthy() {
+        let (here, there, mut facts) = (address(1, 2), address(1, 3), samples::facts());
+        assert_eq!(given_up(|view| view.leaves = true, &facts), [here, there]);
+        assert_eq!(given_up(|view| view.node_is_away = true, &facts), [there]);
+        facts.tasks.values_mut().next().unwrap().serving = false;
+        assert!(given_up(|view| view.active = false, &facts).is_empty());
+        facts.tasks.values_mut().next().unwrap().has_ended = true;
+        assert_eq!(given_up(|_| {}, &facts), [here]);
+        facts.tasks.clear();
+        assert_eq!(given_up(|_| {}, &facts), [here]);
+        assert!(given_up(|view| view.active = false, &facts).is_empty());
+    }
+
+    #[test]
+    fn kept_addresses_lead_to_the_vip_or_else_to_the_backends() {
+        let (mut set, web) = (samples::set(), ServiceId::from_bits(WEB));
+        set.kept_addresses.insert((net(FRONT), address(1, 9)), web);
+        let backends = [((web, net(FRONT)), [103].into())].into();
+        let kept = |set: &AssignmentSet| kept_addresses(set, &samples::facts(), &backends);
+        let expected = |leads_to| KeptAddresses {
+            vni: 4097,
+            service: "Web".into(),
+            leads_to,
+            given_up: [address(1, 9)].into(),
+            members: [address(1, 2)].into(),
+        };
+        assert_eq!(kept(&set), [expected(KeptFor::Vip(address(1, 250)))]);
+        set.services.get_mut(&web).unwrap().vips.clear();
+        assert_eq!(kept(&set), [expected(KeptFor::Backends([103].into()))]);
+        set.services.get_mut(&web).unwrap().keeps_addresses = false;
+        assert_eq!(kept(&set), []);
+    }
+}

@@ -1,0 +1,115 @@
+//! Addresses that services keep: from when, until when, and who gets them then.
+
+use super::*;
+use crate::label::KEEP_ADDRESS;
+use crate::spec::EndpointMode;
+use crate::store::Store;
+use crate::testing::volume;
+
+type SpecChange = fn(&mut ServiceSpec);
+
+fn host(address: IpAddr) -> u8 {
+    address.to_string().rsplit('.').next().unwrap().parse().unwrap()
+}
+
+fn kept(store: &Store) -> Vec<u8> {
+    store.kept_addresses().iter().map(|kept| host(kept.address)).collect()
+}
+
+fn switch(spec: &mut ServiceSpec, value: &str) {
+    spec.labels.insert(KEEP_ADDRESS.into(), value.into());
+}
+
+/// A service that publishes a port and whose one task is at .3, and a neighbour for whom the node is in the network.
+fn web() -> (VirtualCluster, ServiceId) {
+    let mut cluster = VirtualCluster::new(1, 1);
+    let net = cluster.create_network(network_spec("net")).unwrap();
+    let mut spec = joining("web", 1, &[net]);
+    spec.endpoint.ports = vec![dynamic(80, PublishMode::Ingress)];
+    let web = cluster.create_service(spec).unwrap();
+    cluster.run_for(SOON);
+    cluster.create_service(joining("proxy", 1, &[net])).unwrap();
+    cluster.run_for(SOON);
+    (cluster, web)
+}
+
+#[test]
+fn an_address_is_kept_from_the_commit_that_frees_it_and_not_in_the_ingress_network() {
+    let (mut cluster, web) = web();
+    let (first, endpoint) = (cluster.store.index(), cluster.live(web)[0].endpoints[1].clone());
+    scale(&mut cluster, web, 0);
+    for index in first..=cluster.store.index() {
+        let then = cluster.history().at(index).unwrap();
+        let is_owned = then.address_owner(endpoint.network, endpoint.address).is_some();
+        assert_eq!(kept(&then), if is_owned { vec![] } else { vec![3] }, "at {index}");
+    }
+    let told = &cluster.agent(NodeId::from_bits(1)).set().kept_addresses;
+    assert_eq!(*told, [((endpoint.network, endpoint.address), web)].into());
+    assert_eq!(kept(&Store::from_snapshot(&cluster.store.to_snapshot().unwrap()).unwrap()), [3]);
+}
+
+#[test]
+fn an_address_is_kept_until_its_service_ends_or_leaves_the_network_or_says_so() {
+    let changes: [Option<SpecChange>; 3] =
+        [None, Some(|spec| spec.task.networks.clear()), Some(|spec| switch(spec, "off"))];
+    for change in changes {
+        let (mut cluster, web) = web();
+        scale(&mut cluster, web, 0);
+        scale(&mut cluster, web, 1);
+        let before = cluster.store.index();
+        match change {
+            Some(change) => cluster.update_service(web, change).unwrap(),
+            None => cluster.remove_service(web).unwrap(),
+        }
+        cluster.run_for(SOON);
+        cluster.check_assignments();
+        assert_eq!((kept(&cluster.history().at(before).unwrap()), kept(&cluster.store)), (vec![3], vec![]));
+    }
+}
+
+#[test]
+fn free_addresses_are_given_first_then_the_services_oldest_then_the_oldest_of_all() {
+    let mut cluster = VirtualCluster::new(1, 1);
+    let net = cluster.create_network(in_subnet("net", "10.9.0.0/29")).unwrap();
+    let [one, two, three, plain] =
+        [("one", "on"), ("two", "on"), ("three", "on"), ("plain", "off")].map(|(name, keeps)| {
+            let mut spec = joining(name, 0, &[net]);
+            spec.endpoint.mode = EndpointMode::Dnsrr;
+            switch(&mut spec, keeps);
+            cluster.create_service(spec).unwrap()
+        });
+    let given = [one, one, two, plain, two, two, two, one, three].map(|service| {
+        scale(&mut cluster, service, 1);
+        cluster.check_assignments();
+        let address = host(cluster.live(service)[0].endpoints[0].address);
+        assert!(!kept(&cluster.store).contains(&address));
+        scale(&mut cluster, service, 0);
+        address
+    });
+    assert_eq!(given, [2, 3, 4, 5, 6, 5, 4, 2, 3]);
+    let late = cluster.create_service(joining("late", 4, &[net])).unwrap();
+    cluster.run_for(SOON);
+    assert_eq!((cluster.running(late), kept(&cluster.store)), (4, vec![]), "no VIP and no task waits");
+}
+
+#[test]
+fn services_whose_tasks_differ_keep_no_addresses_unless_the_label_says_so() {
+    let with_volume: SpecChange = |spec| spec.task.container.options.mounts.push(volume("data"));
+    let cases: [(u32, SpecChange, bool); 5] = [
+        (2, |_| {}, true),
+        (1, with_volume, true),
+        (2, with_volume, false),
+        (2, |spec| spec.endpoint.mode = EndpointMode::Dnsrr, false),
+        (2, |spec| spec.mode = ServiceMode::Global, false),
+    ];
+    for (replicas, change, default) in cases {
+        let mut spec = service_spec("web", replicas);
+        change(&mut spec);
+        assert_eq!(spec.keeps_addresses(), default, "{spec:?}");
+        switch(&mut spec, if default { "off" } else { "on" });
+        assert_eq!(spec.keeps_addresses(), !default, "{spec:?}");
+    }
+    let (mut cluster, web) = web();
+    let refusal = cluster.update_service(web, |spec| switch(spec, "yes")).unwrap_err();
+    assert_eq!(refusal.to_string(), "invalid label mesh.keep-address: \"yes\" is neither on nor off");
+}

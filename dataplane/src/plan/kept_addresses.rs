@@ -1,0 +1,53 @@
+//! What the maps hold for the addresses that services keep.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+
+use mesh_abi::kept::{GIVEN_UP, KEPT_ADDRESSES_LEN, KeptAddress, WITHOUT_VIP};
+use mesh_abi::net::EndpointKey;
+
+use super::maps::{FrontendKey, MapKey, MapValue};
+use super::service_numbers::ServiceNumbers;
+use crate::desired::{DesiredState, EndpointId, KeptAddresses, KeptFor, Vni};
+
+/// The entries of all kept addresses. Those beyond the map's room are left out, so that they keep nothing else from being
+/// written; a service's members come before what they must not reach.
+pub(super) fn entries(
+    state: &DesiredState,
+    services: &ServiceNumbers,
+) -> impl Iterator<Item = (MapKey, MapValue)> {
+    let all = state.kept_addresses.iter().filter_map(|kept| {
+        let (vni, address) = frontend_key(kept, services)?;
+        let frontend = EndpointKey { vni, address: address.into() };
+        let members = kept.members.iter().map(|address| (address, 0));
+        let given_up = kept.given_up.iter().map(|address| (address, GIVEN_UP));
+        Some(members.chain(given_up).filter_map(move |(address, flags)| {
+            let IpAddr::V4(address) = address else { return None };
+            Some((
+                MapKey::KeptAddress(kept.vni, *address),
+                MapValue::KeptAddress(KeptAddress { frontend, flags }),
+            ))
+        }))
+    });
+    all.flatten().take(KEPT_ADDRESSES_LEN as usize)
+}
+
+/// The frontends that services without a virtual address need for theirs: key, number of the service, and backends.
+pub(super) fn frontends<'a>(
+    state: &'a DesiredState,
+    services: &ServiceNumbers,
+) -> impl Iterator<Item = (FrontendKey, u32, &'a BTreeSet<EndpointId>)> {
+    state.kept_addresses.iter().filter_map(|kept| {
+        let KeptFor::Backends(backends) = &kept.leads_to else { return None };
+        let (vni, address) = frontend_key(kept, services)?;
+        Some((FrontendKey::Vip(vni, address), services.number(&kept.service), backends))
+    })
+}
+
+fn frontend_key(kept: &KeptAddresses, services: &ServiceNumbers) -> Option<(Vni, Ipv4Addr)> {
+    match kept.leads_to {
+        KeptFor::Vip(IpAddr::V4(address)) => Some((kept.vni, address)),
+        KeptFor::Vip(IpAddr::V6(_)) => None,
+        KeptFor::Backends(_) => Some((kept.vni | WITHOUT_VIP, services.number(&kept.service).into())),
+    }
+}

@@ -1,0 +1,129 @@
+//! An address that a task has given up: RIA's, whose service goes on with BOB.
+
+use mesh_abi::drop::DropReason;
+use mesh_abi::kept::{GIVEN_UP, KeptAddress};
+use mesh_abi::map;
+use mesh_abi::net::EndpointKey;
+
+use crate::packet::{ACK, Packet, RST, SYN, error, ping, syn, tcp, udp};
+use crate::world::{ANN_IF, BLUE, BOB, BOB_IF, CID_IF, GATEWAY, PEER, RIA, VIP, World, ip};
+
+const ANN_PORT: &str = "10.0.1.10:40000";
+const BOB_PORT: &str = "10.0.1.11:80";
+const RIA_PORT: &str = "10.0.1.20:80";
+
+fn keep(world: &mut World, address: &str, vip: &str, flags: u32) {
+    let [key, frontend] = [address, vip].map(|address| EndpointKey { vni: BLUE, address: ip(address) });
+    world.put(map::KEPT_ADDRESSES, key, KeptAddress { frontend, flags });
+}
+
+fn give_up(mut world: World) -> World {
+    world.vip(&[BOB]);
+    keep(&mut world, "10.0.1.20", VIP, GIVEN_UP);
+    world
+}
+
+fn reaches_ria(world: &mut World, packet: Packet) {
+    world.task(ANN_IF, &packet).enters_tunnel(BLUE, PEER, packet);
+}
+
+fn connected_to_ria() -> World {
+    let mut world = World::new();
+    reaches_ria(&mut world, syn(ANN_PORT, RIA_PORT));
+    let answer = tcp(RIA_PORT, ANN_PORT, SYN | ACK);
+    world.tunnel(BLUE, PEER, &answer).reaches_task(ANN_IF, answer);
+    reaches_ria(&mut world, tcp(ANN_PORT, RIA_PORT, ACK));
+    world
+}
+
+fn connects_to_bob(world: &mut World) {
+    world.task(ANN_IF, &syn(ANN_PORT, RIA_PORT)).reaches_task(BOB_IF, syn(ANN_PORT, BOB_PORT));
+    let answer = tcp(BOB_PORT, ANN_PORT, SYN | ACK);
+    world.task(BOB_IF, &answer).reaches_task(ANN_IF, tcp(RIA_PORT, ANN_PORT, SYN | ACK));
+    goes_on_with_bob(world);
+}
+
+fn goes_on_with_bob(world: &mut World) {
+    world.task(ANN_IF, &tcp(ANN_PORT, RIA_PORT, ACK)).reaches_task(BOB_IF, tcp(ANN_PORT, BOB_PORT, ACK));
+}
+
+fn is_refused(world: &mut World, reason: DropReason) {
+    let reset = tcp(RIA_PORT, ANN_PORT, RST | ACK).no_payload().seq(0, 42).made();
+    world.task(ANN_IF, &syn(ANN_PORT, RIA_PORT).seq(41, 0)).rejected(reason, ANN_IF, reset);
+}
+
+fn all_but_syn() -> [Packet; 3] {
+    [tcp(ANN_PORT, RIA_PORT, ACK), udp(ANN_PORT, RIA_PORT), ping("10.0.1.10", "10.0.1.20")]
+}
+
+#[test]
+fn syn_to_a_given_up_address_is_balanced_and_answered_in_its_name() {
+    connects_to_bob(&mut give_up(World::new()));
+}
+
+#[test]
+fn all_else_goes_to_the_old_task_while_it_lives() {
+    let mut world = give_up(connected_to_ria());
+    for packet in all_but_syn() {
+        reaches_ria(&mut world, packet);
+    }
+    reaches_ria(&mut world, tcp("10.0.1.10:80", "10.0.1.20:40000", SYN | ACK));
+}
+
+#[test]
+fn all_else_is_unreachable_when_the_old_task_is_gone() {
+    let mut world = give_up(World::new());
+    world.remove_endpoint(RIA);
+    for sent in all_but_syn() {
+        let answer = error(GATEWAY, "10.0.1.10", 3, 1, 0, &sent).made().smac(sent.dmac);
+        world.task(ANN_IF, &sent).rejected(DropReason::NoEndpoint, ANN_IF, answer);
+    }
+    connects_to_bob(&mut world);
+}
+
+#[test]
+fn syn_is_refused_when_no_task_is_healthy() {
+    let mut world = give_up(World::new());
+    world.vip(&[]);
+    is_refused(&mut world, DropReason::NoBackend);
+}
+
+#[test]
+fn syn_of_the_same_service_is_refused() {
+    let mut world = give_up(World::new());
+    for flags in [0, GIVEN_UP] {
+        keep(&mut world, "10.0.1.10", VIP, flags);
+        is_refused(&mut world, DropReason::NoEndpoint);
+    }
+    keep(&mut world, "10.0.1.10", "10.0.1.101", 0);
+    connects_to_bob(&mut world);
+}
+
+#[test]
+fn syn_does_not_follow_a_connection_that_nobody_saw_end() {
+    connects_to_bob(&mut give_up(connected_to_ria()));
+}
+
+#[test]
+fn syn_that_the_old_task_did_not_answer_is_balanced_when_it_is_repeated() {
+    let mut world = World::new();
+    reaches_ria(&mut world, syn(ANN_PORT, RIA_PORT));
+    world.age(1);
+    connects_to_bob(&mut give_up(world));
+}
+
+#[test]
+fn balanced_connection_goes_on_when_the_address_has_an_owner_again() {
+    let mut world = give_up(World::new());
+    connects_to_bob(&mut world);
+    keep(&mut world, "10.0.1.20", VIP, 0);
+    goes_on_with_bob(&mut world);
+    reaches_ria(&mut world, syn("10.0.1.10:40001", RIA_PORT));
+}
+
+#[test]
+fn equal_address_of_another_network_is_not_kept() {
+    let sent = syn("10.0.1.11:40000", RIA_PORT);
+    let answer = error(GATEWAY, "10.0.1.11", 3, 1, 0, &sent).made().smac(sent.dmac);
+    give_up(World::new()).task(CID_IF, &sent).rejected(DropReason::NoEndpoint, CID_IF, answer);
+}
