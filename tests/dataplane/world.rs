@@ -264,6 +264,7 @@ impl World {
             probed: BTreeSet::new(),
             networks: self.networks.clone(),
             endpoints: self.tasks.iter().map(|task| (task.id, self.endpoint(task, node))).collect(),
+            kept_addresses: Vec::new(),
             vips: self.vips.clone(),
             published: self.published.clone(),
         }

@@ -12,7 +12,7 @@ use mesh_abi::{map, program};
 use crate::world::object;
 
 /// What the largest program may take of the verifier's million instructions.
-const VERIFIED_LIMIT: u32 = 200_000;
+const VERIFIED_LIMIT: u32 = 30_000;
 
 #[test]
 fn verifier_takes_every_program() {

@@ -28,6 +28,7 @@ mod floods;
 mod forged;
 mod fragments;
 mod interfaces;
+mod kept_addresses;
 mod known;
 mod load;
 mod mutants;

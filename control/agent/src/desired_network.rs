@@ -13,6 +13,7 @@ use mesh_dataplane::desired::{
 };
 
 use super::facts::{LocalFacts, LocalTask};
+use super::kept_addresses::kept_addresses;
 use super::reachability::{is_away, is_lost, prefer};
 use super::way_out;
 
@@ -26,6 +27,7 @@ pub fn desired_state(set: &AssignmentSet, facts: &LocalFacts) -> DesiredState {
         peers: others.values().copied().collect(),
         probed: set.endpoints.values().filter_map(|view| others.get(&view.node)).copied().collect(),
         networks: networks(set, facts),
+        kept_addresses: kept_addresses(set, facts, &backends),
         vips: vips(set, &backends),
         published: published(set, &backends, &endpoints),
         endpoints,

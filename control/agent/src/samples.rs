@@ -126,6 +126,7 @@ pub fn set() -> AssignmentSet {
         name: "Web".into(),
         created: 1,
         balancing: Balancing::default(),
+        keeps_addresses: true,
         publish_not_ready: false,
         vips: [(net(INGRESS), address(0, 250)), (net(FRONT), address(1, 250))].into(),
         aliases: [(net(INGRESS), vec![]), (net(FRONT), vec!["WWW".into()])].into(),
@@ -140,6 +141,7 @@ pub fn set() -> AssignmentSet {
         name: "db".into(),
         created: 2,
         balancing: Balancing::default(),
+        keeps_addresses: true,
         publish_not_ready: false,
         vips: [(net(BACK), address(2, 250))].into(),
         aliases: [(net(BACK), vec![])].into(),
@@ -170,5 +172,6 @@ pub fn local() -> LocalTask {
         dns: DnsConfig::default(),
         endpoints: task(2, 1).endpoints,
         serving: true,
+        has_ended: false,
     }
 }

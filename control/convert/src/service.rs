@@ -25,11 +25,12 @@ use super::ConvertError;
 use super::{container, container_options, labels_with, mode, nanos, placement, policy, standing, time_text};
 
 /// Labels that are options of a service.
-const OPTIONS: [&str; 6] = [
+const OPTIONS: [&str; 7] = [
     balancing::METHOD,
     balancing::AFFINITY,
     balancing::PREFER,
     label::DRAIN,
+    label::KEEP_ADDRESS,
     label::MOVE_WITHOUT_DATA,
     label::PUBLISH_NOT_READY,
 ];

@@ -16,7 +16,8 @@ use mesh_abi::{
     fragment::{EarlyFragment, FRAME_MAX, Origin, RING_BYTES},
 };
 
-use crate::{buffer::Buffer,
+use crate::{
+    buffer::Buffer,
     maps::{CONFIG, COPIED_FRAGMENT, EARLY_FRAGMENTS, NODE_ADDRESSES, REPLAYED_FRAGMENT},
     parse::{Header, Packet, PacketKind},
     skb::Skb,

@@ -17,7 +17,8 @@ use mesh_abi::{
 };
 
 use crate::{
-buffer::Buffer,    conntrack, early_fragments, egress,
+    buffer::Buffer,
+    conntrack, early_fragments, egress,
     flow_tables::find,
     host_reply, ingress_reply, known_flows,
     load_balancer::{self, Balance},

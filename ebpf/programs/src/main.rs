@@ -18,6 +18,7 @@ mod flow_tables;
 mod host_reply;
 mod ingress;
 mod ingress_reply;
+mod kept_addresses;
 mod known_flows;
 mod load_balancer;
 mod local_reply;

@@ -9,7 +9,8 @@ use mesh_abi::{
     drop::DropReason,
 };
 
-use crate::{buffer::Buffer,
+use crate::{
+    buffer::Buffer,
     maps::{AWAITED_FRAGMENTS, EARLY_FRAGMENTS, FRAGMENTS},
     skb::Skb,
 };

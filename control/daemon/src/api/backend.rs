@@ -137,7 +137,6 @@ pub trait ReplicatedStore: StoreAccess + 'static {
     fn follow_peers(&self) -> BoxStream<'static, Peers>;
 }
 
-
 /// What happens to the store.
 #[derive(Debug, Clone)]
 pub enum StoreEvent {

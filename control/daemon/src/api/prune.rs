@@ -177,7 +177,8 @@ mod tests {
     fn times_are_read_as_docker_reads_them() {
         assert_eq!(moment("1700000000"), Some(Timestamp(1_700_000_000_000_000_000)));
         assert_eq!(moment("2023-11-14T22:13:20Z"), moment("1700000000"));
-        let ago = now().since(moment("24h").unwrap());
+        let then = moment("24h").unwrap();
+        let ago = now().since(then);
         assert!((86_400..86_410).contains(&ago.as_secs()), "{ago:?}");
         assert!(moment("0").unwrap() > now() - Duration::from_secs(10), "no time ago");
         assert_eq!(moment("yesterday"), None);

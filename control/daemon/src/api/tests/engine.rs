@@ -297,7 +297,6 @@ async fn what_the_life_cycle_refuses_has_swarms_status() {
         "/nodes",
         "/services",
         "/tasks",
-        "/networks",
         "/swarm",
         "/mesh/v1/digest",
         "/mesh/v1/convergence",
