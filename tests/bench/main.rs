@@ -10,6 +10,7 @@ mod lab;
 mod names;
 mod packets;
 mod schedule;
+mod services;
 mod swarm;
 mod table;
 mod traffic;
@@ -43,9 +44,10 @@ type Failed = Box<dyn Error + Send + Sync>;
 /// One part: its name, whose figures stand beside ours, and what measures it.
 type Part = (&'static str, &'static str, fn(&mut Vec<Row>) -> Result<(), Failed>);
 
-const PARTS: [Part; 10] = [
+const PARTS: [Part; 11] = [
     ("dataplane: traffic", "routing", traffic::beside_routing),
     ("dataplane: a packet of a known flow", "target", packets::known_flows),
+    ("dataplane: many services", "target", services::many),
     ("control plane: scheduler", "Swarm", schedule::scheduler),
     ("control plane: simulation", "Swarm", schedule::simulation),
     ("control plane: one manager", "Swarm", control::one_manager),

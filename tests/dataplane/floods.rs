@@ -5,13 +5,15 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use mesh_dataplane::desired::IngressReply;
 use mesh_dataplane::netns::Netns;
 
-use crate::traffic::{RawSocket, tcp, tcp_server};
-use crate::world::{PUBLISHED, REQUESTS_ROOM, TARGET, World};
+use crate::traffic::{RawSocket, tcp, tcp_from, tcp_server};
+use crate::world::{CLIENT, PUBLISHED, REQUESTS_ROOM, TARGET, World};
 
 /// Connections that are kept: each takes two descriptors.
 const MOST: usize = 200;
 
 const SYN: u8 = 2;
+const RST: u8 = 4;
+const FIN_ACK: u8 = 0x11;
 const PSH_ACK: u8 = 0x18;
 
 /// Sends, from more clients than there is room for and that nobody is, a SYN each and a guess at what follows the answer.
@@ -58,6 +60,30 @@ async fn connections_live_and_are_made_through_a_flood_of_invented_clients() {
         floods.join().unwrap();
     });
     println!("{} connections", idle.len());
+    for (number, connection) in idle.iter_mut().enumerate() {
+        assert!(connection.echo(1000).unwrap(), "connection {number}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_connections_live_through_blind_packets_of_each_kind_in_their_clients_name() {
+    let world = World::with_service(2, 2).await;
+    for id in [1, 2] {
+        tcp_server(&world.task(id).netns, TARGET, &id.to_string());
+    }
+    let node = world.nodes[0].address;
+    let connect = |port| tcp_from(&world.client, port, (node, PUBLISHED)).unwrap();
+    let mut idle: Vec<_> = (20_000..20_100).map(connect).collect();
+    let sweep = || {
+        let socket = RawSocket::new().unwrap();
+        for port in (10_000..30_000).cycle().take(mesh_tests::count(20_000, 2_000_000)) {
+            for flags in [RST, SYN, PSH_ACK, FIN_ACK] {
+                let (from, to) = (SocketAddrV4::new(CLIENT, port), SocketAddrV4::new(node, PUBLISHED));
+                socket.send_segment(from, to, rand::random(), flags).unwrap();
+            }
+        }
+    };
+    world.client.run(sweep).unwrap();
     for (number, connection) in idle.iter_mut().enumerate() {
         assert!(connection.echo(1000).unwrap(), "connection {number}");
     }

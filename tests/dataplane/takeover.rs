@@ -34,12 +34,13 @@ async fn connections_live_through_a_restart_and_new_ones_fail_never() {
     }
     let from = world.task(1).netns.clone();
     let nodes: Vec<Ipv4Addr> = world.nodes.iter().map(|node| node.address).collect();
-    let mut old = vec![
-        tcp(&from, (VIP, TARGET)).unwrap(),
-        tcp(&from, (VIP, TARGET)).unwrap(),
-        tcp(&world.client, (nodes[0], PUBLISHED)).unwrap(),
-        tcp(&world.client, (nodes[1], PUBLISHED)).unwrap(),
+    let ways = [
+        (&from, (VIP, TARGET)),
+        (&world.client, (nodes[0], PUBLISHED)),
+        (&world.client, (nodes[1], PUBLISHED)),
     ];
+    let mut old: Vec<_> = ways.iter().cycle().take(100).map(|(from, to)| tcp(from, *to).unwrap()).collect();
+    let begun = std::time::Instant::now();
     let (stop, made) = (AtomicBool::new(false), AtomicU32::new(0));
     let client = world.client.clone();
     std::thread::scope(|scope| {
@@ -61,7 +62,7 @@ async fn connections_live_through_a_restart_and_new_ones_fail_never() {
         let runtime = tokio::runtime::Handle::current();
         tokio::task::block_in_place(|| {
             runtime.block_on(async {
-                for index in 0..2 {
+                for index in [0, 1].repeat(mesh_tests::count(1, 10)) {
                     let state = world.state(index);
                     world.nodes[index].dataplane = None;
                     let before = made.load(Ordering::Relaxed);
@@ -78,6 +79,7 @@ async fn connections_live_through_a_restart_and_new_ones_fail_never() {
         stop.store(true, Ordering::Relaxed);
         prober.join().unwrap();
     });
+    println!("{} new connections in {:?}", 3 * made.into_inner(), begun.elapsed());
     for connection in &mut old {
         assert!(connection.echo(100_000).unwrap());
     }
@@ -227,37 +229,13 @@ async fn closed_connections_leave_a_full_table_to_living_ones() {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_more_service_among_thousands_touches_no_other() {
     let mut world = World::with_service(1, 1).await;
-    let peer: std::net::IpAddr = Ipv4Addr::new(192, 0, 2, 12).into();
-    let mut state = world.state(0);
-    state.peers.insert(peer);
-    state.networks.insert(5000, crate::world::network("10.64.0.0/10", "10.64.0.1"));
-    let address = |number: u32| std::net::IpAddr::from(Ipv4Addr::from_bits(0x0a40_0010 + number));
-    let backends = 20_000;
-    for id in 100..100 + backends {
-        let location = mesh_dataplane::desired::Location::Remote(peer);
-        let endpoint = mesh_dataplane::desired::Endpoint { vni: 5000, address: address(id), location };
-        state.endpoints.insert(id, endpoint);
-    }
-    for number in 0..backends / 10 {
-        state.vips.push(mesh_dataplane::desired::Vip {
-            vni: 5000,
-            address: address(100_000 + number),
-            service: format!("service-{number}"),
-            backends: (100 + number * 10..110 + number * 10).collect(),
-            ..state.vips[0]
-        });
-    }
+    let mut state = world.crowded_state(2_000);
     let last = state.vips.pop().unwrap();
     let dataplane = world.nodes[0].dataplane.take().unwrap();
-    let started = std::time::Instant::now();
     dataplane.apply(state.clone()).await.unwrap();
-    let all = started.elapsed();
     state.vips.push(last);
-    let started = std::time::Instant::now();
     let report = dataplane.apply(state.clone()).await.unwrap();
-    let one = started.elapsed();
     // The frontend, and its ten backends in both tables: they take new flows from now on.
     assert_eq!((report.devices.len(), report.maps.len()), (0, 1 + 2 * 10), "{report:?}");
     assert!(dataplane.resync().await.unwrap().is_empty());
-    println!("2,000 services with 20,000 backends in {all:?}, one more in {one:?}");
 }

@@ -270,6 +270,31 @@ impl World {
         }
     }
 
+    /// What the first node should be with so many more services, each with ten backends elsewhere.
+    pub fn crowded_state(&self, services: u32) -> DesiredState {
+        let peer: IpAddr = Ipv4Addr::new(192, 0, 2, 12).into();
+        let mut state = self.state(0);
+        state.peers.insert(peer);
+        state.networks.insert(5000, network("10.64.0.0/10", "10.64.0.1"));
+        let address = |number: u32| IpAddr::from(Ipv4Addr::from_bits(0x0a40_0010 + number));
+        let backends = services * 10;
+        for id in 100..100 + backends {
+            let location = Location::Remote(peer);
+            let endpoint = Endpoint { vni: 5000, address: address(id), location };
+            state.endpoints.insert(id, endpoint);
+        }
+        for number in 0..services {
+            state.vips.push(Vip {
+                vni: 5000,
+                address: address(1_000_000 + number),
+                service: format!("service-{number}"),
+                backends: (100 + number * 10..110 + number * 10).collect(),
+                ..state.vips[0]
+            });
+        }
+        state
+    }
+
     fn endpoint(&self, task: &Task, node: usize) -> Endpoint {
         let location = if task.node == node {
             Location::Local(LocalEndpoint {

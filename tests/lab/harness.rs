@@ -14,6 +14,7 @@ use mesh_lab::layout::{LabName, Layout, Machine, NodeName};
 use mesh_lab::namespaces::Namespaces;
 use mesh_lab::node_state::NodeState;
 use mesh_lab::state::LabState;
+pub use mesh_tests::count;
 use serde_json::Value;
 
 use crate::call::{Said, call};
@@ -353,12 +354,6 @@ impl Lab {
 #[track_caller]
 pub fn number(node: &Value) -> u8 {
     node["Description"]["Hostname"].as_str().unwrap()[1..].parse().unwrap()
-}
-
-/// How often a property is tried: as often as the issue that names it says in `make test-long`, fewer times in
-/// `make test`.
-pub fn count(short: usize, long: usize) -> usize {
-    if std::env::var_os("MESH_LONG").is_some_and(|value| !value.is_empty()) { long } else { short }
 }
 
 /// A task that runs.

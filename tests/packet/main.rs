@@ -27,6 +27,7 @@ mod fabric;
 mod floods;
 mod forged;
 mod fragments;
+mod fuzz;
 mod interfaces;
 mod kept_addresses;
 mod known;

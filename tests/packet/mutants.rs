@@ -204,7 +204,7 @@ fn every_mutant_is_caught() {
     let folder = Scratch::new();
     folder.copy_programs();
     assert_eq!(run_fixtures(&folder.build()).failed, 0, "the unaltered programs pass");
-    let stride = if std::env::var_os("MESH_LONG").is_some() { 1 } else { STRIDE };
+    let stride = mesh_tests::count(STRIDE, 1);
     let tried = MUTANTS.iter().step_by(stride);
     let missed: Vec<&str> =
         tried.filter(|mutant| !is_caught(&folder, mutant)).map(|mutant| mutant.name).collect();

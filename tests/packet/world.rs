@@ -518,6 +518,7 @@ fn clear(ebpf: &mut Ebpf) {
     clear_map::<Be32, NodeAddress>(ebpf, map::NODE_ADDRESSES);
     clear_map::<u32, Be32>(ebpf, map::EGRESS_SOURCES);
     clear_map::<ClientKey, u8>(ebpf, map::ROUTED_CLIENTS);
+    clear_map::<FlowKey, u8>(ebpf, map::DOCKER_DNS_CLIENTS);
     clear_map::<EndpointKey, Frontend>(ebpf, map::VIPS);
     clear_map::<PublishedKey, Frontend>(ebpf, map::PUBLISHED_PORTS);
     clear_map::<Be32, DnsClient>(ebpf, map::DNS_CLIENTS);

@@ -121,7 +121,7 @@ impl DesiredMaps {
         }
         maps.entries.extend(kept_addresses::entries(state, services));
         for (key, service, backends) in kept_addresses::frontends(state, services) {
-            maps.frontends.insert(key, maps.frontend(backends, service, 0));
+            maps.frontends.insert(key, maps.frontend(backends, service, Balancing::default()));
         }
         for vip in &state.vips {
             let IpAddr::V4(address) = vip.address else { continue };

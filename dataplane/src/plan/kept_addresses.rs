@@ -8,7 +8,7 @@ use mesh_abi::net::EndpointKey;
 
 use super::maps::{FrontendKey, MapKey, MapValue};
 use super::service_numbers::ServiceNumbers;
-use crate::desired::{Balancing, DesiredState, EndpointId, KeptAddresses, KeptFor, Vni};
+use crate::desired::{DesiredState, EndpointId, KeptAddresses, KeptFor, Vni};
 
 /// The entries of all kept addresses. Those beyond the map's room are left out, so that they keep nothing else from being
 /// written; a service's members come before what they must not reach.

@@ -1,0 +1,63 @@
+//! Damaged packets of every kind, at every place. The verifier keeps memory safe; this is about where they get to.
+
+use std::time::{Duration, Instant};
+
+use mesh_abi::addressing::{INGRESS_VNI, reply_mac, request_mac};
+use mesh_abi::conntrack::{TCP, UDP};
+use mesh_abi::map;
+use mesh_abi::net::{Endpoint, SERVICE_TOLD};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use crate::outcome::PASSED;
+use crate::packet::{ACK, error, ping, syn, tcp, udp};
+use crate::run::{Context, test_run};
+use crate::world::{ANN_IF, At, BLUE, BOB, CID, CID_IF, CLIENT, NODE, PEER, RIA, UPLINK, VIP, World, ip};
+
+/// Good packets, as [`At::frame`] gives them.
+fn seeds() -> Vec<(&'static str, u32, Vec<u8>)> {
+    let of_task = [VIP, "10.0.1.11", "10.0.1.20", "9.9.9.9", "169.254.53.53"]
+        .map(|to| (At::Task(ANN_IF), "10.0.1.10", to, [2; 6]));
+    let of_others = [
+        (At::Uplink, CLIENT, NODE, [2; 6]),
+        (At::Tunnel(BLUE), "10.0.1.20", "10.0.1.11", [2; 6]),
+        (At::Tunnel(INGRESS_VNI), CLIENT, PEER, request_mac(BOB)),
+        (At::Tunnel(INGRESS_VNI), NODE, CLIENT, reply_mac(ip(NODE))),
+    ];
+    let packets = |(at, source, destination, dmac): (At, &str, &str, _)| {
+        let (from, to) = (format!("{source}:53"), format!("{destination}:53"));
+        let too_big = error(source, destination, 3, 4, 1300, &udp(&to, &from));
+        [syn(&from, &to), tcp(&from, &to, ACK), udp(&from, &to), ping(source, destination), too_big]
+            .map(|packet| at.frame(&packet.dmac(dmac)))
+    };
+    of_task.into_iter().chain(of_others).flat_map(packets).collect()
+}
+
+#[test]
+fn random_packets_reach_no_other_network_and_the_hosts_own_stay_as_they_are() {
+    let mut world = World::new();
+    world.open_networks();
+    world.vip(&[BOB, RIA]);
+    for protocol in [TCP, UDP] {
+        world.publish(53, 53, protocol, &[BOB, RIA]);
+    }
+    // As the daemon tells of a task whose service publishes nothing.
+    let cid = world.get::<u32, Endpoint>(map::ENDPOINTS_BY_ID, &CID).unwrap();
+    world.endpoint(Endpoint { flags: SERVICE_TOLD, ..cid });
+    let (loaded, mut random) = (&*world.loaded, StdRng::seed_from_u64(1));
+    let until = Instant::now() + Duration::from_secs(mesh_tests::count(2, 600) as u64);
+    let try_one = |(program, ifindex, mut frame): (&str, u32, Vec<u8>)| {
+        for _ in 0..random.random_range(1..4) {
+            let place = random.random_range(14..frame.len());
+            frame[place] ^= if random.random() { random.random() } else { 1_u8 << random.random_range(0..8) };
+        }
+        frame.truncate(random.random_range(34..frame.len() * 8));
+        let output =
+            test_run(loaded.program(program), Context { ifindex, ..Context::default() }, &frame).unwrap();
+        assert!(output.result != PASSED || (ifindex == UPLINK && output.bytes == frame), "{frame:02x?}");
+        assert_ne!(output.cb[..2], [2, CID_IF], "{frame:02x?}");
+        1
+    };
+    let all = seeds().into_iter().cycle().take_while(|_| Instant::now() < until);
+    println!("{} packets", loaded.netns.run(|| all.map(try_one).sum::<u64>()).unwrap());
+}
