@@ -13,9 +13,9 @@ use crate::harness::{Lab, count};
 use crate::ingress::on;
 use crate::traffic::{Load, flawless, paced, whoami};
 
-/// Requests a second through each proxy, over so many clients.
+/// Requests a second through each proxy, over so many clients that those who wait for a dead node hide no failures.
 const RATE: u32 = 300;
-const CLIENTS: u32 = 30;
+const CLIENTS: u32 = 300;
 
 const NGINX_CONF: &str = "
     daemon off; user root; pid /pid; events {}
@@ -164,6 +164,13 @@ fn update_and_drain(lab: &Lab) {
 
 /// Cuts the power of n3 and waits until every proxy serves without it. Gives when the cut began.
 fn cut_power(lab: &Lab, proxies: &[Proxy]) -> Instant {
+    let victim = lab.running("web").into_iter().find(|task| task.node == 3).unwrap();
+    for proxy in proxies {
+        // Connections that a proxy keeps open to the other tasks may be all that it uses.
+        lab.wait(&format!("{} to use the task on n3", proxy.name), || {
+            lab.client(|| whoami(on(1, proxy.port))).ok().filter(|answer| answer["task"] == victim.id)
+        });
+    }
     let cut = Instant::now();
     lab.fault(&["crash", "n3"]);
     lab.wait_seen(3, "down");

@@ -15,8 +15,8 @@ use mesh_identity::files::{FileError, write_private};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-/// Begins the file; the digit is the version of the form.
-const MAGIC: &[u8; 8] = b"meshvw5\n";
+/// Begins the file; the number is the version of the form. No flipped bit makes an earlier form of it.
+const MAGIC: &[u8; 8] = b"meshv05\n";
 /// The forms of earlier versions, whose assignments held less: the managers are asked for all of it anew.
 const FORMS_BEFORE: [&[u8]; 2] = [b"meshvw3\n", b"meshvw4\n"];
 
