@@ -174,7 +174,7 @@ fn full_buffer_loses_records_and_counts_them() {
 }
 
 /// Every source port of ANN's at BOB belongs to another flow in this state.
-fn take_every_port(world: &mut World, state: State, fins: u8) {
+fn take_every_port(world: &mut World, state: State, flags: u8) {
     let mut taken = tuple(BOB_PORT, ANN_PORT);
     let other = Flow {
         rewrite: tuple("10.0.1.99:80", ANN_PORT),
@@ -182,7 +182,7 @@ fn take_every_port(world: &mut World, state: State, fins: u8) {
         state: state as u8,
         direction: Direction::Reverse as u8,
         kind: Kind::Vip as u8,
-        fins,
+        flags,
         seen: u64::MAX,
         ..Flow::default()
     };

@@ -222,13 +222,13 @@ impl FlowMap {
     fn is_idle(&self, key: &FlowKey, flow: &Flow, now: u64) -> bool {
         let closed = flow.state == State::Closing as u8;
         let ending = key.protocol == TCP
-            && (closed || (flow.state == State::Established as u8 && flow.fins & conntrack::ENDING != 0));
+            && (closed || (flow.state == State::Established as u8 && flow.flags & conntrack::ENDING != 0));
         // What was passed on to another node has no task here: as long as there is room, it stays.
         let asked = if flow.kind == Kind::Remote as u8 { self.crowded } else { self.tasks_known };
         let limit = if ending && (flow.is_over() || asked) {
             if closed && self.crowded { CROWDED_LIMIT } else { conntrack::CLOSED_LIMIT }
         } else {
-            idle_limit(key.protocol, flow.state, flow.fins)
+            idle_limit(key.protocol, flow.state, flow.flags)
         };
         now.saturating_sub(flow.seen) > limit
     }

@@ -35,7 +35,7 @@ pub fn live_flows(
 /// was passed on: its backend's node tells of it.
 fn read(key: &FlowKey, flow: &Flow, services: &ServiceNumbers, now: u64) -> Option<LiveFlow> {
     let idle = now.saturating_sub(flow.seen);
-    if flow.direction != Direction::Forward as u8 || idle > idle_limit(key.protocol, flow.state, flow.fins) {
+    if flow.direction != Direction::Forward as u8 || idle > idle_limit(key.protocol, flow.state, flow.flags) {
         return None;
     }
     let path = FlowPath {

@@ -65,7 +65,7 @@ shared! {
         /// A [`Kind`] as number.
         pub kind: u8,
         /// Bits [`ENDING`], [`REPLY_THROUGH`] and [`SOUGHT`].
-        pub fins: u8,
+        pub flags: u8,
         /// When the last packet of this direction came, `CLOCK_MONOTONIC` nanoseconds; at most a few seconds old
         /// while packets come.
         pub seen: u64,
@@ -142,7 +142,7 @@ impl Flow {
             state: if key.protocol == TCP { State::Opening as u8 } else { State::Replied as u8 },
             direction: Direction::Forward as u8,
             kind: Kind::Remote as u8,
-            fins: 0,
+            flags: 0,
             seen: now,
             number: 0,
             created: (now / SECOND) as u32,
@@ -186,14 +186,14 @@ impl Flow {
     #[inline(always)]
     #[must_use]
     pub const fn is_finished(&self) -> bool {
-        self.fins & (FIN_FORWARD | FIN_REVERSE) == FIN_FORWARD | FIN_REVERSE
+        self.flags & (FIN_FORWARD | FIN_REVERSE) == FIN_FORWARD | FIN_REVERSE
     }
 
     /// Whether the flow is over without any doubt.
     #[inline(always)]
     #[must_use]
     pub const fn is_over(&self) -> bool {
-        self.state == State::Closing as u8 && self.fins & RESET_OUTSIDE == 0
+        self.state == State::Closing as u8 && self.flags & RESET_OUTSIDE == 0
     }
 
     /// Notes the sequence number of a packet of an established flow, when it is a step further: not each packet has to
@@ -284,17 +284,17 @@ pub enum Kind {
     Remote = 5,
 }
 
-/// [`Flow::fins`]: the opener sent FIN.
+/// [`Flow::flags`]: the opener sent FIN.
 pub const FIN_FORWARD: u8 = 1;
-/// [`Flow::fins`]: the other side sent FIN.
+/// [`Flow::flags`]: the other side sent FIN.
 pub const FIN_REVERSE: u8 = 2;
-/// [`Flow::fins`]: only a reset from outside closed the flow, which anybody may have sent.
+/// [`Flow::flags`]: only a reset from outside closed the flow, which anybody may have sent.
 pub const RESET_OUTSIDE: u8 = 4;
-/// [`Flow::fins`]: all bits that tell of its end.
+/// [`Flow::flags`]: all bits that tell of its end.
 pub const ENDING: u8 = FIN_FORWARD | FIN_REVERSE | RESET_OUTSIDE;
-/// [`Flow::fins`]: only the node that received the request reaches its client.
+/// [`Flow::flags`]: only the node that received the request reaches its client.
 pub const REPLY_THROUGH: u8 = 8;
-/// [`Flow::fins`] of [`Kind::Remote`]: it was met in mid-stream. [`Flow::number`] tells which of the frontend's owners is asked
+/// [`Flow::flags`] of [`Kind::Remote`]: it was met in mid-stream. [`Flow::number`] tells which of the frontend's owners is asked
 /// for it, and [`Flow::backend`] is any task on that node, or 0 when the one before has just said no.
 pub const SOUGHT: u8 = 16;
 
@@ -314,10 +314,10 @@ pub const REOPEN_AFTER: u64 = SECOND;
 /// How long a flow may be idle, in nanoseconds, before it is over. A flow is as old as the younger
 /// [`Flow::seen`] of its two entries.
 #[inline(always)]
-pub const fn idle_limit(protocol: u8, state: u8, fins: u8) -> u64 {
+pub const fn idle_limit(protocol: u8, state: u8, flags: u8) -> u64 {
     let established = state == State::Established as u8;
     if protocol == TCP {
-        if established || fins & RESET_OUTSIDE != 0 {
+        if established || flags & RESET_OUTSIDE != 0 {
             24 * 3600 * SECOND
         } else if state == State::Closing as u8 {
             CLOSED_LIMIT
@@ -386,7 +386,7 @@ mod tests {
 
     #[test]
     fn ages_by_protocol_and_state() {
-        let limit = |protocol, state: State, fins| idle_limit(protocol, state as u8, fins) / SECOND;
+        let limit = |protocol, state: State, flags| idle_limit(protocol, state as u8, flags) / SECOND;
         assert_eq!(limit(TCP, State::Opening, 0), 60);
         assert_eq!(limit(TCP, State::Established, 0), 86_400);
         assert_eq!(limit(TCP, State::Established, FIN_FORWARD), 86_400);

@@ -67,7 +67,7 @@ extern "C" fn reopens_flow(packet: *const Header, key: *const FlowKey, flow: *co
 /// Whether neither direction was seen for as long as the protocol allows.
 #[inline(always)]
 fn is_idle(key: &FlowKey, flow: &Flow, now: u64) -> bool {
-    let limit = idle_limit(key.protocol, flow.state, flow.fins);
+    let limit = idle_limit(key.protocol, flow.state, flow.flags);
     since(flow.seen, now) > limit
         && find(&flow.partner(key.protocol)).is_none_or(|other| since(other.seen, now) > limit)
 }
@@ -147,7 +147,7 @@ extern "C" fn touch_flow(
         return i32::from(!advance(key, flow, said));
     }
     if flow.state == State::Closing as u8 {
-        if flow.fins & RESET_OUTSIDE != 0 && said.has(SYN) && !said.is_forward() {
+        if flow.flags & RESET_OUTSIDE != 0 && said.has(SYN) && !said.is_forward() {
             begin_again(key, flow, said);
         }
         return 1;
@@ -183,9 +183,9 @@ fn may_finish(flow: &Flow, said: &Said) -> bool {
 /// A SYN followed a flow that may have been over, and was answered: so it was.
 #[inline(always)]
 fn begin_again(key: &FlowKey, flow: &mut Flow, said: &Said) {
-    (flow.state, flow.fins) = (State::Replied as u8, flow.fins & !ENDING);
+    (flow.state, flow.flags) = (State::Replied as u8, flow.flags & !ENDING);
     if let Some(other) = find(&flow.partner(key.protocol)) {
-        other.fins = flow.fins;
+        other.flags = flow.flags;
         answer(other, said);
     }
 }
@@ -194,7 +194,7 @@ fn begin_again(key: &FlowKey, flow: &mut Flow, said: &Said) {
 #[inline(always)]
 fn finish(skb: Skb, key: &FlowKey, flow: &mut Flow, said: &Said, now: u64) {
     if said.has(FIN) {
-        flow.fins |= if said.is_forward() { FIN_FORWARD } else { FIN_REVERSE };
+        flow.flags |= if said.is_forward() { FIN_FORWARD } else { FIN_REVERSE };
     }
     let over = said.has(RST) || flow.is_finished();
     let closes = over && flow.state != State::Closing as u8;
@@ -203,10 +203,10 @@ fn finish(skb: Skb, key: &FlowKey, flow: &mut Flow, said: &Said, now: u64) {
             count_connection(&flow.backend, -1);
         }
         flow.state = State::Closing as u8;
-        flow.fins |= RESET_OUTSIDE;
+        flow.flags |= RESET_OUTSIDE;
     }
     if flow.is_finished() || (said.has(RST) && !flow.is_outside(said.is_forward())) {
-        flow.fins &= !RESET_OUTSIDE;
+        flow.flags &= !RESET_OUTSIDE;
     }
     if flow.kind == Kind::Remote as u8 {
         return;
@@ -215,7 +215,7 @@ fn finish(skb: Skb, key: &FlowKey, flow: &mut Flow, said: &Said, now: u64) {
         record(skb, Event::Closed, key, flow, now);
     }
     if let Some(other) = find(&flow.partner(key.protocol)) {
-        other.fins = flow.fins;
+        other.flags = flow.flags;
         other.state = flow.state;
     }
 }
@@ -407,8 +407,8 @@ pub fn note_remote_reply(packet: &Packet, key: &FlowKey, flow: &mut Flow) {
     let said = Said::new(packet, false);
     if said.has(FIN | RST) {
         finish(packet.skb, key, flow, &said, flow.seen);
-    } else if flow.state < State::Established as u8 || flow.fins & RESET_OUTSIDE != 0 {
-        flow.fins = 0;
+    } else if flow.state < State::Established as u8 || flow.flags & RESET_OUTSIDE != 0 {
+        flow.flags = 0;
         answer(flow, &said);
     }
 }

@@ -123,7 +123,7 @@ pub fn receive(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) ->
     let now = now();
     let key = packet.key();
     let (mut known, mut anew, mut mark) = (None, false, REQUEST_MARK);
-    if let Some(flow) = find(&key).filter(|flow| flow.fins & SOUGHT == 0) {
+    if let Some(flow) = find(&key).filter(|flow| flow.flags & SOUGHT == 0) {
         if flow.kind == Kind::Egress as u8 {
             // The port was published while a task used it.
             return egress::to_task(packet, flow);
@@ -238,7 +238,7 @@ fn start(
         state: State::Opening as u8,
         direction: Direction::Forward as u8,
         kind: Kind::Published as u8,
-        fins: if packet.skb.peek::<6, 6>() == Some(THROUGH_MAC) { REPLY_THROUGH } else { 0 },
+        flags: if packet.skb.peek::<6, 6>() == Some(THROUGH_MAC) { REPLY_THROUGH } else { 0 },
         seen: now,
         number: packet.ack,
         created: 0,
@@ -360,7 +360,7 @@ fn tunnelled_reply(packet: &mut Packet, node: Be32, config: &NodeConfig) -> Resu
             if load_balancer::endpoint_by_id(flow.backend).is_some_and(|backend| backend.node != node) {
                 return Err(DropReason::TunnelReply.into());
             }
-            if packet.kind == PacketKind::Transport && flow.fins & SOUGHT == 0 {
+            if packet.kind == PacketKind::Transport && flow.flags & SOUGHT == 0 {
                 conntrack::note_remote_reply(packet, &key, flow);
             }
         }

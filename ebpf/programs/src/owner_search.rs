@@ -81,14 +81,14 @@ fn ask(key: &FlowKey, frontend: &Frontend, place: u32) -> Option<u32> {
         return None;
     }
     let task = *BACKEND_SLICES.get(frontend.offset + frontend.count + place)?;
-    let flow = Flow { fins: SOUGHT, number: place, ..Flow::remote(key, task, frontend.service, now) };
+    let flow = Flow { flags: SOUGHT, number: place, ..Flow::remote(key, task, frontend.service, now) };
     REQUEST_FLOWS.insert(key, &flow, 0).ok().map(|()| task)
 }
 
 #[inline(always)]
 fn sought(key: &FlowKey) -> Option<&'static mut Flow> {
     // SAFETY: as in `flow_tables::find`.
-    REQUEST_FLOWS.get_ptr_mut(key).map(|flow| unsafe { &mut *flow }).filter(|flow| flow.fins & SOUGHT != 0)
+    REQUEST_FLOWS.get_ptr_mut(key).map(|flow| unsafe { &mut *flow }).filter(|flow| flow.flags & SOUGHT != 0)
 }
 
 /// Sends a packet back to the node that has asked: its connection is not here.

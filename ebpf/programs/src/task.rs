@@ -193,7 +193,7 @@ fn reply(
     now: u64,
 ) -> Result<Verdict, Reject> {
     let (rewrite, node, kind) = (flow.rewrite, flow.node, flow.kind);
-    let through = flow.fins & REPLY_THROUGH != 0;
+    let through = flow.flags & REPLY_THROUGH != 0;
     conntrack::touch(packet, key, flow, now);
     nat::rewrite(packet, &rewrite)?;
     if kind == Kind::Published as u8 {
@@ -283,7 +283,7 @@ fn start(
         state: State::Opening as u8,
         direction: Direction::Forward as u8,
         kind: kind as u8,
-        fins: 0,
+        flags: 0,
         seen: now,
         number: 0,
         created: 0,
