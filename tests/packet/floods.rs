@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 use mesh_abi::addressing::{INGRESS_VNI, reply_mac};
-use mesh_abi::conntrack::{Flow, FlowKey};
+use mesh_abi::conntrack::{Flow, FlowKey, SECOND, idle_limit};
 use mesh_abi::egress::node_port;
 use mesh_abi::net::Endpoint;
 use mesh_abi::{Be16, map};
@@ -241,4 +241,20 @@ fn without_room_for_proven_connections_each_finds_its_backend_again() {
     for (from, way) in idle {
         assert_eq!(world.uplink(&tcp(&from, PUBLISHED, ACK).seq(1001, 1001)).way(), way, "{from}");
     }
+}
+
+#[test]
+fn nobody_outside_has_a_tasks_connection_begin_anew() {
+    let mut world = World::new();
+    world.open_networks();
+    let (from, far) = ("10.0.1.10:40000", "9.9.9.9:443");
+    let outside = format!("{NODE}:{}", node_port(ANN, 40_000));
+    world.task(ANN_IF, &syn(from, far)).way();
+    world.uplink(&tcp(far, &outside, SYN | ACK)).way();
+    world.task(ANN_IF, &tcp(from, far, ACK).seq(1001, 1001)).way();
+    for flags in [RST, SYN | ACK] {
+        world.uplink(&tcp(far, &outside, flags).seq(1005, 0)).way();
+    }
+    let flow = world.flow(&FlowKey::new(BLUE, tuple(from, far), TCP)).unwrap();
+    assert_eq!(idle_limit(TCP, flow.state, flow.flags), 86_400 * SECOND);
 }

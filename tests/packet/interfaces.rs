@@ -3,11 +3,11 @@
 use mesh_abi::addressing::{INGRESS_VNI, THROUGH_MAC, request_mac};
 use mesh_abi::conntrack::TCP;
 use mesh_abi::drop::DropReason;
-use mesh_abi::net::{NodeAddress, OFF_LINK, Peer, REPLY_DIRECT, SHARED};
+use mesh_abi::net::{NodeAddress, NodeConfig, OFF_LINK, Peer, REPLY_DIRECT, SHARED};
 use mesh_abi::{map, program};
 
 use crate::packet::{ACK, SYN, syn, tcp};
-use crate::world::{BOB, BOB_IF, PEER, RIA, UPLINK, VXLAN, World, ip};
+use crate::world::{BLUE, BOB, BOB_IF, PEER, RIA, UPLINK, VXLAN, World, ip};
 
 /// The interface that the node's routes reach 203.0.113.0/24 by.
 const SECOND: u32 = 4;
@@ -72,4 +72,11 @@ fn replies_are_direct_only_within_the_subnet_that_was_asked() {
             .way();
         assert_eq!(world.task(BOB_IF, &tcp(BOB_PORT, FROM, ACK)).way()[1], leaves, "{smac:?}, {flags}");
     }
+}
+
+#[test]
+fn tunnels_end_at_one_address_alone() {
+    let mut world = world(0);
+    world.set_config(NodeConfig { data_path_addr: ip("203.0.113.1"), ..NodeConfig::default() });
+    world.device_frame(BLUE, PEER, &syn("10.0.1.20:1", BOB_PORT).bytes()).dropped(DropReason::NoTunnelKey);
 }

@@ -1,7 +1,9 @@
 //! The search for the node that owns a connection, and what nodes and strangers cannot do by it.
 
 use aya::maps::Array;
-use mesh_abi::addressing::{INGRESS_VNI, SEARCH_MARK, UNKNOWN_MARK, mac_of, marked_mac, request_mac};
+use mesh_abi::addressing::{
+    INGRESS_VNI, SEARCH_MARK, UNKNOWN_MARK, mac_of, marked_mac, reply_mac, request_mac,
+};
 use mesh_abi::conntrack::{RequestRate, TCP};
 use mesh_abi::drop::DropReason;
 use mesh_abi::map;
@@ -64,9 +66,20 @@ fn replies_follow_a_client_to_a_node_that_knows_where_both_sides_are() {
     world.tunnel(INGRESS_VNI, PEER, &syn(FROM, floating).dmac(request_mac(BOB))).way();
     world.task(BOB_IF, &tcp(BOB_PORT, FROM, SYN | ACK)).way();
     world.tunnel(INGRESS_VNI, PEER, &segment(1001, 1001)).way();
-    for (seq, ack, node) in [(1 << 30, 1001, PEER), (1001, 1 << 30, PEER), (1001, 1001, PEER2)] {
-        world.tunnel(INGRESS_VNI, PEER2, &segment(seq, ack)).way();
-        world.forget_known_flows();
-        assert_eq!(world.task(BOB_IF, &tcp(BOB_PORT, FROM, ACK)).way()[3], ip(node).get(), "{seq}, {ack}");
+    // Wrong guesses, a right one that comes too soon, and one in time.
+    for (waited, seq, ack) in [(1, 1 << 30, 1001), (1, 1001, 1 << 30), (0, 1001, 1001)] {
+        world.age(waited);
+        world.tunnel(INGRESS_VNI, PEER2, &segment(seq, ack)).dropped(DropReason::TunnelMark);
     }
+    world.age(1);
+    world.tunnel(INGRESS_VNI, PEER2, &segment(1001, 1001)).bytes_to(BOB_IF);
+    assert_eq!(world.task(BOB_IF, &tcp(BOB_PORT, FROM, ACK)).way()[3], ip(PEER2).get());
+}
+
+#[test]
+fn no_other_node_replies_for_a_backend_here() {
+    let mut world = world(0);
+    world.uplink(&syn(FROM, HERE)).bytes_to(BOB_IF);
+    let invented = tcp(HERE, FROM, SYN | ACK).dmac(reply_mac(ip(NODE)));
+    world.tunnel(INGRESS_VNI, PEER, &invented).dropped(DropReason::TunnelReply);
 }

@@ -112,7 +112,7 @@ pub fn test_run(program: BorrowedFd<'_>, context: Context, packet: &[u8]) -> io:
     Ok(Output { result: run.retval.cast_signed(), duration: run.duration, bytes, cb })
 }
 
-/// A program that gives a packet the tunnel key in its control buffer (VNI, outer source in host byte
+/// A program that gives a packet the tunnel key in its control buffer (VNI, outer source and destination in host byte
 /// order), as the VXLAN device would, and goes on with another program.
 pub struct Tunnel {
     program: OwnedFd,
@@ -202,6 +202,8 @@ impl Tunnel {
             insn(0x63, 10, 2, -48, 0), // tunnel_id
             insn(0x61, 2, 6, 52, 0),   // r2 = cb[1]
             insn(0x63, 10, 2, -20, 0), // local_ipv4: what a receiver reads as remote
+            insn(0x61, 2, 6, 56, 0),   // r2 = cb[2]
+            insn(0x63, 10, 2, -44, 0), // remote_ipv4: what it reads as local
             insn(0xbf, 1, 6, 0, 0),
             insn(0xbf, 2, 10, 0, 0),
             insn(0x07, 2, 0, 0, -48),

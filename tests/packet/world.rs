@@ -382,7 +382,7 @@ impl World {
 
     /// The same after the VXLAN device has taken the headers off.
     pub fn device_frame(&mut self, vni: u32, node: &str, frame: &[u8]) -> Outcome<'_> {
-        let cb = [vni, ip(node).get(), 0, 0];
+        let cb = [vni, ip(node).get(), ip(NODE).get(), 0];
         let context = Context { ifindex: VXLAN, cb, ..Context::default() };
         let output = self.run(None, context, frame);
         assert_ne!(output.result, NO_TAIL_CALL);
@@ -518,7 +518,6 @@ fn clear(ebpf: &mut Ebpf) {
     clear_map::<Be32, NodeAddress>(ebpf, map::NODE_ADDRESSES);
     clear_map::<u32, Be32>(ebpf, map::EGRESS_SOURCES);
     clear_map::<ClientKey, u8>(ebpf, map::ROUTED_CLIENTS);
-    clear_map::<FlowKey, u8>(ebpf, map::DOCKER_DNS_CLIENTS);
     clear_map::<EndpointKey, Frontend>(ebpf, map::VIPS);
     clear_map::<PublishedKey, Frontend>(ebpf, map::PUBLISHED_PORTS);
     clear_map::<Be32, DnsClient>(ebpf, map::DNS_CLIENTS);

@@ -7,6 +7,7 @@ use crate::client::{Client, percent_encode};
 use crate::error::CliError;
 use crate::output::Output;
 use crate::output::template::formatted;
+use crate::output::text::printable;
 
 /// `meshctl dns …`
 #[derive(Debug, Subcommand)]
@@ -74,7 +75,7 @@ fn pretty(answer: &NameAnswer) -> String {
     let server = if answer.server.is_empty() { String::new() } else { format!(" {}", answer.server) };
     let source = format!("{} from {}{server}: {}", answer.code, answer.source, answer.reason);
     let lines = answer.records.iter().chain([&source]);
-    lines.flat_map(|line| [line.as_str(), "\n"]).collect()
+    lines.map(|line| printable(line) + "\n").collect()
 }
 
 async fn stats(client: &Client, output: &mut Output) -> Result<(), CliError> {
@@ -105,7 +106,20 @@ async fn watch(args: &WatchArgs, client: &Client, output: &mut Output) -> Result
 fn question_line(question: &NameQuestion) -> String {
     let NameQuestion { time, task, name, kind, code, answers, left_out } = question;
     let task = if task.is_empty() { "node" } else { task };
+    let name = printable(name);
     let before = if *left_out > 0 { format!("… {left_out} more\n") } else { String::new() };
     let answers = answers.iter().flat_map(|answer| [" ", answer.as_str()]).collect::<String>();
-    format!("{before}{time} {task} {name} {kind}: {code}{answers}")
+    format!("{before}{time} {task} {name} {kind}: {code}{}", printable(&answers))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_answer_writes_no_lines_or_colours_of_its_own() {
+        let question =
+            NameQuestion { answers: vec!["\x1b[31m\nforged".to_owned()], ..NameQuestion::default() };
+        assert!(!question_line(&question).contains(char::is_control));
+    }
 }

@@ -29,9 +29,7 @@ static ENGINE_LABELS: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new
 
 /// The engine label that names the runtime, so that `--constraint engine.labels.runtime==docker` finds its nodes.
 pub const RUNTIME_LABEL: &str = "runtime";
-/// The engine label with the addresses that published ports answer on.
-pub const PUBLISHED_ON_LABEL: &str = "published-on";
-/// The engine label with the interfaces that they cannot answer on.
+/// The engine label with the interfaces that published ports cannot answer on.
 pub const LEFT_OUT_LABEL: &str = "not-published-on";
 
 /// Items that an engine label lists at most.

@@ -31,6 +31,9 @@ pub const TEMPLATE: &str = "mesh.template";
 /// name. See [`attach_container`](crate::command::attach_container).
 pub const ATTACHMENT: &str = "mesh.attachment";
 
+/// Engine label of a node: the addresses that its published ports answer on, with commas between them.
+pub const PUBLISHED_ON: &str = "published-on";
+
 /// Units of a duration's parts, the longest name first where one begins with another, in nanoseconds.
 const UNITS: [(&str, u64); 7] = [
     ("ns", 1),

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use mesh_agent::facts::NodeFacts;
 use mesh_agent::handle::Event;
-use mesh_agent::node_description::{self, LEFT_OUT_LABEL, PUBLISHED_ON_LABEL, hostname};
+use mesh_agent::node_description::{self, LEFT_OUT_LABEL, hostname};
 use mesh_agent::resolver_config::ResolverConfig;
+use mesh_core::label::PUBLISHED_ON;
 use mesh_dataplane::netlink::{Netlink, NetlinkError};
 use mesh_dataplane::netns::Netns;
 use mesh_dataplane::uplinks::{self, Uplinks};
@@ -38,7 +39,7 @@ pub async fn gather(config: &Config, membership: &Membership) -> NodeFacts {
 async fn look_again(mut facts: NodeFacts, named: &[String]) -> NodeFacts {
     match find_uplinks(named, facts.data_path_addr).await {
         Ok(Uplinks { names, addresses, path_mtu, left_out }) => {
-            node_description::set_list(PUBLISHED_ON_LABEL, addresses);
+            node_description::set_list(PUBLISHED_ON, addresses);
             node_description::set_list(LEFT_OUT_LABEL, left_out);
             (facts.uplinks, facts.path_mtu) = (names, path_mtu);
         }

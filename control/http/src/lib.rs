@@ -4,7 +4,9 @@
 mod listener;
 mod patient_stream;
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -19,7 +21,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::GracefulShutdown;
 use hyper_util::service::TowerToHyperService;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
 use tokio::time::sleep;
 use tower::{Service, ServiceExt};
 
@@ -37,6 +39,21 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The largest head, in bytes: the credentials of a registry travel in it.
 const HEAD_MAX: usize = 128 << 10;
 
+/// Connections that one address may have at once.
+const SHARE: usize = 4;
+
+/// The places of each address that has any connections.
+#[derive(Default)]
+struct Shares(BTreeMap<IpAddr, Arc<Semaphore>>);
+
+impl Shares {
+    fn take(&mut self, source: IpAddr) -> Result<OwnedSemaphorePermit, TryAcquireError> {
+        self.0.retain(|_, share| share.available_permits() < SHARE);
+        Arc::clone(self.0.entry(source).or_insert_with(|| Arc::new(Semaphore::new(SHARE))))
+            .try_acquire_owned()
+    }
+}
+
 /// Serves `service` until `shutdown` resolves; requests under way are answered first. At most `connections` are open at
 /// once; more wait in the socket's queue.
 pub async fn serve<L, S>(
@@ -50,6 +67,7 @@ pub async fn serve<L, S>(
     S::Future: Send,
 {
     let places = Arc::new(Semaphore::new(connections));
+    let mut shares = Shares::default();
     let open = GracefulShutdown::new();
     let mut shutdown = std::pin::pin!(shutdown);
     loop {
@@ -57,6 +75,7 @@ pub async fn serve<L, S>(
             () = &mut shutdown => break,
             accepted = accept(&listener, &places) => accepted,
         };
+        let Ok(share) = L::source(&stream).map(|source| shares.take(source)).transpose() else { continue };
         let (stream, patience) = PatientStream::new(stream, WRITE_TIMEOUT);
         let service = service
             .clone()
@@ -78,7 +97,7 @@ pub async fn serve<L, S>(
             if let Err(error) = connection.await {
                 tracing::debug!(%error, "a client's connection broke");
             }
-            drop(place);
+            drop((place, share));
         });
     }
     open.shutdown().await;

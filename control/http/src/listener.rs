@@ -1,6 +1,7 @@
 //! Sockets that clients connect to.
 
 use std::io;
+use std::net::IpAddr;
 use std::os::fd::AsRawFd;
 
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -13,6 +14,11 @@ pub trait Listener: Send + Sync + 'static {
 
     /// Waits for the next connection.
     fn accept(&self) -> impl Future<Output = io::Result<Self::Stream>> + Send;
+
+    /// Where a connection is from, if strangers may connect.
+    fn source(_: &Self::Stream) -> Option<IpAddr> {
+        None
+    }
 }
 
 impl Listener for UnixListener {
@@ -25,6 +31,10 @@ impl Listener for UnixListener {
 
 impl Listener for TcpListener {
     type Stream = TcpStream;
+
+    fn source(stream: &TcpStream) -> Option<IpAddr> {
+        Some(stream.peer_addr().ok()?.ip())
+    }
 
     async fn accept(&self) -> io::Result<TcpStream> {
         Ok(Self::accept(self).await?.0)

@@ -79,40 +79,40 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::TcpStream;
+    use tokio::net::{TcpSocket, TcpStream};
 
     use super::*;
-
-    async fn ask(addr: SocketAddr, path: &str) -> Option<String> {
-        let mut stream = TcpStream::connect(addr).await.ok()?;
-        let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        Some(answer)
-    }
 
     #[tokio::test(start_paused = true)]
     async fn a_taken_address_is_waited_for_and_a_scrape_serves_all_who_ask_in_a_second() {
         let holder = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let addr = holder.local_addr().unwrap();
-        let scrapes = Arc::new(AtomicUsize::new(0));
-        let scrape = move || {
-            let number = scrapes.fetch_add(1, Ordering::Relaxed);
-            async move { format!("scrape {number}\n") }
-        };
-        let stop = CancellationToken::new();
-        let served = tokio::spawn(serve(addr, scrape, stop.clone()));
-        sleep(RETRY).await;
+        let listening = tokio::spawn(listen(holder.local_addr().unwrap()));
+        sleep(2 * RETRY).await;
+        assert!(!listening.is_finished());
         drop(holder);
-        sleep(RETRY).await;
-        let first = ask(addr, "/metrics").await.expect("it is there by now");
-        assert!(first.contains(TEXT) && first.ends_with("\r\n\r\nscrape 0\n"), "{first}");
-        assert!(ask(addr, "/metrics").await.unwrap().ends_with("scrape 0\n"));
+        listening.await.unwrap();
+        let scrapes = AtomicUsize::new(0);
+        let scrape = || std::future::ready(scrapes.fetch_add(1, Ordering::Relaxed).to_string());
+        let latest = Latest { scrape, last: Mutex::default() };
+        assert_eq!([latest.text().await, latest.text().await], ["0", "0"]);
         sleep(FRESH).await;
-        assert!(ask(addr, "/metrics").await.unwrap().ends_with("scrape 1\n"));
-        assert!(ask(addr, "/").await.unwrap().starts_with("HTTP/1.1 404"));
-        stop.cancel();
-        served.await.unwrap();
+        assert_eq!(latest.text().await, "1");
+    }
+
+    #[tokio::test]
+    async fn a_stranger_with_idle_connections_keeps_nobody_from_the_metrics() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap();
+        tokio::spawn(mesh_http::serve(listener, CONNECTIONS, Router::new(), std::future::pending()));
+        let mut idle = Vec::new();
+        for _ in 0..2 * CONNECTIONS {
+            let socket = TcpSocket::new_v4().unwrap();
+            socket.bind(([127, 0, 0, 66], 0).into()).unwrap();
+            idle.push(socket.connect(addr).await.unwrap());
+        }
+        let mut stream = TcpStream::connect(addr).await.unwrap();
+        stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await.unwrap();
+        let answer = tokio::time::timeout(Duration::from_secs(20), stream.read_u8()).await;
+        assert_eq!(answer.unwrap().unwrap(), b'H');
     }
 }

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use hickory_proto::rr::{Name, RecordType};
 use ipnet::IpNet;
+use mesh_abi::addressing::dns_client;
 
 use crate::name_key::{NameKey, labels, split_last};
 use crate::table::{Client, NODE_ZONE, NameKind, ServicePort, Table, ZoneId};
@@ -174,7 +175,7 @@ impl Index {
     /// Who asks from this address.
     pub fn client(&self, source: IpAddr) -> Option<&Client> {
         match source.to_canonical() {
-            IpAddr::V4(source) => self.clients.get(&source),
+            IpAddr::V4(source) => self.clients.get(&dns_client(source.into()).into()),
             IpAddr::V6(_) => None,
         }
     }

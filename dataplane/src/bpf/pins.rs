@@ -110,7 +110,6 @@ fn layouts() -> Vec<MapLayout> {
         layout::<AffinityKey, Affinity>(map::AFFINITIES, MapType::LruHash, None),
         layout::<u32, u32>(map::CONNECTIONS, MapType::LruHash, None),
         layout::<u32, RequestRate>(map::SEARCH_RATE, MapType::Array, Some(1)),
-        layout::<FlowKey, u8>(map::DOCKER_DNS_CLIENTS, MapType::LruHash, None),
         layout::<Be32, DnsClient>(map::DNS_CLIENTS, MapType::Hash, None),
         layout::<Be32, DnsNetworks>(map::DNS_NETWORKS, MapType::Hash, None),
         layout::<DnsName, DnsAddresses>(map::DNS_NAMES, MapType::Hash, None),

@@ -147,7 +147,7 @@ extern "C" fn touch_flow(
         return i32::from(!advance(key, flow, said));
     }
     if flow.state == State::Closing as u8 {
-        if flow.flags & RESET_OUTSIDE != 0 && said.has(SYN) && !said.is_forward() {
+        if flow.flags & RESET_OUTSIDE != 0 && said.has(SYN) && !said.is_forward() && !flow.is_outside(false) {
             begin_again(key, flow, said);
         }
         return 1;
@@ -387,18 +387,18 @@ pub fn remember_remote(packet: &Packet, key: &FlowKey, backend: u32, service: u3
     let _ = opening(flow.kind).insert(key, flow, u64::from(BPF_ANY));
 }
 
-/// What is remembered of a request that this node passed on; `key` is the request's. Who asked by datagram may listen for long
+/// What is remembered of a request that another node answers; `key` is the request's. Who asked by datagram may listen for long
 /// without a word.
 #[inline(always)]
-pub fn passed_on(key: &FlowKey, now: u64) -> Option<&'static mut Flow> {
-    let flow = find(key).filter(|flow| flow.kind == Kind::Remote as u8)?;
-    if key.protocol != TCP && since(flow.seen, now) >= SECOND {
+pub fn of_request(key: &FlowKey, now: u64) -> Option<&'static mut Flow> {
+    let flow = find(key)?;
+    if flow.kind == Kind::Remote as u8 && key.protocol != TCP && since(flow.seen, now) >= SECOND {
         flow.seen = now;
     }
     Some(flow)
 }
 
-/// Notes a reply that passes through this node to the client, in what [`passed_on`] gave for `key`.
+/// Notes a reply that passes through this node to the client, in what [`of_request`] gave for `key`.
 #[inline(always)]
 pub fn note_remote_reply(packet: &Packet, key: &FlowKey, flow: &mut Flow) {
     if packet.flags & (SYN | FIN | RST) == 0 {

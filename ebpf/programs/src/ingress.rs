@@ -135,7 +135,7 @@ pub fn receive(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) ->
         }
         if let Some(backend) = known {
             if backend.ifindex != 0 {
-                owner_search::follow_client(packet, flow, config.data_path_addr);
+                owner_search::follow_client(packet, flow, config.data_path_addr)?;
                 return follow(packet, &key, flow, backend, Path::IngressLocal, now);
             }
             conntrack::touch(packet, &key, flow, now);
@@ -330,7 +330,7 @@ fn accept(packet: &mut Packet, id: u32, node: Be32, config: &NodeConfig) -> Resu
         if is_taken_over(packet, flow, node) {
             conntrack::forget(&key, flow);
         } else if let Some(backend) = load_balancer::backend_of_flow(packet, &key, flow, now)? {
-            owner_search::follow_client(packet, flow, node);
+            owner_search::follow_client(packet, flow, node)?;
             return follow(packet, &key, flow, backend, Path::IngressIn, now);
         }
     }
@@ -354,7 +354,8 @@ fn tunnelled_reply(packet: &mut Packet, node: Be32, config: &NodeConfig) -> Resu
     let asked = packet.tuple.reversed();
     let key = FlowKey::new(INGRESS_VNI, asked, packet.protocol);
     let own_client = host_reply::is_own_client(packet.dst);
-    match conntrack::passed_on(&key, now()) {
+    match conntrack::of_request(&key, now()) {
+        Some(flow) if flow.kind != Kind::Remote as u8 => return Err(DropReason::TunnelReply.into()),
         Some(_) if own_client && packet.is_syn() => return Err(DropReason::TunnelReply.into()),
         Some(flow) => {
             if load_balancer::endpoint_by_id(flow.backend).is_some_and(|backend| backend.node != node) {

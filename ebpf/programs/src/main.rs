@@ -44,6 +44,7 @@ use aya_ebpf::{
     macros::{classifier, xdp},
     programs::{TcContext, XdpContext},
 };
+use mesh_abi::drop::DropReason;
 
 use crate::{
     skb::Skb,
@@ -77,12 +78,18 @@ macro_rules! run {
 /// Ingress of the host side of a task's veth.
 #[classifier]
 pub fn task_egress(ctx: TcContext) -> i32 {
+    if Skb(ctx.skb.skb).is_of_vlan() {
+        return drop_tagged(Skb(ctx.skb.skb));
+    }
     run!(ctx, task::from_task, known_flows::of_task)
 }
 
 /// Ingress of the VXLAN device.
 #[classifier]
 pub fn overlay_ingress(ctx: TcContext) -> i32 {
+    if Skb(ctx.skb.skb).is_of_vlan() {
+        return drop_tagged(Skb(ctx.skb.skb));
+    }
     run!(ctx, tunnel::from_tunnel)
 }
 
@@ -129,6 +136,13 @@ pub fn fragment_replay(ctx: TcContext) -> i32 {
 #[classifier]
 pub fn fabric(ctx: TcContext) -> i32 {
     run!(ctx, fabric::cross)
+}
+
+/// The tag would go with the packet out of an uplink, into a VLAN of its sender's choice.
+#[inline(always)]
+fn drop_tagged(skb: Skb) -> i32 {
+    count_drop(DropReason::EtherType);
+    finish(skb, Verdict::DROP)
 }
 
 /// From another node through the tunnel, or from anybody.

@@ -7,7 +7,7 @@
 use mesh_abi::{
     Be32,
     addressing::{INGRESS_VNI, UNKNOWN_MARK, mac_of, marked_mac},
-    conntrack::{Flow, FlowKey, Kind, SOUGHT, State},
+    conntrack::{Flow, FlowKey, Kind, SECOND, SOUGHT, State},
     counter::Path,
     drop::DropReason,
     net::{Endpoint, Frontend, NodeConfig},
@@ -21,7 +21,7 @@ use crate::{
     nat,
     next_hop::LOOPBACK_IFINDEX,
     overlay,
-    parse::{Header, Packet},
+    parse::{Header, Packet, PacketKind},
     skb::now,
     uplinks,
     verdict::{Reject, Verdict, count},
@@ -113,12 +113,16 @@ pub fn disowned(packet: &Packet, node: Be32) -> Result<Verdict, Reject> {
     Ok(Verdict::inject(uplinks::to_client(packet.skb, packet.src, packet.dst).ok_or(DropReason::NoRoute)?))
 }
 
-/// Has the replies of a connection go through `node`, where its client comes in now. Any node may say so: it has to know
-/// where both sides are.
+/// Has the replies of a connection go through `node`, where its client comes in now, or refuses the packet. Any node may say
+/// so: it has to know where both sides are, and has one guess a second.
 #[inline(always)]
-pub fn follow_client(packet: &Packet, flow: &mut Flow, node: Be32) {
-    if flow.node != node {
-        move_flow(packet.header, flow, node.raw());
+pub fn follow_client(packet: &Packet, flow: &mut Flow, node: Be32) -> Result<(), DropReason> {
+    // Errors come from anywhere on the way, and change nothing.
+    let stays = flow.node == node || packet.kind == PacketKind::IcmpError;
+    if stays || move_flow(packet.header, flow, node.raw()) == 0 {
+        Ok(())
+    } else {
+        Err(DropReason::TunnelMark)
     }
 }
 
@@ -129,7 +133,12 @@ extern "C" fn move_flow(header: *const Header, flow: *mut Flow, node: u32) -> i3
     // SAFETY: `follow_client` alone calls it, with references.
     let (Some(header), Some(flow)) = (unsafe { header.as_ref() }, unsafe { flow.as_mut() }) else { return 1 };
     let is_open = flow.kind == Kind::Published as u8 && flow.state == State::Established as u8;
-    if !is_open || !header.goes_on() || !flow.is_at(header.seq) {
+    let now = now();
+    if !is_open || !header.goes_on() || now.saturating_sub(flow.seen) < SECOND {
+        return 1;
+    }
+    flow.seen = now;
+    if !flow.is_at(header.seq) {
         return 1;
     }
     let Some(other) = find(&flow.partner(header.protocol)).filter(|other| other.is_at(header.ack)) else {

@@ -86,7 +86,7 @@ impl Skb {
         unsafe { (*self.0).ingress_ifindex }
     }
 
-    /// Whether it belongs to a VLAN, whose own device sees it next.
+    /// Whether it came with the tag of a VLAN. On an uplink, the device of that sees it next.
     #[inline(always)]
     pub fn is_of_vlan(self) -> bool {
         // SAFETY: as in `len`.

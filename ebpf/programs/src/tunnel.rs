@@ -131,7 +131,7 @@ fn restore(packet: &mut Packet) -> Result<(), DropReason> {
 }
 
 /// Outer source (upper half) and network (lower half) of a packet out of the tunnel, both in host byte order;
-/// 0 when there is no tunnel header. One number, because functions return no more.
+/// 0 without a tunnel header to this node's end. One number, because functions return no more.
 #[inline(never)]
 fn tunnel_key(skb: Skb) -> u64 {
     // SAFETY: zero is a valid key.
@@ -142,6 +142,10 @@ fn tunnel_key(skb: Skb) -> u64 {
         return if skb.is_replayed() { skb.replayed_tunnel() } else { 0 };
     }
     // SAFETY: without the IPv6 flag the kernel filled the IPv4 member.
-    let source = unsafe { key.__bindgen_anon_1.remote_ipv4 };
+    let (source, destination) =
+        unsafe { (key.__bindgen_anon_1.remote_ipv4, key.__bindgen_anon_3.local_ipv4) };
+    if !task::config().is_ok_and(|config| config.data_path_addr.get() == destination) {
+        return 0;
+    }
     u64::from(source) << 32 | u64::from(key.tunnel_id)
 }

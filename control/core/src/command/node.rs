@@ -7,6 +7,7 @@ use std::sync::Arc;
 use super::description::{HOSTNAME_MAX, check_description, cut_description};
 use super::{find, quorum, validate};
 use crate::id::NodeId;
+use crate::label;
 use crate::object::{ManagerStatus, Meta, Node, NodeDescription, NodeState, NodeStatus};
 use crate::refusal::Refusal;
 use crate::spec::{NodeSpec, Role};
@@ -174,16 +175,25 @@ pub(crate) fn check_addresses(
     data_path_addr: IpAddr,
 ) -> Result<(), Refusal> {
     check_host_addresses(addr, data_path_addr)?;
-    let twin = |node: &&Arc<Node>| {
-        node.id != id && node.status.data_path_addr == data_path_addr && !node.status.state.is_away()
-    };
-    match store.nodes().find(twin) {
-        Some(other) => {
-            let reason = format!("{data_path_addr} is the address of node {} already", other.id);
-            Err(Refusal::invalid("data path address", reason))
+    let tunnels = data_path_addr.to_string();
+    for other in store.nodes().filter(|node| node.id != id && !node.status.state.is_away()) {
+        let taken = |what, address| {
+            Refusal::invalid(what, format!("{address} is the address of node {} already", other.id))
+        };
+        let published_on =
+            other.description.engine_labels.get(label::PUBLISHED_ON).map_or("", String::as_str);
+        // What a node has had all along, no other takes from it by saying so.
+        let is_new = store.node(id).is_none_or(|known| known.status.data_path_addr != data_path_addr);
+        if other.status.data_path_addr == data_path_addr
+            || (is_new && published_on.split(',').any(|it| it == tunnels))
+        {
+            return Err(taken("data path address", data_path_addr));
         }
-        None => Ok(()),
+        if other.status.addr == addr && !addr.is_loopback() {
+            return Err(taken("advertise address", addr));
+        }
     }
+    Ok(())
 }
 
 fn check_host_addresses(addr: IpAddr, data_path_addr: IpAddr) -> Result<(), Refusal> {

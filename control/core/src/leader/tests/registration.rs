@@ -131,3 +131,17 @@ fn a_node_that_tells_of_itself_without_end_is_written_down_now_and_then() {
     cluster.run_for(secs(4));
     assert_eq!(state(&cluster, 2), NodeState::Down, "that it is gone waits for nothing");
 }
+
+#[test]
+fn nobody_joins_with_an_address_of_a_node_that_is_there() {
+    let mut cluster = VirtualCluster::new(2, 1);
+    let public = (crate::label::PUBLISHED_ON.to_owned(), "172.17.0.1,203.0.113.2".to_owned());
+    cluster.describe(node(2), |told| told.engine_labels = [public.clone()].into());
+    cluster.run_for(SOON);
+    let advertised = command::JoinNode { addr: cluster.node(node(2)).status.addr, ..join_request(3) };
+    let further = command::JoinNode { data_path_addr: [203, 0, 113, 2].into(), ..join_request(3) };
+    for request in [advertised, further] {
+        let refusal = command::join_node(&cluster.store, request, cluster.now).unwrap_err().to_string();
+        assert!(refusal.contains(&format!("is the address of node {}", node(2))), "{refusal}");
+    }
+}
