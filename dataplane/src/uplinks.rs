@@ -25,21 +25,21 @@ pub struct Uplinks {
     pub left_out: Vec<String>,
 }
 
-/// The interfaces that are `named`, or without any, all that are up and have an IPv4 address, but for veths, ports of bridges
+/// The interfaces that are `chosen`, or without any, all that are up and have an IPv4 address, but for veths, ports of bridges
 /// and bonds, and the dataplane's own. The one with the tunnels' address is always among them.
 pub async fn find(
     netlink: &Netlink,
-    named: &[String],
+    chosen: &[String],
     data_path_addr: IpAddr,
 ) -> Result<Uplinks, NetlinkError> {
-    let mut names: BTreeSet<String> = named.iter().cloned().collect();
+    let mut names: BTreeSet<String> = chosen.iter().cloned().collect();
     let (mut addresses, mut mtus, mut left_out) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
     let all = netlink.all_addresses().await?;
     for link in netlink.links().await? {
         let Some(own) = all.get(&link.index) else { continue };
         let uplink = describe(&link, own, data_path_addr);
         let has_tunnels = own.iter().any(|net| net.addr() == data_path_addr);
-        let is_wanted = if named.is_empty() { is_public(&link) } else { named.contains(&link.name) };
+        let is_wanted = if chosen.is_empty() { is_public(&link) } else { chosen.contains(&link.name) };
         if uplink.addresses.is_empty() || !(is_wanted || has_tunnels) {
             continue;
         }

@@ -23,13 +23,15 @@ fn lab(name: &str) -> Lab {
     lab
 }
 
-/// Waits until n2 sends to all, and then for some rounds of probes, of which nothing tells.
+/// Waits until n2 sends to all, and then for some rounds of probes.
 fn wait_whole(lab: &Lab) {
     lab.wait("three tasks to answer through n2", || {
         let answers = lab.client(|| (0..30).map(|_| whoami(on(2, 8080)).ok()).collect::<Option<Vec<_>>>())?;
         answers.iter().any(|answer| answer["node"] == "n3").then_some(())
     });
-    thread::sleep(Duration::from_secs(1));
+    let answered = || lab.api(3, "/mesh/v1/counters")["Paths"]["probe"]["Packets"].as_u64().unwrap_or(0);
+    let before = answered();
+    lab.wait("n3 to answer probes", || (answered() > before + 10).then_some(()));
 }
 
 /// How many tasks the name has for a task on n2.

@@ -85,7 +85,7 @@ fn a_tasks_packets_are_captured_from_any_manager_no_longer_than_they_are_read() 
     let lab = Lab::with_managers("capture", 3, 2);
     let create =
         "service create --name web --constraint node.hostname==n3 -p 8080:80 -p 8080:80/udp mesh/whoami:1";
-    lab.ctl(&Vec::from_iter(create.split(' '))).ok();
+    lab.ctl(&create.split(' ').collect::<Vec<_>>()).ok();
     let start = |flags: &[&str]| {
         let capture = Background::start(&lab, &[&["capture", "web.1"], flags].concat());
         lab.wait("the capture's beginning", || capture.said("Capturing"));

@@ -41,14 +41,14 @@ pub fn dns_table(set: &AssignmentSet, facts: &LocalFacts, version: u64) -> Table
         (view.vni.0, zone)
     };
     let published = published_names(set, facts, &tasks).map(|zone| (NODE_ZONE, zone));
-    let node = (NODE, Client { zones: vec![NODE_ZONE], ..Client::default() });
+    let processes = (NODE, Client { zones: vec![NODE_ZONE], ..Client::default() });
     let clients = facts.tasks.iter().map(|(id, local)| client(set, *id, local));
     // Where the node's resolver asks us for `SERVICE.ingress`.
     let is_own = |domain: &&String| published.iter().any(|(_, zone)| zone.network == **domain);
     let search = facts.node.resolver.search.iter().filter(|domain| !is_own(domain)).cloned().collect();
     Table {
         version,
-        clients: clients.chain([node]).collect(),
+        clients: clients.chain([processes]).collect(),
         zones: networks.map(zone).chain(published).collect(),
         subnets: set.networks.values().map(|view| view.subnet).chain(NODE_RANGES.map(IpNet::V4)).collect(),
         services: set.services.values().map(|service| service.name.to_ascii_lowercase()).collect(),

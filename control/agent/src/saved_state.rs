@@ -1,6 +1,8 @@
 //! What the agent knows, on disk: so that a restarted daemon serves on without a manager, never starts a
 //! task twice, and gives every task the address it had.
 
+mod form_4;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
@@ -12,13 +14,14 @@ use mesh_core::id::TaskId;
 use mesh_core::object::{Task, TaskStatus};
 use mesh_core::time::Timestamp;
 use mesh_identity::files::{FileError, write_private};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 /// Begins the file; the number is the version of the form. No flipped bit makes an earlier form of it.
 const MAGIC: &[u8; 8] = b"meshv05\n";
-/// The forms of earlier versions, whose assignments held less: the managers are asked for all of it anew.
-const FORMS_BEFORE: [&[u8]; 2] = [b"meshvw3\n", b"meshvw4\n"];
+/// A form that is not read any more: the managers are asked for all of it anew.
+const FORM_3: &[u8] = b"meshvw3\n";
 
 /// Bytes of the checksum behind it.
 const DIGEST: usize = 32;
@@ -82,12 +85,16 @@ impl SavedStateFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(SavedState::default()),
             Err(source) => return Err(FileError::Access { path: self.path.clone(), source }),
         };
-        if FORMS_BEFORE.iter().any(|form| bytes.starts_with(form)) {
+        if bytes.starts_with(FORM_3) {
             tracing::warn!("what an earlier version of meshd knew is asked of the managers anew");
             return Ok(SavedState::default());
         }
-        decode(&bytes)
-            .map_err(|reason| FileError::Corrupt { path: self.path.clone(), reason: reason.to_owned() })
+        let read = if bytes.starts_with(form_4::MAGIC) {
+            decode(&bytes, form_4::MAGIC).map(form_4::upgrade)
+        } else {
+            decode(&bytes, MAGIC)
+        };
+        read.map_err(|reason| FileError::Corrupt { path: self.path.clone(), reason: reason.to_owned() })
     }
 
     /// Replaces the file; on return it is on disk.
@@ -110,9 +117,8 @@ fn encode(saved: &SavedState) -> Result<Vec<u8>, postcard::Error> {
     Ok([MAGIC.as_slice(), Sha256::digest(&body).as_slice(), &body].concat())
 }
 
-fn decode(bytes: &[u8]) -> Result<SavedState, &'static str> {
-    let rest =
-        bytes.strip_prefix(MAGIC.as_slice()).ok_or("it is not in the format of this version of meshd")?;
+fn decode<T: DeserializeOwned>(bytes: &[u8], magic: &[u8]) -> Result<T, &'static str> {
+    let rest = bytes.strip_prefix(magic).ok_or("it is not in the format of this version of meshd")?;
     let (digest, body) = rest.split_at_checked(DIGEST).ok_or("it is cut short")?;
     if Sha256::digest(body).as_slice() != digest {
         return Err("its checksum is wrong");
@@ -156,10 +162,15 @@ mod tests {
     async fn what_an_earlier_version_wrote_keeps_no_daemon_from_starting() {
         let dir = tempfile::tempdir().unwrap();
         let file = SavedStateFile::new(dir.path().join("view"));
-        for form in FORMS_BEFORE {
-            fs::write(file.path(), [form, b"whatever it held"].concat()).unwrap();
-            assert_eq!(file.load().unwrap(), SavedState::default());
-        }
+        fs::write(file.path(), [FORM_3, b"whatever it held"].concat()).unwrap();
+        assert_eq!(file.load().unwrap(), SavedState::default());
+        // As that version wrote it, on a worker with one of two tasks.
+        fs::write(file.path(), include_bytes!("saved_state/form_4.bin")).unwrap();
+        let SavedState { set, tasks, .. } = file.load().unwrap();
+        assert_eq!(
+            (tasks.len(), set.endpoints.len(), &*set.services.values().next().unwrap().name),
+            (1, 2, "web")
+        );
     }
 
     #[tokio::test]

@@ -33,5 +33,5 @@ pub use self::load::Loaded;
 pub use self::manifest::Descriptor;
 pub use self::manifest_chain::{Followed, ManifestChain};
 pub use self::pulled::PulledImage;
-pub use self::store::{Details, Image, Store, Summary};
+pub use self::store::{Details, Image, Store, Summary, normalize};
 pub use self::writer::{InUse, Removal, Removed, UseLock, Writer};

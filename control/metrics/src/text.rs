@@ -153,20 +153,20 @@ fn write_traffic(to: &mut Families<'_>, counters: &Counters) -> fmt::Result {
     to.one("mesh_dataplane_repairs", help, &ConstCounter::new(counters.healed))
 }
 
-fn write_holdings(to: &mut Families<'_>, held: &Holdings) -> fmt::Result {
-    let frontends = [("vip", held.vips), ("published", held.published_ports)];
+fn write_holdings(to: &mut Families<'_>, holdings: &Holdings) -> fmt::Result {
+    let frontends = [("vip", holdings.vips), ("published", holdings.published_ports)];
     let help = "Virtual addresses and published ports that this node balances.";
     to.each("mesh_dataplane_frontends", help, "kind", ConstGauge::new, frontends)?;
-    let backends = [("vip", held.vip_backends), ("published", held.published_backends)];
+    let backends = [("vip", holdings.vip_backends), ("published", holdings.published_backends)];
     let help = "Backends of these frontends that take new connections.";
     to.each("mesh_dataplane_backends", help, "kind", ConstGauge::new, backends)?;
-    let endpoints = [("local", held.local_endpoints), ("remote", held.remote_endpoints)];
+    let endpoints = [("local", holdings.local_endpoints), ("remote", holdings.remote_endpoints)];
     let help = "Addresses of tasks that this node knows, on itself and on other nodes.";
     to.each("mesh_dataplane_endpoints", help, "location", ConstGauge::new, endpoints)?;
-    let entries = held.flow_tables.iter().map(|table| (table.name, table.entries));
+    let entries = holdings.flow_tables.iter().map(|table| (table.name, table.entries));
     let help = "Entries in the tables of flows; a connection has two.";
     to.each("mesh_dataplane_flow_entries", help, "table", ConstGauge::new, entries)?;
-    let limits = held.flow_tables.iter().map(|table| (table.name, table.limit));
+    let limits = holdings.flow_tables.iter().map(|table| (table.name, table.limit));
     let help = "Entries that the tables of flows have room for.";
     to.each("mesh_dataplane_flow_entries_limit", help, "table", ConstGauge::new, limits)
 }

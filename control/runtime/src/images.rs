@@ -8,7 +8,7 @@ pub mod transfer;
 use std::collections::BTreeSet;
 
 use async_trait::async_trait;
-pub use mesh_image::{Details, Digest, ImageError, Loaded, Removal, Removed, Summary};
+pub use mesh_image::{Details, Digest, ImageError, Loaded, Removal, Removed, Summary, normalize};
 
 use self::registries::{Login, Steps};
 use self::transfer::Receiver;

@@ -198,7 +198,7 @@ pub fn encode_addresses(
     out.extend(id.to_be_bytes());
     out.extend(flags);
     out.extend([0, 1, 0, 0, 0, 0, 0, u8::from(request.edns.is_some())]);
-    for label in request.query.name.iter() {
+    for label in &request.query.name {
         out.extend(u8::try_from(label.len()));
         out.extend(label);
     }

@@ -97,7 +97,9 @@ fn addresses_are_written_as_every_answer_is() {
             message.metadata.checking_disabled = flags & 2 == 2;
             let request = Request::parse(&message.to_vec().unwrap()).unwrap();
             let mut answers = records(count);
-            answers.iter_mut().for_each(|record| record.name = request.query.name.clone());
+            for record in &mut answers {
+                record.name = request.query.name.clone();
+            }
             let addresses = || answers.iter().map(|record| record.data.ip_addr().unwrap());
             let body = Body { authoritative: true, answers: &answers, ..Body::default() };
             encode(&request, body, 512, &mut whole);

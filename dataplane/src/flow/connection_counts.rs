@@ -17,7 +17,9 @@ pub fn recount(pins: &Pins) -> Result<(), BpfMapError> {
     if counts.is_empty() {
         return Ok(());
     }
-    counts.values_mut().for_each(|count| *count = 0);
+    for count in counts.values_mut() {
+        *count = 0;
+    }
     walk(&pins.hash(map::FLOWS)?, |_: FlowKey, flow: Flow| {
         if flow.state == State::Established as u8 && flow.direction == Direction::Forward as u8 {
             counts.entry(flow.backend).and_modify(|count| *count += 1);

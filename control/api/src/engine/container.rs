@@ -147,6 +147,7 @@ pub struct ContainerConfig {
     /// User.
     pub user: String,
     /// Ports that its program listens on, `80/tcp`.
+    #[expect(clippy::zero_sized_map_values, reason = "a set, as Go writes it")]
     pub exposed_ports: BTreeMap<String, Empty>,
     /// Whether it has a terminal.
     pub tty: bool,
@@ -162,6 +163,7 @@ pub struct ContainerConfig {
     /// Image reference.
     pub image: String,
     /// Places that are volumes by its image.
+    #[expect(clippy::zero_sized_map_values, reason = "a set, as Go writes it")]
     pub volumes: BTreeMap<String, Empty>,
     /// Working directory.
     pub working_dir: String,

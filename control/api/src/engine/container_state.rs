@@ -95,7 +95,7 @@ pub struct MountPoint {
     /// Driver of a volume.
     #[serde(skip_serializing_if = "blank")]
     pub driver: String,
-    /// Options of SELinux and the like.
+    /// Options of security modules.
     pub mode: String,
     /// Whether the container can write to it.
     #[serde(rename = "RW")]

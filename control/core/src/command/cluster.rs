@@ -58,7 +58,7 @@ pub fn init_cluster(
     if store.cluster().is_some() {
         return Err(Refusal::AlreadyInitialized);
     }
-    validate::cluster(&request.spec)?;
+    validate::new_cluster(&request.spec)?;
     let node = new_node(request.node)?;
     let ingress = network::ingress(&request.spec, &node.description, entropy)?;
     let cluster = Cluster {

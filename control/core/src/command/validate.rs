@@ -302,8 +302,6 @@ pub(super) fn cluster(spec: &ClusterSpec) -> Checked {
     require(ports.contains(&spec.data_path_port), "data path port", "must be between 1024 and 49151")?;
     let own = [2377, 7946].contains(&spec.data_path_port);
     require(!own, "data path port", "2377 and 7946 have another use")?;
-    let of_tasks = TASK_PORTS.contains(&spec.data_path_port);
-    require(!of_tasks, "data path port", "tasks' connections to the outside have 14000 to 29999")?;
     let lengths = SUBNET_PREFIXES;
     require(
         lengths.contains(&spec.subnet_prefix_len),
@@ -323,6 +321,13 @@ pub(super) fn cluster(spec: &ClusterSpec) -> Checked {
         require(clear, field, format!("{pool} overlaps another one"))?;
     }
     Ok(())
+}
+
+/// A cluster that is made now. One that is there cannot change its port, and keeps what it was allowed.
+pub(super) fn new_cluster(spec: &ClusterSpec) -> Checked {
+    let of_tasks = TASK_PORTS.contains(&spec.data_path_port);
+    require(!of_tasks, "data path port", "tasks' connections to the outside have 14000 to 29999")?;
+    cluster(spec)
 }
 
 /// Ports that tasks' connections out of the cluster get on their node (`mesh_abi::egress`).

@@ -283,6 +283,7 @@ impl Liveness {
             self.by_time.remove(&(at, node));
             let deadline = self.deadlines.remove(&node);
             self.silent.extend(deadline.map(|deadline| (node, deadline)));
+            self.changed.extend(self.witnesses.withdraw(node));
             self.changed.insert(node);
         }
         let writes = &self.writes;

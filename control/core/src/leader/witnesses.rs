@@ -25,6 +25,13 @@ impl Witnesses {
         is_news
     }
 
+    /// A witness has fallen silent itself; gives the nodes that it has spoken for.
+    pub(super) fn withdraw(&mut self, witness: NodeId) -> impl Iterator<Item = NodeId> {
+        self.0
+            .iter_mut()
+            .filter_map(move |(node, words)| std::mem::take(words.get_mut(&witness)?).then_some(*node))
+    }
+
     /// The node is heard of again, or gone.
     pub(super) fn forget(&mut self, node: NodeId) {
         self.0.remove(&node);

@@ -135,6 +135,10 @@ async fn create(api: &Api, engine: &Engine, request: Request) -> Result<Response
 async fn prune(api: &Api, engine: &Engine, mut request: Request) -> Result<Response, ApiError> {
     let text = Params::of(request.uri()).text("filters").to_owned();
     let mut filters = Filters::parse(&text)?;
+    if filters.get("label!").is_some() {
+        // The engine spares only what has all such labels: neither the user's containers nor the mesh's.
+        return Err(ApiError::unsupported("the filter label!", "name what may go, by label="));
+    }
     filters.add("label!", LABEL_OWNER);
     let target = format!("/containers/prune?filters={}", percent_encode(&filters.to_json()));
     *request.uri_mut() = target.parse().map_err(|_| ApiError::field("filters", text))?;

@@ -12,7 +12,7 @@ use mesh_convert::network;
 use mesh_core::command::{Refusal, create_network, remove_network, subnet_warning};
 use mesh_core::id::{NetworkId, NodeId};
 use mesh_core::object::{Network, TaskEndpoint, TaskState};
-use mesh_core::store::{LookupError, Store};
+use mesh_core::store::Store;
 use mesh_rpc::clock::now;
 use mesh_runtime::task::TaskNetwork;
 use serde_json::{Value, json};
@@ -68,13 +68,11 @@ async fn joined(api: &Api) -> Vec<WireNetwork> {
     found.into_values().collect()
 }
 
-/// Whether a name or id means a network of the mesh, as far as this node knows.
-pub async fn is_known(api: &Api, reference: &str) -> bool {
+/// The name of the mesh's network that a name or id means, as far as this node knows.
+pub async fn name_of(api: &Api, reference: &str) -> Option<String> {
     match api.backend.manager() {
-        Ok(replicated) => {
-            !matches!(replicated.store().find_network(reference), Err(LookupError::NotFound { .. }))
-        }
-        Err(_) => joined(api).await.iter().any(|network| is_called(network, reference)),
+        Ok(replicated) => Some(replicated.store().find_network(reference).ok()?.spec.name.to_string()),
+        Err(_) => Some(joined(api).await.into_iter().find(|network| is_called(network, reference))?.name),
     }
 }
 

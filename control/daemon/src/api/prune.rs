@@ -1,6 +1,6 @@
 //! What `docker system prune` asks for, one after the other: containers, networks, volumes, images, what builds have kept. Nothing
 //! goes that a task, a service or a stack uses, also while no task of it runs, or that a service may have to go back to; a node
-//! that is no manager knows only its own tasks.
+//! that is no manager knows only its own tasks, and leaves all volumes that have a name.
 
 use axum::Json as Answer;
 use axum::extract::State;
@@ -15,7 +15,7 @@ use mesh_core::store::Store;
 use mesh_core::template;
 use mesh_core::time::Timestamp;
 use mesh_rpc::clock::now;
-use mesh_runtime::images::Summary;
+use mesh_runtime::images::{Summary, normalize};
 use serde_json::{Value, json};
 
 use super::Api;
@@ -33,9 +33,10 @@ pub struct Wanted {
 }
 
 impl Wanted {
-    /// Reads the parameters of a prune that knows `known` beside the filters of all.
+    /// Reads the parameters of a prune that knows the switches `known` beside the filters of all.
     pub fn read(params: &Params, known: &[&str]) -> Result<Self, ApiError> {
         let filters = params.filters(&[&["label", "label!", "until"], known].concat())?;
+        known.iter().try_for_each(|name| filters.check_values(name, &["true", "1", "false", "0"]))?;
         let until = filters.get("until").and_then(|times| times.first());
         let refused = |text: &str| FilterError::Value { name: "until".to_owned(), value: text.to_owned() };
         let until = until.map(|text| moment(text).ok_or_else(|| refused(text))).transpose()?;
@@ -120,18 +121,21 @@ fn service_tasks(store: &Store) -> impl Iterator<Item = &TaskSpec> {
     })
 }
 
-/// What the services of the cluster have on nodes, whether a task of theirs runs or not; nothing where no manager is asked.
+/// What the services of the cluster have on nodes, whether a task of theirs runs or not.
 #[derive(Default)]
 pub struct ServiceNeeds {
     images: Vec<String>,
     volumes: Vec<String>,
+    /// The node is a worker, and knows of no service without a task here.
+    is_unknown: bool,
 }
 
 impl ServiceNeeds {
     /// As far as this node knows.
     pub async fn read(api: &Api) -> Result<Self, ApiError> {
         match api.backend.manager() {
-            Err(DaemonError::NotManager | DaemonError::NoCluster) => Ok(Self::default()),
+            Err(DaemonError::NoCluster) => Ok(Self::default()),
+            Err(DaemonError::NotManager) => Ok(Self { is_unknown: true, ..Self::default() }),
             replicated => Ok(Self::of(&replicated?.read().await?)),
         }
     }
@@ -148,12 +152,13 @@ impl ServiceNeeds {
         Self {
             images: service_tasks(store).map(|task| task.container.image.clone()).collect(),
             volumes: service_tasks(store).flat_map(named).collect(),
+            is_unknown: false,
         }
     }
 
-    /// Whether a service has a volume of this name.
+    /// Whether a service may have a volume of this name.
     pub fn has_volume(&self, name: &str) -> bool {
-        self.volumes.iter().any(|wanted| template::may_become(wanted, name))
+        self.is_unknown || self.volumes.iter().any(|wanted| template::may_become(wanted, name))
     }
 
     /// Whether a service is of this image.
@@ -162,7 +167,7 @@ impl ServiceNeeds {
             Some((_, digest)) => {
                 image.id.to_string() == digest || image.digests.iter().any(|it| it.ends_with(digest))
             }
-            None => image.references.contains(wanted),
+            None => normalize(wanted).is_ok_and(|wanted| image.references.contains(&wanted)),
         })
     }
 }

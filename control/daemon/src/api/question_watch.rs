@@ -15,6 +15,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::error::ApiError;
 use crate::daemon::Daemon;
 
+/// How long a reader may stall: while he watches, the kernel answers no names.
+const READER_PATIENCE: std::time::Duration = std::time::Duration::from_secs(10);
+
 /// Questions that may wait for whoever reads them.
 const QUEUE: usize = 64;
 
@@ -49,8 +52,11 @@ async fn pass_on(
             next = questions.next() => next,
         };
         match next {
-            // That nobody reads is seen above.
-            Ok(question) => drop(told.send(question).await),
+            Ok(question) => {
+                if told.send_timeout(question, READER_PATIENCE).await.is_err() {
+                    break;
+                }
+            }
             Err(error) => {
                 tracing::debug!(%error, "no more questions are told of");
                 break;

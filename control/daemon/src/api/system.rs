@@ -113,7 +113,7 @@ async fn add_own(info: &mut SystemInfo, api: &Api) {
     info.containers_running = tasks.iter().filter(runs).count() as u64;
     info.containers_stopped = info.containers - info.containers_running;
     info.images = api.backend.images().list().await.map_or(0, |images| images.len() as u64);
-    info.driver = "overlayfs".to_owned();
+    "overlayfs".clone_into(&mut info.driver);
     info.plugins.volume = vec![LOCAL.to_owned()];
     info.plugins.log = ["json-file", "local", "none"].map(str::to_owned).to_vec();
 }
@@ -130,7 +130,7 @@ fn add_engines(info: &mut SystemInfo, said: &Value) {
     info.containers_paused = count("ContainersPaused");
     info.containers_stopped = count("ContainersStopped");
     info.images = count("Images");
-    info.driver = said["Driver"].as_str().unwrap_or_default().to_owned();
+    said["Driver"].as_str().unwrap_or_default().clone_into(&mut info.driver);
     (info.plugins.volume, info.plugins.log) = (names("Volume"), names("Log"));
 }
 

@@ -97,7 +97,7 @@ pub async fn prune(State(api): State<Api>, params: Params) -> Result<Answer<Volu
         let anonymous = volume.spec.labels.contains_key(ANONYMOUS_LABEL);
         // Without the filter any value fits.
         let all = wanted.filters.get("all").is_some() && wanted.filters.allows("all", true);
-        let is_used = !volume.users.is_empty() || needs.has_volume(&volume.spec.name);
+        let is_used = !volume.users.is_empty() || (!anonymous && needs.has_volume(&volume.spec.name));
         if !(anonymous || all) || is_used || !wanted.takes(&volume.spec.labels, volume.created_at) {
             continue;
         }

@@ -79,8 +79,9 @@ pub fn gather(cluster: impl Cluster, query: FlowQuery) -> Result<BoxStream<'stat
         list_all(&cluster, &query)
     };
     let mut names = LatestNames::default();
-    let named = move |flow: Flow| Flow { task: names.of(Some(&cluster.store())).task(flow.endpoint), ..flow };
-    Ok(flows.map(named).boxed())
+    let with_task =
+        move |flow: Flow| Flow { task: names.of(Some(&cluster.store())).task(flow.endpoint), ..flow };
+    Ok(flows.map(with_task).boxed())
 }
 
 /// Each node has an equal share of the limit.

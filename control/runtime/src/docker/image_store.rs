@@ -300,15 +300,16 @@ impl DockerImages {
         for image in images.into_iter().filter(|image| !used.contains(&image.id)) {
             let tags = named(image.repo_tags);
             let names = if tags.is_empty() { vec![image.id] } else { tags };
+            let mut size = bytes(Some(image.size - image.shared_size.max(0)));
             for name in names {
                 match self.remove(&name, false).await {
                     Ok(removed) => all.removals.extend(removed.removals),
                     // A container has begun to use it, or somebody was faster.
-                    Err(RuntimeError::Engine { status: 404 | 409, .. }) => {}
+                    Err(RuntimeError::Engine { status: 404 | 409, .. }) => size = 0,
                     Err(error) => return Err(error),
                 }
             }
-            all.reclaimed += bytes(Some(image.size - image.shared_size.max(0)));
+            all.reclaimed += size;
         }
         Ok(all)
     }

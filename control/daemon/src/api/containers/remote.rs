@@ -143,7 +143,8 @@ fn answer_for_ended(task: &Task, method: &Method, rest: &str) -> Option<Response
     match (method, rest) {
         (&Method::POST, "stop") => Some(StatusCode::NOT_MODIFIED.into_response()),
         (&Method::POST, "wait") => {
-            let answer = ContainerWait { status_code: exit_code.unwrap_or(0).into() };
+            // As `docker run` has it for a container that could not be started.
+            let answer = ContainerWait { status_code: exit_code.unwrap_or(125).into() };
             Some(axum::Json(answer).into_response())
         }
         (&Method::DELETE, "") => Some(StatusCode::NO_CONTENT.into_response()),

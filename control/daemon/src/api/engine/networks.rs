@@ -14,7 +14,7 @@ use super::Engine;
 use crate::api::Api;
 use crate::api::body::read_passing;
 use crate::api::error::ApiError;
-use crate::api::networks::is_known;
+use crate::api::networks::name_of;
 
 /// Has the mesh answer, the engine, or both.
 pub async fn answer(api: &Api, engine: &Engine, request: Request, next: Next) -> Result<Response, ApiError> {
@@ -25,8 +25,12 @@ pub async fn answer(api: &Api, engine: &Engine, request: Request, next: Next) ->
         (&Method::POST, "/networks/prune") => prune(api, engine, request, next).await,
         (_, path) => {
             let name = path.split('/').nth(2).unwrap_or_default();
-            let is_engines =
-                !is_known(api, name).await && engine.inspect(&format!("/networks/{name}")).await.is_some();
+            let theirs = engine.inspect(&format!("/networks/{name}")).await;
+            // A whole name goes before the beginning of an id.
+            let is_engines = match (name_of(api, name).await, theirs) {
+                (Some(ours), Some(theirs)) => ours != name && theirs["Name"] == name,
+                (_, theirs) => theirs.is_some(),
+            };
             if is_engines { engine.pass(request, api).await } else { Ok(next.run(request).await) }
         }
     }

@@ -15,7 +15,6 @@ use mesh_runtime::task::{Image, ImageConfig, TaskFile, TaskLaunch};
 use serde_json::json;
 use tokio::sync::watch;
 
-use super::super::convert;
 use super::double::{Client, Parts, Standing};
 use super::engine::escape;
 use super::fakes::FakeRuntime;
@@ -111,7 +110,8 @@ async fn run_full(runtime: &FakeRuntime) -> TaskId {
     });
     let mut task = Task { id: task_id("abc"), ..samples::task(1, 1) };
     let spec = Arc::make_mut(&mut task.spec);
-    spec.container = convert::container::container(&decode(wanted.to_string().as_bytes()).unwrap()).unwrap();
+    spec.container =
+        mesh_convert::container::container(&decode(wanted.to_string().as_bytes()).unwrap()).unwrap();
     spec.resources.limits = ResourceAmount { nano_cpus: 500_000_000, memory_bytes: 64 << 20 };
     spec.resources.pids_limit = 50;
     let port = |number| Port::new(number).unwrap();

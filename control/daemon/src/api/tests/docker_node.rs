@@ -225,8 +225,8 @@ async fn networks_of_one_machine_are_the_engines_and_overlays_the_meshs() {
         assert_eq!(client.post("/networks/create", &wanted).await["Id"], "engines");
     }
     let listed = client.get("/networks").await;
-    let names: Vec<_> = listed.as_array().unwrap().iter().map(|it| it["Name"].as_str().unwrap()).collect();
-    assert!(names.len() == 4 && names.contains(&"shop_default") && names.contains(&"ingress"), "{names:?}");
+    let shown: Vec<_> = listed.as_array().unwrap().iter().map(|it| it["Name"].as_str().unwrap()).collect();
+    assert!(shown.len() == 4 && shown.contains(&"shop_default") && shown.contains(&"ingress"), "{shown:?}");
     assert_eq!(client.get("/networks/shop_default").await["Name"], "engine");
     assert_eq!(client.get("/networks/app").await["Driver"], "overlay", "a name that both have");
     assert_eq!(client.ask("DELETE", "/networks/shop_default", "").await.0, StatusCode::NO_CONTENT);

@@ -31,7 +31,7 @@ async fn what_a_service_needs_stays_also_while_none_of_its_tasks_runs() {
             "Mode": {"Replicated": {"Replicas": 0}},
             "TaskTemplate": {
                 "ContainerSpec": {
-                    "Image": format!("{name}:1"),
+                    "Image": format!("docker.io/library/{name}:1"),
                     "Mounts": [{"Type": "volume", "Source": format!("{name}-{{{{.Task.Slot}}}}"), "Target": "/data"}],
                 },
                 "Networks": [{"Target": name}],
@@ -77,4 +77,13 @@ async fn only_what_is_old_enough_is_pruned() {
     let (status, message) = client.refusal("POST", &path("soon"), "").await;
     assert_eq!((status, message.as_str()), (400, "Invalid filter 'until=soon'"));
     assert_eq!(client.post(&path("0s"), "").await, json!({"NetworksDeleted": ["new"]}));
+}
+
+#[tokio::test]
+async fn what_is_in_doubt_is_not_pruned() {
+    let worker = Client::with_parts(Standing::Worker, Parts::default());
+    worker.post("/volumes/create", r#"{"Name":"data"}"#).await;
+    worker.post(ALL[2], "").await;
+    assert_eq!(worker.get("/volumes/data").await["Name"], "data");
+    assert_eq!(worker.refusal("POST", &ALL[3].replace("false", "True"), "").await.0, 400);
 }
