@@ -173,13 +173,8 @@ impl Dataplane {
         self.records.subscribe()
     }
 
-    /// At most `limit` flows that are remembered now. Reads the maps in the calling thread, a thousand entries
+    /// At most `limit` flows that are remembered now and `wanted`. Reads the maps in the calling thread, a thousand entries
     /// for each system call.
-    pub fn flows_now(&self, limit: usize) -> Result<Vec<LiveFlow>, DataplaneError> {
-        self.flows_where(limit, |_| true)
-    }
-
-    /// As [`Dataplane::flows_now`], of those that are `wanted`.
     pub fn flows_where(
         &self,
         limit: usize,

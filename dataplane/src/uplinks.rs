@@ -35,8 +35,9 @@ pub async fn find(
     let mut names: BTreeSet<String> = chosen.iter().cloned().collect();
     let (mut addresses, mut mtus, mut left_out) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
     let all = netlink.all_addresses().await?;
-    for link in netlink.links().await? {
-        let Some(own) = all.get(&link.index) else { continue };
+    // Not all links are read: each task has some.
+    for (index, own) in all.iter().filter(|(_, own)| own.iter().any(|net| net.addr().is_ipv4())) {
+        let Some(link) = netlink.link_at(*index).await? else { continue };
         let uplink = describe(&link, own, data_path_addr);
         let has_tunnels = own.iter().any(|net| net.addr() == data_path_addr);
         let is_wanted = if chosen.is_empty() { is_public(&link) } else { chosen.contains(&link.name) };

@@ -85,7 +85,7 @@ async fn a_virtual_address_takes_the_backends_in_turn() {
     assert_eq!((record.event, record.path.kind), (FlowEvent::New, FlowKind::Vip));
     assert_eq!(record.path.frontend, SocketAddrV4::new(VIP, TARGET));
     assert_eq!((record.path.network, record.path.service.as_deref()), (Some(VNI), Some("web")));
-    let live = world.nodes[0].dataplane().flows_now(100).unwrap();
+    let live = world.nodes[0].dataplane().flows_where(100, |_| true).unwrap();
     let through_vip = live.iter().filter(|flow| flow.path.kind == FlowKind::Vip).count();
     assert!(through_vip >= 8, "{live:?}");
     let vips = world.nodes[0].dataplane().vips();

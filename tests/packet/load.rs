@@ -5,14 +5,14 @@ use std::fs;
 use std::path::Path;
 
 use aya::Ebpf;
-use aya::programs::SchedClassifier;
+use aya::programs::{SchedClassifier, Xdp};
 use mesh_abi::drop::DropReason;
 use mesh_abi::{map, program};
 
 use crate::world::object;
 
-/// What the largest program may take of the verifier's million instructions.
-const VERIFIED_LIMIT: u32 = 30_000;
+/// What the largest program may take of the verifier's million instructions. Linux 6.12 counts three times as many as 7.3.
+const VERIFIED_LIMIT: u32 = 100_000;
 
 #[test]
 fn verifier_takes_every_program() {
@@ -24,6 +24,7 @@ fn verifier_takes_every_program() {
         println!("{name}: {verified} instructions verified");
         assert!(verified < VERIFIED_LIMIT, "{name} takes {verified}");
     }
+    <&mut Xdp>::try_from(ebpf.program_mut(program::UPLINK_XDP).unwrap()).unwrap().load().unwrap();
 }
 
 #[test]

@@ -7,7 +7,7 @@ use netlink_packet_route::link::{
     InfoData, InfoKind, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
 use nix::errno::Errno;
-use rtnetlink::{LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan};
+use rtnetlink::{LinkBridge, LinkGetRequest, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan};
 
 use super::{Mac, Netlink, NetlinkError};
 use crate::netns::Netns;
@@ -107,7 +107,16 @@ impl Netlink {
 
     /// The link of this name, if there is one.
     pub async fn find_link(&self, name: &str) -> Result<Option<Link>, NetlinkError> {
-        let mut answers = Box::pin(self.handle.link().get().match_name(name).execute());
+        Self::first_link(self.handle.link().get().match_name(name), name).await
+    }
+
+    /// The link with this index, if there is one.
+    pub async fn link_at(&self, index: u32) -> Result<Option<Link>, NetlinkError> {
+        Self::first_link(self.handle.link().get().match_index(index), &format!("interface {index}")).await
+    }
+
+    async fn first_link(request: LinkGetRequest, name: &str) -> Result<Option<Link>, NetlinkError> {
+        let mut answers = Box::pin(request.execute());
         let answer =
             answers.try_next().await.map_err(|error| NetlinkError::new(format!("find {name}"), error));
         match answer {
