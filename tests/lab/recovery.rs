@@ -14,6 +14,9 @@ use nix::sys::signal::kill;
 use nix::unistd::Pid;
 use serde_json::json;
 
+/// The cluster's networks; a node with Docker lists those of its engine beside them.
+const OVERLAYS: &str = "/networks?filters=%7B%22scope%22%3A%5B%22swarm%22%5D%7D";
+
 /// Three managers and a worker.
 const NODES: u8 = 4;
 
@@ -27,7 +30,7 @@ fn the_last_of_three_disks_brings_everything_back() {
     let survivors: Vec<RunningTask> =
         lab.running("web").into_iter().filter(|task| [1, NODES].contains(&task.node)).collect();
     assert_eq!(survivors.len(), 2);
-    let networks = lab.cluster("/networks");
+    let networks = lab.cluster(OVERLAYS);
     let tokens = ["worker", "manager"].map(|role| lab.ctl(&["swarm", "join-token", "-q", role]).ok());
 
     for node in [2, 3].map(|node| node_name(node).to_string()) {
@@ -51,7 +54,7 @@ fn the_last_of_three_disks_brings_everything_back() {
         survivors.iter().all(|task| now.contains(&(task.id.clone(), task.node, task.pid))).then_some(())
     });
     answers(&lab, &survivors);
-    assert_eq!(lab.cluster("/networks"), networks);
+    assert_eq!(lab.cluster(OVERLAYS), networks);
     assert_eq!(["worker", "manager"].map(|role| lab.ctl(&["swarm", "join-token", "-q", role]).ok()), tokens);
     grow_again(&lab);
     let now = task_ids(&lab, "web");

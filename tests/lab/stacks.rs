@@ -110,6 +110,6 @@ fn a_stack_is_deployed_changed_listed_and_removed() {
         let living = |task: &&serde_json::Value| task["Status"]["State"] == "running";
         assert_eq!(left.as_array().unwrap().iter().filter(living).count(), 0, "{list}: {left}");
     }
-    let networks = lab.ctl(&["network", "ls", "--format", "{{.Name}}"]).ok();
+    let networks = lab.ctl(&["network", "ls", "--filter", "scope=swarm", "--format", "{{.Name}}"]).ok();
     assert_eq!(networks, "ingress\n");
 }
