@@ -18,7 +18,6 @@ mod show;
 mod tests;
 mod variables;
 mod volumes;
-mod yaml;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -38,13 +37,8 @@ const NEWEST_VERSION: u8 = 13;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ComposeError {
     /// The text is no YAML.
-    #[error("yaml: line {line}: {reason}")]
-    Yaml {
-        /// The line, counted from one.
-        line: usize,
-        /// What is wrong.
-        reason: String,
-    },
+    #[error(transparent)]
+    Yaml(#[from] mesh_yaml::YamlError),
     /// A file cannot have this value there.
     #[error("{path} {reason}")]
     Value {
@@ -129,7 +123,7 @@ impl Compose {
         surroundings: &Surroundings,
         interpolate: bool,
     ) -> Result<Self, ComposeError> {
-        let files: Vec<Value> = texts.iter().map(|text| yaml::parse(text)).collect::<Result<_, _>>()?;
+        let files: Vec<Value> = texts.iter().map(|text| mesh_yaml::parse(text)).collect::<Result<_, _>>()?;
         let mut merged: Option<Map<String, Value>> = None;
         let mut notes = Vec::new();
         for file in &files {

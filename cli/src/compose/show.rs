@@ -1,9 +1,9 @@
 //! Files as `stack config` shows them: keys in the order of the table, durations and sizes as texts.
 
+use mesh_yaml::{Node, key_order, write};
 use serde_json::{Map, Value};
 
 use super::keys::{FILE_KEYS, Keys, Shape};
-use super::yaml::{Node, key_order, write};
 use crate::output::text::go_duration;
 
 /// Writes what was read and merged.

@@ -1,12 +1,12 @@
 //! Texts, numbers and what is written as one of them.
 
+use mesh_yaml::number_text;
 use serde_json::{Number, Value};
 
 use super::{Reader, must_be, refused, wrong};
 use crate::compose::ComposeError;
 use crate::compose::keys::Shape;
 use crate::compose::variables::{TemplateError, substitute};
-use crate::compose::yaml::number_text;
 use crate::parse::shell_words::ShellWords;
 
 /// Whether a value has the wanted type.

@@ -6,7 +6,16 @@ use saphyr_parser::{Event, Marker, Parser, ScalarStyle, ScanError, Span, StrInpu
 use serde_json::{Map, Value};
 
 use super::scalar::{number_text, resolve};
-use crate::compose::ComposeError;
+
+/// A text that is no YAML.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("yaml: line {line}: {reason}")]
+pub struct YamlError {
+    /// The line, counted from one.
+    pub line: usize,
+    /// What is wrong.
+    pub reason: String,
+}
 
 /// Mappings and lists within one another. People write about ten.
 const DEPTH: usize = 100;
@@ -15,7 +24,7 @@ const DEPTH: usize = 100;
 const VALUES: usize = 200_000;
 
 /// Parses the first document of a text. An empty text is null.
-pub fn parse(text: &str) -> Result<Value, ComposeError> {
+pub fn parse(text: &str) -> Result<Value, YamlError> {
     let mut composer = Composer { parser: Parser::new_from_str(text), anchors: BTreeMap::new(), values: 0 };
     loop {
         match composer.next_event()? {
@@ -26,11 +35,11 @@ pub fn parse(text: &str) -> Result<Value, ComposeError> {
     }
 }
 
-fn refused(at: Marker, reason: impl Into<String>) -> ComposeError {
-    ComposeError::Yaml { line: at.line(), reason: reason.into() }
+fn refused(at: Marker, reason: impl Into<String>) -> YamlError {
+    YamlError { line: at.line(), reason: reason.into() }
 }
 
-impl From<ScanError> for ComposeError {
+impl From<ScanError> for YamlError {
     fn from(error: ScanError) -> Self {
         refused(*error.marker(), error.info())
     }
@@ -44,13 +53,13 @@ struct Composer<'a> {
 }
 
 impl<'a> Composer<'a> {
-    fn next_event(&mut self) -> Result<(Event<'a>, Marker), ComposeError> {
+    fn next_event(&mut self) -> Result<(Event<'a>, Marker), YamlError> {
         let (event, span) = self.parser.next_event().unwrap_or(Ok((Event::StreamEnd, Span::default())))?;
         Ok((event, span.start))
     }
 
     /// The value that begins with `event`.
-    fn value(&mut self, event: Event<'a>, at: Marker, depth: usize) -> Result<Value, ComposeError> {
+    fn value(&mut self, event: Event<'a>, at: Marker, depth: usize) -> Result<Value, YamlError> {
         if depth > DEPTH {
             return Err(refused(at, format!("more than {DEPTH} levels of nesting")));
         }
@@ -77,12 +86,12 @@ impl<'a> Composer<'a> {
         Ok(value)
     }
 
-    fn count(&mut self, more: usize, at: Marker) -> Result<(), ComposeError> {
+    fn count(&mut self, more: usize, at: Marker) -> Result<(), YamlError> {
         self.values += more;
         if self.values > VALUES { Err(refused(at, format!("more than {VALUES} values"))) } else { Ok(()) }
     }
 
-    fn list(&mut self, depth: usize) -> Result<Value, ComposeError> {
+    fn list(&mut self, depth: usize) -> Result<Value, YamlError> {
         let mut items = Vec::new();
         loop {
             match self.next_event()? {
@@ -92,7 +101,7 @@ impl<'a> Composer<'a> {
         }
     }
 
-    fn mapping(&mut self, depth: usize) -> Result<Value, ComposeError> {
+    fn mapping(&mut self, depth: usize) -> Result<Value, YamlError> {
         let mut fields = Map::new();
         let mut merged = Vec::new();
         let mut lines: BTreeMap<String, usize> = BTreeMap::new();
@@ -133,7 +142,7 @@ fn scalar(text: &str, style: ScalarStyle, tag: Option<&str>) -> Value {
     found.unwrap_or_else(|| text.into())
 }
 
-fn key_text(key: Value, at: Marker) -> Result<String, ComposeError> {
+fn key_text(key: Value, at: Marker) -> Result<String, YamlError> {
     match key {
         Value::String(text) => Ok(text),
         Value::Number(number) => Ok(number_text(&number)),
@@ -201,7 +210,7 @@ mod tests {
             ("a: [b\n", 2, ""),
         ] {
             match parse(text) {
-                Err(ComposeError::Yaml { line: found, reason: told }) => {
+                Err(YamlError { line: found, reason: told }) => {
                     assert!(found == line && told.contains(reason), "{text:?}: line {found}: {told}");
                 }
                 other => panic!("{text:?}: {other:?}"),
@@ -216,8 +225,8 @@ mod tests {
             let aliases = vec![format!("*a{}", level - 1); 10].join(", ");
             text = format!("{text}a{level}: &a{level} [{aliases}]\n");
         }
-        assert!(matches!(parse(&text), Err(ComposeError::Yaml { line: 5.., .. })));
+        assert!(matches!(parse(&text), Err(YamlError { line: 5.., .. })));
         let deep = "[".repeat(5000);
-        assert!(matches!(parse(&deep), Err(ComposeError::Yaml { .. })));
+        assert!(matches!(parse(&deep), Err(YamlError { .. })));
     }
 }
