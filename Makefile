@@ -10,7 +10,7 @@ BIN := $(TARGET)/$(TRIPLE)/release
 PREFIX ?= /usr/local
 # Namespaces, BPF and cgroups need root: the demo, and the tests themselves. Cargo runs as who calls it, so
 # that target/ stays theirs.
-SUDO := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=PATH,HOME,CARGO_HOME,RUSTUP_HOME,MESH_BIN,MESH_LONG,MESH_RUNTIME,SEED,SEEDS)
+SUDO := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=PATH,HOME,CARGO_HOME,RUSTUP_HOME,MESH_BIN,MESH_LONG,MESH_RUNTIME,MESH_LAB_XDP,MESH_INGRESS_REPLY,MESH_SOCKET_LB,SEED,SEEDS)
 RUNNER := CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER
 
 # Cargo for the demo and the tests: optimises less.
@@ -70,6 +70,16 @@ test-long: test ## every test, each property as often as the issue that names it
 	@echo '==> running the tests of labs again, with their tasks in Docker'
 	@MESH_RUNTIME=docker MESH_BIN=$(abspath $(BIN)) $(if $(SUDO),$(RUNNER)='$(SUDO)') \
 	    $(QUICK) test --release --locked --workspace --test lab --no-fail-fast
+
+NETWORK_TESTS := doctor:: egress:: encryption:: ingress:: interfaces:: isolation:: kept_addresses:: names:: ports:: shares:: vip::
+
+.PHONY: test-matrix
+test-matrix: test ## every test, then those of the network with XDP, direct replies and joined sockets each on and off
+	@for xdp in off generic; do for reply in through direct; do for sockets in off on; do \
+	    echo "==> XDP $$xdp, replies $$reply, joined sockets $$sockets"; \
+	    MESH_LAB_XDP=$$xdp MESH_INGRESS_REPLY=$$reply MESH_SOCKET_LB=$$sockets \
+	    MESH_BIN=$(abspath $(BIN)) $(if $(SUDO),$(RUNNER)='$(SUDO)') \
+	    $(QUICK) test --release --locked --workspace --test lab -- $(NETWORK_TESTS); done; done; done
 
 .PHONY: sim
 sim: setup ## the deterministic simulation: SEEDS=n seeds, or SEED=k alone

@@ -4,8 +4,8 @@ use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::client::{Client, ContentKind};
 use crate::commands::{
-    capture, completion, container, dns, events, exec, flow, image, info, inspect, lab, login, logs, network,
-    node, secret_config, service, stack, swarm, version, vip, volume,
+    capture, completion, container, dns, doctor, events, exec, flow, image, info, inspect, lab, login, logs,
+    network, node, secret_config, service, stack, swarm, version, vip, volume,
 };
 use crate::error::CliError;
 use crate::output::Output;
@@ -84,6 +84,8 @@ enum Command {
     /// Show the network flows of the swarm
     #[command(subcommand)]
     Flow(flow::Verb),
+    /// Check ports, MTU, checksums and clocks between the nodes
+    Doctor(doctor::DoctorArgs),
     /// Capture the packets of a task, on whichever node it is
     Capture(capture::CaptureArgs),
     /// Look up names as tasks do
@@ -178,6 +180,7 @@ async fn request(command: Command, host: &str, output: &mut Output) -> Result<()
         Command::Secret(verb) => secret_config::run(ContentKind::Secret, verb, &client, output).await,
         Command::Config(verb) => secret_config::run(ContentKind::Config, verb, &client, output).await,
         Command::Vip(verb) => vip::run(verb, &client, output).await,
+        Command::Doctor(args) => doctor::run(&args, &client, output).await,
         Command::Flow(verb) => flow::run(verb, &client, output).await,
         Command::Capture(args) => capture::run(&args, &client, output).await,
         Command::Dns(verb) => dns::run(verb, &client, output).await,

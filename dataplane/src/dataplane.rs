@@ -1,6 +1,7 @@
 //! The dataplane of one node as the daemon, the command line and the tests use it.
 
 use std::collections::{BTreeSet, HashMap};
+use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,8 +24,11 @@ use crate::error::{ApplyErrors, DataplaneError};
 use crate::flow::{self, Collector, FlowRecord, LiveFlow};
 use crate::holdings::{Holdings, map_bytes};
 use crate::host::{self, HostError};
+use crate::interface_names;
+use crate::joined_sockets::JoinedSockets;
 use crate::netlink::NetEvents;
 use crate::netns::Netns;
+use crate::paths::{PathStatuses, Paths};
 use crate::probes::{ProbeResults, Probes};
 use crate::reconciler::{Applied, Reconciler, Report};
 use crate::vips::{self, VipView};
@@ -45,6 +49,10 @@ pub struct Config {
     pub resync_every: Option<Duration>,
     /// Whether XDP is used.
     pub xdp: XdpMode,
+    /// Whether sockets of tasks that want it are joined.
+    pub socket_lb: bool,
+    /// How often the path to each peer is checked; `None` is only when that is asked for.
+    pub check_paths_every: Option<Duration>,
 }
 
 impl Default for Config {
@@ -55,6 +63,8 @@ impl Default for Config {
             flow_capacity: None,
             resync_every: Some(Duration::from_secs(30)),
             xdp: XdpMode::default(),
+            socket_lb: true,
+            check_paths_every: Some(Duration::from_mins(1)),
         }
     }
 }
@@ -70,6 +80,7 @@ pub struct Dataplane {
     records: broadcast::Sender<FlowRecord>,
     collector: Collector,
     probes: Probes,
+    paths: Arc<Paths>,
     _reorderer: Reorderer,
     map_ids: BTreeSet<u32>,
     tasks: Vec<JoinHandle<()>>,
@@ -100,14 +111,17 @@ impl Dataplane {
         for error in errors {
             tracing::warn!(%error, "a program of an earlier daemon could not be upgraded");
         }
-        let reconciler = Reconciler::new(&netns, &run_dir, programs, attached, config.xdp)?;
+        let sockets = JoinedSockets::new(&pins, config.socket_lb);
+        let reconciler = Reconciler::new(&netns, &run_dir, programs, attached, config.xdp, sockets)?;
         let (applied, healed) = (reconciler.applied(), reconciler.healed());
         let reconciler = Arc::new(Mutex::new(reconciler));
         let (records, _) = broadcast::channel(RECORDS_KEPT);
-        let tasks = start_tasks(&config, &netns, &pins, &reconciler, &applied, &records)?;
+        let mut tasks = start_tasks(&config, &netns, &pins, &reconciler, &applied, &records)?;
         let collector = Collector::start(&pins, applied.clone())
             .map_err(|error| background("the deletion of idle flows", io::Error::other(error)))?;
         let probes = Probes::start(&netns, &pins, applied.clone())?;
+        let paths = Arc::new(Paths::new(&netns, &reconciler, applied.clone()));
+        tasks.extend(config.check_paths_every.map(|period| tokio::spawn(Arc::clone(&paths).follow(period))));
         Ok(Self {
             reconciler,
             pins,
@@ -117,6 +131,7 @@ impl Dataplane {
             records,
             collector,
             probes,
+            paths,
             _reorderer: reorderer,
             map_ids,
             tasks,
@@ -156,6 +171,30 @@ impl Dataplane {
     /// What has come of [`Config::xdp`], now and from now on; nothing before the first state.
     pub async fn xdp_status(&self) -> watch::Receiver<Option<XdpStatus>> {
         self.reconciler.lock().await.xdp_status.subscribe()
+    }
+
+    /// Whether sockets are joined and why not, in words, now and from now on; nothing while no task wants it.
+    pub async fn socket_lb_status(&self) -> watch::Receiver<Option<String>> {
+        self.reconciler.lock().await.sockets.status.subscribe()
+    }
+
+    /// Opens the device that packets of encrypted networks pass ([`mesh_abi::encryption`]), once a state with such a network was
+    /// applied. Each frame follows a `virtio_net_hdr`; reading does not wait. It can be open only once at a time.
+    pub async fn open_encryption_device(&self) -> Result<File, DataplaneError> {
+        let devices = &self.reconciler.lock().await.devices;
+        // To open one that is not there would make it.
+        devices.netlink().link(interface_names::ENCRYPTION).await?;
+        Ok(devices.open_encryption()?)
+    }
+
+    /// What is known of the paths to peers, now and whenever an MTU or a fault changes.
+    pub fn paths(&self) -> watch::Receiver<PathStatuses> {
+        self.paths.statuses.subscribe()
+    }
+
+    /// Checks all of them now. `None` while the node's network is not made, and with IPsec.
+    pub async fn check_paths(&self) -> Option<PathStatuses> {
+        self.paths.check(self.paths.peers()).await
     }
 
     /// What probes tell of the nodes in [`DesiredState::probed`], now and from now on. The dataplane draws no conclusions.

@@ -94,6 +94,9 @@ pub struct Network {
     /// Its tasks only publish ports, and have nothing else to do with one another: none is reached by its address.
     #[serde(default)]
     pub ingress: bool,
+    /// Between nodes its packets go through [`crate::Dataplane::open_encryption_device`], or not at all.
+    #[serde(default)]
+    pub encrypted: bool,
 }
 
 /// A task's place in one network.
@@ -105,6 +108,9 @@ pub struct Endpoint {
     pub address: IpAddr,
     /// Where it is.
     pub location: Location,
+    /// Its share of new flows, beside the other backends of a frontend; 0 counts as 1.
+    #[serde(default)]
+    pub weight: u64,
 }
 
 /// Where an endpoint is.
@@ -129,6 +135,9 @@ pub struct LocalEndpoint {
     /// node's DNS server; set on exactly one endpoint of a task, which also gets the route to
     /// [`DNS_SERVER`].
     pub dns_client: Option<Ipv4Addr>,
+    /// Whether its TCP sockets are joined with those of other such endpoints ([`mesh_abi::sockets`]).
+    #[serde(default)]
+    pub joins_sockets: bool,
 }
 
 /// Address that tasks ask for names.

@@ -2,12 +2,15 @@
 //! through netlink. A task's interface, the overlay device and the DNS namespace are made here.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 use ipnet::{IpNet, Ipv4Net};
 use mesh_abi::addressing::{DOCKER_DNS_SERVER, TASK_CLIENT};
 
+use crate::bpf::sys;
 use crate::desired::{DNS_SERVER, DesiredState, EndpointId, Location};
 use crate::interface_names;
 use crate::netlink::{Link, LinkKind, Mac, Netlink, NetlinkError, Route, Veth, VethEnd, Vxlan};
@@ -22,6 +25,9 @@ const DNS_ROUTER: Ipv4Addr = Ipv4Addr::new(169, 254, 53, 54);
 /// answers must fit every network's MTU without fragments.
 const DNS_MTU: u32 = 1280;
 
+/// The largest that a TAP device takes.
+const TAP_MTU: u32 = 65_521;
+
 /// Why a device could not be made, changed, read or deleted.
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceError {
@@ -34,6 +40,9 @@ pub enum DeviceError {
     /// A kernel setting.
     #[error(transparent)]
     Sysctl(#[from] SysctlError),
+    /// The device of encrypted networks.
+    #[error("cannot open the TAP device {name} by /dev/net/tun: {0}", name = interface_names::ENCRYPTION)]
+    Tap(io::Error),
     /// The overlay's port is not free.
     #[error(
         "UDP port {port} of the overlay is in use on this node (another VXLAN, such as Docker's?): {source}"
@@ -80,6 +89,7 @@ impl Devices {
                 (LinkKind::Veth, None) if link.name == interface_names::DNS => {
                     found.dns = self.dns_is_whole(&link).await;
                 }
+                _ if link.name == interface_names::ENCRYPTION => found.encryption = link.up,
                 _ => {}
             }
         }
@@ -130,6 +140,26 @@ impl Devices {
         Ok(())
     }
 
+    /// Makes the device of encrypted networks and switches it on.
+    pub async fn add_encryption(&self) -> Result<(), DeviceError> {
+        self.delete_encryption().await?;
+        self.open_encryption()?;
+        without_ipv6(self.netlink.netns(), interface_names::ENCRYPTION)?;
+        self.netlink.set_mtu(interface_names::ENCRYPTION, TAP_MTU).await?;
+        Ok(self.netlink.set_up(interface_names::ENCRYPTION, true).await?)
+    }
+
+    /// Opens it; one at a time can.
+    pub fn open_encryption(&self) -> Result<File, DeviceError> {
+        self.netlink.netns().run(|| sys::open_tap(interface_names::ENCRYPTION))?.map_err(DeviceError::Tap)
+    }
+
+    /// Deletes it.
+    pub async fn delete_encryption(&self) -> Result<(), DeviceError> {
+        self.netlink.delete_link(interface_names::ENCRYPTION).await?;
+        Ok(())
+    }
+
     /// Makes the DNS namespace, or completes it, with a fresh veth.
     pub async fn add_dns(&self) -> Result<(), DeviceError> {
         self.netlink.delete_link(interface_names::DNS).await?;
@@ -176,7 +206,8 @@ impl Devices {
         configure_routing(&netns)?;
         self.netlink
             .add_veth(&Veth {
-                here: VethEnd { name: &host, mac: None, netns: None },
+                // Without ARP a task sends to its own address: so its packets are the host's already, and need no call for that.
+                here: VethEnd { name: &host, mac: device.mac, netns: None },
                 there: VethEnd { name: &device.inside, mac: device.mac, netns: Some(&netns) },
                 mtu: device.mtu.into(),
             })

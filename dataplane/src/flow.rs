@@ -39,6 +39,8 @@ pub enum FlowEvent {
     New,
     /// TCP: reset, or finished from both sides.
     Closed,
+    /// One of its packets was refused, for the reason of this name.
+    Dropped(&'static str),
 }
 
 /// Where a flow is in its life.
@@ -78,6 +80,23 @@ pub struct FlowPath {
     pub ingress_node: Option<Ipv4Addr>,
 }
 
+/// What was measured of a flow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub struct FlowFigures {
+    /// Bytes of payload from the opener; what is sent again counts again.
+    pub sent: u64,
+    /// The same to it.
+    pub received: u64,
+    /// TCP: nanoseconds from its SYN to its ACK, as they pass this node; 0 before.
+    pub handshake: u64,
+}
+
+impl FlowFigures {
+    fn new([sent, received]: [u64; 2], microseconds: u32) -> Self {
+        Self { sent, received, handshake: u64::from(microseconds) * 1_000 }
+    }
+}
+
 /// Something happened to a flow.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct FlowRecord {
@@ -88,6 +107,8 @@ pub struct FlowRecord {
     /// Its addresses.
     #[serde(flatten)]
     pub path: FlowPath,
+    /// What was measured of it, if anything.
+    pub figures: Option<FlowFigures>,
 }
 
 /// A flow that is remembered now.
@@ -96,6 +117,8 @@ pub struct LiveFlow {
     /// Its addresses.
     #[serde(flatten)]
     pub path: FlowPath,
+    /// What was measured of it, if anything.
+    pub figures: Option<FlowFigures>,
     /// Where it is in its life.
     pub state: FlowState,
     /// Nanoseconds since it was made.

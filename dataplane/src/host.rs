@@ -63,9 +63,21 @@ pub fn check_kernel() -> Result<(), HostError> {
 }
 
 fn check_release(release: &str) -> Result<(), HostError> {
+    if version(release) >= OLDEST_KERNEL {
+        Ok(())
+    } else {
+        Err(HostError::KernelTooOld { found: release.to_owned() })
+    }
+}
+
+/// Major and minor version of the running kernel.
+pub fn kernel_version() -> (u32, u32) {
+    uname().map_or((0, 0), |name| version(&name.release().to_string_lossy()))
+}
+
+fn version(release: &str) -> (u32, u32) {
     let mut numbers = release.split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
-    let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
-    if version >= OLDEST_KERNEL { Ok(()) } else { Err(HostError::KernelTooOld { found: release.to_owned() }) }
+    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
 }
 
 /// Makes sure that `path` is a BPF file system; mounts one of its own there when it is not.

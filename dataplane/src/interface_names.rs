@@ -6,6 +6,9 @@ use crate::desired::EndpointId;
 /// The one collect-metadata VXLAN device.
 pub const OVERLAY: &str = "mesh-vx";
 
+/// The TAP device of encrypted networks.
+pub const ENCRYPTION: &str = "mesh-enc";
+
 /// Host side of the DNS namespace's veth.
 pub const DNS: &str = "mesh-dns";
 

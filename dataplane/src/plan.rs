@@ -7,19 +7,22 @@
 //! more. So a program never runs on a device that the maps do not know, and the maps never name a device that is
 //! gone. [`crate::apply`] carries the operations out.
 
+mod change;
 mod desired_maps;
 mod devices;
 mod display;
 mod kept_addresses;
 mod maglev;
 mod maps;
+mod room;
 mod service_numbers;
 mod slice_allocator;
+mod weights;
 
 #[cfg(test)]
 mod golden;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use mesh_abi::Be16;
@@ -27,8 +30,10 @@ use mesh_abi::balancing::TABLE;
 use mesh_abi::map::ROUND_ROBIN_LEN;
 use mesh_abi::net::Frontend;
 
+use self::room::Room;
 use crate::desired::EndpointId;
 
+pub use change::Change;
 pub use desired_maps::{DesiredFrontend, DesiredMaps, HostInterfaces, Uplink};
 pub use devices::{Attachment, DeviceOperation, DeviceState, EndpointDevice, Hook, OverlayDevice};
 pub use maps::{CapacityError, FrontendKey, InstalledFrontend, MapKey, MapOperation, MapState, MapValue};
@@ -46,6 +51,9 @@ pub fn prepare_devices(observed: &DeviceState, desired: &DeviceState) -> Vec<Dev
     }
     if desired.dns && !observed.dns {
         operations.push(DeviceOperation::AddDns);
+    }
+    if desired.encryption && !observed.encryption {
+        operations.push(DeviceOperation::AddEncryption);
     }
     let in_the_way: Vec<EndpointId> = in_the_way(observed, desired).collect();
     if !in_the_way.is_empty() {
@@ -82,8 +90,11 @@ fn in_the_way<'a>(
 /// The operations from what the maps hold to what they should: first what new frontends need, then frontends;
 /// then frontends that are gone, and last what they needed. Slices that `observed` uses must be taken in
 /// `slices`; those that are no longer used are given back.
+///
+/// `desired` takes the place of `replaced`, which is all that is `observed` or a [`MapState::part`] of it.
 pub fn update_maps(
     observed: &MapState,
+    replaced: &MapState,
     desired: &DesiredMaps,
     slices: &mut SliceAllocator,
     now: Instant,
@@ -93,7 +104,8 @@ pub fn update_maps(
     operations.extend(changed.map(|(key, value)| MapOperation::Put(*key, *value)));
 
     let mut indexes = RoundRobinIndexes::new(observed);
-    for (key, wanted) in &desired.frontends {
+    let granted = Room::beside(observed, replaced).grant_all(&desired.frontends);
+    for (key, wanted) in &granted {
         let there = observed.frontends.get(key);
         if there.is_some_and(|there| is_current(there, wanted)) {
             continue;
@@ -109,13 +121,13 @@ pub fn update_maps(
             slices.release(there.slice(), now);
         }
     }
-    for (key, there) in &observed.frontends {
+    for (key, there) in &replaced.frontends {
         if !desired.frontends.contains_key(key) {
             operations.push(MapOperation::DeleteFrontend(*key));
             slices.release(there.slice(), now);
         }
     }
-    let gone = observed.entries.keys().rev().filter(|key| !desired.entries.contains_key(key));
+    let gone = replaced.entries.keys().rev().filter(|key| !desired.entries.contains_key(key));
     operations.extend(gone.map(|key| MapOperation::Delete(*key)));
     // An address is kept no more before its new owner is added. The order of all others stays.
     operations.sort_by_key(|operation| !matches!(operation, MapOperation::Delete(MapKey::KeptAddress(..))));
@@ -158,19 +170,24 @@ fn install(
 
 /// Free indexes of the array of round-robin counters, lowest first.
 struct RoundRobinIndexes {
-    taken: BTreeSet<u32>,
+    taken: Vec<bool>,
     next: u32,
 }
 
 impl RoundRobinIndexes {
     /// A frontend that stays keeps its index; the index of one that goes is free only in the next plan.
     fn new(observed: &MapState) -> Self {
-        let taken = observed.frontends.values().map(|frontend| frontend.entry.round_robin).collect();
+        let mut taken = vec![false; ROUND_ROBIN_LEN as usize];
+        for frontend in observed.frontends.values() {
+            if let Some(taken) = taken.get_mut(frontend.entry.round_robin as usize) {
+                *taken = true;
+            }
+        }
         Self { taken, next: 0 }
     }
 
     fn allocate(&mut self) -> Result<u32, CapacityError> {
-        while self.taken.contains(&self.next) {
+        while self.taken.get(self.next as usize) == Some(&true) {
             self.next += 1;
         }
         if self.next >= ROUND_ROBIN_LEN {
@@ -193,6 +210,9 @@ pub fn finish_devices(observed: &DeviceState, desired: &DeviceState) -> Vec<Devi
         observed.endpoints.keys().filter(|id| !desired.endpoints.contains_key(id)).copied().collect();
     if !gone.is_empty() {
         operations.push(DeviceOperation::DeleteEndpoints(gone));
+    }
+    if observed.encryption && !desired.encryption {
+        operations.push(DeviceOperation::DeleteEncryption);
     }
     if observed.dns && !desired.dns {
         operations.push(DeviceOperation::DeleteDns);

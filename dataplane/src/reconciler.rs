@@ -2,20 +2,21 @@
 //! differs, through netlink ([`crate::devices`]) and BPF ([`crate::bpf`]).
 
 mod host_interfaces;
+mod map_updates;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
 
 use futures_util::StreamExt;
 use futures_util::stream;
-use mesh_abi::map::BACKEND_SLICES_LEN;
 use serde::Serialize;
 use tokio::sync::watch;
 
+use self::map_updates::Part;
 use crate::bpf::maps::Maps;
 use crate::bpf::names::NameMaps;
 use crate::bpf::pins::Pins;
@@ -27,11 +28,12 @@ use crate::error::{ApplyErrors, DataplaneError};
 use crate::held_ports::HeldPorts;
 use crate::host;
 use crate::interface_names;
+use crate::joined_sockets::JoinedSockets;
 use crate::netlink::NetEvent;
 use crate::netns::Netns;
 use crate::plan::{
-    self, Attachment, DesiredMaps, DeviceOperation, DeviceState, Hook, HostInterfaces, MapState,
-    ServiceNumbers, SliceAllocator,
+    self, Attachment, DeviceOperation, DeviceState, Hook, HostInterfaces, MapState, ServiceNumbers,
+    SliceAllocator,
 };
 use crate::reserved_ports::ReservedPorts;
 use crate::validate::{Problem, leave_out_invalid};
@@ -73,11 +75,14 @@ pub struct Applied {
 pub struct Reconciler {
     run_dir: PathBuf,
     pins: Pins,
-    devices: Devices,
+    /// The devices.
+    pub devices: Devices,
     programs: Programs,
     maps: Maps,
     /// Names that the programs answer questions about.
     pub names: NameMaps,
+    /// Sockets of tasks that are joined.
+    pub sockets: JoinedSockets,
     reserved_ports: ReservedPorts,
     held_ports: HeldPorts,
     /// What was applied last; readers need not wait until a change has ended.
@@ -94,6 +99,8 @@ pub struct Reconciler {
     left_out: Vec<Problem>,
     /// Uplinks that were not there at the last look.
     missing_uplinks: Vec<String>,
+    /// See [`HostInterfaces::tunnel_mtus`].
+    tunnel_mtus: BTreeMap<Ipv4Addr, u32>,
     xdp: XdpMode,
     /// Index of the uplink that it was settled for. That is tried once: some cards lose their link over it.
     xdp_uplink: Option<u32>,
@@ -110,6 +117,7 @@ impl Reconciler {
         programs: Programs,
         attached: BTreeSet<Attachment>,
         xdp: XdpMode,
+        sockets: JoinedSockets,
     ) -> Result<Self, DataplaneError> {
         let pins = Pins::new(run_dir);
         open_loopback(netns)?;
@@ -119,6 +127,8 @@ impl Reconciler {
             programs,
             maps: Maps::open(&pins)?,
             names: NameMaps::open(&pins)?,
+            tunnel_mtus: host_interfaces::tunnel_mtus(&pins)?,
+            sockets,
             pins,
             reserved_ports: ReservedPorts::new(netns, run_dir),
             held_ports: HeldPorts::new(netns),
@@ -148,6 +158,11 @@ impl Reconciler {
 
     /// Makes everything as `state` says.
     pub async fn apply(&mut self, mut state: DesiredState) -> Result<Report, ApplyErrors> {
+        if let Some(part) = self.changed_part(&state) {
+            self.left_out.clear();
+            let is_enough = self.take_in(state, &part);
+            return self.reconcile(is_enough.then_some(part)).await;
+        }
         let left_out = leave_out_invalid(&mut state)?;
         if left_out != self.left_out {
             for problem in &left_out {
@@ -157,7 +172,7 @@ impl Reconciler {
         }
         let services = Arc::new(ServiceNumbers::of(&state));
         self.applied.send_replace(Applied { state: Some(Arc::new(state)), services });
-        Ok(Report { left_out, ..self.reconcile().await? })
+        Ok(Report { left_out, ..self.reconcile(None).await? })
     }
 
     /// Reads everything again from the kernel and repairs what differs.
@@ -166,7 +181,7 @@ impl Reconciler {
         self.forget();
         let (attached, errors) = self.programs.upgrade_links(self.pins.attachments()?);
         self.attached = attached;
-        let mut report = self.reconcile().await?;
+        let mut report = self.reconcile(None).await?;
         let names = self.names.repair()?;
         if was_known {
             report.healed =
@@ -204,7 +219,7 @@ impl Reconciler {
         if let Some(devices) = &mut self.known_devices {
             devices.attached.clone_from(&self.attached);
         }
-        let report = self.reconcile().await?;
+        let report = self.reconcile(None).await?;
         ApplyErrors::check(report, errors.into_iter().map(DataplaneError::from).collect())
     }
 
@@ -212,8 +227,13 @@ impl Reconciler {
         (self.known_devices, self.known_maps, self.known_interfaces) = (None, None, None);
     }
 
-    async fn reconcile(&mut self) -> Result<Report, ApplyErrors> {
-        let Some(state) = self.applied.borrow().state.clone() else { return Ok(Report::default()) };
+    /// Brings about the state that was applied last, of which only `part` may differ from what is known.
+    async fn reconcile(&mut self, part: Option<Part>) -> Result<Report, ApplyErrors> {
+        let Some(whole) = self.applied.borrow().state.clone() else { return Ok(Report::default()) };
+        let (state, replaced) = part.map_or_else(
+            || (Arc::clone(&whole), None),
+            |part| (Arc::new(part.change.after), Some(part.replaced)),
+        );
         let mut report = Report::default();
         let mut errors = Vec::new();
         let interfaces = self.interfaces(&state).await?;
@@ -245,8 +265,9 @@ impl Reconciler {
         } else {
             self.devices.indexes().await?
         };
-        let interfaces = HostInterfaces { indexes, ..interfaces };
-        errors.extend(self.update_maps(&state, &interfaces, &mut report).err());
+        let interfaces = HostInterfaces { indexes, tunnel_mtus: self.tunnel_mtus.clone(), ..interfaces };
+        errors.extend(self.update_maps(&state, replaced.as_ref(), &interfaces, &mut report).err());
+        self.sockets.follow(&state).await;
         self.settle_xdp(&state.node, &interfaces);
         self.known_interfaces = Some(interfaces);
 
@@ -254,8 +275,8 @@ impl Reconciler {
             let done = self.change_device(&operation).await;
             record(done, &operation, &mut observed, &mut report, &mut errors);
         }
-        errors.extend(self.reserve_ports(&state).err());
-        errors.extend(self.held_ports.set(&state.published).err().map(DataplaneError::from));
+        errors.extend(self.reserve_ports(&whole).err());
+        errors.extend(self.held_ports.set(&whole.published).err().map(DataplaneError::from));
         self.attached.clone_from(&observed.attached);
         self.known_devices = Some(observed);
         if !errors.is_empty() {
@@ -304,6 +325,7 @@ impl Reconciler {
         let named = |id: EndpointId| move |error| of_endpoint(id, error);
         match operation {
             DeviceOperation::AddOverlay(overlay) => devices.add_overlay(*overlay).await?,
+            DeviceOperation::AddEncryption => devices.add_encryption().await?,
             DeviceOperation::AddDns => devices.add_dns().await?,
             DeviceOperation::AddEndpoint(id, device) => {
                 devices.add_endpoint(*id, device).await.map_err(named(*id))?;
@@ -316,6 +338,10 @@ impl Reconciler {
                 devices.delete_endpoints(ids).await?;
                 let gone: BTreeSet<String> = ids.iter().copied().map(interface_names::host_side).collect();
                 self.unpin(|interface| gone.contains(interface))?;
+            }
+            DeviceOperation::DeleteEncryption => {
+                devices.delete_encryption().await?;
+                self.unpin(|interface| interface == interface_names::ENCRYPTION)?;
             }
             DeviceOperation::DeleteDns => {
                 devices.delete_dns().await?;
@@ -339,37 +365,14 @@ impl Reconciler {
         Ok(())
     }
 
-    fn update_maps(
-        &mut self,
-        state: &DesiredState,
-        interfaces: &HostInterfaces,
-        report: &mut Report,
-    ) -> Result<(), DataplaneError> {
-        let (mut observed, mut slices) = if let Some(known) = self.known_maps.take() {
-            known
-        } else {
-            let observed = self.maps.read()?;
-            let slices = SliceAllocator::with_used(BACKEND_SLICES_LEN, observed.slices());
-            (observed, slices)
-        };
-        let desired = DesiredMaps::new(state, interfaces, &self.applied.borrow().services);
-        for operation in plan::update_maps(&observed, &desired, &mut slices, Instant::now())? {
-            self.maps.apply(&operation)?;
-            observed.update(&operation);
-            report.maps.push(operation.to_string());
-        }
-        self.known_maps = Some((observed, slices));
-        Ok(())
-    }
-
     /// Removes everything that the dataplane owns on this node; goes on after errors.
     pub async fn leave(&mut self) -> Vec<DataplaneError> {
         let mut errors = Vec::new();
         self.applied.send_replace(Applied::default());
         match self.devices.observe(None).await {
             Ok(mut observed) => {
-                // The namespace may be there without its veth.
-                observed.dns = true;
+                // The namespace may be there without its veth, and a device switched off.
+                (observed.dns, observed.encryption) = (true, true);
                 observed.attached = self.pins.attachments().unwrap_or_default();
                 for operation in plan::finish_devices(&observed, &DeviceState::default()) {
                     errors.extend(self.change_device(&operation).await.err());

@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 use ipnet::Ipv4Net;
+use mesh_abi::probe::CHECK_VNI;
 use serde::Serialize;
 
 use crate::desired::{
@@ -239,7 +240,12 @@ impl Problems {
         let subject = Subject::Network(vni);
         let reason = "a VNI is 1 to 16777215, or up to 33554431 for this node alone";
         self.require(vni > 0 && vni < 2 * LOCAL_VNIS, subject, "", reason);
-        self.require(vni != INGRESS_TUNNEL_VNI, subject, "", "this VNI is the dataplane's own");
+        self.require(
+            ![INGRESS_TUNNEL_VNI, CHECK_VNI].contains(&vni),
+            subject,
+            "",
+            "this VNI is the dataplane's own",
+        );
         let subnet_is_v4 = network.subnet.addr().is_ipv4();
         self.require(subnet_is_v4, subject, "subnet", "must be an IPv4 range");
         let inside = network.subnet.contains(&network.gateway);

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use mesh_dataplane::desired::Vip;
 
-use crate::traffic::{SILENCE, ask, ping, tcp, tcp_server, udp, udp_server};
+use crate::traffic::{SILENCE, ask, frames, ping, tcp, tcp_server, udp, udp_server};
 use crate::world::{CLIENT, PUBLISHED, TARGET, VIP, VNI, World, network};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -213,14 +213,7 @@ async fn a_task_sends_into_no_vlan() {
     // A datagram from the task to the client, tagged 77.
     let frame = b"\x02\x42\x0a\0\x01\x01\x02\x42\x0a\0\x01\x03\x81\0\0\x4d\x08\0\
         \x45\0\0\x1c\0\0\0\0\x40\x11\0\0\x0a\0\x01\x03\xc0\0\x02\xc8\0\x09\0\x09\0\x08\0\0";
-    let send = || {
-        let socket = socket2::Socket::new(socket2::Domain::PACKET, socket2::Type::RAW, None).unwrap();
-        let mut interfaces = nix::ifaddrs::getifaddrs().unwrap().filter(|it| it.interface_name == "eth0");
-        let link = interfaces.find_map(|it| it.address?.as_link_addr().copied()).unwrap();
-        nix::sys::socket::bind(std::os::fd::AsRawFd::as_raw_fd(&socket), &link).unwrap();
-        socket.send(frame).unwrap();
-    };
-    world.task(1).netns.run(send).unwrap();
+    frames(&world.task(1).netns, "eth0").send(frame).unwrap();
     let node = &world.nodes[0];
     while node.drops("ether-type").await == 0 {
         assert_eq!(node.packets("egress-out").await, 0);

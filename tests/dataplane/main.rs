@@ -3,13 +3,18 @@
 #![allow(clippy::unwrap_used)]
 
 mod balancing;
+mod changes;
 mod edges;
+mod encryption;
 mod floods;
 mod fragments;
+mod joined_sockets;
 mod lifetimes;
 mod links;
+mod meters;
 mod names;
 mod ownership;
+mod path_checks;
 mod paths;
 mod takeover;
 mod traffic;

@@ -226,3 +226,15 @@ pub fn checksum(bytes: &[u8]) -> u16 {
     }
     !u16::try_from(sum).unwrap()
 }
+
+/// A socket that sends frames out of an interface, and gets all that pass it.
+pub fn frames(netns: &Netns, interface: &str) -> Socket {
+    let open = || {
+        let socket = Socket::new(Domain::PACKET, Type::RAW, Some(i32::from(3_u16.to_be()).into())).unwrap();
+        let mut all = nix::ifaddrs::getifaddrs().unwrap().filter(|it| it.interface_name == interface);
+        let link = all.find_map(|it| it.address?.as_link_addr().copied()).unwrap();
+        nix::sys::socket::bind(std::os::fd::AsRawFd::as_raw_fd(&socket), &link).unwrap();
+        socket
+    };
+    netns.run(open).unwrap()
+}

@@ -6,6 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use aya::maps::{Map, MapData};
@@ -17,6 +19,7 @@ use mesh_dataplane::desired::{
 use mesh_dataplane::netlink::{Netlink, Veth, VethEnd};
 use mesh_dataplane::netns::Netns;
 use mesh_dataplane::{Config, Dataplane, FlowCapacity, XdpMode};
+use mesh_encryption::{PeerSettings, PrivateKey, Settings, Tunnels};
 use nix::mount::{MntFlags, umount2};
 
 /// The client's address.
@@ -91,6 +94,7 @@ pub struct Node {
     netns_path: PathBuf,
     pub dataplane: Option<Dataplane>,
     pub xdp: XdpMode,
+    pub socket_lb: bool,
 }
 
 impl Node {
@@ -116,6 +120,8 @@ impl Node {
             }),
             resync_every: None,
             xdp: self.xdp,
+            socket_lb: self.socket_lb,
+            check_paths_every: None,
         };
         self.dataplane = Some(Dataplane::open(config).await.unwrap());
     }
@@ -164,6 +170,8 @@ pub struct World {
     pub vips: Vec<Vip>,
     pub published: Vec<PublishedPort>,
     pub reply: IngressReply,
+    /// Endpoints whose sockets are joined.
+    pub joined: BTreeSet<EndpointId>,
     pub switch: Netns,
     folder: Folder,
 }
@@ -186,6 +194,7 @@ impl World {
             vips: Vec::new(),
             published: Vec::new(),
             reply: IngressReply::Through,
+            joined: BTreeSet::new(),
             switch,
             folder,
         };
@@ -195,7 +204,15 @@ impl World {
             let netns = Netns::create(&netns_path).unwrap();
             let address = Ipv4Addr::new(192, 0, 2, 11 + index);
             plug(&fabric, &netns, &format!("n{index}"), address).await;
-            let mut node = Node { netns, address, run_dir, netns_path, dataplane: None, xdp: XdpMode::Off };
+            let mut node = Node {
+                netns,
+                address,
+                run_dir,
+                netns_path,
+                dataplane: None,
+                xdp: XdpMode::Off,
+                socket_lb: true,
+            };
             node.open().await;
             world.nodes.push(node);
         }
@@ -280,7 +297,7 @@ impl World {
         let backends = services * 10;
         for id in 100..100 + backends {
             let location = Location::Remote(peer);
-            let endpoint = Endpoint { vni: 5000, address: address(id), location };
+            let endpoint = Endpoint { vni: 5000, address: address(id), location, weight: 1 };
             state.endpoints.insert(id, endpoint);
         }
         for number in 0..services {
@@ -302,11 +319,12 @@ impl World {
                 ifname: task.ifname.to_owned(),
                 default_route: task.ifname == "eth0",
                 dns_client: (task.ifname == "eth0").then(|| dns_client(task.id)),
+                joins_sockets: self.joined.contains(&task.id),
             })
         } else {
             Location::Remote(self.nodes[task.node].address.into())
         };
-        Endpoint { vni: task.vni, address: task.address.into(), location }
+        Endpoint { vni: task.vni, address: task.address.into(), location, weight: 1 }
     }
 
     /// Tells every node what it should be.
@@ -314,6 +332,29 @@ impl World {
         for (index, node) in self.nodes.iter().enumerate() {
             node.dataplane().apply(self.state(index)).await.unwrap();
         }
+    }
+
+    /// Has the first network encrypted, by a thread for each node that has no keys yet.
+    pub async fn encrypt(&mut self) -> Vec<Arc<Tunnels>> {
+        let network = self.networks.get_mut(&VNI).unwrap();
+        (network.encrypted, network.mtu) = (true, 1500 - mesh_encryption::OVERHEAD);
+        self.apply().await;
+        let mut all = Vec::new();
+        for node in &self.nodes {
+            let device = node.dataplane().open_encryption_device().await.unwrap();
+            let tunnels = Arc::new(node.netns.run(|| Tunnels::open(device, node.address)).unwrap().unwrap());
+            all.push(Arc::clone(&tunnels));
+            std::thread::spawn(move || tunnels.run());
+        }
+        all
+    }
+
+    /// Settings for one of two nodes, with the keys of these numbers.
+    pub fn keys(&self, node: usize, own: &[u8], others: &[u8]) -> Settings {
+        let key = |number: &u8| PrivateKey::new([*number; 32]);
+        let peer =
+            PeerSettings { keys: others.iter().map(|number| key(number).public()).collect(), mtu: 1500 };
+        Settings { keys: own.iter().map(key).collect(), peers: [(self.nodes[1 - node].address, peer)].into() }
     }
 
     /// Mount points that are left.
@@ -329,7 +370,7 @@ pub fn dns_client(id: EndpointId) -> Ipv4Addr {
 
 pub fn network(subnet: &str, gateway: &str) -> Network {
     let (subnet, gateway) = (subnet.parse().unwrap(), gateway.parse().unwrap());
-    Network { subnet, gateway, mtu: 1450, internal: false, ingress: false }
+    Network { subnet, gateway, mtu: 1450, internal: false, ingress: false, encrypted: false }
 }
 
 /// Joins a namespace to the switch, as `eth0` with this address.
@@ -343,4 +384,10 @@ async fn plug(switch: &Netlink, netns: &Netns, port: &str, address: Ipv4Addr) {
     inside.add_address("eth0", IpNet::new(address.into(), 24).unwrap()).await.unwrap();
     inside.set_up("lo", true).await.unwrap();
     inside.set_up("eth0", true).await.unwrap();
+}
+
+/// Runs a script in a namespace; an error has what it said.
+pub fn shell(netns: &Netns, script: &str) -> Result<(), String> {
+    let done = netns.run(|| Command::new("sh").args(["-ec", script]).output()).unwrap().unwrap();
+    if done.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&done.stderr).trim().to_owned()) }
 }

@@ -135,6 +135,9 @@ impl Lab {
         let runtime = RUNTIME.with_borrow(Clone::clone);
         let runtime: Vec<&str> = runtime.iter().flat_map(|runtime| ["--runtime", runtime]).collect();
         lab.lab(&[&["up"], options, &runtime].concat()).ok();
+        if let Ok(way) = std::env::var("MESH_INGRESS_REPLY") {
+            lab.must(&format!("swarm update --ingress-reply {way}"));
+        }
         lab
     }
 
@@ -192,7 +195,13 @@ impl Lab {
 
     pub fn ctl_on(&self, node: u8, arguments: &[&str]) -> Ran {
         let host = format!("unix://{}", self.socket(node).display());
-        meshctl(&[&["-H", &host], arguments].concat())
+        let mut line = [&["-H", &host], arguments].concat();
+        if arguments.starts_with(&["service", "create"])
+            && std::env::var("MESH_SOCKET_LB").as_deref() == Ok("on")
+        {
+            line.insert(4, "--label=mesh.socket-lb=on");
+        }
+        meshctl(&line)
     }
 
     pub fn socket(&self, node: u8) -> PathBuf {

@@ -162,8 +162,8 @@ fn connection_lives_without_room_among_the_established() {
 fn full_buffer_loses_records_and_counts_them() {
     let mut world = World::new();
     world.vip(&[BOB]);
-    // A record takes 64 bytes with its header, the buffer has 256 KiB.
-    let room = 262_144 / 64;
+    // A record takes 88 bytes with its header, the buffer has 256 KiB.
+    let room = 262_144 / 88;
     for flow in 0..room + 10 {
         let from = format!("10.0.1.10:{}", 1_000 + flow);
         world.task(ANN_IF, &udp(&from, VIP_PORT)).reaches_task(BOB_IF, udp(&from, BOB_PORT));

@@ -49,5 +49,11 @@ fn object_holds_what_the_abi_names() {
         ebpf.maps().map(|(name, _)| name).filter(|name| !name.starts_with('.')).collect();
     assert_eq!(maps, BTreeSet::from(map::ALL));
     let programs: BTreeSet<&str> = ebpf.programs().map(|(name, _)| name).collect();
-    assert_eq!(programs, program::ALL.into_iter().chain([program::UPLINK_XDP]).collect());
+    assert_eq!(
+        programs,
+        program::ALL
+            .into_iter()
+            .chain([program::UPLINK_XDP, program::SOCKET_ESTABLISHED, program::SOCKET_SEND])
+            .collect()
+    );
 }

@@ -11,6 +11,7 @@
     reason = "what helps tests fails as they do, and is written to be read at the place of use"
 )]
 
+mod encrypted;
 mod outcome;
 mod packet;
 mod run;

@@ -1,8 +1,10 @@
 //! Probes between nodes.
 
+use mesh_abi::drop::DropReason;
 use mesh_abi::map;
-use mesh_abi::probe::ProbedPeer;
+use mesh_abi::probe::{CHECK_VNI, ProbedPeer};
 
+use crate::outcome::PASSED;
 use crate::packet::udp;
 use crate::world::{PEER, UPLINK, World, ip};
 
@@ -27,9 +29,21 @@ fn probes_of_strangers_and_to_others_are_the_hosts() {
 fn an_answer_counts_with_its_token_alone_and_is_never_answered() {
     let mut world = World::new();
     world.put(map::PROBED_PEERS, ip(PEER), ProbedPeer { token: u64::from_ne_bytes(TOKEN), answers: 0 });
-    for (token, answers) in [(*b"a guess!", 0), (TOKEN, 1)] {
+    for (token, answers, result) in [(*b"a guess!", 0, PASSED), (TOKEN, 1, 2)] {
         let answer = udp("192.0.2.12:7946", "192.0.2.11:7946").payload(&token);
-        assert_eq!(world.uplink(&answer).output.result, 2);
+        assert_eq!(world.uplink(&answer).output.result, result);
         assert_eq!(world.get::<_, ProbedPeer>(map::PROBED_PEERS, &ip(PEER)).unwrap().answers, answers);
     }
+}
+
+#[test]
+fn a_check_goes_back_to_its_sender_and_is_no_way_into_the_node() {
+    let mut world = World::new();
+    let mut check = |from, to| world.device_frame(CHECK_VNI, PEER, &udp(from, to).bytes()).way();
+    assert_eq!(check("192.0.2.12:40000", "192.0.2.11:7946")[2..], [CHECK_VNI, ip(PEER).get()]);
+    for to in ["192.0.2.11:53", "192.0.2.11:7946"] {
+        assert_eq!(world.device_frame(CHECK_VNI, PEER, &udp("192.0.2.12:7946", to).bytes()).output.result, 2);
+    }
+    let anothers = udp("192.0.2.13:40000", "192.0.2.11:7946");
+    world.device_frame(CHECK_VNI, PEER, &anothers.bytes()).dropped(DropReason::TunnelMark);
 }

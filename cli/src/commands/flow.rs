@@ -11,7 +11,7 @@ use crate::http::JsonLines;
 use crate::output::Output;
 use crate::output::list::{ListArgs, Listing, Row, key_value};
 use crate::output::template::Template;
-use crate::output::text::{go_duration, printable};
+use crate::output::text::{go_duration, human_size, printable, short_duration};
 
 /// `meshctl flow …`
 #[derive(Debug, Subcommand)]
@@ -22,7 +22,7 @@ pub enum Verb {
         after_help = "Filters: node, service, kind, protocol, address, port, state\n\nExamples:\n  meshctl flow ls\n  meshctl flow ls --filter service=web --filter node=n2"
     )]
     Ls(LsArgs),
-    /// Stream flows as they begin and end
+    /// Stream flows as they begin, end or are refused
     #[command(
         after_help = "Examples:\n  meshctl flow watch\n  meshctl flow watch --filter service=web --format json"
     )]
@@ -69,10 +69,15 @@ const FIELDS: &[(&str, &str)] = &[
     ("IngressNode", "INGRESS NODE"),
     ("VNI", "VNI"),
     ("Node", "NODE"),
+    ("Sent", "SENT"),
+    ("Received", "RECEIVED"),
+    ("Handshake", "HANDSHAKE"),
 ];
 
-const COLUMNS: &[&str] =
-    &["Node", "Protocol", "Client", "Frontend", "Backend", "Service", "Kind", "State", "Idle"];
+const COLUMNS: &[&str] = &[
+    "Node", "Protocol", "Client", "Frontend", "Backend", "Service", "Kind", "State", "Idle", "Sent",
+    "Received",
+];
 
 /// Runs the command.
 pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(), CliError> {
@@ -140,6 +145,9 @@ fn row(flow: Flow) -> Row {
         flow.ingress_node,
         flow.vni.to_string(),
         flow.node,
+        size(flow.sent),
+        size(flow.received),
+        short_duration(flow.handshake),
     ];
     Row::new(FIELDS, cells)
 }
@@ -164,11 +172,38 @@ fn format_flow(flow: &Flow, as_json: bool, template: Option<&Template>) -> Resul
             let service =
                 if flow.service.is_empty() { String::new() } else { format!(" ({})", flow.service) };
             format!(
-                "{} {} {:<6} {} {} -> {} -> {}{service}\n",
-                flow.time, flow.node, flow.event, flow.protocol, flow.client, flow.frontend, flow.backend
+                "{} {} {:<6} {} {} -> {} -> {}{service}{}\n",
+                flow.time,
+                flow.node,
+                flow.event,
+                flow.protocol,
+                flow.client,
+                flow.frontend,
+                flow.backend,
+                outcome(flow)
             )
         }
     })
+}
+
+fn size(bytes: Option<u64>) -> String {
+    bytes.map_or_else(|| "-".to_owned(), human_size)
+}
+
+/// What a line says of a flow that is over.
+fn outcome(flow: &Flow) -> String {
+    if !flow.reason.is_empty() {
+        return format!(": {}", flow.reason);
+    }
+    if flow.sent.is_none() {
+        return String::new();
+    }
+    format!(
+        ": sent {}, received {}, handshake {}",
+        size(flow.sent),
+        size(flow.received),
+        short_duration(flow.handshake)
+    )
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ pub mod capture;
 pub mod completion;
 pub mod container;
 pub mod dns;
+pub mod doctor;
 pub mod events;
 pub mod exec;
 pub mod flow;

@@ -116,6 +116,11 @@ pub fn short_id(id: &str) -> String {
     id.chars().take(12).collect()
 }
 
+/// A measured time, given in nanoseconds, as milliseconds; a dash for none.
+pub fn short_duration(nanos: u64) -> String {
+    if nanos == 0 { "-".to_owned() } else { format!("{}.{:03}ms", nanos / 1_000_000, nanos / 1_000 % 1_000) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -16,11 +16,15 @@ use super::facts::{LocalFacts, LocalTask};
 use super::kept_addresses::kept_addresses;
 use super::reachability::{is_away, is_lost, prefer};
 use super::way_out;
+use super::weights::weigh;
 
 /// The node's network.
 pub fn desired_state(set: &AssignmentSet, facts: &LocalFacts) -> DesiredState {
-    let endpoints = endpoints(set, facts);
+    let mut endpoints = endpoints(set, facts);
     let backends = backends(set, facts, &endpoints);
+    for backends in backends.values() {
+        weigh(set, backends, &mut endpoints);
+    }
     let others = others(set, facts);
     DesiredState {
         node: local_node(set, facts),
@@ -47,12 +51,15 @@ fn local_node(set: &AssignmentSet, facts: &LocalFacts) -> LocalNode {
 }
 
 fn networks(set: &AssignmentSet, facts: &LocalFacts) -> BTreeMap<u32, Network> {
+    let overhead =
+        |view: &NetworkView| if view.encrypted { mesh_encryption::OVERHEAD } else { VXLAN_OVERHEAD };
     let network = |view: &NetworkView| Network {
         subnet: view.subnet,
         gateway: view.gateway,
-        mtu: view.mtu.unwrap_or_else(|| facts.node.path_mtu.saturating_sub(VXLAN_OVERHEAD)),
+        mtu: view.mtu.unwrap_or_else(|| facts.node.path_mtu.saturating_sub(overhead(view))),
         internal: view.internal,
         ingress: view.ingress,
+        encrypted: view.encrypted,
     };
     let alone = facts.tasks.values().filter_map(|local| way_out::network(local, facts.node.path_mtu));
     set.networks.values().map(|view| (view.vni.0, network(view))).chain(alone).collect()
@@ -61,9 +68,8 @@ fn networks(set: &AssignmentSet, facts: &LocalFacts) -> BTreeMap<u32, Network> {
 /// Other nodes by their tunnels' addresses. One that has this node's address is no other: it is what this
 /// machine was before it left and joined again.
 fn others(set: &AssignmentSet, facts: &LocalFacts) -> BTreeMap<NodeId, IpAddr> {
-    let here =
-        |(id, address): &(&NodeId, &IpAddr)| **id == facts.node.id || **address == facts.node.data_path_addr;
-    set.peers.iter().filter(|peer| !here(peer)).map(|(id, address)| (*id, *address)).collect()
+    let all = set.peers.iter().map(|(id, peer)| (*id, peer.address));
+    all.filter(|(id, address)| *id != facts.node.id && *address != facts.node.data_path_addr).collect()
 }
 
 /// Every endpoint that packets can be brought to: those of other nodes that are not dead, and those of this node's tasks that
@@ -74,7 +80,7 @@ fn endpoints(set: &AssignmentSet, facts: &LocalFacts) -> BTreeMap<u32, Endpoint>
     let remote = living.filter_map(|(id, view)| {
         let location = Location::Remote(*others.get(&view.node)?);
         let vni = set.networks.get(&view.network)?.vni.0;
-        Some((id.0, Endpoint { vni, address: view.address, location }))
+        Some((id.0, Endpoint { vni, address: view.address, location, weight: 1 }))
     });
     let here = facts.tasks.values().flat_map(|local| local_endpoints(set, local));
     remote.chain(here).chain(facts.tasks.values().filter_map(way_out::endpoint)).collect()
@@ -87,13 +93,15 @@ fn local_endpoints(set: &AssignmentSet, local: &LocalTask) -> Vec<(u32, Endpoint
     let gateway = local.endpoints.iter().position(|endpoint| open(&endpoint.network));
     let made = local.endpoints.iter().enumerate().filter_map(|(index, endpoint)| {
         let vni = set.networks.get(&endpoint.network)?.vni.0;
+        let service = set.endpoints.get(&endpoint.id).and_then(|view| set.services.get(&view.service));
         let location = Location::Local(LocalEndpoint {
             netns: local.netns.clone(),
             ifname: format!("eth{index}"),
             default_route: gateway == Some(index),
             dns_client: (index == 0).then_some(local.dns_client),
+            joins_sockets: service.is_some_and(|service| service.joins_sockets),
         });
-        Some((endpoint.id.0, Endpoint { vni, address: endpoint.address, location }))
+        Some((endpoint.id.0, Endpoint { vni, address: endpoint.address, location, weight: 1 }))
     });
     made.collect()
 }
@@ -209,6 +217,8 @@ fn balancing_of(service: &ServiceView) -> Balancing {
     let method = service.balancing.method.map(|method| match method {
         balancing::Method::RoundRobin => Method::RoundRobin,
         balancing::Method::Maglev => Method::Maglev,
+        // Canaries have few connections, and would get more than their share.
+        balancing::Method::LeastConnections if service.canary.is_some() => Method::RoundRobin,
         balancing::Method::LeastConnections => Method::LeastConnections,
     });
     Balancing { method, affinity: service.balancing.affinity }

@@ -1,4 +1,4 @@
-//! The node's network in production: the dataplane, and the DNS server process beside it.
+//! The node's network in production: the dataplane, and the processes beside it for names and encryption.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -15,6 +15,7 @@ use mesh_dns::kernel_names::KernelNames;
 use mesh_dns::table::{NODE, Table};
 use tokio::sync::Mutex;
 
+use super::encryption::Encryption;
 use super::node_network::{DesiredNetwork, NetworkError, NodeNetwork};
 use super::resolver_config::DNS_PORT;
 
@@ -31,14 +32,16 @@ pub struct Network {
     /// Those that the dataplane was told last.
     names_in_kernel: Arc<Mutex<Option<Table>>>,
     dns: Arc<Dns>,
+    /// What encrypts for it.
+    pub encryption: Encryption,
 }
 
 impl Network {
     /// The network of the node whose runtime things are in `run_dir`, and that listens for other nodes at `own`.
-    pub fn new(dataplane: Arc<Dataplane>, run_dir: &Path, own: SocketAddr) -> Self {
+    pub fn new(dataplane: Arc<Dataplane>, encryption: Encryption, run_dir: &Path, own: SocketAddr) -> Self {
         let launch = dns_launch(run_dir, dataplane.dns_netns(), own);
         let dns = Arc::new(Dns { launch, state: Mutex::default() });
-        Self { dataplane, names_in_kernel: Arc::default(), dns }
+        Self { dataplane, names_in_kernel: Arc::default(), dns, encryption }
     }
 
     /// Ends the DNS server for good: the node leaves.
@@ -114,6 +117,7 @@ impl Network {
 impl NodeNetwork for Network {
     async fn apply(&self, view: &DesiredNetwork) -> Result<BTreeSet<u32>, NetworkError> {
         let applied = self.dataplane.apply(view.state.clone()).await;
+        self.encryption.apply(view.encryption.as_ref()).await;
         let left_out =
             |report: Report| report.left_out.iter().filter_map(|problem| problem.endpoint).collect();
         let made = applied.map(left_out).map_err(|errors| network_error(&errors));

@@ -1,6 +1,7 @@
 //! Keeps the node's network as the newest view says: applies each view, and tries again when that fails.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_rpc::backoff::Backoff;
@@ -19,7 +20,7 @@ pub struct NumberedNetwork {
     /// Counts up with every view.
     pub generation: u64,
     /// `None` before the first.
-    pub view: Option<DesiredNetwork>,
+    pub view: Option<Arc<DesiredNetwork>>,
 }
 
 /// Applies views until `stop` says so. What is under way then is finished.

@@ -9,7 +9,6 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use ipnet::{IpNet, Ipv4Net};
 use mesh_core::object::NodeDescription;
 use mesh_core::spec::{GenericAmount, ResourceAmount};
-use mesh_dataplane::XdpStatus;
 use nix::unistd::{SysconfVar, gethostname, sysconf};
 use tokio::sync::watch;
 
@@ -40,10 +39,10 @@ pub fn set_runtime(runtime: &'static str) {
     set_list(RUNTIME_LABEL, [runtime]);
 }
 
-/// Has the engine label `xdp` tell whether XDP is used and why, for as long as the dataplane is there.
-pub async fn follow_xdp(mut status: watch::Receiver<Option<XdpStatus>>) {
+/// Has an engine label tell a status of the dataplane, for as long as that is there.
+pub async fn follow(label: &str, mut status: watch::Receiver<Option<impl ToString + Clone>>) {
     while status.changed().await.is_ok() {
-        set_list("xdp", status.borrow().clone());
+        set_list(label, status.borrow().clone());
     }
 }
 
@@ -53,19 +52,24 @@ pub fn set_list(label: &str, items: impl IntoIterator<Item: ToString>) {
     let mut listed: Vec<String> = items.by_ref().take(LISTED).collect();
     listed.extend(items.next().map(|_| "…".to_owned()));
     if listed.is_empty() {
-        engine_labels().remove(label);
+        locked_labels().remove(label);
     } else {
-        engine_labels().insert(label.to_owned(), listed.join(","));
+        locked_labels().insert(label.to_owned(), listed.join(","));
     }
 }
 
-fn engine_labels() -> MutexGuard<'static, BTreeMap<String, String>> {
+/// The engine labels as they are now.
+pub fn engine_labels() -> BTreeMap<String, String> {
+    locked_labels().clone()
+}
+
+fn locked_labels() -> MutexGuard<'static, BTreeMap<String, String>> {
     ENGINE_LABELS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Describes this node as it is now.
 pub fn describe() -> NodeDescription {
-    let engine_labels = engine_labels().clone();
+    let engine_labels = engine_labels();
     NodeDescription {
         hostname: hostname(),
         os: std::env::consts::OS.to_owned(),

@@ -7,6 +7,8 @@ use std::future::Future;
 use mesh_dataplane::desired::DesiredState;
 use mesh_dns::table::Table;
 
+use crate::encryption::desired::DesiredEncryption;
+
 /// A node's network as a whole.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DesiredNetwork {
@@ -14,6 +16,8 @@ pub struct DesiredNetwork {
     pub state: DesiredState,
     /// Names.
     pub names: Table,
+    /// Keys, where it has an encrypted network.
+    pub encryption: Option<DesiredEncryption>,
 }
 
 /// The network is not (all) as it should be. The agent tries again.

@@ -24,7 +24,7 @@ pub async fn follow(mut results: watch::Receiver<ProbeResults>, agent: mpsc::Unb
 
 /// The results of probes by node.
 pub(crate) fn by_node(set: &AssignmentSet, results: &ProbeResults) -> BTreeMap<NodeId, Reachability> {
-    set.peers.iter().filter_map(|(id, address)| Some((*id, *results.get(address)?))).collect()
+    set.peers.iter().filter_map(|(id, peer)| Some((*id, *results.get(&peer.address)?))).collect()
 }
 
 /// Whether the managers do not hear of the task's node, and this node knows no better.

@@ -4,7 +4,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use mesh_core::assignment::{AssignmentSet, EndpointView, NetworkView, PublishedView, ServiceView};
+use mesh_core::assignment::{AssignmentSet, EndpointView, NetworkView, PeerView, PublishedView, ServiceView};
 use mesh_core::balancing::Balancing;
 use mesh_core::id::{NetworkId, NodeId, ServiceId, TaskId};
 use mesh_core::object::{EndpointId, Meta, Task, TaskEndpoint, TaskState, TaskStatus, Vni};
@@ -99,6 +99,7 @@ fn network(id: u128, name: &str, third: u8) -> (NetworkId, NetworkView) {
         internal: id == BACK,
         ingress: id == INGRESS,
         mtu: None,
+        encrypted: false,
     };
     (net(id), view)
 }
@@ -116,6 +117,7 @@ pub fn endpoint(place: u8, network: u128, id: u8, node: u128) -> (EndpointId, En
         node_is_away: false,
         active: true,
         leaves: false,
+        spec_version: 1,
     };
     (EndpointId(u32::from(place) * 100 + u32::from(id)), view)
 }
@@ -128,6 +130,8 @@ pub fn set() -> AssignmentSet {
         balancing: Balancing::default(),
         keeps_addresses: true,
         publish_not_ready: false,
+        joins_sockets: false,
+        canary: None,
         vips: [(net(INGRESS), address(0, 250)), (net(FRONT), address(1, 250))].into(),
         aliases: [(net(INGRESS), vec![]), (net(FRONT), vec!["WWW".into()])].into(),
         published: vec![PublishedView {
@@ -143,13 +147,15 @@ pub fn set() -> AssignmentSet {
         balancing: Balancing::default(),
         keeps_addresses: true,
         publish_not_ready: false,
+        joins_sockets: false,
+        canary: None,
         vips: [(net(BACK), address(2, 250))].into(),
         aliases: [(net(BACK), vec![])].into(),
         published: vec![],
     };
     AssignmentSet {
         tasks: [(TaskId::from_bits(2), task(2, 1))].into(),
-        peers: Arc::new([(NodeId::from_bits(THERE), [192, 0, 2, 12].into())].into()),
+        peers: Arc::new([(NodeId::from_bits(THERE), PeerView::at([192, 0, 2, 12].into()))].into()),
         networks: [network(INGRESS, "ingress", 0), network(FRONT, "Front", 1), network(BACK, "Back", 2)]
             .into(),
         endpoints: [

@@ -1,7 +1,7 @@
 //! What the agent knows, on disk: so that a restarted daemon serves on without a manager, never starts a
 //! task twice, and gives every task the address it had.
 
-mod form_4;
+mod form_5;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,9 +19,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 /// Begins the file; the number is the version of the form. No flipped bit makes an earlier form of it.
-const MAGIC: &[u8; 8] = b"meshv05\n";
-/// A form that is not read any more: the managers are asked for all of it anew.
-const FORM_3: &[u8] = b"meshvw3\n";
+const MAGIC: &[u8; 8] = b"meshv06\n";
+/// Begins the forms that are not read any more: the managers are asked for all of it anew.
+const OLD_FORMS: &[u8] = b"meshvw";
 
 /// Bytes of the checksum behind it.
 const DIGEST: usize = 32;
@@ -85,12 +85,12 @@ impl SavedStateFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(SavedState::default()),
             Err(source) => return Err(FileError::Access { path: self.path.clone(), source }),
         };
-        if bytes.starts_with(FORM_3) {
+        if bytes.starts_with(OLD_FORMS) {
             tracing::warn!("what an earlier version of meshd knew is asked of the managers anew");
             return Ok(SavedState::default());
         }
-        let read = if bytes.starts_with(form_4::MAGIC) {
-            decode(&bytes, form_4::MAGIC).map(form_4::upgrade)
+        let read = if bytes.starts_with(form_5::MAGIC) {
+            decode(&bytes, form_5::MAGIC).map(form_5::upgrade)
         } else {
             decode(&bytes, MAGIC)
         };
@@ -162,10 +162,10 @@ mod tests {
     async fn what_an_earlier_version_wrote_keeps_no_daemon_from_starting() {
         let dir = tempfile::tempdir().unwrap();
         let file = SavedStateFile::new(dir.path().join("view"));
-        fs::write(file.path(), [FORM_3, b"whatever it held"].concat()).unwrap();
+        fs::write(file.path(), [OLD_FORMS, b"whatever it held"].concat()).unwrap();
         assert_eq!(file.load().unwrap(), SavedState::default());
         // As that version wrote it, on a worker with one of two tasks.
-        fs::write(file.path(), include_bytes!("saved_state/form_4.bin")).unwrap();
+        fs::write(file.path(), include_bytes!("saved_state/form_5.bin")).unwrap();
         let SavedState { set, tasks, .. } = file.load().unwrap();
         assert_eq!(
             (tasks.len(), set.endpoints.len(), &*set.services.values().next().unwrap().name),

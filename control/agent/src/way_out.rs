@@ -17,7 +17,8 @@ const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 18, 0, 2));
 /// uplinks take.
 pub fn network(task: &LocalTask, path_mtu: u16) -> Option<(Vni, Network)> {
     let (subnet, gateway) = (IpNet::V4(SUBNET), GATEWAY);
-    let network = Network { subnet, gateway, mtu: path_mtu, internal: false, ingress: false };
+    let network =
+        Network { subnet, gateway, mtu: path_mtu, internal: false, ingress: false, encrypted: false };
     task.endpoints.is_empty().then_some((vni(task.dns_client), network))
 }
 
@@ -28,8 +29,9 @@ pub fn endpoint(task: &LocalTask) -> Option<(u32, Endpoint)> {
         ifname: "eth0".to_owned(),
         default_route: true,
         dns_client: Some(task.dns_client),
+        joins_sockets: false,
     });
-    let endpoint = Endpoint { vni: vni(task.dns_client), address: ADDRESS, location };
+    let endpoint = Endpoint { vni: vni(task.dns_client), address: ADDRESS, location, weight: 1 };
     task.endpoints.is_empty().then_some((endpoint_id(task.dns_client), endpoint))
 }
 

@@ -19,6 +19,12 @@ pub const REPLACE_AFTER_LABEL: &str = "mesh.replace-after";
 /// That time where the label is not set.
 pub const REPLACE_AFTER_DEFAULT: &str = "10s";
 
+/// Label of a service whose updates hold at a share, such as `10%`.
+pub const UPDATE_CANARY_LABEL: &str = "mesh.update-canary";
+
+/// Begins the message of an update that is paused because it has reached that share.
+pub const CANARY_MESSAGE: &str = "canary: ";
+
 /// Label of a container that has it probed over HTTP: `PORT` or `PORT/PATH`.
 pub const HEALTH_HTTP_LABEL: &str = "mesh.health-http";
 
@@ -74,7 +80,7 @@ pub struct Backend {
 pub struct Flow {
     /// RFC 3339: when the event happened, or when the flow was made.
     pub time: String,
-    /// `new`, `closed`; of events only.
+    /// `new`, `closed`, `dropped`; of events only.
     #[serde(skip_serializing_if = "blank")]
     pub event: String,
     /// `opening`, `replied`, `established`, `closing`; of remembered flows only.
@@ -83,6 +89,18 @@ pub struct Flow {
     /// Nanoseconds since a packet came from the opener; of remembered flows only.
     #[serde(skip_serializing_if = "blank")]
     pub idle: u64,
+    /// Why a packet was dropped; of that event only.
+    #[serde(skip_serializing_if = "blank")]
+    pub reason: String,
+    /// Bytes of payload that the opener has sent, where they were counted.
+    #[serde(skip_serializing_if = "blank")]
+    pub sent: Option<u64>,
+    /// The same of what it was sent.
+    #[serde(skip_serializing_if = "blank")]
+    pub received: Option<u64>,
+    /// TCP: nanoseconds from the opener's SYN to its ACK.
+    #[serde(skip_serializing_if = "blank")]
+    pub handshake: u64,
     /// `vip`, `direct`, `published`, `egress`.
     pub kind: String,
     /// `tcp`, `udp`.
@@ -113,6 +131,41 @@ pub struct Flow {
     /// Which flows are missing, and why. A line that has this is no flow.
     #[serde(skip_serializing_if = "blank")]
     pub warning: String,
+}
+
+/// What a node has found of itself, and of its paths to the others.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Checkup {
+    /// Its host name.
+    pub node: String,
+    /// Its clock when it answered, in nanoseconds since 1970.
+    pub clock: u64,
+    /// What is wrong with the node itself, in words.
+    pub problems: Vec<String>,
+    /// What works, and could be set up better.
+    pub advice: Vec<String>,
+    /// Its paths.
+    pub paths: Vec<PeerPath>,
+}
+
+/// The path from one node to another, and back.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PeerPath {
+    /// Address that the other's tunnels end at.
+    pub address: String,
+    /// Its host name; in answers for the cluster only.
+    pub peer: String,
+    /// Largest IP packet that passes, with the tunnel's headers; 0 when it is not known.
+    #[serde(rename = "MTU")]
+    pub mtu: u16,
+    /// Nanoseconds of a round trip; 0 when there was none.
+    pub round_trip: u64,
+    /// Whether the two have agreed on keys; `None` when they share no encrypted network.
+    pub encrypted: Option<bool>,
+    /// What is wrong, in words.
+    pub problems: Vec<String>,
 }
 
 /// Counters of the asked node's dataplane since its maps were made.

@@ -6,10 +6,12 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use mesh_api::engine::Map;
 use mesh_api::engine::network::{
-    Ipam, IpamConfig, MTU_OPTION, Network as WireNetwork, NetworkCreate, OVERLAY, VNI_OPTION,
+    ENCRYPTED_OPTION, Ipam, IpamConfig, MTU_OPTION, Network as WireNetwork, NetworkCreate, OVERLAY,
+    VNI_OPTION,
 };
 use mesh_core::assignment::NetworkView;
 use mesh_core::id::NetworkId;
+use mesh_core::label;
 use mesh_core::object::Network;
 use mesh_core::spec::NetworkSpec;
 
@@ -23,9 +25,11 @@ const MTU_RANGE: std::ops::RangeInclusive<u16> = 68..=65_535;
 pub fn spec(wire: &NetworkCreate) -> Result<NetworkSpec, ConvertError> {
     refuse_unsupported(wire)?;
     let (subnet, gateway) = range(wire.ipam.as_ref())?;
+    let mut labels = labels("Labels", &wire.labels)?;
+    labels.extend(encrypted(wire)?.map(|said| (label::ENCRYPTED.to_owned(), said.clone())));
     Ok(NetworkSpec {
         name: service::name("Name", &wire.name)?,
-        labels: labels("Labels", &wire.labels)?,
+        labels,
         subnet,
         gateway,
         internal: wire.internal,
@@ -56,11 +60,27 @@ fn refuse_unsupported(wire: &NetworkCreate) -> Result<(), ConvertError> {
     if wire.config_only || wire.config_from.is_some() {
         return Err(ConvertError::unsupported("ConfigOnly", "leave it out"));
     }
-    match wire.options.keys().find(|key| key.as_str() != MTU_OPTION) {
-        Some(key) => {
-            Err(ConvertError::unsupported(format!("Options[{key}]"), format!("{MTU_OPTION} is the only one")))
-        }
+    match wire.options.keys().find(|key| ![ENCRYPTED_OPTION, MTU_OPTION].contains(&key.as_str())) {
+        Some(key) => Err(ConvertError::unsupported(
+            format!("Options[{key}]"),
+            format!("there are {ENCRYPTED_OPTION} and {MTU_OPTION}"),
+        )),
         None => Ok(()),
+    }
+}
+
+/// The value of the option that asks for encryption. Swarm encrypts whatever it is, even `false`: a no is refused, so that
+/// nobody gets another thing than he believes.
+fn encrypted(wire: &NetworkCreate) -> Result<Option<&String>, ConvertError> {
+    let field = format!("Options[{ENCRYPTED_OPTION}]");
+    match wire.options.get(ENCRYPTED_OPTION) {
+        Some(_) if wire.ingress => {
+            Err(ConvertError::unsupported(field, "requests to published ports travel on as they came"))
+        }
+        Some(text) if !["", "true", "yes", "on", "1"].contains(&text.to_lowercase().as_str()) => {
+            Err(ConvertError::field(field, format!("{text:?}: give true, or leave the option out")))
+        }
+        said => Ok(said),
     }
 }
 
@@ -132,6 +152,8 @@ fn gateway(text: &str, subnet: Option<IpNet>) -> Result<Option<IpAddr>, ConvertE
 pub fn show(network: &Network) -> WireNetwork {
     let mut options = Map::from([(VNI_OPTION.to_owned(), network.vni.0.to_string())]);
     options.extend(network.spec.mtu.map(|mtu| (MTU_OPTION.to_owned(), mtu.to_string())));
+    let mut labels = network.spec.labels.clone();
+    options.extend(labels.remove(label::ENCRYPTED).map(|said| (ENCRYPTED_OPTION.to_owned(), said)));
     WireNetwork {
         name: network.spec.name.to_string(),
         id: network.id.to_string(),
@@ -153,7 +175,7 @@ pub fn show(network: &Network) -> WireNetwork {
         ingress: network.spec.ingress,
         containers: BTreeMap::new(),
         options,
-        labels: network.spec.labels.clone(),
+        labels,
     }
 }
 
@@ -164,6 +186,8 @@ pub fn show_view(id: NetworkId, network: &NetworkView) -> WireNetwork {
         gateway: network.gateway.to_string(),
         ..IpamConfig::default()
     };
+    let mut options = Map::from([(VNI_OPTION.to_owned(), network.vni.0.to_string())]);
+    options.extend(network.encrypted.then(|| (ENCRYPTED_OPTION.to_owned(), String::new())));
     WireNetwork {
         name: network.name.clone(),
         id: id.to_string(),
@@ -172,7 +196,7 @@ pub fn show_view(id: NetworkId, network: &NetworkView) -> WireNetwork {
         ipam: Ipam { driver: "default".to_owned(), config: vec![range], ..Ipam::default() },
         internal: network.internal,
         ingress: network.ingress,
-        options: Map::from([(VNI_OPTION.to_owned(), network.vni.0.to_string())]),
+        options,
         // What Go writes for no time.
         created: "0001-01-01T00:00:00Z".to_owned(),
         ..WireNetwork::default()
@@ -230,8 +254,12 @@ mod tests {
                 "invalid value for IPAM.Config[0].Gateway: 10.8.0.1 is outside of 10.9.0.0/24",
             ),
             (
-                r#""Options":{"encrypted":""}"#,
-                "Options[encrypted] is not supported: com.docker.network.driver.mtu is the only one",
+                r#""Options":{"foo":""}"#,
+                "Options[foo] is not supported: there are encrypted and com.docker.network.driver.mtu",
+            ),
+            (
+                r#""Ingress":true,"Options":{"encrypted":""}"#,
+                "Options[encrypted] is not supported: requests to published ports travel on as they came",
             ),
             (r#""EnableIPv6":true"#, "EnableIPv6 is not supported: networks carry IPv4"),
             (r#""Scope":"local""#, r#"invalid value for Scope: "local": swarm is expected"#),

@@ -6,6 +6,7 @@ use mesh_api::engine::node::{
     Plugin,
 };
 use mesh_api::engine::service::{Platform, ResourceAmount};
+use mesh_core::label;
 use mesh_core::object::{Node, NodeState};
 use mesh_core::spec::{Availability, NodeSpec, Role};
 use mesh_core::store::Store;
@@ -14,7 +15,7 @@ use super::ConvertError;
 use super::container::show_amount;
 use super::peers::Peers;
 use super::tls::Roots;
-use super::{generic, labels, time_text};
+use super::{generic, labels_with, time_text};
 
 /// What the operator wants of a node.
 pub fn spec(wire: &WireSpec) -> Result<NodeSpec, ConvertError> {
@@ -30,7 +31,7 @@ pub fn spec(wire: &WireSpec) -> Result<NodeSpec, ConvertError> {
     }
     Ok(NodeSpec {
         name: Some(wire.name.clone()).filter(|name| !name.is_empty()),
-        labels: labels("Labels", &wire.labels)?,
+        labels: labels_with("Labels", &wire.labels, &[label::WEIGHT])?,
         availability: availability(&wire.availability)?,
         role,
     })

@@ -25,7 +25,7 @@ use super::ConvertError;
 use super::{container, container_options, labels_with, mode, nanos, placement, policy, standing, time_text};
 
 /// Labels that are options of a service.
-const OPTIONS: [&str; 7] = [
+const OPTIONS: [&str; 9] = [
     balancing::METHOD,
     balancing::AFFINITY,
     balancing::PREFER,
@@ -33,6 +33,8 @@ const OPTIONS: [&str; 7] = [
     label::KEEP_ADDRESS,
     label::MOVE_WITHOUT_DATA,
     label::PUBLISH_NOT_READY,
+    label::SOCKET_LB,
+    label::UPDATE_CANARY,
 ];
 
 /// The wanted service; names of networks are resolved in `store`.

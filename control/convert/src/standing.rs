@@ -11,10 +11,10 @@ use mesh_core::store::Store;
 
 use super::time_text;
 
-/// How an update goes, as the API shows it.
+/// How an update goes, as the API shows it. One that holds is paused there, or docker's client would wait for ever.
 pub fn show_update(update: &UpdateStatus) -> WireUpdate {
     WireUpdate {
-        state: update_word(update.state).to_owned(),
+        state: update_word(if update.is_held() { UpdateState::Paused } else { update.state }).to_owned(),
         started_at: Some(time_text(update.started_at)),
         completed_at: update.completed_at.map(time_text),
         message: update.message.clone(),

@@ -22,6 +22,15 @@ pub struct Balancing {
     pub prefer_local: bool,
 }
 
+/// The share that the new version of a service gets, until its update is told to go on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Canary {
+    /// The `spec_version` of its tasks.
+    pub spec_version: u64,
+    /// Their share of new flows, 1 to 99.
+    pub percent: u8,
+}
+
 /// A way to choose a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Method {

@@ -23,6 +23,25 @@ pub const PUBLISH_NOT_READY: &str = "mesh.publish-not-ready";
 /// is told by [`ServiceSpec::keeps_addresses`](crate::spec::ServiceSpec::keeps_addresses).
 pub const KEEP_ADDRESS: &str = "mesh.keep-address";
 
+/// Whether TCP sockets of a service's tasks are joined with those of tasks on the same node that say so, too: `on` or `off`,
+/// which is the default.
+pub const SOCKET_LB: &str = "mesh.socket-lb";
+
+/// The share of tasks, and of new flows, at which an update of a service holds: `1%` to `99%`.
+pub const UPDATE_CANARY: &str = "mesh.update-canary";
+
+/// Label of a node: how many new flows each of its tasks gets beside those of other nodes, 1 to 1000.
+pub const WEIGHT: &str = "mesh.weight";
+
+/// [`WEIGHT`] of a node that states none.
+pub const USUAL_WEIGHT: u16 = 100;
+
+/// Marks a network whose packets are encrypted between nodes. Users give and see it as the option `encrypted`.
+pub const ENCRYPTED: &str = "mesh.encrypted";
+
+/// Engine label of a node: its public keys for encrypted networks, the newest first, with commas between them.
+pub const PUBLIC_KEYS: &str = "overlay-keys";
+
 /// Language of a secret or config whose data is a template that is filled in for each task. Only `golang` is there, as far
 /// as [`template`](crate::template) knows it. Like the data, it never changes.
 pub const TEMPLATE: &str = "mesh.template";
@@ -54,6 +73,12 @@ pub enum LabelError {
         /// What was given, shortened.
         text: String,
     },
+    /// It should be a share.
+    #[error("give a share from 1% to 99%")]
+    Share,
+    /// It should be a weight.
+    #[error("give a number from 1 to 1000; other nodes have {USUAL_WEIGHT}")]
+    Weight,
     /// It should be a switch.
     #[error("{text:?} is neither on nor off")]
     Switch {
@@ -65,6 +90,18 @@ pub enum LabelError {
 /// The time that a leaving task's connections get ([`DRAIN`]); `None` where nothing is said.
 pub fn drain(labels: &Labels) -> Result<Option<Duration>, LabelError> {
     labels.get(DRAIN).map(|text| duration(text)).transpose()
+}
+
+/// [`UPDATE_CANARY`] in percent; `None` where nothing is said.
+pub fn canary(labels: &Labels) -> Result<Option<u8>, LabelError> {
+    let percent = |text: &str| text.strip_suffix('%')?.parse().ok().filter(|share| (1..100).contains(share));
+    labels.get(UPDATE_CANARY).map(|text| percent(text).ok_or(LabelError::Share)).transpose()
+}
+
+/// A node's [`WEIGHT`].
+pub fn weight(labels: &Labels) -> Result<u16, LabelError> {
+    let Some(text) = labels.get(WEIGHT) else { return Ok(USUAL_WEIGHT) };
+    text.parse().ok().filter(|weight| (1..=1000).contains(weight)).ok_or(LabelError::Weight)
 }
 
 /// Whether a label that is a switch is on.

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use futures_util::future::join_all;
 use mesh_agent::agent;
+use mesh_agent::encryption::{self, Encryption};
 use mesh_agent::handle::{AgentHandle, Inbox, channel};
 use mesh_agent::image_fetcher::ImageFetcher;
 use mesh_agent::network::{Network, dns_socket, end_dns, forget_dns};
@@ -78,6 +79,7 @@ pub fn dataplane_config(config: &Config) -> mesh_dataplane::Config {
         run_dir: config.run_dir.clone(),
         flow_capacity: config.max_connections.map(FlowCapacity::of_connections),
         xdp: config.xdp,
+        socket_lb: config.socket_lb,
         ..mesh_dataplane::Config::default()
     }
 }
@@ -93,6 +95,7 @@ impl ActiveNode {
         api: &RemoteApi,
     ) -> Result<Self, DaemonError> {
         node_description::set_runtime(membership.runtime.as_str());
+        encryption::take_up_keys(&config.run_dir);
         let tls = ReloadableTls::new(&keys.identity(), state.identity().load_trust()?)?;
         let saved = SavedStateFile::new(state.view()).load()?;
         let membership_file = MembershipFile::new(state.clone(), membership.clone());
@@ -216,6 +219,11 @@ impl ActiveNode {
         Arc::clone(&self.dataplane)
     }
 
+    /// What encrypts for its networks.
+    pub fn encryption(&self) -> Encryption {
+        self.network.encryption.clone()
+    }
+
     /// What runs its tasks.
     pub fn runtime(&self) -> Arc<dyn Runtime> {
         Arc::clone(&self.runtime)
@@ -252,6 +260,7 @@ impl ActiveNode {
     /// Ends everything, and everything of the cluster on this node with it.
     pub async fn leave(self: Arc<Self>, config: &Config) {
         self.end(CloseReason::Leave).await;
+        self.network.encryption.stop();
         if let Err(error) = self.network.end_names().await {
             tracing::warn!(%error, "the DNS server did not end");
         }
@@ -273,6 +282,7 @@ pub async fn clear(config: &Config, dataplane: Option<Arc<Dataplane>>) {
         tracing::warn!(%error, "the DNS server did not end");
     }
     forget_dns(&config.run_dir);
+    encryption::clear(&config.run_dir).await;
     let dataplane = match dataplane {
         Some(dataplane) => release(dataplane).await,
         None => None,
@@ -333,12 +343,14 @@ async fn start_agent(
         .await
         .map_err(|error| DaemonError::part("dataplane", &error))?;
     let dataplane = Arc::new(dataplane);
-    let network = Network::new(Arc::clone(&dataplane), &config.run_dir, membership.listen_addr);
+    let encryption = Encryption::start(&dataplane, &config.run_dir, config.overlay_key_rotation);
+    let network = Network::new(Arc::clone(&dataplane), encryption, &config.run_dir, membership.listen_addr);
     let runtime = membership.runtime.config(config).open().await;
     let runtime = runtime.map_err(|error| DaemonError::part("runtime", &error))?;
     let facts = node_facts::gather(config, membership).await;
     tokio::spawn(node_facts::follow(facts.clone(), config.uplinks.clone(), inbox.events(), stop.clone()));
-    tokio::spawn(node_description::follow_xdp(dataplane.xdp_status().await));
+    tokio::spawn(node_description::follow("xdp", dataplane.xdp_status().await));
+    tokio::spawn(node_description::follow("socket-lb", dataplane.socket_lb_status().await));
     tokio::spawn(mesh_agent::reachability::follow(dataplane.probe_results(), inbox.events()));
     let file = SavedStateFile::new(state.view());
     let images = Some(Arc::new(images));

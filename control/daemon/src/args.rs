@@ -101,9 +101,12 @@ pub struct Settings {
     /// XDP on the interface with the data path address; auto: native where its driver gains by it, else off [default: auto].
     #[arg(long, value_name = "auto|native|generic|off", env = "MESHD_XDP")]
     pub xdp: Option<String>,
-    /// Load balancing when a socket connects: auto, off [default: auto].
+    /// Joining of TCP sockets between tasks of this node; auto: for services with the label mesh.socket-lb=on [default: auto].
     #[arg(long, value_name = "auto|off", env = "MESHD_SOCKET_LB")]
     pub socket_lb: Option<String>,
+    /// Time after which this node's key for encrypted networks is replaced [default: 12h].
+    #[arg(long, value_name = "DURATION", env = "MESHD_OVERLAY_KEY_ROTATION")]
+    pub overlay_key_rotation: Option<String>,
     /// Most connections that this node keeps track of at once [default: by the machine's memory].
     #[arg(long, value_name = "NUMBER", env = "MESHD_MAX_CONNECTIONS")]
     pub max_connections: Option<u32>,

@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use mesh_agent::generic_resources;
+use mesh_core::label;
 use mesh_core::spec::GenericAmount;
 use mesh_dataplane::XdpMode;
 use mesh_rpc::MANAGEMENT_PORT;
@@ -69,6 +71,10 @@ pub struct Config {
     pub uplinks: Vec<String>,
     /// Whether XDP is used.
     pub xdp: XdpMode,
+    /// Whether sockets of tasks that want it are joined.
+    pub socket_lb: bool,
+    /// Time after which this node's key for encrypted networks is replaced.
+    pub overlay_key_rotation: Duration,
     /// Connections that the dataplane keeps track of at most; `None`: by the machine's memory.
     pub max_connections: Option<u32>,
     /// Where metrics are served, beside the API's socket.
@@ -109,6 +115,7 @@ struct ConfigFile {
     docker_dir: Option<PathBuf>,
     xdp: Option<String>,
     socket_lb: Option<String>,
+    overlay_key_rotation: Option<String>,
     max_connections: Option<u32>,
     metrics_addr: Option<String>,
     cgroup_parent: Option<String>,
@@ -119,7 +126,6 @@ impl Config {
     /// Puts the settings together. `settings` holds flags and environment.
     pub fn new(settings: Settings) -> Result<Self, ConfigError> {
         let file = settings.config.as_deref().map(ConfigFile::read).transpose()?.unwrap_or_default();
-        refuse_unavailable(&settings, &file)?;
         let uplinks = if settings.uplinks.is_empty() { file.uplinks } else { settings.uplinks };
         let named = settings.node_generic_resources;
         let named = if named.is_empty() { file.node_generic_resources } else { named };
@@ -149,6 +155,10 @@ impl Config {
             data_path_port: settings.data_path_port.or(file.data_path_port),
             uplinks,
             xdp: xdp.parse().map_err(|reason: &str| wrong("xdp", &xdp, reason))?,
+            socket_lb: socket_lb(settings.socket_lb.or(file.socket_lb).as_deref().unwrap_or("auto"))?,
+            overlay_key_rotation: key_rotation(
+                settings.overlay_key_rotation.or(file.overlay_key_rotation).as_deref().unwrap_or("12h"),
+            )?,
             max_connections: settings.max_connections.or(file.max_connections),
             metrics_addr: metrics.map(|text| address("metrics-addr", &text, METRICS_PORT)).transpose()?,
             generic,
@@ -183,12 +193,17 @@ fn wrong(setting: &'static str, value: &str, reason: impl Into<String>) -> Confi
     ConfigError::Value { setting, value: value.to_owned(), reason: reason.into() }
 }
 
-/// What this version cannot do is refused, not ignored.
-fn refuse_unavailable(settings: &Settings, file: &ConfigFile) -> Result<(), ConfigError> {
-    match settings.socket_lb.as_deref().or(file.socket_lb.as_deref()) {
-        None | Some("auto" | "off") => Ok(()),
-        Some(value) => Err(wrong("socket-lb", value, "not available in this version: use auto or off")),
+fn socket_lb(text: &str) -> Result<bool, ConfigError> {
+    match text {
+        "auto" => Ok(true),
+        "off" => Ok(false),
+        _ => Err(wrong("socket-lb", text, "use auto or off")),
     }
+}
+
+fn key_rotation(text: &str) -> Result<Duration, ConfigError> {
+    let period = label::duration(text).ok().filter(|period| period.as_secs() >= 5);
+    period.ok_or_else(|| wrong("overlay-key-rotation", text, "give 5s or more, such as 12h"))
 }
 
 fn absolute(setting: &'static str, given: Option<PathBuf>, default: &str) -> Result<PathBuf, ConfigError> {

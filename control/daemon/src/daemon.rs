@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use mesh_agent::encryption::Encryption;
 use mesh_agent::network::dns_socket;
 use mesh_agent::node_description;
 use mesh_agent::session::SessionState;
@@ -281,6 +282,11 @@ impl Daemon {
     /// of soon: a node that leaves waits for it.
     pub fn dataplane(&self) -> Result<Arc<Dataplane>, DaemonError> {
         Ok(self.member()?.dataplane())
+    }
+
+    /// What encrypts for its networks.
+    pub fn encryption(&self) -> Result<Encryption, DaemonError> {
+        Ok(self.member()?.encryption())
     }
 
     /// A connection to the node's DNS server, which lives on when this daemon does not.

@@ -1,12 +1,13 @@
 //! meshd: the node daemon, and the processes that outlive it as re-executions of the same binary.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::process::ExitCode;
 
 use clap::Parser;
 use clap::error::ErrorKind;
 use mesh_agent::network::DNS_SUBCOMMAND;
 use mesh_agent::node_description;
+use mesh_encryption::server as encryption_server;
 use meshd::args::{Command, CommandLine};
 use meshd::config::Config;
 use meshd::{dataplane_command, log, start};
@@ -21,8 +22,10 @@ fn main() -> ExitCode {
         return code;
     }
     let mut args = std::env::args_os().skip(1);
-    if args.next().as_deref() == Some(DNS_SUBCOMMAND.as_ref()) {
-        return dns_server(args.collect());
+    match args.next().as_deref().and_then(OsStr::to_str) {
+        Some(DNS_SUBCOMMAND) => return dns_server(args.collect()),
+        Some(encryption_server::SUBCOMMAND) => return encryption_server::main(&args.collect::<Vec<_>>()),
+        _ => {}
     }
     let line = match CommandLine::try_parse() {
         Ok(line) => line,

@@ -8,7 +8,9 @@ use mesh_api::mesh::{Backend, Counters, Flow, Traffic, Vip};
 use mesh_core::store::Store;
 use mesh_core::time::Timestamp;
 use mesh_dataplane::desired::Protocol;
-use mesh_dataplane::{BackendView, FlowEvent, FlowKind, FlowPath, FlowRecord, FlowState, LiveFlow, VipView};
+use mesh_dataplane::{
+    BackendView, FlowEvent, FlowFigures, FlowKind, FlowPath, FlowRecord, FlowState, LiveFlow, VipView,
+};
 use mesh_rpc::clock::now;
 
 /// Names of networks, tasks and nodes; empty on a worker, which knows numbers and addresses.
@@ -72,7 +74,7 @@ impl Names {
             time: time_text(now() - Duration::from_nanos(seen.age)),
             state: state_word(seen.state).to_owned(),
             idle: seen.idle,
-            ..self.path(seen.path)
+            ..self.path(seen.path, seen.figures)
         }
     }
 
@@ -81,7 +83,12 @@ impl Names {
         Flow {
             time: time_text(wall_clock(seen.at)),
             event: event_word(seen.event).to_owned(),
-            ..self.path(seen.path)
+            reason: if let FlowEvent::Dropped(reason) = seen.event {
+                reason.to_owned()
+            } else {
+                String::new()
+            },
+            ..self.path(seen.path, seen.figures)
         }
     }
 
@@ -90,8 +97,11 @@ impl Names {
         self.endpoints.get(&endpoint).map(|(task, _)| task.clone()).unwrap_or_default()
     }
 
-    fn path(&self, path: FlowPath) -> Flow {
+    fn path(&self, path: FlowPath, figures: Option<FlowFigures>) -> Flow {
         Flow {
+            sent: figures.map(|it| it.sent),
+            received: figures.map(|it| it.received),
+            handshake: figures.map_or(0, |it| it.handshake),
             kind: kind_word(path.kind).to_owned(),
             protocol: protocol_word(path.protocol).to_owned(),
             vni: path.network.unwrap_or(0),
@@ -139,6 +149,7 @@ pub(crate) fn event_word(event: FlowEvent) -> &'static str {
     match event {
         FlowEvent::New => "new",
         FlowEvent::Closed => "closed",
+        FlowEvent::Dropped(_) => "dropped",
     }
 }
 

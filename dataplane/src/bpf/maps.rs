@@ -26,6 +26,7 @@ type Hash<K, V> = HashMap<MapData, K, V>;
 /// Open handles of the maps.
 pub struct Maps {
     config: Array<MapData, NodeConfig>,
+    encryption_device: Array<MapData, u32>,
     peers: Hash<Be32, Peer>,
     task_interfaces: Hash<u32, TaskInterface>,
     kept_addresses: Hash<EndpointKey, KeptAddress>,
@@ -45,6 +46,7 @@ impl Maps {
     pub fn open(pins: &Pins) -> Result<Self, BpfMapError> {
         Ok(Self {
             config: pins.array(map::CONFIG)?,
+            encryption_device: pins.array(map::ENCRYPTION_DEVICE)?,
             peers: pins.hash(map::PEERS)?,
             task_interfaces: pins.hash(map::TASK_INTERFACES)?,
             kept_addresses: pins.hash(map::KEPT_ADDRESSES)?,
@@ -67,6 +69,11 @@ impl Maps {
         if config != NodeConfig::default() {
             state.entries.insert(MapKey::Config, MapValue::Config(config));
         }
+        let device =
+            self.encryption_device.get(&0, 0).map_err(BpfMapError::new("read", map::ENCRYPTION_DEVICE))?;
+        state
+            .entries
+            .extend((device != 0).then_some((MapKey::EncryptionDevice, MapValue::EncryptionDevice(device))));
         let mut plain = |entries: Vec<(MapKey, MapValue)>| state.entries.extend(entries);
         plain(all(&self.peers, map::PEERS, |key, value| (MapKey::Peer(key.into()), MapValue::Peer(value)))?);
         plain(all(&self.task_interfaces, map::TASK_INTERFACES, |key, value| {
@@ -102,9 +109,12 @@ impl Maps {
         Ok(state)
     }
 
-    /// Does one operation. Taking out what is gone already is no error.
-    pub fn apply(&mut self, operation: &MapOperation) -> Result<(), BpfMapError> {
-        let done = self.change(operation);
+    /// Does operations, up to the first that fails. Taking out what is gone already is no error.
+    pub fn apply(&mut self, operations: &[MapOperation]) -> Result<(), BpfMapError> {
+        if operations.is_empty() {
+            return Ok(());
+        }
+        let done = operations.iter().try_for_each(|operation| self.change(operation));
         // Whatever came of it: what the programs know of flows may have been learnt from the old entry.
         let generation = self.generation.get(&0, 0).map_err(BpfMapError::new("read", map::GENERATION))?;
         let next = generation.wrapping_add(1);
@@ -131,6 +141,10 @@ impl Maps {
             (MapKey::Config, MapValue::Config(config)) => {
                 self.config.set(0, config, 0).map_err(BpfMapError::new("write", map::CONFIG))
             }
+            (MapKey::EncryptionDevice, MapValue::EncryptionDevice(ifindex)) => self
+                .encryption_device
+                .set(0, ifindex, 0)
+                .map_err(BpfMapError::new("write", map::ENCRYPTION_DEVICE)),
             (MapKey::Peer(key), MapValue::Peer(value)) => {
                 insert(&mut self.peers, map::PEERS, key.into(), value)
             }
@@ -179,6 +193,7 @@ impl Maps {
                 let none = NodeConfig::default();
                 self.config.set(0, none, 0).map_err(BpfMapError::new("write", map::CONFIG))
             }
+            MapKey::EncryptionDevice => self.put(key, MapValue::EncryptionDevice(0)),
             MapKey::Peer(key) => remove(&mut self.peers, map::PEERS, &key.into()),
             MapKey::TaskInterface(key) => remove(&mut self.task_interfaces, map::TASK_INTERFACES, &key),
             MapKey::KeptAddress(vni, address) => {

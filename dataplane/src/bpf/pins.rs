@@ -8,19 +8,21 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use aya::Pod;
 use aya::maps::{Array, HashMap, Map, MapData, MapError, MapInfo, MapType, PerCpuArray, RingBuf};
+use aya::{EbpfLoader, Pod};
 use mesh_abi::balancing::{Affinity, AffinityKey};
 use mesh_abi::conntrack::{Flow, FlowKey, FragmentKey, FragmentPorts, RequestRate};
 use mesh_abi::counter::{COUNTERS_LEN, Count};
 use mesh_abi::dns::{DnsAddresses, DnsName, DnsNetworks};
 use mesh_abi::drop::DROPS_LEN;
 use mesh_abi::kept::KeptAddress;
+use mesh_abi::meter::{METERS_LEN, Meter};
 use mesh_abi::net::{
     ClientKey, DnsClient, Endpoint, EndpointKey, Frontend, NodeAddress, NodeConfig, Peer, PublishedKey,
     TaskInterface,
 };
 use mesh_abi::probe::ProbedPeer;
+use mesh_abi::sockets::{Reader, SocketOwner};
 use mesh_abi::{Be32, SCHEMA_VERSION, map, program};
 
 use crate::bpf::tcx::deepest;
@@ -119,6 +121,11 @@ fn layouts() -> Vec<MapLayout> {
         layout::<u32, RequestRate>(map::REQUEST_RATE, MapType::Array, Some(1)),
         layout::<FragmentKey, FragmentPorts>(map::FRAGMENTS, MapType::LruHash, None),
         layout::<u32, u32>(map::GENERATION, MapType::Array, Some(1)),
+        layout::<u32, u32>(map::ENCRYPTION_DEVICE, MapType::Array, Some(1)),
+        layout::<SocketOwner, u32>(map::SOCKET_OWNERS, MapType::Hash, None),
+        layout::<FlowKey, u32>(map::SOCKETS, MapType::SockHash, None),
+        layout::<u32, Meter>(map::METERS, MapType::Array, Some(METERS_LEN)),
+        layout::<FlowKey, Reader>(map::READERS, MapType::LruHash, None),
         layout::<(), ()>(map::FLOW_RECORDS, MapType::RingBuf, Some(RECORD_BYTES)),
         layout::<u32, Count>(map::COUNTERS, MapType::PerCpuArray, Some(COUNTERS_LEN)),
         layout::<u32, u64>(map::DROPS, MapType::PerCpuArray, Some(DROPS_LEN)),
@@ -151,6 +158,15 @@ impl Pins {
         map::ALL.into_iter().filter(|name| !map::NOT_PINNED.contains(name))
     }
 
+    /// Loads the object over the pinned maps.
+    pub fn loader<'a>(&self) -> EbpfLoader<'a> {
+        let mut loader = EbpfLoader::new();
+        for name in Self::pinned_maps() {
+            loader.map_pin_path(name, self.map(name));
+        }
+        loader
+    }
+
     /// Where a map is pinned.
     pub fn map(&self, name: &str) -> PathBuf {
         self.maps().join(name)
@@ -159,6 +175,11 @@ impl Pins {
     /// Where the link of an attachment is pinned.
     pub fn link(&self, at: &Attachment) -> PathBuf {
         self.links().join(interface_names::link_pin(at.hook.program(), &at.interface))
+    }
+
+    /// Where the link of the program at the root cgroup is pinned.
+    pub fn cgroup_link(&self) -> PathBuf {
+        self.links().join(program::SOCKET_ESTABLISHED)
     }
 
     /// Where a link of the XDP program is pinned that this word tells from others.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use aya::maps::{Map, MapError};
 use aya::programs::{ProgramFd, SchedClassifier};
-use aya::{Ebpf, EbpfError, EbpfLoader};
+use aya::{Ebpf, EbpfError};
 use mesh_abi::{map, program};
 
 use super::pins::{BpfMapError, FlowCapacity, Pins, RECORD_BYTES};
@@ -60,10 +60,7 @@ impl Programs {
     /// Loads all programs over the pinned maps, making those that are missing. Verification takes its time: not
     /// for a tokio worker.
     pub fn load(pins: &Pins, netns: &Netns, capacity: FlowCapacity) -> Result<Self, LoadError> {
-        let mut loader = EbpfLoader::new();
-        for name in Pins::pinned_maps() {
-            loader.map_pin_path(name, pins.map(name));
-        }
+        let mut loader = pins.loader();
         let sizes = [
             (map::FLOWS, capacity.established),
             (map::FLOWS_OPENING, capacity.opening),

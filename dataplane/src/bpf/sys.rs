@@ -1,6 +1,7 @@
-//! System calls that aya, nix and tokio do not wrap. All unsafe code of this crate is
-//! here.
+//! System calls that aya, nix and tokio do not wrap. All unsafe code of this crate is here and below.
 #![allow(unsafe_code)]
+
+mod net;
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -11,6 +12,8 @@ use aya::maps::{Array, IterableMap, MapData, RingBuf};
 use nix::libc;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+
+pub use self::net::{netns_cookie, open_tap, send_without_checksum, set_checksum_offload};
 
 /// `BPF_MAP_LOOKUP_BATCH` (kernel commit aa2e93b8e58e, Linux 5.6).
 const MAP_LOOKUP_BATCH: libc::c_long = 24;
@@ -142,6 +145,23 @@ pub fn run_once(program: BorrowedFd<'_>) -> io::Result<()> {
         return Err(io::Error::last_os_error());
     }
     if attr.retval == 0 { Ok(()) } else { Err(io::Error::other("the program has failed")) }
+}
+
+/// Has a program judge what sockets send that enter a map from now on, for as long as the map is there. aya would take it off
+/// when the daemon ends.
+pub fn attach_to_sockets(program: BorrowedFd<'_>, map: BorrowedFd<'_>) -> io::Result<()> {
+    /// `BPF_PROG_ATTACH`, and `BPF_SK_MSG_VERDICT`.
+    const ATTACH: (libc::c_long, i32) = (8, 7);
+    let attr = [map.as_raw_fd(), program.as_raw_fd(), ATTACH.1];
+    // SAFETY: the attribute begins with target, program and type, and is only read.
+    let result = unsafe { libc::syscall(libc::SYS_bpf, ATTACH.0, attr.as_ptr(), size_of_val(&attr)) };
+    Ok(nix::Error::result(result).map(drop)?)
+}
+
+/// The value that a record of a ring buffer begins with; `None` when it is too short.
+pub fn read_value<T: Pod>(bytes: &[u8]) -> Option<T> {
+    // SAFETY: within bounds, and any bits are a value of a `Pod`.
+    (bytes.len() >= size_of::<T>()).then(|| unsafe { bytes.as_ptr().cast::<T>().read_unaligned() })
 }
 
 /// Registers a ring buffer with tokio. Must be called in a tokio runtime.

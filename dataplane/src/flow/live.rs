@@ -1,10 +1,11 @@
 //! Flows that the programs remember, read from the maps.
 
-use aya::maps::{HashMap, MapData};
+use aya::maps::{Array, HashMap, MapData};
 use mesh_abi::conntrack::{Direction, Flow, FlowKey, SECOND, idle_limit};
 use mesh_abi::map;
+use mesh_abi::meter::{self, Meter};
 
-use super::{FlowPath, LiveFlow};
+use super::{FlowFigures, FlowPath, LiveFlow};
 use crate::bpf::maps::walk;
 use crate::bpf::pins::{BpfMapError, Pins};
 use crate::plan::ServiceNumbers;
@@ -17,12 +18,16 @@ pub fn live_flows(
     limit: usize,
     wanted: impl Fn(&LiveFlow) -> bool,
 ) -> Result<Vec<LiveFlow>, BpfMapError> {
+    let meters = pins.array(map::METERS)?;
     let mut flows = Vec::new();
     for name in map::FLOW_MAPS {
         let map: HashMap<MapData, FlowKey, Flow> = pins.hash(name)?;
         walk(&map, |key, flow| {
             if flows.len() < limit {
-                flows.extend(read(&key, &flow, services, now).filter(&wanted));
+                let found = read(&key, &flow, services, now).filter(&wanted);
+                flows.extend(
+                    found.map(|live| LiveFlow { figures: figures(&meters, meter::tag(&key, &flow)), ..live }),
+                );
             }
             flows.len() < limit
         })
@@ -50,5 +55,10 @@ fn read(key: &FlowKey, flow: &Flow, services: &ServiceNumbers, now: u64) -> Opti
         ingress_node: super::node(flow.node),
     };
     let age = now.saturating_sub(u64::from(flow.created) * SECOND);
-    Some(LiveFlow { path, state: super::state(flow.state)?, age, idle })
+    Some(LiveFlow { path, figures: None, state: super::state(flow.state)?, age, idle })
+}
+
+fn figures(meters: &Array<MapData, Meter>, tag: u32) -> Option<FlowFigures> {
+    let own = |place| meters.get(&place, 0).ok().filter(|meter| meter.tag == tag);
+    meter::places(tag).into_iter().find_map(own).map(|meter| FlowFigures::new(meter.bytes, meter.handshake))
 }

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aya::maps::{MapData, RingBuf};
+use mesh_abi::drop::DropReason;
 use mesh_abi::record::{Event, FlowRecord as Raw};
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinHandle;
 
-use super::{FlowEvent, FlowPath, FlowRecord};
+use super::{FlowEvent, FlowFigures, FlowPath, FlowRecord};
 use crate::bpf::sys;
 use crate::plan::ServiceNumbers;
 use crate::reconciler::Applied;
@@ -65,10 +66,13 @@ fn hand_on(
 
 /// Reads a record; `None` for one that this version does not know.
 fn read(bytes: &[u8], services: &ServiceNumbers) -> Option<FlowRecord> {
-    let raw = decode(bytes)?;
+    let raw: Raw = sys::read_value(bytes)?;
     let event = match raw.event {
         number if number == Event::New as u8 => FlowEvent::New,
         number if number == Event::Closed as u8 => FlowEvent::Closed,
+        number if number == Event::Dropped as u8 => {
+            FlowEvent::Dropped(DropReason::ALL.iter().find(|reason| **reason as u8 == raw.reason)?.name())
+        }
         _ => return None,
     };
     let path = FlowPath {
@@ -82,50 +86,8 @@ fn read(bytes: &[u8], services: &ServiceNumbers) -> Option<FlowRecord> {
         service: services.name(raw.service).map(str::to_owned),
         ingress_node: super::node(raw.node),
     };
-    Some(FlowRecord { at: raw.at, event, path })
-}
-
-/// Field by field, because a ring buffer's item is bytes: the layout is that of [`Raw`].
-fn decode(bytes: &[u8]) -> Option<Raw> {
-    let (words, rest) = bytes.as_chunks::<4>();
-    if words.len() * 4 < size_of::<Raw>() || !rest.is_empty() {
-        return None;
-    }
-    let word = |index: usize| u32::from_ne_bytes(words[index]);
-    let big = |index: usize| mesh_abi::Be32::from_raw(word(index));
-    let port = |index: usize, half: usize| {
-        let bytes = words[index];
-        mesh_abi::Be16::from_raw(u16::from_ne_bytes([bytes[half * 2], bytes[half * 2 + 1]]))
-    };
-    let tuple = |at: usize| mesh_abi::conntrack::Tuple {
-        src: big(at),
-        dst: big(at + 1),
-        sport: port(at + 2, 0),
-        dport: port(at + 2, 1),
-    };
-    let [protocol, event, kind, _] = words[12];
-    Some(Raw {
-        at: u64::from_ne_bytes([
-            words[0][0],
-            words[0][1],
-            words[0][2],
-            words[0][3],
-            words[1][0],
-            words[1][1],
-            words[1][2],
-            words[1][3],
-        ]),
-        original: tuple(2),
-        translated: tuple(5),
-        vni: word(8),
-        backend: word(9),
-        service: word(10),
-        node: big(11),
-        protocol,
-        event,
-        kind,
-        reserved: [0; 5],
-    })
+    let figures = (raw.is_metered != 0).then(|| FlowFigures::new(raw.bytes, raw.handshake));
+    Some(FlowRecord { at: raw.at, event, path, figures })
 }
 
 #[cfg(test)]
@@ -144,6 +106,7 @@ mod tests {
         }
         bytes.extend([192, 0, 2, 11]);
         bytes.extend([6, 1, 3, 0, 0, 0, 0, 0]);
+        bytes.extend([0; 24]);
         bytes
     }
 

@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::Ipv4Net;
-use mesh_abi::balancing::{self, table_len};
-use mesh_abi::map::BACKEND_SLICES_LEN;
+use mesh_abi::balancing;
 use mesh_abi::net::{
-    DRAINING, DnsClient, EGRESS, Endpoint, HOST_TUNNELS, NodeAddress, NodeConfig, OFF_LINK, PUBLISHED_ONLY,
-    Peer, REPLY_DIRECT, SERVICE_TOLD, SHARED, TaskInterface,
+    DRAINING, DnsClient, EGRESS, ENCRYPTED, Endpoint, HOST_TUNNELS, JOINS_SOCKETS, NodeAddress, NodeConfig,
+    OFF_LINK, PUBLISHED_ONLY, Peer, REPLY_DIRECT, SERVICE_TOLD, SHARED, TaskInterface,
 };
 use mesh_abi::{Be16, Be32};
 
@@ -31,6 +30,8 @@ pub struct DesiredFrontend {
     pub target_port: u16,
     /// The backends, in the order in which flows are given to them.
     pub backends: Vec<EndpointId>,
+    /// Their weights.
+    pub weights: Vec<u64>,
     /// See [`mesh_abi::net::Frontend::owners`].
     pub owners: Vec<EndpointId>,
     /// Bits of [`mesh_abi::balancing`].
@@ -79,6 +80,8 @@ pub struct HostInterfaces {
     pub indexes: BTreeMap<String, u32>,
     /// Whether the node protects some of its packets by IPsec.
     pub has_ipsec: bool,
+    /// Largest inner packets to those peers whose paths take less than the uplink.
+    pub tunnel_mtus: BTreeMap<Ipv4Addr, u32>,
 }
 
 impl HostInterfaces {
@@ -112,46 +115,32 @@ impl DesiredMaps {
         let of_kept = kept_addresses::frontends(state, services).flat_map(|(_, _, backends)| backends);
         let serving: BTreeSet<EndpointId> = of_vips.chain(of_ports).chain(of_kept).copied().collect();
         for (id, endpoint) in &state.endpoints {
-            let ingress = state.networks.get(&endpoint.vni).is_some_and(|network| network.ingress);
             let flags = SERVICE_TOLD
                 | if serving.contains(id) { 0 } else { DRAINING }
-                | if ingress { PUBLISHED_ONLY } else { 0 }
+                | state.networks.get(&endpoint.vni).map_or(0, network_flags)
                 | publishing.get(id).map_or(0, |service| Endpoint::publishes(*service));
             maps.endpoint(state, interfaces, (*id, flags), endpoint);
         }
         maps.entries.extend(kept_addresses::entries(state, services));
         for (key, service, backends) in kept_addresses::frontends(state, services) {
-            maps.frontends.insert(key, maps.frontend(backends, service, Balancing::default()));
+            maps.frontends.insert(key, maps.frontend(state, backends, service, Balancing::default()));
         }
         for vip in &state.vips {
             let IpAddr::V4(address) = vip.address else { continue };
-            let frontend = maps.frontend(&vip.backends, services.number(&vip.service), vip.balancing);
+            let frontend = maps.frontend(state, &vip.backends, services.number(&vip.service), vip.balancing);
             maps.frontends.insert(FrontendKey::Vip(vip.vni, address), frontend);
         }
         let IpAddr::V4(address) = state.node.data_path_addr else { return maps };
         for port in &state.published {
-            let frontend = maps.frontend(&port.backends, services.number(&port.service), port.balancing);
+            let frontend =
+                maps.frontend(state, &port.backends, services.number(&port.service), port.balancing);
             let frontend =
                 DesiredFrontend { target_port: port.target.get(), owners: owners(state, port), ..frontend };
             maps.frontends
                 .insert(FrontendKey::Published(address, port.published.get(), port.protocol), frontend);
         }
-        maps.grant_tables();
-        maps
-    }
 
-    /// Gives frontends that go by a hash their Maglev tables, as long as these leave half of the array to all others.
-    fn grant_tables(&mut self) {
-        let mut room = BACKEND_SLICES_LEN / 2;
-        let wants = |frontend: &&mut DesiredFrontend| {
-            frontend.flags & balancing::HASH != 0 && frontend.backends.len() > 1
-        };
-        for frontend in self.frontends.values_mut().rev().filter(wants) {
-            let len = table_len(u32::try_from(frontend.backends.len()).unwrap_or(u32::MAX));
-            if let Some(left) = room.checked_sub(len) {
-                (room, frontend.flags) = (left, frontend.flags | balancing::TABLE);
-            }
-        }
+        maps
     }
 
     fn node(&mut self, state: &DesiredState, interfaces: &HostInterfaces) {
@@ -169,11 +158,17 @@ impl DesiredMaps {
             reserved: 0,
         };
         self.entries.insert(MapKey::Config, MapValue::Config(config));
+        let device = interfaces.index(interface_names::ENCRYPTION);
+        if device != 0 && state.networks.values().any(|network| network.encrypted) {
+            self.entries.insert(MapKey::EncryptionDevice, MapValue::EncryptionDevice(device));
+        }
         for peer in &state.peers {
             if let IpAddr::V4(peer) = peer {
                 let on_link =
                     uplink.is_some_and(|uplink| uplink.subnets.iter().any(|net| net.contains(peer)));
-                let entry = Peer { tunnel_mtu: 0, flags: if on_link { 0 } else { OFF_LINK } };
+                let tunnel_mtu =
+                    interfaces.tunnel_mtus.get(peer).map_or(0, |mtu| config.tunnel_mtu.min(*mtu));
+                let entry = Peer { tunnel_mtu, flags: if on_link { 0 } else { OFF_LINK } };
                 self.entries.insert(MapKey::Peer(*peer), MapValue::Peer(entry));
             }
         }
@@ -208,6 +203,7 @@ impl DesiredMaps {
                 if entry.ifindex == 0 {
                     return;
                 }
+                entry.flags |= if local.joins_sockets { JOINS_SOCKETS } else { 0 };
                 self.task_interface(&entry, local, network);
             }
         }
@@ -237,14 +233,28 @@ impl DesiredMaps {
 
     fn frontend(
         &self,
+        state: &DesiredState,
         backends: &BTreeSet<EndpointId>,
         service: u32,
         balancing: Balancing,
     ) -> DesiredFrontend {
         let known = |id: &&EndpointId| self.entries.contains_key(&MapKey::EndpointById(**id));
-        let backends = backends.iter().filter(known).copied().collect();
-        DesiredFrontend { service, target_port: 0, backends, owners: Vec::new(), flags: flags(balancing) }
+        let weighed = |id: &EndpointId| Some((*id, state.endpoints.get(id)?.weight));
+        let (backends, weights) = backends.iter().filter(known).filter_map(weighed).unzip();
+        DesiredFrontend {
+            service,
+            target_port: 0,
+            backends,
+            weights,
+            owners: Vec::new(),
+            flags: flags(balancing),
+        }
     }
+}
+
+/// What a network says of its endpoints.
+fn network_flags(network: &Network) -> u32 {
+    (if network.ingress { PUBLISHED_ONLY } else { 0 }) | if network.encrypted { ENCRYPTED } else { 0 }
 }
 
 fn flags(Balancing { method, affinity }: Balancing) -> u16 {

@@ -129,6 +129,8 @@ pub struct DeviceState {
     pub overlay: Option<OverlayDevice>,
     /// The DNS namespace with its veth.
     pub dns: bool,
+    /// The device of encrypted networks.
+    pub encryption: bool,
     /// Veth pairs of local endpoints.
     pub endpoints: BTreeMap<EndpointId, EndpointDevice>,
     /// Attached programs.
@@ -157,7 +159,10 @@ impl DeviceState {
             endpoints.keys().map(|id| Attachment::new(Hook::TaskEgress, &interface_names::host_side(*id))),
         );
         let overlay = Some(OverlayDevice { port: state.node.data_path_port, mtu: OVERLAY_MTU });
-        Self { overlay, dns: true, endpoints, attached }
+        let encryption = state.networks.values().any(|network| network.encrypted);
+        attached
+            .extend(encryption.then(|| Attachment::new(Hook::OverlayIngress, interface_names::ENCRYPTION)));
+        Self { overlay, dns: true, encryption, endpoints, attached }
     }
 
     /// Makes it what there is after the operation. With a device go the programs on it.
@@ -166,6 +171,10 @@ impl DeviceState {
             DeviceOperation::AddOverlay(overlay) => {
                 self.overlay = Some(*overlay);
                 self.forget_programs(interface_names::OVERLAY);
+            }
+            DeviceOperation::AddEncryption | DeviceOperation::DeleteEncryption => {
+                self.encryption = *operation == DeviceOperation::AddEncryption;
+                self.forget_programs(interface_names::ENCRYPTION);
             }
             DeviceOperation::AddDns => {
                 self.dns = true;
@@ -213,7 +222,7 @@ impl DeviceState {
 }
 
 fn endpoint_device(state: &DesiredState, endpoint: &Endpoint) -> Option<EndpointDevice> {
-    let Location::Local(LocalEndpoint { netns, ifname, default_route, dns_client }) = &endpoint.location
+    let Location::Local(LocalEndpoint { netns, ifname, default_route, dns_client, .. }) = &endpoint.location
     else {
         return None;
     };
@@ -238,6 +247,8 @@ pub enum DeviceOperation {
     AddOverlay(OverlayDevice),
     /// Make the DNS namespace and its veth.
     AddDns,
+    /// Make the device of encrypted networks.
+    AddEncryption,
     /// Make a veth pair, configured inside, its host side still off.
     AddEndpoint(EndpointId, EndpointDevice),
     /// Make MTU, addresses and routes of a veth pair as they should be.
@@ -252,6 +263,8 @@ pub enum DeviceOperation {
     DeleteEndpoints(Vec<EndpointId>),
     /// Delete the DNS namespace and its veth.
     DeleteDns,
+    /// Delete the device of encrypted networks.
+    DeleteEncryption,
     /// Delete the overlay device.
     DeleteOverlay,
 }

@@ -15,6 +15,7 @@ impl fmt::Display for MapKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Config => f.write_str("config"),
+            Self::EncryptionDevice => f.write_str("encryption-device"),
             Self::Peer(address) => write!(f, "peer {address}"),
             Self::TaskInterface(ifindex) => write!(f, "task-interface {ifindex}"),
             Self::KeptAddress(vni, address) => write!(f, "kept-address {vni}/{address}"),
@@ -41,6 +42,7 @@ impl fmt::Display for MapValue {
                 config.tunnel_mtu,
                 config.flags
             ),
+            Self::EncryptionDevice(ifindex) => write!(f, "interface {ifindex}"),
             Self::Peer(peer) => write!(f, "mtu {}", peer.tunnel_mtu),
             Self::TaskInterface(interface) => write!(
                 f,
@@ -128,6 +130,8 @@ impl fmt::Display for DeviceOperation {
                     overlay.mtu
                 )
             }
+            Self::AddEncryption => write!(f, "add tap {}", interface_names::ENCRYPTION),
+            Self::DeleteEncryption => write!(f, "delete tap {}", interface_names::ENCRYPTION),
             Self::AddDns => write!(f, "add dns namespace, veth {}", interface_names::DNS),
             Self::AddEndpoint(id, device) => {
                 write!(f, "add veth {} {device}", interface_names::host_side(*id))

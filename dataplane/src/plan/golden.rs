@@ -52,7 +52,8 @@ impl Model {
             self.change_device(&operation, &mut steps);
         }
         let operations =
-            update_maps(&self.maps, &wanted(&self.interfaces), &mut self.slices, self.now).unwrap();
+            update_maps(&self.maps, &self.maps, &wanted(&self.interfaces), &mut self.slices, self.now)
+                .unwrap();
         for operation in operations {
             self.maps.update(&operation);
             steps.push(operation.to_string());
@@ -65,7 +66,7 @@ impl Model {
         assert_eq!(prepare_devices(&self.devices, to), []);
         assert_eq!(finish_devices(&self.devices, to), []);
         assert_eq!(
-            update_maps(&self.maps, &wanted(&self.interfaces), &mut self.slices, self.now),
+            update_maps(&self.maps, &self.maps, &wanted(&self.interfaces), &mut self.slices, self.now),
             Ok(vec![])
         );
         steps

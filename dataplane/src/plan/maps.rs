@@ -19,6 +19,8 @@ use crate::desired::{EndpointId, Protocol, Vni};
 pub enum MapKey {
     /// The node itself.
     Config,
+    /// The device of encrypted networks.
+    EncryptionDevice,
     /// Another node.
     Peer(Ipv4Addr),
     /// A task's interface, by its index.
@@ -42,6 +44,8 @@ pub enum MapKey {
 pub enum MapValue {
     /// The node itself.
     Config(NodeConfig),
+    /// Index of the device of encrypted networks.
+    EncryptionDevice(u32),
     /// Another node.
     Peer(Peer),
     /// A task's interface.

@@ -15,11 +15,25 @@ pub struct ServiceNumbers {
 impl ServiceNumbers {
     /// Numbers for all services of a state.
     pub fn of(state: &DesiredState) -> Self {
-        let vips = state.vips.iter().map(|vip| vip.service.as_str());
-        let kept = state.kept_addresses.iter().map(|kept| kept.service.as_str());
-        let names: BTreeSet<&str> =
-            vips.chain(kept).chain(state.published.iter().map(|port| port.service.as_str())).collect();
-        Self::of_names(names, fnv1a)
+        Self::of_names(names(state), fnv1a)
+    }
+
+    /// Follows the change of a part of the state. `false` when names meet, so that all have to be numbered anew.
+    pub fn follow(&mut self, before: &DesiredState, after: &DesiredState) -> bool {
+        let (before, after) = (names(before), names(after));
+        for name in before.difference(&after) {
+            let number = self.by_name.remove(*name).unwrap_or(0);
+            if self.by_number.remove(&number).is_none()
+                || self.by_number.contains_key(&number.wrapping_add(1))
+            {
+                return false;
+            }
+        }
+        after.difference(&before).all(|name| {
+            let number = fnv1a(name).max(1);
+            self.by_name.insert((*name).to_owned(), number);
+            self.by_number.insert(number, (*name).to_owned()).is_none()
+        })
     }
 
     fn of_names(names: BTreeSet<&str>, hash: impl Fn(&str) -> u32) -> Self {
@@ -44,6 +58,12 @@ impl ServiceNumbers {
     pub fn name(&self, number: u32) -> Option<&str> {
         self.by_number.get(&number).map(String::as_str)
     }
+}
+
+fn names(state: &DesiredState) -> BTreeSet<&str> {
+    let vips = state.vips.iter().map(|vip| vip.service.as_str());
+    let kept = state.kept_addresses.iter().map(|kept| kept.service.as_str());
+    vips.chain(kept).chain(state.published.iter().map(|port| port.service.as_str())).collect()
 }
 
 /// FNV-1a, 32 bits (draft-eastlake-fnv).

@@ -1,13 +1,20 @@
 //! Reads the interfaces of the host that the maps name.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
+use mesh_abi::net::Peer;
+use mesh_abi::{Be32, map};
+
 use super::Reconciler;
+use crate::bpf::maps::read_all;
+use crate::bpf::pins::{BpfMapError, Pins};
+use crate::bpf::xdp::{XdpMode, XdpStatus};
 use crate::desired::{DesiredState, LocalNode};
-use crate::error::DataplaneError;
+use crate::error::{ApplyErrors, DataplaneError};
 use crate::netlink::Netlink;
-use crate::plan::HostInterfaces;
+use crate::plan::{HostInterfaces, Uplink};
 use crate::uplinks;
 
 impl Reconciler {
@@ -29,6 +36,31 @@ impl Reconciler {
         let mut present = DesiredState::clone(&state);
         present.node.uplinks.retain(|name| !missing.contains(name));
         Arc::new(present)
+    }
+
+    /// The uplink that tunnels end at, with its name; `None` also with IPsec, which hides tunnels from the programs.
+    pub fn tunnel_uplink(&self) -> Option<(String, Uplink)> {
+        let address = ipv4(self.applied.borrow().state.as_ref()?.node.data_path_addr)?;
+        let uplinks = &self.known_interfaces.as_ref().filter(|known| !known.has_ipsec)?.uplinks;
+        uplinks.clone().into_iter().find(|(_, uplink)| uplink.addresses.contains(&address))
+    }
+
+    /// Has tunnels to these peers take inner packets of so many bytes; `None` is as many as the uplink allows.
+    pub async fn set_tunnel_mtus(&mut self, found: Vec<(Ipv4Addr, Option<u16>)>) -> Result<(), ApplyErrors> {
+        let before = self.tunnel_mtus.clone();
+        for (peer, mtu) in found {
+            self.tunnel_mtus.remove(&peer);
+            self.tunnel_mtus.extend(mtu.map(|mtu| (peer, u32::from(mtu))));
+        }
+        if self.tunnel_mtus == before { Ok(()) } else { self.reconcile(None).await.map(drop) }
+    }
+
+    /// Takes XDP off for as long as this daemon runs.
+    pub fn give_up_xdp(&mut self, reason: &str) {
+        let Some((name, uplink)) = self.tunnel_uplink() else { return };
+        self.xdp = XdpMode::Off;
+        self.programs.settle_xdp(self.xdp, (&name, uplink.ifindex));
+        self.xdp_status.send_replace(Some(XdpStatus { mode: self.xdp, reason: reason.to_owned() }));
     }
 
     /// Has XDP follow the uplink that tunnels end at.
@@ -58,6 +90,16 @@ impl Reconciler {
         check_data_path_addr(&interfaces, &state.node)?;
         Ok(interfaces)
     }
+}
+
+/// What an earlier daemon has found of the paths to its peers.
+pub(super) fn tunnel_mtus(pins: &Pins) -> Result<BTreeMap<Ipv4Addr, u32>, BpfMapError> {
+    let peers: Vec<(Be32, Peer)> = read_all(&pins.hash(map::PEERS)?, map::PEERS)?;
+    Ok(peers
+        .into_iter()
+        .map(|(address, peer)| (address.into(), peer.tunnel_mtu))
+        .filter(|(_, mtu)| *mtu != 0)
+        .collect())
 }
 
 /// The uplinks of the node that are there, of which one at least must be; interface indexes are read later, when all devices

@@ -4,7 +4,7 @@ use crate::byte_order::Be32;
 
 shared! {
     /// Where packets to an address go next ([`crate::map::NEXT_HOPS`]).
-    pub struct NextHop: 32 {
+    pub struct NextHop: 36 {
         /// The address.
         pub address: Be32,
         /// Whom the packets are from: routes may depend on it.
@@ -17,6 +17,8 @@ shared! {
         pub ifindex: u32,
         /// Whether a packet went there since.
         pub used: u32,
+        /// State of the generator of tunnel packets' identifications.
+        pub ids: u32,
     }
 
     /// A flow as its packets come to one place.
@@ -32,7 +34,7 @@ shared! {
     }
 
     /// What was done to the last packet of a flow, and is done to the next ones ([`crate::map::KNOWN_FLOWS`]).
-    pub struct KnownFlow: 88 {
+    pub struct KnownFlow: 92 {
         /// The flow.
         pub key: KnownKey,
         /// The moment when it was noted.
@@ -61,5 +63,7 @@ shared! {
         pub verdict: [u32; 5],
         /// The node whose tunnel it comes out of; 0 when it comes out of none.
         pub from: Be32,
+        /// Where its bytes are counted: place in [`crate::map::METERS`] and direction; 0 is nowhere.
+        pub meter: u32,
     }
 }

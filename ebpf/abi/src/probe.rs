@@ -4,6 +4,18 @@
 /// UDP port that probes go to, and that their answers come from.
 pub const PROBE_PORT: u16 = 7946;
 
+/// Mark of the daemon's sockets whose probes, of any size, go through the tunnel and are not to be cut: checks of the path.
+pub const CHECK_MARK: u32 = 0x6d65_7369;
+
+/// VNI that they travel with; never given to a network.
+pub const CHECK_VNI: u32 = 0x00ff_fffd;
+
+/// A probe whose answer XDP sends out once more, with its halves swapped,
+pub const XDP_QUESTION: [u8; 8] = *b"xdp?sent";
+
+/// so that this comes back if the card sends what XDP gives it.
+pub const XDP_ANSWER: [u8; 8] = *b"sentxdp?";
+
 shared! {
     /// A node that this one probes ([`crate::map::PROBED_PEERS`]).
     pub struct ProbedPeer: 16 {

@@ -20,6 +20,7 @@ use crate::{
     backend_choice::count_connection,
     flow::record,
     flow_tables::{EXISTS, find, keep, mirror, opening, remove_pair},
+    meter,
     parse::{ACK, FIN, Header, Packet, PacketKind, RST, SYN},
     skb::Skb,
     socket,
@@ -115,6 +116,7 @@ pub fn touch(packet: &mut Packet, key: &FlowKey, flow: &mut Flow, now: u64) {
     if packet.kind == PacketKind::IcmpError {
         return;
     }
+    meter::count_packet(packet, key, flow, now);
     let said = Said::new(packet, flow.direction == Direction::Forward as u8);
     packet.settled = (touch_flow(packet.skb.0, key, flow, now, &said) == 0).into();
 }
@@ -280,8 +282,12 @@ pub fn forget(key: &FlowKey, flow: &Flow) {
 /// frontends share backends; then the source port that the backend sees is changed. A flow that finds no
 /// memory is forwarded without.
 #[inline(always)]
-pub fn open(skb: Skb, key: &FlowKey, flow: &mut Flow, now: u64) -> Result<(), DropReason> {
-    if open_flow(skb.0, key, flow, now) == 0 { Ok(()) } else { Err(DropReason::NoSourcePort) }
+pub fn open(packet: &mut Packet, key: &FlowKey, flow: &mut Flow, now: u64) -> Result<(), DropReason> {
+    if open_flow(packet.skb.0, key, flow, now) != 0 {
+        return Err(DropReason::NoSourcePort);
+    }
+    meter::open(packet, key, flow);
+    Ok(())
 }
 
 /// Gives 0 when the flow may go on. A global function: the verifier goes through its tries once, and not again for

@@ -18,6 +18,7 @@ use mesh_abi::{
 
 use crate::{
     buffer::Buffer,
+    encryption,
     maps::{CONFIG, COPIED_FRAGMENT, EARLY_FRAGMENTS, NODE_ADDRESSES, REPLAYED_FRAGMENT},
     parse::{Header, Packet, PacketKind},
     skb::Skb,
@@ -56,7 +57,7 @@ fn copy(packet: &Packet, node: Be32) -> Option<()> {
     let copy = unsafe { &mut *COPIED_FRAGMENT.get_ptr_mut(0)? };
     copy.key = packet.fragment_key();
     copy.origin = Origin { ifindex: skb.ifindex(), node };
-    if node != Be32::ZERO {
+    if node != Be32::ZERO && !encryption::is_decrypted(skb) {
         copy.origin.ifindex = CONFIG.get(0)?.vxlan_ifindex;
     }
     copy.length = skb.len().into();

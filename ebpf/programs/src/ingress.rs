@@ -18,7 +18,7 @@ use mesh_abi::{
 
 use crate::{
     buffer::Buffer,
-    conntrack, early_fragments, egress,
+    conntrack, early_fragments, egress, encryption,
     flow_tables::find,
     host_reply, ingress_reply, known_flows,
     load_balancer::{self, Balance},
@@ -57,6 +57,9 @@ pub fn from_uplink(skb: Skb) -> Result<Verdict, Reject> {
 fn no_request(packet: &mut Packet) -> Result<Verdict, Reject> {
     if let Some(flow) = egress::answered(packet) {
         return egress::to_task(packet, flow);
+    }
+    if encryption::is_strangers(packet) {
+        return Err(DropReason::NotPeer.into());
     }
     early_fragments::keep(packet, Be32::ZERO);
     packet.settled = 1;
@@ -243,7 +246,7 @@ fn start(
         number: packet.ack,
         created: 0,
     };
-    conntrack::open(packet.skb, key, &mut flow, now)?;
+    conntrack::open(packet, key, &mut flow, now)?;
     to_backend(packet, &flow.rewrite, backend, path)
 }
 

@@ -17,7 +17,7 @@ use mesh_abi::{
 use crate::{
     buffer::Buffer,
     maps::{FLOW_EPOCHS, GENERATION, KNOWN_FLOWS},
-    nat,
+    meter, nat,
     next_hop::moment,
     parse::{ACK, ETH_IPV4, FIN, Packet, PacketKind, RST, SYN},
     skb::{Cover, Skb, half_at, word_at},
@@ -147,10 +147,16 @@ fn apply(skb: Skb, flow: &KnownFlow) -> Option<Verdict> {
     }
     skb.poke::<0, 6>(flow.macs);
     let (data, end) = skb.linear();
-    if data + 38 > end {
+    if data + 48 > end {
         return Some(Verdict::DROP);
     }
     let datagram = flow.key.place & DATAGRAM != 0;
+    // SAFETY: within bounds.
+    let (total, offset) = unsafe { (u16::from_be(half_at(data + 16)), half_at(data + 46) as u8 >> 4) };
+    meter::add(
+        flow.meter,
+        u32::from(total).saturating_sub(if datagram { 28 } else { 20 + u32::from(offset) * 4 }),
+    );
     let check = if datagram { 40 } else { 50 };
     let (addresses, ports) = (u32::from(flow.addresses_sum), u32::from(flow.ports_sum));
     if ports != 0 {
@@ -226,7 +232,7 @@ fn store(
     let flow = unsafe { &mut *flow };
     // SAFETY: within bounds.
     let mac = |at: usize| unsafe { half_at(data + at) };
-    flow.key = *came;
+    (flow.key, flow.meter) = (*came, packet.meter);
     (flow.since, flow.generation, flow.epoch, flow.number) = (moment(), generation, epoch, packet.seq);
     (flow.src, flow.dst, flow.ports) = (packet.src, packet.dst, ports(packet));
     let addresses = nat::difference(came.src, packet.src) + nat::difference(came.dst, packet.dst);

@@ -12,18 +12,21 @@ mod conntrack;
 mod dns;
 mod early_fragments;
 mod egress;
+mod encryption;
 mod fabric;
 mod flow;
 mod flow_tables;
 mod host_reply;
 mod ingress;
 mod ingress_reply;
+mod joined_sockets;
 mod kept_addresses;
 mod known_flows;
 mod load_balancer;
 mod local_reply;
 mod loopback;
 mod maps;
+mod meter;
 mod nat;
 mod next_hop;
 mod overlay;
@@ -41,10 +44,11 @@ mod verdict;
 mod xdp;
 
 use aya_ebpf::{
-    macros::{classifier, xdp},
-    programs::{TcContext, XdpContext},
+    bindings::sk_action::SK_PASS,
+    macros::{classifier, sk_msg, sock_ops, xdp},
+    programs::{SkMsgContext, SockOpsContext, TcContext, XdpContext},
 };
-use mesh_abi::drop::DropReason;
+use mesh_abi::{drop::DropReason, probe::CHECK_VNI};
 
 use crate::{
     skb::Skb,
@@ -84,7 +88,7 @@ pub fn task_egress(ctx: TcContext) -> i32 {
     run!(ctx, task::from_task, known_flows::of_task)
 }
 
-/// Ingress of the VXLAN device.
+/// Ingress of the VXLAN device, and of that of encrypted networks.
 #[classifier]
 pub fn overlay_ingress(ctx: TcContext) -> i32 {
     if Skb(ctx.skb.skb).is_of_vlan() {
@@ -126,6 +130,20 @@ pub fn dns_reply(ctx: TcContext) -> i32 {
     run!(ctx, dns::from_server)
 }
 
+/// Events of any TCP socket of the machine.
+#[sock_ops]
+pub fn socket_established(ctx: SockOpsContext) -> u32 {
+    joined_sockets::enter(&ctx);
+    SK_PASS
+}
+
+/// What a joined socket sends.
+#[sk_msg]
+pub fn socket_send(ctx: SkMsgContext) -> u32 {
+    joined_sockets::hand_over(&ctx);
+    SK_PASS
+}
+
 /// Run by the daemon; gives 0 when the fragment is on its way.
 #[classifier]
 pub fn fragment_replay(ctx: TcContext) -> i32 {
@@ -149,7 +167,8 @@ fn drop_tagged(skb: Skb) -> i32 {
 #[inline(always)]
 fn from_uplink(skb: Skb) -> Result<Verdict, Reject> {
     match tunnel_header::read(skb) {
-        Some((vni, node)) if tunnel::is_peer(node) && tunnel_header::take_off(skb) => {
+        // Checks take the way with most obstacles: through the node's firewall and the VXLAN device.
+        Some((vni, node)) if vni != CHECK_VNI && tunnel::is_peer(node) && tunnel_header::take_off(skb) => {
             tunnel::from_peer(skb, vni, node)
         }
         _ => ingress::from_uplink(skb),

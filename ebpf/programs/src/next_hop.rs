@@ -4,7 +4,7 @@ use core::mem::size_of;
 
 use aya_ebpf::{
     bindings::{BPF_FIB_LOOKUP_SKIP_NEIGH, bpf_fib_lookup as FibLookup},
-    helpers::{bpf_fib_lookup, bpf_jiffies64, bpf_redirect, bpf_redirect_neigh},
+    helpers::{bpf_fib_lookup, bpf_get_prandom_u32, bpf_jiffies64, bpf_redirect, bpf_redirect_neigh},
 };
 use mesh_abi::{Be32, cache::NextHop, map::NEXT_HOPS_LEN};
 
@@ -87,6 +87,15 @@ fn ask(skb: Skb, hop: &mut NextHop) {
     let (dst, src) = (fib.dmac, fib.smac);
     hop.macs = [pair(dst, 0), pair(dst, 2), pair(dst, 4), pair(src, 0), pair(src, 2), pair(src, 4)];
     hop.ifindex = fib.ifindex;
+    // SAFETY: plain helper call.
+    hop.ids = unsafe { bpf_get_prandom_u32() };
+}
+
+/// An IP identification for the next packet that goes there, without a call (a linear congruential generator).
+#[inline(always)]
+pub fn next_id(hop: &mut NextHop) -> u16 {
+    hop.ids = hop.ids.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+    (hop.ids >> 16) as u16
 }
 
 /// Sends the packet there. The first one of each moment goes by the neighbour's entry, whose state the kernel keeps by what

@@ -5,11 +5,12 @@ use mesh_abi::{
     addressing::mac_of,
     conntrack::Kind,
     counter::Path,
-    net::{Endpoint, EndpointKey, NodeConfig},
+    net::{ENCRYPTED, Endpoint, EndpointKey, NodeConfig},
 };
 
 use crate::{
     buffer::Buffer,
+    encryption,
     maps::{ENDPOINTS, PEERS},
     nat,
     parse::{ETH_LEN, Packet},
@@ -37,6 +38,9 @@ pub fn forward(packet: &Packet, endpoint: &Endpoint, config: &NodeConfig) -> Res
     if endpoint.ifindex != 0 {
         count(packet.skb, Path::Local);
         return deliver(packet, endpoint);
+    }
+    if endpoint.flags & ENCRYPTED != 0 {
+        return encryption::send(packet.skb, endpoint);
     }
     let mtu = tunnel_mtu(endpoint.node, config);
     fits(packet, mtu)?;

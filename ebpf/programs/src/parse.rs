@@ -37,7 +37,8 @@ pub const RST: u8 = 0x04;
 /// TCP flag ACK.
 pub const ACK: u8 = 0x10;
 
-const DONT_FRAGMENT: u16 = 0x4000;
+/// Bit of the IP header's fragment field.
+pub const DONT_FRAGMENT: u16 = 0x4000;
 const MORE_FRAGMENTS: u16 = 0x2000;
 const FRAGMENT_OFFSET: u16 = 0x1fff;
 
@@ -127,6 +128,8 @@ pub struct Header {
     pub seq: u32,
     /// The number that a TCP segment acknowledges, 0 for others.
     pub ack: u32,
+    /// Where its bytes were counted ([`crate::meter::add`]).
+    pub meter: u32,
     /// IP total length.
     pub total: u16,
     /// The fragment field of the IP header, host byte order.
@@ -160,6 +163,7 @@ impl Header {
             l4: vni,
             seq: 0,
             ack: 0,
+            meter: 0,
             total: vni as u16,
             fragment: vni as u16,
             id: half,
@@ -169,6 +173,13 @@ impl Header {
             kind: PacketKind::Other,
             settled: 0,
         }
+    }
+
+    /// Bytes behind its headers.
+    #[inline(always)]
+    pub fn payload(&self) -> u32 {
+        let transport = if self.kind == PacketKind::Fragment { 0 } else { self.tcp_len.max(8) };
+        (u32::from(self.total) + ETH_LEN).saturating_sub(self.l4 + u32::from(transport))
     }
 
     /// Whether the packet opens a TCP connection.

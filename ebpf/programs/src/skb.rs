@@ -86,6 +86,13 @@ impl Skb {
         unsafe { (*self.0).ingress_ifindex }
     }
 
+    /// The mark of the socket that sent it.
+    #[inline(always)]
+    pub fn mark(self) -> u32 {
+        // SAFETY: as in `len`.
+        unsafe { (*self.0).mark }
+    }
+
     /// Whether it came with the tag of a VLAN. On an uplink, the device of that sees it next.
     #[inline(always)]
     pub fn is_of_vlan(self) -> bool {
@@ -299,7 +306,11 @@ impl Skb {
     pub fn set_packet_host(self) {
         // SAFETY: plain helper call on a valid context. It fails only for types that a stack would not
         // accept either.
-        unsafe { bpf_skb_change_type(self.0, PACKET_HOST) };
+        unsafe {
+            if (&raw const (*self.0).pkt_type).read_volatile() != PACKET_HOST {
+                bpf_skb_change_type(self.0, PACKET_HOST);
+            }
+        }
     }
 }
 

@@ -12,8 +12,14 @@ use mesh_abi::{
 use crate::skb::Skb;
 
 /// Whether a socket of the node takes packets with this tuple. One that only holds a published port takes none.
-#[inline(never)]
+#[inline(always)]
 pub fn takes(skb: Skb, packet: &Tuple, protocol: u8) -> bool {
+    mark(skb, packet, protocol) != HELD_PORT_MARK
+}
+
+/// The mark of the socket that gets packets with this tuple; without one, that of a socket which takes none.
+#[inline(never)]
+pub fn mark(skb: Skb, packet: &Tuple, protocol: u8) -> u32 {
     let Tuple { src, dst, sport, dport } = *packet;
     let ipv4 = bpf_sock_tuple__bindgen_ty_1__bindgen_ty_1 {
         saddr: src.raw(),
@@ -34,11 +40,11 @@ pub fn takes(skb: Skb, packet: &Tuple, protocol: u8) -> bool {
         }
     };
     if socket.is_null() {
-        return false;
+        return HELD_PORT_MARK;
     }
     // SAFETY: the look-up gave a socket, whose reference is held until the release.
     let mark = unsafe { (*socket).mark };
     // SAFETY: the reference that the look-up took.
     unsafe { bpf_sk_release(socket.cast()) };
-    mark != HELD_PORT_MARK
+    mark
 }

@@ -288,6 +288,6 @@ fn start(
         number: 0,
         created: 0,
     };
-    conntrack::open(packet.skb, key, &mut flow, now)?;
+    conntrack::open(packet, key, &mut flow, now)?;
     Ok((flow.rewrite, kind as u8, backend))
 }

@@ -10,22 +10,24 @@ use mesh_abi::{
     conntrack::{Direction, Kind, UDP},
     counter::Path,
     drop::DropReason,
-    net::PUBLISHED_ONLY,
+    net::{ENCRYPTED, PUBLISHED_ONLY},
+    probe::{CHECK_MARK, CHECK_VNI},
 };
 
 use crate::{
-    conntrack, early_fragments,
+    conntrack, early_fragments, encryption,
     flow_tables::find,
     ingress, known_flows,
     maps::PEERS,
     nat, overlay,
     parse::{ETH_IPV4, ETH_IPV6, ETH_LEN, Frame, Header, Packet, PacketKind},
+    probe,
     skb::{Skb, now},
     task,
     verdict::{Reject, Verdict, count},
 };
 
-/// Whatever comes out of the VXLAN device.
+/// Whatever comes out of the VXLAN device, or has been decrypted.
 #[inline(always)]
 pub fn from_tunnel(skb: Skb) -> Result<Verdict, Reject> {
     task::config()?;
@@ -60,6 +62,9 @@ pub fn from_peer(skb: Skb, vni: u32, node: Be32) -> Result<Verdict, Reject> {
         return Err(DropReason::IpOptions.into());
     }
     packet.read_transport()?;
+    if vni == CHECK_VNI {
+        return probe::receive_check(&mut packet, node, config);
+    }
     early_fragments::keep(&mut packet, node);
     let came = known_flows::key(&packet, known_flows::by_tunnel(vni));
     let verdict = if vni == INGRESS_VNI {
@@ -67,15 +72,21 @@ pub fn from_peer(skb: Skb, vni: u32, node: Be32) -> Result<Verdict, Reject> {
     } else {
         to_task(&mut packet, node)?
     };
-    known_flows::note(&packet, &came, &verdict, node);
+    // Or the next packet of its flow would be believed in clear.
+    if !encryption::is_decrypted(skb) {
+        known_flows::note(&packet, &came, &verdict, node);
+    }
     Ok(verdict)
 }
 
 /// A packet of a network, from a task of the node that sent it to one here: answers of VIPs get the VIP's address back.
 #[inline(always)]
 fn to_task(packet: &mut Packet, node: Be32) -> Result<Verdict, Reject> {
-    if !overlay::endpoint(packet.vni, packet.src).is_some_and(|sender| sender.node == node) {
-        return Err(DropReason::SourceElsewhere.into());
+    let sender = overlay::endpoint(packet.vni, packet.src).filter(|sender| sender.node == node);
+    if sender.ok_or(DropReason::SourceElsewhere)?.flags & ENCRYPTED != 0
+        && !encryption::is_decrypted(packet.skb)
+    {
+        return Err(DropReason::Unencrypted.into());
     }
     match packet.kind {
         PacketKind::LostFragment => return Err(DropReason::FragmentUnknown.into()),
@@ -109,6 +120,9 @@ pub fn to_uplink(skb: Skb) -> Result<Verdict, Reject> {
     if from_here && skb.load::<2>(port) == Some(config.data_path_port.bytes()) {
         return Err(DropReason::ForgedTunnel.into());
     }
+    if from_here && skb.mark() == CHECK_MARK {
+        return Ok(probe::send_check(skb, config));
+    }
     Ok(Verdict::PASS)
 }
 
@@ -134,6 +148,9 @@ fn restore(packet: &mut Packet) -> Result<(), DropReason> {
 /// 0 without a tunnel header to this node's end. One number, because functions return no more.
 #[inline(never)]
 fn tunnel_key(skb: Skb) -> u64 {
+    if encryption::is_decrypted(skb) {
+        return encryption::origin(skb);
+    }
     // SAFETY: zero is a valid key.
     let mut key: bpf_tunnel_key = unsafe { core::mem::zeroed() };
     let size = size_of::<bpf_tunnel_key>() as u32;

@@ -7,21 +7,23 @@ use aya_ebpf::{
         BPF_F_ADJ_ROOM_ENCAP_L4_UDP, BPF_F_ADJ_ROOM_FIXED_GSO, TC_ACT_SHOT,
         bpf_adj_room_mode::BPF_ADJ_ROOM_MAC,
     },
-    helpers::{bpf_get_prandom_u32, bpf_skb_adjust_room, bpf_skb_pull_data},
+    helpers::{bpf_skb_adjust_room, bpf_skb_pull_data},
 };
 use mesh_abi::{
     Be32,
     addressing::OVERHEAD,
+    cache::NextHop,
     checksum,
     conntrack::UDP,
     net::{HOST_TUNNELS, NodeConfig},
+    probe::CHECK_VNI,
 };
 
 use crate::{
     buffer::Buffer,
     maps::CONFIG,
     nat, next_hop,
-    parse::ETH_IPV4,
+    parse::{DONT_FRAGMENT, ETH_IPV4},
     skb::{Skb, half_at, word_at},
 };
 
@@ -55,7 +57,7 @@ pub fn send(skb: Skb, vni: u32, node: Be32) -> Option<i64> {
         return None;
     }
     let total = (skb.len() - 14) as u16;
-    let outer = outer_headers(config, node, congestion, total, from, vni, inner);
+    let outer = outer_headers(config, hop, congestion, total, from, vni, inner);
     // The Ethernet header in front was the inner one.
     if !skb.insert(outer) {
         return Some(i64::from(TC_ACT_SHOT));
@@ -86,27 +88,27 @@ pub fn inner_facts(skb: impl Buffer, config: &NodeConfig) -> Option<([u16; 6], u
 #[inline(always)]
 pub fn outer_headers(
     config: &NodeConfig,
-    node: Be32,
+    hop: &mut NextHop,
     congestion: u16,
     total: u16,
     from: u16,
     vni: u32,
     [d0, d1, d2, s0, s1, s2]: [u16; 6],
 ) -> [u16; 25] {
-    let ([o0, o1], [n0, n1]) = (nat::halves_of(config.data_path_addr), nat::halves_of(node));
-    // SAFETY: plain helper call.
-    let id = unsafe { bpf_get_prandom_u32() } as u16;
-    // Routers on the way may cut it: the node does not know their limits.
-    let (version, may_fragment) = ((u16::from(PLAIN) << 8 | congestion).to_be(), 0);
+    let ([o0, o1], [n0, n1]) = (nat::halves_of(config.data_path_addr), nat::halves_of(hop.address));
+    let id = next_hop::next_id(hop);
+    // Routers on the way may cut all but checks: their limits change.
+    let fragment = if vni == CHECK_VNI { DONT_FRAGMENT.to_be() } else { 0 };
+    let version = (u16::from(PLAIN) << 8 | congestion).to_be();
     let life = (u16::from(TTL) << 8 | u16::from(UDP)).to_be();
-    let sum = [version, total.to_be(), id, may_fragment, life, o0, o1, n0, n1];
+    let sum = [version, total.to_be(), id, fragment, life, o0, o1, n0, n1];
     let check = checksum::finish(sum.iter().fold(0, |sum, half| sum + u32::from(*half)));
     let (high, low) = ((vni >> 8) as u16, (vni << 8) as u16);
     [
         version,
         total.to_be(),
         id,
-        may_fragment,
+        fragment,
         life,
         check,
         o0,

@@ -29,6 +29,7 @@ enum Action {
     Uplink = 3,
     Tunnel = 4,
     Inject = 5,
+    Encrypt = 6,
 }
 
 /// Where a packet goes. A struct whose every word is always written, as [`Reject`] is: the verifier refuses
@@ -73,6 +74,12 @@ impl Verdict {
         Self { action: Action::Tunnel, ifindex, vni, node, room }
     }
 
+    /// Out of the device of encrypted networks.
+    #[inline(always)]
+    pub const fn encrypt(ifindex: u32) -> Self {
+        Self::new(Action::Encrypt, ifindex)
+    }
+
     /// The same where packets may have only so many bytes.
     #[inline(always)]
     pub const fn within(self, room: u32) -> Self {
@@ -100,7 +107,7 @@ impl Verdict {
     /// Whether it may be remembered for the next packets of a flow.
     #[inline(always)]
     pub fn may_be_noted(&self) -> bool {
-        matches!(self.action, Action::Pass | Action::Task | Action::Uplink | Action::Tunnel)
+        !matches!(self.action, Action::Drop | Action::Inject)
     }
 
     /// Itself in numbers.
@@ -116,6 +123,7 @@ impl Verdict {
             2 => Action::Task,
             3 => Action::Uplink,
             4 => Action::Tunnel,
+            6 => Action::Encrypt,
             _ => Action::Pass,
         };
         Self { action, ifindex, vni, node: Be32::from_raw(node), room }
@@ -221,14 +229,19 @@ pub fn count(skb: Skb, path: Path) {
 /// Counts a packet on the path with this number plus one; 0 is none.
 #[inline(always)]
 pub fn count_number(skb: impl Buffer, path: u32) {
-    if path == 0 {
-        return;
+    if path != 0 {
+        count_bytes(path - 1, skb.len());
     }
-    if let Some(count) = COUNTERS.get_ptr_mut(path - 1) {
+}
+
+/// Counts a packet or write of so many bytes on the path with this number.
+#[inline(always)]
+pub fn count_bytes(path: u32, bytes: u32) {
+    if let Some(count) = COUNTERS.get_ptr_mut(path) {
         // SAFETY: per-CPU memory; tc programs do not interrupt each other on a CPU.
         unsafe {
             (*count).packets += 1;
-            (*count).bytes += u64::from(skb.len());
+            (*count).bytes += u64::from(bytes);
         }
     }
 }
@@ -274,6 +287,7 @@ pub fn finish(skb: Skb, verdict: Verdict) -> i32 {
                     None => by_device(skb, ifindex, vni, node),
                 }
             }
+            Action::Encrypt => bpf_redirect(ifindex, 0),
             Action::Inject => bpf_redirect(ifindex, u64::from(BPF_F_INGRESS)),
         }
     };

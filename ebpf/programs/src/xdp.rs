@@ -12,17 +12,20 @@ use mesh_abi::{
     Be32,
     addressing::OVERHEAD,
     cache::{KnownFlow, NextHop},
+    conntrack::UDP,
     counter::Path,
     drop::DropReason,
     net::NodeConfig,
+    probe::{PROBE_PORT, XDP_QUESTION},
 };
 
 use crate::{
     buffer::Buffer,
     known_flows::{self, INNER, by_tunnel, by_uplink},
-    maps::CONFIG,
+    maps::{CONFIG, PEERS},
     next_hop,
     parse::ETH_IPV4,
+    skb::{half_at, word_at},
     tunnel_header,
     verdict::{Verdict, count_drop, count_number},
 };
@@ -78,6 +81,7 @@ pub fn from_uplink(frame: XdpFrame) -> u32 {
     let written =
         if tunnel_header::is_tunnels(frame, config) { reply(frame) } else { request(frame, config) };
     match written {
+        None if self_test(frame, config) => XDP_TX,
         None => XDP_PASS,
         Some(true) => {
             count_number(frame, Path::Xdp as u32 + 1);
@@ -90,6 +94,27 @@ pub fn from_uplink(frame: XdpFrame) -> u32 {
     }
 }
 
+/// Turns the answer to an [`XDP_QUESTION`] into the next probe, if the frame is one. No sum changes by it.
+#[inline(always)]
+fn self_test(frame: XdpFrame, config: &NodeConfig) -> bool {
+    let (data, end) = frame.linear();
+    if data + 50 > end {
+        return false;
+    }
+    // SAFETY: within bounds.
+    let half = |at: usize| unsafe { half_at(data + at) };
+    // SAFETY: as above.
+    let word = |at: usize| unsafe { word_at(data + at) };
+    half(34) == PROBE_PORT.to_be()
+        && u64::from(word(42)) | u64::from(word(46)) << 32 == u64::from_le_bytes(XDP_QUESTION)
+        && (half(12), half(14) as u8, (half(22) >> 8) as u8) == (ETH_IPV4.to_be(), 0x45, UDP)
+        && word(30) == config.data_path_addr.raw()
+        && PEERS.get_ptr(Be32::from_raw(word(26))).is_some()
+        && frame.poke::<0, 6>([half(6), half(8), half(10), half(0), half(2), half(4)])
+        && frame.poke::<26, 6>([half(30), half(32), half(26), half(28), half(36), half(34)])
+        && frame.poke::<42, 4>([half(46), half(48), half(42), half(44)])
+}
+
 /// Puts a request into the tunnel. `None` leaves it as it is; otherwise: whether it could be written.
 #[inline(always)]
 fn request(frame: XdpFrame, config: &NodeConfig) -> Option<bool> {
@@ -100,7 +125,7 @@ fn request(frame: XdpFrame, config: &NodeConfig) -> Option<bool> {
     let total = (frame.len() + OVERHEAD - 14) as u16;
     known_flows::count(frame, flow);
     frame.move_head(-(OVERHEAD as i32))?;
-    let outer = tunnel_header::outer_headers(config, node, congestion, total, from, vni, flow.macs);
+    let outer = tunnel_header::outer_headers(config, hop, congestion, total, from, vni, flow.macs);
     Some(frame.poke::<14, 25>(outer) && address(frame, hop))
 }
 

@@ -1,6 +1,9 @@
 //! The agent's network as a view: assignments and what is known here in, desired state and names out.
 
+use std::sync::Arc;
+
 use super::Agent;
+use crate::encryption::desired::DesiredEncryption;
 use crate::facts::LocalFacts;
 use crate::handle::Event;
 use crate::node_network::DesiredNetwork;
@@ -26,13 +29,13 @@ impl Agent {
         self.outbox.put_reachable(reachability::reachable_though_away(&self.set, &facts));
         let state = desired_network::desired_state(&self.set, &facts);
         let names = dns_table::dns_table(&self.set, &facts, 0);
-        let fresh = DesiredNetwork { state, names };
+        let fresh = DesiredNetwork { state, names, encryption: DesiredEncryption::of(&self.set, &self.node) };
         let generation = self.views.borrow().generation;
-        let changed = self.views.borrow().view.as_ref() != Some(&fresh);
+        let changed = self.views.borrow().view.as_deref() != Some(&fresh);
         if changed {
             self.views.send_replace(network_reconciler::NumberedNetwork {
                 generation: generation + 1,
-                view: Some(fresh),
+                view: Some(Arc::new(fresh)),
             });
         }
         let generation = self.views.borrow().generation;

@@ -27,6 +27,7 @@ use super::{
 };
 use crate::handle::Event;
 use crate::heartbeat::{ANSWER, HeartbeatAction, HeartbeatTimer};
+use crate::node_description::engine_labels;
 
 /// What is to be told and comes within this travels together.
 const BATCH: Duration = Duration::from_millis(5);
@@ -194,13 +195,10 @@ impl<'a> Connection<'a> {
     }
 
     async fn look_at_ports(&mut self, to: &To) -> Result<(), SessionError> {
-        match look_at_ports().await {
-            Some(listening) if listening != self.described.listening => {
-                let node = NodeDescription { listening, ..self.described.clone() };
-                self.describe_again(node, to).await
-            }
-            _ => Ok(()),
-        }
+        let Some(listening) = look_at_ports().await else { return Ok(()) };
+        // Other nodes wait for the keys among its labels.
+        let node = NodeDescription { listening, engine_labels: engine_labels(), ..self.described.clone() };
+        self.describe_again(node, to).await
     }
 
     fn hear(&mut self, message: Option<ManagerMessage>) -> Result<(), SessionError> {

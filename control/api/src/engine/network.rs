@@ -14,6 +14,9 @@ pub const OVERLAY: &str = "overlay";
 /// Option that sets the largest packet.
 pub const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 
+/// Option that has packets encrypted between nodes.
+pub const ENCRYPTED_OPTION: &str = "encrypted";
+
 /// Option under which libnetwork shows the VNIs of a network.
 pub const VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
 

@@ -1,12 +1,12 @@
 //! Two sets compared: by a digest, where only one is here, and by what turns the one into the other.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
-use super::{AssignmentChanges, AssignmentSet};
+use super::{AssignmentChanges, AssignmentSet, PeerView};
 use crate::id::{NodeId, ServiceId};
 use crate::name::Name;
 use crate::object::{AllocatedPort, Task, TaskDeparture, TaskEndpoint, TaskState};
@@ -106,7 +106,7 @@ impl AssignmentSet {
 /// SHA-256 over what all nodes are told of one another.
 pub(crate) fn directory_digest(
     managers: &BTreeMap<NodeId, SocketAddr>,
-    peers: &BTreeMap<NodeId, IpAddr>,
+    peers: &BTreeMap<NodeId, PeerView>,
 ) -> [u8; 32] {
     let mut all = Summary(Sha256::new());
     all.add(managers);

@@ -14,9 +14,10 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use compare::{directory_digest, is_same_work};
 
-use crate::balancing::Balancing;
+use crate::balancing::{Balancing, Canary};
 use crate::content::ContentView;
 use crate::id::{ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId};
+use crate::label::USUAL_WEIGHT;
 use crate::object::{EndpointId, Task, Vni};
 use crate::port::{Port, Protocol, PublishMode};
 use crate::spec::{IngressReply, Role};
@@ -32,9 +33,8 @@ pub struct AssignmentSet {
     pub role_spec: NodeRoleSpec,
     /// Where managers answer, by node.
     pub managers: BTreeMap<NodeId, SocketAddr>,
-    /// Every node, by id, with the address its tunnels end at. It is the same for all of them, so that they can
-    /// share it.
-    pub peers: Arc<BTreeMap<NodeId, IpAddr>>,
+    /// Every node, by id. It is the same for all of them, so that they can share it.
+    pub peers: Arc<BTreeMap<NodeId, PeerView>>,
     /// Networks that a task of this node is in, and the ingress network.
     pub networks: BTreeMap<NetworkId, NetworkView>,
     /// Endpoints, on any node, in those networks.
@@ -91,6 +91,24 @@ impl Default for ClusterSettings {
     }
 }
 
+/// A node as all nodes see it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerView {
+    /// Address that its tunnels end at.
+    pub address: IpAddr,
+    /// See [`WEIGHT`](crate::label::WEIGHT).
+    pub weight: u16,
+    /// At most two of [`PUBLIC_KEYS`](crate::label::PUBLIC_KEYS), as the node has told them.
+    pub public_keys: Vec<String>,
+}
+
+impl PeerView {
+    /// One of which no more is known than its address.
+    pub fn at(address: IpAddr) -> Self {
+        Self { address, weight: USUAL_WEIGHT, public_keys: Vec::new() }
+    }
+}
+
 /// A network as a node sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkView {
@@ -108,6 +126,8 @@ pub struct NetworkView {
     pub ingress: bool,
     /// Largest packet inside; `None` is the path's less 50.
     pub mtu: Option<u16>,
+    /// Its packets are encrypted between nodes.
+    pub encrypted: bool,
 }
 
 /// A task in one network, as a node sees it.
@@ -134,6 +154,8 @@ pub struct EndpointView {
     pub leaves: bool,
     /// The managers do not hear of its node: other nodes send it no new flows.
     pub node_is_away: bool,
+    /// The service's `spec_version` that the task was made from.
+    pub spec_version: u64,
 }
 
 /// A service as a node sees it.
@@ -155,6 +177,10 @@ pub struct ServiceView {
     pub aliases: BTreeMap<NetworkId, Vec<String>>,
     /// Ports published through the routing mesh, answered on every node.
     pub published: Vec<PublishedView>,
+    /// See [`SOCKET_LB`](crate::label::SOCKET_LB).
+    pub joins_sockets: bool,
+    /// What the new version gets while an update is not to go further.
+    pub canary: Option<Canary>,
 }
 
 /// One published port, as a node sees it.
@@ -203,7 +229,7 @@ pub struct AssignmentChanges {
     /// Managers.
     pub managers: BTreeMap<NodeId, Option<SocketAddr>>,
     /// Peers.
-    pub peers: BTreeMap<NodeId, Option<IpAddr>>,
+    pub peers: BTreeMap<NodeId, Option<PeerView>>,
     /// Networks.
     pub networks: BTreeMap<NetworkId, Option<NetworkView>>,
     /// Endpoints.

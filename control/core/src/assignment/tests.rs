@@ -17,6 +17,7 @@ fn network(name: &str) -> NetworkView {
         internal: false,
         ingress: false,
         mtu: None,
+        encrypted: false,
     }
 }
 
@@ -43,7 +44,7 @@ fn changes_put_replace_and_remove() {
 fn updates_survive_the_wire() {
     let mut set = AssignmentSet::default();
     set.networks.insert(NetworkId::from_bits(1), network("a"));
-    Arc::make_mut(&mut set.peers).insert(NodeId::from_bits(2), "192.0.2.2".parse().unwrap());
+    Arc::make_mut(&mut set.peers).insert(NodeId::from_bits(2), PeerView::at("192.0.2.2".parse().unwrap()));
     let update = AssignmentUpdate::Full { version: 7, set: Box::new(set) };
     let bytes = postcard::to_stdvec(&update).unwrap();
     assert_eq!(postcard::from_bytes::<AssignmentUpdate>(&bytes).unwrap(), update);
@@ -83,6 +84,7 @@ fn sample(bits: u8) -> AssignmentSet {
         node_is_away: false,
         active: bits.is_multiple_of(2),
         leaves: false,
+        spec_version: 1,
     };
     let service = ServiceView {
         name: format!("web{bits}"),
@@ -90,6 +92,8 @@ fn sample(bits: u8) -> AssignmentSet {
         balancing: Balancing::default(),
         keeps_addresses: true,
         publish_not_ready: false,
+        joins_sockets: false,
+        canary: None,
         vips: [(NetworkId::from_bits(1), address)].into(),
         aliases: BTreeMap::new(),
         published: Vec::new(),
@@ -99,7 +103,7 @@ fn sample(bits: u8) -> AssignmentSet {
         settings: ClusterSettings { data_path_port: 4000 + u16::from(bits), ..ClusterSettings::default() },
         role_spec: NodeRoleSpec { signer: [bits; 32], ..NodeRoleSpec::default() },
         managers: [(NodeId::from_bits(number), (address, 2377).into())].into(),
-        peers: Arc::new([(NodeId::from_bits(1), address), (NodeId::from_bits(number + 1), address)].into()),
+        peers: Arc::new([1, number + 1].map(|id| (NodeId::from_bits(id), PeerView::at(address))).into()),
         networks: [(NetworkId::from_bits(1), network(&format!("net{bits}")))].into(),
         endpoints: [(EndpointId(1), endpoint)].into(),
         services: [(ServiceId::from_bits(1), service)].into(),

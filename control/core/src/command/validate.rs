@@ -131,7 +131,9 @@ fn mesh_labels(labels: &Labels) -> Checked {
     let field = format!("label {}", label::DRAIN);
     let drain = label::drain(labels).map_err(|error| Refusal::invalid(&field, error.to_string()))?;
     duration(drain.unwrap_or_default(), &field)?;
-    for name in [label::KEEP_ADDRESS, label::MOVE_WITHOUT_DATA, label::PUBLISH_NOT_READY] {
+    label::canary(labels)
+        .map_err(|error| Refusal::invalid(format!("label {}", label::UPDATE_CANARY), error.to_string()))?;
+    for name in [label::KEEP_ADDRESS, label::MOVE_WITHOUT_DATA, label::PUBLISH_NOT_READY, label::SOCKET_LB] {
         let read = label::switch(labels, name);
         read.map_err(|error| Refusal::invalid(format!("label {name}"), error.to_string()))?;
     }
@@ -277,6 +279,8 @@ fn update(config: &UpdateConfig, what: &str) -> Checked {
 
 pub(super) fn node(spec: &NodeSpec) -> Checked {
     labels(&spec.labels, "labels")?;
+    label::weight(&spec.labels)
+        .map_err(|error| Refusal::invalid(format!("label {}", label::WEIGHT), error.to_string()))?;
     let named = spec.name.as_ref().is_none_or(|text| text.is_empty() || name::is_node_name(text));
     require(named, "name", "must be valid as a DNS name component")
 }

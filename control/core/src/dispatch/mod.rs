@@ -214,7 +214,7 @@ impl Dispatcher {
         if old != new {
             self.directory = None;
             self.to_all(updates, |changes| {
-                changes.peers.insert(id, new);
+                changes.peers.insert(id, new.clone());
             });
         }
         let [old, new] = [&delta.old, &delta.new].map(|side| side.as_deref().is_some_and(node_view::is_away));

@@ -5,12 +5,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use crate::assignment::{
-    AssignmentSet, ClusterSettings, EndpointView, NetworkView, NodeRoleSpec, PublishedView, ServiceView,
-    directory_digest,
+    AssignmentSet, ClusterSettings, EndpointView, NetworkView, NodeRoleSpec, PeerView, PublishedView,
+    ServiceView, directory_digest,
 };
 use crate::balancing::Balancing;
 use crate::content::Data;
 use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
+use crate::label;
 use crate::object::{Cluster, EndpointId, Network, Node, NodeState, Service, Task, TaskState};
 use crate::store::Store;
 use crate::template::TaskValues;
@@ -24,7 +25,7 @@ pub(super) fn is_told(task: &Task) -> bool {
 #[derive(Debug, Clone)]
 pub(crate) struct NodeDirectory {
     managers: BTreeMap<NodeId, SocketAddr>,
-    peers: Arc<BTreeMap<NodeId, IpAddr>>,
+    peers: Arc<BTreeMap<NodeId, PeerView>>,
     pub(super) digest: [u8; 32],
 }
 
@@ -147,9 +148,18 @@ pub(super) fn is_away(node: &Node) -> bool {
     node.status.state.is_away()
 }
 
-/// Where the others' tunnels to this node end; nowhere once it left.
-pub(super) fn peer(node: &Node) -> Option<IpAddr> {
-    (node.status.state != NodeState::Disconnected).then_some(node.status.data_path_addr)
+/// Longest public key that is told to every node.
+const KEY_MAX: usize = 64;
+
+/// What the others know of this node; nothing once it left.
+pub(super) fn peer(node: &Node) -> Option<PeerView> {
+    let keys =
+        node.description.engine_labels.get(label::PUBLIC_KEYS).into_iter().flat_map(|keys| keys.split(','));
+    (node.status.state != NodeState::Disconnected).then(|| PeerView {
+        address: node.status.data_path_addr,
+        weight: label::weight(&node.spec.labels).unwrap_or(label::USUAL_WEIGHT),
+        public_keys: keys.take(2).filter(|key| key.len() <= KEY_MAX).map(str::to_owned).collect(),
+    })
 }
 
 pub(super) fn network(network: &Network) -> NetworkView {
@@ -161,6 +171,7 @@ pub(super) fn network(network: &Network) -> NetworkView {
         internal: network.spec.internal,
         ingress: network.spec.ingress,
         mtu: network.spec.mtu,
+        encrypted: network.spec.labels.contains_key(label::ENCRYPTED),
     }
 }
 
@@ -207,6 +218,7 @@ pub(super) fn task_endpoints(store: &Store, task: Option<&Arc<Task>>) -> BTreeMa
         active,
         leaves: task.desired_state > TaskState::Running,
         node_is_away,
+        spec_version: task.spec_version,
     };
     task.endpoints.iter().map(|endpoint| (endpoint.id, view(endpoint))).collect()
 }
@@ -227,6 +239,8 @@ pub(super) fn service(
         balancing: Balancing::of(&service.spec.labels).unwrap_or_default(),
         keeps_addresses: service.spec.keeps_addresses(),
         publish_not_ready: service.spec.publishes_not_ready(),
+        joins_sockets: label::switch(&service.spec.labels, label::SOCKET_LB).unwrap_or_default(),
+        canary: service.canary(),
         vips: vips.map(|(network, address)| (*network, *address)).collect(),
         aliases: joined.map(|attachment| (attachment.network, attachment.aliases.clone())).collect(),
         published: published

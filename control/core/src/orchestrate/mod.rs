@@ -8,6 +8,7 @@
 //! follows one that ended ([`restart`]); one slot at a time ([`slot_reconciler`]); and on top whole services ([`replicated`], [`global`], [`job`]), their updates ([`update`]) and
 //! their spread ([`rebalance`]).
 
+mod canary;
 mod global;
 mod job;
 mod outdated;

@@ -4,7 +4,7 @@
 use crate::allocate;
 use crate::id::{ConfigKind, SecretKind};
 use crate::object::{Service, UpdateState};
-use crate::orchestrate::update_status;
+use crate::orchestrate::{canary, update_status};
 use crate::refusal::{Refusal, excerpt};
 use crate::spec::{ServiceSpec, TaskSpec};
 use crate::store::{ContentKind, Store};
@@ -21,7 +21,7 @@ pub(crate) fn updated(
     let mut service = with_spec(store, old, spec, now)?;
     // What leaves a change under way alone leaves the way back from it alone, too.
     if goes_on(old, &service) {
-        return Ok(service);
+        return Ok(if service.spec == old.spec { service } else { canary::released(service) });
     }
     service.previous_spec = previous(old, &service);
     let update = update_status::begin(store, &service, now);

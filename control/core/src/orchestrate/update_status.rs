@@ -10,10 +10,13 @@ use crate::spec::{UpdateConfig, UpdateOrder};
 use crate::store::Store;
 use crate::time::Timestamp;
 
+/// Message of an update that is under way.
+pub(super) const IN_PROGRESS: &str = "update in progress";
+
 /// The status of an update that begins, for a service that was given another spec; `None` when its tasks are what it
 /// wants.
 pub(super) fn begin(store: &Store, service: &Service, now: Timestamp) -> Option<UpdateStatus> {
-    let update = status(store, service, UpdateState::Updating, "update in progress", now)?;
+    let update = status(store, service, UpdateState::Updating, IN_PROGRESS, now)?;
     (update.slots > 0).then_some(update)
 }
 

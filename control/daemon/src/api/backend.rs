@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::stream::BoxStream;
 use mesh_api::engine::system::Holdings;
-use mesh_api::mesh::{Counters, Flow, NameQuestion, Vip};
+use mesh_api::mesh::{Checkup, Counters, Flow, NameQuestion, Vip};
 pub use mesh_convert::peers::Peers;
 use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::Health;
@@ -101,6 +101,9 @@ pub trait Backend: Send + Sync + 'static {
 
     /// What happens to the flows of this node's dataplane from now on.
     async fn follow_flows(&self, query: FlowQuery) -> Result<BoxStream<'static, Flow>, ApiError>;
+
+    /// Checks this node's paths to the others.
+    async fn checkup(&self) -> Result<Checkup, ApiError>;
 
     /// What this node's dataplane holds, when it is in a cluster.
     fn holdings(&self) -> Option<Holdings>;

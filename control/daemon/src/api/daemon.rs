@@ -8,8 +8,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
+use mesh_agent::node_description::hostname;
 use mesh_api::engine::system::Holdings;
-use mesh_api::mesh::{Counters, Flow, NameQuestion, Vip};
+use mesh_api::mesh::{Checkup, Counters, Flow, NameQuestion, Vip};
 use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::Health;
 use mesh_core::store::Store;
@@ -19,6 +20,7 @@ use mesh_manager::convergence::ConvergenceStatus;
 use mesh_manager::forward::LeaderClient;
 use mesh_manager::node_clients::NodeClients;
 use mesh_metrics::Figures;
+use mesh_observe::checkup;
 use mesh_observe::flows::node as flows;
 use mesh_observe::flows::query::FlowQuery;
 use mesh_observe::view::{self, Names};
@@ -156,6 +158,11 @@ impl Backend for Daemon {
     async fn follow_flows(&self, query: FlowQuery) -> Result<BoxStream<'static, Flow>, ApiError> {
         let daemon = self.clone();
         Ok(flows::follow(&self.dataplane()?, query, move || store(&daemon)).await)
+    }
+
+    async fn checkup(&self) -> Result<Checkup, ApiError> {
+        let paths = self.dataplane()?.check_paths().await;
+        Ok(checkup::of_node(hostname(), paths, &self.encryption()?.sessions().await))
     }
 
     fn holdings(&self) -> Option<Holdings> {

@@ -11,8 +11,9 @@ use mesh_api::engine::filter::Filters;
 use mesh_core::id::NodeId;
 use mesh_core::store::Store;
 use mesh_manager::node_clients::NodeClients;
-use mesh_observe::flows::cluster::{Cluster, Pieces, gather};
+use mesh_observe::flows::cluster::gather;
 use mesh_observe::flows::query::FlowQuery;
+use mesh_observe::nodes::{Cluster, Pieces};
 
 use super::Api;
 use super::backend::ReplicatedStore;
@@ -34,9 +35,7 @@ pub async fn of_node(State(api): State<Api>, params: Params) -> Result<Response,
 
 /// `GET /mesh/v1/cluster/flows`
 pub async fn of_cluster(State(api): State<Api>, params: Params) -> Result<Response, ApiError> {
-    let replicated = api.backend.manager()?;
-    let clients = api.backend.node_clients().ok_or(DaemonError::NotManager)?;
-    Ok(endless(&api, gather(Nodes { replicated, clients }, query(&params)?)?))
+    Ok(endless(&api, gather(Nodes::of(&api)?, query(&params)?)?))
 }
 
 fn query(params: &Params) -> Result<FlowQuery, ApiError> {
@@ -44,9 +43,19 @@ fn query(params: &Params) -> Result<FlowQuery, ApiError> {
     Ok(FlowQuery::new(filters, params.switch("follow"), params.number("limit")?)?)
 }
 
-struct Nodes {
+/// The nodes, as this manager asks them.
+pub struct Nodes {
     replicated: Arc<dyn ReplicatedStore>,
     clients: NodeClients,
+}
+
+impl Nodes {
+    pub fn of(api: &Api) -> Result<Self, DaemonError> {
+        Ok(Self {
+            replicated: api.backend.manager()?,
+            clients: api.backend.node_clients().ok_or(DaemonError::NotManager)?,
+        })
+    }
 }
 
 impl Cluster for Nodes {

@@ -45,13 +45,14 @@ const CLUSTERS: [&str; 9] = [
 ];
 
 /// but for these, which are about a node and its dataplane.
-const OWN: [&str; 8] = [
+const OWN: [&str; 9] = [
     "/swarm/init",
     "/swarm/join",
     "/swarm/leave",
     "/swarm/unlock",
     "/mesh/v1/vips",
     "/mesh/v1/flows",
+    "/mesh/v1/checkup",
     "/mesh/v1/counters",
     "/mesh/v1/dns",
 ];

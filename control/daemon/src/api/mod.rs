@@ -9,6 +9,7 @@ mod answer;
 pub mod backend;
 mod body;
 mod change;
+mod checkup;
 mod containers;
 mod contents;
 pub mod daemon;

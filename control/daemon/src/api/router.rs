@@ -17,8 +17,8 @@ use super::error::ApiError;
 use super::forward::pass_on;
 use super::paths::{check_version, is_under, split_version};
 use super::{
-    Api, containers, contents, disk_usage, events, flows, images, mesh, metrics, networks, nodes, prune,
-    registries, services, swarm, system, tasks, volumes, watch,
+    Api, checkup, containers, contents, disk_usage, events, flows, images, mesh, metrics, networks, nodes,
+    prune, registries, services, swarm, system, tasks, volumes, watch,
 };
 
 /// The router behind the rewriting of versioned paths.
@@ -54,6 +54,7 @@ pub fn node(api: Api) -> Router {
     containers::routes()
         .merge(images)
         .route("/mesh/v1/flows", get(flows::of_node))
+        .route("/mesh/v1/checkup", get(checkup::of_node))
         .fallback(unknown)
         .with_state(api)
 }
@@ -111,7 +112,9 @@ fn router(api: Api) -> Router {
         .route("/metrics", get(metrics::metrics))
         .route("/mesh/v1/vips", get(mesh::vips))
         .route("/mesh/v1/flows", get(flows::of_node))
+        .route("/mesh/v1/checkup", get(checkup::of_node))
         .route("/mesh/v1/cluster/flows", get(flows::of_cluster))
+        .route("/mesh/v1/cluster/checkup", get(checkup::of_cluster))
         .route("/mesh/v1/counters", get(mesh::counters))
         .route("/mesh/v1/dns", get(containers::dns::of_node))
         .route("/mesh/v1/dns/questions", get(mesh::questions))

@@ -22,6 +22,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::node::{EVENTS_MAX, PERIOD};
 use super::query::FlowQuery;
 use super::warning;
+use crate::nodes::{Cluster, Pieces};
 use crate::view::LatestNames;
 
 /// How long a node may take for its list, or to begin with its events.
@@ -35,21 +36,6 @@ const LINE_MAX: usize = 2_048;
 
 /// Events that wait for a slow reader; the nodes count what they cannot tell meanwhile.
 const WAITING: usize = 256;
-
-/// The body of a node's answer; an error says in words why it broke off.
-pub type Pieces = BoxStream<'static, Result<Bytes, String>>;
-
-/// The cluster, as its leader has it.
-pub trait Cluster: Send + Sync + 'static {
-    /// The store as it is now.
-    fn store(&self) -> Store;
-
-    /// Whether this manager still leads: nodes answer no other.
-    fn leads(&self) -> bool;
-
-    /// Has a node answer a GET request; an error says in words why it does not.
-    fn get(&self, node: NodeId, target: &str) -> impl Future<Output = Result<Pieces, String>> + Send;
-}
 
 /// Why flows of a node are missing.
 #[derive(Debug, thiserror::Error)]

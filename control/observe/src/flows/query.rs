@@ -18,7 +18,7 @@ const WORDS: [(&str, &[&str]); 4] = [
     ("kind", &["vip", "direct", "published", "egress"]),
     ("protocol", &["tcp", "udp"]),
     ("state", &["opening", "replied", "established", "closing"]),
-    ("event", &["new", "closed"]),
+    ("event", &["new", "closed", "dropped"]),
 ];
 
 /// A request for flows.

@@ -15,9 +15,10 @@ use mesh_dataplane::desired::Protocol;
 use mesh_dataplane::{FlowEvent, FlowKind, FlowPath, FlowRecord};
 use tokio::sync::broadcast;
 
-use super::cluster::{Cluster, Pieces, gather};
+use super::cluster::gather;
 use super::node::{EVENTS_MAX, Follower, Told};
 use super::query::FlowQuery;
+use crate::nodes::{Cluster, Pieces};
 
 fn query(text: &str, follow: bool) -> Result<FlowQuery, FilterError> {
     let mut filters = Filters::default();
@@ -39,7 +40,7 @@ fn record() -> FlowRecord {
         service: Some("web".to_owned()),
         ingress_node: None,
     };
-    FlowRecord { at: 0, event: FlowEvent::New, path }
+    FlowRecord { at: 0, event: FlowEvent::New, path, figures: None }
 }
 
 #[test]

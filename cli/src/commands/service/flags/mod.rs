@@ -16,6 +16,7 @@ mod wait;
 
 use clap::Args;
 use mesh_api::engine::service::ServiceSpec;
+use mesh_api::mesh::UPDATE_CANARY_LABEL;
 use mesh_login::{ConfigFile, Login};
 
 use crate::commands::unsupported::UnsupportedServiceFlags;
@@ -41,6 +42,9 @@ pub struct SpecFlags {
     restart: restart::RestartFlags,
     #[command(flatten, next_help_heading = "Update")]
     update: update::UpdateFlags,
+    /// Hold updates at this share of tasks and of new connections, such as 10%; off lets them go on
+    #[arg(long, value_name = "SHARE|off", help_heading = "Update")]
+    update_canary: Option<String>,
     #[command(flatten, next_help_heading = "Rollback")]
     rollback: update::RollbackFlags,
     /// A flag of docker without effect: the daemon finds out what the name of an image means
@@ -74,6 +78,11 @@ impl SpecFlags {
         self.restart.apply(&mut spec.task_template.restart_policy);
         spec.update_config = self.update.apply(spec.update_config.take());
         spec.rollback_config = self.rollback.apply(spec.rollback_config.take());
+        match self.update_canary.as_deref() {
+            Some("off" | "100%") => drop(spec.labels.remove(UPDATE_CANARY_LABEL)),
+            Some(share) => drop(spec.labels.insert(UPDATE_CANARY_LABEL.to_owned(), share.to_owned())),
+            None => {}
+        }
         if let Some(mode) = &self.endpoint_mode {
             spec.endpoint_spec.get_or_insert_default().mode.clone_from(mode);
         }

@@ -97,7 +97,7 @@ fn task_progress(
     let complete = replaced && total == Some(running) && running == count;
     ServiceProgress {
         view: ProgressView {
-            summary: message.into_iter().chain([overall]).collect(),
+            summary: message.into_iter().chain([overall]).chain(update.canary.clone()).collect(),
             tasks: task_lines(slots, total),
             rolling_back: update.rolling_back,
         },

@@ -1,6 +1,7 @@
 //! What the status of a service's update means for a command that waits for its own change.
 
 use mesh_api::engine::service::UpdateStatus;
+use mesh_api::mesh::CANARY_MESSAGE;
 
 use super::ServiceChange;
 use crate::error::CliError;
@@ -14,8 +15,10 @@ pub struct UpdateProgress {
     pub message: Option<String>,
     /// The reason for a rollback that the command did not ask for: the change has failed.
     pub failure: Option<String>,
-    /// Whether an earlier update is paused halfway: the tasks that it has not replaced stay.
+    /// Whether an earlier update is paused halfway, or any holds: the tasks that it has not replaced stay.
     pub stopped_earlier: bool,
+    /// The daemon's words on an update that holds at its canaries.
+    pub canary: Option<String>,
 }
 
 impl UpdateProgress {
@@ -23,10 +26,15 @@ impl UpdateProgress {
     /// error.
     pub fn read(status: Option<&UpdateStatus>, change: &ServiceChange<'_>) -> Result<Self, CliError> {
         let Some(status) = status else { return Ok(Self::default()) };
-        // An update that began before the change is not its own, whatever its state is now.
-        let is_own = change.previous_update.is_none_or(|previous| previous.started_at != status.started_at);
+        // An update that began before the change is not its own, whatever its state is now, unless it was held until then.
+        let is_own = change.previous_update.is_none_or(|previous| {
+            previous.started_at != status.started_at || previous.message.starts_with(CANARY_MESSAGE)
+        });
         let paused = |what: &str| Err(CliError::Failed(format!("service {what} paused: {}", status.message)));
         match status.state.as_str() {
+            "paused" if status.message.starts_with(CANARY_MESSAGE) => {
+                Ok(Self { stopped_earlier: true, canary: Some(status.message.clone()), ..Self::default() })
+            }
             "paused" if is_own => paused("update"),
             "rollback_paused" if is_own => paused("rollback"),
             "paused" | "rollback_paused" => Ok(Self { stopped_earlier: true, ..Self::default() }),
@@ -34,7 +42,7 @@ impl UpdateProgress {
                 rolling_back: true,
                 message: Some(status.message.clone()),
                 failure: (!change.rollback).then(|| status.message.clone()),
-                stopped_earlier: false,
+                ..Self::default()
             }),
             _ => Ok(Self::default()),
         }

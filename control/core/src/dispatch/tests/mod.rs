@@ -53,7 +53,7 @@ fn every_node_is_told_of_ingress_and_of_the_others() {
         ("ingress", true, ingress.subnet, ingress.vni)
     );
     assert_eq!(told.peers.keys().copied().collect::<Vec<_>>(), [node(1), node(2), node(3)]);
-    assert_eq!(told.peers[&node(3)], cluster.node(node(3)).status.data_path_addr);
+    assert_eq!(told.peers[&node(3)].address, cluster.node(node(3)).status.data_path_addr);
     assert!(told.tasks.is_empty() && told.endpoints.is_empty() && told.services.is_empty());
     assert_eq!(told.settings.data_path_port, 4789);
 }

@@ -16,6 +16,7 @@ mod slot_progress;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::canary;
 use super::slot::Slot;
 use super::slot_operations::{new_task, replace};
 use super::update_status::{complete, config, is_paused, is_updating, order, state, was_never_updated};
@@ -112,8 +113,12 @@ impl Updater {
             0 => usize::MAX,
             most => usize::try_from(most).unwrap_or(usize::MAX),
         };
+        let spared = canary::spared_slots(service);
         while rollout.changing.len() < at_once && !is_paused(service) && !draft.is_full() {
-            let Some((_, slot)) = rollout.waiting.first().copied() else { break };
+            let Some((_, slot)) = rollout.waiting.first().copied().filter(|_| rollout.waiting.len() > spared)
+            else {
+                break;
+            };
             let task = new_task(draft, service, slot);
             replace(draft, slot, order(service), Task { monitored: true, ..task });
             rollout.set(slot, &SlotProgress::of(draft, service, slot, self.takeover));
@@ -125,6 +130,9 @@ impl Updater {
         if begun && !open && rollout.monitored_until <= draft.now() {
             complete(draft, service);
             return;
+        }
+        if begun && rollout.changing.is_empty() && (1..=spared).contains(&rollout.waiting.len()) {
+            hold(draft, service);
         }
         if open || is_updating(service) {
             self.wait(service, rollout);
@@ -141,5 +149,14 @@ impl Updater {
         };
         self.timers.extend(next.map(|at| (service.id, at)));
         self.rollouts.insert(service.id, rollout);
+    }
+}
+
+/// Says of an update that it holds.
+fn hold(draft: &mut Draft<'_>, service: &Service) {
+    let is_canary = |task: &Task| task.spec_version == service.spec_version && task.should_run();
+    let has_canaries = draft.store().service_tasks(service.id).any(|task| is_canary(task));
+    if let Some(held) = canary::held(service, has_canaries) {
+        draft.put_service(held);
     }
 }

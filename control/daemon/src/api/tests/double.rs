@@ -12,7 +12,7 @@ use axum::http::{Request, StatusCode};
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use mesh_api::engine::system::Holdings;
-use mesh_api::mesh::{Counters, Flow, NameQuestion, Vip};
+use mesh_api::mesh::{Checkup, Counters, Flow, NameQuestion, Vip};
 use mesh_core::command::{InitCluster, JoinNode, init_cluster};
 use mesh_core::id::{ClusterId, Entropy, NodeId, TaskId};
 use mesh_core::object::{Health, ManagerStatus, NodeDescription, Task};
@@ -321,6 +321,10 @@ impl Backend for Double {
     async fn follow_flows(&self, _: FlowQuery) -> Result<BoxStream<'static, Flow>, ApiError> {
         let told = futures_util::stream::iter([Flow { event: "new".to_owned(), ..Flow::default() }]);
         Ok(told.chain(futures_util::stream::pending()).boxed())
+    }
+
+    async fn checkup(&self) -> Result<Checkup, ApiError> {
+        Ok(Checkup::default())
     }
 
     fn holdings(&self) -> Option<Holdings> {

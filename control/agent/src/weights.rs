@@ -1,0 +1,28 @@
+//! The share of new flows that each backend gets: by the weight of its node, within the share of its version. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesh_core::assignment::{AssignmentSet, EndpointView};
+use mesh_core::label::USUAL_WEIGHT;
+use mesh_core::object::EndpointId;
+use mesh_dataplane::desired::Endpoint;
+
+/// Sets the weights of the backends that one service has in one network. Where they are of one version, that gets all.
+pub(crate) fn weigh(set: &AssignmentSet, backends: &BTreeSet<u32>, endpoints: &mut BTreeMap<u32, Endpoint>) {
+    let views: Vec<_> =
+        backends.iter().filter_map(|id| Some((id, set.endpoints.get(&EndpointId(*id))?))).collect();
+    let canary = views.first().and_then(|(_, view)| set.services.get(&view.service)?.canary);
+    let is_new = |view: &EndpointView| canary.is_some_and(|canary| canary.spec_version == view.spec_version);
+    let of_node =
+        |view: &EndpointView| u64::from(set.peers.get(&view.node).map_or(USUAL_WEIGHT, |node| node.weight));
+    let sum = |new| {
+        views.iter().filter(|(_, view)| is_new(view) == new).map(|(_, view)| of_node(view)).sum::<u64>()
+    };
+    let percent = canary.map_or(0, |canary| u64::from(canary.percent.min(100)));
+    let (of_new, of_old) = (percent * sum(false), (100 - percent) * sum(true));
+    for (id, view) in &views {
+        if let Some(endpoint) = endpoints.get_mut(id) {
+            endpoint.weight = of_node(view) * if is_new(view) { of_new } else { of_old }.max(1);
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Updates that hold at a share.
+
+use super::*;
+use crate::label::UPDATE_CANARY;
+
+fn set_share(cluster: &mut VirtualCluster, service: ServiceId, share: &str) {
+    cluster
+        .update_service(service, |spec| spec.labels = [(UPDATE_CANARY.into(), share.into())].into())
+        .unwrap();
+}
+
+/// Tasks of the old version and of the new one, when the update has held for long.
+fn when_held(cluster: &mut VirtualCluster, service: ServiceId) -> [usize; 2] {
+    cluster.run_for(secs(120));
+    cluster.check_assignments();
+    assert!(update(cluster, service).is_held(), "{:?}", update(cluster, service));
+    [GOOD, NEXT].map(|image| images(cluster, service).get(image).copied().unwrap_or(0))
+}
+
+#[test]
+fn an_update_holds_at_its_share_under_any_leader_until_it_is_told_to_go_on() {
+    let (mut cluster, service) = updating(3, 10, UpdateConfig { parallelism: 0, ..UpdateConfig::default() });
+    set_share(&mut cluster, service, "15%");
+    set_image(&mut cluster, service, NEXT);
+    assert_eq!(when_held(&mut cluster, service), [8, 2]);
+    cluster.new_leader();
+    assert_eq!(when_held(&mut cluster, service), [8, 2]);
+    for (share, tasks) in [("50%", [5, 5]), ("1%", [5, 5]), ("99%", [1, 9])] {
+        set_share(&mut cluster, service, share);
+        assert!(!update(&cluster, service).is_held());
+        assert_eq!(when_held(&mut cluster, service), tasks);
+    }
+    cluster.update_service(service, |spec| spec.labels.clear()).unwrap();
+    until_state(&mut cluster, service, UpdateState::Completed);
+    assert_eq!(images(&cluster, service), all(NEXT, 10));
+}
+
+#[test]
+fn an_only_task_is_not_given_up_for_a_canary_and_a_rollback_does_not_hold() {
+    let (mut cluster, service) = updating(2, 1, UpdateConfig::default());
+    set_share(&mut cluster, service, "10%");
+    set_image(&mut cluster, service, NEXT);
+    assert_eq!(when_held(&mut cluster, service), [1, 0]);
+    assert!(update(&cluster, service).message.contains("scale the service up"));
+    cluster.scale_service(service, 2).unwrap();
+    assert_eq!(when_held(&mut cluster, service), [1, 1]);
+    assert!(update(&cluster, service).message.contains("gets 10%"));
+    cluster.rollback_service(service).unwrap();
+    until_state(&mut cluster, service, UpdateState::RollbackCompleted);
+    converge(&mut cluster, service, 1);
+    assert_eq!(images(&cluster, service), all(GOOD, 1));
+}
+
+#[test]
+fn a_canary_that_fails_is_rolled_back() {
+    let config = UpdateConfig { failure_action: FailureAction::Rollback, ..UpdateConfig::default() };
+    let (mut cluster, service) = updating(2, 4, config);
+    set_share(&mut cluster, service, "10%");
+    set_image(&mut cluster, service, BAD);
+    until_state(&mut cluster, service, UpdateState::RollbackCompleted);
+    assert_eq!(images(&cluster, service), all(GOOD, 4));
+}

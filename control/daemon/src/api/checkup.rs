@@ -1,0 +1,32 @@
+//! What is wrong with this node and its paths, or with those of all nodes: a line for each node.
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::response::Response;
+use mesh_observe::checkup::gather;
+
+use super::Api;
+use super::error::ApiError;
+use super::flows::Nodes;
+use super::mesh::{json_lines, line};
+
+/// `GET /mesh/v1/checkup`
+pub async fn of_node(State(api): State<Api>) -> Result<Response, ApiError> {
+    let engine = match api.backend.engine() {
+        Some(engine) => engine.inspect("/info").await.unwrap_or_default(),
+        None => serde_json::Value::Null,
+    };
+    let mut checkup = api.backend.checkup().await?;
+    if engine["LiveRestoreEnabled"] == false {
+        checkup
+            .advice
+            .push("its tasks end when Docker restarts: set \"live-restore\": true in daemon.json".to_owned());
+    }
+    Ok(json_lines(Body::from(line(&checkup))))
+}
+
+/// `GET /mesh/v1/cluster/checkup`
+pub async fn of_cluster(State(api): State<Api>) -> Result<Response, ApiError> {
+    let lines: Vec<_> = gather(Nodes::of(&api)?).await.iter().map(line).collect();
+    Ok(json_lines(Body::from(lines.concat())))
+}

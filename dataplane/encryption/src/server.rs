@@ -1,0 +1,84 @@
+//! The process: `meshd encryption-server ADDRESS CONTROL-SOCKET`, with the TAP device as its standard input.
+
+use std::ffi::OsString;
+use std::io::{self, BufRead, BufReader, Write};
+use std::net::Ipv4Addr;
+use std::os::fd::AsFd;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::{fs, thread};
+
+use nix::sys::prctl;
+use nix::sys::stat::{Mode, umask};
+use nix::unistd::{Gid, Uid, chdir, chroot, setgid, setgroups, setsid, setuid};
+
+use crate::protocol::{Identity, READY, line};
+use crate::tunnels::Tunnels;
+
+/// The hidden subcommand of the daemon's binary that runs [`main`].
+pub const SUBCOMMAND: &str = "encryption-server";
+
+/// Its user and group. Distributions give the number to no one; any process of `nobody` could end one of that user.
+const UNUSED_ID: u32 = 65_533;
+
+/// Serves until it is killed, or its device is gone.
+pub fn main(args: &[OsString]) -> ExitCode {
+    let Some((address, control)) = arguments(args) else {
+        eprintln!("meshd: {SUBCOMMAND} is started by meshd itself");
+        return ExitCode::FAILURE;
+    };
+    let started = start(address, control);
+    // The daemon may have ended meanwhile.
+    let _ =
+        writeln!(io::stdout(), "{}", started.as_ref().map_or_else(ToString::to_string, |_| READY.to_owned()));
+    let Err(_) = started.and_then(|tunnels| tunnels.run());
+    ExitCode::FAILURE
+}
+
+fn arguments(args: &[OsString]) -> Option<(Ipv4Addr, &Path)> {
+    let [address, control] = args else { return None };
+    Some((address.to_str()?.parse().ok()?, control.as_ref()))
+}
+
+fn start(address: Ipv4Addr, control: &Path) -> io::Result<Arc<Tunnels>> {
+    setsid()?;
+    umask(Mode::from_bits_truncate(0o177));
+    let identity = Identity::new(address)?;
+    let tunnels = Arc::new(Tunnels::open(io::stdin().as_fd().try_clone_to_owned()?.into(), address)?);
+    // Who has the device is the only server.
+    let _ = fs::remove_file(control);
+    let listener = UnixListener::bind(control)?;
+    give_up_privileges(&control.with_extension("root"))?;
+    let served = Arc::clone(&tunnels);
+    thread::Builder::new().spawn(move || {
+        for daemon in listener.incoming().flatten() {
+            let tunnels = Arc::clone(&served);
+            thread::spawn(move || obey(&daemon, identity, &tunnels));
+        }
+    })?;
+    Ok(tunnels)
+}
+
+/// It reads what anybody sends: from here on it has no capabilities, and sees only a directory that is deleted.
+fn give_up_privileges(root: &Path) -> io::Result<()> {
+    fs::create_dir_all(root)?;
+    chdir(root)?;
+    fs::remove_dir(root)?;
+    chroot(".")?;
+    setgroups(&[])?;
+    setgid(Gid::from_raw(UNUSED_ID))?;
+    setuid(Uid::from_raw(UNUSED_ID))?;
+    prctl::set_no_new_privs()?;
+    Ok(prctl::set_dumpable(false)?)
+}
+
+fn obey(mut daemon: &UnixStream, identity: Identity, tunnels: &Tunnels) -> io::Result<()> {
+    daemon.write_all(line(&identity)?.as_bytes())?;
+    for request in BufReader::new(daemon).lines() {
+        let settings = serde_json::from_str(&request?)?;
+        daemon.write_all(line(&tunnels.configure(&settings))?.as_bytes())?;
+    }
+    Ok(())
+}

@@ -1,0 +1,191 @@
+//! Joins the sockets of tasks that want it ([`mesh_abi::sockets`]). Nothing is loaded or attached before there is one. What
+//! fails here costs speed alone, and is told as a status.
+
+mod kernel_types;
+mod self_test;
+
+use std::collections::{BTreeSet, HashMap};
+use std::fs::File;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::fd::AsFd;
+use std::path::PathBuf;
+
+use aya::maps::MapData;
+use aya::programs::links::FdLink;
+use aya::programs::{CgroupAttachMode, ProgramError, SkMsg, SockOps};
+use mesh_abi::sockets::{SOCKET_LAYOUT, SocketOwner};
+use mesh_abi::{map, program};
+use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
+use tokio::sync::watch;
+
+use crate::bpf::maps::{insert, read_all, remove};
+use crate::bpf::object::OBJECT;
+use crate::bpf::pins::{BpfMapError, Pins};
+use crate::bpf::sys;
+use crate::bpf::tcx::{deepest, unpin};
+use crate::desired::{DesiredState, Location, Vni};
+use crate::host;
+use crate::netns::Netns;
+
+/// From it on a socket tells how much it was handed (kernel commit d888b7af7c14), so that there can be a bound.
+const OLDEST_KERNEL: (u32, u32) = (6, 13);
+
+/// Why sockets are not joined.
+#[derive(Debug, thiserror::Error)]
+enum JoinError {
+    #[error("by --socket-lb")]
+    Forbidden,
+    #[error("it needs Linux {}.{}", OLDEST_KERNEL.0, OLDEST_KERNEL.1)]
+    KernelTooOld,
+    #[error("{} does not describe TCP sockets", kernel_types::PATH)]
+    UnknownLayout,
+    #[error("cgroup v2 is not mounted")]
+    NoCgroup,
+    #[error("the kernel refuses the programs: {0}")]
+    Refused(String),
+    #[error("the self-test failed: {0}")]
+    SelfTest(io::Error),
+    #[error(transparent)]
+    Map(#[from] BpfMapError),
+}
+
+/// Namespace, address and network of each endpoint that takes part.
+type Members = BTreeSet<(PathBuf, Ipv4Addr, Vni)>;
+
+/// The joining of sockets on one node.
+#[derive(Debug, Clone)]
+pub struct JoinedSockets {
+    pins: Pins,
+    is_allowed: bool,
+    is_attached: bool,
+    /// `None` before the first state.
+    members: Option<Members>,
+    /// `on`, or `off` and why; nothing while no task wants it.
+    pub status: watch::Sender<Option<String>>,
+}
+
+impl JoinedSockets {
+    /// One that has seen no state.
+    pub fn new(pins: &Pins, is_allowed: bool) -> Self {
+        Self {
+            pins: pins.clone(),
+            is_allowed,
+            is_attached: false,
+            members: None,
+            status: watch::Sender::default(),
+        }
+    }
+
+    /// Joins new connections between the local endpoints of the state that want it. Those of others go on by TCP.
+    pub async fn follow(&mut self, state: &DesiredState) {
+        let members = members(state);
+        if self.members.as_ref() == Some(&members) {
+            return;
+        }
+        let next = self.clone();
+        if let Ok(next) = tokio::task::spawn_blocking(|| next.with(members)).await {
+            *self = next;
+        }
+    }
+
+    fn with(mut self, members: Members) -> Self {
+        let joined = (!members.is_empty()).then(|| self.join(&members));
+        self.is_attached = matches!(joined, Some(Ok(())));
+        if !self.is_attached
+            && let Err(error) = self.detach()
+        {
+            tracing::warn!(%error, "sockets of tasks may still be joined");
+        }
+        let words = |joined: Result<(), JoinError>| {
+            joined.map_or_else(|why| format!("off ({why})"), |()| "on".to_owned())
+        };
+        self.status.send_replace(joined.map(words));
+        Self { members: Some(members), ..self }
+    }
+
+    fn join(&self, members: &Members) -> Result<(), JoinError> {
+        if !self.is_allowed {
+            return Err(JoinError::Forbidden);
+        }
+        if !self.is_attached {
+            attach(&self.pins)?;
+            self_test::run(&self.pins).map_err(JoinError::SelfTest)?;
+        }
+        // A namespace that is gone has no sockets.
+        let owners = members
+            .iter()
+            .filter_map(|(path, address, vni)| Some((owner(&Netns::open(path).ok()?, *address).ok()?, *vni)));
+        Ok(self.set_owners(&owners.collect())?)
+    }
+
+    fn detach(&self) -> Result<(), JoinError> {
+        self.set_owners(&HashMap::new())?;
+        unpin(&self.pins.cgroup_link()).map(drop).map_err(refused)
+    }
+
+    fn set_owners(&self, wanted: &HashMap<SocketOwner, Vni>) -> Result<(), BpfMapError> {
+        let mut owners = self.pins.hash(map::SOCKET_OWNERS)?;
+        let known: HashMap<SocketOwner, Vni> = read_all(&owners, map::SOCKET_OWNERS)?;
+        for gone in known.keys().filter(|owner| !wanted.contains_key(owner)) {
+            remove(&mut owners, map::SOCKET_OWNERS, gone)?;
+        }
+        wanted.iter().try_for_each(|(owner, vni)| insert(&mut owners, map::SOCKET_OWNERS, *owner, *vni))
+    }
+}
+
+fn members(state: &DesiredState) -> Members {
+    let members =
+        state.endpoints.values().filter_map(|endpoint| match (&endpoint.location, endpoint.address) {
+            (Location::Local(local), IpAddr::V4(address)) if local.joins_sockets => {
+                Some((local.netns.clone(), address, endpoint.vni))
+            }
+            _ => None,
+        });
+    members.collect()
+}
+
+fn owner(netns: &Netns, address: Ipv4Addr) -> io::Result<SocketOwner> {
+    let netns = netns.run(sys::netns_cookie).map_err(io::Error::other)??;
+    Ok(SocketOwner { netns, address: address.into(), reserved: 0 })
+}
+
+/// Loads both programs for this kernel, and puts them in the place of an earlier daemon's.
+fn attach(pins: &Pins) -> Result<(), JoinError> {
+    if host::kernel_version() < OLDEST_KERNEL {
+        return Err(JoinError::KernelTooOld);
+    }
+    let layout = kernel_types::socket_layout().ok_or(JoinError::UnknownLayout)?;
+    let mut object =
+        pins.loader().override_global(SOCKET_LAYOUT, &layout, true).load(OBJECT).map_err(refused)?;
+    let send: &mut SkMsg = named(&mut object, program::SOCKET_SEND)?;
+    send.load().map_err(refused)?;
+    let sockets =
+        MapData::from_pin(pins.map(map::SOCKETS)).map_err(BpfMapError::new("open", map::SOCKETS))?;
+    sys::attach_to_sockets(send.fd().map_err(refused)?.as_fd(), sockets.fd().as_fd()).map_err(refused)?;
+    let established: &mut SockOps = named(&mut object, program::SOCKET_ESTABLISHED)?;
+    established.load().map_err(refused)?;
+    unpin(&pins.cgroup_link()).map_err(refused)?;
+    let id = established
+        .attach(root_cgroup().ok_or(JoinError::NoCgroup)?, CgroupAttachMode::Single)
+        .map_err(refused)?;
+    let link = FdLink::try_from(established.take_link(id).map_err(refused)?).map_err(refused)?;
+    link.pin(pins.cgroup_link()).map(drop).map_err(refused)
+}
+
+fn named<'a, T: TryFrom<&'a mut aya::programs::Program, Error = ProgramError>>(
+    object: &'a mut aya::Ebpf,
+    name: &str,
+) -> Result<T, JoinError> {
+    object.program_mut(name).ok_or(ProgramError::NotLoaded).and_then(T::try_from).map_err(refused)
+}
+
+fn refused(error: impl std::error::Error + 'static) -> JoinError {
+    tracing::debug!(%error, "sockets cannot be joined");
+    JoinError::Refused(deepest(&error))
+}
+
+fn root_cgroup() -> Option<File> {
+    let is_v2 = |path: &&str| statfs(*path).is_ok_and(|found| found.filesystem_type() == CGROUP2_SUPER_MAGIC);
+    File::open(["/sys/fs/cgroup", "/sys/fs/cgroup/unified"].into_iter().find(is_v2)?).ok()
+}

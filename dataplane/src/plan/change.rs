@@ -1,0 +1,201 @@
+//! The part of a state that a change touches. Validating and planning that alone gives what the whole would, so that all
+//! other services cost a change one comparison.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use mesh_abi::kept::KEPT_ADDRESSES_LEN;
+
+use super::desired_maps::DesiredMaps;
+use super::maps::{FrontendKey, MapKey, MapState};
+use crate::desired::{DesiredState, EndpointId, KeptAddresses, KeptFor, Location, PublishedPort, Vip};
+
+/// Most endpoints that may differ; beyond that, little is saved.
+const CHANGED_MAX: usize = 4_096;
+
+/// Two states without the services and remote endpoints that have nothing to do with their difference.
+#[derive(Debug)]
+pub struct Change {
+    /// Of the old one.
+    pub before: DesiredState,
+    /// Of the new one.
+    pub after: DesiredState,
+}
+
+impl Change {
+    /// `None` where anything may be touched.
+    pub fn between(old: &DesiredState, new: &DesiredState) -> Option<Self> {
+        let ground_stays = old.node == new.node
+            && old.peers.is_subset(&new.peers)
+            && old.networks.iter().all(|(vni, network)| new.networks.get(vni) == Some(network));
+        if !ground_stays || keeps_too_many(old) || keeps_too_many(new) {
+            return None;
+        }
+        let mut touched = Touched { endpoints: local_or_changed(old, new)?, services: BTreeSet::new() };
+        touched.add_changed(&old.vips, &new.vips);
+        touched.add_changed(&old.published, &new.published);
+        touched.add_changed(&old.kept_addresses, &new.kept_addresses);
+        loop {
+            let known = (touched.services.len(), touched.endpoints.len());
+            touched.add_related(&new.vips);
+            touched.add_related(&new.published);
+            touched.add_related(&new.kept_addresses);
+            if known == (touched.services.len(), touched.endpoints.len()) {
+                return Some(Self { before: touched.part_of(old), after: touched.part_of(new) });
+            }
+        }
+    }
+
+    /// Whether it takes an address or a port that the rest has: what is `observed`, but for what is `replaced`.
+    pub fn clashes(&self, observed: &MapState, replaced: &MapState) -> bool {
+        let has_entry = |key| observed.entries.contains_key(&key) && !replaced.entries.contains_key(&key);
+        let has_frontend =
+            |key| observed.frontends.contains_key(&key) && !replaced.frontends.contains_key(&key);
+        let is_taken = |vni, address| matches!(address, IpAddr::V4(at) if has_entry(MapKey::Endpoint(vni, at)) || has_frontend(FrontendKey::Vip(vni, at)));
+        let IpAddr::V4(node) = self.after.node.data_path_addr else { return true };
+        self.after.endpoints.values().any(|it| is_taken(it.vni, it.address))
+            || self.after.vips.iter().any(|it| is_taken(it.vni, it.address))
+            || self
+                .after
+                .published
+                .iter()
+                .any(|it| has_frontend(FrontendKey::Published(node, it.published.get(), it.protocol)))
+    }
+}
+
+impl MapState {
+    /// What it holds under the keys of `maps`.
+    pub fn part(&self, maps: &DesiredMaps) -> Self {
+        Self {
+            entries: pick(&self.entries, maps.entries.keys()),
+            frontends: pick(&self.frontends, maps.frontends.keys()),
+        }
+    }
+}
+
+fn pick<'a, K: Ord + Copy + 'a, V: Clone>(
+    all: &BTreeMap<K, V>,
+    keys: impl Iterator<Item = &'a K>,
+) -> BTreeMap<K, V> {
+    keys.filter_map(|key| Some((*key, all.get(key)?.clone()))).collect()
+}
+
+fn keeps_too_many(state: &DesiredState) -> bool {
+    let kept = state.kept_addresses.iter().map(|kept| kept.given_up.len() + kept.members.len());
+    kept.sum::<usize>() > KEPT_ADDRESSES_LEN as usize
+}
+
+/// Local endpoints belong to every change, because devices are planned as a whole.
+fn local_or_changed(old: &DesiredState, new: &DesiredState) -> Option<BTreeSet<EndpointId>> {
+    let (mut found, mut old) = (Vec::new(), old.endpoints.iter().peekable());
+    for (id, endpoint) in &new.endpoints {
+        while let Some((gone, _)) = old.next_if(|(known, _)| *known < id) {
+            found.push(*gone);
+        }
+        let stays = old.next_if(|(known, _)| *known == id).is_some_and(|(_, known)| known == endpoint);
+        if !stays || matches!(endpoint.location, Location::Local(_)) {
+            found.push(*id);
+        }
+    }
+    found.extend(old.map(|(gone, _)| gone));
+    (found.len() <= CHANGED_MAX).then(|| found.into_iter().collect())
+}
+
+/// An entry that belongs to a service, and names endpoints.
+trait ServiceEntry: Clone + PartialEq {
+    fn service(&self) -> &str;
+    fn endpoints(&self) -> impl Iterator<Item = &BTreeSet<EndpointId>>;
+}
+
+impl ServiceEntry for Vip {
+    fn service(&self) -> &str {
+        &self.service
+    }
+
+    fn endpoints(&self) -> impl Iterator<Item = &BTreeSet<EndpointId>> {
+        [&self.backends].into_iter()
+    }
+}
+
+impl ServiceEntry for PublishedPort {
+    fn service(&self) -> &str {
+        &self.service
+    }
+
+    fn endpoints(&self) -> impl Iterator<Item = &BTreeSet<EndpointId>> {
+        [&self.backends, &self.inactive].into_iter()
+    }
+}
+
+impl ServiceEntry for KeptAddresses {
+    fn service(&self) -> &str {
+        &self.service
+    }
+
+    fn endpoints(&self) -> impl Iterator<Item = &BTreeSet<EndpointId>> {
+        let backends = if let KeptFor::Backends(backends) = &self.leads_to { Some(backends) } else { None };
+        backends.into_iter()
+    }
+}
+
+struct Touched<'a> {
+    services: BTreeSet<&'a str>,
+    endpoints: BTreeSet<EndpointId>,
+}
+
+impl<'a> Touched<'a> {
+    fn add(&mut self, entry: &'a impl ServiceEntry) {
+        self.services.insert(entry.service());
+        self.endpoints.extend(entry.endpoints().flatten());
+    }
+
+    /// Adds the services whose entries differ.
+    fn add_changed<T: ServiceEntry>(&mut self, old: &'a [T], new: &'a [T]) {
+        let head = old.iter().zip(new).take_while(|(old, new)| old == new).count();
+        let (old, new) = (&old[head..], &new[head..]);
+        let tail = old.iter().rev().zip(new.iter().rev()).take_while(|(old, new)| old == new).count();
+        let mut services = BTreeMap::<&str, [Vec<&T>; 2]>::new();
+        for (side, entries) in [old, new].into_iter().enumerate() {
+            for entry in &entries[..entries.len() - tail] {
+                services.entry(entry.service()).or_default()[side].push(entry);
+            }
+        }
+        services
+            .into_values()
+            .filter(|[old, new]| old != new)
+            .flatten()
+            .flatten()
+            .for_each(|entry| self.add(entry));
+    }
+
+    /// Adds the entries that share a service or an endpoint with what is touched.
+    fn add_related(&mut self, entries: &'a [impl ServiceEntry]) {
+        for entry in entries {
+            if self.services.contains(entry.service()) || entry.endpoints().any(|ids| self.has_any(ids)) {
+                self.add(entry);
+            }
+        }
+    }
+
+    fn has_any(&self, ids: &BTreeSet<EndpointId>) -> bool {
+        let (Some(first), Some(last)) = (ids.first(), ids.last()) else { return false };
+        self.endpoints.range(first..=last).next().is_some() && !self.endpoints.is_disjoint(ids)
+    }
+
+    fn part_of(&self, state: &DesiredState) -> DesiredState {
+        DesiredState {
+            node: state.node.clone(),
+            peers: state.peers.clone(),
+            probed: BTreeSet::new(),
+            networks: state.networks.clone(),
+            endpoints: pick(&state.endpoints, self.endpoints.iter()),
+            kept_addresses: self.entries(&state.kept_addresses),
+            vips: self.entries(&state.vips),
+            published: self.entries(&state.published),
+        }
+    }
+
+    fn entries<T: ServiceEntry>(&self, all: &[T]) -> Vec<T> {
+        all.iter().filter(|entry| self.services.contains(entry.service())).cloned().collect()
+    }
+}

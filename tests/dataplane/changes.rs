@@ -1,0 +1,84 @@
+//! A change is applied by the part of the state that it touches.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use mesh_dataplane::desired::{
+    DesiredState, Endpoint, KeptAddresses, KeptFor, Location, Method, PublishedPort, Vip,
+};
+use mesh_dataplane::validate::leave_out_invalid;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use crate::world::{VNI, World};
+
+/// Changes something, among so few names, numbers and addresses that they meet. `first` has a local endpoint.
+fn change(state: &mut DesiredState, first: &DesiredState, rng: &mut StdRng) {
+    let (id, address) =
+        (rng.random_range(2..40), IpAddr::from(Ipv4Addr::new(10, 0, 1, rng.random_range(2..90))));
+    // The first two have the same hash.
+    let service =
+        ["costarring", "liquid", "a", "b", "c", "d", "e", "f"][rng.random_range(..8_usize)].to_owned();
+    let backends = state.endpoints.keys().copied().filter(|_| rng.random_ratio(1, 10)).collect();
+    match rng.random_range(0..12) {
+        0..=2 => {
+            let location = Location::Remote(*state.peers.first().unwrap());
+            state
+                .endpoints
+                .insert(id, Endpoint { vni: VNI, address, location, weight: rng.random_range(1..3) });
+        }
+        3 => drop(state.endpoints.remove(&id)),
+        4 => {
+            let mut vip = Vip { address, service, backends, ..first.vips[0] };
+            vip.balancing.method = rng.random_ratio(1, 8).then_some(Method::Maglev);
+            state.vips.insert(rng.random_range(..=state.vips.len()), vip);
+        }
+        5 => {
+            let published = rng.random_range(8000..8008_u16).try_into().unwrap();
+            state.published.push(PublishedPort {
+                published,
+                service,
+                backends,
+                ..first.published[0].clone()
+            });
+        }
+        6 if !state.kept_addresses.iter().any(|kept| kept.given_up.contains(&address)) => {
+            let (leads_to, given_up) = (KeptFor::Backends(backends), [address].into());
+            state.kept_addresses.push(KeptAddresses {
+                vni: VNI,
+                service,
+                leads_to,
+                given_up,
+                members: [].into(),
+            });
+        }
+        7 => state
+            .vips
+            .iter_mut()
+            .filter(|vip| vip.service == service)
+            .for_each(|vip| vip.backends.clone_from(&backends)),
+        8 if rng.random_ratio(1, 4) => {
+            if state.endpoints.remove(&1).is_none() {
+                state.endpoints.insert(1, first.endpoints[&1].clone());
+            }
+        }
+        _ => {
+            state.vips.retain(|it| it.service != service);
+            state.published.retain(|it| it.service != service);
+            state.kept_addresses.retain(|it| it.service != service);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_any_change_a_look_at_everything_finds_nothing_to_do() {
+    let world = World::with_service(2, 2).await;
+    let (dataplane, first, mut rng) = (world.nodes[0].dataplane(), world.state(0), StdRng::seed_from_u64(1));
+    let mut state = first.clone();
+    for step in 0..mesh_tests::count(500, 10_000) {
+        (0..=step % 3).for_each(|_| change(&mut state, &first, &mut rng));
+        let report = dataplane.apply(state.clone()).await.unwrap();
+        assert_eq!(report.left_out, leave_out_invalid(&mut state).unwrap(), "step {step}");
+        let repairs = dataplane.resync().await.unwrap();
+        assert!(repairs.is_empty(), "step {step}: {repairs:?} after {report:?}");
+    }
+}

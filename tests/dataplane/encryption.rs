@@ -1,0 +1,104 @@
+//! Encrypted networks: what is on the wire, and what keys change.
+
+use std::io::Read;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use socket2::Socket;
+
+use crate::traffic::{SILENCE, ask, frames, ping, tcp, tcp_server, udp, udp_server};
+use crate::world::{TARGET, VIP, World, shell};
+
+const SECRET: &str = "attack at dawn";
+
+/// A server on the first node; the task of the second asks.
+async fn world() -> World {
+    let world = World::with_service(2, 1).await;
+    tcp_server(&world.task(1).netns, TARGET, "1");
+    udp_server(&world.task(1).netns, world.task(1).address, TARGET, "1");
+    world
+}
+
+/// The UDP packets that have passed.
+fn captured(mut wire: &Socket) -> Vec<Vec<u8>> {
+    wire.set_nonblocking(true).unwrap();
+    let mut buffer = vec![0; 1 << 16];
+    let all = std::iter::from_fn(|| wire.read(&mut buffer).ok().map(|length| buffer[..length].to_vec()));
+    all.filter(|frame| frame[12..14] == [8, 0] && frame[23] == 17).collect()
+}
+
+fn tells_secret(frames: &[Vec<u8>]) -> bool {
+    String::from_utf8_lossy(&frames.concat()).contains(SECRET)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_wire_shows_nothing_in_clear_and_without_keys_nothing_at_all() {
+    let mut world = world().await;
+    let (wire, socket) = (frames(&world.switch, "n1"), udp(&world.task(2).netns, (VIP, TARGET)));
+    ask(&socket, SECRET).unwrap();
+    assert!(tells_secret(&captured(&wire)));
+    let tunnels = world.encrypt().await;
+    let unanswered = udp(&world.task(2).netns, (VIP, TARGET));
+    unanswered.set_read_timeout(Some(SILENCE)).unwrap();
+    assert!(ask(&unanswered, SECRET).is_err());
+    assert_eq!(captured(&wire).len(), 0);
+    tunnels[0].configure(&world.keys(0, &[1], &[2]));
+    tunnels[1].configure(&world.keys(1, &[66], &[1]));
+    assert!(ask(&unanswered, SECRET).is_err(), "with a key that the other does not know");
+    tunnels[1].configure(&world.keys(1, &[2], &[1]));
+    for times in [1, 1, 1, 1_000] {
+        ask(&socket, &SECRET.repeat(times)).unwrap();
+    }
+    let seen = captured(&wire);
+    assert!(seen.len() > 8 && !tells_secret(&seen));
+    assert!(ping(&world.task(2).netns, world.task(2).address, world.task(1).address, 1_368));
+    assert!(tcp(&world.task(2).netns, (VIP, TARGET)).unwrap().echo(10_000_000).unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_played_again_or_sent_in_clear_reaches_no_task() {
+    let mut world = world().await;
+    let (wire, socket) = (frames(&world.switch, "n1"), udp(&world.task(2).netns, (VIP, TARGET)));
+    // Or what is captured has no checksums.
+    shell(&world.nodes[0].netns, "ethtool -K eth0 tx off").unwrap();
+    ask(&socket, "in clear").unwrap();
+    let tunnels = world.encrypt().await;
+    tunnels[0].configure(&world.keys(0, &[1], &[2]));
+    tunnels[1].configure(&world.keys(1, &[2], &[1]));
+    ask(&socket, "once").unwrap();
+    for frame in captured(&wire) {
+        wire.send(&frame).unwrap();
+    }
+    ask(&socket, "and the next answer is to this").unwrap();
+    assert_eq!(world.nodes[1].drops("unencrypted").await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_are_replaced_without_loss_whoever_hears_of_it_first() {
+    let mut world = world().await;
+    let (tunnels, stop) = (world.encrypt().await, AtomicBool::new(false));
+    let configure = |node: usize, own: u8, other: u8| {
+        let both = |node, newest| [newest, newest - 1].map(|key| if node == 0 { key } else { 100 + key });
+        tunnels[node].configure(&world.keys(node, &both(node, own), &both(1 - node, other)));
+    };
+    (0..2).for_each(|node| configure(node, 1, 1));
+    let [steady, between] = [(); 2].map(|()| udp(&world.task(2).netns, (VIP, TARGET)));
+    let rotate = |new: u8| {
+        let old = new - 1;
+        let in_turn = [(0, new, old), (1, old, new), (1, new, new), (0, new, new)];
+        let at_once = [(0, new, old), (1, new, old), (0, new, new), (1, new, new)];
+        [in_turn, at_once][usize::from(new % 2)].into_iter().all(|(node, own, other)| {
+            configure(node, own, other);
+            (0..20).all(|_| ask(&between, "between").is_ok())
+        })
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !stop.load(Ordering::Relaxed) {
+                ask(&steady, "steady").unwrap();
+            }
+        });
+        let failed = (2..50).find(|new| !rotate(*new));
+        stop.store(true, Ordering::Relaxed);
+        assert_eq!(failed, None);
+    });
+}

@@ -1,0 +1,82 @@
+//! What checks find of the path between two nodes, and what is made of it.
+
+use std::io::Read;
+
+use mesh_dataplane::{PathFault, PathStatus};
+
+use crate::traffic::{ask, frames, tcp, tcp_server, udp, udp_server};
+use crate::world::{PUBLISHED, TARGET, VIP, VNI, World, shell};
+
+async fn check(world: &World, node: usize) -> PathStatus {
+    world.nodes[node].dataplane().check_paths().await.unwrap().remove(&world.nodes[1 - node].address).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ten_megabytes_pass_each_way_where_the_path_silently_takes_less_than_the_uplinks() {
+    for (uplink, path) in [(1500, 1400), (1500, 1420), (9000, 1500), (9000, 9000)] {
+        let mut world = World::with_service(2, 1).await;
+        world.networks.get_mut(&VNI).unwrap().mtu = uplink - 50;
+        for node in &world.nodes {
+            shell(&node.netns, &format!("ip link set eth0 mtu {uplink}; ethtool -K eth0 tx off")).unwrap();
+            node.dataplane().resync().await.unwrap();
+        }
+
+        shell(&world.switch, &format!("ip link set n0 mtu {path}; ip link set n1 mtu 9000")).unwrap();
+        world.apply().await;
+        for node in 0..2 {
+            let PathStatus { mtu, faults, .. } = check(&world, node).await;
+            // A bridge without netfilter takes four bytes more than its MTU, for the tag of a VLAN.
+            assert!(
+                faults.is_empty() && [Some(path), Some(path + 4)].contains(&mtu),
+                "{path}: {mtu:?} {faults:?}"
+            );
+        }
+        // The next daemon knows it at once.
+        world.nodes[1].dataplane = None;
+        world.nodes[1].open().await;
+        world.apply().await;
+        tcp_server(&world.task(1).netns, TARGET, "1");
+        for (from, to) in
+            [(&world.task(2).netns, (VIP, TARGET)), (&world.client, (world.nodes[1].address, PUBLISHED))]
+        {
+            assert!(tcp(from, to).unwrap().echo(10_000_000).unwrap(), "{path} to {to:?}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_card_that_leaves_checksums_out_is_found_and_the_kernel_computes_them() {
+    let world = World::with_service(2, 1).await;
+    // Frames cross as bytes: a checksum that was left to the card is wrong on the other side.
+    shell(&world.switch, "ip link set n0 nomaster; ip link set n1 nomaster").unwrap();
+    let ports = ["n0", "n1"].map(|port| frames(&world.switch, port));
+    for way in [[0, 1], [1, 0]] {
+        let ([mut from, to], mut frame) =
+            (way.map(|port| ports[port].try_clone().unwrap()), vec![0; 1 << 16]);
+        std::thread::spawn(move || {
+            while let Ok(length) = from.read(&mut frame) {
+                let _ = to.send(&frame[..length]);
+            }
+        });
+    }
+    for node in 0..2 {
+        assert_eq!(check(&world, node).await.faults, []);
+        shell(&world.nodes[node].netns, "ethtool -k eth0 | grep 'tx-checksumming: off'").unwrap();
+    }
+    tcp_server(&world.task(1).netns, TARGET, "1");
+    udp_server(&world.task(1).netns, world.task(1).address, TARGET, "1");
+    assert!(tcp(&world.task(2).netns, (VIP, TARGET)).unwrap().echo(100_000).unwrap());
+    ask(&udp(&world.task(2).netns, (VIP, TARGET)), "whole").unwrap();
+    // What an operator sets afterwards stays, and is told.
+    shell(&world.nodes[0].netns, "ethtool -K eth0 tx on").unwrap();
+    assert_eq!(check(&world, 0).await.faults, [PathFault::Checksums]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_path_that_is_cut_has_both_ports_closed_and_changes_no_card() {
+    let world = World::with_service(2, 1).await;
+    assert_eq!(check(&world, 0).await.faults, []);
+    shell(&world.switch, "ip link set n1 nomaster").unwrap();
+    assert_eq!(check(&world, 0).await.faults, [PathFault::Tunnel { port: 4789 }, PathFault::Probes]);
+    shell(&world.nodes[0].netns, "ethtool -k eth0 | grep 'tx-checksumming: on'").unwrap();
+}

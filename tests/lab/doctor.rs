@@ -1,0 +1,24 @@
+//! `meshctl doctor`
+
+use std::time::Instant;
+
+use crate::harness::Lab;
+
+#[test]
+fn a_closed_port_is_named_with_the_nodes_that_it_parts() {
+    let lab = Lab::up("doctor", 3);
+    lab.wait_converged();
+    let paths = lab.must("doctor --format {{.MTU}}/{{.Status}}");
+    assert_eq!(paths, "1500/ok\n".repeat(6));
+    let firewall = "table ip f { chain i { type filter hook input priority 0; ip saddr 192.0.2.12 udp dport 4789 drop; }; }";
+    lab.lab(&["exec", "n3", "--", "nft", firewall]).ok();
+    let (begun, ran) = (Instant::now(), lab.ctl(&["doctor"]));
+    println!("after {:?}:\n{}{}", begun.elapsed(), ran.stdout, ran.stderr);
+    assert_eq!((ran.code, ran.stdout.matches(" ok").count()), (1, 4));
+    assert!(
+        ran.stderr.contains("n2 to n3 (192.0.2.13): no answer at 4789/udp") && !ran.stderr.contains("7946")
+    );
+    assert!(lab.ctl_on(3, &["doctor"]).stderr.contains("n3 to 192.0.2.12: no answer at 4789/udp"));
+    lab.fault(&["kill", "n3"]);
+    assert!(lab.ctl(&["doctor"]).stderr.contains("n3: not checked"));
+}

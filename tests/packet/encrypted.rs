@@ -1,0 +1,28 @@
+//! Encrypted networks fail closed.
+
+use mesh_abi::drop::DropReason;
+use mesh_abi::net::{ENCRYPTED, Endpoint};
+
+use crate::packet::{ping, syn, udp};
+use crate::world::{ANN_IF, BLUE, PEER, RIA, World, ip};
+
+#[test]
+fn nothing_leaves_or_comes_in_by_the_plain_tunnel() {
+    let mut world = World::new();
+    world.endpoint(Endpoint {
+        id: RIA,
+        vni: BLUE,
+        address: ip("10.0.1.20"),
+        ifindex: 0,
+        node: ip(PEER),
+        flags: ENCRYPTED,
+    });
+    world.vip(&[RIA]);
+    let (ann, ria) = ("10.0.1.10:40000", "10.0.1.20:80");
+    for sent in [syn(ann, "10.0.1.100:80"), udp(ann, ria), ping("10.0.1.10", "10.0.1.20")] {
+        world.task(ANN_IF, &sent).dropped(DropReason::Unencrypted);
+    }
+    for sent in [syn(ria, ann), udp(ria, ann), ping("10.0.1.20", "10.0.1.10")] {
+        world.tunnel(BLUE, PEER, &sent).dropped(DropReason::Unencrypted);
+    }
+}
