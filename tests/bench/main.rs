@@ -7,8 +7,10 @@ mod control;
 mod dns_servers;
 mod http;
 mod lab;
+mod load;
 mod names;
 mod packets;
+mod peers;
 mod schedule;
 mod services;
 mod swarm;
@@ -44,10 +46,14 @@ type Failed = Box<dyn Error + Send + Sync>;
 /// One part: its name, whose figures stand beside ours, and what measures it.
 type Part = (&'static str, &'static str, fn(&mut Vec<Row>) -> Result<(), Failed>);
 
-const PARTS: [Part; 11] = [
-    ("dataplane: traffic", "routing", traffic::beside_routing),
+const PARTS: [Part; 15] = [
+    ("dataplane: traffic", "others, × routed", traffic::beside_routing),
+    ("dataplane: joined sockets", "others", traffic::joined_sockets),
+    ("dataplane: encrypted", "in clear", traffic::encrypted),
+    ("dataplane: XDP, 10,000 ports", "", packets::xdp_in_a_crowd),
+    ("dataplane: verifier", "", packets::verifier),
     ("dataplane: a packet of a known flow", "target", packets::known_flows),
-    ("dataplane: many services", "target", services::many),
+    ("dataplane: many services", "others", services::many),
     ("control plane: scheduler", "Swarm", schedule::scheduler),
     ("control plane: simulation", "Swarm", schedule::simulation),
     ("control plane: one manager", "Swarm", control::one_manager),
@@ -66,7 +72,9 @@ fn main() {
     for (name, reference, measure) in PARTS.into_iter().filter(|(name, ..)| wanted(name)) {
         eprintln!("==> measuring {name}");
         let mut table = Table::new(name, reference);
-        if let Err(error) = measure(&mut table.rows) {
+        // In a thread of its own, which it may tie to a processor.
+        let measured = std::thread::scope(|scope| scope.spawn(|| measure(&mut table.rows)).join());
+        if let Err(error) = measured.unwrap_or_else(|_| Err("it has panicked".into())) {
             table.rows.push(Row::not_measured("the rest", &error.to_string()));
             missing += 1;
         }

@@ -1,14 +1,15 @@
 //! What the eBPF programs take for a packet of a known flow, run one at a time. `MESH_EBPF_OBJECT` names another object:
 //! run both in turns to compare them.
 
+use aya::programs::SchedClassifier;
 use mesh_abi::addressing::{INGRESS_VNI, reply_mac};
-use mesh_abi::program::UPLINK_XDP;
+use mesh_abi::program::{self, UPLINK_XDP};
 
 use super::Failed;
 use super::packet::{ACK, Packet, SYN, syn, tcp};
 use super::run::Context;
-use super::table::{Row, Target};
-use super::world::{ANN_IF, At, BLUE, BOB, BOB_IF, NEIGHBOUR, NODE, PEER, RIA, World, ip};
+use super::table::{Row, Target, middle};
+use super::world::{ANN_IF, At, BLUE, BOB, BOB_IF, NEIGHBOUR, NODE, PEER, RIA, World, ip, object};
 
 /// What a known flow may take above an empty program.
 const KNOWN: Target = Target::AtMost(230.0);
@@ -87,5 +88,49 @@ pub fn known_flows(rows: &mut Vec<Row>) -> Result<(), Failed> {
     bench.time_xdp("XDP: into the tunnel", At::Uplink, &tcp(client, published, ACK).seq(1001, 1001), 80.0);
     bench.time_xdp("XDP: its answer", At::Tunnel(INGRESS_VNI), &reply, 80.0);
     bench.time_xdp("XDP: not of the mesh", At::Uplink, &tcp(client, "192.0.2.11:22", ACK), 10.0);
+    Ok(())
+}
+
+/// What the verifier of this kernel goes through.
+pub fn verifier(rows: &mut Vec<Row>) -> Result<(), Failed> {
+    let (mut object, mut largest) = (aya::Ebpf::load(&object())?, 0);
+    for name in program::ALL {
+        let program: &mut SchedClassifier = object.program_mut(name).ok_or(name)?.try_into()?;
+        program.load()?;
+        largest = largest.max(program.info()?.verified_instruction_count().unwrap_or(0));
+    }
+    rows.push(Row::new("the largest program", "", largest.into(), "instructions", Target::AtMost(30_000.0)));
+    Ok(())
+}
+
+/// Requests for a backend elsewhere, on a node with many ports: what XDP takes, and tc for what that leaves to it.
+#[expect(clippy::unnecessary_wraps, reason = "as every part")]
+pub fn xdp_in_a_crowd(rows: &mut Vec<Row>) -> Result<(), Failed> {
+    let mut world = World::new();
+    (30_000..40_000).for_each(|port| world.publish(port, 80, 6, &[RIA]));
+    let ends =
+        |flow: u16| (format!("{NEIGHBOUR}:{}", 20_000 + flow), format!("{NODE}:{}", 30_000 + flow % 10_000));
+    let flows: Vec<_> = (0..20_000).map(ends).collect();
+    let frame = |at: At, packet: Packet| at.frame(&packet).2;
+    let answer = |(from, to): &(String, String)| tcp(to, from, SYN | ACK).dmac(reply_mac(ip(NODE)));
+    let segment = |(from, to): &(String, String)| frame(At::Uplink, tcp(from, to, ACK).seq(1001, 1001));
+    let handshake = |flow: &(String, String)| {
+        [
+            frame(At::Uplink, syn(&flow.0, &flow.1)),
+            frame(At::Tunnel(INGRESS_VNI), answer(flow)),
+            segment(flow),
+        ]
+    };
+    let mut row = |what, times: &mut dyn Iterator<Item = f64>, target| {
+        rows.push(Row::new(what, "", middle(times), "ns", Target::AtMost(target)));
+    };
+    let opened = world.time_uplink(&flows.iter().flat_map(handshake).collect::<Vec<_>>());
+    row("a new flow", &mut opened.into_iter().step_by(3), 120.0);
+    for (what, count, target) in
+        [("1 flow", 1, 80.0), ("1,000 flows in turn", 1_000, 120.0), ("20,000 flows in turn", 20_000, 120.0)]
+    {
+        let frames: Vec<_> = flows[..count].iter().cycle().take(60_000).map(segment).collect();
+        row(what, &mut world.time_uplink(&frames).into_iter(), target);
+    }
     Ok(())
 }

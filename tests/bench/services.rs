@@ -1,24 +1,61 @@
-//! How long a node takes to apply many services, and then one more.
+//! How long a node takes to apply many services and then one more, and what they cost a connection.
 
 use std::time::Instant;
 
-use super::Failed;
-use super::network_tests::world::World;
-use super::table::{Row, Target};
+use mesh_dataplane::Dataplane;
+use mesh_dataplane::desired::DesiredState;
 
-/// Measures both.
+use super::Failed;
+use super::load::{Load, Way, rates, serve};
+use super::network_tests::world::{TARGET, VIP, World};
+use super::peers::Peer;
+use super::table::{Row, Target, middle};
+use super::traffic::on_one_cpu;
+
+const SERVICES: u32 = 10_000;
+
+async fn milliseconds(dataplane: &Dataplane, state: DesiredState) -> Result<f64, Failed> {
+    let begun = Instant::now();
+    dataplane.apply(state).await?;
+    Ok(begun.elapsed().as_secs_f64() * 1e3)
+}
+
+/// Measures all three.
 pub fn many(rows: &mut Vec<Row>) -> Result<(), Failed> {
-    tokio::runtime::Runtime::new()?.block_on(async {
-        let world = World::with_service(1, 1).await;
-        let more = world.crowded_state(10_001);
-        let mut many = more.clone();
-        many.vips.pop();
-        for (what, state, target) in
-            [("10,000 services, 10 backends each", many, 1000.0), ("one more", more, 5.0)]
-        {
-            let begun = Instant::now();
-            world.nodes[0].dataplane().apply(state).await?;
-            rows.push(Row::new(what, "", begun.elapsed().as_secs_f64() * 1e3, "ms", Target::AtMost(target)));
+    on_one_cpu(async {
+        let worlds = [World::with_service(1, 1).await, World::with_service(1, 1).await];
+        let (crowded, mut times) = (&worlds[1], Vec::new());
+        for more in 0..10 {
+            times.push(
+                milliseconds(crowded.nodes[0].dataplane(), crowded.crowded_state(SERVICES + more)).await?,
+            );
+        }
+        let (mut loads, mut costs) = (Vec::new(), Vec::new());
+        for name in ["iptables", "nft"] {
+            for (few, many) in
+                Peer::balancers(&[name], 10).await.iter().zip(Peer::balancers(&[name], SERVICES).await)
+            {
+                loads.push(format!("{name} {} ms", many.loaded_in.as_millis()));
+                costs.push(format!(
+                    "{name} {:.2}",
+                    rates(&[&few.way, &many.way], Load::Connections)?[1].ratio
+                ));
+            }
+        }
+        let others = loads.join(", ") + " (1 backend each)";
+        rows.push(Row::new(
+            "10,000 services, 10 backends each",
+            &others,
+            times[0],
+            "ms",
+            Target::AtMost(1000.0),
+        ));
+        rows.push(Row::new("one more", "", middle(times.into_iter().skip(1)), "ms", Target::AtMost(5.0)));
+        worlds.iter().try_for_each(|world| serve(&world.task(1).netns))?;
+        let ways = worlds.each_ref().map(|world| Way::new(&world.task(1).netns, VIP, TARGET));
+        for (load, others) in [(Load::Connections, costs.join(", ")), (Load::Requests, String::new())] {
+            let ratio = rates(&ways.each_ref(), load)?[1].ratio;
+            rows.push(Row::new(load.name(), &others, ratio, "× with few", Target::AtLeast(0.97)));
         }
         Ok(())
     })

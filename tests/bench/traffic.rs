@@ -1,170 +1,132 @@
-//! What traffic through the mesh takes of the processors, beside plain routing through the same nodes: processor time for each
-//! request holds still where throughput does not.
+//! Traffic through the mesh, beside plain routing through the same nodes and beside what others reach.
 
-use std::io::{Read, Write};
-use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, TcpListener, TcpStream};
-use std::process::Command;
-use std::time::{Duration, Instant};
-
-use ipnet::IpNet;
-use mesh_dataplane::netlink::{Netlink, Veth, VethEnd};
-use mesh_dataplane::netns::Netns;
+use std::net::Ipv4Addr;
 
 use super::Failed;
-use super::network_tests::world::{CLIENT, PUBLISHED, TARGET, VIP, World};
-use super::table::{Row, Target, middle};
+use super::load::{Load, Reached, Way, rates, serve};
+use super::network_tests::world::{PUBLISHED, TARGET, VIP, VNI, World};
+use super::peers::{Peer, Routed};
+use super::table::{Row, Target};
+use super::world::stay_on_one_cpu;
 
-/// How long each way is driven at once, and how often, in turns.
-const WINDOW: Duration = Duration::from_millis(200);
-const ROUNDS: usize = 7;
-/// Connections that requests take turns on.
-const CONNECTIONS: usize = 8;
+const TCP: [Load; 3] = [Load::Connections, Load::Requests, Load::Stream];
 
-/// What a client asks for with its first byte.
-#[derive(Clone, Copy, PartialEq)]
-enum Load {
-    /// One request after the other on open connections.
-    Requests = 1,
-    /// A connection for each request.
-    Connections = 2,
-}
-
-/// Who asks whom.
-struct Way {
-    from: Netns,
-    to: SocketAddrV4,
-}
-
-impl Way {
-    fn new(from: &Netns, address: Ipv4Addr, port: u16) -> Self {
-        Self { from: from.clone(), to: SocketAddrV4::new(address, port) }
-    }
-
-    /// Processor time of a request, in microseconds: that of the client and the server, both in this process, and of all
-    /// that their packets set off.
-    fn drive(&self, load: Load) -> Result<f64, Failed> {
-        let drive = || -> std::io::Result<f64> {
-            let ask = |stream: &mut TcpStream| -> std::io::Result<()> {
-                stream.write_all(&[load as u8; 64])?;
-                stream.read_exact(&mut [0; 64])
-            };
-            let kept = if load == Load::Requests { CONNECTIONS } else { 0 };
-            let open = || TcpStream::connect(self.to);
-            let mut streams = (0..kept).map(|_| open()).collect::<std::io::Result<Vec<_>>>()?;
-            let (started, before, mut asked) = (Instant::now(), processor_time(), 0_u32);
-            while started.elapsed() < WINDOW {
-                if streams.is_empty() {
-                    let mut stream = open()?;
-                    ask(&mut stream)?;
-                    stream.read_to_end(&mut Vec::new())?;
-                    asked += 1;
-                }
-                for stream in &mut streams {
-                    ask(stream)?;
-                    asked += 1;
-                }
-            }
-            Ok(processor_time().saturating_sub(before).as_secs_f64() * 1e6 / f64::from(asked))
-        };
-        Ok(self.from.run(drive)??)
-    }
-}
-
-fn processor_time() -> Duration {
-    nix::time::ClockId::CLOCK_PROCESS_CPUTIME_ID.now().map_or(Duration::ZERO, Duration::from)
-}
-
-/// Starts a server that answers as it is asked.
-fn serve(netns: &Netns) -> Result<(), Failed> {
-    let listener = netns.run(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, TARGET)))??;
-    std::thread::spawn(move || {
-        while let Ok((mut stream, _)) = listener.accept() {
-            let answer = move || {
-                let mut request = [0; 64];
-                while stream.read_exact(&mut request).is_ok() && stream.write_all(&request).is_ok() {
-                    if request[0] == Load::Connections as u8 {
-                        return;
-                    }
-                }
-            };
-            std::thread::spawn(answer);
-        }
-    });
-    Ok(())
-}
-
-fn ip(netns: &Netns, arguments: &str) -> Result<(), Failed> {
-    let done = netns.run(|| Command::new("ip").args(arguments.split(' ')).status())??;
-    if done.success() { Ok(()) } else { Err(format!("ip {arguments}: {done}").into()) }
-}
-
-/// Namespaces behind the nodes that are reached by plain routes, at 10.2.N.2.
-async fn routed(world: &World) -> Result<[Netns; 2], Failed> {
-    let mut made = Vec::new();
-    for (number, node) in world.nodes.iter().enumerate() {
-        let inside = Netns::anonymous()?;
-        let here = VethEnd { name: "r0", mac: None, netns: None };
-        let there = VethEnd { name: "eth0", mac: None, netns: Some(&inside) };
-        let netlink = Netlink::open(&node.netns)?;
-        netlink.add_veth(&Veth { here, there, mtu: 1500 }).await?;
-        let address = |host| IpNet::new(IpAddr::from([10, 2, u8::try_from(number).unwrap_or(0), host]), 24);
-        netlink.add_address("r0", address(1)?).await?;
-        netlink.set_up("r0", true).await?;
-        let netlink = Netlink::open(&inside)?;
-        netlink.add_address("eth0", address(2)?).await?;
-        netlink.set_up("eth0", true).await?;
-        ip(&inside, &format!("route add default via 10.2.{number}.1"))?;
-        let forward = || std::fs::write("/proc/sys/net/ipv4/ip_forward", "1");
-        node.netns.run(forward)??;
-        made.push(inside);
-    }
-    let [first, second] = [world.nodes[0].address, world.nodes[1].address];
-    // Replies go back through the node that the request came by, as those of published ports do.
-    ip(&world.nodes[0].netns, &format!("route add 10.2.1.0/24 via {second}"))?;
-    ip(&world.nodes[0].netns, &format!("route add {CLIENT}/32 via {second}"))?;
-    ip(&world.nodes[1].netns, &format!("route add 10.2.0.0/24 via {first}"))?;
-    for node in &world.nodes {
-        let quiet = || std::fs::write("/proc/sys/net/ipv4/conf/eth0/send_redirects", "0");
-        node.netns.run(quiet)??;
-    }
-    ip(&world.client, &format!("route add 10.2.0.0/24 via {second}"))?;
-    made.try_into().map_err(|_| "two nodes".into())
-}
-
-/// Measures requests and connections through the mesh and by plain routes.
-pub fn beside_routing(rows: &mut Vec<Row>) -> Result<(), Failed> {
+/// Runs a part with everything that it starts on one processor.
+pub fn on_one_cpu(part: impl Future<Output = Result<(), Failed>>) -> Result<(), Failed> {
     let runtime = tokio::runtime::Runtime::new()?;
-    runtime.block_on(async {
+    stay_on_one_cpu();
+    runtime.block_on(part)
+}
+
+/// Ways of the mesh with their names, the routed way that is as long, and who else offers it.
+type Contest<'a> = (&'a [(&'a str, Way)], &'a Way, &'a [Peer]);
+
+/// Adds a row for each of our ways; gives what the first of them and the last peer have reached.
+fn compare(
+    rows: &mut Vec<Row>,
+    load: Load,
+    (ours, routed, peers): Contest<'_>,
+) -> Result<[Reached; 2], Failed> {
+    let ways =
+        [routed].into_iter().chain(ours.iter().map(|(_, way)| way)).chain(peers.iter().map(|peer| &peer.way));
+    let reached = rates(&ways.collect::<Vec<_>>(), load)?;
+    let others = peers
+        .iter()
+        .zip(&reached[1 + ours.len()..])
+        .map(|(peer, it)| format!("{} {:.2}", peer.name, it.ratio));
+    let others = others.collect::<Vec<_>>().join(", ");
+    for ((what, _), it) in ours.iter().zip(&reached[1..]) {
+        let row = Row::new(
+            &format!("{}, {what}", load.name()),
+            &others,
+            it.ratio,
+            "× routed",
+            Target::AtLeast(1.0),
+        );
+        rows.push(row.with(&load.show(it.rate)));
+    }
+    Ok([reached[1], reached[reached.len() - 1]])
+}
+
+/// Measures every way through the mesh.
+pub fn beside_routing(rows: &mut Vec<Row>) -> Result<(), Failed> {
+    on_one_cpu(async {
         let world = World::with_service(2, 1).await;
-        let [first, second] = routed(&world).await?;
-        let (server, other) = (world.task(1), world.task(2));
+        let (routed, server, other) = (Routed::through(&world).await?, world.task(1), &world.task(2).netns);
         serve(&server.netns)?;
-        serve(&first)?;
-        let behind_first = Ipv4Addr::new(10, 2, 0, 2);
-        let by_route =
-            [Way::new(&world.client, behind_first, TARGET), Way::new(&second, behind_first, TARGET)];
-        let ours = [
-            ("published port, backend elsewhere", 0, &world.client, world.nodes[1].address, PUBLISHED),
-            ("task to task elsewhere", 1, &other.netns, server.address, TARGET),
-            ("through a virtual address", 1, &other.netns, VIP, TARGET),
+        let port = |node: usize| Way::new(&world.client, world.nodes[node].address, PUBLISHED);
+        let mut balancers = vec![Peer::bare(|routed| &routed.near).await?];
+        balancers.extend(Peer::balancers(&["iptables", "nft", "haproxy", "nginx"], 0).await);
+        let routers = [Peer::bare(|routed| &routed.far).await?];
+        let overlays = [Peer::bare(|routed| &routed.across).await?, Peer::bridge_and_vxlan().await?];
+        let inside = [
+            ("task to task elsewhere", Way::new(other, server.address, TARGET)),
+            ("through a virtual address", Way::new(other, VIP, TARGET)),
         ];
-        for (load, name) in [(Load::Requests, "requests"), (Load::Connections, "connections")] {
-            let mut taken = vec![Vec::new(); by_route.len() + ours.len()];
-            for _ in 0..ROUNDS {
-                for (way, taken) in by_route.iter().zip(&mut taken) {
-                    taken.push(way.drive(load)?);
-                }
-                for ((.., from, address, port), taken) in ours.iter().zip(&mut taken[by_route.len()..]) {
-                    taken.push(Way::new(from, *address, *port).drive(load)?);
-                }
+        for load in TCP {
+            compare(rows, load, (&[("published port, backend here", port(0))], &routed.near, &balancers))?;
+            compare(rows, load, (&[("published port, backend elsewhere", port(1))], &routed.far, &routers))?;
+            let [ours, bridge] = compare(rows, load, (&inside, &routed.across, &overlays))?;
+            if load == Load::Requests {
+                rows.push(Row::new(
+                    "round trip, task to task elsewhere",
+                    "",
+                    bridge.ratio / ours.ratio,
+                    "× bridge + VXLAN",
+                    Target::AtMost(0.8),
+                ));
             }
-            let taken: Vec<f64> = taken.into_iter().map(|times| middle(times.into_iter())).collect();
-            for ((what, reference, ..), ours) in ours.iter().zip(&taken[by_route.len()..]) {
-                let routed = taken[*reference];
-                let row =
-                    Row::new(&format!("{name}, {what}"), "", routed / ours, "× routed", Target::AtLeast(1.0));
-                rows.push(row.with(&format!("{ours:.1} µs beside {routed:.1}")));
-            }
+        }
+        compare(rows, Load::Datagrams, (&inside, &routed.across, &overlays)).map(drop)
+    })
+}
+
+/// Two tasks of one node through a virtual address, beside two processes of one task.
+pub fn joined_sockets(rows: &mut Vec<Row>) -> Result<(), Failed> {
+    on_one_cpu(async {
+        let mut world = World::with_service(1, 1).await;
+        for id in [2, 3] {
+            world.add_task(id.into(), 0, VNI, Ipv4Addr::new(10, 0, 1, 10 + id));
+        }
+        world.joined = [1, 2].into();
+        world.apply().await;
+        serve(&world.task(1).netns)?;
+        let ways = [(1, Ipv4Addr::LOCALHOST), (2, VIP), (3, VIP)]
+            .map(|(id, to)| Way::new(&world.task(id).netns, to, TARGET));
+        for load in TCP {
+            let reached = rates(&ways.each_ref(), load)?;
+            let (ours, others) = (reached[1], format!("not joined {:.2}", reached[2].ratio));
+            let row = match load {
+                Load::Requests => {
+                    Row::new(load.name(), &others, ours.ratio, "× loopback", Target::AtLeast(1.8))
+                }
+                _ => Row::figure(load.name(), &others, ours.ratio, "× loopback"),
+            };
+            rows.push(row.with(&load.show(ours.rate)));
+        }
+        Ok(())
+    })
+}
+
+/// An encrypted network beside one in clear. Both nodes share all processors.
+pub fn encrypted(rows: &mut Vec<Row>) -> Result<(), Failed> {
+    tokio::runtime::Runtime::new()?.block_on(async {
+        let mut worlds = [World::with_service(2, 1).await, World::with_service(2, 1).await];
+        let tunnels = worlds[1].encrypt().await;
+        tunnels[0].configure(&worlds[1].keys(0, &[1], &[2]));
+        tunnels[1].configure(&worlds[1].keys(1, &[2], &[1]));
+        worlds.iter().try_for_each(|world| serve(&world.task(1).netns))?;
+        let ways = worlds.each_ref().map(|world| Way::new(&world.task(2).netns, VIP, TARGET));
+        for load in TCP {
+            let reached = rates(&ways.each_ref(), load)?;
+            let row = Row::new(
+                load.name(),
+                &load.show(reached[0].rate),
+                reached[1].ratio,
+                "× in clear",
+                Target::AtLeast(0.5),
+            );
+            rows.push(row.with(&load.show(reached[1].rate)));
         }
         Ok(())
     })

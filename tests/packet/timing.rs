@@ -1,11 +1,11 @@
 //! How long programs take; for the bench.
 
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 
-use mesh_abi::program::UPLINK_INGRESS;
+use mesh_abi::program::{UPLINK_INGRESS, UPLINK_XDP};
 
 use crate::run::{Context, insn, load, test_run};
-use crate::world::{World, stay_on_one_cpu};
+use crate::world::{UPLINK, World, stay_on_one_cpu};
 
 /// Runs of each program.
 const RUNS: usize = 5_001;
@@ -15,8 +15,7 @@ impl World {
     pub fn time(&mut self, program: &str, context: Context, frame: &[u8]) -> u32 {
         let loaded = &*self.loaded;
         let fd = loaded.program(program);
-        // r0 = 0, and the end.
-        let empty = load(&[insn(0xb7, 0, 0, 0, 0), insn(0x95, 0, 0, 0, 0)], context.xdp).unwrap();
+        let empty = empty(context.xdp);
         let middle = |fd| {
             let run = |number: usize| {
                 if context.xdp && number.is_multiple_of(64) {
@@ -35,4 +34,32 @@ impl World {
         };
         loaded.netns.run(measure).unwrap()
     }
+
+    /// The same for each of these frames on the uplink: XDP, and tc where that passes it on.
+    pub fn time_uplink(&self, frames: &[Vec<u8>]) -> Vec<f64> {
+        const XDP_PASS: i32 = 2;
+        let (loaded, empty) = (&*self.loaded, [false, true].map(empty));
+        let run = |program, xdp: bool, frame: &[u8]| {
+            let context = Context { ifindex: UPLINK, xdp, ..Context::default() };
+            let [own, floor] = [loaded.program(program), empty[usize::from(xdp)].as_fd()]
+                .map(|fd| test_run(fd, context, frame).unwrap());
+            (own.result, f64::from(own.duration) - f64::from(floor.duration))
+        };
+        let both = |frame: &Vec<u8>| match run(UPLINK_XDP, true, frame) {
+            (XDP_PASS, taken) => taken + run(UPLINK_INGRESS, false, frame).1,
+            (_, taken) => taken,
+        };
+        loaded
+            .netns
+            .run(|| {
+                stay_on_one_cpu();
+                frames.iter().map(both).collect()
+            })
+            .unwrap()
+    }
+}
+
+/// r0 = 0, and the end.
+fn empty(xdp: bool) -> OwnedFd {
+    load(&[insn(0xb7, 0, 0, 0, 0), insn(0x95, 0, 0, 0, 0)], xdp).unwrap()
 }

@@ -1,0 +1,178 @@
+//! What the mesh's traffic is measured beside: plain routes, and other balancers and overlays, each on nodes of its own.
+
+use std::fmt::Write as _;
+use std::net::Ipv4Addr;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use mesh_dataplane::netlink::{Netlink, Veth, VethEnd};
+use mesh_dataplane::netns::Netns;
+
+use super::Failed;
+use super::load::{Load, Way, serve};
+use super::network_tests::world::{PUBLISHED, TARGET, World, shell};
+
+/// Ways by plain routes to a server behind the first of two nodes.
+pub struct Routed {
+    /// From the client.
+    pub near: Way,
+    /// From the client, through the second node both ways.
+    pub far: Way,
+    /// From behind the second node.
+    pub across: Way,
+    behind: Vec<Netns>,
+}
+
+impl Routed {
+    /// Puts a namespace behind each node, at 10.2.N.2.
+    pub async fn through(world: &World) -> Result<Self, Failed> {
+        let mut behind = Vec::new();
+        for (own, node) in world.nodes.iter().enumerate() {
+            let inside = Netns::anonymous()?;
+            let here = VethEnd { name: "r0", mac: None, netns: None };
+            let there = VethEnd { name: "eth0", mac: None, netns: Some(&inside) };
+            Netlink::open(&node.netns)?.add_veth(&Veth { here, there, mtu: 1500 }).await?;
+            let (other, router) = (1 - own, world.nodes[1 - own].address);
+            shell(&node.netns, &format!("ip address add 10.2.{own}.1/24 dev r0; ip link set r0 up; ip route add 10.2.{other}.0/24 via {router}
+                     cd /proc/sys/net/ipv4; echo 1 >ip_forward; echo 0 | tee conf/*/send_redirects conf/*/rp_filter"))?;
+            shell(
+                &inside,
+                &format!(
+                    "ip address add 10.2.{own}.2/24 dev eth0; ip address add 10.2.{own}.3/24 dev eth0
+                     ip link set eth0 up; ip route add default via 10.2.{own}.1"
+                ),
+            )?;
+            behind.push(inside);
+        }
+        shell(&world.nodes[0].netns, "ip route add 192.0.2.201 via 192.0.2.12")?;
+        shell(
+            &world.client,
+            "ip address add 192.0.2.201/24 dev eth0; ip route add 10.2.0.2 via 192.0.2.11
+             ip route add 10.2.0.3 via 192.0.2.12 src 192.0.2.201",
+        )?;
+        serve(&behind[0])?;
+        let way = |from, host| Way::new(from, Ipv4Addr::new(10, 2, 0, host), TARGET);
+        Ok(Self {
+            near: way(&world.client, 2),
+            far: way(&world.client, 3),
+            across: way(&behind[1], 2),
+            behind,
+        })
+    }
+}
+
+/// Another way to do what the mesh does.
+pub struct Peer {
+    pub name: &'static str,
+    pub way: Way,
+    /// How long it took to take its rules.
+    pub loaded_in: Duration,
+    process: Option<Child>,
+    nodes: (World, Routed),
+}
+
+impl Drop for Peer {
+    fn drop(&mut self) {
+        let _ = self.process.as_mut().map(|process| (process.kill(), process.wait()));
+    }
+}
+
+const HAPROXY: &str =
+    "global\n nbthread 1\n maxconn 100\nlisten web\n mode tcp\n bind :8080\n server one 10.2.0.2:80\n";
+const NGINX: &str =
+    "load_module /usr/lib/nginx/modules/ngx_stream_module.so; daemon off; master_process off; pid pid;
+    events {} stream { server { listen 8080; proxy_pass 10.2.0.2:80; } }";
+
+impl Peer {
+    /// Nodes without any program of the mesh, and one of their ways.
+    pub async fn bare(way: fn(&Routed) -> &Way) -> Result<Self, Failed> {
+        let world = World::new(2).await;
+        let routed = Routed::through(&world).await?;
+        Ok(Self {
+            name: "bare nodes",
+            way: way(&routed).clone(),
+            loaded_in: Duration::ZERO,
+            process: None,
+            nodes: (world, routed),
+        })
+    }
+
+    /// Those of these balancers that are installed, each with the published port behind so many other services.
+    pub async fn balancers(names: &[&'static str], others: u32) -> Vec<Self> {
+        let mut all = Vec::new();
+        for name in names {
+            all.extend(
+                Self::balancer(name, others)
+                    .await
+                    .inspect_err(|error| println!("{name} is left out: {error}")),
+            );
+        }
+        all
+    }
+
+    async fn balancer(name: &'static str, others: u32) -> Result<Self, Failed> {
+        let (command, settings) = match name {
+            "iptables" => ("iptables-restore settings", iptables(others)?),
+            "nft" => ("nft -f settings", nftables(others)?),
+            "haproxy" => ("haproxy -db -f settings", HAPROXY.to_owned()),
+            _ => ("nginx -e stderr -p . -c settings", NGINX.to_owned()),
+        };
+        let (mut peer, folder) = (Self::bare(|routed| &routed.near).await?, tempfile::tempdir()?);
+        std::fs::write(folder.path().join("settings"), settings)?;
+        let (world, words, begun) = (&peer.nodes.0, command.split(' ').collect::<Vec<_>>(), Instant::now());
+        let start =
+            || Command::new(words[0]).args(&words[1..]).current_dir(&folder).stderr(Stdio::null()).spawn();
+        let process = peer.process.insert(world.nodes[0].netns.run(start)??);
+        (peer.name, peer.way) = (name, Way::new(&world.client, world.nodes[0].address, PUBLISHED));
+        while let Err(error) = peer.way.drive(Load::Requests) {
+            if process.try_wait()?.is_some_and(|status| !status.success()) || begun.elapsed().as_secs() > 120
+            {
+                return Err(error);
+            }
+            std::thread::sleep(Duration::from_millis(20));
+            peer.loaded_in = begun.elapsed();
+        }
+        Ok(peer)
+    }
+
+    /// A bridge and a VXLAN device on each node, as libnetwork makes them.
+    pub async fn bridge_and_vxlan() -> Result<Self, Failed> {
+        let mut peer = Self::bare(|routed| &routed.across).await?;
+        let (world, routed) = &peer.nodes;
+        for (own, node) in world.nodes.iter().enumerate() {
+            shell(&node.netns, &format!("ip link add br0 up type bridge; ip address flush r0; ip link set r0 master br0
+                     ip link add vx0 up master br0 mtu 1450 type vxlan id 1 dstport 4789 nolearning remote {}", world.nodes[1 - own].address))?;
+            shell(&routed.behind[own], "ip link set eth0 mtu 1450; ip route add 10.2.0.0/16 dev eth0")?;
+        }
+        peer.name = "bridge + VXLAN";
+        Ok(peer)
+    }
+}
+
+/// The ports of so many other services, and then the published one.
+fn ports(others: u32) -> impl Iterator<Item = u32> {
+    (10_000..10_000 + others).chain([PUBLISHED.into()])
+}
+
+/// A chain for each service, asked in turn, as kube-proxy has them.
+fn iptables(others: u32) -> Result<String, Failed> {
+    let mut rules = "*nat\n-A POSTROUTING -o r0 -j MASQUERADE\n".to_owned();
+    for port in ports(others) {
+        writeln!(
+            rules,
+            "-N S{port}\n-A S{port} -p tcp -j DNAT --to 10.2.0.2:80\n-A PREROUTING -p tcp --dport {port} -j S{port}"
+        )?;
+    }
+    Ok(rules + "COMMIT\n")
+}
+
+/// The same, found by a map.
+fn nftables(others: u32) -> Result<String, Failed> {
+    let (mut chains, mut map) = (String::new(), String::new());
+    for port in ports(others) {
+        writeln!(chains, "chain s{port} {{ meta l4proto tcp dnat to 10.2.0.2:80; }}")?;
+        write!(map, "{port} : goto s{port}, ")?;
+    }
+    Ok(format!("table ip lb {{ {chains} chain pre {{ type nat hook prerouting priority dstnat; tcp dport vmap {{ {map} }}; }}
+         chain post {{ type nat hook postrouting priority srcnat; oif r0 masquerade; }}; }}\n"))
+}
