@@ -15,6 +15,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroU16;
 use std::path::PathBuf;
 
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
@@ -47,7 +49,8 @@ pub struct DesiredState {
     /// Networks by VNI.
     pub networks: BTreeMap<Vni, Network>,
     /// Tasks in networks, on this and on other nodes.
-    pub endpoints: BTreeMap<EndpointId, Endpoint>,
+    /// A copy shares them with its original, so what has changed in it is found without a look at the others.
+    pub endpoints: OrdMap<EndpointId, Endpoint>,
     /// Addresses of tasks that lead to their services.
     #[serde(default)]
     pub kept_addresses: Vec<KeptAddresses>,
@@ -55,6 +58,23 @@ pub struct DesiredState {
     pub vips: Vec<Vip>,
     /// Published ports, answered on the addresses of the uplinks.
     pub published: Vec<PublishedPort>,
+}
+
+impl DesiredState {
+    /// The same state, made of an earlier one where their endpoints are equal.
+    #[must_use]
+    pub fn sharing_with(self, earlier: &Self) -> Self {
+        let mut endpoints = earlier.endpoints.clone();
+        for difference in earlier.endpoints.diff(&self.endpoints) {
+            match difference {
+                DiffItem::Add(id, new) | DiffItem::Update { new: (id, new), .. } => {
+                    endpoints.insert(*id, new.clone())
+                }
+                DiffItem::Remove(id, _) => endpoints.remove(id),
+            };
+        }
+        Self { endpoints, ..self }
+    }
 }
 
 /// What is particular to this node.

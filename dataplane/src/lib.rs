@@ -49,7 +49,7 @@ pub use holdings::{FlowTable, Holdings};
 pub use host::{HostError, check_kernel};
 pub use mtu::overlay_mtu;
 pub use paths::{PathFault, PathStatus, PathStatuses};
-pub use plan::CapacityError;
+pub use plan::{CapacityError, MapOperation};
 pub use probes::{ProbeResults, Reachability};
 pub use reconciler::Report;
 pub use validate::{StateFileError, read_state};

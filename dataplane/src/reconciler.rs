@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::StreamExt;
 use futures_util::stream;
-use serde::Serialize;
 use tokio::sync::watch;
 
 use self::map_updates::Part;
@@ -32,8 +31,8 @@ use crate::joined_sockets::JoinedSockets;
 use crate::netlink::NetEvent;
 use crate::netns::Netns;
 use crate::plan::{
-    self, Attachment, DeviceOperation, DeviceState, Hook, HostInterfaces, MapState, ServiceNumbers,
-    SliceAllocator,
+    self, Attachment, DeviceOperation, DeviceState, Hook, HostInterfaces, MapOperation, MapState,
+    ServiceNumbers, SliceAllocator,
 };
 use crate::reserved_ports::ReservedPorts;
 use crate::validate::{Problem, leave_out_invalid};
@@ -42,12 +41,12 @@ use crate::validate::{Problem, leave_out_invalid};
 const ENDPOINTS_AT_ONCE: usize = 16;
 
 /// What an `apply` or `resync` did.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Report {
     /// Steps on devices and programs, as text, in their order.
     pub devices: Vec<String>,
-    /// Steps on the BPF maps, as text, in their order.
-    pub maps: Vec<String>,
+    /// Steps on the BPF maps, in their order.
+    pub maps: Vec<MapOperation>,
     /// Entries of the state that contradict it, and were left out.
     pub left_out: Vec<Problem>,
     /// Steps that repaired what somebody else had changed or deleted; only a resync knows.

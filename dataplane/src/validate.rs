@@ -135,7 +135,11 @@ fn remove(state: &mut DesiredState, subjects: &BTreeSet<Subject>) {
     let is_bad = |subject| subjects.contains(&subject);
     state.peers.retain(|peer| !is_bad(Subject::Peers) || peer.is_ipv4());
     state.networks.retain(|vni, _| !is_bad(Subject::Network(*vni)));
-    state.endpoints.retain(|id, _| !is_bad(Subject::Endpoint(*id)));
+    for subject in subjects {
+        if let Subject::Endpoint(id) = subject {
+            state.endpoints.remove(id);
+        }
+    }
     for (index, vip) in state.vips.iter_mut().enumerate() {
         vip.backends.retain(|id| !is_bad(Subject::VipBackend(index, *id)));
     }

@@ -1,4 +1,4 @@
-//! How long a node takes to apply many services and then one more, and what they cost a connection.
+//! How long a dataplane takes to apply many services and then one more, and what they cost a connection.
 
 use std::time::Instant;
 
@@ -25,10 +25,11 @@ pub fn many(rows: &mut Vec<Row>) -> Result<(), Failed> {
     on_one_cpu(async {
         let worlds = [World::with_service(1, 1).await, World::with_service(1, 1).await];
         let (crowded, mut times) = (&worlds[1], Vec::new());
+        let mut state = crowded.state(0);
         for more in 0..10 {
-            times.push(
-                milliseconds(crowded.nodes[0].dataplane(), crowded.crowded_state(SERVICES + more)).await?,
-            );
+            // As the agent hands it over.
+            state = crowded.crowded_state(SERVICES + more).sharing_with(&state);
+            times.push(milliseconds(crowded.nodes[0].dataplane(), state.clone()).await?);
         }
         let (mut loads, mut costs) = (Vec::new(), Vec::new());
         for name in ["iptables", "nft"] {

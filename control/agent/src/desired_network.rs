@@ -34,7 +34,7 @@ pub fn desired_state(set: &AssignmentSet, facts: &LocalFacts) -> DesiredState {
         kept_addresses: kept_addresses(set, facts, &backends),
         vips: vips(set, &backends),
         published: published(set, &backends, &endpoints),
-        endpoints,
+        endpoints: endpoints.into(),
     }
 }
 

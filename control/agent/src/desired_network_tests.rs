@@ -51,8 +51,8 @@ fn the_default_route_avoids_internal_networks() {
     }
     let none = desired_state(&set, &samples::facts())
         .endpoints
-        .into_values()
-        .any(|endpoint| matches!(endpoint.location, Location::Local(local) if local.default_route));
+        .values()
+        .any(|endpoint| matches!(&endpoint.location, Location::Local(local) if local.default_route));
     assert!(!none);
 }
 

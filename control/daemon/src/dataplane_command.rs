@@ -39,7 +39,8 @@ pub fn run(run_dir: PathBuf, action: &DataplaneAction) -> Result<(), DataplaneCo
         match state {
             Some(state) => {
                 let report = dataplane.apply(state).await?;
-                for step in report.devices.iter().chain(&report.maps) {
+                for step in report.devices.iter().cloned().chain(report.maps.iter().map(ToString::to_string))
+                {
                     println!("{step}");
                 }
             }

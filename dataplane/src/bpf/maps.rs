@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::os::fd::AsFd as _;
 
 use aya::Pod;
-use aya::maps::{Array, HashMap, IterableMap as _, MapData, MapError};
+use aya::maps::{Array, HashMap, IterableMap, MapData, MapError};
 use mesh_abi::conntrack::{TCP, UDP};
 use mesh_abi::kept::KeptAddress;
 use mesh_abi::net::{
@@ -14,7 +14,7 @@ use mesh_abi::net::{
 use mesh_abi::{Be16, Be32, map};
 
 use super::pins::{BpfMapError, Pins};
-use super::sys::{Batch, Cursor, write_array};
+use super::sys::{Batch, Cursor, write_all};
 use crate::desired::{EndpointId, Protocol, Vni};
 use crate::plan::{FrontendKey, InstalledFrontend, MapKey, MapOperation, MapState, MapValue};
 
@@ -114,12 +114,38 @@ impl Maps {
         if operations.is_empty() {
             return Ok(());
         }
-        let done = operations.iter().try_for_each(|operation| self.change(operation));
+        let puts_endpoint =
+            |operation: &MapOperation| matches!(operation, MapOperation::Put(_, MapValue::Endpoint(_)));
+        let done =
+            operations.chunk_by(|one, next| puts_endpoint(one) && puts_endpoint(next)).try_for_each(|run| {
+                match run {
+                    [one] => self.change(one),
+                    many => self.put_endpoints(many),
+                }
+            });
         // Whatever came of it: what the programs know of flows may have been learnt from the old entry.
         let generation = self.generation.get(&0, 0).map_err(BpfMapError::new("read", map::GENERATION))?;
         let next = generation.wrapping_add(1);
         self.generation.set(0, next, 0).map_err(BpfMapError::new("write", map::GENERATION))?;
         done
+    }
+
+    /// Endpoints are most of a large state.
+    fn put_endpoints(&self, operations: &[MapOperation]) -> Result<(), BpfMapError> {
+        let (mut by_address, mut by_id) = (Vec::new(), Vec::new());
+        for operation in operations {
+            match *operation {
+                MapOperation::Put(MapKey::Endpoint(vni, address), MapValue::Endpoint(value)) => {
+                    by_address.push((endpoint_key(vni, address), value));
+                }
+                MapOperation::Put(MapKey::EndpointById(id), MapValue::Endpoint(value)) => {
+                    by_id.push((id, value));
+                }
+                _ => {}
+            }
+        }
+        put_all(&self.endpoints, map::ENDPOINTS, by_address)?;
+        put_all(&self.endpoints_by_id, map::ENDPOINTS_BY_ID, by_id)
     }
 
     fn change(&mut self, operation: &MapOperation) -> Result<(), BpfMapError> {
@@ -174,8 +200,11 @@ impl Maps {
     }
 
     fn put_frontend(&mut self, key: FrontendKey, frontend: &InstalledFrontend) -> Result<(), BpfMapError> {
-        write_array(&self.backend_slices, frontend.entry.offset, &frontend.content())
-            .map_err(|error| BpfMapError::new("write", map::BACKEND_SLICES)(MapError::IoError(error)))?;
+        put_all(
+            &self.backend_slices,
+            map::BACKEND_SLICES,
+            (frontend.entry.offset..).zip(frontend.content()),
+        )?;
         match key {
             FrontendKey::Vip(vni, address) => {
                 insert(&mut self.vips, map::VIPS, endpoint_key(vni, address), frontend.entry)
@@ -255,6 +284,15 @@ pub(crate) fn walk<K: Pod, V: Pod>(hash: &Hash<K, V>, mut visit: impl FnMut(K, V
             return Ok(());
         }
     }
+}
+
+fn put_all<K: Pod, V: Pod>(
+    map: &impl IterableMap<K, V>,
+    name: &'static str,
+    entries: impl IntoIterator<Item = (K, V)>,
+) -> Result<(), BpfMapError> {
+    write_all(map, entries.into_iter())
+        .map_err(|error| BpfMapError::new("write", name)(MapError::IoError(error)))
 }
 
 pub(crate) fn insert<K: Pod, V: Pod>(

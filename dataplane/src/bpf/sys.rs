@@ -8,7 +8,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use aya::Pod;
-use aya::maps::{Array, IterableMap, MapData, RingBuf};
+use aya::maps::{IterableMap, MapData, RingBuf};
 use nix::libc;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -96,17 +96,23 @@ impl<K: Pod, V: Pod> Batch<K, V> {
     }
 }
 
-/// Writes values to an array from the place `first` on, with one system call.
-pub fn write_array(array: &Array<MapData, u32>, first: u32, values: &[u32]) -> io::Result<()> {
-    let mut keys: Vec<u32> = (first..).take(values.len()).collect();
+/// Writes entries to a hash or an array with one system call.
+pub fn write_all<K: Pod, V: Pod>(
+    map: &impl IterableMap<K, V>,
+    entries: impl Iterator<Item = (K, V)>,
+) -> io::Result<()> {
+    let (mut keys, values): (Vec<K>, Vec<V>) = entries.unzip();
+    if keys.is_empty() {
+        return Ok(());
+    }
     let mut attr = BatchAttr {
         keys: address(keys.as_mut_ptr()),
         values: address(values.as_ptr().cast_mut()),
         count: u32::try_from(values.len()).unwrap_or(u32::MAX),
-        map_fd: array.map().fd().as_fd().as_raw_fd().cast_unsigned(),
+        map_fd: map.map().fd().as_fd().as_raw_fd().cast_unsigned(),
         ..BatchAttr::default()
     };
-    // SAFETY: the attribute is laid out as the kernel's, which reads `count` keys and values of the array's own types.
+    // SAFETY: the attribute is laid out as the kernel's, which reads `count` keys and values of the map's own types.
     let result =
         unsafe { libc::syscall(libc::SYS_bpf, MAP_UPDATE_BATCH, &raw mut attr, size_of::<BatchAttr>()) };
     Ok(nix::Error::result(result).map(drop)?)

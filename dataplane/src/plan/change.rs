@@ -4,11 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use imbl::ordmap::DiffItem;
 use mesh_abi::kept::KEPT_ADDRESSES_LEN;
 
 use super::desired_maps::DesiredMaps;
 use super::maps::{FrontendKey, MapKey, MapState};
-use crate::desired::{DesiredState, EndpointId, KeptAddresses, KeptFor, Location, PublishedPort, Vip};
+use crate::desired::{DesiredState, EndpointId, KeptAddresses, KeptFor, PublishedPort, Vip};
 
 /// Most endpoints that may differ; beyond that, little is saved.
 const CHANGED_MAX: usize = 4_096;
@@ -23,15 +24,21 @@ pub struct Change {
 }
 
 impl Change {
-    /// `None` where anything may be touched.
-    pub fn between(old: &DesiredState, new: &DesiredState) -> Option<Self> {
+    /// `None` where anything may be touched. The `local` endpoints of the old state belong to every change, because devices are
+    /// planned as a whole.
+    pub fn between(
+        old: &DesiredState,
+        new: &DesiredState,
+        local: impl Iterator<Item = EndpointId>,
+    ) -> Option<Self> {
         let ground_stays = old.node == new.node
             && old.peers.is_subset(&new.peers)
             && old.networks.iter().all(|(vni, network)| new.networks.get(vni) == Some(network));
         if !ground_stays || keeps_too_many(old) || keeps_too_many(new) {
             return None;
         }
-        let mut touched = Touched { endpoints: local_or_changed(old, new)?, services: BTreeSet::new() };
+        let mut touched = Touched { endpoints: changed_endpoints(old, new)?, services: BTreeSet::new() };
+        touched.endpoints.extend(local);
         touched.add_changed(&old.vips, &new.vips);
         touched.add_changed(&old.published, &new.published);
         touched.add_changed(&old.kept_addresses, &new.kept_addresses);
@@ -85,20 +92,12 @@ fn keeps_too_many(state: &DesiredState) -> bool {
     kept.sum::<usize>() > KEPT_ADDRESSES_LEN as usize
 }
 
-/// Local endpoints belong to every change, because devices are planned as a whole.
-fn local_or_changed(old: &DesiredState, new: &DesiredState) -> Option<BTreeSet<EndpointId>> {
-    let (mut found, mut old) = (Vec::new(), old.endpoints.iter().peekable());
-    for (id, endpoint) in &new.endpoints {
-        while let Some((gone, _)) = old.next_if(|(known, _)| *known < id) {
-            found.push(*gone);
-        }
-        let stays = old.next_if(|(known, _)| *known == id).is_some_and(|(_, known)| known == endpoint);
-        if !stays || matches!(endpoint.location, Location::Local(_)) {
-            found.push(*id);
-        }
-    }
-    found.extend(old.map(|(gone, _)| gone));
-    (found.len() <= CHANGED_MAX).then(|| found.into_iter().collect())
+fn changed_endpoints(old: &DesiredState, new: &DesiredState) -> Option<BTreeSet<EndpointId>> {
+    let differences = old.endpoints.diff(&new.endpoints).take(CHANGED_MAX);
+    let ids: BTreeSet<_> = differences
+        .map(|(DiffItem::Add(id, _) | DiffItem::Remove(id, _) | DiffItem::Update { new: (id, _), .. })| *id)
+        .collect();
+    (ids.len() < CHANGED_MAX).then_some(ids)
 }
 
 /// An entry that belongs to a service, and names endpoints.
@@ -188,7 +187,11 @@ impl<'a> Touched<'a> {
             peers: state.peers.clone(),
             probed: BTreeSet::new(),
             networks: state.networks.clone(),
-            endpoints: pick(&state.endpoints, self.endpoints.iter()),
+            endpoints: self
+                .endpoints
+                .iter()
+                .filter_map(|id| Some((*id, state.endpoints.get(id)?.clone())))
+                .collect(),
             kept_addresses: self.entries(&state.kept_addresses),
             vips: self.entries(&state.vips),
             published: self.entries(&state.published),

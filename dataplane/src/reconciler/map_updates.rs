@@ -22,8 +22,9 @@ impl Reconciler {
     pub(super) fn changed_part(&self, state: &DesiredState) -> Option<Part> {
         let applied = self.applied.borrow();
         let (observed, _) = self.known_maps.as_ref()?;
-        let interfaces = self.known_interfaces.as_ref().filter(|_| self.known_devices.is_some())?;
-        let change = Change::between(applied.state.as_deref()?, state)?;
+        let interfaces = self.known_interfaces.as_ref()?;
+        let local = self.known_devices.as_ref()?.endpoints.keys().copied();
+        let change = Change::between(applied.state.as_deref()?, state, local)?;
         validate(&change.after).ok()?;
         let replaced = observed.part(&DesiredMaps::new(&change.before, interfaces, &applied.services));
         (!change.clashes(observed, &replaced)).then_some(Part { change, replaced })
@@ -31,16 +32,14 @@ impl Reconciler {
 
     /// Makes it the state that was applied last. Gives whether the services outside of the part have kept their numbers.
     pub(super) fn take_in(&self, state: DesiredState, Part { change, .. }: &Part) -> bool {
-        let (mut are_kept, mut old) = (false, None);
+        let mut are_kept = false;
         self.applied.send_modify(|applied| {
             are_kept = Arc::make_mut(&mut applied.services).follow(&change.before, &change.after);
             if !are_kept {
                 applied.services = Arc::new(ServiceNumbers::of(&state));
             }
-            old = applied.state.replace(Arc::new(state));
+            applied.state = Some(Arc::new(state));
         });
-        // To free a large one takes longer than the change.
-        tokio::task::spawn_blocking(|| drop(old));
         are_kept
     }
 
@@ -68,10 +67,10 @@ impl Reconciler {
             Instant::now(),
         )?;
         self.maps.apply(&operations)?;
-        for operation in operations {
-            observed.update(&operation);
-            report.maps.push(operation.to_string());
+        for operation in &operations {
+            observed.update(operation);
         }
+        report.maps = operations;
         self.known_maps = Some((observed, slices));
         Ok(())
     }

@@ -27,7 +27,10 @@ impl Agent {
         }
         let facts = self.facts();
         self.outbox.put_reachable(reachability::reachable_though_away(&self.set, &facts));
-        let state = desired_network::desired_state(&self.set, &facts);
+        let mut state = desired_network::desired_state(&self.set, &facts);
+        if let Some(earlier) = &self.views.borrow().view {
+            state = state.sharing_with(&earlier.state);
+        }
         let names = dns_table::dns_table(&self.set, &facts, 0);
         let fresh = DesiredNetwork { state, names, encryption: DesiredEncryption::of(&self.set, &self.node) };
         let generation = self.views.borrow().generation;
