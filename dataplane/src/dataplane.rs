@@ -120,7 +120,7 @@ impl Dataplane {
         let collector = Collector::start(&pins, applied.clone())
             .map_err(|error| background("the deletion of idle flows", io::Error::other(error)))?;
         let probes = Probes::start(&netns, &pins, applied.clone())?;
-        let paths = Arc::new(Paths::new(&netns, &reconciler, applied.clone()));
+        let paths = Arc::new(Paths::new(&netns, &reconciler, applied.clone()).await);
         tasks.extend(config.check_paths_every.map(|period| tokio::spawn(Arc::clone(&paths).follow(period))));
         Ok(Self {
             reconciler,

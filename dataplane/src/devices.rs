@@ -338,6 +338,9 @@ async fn configure_interface(inside: &Netlink, device: &EndpointDevice) -> Resul
     // machine, which a task would fill.
     inside.without_arp(name).await?;
     inside.set_up(name, true).await?;
+    // Clients come in by the default route with any address they like, but not with one of the task's other networks.
+    let filter = if device.gateway.is_some() { "1" } else { "0" };
+    sysctl::write_known(inside.netns(), &[(&format!("net/ipv4/conf/{name}/rp_filter"), filter)])?;
     if device.dns_route {
         sysctl::write_known(inside.netns(), &[(&format!("net/ipv4/conf/{name}/route_localnet"), "1")])?;
     }
@@ -368,7 +371,7 @@ fn host_route(address: Ipv4Addr) -> IpNet {
     IpNet::V4(Ipv4Net::from(address))
 }
 
-/// Settings of a namespace whose routing is the dataplane's: no IPv6 but on lo, and no reverse path filter,
+/// Settings of a namespace whose routing is the dataplane's: no IPv6 but on lo, and no reverse path filter for all,
 /// which would drop what arrives at one of several networks with a source that another one routes.
 fn configure_routing(netns: &Netns) -> Result<(), SysctlError> {
     sysctl::write_known(

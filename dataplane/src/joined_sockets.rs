@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 use aya::maps::MapData;
 use aya::programs::links::FdLink;
-use aya::programs::{CgroupAttachMode, ProgramError, SkMsg, SockOps};
+use aya::programs::{CgroupAttachMode, ProgramError, ProgramFd, SkMsg, SkSkb, SockOps};
 use mesh_abi::sockets::{SOCKET_LAYOUT, SocketOwner};
 use mesh_abi::{map, program};
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use crate::bpf::maps::{insert, read_all, remove};
 use crate::bpf::object::OBJECT;
 use crate::bpf::pins::{BpfMapError, Pins};
-use crate::bpf::sys;
+use crate::bpf::sys::{self, SocketHook};
 use crate::bpf::tcx::{deepest, unpin};
 use crate::desired::{DesiredState, Location, Vni};
 use crate::host;
@@ -150,7 +150,7 @@ fn owner(netns: &Netns, address: Ipv4Addr) -> io::Result<SocketOwner> {
     Ok(SocketOwner { netns, address: address.into(), reserved: 0 })
 }
 
-/// Loads both programs for this kernel, and puts them in the place of an earlier daemon's.
+/// Loads the programs for this kernel, and puts them in the place of an earlier daemon's.
 fn attach(pins: &Pins) -> Result<(), JoinError> {
     if host::kernel_version() < OLDEST_KERNEL {
         return Err(JoinError::KernelTooOld);
@@ -158,11 +158,17 @@ fn attach(pins: &Pins) -> Result<(), JoinError> {
     let layout = kernel_types::socket_layout().ok_or(JoinError::UnknownLayout)?;
     let mut object =
         pins.loader().override_global(SOCKET_LAYOUT, &layout, true).load(OBJECT).map_err(refused)?;
-    let send: &mut SkMsg = named(&mut object, program::SOCKET_SEND)?;
-    send.load().map_err(refused)?;
     let sockets =
         MapData::from_pin(pins.map(map::SOCKETS)).map_err(BpfMapError::new("open", map::SOCKETS))?;
-    sys::attach_to_sockets(send.fd().map_err(refused)?.as_fd(), sockets.fd().as_fd()).map_err(refused)?;
+    let attach = |program: Result<&ProgramFd, ProgramError>, hook| {
+        sys::attach_to_sockets(program.map_err(refused)?.as_fd(), sockets.fd().as_fd(), hook).map_err(refused)
+    };
+    let receive: &mut SkSkb = named(&mut object, program::SOCKET_RECEIVE)?;
+    receive.load().map_err(refused)?;
+    attach(receive.fd(), SocketHook::Receive)?;
+    let send: &mut SkMsg = named(&mut object, program::SOCKET_SEND)?;
+    send.load().map_err(refused)?;
+    attach(send.fd(), SocketHook::Send)?;
     let established: &mut SockOps = named(&mut object, program::SOCKET_ESTABLISHED)?;
     established.load().map_err(refused)?;
     unpin(&pins.cgroup_link()).map_err(refused)?;

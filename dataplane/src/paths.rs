@@ -16,6 +16,7 @@ use self::check::Checker;
 pub use self::check::{PathFault, PathStatus};
 use crate::bpf::sys;
 use crate::bpf::xdp::XdpMode;
+use crate::desired::VXLAN_OVERHEAD;
 use crate::mtu::overlay_mtu;
 use crate::netns::Netns;
 use crate::reconciler::{Applied, Reconciler};
@@ -28,6 +29,9 @@ const RETRY: Duration = Duration::from_secs(5);
 
 /// Paths that are checked at the same time.
 const AT_ONCE: usize = 32;
+
+/// Peers that the self-test of XDP has to fail with.
+const XDP_TRIES: usize = 3;
 
 /// What is known of paths, by the peer's address.
 pub type PathStatuses = BTreeMap<Ipv4Addr, PathStatus>;
@@ -45,17 +49,23 @@ pub struct Paths {
 }
 
 impl Paths {
-    /// Nothing is known yet.
-    pub fn new(
+    /// Nothing is known yet but the MTUs that an earlier daemon found.
+    pub async fn new(
         netns: &Netns,
         reconciler: &Arc<Mutex<Reconciler>>,
         applied: watch::Receiver<Applied>,
     ) -> Self {
+        let found = |mtu: u32| PathStatus {
+            mtu: u16::try_from(mtu + u32::from(VXLAN_OVERHEAD)).ok(),
+            ..PathStatus::default()
+        };
+        let known =
+            reconciler.lock().await.tunnel_mtus.iter().map(|(peer, mtu)| (*peer, found(*mtu))).collect();
         Self {
             netns: netns.clone(),
             reconciler: Arc::downgrade(reconciler),
             applied,
-            statuses: watch::Sender::default(),
+            statuses: watch::Sender::new(known),
             offload_is_tried: false.into(),
             xdp_is_tried: false.into(),
         }
@@ -70,6 +80,7 @@ impl Paths {
 
     /// Checks each path once in a `period`, the most overdue first, until it is aborted.
     pub async fn follow(self: Arc<Self>, period: Duration) {
+        let _ = self.applied.clone().wait_for(|applied| applied.state.is_some()).await;
         let mut due = BTreeMap::new();
         loop {
             let (peers, now) = (self.peers(), Instant::now());
@@ -92,7 +103,7 @@ impl Paths {
 
     /// Checks these paths now. `None` while the node's network is not made, and with IPsec.
     pub async fn check(&self, peers: Vec<Ipv4Addr>) -> Option<PathStatuses> {
-        let (name, uplink) = self.reconciler.upgrade()?.lock().await.tunnel_uplink()?;
+        let (name, uplink) = self.reconciler.upgrade()?.lock().await.tunnel_uplink.clone()?;
         let node = self.applied.borrow().state.as_ref()?.node.clone();
         let checker = Checker {
             netns: &self.netns,
@@ -112,41 +123,50 @@ impl Paths {
         Some(found)
     }
 
-    /// Has the kernel compute checksums where some arrive wrong, and gives what is found then. The card gets that work back
-    /// unless it was to blame.
+    /// Has the kernel compute checksums where they come back wrong from every peer, and gives what is found then. The card is to
+    /// blame only if the fault goes without its work and comes back with it: loss looks the same once.
     async fn try_without_offload(
         &self,
         checker: Checker<'_>,
         uplink: &str,
         found: &PathStatuses,
     ) -> Option<PathStatuses> {
-        let is_spoiled = |status: &PathStatus| status.faults.contains(&PathFault::Checksums);
         let peers: Vec<_> =
-            found.iter().filter(|(_, status)| is_spoiled(status)).map(|(peer, _)| *peer).collect();
+            found.iter().filter(|(_, status)| status.is_spoiled()).map(|(peer, _)| *peer).collect();
+        let works = self
+            .statuses
+            .borrow()
+            .iter()
+            .filter(|(peer, _)| !found.contains_key(peer))
+            .chain(found)
+            .any(|(_, status)| status.is_intact());
         let set = |on| self.netns.run(|| sys::set_checksum_offload(uplink, on)).ok()?.ok();
-        if peers.is_empty() || self.offload_is_tried.swap(true, Ordering::Relaxed) || !set(false)? {
+        if peers.is_empty() || works || self.offload_is_tried.swap(true, Ordering::Relaxed) || !set(false)? {
             return None;
         }
-        let again = check_all(checker, peers).await;
-        if again.values().all(is_spoiled) {
-            set(true);
-        } else {
-            tracing::warn!(
-                uplink,
-                "the card spoils checksums in tunnels: its checksum offload is turned off"
-            );
+        let without = check_all(checker, peers.clone()).await;
+        set(true)?;
+        let with = check_all(checker, peers).await;
+        if !without.values().any(PathStatus::is_intact) || !with.values().all(PathStatus::is_spoiled) {
+            return Some(with);
         }
-        Some(again)
+        tracing::warn!(uplink, "the card spoils checksums in tunnels: its checksum offload is turned off");
+        set(false).map(|_| without)
     }
 
-    /// The self-test of XDP, with the first peer that answers.
+    /// The self-test of XDP. One peer that gets what it sends is enough.
     async fn try_xdp(&self, checker: Checker<'_>, found: &PathStatuses) -> Option<()> {
-        let (peer, _) = found.iter().find(|(_, status)| status.faults.is_empty())?;
         let mode = self.reconciler.upgrade()?.lock().await.xdp_status.borrow().as_ref()?.mode;
-        if mode == XdpMode::Off || self.xdp_is_tried.load(Ordering::Relaxed) {
+        let peers: Vec<_> =
+            found.iter().filter(|(_, status)| status.faults.is_empty()).map(|(peer, _)| *peer).collect();
+        if mode == XdpMode::Off || peers.is_empty() || self.xdp_is_tried.load(Ordering::Relaxed) {
             return None;
         }
-        if !checker.xdp_sends(*peer).await.ok()?? {
+        let mut sends = false;
+        for peer in peers.into_iter().cycle().take(XDP_TRIES) {
+            sends = sends || checker.xdp_sends(peer).await.ok()??;
+        }
+        if !sends {
             self.reconciler
                 .upgrade()?
                 .lock()
@@ -163,11 +183,14 @@ async fn check_all(checker: Checker<'_>, peers: Vec<Ipv4Addr>) -> PathStatuses {
     stream::iter(peers).map(check).buffer_unordered(AT_ONCE).collect().await
 }
 
-/// Takes in what was found, and logs new faults. Gives whether an MTU or a fault has changed.
+/// Takes in what was found, and logs new faults. A path keeps its MTU while it is closed.
+/// Gives whether an MTU or a fault has changed.
 fn note(known: &mut PathStatuses, found: &PathStatuses) -> bool {
     let mut has_changed = false;
     for (peer, status) in found {
-        let before = known.insert(*peer, status.clone()).unwrap_or_default();
+        let before = known.remove(peer).unwrap_or_default();
+        let status =
+            known.entry(*peer).or_insert(PathStatus { mtu: status.mtu.or(before.mtu), ..status.clone() });
         for fault in status.faults.iter().filter(|fault| !before.faults.contains(fault)) {
             tracing::warn!(%peer, %fault, "the path to a node has a fault");
         }

@@ -12,6 +12,7 @@ use aya::maps::{HashMap, MapData};
 use mesh_abi::probe::{PROBE_PORT, ProbedPeer};
 use mesh_abi::{Be32, map};
 use nix::sys::socket::{setsockopt, sockopt};
+use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
 use tokio::sync::watch;
 
 pub use self::detector::Reachability;
@@ -160,6 +161,8 @@ impl Peer {
 fn open(address: IpAddr) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind((address, 0))?;
     socket.set_nonblocking(true)?;
+    // Or anybody could quote a probe, and lower the node's MTU to a peer.
+    set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::OMIT)?;
     setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER)?;
     Ok(socket)
 }

@@ -32,7 +32,7 @@ use crate::netlink::NetEvent;
 use crate::netns::Netns;
 use crate::plan::{
     self, Attachment, DeviceOperation, DeviceState, Hook, HostInterfaces, MapOperation, MapState,
-    ServiceNumbers, SliceAllocator,
+    ServiceNumbers, SliceAllocator, Uplink,
 };
 use crate::reserved_ports::ReservedPorts;
 use crate::validate::{Problem, leave_out_invalid};
@@ -99,7 +99,9 @@ pub struct Reconciler {
     /// Uplinks that were not there at the last look.
     missing_uplinks: Vec<String>,
     /// See [`HostInterfaces::tunnel_mtus`].
-    tunnel_mtus: BTreeMap<Ipv4Addr, u32>,
+    pub tunnel_mtus: BTreeMap<Ipv4Addr, u32>,
+    /// The uplink that tunnels end at, with its name; `None` also with IPsec, which hides tunnels from the programs.
+    pub tunnel_uplink: Option<(String, Uplink)>,
     xdp: XdpMode,
     /// Index of the uplink that it was settled for. That is tried once: some cards lose their link over it.
     xdp_uplink: Option<u32>,
@@ -139,6 +141,7 @@ impl Reconciler {
             left_out: Vec::new(),
             missing_uplinks: Vec::new(),
             xdp,
+            tunnel_uplink: None,
             xdp_uplink: None,
             xdp_status: watch::Sender::default(),
             healed: Arc::default(),
@@ -250,6 +253,10 @@ impl Reconciler {
         let endpoints = operations.split_off(first);
         for operation in operations {
             let done = self.change_device(&operation).await;
+            if let (DeviceOperation::AddEncryption, Err(error)) = (&operation, &done) {
+                errors.extend(without_encryption(&state, &mut desired, error));
+                continue;
+            }
             record(done, &operation, &mut observed, &mut report, &mut errors);
         }
         for (done, operation) in self.make_endpoints(endpoints).await {
@@ -267,7 +274,7 @@ impl Reconciler {
         let interfaces = HostInterfaces { indexes, tunnel_mtus: self.tunnel_mtus.clone(), ..interfaces };
         errors.extend(self.update_maps(&state, replaced.as_ref(), &interfaces, &mut report).err());
         self.sockets.follow(&state).await;
-        self.settle_xdp(&state.node, &interfaces);
+        self.follow_tunnel_uplink(&state.node, &interfaces);
         self.known_interfaces = Some(interfaces);
 
         for operation in plan::finish_devices(&observed, &desired) {
@@ -422,4 +429,23 @@ fn leave_out(devices: &mut DeviceState, id: EndpointId) {
     devices.endpoints.remove(&id);
     let host_side = interface_names::host_side(id);
     devices.attached.retain(|at| at.interface != host_side);
+}
+
+/// Does without the device of encrypted networks. That is an error of their endpoints, so that no other network waits.
+fn without_encryption(
+    state: &DesiredState,
+    devices: &mut DeviceState,
+    error: &DataplaneError,
+) -> Vec<DataplaneError> {
+    devices.attached.retain(|at| at.interface != interface_names::ENCRYPTION);
+    let network = |id| state.networks.get(&state.endpoints.get(id)?.vni);
+    let encrypted =
+        devices.endpoints.keys().filter(|id| network(*id).is_some_and(|network| network.encrypted));
+    let source = || {
+        Box::new(DataplaneError::Background {
+            what: "encryption",
+            source: std::io::Error::other(error.to_string()),
+        })
+    };
+    encrypted.map(|id| DataplaneError::Endpoint { id: *id, source: source() }).collect()
 }

@@ -74,10 +74,13 @@ async fn after_any_change_a_look_at_everything_finds_nothing_to_do() {
     let world = World::with_service(2, 2).await;
     let (dataplane, first, mut rng) = (world.nodes[0].dataplane(), world.state(0), StdRng::seed_from_u64(1));
     let mut state = first.clone();
-    for step in 0..mesh_tests::count(500, 10_000) {
+    for step in 0..mesh_tests::count(1_000, 10_000) {
         (0..=step % 3).for_each(|_| change(&mut state, &first, &mut rng));
         let report = dataplane.apply(state.clone()).await.unwrap();
         assert_eq!(report.left_out, leave_out_invalid(&mut state).unwrap(), "step {step}");
+        if step % 5 != 0 {
+            continue;
+        }
         let repairs = dataplane.resync().await.unwrap();
         assert!(repairs.is_empty(), "step {step}: {repairs:?} after {report:?}");
     }

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use socket2::Socket;
 
-use crate::traffic::{SILENCE, ask, frames, ping, tcp, tcp_server, udp, udp_server};
-use crate::world::{TARGET, VIP, World, shell};
+use crate::traffic::{SILENCE, ask, frames, ping, raw, tcp, tcp_server, udp, udp_server};
+use crate::world::{PUBLISHED, TARGET, VIP, VNI, World, network, shell};
 
 const SECRET: &str = "attack at dawn";
 
@@ -101,4 +101,36 @@ async fn keys_are_replaced_without_loss_whoever_hears_of_it_first() {
         stop.store(true, Ordering::Relaxed);
         assert_eq!(failed, None);
     });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_client_of_a_published_port_passes_for_a_member_of_its_tasks_network() {
+    let mut world = World::with_service(1, 1).await;
+    world.networks.insert(VNI + 1, network("10.0.2.0/24", "10.0.2.1"));
+    world.add_interface(9, 1, VNI + 1, [10, 0, 2, 3].into());
+    world.apply().await;
+    let server = world.task(1).netns.run(|| std::net::UdpSocket::bind(("0.0.0.0", TARGET))).unwrap().unwrap();
+    let datagram = [9, PUBLISHED, 8, 0].map(u16::to_be_bytes).concat();
+    for source in [[10, 0, 2, 4], [10, 0, 3, 4]] {
+        raw(&world.client, source.into(), world.nodes[0].address, 17, &datagram).unwrap();
+    }
+    assert_eq!(server.recv_from(&mut [0]).unwrap().1.to_string(), "10.0.3.4:9");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_passes_a_wire_that_loses_one_datagram_in_a_hundred() {
+    let mut world = world().await;
+    for node in &world.nodes {
+        shell(&node.netns, "ethtool -K eth0 tx off tx-udp-segmentation off").unwrap();
+    }
+    let tunnels = world.encrypt().await;
+    tunnels[0].configure(&world.keys(0, &[1], &[2]));
+    tunnels[1].configure(&world.keys(1, &[2], &[1]));
+    let lossy =
+        "table ip f { chain i { type filter hook input priority 0; numgen random mod 100 0 drop; }; }";
+    let mut connection = tcp(&world.task(2).netns, (VIP, TARGET)).unwrap();
+    shell(&world.nodes[0].netns, &format!("nft '{lossy}'")).unwrap();
+    let begun = std::time::Instant::now();
+    assert!(connection.echo(10_000_000).unwrap());
+    println!("10 MB in {:?}", begun.elapsed());
 }

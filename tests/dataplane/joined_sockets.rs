@@ -117,3 +117,17 @@ async fn short_writes_that_nobody_reads_do_not_pile_up() {
     (0..1_000).for_each(|_| client.write_all(b"x").unwrap());
     assert_eq!(world.nodes[0].packets("socket").await - before, mesh_abi::sockets::WRITES_MAX);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reader_that_waits_for_edges_gets_what_came_both_ways() {
+    let world = world().await;
+    let (mut client, server) = connected(&world);
+    client.set_nodelay(true).unwrap();
+    (0..130).for_each(|_| client.write_all(b"x").unwrap());
+    server.set_nonblocking(true).unwrap();
+    let mut server = tokio::io::BufReader::new(tokio::net::TcpStream::from_std(server).unwrap());
+    tokio::time::timeout(PATIENCE, tokio::io::AsyncReadExt::read_exact(&mut server, &mut [0; 130]))
+        .await
+        .unwrap()
+        .unwrap();
+}

@@ -80,3 +80,10 @@ async fn a_path_that_is_cut_has_both_ports_closed_and_changes_no_card() {
     assert_eq!(check(&world, 0).await.faults, [PathFault::Tunnel { port: 4789 }, PathFault::Probes]);
     shell(&world.nodes[0].netns, "ethtool -k eth0 | grep 'tx-checksumming: on'").unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_the_kernel_was_told_of_a_path_narrows_no_tunnel() {
+    let world = World::with_service(2, 1).await;
+    shell(&world.nodes[0].netns, "ip route add 192.0.2.12 dev eth0 mtu 700").unwrap();
+    assert_eq!(check(&world, 0).await.mtu, Some(1500));
+}

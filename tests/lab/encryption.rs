@@ -74,6 +74,11 @@ fn restarts_of_daemons_and_rotations_of_keys_lose_no_datagram() {
 #[test]
 fn the_server_has_no_privileges_comes_back_without_managers_and_goes_with_its_network() {
     let lab = Lab::up("sealed", 2);
+    lab.wait_converged();
+    assert!(
+        lab.inside(Machine::Node(node_name(2)), || std::net::UdpSocket::bind("192.0.2.12:7946")).is_err(),
+        "its port is held"
+    );
     let (task, to) = deploy(&lab);
     assert_eq!(lab.cluster("/networks/safe")["Options"]["encrypted"], "");
     lab.inside_task(1, &task, || whoami(to)).unwrap();
@@ -96,7 +101,7 @@ fn the_server_has_no_privileges_comes_back_without_managers_and_goes_with_its_ne
                 "--",
                 "sh",
                 "-c",
-                "ss -uln | grep :7946 || ip link show mesh-enc",
+                "ss -uln | grep '192.*:7946' || ip link show mesh-enc",
             ])
             .code
                 == 0

@@ -53,7 +53,12 @@ fn object_holds_what_the_abi_names() {
         programs,
         program::ALL
             .into_iter()
-            .chain([program::UPLINK_XDP, program::SOCKET_ESTABLISHED, program::SOCKET_SEND])
+            .chain([
+                program::UPLINK_XDP,
+                program::SOCKET_ESTABLISHED,
+                program::SOCKET_SEND,
+                program::SOCKET_RECEIVE
+            ])
             .collect()
     );
 }

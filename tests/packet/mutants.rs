@@ -122,8 +122,8 @@ const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "any node speaks for a task",
         file: "tunnel.rs",
-        right: "is_some_and(|sender| sender.node == node)",
-        wrong: "is_some()",
+        right: ".filter(|sender| sender.node == node)",
+        wrong: ".filter(|_| node != Be32::ZERO)",
     },
     Mutant {
         name: "networks not told apart",

@@ -119,7 +119,11 @@ fn backends(set: &AssignmentSet, facts: &LocalFacts, present: &BTreeMap<u32, End
     }
     let choose = |((service, network), mut tasks): ((ServiceId, NetworkId), Vec<(u32, &EndpointView)>)| {
         prefer(&mut tasks, |(_, view)| !is_lost(view, facts));
-        if set.services.get(&service).is_some_and(|service| service.balancing.prefer_local) {
+        if set
+            .services
+            .get(&service)
+            .is_some_and(|service| service.balancing.prefer_local && service.canary.is_none())
+        {
             prefer(&mut tasks, |(_, view)| view.node == facts.node.id);
         }
         ((service, network), tasks.into_iter().map(|(id, _)| id).collect())

@@ -145,7 +145,9 @@ impl Keeper {
         mut questions: mpsc::Receiver<oneshot::Sender<Sessions>>,
     ) {
         let (mut backoff, mut trouble, mut question) = (BACKOFF, None, None::<oneshot::Sender<Sessions>>);
-        loop {
+        let mut port = None;
+        while self.dataplane.strong_count() > 0 {
+            port = port.or_else(|| mesh_encryption::hold_port().ok());
             let wish = wishes.borrow_and_update().clone();
             let sessions = self.settle(&wish).await.map_err(|error| error.to_string());
             match &sessions {

@@ -17,8 +17,8 @@ use crate::nodes::Cluster;
 /// How long a node may take.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Bytes of its answer.
-const ANSWER_MAX: usize = 2 << 20;
+/// Bytes of its answer, for each node that there is.
+const ANSWER_MAX: usize = 1024;
 
 /// Nodes that are asked at the same time.
 const AT_ONCE: usize = 32;
@@ -42,8 +42,8 @@ pub fn of_node(
     Checkup {
         node,
         clock: now().0,
-        advice: Vec::new(),
-        problems: unchecked.into_iter().chain(unencrypted).collect(),
+        advice: Vec::from_iter(unchecked),
+        problems: Vec::from_iter(unencrypted),
         paths: paths.into_iter().flatten().map(show).collect(),
     }
 }
@@ -89,6 +89,10 @@ async fn of_other(cluster: &impl Cluster, node: &Node) -> Checkup {
     let checkup = match timeout(PATIENCE, ask(cluster, node)).await.unwrap_or_else(silent) {
         Ok(mut checkup) => {
             checkup.problems.extend(skew(checkup.clock, now().0));
+            checkup.problems.extend(
+                (node.status.state == NodeState::Unknown)
+                    .then(|| format!("it is not ready: {}", node.status.message)),
+            );
             checkup
         }
         Err(reason) => Checkup { problems: vec![format!("not checked: {reason}")], ..Checkup::default() },
@@ -101,11 +105,13 @@ async fn ask(cluster: &impl Cluster, node: &Node) -> Result<Checkup, String> {
         return Err("it is down".to_owned());
     }
     let (mut pieces, mut answer) = (cluster.get(node.id, "/mesh/v1/checkup").await?, Vec::new());
-    while answer.len() < ANSWER_MAX
+    let limit = ANSWER_MAX * cluster.store().nodes().count();
+    while answer.len() < limit
         && let Some(piece) = pieces.next().await
     {
         answer.extend(piece?);
     }
+    answer.truncate(limit);
     serde_json::from_slice(&answer).map_err(|_| "its answer is not what was asked for".to_owned())
 }
 

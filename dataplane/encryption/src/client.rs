@@ -79,14 +79,18 @@ impl Server {
 
     /// Ends it, if it runs, whatever state it is in. Its device is free a moment later.
     pub async fn end(&self) {
-        if let Ok(server) = UnixStream::connect(&self.0).await
-            && let Some(pid @ 2..) = server.peer_cred().ok().and_then(|peer| peer.pid())
-            && kill(Pid::from_raw(pid), Signal::SIGKILL).is_ok()
-        {
-            // One that stays keeps the next from starting, which says so.
-            let _ = timeout(PATIENCE, closed(server)).await;
+        let has_ended = match UnixStream::connect(&self.0).await {
+            Ok(server) => {
+                let pid = server.peer_cred().ok().and_then(|peer| peer.pid()).filter(|pid| *pid > 1);
+                pid.is_some_and(|pid| kill(Pid::from_raw(pid), Signal::SIGKILL).is_ok())
+                    && timeout(PATIENCE, closed(server)).await.is_ok()
+            }
+            Err(error) => error.kind() == io::ErrorKind::ConnectionRefused,
+        };
+        // One that stays keeps the next from starting, and has to be found again.
+        if has_ended {
+            let _ = std::fs::remove_file(&self.0);
         }
-        let _ = std::fs::remove_file(&self.0);
     }
 }
 

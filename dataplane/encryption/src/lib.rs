@@ -18,3 +18,4 @@ pub use keys::{PrivateKey, PublicKey};
 pub use pieces::OVERHEAD;
 pub use protocol::{PeerSettings, Settings};
 pub use tunnels::Tunnels;
+pub use wire::hold_port;

@@ -1,6 +1,7 @@
 //! The sessions with one other node: one for each pair of its keys and ours.
 
 use std::collections::VecDeque;
+use std::hash::{BuildHasher, RandomState};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -54,7 +55,8 @@ pub struct Peer {
     pairs: Vec<Pair>,
     /// How many pairs there have been; each has its number in its packets.
     pairs_made: u32,
-    frames_sent: u32,
+    /// Begins anywhere, so that no piece completes a frame of the server before.
+    frame_number: u64,
     waiting: VecDeque<(Instant, Vec<u8>)>,
     assembly: Assembly,
 }
@@ -67,7 +69,7 @@ impl Peer {
             mtu: 0,
             pairs: Vec::new(),
             pairs_made: 0,
-            frames_sent: 0,
+            frame_number: RandomState::new().hash_one(address),
             waiting: VecDeque::new(),
             assembly: Assembly::default(),
         }
@@ -123,9 +125,9 @@ impl Peer {
             self.waiting.extend((self.waiting.len() < WAITING_MAX).then(|| (now, frame.to_vec())));
             return;
         };
-        self.frames_sent = self.frames_sent.wrapping_add(1);
+        self.frame_number = self.frame_number.wrapping_add(1);
         let (mut filled, mut each) = (0, 0);
-        pieces::cut(frame, self.frames_sent, self.mtu, |piece| {
+        pieces::cut(frame, self.frame_number, self.mtu, |piece| {
             each = each.max(piece.len() + SEAL);
             if let TunnResult::WriteToNetwork(sealed) =
                 self.pairs[place].tunnel.encapsulate(piece, &mut buffer[filled..])
@@ -146,7 +148,7 @@ impl Peer {
     }
 
     /// Takes in a datagram from its address, and gives the frame that this completes. Pairs refuse what is another's.
-    pub fn receive(&mut self, datagram: &[u8], wire: &Wire, buffer: &mut [u8]) -> Option<&mut [u8]> {
+    pub fn receive(&mut self, datagram: &[u8], wire: &Wire, buffer: &mut [u8]) -> Option<Vec<u8>> {
         for pair in &mut self.pairs {
             match pair.tunnel.decapsulate(Some(self.address.into()), datagram, buffer) {
                 TunnResult::Err(_) => continue,

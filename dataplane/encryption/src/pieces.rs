@@ -2,7 +2,12 @@
 //! checksums or headers of segments; one piece that is lost takes its frame with it. Pure.
 //!
 //! boringtun carries what begins like an IPv4 header. So a piece begins with 20 bytes: `0x45`, 0, and its length in two bytes;
-//! then in four each the frame's number, the piece's offset, the frame's length, and 0. All are big endian.
+//! then in four each the piece's offset and the frame's length, and in eight the frame's number. All are big endian.
+
+use std::collections::VecDeque;
+
+/// Frames of one peer that may lack pieces at a time.
+const OPEN_MAX: usize = 4;
 
 /// Bytes of that header.
 const HEADER: usize = 20;
@@ -25,43 +30,57 @@ pub const OVERHEAD: u16 = 104;
 const _: () = assert!(OVERHEAD as usize == OUTER + SEAL + HEADER + FRAME_HEADER);
 
 /// Gives `each` the pieces of a frame, for a path of this MTU. All but the last are of one size.
-pub fn cut(frame: &[u8], number: u32, mtu: u16, mut each: impl FnMut(&[u8])) {
+pub fn cut(frame: &[u8], number: u64, mtu: u16, mut each: impl FnMut(&[u8])) {
     let room = usize::from(mtu.max(576)) - OUTER - SEAL - HEADER;
     let word = |value: usize| u32::try_from(value).unwrap_or(u32::MAX);
     let mut piece = Vec::with_capacity(HEADER + room);
     for (index, part) in frame.chunks(room).enumerate() {
-        let header =
-            [0x45 << 24 | word(HEADER + part.len()), number, word(index * room), word(frame.len()), 0];
+        let header = [0x45 << 24 | word(HEADER + part.len()), word(index * room), word(frame.len())];
         piece.clear();
         piece.extend_from_slice(header.map(u32::to_be_bytes).as_flattened());
+        piece.extend_from_slice(&number.to_be_bytes());
         piece.extend_from_slice(part);
         each(&piece);
     }
 }
 
-/// The frame that is coming in from one peer. Its pieces take one way, so they come in order.
+/// The frames that are coming in from one peer, the oldest first.
 #[derive(Default)]
-pub struct Assembly {
-    number: usize,
-    frame: Vec<u8>,
+pub struct Assembly(VecDeque<OpenFrame>);
+
+struct OpenFrame {
+    number: u64,
+    bytes: Vec<u8>,
+    /// The protocol lets no piece come twice.
+    missing: usize,
 }
 
 impl Assembly {
-    /// Takes in a piece, and gives the frame that it completes.
-    pub fn add(&mut self, piece: &[u8]) -> Option<&mut [u8]> {
+    /// Takes in a piece, in any order, and gives the frame that it completes.
+    pub fn add(&mut self, piece: &[u8]) -> Option<Vec<u8>> {
         let (header, part) = piece.split_at_checked(HEADER)?;
-        let [number, offset, length] =
-            [1, 2, 3].map(|word| u32::from_be_bytes(header.as_chunks().0[word]) as usize);
-        if offset == 0 {
-            self.number = number;
-            self.frame.clear();
+        let number = u64::from_be_bytes(*header.last_chunk()?);
+        let [offset, length] = [1, 2].map(|word| u32::from_be_bytes(header.as_chunks().0[word]) as usize);
+        if part.len() == length {
+            return Some(part.to_vec());
         }
-        if (number, offset) != (self.number, self.frame.len()) || offset + part.len() > length.min(FRAME_MAX)
-        {
+        let place =
+            self.0.iter().position(|open| open.number == number).or_else(|| self.open(number, length))?;
+        let open = &mut self.0[place];
+        open.bytes.get_mut(offset..)?.get_mut(..part.len())?.copy_from_slice(part);
+        open.missing = open.missing.checked_sub(part.len())?;
+        if open.missing == 0 { self.0.remove(place).map(|whole| whole.bytes) } else { None }
+    }
+
+    fn open(&mut self, number: u64, length: usize) -> Option<usize> {
+        if length > FRAME_MAX {
             return None;
         }
-        self.frame.extend_from_slice(part);
-        (self.frame.len() == length).then_some(&mut self.frame)
+        if self.0.len() == OPEN_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back(OpenFrame { number, bytes: vec![0; length], missing: length });
+        Some(self.0.len() - 1)
     }
 }
 
@@ -69,7 +88,7 @@ impl Assembly {
 mod tests {
     use super::*;
 
-    fn pieces(frame: &[u8], number: u32) -> Vec<Vec<u8>> {
+    fn pieces(frame: &[u8], number: u64) -> Vec<Vec<u8>> {
         let mut pieces = Vec::new();
         cut(frame, number, 1500, |piece| pieces.push(piece.to_vec()));
         pieces
@@ -77,7 +96,7 @@ mod tests {
 
     fn frames(pieces: &[Vec<u8>]) -> Vec<Vec<u8>> {
         let mut assembly = Assembly::default();
-        pieces.iter().filter_map(|piece| assembly.add(piece).map(|frame| frame.to_vec())).collect()
+        pieces.iter().filter_map(|piece| assembly.add(piece)).collect()
     }
 
     #[test]
@@ -90,6 +109,8 @@ mod tests {
         }
         let [one, two, three] = [1, 2, 3].map(|number| pieces(&[number; 4000], number.into()));
         assert_eq!(frames(&[&one[..1], &two[1..], &three].concat()), [[3; 4000]]);
+        let mixed = [2, 0, 1].map(|place| [two[place].clone(), one[place].clone()]).concat();
+        assert_eq!(frames(&mixed), [[2; 4000], [1; 4000]]);
         assert!(frames(&pieces(&vec![0; FRAME_MAX + 1], 1)).is_empty());
     }
 }

@@ -115,13 +115,13 @@ impl Tunnels {
             let Some((from, datagrams)) = self.wire.receive(input) else { return };
             let Some(peer) = state.peers.get_mut(&from) else { continue };
             for datagram in datagrams {
-                if let Some(frame) = peer.receive(datagram, &self.wire, output)
+                if let Some(mut frame) = peer.receive(datagram, &self.wire, output)
                     && let Some(node) = frame.get_mut(NODE)
                 {
                     // Whom it is from says its key, not its sender.
                     node.copy_from_slice(&marked_mac(ENCRYPTED_MARK, from.into()));
                     // The kernel refuses a frame that makes no sense.
-                    let _ = (&self.device).write(frame);
+                    let _ = (&self.device).write(&frame);
                 }
             }
             peer.flush(&self.wire, output);

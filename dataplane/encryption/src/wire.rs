@@ -10,7 +10,8 @@ use mesh_abi::encryption::ENCRYPTION_PORT;
 use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, SockaddrIn, recvmsg, sendmsg, setsockopt, sockopt,
 };
-use socket2::{SockFilter, SockRef};
+use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
+use socket2::{Domain, SockFilter, SockRef, Socket, Type};
 
 /// Bytes that may wait in each direction.
 const QUEUE: usize = 8 << 20;
@@ -27,16 +28,31 @@ const FROM_SERVERS: [SockFilter; 4] = [
     SockFilter::new(0x06, 0, 0, 0),
 ];
 
+/// Keeps the port from other users for as long as the socket is there. It gets nothing of what is for a server.
+pub fn hold_port() -> io::Result<UdpSocket> {
+    bind(Ipv4Addr::UNSPECIFIED)
+}
+
+/// Only sockets of the same user share the port.
+fn bind(address: Ipv4Addr) -> io::Result<UdpSocket> {
+    let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
+    socket.set_reuse_port(true)?;
+    socket.bind(&SocketAddrV4::new(address, ENCRYPTION_PORT).into())?;
+    Ok(socket.into())
+}
+
 /// The socket.
 pub struct Wire(UdpSocket);
 
 impl Wire {
     /// In the calling thread's namespace; needs `CAP_NET_ADMIN`.
     pub fn bind(address: Ipv4Addr) -> io::Result<Self> {
-        let socket = UdpSocket::bind((address, ENCRYPTION_PORT)).map_err(|error| {
+        let socket = bind(address).map_err(|error| {
             io::Error::other(format!("cannot listen on {address}:{ENCRYPTION_PORT}/udp: {error}"))
         })?;
         socket.set_nonblocking(true)?;
+        // The path's MTU is in the settings; what ICMP says of it anybody can say.
+        set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::OMIT)?;
         setsockopt(&socket, sockopt::RcvBufForce, &QUEUE)?;
         setsockopt(&socket, sockopt::SndBufForce, &QUEUE)?;
         setsockopt(&socket, sockopt::UdpGroSegment, &true)?;

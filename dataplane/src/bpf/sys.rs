@@ -153,14 +153,23 @@ pub fn run_once(program: BorrowedFd<'_>) -> io::Result<()> {
     if attr.retval == 0 { Ok(()) } else { Err(io::Error::other("the program has failed")) }
 }
 
-/// Has a program judge what sockets send that enter a map from now on, for as long as the map is there. aya would take it off
+/// What a program sees of the sockets of a map.
+#[derive(Debug, Clone, Copy)]
+pub enum SocketHook {
+    /// Their writes: `BPF_SK_MSG_VERDICT`.
+    Send = 7,
+    /// Their packets: `BPF_SK_SKB_VERDICT`.
+    Receive = 38,
+}
+
+/// Attaches a program to the sockets that enter a map from now on, for as long as the map is there. aya would take it off
 /// when the daemon ends.
-pub fn attach_to_sockets(program: BorrowedFd<'_>, map: BorrowedFd<'_>) -> io::Result<()> {
-    /// `BPF_PROG_ATTACH`, and `BPF_SK_MSG_VERDICT`.
-    const ATTACH: (libc::c_long, i32) = (8, 7);
-    let attr = [map.as_raw_fd(), program.as_raw_fd(), ATTACH.1];
+pub fn attach_to_sockets(program: BorrowedFd<'_>, map: BorrowedFd<'_>, hook: SocketHook) -> io::Result<()> {
+    /// `BPF_PROG_ATTACH`.
+    const ATTACH: libc::c_long = 8;
+    let attr = [map.as_raw_fd(), program.as_raw_fd(), hook as i32];
     // SAFETY: the attribute begins with target, program and type, and is only read.
-    let result = unsafe { libc::syscall(libc::SYS_bpf, ATTACH.0, attr.as_ptr(), size_of_val(&attr)) };
+    let result = unsafe { libc::syscall(libc::SYS_bpf, ATTACH, attr.as_ptr(), size_of_val(&attr)) };
     Ok(nix::Error::result(result).map(drop)?)
 }
 

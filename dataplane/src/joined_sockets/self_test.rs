@@ -87,6 +87,9 @@ fn transfer(mut writer: TcpStream, mut reader: TcpStream) -> io::Result<()> {
 /// Reads when both sides have ended: a socket that leaves its map then must keep what it was handed.
 fn half_close(mut writer: TcpStream, reader: TcpStream) -> io::Result<()> {
     writer.write_all(b"last words")?;
+    if rustix::io::ioctl_fionread(&reader)? == 0 {
+        return Err(io::Error::other("FIONREAD does not count what is handed over"));
+    }
     drop(writer);
     reader.shutdown(Shutdown::Write)?;
     if io::read_to_string(reader)? == "last words" {

@@ -1,11 +1,13 @@
 //! One check of the path to a peer, whose programs send back what they get ([`mesh_abi::probe`]). The MTU is found by what
 //! arrives, not by ICMP (as in RFC 8899).
 
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
 use mesh_abi::probe::{CHECK_MARK, PROBE_PORT, XDP_ANSWER, XDP_QUESTION};
+use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
@@ -34,6 +36,18 @@ pub struct PathStatus {
     pub round_trip: Option<Duration>,
     /// What is wrong.
     pub faults: Vec<PathFault>,
+}
+
+impl PathStatus {
+    /// Whether checksums arrive wrong.
+    pub(super) fn is_spoiled(&self) -> bool {
+        self.faults.contains(&PathFault::Checksums)
+    }
+
+    /// Whether they were seen to arrive right.
+    pub(super) fn is_intact(&self) -> bool {
+        self.round_trip.is_some() && !self.is_spoiled()
+    }
 }
 
 /// Something that is wrong with a path.
@@ -102,7 +116,8 @@ impl Checker<'_> {
     }
 
     async fn answers_probes(self, peer: Ipv4Addr) -> io::Result<bool> {
-        Ok(self.open(peer, Way::Plain)?.exchange(&[b"anybody?"], b"anybody?").await?.is_some())
+        let echo = self.open(peer, Way::Plain)?;
+        Ok(echo.exchange(&[&echo.token], &echo.token).await?.is_some())
     }
 
     async fn check_tunnel(self, peer: Ipv4Addr) -> io::Result<PathStatus> {
@@ -135,15 +150,23 @@ impl Checker<'_> {
         if way != Way::TunnelWithChecksum {
             sys::send_without_checksum(&socket)?;
         }
+        // Anybody can tell the kernel of a smaller MTU.
+        set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::OMIT)?;
         socket.set_nonblocking(true)?;
-        Ok(Echo { socket: UdpSocket::from_std(socket)?, peer })
+        Ok(Echo {
+            socket: UdpSocket::from_std(socket)?,
+            peer,
+            token: RandomState::new().hash_one(peer).to_ne_bytes(),
+        })
     }
 }
 
-/// A socket whose datagrams come back. It is not connected, so that no ICMP error is believed.
+/// A socket whose datagrams come back. It is not connected, so that no ICMP error ends a check.
 struct Echo {
     socket: UdpSocket,
     peer: Ipv4Addr,
+    /// What its datagrams are made of, so that no third one answers.
+    token: [u8; 8],
 }
 
 impl Echo {
@@ -156,12 +179,13 @@ impl Echo {
             low = low.max(self.largest(&sizes).await?.unwrap_or(low));
             high = sizes.iter().rfind(|size| **size > low).map_or(low, |lost| lost - 1);
         }
-        Ok(low)
+        // The path may have been gone for a moment.
+        Ok(if low < limit { self.largest(&[limit]).await?.unwrap_or(low) } else { low })
     }
 
     /// The same of these sizes, which begin with the largest.
     async fn largest(&self, sizes: &[u16]) -> io::Result<Option<u16>> {
-        let pattern: Vec<u8> = (1..=251).cycle().take((sizes[0] - HEADERS).into()).collect();
+        let pattern: Vec<u8> = self.token.into_iter().cycle().take((sizes[0] - HEADERS).into()).collect();
         let datagrams: Vec<_> = sizes.iter().map(|size| &pattern[..(size - HEADERS).into()]).collect();
         let longest = self.exchange(&datagrams, &pattern).await?;
         Ok(sizes.iter().copied().find(|size| Some(usize::from(size - HEADERS)) == longest))

@@ -264,3 +264,15 @@ fn one_more_service_among_many_is_one_step() {
     wanted.vips.push(last);
     assert_eq!(model.apply(&wanted).len(), 1);
 }
+
+#[test]
+fn a_change_leaves_out_the_services_that_it_does_not_touch() {
+    let (old, mut new) = (example(), example());
+    new.endpoints.insert(3, old.endpoints[&2].clone());
+    new.vips.push(crate::desired::Vip { service: "db".to_owned(), backends: [3].into(), ..old.vips[0] });
+    let super::Change { before, after } = super::Change::between(&old, &new, std::iter::empty()).unwrap();
+    assert_eq!(
+        [before, after].map(|part| (part.endpoints.len(), part.vips.len(), part.published.len())),
+        [(0, 0, 0), (1, 1, 0)]
+    );
+}

@@ -1,6 +1,8 @@
 //! Tables for consistent hashing (Eisenbud et al., "Maglev", NSDI 2016, section 3.4): equal on all nodes that have the same
 //! backends, evenly filled, and little changed when a backend comes or goes.
 
+use std::collections::BTreeMap;
+
 use mesh_abi::balancing::mix;
 
 use crate::desired::EndpointId;
@@ -8,17 +10,16 @@ use crate::desired::EndpointId;
 /// No endpoint has this id.
 const FREE: EndpointId = 0;
 
-/// The backend of each of `len` slots, a prime number.
+/// The backend of each of `len` slots, a prime number. One that is listed twice gets twice as many.
 pub fn table(backends: &[EndpointId], len: u32) -> Vec<EndpointId> {
     let mut table = vec![FREE; len as usize];
-    let mut wishes: Vec<(u32, u32)> =
-        backends.iter().map(|id| (mix(*id) % len, mix(!id) % (len - 1) + 1)).collect();
-    for turn in (0..backends.len()).cycle().take(table.len()) {
-        let (slot, step) = &mut wishes[turn];
+    let mut wishes = BTreeMap::new();
+    for id in backends.iter().cycle().take(table.len()) {
+        let (slot, step) = wishes.entry(id).or_insert_with(|| (mix(*id) % len, mix(!id) % (len - 1) + 1));
         while table[*slot as usize] != FREE {
             *slot = (*slot + *step) % len;
         }
-        table[*slot as usize] = backends[turn];
+        table[*slot as usize] = *id;
     }
     table
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use mesh_abi::balancing::{HASH, TABLE, table_len};
+use mesh_abi::balancing::{FEW, HASH, TABLE, table_len};
 use mesh_abi::map::BACKEND_SLICES_LEN;
 
 use super::desired_maps::DesiredFrontend;
@@ -44,6 +44,7 @@ impl Room {
 
     fn grant(&mut self, mut frontend: DesiredFrontend) -> DesiredFrontend {
         let count = |backends: &[u32]| u32::try_from(backends.len()).unwrap_or(u32::MAX);
+        let slots = table_len(count(&frontend.backends));
         if let Some(turns) = weights::turns(&frontend.backends, &frontend.weights)
             .filter(|turns| count(turns) <= self.backends)
         {
@@ -53,9 +54,10 @@ impl Room {
         self.backends = self.backends.saturating_sub(count);
         if frontend.flags & HASH != 0
             && count > 1
-            && let Some(left) = self.tables.checked_sub(table_len(count))
+            && let Some(left) = self.tables.checked_sub(slots)
         {
-            (self.tables, frontend.flags) = (left, frontend.flags | TABLE);
+            (self.tables, frontend.flags) =
+                (left, frontend.flags | TABLE | if slots == table_len(count) { 0 } else { FEW });
         }
         frontend
     }

@@ -14,7 +14,7 @@ use crate::bpf::xdp::{XdpMode, XdpStatus};
 use crate::desired::{DesiredState, LocalNode};
 use crate::error::{ApplyErrors, DataplaneError};
 use crate::netlink::Netlink;
-use crate::plan::{HostInterfaces, Uplink};
+use crate::plan::HostInterfaces;
 use crate::uplinks;
 
 impl Reconciler {
@@ -38,13 +38,6 @@ impl Reconciler {
         Arc::new(present)
     }
 
-    /// The uplink that tunnels end at, with its name; `None` also with IPsec, which hides tunnels from the programs.
-    pub fn tunnel_uplink(&self) -> Option<(String, Uplink)> {
-        let address = ipv4(self.applied.borrow().state.as_ref()?.node.data_path_addr)?;
-        let uplinks = &self.known_interfaces.as_ref().filter(|known| !known.has_ipsec)?.uplinks;
-        uplinks.clone().into_iter().find(|(_, uplink)| uplink.addresses.contains(&address))
-    }
-
     /// Has tunnels to these peers take inner packets of so many bytes; `None` is as many as the uplink allows.
     pub async fn set_tunnel_mtus(&mut self, found: Vec<(Ipv4Addr, Option<u16>)>) -> Result<(), ApplyErrors> {
         let before = self.tunnel_mtus.clone();
@@ -57,17 +50,19 @@ impl Reconciler {
 
     /// Takes XDP off for as long as this daemon runs.
     pub fn give_up_xdp(&mut self, reason: &str) {
-        let Some((name, uplink)) = self.tunnel_uplink() else { return };
+        let Some((name, uplink)) = self.tunnel_uplink.clone() else { return };
         self.xdp = XdpMode::Off;
         self.programs.settle_xdp(self.xdp, (&name, uplink.ifindex));
         self.xdp_status.send_replace(Some(XdpStatus { mode: self.xdp, reason: reason.to_owned() }));
     }
 
-    /// Has XDP follow the uplink that tunnels end at.
-    pub(super) fn settle_xdp(&mut self, node: &LocalNode, interfaces: &HostInterfaces) {
+    /// Has XDP and checks follow the uplink that tunnels end at.
+    pub(super) fn follow_tunnel_uplink(&mut self, node: &LocalNode, interfaces: &HostInterfaces) {
         let Some(address) = ipv4(node.data_path_addr) else { return };
-        if let Some((name, uplink)) =
-            interfaces.uplinks.iter().find(|(_, uplink)| uplink.addresses.contains(&address))
+        let found = interfaces.uplinks.iter().find(|(_, uplink)| uplink.addresses.contains(&address));
+        self.tunnel_uplink =
+            found.filter(|_| !interfaces.has_ipsec).map(|(name, uplink)| (name.clone(), uplink.clone()));
+        if let Some((name, uplink)) = found
             && self.xdp_uplink.replace(uplink.ifindex) != Some(uplink.ifindex)
         {
             self.xdp_status.send_replace(self.programs.settle_xdp(self.xdp, (name, uplink.ifindex)));

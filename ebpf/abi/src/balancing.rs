@@ -16,6 +16,8 @@ pub const LEAST: u16 = 4;
 pub const AFFINITY: u16 = 8;
 /// The slice ends in a Maglev table, which hashes index in place of the backends.
 pub const TABLE: u16 = 16;
+/// That table is the one of few backends, although their weights give them many places.
+pub const FEW: u16 = 32;
 
 /// How long a client that opens nothing stays with its backend, in nanoseconds: as in Kubernetes.
 pub const AFFINITY_LIMIT: u64 = 3 * 3600 * SECOND;
@@ -56,9 +58,15 @@ impl Frontend {
         self.count.saturating_add(self.owners as u32)
     }
 
+    /// Slots of its table, if it has one.
+    #[inline(always)]
+    pub const fn table_len(&self) -> u32 {
+        table_len(if self.flags & FEW == 0 { self.count } else { 0 })
+    }
+
     /// Places of its whole slice.
     pub const fn places(&self) -> u32 {
-        self.listed().saturating_add(if self.flags & TABLE == 0 { 0 } else { table_len(self.count) })
+        self.listed().saturating_add(if self.flags & TABLE == 0 { 0 } else { self.table_len() })
     }
 }
 

@@ -2,7 +2,7 @@
 
 use aya_ebpf::helpers::bpf_get_prandom_u32;
 use mesh_abi::{
-    balancing::{self, AFFINITY, AFFINITY_LIMIT, Affinity, AffinityKey, HASH, LEAST, TABLE, mix, table_len},
+    balancing::{self, AFFINITY, AFFINITY_LIMIT, Affinity, AffinityKey, HASH, LEAST, TABLE, mix},
     conntrack::{FlowKey, Tuple},
     net::{DRAINING, Frontend},
 };
@@ -56,7 +56,7 @@ fn backend_of(client: &AffinityKey, now: u64) -> Option<u32> {
 fn by_method(frontend: &Frontend, method: u16, hash: u32) -> u32 {
     let (offset, count) = (frontend.offset, frontend.count);
     match method {
-        HASH if frontend.flags & TABLE != 0 => at(offset + frontend.listed(), table_len(count), hash),
+        HASH if frontend.flags & TABLE != 0 => at(offset + frontend.listed(), frontend.table_len(), hash),
         HASH => at(offset, count, hash),
         LEAST if count > 1 => {
             let first = next_round_robin(frontend.round_robin) % count;

@@ -45,8 +45,8 @@ mod xdp;
 
 use aya_ebpf::{
     bindings::sk_action::SK_PASS,
-    macros::{classifier, sk_msg, sock_ops, xdp},
-    programs::{SkMsgContext, SockOpsContext, TcContext, XdpContext},
+    macros::{classifier, sk_msg, sock_ops, stream_verdict, xdp},
+    programs::{SkBuffContext, SkMsgContext, SockOpsContext, TcContext, XdpContext},
 };
 use mesh_abi::{drop::DropReason, probe::CHECK_VNI};
 
@@ -141,6 +141,13 @@ pub fn socket_established(ctx: SockOpsContext) -> u32 {
 #[sk_msg]
 pub fn socket_send(ctx: SkMsgContext) -> u32 {
     joined_sockets::hand_over(&ctx);
+    SK_PASS
+}
+
+/// What comes to a joined socket by TCP goes into the queue of what is handed over. With two queues a read would end with the
+/// first, and whoever waits for edges would take that for all.
+#[stream_verdict]
+pub fn socket_receive(_: SkBuffContext) -> u32 {
     SK_PASS
 }
 

@@ -59,8 +59,6 @@ fn is_current(hop: &NextHop, source: Be32, address: Be32) -> bool {
 pub fn interface(skb: Skb, source: Be32, address: Be32) -> u32 {
     // SAFETY: zero is a valid question.
     let mut fib: FibLookup = unsafe { core::mem::zeroed() };
-    // Without a length that of the packet has to fit.
-    fib.__bindgen_anon_1.tot_len = 1;
     if route(skb, source, address, &mut fib, BPF_FIB_LOOKUP_SKIP_NEIGH) { fib.ifindex } else { 0 }
 }
 
@@ -68,6 +66,8 @@ pub fn interface(skb: Skb, source: Be32, address: Be32) -> u32 {
 #[inline(always)]
 fn route(skb: Skb, source: Be32, address: Be32, fib: &mut FibLookup, flags: u32) -> bool {
     fib.family = INET;
+    // Without a length that of the packet has to fit what ICMP has said of the path.
+    fib.__bindgen_anon_1.tot_len = 1;
     // What the node sends itself is routed as if it came from there.
     fib.ifindex = LOOPBACK_IFINDEX;
     fib.__bindgen_anon_3.ipv4_src = source.raw();

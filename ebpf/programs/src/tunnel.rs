@@ -10,7 +10,7 @@ use mesh_abi::{
     conntrack::{Direction, Kind, UDP},
     counter::Path,
     drop::DropReason,
-    net::{ENCRYPTED, PUBLISHED_ONLY},
+    net::{ENCRYPTED, Endpoint, PUBLISHED_ONLY},
     probe::{CHECK_MARK, CHECK_VNI},
 };
 
@@ -61,6 +61,12 @@ pub fn from_peer(skb: Skb, vni: u32, node: Be32) -> Result<Verdict, Reject> {
     if packet.has_options() {
         return Err(DropReason::IpOptions.into());
     }
+    // Its ports would be remembered.
+    if packet.is_fragment()
+        && overlay::endpoint(vni, packet.src).is_some_and(|sender| is_exposed(skb, sender))
+    {
+        return Err(DropReason::Unencrypted.into());
+    }
     packet.read_transport()?;
     if vni == CHECK_VNI {
         return probe::receive_check(&mut packet, node, config);
@@ -83,9 +89,7 @@ pub fn from_peer(skb: Skb, vni: u32, node: Be32) -> Result<Verdict, Reject> {
 #[inline(always)]
 fn to_task(packet: &mut Packet, node: Be32) -> Result<Verdict, Reject> {
     let sender = overlay::endpoint(packet.vni, packet.src).filter(|sender| sender.node == node);
-    if sender.ok_or(DropReason::SourceElsewhere)?.flags & ENCRYPTED != 0
-        && !encryption::is_decrypted(packet.skb)
-    {
+    if is_exposed(packet.skb, sender.ok_or(DropReason::SourceElsewhere)?) {
         return Err(DropReason::Unencrypted.into());
     }
     match packet.kind {
@@ -101,6 +105,12 @@ fn to_task(packet: &mut Packet, node: Be32) -> Result<Verdict, Reject> {
         }
         _ => Err(DropReason::NotLocal.into()),
     }
+}
+
+/// Whether the packet came in clear, and its sender's do not.
+#[inline(always)]
+fn is_exposed(skb: Skb, sender: &Endpoint) -> bool {
+    sender.flags & ENCRYPTED != 0 && !encryption::is_decrypted(skb)
 }
 
 /// On its way out of an uplink. Other nodes believe the tunnel of this one, so nobody else sends in its name: no user of the

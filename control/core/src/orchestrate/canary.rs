@@ -55,3 +55,10 @@ pub(super) fn released(mut service: Service) -> Service {
     }
     service
 }
+
+/// Whether a change gives canaries another share, and does nothing else.
+pub(super) fn differ_in_share(old: &Service, new: &Service) -> bool {
+    old.canary()
+        .zip(new.canary())
+        .is_some_and(|(old, new)| old != new && old.spec_version == new.spec_version)
+}

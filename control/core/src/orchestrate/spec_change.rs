@@ -46,14 +46,17 @@ fn goes_on(old: &Service, new: &Service) -> bool {
     let scaled = ServiceSpec { mode: old.spec.mode, ..new.spec.clone() } == old.spec && new.spec != old.spec;
     match update_status::state(old) {
         Some(UpdateState::Updating | UpdateState::RollbackStarted) => new.spec_version == old.spec_version,
-        Some(UpdateState::Paused | UpdateState::RollbackPaused) => scaled,
+        Some(UpdateState::Paused | UpdateState::RollbackPaused) => {
+            scaled || canary::differ_in_share(old, new)
+        }
         Some(UpdateState::Completed | UpdateState::RollbackCompleted) | None => false,
     }
 }
 
 /// The spec before `new`. What changes nothing, as what lets a paused update go on, keeps the one before.
+/// So does what follows a canary: that is no version to go back to.
 fn previous(old: &Service, new: &Service) -> Option<Box<ServiceSpec>> {
-    let same = new.spec == old.spec;
+    let same = new.spec == old.spec || old.canary().is_some();
     if same { old.previous_spec.clone() } else { Some(Box::new(old.spec.clone())) }
 }
 

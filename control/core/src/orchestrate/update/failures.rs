@@ -6,6 +6,7 @@ use std::sync::Arc;
 use crate::draft::Draft;
 use crate::id::{ServiceId, TaskId};
 use crate::object::{Service, Task, UpdateState, UpdateStatus};
+use crate::orchestrate::canary::spared_slots;
 use crate::orchestrate::slot::Slot;
 use crate::orchestrate::spec_change::rolled_back;
 use crate::orchestrate::task_facts::{ended_at, ended_by_itself};
@@ -85,7 +86,7 @@ fn answer(draft: &Draft<'_>, service: &Service, failures: &BTreeSet<TaskId>) -> 
     let Some(mut update) = service.update.clone() else { return service.clone() };
     for task in failures {
         update.failed.insert(*task);
-        if is_too_much(&update, config(service)) {
+        if is_too_much(&update, service) {
             let service = Service { update: Some(update), ..service.clone() };
             return act(draft, service, *task);
         }
@@ -97,8 +98,9 @@ fn answer(draft: &Draft<'_>, service: &Service, failures: &BTreeSet<TaskId>) -> 
     clippy::cast_precision_loss,
     reason = "a service has at most 100,000 tasks; f32 is exact up to 2^24"
 )]
-fn is_too_much(update: &UpdateStatus, config: &UpdateConfig) -> bool {
-    update.failed.len() as f32 / update.slots.max(1) as f32 > config.max_failure_ratio
+fn is_too_much(update: &UpdateStatus, service: &Service) -> bool {
+    let tried = (update.slots as usize).saturating_sub(spared_slots(service));
+    update.failed.len() as f32 / tried.max(1) as f32 > config(service).max_failure_ratio
 }
 
 /// Does what the configuration says of too many failures, of which `task` is the last. A rollback is never

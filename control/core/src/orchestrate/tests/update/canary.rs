@@ -52,10 +52,16 @@ fn an_only_task_is_not_given_up_for_a_canary_and_a_rollback_does_not_hold() {
 }
 
 #[test]
-fn a_canary_that_fails_is_rolled_back() {
-    let config = UpdateConfig { failure_action: FailureAction::Rollback, ..UpdateConfig::default() };
+fn a_canary_that_fails_is_rolled_back_to_what_was_before_all_canaries() {
+    let config = UpdateConfig {
+        failure_action: FailureAction::Rollback,
+        max_failure_ratio: 0.5,
+        ..UpdateConfig::default()
+    };
     let (mut cluster, service) = updating(2, 4, config);
     set_share(&mut cluster, service, "10%");
+    set_image(&mut cluster, service, NEXT);
+    assert_eq!(when_held(&mut cluster, service), [3, 1]);
     set_image(&mut cluster, service, BAD);
     until_state(&mut cluster, service, UpdateState::RollbackCompleted);
     assert_eq!(images(&cluster, service), all(GOOD, 4));
