@@ -1,13 +1,19 @@
 //! Flows that look the same to the backend.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use mesh_abi::addressing::{INGRESS_VNI, reply_mac, request_mac};
 use mesh_abi::conntrack::{Direction, FIN_FORWARD, FIN_REVERSE, Flow, FlowKey, Kind, State};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
+use mesh_abi::program::TASK_EGRESS;
 use mesh_abi::{Be16, map};
 
 use crate::packet::{ACK, FIN, RST, SYN, mac, syn, tcp, udp};
-use crate::world::{ANN_IF, BLUE, BOB, BOB_IF, FLOWS_ROOM, NODE, PEER, PEER2, UPLINK, World, ip, key, tuple};
+use crate::run::{Context, test_run};
+use crate::world::{
+    ANN_IF, BLUE, BOB, BOB_IF, FLOWS_ROOM, NODE, PEER, PEER2, RIA, UPLINK, World, ip, key, tuple,
+};
 
 const TCP: u8 = 6;
 const ANN_PORT: &str = "10.0.1.10:40000";
@@ -208,4 +214,54 @@ fn connections_that_are_over_do_not_use_up_the_ports() {
     let bytes = world.task(ANN_IF, &syn(ANN_PORT, VIP_PORT)).bytes_to(BOB_IF);
     let answer = tcp(BOB_PORT, &format!("10.0.1.10:{}", source_port(&bytes)), SYN | ACK);
     world.task(BOB_IF, &answer).reaches_task(ANN_IF, tcp(VIP_PORT, ANN_PORT, SYN | ACK));
+}
+
+#[test]
+fn a_client_port_that_is_used_again_gets_the_other_port_that_it_had() {
+    let mut world = World::new();
+    world.vip(&[BOB]);
+    world.task(ANN_IF, &syn(ANN_PORT, BOB_PORT)).bytes_to(BOB_IF);
+    let ports = [(); 3].map(|()| {
+        let port = source_port(&world.task(ANN_IF, &syn(ANN_PORT, VIP_PORT)).bytes_to(BOB_IF));
+        world.task(BOB_IF, &tcp(BOB_PORT, &format!("10.0.1.10:{port}"), RST)).bytes_to(ANN_IF);
+        port
+    });
+    assert_eq!(ports, [ports[0]; 3]);
+}
+
+#[test]
+fn a_syn_that_met_a_socket_in_time_wait_comes_again_where_it_has_cleared_the_way() {
+    let mut world = World::new();
+    world.vip(&[BOB]);
+    world.task(ANN_IF, &syn(ANN_PORT, VIP_PORT)).bytes_to(BOB_IF);
+    world.vip(&[RIA]);
+    world.task(BOB_IF, &tcp(BOB_PORT, ANN_PORT, ACK)).bytes_to(ANN_IF);
+    world.task(ANN_IF, &tcp(ANN_PORT, VIP_PORT, RST)).bytes_to(BOB_IF);
+    world.task(ANN_IF, &syn(ANN_PORT, VIP_PORT)).reaches_task(BOB_IF, syn(ANN_PORT, BOB_PORT));
+}
+
+#[test]
+fn a_flow_is_found_while_another_cpu_moves_it_to_the_established() {
+    let mut world = World::new();
+    world.vip(&[BOB]);
+    let clients: Vec<_> = (0..30_000).map(|flow| format!("10.0.1.10:{}", 2_000 + flow)).collect();
+    for clients in clients.chunks(3_000) {
+        let opening =
+            |from: &String| [(ANN_IF, syn(from, VIP_PORT)), (BOB_IF, tcp(BOB_PORT, from, SYN | ACK))];
+        world.flood(clients.iter().flat_map(opening));
+        let (loaded, turns) = (&*world.loaded, AtomicUsize::new(0));
+        let send = || {
+            for (flow, from) in clients.iter().enumerate() {
+                let frame = tcp(from, VIP_PORT, ACK).seq(1001, 1001).bytes();
+                turns.fetch_add(1, Ordering::Relaxed);
+                while turns.load(Ordering::Relaxed) < 2 * (flow + 1) {
+                    std::thread::yield_now();
+                }
+                let context = Context { ifindex: ANN_IF, ..Context::default() };
+                test_run(loaded.program(TASK_EGRESS), context, &frame).unwrap();
+            }
+        };
+        std::thread::scope(|scope| drop([(); 2].map(|()| scope.spawn(|| loaded.netns.run(send).unwrap()))));
+        assert_eq!(world.new_drops(), []);
+    }
 }

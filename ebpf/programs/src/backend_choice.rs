@@ -118,7 +118,7 @@ fn next_round_robin(index: u32) -> u32 {
 
 /// Equal on every node.
 #[inline(always)]
-fn hash(tuple: &Tuple) -> u32 {
+pub fn hash(tuple: &Tuple) -> u32 {
     let ports = u32::from(tuple.sport.get()) << 16 | u32::from(tuple.dport.get());
     mix(tuple.src.get().wrapping_mul(0x9e37_79b1) ^ tuple.dst.get().rotate_left(15) ^ ports)
 }

@@ -6,6 +6,7 @@ use aya_ebpf::{
 };
 use mesh_abi::{
     Be16,
+    balancing::mix,
     conntrack::{
         Direction, ENDING, FIN_FORWARD, FIN_REVERSE, Flow, FlowKey, ICMP, Kind, REOPEN_AFTER, RESET_OUTSIDE,
         SECOND, State, TCP, idle_limit,
@@ -17,7 +18,7 @@ use mesh_abi::{
 };
 
 use crate::{
-    backend_choice::count_connection,
+    backend_choice::{count_connection, hash},
     flow::record,
     flow_tables::{EXISTS, find, keep, mirror, opening, remove_pair},
     meter,
@@ -173,7 +174,9 @@ extern "C" fn touch_flow(
 #[inline(always)]
 fn may_finish(flow: &Flow, said: &Said) -> bool {
     if !flow.is_outside(said.is_forward()) {
-        return true;
+        // So a task clears away a socket in TIME-WAIT that has answered its SYN, which it repeats at once (RFC 9293 section 3.5.1).
+        let clears = said.is_forward() && said.has(RST) && flow.state == State::Replied as u8;
+        return !clears || flow.kind == Kind::Egress as u8;
     }
     if flow.state == State::Established as u8 {
         flow.is_at(said.seq)
@@ -301,7 +304,7 @@ extern "C" fn open_flow(skb: *mut __sk_buff, key: *const FlowKey, flow: *mut Flo
     flow.seen = now;
     flow.created = (now / SECOND) as u32;
     if is_of_a_socket(skb, key, flow) {
-        flow.rewrite.sport = other_port(flow, 1);
+        flow.rewrite.sport = other_port(key, flow, 1);
     }
     for attempt in 0..TRIES {
         match claim(key, flow, now, attempt) {
@@ -312,7 +315,7 @@ extern "C" fn open_flow(skb: *mut __sk_buff, key: *const FlowKey, flow: *mut Flo
                 remember(skb, key, flow, now);
                 return 0;
             }
-            EXISTS => flow.rewrite.sport = other_port(flow, attempt + 1),
+            EXISTS => flow.rewrite.sport = other_port(key, flow, attempt + 1),
             _ => {
                 count(skb, Path::Stateless);
                 return 0;
@@ -330,15 +333,17 @@ fn is_of_a_socket(skb: Skb, key: &FlowKey, flow: &Flow) -> bool {
         && socket::takes(skb, &flow.rewrite.reversed(), key.protocol)
 }
 
+/// The first tries are the same whenever a client uses its port again: a socket in TIME-WAIT gives way to its own successor alone.
 #[inline(always)]
-fn other_port(flow: &Flow, attempt: u32) -> Be16 {
+fn other_port(key: &FlowKey, flow: &Flow, attempt: u32) -> Be16 {
     // SAFETY: plain helper call.
     let random = unsafe { bpf_get_prandom_u32() };
     if flow.kind == Kind::Egress as u8 {
         return Be16::new(node_port(flow.backend, random as u16));
     }
+    let number = if attempt < CLOSED_FROM { mix(hash(&key.tuple).wrapping_add(attempt)) } else { random };
     let from = if attempt < MORE_FROM { PORTS_FROM } else { MORE_PORTS_FROM };
-    Be16::new((from + random % (0x1_0000 - from)) as u16)
+    Be16::new((from + number % (0x1_0000 - from)) as u16)
 }
 
 /// Whether the flow was reset. One that both sides ended with FIN leaves a socket in TIME-WAIT: the SYN of

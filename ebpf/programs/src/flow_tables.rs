@@ -11,18 +11,18 @@ use crate::maps::{FLOWS, FLOWS_OPENING, REQUEST_FLOWS, REQUEST_RATE};
 /// `-EEXIST`.
 pub const EXISTS: i32 = -17;
 
-/// The entry of the key.
+/// The entry of the key. Another CPU may [`keep`] it meanwhile, so those that are kept are asked twice.
 #[inline(always)]
 pub fn find(key: &FlowKey) -> Option<&'static mut Flow> {
-    let kept = if key.protocol == TCP { FLOWS.get_ptr_mut(key) } else { None };
+    let kept = || if key.protocol == TCP { FLOWS.get_ptr_mut(key) } else { None };
     let entry = if key.vni == INGRESS_VNI {
-        kept.or_else(|| REQUEST_FLOWS.get_ptr_mut(key)).or_else(|| FLOWS_OPENING.get_ptr_mut(key))
+        kept().or_else(|| REQUEST_FLOWS.get_ptr_mut(key)).or_else(|| FLOWS_OPENING.get_ptr_mut(key))
     } else {
-        kept.or_else(|| FLOWS_OPENING.get_ptr_mut(key)).or_else(|| REQUEST_FLOWS.get_ptr_mut(key))
+        kept().or_else(|| FLOWS_OPENING.get_ptr_mut(key)).or_else(|| REQUEST_FLOWS.get_ptr_mut(key))
     };
     // SAFETY: map memory outlives the run. Fields are plain data; two CPUs that write at once leave one
     // of two valid states.
-    entry.map(|entry| unsafe { &mut *entry })
+    entry.or_else(kept).map(|entry| unsafe { &mut *entry })
 }
 
 /// The map that flows of this kind start in, and may be forgotten.
