@@ -124,7 +124,7 @@ pub struct Network {
 pub struct Endpoint {
     /// The network.
     pub vni: Vni,
-    /// Address in it. Its MAC address is `02:42` followed by the IPv4 address.
+    /// Address in it.
     pub address: IpAddr,
     /// Where it is.
     pub location: Location,

@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 use ipnet::{IpNet, Ipv4Net};
+use mesh_abi::addressing::task_mac;
 use mesh_abi::addressing::{DOCKER_DNS_SERVER, TASK_CLIENT};
 
 use crate::bpf::sys;
@@ -295,6 +296,10 @@ async fn inner_end(state: Option<&DesiredState>, id: EndpointId, host: &Link) ->
     let endpoint = state.and_then(|state| state.endpoints.get(&id));
     let Some(Location::Local(local)) = endpoint.map(|endpoint| &endpoint.location) else { return nowhere };
     match read_inside(&local.netns, &local.ifname, host).await {
+        // An interface from before `task_mac` stays: its task would lose packets.
+        Ok(Some(link)) if link.has_mac_of_address() => {
+            EndpointDevice { mac: Some(Mac(task_mac(id))), ..link }
+        }
         Ok(Some(link)) => link,
         Ok(None) => nowhere,
         Err(error) => {

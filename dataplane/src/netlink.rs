@@ -109,10 +109,9 @@ fn hint(error: &io::Error) -> &'static str {
 pub struct Mac(pub [u8; 6]);
 
 impl Mac {
-    /// The address of an endpoint: `02:42` and the four bytes of its IPv4 address.
+    /// The one that the programs speak with in the name of an address.
     pub const fn of_ipv4(address: Ipv4Addr) -> Self {
-        let [a, b, c, d] = address.octets();
-        Self([0x02, 0x42, a, b, c, d])
+        Self(mesh_abi::addressing::mac_of(mesh_abi::Be32::new(address.to_bits())))
     }
 }
 
@@ -156,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_endpoints_mac_holds_its_address() {
+    fn a_mac_is_written_as_ip_does() {
         assert_eq!(Mac::of_ipv4(Ipv4Addr::new(10, 0, 1, 255)).to_string(), "02:42:0a:00:01:ff");
     }
 

@@ -3,6 +3,8 @@
 
 use aya::programs::SchedClassifier;
 use mesh_abi::addressing::{INGRESS_VNI, reply_mac};
+use mesh_abi::balancing::HASH;
+use mesh_abi::net::Frontend;
 use mesh_abi::program::{self, UPLINK_XDP};
 
 use super::Failed;
@@ -103,11 +105,12 @@ pub fn verifier(rows: &mut Vec<Row>) -> Result<(), Failed> {
     Ok(())
 }
 
-/// Requests for a backend elsewhere, on a node with many ports: what XDP takes, and tc for what that leaves to it.
+/// Requests for a backend elsewhere, on a node with many ports that go by Maglev: what XDP takes, and tc for what that leaves to it.
 #[expect(clippy::unnecessary_wraps, reason = "as every part")]
 pub fn xdp_in_a_crowd(rows: &mut Vec<Row>) -> Result<(), Failed> {
     let mut world = World::new();
     (30_000..40_000).for_each(|port| world.publish(port, 80, 6, &[RIA]));
+    world.change_ports(|port| Frontend { flags: HASH, ..port });
     let ends =
         |flow: u16| (format!("{NEIGHBOUR}:{}", 20_000 + flow), format!("{NODE}:{}", 30_000 + flow % 10_000));
     let flows: Vec<_> = (0..20_000).map(ends).collect();
@@ -125,7 +128,8 @@ pub fn xdp_in_a_crowd(rows: &mut Vec<Row>) -> Result<(), Failed> {
         rows.push(Row::new(what, "", middle(times), "ns", Target::AtMost(target)));
     };
     let opened = world.time_uplink(&flows.iter().flat_map(handshake).collect::<Vec<_>>());
-    row("a new flow", &mut opened.into_iter().step_by(3), 120.0);
+    // The first packet to each port is tc's.
+    row("a new flow", &mut opened.into_iter().step_by(3).skip(10_000), 120.0);
     for (what, count, target) in
         [("1 flow", 1, 80.0), ("1,000 flows in turn", 1_000, 120.0), ("20,000 flows in turn", 20_000, 120.0)]
     {

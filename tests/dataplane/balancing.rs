@@ -60,7 +60,16 @@ fn forget(node: &Node, which: fn(&Flow) -> bool) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_live_through_an_update_while_their_receiving_node_forgets_them() {
-    let mut world = world(60, Balancing::default()).await;
+    connections_live_through_an_update(None).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connections_that_go_by_maglev_live_through_an_update() {
+    connections_live_through_an_update(Some(Method::Maglev)).await;
+}
+
+async fn connections_live_through_an_update(method: Option<Method>) {
+    let mut world = world(60, Balancing { method, affinity: false }).await;
     send_to(&mut world, 28..=30).await;
     let mut connections = connect(&world, world.nodes[0].address, 100);
     for replaced in 0..=30 {

@@ -113,7 +113,8 @@ impl Node {
         let config = Config {
             run_dir: self.run_dir.clone(),
             netns: Some(self.netns_path.clone()),
-            flow_capacity: Some(FlowCapacity {
+            // Tests fill tables; the bench has them as a daemon does.
+            flow_capacity: (env!("CARGO_CRATE_NAME") != "bench").then_some(FlowCapacity {
                 established: 65_536,
                 opening: 4_096,
                 requests: REQUESTS_ROOM,

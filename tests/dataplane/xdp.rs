@@ -1,10 +1,10 @@
 //! XDP on the uplink, with real packets.
 
 use mesh_dataplane::XdpMode;
-use mesh_dataplane::desired::IngressReply;
+use mesh_dataplane::desired::{IngressReply, Method};
 
-use crate::traffic::{tcp, tcp_server};
-use crate::world::{PUBLISHED, TARGET, World, shell};
+use crate::traffic::{ping, tcp, tcp_server};
+use crate::world::{CLIENT, PUBLISHED, TARGET, World, shell};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_lives_through_every_mode_and_xdp_carries_it_where_it_is_on() {
@@ -47,5 +47,33 @@ async fn the_self_test_takes_xdp_from_a_card_that_does_not_send_for_it() {
         assert_eq!(status.mode, mode, "{status}: {paths:?}");
         tcp_server(&world.task(1).netns, TARGET, "1");
         assert!(tcp(&world.client, (world.nodes[1].address, PUBLISHED)).unwrap().echo(100_000).unwrap());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_maglev_xdp_carries_connections_from_their_syn_and_finds_those_that_began_elsewhere() {
+    let mut world = World::with_service(3, 1).await;
+    shell(&world.switch, "ethtool -K n1 tx off gro on").unwrap();
+    (world.nodes[1].dataplane, world.nodes[1].xdp) = (None, XdpMode::Native);
+    world.nodes[1].open().await;
+    world.published[0].balancing.method = Some(Method::Maglev);
+    // XDP asks nobody for his link-layer address.
+    for other in [world.nodes[0].address, world.nodes[2].address, CLIENT] {
+        assert!(ping(&world.nodes[1].netns, world.nodes[1].address, other, 8));
+    }
+    let mut connections = Vec::new();
+    for (task, draining) in [(1, 3), (3, 1)] {
+        tcp_server(&world.task(task).netns, TARGET, "any");
+        (world.published[0].backends, world.published[0].inactive) = ([task].into(), [draining].into());
+        world.apply().await;
+        let node = &world.nodes[1];
+        let by_tc = async || {
+            node.packets("ingress-out").await + node.packets("reply-in").await - node.packets("xdp").await
+        };
+        let before = by_tc().await;
+        connections.extend((0..100).map(|_| tcp(&world.client, (node.address, PUBLISHED)).unwrap()));
+        // The first two answers of each are tc's.
+        assert!(by_tc().await - before < 280);
+        assert!(connections.iter_mut().all(|connection| connection.echo(10_000).unwrap()));
     }
 }

@@ -132,3 +132,10 @@ fn node_without_configuration() {
     world.task(ANN_IF, &sent).dropped(DropReason::NotConfigured);
     world.tunnel(BLUE, PEER, &sent).dropped(DropReason::NotConfigured);
 }
+
+#[test]
+fn a_task_from_before_an_upgrade_sends_with_the_mac_of_its_address() {
+    let (mut world, frame) = (World::new(), tcp("10.0.1.10:40000", "10.0.1.11:80", SYN).bytes());
+    let context = crate::run::Context { ifindex: ANN_IF, ..Default::default() };
+    assert_eq!(world.run(Some(program::TASK_EGRESS), context, &frame).cb[1], crate::world::BOB_IF);
+}

@@ -9,7 +9,7 @@ use mesh_abi::drop::DropReason;
 use mesh_abi::program::TASK_EGRESS;
 use mesh_abi::{Be16, map};
 
-use crate::packet::{ACK, FIN, RST, SYN, mac, syn, tcp, udp};
+use crate::packet::{ACK, FIN, RST, SYN, clamped, mac, syn, tcp, udp};
 use crate::run::{Context, test_run};
 use crate::world::{
     ANN_IF, BLUE, BOB, BOB_IF, FLOWS_ROOM, NODE, PEER, PEER2, RIA, UPLINK, World, ip, key, tuple,
@@ -35,7 +35,7 @@ fn direct_connection_beside_one_through_the_vip() {
     let port = source_port(&direct);
     assert!(port >= 61_000, "remapped to {port}");
     let remapped = format!("10.0.1.10:{port}");
-    assert_eq!(direct, syn(&remapped, BOB_PORT).bytes());
+    assert_eq!(direct[6..], syn(&remapped, BOB_PORT).bytes()[6..]);
     world.counted(Path::Remapped, 1);
     // Each answer finds its own opener.
     let answer = tcp(BOB_PORT, ANN_PORT, SYN | ACK);
@@ -52,7 +52,7 @@ fn vip_connection_beside_a_direct_one() {
     let through = world.task(ANN_IF, &syn(ANN_PORT, VIP_PORT)).bytes_to(BOB_IF);
     let remapped = format!("10.0.1.10:{}", source_port(&through));
     assert_ne!(remapped, ANN_PORT);
-    assert_eq!(through, syn(&remapped, BOB_PORT).bytes());
+    assert_eq!(through[6..], syn(&remapped, BOB_PORT).bytes()[6..]);
     let answer = tcp(BOB_PORT, &remapped, SYN | ACK);
     world.task(BOB_IF, &answer).reaches_task(ANN_IF, tcp(VIP_PORT, ANN_PORT, SYN | ACK));
     let answer = tcp(BOB_PORT, ANN_PORT, SYN | ACK);
@@ -113,11 +113,11 @@ fn one_client_port_to_two_nodes_with_one_backend() {
     let mut world = World::new();
     world.publish(8080, 80, TCP, &[BOB]);
     let first = syn(CLIENT, "192.0.2.12:8080").dmac(request_mac(BOB));
-    world.tunnel(INGRESS_VNI, PEER, &first).reaches_task(BOB_IF, syn(CLIENT, BOB_PORT));
+    world.tunnel(INGRESS_VNI, PEER, &first).reaches_task(BOB_IF, clamped(CLIENT, BOB_PORT));
     let second = syn(CLIENT, "192.0.2.11:8080");
     let bytes = world.uplink(&second).bytes_to(BOB_IF);
     let remapped = format!("192.0.2.200:{}", source_port(&bytes));
-    assert_eq!(bytes, syn(&remapped, BOB_PORT).bytes());
+    assert_eq!(bytes[6..], syn(&remapped, BOB_PORT).bytes()[6..]);
     // Both connections live: each answer goes back the way its request came, to the client's one port.
     world.task(BOB_IF, &tcp(BOB_PORT, &remapped, ACK)).leaves_by(UPLINK, tcp("192.0.2.11:8080", CLIENT, ACK));
     let answer =

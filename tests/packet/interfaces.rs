@@ -6,7 +6,7 @@ use mesh_abi::drop::DropReason;
 use mesh_abi::net::{NodeAddress, NodeConfig, OFF_LINK, Peer, REPLY_DIRECT, SHARED};
 use mesh_abi::{map, program};
 
-use crate::packet::{ACK, SYN, syn, tcp};
+use crate::packet::{ACK, SYN, clamped, syn, tcp};
 use crate::world::{BLUE, BOB, BOB_IF, PEER, RIA, UPLINK, VXLAN, World, ip};
 
 /// The interface that the node's routes reach 203.0.113.0/24 by.
@@ -45,7 +45,7 @@ fn loopback_addresses_from_outside_are_dropped() {
 fn another_node_passes_on_requests_to_an_address_of_this_one_only_where_both_may_have_it() {
     let request = syn(FROM, "203.0.113.1:8080").dmac(request_mac(BOB));
     world(0).tunnel(INGRESS_VNI, PEER, &request).dropped(DropReason::TunnelMark);
-    world(SHARED).tunnel(INGRESS_VNI, PEER, &request).reaches_task(BOB_IF, syn(FROM, BOB_PORT));
+    world(SHARED).tunnel(INGRESS_VNI, PEER, &request).reaches_task(BOB_IF, clamped(FROM, BOB_PORT));
 }
 
 #[test]

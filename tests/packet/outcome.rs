@@ -6,7 +6,7 @@ use mesh_abi::drop::DropReason;
 use crate::packet::Packet;
 use crate::run::Output;
 use crate::wire;
-use crate::world::{UPLINK, VXLAN, World, ip};
+use crate::world::{RECEIVER, UPLINK, VXLAN, World, ip, with_task_mac};
 
 /// What a program returns for a packet that it leaves to whatever comes after it (`TCX_NEXT`).
 pub const PASSED: i32 = -1;
@@ -118,7 +118,7 @@ impl Outcome<'_> {
     fn leaves(self, words: [u32; 4], expected: impl Bytes) -> Vec<u8> {
         assert_eq!(self.output.result, 7, "not redirected: {:?}", self.output.cb);
         assert_eq!(self.output.cb, words, "redirected elsewhere");
-        same(&expected.bytes(), &self.output.bytes);
+        same(&with_task_mac(words[1], expected.bytes(), RECEIVER), &self.output.bytes);
         self.output.bytes
     }
 }

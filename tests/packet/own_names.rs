@@ -12,7 +12,7 @@ use mesh_dns::server::{Action, Resolver, Transport};
 use mesh_dns::table::{Client, NameKind, NameTarget, Table, Zone};
 
 use crate::packet::{Packet, syn, udp};
-use crate::world::{ANN_IF, BLUE, CID_IF, DNS_IF, NODE, RED, VXLAN, World, ip};
+use crate::world::{ANN_IF, BLUE, CID_IF, DNS_IF, NODE, RECEIVER, RED, VXLAN, World, ip, with_task_mac};
 
 const SERVER: &str = "169.254.53.53:53";
 /// A task's interface, its socket, and its socket as the server sees it.
@@ -116,7 +116,7 @@ impl Both {
         let answered = outcome.bytes_to(interface);
         let expected = self.server_answer(asker, message).unwrap_or_default();
         // The sum is the same for every order: the records are as long as an even number of its words.
-        let expected = udp(SERVER, task).payload(&expected).bytes();
+        let expected = with_task_mac(interface, udp(SERVER, task).payload(&expected).bytes(), RECEIVER);
         assert_eq!(in_order(answered, message), in_order(expected, message), "{message:02x?}");
         true
     }

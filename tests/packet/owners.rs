@@ -2,26 +2,28 @@
 
 use aya::maps::Array;
 use mesh_abi::addressing::{
-    INGRESS_VNI, SEARCH_MARK, UNKNOWN_MARK, mac_of, marked_mac, reply_mac, request_mac,
+    INGRESS_VNI, REQUEST_MARK, SEARCH_MARK, UNKNOWN_MARK, mac_of, marked_mac, reply_mac, request_mac,
 };
+use mesh_abi::balancing::HASH;
 use mesh_abi::conntrack::{RequestRate, TCP};
 use mesh_abi::drop::DropReason;
 use mesh_abi::map;
-use mesh_abi::net::{Frontend, PublishedKey};
+use mesh_abi::net::{Endpoint, Frontend};
 
 use crate::packet::{ACK, Packet, SYN, syn, tcp};
-use crate::world::{BOB, BOB_IF, NODE, PEER, PEER2, RIA, UPLINK, World, ip};
+use crate::world::{BLUE, BOB, BOB_IF, NODE, PEER, PEER2, RIA, UPLINK, World, ip};
 
 const FROM: &str = "192.0.2.200:40000";
 const HERE: &str = "192.0.2.11:8080";
 const BOB_PORT: &str = "10.0.1.11:80";
+/// A task on the second peer.
+const FAR: u32 = 9;
 
 /// BOB takes new connections, and RIA drains; so many questions were asked just now.
 fn world(asked: u32) -> World {
     let mut world = World::new();
     world.publish(8080, 80, TCP, &[BOB, RIA]);
-    let (key, frontend) = world.all::<PublishedKey, Frontend>(map::PUBLISHED_PORTS)[0];
-    world.put(map::PUBLISHED_PORTS, key, Frontend { count: 1, owners: 1, ..frontend });
+    world.change_ports(|port| Frontend { count: 1, owners: 1, ..port });
     let rate = RequestRate { moment: u32::MAX, opened: asked };
     world.map::<Array<_, RequestRate>>(map::SEARCH_RATE).set(0, rate, 0).unwrap();
     world
@@ -82,4 +84,58 @@ fn no_other_node_replies_for_a_backend_here() {
     world.uplink(&syn(FROM, HERE)).bytes_to(BOB_IF);
     let invented = tcp(HERE, FROM, SYN | ACK).dmac(reply_mac(ip(NODE)));
     world.tunnel(INGRESS_VNI, PEER, &invented).dropped(DropReason::TunnelReply);
+}
+
+/// All new connections go to this task by Maglev; RIA's node may own old ones.
+fn hashed(asked: u32, task: u32) -> World {
+    let mut world = world(asked);
+    world.endpoint(Endpoint {
+        id: FAR,
+        address: ip("10.0.1.30"),
+        node: ip(PEER2),
+        vni: BLUE,
+        ..Endpoint::default()
+    });
+    world.publish(8080, 80, TCP, &[task, RIA]);
+    world.change_ports(|port| Frontend { count: 1, owners: 1, flags: HASH, ..port });
+    world
+}
+
+#[test]
+fn with_maglev_nothing_is_remembered_until_the_node_of_the_hash_says_no() {
+    let (mut world, segment) = (hashed(0, FAR), tcp(FROM, HERE, ACK));
+    for (sent, mark) in [(&syn(FROM, HERE), REQUEST_MARK), (&segment, SEARCH_MARK), (&segment, SEARCH_MARK)] {
+        world.uplink(sent).enters_tunnel(INGRESS_VNI, PEER2, marked(sent, mark, FAR));
+    }
+    let no = marked(&segment, UNKNOWN_MARK, 0);
+    world.tunnel(INGRESS_VNI, PEER, &no).dropped(DropReason::NoFlow);
+    assert_eq!(world.flows(), (0, 0));
+    // The second one was under way meanwhile.
+    for _ in 0..2 {
+        world.tunnel(INGRESS_VNI, PEER2, &no).injected(UPLINK, &no);
+        world.uplink(&segment).enters_tunnel(INGRESS_VNI, PEER, marked(&segment, SEARCH_MARK, RIA));
+    }
+}
+
+#[test]
+fn with_maglev_a_connection_waits_for_the_end_of_a_flood_of_questions() {
+    let (mut world, segment) = (hashed(1 << 16, FAR), tcp(FROM, HERE, ACK));
+    world.tunnel(INGRESS_VNI, PEER2, &marked(&segment, UNKNOWN_MARK, 0)).way();
+    world.uplink(&segment).dropped(DropReason::NoFlow);
+}
+
+#[test]
+fn a_strangers_syn_draws_no_connection_to_where_its_hash_leads_now() {
+    let mut world = hashed(0, BOB);
+    let segment = |to| tcp(FROM, to, ACK).seq(1 << 20, 1 << 30);
+    world.uplink(&syn(FROM, HERE)).bytes_to(BOB_IF);
+    world.uplink(&segment(HERE)).enters_tunnel(INGRESS_VNI, PEER, marked(&segment(HERE), SEARCH_MARK, RIA));
+    let there = "192.0.2.12:8080";
+    world.tunnel(INGRESS_VNI, PEER, &marked(&syn(FROM, there), REQUEST_MARK, BOB)).bytes_to(BOB_IF);
+    let back = marked(&segment(there), UNKNOWN_MARK, 0);
+    world.tunnel(INGRESS_VNI, PEER, &marked(&segment(there), SEARCH_MARK, BOB)).enters_tunnel(
+        INGRESS_VNI,
+        PEER,
+        back,
+    );
 }

@@ -57,6 +57,11 @@ pub fn syn(from: &str, to: &str) -> Packet {
     tcp(from, to, SYN).no_payload().tcp_options(&[2, 4, 0x05, 0xb4])
 }
 
+/// The same behind the tunnel from the first peer.
+pub fn clamped(from: &str, to: &str) -> Packet {
+    syn(from, to).tcp_options(&[2, 4, 0x05, 0x82])
+}
+
 pub fn udp(from: &str, to: &str) -> Packet {
     let (from, to) = (at(from), at(to));
     let body =

@@ -7,7 +7,7 @@ use mesh_abi::drop::DropReason;
 use mesh_abi::net::REPLY_DIRECT;
 use mesh_abi::{map, program};
 
-use crate::packet::{ACK, FIN, Packet, RST, SYN, arp, error, mac, ping, syn, tcp, udp};
+use crate::packet::{ACK, FIN, Packet, RST, SYN, arp, clamped, error, mac, ping, syn, tcp, udp};
 use crate::world::{
     BLUE, BOB, BOB_IF, CLIENT, NODE, PEER, RIA, UPLINK, UPLINK_MAC, World, ip, request_key, tuple,
 };
@@ -16,7 +16,8 @@ const TCP: u8 = 6;
 const UDP: u8 = 17;
 pub const FROM: &str = "192.0.2.200:40000";
 pub const PUBLISHED: &str = "192.0.2.11:8080";
-pub const BOB_PORT: &str = "10.0.1.11:80";
+pub const THERE: &str = "192.0.2.12:8080";
+const BOB_PORT: &str = "10.0.1.11:80";
 
 /// A request as the tunnel carries it.
 fn request(packet: &Packet, backend: u32) -> Packet {
@@ -26,11 +27,6 @@ fn request(packet: &Packet, backend: u32) -> Packet {
 /// A reply as the tunnel carries it.
 fn reply(packet: &Packet, node: &str) -> Packet {
     packet.clone().smac(mac(NODE.parse().unwrap())).dmac(reply_mac(ip(node)))
-}
-
-/// A SYN that announces segments which fit the tunnel to the peer.
-fn clamped(from: &str, to: &str) -> Packet {
-    syn(from, to).tcp_options(&[2, 4, 0x05, 0x82])
 }
 
 #[test]
@@ -77,16 +73,17 @@ fn request_for_a_backend_elsewhere_is_tunnelled_unmodified() {
 #[test]
 fn tunnelled_syn_offers_segments_that_fit() {
     let mut world = World::new();
-    world.publish(8080, 80, TCP, &[RIA]);
-    let expected = request(&clamped(FROM, PUBLISHED), RIA);
-    world.uplink(&syn(FROM, PUBLISHED)).enters_tunnel(INGRESS_VNI, PEER, expected);
+    world.publish(8080, 80, TCP, &[BOB]);
+    world
+        .tunnel(INGRESS_VNI, PEER, &request(&syn(FROM, THERE), BOB))
+        .reaches_task(BOB_IF, clamped(FROM, BOB_PORT));
     world.counted(Path::MssClamped, 1);
 }
 
 #[test]
 fn segment_size_is_found_behind_other_options_and_at_odd_places() {
     let mut world = World::new();
-    world.publish(8080, 80, TCP, &[RIA]);
+    world.publish(8080, 80, TCP, &[BOB]);
     for (port, before) in
         [(1, &[1, 1][..]), (2, &[1, 3, 3, 7]), (3, &[1]), (4, &[4, 2, 8, 10, 1, 2, 3, 4, 5, 6, 7, 8])]
     {
@@ -96,20 +93,20 @@ fn segment_size_is_found_behind_other_options_and_at_odd_places() {
             bytes.resize(bytes.len().next_multiple_of(4), 0);
             bytes
         };
-        let sent = syn(&from, PUBLISHED).tcp_options(&options([0x05, 0xb4]));
-        let expected = syn(&from, PUBLISHED).tcp_options(&options([0x05, 0x82]));
-        world.uplink(&sent).enters_tunnel(INGRESS_VNI, PEER, request(&expected, RIA));
+        let sent = syn(&from, THERE).tcp_options(&options([0x05, 0xb4]));
+        let expected = syn(&from, BOB_PORT).tcp_options(&options([0x05, 0x82]));
+        world.tunnel(INGRESS_VNI, PEER, &request(&sent, BOB)).reaches_task(BOB_IF, expected);
     }
 }
 
 #[test]
 fn segment_size_that_fits_and_odd_options_stay() {
     let mut world = World::new();
-    world.publish(8080, 80, TCP, &[RIA]);
+    world.publish(8080, 80, TCP, &[BOB]);
     for (port, options) in [(1, [2, 4, 0x02, 0x18]), (2, [3, 0, 2, 4]), (3, [0, 2, 4, 9]), (4, [2, 3, 9, 9])]
     {
-        let sent = syn(&format!("192.0.2.200:{port}"), PUBLISHED).tcp_options(&options);
-        world.uplink(&sent).enters_tunnel(INGRESS_VNI, PEER, request(&sent, RIA));
+        let to = |to| syn(&format!("192.0.2.200:{port}"), to).tcp_options(&options);
+        world.tunnel(INGRESS_VNI, PEER, &request(&to(THERE), BOB)).reaches_task(BOB_IF, to(BOB_PORT));
     }
     world.counted(Path::MssClamped, 0);
 }
@@ -118,11 +115,7 @@ fn segment_size_that_fits_and_odd_options_stay() {
 fn flow_to_another_node_is_remembered() {
     let mut world = World::new();
     world.publish(8080, 80, TCP, &[RIA]);
-    world.uplink(&syn(FROM, PUBLISHED)).enters_tunnel(
-        INGRESS_VNI,
-        PEER,
-        request(&clamped(FROM, PUBLISHED), RIA),
-    );
+    world.uplink(&syn(FROM, PUBLISHED)).enters_tunnel(INGRESS_VNI, PEER, request(&syn(FROM, PUBLISHED), RIA));
     // New flows go to BOB from now on; this one does not.
     world.publish(8080, 80, TCP, &[BOB]);
     let next = tcp(FROM, PUBLISHED, ACK);
@@ -229,7 +222,7 @@ fn ip_options_to_a_published_port() {
 fn receive_from_peer(world: &mut World) {
     world.publish(8080, 80, TCP, &[RIA]);
     let asked = syn(FROM, "192.0.2.12:8080").dmac(request_mac(BOB));
-    world.tunnel(INGRESS_VNI, PEER, &asked).reaches_task(BOB_IF, syn(FROM, BOB_PORT));
+    world.tunnel(INGRESS_VNI, PEER, &asked).reaches_task(BOB_IF, clamped(FROM, BOB_PORT));
 }
 
 #[test]
@@ -278,7 +271,7 @@ fn direct_reply_to_this_node_itself_is_injected() {
     world.configure(REPLY_DIRECT);
     world.publish(8080, 80, TCP, &[RIA]);
     let asked = syn("192.0.2.11:40000", "192.0.2.12:8080").dmac(request_mac(BOB));
-    world.tunnel(INGRESS_VNI, PEER, &asked).reaches_task(BOB_IF, syn("192.0.2.11:40000", BOB_PORT));
+    world.tunnel(INGRESS_VNI, PEER, &asked).reaches_task(BOB_IF, clamped("192.0.2.11:40000", BOB_PORT));
     let answer = tcp(BOB_PORT, "192.0.2.11:40000", ACK);
     let sent = tcp("192.0.2.12:8080", "192.0.2.11:40000", ACK).dmac(UPLINK_MAC);
     world.task(BOB_IF, &answer).injected(UPLINK, sent);

@@ -1,11 +1,11 @@
 //! Packets that come with the sum over all of them, as devices compute it: it must stay right whatever is
 //! rewritten. The kernel fails the run otherwise.
 
-use mesh_abi::addressing::INGRESS_VNI;
+use mesh_abi::addressing::{INGRESS_VNI, request_mac};
 use mesh_abi::program;
 
 use crate::packet::{ACK, SYN, arp, arp_reply, error, mac, ping, pong, syn, tcp, udp};
-use crate::world::{ANN_IF, BOB, BOB_IF, DNS_IF, GATEWAY, RIA, UPLINK, VIP, World};
+use crate::world::{ANN_IF, BOB, BOB_IF, DNS_IF, GATEWAY, PEER, UPLINK, VIP, World};
 
 const ANN_PORT: &str = "10.0.1.10:40000";
 const VIP_PORT: &str = "10.0.1.100:80";
@@ -38,10 +38,11 @@ fn of_datagrams_through_a_published_port() {
 #[test]
 fn of_a_clamped_syn() {
     let mut world = world();
-    world.publish(8080, 80, 6, &[RIA]);
-    assert_eq!(world.uplink(&syn(FROM, "192.0.2.11:8080")).way()[2], INGRESS_VNI);
-    let odd = syn("192.0.2.200:2", "192.0.2.11:8080").tcp_options(&[1, 2, 4, 0x05, 0xb4, 0, 0, 0]);
-    assert_eq!(world.uplink(&odd).way()[2], INGRESS_VNI);
+    world.publish(8080, 80, 6, &[BOB]);
+    let odd = syn("192.0.2.200:2", "192.0.2.12:8080").tcp_options(&[1, 2, 4, 0x05, 0xb4, 0, 0, 0]);
+    for sent in [syn(FROM, "192.0.2.12:8080"), odd] {
+        world.device_frame(INGRESS_VNI, PEER, &sent.dmac(request_mac(BOB)).bytes()).bytes_to(BOB_IF);
+    }
 }
 
 #[test]

@@ -7,7 +7,7 @@ use mesh_abi::drop::DropReason;
 use mesh_abi::net::{DRAINING, Endpoint, PUBLISHED_ONLY, SERVICE_TOLD};
 use mesh_abi::program;
 
-use crate::packet::{ACK, FIN, Packet, RST, SYN, mac, ping, syn, tcp, udp};
+use crate::packet::{ACK, FIN, Packet, RST, SYN, clamped, mac, ping, syn, tcp, udp};
 use crate::wire;
 use crate::world::{
     ANN_IF, BLUE, BOB, BOB_IF, CID_IF, NODE, PEER, PEER2, RED, RIA, SERVICE, UPLINK, VXLAN, World, ip,
@@ -110,7 +110,7 @@ fn what_is_left_to_the_vxlan_device_goes_the_same_way() {
     let sent = udp("10.0.1.20:53", "10.0.1.10:40000");
     let asked = request(syn(FROM, THERE), BOB);
     world.device_frame(BLUE, PEER, &sent.bytes()).reaches_task(ANN_IF, &sent);
-    world.device_frame(INGRESS_VNI, PEER, &asked.bytes()).reaches_task(BOB_IF, syn(FROM, BOB_PORT));
+    world.device_frame(INGRESS_VNI, PEER, &asked.bytes()).reaches_task(BOB_IF, clamped(FROM, BOB_PORT));
     let wire = |change: fn(&mut Vec<u8>)| {
         let mut frame = wire::wrap(BLUE, PEER, &sent.bytes());
         change(&mut frame);
@@ -143,7 +143,7 @@ fn request_goes_to_the_backend() {
     world.publish(8080, 80, TCP, &[]);
     world
         .tunnel(INGRESS_VNI, PEER, &request(syn(FROM, THERE), BOB))
-        .reaches_task(BOB_IF, syn(FROM, BOB_PORT));
+        .reaches_task(BOB_IF, clamped(FROM, BOB_PORT));
     world.counted(Path::IngressIn, 1);
 }
 
@@ -153,7 +153,7 @@ fn request_in_a_flow_needs_no_published_port() {
     world.publish(8080, 80, TCP, &[BOB]);
     world
         .tunnel(INGRESS_VNI, PEER, &request(syn(FROM, THERE), BOB))
-        .reaches_task(BOB_IF, syn(FROM, BOB_PORT));
+        .reaches_task(BOB_IF, clamped(FROM, BOB_PORT));
     world.unpublish(8080, TCP);
     let next = request(tcp(FROM, THERE, ACK), BOB);
     world.tunnel(INGRESS_VNI, PEER, &next).reaches_task(BOB_IF, tcp(FROM, BOB_PORT, ACK));

@@ -11,7 +11,7 @@ use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use aya::maps::{Array, HashMap, MapData, PerCpuArray, RingBuf};
 use aya::programs::{SchedClassifier, Xdp};
 use aya::{Ebpf, EbpfLoader, Pod};
-use mesh_abi::addressing::INGRESS_VNI;
+use mesh_abi::addressing::{INGRESS_VNI, mac_of, task_mac};
 use mesh_abi::conntrack::{Flow, FlowKey, FragmentKey, FragmentPorts, RequestRate, SECOND, Tuple};
 use mesh_abi::counter::{Count, Path};
 use mesh_abi::dns::{DnsAddresses, DnsName, DnsNetworks};
@@ -88,6 +88,26 @@ pub fn stay_on_one_cpu() {
     nix::sched::sched_setaffinity(nix::unistd::Pid::from_raw(0), &cpus).unwrap();
 }
 
+/// Fixtures make MAC addresses of IP addresses. This puts the task's own at these places of a frame on its veth.
+pub fn with_task_mac(ifindex: u32, mut frame: Vec<u8>, places: [usize; 2]) -> Vec<u8> {
+    let (address, id) = match ifindex {
+        ANN_IF => ("10.0.1.10", ANN),
+        BOB_IF => ("10.0.1.11", BOB),
+        CID_IF => ("10.0.1.11", CID),
+        _ => return frame,
+    };
+    for at in places {
+        if let Some(mac) = frame.get_mut(at..at + 6).filter(|mac| **mac == mac_of(ip(address))) {
+            mac.copy_from_slice(&task_mac(id));
+        }
+    }
+    frame
+}
+
+/// Where a frame, and ARP in it, name the sender, and the receiver.
+pub const SENDER: [usize; 2] = [6, 22];
+pub const RECEIVER: [usize; 2] = [0, 32];
+
 /// Where a packet is seen first.
 #[derive(Clone, Copy)]
 pub enum At {
@@ -101,7 +121,7 @@ impl At {
     pub fn frame(self, packet: &Packet) -> (&'static str, u32, Vec<u8>) {
         let frame = packet.bytes();
         match self {
-            Self::Task(ifindex) => (program::TASK_EGRESS, ifindex, frame),
+            Self::Task(ifindex) => (program::TASK_EGRESS, ifindex, with_task_mac(ifindex, frame, SENDER)),
             Self::Uplink => (program::UPLINK_INGRESS, UPLINK, frame),
             Self::Tunnel(vni) => (program::UPLINK_INGRESS, UPLINK, wire::wrap(vni, PEER, &frame)),
         }
@@ -329,6 +349,13 @@ impl World {
         self.put(map::PUBLISHED_PORTS, key, frontend);
     }
 
+    /// Changes every published port.
+    pub fn change_ports(&mut self, change: impl Fn(Frontend) -> Frontend) {
+        for (key, port) in self.all::<PublishedKey, Frontend>(map::PUBLISHED_PORTS) {
+            self.put(map::PUBLISHED_PORTS, key, change(port));
+        }
+    }
+
     pub fn unpublish(&mut self, port: u16, protocol: u8) {
         let key = PublishedKey { address: ip(NODE), port: Be16::new(port), protocol, reserved: 0 };
         self.remove::<PublishedKey, Frontend>(map::PUBLISHED_PORTS, &key);
@@ -395,11 +422,12 @@ impl World {
     }
 
     pub fn with(&mut self, program: &str, context: Context, frame: &[u8]) -> Outcome<'_> {
-        let output = self.run(Some(program), context, frame);
-        Outcome { world: self, output, sent: frame.to_vec() }
+        let sent = with_task_mac(context.ifindex, frame.to_vec(), SENDER);
+        let output = self.run(Some(program), context, &sent);
+        Outcome { world: self, output, sent }
     }
 
-    fn run(&mut self, program: Option<&str>, context: Context, frame: &[u8]) -> Output {
+    pub fn run(&mut self, program: Option<&str>, context: Context, frame: &[u8]) -> Output {
         let context = Context { summed: self.summed, ..context };
         let loaded = &*self.loaded;
         let fd = program.map_or_else(|| loaded.tunnel.fd(), |name| loaded.program(name));

@@ -1,7 +1,9 @@
 //! XDP does to a packet what tc would, or nothing.
 
 use mesh_abi::addressing::{INGRESS_VNI, reply_mac};
+use mesh_abi::balancing::HASH;
 use mesh_abi::conntrack::{TCP, UDP};
+use mesh_abi::net::Frontend;
 use mesh_abi::program::{UPLINK_INGRESS, UPLINK_XDP};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -53,15 +55,26 @@ fn comparable(Output { mut bytes, .. }: Output, sent: &[u8]) -> Vec<u8> {
 
 #[test]
 fn random_packets_fare_the_same_with_xdp_and_without() {
+    assert_eq!(compare(0), 0);
+}
+
+#[test]
+fn random_packets_fare_the_same_where_xdp_picks_their_backend() {
+    assert!(compare(HASH) > PACKETS / 500);
+}
+
+/// With this method of balancing; gives how many SYNs XDP has passed on.
+fn compare(flags: u16) -> usize {
     let mut world = World::new();
     for protocol in [TCP, UDP] {
         world.publish(8080, 80, protocol, &[RIA]);
-        world.publish(8081, 80, protocol, &[BOB]);
+        world.publish(8081, 80, protocol, if flags == 0 { &[BOB] } else { &[BOB, RIA] });
     }
+    world.change_ports(|port| Frontend { flags, ..port });
     let loaded = &*world.loaded;
     let compare = || {
         stay_on_one_cpu();
-        let (mut random, mut turned, mut differ) = (StdRng::seed_from_u64(1), [0; 2], 0);
+        let (mut random, mut turned, mut differ, mut opened) = (StdRng::seed_from_u64(1), [0; 2], 0, 0);
         for _ in 0..PACKETS {
             let frame = random_frame(&mut random);
             let run = |name, xdp| {
@@ -76,12 +89,14 @@ fn random_packets_fare_the_same_with_xdp_and_without() {
             let is_reply = by_xdp.bytes.len() < frame.len();
             assert_eq!((by_xdp.result, by_xdp.bytes[5]), (XDP_TX, if is_reply { 0x99 } else { 0x12 }));
             turned[usize::from(is_reply)] += 1;
+            opened += usize::from(!is_reply && frame[23] == TCP && frame[47] == SYN);
             // What was known may have expired between the two; then tc has looked closer.
             let is_same = by_tc.result == 7 && comparable(by_xdp, &frame) == comparable(by_tc, &frame);
             differ += usize::from(!is_same && run(UPLINK_XDP, true).result == XDP_TX);
         }
-        (turned, differ)
+        (turned, differ, opened)
     };
-    let (turned, differ) = loaded.netns.run(compare).unwrap();
+    let (turned, differ, opened) = loaded.netns.run(compare).unwrap();
     assert!(differ == 0 && turned.iter().all(|count| *count > PACKETS / 50), "{differ} of {turned:?}");
+    opened
 }

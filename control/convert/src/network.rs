@@ -12,7 +12,7 @@ use mesh_api::engine::network::{
 use mesh_core::assignment::NetworkView;
 use mesh_core::id::NetworkId;
 use mesh_core::label;
-use mesh_core::object::Network;
+use mesh_core::object::{EndpointId, Network};
 use mesh_core::spec::NetworkSpec;
 
 use super::ConvertError;
@@ -203,15 +203,10 @@ pub fn show_view(id: NetworkId, network: &NetworkView) -> WireNetwork {
     }
 }
 
-/// The address that the dataplane gives a task's interface: `02:42` and the IPv4 address.
-pub fn mac(address: IpAddr) -> String {
-    match address {
-        IpAddr::V4(address) => {
-            let [a, b, c, d] = address.octets();
-            format!("02:42:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
-        }
-        IpAddr::V6(_) => String::new(),
-    }
+/// The address that the dataplane gives a task's interface: `02:42` and its endpoint's id.
+pub fn mac(endpoint: EndpointId) -> String {
+    let [a, b, c, d] = endpoint.0.to_be_bytes();
+    format!("02:42:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use aya::programs::TcAttachType;
 use ipnet::IpNet;
+use mesh_abi::addressing::task_mac;
 use mesh_abi::program;
 
 use crate::desired::{DesiredState, Endpoint, EndpointId, LocalEndpoint, Location};
@@ -116,6 +117,11 @@ pub struct EndpointDevice {
 }
 
 impl EndpointDevice {
+    /// Whether its link-layer address is made of its IPv4 address.
+    pub fn has_mac_of_address(&self) -> bool {
+        matches!(self.address, Some(IpNet::V4(own)) if self.mac == Some(Mac::of_ipv4(own.addr())))
+    }
+
     /// Whether it cannot become `wanted` without being made anew.
     pub fn must_be_replaced(&self, wanted: &Self) -> bool {
         (&self.netns, &self.inside, self.mac) != (&wanted.netns, &wanted.inside, wanted.mac)
@@ -153,7 +159,7 @@ impl DeviceState {
         let endpoints: BTreeMap<_, _> = state
             .endpoints
             .iter()
-            .filter_map(|(id, endpoint)| endpoint_device(state, endpoint).map(|device| (*id, device)))
+            .filter_map(|(id, endpoint)| endpoint_device(state, *id, endpoint).map(|device| (*id, device)))
             .collect();
         attached.extend(
             endpoints.keys().map(|id| Attachment::new(Hook::TaskEgress, &interface_names::host_side(*id))),
@@ -221,17 +227,16 @@ impl DeviceState {
     }
 }
 
-fn endpoint_device(state: &DesiredState, endpoint: &Endpoint) -> Option<EndpointDevice> {
+fn endpoint_device(state: &DesiredState, id: EndpointId, endpoint: &Endpoint) -> Option<EndpointDevice> {
     let Location::Local(LocalEndpoint { netns, ifname, default_route, dns_client, .. }) = &endpoint.location
     else {
         return None;
     };
     let network = state.networks.get(&endpoint.vni)?;
-    let IpAddr::V4(address) = endpoint.address else { return None };
-    Some(EndpointDevice {
+    endpoint.address.is_ipv4().then(|| EndpointDevice {
         netns: netns.clone(),
         inside: ifname.clone(),
-        mac: Some(Mac::of_ipv4(address)),
+        mac: Some(Mac(task_mac(id))),
         address: IpNet::new(endpoint.address, network.subnet.prefix_len()).ok(),
         mtu: network.mtu,
         gateway: (*default_route && !network.internal).then_some(network.gateway),

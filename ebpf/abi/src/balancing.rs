@@ -52,6 +52,12 @@ pub const fn table_len(backends: u32) -> u32 {
 }
 
 impl Frontend {
+    /// Whether a published port's connections to other nodes go by their hash alone.
+    #[inline(always)]
+    pub const fn is_stateless(&self) -> bool {
+        self.flags & (HASH | AFFINITY) == HASH
+    }
+
     /// Places of its backends and owners, which come before a table.
     #[inline(always)]
     pub const fn listed(&self) -> u32 {

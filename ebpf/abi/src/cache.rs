@@ -61,7 +61,7 @@ shared! {
         pub paths: u32,
         /// Where it goes: action, interface, network, node, and the largest packet that fits.
         pub verdict: [u32; 5],
-        /// The node whose tunnel it comes out of; 0 when it comes out of none.
+        /// The node whose tunnel it comes out of, or the number in its task's MAC address; 0 on an uplink.
         pub from: Be32,
         /// Where its bytes are counted: place in [`crate::map::METERS`] and direction; 0 is nowhere.
         pub meter: u32,

@@ -171,6 +171,17 @@ impl Flow {
         number.wrapping_sub(self.number).wrapping_add(STEP * 2) < STEP * 6
     }
 
+    /// Whether the opener's segment with these numbers may be of this flow, and not of another connection with its tuple.
+    #[inline(always)]
+    #[must_use]
+    pub const fn is_meant_by(&self, seq: u32, ack: u32) -> bool {
+        if self.state < State::Established as u8 {
+            self.is_proven_by(ack)
+        } else {
+            !self.is_over() || self.is_at(seq)
+        }
+    }
+
     /// Whether the sender of this direction is outside of the cluster, so that others may send in his name.
     #[inline(always)]
     #[must_use]

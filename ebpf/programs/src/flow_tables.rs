@@ -25,6 +25,12 @@ pub fn find(key: &FlowKey) -> Option<&'static mut Flow> {
     entry.or_else(kept).map(|entry| unsafe { &mut *entry })
 }
 
+/// Whether a client's connection has an entry; asked in the order in which it moves.
+#[inline(always)]
+pub fn has_request(key: &FlowKey) -> bool {
+    REQUEST_FLOWS.get_ptr(key).is_some() || FLOWS.get_ptr(key).is_some()
+}
+
 /// The map that flows of this kind start in, and may be forgotten.
 #[inline(always)]
 pub fn opening(kind: u8) -> &'static LruHashMap<FlowKey, Flow> {

@@ -26,9 +26,9 @@ use crate::{
     maps::{CONFIG, PEERS, PUBLISHED_PORTS},
     nat, overlay, owner_search,
     parse::{ETH_IPV4, Frame, Header, Packet, PacketKind},
-    probe,
+    passed_ports, probe,
     skb::{Skb, now},
-    task,
+    stateless, task,
     uplinks::{self, own_address},
     verdict::{Reject, Verdict, count},
 };
@@ -99,12 +99,20 @@ pub fn published(tuple: &Tuple, protocol: u8, address: Be32) -> Option<&'static 
 /// A request that a client sent to this node: refusals go back out of the uplink.
 #[inline(always)]
 fn request(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) -> Result<Verdict, Reject> {
-    if is_martian(packet) {
+    if is_martian(packet.src, packet.dst) {
         return Err(DropReason::Martian.into());
     }
     uplinks::note_request(packet.skb, packet.tuple.src, packet.dst);
-    let uplink = packet.skb.ifindex();
-    match receive(packet, frontend, config) {
+    let (uplink, key) = (packet.skb.ifindex(), packet.key());
+    let is_hashed = frontend.is_stateless() && !stateless::is_remembered(packet, &key);
+    let received = match is_hashed.then(|| stateless::backend(frontend, &key)).flatten() {
+        Some(backend) => {
+            packet.settled = packet.goes_on().into();
+            pass_on(packet, stateless::mark(packet.flags), backend, config)
+        }
+        None => receive(packet, frontend, config),
+    };
+    match received {
         Ok(verdict) => Ok(verdict),
         Err(reject) => {
             let source = packet.dst;
@@ -116,8 +124,8 @@ fn request(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) -> Res
 
 /// Whether it is from or to a loopback address, which a task would take for its own.
 #[inline(always)]
-fn is_martian(packet: &Packet) -> bool {
-    packet.src.bytes()[0] == 127 || packet.dst.bytes()[0] == 127
+pub fn is_martian(src: Be32, dst: Be32) -> bool {
+    src.bytes()[0] == 127 || dst.bytes()[0] == 127
 }
 
 /// Brings a request for a published port to a backend, here or elsewhere.
@@ -144,7 +152,7 @@ pub fn receive(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) ->
             conntrack::touch(packet, &key, flow, now);
         }
         anew = known.is_none();
-    } else if let Some(owner) = owner_search::next_owner(packet, &key, frontend) {
+    } else if let Some(owner) = owner_search::next_owner(packet, &key, frontend)? {
         (known, mark) = (Some(owner), SEARCH_MARK);
     }
     let backend = match known {
@@ -184,7 +192,7 @@ fn select_backend(
     Ok(backend)
 }
 
-/// Sends a request on to its backend's node, unmodified but for the segment size that it offers.
+/// Sends a request on to its backend's node, unmodified.
 #[inline(always)]
 fn pass_on(
     packet: &mut Packet,
@@ -194,7 +202,7 @@ fn pass_on(
 ) -> Result<Verdict, Reject> {
     let mtu = overlay::tunnel_mtu(backend.node, config);
     overlay::fits(packet, mtu)?;
-    nat::clamp_mss(packet, mtu)?;
+    passed_ports::note(packet.tuple.dport);
     count(packet.skb, Path::IngressOut);
     let beside_tunnels = packet.skb.ifindex() == config.uplink_ifindex;
     let from = if beside_tunnels { mac_of(config.data_path_addr) } else { THROUGH_MAC };
@@ -265,10 +273,11 @@ fn to_backend(packet: &mut Packet, new: &Tuple, backend: &Endpoint, path: Path) 
 pub fn from_tunnel(packet: &mut Packet, node: Be32, config: &NodeConfig) -> Result<Verdict, Reject> {
     let marked = marked(packet.skb);
     match (marked >> 32) as u8 {
-        SEARCH_MARK if find(&packet.key()).is_none_or(|flow| flow.kind != Kind::Published as u8) => {
-            owner_search::disown(packet, node, config)
+        SEARCH_MARK if !owner_search::owns(packet) => owner_search::disown(packet, node, config),
+        UNKNOWN_MARK => {
+            let frontend = published(&packet.tuple, packet.protocol, packet.dst).ok_or(DropReason::NoFlow)?;
+            owner_search::disowned(packet, frontend, node)
         }
-        UNKNOWN_MARK => owner_search::disowned(packet, node),
         REQUEST_MARK | SEARCH_MARK => tunnelled_request(packet, marked as u32, node, config),
         REPLY_MARK => tunnelled_reply(packet, node, config),
         _ => Err(DropReason::TunnelMark.into()),
@@ -312,7 +321,7 @@ fn accept(packet: &mut Packet, id: u32, node: Be32, config: &NodeConfig) -> Resu
     if matches!(packet.kind, PacketKind::EchoRequest | PacketKind::Other) {
         return Err(DropReason::Protocol.into());
     }
-    if is_martian(packet) {
+    if is_martian(packet.src, packet.dst) {
         return Err(DropReason::Martian.into());
     }
     // Requests to this node come in here: whoever sends one through the tunnel wants their replies.
@@ -324,6 +333,7 @@ fn accept(packet: &mut Packet, id: u32, node: Be32, config: &NodeConfig) -> Resu
     if packet.tuple.dst != node && unsafe { PEERS.get(packet.tuple.dst) }.is_some() {
         return Err(DropReason::TunnelMark.into());
     }
+    nat::clamp_mss(packet, overlay::tunnel_mtu(node, config))?;
     let now = now();
     let key = packet.key();
     if let Some(flow) = find(&key) {

@@ -6,10 +6,11 @@
 
 use mesh_abi::{
     Be16, Be32,
-    addressing::OVERHEAD,
+    addressing::{INSIDE_MARK, OVERHEAD},
     cache::{KnownFlow, KnownKey},
     checksum,
     conntrack::{TCP, UDP},
+    counter::Path,
     egress::is_node_port,
     map::KNOWN_FLOWS_LEN,
 };
@@ -60,17 +61,16 @@ pub const fn by_tunnel(vni: u32) -> u32 {
 /// What is done to a packet of a task, if its flow is known. All of it is done but the sending.
 #[inline(always)]
 pub fn of_task(skb: Skb) -> Option<Verdict> {
-    let flow = find::<0>(skb, from_task(skb.ifindex()), Be32::ZERO)?;
     let (data, end) = skb.linear();
     if data + 12 > end {
         return None;
     }
-    // SAFETY: within bounds. Its address was found to be the task's when the flow was noted.
-    let (prefix, address) = unsafe { (half_at(data + 6), word_at(data + 8)) };
-    if prefix != u16::from_ne_bytes([0x02, 0x42]) || address != flow.key.src.raw() {
+    // SAFETY: within bounds.
+    let (prefix, mac) = unsafe { (half_at(data + 6), Be32::from_raw(word_at(data + 8))) };
+    if prefix != u16::from_ne_bytes([0x02, INSIDE_MARK]) {
         return None;
     }
-    apply(skb, flow)
+    apply(skb, find::<0>(skb, from_task(skb.ifindex()), mac)?)
 }
 
 /// The same for a packet on an uplink; one of the tunnel has its headers taken off.
@@ -83,58 +83,84 @@ pub fn on_uplink(skb: Skb) -> Option<Verdict> {
     if tunnel_header::take_off(skb) { apply(skb, flow) } else { None }
 }
 
+/// A whole TCP segment or datagram without IP options, as far as the fast path reads it.
+pub struct Plain {
+    /// Its flow.
+    pub key: KnownKey,
+    /// Bytes of the IP packet.
+    pub total: u32,
+    /// Bytes of IP and transport header.
+    pub headers: u32,
+    /// TCP: its flags.
+    pub flags: u8,
+    /// TCP: its sequence number.
+    number: u32,
+}
+
+impl Plain {
+    /// Reads the packet that begins at `AT`.
+    #[inline(always)]
+    pub fn read<const AT: usize>(skb: impl Buffer, place: u32) -> Option<Self> {
+        let (data, end) = skb.linear();
+        if data + AT + 54 > end {
+            return None;
+        }
+        // SAFETY: within bounds.
+        let half = |at: usize| unsafe { half_at(data + AT + at) };
+        // SAFETY: as above.
+        let word = |at: usize| unsafe { word_at(data + AT + at) };
+        let plain =
+            half(12) == ETH_IPV4.to_be() && half(14) as u8 == 0x45 && half(20) & 0x3fff_u16.to_be() == 0;
+        let (protocol, total) = ((half(22) >> 8) as u8, u32::from(u16::from_be(half(16))));
+        if !plain || (protocol != TCP && protocol != UDP) || total < 40 || total + 14 + AT as u32 > skb.len()
+        {
+            return None;
+        }
+        let (src, dst) = (Be32::from_raw(word(26)), Be32::from_raw(word(30)));
+        let place = if protocol == UDP { place | DATAGRAM } else { place };
+        let key = KnownKey { src, dst, ports: word(34), place };
+        let [offset, flags] = half(46).to_ne_bytes();
+        let headers = if protocol == UDP { 28 } else { 20 + u32::from(offset >> 4) * 4 };
+        Some(Self { key, total, headers, flags, number: u32::from_be(word(38)) })
+    }
+
+    /// Whether it is no datagram.
+    #[inline(always)]
+    pub fn is_tcp(&self) -> bool {
+        self.key.place & DATAGRAM == 0
+    }
+}
+
 /// The flow of the packet that begins at `AT`, if its next packet is to be treated like the last one.
 #[inline(always)]
 pub fn find<const AT: usize>(skb: impl Buffer, place: u32, from: Be32) -> Option<&'static KnownFlow> {
-    let (data, end) = skb.linear();
-    if data + AT + 54 > end {
+    of_packet(skb, &Plain::read::<AT>(skb, place)?, from)
+}
+
+/// The same of a packet that was read.
+#[inline(always)]
+pub fn of_packet(skb: impl Buffer, packet: &Plain, from: Be32) -> Option<&'static KnownFlow> {
+    let key = &packet.key;
+    if packet.is_tcp() && packet.flags & (SYN | FIN | RST) != 0 {
         return None;
     }
-    // SAFETY: within bounds.
-    let half = |at: usize| unsafe { half_at(data + AT + at) };
-    // SAFETY: as above.
-    let word = |at: usize| unsafe { word_at(data + AT + at) };
-    let plain = half(12) == ETH_IPV4.to_be() && half(14) as u8 == 0x45 && half(20) & 0x3fff_u16.to_be() == 0;
-    let protocol = (half(22) >> 8) as u8;
-    if !plain || (protocol != TCP && protocol != UDP) {
-        return None;
-    }
-    let datagram = if protocol == UDP { DATAGRAM } else { 0 };
-    let key = KnownKey {
-        src: Be32::from_raw(word(26)),
-        dst: Be32::from_raw(word(30)),
-        ports: word(34),
-        place: place | datagram,
-    };
-    let index = index_of(&key);
-    let flow = KNOWN_FLOWS.get_ptr_mut(index)?;
+    let index = index_of(key);
     // SAFETY: per-CPU memory that outlives the run; tc programs do not interrupt each other on a CPU.
-    let flow = unsafe { &*flow };
+    let flow = unsafe { &*KNOWN_FLOWS.get_ptr_mut(index)? };
     let same = flow.key.src == key.src
         && flow.key.dst == key.dst
         && flow.key.ports == key.ports
-        && flow.key.place == key.place;
-    let current = flow.since == moment()
+        && flow.key.place == key.place
+        && flow.from == from;
+    let current = same
+        && flow.since == moment()
         && flow.generation == *GENERATION.get(0)?
         && flow.epoch == *FLOW_EPOCHS.get(index)?;
-    let total = u32::from(u16::from_be(half(16)));
-    let whole = total >= 40 && total + 14 + AT as u32 <= skb.len();
-    if !same || !current || !whole || flow.from != from {
-        return None;
-    }
-    let mut header = 28;
-    if protocol == TCP {
-        let flags = (half(46) >> 8) as u8;
-        let number = u32::from_be(word(38));
-        let far = number.wrapping_sub(flow.number) >= FARTHEST && place & TUNNEL != TASK;
-        if flags & (SYN | FIN | RST) != 0 || far {
-            return None;
-        }
-        header = 20 + u32::from(half(46) as u8 >> 4) * 4;
-    }
+    let far =
+        packet.is_tcp() && packet.number.wrapping_sub(flow.number) >= FARTHEST && key.place & TUNNEL != TASK;
     let segment = skb.gso_size();
-    let size = if segment == 0 { total } else { header + segment };
-    if size > flow.verdict[4] { None } else { Some(flow) }
+    let size = if segment == 0 { packet.total } else { packet.headers + segment };
+    if !current || far || size > flow.verdict[4] { None } else { Some(flow) }
 }
 
 /// Changes the packet as the last one was changed, and counts it.
@@ -191,19 +217,15 @@ fn ports(packet: &Packet) -> u32 {
     u32::from(packet.tuple.sport.raw()) | u32::from(packet.tuple.dport.raw()) << 16
 }
 
-/// Notes what was done to a packet that came with this key, from `from` if it came out of the tunnel. A SYN voids what
+/// Notes what was done to a packet that came with this key, and [`KnownFlow::from`]. A SYN voids what
 /// is known of earlier connections.
 #[inline(always)]
 pub fn note(packet: &Packet, came: &KnownKey, verdict: &Verdict, from: Be32) {
     if packet.kind != PacketKind::Transport || packet.is_fragment() || packet.has_options() {
         return;
     }
-    let index = index_of(came);
-    if packet.flags & SYN != 0
-        && let Some(epoch) = FLOW_EPOCHS.get_ptr_mut(index)
-    {
-        // SAFETY: map memory outlives the run. Of two CPUs that count at once, one is enough.
-        unsafe { *epoch = (*epoch).wrapping_add(1) };
+    if packet.flags & SYN != 0 {
+        forget(came);
     }
     let ends = packet.flags & (FIN | RST) != 0 || packet.flags & (SYN | ACK) == SYN;
     // What may become the answer to a task's flow at any time is not left to the host for long.
@@ -212,28 +234,49 @@ pub fn note(packet: &Packet, came: &KnownKey, verdict: &Verdict, from: Be32) {
     if ends || packet.settled == 0 || answer || paths >= 1 << 16 || !verdict.may_be_noted() {
         return;
     }
-    store(packet, came, verdict, (index, paths, from));
+    store(packet, came, verdict, paths, from);
+}
+
+/// Voids what any CPU knows of a flow.
+#[inline(always)]
+pub fn forget(key: &KnownKey) {
+    if let Some(epoch) = FLOW_EPOCHS.get_ptr_mut(index_of(key)) {
+        // SAFETY: map memory outlives the run. Of two CPUs that count at once, one is enough.
+        unsafe { *epoch = (*epoch).wrapping_add(1) };
+    }
+}
+
+/// Notes that a packet on an uplink has got these link-layer addresses, and is as it was otherwise.
+#[inline(always)]
+pub fn note_unchanged(packet: &Plain, macs: [u16; 6], verdict: &Verdict, path: Path) -> Option<()> {
+    let flow = place(&packet.key, packet.number)?;
+    (flow.addresses_sum, flow.ports_sum, flow.meter, flow.macs) = (0, 0, 0, macs);
+    (flow.paths, flow.verdict, flow.from) = (path as u32 + 1, verdict.words(), Be32::ZERO);
+    Some(())
+}
+
+/// Makes its place that of the flow from this sequence number on; the caller fills in the rest.
+#[inline(always)]
+fn place(key: &KnownKey, number: u32) -> Option<&'static mut KnownFlow> {
+    let index = index_of(key);
+    let (generation, epoch) = (*GENERATION.get(0)?, *FLOW_EPOCHS.get(index)?);
+    // SAFETY: as in `of_packet`.
+    let flow = unsafe { &mut *KNOWN_FLOWS.get_ptr_mut(index)? };
+    (flow.key, flow.number) = (*key, number);
+    (flow.since, flow.generation, flow.epoch) = (moment(), generation, epoch);
+    Some(flow)
 }
 
 #[inline(always)]
-fn store(
-    packet: &Packet,
-    came: &KnownKey,
-    verdict: &Verdict,
-    (index, paths, from): (u32, u32, Be32),
-) -> Option<()> {
+fn store(packet: &Packet, came: &KnownKey, verdict: &Verdict, paths: u32, from: Be32) -> Option<()> {
     let (data, end) = packet.skb.linear();
-    let flow = KNOWN_FLOWS.get_ptr_mut(index)?;
-    let (generation, epoch) = (*GENERATION.get(0)?, *FLOW_EPOCHS.get(index)?);
     if data + 12 > end {
         return None;
     }
-    // SAFETY: as in `find`.
-    let flow = unsafe { &mut *flow };
+    let flow = place(came, packet.seq)?;
     // SAFETY: within bounds.
     let mac = |at: usize| unsafe { half_at(data + at) };
-    (flow.key, flow.meter) = (*came, packet.meter);
-    (flow.since, flow.generation, flow.epoch, flow.number) = (moment(), generation, epoch, packet.seq);
+    flow.meter = packet.meter;
     (flow.src, flow.dst, flow.ports) = (packet.src, packet.dst, ports(packet));
     let addresses = nat::difference(came.src, packet.src) + nat::difference(came.dst, packet.dst);
     flow.addresses_sum = folded(addresses);

@@ -2,7 +2,7 @@
 
 use mesh_abi::{
     Be32,
-    addressing::mac_of,
+    addressing::{mac_of, task_mac},
     conntrack::Kind,
     counter::Path,
     net::{ENCRYPTED, Endpoint, EndpointKey, NodeConfig},
@@ -28,7 +28,7 @@ pub fn endpoint(vni: u32, address: Be32) -> Option<&'static Endpoint> {
 /// Hands the packet to a task of this node.
 #[inline(always)]
 pub fn deliver(packet: &Packet, endpoint: &Endpoint) -> Result<Verdict, Reject> {
-    nat::set_macs(packet.skb, mac_of(packet.src), mac_of(endpoint.address))?;
+    nat::set_macs(packet.skb, mac_of(packet.src), task_mac(endpoint.id))?;
     Ok(Verdict::task(endpoint.ifindex))
 }
 

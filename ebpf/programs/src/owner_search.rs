@@ -16,6 +16,7 @@ use mesh_abi::{
 use crate::{
     buffer::Buffer,
     flow_tables::find,
+    known_flows,
     load_balancer::endpoint_by_id,
     maps::{BACKEND_SLICES, REQUEST_FLOWS, SEARCH_RATE},
     nat,
@@ -23,24 +24,32 @@ use crate::{
     overlay,
     parse::{Header, Packet, PacketKind},
     skb::now,
-    uplinks,
+    stateless, uplinks,
     verdict::{Reject, Verdict, count},
 };
 
 /// Questions within a few seconds ([`mesh_abi::conntrack::RequestRate`]); about 7,000 a second in the long run.
 const QUESTIONS: u32 = 1 << 16;
 
+/// What [`seek_owner`] gives when there are too many; no endpoint has this id.
+const LATER: u32 = u32::MAX;
+
 /// A task on the node that is asked for the packet's connection, which is unknown or sought. `None` when the packet is to be
-/// balanced; nothing is remembered of it then.
+/// balanced; nothing is remembered of it then. Without a question left its hash is the best guess, unless that was tried first.
 #[inline(always)]
-pub fn next_owner(packet: &Packet, key: &FlowKey, frontend: &Frontend) -> Option<&'static Endpoint> {
+pub fn next_owner(
+    packet: &Packet,
+    key: &FlowKey,
+    frontend: &Frontend,
+) -> Result<Option<&'static Endpoint>, DropReason> {
     // The node's own processes do not outlive what it knows of them.
     if packet.skb.ifindex() == LOOPBACK_IFINDEX {
-        return None;
+        return Ok(None);
     }
     match seek_owner(packet.header, key, frontend) {
-        0 => None,
-        id => endpoint_by_id(id),
+        LATER if frontend.is_stateless() => Err(DropReason::NoFlow),
+        0 | LATER => Ok(None),
+        id => Ok(endpoint_by_id(id)),
     }
 }
 
@@ -63,7 +72,7 @@ extern "C" fn seek_owner(header: *const Header, key: *const FlowKey, frontend: *
         let _ = REQUEST_FLOWS.remove(key);
     }
     if header.goes_on() && place < u32::from(frontend.owners) {
-        ask(key, frontend, place).unwrap_or(0)
+        ask(key, frontend, place).unwrap_or(LATER)
     } else {
         0
     }
@@ -81,14 +90,27 @@ fn ask(key: &FlowKey, frontend: &Frontend, place: u32) -> Option<u32> {
         return None;
     }
     let task = *BACKEND_SLICES.get(frontend.offset + frontend.count + place)?;
-    let flow = Flow { flags: SOUGHT, number: place, ..Flow::remote(key, task, frontend.service, now) };
-    REQUEST_FLOWS.insert(key, &flow, 0).ok().map(|()| task)
+    note_question(key, frontend, place, task).map(|()| task)
+}
+
+/// Task 0 says that the owner in this place is asked next.
+#[inline(always)]
+fn note_question(key: &FlowKey, frontend: &Frontend, place: u32, task: u32) -> Option<()> {
+    let flow = Flow { flags: SOUGHT, number: place, ..Flow::remote(key, task, frontend.service, now()) };
+    REQUEST_FLOWS.insert(key, &flow, 0).ok()
 }
 
 #[inline(always)]
 fn sought(key: &FlowKey) -> Option<&'static mut Flow> {
     // SAFETY: as in `flow_tables::find`.
     REQUEST_FLOWS.get_ptr_mut(key).map(|flow| unsafe { &mut *flow }).filter(|flow| flow.flags & SOUGHT != 0)
+}
+
+/// Whether the packet's connection has its backend on this node.
+#[inline(always)]
+pub fn owns(packet: &Packet) -> bool {
+    find(&packet.key())
+        .is_some_and(|flow| flow.kind == Kind::Published as u8 && flow.is_meant_by(packet.seq, packet.ack))
 }
 
 /// Sends a packet back to the node that has asked: its connection is not here.
@@ -104,13 +126,32 @@ pub fn disown(packet: &Packet, node: Be32, config: &NodeConfig) -> Result<Verdic
 
 /// A packet that `node` has sent back is received anew, for the next owner. Only who was asked is believed.
 #[inline(always)]
-pub fn disowned(packet: &Packet, node: Be32) -> Result<Verdict, Reject> {
-    let flow = sought(&packet.key()).ok_or(DropReason::NoFlow)?;
-    if !packet.goes_on() || endpoint_by_id(flow.backend).is_none_or(|asked| asked.node != node) {
+pub fn disowned(packet: &Packet, frontend: &Frontend, node: Be32) -> Result<Verdict, Reject> {
+    if !packet.goes_on() || note_refusal(&packet.key(), frontend, node.raw()) != 0 {
         return Err(DropReason::NoFlow.into());
     }
-    (flow.backend, flow.number) = (0, flow.number + 1);
-    Ok(Verdict::inject(uplinks::to_client(packet.skb, packet.src, packet.dst).ok_or(DropReason::NoRoute)?))
+    let uplink = uplinks::to_client(packet.skb, packet.src, packet.dst).ok_or(DropReason::NoRoute)?;
+    known_flows::forget(&known_flows::key(packet, known_flows::by_uplink(uplink)));
+    Ok(Verdict::inject(uplink))
+}
+
+/// Gives 0 when that node was asked, in its turn or by the hash. A global function; see [`Packet`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn note_refusal(key: *const FlowKey, frontend: *const Frontend, node: u32) -> i32 {
+    // SAFETY: `disowned` alone calls it, with references.
+    let (Some(key), Some(frontend)) = (unsafe { key.as_ref() }, unsafe { frontend.as_ref() }) else {
+        return 1;
+    };
+    let is_there = |task: &Endpoint| task.node.raw() == node;
+    if let Some(flow) = sought(key).filter(|flow| endpoint_by_id(flow.backend).is_some_and(is_there)) {
+        (flow.backend, flow.number) = (0, flow.number + 1);
+        return 0;
+    }
+    if !stateless::backend(frontend, key).is_some_and(is_there) {
+        return 1;
+    }
+    i32::from(find(key).is_none() && note_question(key, frontend, 0, 0).is_none())
 }
 
 /// Has the replies of a connection go through `node`, where its client comes in now, or refuses the packet. Any node may say

@@ -198,7 +198,7 @@ impl Header {
     /// Whether the packet goes on with a TCP connection. Its receiver alone knows whether there is one.
     #[inline(always)]
     pub fn goes_on(&self) -> bool {
-        self.kind == PacketKind::Transport && self.flags & (SYN | ACK | RST) == ACK
+        self.kind == PacketKind::Transport && goes_on(self.flags)
     }
 }
 
@@ -406,6 +406,12 @@ extern "C" fn read_transport(skb: *mut __sk_buff, header: *mut Header) -> i32 {
     // SAFETY: `Packet::read_transport` alone calls it, with references.
     let Some(header) = (unsafe { header.as_mut() }) else { return 1 };
     i32::from(Packet::new(Skb(skb), header).read_rest().is_err())
+}
+
+/// Whether a TCP segment with these flags goes on with a connection.
+#[inline(always)]
+pub const fn goes_on(flags: u8) -> bool {
+    flags & (SYN | ACK | RST) == ACK
 }
 
 /// An address from its bytes.

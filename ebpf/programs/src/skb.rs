@@ -231,10 +231,9 @@ impl Skb {
         Some(unsafe { bytes.assume_init() })
     }
 
-    /// Fills what was just inserted behind the Ethernet header, and amends the sum that a device may have left. Gives
-    /// whether it lies in the linear part.
+    /// Adds what is inserted to the sum that a device may have left.
     #[inline(always)]
-    pub fn insert<const N: usize>(self, halves: [u16; N]) -> bool {
+    pub fn add_to_sum<const N: usize>(self, halves: &[u16; N]) {
         let mut sum = 0;
         let mut half = 0;
         while half < N {
@@ -243,7 +242,6 @@ impl Skb {
         }
         // SAFETY: plain helper call. Without such a sum there is nothing to amend.
         unsafe { bpf_csum_update(self.0, sum) };
-        self.poke::<14, N>(halves)
     }
 
     /// Writes `bytes` at `offset`, where a checksum is changed along with them so that sums over both stay:

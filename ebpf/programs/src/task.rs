@@ -2,7 +2,7 @@
 
 use mesh_abi::{
     Be32,
-    addressing::{DNS_SERVER, DOCKER_DNS_SERVER, INGRESS_VNI, mac_of},
+    addressing::{DNS_SERVER, DOCKER_DNS_SERVER, INGRESS_VNI, mac_number, mac_of, task_mac},
     conntrack::{Direction, Flow, FlowKey, Kind, REPLY_THROUGH, State, Tuple},
     counter::Path,
     drop::DropReason,
@@ -40,20 +40,25 @@ pub fn from_task(skb: Skb) -> Result<Verdict, Reject> {
     // SAFETY: map memory outlives the run; entries are replaced as a whole.
     let interface = unsafe { TASK_INTERFACES.get(skb.ifindex()) }.ok_or(DropReason::UnknownInterface)?;
     let frame = Frame::read(skb)?;
-    if frame.smac != mac_of(interface.address) {
+    if !interface.has_mac(frame.smac) {
         return Err(DropReason::SpoofedMac.into());
     }
     match frame.ether_type {
         ETH_ARP => arp::from_task(skb, interface),
-        ETH_IPV4 => from_address(skb, interface, config),
+        ETH_IPV4 => from_address(skb, interface, Be32::new(mac_number(frame.smac)), config),
         ETH_IPV6 => Err(DropReason::Ipv6.into()),
         _ => Err(DropReason::EtherType.into()),
     }
 }
 
-/// An IPv4 packet: checked, and sent or refused with an answer.
+/// An IPv4 packet with this number in its MAC address: checked, and sent or refused with an answer.
 #[inline(always)]
-fn from_address(skb: Skb, interface: &TaskInterface, config: &NodeConfig) -> Result<Verdict, Reject> {
+fn from_address(
+    skb: Skb,
+    interface: &TaskInterface,
+    mac: Be32,
+    config: &NodeConfig,
+) -> Result<Verdict, Reject> {
     let mut header = Header::new(interface.vni);
     let mut packet = Packet::new(skb, &mut header);
     packet.read_ip()?;
@@ -71,7 +76,7 @@ fn from_address(skb: Skb, interface: &TaskInterface, config: &NodeConfig) -> Res
     let came = known_flows::key(&packet, known_flows::from_task(skb.ifindex()));
     let reject = match send(&mut packet, interface, config) {
         Ok(verdict) => {
-            known_flows::note(&packet, &came, &verdict, Be32::ZERO);
+            known_flows::note(&packet, &came, &verdict, mac);
             return Ok(verdict);
         }
         Err(reject) => reject,
@@ -119,7 +124,7 @@ fn send_plain(
     if packet.dst == interface.gateway || virtual_address {
         if packet.kind == PacketKind::EchoRequest {
             local_reply::echo(packet)?;
-            nat::set_macs(packet.skb, mac_of(packet.src), mac_of(packet.dst))?;
+            nat::set_macs(packet.skb, mac_of(packet.src), task_mac(interface.endpoint))?;
             return Ok(Verdict::task(packet.skb.ifindex()));
         }
         return Err(Reject::unreachable(DropReason::Protocol, PROTOCOL));

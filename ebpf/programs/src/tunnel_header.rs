@@ -11,7 +11,7 @@ use aya_ebpf::{
 };
 use mesh_abi::{
     Be32,
-    addressing::OVERHEAD,
+    addressing::{INGRESS_VNI, OVERHEAD},
     cache::NextHop,
     checksum,
     conntrack::UDP,
@@ -58,8 +58,12 @@ pub fn send(skb: Skb, vni: u32, node: Be32) -> Option<i64> {
     }
     let total = (skb.len() - 14) as u16;
     let outer = outer_headers(config, hop, congestion, total, from, vni, inner);
+    // Packets of networks come from tasks, and no card has summed them.
+    if vni == INGRESS_VNI {
+        skb.add_to_sum(&outer);
+    }
     // The Ethernet header in front was the inner one.
-    if !skb.insert(outer) {
+    if !skb.poke::<14, 25>(outer) {
         return Some(i64::from(TC_ACT_SHOT));
     }
     Some(next_hop::send(skb, hop))

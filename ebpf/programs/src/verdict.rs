@@ -92,10 +92,10 @@ impl Verdict {
         self.action == Action::Pass
     }
 
-    /// Network and node, if the packet goes into the tunnel.
+    /// The node, if the packet goes into the tunnel.
     #[inline(always)]
-    pub fn to_tunnel(self) -> Option<(u32, Be32)> {
-        (self.action == Action::Tunnel).then_some((self.vni, self.node))
+    pub fn to_tunnel(self) -> Option<Be32> {
+        (self.action == Action::Tunnel).then_some(self.node)
     }
 
     /// Whether the packet goes out of this uplink.

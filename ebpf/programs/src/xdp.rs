@@ -1,5 +1,5 @@
-//! What only passes through this node turns around in the driver: requests of known flows on their way to a backend elsewhere,
-//! and their replies. It is done as `uplink_ingress` did it to the last packet, which gets everything else untouched.
+//! What only passes through this node turns around in the driver: requests on their way to a backend elsewhere, of known flows
+//! and of [`stateless`] ones, and replies of known flows. `uplink_ingress` would do the same, and gets everything else untouched.
 
 use aya_ebpf::{
     bindings::{
@@ -9,10 +9,10 @@ use aya_ebpf::{
     helpers::bpf_xdp_adjust_head,
 };
 use mesh_abi::{
-    Be32,
-    addressing::OVERHEAD,
-    cache::{KnownFlow, NextHop},
-    conntrack::UDP,
+    Be16, Be32,
+    addressing::{INGRESS_VNI, OVERHEAD, mac_of, marked_mac},
+    cache::{KnownFlow, KnownKey, NextHop},
+    conntrack::{FlowKey, TCP, Tuple, UDP},
     counter::Path,
     drop::DropReason,
     net::NodeConfig,
@@ -21,13 +21,17 @@ use mesh_abi::{
 
 use crate::{
     buffer::Buffer,
-    known_flows::{self, INNER, by_tunnel, by_uplink},
+    flow_tables::has_request,
+    host_reply, ingress,
+    known_flows::{self, INNER, Plain, by_tunnel, by_uplink},
     maps::{CONFIG, PEERS},
-    next_hop,
-    parse::ETH_IPV4,
+    nat, next_hop, overlay,
+    parse::{ETH_IPV4, goes_on},
+    passed_ports,
     skb::{half_at, word_at},
-    tunnel_header,
-    verdict::{Verdict, count_drop, count_number},
+    stateless, tunnel_header,
+    uplinks::own_address,
+    verdict::{Verdict, count_bytes, count_drop, count_number},
 };
 
 /// A frame in the driver's memory. Of one in several pieces only the first counts, so it is never found whole.
@@ -118,15 +122,52 @@ fn self_test(frame: XdpFrame, config: &NodeConfig) -> bool {
 /// Puts a request into the tunnel. `None` leaves it as it is; otherwise: whether it could be written.
 #[inline(always)]
 fn request(frame: XdpFrame, config: &NodeConfig) -> Option<bool> {
-    let flow = known_flows::find::<0>(frame, by_uplink(frame.ifindex()), Be32::ZERO)?;
-    let (vni, node) = unchanged(flow)?.to_tunnel()?;
+    let (data, end) = frame.linear();
+    // SAFETY: within bounds.
+    if data + 38 > end || !passed_ports::contains(Be16::from_raw(unsafe { half_at(data + 36) })) {
+        return None;
+    }
+    let packet = Plain::read::<0>(frame, by_uplink(frame.ifindex()))?;
+    let (node, macs) = match known_flows::of_packet(frame, &packet, Be32::ZERO) {
+        Some(flow) => (unchanged(flow)?.to_tunnel()?, flow.macs),
+        None => by_hash(frame, &packet, config)?,
+    };
     let hop = way_back(frame, config.data_path_addr, node)?;
     let (_, congestion, from) = tunnel_header::inner_facts(frame, config)?;
-    let total = (frame.len() + OVERHEAD - 14) as u16;
-    known_flows::count(frame, flow);
+    let length = frame.len();
     frame.move_head(-(OVERHEAD as i32))?;
-    let outer = tunnel_header::outer_headers(config, hop, congestion, total, from, vni, flow.macs);
+    count_bytes(Path::IngressOut as u32, length);
+    let total = (length + OVERHEAD - 14) as u16;
+    let outer = tunnel_header::outer_headers(config, hop, congestion, total, from, INGRESS_VNI, macs);
     Some(frame.poke::<14, 25>(outer) && address(frame, hop))
+}
+
+/// The node that a [`stateless`] request goes to, and its link-layer addresses in the tunnel.
+#[inline(always)]
+fn by_hash(frame: XdpFrame, packet: &Plain, config: &NodeConfig) -> Option<(Be32, [u16; 6])> {
+    let KnownKey { src, dst, ports, .. } = packet.key;
+    let is_sound = packet.is_tcp() && (40..=packet.total).contains(&packet.headers);
+    if !is_sound || ingress::is_martian(src, dst) || frame.ifindex() != config.uplink_ifindex {
+        return None;
+    }
+    let [sport, dport] = [ports as u16, (ports >> 16) as u16].map(Be16::from_raw);
+    let key = FlowKey::new(INGRESS_VNI, Tuple { src, dst, sport, dport }, TCP);
+    let backend = stateless::backend(ingress::published(&key.tuple, TCP, dst)?, &key)?;
+    // Of a client that asks an address of another interface, tc notes where it came in.
+    let is_here = dst == config.data_path_addr || own_address(dst)?.ifindex == frame.ifindex();
+    let mtu = overlay::tunnel_mtu(backend.node, config);
+    if !is_here || packet.total > mtu || host_reply::is_own_client(src) || has_request(&key) {
+        return None;
+    }
+    let to = marked_mac(stateless::mark(packet.flags), backend.id);
+    let macs = nat::mac_halves(mac_of(config.data_path_addr), to);
+    if goes_on(packet.flags) {
+        let verdict = Verdict::tunnel(config.vxlan_ifindex, INGRESS_VNI, backend.node, mtu);
+        known_flows::note_unchanged(packet, macs, &verdict, Path::IngressOut);
+    } else {
+        known_flows::forget(&packet.key);
+    }
+    Some((backend.node, macs))
 }
 
 /// Takes a reply out of the tunnel, likewise.

@@ -137,7 +137,7 @@ fn container(name: &str, place: &TaskEndpoint, subnet: IpNet) -> Value {
     json!({
         "Name": name,
         "EndpointID": place.id.0.to_string(),
-        "MacAddress": network::mac(place.address),
+        "MacAddress": network::mac(place.id),
         "IPv4Address": format!("{}/{}", place.address, subnet.prefix_len()),
         "IPv6Address": "",
     })

@@ -25,7 +25,7 @@ fn endpoint(joined: &TaskNetwork) -> EndpointSettings {
         gateway: network.gateway.to_string(),
         ip_address: endpoint.address.to_string(),
         ip_prefix_len: network.subnet.prefix_len(),
-        mac_address: mac(endpoint.address),
+        mac_address: mac(endpoint.id),
     }
 }
 

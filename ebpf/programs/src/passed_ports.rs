@@ -1,0 +1,32 @@
+//! Published ports whose requests have gone to other nodes. XDP looks at no others.
+
+use mesh_abi::Be16;
+
+use crate::maps::PASSED_PORTS;
+
+/// Notes one, for as long as these programs run.
+#[inline(always)]
+pub fn note(port: Be16) {
+    if !contains(port)
+        && let Some(word) = PASSED_PORTS.get_ptr_mut(word(port))
+    {
+        // SAFETY: map memory outlives the run. A bit that is lost to another CPU comes again with the next packet.
+        unsafe { *word |= bit(port) };
+    }
+}
+
+/// Whether it was noted.
+#[inline(always)]
+pub fn contains(port: Be16) -> bool {
+    PASSED_PORTS.get(word(port)).is_some_and(|word| word & bit(port) != 0)
+}
+
+#[inline(always)]
+fn word(port: Be16) -> u32 {
+    u32::from(port.raw()) / u64::BITS
+}
+
+#[inline(always)]
+fn bit(port: Be16) -> u64 {
+    1 << (u32::from(port.raw()) % u64::BITS)
+}
