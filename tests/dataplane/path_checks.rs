@@ -87,3 +87,11 @@ async fn what_the_kernel_was_told_of_a_path_narrows_no_tunnel() {
     shell(&world.nodes[0].netns, "ip route add 192.0.2.12 dev eth0 mtu 700").unwrap();
     assert_eq!(check(&world, 0).await.mtu, Some(1500));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn loss_is_called_loss() {
+    let world = World::with_service(2, 1).await;
+    let lossy = "table ip f { chain i { type filter hook input priority 0; udp dport 4789 numgen inc mod 3 1 drop; }; }";
+    shell(&world.nodes[1].netns, &format!("nft '{lossy}'")).unwrap();
+    assert_eq!(check(&world, 0).await.faults, [PathFault::Loss]);
+}

@@ -21,4 +21,13 @@ fn a_closed_port_is_named_with_the_nodes_that_it_parts() {
     assert!(lab.ctl_on(3, &["doctor"]).stderr.contains("n3 to 192.0.2.12: no answer at 4789/udp"));
     lab.fault(&["kill", "n3"]);
     assert!(lab.ctl(&["doctor"]).stderr.contains("n3: not checked"));
+    lab.fault(&["crash", "n3"]);
+    lab.wait("doctor to know why n3 does not answer", || {
+        let said = lab.ctl(&["doctor"]).stderr;
+        (said.contains("is down and does not answer") && !said.contains("open it")).then_some(())
+    });
+    lab.fault(&["kill", "n1"]);
+    lab.wait("a worker to say that it has no manager", || {
+        lab.ctl_on(2, &["doctor"]).stderr.contains(":2377").then_some(())
+    });
 }

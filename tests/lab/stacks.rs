@@ -90,6 +90,13 @@ fn a_stack_is_deployed_changed_listed_and_removed() {
         assert_eq!(tasks(&lab), first, "docker's client asks for the same");
     }
 
+    for said in ["internal: true", "driver_opts: {encrypted: 'true'}"] {
+        let file =
+            format!("{{services: {{agent: {{image: 'mesh/whoami:1'}}}}, networks: {{default: {{{said}}}}}}}");
+        let refused = meshctl_told(&lab.socket(1), &["stack", "deploy", "-c", "-", "shop"], &file);
+        assert!(refused.code == 1 && refused.stderr.contains("networks cannot be changed"), "{refused:?}");
+    }
+
     deploy(&stack(3));
     let grown = tasks(&lab);
     assert!(grown.len() == 5 && grown.is_superset(&first), "{first:?} {grown:?}");

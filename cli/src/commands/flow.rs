@@ -13,18 +13,22 @@ use crate::output::list::{ListArgs, Listing, Row, key_value};
 use crate::output::template::Template;
 use crate::output::text::{go_duration, human_size, printable, short_duration};
 
+/// What flows are filtered by, listed or watched.
+const FILTERS: &str =
+    "Filters: node, service, address, port, protocol=tcp|udp, kind=vip|direct|published|egress";
+
 /// `meshctl flow …`
 #[derive(Debug, Subcommand)]
 pub enum Verb {
     /// List the flows that are tracked: by all nodes on a manager, by itself on a worker
     #[command(
         alias = "list",
-        after_help = "Filters: node, service, kind, protocol, address, port, state\n\nExamples:\n  meshctl flow ls\n  meshctl flow ls --filter service=web --filter node=n2"
+        after_help = format!("{FILTERS}, state=opening|replied|established|closing\n\nExamples:\n  meshctl flow ls\n  meshctl flow ls --filter service=web --filter node=n2")
     )]
     Ls(LsArgs),
     /// Stream flows as they begin, end or are refused
     #[command(
-        after_help = "Examples:\n  meshctl flow watch\n  meshctl flow watch --filter service=web --format json"
+        after_help = format!("{FILTERS}, event=new|closed|dropped\n\nExamples:\n  meshctl flow watch\n  meshctl flow watch --filter service=web --format json")
     )]
     Watch(WatchArgs),
 }
@@ -48,7 +52,7 @@ pub struct WatchArgs {
     /// Format output: 'json' or a Go template such as '{{.Event}} {{.Client}}'
     #[arg(long, value_name = "FORMAT")]
     format: Option<String>,
-    /// Filter output by node=, service=, kind=, protocol=, address=, port= or event=
+    /// Filter output based on conditions provided; may be repeated
     #[arg(short, long = "filter", value_name = "KEY=VALUE", value_parser = key_value)]
     filters: Vec<(String, String)>,
     /// Show the flows of this node alone; needs no other manager

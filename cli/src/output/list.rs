@@ -22,7 +22,7 @@ pub struct ListArgs {
     /// Do not truncate output
     #[arg(long)]
     pub no_trunc: bool,
-    /// Filter output based on conditions provided, such as name=web; may be repeated
+    /// Filter output based on conditions provided; may be repeated
     #[arg(short, long = "filter", value_name = "KEY=VALUE", value_parser = key_value)]
     pub filters: Vec<(String, String)>,
 }

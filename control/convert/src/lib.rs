@@ -24,6 +24,7 @@ pub mod tls;
 
 use std::time::Duration;
 
+use mesh_core::label;
 use mesh_core::spec::Labels;
 use mesh_core::time::Timestamp;
 pub use mesh_observe::view::time_text;
@@ -73,13 +74,24 @@ pub fn labels_with(
             return Err(ConvertError::field(field, "a label needs a key"));
         }
         if key.starts_with(OPTION_PREFIX) && !options.contains(&key.as_str()) {
-            return Err(ConvertError::unsupported(
-                format!("{field}[{key}]"),
-                "labels that begin with \"mesh.\" are options of the mesh, and it has none of this name",
-            ));
+            return Err(ConvertError::unsupported(format!("{field}[{key}]"), place_of_option(key)));
         }
     }
     Ok(labels.clone())
+}
+
+/// Where an option belongs that was given elsewhere, or which there are.
+fn place_of_option(key: &str) -> String {
+    if label::OF_SERVICES.contains(&key) {
+        "it is a label of the service: --label, or deploy.labels in a compose file".to_owned()
+    } else if key == label::WEIGHT {
+        "it is a label of nodes: node update --label-add".to_owned()
+    } else {
+        let (services, nodes) = (label::OF_SERVICES.join(", "), label::WEIGHT);
+        format!(
+            "labels that begin with \"mesh.\" are options of the mesh: services have {services}; nodes have {nodes}"
+        )
+    }
 }
 
 /// Text that becomes part of a process: no NUL byte fits in there.
@@ -119,5 +131,6 @@ mod tests {
         assert!(labels("Labels", &given).is_ok());
         let drain = mesh_api::engine::Map::from([("mesh.drain".to_owned(), "1s".to_owned())]);
         assert!(labels("Labels", &drain).is_err() && labels_with("Labels", &drain, &["mesh.drain"]).is_ok());
+        assert!(labels("Labels", &drain).unwrap_err().to_string().contains("deploy.labels"));
     }
 }

@@ -8,7 +8,6 @@ use mesh_api::engine::service::{
     VirtualIp,
 };
 use mesh_api::engine::{Version, says_nothing};
-use mesh_core::balancing;
 use mesh_core::id::NetworkId;
 use mesh_core::label;
 use mesh_core::name::{Name, is_alias};
@@ -24,19 +23,6 @@ use mesh_core::store::Store;
 use super::ConvertError;
 use super::{container, container_options, labels_with, mode, nanos, placement, policy, standing, time_text};
 
-/// Labels that are options of a service.
-const OPTIONS: [&str; 9] = [
-    balancing::METHOD,
-    balancing::AFFINITY,
-    balancing::PREFER,
-    label::DRAIN,
-    label::KEEP_ADDRESS,
-    label::MOVE_WITHOUT_DATA,
-    label::PUBLISH_NOT_READY,
-    label::SOCKET_LB,
-    label::UPDATE_CANARY,
-];
-
 /// The wanted service; names of networks are resolved in `store`.
 pub fn spec(wire: &WireSpec, store: &Store) -> Result<ServiceSpec, ConvertError> {
     let mode = mode::mode(wire.mode.as_ref())?;
@@ -47,7 +33,7 @@ pub fn spec(wire: &WireSpec, store: &Store) -> Result<ServiceSpec, ConvertError>
     };
     Ok(ServiceSpec {
         name: name("Name", &wire.name)?,
-        labels: labels_with("Labels", &wire.labels, &OPTIONS)?,
+        labels: labels_with("Labels", &wire.labels, &label::OF_SERVICES)?,
         mode,
         task: task(wire, store)?,
         endpoint: endpoint(wire.endpoint_spec.as_ref())?,

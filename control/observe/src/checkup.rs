@@ -26,6 +26,11 @@ const AT_ONCE: usize = 32;
 /// How far clocks may be apart, the way of an answer included.
 const SKEW_MAX: Duration = Duration::from_secs(2);
 
+/// What is said of the path to a node that is down, in place of its ports: when it does not answer, and when it does.
+const GONE: &str = "that node is down and does not answer";
+const SILENT: &str =
+    "that node is down, yet it answers: its meshd does not run, or reaches no manager at 2377/tcp";
+
 /// The checkup of this node, from its paths and from whether it has a session with those that it encrypts for.
 pub fn of_node(
     node: String,
@@ -50,7 +55,7 @@ pub fn of_node(
 
 fn path(peer: Ipv4Addr, status: &PathStatus, encrypted: Option<bool>) -> PeerPath {
     let keyless = (encrypted == Some(false)).then(|| {
-        "no session for encrypted networks: 7946/udp is closed, or one has not heard of the other's key"
+        "nothing of encrypted networks comes back: 7946/udp is closed, or one has not heard of the other's key"
             .to_owned()
     });
     PeerPath {
@@ -72,14 +77,16 @@ pub async fn gather(cluster: impl Cluster) -> Vec<Checkup> {
         .cloned()
         .collect();
     nodes.sort_by_key(|node| node.description.hostname.clone());
-    let names: BTreeMap<_, _> = nodes
-        .iter()
-        .map(|node| (node.status.data_path_addr.to_string(), node.description.hostname.clone()))
-        .collect();
+    let by_address: BTreeMap<_, _> =
+        nodes.iter().map(|node| (node.status.data_path_addr.to_string(), node)).collect();
     let asked: Vec<_> = nodes.iter().map(|node| of_other(&cluster, node)).collect();
     let mut checkups: Vec<Checkup> = stream::iter(asked).buffered(AT_ONCE).collect().await;
     for path in checkups.iter_mut().flat_map(|checkup| &mut checkup.paths) {
-        path.peer = names.get(&path.address).cloned().unwrap_or_default();
+        let Some(peer) = by_address.get(&path.address) else { continue };
+        path.peer.clone_from(&peer.description.hostname);
+        if peer.status.state.is_away() {
+            path.problems = vec![if path.round_trip == 0 { GONE } else { SILENT }.to_owned()];
+        }
     }
     checkups
 }

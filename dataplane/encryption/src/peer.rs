@@ -20,6 +20,9 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Age at which a session is renewed that no traffic has had renewed; it ends at 180 s.
 const RENEWAL: Duration = Duration::from_secs(140);
 
+/// How often a peer is sent a sign of life; one that is not heard for three times as long counts as cut off.
+const KEEPALIVE: Duration = Duration::from_secs(2);
+
 /// Frames that wait for a session.
 const WAITING_MAX: usize = 32;
 
@@ -59,6 +62,8 @@ pub struct Peer {
     frame_number: u64,
     waiting: VecDeque<(Instant, Vec<u8>)>,
     assembly: Assembly,
+    kept_alive: Option<Instant>,
+    heard: Option<Instant>,
 }
 
 impl Peer {
@@ -72,6 +77,8 @@ impl Peer {
             frame_number: RandomState::new().hash_one(address),
             waiting: VecDeque::new(),
             assembly: Assembly::default(),
+            kept_alive: None,
+            heard: None,
         }
     }
 
@@ -94,8 +101,13 @@ impl Peer {
     }
 
     /// Place of the newest pair that has a session.
-    pub fn session(&self) -> Option<usize> {
+    fn session(&self) -> Option<usize> {
         self.pairs.iter().position(|pair| pair.tunnel.time_since_last_handshake().is_some())
+    }
+
+    /// Whether there is a session, and the peer's datagrams arrive.
+    pub fn is_up(&self, now: Instant) -> bool {
+        self.session().is_some() && self.heard.is_some_and(|at| now - at < KEEPALIVE * 3)
     }
 
     /// Runs the protocol's timers, and seeks a session for each pair that is newer than the one in use.
@@ -115,6 +127,13 @@ impl Peer {
                 wire.send(self.address, message);
                 *initiated = Some(now);
             }
+        }
+        if self.kept_alive.is_none_or(|at| now - at >= KEEPALIVE)
+            && let Some(pair) = self.pairs.get_mut(in_use)
+            && let TunnResult::WriteToNetwork(message) = pair.tunnel.encapsulate(&[], &mut buffer)
+        {
+            wire.send(self.address, message);
+            self.kept_alive = Some(now);
         }
         self.waiting.retain(|(since, _)| now - *since < RETRY);
     }
@@ -148,15 +167,23 @@ impl Peer {
     }
 
     /// Takes in a datagram from its address, and gives the frame that this completes. Pairs refuse what is another's.
-    pub fn receive(&mut self, datagram: &[u8], wire: &Wire, buffer: &mut [u8]) -> Option<Vec<u8>> {
+    pub fn receive(
+        &mut self,
+        datagram: &[u8],
+        wire: &Wire,
+        buffer: &mut [u8],
+        now: Instant,
+    ) -> Option<Vec<u8>> {
         for pair in &mut self.pairs {
+            let mut frame = None;
             match pair.tunnel.decapsulate(Some(self.address.into()), datagram, buffer) {
                 TunnResult::Err(_) => continue,
-                TunnResult::WriteToTunnelV4(piece, _) => return self.assembly.add(piece),
+                TunnResult::WriteToTunnelV4(piece, _) => frame = self.assembly.add(piece),
                 TunnResult::WriteToNetwork(answer) => wire.send(self.address, answer),
                 TunnResult::Done | TunnResult::WriteToTunnelV6(..) => {}
             }
-            break;
+            self.heard = Some(now);
+            return frame;
         }
         None
     }

@@ -48,7 +48,7 @@ impl Tunnels {
         Ok(Self { device, wire: Wire::bind(address)?, state: Mutex::default() })
     }
 
-    /// Takes other settings, or the same, and gives the peers that there is a session with.
+    /// Takes other settings, or the same, and gives the peers that are heard in a session.
     pub fn configure(&self, settings: &Settings) -> BTreeSet<Ipv4Addr> {
         let State { keys, peers } = &mut *self.state();
         let mut before = std::mem::take(keys);
@@ -62,7 +62,7 @@ impl Tunnels {
             peer.configure(keys, wanted);
             peer.tick(&self.wire, Instant::now());
         }
-        peers.iter().filter_map(|(address, peer)| peer.session().map(|_| *address)).collect()
+        peers.iter().filter(|(_, peer)| peer.is_up(Instant::now())).map(|(address, _)| *address).collect()
     }
 
     /// Carries frames until the device is gone.
@@ -81,7 +81,7 @@ impl Tunnels {
                 self.encrypt(&mut state, &mut input, &mut output, now)?;
             }
             if ready[1].any() != Some(false) {
-                self.decrypt(&mut state, &mut input, &mut output);
+                self.decrypt(&mut state, &mut input, &mut output, now);
             }
             if now - ticked >= Duration::from_millis(TICK.into()) {
                 ticked = now;
@@ -110,12 +110,12 @@ impl Tunnels {
         Ok(())
     }
 
-    fn decrypt(&self, state: &mut State, input: &mut [u8], output: &mut [u8]) {
+    fn decrypt(&self, state: &mut State, input: &mut [u8], output: &mut [u8], now: Instant) {
         for _ in 0..TURN {
             let Some((from, datagrams)) = self.wire.receive(input) else { return };
             let Some(peer) = state.peers.get_mut(&from) else { continue };
             for datagram in datagrams {
-                if let Some(mut frame) = peer.receive(datagram, &self.wire, output)
+                if let Some(mut frame) = peer.receive(datagram, &self.wire, output, now)
                     && let Some(node) = frame.get_mut(NODE)
                 {
                     // Whom it is from says its key, not its sender.

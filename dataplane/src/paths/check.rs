@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use mesh_abi::probe::{CHECK_MARK, PROBE_PORT, XDP_ANSWER, XDP_QUESTION};
 use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
 use tokio::net::UdpSocket;
-use tokio::time::timeout;
+use tokio::time::{timeout, timeout_at};
 
 use crate::bpf::sys;
 use crate::desired::VXLAN_OVERHEAD;
@@ -26,6 +26,9 @@ const HEADERS: u16 = VXLAN_OVERHEAD + 28;
 const SMALLEST: u16 = 576 + VXLAN_OVERHEAD;
 /// Sizes that are tried at once.
 const SIZES: u16 = 16;
+
+/// Datagrams that loss is measured with.
+const SAMPLE: usize = 40;
 
 /// What was found of a path and the way back.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -46,7 +49,7 @@ impl PathStatus {
 
     /// Whether they were seen to arrive right.
     pub(super) fn is_intact(&self) -> bool {
-        self.round_trip.is_some() && !self.is_spoiled()
+        self.round_trip.is_some() && !self.is_spoiled() && !self.faults.contains(&PathFault::Loss)
     }
 }
 
@@ -65,6 +68,9 @@ pub enum PathFault {
     /// Only datagrams without a checksum pass.
     #[error("packets in the tunnel arrive with wrong checksums: try `ethtool -K INTERFACE tx off` on both")]
     Checksums,
+    /// Many datagrams do not come back.
+    #[error("more than a tenth of the packets is lost")]
+    Loss,
     /// This node does not send.
     #[error("cannot send to {PROBE_PORT}/udp: {reason}")]
     Unsent {
@@ -129,7 +135,10 @@ impl Checker<'_> {
         }
         let round_trip = Some(begun.elapsed());
         let mtu = echo.search(self.mtu.max(SMALLEST)).await?;
-        let is_intact = self.open(peer, Way::TunnelWithChecksum)?.largest(&[mtu]).await?.is_some();
+        let summed = self.open(peer, Way::TunnelWithChecksum)?;
+        // Loss looks like wrong checksums, and nothing is said of these then.
+        let is_lossy = self.open(peer, Way::Tunnel)?.lost().await? > SAMPLE / 10;
+        let is_intact = is_lossy || summed.largest(&[mtu]).await?.is_some();
         // A path that has broken meanwhile says nothing of sizes and checksums.
         if !is_intact && self.open(peer, Way::Tunnel)?.largest(&[mtu]).await?.is_none() {
             return Ok(closed);
@@ -137,7 +146,9 @@ impl Checker<'_> {
         Ok(PathStatus {
             mtu: Some(mtu),
             round_trip,
-            faults: Vec::from_iter((!is_intact).then_some(PathFault::Checksums)),
+            faults: Vec::from_iter(
+                is_lossy.then_some(PathFault::Loss).or((!is_intact).then_some(PathFault::Checksums)),
+            ),
         })
     }
 
@@ -183,7 +194,21 @@ impl Echo {
         Ok(if low < limit { self.largest(&[limit]).await?.unwrap_or(low) } else { low })
     }
 
-    /// The same of these sizes, which begin with the largest.
+    /// How many datagrams of a sample do not come back.
+    async fn lost(&self) -> io::Result<usize> {
+        for _ in 0..SAMPLE {
+            self.socket.send_to(&self.token, (self.peer, PROBE_PORT)).await?;
+        }
+        let (mut missing, mut buffer, end) = (SAMPLE, [0; 8], Instant::now() + PATIENCE * TRIES);
+        while missing > 0
+            && let Ok(received) = timeout_at(end.into(), self.socket.recv(&mut buffer)).await
+        {
+            missing -= usize::from(buffer[..received?] == self.token);
+        }
+        Ok(missing)
+    }
+
+    /// The largest that passes of these sizes, which begin with the largest.
     async fn largest(&self, sizes: &[u16]) -> io::Result<Option<u16>> {
         let pattern: Vec<u8> = self.token.into_iter().cycle().take((sizes[0] - HEADERS).into()).collect();
         let datagrams: Vec<_> = sizes.iter().map(|size| &pattern[..(size - HEADERS).into()]).collect();

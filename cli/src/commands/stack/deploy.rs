@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use clap::{Args, ValueEnum};
 use mesh_api::engine::content::{ConfigReference, ContentSpec, SecretReference};
 use mesh_api::engine::filter::Filters;
-use mesh_api::engine::network::NetworkCreate;
+use mesh_api::engine::network::{ENCRYPTED_OPTION, NetworkCreate};
 use mesh_api::engine::service::{Service, ServiceSpec};
 
 use super::rm::remove_services;
@@ -140,7 +140,8 @@ async fn check_external(networks: &[String], client: &Client) -> Result<(), CliE
     Ok(())
 }
 
-/// Creates the networks that the stack does not have yet. Those that it has stay as they are.
+/// Creates the networks that the stack does not have yet. Those that it has stay as they are, so one that should protect more than it does is an
+/// error.
 async fn create_networks(
     networks: &[NetworkCreate],
     stack: &str,
@@ -149,7 +150,17 @@ async fn create_networks(
 ) -> Result<(), CliError> {
     let existing = client.networks(&with_stack(Filters::default(), stack)).await?;
     for network in networks {
-        if existing.iter().any(|known| known.name == network.name) {
+        if let Some(known) = existing.iter().find(|known| known.name == network.name) {
+            let lacks_encryption = network.options.contains_key(ENCRYPTED_OPTION)
+                && !known.options.contains_key(ENCRYPTED_OPTION);
+            if lacks_encryption || (network.internal && !known.internal) {
+                let what = if lacks_encryption { ENCRYPTED_OPTION } else { "internal" };
+                return Err(CliError::Failed(format!(
+                    "network {} exists and is not {what}; networks cannot be changed: give it another name in the file, or remove \
+                     the stack first",
+                    network.name
+                )));
+            }
             continue;
         }
         output.line(&format!("Creating network {}", network.name))?;

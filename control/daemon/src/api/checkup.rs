@@ -9,6 +9,7 @@ use super::Api;
 use super::error::ApiError;
 use super::flows::Nodes;
 use super::mesh::{json_lines, line};
+use crate::daemon::LocalState;
 
 /// `GET /mesh/v1/checkup`
 pub async fn of_node(State(api): State<Api>) -> Result<Response, ApiError> {
@@ -17,6 +18,9 @@ pub async fn of_node(State(api): State<Api>) -> Result<Response, ApiError> {
         None => serde_json::Value::Null,
     };
     let mut checkup = api.backend.checkup().await?;
+    if let LocalState::Pending { error } | LocalState::Error { error } = api.backend.info().state {
+        checkup.problems.push(error);
+    }
     if engine["LiveRestoreEnabled"] == false {
         checkup
             .advice
