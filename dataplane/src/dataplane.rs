@@ -194,7 +194,9 @@ impl Dataplane {
 
     /// Checks all of them now. `None` while the node's network is not made, and with IPsec.
     pub async fn check_paths(&self) -> Option<PathStatuses> {
-        self.paths.check(self.paths.peers()).await
+        // To its end, whoever waits: it may be in the middle of a trial with the card.
+        let paths = Arc::clone(&self.paths);
+        tokio::spawn(async move { paths.check(paths.peers()).await }).await.ok()?
     }
 
     /// What probes tell of the nodes in [`DesiredState::probed`], now and from now on. The dataplane draws no conclusions.

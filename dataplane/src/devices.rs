@@ -319,7 +319,10 @@ async fn read_inside(path: &Path, device: &str, host: &Link) -> Result<Option<En
         inside.addresses(device).await?.into_iter().filter(|address| address.addr().is_ipv4()).collect();
     let routes: BTreeSet<Route> =
         inside.routes().await?.into_iter().filter(|route| is_ours(route, device)).collect();
-    let default = routes.iter().find(|route| route.destination.prefix_len() == 0);
+    // A default route without its filter is made anew.
+    let is_filtered =
+        |_: &&Route| sysctl::read(inside.netns(), &source_filter(device)).is_ok_and(|filter| filter == "1");
+    let default = routes.iter().find(|route| route.destination.prefix_len() == 0).filter(is_filtered);
     Ok(Some(EndpointDevice {
         netns: path.to_owned(),
         inside: device.to_owned(),
@@ -330,6 +333,10 @@ async fn read_inside(path: &Path, device: &str, host: &Link) -> Result<Option<En
         dns_route: dns_routes(device).iter().all(|route| routes.contains(route)),
         up: host.up && link.up,
     }))
+}
+
+fn source_filter(device: &str) -> String {
+    format!("net/ipv4/conf/{device}/rp_filter")
 }
 
 /// Adds address and routes inside, and switches the device on.
@@ -345,7 +352,7 @@ async fn configure_interface(inside: &Netlink, device: &EndpointDevice) -> Resul
     inside.set_up(name, true).await?;
     // Clients come in by the default route with any address they like, but not with one of the task's other networks.
     let filter = if device.gateway.is_some() { "1" } else { "0" };
-    sysctl::write_known(inside.netns(), &[(&format!("net/ipv4/conf/{name}/rp_filter"), filter)])?;
+    sysctl::write_known(inside.netns(), &[(&source_filter(name), filter)])?;
     if device.dns_route {
         sysctl::write_known(inside.netns(), &[(&format!("net/ipv4/conf/{name}/route_localnet"), "1")])?;
     }

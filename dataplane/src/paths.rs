@@ -27,6 +27,9 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// When a path with a fault is checked again.
 const RETRY: Duration = Duration::from_secs(5);
 
+/// How long a card may take to have its link back.
+const LINK_RESET: Duration = Duration::from_secs(10);
+
 /// Paths that are checked at the same time.
 const AT_ONCE: usize = 32;
 
@@ -144,9 +147,9 @@ impl Paths {
         if peers.is_empty() || works || self.offload_is_tried.swap(true, Ordering::Relaxed) || !set(false)? {
             return None;
         }
-        let without = check_all(checker, peers.clone()).await;
+        let without = check_once_back(checker, &peers).await;
         set(true)?;
-        let with = check_all(checker, peers).await;
+        let with = check_once_back(checker, &peers).await;
         if !without.values().any(PathStatus::is_intact) || !with.values().all(PathStatus::is_spoiled) {
             return Some(with);
         }
@@ -181,6 +184,18 @@ impl Paths {
 async fn check_all(checker: Checker<'_>, peers: Vec<Ipv4Addr>) -> PathStatuses {
     let check = |peer| async move { (peer, checker.check(peer).await) };
     stream::iter(peers).map(check).buffer_unordered(AT_ONCE).collect().await
+}
+
+/// The same after a change of the card, which may take its link away for some seconds.
+async fn check_once_back(checker: Checker<'_>, peers: &[Ipv4Addr]) -> PathStatuses {
+    let deadline = Instant::now() + LINK_RESET;
+    loop {
+        let found = check_all(checker, peers.to_vec()).await;
+        if found.values().any(|status| status.mtu.is_some()) || Instant::now() > deadline {
+            return found;
+        }
+        tokio::time::sleep(LINK_RESET / 20).await;
+    }
 }
 
 /// Takes in what was found, and logs new faults. A path keeps its MTU while it is closed.

@@ -16,12 +16,24 @@ use super::world::{ANN_IF, At, BLUE, BOB, BOB_IF, NEIGHBOUR, NODE, PEER, RIA, Wo
 /// What a known flow may take above an empty program.
 const KNOWN: Target = Target::AtMost(230.0);
 
-struct Bench<'a> {
-    world: World,
-    rows: &'a mut Vec<Row>,
+/// How often each way is timed, in turns: the machine is slower at some times than at others.
+const ROUNDS: usize = 41;
+
+/// A packet that is timed.
+struct Trial {
+    what: String,
+    program: &'static str,
+    context: Context,
+    frame: Vec<u8>,
+    target: Target,
 }
 
-impl Bench<'_> {
+struct Bench {
+    world: World,
+    trials: Vec<Trial>,
+}
+
+impl Bench {
     fn send(&mut self, at: At, packet: &Packet) {
         match at {
             At::Task(interface) => self.world.task(interface, packet).way(),
@@ -48,21 +60,39 @@ impl Bench<'_> {
 
     fn time(&mut self, what: &str, at: At, packet: &Packet) {
         let (program, ifindex, frame) = at.frame(packet);
-        let taken = self.world.time(program, Context { ifindex, ..Context::default() }, &frame);
-        self.rows.push(Row::new(what, "", f64::from(taken), "ns", KNOWN));
+        let context = Context { ifindex, ..Context::default() };
+        self.trials.push(Trial { what: what.to_owned(), program, context, frame, target: KNOWN });
     }
 
     fn time_xdp(&mut self, what: &str, at: At, packet: &Packet, target: f64) {
         let (_, ifindex, frame) = at.frame(packet);
-        let taken = self.world.time(UPLINK_XDP, Context { ifindex, xdp: true, ..Context::default() }, &frame);
-        self.rows.push(Row::new(what, "", f64::from(taken), "ns", Target::AtMost(target)));
+        let (context, target) =
+            (Context { ifindex, xdp: true, ..Context::default() }, Target::AtMost(target));
+        self.trials.push(Trial { what: what.to_owned(), program: UPLINK_XDP, context, frame, target });
+    }
+
+    fn rows(self) -> Vec<Row> {
+        let Self { mut world, trials } = self;
+        let mut round =
+            || trials.iter().map(|trial| world.time(trial.program, trial.context, &trial.frame)).collect();
+        let rounds: Vec<Vec<u32>> = (0..ROUNDS).map(|_| round()).collect();
+        let row = |(place, trial): (usize, &Trial)| {
+            Row::new(
+                &trial.what,
+                "",
+                middle(rounds.iter().map(|round| round[place].into())),
+                "ns",
+                trial.target,
+            )
+        };
+        trials.iter().enumerate().map(row).collect()
     }
 }
 
 /// Times every way of a packet.
 #[expect(clippy::unnecessary_wraps, reason = "as every part")]
 pub fn known_flows(rows: &mut Vec<Row>) -> Result<(), Failed> {
-    let mut bench = Bench { world: World::new(), rows };
+    let mut bench = Bench { world: World::new(), trials: Vec::new() };
     let (ann, vip, client) = ("10.0.1.10:40000", "10.0.1.100:80", &*format!("{NEIGHBOUR}:40000"));
     let (bob, ria) = ("10.0.1.11:80", "10.0.1.20:80");
     let task = At::Task(ANN_IF);
@@ -90,6 +120,7 @@ pub fn known_flows(rows: &mut Vec<Row>) -> Result<(), Failed> {
     bench.time_xdp("XDP: into the tunnel", At::Uplink, &tcp(client, published, ACK).seq(1001, 1001), 80.0);
     bench.time_xdp("XDP: its answer", At::Tunnel(INGRESS_VNI), &reply, 80.0);
     bench.time_xdp("XDP: not of the mesh", At::Uplink, &tcp(client, "192.0.2.11:22", ACK), 10.0);
+    rows.extend(bench.rows());
     Ok(())
 }
 

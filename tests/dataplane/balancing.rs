@@ -83,6 +83,16 @@ async fn connections_live_through_an_update(method: Option<Method>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_lost_node_holds_up_no_search_for_the_connections_of_another() {
+    let mut world = world(3, Balancing { method: Some(Method::Maglev), affinity: false }).await;
+    send_to(&mut world, [3]).await;
+    let mut connections = connect(&world, world.nodes[0].address, 20);
+    Netlink::open(&world.switch).unwrap().set_up("n1", false).await.unwrap();
+    send_to(&mut world, [1, 3]).await;
+    all_live(&mut connections);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_client_comes_in_by_another_node_in_the_middle_of_its_connections() {
     let world = world(3, Balancing::default()).await;
     let floating: ipnet::IpNet = "192.0.2.99/32".parse().unwrap();

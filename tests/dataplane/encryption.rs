@@ -109,6 +109,9 @@ async fn no_client_of_a_published_port_passes_for_a_member_of_its_tasks_network(
     world.networks.insert(VNI + 1, network("10.0.2.0/24", "10.0.2.1"));
     world.add_interface(9, 1, VNI + 1, [10, 0, 2, 3].into());
     world.apply().await;
+    // As an earlier version has left it.
+    shell(&world.task(1).netns, "echo 0 >/proc/sys/net/ipv4/conf/eth0/rp_filter").unwrap();
+    world.nodes[0].dataplane().resync().await.unwrap();
     let server = world.task(1).netns.run(|| std::net::UdpSocket::bind(("0.0.0.0", TARGET))).unwrap().unwrap();
     let datagram = [9, PUBLISHED, 8, 0].map(u16::to_be_bytes).concat();
     for source in [[10, 0, 2, 4], [10, 0, 3, 4]] {
@@ -126,11 +129,8 @@ async fn a_stream_passes_a_wire_that_loses_one_datagram_in_a_hundred() {
     let tunnels = world.encrypt().await;
     tunnels[0].configure(&world.keys(0, &[1], &[2]));
     tunnels[1].configure(&world.keys(1, &[2], &[1]));
-    let lossy =
-        "table ip f { chain i { type filter hook input priority 0; numgen random mod 100 0 drop; }; }";
+    let lossy = "table ip f { chain i { type filter hook input priority 0; numgen inc mod 100 0 drop; }; }";
     let mut connection = tcp(&world.task(2).netns, (VIP, TARGET)).unwrap();
     shell(&world.nodes[0].netns, &format!("nft '{lossy}'")).unwrap();
-    let begun = std::time::Instant::now();
     assert!(connection.echo(10_000_000).unwrap());
-    println!("10 MB in {:?}", begun.elapsed());
 }

@@ -93,5 +93,6 @@ async fn loss_is_called_loss() {
     let world = World::with_service(2, 1).await;
     let lossy = "table ip f { chain i { type filter hook input priority 0; udp dport 4789 numgen inc mod 3 1 drop; }; }";
     shell(&world.nodes[1].netns, &format!("nft '{lossy}'")).unwrap();
-    assert_eq!(check(&world, 0).await.faults, [PathFault::Loss]);
+    let found = check(&world, 0).await;
+    assert_eq!((found.mtu, found.faults), (None, vec![PathFault::Loss]));
 }

@@ -93,7 +93,7 @@ fn a_stack_is_deployed_changed_listed_and_removed() {
     for said in ["internal: true", "driver_opts: {encrypted: 'true'}"] {
         let file =
             format!("{{services: {{agent: {{image: 'mesh/whoami:1'}}}}, networks: {{default: {{{said}}}}}}}");
-        let refused = meshctl_told(&lab.socket(1), &["stack", "deploy", "-c", "-", "shop"], &file);
+        let refused = meshctl_told(&lab.socket(1), &["stack", "deploy", "--prune", "-c", "-", "shop"], &file);
         assert!(refused.code == 1 && refused.stderr.contains("networks cannot be changed"), "{refused:?}");
     }
 

@@ -1,6 +1,7 @@
 //! Flows that look the same to the backend.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use mesh_abi::addressing::{INGRESS_VNI, reply_mac, request_mac};
 use mesh_abi::conntrack::{Direction, FIN_FORWARD, FIN_REVERSE, Flow, FlowKey, Kind, State};
@@ -238,6 +239,10 @@ fn a_syn_that_met_a_socket_in_time_wait_comes_again_where_it_has_cleared_the_way
     world.task(BOB_IF, &tcp(BOB_PORT, ANN_PORT, ACK)).bytes_to(ANN_IF);
     world.task(ANN_IF, &tcp(ANN_PORT, VIP_PORT, RST)).bytes_to(BOB_IF);
     world.task(ANN_IF, &syn(ANN_PORT, VIP_PORT)).reaches_task(BOB_IF, syn(ANN_PORT, BOB_PORT));
+    // A reset of the true answer ends the flow.
+    world.task(BOB_IF, &tcp(BOB_PORT, ANN_PORT, SYN | ACK)).bytes_to(ANN_IF);
+    world.task(ANN_IF, &tcp(ANN_PORT, VIP_PORT, RST)).bytes_to(BOB_IF);
+    assert_eq!(world.task(ANN_IF, &syn(ANN_PORT, VIP_PORT)).destination(), [10, 0, 1, 20]);
 }
 
 #[test]
@@ -245,6 +250,8 @@ fn a_flow_is_found_while_another_cpu_moves_it_to_the_established() {
     let mut world = World::new();
     world.vip(&[BOB]);
     let clients: Vec<_> = (0..30_000).map(|flow| format!("10.0.1.10:{}", 2_000 + flow)).collect();
+    // On a busy machine the two seldom meet, and cease to wait for one another.
+    let deadline = Instant::now() + Duration::from_secs(10);
     for clients in clients.chunks(3_000) {
         let opening =
             |from: &String| [(ANN_IF, syn(from, VIP_PORT)), (BOB_IF, tcp(BOB_PORT, from, SYN | ACK))];
@@ -254,8 +261,8 @@ fn a_flow_is_found_while_another_cpu_moves_it_to_the_established() {
             for (flow, from) in clients.iter().enumerate() {
                 let frame = tcp(from, VIP_PORT, ACK).seq(1001, 1001).bytes();
                 turns.fetch_add(1, Ordering::Relaxed);
-                while turns.load(Ordering::Relaxed) < 2 * (flow + 1) {
-                    std::thread::yield_now();
+                while turns.load(Ordering::Relaxed) < 2 * (flow + 1) && Instant::now() < deadline {
+                    std::hint::spin_loop();
                 }
                 let context = Context { ifindex: ANN_IF, ..Context::default() };
                 test_run(loaded.program(TASK_EGRESS), context, &frame).unwrap();

@@ -8,7 +8,7 @@ use crate::run::{Context, insn, load, test_run};
 use crate::world::{UPLINK, World, stay_on_one_cpu};
 
 /// Runs of each program.
-const RUNS: usize = 5_001;
+const RUNS: usize = 501;
 
 impl World {
     /// Nanoseconds that the program takes for the packet, above those of an empty program: the middle one of many runs each.

@@ -17,7 +17,7 @@ use crate::nodes::Cluster;
 /// How long a node may take.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Bytes of its answer, for each node that there is.
+/// Bytes of its answer, for each node that there is; its own problems may take sixteen times as many.
 const ANSWER_MAX: usize = 1024;
 
 /// Nodes that are asked at the same time.
@@ -77,8 +77,10 @@ pub async fn gather(cluster: impl Cluster) -> Vec<Checkup> {
         .cloned()
         .collect();
     nodes.sort_by_key(|node| node.description.hostname.clone());
+    // A machine that has joined anew has the address of its old entry.
+    let (away, there): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.status.state.is_away());
     let by_address: BTreeMap<_, _> =
-        nodes.iter().map(|node| (node.status.data_path_addr.to_string(), node)).collect();
+        away.into_iter().chain(there).map(|node| (node.status.data_path_addr.to_string(), node)).collect();
     let asked: Vec<_> = nodes.iter().map(|node| of_other(&cluster, node)).collect();
     let mut checkups: Vec<Checkup> = stream::iter(asked).buffered(AT_ONCE).collect().await;
     for path in checkups.iter_mut().flat_map(|checkup| &mut checkup.paths) {
@@ -112,7 +114,7 @@ async fn ask(cluster: &impl Cluster, node: &Node) -> Result<Checkup, String> {
         return Err("it is down".to_owned());
     }
     let (mut pieces, mut answer) = (cluster.get(node.id, "/mesh/v1/checkup").await?, Vec::new());
-    let limit = ANSWER_MAX * cluster.store().nodes().count();
+    let limit = ANSWER_MAX * (cluster.store().nodes().count() + 16);
     while answer.len() < limit
         && let Some(piece) = pieces.next().await
     {

@@ -135,10 +135,15 @@ impl Checker<'_> {
         }
         let round_trip = Some(begun.elapsed());
         let mtu = echo.search(self.mtu.max(SMALLEST)).await?;
-        let summed = self.open(peer, Way::TunnelWithChecksum)?;
-        // Loss looks like wrong checksums, and nothing is said of these then.
-        let is_lossy = self.open(peer, Way::Tunnel)?.lost().await? > SAMPLE / 10;
-        let is_intact = is_lossy || summed.largest(&[mtu]).await?.is_some();
+        // Loss looks like a smaller MTU and like wrong checksums, so nothing is said of these then.
+        match self.open(peer, Way::Tunnel)?.lost().await? {
+            SAMPLE => return Ok(closed),
+            lost if lost > SAMPLE / 10 => {
+                return Ok(PathStatus { mtu: None, round_trip, faults: vec![PathFault::Loss] });
+            }
+            _ => {}
+        }
+        let is_intact = self.open(peer, Way::TunnelWithChecksum)?.largest(&[mtu]).await?.is_some();
         // A path that has broken meanwhile says nothing of sizes and checksums.
         if !is_intact && self.open(peer, Way::Tunnel)?.largest(&[mtu]).await?.is_none() {
             return Ok(closed);
@@ -146,9 +151,7 @@ impl Checker<'_> {
         Ok(PathStatus {
             mtu: Some(mtu),
             round_trip,
-            faults: Vec::from_iter(
-                is_lossy.then_some(PathFault::Loss).or((!is_intact).then_some(PathFault::Checksums)),
-            ),
+            faults: Vec::from_iter((!is_intact).then_some(PathFault::Checksums)),
         })
     }
 

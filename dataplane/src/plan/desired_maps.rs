@@ -267,12 +267,16 @@ fn flags(Balancing { method, affinity }: Balancing) -> u16 {
     method | if affinity { balancing::AFFINITY } else { 0 }
 }
 
-/// A task of each other node that may own connections to the port.
+/// A task of each other node that may own connections to the port. Those without a backend come last: one that is lost never says
+/// no, and nobody behind it is asked.
 fn owners(state: &DesiredState, port: &PublishedPort) -> Vec<EndpointId> {
     let tasks = port.inactive.iter().chain(&port.backends).filter(|_| port.protocol == Protocol::Tcp);
     let by_node = tasks.filter_map(|id| match state.endpoints.get(id)?.location {
         Location::Remote(node) => Some((node, *id)),
         Location::Local(_) => None,
     });
-    by_node.collect::<BTreeMap<_, _>>().into_values().take(u16::MAX.into()).collect()
+    let mut owners: Vec<_> =
+        by_node.collect::<BTreeMap<_, _>>().into_values().take(u16::MAX.into()).collect();
+    owners.sort_by_key(|id| !port.backends.contains(id));
+    owners
 }

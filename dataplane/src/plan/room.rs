@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use mesh_abi::balancing::{FEW, HASH, TABLE, table_len};
+use mesh_abi::balancing::{HASH, SMALL_TABLE, TABLE, table_len};
 use mesh_abi::map::BACKEND_SLICES_LEN;
 
 use super::desired_maps::DesiredFrontend;
@@ -57,7 +57,7 @@ impl Room {
             && let Some(left) = self.tables.checked_sub(slots)
         {
             (self.tables, frontend.flags) =
-                (left, frontend.flags | TABLE | if slots == table_len(count) { 0 } else { FEW });
+                (left, frontend.flags | TABLE | if slots == table_len(count) { 0 } else { SMALL_TABLE });
         }
         frontend
     }

@@ -17,7 +17,7 @@ pub const AFFINITY: u16 = 8;
 /// The slice ends in a Maglev table, which hashes index in place of the backends.
 pub const TABLE: u16 = 16;
 /// That table is the one of few backends, although their weights give them many places.
-pub const FEW: u16 = 32;
+pub const SMALL_TABLE: u16 = 32;
 
 /// How long a client that opens nothing stays with its backend, in nanoseconds: as in Kubernetes.
 pub const AFFINITY_LIMIT: u64 = 3 * 3600 * SECOND;
@@ -54,7 +54,7 @@ pub const fn table_len(backends: u32) -> u32 {
 impl Frontend {
     /// Whether a published port's connections to other nodes go by their hash alone.
     #[inline(always)]
-    pub const fn is_stateless(&self) -> bool {
+    pub const fn is_hashed(&self) -> bool {
         self.flags & (HASH | AFFINITY) == HASH
     }
 
@@ -67,7 +67,7 @@ impl Frontend {
     /// Slots of its table, if it has one.
     #[inline(always)]
     pub const fn table_len(&self) -> u32 {
-        table_len(if self.flags & FEW == 0 { self.count } else { 0 })
+        table_len(if self.flags & SMALL_TABLE == 0 { self.count } else { 0 })
     }
 
     /// Places of its whole slice.

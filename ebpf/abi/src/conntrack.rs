@@ -64,7 +64,7 @@ shared! {
         pub direction: u8,
         /// A [`Kind`] as number.
         pub kind: u8,
-        /// Bits [`ENDING`], [`REPLY_THROUGH`] and [`SOUGHT`].
+        /// Bits [`ENDING`], [`REPLY_THROUGH`], [`SOUGHT`] and [`STRAY_ANSWER`].
         pub flags: u8,
         /// When the last packet of this direction came, `CLOCK_MONOTONIC` nanoseconds; at most a few seconds old
         /// while packets come.
@@ -175,11 +175,9 @@ impl Flow {
     #[inline(always)]
     #[must_use]
     pub const fn is_meant_by(&self, seq: u32, ack: u32) -> bool {
-        if self.state < State::Established as u8 {
-            self.is_proven_by(ack)
-        } else {
-            !self.is_over() || self.is_at(seq)
-        }
+        // Another CPU may establish it meanwhile, and the number is the opener's own then.
+        self.is_at(seq)
+            || if self.state < State::Established as u8 { self.is_proven_by(ack) } else { !self.is_over() }
     }
 
     /// Whether the sender of this direction is outside of the cluster, so that others may send in his name.
@@ -308,6 +306,8 @@ pub const REPLY_THROUGH: u8 = 8;
 /// [`Flow::flags`] of [`Kind::Remote`]: it was met in mid-stream. [`Flow::number`] tells which of the frontend's owners is asked
 /// for it, and [`Flow::backend`] is any task on that node, or 0 when the one before has just said no.
 pub const SOUGHT: u8 = 16;
+/// [`Flow::flags`] of the opener's entry: the answer was no SYN-ACK, so it may be from the socket of an earlier connection.
+pub const STRAY_ANSWER: u8 = 32;
 
 /// IP protocol number of ICMP.
 pub const ICMP: u8 = 1;

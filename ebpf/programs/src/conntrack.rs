@@ -9,7 +9,7 @@ use mesh_abi::{
     balancing::mix,
     conntrack::{
         Direction, ENDING, FIN_FORWARD, FIN_REVERSE, Flow, FlowKey, ICMP, Kind, REOPEN_AFTER, RESET_OUTSIDE,
-        SECOND, State, TCP, idle_limit,
+        SECOND, STRAY_ANSWER, State, TCP, idle_limit,
     },
     counter::Path,
     drop::DropReason,
@@ -175,7 +175,7 @@ extern "C" fn touch_flow(
 fn may_finish(flow: &Flow, said: &Said) -> bool {
     if !flow.is_outside(said.is_forward()) {
         // So a task clears away a socket in TIME-WAIT that has answered its SYN, which it repeats at once (RFC 9293 section 3.5.1).
-        let clears = said.is_forward() && said.has(RST) && flow.state == State::Replied as u8;
+        let clears = said.has(RST) && flow.state == State::Replied as u8 && flow.flags & STRAY_ANSWER != 0;
         return !clears || flow.kind == Kind::Egress as u8;
     }
     if flow.state == State::Established as u8 {
@@ -256,6 +256,7 @@ fn answer(flow: &mut Flow, said: &Said) -> bool {
         return true;
     }
     flow.state = State::Replied as u8;
+    flow.flags = flow.flags & !STRAY_ANSWER | if said.has(SYN) { 0 } else { STRAY_ANSWER };
     flow.number = said.seq.wrapping_add(u32::from(said.has(SYN)));
     false
 }

@@ -53,11 +53,11 @@ pub fn keep(key: &FlowKey, flow: &Flow) {
     let single = flow.kind == Kind::Remote as u8;
     if !single {
         let other = find(&partner).map_or_else(|| mirror(key, flow), |other| *other);
-        if !has_room(&partner, &other) {
+        if !try_keep(&partner, &other) {
             return;
         }
     }
-    if !has_room(key, flow) {
+    if !try_keep(key, flow) {
         if !single {
             let _ = FLOWS.remove(&partner);
         }
@@ -73,7 +73,7 @@ pub fn keep(key: &FlowKey, flow: &Flow) {
 /// Puts an entry to those that are not forgotten. When these are too many, clients' new connections are balanced by their
 /// hash for a while, so that one which is forgotten finds its backend again.
 #[inline(always)]
-fn has_room(key: &FlowKey, flow: &Flow) -> bool {
+fn try_keep(key: &FlowKey, flow: &Flow) -> bool {
     match FLOWS.insert(key, flow, u64::from(BPF_NOEXIST)) {
         Ok(()) => return true,
         Err(EXISTS) => {}

@@ -20,15 +20,15 @@ use crate::{
     buffer::Buffer,
     conntrack, early_fragments, egress, encryption,
     flow_tables::find,
-    host_reply, ingress_reply, known_flows,
+    forwarded_ports, hashed, host_reply, ingress_reply, known_flows,
     load_balancer::{self, Balance},
     local_reply,
     maps::{CONFIG, PEERS, PUBLISHED_PORTS},
     nat, overlay, owner_search,
     parse::{ETH_IPV4, Frame, Header, Packet, PacketKind},
-    passed_ports, probe,
+    probe,
     skb::{Skb, now},
-    stateless, task,
+    task,
     uplinks::{self, own_address},
     verdict::{Reject, Verdict, count},
 };
@@ -104,11 +104,11 @@ fn request(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) -> Res
     }
     uplinks::note_request(packet.skb, packet.tuple.src, packet.dst);
     let (uplink, key) = (packet.skb.ifindex(), packet.key());
-    let is_hashed = frontend.is_stateless() && !stateless::is_remembered(packet, &key);
-    let received = match is_hashed.then(|| stateless::backend(frontend, &key)).flatten() {
+    let is_hashed = frontend.is_hashed() && !hashed::is_remembered(packet, &key);
+    let received = match is_hashed.then(|| hashed::backend(frontend, &key)).flatten() {
         Some(backend) => {
             packet.settled = packet.goes_on().into();
-            pass_on(packet, stateless::mark(packet.flags), backend, config)
+            pass_on(packet, hashed::mark(packet.flags), backend, config)
         }
         None => receive(packet, frontend, config),
     };
@@ -202,7 +202,7 @@ fn pass_on(
 ) -> Result<Verdict, Reject> {
     let mtu = overlay::tunnel_mtu(backend.node, config);
     overlay::fits(packet, mtu)?;
-    passed_ports::note(packet.tuple.dport);
+    forwarded_ports::note(packet.tuple.dport);
     count(packet.skb, Path::IngressOut);
     let beside_tunnels = packet.skb.ifindex() == config.uplink_ifindex;
     let from = if beside_tunnels { mac_of(config.data_path_addr) } else { THROUGH_MAC };

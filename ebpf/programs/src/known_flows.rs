@@ -145,7 +145,7 @@ pub fn of_packet(skb: impl Buffer, packet: &Plain, from: Be32) -> Option<&'stati
         return None;
     }
     let index = index_of(key);
-    // SAFETY: per-CPU memory that outlives the run; tc programs do not interrupt each other on a CPU.
+    // SAFETY: per-CPU memory that outlives the run; programs of tc and XDP do not interrupt each other on a CPU.
     let flow = unsafe { &*KNOWN_FLOWS.get_ptr_mut(index)? };
     let same = flow.key.src == key.src
         && flow.key.dst == key.dst

@@ -16,7 +16,7 @@ use mesh_abi::{
 use crate::{
     buffer::Buffer,
     flow_tables::find,
-    known_flows,
+    hashed, known_flows,
     load_balancer::endpoint_by_id,
     maps::{BACKEND_SLICES, REQUEST_FLOWS, SEARCH_RATE},
     nat,
@@ -24,7 +24,7 @@ use crate::{
     overlay,
     parse::{Header, Packet, PacketKind},
     skb::now,
-    stateless, uplinks,
+    uplinks,
     verdict::{Reject, Verdict, count},
 };
 
@@ -47,7 +47,7 @@ pub fn next_owner(
         return Ok(None);
     }
     match seek_owner(packet.header, key, frontend) {
-        LATER if frontend.is_stateless() => Err(DropReason::NoFlow),
+        LATER if frontend.is_hashed() => Err(DropReason::NoFlow),
         0 | LATER => Ok(None),
         id => Ok(endpoint_by_id(id)),
     }
@@ -148,7 +148,7 @@ extern "C" fn note_refusal(key: *const FlowKey, frontend: *const Frontend, node:
         (flow.backend, flow.number) = (0, flow.number + 1);
         return 0;
     }
-    if !stateless::backend(frontend, key).is_some_and(is_there) {
+    if !hashed::backend(frontend, key).is_some_and(is_there) {
         return 1;
     }
     i32::from(find(key).is_none() && note_question(key, frontend, 0, 0).is_none())

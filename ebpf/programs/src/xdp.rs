@@ -1,5 +1,5 @@
 //! What only passes through this node turns around in the driver: requests on their way to a backend elsewhere, of known flows
-//! and of [`stateless`] ones, and replies of known flows. `uplink_ingress` would do the same, and gets everything else untouched.
+//! and of [`hashed`] ones, and replies of known flows. `uplink_ingress` would do the same, and gets everything else untouched.
 
 use aya_ebpf::{
     bindings::{
@@ -22,14 +22,13 @@ use mesh_abi::{
 use crate::{
     buffer::Buffer,
     flow_tables::has_request,
-    host_reply, ingress,
+    forwarded_ports, hashed, host_reply, ingress,
     known_flows::{self, INNER, Plain, by_tunnel, by_uplink},
     maps::{CONFIG, PEERS},
     nat, next_hop, overlay,
     parse::{ETH_IPV4, goes_on},
-    passed_ports,
     skb::{half_at, word_at},
-    stateless, tunnel_header,
+    tunnel_header,
     uplinks::own_address,
     verdict::{Verdict, count_bytes, count_drop, count_number},
 };
@@ -124,7 +123,7 @@ fn self_test(frame: XdpFrame, config: &NodeConfig) -> bool {
 fn request(frame: XdpFrame, config: &NodeConfig) -> Option<bool> {
     let (data, end) = frame.linear();
     // SAFETY: within bounds.
-    if data + 38 > end || !passed_ports::contains(Be16::from_raw(unsafe { half_at(data + 36) })) {
+    if data + 38 > end || !forwarded_ports::contains(Be16::from_raw(unsafe { half_at(data + 36) })) {
         return None;
     }
     let packet = Plain::read::<0>(frame, by_uplink(frame.ifindex()))?;
@@ -142,7 +141,7 @@ fn request(frame: XdpFrame, config: &NodeConfig) -> Option<bool> {
     Some(frame.poke::<14, 25>(outer) && address(frame, hop))
 }
 
-/// The node that a [`stateless`] request goes to, and its link-layer addresses in the tunnel.
+/// The node that a [`hashed`] request goes to, and its link-layer addresses in the tunnel.
 #[inline(always)]
 fn by_hash(frame: XdpFrame, packet: &Plain, config: &NodeConfig) -> Option<(Be32, [u16; 6])> {
     let KnownKey { src, dst, ports, .. } = packet.key;
@@ -152,14 +151,14 @@ fn by_hash(frame: XdpFrame, packet: &Plain, config: &NodeConfig) -> Option<(Be32
     }
     let [sport, dport] = [ports as u16, (ports >> 16) as u16].map(Be16::from_raw);
     let key = FlowKey::new(INGRESS_VNI, Tuple { src, dst, sport, dport }, TCP);
-    let backend = stateless::backend(ingress::published(&key.tuple, TCP, dst)?, &key)?;
+    let backend = hashed::backend(ingress::published(&key.tuple, TCP, dst)?, &key)?;
     // Of a client that asks an address of another interface, tc notes where it came in.
     let is_here = dst == config.data_path_addr || own_address(dst)?.ifindex == frame.ifindex();
     let mtu = overlay::tunnel_mtu(backend.node, config);
     if !is_here || packet.total > mtu || host_reply::is_own_client(src) || has_request(&key) {
         return None;
     }
-    let to = marked_mac(stateless::mark(packet.flags), backend.id);
+    let to = marked_mac(hashed::mark(packet.flags), backend.id);
     let macs = nat::mac_halves(mac_of(config.data_path_addr), to);
     if goes_on(packet.flags) {
         let verdict = Verdict::tunnel(config.vxlan_ifindex, INGRESS_VNI, backend.node, mtu);

@@ -76,11 +76,11 @@ pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Res
     compose.notes.iter().chain(&compose.ignored).for_each(|note| output.note(note));
     let stack = compose.stack(&args.stack, &surroundings)?;
     let existing = client.services(&with_stack(Filters::default(), &args.stack)).await?;
+    check_external(&stack.external_networks, client).await?;
+    create_networks(&stack.networks, &args.stack, client, output).await?;
     if args.prune {
         prune(&existing, &stack, client, output).await?;
     }
-    check_external(&stack.external_networks, client).await?;
-    create_networks(&stack.networks, &args.stack, client, output).await?;
     for (kind, contents) in [(ContentKind::Secret, &stack.secrets), (ContentKind::Config, &stack.configs)] {
         for content in contents {
             put_content(kind, content, client, output).await?;

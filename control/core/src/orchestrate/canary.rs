@@ -56,7 +56,7 @@ pub(super) fn released(mut service: Service) -> Service {
     service
 }
 
-/// Whether a change gives canaries another share, and does nothing else.
+/// Whether a change gives canaries another share, and leaves their tasks as they are.
 pub(super) fn differ_in_share(old: &Service, new: &Service) -> bool {
     old.canary()
         .zip(new.canary())

@@ -17,7 +17,7 @@ use crate::{
 /// The backend of such a connection, unless it is on this node.
 #[inline(always)]
 pub fn backend(frontend: &Frontend, key: &FlowKey) -> Option<&'static Endpoint> {
-    if key.protocol != TCP || !frontend.is_stateless() {
+    if key.protocol != TCP || !frontend.is_hashed() {
         return None;
     }
     select_backend(frontend, key, Balance::Hash).filter(|backend| backend.ifindex == 0)

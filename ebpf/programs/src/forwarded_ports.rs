@@ -2,13 +2,13 @@
 
 use mesh_abi::Be16;
 
-use crate::maps::PASSED_PORTS;
+use crate::maps::FORWARDED_PORTS;
 
 /// Notes one, for as long as these programs run.
 #[inline(always)]
 pub fn note(port: Be16) {
     if !contains(port)
-        && let Some(word) = PASSED_PORTS.get_ptr_mut(word(port))
+        && let Some(word) = FORWARDED_PORTS.get_ptr_mut(word(port))
     {
         // SAFETY: map memory outlives the run. A bit that is lost to another CPU comes again with the next packet.
         unsafe { *word |= bit(port) };
@@ -18,7 +18,7 @@ pub fn note(port: Be16) {
 /// Whether it was noted.
 #[inline(always)]
 pub fn contains(port: Be16) -> bool {
-    PASSED_PORTS.get(word(port)).is_some_and(|word| word & bit(port) != 0)
+    FORWARDED_PORTS.get(word(port)).is_some_and(|word| word & bit(port) != 0)
 }
 
 #[inline(always)]
