@@ -12,8 +12,10 @@ use std::os::fd::AsFd;
 use std::path::PathBuf;
 
 use aya::maps::MapData;
-use aya::programs::links::FdLink;
-use aya::programs::{CgroupAttachMode, ProgramError, ProgramFd, SkMsg, SkSkb, SockOps};
+use aya::programs::links::{FdLink, LinkError};
+use aya::programs::{
+    CgroupAttachMode, CgroupSkb, CgroupSkbAttachType, ProgramError, ProgramFd, SkMsg, SkSkb, SockOps,
+};
 use mesh_abi::sockets::{SOCKET_LAYOUT, SocketOwner};
 use mesh_abi::{map, program};
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
@@ -28,8 +30,9 @@ use crate::desired::{DesiredState, Location, Vni};
 use crate::host;
 use crate::netns::Netns;
 
-/// From it on a socket tells how much it was handed (kernel commit d888b7af7c14), so that there can be a bound.
-const OLDEST_KERNEL: (u32, u32) = (6, 13);
+/// Before it a socket does not tell how much it was handed, or a program at its packets which namespace it is in. The self-test
+/// asks for later fixes.
+const OLDEST_KERNEL: (u32, u32) = (6, 15);
 
 /// Why sockets are not joined.
 #[derive(Debug, thiserror::Error)]
@@ -121,7 +124,9 @@ impl JoinedSockets {
 
     fn detach(&self) -> Result<(), JoinError> {
         self.set_owners(&HashMap::new())?;
-        unpin(&self.pins.cgroup_link()).map(drop).map_err(refused)
+        let links =
+            [program::SOCKET_ESTABLISHED, program::SOCKET_ADMIT].map(|name| self.pins.cgroup_link(name));
+        links.iter().try_for_each(|link| unpin(link).map(drop).map_err(refused))
     }
 
     fn set_owners(&self, wanted: &HashMap<SocketOwner, Vni>) -> Result<(), BpfMapError> {
@@ -169,14 +174,23 @@ fn attach(pins: &Pins) -> Result<(), JoinError> {
     let send: &mut SkMsg = named(&mut object, program::SOCKET_SEND)?;
     send.load().map_err(refused)?;
     attach(send.fd(), SocketHook::Send)?;
-    let established: &mut SockOps = named(&mut object, program::SOCKET_ESTABLISHED)?;
+    attach_to_cgroup(&mut object, pins)
+}
+
+fn attach_to_cgroup(object: &mut aya::Ebpf, pins: &Pins) -> Result<(), JoinError> {
+    let (cgroup, mode) = (root_cgroup().ok_or(JoinError::NoCgroup)?, CgroupAttachMode::Single);
+    let keep = |link: Result<FdLink, LinkError>, name| {
+        unpin(&pins.cgroup_link(name)).map_err(refused)?;
+        link.map_err(refused)?.pin(pins.cgroup_link(name)).map(drop).map_err(refused)
+    };
+    let admit: &mut CgroupSkb = named(object, program::SOCKET_ADMIT)?;
+    admit.load().map_err(refused)?;
+    let id = admit.attach(&cgroup, CgroupSkbAttachType::Ingress, mode).map_err(refused)?;
+    keep(admit.take_link(id).map_err(refused)?.try_into(), program::SOCKET_ADMIT)?;
+    let established: &mut SockOps = named(object, program::SOCKET_ESTABLISHED)?;
     established.load().map_err(refused)?;
-    unpin(&pins.cgroup_link()).map_err(refused)?;
-    let id = established
-        .attach(root_cgroup().ok_or(JoinError::NoCgroup)?, CgroupAttachMode::Single)
-        .map_err(refused)?;
-    let link = FdLink::try_from(established.take_link(id).map_err(refused)?).map_err(refused)?;
-    link.pin(pins.cgroup_link()).map(drop).map_err(refused)
+    let id = established.attach(&cgroup, mode).map_err(refused)?;
+    keep(established.take_link(id).map_err(refused)?.try_into(), program::SOCKET_ESTABLISHED)
 }
 
 fn named<'a, T: TryFrom<&'a mut aya::programs::Program, Error = ProgramError>>(

@@ -3,7 +3,7 @@
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 
-use crate::traffic::{PATIENCE, tcp, tcp_from, tcp_server};
+use crate::traffic::{PATIENCE, SILENCE, tcp, tcp_from, tcp_server};
 use crate::world::{TARGET, VIP, VNI, World, network};
 
 /// Tasks 1 and 2 want it, 3 does not; 1 is behind the virtual address.
@@ -130,4 +130,18 @@ async fn a_reader_that_waits_for_edges_gets_what_came_both_ways() {
         .await
         .unwrap()
         .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn short_segments_that_nobody_reads_do_not_pile_up_either() {
+    let world = world().await;
+    let (client, mut server) = connected(&world);
+    client.set_nodelay(true).unwrap();
+    client.set_write_timeout(Some(SILENCE)).unwrap();
+    let send = |_: &u32| socket2::SockRef::from(&client).send_with_flags(b"x", nix::libc::MSG_EOR).is_ok();
+    let written = (0..30_000).take_while(send).count();
+    let mut all = vec![0; written];
+    let waiting = server.read(&mut all).unwrap();
+    assert!(waiting < 5_000, "{waiting} of {written}");
+    server.read_exact(&mut all[waiting..]).unwrap();
 }

@@ -51,7 +51,7 @@ fn a_known_flow_needs_nothing_else() {
     world.counted(Path::VipReverse, 3);
     world.counted(Path::Local, 6);
     world.forget_known_flows();
-    let reset = tcp(VIP_PORT, ANN_PORT, RST).no_payload().seq(2000, 0).made();
+    let reset = tcp(VIP_PORT, ANN_PORT, RST).no_payload().seq(1001, 0).made();
     world.task(ANN_IF, &sent).rejected(DropReason::NoFlow, ANN_IF, reset);
 }
 

@@ -56,6 +56,7 @@ fn object_holds_what_the_abi_names() {
             .chain([
                 program::UPLINK_XDP,
                 program::SOCKET_ESTABLISHED,
+                program::SOCKET_ADMIT,
                 program::SOCKET_SEND,
                 program::SOCKET_RECEIVE
             ])

@@ -11,7 +11,7 @@ use mesh_abi::map;
 use mesh_abi::net::{Endpoint, Frontend};
 
 use crate::packet::{ACK, Packet, SYN, syn, tcp};
-use crate::world::{BLUE, BOB, BOB_IF, NODE, PEER, PEER2, RIA, UPLINK, World, ip};
+use crate::world::{BLUE, BOB, BOB_IF, NODE, PEER, PEER2, RIA, UPLINK, VXLAN, World, ip};
 
 const FROM: &str = "192.0.2.200:40000";
 const HERE: &str = "192.0.2.11:8080";
@@ -120,8 +120,21 @@ fn with_maglev_nothing_is_remembered_until_the_node_of_the_hash_says_no() {
 #[test]
 fn with_maglev_a_connection_waits_for_the_end_of_a_flood_of_questions() {
     let (mut world, segment) = (hashed(1 << 16, FAR), tcp(FROM, HERE, ACK));
-    world.tunnel(INGRESS_VNI, PEER2, &marked(&segment, UNKNOWN_MARK, 0)).way();
-    world.uplink(&segment).dropped(DropReason::NoFlow);
+    world.tunnel(INGRESS_VNI, PEER2, &marked(&segment, UNKNOWN_MARK, 0)).dropped(DropReason::NoFlow);
+    assert_eq!(world.flows(), (0, 0));
+    drop(world);
+    hashed(1 << 16, BOB).uplink(&segment).dropped(DropReason::NoFlow);
+}
+
+#[test]
+fn a_syn_ack_is_acknowledged_exactly_or_not_at_all() {
+    let (mut world, there) = (hashed(0, BOB), "192.0.2.12:8080");
+    world.tunnel(INGRESS_VNI, PEER, &marked(&syn(FROM, there), REQUEST_MARK, BOB)).way();
+    world.task(BOB_IF, &tcp(BOB_PORT, FROM, SYN | ACK)).way();
+    for (ack, reaches, kept) in [(1002, VXLAN, 0), (1001, BOB_IF, 2)] {
+        let guess = marked(&tcp(FROM, there, ACK).seq(1 << 30, ack), SEARCH_MARK, BOB);
+        assert_eq!((world.tunnel(INGRESS_VNI, PEER, &guess).way()[1], world.flows().1), (reaches, kept));
+    }
 }
 
 #[test]

@@ -48,7 +48,7 @@ pub fn tcp(from: &str, to: &str, flags: u8) -> Packet {
     let (from, to) = (at(from), at(to));
     let (sport, dport) = (from.port(), to.port());
     let body =
-        Body::Tcp { sport, dport, seq: 1000, ack: 2000, flags, options: vec![], payload: b"hello".to_vec() };
+        Body::Tcp { sport, dport, seq: 1000, ack: 1001, flags, options: vec![], payload: b"hello".to_vec() };
     new(*from.ip(), *to.ip(), body)
 }
 

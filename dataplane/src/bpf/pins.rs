@@ -177,9 +177,9 @@ impl Pins {
         self.links().join(interface_names::link_pin(at.hook.program(), &at.interface))
     }
 
-    /// Where the link of the program at the root cgroup is pinned.
-    pub fn cgroup_link(&self) -> PathBuf {
-        self.links().join(program::SOCKET_ESTABLISHED)
+    /// Where the link of a program at the root cgroup is pinned.
+    pub fn cgroup_link(&self, program: &str) -> PathBuf {
+        self.links().join(program)
     }
 
     /// Where a link of the XDP program is pinned that this word tells from others.

@@ -17,6 +17,7 @@ pub fn socket_layout() -> Option<SocketLayout> {
     Some(SocketLayout {
         // A `tcp_sock` begins with a `sock`, and its backlog with `rmem_alloc`.
         unread: offset(&btf, c"sock", c"sk_backlog")?,
+        received: offset(&btf, c"tcp_sock", c"rcv_nxt")?,
         written: offset(&btf, c"tcp_sock", c"write_seq")?,
         read: offset(&btf, c"tcp_sock", c"copied_seq")?,
     })

@@ -155,12 +155,13 @@ impl Flow {
         FlowKey::new(self.partner_vni, self.rewrite.reversed(), protocol)
     }
 
-    /// Whether somebody who names this sequence number has received the other side's packets. Who guesses is right
-    /// once in 65,536 times, and the other side resets the flow of who is wrong.
+    /// Whether somebody who names this sequence number has received the other side's packets. A SYN-ACK is
+    /// acknowledged exactly; in mid-stream who guesses is right once in 65,536 times, and the other side resets the flow of who is wrong.
     #[inline(always)]
     #[must_use]
     pub const fn is_proven_by(&self, number: u32) -> bool {
-        number.wrapping_sub(self.number) < PROOF_WINDOW
+        let is_handshake = self.state == State::Replied as u8 && self.flags & STRAY_ANSWER == 0;
+        number.wrapping_sub(self.number) < if is_handshake { 1 } else { PROOF_WINDOW }
     }
 
     /// Whether a packet with this sequence number belongs to where an established flow is, so that it may end it. Who
@@ -220,7 +221,7 @@ const STEP: u32 = 1 << 15;
 /// What a sender may lose on its way to this node at once.
 const FARTHEST: u32 = 1 << 20;
 
-/// Sequence numbers from [`Flow::number`] on that count as known. A SYN-ACK is acknowledged by the first of them; a flow
+/// Sequence numbers from [`Flow::number`] on that count as known: a flow
 /// that was forgotten in mid-stream may have a full segment under way (RFC 9293 section 3.4).
 const PROOF_WINDOW: u32 = 1 << 16;
 

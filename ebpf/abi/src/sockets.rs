@@ -22,9 +22,11 @@ shared! {
     }
 
     /// Offsets in bytes within `struct tcp_sock` of the running kernel.
-    pub struct SocketLayout: 12 {
+    pub struct SocketLayout: 16 {
         /// `sk_rmem_alloc`: bytes that wait to be read.
         pub unread: u32,
+        /// `rcv_nxt`: the sequence number up to which it has received.
+        pub received: u32,
         /// `write_seq`: the sequence number up to which it was written to.
         pub written: u32,
         /// `copied_seq`: the one up to which it was read.

@@ -9,7 +9,7 @@ use aya_ebpf::{
         BPF_TCP_ESTABLISHED, bpf_sock, sk_action::SK_PASS,
     },
     helpers::{bpf_get_netns_cookie, bpf_probe_read_kernel, bpf_skc_to_tcp_sock},
-    programs::{SkMsgContext, SockOpsContext},
+    programs::{SkBuffContext, SkMsgContext, SockOpsContext},
 };
 use mesh_abi::{
     Be16, Be32,
@@ -29,7 +29,7 @@ use crate::{
 
 /// See [`mesh_abi::sockets::SOCKET_LAYOUT`]. The verifier knows its values, and checks them against the kernel's types.
 #[unsafe(no_mangle)]
-static SOCKET_LAYOUT: SocketLayout = SocketLayout { unread: 0, written: 0, read: 0 };
+static SOCKET_LAYOUT: SocketLayout = SocketLayout { unread: 0, received: 0, written: 0, read: 0 };
 
 /// Enters a socket that has just been connected, if its task and its peer's want that.
 #[inline(always)]
@@ -62,6 +62,26 @@ pub fn hand_over(ctx: &SkMsgContext) -> Option<()> {
     flow.seen = now();
     count_bytes(Path::Socket as u32, ctx.size());
     meter::count_write(&key, flow, ctx.size())
+}
+
+/// Whether a packet brings data for a joined socket whose unread bytes take far more memory than they are. Each segment takes
+/// a kilobyte there however short it is, and TCP cannot merge them as elsewhere. Its sender sends it again.
+#[inline(always)]
+pub fn overflows(ctx: &SkBuffContext) -> Option<bool> {
+    // SAFETY: as in `enter`.
+    let socket = unsafe { (*ctx.skb.skb).__bindgen_anon_2.sk.as_ref() }?;
+    let bytes = field(socket, &SOCKET_LAYOUT.received)?.wrapping_sub(field(socket, &SOCKET_LAYOUT.read)?);
+    let room = bytes.saturating_add(UNREAD_MAX).saturating_mul(2);
+    // With nothing to read, the memory is that of segments behind a gap, which has to be filled.
+    if bytes == 0 || field(socket, &SOCKET_LAYOUT.unread)? <= room {
+        return Some(false);
+    }
+    let key = key(ctx.skb.skb.cast(), socket)?;
+    peer(&key, find(&key)?)?;
+    let version = ctx.load::<u8>(0).ok().filter(|byte| byte >> 4 == 4)?;
+    let ip = u32::from(version & 15) * 4;
+    let tcp = u32::from(ctx.load::<u8>(ip as usize + 12).ok()? >> 4) * 4;
+    Some(ctx.len() > ip + tcp)
 }
 
 /// Key of what a socket sends, if its task wants it joined.

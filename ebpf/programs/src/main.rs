@@ -47,7 +47,7 @@ mod xdp;
 
 use aya_ebpf::{
     bindings::sk_action::SK_PASS,
-    macros::{classifier, sk_msg, sock_ops, stream_verdict, xdp},
+    macros::{cgroup_skb, classifier, sk_msg, sock_ops, stream_verdict, xdp},
     programs::{SkBuffContext, SkMsgContext, SockOpsContext, TcContext, XdpContext},
 };
 use mesh_abi::{drop::DropReason, probe::CHECK_VNI};
@@ -151,6 +151,12 @@ pub fn socket_send(ctx: SkMsgContext) -> u32 {
 #[stream_verdict]
 pub fn socket_receive(_: SkBuffContext) -> u32 {
     SK_PASS
+}
+
+/// Any packet of the machine, before its socket gets it; 0 drops it.
+#[cgroup_skb(ingress)]
+pub fn socket_admit(ctx: SkBuffContext) -> i32 {
+    i32::from(joined_sockets::overflows(&ctx) != Some(true))
 }
 
 /// Run by the daemon; gives 0 when the fragment is on its way.

@@ -81,6 +81,13 @@ extern "C" fn seek_owner(header: *const Header, key: *const FlowKey, frontend: *
 /// Notes that the owner in this place is asked, and gives its task.
 #[inline(always)]
 fn ask(key: &FlowKey, frontend: &Frontend, place: u32) -> Option<u32> {
+    let task = *BACKEND_SLICES.get(frontend.offset + frontend.count + place)?;
+    note_question(key, frontend, place, task).map(|()| task)
+}
+
+/// Task 0 says that the owner in this place is asked next. `None` when there are too many.
+#[inline(always)]
+fn note_question(key: &FlowKey, frontend: &Frontend, place: u32, task: u32) -> Option<()> {
     let now = now();
     // SAFETY: map memory outlives the run; two CPUs that count at once may lose a question.
     let rate = unsafe { &mut *SEARCH_RATE.get_ptr_mut(0)? };
@@ -89,14 +96,7 @@ fn ask(key: &FlowKey, frontend: &Frontend, place: u32) -> Option<u32> {
         rate.opened = QUESTIONS;
         return None;
     }
-    let task = *BACKEND_SLICES.get(frontend.offset + frontend.count + place)?;
-    note_question(key, frontend, place, task).map(|()| task)
-}
-
-/// Task 0 says that the owner in this place is asked next.
-#[inline(always)]
-fn note_question(key: &FlowKey, frontend: &Frontend, place: u32, task: u32) -> Option<()> {
-    let flow = Flow { flags: SOUGHT, number: place, ..Flow::remote(key, task, frontend.service, now()) };
+    let flow = Flow { flags: SOUGHT, number: place, ..Flow::remote(key, task, frontend.service, now) };
     REQUEST_FLOWS.insert(key, &flow, 0).ok()
 }
 
