@@ -140,7 +140,8 @@ fn a_syn_ack_is_acknowledged_exactly_or_not_at_all() {
 #[test]
 fn a_strangers_syn_draws_no_connection_to_where_its_hash_leads_now() {
     let mut world = hashed(0, BOB);
-    let segment = |to| tcp(FROM, to, ACK).seq(1 << 20, 1 << 30);
+    // Even with the numbers that the SYN has named.
+    let segment = |to| tcp(FROM, to, ACK).seq(1001, 1001);
     world.uplink(&syn(FROM, HERE)).bytes_to(BOB_IF);
     world.uplink(&segment(HERE)).enters_tunnel(INGRESS_VNI, PEER, marked(&segment(HERE), SEARCH_MARK, RIA));
     let there = "192.0.2.12:8080";

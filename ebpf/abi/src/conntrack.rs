@@ -156,7 +156,8 @@ impl Flow {
     }
 
     /// Whether somebody who names this sequence number has received the other side's packets. A SYN-ACK is
-    /// acknowledged exactly; in mid-stream who guesses is right once in 65,536 times, and the other side resets the flow of who is wrong.
+    /// acknowledged exactly. In mid-stream who guesses is right once in 65,536 times, and the other side resets the flow of
+    /// who is wrong.
     #[inline(always)]
     #[must_use]
     pub const fn is_proven_by(&self, number: u32) -> bool {
@@ -176,9 +177,11 @@ impl Flow {
     #[inline(always)]
     #[must_use]
     pub const fn is_meant_by(&self, seq: u32, ack: u32) -> bool {
+        if self.state >= State::Established as u8 {
+            return !self.is_over() || self.is_at(seq);
+        }
         // Another CPU may establish it meanwhile, and the number is the opener's own then.
-        self.is_at(seq)
-            || if self.state < State::Established as u8 { self.is_proven_by(ack) } else { !self.is_over() }
+        self.number != 0 && (self.is_proven_by(ack) || self.number == seq)
     }
 
     /// Whether the sender of this direction is outside of the cluster, so that others may send in his name.
@@ -221,8 +224,8 @@ const STEP: u32 = 1 << 15;
 /// What a sender may lose on its way to this node at once.
 const FARTHEST: u32 = 1 << 20;
 
-/// Sequence numbers from [`Flow::number`] on that count as known: a flow
-/// that was forgotten in mid-stream may have a full segment under way (RFC 9293 section 3.4).
+/// Sequence numbers from [`Flow::number`] on that count as known: a flow that was forgotten in mid-stream may have a full
+/// segment under way (RFC 9293 section 3.4).
 const PROOF_WINDOW: u32 = 1 << 16;
 
 impl RequestRate {

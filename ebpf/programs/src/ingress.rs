@@ -251,7 +251,7 @@ fn start(
         kind: Kind::Published as u8,
         flags: if packet.skb.peek::<6, 6>() == Some(THROUGH_MAC) { REPLY_THROUGH } else { 0 },
         seen: now,
-        number: packet.ack,
+        number: if packet.is_syn() { 0 } else { packet.ack },
         created: 0,
     };
     conntrack::open(packet, key, &mut flow, now)?;
