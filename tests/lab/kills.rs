@@ -166,7 +166,8 @@ fn survives(name: &str) {
     let create =
         ["service", "create", "--name", "web", "-p", "8080:80", "--restart-delay", "0s", "--replicas"];
     let create = || lab.ctl(&[&create[..], &[&TASKS.to_string(), "mesh/whoami:1"]].concat()).ok();
-    // The first task brings what stays: its image, and the groups of all tasks.
+    let bare = cgroups(&lab);
+    // The first task brings what stays: its image, and in Docker the groups of all tasks.
     create();
     let foreign = is_in_docker().then(|| {
         let run = ["run", "-d", "--network", "none", "--cgroup-parent", "/foreign", "mesh/whoami:1"];
@@ -176,6 +177,7 @@ fn survives(name: &str) {
     lab.ctl(&["service", "rm", "web"]).ok();
     let none_left = || (1..=NODES).all(|node| namespaces(&lab, node).is_empty()).then_some(());
     lab.wait("the first tasks to go", none_left);
+    lab.wait("their groups to follow", || (is_in_docker() || cgroups(&lab) == bare).then_some(()));
     let (before, few) = (Held::by(&lab), descriptors(&lab));
 
     create();

@@ -9,8 +9,9 @@ use mesh_abi::conntrack::{RequestRate, TCP};
 use mesh_abi::drop::DropReason;
 use mesh_abi::map;
 use mesh_abi::net::{Endpoint, Frontend};
+use mesh_abi::program::UPLINK_INGRESS;
 
-use crate::packet::{ACK, Packet, SYN, syn, tcp};
+use crate::packet::{ACK, Packet, SYN, error, syn, tcp};
 use crate::world::{BLUE, BOB, BOB_IF, NODE, PEER, PEER2, RIA, UPLINK, VXLAN, World, ip};
 
 const FROM: &str = "192.0.2.200:40000";
@@ -115,6 +116,17 @@ fn with_maglev_nothing_is_remembered_until_the_node_of_the_hash_says_no() {
         world.tunnel(INGRESS_VNI, PEER2, &no).injected(UPLINK, &no);
         world.uplink(&segment).enters_tunnel(INGRESS_VNI, PEER, marked(&segment, SEARCH_MARK, RIA));
     }
+}
+
+#[test]
+fn with_maglev_errors_and_fragments_go_the_way_of_their_connection() {
+    let mut world = hashed(0, FAR);
+    let told = error("192.0.2.254", NODE, 3, 4, 1400, &tcp(HERE, FROM, ACK));
+    world.uplink(&told).enters_tunnel(INGRESS_VNI, PEER2, marked(&told, REQUEST_MARK, FAR));
+    for fragment in tcp(FROM, HERE, ACK).payload(&[7; 2000]).fragments(1400) {
+        assert_eq!(world.frame(UPLINK_INGRESS, UPLINK, &fragment).way()[3], ip(PEER2).get());
+    }
+    assert_eq!(world.flows(), (0, 0));
 }
 
 #[test]

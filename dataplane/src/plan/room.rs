@@ -62,3 +62,27 @@ impl Room {
         frontend
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn weights_give_few_backends_no_larger_table() {
+        let (backends, weights) = (vec![1, 2], vec![99, 1]);
+        let wanted = DesiredFrontend {
+            service: 1,
+            target_port: 0,
+            backends,
+            weights,
+            owners: Vec::new(),
+            flags: HASH,
+        };
+        let mut room = Room { backends: 100, tables: table_len(2) };
+        let granted = room.grant(wanted);
+        assert_eq!(
+            (granted.backends.len(), granted.flags, room.tables),
+            (100, HASH | TABLE | SMALL_TABLE, 0)
+        );
+    }
+}
