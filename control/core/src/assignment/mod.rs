@@ -126,7 +126,8 @@ pub struct NetworkView {
     pub ingress: bool,
     /// Largest packet inside; `None` is the path's less 50.
     pub mtu: Option<u16>,
-    /// Its packets are encrypted between nodes.
+    /// Its packets are encrypted between nodes. The records of tasks from before this field lack it.
+    #[serde(default)]
     pub encrypted: bool,
 }
 

@@ -241,3 +241,15 @@ fn write_by<T: Serialize>(draft: &Path, path: &Path, value: &T) -> Result<(), Ru
         .and_then(|()| fs::rename(draft, path));
     written.map_err(RuntimeError::io("write", path))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Docker's records hold the same [`TaskLaunch`]. A field that is new in either needs a default.
+    #[test]
+    fn the_record_of_a_task_that_an_earlier_version_started_is_read() {
+        let record: TaskRecord = serde_json::from_str(include_str!("task_dir/earlier_launch.json")).unwrap();
+        assert_eq!((record.format, record.launch.networks.len()), (FORMAT, 2));
+    }
+}
