@@ -9,7 +9,7 @@ use mesh_dataplane::netns::Netns;
 use mesh_dataplane::{FlowEvent, FlowKind};
 
 use crate::traffic::{self, SILENCE, ask, ping, tcp, tcp_from, tcp_server, udp, udp_server};
-use crate::world::{CLIENT, PUBLISHED, TARGET, VIP, VNI, World, dns_client, network};
+use crate::world::{CLIENT, PUBLISHED, TARGET, VIP, VNI, World, dns_client, network, shell};
 
 /// Starts a server on each backend's task, named by its number.
 fn serve(world: &World, backends: u32) {
@@ -97,7 +97,9 @@ async fn a_virtual_address_takes_the_backends_in_turn() {
 async fn a_published_port_answers_on_every_node_and_keeps_the_clients_address() {
     let world = World::with_service(3, 2).await;
     serve(&world, 2);
-    for node in &world.nodes {
+    for (node, ports) in world.nodes.iter().zip(["40000 44999", "45000 49999", "50000 54999"]) {
+        // A port that is used at two nodes is changed for one of them.
+        shell(&world.client, &format!("echo {ports} >/proc/sys/net/ipv4/ip_local_port_range")).unwrap();
         let (mut met_tcp, mut met_udp) = (BTreeSet::new(), BTreeSet::new());
         // Datagrams go by their hash: so many that chance leaves out no backend.
         for _ in 0..40 {
