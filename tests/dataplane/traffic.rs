@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
 use std::sync::mpsc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mesh_dataplane::netns::Netns;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
@@ -26,7 +26,7 @@ pub fn tcp_server(netns: &Netns, port: u16, name: &str) {
             std::thread::spawn(move || {
                 let _ = stream.write_all(format!("{name} {peer}\n").as_bytes());
                 let mut buffer = vec![0; 65_536];
-                while let Ok(length) = stream.read(&mut buffer)
+                while let Ok(length) = read_in_time(&mut stream, None, &mut buffer)
                     && length > 0
                     && stream.write_all(&buffer[..length]).is_ok()
                 {}
@@ -35,6 +35,19 @@ pub fn tcp_server(netns: &Netns, port: u16, name: &str) {
     };
     drop(netns.spawn(serve).unwrap());
     is_ready.recv().unwrap();
+}
+
+/// Reads, and gives up only when the time is over: a joined socket does so earlier now and then (README).
+fn read_in_time(from: &mut impl Read, limit: Option<Duration>, buffer: &mut [u8]) -> std::io::Result<usize> {
+    let begun = Instant::now();
+    loop {
+        match from.read(buffer) {
+            Err(error)
+                if error.kind() == ErrorKind::WouldBlock
+                    && limit.is_none_or(|limit| begun.elapsed() < limit) => {}
+            read => return read,
+        }
+    }
 }
 
 /// Starts a UDP server that answers each packet with `name`, the address that it sees, and the packet.
@@ -66,7 +79,8 @@ pub struct Greeted {
 
 impl Read for Greeted {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
-        self.reader.read(buffer)
+        let limit = self.stream().read_timeout()?;
+        read_in_time(&mut self.reader, limit, buffer)
     }
 }
 
@@ -82,7 +96,7 @@ impl Greeted {
         std::thread::scope(|scope| {
             let writing = scope.spawn(|| writer.write_all(&sent));
             let mut received = vec![0; bytes];
-            self.reader.read_exact(&mut received)?;
+            self.read_exact(&mut received)?;
             writing.join().unwrap()?;
             Ok(received == sent)
         })
