@@ -8,8 +8,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 use ipnet::{IpNet, Ipv4Net};
-use mesh_abi::addressing::task_mac;
-use mesh_abi::addressing::{DOCKER_DNS_SERVER, TASK_CLIENT};
+use mesh_abi::addressing::{DOCKER_DNS_SERVER, TASK_CLIENT, task_mac};
 
 use crate::bpf::sys;
 use crate::desired::{DNS_SERVER, DesiredState, EndpointId, Location};

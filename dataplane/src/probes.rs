@@ -3,7 +3,6 @@
 mod detector;
 
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -116,7 +115,7 @@ impl Prober {
             match entries.remove(&address.into()) {
                 Some(entry) if entry.token == peer.entry.token => peer.end_round(address, entry),
                 _ => {
-                    peer.entry = ProbedPeer { token: RandomState::new().hash_one(address), answers: 0 };
+                    peer.entry = ProbedPeer { token: rand::random(), answers: 0 };
                     insert(&mut self.map, map::PROBED_PEERS, address.into(), peer.entry)?;
                 }
             }

@@ -48,7 +48,7 @@ fn all_live(connections: &mut [Greeted]) {
 }
 
 /// Has a node forget such flows.
-fn forget(node: &Node, which: fn(&Flow) -> bool) {
+pub fn forget(node: &Node, which: fn(&Flow) -> bool) {
     for name in FLOW_MAPS {
         let mut map: HashMap<_, FlowKey, Flow> = node.map(name).try_into().unwrap();
         let found = map.iter().flatten().filter(|(_, flow)| which(flow));

@@ -3,6 +3,7 @@
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 
+use crate::balancing::forget;
 use crate::traffic::{PATIENCE, SILENCE, tcp, tcp_from, tcp_server};
 use crate::world::{TARGET, VIP, VNI, World, network};
 
@@ -135,7 +136,18 @@ async fn a_reader_that_waits_for_edges_gets_what_came_both_ways() {
 #[tokio::test(flavor = "multi_thread")]
 async fn short_segments_that_nobody_reads_do_not_pile_up_either() {
     let world = world().await;
-    let (client, mut server) = connected(&world);
+    pile_up(connected(&world));
+    // Without a virtual address, so that the packets need no flow to get there.
+    let listener =
+        world.task(1).netns.run(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 7000))).unwrap().unwrap();
+    let to = (world.task(1).address, 7000);
+    let client = world.task(2).netns.run(|| TcpStream::connect(to)).unwrap().unwrap();
+    let (server, _) = listener.accept().unwrap();
+    forget(&world.nodes[0], |_| true);
+    pile_up((client, server));
+}
+
+fn pile_up((client, mut server): (TcpStream, TcpStream)) {
     client.set_nodelay(true).unwrap();
     client.set_write_timeout(Some(SILENCE)).unwrap();
     let send = |_: &u32| socket2::SockRef::from(&client).send_with_flags(b"x", nix::libc::MSG_EOR).is_ok();

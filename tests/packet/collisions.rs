@@ -13,7 +13,8 @@ use mesh_abi::{Be16, map};
 use crate::packet::{ACK, FIN, RST, SYN, clamped, mac, syn, tcp, udp};
 use crate::run::{Context, test_run};
 use crate::world::{
-    ANN_IF, BLUE, BOB, BOB_IF, FLOWS_ROOM, NODE, PEER, PEER2, RIA, UPLINK, World, ip, key, tuple,
+    ANN_IF, BLUE, BOB, BOB_IF, FLOWS_ROOM, NODE, PEER, PEER2, RECEIVER, RIA, UPLINK, World, ip, key, tuple,
+    with_task_mac,
 };
 
 const TCP: u8 = 6;
@@ -36,7 +37,7 @@ fn direct_connection_beside_one_through_the_vip() {
     let port = source_port(&direct);
     assert!(port >= 61_000, "remapped to {port}");
     let remapped = format!("10.0.1.10:{port}");
-    assert_eq!(direct[6..], syn(&remapped, BOB_PORT).bytes()[6..]);
+    assert_eq!(direct, with_task_mac(BOB_IF, syn(&remapped, BOB_PORT).bytes(), RECEIVER));
     world.counted(Path::Remapped, 1);
     // Each answer finds its own opener.
     let answer = tcp(BOB_PORT, ANN_PORT, SYN | ACK);
@@ -53,7 +54,7 @@ fn vip_connection_beside_a_direct_one() {
     let through = world.task(ANN_IF, &syn(ANN_PORT, VIP_PORT)).bytes_to(BOB_IF);
     let remapped = format!("10.0.1.10:{}", source_port(&through));
     assert_ne!(remapped, ANN_PORT);
-    assert_eq!(through[6..], syn(&remapped, BOB_PORT).bytes()[6..]);
+    assert_eq!(through, with_task_mac(BOB_IF, syn(&remapped, BOB_PORT).bytes(), RECEIVER));
     let answer = tcp(BOB_PORT, &remapped, SYN | ACK);
     world.task(BOB_IF, &answer).reaches_task(ANN_IF, tcp(VIP_PORT, ANN_PORT, SYN | ACK));
     let answer = tcp(BOB_PORT, ANN_PORT, SYN | ACK);
@@ -118,7 +119,7 @@ fn one_client_port_to_two_nodes_with_one_backend() {
     let second = syn(CLIENT, "192.0.2.11:8080");
     let bytes = world.uplink(&second).bytes_to(BOB_IF);
     let remapped = format!("192.0.2.200:{}", source_port(&bytes));
-    assert_eq!(bytes[6..], syn(&remapped, BOB_PORT).bytes()[6..]);
+    assert_eq!(bytes, with_task_mac(BOB_IF, syn(&remapped, BOB_PORT).bytes(), RECEIVER));
     // Both connections live: each answer goes back the way its request came, to the client's one port.
     world.task(BOB_IF, &tcp(BOB_PORT, &remapped, ACK)).leaves_by(UPLINK, tcp("192.0.2.11:8080", CLIENT, ACK));
     let answer =

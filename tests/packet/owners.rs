@@ -150,6 +150,22 @@ fn a_syn_ack_is_acknowledged_exactly_or_not_at_all() {
 }
 
 #[test]
+fn so_is_a_bare_ack_that_a_syn_has_drawn() {
+    let there = "192.0.2.12:8080";
+    for first in [syn(FROM, there), tcp(FROM, there, ACK).seq(7, 1 << 20)] {
+        let mut world = hashed(0, BOB);
+        for sent in [first, syn(FROM, there)] {
+            world.tunnel(INGRESS_VNI, PEER, &marked(&sent, REQUEST_MARK, BOB)).way();
+        }
+        world.task(BOB_IF, &tcp(BOB_PORT, FROM, ACK).seq(5000, 1001)).way();
+        for (ack, reaches, kept) in [(5001, VXLAN, 0), (5000, BOB_IF, 2)] {
+            let guess = marked(&tcp(FROM, there, ACK).seq(1 << 30, ack), SEARCH_MARK, BOB);
+            assert_eq!((world.tunnel(INGRESS_VNI, PEER, &guess).way()[1], world.flows().1), (reaches, kept));
+        }
+    }
+}
+
+#[test]
 fn a_strangers_syn_draws_no_connection_to_where_its_hash_leads_now() {
     let mut world = hashed(0, BOB);
     // Even with the numbers that the SYN has named.

@@ -1,7 +1,6 @@
 //! The sessions with one other node: one for each pair of its keys and ours.
 
 use std::collections::VecDeque;
-use std::hash::{BuildHasher, RandomState};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -74,7 +73,7 @@ impl Peer {
             mtu: 0,
             pairs: Vec::new(),
             pairs_made: 0,
-            frame_number: RandomState::new().hash_one(address),
+            frame_number: rand::random(),
             waiting: VecDeque::new(),
             assembly: Assembly::default(),
             kept_alive: None,

@@ -1,7 +1,6 @@
 //! One check of the path to a peer, whose programs send back what they get ([`mesh_abi::probe`]). The MTU is found by what
 //! arrives, not by ICMP (as in RFC 8899).
 
-use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
@@ -167,11 +166,7 @@ impl Checker<'_> {
         // Anybody can tell the kernel of a smaller MTU.
         set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::OMIT)?;
         socket.set_nonblocking(true)?;
-        Ok(Echo {
-            socket: UdpSocket::from_std(socket)?,
-            peer,
-            token: RandomState::new().hash_one(peer).to_ne_bytes(),
-        })
+        Ok(Echo { socket: UdpSocket::from_std(socket)?, peer, token: rand::random() })
     }
 }
 

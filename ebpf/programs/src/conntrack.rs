@@ -229,6 +229,10 @@ fn finish(skb: Skb, key: &FlowKey, flow: &mut Flow, said: &Said, now: u64) {
 #[inline(always)]
 fn advance(key: &FlowKey, flow: &mut Flow, said: &Said) -> bool {
     if said.is_forward() {
+        if key.protocol == TCP && !said.has(ACK) && flow.state == State::Opening as u8 {
+            // It is not in mid-stream, then, however it began.
+            flow.number = 0;
+        }
         let proven = key.protocol != TCP || (said.has(ACK) && flow.is_proven_by(said.ack));
         let follows_up = flow.state == State::Replied as u8 && !said.has(SYN) && proven;
         if follows_up {
@@ -255,8 +259,10 @@ fn answer(flow: &mut Flow, said: &Said) -> bool {
     if !said.has(SYN) && flow.number != 0 && flow.is_proven_by(said.seq) {
         return true;
     }
+    // A stranger's second SYN draws a bare ACK from the socket that his first has made: that is no reason to let him guess.
+    let is_exact = said.has(SYN) || (flow.number == 0 && flow.is_outside(true));
     flow.state = State::Replied as u8;
-    flow.flags = flow.flags & !STRAY_ANSWER | if said.has(SYN) { 0 } else { STRAY_ANSWER };
+    flow.flags = flow.flags & !STRAY_ANSWER | if is_exact { 0 } else { STRAY_ANSWER };
     flow.number = said.seq.wrapping_add(u32::from(said.has(SYN)));
     false
 }

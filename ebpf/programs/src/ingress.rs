@@ -251,7 +251,7 @@ fn start(
         kind: Kind::Published as u8,
         flags: if packet.skb.peek::<6, 6>() == Some(THROUGH_MAC) { REPLY_THROUGH } else { 0 },
         seen: now,
-        number: if packet.is_syn() { 0 } else { packet.ack },
+        number: packet.ack,
         created: 0,
     };
     conntrack::open(packet, key, &mut flow, now)?;
@@ -333,7 +333,7 @@ fn accept(packet: &mut Packet, id: u32, node: Be32, config: &NodeConfig) -> Resu
     if packet.tuple.dst != node && unsafe { PEERS.get(packet.tuple.dst) }.is_some() {
         return Err(DropReason::TunnelMark.into());
     }
-    nat::clamp_mss(packet, overlay::tunnel_mtu(node, config))?;
+    nat::clamp_mss(packet, || overlay::tunnel_mtu(node, config))?;
     let now = now();
     let key = packet.key();
     if let Some(flow) = find(&key) {

@@ -29,7 +29,7 @@ pub fn send(packet: &mut Packet, node: Be32, through: bool, config: &NodeConfig)
         return Ok(Verdict::uplink(uplink.unwrap_or(config.uplink_ifindex)));
     }
     let mtu = overlay::tunnel_mtu(node, config);
-    nat::clamp_mss(packet, mtu)?;
+    nat::clamp_mss(packet, || mtu)?;
     // A process of the receiving node itself is reached there alone. And that node has to see how a connection begins and
     // ends: its client is told from strangers, who use his name, by what the backend says.
     let own_client = matches!(packet.dst, LOOPBACK_CLIENT | TASK_CLIENT) || packet.dst == packet.src;

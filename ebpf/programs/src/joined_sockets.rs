@@ -76,8 +76,8 @@ pub fn overflows(ctx: &SkBuffContext) -> Option<bool> {
     if bytes == 0 || field(socket, &SOCKET_LAYOUT.unread)? <= room {
         return Some(false);
     }
-    let key = key(ctx.skb.skb.cast(), socket)?;
-    peer(&key, find(&key)?)?;
+    // Any socket of such a task: its peer can have their flow forgotten.
+    key(ctx.skb.skb.cast(), socket)?;
     let version = ctx.load::<u8>(0).ok().filter(|byte| byte >> 4 == 4)?;
     let ip = u32::from(version & 15) * 4;
     let tcp = u32::from(ctx.load::<u8>(ip as usize + 12).ok()? >> 4) * 4;

@@ -299,8 +299,10 @@ impl<'a> Packet<'a> {
             return Err(DropReason::BadTransport);
         }
         self.seq = u32::from_be_bytes([tcp[4], tcp[5], tcp[6], tcp[7]]);
-        self.ack = u32::from_be_bytes([tcp[8], tcp[9], tcp[10], tcp[11]]);
         self.flags = tcp[13];
+        // Without the flag the field means nothing, and a stranger may put there what he wants to be believed later.
+        let ack = u32::from_be_bytes([tcp[8], tcp[9], tcp[10], tcp[11]]);
+        self.ack = if self.flags & ACK == 0 { 0 } else { ack };
         self.set_ports([tcp[0], tcp[1]], [tcp[2], tcp[3]]);
         Ok(())
     }
