@@ -1,6 +1,7 @@
 //! How this node itself resolves names: what tasks ask for and the cluster does not know is looked for in the same way.
 
 use std::fs;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use mesh_dns::table::NODE;
@@ -26,14 +27,20 @@ pub struct ResolverConfig {
 impl ResolverConfig {
     /// The configuration as it is now. A local stub may not answer for all that the servers behind it know (a single label,
     /// for instance), so these follow it.
-    pub fn read() -> Self {
-        let read = |path| fs::read_to_string(path).map(|text| Self::parse(&text)).unwrap_or_default();
-        let mut config: Self = read(RESOLV_CONF);
+    ///
+    /// # Errors
+    /// When a file cannot be read; resolv.conf may be missing for a moment while it is replaced.
+    pub fn read() -> io::Result<Self> {
+        let read = |path| fs::read(path).map(|text| Self::parse(&String::from_utf8_lossy(&text)));
+        let mut config: Self = read(RESOLV_CONF)?;
         if config.servers.iter().all(|server| server.ip().is_loopback()) {
-            let behind = read(BEHIND_STUB).servers;
+            let behind = match read(BEHIND_STUB) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+                read => read?.servers,
+            };
             config.servers.extend(behind.into_iter().filter(|server| !server.ip().is_loopback()));
         }
-        config
+        Ok(config)
     }
 
     /// The `nameserver`, `search` and `domain` lines (resolv.conf(5)). Servers with a zone, such as `fe80::1%eth0`, are left

@@ -45,7 +45,11 @@ async fn look_again(mut facts: NodeFacts, named: &[String]) -> NodeFacts {
         }
         Err(error) => tracing::warn!(%error, "the interfaces of this machine cannot be read"),
     }
-    NodeFacts { hostname: hostname(), resolver: ResolverConfig::read(), ..facts }
+    match ResolverConfig::read() {
+        Ok(resolver) => facts.resolver = resolver,
+        Err(error) => tracing::debug!(%error, "resolv.conf cannot be read: what it said last holds"),
+    }
+    NodeFacts { hostname: hostname(), ..facts }
 }
 
 async fn find_uplinks(named: &[String], data_path_addr: IpAddr) -> Result<Uplinks, NetlinkError> {

@@ -70,7 +70,9 @@ impl Forwarder {
         if upstreams.as_it_is {
             *answer = self.ask(request, upstreams).await;
         }
-        if answer.has(request.query.query_type) || upstreams.search.is_empty() {
+        // Top-level domains exist, and are seldom meant; any other name is, unless there is none such.
+        let is_meant = request.key.labels().count() > 1 && answer.code != ResponseCode::NXDomain;
+        if is_meant || answer.has(request.query.query_type) || upstreams.search.is_empty() {
             return;
         }
         // That there is no such name holds for a moment, until every domain has said so, too.

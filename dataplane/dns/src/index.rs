@@ -90,7 +90,7 @@ pub struct UnusableName {
 }
 
 /// Servers that are asked for names that are not ours.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Upstreams {
     /// In order of preference.
     pub servers: Arc<[SocketAddr]>,
@@ -146,6 +146,12 @@ impl Index {
         (index, unusable)
     }
 
+    /// The names of removed services that are still remembered.
+    pub fn former_services(&self) -> impl Iterator<Item = String> {
+        let former = self.services.iter().filter(|(_, ends)| ends.is_some());
+        former.map(|(name, _)| labels(name).map(String::from_utf8_lossy).collect::<Vec<_>>().join("."))
+    }
+
     /// The table's version.
     pub fn version(&self) -> u64 {
         self.version
@@ -156,14 +162,18 @@ impl Index {
         (&self.upstreams, &self.search) == (&former.upstreams, &former.search)
     }
 
-    /// Whom to ask for a name that is not ours, for this client. Addresses of single labels alone are looked for in domains:
-    /// a resolver that checks signatures asks for other records of top-level domains, and means these.
+    /// Whom to ask for a name that is not ours, for this client. Addresses and servers of short names alone are looked for in
+    /// domains: a resolver that checks signatures asks for other records of top-level domains, and means these; and a domain with a
+    /// wildcard would put everybody on a block list that is asked by name.
     pub fn upstreams_for(&self, client: &Client, name: &NameKey, kind: RecordType) -> Upstreams {
         let shared = client.upstreams.is_empty();
         let servers = if shared { Arc::clone(&self.upstreams) } else { client.upstreams.as_slice().into() };
-        let is_host = name.labels().count() == 1 && matches!(kind, RecordType::A | RecordType::AAAA);
+        let is_address = matches!(kind, RecordType::A | RecordType::AAAA);
+        let labels = name.labels().count();
+        let is_host = labels == 1 && is_address;
+        let is_short = is_host || labels == 2 && (is_address || kind == RecordType::SRV);
         let search =
-            if is_host && client.search.is_empty() { Arc::clone(&self.search) } else { Arc::default() };
+            if is_short && client.search.is_empty() { Arc::clone(&self.search) } else { Arc::default() };
         Upstreams { servers, shared, as_it_is: !(is_host && client.searches_first), search }
     }
 
@@ -246,7 +256,8 @@ impl Index {
             Some((b"\x05tasks", service)) if self.services.contains_key(service) || !is_outside(service) => {
                 Some(Absence::Tasks)
             }
-            Some((_, network)) => self.exclusive.contains(network).then_some(Absence::Network),
+            Some((_, network)) => (self.exclusive.contains(network) && !searches_below(client, network))
+                .then_some(Absence::Network),
             None if name.is_empty() => None,
             None if client.searches_first && (self.search.is_empty() || !client.search.is_empty()) => {
                 Some(Absence::SearchesFirst)
@@ -268,6 +279,13 @@ impl Index {
     fn seen(&self, client: &Client) -> impl Iterator<Item = &ZoneIndex> {
         client.zones.iter().filter_map(|id| self.zones.get(id))
     }
+}
+
+/// Whether one of the client's own search domains ends in this label, in wire form: then there are such names outside.
+fn searches_below(client: &Client, label: &[u8]) -> bool {
+    let mut endings =
+        client.search.iter().filter_map(|domain| domain.trim_end_matches('.').rsplit('.').next());
+    endings.any(|ending| ending.as_bytes().eq_ignore_ascii_case(&label[1..]))
 }
 
 /// Whether a label in wire form is a top-level domain: `tasks.org` is somebody's.

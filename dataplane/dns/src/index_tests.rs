@@ -200,6 +200,14 @@ fn names_that_only_the_cluster_can_have_are_asked_of_nobody() {
     ]);
 }
 
+#[test]
+fn a_tasks_search_domain_opens_a_networks_names_for_itself_alone() {
+    let (index, name) = (build(&table()), NameKey::parse("nosuch.eu.back").unwrap());
+    let searches = Client { search: vec!["eu.Back.".to_owned()], ..Client::default() };
+    assert_eq!(index.absence(&searches, name.as_bytes()), None);
+    assert_eq!(index.absence(&Client::default(), name.as_bytes()), Some(Absence::Network));
+}
+
 /// `getent hosts NAME` asks for AAAA alone at first, and goes on to the search domains with that.
 #[test]
 fn an_own_name_is_not_looked_for_in_search_domains() {
@@ -214,7 +222,7 @@ fn an_own_name_is_not_looked_for_in_search_domains() {
 }
 
 #[test]
-fn single_labels_are_looked_for_in_the_nodes_domains_unless_the_task_has_its_own() {
+fn short_names_are_looked_for_in_the_nodes_domains_unless_the_task_has_its_own() {
     let index = build(&Table { search: vec!["Eu.Corp".into(), ".".into(), "corp".into()], ..table() });
     let places = |from, name: &str, kind| {
         let client = index.client(Ipv4Addr::new(198, 18, 0, from).into()).unwrap();
@@ -223,9 +231,10 @@ fn single_labels_are_looked_for_in_the_nodes_domains_unless_the_task_has_its_own
         (upstreams.as_it_is, domains.join(" "))
     };
     assert_eq!(places(1, "nosuch", A), (true, "eu.corp. corp.".to_owned()));
-    assert_eq!(places(1, "nosuch.example", A), (true, String::new()));
+    assert_eq!(places(1, "_ldap._tcp", RecordType::SRV), (true, "eu.corp. corp.".to_owned()));
+    assert_eq!(places(1, "no.such.example", A), (true, String::new()));
     assert_eq!(places(6, "nosuch", AAAA), (false, "eu.corp. corp.".to_owned()));
-    assert_eq!(places(6, "nosuch.example", A), (true, String::new()));
+    assert_eq!(places(6, "nosuch.example", A), (true, "eu.corp. corp.".to_owned()));
     assert_eq!(places(7, "nosuch", A), (true, String::new()));
     assert_eq!(places(1, "com", SOA), (true, String::new()));
     assert_eq!(ask(&index, 6, "nosuch", A), "forward");

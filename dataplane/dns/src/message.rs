@@ -26,6 +26,9 @@ const OPT_LENGTH: u16 = 11;
 /// which only ANY is a question that we answer.
 const META_TYPES: std::ops::RangeInclusive<u16> = 249..=254;
 
+/// Most further records in a question: OPT, and a signature. Each may take thousands of steps to decompress.
+const ADDITIONALS_MAX: u16 = 2;
+
 /// One question of a client.
 #[derive(Debug, Clone)]
 pub struct Request {
@@ -88,7 +91,11 @@ impl Request {
             return Err(refuse(metadata, None, ResponseCode::NotImp, None));
         }
         let form_error = || refuse(metadata, None, ResponseCode::FormErr, None);
-        if counts.queries != 1 || counts.answers != 0 || counts.authorities != 0 {
+        if counts.queries != 1
+            || counts.answers != 0
+            || counts.authorities != 0
+            || counts.additionals > ADDITIONALS_MAX
+        {
             return Err(form_error());
         }
         let query = Query::read(&mut decoder).map_err(|_| form_error())?;

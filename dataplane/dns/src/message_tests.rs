@@ -63,6 +63,7 @@ fn what_is_not_served_is_refused_with_the_right_code() {
     assert_eq!(change(&|m| m.queries.clear()), code(ResponseCode::FormErr));
     assert_eq!(change(&|m| m.queries.push(m.queries[0].clone())), code(ResponseCode::FormErr));
     assert_eq!(change(&|m| m.answers = records(1)), code(ResponseCode::FormErr));
+    assert_eq!(change(&|m| m.additionals = records(3)), code(ResponseCode::FormErr));
     assert_eq!(change(&|m| m.queries[0].query_class = DNSClass::CH), code(ResponseCode::Refused));
     assert_eq!(change(&|m| m.queries[0].query_type = RecordType::AXFR), code(ResponseCode::NotImp));
     assert_eq!(change(&|m| m.queries[0].query_type = RecordType::OPT), code(ResponseCode::FormErr));

@@ -31,7 +31,7 @@ pub struct Table {
     pub services: BTreeSet<String>,
     /// Servers that names which are not ours are asked of, in order of preference.
     pub upstreams: Vec<SocketAddr>,
-    /// Domains in which these are asked for single labels that are not ours, as the node itself looks for them.
+    /// Domains in which these are asked for short names that are not ours, as the node itself looks for them.
     pub search: Vec<String>,
 }
 

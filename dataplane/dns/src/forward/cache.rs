@@ -21,8 +21,12 @@ const NEGATIVE_TTL_MAX: u32 = 300;
 /// How long nobody is asked again for what may soon be answered better: all upstreams failed (RFC 9520 section 3.2: at least
 /// a second), one that was not the first to be asked knows no such name, or the answer was cut.
 const SHORT_TTL: u32 = 1;
-/// An answer with more records than this is passed on and not kept.
-const RECORDS_MAX: usize = 128;
+/// How long an answer holds that the first server might have given otherwise.
+const SECOND_TTL_MAX: u32 = 10;
+/// An answer that takes more memory than this is passed on and not kept: each who asks gets a copy.
+const ANSWER_BYTES_MAX: usize = 40 << 10;
+/// Memory of one string of a record, beside its bytes.
+const STRING_BYTES: usize = 48;
 
 /// What was asked.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -31,8 +35,8 @@ pub struct Question {
     kind: RecordType,
     /// It wants DNSSEC records too, and such as do not hold.
     dnssec: (bool, bool),
-    /// Whether the name is looked for as it is, and in domains.
-    places: (bool, bool),
+    /// Who is asked, and in which domains: an answer may come after these have changed.
+    upstreams: Upstreams,
 }
 
 impl Question {
@@ -42,7 +46,7 @@ impl Question {
             name: request.key.as_bytes().into(),
             kind: request.query.query_type,
             dnssec: (request.edns.is_some_and(|edns| edns.dnssec_ok), request.metadata.checking_disabled),
-            places: (upstreams.as_it_is, !upstreams.search.is_empty()),
+            upstreams: upstreams.clone(),
         }
     }
 }
@@ -76,7 +80,7 @@ impl UpstreamAnswer {
     }
 
     /// The answer of an upstream. `is_second` says that another one should have answered, and did not: names that it alone may
-    /// know are not said for long not to exist.
+    /// know, or knows better, are soon asked for again.
     pub fn new(message: Message, from: SocketAddr, is_second: bool) -> Self {
         let mut answer = Self {
             code: message.metadata.response_code,
@@ -88,8 +92,11 @@ impl UpstreamAnswer {
             additionals: message.additionals,
         };
         let kind = message.queries.first().map(Query::query_type);
-        if is_second && !kind.is_some_and(|kind| answer.has(kind)) {
-            answer.hold_briefly();
+        if is_second {
+            answer.answers.iter_mut().for_each(|record| record.ttl = record.ttl.min(SECOND_TTL_MAX));
+            if !kind.is_some_and(|kind| answer.has(kind)) {
+                answer.hold_briefly();
+            }
         }
         answer
     }
@@ -134,8 +141,17 @@ impl UpstreamAnswer {
 
     /// Bytes of memory that it takes, about.
     fn size(&self) -> usize {
-        let written = |record: &Record| record.to_bytes().map_or(0, |bytes| bytes.len());
-        self.records().map(|record| size_of::<Record>() + written(record)).sum()
+        let size = |record: &Record| {
+            let written = record.to_bytes().map_or(0, |bytes| bytes.len());
+            let strings = match &record.data {
+                RData::TXT(text) => text.txt_data.len(),
+                // As many as there is room for.
+                RData::HTTPS(_) | RData::SVCB(_) => written / 2,
+                _ => 0,
+            };
+            size_of::<Record>() + written + strings * STRING_BYTES
+        };
+        self.records().map(size).sum()
     }
 
     fn older_by(&self, seconds: u32) -> Self {
@@ -180,8 +196,8 @@ pub struct Cache {
     /// and take.
     bytes: usize,
     entries: HashMap<Question, Entry>,
-    /// Entries by the time at which they end, then by the order in which they came.
-    ends: BTreeMap<(Instant, u64), Question>,
+    /// Entries in the order in which they came.
+    order: BTreeMap<u64, Question>,
     count: u64,
 }
 
@@ -190,54 +206,53 @@ struct Entry {
     answer: Arc<UpstreamAnswer>,
     size: usize,
     stored: Instant,
-    end: (Instant, u64),
+    end: Instant,
+    /// Its place in the order.
+    number: u64,
 }
 
 impl Cache {
     /// A cache of at most `capacity` answers, which take at most `bytes_max`.
     pub fn new(capacity: usize, bytes_max: usize) -> Self {
-        Self { capacity, bytes_max, bytes: 0, entries: HashMap::new(), ends: BTreeMap::new(), count: 0 }
+        Self { capacity, bytes_max, bytes: 0, entries: HashMap::new(), order: BTreeMap::new(), count: 0 }
     }
 
     /// What is known about the question, its TTLs less the time that it was kept.
     pub fn get(&self, question: &Question, now: Instant) -> Option<UpstreamAnswer> {
-        let entry = self.entries.get(question).filter(|entry| entry.end.0 > now)?;
+        let entry = self.entries.get(question).filter(|entry| entry.end > now)?;
         let age = now.saturating_duration_since(entry.stored).as_secs();
         Some(entry.answer.older_by(u32::try_from(age).unwrap_or(u32::MAX)))
     }
 
-    /// Keeps an answer, if it may be kept. When the cache is full, what ends first goes.
+    /// Keeps an answer, if it may be kept. When the cache is full the oldest goes: long TTLs keep no others out.
     pub fn put(&mut self, question: Question, answer: &Arc<UpstreamAnswer>, now: Instant) {
         let Some(seconds) = answer.keep_for(question.kind) else { return };
-        if seconds == 0 || answer.records().count() > RECORDS_MAX {
-            return;
-        }
         let size = answer.size();
-        if size > self.bytes_max {
+        if seconds == 0 || size > ANSWER_BYTES_MAX.min(self.bytes_max) {
             return;
         }
         self.remove(&question);
         while self.entries.len() >= self.capacity || self.bytes + size > self.bytes_max {
-            let Some(first) = self.ends.first_entry().map(|end| end.get().clone()) else { return };
+            let Some(first) = self.order.values().next().cloned() else { return };
             self.remove(&first);
         }
         self.count += 1;
         self.bytes += size;
-        let end = (now + Duration::from_secs(seconds.into()), self.count);
-        self.ends.insert(end, question.clone());
-        self.entries.insert(question, Entry { answer: Arc::clone(answer), size, stored: now, end });
+        let (end, number) = (now + Duration::from_secs(seconds.into()), self.count);
+        self.order.insert(number, question.clone());
+        self.entries.insert(question, Entry { answer: Arc::clone(answer), size, stored: now, end, number });
     }
 
     /// Forgets everything, because others are asked from now on.
     pub fn clear(&mut self) {
         self.entries.clear();
-        self.ends.clear();
+        self.order.clear();
         self.bytes = 0;
     }
 
     fn remove(&mut self, question: &Question) {
         if let Some(entry) = self.entries.remove(question) {
-            self.ends.remove(&entry.end);
+            self.order.remove(&entry.number);
             self.bytes -= entry.size;
         }
     }

@@ -8,7 +8,11 @@ use crate::name_key::NameKey;
 
 fn question(name: &str) -> Question {
     let name = NameKey::parse(name).unwrap().as_bytes().into();
-    Question { name, kind: RecordType::A, dnssec: (false, false), places: (true, false) }
+    Question { name, kind: RecordType::A, dnssec: (false, false), upstreams: upstreams() }
+}
+
+fn upstreams() -> Upstreams {
+    Upstreams { servers: Arc::default(), shared: true, as_it_is: true, search: Arc::default() }
 }
 
 fn name(text: &str) -> Name {
@@ -42,6 +46,8 @@ fn kept(answer: &Arc<UpstreamAnswer>) -> Option<u64> {
 fn how_long_answers_are_kept() {
     use ResponseCode::{NXDomain, NoError, Refused, ServFail};
     let alias = Record::from_rdata(name("a.example."), 4, RData::CNAME(CNAME(name("b.example."))));
+    let strings =
+        Record::from_rdata(name("a.example."), 30, RData::TXT(TXT::new(vec!["x".to_owned(); 1000])));
     let rows = [
         ("the smallest TTL", answer(NoError, vec![address(30), address(20)], vec![]), Some(20)),
         ("an hour at most", answer(NoError, vec![address(90_000)], vec![]), Some(3600)),
@@ -56,6 +62,7 @@ fn how_long_answers_are_kept() {
         ("failure", answer(ServFail, vec![], vec![]), Some(1)),
         ("refused", answer(Refused, vec![], vec![soa(60, 10)]), None),
         ("cut", cut(answer(NoError, vec![address(30)], vec![])), Some(1)),
+        ("very many strings", answer(NoError, vec![address(30), strings], vec![]), None),
         ("very many records", answer(NoError, vec![address(30); 200], vec![]), None),
     ];
     for (what, answer, seconds) in rows {
@@ -82,7 +89,7 @@ fn a_no_of_another_server_than_the_first_is_kept_for_a_second() {
     assert_eq!(said(ResponseCode::NXDomain, vec![], false), (Some(60), 60));
     assert_eq!(said(ResponseCode::NXDomain, vec![], true), (Some(1), 1));
     assert_eq!(said(ResponseCode::NoError, vec![], true), (Some(1), 1));
-    assert_eq!(said(ResponseCode::NoError, vec![address(30)], true), (Some(30), 60));
+    assert_eq!(said(ResponseCode::NoError, vec![address(30)], true), (Some(10), 60));
 }
 
 #[test]
@@ -104,14 +111,14 @@ fn questions_differ_by_type_and_flags_but_not_by_case() {
         Question { kind: RecordType::AAAA, ..question("a.example") },
         Question { dnssec: (true, false), ..question("a.example") },
         Question { dnssec: (false, true), ..question("a.example") },
-        Question { places: (true, true), ..question("a.example") },
+        Question { upstreams: Upstreams { as_it_is: false, ..upstreams() }, ..question("a.example") },
     ] {
         assert!(cache.get(&other, now).is_none(), "{other:?}");
     }
 }
 
 #[test]
-fn a_full_cache_drops_what_ends_first() {
+fn a_full_cache_drops_the_oldest() {
     let now = Instant::now();
     let mut cache = Cache::new(2, 1 << 20);
     let put = |cache: &mut Cache, name, ttl| {
@@ -122,10 +129,10 @@ fn a_full_cache_drops_what_ends_first() {
     put(&mut cache, "short", 20);
     put(&mut cache, "middle", 50);
     let held = ["long", "short", "middle"].map(|name| cache.get(&question(name), now).is_some());
-    assert_eq!(held, [true, false, true]);
-    assert_eq!((cache.entries.len(), cache.ends.len()), (2, 2));
+    assert_eq!(held, [false, true, true]);
+    assert_eq!((cache.entries.len(), cache.order.len()), (2, 2));
     cache.clear();
-    assert!(cache.get(&question("long"), now).is_none());
+    assert!(cache.get(&question("middle"), now).is_none());
 }
 
 #[test]
@@ -137,12 +144,12 @@ fn long_answers_take_no_more_memory_than_they_may() {
         vec![address(60), Record::from_rdata(name("a.example."), 60, RData::TXT(text))],
         vec![],
     );
-    let mut cache = Cache::new(4096, 20_000);
+    let mut cache = Cache::new(4096, 24_000);
     for number in 0..100 {
         cache.put(question(&format!("n{number}")), &long, now);
-        assert!(cache.bytes <= 20_000);
+        assert!(cache.bytes <= 24_000);
     }
-    assert_eq!((cache.entries.len(), cache.ends.len(), cache.bytes), (4, 4, 4 * long.size()));
+    assert_eq!((cache.entries.len(), cache.order.len(), cache.bytes), (4, 4, 4 * long.size()));
     assert!(cache.get(&question("n99"), now).is_some());
     let huge = answer(ResponseCode::NoError, vec![address(60); 100], vec![]);
     let mut small = Cache::new(4096, 10_000);

@@ -2,37 +2,51 @@
 //! next one only when one is silent, refuses or fails, and never because one says that there is no such name.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Message, ResponseCode};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 
 use super::upstream::{self, UpstreamError};
 use crate::message::Request;
 
 /// A server that has said nothing for so long is silent: the next one is asked, too.
 const SILENCE: Duration = Duration::from_secs(1);
+/// A server that has left a question open for so long is asked whether it is there: the name may be what is slow.
+const DOUBT: Duration = Duration::from_millis(500);
 /// How often a silent server is tried beside the others, to see whether it answers again.
 const TRIAL: Duration = Duration::from_secs(1);
 /// How often the whole list is gone through.
 const ROUNDS: usize = 2;
 
-/// The servers that said nothing when they were asked last, with the time of their next trial.
+/// Which servers say nothing, whatever they are asked.
 #[derive(Debug, Default)]
-pub struct SilentServers(Mutex<HashMap<SocketAddr, Instant>>);
+pub struct SilentServers(Mutex<HashMap<SocketAddr, Server>>);
+
+/// What is known of one.
+#[derive(Debug, Default)]
+struct Server {
+    /// When it said anything last.
+    heard: Option<Instant>,
+    /// When it was last asked whether it is there.
+    probed: Option<Instant>,
+    /// It is silent, and this is the time of its next trial.
+    trial: Option<Instant>,
+}
 
 impl SilentServers {
     /// Whom to ask now, and how long to wait for each before the next one is asked, too. Silent servers are not waited for
     /// as long as there are others.
     fn turns(&self, servers: &[SocketAddr], now: Instant) -> Vec<(SocketAddr, Duration)> {
-        let mut silent = self.lock();
-        if servers.iter().all(|server| silent.contains_key(server)) {
+        let mut known = self.lock();
+        if servers.iter().all(|server| known.get(server).is_some_and(|known| known.trial.is_some())) {
             return servers.iter().map(|server| (*server, SILENCE)).collect();
         }
-        let turn = |server: &SocketAddr| match silent.get_mut(server) {
+        let turn = |server: &SocketAddr| match known.get_mut(server).and_then(|known| known.trial.as_mut()) {
             None => Some((*server, SILENCE)),
             Some(trial) if *trial <= now => {
                 *trial = now + TRIAL;
@@ -43,12 +57,28 @@ impl SilentServers {
         servers.iter().filter_map(turn).collect()
     }
 
-    fn add(&self, server: SocketAddr, now: Instant) {
-        self.lock().entry(server).or_insert(now + TRIAL);
+    /// Whether to probe a server for a question that is open since `asked`: one probe serves all that are.
+    fn take_probe(&self, server: SocketAddr, asked: Instant, now: Instant) -> bool {
+        let mut known = self.lock();
+        let known = known.entry(server).or_default();
+        let is_due = known.heard.max(known.probed) < Some(asked);
+        if is_due {
+            known.probed = Some(now);
+        }
+        is_due
     }
 
-    fn remove(&self, server: SocketAddr) {
-        self.lock().remove(&server);
+    /// A question is open since `asked`, for too long: the server is silent, unless it has said anything else since.
+    fn add(&self, server: SocketAddr, asked: Instant, now: Instant) {
+        let mut known = self.lock();
+        let known = known.entry(server).or_default();
+        if known.heard < Some(asked) {
+            known.trial.get_or_insert(now + TRIAL);
+        }
+    }
+
+    fn remove(&self, server: SocketAddr, now: Instant) {
+        self.lock().insert(server, Server { heard: Some(now), ..Server::default() });
     }
 
     /// Forgets them all.
@@ -57,7 +87,7 @@ impl SilentServers {
     }
 
     /// Every change of the map is one step.
-    fn lock(&self) -> MutexGuard<'_, HashMap<SocketAddr, Instant>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<SocketAddr, Server>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -106,17 +136,29 @@ async fn ask_one(
     request: &Request,
     silent: &SilentServers,
 ) -> Result<Message, UpstreamError> {
-    let mut question = std::pin::pin!(upstream::query(server, request));
-    let said = if let Ok(said) = timeout(SILENCE, &mut question).await {
-        said
-    } else {
-        silent.add(server, Instant::now());
-        question.await
+    let asked = Instant::now();
+    let said = tokio::select! {
+        said = upstream::query(server, request) => said,
+        never = doubt(server, asked, silent) => match never {},
     };
     if said.is_ok() {
-        silent.remove(server);
+        silent.remove(server, Instant::now());
     }
     said
+}
+
+/// Finds out whether a server is silent, as long as a question is open that it got at `asked`.
+async fn doubt(server: SocketAddr, asked: Instant, silent: &SilentServers) -> Infallible {
+    sleep(DOUBT).await;
+    let deadline = (asked + SILENCE).into();
+    if silent.take_probe(server, asked, Instant::now())
+        && let Ok(Ok(())) = timeout_at(deadline, upstream::probe(server)).await
+    {
+        silent.remove(server, Instant::now());
+    }
+    sleep_until(deadline).await;
+    silent.add(server, asked, Instant::now());
+    std::future::pending().await
 }
 
 /// Waits for an answer until `server` has failed or was silent for too long. One that was asked before may still come first.
@@ -169,14 +211,25 @@ mod tests {
         let asked = |after: Duration| silent.turns(&all, start + after);
         let everybody = [(all[0], SILENCE), (all[1], SILENCE), (all[2], SILENCE)];
         assert_eq!(asked(Duration::ZERO), everybody);
-        silent.add(all[0], start);
+        silent.add(all[0], start, start);
         assert_eq!(asked(Duration::ZERO), everybody[1..]);
         assert_eq!(asked(TRIAL), [(all[0], Duration::ZERO), everybody[1], everybody[2]]);
         assert_eq!(asked(TRIAL), everybody[1..], "one trial at a time");
-        silent.add(all[1], start);
-        silent.add(all[2], start);
+        silent.add(all[1], start, start);
+        silent.add(all[2], start, start);
         assert_eq!(asked(Duration::ZERO), everybody, "there is nobody else");
-        silent.remove(all[0]);
+        silent.remove(all[0], start);
         assert_eq!(asked(Duration::ZERO), everybody[..1]);
+    }
+
+    #[test]
+    fn open_questions_share_a_probe_and_any_answer_will_do() {
+        let (server, next) = (SocketAddr::from(([192, 0, 2, 1], 53)), SocketAddr::from(([192, 0, 2, 2], 53)));
+        let (silent, start) = (SilentServers::default(), Instant::now());
+        assert!(silent.take_probe(server, start, start + DOUBT));
+        assert!(!silent.take_probe(server, start + DOUBT / 2, start + DOUBT));
+        silent.remove(server, start + DOUBT);
+        silent.add(server, start, start + SILENCE);
+        assert_eq!(silent.turns(&[server, next], start + SILENCE)[0], (server, SILENCE));
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use hickory_proto::ProtoError;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
+use hickory_proto::rr::{Name, RecordType};
 use hickory_proto::serialize::binary::DecodeError;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
@@ -64,6 +65,13 @@ pub async fn query(upstream: SocketAddr, request: &Request) -> Result<Message, U
         }
     }
     Ok(message)
+}
+
+/// Asks an upstream what it answers or refuses at once: for the root's servers, without recursion.
+pub async fn probe(upstream: SocketAddr) -> Result<(), UpstreamError> {
+    let mut message = Message::new(rand::random(), MessageType::Query, OpCode::Query);
+    message.add_query(Query::query(Name::root(), RecordType::NS));
+    over_udp(upstream, &message).await.map(drop)
 }
 
 /// The question as we ask it: with an identifier of our own.

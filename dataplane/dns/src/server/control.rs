@@ -176,15 +176,16 @@ impl Control {
     }
 
     /// Large tables take milliseconds to index: not on a thread that answers questions.
-    async fn publish(&self, table: Table) -> Published {
+    async fn publish(&self, mut table: Table) -> Published {
         let _turn = self.publishing.lock().await;
-        let table = Arc::new(table);
         let unusable = tokio::task::block_in_place(|| self.resolver.publish(&table));
         for left_out in &unusable {
             tracing::warn!(zone = left_out.zone, name = ?left_out.name, "no DNS name: left out");
         }
         let version = table.version;
-        self.table_writer.save(table);
+        // A server that starts from the file learns by the next table that they are gone, and remembers them in its turn.
+        table.services.extend(self.resolver.table().iter().flat_map(|index| index.former_services()));
+        self.table_writer.save(Arc::new(table));
         Published { version, unusable: u32::try_from(unusable.len()).unwrap_or(u32::MAX) }
     }
 }

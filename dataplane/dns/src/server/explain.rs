@@ -40,7 +40,10 @@ impl Resolver {
             None if upstreams.servers.is_empty() => {
                 (AnswerSource::Nobody, "there is no upstream server".to_owned())
             }
-            None => (AnswerSource::Nobody, "no upstream server has an answer".to_owned()),
+            None => {
+                let asked: Vec<_> = upstreams.servers.iter().map(|server| server.ip().to_string()).collect();
+                (AnswerSource::Nobody, format!("no upstream server has an answer ({})", asked.join(", ")))
+            }
             Some(from) if is_cached => (AnswerSource::Cache, format!("{from} has said so")),
             Some(from) => (AnswerSource::Upstream(from), "it is no name of the cluster".to_owned()),
         };

@@ -122,6 +122,37 @@ async fn an_upstream_that_is_silent_or_fails_is_followed_by_the_next() {
     }
 }
 
+/// Answers at once, but for one domain, whose servers are away.
+fn with_lame_domain(question: &Message, tcp: bool) -> Option<Message> {
+    found(question, tcp).filter(|_| question.queries[0].name.to_ascii() != "lame.example.")
+}
+
+#[tokio::test]
+async fn a_slow_name_makes_no_upstream_silent() {
+    let (first, public) = (Upstream::start(with_lame_domain).await, Upstream::start(nothing).await);
+    let place = Place::new();
+    place.serving(&table(1, 3, &[first.address, public.address])).await;
+    assert_eq!(place.asks(CLIENT).addresses("lame.example.").await.0, ResponseCode::NXDomain);
+    assert_eq!(place.asks(CLIENT).addresses("a.internal.").await.0, ResponseCode::NoError);
+}
+
+#[tokio::test]
+async fn what_a_former_upstream_says_late_is_not_remembered() {
+    let (bad, former) = (Upstream::start(silent).await, Upstream::start(found).await);
+    let (place, present) = (Place::new(), Upstream::start(nothing).await);
+    let control = place.serving(&table(1, 3, &[bad.address, former.address])).await;
+    let asks = place.asks(CLIENT);
+    let change = async {
+        while bad.count() == (0, 0) {
+            tokio::task::yield_now().await;
+        }
+        control.publish(&table(2, 3, &[present.address])).await.unwrap();
+    };
+    let ((code, _), ()) = tokio::join!(asks.addresses("example.com."), change);
+    assert_eq!(code, ResponseCode::NoError);
+    assert_eq!(asks.addresses("example.com.").await.0, ResponseCode::NXDomain);
+}
+
 #[tokio::test]
 async fn a_no_in_the_place_of_a_silent_upstream_holds_for_a_second() {
     let (bad, second) = (Upstream::start(silent).await, Upstream::start(nothing).await);
@@ -227,7 +258,7 @@ fn internal(question: &Message, tcp: bool) -> Option<Message> {
 }
 
 #[tokio::test]
-async fn single_labels_are_found_in_the_nodes_search_domains() {
+async fn short_names_are_found_in_the_nodes_search_domains() {
     let (place, upstream) = (Place::new(), Upstream::start(internal).await);
     let domains = ["eu.corp.example", "corp.example"].map(str::to_owned).to_vec();
     place.serving(&Table { search: domains, ..table(1, 3, &[upstream.address]) }).await;
@@ -238,8 +269,11 @@ async fn single_labels_are_found_in_the_nodes_search_domains() {
     }
     assert_eq!(upstream.count(), (3, 0), "as it is, in the first, in the second; then it is remembered");
     assert_eq!(place.asks(CLIENT).addresses("other.").await.0, ResponseCode::NXDomain);
-    assert_eq!(place.asks(CLIENT).addresses("db.example.").await.0, ResponseCode::NXDomain);
+    assert_eq!(place.asks(CLIENT).addresses("db.other.example.").await.0, ResponseCode::NXDomain);
     assert_eq!(upstream.count(), (7, 0), "a longer name is asked for as it is");
+    let place = Place::new();
+    place.serving(&Table { search: vec!["example".to_owned()], ..table(1, 3, &[upstream.address]) }).await;
+    assert_eq!(place.asks(CLIENT).addresses("db.corp.").await.1.len(), 1, "two labels are short, too");
 }
 
 /// Knows no `db`, and has trouble with names in a domain.

@@ -84,6 +84,20 @@ async fn a_server_that_was_killed_answers_again_from_its_file() {
 }
 
 #[tokio::test]
+async fn a_removed_services_name_stays_ours_when_the_server_is_replaced() {
+    let (place, upstream) = (Place::new(), Upstream::start(found).await);
+    let mut with = table(1, 3, &[upstream.address]);
+    with.services.insert("gone".to_owned());
+    let control = place.serving(&with).await;
+    control.publish(&table(2, 3, &[upstream.address])).await.unwrap();
+    kill(pid_of(control.pid()), Signal::SIGTERM).unwrap();
+    timeout(PATIENCE, control.gone()).await.unwrap();
+    place.serving(&table(3, 3, &[upstream.address])).await;
+    assert!(place.asks(CLIENT).addresses("gone.").await.1.is_empty());
+    assert_eq!(upstream.count(), (0, 0));
+}
+
+#[tokio::test]
 async fn a_corrupt_file_is_named_and_kept_aside() {
     let place = Place::new();
     let control = place.serving(&table(1, 3, &[])).await;
