@@ -28,18 +28,21 @@ const NODE_RANGES: [Ipv4Net; 2] = [Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0
 /// nothing but published ports does not see each other. `version` is the table's number.
 pub fn dns_table(set: &AssignmentSet, facts: &LocalFacts, version: u64) -> Table {
     let networks = set.networks.iter().filter(|(_, view)| !view.ingress);
-    let (tasks, searched) = (tasks_by_network(set), searched_endings(facts));
+    let tasks = tasks_by_network(set);
     let none = Tasks::new();
     let zone = |(id, view): (&NetworkId, &NetworkView)| {
-        let network = view.name.to_ascii_lowercase();
-        let exclusive = !is_top_level_domain(&network) && !searched.contains(&*network);
         let joined = set.services.iter().filter(|(_, service)| service.aliases.contains_key(id));
         let mut services: Vec<_> = joined.map(|(id, service)| (*id, service)).collect();
         services.sort_by_key(|(_, service)| service.created);
-        let zone = Zone { network, exclusive, ..Zone::default() };
-        let zone = ZoneBuilder { facts, network: *id, zone }.build(&services, tasks.get(id).unwrap_or(&none));
-        (view.vni.0, zone)
+        let zone = ZoneBuilder { facts, network: *id, zone: empty_zone(&view.name, facts) };
+        (view.vni.0, zone.build(&services, tasks.get(id).unwrap_or(&none)))
     };
+    // No task of this node is in them, so none finds a name there.
+    let elsewhere = set.names.networks.iter().filter(|(id, _)| !set.networks.contains_key(id));
+    let elsewhere = elsewhere.map(|(_, network)| (network.vni.0, empty_zone(&network.name, facts)));
+    let subnets = set.networks.values().map(|view| view.subnet);
+    let subnets = subnets.chain(set.names.networks.values().map(|network| network.subnet));
+    let services = set.services.values().map(|service| &service.name).chain(set.names.services.values());
     let published = published_names(set, facts, &tasks).map(|zone| (NODE_ZONE, zone));
     let processes = (NODE, Client { zones: vec![NODE_ZONE], ..Client::default() });
     let clients = facts.tasks.iter().map(|(id, local)| client(set, *id, local));
@@ -49,9 +52,9 @@ pub fn dns_table(set: &AssignmentSet, facts: &LocalFacts, version: u64) -> Table
     Table {
         version,
         clients: clients.chain([processes]).collect(),
-        zones: networks.map(zone).chain(published).collect(),
-        subnets: set.networks.values().map(|view| view.subnet).chain(NODE_RANGES.map(IpNet::V4)).collect(),
-        services: set.services.values().map(|service| service.name.to_ascii_lowercase()).collect(),
+        zones: elsewhere.chain(networks.map(zone)).chain(published).collect(),
+        subnets: subnets.chain(NODE_RANGES.map(IpNet::V4)).collect(),
+        services: services.map(|name| name.to_ascii_lowercase()).collect(),
         upstreams: facts.node.resolver.servers.clone(),
         search,
     }
@@ -96,11 +99,13 @@ fn published_names(
     Some(Zone { network: view.name.to_ascii_lowercase(), exclusive: true, names, ..Zone::default() })
 }
 
-/// Last labels of the domains in which short names are looked for.
-fn searched_endings(facts: &LocalFacts) -> BTreeSet<&str> {
-    let of_tasks = facts.tasks.values().flat_map(|local| &local.dns.search);
-    let searched = facts.node.resolver.search.iter().chain(of_tasks);
-    searched.filter_map(|domain| domain.trim_end_matches('.').rsplit('.').next()).collect()
+/// A network's zone without names. Others have names below it where it ends as a domain outside does, one that the node
+/// searches included.
+fn empty_zone(network: &str, facts: &LocalFacts) -> Zone {
+    let network = network.to_ascii_lowercase();
+    let mut searched = facts.node.resolver.search.iter().map(|domain| domain.trim_end_matches('.'));
+    let is_searched = searched.any(|domain| domain.rsplit('.').next() == Some(&network));
+    Zone { exclusive: !is_top_level_domain(&network) && !is_searched, network, ..Zone::default() }
 }
 
 /// The endpoints of a network, by service. One that was removed may still have some.

@@ -174,9 +174,26 @@ fn a_network_named_as_domains_end_outside_has_only_the_names_that_exist() {
     let mut facts = samples::facts();
     facts.node.resolver.search = vec!["eu.corp.".to_owned()];
     facts.tasks.get_mut(&TaskId::from_bits(2)).unwrap().dns.search = vec!["lan".to_owned()];
-    for (name, exclusive) in [("Front", true), ("App", false), ("corp", false), ("eu", false), ("lan", false)]
+    for (name, exclusive) in [("Front", true), ("App", false), ("corp", false), ("eu", false), ("lan", true)]
     {
         set.networks.get_mut(&net(FRONT)).unwrap().name = name.to_owned();
         assert_eq!(dns_table(&set, &facts, 1).zones[&4097].exclusive, exclusive, "{name}");
     }
+}
+
+#[test]
+fn names_of_networks_without_a_task_on_this_node_are_the_clusters_too() {
+    let mut set = samples::set();
+    let subnet = "10.9.0.0/24".parse().unwrap();
+    let names = std::sync::Arc::make_mut(&mut set.names);
+    names.services.insert(ServiceId::from_bits(99), "Far".to_owned());
+    let network = mesh_core::assignment::NetworkName {
+        name: "Away".to_owned(),
+        vni: mesh_core::object::Vni(5000),
+        subnet,
+    };
+    names.networks.insert(NetworkId::from_bits(99), network);
+    let table = dns_table(&set, &samples::facts(), 1);
+    assert!(table.services.contains("far") && table.subnets.contains(&subnet));
+    assert_eq!(table.zones[&5000], Zone { network: "away".to_owned(), exclusive: true, ..Zone::default() });
 }

@@ -2,6 +2,7 @@
 //! task twice, and gives every task the address it had.
 
 mod form_5;
+mod form_6;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 /// Begins the file; the number is the version of the form. No flipped bit makes an earlier form of it.
-const MAGIC: &[u8; 8] = b"meshv06\n";
+const MAGIC: &[u8; 8] = b"meshv08\n";
 /// Begins the forms that are not read any more: the managers are asked for all of it anew.
 const OLD_FORMS: &[u8] = b"meshvw";
 
@@ -91,6 +92,8 @@ impl SavedStateFile {
         }
         let read = if bytes.starts_with(form_5::MAGIC) {
             decode(&bytes, form_5::MAGIC).map(form_5::upgrade)
+        } else if bytes.starts_with(form_6::MAGIC) {
+            decode(&bytes, form_6::MAGIC).map(form_6::upgrade)
         } else {
             decode(&bytes, MAGIC)
         };
@@ -164,13 +167,16 @@ mod tests {
         let file = SavedStateFile::new(dir.path().join("view"));
         fs::write(file.path(), [OLD_FORMS, b"whatever it held"].concat()).unwrap();
         assert_eq!(file.load().unwrap(), SavedState::default());
-        // As that version wrote it, on a worker with one of two tasks.
-        fs::write(file.path(), include_bytes!("saved_state/form_5.bin")).unwrap();
-        let SavedState { set, tasks, .. } = file.load().unwrap();
-        assert_eq!(
-            (tasks.len(), set.endpoints.len(), &*set.services.values().next().unwrap().name),
-            (1, 2, "web")
-        );
+        // As those versions wrote it, on a worker with one of two tasks.
+        for form in [&include_bytes!("saved_state/form_5.bin")[..], include_bytes!("saved_state/form_6.bin")]
+        {
+            fs::write(file.path(), form).unwrap();
+            let SavedState { set, tasks, .. } = file.load().unwrap();
+            assert_eq!(
+                (tasks.len(), set.endpoints.len(), &*set.services.values().next().unwrap().name),
+                (1, 2, "web")
+            );
+        }
     }
 
     #[tokio::test]

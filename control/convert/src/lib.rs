@@ -24,9 +24,9 @@ pub mod tls;
 
 use std::time::Duration;
 
-use mesh_core::label;
 use mesh_core::spec::Labels;
 use mesh_core::time::Timestamp;
+use mesh_core::{balancing, label};
 pub use mesh_observe::view::time_text;
 
 pub use self::error::ConvertError;
@@ -80,14 +80,27 @@ pub fn labels_with(
     Ok(labels.clone())
 }
 
+/// The labels that are options of a service.
+const SERVICE_OPTIONS: [&str; 9] = [
+    balancing::METHOD,
+    balancing::AFFINITY,
+    balancing::PREFER,
+    label::DRAIN,
+    label::KEEP_ADDRESS,
+    label::MOVE_WITHOUT_DATA,
+    label::PUBLISH_NOT_READY,
+    label::SOCKET_LB,
+    label::UPDATE_CANARY,
+];
+
 /// Where an option belongs that was given elsewhere, or which there are.
 fn place_of_option(key: &str) -> String {
-    if label::OF_SERVICES.contains(&key) {
+    if SERVICE_OPTIONS.contains(&key) {
         "it is a label of the service: --label, or deploy.labels in a compose file".to_owned()
     } else if key == label::WEIGHT {
         "it is a label of nodes: node update --label-add".to_owned()
     } else {
-        let (services, nodes) = (label::OF_SERVICES.join(", "), label::WEIGHT);
+        let (services, nodes) = (SERVICE_OPTIONS.join(", "), label::WEIGHT);
         format!(
             "labels that begin with \"mesh.\" are options of the mesh: services have {services}; nodes have {nodes}"
         )

@@ -9,7 +9,6 @@ use mesh_api::engine::service::{
 };
 use mesh_api::engine::{Version, says_nothing};
 use mesh_core::id::NetworkId;
-use mesh_core::label;
 use mesh_core::name::{Name, is_alias};
 use mesh_core::object::{AllocatedPort, Service};
 use mesh_core::port::{Port, Protocol, PublishMode, PublishedPort};
@@ -33,7 +32,7 @@ pub fn spec(wire: &WireSpec, store: &Store) -> Result<ServiceSpec, ConvertError>
     };
     Ok(ServiceSpec {
         name: name("Name", &wire.name)?,
-        labels: labels_with("Labels", &wire.labels, &label::OF_SERVICES)?,
+        labels: labels_with("Labels", &wire.labels, &crate::SERVICE_OPTIONS)?,
         mode,
         task: task(wire, store)?,
         endpoint: endpoint(wire.endpoint_spec.as_ref())?,

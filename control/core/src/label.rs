@@ -4,8 +4,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::balancing::{AFFINITY, METHOD, PREFER};
-
 /// Labels: free text by key.
 pub type Labels = BTreeMap<String, String>;
 
@@ -31,19 +29,6 @@ pub const SOCKET_LB: &str = "mesh.socket-lb";
 
 /// The share of tasks, and of new flows, at which an update of a service holds: `1%` to `99%`.
 pub const UPDATE_CANARY: &str = "mesh.update-canary";
-
-/// All options of services.
-pub const OF_SERVICES: [&str; 9] = [
-    METHOD,
-    AFFINITY,
-    PREFER,
-    DRAIN,
-    KEEP_ADDRESS,
-    MOVE_WITHOUT_DATA,
-    PUBLISH_NOT_READY,
-    SOCKET_LB,
-    UPDATE_CANARY,
-];
 
 /// Label of a node: how many new flows each of its tasks gets beside those of other nodes, 1 to 1000.
 pub const WEIGHT: &str = "mesh.weight";

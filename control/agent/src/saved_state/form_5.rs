@@ -1,4 +1,4 @@
-//! The form before the present one, so that an upgraded node serves on before any manager speaks. It knew nothing of
+//! An earlier form, so that an upgraded node serves on before any manager speaks. It knew nothing of
 //! encryption, weights, canaries and joined sockets. Fields have no names on disk: a tuple reads as the struct did.
 
 use std::collections::BTreeMap;

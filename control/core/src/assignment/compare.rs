@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
-use super::{AssignmentChanges, AssignmentSet, PeerView};
+use super::{AssignmentChanges, AssignmentSet, ClusterNames, PeerView};
 use crate::id::{NodeId, ServiceId};
 use crate::name::Name;
 use crate::object::{AllocatedPort, Task, TaskDeparture, TaskEndpoint, TaskState};
@@ -59,7 +59,7 @@ impl AssignmentSet {
     /// SHA-256 over what the agent has to do, so that it can be compared with what the leader would send
     /// now. What agents observe of tasks, and the log's bookkeeping, are left out.
     pub fn digest(&self) -> [u8; 32] {
-        self.digest_over(self.common_digest(), directory_digest(&self.managers, &self.peers))
+        self.digest_over(self.common_digest(), directory_digest(&self.managers, &self.peers, &self.names))
     }
 
     /// SHA-256 over what all nodes in the same networks have alike. It is the larger part of a set.
@@ -93,6 +93,8 @@ impl AssignmentSet {
             role_spec: Some(&new.role_spec).filter(|role_spec| **role_spec != self.role_spec).cloned(),
             managers: table(&self.managers, &new.managers, PartialEq::eq),
             peers: table(&self.peers, &new.peers, PartialEq::eq),
+            service_names: table(&self.names.services, &new.names.services, PartialEq::eq),
+            network_names: table(&self.names.networks, &new.names.networks, PartialEq::eq),
             networks: table(&self.networks, &new.networks, PartialEq::eq),
             endpoints: table(&self.endpoints, &new.endpoints, PartialEq::eq),
             services: table(&self.services, &new.services, PartialEq::eq),
@@ -103,14 +105,17 @@ impl AssignmentSet {
     }
 }
 
-/// SHA-256 over what all nodes are told of one another.
+/// SHA-256 over what all nodes are told alike.
 pub(crate) fn directory_digest(
     managers: &BTreeMap<NodeId, SocketAddr>,
     peers: &BTreeMap<NodeId, PeerView>,
+    names: &ClusterNames,
 ) -> [u8; 32] {
     let mut all = Summary(Sha256::new());
     all.add(managers);
     all.add(peers);
+    all.add(&names.services);
+    all.add(&names.networks);
     all.0.finalize().into()
 }
 

@@ -35,6 +35,8 @@ pub struct AssignmentSet {
     pub managers: BTreeMap<NodeId, SocketAddr>,
     /// Every node, by id. It is the same for all of them, so that they can share it.
     pub peers: Arc<BTreeMap<NodeId, PeerView>>,
+    /// What is called how in the whole cluster; shared likewise.
+    pub names: Arc<ClusterNames>,
     /// Networks that a task of this node is in, and the ingress network.
     pub networks: BTreeMap<NetworkId, NetworkView>,
     /// Endpoints, on any node, in those networks.
@@ -47,6 +49,26 @@ pub struct AssignmentSet {
     pub secrets: BTreeMap<SecretId, ContentView>,
     /// Configs that they get; likewise.
     pub configs: BTreeMap<ConfigId, ContentView>,
+}
+
+/// The names of all services and networks, which a node asks nobody outside for, whether it has tasks beside them or not.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterNames {
+    /// Of services.
+    pub services: BTreeMap<ServiceId, String>,
+    /// Of networks.
+    pub networks: BTreeMap<NetworkId, NetworkName>,
+}
+
+/// What every node knows of a network.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NetworkName {
+    /// The second label of `SERVICE.NETWORK`.
+    pub name: String,
+    /// Number of its zone.
+    pub vni: Vni,
+    /// The addresses whose reverse names are its own.
+    pub subnet: IpNet,
 }
 
 /// What the cluster wants of the node itself.
@@ -231,6 +253,10 @@ pub struct AssignmentChanges {
     pub managers: BTreeMap<NodeId, Option<SocketAddr>>,
     /// Peers.
     pub peers: BTreeMap<NodeId, Option<PeerView>>,
+    /// Names of all services.
+    pub service_names: BTreeMap<ServiceId, Option<String>>,
+    /// Names of all networks.
+    pub network_names: BTreeMap<NetworkId, Option<NetworkName>>,
     /// Networks.
     pub networks: BTreeMap<NetworkId, Option<NetworkView>>,
     /// Endpoints.
@@ -317,6 +343,11 @@ impl AssignmentSet {
         merge(&mut self.tasks, changes.tasks);
         if !changes.peers.is_empty() {
             merge(Arc::make_mut(&mut self.peers), changes.peers);
+        }
+        if !changes.service_names.is_empty() || !changes.network_names.is_empty() {
+            let names = Arc::make_mut(&mut self.names);
+            merge(&mut names.services, changes.service_names);
+            merge(&mut names.networks, changes.network_names);
         }
         merge(&mut self.networks, changes.networks);
         merge(&mut self.secrets, changes.secrets);

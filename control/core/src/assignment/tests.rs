@@ -104,6 +104,14 @@ fn sample(bits: u8) -> AssignmentSet {
         role_spec: NodeRoleSpec { signer: [bits; 32], ..NodeRoleSpec::default() },
         managers: [(NodeId::from_bits(number), (address, 2377).into())].into(),
         peers: Arc::new([1, number + 1].map(|id| (NodeId::from_bits(id), PeerView::at(address))).into()),
+        names: Arc::new(ClusterNames {
+            services: [(ServiceId::from_bits(number), "far".to_owned())].into(),
+            networks: [(
+                NetworkId::from_bits(number),
+                NetworkName { name: "far".to_owned(), vni: Vni(2), subnet: address.into() },
+            )]
+            .into(),
+        }),
         networks: [(NetworkId::from_bits(1), network(&format!("net{bits}")))].into(),
         endpoints: [(EndpointId(1), endpoint)].into(),
         services: [(ServiceId::from_bits(1), service)].into(),
@@ -121,11 +129,13 @@ fn every_table_counts_in_the_digest() {
         change(&mut set);
         set
     };
-    let changes: [Change; 10] = [
+    let changes: [Change; 12] = [
         |set| set.settings = ClusterSettings::default(),
         |set| set.role_spec = NodeRoleSpec::default(),
         |set| set.managers.clear(),
         |set| set.peers = Arc::default(),
+        |set| Arc::make_mut(&mut set.names).services.clear(),
+        |set| Arc::make_mut(&mut set.names).networks.clear(),
         |set| set.networks.clear(),
         |set| set.endpoints.clear(),
         |set| set.services.clear(),

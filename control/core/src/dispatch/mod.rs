@@ -4,6 +4,7 @@
 
 mod convergence;
 mod digests;
+mod names;
 mod network_members;
 mod node_view;
 #[cfg(test)]
@@ -26,7 +27,7 @@ pub(crate) use node_view::{NodeDirectory, full};
 pub(crate) struct Dispatcher {
     members: NetworkMembers,
     digests: DigestCache,
-    /// What all nodes are told of one another, as of the last log entry; `None` when that changed it.
+    /// What all nodes are told alike, as of the last log entry; `None` when that changed it.
     directory: Option<NodeDirectory>,
     /// The open sessions, with what each was sent and has applied.
     convergence: Convergence,
@@ -163,6 +164,7 @@ impl Dispatcher {
                 Change::Secret(_) | Change::Config(_) => {}
             }
         }
+        self.tell_names(&mut updates, changes);
         self.tell_contents(entry, &mut updates, changes);
         self.tell_kept_addresses(entry, &mut updates);
         self.tell_members(entry, &mut updates);

@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use crate::assignment::{
-    AssignmentSet, ClusterSettings, EndpointView, NetworkView, NodeRoleSpec, PeerView, PublishedView,
-    ServiceView, directory_digest,
+    AssignmentSet, ClusterNames, ClusterSettings, EndpointView, NetworkName, NetworkView, NodeRoleSpec,
+    PeerView, PublishedView, ServiceView, directory_digest,
 };
 use crate::balancing::Balancing;
 use crate::content::Data;
@@ -21,11 +21,12 @@ pub(super) fn is_told(task: &Task) -> bool {
     task.node.is_some() && (TaskState::Assigned..=TaskState::Running).contains(&task.status.state)
 }
 
-/// Where every manager and every node is reached: what all nodes are told of one another.
+/// Where every manager and every node is reached, and the cluster's names: what all nodes are told alike.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeDirectory {
     managers: BTreeMap<NodeId, SocketAddr>,
     peers: Arc<BTreeMap<NodeId, PeerView>>,
+    names: Arc<ClusterNames>,
     pub(super) digest: [u8; 32],
 }
 
@@ -33,8 +34,12 @@ impl NodeDirectory {
     pub(crate) fn of(store: &Store) -> Self {
         let managers = store.nodes().filter_map(|node| Some((node.id, manager(node)?))).collect();
         let peers = store.nodes().filter_map(|node| Some((node.id, peer(node)?))).collect();
-        let digest = directory_digest(&managers, &peers);
-        Self { managers, peers: Arc::new(peers), digest }
+        let names = ClusterNames {
+            services: store.services().map(|it| (it.id, it.spec.name.to_string())).collect(),
+            networks: store.networks().filter_map(|it| Some((it.id, network_name(it)?))).collect(),
+        };
+        let digest = directory_digest(&managers, &peers, &names);
+        Self { managers, peers: Arc::new(peers), names: Arc::new(names), digest }
     }
 }
 
@@ -57,6 +62,7 @@ pub(super) fn own(store: &Store, node: NodeId, directory: &NodeDirectory) -> Ass
         role_spec: role_spec(store, node),
         managers: directory.managers.clone(),
         peers: directory.peers.clone(),
+        names: directory.names.clone(),
         ..contents(store, node)
     }
 }
@@ -160,6 +166,12 @@ pub(super) fn peer(node: &Node) -> Option<PeerView> {
         weight: label::weight(&node.spec.labels).unwrap_or(label::USUAL_WEIGHT),
         public_keys: keys.take(2).filter(|key| key.len() <= KEY_MAX).map(str::to_owned).collect(),
     })
+}
+
+/// Nothing once it is removed: its name is free then.
+pub(super) fn network_name(network: &Network) -> Option<NetworkName> {
+    let Network { spec, vni, subnet, is_removed, .. } = network;
+    (!is_removed).then(|| NetworkName { name: spec.name.to_string(), vni: *vni, subnet: *subnet })
 }
 
 pub(super) fn network(network: &Network) -> NetworkView {
