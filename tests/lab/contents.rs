@@ -164,7 +164,28 @@ fn a_secret_is_in_its_task_and_nowhere_else() {
         assert!(!in_run[1].is_empty() && !on_disk[1].is_empty(), "the search finds what is there");
         assert!(!holds(&lab.log(node), SECRET.as_bytes()));
     }
-    for words in [["service", "inspect", "web"], ["secret", "inspect", "key"]] {
-        assert!(!lab.ctl(&words).ok().contains(SECRET));
+    assert!(!lab.ctl(&["secret", "inspect", "key"]).ok().contains(SECRET));
+    for task in &again {
+        let answers =
+            [["service", "inspect", "web"], ["container", "inspect", &format!("web.{}", task.value["Slot"])]]
+                .map(|words| lab.ctl(&words).ok());
+        let task_answer = lab.api(1, &format!("/tasks/{}", task.id)).to_string();
+        for place in answers.into_iter().chain([task_answer, environments(task.pid)]) {
+            assert!(place.contains(CANARY) && !place.contains(SECRET), "{place}");
+        }
     }
+    if is_in_docker() {
+        let [secret, canary] = [SECRET, CANARY].map(|word| holding(&lab.engine_data(), word.as_bytes()));
+        assert!(secret.is_empty() && !canary.is_empty(), "the engine has the secret in {secret:?}");
+    }
+}
+
+/// Environments and command lines of a task's process and of its shim.
+fn environments(pid: i64) -> String {
+    let read = |pid: &str, file| {
+        String::from_utf8_lossy(&std::fs::read(format!("/proc/{pid}/{file}")).unwrap()).into_owned()
+    };
+    let (pid, status) = (pid.to_string(), read(&pid.to_string(), "status"));
+    let shim = status.lines().find_map(|line| line.strip_prefix("PPid:")).unwrap().trim();
+    [pid.as_str(), shim].map(|pid| read(pid, "environ") + &read(pid, "cmdline")).concat()
 }

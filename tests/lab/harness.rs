@@ -217,6 +217,11 @@ impl Lab {
         self.layout.disk(node_name(node))
     }
 
+    /// Where the Docker Engine keeps images and containers.
+    pub fn engine_data(&self) -> PathBuf {
+        self.layout.engine_data()
+    }
+
     /// What a node's meshd said.
     pub fn log(&self, node: u8) -> Vec<u8> {
         std::fs::read(self.layout.log(node_name(node))).unwrap()

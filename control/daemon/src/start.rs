@@ -9,6 +9,7 @@ use mesh_dataplane::check_kernel;
 use mesh_identity::files::create_private_dir;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
+use nix::sys::prctl::set_dumpable;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -79,6 +80,8 @@ pub fn run(config: Config) -> Result<(), StartError> {
     close_run_dir(&config)?;
     let lock = lock(&config)?;
     mesh_identity::tls::install_crypto_provider();
+    // A core dump would take secrets and keys to the disk.
+    set_dumpable(false).map_err(io::Error::from)?;
     raise_open_files().map_err(io::Error::from)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let served = runtime.block_on(serve(config));

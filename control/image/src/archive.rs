@@ -1,5 +1,6 @@
 //! The archive of an image while it is read: kept on disk, since what names its layers may come last.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
@@ -17,6 +18,10 @@ use crate::layer::Metered;
 const FILES_MAX: usize = 20_000;
 /// Largest manifest or configuration, in bytes.
 const DOCUMENT_MAX: u64 = 8 << 20;
+/// Most bytes of them that are read of one archive, which may name one many times.
+const DOCUMENTS_MAX: u64 = 32 << 20;
+/// Longest name of a file, and of what a link leads to, in bytes.
+const NAME_MAX: usize = 512;
 
 /// Copies a stream, decompressed, into a file without a name in `dir`: it is gone with the process.
 pub fn spool(reader: impl Read, dir: &Path, space: &FreeSpace) -> Result<File, ImageError> {
@@ -39,6 +44,8 @@ pub fn spool(reader: impl Read, dir: &Path, space: &FreeSpace) -> Result<File, I
 pub struct Archive {
     file: File,
     files: BTreeMap<PathBuf, Place>,
+    /// Bytes of documents that were read.
+    read: Cell<u64>,
 }
 
 /// Where a file's content is.
@@ -53,7 +60,7 @@ impl Archive {
     /// Looks through what was spooled.
     pub fn index(file: File) -> Result<Self, ImageError> {
         let files = Self::find(&file)?;
-        Ok(Self { file, files })
+        Ok(Self { file, files, read: Cell::new(0) })
     }
 
     fn find(mut file: &File) -> Result<BTreeMap<PathBuf, Place>, ImageError> {
@@ -70,6 +77,9 @@ impl Archive {
             }
             let path = entry.path().map_err(broken)?.into_owned();
             let link = entry.link_name().map_err(broken)?.map(std::borrow::Cow::into_owned);
+            if link.iter().chain([&path]).any(|name| name.as_os_str().len() > NAME_MAX) {
+                return Err(ImageError::archive(format!("a name in it has more than {NAME_MAX} bytes")));
+            }
             let place = match (entry.header().entry_type(), link) {
                 (EntryType::Regular | EntryType::Continuous, _) => {
                     Place::Content(entry.raw_file_position(), entry.size())
@@ -109,6 +119,11 @@ impl Archive {
         let section = self.open(path)?;
         if section.end - section.at > DOCUMENT_MAX {
             return Err(ImageError::archive(format!("{path:?} has more than {DOCUMENT_MAX} bytes")));
+        }
+        self.read.set(self.read.get() + section.end - section.at);
+        if self.read.get() > DOCUMENTS_MAX {
+            let what = "its manifests and configurations";
+            return Err(ImageError::archive(format!("{what} have more than {DOCUMENTS_MAX} bytes together")));
         }
         let mut bytes = Vec::new();
         section.take(DOCUMENT_MAX).read_to_end(&mut bytes).map_err(ImageError::io("read", path))?;

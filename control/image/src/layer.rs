@@ -87,6 +87,10 @@ fn unpack(reader: &mut impl Read, tree: &Path, space: &FreeSpace) -> Result<u64,
         let mut entry = entry.map_err(broken)?;
         meter.unlimited();
         extractor.add(&mut entry)?;
+        // Its holes are in no archive, so nothing would bound them.
+        if entry.header().entry_type().is_gnu_sparse() && entry.read(&mut [0]).map_err(broken)? > 0 {
+            return Err(ImageError::archive("broken layer: a sparse entry is no file"));
+        }
         io::copy(&mut entry, &mut io::sink()).map_err(broken)?;
         meter.next_header();
     }

@@ -19,6 +19,8 @@ const OCI: &str = "index.json";
 const NESTED_MAX: usize = 3;
 /// Most images in one archive.
 const IMAGES_MAX: usize = 256;
+/// No reference is so long: a longer name is cut before each image gets it, and refused all the same.
+const NO_REFERENCE: usize = 1024;
 
 /// An image in an archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -165,7 +167,8 @@ impl Descriptor {
     fn references(&self) -> Vec<String> {
         let named = self.annotations.get("io.containerd.image.name");
         let annotated = self.annotations.get("org.opencontainers.image.ref.name");
-        named.or(annotated.filter(|name| name.contains([':', '/']))).into_iter().cloned().collect()
+        let name = named.or(annotated.filter(|name| name.contains([':', '/'])));
+        name.into_iter().map(|name| name.chars().take(NO_REFERENCE).collect()).collect()
     }
 }
 

@@ -1,8 +1,10 @@
 //! Files and directories, with errors that name the path.
 
+mod tree;
+
 use std::fs::{self, DirBuilder, OpenOptions, Permissions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
@@ -10,6 +12,7 @@ use mesh_core::time::Timestamp;
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 
+pub use self::tree::disk_usage;
 use crate::error::RuntimeError;
 
 /// Creates a directory, and those above it, for root alone.
@@ -43,7 +46,7 @@ pub fn remove_file(path: &Path) -> Result<(), RuntimeError> {
 
 /// Removes a directory with everything in it, if it exists.
 pub fn remove_dir_all(path: &Path) -> Result<(), RuntimeError> {
-    if_exists(fs::remove_dir_all(path)).map_err(RuntimeError::io("remove", path))
+    if_exists(tree::remove(path)).map_err(RuntimeError::io("remove", path))
 }
 
 fn if_exists(result: io::Result<()>) -> io::Result<()> {
@@ -51,17 +54,6 @@ fn if_exists(result: io::Result<()>) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     }
-}
-
-/// Bytes that the files below a directory take on the disk, as far as they can be looked at.
-pub fn disk_usage(dir: &Path) -> u64 {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let sizes = entries.map(|entry| match entry.metadata() {
-        Ok(found) if found.is_dir() => disk_usage(&entry.path()),
-        Ok(found) => found.blocks() * 512,
-        Err(_) => 0,
-    });
-    sizes.sum()
 }
 
 /// When a file was last written; `None` when there is none.

@@ -23,6 +23,9 @@ const START_PERIOD: Duration = Duration::ZERO;
 const START_INTERVAL: Duration = Duration::from_secs(5);
 const RETRIES: u32 = 3;
 
+/// An image does not keep its node busy with probes; a spec may.
+const IMAGE_INTERVAL_MIN: Duration = Duration::from_millis(100);
+
 /// One way to ask a task whether it is healthy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Probe {
@@ -88,12 +91,13 @@ impl HealthCheck {
             HealthTest::Shell(line) => Probe::Shell(line.clone()),
             HealthTest::Http { port, path } => Probe::Http { port: *port, path: path.clone() },
         };
+        let of_image = |interval: Option<Duration>| interval.map(|interval| interval.max(IMAGE_INTERVAL_MIN));
         Some(Self {
             probe,
-            interval: spec.interval.or(image.interval).unwrap_or(INTERVAL),
+            interval: spec.interval.or(of_image(image.interval)).unwrap_or(INTERVAL),
             timeout: spec.timeout.or(image.timeout).unwrap_or(TIMEOUT),
             start_period: spec.start_period.or(image.start_period).unwrap_or(START_PERIOD),
-            start_interval: spec.start_interval.or(image.start_interval).unwrap_or(START_INTERVAL),
+            start_interval: spec.start_interval.or(of_image(image.start_interval)).unwrap_or(START_INTERVAL),
             retries: spec.retries.or(image.retries).unwrap_or(RETRIES),
         })
     }
@@ -150,6 +154,8 @@ mod tests {
             retries: 7,
         };
         assert_eq!(check, expected);
+        let restless = HealthConfig { interval: Some(Duration::from_nanos(1)), ..image };
+        assert_eq!(HealthCheck::resolve(&spec, &restless).expect("probe").interval, IMAGE_INTERVAL_MIN);
     }
 
     #[test]

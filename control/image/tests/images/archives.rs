@@ -99,6 +99,16 @@ impl Layer {
         self.file("a", "")
     }
 
+    /// A file of so many bytes that is one hole.
+    pub fn sparse(self, path: &str, length: u64) -> Self {
+        let mut header = header(EntryType::GNUSparse, 0, 0o644);
+        let gnu = header.as_gnu_mut().unwrap();
+        gnu.set_real_size(length);
+        gnu.sparse[0].set_offset(length);
+        gnu.sparse[0].set_length(0);
+        self.add(header, path, "")
+    }
+
     pub fn build(self) -> Vec<u8> {
         self.0.into_inner().unwrap()
     }

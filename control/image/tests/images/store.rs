@@ -143,6 +143,8 @@ fn what_is_refused_leaves_nothing_behind() {
     let other = Layer::default().file("a", "b").build();
     let before = files(&dir);
     let endless = Layer::default().endless_name(8 << 20).build();
+    let hole = Layer::default().sparse(".wh.a", 1 << 62).build();
+    let again = format!("[{}]", [r#"{"Config":"large"}"#; 40].join(","));
     for (archive, words) in [
         (docker_archive(&config(&[&layer]), &[&other], &["app:1"]), "wrong content: its digest is sha256:"),
         (docker_archive(&config(&[&layer, &other]), &[&layer], &["app:1"]), "it has 1 layers, 2 by"),
@@ -152,6 +154,9 @@ fn what_is_refused_leaves_nothing_behind() {
         (tar_of(&[("manifest.json", b"[]")]), "there is no image in it"),
         (layer.clone(), "neither a manifest.json nor an index.json"),
         (docker_archive(&config(&[&endless]), &[&endless], &["app:1"]), "are too long"),
+        (docker_archive(&config(&[&hole]), &[&hole], &["app:1"]), "a sparse entry is no file"),
+        (Layer::default().endless_name(1 << 20).build(), "a name in it has more than"),
+        (tar_of(&[("manifest.json", again.as_bytes()), ("large", &vec![b' '; 1 << 20])]), "bytes together"),
         (b"\xfd7zXZ...".to_vec(), "compressed by xz"),
         (gzip(&layer)[..40].to_vec(), "cannot read the archive"),
     ] {

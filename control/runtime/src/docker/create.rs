@@ -69,7 +69,10 @@ fn host_config(launch: &TaskLaunch, bindings: Vec<Binding>, config: &DockerConfi
     let limit = |amount: u64| (amount != 0).then(|| signed(amount));
     let some = |list: &[String]| (!list.is_empty()).then(|| list.to_vec());
     let no = RestartPolicy { name: Some(RestartPolicyNameEnum::NO), maximum_retry_count: None };
-    let ulimits = options.ulimits.iter().map(|limit| ResourcesUlimits {
+    // As in native tasks: a core dump would take secrets to the node's disk, and 0 says nothing to a pipe (core(5)).
+    let no_dumps = spec::Ulimit { name: "core".to_owned(), soft: 1, hard: 1 };
+    let no_dumps = options.ulimits.iter().all(|limit| limit.name != no_dumps.name).then_some(no_dumps);
+    let ulimits = options.ulimits.iter().chain(&no_dumps).map(|limit| ResourcesUlimits {
         name: Some(limit.name.clone()),
         soft: Some(limit.soft),
         hard: Some(limit.hard),

@@ -66,7 +66,7 @@ impl Reader {
         if !self.query.follow {
             return Ok(());
         }
-        let since = self.last.map_or(begun, |last| Timestamp(last.0.saturating_add(1)));
+        let since = self.last.map_or(begun, after);
         self.query.tail = None;
         self.each(true, None, since, &mut VecDeque::new()).await
     }
@@ -91,11 +91,15 @@ impl Reader {
         let (engine, container) = (self.engine.clone(), self.container.clone());
         let request = async |docker: bollard::Docker| {
             let mut output = docker.logs(&container, Some(options));
+            let mut is_old = false;
             while let Some(piece) = output.next().await {
-                let record = record(piece?, self.last);
-                if record.time < since {
+                // The engine begins at a whole second.
+                let mut record = record(piece?);
+                is_old = if record.time == Timestamp::ZERO { is_old } else { record.time < since };
+                if is_old {
                     continue;
                 }
+                record.time = self.last.map_or(record.time, |last| record.time.max(after(last)));
                 if self.query.is_over(record.time) {
                     break;
                 }
@@ -121,8 +125,12 @@ impl Reader {
     }
 }
 
-/// Reads a line with its time in front; one without is the rest of the line before it.
-fn record(output: LogOutput, last: Option<Timestamp>) -> LogRecord {
+fn after(time: Timestamp) -> Timestamp {
+    Timestamp(time.0.saturating_add(1))
+}
+
+/// Reads a line with its time in front; one without is the rest of the line before it, and has the time zero.
+fn record(output: LogOutput) -> LogRecord {
     let stream = match &output {
         LogOutput::StdErr { .. } => OutputStream::Stderr,
         _ => OutputStream::Stdout,
@@ -132,8 +140,7 @@ fn record(output: LogOutput, last: Option<Timestamp>) -> LogRecord {
     let time = split.and_then(|end| std::str::from_utf8(&text[..end]).ok()?.parse::<jiff::Timestamp>().ok());
     let time = time.and_then(|time| u64::try_from(time.as_nanosecond()).ok()).map(Timestamp);
     let text = if time.is_some() { text.slice(split.map_or(0, |end| end + 1)..) } else { text };
-    let next = last.map_or(Timestamp::ZERO, |last| Timestamp(last.0.saturating_add(1)));
-    LogRecord { time: time.unwrap_or_default().max(next), stream, text }
+    LogRecord { time: time.unwrap_or_default(), stream, text }
 }
 
 /// Writes the last records of a container to `dir`, unless it has none.
@@ -163,16 +170,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_are_read_with_their_time_and_each_is_later() {
+    fn records_are_read_with_their_time() {
         let message = |text: &'static str| LogOutput::StdErr { message: Bytes::from_static(text.as_bytes()) };
-        let first = record(message("1970-01-01T00:00:00.000000005Z a b\n"), None);
+        let first = record(message("1970-01-01T00:00:00.000000005Z a b\n"));
         assert_eq!(
             (first.time, first.stream, &first.text[..]),
             (Timestamp(5), OutputStream::Stderr, &b"a b\n"[..])
         );
-        let same = record(message("1970-01-01T00:00:00.000000005Z \n"), Some(first.time));
-        assert_eq!((same.time, &same.text[..]), (Timestamp(6), &b"\n"[..]));
-        let rest = record(message("of a line\n"), Some(same.time));
-        assert_eq!((rest.time, &rest.text[..]), (Timestamp(7), &b"of a line\n"[..]));
+        assert_eq!(&record(message("1970-01-01T00:00:00.000000005Z \n")).text[..], b"\n");
+        let rest = record(message("of a line\n"));
+        assert_eq!((rest.time, &rest.text[..]), (Timestamp::ZERO, &b"of a line\n"[..]));
     }
 }

@@ -6,13 +6,17 @@ use std::path::Path;
 use std::pin::Pin;
 use std::process::Stdio;
 use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::stream::{self, Stream};
+use futures_util::future::FusedFuture;
+use futures_util::stream::{self, BoxStream, Stream};
 use futures_util::{FutureExt, StreamExt};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
+use tokio::time::sleep;
 
 use super::spawn;
 use super::task_dir::TaskDir;
@@ -23,6 +27,9 @@ use crate::logs::OutputStream;
 
 /// Bytes of output that are read at once.
 const PIECE: usize = 16 << 10;
+
+/// How long after a command's end more output is waited for, as by Docker: what it has left behind may hold its streams open.
+const LINGER: Duration = Duration::from_secs(2);
 
 /// Starts a command in the running task of this directory.
 pub async fn start(exe: &Path, dir: &TaskDir, command: &ExecCommand) -> Result<ExecSession, RuntimeError> {
@@ -44,8 +51,7 @@ fn with_pipes(mut shim: Command, input: bool) -> io::Result<ExecSession> {
     let input = child.stdin.take().map(|input| Box::pin(input) as Pin<Box<dyn AsyncWrite + Send>>);
     let out = child.stdout.take().map(|from| pieces(from, OutputStream::Stdout).boxed());
     let err = child.stderr.take().map(|from| pieces(from, OutputStream::Stderr).boxed());
-    let output = stream::select_all(out.into_iter().chain(err)).boxed();
-    Ok(ExecSession { input, output, resize: None, pid: child.id().unwrap_or_default(), exit: exit(child) })
+    Ok(ExecSession { input, ..session(child, out.into_iter().chain(err)) })
 }
 
 /// The shim makes the terminal inside of the task and sends its end over a socket.
@@ -58,25 +64,34 @@ async fn with_terminal(mut shim: Command) -> io::Result<ExecSession> {
     // It has a copy of the socket, whose end would never be seen else.
     drop(shim);
     let terminal = receive(&ours).await?.map(|end| Terminal::open(end).map(Arc::new)).transpose()?;
-    let pid = child.id().unwrap_or_default();
     // What kept the shim from making one.
     let complaints = child.stderr.take().map(|from| pieces(from, OutputStream::Stderr).boxed());
     let said = terminal.clone().map(|terminal| pieces(terminal.end(), OutputStream::Stdout).boxed());
     Ok(ExecSession {
         input: terminal.clone().map(|terminal| Box::pin(terminal.end()) as Pin<Box<dyn AsyncWrite + Send>>),
-        output: stream::select_all(said.into_iter().chain(complaints)).boxed(),
         resize: terminal.map(|terminal| Arc::new(move |size| terminal.resize(size)) as crate::exec::Resize),
-        pid,
-        exit: exit(child),
+        ..session(child, said.into_iter().chain(complaints))
     })
 }
 
-fn exit(mut child: Child) -> futures_util::future::BoxFuture<'static, Result<i32, RuntimeError>> {
-    async move {
-        let status = child.wait().await.map_err(RuntimeError::io("wait for", "a command"))?;
-        Ok(spawn::exit_code(status))
-    }
-    .boxed()
+/// A session without input. Its output ends with its streams, or when these have nothing to give after [`LINGER`].
+fn session(
+    mut child: Child,
+    streams: impl Iterator<Item = BoxStream<'static, io::Result<(OutputStream, Bytes)>>>,
+) -> ExecSession {
+    let pid = child.id().unwrap_or_default();
+    let ended = async move { child.wait().await.map_err(Arc::new) }.shared();
+    let mut is_late = ended.clone().then(|_| sleep(LINGER)).boxed().fuse();
+    let mut streams = stream::select_all(streams);
+    let output = stream::poll_fn(move |context| match streams.poll_next_unpin(context) {
+        Poll::Pending if is_late.is_terminated() || is_late.poll_unpin(context).is_ready() => {
+            Poll::Ready(None)
+        }
+        next => next,
+    });
+    let failed = |error| RuntimeError::io("wait for", "a command")(io::Error::other(error));
+    let exit = ended.map(move |status| status.map(spawn::exit_code).map_err(failed)).boxed();
+    ExecSession { input: None, output: output.boxed(), resize: None, pid, exit }
 }
 
 /// What comes from a stream, until its end.
@@ -89,4 +104,20 @@ pub fn pieces(
         let length = from.read_buf(&mut piece).await?;
         Ok((length > 0).then(|| ((stream, piece.freeze()), from)))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_command_ends_though_what_it_left_behind_holds_its_output() {
+        let mut command = Command::new("sh");
+        // What is left behind waits for the end of the input.
+        command.args(["-c", "exec 3<&0; cat <&3 & echo said; exit 3"]);
+        let session = with_pipes(command, true).expect("started");
+        let said = session.output.map(|piece| piece.expect("output").1).collect::<Vec<_>>();
+        let said = tokio::time::timeout(10 * LINGER, said).await.expect("its output ends");
+        assert_eq!((said.concat(), session.exit.await.expect("status")), (b"said\n".to_vec(), 3));
+    }
 }

@@ -233,6 +233,17 @@ pub fn write<T: Serialize>(path: &Path, value: &T) -> Result<(), RuntimeError> {
     write_by(&path.with_extension(format!("{}.new", std::process::id())), path, value)
 }
 
+/// As [`write`], for a file that has to outlast a power failure.
+pub fn write_lasting<T: Serialize>(path: &Path, value: &T) -> Result<(), RuntimeError> {
+    let draft = path.with_extension("whole");
+    write(&draft, value)?;
+    let sync = |path: &Path| fs::File::open(path)?.sync_all();
+    let kept = sync(&draft)
+        .and_then(|()| fs::rename(&draft, path))
+        .and_then(|()| path.parent().map_or(Ok(()), sync));
+    kept.map_err(RuntimeError::io("write", path))
+}
+
 /// As [`write`], by way of `draft`, which may be there.
 fn write_by<T: Serialize>(draft: &Path, path: &Path, value: &T) -> Result<(), RuntimeError> {
     let written = serde_json::to_vec(value)

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::clock::now;
 use super::mounts::{Device, TaskSource, TaskVolume, check_driver};
-use super::task_dir::{TaskDir, read, write};
+use super::task_dir::{TaskDir, read, write_lasting};
 use super::{NativeConfig, blocking};
 use crate::error::RuntimeError;
 use crate::files::{create_private_dir, disk_usage, remove_dir_all, remove_file};
@@ -74,7 +74,7 @@ impl VolumeStore {
             create_private_dir(&data)?;
             fs::set_permissions(&data, Permissions::from_mode(0o755))
                 .map_err(RuntimeError::io("open up", &data))?;
-            write(&dir.join("volume.json"), &VolumeRecord { spec: spec.clone(), created_at: now() })?;
+            write_lasting(&dir.join("volume.json"), &VolumeRecord { spec: spec.clone(), created_at: now() })?;
         }
         self.find(&spec.name)
     }

@@ -81,6 +81,7 @@ async fn what_a_task_writes_is_told_while_it_runs_and_after_its_removal() {
     assert_eq!(next_exit(&mut events).await, (launch.id, 3));
 
     assert_eq!(log(&runtime, launch.id, all).await, followed);
+    assert_eq!(log(&runtime, launch.id, LogQuery { follow: true, ..all }).await, followed, "each line once");
     let last = followed.last().expect("a record");
     assert_eq!(log(&runtime, launch.id, LogQuery { tail: Some(1), ..all }).await, std::slice::from_ref(last));
     assert!(log(&runtime, launch.id, LogQuery { tail: Some(0), ..all }).await.is_empty());

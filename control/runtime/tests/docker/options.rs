@@ -102,8 +102,10 @@ async fn limits_capabilities_and_groups_are_the_specs() {
     // Some engines add the user's own group.
     assert!(groups.split_whitespace().any(|group| group == "12"), "{groups}");
     let limits = read("limits");
-    let files = limits.lines().find(|line| line.starts_with("Max open files")).expect("open files");
-    assert_eq!(files.split_whitespace().skip(3).take(2).collect::<Vec<_>>(), ["100", "200"]);
+    for (name, expected) in [("Max open files", ["100", "200"]), ("Max core file size", ["1", "1"])] {
+        let limit = limits.lines().find_map(|line| line.strip_prefix(name)).expect(name);
+        assert_eq!(limit.split_whitespace().take(2).collect::<Vec<_>>(), expected, "{name}");
+    }
     assert_eq!(read("oom_score_adj").trim(), "500");
     assert_eq!(read("root/etc/hostname"), "web-host\n");
     assert!(read("cmdline").starts_with("/.mesh/gate\0init\0/bin/whoami\0--\0/bin/whoami"));

@@ -2,6 +2,7 @@
 
 mod copies;
 mod escape;
+mod hostile;
 mod images;
 mod life;
 mod options;

@@ -174,6 +174,33 @@ fn mounts_are_where_the_spec_says_and_volumes_outlive_their_tasks() {
 }
 
 #[test]
+fn what_is_bound_read_only_stays_as_it_is() {
+    on_node(async |node| {
+        let runtime = node.open().await;
+        let host = node.dir.join("bound");
+        fs::create_dir_all(&host).expect("directory");
+        let path = host.display().to_string();
+        let options = [("type", "none"), ("o", "bind,ro"), ("device", &path)];
+        let bound = MountSource::Volume {
+            name: Some("bound".to_owned()),
+            driver: String::new(),
+            driver_options: options.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
+            labels: std::collections::BTreeMap::new(),
+            no_copy: false,
+        };
+        let mut launch = launch(48);
+        let devices = Mount { read_only: true, ..mount("/dev", MountSource::Bind { path }) };
+        launch.options.mounts = vec![mount("/bound", bound), devices];
+        launch.files = vec![file("/run/secrets/key", "0", 0o400, "hunter2")];
+        let pid = running(node, &runtime, &launch).await;
+        let refused = fs::write(inside(pid, "/bound/file"), "x").expect_err("read-only");
+        assert_eq!(refused.kind(), ErrorKind::ReadOnlyFilesystem);
+        assert_eq!(fs::read_to_string(inside(pid, "/run/secrets/key")).expect("secret"), "hunter2");
+        runtime.remove(&launch.id).await.expect("remove");
+    });
+}
+
+#[test]
 fn a_task_that_binds_dockers_socket_reaches_the_nodes_api_also_after_a_restart() {
     on_node(async |node| {
         let listen = || {

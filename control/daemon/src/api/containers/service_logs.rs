@@ -70,8 +70,11 @@ impl Scope {
     /// The tasks that have been given to a node.
     fn sources(self, store: &Store) -> Vec<Source> {
         let source = |task: &Task| {
-            let context = context(task);
-            Some(Source { task: task.id, node: task.node?, context, since: Timestamp::ZERO })
+            let (context, has_past) = (context(task), task.status.state >= TaskState::Running);
+            let node = task.node?;
+            let host =
+                store.node(node).map_or_else(|| node.to_string(), |it| it.description.hostname.clone());
+            Some(Source { task: task.id, node, host, context, has_past, since: Timestamp::ZERO })
         };
         match self {
             Self::Service(id) => store.service_tasks(id).filter_map(|task| source(task)).collect(),
@@ -90,8 +93,12 @@ impl Scope {
 struct Source {
     task: TaskId,
     node: NodeId,
+    /// What users call that node.
+    host: String,
     /// What stands before each line, for clients that want to know whose it is.
     context: String,
+    /// It had begun when the log was asked for: of any other, every line is new.
+    has_past: bool,
     /// Everything before this was told.
     since: Timestamp,
 }
@@ -99,7 +106,7 @@ struct Source {
 impl Source {
     /// Why its log is not whole.
     fn failure(&self, reason: &str) -> Failure {
-        format!("node {}: {reason}", self.node)
+        format!("node {}: {reason}", self.host)
     }
 }
 
@@ -175,7 +182,7 @@ impl Collector {
                     Some(StoreEvent::Applied(_) | StoreEvent::Lagged) => {
                         let now = self.scope.sources(&replicated.store());
                         for source in now.into_iter().filter(|source| known.insert(source.task)) {
-                            followed.push(self.follow(source));
+                            followed.push(self.follow(Source { has_past: false, ..source }));
                         }
                     }
                     None => break,
@@ -269,7 +276,7 @@ impl Collector {
 
     /// Asks the node for the log of a task.
     async fn open(&self, source: &Source, follow: bool) -> Result<Records, Failure> {
-        let target = format!("/containers/{}/logs?{}", source.task, self.parameters(source, follow));
+        let target = format!("/containers/{}/logs?{}", source.task, parameters(self.query, source, follow));
         let request = Request::get(target).body(Body::empty());
         let request = request.map_err(|error| source.failure(&error.to_string()))?;
         let asked = timeout(PATIENCE, self.clients.send(source.node, request)).await;
@@ -282,20 +289,23 @@ impl Collector {
             status => Err(source.failure(&status.to_string())),
         }
     }
+}
 
-    fn parameters(&self, source: &Source, follow: bool) -> String {
-        let LogQuery { stdout, stderr, since, until, tail, .. } = self.query;
-        let until = until.map(|until| format!("&until={}", seconds_text(until))).unwrap_or_default();
-        // What was told already is no part of what is there.
-        let tail = match tail {
-            Some(tail) if source.since == Timestamp::ZERO => format!("&tail={tail}"),
-            _ => String::new(),
-        };
-        let since = seconds_text(since.max(source.since));
-        format!(
-            "frames=1&timestamps=1&stdout={stdout}&stderr={stderr}&since={since}{until}{tail}&follow={follow}"
-        )
-    }
+/// What a node is asked for.
+fn parameters(query: LogQuery, source: &Source, follow: bool) -> String {
+    let LogQuery { stdout, stderr, since, until, tail, .. } = query;
+    let until = until.map(|until| format!("&until={}", seconds_text(until))).unwrap_or_default();
+    // What was told already is no part of what is there.
+    let tail = match tail {
+        Some(tail) if source.since == Timestamp::ZERO && (source.has_past || !follow) => {
+            format!("&tail={tail}")
+        }
+        _ => String::new(),
+    };
+    let since = seconds_text(since.max(source.since));
+    format!(
+        "frames=1&timestamps=1&stdout={stdout}&stderr={stderr}&since={since}{until}{tail}&follow={follow}"
+    )
 }
 
 /// The next record of what a task has written so far; `None`: that was all.
@@ -337,6 +347,22 @@ fn record(kind: FrameKind, mut text: Vec<u8>) -> Option<LogRecord> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_task_that_begins_later_is_followed_from_its_first_line() {
+        let (task, node) = (TaskId::from_bits(1), NodeId::from_bits(1));
+        let source = |has_past| Source {
+            task,
+            node,
+            host: String::new(),
+            context: String::new(),
+            has_past,
+            since: Timestamp::ZERO,
+        };
+        let query = LogQuery { tail: Some(0), ..LogQuery::default() };
+        assert!(parameters(query, &source(true), true).contains("&tail=0"));
+        assert!(!parameters(query, &source(false), true).contains("tail"));
+    }
 
     #[tokio::test]
     async fn a_nodes_answer_is_read_back() {

@@ -93,7 +93,7 @@ async fn read(client: &Client, path: &str) -> (Vec<String>, Option<String>) {
 #[tokio::test(start_paused = true)]
 async fn a_log_that_is_not_whole_says_so() {
     for (answers, reason) in [
-        (&[("a", End::Broken)][..], "node 0000000000000000000000001: "),
+        (&[("a", End::Broken)][..], "node n1: "),
         (&[("a", End::Stuck)], "it stopped in the middle of a log"),
     ] {
         let (client, _) = manager(answers).await;

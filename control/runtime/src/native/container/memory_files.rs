@@ -1,8 +1,7 @@
 //! Files that a task has in memory alone: its own `/etc/hosts` and the like, and its secrets and configs. Each lies on
 //! a small file system that counts to the task, and is mounted at its place.
 
-use std::fs;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 
 use nix::mount::{MntFlags, umount2};
@@ -13,8 +12,8 @@ use crate::files::{create_owned, mount_memory};
 use crate::syscalls;
 use crate::task::TaskFile;
 
-/// Where their file system is mounted while they are put to their places.
-const SOURCE: &str = "/dev/files";
+/// What their file system covers while they are written. Nothing is made there: it may be the node's own.
+const SOURCE: &str = "/dev";
 
 /// Bytes of a page, in which a file system in memory counts.
 const PAGE: usize = 4096;
@@ -58,22 +57,24 @@ pub fn place_contents(files: &[TaskFile]) -> Result<(), SetupError> {
 }
 
 fn place(files: &[MemoryFile<'_>], options: &str, read_only: bool) -> Result<(), SetupError> {
-    fs::create_dir(SOURCE).map_err(step("create a place for files"))?;
     mount_memory("tmpfs", Path::new(SOURCE), options).map_err(step("mount files in memory"))?;
-    let root = place::root().map_err(step("open the root file system"))?;
-    for (number, file) in files.iter().enumerate() {
-        let path = file.path;
-        let source = format!("{SOURCE}/{number}");
-        let written = create_owned(Path::new(&source), file.data, file.owner, file.mode);
-        written.map_err(step(format!("write {path}")))?;
-        let tree = syscalls::clone_mount(Path::new(&source)).map_err(step(format!("mount {path}")))?;
-        if read_only {
-            syscalls::restrict_mount(tree.as_fd(), true).map_err(step(format!("make {path} read-only")))?;
-        }
-        place::attach(&root, &tree, Path::new(path), Kind::File)
-            .map_err(task_step(format!("mount {path}")))?;
-    }
-    // The files stay where they are mounted.
+    let written = files.iter().enumerate().map(|(number, file)| write(file, number, read_only));
+    let trees: Vec<OwnedFd> = written.collect::<Result<_, _>>()?;
+    // The files stay in their own mounts.
     umount2(SOURCE, MntFlags::MNT_DETACH).map_err(step("hide the source of files"))?;
-    fs::remove_dir(SOURCE).map_err(step("hide the source of files"))
+    let root = place::root().map_err(step("open the root file system"))?;
+    files.iter().zip(trees).try_for_each(|(MemoryFile { path, .. }, tree)| {
+        place::attach(&root, &tree, Path::new(path), Kind::File).map_err(task_step(format!("mount {path}")))
+    })
+}
+
+/// Gives a detached mount of the file.
+fn write(file: &MemoryFile<'_>, number: usize, read_only: bool) -> Result<OwnedFd, SetupError> {
+    let (path, source) = (file.path, Path::new(SOURCE).join(number.to_string()));
+    create_owned(&source, file.data, file.owner, file.mode).map_err(step(format!("write {path}")))?;
+    let tree = syscalls::clone_mount(&source).map_err(step(format!("mount {path}")))?;
+    if read_only {
+        syscalls::restrict_mount(tree.as_fd(), true).map_err(step(format!("make {path} read-only")))?;
+    }
+    Ok(tree)
 }

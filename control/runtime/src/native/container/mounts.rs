@@ -88,7 +88,12 @@ fn mount_device(device: &Device, at: &Path) -> nix::Result<()> {
         }
     }
     let rest = rest.join(",");
-    mount(Some(device.source.as_str()), at, Some(device.kind.as_str()), flags, Some(rest.as_str()))
+    mount(Some(device.source.as_str()), at, Some(device.kind.as_str()), flags, Some(rest.as_str()))?;
+    if !flags.contains(MsFlags::MS_BIND) || (flags - MsFlags::MS_BIND - MsFlags::MS_REC).is_empty() {
+        return Ok(());
+    }
+    // A new bind mount takes no other flag (mount(2)).
+    mount(None::<&str>, at, None::<&str>, flags | MsFlags::MS_REMOUNT, None::<&str>)
 }
 
 /// A detached file system in memory; `size_bytes` 0 is no bound of its own.
@@ -130,6 +135,10 @@ fn fill(volume: &TaskVolume, root: &Path, target: &Path) -> io::Result<()> {
     fs::create_dir(&draft)?;
     copy_tree::copy(&from, &fs::File::open(&draft)?.into())?;
     copy_tree::copy_attributes(&from, &fs::File::open(&data)?.into())?;
+    if fs::read_dir(&draft)?.next().is_some() {
+        // Or a power failure would leave empty files in a volume that counts as filled.
+        rustix::fs::syncfs(fs::File::open(&draft)?)?;
+    }
     fs::rename(&draft, &whole)?;
     move_entries(&whole, &data)
 }

@@ -2,12 +2,12 @@
 
 use std::fs::File;
 use std::io::{self, IsTerminal};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use nix::fcntl::OFlag;
 use nix::pty::openpty;
 use nix::unistd::{dup2_stderr, dup2_stdin, dup2_stdout, pipe2, setsid};
-use rustix::fs::{FileType, Uid, fchown, fstat};
+use rustix::fs::{FileType, Mode, OFlags, Uid, fchown, fstat, makedev};
 
 /// Standard output and standard error.
 pub struct Outputs {
@@ -53,9 +53,28 @@ fn silent_input() -> io::Result<File> {
     File::options().read(true).write(true).open(format!("/proc/self/fd/{}", reader.as_raw_fd()))
 }
 
-/// Gives the pipes or the terminal to the user, who could not open `/dev/stdout` and `/dev/stderr` else.
+/// An input that has ended, and is the task's own: its `/dev/null`, or a pipe where it has put something else there.
+fn ended_input() -> io::Result<OwnedFd> {
+    let careful = OFlags::RDWR | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+    match rustix::fs::open("/dev/null", careful, Mode::empty()) {
+        Ok(null) if is_null(null.as_fd())? => Ok(null),
+        _ => Ok(pipe2(OFlag::O_CLOEXEC)?.0),
+    }
+}
+
+fn is_null(file: BorrowedFd<'_>) -> io::Result<bool> {
+    let found = fstat(file)?;
+    Ok(FileType::from_raw_mode(found.st_mode) == FileType::CharacterDevice && found.st_rdev == makedev(1, 3))
+}
+
+/// Gives the pipes or the terminal to the user, who could not open `/dev/stdout` and `/dev/stderr` else. The process must be in
+/// the task's root file system.
 pub fn give_to(uid: u32) -> io::Result<()> {
     let (input, output, errors) = (io::stdin(), io::stdout(), io::stderr());
+    // By the node's own a task would change its owner and mode for everybody.
+    if is_null(input.as_fd())? {
+        dup2_stdin(ended_input()?)?;
+    }
     for stream in [input.as_fd(), output.as_fd(), errors.as_fd()] {
         let kind = FileType::from_raw_mode(fstat(stream)?.st_mode);
         if kind == FileType::Fifo || stream.is_terminal() {

@@ -1,12 +1,16 @@
 //! The user that a task runs as, by the image's own passwd and group files.
 
-use std::fs;
-use std::io;
+use std::fs::File;
+use std::io::{self, Read};
 
 use nix::unistd::{Gid, Uid, setgid, setgroups, setresgid, setresuid};
+use rustix::fs::{Mode, OFlags};
 
 use super::{SetupError, task_step};
 use crate::native::task_dir::TaskRecord;
+
+/// Most bytes of the files of users and of groups.
+const FILE_MAX: u64 = 16 << 20;
 
 /// A user as the kernel and the environment know it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,11 +48,25 @@ pub fn owner(user: &str, group: &str) -> Result<(u32, u32), SetupError> {
 }
 
 fn text(path: &str) -> Result<String, SetupError> {
-    match fs::read(path) {
+    match read_plain(path) {
         Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
         Err(error) => Err(task_step(format!("read {path}"))(error)),
     }
+}
+
+/// Reads a file that its image or task may have made a pipe, a device, or as large as they like.
+fn read_plain(path: &str) -> io::Result<Vec<u8>> {
+    let careful = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+    let file = File::from(rustix::fs::open(path, careful, Mode::empty())?);
+    let found = file.metadata()?;
+    if !found.is_file() || found.len() > FILE_MAX {
+        return Err(io::Error::other(format!("it is no plain file of at most {} MiB", FILE_MAX >> 20)));
+    }
+    let mut bytes = Vec::new();
+    // What the kernel makes up has no length, and may have no end.
+    file.take(found.len()).read_to_end(&mut bytes)?;
+    Ok(bytes)
 }
 
 /// `uid[:gid]`, either by number or name, as Docker reads it; empty is root.

@@ -1,0 +1,106 @@
+//! Trees of directories that tasks have made. They may be of any depth, so neither the stack nor the number of open
+//! descriptors grows with it.
+
+use std::ffi::CStr;
+use std::fs;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, RenameFlags, openat, renameat_with, unlinkat};
+use rustix::io::Errno;
+
+/// Directories inside of one another that are open at once.
+const DEPTH_MAX: usize = 16;
+
+const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+
+/// Removes what is at `path` with all below it; follows no link.
+pub fn remove(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::IsADirectory => {}
+        removed => return removed,
+    }
+    let top = openat(CWD, path, DIRECTORY, Mode::empty())?;
+    let mut moved = 0;
+    loop {
+        let before = moved;
+        clear(&top, &top, 0, &mut moved)?;
+        if moved == before {
+            return fs::remove_dir(path);
+        }
+    }
+}
+
+/// Empties `dir`, which is `depth` below `top`. What is too deep is moved to `top` for the next pass, and counted.
+fn clear(top: &OwnedFd, dir: &OwnedFd, depth: usize, moved: &mut u64) -> Result<(), Errno> {
+    for entry in Dir::read_from(dir)? {
+        let entry = entry?;
+        let name = entry.file_name();
+        if matches!(name.to_bytes(), b"." | b"..") {
+            continue;
+        }
+        let removed = match unlinkat(dir, name, AtFlags::empty()) {
+            Err(Errno::ISDIR) if depth == DEPTH_MAX => move_up(top, dir, name, moved),
+            Err(Errno::ISDIR) => openat(dir, name, DIRECTORY, Mode::empty())
+                .and_then(|inner| clear(top, &inner, depth + 1, moved))
+                .and_then(|()| unlinkat(dir, name, AtFlags::REMOVEDIR)),
+            other => other,
+        };
+        if removed != Err(Errno::NOENT) {
+            removed?;
+        }
+    }
+    Ok(())
+}
+
+fn move_up(top: &OwnedFd, dir: &OwnedFd, name: &CStr, moved: &mut u64) -> Result<(), Errno> {
+    loop {
+        *moved += 1;
+        match renameat_with(dir, name, top, format!("deep-{moved}"), RenameFlags::NOREPLACE) {
+            Err(Errno::EXIST) => {}
+            other => return other,
+        }
+    }
+}
+
+/// Bytes that the files below a directory take on the disk, as far as they can be looked at.
+pub fn disk_usage(dir: &Path) -> u64 {
+    let (mut left, mut bytes) = (vec![dir.to_owned()], 0);
+    while let Some(dir) = left.pop() {
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+            match entry.metadata() {
+                Ok(found) if found.is_dir() => left.push(entry.path()),
+                Ok(found) => bytes += found.blocks() * 512,
+                Err(_) => {}
+            }
+        }
+    }
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tree_of_any_depth_goes_and_nothing_that_its_links_lead_to() {
+        let dir = tempfile::tempdir_in("/dev/shm").expect("directory");
+        let (tree, outside) = (dir.path().join("tree"), dir.path().join("outside"));
+        for made in [&tree.join("deep-1"), &outside] {
+            fs::create_dir_all(made).expect("directory");
+            fs::write(made.join("file"), "x").expect("file");
+        }
+        std::os::unix::fs::symlink(&outside, tree.join("link")).expect("link");
+        let mut deepest = openat(CWD, &tree, DIRECTORY, Mode::empty()).expect("open");
+        for _ in 0..30_000 {
+            rustix::fs::mkdirat(&deepest, "d", Mode::RWXU).expect("directory");
+            deepest = openat(&deepest, "d", DIRECTORY, Mode::empty()).expect("open");
+        }
+        drop(deepest);
+        assert_eq!(disk_usage(&tree), disk_usage(&outside));
+        remove(&tree).expect("removed");
+        assert!(!tree.exists() && outside.join("file").exists());
+    }
+}

@@ -1,0 +1,81 @@
+//! Images and tasks that mean harm to their node.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+
+use mesh_core::spec::{Mount, MountSource};
+use mesh_runtime::Runtime;
+use mesh_runtime::images::{Images, Import};
+use mesh_runtime::native::NativeImages;
+use tar::{Builder, EntryType, Header};
+
+use crate::images::sent;
+use crate::support::{LIMIT, Node, launch, on_node, running};
+
+/// Imports an image of whoami and these files without content, each with what it leads to.
+async fn import(node: &Node, reference: &str, files: &[(&str, EntryType, &str)]) {
+    let mut archive = Builder::new(Vec::new());
+    archive.append_path_with_name(&node.config.exe, "whoami").expect("program");
+    for (path, kind, target) in files {
+        let mut header = Header::new_gnu();
+        header.set_entry_type(*kind);
+        header.set_size(0);
+        header.set_mode(0o644);
+        header.set_link_name_literal(target).expect("target");
+        archive.append_data(&mut header, path, io::empty()).expect("file");
+    }
+    let changes = vec!["ENTRYPOINT [\"/whoami\"]".to_owned()];
+    let import = Import { reference: Some(reference.to_owned()), changes, message: String::new() };
+    let images = NativeImages::new(node.config.clone());
+    images.import(sent(archive.into_inner().expect("archive")), import).await.expect("import");
+}
+
+#[test]
+fn a_file_of_users_that_has_no_end_is_refused() {
+    on_node(async |node| {
+        let runtime = node.open().await;
+        for (bits, kind, target) in [(70, EntryType::Fifo, ""), (71, EntryType::Symlink, "/dev/zero")] {
+            let mut launch = launch(bits);
+            launch.image = format!("users:{bits}");
+            launch.resources.limits.memory_bytes = 64 << 20;
+            import(node, &launch.image, &[("etc/passwd", kind, target)]).await;
+            runtime.prepare(&launch).await.expect("prepare");
+            let started = tokio::time::timeout(LIMIT, runtime.start(&launch.id)).await.expect("in time");
+            let error = started.expect_err("no users").to_string();
+            assert!(error.contains("/etc/passwd: it is no plain file"), "{error}");
+            runtime.remove(&launch.id).await.expect("remove");
+        }
+    });
+}
+
+#[test]
+fn a_file_with_many_names_takes_its_room_in_a_volume_once() {
+    on_node(async |node| {
+        let runtime = node.open().await;
+        let mut launch = launch(72);
+        launch.image = "links:1".to_owned();
+        let files = [("data/a/one", EntryType::Regular, ""), ("data/b/two", EntryType::Link, "data/a/one")];
+        import(node, &launch.image, &files).await;
+        let (driver, driver_options, labels) = Default::default();
+        let source = MountSource::Volume { name: None, driver, driver_options, labels, no_copy: false };
+        launch.options.mounts = vec![Mount { target: "/data".to_owned(), read_only: false, source }];
+        let pid = running(node, &runtime, &launch).await;
+        assert_eq!(fs::metadata(format!("/proc/{pid}/root/data/b/two")).expect("file").nlink(), 2);
+        runtime.remove(&launch.id).await.expect("remove");
+    });
+}
+
+/// Its root could change the file's mode by the descriptor.
+#[test]
+fn no_task_has_the_nodes_null_device() {
+    on_node(async |node| {
+        let (runtime, launch) = (node.open().await, launch(73));
+        let pid = running(node, &runtime, &launch).await;
+        let file = |path: &str| fs::metadata(path).map(|found| (found.dev(), found.ino())).expect("file");
+        let input = file(&format!("/proc/{pid}/fd/0"));
+        assert_ne!(input, file("/dev/null"));
+        assert_eq!(input, file(&format!("/proc/{pid}/root/dev/null")));
+        runtime.remove(&launch.id).await.expect("remove");
+    });
+}
