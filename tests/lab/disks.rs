@@ -1,14 +1,15 @@
 //! A manager's disk hangs or is full. Nobody else notices: no node is down, no task is replaced, and the next write is
 //! accepted through every manager's socket.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use mesh_lab::layout::Machine;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::call::{Said, call};
 use crate::failover::{Raised, leader, whole};
@@ -160,10 +161,50 @@ impl<'a> Trial<'a> {
 
     /// The nodes that the managers call down.
     fn down(&self, ask: u8) -> Vec<u8> {
-        let nodes = self.lab.api(ask, "/nodes");
-        let down = nodes.as_array().unwrap().iter().filter(|node| node["Status"]["State"] != "ready");
-        down.map(number).collect()
+        down_of(&self.lab.api(ask, "/nodes"))
     }
+
+    /// Does `work`, and gives the nodes, too, that a manager has called down at any look meanwhile.
+    fn watched<T>(&self, ask: u8, work: impl FnOnce() -> T) -> (T, BTreeSet<u8>) {
+        let stop = AtomicBool::new(false);
+        thread::scope(|scope| {
+            let raised = Raised(&stop);
+            let watcher = scope.spawn(|| {
+                let mut down = BTreeSet::new();
+                while !stop.load(Ordering::Relaxed) {
+                    down.extend(self.lab.read(ask, "/nodes").iter().flat_map(down_of));
+                    thread::sleep(Duration::from_millis(100));
+                }
+                down.into_iter().chain(self.down(ask)).collect()
+            });
+            let done = work();
+            drop(raised);
+            (done, watcher.join().unwrap())
+        })
+    }
+
+    /// Does `work` while clients ask these nodes, and none of them in vain.
+    fn under_load(&self, nodes: u8, work: impl FnOnce()) {
+        let stop = AtomicBool::new(false);
+        let targets: Vec<_> = (1..=nodes).map(|node| on(node, 8080)).collect();
+        thread::scope(|scope| {
+            let raised = Raised(&stop);
+            let traffic = scope.spawn(|| self.lab.client(|| load(&targets, 50, &stop)));
+            work();
+            drop(raised);
+            flawless(&[traffic.join().unwrap()]);
+        });
+    }
+}
+
+fn down_of(nodes: &Value) -> Vec<u8> {
+    let down = nodes.as_array().unwrap().iter().filter(|node| node["Status"]["State"] != "ready");
+    down.map(number).collect()
+}
+
+/// Each fault, with the number of its round.
+fn faults(rounds: usize) -> impl Iterator<Item = (usize, Fault)> {
+    (0..rounds).flat_map(|round| [(round, Fault::Frozen), (round, Fault::Full)])
 }
 
 /// The longest time until a write is accepted through a socket, of as many writes as it takes to find out that a disk is
@@ -190,42 +231,39 @@ fn next_write(socket: &Path, name: &str) -> Duration {
     start.elapsed()
 }
 
+/// [`next_writes`] through each of three managers at once.
+fn next_writes_of_all(lab: &Lab, name: &str) -> Vec<Duration> {
+    thread::scope(|scope| {
+        let writers = lab.sockets(1..=3).into_iter().zip(1..).map(|(socket, manager): (_, u8)| {
+            scope.spawn(move || next_writes(&socket, &format!("{name}-{manager}")))
+        });
+        let writers: Vec<_> = writers.collect();
+        writers.into_iter().map(|writer| writer.join().unwrap()).collect()
+    })
+}
+
 #[test]
 fn a_leader_without_its_disk_is_no_leader_and_nobody_else_suffers() {
     let lab = Lab::with_managers("disk3", 4, 3);
     let trial = Trial::new(&lab, 3);
     let before = trial.tasks();
-    let stop = AtomicBool::new(false);
-    let targets = [1, 2, 3, 4].map(|node| on(node, 8080));
-    thread::scope(|scope| {
-        let raised = Raised(&stop);
-        let traffic = scope.spawn(|| trial.lab.client(|| load(&targets, 50, &stop)));
-        for round in 0..count(2, 10) {
-            for fault in [Fault::Frozen, Fault::Full] {
-                let leads = leader(trial.lab);
-                trial.disks.break_one(leads, fault);
-                let waits: Vec<Duration> = thread::scope(|scope| {
-                    let sockets = trial.lab.sockets(1..=3);
-                    let writers = sockets.into_iter().zip(1..).map(|(socket, manager): (_, u8)| {
-                        scope.spawn(move || next_writes(&socket, &format!("{fault:?}{round}-{manager}")))
-                    });
-                    let writers: Vec<_> = writers.collect();
-                    writers.into_iter().map(|writer| writer.join().unwrap()).collect()
-                });
-                println!("{fault:?} disk of n{leads}: next writes after {waits:?}");
-                let other = if leads == 1 { 2 } else { 1 };
+    trial.under_load(4, || {
+        for (round, fault) in faults(count(2, 10)) {
+            let leads = leader(&lab);
+            trial.disks.break_one(leads, fault);
+            let (waits, down) = trial.watched(if leads == 1 { 2 } else { 1 }, || {
+                let waits = next_writes_of_all(&lab, &format!("{fault:?}{round}"));
                 thread::sleep(if round == 0 { LONG } else { Duration::ZERO });
-                let down = trial.down(other);
-                trial.disks.mend(leads, fault);
-                assert!(down.iter().all(|node| *node == leads), "down: {down:?}, with the fault at n{leads}");
-                assert!(waits.iter().all(|wait| *wait <= LATEST), "{fault:?}: {waits:?}");
-                trial.lab.wait("every manager to count again", || whole(trial.lab, 3).then_some(()));
-                assert_eq!(trial.tasks(), before, "no task was replaced");
-                trial.remove_writes();
-            }
+                waits
+            });
+            println!("{fault:?} disk of n{leads}: next writes after {waits:?}");
+            trial.disks.mend(leads, fault);
+            assert!(down.iter().all(|node| *node == leads), "down: {down:?}, with the fault at n{leads}");
+            assert!(waits.iter().all(|wait| *wait <= LATEST), "{fault:?}: {waits:?}");
+            lab.wait("every manager to count again", || whole(&lab, 3).then_some(()));
+            assert_eq!(trial.tasks(), before, "no task was replaced");
+            trial.remove_writes();
         }
-        drop(raised);
-        flawless(&[traffic.join().unwrap()]);
     });
 }
 
@@ -234,29 +272,39 @@ fn an_only_manager_without_its_disk_serves_on_and_takes_no_writes() {
     let lab = Lab::up("disk1", 3);
     let trial = Trial::new(&lab, 1);
     let before = trial.tasks();
-    for fault in [Fault::Frozen, Fault::Full] {
-        trial.disks.break_one(1, fault);
-        let write = |number: usize, limit| {
-            let body = json!({"Name": format!("{fault:?}-{number}"), "Data": "eHh4".repeat(LARGE / 3)});
-            call(&lab.socket(1), "POST", "/configs/create", Some(&body), limit)
-        };
-        let is_refused = |said: &Said| matches!(said, Said::Answer { status: 503, .. });
-        // The first that meets the fault is told that its outcome is not known, once the manager is sure.
-        let noticed = (0..1000).find(|number| is_refused(&write(*number, PATIENCE))).unwrap();
-        // Whoever fills a disk, a task or another program, leaves raft the space that is kept for it.
-        let is_kept = matches!(fault, Fault::Frozen) || noticed * LARGE >= KEPT;
-        assert!(is_kept, "only {noticed} writes had room");
-        let start = Instant::now();
-        while start.elapsed() < LONG {
-            let asked = Instant::now();
-            assert_eq!(trial.down(1), [0; 0], "{fault:?}");
-            assert!(asked.elapsed() < Duration::from_secs(1), "reads are answered: {:?}", asked.elapsed());
-            thread::sleep(Duration::from_millis(200));
+    trial.under_load(3, || {
+        for (round, fault) in faults(count(1, 10)) {
+            only_manager_meets(&trial, fault, round);
+            assert_eq!(trial.tasks(), before, "no task was replaced");
+            trial.remove_writes();
         }
-        let said = write(noticed + 1, Duration::from_secs(1));
-        trial.disks.mend(1, fault);
-        assert!(is_refused(&said), "{fault:?}: {said:?}");
-        next_write(&trial.lab.socket(1), &format!("after-{fault:?}"));
-        assert_eq!(trial.tasks(), before, "no task was replaced");
+    });
+}
+
+fn only_manager_meets(trial: &Trial<'_>, fault: Fault, round: usize) {
+    let socket = trial.lab.socket(1);
+    trial.disks.break_one(1, fault);
+    let write = |number: usize, limit| {
+        let body = json!({"Name": format!("{fault:?}{round}-{number}"), "Data": "eHh4".repeat(LARGE / 3)});
+        call(&socket, "POST", "/configs/create", Some(&body), limit)
+    };
+    let is_refused = |said: &Said| matches!(said, Said::Answer { status: 503, .. });
+    // The first that meets the fault is told that its outcome is not known, once the manager is sure.
+    let (noticed, down) =
+        trial.watched(1, || (0..1000).find(|number| is_refused(&write(*number, PATIENCE))).unwrap());
+    assert!(down.is_empty(), "{fault:?}: {down:?} were down");
+    // Whoever fills a disk, a task or another program, leaves raft the space that is kept for it.
+    let is_kept = matches!(fault, Fault::Frozen) || noticed * LARGE >= KEPT;
+    assert!(is_kept, "only {noticed} writes had room");
+    let start = Instant::now();
+    while start.elapsed() < LONG {
+        let asked = Instant::now();
+        assert_eq!(trial.down(1), [0; 0], "{fault:?}");
+        assert!(asked.elapsed() < Duration::from_secs(1), "reads are answered: {:?}", asked.elapsed());
+        thread::sleep(Duration::from_millis(200));
     }
+    let said = write(noticed + 1, Duration::from_secs(1));
+    trial.disks.mend(1, fault);
+    assert!(is_refused(&said), "{fault:?}: {said:?}");
+    next_write(&socket, &format!("after-{fault:?}{round}"));
 }
