@@ -17,7 +17,7 @@ pub enum CliError {
     /// Nothing listens on the socket.
     #[error(
         "Cannot connect to the mesh daemon at {host}. Is meshd running? ({reason}; start it, or use --host or MESH_HOST \
-         for another socket, or --node n1 for a lab)"
+         for another socket, or in a lab --node n1 and `lab fault start n1`)"
     )]
     Unreachable {
         /// The socket.

@@ -76,6 +76,8 @@ fn commands_run_in_any_task_from_every_manager() {
         (unknown.code, unknown.stderr.trim()),
         (1, "Error response from daemon: No such container: web.9")
     );
+    let service = lab.ctl(&["exec", "web", "whoami"]);
+    assert!(service.stderr.contains("name one of its tasks, such as web.1\n"), "{service:?}");
 
     let kept = lab.ctl(&["rm", "web.1"]);
     assert!(kept.stderr.contains("You cannot remove a running container"), "{}", kept.stderr);

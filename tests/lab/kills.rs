@@ -170,7 +170,7 @@ fn survives(name: &str) {
     // The first task brings what stays: its image, and in Docker the groups of all tasks.
     create();
     let foreign = is_in_docker().then(|| {
-        let run = ["run", "-d", "--network", "none", "--cgroup-parent", "/foreign", "mesh/whoami:1"];
+        let run = ["run", "-d", "--network", "none", "mesh/whoami:1"];
         lab.docker(&run).trim().to_owned()
     });
     let began = foreign.as_ref().map(|container| life(&lab, container));

@@ -122,7 +122,7 @@ enum FaultVerb {
         #[arg(value_parser = parse_permille)]
         share: u32,
     },
-    /// Remove every isolation, partition and loss
+    /// Remove every isolation, partition and loss; `start` brings back a node that was stopped or has crashed
     Heal,
     /// Send SIGKILL to the Docker Engine of a lab with --runtime docker; its containers run on
     KillEngine,
@@ -184,10 +184,7 @@ pub fn run(args: LabArgs, default: LabName, output: &mut dyn Output) -> Result<u
         .map_err(LabError::file("start the runtime", "/proc/self"))?;
     let layout = Layout { name: args.name.unwrap_or(default) };
     match args.verb {
-        Verb::Exec { machine, command } => {
-            LabState::load(&layout)?;
-            return exec::run(&layout, machine, &command);
-        }
+        Verb::Exec { machine, command } => return exec::run(&layout, machine, &command),
         Verb::Up(up) => runtime.block_on(bring_up(&layout, up, output))?,
         Verb::Add { manager } => {
             let name = runtime.block_on(up::add(&layout, manager, output))?;
@@ -195,7 +192,7 @@ pub fn run(args: LabArgs, default: LabName, output: &mut dyn Output) -> Result<u
         }
         Verb::Status { format } => status(&layout, format, output)?,
         Verb::Down => {
-            output.progress(&format!("removing lab {}", layout.name));
+            output.progress(&format!("removing lab {}: with large images that takes some time", layout.name));
             down::run(&layout)?;
         }
         Verb::Fault(verb) => runtime.block_on(apply_fault(&layout, verb))?,

@@ -36,9 +36,7 @@ pub fn start(layout: &Layout) -> Result<(), LabError> {
     command
         .args(layout.engine_flags())
         .args(["--bridge=none", "--iptables=false", "--ip6tables=false", "--ip-forward=false"])
-        .args(["--ip-masq=false", "--userland-proxy=false", "--live-restore"])
-        // The nodes' groups are no slices of systemd.
-        .args(["--exec-opt", "native.cgroupdriver=cgroupfs"]);
+        .args(["--ip-masq=false", "--userland-proxy=false", "--live-restore"]);
     let mut dockerd = process::start(&mut command, log)?;
     cgroup::add(&layout.cgroup().join("engine"), dockerd.id())?;
     let deadline = Instant::now() + START_DEADLINE;

@@ -8,6 +8,8 @@ use crate::cgroup;
 use crate::error::LabError;
 use crate::layout::{Layout, Machine};
 use crate::namespaces::Namespaces;
+use crate::node_state::NodeState;
+use crate::state::LabState;
 
 /// Runs a command inside `machine` with the standard streams of this process. Returns its exit status, or 128
 /// plus the number of the signal that ended it. What the command leaves running ends with the machine.
@@ -19,6 +21,12 @@ pub fn run(layout: &Layout, machine: Machine, command: &[OsString]) -> Result<u8
             rule: "name the command after `--`, as in `lab exec n2 -- ip addr`",
         });
     };
+    let mut lab = LabState::load(layout)?;
+    if let Machine::Node(node) = machine
+        && let state @ NodeState::Crashed = lab.node(layout, node)?.state()
+    {
+        return Err(LabError::NotRunning { node, state });
+    }
     cgroup::add(&layout.machine_cgroup(machine).join("exec"), std::process::id())?;
     let directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
     let status = Namespaces::at(layout.namespaces_dir(machine)).inside(|| {

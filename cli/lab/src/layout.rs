@@ -242,12 +242,15 @@ impl Layout {
         self.disks().join("docker")
     }
 
-    /// Flags of dockerd that make it this engine.
-    pub fn engine_flags(&self) -> [String; 4] {
+    /// Flags of dockerd that make it this engine. Its containers are in the lab's cgroup, and so end with the lab.
+    pub fn engine_flags(&self) -> [String; 6] {
         let run = self.engine_run();
         [
             format!("--data-root={}", self.engine_data().display()),
             format!("--exec-root={}", run.join("exec").display()),
+            // The lab's groups are no slices of systemd.
+            "--exec-opt=native.cgroupdriver=cgroupfs".to_owned(),
+            format!("--cgroup-parent=/{}", self.cgroup().join("containers").display()),
             format!("--pidfile={}", run.join("pid").display()),
             format!("--host=unix://{}", self.engine_socket().display()),
         ]

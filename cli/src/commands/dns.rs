@@ -18,6 +18,9 @@ pub enum Verb {
     )]
     Query(QueryArgs),
     /// Show how many questions the node has answered: in the kernel, and all others by its DNS server
+    #[command(
+        after_help = "Of the server's `queries`, `own` were for names of the cluster and `nxdomain` for such as it does not have; `cached` and `forwarded` for other names, of which `failed` found no upstream server. `refused` came from unknown clients, and `limited` beyond a client's share. What `dns query` has forwarded counts there, too."
+    )]
     Stats,
     /// Stream questions as the node answers them
     #[command(
@@ -73,7 +76,10 @@ async fn query(args: &QueryArgs, client: &Client, output: &mut Output) -> Result
 
 fn pretty(answer: &NameAnswer) -> String {
     let server = if answer.server.is_empty() { String::new() } else { format!(" {}", answer.server) };
-    let source = format!("{} from {}{server}: {}", answer.code, answer.source, answer.reason);
+    let source = match answer.source.as_str() {
+        "nobody" => format!("{}: {}", answer.code, answer.reason),
+        source => format!("{} from {source}{server}: {}", answer.code, answer.reason),
+    };
     let lines = answer.records.iter().chain([&source]);
     lines.map(|line| printable(line) + "\n").collect()
 }

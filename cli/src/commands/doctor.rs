@@ -23,6 +23,9 @@ pub struct DoctorArgs {
     local: bool,
 }
 
+const OF_NODE: &str = "/mesh/v1/checkup";
+const OF_CLUSTER: &str = "/mesh/v1/cluster/checkup";
+
 const FIELDS: &[(&str, &str)] = &[
     ("From", "FROM"),
     ("To", "TO"),
@@ -36,9 +39,14 @@ const COLUMNS: &[&str] = &["From", "To", "MTU", "RoundTrip", "Encryption", "Stat
 /// Lists the paths, and then the problems on standard error.
 pub async fn run(args: &DoctorArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let local = args.local || !client.info().await?.swarm.control_available;
-    let target = if local { "/mesh/v1/checkup" } else { "/mesh/v1/cluster/checkup" };
-    let mut checkups = client.http().json_lines(target).await?;
     let (mut rows, mut problems) = (Vec::new(), Vec::new());
+    let mut checkups = match client.http().json_lines(if local { OF_NODE } else { OF_CLUSTER }).await {
+        Err(CliError::Daemon { status: 503, message }) if !local => {
+            problems.push(format!("only this node's paths were checked: {message}"));
+            client.http().json_lines(OF_NODE).await?
+        }
+        answer => answer?,
+    };
     while let Some(Checkup { node, problems: own, advice, paths, .. }) = checkups.next().await? {
         for advice in advice {
             output.note(&printable(&format!("WARNING: {node}: {advice}")));

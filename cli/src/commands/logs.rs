@@ -70,12 +70,15 @@ pub async fn run(args: &LogsArgs, client: &Client, output: &mut Output) -> Resul
     print(args, &target, client, output).await
 }
 
-/// Prints the log of a service or a task.
+/// Prints the log of a service or a task; `SERVICE.SLOT` will do.
 pub async fn of_service(args: &LogsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let missing = || CliError::NoSuch { kind: "task or service", name: args.target.clone() };
-    let target = find(args, client).await;
-    let target = target.map_err(|error| if error.is_not_found() { missing() } else { error })?;
-    print(args, &target, client, output).await
+    let printed = match find(args, client).await {
+        Err(error) if error.is_not_found() && args.target.contains('.') => run(args, client, output).await,
+        Err(error) => Err(error),
+        Ok(target) => return print(args, &target, client, output).await,
+    };
+    printed.map_err(|error| if error.is_not_found() { missing() } else { error })
 }
 
 /// One that is followed goes on when the connection or the leader changes.

@@ -36,6 +36,18 @@ async fn what_all_tasks_use_in_dockers_columns() {
 }
 
 #[tokio::test]
+async fn a_node_that_is_down_hides_no_other_nodes_tasks() {
+    let tasks = r#"[{"ID":"t1","Status":{"State":"running"}},{"ID":"t2","Status":{"State":"running"}}]"#;
+    let daemon = FakeDaemon::new(&[
+        ("GET /tasks", 200, tasks),
+        ("GET /containers/t1/stats", 503, r#"{"message":"node n3 is down"}"#),
+        ("GET /containers/t2/stats", 200, STATS),
+    ]);
+    let said = daemon.meshctl(&["stats", "--no-stream", "--format", "{{.Name}}"]).await;
+    assert_eq!(said, "web.2.t2\nWARNING: some tasks are left out: node n3 is down\n");
+}
+
+#[tokio::test]
 async fn a_container_is_shown_through_a_template() {
     let daemon = FakeDaemon::new(&[
         ("GET /containers/web.1/json", 200, r#"{"State":{"Status":"running"}}"#),

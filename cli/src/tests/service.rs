@@ -82,7 +82,8 @@ async fn an_update_that_stops_or_goes_back_is_told_as_a_failure() {
             rolled,
             format!(
                 "rollback: {rolled}\noverall progress: rolling back update: 0 out of 1 tasks\noverall progress: \
-                 rolling back update: 1 out of 1 tasks\nservice rolled back: {rolled}\n"
+                 rolling back update: 1 out of 1 tasks\nservice rolled back: {rolled}; `meshctl service ps \
+                 --no-trunc web` says why\n"
             ),
         ),
     ] {

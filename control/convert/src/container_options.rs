@@ -237,7 +237,9 @@ pub fn hosts(lines: &[String]) -> Result<Vec<HostEntry>, ConvertError> {
             Some(address) => Ok(HostEntry { address, names }),
             None => Err(ConvertError::field(
                 format!("{FIELD}.Hosts[{at}]"),
-                format!("{line:?}: an address and names are expected, such as \"192.0.2.1 db\""),
+                format!(
+                    "{line:?}: an address and names are expected, such as \"192.0.2.1 db\" (--host db:192.0.2.1)"
+                ),
             )),
         }
     };

@@ -1,5 +1,6 @@
 //! `meshctl stats`: what tasks use, on whichever nodes they are.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use clap::Args;
@@ -60,8 +61,8 @@ const COLUMNS: &[&str] = &["ID", "Name", "CPUPerc", "MemUsage", "MemPerc", "NetI
 pub async fn run(args: &StatsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let list = ListArgs { format: args.format.clone(), no_trunc: args.no_trunc, ..ListArgs::default() };
     loop {
-        let stats = tokio::select! {
-            stats = look(args, client) => stats?,
+        let Look { stats, silences } = tokio::select! {
+            look = look(args, client) => look?,
             interrupted = tokio::signal::ctrl_c() => return Ok(interrupted?),
         };
         if output.interactive && !args.no_stream {
@@ -69,14 +70,25 @@ pub async fn run(args: &StatsArgs, client: &Client, output: &mut Output) -> Resu
         }
         let rows = stats.iter().map(|(container, stats)| row(container, stats, args.no_trunc)).collect();
         Listing { fields: FIELDS, columns: COLUMNS, rows }.show(&list, output)?;
+        for silence in &silences {
+            output.note(&format!("WARNING: some tasks are left out: {silence}"));
+        }
         if args.no_stream {
             return Ok(());
         }
     }
 }
 
-/// Looks at the containers twice, a second apart; gives each by the name that it was asked for.
-async fn look(args: &StatsArgs, client: &Client) -> Result<Vec<(String, Stats)>, CliError> {
+/// What one look has found.
+struct Look {
+    /// Of each container, by the name that it was asked for.
+    stats: Vec<(String, Stats)>,
+    /// Why nodes have not answered.
+    silences: BTreeSet<String>,
+}
+
+/// Looks at the containers twice, a second apart.
+async fn look(args: &StatsArgs, client: &Client) -> Result<Look, CliError> {
     let all = args.containers.is_empty();
     let wanted = if all { running(client).await? } else { args.containers.clone() };
     let places = Arc::new(Semaphore::new(AT_ONCE));
@@ -84,17 +96,18 @@ async fn look(args: &StatsArgs, client: &Client) -> Result<Vec<(String, Stats)>,
     for container in wanted {
         asked.spawn(ask(client.http().clone(), container, Arc::clone(&places)));
     }
-    let mut found = Vec::new();
+    let (mut found, mut silences) = (Vec::new(), BTreeSet::new());
     while let Some(answer) = asked.join_next().await {
         match answer.map_err(|error| CliError::Failed(error.to_string()))? {
             Ok(stats) => found.push(stats),
             // It has ended meanwhile.
             Err(CliError::Daemon { status: 404 | 409, .. }) if all => {}
+            Err(CliError::Daemon { status: 503, message }) if all => drop(silences.insert(message)),
             Err(error) => return Err(error),
         }
     }
     found.sort_by(|(_, one), (_, other)| natural_order(&one.name, &other.name));
-    Ok(found)
+    Ok(Look { stats: found, silences })
 }
 
 async fn ask(

@@ -77,6 +77,14 @@ pub enum ApiError {
         /// What was asked for.
         reference: String,
     },
+    /// A service was named where one of its tasks is needed.
+    #[error("No such container: {service} is a service; name one of its tasks, such as {task}")]
+    ServiceForContainer {
+        /// What was asked for.
+        service: String,
+        /// A name that would do.
+        task: String,
+    },
     /// A version of the API that is not spoken here.
     #[error("{0}")]
     ApiVersion(String),
@@ -206,9 +214,10 @@ impl ApiError {
             | Self::ApiVersion(_) => StatusCode::BAD_REQUEST,
             Self::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
             Self::SlowBody { .. } => StatusCode::REQUEST_TIMEOUT,
-            Self::NotFound { .. } | Self::NoContainer { .. } | Self::NoEndpoint { .. } => {
-                StatusCode::NOT_FOUND
-            }
+            Self::NotFound { .. }
+            | Self::NoContainer { .. }
+            | Self::ServiceForContainer { .. }
+            | Self::NoEndpoint { .. } => StatusCode::NOT_FOUND,
             Self::NotImplemented { .. } | Self::NoEngine { .. } => StatusCode::NOT_IMPLEMENTED,
             Self::Refused { status, .. } => *status,
             Self::Daemon(error) => match error.kind() {

@@ -2,9 +2,9 @@
 //! acknowledged; a disk that was put back from a copy may lack it, and with a vote of its own the copy would then make the
 //! others forget it, too.
 //!
-//! A file has the time at which it was born, and no copy keeps that. So a copy is told from the state that this manager has
+//! A file has the time at which it was born, and no new file keeps that. So a copy is told from the state that this manager has
 //! written all the time, though not whether it is an old one: a leader knows that. A snapshot of the whole disk keeps the
-//! time; what such a state lacks, a leader says as well, and without one the voters that know more (`mesh_raft`).
+//! time, and so does a file that is overwritten in place (`cp`); what such a state lacks, a leader says as well, and without one the voters that know more (`mesh_raft`).
 
 use std::fs;
 use std::io;

@@ -100,7 +100,10 @@ async fn wait_complete(
         let Some((current, update)) = apply_event(&mut state, event, change)? else { return Ok(None) };
         progress.show(&current.view, output);
         match (current.completion, update.failure) {
-            (Some(_), Some(reason)) => Err(CliError::Failed(format!("service rolled back: {reason}"))),
+            (Some(_), Some(reason)) => Err(CliError::Failed(format!(
+                "service rolled back: {reason}; `meshctl service ps --no-trunc {}` says why",
+                change.service_name()
+            ))),
             (completion, _) => Ok(completion),
         }
     })

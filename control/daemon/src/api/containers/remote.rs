@@ -134,6 +134,17 @@ fn find_known<'a>(store: &'a Store, name: &str, rest: &str) -> Result<&'a Task, 
     }
 }
 
+/// Tells who has named a service how its tasks are called. Clients inspect any name as a container first, and go on to other kinds.
+fn with_hint(store: &Store, rest: &str, error: ApiError) -> ApiError {
+    let ApiError::NoContainer { reference } = &error else { return error };
+    let service = store.service_by_name(reference).filter(|_| rest != "json");
+    let tasks = service.into_iter().flat_map(|service| store.service_tasks(service.id));
+    let first = tasks.filter(|task| !task.status.state.is_final()).min_by_key(|task| task.slot);
+    let Some(name) = first.map(|task| task.name()) else { return error };
+    let task = name.rsplit_once('.').map_or(name.as_str(), |(slot, _)| slot).to_owned();
+    ApiError::ServiceForContainer { service: reference.clone(), task }
+}
+
 /// What is said of a task that has ended without asking its node, which has removed its container.
 fn answer_for_ended(task: &Task, method: &Method, rest: &str) -> Option<Response> {
     if !task.status.state.is_final() {
@@ -184,7 +195,9 @@ async fn send(api: &Api, mut request: Request) -> Result<Response, ApiError> {
     let store = api.backend.manager()?.store();
     let unknown = |task: TaskId| ApiError::NoContainer { reference: task.to_string() };
     let task = match &subject {
-        Subject::Container(name) => find_known(&store, name, rest)?,
+        Subject::Container(name) => {
+            find_known(&store, name, rest).map_err(|error| with_hint(&store, rest, error))?
+        }
         Subject::Exec(task) => store.task(*task).ok_or_else(|| unknown(*task))?,
     };
     if let Some(answer) = answer_for_ended(task, request.method(), rest) {
