@@ -60,7 +60,7 @@ fn unmount_all(dir: &Path) -> Vec<String> {
 }
 
 fn remove_dir(dir: &Path, left: &mut Vec<String>) {
-    match fs::remove_dir_all(dir) {
+    match mesh_archive::tree::remove(dir) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             left.push(format!("{}: {error}", dir.display()));
         }

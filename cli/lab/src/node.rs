@@ -46,7 +46,7 @@ pub fn delete_disk(layout: &Layout, node: NodeName) -> Result<(), LabError> {
 }
 
 fn remove_dir(dir: &Path) -> Result<(), LabError> {
-    match fs::remove_dir_all(dir) {
+    match mesh_archive::tree::remove(dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(LabError::file("remove", dir)(error)),
         _ => Ok(()),
     }

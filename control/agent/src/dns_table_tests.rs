@@ -174,7 +174,8 @@ fn a_network_named_as_domains_end_outside_has_only_the_names_that_exist() {
     let mut facts = samples::facts();
     facts.node.resolver.search = vec!["eu.corp.".to_owned()];
     facts.tasks.get_mut(&TaskId::from_bits(2)).unwrap().dns.search = vec!["lan".to_owned()];
-    for (name, exclusive) in [("Front", true), ("App", false), ("corp", false), ("eu", false), ("lan", true)]
+    for (name, exclusive) in
+        [("Front", true), ("App", false), ("internal", false), ("corp", false), ("eu", false), ("lan", true)]
     {
         set.networks.get_mut(&net(FRONT)).unwrap().name = name.to_owned();
         assert_eq!(dns_table(&set, &facts, 1).zones[&4097].exclusive, exclusive, "{name}");

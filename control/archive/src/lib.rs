@@ -3,9 +3,12 @@
 //! Neither end trusts the other. The owner of a file system may put a link in the place of a directory while it is read or
 //! written, and an archive may name whatever it likes. So everything happens below a [`Root`] that no link leads out of, a
 //! last part of a path is never followed, and only files, directories and links are copied: no device, pipe or socket.
+//!
+//! [`tree`] measures and removes what a task has written, with as little trust.
 
 mod pack;
 mod root;
+pub mod tree;
 mod unpack;
 
 pub use self::pack::pack;

@@ -87,6 +87,11 @@ impl Answering {
     }
 }
 
+/// The Engine API waits for a container by POST.
+fn changes_nothing(request: &hyper::Request<Incoming>) -> bool {
+    request.method().is_safe() || request.uri().path().ends_with("/wait")
+}
+
 /// Serves `service` until `shutdown` resolves; requests under way are answered first. At most `connections` are open at
 /// once; more wait in the socket's queue. Streams leave a quarter of them to requests that end.
 pub async fn serve<L, S>(
@@ -115,7 +120,7 @@ pub async fn serve<L, S>(
             Arc::new(Answering { patience, streams: Arc::clone(&streams), place: OnceLock::new() });
         let service = service.clone();
         let service = tower::service_fn(move |request: hyper::Request<Incoming>| {
-            let (answering, is_safe) = (Arc::clone(&answering), request.method().is_safe());
+            let (answering, is_safe) = (Arc::clone(&answering), changes_nothing(&request));
             let answer = service.clone().oneshot(request.map(Body::new));
             async move { answer.await.map(|response| answering.admit(response, is_safe)) }
         });

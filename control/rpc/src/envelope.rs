@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use super::proto::Envelope;
 
 /// The form written today: postcard.
-const FORMAT: u32 = 4;
+const FORMAT: u32 = 5;
 
 /// An envelope that cannot be written or read.
 #[derive(Debug, thiserror::Error)]

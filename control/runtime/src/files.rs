@@ -1,18 +1,17 @@
 //! Files and directories, with errors that name the path.
 
-mod tree;
-
 use std::fs::{self, DirBuilder, OpenOptions, Permissions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
+use mesh_archive::tree;
+pub use mesh_archive::tree::disk_usage;
 use mesh_core::time::Timestamp;
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 
-pub use self::tree::disk_usage;
 use crate::error::RuntimeError;
 
 /// Creates a directory, and those above it, for root alone.

@@ -16,6 +16,7 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
+use tokio::task::unconstrained;
 use tokio::time::sleep;
 
 use super::spawn;
@@ -30,6 +31,9 @@ const PIECE: usize = 16 << 10;
 
 /// How long after a command's end more output is waited for, as by Docker: what it has left behind may hold its streams open.
 const LINGER: Duration = Duration::from_secs(2);
+
+/// Bytes that two pipes hold at most (pipe(7)).
+const PIPES_MAX: usize = 2 << 20;
 
 /// Starts a command in the running task of this directory.
 pub async fn start(exe: &Path, dir: &TaskDir, command: &ExecCommand) -> Result<ExecSession, RuntimeError> {
@@ -74,7 +78,7 @@ async fn with_terminal(mut shim: Command) -> io::Result<ExecSession> {
     })
 }
 
-/// A session without input. Its output ends with its streams, or when these have nothing to give after [`LINGER`].
+/// A session without input. Its output ends with its streams, or with what is in them after [`LINGER`].
 fn session(
     mut child: Child,
     streams: impl Iterator<Item = BoxStream<'static, io::Result<(OutputStream, Bytes)>>>,
@@ -83,11 +87,18 @@ fn session(
     let ended = async move { child.wait().await.map_err(Arc::new) }.shared();
     let mut is_late = ended.clone().then(|_| sleep(LINGER)).boxed().fuse();
     let mut streams = stream::select_all(streams);
-    let output = stream::poll_fn(move |context| match streams.poll_next_unpin(context) {
-        Poll::Pending if is_late.is_terminated() || is_late.poll_unpin(context).is_ready() => {
-            Poll::Ready(None)
+    let mut left = PIPES_MAX;
+    let output = stream::poll_fn(move |context| {
+        if !is_late.is_terminated() && is_late.poll_unpin(context).is_pending() {
+            return streams.poll_next_unpin(context);
         }
-        next => next,
+        // Tokio would make a task wait that has read much, and that is no end.
+        let Some(Some(Ok((stream, piece)))) = unconstrained(streams.next()).now_or_never() else {
+            return Poll::Ready(None);
+        };
+        let is_left = left > 0;
+        left = left.saturating_sub(piece.len());
+        Poll::Ready(is_left.then_some(Ok((stream, piece))))
     });
     let failed = |error| RuntimeError::io("wait for", "a command")(io::Error::other(error));
     let exit = ended.map(move |status| status.map(spawn::exit_code).map_err(failed)).boxed();

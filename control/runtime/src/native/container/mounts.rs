@@ -45,12 +45,15 @@ pub fn open(mounts: &[TaskMount], root: &Path) -> Result<Vec<DetachedMount>, Set
 fn open_one(mount: &TaskMount, root: &Path) -> Result<DetachedMount, SetupError> {
     let doing = |path: &Path| format!("mount {} at {}", path.display(), mount.target.display());
     let cloned = |path: &Path| syscalls::clone_mount(path).map_err(task_step(doing(path)));
+    let mut read_only = mount.read_only;
     let tree = match &mount.source {
         TaskSource::Path(path) | TaskSource::ApiSocket(path) => cloned(path)?,
         TaskSource::Volume(volume) => {
             let data = volume.dir.join("_data");
             if let Some(device) = &volume.device {
                 mount_device(device, &data).map_err(task_step(doing(Path::new(&device.source))))?;
+                // A new bind mount takes no other flag (mount(2)).
+                read_only |= device.options.split(',').any(|option| option == "ro");
             }
             if volume.fill && volume.device.is_none() {
                 fill(volume, root, &mount.target).map_err(task_step(format!("fill {}", data.display())))?;
@@ -61,7 +64,7 @@ fn open_one(mount: &TaskMount, root: &Path) -> Result<DetachedMount, SetupError>
             memory(*size_bytes, *mode).map_err(task_step(format!("mount {}", mount.target.display())))?
         }
     };
-    syscalls::restrict_mount(tree.as_fd(), mount.read_only)
+    syscalls::restrict_mount(tree.as_fd(), read_only)
         .map_err(task_step(format!("restrict {}", mount.target.display())))?;
     let what = fstat(&tree).map_err(step("look at a mount"))?;
     let is_dir = FileType::from_raw_mode(what.st_mode) == FileType::Directory;
@@ -88,12 +91,7 @@ fn mount_device(device: &Device, at: &Path) -> nix::Result<()> {
         }
     }
     let rest = rest.join(",");
-    mount(Some(device.source.as_str()), at, Some(device.kind.as_str()), flags, Some(rest.as_str()))?;
-    if !flags.contains(MsFlags::MS_BIND) || (flags - MsFlags::MS_BIND - MsFlags::MS_REC).is_empty() {
-        return Ok(());
-    }
-    // A new bind mount takes no other flag (mount(2)).
-    mount(None::<&str>, at, None::<&str>, flags | MsFlags::MS_REMOUNT, None::<&str>)
+    mount(Some(device.source.as_str()), at, Some(device.kind.as_str()), flags, Some(rest.as_str()))
 }
 
 /// A detached file system in memory; `size_bytes` 0 is no bound of its own.
