@@ -42,7 +42,8 @@ pub fn dns_table(set: &AssignmentSet, facts: &LocalFacts, version: u64) -> Table
     let elsewhere = elsewhere.map(|(_, network)| (network.vni.0, empty_zone(&network.name, facts)));
     let subnets = set.networks.values().map(|view| view.subnet);
     let subnets = subnets.chain(set.names.networks.values().map(|network| network.subnet));
-    let services = set.services.values().map(|service| &service.name).chain(set.names.services.values());
+    // What an earlier version has saved lacks the names.
+    let services = set.services.values().map(|service| name::digest(&service.name));
     let published = published_names(set, facts, &tasks).map(|zone| (NODE_ZONE, zone));
     let processes = (NODE, Client { zones: vec![NODE_ZONE], ..Client::default() });
     let clients = facts.tasks.iter().map(|(id, local)| client(set, *id, local));
@@ -54,7 +55,7 @@ pub fn dns_table(set: &AssignmentSet, facts: &LocalFacts, version: u64) -> Table
         clients: clients.chain([processes]).collect(),
         zones: elsewhere.chain(networks.map(zone)).chain(published).collect(),
         subnets: subnets.chain(NODE_RANGES.map(IpNet::V4)).collect(),
-        services: services.map(|name| name.to_ascii_lowercase()).collect(),
+        services: services.chain(set.names.services.values().cloned()).collect(),
         upstreams: facts.node.resolver.servers.clone(),
         search,
     }

@@ -3,6 +3,8 @@
 use mesh_core::id::TaskId;
 use mesh_core::object::EndpointId;
 
+use mesh_dns::table::service_digest;
+
 use super::*;
 use crate::samples::{self, BACK, DB, FRONT, WEB, address, net};
 
@@ -47,7 +49,7 @@ fn names_of_a_network_in_lower_case() {
     assert_eq!(zone.ports[&address(1, 3)], zone.ports[&address(1, 250)]);
     assert_eq!(table.zones[&4098].names["tasks.db"], is(Service, &[]));
     assert_eq!(table.upstreams, samples::node().resolver.servers);
-    assert_eq!(table.services, ["db", "web"].map(str::to_owned).into());
+    assert_eq!(table.services, ["db", "web"].map(service_digest).into());
 }
 
 #[test]
@@ -187,7 +189,7 @@ fn names_of_networks_without_a_task_on_this_node_are_the_clusters_too() {
     let mut set = samples::set();
     let subnet = "10.9.0.0/24".parse().unwrap();
     let names = std::sync::Arc::make_mut(&mut set.names);
-    names.services.insert(ServiceId::from_bits(99), "Far".to_owned());
+    names.services.insert(ServiceId::from_bits(99), name::digest("Far"));
     let network = mesh_core::assignment::NetworkName {
         name: "Away".to_owned(),
         vni: mesh_core::object::Vni(5000),
@@ -195,6 +197,6 @@ fn names_of_networks_without_a_task_on_this_node_are_the_clusters_too() {
     };
     names.networks.insert(NetworkId::from_bits(99), network);
     let table = dns_table(&set, &samples::facts(), 1);
-    assert!(table.services.contains("far") && table.subnets.contains(&subnet));
+    assert!(table.services.contains(&service_digest("far")) && table.subnets.contains(&subnet));
     assert_eq!(table.zones[&5000], Zone { network: "away".to_owned(), exclusive: true, ..Zone::default() });
 }

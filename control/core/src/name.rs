@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 
 /// The longest name: one DNS label (RFC 1035 section 2.3.4).
 pub const NAME_MAX: usize = 63;
@@ -86,6 +87,13 @@ pub fn is_alias(text: &str) -> bool {
 /// Whether a name is one that nobody can state as an alias or host name: `tasks.NAME` leads to the tasks of a service.
 pub fn is_reserved(text: &str) -> bool {
     text.split_once('.').is_some_and(|(first, _)| first.eq_ignore_ascii_case("tasks"))
+}
+
+/// What stands for a service's name on nodes that need not know it, and on their disks: the first 16 hexadecimal digits of
+/// the SHA-256 of its lower case. The DNS server makes the same of what it is asked.
+pub fn digest(name: &str) -> String {
+    let whole = Sha256::digest(name.to_ascii_lowercase());
+    format!("{:016x}", u64::from_be_bytes(whole.as_chunks().0[0]))
 }
 
 /// Whether a node can be called this: RFC 1123 section 2.1 as it stands, no longer than one label.

@@ -16,7 +16,7 @@ use ipnet::IpNet;
 use mesh_abi::addressing::dns_client;
 
 use crate::name_key::{NameKey, labels, split_last};
-use crate::table::{Client, NODE_ZONE, NameKind, ServicePort, Table, ZoneId};
+use crate::table::{Client, NODE_ZONE, NameKind, ServicePort, Table, ZoneId, service_digest};
 use crate::top_level::is_top_level_domain;
 use zone::{Entry, ZoneIndex, absolute};
 pub use zone::{Listener, Rotation};
@@ -110,8 +110,8 @@ pub struct Index {
     zones: HashMap<ZoneId, ZoneIndex>,
     /// Names of networks that nobody outside has names below.
     exclusive: HashSet<Box<[u8]>>,
-    /// Names of services, and for those that were removed until when they are remembered.
-    services: HashMap<Box<[u8]>, Option<Instant>>,
+    /// Digests of services, and for those that were removed until when they are remembered.
+    services: HashMap<String, Option<Instant>>,
     subnets: Box<[IpNet]>,
     upstreams: Arc<[SocketAddr]>,
     search: Arc<[Name]>,
@@ -125,8 +125,8 @@ impl Index {
         let zones: HashMap<_, _> =
             table.zones.iter().map(|(id, zone)| (*id, ZoneIndex::build(*id, zone, &mut unusable))).collect();
         let exclusive = table.zones.iter().filter(|(_, zone)| zone.exclusive).map(|(id, _)| &zones[id]);
-        let present = table.services.iter().filter_map(|name| NameKey::parse(name));
-        let mut services: HashMap<_, _> = present.map(|key| (key.as_bytes().into(), None)).collect();
+        let mut services: HashMap<_, _> =
+            table.services.iter().map(|digest| (digest.clone(), None)).collect();
         for (name, ends) in former.iter().flat_map(|former| &former.services) {
             let ends = ends.unwrap_or(now + FORMER_SERVICE);
             if ends > now {
@@ -146,10 +146,10 @@ impl Index {
         (index, unusable)
     }
 
-    /// The names of removed services that are still remembered.
+    /// The digests of removed services that are still remembered.
     pub fn former_services(&self) -> impl Iterator<Item = String> {
         let former = self.services.iter().filter(|(_, ends)| ends.is_some());
-        former.map(|(name, _)| labels(name).map(String::from_utf8_lossy).collect::<Vec<_>>().join("."))
+        former.map(|(digest, _)| digest.clone())
     }
 
     /// The table's version.
@@ -253,7 +253,7 @@ impl Index {
     fn absence(&self, client: &Client, name: &[u8]) -> Option<Absence> {
         match split_last(name) {
             _ if client.internal => Some(Absence::Internal),
-            Some((b"\x05tasks", service)) if self.services.contains_key(service) || !is_outside(service) => {
+            Some((b"\x05tasks", service)) if !is_outside(service) || self.service(service).is_some() => {
                 Some(Absence::Tasks)
             }
             Some((_, network)) => (self.exclusive.contains(network) && !searches_below(client, network))
@@ -262,10 +262,13 @@ impl Index {
             None if client.searches_first && (self.search.is_empty() || !client.search.is_empty()) => {
                 Some(Absence::SearchesFirst)
             }
-            None => {
-                self.services.get(name).map(|ends| ends.map_or(Absence::OtherNetwork, Absence::FormerService))
-            }
+            None => self.service(name).map(|ends| ends.map_or(Absence::OtherNetwork, Absence::FormerService)),
         }
+    }
+
+    /// What is known of the service that a label in wire form names.
+    fn service(&self, label: &[u8]) -> Option<&Option<Instant>> {
+        self.services.get(&service_digest(&label[1..]))
     }
 
     /// Whether a resolver that has found no IPv6 address of an own name looks for it in a search domain. It has none there

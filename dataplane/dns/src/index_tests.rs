@@ -75,7 +75,7 @@ pub fn table() -> Table {
         ]),
         zones: BTreeMap::from([(FRONT, front), (BACK, back), (APP, app)]),
         subnets: ["10.0.1.0/24", "fd00::/64"].map(|text| text.parse().unwrap()).into(),
-        services: ["web", "db", "six", "idle", "shop", "far"].map(str::to_owned).into(),
+        services: ["web", "db", "six", "idle", "shop", "far"].map(service_digest).into(),
         upstreams: vec!["192.0.2.53:53".parse().unwrap()],
         search: Vec::new(),
     }

@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 
 /// Number of a zone; the agent uses the network's VNI.
 pub type ZoneId = u32;
@@ -27,12 +28,18 @@ pub struct Table {
     pub zones: BTreeMap<ZoneId, Zone>,
     /// Ranges whose reverse names are answered here alone.
     pub subnets: BTreeSet<IpNet>,
-    /// Names of services, also of those whose networks have no zone here: no upstream is asked for them.
+    /// [`service_digest`] of each service, also of those whose networks have no zone here: no upstream is asked for them.
     pub services: BTreeSet<String>,
     /// Servers that names which are not ours are asked of, in order of preference.
     pub upstreams: Vec<SocketAddr>,
     /// Domains in which these are asked for short names that are not ours, as the node itself looks for them.
     pub search: Vec<String>,
+}
+
+/// What stands for a service's name, which is in lower case: the first 16 hexadecimal digits of its SHA-256. So a node tells
+/// the names of the whole cluster from others, and knows those of its own networks alone.
+pub fn service_digest(name: impl AsRef<[u8]>) -> String {
+    format!("{:016x}", u64::from_be_bytes(Sha256::digest(name).as_chunks().0[0]))
 }
 
 /// One who asks.

@@ -54,7 +54,7 @@ pub struct AssignmentSet {
 /// The names of all services and networks, which a node asks nobody outside for, whether it has tasks beside them or not.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterNames {
-    /// Of services.
+    /// Of services, each by its [`digest`](crate::name::digest).
     pub services: BTreeMap<ServiceId, String>,
     /// Of networks.
     pub networks: BTreeMap<NetworkId, NetworkName>,
@@ -253,7 +253,7 @@ pub struct AssignmentChanges {
     pub managers: BTreeMap<NodeId, Option<SocketAddr>>,
     /// Peers.
     pub peers: BTreeMap<NodeId, Option<PeerView>>,
-    /// Names of all services.
+    /// Digests of the names of all services.
     pub service_names: BTreeMap<ServiceId, Option<String>>,
     /// Names of all networks.
     pub network_names: BTreeMap<NetworkId, Option<NetworkName>>,

@@ -13,7 +13,8 @@ impl Dispatcher {
         for change in changes {
             match change {
                 Change::Service(delta) => {
-                    told.service_names.extend(renamed(delta, |it| (it.id, Some(it.spec.name.to_string()))));
+                    told.service_names
+                        .extend(renamed(delta, |it| (it.id, Some(node_view::service_name(it)))));
                 }
                 Change::Network(delta) => {
                     told.network_names.extend(renamed(delta, |it| (it.id, node_view::network_name(it))));

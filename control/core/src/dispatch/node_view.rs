@@ -35,7 +35,7 @@ impl NodeDirectory {
         let managers = store.nodes().filter_map(|node| Some((node.id, manager(node)?))).collect();
         let peers = store.nodes().filter_map(|node| Some((node.id, peer(node)?))).collect();
         let names = ClusterNames {
-            services: store.services().map(|it| (it.id, it.spec.name.to_string())).collect(),
+            services: store.services().map(|it| (it.id, service_name(it))).collect(),
             networks: store.networks().filter_map(|it| Some((it.id, network_name(it)?))).collect(),
         };
         let digest = directory_digest(&managers, &peers, &names);
@@ -166,6 +166,11 @@ pub(super) fn peer(node: &Node) -> Option<PeerView> {
         weight: label::weight(&node.spec.labels).unwrap_or(label::USUAL_WEIGHT),
         public_keys: keys.take(2).filter(|key| key.len() <= KEY_MAX).map(str::to_owned).collect(),
     })
+}
+
+/// What every node knows of a service.
+pub(super) fn service_name(service: &Service) -> String {
+    crate::name::digest(service.spec.name.as_str())
 }
 
 /// Nothing once it is removed: its name is free then.

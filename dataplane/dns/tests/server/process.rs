@@ -87,7 +87,7 @@ async fn a_server_that_was_killed_answers_again_from_its_file() {
 async fn a_removed_services_name_stays_ours_when_the_server_is_replaced() {
     let (place, upstream) = (Place::new(), Upstream::start(found).await);
     let mut with = table(1, 3, &[upstream.address]);
-    with.services.insert("gone".to_owned());
+    with.services.insert(mesh_dns::table::service_digest("gone"));
     let control = place.serving(&with).await;
     control.publish(&table(2, 3, &[upstream.address])).await.unwrap();
     kill(pid_of(control.pid()), Signal::SIGTERM).unwrap();

@@ -137,7 +137,7 @@ pub fn table(version: u64, tasks: u8, upstreams: &[SocketAddr]) -> Table {
         ]),
         zones: BTreeMap::from([(1, zone)]),
         subnets: ["10.0.1.0/24".parse().unwrap()].into(),
-        services: ["web".to_owned()].into(),
+        services: [mesh_dns::table::service_digest("web")].into(),
         upstreams: upstreams.to_vec(),
         search: Vec::new(),
     }

@@ -71,7 +71,8 @@ fn a_network_is_told_to_the_nodes_that_are_in_it() {
     assert_eq!((view.name.as_str(), view.vips.len(), view.published.len()), ("web", 1, 0));
     assert_eq!(view.aliases[&net], ["alias"]);
     assert!(!second.services.contains_key(&web));
-    assert_eq!((&*second.names.services[&web], &*second.names.networks[&net].name), ("web", "net"));
+    assert_eq!(second.names.services[&web], crate::name::digest("web"));
+    assert_eq!(second.names.networks[&net].name, "net");
     // A task of another service brings n2 into the network: it learns of everything in it at once.
     let other = cluster.create_service(on_node(joining("other", 1, &[net]), "n2")).unwrap();
     cluster.run_for(SOON);
