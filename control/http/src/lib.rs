@@ -7,15 +7,14 @@ mod patient_stream;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::StatusCode;
-use axum::http::header::CONTENT_TYPE;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use hyper::body::Body as _;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -55,45 +54,8 @@ impl Shares {
     }
 }
 
-/// How one connection is answered.
-struct Answering {
-    /// Whether its client may take any time to read.
-    patience: Arc<AtomicBool>,
-    /// The places of all connections with a stream, and this one's.
-    streams: Arc<Semaphore>,
-    place: OnceLock<OwnedSemaphorePermit>,
-}
-
-impl Answering {
-    /// A stream that has no end by itself is read as its user likes: he may look at it page by page. So is what a connection
-    /// turns into. One stream too many is refused, if its request `is_safe`: it has changed nothing.
-    fn admit(&self, response: Response, is_safe: bool) -> Response {
-        let is_stream = response.body().size_hint().exact().is_none();
-        if is_stream && self.place.get().is_none() {
-            match Arc::clone(&self.streams).try_acquire_owned() {
-                Ok(place) => drop(self.place.set(place)),
-                Err(_) if is_safe => {
-                    let body =
-                        r#"{"message":"too many streams of events, logs or stats are open on this node"}"#;
-                    let json = [(CONTENT_TYPE, "application/json")];
-                    return (StatusCode::SERVICE_UNAVAILABLE, json, body).into_response();
-                }
-                Err(_) => {}
-            }
-        }
-        let turns = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-        self.patience.store(is_stream || turns, Ordering::Relaxed);
-        response
-    }
-}
-
-/// The Engine API waits for a container by POST.
-fn changes_nothing(request: &hyper::Request<Incoming>) -> bool {
-    request.method().is_safe() || request.uri().path().ends_with("/wait")
-}
-
 /// Serves `service` until `shutdown` resolves; requests under way are answered first. At most `connections` are open at
-/// once; more wait in the socket's queue. Streams leave a quarter of them to requests that end.
+/// once; more wait in the socket's queue.
 pub async fn serve<L, S>(
     listener: L,
     connections: usize,
@@ -105,7 +67,6 @@ pub async fn serve<L, S>(
     S::Future: Send,
 {
     let places = Arc::new(Semaphore::new(connections));
-    let streams = Arc::new(Semaphore::new(connections - connections / 4));
     let mut shares = Shares::default();
     let open = GracefulShutdown::new();
     let mut shutdown = std::pin::pin!(shutdown);
@@ -116,14 +77,17 @@ pub async fn serve<L, S>(
         };
         let Ok(share) = L::source(&stream).map(|source| shares.take(source)).transpose() else { continue };
         let (stream, patience) = PatientStream::new(stream, WRITE_TIMEOUT);
-        let answering =
-            Arc::new(Answering { patience, streams: Arc::clone(&streams), place: OnceLock::new() });
-        let service = service.clone();
-        let service = tower::service_fn(move |request: hyper::Request<Incoming>| {
-            let (answering, is_safe) = (Arc::clone(&answering), changes_nothing(&request));
-            let answer = service.clone().oneshot(request.map(Body::new));
-            async move { answer.await.map(|response| answering.admit(response, is_safe)) }
-        });
+        let service = service
+            .clone()
+            .map_request(|request: hyper::Request<Incoming>| request.map(Body::new))
+            .map_response(move |response: Response| {
+                // A stream that has no end by itself is read as its user likes: he may look at it page by page. So is what a
+                // connection turns into.
+                let is_stream = response.body().size_hint().exact().is_none();
+                let turns = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+                patience.store(is_stream || turns, Ordering::Relaxed);
+                response
+            });
         let mut server = auto::Builder::new(TokioExecutor::new()).http1_only();
         server.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_MAX);
         let connection =
@@ -200,27 +164,6 @@ mod tests {
         let mut answer = Vec::new();
         let _ = client.read_to_end(&mut answer).await;
         assert!(answer.len() < 4 << 20, "the rest was not kept for it");
-    }
-
-    #[tokio::test]
-    async fn streams_leave_room_for_requests() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("server.sock");
-        let endless =
-            async || Body::from_stream(futures_util::stream::pending::<Result<String, Infallible>>());
-        let router = Router::new().route("/events", get(endless)).route("/ping", get(async || "OK"));
-        tokio::spawn(serve(UnixListener::bind(&path).unwrap(), 4, router, std::future::pending()));
-        let ask = async |target: &str| {
-            let mut client = UnixStream::connect(&path).await.unwrap();
-            client.write_all(format!("GET {target} HTTP/1.1\r\nhost: x\r\n\r\n").as_bytes()).await.unwrap();
-            let mut line = [0; 12];
-            client.read_exact(&mut line).await.unwrap();
-            (String::from_utf8_lossy(&line[9..]).into_owned(), client)
-        };
-        let open = [ask("/events").await, ask("/events").await, ask("/events").await];
-        assert!(open.iter().all(|(status, _)| status == "200"));
-        assert_eq!(ask("/events").await.0, "503");
-        assert_eq!(ask("/ping").await.0, "200");
     }
 
     #[tokio::test(start_paused = true)]

@@ -90,13 +90,13 @@ struct Look {
 /// Looks at the containers twice, a second apart.
 async fn look(args: &StatsArgs, client: &Client) -> Result<Look, CliError> {
     let all = args.containers.is_empty();
-    let wanted = if all { running(client).await? } else { args.containers.clone() };
+    let (mut found, mut silences) = (Vec::new(), BTreeSet::new());
+    let wanted = if all { running(client, &mut silences).await? } else { args.containers.clone() };
     let places = Arc::new(Semaphore::new(AT_ONCE));
     let mut asked = JoinSet::new();
     for container in wanted {
         asked.spawn(ask(client.http().clone(), container, Arc::clone(&places)));
     }
-    let (mut found, mut silences) = (Vec::new(), BTreeSet::new());
     while let Some(answer) = asked.join_next().await {
         match answer.map_err(|error| CliError::Failed(error.to_string()))? {
             Ok(stats) => found.push(stats),
@@ -121,15 +121,16 @@ async fn ask(
     Ok((container, stats))
 }
 
-/// The running tasks of the cluster; a worker knows those of its own.
-async fn running(client: &Client) -> Result<Vec<String>, CliError> {
+/// The running tasks of the cluster; a worker knows those of its own, and so does a manager without a leader, which is a silence.
+async fn running(client: &Client, silences: &mut BTreeSet<String>) -> Result<Vec<String>, CliError> {
     let mut filters = Filters::default();
     filters.add("desired-state", "running");
     match client.tasks(&filters).await {
         Ok(tasks) => {
             Ok(tasks.into_iter().filter(|task| task.status.state == "running").map(|task| task.id).collect())
         }
-        Err(CliError::Daemon { status: 503, .. }) => {
+        Err(CliError::Daemon { status: 503, message }) => {
+            silences.extend(client.info().await?.swarm.control_available.then_some(message));
             let own = client.containers(&Filters::default(), false).await?;
             Ok(own.into_iter().map(|container| container.id).collect())
         }

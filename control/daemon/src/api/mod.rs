@@ -34,6 +34,7 @@ mod registries;
 mod router;
 mod services;
 pub mod socket;
+mod streams;
 mod swarm;
 mod system;
 mod tasks;

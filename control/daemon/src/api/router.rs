@@ -16,6 +16,7 @@ use super::engine::{AskedUri, pass_to_engine};
 use super::error::ApiError;
 use super::forward::pass_on;
 use super::paths::{check_version, is_under, split_version};
+use super::streams::{Streams, limit_streams};
 use super::{
     Api, checkup, containers, contents, disk_usage, events, flows, images, mesh, metrics, networks, nodes,
     prune, registries, services, swarm, system, tasks, volumes, watch,
@@ -32,6 +33,7 @@ pub fn service(api: Api) -> Service {
     let reading = from_fn_with_state(LargeBodies::default(), read_body);
     let to_engine = from_fn_with_state(api.clone(), pass_to_engine);
     let router = router(api).layer(passing).layer(to_nodes).layer(reading).layer(to_engine);
+    let router = router.layer(from_fn_with_state(Streams::default(), limit_streams));
     let router = router.layer(map_response(system::add_headers));
     MapRequestLayer::new(strip).layer(router)
 }

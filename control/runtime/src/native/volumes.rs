@@ -5,7 +5,7 @@
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
 use mesh_core::time::Timestamp;
@@ -17,7 +17,7 @@ use super::mounts::{Device, TaskSource, TaskVolume, check_driver};
 use super::task_dir::{TaskDir, read, write_lasting};
 use super::{NativeConfig, blocking};
 use crate::error::RuntimeError;
-use crate::files::{create_private_dir, disk_usage, remove_dir_all, remove_file};
+use crate::files::{create_private_dir, disk_usage, remove_dir_all};
 use crate::volume::{Volume, VolumeSpec, Volumes};
 
 /// Longest name of a directory.
@@ -27,6 +27,8 @@ const NAME_MAX: usize = 255;
 #[derive(Debug, Clone)]
 pub struct VolumeStore {
     volumes: PathBuf,
+    /// Where a volume is while its files are deleted, which no task waits for.
+    removed: PathBuf,
     tasks: PathBuf,
 }
 
@@ -44,15 +46,16 @@ pub struct VolumesLock(#[expect(dead_code, reason = "dropping it unlocks")] Floc
 impl VolumeStore {
     /// The volumes below the runtime's directories.
     pub fn new(config: &NativeConfig) -> Self {
-        Self { volumes: config.data_dir.join("volumes"), tasks: config.run_dir.join("tasks") }
+        Self {
+            volumes: config.data_dir.join("volumes"),
+            removed: config.data_dir.join("volumes").join(".removed"),
+            tasks: config.run_dir.join("tasks"),
+        }
     }
 
     /// Waits until nobody else creates, removes or begins to use a volume.
     pub fn lock(&self) -> Result<VolumesLock, RuntimeError> {
-        create_private_dir(&self.volumes)?;
-        let lock = RuntimeError::io("lock", &self.volumes);
-        let dir = File::open(&self.volumes).map_err(RuntimeError::io("open", &self.volumes))?;
-        Flock::lock(dir, FlockArg::LockExclusive).map(VolumesLock).map_err(|(_, error)| lock(error.into()))
+        lock(&self.volumes).map(VolumesLock)
     }
 
     /// A volume as a task gets it, created unless it is there. The caller holds the lock until the task's record is
@@ -102,17 +105,24 @@ impl VolumeStore {
     }
 
     fn remove(&self, name: &str) -> Result<u64, RuntimeError> {
+        let _one_at_a_time = lock(&self.removed)?;
+        let aside = self.removed.join("files");
+        // What is left of a removal that was cut short.
+        remove_dir_all(&aside)?;
+        self.take_out(name, &aside)?;
+        let freed = disk_usage(&aside);
+        remove_dir_all(&aside)?;
+        Ok(freed)
+    }
+
+    fn take_out(&self, name: &str, to: &Path) -> Result<(), RuntimeError> {
         let _held = self.lock()?;
         let volume = self.find(name)?;
         if !volume.users.is_empty() {
             return Err(RuntimeError::VolumeInUse { name: name.to_owned(), users: volume.users });
         }
         let dir = self.volumes.join(name);
-        let freed = disk_usage(&dir);
-        // First of all: what is left of a removal cut short is no volume.
-        remove_file(&dir.join("volume.json"))?;
-        remove_dir_all(&dir)?;
-        Ok(freed)
+        fs::rename(&dir, to).map_err(RuntimeError::io("remove", &dir))
     }
 
     fn record(&self, name: &str) -> Result<Option<VolumeRecord>, RuntimeError> {
@@ -143,6 +153,14 @@ impl VolumeStore {
         }
         Ok(users)
     }
+}
+
+/// Makes a directory, and waits until nobody else holds it.
+fn lock(path: &Path) -> Result<Flock<File>, RuntimeError> {
+    create_private_dir(path)?;
+    let dir = File::open(path).map_err(RuntimeError::io("open", path))?;
+    Flock::lock(dir, FlockArg::LockExclusive)
+        .map_err(|(_, error)| RuntimeError::io("lock", path)(error.into()))
 }
 
 /// Docker's rule for the names of local volumes.
