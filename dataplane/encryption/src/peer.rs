@@ -1,6 +1,7 @@
 //! The sessions with one other node: one for each pair of its keys and ours.
 
 use std::collections::VecDeque;
+use std::hash::{BuildHasher, RandomState};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -73,7 +74,8 @@ impl Peer {
             mtu: 0,
             pairs: Vec::new(),
             pairs_made: 0,
-            frame_number: rand::random(),
+            // Not by `rand`, which in a static program opens /dev/urandom: this process sees no file.
+            frame_number: RandomState::new().hash_one(address),
             waiting: VecDeque::new(),
             assembly: Assembly::default(),
             kept_alive: None,
