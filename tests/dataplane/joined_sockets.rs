@@ -143,6 +143,7 @@ async fn short_segments_that_nobody_reads_do_not_pile_up_either() {
     let to = (world.task(1).address, 7000);
     let client = world.task(2).netns.run(|| TcpStream::connect(to)).unwrap().unwrap();
     let (server, _) = listener.accept().unwrap();
+    server.set_read_timeout(Some(PATIENCE)).unwrap();
     forget(&world.nodes[0], |_| true);
     pile_up((client, server));
 }

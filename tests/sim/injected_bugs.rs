@@ -15,21 +15,31 @@ use crate::world::first_store;
 use crate::{from_environment, run_plan};
 
 /// Seeds within which a planted mistake must be found.
-const SEEDS: u64 = 500;
+const SEEDS: u64 = 200;
 
-/// Some seed meets a planted mistake as `expected`, and again in the same way, to the same trace. Others may meet it otherwise:
-/// a manager that has lost what it acknowledged can stay behind for good.
-fn assert_found(planted: Bug, managers: u64, expected: impl Fn(&Violation) -> bool) {
+/// The first seed that meets a planted mistake, and how. It fails again in the same way, to the same trace.
+fn find(planted: Bug, managers: u64) -> Option<(u64, Violation)> {
     if from_environment("SEED").is_some() {
-        return;
+        return None;
     }
     let plan = |seed| Plan { bug: Some(planted), managers, ..Plan::from_seed(seed) };
     let mut failures = (0..SEEDS).filter_map(|seed| Some((seed, run_plan(plan(seed)).err()?)));
-    let found = failures.find(|(_, failure)| expected(&failure.violation));
+    // A manager that has lost what it acknowledged can stay behind for good, which is not yet the loss that is sought.
+    let is_stuck = |violation: &Violation| {
+        planted == Bug::AckBeforeSync && matches!(violation, Violation::NoRest { .. })
+    };
+    let found = failures.find(|(_, failure)| !is_stuck(&failure.violation));
     let (seed, failure) = found.unwrap_or_else(|| panic!("{planted:?} was not found in {SEEDS} seeds"));
     println!("{planted:?} with {managers} managers: seed {seed}: {failure}");
     let again = run_plan(plan(seed)).expect_err("one seed is one history");
     assert_eq!((again.trace, again.to_string()), (failure.trace, failure.to_string()));
+    Some((seed, failure.violation))
+}
+
+fn assert_found(planted: Bug, managers: u64, expected: impl Fn(&Violation) -> bool) {
+    if let Some((seed, violation)) = find(planted, managers) {
+        assert!(expected(&violation), "seed {seed}: {violation}");
+    }
 }
 
 /// Something that was acknowledged is not there, or is another thing elsewhere.

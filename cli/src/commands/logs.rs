@@ -62,9 +62,7 @@ pub struct LogsArgs {
 pub async fn run(args: &LogsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let target = match find(args, client).await {
         // A worker knows its own containers.
-        Err(CliError::Daemon { status: 404 | 503, .. }) => {
-            format!("/containers/{}/logs?", percent_encode(&args.target))
-        }
+        Err(CliError::Daemon { status: 404 | 503, .. }) => of_container(args),
         found => found?,
     };
     print(args, &target, client, output).await
@@ -74,7 +72,9 @@ pub async fn run(args: &LogsArgs, client: &Client, output: &mut Output) -> Resul
 pub async fn of_service(args: &LogsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let missing = || CliError::NoSuch { kind: "task or service", name: args.target.clone() };
     let printed = match find(args, client).await {
-        Err(error) if error.is_not_found() && args.target.contains('.') => run(args, client, output).await,
+        Err(error) if error.is_not_found() && args.target.contains('.') => {
+            print(args, &of_container(args), client, output).await
+        }
         Err(error) => Err(error),
         Ok(target) => return print(args, &target, client, output).await,
     };
@@ -98,6 +98,11 @@ async fn print(args: &LogsArgs, target: &str, client: &Client, output: &mut Outp
             other => return other,
         }
     }
+}
+
+/// The path of the API for the log of a container.
+fn of_container(args: &LogsArgs) -> String {
+    format!("/containers/{}/logs?", percent_encode(&args.target))
 }
 
 /// The path of the API for the log of a service or a task.

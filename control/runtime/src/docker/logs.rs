@@ -94,12 +94,12 @@ impl Reader {
             let mut is_old = false;
             while let Some(piece) = output.next().await {
                 // The engine begins at a whole second.
-                let mut record = record(piece?);
+                let record = record(piece?);
                 is_old = if record.time == Timestamp::ZERO { is_old } else { record.time < since };
                 if is_old {
                     continue;
                 }
-                record.time = self.last.map_or(record.time, |last| record.time.max(after(last)));
+                let record = later_than(self.last, record);
                 if self.query.is_over(record.time) {
                     break;
                 }
@@ -127,6 +127,11 @@ impl Reader {
 
 fn after(time: Timestamp) -> Timestamp {
     Timestamp(time.0.saturating_add(1))
+}
+
+/// Gives each record a later time than the one before it.
+fn later_than(last: Option<Timestamp>, record: LogRecord) -> LogRecord {
+    LogRecord { time: record.time.max(last.map_or(Timestamp::ZERO, after)), ..record }
 }
 
 /// Reads a line with its time in front; one without is the rest of the line before it, and has the time zero.
@@ -170,15 +175,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_are_read_with_their_time() {
+    fn records_are_read_with_their_time_and_each_is_later() {
         let message = |text: &'static str| LogOutput::StdErr { message: Bytes::from_static(text.as_bytes()) };
         let first = record(message("1970-01-01T00:00:00.000000005Z a b\n"));
         assert_eq!(
             (first.time, first.stream, &first.text[..]),
             (Timestamp(5), OutputStream::Stderr, &b"a b\n"[..])
         );
-        assert_eq!(&record(message("1970-01-01T00:00:00.000000005Z \n")).text[..], b"\n");
+        let same = later_than(Some(first.time), record(message("1970-01-01T00:00:00.000000005Z \n")));
+        assert_eq!((same.time, &same.text[..]), (Timestamp(6), &b"\n"[..]));
         let rest = record(message("of a line\n"));
-        assert_eq!((rest.time, &rest.text[..]), (Timestamp::ZERO, &b"of a line\n"[..]));
+        assert_eq!(rest.time, Timestamp::ZERO);
+        let rest = later_than(Some(same.time), rest);
+        assert_eq!((rest.time, &rest.text[..]), (Timestamp(7), &b"of a line\n"[..]));
     }
 }

@@ -23,7 +23,9 @@ const NEGATIVE_TTL_MAX: u32 = 300;
 const SHORT_TTL: u32 = 1;
 /// How long an answer holds that the first server might have given otherwise.
 const SECOND_TTL_MAX: u32 = 10;
-/// An answer that takes more memory than this is passed on and not kept: each who asks gets a copy.
+/// An answer with more records than this is passed on and not kept,
+const RECORDS_MAX: usize = 128;
+/// and so is one that takes more memory than this: each who asks gets a copy.
 const ANSWER_BYTES_MAX: usize = 40 << 10;
 /// Memory of one string of a record, beside its bytes.
 const STRING_BYTES: usize = 48;
@@ -227,8 +229,11 @@ impl Cache {
     /// Keeps an answer, if it may be kept. When the cache is full the oldest goes: long TTLs keep no others out.
     pub fn put(&mut self, question: Question, answer: &Arc<UpstreamAnswer>, now: Instant) {
         let Some(seconds) = answer.keep_for(question.kind) else { return };
+        if seconds == 0 || answer.records().count() > RECORDS_MAX {
+            return;
+        }
         let size = answer.size();
-        if seconds == 0 || size > ANSWER_BYTES_MAX.min(self.bytes_max) {
+        if size > ANSWER_BYTES_MAX.min(self.bytes_max) {
             return;
         }
         self.remove(&question);
