@@ -88,7 +88,7 @@ async fn list(State(api): State<Api>, uri: Uri, params: Params) -> Result<Respon
         found.extend(beside_others::list(&engine, &uri, &wanted).await?);
     }
     found.sort_by_key(|container| Reverse(container["Created"].as_i64()));
-    answer::list(found.into_iter().take(wanted.limit))
+    answer::list(found.into_iter().take(wanted.limit)).await
 }
 
 /// The tasks of this node; one that is in no cluster has none.

@@ -35,7 +35,7 @@ async fn list<K: ContentKind>(State(api): State<Api>, params: Params) -> Result<
     let filters = params.filters(&FILTERS)?;
     let store = replicated.read().await?;
     let wanted = K::table(&store).iter().filter(|found| matches(found, &filters));
-    answer::list(wanted.map(|found| content::show(found)))
+    answer::list(wanted.map(|found| content::show(found))).await
 }
 
 /// As Swarm does: any of the names, beginnings of names and beginnings of ids, and all of the labels.

@@ -84,7 +84,7 @@ pub async fn list(State(api): State<Api>, params: Params) -> Result<Response, Ap
         let status = with_status.then(|| standing::counts(found, &store));
         WireService { service_status: status, ..service::show(found, &store) }
     };
-    answer::list(store.services().filter(|found| matches(found, &filters)).map(show))
+    answer::list(store.services().filter(|found| matches(found, &filters)).map(show)).await
 }
 
 const MODES: [&str; 4] = ["replicated", "global", "replicated-job", "global-job"];

@@ -26,7 +26,7 @@ pub async fn list(State(api): State<Api>, params: Params) -> Result<Response, Ap
     let store = replicated.read().await?;
     let wanted = Wanted::read(filters, &store)?;
     let found = wanted.candidates(&store).into_iter().filter(|task| wanted.matches(task, &store));
-    answer::list(found.map(|found| task::show(found, &store)))
+    answer::list(found.map(|found| task::show(found, &store))).await
 }
 
 /// `GET /tasks/ID`
