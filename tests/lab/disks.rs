@@ -27,6 +27,9 @@ const LATEST: Duration = Duration::from_secs(5);
 const WRITES: usize = 8;
 const LARGE: usize = 400 << 10;
 
+/// Writes that no full disk has room for.
+const MOST: usize = 1000;
+
 /// Bytes that are still written on a full disk, at the least.
 const KEPT: usize = 4 << 20;
 
@@ -269,16 +272,19 @@ fn a_leader_without_its_disk_is_no_leader_and_nobody_else_suffers() {
 
 #[test]
 fn an_only_manager_without_its_disk_serves_on_and_takes_no_writes() {
-    let lab = Lab::up("disk1", 3);
-    let trial = Trial::new(&lab, 1);
-    let before = trial.tasks();
-    trial.under_load(3, || {
-        for (round, fault) in faults(count(1, 10)) {
-            only_manager_meets(&trial, fault, round);
-            assert_eq!(trial.tasks(), before, "no task was replaced");
-            trial.remove_writes();
-        }
-    });
+    // A round fills the state file, which then doubles: ten rounds on one disk would have to write 25 GB.
+    for _ in 0..count(1, 5) {
+        let lab = Lab::up("disk1", 3);
+        let trial = Trial::new(&lab, 1);
+        let before = trial.tasks();
+        trial.under_load(3, || {
+            for (round, fault) in faults(count(1, 2)) {
+                only_manager_meets(&trial, fault, round);
+                assert_eq!(trial.tasks(), before, "no task was replaced");
+                trial.remove_writes();
+            }
+        });
+    }
 }
 
 fn only_manager_meets(trial: &Trial<'_>, fault: Fault, round: usize) {
@@ -289,9 +295,15 @@ fn only_manager_meets(trial: &Trial<'_>, fault: Fault, round: usize) {
         call(&socket, "POST", "/configs/create", Some(&body), limit)
     };
     let is_refused = |said: &Said| matches!(said, Said::Answer { status: 503, .. });
-    // The first that meets the fault is told that its outcome is not known, once the manager is sure.
-    let (noticed, down) =
-        trial.watched(1, || (0..1000).find(|number| is_refused(&write(*number, PATIENCE))).unwrap());
+    // The first that meets the fault is told that its outcome is not known, once the manager is sure. When it tries again it
+    // may find room once more inside its file.
+    let stays_refused = |number: &usize| {
+        is_refused(&write(*number, PATIENCE)) && {
+            thread::sleep(NEXT_WRITE);
+            is_refused(&write(MOST + number, PATIENCE))
+        }
+    };
+    let (noticed, down) = trial.watched(1, || (0..MOST).find(stays_refused).unwrap());
     assert!(down.is_empty(), "{fault:?}: {down:?} were down");
     // Whoever fills a disk, a task or another program, leaves raft the space that is kept for it.
     let is_kept = matches!(fault, Fault::Frozen) || noticed * LARGE >= KEPT;
@@ -306,5 +318,8 @@ fn only_manager_meets(trial: &Trial<'_>, fault: Fault, round: usize) {
     let said = write(noticed + 1, Duration::from_secs(1));
     trial.disks.mend(1, fault);
     assert!(is_refused(&said), "{fault:?}: {said:?}");
-    next_write(&socket, &format!("after-{fault:?}{round}"));
+    let wait = next_write(&socket, &format!("after-{fault:?}{round}"));
+    println!(
+        "{fault:?} disk of the only manager: {noticed} writes had room; once mended, the next after {wait:?}"
+    );
 }

@@ -63,6 +63,14 @@ impl Log {
         self.bytes
     }
 
+    /// How many of the entries up to `last`, from that one backwards, have room in `bytes`.
+    pub fn entries_within(&self, last: u64, bytes: usize) -> u64 {
+        let entries = self.entries.iter().rev().skip_while(|entry| entry.index > last);
+        let fitting =
+            entries.scan(bytes, |room, entry| room.checked_sub(size(entry)).map(|left| *room = left));
+        fitting.count() as u64
+    }
+
     pub fn set_hard_state(&mut self, hard_state: HardState) {
         self.hard_state = hard_state;
     }

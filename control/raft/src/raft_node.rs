@@ -298,6 +298,16 @@ impl RaftNode {
         self.raw.store().bytes()
     }
 
+    /// How many of the log entries up to `last`, from that one backwards, have room in `bytes`.
+    pub fn entries_within(&self, last: u64, bytes: usize) -> u64 {
+        self.raw.store().entries_within(last, bytes)
+    }
+
+    /// Bytes of the newest snapshot.
+    pub fn snapshot_bytes(&self) -> usize {
+        self.raw.store().newest_snapshot().get_data().len()
+    }
+
     /// The last entry that the newest snapshot covers.
     pub fn snapshot_position(&self) -> LogPosition {
         position_of(self.raw.store().newest_snapshot())

@@ -39,9 +39,11 @@ pub use injected_bugs::InjectedBug;
 pub struct CompactionPolicy {
     /// Entries between snapshots.
     pub snapshot_interval: u64,
-    /// Bytes of entries after which a snapshot is made earlier.
+    /// Bytes of entries after which a snapshot is made earlier; or as many as the last snapshot has, if that is more, so
+    /// that the work stays in proportion to what is written (Ongaro 2014, 5.1.2).
     pub max_log_bytes: usize,
-    /// Entries that are kept after a snapshot for followers that lag a little.
+    /// Entries that are kept after a snapshot for followers that lag a little, as far as they have room in half of
+    /// `max_log_bytes`.
     pub entries_kept: u64,
 }
 
@@ -299,16 +301,18 @@ impl Replica {
     }
 
     fn checkpoint(&self) -> Result<Option<WriteBatch>, ReplicaError> {
-        let CompactionPolicy { snapshot_interval: every, max_log_bytes: bytes, entries_kept: keep } =
-            self.compaction();
-        let entries = self.state.applied.index - self.node.snapshot_position().index;
-        let large = entries > keep && self.node.log_bytes() >= bytes;
+        let CompactionPolicy { snapshot_interval, max_log_bytes, entries_kept } = self.compaction();
+        let applied = self.state.applied.index;
+        let keep = || entries_kept.min(self.node.entries_within(applied, max_log_bytes / 2));
+        let entries = applied - self.node.snapshot_position().index;
+        let large =
+            self.node.log_bytes() >= max_log_bytes.max(self.node.snapshot_bytes()) && entries > keep();
         let wanted = entries > 0 && self.node.wants_snapshot();
-        if entries < every && !large && !wanted {
+        if entries < snapshot_interval && !large && !wanted {
             return Ok(None);
         }
         let data = encode_snapshot(self.state.members.metadata(), &self.state.store)?;
-        Ok(Some(self.node.checkpoint(self.state.applied, data, keep)?))
+        Ok(Some(self.node.checkpoint(self.state.applied, data, keep())?))
     }
 }
 

@@ -19,7 +19,8 @@ const LOG: TableDefinition<'static, u64, &[u8]> = TableDefinition::new("log");
 /// The data of the newest snapshot, split over rows that count from 0.
 const SNAPSHOT: TableDefinition<'static, u64, &[u8]> = TableDefinition::new("snapshot");
 
-const PIECE_BYTES: usize = 1 << 20;
+/// redb gives a row a power of two of pages: a piece leaves room in its megabyte for what is stored with it.
+const PIECE_BYTES: usize = (1 << 20) - 4096;
 
 /// Why rows cannot be written or read.
 #[derive(Debug, thiserror::Error)]

@@ -32,6 +32,9 @@ const BATCH: usize = 4_096;
 /// Ticks between attempts to write to a full disk.
 const FULL_PATIENCE: u32 = 10;
 
+/// Ticks between attempts to write a snapshot that has no room: each takes as long as the store is large.
+const CHECKPOINT_PATIENCE: u32 = 1_200;
+
 /// Ticks between calls of [`Disk::sync_deferred`].
 const DEFERRED_SYNC: u32 = 20;
 
@@ -85,6 +88,8 @@ pub(super) struct EventLoop<D> {
     alarm: Option<Alarm>,
     /// Ticks until a full disk is tried again.
     retry_in: u32,
+    /// Ticks until a snapshot that had no room is tried again.
+    checkpoint_in: u32,
     changes: MemberChangeQueue,
     /// Those who wait until the whole state file has the current key.
     reencrypting: Vec<ReencryptReply>,
@@ -133,6 +138,7 @@ impl<D: Disk> EventLoop<D> {
             next_tick: Instant::now() + config.tick,
             alarm: None,
             retry_in: 0,
+            checkpoint_in: 0,
             changes: MemberChangeQueue::default(),
             reencrypting: Vec::new(),
             deferred_sync_in: DEFERRED_SYNC,
@@ -143,7 +149,7 @@ impl<D: Disk> EventLoop<D> {
             led_term: 0,
         };
         event_loop.publisher.state.store.store(Arc::new(event_loop.driver.replica().store().clone()));
-        event_loop.driver.flush(&mut event_loop.disk, &mut event_loop.publisher)?;
+        event_loop.driver.flush_log(&mut event_loop.disk, &mut event_loop.publisher)?;
         event_loop.publish_status();
         Ok(event_loop)
     }
@@ -344,6 +350,7 @@ impl<D: Disk> EventLoop<D> {
             self.next_tick = now + self.tick;
         }
         self.retry_in = self.retry_in.saturating_sub(1);
+        self.checkpoint_in = self.checkpoint_in.saturating_sub(1);
         self.deferred_sync_in = self.deferred_sync_in.saturating_sub(1);
         if self.alarm.is_none() {
             self.step(Input::Tick);

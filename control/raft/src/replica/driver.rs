@@ -47,8 +47,18 @@ impl Driver {
         &mut self.replica
     }
 
-    /// Does everything that the inputs since the last flush led to. They share one sync.
+    /// [`Driver::flush_log`], then [`Driver::checkpoint`].
     pub fn flush(&mut self, disk: &mut impl Disk, outlet: &mut impl EffectSink) -> Result<(), FlushError> {
+        self.flush_log(disk, outlet)?;
+        self.checkpoint(disk)
+    }
+
+    /// Does everything that the inputs since the last flush led to. They share one sync.
+    pub fn flush_log(
+        &mut self,
+        disk: &mut impl Disk,
+        outlet: &mut impl EffectSink,
+    ) -> Result<(), FlushError> {
         while let Some(pending) = self.next(outlet) {
             if let Some(write) = &pending.write
                 && let Err(error) = disk.append(write).and_then(|()| disk.sync())
@@ -60,6 +70,12 @@ impl Driver {
             outlet.send(messages);
             outlet.handle(&self.replica, effects);
         }
+        Ok(())
+    }
+
+    /// Writes a snapshot and compacts the log, if that is due. The replica can go on without: after an error, as soon as
+    /// the disk can.
+    pub fn checkpoint(&mut self, disk: &mut impl Disk) -> Result<(), FlushError> {
         if let Some(write) = self.replica.checkpoint()? {
             disk.append(&write)?;
             disk.sync()?;

@@ -41,6 +41,25 @@ fn three_voters_elect_one_and_agree() {
 }
 
 #[test]
+fn the_log_is_bounded_in_bytes_however_many_entries_may_be_kept() {
+    let mut config = ReplicaConfig::default();
+    config.compaction.max_log_bytes = 16 << 10;
+    let mut group = Group::new(&[1], config);
+    let mut snapshots = std::collections::BTreeSet::new();
+    for number in 0..400 {
+        group.commit(1, &put(number));
+        let node = group.member(1).replica().node();
+        let limit = node.snapshot_bytes().max(config.compaction.max_log_bytes);
+        assert!(node.log_bytes() <= limit, "{} bytes after {number} entries", node.log_bytes());
+        snapshots.insert(node.snapshot_position().index);
+    }
+    assert!(
+        (2..10).contains(&snapshots.len()),
+        "a large store is not written again and again: {snapshots:?}"
+    );
+}
+
+#[test]
 fn one_seed_makes_one_history() {
     let run = |seed| {
         let mut group = Group::new(&[1, 2, 3], ReplicaConfig { seed, ..ReplicaConfig::default() });

@@ -14,25 +14,33 @@ use crate::{Alarm, OpenError, ProposeError, Raft, RaftConfig, RaftRole, RaftStat
 
 /// A disk that the test holds too, and can break.
 #[derive(Clone)]
-struct Shared(Arc<Mutex<MemoryDisk>>, Arc<AtomicBool>);
+struct Shared {
+    disk: Arc<Mutex<MemoryDisk>>,
+    fails: Arc<AtomicBool>,
+    /// There is room for entries and none for a snapshot.
+    is_nearly_full: Arc<AtomicBool>,
+}
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, MemoryDisk> {
-        self.0.lock().expect("no panic")
+        self.disk.lock().expect("no panic")
     }
 
     /// From now on every write fails.
     fn fail(&self) {
-        self.1.store(true, Ordering::Relaxed);
+        self.fails.store(true, Ordering::Relaxed);
     }
 }
 
 impl Disk for Shared {
     fn append(&mut self, write: &WriteBatch) -> Result<(), DiskError> {
-        if self.1.load(Ordering::Relaxed) {
+        if self.fails.load(Ordering::Relaxed) {
             // As of a disk that is broken, or was mounted anew to be read alone.
             let error = std::io::Error::from_raw_os_error(nix::libc::EIO);
             return Err(DiskError::io(std::path::Path::new("memory"), "write", error));
+        }
+        if write.snapshot.is_some() && self.is_nearly_full.load(Ordering::Relaxed) {
+            return Err(DiskError::Full { path: "memory".into() });
         }
         self.lock().append(write)
     }
@@ -55,10 +63,11 @@ fn config(name: &str) -> RaftConfig {
 }
 
 async fn on_shared_disk(config: RaftConfig) -> (Raft, Shared) {
-    let disk = Shared(
-        Arc::new(Mutex::new(MemoryDisk::create(first_disk(config.raft_id, &config.voters)))),
-        Arc::default(),
-    );
+    let disk = Shared {
+        disk: Arc::new(Mutex::new(MemoryDisk::create(first_disk(config.raft_id, &config.voters)))),
+        fails: Arc::default(),
+        is_nearly_full: Arc::default(),
+    };
     let held = disk.clone();
     let open = move |_: &RaftConfig| {
         let saved = disk.lock().crash();
@@ -163,6 +172,33 @@ async fn a_full_disk_makes_it_read_only_until_there_is_space() {
     assert!(has(&raft.store(), 2) && !has(&raft.store(), 3));
     raft.shutdown().await;
     assert!(disk.lock().crash().entries.len() >= 3);
+}
+
+/// Else nothing could be removed to make the snapshot smaller.
+#[tokio::test]
+async fn a_snapshot_that_has_no_room_is_put_off_and_writes_go_on() {
+    let mut config = config("nearly-full");
+    config.tick = Duration::from_millis(1);
+    config.replica.compaction.snapshot_interval = 5;
+    let (raft, disk) = on_shared_disk(config).await;
+    let snapshot = || disk.lock().crash().snapshot.get_metadata().index;
+    let before = snapshot();
+    disk.is_nearly_full.store(true, Ordering::Relaxed);
+    for number in 1..20 {
+        raft.propose(put(number)).await.expect("committed");
+    }
+    assert_eq!(snapshot(), before);
+
+    let syncs = disk.lock().syncs();
+    disk.is_nearly_full.store(false, Ordering::Relaxed);
+    let written = async {
+        while disk.lock().syncs() == syncs {
+            raft.read().await.expect("answered");
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(20), written).await.expect("it is tried again");
+    raft.shutdown().await;
+    assert!(snapshot() > before);
 }
 
 #[tokio::test]

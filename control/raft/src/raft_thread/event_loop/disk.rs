@@ -2,7 +2,7 @@
 
 use super::super::publisher::ReencryptReply;
 use super::super::status::Alarm;
-use super::{DEFERRED_SYNC, EventLoop, FULL_PATIENCE};
+use super::{CHECKPOINT_PATIENCE, DEFERRED_SYNC, EventLoop, FULL_PATIENCE};
 use crate::disk::{Disk, DiskError, Encryption};
 use crate::replica::{EffectSink, FlushError};
 
@@ -16,13 +16,33 @@ impl<D: Disk> EventLoop<D> {
                 return self.handle_disk_error(error);
             }
         }
-        match self.driver.flush(&mut self.disk, &mut self.publisher) {
+        match self.driver.flush_log(&mut self.disk, &mut self.publisher) {
             Ok(()) => {
-                self.alarm = None;
-                Ok(())
+                if self.alarm.take().is_some() {
+                    // Somebody has made room.
+                    self.checkpoint_in = 0;
+                }
+                self.checkpoint()
             }
             Err(FlushError::Disk(error)) => self.handle_disk_error(error),
             Err(error) => Err(error),
+        }
+    }
+
+    /// Writes a snapshot that is due. One that has no room is put off: entries take less, and only they can make the store
+    /// smaller.
+    fn checkpoint(&mut self) -> Result<(), FlushError> {
+        if self.checkpoint_in > 0 {
+            return Ok(());
+        }
+        match self.driver.checkpoint(&mut self.disk) {
+            Err(FlushError::Disk(error)) if error.is_full() => {
+                tracing::warn!(%error, "the snapshot is put off, and the log grows");
+                self.checkpoint_in = CHECKPOINT_PATIENCE;
+                self.disk.recover().or_else(|error| self.handle_disk_error(error))
+            }
+            Err(FlushError::Disk(error)) => self.handle_disk_error(error),
+            done => done,
         }
     }
 
