@@ -120,6 +120,10 @@ fn compact_log(txn: &WriteTransaction, encryption: &Encryption, compact: Compact
     let mut log = txn.open_table(LOG)?;
     let position = match compact {
         Compact::UpTo(position) => {
+            // An earlier compaction that was reported as failed may have been written, and have gone further.
+            if log.first()?.is_some_and(|(first, _)| first.value() > position.index + 1) {
+                return Ok(());
+            }
             log.retain_in(..=position.index, |_, _| false)?;
             position
         }

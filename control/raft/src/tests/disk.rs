@@ -83,6 +83,18 @@ fn the_file_holds_what_the_model_holds() {
 }
 
 #[test]
+fn a_compaction_behind_an_earlier_one_leaves_no_gap() {
+    let dir = TempDir::new("behind");
+    let (mut disk, mut model) = used(&dir.file());
+    let compact = Some(Compact::UpTo(LogPosition { index: 5, term: 1 }));
+    disk.append(&WriteBatch { compact, ..WriteBatch::default() })
+        .and_then(|()| disk.sync())
+        .expect("written");
+    drop(disk);
+    assert!(open(&dir.file()).expect("opens") == model.crash());
+}
+
+#[test]
 fn many_appends_share_a_sync_and_without_it_they_are_gone() {
     let dir = TempDir::new("unsynced");
     let mut disk = RedbDisk::create(&dir.file(), &first_disk(1, &[1])).expect("created");

@@ -402,3 +402,30 @@ async fn three_managers_over_channels() {
     }
     channels.peers.write().expect("no panic").clear();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_has_no_room_for_a_snapshot_hands_over() {
+    let channels = Channels::default();
+    let (mut rafts, mut disks) = (Vec::new(), Vec::new());
+    for node in 1..=3 {
+        let mut config = RaftConfig::new("/nonexistent/no-room", node, 77 + node);
+        config.voters = vec![1, 2, 3];
+        config.replica.compaction.snapshot_interval = 10;
+        config.transport = Arc::new(channels.clone());
+        let (raft, disk) = on_shared_disk(config).await;
+        channels.peers.write().expect("no panic").insert(node, raft.clone());
+        rafts.push(raft);
+        disks.push(disk);
+    }
+    let at = leader_among(&rafts).await;
+    disks[at].is_nearly_full.store(true, Ordering::Relaxed);
+    let leader = rafts.remove(at);
+    for number in 1..20 {
+        // Once it hands over, it takes none.
+        let _ = leader.propose(put(number)).await;
+    }
+    let next = leader_among(&rafts).await;
+    rafts[next].propose(put(20)).await.expect("committed");
+    assert!(has(&leader.read().await.expect("it follows"), 20));
+    channels.peers.write().expect("no panic").clear();
+}

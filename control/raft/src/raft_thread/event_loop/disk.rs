@@ -19,7 +19,7 @@ impl<D: Disk> EventLoop<D> {
         match self.driver.flush_log(&mut self.disk, &mut self.publisher) {
             Ok(()) => {
                 if self.alarm.take().is_some() {
-                    // Somebody has made room.
+                    // Somebody may have made room.
                     self.checkpoint_in = 0;
                 }
                 self.checkpoint()
@@ -30,7 +30,7 @@ impl<D: Disk> EventLoop<D> {
     }
 
     /// Writes a snapshot that is due. One that has no room is put off: entries take less, and only they can make the store
-    /// smaller.
+    /// smaller. A leader hands over if it can, for no manager joins without a new snapshot.
     fn checkpoint(&mut self) -> Result<(), FlushError> {
         if self.checkpoint_in > 0 {
             return Ok(());
@@ -39,6 +39,7 @@ impl<D: Disk> EventLoop<D> {
             Err(FlushError::Disk(error)) if error.is_full() => {
                 tracing::warn!(%error, "the snapshot is put off, and the log grows");
                 self.checkpoint_in = CHECKPOINT_PATIENCE;
+                let _ = self.transfer(None);
                 self.disk.recover().or_else(|error| self.handle_disk_error(error))
             }
             Err(FlushError::Disk(error)) => self.handle_disk_error(error),
