@@ -106,13 +106,22 @@ impl VolumeStore {
 
     fn remove(&self, name: &str) -> Result<u64, RuntimeError> {
         let _one_at_a_time = lock(&self.removed)?;
-        let aside = self.removed.join("files");
-        // What is left of a removal that was cut short.
-        remove_dir_all(&aside)?;
+        let aside = self.clear_place();
         self.take_out(name, &aside)?;
         let freed = disk_usage(&aside);
         remove_dir_all(&aside)?;
         Ok(freed)
+    }
+
+    /// A free place among the removed volumes. What is left of earlier ones is deleted; what cannot be is in nobody's way.
+    fn clear_place(&self) -> PathBuf {
+        for left in fs::read_dir(&self.removed).into_iter().flatten().flatten() {
+            if let Err(error) = remove_dir_all(&left.path()) {
+                tracing::warn!(%error, "files of a removed volume are left");
+            }
+        }
+        let mut places = (0..u32::MAX).map(|number| self.removed.join(number.to_string()));
+        places.find(|place| !place.exists()).unwrap_or_default()
     }
 
     fn take_out(&self, name: &str, to: &Path) -> Result<(), RuntimeError> {

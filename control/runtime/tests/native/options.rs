@@ -261,6 +261,25 @@ fn mounts_that_cannot_be_are_refused_in_dockers_words() {
     });
 }
 
+#[test]
+fn a_volume_that_cannot_be_deleted_keeps_no_other_from_it() {
+    on_node(async |node| {
+        let volumes = VolumeStore::new(&node.config);
+        let named = |name: &str| VolumeSpec { name: name.to_owned(), ..VolumeSpec::default() };
+        let stuck = volumes.create(named("stuck")).await.expect("create").mountpoint;
+        let (flags, nothing) = (nix::mount::MsFlags::empty(), None::<&str>);
+        nix::mount::mount(Some("stuck"), &stuck, Some("tmpfs"), flags, nothing).expect("tmpfs");
+        Volumes::remove(&volumes, "stuck").await.expect_err("a mount point is not deleted");
+        volumes.create(named("other")).await.expect("create");
+        Volumes::remove(&volumes, "other").await.expect("remove");
+
+        let removed = node.config.data_dir.join("volumes/.removed");
+        nix::mount::umount(&removed.join("0/_data")).expect("it is still there");
+        Volumes::remove(&volumes, "stuck").await.expect_err("it is no volume any more");
+        assert_eq!(fs::read_dir(removed).expect("list").count(), 0);
+    });
+}
+
 /// The value of a task's own kernel setting.
 fn sysctl(node: &'static crate::support::Node, launch: &TaskLaunch, name: &str) -> String {
     let path = format!("/proc/sys/{}", name.replace('.', "/"));
