@@ -27,6 +27,7 @@ mod interfaces;
 mod isolation;
 mod kept_addresses;
 mod kills;
+mod large_writes;
 mod long;
 mod lost_nodes;
 mod metrics;

@@ -139,7 +139,7 @@ fn all_calls(config: &Arc<ClientConfig>) -> Vec<Connection> {
 }
 
 /// A field of `/proc/PID/status`, in kilobytes.
-fn memory(pid: i32, field: &str) -> u64 {
+pub fn memory(pid: i32, field: &str) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find(|line| line.starts_with(field)).unwrap();
     line.split_ascii_whitespace().nth(1).unwrap().parse().unwrap()

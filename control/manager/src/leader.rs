@@ -92,7 +92,7 @@ pub async fn run(
         tracing::info!("this manager leads");
         let mut role = raft.status();
         let (way_in, inputs) = Inbox::new();
-        let mut term = Term::begin(&raft, &mut past, &convergence);
+        let mut term = Term::begin(&raft, past, &convergence);
         inbox.send_replace(Some(way_in));
         let lost = role.wait_for(|state| state.role != RaftRole::Leader);
         let on_track = tokio::select! {
@@ -103,7 +103,11 @@ pub async fn run(
             }
             () = term.run(inputs) => false,
         };
-        past.go_on(on_track.then_some((term.changes, term.leader.history())));
+        past = if on_track {
+            HistoryFollower::after_term(raft.clone(), term.changes, term.leader.history().clone())
+        } else {
+            HistoryFollower::new(raft.clone())
+        };
         inbox.send_replace(None);
         convergence.send_replace(Convergence::default());
     }
@@ -127,11 +131,11 @@ struct Term<'a> {
 }
 
 impl<'a> Term<'a> {
-    fn begin(raft: &Raft, past: &mut HistoryFollower, convergence: &'a watch::Sender<Convergence>) -> Self {
+    fn begin(raft: &Raft, past: HistoryFollower, convergence: &'a watch::Sender<Convergence>) -> Self {
         let changes = raft.commits();
         // The past is asked after the store, so that it reaches up to it.
         let store = raft.store();
-        let leader = Leader::new(&store, past.history(), now());
+        let leader = Leader::new(&store, past.into_history(), now());
         convergence.send_replace(leader.convergence().clone());
         Self {
             leader,

@@ -21,6 +21,11 @@ impl HistoryFollower {
         Self { raft, changes, history }
     }
 
+    /// Goes on after a term, with what its leader knows and the changes that it has not seen.
+    pub fn after_term(raft: Raft, changes: CommitStream, history: History) -> Self {
+        Self { raft, changes, history }
+    }
+
     /// Takes in what is committed until this manager leads; false when it never will, because raft has ended
     /// or `stop` says so.
     pub async fn follow(&mut self, stop: &CancellationToken) -> bool {
@@ -39,26 +44,14 @@ impl HistoryFollower {
         }
     }
 
-    /// What is known by now.
-    pub fn history(&mut self) -> History {
+    /// What is known by now. The follower ends with it: a stream that nobody reads keeps thousands of entries in memory.
+    pub fn into_history(mut self) -> History {
         loop {
             match self.changes.try_recv() {
                 Ok(committed) => self.take_in(&committed),
                 Err(TryRecvError::Lagged(_)) => self.begin_anew(),
-                Err(TryRecvError::Empty | TryRecvError::Closed) => return self.history.clone(),
+                Err(TryRecvError::Empty | TryRecvError::Closed) => return self.history,
             }
-        }
-    }
-
-    /// Goes on after a term, with what its leader knows and the changes that it has not seen; `None` when it
-    /// lost track of the store.
-    pub fn go_on(&mut self, after: Option<(CommitStream, &History)>) {
-        match after {
-            Some((changes, history)) => {
-                self.changes = changes;
-                self.history.clone_from(history);
-            }
-            None => self.begin_anew(),
         }
     }
 
