@@ -34,7 +34,8 @@ pub async fn limit_streams(State(Streams(places)): State<Streams>, request: Requ
         return next.run(request).await;
     }
     let Ok(place) = places.try_acquire_owned() else {
-        let message = format!("{STREAMS} streams of events, logs or stats are open on this node: end some");
+        let message =
+            format!("{STREAMS} streams of events, logs, stats or commands are open on this node: end some");
         return ([(CONNECTION, "close")], ApiError::Cluster { message, retry: true }).into_response();
     };
     let holding = move |error| {
@@ -48,7 +49,7 @@ fn is_endless(target: &Uri) -> bool {
     let params = || Params::of(target);
     match target.path().split('/').collect::<Vec<_>>()[..] {
         ["", "events"] | ["", "mesh", "v1", "watch"] | ["", "mesh", "v1", "dns", "questions"] => true,
-        ["", "containers", _, verb] if verb == "wait" || verb == "capture" => true,
+        ["", "containers", _, "wait" | "capture" | "attach"] | ["", "exec", _, "start"] => true,
         ["", "containers", _, "stats"] => params().text("stream").is_empty() || params().switch("stream"),
         ["", _, _, "logs"] | ["", "mesh", .., "flows"] => params().switch("follow"),
         _ => false,
@@ -74,7 +75,13 @@ mod tests {
         for _ in 0..STREAMS {
             open.push(ask("/events").await);
         }
-        for target in ["/events", "/containers/a/wait", "/containers/a/stats", "/services/a/logs?follow=1"] {
+        for target in [
+            "/events",
+            "/containers/a/wait",
+            "/containers/a/stats",
+            "/services/a/logs?follow=1",
+            "/exec/a/start",
+        ] {
             let refused = ask(target).await;
             assert_eq!(
                 (refused.status().as_u16(), refused.headers()[CONNECTION].as_bytes()),
