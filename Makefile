@@ -94,7 +94,9 @@ bench: root build ## the figures of the design beside what others reach; never f
 	    cargo bench --locked -p mesh-tests --bench bench
 
 .PHONY: lint
-lint: setup ## formatting, clippy, and cargo deny where it is installed
+lint: export PATH := $(PATH):$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/mesh/tools/deny/bin
+lint: ## formatting, clippy, and cargo deny where that or micromamba is installed
+	@.ci/setup lint
 	@cargo fmt --all --check
 	@cargo clippy --release --locked --workspace --all-targets --quiet -- -D warnings
 	@cargo clippy --release --locked -p meshctl --no-default-features --all-targets --quiet -- -D warnings
