@@ -37,7 +37,7 @@ pub struct Table {
 }
 
 /// What stands for a service's name, which is in lower case: the first 16 hexadecimal digits of its SHA-256. So a node tells
-/// the names of the whole cluster from others, and knows those of its own networks alone.
+/// the names of the whole cluster from others, and is told those of its own networks alone. It can guess the rest.
 pub fn service_digest(name: impl AsRef<[u8]>) -> String {
     format!("{:016x}", u64::from_be_bytes(Sha256::digest(name).as_chunks().0[0]))
 }
