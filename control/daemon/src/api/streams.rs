@@ -48,8 +48,11 @@ pub async fn limit_streams(State(Streams(places)): State<Streams>, request: Requ
 fn is_endless(target: &Uri) -> bool {
     let params = || Params::of(target);
     match target.path().split('/').collect::<Vec<_>>()[..] {
-        ["", "events"] | ["", "mesh", "v1", "watch"] | ["", "mesh", "v1", "dns", "questions"] => true,
-        ["", "containers", _, "wait" | "capture" | "attach"] | ["", "exec", _, "start"] => true,
+        ["", "events"]
+        | ["", "mesh", "v1", "watch"]
+        | ["", "mesh", "v1", "dns", "questions"]
+        | ["", "containers", _, "wait" | "capture" | "attach"]
+        | ["", "exec", _, "start"] => true,
         ["", "containers", _, "stats"] => params().text("stream").is_empty() || params().switch("stream"),
         ["", _, _, "logs"] | ["", "mesh", .., "flows"] => params().switch("follow"),
         _ => false,
