@@ -297,13 +297,20 @@ fn only_manager_meets(trial: &Trial<'_>, fault: Fault, round: usize) {
     let is_refused = |said: &Said| matches!(said, Said::Answer { status: 503, .. });
     // The first that meets the fault is told that its outcome is not known, once the manager is sure. When it tries again it
     // may find room once more inside its file.
-    let stays_refused = |number: &usize| {
-        is_refused(&write(*number, PATIENCE)) && {
+    let refused_from =
+        |first: usize| (first..MOST).find(|number| is_refused(&write(*number, PATIENCE))).unwrap();
+    let ((noticed, last), down) = trial.watched(1, || {
+        let noticed = refused_from(0);
+        let mut last = noticed;
+        loop {
             thread::sleep(NEXT_WRITE);
-            is_refused(&write(MOST + number, PATIENCE))
+            let next = refused_from(last + 1);
+            if next == last + 1 {
+                return (noticed, next);
+            }
+            last = next;
         }
-    };
-    let (noticed, down) = trial.watched(1, || (0..MOST).find(stays_refused).unwrap());
+    });
     assert!(down.is_empty(), "{fault:?}: {down:?} were down");
     // Whoever fills a disk, a task or another program, leaves raft the space that is kept for it.
     let is_kept = matches!(fault, Fault::Frozen) || noticed * LARGE >= KEPT;
@@ -315,7 +322,7 @@ fn only_manager_meets(trial: &Trial<'_>, fault: Fault, round: usize) {
         assert!(asked.elapsed() < Duration::from_secs(1), "reads are answered: {:?}", asked.elapsed());
         thread::sleep(Duration::from_millis(200));
     }
-    let said = write(noticed + 1, Duration::from_secs(1));
+    let said = write(last + 1, Duration::from_secs(1));
     trial.disks.mend(1, fault);
     assert!(is_refused(&said), "{fault:?}: {said:?}");
     let wait = next_write(&socket, &format!("after-{fault:?}{round}"));
