@@ -14,7 +14,7 @@ SUDO := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=PATH,HOME,CARGO_HOM
 RUNNER := CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER
 
 # Cargo for the demo and the tests: optimises less.
-QUICK := cargo --config tests/profile.toml
+QUICK := cargo
 
 .PHONY: help
 help: ## what there is
@@ -52,24 +52,24 @@ ebpf: setup ## the eBPF programs alone
 .PHONY: demo
 demo: root setup ## bring up a three-node lab, run the main job, show it, clean up
 	@echo '==> building meshd and meshctl for a quick look (`make install` optimises them)'
-	@$(QUICK) build --release --locked -p meshd -p meshctl
+	@$(QUICK) build --locked -p meshd -p meshctl
 	@$(SUDO) tests/demo $(BIN)
 
 .PHONY: test
 test: root ## every test
 	@.ci/setup tests
 	@echo '==> building every test, and meshd and meshctl for them'
-	@$(QUICK) build --release --locked --workspace --bins --tests
+	@$(QUICK) build --locked --workspace --bins --tests
 	@echo '==> running every test'
 	@MESH_BIN=$(abspath $(BIN)) $(if $(SUDO),$(RUNNER)='$(SUDO)') \
-	    $(QUICK) test --release --locked --workspace --no-fail-fast
+	    $(QUICK) test --locked --workspace --no-fail-fast
 
 .PHONY: test-long
 test-long: export MESH_LONG := 1
 test-long: test ## every test, each property as often as the issue that names it says, and labs in Docker, too (hours)
 	@echo '==> running the tests of labs again, with their tasks in Docker'
 	@MESH_RUNTIME=docker MESH_BIN=$(abspath $(BIN)) $(if $(SUDO),$(RUNNER)='$(SUDO)') \
-	    $(QUICK) test --release --locked --workspace --test lab --no-fail-fast
+	    $(QUICK) test --locked --workspace --test lab --no-fail-fast
 
 NETWORK_TESTS := doctor:: egress:: encryption:: ingress:: interfaces:: isolation:: kept_addresses:: names:: ports:: shares:: vip::
 
@@ -79,11 +79,11 @@ test-matrix: test ## every test, then those of the network with XDP, direct repl
 	    echo "==> XDP $$xdp, replies $$reply, joined sockets $$sockets"; \
 	    MESH_LAB_XDP=$$xdp MESH_INGRESS_REPLY=$$reply MESH_SOCKET_LB=$$sockets \
 	    MESH_BIN=$(abspath $(BIN)) $(if $(SUDO),$(RUNNER)='$(SUDO)') \
-	    $(QUICK) test --release --locked --workspace --test lab -- $(NETWORK_TESTS); done; done; done
+	    $(QUICK) test --locked --workspace --test lab -- $(NETWORK_TESTS); done; done; done
 
 .PHONY: sim
 sim: setup ## the deterministic simulation: SEEDS=n seeds, or SEED=k alone
-	@$(QUICK) test --release --locked -p mesh-tests --test sim -- --nocapture
+	@$(QUICK) test --locked -p mesh-tests --test sim -- --nocapture
 
 .PHONY: bench
 bench: root build ## the figures of the design beside what others reach; never fails

@@ -114,7 +114,8 @@ mod tests {
                  gpu=1 mesh/whoami:1",
             ),
         ] {
-            let path = format!("{}/../control/api/tests/captured/{file}.json", env!("CARGO_MANIFEST_DIR"));
+            let path =
+                format!("{}/../control/api/types/tests/captured/{file}.json", env!("CARGO_MANIFEST_DIR"));
             let mut sent: ServiceSpec = decode(&std::fs::read(&path).expect(&path)).unwrap();
             let mut ours = made(words).unwrap();
             if let (Some(ours), Some(sent)) = (&mut ours.rollback_config, &sent.rollback_config) {

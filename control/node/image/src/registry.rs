@@ -1,4 +1,4 @@
-//! Asks registries for images: manifests, configurations and layers, by the OCI distribution specification
+//! A client that pulls manifests, configurations and layers from registries, following the OCI distribution specification
 //! (<https://github.com/opencontainers/distribution-spec/blob/main/spec.md>), with Docker's logins and its settings for
 //! certificates.
 //!
@@ -6,12 +6,12 @@
 //! against it: documents here, layers by the store that takes them.
 
 mod challenge;
+mod client;
 mod connect;
 mod error;
 mod image_name;
-mod registry;
 
+pub use self::client::Registry;
 pub use self::connect::DOCKER_DIR;
 pub use self::error::RegistryError;
 pub use self::image_name::ImageName;
-pub use self::registry::Registry;

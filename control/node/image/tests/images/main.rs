@@ -5,4 +5,5 @@
 mod archives;
 mod kill;
 mod pulled;
+mod registry;
 mod store;

@@ -2,7 +2,7 @@
 //! ([`health_tracker`]).
 //!
 //! What happens when a probe fails: [`prober`] runs it and [`health_tracker`] counts; the node's agent takes the task out
-//! of the balancers, and stops it after too many in a row (`next` in `control/agent/src/task_state_machine.rs`); the
+//! of the balancers, and stops it after too many in a row (`next` in `control/node/agent/src/task_state_machine.rs`); the
 //! managers replace it (`restart` in `control/core/src/orchestrate/restart.rs`).
 
 pub mod health_tracker;

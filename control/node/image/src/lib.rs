@@ -22,6 +22,7 @@ mod load;
 mod manifest;
 mod manifest_chain;
 mod pulled;
+pub mod registry;
 mod save;
 mod store;
 mod writer;

@@ -1,6 +1,6 @@
 //! What goes wrong with registries.
 
-use mesh_image::ImageError;
+use crate::ImageError;
 
 /// A registry did not give what it was asked for. The words are Docker's where it has some.
 #[derive(Debug, thiserror::Error)]

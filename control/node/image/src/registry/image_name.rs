@@ -1,7 +1,7 @@
 //! An image as its registry knows it.
 
+use crate::Digest;
 use mesh_core::image::{ImageError, normalize};
-use mesh_image::Digest;
 use mesh_login::{HUB, registry_of};
 
 /// The name of an image, taken apart.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use mesh_core::id::TaskId;
 use mesh_image::ImageError;
-use mesh_registry::RegistryError;
+use mesh_image::registry::RegistryError;
 use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
 

@@ -12,7 +12,7 @@ use reqwest::{Certificate, Client};
 use serde::Deserialize;
 use tokio::time::timeout;
 
-use crate::error::{RegistryError, cause};
+use super::error::{RegistryError, cause};
 
 /// Where Docker has its settings.
 pub const DOCKER_DIR: &str = "/etc/docker";

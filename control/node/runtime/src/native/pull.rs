@@ -4,8 +4,8 @@ use std::fs::File;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt, TryStreamExt};
+use mesh_image::registry::{Registry, RegistryError};
 use mesh_image::{Descriptor, PulledImage};
-use mesh_registry::{Registry, RegistryError};
 use tokio::time::timeout;
 
 use super::images::NativeImages;

@@ -4,21 +4,21 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use crate::{Descriptor, Digest, Followed, ImageError, ManifestChain};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::stream::{BoxStream, StreamExt};
-use mesh_image::{Descriptor, Digest, Followed, ImageError, ManifestChain};
 use mesh_login::Login;
 use reqwest::header::{ACCEPT, AUTHORIZATION, HeaderValue, WWW_AUTHENTICATE};
 use reqwest::{Client, Response, StatusCode};
 use serde::Deserialize;
 use tokio::time::timeout;
 
-use crate::challenge::Challenge;
-use crate::connect::{DOCKER_DIR, connect};
-use crate::error::{RegistryError, cause};
-use crate::image_name::ImageName;
+use super::challenge::Challenge;
+use super::connect::{DOCKER_DIR, connect};
+use super::error::{RegistryError, cause};
+use super::image_name::ImageName;
 
 /// Documents that name an image's configuration and layers: of one platform, or of several.
 const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \

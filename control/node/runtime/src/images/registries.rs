@@ -4,10 +4,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use mesh_image::Digest;
+pub use mesh_image::registry::RegistryError;
+use mesh_image::registry::{DOCKER_DIR, ImageName, Registry};
 use mesh_login::{ConfigFile, HUB, host_of, registry_of};
 pub use mesh_login::{HEADER, Login};
-pub use mesh_registry::RegistryError;
-use mesh_registry::{DOCKER_DIR, ImageName, Registry};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 

@@ -1,7 +1,5 @@
 //! Registries, good and bad, on this machine.
 
-#![allow(clippy::unwrap_used, reason = "what a test needs and does not get fails the test")]
-
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -15,9 +13,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::stream::{self, TryStreamExt};
+use mesh_image::registry::{ImageName, Registry, RegistryError};
 use mesh_image::{Digest, ImageError};
 use mesh_login::Login;
-use mesh_registry::{ImageName, Registry, RegistryError};
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
