@@ -11,6 +11,8 @@ use mesh_agent::network::{Network, dns_socket, end_dns, forget_dns};
 use mesh_agent::node_description;
 use mesh_agent::saved_state::{SavedState, SavedStateFile};
 use mesh_agent::session::{self, CloseReason, SessionSettings, SessionState};
+use mesh_api_server::engine::{Attachments, Engine};
+use mesh_api_server::remote_api::RemoteApi;
 use mesh_core::spec::Role;
 use mesh_dataplane::{Dataplane, FlowCapacity};
 use mesh_identity::ReloadableTls;
@@ -21,8 +23,6 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::api::engine::{Attachments, Engine};
-use crate::api::forward::RemoteApi;
 use crate::certificate_renewer::{CertificateRenewer, system_clock};
 use crate::config::Config;
 use crate::error::DaemonError;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mesh_agent::generic_resources;
+use mesh_api_server::backend::RuntimeChoice;
 use mesh_core::label;
 use mesh_core::spec::GenericAmount;
 use mesh_dataplane::XdpMode;
@@ -14,7 +15,7 @@ use mesh_rpc::MANAGEMENT_PORT;
 use serde::Deserialize;
 
 use crate::args::Settings;
-use crate::runtime_choice::{RuntimeChoice, parse_docker_host};
+use crate::runtime_choice::parse_docker_host;
 
 /// Port of metrics where none is given: the one that Docker's manual has.
 const METRICS_PORT: u16 = 9323;

@@ -2,39 +2,22 @@
 
 use std::io;
 
+use axum::http::StatusCode;
+use mesh_api_server::error::ApiError;
 use mesh_core::command::Refusal;
 use mesh_identity::files::FileError;
 use mesh_identity::{IdentityError, LockError};
 use mesh_rpc::error::chain;
 use mesh_runtime::sockets::PortHolder;
 
-/// How a caller has to react; the API turns it into a status code.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ErrorKind {
-    /// The request itself is wrong (HTTP 400).
-    InvalidArgument,
-    /// There is nothing to be done (HTTP 409).
-    Conflict,
-    /// The node is in the wrong state for it (HTTP 503, as Swarm answers).
-    Unavailable,
-    /// Something broke (HTTP 500).
-    Internal,
-}
-
 /// A request to the life cycle that was not done.
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
-    /// Asked of a node that is in no cluster.
-    #[error(
-        "This node is not a swarm manager. Use \"docker swarm init\" or \"docker swarm join\" to connect this \
-         node to swarm and try again."
-    )]
+    /// The node is not part of a cluster.
+    #[error("{}", ApiError::NoCluster)]
     NoCluster,
-    /// Asked of a worker.
-    #[error(
-        "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. Please \
-         run this command on a manager node or promote the current node to a manager."
-    )]
+    /// The request needs a manager, but the node is a worker.
+    #[error("{}", ApiError::NotManager)]
     NotManager,
     /// The node is in a cluster already.
     #[error(
@@ -189,42 +172,64 @@ fn way_out(holder: &PortHolder) -> &'static str {
     }
 }
 
-impl DaemonError {
-    /// How a caller has to react.
-    pub fn kind(&self) -> ErrorKind {
-        match self {
-            Self::Lock(LockError::NotLocked) => ErrorKind::Conflict,
-            Self::Lock(LockError::Locked)
-            | Self::NoCluster
-            | Self::NotManager
-            | Self::AlreadyMember
-            | Self::NotMember
-            | Self::LastManager
-            | Self::LeaveLosesQuorum { .. }
-            | Self::LeavesAsManager { .. }
-            | Self::HasQuorum
-            | Self::JoinTimeout
-            | Self::NotBack
-            | Self::ManagerFailed { .. }
-            | Self::Busy => ErrorKind::Unavailable,
-            Self::Lock(LockError::InvalidText { .. } | LockError::WrongKey)
-            | Self::InvalidField { .. }
-            | Self::NoAddress
-            | Self::ManyAddresses { .. }
-            | Self::NotAvailable { .. }
-            | Self::Refused(_)
-            | Self::Identity(_)
-            | Self::JoinRefused { .. } => ErrorKind::InvalidArgument,
-            Self::Lock(LockError::Corrupt { .. })
-            | Self::Listen { .. }
-            | Self::PortTaken { .. }
-            | Self::File(_)
-            | Self::Part { .. } => ErrorKind::Internal,
-        }
+impl From<DaemonError> for ApiError {
+    fn from(error: DaemonError) -> Self {
+        let status = match error {
+            DaemonError::NoCluster => return Self::NoCluster,
+            DaemonError::NotManager => return Self::NotManager,
+            DaemonError::Lock(error) => return error.into(),
+            // Swarm responds with 503 when the node is in the wrong state for a request.
+            DaemonError::AlreadyMember
+            | DaemonError::NotMember
+            | DaemonError::LastManager
+            | DaemonError::LeaveLosesQuorum { .. }
+            | DaemonError::LeavesAsManager { .. }
+            | DaemonError::HasQuorum
+            | DaemonError::JoinTimeout
+            | DaemonError::NotBack
+            | DaemonError::ManagerFailed { .. }
+            | DaemonError::Busy => StatusCode::SERVICE_UNAVAILABLE,
+            DaemonError::InvalidField { .. }
+            | DaemonError::NoAddress
+            | DaemonError::ManyAddresses { .. }
+            | DaemonError::NotAvailable { .. }
+            | DaemonError::Refused(_)
+            | DaemonError::Identity(_)
+            | DaemonError::JoinRefused { .. } => StatusCode::BAD_REQUEST,
+            DaemonError::Listen { .. }
+            | DaemonError::PortTaken { .. }
+            | DaemonError::File(_)
+            | DaemonError::Part { .. } => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        Self::Refused { status, message: error.to_string() }
     }
+}
 
+impl DaemonError {
     /// An error of `part`, with its words.
     pub fn part(part: &'static str, error: &dyn std::error::Error) -> Self {
         Self::Part { part, message: chain(error) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lifecycle_errors_have_swarms_status_and_message() {
+        for (error, status, message) in [
+            (DaemonError::NoCluster, 503, "This node is not a swarm manager. Use"),
+            (DaemonError::NotManager, 503, "This node is not a swarm manager. Worker nodes"),
+            (DaemonError::AlreadyMember, 503, "This node is already part of a swarm."),
+            (DaemonError::LastManager, 503, "You are attempting to leave the swarm"),
+            (DaemonError::JoinTimeout, 503, "Timeout was reached before node joined."),
+            (DaemonError::NoAddress, 400, "could not find the system's IP address"),
+            (LockError::NotLocked.into(), 409, ""),
+        ] {
+            let error = ApiError::from(error);
+            assert_eq!(error.status(), status, "{error}");
+            assert!(error.to_string().starts_with(message), "{error}");
+        }
     }
 }

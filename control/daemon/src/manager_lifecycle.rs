@@ -16,6 +16,7 @@ mod wait;
 
 use std::sync::{Mutex, PoisonError};
 
+use mesh_api_server::remote_api::RemoteApi;
 use mesh_identity::ReloadableTls;
 use mesh_manager::convergence::ConvergenceWatch;
 use mesh_manager::forward::LeaderClient;
@@ -33,7 +34,6 @@ pub use self::leave::QuorumImpact;
 use self::managers_client::ManagersClient;
 pub use self::setup::{FIRST_MANAGER, listen, raft_config};
 use self::supervisor::ManagerSupervisor;
-use crate::api::forward::RemoteApi;
 use crate::error::DaemonError;
 use crate::keys::Keys;
 use crate::membership_file::MembershipFile;

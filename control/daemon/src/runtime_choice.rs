@@ -3,8 +3,8 @@
 
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 
+use mesh_api_server::backend::RuntimeChoice;
 use mesh_runtime::RuntimeConfig;
 use mesh_runtime::docker::DockerConfig;
 use mesh_runtime::native::NativeConfig;
@@ -14,15 +14,6 @@ use serde::{Deserialize, Serialize};
 use crate::config::Config;
 use crate::error::DaemonError;
 use crate::state::{Membership, StateDir};
-
-/// What a user says of the runtime.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RuntimeChoice {
-    /// Docker where its engine answers, else native.
-    Auto,
-    /// This one.
-    Fixed(NodeRuntime),
-}
 
 /// The runtime of a node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,9 +61,9 @@ impl NodeRuntime {
     /// What a choice means on this machine now.
     pub fn preferred(choice: RuntimeChoice, config: &Config) -> Self {
         match choice {
-            RuntimeChoice::Fixed(runtime) => runtime,
+            RuntimeChoice::Docker => Self::Docker,
             RuntimeChoice::Auto if has_engine(config) => Self::Docker,
-            RuntimeChoice::Auto => Self::Native,
+            RuntimeChoice::Auto | RuntimeChoice::Native => Self::Native,
         }
     }
 
@@ -117,28 +108,15 @@ fn has_engine(config: &Config) -> bool {
     real(&config.docker_socket) != real(&config.socket) && UnixStream::connect(&config.docker_socket).is_ok()
 }
 
-impl FromStr for RuntimeChoice {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match text {
-            "auto" => Ok(Self::Auto),
-            "native" => Ok(Self::Fixed(NodeRuntime::Native)),
-            "docker" => Ok(Self::Fixed(NodeRuntime::Docker)),
-            _ => Err("use auto, docker or native"),
-        }
-    }
-}
-
 /// A member whose daemon was told another runtime than it has changes to that, unless it has tasks.
 pub async fn follow(
     config: &Config,
     state: &StateDir,
     membership: Membership,
 ) -> Result<Membership, DaemonError> {
-    let RuntimeChoice::Fixed(wanted) = config.runtime else { return Ok(membership) };
+    let wanted = NodeRuntime::preferred(config.runtime, config);
     let (wanted_name, present) = (wanted.as_str(), membership.runtime);
-    if wanted == present {
+    if config.runtime == RuntimeChoice::Auto || wanted == present {
         return Ok(membership);
     }
     let runtime =

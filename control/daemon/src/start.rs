@@ -4,7 +4,9 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::PathBuf;
+use std::sync::Arc;
 
+use mesh_api_server::{metrics, socket};
 use mesh_dataplane::check_kernel;
 use mesh_identity::files::create_private_dir;
 use nix::errno::Errno;
@@ -17,9 +19,8 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{Config, ConfigError};
 use crate::daemon::Daemon;
 use crate::error::DaemonError;
-use crate::log::InvalidFilter;
+use crate::log::{self, InvalidFilter};
 use crate::state::StateDir;
-use crate::{api, log};
 
 /// Why meshd did not start. Each is one line that says what to do.
 #[derive(Debug, thiserror::Error)]
@@ -60,7 +61,7 @@ pub enum StartError {
     },
     /// The API's socket.
     #[error(transparent)]
-    Socket(#[from] api::socket::SocketError),
+    Socket(#[from] socket::SocketError),
     /// The node's state, or a part that is needed.
     #[error(transparent)]
     Daemon(#[from] DaemonError),
@@ -123,14 +124,19 @@ fn lock(config: &Config) -> Result<Flock<File>, StartError> {
 async fn serve(config: Config) -> Result<(), StartError> {
     let mut ends = Ends::new()?;
     // The socket first: while the node comes up, clients wait instead of being refused.
-    let listener = api::socket::bind(&config.socket).await?;
+    let listener = socket::bind(&config.socket).await?;
     let (socket, metrics_addr) = (config.socket.clone(), config.metrics_addr);
     let daemon = Daemon::open(config).await?;
     let stop = CancellationToken::new();
-    let mut server =
-        tokio::spawn(api::daemon::serve(daemon.clone(), listener, stop.clone().cancelled_owned()));
+    let (backend, remote) = (Arc::new(daemon.clone()), daemon.remote_api().clone());
+    let mut server = tokio::spawn(mesh_api_server::serve(
+        backend.clone(),
+        remote,
+        listener,
+        stop.clone().cancelled_owned(),
+    ));
     if let Some(addr) = metrics_addr {
-        tokio::spawn(api::daemon::serve_metrics(daemon.clone(), addr, stop.clone()));
+        tokio::spawn(metrics::serve(backend, addr, stop.clone()));
     }
     tracing::info!(socket = %socket.display(), "meshd is ready");
     notify(sd_notify::NotifyState::Ready);

@@ -20,6 +20,7 @@ use common::node::{Node, leader, three};
 use common::{PATIENCE, service};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
+use mesh_api_server::remote_api::RemoteRouters;
 use mesh_core::command::create_service;
 use mesh_core::id::TaskId;
 use mesh_core::object::{NodeState, TaskState};
@@ -27,7 +28,6 @@ use mesh_core::spec::Role;
 use mesh_manager::forward::{API_PREFIX, ForwardError, Forwarded, TrafficClass};
 use mesh_rpc::clock::now;
 use mesh_rpc::entropy::SystemEntropy;
-use meshd::api::forward::RemoteRouters;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -58,7 +58,7 @@ fn api() -> Router {
         Response::new(Body::from_stream(futures_util::StreamExt::chain(first, rest)))
     };
     Router::new()
-        .route("/services/echo", post(echo))
+        .route("/services/create", post(echo))
         .route("/services/silent", get(silent))
         .route("/services/endless", get(endless))
         .route("/swarm/leave", post(echo))
@@ -90,7 +90,7 @@ async fn a_request_is_passed_on_whole_and_its_answer_comes_back_whole() {
         let body = Body::new(StreamBody::new(ReceiverStream::new(body)));
         let part = Bytes::from(vec![7; 1 << 20]);
         frames.send(Ok::<_, std::io::Error>(Frame::data(part.clone()))).await.unwrap();
-        let response = pass(follower, ask("POST", "/services/echo", body)).await.unwrap();
+        let response = pass(follower, ask("POST", "/services/create", body)).await.unwrap();
         let mut body = response.into_body();
         let read = body.frame().await.unwrap().unwrap().into_data().unwrap().len();
         // What is under way does not need that anything new is sent the same way.
@@ -114,13 +114,13 @@ async fn a_request_is_passed_on_whole_and_its_answer_comes_back_whole() {
 async fn a_leader_keeps_what_it_is_asked_itself_and_answers_for_the_cluster_alone() {
     let [first, second, _third] = three().await;
     first.api.set(Some(routers()));
-    let request = ask("POST", "/services/echo", Body::from("mine"));
+    let request = ask("POST", "/services/create", Body::from("mine"));
     let Forwarded::Local(request) =
         first.leader_client().pass(TrafficClass::Users, request, None).await.unwrap()
     else {
         panic!("it leads")
     };
-    assert_eq!(request.uri().path(), format!("{API_PREFIX}/services/echo"));
+    assert_eq!(request.uri().path(), format!("{API_PREFIX}/services/create"));
     assert_eq!(request.into_body().collect().await.unwrap().to_bytes(), "mine");
     // What concerns the leader as a node is not for others to ask.
     let refused = pass(&second, ask("POST", "/swarm/leave", Body::empty())).await.unwrap();
@@ -147,7 +147,7 @@ async fn what_is_under_way_ends_with_its_leader_and_is_not_sent_to_the_next() {
     // The next one answers.
     let leader = leader(&[&second, &third]).await;
     let follower = if leader.node() == second.node() { &third } else { &second };
-    let response = pass(follower, ask("POST", "/services/echo", Body::from("again"))).await.unwrap();
+    let response = pass(follower, ask("POST", "/services/create", Body::from("again"))).await.unwrap();
     assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), "again");
     drop(stopped);
 }
@@ -157,7 +157,8 @@ async fn without_a_leader_a_request_is_refused_soon_and_was_sent_to_nobody() {
     let [first, second, third] = three().await;
     drop((first.stop().await, second.stop().await));
     third.wait_role("end of the last leader", |state| !state.is_leader() && state.leader.is_none()).await;
-    let asked = timeout(Duration::from_secs(10), pass(&third, ask("POST", "/services/echo", Body::empty())));
+    let asked =
+        timeout(Duration::from_secs(10), pass(&third, ask("POST", "/services/create", Body::empty())));
     assert_eq!(asked.await.unwrap().unwrap_err(), ForwardError::NoLeader);
 }
 

@@ -27,12 +27,18 @@ use std::time::Duration;
 use mesh_core::spec::Labels;
 use mesh_core::time::Timestamp;
 use mesh_core::{balancing, label};
-pub use mesh_observe::view::time_text;
 
 pub use self::error::ConvertError;
 
 /// Labels of this prefix are options of the mesh.
 const OPTION_PREFIX: &str = "mesh.";
+
+/// Formats a time as RFC 3339 with nanoseconds, like Go.
+pub fn time_text(time: Timestamp) -> String {
+    let nanos = i128::from(time.0);
+    jiff::Timestamp::from_nanosecond(nanos)
+        .map_or_else(|_| "0001-01-01T00:00:00Z".to_owned(), |stamp| stamp.to_string())
+}
 
 /// The time in seconds since 1970, as Docker's parameters have it.
 pub fn seconds_text(time: Timestamp) -> String {

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use mesh_api_server::backend::LocalState;
+use mesh_api_server::metrics::{Figures, NodeFigures, RaftFigures};
 use mesh_core::spec::Role;
 use mesh_dataplane::{Counters, Holdings};
-use mesh_metrics::{Figures, NodeFigures, RaftFigures};
 use tokio::time::timeout;
 
-use super::{Daemon, LocalState};
+use super::Daemon;
 
 /// A DNS server that takes longer is left out: Prometheus waits some seconds for all of it.
 const PATIENCE: Duration = Duration::from_secs(1);

@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use mesh_agent::node_description::describe;
 use mesh_agent::session::SessionState;
+use mesh_api_server::backend::{JoinTokens, LocalState, NodeInfo};
 use mesh_core::object::NodeDescription;
 use mesh_core::spec::Role;
 use mesh_identity::{JoinToken, TrustBundle};
 
-use super::{Daemon, JoinTokens, LocalState, NodeInfo, Status};
+use super::{Daemon, Status};
 use crate::active_node::ActiveNode;
 use crate::error::DaemonError;
 use crate::manager_lifecycle::{ActiveManager, ManagerPhase};

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use mesh_agent::node_description::describe;
+use mesh_api_server::backend::InitRequest;
 use mesh_core::command::{InitCluster, JoinNode, init_cluster};
 use mesh_core::id::{ClusterId, Entropy, NodeId};
 use mesh_core::object::ManagerStatus;
@@ -15,7 +16,6 @@ use mesh_identity::{CertificateAuthority, CertificateRequest, TokenSecret, Trust
 use mesh_rpc::clock::now;
 use mesh_rpc::entropy::SystemEntropy;
 
-use super::request::InitRequest;
 use crate::addresses::Addresses;
 use crate::config::Config;
 use crate::error::DaemonError;

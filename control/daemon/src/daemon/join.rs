@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use mesh_api_server::backend::JoinRequest;
 use mesh_core::spec::Role;
 use mesh_identity::JoinToken;
 use tokio::net::TcpListener;
 
-use super::{Daemon, Inner, JOIN_PATIENCE, JoinRequest, Status, served};
+use super::{Daemon, Inner, JOIN_PATIENCE, Status, served};
 use crate::active_node::{self, ActiveNode};
 use crate::addresses;
 use crate::error::DaemonError;

@@ -16,6 +16,7 @@ use mesh_agent::handle::channel;
 use mesh_agent::resolver_config::ResolverConfig;
 use mesh_agent::saved_state::SavedStateFile;
 use mesh_agent::session::{self, CloseReason, SessionSettings, SessionState};
+use mesh_api_server::remote_api::RemoteApi;
 use mesh_core::command::{
     InitCluster, JoinNode, Refusal, create_service, init_cluster, remove_node, remove_service, scale_service,
 };
@@ -43,7 +44,6 @@ use mesh_rpc::clock::now;
 use mesh_rpc::entropy::SystemEntropy;
 use mesh_rpc::known_managers::KnownManagers;
 use meshd::addresses::Addresses;
-use meshd::api::forward::RemoteApi;
 use meshd::join_client::{JoinClient, Joined};
 use tempfile::TempDir;
 use tokio::net::TcpListener;

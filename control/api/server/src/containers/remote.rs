@@ -1,0 +1,208 @@
+//! Finds the node that runs a task, and has it answer: this one, or another through the manager that leads.
+
+use axum::extract::Request;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use mesh_api::engine::container::ContainerWait;
+use mesh_core::id::TaskId;
+use mesh_core::object::Task;
+use mesh_core::store::Store;
+use mesh_manager::forward::Forwarded;
+use mesh_manager::node_clients::{NodeRequestError, check_is_there};
+
+use super::exec_sessions::ExecId;
+use super::{conflict, find_task};
+use crate::error::ApiError;
+use crate::extract::RawPath;
+use crate::route::{Handler, TaskOperation};
+use crate::{Api, forward};
+
+/// Serves a request about the task that its path parameter names. Request and response bodies are streamed.
+pub async fn to_task_node(
+    api: Api,
+    operation: TaskOperation,
+    handler: &Handler,
+    mut request: Request,
+) -> Result<Response, ApiError> {
+    let name = RawPath::of(request.extensions()).to_owned();
+    if operation == TaskOperation::Inspect && is_task_id(&name) {
+        return Err(ApiError::NoContainer { reference: name });
+    }
+    let Some(leader) = api.backend.leader_client() else { return Ok(handler(request, api).await) };
+    if let Some(task) = own_task(&api, &name, operation).await {
+        if operation != TaskOperation::Exec {
+            request.extensions_mut().insert(RawPath(task.to_string()));
+        }
+        return Ok(handler(request, api).await);
+    }
+    let safe = request.method().is_safe();
+    match forward::send(&leader, request).await.map_err(|error| forward::refused(&error, safe))? {
+        Forwarded::Local(request) => at_leader(api, operation, request).await,
+        Forwarded::Answered(response) => Ok(response),
+    }
+}
+
+/// Returns whether `name` looks like a task ID. `docker inspect` shows a task only if no container has that name, so
+/// task IDs must not resolve to containers there. All other operations accept them.
+fn is_task_id(name: &str) -> bool {
+    // Container names contain a dot, and container IDs are hexadecimal.
+    name.bytes().all(|byte| byte.is_ascii_alphanumeric())
+        && !name.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Returns the task that `name` refers to if it runs on this manager, which can then respond without a leader. The name
+/// is resolved among the tasks of all nodes.
+async fn own_task(api: &Api, name: &str, operation: TaskOperation) -> Option<TaskId> {
+    let task = if operation == TaskOperation::Exec {
+        name.parse::<ExecId>().ok()?.task
+    } else {
+        match find_known(&api.backend.manager().ok()?.store(), name, operation) {
+            Ok(task) => task.id,
+            // The task is not in the store yet, or has been removed from it.
+            Err(ApiError::NoContainer { .. }) => super::find(api, name).await.ok()?.1.launch.id,
+            // The leader's store may be more recent.
+            Err(_) => return None,
+        }
+    };
+    find_task(api, task).await.map(|found| found.launch.id)
+}
+
+/// Looks up a task by its container's name or ID. Fails with 409 if `operation` needs a running task and it has ended.
+fn find_known<'a>(store: &'a Store, name: &str, operation: TaskOperation) -> Result<&'a Task, ApiError> {
+    let found = store.find_container(name.trim_start_matches('/'));
+    let task = found.map_err(|error| ApiError::no_container(name, error))?;
+    let has_ended = task.status.state.is_final() && operation == TaskOperation::Running;
+    // Tasks of a global service have slots by their node.
+    let mut slot = store.slot_tasks(task.service, task.slot).filter(|it| it.slot > 0 || it.node == task.node);
+    match slot.find(|next| has_ended && !next.status.state.is_final()) {
+        Some(next) => Err(conflict(format!(
+            "Container {name} is not running: the next task in its place, {}, is {}",
+            next.name(),
+            next.status.state.as_str()
+        ))),
+        None if has_ended => Err(conflict(format!("Container {name} is not running"))),
+        None => Ok(task),
+    }
+}
+
+/// Tells who has named a service how its tasks are called. Clients inspect any name as a container first, and go on to other kinds.
+fn with_hint(store: &Store, operation: TaskOperation, error: ApiError) -> ApiError {
+    let ApiError::NoContainer { reference } = &error else { return error };
+    let service = store.service_by_name(reference).filter(|_| operation != TaskOperation::Inspect);
+    let tasks = service.into_iter().flat_map(|service| store.service_tasks(service.id));
+    let first = tasks.filter(|task| !task.status.state.is_final()).min_by_key(|task| task.slot);
+    let Some(name) = first.map(|task| task.name()) else { return error };
+    let task = name.rsplit_once('.').map_or(name.as_str(), |(slot, _)| slot).to_owned();
+    ApiError::ServiceForContainer { service: reference.clone(), task }
+}
+
+/// What is said of a task that has ended without asking its node, which has removed its container.
+fn answer_for_ended(task: &Task, operation: TaskOperation) -> Option<Response> {
+    if !task.status.state.is_final() {
+        return None;
+    }
+    let exit_code = task.status.container.as_ref().and_then(|container| container.exit_code);
+    match operation {
+        TaskOperation::Stop => Some(StatusCode::NOT_MODIFIED.into_response()),
+        TaskOperation::Wait => {
+            // As `docker run` has it for a container that could not be started.
+            let answer = ContainerWait { status_code: exit_code.unwrap_or(125).into() };
+            Some(axum::Json(answer).into_response())
+        }
+        TaskOperation::Remove => Some(StatusCode::NO_CONTENT.into_response()),
+        _ => None,
+    }
+}
+
+/// Serves a request about a task on the leader, which knows where the task runs and is connected to that node.
+pub async fn at_leader(
+    api: Api,
+    operation: TaskOperation,
+    mut request: Request,
+) -> Result<Response, ApiError> {
+    let name = RawPath::of(request.extensions()).to_owned();
+    let store = api.backend.manager()?.store();
+    let unknown = |task: TaskId| ApiError::NoContainer { reference: task.to_string() };
+    let task = if operation == TaskOperation::Exec {
+        let exec: ExecId = name.parse()?;
+        store.task(exec.task).ok_or_else(|| unknown(exec.task))?
+    } else {
+        find_known(&store, &name, operation).map_err(|error| with_hint(&store, operation, error))?
+    };
+    if let Some(response) = answer_for_ended(task, operation) {
+        return Ok(response);
+    }
+    let node = task.node.ok_or_else(|| unknown(task.id))?;
+    check_is_there(&store, node).map_err(|error| unanswered(&error))?;
+    if operation != TaskOperation::Exec {
+        // A node knows its tasks by ID, but does not know the names of services.
+        let target = request.uri().path_and_query().map(ToString::to_string).unwrap_or_default();
+        let target = target.replacen(&format!("/containers/{name}"), &format!("/containers/{}", task.id), 1);
+        *request.uri_mut() = target.parse().map_err(|_| unknown(task.id))?;
+    }
+    let clients = api.backend.node_clients().ok_or(ApiError::NotManager)?;
+    let response = clients.send(node, request).await.map_err(|error| unanswered(&error))?;
+    // The node's message would name the task ID, which the user may never have seen.
+    if operation == TaskOperation::Inspect && response.status() == StatusCode::NOT_FOUND {
+        return Err(ApiError::NoContainer { reference: name });
+    }
+    Ok(response)
+}
+
+fn unanswered(error: &NodeRequestError) -> ApiError {
+    ApiError::Cluster { message: error.to_string(), retry: true }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use mesh_core::object::TaskState;
+    use mesh_core::testing::{VirtualCluster, service_spec};
+
+    use super::*;
+
+    #[test]
+    fn a_command_for_a_task_that_has_ended_hears_of_the_next_one() {
+        let mut cluster = VirtualCluster::new(1, 1);
+        let service = cluster.create_service(service_spec("db", 1)).unwrap();
+        cluster.run_for(Duration::from_secs(2));
+        let old = cluster.live(service).remove(0);
+        let find = |cluster: &VirtualCluster, operation| {
+            let found = find_known(&cluster.store, &old.name(), operation).map(|task| task.id);
+            found.map_err(|error| (error.status().as_u16(), error.to_string()))
+        };
+        assert_eq!(find(&cluster, TaskOperation::Running), Ok(old.id));
+        let now = cluster.now;
+        cluster.agent(old.node.unwrap()).end(old.id, TaskState::Failed, now);
+        cluster.run_for(Duration::from_secs(2));
+        let next = cluster.live(service).remove(0);
+        assert_eq!(find(&cluster, TaskOperation::AnyState), Ok(old.id), "what it wrote is there");
+        let (status, message) = find(&cluster, TaskOperation::Running).unwrap_err();
+        assert!(status == 409 && message.contains(&format!("{}, is running", next.name())), "{message}");
+    }
+
+    #[test]
+    fn a_task_that_has_ended_is_stopped_waited_for_and_removed_as_in_docker() {
+        let mut task = mesh_agent::samples::task(1, 1);
+        let status = |task: &Task, operation| Some(answer_for_ended(task, operation)?.status().as_u16());
+        assert_eq!(status(&task, TaskOperation::Stop), None, "its node knows");
+        task.status.state = TaskState::Failed;
+        for (operation, answer) in [
+            (TaskOperation::Stop, Some(304)),
+            (TaskOperation::Wait, Some(200)),
+            (TaskOperation::Remove, Some(204)),
+            (TaskOperation::AnyState, None),
+        ] {
+            assert_eq!(status(&task, operation), answer, "{operation:?}");
+        }
+    }
+
+    #[test]
+    fn a_task_is_inspected_by_its_id_and_a_container_by_its_own() {
+        let id = TaskId::from_bits(u128::MAX >> 10).to_string();
+        assert!(is_task_id(&id) && is_task_id(&id[..12]));
+        assert!(!is_task_id("web.1") && !is_task_id("0123456789ab"));
+        assert!(!is_task_id(&format!("web.1.{id}")));
+    }
+}

@@ -1,0 +1,54 @@
+//! What a node without a Docker Engine says of its disk, and of plugins.
+
+use axum::Json as Answer;
+use axum::extract::State;
+use mesh_runtime::volume::{Volume, disk_usage};
+use serde_json::{Value, json};
+
+use super::Api;
+use super::error::ApiError;
+use super::extract::Path;
+use super::{containers, images, volumes};
+
+/// `GET /plugins`: there are none.
+pub async fn plugins() -> Answer<Vec<Value>> {
+    Answer(Vec::new())
+}
+
+/// `GET /plugins/{name}/json`, which `docker inspect` tries with every name.
+pub async fn plugin(Path(reference): Path) -> ApiError {
+    ApiError::NotFound { kind: "plugin", reference }
+}
+
+/// `GET /system/df`
+pub async fn of_node(State(api): State<Api>) -> Result<Answer<Value>, ApiError> {
+    let tasks = containers::all(&api).await;
+    let containers = containers::summaries(&api, &tasks);
+    let (mut images, layers_size) = images::measured(&api).await?;
+    for image in &mut images {
+        let is_used = |used: &str| {
+            mesh_core::image::is_meant(used, &image.id) || image.repo_tags.iter().any(|tag| tag == used)
+        };
+        let users = tasks.iter().filter(|task| is_used(&task.launch.image)).count();
+        image.containers = i64::try_from(users).unwrap_or(i64::MAX);
+    }
+    let volumes = api.backend.volumes().list().await?;
+    let measured = tokio::task::spawn_blocking(move || {
+        let show = |volume: &Volume| {
+            let mut shown = json!(volumes::show(volume));
+            shown["UsageData"] =
+                json!({"Size": disk_usage(&volume.mountpoint), "RefCount": volume.users.len()});
+            shown
+        };
+        volumes.iter().map(show).collect::<Vec<_>>()
+    });
+    let volumes =
+        measured.await.map_err(|error| ApiError::Cluster { message: error.to_string(), retry: true })?;
+    Ok(Answer(json!({
+        "LayersSize": layers_size,
+        "Images": images,
+        "Containers": containers,
+        "Volumes": volumes,
+        "BuildCache": [],
+    })))
+}

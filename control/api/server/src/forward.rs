@@ -1,0 +1,118 @@
+//! Forwards requests from a manager to the leader, which serves them in `remote_api.rs`.
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::{self, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use mesh_manager::forward::{API_PREFIX, ForwardError, Forwarded, LeaderClient, TrafficClass};
+
+use super::Api;
+use super::body::read_passing;
+use super::error::ApiError;
+use super::route::Route;
+
+/// Serves a request on the leader. If the leader fails before it responds, a repeatable request is sent once more.
+pub async fn to_leader(api: Api, route: &Route, request: Request) -> Result<Response, ApiError> {
+    let Some(leader) = api.backend.leader_client() else { return Ok((route.handler)(request, api).await) };
+    let safe = request.method().is_safe();
+    let (parts, body) = request.into_parts();
+    let body = read_passing(body).await?;
+    let attempt = || async {
+        match send(&leader, Request::from_parts(parts.clone(), Body::from(body.clone()))).await? {
+            Forwarded::Local(request) => Ok((route.handler)(request, api.clone()).await),
+            Forwarded::Answered(response) => Ok(response),
+        }
+    };
+    let response = match attempt().await {
+        // If the first attempt was committed, the new leader rejects the second. The outcome is unknown in that case.
+        Err(ForwardError::Broken) if (route.is_repeatable)(&body) => attempt().await.and_then(|response| {
+            let is_certain =
+                safe || response.status().is_success() || response.status() == StatusCode::BAD_REQUEST;
+            if is_certain { Ok(response) } else { Err(ForwardError::Broken) }
+        }),
+        response => response,
+    };
+    response.map_err(|error| refused(&error, safe))
+}
+
+/// Sends a request to the leader once, or returns it if this manager is the leader.
+pub async fn send(leader: &LeaderClient, mut request: Request) -> Result<Forwarded, ForwardError> {
+    let Some(target) = prefixed(request.uri()) else { return Ok(Forwarded::Local(request)) };
+    let asked = std::mem::replace(request.uri_mut(), target);
+    match leader.pass(TrafficClass::Users, without_connection(request), None).await? {
+        Forwarded::Local(mut request) => {
+            *request.uri_mut() = asked;
+            Ok(Forwarded::Local(request))
+        }
+        Forwarded::Answered(mut response) => {
+            if let Some(denied) = denial(&response) {
+                // The connection may have been opened before this node had a manager's certificate.
+                leader.disconnect(TrafficClass::Users).await;
+                response = denied.into_response();
+            }
+            *response.version_mut() = http::Version::HTTP_11;
+            Ok(Forwarded::Answered(response))
+        }
+    }
+}
+
+/// The request without what concerns the client's connection alone; the other one has its own.
+fn without_connection(mut request: Request) -> Request {
+    for name in [header::HOST, header::CONNECTION, header::TRANSFER_ENCODING, header::UPGRADE, header::EXPECT]
+    {
+        request.headers_mut().remove(name);
+    }
+    request
+}
+
+/// The target of a request as the leader's endpoint for managers has it.
+fn prefixed(uri: &Uri) -> Option<Uri> {
+    let target = uri.path_and_query().map_or("/", http::uri::PathAndQuery::as_str);
+    format!("{API_PREFIX}{target}").parse().ok()
+}
+
+/// What the client is told of a request that the leader did not answer; a `safe` one can be asked again.
+pub fn refused(error: &ForwardError, safe: bool) -> ApiError {
+    let message = match error {
+        ForwardError::Broken if safe => {
+            "the manager that leads went away before it answered: try again".to_owned()
+        }
+        other => other.to_string(),
+    };
+    ApiError::Cluster { message, retry: true }
+}
+
+/// The leader's gate refuses this manager in gRPC's manner, which is status 200 in HTTP's: nothing was done.
+fn denial(response: &Response) -> Option<ApiError> {
+    let status = tonic::Status::from_header_map(response.headers())?;
+    let message = format!("the manager that leads does not serve this one ({}): try again", status.message());
+    Some(ApiError::Cluster { message, retry: true })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_target_keeps_its_query() {
+        let uri: Uri = "/tasks?filters=%7B%7D".parse().unwrap();
+        assert_eq!(prefixed(&uri).unwrap().to_string(), "/mesh.api/tasks?filters=%7B%7D");
+    }
+
+    #[test]
+    fn a_refusal_at_the_leaders_gate_is_no_success() {
+        let refused = tonic::Status::permission_denied("node x is a manager no longer").into_http::<Body>();
+        assert_eq!(refused.status(), 200, "gRPC's manner");
+        let error = denial(&refused).unwrap();
+        assert_eq!(error.status(), 503);
+        assert!(error.to_string().contains("node x is a manager no longer"), "{error}");
+        assert!(denial(&Response::new(Body::empty())).is_none());
+    }
+
+    #[test]
+    fn only_a_change_may_have_been_made() {
+        assert!(refused(&ForwardError::Broken, false).to_string().contains("not known whether"));
+        assert!(refused(&ForwardError::Broken, true).to_string().contains("try again"));
+        assert_eq!(refused(&ForwardError::NoLeader, false).status(), 503);
+    }
+}

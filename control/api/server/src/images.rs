@@ -1,0 +1,281 @@
+//! The images of this node. Every node answers for itself, in a cluster or not; what a task
+//! of another node lacks, the leader asks for here.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use axum::Json as Answer;
+use axum::body::Body;
+use axum::extract::{Query, State};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use mesh_api::engine::filter::Filters;
+use mesh_api::engine::image::{
+    HistoryStep, ImageInspect, ImageRemoval, ImageSummary, ImagesPruned, Progress, RootFs,
+};
+use mesh_core::time::Timestamp;
+use mesh_runtime::images::{Details, Digest, Import, Removal, Removed, Summary};
+use serde_json::Value;
+
+use super::Api;
+use super::body::drop_rest;
+use super::error::ApiError;
+use super::extract::{Params, Path};
+use super::prune::{ServiceNeeds, Wanted};
+use super::registries;
+use super::transfer::download;
+
+const FILTERS: [&str; 3] = ["reference", "dangling", "label"];
+
+/// `GET /images/json`
+pub async fn list(State(api): State<Api>, params: Params) -> Result<Answer<Vec<ImageSummary>>, ApiError> {
+    let filters = params.filters(&FILTERS)?;
+    let mut images = all(&api).await?;
+    images.retain(|image| matches(image, &filters));
+    images.sort_by_key(|image| Reverse(image.created));
+    Ok(Answer(images))
+}
+
+/// All images of this node.
+async fn all(api: &Api) -> Result<Vec<ImageSummary>, ApiError> {
+    Ok(api.backend.images().list().await?.into_iter().map(show).collect())
+}
+
+/// The same with the bytes of each that others have, too, and the bytes of all together.
+pub async fn measured(api: &Api) -> Result<(Vec<ImageSummary>, u64), ApiError> {
+    let images = api.backend.images().list().await?;
+    let mut layers: BTreeMap<Digest, (u64, usize)> = BTreeMap::new();
+    for (layer, size) in images.iter().flat_map(|image| &image.layers) {
+        layers.entry(*layer).or_insert((*size, 0)).1 += 1;
+    }
+    let shown = images.into_iter().map(|image| {
+        let shared = image.layers.iter().filter(|(layer, _)| layers.get(layer).is_some_and(|it| it.1 > 1));
+        let shared: u64 = shared.map(|(_, size)| size).sum();
+        ImageSummary { shared_size: i64::try_from(shared).unwrap_or(i64::MAX), ..show(image) }
+    });
+    Ok((shown.collect(), layers.values().map(|(size, _)| size).sum()))
+}
+
+fn matches(image: &ImageSummary, filters: &Filters) -> bool {
+    let named = |pattern: &String| {
+        image.repo_tags.iter().any(|tag| {
+            let name = tag.rsplit_once(':').map_or(tag.as_str(), |(name, _)| name);
+            glob(pattern.as_bytes(), tag.as_bytes()) || glob(pattern.as_bytes(), name.as_bytes())
+        })
+    };
+    filters.any("reference", named)
+        && filters.allows("dangling", image.repo_tags.is_empty())
+        && filters.labels("label", &image.labels)
+}
+
+/// Whether a text is as the pattern says: `*` is anything but a slash, `?` one of these.
+fn glob(pattern: &[u8], text: &[u8]) -> bool {
+    match (pattern, text) {
+        ([], []) => true,
+        ([b'*', rest @ ..], _) => {
+            let longest = text.iter().position(|byte| *byte == b'/').unwrap_or(text.len());
+            (0..=longest).any(|taken| glob(rest, &text[taken..]))
+        }
+        ([wanted, rest @ ..], [found, others @ ..]) => {
+            (wanted == found || (*wanted == b'?' && *found != b'/')) && glob(rest, others)
+        }
+        _ => false,
+    }
+}
+
+/// When an image was made, since 1970.
+fn created(image: &Summary) -> Duration {
+    let time = image.created.parse().map_or(0, jiff::Timestamp::as_second);
+    Duration::from_secs(time.try_into().unwrap_or(0))
+}
+
+fn show(image: Summary) -> ImageSummary {
+    let created = created(&image);
+    ImageSummary {
+        id: image.id.to_string(),
+        repo_tags: image.references,
+        repo_digests: image.digests,
+        created: i64::try_from(created.as_secs()).unwrap_or(i64::MAX),
+        size: image.size,
+        shared_size: -1,
+        labels: image.labels,
+        containers: -1,
+        ..ImageSummary::default()
+    }
+}
+
+/// `GET /images/NAME/json`
+pub async fn inspect(State(api): State<Api>, Path(name): Path) -> Result<Answer<ImageInspect>, ApiError> {
+    Ok(Answer(describe(api.backend.images().inspect(&name).await?)))
+}
+
+/// `GET /images/NAME/get`
+pub async fn save_one(State(api): State<Api>, Path(name): Path) -> Result<Response, ApiError> {
+    archive(&api, BTreeSet::new(), vec![name]).await
+}
+
+/// `GET /images/NAME/history`: returns the build steps, newest first.
+pub async fn history(State(api): State<Api>, Path(name): Path) -> Result<Answer<Vec<HistoryStep>>, ApiError> {
+    let Details { summary, document } = api.backend.images().inspect(&name).await?;
+    let mut sizes = summary.layers.iter().map(|(_, size)| *size);
+    let steps = document["history"].as_array().into_iter().flatten().map(|step| {
+        let text = |field: &str| step[field].as_str().unwrap_or_default().to_owned();
+        HistoryStep {
+            id: "<missing>".to_owned(),
+            created: text("created").parse().map_or(0, jiff::Timestamp::as_second),
+            created_by: text("created_by"),
+            tags: Vec::new(),
+            size: if step["empty_layer"] == true { 0 } else { sizes.next().unwrap_or(0) },
+            comment: text("comment"),
+        }
+    });
+    let mut steps: Vec<_> = steps.collect();
+    steps.reverse();
+    if let Some(last) = steps.first_mut() {
+        (last.id, last.tags) = (summary.id.to_string(), summary.references.clone());
+    }
+    Ok(Answer(steps))
+}
+
+fn describe(Details { summary, mut document }: Details) -> ImageInspect {
+    let text = |field: &str| document[field].as_str().unwrap_or_default().to_owned();
+    let layers = document["rootfs"]["diff_ids"].as_array().into_iter().flatten();
+    let comment = document["history"].as_array().and_then(|steps| steps.last()?["comment"].as_str());
+    ImageInspect {
+        id: summary.id.to_string(),
+        repo_tags: summary.references,
+        repo_digests: summary.digests,
+        comment: comment.unwrap_or_default().to_owned(),
+        created: summary.created,
+        author: text("author"),
+        architecture: text("architecture"),
+        os: text("os"),
+        size: summary.size,
+        root_fs: RootFs {
+            kind: "layers".to_owned(),
+            layers: layers.filter_map(Value::as_str).map(str::to_owned).collect(),
+        },
+        config: document["config"].take(),
+        ..ImageInspect::default()
+    }
+}
+
+/// `GET /images/get?names=`, for one or more; `known=` is a layer that another node has already
+pub async fn save(State(api): State<Api>, uri: Uri) -> Result<Response, ApiError> {
+    let known = parameters(&uri, "known").iter().filter_map(|layer| layer.parse().ok()).collect();
+    archive(&api, known, parameters(&uri, "names")).await
+}
+
+async fn archive(api: &Api, known: BTreeSet<Digest>, names: Vec<String>) -> Result<Response, ApiError> {
+    if names.is_empty() {
+        return Err(ApiError::field("names", "name at least one image"));
+    }
+    let body = download(api.backend.images().save_without(known, names).await?);
+    Ok(([(header::CONTENT_TYPE, HeaderValue::from_static("application/x-tar"))], body).into_response())
+}
+
+/// The values of a parameter that is given more than once.
+fn parameters(uri: &Uri, name: &str) -> Vec<String> {
+    let all: Vec<(String, String)> = Query::try_from_uri(uri).map(|Query(all)| all).unwrap_or_default();
+    all.into_iter().filter(|(key, _)| key == name).map(|(_, value)| value).collect()
+}
+
+/// `POST /images/load`
+pub async fn load(State(api): State<Api>, body: Body) -> Result<Answer<Progress>, ApiError> {
+    let images = api.backend.images();
+    let loaded = api.images_in.pass(body, |archive| async move { images.load(archive).await }).await?;
+    let lines = loaded.into_iter().flat_map(|image| {
+        let unnamed = image.references.is_empty().then(|| format!("Loaded image ID: {}\n", image.id));
+        let named = image.references.into_iter().map(|reference| format!("Loaded image: {reference}\n"));
+        named.chain(unnamed)
+    });
+    Ok(Answer(Progress { stream: lines.collect(), ..Progress::default() }))
+}
+
+/// `POST /images/create`: `docker import` and `docker pull`
+pub async fn create(
+    State(api): State<Api>,
+    uri: Uri,
+    params: Params,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, ApiError> {
+    if params.text("fromSrc") != "-" {
+        drop_rest(body).await;
+        return registries::pull(&api, &params, &headers).await;
+    }
+    let reference = match (params.text("repo"), params.text("tag")) {
+        ("", _) => None,
+        (name, "") => Some(name.to_owned()),
+        (name, tag) => Some(format!("{name}:{tag}")),
+    };
+    let message = match params.text("message") {
+        "" => "Imported from -".to_owned(),
+        message => message.to_owned(),
+    };
+    let import = Import { reference, changes: parameters(&uri, "changes"), message };
+    let images = api.backend.images();
+    let image = api.images_in.pass(body, |root| async move { images.import(root, import).await }).await?;
+    Ok(Answer(Progress { status: image.id.to_string(), ..Progress::default() }).into_response())
+}
+
+/// `POST /images/NAME/tag?repo=&tag=`
+pub async fn tag(State(api): State<Api>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+    let reference = match (params.text("repo"), params.text("tag")) {
+        (name, "") => name.to_owned(),
+        (name, tag) => format!("{name}:{tag}"),
+    };
+    api.backend.images().tag(&name, &reference).await?;
+    Ok(StatusCode::CREATED)
+}
+
+/// `DELETE /images/NAME?force=`
+pub async fn remove(
+    State(api): State<Api>,
+    Path(name): Path,
+    params: Params,
+) -> Result<Answer<Vec<ImageRemoval>>, ApiError> {
+    let removed = api.backend.images().remove(&name, params.switch("force")).await?;
+    Ok(Answer(removals(removed)))
+}
+
+/// `POST /images/prune`
+pub async fn prune(State(api): State<Api>, params: Params) -> Result<Answer<ImagesPruned>, ApiError> {
+    let wanted = Wanted::read(&params, &["dangling"])?;
+    let all = !wanted.filters.allows("dangling", true);
+    let (images, needs) = (api.backend.images(), ServiceNeeds::read(&api).await?);
+    let is_kept = |image: &Summary| {
+        needs.has_image(image) || !wanted.takes(&image.labels, Timestamp::ZERO + created(image))
+    };
+    let kept = images.list().await?.into_iter().filter(is_kept).map(|image| image.id);
+    let removed = images.prune(all, kept.collect()).await?;
+    let space_reclaimed = removed.reclaimed;
+    let images_deleted = Some(removals(removed)).filter(|removals| !removals.is_empty());
+    Ok(Answer(ImagesPruned { images_deleted, space_reclaimed }))
+}
+
+fn removals(removed: Removed) -> Vec<ImageRemoval> {
+    let show = |removal| match removal {
+        Removal::Untagged(untagged) => ImageRemoval { untagged, ..ImageRemoval::default() },
+        Removal::Deleted(id) => ImageRemoval { deleted: id.to_string(), ..ImageRemoval::default() },
+    };
+    removed.removals.into_iter().map(show).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_match_as_dockers() {
+        for (pattern, text) in
+            [("app", "app"), ("a*", "app"), ("*/app", "me/app"), ("a?p:*", "app:1.0"), ("*", "")]
+        {
+            assert!(glob(pattern.as_bytes(), text.as_bytes()), "{pattern} {text}");
+        }
+        for (pattern, text) in [("app", "apps"), ("*", "me/app"), ("a?p", "a/p"), ("app", ""), ("", "a")] {
+            assert!(!glob(pattern.as_bytes(), text.as_bytes()), "{pattern} {text}");
+        }
+    }
+}

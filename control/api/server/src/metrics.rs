@@ -1,0 +1,51 @@
+//! What Prometheus reads: of this node, and from a manager of the cluster, too.
+
+mod figures;
+mod listener;
+mod process;
+#[cfg(test)]
+mod tests;
+mod text;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use mesh_convert::standing::counts;
+use mesh_core::object::Service;
+use mesh_core::store::Store;
+use prometheus_client::encoding::prometheus_text;
+use tokio_util::sync::CancellationToken;
+
+pub use self::figures::{ClusterFigures, Figures, NodeFigures, RaftFigures};
+use super::Api;
+use super::backend::Backend;
+
+/// `GET /metrics`
+pub(crate) async fn metrics(State(api): State<Api>) -> Response {
+    ([(CONTENT_TYPE, prometheus_text::CONTENT_TYPE)], text(&*api.backend).await).into_response()
+}
+
+/// Serves `GET /metrics` over TCP at `addr`, without authentication, until `stop` is cancelled.
+pub async fn serve(backend: Arc<dyn Backend>, addr: SocketAddr, stop: CancellationToken) {
+    let scrape = move || {
+        let backend = Arc::clone(&backend);
+        async move { text(&*backend).await }
+    };
+    listener::serve(addr, scrape, stop).await;
+}
+
+/// Returns the metrics in the Prometheus text format.
+async fn text(backend: &dyn Backend) -> String {
+    let store = backend.manager().ok().map(|replicated| replicated.store());
+    let cluster = store.map(|store| ClusterFigures::new(&store, |service| missing_tasks(service, &store)));
+    Figures { cluster, ..backend.figures().await }.into_text()
+}
+
+/// How many running tasks a service lacks. Those of a job are meant to end.
+fn missing_tasks(service: &Service, store: &Store) -> u64 {
+    let counts = counts(service, store);
+    if service.spec.mode.is_job() { 0 } else { counts.desired_tasks.saturating_sub(counts.running_tasks) }
+}

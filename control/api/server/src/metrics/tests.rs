@@ -1,0 +1,152 @@
+//! The text keeps the rules of its format (Prometheus, "Exposition formats", text-based format) and of naming.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use mesh_core::id::{ClusterId, NodeId};
+use mesh_core::object::TaskState;
+use mesh_core::testing::{VirtualCluster, service_spec};
+use mesh_dataplane::{Counters, FlowTable, Holdings, Traffic};
+use mesh_dns::stats::Stats;
+use mesh_raft::RaftStatus;
+use prometheus_client::metrics::histogram::Histogram;
+
+use crate::metrics::{ClusterFigures, Figures, NodeFigures, RaftFigures};
+
+/// A family, as a reader of the text sees it.
+#[derive(Debug, Default)]
+struct Family {
+    kind: String,
+    /// Values by what stands before them.
+    samples: BTreeMap<String, f64>,
+}
+
+fn is_name(text: &str) -> bool {
+    let is_letter = |letter: char| letter.is_ascii_alphabetic() || letter == '_';
+    text.starts_with(is_letter) && text.chars().all(|letter| is_letter(letter) || letter.is_ascii_digit())
+}
+
+/// Takes `{name="value",…}` off the front, whose values have `\\`, `\"` and `\n` escaped.
+fn labels(mut text: &str) -> Option<&str> {
+    loop {
+        let (name, rest) = text[1..].split_once("=\"")?;
+        assert!(is_name(name), "{name}");
+        let mut is_escaped = false;
+        let end = rest.find(|letter| {
+            let ends = letter == '"' && !is_escaped;
+            assert!(!is_escaped || matches!(letter, '"' | '\\' | 'n'), "{rest}");
+            is_escaped = letter == '\\' && !is_escaped;
+            ends
+        })?;
+        text = &rest[end + 1..];
+        if let Some(rest) = text.strip_prefix('}') {
+            return Some(rest);
+        }
+        assert!(text.starts_with(','), "{text}");
+    }
+}
+
+/// Reads a text, and fails where it breaks a rule.
+fn read(text: &str) -> BTreeMap<String, Family> {
+    assert!(text.ends_with('\n'), "the last line has an end");
+    let mut families: BTreeMap<String, Family> = BTreeMap::new();
+    let mut lines = text.lines().peekable();
+    while let Some(line) = lines.next() {
+        let (name, help) = line.strip_prefix("# HELP ").expect(line).split_once(' ').unwrap();
+        assert!(is_name(name) && help.ends_with('.'), "{line}");
+        let kind = lines.next().unwrap().strip_prefix(&format!("# TYPE {name} ")).expect(line);
+        assert!(["counter", "gauge", "histogram"].contains(&kind), "{kind}");
+        assert_eq!(name.ends_with("_total"), kind == "counter", "{name} is a {kind}");
+        let mut family = Family { kind: kind.to_owned(), ..Family::default() };
+        while let Some(line) = lines.next_if(|line| !line.starts_with('#')) {
+            let rest = line.strip_prefix(name).unwrap_or_else(|| panic!("{line} is not of {name}"));
+            let suffixes: &[&str] = if kind == "histogram" { &["_bucket", "_sum", "_count"] } else { &[""] };
+            let rest = suffixes.iter().find_map(|suffix| rest.strip_prefix(suffix)).expect(line);
+            let value = if rest.starts_with('{') { labels(rest).expect(line) } else { rest };
+            let value = value.strip_prefix(' ').expect(line);
+            let series = line[..line.len() - value.len() - 1].to_owned();
+            let value = value.parse().expect(line);
+            assert!(family.samples.insert(series, value).is_none(), "{line} is there twice");
+        }
+        assert!(families.insert(name.to_owned(), family).is_none(), "{name} is there twice");
+    }
+    families
+}
+
+fn everything() -> Figures {
+    let mut cluster = VirtualCluster::new(2, 1);
+    cluster.create_service(service_spec("web", 3)).unwrap();
+    cluster.run_for(Duration::from_secs(5));
+    let traffic = Traffic { packets: 7, bytes: 700 };
+    let counters = Counters {
+        paths: [("local", traffic), ("dns-own-name", traffic)].into(),
+        drops: [("runt", 1)].into(),
+        ..Counters::default()
+    };
+    let holdings = Holdings {
+        flow_tables: vec![FlowTable { name: "opening", entries: 2, limit: 4096 }],
+        ..Holdings::default()
+    };
+    let commit_latency = Histogram::new([0.001, 0.5]);
+    commit_latency.observe(0.2);
+    Figures {
+        node: NodeFigures {
+            is_active: true,
+            is_manager: true,
+            ids: Some((ClusterId::from_bits(1), NodeId::from_bits(2))),
+            certificate_ends: Some(1_800_000_000),
+            tasks: [(TaskState::Running, 2)].into(),
+            ended_tasks: [(TaskState::Failed, 1)].into(),
+        },
+        dataplane: Some((counters, holdings)),
+        dns: Some(Stats { forwarded: 5, failed: 1, ..Stats::default() }),
+        raft: Some(RaftFigures { status: RaftStatus { term: 4, ..RaftStatus::default() }, commit_latency }),
+        cluster: Some(ClusterFigures::new(&cluster.store, |_| 1)),
+    }
+}
+
+#[test]
+fn the_text_keeps_the_rules_of_its_format() {
+    let families = read(&everything().into_text());
+    let value = |series: &str| {
+        let family = series.split('{').next().unwrap();
+        families[family].samples[series]
+    };
+    for (series, expected) in [
+        ("mesh_node_tasks{state=\"running\"}", 2.0),
+        ("mesh_node_tasks_ended_total{state=\"failed\"}", 1.0),
+        ("mesh_node_tasks_ended_total{state=\"rejected\"}", 0.0),
+        ("mesh_dataplane_packets_total{path=\"local\"}", 7.0),
+        ("mesh_dns_questions_total{answer=\"kernel\"}", 7.0),
+        ("mesh_dns_questions_total{answer=\"forwarded\"}", 5.0),
+        ("mesh_raft_term", 4.0),
+        ("swarm_manager_nodes{state=\"ready\"}", 2.0),
+        ("mesh_cluster_tasks{state=\"running\"}", 3.0),
+        ("mesh_service_missing_tasks{service=\"web\"}", 1.0),
+    ] {
+        assert!((value(series) - expected).abs() < f64::EPSILON, "{series}");
+    }
+    let latency = &families["swarm_raft_transaction_latency_seconds"];
+    let counts: Vec<f64> = latency.samples.values().copied().collect();
+    // Two buckets, the one for all others, their count and sum.
+    assert_eq!((latency.kind.as_str(), counts), ("histogram", vec![1.0, 0.0, 1.0, 1.0, 0.2]));
+}
+
+#[test]
+fn what_a_node_does_not_have_is_left_out() {
+    let names: BTreeSet<String> = read(&Figures::default().into_text()).into_keys().collect();
+    assert!(names.contains("process_resident_memory_bytes") && names.contains("mesh_node_active"));
+    assert!(!names.iter().any(|name| name.contains("dataplane") || name.contains("raft")), "{names:?}");
+}
+
+#[test]
+fn however_many_services_lack_tasks_a_hundred_are_named() {
+    let missing_tasks = (0..1000).map(|number| (format!("service-{number}"), 1)).collect();
+    let cluster = ClusterFigures { missing_tasks, ..ClusterFigures::default() };
+    let families = read(&Figures { cluster: Some(cluster), ..Figures::default() }.into_text());
+    assert_eq!(families["mesh_service_missing_tasks"].samples.len(), 100);
+    assert!(
+        (families["mesh_cluster_degraded_services"].samples["mesh_cluster_degraded_services"] - 1000.0).abs()
+            < 1.0
+    );
+}

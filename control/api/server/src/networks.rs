@@ -1,0 +1,154 @@
+//! Networks: list, create, inspect, delete.
+
+use std::collections::BTreeMap;
+
+use axum::Json as Answer;
+use axum::extract::State;
+use axum::http::StatusCode;
+use ipnet::IpNet;
+use mesh_api::engine::filter::Filters;
+use mesh_api::engine::network::{Network as WireNetwork, NetworkCreate, NetworkCreated, OVERLAY};
+use mesh_convert::network;
+use mesh_core::command::{Refusal, create_network, remove_network, subnet_warning};
+use mesh_core::id::{NetworkId, NodeId};
+use mesh_core::object::{Network, TaskEndpoint, TaskState};
+use mesh_core::store::Store;
+use mesh_rpc::clock::now;
+use mesh_runtime::task::TaskNetwork;
+use serde_json::{Value, json};
+
+use super::Api;
+use super::change::commit;
+use super::containers;
+use super::error::ApiError;
+use super::extract::{Json, Params, Path};
+
+const FILTERS: [&str; 7] = ["id", "name", "label", "driver", "scope", "type", "dangling"];
+
+/// `GET /networks`: on a worker those of its tasks.
+pub async fn list(State(api): State<Api>, params: Params) -> Result<Answer<Vec<WireNetwork>>, ApiError> {
+    let filters = params.filters(&FILTERS)?;
+    let replicated = match api.backend.manager() {
+        Err(ApiError::NotManager) => {
+            let joined = joined(&api).await.into_iter().filter(|found| matches(found, &filters, false));
+            return Ok(Answer(joined.map(|it| WireNetwork { containers: BTreeMap::new(), ..it }).collect()));
+        }
+        replicated => replicated?,
+    };
+    let store = replicated.read().await?;
+    let wanted = store.networks().filter_map(|found| {
+        let is_unused = store.network_services(found.id).next().is_none();
+        Some(network::show(found)).filter(|shown| matches(shown, &filters, is_unused))
+    });
+    Ok(Answer(wanted.collect()))
+}
+
+fn matches(network: &WireNetwork, filters: &Filters, is_unused: bool) -> bool {
+    filters.any("id", |id| network.id.starts_with(id.as_str()))
+        && filters.matches("name", &network.name)
+        && filters.any("driver", |driver| driver == OVERLAY)
+        && filters.any("scope", |scope| scope == "swarm")
+        && filters.any("type", |kind| (kind == "builtin") == network.ingress)
+        && filters.allows("dangling", is_unused)
+        && filters.labels("label", &network.labels)
+}
+
+/// The networks that tasks of this node are in, with their containers: all that a worker knows of.
+async fn joined(api: &Api) -> Vec<WireNetwork> {
+    let mut found: BTreeMap<NetworkId, WireNetwork> = BTreeMap::new();
+    for task in containers::all(api).await {
+        for TaskNetwork { endpoint, network } in &task.launch.networks {
+            let shown = found.entry(endpoint.network);
+            let shown = shown.or_insert_with(|| network::show_view(endpoint.network, network));
+            let container = container(&task.launch.name, endpoint, network.subnet);
+            shown.containers.insert(task.prepared.container_id.clone(), container);
+        }
+    }
+    found.into_values().collect()
+}
+
+/// The name of the mesh's network that a name or id means, as far as this node knows.
+pub async fn name_of(api: &Api, reference: &str) -> Option<String> {
+    match api.backend.manager() {
+        Ok(replicated) => Some(replicated.store().find_network(reference).ok()?.spec.name.to_string()),
+        Err(_) => Some(joined(api).await.into_iter().find(|network| is_called(network, reference))?.name),
+    }
+}
+
+fn is_called(network: &WireNetwork, reference: &str) -> bool {
+    network.name == reference || network.id.starts_with(reference)
+}
+
+/// `POST /networks/create`
+pub async fn create(
+    State(api): State<Api>,
+    Json(wanted): Json<NetworkCreate>,
+) -> Result<(StatusCode, Answer<NetworkCreated>), ApiError> {
+    let replicated = api.backend.manager()?;
+    let spec = network::spec(&wanted)?;
+    let id = commit(replicated.as_ref(), |store, entropy| {
+        Ok(create_network(store, spec.clone(), now(), entropy)?)
+    })
+    .await?;
+    let warning = replicated.read().await.ok().and_then(|store| subnet_warning(&store, id));
+    let made = NetworkCreated { id: id.to_string(), warning: warning.unwrap_or_default() };
+    Ok((StatusCode::CREATED, Answer(made)))
+}
+
+/// `GET /networks/ID`
+pub async fn inspect(
+    State(api): State<Api>,
+    Path(id): Path,
+    params: Params,
+) -> Result<Answer<WireNetwork>, ApiError> {
+    let missing = || ApiError::NotFound { kind: "network", reference: id.clone() };
+    if !matches!(params.text("scope"), "" | "swarm" | "global") {
+        return Err(missing());
+    }
+    let store = match api.backend.manager() {
+        Err(ApiError::NotManager) => {
+            let found = joined(&api).await.into_iter().find(|network| is_called(network, &id));
+            return found.map(Answer).ok_or_else(missing);
+        }
+        replicated => replicated?.read().await?,
+    };
+    let found = store.find_network(&id).map_err(Refusal::from)?;
+    let mut shown = network::show(found);
+    if let Some(node) = api.backend.info().node {
+        shown.containers = containers_in(found, node, &store);
+    }
+    Ok(Answer(shown))
+}
+
+/// Running tasks of this node that are in the network, by their containers' ids.
+fn containers_in(network: &Network, node: NodeId, store: &Store) -> BTreeMap<String, Value> {
+    let here = store.node_tasks(node).filter(|task| task.status.state == TaskState::Running);
+    here.filter_map(|task| {
+        let place = task.endpoints.iter().find(|endpoint| endpoint.network == network.id)?;
+        let id = task.status.container.as_ref()?.container_id.clone();
+        Some((id, container(&task.name(), place, network.subnet)))
+    })
+    .collect()
+}
+
+/// A container as its network shows it.
+fn container(name: &str, place: &TaskEndpoint, subnet: IpNet) -> Value {
+    json!({
+        "Name": name,
+        "EndpointID": place.id.0.to_string(),
+        "MacAddress": network::mac(place.id),
+        "IPv4Address": format!("{}/{}", place.address, subnet.prefix_len()),
+        "IPv6Address": "",
+    })
+}
+
+/// `DELETE /networks/ID`
+pub async fn remove(State(api): State<Api>, Path(id): Path) -> Result<StatusCode, ApiError> {
+    let replicated = api.backend.manager()?;
+    commit(replicated.as_ref(), |store, _| {
+        let found = store.find_network(&id).map_err(Refusal::from)?.id;
+        Ok(((), remove_network(store, found, now())?))
+    })
+    .await?;
+    Ok(StatusCode::NO_CONTENT)
+}

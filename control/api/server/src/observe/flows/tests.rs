@@ -1,0 +1,132 @@
+//! Filters, bounds, and nodes that do not answer as they should.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use mesh_api::engine::filter::{FilterError, Filters};
+use mesh_api::mesh::Flow;
+use mesh_core::id::NodeId;
+use mesh_core::store::Store;
+use mesh_core::testing::VirtualCluster;
+use mesh_dataplane::desired::Protocol;
+use mesh_dataplane::{FlowEvent, FlowKind, FlowPath, FlowRecord};
+use tokio::sync::broadcast;
+
+use super::cluster::gather;
+use super::node::{EVENTS_MAX, Follower, Told};
+use super::query::FlowQuery;
+use crate::observe::nodes::{Cluster, Pieces};
+
+fn query(text: &str, follow: bool) -> Result<FlowQuery, FilterError> {
+    let mut filters = Filters::default();
+    for (name, value) in text.split(' ').filter_map(|filter| filter.split_once('=')) {
+        filters.add(name, value);
+    }
+    FlowQuery::new(filters, follow, Some(3))
+}
+
+fn record() -> FlowRecord {
+    let path = FlowPath {
+        protocol: Protocol::Tcp,
+        kind: FlowKind::Published,
+        network: None,
+        client: "192.0.2.200:40000".parse().unwrap(),
+        frontend: "192.0.2.11:8080".parse().unwrap(),
+        backend: "10.0.0.3:80".parse().unwrap(),
+        endpoint: 1,
+        service: Some("web".to_owned()),
+        ingress_node: None,
+    };
+    FlowRecord { at: 0, event: FlowEvent::New, path, figures: None }
+}
+
+#[test]
+fn a_flow_passes_every_filter_by_one_of_its_values() {
+    let wants = |text| query(text, true).map(|query| query.wants_event(&record())).ok();
+    for text in ["", "service=web service=db", "port=80 address=192.0.2.200", "event=new protocol=tcp"] {
+        assert_eq!(wants(text), Some(true), "{text}");
+    }
+    for text in ["service=web kind=vip", "service=db", "port=81", "address=192.0.2.20", "event=closed"] {
+        assert_eq!(wants(text), Some(false), "{text}");
+    }
+    for text in ["colour=red", "port=http", "address=web", "protocol=sctp", "state=closing"] {
+        assert_eq!(wants(text), None, "{text}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn events_that_come_too_fast_are_counted() {
+    let (records, heard) = broadcast::channel(2048);
+    let mut follower = Follower::new(heard, Weak::new(), query("", true).unwrap()).await;
+    for _ in 0..EVENTS_MAX + 2000 {
+        records.send(record()).unwrap();
+    }
+    for _ in 0..EVENTS_MAX {
+        assert_eq!(follower.next().await, Some(Told::Event(record())));
+    }
+    assert_eq!(follower.next().await, Some(Told::Lost(2000)));
+    records.send(record()).unwrap();
+    assert_eq!(follower.next().await, Some(Told::Event(record())));
+}
+
+/// A cluster of one node, which always answers alike.
+struct OneNode {
+    store: Store,
+    answer: fn() -> Result<Pieces, String>,
+    deposed: Arc<AtomicBool>,
+}
+
+impl OneNode {
+    fn new(answer: fn() -> Result<Pieces, String>) -> Self {
+        let mut cluster = VirtualCluster::new(1, 1);
+        cluster.run_for(Duration::from_secs(1));
+        Self { store: cluster.store.clone(), answer, deposed: Arc::default() }
+    }
+
+    async fn list(self) -> Vec<Flow> {
+        gather(self, query("", false).unwrap()).unwrap().collect().await
+    }
+}
+
+impl Cluster for OneNode {
+    fn store(&self) -> Store {
+        self.store.clone()
+    }
+
+    fn leads(&self) -> bool {
+        !self.deposed.load(Ordering::Relaxed)
+    }
+
+    async fn get(&self, _: NodeId, _: &str) -> Result<Pieces, String> {
+        (self.answer)()
+    }
+}
+
+fn endless(text: &'static str) -> Pieces {
+    stream::repeat(Ok(Bytes::from(text))).boxed()
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_node_holds_up_a_list_fills_it_or_speaks_for_another() {
+    let silent = OneNode::new(|| Ok(stream::pending().boxed())).list().await;
+    assert_eq!(silent[0].warning, "its flows are missing: it has not answered within 10 s");
+    let long = OneNode::new(|| Ok(endless("    "))).list().await;
+    assert_eq!(long[0].warning, "its flows are missing: its answer is not what was asked for");
+    assert_eq!(OneNode::new(|| Ok(endless("{\"Service\":\"\\u001b[31m\"}\n"))).list().await, long);
+    let many = OneNode::new(|| Ok(endless("{\"Node\":\"other\"}\n"))).list().await;
+    assert_eq!((&many[0].node, &many[4..]), (&long[0].node, &long[..]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_gap_in_events_is_told_once_and_they_end_with_the_leader() {
+    let cluster = OneNode::new(|| Err("not connected".to_owned()));
+    let deposed = Arc::clone(&cluster.deposed);
+    let events = gather(cluster, query("", true).unwrap()).unwrap();
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    deposed.store(true, Ordering::Relaxed);
+    let warnings: Vec<_> = events.map(|flow| flow.warning).collect().await;
+    assert_eq!(warnings, ["its flows are missing: not connected", "another manager leads now"]);
+}

@@ -1,0 +1,232 @@
+//! What the dataplane tells, with the names that a manager's store has for its numbers.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use mesh_api::engine::system::{FlowTable, Holdings};
+use mesh_api::mesh::{Backend, Counters, Flow, Traffic, Vip};
+use mesh_convert::time_text;
+use mesh_core::store::Store;
+use mesh_core::time::Timestamp;
+use mesh_dataplane::desired::Protocol;
+use mesh_dataplane::{
+    BackendView, FlowEvent, FlowFigures, FlowKind, FlowPath, FlowRecord, FlowState, LiveFlow, VipView,
+};
+use mesh_rpc::clock::now;
+
+/// Names of networks, tasks and nodes; empty on a worker, which knows numbers and addresses.
+#[derive(Default)]
+pub struct Names {
+    networks: BTreeMap<u32, String>,
+    /// Task and node's host name, by endpoint.
+    endpoints: BTreeMap<u32, (String, String)>,
+}
+
+impl Names {
+    /// The names that this store has.
+    pub fn read(store: Option<&Store>) -> Self {
+        let mut names = Self::default();
+        let Some(store) = store else { return names };
+        for network in store.networks() {
+            names.networks.insert(network.vni.0, network.spec.name.to_string());
+        }
+        for task in store.tasks() {
+            let node = task.node.and_then(|node| store.node(node));
+            let node = node.map(|node| node.description.hostname.clone()).unwrap_or_default();
+            for endpoint in &task.endpoints {
+                names.endpoints.insert(endpoint.id.0, (task.name(), node.clone()));
+            }
+        }
+        names
+    }
+
+    /// A virtual address or published port.
+    pub fn vip(&self, seen: VipView) -> Vip {
+        let (port, protocol) = match seen.port {
+            Some((port, protocol)) => (port, protocol_word(protocol).to_owned()),
+            None => (0, String::new()),
+        };
+        let vni = seen.network.unwrap_or(0);
+        Vip {
+            service: seen.service,
+            network: self.networks.get(&vni).cloned().unwrap_or_default(),
+            vni,
+            address: seen.address.map(|address| address.to_string()).unwrap_or_default(),
+            published_port: port,
+            protocol,
+            backends: seen.backends.iter().map(|backend| self.backend(backend)).collect(),
+        }
+    }
+
+    fn backend(&self, seen: &BackendView) -> Backend {
+        let (task, node) = self.endpoints.get(&seen.endpoint).cloned().unwrap_or_default();
+        let address = || seen.node.map(|node| node.to_string()).unwrap_or_default();
+        Backend {
+            id: seen.endpoint,
+            address: seen.address.to_string(),
+            task,
+            node: if node.is_empty() { address() } else { node },
+        }
+    }
+
+    /// A flow that is remembered.
+    pub fn live_flow(&self, seen: LiveFlow) -> Flow {
+        Flow {
+            time: time_text(now() - Duration::from_nanos(seen.age)),
+            state: state_word(seen.state).to_owned(),
+            idle: seen.idle,
+            ..self.path(seen.path, seen.figures)
+        }
+    }
+
+    /// Something that happened to a flow.
+    pub fn flow_event(&self, seen: FlowRecord) -> Flow {
+        Flow {
+            time: time_text(wall_clock(seen.at)),
+            event: event_word(seen.event).to_owned(),
+            reason: if let FlowEvent::Dropped(reason) = seen.event {
+                reason.to_owned()
+            } else {
+                String::new()
+            },
+            ..self.path(seen.path, seen.figures)
+        }
+    }
+
+    /// The task that has an endpoint; empty when it is not known.
+    pub fn task(&self, endpoint: u32) -> String {
+        self.endpoints.get(&endpoint).map(|(task, _)| task.clone()).unwrap_or_default()
+    }
+
+    fn path(&self, path: FlowPath, figures: Option<FlowFigures>) -> Flow {
+        Flow {
+            sent: figures.map(|it| it.sent),
+            received: figures.map(|it| it.received),
+            handshake: figures.map_or(0, |it| it.handshake),
+            kind: kind_word(path.kind).to_owned(),
+            protocol: protocol_word(path.protocol).to_owned(),
+            vni: path.network.unwrap_or(0),
+            client: path.client.to_string(),
+            frontend: path.frontend.to_string(),
+            backend: path.backend.to_string(),
+            endpoint: path.endpoint,
+            task: self.task(path.endpoint),
+            service: path.service.unwrap_or_default(),
+            ingress_node: path.ingress_node.map(|node| node.to_string()).unwrap_or_default(),
+            ..Flow::default()
+        }
+    }
+}
+
+/// The names by the latest store. They are read anew only when that is another one: there are as many as tasks.
+#[derive(Default)]
+pub struct LatestNames {
+    /// Log index of the store that they are of.
+    index: Option<u64>,
+    names: Names,
+}
+
+impl LatestNames {
+    /// The names that this store has.
+    pub fn of(&mut self, store: Option<&Store>) -> &Names {
+        let index = store.map(Store::index);
+        if self.index != index {
+            *self = Self { index, names: Names::read(store) };
+        }
+        &self.names
+    }
+}
+
+pub(crate) fn state_word(state: FlowState) -> &'static str {
+    match state {
+        FlowState::Opening => "opening",
+        FlowState::Replied => "replied",
+        FlowState::Established => "established",
+        FlowState::Closing => "closing",
+    }
+}
+
+pub(crate) fn event_word(event: FlowEvent) -> &'static str {
+    match event {
+        FlowEvent::New => "new",
+        FlowEvent::Closed => "closed",
+        FlowEvent::Dropped(_) => "dropped",
+    }
+}
+
+pub(crate) fn kind_word(kind: FlowKind) -> &'static str {
+    match kind {
+        FlowKind::Vip => "vip",
+        FlowKind::Direct => "direct",
+        FlowKind::Published => "published",
+        FlowKind::Egress => "egress",
+    }
+}
+
+pub(crate) fn protocol_word(protocol: Protocol) -> &'static str {
+    match protocol {
+        Protocol::Tcp => "tcp",
+        Protocol::Udp => "udp",
+    }
+}
+
+/// The time of day at a reading of `CLOCK_MONOTONIC`, in nanoseconds.
+fn wall_clock(at: u64) -> Timestamp {
+    let clock = nix::time::ClockId::CLOCK_MONOTONIC;
+    let monotonic = clock.now().map_or(Duration::ZERO, Duration::from);
+    now() - monotonic.saturating_sub(Duration::from_nanos(at))
+}
+
+/// The dataplane's counters.
+pub fn counters(seen: mesh_dataplane::Counters) -> Counters {
+    let traffic =
+        |traffic: mesh_dataplane::Traffic| Traffic { packets: traffic.packets, bytes: traffic.bytes };
+    Counters {
+        paths: seen.paths.into_iter().map(|(name, seen)| (name.to_owned(), traffic(seen))).collect(),
+        drops: seen.drops.into_iter().map(|(name, count)| (name.to_owned(), count)).collect(),
+        healed: seen.healed,
+        flows_expired: seen.flows_expired,
+        dns: BTreeMap::new(),
+    }
+}
+
+/// What the dataplane holds.
+pub fn holdings(seen: &mesh_dataplane::Holdings) -> Holdings {
+    let table = |table: &mesh_dataplane::FlowTable| FlowTable {
+        name: table.name.to_owned(),
+        entries: table.entries,
+        limit: table.limit,
+    };
+    Holdings {
+        vips: seen.vips,
+        vip_backends: seen.vip_backends,
+        published_ports: seen.published_ports,
+        published_backends: seen.published_backends,
+        local_endpoints: seen.local_endpoints,
+        remote_endpoints: seen.remote_endpoints,
+        flow_tables: seen.flow_tables.iter().map(table).collect(),
+        map_bytes: seen.map_bytes,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_core::testing::{VirtualCluster, service_spec};
+
+    use super::*;
+
+    #[test]
+    fn names_are_read_again_when_the_store_has_changed_and_not_before() {
+        let mut cluster = VirtualCluster::new(1, 1);
+        cluster.create_service(service_spec("web", 1)).unwrap();
+        cluster.run_for(Duration::from_secs(2));
+        let mut latest = LatestNames::default();
+        assert!(latest.of(None).networks.is_empty());
+        assert!(!latest.of(Some(&cluster.store)).networks.is_empty());
+        // Whatever was read stays as long as the store does.
+        latest.names.networks.clear();
+        assert!(latest.of(Some(&cluster.store)).networks.is_empty());
+        cluster.create_service(service_spec("db", 1)).unwrap();
+        assert!(!latest.of(Some(&cluster.store)).networks.is_empty());
+    }
+}

@@ -1,0 +1,162 @@
+//! The parts of the API that other nodes call.
+//!
+//! The leader serves requests that other managers forward under [`API_PREFIX`], on its endpoint for nodes. Every node
+//! serves the leader on the connection that the node itself opened.
+
+use std::convert::Infallible;
+use std::sync::{Arc, PoisonError, RwLock};
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::response::{IntoResponse, Response};
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use mesh_agent::session::RequestServer;
+use mesh_manager::forward::{API_PREFIX, ForwardError, LeaderClient};
+use mesh_manager::node_clients::{CONNECTION_WINDOW, REQUESTS_MAX, STREAM_WINDOW};
+use tower::ServiceExt;
+
+use crate::error::ApiError;
+use crate::forward::refused;
+use crate::route::ServedBy;
+use crate::{routes, unsupported};
+
+/// What is answered to managers.
+#[derive(Clone)]
+pub struct RemoteRouters {
+    /// For the cluster, by the leader.
+    pub cluster: Router,
+    /// For this node, by itself.
+    pub node: Router,
+}
+
+/// The API as managers ask it: on a manager's endpoint, and on the call that each node holds with the leader. It is
+/// there before the API is: until that is put in, requests are asked to come again. Clones share it.
+#[derive(Clone, Default)]
+pub struct RemoteApi {
+    routers: Arc<RwLock<Option<RemoteRouters>>>,
+}
+
+impl RemoteApi {
+    /// Serves these from now on; `None`: nothing any more.
+    pub fn set(&self, routers: Option<RemoteRouters>) {
+        *self.routers.write().unwrap_or_else(PoisonError::into_inner) = routers;
+    }
+
+    fn routers(&self) -> Option<RemoteRouters> {
+        self.routers.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// What answers managers for this node.
+    pub fn request_server(&self) -> RequestServer {
+        let api = self.clone();
+        Arc::new(move |connection| {
+            let api = api.clone();
+            let answer = service_fn(move |request: hyper::Request<Incoming>| {
+                let router = api.routers().map(|routers| routers.node);
+                async move {
+                    Ok::<_, Infallible>(match router {
+                        Some(router) => router.oneshot(request.map(Body::new)).await.into_response(),
+                        None => ApiError::Cluster {
+                            message: "this node comes up: try again".to_owned(),
+                            retry: true,
+                        }
+                        .into_response(),
+                    })
+                }
+            });
+            let serving = http2::Builder::new(TokioExecutor::new())
+                .max_concurrent_streams(REQUESTS_MAX)
+                .initial_stream_window_size(STREAM_WINDOW)
+                .initial_connection_window_size(CONNECTION_WINDOW)
+                .serve_connection(TokioIo::new(connection), answer);
+            Box::pin(async move {
+                if let Err(error) = serving.await {
+                    tracing::debug!(%error, "the managers' connection to this node has ended");
+                }
+            })
+        })
+    }
+
+    /// What is under [`API_PREFIX`]. `leader_client` tells whether this manager leads.
+    pub fn routes(&self, leader_client: LeaderClient) -> Router {
+        let api = self.clone();
+        let serve = move |request: Request| {
+            let (api, leader_client) = (api.clone(), leader_client.clone());
+            async move { api.answer(&leader_client, request).await }
+        };
+        Router::new().nest_service(
+            API_PREFIX,
+            tower::service_fn(move |request| {
+                let answer = serve(request);
+                async move { Ok::<_, Infallible>(answer.await) }
+            }),
+        )
+    }
+
+    async fn answer(&self, leader_client: &LeaderClient, request: Request<Body>) -> Response {
+        let (route, _) = routes::find(request.method(), request.uri().path());
+        if matches!(route.served_by, ServedBy::ThisNode | ServedBy::Engine) {
+            return unsupported::unknown(request.method().clone(), request.uri().clone())
+                .await
+                .into_response();
+        }
+        // It has just won, or the manager that passed this on is behind the times.
+        if !leader_client.leads_here().await {
+            return refused(&ForwardError::NoLeader, false).into_response();
+        }
+        match self.routers() {
+            Some(routers) => routers.cluster.oneshot(request).await.into_response(),
+            None => refused(&ForwardError::NoLeader, false).into_response(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use axum::body::Bytes;
+    use axum::http::StatusCode;
+    use axum::routing::get;
+    use mesh_core::id::NodeId;
+    use mesh_manager::node_clients::{NodeClients, NodeRequestError};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_answers_however_many_logs_are_followed_there() {
+        let endless = async || {
+            let never = futures_util::stream::pending::<Result<Bytes, Infallible>>();
+            Response::new(Body::from_stream(never))
+        };
+        let silent = async || std::future::pending::<StatusCode>().await;
+        let node = Router::new()
+            .route("/log", get(endless))
+            .route("/silent", get(silent))
+            .route("/json", get(async || StatusCode::OK));
+        let (api, clients, id) = (RemoteApi::default(), NodeClients::default(), NodeId::from_bits(1));
+        api.set(Some(RemoteRouters { cluster: Router::new(), node }));
+        let (ours, theirs) = tokio::io::duplex(64 << 10);
+        tokio::spawn(api.request_server()(theirs));
+        tokio::spawn(clients.clone().serve(id, ours));
+        let ask = async |path| clients.send(id, Request::get(path).body(Body::empty()).unwrap()).await;
+        while ask("/json").await.is_err() {
+            tokio::task::yield_now().await;
+        }
+        let mut followed = Vec::new();
+        for _ in 1..REQUESTS_MAX {
+            followed.push(ask("/log").await.unwrap());
+        }
+        assert_eq!(ask("/json").await.unwrap().status(), StatusCode::OK);
+        let unanswered = tokio::time::timeout(Duration::from_mins(1), ask("/silent")).await;
+        assert!(matches!(unanswered.unwrap(), Err(NodeRequestError::Silent { .. })));
+        followed.push(ask("/log").await.unwrap());
+        assert!(matches!(ask("/json").await, Err(NodeRequestError::Busy { .. })));
+        followed.pop();
+        assert_eq!(ask("/json").await.unwrap().status(), StatusCode::OK);
+    }
+}

@@ -1,0 +1,188 @@
+//! The description of one route. The table of all routes is in `routes.rs`.
+
+use axum::extract::Request;
+use axum::http::{Method, Uri};
+use axum::response::Response;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+
+use crate::Api;
+use crate::extract::Params;
+
+/// An axum handler whose type has been erased.
+pub type Handler = Box<dyn Fn(Request, Api) -> BoxFuture<'static, Response> + Send + Sync>;
+
+/// Erases the type of an axum handler.
+pub fn boxed<T: 'static>(handler: impl axum::handler::Handler<T, Api>) -> Handler {
+    Box::new(move |request, api| handler.clone().call(request, api).boxed())
+}
+
+/// The node that serves a route.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ServedBy {
+    /// The node that received the request.
+    ThisNode,
+    /// The leader. Other managers forward the request (`forward.rs`). On a worker, the handler runs locally.
+    Leader,
+    /// The node that runs the task named in the path (`containers/remote.rs`).
+    TaskNode(TaskOperation),
+    /// This node's Docker Engine (`engine.rs`). On a node without an engine, the handler runs instead.
+    Engine,
+}
+
+/// The kind of operation on a task. It determines how the task is looked up, and the response if the task has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TaskOperation {
+    /// An operation that the task's node handles in any state of the task.
+    AnyState,
+    /// An operation that fails with 409 if the task has ended.
+    Running,
+    /// Inspection. `docker inspect` tries every name as a container first, so a miss must be a plain 404.
+    Inspect,
+    /// Stopping, which returns 304 if the task has ended.
+    Stop,
+    /// Waiting, which returns the stored exit code if the task has ended.
+    Wait,
+    /// Removal, which succeeds at once if the task has ended.
+    Remove,
+    /// An operation on an exec session. The path holds the exec ID, which contains the task ID.
+    Exec,
+}
+
+/// The role of the Docker Engine in a route, on a node that has an engine. The engine is considered before
+/// [`ServedBy`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EngineRule {
+    /// The engine is not involved.
+    Never,
+    /// The engine serves the request.
+    Always,
+    /// The engine serves the request if the path names one of its containers that is not a task.
+    IfContainer,
+    /// The engine serves the request if the path names an exec session in a container that is not a task.
+    IfExec,
+    /// The engine serves the request if the path names one of its networks.
+    IfNetwork,
+    /// The engine pulls images. The mesh imports them, because it supports more `--change` instructions.
+    IfPull,
+    /// The engine creates networks whose driver is not `overlay`.
+    IfLocalDriver,
+    /// The mesh responds, and adds the engine's API version and builder version.
+    AddVersions,
+    /// The engine creates the container, after the mesh has attached it to the requested overlay networks.
+    CreateContainer,
+    /// The engine prunes its containers, except those of tasks.
+    PruneContainers,
+    /// Both list their networks, and the lists are merged.
+    ListNetworks,
+    /// Both prune their networks, and the results are merged.
+    PruneNetworks,
+}
+
+/// The condition under which a response is a stream that does not end by itself. `streams.rs` limits their number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Endless {
+    Never,
+    Always,
+    /// The response is endless if this query parameter is true.
+    If(&'static str),
+    /// The response is endless if this query parameter is true or absent.
+    ByDefault(&'static str),
+}
+
+impl Endless {
+    /// Returns whether a request for `uri` gets an endless response.
+    pub fn applies(self, uri: &Uri) -> bool {
+        let params = || Params::of(uri);
+        match self {
+            Self::Never => false,
+            Self::Always => true,
+            Self::If(name) => params().switch(name),
+            Self::ByDefault(name) => params().text(name).is_empty() || params().switch(name),
+        }
+    }
+}
+
+/// One entry of the route table.
+pub struct Route {
+    /// The HTTP method, or `None` for all methods. A `GET` route also serves `HEAD`.
+    pub method: Option<Method>,
+    /// The path without the API version. It can contain one parameter: `{name}` matches one segment, and `{*name}`
+    /// matches one or more. A trailing `/**` also matches everything below the path.
+    pub path: &'static str,
+    pub handler: Handler,
+    pub served_by: ServedBy,
+    pub engine: EngineRule,
+    pub endless: Endless,
+    /// Whether the handler reads the request body as a stream. `body.rs` buffers all other bodies.
+    pub streams_body: bool,
+    /// Returns whether a request with this body may be sent again after the leader has failed without responding.
+    /// That is normally safe, because names are unique and updates carry a version.
+    pub is_repeatable: fn(&[u8]) -> bool,
+}
+
+impl Route {
+    /// Creates a route with a buffered request body and a finite response.
+    pub fn new<T: 'static>(
+        method: impl Into<Option<Method>>,
+        path: &'static str,
+        handler: impl axum::handler::Handler<T, Api>,
+        served_by: ServedBy,
+    ) -> Self {
+        let engine = match served_by {
+            ServedBy::ThisNode | ServedBy::Leader => EngineRule::Never,
+            ServedBy::TaskNode(TaskOperation::Exec) => EngineRule::IfExec,
+            ServedBy::TaskNode(_) => EngineRule::IfContainer,
+            ServedBy::Engine => EngineRule::Always,
+        };
+        let (method, handler, endless) = (method.into(), boxed(handler), Endless::Never);
+        Self {
+            method,
+            path,
+            handler,
+            served_by,
+            engine,
+            endless,
+            streams_body: false,
+            is_repeatable: |_| true,
+        }
+    }
+
+    pub fn engine(self, engine: EngineRule) -> Self {
+        Self { engine, ..self }
+    }
+
+    pub fn endless(self, endless: Endless) -> Self {
+        Self { endless, ..self }
+    }
+
+    pub fn streams_body(self) -> Self {
+        Self { streams_body: true, ..self }
+    }
+
+    pub fn repeatable_if(self, is_repeatable: fn(&[u8]) -> bool) -> Self {
+        Self { is_repeatable, ..self }
+    }
+
+    /// Returns the path parameter, still percent-encoded, if this route matches a request. The parameter is empty if
+    /// the route has none.
+    pub fn matches<'a>(&self, method: &Method, path: &'a str) -> Option<&'a str> {
+        if !self
+            .method
+            .as_ref()
+            .is_none_or(|own| own == method || (own == Method::GET && method == Method::HEAD))
+        {
+            return None;
+        }
+        let prefix = self.path.strip_suffix("/**");
+        let is_end = |rest: &str| rest.is_empty() || (prefix.is_some() && rest.starts_with('/'));
+        let pattern = prefix.unwrap_or(self.path);
+        let Some((before, pattern)) = pattern.split_once('{') else {
+            return is_end(path.strip_prefix(pattern)?).then_some("");
+        };
+        let rest = path.strip_prefix(before)?;
+        let (name, after) = pattern.split_once('}')?;
+        let value = if name.starts_with('*') { rest.strip_suffix(after)? } else { rest.split('/').next()? };
+        (!value.is_empty() && is_end(rest.strip_prefix(value)?.strip_prefix(after)?)).then_some(value)
+    }
+}

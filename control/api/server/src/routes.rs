@@ -1,0 +1,276 @@
+//! The route table: method, path, handler and serving node of every endpoint.
+
+use std::sync::LazyLock;
+
+use axum::http::Method;
+use mesh_core::id::{ConfigKind, SecretKind};
+
+use crate::containers::{archive, capture, dns, exec, logs, service_logs, stats};
+use crate::route::Endless::{self, Always};
+use crate::route::EngineRule::{
+    AddVersions, CreateContainer, IfExec, IfLocalDriver, IfNetwork, IfPull, ListNetworks, PruneContainers,
+    PruneNetworks,
+};
+use crate::route::Route;
+use crate::route::ServedBy::{Engine, Leader, TaskNode, ThisNode};
+use crate::route::TaskOperation::{AnyState, Exec, Inspect, Remove, Running, Stop, Wait};
+use crate::{
+    checkup, containers, contents, disk_usage, events, flows, images, mesh, metrics, networks, nodes, prune,
+    registries, services, swarm, system, tasks, unsupported, volumes, watch,
+};
+
+const GET: Method = Method::GET;
+const HEAD: Method = Method::HEAD;
+const POST: Method = Method::POST;
+const PUT: Method = Method::PUT;
+const DELETE: Method = Method::DELETE;
+const ANY: Option<Method> = None;
+
+const FOLLOW: Endless = Endless::If("follow");
+const STREAM: Endless = Endless::ByDefault("stream");
+
+/// All routes. The first match wins.
+#[rustfmt::skip]
+static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
+    Route::new(GET, "/_ping", system::ping, ThisNode).engine(AddVersions),
+    Route::new(GET, "/version", system::version, ThisNode),
+    Route::new(GET, "/info", system::info, ThisNode),
+    // Every manager reports events from its own store, so the stream survives a leader change.
+    Route::new(GET, "/events", events::events, ThisNode).endless(Always),
+    Route::new(GET, "/metrics", metrics::metrics, ThisNode),
+
+    Route::new(GET, "/services", services::list, Leader),
+    Route::new(POST, "/services/create", services::create, Leader).repeatable_if(services::has_name),
+    Route::new(GET, "/services/{id}", services::inspect, Leader),
+    Route::new(DELETE, "/services/{id}", services::remove, Leader),
+    Route::new(POST, "/services/{id}/update", services::update, Leader),
+    Route::new(GET, "/services/{id}/logs", service_logs::of_service, Leader).endless(FOLLOW),
+    Route::new(GET, "/tasks", tasks::list, Leader),
+    Route::new(GET, "/tasks/{id}", tasks::inspect, Leader),
+    Route::new(GET, "/tasks/{id}/logs", service_logs::of_task, Leader).endless(FOLLOW),
+
+    Route::new(GET, "/nodes", nodes::list, Leader),
+    Route::new(GET, "/nodes/{id}", nodes::inspect, Leader),
+    Route::new(DELETE, "/nodes/{id}", nodes::remove, Leader),
+    Route::new(POST, "/nodes/{id}/update", nodes::update, Leader),
+
+    Route::new(GET, "/swarm", swarm::inspect, Leader),
+    Route::new(POST, "/swarm/update", swarm::update, Leader),
+    Route::new(GET, "/swarm/unlockkey", swarm::unlock_key, Leader),
+    Route::new(POST, "/swarm/init", swarm::init, ThisNode),
+    Route::new(POST, "/swarm/join", swarm::join, ThisNode),
+    Route::new(POST, "/swarm/leave", swarm::leave, ThisNode),
+    Route::new(POST, "/swarm/unlock", swarm::unlock, ThisNode),
+
+    Route::new(GET, "/secrets", contents::list::<SecretKind>, Leader),
+    Route::new(POST, "/secrets/create", contents::create::<SecretKind>, Leader),
+    Route::new(GET, "/secrets/{id}", contents::inspect::<SecretKind>, Leader),
+    Route::new(DELETE, "/secrets/{id}", contents::remove::<SecretKind>, Leader),
+    Route::new(POST, "/secrets/{id}/update", contents::update::<SecretKind>, Leader),
+    Route::new(GET, "/configs", contents::list::<ConfigKind>, Leader),
+    Route::new(POST, "/configs/create", contents::create::<ConfigKind>, Leader),
+    Route::new(GET, "/configs/{id}", contents::inspect::<ConfigKind>, Leader),
+    Route::new(DELETE, "/configs/{id}", contents::remove::<ConfigKind>, Leader),
+    Route::new(POST, "/configs/{id}/update", contents::update::<ConfigKind>, Leader),
+
+    Route::new(GET, "/networks", networks::list, Leader).engine(ListNetworks),
+    Route::new(POST, "/networks/create", networks::create, Leader).engine(IfLocalDriver),
+    Route::new(POST, "/networks/prune", prune::networks, Leader).engine(PruneNetworks),
+    // The response lists the containers of the node that received the request.
+    Route::new(GET, "/networks/{id}", networks::inspect, ThisNode).engine(IfNetwork),
+    Route::new(DELETE, "/networks/{id}", networks::remove, Leader).engine(IfNetwork),
+    Route::new(ANY, "/networks/{id}/connect", unsupported::connect, ThisNode).engine(IfNetwork),
+    Route::new(ANY, "/networks/{id}/disconnect", unsupported::connect, ThisNode).engine(IfNetwork),
+
+    Route::new(GET, "/containers/json", containers::list, ThisNode),
+    Route::new(POST, "/containers/create", unsupported::create_container, Engine).engine(CreateContainer),
+    Route::new(POST, "/containers/prune", prune::containers, Engine).engine(PruneContainers),
+    Route::new(GET, "/containers/{id}/json", containers::inspect, TaskNode(Inspect)),
+    Route::new(GET, "/containers/{id}/logs", logs::of_container, TaskNode(AnyState)).endless(FOLLOW),
+    Route::new(GET, "/containers/{id}/top", stats::top, TaskNode(Running)),
+    Route::new(GET, "/containers/{id}/stats", stats::of_container, TaskNode(Running)).endless(STREAM),
+    Route::new(GET, "/containers/{id}/dns", dns::of_container, TaskNode(AnyState)),
+    Route::new(GET, "/containers/{id}/capture", capture::of_container, TaskNode(Running)).endless(Always),
+    Route::new(HEAD, "/containers/{id}/archive", archive::look, TaskNode(Running)),
+    Route::new(GET, "/containers/{id}/archive", archive::read, TaskNode(Running)),
+    Route::new(PUT, "/containers/{id}/archive", archive::write, TaskNode(Running)).streams_body(),
+    Route::new(POST, "/containers/{id}/stop", containers::stop, TaskNode(Stop)),
+    Route::new(POST, "/containers/{id}/restart", containers::stop, TaskNode(AnyState)),
+    Route::new(POST, "/containers/{id}/wait", containers::wait, TaskNode(Wait)).endless(Always),
+    Route::new(POST, "/containers/{id}/kill", containers::kill, TaskNode(Running)),
+    Route::new(DELETE, "/containers/{id}", containers::remove, TaskNode(Remove)),
+    Route::new(POST, "/containers/{id}/exec", exec::create, TaskNode(Running)),
+    Route::new(ANY, "/containers/{id}/attach", unsupported::container, TaskNode(AnyState)).endless(Always),
+    Route::new(ANY, "/containers/{id}/changes", unsupported::changes, TaskNode(AnyState)),
+    Route::new(ANY, "/containers/{id}/export", unsupported::changes, TaskNode(AnyState)),
+    Route::new(ANY, "/containers/{id}/**", unsupported::container, TaskNode(AnyState)),
+    Route::new(ANY, "/containers/**", unsupported::container, ThisNode),
+
+    // This node upgrades the client's connection and relays it to `/exec/{id}/attach`.
+    Route::new(POST, "/exec/{id}/start", exec::start, ThisNode).engine(IfExec).endless(Always),
+    Route::new(POST, "/exec/{id}/attach", exec::attach, TaskNode(Exec)).streams_body(),
+    Route::new(POST, "/exec/{id}/resize", exec::resize, TaskNode(Exec)),
+    Route::new(GET, "/exec/{id}/json", exec::inspect, TaskNode(Exec)),
+
+    Route::new(GET, "/volumes", volumes::list, ThisNode),
+    Route::new(POST, "/volumes/create", volumes::create, ThisNode),
+    Route::new(POST, "/volumes/prune", volumes::prune, ThisNode),
+    Route::new(GET, "/volumes/{name}", volumes::inspect, ThisNode),
+    Route::new(DELETE, "/volumes/{name}", volumes::remove, ThisNode),
+
+    Route::new(GET, "/images/json", images::list, Engine),
+    Route::new(GET, "/images/get", images::save, Engine),
+    Route::new(POST, "/images/load", images::load, Engine).streams_body(),
+    Route::new(POST, "/images/create", images::create, Engine).engine(IfPull).streams_body(),
+    // The engine does not know which images the services need.
+    Route::new(POST, "/images/prune", images::prune, ThisNode),
+    Route::new(GET, "/images/{*name}/json", images::inspect, Engine),
+    Route::new(GET, "/images/{*name}/history", images::history, Engine),
+    Route::new(GET, "/images/{*name}/get", images::save_one, Engine),
+    Route::new(POST, "/images/{*name}/tag", images::tag, Engine),
+    Route::new(DELETE, "/images/{*name}", images::remove, Engine),
+    Route::new(ANY, "/images/**", unsupported::image, Engine),
+    Route::new(GET, "/distribution/{*name}/json", registries::look_up, Leader),
+    Route::new(POST, "/auth", registries::check_login, Engine),
+
+    Route::new(GET, "/system/df", disk_usage::of_node, Engine),
+    Route::new(ANY, "/system/**", unsupported::unknown, Engine),
+    Route::new(GET, "/plugins", disk_usage::plugins, Engine),
+    Route::new(GET, "/plugins/{name}/json", disk_usage::plugin, Engine),
+    Route::new(ANY, "/plugins/**", unsupported::plugin, Engine),
+    Route::new(POST, "/build/prune", prune::builds, Engine),
+    Route::new(ANY, "/build/**", unsupported::build, Engine),
+    Route::new(ANY, "/session/**", unsupported::build, Engine),
+    Route::new(ANY, "/grpc/**", unsupported::build, Engine),
+    Route::new(ANY, "/commit/**", unsupported::commit, Engine),
+
+    Route::new(GET, "/mesh/v1/vips", mesh::vips, ThisNode),
+    Route::new(GET, "/mesh/v1/counters", mesh::counters, ThisNode),
+    Route::new(GET, "/mesh/v1/flows", flows::of_node, ThisNode).endless(FOLLOW),
+    Route::new(GET, "/mesh/v1/checkup", checkup::of_node, ThisNode),
+    Route::new(GET, "/mesh/v1/dns", dns::of_node, ThisNode),
+    Route::new(GET, "/mesh/v1/dns/questions", mesh::questions, ThisNode).endless(Always),
+    Route::new(GET, "/mesh/v1/cluster/flows", flows::of_cluster, Leader).endless(FOLLOW),
+    Route::new(GET, "/mesh/v1/cluster/checkup", checkup::of_cluster, Leader),
+    Route::new(GET, "/mesh/v1/digest", mesh::digest, Leader),
+    Route::new(GET, "/mesh/v1/convergence", mesh::convergence, Leader),
+    Route::new(GET, "/mesh/v1/watch", watch::watch, Leader).endless(Always),
+    Route::new(POST, "/mesh/v1/services/{id}/rebalance", services::rebalance, Leader),
+]);
+
+/// The route of requests that match no entry of the table.
+static UNKNOWN: LazyLock<Route> = LazyLock::new(|| Route::new(ANY, "/**", unsupported::unknown, ThisNode));
+
+/// Returns the route of a request and its path parameter. `path` must not start with an API version.
+pub fn find<'a>(method: &Method, path: &'a str) -> (&'static Route, &'a str) {
+    let found = ROUTES.iter().find_map(|route| Some((route, route.matches(method, path)?)));
+    found.unwrap_or((&UNKNOWN, ""))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_route_is_shadowed_by_an_earlier_one() {
+        for route in ROUTES.iter() {
+            let path = route.path.replace("{id}", "x").replace("{name}", "x").replace("{*name}", "x/y");
+            let (found, _) = find(route.method.as_ref().unwrap_or(&Method::PATCH), &path.replace("/**", ""));
+            assert!(std::ptr::eq(found, route), "{} is shadowed by {}", route.path, found.path);
+        }
+    }
+
+    #[test]
+    fn patterns_capture_the_path_parameter() {
+        for (method, path, pattern, parameter) in [
+            (GET, "/services/web", "/services/{id}", "web"),
+            (HEAD, "/_ping", "/_ping", ""),
+            (GET, "/images/a/json/b:1/json", "/images/{*name}/json", "a/json/b:1"),
+            (DELETE, "/images/json", "/images/{*name}", "json"),
+            (POST, "/containers/a/attach/ws", "/containers/{id}/**", "a"),
+            (POST, "/build", "/build/**", ""),
+            (POST, "/builder", "/**", ""),
+            (GET, "/services/", "/**", ""),
+            (GET, "/services/web/other", "/**", ""),
+            (PUT, "/services/web", "/**", ""),
+        ] {
+            let (route, found) = find(&method, path);
+            assert_eq!((route.path, found), (pattern, parameter), "{method} {path}");
+        }
+    }
+
+    #[test]
+    fn cluster_requests_go_to_the_leader() {
+        for (method, path) in [
+            (GET, "/services"),
+            (POST, "/services/create"),
+            (POST, "/services/web/update"),
+            (GET, "/tasks/x"),
+            (POST, "/nodes/n/update"),
+            (GET, "/networks"),
+            (DELETE, "/networks/app"),
+            (POST, "/networks/create"),
+            (POST, "/secrets/create"),
+            (GET, "/configs"),
+            (GET, "/swarm"),
+            (POST, "/swarm/update"),
+            (GET, "/swarm/unlockkey"),
+            (GET, "/mesh/v1/digest"),
+            (GET, "/mesh/v1/convergence"),
+            (GET, "/mesh/v1/watch"),
+        ] {
+            assert_eq!(find(&method, path).0.served_by, Leader, "{method} {path}");
+        }
+    }
+
+    #[test]
+    fn node_requests_are_served_locally() {
+        for (method, path) in [
+            (GET, "/_ping"),
+            (GET, "/version"),
+            (GET, "/info"),
+            (GET, "/events"),
+            (POST, "/swarm/init"),
+            (POST, "/swarm/join"),
+            (POST, "/swarm/leave"),
+            (POST, "/swarm/unlock"),
+            (GET, "/networks/app"),
+            (GET, "/mesh/v1/vips"),
+            (GET, "/mesh/v1/flows"),
+            (GET, "/mesh/v1/counters"),
+            (GET, "/servicesx"),
+            (GET, "/containers"),
+            (GET, "/containers/json"),
+            (POST, "/exec/x/start"),
+            (GET, "/"),
+        ] {
+            assert_eq!(find(&method, path).0.served_by, ThisNode, "{method} {path}");
+        }
+    }
+
+    #[test]
+    fn container_requests_go_to_the_tasks_node() {
+        for (method, path, operation, parameter) in [
+            (GET, "/containers/web.1/logs", AnyState, "web.1"),
+            (DELETE, "/containers/web.1", Remove, "web.1"),
+            (GET, "/exec/e/json", Exec, "e"),
+        ] {
+            let (route, found) = find(&method, path);
+            assert_eq!((route.served_by, found), (TaskNode(operation), parameter), "{method} {path}");
+        }
+    }
+
+    #[test]
+    fn creating_an_unnamed_service_is_not_repeated() {
+        for (path, body, is_repeatable) in [
+            ("/services/create", r#"{"Name":"web"}"#, true),
+            ("/services/create", r#"{"name":"web"}"#, true),
+            ("/services/create", r#"{"Name":""}"#, false),
+            ("/services/create", "{}", false),
+            ("/services/web/update", "{}", true),
+            ("/networks/create", r#"{"Name":"app"}"#, true),
+        ] {
+            assert_eq!((find(&POST, path).0.is_repeatable)(body.as_bytes()), is_repeatable, "{path} {body}");
+        }
+    }
+}

@@ -1,0 +1,30 @@
+//! The state that all handlers share.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use crate::backend::Backend;
+use crate::containers::exec_sessions::ExecSessions;
+use crate::transfer::Uploads;
+
+/// The state that is passed to every handler. Clones share it.
+#[derive(Clone)]
+pub struct Api {
+    pub backend: Arc<dyn Backend>,
+    /// Becomes `true` when the server shuts down, which ends all endless responses.
+    pub closing: watch::Receiver<bool>,
+    /// The exec sessions in this node's containers.
+    pub exec_sessions: ExecSessions,
+    /// Limits concurrent image uploads.
+    pub images_in: Uploads,
+    /// Limits concurrent file uploads. The limit is separate so that image uploads cannot delay `docker cp`.
+    pub files_in: Uploads,
+}
+
+impl Api {
+    pub fn new(backend: Arc<dyn Backend>, closing: watch::Receiver<bool>) -> Self {
+        let (images_in, files_in) = (Uploads::default(), Uploads::default());
+        Self { backend, closing, exec_sessions: ExecSessions::default(), images_in, files_in }
+    }
+}

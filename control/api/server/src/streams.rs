@@ -1,0 +1,97 @@
+//! Answers that have no end by themselves leave a quarter of the socket's connections to the requests that end.
+
+use std::sync::Arc;
+
+use axum::Extension;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::header::CONNECTION;
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use http_body_util::BodyExt;
+use tokio::sync::Semaphore;
+
+use super::error::ApiError;
+use super::route::Route;
+
+/// Maximum number of concurrent connections to the API socket.
+pub const CONNECTIONS: usize = 256;
+
+/// Streams at once.
+const STREAMS: usize = CONNECTIONS - CONNECTIONS / 4;
+
+/// The places for them.
+#[derive(Clone)]
+pub struct Streams(Arc<Semaphore>);
+
+impl Default for Streams {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(STREAMS)))
+    }
+}
+
+/// The layer that refuses one stream too many. Its connection is closed, or it would take a place all the same.
+pub async fn limit_streams(
+    State(Streams(places)): State<Streams>,
+    Extension(route): Extension<&'static Route>,
+    request: Request,
+    next: Next,
+) -> Response {
+    if !route.endless.applies(request.uri()) {
+        return next.run(request).await;
+    }
+    let Ok(place) = places.try_acquire_owned() else {
+        let message =
+            format!("{STREAMS} streams of events, logs, stats or commands are open on this node: end some");
+        return ([(CONNECTION, "close")], ApiError::Cluster { message, retry: true }).into_response();
+    };
+    let holding = move |error| {
+        let _held = &place;
+        error
+    };
+    next.run(request).await.map(|body| Body::new(body.map_err(holding)))
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::Router;
+    use axum::middleware::from_fn_with_state;
+    use tower::ServiceExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn streams_leave_room_for_requests_that_end() {
+        let layer = from_fn_with_state(Streams::default(), limit_streams);
+        let router = Router::new().fallback(async || "answer").layer(layer);
+        let ask = async |target: &str| {
+            let method = if target.ends_with("/wait") || target.ends_with("/start") { "POST" } else { "GET" };
+            let mut request = Request::builder().method(method).uri(target).body(Body::empty()).unwrap();
+            let (route, _) = crate::routes::find(request.method(), request.uri().path());
+            request.extensions_mut().insert(route);
+            router.clone().oneshot(request).await.unwrap()
+        };
+        let mut open = Vec::new();
+        for _ in 0..STREAMS {
+            open.push(ask("/events").await);
+        }
+        for target in [
+            "/events",
+            "/containers/a/wait",
+            "/containers/a/stats",
+            "/services/a/logs?follow=1",
+            "/exec/a/start",
+        ] {
+            let refused = ask(target).await;
+            assert_eq!(
+                (refused.status().as_u16(), refused.headers()[CONNECTION].as_bytes()),
+                (503, &b"close"[..])
+            );
+        }
+        for target in ["/nodes", "/services/events", "/containers/a/stats?stream=0", "/services/a/logs"] {
+            assert!(ask(target).await.status().is_success(), "{target}");
+        }
+        assert!(open.pop().unwrap().status().is_success());
+        assert!(ask("/events").await.status().is_success());
+    }
+}

@@ -1,0 +1,59 @@
+//! API versions in request paths, such as `/v1.41/services`.
+
+use mesh_api::{API_VERSION, MIN_API_VERSION};
+
+/// Splits `/v1.41/services` into `1.41` and `/services`.
+pub fn split_version(path: &str) -> Option<(&str, &str)> {
+    let (version, rest) = path.strip_prefix("/v")?.split_once('/')?;
+    let numeric = !version.is_empty() && version.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    let start = path.len() - rest.len() - 1;
+    numeric.then(|| (version, path.get(start..).unwrap_or("/")))
+}
+
+/// Refuses a version that is not spoken here.
+pub fn check_version(version: &str) -> Result<(), String> {
+    let Some(asked) = version_number(version) else { return Err(format!("invalid API version {version}")) };
+    if Some(asked) < version_number(MIN_API_VERSION) {
+        return Err(format!(
+            "client version {version} is too old. Minimum supported API version is {MIN_API_VERSION}, please \
+             upgrade your client to a newer version"
+        ));
+    }
+    if Some(asked) > version_number(API_VERSION) {
+        return Err(format!(
+            "client version {version} is too new. Maximum supported API version is {API_VERSION}"
+        ));
+    }
+    Ok(())
+}
+
+/// `1.41`, to be compared.
+pub fn version_number(text: &str) -> Option<(u16, u16)> {
+    let (major, minor) = text.split_once('.')?;
+    Some((major.parse().ok()?, minor.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn versions_are_taken_off() {
+        assert_eq!(split_version("/v1.41/services"), Some(("1.41", "/services")));
+        assert_eq!(split_version("/v1.41/services/a/b"), Some(("1.41", "/services/a/b")));
+        for path in ["/services", "/version", "/volumes/v1", "/v1.41", "/mesh/v1/vips", "/vx/y"] {
+            assert_eq!(split_version(path), None, "{path}");
+        }
+    }
+
+    #[test]
+    fn versions_have_bounds() {
+        for version in ["1.24", "1.41", "1.50", API_VERSION] {
+            assert_eq!(check_version(version), Ok(()), "{version}");
+        }
+        assert!(check_version("1.23").unwrap_err().starts_with("client version 1.23 is too old"));
+        assert!(check_version("1.99").unwrap_err().starts_with("client version 1.99 is too new"));
+        assert!(check_version("2.0").is_err());
+        assert!(check_version("1").is_err());
+    }
+}

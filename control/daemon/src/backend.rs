@@ -1,0 +1,176 @@
+//! Implements the API server's [`Backend`] trait for the daemon.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::stream::BoxStream;
+use mesh_agent::node_description::hostname;
+use mesh_api::engine::system::Holdings;
+use mesh_api::mesh::{Checkup, Counters, Flow, NameQuestion, Vip};
+use mesh_api_server::backend::{Backend, InitRequest, JoinRequest, JoinTokens, NodeInfo, ReplicatedStore};
+use mesh_api_server::engine::{Engine, SharedNetwork};
+use mesh_api_server::error::ApiError;
+use mesh_api_server::metrics::Figures;
+use mesh_api_server::observe::checkup;
+use mesh_api_server::observe::flows::node as flows;
+use mesh_api_server::observe::flows::query::FlowQuery;
+use mesh_api_server::observe::view::{self, Names};
+use mesh_core::id::{NodeId, TaskId};
+use mesh_core::object::Health;
+use mesh_core::store::Store;
+use mesh_dns::question::{Explanation, Question};
+use mesh_dns::stats::Stats;
+use mesh_manager::convergence::ConvergenceStatus;
+use mesh_manager::forward::LeaderClient;
+use mesh_manager::node_clients::NodeClients;
+use mesh_raft::ForcedCluster;
+use mesh_rpc::proto::AttachRequest;
+use mesh_runtime::Runtime;
+use mesh_runtime::images::Images;
+use mesh_runtime::volume::Volumes;
+use tokio::sync::watch;
+
+use crate::daemon::Daemon;
+use crate::error::DaemonError;
+use crate::question_watch;
+
+#[async_trait]
+impl Backend for Daemon {
+    async fn init(&self, request: InitRequest) -> Result<NodeId, ApiError> {
+        Ok(self.init(request).await?)
+    }
+
+    async fn preview_new_cluster(&self) -> Result<ForcedCluster, ApiError> {
+        Ok(Daemon::preview_new_cluster(self).await?)
+    }
+
+    async fn unlock(&self, key: &str) -> Result<(), ApiError> {
+        Ok(Daemon::unlock(self, key).await?)
+    }
+
+    async fn rotate_root(&self) -> Result<(), ApiError> {
+        Ok(Daemon::rotate_root(self).await?)
+    }
+
+    async fn join(&self, request: JoinRequest) -> Result<(), ApiError> {
+        Ok(self.join(request).await?)
+    }
+
+    async fn leave(&self, force: bool) -> Result<(), ApiError> {
+        Ok(self.leave(force).await?)
+    }
+
+    fn manager(&self) -> Result<Arc<dyn ReplicatedStore>, ApiError> {
+        Ok(Arc::new(Daemon::manager(self)?))
+    }
+
+    fn leader_client(&self) -> Option<LeaderClient> {
+        Some(self.serving().ok()?.leader_client)
+    }
+
+    fn node_clients(&self) -> Option<NodeClients> {
+        Some(self.serving().ok()?.node_clients)
+    }
+
+    fn runtime(&self) -> Result<Arc<dyn Runtime>, ApiError> {
+        Ok(Daemon::runtime(self)?)
+    }
+
+    fn health(&self) -> watch::Receiver<BTreeMap<TaskId, Health>> {
+        Daemon::health(self)
+    }
+
+    async fn wait_converged(
+        &self,
+        known: u64,
+        index: u64,
+        patience: Duration,
+    ) -> Result<ConvergenceStatus, ApiError> {
+        Ok(self.convergence()?.wait(known, index, patience).await)
+    }
+
+    fn info(&self) -> NodeInfo {
+        self.info()
+    }
+
+    fn images(&self) -> Arc<dyn Images> {
+        self.images()
+    }
+
+    fn engine(&self) -> Option<Engine> {
+        Daemon::engine(self)
+    }
+
+    async fn attach(&self, wanted: AttachRequest) -> Result<Option<SharedNetwork>, ApiError> {
+        match self.attachments() {
+            Some(attachments) => attachments.attach(wanted).await,
+            None => Ok(None),
+        }
+    }
+
+    fn join_tokens(&self) -> Result<JoinTokens, ApiError> {
+        Ok(self.join_tokens()?)
+    }
+
+    fn volumes(&self) -> Arc<dyn Volumes> {
+        Daemon::volumes(self)
+    }
+
+    async fn vips(&self) -> Result<Vec<Vip>, ApiError> {
+        let seen = self.dataplane()?.vips();
+        let names = Names::read(store(self).as_ref());
+        Ok(seen.into_iter().map(|vip| names.vip(vip)).collect())
+    }
+
+    async fn flows(&self, query: FlowQuery) -> Result<Vec<Flow>, ApiError> {
+        let (dataplane, store) = (self.dataplane()?, store(self));
+        let list = move || flows::list(&dataplane, &query, &Names::read(store.as_ref()));
+        let listed = tokio::task::spawn_blocking(list).await.map_err(|error| broken(&error))?;
+        listed.map_err(|error| broken(&error))
+    }
+
+    async fn follow_flows(&self, query: FlowQuery) -> Result<BoxStream<'static, Flow>, ApiError> {
+        let daemon = self.clone();
+        Ok(flows::follow(&self.dataplane()?, query, move || store(&daemon)).await)
+    }
+
+    async fn checkup(&self) -> Result<Checkup, ApiError> {
+        let paths = self.dataplane()?.check_paths().await;
+        Ok(checkup::of_node(hostname(), paths, &self.encryption()?.sessions().await))
+    }
+
+    fn holdings(&self) -> Option<Holdings> {
+        Some(view::holdings(&self.dataplane().ok()?.holdings()))
+    }
+
+    async fn counters(&self) -> Result<Counters, ApiError> {
+        let seen = self.dataplane()?.counters().await.map_err(|error| broken(&error))?;
+        let names = async { self.dns_server().await.ok()?.stats().await.ok() }.await;
+        let dns = names.iter().flat_map(Stats::by_name).map(|(name, count)| (name.to_owned(), count));
+        Ok(Counters { dns: dns.collect(), ..view::counters(seen) })
+    }
+
+    async fn figures(&self) -> Figures {
+        Daemon::figures(self).await
+    }
+
+    async fn follow_questions(&self) -> Result<BoxStream<'static, NameQuestion>, ApiError> {
+        question_watch::follow(self).await
+    }
+
+    async fn ask_name(&self, question: &Question) -> Result<Explanation, ApiError> {
+        let asked = self.dns_server().await?.explain(question).await;
+        asked.map_err(|error| DaemonError::part("DNS server", &error).into())
+    }
+}
+
+/// The store, on a manager.
+fn store(daemon: &Daemon) -> Option<Store> {
+    Daemon::manager(daemon).ok().map(|raft| raft.store())
+}
+
+fn broken(error: &dyn std::error::Error) -> ApiError {
+    DaemonError::part("dataplane", error).into()
+}
