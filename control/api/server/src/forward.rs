@@ -71,7 +71,8 @@ fn prefixed(uri: &Uri) -> Option<Uri> {
     format!("{API_PREFIX}{target}").parse().ok()
 }
 
-/// What the client is told of a request that the leader did not answer; a `safe` one can be asked again.
+/// Returns the error for a request to which the leader did not respond. A `safe` request changes nothing, so the client
+/// can always repeat it.
 pub fn refused(error: &ForwardError, safe: bool) -> ApiError {
     let message = match error {
         ForwardError::Broken if safe => {

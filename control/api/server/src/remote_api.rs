@@ -24,10 +24,10 @@ use crate::forward::refused;
 use crate::route::ServedBy;
 use crate::{routes, unsupported};
 
-/// What is answered to managers.
+/// The routers that serve other nodes.
 #[derive(Clone)]
 pub struct RemoteRouters {
-    /// For the cluster, by the leader.
+    /// The HTTP API that the leader serves for forwarded requests.
     pub cluster: Router,
     /// For this node, by itself.
     pub node: Router,
@@ -50,7 +50,7 @@ impl RemoteApi {
         self.routers.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// What answers managers for this node.
+    /// Returns the server for the connection that this node opens to the leader.
     pub fn request_server(&self) -> RequestServer {
         let api = self.clone();
         Arc::new(move |connection| {
@@ -81,7 +81,8 @@ impl RemoteApi {
         })
     }
 
-    /// What is under [`API_PREFIX`]. `leader_client` tells whether this manager leads.
+    /// Returns the routes under [`API_PREFIX`]. They reject requests unless `leader_client` reports that this manager is
+    /// the leader.
     pub fn routes(&self, leader_client: LeaderClient) -> Router {
         let api = self.clone();
         let serve = move |request: Request| {

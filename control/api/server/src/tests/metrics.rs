@@ -19,7 +19,7 @@ async fn a_manager_tells_of_services_that_lack_tasks_and_of_no_secrets() {
     );
     client.post("/services/create", &job).await;
     let answer = client.send("GET", "/v1.41/metrics", "").await;
-    assert_eq!(answer.headers()["content-type"], crate::metrics::CONTENT_TYPE);
+    assert_eq!(answer.headers()["content-type"], prometheus_client::encoding::prometheus_text::CONTENT_TYPE);
     let Value::String(text) = client.get("/metrics").await else { panic!("no text") };
     assert!(text.contains("\nmesh_service_missing_tasks{service=\"web\"} 3\n"), "{text}");
     assert!(text.contains("\nmesh_cluster_degraded_services 1\n"), "{text}");
