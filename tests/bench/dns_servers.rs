@@ -12,7 +12,6 @@ use tempfile::TempDir;
 use crate::Failed;
 use crate::lab::wait;
 use crate::names::{NAMES_FEW, address, name, question, tell_server};
-use crate::table::Target::AtMost;
 use crate::table::{Row, middle};
 
 const PORT: u16 = 5300;
@@ -60,12 +59,9 @@ pub fn beside_others(rows: &mut Vec<Row>) -> Result<(), Failed> {
         let texts = here.iter().zip(figures).skip(1).map(|((name, _), figure)| format!("{name} {figure:.1}"));
         texts.collect::<Vec<_>>().join(", ")
     };
-    // What the best of them reaches, and half as much again; without others, what these are on the reference machine.
-    let best =
-        |figures: &[f64], otherwise| figures.iter().skip(1).copied().reduce(f64::min).unwrap_or(otherwise);
-    let (cpu_limit, p99_limit) = (best(&cpu, 3.6), 1.5 * best(&p99, 33.0));
-    rows.push(Row::new("processor time of a question", &others(&cpu), cpu[0], "µs", AtMost(cpu_limit)));
-    rows.push(Row::new("p99 at 20,000 questions/s", &others(&p99), p99[0], "µs", AtMost(p99_limit)));
+    // These figures have no target, because eBPF answers the common queries before they reach the server.
+    rows.push(Row::figure("CPU time per query", &others(&cpu), cpu[0], "µs"));
+    rows.push(Row::figure("p99 at 20,000 queries/s", &others(&p99), p99[0], "µs"));
     Ok(())
 }
 

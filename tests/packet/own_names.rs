@@ -98,9 +98,8 @@ impl Both {
 
     fn server_answer(&self, asker: Asker, message: &[u8]) -> Option<Vec<u8>> {
         let source = asker.2.split(':').next().unwrap().parse().unwrap();
-        let mut out = Vec::new();
-        match self.server.answer(source, Transport::Udp, message, &mut out) {
-            Action::Reply => Some(out),
+        match self.server.answer(source, Transport::Udp, message) {
+            Action::Reply(response) => Some(response),
             Action::Drop | Action::Forward(_) => None,
         }
     }

@@ -4,16 +4,14 @@
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr};
-use std::time::Instant;
 
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{DNSClass, Name, Record, RecordType};
 use hickory_proto::serialize::binary::{BinDecodable as _, BinDecoder};
 
-use crate::answer::{Outcome, Transport, answer_from_table};
-use crate::index::{Index, tests::table};
+use crate::index::tests::table;
 use crate::message::code_text;
-use crate::stats::Counters;
+use crate::server::{Action, Resolver, Transport};
 use crate::table::{Client, NODE, NODE_ZONE, NameKind, NameTarget, Zone};
 
 const ID: u16 = 0x1234;
@@ -103,10 +101,11 @@ fn every_question_has_its_whole_answer() {
     let ingress = Zone { network: "ingress".to_owned(), exclusive: true, names, ..Zone::default() };
     table.zones.insert(NODE_ZONE, ingress);
     table.clients.insert(NODE, Client { zones: vec![NODE_ZONE], ..Client::default() });
-    let (index, _) = Index::build(&table, None, Instant::now());
+    let resolver = Resolver::default();
+    resolver.publish(&table);
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/conformance.txt");
     let expected = std::fs::read_to_string(path).unwrap();
-    let (mut text, mut out) = (String::new(), Vec::new());
+    let mut text = String::new();
     for line in expected.lines().filter(|line| !line.starts_with(' ')) {
         let words: Vec<&str> = line.split(' ').collect();
         let [who, transport, name, ref rest @ ..] = words[..] else { panic!("{line}") };
@@ -114,11 +113,10 @@ fn every_question_has_its_whole_answer() {
         let asked = question(name, rest);
         let packet = asked.to_vec().unwrap();
         writeln!(text, "{line}").unwrap();
-        match answer_from_table(Some(&index), client(who), transport, &packet, &Counters::default(), &mut out)
-        {
-            Outcome::Reply => text += &show(&out, &Message::from_vec(&packet).unwrap()),
-            Outcome::Drop => text += "  nothing\n",
-            Outcome::Forward(..) => text += "  upstream\n",
+        match resolver.answer(client(who), transport, &packet) {
+            Action::Reply(out) => text += &show(&out, &Message::from_vec(&packet).unwrap()),
+            Action::Drop => text += "  nothing\n",
+            Action::Forward(..) => text += "  upstream\n",
         }
     }
     if std::env::var_os("MESH_BLESS").is_some() {

@@ -1,118 +1,169 @@
-//! Names that are not ours: asked of the upstreams in their order, and remembered.
+//! Forwards queries for names outside the cluster to upstream servers and caches the answers.
+//!
+//! The connections and the cache are hickory-resolver's. Its `Resolver` type, which combines them, is not used:
+//! it returns records instead of the upstream's response, and it cannot follow the server order in [`sequence`].
 
 mod cache;
 mod sequence;
+mod socket;
 mod upstream;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hickory_proto::op::ResponseCode;
+use hickory_proto::op::{Message, Query, ResponseCode};
+use hickory_proto::rr::rdata::CNAME;
+use hickory_proto::rr::{RData, Record};
 use tokio::time::timeout;
 
 use crate::index::Upstreams;
-use crate::message::Request;
+use crate::message::{Request, empty_answer};
 use crate::stats::{Counter, Counters};
-pub use cache::UpstreamAnswer;
-use cache::{Cache, Question};
+use cache::{Cache, SHORT_TTL, has_type};
 use sequence::SilentServers;
+use upstream::UpstreamQuery;
 
-/// Answers that are remembered,
-const CACHE_CAPACITY: usize = 4096;
-/// and the memory that they may take together: whoever asks can have upstreams send answers of 64 KiB.
-const CACHE_BYTES: usize = 8 << 20;
-/// Time for an answer: less than the five seconds after which resolvers ask again.
-const PATIENCE: Duration = Duration::from_secs(4);
+/// Deadline for a forwarded query. Stub resolvers retry after five seconds.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(4);
+/// Maximum TTL, in seconds, of an answer from a fallback server. The first server might have answered differently.
+const FALLBACK_TTL_MAX: u32 = 10;
 
-/// Asks upstreams and remembers their answers.
+/// The result of a forwarded query.
+#[derive(Debug, Clone)]
+pub struct UpstreamAnswer {
+    /// The response code, flags and records.
+    pub message: Message,
+    /// The server that answered, or `None` if all servers failed.
+    pub from: Option<SocketAddr>,
+}
+
+impl UpstreamAnswer {
+    fn failure() -> Self {
+        Self { message: empty_answer(ResponseCode::ServFail), from: None }
+    }
+
+    /// Returns the response code.
+    pub fn code(&self) -> ResponseCode {
+        self.message.metadata.response_code
+    }
+
+    /// Shortens the time for which this server and its clients cache a negative answer.
+    fn shorten_negative_ttl(&mut self) {
+        for record in &mut self.message.authorities {
+            record.ttl = record.ttl.min(SHORT_TTL);
+        }
+    }
+}
+
+/// A forwarder for one configuration of the node's upstream servers and search domains.
 #[derive(Debug)]
 pub struct Forwarder {
-    cache: Mutex<Cache>,
+    cache: Cache,
     silent: Arc<SilentServers>,
     counters: Arc<Counters>,
 }
 
 impl Forwarder {
-    /// One that remembers nothing yet.
+    /// Creates a forwarder with an empty cache.
     pub fn new(counters: Arc<Counters>) -> Self {
-        Self { cache: Mutex::new(Cache::new(CACHE_CAPACITY, CACHE_BYTES)), silent: Arc::default(), counters }
+        Self { cache: Cache::default(), silent: Arc::default(), counters }
     }
 
-    /// What is remembered of the answer to this request, of upstreams that are everybody's.
+    /// Returns the cached answer. Answers from a task's own upstream servers are never cached.
     pub fn cached(&self, request: &Request, upstreams: &Upstreams) -> Option<UpstreamAnswer> {
         if !upstreams.shared {
             return None;
         }
-        let question = Question::new(request, upstreams);
-        let answer = self.cache().get(&question, Instant::now())?;
+        let message = self.cache.get(&upstream_query(request), upstreams, Instant::now())?;
         self.counters.add(Counter::Cached);
-        Some(answer)
+        Some(UpstreamAnswer {
+            from: upstreams.servers.get(usize::from(message.metadata.id)).copied(),
+            message,
+        })
     }
 
-    /// Asks upstreams, and remembers the answer of shared ones. SERVFAIL when nobody has one.
-    pub async fn query(&self, request: &Request, upstreams: &Upstreams) -> Arc<UpstreamAnswer> {
+    /// Queries the upstream servers and caches the answer. The answer is SERVFAIL if all servers fail.
+    pub async fn query(&self, request: &Request, upstreams: &Upstreams) -> UpstreamAnswer {
         self.counters.add(Counter::Forwarded);
+        let query = upstream_query(request);
         let mut answer = UpstreamAnswer::failure();
-        // What was found until then is the answer.
-        let _ = timeout(PATIENCE, self.look_for(request, upstreams, &mut answer)).await;
-        let answer = Arc::new(answer);
-        if answer.code == ResponseCode::ServFail {
+        // After a timeout, the best answer so far is used.
+        let _ = timeout(FORWARD_TIMEOUT, self.search(&query, upstreams, &mut answer)).await;
+        if answer.code() == ResponseCode::ServFail {
             self.counters.add(Counter::Failed);
         }
         if upstreams.shared {
-            self.cache().put(Question::new(request, upstreams), &answer, Instant::now());
+            // The cache holds only messages, so the otherwise unused ID stores the index of the answering server.
+            let server = upstreams.servers.iter().position(|server| Some(*server) == answer.from);
+            answer.message.metadata.id = server.and_then(|index| index.try_into().ok()).unwrap_or(u16::MAX);
+            self.cache.insert(&query, upstreams, &answer.message, Instant::now());
         }
         answer
     }
 
-    /// Asks for the name as it is, then in each domain until one knows it.
-    async fn look_for(&self, request: &Request, upstreams: &Upstreams, answer: &mut UpstreamAnswer) {
+    /// Queries the name as given, then in each search domain until one has it.
+    async fn search(&self, query: &UpstreamQuery, upstreams: &Upstreams, answer: &mut UpstreamAnswer) {
+        let (name, kind) = (&query.query.name, query.query.query_type);
         if upstreams.as_it_is {
-            *answer = self.ask(request, upstreams).await;
+            *answer = self.query_servers(query, upstreams).await;
         }
-        // Top-level domains exist, and are seldom meant; any other name is, unless there is none such.
-        let is_meant = request.key.labels().count() > 1 && answer.code != ResponseCode::NXDomain;
-        if is_meant || answer.has(request.query.query_type) || upstreams.search.is_empty() {
+        // A single label may exist as a top-level domain, which the client rarely means.
+        let exists = name.iter().count() > 1 && answer.code() != ResponseCode::NXDomain;
+        if exists || has_type(&answer.message, kind) || upstreams.search.is_empty() {
             return;
         }
-        // That there is no such name holds for a moment, until every domain has said so, too.
-        let mut by_all = !upstreams.as_it_is || answer.code != ResponseCode::ServFail;
-        let mut no = answer.clone();
-        answer.hold_briefly();
-        for longer in upstreams.search.iter().filter_map(|domain| request.in_domain(domain)) {
-            let found = self.ask(&longer, upstreams).await;
-            if found.code == ResponseCode::NoError {
-                *answer = found.into_alias(&request.query.name, &longer.query.name);
+        // A negative answer keeps its full TTL only if the first server confirms it for every domain.
+        let mut confirmed = !upstreams.as_it_is || answer.code() != ResponseCode::ServFail;
+        let mut negative = answer.clone();
+        answer.shorten_negative_ttl();
+        for longer in upstreams.search.iter().filter_map(|domain| name.clone().append_domain(domain).ok()) {
+            let query = UpstreamQuery { query: Query::query(longer.clone(), kind), ..*query };
+            let mut found = self.query_servers(&query, upstreams).await;
+            if found.code() == ResponseCode::NoError {
+                let ttl = found.message.all_sections().map(|record| record.ttl).min().unwrap_or(SHORT_TTL);
+                let alias = Record::from_rdata(name.clone(), ttl, RData::CNAME(CNAME(longer)));
+                found.message.answers.insert(0, alias);
+                *answer = found;
                 return;
             }
-            by_all &=
-                found.code == ResponseCode::NXDomain && found.from == upstreams.servers.first().copied();
-            if no.code == ResponseCode::ServFail {
-                no = found;
-                answer.clone_from(&no);
-                answer.hold_briefly();
+            confirmed &=
+                found.code() == ResponseCode::NXDomain && found.from == upstreams.servers.first().copied();
+            if negative.code() == ResponseCode::ServFail {
+                negative = found;
+                answer.clone_from(&negative);
+                answer.shorten_negative_ttl();
             }
         }
-        if by_all {
-            *answer = no;
+        if confirmed {
+            *answer = negative;
         }
     }
 
-    async fn ask(&self, request: &Request, upstreams: &Upstreams) -> UpstreamAnswer {
-        let found = sequence::ask(request, &upstreams.servers, &self.silent).await;
-        found.map_or_else(UpstreamAnswer::failure, |(from, message)| {
-            UpstreamAnswer::new(message, from, upstreams.servers.first() != Some(&from))
-        })
+    async fn query_servers(&self, query: &UpstreamQuery, upstreams: &Upstreams) -> UpstreamAnswer {
+        let Some((from, mut message)) = sequence::ask(query, &upstreams.servers, &self.silent).await else {
+            return UpstreamAnswer::failure();
+        };
+        message.metadata.authoritative = false;
+        // EDNS options are not forwarded, and the cache does not count their size.
+        message.edns = None;
+        let mut answer = UpstreamAnswer { message, from: Some(from) };
+        if upstreams.servers.first() != Some(&from) {
+            for record in &mut answer.message.answers {
+                record.ttl = record.ttl.min(FALLBACK_TTL_MAX);
+            }
+            if !has_type(&answer.message, query.query.query_type) {
+                answer.shorten_negative_ttl();
+            }
+        }
+        answer
     }
+}
 
-    /// Forgets everything, because the upstreams are others now.
-    pub fn forget(&self) {
-        self.cache().clear();
-        self.silent.clear();
-    }
-
-    /// A cache that somebody panicked over is at worst one that misses.
-    fn cache(&self) -> MutexGuard<'_, Cache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+fn upstream_query(request: &Request) -> UpstreamQuery {
+    UpstreamQuery {
+        query: request.query.clone(),
+        dnssec_ok: request.dnssec_ok(),
+        checking_disabled: request.checking_disabled(),
     }
 }

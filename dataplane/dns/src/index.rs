@@ -90,7 +90,7 @@ pub struct UnusableName {
 }
 
 /// Servers that are asked for names that are not ours.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Upstreams {
     /// In order of preference.
     pub servers: Arc<[SocketAddr]>,

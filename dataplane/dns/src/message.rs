@@ -1,340 +1,186 @@
-//! Questions from the wire and answers to it, on top of hickory's encoding. Nothing that arrives panics: what
-//! cannot be read is answered FORMERR when there is somebody to answer, and dropped when there is not.
+//! Decodes queries and encodes responses with hickory-server, within this server's limits.
 
+use std::iter;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use hickory_proto::ProtoError;
-use hickory_proto::op::{
-    Edns, Header, HeaderCounts, Message, MessageType, Metadata, OpCode, Query, ResponseCode,
-};
-use hickory_proto::rr::{DNSClass, Name, Record, RecordType};
-use hickory_proto::serialize::binary::{BinDecodable, BinDecoder, BinEncodable, BinEncoder};
-use mesh_abi::dns::TTL;
+use hickory_proto::op::{Edns, Header, Message, MessageType, Metadata, OpCode, Query, ResponseCode};
+use hickory_proto::rr::{DNSClass, RecordType};
+use hickory_proto::serialize::binary::{BinDecodable as _, BinEncodable as _, BinEncoder};
+pub use hickory_server::net::xfer::Protocol as Transport;
+use hickory_server::zone_handler::MessageResponseBuilder;
+use mesh_abi::dns::UDP_MAX;
 
 use crate::name_key::NameKey;
 
-/// The longest answer over UDP.
-pub use mesh_abi::dns::UDP_MAX;
-
-/// The longest answer over UDP to one who does not speak EDNS (RFC 1035 section 2.3.4).
-const PLAIN_MAX: u16 = 512;
-
-/// Bytes of an OPT record without options.
-const OPT_LENGTH: u16 = 11;
-
-/// The first of the types that ask for transfers and other things that are no records (RFC 6895), after
-/// which only ANY is a question that we answer.
-const META_TYPES: std::ops::RangeInclusive<u16> = 249..=254;
-
-/// Most further records in a question: OPT, and a signature. Each may take thousands of steps to decompress.
+/// Query types that are not served: TKEY, TSIG, zone transfers and mailbox queries (RFC 6895 section 3.1).
+const META_TYPES: RangeInclusive<u16> = 249..=254;
+/// Maximum number of additional records in a query: OPT and a signature.
 const ADDITIONALS_MAX: u16 = 2;
+/// Length of the message header, in bytes.
+const HEADER_LENGTH: usize = 12;
+/// Bytes that the encoder may use beyond the size limit. It writes each name in full before compressing it.
+const ENCODER_SLACK: u16 = 512;
 
-/// One question of a client.
-#[derive(Debug, Clone)]
+/// A query that this server can look up.
+#[derive(Debug)]
 pub struct Request {
-    /// Identifier, opcode and flags as they came.
-    pub metadata: Metadata,
-    /// The question, its name in the client's spelling.
+    message: hickory_server::server::Request,
+    /// The question, with the name as the client spelled it.
     pub query: Query,
-    /// The name to look up.
+    /// The name in the form that the table is indexed by.
     pub key: NameKey,
-    /// What the client said of EDNS.
-    pub edns: Option<RequestEdns>,
-}
-
-/// The parts of a client's OPT record (RFC 6891) that answers depend on.
-#[derive(Debug, Clone, Copy)]
-pub struct RequestEdns {
-    /// Bytes of UDP that the client takes.
-    pub payload: u16,
-    /// It wants DNSSEC records too.
-    pub dnssec_ok: bool,
-}
-
-impl From<&Edns> for RequestEdns {
-    fn from(edns: &Edns) -> Self {
-        Self { payload: edns.max_payload(), dnssec_ok: edns.flags().dnssec_ok }
-    }
-}
-
-/// Why a packet is no question that is looked up.
-#[derive(Debug)]
-pub enum Rejected {
-    /// Nothing to answer to: too short, or itself an answer.
-    Silent,
-    /// Answered with this code.
-    Reply(Box<Refusal>),
-}
-
-/// An answer that holds nothing but a code.
-#[derive(Debug)]
-pub struct Refusal {
-    /// Identifier, opcode and flags as they came.
-    pub metadata: Metadata,
-    /// The question, when it could be read.
-    pub query: Option<Query>,
-    /// The code.
-    pub code: ResponseCode,
-    /// What the client said of EDNS.
-    pub edns: Option<RequestEdns>,
 }
 
 impl Request {
-    /// Reads a packet.
-    pub fn parse(packet: &[u8]) -> Result<Self, Rejected> {
-        let mut decoder = BinDecoder::new(packet);
-        let Header { metadata, counts } = Header::read(&mut decoder).map_err(|_| Rejected::Silent)?;
+    /// Decodes a packet.
+    ///
+    /// Fails if the packet is malformed or asks for something that is not served. The error is the response to
+    /// send, or `None` if the packet has no header or is itself a response.
+    pub fn decode(packet: &[u8], source: IpAddr, transport: Transport) -> Result<Self, Option<Vec<u8>>> {
+        let Header { metadata, counts } = Header::from_bytes(packet).map_err(|_| None)?;
         if metadata.message_type == MessageType::Response {
-            return Err(Rejected::Silent);
+            return Err(None);
         }
         if metadata.op_code != OpCode::Query {
-            return Err(refuse(metadata, None, ResponseCode::NotImp, None));
+            return Err(Some(header_only(&metadata, ResponseCode::NotImp)));
         }
-        let form_error = || refuse(metadata, None, ResponseCode::FormErr, None);
-        if counts.queries != 1
-            || counts.answers != 0
-            || counts.authorities != 0
+        let malformed = || Some(header_only(&metadata, ResponseCode::FormErr));
+        // hickory allocates for as many questions as the header announces, and each compressed name can take
+        // thousands of steps to decode. Check the counts first.
+        if (counts.queries, counts.answers, counts.authorities) != (1, 0, 0)
             || counts.additionals > ADDITIONALS_MAX
         {
-            return Err(form_error());
+            return Err(malformed());
         }
-        let query = Query::read(&mut decoder).map_err(|_| form_error())?;
-        let key = NameKey::of(&query.name).ok_or_else(form_error)?;
-        let edns = read_edns(&mut decoder, counts.additionals).ok_or_else(form_error)?;
-        let code = unsupported(&query, edns.as_ref());
-        let edns = edns.as_ref().map(RequestEdns::from);
-        match code {
-            Some(code) => Err(refuse(metadata, Some(query), code, edns)),
-            None => Ok(Self { metadata, query, key, edns }),
+        let message =
+            hickory_server::server::Request::from_bytes(packet.to_vec(), (source, 0).into(), transport)
+                .map_err(|_| malformed())?;
+        let query = message.queries.queries().first().ok_or_else(malformed)?.original().clone();
+        let key = NameKey::of(&query.name).ok_or_else(malformed)?;
+        // The response repeats the question's bytes, so they must be the name, the root label, the type and the
+        // class. A compression pointer here would refer to the header, which differs in the response.
+        if message.queries.as_bytes().len() != key.as_bytes().len() + 5 {
+            return Err(malformed());
         }
-    }
-
-    /// The same question about the name in a domain; `None` when that is too long.
-    pub fn in_domain(&self, domain: &Name) -> Option<Self> {
-        let name = self.query.name.clone().append_domain(domain).ok()?;
-        let key = NameKey::of(&name)?;
-        Some(Self { query: Query::query(name, self.query.query_type), key, ..self.clone() })
-    }
-
-    /// The longest answer that the client takes over UDP.
-    pub fn udp_limit(&self) -> u16 {
-        self.edns.map_or(PLAIN_MAX, |edns| edns.payload.clamp(PLAIN_MAX, UDP_MAX))
-    }
-}
-
-fn refuse(
-    metadata: Metadata,
-    query: Option<Query>,
-    code: ResponseCode,
-    edns: Option<RequestEdns>,
-) -> Rejected {
-    Rejected::Reply(Box::new(Refusal { metadata, query, code, edns }))
-}
-
-/// `None`: malformed. `Some(None)`: the client does not speak EDNS.
-#[allow(clippy::option_option)]
-fn read_edns(decoder: &mut BinDecoder<'_>, additionals: u16) -> Option<Option<Edns>> {
-    if additionals == 0 {
-        return Some(None);
-    }
-    let (_, edns, _) = Message::read_records(decoder, usize::from(additionals), true, OpCode::Query).ok()?;
-    Some(edns)
-}
-
-fn unsupported(query: &Query, edns: Option<&Edns>) -> Option<ResponseCode> {
-    if edns.is_some_and(|edns| edns.version() > 0) {
-        Some(ResponseCode::BADVERS)
-    } else if query.query_class != DNSClass::IN {
-        Some(ResponseCode::Refused)
-    } else if META_TYPES.contains(&u16::from(query.query_type)) {
-        Some(ResponseCode::NotImp)
-    } else if query.query_type == RecordType::OPT {
-        Some(ResponseCode::FormErr)
-    } else {
-        None
-    }
-}
-
-/// What an answer says, apart from the question.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct Body<'a> {
-    /// Code of the answer.
-    pub code: ResponseCode,
-    /// It comes from our own table.
-    pub authoritative: bool,
-    /// An upstream has validated it.
-    pub authentic: bool,
-    /// It was cut before it came here.
-    pub truncated: bool,
-    /// Answer section.
-    pub answers: &'a [Record],
-    /// Authority section.
-    pub authorities: &'a [Record],
-    /// Additional section, without the OPT record.
-    pub additionals: &'a [Record],
-}
-
-impl Body<'_> {
-    /// An answer without records.
-    pub fn code(code: ResponseCode) -> Self {
-        Self { code, ..Self::default() }
-    }
-}
-
-/// Writes an answer into `out`, at most `limit` bytes of it. What does not fit is left out from the end, and
-/// the TC bit says so.
-pub fn encode(request: &Request, body: Body<'_>, limit: u16, out: &mut Vec<u8>) {
-    let mut metadata = answer_to(&request.metadata, body.code);
-    metadata.authoritative = body.authoritative;
-    metadata.authentic_data = body.authentic;
-    metadata.truncation = body.truncated;
-    write_or_fail(metadata, Some(&request.query), body, request.edns, limit, out);
-}
-
-/// Writes what nearly all answers are, the IPv4 addresses of an own name: the same bytes as [`encode`], in a tenth of its
-/// time. `false` when it is something else, or does not fit.
-pub fn encode_addresses(
-    request: &Request,
-    addresses: impl Iterator<Item = IpAddr>,
-    limit: u16,
-    out: &mut Vec<u8>,
-) -> bool {
-    let Metadata { id, recursion_desired, checking_disabled, .. } = request.metadata;
-    let flags = [0x84 | u8::from(recursion_desired), 0x80 | u8::from(checking_disabled) << 4];
-    out.clear();
-    out.extend(id.to_be_bytes());
-    out.extend(flags);
-    out.extend([0, 1, 0, 0, 0, 0, 0, u8::from(request.edns.is_some())]);
-    for label in &request.query.name {
-        out.extend(u8::try_from(label.len()));
-        out.extend(label);
-    }
-    out.push(0);
-    out.extend(u16::from(request.query.query_type).to_be_bytes());
-    out.extend(u16::from(request.query.query_class).to_be_bytes());
-    let (mut count, room) = (0_u16, usize::from(limit - OPT_LENGTH));
-    for address in addresses {
-        let IpAddr::V4(address) = address else { return false };
-        // The name is the question's, at byte 12 (RFC 1035 section 4.1.4).
-        out.extend([0xc0, 12, 0, 1, 0, 1]);
-        out.extend(TTL.to_be_bytes());
-        out.extend([0, 4]);
-        out.extend(address.octets());
-        count += 1;
-        if out.len() > room {
-            return false;
+        let request = Self { message, query, key };
+        match request.unsupported() {
+            Some(code) => Err(Some(request.respond(&empty_answer(code)))),
+            None => Ok(request),
         }
     }
-    out[6..8].copy_from_slice(&count.to_be_bytes());
-    if let Some(edns) = request.edns {
-        let [high, low] = UDP_MAX.to_be_bytes();
-        out.extend([0, 0, 41, high, low, 0, 0, u8::from(edns.dnssec_ok) << 7, 0, 0, 0]);
+
+    fn unsupported(&self) -> Option<ResponseCode> {
+        if self.message.version() > 0 {
+            Some(ResponseCode::BADVERS)
+        } else if self.query.query_class != DNSClass::IN {
+            Some(ResponseCode::Refused)
+        } else if META_TYPES.contains(&u16::from(self.query.query_type)) {
+            Some(ResponseCode::NotImp)
+        } else if self.query.query_type == RecordType::OPT {
+            Some(ResponseCode::FormErr)
+        } else {
+            None
+        }
     }
-    true
+
+    /// Returns the DO bit, with which the client requests DNSSEC records (RFC 3225).
+    pub fn dnssec_ok(&self) -> bool {
+        self.message.edns.as_ref().is_some_and(|edns| edns.flags().dnssec_ok)
+    }
+
+    /// Returns the CD bit, with which the client accepts records that fail DNSSEC validation (RFC 4035).
+    pub fn checking_disabled(&self) -> bool {
+        self.message.metadata.checking_disabled
+    }
+
+    /// Encodes a response with the code, the AA, AD and TC bits and the records of `answer`.
+    ///
+    /// Records that exceed the client's size limit are dropped from the end. hickory's own truncation is not used
+    /// because it drops the OPT record first, which RFC 6891 section 7 forbids, and sets TC for missing
+    /// additional records, which RFC 2181 section 9 advises against.
+    pub fn respond(&self, answer: &Message) -> Vec<u8> {
+        let total = answer.all_sections().count();
+        let response = match self.encode(answer, total) {
+            Err(ProtoError::MaxBufferSizeExceeded(_)) => {
+                let counts: Vec<usize> = (1..total).collect();
+                self.encode(answer, counts.partition_point(|count| self.encode(answer, *count).is_ok()))
+            }
+            response => response,
+        };
+        response.unwrap_or_else(|error| {
+            tracing::warn!(%error, name = %self.key, "cannot encode DNS response");
+            header_only(&self.message.metadata, ResponseCode::ServFail)
+        })
+    }
+
+    /// Encodes a response with the first `count` records. Fails if it exceeds the client's size limit.
+    fn encode(&self, answer: &Message, count: usize) -> Result<Vec<u8>, ProtoError> {
+        let limit = match self.message.protocol() {
+            Transport::Udp => self.message.max_payload().min(UDP_MAX),
+            _ => u16::MAX,
+        };
+        let required = answer.answers.len() + answer.authorities.len();
+        let mut metadata = response_metadata(&self.message.metadata, answer.metadata.response_code);
+        metadata.authoritative = answer.metadata.authoritative;
+        metadata.authentic_data = answer.metadata.authentic_data;
+        metadata.truncation = answer.metadata.truncation || count < required;
+        let mut edns = Edns::new();
+        edns.set_max_payload(UDP_MAX).set_dnssec_ok(self.dnssec_ok());
+        let edns = self.message.edns.is_some().then_some(&edns);
+        let response = MessageResponseBuilder::new(&self.message.queries, edns).build(
+            metadata,
+            answer.answers.iter().take(count),
+            answer.authorities.iter().take(count.saturating_sub(answer.answers.len())),
+            iter::empty(),
+            answer.additionals.iter().take(count.saturating_sub(required)),
+        );
+
+        let mut bytes = Vec::with_capacity(512);
+        let mut encoder = BinEncoder::new(&mut bytes);
+        encoder.set_max_size(limit.saturating_add(ENCODER_SLACK));
+        // hickory-server does not compress names against the question, but the eBPF responder does, and both
+        // must send the same bytes. Writing the name once beforehand registers it as a compression target.
+        encoder.emit_vec(&[0; HEADER_LENGTH])?;
+        self.query.name.emit(&mut encoder)?;
+        encoder.set_offset(0);
+        let written = response.destructive_emit(&mut encoder)?.counts();
+        let written = usize::from(written.answers) + usize::from(written.authorities + written.additionals);
+        if written < count + usize::from(edns.is_some()) || bytes.len() > limit.into() {
+            return Err(ProtoError::MaxBufferSizeExceeded(limit.into()));
+        }
+        Ok(bytes)
+    }
 }
 
-/// Writes an answer that holds nothing but a code.
-pub fn encode_refusal(refusal: &Refusal, out: &mut Vec<u8>) {
-    let metadata = answer_to(&refusal.metadata, refusal.code);
-    let body = Body::code(refusal.code);
-    write_or_fail(metadata, refusal.query.as_ref(), body, refusal.edns, PLAIN_MAX, out);
+/// Returns an answer that has this response code and no records.
+pub fn empty_answer(code: ResponseCode) -> Message {
+    Message::error_msg(0, OpCode::Query, code)
 }
 
-fn answer_to(question: &Metadata, code: ResponseCode) -> Metadata {
-    let mut metadata = Metadata::response_from_request(question);
+fn response_metadata(query: &Metadata, code: ResponseCode) -> Metadata {
+    let mut metadata = Metadata::response_from_request(query);
     metadata.recursion_available = true;
     metadata.response_code = code;
     metadata
 }
 
-fn write_or_fail(
-    metadata: Metadata,
-    query: Option<&Query>,
-    body: Body<'_>,
-    edns: Option<RequestEdns>,
-    limit: u16,
-    out: &mut Vec<u8>,
-) {
-    out.clear();
-    if let Err(error) = write(metadata, query, body, edns, limit, out) {
-        tracing::warn!(%error, id = metadata.id, "an answer cannot be encoded");
-        out.clear();
-        out.extend(metadata.id.to_be_bytes());
-        out.extend([0x80, 0x80 | ResponseCode::ServFail.low(), 0, 0, 0, 0, 0, 0, 0, 0]);
-    }
+/// Encodes an error response that does not repeat the question.
+fn header_only(query: &Metadata, code: ResponseCode) -> Vec<u8> {
+    let mut message = empty_answer(code);
+    message.metadata = response_metadata(query, code);
+    // Encoding a header cannot fail.
+    message.to_vec().unwrap_or_default()
 }
 
-fn write(
-    mut metadata: Metadata,
-    query: Option<&Query>,
-    body: Body<'_>,
-    edns: Option<RequestEdns>,
-    limit: u16,
-    out: &mut Vec<u8>,
-) -> Result<(), ProtoError> {
-    let mut encoder = BinEncoder::new(out);
-    let place = encoder.place::<Header>()?;
-    query.map_or(Ok(()), |query| query.emit(&mut encoder))?;
-    // The OPT record's room is kept, so that a cut answer still says that we speak EDNS.
-    let room = usize::from(if edns.is_some() { limit.saturating_sub(OPT_LENGTH) } else { limit });
-    let (answers, answers_cut) = emit_section(&mut encoder, body.answers, room)?;
-    let (authorities, cut) =
-        if answers_cut { (0, true) } else { emit_section(&mut encoder, body.authorities, room)? };
-    metadata.truncation |= cut;
-    // What is additional may be left out without a word (RFC 2181 section 9).
-    let (additionals, _) = if cut { (0, true) } else { emit_section(&mut encoder, body.additionals, room)? };
-    if let Some(edns) = edns {
-        opt(body.code, edns).emit(&mut encoder)?;
-    }
-    let counts = HeaderCounts {
-        queries: u16::from(query.is_some()),
-        answers,
-        authorities,
-        additionals: additionals + u16::from(edns.is_some()),
-    };
-    place.replace(&mut encoder, Header { metadata, counts })
-}
-
-/// Writes as many of the records as fit into a message of `room` bytes; returns how many these are, and whether some were
-/// left out.
-fn emit_section(
-    encoder: &mut BinEncoder<'_>,
-    records: &[Record],
-    room: usize,
-) -> Result<(u16, bool), ProtoError> {
-    for (written, record) in (0..).zip(records) {
-        let end = encoder.offset();
-        // What counts is the length afterwards: names are written whole before they are shortened.
-        let fits = match record.emit(encoder) {
-            Ok(()) => encoder.offset() <= room,
-            Err(ProtoError::MaxBufferSizeExceeded(_)) => false,
-            Err(error) => return Err(error),
-        };
-        if !fits {
-            encoder.set_offset(end);
-            encoder.trim();
-            return Ok((written, true));
-        }
-    }
-    let written = u16::try_from(records.len());
-    Ok((written.map_err(|_| ProtoError::Message("more than 65,535 records in a section"))?, false))
-}
-
-/// A code as people know it from dig.
+/// Returns the response code as dig prints it.
 pub fn code_text(code: ResponseCode) -> String {
     match code {
-        ResponseCode::NXDomain => "NXDOMAIN".to_owned(),
-        // 16 has two names (RFC 6895 section 2.3), and signatures are not served.
+        // Code 16 has two names (RFC 6895 section 2.3), and this server does not check signatures.
         ResponseCode::BADSIG | ResponseCode::BADVERS => "BADVERS".to_owned(),
         other => format!("{other:?}").to_ascii_uppercase(),
     }
-}
-
-/// The DO bit is copied (RFC 3225 section 3).
-fn opt(code: ResponseCode, client: RequestEdns) -> Edns {
-    let mut edns = Edns::new();
-    edns.set_max_payload(UDP_MAX).set_rcode_high(code.high()).set_dnssec_ok(client.dnssec_ok);
-    edns
 }
 
 #[cfg(test)]

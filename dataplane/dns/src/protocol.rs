@@ -216,11 +216,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_taken_or_refused(bytes: Vec<u8>) {
-            if let Ok(Some(frame)) = read(&bytes) {
-                let _ = frame.decode::<Command>();
-                let _ = frame.decode::<Lifecycle>();
-            }
+        fn arbitrary_frame_body_does_not_panic(variant in 0_u8..4, rest in prop::collection::vec(0_u8..8, 0..64)) {
+            // The header is valid and the bytes are small, so that decoding gets past tags and lengths.
+            let length = u32::try_from(PROTOCOL_LENGTH + 1 + rest.len()).unwrap();
+            let bytes = [&length.to_be_bytes()[..], &PROTOCOL.to_be_bytes(), &[variant], &rest].concat();
+            let frame = read(&bytes).unwrap().unwrap();
+            let _ = frame.decode::<Command>();
+            prop_assert_eq!(frame.decode::<Lifecycle>().is_ok(), variant < 3 && rest.is_empty());
         }
     }
 }

@@ -4,7 +4,6 @@
 //! a successor says so, on nothing else; what it answers from is the last table published or, before one was,
 //! the last one saved.
 
-mod batch;
 mod control;
 mod explain;
 mod held_port;
@@ -27,12 +26,12 @@ use std::time::Duration;
 
 use clap::Parser;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, UdpSocket};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-pub use crate::answer::Transport;
+pub use crate::message::Transport;
 use crate::protocol::{Identity, PROTOCOL};
 use crate::table_file::{self, TableFileError};
 use control::{Control, ControlFile};
@@ -44,7 +43,7 @@ use takeover::Predecessor;
 /// What the server writes to standard output when it answers.
 pub const READY: &str = "ready";
 
-/// Threads for upstreams, connections and control, beside the one that answers datagrams.
+/// Number of runtime worker threads.
 const THREADS: usize = 2;
 /// Time for what is under way when the server ends: one round of asking upstreams.
 const LAST_ANSWERS: Duration = Duration::from_secs(2);
@@ -185,11 +184,21 @@ fn say_ready() {
     drop(writeln!(stdout, "{READY}").and_then(|()| stdout.flush()));
 }
 
+/// Spawns a receive loop and aborts the process if it panics. The daemon replaces a server that has exited, but it
+/// would not notice a server that has stopped listening.
+fn spawn_listener(listener: impl Future<Output = ()> + Send + 'static) {
+    let task = tokio::spawn(listener);
+    tokio::spawn(async move {
+        if task.await.is_err_and(|error| error.is_panic()) {
+            std::process::abort();
+        }
+    });
+}
+
 /// A server that answers.
 struct Server {
     end: watch::Sender<Option<End>>,
-    datagrams: udp::Answering,
-    connections: CancellationToken,
+    stop: CancellationToken,
     under_way: mpsc::Receiver<()>,
     table_writer: Arc<TableWriter>,
     control: tokio::task::JoinHandle<()>,
@@ -204,18 +213,23 @@ impl Server {
         restore(&resolver, state)?;
         let listen = sockets.address().map_err(io("read the listening address"))?;
         let identity = Identity { protocol: PROTOCOL, pid: std::process::id(), listen, netns: sockets.netns };
-        let udp = Arc::new(sockets.udp);
+        let udp = Arc::new(UdpSocket::from_std(sockets.udp).map_err(io("use the UDP socket"))?);
         let tcp = TcpListener::from_std(sockets.tcp).map_err(io("use the TCP socket"))?;
         let second = control::second_descriptor(&tcp).map_err(io("duplicate the TCP socket"))?;
-        let connections = CancellationToken::new();
+        let stop = CancellationToken::new();
         let (alive, under_way) = mpsc::channel(1);
-        let datagrams = udp::start(Arc::clone(&resolver), Arc::clone(&udp), Askers::Tasks, alive.clone());
-        let datagrams = datagrams.map_err(io("start the thread that answers datagrams"))?;
+        spawn_listener(udp::serve(
+            Arc::clone(&resolver),
+            Arc::clone(&udp),
+            Askers::Tasks,
+            stop.clone(),
+            alive.clone(),
+        ));
         if let Some(address) = args.node {
-            let (resolver, stop) = (Arc::clone(&resolver), connections.clone());
-            tokio::spawn(node_processes::serve(resolver, address, stop, alive.clone()));
+            let (resolver, stop) = (Arc::clone(&resolver), stop.clone());
+            spawn_listener(node_processes::serve(resolver, address, stop, alive.clone()));
         }
-        tokio::spawn(tcp::serve(Arc::clone(&resolver), tcp, Askers::Tasks, connections.clone(), alive));
+        spawn_listener(tcp::serve(Arc::clone(&resolver), tcp, Askers::Tasks, stop.clone(), alive));
         let table_writer = Arc::new(TableWriter::new(state.clone()));
         let (end, _) = watch::channel(None);
         let name = control.display().to_string();
@@ -232,7 +246,7 @@ impl Server {
         };
         let control = tokio::spawn(control::serve(Arc::new(control), listener));
         tracing::info!(%listen, control = name, "the DNS server answers");
-        Ok(Self { end, datagrams, connections, under_way, table_writer, control, file })
+        Ok(Self { end, stop, under_way, table_writer, control, file })
     }
 
     async fn ended(&self) -> End {
@@ -246,8 +260,7 @@ impl Server {
     /// Takes no more questions, answers those that are under way, and saves what is to be saved.
     async fn finish(mut self, end: End) {
         tracing::info!(?end, "the DNS server ends");
-        drop(self.datagrams);
-        self.connections.cancel();
+        self.stop.cancel();
         let last = tokio::time::timeout(LAST_ANSWERS, self.under_way.recv());
         if last.await.is_err() {
             tracing::info!("some questions are left unanswered");

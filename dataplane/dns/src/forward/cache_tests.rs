@@ -1,14 +1,19 @@
 //! The cache on made-up time.
 
-use hickory_proto::rr::Name;
+use std::sync::Arc;
+use std::time::Duration;
+
 use hickory_proto::rr::rdata::{A, CNAME, SOA, TXT};
 
 use super::*;
-use crate::name_key::NameKey;
+use crate::message::empty_answer;
 
-fn question(name: &str) -> Question {
-    let name = NameKey::parse(name).unwrap().as_bytes().into();
-    Question { name, kind: RecordType::A, dnssec: (false, false), upstreams: upstreams() }
+fn question(text: &str) -> UpstreamQuery {
+    UpstreamQuery {
+        query: Query::query(name(text), RecordType::A),
+        dnssec_ok: false,
+        checking_disabled: false,
+    }
 }
 
 fn upstreams() -> Upstreams {
@@ -28,18 +33,24 @@ fn soa(ttl: u32, minimum: u32) -> Record {
     Record::from_rdata(name("example."), ttl, RData::SOA(soa))
 }
 
-fn answer(code: ResponseCode, answers: Vec<Record>, authorities: Vec<Record>) -> Arc<UpstreamAnswer> {
-    Arc::new(UpstreamAnswer { code, answers, authorities, ..UpstreamAnswer::failure() })
+fn answer(code: ResponseCode, answers: Vec<Record>, authorities: Vec<Record>) -> Message {
+    let mut answer = empty_answer(code);
+    (answer.answers, answer.authorities) = (answers, authorities);
+    answer
+}
+
+/// Returns a time far in the future. The cache also expires entries by the real clock, which must not affect tests.
+fn start() -> Instant {
+    Instant::now() + Duration::from_hours(1)
 }
 
 /// Seconds for which the answer is found again.
-fn kept(answer: &Arc<UpstreamAnswer>) -> Option<u64> {
-    let start = Instant::now();
-    let mut cache = Cache::new(8, 1 << 20);
-    cache.put(question("a.example"), answer, start);
-    let found = |second| cache.get(&question("a.example"), start + Duration::from_secs(second)).is_some();
-    let end = (0..=4000).find(|second| !found(*second)).unwrap();
-    (end > 0).then_some(end)
+fn kept(answer: &Message) -> Option<u64> {
+    let (cache, query, start) = (Cache::default(), question("a.example."), start());
+    cache.insert(&query, &upstreams(), answer, start);
+    let get = |second: u64| cache.get(&query, &upstreams(), start + Duration::from_millis(second * 1000 + 1));
+    assert_eq!(get(0)?, *answer);
+    (1..=4000).find(|second| get(*second).is_none())
 }
 
 #[test]
@@ -70,89 +81,79 @@ fn how_long_answers_are_kept() {
     }
 }
 
-fn cut(answer: Arc<UpstreamAnswer>) -> Arc<UpstreamAnswer> {
-    Arc::new(UpstreamAnswer { truncated: true, ..Arc::unwrap_or_clone(answer) })
-}
-
-/// The first server may know names that the second does not.
-#[test]
-fn a_no_of_another_server_than_the_first_is_kept_for_a_second() {
-    let said = |code, answers: Vec<Record>, is_second| {
-        let mut message = Message::response(1, hickory_proto::op::OpCode::Query);
-        message.metadata.response_code = code;
-        message.add_query(Query::query(name("a.example."), RecordType::A));
-        message.add_answers(answers);
-        message.add_authority(soa(60, 60));
-        let answer = UpstreamAnswer::new(message, ([192, 0, 2, 53], 53).into(), is_second);
-        (kept(&Arc::new(answer.clone())), answer.authorities[0].ttl)
-    };
-    assert_eq!(said(ResponseCode::NXDomain, vec![], false), (Some(60), 60));
-    assert_eq!(said(ResponseCode::NXDomain, vec![], true), (Some(1), 1));
-    assert_eq!(said(ResponseCode::NoError, vec![], true), (Some(1), 1));
-    assert_eq!(said(ResponseCode::NoError, vec![address(30)], true), (Some(10), 60));
+fn cut(mut answer: Message) -> Message {
+    answer.metadata.truncation = true;
+    answer
 }
 
 #[test]
 fn ttls_count_down() {
-    let start = Instant::now();
-    let mut cache = Cache::new(8, 1 << 20);
-    cache.put(question("a.example"), &answer(ResponseCode::NoError, vec![address(30)], vec![]), start);
-    let found = cache.get(&question("a.example"), start + Duration::from_secs(12)).unwrap();
+    let (cache, query, start) = (Cache::default(), question("a.example."), start());
+    cache.insert(&query, &upstreams(), &answer(ResponseCode::NoError, vec![address(30)], vec![]), start);
+    let found = cache.get(&query, &upstreams(), start + Duration::from_secs(12)).unwrap();
     assert_eq!(found.answers[0].ttl, 18);
 }
 
 #[test]
 fn questions_differ_by_type_and_flags_but_not_by_case() {
-    let now = Instant::now();
-    let mut cache = Cache::new(8, 1 << 20);
-    cache.put(question("A.Example."), &answer(ResponseCode::NoError, vec![address(30)], vec![]), now);
-    assert!(cache.get(&question("a.example"), now).is_some());
+    let (cache, query, now) = (Cache::default(), question("a.example."), start());
+    let found = answer(ResponseCode::NoError, vec![address(30)], vec![]);
+    cache.insert(&question("A.Example."), &upstreams(), &found, now);
+    assert!(cache.get(&query, &upstreams(), now).is_some());
     for other in [
-        Question { kind: RecordType::AAAA, ..question("a.example") },
-        Question { dnssec: (true, false), ..question("a.example") },
-        Question { dnssec: (false, true), ..question("a.example") },
-        Question { upstreams: Upstreams { as_it_is: false, ..upstreams() }, ..question("a.example") },
+        UpstreamQuery { query: Query::query(name("a.example."), RecordType::AAAA), ..query },
+        UpstreamQuery { dnssec_ok: true, ..query.clone() },
+        UpstreamQuery { checking_disabled: true, ..query.clone() },
     ] {
-        assert!(cache.get(&other, now).is_none(), "{other:?}");
+        assert!(cache.get(&other, &upstreams(), now).is_none(), "{other:?}");
+    }
+    for other in [
+        Upstreams { as_it_is: false, ..upstreams() },
+        Upstreams { search: [name("corp.")].into(), ..upstreams() },
+    ] {
+        assert!(cache.get(&query, &other, now).is_none(), "{other:?}");
     }
 }
 
 #[test]
-fn a_full_cache_drops_the_oldest() {
-    let now = Instant::now();
-    let mut cache = Cache::new(2, 1 << 20);
-    let put = |cache: &mut Cache, name, ttl| {
-        cache.put(question(name), &answer(ResponseCode::NoError, vec![address(ttl)], vec![]), now);
+fn large_answers_stay_within_memory_limit() {
+    let (cache, now) = (Cache::default(), start());
+    let small = answer(ResponseCode::NoError, vec![address(60)], vec![]);
+    cache.insert(&question("small."), &upstreams(), &small, now);
+    let text = Record::from_rdata(name("a.example."), 60, RData::TXT(TXT::new(vec!["x".repeat(255); 120])));
+    let large = answer(ResponseCode::NoError, vec![address(60), text], vec![]);
+    let queries: Vec<_> = (0..1000).map(|number| question(&format!("n{number}."))).collect();
+    for query in &queries {
+        cache.insert(query, &upstreams(), &large, now);
+    }
+    // The answers take 30 MB in total. hickory evicts in batches, so the size class may briefly exceed its limit.
+    let cached = queries.iter().filter(|query| cache.get(query, &upstreams(), now).is_some()).count();
+    assert!((1..100).contains(&cached), "{cached} large answers are cached");
+    assert!(cache.get(&question("small."), &upstreams(), now).is_some());
+}
+
+#[test]
+fn full_cache_admits_repeated_query() {
+    let (cache, now) = (Cache::default(), start());
+    let long_lived = answer(ResponseCode::NoError, vec![address(3600)], vec![]);
+    // Looks a name up as the forwarder does, and returns whether it was cached.
+    let look_up = |text: &str| {
+        let hit = cache.get(&question(text), &upstreams(), now).is_some();
+        if !hit {
+            cache.insert(&question(text), &upstreams(), &long_lived, now);
+        }
+        hit
     };
-    put(&mut cache, "long", 100);
-    put(&mut cache, "short", 10);
-    put(&mut cache, "short", 20);
-    put(&mut cache, "middle", 50);
-    let held = ["long", "short", "middle"].map(|name| cache.get(&question(name), now).is_some());
-    assert_eq!(held, [false, true, true]);
-    assert_eq!((cache.entries.len(), cache.order.len()), (2, 2));
-    cache.clear();
-    assert!(cache.get(&question("middle"), now).is_none());
-}
-
-#[test]
-fn long_answers_take_no_more_memory_than_they_may() {
-    let now = Instant::now();
-    let text = TXT::new(vec!["x".repeat(255); 16]);
-    let long = answer(
-        ResponseCode::NoError,
-        vec![address(60), Record::from_rdata(name("a.example."), 60, RData::TXT(text))],
-        vec![],
-    );
-    let mut cache = Cache::new(4096, 24_000);
-    for number in 0..100 {
-        cache.put(question(&format!("n{number}")), &long, now);
-        assert!(cache.bytes <= 24_000);
+    for number in 0..3000 {
+        look_up(&format!("n{number}."));
     }
-    assert_eq!((cache.entries.len(), cache.order.len(), cache.bytes), (4, 4, 4 * long.size()));
-    assert!(cache.get(&question("n99"), now).is_some());
-    let huge = answer(ResponseCode::NoError, vec![address(60); 100], vec![]);
-    let mut small = Cache::new(4096, 10_000);
-    small.put(question("huge"), &huge, now);
-    assert_eq!((small.entries.len(), small.bytes), (0, 0));
+    let mut hit = false;
+    for round in 0..10 {
+        hit = look_up("popular.");
+        // Enough other traffic for the cache to run its eviction.
+        for number in 0..100 {
+            look_up(&format!("r{round}-{number}."));
+        }
+    }
+    assert!(hit, "entries with long TTLs must not keep a popular name out");
 }

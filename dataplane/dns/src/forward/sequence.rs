@@ -1,18 +1,21 @@
 //! Upstreams asked in the order of resolv.conf, because that may put a server with internal names before a public one: the
 //! next one only when one is silent, refuses or fails, and never because one says that there is no such name.
+//!
+//! hickory-resolver's `NameServerPool` cannot do this. It stops at the first SERVFAIL or REFUSED, and with a fixed
+//! order an unresponsive first server uses up the whole deadline of every query.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use hickory_proto::op::{Message, ResponseCode};
+use hickory_resolver::net::NetError;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-use super::upstream::{self, UpstreamError};
-use crate::message::Request;
+use super::upstream::{self, UpstreamQuery};
 
 /// A server that has said nothing for so long is silent: the next one is asked, too.
 const SILENCE: Duration = Duration::from_secs(1);
@@ -81,11 +84,6 @@ impl SilentServers {
         self.lock().insert(server, Server { heard: Some(now), ..Server::default() });
     }
 
-    /// Forgets them all.
-    pub fn clear(&self) {
-        self.lock().clear();
-    }
-
     /// Every change of the map is one step.
     fn lock(&self) -> MutexGuard<'_, HashMap<SocketAddr, Server>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
@@ -93,11 +91,11 @@ impl SilentServers {
 }
 
 /// Questions that are under way, with whom they were sent to.
-type Asked = JoinSet<(SocketAddr, Result<Message, UpstreamError>)>;
+type Asked = JoinSet<(SocketAddr, Result<Message, NetError>)>;
 
 /// The answer of the first server that has one, and which that is.
 pub async fn ask(
-    request: &Request,
+    request: &UpstreamQuery,
     servers: &[SocketAddr],
     silent: &Arc<SilentServers>,
 ) -> Option<(SocketAddr, Message)> {
@@ -109,7 +107,7 @@ pub async fn ask(
 }
 
 async fn ask_all(
-    request: &Request,
+    request: &UpstreamQuery,
     servers: &[SocketAddr],
     silent: &Arc<SilentServers>,
     asked: &mut Asked,
@@ -133,9 +131,9 @@ async fn ask_all(
 
 async fn ask_one(
     server: SocketAddr,
-    request: &Request,
+    request: &UpstreamQuery,
     silent: &SilentServers,
-) -> Result<Message, UpstreamError> {
+) -> Result<Message, NetError> {
     let asked = Instant::now();
     let said = tokio::select! {
         said = upstream::query(server, request) => said,
@@ -150,7 +148,7 @@ async fn ask_one(
 /// Finds out whether a server is silent, as long as a question is open that it got at `asked`.
 async fn doubt(server: SocketAddr, asked: Instant, silent: &SilentServers) -> Infallible {
     sleep(DOUBT).await;
-    let deadline = (asked + SILENCE).into();
+    let deadline = asked + SILENCE;
     if silent.take_probe(server, asked, Instant::now())
         && let Ok(Ok(())) = timeout_at(deadline, upstream::probe(server)).await
     {
@@ -182,7 +180,7 @@ async fn first_answer(
 }
 
 /// What counts as an answer: that there is no such name, too.
-fn answer((from, said): (SocketAddr, Result<Message, UpstreamError>)) -> Option<(SocketAddr, Message)> {
+fn answer((from, said): (SocketAddr, Result<Message, NetError>)) -> Option<(SocketAddr, Message)> {
     match said {
         Ok(message)
             if matches!(message.metadata.response_code, ResponseCode::NoError | ResponseCode::NXDomain) =>
@@ -202,7 +200,15 @@ fn answer((from, said): (SocketAddr, Result<Message, UpstreamError>)) -> Option<
 
 #[cfg(test)]
 mod tests {
+    use hickory_proto::op::Query;
+    use hickory_proto::rr::RecordType;
+
     use super::*;
+
+    fn query(name: &str) -> UpstreamQuery {
+        let query = Query::query(name.parse().unwrap(), RecordType::A);
+        UpstreamQuery { query, dnssec_ok: false, checking_disabled: false }
+    }
 
     #[test]
     fn silent_servers_are_tried_now_and_then_and_not_waited_for() {
@@ -220,6 +226,43 @@ mod tests {
         assert_eq!(asked(Duration::ZERO), everybody, "there is nobody else");
         silent.remove(all[0], start);
         assert_eq!(asked(Duration::ZERO), everybody[..1]);
+    }
+
+    /// Runs on virtual time, which advances only while the query waits for a timer.
+    #[tokio::test(start_paused = true)]
+    async fn unresponsive_server_delays_only_the_first_query() {
+        let sockets = [(); 2].map(|()| std::net::UdpSocket::bind("127.0.0.1:0").unwrap());
+        let servers = sockets.each_ref().map(|socket| socket.local_addr().unwrap());
+        sockets[1].set_nonblocking(true).unwrap();
+        let silent = Arc::default();
+        let mut delays = Vec::new();
+        for name in ["first.", "second."] {
+            let (query, start) = (query(name), Instant::now());
+            let mut packet = [0; 512];
+            let reaches_second_server = async {
+                while !sockets[1].recv(&mut packet).is_ok_and(|length| {
+                    Message::from_vec(&packet[..length]).unwrap().queries == [query.query.clone()]
+                }) {
+                    sleep(Duration::from_millis(10)).await;
+                }
+            };
+            tokio::select! {
+                _ = ask(&query, &servers, &silent) => panic!("no server responds"),
+                () = reaches_second_server => delays.push(start.elapsed().as_secs()),
+            }
+        }
+        assert_eq!(delays, [SILENCE.as_secs(), 0]);
+    }
+
+    #[tokio::test]
+    async fn closed_port_is_reported_without_timeout() {
+        // A connected socket reserves the port but rejects datagrams from other sources with an ICMP error.
+        let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        let server = socket.local_addr().unwrap();
+        socket.connect(server).unwrap();
+        let error = upstream::query(server, &query("example.")).await.unwrap_err();
+        let refused = std::io::ErrorKind::ConnectionRefused;
+        assert!(matches!(&error, NetError::Io(error) if error.kind() == refused), "{error}");
     }
 
     #[test]

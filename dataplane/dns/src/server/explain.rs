@@ -4,11 +4,11 @@ use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, Record, RecordType};
 
 use super::resolver::Resolver;
-use crate::answer::records;
+use crate::answer::authoritative;
 use crate::index::{Answer, Index};
-use crate::message::{Request, code_text};
+use crate::message::{Request, Transport, code_text};
 use crate::question::{AnswerSource, Explanation, Question};
-use crate::table::Client;
+use crate::table::{Client, NODE};
 
 impl Resolver {
     /// Answers a question and explains it.
@@ -16,7 +16,8 @@ impl Resolver {
         let Some(request) = request(question) else {
             return from_table(ResponseCode::FormErr, &[], "this is no question that is served");
         };
-        let Some(table) = self.table() else {
+        let published = self.published.load_full();
+        let Some((table, forwarder)) = published.as_deref() else {
             return from_table(ResponseCode::ServFail, &[], "the server has not been told any names yet");
         };
         let client = match &question.task {
@@ -27,14 +28,18 @@ impl Resolver {
             return from_table(ResponseCode::Refused, &[], "this task has no place in the node's network");
         };
         let answer = table.lookup(&client, &request.key, request.query.query_type);
-        if let Some(own) = records(&answer, &request.query.name) {
-            return from_table(own.code, &own.answers, &reason(&table, &client, &request, &answer));
+        if let Some(own) = authoritative(&answer, &request.query.name) {
+            return from_table(
+                own.metadata.response_code,
+                &own.answers,
+                &reason(table, &client, &request, &answer),
+            );
         }
         let upstreams = table.upstreams_for(&client, &request.key, request.query.query_type);
-        let cached = self.forwarder.cached(&request, &upstreams);
+        let cached = forwarder.cached(&request, &upstreams);
         let (answer, is_cached) = match cached {
             Some(answer) => (answer, true),
-            None => (self.forwarder.query(&request, &upstreams).await.as_ref().clone(), false),
+            None => (forwarder.query(&request, &upstreams).await, false),
         };
         let (source, reason) = match answer.from {
             None if upstreams.servers.is_empty() => {
@@ -52,8 +57,8 @@ impl Resolver {
             None if answer.from.is_none() => format!("no name in its networks, and {reason}"),
             None => reason,
         };
-        let records = texts(answer.body().answers);
-        Explanation { code: code_text(answer.code), records, source, reason }
+        let records = texts(&answer.message.answers);
+        Explanation { code: code_text(answer.code()), records, source, reason }
     }
 }
 
@@ -62,7 +67,7 @@ fn request(question: &Question) -> Option<Request> {
     message.metadata.recursion_desired = true;
     let name = Name::from_ascii(&question.name).ok()?;
     message.add_query(Query::query(name, RecordType::from(question.kind)));
-    Request::parse(&message.to_vec().ok()?).ok()
+    Request::decode(&message.to_vec().ok()?, NODE.into(), Transport::Tcp).ok()
 }
 
 fn from_table(code: ResponseCode, answers: &[Record], reason: &str) -> Explanation {

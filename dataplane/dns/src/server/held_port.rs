@@ -33,7 +33,7 @@ fn bind(address: SocketAddr) -> io::Result<Socket> {
 }
 
 #[cfg(test)]
-mod tests {
+mod needs_root {
     use nix::unistd::{Uid, setfsuid};
 
     use super::*;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use socket2::{Socket, Type};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -27,9 +27,9 @@ pub async fn serve(
 ) {
     // Somebody else's server may listen on every address of the node over TCP alone.
     let datagrams = async {
-        let socket = Arc::new(listen(address, Type::DGRAM).await.into());
-        let _answering = udp::start(Arc::clone(&resolver), socket, Askers::Node, alive.clone())?;
-        std::future::pending::<io::Result<()>>().await
+        let socket = Arc::new(UdpSocket::from_std(listen(address, Type::DGRAM).await.into())?);
+        udp::serve(Arc::clone(&resolver), socket, Askers::Node, stop.clone(), alive.clone()).await;
+        io::Result::Ok(())
     };
     let connections = async {
         let listener = TcpListener::from_std(listen(address, Type::STREAM).await.into())?;

@@ -1,4 +1,7 @@
 //! Questions over connections (RFC 7766), one after the other on each.
+//!
+//! This loop replaces `hickory_server::Server::register_listener`, which accepts any number of connections and
+//! buffers up to 64 KiB for each. It has no hook for a per-task limit.
 
 use std::io;
 use std::net::IpAddr;
@@ -13,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::resolver::{Action, Resolver};
 use super::sockets::Askers;
-use crate::answer::Transport;
+use crate::message::Transport;
 
 /// Longest question; a connection that announces more is closed.
 const QUESTION_MAX: u16 = 4096;
@@ -73,7 +76,7 @@ async fn converse(
     stop: &CancellationToken,
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    let (mut packet, mut out) = (Vec::new(), Vec::new());
+    let mut packet = Vec::new();
     loop {
         let length = tokio::select! {
             () = stop.cancelled() => return Ok(()),
@@ -84,12 +87,12 @@ async fn converse(
         }
         packet.resize(usize::from(length), 0);
         timeout(TRANSFER, stream.read_exact(&mut packet)).await??;
-        match resolver.answer(client, Transport::Tcp, &packet, &mut out) {
-            Action::Reply => {}
+        let response = match resolver.answer(client, Transport::Tcp, &packet) {
+            Action::Reply(response) => response,
             Action::Drop => return Ok(()),
-            Action::Forward(pending) => resolver.forward(pending, &mut out).await,
-        }
-        timeout(TRANSFER, send(&mut stream, &out)).await??;
+            Action::Forward(pending) => resolver.forward(pending).await,
+        };
+        timeout(TRANSFER, send(&mut stream, &response)).await??;
     }
 }
 

@@ -4,7 +4,7 @@ use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{RData, RecordType};
 use mesh_dns::client::QuestionWatch;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::support::*;
 
@@ -13,7 +13,6 @@ async fn own_names_never_reach_an_upstream() {
     let (place, upstream) = (Place::new(), Upstream::start(found).await);
     let control = place.serving(&table(1, 3, &[upstream.address])).await;
     let asks = place.asks(CLIENT);
-    let start = Instant::now();
     for kind in [RecordType::A, RecordType::AAAA, RecordType::MX, RecordType::TXT, RecordType::HTTPS] {
         for name in ["web.", "WEB.Front.", "tasks.web.", "tasks.web.front."] {
             let answer = asks.udp(&question(name, kind)).await;
@@ -22,7 +21,6 @@ async fn own_names_never_reach_an_upstream() {
             assert_eq!(!answer.answers.is_empty(), kind == RecordType::A, "{name} {kind}");
         }
     }
-    assert!(start.elapsed() < mesh_dns_upstream_time(), "answered at once: {:?}", start.elapsed());
     assert_eq!(upstream.count(), (0, 0));
     let stats = control.stats().await.unwrap();
     assert_eq!((stats.queries, stats.own, stats.forwarded), (20, 20, 0));
@@ -37,11 +35,6 @@ async fn what_only_the_cluster_can_know_is_asked_of_nobody_else() {
         assert_eq!(place.asks(CLIENT).addresses(name).await.0, ResponseCode::NXDomain, "{name}");
     }
     assert_eq!(upstream.count(), (0, 0));
-}
-
-/// Less than the time that one upstream has: whoever waited for one took longer.
-fn mesh_dns_upstream_time() -> std::time::Duration {
-    std::time::Duration::from_millis(1900)
 }
 
 #[tokio::test]

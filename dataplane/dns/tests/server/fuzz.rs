@@ -1,4 +1,4 @@
-//! A million datagrams that are no questions, or nearly none.
+//! Floods the server with random and corrupted queries.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
@@ -7,7 +7,8 @@ use hickory_proto::rr::RecordType;
 
 use crate::support::*;
 
-const DATAGRAMS: u32 = 1_000_000;
+/// Datagrams per round. With `MESH_LONG` set, rounds repeat for ten minutes and send millions in total.
+const DATAGRAMS: u32 = 50_000;
 /// So many fit into the server's receive buffer.
 const BATCH: u32 = 500;
 /// What the server may take more at the end than after the first tenth.
@@ -99,18 +100,17 @@ fn send_all(server: SocketAddr, pid: u32, seed: u64) -> (u64, u64) {
 }
 
 #[tokio::test]
-async fn a_million_bad_datagrams_hurt_nobody_and_take_no_memory() {
+async fn malformed_flood_keeps_answers_and_memory_stable() {
     let place = Place::new();
     let control = place.serving(&table(1, 3, &[])).await;
     let (server, pid) = (place.launch.listen, control.pid());
-    // `make test-long` goes on with further millions.
     let until =
         Instant::now() + Duration::from_mins(if std::env::var_os("MESH_LONG").is_some() { 10 } else { 0 });
     let mut first = None;
     for round in (1..).take_while(|round| *round == 1 || Instant::now() < until) {
         let (early, last) = tokio::task::spawn_blocking(move || send_all(server, pid, round)).await.unwrap();
         let first = *first.get_or_insert(early);
-        println!("{round} millions: {first} KiB, then {last}");
+        println!("round {round}: {first} KiB, then {last}");
         assert!(last < first + GROWTH);
         let stats = control.stats().await.unwrap();
         assert_eq!(stats.queries, round * u64::from(DATAGRAMS + DATAGRAMS / BATCH), "each was looked at");

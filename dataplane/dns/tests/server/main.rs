@@ -8,7 +8,10 @@
 mod answers;
 mod forwarding;
 mod fuzz;
-mod namespace;
-mod node_processes;
+/// Tests that create network namespaces.
+mod needs_root {
+    mod namespace;
+    mod node_processes;
+}
 mod process;
 mod support;

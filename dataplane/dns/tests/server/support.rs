@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU16, AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
@@ -82,10 +82,11 @@ impl Place {
             let arguments = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
             arguments.split(|byte| *byte == 0).any(|argument| argument == socket)
         };
-        let names = std::fs::read_dir("/proc")
-            .unwrap()
-            .filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-        names.filter_map(|name| name.parse().ok()).filter(runs_here).collect()
+        self.log()
+            .lines()
+            .filter_map(|line| line.strip_prefix("pid ")?.parse().ok())
+            .filter(runs_here)
+            .collect()
     }
 }
 
@@ -102,13 +103,14 @@ pub fn pid_of(pid: u32) -> Pid {
     Pid::from_raw(pid.try_into().unwrap())
 }
 
-/// An address whose port is free for UDP and TCP now, below those that the kernel gives to clients, so that
-/// nobody takes it by chance before it is used.
+/// Returns an address whose port is free for UDP and TCP. Each test process has its own loopback address, and the port is
+/// below the ephemeral range, so no other test can take it before it is used.
 fn free_address() -> SocketAddr {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
+    static NEXT: AtomicU16 = AtomicU16::new(20_000);
+    // Process IDs have at most 22 bits.
+    let ip = Ipv4Addr::from(0x7f80_0000 | std::process::id());
     loop {
-        let number = std::process::id().wrapping_mul(97).wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed));
-        let address = SocketAddr::from((CLIENT, 20_000 + u16::try_from(number % 10_000).unwrap()));
+        let address = SocketAddr::from((ip, NEXT.fetch_add(1, Ordering::Relaxed)));
         if TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok() {
             return address;
         }

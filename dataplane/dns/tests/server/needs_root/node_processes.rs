@@ -8,7 +8,7 @@ use hickory_proto::rr::RecordType;
 use mesh_dns::client::{DnsControl, spawn_server};
 use mesh_dns::table::{Client, NODE, NODE_ZONE, NameKind, NameTarget, Table, Zone};
 
-use crate::namespace::Netns;
+use super::namespace::Netns;
 use crate::support::*;
 
 /// `web` publishes a port, `db` does not.
