@@ -11,7 +11,7 @@ use crate::support::*;
 const DATAGRAMS: u32 = 50_000;
 /// So many fit into the server's receive buffer.
 const BATCH: u32 = 500;
-/// What the server may take more at the end than after the first tenth.
+/// Allowed memory growth in KiB, measured from the middle of the first round. The cache fills up before that.
 const GROWTH: u64 = 4 << 10;
 
 /// Numbers that look random and are the same each time (`SplitMix64`).
@@ -72,7 +72,7 @@ fn memory(pid: u32) -> u64 {
     line.split_whitespace().next().unwrap().parse().unwrap()
 }
 
-/// Returns how much memory the server has taken after the first tenth and at the end.
+/// Sends one round. Returns the server's resident memory in the middle and at the end, in KiB.
 fn send_all(server: SocketAddr, pid: u32, seed: u64) -> (u64, u64) {
     let [noise, good] = [0; 2].map(|_| {
         let socket = UdpSocket::bind((CLIENT, 0)).unwrap();
@@ -92,7 +92,7 @@ fn send_all(server: SocketAddr, pid: u32, seed: u64) -> (u64, u64) {
             let length = good.recv(&mut answer).unwrap();
             assert_eq!((&answer[..2], answer[3] & 0x0f, answer[7], length), (&plain[..2], 0, 1, 37));
         }
-        if number == DATAGRAMS / 10 {
+        if number == DATAGRAMS / 2 {
             first = memory(pid);
         }
     }

@@ -1,7 +1,7 @@
 //! A server process with its files, clients that ask it, and upstreams that count.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, AtomicU32, AtomicUsize, Ordering};
@@ -103,18 +103,13 @@ pub fn pid_of(pid: u32) -> Pid {
     Pid::from_raw(pid.try_into().unwrap())
 }
 
-/// Returns an address whose port is free for UDP and TCP. Each test process has its own loopback address, and the port is
-/// below the ephemeral range, so no other test can take it before it is used.
+/// Returns an unused address. Each test process has its own loopback address, and the ports are below the ephemeral range.
+/// Binding a socket to check would be racy, because a child process that another test is starting can inherit it.
 fn free_address() -> SocketAddr {
     static NEXT: AtomicU16 = AtomicU16::new(20_000);
     // Process IDs have at most 22 bits.
     let ip = Ipv4Addr::from(0x7f80_0000 | std::process::id());
-    loop {
-        let address = SocketAddr::from((ip, NEXT.fetch_add(1, Ordering::Relaxed)));
-        if TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok() {
-            return address;
-        }
-    }
+    SocketAddr::from((ip, NEXT.fetch_add(1, Ordering::Relaxed)))
 }
 
 /// One network with a service of `tasks` tasks, a VIP, and these upstreams.
