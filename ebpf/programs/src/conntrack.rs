@@ -1,5 +1,10 @@
 //! Flows that are remembered. `mesh_abi::conntrack` tells how entries pair up and move between the maps.
 
+pub mod known_flows;
+pub mod meter;
+pub mod records;
+pub mod tables;
+
 use aya_ebpf::{
     bindings::{__sk_buff, BPF_ANY, BPF_NOEXIST},
     helpers::bpf_get_prandom_u32,
@@ -18,14 +23,12 @@ use mesh_abi::{
 };
 
 use crate::{
-    backend_choice::{count_connection, hash},
-    flow::record,
-    flow_tables::{EXISTS, find, keep, mirror, opening, remove_pair},
-    meter,
-    parse::{ACK, FIN, Header, Packet, PacketKind, RST, SYN},
-    skb::Skb,
-    socket,
-    verdict::count,
+    conntrack::{
+        records::record,
+        tables::{EXISTS, find, keep, mirror, opening, remove_pair},
+    },
+    lb::backend_choice::{count_connection, hash},
+    packet::{ACK, FIN, Header, Packet, PacketKind, RST, SYN, skb::Skb, socket, verdict::count},
 };
 
 /// What [`claim`] gives for an entry that is made; anything else is an error.

@@ -1,178 +1,218 @@
-//! What comes out of the tunnel from other nodes: requests and replies of published ports, and packets of networks for
-//! tasks here. And what would pass for this node's tunnel on its way out.
+//! Headers of the tunnel (VXLAN, RFC 7348), written and taken off here. What this cannot do is left to the VXLAN device,
+//! with the same result.
 
-use core::mem::size_of;
+pub mod encryption;
+pub mod overlay;
+pub mod probe;
 
-use aya_ebpf::{bindings::bpf_tunnel_key, helpers::bpf_skb_get_tunnel_key};
+use aya_ebpf::{
+    bindings::{
+        BPF_ADJ_ROOM_ENCAP_L2_SHIFT, BPF_F_ADJ_ROOM_ENCAP_L2_ETH, BPF_F_ADJ_ROOM_ENCAP_L3_IPV4,
+        BPF_F_ADJ_ROOM_ENCAP_L4_UDP, BPF_F_ADJ_ROOM_FIXED_GSO, TC_ACT_SHOT,
+        bpf_adj_room_mode::BPF_ADJ_ROOM_MAC,
+    },
+    helpers::{bpf_skb_adjust_room, bpf_skb_pull_data},
+};
 use mesh_abi::{
     Be32,
-    addressing::INGRESS_VNI,
-    conntrack::{Direction, Kind, UDP},
-    counter::Path,
-    drop::DropReason,
-    net::{ENCRYPTED, Endpoint, PUBLISHED_ONLY},
-    probe::{CHECK_MARK, CHECK_VNI},
+    addressing::{INGRESS_VNI, OVERHEAD},
+    cache::NextHop,
+    checksum,
+    conntrack::UDP,
+    net::{HOST_TUNNELS, NodeConfig},
+    probe::CHECK_VNI,
 };
 
 use crate::{
-    conntrack, early_fragments, encryption,
-    flow_tables::find,
-    ingress, known_flows,
-    maps::PEERS,
-    nat, overlay,
-    parse::{ETH_IPV4, ETH_IPV6, ETH_LEN, Frame, Header, Packet, PacketKind},
-    probe,
-    skb::{Skb, now},
-    task,
-    verdict::{Reject, Verdict, count},
+    maps::CONFIG,
+    packet::{
+        DONT_FRAGMENT, ETH_IPV4,
+        buffer::Buffer,
+        nat, next_hop,
+        skb::{Skb, half_at, word_at},
+    },
 };
 
-/// Whatever comes out of the VXLAN device, or has been decrypted.
+/// Time to live of outer packets.
+pub const TTL: u8 = 64;
+/// First bytes of the tunnel's own header: it names a network.
+const NAMES_NETWORK: u16 = 0x0800;
+/// First byte of an IP header without options.
+const PLAIN: u8 = 0x45;
+/// Largest packet that gets a header: the outer IP packet has 65,535 bytes at most.
+const LARGEST: u32 = 65_535 + 14 - OVERHEAD;
+/// `BPF_F_ADJ_ROOM_DECAP_L4_UDP`: a packet of several segments is not a tunnel's any more. Kernels of 2025 and before refuse
+/// it; such packets are the device's there.
+const DECAP_UDP: u64 = 1 << 10;
+/// Outer Ethernet, IP and UDP header, the tunnel's own, and the inner Ethernet header.
+const HEADERS: usize = 64;
+
+/// Sends the packet to a node through the tunnel; `None` leaves it as it is.
 #[inline(always)]
-pub fn from_tunnel(skb: Skb) -> Result<Verdict, Reject> {
-    task::config()?;
-    let key = tunnel_key(skb);
-    if key == 0 {
-        return Err(DropReason::NoTunnelKey.into());
+pub fn send(skb: Skb, vni: u32, node: Be32) -> Option<i64> {
+    let config = CONFIG.get(0)?;
+    let (inner, congestion, from) = inner_facts(skb, config)?;
+    let hop = next_hop::between(skb, config.data_path_addr, node)?;
+    let flags = BPF_F_ADJ_ROOM_FIXED_GSO
+        | BPF_F_ADJ_ROOM_ENCAP_L3_IPV4
+        | BPF_F_ADJ_ROOM_ENCAP_L4_UDP
+        | BPF_F_ADJ_ROOM_ENCAP_L2_ETH;
+    let flags = u64::from(flags) | 14 << BPF_ADJ_ROOM_ENCAP_L2_SHIFT;
+    // SAFETY: plain helper call.
+    if unsafe { bpf_skb_adjust_room(skb.0, OVERHEAD as i32, BPF_ADJ_ROOM_MAC, flags) } != 0 {
+        return None;
     }
-    let (vni, node) = (key as u32, Be32::new((key >> 32) as u32));
-    if is_peer(node) { from_peer(skb, vni, node) } else { Err(DropReason::NotPeer.into()) }
+    let total = (skb.len() - 14) as u16;
+    let outer = outer_headers(config, hop, congestion, total, from, vni, inner);
+    // Packets of networks come from tasks, and no card has summed them.
+    if vni == INGRESS_VNI {
+        skb.add_to_sum(&outer);
+    }
+    // The Ethernet header in front was the inner one.
+    if !skb.poke::<14, 25>(outer) {
+        return Some(i64::from(TC_ACT_SHOT));
+    }
+    Some(next_hop::send(skb, hop))
 }
 
-/// Whether the address is that of another node's tunnels.
+/// What the headers take from a packet: its link-layer addresses, its word of congestion, and the source port of its flow. `None`
+/// when it is the VXLAN device's.
 #[inline(always)]
-pub fn is_peer(node: Be32) -> bool {
-    // SAFETY: map memory outlives the run; entries are replaced as a whole.
-    unsafe { PEERS.get(node) }.is_some()
+pub fn inner_facts(skb: impl Buffer, config: &NodeConfig) -> Option<([u16; 6], u16, u16)> {
+    let (data, end) = skb.linear();
+    if data + 38 > end || skb.len() > LARGEST || config.flags & HOST_TUNNELS != 0 {
+        return None;
+    }
+    // SAFETY: within bounds.
+    let half = |at: usize| unsafe { half_at(data + at) };
+    let inner = [half(0), half(2), half(4), half(6), half(8), half(10)];
+    let congestion = half(14).to_be() & 3;
+    let addresses = u32::from(half(26) ^ half(30)) << 16 | u32::from(half(28) ^ half(32));
+    // Fragments of one packet go one way.
+    let ports = if half(20).to_be() & 0x3fff == 0 { u32::from(half(34) ^ half(36)) } else { 0 };
+    let from = 0xc000 | ((addresses ^ ports).wrapping_mul(0x9e37_79b1) >> 18) as u16;
+    Some((inner, congestion, from))
 }
 
-/// A packet of another node, without the tunnel's headers.
+/// IP and UDP header, the tunnel's own, and the inner Ethernet header.
 #[inline(always)]
-pub fn from_peer(skb: Skb, vni: u32, node: Be32) -> Result<Verdict, Reject> {
-    let config = task::config()?;
-    match Frame::read(skb)?.ether_type {
-        ETH_IPV4 => {}
-        ETH_IPV6 => return Err(DropReason::Ipv6.into()),
-        _ => return Err(DropReason::EtherType.into()),
-    }
-    let mut header = Header::new(vni);
-    let mut packet = Packet::new(skb, &mut header);
-    packet.read_ip()?;
-    if packet.has_options() {
-        return Err(DropReason::IpOptions.into());
-    }
-    // Its ports would be remembered.
-    if packet.is_fragment()
-        && overlay::endpoint(vni, packet.src).is_some_and(|sender| is_exposed(skb, sender))
-    {
-        return Err(DropReason::Unencrypted.into());
-    }
-    packet.read_transport()?;
-    if vni == CHECK_VNI {
-        return probe::receive_check(&mut packet, node, config);
-    }
-    early_fragments::keep(&mut packet, node);
-    let came = known_flows::key(&packet, known_flows::by_tunnel(vni));
-    let verdict = if vni == INGRESS_VNI {
-        ingress::from_tunnel(&mut packet, node, config)?
-    } else {
-        to_task(&mut packet, node)?
-    };
-    // Or the next packet of its flow would be believed in clear.
-    if !encryption::is_decrypted(skb) {
-        known_flows::note(&packet, &came, &verdict, node);
-    }
-    Ok(verdict)
+pub fn outer_headers(
+    config: &NodeConfig,
+    hop: &mut NextHop,
+    congestion: u16,
+    total: u16,
+    from: u16,
+    vni: u32,
+    [d0, d1, d2, s0, s1, s2]: [u16; 6],
+) -> [u16; 25] {
+    let ([o0, o1], [n0, n1]) = (nat::halves_of(config.data_path_addr), nat::halves_of(hop.address));
+    let id = next_hop::next_id(hop);
+    // Routers on the way may cut all but checks: their limits change.
+    let fragment = if vni == CHECK_VNI { DONT_FRAGMENT.to_be() } else { 0 };
+    let version = (u16::from(PLAIN) << 8 | congestion).to_be();
+    let life = (u16::from(TTL) << 8 | u16::from(UDP)).to_be();
+    let sum = [version, total.to_be(), id, fragment, life, o0, o1, n0, n1];
+    let check = checksum::finish(sum.iter().fold(0, |sum, half| sum + u32::from(*half)));
+    let (high, low) = ((vni >> 8) as u16, (vni << 8) as u16);
+    [
+        version,
+        total.to_be(),
+        id,
+        fragment,
+        life,
+        check,
+        o0,
+        o1,
+        n0,
+        n1,
+        from.to_be(),
+        config.data_path_port.raw(),
+        (total - 20).to_be(),
+        0,
+        NAMES_NETWORK.to_be(),
+        0,
+        high.to_be(),
+        low.to_be(),
+        d0,
+        d1,
+        d2,
+        s0,
+        s1,
+        s2,
+        ETH_IPV4.to_be(),
+    ]
 }
 
-/// A packet of a network, from a task of the node that sent it to one here: answers of VIPs get the VIP's address back.
+/// Network and outer source of a packet that came through the tunnel; `None` for any other, and for what the VXLAN device
+/// has to take.
 #[inline(always)]
-fn to_task(packet: &mut Packet, node: Be32) -> Result<Verdict, Reject> {
-    let sender = overlay::endpoint(packet.vni, packet.src).filter(|sender| sender.node == node);
-    if is_exposed(packet.skb, sender.ok_or(DropReason::SourceElsewhere)?) {
-        return Err(DropReason::Unencrypted.into());
+pub fn read(skb: Skb) -> Option<(u32, Be32)> {
+    if !is_tunnels(skb, CONFIG.get(0)?) {
+        return None;
     }
-    match packet.kind {
-        PacketKind::LostFragment => return Err(DropReason::FragmentUnknown.into()),
-        PacketKind::EchoRequest | PacketKind::Other => {}
-        PacketKind::Transport | PacketKind::Fragment | PacketKind::IcmpError => restore(packet)?,
+    let (data, end) = skb.linear();
+    if data + HEADERS > end {
+        // SAFETY: plain helper call; without success the bounds are checked in vain below.
+        unsafe { bpf_skb_pull_data(skb.0, HEADERS as u32 + 40) };
     }
-    match overlay::endpoint(packet.vni, packet.dst) {
-        Some(endpoint) if endpoint.flags & PUBLISHED_ONLY != 0 => Err(DropReason::PublishedOnly.into()),
-        Some(endpoint) if endpoint.ifindex != 0 => {
-            count(packet.skb, Path::OverlayIn);
-            overlay::deliver(packet, endpoint)
-        }
-        _ => Err(DropReason::NotLocal.into()),
-    }
+    origin(skb)
 }
 
-/// Whether the packet came in clear, and its sender's do not.
+/// The same of a packet that [`is_tunnels`], with its headers in the linear part.
 #[inline(always)]
-fn is_exposed(skb: Skb, sender: &Endpoint) -> bool {
-    sender.flags & ENCRYPTED != 0 && !encryption::is_decrypted(skb)
+pub fn origin(skb: impl Buffer) -> Option<(u32, Be32)> {
+    let (data, end) = skb.linear();
+    if data + HEADERS > end {
+        return None;
+    }
+    // SAFETY: within bounds.
+    let half = |at: usize| unsafe { half_at(data + at) };
+    // SAFETY: as above.
+    let (node, vni) = unsafe { (Be32::from_raw(word_at(data + 26)), u32::from_be(word_at(data + 46)) >> 8) };
+    let ipv4 = half(42) == NAMES_NETWORK.to_be() && half(62) == ETH_IPV4.to_be();
+    if ipv4 { Some((vni, node)) } else { None }
 }
 
-/// On its way out of an uplink. Other nodes believe the tunnel of this one, so nobody else sends in its name: no user of the
-/// node, however his socket is bound, and no container behind its address.
+/// Takes the headers off such a packet. Without success it is as it was, and the VXLAN device's.
 #[inline(always)]
-pub fn to_uplink(skb: Skb) -> Result<Verdict, Reject> {
-    let Some([e0, e1, version, _, _, _, _, _, f0, f1, _, protocol]) = skb.peek::<12, 12>() else {
-        return Ok(Verdict::PASS);
-    };
-    let first = u16::from_be_bytes([f0, f1]) & 0x1fff == 0;
-    if protocol != UDP || !first || u16::from_be_bytes([e0, e1]) != ETH_IPV4 || skb.is_own_tunnel() {
-        return Ok(Verdict::PASS);
+pub fn take_off(skb: Skb) -> bool {
+    let (data, end) = skb.linear();
+    if data + HEADERS > end {
+        return false;
     }
-    let config = task::config()?;
-    let port = ETH_LEN + u32::from(version & 15) * 4 + 2;
-    let from_here = skb.load::<4>(ETH_LEN + 12) == Some(config.data_path_addr.bytes());
-    if from_here && skb.load::<2>(port) == Some(config.data_path_port.bytes()) {
-        return Err(DropReason::ForgedTunnel.into());
+    // SAFETY: within bounds.
+    let mac = |at: usize| unsafe { half_at(data + at) };
+    let macs = [mac(50), mac(52), mac(54), mac(56), mac(58), mac(60)];
+    let joined = if skb.gso_size() == 0 { 0 } else { DECAP_UDP };
+    let flags = u64::from(BPF_F_ADJ_ROOM_FIXED_GSO) | joined;
+    // SAFETY: plain helper call.
+    if unsafe { bpf_skb_adjust_room(skb.0, -(OVERHEAD as i32), BPF_ADJ_ROOM_MAC, flags) } != 0 {
+        return false;
     }
-    if from_here && skb.mark() == CHECK_MARK {
-        return Ok(probe::send_check(skb, config));
-    }
-    Ok(Verdict::PASS)
+    // What was taken off lay behind the outer Ethernet header.
+    skb.poke::<0, 6>(macs)
 }
 
-/// Rewrites a packet that answers a flow of a task here.
+/// Whether it is a packet to this node's end of the tunnel that can be taken as it is: whole, without a checksum of its own
+/// (the inner one has), and without word of congestion, which would have to be passed on (RFC 6040).
 #[inline(always)]
-fn restore(packet: &mut Packet) -> Result<(), DropReason> {
-    let key = packet.key();
-    match find(&key) {
-        Some(flow) if flow.direction == Direction::Reverse as u8 && flow.kind != Kind::Published as u8 => {
-            let (rewrite, kind) = (flow.rewrite, flow.kind);
-            conntrack::touch(packet, &key, flow, now());
-            overlay::count_reverse(packet.skb, kind);
-            nat::rewrite(packet, &rewrite)
-        }
-        _ => {
-            packet.settled = 1;
-            Ok(())
-        }
+pub fn is_tunnels(skb: impl Buffer, config: &NodeConfig) -> bool {
+    let (data, end) = skb.linear();
+    // What comes in elsewhere has to pass the node's own checks of its source.
+    let elsewhere = skb.ifindex() != config.uplink_ifindex || config.flags & HOST_TUNNELS != 0;
+    if elsewhere || data + 42 > end || skb.len() < HEADERS as u32 + 20 {
+        return false;
     }
-}
-
-/// Outer source (upper half) and network (lower half) of a packet out of the tunnel, both in host byte order;
-/// 0 without a tunnel header to this node's end. One number, because functions return no more.
-#[inline(never)]
-fn tunnel_key(skb: Skb) -> u64 {
-    if encryption::is_decrypted(skb) {
-        return encryption::origin(skb);
-    }
-    // SAFETY: zero is a valid key.
-    let mut key: bpf_tunnel_key = unsafe { core::mem::zeroed() };
-    let size = size_of::<bpf_tunnel_key>() as u32;
-    // SAFETY: the key has this size.
-    if unsafe { bpf_skb_get_tunnel_key(skb.0, &raw mut key, size, 0) } != 0 {
-        return if skb.is_replayed() { skb.replayed_tunnel() } else { 0 };
-    }
-    // SAFETY: without the IPv6 flag the kernel filled the IPv4 member.
-    let (source, destination) =
-        unsafe { (key.__bindgen_anon_1.remote_ipv4, key.__bindgen_anon_3.local_ipv4) };
-    if !task::config().is_ok_and(|config| config.data_path_addr.get() == destination) {
-        return 0;
-    }
-    u64::from(source) << 32 | u64::from(key.tunnel_id)
+    // SAFETY: within bounds.
+    let half = |at: usize| unsafe { half_at(data + at) };
+    let [o0, o1] = nat::halves_of(config.data_path_addr);
+    let version = u16::from_be(half(14));
+    half(36) == config.data_path_port.raw()
+        && half(12) == ETH_IPV4.to_be()
+        && u16::from_be(half(22)) as u8 == UDP
+        && (version >> 8) as u8 == PLAIN
+        && version & 3 != 3
+        && u16::from_be(half(20)) & 0x3fff == 0
+        && half(40) == 0
+        && (half(30), half(32)) == (o0, o1)
 }

@@ -1,0 +1,305 @@
+//! Known flows: one look-up says everything that is done to a packet.
+//!
+//! This stands in front of the programs proper and notes what they did to a packet, so that no rule stands here, too. What is
+//! noted is good for a moment, until the daemon changes a map, or until a SYN begins the flow anew. Packets that may
+//! change what is remembered of their flow (SYN, FIN, RST, and one in each moment) go through the programs.
+
+use mesh_abi::{
+    Be16, Be32,
+    addressing::{INSIDE_MARK, OVERHEAD},
+    cache::{KnownFlow, KnownKey},
+    checksum,
+    conntrack::{TCP, UDP},
+    counter::Path,
+    egress::is_node_port,
+    map::KNOWN_FLOWS_LEN,
+};
+
+use crate::{
+    conntrack::meter,
+    maps::{FLOW_EPOCHS, GENERATION, KNOWN_FLOWS},
+    packet::{
+        ACK, ETH_IPV4, FIN, Packet, PacketKind, RST, SYN,
+        buffer::Buffer,
+        nat,
+        next_hop::moment,
+        skb::{Cover, Skb, half_at, word_at},
+        verdict::{Verdict, count_number},
+    },
+    tunnel,
+};
+
+/// Kinds of places where packets are seen, in [`KnownKey::place`] beside the interface or network.
+const TASK: u32 = 1 << 30;
+const UPLINK: u32 = 2 << 30;
+const TUNNEL: u32 = 3 << 30;
+/// Bit of the same for datagrams.
+const DATAGRAM: u32 = 1 << 29;
+
+/// How far a stranger's side of a TCP flow may go before the programs see one of its packets: they have to know where it is
+/// when it ends ([`mesh_abi::conntrack::Flow::is_at`]). A packet may have twice as much.
+const FARTHEST: u32 = 1 << 15;
+
+/// Offset of an inner packet behind the tunnel's headers.
+pub const INNER: usize = OVERHEAD as usize;
+
+/// The place of packets that the task behind an interface sends.
+#[inline(always)]
+pub const fn from_task(ifindex: u32) -> u32 {
+    TASK | ifindex
+}
+
+/// The place of packets that come in by an uplink.
+#[inline(always)]
+pub const fn by_uplink(ifindex: u32) -> u32 {
+    UPLINK | ifindex
+}
+
+/// The place of packets that come out of the tunnel.
+#[inline(always)]
+pub const fn by_tunnel(vni: u32) -> u32 {
+    TUNNEL | vni
+}
+
+/// What is done to a packet of a task, if its flow is known. All of it is done but the sending.
+#[inline(always)]
+pub fn of_task(skb: Skb) -> Option<Verdict> {
+    let (data, end) = skb.linear();
+    if data + 12 > end {
+        return None;
+    }
+    // SAFETY: within bounds.
+    let (prefix, mac) = unsafe { (half_at(data + 6), Be32::from_raw(word_at(data + 8))) };
+    if prefix != u16::from_ne_bytes([0x02, INSIDE_MARK]) {
+        return None;
+    }
+    apply(skb, find::<0>(skb, from_task(skb.ifindex()), mac)?)
+}
+
+/// The same for a packet on an uplink; one of the tunnel has its headers taken off.
+#[inline(always)]
+pub fn on_uplink(skb: Skb) -> Option<Verdict> {
+    let Some((vni, node)) = tunnel::read(skb) else {
+        return apply(skb, find::<0>(skb, by_uplink(skb.ifindex()), Be32::ZERO)?);
+    };
+    let flow = find::<INNER>(skb, by_tunnel(vni), node)?;
+    if tunnel::take_off(skb) { apply(skb, flow) } else { None }
+}
+
+/// A whole TCP segment or datagram without IP options, as far as the fast path reads it.
+pub struct Plain {
+    /// Its flow.
+    pub key: KnownKey,
+    /// Bytes of the IP packet.
+    pub total: u32,
+    /// Bytes of IP and transport header.
+    pub headers: u32,
+    /// TCP: its flags.
+    pub flags: u8,
+    /// TCP: its sequence number.
+    number: u32,
+}
+
+impl Plain {
+    /// Reads the packet that begins at `AT`.
+    #[inline(always)]
+    pub fn read<const AT: usize>(skb: impl Buffer, place: u32) -> Option<Self> {
+        let (data, end) = skb.linear();
+        if data + AT + 54 > end {
+            return None;
+        }
+        // SAFETY: within bounds.
+        let half = |at: usize| unsafe { half_at(data + AT + at) };
+        // SAFETY: as above.
+        let word = |at: usize| unsafe { word_at(data + AT + at) };
+        let plain =
+            half(12) == ETH_IPV4.to_be() && half(14) as u8 == 0x45 && half(20) & 0x3fff_u16.to_be() == 0;
+        let (protocol, total) = ((half(22) >> 8) as u8, u32::from(u16::from_be(half(16))));
+        if !plain || (protocol != TCP && protocol != UDP) || total < 40 || total + 14 + AT as u32 > skb.len()
+        {
+            return None;
+        }
+        let (src, dst) = (Be32::from_raw(word(26)), Be32::from_raw(word(30)));
+        let place = if protocol == UDP { place | DATAGRAM } else { place };
+        let key = KnownKey { src, dst, ports: word(34), place };
+        let [offset, flags] = half(46).to_ne_bytes();
+        let headers = if protocol == UDP { 28 } else { 20 + u32::from(offset >> 4) * 4 };
+        Some(Self { key, total, headers, flags, number: u32::from_be(word(38)) })
+    }
+
+    /// Whether it is no datagram.
+    #[inline(always)]
+    pub fn is_tcp(&self) -> bool {
+        self.key.place & DATAGRAM == 0
+    }
+}
+
+/// The flow of the packet that begins at `AT`, if its next packet is to be treated like the last one.
+#[inline(always)]
+pub fn find<const AT: usize>(skb: impl Buffer, place: u32, from: Be32) -> Option<&'static KnownFlow> {
+    of_packet(skb, &Plain::read::<AT>(skb, place)?, from)
+}
+
+/// The same of a packet that was read.
+#[inline(always)]
+pub fn of_packet(skb: impl Buffer, packet: &Plain, from: Be32) -> Option<&'static KnownFlow> {
+    let key = &packet.key;
+    if packet.is_tcp() && packet.flags & (SYN | FIN | RST) != 0 {
+        return None;
+    }
+    let index = index_of(key);
+    // SAFETY: per-CPU memory that outlives the run; programs of tc and XDP do not interrupt each other on a CPU.
+    let flow = unsafe { &*KNOWN_FLOWS.get_ptr_mut(index)? };
+    let same = flow.key.src == key.src
+        && flow.key.dst == key.dst
+        && flow.key.ports == key.ports
+        && flow.key.place == key.place
+        && flow.from == from;
+    let current = same
+        && flow.since == moment()
+        && flow.generation == *GENERATION.get(0)?
+        && flow.epoch == *FLOW_EPOCHS.get(index)?;
+    let far =
+        packet.is_tcp() && packet.number.wrapping_sub(flow.number) >= FARTHEST && key.place & TUNNEL != TASK;
+    let segment = skb.gso_size();
+    let size = if segment == 0 { packet.total } else { packet.headers + segment };
+    if !current || far || size > flow.verdict[4] { None } else { Some(flow) }
+}
+
+/// Changes the packet as the last one was changed, and counts it.
+#[inline(always)]
+fn apply(skb: Skb, flow: &KnownFlow) -> Option<Verdict> {
+    count(skb, flow);
+    let verdict = Verdict::recall(flow.verdict);
+    if verdict.passes() {
+        return Some(verdict);
+    }
+    skb.poke::<0, 6>(flow.macs);
+    let (data, end) = skb.linear();
+    if data + 48 > end {
+        return Some(Verdict::DROP);
+    }
+    let datagram = flow.key.place & DATAGRAM != 0;
+    // SAFETY: within bounds.
+    let (total, offset) = unsafe { (u16::from_be(half_at(data + 16)), half_at(data + 46) as u8 >> 4) };
+    meter::add(
+        flow.meter,
+        u32::from(total).saturating_sub(if datagram { 28 } else { 20 + u32::from(offset) * 4 }),
+    );
+    let check = if datagram { 40 } else { 50 };
+    let (addresses, ports) = (u32::from(flow.addresses_sum), u32::from(flow.ports_sum));
+    if ports != 0 {
+        skb.poke::<34, 2>([flow.ports as u16, (flow.ports >> 16) as u16]);
+    }
+    if addresses != 0 {
+        nat::poke_addresses(skb, flow.src, flow.dst, addresses);
+        let _ = skb.fix_checksum(check, addresses, Cover::Pseudo, datagram);
+    }
+    if ports != 0 {
+        let _ = skb.fix_checksum(check, ports, Cover::Body, datagram);
+    }
+    Some(verdict)
+}
+
+/// Counts the packet on the paths of the last one.
+#[inline(always)]
+pub fn count(skb: impl Buffer, flow: &KnownFlow) {
+    count_number(skb, flow.paths & 0xff);
+    count_number(skb, flow.paths >> 8 & 0xff);
+}
+
+/// The key of a packet as it comes, before anything is done to it.
+#[inline(always)]
+pub fn key(packet: &Packet, place: u32) -> KnownKey {
+    let datagram = if packet.protocol == UDP { DATAGRAM } else { 0 };
+    KnownKey { src: packet.src, dst: packet.dst, ports: ports(packet), place: place | datagram }
+}
+
+#[inline(always)]
+fn ports(packet: &Packet) -> u32 {
+    u32::from(packet.tuple.sport.raw()) | u32::from(packet.tuple.dport.raw()) << 16
+}
+
+/// Notes what was done to a packet that came with this key, and [`KnownFlow::from`]. A SYN voids what
+/// is known of earlier connections.
+#[inline(always)]
+pub fn note(packet: &Packet, came: &KnownKey, verdict: &Verdict, from: Be32) {
+    if packet.kind != PacketKind::Transport || packet.is_fragment() || packet.has_options() {
+        return;
+    }
+    if packet.flags & SYN != 0 {
+        forget(came);
+    }
+    let ends = packet.flags & (FIN | RST) != 0 || packet.flags & (SYN | ACK) == SYN;
+    // What may become the answer to a task's flow at any time is not left to the host for long.
+    let answer = verdict.passes() && is_node_port(packet.tuple.dport.get());
+    let paths = packet.skb.paths();
+    if ends || packet.settled == 0 || answer || paths >= 1 << 16 || !verdict.may_be_noted() {
+        return;
+    }
+    store(packet, came, verdict, paths, from);
+}
+
+/// Voids what any CPU knows of a flow.
+#[inline(always)]
+pub fn forget(key: &KnownKey) {
+    if let Some(epoch) = FLOW_EPOCHS.get_ptr_mut(index_of(key)) {
+        // SAFETY: map memory outlives the run. Of two CPUs that count at once, one is enough.
+        unsafe { *epoch = (*epoch).wrapping_add(1) };
+    }
+}
+
+/// Notes that a packet on an uplink has got these link-layer addresses, and is as it was otherwise.
+#[inline(always)]
+pub fn note_unchanged(packet: &Plain, macs: [u16; 6], verdict: &Verdict, path: Path) -> Option<()> {
+    let flow = place(&packet.key, packet.number)?;
+    (flow.addresses_sum, flow.ports_sum, flow.meter, flow.macs) = (0, 0, 0, macs);
+    (flow.paths, flow.verdict, flow.from) = (path as u32 + 1, verdict.words(), Be32::ZERO);
+    Some(())
+}
+
+/// Makes its place that of the flow from this sequence number on; the caller fills in the rest.
+#[inline(always)]
+fn place(key: &KnownKey, number: u32) -> Option<&'static mut KnownFlow> {
+    let index = index_of(key);
+    let (generation, epoch) = (*GENERATION.get(0)?, *FLOW_EPOCHS.get(index)?);
+    // SAFETY: as in `of_packet`.
+    let flow = unsafe { &mut *KNOWN_FLOWS.get_ptr_mut(index)? };
+    (flow.key, flow.number) = (*key, number);
+    (flow.since, flow.generation, flow.epoch) = (moment(), generation, epoch);
+    Some(flow)
+}
+
+#[inline(always)]
+fn store(packet: &Packet, came: &KnownKey, verdict: &Verdict, paths: u32, from: Be32) -> Option<()> {
+    let (data, end) = packet.skb.linear();
+    if data + 12 > end {
+        return None;
+    }
+    let flow = place(came, packet.seq)?;
+    // SAFETY: within bounds.
+    let mac = |at: usize| unsafe { half_at(data + at) };
+    flow.meter = packet.meter;
+    (flow.src, flow.dst, flow.ports) = (packet.src, packet.dst, ports(packet));
+    let addresses = nat::difference(came.src, packet.src) + nat::difference(came.dst, packet.dst);
+    flow.addresses_sum = folded(addresses);
+    let [sport, dport] = [came.ports as u16, (came.ports >> 16) as u16].map(Be16::from_raw);
+    let tuple = &packet.tuple;
+    flow.ports_sum = folded(nat::difference16(sport, tuple.sport) + nat::difference16(dport, tuple.dport));
+    flow.macs = [mac(0), mac(2), mac(4), mac(6), mac(8), mac(10)];
+    (flow.paths, flow.verdict, flow.from) = (paths, verdict.words(), from);
+    Some(())
+}
+
+/// A sum in 16 bits; 0 stays, and nothing else becomes 0.
+#[inline(always)]
+fn folded(sum: u32) -> u16 {
+    !checksum::finish(sum)
+}
+
+#[inline(always)]
+fn index_of(key: &KnownKey) -> u32 {
+    let addresses = key.src.raw() ^ key.dst.raw().rotate_left(7);
+    let mixed = (addresses ^ key.ports ^ key.place.rotate_left(20)).wrapping_mul(0x9e37_79b1);
+    mixed >> (32 - KNOWN_FLOWS_LEN.trailing_zeros())
+}

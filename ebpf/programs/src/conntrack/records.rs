@@ -1,0 +1,108 @@
+//! Records of flows for userspace.
+
+use aya_ebpf::bindings::{BPF_RB_AVAIL_DATA, BPF_RB_FORCE_WAKEUP, BPF_RB_NO_WAKEUP};
+use mesh_abi::{
+    Be32,
+    addressing::INGRESS_VNI,
+    conntrack::{Direction, Flow, FlowKey, Kind},
+    counter::Path,
+    drop::DropReason,
+    net::{EndpointKey, PublishedKey},
+    record::{Event, FlowRecord},
+};
+
+use crate::{
+    conntrack::meter,
+    maps::{CONFIG, FLOW_RECORDS, PUBLISHED_PORTS, VIPS},
+    packet::{
+        Packet, PacketKind,
+        skb::{Skb, now},
+        verdict::count,
+    },
+};
+
+/// Bytes that may lie in the buffer before its reader is woken. He looks by himself ten times a second: to wake him for
+/// each record takes more than all that is done to a connection's packets.
+const UNREAD: u64 = 1 << 16;
+
+/// Tells that something happened to the flow of this entry. A full buffer loses the record, counted.
+#[inline(never)]
+pub fn record(skb: Skb, event: Event, key: &FlowKey, flow: &Flow, now: u64) {
+    let Some(mut entry) = FLOW_RECORDS.reserve::<FlowRecord>(0) else {
+        count(skb, Path::RecordLost);
+        return;
+    };
+    let forward = flow.direction == Direction::Forward as u8;
+    let (original, translated, vni) = if forward {
+        (key.tuple, flow.rewrite, key.vni)
+    } else {
+        (flow.rewrite.reversed(), key.tuple.reversed(), flow.partner_vni)
+    };
+    let record = entry.write(FlowRecord {
+        at: now,
+        original,
+        translated,
+        vni,
+        backend: flow.backend,
+        service: flow.service,
+        node: flow.node,
+        protocol: key.protocol,
+        event: event as u8,
+        kind: flow.kind,
+        reason: 0,
+        handshake: 0,
+        bytes: [0, 0],
+        is_metered: 0,
+    });
+    if event == Event::Closed
+        && let Some(meter) = meter::close(key, flow)
+    {
+        (record.handshake, record.bytes, record.is_metered) = (meter.handshake, meter.bytes, 1);
+    }
+    let unread = FLOW_RECORDS.query(u64::from(BPF_RB_AVAIL_DATA));
+    entry.submit(u64::from(if unread > UNREAD { BPF_RB_FORCE_WAKEUP } else { BPF_RB_NO_WAKEUP }));
+}
+
+/// Tells that a packet is refused, unless many records wait: a flood of these pushes out no others, and wakes nobody.
+#[inline(never)]
+pub fn record_drop(packet: &Packet, reason: DropReason) {
+    if packet.kind != PacketKind::Transport || FLOW_RECORDS.query(u64::from(BPF_RB_AVAIL_DATA)) > UNREAD / 8 {
+        return;
+    }
+    let (kind, service) = asked_for(packet, reason);
+    let Some(mut entry) = FLOW_RECORDS.reserve::<FlowRecord>(0) else { return };
+    entry.write(FlowRecord {
+        at: now(),
+        original: packet.tuple,
+        translated: packet.tuple,
+        vni: packet.vni,
+        backend: 0,
+        service,
+        node: Be32::ZERO,
+        protocol: packet.protocol,
+        event: Event::Dropped as u8,
+        kind: kind as u8,
+        reason: reason as u8,
+        handshake: 0,
+        bytes: [0, 0],
+        is_metered: 0,
+    });
+    entry.submit(u64::from(BPF_RB_NO_WAKEUP));
+}
+
+/// What kind of flow a refused packet wanted, and of which service.
+#[inline(always)]
+fn asked_for(packet: &Packet, reason: DropReason) -> (Kind, u32) {
+    if packet.vni == INGRESS_VNI {
+        let address = CONFIG.get(0).map_or(Be32::ZERO, |config| config.data_path_addr);
+        let key = PublishedKey { address, port: packet.tuple.dport, protocol: packet.protocol, reserved: 0 };
+        // SAFETY: map memory outlives the run; entries are replaced as a whole.
+        return (Kind::Published, unsafe { PUBLISHED_PORTS.get(key) }.map_or(0, |port| port.service));
+    }
+    // SAFETY: as above.
+    match unsafe { VIPS.get(EndpointKey { vni: packet.vni, address: packet.dst }) } {
+        Some(vip) => (Kind::Vip, vip.service),
+        None if reason == DropReason::NoRoute => (Kind::Egress, 0),
+        None => (Kind::Direct, 0),
+    }
+}

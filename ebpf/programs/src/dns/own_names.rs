@@ -1,0 +1,257 @@
+//! Questions about names of the cluster, answered before they reach the DNS server, and byte for byte as it answers
+//! them, but for the order of addresses. They are answered, too, while there is no server.
+//!
+//! Only the plain questions that resolvers send: one datagram, one question for addresses, no other record than an OPT
+//! without options. All others are left as they are, and so is each whose name is not in the map: what does not exist,
+//! and who is asked for it, is the server's to know.
+
+use aya_ebpf::{bindings::__sk_buff, helpers::bpf_get_prandom_u32};
+use mesh_abi::{
+    Be32, checksum,
+    conntrack::UDP,
+    counter::Path,
+    dns::{self, ADDRESSES_MAX, DnsAddresses, DnsName, NETWORKS_MAX, SERVER_ONLY, lower_case},
+    drop::DropReason,
+};
+
+use crate::{
+    maps::{ASKED_NAME, DNS_NAMES, DNS_NETWORKS},
+    packet::{
+        ETH_LEN, IP_LEN, Packet, PacketKind,
+        skb::{Cover, Skb},
+        verdict::count,
+    },
+};
+
+/// Bytes in front of a question's name: Ethernet 14, IP 20, UDP 8, and the message's header, 12 (RFC 1035 section
+/// 4.1.1).
+const HEADERS: usize = 54;
+/// Offset of the IP header.
+const IP_AT: usize = 14;
+/// Offset of the UDP header.
+const UDP_AT: usize = 34;
+/// Offset of the message's header.
+const MESSAGE_AT: usize = 42;
+
+/// Bytes of a question after its name: the root's label, type, class.
+const AFTER_NAME: u32 = 5;
+/// Bytes of an OPT record without options (RFC 6891 section 6.1.2).
+const OPT_LEN: u32 = 11;
+/// Bytes of an address record whose name is a pointer to the question's.
+const RECORD_LEN: u32 = 16;
+
+/// Type of IPv4 addresses.
+const A: u8 = 1;
+/// Type of IPv6 addresses.
+const AAAA: u8 = 28;
+/// Type of the record that tells of EDNS.
+const OPT: u8 = 41;
+
+/// What [`answer_own_name`] gives for a question that it has answered,
+const ANSWERED: i32 = 1;
+/// for one that it has left as it was, and when the answer could not be written.
+const LEFT: i32 = 0;
+const FAILED: i32 = -1;
+
+/// What of a question its answer depends on.
+struct Question {
+    /// Type of the records that are asked for.
+    kind: u8,
+    /// The DO bit of its OPT record.
+    dnssec: u8,
+    /// What taking that record away adds to a sum that begins there; 0 when there is none.
+    opt: u32,
+    /// Offset of what follows the question.
+    end: u32,
+}
+
+/// Turns a question into its answer. `false`: it is one for the server, and as it was.
+#[inline(always)]
+pub fn answer(packet: &Packet, client: Be32) -> Result<bool, DropReason> {
+    if packet.protocol != UDP || packet.kind != PacketKind::Transport || packet.is_fragment() {
+        return Ok(false);
+    }
+    match answer_own_name(packet.skb.0, client.raw(), packet.total.into()) {
+        ANSWERED => Ok(true),
+        LEFT => Ok(false),
+        _ => Err(DropReason::Helper),
+    }
+}
+
+/// A global function: the verifier looks at it once, not for each way that leads here. The packet is unfragmented UDP
+/// without IP options.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn answer_own_name(skb: *mut __sk_buff, client: u32, total: u32) -> i32 {
+    let skb = Skb(skb);
+    let mut question = Question { kind: 0, dnssec: 0, opt: 0, end: 0 };
+    let Some(found) = find(skb, total, Be32::from_raw(client), &mut question) else { return LEFT };
+    count(skb, Path::DnsOwnName);
+    if write(skb, &question, found).is_ok() { ANSWERED } else { FAILED }
+}
+
+/// Reads the question in an IP packet of `total` bytes, and finds what its name stands for.
+#[inline(never)]
+fn find(skb: Skb, total: u32, client: Be32, question: &mut Question) -> Option<&'static DnsAddresses> {
+    let head: [u8; HEADERS - UDP_AT] = skb.load(UDP_AT as u32)?;
+    let [_, _, _, _, high, low, sum_high, sum_low, _, _, flags, _, counts @ ..] = head;
+    // Without a checksum of its own the question's cannot be made the answer's. The upper bits tell of answers and of
+    // other operations than questions.
+    let is_whole = u32::from(u16::from_be_bytes([high, low])) + IP_LEN == total;
+    if !is_whole || sum_high | sum_low == 0 || flags & 0xf8 != 0 {
+        return None;
+    }
+    let with_opt = match u64::from_be_bytes(counts) {
+        0x0001_0000_0000_0000 => false,
+        0x0001_0000_0000_0001 => true,
+        _ => return None,
+    };
+    let around = HEADERS as u32 + AFTER_NAME + if with_opt { OPT_LEN } else { 0 };
+    let length = (ETH_LEN + total).wrapping_sub(around);
+    // SAFETY: per-CPU memory that outlives the run; tc programs do not interrupt each other on a CPU.
+    let name = unsafe { &mut *ASKED_NAME.get_ptr_mut(0)? };
+    *name = DnsName { name: [0; 11], length, vni: 0 };
+    if !skb.load_some(HEADERS as u32, length, &mut name.name) {
+        return None;
+    }
+    let at = HEADERS as u32 + length;
+    let [root, type_high, kind, class_high, class]: [u8; 5] = skb.load(at)?;
+    if root | type_high | class_high != 0 || class != 1 || !matches!(kind, A | AAAA) {
+        return None;
+    }
+    (question.kind, question.end) = (kind, at + AFTER_NAME);
+    if with_opt {
+        let [root, type_high, kind, s0, s1, code, version, f0, f1, options_high, options]: [u8; 11] =
+            skb.load(question.end)?;
+        if root | type_high | code | version | options_high | options != 0 || kind != OPT {
+            return None;
+        }
+        question.dnssec = f0 & 0x80;
+        let removed = [255, 255, !OPT, !s0, !s1, 255, 255, !f0, !f1, 255, 255, 255];
+        question.opt = checksum::add(0, &removed);
+    }
+    for word in &mut name.name {
+        *word = lower_case(*word);
+    }
+    look_up(name, client)
+}
+
+/// What the name stands for in the client's networks.
+#[inline(always)]
+fn look_up(name: &mut DnsName, client: Be32) -> Option<&'static DnsAddresses> {
+    // SAFETY: map memory outlives the run; entries are replaced as a whole.
+    let networks = unsafe { DNS_NETWORKS.get(client) }?;
+    let mut best: Option<&DnsAddresses> = None;
+    for place in 0..NETWORKS_MAX {
+        if place as u32 >= networks.count {
+            break;
+        }
+        name.vni = networks.vnis[place];
+        // SAFETY: as above.
+        if let Some(found) = unsafe { DNS_NAMES.get(&*name) }
+            && best.is_none_or(|best| found.rank < best.rank)
+        {
+            best = Some(found);
+        }
+    }
+    best.filter(|found| found.flags & SERVER_ONLY == 0)
+}
+
+/// Turns the question into an answer with these addresses, as far as it asks for them.
+#[inline(never)]
+fn write(skb: Skb, question: &Question, found: &DnsAddresses) -> Result<(), DropReason> {
+    let records = if question.kind == A { found.count.min(ADDRESSES_MAX as u32) } else { 0 };
+    let grown = records * RECORD_LEN;
+    let mut sum = 0;
+    if records != 0 {
+        skb.resize(question.end + grown + if question.opt != 0 { OPT_LEN } else { 0 })?;
+        sum = put_records(skb, question.end, found, records)?;
+    }
+    if question.opt != 0 {
+        let [size_high, size_low] = dns::UDP_MAX.to_be_bytes();
+        // The client's DO bit is copied (RFC 3225 section 3).
+        let opt = [0, 0, OPT, size_high, size_low, 0, 0, question.dnssec, 0, 0, 0];
+        skb.store(question.end + grown, &opt)?;
+        sum = checksum::add(sum + question.opt, &opt);
+    }
+    let mut change = !checksum::finish(sum);
+    // At an odd place its bytes lie across two words of the sum.
+    if question.end & 1 == 1 {
+        change = change.swap_bytes();
+    }
+    let mut head = [0; HEADERS];
+    if !skb.load_into(0, &mut head) {
+        return Err(DropReason::Helper);
+    }
+    let (change, longer) = turn_around(&mut head, u32::from(change), records);
+    skb.store(0, &head)?;
+    let check = UDP_AT as u32 + 6;
+    if longer != 0 {
+        skb.fix_checksum(check, longer, Cover::Pseudo, true)?;
+    }
+    skb.fix_checksum(check, change, Cover::Body, true)
+}
+
+/// Writes the records, beginning with any of the addresses, and gives the sum over them.
+#[inline(always)]
+fn put_records(skb: Skb, at: u32, found: &DnsAddresses, records: u32) -> Result<u32, DropReason> {
+    let [t0, t1, t2, t3] = dns::TTL.to_be_bytes();
+    // SAFETY: plain helper call.
+    let first = unsafe { bpf_get_prandom_u32() } % records;
+    let mut sum = 0;
+    for index in 0..ADDRESSES_MAX as u32 {
+        if index >= records {
+            break;
+        }
+        let place = first + index;
+        let place = if place < records { place } else { place - records };
+        let Some(address) = found.addresses.get(place as usize) else { break };
+        let [a, b, c, d] = address.bytes();
+        // The name is the one at byte 12 (RFC 1035 section 4.1.4); class IN.
+        let record = [0xc0, 12, 0, A, 0, 1, t0, t1, t2, t3, 0, 4, a, b, c, d];
+        skb.store(at + index * RECORD_LEN, &record)?;
+        sum = checksum::add(sum, &record);
+    }
+    Ok(sum)
+}
+
+/// Makes the question's headers those of its answer, but for the checksum of UDP. Gives what that sum changes by in all,
+/// `change` for what follows the question included, and by the length alone.
+#[inline(always)]
+fn turn_around(head: &mut [u8; HEADERS], change: u32, records: u32) -> (u32, u32) {
+    // No sum changes by an exchange.
+    exchange::<6>(head, 0, 6);
+    exchange::<4>(head, IP_AT + 12, IP_AT + 16);
+    exchange::<2>(head, UDP_AT, UDP_AT + 2);
+    let asked = [head[MESSAGE_AT + 2], head[MESSAGE_AT + 3]];
+    // An answer, authoritative, recursion desired as asked; recursion available, checking disabled as asked.
+    let flags = [0x84 | asked[0] & 1, 0x80 | asked[1] & 0x10];
+    [head[MESSAGE_AT + 2], head[MESSAGE_AT + 3]] = flags;
+    head[MESSAGE_AT + 7] = records as u8;
+    let change = checksum::add(change, &[flags[0], flags[1], !asked[0], !asked[1], 0, records as u8]);
+    if records == 0 {
+        return (change, 0);
+    }
+    let grown = (records * RECORD_LEN) as u16;
+    let longer = lengthen(head, IP_AT + 2, grown);
+    lengthen(head, UDP_AT + 4, grown);
+    let check = u16::from_ne_bytes([head[IP_AT + 10], head[IP_AT + 11]]);
+    [head[IP_AT + 10], head[IP_AT + 11]] = checksum::finish(u32::from(!check) + longer).to_ne_bytes();
+    (change + longer, longer)
+}
+
+#[inline(always)]
+fn exchange<const N: usize>(head: &mut [u8; HEADERS], one: usize, other: usize) {
+    for at in 0..N {
+        head.swap(one + at, other + at);
+    }
+}
+
+/// Adds to a length; gives what that adds to a sum.
+#[inline(always)]
+fn lengthen(head: &mut [u8; HEADERS], at: usize, grown: u16) -> u32 {
+    let from = [head[at], head[at + 1]];
+    let to = (u16::from_be_bytes(from) + grown).to_be_bytes();
+    [head[at], head[at + 1]] = to;
+    u32::from(!u16::from_ne_bytes(from)) + u32::from(u16::from_ne_bytes(to))
+}

@@ -1,0 +1,138 @@
+//! Sockets that are joined (`mesh_abi::sockets`). Their connection is opened and closed by packets, so it is balanced, checked
+//! and tracked like any other; its flow tells which socket is the peer. Each write that is not handed over goes by TCP.
+
+use core::ffi::c_void;
+
+use aya_ebpf::{
+    bindings::{
+        BPF_ANY, BPF_F_INGRESS, BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB, BPF_SOCK_OPS_PASSIVE_ESTABLISHED_CB,
+        BPF_TCP_ESTABLISHED, bpf_sock, sk_action::SK_PASS,
+    },
+    helpers::{bpf_get_netns_cookie, bpf_probe_read_kernel, bpf_skc_to_tcp_sock},
+    programs::{SkBuffContext, SkMsgContext, SockOpsContext},
+};
+use mesh_abi::{
+    Be16, Be32,
+    conntrack::{ENDING, Flow, FlowKey, TCP, Tuple},
+    counter::Path,
+    net::JOINS_SOCKETS,
+    sockets::{Reader, SocketLayout, SocketOwner, UNREAD_MAX, WRITES_MAX},
+};
+
+use crate::{
+    conntrack::{meter, tables::find},
+    maps::{READERS, SOCKET_OWNERS, SOCKETS},
+    packet::{skb::now, verdict::count_bytes},
+    tunnel::overlay,
+};
+
+/// See [`mesh_abi::sockets::SOCKET_LAYOUT`]. The verifier knows its values, and checks them against the kernel's types.
+#[unsafe(no_mangle)]
+static SOCKET_LAYOUT: SocketLayout = SocketLayout { unread: 0, received: 0, written: 0, read: 0 };
+
+/// Enters a socket that has just been connected, if its task and its peer's want that.
+#[inline(always)]
+pub fn enter(ctx: &SockOpsContext) -> Option<()> {
+    if !matches!(ctx.op(), BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB | BPF_SOCK_OPS_PASSIVE_ESTABLISHED_CB) {
+        return None;
+    }
+    // SAFETY: the kernel hands in a valid context; the verifier checks each access.
+    let ops = unsafe { &mut *ctx.ops };
+    // SAFETY: as above.
+    let socket = unsafe { ops.__bindgen_anon_2.sk.as_ref() }?;
+    let mut key = key(ctx.ops.cast(), socket)?;
+    peer(&key, find(&key)?)?;
+    READERS.insert(key, Reader { address: (&raw const *socket) as u64, writes: 0 }, 0).ok()?;
+    SOCKETS.update(&mut key, ops, BPF_ANY.into()).ok()
+}
+
+/// Puts a write into the peer's queue, if that keeps it in order and in bounds.
+#[inline(always)]
+pub fn hand_over(ctx: &SkMsgContext) -> Option<()> {
+    // SAFETY: as in `enter`.
+    let own = unsafe { (*ctx.msg).__bindgen_anon_3.sk.as_ref() }?;
+    let key = key(ctx.msg.cast(), own)?;
+    let flow = find(&key).filter(|flow| flow.flags & ENDING == 0)?;
+    let mut peer = peer(&key, flow)?;
+    if !is_ready(own, &peer)? || SOCKETS.redirect_msg(ctx, &mut peer, BPF_F_INGRESS.into()) != SK_PASS.into()
+    {
+        return None;
+    }
+    flow.seen = now();
+    count_bytes(Path::Socket as u32, ctx.size());
+    meter::count_write(&key, flow, ctx.size())
+}
+
+/// Whether a packet brings data for a joined socket whose unread bytes take far more memory than they are. Each segment takes
+/// a kilobyte there however short it is, and TCP cannot merge them as elsewhere. Its sender sends it again.
+#[inline(always)]
+pub fn overflows(ctx: &SkBuffContext) -> Option<bool> {
+    // SAFETY: as in `enter`.
+    let socket = unsafe { (*ctx.skb.skb).__bindgen_anon_2.sk.as_ref() }?;
+    let bytes = field(socket, &SOCKET_LAYOUT.received)?.wrapping_sub(field(socket, &SOCKET_LAYOUT.read)?);
+    let room = bytes.saturating_add(UNREAD_MAX).saturating_mul(2);
+    // With nothing to read, the memory is that of segments behind a gap, which has to be filled.
+    if bytes == 0 || field(socket, &SOCKET_LAYOUT.unread)? <= room {
+        return Some(false);
+    }
+    // Any socket of such a task: its peer can have their flow forgotten.
+    key(ctx.skb.skb.cast(), socket)?;
+    let version = ctx.load::<u8>(0).ok().filter(|byte| byte >> 4 == 4)?;
+    let ip = u32::from(version & 15) * 4;
+    let tcp = u32::from(ctx.load::<u8>(ip as usize + 12).ok()? >> 4) * 4;
+    Some(ctx.len() > ip + tcp)
+}
+
+/// Key of what a socket sends, if its task wants it joined.
+#[inline(always)]
+fn key(ctx: *mut c_void, socket: &bpf_sock) -> Option<FlowKey> {
+    let tuple = Tuple {
+        src: Be32::from_raw(load(&socket.src_ip4)),
+        dst: Be32::from_raw(load(&socket.dst_ip4)),
+        sport: Be16::new(load(&socket.src_port) as u16),
+        dport: Be16::from_raw(load(&socket.dst_port)),
+    };
+    // SAFETY: plain helper call.
+    let owner = SocketOwner { netns: unsafe { bpf_get_netns_cookie(ctx) }, address: tuple.src, reserved: 0 };
+    // SAFETY: map memory outlives the run; entries are replaced as a whole.
+    Some(FlowKey::new(*unsafe { SOCKET_OWNERS.get(owner) }?, tuple, TCP))
+}
+
+/// The same of the socket at the flow's other end.
+#[inline(always)]
+fn peer(key: &FlowKey, flow: &Flow) -> Option<FlowKey> {
+    let peer = flow.partner(TCP);
+    (peer.vni == key.vni && overlay::endpoint(peer.vni, peer.tuple.src)?.flags & JOINS_SOCKETS != 0)
+        .then_some(peer)
+}
+
+/// Whether the peer has room, and has read all that went by TCP: it reads what is handed over first.
+#[inline(always)]
+fn is_ready(own: &bpf_sock, peer: &FlowKey) -> Option<bool> {
+    // SAFETY: map memory outlives the run; only this socket writes there, and it is locked.
+    let reader = unsafe { &mut *READERS.get_ptr_mut(peer)? };
+    // SAFETY: the helper survives any address. A socket that is gone is handed nothing, whatever is read here.
+    let of_reader = |offset| {
+        unsafe { bpf_probe_read_kernel((reader.address + u64::from(load(offset))) as *const u32) }.ok()
+    };
+    let (read, unread) = (of_reader(&SOCKET_LAYOUT.read)?, of_reader(&SOCKET_LAYOUT.unread)?);
+    reader.writes = if unread == 0 { 1 } else { reader.writes + 1 };
+    let has_room = unread < UNREAD_MAX && reader.writes <= WRITES_MAX;
+    Some(has_room && load(&own.state) == BPF_TCP_ESTABLISHED && field(own, &SOCKET_LAYOUT.written)? == read)
+}
+
+/// A word of the socket's `struct tcp_sock`.
+#[inline(always)]
+fn field(socket: &bpf_sock, offset: &u32) -> Option<u32> {
+    // SAFETY: plain helper call.
+    let tcp = unsafe { bpf_skc_to_tcp_sock((&raw const *socket).cast_mut().cast()) };
+    // SAFETY: the verifier allows nothing but the type's own numbers to be read.
+    (!tcp.is_null()).then(|| unsafe { tcp.byte_add(load(offset) as usize).cast::<u32>().read_volatile() })
+}
+
+/// Reads a value by one instruction of its own size, whatever the compiler believes to know of it.
+#[inline(always)]
+fn load<T: Copy>(value: &T) -> T {
+    // SAFETY: a valid reference.
+    unsafe { (&raw const *value).read_volatile() }
+}

@@ -1,0 +1,290 @@
+//! Everything that a task sends.
+
+use mesh_abi::{
+    Be32,
+    addressing::{DNS_SERVER, DOCKER_DNS_SERVER, INGRESS_VNI, mac_number, mac_of, task_mac},
+    conntrack::{Direction, Flow, FlowKey, Kind, REPLY_THROUGH, State, Tuple},
+    counter::Path,
+    drop::DropReason,
+    net::{Endpoint, EndpointKey, Frontend, NodeConfig, PUBLISHED_ONLY, TaskInterface},
+};
+
+use crate::{
+    conntrack::{self, known_flows, tables::find},
+    dns,
+    hooks::egress,
+    lb::{self, Balance, ingress_reply, kept_addresses},
+    maps::{TASK_INTERFACES, VIPS, config},
+    packet::{
+        ETH_ARP, ETH_IPV4, ETH_IPV6, Frame, Header, Packet, PacketKind, arp,
+        buffer::Buffer,
+        early_fragments, local_reply, nat,
+        skb::{Skb, now},
+        verdict::{HOST, NET, PROHIBITED, PROTOCOL, Reject, Verdict, count},
+    },
+    tunnel::overlay,
+};
+
+/// At the host side of a task's veth.
+#[inline(always)]
+pub fn from_task(skb: Skb) -> Result<Verdict, Reject> {
+    let config = config()?;
+    // SAFETY: map memory outlives the run; entries are replaced as a whole.
+    let interface = unsafe { TASK_INTERFACES.get(skb.ifindex()) }.ok_or(DropReason::UnknownInterface)?;
+    let frame = Frame::read(skb)?;
+    if !interface.has_mac(frame.smac) {
+        return Err(DropReason::SpoofedMac.into());
+    }
+    match frame.ether_type {
+        ETH_ARP => arp::from_task(skb, interface),
+        ETH_IPV4 => from_address(skb, interface, Be32::new(mac_number(frame.smac)), config),
+        ETH_IPV6 => Err(DropReason::Ipv6.into()),
+        _ => Err(DropReason::EtherType.into()),
+    }
+}
+
+/// An IPv4 packet with this number in its MAC address: checked, and sent or refused with an answer.
+#[inline(always)]
+fn from_address(
+    skb: Skb,
+    interface: &TaskInterface,
+    mac: Be32,
+    config: &NodeConfig,
+) -> Result<Verdict, Reject> {
+    let mut header = Header::new(interface.vni);
+    let mut packet = Packet::new(skb, &mut header);
+    packet.read_ip()?;
+    if packet.src != interface.address {
+        return Err(DropReason::SpoofedAddress.into());
+    }
+    if packet.has_options() {
+        return Err(DropReason::IpOptions.into());
+    }
+    packet.read_transport()?;
+    if packet.kind == PacketKind::LostFragment {
+        early_fragments::keep(&mut packet, Be32::ZERO);
+        return Err(DropReason::FragmentUnknown.into());
+    }
+    let came = known_flows::key(&packet, known_flows::from_task(skb.ifindex()));
+    let reject = match send(&mut packet, interface, config) {
+        Ok(verdict) => {
+            known_flows::note(&packet, &came, &verdict, mac);
+            return Ok(verdict);
+        }
+        Err(reject) => reject,
+    };
+    if !local_reply::reject(&mut packet, &reject, interface.gateway) {
+        return Ok(Verdict::DROP);
+    }
+    nat::swap_macs(skb)?;
+    Ok(Verdict::task(skb.ifindex()))
+}
+
+#[inline(always)]
+fn send(packet: &mut Packet, interface: &TaskInterface, config: &NodeConfig) -> Result<Verdict, Reject> {
+    if matches!(packet.dst, DNS_SERVER | DOCKER_DNS_SERVER) {
+        return dns::question(packet, interface, config);
+    }
+    if !is_unicast(packet.dst, interface) {
+        return Err(DropReason::NotUnicast.into());
+    }
+    match packet.kind {
+        PacketKind::EchoRequest if egress::leads_out(packet, interface) => {
+            packet.tuple.sport = egress::identifier(packet)?;
+            send_flow(packet, interface, config)
+        }
+        PacketKind::EchoRequest | PacketKind::Other => send_plain(packet, interface, config),
+        _ => send_flow(packet, interface, config),
+    }
+}
+
+#[inline(always)]
+fn is_unicast(address: Be32, interface: &TaskInterface) -> bool {
+    let inside = address.raw() & interface.mask.raw() == interface.address.raw() & interface.mask.raw();
+    let broadcast = inside && address.raw() | interface.mask.raw() == u32::MAX;
+    address.get() < 0xe000_0000 && !broadcast
+}
+
+/// What has no ports goes by its addresses.
+#[inline(always)]
+fn send_plain(
+    packet: &mut Packet,
+    interface: &TaskInterface,
+    config: &NodeConfig,
+) -> Result<Verdict, Reject> {
+    let virtual_address = frontend(packet).is_some();
+    if packet.dst == interface.gateway || virtual_address {
+        if packet.kind == PacketKind::EchoRequest {
+            local_reply::echo(packet)?;
+            nat::set_macs(packet.skb, mac_of(packet.src), task_mac(interface.endpoint))?;
+            return Ok(Verdict::task(packet.skb.ifindex()));
+        }
+        return Err(Reject::unreachable(DropReason::Protocol, PROTOCOL));
+    }
+    match addressed(packet)? {
+        Some(endpoint) => overlay::forward(packet, endpoint, config),
+        None => Err(nobody(packet, interface)),
+    }
+}
+
+/// The endpoint that the packet names by its address.
+#[inline(always)]
+fn addressed(packet: &Packet) -> Result<Option<&'static Endpoint>, Reject> {
+    match overlay::endpoint(packet.vni, packet.dst) {
+        Some(endpoint) if endpoint.flags & PUBLISHED_ONLY != 0 => {
+            Err(Reject::unreachable(DropReason::PublishedOnly, PROHIBITED))
+        }
+        endpoint => Ok(endpoint),
+    }
+}
+
+/// Why an address leads nowhere.
+#[inline(always)]
+fn nobody(packet: &Packet, interface: &TaskInterface) -> Reject {
+    if packet.dst == interface.gateway {
+        return Reject::reset(DropReason::NoEndpoint);
+    }
+    if packet.dst.raw() & interface.mask.raw() == interface.address.raw() & interface.mask.raw() {
+        return Reject::unreachable(DropReason::NoEndpoint, HOST);
+    }
+    Reject::unreachable(DropReason::NoRoute, NET)
+}
+
+#[inline(always)]
+fn frontend(packet: &Packet) -> Option<&'static Frontend> {
+    // SAFETY: as in `from_task`.
+    unsafe { VIPS.get(EndpointKey { vni: packet.vni, address: packet.dst }) }
+}
+
+/// TCP, UDP, and errors about them: by the flow they belong to, or as a new one.
+#[inline(always)]
+fn send_flow(packet: &mut Packet, interface: &TaskInterface, config: &NodeConfig) -> Result<Verdict, Reject> {
+    let now = now();
+    let key = packet.key();
+    let mut known = None;
+    if let Some(flow) = find(&key) {
+        if flow.direction == Direction::Reverse as u8 {
+            return reply(packet, &key, flow, config, now);
+        }
+        if kept_addresses::supersedes(packet, flow) {
+            conntrack::forget(&key, flow);
+        } else if let Some(backend) = lb::backend_of_flow(packet, &key, flow, now)? {
+            known = Some((flow.rewrite, flow.kind, backend));
+            conntrack::touch(packet, &key, flow, now);
+        }
+    }
+    let (rewrite, kind, backend) = match known {
+        Some(known) => known,
+        None => start(packet, &key, interface, config, now)?,
+    };
+    follow(packet, &rewrite, kind, backend, config)
+}
+
+/// An answer to a flow that another opened.
+#[inline(always)]
+fn reply(
+    packet: &mut Packet,
+    key: &FlowKey,
+    flow: &mut Flow,
+    config: &NodeConfig,
+    now: u64,
+) -> Result<Verdict, Reject> {
+    let (rewrite, node, kind) = (flow.rewrite, flow.node, flow.kind);
+    let through = flow.flags & REPLY_THROUGH != 0;
+    conntrack::touch(packet, key, flow, now);
+    nat::rewrite(packet, &rewrite)?;
+    if kind == Kind::Published as u8 {
+        return ingress_reply::send(packet, node, through, config);
+    }
+    overlay::count_reverse(packet.skb, kind);
+    match overlay::endpoint(packet.vni, packet.dst) {
+        Some(client) => overlay::forward(packet, client, config),
+        None => Err(DropReason::NoEndpoint.into()),
+    }
+}
+
+/// A packet of a flow whose backend is known.
+#[inline(always)]
+fn follow(
+    packet: &mut Packet,
+    new: &Tuple,
+    kind: u8,
+    backend: &Endpoint,
+    config: &NodeConfig,
+) -> Result<Verdict, Reject> {
+    if kind == Kind::Egress as u8 {
+        return egress::send(packet, new, config);
+    }
+    if kind == Kind::Vip as u8 {
+        let own = packet.tuple.src == backend.address;
+        count(packet.skb, if own { Path::Hairpin } else { Path::VipForward });
+    }
+    if backend.ifindex == 0 {
+        // Before anything is rewritten: the answer quotes the packet as the task sent it.
+        overlay::fits(packet, overlay::tunnel_mtu(backend.node, config))?;
+    }
+    nat::rewrite(packet, new)?;
+    overlay::forward(packet, backend, config)
+}
+
+/// A packet of no known flow: what it is rewritten to, a [`Kind`] as number, and who gets it.
+#[inline(always)]
+fn start(
+    packet: &mut Packet,
+    key: &FlowKey,
+    interface: &TaskInterface,
+    config: &NodeConfig,
+    now: u64,
+) -> Result<(Tuple, u8, &'static Endpoint), Reject> {
+    let mut rewrite = packet.tuple;
+    let frontend = match frontend(packet) {
+        None => kept_addresses::frontend(packet)?,
+        vip => vip,
+    };
+    let (backend, kind, service) = match frontend {
+        Some(_) if !packet.starts() => return Err(Reject::reset(DropReason::NoFlow)),
+        Some(frontend) => match lb::select_backend(frontend, key, Balance::RoundRobin) {
+            Some(backend) => (backend, Kind::Vip, frontend.service),
+            None => return Err(Reject::reset(DropReason::NoBackend)),
+        },
+        None => match addressed(packet)? {
+            Some(endpoint) if packet.starts() => (endpoint, Kind::Direct, 0),
+            Some(endpoint) => {
+                packet.settled = 1;
+                return Ok((rewrite, Kind::Direct as u8, endpoint));
+            }
+            None if egress::leads_out(packet, interface) => {
+                egress::translation(packet, key, interface, config, &mut rewrite)?;
+                // Whom the answers are for.
+                let task = lb::endpoint_by_id(interface.endpoint);
+                (task.ok_or(DropReason::NoEndpoint)?, Kind::Egress, 0)
+            }
+            None => return Err(nobody(packet, interface)),
+        },
+    };
+    let mut partner_vni = packet.vni;
+    if kind == Kind::Egress {
+        partner_vni = INGRESS_VNI;
+    } else {
+        rewrite.dst = backend.address;
+        if backend.address == packet.tuple.src {
+            rewrite.src = interface.gateway;
+        }
+    }
+    let mut flow = Flow {
+        rewrite,
+        partner_vni,
+        backend: backend.id,
+        service,
+        node: Be32::ZERO,
+        state: State::Opening as u8,
+        direction: Direction::Forward as u8,
+        kind: kind as u8,
+        flags: 0,
+        seen: now,
+        number: 0,
+        created: 0,
+    };
+    conntrack::open(packet, key, &mut flow, now)?;
+    Ok((flow.rewrite, kind as u8, backend))
+}

@@ -1,0 +1,203 @@
+//! What only passes through this node turns around in the driver: requests on their way to a backend elsewhere, of known flows
+//! and of [`hashed`] ones, and replies of known flows. `uplink_ingress` would do the same, and gets everything else untouched.
+
+use aya_ebpf::{
+    bindings::{
+        xdp_action::{XDP_DROP, XDP_PASS, XDP_TX},
+        xdp_md,
+    },
+    helpers::bpf_xdp_adjust_head,
+};
+use mesh_abi::{
+    Be16, Be32,
+    addressing::{INGRESS_VNI, OVERHEAD, mac_of, marked_mac},
+    cache::{KnownFlow, KnownKey, NextHop},
+    conntrack::{FlowKey, TCP, Tuple, UDP},
+    counter::Path,
+    drop::DropReason,
+    net::NodeConfig,
+    probe::{PROBE_PORT, XDP_QUESTION},
+};
+
+use crate::{
+    conntrack::{
+        known_flows::{self, INNER, Plain, by_tunnel, by_uplink},
+        tables::has_request,
+    },
+    hooks::ingress,
+    lb::{forwarded_ports, hashed, host_reply, uplinks::own_address},
+    maps::{CONFIG, PEERS},
+    packet::{
+        ETH_IPV4,
+        buffer::Buffer,
+        goes_on, nat, next_hop,
+        skb::{half_at, word_at},
+        verdict::{Verdict, count_bytes, count_drop, count_number},
+    },
+    tunnel::{self, overlay},
+};
+
+/// A frame in the driver's memory. Of one in several pieces only the first counts, so it is never found whole.
+#[derive(Clone, Copy)]
+pub struct XdpFrame(pub *mut xdp_md);
+
+impl Buffer for XdpFrame {
+    #[inline(always)]
+    fn len(self) -> u32 {
+        let (data, end) = self.linear();
+        // Or the compiler would cut the pointers before it subtracts them, which the verifier refuses.
+        core::hint::black_box(end - data) as u32
+    }
+
+    #[inline(always)]
+    fn ifindex(self) -> u32 {
+        // SAFETY: the kernel hands in a valid context; the verifier checks the access.
+        unsafe { (&raw const (*self.0).ingress_ifindex).read_volatile() }
+    }
+
+    #[inline(always)]
+    fn gso_size(self) -> u32 {
+        0
+    }
+
+    #[inline(always)]
+    fn linear(self) -> (usize, usize) {
+        // SAFETY: as in `ifindex`.
+        unsafe {
+            (
+                (&raw const (*self.0).data).read_volatile() as usize,
+                (&raw const (*self.0).data_end).read_volatile() as usize,
+            )
+        }
+    }
+}
+
+impl XdpFrame {
+    /// Moves its beginning by so many bytes; without success it is as it was.
+    #[inline(always)]
+    fn move_head(self, bytes: i32) -> Option<()> {
+        // SAFETY: plain helper call.
+        (unsafe { bpf_xdp_adjust_head(self.0, bytes) } == 0).then_some(())
+    }
+}
+
+/// What is done with a frame that comes in.
+#[inline(always)]
+pub fn from_uplink(frame: XdpFrame) -> u32 {
+    let Some(config) = CONFIG.get(0) else { return XDP_PASS };
+    let written = if tunnel::is_tunnels(frame, config) { reply(frame) } else { request(frame, config) };
+    match written {
+        None if self_test(frame, config) => XDP_TX,
+        None => XDP_PASS,
+        Some(true) => {
+            count_number(frame, Path::Xdp as u32 + 1);
+            XDP_TX
+        }
+        Some(false) => {
+            count_drop(DropReason::Helper);
+            XDP_DROP
+        }
+    }
+}
+
+/// Turns the answer to an [`XDP_QUESTION`] into the next probe, if the frame is one. No sum changes by it.
+#[inline(always)]
+fn self_test(frame: XdpFrame, config: &NodeConfig) -> bool {
+    let (data, end) = frame.linear();
+    if data + 50 > end {
+        return false;
+    }
+    // SAFETY: within bounds.
+    let half = |at: usize| unsafe { half_at(data + at) };
+    // SAFETY: as above.
+    let word = |at: usize| unsafe { word_at(data + at) };
+    half(34) == PROBE_PORT.to_be()
+        && u64::from(word(42)) | u64::from(word(46)) << 32 == u64::from_le_bytes(XDP_QUESTION)
+        && (half(12), half(14) as u8, (half(22) >> 8) as u8) == (ETH_IPV4.to_be(), 0x45, UDP)
+        && word(30) == config.data_path_addr.raw()
+        && PEERS.get_ptr(Be32::from_raw(word(26))).is_some()
+        && frame.poke::<0, 6>([half(6), half(8), half(10), half(0), half(2), half(4)])
+        && frame.poke::<26, 6>([half(30), half(32), half(26), half(28), half(36), half(34)])
+        && frame.poke::<42, 4>([half(46), half(48), half(42), half(44)])
+}
+
+/// Puts a request into the tunnel. `None` leaves it as it is; otherwise: whether it could be written.
+#[inline(always)]
+fn request(frame: XdpFrame, config: &NodeConfig) -> Option<bool> {
+    let (data, end) = frame.linear();
+    // SAFETY: within bounds.
+    if data + 38 > end || !forwarded_ports::contains(Be16::from_raw(unsafe { half_at(data + 36) })) {
+        return None;
+    }
+    let packet = Plain::read::<0>(frame, by_uplink(frame.ifindex()))?;
+    let (node, macs) = match known_flows::of_packet(frame, &packet, Be32::ZERO) {
+        Some(flow) => (unchanged(flow)?.to_tunnel()?, flow.macs),
+        None => by_hash(frame, &packet, config)?,
+    };
+    let hop = way_back(frame, config.data_path_addr, node)?;
+    let (_, congestion, from) = tunnel::inner_facts(frame, config)?;
+    let length = frame.len();
+    frame.move_head(-(OVERHEAD as i32))?;
+    count_bytes(Path::IngressOut as u32, length);
+    let total = (length + OVERHEAD - 14) as u16;
+    let outer = tunnel::outer_headers(config, hop, congestion, total, from, INGRESS_VNI, macs);
+    Some(frame.poke::<14, 25>(outer) && address(frame, hop))
+}
+
+/// The node that a [`hashed`] request goes to, and its link-layer addresses in the tunnel.
+#[inline(always)]
+fn by_hash(frame: XdpFrame, packet: &Plain, config: &NodeConfig) -> Option<(Be32, [u16; 6])> {
+    let KnownKey { src, dst, ports, .. } = packet.key;
+    let is_sound = packet.is_tcp() && (40..=packet.total).contains(&packet.headers);
+    if !is_sound || ingress::is_martian(src, dst) || frame.ifindex() != config.uplink_ifindex {
+        return None;
+    }
+    let [sport, dport] = [ports as u16, (ports >> 16) as u16].map(Be16::from_raw);
+    let key = FlowKey::new(INGRESS_VNI, Tuple { src, dst, sport, dport }, TCP);
+    let backend = hashed::backend(ingress::published(&key.tuple, TCP, dst)?, &key)?;
+    // Of a client that asks an address of another interface, tc notes where it came in.
+    let is_here = dst == config.data_path_addr || own_address(dst)?.ifindex == frame.ifindex();
+    let mtu = overlay::tunnel_mtu(backend.node, config);
+    if !is_here || packet.total > mtu || host_reply::is_own_client(src) || has_request(&key) {
+        return None;
+    }
+    let to = marked_mac(hashed::mark(packet.flags), backend.id);
+    let macs = nat::mac_halves(mac_of(config.data_path_addr), to);
+    if goes_on(packet.flags) {
+        let verdict = Verdict::tunnel(config.vxlan_ifindex, INGRESS_VNI, backend.node, mtu);
+        known_flows::note_unchanged(packet, macs, &verdict, Path::IngressOut);
+    } else {
+        known_flows::forget(&packet.key);
+    }
+    Some((backend.node, macs))
+}
+
+/// Takes a reply out of the tunnel, likewise.
+#[inline(always)]
+fn reply(frame: XdpFrame) -> Option<bool> {
+    let (vni, node) = tunnel::origin(frame)?;
+    let flow = known_flows::find::<INNER>(frame, by_tunnel(vni), node)?;
+    unchanged(flow).filter(|verdict| verdict.leaves_by(frame.ifindex()))?;
+    let hop = way_back(frame, flow.src, flow.dst)?;
+    frame.move_head(OVERHEAD as i32)?;
+    known_flows::count(frame, flow);
+    Some(address(frame, hop))
+}
+
+/// Where the flow's packets go, unless their addresses or ports are rewritten.
+#[inline(always)]
+fn unchanged(flow: &KnownFlow) -> Option<Verdict> {
+    (flow.addresses_sum == 0 && flow.ports_sum == 0).then_some(Verdict::recall(flow.verdict))
+}
+
+/// The next hop, if it is on the interface that the frame came in by.
+#[inline(always)]
+fn way_back(frame: XdpFrame, source: Be32, address: Be32) -> Option<&'static mut NextHop> {
+    next_hop::known(source, address).filter(|hop| hop.ifindex == frame.ifindex())
+}
+
+#[inline(always)]
+fn address(frame: XdpFrame, hop: &NextHop) -> bool {
+    let [a, b, c, d, e, f] = hop.macs;
+    frame.poke::<0, 7>([a, b, c, d, e, f, ETH_IPV4.to_be()])
+}

@@ -1,0 +1,67 @@
+//! Replies of published ports, from the backend's node: through the node that received the request, or straight to the client
+//! in its name.
+
+use mesh_abi::{
+    Be32,
+    addressing::{INGRESS_VNI, LOOPBACK_CLIENT, TASK_CLIENT, mac_of, reply_mac},
+    counter::Path,
+    net::{NodeConfig, OFF_LINK, REPLY_DIRECT},
+};
+
+use crate::{
+    lb::{
+        host_reply,
+        uplinks::{self, own_address},
+    },
+    maps::PEERS,
+    packet::{
+        FIN, Packet, RST, SYN, nat,
+        verdict::{Reject, Verdict, count},
+    },
+    tunnel::overlay,
+};
+
+/// A reply in the name of `node`, already rewritten; `through` where that node alone reaches the client.
+#[inline(always)]
+pub fn send(packet: &mut Packet, node: Be32, through: bool, config: &NodeConfig) -> Result<Verdict, Reject> {
+    if node == config.data_path_addr {
+        if host_reply::is_own_client(packet.dst) {
+            return host_reply::send(packet);
+        }
+        count(packet.skb, Path::ReplyLocal);
+        let uplink = uplinks::to_client(packet.skb, packet.dst, packet.src);
+        return Ok(Verdict::uplink(uplink.unwrap_or(config.uplink_ifindex)));
+    }
+    let mtu = overlay::tunnel_mtu(node, config);
+    nat::clamp_mss(packet, || mtu)?;
+    // A process of the receiving node itself is reached there alone. And that node has to see how a connection begins and
+    // ends: its client is told from strangers, who use his name, by what the backend says.
+    let own_client = matches!(packet.dst, LOOPBACK_CLIENT | TASK_CLIENT) || packet.dst == packet.src;
+    if config.flags & REPLY_DIRECT != 0 && !own_client && !through && is_on_link(node) {
+        if packet.flags & (SYN | FIN | RST) == 0 {
+            return direct(packet, config);
+        }
+        packet.settled = 0;
+    }
+    count(packet.skb, Path::ReplyOut);
+    nat::set_macs(packet.skb, mac_of(config.data_path_addr), reply_mac(node))?;
+    Ok(overlay::encapsulate(packet, INGRESS_VNI, node, mtu, config))
+}
+
+/// Straight to the client; when that is this node itself, into its stack as if it came from outside.
+#[inline(always)]
+fn direct(packet: &Packet, config: &NodeConfig) -> Result<Verdict, Reject> {
+    let Some(own) = own_address(packet.dst) else {
+        count(packet.skb, Path::ReplyDirect);
+        return Ok(Verdict::uplink(config.uplink_ifindex));
+    };
+    count(packet.skb, Path::ReplyInject);
+    nat::set_macs(packet.skb, mac_of(packet.src), own.mac)?;
+    Ok(Verdict::inject(own.ifindex))
+}
+
+#[inline(always)]
+fn is_on_link(node: Be32) -> bool {
+    // SAFETY: map memory outlives the run; entries are replaced as a whole.
+    unsafe { PEERS.get(node) }.is_some_and(|peer| peer.flags & OFF_LINK == 0)
+}

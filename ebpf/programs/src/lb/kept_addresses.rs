@@ -1,0 +1,48 @@
+//! Addresses that tasks have given up: a new TCP connection to one goes to the task's service.
+
+use mesh_abi::{
+    Be32,
+    conntrack::{Flow, State},
+    drop::DropReason,
+    kept::{GIVEN_UP, KeptAddress},
+    net::{EndpointKey, Frontend},
+};
+
+use crate::{
+    maps::{KEPT_ADDRESSES, VIPS},
+    packet::{Packet, verdict::Reject},
+};
+
+/// The frontend that takes a SYN to a given-up address; nothing for all other packets. A task of the same service is
+/// refused: members of a cluster know each other by address, and a dead one must look dead.
+#[inline(always)]
+pub fn frontend(packet: &Packet) -> Result<Option<&'static Frontend>, Reject> {
+    let Some(kept) = given_up(packet) else { return Ok(None) };
+    if entry(packet.vni, packet.src).is_some_and(|sender| sender.frontend == kept.frontend) {
+        return Err(Reject::reset(DropReason::NoEndpoint));
+    }
+    // SAFETY: map memory outlives the run; entries are replaced as a whole.
+    Ok(unsafe { VIPS.get(&kept.frontend) })
+}
+
+/// Whether the packet is a SYN to a given-up address with the ports of an earlier connection that nobody saw end, as when
+/// its task's node has died. It must not follow that one.
+#[inline(always)]
+pub fn supersedes(packet: &Packet, flow: &Flow) -> bool {
+    flow.state == State::Established as u8 && given_up(packet).is_some()
+}
+
+/// The entry of a SYN's destination, if that is given up.
+#[inline(always)]
+fn given_up(packet: &Packet) -> Option<&'static KeptAddress> {
+    if !packet.is_syn() {
+        return None;
+    }
+    entry(packet.vni, packet.dst).filter(|kept| kept.flags & GIVEN_UP != 0)
+}
+
+#[inline(always)]
+fn entry(vni: u32, address: Be32) -> Option<&'static KeptAddress> {
+    // SAFETY: as in `frontend`.
+    unsafe { KEPT_ADDRESSES.get(EndpointKey { vni, address }) }
+}

@@ -1,0 +1,438 @@
+//! What a packet is: one bounded reading of Ethernet, IPv4 and the transport header.
+
+pub mod arp;
+pub mod buffer;
+pub mod early_fragments;
+pub mod local_reply;
+pub mod nat;
+pub mod next_hop;
+pub mod skb;
+pub mod socket;
+pub mod verdict;
+
+use core::ops::{Deref, DerefMut};
+
+use aya_ebpf::bindings::__sk_buff;
+use mesh_abi::{
+    Be16, Be32,
+    conntrack::{FlowKey, FragmentKey, FragmentPorts, ICMP, TCP, Tuple, UDP},
+    drop::DropReason,
+};
+
+use crate::{
+    maps::{AWAITED_FRAGMENTS, EARLY_FRAGMENTS, FRAGMENTS},
+    packet::{buffer::Buffer, skb::Skb},
+};
+
+/// Bytes of the Ethernet header; the offset of the IP header.
+pub const ETH_LEN: u32 = 14;
+/// Bytes of an IP header without options.
+pub const IP_LEN: u32 = 20;
+/// Offset of the transport header behind one.
+const PLAIN_L4: usize = 34;
+/// Ethernet type of IPv4.
+pub const ETH_IPV4: u16 = 0x0800;
+/// Ethernet type of ARP.
+pub const ETH_ARP: u16 = 0x0806;
+/// Ethernet type of IPv6.
+pub const ETH_IPV6: u16 = 0x86dd;
+
+/// TCP flag FIN.
+pub const FIN: u8 = 0x01;
+/// TCP flag SYN.
+pub const SYN: u8 = 0x02;
+/// TCP flag RST.
+pub const RST: u8 = 0x04;
+/// TCP flag ACK.
+pub const ACK: u8 = 0x10;
+
+/// Bit of the IP header's fragment field.
+pub const DONT_FRAGMENT: u16 = 0x4000;
+const MORE_FRAGMENTS: u16 = 0x2000;
+const FRAGMENT_OFFSET: u16 = 0x1fff;
+
+const ECHO_REQUEST: u8 = 8;
+
+/// The Ethernet header.
+pub struct Frame {
+    /// Destination.
+    pub dmac: [u8; 6],
+    /// Source.
+    pub smac: [u8; 6],
+    /// Ethernet type, host byte order.
+    pub ether_type: u16,
+}
+
+impl Frame {
+    /// Reads it.
+    #[inline(always)]
+    pub fn read(skb: Skb) -> Result<Self, DropReason> {
+        let bytes = skb.peek::<0, 14>().ok_or(DropReason::Runt)?;
+        let [d0, d1, d2, d3, d4, d5, s0, s1, s2, s3, s4, s5, k0, k1] = bytes;
+        Ok(Self {
+            dmac: [d0, d1, d2, d3, d4, d5],
+            smac: [s0, s1, s2, s3, s4, s5],
+            ether_type: u16::from_be_bytes([k0, k1]),
+        })
+    }
+}
+
+/// What follows the IP header, as far as it matters for the packet's way.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum PacketKind {
+    /// TCP or UDP with its header; perhaps the first fragment.
+    Transport,
+    /// A later fragment of TCP or UDP; the ports are those of the first.
+    Fragment,
+    /// A later fragment of TCP or UDP whose first one was not seen.
+    LostFragment,
+    /// An ICMP error about a TCP or UDP packet or a ping, whose identifier counts as its source port. [`Packet::tuple`] is that of an answer to the packet that the
+    /// error is about, so that it is looked up as what it travels with.
+    IcmpError,
+    /// An ICMP echo request, not fragmented.
+    EchoRequest,
+    /// Anything else; it goes by addresses alone.
+    Other,
+}
+
+/// An IPv4 packet: its buffer, and what was read of it. Global functions, which the verifier looks at once and not for
+/// every way that leads to them, take these apart: a pointer to the buffer does not survive in memory there.
+pub struct Packet<'a> {
+    /// The buffer.
+    pub skb: Skb,
+    /// What was read.
+    pub header: &'a mut Header,
+}
+
+impl Deref for Packet<'_> {
+    type Target = Header;
+
+    #[inline(always)]
+    fn deref(&self) -> &Header {
+        self.header
+    }
+}
+
+impl DerefMut for Packet<'_> {
+    #[inline(always)]
+    fn deref_mut(&mut self) -> &mut Header {
+        self.header
+    }
+}
+
+/// What is known of a packet.
+#[repr(C)]
+pub struct Header {
+    /// Network that it is in.
+    pub vni: u32,
+    /// Source address of the IP header.
+    pub src: Be32,
+    /// Destination address of the IP header.
+    pub dst: Be32,
+    /// The flow's tuple; see [`PacketKind::IcmpError`].
+    pub tuple: Tuple,
+    /// Offset of the transport header.
+    pub l4: u32,
+    /// TCP sequence number, 0 for others.
+    pub seq: u32,
+    /// The number that a TCP segment acknowledges, 0 for others.
+    pub ack: u32,
+    /// Where its bytes were counted ([`crate::conntrack::meter::add`]).
+    pub meter: u32,
+    /// IP total length.
+    pub total: u16,
+    /// The fragment field of the IP header, host byte order.
+    fragment: u16,
+    /// Identification.
+    id: Be16,
+    /// IP protocol of the flow; see [`PacketKind::IcmpError`].
+    pub protocol: u8,
+    /// TCP flags, 0 for others.
+    pub flags: u8,
+    /// Bytes of the TCP header, 0 for others.
+    pub tcp_len: u8,
+    /// What it is.
+    pub kind: PacketKind,
+    /// Not 0 when what is done to the packet is done to the next ones of its flow, too: they change nothing that is
+    /// remembered.
+    pub settled: u8,
+}
+
+impl Header {
+    /// Of a packet in this network, before anything of it was read.
+    #[inline(always)]
+    pub fn new(vni: u32) -> Self {
+        // Any value will do for what the IP header says; a long row of zeroes would be a call of `memset`.
+        let (any, half) = (Be32::from_raw(vni), Be16::from_raw(vni as u16));
+        Self {
+            vni,
+            src: any,
+            dst: any,
+            tuple: Tuple { src: any, dst: any, sport: Be16::ZERO, dport: Be16::ZERO },
+            l4: vni,
+            seq: 0,
+            ack: 0,
+            meter: 0,
+            total: vni as u16,
+            fragment: vni as u16,
+            id: half,
+            protocol: vni as u8,
+            flags: 0,
+            tcp_len: 0,
+            kind: PacketKind::Other,
+            settled: 0,
+        }
+    }
+
+    /// Bytes behind its headers.
+    #[inline(always)]
+    pub fn payload(&self) -> u32 {
+        let transport = if self.kind == PacketKind::Fragment { 0 } else { self.tcp_len.max(8) };
+        (u32::from(self.total) + ETH_LEN).saturating_sub(self.l4 + u32::from(transport))
+    }
+
+    /// Whether the packet opens a TCP connection.
+    #[inline(always)]
+    pub fn is_syn(&self) -> bool {
+        self.kind == PacketKind::Transport && self.flags & (SYN | ACK | RST) == SYN
+    }
+
+    /// Whether a flow may start with the packet.
+    #[inline(always)]
+    pub fn starts(&self) -> bool {
+        self.is_syn()
+            || (self.protocol == UDP && matches!(self.kind, PacketKind::Transport | PacketKind::Fragment))
+    }
+
+    /// Whether the packet goes on with a TCP connection. Its receiver alone knows whether there is one.
+    #[inline(always)]
+    pub fn goes_on(&self) -> bool {
+        self.kind == PacketKind::Transport && goes_on(self.flags)
+    }
+}
+
+impl<'a> Packet<'a> {
+    /// A frame whose type says IPv4.
+    #[inline(always)]
+    pub fn new(skb: Skb, header: &'a mut Header) -> Self {
+        Self { skb, header }
+    }
+
+    /// Reads the IP header; [`Packet::read_transport`] completes it.
+    #[inline(always)]
+    pub fn read_ip(&mut self) -> Result<(), DropReason> {
+        let ip = self.skb.peek::<{ ETH_LEN as usize }, 20>().ok_or(DropReason::Runt)?;
+        let header = u32::from(ip[0] & 0x0f) * 4;
+        if ip[0] >> 4 != 4 || header < IP_LEN {
+            return Err(DropReason::BadIpHeader);
+        }
+        self.total = u16::from_be_bytes([ip[2], ip[3]]);
+        if u32::from(self.total) < header || ETH_LEN + u32::from(self.total) > self.skb.len() {
+            return Err(DropReason::BadLength);
+        }
+        self.l4 = ETH_LEN + header;
+        self.id = port([ip[4], ip[5]]);
+        self.fragment = u16::from_be_bytes([ip[6], ip[7]]);
+        self.protocol = ip[9];
+        self.src = address([ip[12], ip[13], ip[14], ip[15]]);
+        self.dst = address([ip[16], ip[17], ip[18], ip[19]]);
+        self.tuple.src = self.src;
+        self.tuple.dst = self.dst;
+        Ok(())
+    }
+
+    /// Whether the IP header has options.
+    #[inline(always)]
+    pub fn has_options(&self) -> bool {
+        self.l4 != ETH_LEN + IP_LEN
+    }
+
+    /// Whether it must not be fragmented.
+    #[inline(always)]
+    pub fn dont_fragment(&self) -> bool {
+        self.fragment & DONT_FRAGMENT != 0
+    }
+
+    /// Whether it is a fragment.
+    #[inline(always)]
+    pub fn is_fragment(&self) -> bool {
+        self.fragment & (MORE_FRAGMENTS | FRAGMENT_OFFSET) != 0
+    }
+
+    /// Whether its header is that of the whole packet: no fragment, or the first.
+    #[inline(always)]
+    fn is_head(&self) -> bool {
+        self.fragment & FRAGMENT_OFFSET == 0
+    }
+
+    /// Bytes after the IP header.
+    #[inline(always)]
+    fn rest(&self) -> u32 {
+        u32::from(self.total) + ETH_LEN - self.l4
+    }
+
+    /// Key of its flow.
+    #[inline(always)]
+    pub fn key(&self) -> FlowKey {
+        FlowKey::new(self.vni, self.tuple, self.protocol)
+    }
+
+    /// Reads what follows the IP header.
+    #[inline(always)]
+    pub fn read_transport(&mut self) -> Result<(), DropReason> {
+        if read_transport(self.skb.0, self.header) == 0 { Ok(()) } else { Err(DropReason::BadTransport) }
+    }
+
+    #[inline(always)]
+    fn read_rest(&mut self) -> Result<(), DropReason> {
+        match (self.protocol, self.is_head()) {
+            (TCP, true) => self.read_tcp()?,
+            (UDP, true) => self.read_udp()?,
+            (TCP | UDP, false) => self.recall_ports(),
+            (ICMP, true) => self.read_icmp()?,
+            _ => {}
+        }
+        if self.kind == PacketKind::Transport && self.is_fragment() {
+            self.remember_ports();
+        }
+        Ok(())
+    }
+
+    #[inline(always)]
+    fn read_tcp(&mut self) -> Result<(), DropReason> {
+        let plain = self.l4 == ETH_LEN + IP_LEN;
+        let tcp = if plain { self.skb.peek::<PLAIN_L4, 14>() } else { self.skb.load(self.l4) };
+        let tcp = tcp.ok_or(DropReason::BadTransport)?;
+        self.tcp_len = (tcp[12] >> 4) * 4;
+        if self.tcp_len < 20 || u32::from(self.tcp_len) > self.rest() {
+            return Err(DropReason::BadTransport);
+        }
+        self.seq = u32::from_be_bytes([tcp[4], tcp[5], tcp[6], tcp[7]]);
+        self.flags = tcp[13];
+        // Without the flag the field means nothing, and a stranger may put there what he wants to be believed later.
+        let ack = u32::from_be_bytes([tcp[8], tcp[9], tcp[10], tcp[11]]);
+        self.ack = if self.flags & ACK == 0 { 0 } else { ack };
+        self.set_ports([tcp[0], tcp[1]], [tcp[2], tcp[3]]);
+        Ok(())
+    }
+
+    #[inline(always)]
+    fn read_udp(&mut self) -> Result<(), DropReason> {
+        let udp: [u8; 8] = self.skb.load(self.l4).ok_or(DropReason::BadTransport)?;
+        let length = u32::from(u16::from_be_bytes([udp[4], udp[5]]));
+        if self.rest() < 8 || length < 8 || (length > self.rest() && !self.is_fragment()) {
+            return Err(DropReason::BadTransport);
+        }
+        self.set_ports([udp[0], udp[1]], [udp[2], udp[3]]);
+        Ok(())
+    }
+
+    #[inline(always)]
+    fn set_ports(&mut self, sport: [u8; 2], dport: [u8; 2]) {
+        self.tuple.sport = port(sport);
+        self.tuple.dport = port(dport);
+        self.kind = PacketKind::Transport;
+    }
+
+    #[inline(always)]
+    fn read_icmp(&mut self) -> Result<(), DropReason> {
+        if self.rest() < 8 {
+            return Err(DropReason::BadTransport);
+        }
+        let [kind]: [u8; 1] = self.skb.load(self.l4).ok_or(DropReason::BadTransport)?;
+        match kind {
+            _ if self.is_fragment() => {}
+            ECHO_REQUEST => self.kind = PacketKind::EchoRequest,
+            // Destination unreachable, time exceeded, parameter problem.
+            3 | 11 | 12 => self.read_error(),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Reads the packet inside of an ICMP error; one that has no ports to offer stays [`PacketKind::Other`].
+    #[inline(always)]
+    fn read_error(&mut self) {
+        let Some(inner) = self.skb.load::<28>(self.l4 + 8) else { return };
+        let whole = u16::from_be_bytes([inner[6], inner[7]]) & FRAGMENT_OFFSET == 0;
+        let protocol = inner[9];
+        let ping = protocol == ICMP && inner[20] == ECHO_REQUEST;
+        if self.rest() < 36 || inner[0] != 0x45 || !whole || !(ping || matches!(protocol, TCP | UDP)) {
+            return;
+        }
+        let about = Tuple {
+            src: address([inner[12], inner[13], inner[14], inner[15]]),
+            dst: address([inner[16], inner[17], inner[18], inner[19]]),
+            sport: port(if ping { [inner[24], inner[25]] } else { [inner[20], inner[21]] }),
+            dport: port(if ping { [0; 2] } else { [inner[22], inner[23]] }),
+        };
+        self.tuple = about.reversed();
+        self.protocol = protocol;
+        self.kind = PacketKind::IcmpError;
+    }
+
+    /// What it has in common with the other fragments of its packet.
+    #[inline(always)]
+    pub fn fragment_key(&self) -> FragmentKey {
+        FragmentKey {
+            vni: self.vni,
+            src: self.src,
+            dst: self.dst,
+            id: self.id,
+            protocol: self.protocol,
+            reserved: 0,
+        }
+    }
+
+    #[inline(always)]
+    fn remember_ports(&self) {
+        let ports = FragmentPorts { sport: self.tuple.sport, dport: self.tuple.dport };
+        // Without the entry the later fragments are counted drops.
+        let _ = FRAGMENTS.insert(self.fragment_key(), ports, 0);
+        let key = self.fragment_key();
+        if AWAITED_FRAGMENTS.get_ptr(&key).is_some() {
+            // Without this word the copies that the daemon keeps expire.
+            let _ = EARLY_FRAGMENTS.output::<FragmentKey>(&key, 0);
+        }
+    }
+
+    #[inline(always)]
+    fn recall_ports(&mut self) {
+        // SAFETY: values are plain data; one replaced meanwhile belongs to another packet of the same id.
+        match unsafe { FRAGMENTS.get(self.fragment_key()) } {
+            Some(ports) => {
+                self.tuple.sport = ports.sport;
+                self.tuple.dport = ports.dport;
+                self.kind = PacketKind::Fragment;
+            }
+            None => self.kind = PacketKind::LostFragment,
+        }
+    }
+}
+
+/// A global function; see [`Packet`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn read_transport(skb: *mut __sk_buff, header: *mut Header) -> i32 {
+    // SAFETY: `Packet::read_transport` alone calls it, with references.
+    let Some(header) = (unsafe { header.as_mut() }) else { return 1 };
+    i32::from(Packet::new(Skb(skb), header).read_rest().is_err())
+}
+
+/// Whether a TCP segment with these flags goes on with a connection.
+#[inline(always)]
+pub const fn goes_on(flags: u8) -> bool {
+    flags & (SYN | ACK | RST) == ACK
+}
+
+/// An address from its bytes.
+#[inline(always)]
+pub fn address(bytes: [u8; 4]) -> Be32 {
+    Be32::from_raw(u32::from_ne_bytes(bytes))
+}
+
+/// A port, or other 16-bit field, from its bytes.
+#[inline(always)]
+pub fn port(bytes: [u8; 2]) -> Be16 {
+    Be16::from_raw(u16::from_ne_bytes(bytes))
+}

@@ -1,0 +1,118 @@
+//! Fragments that arrive before the first one of their packet, which alone has the ports.
+//!
+//! The daemon keeps a copy until the first one has passed. Then the copy comes in again where the fragment did, and meets every
+//! check there. Only the daemon can have that done: [`replay`] is attached nowhere.
+
+use core::mem::offset_of;
+
+use aya_ebpf::{
+    bindings::{__sk_buff, BPF_F_INGRESS, BPF_RB_AVAIL_DATA},
+    helpers::{bpf_clone_redirect, bpf_skb_load_bytes, bpf_skb_store_bytes},
+};
+use mesh_abi::{
+    Be32,
+    addressing::INGRESS_VNI,
+    counter::Path,
+    fragment::{EarlyFragment, FRAME_MAX, Origin, RING_BYTES},
+};
+
+use crate::{
+    maps::{CONFIG, COPIED_FRAGMENT, EARLY_FRAGMENTS, NODE_ADDRESSES, REPLAYED_FRAGMENT},
+    packet::{
+        Header, Packet, PacketKind,
+        buffer::Buffer,
+        skb::Skb,
+        verdict::{Verdict, count_number},
+    },
+    tunnel::encryption,
+};
+
+/// Hands the daemon a copy of the packet, if it is such a fragment. It came out of the tunnel of `node`, or, with 0, of none.
+#[inline(always)]
+pub fn keep(packet: &mut Packet, node: Be32) {
+    if packet.kind == PacketKind::LostFragment {
+        copy_fragment(packet.skb.0, packet.header, node.raw());
+    }
+}
+
+/// A global function; see [`Packet`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn copy_fragment(skb: *mut __sk_buff, header: *mut Header, node: u32) -> i32 {
+    // SAFETY: `keep` alone calls it, with references.
+    let Some(header) = (unsafe { header.as_mut() }) else { return 1 };
+    i32::from(copy(&Packet::new(Skb(skb), header), Be32::from_raw(node)).is_none())
+}
+
+#[inline(always)]
+fn copy(packet: &Packet, node: Be32) -> Option<()> {
+    let skb = packet.skb;
+    let from_outside = packet.vni == INGRESS_VNI && node == Be32::ZERO;
+    if skb.is_replayed() || !has_room(from_outside) {
+        return None;
+    }
+    if from_outside {
+        // What the node only routes is none of the mesh's.
+        NODE_ADDRESSES.get_ptr(packet.dst)?;
+    }
+    // SAFETY: per-CPU memory; tc programs do not interrupt each other on a CPU.
+    let copy = unsafe { &mut *COPIED_FRAGMENT.get_ptr_mut(0)? };
+    copy.key = packet.fragment_key();
+    copy.origin = Origin { ifindex: skb.ifindex(), node };
+    if node != Be32::ZERO && !encryption::is_decrypted(skb) {
+        copy.origin.ifindex = CONFIG.get(0)?.vxlan_ifindex;
+    }
+    copy.length = skb.len().into();
+    let length = length(copy)?;
+    // SAFETY: the frame has room for so many bytes.
+    if unsafe { bpf_skb_load_bytes(skb.0.cast(), 0, copy.frame.as_mut_ptr().cast(), length as u32) } != 0 {
+        return None;
+    }
+    let size = offset_of!(EarlyFragment, frame) + length;
+    // SAFETY: a part of the value, which has no padding.
+    let record = unsafe { core::slice::from_raw_parts((&raw const *copy).cast::<u8>(), size) };
+    EARLY_FRAGMENTS.output::<[u8]>(record, 0).ok()
+}
+
+/// Strangers leave room in the buffer for the cluster's own fragments, and these for the word that a first one has come.
+#[inline(always)]
+fn has_room(from_outside: bool) -> bool {
+    let share = if from_outside { RING_BYTES / 2 } else { RING_BYTES / 8 * 7 };
+    EARLY_FRAGMENTS.query(u64::from(BPF_RB_AVAIL_DATA)) < u64::from(share)
+}
+
+/// Bytes of the frame, when they are some and fit.
+#[inline(always)]
+fn length(fragment: &EarlyFragment) -> Option<usize> {
+    let last = fragment.length.wrapping_sub(1);
+    // SAFETY: a valid reference. Read as if it could have changed: else the compiler checks this number and uses the one that
+    // it was made of, of which the verifier has learned nothing.
+    let last = unsafe { (&raw const last).read_volatile() };
+    if last < FRAME_MAX as u64 { Some(last as usize + 1) } else { None }
+}
+
+/// Makes the packet the fragment that the daemon has laid down, and has it come in where it came first.
+#[inline(always)]
+pub fn replay(skb: Skb) -> Option<()> {
+    let fragment = REPLAYED_FRAGMENT.get(0)?;
+    let length = length(fragment)? as u32;
+    skb.resize(length).ok()?;
+    skb.mark_replayed(fragment.key.vni, fragment.origin.node.get());
+    // SAFETY: plain helper calls; the frame has so many bytes.
+    let sent = unsafe {
+        bpf_skb_store_bytes(skb.0, 0, fragment.frame.as_ptr().cast(), length, 0) == 0
+            && bpf_clone_redirect(skb.0, fragment.origin.ifindex, u64::from(BPF_F_INGRESS)) == 0
+    };
+    sent.then_some(())
+}
+
+/// What is done with a packet that may be a copy. The host gets none: it has got the fragment itself.
+#[inline(always)]
+pub fn settle(skb: Skb, verdict: Verdict) -> Verdict {
+    if !skb.is_replayed() {
+        return verdict;
+    }
+    skb.unmark();
+    count_number(skb, Path::FragmentReplayed as u32 + 1);
+    if verdict.passes() { Verdict::DROP } else { verdict }
+}

@@ -1,0 +1,242 @@
+//! Rewriting of addresses and ports, with every checksum that covers them.
+
+use aya_ebpf::{bindings::__sk_buff, helpers::bpf_csum_diff};
+use mesh_abi::{
+    Be16, Be32, checksum,
+    conntrack::{ICMP, TCP, Tuple, UDP},
+    counter::Path,
+    drop::DropReason,
+};
+
+use crate::packet::{
+    ETH_LEN, Frame, Header, IP_LEN, Packet, PacketKind, SYN,
+    buffer::Buffer,
+    skb::{Cover, Skb, half_at},
+    verdict::count,
+};
+
+/// Offset of the IP header checksum.
+const IP_CHECK: u32 = ETH_LEN + 10;
+/// Offset of the IP source address.
+const IP_SRC: u32 = ETH_LEN + 12;
+
+/// Rewrites the packet's flow tuple to `new`. An ICMP error is rewritten inside too, so that whoever gets it
+/// finds the packet that it sent.
+#[inline(always)]
+pub fn rewrite(packet: &mut Packet, new: &Tuple) -> Result<(), DropReason> {
+    if rewrite_packet(packet.skb.0, packet.header, new) == 0 { Ok(()) } else { Err(DropReason::Helper) }
+}
+
+/// A global function; see [`Packet`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn rewrite_packet(skb: *mut __sk_buff, header: *mut Header, new: *const Tuple) -> i32 {
+    // SAFETY: `rewrite` alone calls it, with references.
+    let (Some(header), Some(new)) = (unsafe { header.as_mut() }, unsafe { new.as_ref() }) else { return 1 };
+    i32::from(change(&mut Packet::new(Skb(skb), header), new).is_err())
+}
+
+#[inline(always)]
+fn change(packet: &mut Packet, new: &Tuple) -> Result<(), DropReason> {
+    let old = packet.tuple;
+    let mut outer = *new;
+    if packet.kind == PacketKind::IcmpError {
+        rewrite_error(packet, new)?;
+        // A router on the way keeps its own address.
+        if packet.src != old.src {
+            outer.src = packet.src;
+        }
+    }
+    let addresses = difference(packet.src, outer.src) + difference(packet.dst, outer.dst);
+    if addresses != 0 && !poke_addresses(packet.skb, outer.src, outer.dst, addresses) {
+        packet.skb.store(IP_SRC, &pair(outer.src, outer.dst))?;
+        packet.skb.fix_ip_checksum(IP_CHECK, addresses)?;
+    }
+    if packet.kind == PacketKind::Transport {
+        rewrite_transport(packet, &old, new, addresses)?;
+    }
+    packet.src = outer.src;
+    packet.dst = outer.dst;
+    packet.tuple = *new;
+    Ok(())
+}
+
+/// Writes checksum and addresses of the IP header in one go. Gives whether they lie in the linear part.
+#[inline(always)]
+pub fn poke_addresses(skb: Skb, src: Be32, dst: Be32, difference: u32) -> bool {
+    let (data, end) = skb.linear();
+    if data + 34 > end {
+        return false;
+    }
+    // SAFETY: within bounds, as was checked.
+    let check = unsafe { half_at(data + IP_CHECK as usize) };
+    let check = checksum::finish(u32::from(!check) + difference);
+    let ([s0, s1], [d0, d1]) = (halves_of(src), halves_of(dst));
+    skb.poke::<{ IP_CHECK as usize }, 5>([check, s0, s1, d0, d1])
+}
+
+#[inline(always)]
+fn rewrite_transport(packet: &Packet, old: &Tuple, new: &Tuple, addresses: u32) -> Result<(), DropReason> {
+    let udp = packet.protocol == UDP;
+    let check = packet.l4 + if udp { 6 } else { 16 };
+    if addresses != 0 {
+        packet.skb.fix_checksum(check, addresses, Cover::Pseudo, udp)?;
+    }
+    if old.sport != new.sport || old.dport != new.dport {
+        let ports = difference16(old.sport, new.sport) + difference16(old.dport, new.dport);
+        let plain = packet.l4 == ETH_LEN + IP_LEN;
+        if !(plain && packet.skb.poke::<34, 2>([new.sport.raw(), new.dport.raw()])) {
+            packet.skb.store(packet.l4, &ports_of(new))?;
+        }
+        packet.skb.fix_checksum(check, ports, Cover::Body, udp)?;
+    }
+    Ok(())
+}
+
+/// Rewrites the packet inside of an ICMP error to what its sender sent: `new` turned around.
+#[inline(always)]
+fn rewrite_error(packet: &Packet, new: &Tuple) -> Result<(), DropReason> {
+    let at = packet.l4 + 8;
+    let mut before: [u8; 28] = packet.skb.load(at).ok_or(DropReason::BadTransport)?;
+    let mut after = before;
+    let about = new.reversed();
+    after[12..16].copy_from_slice(&about.src.bytes());
+    after[16..20].copy_from_slice(&about.dst.bytes());
+    let was = packet.tuple.reversed();
+    let addresses = difference(was.src, about.src) + difference(was.dst, about.dst);
+    let ports = difference16(was.sport, about.sport) + difference16(was.dport, about.dport);
+    let ip = amended([before[10], before[11]], addresses);
+    after[10..12].copy_from_slice(&ip);
+    if packet.protocol == ICMP {
+        after[24..26].copy_from_slice(&about.sport.bytes());
+        let icmp = amended([before[22], before[23]], ports);
+        after[22..24].copy_from_slice(&icmp);
+    } else {
+        after[20..22].copy_from_slice(&about.sport.bytes());
+        after[22..24].copy_from_slice(&about.dport.bytes());
+    }
+    if packet.protocol == UDP && (before[26], before[27]) != (0, 0) {
+        let udp = amended([before[26], before[27]], addresses + ports);
+        after[26..28].copy_from_slice(&udp);
+    }
+    // SAFETY: both buffers have 28 bytes.
+    let change = unsafe { bpf_csum_diff(before.as_mut_ptr().cast(), 28, after.as_mut_ptr().cast(), 28, 0) };
+    packet.skb.store(at, &after)?;
+    packet.skb.fix_checksum(packet.l4 + 2, change as u32, Cover::Body, false)
+}
+
+/// Lowers the segment size that a SYN or SYN-ACK announces to what an IP packet of `mtu` bytes can carry.
+#[inline(always)]
+pub fn clamp_mss(packet: &mut Packet, mtu: impl FnOnce() -> u32) -> Result<(), DropReason> {
+    if packet.kind != PacketKind::Transport || packet.protocol != TCP || packet.flags & SYN == 0 {
+        return Ok(());
+    }
+    if clamp_packet(packet.skb.0, packet.header, mtu()) == 0 { Ok(()) } else { Err(DropReason::Helper) }
+}
+
+/// A global function; see [`Packet`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn clamp_packet(skb: *mut __sk_buff, header: *mut Header, mtu: u32) -> i32 {
+    // SAFETY: `clamp_mss` alone calls it, with a reference.
+    let Some(header) = (unsafe { header.as_mut() }) else { return 1 };
+    i32::from(clamp(&Packet::new(Skb(skb), header), mtu).is_err())
+}
+
+#[inline(always)]
+fn clamp(packet: &Packet, mtu: u32) -> Result<(), DropReason> {
+    let limit = mtu.saturating_sub(40).min(0xffff) as u16;
+    let end = packet.l4 + u32::from(packet.tcp_len);
+    let mut at = packet.l4 + 20;
+    // More options before the segment size than this are nobody's.
+    for _ in 0..12 {
+        if at + 4 > end {
+            break;
+        }
+        let Some([kind, len, high, low]) = packet.skb.load::<4>(at) else { break };
+        match (kind, len) {
+            (0, _) | (2.., ..2) => break,
+            (1, _) => at += 1,
+            (2, 4) => return lower(packet, at + 2, u16::from_be_bytes([high, low]), limit),
+            _ => at += u32::from(len),
+        }
+    }
+    Ok(())
+}
+
+#[inline(always)]
+fn lower(packet: &Packet, at: u32, announced: u16, limit: u16) -> Result<(), DropReason> {
+    if announced <= limit {
+        return Ok(());
+    }
+    packet.skb.store(at, &limit.to_be_bytes())?;
+    let (mut from, mut to) = (announced.to_be(), limit.to_be());
+    // At an odd place its bytes lie across two words of the sum.
+    if (at - packet.l4) & 1 == 1 {
+        (from, to) = (from.swap_bytes(), to.swap_bytes());
+    }
+    count(packet.skb, Path::MssClamped);
+    packet.skb.fix_checksum(packet.l4 + 16, u32::from(!from) + u32::from(to), Cover::Body, false)
+}
+
+/// Sets source and destination MAC addresses.
+#[inline(always)]
+pub fn set_macs(skb: Skb, src: [u8; 6], dst: [u8; 6]) -> Result<(), DropReason> {
+    let halves = mac_halves(src, dst);
+    if skb.poke::<0, 6>(halves) { Ok(()) } else { skb.store(0, &halves) }
+}
+
+/// Both as they lie in a frame.
+#[inline(always)]
+pub fn mac_halves([s0, s1, s2, s3, s4, s5]: [u8; 6], [d0, d1, d2, d3, d4, d5]: [u8; 6]) -> [u16; 6] {
+    let pair = |a, b| u16::from_ne_bytes([a, b]);
+    [pair(d0, d1), pair(d2, d3), pair(d4, d5), pair(s0, s1), pair(s2, s3), pair(s4, s5)]
+}
+
+/// Sends a frame back to where it came from.
+#[inline(never)]
+pub fn swap_macs(skb: Skb) -> Result<(), DropReason> {
+    let frame = Frame::read(skb)?;
+    set_macs(skb, frame.dmac, frame.smac)
+}
+
+/// What replacing the address adds to a sum.
+#[inline(always)]
+pub fn difference(from: Be32, to: Be32) -> u32 {
+    if from == to { 0 } else { halves(!from.raw()) + halves(to.raw()) }
+}
+
+/// What replacing the port adds to a sum.
+#[inline(always)]
+pub fn difference16(from: Be16, to: Be16) -> u32 {
+    if from == to { 0 } else { u32::from(!from.raw()) + u32::from(to.raw()) }
+}
+
+#[inline(always)]
+fn halves(word: u32) -> u32 {
+    (word & 0xffff) + (word >> 16)
+}
+
+#[inline(always)]
+pub fn halves_of(address: Be32) -> [u16; 2] {
+    let [a, b, c, d] = address.bytes();
+    [u16::from_ne_bytes([a, b]), u16::from_ne_bytes([c, d])]
+}
+
+/// A checksum after a change of its sum.
+#[inline(always)]
+fn amended(check: [u8; 2], change: u32) -> [u8; 2] {
+    checksum::finish(u32::from(!u16::from_ne_bytes(check)) + change).to_ne_bytes()
+}
+
+#[inline(always)]
+fn pair(src: Be32, dst: Be32) -> [u8; 8] {
+    let ([a, b, c, d], [e, f, g, h]) = (src.bytes(), dst.bytes());
+    [a, b, c, d, e, f, g, h]
+}
+
+#[inline(always)]
+fn ports_of(tuple: &Tuple) -> [u8; 4] {
+    let ([a, b], [c, d]) = (tuple.sport.bytes(), tuple.dport.bytes());
+    [a, b, c, d]
+}

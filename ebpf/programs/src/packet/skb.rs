@@ -1,0 +1,354 @@
+//! The one place that touches `__sk_buff` and its helpers.
+//!
+//! Packets are read and written by helpers that also reach data outside of the linear part, so nothing has
+//! to be pulled first and no bounds have to be proved; each failure is a value. Headers at fixed places are reached
+//! directly where they lie in the linear part: that costs a tenth.
+
+use core::{
+    arch::asm,
+    mem::{MaybeUninit, offset_of, size_of},
+};
+
+use aya_ebpf::{
+    bindings::{__sk_buff, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, BPF_F_RECOMPUTE_CSUM},
+    helpers::{
+        bpf_csum_diff, bpf_csum_update, bpf_ktime_get_coarse_ns, bpf_l3_csum_replace, bpf_l4_csum_replace,
+        bpf_skb_change_tail, bpf_skb_change_type, bpf_skb_load_bytes, bpf_skb_store_bytes,
+    },
+};
+use mesh_abi::drop::DropReason;
+
+use crate::packet::buffer::Buffer;
+
+/// `PACKET_HOST` of `linux/if_packet.h`: addressed to the one who receives it.
+const PACKET_HOST: u32 = 0;
+
+/// Value of `tc_index`, 16 bits, in packets of this node's tunnel.
+const OWN_TUNNEL: u32 = 0x6d65;
+
+/// Its value in a fragment that comes in for the second time.
+const REPLAYED: u32 = 0x6d66;
+
+/// A packet buffer.
+#[derive(Clone, Copy)]
+pub struct Skb(pub *mut __sk_buff);
+
+/// What of a transport checksum's cover has changed.
+#[derive(Clone, Copy)]
+pub enum Cover {
+    /// The pseudo header: addresses.
+    Pseudo,
+    /// Header or payload.
+    Body,
+}
+
+impl Buffer for Skb {
+    #[inline(always)]
+    fn len(self) -> u32 {
+        // SAFETY: the kernel hands in a valid context; the verifier checks the access.
+        unsafe { (*self.0).len }
+    }
+
+    #[inline(always)]
+    fn ifindex(self) -> u32 {
+        let index: u64;
+        // SAFETY: as in `len`. One instruction, or the compiler may keep a pointer to the field, which the verifier refuses.
+        unsafe {
+            asm!(
+                "{index} = *(u32 *)({skb} + {field})",
+                index = lateout(reg) index,
+                skb = in(reg) self.0,
+                field = const offset_of!(__sk_buff, ifindex),
+                options(readonly, nostack),
+            );
+        }
+        index as u32
+    }
+
+    #[inline(always)]
+    fn gso_size(self) -> u32 {
+        // SAFETY: as in `len`.
+        unsafe { (*self.0).gso_size }
+    }
+
+    #[inline(always)]
+    fn linear(self) -> (usize, usize) {
+        // SAFETY: as in `len`.
+        unsafe { ((*self.0).data as usize, (*self.0).data_end as usize) }
+    }
+}
+
+impl Skb {
+    /// Index of the interface that the packet came in by.
+    #[inline(always)]
+    pub fn ingress_ifindex(self) -> u32 {
+        // SAFETY: as in `len`.
+        unsafe { (*self.0).ingress_ifindex }
+    }
+
+    /// The mark of the socket that sent it.
+    #[inline(always)]
+    pub fn mark(self) -> u32 {
+        // SAFETY: as in `len`.
+        unsafe { (*self.0).mark }
+    }
+
+    /// Whether it came with the tag of a VLAN. On an uplink, the device of that sees it next.
+    #[inline(always)]
+    pub fn is_of_vlan(self) -> bool {
+        // SAFETY: as in `len`.
+        unsafe { (*self.0).vlan_present != 0 && (&raw const (*self.0).vlan_tci).read_volatile() & 0xfff != 0 }
+    }
+
+    /// Marks the packet as one of this node's tunnel, for [`crate::hooks::uplink_egress`]. The field goes with it through the
+    /// VXLAN device and into its fragments; no process can set it, and nobody's firewall writes to it.
+    #[inline(always)]
+    pub fn mark_own_tunnel(self) {
+        // SAFETY: as in `len`.
+        unsafe { (*self.0).tc_index = OWN_TUNNEL };
+    }
+
+    /// Whether it was marked so.
+    #[inline(always)]
+    pub fn is_own_tunnel(self) -> bool {
+        // SAFETY: as in `len`.
+        unsafe { (*self.0).tc_index == OWN_TUNNEL }
+    }
+
+    /// Marks the packet as a fragment that comes in again, with the network and the node of its tunnel in host byte order.
+    #[inline(always)]
+    pub fn mark_replayed(self, vni: u32, node: u32) {
+        self.set_cb([0, 0, vni, node]);
+        // SAFETY: as in `len`.
+        unsafe { (*self.0).tc_index = REPLAYED };
+    }
+
+    /// Whether it was marked so.
+    #[inline(always)]
+    pub fn is_replayed(self) -> bool {
+        // SAFETY: as in `len`.
+        unsafe { (*self.0).tc_index == REPLAYED }
+    }
+
+    /// Node (upper half) and network (lower half) that it was marked with.
+    #[inline(always)]
+    pub fn replayed_tunnel(self) -> u64 {
+        // SAFETY: as in `set_cb`.
+        let word = |index: usize| u64::from(unsafe { (&raw const (*self.0).cb[index]).read_volatile() });
+        word(3) << 32 | word(2)
+    }
+
+    /// Takes the mark off, which would go with the packet through a veth.
+    #[inline(always)]
+    pub fn unmark(self) {
+        // SAFETY: as in `len`.
+        unsafe { (*self.0).tc_index = 0 };
+    }
+
+    /// Writes four words to the control buffer, where later programs, and tests, can read them.
+    #[inline(always)]
+    pub fn set_cb(self, words: [u32; 4]) {
+        // SAFETY: as in `len`; `cb` has five words that belong to tc programs. Volatile, so that the writes are
+        // not merged into a call, which the verifier allows no access to the context.
+        unsafe {
+            (&raw mut (*self.0).cb[0]).write_volatile(words[0]);
+            (&raw mut (*self.0).cb[1]).write_volatile(words[1]);
+            (&raw mut (*self.0).cb[2]).write_volatile(words[2]);
+            (&raw mut (*self.0).cb[3]).write_volatile(words[3]);
+        }
+    }
+
+    /// Forgets which paths counted the packet.
+    #[inline(always)]
+    pub fn forget_paths(self) {
+        // SAFETY: as in `set_cb`.
+        unsafe { (&raw mut (*self.0).cb[4]).write_volatile(0) };
+    }
+
+    /// Numbers of the paths that counted the packet, each plus one, a byte each.
+    #[inline(always)]
+    pub fn paths(self) -> u32 {
+        // SAFETY: as in `set_cb`.
+        unsafe { (&raw const (*self.0).cb[4]).read_volatile() }
+    }
+
+    /// Adds a path to them.
+    #[inline(always)]
+    pub fn add_path(self, path: u32) {
+        let paths = self.paths() << 8 | (path + 1);
+        // SAFETY: as in `set_cb`.
+        unsafe { (&raw mut (*self.0).cb[4]).write_volatile(paths) };
+    }
+
+    /// `N` bytes at `offset`; nothing when the packet ends before.
+    #[inline(always)]
+    pub fn load<const N: usize>(self, offset: u32) -> Option<[u8; N]> {
+        let mut bytes = MaybeUninit::<[u8; N]>::uninit();
+        // SAFETY: the helper writes `N` bytes, zeroes when it fails.
+        let failed =
+            unsafe { bpf_skb_load_bytes(self.0.cast(), offset, bytes.as_mut_ptr().cast(), N as u32) } != 0;
+        // SAFETY: written above.
+        (!failed).then(|| unsafe { bytes.assume_init() })
+    }
+
+    /// As [`Skb::load`], into the place where they stay: a copy costs stack. `false` when the packet ends before.
+    #[inline(always)]
+    pub fn load_into<const N: usize>(self, offset: u32, to: &mut [u8; N]) -> bool {
+        // SAFETY: `to` has room for `N` bytes.
+        unsafe { bpf_skb_load_bytes(self.0.cast(), offset, to.as_mut_ptr().cast(), N as u32) == 0 }
+    }
+
+    /// Puts the `length` bytes at `offset` in front of `to`; `false` when the packet ends before, or when they are none or
+    /// more than there is room for.
+    #[inline(always)]
+    pub fn load_some<const N: usize>(self, offset: u32, length: u32, to: &mut [u64; N]) -> bool {
+        // SAFETY: a valid reference. Read as if it could have changed: the compiler leaves out a check that it finds
+        // needless, and the verifier needs it.
+        let length = unsafe { (&raw const length).read_volatile() };
+        if length == 0 || length > N as u32 * 8 {
+            return false;
+        }
+        // SAFETY: `to` has room for the bytes, as was checked.
+        unsafe { bpf_skb_load_bytes(self.0.cast(), offset, to.as_mut_ptr().cast(), length) == 0 }
+    }
+
+    /// `N` bytes, an even number, at the even offset `AT`.
+    #[inline(always)]
+    pub fn peek<const AT: usize, const N: usize>(self) -> Option<[u8; N]> {
+        let (data, end) = self.linear();
+        if data + AT + N > end {
+            return self.load(AT as u32);
+        }
+        let mut bytes = MaybeUninit::<[u8; N]>::uninit();
+        let to = bytes.as_mut_ptr().cast::<u16>();
+        let mut half = 0;
+        while half < N / 2 {
+            // SAFETY: within bounds on both sides; packets begin at even addresses.
+            unsafe { to.add(half).write_unaligned(half_at(data + AT + half * 2)) };
+            half += 1;
+        }
+        // SAFETY: written above.
+        Some(unsafe { bytes.assume_init() })
+    }
+
+    /// Adds what is inserted to the sum that a device may have left.
+    #[inline(always)]
+    pub fn add_to_sum<const N: usize>(self, halves: &[u16; N]) {
+        let mut sum = 0;
+        let mut half = 0;
+        while half < N {
+            sum += u32::from(halves[half]);
+            half += 1;
+        }
+        // SAFETY: plain helper call. Without such a sum there is nothing to amend.
+        unsafe { bpf_csum_update(self.0, sum) };
+    }
+
+    /// Writes `bytes` at `offset`, where a checksum is changed along with them so that sums over both stay:
+    /// addresses, ports, and MAC addresses, which no sum covers.
+    #[inline(always)]
+    pub fn store<T: Copy>(self, offset: u32, bytes: &T) -> Result<(), DropReason> {
+        self.put(offset, bytes, 0)
+    }
+
+    /// Writes any `bytes` at `offset`, and amends the sum that a device may have left with the packet.
+    #[inline(always)]
+    pub fn overwrite<T: Copy>(self, offset: u32, bytes: &T) -> Result<(), DropReason> {
+        self.put(offset, bytes, u64::from(BPF_F_RECOMPUTE_CSUM))
+    }
+
+    #[inline(always)]
+    fn put<T: Copy>(self, offset: u32, bytes: &T, flags: u64) -> Result<(), DropReason> {
+        let (from, length) = ((&raw const *bytes).cast(), size_of::<T>() as u32);
+        // SAFETY: the helper reads the value's bytes, and checks the packet's bounds.
+        ok(unsafe { bpf_skb_store_bytes(self.0, offset, from, length, flags) })
+    }
+
+    /// Adds a sum's difference to the IP header checksum at `offset`.
+    #[inline(always)]
+    pub fn fix_ip_checksum(self, offset: u32, difference: u32) -> Result<(), DropReason> {
+        // SAFETY: plain helper call on a valid context.
+        ok(unsafe { bpf_l3_csum_replace(self.0, offset, 0, u64::from(difference), 0) })
+    }
+
+    /// Adds a sum's difference to the transport checksum at `offset`, minding packets whose checksum the
+    /// device has yet to complete. `optional` is UDP's: zero says none and stays.
+    #[inline(always)]
+    pub fn fix_checksum(
+        self,
+        offset: u32,
+        difference: u32,
+        cover: Cover,
+        optional: bool,
+    ) -> Result<(), DropReason> {
+        let mut flags = 0;
+        if let Cover::Pseudo = cover {
+            flags |= u64::from(BPF_F_PSEUDO_HDR);
+        }
+        if optional {
+            flags |= u64::from(BPF_F_MARK_MANGLED_0);
+        }
+        // SAFETY: plain helper call on a valid context.
+        ok(unsafe { bpf_l4_csum_replace(self.0, offset, 0, u64::from(difference), flags) })
+    }
+
+    /// Cuts or grows the packet to `len` bytes; offloads of the old one are forgotten.
+    #[inline(always)]
+    pub fn resize(self, len: u32) -> Result<(), DropReason> {
+        // SAFETY: plain helper call on a valid context.
+        ok(unsafe { bpf_skb_change_tail(self.0, len, 0) })
+    }
+
+    /// Makes the receiving stack take the packet as its own whatever its MAC address was.
+    #[inline(always)]
+    pub fn set_packet_host(self) {
+        // SAFETY: plain helper call on a valid context. It fails only for types that a stack would not
+        // accept either.
+        unsafe {
+            if (&raw const (*self.0).pkt_type).read_volatile() != PACKET_HOST {
+                bpf_skb_change_type(self.0, PACKET_HOST);
+            }
+        }
+    }
+}
+
+#[inline(always)]
+fn ok(result: i64) -> Result<(), DropReason> {
+    if result == 0 { Ok(()) } else { Err(DropReason::Helper) }
+}
+
+/// The sum over `bytes`, a multiple of four, added to `seed`; to be finished by `mesh_abi::checksum::finish`.
+#[inline(always)]
+pub fn sum<const N: usize>(bytes: &[u8; N], seed: u32) -> u32 {
+    let words = bytes.as_ptr().cast_mut().cast();
+    // SAFETY: the helper reads `N` bytes.
+    let sum = unsafe { bpf_csum_diff(core::ptr::null_mut(), 0, words, N as u32, seed) } as u32;
+    (sum & 0xffff) + (sum >> 16)
+}
+
+/// `CLOCK_MONOTONIC` in nanoseconds, as of the last tick: a few milliseconds old.
+#[inline(always)]
+pub fn now() -> u64 {
+    // SAFETY: plain helper call.
+    unsafe { bpf_ktime_get_coarse_ns() }
+}
+
+/// 16 bits of a packet, as they lie there.
+///
+/// # Safety
+/// They have to be within the linear part, at an even address.
+#[inline(always)]
+pub unsafe fn half_at(address: usize) -> u16 {
+    // SAFETY: as the caller warrants. Volatile, so that bytes are not asked for one by one.
+    unsafe { (address as *const u16).read_volatile() }
+}
+
+/// 32 bits of a packet, as they lie there.
+///
+/// # Safety
+/// As for [`half_at`].
+#[inline(always)]
+pub unsafe fn word_at(address: usize) -> u32 {
+    // SAFETY: as the caller warrants.
+    unsafe { u32::from(half_at(address)) | u32::from(half_at(address + 2)) << 16 }
+}

@@ -1,0 +1,96 @@
+//! Probes between nodes (`mesh_abi::probe`). Their answers end here, too: no firewall of the node hides them, and no flood
+//! pushes them out of a socket.
+
+use mesh_abi::{
+    Be16, Be32,
+    conntrack::UDP,
+    counter::Path,
+    drop::DropReason,
+    net::NodeConfig,
+    probe::{CHECK_MARK, CHECK_VNI, PROBE_PORT},
+};
+
+use crate::{
+    lb::uplinks::own_address,
+    maps::{CONFIG, PEERS, PROBED_PEERS},
+    packet::{
+        ETH_LEN, Packet, PacketKind, address,
+        buffer::Buffer,
+        nat,
+        skb::Skb,
+        socket,
+        verdict::{Reject, Verdict, count},
+    },
+};
+
+const PORT: Be16 = Be16::new(PROBE_PORT);
+
+/// Bytes of a probe with its IP and UDP headers: fewer than any packet has that is taken for one of a known flow.
+const LENGTH: u16 = 36;
+
+/// Whether it is another node's probe, or its answer to one.
+#[inline(always)]
+pub fn is_probe(packet: &Packet) -> bool {
+    packet.total == LENGTH
+        && packet.protocol == UDP
+        && packet.kind == PacketKind::Transport
+        && (packet.tuple.sport == PORT || packet.tuple.dport == PORT)
+        && CONFIG.get(0).is_some_and(|config| config.data_path_addr == packet.dst)
+        && PEERS.get_ptr(packet.src).is_some()
+}
+
+/// Answers a probe, or counts an answer. Answers with another token are for the daemon's checks.
+#[inline(always)]
+pub fn receive(packet: &mut Packet) -> Result<Verdict, Reject> {
+    if packet.tuple.sport == PORT {
+        return Ok(if count_answer(packet) { Verdict::DROP } else { Verdict::PASS });
+    }
+    let back = packet.tuple.reversed();
+    nat::rewrite(packet, &back)?;
+    count(packet.skb, Path::Probe);
+    Ok(Verdict::uplink(packet.skb.ifindex()))
+}
+
+#[inline(always)]
+fn count_answer(packet: &Packet) -> bool {
+    let Some(peer) = PROBED_PEERS.get_ptr_mut(packet.src) else { return false };
+    // SAFETY: map memory outlives the run. Of two CPUs that count at once, one is enough.
+    let peer = unsafe { &mut *peer };
+    let counts = packet.skb.load(packet.l4 + 8).map(u64::from_ne_bytes) == Some(peer.token);
+    if counts {
+        peer.answers += 1;
+    }
+    counts
+}
+
+/// Puts a check of the daemon's into the tunnel to its destination, as it would a task's packet.
+#[inline(always)]
+pub fn send_check(skb: Skb, config: &NodeConfig) -> Verdict {
+    match skb.load(ETH_LEN + 16) {
+        Some(node) => Verdict::tunnel(config.vxlan_ifindex, CHECK_VNI, address(node), u32::MAX),
+        None => Verdict::PASS,
+    }
+}
+
+/// Sends a check back through the tunnel, or gives its answer to the host, which looks at the checksum.
+#[inline(always)]
+pub fn receive_check(packet: &mut Packet, node: Be32, config: &NodeConfig) -> Result<Verdict, Reject> {
+    let is_datagram = packet.protocol == UDP && packet.kind == PacketKind::Transport;
+    if !is_datagram || packet.src != node || packet.dst != config.data_path_addr {
+        return Err(DropReason::TunnelMark.into());
+    }
+    if packet.tuple.sport != PORT && packet.tuple.dport == PORT {
+        let back = packet.tuple.reversed();
+        nat::rewrite(packet, &back)?;
+        count(packet.skb, Path::Probe);
+        return Ok(send_check(packet.skb, config));
+    }
+    match own_address(packet.dst) {
+        Some(own) if socket::mark(packet.skb, &packet.tuple, UDP) == CHECK_MARK => {
+            nat::set_macs(packet.skb, own.mac, own.mac)?;
+            Ok(Verdict::inject(own.ifindex))
+        }
+        // Answers that are late are no fault.
+        _ => Ok(Verdict::DROP),
+    }
+}
