@@ -8,22 +8,14 @@ use std::process::{Command, Stdio};
 const TARGET: &str = "bpfel-unknown-none";
 
 /// What every failure ends with.
-const REMEDY: &str = "`make ebpf` installs what the eBPF build needs";
-
-/// Where a compiler for BPF comes from.
-enum Toolchain {
-    /// Debian's, with core for BPF prebuilt.
-    Debian,
-    /// A rustup nightly with rust-src, which builds core itself.
-    Nightly,
-}
+const REMEDY: &str = "`make setup` installs what the eBPF build needs";
 
 /// Compiles the cargo project in `programs` with `target_dir` for its artifacts, and gives the object's path.
 /// Errors are one line that says what to do, or the compiler's own words.
 pub fn compile(programs: &Path, target_dir: &Path) -> Result<PathBuf, String> {
-    let linker = linker()?;
-    let toolchain = toolchain()?;
-    let mut cargo = cargo(&toolchain);
+    let variable = |name: &str| std::env::var_os(name);
+    let linker = linker(variable)?;
+    let mut cargo = cargo(&tool_cache(variable))?;
     cargo
         .current_dir(programs)
         .args(["build", "--release", "--locked", "--quiet", "--target", TARGET, "--target-dir"])
@@ -45,20 +37,26 @@ fn rustflags(linker: &Path) -> OsString {
     flags
 }
 
-fn cargo(toolchain: &Toolchain) -> Command {
-    let mut command = match toolchain {
-        Toolchain::Debian => Command::new("/usr/bin/cargo"),
-        Toolchain::Nightly => Command::new("rustup"),
-    };
-    // What the outer cargo set is about the host's build.
+/// Returns a cargo command whose compiler can build for BPF.
+fn cargo(cache: &Path) -> Result<Command, String> {
+    // Debian's compiler comes with a prebuilt `core`. `.ci/setup` unpacks it into the cache unless it is installed.
+    let debian = [cache.join("rust"), PathBuf::from("/usr")]
+        .into_iter()
+        .find(|prefix| prefix.join("bin/rustc").exists() && prefix.join("lib/rustlib").join(TARGET).exists());
+    let mut command = Command::new(if debian.is_some() { env!("CARGO") } else { "rustup" });
+    // The outer cargo's variables describe the build for the host.
     for (name, _) in std::env::vars_os().filter(|(name, _)| is_outer(&name.to_string_lossy())) {
         command.env_remove(name);
     }
-    match toolchain {
-        Toolchain::Debian => command.env("RUSTC", "/usr/bin/rustc").env("RUSTC_BOOTSTRAP", "1"),
-        Toolchain::Nightly => command.args(["run", "nightly", "cargo", "-Zbuild-std=core"]),
+    match debian {
+        Some(prefix) => command
+            .env("RUSTC", prefix.join("bin/rustc"))
+            .env("LD_LIBRARY_PATH", prefix.join("lib"))
+            .env("RUSTC_BOOTSTRAP", "1"),
+        None if has_nightly() => command.args(["run", "nightly", "cargo", "-Zbuild-std=core"]),
+        None => return Err(format!("no Rust toolchain for BPF found; {REMEDY}")),
     };
-    command
+    Ok(command)
 }
 
 /// Whether the variable steers the outer build; where the registry is and how it is reached stays.
@@ -67,35 +65,31 @@ fn is_outer(name: &str) -> bool {
     (name.starts_with("CARGO") || name.starts_with("RUST")) && !KEPT.iter().any(|kept| name.starts_with(kept))
 }
 
-fn toolchain() -> Result<Toolchain, String> {
-    let debian = ["/usr/bin/cargo", "/usr/bin/rustc", "/usr/lib/rustlib/bpfel-unknown-none"];
-    if debian.iter().all(|path| Path::new(path).exists()) {
-        return Ok(Toolchain::Debian);
-    }
-    let sysroot = Command::new("rustup")
-        .args(["run", "nightly", "rustc", "--print", "sysroot"])
-        .env_remove("RUSTUP_TOOLCHAIN")
-        .output()
-        .ok()
-        .filter(|output| output.status.success())
-        .and_then(|output| String::from_utf8(output.stdout).ok());
-    match sysroot {
-        Some(root) if Path::new(root.trim()).join("lib/rustlib/src/rust/library").is_dir() => {
-            Ok(Toolchain::Nightly)
-        }
-        _ => Err(format!("no Rust toolchain for BPF found; {REMEDY}")),
-    }
+/// Returns whether rustup has a nightly toolchain with rust-src, from which cargo builds `core`.
+fn has_nightly() -> bool {
+    let output = Command::new("rustup").args(["run", "nightly", "rustc", "--print", "sysroot"]).output();
+    output.is_ok_and(|output| {
+        let sysroot = String::from_utf8_lossy(&output.stdout);
+        output.status.success() && Path::new(sysroot.trim()).join("lib/rustlib/src/rust/library").is_dir()
+    })
 }
 
-/// `$BPF_LINKER`, the one in `PATH`, or the one that the set-up cached.
-fn linker() -> Result<PathBuf, String> {
-    if let Some(path) = std::env::var_os("BPF_LINKER") {
+/// Returns the directory into which `.ci/setup` installs tools. `variable` reads the environment.
+fn tool_cache(variable: impl Fn(&str) -> Option<OsString>) -> PathBuf {
+    let default = || Path::new(&variable("HOME").unwrap_or_default()).join(".cache");
+    variable("XDG_CACHE_HOME")
+        .filter(|path| !path.is_empty())
+        .map_or_else(default, PathBuf::from)
+        .join("mesh/tools")
+}
+
+/// Returns `$BPF_LINKER`, or the bpf-linker in `PATH` or in the tool cache. `variable` reads the environment.
+pub fn linker(variable: impl Fn(&str) -> Option<OsString>) -> Result<PathBuf, String> {
+    if let Some(path) = variable("BPF_LINKER") {
         return Ok(path.into());
     }
-    let cached = std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache/mesh/tools/bin"));
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path)
-        .chain(cached)
+    std::env::split_paths(&variable("PATH").unwrap_or_default())
+        .chain([tool_cache(variable).join("bin")])
         .map(|folder| folder.join("bpf-linker"))
         .find(|file| file.is_file())
         .ok_or_else(|| format!("bpf-linker not found; {REMEDY}"))

@@ -11,6 +11,7 @@ mod lines;
 mod modules;
 mod paths;
 mod promises;
+mod setup;
 mod sources;
 
 use std::collections::BTreeMap;
