@@ -23,9 +23,9 @@ use mesh_abi::{map, program};
 use nix::poll::{PollFd, PollFlags, poll};
 
 use self::waiting::{Key, PATIENCE, Waiting};
-use crate::bpf::maps::walk;
 use crate::bpf::programs::Programs;
 use crate::bpf::sys;
+use crate::bpf::sys::walk;
 use crate::netns::{Netns, NetnsError};
 
 /// Records that are read within one [`ROUND`] at most, so that a flood takes a small part of one CPU.

@@ -1,8 +1,6 @@
 //! The BPF maps that the daemon writes: reads them whole, and does the operations of [`crate::plan`].
 
-use std::io;
 use std::net::Ipv4Addr;
-use std::os::fd::AsFd as _;
 
 use aya::Pod;
 use aya::maps::{Array, HashMap, IterableMap, MapData, MapError};
@@ -14,12 +12,9 @@ use mesh_abi::net::{
 use mesh_abi::{Be16, Be32, map};
 
 use super::pins::{BpfMapError, Pins};
-use super::sys::{Batch, Cursor, write_all};
+use super::sys::{walk, write_all};
 use crate::desired::{EndpointId, Protocol, Vni};
 use crate::plan::{FrontendKey, InstalledFrontend, MapKey, MapOperation, MapState, MapValue};
-
-/// Entries read in one go; the kernel's buckets are far smaller.
-const BATCH: usize = 1024;
 
 type Hash<K, V> = HashMap<MapData, K, V>;
 
@@ -267,23 +262,6 @@ pub(crate) fn read_all<K: Pod, V: Pod, C: Default + Extend<(K, V)>>(
     })
     .map_err(|error| BpfMapError::new("read", name)(MapError::IoError(error)))?;
     Ok(found)
-}
-
-/// Shows each entry to `visit` until it answers `false`.
-pub(crate) fn walk<K: Pod, V: Pod>(hash: &Hash<K, V>, mut visit: impl FnMut(K, V) -> bool) -> io::Result<()> {
-    let mut batch = Batch::new(BATCH);
-    let mut cursor = Cursor::default();
-    loop {
-        let more = batch.look(hash.map().fd().as_fd(), &mut cursor)?;
-        for (key, value) in batch.iter() {
-            if !visit(key, value) {
-                return Ok(());
-            }
-        }
-        if !more {
-            return Ok(());
-        }
-    }
 }
 
 fn put_all<K: Pod, V: Pod>(

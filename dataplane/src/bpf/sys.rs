@@ -4,11 +4,10 @@
 mod net;
 
 use std::io;
-use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use aya::Pod;
-use aya::maps::{IterableMap, MapData, RingBuf};
+use aya::maps::{IterableMap, MapData, MapType, RingBuf};
 use nix::libc;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -34,65 +33,63 @@ struct BatchAttr {
     flags: u64,
 }
 
-/// Where a walk through a hash is: the kernel's own number of a bucket.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct Cursor {
-    bucket: u32,
-    started: bool,
+/// Maximum number of entries that one system call reads. A hash bucket must fit, and buckets are far smaller.
+const BATCH: u32 = 1024;
+
+/// Returns the descriptor of `map` for a batch operation. Fails unless the kernel stores one `K` and one `V` per entry.
+fn batch_fd<K, V>(map: &MapData) -> io::Result<u32> {
+    let info = map.info().map_err(io::Error::other)?;
+    check_layout::<K, V>(info.map_type().map_err(io::Error::other)?, info.key_size(), info.value_size())?;
+    Ok(map.fd().as_fd().as_raw_fd().cast_unsigned())
 }
 
-/// Room for one batch of entries.
-pub struct Batch<K, V> {
-    keys: Box<[MaybeUninit<K>]>,
-    values: Box<[MaybeUninit<V>]>,
-    filled: usize,
+/// The batch commands take no buffer sizes, so the map's layout decides how many bytes the kernel copies. A per-CPU
+/// map, for example, has one value per CPU.
+fn check_layout<K, V>(kind: MapType, key_size: u32, value_size: u32) -> io::Result<()> {
+    let (found, expected) = ((key_size as usize, value_size as usize), (size_of::<K>(), size_of::<V>()));
+    if matches!(kind, MapType::Hash | MapType::LruHash | MapType::Array) && found == expected {
+        return Ok(());
+    }
+    Err(io::Error::other(format!(
+        "expected a hash or array with key and value sizes {expected:?}, found {kind:?} with {found:?}"
+    )))
 }
 
-impl<K: Pod, V: Pod> Batch<K, V> {
-    /// Room for `entries`; a bucket of the hash must fit.
-    pub fn new(entries: usize) -> Self {
-        Self { keys: Box::new_uninit_slice(entries), values: Box::new_uninit_slice(entries), filled: 0 }
-    }
-
-    /// The entries of the last call of [`Batch::look`].
-    pub fn iter(&self) -> impl Iterator<Item = (K, V)> + '_ {
-        self.keys.iter().zip(&self.values).take(self.filled).map(|(key, value)| {
-            // SAFETY: the kernel wrote the first `filled` elements of both, and any bits are a value of a `Pod`.
-            unsafe { (key.assume_init_read(), value.assume_init_read()) }
-        })
-    }
-
-    /// Fills the batch with the entries after `cursor`, of the hash behind `map`, whose keys and values must be
-    /// of the sizes of `K` and `V`. `false` when the walk is at its end; the batch may hold entries then too.
-    pub fn look(&mut self, map: BorrowedFd<'_>, cursor: &mut Cursor) -> io::Result<bool> {
-        self.filled = 0;
-        let mut previous = cursor.bucket;
-        let mut next: u32 = 0;
-        let mut attr = BatchAttr {
-            in_batch: if cursor.started { address(&raw mut previous) } else { 0 },
-            out_batch: address(&raw mut next),
-            keys: address(self.keys.as_mut_ptr()),
-            values: address(self.values.as_mut_ptr()),
-            count: u32::try_from(self.keys.len()).unwrap_or(u32::MAX),
-            map_fd: u32::try_from(map.as_raw_fd()).unwrap_or(u32::MAX),
-            elem_flags: 0,
-            flags: 0,
-        };
-        // SAFETY: the attribute is laid out as the kernel's and lives through the call, as do the two cursors;
-        // keys and values have room for `count` elements each.
+/// Calls `visit` for each entry of a hash or an array, until it returns `false`.
+pub fn walk<K: Pod, V: Pod>(
+    map: &impl IterableMap<K, V>,
+    mut visit: impl FnMut(K, V) -> bool,
+) -> io::Result<()> {
+    let mut keys = Box::<[K]>::new_uninit_slice(BATCH as usize);
+    let mut values = Box::<[V]>::new_uninit_slice(BATCH as usize);
+    // The kernel reads the position from `in_batch` before it writes the next position to `out_batch`.
+    let mut position = 0_u32;
+    let mut attr = BatchAttr {
+        out_batch: address(&raw mut position),
+        map_fd: batch_fd::<K, V>(map.map())?,
+        ..BatchAttr::default()
+    };
+    loop {
+        (attr.keys, attr.values, attr.count) =
+            (address(keys.as_mut_ptr()), address(values.as_mut_ptr()), BATCH);
+        // SAFETY: `attr` has the kernel's layout. `batch_fd` has checked that an entry is one `K` and one `V`, and
+        // both buffers hold `count` elements. The position in a hash or an array is a `u32`.
         let result =
             unsafe { libc::syscall(libc::SYS_bpf, MAP_LOOKUP_BATCH, &raw mut attr, size_of::<BatchAttr>()) };
-        let error = (result < 0).then(io::Error::last_os_error);
-        // At the end of the walk the kernel says ENOENT, beside the entries that were left.
-        let at_end = error.as_ref().is_some_and(|error| error.raw_os_error() == Some(libc::ENOENT));
-        if let Some(error) = error
-            && !at_end
-        {
-            return Err(error);
+        // The kernel returns the last entries together with ENOENT.
+        let is_last = match nix::Error::result(result) {
+            Ok(_) => false,
+            Err(nix::Error::ENOENT) => true,
+            Err(error) => return Err(error.into()),
+        };
+        let mut entries = keys.iter().zip(&values).take(attr.count as usize).map(|(key, value)| {
+            // SAFETY: the kernel has written the first `count` elements, and a `Pod` is valid for any bit pattern.
+            unsafe { (key.assume_init(), value.assume_init()) }
+        });
+        if !entries.all(|(key, value)| visit(key, value)) || is_last {
+            return Ok(());
         }
-        self.filled = usize::try_from(attr.count).unwrap_or(0).min(self.keys.len());
-        *cursor = Cursor { bucket: next, started: true };
-        Ok(!at_end)
+        attr.in_batch = attr.out_batch;
     }
 }
 
@@ -109,10 +106,11 @@ pub fn write_all<K: Pod, V: Pod>(
         keys: address(keys.as_mut_ptr()),
         values: address(values.as_ptr().cast_mut()),
         count: u32::try_from(values.len()).unwrap_or(u32::MAX),
-        map_fd: map.map().fd().as_fd().as_raw_fd().cast_unsigned(),
+        map_fd: batch_fd::<K, V>(map.map())?,
         ..BatchAttr::default()
     };
-    // SAFETY: the attribute is laid out as the kernel's, which reads `count` keys and values of the map's own types.
+    // SAFETY: `attr` has the kernel's layout. `batch_fd` has checked that an entry is one `K` and one `V`, and both
+    // vectors hold at least `count` elements.
     let result =
         unsafe { libc::syscall(libc::SYS_bpf, MAP_UPDATE_BATCH, &raw mut attr, size_of::<BatchAttr>()) };
     Ok(nix::Error::result(result).map(drop)?)
@@ -203,4 +201,17 @@ pub fn watch_socket(socket: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
 
 fn address<T>(pointer: *mut T) -> u64 {
     pointer as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batch_rejects_maps_with_other_layouts() {
+        assert!(check_layout::<u32, u64>(MapType::Hash, 4, 8).is_ok());
+        assert!(check_layout::<u32, u64>(MapType::Hash, 8, 8).is_err());
+        assert!(check_layout::<u32, u64>(MapType::Hash, 4, 16).is_err());
+        assert!(check_layout::<u32, u64>(MapType::PerCpuHash, 4, 8).is_err());
+    }
 }

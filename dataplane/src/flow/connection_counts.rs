@@ -7,8 +7,9 @@ use aya::maps::{HashMap, MapData, MapError};
 use mesh_abi::conntrack::{Direction, Flow, FlowKey, State};
 use mesh_abi::map;
 
-use crate::bpf::maps::{insert, read_all, remove, walk};
+use crate::bpf::maps::{insert, read_all, remove};
 use crate::bpf::pins::{BpfMapError, Pins};
+use crate::bpf::sys::walk;
 
 /// Counts anew. Where no service is balanced by its connections, no flow is read.
 pub fn recount(pins: &Pins) -> Result<(), BpfMapError> {

@@ -16,8 +16,9 @@ use tokio::sync::watch;
 use super::connection_counts::recount;
 use super::monotonic_now;
 use super::task_sockets::TaskSockets;
-use crate::bpf::maps::{is_missing, walk};
+use crate::bpf::maps::is_missing;
 use crate::bpf::pins::{BpfMapError, Pins};
+use crate::bpf::sys::walk;
 use crate::holdings::FlowTable;
 use crate::reconciler::Applied;
 

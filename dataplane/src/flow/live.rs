@@ -6,8 +6,8 @@ use mesh_abi::map;
 use mesh_abi::meter::{self, Meter};
 
 use super::{FlowFigures, FlowPath, LiveFlow};
-use crate::bpf::maps::walk;
 use crate::bpf::pins::{BpfMapError, Pins};
+use crate::bpf::sys::walk;
 use crate::plan::ServiceNumbers;
 
 /// At most `limit` flows that are `wanted`, in the order in which they lie in the maps.
