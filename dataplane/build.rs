@@ -30,11 +30,18 @@ fn main() -> ExitCode {
     }
 }
 
-/// Compiles into this crate's output directory; gives the object's absolute path.
+/// Compiles the programs, and returns the path of a copy of the object in this crate's output directory.
 fn build() -> Result<PathBuf, String> {
     let variable = |name: &str| {
         std::env::var_os(name).map(PathBuf::from).ok_or_else(|| format!("cargo did not set {name}"))
     };
     let programs = variable("CARGO_MANIFEST_DIR")?.join("../ebpf/programs");
-    ebpf::compile(&programs, &variable("OUT_DIR")?.join("ebpf"))
+    let out = variable("OUT_DIR")?;
+    // OUT_DIR is `PROFILE/build/PACKAGE/out`. The object is the same for every profile and for clippy, so they share
+    // one target directory next to `PROFILE`.
+    let target_dir = out.ancestors().nth(4).unwrap_or(&out).join("ebpf");
+    let object = out.join("mesh.o");
+    std::fs::copy(ebpf::compile(&programs, &target_dir)?, &object)
+        .map_err(|error| format!("cannot write {}: {error}", object.display()))?;
+    Ok(object)
 }

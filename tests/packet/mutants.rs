@@ -1,7 +1,8 @@
 //! Mutation tests: each mutant is one substitution in the programs' source, built as the daemon's object is,
 //! and must fail a fixture.
 //!
-//! Each takes the time of a build, so `make test` tries a few of them, and `make test-long` (`MESH_LONG`) all.
+//! Building a mutant takes about 8 seconds of CPU time, so `make test` builds one object with a sample of
+//! independent mutants. `make test-full` (`MESH_LONG`) builds each mutant separately and runs all fixtures on it.
 //!
 //! A mutant counts as caught when the altered object still loads and most fixtures hold: then it was the
 //! behaviour that gave it away.
@@ -12,6 +13,8 @@ mod build;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+
+use tempfile::TempDir;
 
 /// One fault, injected into one file.
 struct Mutant {
@@ -25,56 +28,56 @@ struct Mutant {
 const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "wrong IP checksum",
-        file: "nat.rs",
+        file: "packet/nat.rs",
         right: "checksum::finish(u32::from(!check) + difference)",
         wrong: "checksum::finish(u32::from(!check) + difference + 1)",
     },
     Mutant {
         name: "transport checksum without the ports",
-        file: "nat.rs",
+        file: "packet/nat.rs",
         right: "packet.skb.fix_checksum(check, ports, Cover::Body, udp)?;",
         wrong: "let _ = ports;",
     },
     Mutant {
         name: "absent UDP checksum made up",
-        file: "skb.rs",
+        file: "packet/skb.rs",
         right: "if optional {",
         wrong: "if false && optional {",
     },
     Mutant {
         name: "segment size in the machine's byte order",
-        file: "nat.rs",
+        file: "packet/nat.rs",
         right: "&limit.to_be_bytes()",
         wrong: "&limit.to_le_bytes()",
     },
     Mutant {
         name: "outer source in the wrong byte order",
-        file: "tunnel.rs",
+        file: "hooks/overlay.rs",
         right: "Be32::new((key >> 32) as u32)",
         wrong: "Be32::from_raw((key >> 32) as u32)",
     },
     Mutant {
         name: "no bound on the TCP header",
-        file: "parse.rs",
+        file: "packet.rs",
         right: "self.tcp_len < 20 || u32::from(self.tcp_len) > self.rest()",
         wrong: "self.tcp_len < 20",
     },
     Mutant {
         name: "no bound on the total length",
-        file: "parse.rs",
+        file: "packet.rs",
         right: "|| ETH_LEN + u32::from(self.total) > self.skb.len()",
         wrong: "",
     },
     Mutant {
         name: "source and destination swapped",
-        file: "nat.rs",
+        file: "packet/nat.rs",
         right: "poke_addresses(packet.skb, outer.src, outer.dst, addresses)",
         wrong: "poke_addresses(packet.skb, outer.dst, outer.src, addresses)",
     },
     Mutant {
         name: "reverse entry lost",
         file: "conntrack.rs",
-        right: "match opening(flow.kind).insert(&partner, mirror(key, flow), u64::from(BPF_NOEXIST)) {",
+        right: "match opening(flow.get().kind).insert(&partner, mirror(key, flow), u64::from(BPF_NOEXIST)) {",
         wrong: "match Ok::<(), i32>(()) {",
     },
     Mutant {
@@ -86,7 +89,7 @@ const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "flow in TIME-WAIT taken over by another frontend",
         file: "conntrack.rs",
-        right: "&& !flow.is_finished()",
+        right: "&& !flow.get().is_finished()",
         wrong: "",
     },
     Mutant {
@@ -98,85 +101,85 @@ const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "connection ended by a stranger's reset",
         file: "conntrack.rs",
-        right: "&& !flow.is_outside(true));",
+        right: "&& !flow.get().is_outside(true));",
         wrong: ");",
     },
     Mutant {
         name: "known flow that outlives a change",
-        file: "known_flows.rs",
-        right: "&& flow.generation == *GENERATION.get(0)?",
+        file: "conntrack/known_flows.rs",
+        right: "&& flow.get().generation == *GENERATION.get(0)?",
         wrong: "",
     },
     Mutant {
         name: "known flow that outlives its connection",
-        file: "known_flows.rs",
-        right: "&& flow.epoch == *FLOW_EPOCHS.get(index)?",
+        file: "conntrack/known_flows.rs",
+        right: "&& flow.get().epoch == FLOW_EPOCHS.get(index)?.get()",
         wrong: "",
     },
     Mutant {
         name: "known flow whose end is not noted",
-        file: "known_flows.rs",
+        file: "conntrack/known_flows.rs",
         right: "flags & (SYN | FIN | RST) != 0",
         wrong: "flags & (SYN | RST) != 0",
     },
     Mutant {
         name: "any node speaks for a task",
-        file: "tunnel.rs",
+        file: "hooks/overlay.rs",
         right: ".filter(|sender| sender.node == node)",
         wrong: ".filter(|_| node != Be32::ZERO)",
     },
     Mutant {
         name: "networks not told apart",
-        file: "overlay.rs",
-        right: "ENDPOINTS.get(EndpointKey { vni, address })",
-        wrong: "ENDPOINTS.get(EndpointKey { vni: vni.min(100), address })",
+        file: "tunnel/overlay.rs",
+        right: "ENDPOINTS.lookup(EndpointKey { vni, address })",
+        wrong: "ENDPOINTS.lookup(EndpointKey { vni: vni.min(100), address })",
     },
     Mutant {
         name: "internal network with a way out",
-        file: "egress.rs",
+        file: "hooks/egress.rs",
         right: "interface.flags & EGRESS != 0",
         wrong: "interface.flags & EGRESS < 2",
     },
     Mutant {
         name: "source address not checked",
-        file: "task.rs",
+        file: "hooks/task.rs",
         right: "if packet.src != interface.address {",
         wrong: "if packet.src == Be32::ZERO {",
     },
     Mutant {
         name: "every node's reply taken for our own",
-        file: "ingress_reply.rs",
+        file: "lb/ingress_reply.rs",
         right: "if node == config.data_path_addr {",
         wrong: "if node != Be32::ZERO {",
     },
     Mutant {
         name: "any task reached through a published port",
-        file: "ingress.rs",
+        file: "hooks/ingress.rs",
         right: "if !backend.is_behind(frontend) {",
         wrong: "if backend.id == 0 {",
     },
     Mutant {
         name: "invented reply to a process of the node",
-        file: "ingress.rs",
+        file: "hooks/ingress.rs",
         right: "None if own_client ||",
         wrong: "None if",
     },
     Mutant {
         name: "packet inside an ICMP error left as it was",
-        file: "nat.rs",
+        file: "packet/nat.rs",
         right: "packet.skb.store(at, &after)?;",
         wrong: "packet.skb.store(at, &before)?;",
     },
     Mutant {
         name: "ports of a fragment forgotten",
-        file: "parse.rs",
+        file: "packet.rs",
         right: "let _ = FRAGMENTS.insert(self.fragment_key(), ports, 0);",
         wrong: "let _ = ports;",
     },
     Mutant {
         name: "any number taken for a proof",
         file: "conntrack.rs",
-        right: "said.has(ACK) && flow.is_proven_by(said.ack)",
+        right: "said.has(ACK) && flow.get().is_proven_by(said.ack)",
         wrong: "true",
     },
     Mutant {
@@ -187,8 +190,21 @@ const MUTANTS: &[Mutant] = &[
     },
 ];
 
-/// Of this many mutants, `make test` tries one.
-const STRIDE: usize = 5;
+/// The mutants that `make test` tries, each with a fixture that catches it.
+const SAMPLE: [(&str, &str); 6] = [
+    ("absent UDP checksum made up", "vip::datagram_without_checksum_is_rewritten_without"),
+    ("no bound on the TCP header", "aliens::tcp_header_longer_than_the_packet"),
+    (
+        "living reverse entry of another taken over",
+        "collisions::direct_connection_beside_one_through_the_vip",
+    ),
+    ("internal network with a way out", "egress::an_internal_network_has_no_way_out"),
+    ("source address not checked", "aliens::forged_address"),
+    ("ports of a fragment forgotten", "fragments::both_go_to_the_backend_of_the_vip"),
+];
+
+/// Fixtures that run together with those of the sample, to show that the altered object still works otherwise.
+const CONTROL: &str = "network::";
 
 #[test]
 fn every_mutant_has_its_place() {
@@ -202,82 +218,92 @@ fn every_mutant_has_its_place() {
 #[test]
 fn every_mutant_is_caught() {
     let folder = Scratch::new();
-    folder.copy_programs();
-    assert_eq!(run_fixtures(&folder.build()).failed, 0, "the unaltered programs pass");
-    let stride = mesh_tests::count(STRIDE, 1);
-    let tried = MUTANTS.iter().step_by(stride);
-    let missed: Vec<&str> =
-        tried.filter(|mutant| !is_caught(&folder, mutant)).map(|mutant| mutant.name).collect();
-    assert_eq!(missed, Vec::<&str>::new(), "mutants that no fixture catches");
+    let is_full_run = mesh_tests::count(SAMPLE.len(), MUTANTS.len()) == MUTANTS.len();
+    if is_full_run {
+        assert!(run_fixtures(&folder.build(&[]), &[]).failed.is_empty(), "the unaltered programs pass");
+        let missed: Vec<&str> = MUTANTS
+            .iter()
+            .filter(|mutant| !are_caught(&folder, &[mutant], &[]))
+            .map(|mutant| mutant.name)
+            .collect();
+        assert_eq!(missed, Vec::<&str>::new(), "mutants that no fixture catches");
+    } else {
+        let mutants = SAMPLE.map(|(name, _)| MUTANTS.iter().find(|mutant| mutant.name == name).unwrap());
+        let filters: Vec<&str> = SAMPLE.iter().map(|(_, fixture)| *fixture).chain([CONTROL]).collect();
+        assert!(are_caught(&folder, &mutants, &filters));
+    }
 }
 
-fn is_caught(folder: &Scratch, mutant: &Mutant) -> bool {
-    let file = folder.programs().join("src").join(mutant.file);
-    let source = fs::read_to_string(&file).unwrap();
-    fs::write(&file, source.replace(mutant.right, mutant.wrong)).unwrap();
-    let tally = run_fixtures(&folder.build());
-    fs::write(&file, source).unwrap();
-    println!("{}: {} of {} fixtures fail", mutant.name, tally.failed, tally.failed + tally.passed);
-    tally.failed > 0 && tally.passed > tally.failed
+/// Builds one object with all `mutants`. Returns whether some fixtures fail, including those that `SAMPLE` names for
+/// these mutants, while most fixtures pass.
+fn are_caught(folder: &Scratch, mutants: &[&Mutant], filters: &[&str]) -> bool {
+    let Tally { passed, failed } = run_fixtures(&folder.build(mutants), filters);
+    let names: Vec<&str> = mutants.iter().map(|mutant| mutant.name).collect();
+    println!("{names:?}: {passed} fixtures pass, and these fail: {failed:?}");
+    let mut expected = SAMPLE.iter().filter(|(name, _)| names.contains(name));
+    (1..passed).contains(&failed.len())
+        && expected.all(|(_, fixture)| failed.iter().any(|name| name == fixture))
 }
 
-/// What the fixtures said.
+/// The results of one run of the fixtures.
 struct Tally {
     passed: usize,
-    failed: usize,
+    failed: Vec<String>,
 }
 
-/// Runs this test binary's fixtures with another object.
-fn run_fixtures(object: &Path) -> Tally {
+/// Runs this test binary's fixtures with another object. Without `filters`, it runs all of them.
+fn run_fixtures(object: &Path, filters: &[&str]) -> Tally {
     // The running file itself, even when a build has replaced it by name.
     let output = Command::new("/proc/self/exe")
         .args(["--skip", "mutants::", "--skip", "random_packets", "--color", "never"])
+        .args(filters)
         .env("MESH_EBPF_OBJECT", object)
         .env("RUST_BACKTRACE", "0")
         .output()
         .unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
-    let count =
-        |what: &str| text.lines().filter(|line| line.starts_with("test ") && line.ends_with(what)).count();
-    Tally { passed: count("... ok"), failed: count("... FAILED") }
+    let ending_in = |end| text.lines().filter_map(move |line| line.strip_prefix("test ")?.strip_suffix(end));
+    Tally {
+        passed: ending_in(" ... ok").count(),
+        failed: ending_in(" ... FAILED").map(String::from).collect(),
+    }
 }
 
-/// A copy of the programs' project, removed at the end.
-struct Scratch(PathBuf);
+/// A temporary copy of the programs' project and of its compiled dependencies.
+struct Scratch(TempDir);
 
 impl Scratch {
     fn new() -> Self {
-        let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("mutants");
-        fs::create_dir_all(folder.join("programs/src")).unwrap();
-        Self(folder)
-    }
-
-    fn programs(&self) -> PathBuf {
-        self.0.join("programs")
-    }
-
-    fn copy_programs(&self) {
+        let temporary = Path::new(env!("CARGO_TARGET_TMPDIR"));
+        let folder = Self(TempDir::new_in(temporary).unwrap());
         let ebpf = Path::new(env!("CARGO_MANIFEST_DIR")).join("../ebpf").canonicalize().unwrap();
-        for entry in fs::read_dir(ebpf.join("programs/src")).unwrap() {
-            let entry = entry.unwrap();
-            fs::copy(entry.path(), self.programs().join("src").join(entry.file_name())).unwrap();
-        }
-        fs::copy(ebpf.join("programs/Cargo.lock"), self.programs().join("Cargo.lock")).unwrap();
+        fs::create_dir(folder.programs()).unwrap();
+        copy(&ebpf.join("programs/Cargo.lock"), &folder.programs());
         let manifest = fs::read_to_string(ebpf.join("programs/Cargo.toml")).unwrap();
         // The ABI belongs to the workspace and stays there.
         let abi = format!("path = \"{}\"", ebpf.join("abi").display());
-        fs::write(self.programs().join("Cargo.toml"), manifest.replace("path = \"../abi\"", &abi)).unwrap();
+        fs::write(folder.programs().join("Cargo.toml"), manifest.replace("path = \"../abi\"", &abi)).unwrap();
+        // dataplane/build.rs has compiled the dependencies here. This test runs as root, so it must not write there.
+        copy(&temporary.with_file_name("ebpf"), folder.0.path());
+        folder
     }
 
-    fn build(&self) -> PathBuf {
-        // Kept between runs, as the name of the folder is, so that only the programs are built.
-        let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join("mutants-target");
-        build::compile(&self.programs(), &target).unwrap()
+    fn programs(&self) -> PathBuf {
+        self.0.path().join("programs")
+    }
+
+    /// Builds the programs with `mutants` applied, and returns the object's path.
+    fn build(&self, mutants: &[&Mutant]) -> PathBuf {
+        copy(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../ebpf/programs/src"), &self.programs());
+        for mutant in mutants {
+            let file = self.programs().join("src").join(mutant.file);
+            fs::write(&file, fs::read_to_string(&file).unwrap().replace(mutant.right, mutant.wrong)).unwrap();
+        }
+        build::compile(&self.programs(), &self.0.path().join("ebpf")).unwrap()
     }
 }
 
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
-    }
+/// Copies a file or a directory into `folder`. It keeps modification times, which cargo compares.
+fn copy(source: &Path, folder: &Path) {
+    assert!(Command::new("cp").arg("-a").args([source, folder]).status().unwrap().success());
 }

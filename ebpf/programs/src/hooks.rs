@@ -1,5 +1,6 @@
 //! Entry points of the programs, and the code that belongs to one attachment point. `mesh_abi::program` lists where
 //! each program is attached.
+#![expect(clippy::needless_pass_by_value, reason = "aya's macros define the signatures of the entry points")]
 
 mod egress;
 mod fabric;

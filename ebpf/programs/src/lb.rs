@@ -24,6 +24,7 @@ use crate::{
         Packet,
         verdict::{Reject, count},
     },
+    shared::{Lookup, Shared},
 };
 
 const OPENING: u8 = State::Opening as u8;
@@ -51,9 +52,8 @@ impl Balance {
         if anew {
             return Self::RoundRobin;
         }
-        match REQUEST_RATE.get_ptr_mut(0) {
-            // SAFETY: map memory outlives the run; two CPUs that count at once may lose a connection.
-            Some(rate) if unsafe { (*rate).count(now) } => Self::Hash,
+        match REQUEST_RATE.get(0) {
+            Some(rate) if rate.update(|rate| rate.count(now)) => Self::Hash,
             _ => Self::RoundRobin,
         }
     }
@@ -71,11 +71,11 @@ pub fn select_backend(frontend: &Frontend, key: &FlowKey, balance: Balance) -> O
 pub fn backend_of_flow(
     packet: &Packet,
     key: &FlowKey,
-    flow: &Flow,
+    flow: &Shared<Flow>,
     now: u64,
 ) -> Result<Option<&'static Endpoint>, Reject> {
-    match endpoint_by_id(flow.backend) {
-        Some(backend) if flow.service != 0 && must_rebalance(packet, flow, backend) => {}
+    match endpoint_by_id(flow.get().backend) {
+        Some(backend) if flow.get().service != 0 && must_rebalance(packet, flow, backend) => {}
         Some(backend) if !conntrack::reopens(packet, key, flow, now) => return Ok(Some(backend)),
         None if !packet.starts() => return Err(Reject::reset(DropReason::BackendGone)),
         _ => {}
@@ -88,15 +88,14 @@ pub fn backend_of_flow(
 /// Whether a balanced flow leaves the backend that it has: one that is draining loses flows of UDP, and connections
 /// that it has not answered or that seem to be over.
 #[inline(always)]
-fn must_rebalance(packet: &Packet, flow: &Flow, backend: &Endpoint) -> bool {
+fn must_rebalance(packet: &Packet, flow: &Shared<Flow>, backend: &Endpoint) -> bool {
     backend.flags & DRAINING != 0
         && packet.starts()
-        && (packet.protocol == UDP || matches!(flow.state, OPENING | CLOSING))
+        && (packet.protocol == UDP || matches!(flow.get().state, OPENING | CLOSING))
 }
 
 /// The endpoint with this id.
 #[inline(always)]
 pub fn endpoint_by_id(id: u32) -> Option<&'static Endpoint> {
-    // SAFETY: map memory outlives the run; entries are replaced as a whole.
-    unsafe { ENDPOINTS_BY_ID.get(id) }
+    ENDPOINTS_BY_ID.lookup(id)
 }

@@ -22,6 +22,7 @@ use mesh_abi::{
 use crate::{
     maps::{AWAITED_FRAGMENTS, EARLY_FRAGMENTS, FRAGMENTS},
     packet::{buffer::Buffer, skb::Skb},
+    shared::Lookup,
 };
 
 /// Bytes of the Ethernet header; the offset of the IP header.
@@ -49,7 +50,10 @@ pub const ACK: u8 = 0x10;
 /// Bit of the IP header's fragment field.
 pub const DONT_FRAGMENT: u16 = 0x4000;
 const MORE_FRAGMENTS: u16 = 0x2000;
-const FRAGMENT_OFFSET: u16 = 0x1fff;
+/// Mask of the offset in the IP header's fragment field.
+pub const FRAGMENT_OFFSET: u16 = 0x1fff;
+/// Mask of the bits in the fragment field that are all zero unless the packet is a fragment.
+pub const FRAGMENTED: u16 = MORE_FRAGMENTS | FRAGMENT_OFFSET;
 
 const ECHO_REQUEST: u8 = 8;
 
@@ -256,7 +260,7 @@ impl<'a> Packet<'a> {
     /// Whether it is a fragment.
     #[inline(always)]
     pub fn is_fragment(&self) -> bool {
-        self.fragment & (MORE_FRAGMENTS | FRAGMENT_OFFSET) != 0
+        self.fragment & FRAGMENTED != 0
     }
 
     /// Whether its header is that of the whole packet: no fragment, or the first.
@@ -398,8 +402,7 @@ impl<'a> Packet<'a> {
 
     #[inline(always)]
     fn recall_ports(&mut self) {
-        // SAFETY: values are plain data; one replaced meanwhile belongs to another packet of the same id.
-        match unsafe { FRAGMENTS.get(self.fragment_key()) } {
+        match FRAGMENTS.lookup(self.fragment_key()) {
             Some(ports) => {
                 self.tuple.sport = ports.sport;
                 self.tuple.dport = ports.dport;
@@ -414,7 +417,7 @@ impl<'a> Packet<'a> {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn read_transport(skb: *mut __sk_buff, header: *mut Header) -> i32 {
-    // SAFETY: `Packet::read_transport` alone calls it, with references.
+    // SAFETY: the only caller, `Packet::read_transport`, passes references.
     let Some(header) = (unsafe { header.as_mut() }) else { return 1 };
     i32::from(Packet::new(Skb(skb), header).read_rest().is_err())
 }

@@ -26,11 +26,12 @@ use mesh_abi::{
 use crate::{
     maps::CONFIG,
     packet::{
-        DONT_FRAGMENT, ETH_IPV4,
+        DONT_FRAGMENT, ETH_IPV4, FRAGMENTED,
         buffer::Buffer,
         nat, next_hop,
         skb::{Skb, half_at, word_at},
     },
+    shared::Shared,
 };
 
 /// Time to live of outer packets.
@@ -58,8 +59,8 @@ pub fn send(skb: Skb, vni: u32, node: Be32) -> Option<i64> {
         | BPF_F_ADJ_ROOM_ENCAP_L4_UDP
         | BPF_F_ADJ_ROOM_ENCAP_L2_ETH;
     let flags = u64::from(flags) | 14 << BPF_ADJ_ROOM_ENCAP_L2_SHIFT;
-    // SAFETY: plain helper call.
-    if unsafe { bpf_skb_adjust_room(skb.0, OVERHEAD as i32, BPF_ADJ_ROOM_MAC, flags) } != 0 {
+    // SAFETY: the context is valid. The call invalidates packet pointers; the verifier rejects any later use of them.
+    if unsafe { bpf_skb_adjust_room(skb.0, OVERHEAD.cast_signed(), BPF_ADJ_ROOM_MAC, flags) } != 0 {
         return None;
     }
     let total = (skb.len() - 14) as u16;
@@ -83,13 +84,13 @@ pub fn inner_facts(skb: impl Buffer, config: &NodeConfig) -> Option<([u16; 6], u
     if data + 38 > end || skb.len() > LARGEST || config.flags & HOST_TUNNELS != 0 {
         return None;
     }
-    // SAFETY: within bounds.
+    // SAFETY: the check above covers every offset that is read, and the offsets are even.
     let half = |at: usize| unsafe { half_at(data + at) };
     let inner = [half(0), half(2), half(4), half(6), half(8), half(10)];
     let congestion = half(14).to_be() & 3;
     let addresses = u32::from(half(26) ^ half(30)) << 16 | u32::from(half(28) ^ half(32));
     // Fragments of one packet go one way.
-    let ports = if half(20).to_be() & 0x3fff == 0 { u32::from(half(34) ^ half(36)) } else { 0 };
+    let ports = if half(20).to_be() & FRAGMENTED == 0 { u32::from(half(34) ^ half(36)) } else { 0 };
     let from = 0xc000 | ((addresses ^ ports).wrapping_mul(0x9e37_79b1) >> 18) as u16;
     Some((inner, congestion, from))
 }
@@ -98,14 +99,14 @@ pub fn inner_facts(skb: impl Buffer, config: &NodeConfig) -> Option<([u16; 6], u
 #[inline(always)]
 pub fn outer_headers(
     config: &NodeConfig,
-    hop: &mut NextHop,
+    hop: &Shared<NextHop>,
     congestion: u16,
     total: u16,
     from: u16,
     vni: u32,
     [d0, d1, d2, s0, s1, s2]: [u16; 6],
 ) -> [u16; 25] {
-    let ([o0, o1], [n0, n1]) = (nat::halves_of(config.data_path_addr), nat::halves_of(hop.address));
+    let ([o0, o1], [n0, n1]) = (nat::halves_of(config.data_path_addr), nat::halves_of(hop.get().address));
     let id = next_hop::next_id(hop);
     // Routers on the way may cut all but checks: their limits change.
     let fragment = if vni == CHECK_VNI { DONT_FRAGMENT.to_be() } else { 0 };
@@ -152,7 +153,8 @@ pub fn read(skb: Skb) -> Option<(u32, Be32)> {
     }
     let (data, end) = skb.linear();
     if data + HEADERS > end {
-        // SAFETY: plain helper call; without success the bounds are checked in vain below.
+        // SAFETY: the context is valid. The call invalidates packet pointers; the verifier rejects any later use of
+        // them.
         unsafe { bpf_skb_pull_data(skb.0, HEADERS as u32 + 40) };
     }
     origin(skb)
@@ -165,9 +167,9 @@ pub fn origin(skb: impl Buffer) -> Option<(u32, Be32)> {
     if data + HEADERS > end {
         return None;
     }
-    // SAFETY: within bounds.
+    // SAFETY: the check above covers every offset that is read, and the offsets are even.
     let half = |at: usize| unsafe { half_at(data + at) };
-    // SAFETY: as above.
+    // SAFETY: the check above covers every offset that is read, and the offsets are even.
     let (node, vni) = unsafe { (Be32::from_raw(word_at(data + 26)), u32::from_be(word_at(data + 46)) >> 8) };
     let ipv4 = half(42) == NAMES_NETWORK.to_be() && half(62) == ETH_IPV4.to_be();
     if ipv4 { Some((vni, node)) } else { None }
@@ -180,13 +182,13 @@ pub fn take_off(skb: Skb) -> bool {
     if data + HEADERS > end {
         return false;
     }
-    // SAFETY: within bounds.
+    // SAFETY: the check above covers every offset that is read, and the offsets are even.
     let mac = |at: usize| unsafe { half_at(data + at) };
     let macs = [mac(50), mac(52), mac(54), mac(56), mac(58), mac(60)];
     let joined = if skb.gso_size() == 0 { 0 } else { DECAP_UDP };
     let flags = u64::from(BPF_F_ADJ_ROOM_FIXED_GSO) | joined;
-    // SAFETY: plain helper call.
-    if unsafe { bpf_skb_adjust_room(skb.0, -(OVERHEAD as i32), BPF_ADJ_ROOM_MAC, flags) } != 0 {
+    // SAFETY: the context is valid. The call invalidates packet pointers; the verifier rejects any later use of them.
+    if unsafe { bpf_skb_adjust_room(skb.0, -OVERHEAD.cast_signed(), BPF_ADJ_ROOM_MAC, flags) } != 0 {
         return false;
     }
     // What was taken off lay behind the outer Ethernet header.
@@ -203,7 +205,7 @@ pub fn is_tunnels(skb: impl Buffer, config: &NodeConfig) -> bool {
     if elsewhere || data + 42 > end || skb.len() < HEADERS as u32 + 20 {
         return false;
     }
-    // SAFETY: within bounds.
+    // SAFETY: the check above covers every offset that is read, and the offsets are even.
     let half = |at: usize| unsafe { half_at(data + at) };
     let [o0, o1] = nat::halves_of(config.data_path_addr);
     let version = u16::from_be(half(14));
@@ -212,7 +214,7 @@ pub fn is_tunnels(skb: impl Buffer, config: &NodeConfig) -> bool {
         && u16::from_be(half(22)) as u8 == UDP
         && (version >> 8) as u8 == PLAIN
         && version & 3 != 3
-        && u16::from_be(half(20)) & 0x3fff == 0
+        && u16::from_be(half(20)) & FRAGMENTED == 0
         && half(40) == 0
         && (half(30), half(32)) == (o0, o1)
 }

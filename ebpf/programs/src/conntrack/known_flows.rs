@@ -19,13 +19,14 @@ use crate::{
     conntrack::meter,
     maps::{FLOW_EPOCHS, GENERATION, KNOWN_FLOWS},
     packet::{
-        ACK, ETH_IPV4, FIN, Packet, PacketKind, RST, SYN,
+        ACK, ETH_IPV4, FIN, FRAGMENTED, Packet, PacketKind, RST, SYN,
         buffer::Buffer,
         nat,
         next_hop::moment,
         skb::{Cover, Skb, half_at, word_at},
         verdict::{Verdict, count_number},
     },
+    shared::{Shared, store},
     tunnel,
 };
 
@@ -68,22 +69,22 @@ pub fn of_task(skb: Skb) -> Option<Verdict> {
     if data + 12 > end {
         return None;
     }
-    // SAFETY: within bounds.
+    // SAFETY: the check above covers every offset that is read, and the offsets are even.
     let (prefix, mac) = unsafe { (half_at(data + 6), Be32::from_raw(word_at(data + 8))) };
     if prefix != u16::from_ne_bytes([0x02, INSIDE_MARK]) {
         return None;
     }
-    apply(skb, find::<0>(skb, from_task(skb.ifindex()), mac)?)
+    Some(apply(skb, find::<0>(skb, from_task(skb.ifindex()), mac)?))
 }
 
 /// The same for a packet on an uplink; one of the tunnel has its headers taken off.
 #[inline(always)]
 pub fn on_uplink(skb: Skb) -> Option<Verdict> {
     let Some((vni, node)) = tunnel::read(skb) else {
-        return apply(skb, find::<0>(skb, by_uplink(skb.ifindex()), Be32::ZERO)?);
+        return Some(apply(skb, find::<0>(skb, by_uplink(skb.ifindex()), Be32::ZERO)?));
     };
     let flow = find::<INNER>(skb, by_tunnel(vni), node)?;
-    if tunnel::take_off(skb) { apply(skb, flow) } else { None }
+    if tunnel::take_off(skb) { Some(apply(skb, flow)) } else { None }
 }
 
 /// A whole TCP segment or datagram without IP options, as far as the fast path reads it.
@@ -108,12 +109,12 @@ impl Plain {
         if data + AT + 54 > end {
             return None;
         }
-        // SAFETY: within bounds.
+        // SAFETY: the check above covers every offset that is read, and the offsets are even.
         let half = |at: usize| unsafe { half_at(data + AT + at) };
-        // SAFETY: as above.
+        // SAFETY: the check above covers every offset that is read, and the offsets are even.
         let word = |at: usize| unsafe { word_at(data + AT + at) };
         let plain =
-            half(12) == ETH_IPV4.to_be() && half(14) as u8 == 0x45 && half(20) & 0x3fff_u16.to_be() == 0;
+            half(12) == ETH_IPV4.to_be() && half(14) as u8 == 0x45 && half(20) & FRAGMENTED.to_be() == 0;
         let (protocol, total) = ((half(22) >> 8) as u8, u32::from(u16::from_be(half(16))));
         if !plain || (protocol != TCP && protocol != UDP) || total < 40 || total + 14 + AT as u32 > skb.len()
         {
@@ -136,76 +137,76 @@ impl Plain {
 
 /// The flow of the packet that begins at `AT`, if its next packet is to be treated like the last one.
 #[inline(always)]
-pub fn find<const AT: usize>(skb: impl Buffer, place: u32, from: Be32) -> Option<&'static KnownFlow> {
+pub fn find<const AT: usize>(skb: impl Buffer, place: u32, from: Be32) -> Option<&'static Shared<KnownFlow>> {
     of_packet(skb, &Plain::read::<AT>(skb, place)?, from)
 }
 
 /// The same of a packet that was read.
 #[inline(always)]
-pub fn of_packet(skb: impl Buffer, packet: &Plain, from: Be32) -> Option<&'static KnownFlow> {
+pub fn of_packet(skb: impl Buffer, packet: &Plain, from: Be32) -> Option<&'static Shared<KnownFlow>> {
     let key = &packet.key;
     if packet.is_tcp() && packet.flags & (SYN | FIN | RST) != 0 {
         return None;
     }
     let index = index_of(key);
-    // SAFETY: per-CPU memory that outlives the run; programs of tc and XDP do not interrupt each other on a CPU.
-    let flow = unsafe { &*KNOWN_FLOWS.get_ptr_mut(index)? };
-    let same = flow.key.src == key.src
-        && flow.key.dst == key.dst
-        && flow.key.ports == key.ports
-        && flow.key.place == key.place
-        && flow.from == from;
+    let flow = KNOWN_FLOWS.get(index)?;
+    let same = flow.get().key.src == key.src
+        && flow.get().key.dst == key.dst
+        && flow.get().key.ports == key.ports
+        && flow.get().key.place == key.place
+        && flow.get().from == from;
     let current = same
-        && flow.since == moment()
-        && flow.generation == *GENERATION.get(0)?
-        && flow.epoch == *FLOW_EPOCHS.get(index)?;
-    let far =
-        packet.is_tcp() && packet.number.wrapping_sub(flow.number) >= FARTHEST && key.place & TUNNEL != TASK;
+        && flow.get().since == moment()
+        && flow.get().generation == *GENERATION.get(0)?
+        && flow.get().epoch == FLOW_EPOCHS.get(index)?.get();
+    let far = packet.is_tcp()
+        && packet.number.wrapping_sub(flow.get().number) >= FARTHEST
+        && key.place & TUNNEL != TASK;
     let segment = skb.gso_size();
     let size = if segment == 0 { packet.total } else { packet.headers + segment };
-    if !current || far || size > flow.verdict[4] { None } else { Some(flow) }
+    if !current || far || size > flow.get().verdict[4] { None } else { Some(flow) }
 }
 
 /// Changes the packet as the last one was changed, and counts it.
 #[inline(always)]
-fn apply(skb: Skb, flow: &KnownFlow) -> Option<Verdict> {
+fn apply(skb: Skb, flow: &Shared<KnownFlow>) -> Verdict {
     count(skb, flow);
-    let verdict = Verdict::recall(flow.verdict);
+    let verdict = Verdict::recall(flow.get().verdict);
     if verdict.passes() {
-        return Some(verdict);
+        return verdict;
     }
-    skb.poke::<0, 6>(flow.macs);
+    skb.poke::<0, 6>(flow.get().macs);
     let (data, end) = skb.linear();
     if data + 48 > end {
-        return Some(Verdict::DROP);
+        return Verdict::DROP;
     }
-    let datagram = flow.key.place & DATAGRAM != 0;
-    // SAFETY: within bounds.
+    let datagram = flow.get().key.place & DATAGRAM != 0;
+    // SAFETY: the check above covers every offset that is read, and the offsets are even.
     let (total, offset) = unsafe { (u16::from_be(half_at(data + 16)), half_at(data + 46) as u8 >> 4) };
     meter::add(
-        flow.meter,
+        flow.get().meter,
         u32::from(total).saturating_sub(if datagram { 28 } else { 20 + u32::from(offset) * 4 }),
     );
     let check = if datagram { 40 } else { 50 };
-    let (addresses, ports) = (u32::from(flow.addresses_sum), u32::from(flow.ports_sum));
+    let (addresses, ports) = (u32::from(flow.get().addresses_sum), u32::from(flow.get().ports_sum));
     if ports != 0 {
-        skb.poke::<34, 2>([flow.ports as u16, (flow.ports >> 16) as u16]);
+        skb.poke::<34, 2>([flow.get().ports as u16, (flow.get().ports >> 16) as u16]);
     }
     if addresses != 0 {
-        nat::poke_addresses(skb, flow.src, flow.dst, addresses);
+        nat::poke_addresses(skb, flow.get().src, flow.get().dst, addresses);
         let _ = skb.fix_checksum(check, addresses, Cover::Pseudo, datagram);
     }
     if ports != 0 {
         let _ = skb.fix_checksum(check, ports, Cover::Body, datagram);
     }
-    Some(verdict)
+    verdict
 }
 
 /// Counts the packet on the paths of the last one.
 #[inline(always)]
-pub fn count(skb: impl Buffer, flow: &KnownFlow) {
-    count_number(skb, flow.paths & 0xff);
-    count_number(skb, flow.paths >> 8 & 0xff);
+pub fn count(skb: impl Buffer, flow: &Shared<KnownFlow>) {
+    count_number(skb, flow.get().paths & 0xff);
+    count_number(skb, flow.get().paths >> 8 & 0xff);
 }
 
 /// The key of a packet as it comes, before anything is done to it.
@@ -237,15 +238,15 @@ pub fn note(packet: &Packet, came: &KnownKey, verdict: &Verdict, from: Be32) {
     if ends || packet.settled == 0 || answer || paths >= 1 << 16 || !verdict.may_be_noted() {
         return;
     }
-    store(packet, came, verdict, paths, from);
+    insert(packet, came, verdict, paths, from);
 }
 
 /// Voids what any CPU knows of a flow.
 #[inline(always)]
 pub fn forget(key: &KnownKey) {
-    if let Some(epoch) = FLOW_EPOCHS.get_ptr_mut(index_of(key)) {
-        // SAFETY: map memory outlives the run. Of two CPUs that count at once, one is enough.
-        unsafe { *epoch = (*epoch).wrapping_add(1) };
+    if let Some(epoch) = FLOW_EPOCHS.get(index_of(key)) {
+        // If two CPUs increment concurrently, one increment is enough.
+        epoch.set(epoch.get().wrapping_add(1));
     }
 }
 
@@ -253,41 +254,51 @@ pub fn forget(key: &KnownKey) {
 #[inline(always)]
 pub fn note_unchanged(packet: &Plain, macs: [u16; 6], verdict: &Verdict, path: Path) -> Option<()> {
     let flow = place(&packet.key, packet.number)?;
-    (flow.addresses_sum, flow.ports_sum, flow.meter, flow.macs) = (0, 0, 0, macs);
-    (flow.paths, flow.verdict, flow.from) = (path as u32 + 1, verdict.words(), Be32::ZERO);
+    store!(
+        flow,
+        addresses_sum = 0,
+        ports_sum = 0,
+        meter = 0,
+        macs = macs,
+        paths = path as u32 + 1,
+        verdict = verdict.words(),
+        from = Be32::ZERO
+    );
     Some(())
 }
 
 /// Makes its place that of the flow from this sequence number on; the caller fills in the rest.
 #[inline(always)]
-fn place(key: &KnownKey, number: u32) -> Option<&'static mut KnownFlow> {
+fn place(key: &KnownKey, number: u32) -> Option<&'static Shared<KnownFlow>> {
     let index = index_of(key);
-    let (generation, epoch) = (*GENERATION.get(0)?, *FLOW_EPOCHS.get(index)?);
-    // SAFETY: as in `of_packet`.
-    let flow = unsafe { &mut *KNOWN_FLOWS.get_ptr_mut(index)? };
-    (flow.key, flow.number) = (*key, number);
-    (flow.since, flow.generation, flow.epoch) = (moment(), generation, epoch);
+    let (generation, epoch) = (*GENERATION.get(0)?, FLOW_EPOCHS.get(index)?.get());
+    let flow = KNOWN_FLOWS.get(index)?;
+    store!(flow, key = *key, number = number, since = moment(), generation = generation, epoch = epoch);
     Some(flow)
 }
 
 #[inline(always)]
-fn store(packet: &Packet, came: &KnownKey, verdict: &Verdict, paths: u32, from: Be32) -> Option<()> {
+fn insert(packet: &Packet, came: &KnownKey, verdict: &Verdict, paths: u32, from: Be32) -> Option<()> {
     let (data, end) = packet.skb.linear();
     if data + 12 > end {
         return None;
     }
     let flow = place(came, packet.seq)?;
-    // SAFETY: within bounds.
+    // SAFETY: the check above covers every offset that is read, and the offsets are even.
     let mac = |at: usize| unsafe { half_at(data + at) };
-    flow.meter = packet.meter;
-    (flow.src, flow.dst, flow.ports) = (packet.src, packet.dst, ports(packet));
+    store!(flow, meter = packet.meter, src = packet.src, dst = packet.dst, ports = ports(packet));
     let addresses = nat::difference(came.src, packet.src) + nat::difference(came.dst, packet.dst);
-    flow.addresses_sum = folded(addresses);
+    store!(flow, addresses_sum = folded(addresses));
     let [sport, dport] = [came.ports as u16, (came.ports >> 16) as u16].map(Be16::from_raw);
     let tuple = &packet.tuple;
-    flow.ports_sum = folded(nat::difference16(sport, tuple.sport) + nat::difference16(dport, tuple.dport));
-    flow.macs = [mac(0), mac(2), mac(4), mac(6), mac(8), mac(10)];
-    (flow.paths, flow.verdict, flow.from) = (paths, verdict.words(), from);
+    store!(
+        flow,
+        ports_sum = folded(nat::difference16(sport, tuple.sport) + nat::difference16(dport, tuple.dport)),
+        macs = [mac(0), mac(2), mac(4), mac(6), mac(8), mac(10)],
+        paths = paths,
+        verdict = verdict.words(),
+        from = from
+    );
     Some(())
 }
 

@@ -19,6 +19,7 @@ use crate::{
         skb::{Skb, now},
         verdict::count,
     },
+    shared::{Lookup, Shared},
 };
 
 /// Bytes that may lie in the buffer before its reader is woken. He looks by himself ten times a second: to wake him for
@@ -27,28 +28,28 @@ const UNREAD: u64 = 1 << 16;
 
 /// Tells that something happened to the flow of this entry. A full buffer loses the record, counted.
 #[inline(never)]
-pub fn record(skb: Skb, event: Event, key: &FlowKey, flow: &Flow, now: u64) {
+pub fn record(skb: Skb, event: Event, key: &FlowKey, flow: &Shared<Flow>, now: u64) {
     let Some(mut entry) = FLOW_RECORDS.reserve::<FlowRecord>(0) else {
         count(skb, Path::RecordLost);
         return;
     };
-    let forward = flow.direction == Direction::Forward as u8;
+    let forward = flow.get().direction == Direction::Forward as u8;
     let (original, translated, vni) = if forward {
-        (key.tuple, flow.rewrite, key.vni)
+        (key.tuple, flow.get().rewrite, key.vni)
     } else {
-        (flow.rewrite.reversed(), key.tuple.reversed(), flow.partner_vni)
+        (flow.get().rewrite.reversed(), key.tuple.reversed(), flow.get().partner_vni)
     };
     let record = entry.write(FlowRecord {
         at: now,
         original,
         translated,
         vni,
-        backend: flow.backend,
-        service: flow.service,
-        node: flow.node,
+        backend: flow.get().backend,
+        service: flow.get().service,
+        node: flow.get().node,
         protocol: key.protocol,
         event: event as u8,
-        kind: flow.kind,
+        kind: flow.get().kind,
         reason: 0,
         handshake: 0,
         bytes: [0, 0],
@@ -96,11 +97,9 @@ fn asked_for(packet: &Packet, reason: DropReason) -> (Kind, u32) {
     if packet.vni == INGRESS_VNI {
         let address = CONFIG.get(0).map_or(Be32::ZERO, |config| config.data_path_addr);
         let key = PublishedKey { address, port: packet.tuple.dport, protocol: packet.protocol, reserved: 0 };
-        // SAFETY: map memory outlives the run; entries are replaced as a whole.
-        return (Kind::Published, unsafe { PUBLISHED_PORTS.get(key) }.map_or(0, |port| port.service));
+        return (Kind::Published, PUBLISHED_PORTS.lookup(key).map_or(0, |port| port.service));
     }
-    // SAFETY: as above.
-    match unsafe { VIPS.get(EndpointKey { vni: packet.vni, address: packet.dst }) } {
+    match VIPS.lookup(EndpointKey { vni: packet.vni, address: packet.dst }) {
         Some(vip) => (Kind::Vip, vip.service),
         None if reason == DropReason::NoRoute => (Kind::Egress, 0),
         None => (Kind::Direct, 0),

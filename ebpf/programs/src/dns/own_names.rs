@@ -5,7 +5,7 @@
 //! without options. All others are left as they are, and so is each whose name is not in the map: what does not exist,
 //! and who is asked for it, is the server's to know.
 
-use aya_ebpf::{bindings::__sk_buff, helpers::bpf_get_prandom_u32};
+use aya_ebpf::bindings::__sk_buff;
 use mesh_abi::{
     Be32, checksum,
     conntrack::UDP,
@@ -18,9 +18,10 @@ use crate::{
     maps::{ASKED_NAME, DNS_NAMES, DNS_NETWORKS},
     packet::{
         ETH_LEN, IP_LEN, Packet, PacketKind,
-        skb::{Cover, Skb},
+        skb::{Cover, Skb, random},
         verdict::count,
     },
+    shared::Lookup,
 };
 
 /// Bytes in front of a question's name: Ethernet 14, IP 20, UDP 8, and the message's header, 12 (RFC 1035 section
@@ -108,7 +109,8 @@ fn find(skb: Skb, total: u32, client: Be32, question: &mut Question) -> Option<&
     };
     let around = HEADERS as u32 + AFTER_NAME + if with_opt { OPT_LEN } else { 0 };
     let length = (ETH_LEN + total).wrapping_sub(around);
-    // SAFETY: per-CPU memory that outlives the run; tc programs do not interrupt each other on a CPU.
+    // SAFETY: only this function uses the per-CPU buffer, and tc programs run with softirqs disabled, so this is the
+    // only reference.
     let name = unsafe { &mut *ASKED_NAME.get_ptr_mut(0)? };
     *name = DnsName { name: [0; 11], length, vni: 0 };
     if !skb.load_some(HEADERS as u32, length, &mut name.name) {
@@ -139,16 +141,14 @@ fn find(skb: Skb, total: u32, client: Be32, question: &mut Question) -> Option<&
 /// What the name stands for in the client's networks.
 #[inline(always)]
 fn look_up(name: &mut DnsName, client: Be32) -> Option<&'static DnsAddresses> {
-    // SAFETY: map memory outlives the run; entries are replaced as a whole.
-    let networks = unsafe { DNS_NETWORKS.get(client) }?;
+    let networks = DNS_NETWORKS.lookup(client)?;
     let mut best: Option<&DnsAddresses> = None;
     for place in 0..NETWORKS_MAX {
         if place as u32 >= networks.count {
             break;
         }
         name.vni = networks.vnis[place];
-        // SAFETY: as above.
-        if let Some(found) = unsafe { DNS_NAMES.get(&*name) }
+        if let Some(found) = DNS_NAMES.lookup(&*name)
             && best.is_none_or(|best| found.rank < best.rank)
         {
             best = Some(found);
@@ -196,8 +196,7 @@ fn write(skb: Skb, question: &Question, found: &DnsAddresses) -> Result<(), Drop
 #[inline(always)]
 fn put_records(skb: Skb, at: u32, found: &DnsAddresses, records: u32) -> Result<u32, DropReason> {
     let [t0, t1, t2, t3] = dns::TTL.to_be_bytes();
-    // SAFETY: plain helper call.
-    let first = unsafe { bpf_get_prandom_u32() } % records;
+    let first = random() % records;
     let mut sum = 0;
     for index in 0..ADDRESSES_MAX as u32 {
         if index >= records {

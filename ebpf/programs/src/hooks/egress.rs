@@ -4,8 +4,6 @@
 //! address of the node itself arrives there over the loopback interface, from an address that stands for tasks, so
 //! that nobody takes a task for the node.
 
-use core::mem::size_of;
-
 use aya_ebpf::{
     bindings::{
         BPF_FIB_LKUP_RET_FRAG_NEEDED, BPF_FIB_LKUP_RET_NOT_FWDED, BPF_FIB_LKUP_RET_SUCCESS,
@@ -29,11 +27,12 @@ use crate::{
     maps::EGRESS_SOURCES,
     packet::{
         Packet, PacketKind, nat,
-        next_hop::{INET, LOOPBACK_IFINDEX},
+        next_hop::{FIB_LOOKUP_SIZE, INET, LOOPBACK_IFINDEX},
         port,
         skb::{Cover, Skb, now},
         verdict::{NET, Reject, Verdict, count},
     },
+    shared::{Lookup, Shared},
     tunnel::overlay,
 };
 
@@ -78,7 +77,7 @@ pub fn translation(
 /// [`TASK_CLIENT`] when that is the node itself, 0 when there is no way.
 #[inline(never)]
 fn source(skb: Skb, key: &FlowKey) -> u32 {
-    // SAFETY: zero is a valid question.
+    // SAFETY: the struct holds only integers, so all zeroes is a valid value.
     let mut fib: FibLookup = unsafe { core::mem::zeroed() };
     fib.family = INET;
     fib.l4_protocol = key.protocol;
@@ -86,14 +85,13 @@ fn source(skb: Skb, key: &FlowKey) -> u32 {
     // What the node sends itself is routed as if it came from there.
     fib.ifindex = LOOPBACK_IFINDEX;
     fib.__bindgen_anon_4.ipv4_dst = key.tuple.dst.raw();
-    let size = size_of::<FibLookup>() as i32;
-    // SAFETY: the question has this size.
-    let found = unsafe { bpf_fib_lookup(skb.0.cast(), &raw mut fib, size, BPF_FIB_LOOKUP_SKIP_NEIGH) };
-    match found as u32 {
+    // SAFETY: the context is valid, and the size is that of `fib`.
+    let found =
+        unsafe { bpf_fib_lookup(skb.0.cast(), &raw mut fib, FIB_LOOKUP_SIZE, BPF_FIB_LOOKUP_SKIP_NEIGH) };
+    match found.cast_unsigned() as u32 {
         BPF_FIB_LKUP_RET_NOT_FWDED => TASK_CLIENT.raw(),
         BPF_FIB_LKUP_RET_SUCCESS | BPF_FIB_LKUP_RET_FRAG_NEEDED => {
-            // SAFETY: map memory outlives the run; entries are replaced as a whole.
-            unsafe { EGRESS_SOURCES.get(fib.ifindex) }.map_or(0, |source| source.raw())
+            EGRESS_SOURCES.lookup(fib.ifindex).map_or(0, |source| source.raw())
         }
         _ => 0,
     }
@@ -118,24 +116,24 @@ pub fn send(packet: &mut Packet, new: &Tuple, config: &NodeConfig) -> Result<Ver
 
 /// The flow of a task that the packet answers.
 #[inline(always)]
-pub fn answered(packet: &mut Packet) -> Option<&'static mut Flow> {
+pub fn answered(packet: &mut Packet) -> Option<&'static Shared<Flow>> {
     if packet.protocol == ICMP && packet.kind == PacketKind::Other && is_echo_reply(packet) {
         packet.tuple.dport = identifier(packet).ok()?;
     }
     if !is_node_port(packet.tuple.dport.get()) {
         return None;
     }
-    find(&packet.key()).filter(|flow| flow.kind == Kind::Egress as u8)
+    find(&packet.key()).filter(|flow| flow.get().kind == Kind::Egress as u8)
 }
 
 /// Brings an answer to its task. What answers a task that is gone is the host's, who refuses it.
 #[inline(always)]
-pub fn to_task(packet: &mut Packet, flow: &mut Flow) -> Result<Verdict, Reject> {
-    let Some(task) = lb::endpoint_by_id(flow.backend) else { return Ok(Verdict::PASS) };
+pub fn to_task(packet: &mut Packet, flow: &Shared<Flow>) -> Result<Verdict, Reject> {
+    let Some(task) = lb::endpoint_by_id(flow.get().backend) else { return Ok(Verdict::PASS) };
     if packet.has_options() {
         return Err(DropReason::IpOptions.into());
     }
-    let (key, rewrite) = (packet.key(), flow.rewrite);
+    let (key, rewrite) = (packet.key(), flow.get().rewrite);
     conntrack::touch(packet, &key, flow, now());
     count(packet.skb, Path::EgressIn);
     translate(packet, &rewrite)?;

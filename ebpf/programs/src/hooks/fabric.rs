@@ -1,6 +1,5 @@
 //! The lab's fabric: ways between bridge ports that are cut or lose packets.
 
-use aya_ebpf::helpers::bpf_get_prandom_u32;
 use mesh_abi::{
     drop::DropReason,
     net::{FABRIC_CUT, FabricKey},
@@ -10,23 +9,19 @@ use crate::{
     maps::FABRIC,
     packet::{
         buffer::Buffer,
-        skb::Skb,
+        skb::{Skb, random},
         verdict::{Reject, Verdict},
     },
+    shared::Lookup,
 };
 
 /// At the egress of a bridge port.
 #[inline(always)]
 pub fn cross(skb: Skb) -> Result<Verdict, Reject> {
     let way = FabricKey { from: skb.ingress_ifindex(), to: skb.ifindex() };
-    // SAFETY: a plain integer.
-    match unsafe { FABRIC.get(way) } {
-        None => Ok(Verdict::PASS),
+    match FABRIC.lookup(way) {
         Some(loss) if *loss >= FABRIC_CUT => Err(DropReason::FabricCut.into()),
-        // SAFETY: plain helper call.
-        Some(loss) if unsafe { bpf_get_prandom_u32() } % FABRIC_CUT < *loss => {
-            Err(DropReason::FabricLoss.into())
-        }
-        Some(_) => Ok(Verdict::PASS),
+        Some(loss) if random() % FABRIC_CUT < *loss => Err(DropReason::FabricLoss.into()),
+        _ => Ok(Verdict::PASS),
     }
 }

@@ -31,6 +31,7 @@ use crate::{
         skb::{Skb, now},
         verdict::{Reject, Verdict, count},
     },
+    shared::{Lookup, Shared},
     tunnel::{encryption, overlay, probe},
 };
 
@@ -92,8 +93,7 @@ fn requested(packet: &mut Packet) -> Option<&'static Frontend> {
 pub fn published(tuple: &Tuple, protocol: u8, address: Be32) -> Option<&'static Frontend> {
     let key =
         PublishedKey { address: CONFIG.get(0)?.data_path_addr, port: tuple.dport, protocol, reserved: 0 };
-    // SAFETY: map memory outlives the run; entries are replaced as a whole.
-    let frontend = unsafe { PUBLISHED_PORTS.get(key) }?;
+    let frontend = PUBLISHED_PORTS.lookup(key)?;
     (address == key.address || own_address(address).is_some()).then_some(frontend)
 }
 
@@ -135,12 +135,12 @@ pub fn receive(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) ->
     let now = now();
     let key = packet.key();
     let (mut known, mut anew, mut mark) = (None, false, REQUEST_MARK);
-    if let Some(flow) = find(&key).filter(|flow| flow.flags & SOUGHT == 0) {
-        if flow.kind == Kind::Egress as u8 {
+    if let Some(flow) = find(&key).filter(|flow| flow.get().flags & SOUGHT == 0) {
+        if flow.get().kind == Kind::Egress as u8 {
             // The port was published while a task used it.
             return egress::to_task(packet, flow);
         }
-        if flow.kind == Kind::Published as u8 && is_taken_over(packet, flow, config.data_path_addr) {
+        if flow.get().kind == Kind::Published as u8 && is_taken_over(packet, flow, config.data_path_addr) {
             conntrack::forget(&key, flow);
         } else {
             known = lb::backend_of_flow(packet, &key, flow, now)?;
@@ -169,8 +169,10 @@ pub fn receive(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) ->
 /// Whether a request that `node` has received begins anew what another node did. Whoever asks first is not who gets the replies
 /// for ever: the request may have been invented, or its address moved.
 #[inline(always)]
-fn is_taken_over(packet: &Packet, flow: &Flow, node: Be32) -> bool {
-    flow.node != node && packet.starts() && (packet.protocol == UDP || flow.state == State::Opening as u8)
+fn is_taken_over(packet: &Packet, flow: &Shared<Flow>, node: Be32) -> bool {
+    flow.get().node != node
+        && packet.starts()
+        && (packet.protocol == UDP || flow.get().state == State::Opening as u8)
 }
 
 /// The backend of a request of no known flow. One on another node is remembered here.
@@ -216,12 +218,12 @@ fn pass_on(
 fn follow(
     packet: &mut Packet,
     key: &FlowKey,
-    flow: &mut Flow,
+    flow: &Shared<Flow>,
     backend: &Endpoint,
     path: Path,
     now: u64,
 ) -> Result<Verdict, Reject> {
-    let rewrite = flow.rewrite;
+    let rewrite = flow.get().rewrite;
     conntrack::touch(packet, key, flow, now);
     to_backend(packet, &rewrite, backend, path)
 }
@@ -330,15 +332,14 @@ fn accept(packet: &mut Packet, id: u32, node: Be32, config: &NodeConfig) -> Resu
         return Err(DropReason::TunnelMark.into());
     }
     // The same holds for a request to another node than the one that passes it on.
-    // SAFETY: as in `published`.
-    if packet.tuple.dst != node && unsafe { PEERS.get(packet.tuple.dst) }.is_some() {
+    if packet.tuple.dst != node && PEERS.lookup(packet.tuple.dst).is_some() {
         return Err(DropReason::TunnelMark.into());
     }
     nat::clamp_mss(packet, || overlay::tunnel_mtu(node, config))?;
     let now = now();
     let key = packet.key();
     if let Some(flow) = find(&key) {
-        if flow.kind == Kind::Egress as u8 {
+        if flow.get().kind == Kind::Egress as u8 {
             return Err(DropReason::TunnelMark.into());
         }
         if is_taken_over(packet, flow, node) {
@@ -369,13 +370,13 @@ fn tunnelled_reply(packet: &mut Packet, node: Be32, config: &NodeConfig) -> Resu
     let key = FlowKey::new(INGRESS_VNI, asked, packet.protocol);
     let own_client = host_reply::is_own_client(packet.dst);
     match conntrack::of_request(&key, now()) {
-        Some(flow) if flow.kind != Kind::Remote as u8 => return Err(DropReason::TunnelReply.into()),
+        Some(flow) if flow.get().kind != Kind::Remote as u8 => return Err(DropReason::TunnelReply.into()),
         Some(_) if own_client && packet.is_syn() => return Err(DropReason::TunnelReply.into()),
         Some(flow) => {
-            if lb::endpoint_by_id(flow.backend).is_some_and(|backend| backend.node != node) {
+            if lb::endpoint_by_id(flow.get().backend).is_some_and(|backend| backend.node != node) {
                 return Err(DropReason::TunnelReply.into());
             }
-            if packet.kind == PacketKind::Transport && flow.flags & SOUGHT == 0 {
+            if packet.kind == PacketKind::Transport && flow.get().flags & SOUGHT == 0 {
                 conntrack::note_remote_reply(packet, &key, flow);
             }
         }

@@ -23,6 +23,7 @@ use crate::{
     conntrack::{meter, tables::find},
     maps::{READERS, SOCKET_OWNERS, SOCKETS},
     packet::{skb::now, verdict::count_bytes},
+    shared::{Lookup, Shared, store},
     tunnel::overlay,
 };
 
@@ -36,29 +37,29 @@ pub fn enter(ctx: &SockOpsContext) -> Option<()> {
     if !matches!(ctx.op(), BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB | BPF_SOCK_OPS_PASSIVE_ESTABLISHED_CB) {
         return None;
     }
-    // SAFETY: the kernel hands in a valid context; the verifier checks each access.
+    // SAFETY: `ctx.ops` is the context of the running program, and no other reference to it exists.
     let ops = unsafe { &mut *ctx.ops };
-    // SAFETY: as above.
+    // SAFETY: the socket is either null or alive until the program returns.
     let socket = unsafe { ops.__bindgen_anon_2.sk.as_ref() }?;
     let mut key = key(ctx.ops.cast(), socket)?;
     peer(&key, find(&key)?)?;
-    READERS.insert(key, Reader { address: (&raw const *socket) as u64, writes: 0 }, 0).ok()?;
+    READERS.insert(key, Shared::new(Reader { address: (&raw const *socket) as u64, writes: 0 }), 0).ok()?;
     SOCKETS.update(&mut key, ops, BPF_ANY.into()).ok()
 }
 
 /// Puts a write into the peer's queue, if that keeps it in order and in bounds.
 #[inline(always)]
 pub fn hand_over(ctx: &SkMsgContext) -> Option<()> {
-    // SAFETY: as in `enter`.
+    // SAFETY: the context is valid, and its socket is either null or alive until the program returns.
     let own = unsafe { (*ctx.msg).__bindgen_anon_3.sk.as_ref() }?;
     let key = key(ctx.msg.cast(), own)?;
-    let flow = find(&key).filter(|flow| flow.flags & ENDING == 0)?;
+    let flow = find(&key).filter(|flow| flow.get().flags & ENDING == 0)?;
     let mut peer = peer(&key, flow)?;
     if !is_ready(own, &peer)? || SOCKETS.redirect_msg(ctx, &mut peer, BPF_F_INGRESS.into()) != SK_PASS.into()
     {
         return None;
     }
-    flow.seen = now();
+    store!(flow, seen = now());
     count_bytes(Path::Socket as u32, ctx.size());
     meter::count_write(&key, flow, ctx.size())
 }
@@ -67,7 +68,7 @@ pub fn hand_over(ctx: &SkMsgContext) -> Option<()> {
 /// a kilobyte there however short it is, and TCP cannot merge them as elsewhere. Its sender sends it again.
 #[inline(always)]
 pub fn overflows(ctx: &SkBuffContext) -> Option<bool> {
-    // SAFETY: as in `enter`.
+    // SAFETY: the context is valid, and its socket is either null or alive until the program returns.
     let socket = unsafe { (*ctx.skb.skb).__bindgen_anon_2.sk.as_ref() }?;
     let bytes = field(socket, &SOCKET_LAYOUT.received)?.wrapping_sub(field(socket, &SOCKET_LAYOUT.read)?);
     let room = bytes.saturating_add(UNREAD_MAX).saturating_mul(2);
@@ -92,16 +93,15 @@ fn key(ctx: *mut c_void, socket: &bpf_sock) -> Option<FlowKey> {
         sport: Be16::new(load(&socket.src_port) as u16),
         dport: Be16::from_raw(load(&socket.dst_port)),
     };
-    // SAFETY: plain helper call.
+    // SAFETY: every caller passes the context of the running program.
     let owner = SocketOwner { netns: unsafe { bpf_get_netns_cookie(ctx) }, address: tuple.src, reserved: 0 };
-    // SAFETY: map memory outlives the run; entries are replaced as a whole.
-    Some(FlowKey::new(*unsafe { SOCKET_OWNERS.get(owner) }?, tuple, TCP))
+    Some(FlowKey::new(*SOCKET_OWNERS.lookup(owner)?, tuple, TCP))
 }
 
 /// The same of the socket at the flow's other end.
 #[inline(always)]
-fn peer(key: &FlowKey, flow: &Flow) -> Option<FlowKey> {
-    let peer = flow.partner(TCP);
+fn peer(key: &FlowKey, flow: &Shared<Flow>) -> Option<FlowKey> {
+    let peer = flow.get().partner(TCP);
     (peer.vni == key.vni && overlay::endpoint(peer.vni, peer.tuple.src)?.flags & JOINS_SOCKETS != 0)
         .then_some(peer)
 }
@@ -109,30 +109,32 @@ fn peer(key: &FlowKey, flow: &Flow) -> Option<FlowKey> {
 /// Whether the peer has room, and has read all that went by TCP: it reads what is handed over first.
 #[inline(always)]
 fn is_ready(own: &bpf_sock, peer: &FlowKey) -> Option<bool> {
-    // SAFETY: map memory outlives the run; only this socket writes there, and it is locked.
-    let reader = unsafe { &mut *READERS.get_ptr_mut(peer)? };
-    // SAFETY: the helper survives any address. A socket that is gone is handed nothing, whatever is read here.
+    // Only this socket writes to the entry, and the socket is locked.
+    let reader = READERS.lookup(peer)?;
     let of_reader = |offset| {
-        unsafe { bpf_probe_read_kernel((reader.address + u64::from(load(offset))) as *const u32) }.ok()
+        let address = reader.get().address + u64::from(load(offset));
+        // SAFETY: the helper returns an error for an invalid address. If the socket has been freed, the value is
+        // meaningless, but the redirect then fails.
+        unsafe { bpf_probe_read_kernel(address as *const u32) }.ok()
     };
     let (read, unread) = (of_reader(&SOCKET_LAYOUT.read)?, of_reader(&SOCKET_LAYOUT.unread)?);
-    reader.writes = if unread == 0 { 1 } else { reader.writes + 1 };
-    let has_room = unread < UNREAD_MAX && reader.writes <= WRITES_MAX;
+    store!(reader, writes = if unread == 0 { 1 } else { reader.get().writes + 1 });
+    let has_room = unread < UNREAD_MAX && reader.get().writes <= WRITES_MAX;
     Some(has_room && load(&own.state) == BPF_TCP_ESTABLISHED && field(own, &SOCKET_LAYOUT.written)? == read)
 }
 
 /// A word of the socket's `struct tcp_sock`.
 #[inline(always)]
 fn field(socket: &bpf_sock, offset: &u32) -> Option<u32> {
-    // SAFETY: plain helper call.
+    // SAFETY: `socket` is a live socket from the context, and the helper does not modify it.
     let tcp = unsafe { bpf_skc_to_tcp_sock((&raw const *socket).cast_mut().cast()) };
-    // SAFETY: the verifier allows nothing but the type's own numbers to be read.
+    // SAFETY: `tcp` is not null, and the verifier checks the constant offset against the layout of `struct tcp_sock`.
     (!tcp.is_null()).then(|| unsafe { tcp.byte_add(load(offset) as usize).cast::<u32>().read_volatile() })
 }
 
 /// Reads a value by one instruction of its own size, whatever the compiler believes to know of it.
 #[inline(always)]
 fn load<T: Copy>(value: &T) -> T {
-    // SAFETY: a valid reference.
+    // SAFETY: the pointer comes from a reference.
     unsafe { (&raw const *value).read_volatile() }
 }

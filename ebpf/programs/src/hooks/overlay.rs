@@ -19,10 +19,12 @@ use crate::{
     hooks::ingress,
     maps::{PEERS, config},
     packet::{
-        ETH_IPV4, ETH_IPV6, ETH_LEN, Frame, Header, Packet, PacketKind, early_fragments, nat,
+        ETH_IPV4, ETH_IPV6, ETH_LEN, FRAGMENT_OFFSET, Frame, Header, Packet, PacketKind, early_fragments,
+        nat,
         skb::{Skb, now},
         verdict::{Reject, Verdict, count},
     },
+    shared::Lookup,
     tunnel::{encryption, overlay, probe},
 };
 
@@ -41,8 +43,7 @@ pub fn from_tunnel(skb: Skb) -> Result<Verdict, Reject> {
 /// Whether the address is that of another node's tunnels.
 #[inline(always)]
 pub fn is_peer(node: Be32) -> bool {
-    // SAFETY: map memory outlives the run; entries are replaced as a whole.
-    unsafe { PEERS.get(node) }.is_some()
+    PEERS.lookup(node).is_some()
 }
 
 /// A packet of another node, without the tunnel's headers.
@@ -119,7 +120,7 @@ pub fn to_uplink(skb: Skb) -> Result<Verdict, Reject> {
     let Some([e0, e1, version, _, _, _, _, _, f0, f1, _, protocol]) = skb.peek::<12, 12>() else {
         return Ok(Verdict::PASS);
     };
-    let first = u16::from_be_bytes([f0, f1]) & 0x1fff == 0;
+    let first = u16::from_be_bytes([f0, f1]) & FRAGMENT_OFFSET == 0;
     if protocol != UDP || !first || u16::from_be_bytes([e0, e1]) != ETH_IPV4 || skb.is_own_tunnel() {
         return Ok(Verdict::PASS);
     }
@@ -140,8 +141,11 @@ pub fn to_uplink(skb: Skb) -> Result<Verdict, Reject> {
 fn restore(packet: &mut Packet) -> Result<(), DropReason> {
     let key = packet.key();
     match find(&key) {
-        Some(flow) if flow.direction == Direction::Reverse as u8 && flow.kind != Kind::Published as u8 => {
-            let (rewrite, kind) = (flow.rewrite, flow.kind);
+        Some(flow)
+            if flow.get().direction == Direction::Reverse as u8
+                && flow.get().kind != Kind::Published as u8 =>
+        {
+            let (rewrite, kind) = (flow.get().rewrite, flow.get().kind);
             conntrack::touch(packet, &key, flow, now());
             overlay::count_reverse(packet.skb, kind);
             nat::rewrite(packet, &rewrite)
@@ -160,10 +164,10 @@ fn tunnel_key(skb: Skb) -> u64 {
     if encryption::is_decrypted(skb) {
         return encryption::origin(skb);
     }
-    // SAFETY: zero is a valid key.
+    // SAFETY: the struct holds only integers, so all zeroes is a valid value.
     let mut key: bpf_tunnel_key = unsafe { core::mem::zeroed() };
     let size = size_of::<bpf_tunnel_key>() as u32;
-    // SAFETY: the key has this size.
+    // SAFETY: the context is valid, and the size is that of `key`.
     if unsafe { bpf_skb_get_tunnel_key(skb.0, &raw mut key, size, 0) } != 0 {
         return if skb.is_replayed() { skb.replayed_tunnel() } else { 0 };
     }

@@ -22,6 +22,7 @@ use crate::{
         skb::{Skb, now},
         verdict::{HOST, NET, PROHIBITED, PROTOCOL, Reject, Verdict, count},
     },
+    shared::{Lookup, Shared},
     tunnel::overlay,
 };
 
@@ -29,8 +30,7 @@ use crate::{
 #[inline(always)]
 pub fn from_task(skb: Skb) -> Result<Verdict, Reject> {
     let config = config()?;
-    // SAFETY: map memory outlives the run; entries are replaced as a whole.
-    let interface = unsafe { TASK_INTERFACES.get(skb.ifindex()) }.ok_or(DropReason::UnknownInterface)?;
+    let interface = TASK_INTERFACES.lookup(skb.ifindex()).ok_or(DropReason::UnknownInterface)?;
     let frame = Frame::read(skb)?;
     if !interface.has_mac(frame.smac) {
         return Err(DropReason::SpoofedMac.into());
@@ -152,8 +152,7 @@ fn nobody(packet: &Packet, interface: &TaskInterface) -> Reject {
 
 #[inline(always)]
 fn frontend(packet: &Packet) -> Option<&'static Frontend> {
-    // SAFETY: as in `from_task`.
-    unsafe { VIPS.get(EndpointKey { vni: packet.vni, address: packet.dst }) }
+    VIPS.lookup(EndpointKey { vni: packet.vni, address: packet.dst })
 }
 
 /// TCP, UDP, and errors about them: by the flow they belong to, or as a new one.
@@ -163,13 +162,13 @@ fn send_flow(packet: &mut Packet, interface: &TaskInterface, config: &NodeConfig
     let key = packet.key();
     let mut known = None;
     if let Some(flow) = find(&key) {
-        if flow.direction == Direction::Reverse as u8 {
+        if flow.get().direction == Direction::Reverse as u8 {
             return reply(packet, &key, flow, config, now);
         }
         if kept_addresses::supersedes(packet, flow) {
             conntrack::forget(&key, flow);
         } else if let Some(backend) = lb::backend_of_flow(packet, &key, flow, now)? {
-            known = Some((flow.rewrite, flow.kind, backend));
+            known = Some((flow.get().rewrite, flow.get().kind, backend));
             conntrack::touch(packet, &key, flow, now);
         }
     }
@@ -185,12 +184,12 @@ fn send_flow(packet: &mut Packet, interface: &TaskInterface, config: &NodeConfig
 fn reply(
     packet: &mut Packet,
     key: &FlowKey,
-    flow: &mut Flow,
+    flow: &Shared<Flow>,
     config: &NodeConfig,
     now: u64,
 ) -> Result<Verdict, Reject> {
-    let (rewrite, node, kind) = (flow.rewrite, flow.node, flow.kind);
-    let through = flow.flags & REPLY_THROUGH != 0;
+    let (rewrite, node, kind) = (flow.get().rewrite, flow.get().node, flow.get().kind);
+    let through = flow.get().flags & REPLY_THROUGH != 0;
     conntrack::touch(packet, key, flow, now);
     nat::rewrite(packet, &rewrite)?;
     if kind == Kind::Published as u8 {

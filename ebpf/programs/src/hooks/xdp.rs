@@ -34,6 +34,7 @@ use crate::{
         skb::{half_at, word_at},
         verdict::{Verdict, count_bytes, count_drop, count_number},
     },
+    shared::Shared,
     tunnel::{self, overlay},
 };
 
@@ -51,7 +52,7 @@ impl Buffer for XdpFrame {
 
     #[inline(always)]
     fn ifindex(self) -> u32 {
-        // SAFETY: the kernel hands in a valid context; the verifier checks the access.
+        // SAFETY: `self.0` is the context of the running program.
         unsafe { (&raw const (*self.0).ingress_ifindex).read_volatile() }
     }
 
@@ -62,7 +63,7 @@ impl Buffer for XdpFrame {
 
     #[inline(always)]
     fn linear(self) -> (usize, usize) {
-        // SAFETY: as in `ifindex`.
+        // SAFETY: `self.0` is the context of the running program.
         unsafe {
             (
                 (&raw const (*self.0).data).read_volatile() as usize,
@@ -76,7 +77,8 @@ impl XdpFrame {
     /// Moves its beginning by so many bytes; without success it is as it was.
     #[inline(always)]
     fn move_head(self, bytes: i32) -> Option<()> {
-        // SAFETY: plain helper call.
+        // SAFETY: the context is valid. The call invalidates packet pointers; the verifier rejects any later use of
+        // them.
         (unsafe { bpf_xdp_adjust_head(self.0, bytes) } == 0).then_some(())
     }
 }
@@ -107,9 +109,9 @@ fn self_test(frame: XdpFrame, config: &NodeConfig) -> bool {
     if data + 50 > end {
         return false;
     }
-    // SAFETY: within bounds.
+    // SAFETY: the check above covers every offset that is read, and the offsets are even.
     let half = |at: usize| unsafe { half_at(data + at) };
-    // SAFETY: as above.
+    // SAFETY: the check above covers every offset that is read, and the offsets are even.
     let word = |at: usize| unsafe { word_at(data + at) };
     half(34) == PROBE_PORT.to_be()
         && u64::from(word(42)) | u64::from(word(46)) << 32 == u64::from_le_bytes(XDP_QUESTION)
@@ -125,19 +127,19 @@ fn self_test(frame: XdpFrame, config: &NodeConfig) -> bool {
 #[inline(always)]
 fn request(frame: XdpFrame, config: &NodeConfig) -> Option<bool> {
     let (data, end) = frame.linear();
-    // SAFETY: within bounds.
+    // SAFETY: the first condition checks that these two bytes are in the linear part.
     if data + 38 > end || !forwarded_ports::contains(Be16::from_raw(unsafe { half_at(data + 36) })) {
         return None;
     }
     let packet = Plain::read::<0>(frame, by_uplink(frame.ifindex()))?;
     let (node, macs) = match known_flows::of_packet(frame, &packet, Be32::ZERO) {
-        Some(flow) => (unchanged(flow)?.to_tunnel()?, flow.macs),
+        Some(flow) => (unchanged(flow)?.to_tunnel()?, flow.get().macs),
         None => by_hash(frame, &packet, config)?,
     };
     let hop = way_back(frame, config.data_path_addr, node)?;
     let (_, congestion, from) = tunnel::inner_facts(frame, config)?;
     let length = frame.len();
-    frame.move_head(-(OVERHEAD as i32))?;
+    frame.move_head(-OVERHEAD.cast_signed())?;
     count_bytes(Path::IngressOut as u32, length);
     let total = (length + OVERHEAD - 14) as u16;
     let outer = tunnel::outer_headers(config, hop, congestion, total, from, INGRESS_VNI, macs);
@@ -178,26 +180,27 @@ fn reply(frame: XdpFrame) -> Option<bool> {
     let (vni, node) = tunnel::origin(frame)?;
     let flow = known_flows::find::<INNER>(frame, by_tunnel(vni), node)?;
     unchanged(flow).filter(|verdict| verdict.leaves_by(frame.ifindex()))?;
-    let hop = way_back(frame, flow.src, flow.dst)?;
-    frame.move_head(OVERHEAD as i32)?;
+    let hop = way_back(frame, flow.get().src, flow.get().dst)?;
+    frame.move_head(OVERHEAD.cast_signed())?;
     known_flows::count(frame, flow);
     Some(address(frame, hop))
 }
 
 /// Where the flow's packets go, unless their addresses or ports are rewritten.
 #[inline(always)]
-fn unchanged(flow: &KnownFlow) -> Option<Verdict> {
-    (flow.addresses_sum == 0 && flow.ports_sum == 0).then_some(Verdict::recall(flow.verdict))
+fn unchanged(flow: &Shared<KnownFlow>) -> Option<Verdict> {
+    (flow.get().addresses_sum == 0 && flow.get().ports_sum == 0)
+        .then_some(Verdict::recall(flow.get().verdict))
 }
 
 /// The next hop, if it is on the interface that the frame came in by.
 #[inline(always)]
-fn way_back(frame: XdpFrame, source: Be32, address: Be32) -> Option<&'static mut NextHop> {
-    next_hop::known(source, address).filter(|hop| hop.ifindex == frame.ifindex())
+fn way_back(frame: XdpFrame, source: Be32, address: Be32) -> Option<&'static Shared<NextHop>> {
+    next_hop::known(source, address).filter(|hop| hop.get().ifindex == frame.ifindex())
 }
 
 #[inline(always)]
-fn address(frame: XdpFrame, hop: &NextHop) -> bool {
-    let [a, b, c, d, e, f] = hop.macs;
-    frame.poke::<0, 7>([a, b, c, d, e, f, ETH_IPV4.to_be()])
+fn address(frame: XdpFrame, hop: &Shared<NextHop>) -> bool {
+    let [d0, d1, d2, s0, s1, s2] = hop.get().macs;
+    frame.poke::<0, 7>([d0, d1, d2, s0, s1, s2, ETH_IPV4.to_be()])
 }

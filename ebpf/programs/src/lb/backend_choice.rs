@@ -1,6 +1,5 @@
 //! The methods by which a frontend chooses the backend of a new flow (`mesh_abi::balancing`).
 
-use aya_ebpf::helpers::bpf_get_prandom_u32;
 use mesh_abi::{
     balancing::{self, AFFINITY, AFFINITY_LIMIT, Affinity, AffinityKey, HASH, LEAST, TABLE, mix},
     conntrack::{FlowKey, Tuple},
@@ -9,20 +8,21 @@ use mesh_abi::{
 
 use crate::{
     maps::{AFFINITIES, BACKEND_SLICES, CONNECTIONS, ENDPOINTS_BY_ID, ROUND_ROBIN},
-    packet::skb::now,
+    packet::skb::{now, random},
+    shared::{Lookup, Shared},
 };
 
 /// The id of a backend, by the frontend's method or else by this one; 0 when there is none.
 #[inline(always)]
 pub fn choose(frontend: &Frontend, key: &FlowKey, method: u16) -> u32 {
-    choose_backend(frontend, &key.tuple, method.into())
+    choose_backend(frontend, &raw const key.tuple, method.into())
 }
 
 /// A global function; see [`crate::packet::Packet`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn choose_backend(frontend: *const Frontend, tuple: *const Tuple, usual: u32) -> u32 {
-    // SAFETY: `choose` alone calls it, with references.
+    // SAFETY: the only caller, `choose`, passes references.
     let (Some(frontend), Some(tuple)) = (unsafe { frontend.as_ref() }, unsafe { tuple.as_ref() }) else {
         return 0;
     };
@@ -45,10 +45,8 @@ extern "C" fn choose_backend(frontend: *const Frontend, tuple: *const Tuple, usu
 /// The backend that the client has had, as long as it takes new flows.
 #[inline(always)]
 fn backend_of(client: &AffinityKey, now: u64) -> Option<u32> {
-    // SAFETY: map memory outlives the run; entries are replaced as a whole.
-    let known = unsafe { AFFINITIES.get(client) }?;
-    // SAFETY: as above.
-    let backend = unsafe { ENDPOINTS_BY_ID.get(known.backend) }?;
+    let known = AFFINITIES.lookup(client)?;
+    let backend = ENDPOINTS_BY_ID.lookup(known.backend)?;
     (backend.flags & DRAINING == 0 && now.saturating_sub(known.seen) < AFFINITY_LIMIT).then_some(backend.id)
 }
 
@@ -60,8 +58,7 @@ fn by_method(frontend: &Frontend, method: u16, hash: u32) -> u32 {
         HASH => at(offset, count, hash),
         LEAST if count > 1 => {
             let first = next_round_robin(frontend.round_robin) % count;
-            // SAFETY: plain helper call.
-            let second = first + 1 + unsafe { bpf_get_prandom_u32() } % (count - 1);
+            let second = first + 1 + random() % (count - 1);
             let (first, second) = (at(offset, count, first), at(offset, count, second));
             if connections(second) < connections(first) { second } else { first }
         }
@@ -89,31 +86,27 @@ fn at(offset: u32, len: u32, number: u32) -> u32 {
 /// Connections of the backend, which are counted from now on.
 #[inline(always)]
 fn connections(backend: u32) -> u32 {
-    // SAFETY: as in `backend_of`.
-    if let Some(count) = unsafe { CONNECTIONS.get(backend) } {
-        return *count;
+    if let Some(count) = CONNECTIONS.lookup(backend) {
+        return count.get();
     }
-    let _ = CONNECTIONS.insert(backend, 0, 0);
+    let _ = CONNECTIONS.insert(backend, Shared::new(0), 0);
     0
 }
 
 /// Notes that a connection to the backend is established (1), or over (-1).
 #[inline(always)]
-pub fn count_connection(backend: &u32, change: i32) {
-    if let Some(count) = CONNECTIONS.get_ptr_mut(backend) {
-        // SAFETY: map memory outlives the run. What two CPUs lose that count at once, the daemon puts right.
-        unsafe { *count = (*count).saturating_add_signed(change) };
+pub fn count_connection(backend: u32, change: i32) {
+    if let Some(count) = CONNECTIONS.lookup(backend) {
+        // Concurrent changes can be lost; the daemon recounts periodically.
+        count.set(count.get().saturating_add_signed(change));
     }
 }
 
 #[inline(always)]
 fn next_round_robin(index: u32) -> u32 {
-    let Some(count) = ROUND_ROBIN.get_ptr_mut(index) else { return 0 };
-    // SAFETY: per-CPU memory; tc programs do not interrupt each other on a CPU.
-    unsafe {
-        *count = (*count).wrapping_add(1);
-        *count
-    }
+    let Some(count) = ROUND_ROBIN.get(index) else { return 0 };
+    count.set(count.get().wrapping_add(1));
+    count.get()
 }
 
 /// Equal on every node.

@@ -8,17 +8,17 @@ use crate::maps::FORWARDED_PORTS;
 #[inline(always)]
 pub fn note(port: Be16) {
     if !contains(port)
-        && let Some(word) = FORWARDED_PORTS.get_ptr_mut(word(port))
+        && let Some(word) = FORWARDED_PORTS.get(word(port))
     {
-        // SAFETY: map memory outlives the run. A bit that is lost to another CPU comes again with the next packet.
-        unsafe { *word |= bit(port) };
+        // If a concurrent write loses this bit, the next packet sets it again.
+        word.set(word.get() | bit(port));
     }
 }
 
 /// Whether it was noted.
 #[inline(always)]
 pub fn contains(port: Be16) -> bool {
-    FORWARDED_PORTS.get(word(port)).is_some_and(|word| word & bit(port) != 0)
+    FORWARDED_PORTS.get(word(port)).is_some_and(|word| word.get() & bit(port) != 0)
 }
 
 #[inline(always)]

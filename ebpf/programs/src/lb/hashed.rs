@@ -39,13 +39,15 @@ pub fn is_remembered(header: &Header, key: &FlowKey) -> bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn remembers_connection(header: *const Header, key: *const FlowKey) -> i32 {
-    // SAFETY: `is_remembered` alone calls it, with references.
+    // SAFETY: the only caller, `is_remembered`, passes references.
     let (Some(header), Some(key)) = (unsafe { header.as_ref() }, unsafe { key.as_ref() }) else { return 0 };
     let Some(flow) = find(key) else { return 0 };
-    let is_anothers = if flow.flags & SOUGHT != 0 {
+    let is_anothers = if flow.get().flags & SOUGHT != 0 {
         header.is_syn()
     } else {
-        flow.kind == Kind::Published as u8 && header.goes_on() && !flow.is_meant_by(header.seq, header.ack)
+        flow.get().kind == Kind::Published as u8
+            && header.goes_on()
+            && !flow.get().is_meant_by(header.seq, header.ack)
     };
     if is_anothers {
         conntrack::forget(key, flow);

@@ -18,6 +18,7 @@ use crate::{
         FIN, Packet, RST, SYN, nat,
         verdict::{Reject, Verdict, count},
     },
+    shared::Lookup,
     tunnel::overlay,
 };
 
@@ -62,6 +63,5 @@ fn direct(packet: &Packet, config: &NodeConfig) -> Result<Verdict, Reject> {
 
 #[inline(always)]
 fn is_on_link(node: Be32) -> bool {
-    // SAFETY: map memory outlives the run; entries are replaced as a whole.
-    unsafe { PEERS.get(node) }.is_some_and(|peer| peer.flags & OFF_LINK == 0)
+    PEERS.lookup(node).is_some_and(|peer| peer.flags & OFF_LINK == 0)
 }

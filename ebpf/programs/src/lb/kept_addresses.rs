@@ -11,6 +11,7 @@ use mesh_abi::{
 use crate::{
     maps::{KEPT_ADDRESSES, VIPS},
     packet::{Packet, verdict::Reject},
+    shared::{Lookup, Shared},
 };
 
 /// The frontend that takes a SYN to a given-up address; nothing for all other packets. A task of the same service is
@@ -21,15 +22,14 @@ pub fn frontend(packet: &Packet) -> Result<Option<&'static Frontend>, Reject> {
     if entry(packet.vni, packet.src).is_some_and(|sender| sender.frontend == kept.frontend) {
         return Err(Reject::reset(DropReason::NoEndpoint));
     }
-    // SAFETY: map memory outlives the run; entries are replaced as a whole.
-    Ok(unsafe { VIPS.get(&kept.frontend) })
+    Ok(VIPS.lookup(&kept.frontend))
 }
 
 /// Whether the packet is a SYN to a given-up address with the ports of an earlier connection that nobody saw end, as when
 /// its task's node has died. It must not follow that one.
 #[inline(always)]
-pub fn supersedes(packet: &Packet, flow: &Flow) -> bool {
-    flow.state == State::Established as u8 && given_up(packet).is_some()
+pub fn supersedes(packet: &Packet, flow: &Shared<Flow>) -> bool {
+    flow.get().state == State::Established as u8 && given_up(packet).is_some()
 }
 
 /// The entry of a SYN's destination, if that is given up.
@@ -43,6 +43,5 @@ fn given_up(packet: &Packet) -> Option<&'static KeptAddress> {
 
 #[inline(always)]
 fn entry(vni: u32, address: Be32) -> Option<&'static KeptAddress> {
-    // SAFETY: as in `frontend`.
-    unsafe { KEPT_ADDRESSES.get(EndpointKey { vni, address }) }
+    KEPT_ADDRESSES.lookup(EndpointKey { vni, address })
 }

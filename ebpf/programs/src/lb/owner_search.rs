@@ -25,6 +25,7 @@ use crate::{
         skb::now,
         verdict::{Reject, Verdict, count},
     },
+    shared::{Lookup, Shared, store},
     tunnel::overlay,
 };
 
@@ -57,18 +58,18 @@ pub fn next_owner(
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn seek_owner(header: *const Header, key: *const FlowKey, frontend: *const Frontend) -> u32 {
-    // SAFETY: `next_owner` alone calls it, with references.
+    // SAFETY: the only caller, `next_owner`, passes references.
     let (Some(header), Some(key)) = (unsafe { header.as_ref() }, unsafe { key.as_ref() }) else { return 0 };
-    // SAFETY: as above.
+    // SAFETY: the only caller, `next_owner`, passes references.
     let Some(frontend) = (unsafe { frontend.as_ref() }) else { return 0 };
     let mut place = 0;
     if let Some(flow) = sought(key) {
-        if !header.is_syn() && endpoint_by_id(flow.backend).is_some() {
-            flow.seen = now();
-            return flow.backend;
+        if !header.is_syn() && endpoint_by_id(flow.get().backend).is_some() {
+            store!(flow, seen = now());
+            return flow.get().backend;
         }
         // When a task has gone, the owners may have other places.
-        place = if flow.backend == 0 { flow.number } else { 0 };
+        place = if flow.get().backend == 0 { flow.get().number } else { 0 };
         let _ = REQUEST_FLOWS.remove(key);
     }
     if header.goes_on() && place < u32::from(frontend.owners) {
@@ -89,28 +90,27 @@ fn ask(key: &FlowKey, frontend: &Frontend, place: u32) -> Option<u32> {
 #[inline(always)]
 fn note_question(key: &FlowKey, frontend: &Frontend, place: u32, task: u32) -> Option<()> {
     let now = now();
-    // SAFETY: map memory outlives the run; two CPUs that count at once may lose a question.
-    let rate = unsafe { &mut *SEARCH_RATE.get_ptr_mut(0)? };
-    rate.count(now);
-    if rate.opened > QUESTIONS {
-        rate.opened = QUESTIONS;
+    let rate = SEARCH_RATE.get(0)?;
+    rate.update(|rate| rate.count(now));
+    if rate.get().opened > QUESTIONS {
+        store!(rate, opened = QUESTIONS);
         return None;
     }
     let flow = Flow { flags: SOUGHT, number: place, ..Flow::remote(key, task, frontend.service, now) };
-    REQUEST_FLOWS.insert(key, &flow, 0).ok()
+    REQUEST_FLOWS.insert(key, Shared::new(flow), 0).ok()
 }
 
 #[inline(always)]
-fn sought(key: &FlowKey) -> Option<&'static mut Flow> {
-    // SAFETY: as in `flow_tables::find`.
-    REQUEST_FLOWS.get_ptr_mut(key).map(|flow| unsafe { &mut *flow }).filter(|flow| flow.flags & SOUGHT != 0)
+fn sought(key: &FlowKey) -> Option<&'static Shared<Flow>> {
+    REQUEST_FLOWS.lookup(key).filter(|flow| flow.get().flags & SOUGHT != 0)
 }
 
 /// Whether the packet's connection has its backend on this node.
 #[inline(always)]
 pub fn owns(packet: &Packet) -> bool {
-    find(&packet.key())
-        .is_some_and(|flow| flow.kind == Kind::Published as u8 && flow.is_meant_by(packet.seq, packet.ack))
+    find(&packet.key()).is_some_and(|flow| {
+        flow.get().kind == Kind::Published as u8 && flow.get().is_meant_by(packet.seq, packet.ack)
+    })
 }
 
 /// Sends a packet back to the node that has asked: its connection is not here.
@@ -139,13 +139,13 @@ pub fn disowned(packet: &Packet, frontend: &Frontend, node: Be32) -> Result<Verd
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn note_refusal(key: *const FlowKey, frontend: *const Frontend, node: u32) -> i32 {
-    // SAFETY: `disowned` alone calls it, with references.
+    // SAFETY: the only caller, `disowned`, passes references.
     let (Some(key), Some(frontend)) = (unsafe { key.as_ref() }, unsafe { frontend.as_ref() }) else {
         return 1;
     };
     let is_there = |task: &Endpoint| task.node.raw() == node;
-    if let Some(flow) = sought(key).filter(|flow| endpoint_by_id(flow.backend).is_some_and(is_there)) {
-        (flow.backend, flow.number) = (0, flow.number + 1);
+    if let Some(flow) = sought(key).filter(|flow| endpoint_by_id(flow.get().backend).is_some_and(is_there)) {
+        store!(flow, backend = 0, number = flow.get().number + 1);
         return 0;
     }
     if !hashed::backend(frontend, key).is_some_and(is_there) {
@@ -157,9 +157,9 @@ extern "C" fn note_refusal(key: *const FlowKey, frontend: *const Frontend, node:
 /// Has the replies of a connection go through `node`, where its client comes in now, or refuses the packet. Any node may say
 /// so: it has to know where both sides are, and has one guess a second.
 #[inline(always)]
-pub fn follow_client(packet: &Packet, flow: &mut Flow, node: Be32) -> Result<(), DropReason> {
+pub fn follow_client(packet: &Packet, flow: &Shared<Flow>, node: Be32) -> Result<(), DropReason> {
     // Errors come from anywhere on the way, and change nothing.
-    let stays = flow.node == node || packet.kind == PacketKind::IcmpError;
+    let stays = flow.get().node == node || packet.kind == PacketKind::IcmpError;
     if stays || move_flow(packet.header, flow, node.raw()) == 0 {
         Ok(())
     } else {
@@ -170,21 +170,24 @@ pub fn follow_client(packet: &Packet, flow: &mut Flow, node: Be32) -> Result<(),
 /// A global function; see [`Packet`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn move_flow(header: *const Header, flow: *mut Flow, node: u32) -> i32 {
-    // SAFETY: `follow_client` alone calls it, with references.
-    let (Some(header), Some(flow)) = (unsafe { header.as_ref() }, unsafe { flow.as_mut() }) else { return 1 };
-    let is_open = flow.kind == Kind::Published as u8 && flow.state == State::Established as u8;
+extern "C" fn move_flow(header: *const Header, flow: *const Shared<Flow>, node: u32) -> i32 {
+    // SAFETY: the only caller, `follow_client`, passes references.
+    let (Some(header), Some(flow)) = (unsafe { header.as_ref() }, unsafe { flow.as_ref() }) else { return 1 };
+    let is_open = flow.get().kind == Kind::Published as u8 && flow.get().state == State::Established as u8;
     let now = now();
-    if !is_open || !header.goes_on() || now.saturating_sub(flow.seen) < SECOND {
+    if !is_open || !header.goes_on() || now.saturating_sub(flow.get().seen) < SECOND {
         return 1;
     }
-    flow.seen = now;
-    if !flow.is_at(header.seq) {
+    store!(flow, seen = now);
+    if !flow.get().is_at(header.seq) {
         return 1;
     }
-    let Some(other) = find(&flow.partner(header.protocol)).filter(|other| other.is_at(header.ack)) else {
+    let Some(other) =
+        find(&flow.get().partner(header.protocol)).filter(|other| other.get().is_at(header.ack))
+    else {
         return 1;
     };
-    (flow.node, other.node) = (Be32::from_raw(node), Be32::from_raw(node));
+    store!(flow, node = Be32::from_raw(node));
+    store!(other, node = Be32::from_raw(node));
     0
 }

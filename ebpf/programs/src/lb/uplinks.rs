@@ -14,13 +14,13 @@ use crate::{
         next_hop::{self, LOOPBACK_IFINDEX},
         skb::Skb,
     },
+    shared::Lookup,
 };
 
 /// Where the node has this address.
 #[inline(always)]
 pub fn own_address(address: Be32) -> Option<&'static NodeAddress> {
-    // SAFETY: map memory outlives the run; entries are replaced as a whole.
-    unsafe { NODE_ADDRESSES.get(address) }
+    NODE_ADDRESSES.lookup(address)
 }
 
 /// Notes where a client's request has come in.

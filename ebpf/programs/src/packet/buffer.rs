@@ -18,13 +18,14 @@ pub trait Buffer: Copy {
     /// linear part.
     #[inline(always)]
     fn poke<const AT: usize, const N: usize>(self, halves: [u16; N]) -> bool {
+        const { assert!(AT.is_multiple_of(2), "16-bit writes must be aligned") };
         let (data, end) = self.linear();
         if data + AT + N * 2 > end {
             return false;
         }
         let mut half = 0;
         while half < N {
-            // SAFETY: within bounds; packets begin at even addresses.
+            // SAFETY: the check above covers all `N` writes. `AT` is even, and packets begin at even addresses.
             unsafe { ((data + AT + half * 2) as *mut u16).write_volatile(halves[half]) };
             half += 1;
         }

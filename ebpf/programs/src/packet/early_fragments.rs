@@ -39,7 +39,7 @@ pub fn keep(packet: &mut Packet, node: Be32) {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn copy_fragment(skb: *mut __sk_buff, header: *mut Header, node: u32) -> i32 {
-    // SAFETY: `keep` alone calls it, with references.
+    // SAFETY: the only caller, `keep`, passes references.
     let Some(header) = (unsafe { header.as_mut() }) else { return 1 };
     i32::from(copy(&Packet::new(Skb(skb), header), Be32::from_raw(node)).is_none())
 }
@@ -55,7 +55,8 @@ fn copy(packet: &Packet, node: Be32) -> Option<()> {
         // What the node only routes is none of the mesh's.
         NODE_ADDRESSES.get_ptr(packet.dst)?;
     }
-    // SAFETY: per-CPU memory; tc programs do not interrupt each other on a CPU.
+    // SAFETY: only this function uses the per-CPU buffer, and tc programs run with softirqs disabled, so this is the
+    // only reference.
     let copy = unsafe { &mut *COPIED_FRAGMENT.get_ptr_mut(0)? };
     copy.key = packet.fragment_key();
     copy.origin = Origin { ifindex: skb.ifindex(), node };
@@ -64,12 +65,12 @@ fn copy(packet: &Packet, node: Be32) -> Option<()> {
     }
     copy.length = skb.len().into();
     let length = length(copy)?;
-    // SAFETY: the frame has room for so many bytes.
+    // SAFETY: `length` has been checked against the size of `frame`.
     if unsafe { bpf_skb_load_bytes(skb.0.cast(), 0, copy.frame.as_mut_ptr().cast(), length as u32) } != 0 {
         return None;
     }
     let size = offset_of!(EarlyFragment, frame) + length;
-    // SAFETY: a part of the value, which has no padding.
+    // SAFETY: the first `size` bytes lie within `copy`, which has no padding.
     let record = unsafe { core::slice::from_raw_parts((&raw const *copy).cast::<u8>(), size) };
     EARLY_FRAGMENTS.output::<[u8]>(record, 0).ok()
 }
@@ -85,8 +86,8 @@ fn has_room(from_outside: bool) -> bool {
 #[inline(always)]
 fn length(fragment: &EarlyFragment) -> Option<usize> {
     let last = fragment.length.wrapping_sub(1);
-    // SAFETY: a valid reference. Read as if it could have changed: else the compiler checks this number and uses the one that
-    // it was made of, of which the verifier has learned nothing.
+    // SAFETY: the pointer comes from a local variable. The volatile read makes the compiler keep the bounds check
+    // below, which the verifier needs.
     let last = unsafe { (&raw const last).read_volatile() };
     if last < FRAME_MAX as u64 { Some(last as usize + 1) } else { None }
 }
@@ -98,7 +99,7 @@ pub fn replay(skb: Skb) -> Option<()> {
     let length = length(fragment)? as u32;
     skb.resize(length).ok()?;
     skb.mark_replayed(fragment.key.vni, fragment.origin.node.get());
-    // SAFETY: plain helper calls; the frame has so many bytes.
+    // SAFETY: the context is valid, and `length` has been checked against the size of `frame`.
     let sent = unsafe {
         bpf_skb_store_bytes(skb.0, 0, fragment.frame.as_ptr().cast(), length, 0) == 0
             && bpf_clone_redirect(skb.0, fragment.origin.ifindex, u64::from(BPF_F_INGRESS)) == 0

@@ -12,7 +12,7 @@ use mesh_abi::{
 use crate::{
     conntrack::records::record_drop,
     packet::{
-        ACK, ETH_LEN, FIN, Header, IP_LEN, Packet, PacketKind, RST, SYN,
+        ACK, ETH_LEN, FIN, Header, IP_LEN, Packet, PacketKind, RST, SYN, nat,
         skb::{Cover, Skb, sum},
         verdict::{PORT, Reject, RejectWith, TOO_BIG, count, count_drop},
     },
@@ -29,8 +29,7 @@ const UNREACHABLE: u8 = 3;
 #[inline(never)]
 pub fn echo(packet: &mut Packet) -> Result<(), DropReason> {
     reverse(packet);
-    let ([a, b, c, d], [e, f, g, h]) = (packet.src.bytes(), packet.dst.bytes());
-    packet.skb.store(ETH_LEN + 12, &[a, b, c, d, e, f, g, h])?;
+    packet.skb.store(ETH_LEN + 12, &nat::pair(packet.src, packet.dst))?;
     packet.skb.store(packet.l4, &[0_u8])?;
     // The type was 8 and is 0.
     packet.skb.fix_checksum(packet.l4 + 2, u32::from(!0x0800_u16.to_be()), Cover::Body, false)?;
@@ -54,7 +53,7 @@ extern "C" fn reject_packet(
     reject: *const Reject,
     source: u32,
 ) -> i32 {
-    // SAFETY: `reject` alone calls it, with references.
+    // SAFETY: the only caller, `reject`, passes references.
     let (Some(header), Some(reject)) = (unsafe { header.as_mut() }, unsafe { reject.as_ref() }) else {
         return 0;
     };

@@ -31,7 +31,7 @@ pub fn rewrite(packet: &mut Packet, new: &Tuple) -> Result<(), DropReason> {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn rewrite_packet(skb: *mut __sk_buff, header: *mut Header, new: *const Tuple) -> i32 {
-    // SAFETY: `rewrite` alone calls it, with references.
+    // SAFETY: the only caller, `rewrite`, passes references.
     let (Some(header), Some(new)) = (unsafe { header.as_mut() }, unsafe { new.as_ref() }) else { return 1 };
     i32::from(change(&mut Packet::new(Skb(skb), header), new).is_err())
 }
@@ -68,7 +68,7 @@ pub fn poke_addresses(skb: Skb, src: Be32, dst: Be32, difference: u32) -> bool {
     if data + 34 > end {
         return false;
     }
-    // SAFETY: within bounds, as was checked.
+    // SAFETY: the check above covers every offset that is read, and the offsets are even.
     let check = unsafe { half_at(data + IP_CHECK as usize) };
     let check = checksum::finish(u32::from(!check) + difference);
     let ([s0, s1], [d0, d1]) = (halves_of(src), halves_of(dst));
@@ -122,7 +122,7 @@ fn rewrite_error(packet: &Packet, new: &Tuple) -> Result<(), DropReason> {
     // SAFETY: both buffers have 28 bytes.
     let change = unsafe { bpf_csum_diff(before.as_mut_ptr().cast(), 28, after.as_mut_ptr().cast(), 28, 0) };
     packet.skb.store(at, &after)?;
-    packet.skb.fix_checksum(packet.l4 + 2, change as u32, Cover::Body, false)
+    packet.skb.fix_checksum(packet.l4 + 2, change.cast_unsigned() as u32, Cover::Body, false)
 }
 
 /// Lowers the segment size that a SYN or SYN-ACK announces to what an IP packet of `mtu` bytes can carry.
@@ -138,7 +138,7 @@ pub fn clamp_mss(packet: &mut Packet, mtu: impl FnOnce() -> u32) -> Result<(), D
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn clamp_packet(skb: *mut __sk_buff, header: *mut Header, mtu: u32) -> i32 {
-    // SAFETY: `clamp_mss` alone calls it, with a reference.
+    // SAFETY: the only caller, `clamp_mss`, passes a reference.
     let Some(header) = (unsafe { header.as_mut() }) else { return 1 };
     i32::from(clamp(&Packet::new(Skb(skb), header), mtu).is_err())
 }
@@ -229,10 +229,11 @@ fn amended(check: [u8; 2], change: u32) -> [u8; 2] {
     checksum::finish(u32::from(!u16::from_ne_bytes(check)) + change).to_ne_bytes()
 }
 
+/// Returns both addresses as they appear in an IP header.
 #[inline(always)]
-fn pair(src: Be32, dst: Be32) -> [u8; 8] {
-    let ([a, b, c, d], [e, f, g, h]) = (src.bytes(), dst.bytes());
-    [a, b, c, d, e, f, g, h]
+pub fn pair(src: Be32, dst: Be32) -> [u8; 8] {
+    let ([s0, s1, s2, s3], [d0, d1, d2, d3]) = (src.bytes(), dst.bytes());
+    [s0, s1, s2, s3, d0, d1, d2, d3]
 }
 
 #[inline(always)]

@@ -12,8 +12,9 @@ use core::{
 use aya_ebpf::{
     bindings::{__sk_buff, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, BPF_F_RECOMPUTE_CSUM},
     helpers::{
-        bpf_csum_diff, bpf_csum_update, bpf_ktime_get_coarse_ns, bpf_l3_csum_replace, bpf_l4_csum_replace,
-        bpf_skb_change_tail, bpf_skb_change_type, bpf_skb_load_bytes, bpf_skb_store_bytes,
+        bpf_csum_diff, bpf_csum_update, bpf_get_prandom_u32, bpf_ktime_get_coarse_ns, bpf_l3_csum_replace,
+        bpf_l4_csum_replace, bpf_skb_change_tail, bpf_skb_change_type, bpf_skb_load_bytes,
+        bpf_skb_store_bytes,
     },
 };
 use mesh_abi::drop::DropReason;
@@ -29,7 +30,8 @@ const OWN_TUNNEL: u32 = 0x6d65;
 /// Its value in a fragment that comes in for the second time.
 const REPLAYED: u32 = 0x6d66;
 
-/// A packet buffer.
+/// A packet buffer. The pointer must be the context that the kernel passed to the running program; the verifier
+/// rejects a program that passes anything else.
 #[derive(Clone, Copy)]
 pub struct Skb(pub *mut __sk_buff);
 
@@ -45,14 +47,15 @@ pub enum Cover {
 impl Buffer for Skb {
     #[inline(always)]
     fn len(self) -> u32 {
-        // SAFETY: the kernel hands in a valid context; the verifier checks the access.
+        // SAFETY: `self.0` is the context of the running program.
         unsafe { (*self.0).len }
     }
 
     #[inline(always)]
     fn ifindex(self) -> u32 {
         let index: u64;
-        // SAFETY: as in `len`. One instruction, or the compiler may keep a pointer to the field, which the verifier refuses.
+        // SAFETY: `self.0` is the context of the running program. The assembly keeps the compiler from holding a
+        // pointer to the field, which the verifier rejects.
         unsafe {
             asm!(
                 "{index} = *(u32 *)({skb} + {field})",
@@ -67,13 +70,13 @@ impl Buffer for Skb {
 
     #[inline(always)]
     fn gso_size(self) -> u32 {
-        // SAFETY: as in `len`.
+        // SAFETY: `self.0` is the context of the running program.
         unsafe { (*self.0).gso_size }
     }
 
     #[inline(always)]
     fn linear(self) -> (usize, usize) {
-        // SAFETY: as in `len`.
+        // SAFETY: `self.0` is the context of the running program.
         unsafe { ((*self.0).data as usize, (*self.0).data_end as usize) }
     }
 }
@@ -82,21 +85,21 @@ impl Skb {
     /// Index of the interface that the packet came in by.
     #[inline(always)]
     pub fn ingress_ifindex(self) -> u32 {
-        // SAFETY: as in `len`.
+        // SAFETY: `self.0` is the context of the running program.
         unsafe { (*self.0).ingress_ifindex }
     }
 
     /// The mark of the socket that sent it.
     #[inline(always)]
     pub fn mark(self) -> u32 {
-        // SAFETY: as in `len`.
+        // SAFETY: `self.0` is the context of the running program.
         unsafe { (*self.0).mark }
     }
 
     /// Whether it came with the tag of a VLAN. On an uplink, the device of that sees it next.
     #[inline(always)]
     pub fn is_of_vlan(self) -> bool {
-        // SAFETY: as in `len`.
+        // SAFETY: `self.0` is the context of the running program.
         unsafe { (*self.0).vlan_present != 0 && (&raw const (*self.0).vlan_tci).read_volatile() & 0xfff != 0 }
     }
 
@@ -104,14 +107,14 @@ impl Skb {
     /// VXLAN device and into its fragments; no process can set it, and nobody's firewall writes to it.
     #[inline(always)]
     pub fn mark_own_tunnel(self) {
-        // SAFETY: as in `len`.
+        // SAFETY: `self.0` is the context of the running program.
         unsafe { (*self.0).tc_index = OWN_TUNNEL };
     }
 
     /// Whether it was marked so.
     #[inline(always)]
     pub fn is_own_tunnel(self) -> bool {
-        // SAFETY: as in `len`.
+        // SAFETY: `self.0` is the context of the running program.
         unsafe { (*self.0).tc_index == OWN_TUNNEL }
     }
 
@@ -119,21 +122,21 @@ impl Skb {
     #[inline(always)]
     pub fn mark_replayed(self, vni: u32, node: u32) {
         self.set_cb([0, 0, vni, node]);
-        // SAFETY: as in `len`.
+        // SAFETY: `self.0` is the context of the running program.
         unsafe { (*self.0).tc_index = REPLAYED };
     }
 
     /// Whether it was marked so.
     #[inline(always)]
     pub fn is_replayed(self) -> bool {
-        // SAFETY: as in `len`.
+        // SAFETY: `self.0` is the context of the running program.
         unsafe { (*self.0).tc_index == REPLAYED }
     }
 
     /// Node (upper half) and network (lower half) that it was marked with.
     #[inline(always)]
     pub fn replayed_tunnel(self) -> u64 {
-        // SAFETY: as in `set_cb`.
+        // SAFETY: `self.0` is the context of the running program.
         let word = |index: usize| u64::from(unsafe { (&raw const (*self.0).cb[index]).read_volatile() });
         word(3) << 32 | word(2)
     }
@@ -141,15 +144,15 @@ impl Skb {
     /// Takes the mark off, which would go with the packet through a veth.
     #[inline(always)]
     pub fn unmark(self) {
-        // SAFETY: as in `len`.
+        // SAFETY: `self.0` is the context of the running program.
         unsafe { (*self.0).tc_index = 0 };
     }
 
     /// Writes four words to the control buffer, where later programs, and tests, can read them.
     #[inline(always)]
     pub fn set_cb(self, words: [u32; 4]) {
-        // SAFETY: as in `len`; `cb` has five words that belong to tc programs. Volatile, so that the writes are
-        // not merged into a call, which the verifier allows no access to the context.
+        // SAFETY: `self.0` is the context of the running program. Volatile writes are not merged into a `memcpy` call,
+        // which may not access the context.
         unsafe {
             (&raw mut (*self.0).cb[0]).write_volatile(words[0]);
             (&raw mut (*self.0).cb[1]).write_volatile(words[1]);
@@ -161,14 +164,14 @@ impl Skb {
     /// Forgets which paths counted the packet.
     #[inline(always)]
     pub fn forget_paths(self) {
-        // SAFETY: as in `set_cb`.
+        // SAFETY: `self.0` is the context of the running program.
         unsafe { (&raw mut (*self.0).cb[4]).write_volatile(0) };
     }
 
     /// Numbers of the paths that counted the packet, each plus one, a byte each.
     #[inline(always)]
     pub fn paths(self) -> u32 {
-        // SAFETY: as in `set_cb`.
+        // SAFETY: `self.0` is the context of the running program.
         unsafe { (&raw const (*self.0).cb[4]).read_volatile() }
     }
 
@@ -176,7 +179,7 @@ impl Skb {
     #[inline(always)]
     pub fn add_path(self, path: u32) {
         let paths = self.paths() << 8 | (path + 1);
-        // SAFETY: as in `set_cb`.
+        // SAFETY: `self.0` is the context of the running program.
         unsafe { (&raw mut (*self.0).cb[4]).write_volatile(paths) };
     }
 
@@ -187,7 +190,7 @@ impl Skb {
         // SAFETY: the helper writes `N` bytes, zeroes when it fails.
         let failed =
             unsafe { bpf_skb_load_bytes(self.0.cast(), offset, bytes.as_mut_ptr().cast(), N as u32) } != 0;
-        // SAFETY: written above.
+        // SAFETY: the helper has written all `N` bytes.
         (!failed).then(|| unsafe { bytes.assume_init() })
     }
 
@@ -202,8 +205,8 @@ impl Skb {
     /// more than there is room for.
     #[inline(always)]
     pub fn load_some<const N: usize>(self, offset: u32, length: u32, to: &mut [u64; N]) -> bool {
-        // SAFETY: a valid reference. Read as if it could have changed: the compiler leaves out a check that it finds
-        // needless, and the verifier needs it.
+        // SAFETY: the pointer comes from a local variable. The volatile read makes the compiler keep the bounds check
+        // below, which the verifier needs.
         let length = unsafe { (&raw const length).read_volatile() };
         if length == 0 || length > N as u32 * 8 {
             return false;
@@ -215,6 +218,7 @@ impl Skb {
     /// `N` bytes, an even number, at the even offset `AT`.
     #[inline(always)]
     pub fn peek<const AT: usize, const N: usize>(self) -> Option<[u8; N]> {
+        const { assert!(AT.is_multiple_of(2) && N.is_multiple_of(2), "bytes are copied in aligned pairs") };
         let (data, end) = self.linear();
         if data + AT + N > end {
             return self.load(AT as u32);
@@ -223,11 +227,12 @@ impl Skb {
         let to = bytes.as_mut_ptr().cast::<u16>();
         let mut half = 0;
         while half < N / 2 {
-            // SAFETY: within bounds on both sides; packets begin at even addresses.
+            // SAFETY: the check above covers the source, and `half < N / 2` covers the destination. `AT` is even, and
+            // packets begin at even addresses.
             unsafe { to.add(half).write_unaligned(half_at(data + AT + half * 2)) };
             half += 1;
         }
-        // SAFETY: written above.
+        // SAFETY: `N` is even, so the loop has written all `N` bytes.
         Some(unsafe { bytes.assume_init() })
     }
 
@@ -240,7 +245,7 @@ impl Skb {
             sum += u32::from(halves[half]);
             half += 1;
         }
-        // SAFETY: plain helper call. Without such a sum there is nothing to amend.
+        // SAFETY: `self.0` is the context of the running program.
         unsafe { bpf_csum_update(self.0, sum) };
     }
 
@@ -267,7 +272,7 @@ impl Skb {
     /// Adds a sum's difference to the IP header checksum at `offset`.
     #[inline(always)]
     pub fn fix_ip_checksum(self, offset: u32, difference: u32) -> Result<(), DropReason> {
-        // SAFETY: plain helper call on a valid context.
+        // SAFETY: `self.0` is the context of the running program.
         ok(unsafe { bpf_l3_csum_replace(self.0, offset, 0, u64::from(difference), 0) })
     }
 
@@ -288,22 +293,22 @@ impl Skb {
         if optional {
             flags |= u64::from(BPF_F_MARK_MANGLED_0);
         }
-        // SAFETY: plain helper call on a valid context.
+        // SAFETY: `self.0` is the context of the running program.
         ok(unsafe { bpf_l4_csum_replace(self.0, offset, 0, u64::from(difference), flags) })
     }
 
     /// Cuts or grows the packet to `len` bytes; offloads of the old one are forgotten.
     #[inline(always)]
     pub fn resize(self, len: u32) -> Result<(), DropReason> {
-        // SAFETY: plain helper call on a valid context.
+        // SAFETY: the context is valid. The call invalidates packet pointers; the verifier rejects any later use of
+        // them.
         ok(unsafe { bpf_skb_change_tail(self.0, len, 0) })
     }
 
     /// Makes the receiving stack take the packet as its own whatever its MAC address was.
     #[inline(always)]
     pub fn set_packet_host(self) {
-        // SAFETY: plain helper call on a valid context. It fails only for types that a stack would not
-        // accept either.
+        // SAFETY: `self.0` is the context of the running program.
         unsafe {
             if (&raw const (*self.0).pkt_type).read_volatile() != PACKET_HOST {
                 bpf_skb_change_type(self.0, PACKET_HOST);
@@ -320,35 +325,44 @@ fn ok(result: i64) -> Result<(), DropReason> {
 /// The sum over `bytes`, a multiple of four, added to `seed`; to be finished by `mesh_abi::checksum::finish`.
 #[inline(always)]
 pub fn sum<const N: usize>(bytes: &[u8; N], seed: u32) -> u32 {
+    const { assert!(N.is_multiple_of(4), "the helper sums 32-bit words") };
     let words = bytes.as_ptr().cast_mut().cast();
     // SAFETY: the helper reads `N` bytes.
-    let sum = unsafe { bpf_csum_diff(core::ptr::null_mut(), 0, words, N as u32, seed) } as u32;
+    let sum =
+        unsafe { bpf_csum_diff(core::ptr::null_mut(), 0, words, N as u32, seed) }.cast_unsigned() as u32;
     (sum & 0xffff) + (sum >> 16)
 }
 
 /// `CLOCK_MONOTONIC` in nanoseconds, as of the last tick: a few milliseconds old.
 #[inline(always)]
 pub fn now() -> u64 {
-    // SAFETY: plain helper call.
+    // SAFETY: the helper takes no arguments.
     unsafe { bpf_ktime_get_coarse_ns() }
+}
+
+/// Returns a pseudo-random number.
+#[inline(always)]
+pub fn random() -> u32 {
+    // SAFETY: the helper takes no arguments.
+    unsafe { bpf_get_prandom_u32() }
 }
 
 /// 16 bits of a packet, as they lie there.
 ///
 /// # Safety
-/// They have to be within the linear part, at an even address.
+/// `address` must be even, and both bytes must be in the linear part of the packet.
 #[inline(always)]
 pub unsafe fn half_at(address: usize) -> u16 {
-    // SAFETY: as the caller warrants. Volatile, so that bytes are not asked for one by one.
+    // SAFETY: the caller guarantees bounds and alignment. The volatile read is not split into bytes.
     unsafe { (address as *const u16).read_volatile() }
 }
 
 /// 32 bits of a packet, as they lie there.
 ///
 /// # Safety
-/// As for [`half_at`].
+/// `address` must be even, and all four bytes must be in the linear part of the packet.
 #[inline(always)]
 pub unsafe fn word_at(address: usize) -> u32 {
-    // SAFETY: as the caller warrants.
+    // SAFETY: the caller guarantees bounds and alignment.
     unsafe { u32::from(half_at(address)) | u32::from(half_at(address + 2)) << 16 }
 }

@@ -27,7 +27,7 @@ pub fn mark(skb: Skb, packet: &Tuple, protocol: u8) -> u32 {
         sport: sport.raw(),
         dport: dport.raw(),
     };
-    // SAFETY: zero is a valid tuple.
+    // SAFETY: the struct holds only integers, so all zeroes is a valid value.
     let mut tuple: bpf_sock_tuple = unsafe { core::mem::zeroed() };
     tuple.__bindgen_anon_1.ipv4 = ipv4;
     let (tuple, size) = (&raw mut tuple, core::mem::size_of_val(&ipv4) as u32);
@@ -44,7 +44,7 @@ pub fn mark(skb: Skb, packet: &Tuple, protocol: u8) -> u32 {
     }
     // SAFETY: the look-up gave a socket, whose reference is held until the release.
     let mark = unsafe { (*socket).mark };
-    // SAFETY: the reference that the look-up took.
+    // SAFETY: the lookup took this reference, and `socket` is not used afterwards.
     unsafe { bpf_sk_release(socket.cast()) };
     mark
 }

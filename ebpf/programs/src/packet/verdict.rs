@@ -15,6 +15,7 @@ use crate::{
         next_hop,
         skb::{Skb, word_at},
     },
+    shared::store,
     tunnel::{self, TTL},
 };
 
@@ -239,21 +240,16 @@ pub fn count_number(skb: impl Buffer, path: u32) {
 /// Counts a packet or write of so many bytes on the path with this number.
 #[inline(always)]
 pub fn count_bytes(path: u32, bytes: u32) {
-    if let Some(count) = COUNTERS.get_ptr_mut(path) {
-        // SAFETY: per-CPU memory; tc programs do not interrupt each other on a CPU.
-        unsafe {
-            (*count).packets += 1;
-            (*count).bytes += u64::from(bytes);
-        }
+    if let Some(count) = COUNTERS.get(path) {
+        store!(count, packets = count.get().packets + 1, bytes = count.get().bytes + u64::from(bytes));
     }
 }
 
 /// Counts a drop.
 #[inline(always)]
 pub fn count_drop(reason: DropReason) {
-    if let Some(count) = DROPS.get_ptr_mut(reason as u32) {
-        // SAFETY: as in `count`.
-        unsafe { *count += 1 };
+    if let Some(count) = DROPS.get(reason as u32) {
+        count.set(count.get() + 1);
     }
 }
 
@@ -266,8 +262,7 @@ pub fn finish(skb: Skb, verdict: Verdict) -> i32 {
         return TC_ACT_UNSPEC;
     }
     skb.set_cb([action as u32, ifindex, vni, node.get()]);
-    // SAFETY: plain helper calls. The kernel drops what cannot be delivered; without parameters
-    // `redirect_neigh` looks the next hop up.
+    // SAFETY: the helpers take integers and a null next hop, which makes the kernel look it up.
     let result = unsafe {
         match action {
             Action::Pass | Action::Drop => return TC_ACT_SHOT,
@@ -301,29 +296,29 @@ pub fn finish(skb: Skb, verdict: Verdict) -> i32 {
 fn leave(skb: Skb, ifindex: u32) -> i64 {
     let (data, end) = skb.linear();
     if data + 34 <= end {
-        // SAFETY: within bounds.
+        // SAFETY: the check above covers every offset that is read, and the offsets are even.
         let [from, to] = unsafe { [word_at(data + 26), word_at(data + 30)] }.map(Be32::from_raw);
         if let Some(hop) = next_hop::between(skb, from, to)
-            && hop.ifindex == ifindex
+            && hop.get().ifindex == ifindex
         {
             return next_hop::send(skb, hop);
         }
     }
-    // SAFETY: plain helper call; without parameters it looks the next hop up.
+    // SAFETY: a null next hop with length 0 makes the kernel look it up.
     unsafe { bpf_redirect_neigh(ifindex, core::ptr::null_mut(), 0, 0) }
 }
 
 /// Sends a packet through the VXLAN device.
 #[inline(never)]
 fn by_device(skb: Skb, ifindex: u32, vni: u32, node: Be32) -> i64 {
-    // SAFETY: zero is a valid key.
+    // SAFETY: the struct holds only integers, so all zeroes is a valid value.
     let mut key: bpf_tunnel_key = unsafe { core::mem::zeroed() };
     key.tunnel_id = vni;
     key.tunnel_ttl = TTL;
     key.__bindgen_anon_1.remote_ipv4 = node.get();
     key.__bindgen_anon_3.local_ipv4 = CONFIG.get(0).map_or(0, |config| config.data_path_addr.get());
     let size = size_of::<bpf_tunnel_key>() as u32;
-    // SAFETY: the key has this size.
+    // SAFETY: the context is valid, and the size is that of `key`.
     unsafe {
         if bpf_skb_set_tunnel_key(skb.0, &raw mut key, size, u64::from(BPF_F_ZERO_CSUM_TX)) != 0 {
             count_drop(DropReason::Helper);

@@ -17,14 +17,14 @@ use crate::{
         skb::Skb,
         verdict::{Reject, Verdict, count},
     },
+    shared::Lookup,
     tunnel::encryption,
 };
 
 /// The endpoint that has the address in the network.
 #[inline(always)]
 pub fn endpoint(vni: u32, address: Be32) -> Option<&'static Endpoint> {
-    // SAFETY: map memory outlives the run; entries are replaced as a whole.
-    unsafe { ENDPOINTS.get(EndpointKey { vni, address }) }
+    ENDPOINTS.lookup(EndpointKey { vni, address })
 }
 
 /// Hands the packet to a task of this node.
@@ -54,8 +54,7 @@ pub fn forward(packet: &Packet, endpoint: &Endpoint, config: &NodeConfig) -> Res
 /// Largest inner packet that fits the tunnel to the node.
 #[inline(always)]
 pub fn tunnel_mtu(node: Be32, config: &NodeConfig) -> u32 {
-    // SAFETY: as in `endpoint`.
-    match unsafe { PEERS.get(node) } {
+    match PEERS.lookup(node) {
         Some(peer) if peer.tunnel_mtu != 0 => peer.tunnel_mtu,
         _ => config.tunnel_mtu,
     }

@@ -21,6 +21,7 @@ use crate::{
         socket,
         verdict::{Reject, Verdict, count},
     },
+    shared::{Lookup, store},
 };
 
 const PORT: Be16 = Be16::new(PROBE_PORT);
@@ -53,12 +54,11 @@ pub fn receive(packet: &mut Packet) -> Result<Verdict, Reject> {
 
 #[inline(always)]
 fn count_answer(packet: &Packet) -> bool {
-    let Some(peer) = PROBED_PEERS.get_ptr_mut(packet.src) else { return false };
-    // SAFETY: map memory outlives the run. Of two CPUs that count at once, one is enough.
-    let peer = unsafe { &mut *peer };
-    let counts = packet.skb.load(packet.l4 + 8).map(u64::from_ne_bytes) == Some(peer.token);
+    let Some(peer) = PROBED_PEERS.lookup(packet.src) else { return false };
+    let counts = packet.skb.load(packet.l4 + 8).map(u64::from_ne_bytes) == Some(peer.get().token);
     if counts {
-        peer.answers += 1;
+        // If two CPUs increment concurrently, one increment is enough.
+        store!(peer, answers = peer.get().answers + 1);
     }
     counts
 }

@@ -1,0 +1,99 @@
+//! Access to map values without exclusive references.
+//!
+//! Two lookups can return the same entry: a forwarded flow is its own partner, and the caches are indexed by a hash.
+//! Other CPUs and the daemon use the entries too. A `&mut` to such an entry would be unsound, so the values that
+//! programs modify in place have the type [`Shared`].
+
+use core::{borrow::Borrow, cell::UnsafeCell};
+
+use aya_ebpf::maps::{HashMap, LruHashMap};
+
+/// A map value that is read and written through shared references, like a `Cell`.
+///
+/// `T` must be valid for any bit pattern, as the types of `mesh_abi` are. Accesses are not synchronised, so
+/// concurrent updates of one field can be lost.
+#[repr(transparent)]
+pub struct Shared<T>(UnsafeCell<T>);
+
+// SAFETY: no reference to the content is ever handed out, and a concurrent write can only produce another valid bit
+// pattern. BPF has no locks that these maps could use; the kernel defines such races as plain loads and stores.
+unsafe impl<T: Copy> Sync for Shared<T> {}
+
+impl<T: Copy> Shared<T> {
+    #[inline(always)]
+    pub const fn new(value: T) -> Self {
+        Self(UnsafeCell::new(value))
+    }
+
+    /// Wraps a value on the stack without copying it.
+    #[inline(always)]
+    pub const fn from_mut(value: &mut T) -> &Self {
+        // SAFETY: `Self` has the layout of `T`, and the exclusive borrow lasts as long as the result.
+        unsafe { &*(&raw mut *value).cast::<Self>() }
+    }
+
+    /// Returns a copy of the value. The compiler loads only the fields that the caller uses.
+    #[inline(always)]
+    pub fn get(&self) -> T {
+        // SAFETY: the pointer comes from `self`, and no reference to the content exists.
+        unsafe { *self.as_ptr() }
+    }
+
+    /// Overwrites the whole value. Use [`store`] to keep concurrent changes to other fields.
+    #[inline(always)]
+    pub fn set(&self, value: T) {
+        // SAFETY: the pointer comes from `self`, and no reference to the content exists.
+        unsafe { *self.as_ptr() = value };
+    }
+
+    /// Calls `change` on a copy of the value, and writes the whole copy back.
+    #[inline(always)]
+    pub fn update<R>(&self, change: impl FnOnce(&mut T) -> R) -> R {
+        let mut value = self.get();
+        let result = change(&mut value);
+        self.set(value);
+        result
+    }
+
+    #[inline(always)]
+    pub const fn as_ptr(&self) -> *mut T {
+        self.0.get()
+    }
+}
+
+/// Writes the named fields of a [`Shared`] struct, in order: `store!(flow, seen = now, number = 0)`.
+macro_rules! store {
+    ($shared:expr, $($field:ident = $value:expr),+ $(,)?) => {{
+        let shared: &$crate::shared::Shared<_> = $shared;
+        $(
+            let value = $value;
+            // SAFETY: the pointer comes from `shared`, and no reference to the content exists.
+            unsafe { (*shared.as_ptr()).$field = value };
+        )+
+    }};
+}
+pub(crate) use store;
+
+/// Lookup in the hash maps of [`crate::maps`].
+pub trait Lookup<K, V> {
+    /// Returns the value of `key`. If the entry is removed meanwhile, the kernel may reuse it for another key.
+    fn lookup(&self, key: impl Borrow<K>) -> Option<&V>;
+}
+
+impl<K, V> Lookup<K, V> for HashMap<K, V> {
+    #[inline(always)]
+    fn lookup(&self, key: impl Borrow<K>) -> Option<&V> {
+        // SAFETY: RCU keeps a removed entry allocated until the program returns, and the values are valid for any bit
+        // pattern. Programs modify entries in place only through `Shared`.
+        unsafe { self.get(key) }
+    }
+}
+
+impl<K, V> Lookup<K, V> for LruHashMap<K, V> {
+    #[inline(always)]
+    fn lookup(&self, key: impl Borrow<K>) -> Option<&V> {
+        // SAFETY: the entries are preallocated and live as long as the map, and the values are valid for any bit
+        // pattern. Programs modify entries in place only through `Shared`.
+        unsafe { self.get(key) }
+    }
+}
