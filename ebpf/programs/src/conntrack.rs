@@ -6,33 +6,24 @@ pub mod records;
 pub mod tables;
 
 use aya_ebpf::bindings::{__sk_buff, BPF_ANY, BPF_NOEXIST};
-use mesh_abi::{
-    Be16,
-    balancing::mix,
-    conntrack::{
-        Direction, ENDING, FIN_FORWARD, FIN_REVERSE, Flow, FlowKey, ICMP, Kind, REOPEN_AFTER, RESET_OUTSIDE,
-        SECOND, STRAY_ANSWER, State, TCP, Tuple, idle_limit,
-    },
-    counter::Path,
-    drop::DropReason,
-    egress::node_port,
-    record::Event,
+use mesh_abi::Be16;
+use mesh_abi::balancing::mix;
+use mesh_abi::conntrack::{
+    Direction, ENDING, FIN_FORWARD, FIN_REVERSE, Flow, FlowKey, ICMP, Kind, REOPEN_AFTER, RESET_OUTSIDE,
+    SECOND, STRAY_ANSWER, State, TCP, Tuple, idle_limit,
 };
+use mesh_abi::counter::Path;
+use mesh_abi::drop::DropReason;
+use mesh_abi::egress::node_port;
+use mesh_abi::record::Event;
 
-use crate::{
-    conntrack::{
-        records::record,
-        tables::{EXISTS, find, keep, mirror, opening, remove_pair},
-    },
-    lb::backend_choice::{count_connection, hash},
-    packet::{
-        ACK, FIN, Header, Packet, PacketKind, RST, SYN,
-        skb::{Skb, random},
-        socket,
-        verdict::count,
-    },
-    shared::{Shared, store},
-};
+use crate::conntrack::records::record;
+use crate::conntrack::tables::{EXISTS, find, keep, mirror, opening, remove_pair};
+use crate::lb::backend_choice::{count_connection, hash};
+use crate::packet::skb::{Skb, random};
+use crate::packet::verdict::count;
+use crate::packet::{ACK, FIN, Header, Packet, PacketKind, RST, SYN, socket};
+use crate::shared::{Shared, store};
 
 /// What [`claim`] gives for an entry that is made; anything else is an error.
 const MADE: i32 = 0;

@@ -11,23 +11,16 @@ mod overlay;
 mod task;
 mod xdp;
 
-use aya_ebpf::{
-    bindings::sk_action::SK_PASS,
-    macros::{cgroup_skb, classifier, sk_msg, sock_ops, stream_verdict, xdp},
-    programs::{SkBuffContext, SkMsgContext, SockOpsContext, TcContext, XdpContext},
-};
+use aya_ebpf::bindings::sk_action::SK_PASS;
+use aya_ebpf::macros::{cgroup_skb, classifier, sk_msg, sock_ops, stream_verdict, xdp};
+use aya_ebpf::programs::{SkBuffContext, SkMsgContext, SockOpsContext, TcContext, XdpContext};
 use mesh_abi::{drop::DropReason, probe::CHECK_VNI};
 
-use crate::{
-    conntrack::known_flows,
-    dns,
-    packet::{
-        early_fragments,
-        skb::Skb,
-        verdict::{Reject, Verdict, count_drop, finish},
-    },
-    tunnel,
-};
+use crate::conntrack::known_flows;
+use crate::packet::early_fragments;
+use crate::packet::skb::Skb;
+use crate::packet::verdict::{Reject, Verdict, count_drop, finish};
+use crate::{dns, tunnel};
 
 /// Runs the function on the packet and does what it says. A macro, because a function that is handed on is not always
 /// inlined, and the verifier takes none that gives back more than a number.

@@ -9,23 +9,17 @@ pub mod kept_addresses;
 pub mod owner_search;
 pub mod uplinks;
 
-use mesh_abi::{
-    balancing::{HASH, ROUND_ROBIN},
-    conntrack::{Flow, FlowKey, State, UDP},
-    counter::Path,
-    drop::DropReason,
-    net::{DRAINING, Endpoint, Frontend},
-};
+use mesh_abi::balancing::{HASH, ROUND_ROBIN};
+use mesh_abi::conntrack::{Flow, FlowKey, State, UDP};
+use mesh_abi::counter::Path;
+use mesh_abi::drop::DropReason;
+use mesh_abi::net::{DRAINING, Endpoint, Frontend};
 
-use crate::{
-    conntrack,
-    maps::{ENDPOINTS_BY_ID, REQUEST_RATE},
-    packet::{
-        Packet,
-        verdict::{Reject, count},
-    },
-    shared::{Lookup, Shared},
-};
+use crate::conntrack;
+use crate::maps::{ENDPOINTS_BY_ID, REQUEST_RATE};
+use crate::packet::Packet;
+use crate::packet::verdict::{Reject, count};
+use crate::shared::{Lookup, Shared};
 
 const OPENING: u8 = State::Opening as u8;
 const CLOSING: u8 = State::Closing as u8;

@@ -13,17 +13,14 @@ pub mod verdict;
 use core::ops::{Deref, DerefMut};
 
 use aya_ebpf::bindings::__sk_buff;
-use mesh_abi::{
-    Be16, Be32,
-    conntrack::{FlowKey, FragmentKey, FragmentPorts, ICMP, TCP, Tuple, UDP},
-    drop::DropReason,
-};
+use mesh_abi::conntrack::{FlowKey, FragmentKey, FragmentPorts, ICMP, TCP, Tuple, UDP};
+use mesh_abi::drop::DropReason;
+use mesh_abi::{Be16, Be32};
 
-use crate::{
-    maps::{AWAITED_FRAGMENTS, EARLY_FRAGMENTS, FRAGMENTS},
-    packet::{buffer::Buffer, skb::Skb},
-    shared::Lookup,
-};
+use crate::maps::{AWAITED_FRAGMENTS, EARLY_FRAGMENTS, FRAGMENTS};
+use crate::packet::buffer::Buffer;
+use crate::packet::skb::Skb;
+use crate::shared::Lookup;
 
 /// Bytes of the Ethernet header; the offset of the IP header.
 pub const ETH_LEN: u32 = 14;

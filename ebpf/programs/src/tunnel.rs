@@ -5,34 +5,24 @@ pub mod encryption;
 pub mod overlay;
 pub mod probe;
 
-use aya_ebpf::{
-    bindings::{
-        BPF_ADJ_ROOM_ENCAP_L2_SHIFT, BPF_F_ADJ_ROOM_ENCAP_L2_ETH, BPF_F_ADJ_ROOM_ENCAP_L3_IPV4,
-        BPF_F_ADJ_ROOM_ENCAP_L4_UDP, BPF_F_ADJ_ROOM_FIXED_GSO, TC_ACT_SHOT,
-        bpf_adj_room_mode::BPF_ADJ_ROOM_MAC,
-    },
-    helpers::{bpf_skb_adjust_room, bpf_skb_pull_data},
+use aya_ebpf::bindings::bpf_adj_room_mode::BPF_ADJ_ROOM_MAC;
+use aya_ebpf::bindings::{
+    BPF_ADJ_ROOM_ENCAP_L2_SHIFT, BPF_F_ADJ_ROOM_ENCAP_L2_ETH, BPF_F_ADJ_ROOM_ENCAP_L3_IPV4,
+    BPF_F_ADJ_ROOM_ENCAP_L4_UDP, BPF_F_ADJ_ROOM_FIXED_GSO, TC_ACT_SHOT,
 };
-use mesh_abi::{
-    Be32,
-    addressing::{INGRESS_VNI, OVERHEAD},
-    cache::NextHop,
-    checksum,
-    conntrack::UDP,
-    net::{HOST_TUNNELS, NodeConfig},
-    probe::CHECK_VNI,
-};
+use aya_ebpf::helpers::{bpf_skb_adjust_room, bpf_skb_pull_data};
+use mesh_abi::addressing::{INGRESS_VNI, OVERHEAD};
+use mesh_abi::cache::NextHop;
+use mesh_abi::conntrack::UDP;
+use mesh_abi::net::{HOST_TUNNELS, NodeConfig};
+use mesh_abi::probe::CHECK_VNI;
+use mesh_abi::{Be32, checksum};
 
-use crate::{
-    maps::CONFIG,
-    packet::{
-        DONT_FRAGMENT, ETH_IPV4, FRAGMENTED,
-        buffer::Buffer,
-        nat, next_hop,
-        skb::{Skb, half_at, word_at},
-    },
-    shared::Shared,
-};
+use crate::maps::CONFIG;
+use crate::packet::buffer::Buffer;
+use crate::packet::skb::{Skb, half_at, word_at};
+use crate::packet::{DONT_FRAGMENT, ETH_IPV4, FRAGMENTED, nat, next_hop};
+use crate::shared::Shared;
 
 /// Time to live of outer packets.
 pub const TTL: u8 = 64;

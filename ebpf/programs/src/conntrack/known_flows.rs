@@ -4,31 +4,23 @@
 //! noted is good for a moment, until the daemon changes a map, or until a SYN begins the flow anew. Packets that may
 //! change what is remembered of their flow (SYN, FIN, RST, and one in each moment) go through the programs.
 
-use mesh_abi::{
-    Be16, Be32,
-    addressing::{INSIDE_MARK, OVERHEAD},
-    cache::{KnownFlow, KnownKey},
-    checksum,
-    conntrack::{TCP, UDP},
-    counter::Path,
-    egress::is_node_port,
-    map::KNOWN_FLOWS_LEN,
-};
+use mesh_abi::addressing::{INSIDE_MARK, OVERHEAD};
+use mesh_abi::cache::{KnownFlow, KnownKey};
+use mesh_abi::conntrack::{TCP, UDP};
+use mesh_abi::counter::Path;
+use mesh_abi::egress::is_node_port;
+use mesh_abi::map::KNOWN_FLOWS_LEN;
+use mesh_abi::{Be16, Be32, checksum};
 
-use crate::{
-    conntrack::meter,
-    maps::{FLOW_EPOCHS, GENERATION, KNOWN_FLOWS},
-    packet::{
-        ACK, ETH_IPV4, FIN, FRAGMENTED, Packet, PacketKind, RST, SYN,
-        buffer::Buffer,
-        nat,
-        next_hop::moment,
-        skb::{Cover, Skb, half_at, word_at},
-        verdict::{Verdict, count_number},
-    },
-    shared::{Shared, store},
-    tunnel,
-};
+use crate::conntrack::meter;
+use crate::maps::{FLOW_EPOCHS, GENERATION, KNOWN_FLOWS};
+use crate::packet::buffer::Buffer;
+use crate::packet::next_hop::moment;
+use crate::packet::skb::{Cover, Skb, half_at, word_at};
+use crate::packet::verdict::{Verdict, count_number};
+use crate::packet::{ACK, ETH_IPV4, FIN, FRAGMENTED, Packet, PacketKind, RST, SYN, nat};
+use crate::shared::{Shared, store};
+use crate::tunnel;
 
 /// Kinds of places where packets are seen, in [`KnownKey::place`] beside the interface or network.
 const TASK: u32 = 1 << 30;

@@ -3,16 +3,12 @@
 use core::arch::asm;
 
 use aya_ebpf::helpers::bpf_ktime_get_ns;
-use mesh_abi::{
-    conntrack::{Direction, Flow, FlowKey, Kind, SECOND, State, TCP},
-    meter::{Meter, places, tag},
-};
+use mesh_abi::conntrack::{Direction, Flow, FlowKey, Kind, SECOND, State, TCP};
+use mesh_abi::meter::{Meter, places, tag};
 
-use crate::{
-    maps::METERS,
-    packet::{Header, Packet},
-    shared::{Shared, store},
-};
+use crate::maps::METERS;
+use crate::packet::{Header, Packet};
+use crate::shared::{Shared, store};
 
 /// Seconds for which a silent connection keeps its meter,
 const KEPT: u32 = 3600;

@@ -1,26 +1,20 @@
 //! Records of flows for userspace.
 
 use aya_ebpf::bindings::{BPF_RB_AVAIL_DATA, BPF_RB_FORCE_WAKEUP, BPF_RB_NO_WAKEUP};
-use mesh_abi::{
-    Be32,
-    addressing::INGRESS_VNI,
-    conntrack::{Direction, Flow, FlowKey, Kind},
-    counter::Path,
-    drop::DropReason,
-    net::{EndpointKey, PublishedKey},
-    record::{Event, FlowRecord},
-};
+use mesh_abi::Be32;
+use mesh_abi::addressing::INGRESS_VNI;
+use mesh_abi::conntrack::{Direction, Flow, FlowKey, Kind};
+use mesh_abi::counter::Path;
+use mesh_abi::drop::DropReason;
+use mesh_abi::net::{EndpointKey, PublishedKey};
+use mesh_abi::record::{Event, FlowRecord};
 
-use crate::{
-    conntrack::meter,
-    maps::{CONFIG, FLOW_RECORDS, PUBLISHED_PORTS, VIPS},
-    packet::{
-        Packet, PacketKind,
-        skb::{Skb, now},
-        verdict::count,
-    },
-    shared::{Lookup, Shared},
-};
+use crate::conntrack::meter;
+use crate::maps::{CONFIG, FLOW_RECORDS, PUBLISHED_PORTS, VIPS};
+use crate::packet::skb::{Skb, now};
+use crate::packet::verdict::count;
+use crate::packet::{Packet, PacketKind};
+use crate::shared::{Lookup, Shared};
 
 /// Bytes that may lie in the buffer before its reader is woken. He looks by himself ten times a second: to wake him for
 /// each record takes more than all that is done to a connection's packets.

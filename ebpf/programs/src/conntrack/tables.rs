@@ -1,15 +1,11 @@
 //! The maps of flows: which one an entry is in, and how it moves. `mesh_abi::conntrack` tells why.
 
 use aya_ebpf::{bindings::BPF_NOEXIST, maps::LruHashMap};
-use mesh_abi::{
-    addressing::INGRESS_VNI,
-    conntrack::{Direction, Flow, FlowKey, Kind, TCP},
-};
+use mesh_abi::addressing::INGRESS_VNI;
+use mesh_abi::conntrack::{Direction, Flow, FlowKey, Kind, TCP};
 
-use crate::{
-    maps::{FLOWS, FLOWS_OPENING, REQUEST_FLOWS, REQUEST_RATE},
-    shared::{Lookup, Shared, store},
-};
+use crate::maps::{FLOWS, FLOWS_OPENING, REQUEST_FLOWS, REQUEST_RATE};
+use crate::shared::{Lookup, Shared, store};
 
 /// `-EEXIST`.
 pub const EXISTS: i32 = -17;

@@ -6,23 +6,17 @@
 //! and who is asked for it, is the server's to know.
 
 use aya_ebpf::bindings::__sk_buff;
-use mesh_abi::{
-    Be32, checksum,
-    conntrack::UDP,
-    counter::Path,
-    dns::{self, ADDRESSES_MAX, DnsAddresses, DnsName, NETWORKS_MAX, SERVER_ONLY, lower_case},
-    drop::DropReason,
-};
+use mesh_abi::conntrack::UDP;
+use mesh_abi::counter::Path;
+use mesh_abi::dns::{self, ADDRESSES_MAX, DnsAddresses, DnsName, NETWORKS_MAX, SERVER_ONLY, lower_case};
+use mesh_abi::drop::DropReason;
+use mesh_abi::{Be32, checksum};
 
-use crate::{
-    maps::{ASKED_NAME, DNS_NAMES, DNS_NETWORKS},
-    packet::{
-        ETH_LEN, IP_LEN, Packet, PacketKind,
-        skb::{Cover, Skb, random},
-        verdict::count,
-    },
-    shared::Lookup,
-};
+use crate::maps::{ASKED_NAME, DNS_NAMES, DNS_NETWORKS};
+use crate::packet::skb::{Cover, Skb, random};
+use crate::packet::verdict::count;
+use crate::packet::{ETH_LEN, IP_LEN, Packet, PacketKind};
+use crate::shared::Lookup;
 
 /// Bytes in front of a question's name: Ethernet 14, IP 20, UDP 8, and the message's header, 12 (RFC 1035 section
 /// 4.1.1).

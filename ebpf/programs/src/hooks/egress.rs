@@ -4,37 +4,29 @@
 //! address of the node itself arrives there over the loopback interface, from an address that stands for tasks, so
 //! that nobody takes a task for the node.
 
-use aya_ebpf::{
-    bindings::{
-        BPF_FIB_LKUP_RET_FRAG_NEEDED, BPF_FIB_LKUP_RET_NOT_FWDED, BPF_FIB_LKUP_RET_SUCCESS,
-        BPF_FIB_LOOKUP_SKIP_NEIGH, bpf_fib_lookup as FibLookup,
-    },
-    helpers::bpf_fib_lookup,
+use aya_ebpf::bindings::{
+    BPF_FIB_LKUP_RET_FRAG_NEEDED, BPF_FIB_LKUP_RET_NOT_FWDED, BPF_FIB_LKUP_RET_SUCCESS,
+    BPF_FIB_LOOKUP_SKIP_NEIGH, bpf_fib_lookup as FibLookup,
 };
-use mesh_abi::{
-    Be16, Be32,
-    addressing::{OVERHEAD, OWN_NET, TASK_CLIENT},
-    conntrack::{Flow, FlowKey, ICMP, Kind, Tuple, UDP},
-    counter::Path,
-    drop::DropReason,
-    egress::{is_node_port, node_port},
-    net::{EGRESS, NodeConfig, TaskInterface},
-};
+use aya_ebpf::helpers::bpf_fib_lookup;
+use mesh_abi::addressing::{OVERHEAD, OWN_NET, TASK_CLIENT};
+use mesh_abi::conntrack::{Flow, FlowKey, ICMP, Kind, Tuple, UDP};
+use mesh_abi::counter::Path;
+use mesh_abi::drop::DropReason;
+use mesh_abi::egress::{is_node_port, node_port};
+use mesh_abi::net::{EGRESS, NodeConfig, TaskInterface};
+use mesh_abi::{Be16, Be32};
 
-use crate::{
-    conntrack::{self, tables::find},
-    lb::{self, uplinks::own_address},
-    maps::EGRESS_SOURCES,
-    packet::{
-        Packet, PacketKind, nat,
-        next_hop::{FIB_LOOKUP_SIZE, INET, LOOPBACK_IFINDEX},
-        port,
-        skb::{Cover, Skb, now},
-        verdict::{NET, Reject, Verdict, count},
-    },
-    shared::{Lookup, Shared},
-    tunnel::overlay,
-};
+use crate::conntrack::tables::find;
+use crate::lb::uplinks::own_address;
+use crate::maps::EGRESS_SOURCES;
+use crate::packet::next_hop::{FIB_LOOKUP_SIZE, INET, LOOPBACK_IFINDEX};
+use crate::packet::skb::{Cover, Skb, now};
+use crate::packet::verdict::{NET, Reject, Verdict, count};
+use crate::packet::{Packet, PacketKind, nat, port};
+use crate::shared::{Lookup, Shared};
+use crate::tunnel::overlay;
+use crate::{conntrack, lb};
 
 /// Whether the packet's destination is one that this interface is the way to: outside of its network, which is not
 /// internal, and neither the task's own loopback nor the dataplane's own.

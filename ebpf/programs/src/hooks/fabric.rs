@@ -1,19 +1,13 @@
 //! The lab's fabric: ways between bridge ports that are cut or lose packets.
 
-use mesh_abi::{
-    drop::DropReason,
-    net::{FABRIC_CUT, FabricKey},
-};
+use mesh_abi::drop::DropReason;
+use mesh_abi::net::{FABRIC_CUT, FabricKey};
 
-use crate::{
-    maps::FABRIC,
-    packet::{
-        buffer::Buffer,
-        skb::{Skb, random},
-        verdict::{Reject, Verdict},
-    },
-    shared::Lookup,
-};
+use crate::maps::FABRIC;
+use crate::packet::buffer::Buffer;
+use crate::packet::skb::{Skb, random};
+use crate::packet::verdict::{Reject, Verdict};
+use crate::shared::Lookup;
 
 /// At the egress of a bridge port.
 #[inline(always)]

@@ -4,36 +4,28 @@
 //! unmodified through the tunnel. The backend's node rewrites it, remembers whose request it was, and answers
 //! through that node, or straight to the client in its name.
 
-use mesh_abi::{
-    Be32,
-    addressing::{
-        INGRESS_VNI, REPLY_MARK, REQUEST_MARK, SEARCH_MARK, THROUGH_MAC, UNKNOWN_MARK, mac_number, mac_of,
-        marked_mac,
-    },
-    conntrack::{Direction, Flow, FlowKey, Kind, REPLY_THROUGH, SOUGHT, State, Tuple, UDP},
-    counter::Path,
-    drop::DropReason,
-    net::{Endpoint, Frontend, NodeConfig, PublishedKey, SHARED},
+use mesh_abi::Be32;
+use mesh_abi::addressing::{
+    INGRESS_VNI, REPLY_MARK, REQUEST_MARK, SEARCH_MARK, THROUGH_MAC, UNKNOWN_MARK, mac_number, mac_of,
+    marked_mac,
 };
+use mesh_abi::conntrack::{Direction, Flow, FlowKey, Kind, REPLY_THROUGH, SOUGHT, State, Tuple, UDP};
+use mesh_abi::counter::Path;
+use mesh_abi::drop::DropReason;
+use mesh_abi::net::{Endpoint, Frontend, NodeConfig, PublishedKey, SHARED};
 
-use crate::{
-    conntrack::{self, known_flows, tables::find},
-    hooks::egress,
-    lb::{
-        self, Balance, forwarded_ports, hashed, host_reply, ingress_reply, owner_search,
-        uplinks::{self, own_address},
-    },
-    maps::{CONFIG, PEERS, PUBLISHED_PORTS, config},
-    packet::{
-        ETH_IPV4, Frame, Header, Packet, PacketKind,
-        buffer::Buffer,
-        early_fragments, local_reply, nat,
-        skb::{Skb, now},
-        verdict::{Reject, Verdict, count},
-    },
-    shared::{Lookup, Shared},
-    tunnel::{encryption, overlay, probe},
-};
+use crate::conntrack::tables::find;
+use crate::conntrack::{self, known_flows};
+use crate::hooks::egress;
+use crate::lb::uplinks::{self, own_address};
+use crate::lb::{self, Balance, forwarded_ports, hashed, host_reply, ingress_reply, owner_search};
+use crate::maps::{CONFIG, PEERS, PUBLISHED_PORTS, config};
+use crate::packet::buffer::Buffer;
+use crate::packet::skb::{Skb, now};
+use crate::packet::verdict::{Reject, Verdict, count};
+use crate::packet::{ETH_IPV4, Frame, Header, Packet, PacketKind, early_fragments, local_reply, nat};
+use crate::shared::{Lookup, Shared};
+use crate::tunnel::{encryption, overlay, probe};
 
 /// On an uplink. What is no request for a published port, and no answer to a task, is the host's.
 #[inline(always)]

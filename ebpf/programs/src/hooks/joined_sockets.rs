@@ -3,29 +3,26 @@
 
 use core::ffi::c_void;
 
-use aya_ebpf::{
-    bindings::{
-        BPF_ANY, BPF_F_INGRESS, BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB, BPF_SOCK_OPS_PASSIVE_ESTABLISHED_CB,
-        BPF_TCP_ESTABLISHED, bpf_sock, sk_action::SK_PASS,
-    },
-    helpers::{bpf_get_netns_cookie, bpf_probe_read_kernel, bpf_skc_to_tcp_sock},
-    programs::{SkBuffContext, SkMsgContext, SockOpsContext},
+use aya_ebpf::bindings::sk_action::SK_PASS;
+use aya_ebpf::bindings::{
+    BPF_ANY, BPF_F_INGRESS, BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB, BPF_SOCK_OPS_PASSIVE_ESTABLISHED_CB,
+    BPF_TCP_ESTABLISHED, bpf_sock,
 };
-use mesh_abi::{
-    Be16, Be32,
-    conntrack::{ENDING, Flow, FlowKey, TCP, Tuple},
-    counter::Path,
-    net::JOINS_SOCKETS,
-    sockets::{Reader, SocketLayout, SocketOwner, UNREAD_MAX, WRITES_MAX},
-};
+use aya_ebpf::helpers::{bpf_get_netns_cookie, bpf_probe_read_kernel, bpf_skc_to_tcp_sock};
+use aya_ebpf::programs::{SkBuffContext, SkMsgContext, SockOpsContext};
+use mesh_abi::conntrack::{ENDING, Flow, FlowKey, TCP, Tuple};
+use mesh_abi::counter::Path;
+use mesh_abi::net::JOINS_SOCKETS;
+use mesh_abi::sockets::{Reader, SocketLayout, SocketOwner, UNREAD_MAX, WRITES_MAX};
+use mesh_abi::{Be16, Be32};
 
-use crate::{
-    conntrack::{meter, tables::find},
-    maps::{READERS, SOCKET_OWNERS, SOCKETS},
-    packet::{skb::now, verdict::count_bytes},
-    shared::{Lookup, Shared, store},
-    tunnel::overlay,
-};
+use crate::conntrack::meter;
+use crate::conntrack::tables::find;
+use crate::maps::{READERS, SOCKET_OWNERS, SOCKETS};
+use crate::packet::skb::now;
+use crate::packet::verdict::count_bytes;
+use crate::shared::{Lookup, Shared, store};
+use crate::tunnel::overlay;
 
 /// See [`mesh_abi::sockets::SOCKET_LAYOUT`]. The verifier knows its values, and checks them against the kernel's types.
 #[unsafe(no_mangle)]

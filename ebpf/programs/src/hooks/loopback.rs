@@ -3,23 +3,16 @@
 //! Such a request never leaves the loopback interface by itself. It is taken from there and treated like one from
 //! outside; its replies are brought back there.
 
-use mesh_abi::{
-    addressing::{INGRESS_VNI, LOOPBACK, LOOPBACK_CLIENT, TASK_CLIENT},
-    conntrack::Tuple,
-    net::{Frontend, NodeConfig},
-};
+use mesh_abi::addressing::{INGRESS_VNI, LOOPBACK, LOOPBACK_CLIENT, TASK_CLIENT};
+use mesh_abi::conntrack::Tuple;
+use mesh_abi::net::{Frontend, NodeConfig};
 
-use crate::{
-    hooks::{egress, ingress},
-    lb::host_reply,
-    maps::config,
-    packet::{
-        ETH_IPV4, Frame, Header, Packet, PacketKind, local_reply, nat,
-        skb::Skb,
-        socket,
-        verdict::{Reject, Verdict},
-    },
-};
+use crate::hooks::{egress, ingress};
+use crate::lb::host_reply;
+use crate::maps::config;
+use crate::packet::skb::Skb;
+use crate::packet::verdict::{Reject, Verdict};
+use crate::packet::{ETH_IPV4, Frame, Header, Packet, PacketKind, local_reply, nat, socket};
 
 /// At the loopback interface. What is no request for a published port, and no answer to a task, goes on.
 #[inline(always)]

@@ -4,29 +4,25 @@
 use core::mem::size_of;
 
 use aya_ebpf::{bindings::bpf_tunnel_key, helpers::bpf_skb_get_tunnel_key};
-use mesh_abi::{
-    Be32,
-    addressing::INGRESS_VNI,
-    conntrack::{Direction, Kind, UDP},
-    counter::Path,
-    drop::DropReason,
-    net::{ENCRYPTED, Endpoint, PUBLISHED_ONLY},
-    probe::{CHECK_MARK, CHECK_VNI},
-};
+use mesh_abi::Be32;
+use mesh_abi::addressing::INGRESS_VNI;
+use mesh_abi::conntrack::{Direction, Kind, UDP};
+use mesh_abi::counter::Path;
+use mesh_abi::drop::DropReason;
+use mesh_abi::net::{ENCRYPTED, Endpoint, PUBLISHED_ONLY};
+use mesh_abi::probe::{CHECK_MARK, CHECK_VNI};
 
-use crate::{
-    conntrack::{self, known_flows, tables::find},
-    hooks::ingress,
-    maps::{PEERS, config},
-    packet::{
-        ETH_IPV4, ETH_IPV6, ETH_LEN, FRAGMENT_OFFSET, Frame, Header, Packet, PacketKind, early_fragments,
-        nat,
-        skb::{Skb, now},
-        verdict::{Reject, Verdict, count},
-    },
-    shared::Lookup,
-    tunnel::{encryption, overlay, probe},
+use crate::conntrack::tables::find;
+use crate::conntrack::{self, known_flows};
+use crate::hooks::ingress;
+use crate::maps::{PEERS, config};
+use crate::packet::skb::{Skb, now};
+use crate::packet::verdict::{Reject, Verdict, count};
+use crate::packet::{
+    ETH_IPV4, ETH_IPV6, ETH_LEN, FRAGMENT_OFFSET, Frame, Header, Packet, PacketKind, early_fragments, nat,
 };
+use crate::shared::Lookup;
+use crate::tunnel::{encryption, overlay, probe};
 
 /// Whatever comes out of the VXLAN device, or has been decrypted.
 #[inline(always)]

@@ -1,30 +1,26 @@
 //! Everything that a task sends.
 
-use mesh_abi::{
-    Be32,
-    addressing::{DNS_SERVER, DOCKER_DNS_SERVER, INGRESS_VNI, mac_number, mac_of, task_mac},
-    conntrack::{Direction, Flow, FlowKey, Kind, REPLY_THROUGH, State, Tuple},
-    counter::Path,
-    drop::DropReason,
-    net::{Endpoint, EndpointKey, Frontend, NodeConfig, PUBLISHED_ONLY, TaskInterface},
-};
+use mesh_abi::Be32;
+use mesh_abi::addressing::{DNS_SERVER, DOCKER_DNS_SERVER, INGRESS_VNI, mac_number, mac_of, task_mac};
+use mesh_abi::conntrack::{Direction, Flow, FlowKey, Kind, REPLY_THROUGH, State, Tuple};
+use mesh_abi::counter::Path;
+use mesh_abi::drop::DropReason;
+use mesh_abi::net::{Endpoint, EndpointKey, Frontend, NodeConfig, PUBLISHED_ONLY, TaskInterface};
 
-use crate::{
-    conntrack::{self, known_flows, tables::find},
-    dns,
-    hooks::egress,
-    lb::{self, Balance, ingress_reply, kept_addresses},
-    maps::{TASK_INTERFACES, VIPS, config},
-    packet::{
-        ETH_ARP, ETH_IPV4, ETH_IPV6, Frame, Header, Packet, PacketKind, arp,
-        buffer::Buffer,
-        early_fragments, local_reply, nat,
-        skb::{Skb, now},
-        verdict::{HOST, NET, PROHIBITED, PROTOCOL, Reject, Verdict, count},
-    },
-    shared::{Lookup, Shared},
-    tunnel::overlay,
+use crate::conntrack::tables::find;
+use crate::conntrack::{self, known_flows};
+use crate::dns;
+use crate::hooks::egress;
+use crate::lb::{self, Balance, ingress_reply, kept_addresses};
+use crate::maps::{TASK_INTERFACES, VIPS, config};
+use crate::packet::buffer::Buffer;
+use crate::packet::skb::{Skb, now};
+use crate::packet::verdict::{HOST, NET, PROHIBITED, PROTOCOL, Reject, Verdict, count};
+use crate::packet::{
+    ETH_ARP, ETH_IPV4, ETH_IPV6, Frame, Header, Packet, PacketKind, arp, early_fragments, local_reply, nat,
 };
+use crate::shared::{Lookup, Shared};
+use crate::tunnel::overlay;
 
 /// At the host side of a task's veth.
 #[inline(always)]

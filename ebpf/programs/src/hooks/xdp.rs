@@ -1,42 +1,30 @@
 //! What only passes through this node turns around in the driver: requests on their way to a backend elsewhere, of known flows
 //! and of [`hashed`] ones, and replies of known flows. `uplink_ingress` would do the same, and gets everything else untouched.
 
-use aya_ebpf::{
-    bindings::{
-        xdp_action::{XDP_DROP, XDP_PASS, XDP_TX},
-        xdp_md,
-    },
-    helpers::bpf_xdp_adjust_head,
-};
-use mesh_abi::{
-    Be16, Be32,
-    addressing::{INGRESS_VNI, OVERHEAD, mac_of, marked_mac},
-    cache::{KnownFlow, KnownKey, NextHop},
-    conntrack::{FlowKey, TCP, Tuple, UDP},
-    counter::Path,
-    drop::DropReason,
-    net::NodeConfig,
-    probe::{PROBE_PORT, XDP_QUESTION},
-};
+use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_PASS, XDP_TX};
+use aya_ebpf::bindings::xdp_md;
+use aya_ebpf::helpers::bpf_xdp_adjust_head;
+use mesh_abi::addressing::{INGRESS_VNI, OVERHEAD, mac_of, marked_mac};
+use mesh_abi::cache::{KnownFlow, KnownKey, NextHop};
+use mesh_abi::conntrack::{FlowKey, TCP, Tuple, UDP};
+use mesh_abi::counter::Path;
+use mesh_abi::drop::DropReason;
+use mesh_abi::net::NodeConfig;
+use mesh_abi::probe::{PROBE_PORT, XDP_QUESTION};
+use mesh_abi::{Be16, Be32};
 
-use crate::{
-    conntrack::{
-        known_flows::{self, INNER, Plain, by_tunnel, by_uplink},
-        tables::has_request,
-    },
-    hooks::ingress,
-    lb::{forwarded_ports, hashed, host_reply, uplinks::own_address},
-    maps::{CONFIG, PEERS},
-    packet::{
-        ETH_IPV4,
-        buffer::Buffer,
-        goes_on, nat, next_hop,
-        skb::{half_at, word_at},
-        verdict::{Verdict, count_bytes, count_drop, count_number},
-    },
-    shared::Shared,
-    tunnel::{self, overlay},
-};
+use crate::conntrack::known_flows::{self, INNER, Plain, by_tunnel, by_uplink};
+use crate::conntrack::tables::has_request;
+use crate::hooks::ingress;
+use crate::lb::uplinks::own_address;
+use crate::lb::{forwarded_ports, hashed, host_reply};
+use crate::maps::{CONFIG, PEERS};
+use crate::packet::buffer::Buffer;
+use crate::packet::skb::{half_at, word_at};
+use crate::packet::verdict::{Verdict, count_bytes, count_drop, count_number};
+use crate::packet::{ETH_IPV4, goes_on, nat, next_hop};
+use crate::shared::Shared;
+use crate::tunnel::{self, overlay};
 
 /// A frame in the driver's memory. Of one in several pieces only the first counts, so it is never found whole.
 #[derive(Clone, Copy)]

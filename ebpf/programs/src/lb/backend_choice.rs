@@ -1,16 +1,12 @@
 //! The methods by which a frontend chooses the backend of a new flow (`mesh_abi::balancing`).
 
-use mesh_abi::{
-    balancing::{self, AFFINITY, AFFINITY_LIMIT, Affinity, AffinityKey, HASH, LEAST, TABLE, mix},
-    conntrack::{FlowKey, Tuple},
-    net::{DRAINING, Frontend},
-};
+use mesh_abi::balancing::{self, AFFINITY, AFFINITY_LIMIT, Affinity, AffinityKey, HASH, LEAST, TABLE, mix};
+use mesh_abi::conntrack::{FlowKey, Tuple};
+use mesh_abi::net::{DRAINING, Frontend};
 
-use crate::{
-    maps::{AFFINITIES, BACKEND_SLICES, CONNECTIONS, ENDPOINTS_BY_ID, ROUND_ROBIN},
-    packet::skb::{now, random},
-    shared::{Lookup, Shared},
-};
+use crate::maps::{AFFINITIES, BACKEND_SLICES, CONNECTIONS, ENDPOINTS_BY_ID, ROUND_ROBIN};
+use crate::packet::skb::{now, random};
+use crate::shared::{Lookup, Shared};
 
 /// The id of a backend, by the frontend's method or else by this one; 0 when there is none.
 #[inline(always)]

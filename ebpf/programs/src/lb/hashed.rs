@@ -1,17 +1,14 @@
 //! Connections that Maglev's hash sends to another node are not remembered where they come in, so that XDP can pass them on from
 //! their SYN. Each later packet asks that node whether it owns the connection; [`crate::lb::owner_search`] follows up a no.
 
-use mesh_abi::{
-    addressing::{REQUEST_MARK, SEARCH_MARK},
-    conntrack::{FlowKey, Kind, SOUGHT, TCP},
-    net::{Endpoint, Frontend},
-};
+use mesh_abi::addressing::{REQUEST_MARK, SEARCH_MARK};
+use mesh_abi::conntrack::{FlowKey, Kind, SOUGHT, TCP};
+use mesh_abi::net::{Endpoint, Frontend};
 
-use crate::{
-    conntrack::{self, tables::find},
-    lb::{Balance, select_backend},
-    packet::{Header, goes_on},
-};
+use crate::conntrack;
+use crate::conntrack::tables::find;
+use crate::lb::{Balance, select_backend};
+use crate::packet::{Header, goes_on};
 
 /// The backend of such a connection, unless it is on this node.
 #[inline(always)]

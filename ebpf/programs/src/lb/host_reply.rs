@@ -1,20 +1,14 @@
 //! Replies of published ports to processes of the node itself, which asked over the loopback interface.
 
-use mesh_abi::{
-    Be32,
-    addressing::{LOOPBACK, LOOPBACK_CLIENT, TASK_CLIENT},
-    conntrack::Tuple,
-    counter::Path,
-};
+use mesh_abi::Be32;
+use mesh_abi::addressing::{LOOPBACK, LOOPBACK_CLIENT, TASK_CLIENT};
+use mesh_abi::conntrack::Tuple;
+use mesh_abi::counter::Path;
 
-use crate::{
-    lb::uplinks::own_address,
-    packet::{
-        Packet, nat,
-        next_hop::LOOPBACK_IFINDEX,
-        verdict::{Reject, Verdict, count},
-    },
-};
+use crate::lb::uplinks::own_address;
+use crate::packet::next_hop::LOOPBACK_IFINDEX;
+use crate::packet::verdict::{Reject, Verdict, count};
+use crate::packet::{Packet, nat};
 
 /// Whether a reply is for a process of this node.
 #[inline(always)]

@@ -1,26 +1,18 @@
 //! Replies of published ports, from the backend's node: through the node that received the request, or straight to the client
 //! in its name.
 
-use mesh_abi::{
-    Be32,
-    addressing::{INGRESS_VNI, LOOPBACK_CLIENT, TASK_CLIENT, mac_of, reply_mac},
-    counter::Path,
-    net::{NodeConfig, OFF_LINK, REPLY_DIRECT},
-};
+use mesh_abi::Be32;
+use mesh_abi::addressing::{INGRESS_VNI, LOOPBACK_CLIENT, TASK_CLIENT, mac_of, reply_mac};
+use mesh_abi::counter::Path;
+use mesh_abi::net::{NodeConfig, OFF_LINK, REPLY_DIRECT};
 
-use crate::{
-    lb::{
-        host_reply,
-        uplinks::{self, own_address},
-    },
-    maps::PEERS,
-    packet::{
-        FIN, Packet, RST, SYN, nat,
-        verdict::{Reject, Verdict, count},
-    },
-    shared::Lookup,
-    tunnel::overlay,
-};
+use crate::lb::host_reply;
+use crate::lb::uplinks::{self, own_address};
+use crate::maps::PEERS;
+use crate::packet::verdict::{Reject, Verdict, count};
+use crate::packet::{FIN, Packet, RST, SYN, nat};
+use crate::shared::Lookup;
+use crate::tunnel::overlay;
 
 /// A reply in the name of `node`, already rewritten; `through` where that node alone reaches the client.
 #[inline(always)]

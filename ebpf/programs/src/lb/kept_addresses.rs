@@ -1,18 +1,15 @@
 //! Addresses that tasks have given up: a new TCP connection to one goes to the task's service.
 
-use mesh_abi::{
-    Be32,
-    conntrack::{Flow, State},
-    drop::DropReason,
-    kept::{GIVEN_UP, KeptAddress},
-    net::{EndpointKey, Frontend},
-};
+use mesh_abi::Be32;
+use mesh_abi::conntrack::{Flow, State};
+use mesh_abi::drop::DropReason;
+use mesh_abi::kept::{GIVEN_UP, KeptAddress};
+use mesh_abi::net::{EndpointKey, Frontend};
 
-use crate::{
-    maps::{KEPT_ADDRESSES, VIPS},
-    packet::{Packet, verdict::Reject},
-    shared::{Lookup, Shared},
-};
+use crate::maps::{KEPT_ADDRESSES, VIPS};
+use crate::packet::Packet;
+use crate::packet::verdict::Reject;
+use crate::shared::{Lookup, Shared};
 
 /// The frontend that takes a SYN to a given-up address; nothing for all other packets. A task of the same service is
 /// refused: members of a cluster know each other by address, and a dead one must look dead.

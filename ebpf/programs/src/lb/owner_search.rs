@@ -4,30 +4,24 @@
 //! it back. So a connection is found however its backend was chosen, and however the service has changed since. Packets that
 //! strangers invent would cost a question to every node, so there are only so many in a second.
 
-use mesh_abi::{
-    Be32,
-    addressing::{INGRESS_VNI, UNKNOWN_MARK, mac_of, marked_mac},
-    conntrack::{Flow, FlowKey, Kind, SECOND, SOUGHT, State},
-    counter::Path,
-    drop::DropReason,
-    net::{Endpoint, Frontend, NodeConfig},
-};
+use mesh_abi::Be32;
+use mesh_abi::addressing::{INGRESS_VNI, UNKNOWN_MARK, mac_of, marked_mac};
+use mesh_abi::conntrack::{Flow, FlowKey, Kind, SECOND, SOUGHT, State};
+use mesh_abi::counter::Path;
+use mesh_abi::drop::DropReason;
+use mesh_abi::net::{Endpoint, Frontend, NodeConfig};
 
-use crate::{
-    conntrack::{known_flows, tables::find},
-    lb::{endpoint_by_id, hashed, uplinks},
-    maps::{BACKEND_SLICES, REQUEST_FLOWS, SEARCH_RATE},
-    packet::{
-        Header, Packet, PacketKind,
-        buffer::Buffer,
-        nat,
-        next_hop::LOOPBACK_IFINDEX,
-        skb::now,
-        verdict::{Reject, Verdict, count},
-    },
-    shared::{Lookup, Shared, store},
-    tunnel::overlay,
-};
+use crate::conntrack::known_flows;
+use crate::conntrack::tables::find;
+use crate::lb::{endpoint_by_id, hashed, uplinks};
+use crate::maps::{BACKEND_SLICES, REQUEST_FLOWS, SEARCH_RATE};
+use crate::packet::buffer::Buffer;
+use crate::packet::next_hop::LOOPBACK_IFINDEX;
+use crate::packet::skb::now;
+use crate::packet::verdict::{Reject, Verdict, count};
+use crate::packet::{Header, Packet, PacketKind, nat};
+use crate::shared::{Lookup, Shared, store};
+use crate::tunnel::overlay;
 
 /// Questions within a few seconds ([`mesh_abi::conntrack::RequestRate`]); about 7,000 a second in the long run.
 const QUESTIONS: u32 = 1 << 16;

@@ -2,20 +2,14 @@
 //! was asked, or else the one that the node's routes lead to the client by: nobody draws replies elsewhere by using his name.
 
 use aya_ebpf::bindings::__sk_buff;
-use mesh_abi::{
-    Be32,
-    net::{ClientKey, NodeAddress},
-};
+use mesh_abi::Be32;
+use mesh_abi::net::{ClientKey, NodeAddress};
 
-use crate::{
-    maps::{NODE_ADDRESSES, ROUTED_CLIENTS},
-    packet::{
-        buffer::Buffer,
-        next_hop::{self, LOOPBACK_IFINDEX},
-        skb::Skb,
-    },
-    shared::Lookup,
-};
+use crate::maps::{NODE_ADDRESSES, ROUTED_CLIENTS};
+use crate::packet::buffer::Buffer;
+use crate::packet::next_hop::{self, LOOPBACK_IFINDEX};
+use crate::packet::skb::Skb;
+use crate::shared::Lookup;
 
 /// Where the node has this address.
 #[inline(always)]

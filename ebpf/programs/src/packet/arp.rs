@@ -1,20 +1,15 @@
 //! ARP (RFC 826) answered in the name of everybody: MAC addresses are derived, nobody has to be asked.
 
-use mesh_abi::{
-    Be32,
-    addressing::{DNS_CLIENT_MASK, DNS_CLIENT_NET, DNS_SERVER, mac_of},
-    counter::Path,
-    drop::DropReason,
-    net::TaskInterface,
-};
+use mesh_abi::Be32;
+use mesh_abi::addressing::{DNS_CLIENT_MASK, DNS_CLIENT_NET, DNS_SERVER, mac_of};
+use mesh_abi::counter::Path;
+use mesh_abi::drop::DropReason;
+use mesh_abi::net::TaskInterface;
 
-use crate::packet::{
-    ETH_LEN, address,
-    buffer::Buffer,
-    nat,
-    skb::Skb,
-    verdict::{Reject, Verdict, count},
-};
+use crate::packet::buffer::Buffer;
+use crate::packet::skb::Skb;
+use crate::packet::verdict::{Reject, Verdict, count};
+use crate::packet::{ETH_LEN, address, nat};
 
 /// Ethernet over IPv4 request, as the first eight bytes.
 const REQUEST: [u8; 8] = [0, 1, 8, 0, 6, 4, 0, 1];

@@ -5,27 +5,19 @@
 
 use core::mem::offset_of;
 
-use aya_ebpf::{
-    bindings::{__sk_buff, BPF_F_INGRESS, BPF_RB_AVAIL_DATA},
-    helpers::{bpf_clone_redirect, bpf_skb_load_bytes, bpf_skb_store_bytes},
-};
-use mesh_abi::{
-    Be32,
-    addressing::INGRESS_VNI,
-    counter::Path,
-    fragment::{EarlyFragment, FRAME_MAX, Origin, RING_BYTES},
-};
+use aya_ebpf::bindings::{__sk_buff, BPF_F_INGRESS, BPF_RB_AVAIL_DATA};
+use aya_ebpf::helpers::{bpf_clone_redirect, bpf_skb_load_bytes, bpf_skb_store_bytes};
+use mesh_abi::Be32;
+use mesh_abi::addressing::INGRESS_VNI;
+use mesh_abi::counter::Path;
+use mesh_abi::fragment::{EarlyFragment, FRAME_MAX, Origin, RING_BYTES};
 
-use crate::{
-    maps::{CONFIG, COPIED_FRAGMENT, EARLY_FRAGMENTS, NODE_ADDRESSES, REPLAYED_FRAGMENT},
-    packet::{
-        Header, Packet, PacketKind,
-        buffer::Buffer,
-        skb::Skb,
-        verdict::{Verdict, count_number},
-    },
-    tunnel::encryption,
-};
+use crate::maps::{CONFIG, COPIED_FRAGMENT, EARLY_FRAGMENTS, NODE_ADDRESSES, REPLAYED_FRAGMENT};
+use crate::packet::buffer::Buffer;
+use crate::packet::skb::Skb;
+use crate::packet::verdict::{Verdict, count_number};
+use crate::packet::{Header, Packet, PacketKind};
+use crate::tunnel::encryption;
 
 /// Hands the daemon a copy of the packet, if it is such a fragment. It came out of the tunnel of `node`, or, with 0, of none.
 #[inline(always)]

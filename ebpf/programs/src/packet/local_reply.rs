@@ -2,21 +2,15 @@
 //! errors.
 
 use aya_ebpf::bindings::__sk_buff;
-use mesh_abi::{
-    Be32, checksum,
-    conntrack::{ICMP, TCP, Tuple},
-    counter::Path,
-    drop::DropReason,
-};
+use mesh_abi::conntrack::{ICMP, TCP, Tuple};
+use mesh_abi::counter::Path;
+use mesh_abi::drop::DropReason;
+use mesh_abi::{Be32, checksum};
 
-use crate::{
-    conntrack::records::record_drop,
-    packet::{
-        ACK, ETH_LEN, FIN, Header, IP_LEN, Packet, PacketKind, RST, SYN, nat,
-        skb::{Cover, Skb, sum},
-        verdict::{PORT, Reject, RejectWith, TOO_BIG, count, count_drop},
-    },
-};
+use crate::conntrack::records::record_drop;
+use crate::packet::skb::{Cover, Skb, sum};
+use crate::packet::verdict::{PORT, Reject, RejectWith, TOO_BIG, count, count_drop};
+use crate::packet::{ACK, ETH_LEN, FIN, Header, IP_LEN, Packet, PacketKind, RST, SYN, nat};
 
 /// Time to live of packets made here.
 const TTL: u8 = 64;

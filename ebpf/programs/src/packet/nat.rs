@@ -1,19 +1,15 @@
 //! Rewriting of addresses and ports, with every checksum that covers them.
 
 use aya_ebpf::{bindings::__sk_buff, helpers::bpf_csum_diff};
-use mesh_abi::{
-    Be16, Be32, checksum,
-    conntrack::{ICMP, TCP, Tuple, UDP},
-    counter::Path,
-    drop::DropReason,
-};
+use mesh_abi::conntrack::{ICMP, TCP, Tuple, UDP};
+use mesh_abi::counter::Path;
+use mesh_abi::drop::DropReason;
+use mesh_abi::{Be16, Be32, checksum};
 
-use crate::packet::{
-    ETH_LEN, Frame, Header, IP_LEN, Packet, PacketKind, SYN,
-    buffer::Buffer,
-    skb::{Cover, Skb, half_at},
-    verdict::count,
-};
+use crate::packet::buffer::Buffer;
+use crate::packet::skb::{Cover, Skb, half_at};
+use crate::packet::verdict::count;
+use crate::packet::{ETH_LEN, Frame, Header, IP_LEN, Packet, PacketKind, SYN};
 
 /// Offset of the IP header checksum.
 const IP_CHECK: u32 = ETH_LEN + 10;

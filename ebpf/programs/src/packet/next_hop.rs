@@ -2,20 +2,14 @@
 
 use core::mem::size_of;
 
-use aya_ebpf::{
-    bindings::{BPF_FIB_LOOKUP_SKIP_NEIGH, bpf_fib_lookup as FibLookup},
-    helpers::{bpf_fib_lookup, bpf_jiffies64, bpf_redirect, bpf_redirect_neigh},
-};
+use aya_ebpf::bindings::{BPF_FIB_LOOKUP_SKIP_NEIGH, bpf_fib_lookup as FibLookup};
+use aya_ebpf::helpers::{bpf_fib_lookup, bpf_jiffies64, bpf_redirect, bpf_redirect_neigh};
 use mesh_abi::{Be32, cache::NextHop, map::NEXT_HOPS_LEN};
 
-use crate::{
-    maps::NEXT_HOPS,
-    packet::{
-        buffer::Buffer,
-        skb::{Skb, random},
-    },
-    shared::{Shared, store},
-};
+use crate::maps::NEXT_HOPS;
+use crate::packet::buffer::Buffer;
+use crate::packet::skb::{Skb, random};
+use crate::shared::{Shared, store};
 
 /// Index of the loopback interface in every network namespace (`LOOPBACK_IFINDEX` of `net/flow.h`).
 pub const LOOPBACK_IFINDEX: u32 = 1;

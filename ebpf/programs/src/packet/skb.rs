@@ -4,18 +4,13 @@
 //! to be pulled first and no bounds have to be proved; each failure is a value. Headers at fixed places are reached
 //! directly where they lie in the linear part: that costs a tenth.
 
-use core::{
-    arch::asm,
-    mem::{MaybeUninit, offset_of, size_of},
-};
+use core::arch::asm;
+use core::mem::{MaybeUninit, offset_of, size_of};
 
-use aya_ebpf::{
-    bindings::{__sk_buff, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, BPF_F_RECOMPUTE_CSUM},
-    helpers::{
-        bpf_csum_diff, bpf_csum_update, bpf_get_prandom_u32, bpf_ktime_get_coarse_ns, bpf_l3_csum_replace,
-        bpf_l4_csum_replace, bpf_skb_change_tail, bpf_skb_change_type, bpf_skb_load_bytes,
-        bpf_skb_store_bytes,
-    },
+use aya_ebpf::bindings::{__sk_buff, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, BPF_F_RECOMPUTE_CSUM};
+use aya_ebpf::helpers::{
+    bpf_csum_diff, bpf_csum_update, bpf_get_prandom_u32, bpf_ktime_get_coarse_ns, bpf_l3_csum_replace,
+    bpf_l4_csum_replace, bpf_skb_change_tail, bpf_skb_change_type, bpf_skb_load_bytes, bpf_skb_store_bytes,
 };
 use mesh_abi::drop::DropReason;
 

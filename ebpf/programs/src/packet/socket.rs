@@ -1,13 +1,9 @@
 //! Sockets of the node itself.
 
-use aya_ebpf::{
-    bindings::{bpf_sock_tuple, bpf_sock_tuple__bindgen_ty_1__bindgen_ty_1},
-    helpers::{bpf_sk_lookup_tcp, bpf_sk_lookup_udp, bpf_sk_release},
-};
-use mesh_abi::{
-    addressing::HELD_PORT_MARK,
-    conntrack::{TCP, Tuple},
-};
+use aya_ebpf::bindings::{bpf_sock_tuple, bpf_sock_tuple__bindgen_ty_1__bindgen_ty_1};
+use aya_ebpf::helpers::{bpf_sk_lookup_tcp, bpf_sk_lookup_udp, bpf_sk_release};
+use mesh_abi::addressing::HELD_PORT_MARK;
+use mesh_abi::conntrack::{TCP, Tuple};
 
 use crate::packet::skb::Skb;
 

@@ -2,22 +2,16 @@
 
 use core::mem::size_of;
 
-use aya_ebpf::{
-    bindings::{BPF_F_INGRESS, BPF_F_ZERO_CSUM_TX, TC_ACT_SHOT, TC_ACT_UNSPEC, bpf_tunnel_key},
-    helpers::{bpf_redirect, bpf_redirect_neigh, bpf_redirect_peer, bpf_skb_set_tunnel_key},
-};
+use aya_ebpf::bindings::{BPF_F_INGRESS, BPF_F_ZERO_CSUM_TX, TC_ACT_SHOT, TC_ACT_UNSPEC, bpf_tunnel_key};
+use aya_ebpf::helpers::{bpf_redirect, bpf_redirect_neigh, bpf_redirect_peer, bpf_skb_set_tunnel_key};
 use mesh_abi::{Be32, counter::Path, drop::DropReason};
 
-use crate::{
-    maps::{CONFIG, COUNTERS, DROPS},
-    packet::{
-        buffer::Buffer,
-        next_hop,
-        skb::{Skb, word_at},
-    },
-    shared::store,
-    tunnel::{self, TTL},
-};
+use crate::maps::{CONFIG, COUNTERS, DROPS};
+use crate::packet::buffer::Buffer;
+use crate::packet::next_hop;
+use crate::packet::skb::{Skb, word_at};
+use crate::shared::store;
+use crate::tunnel::{self, TTL};
 
 /// More than any packet has.
 const LARGEST: u32 = u32::MAX;

@@ -1,24 +1,17 @@
 //! Packets of encrypted networks, to and from their device (`mesh_abi::encryption`).
 
-use mesh_abi::{
-    addressing::{mac_number, marked_mac},
-    conntrack::UDP,
-    counter::Path,
-    drop::DropReason,
-    encryption::{ENCRYPTED_MARK, ENCRYPTION_PORT},
-    net::Endpoint,
-};
+use mesh_abi::addressing::{mac_number, marked_mac};
+use mesh_abi::conntrack::UDP;
+use mesh_abi::counter::Path;
+use mesh_abi::drop::DropReason;
+use mesh_abi::encryption::{ENCRYPTED_MARK, ENCRYPTION_PORT};
+use mesh_abi::net::Endpoint;
 
-use crate::{
-    maps::{CONFIG, ENCRYPTION_DEVICE, PEERS},
-    packet::{
-        Frame, Packet,
-        buffer::Buffer,
-        nat,
-        skb::Skb,
-        verdict::{Reject, Verdict, count},
-    },
-};
+use crate::maps::{CONFIG, ENCRYPTION_DEVICE, PEERS};
+use crate::packet::buffer::Buffer;
+use crate::packet::skb::Skb;
+use crate::packet::verdict::{Reject, Verdict, count};
+use crate::packet::{Frame, Packet, nat};
 
 #[inline(always)]
 fn device() -> u32 {

@@ -1,25 +1,18 @@
 //! Between endpoints of a network: straight to a task of this node, through the tunnel to others.
 
-use mesh_abi::{
-    Be32,
-    addressing::{mac_of, task_mac},
-    conntrack::Kind,
-    counter::Path,
-    net::{ENCRYPTED, Endpoint, EndpointKey, NodeConfig},
-};
+use mesh_abi::Be32;
+use mesh_abi::addressing::{mac_of, task_mac};
+use mesh_abi::conntrack::Kind;
+use mesh_abi::counter::Path;
+use mesh_abi::net::{ENCRYPTED, Endpoint, EndpointKey, NodeConfig};
 
-use crate::{
-    maps::{ENDPOINTS, PEERS},
-    packet::{
-        ETH_LEN, Packet,
-        buffer::Buffer,
-        nat,
-        skb::Skb,
-        verdict::{Reject, Verdict, count},
-    },
-    shared::Lookup,
-    tunnel::encryption,
-};
+use crate::maps::{ENDPOINTS, PEERS};
+use crate::packet::buffer::Buffer;
+use crate::packet::skb::Skb;
+use crate::packet::verdict::{Reject, Verdict, count};
+use crate::packet::{ETH_LEN, Packet, nat};
+use crate::shared::Lookup;
+use crate::tunnel::encryption;
 
 /// The endpoint that has the address in the network.
 #[inline(always)]

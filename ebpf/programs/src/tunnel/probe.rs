@@ -1,28 +1,20 @@
 //! Probes between nodes (`mesh_abi::probe`). Their answers end here, too: no firewall of the node hides them, and no flood
 //! pushes them out of a socket.
 
-use mesh_abi::{
-    Be16, Be32,
-    conntrack::UDP,
-    counter::Path,
-    drop::DropReason,
-    net::NodeConfig,
-    probe::{CHECK_MARK, CHECK_VNI, PROBE_PORT},
-};
+use mesh_abi::conntrack::UDP;
+use mesh_abi::counter::Path;
+use mesh_abi::drop::DropReason;
+use mesh_abi::net::NodeConfig;
+use mesh_abi::probe::{CHECK_MARK, CHECK_VNI, PROBE_PORT};
+use mesh_abi::{Be16, Be32};
 
-use crate::{
-    lb::uplinks::own_address,
-    maps::{CONFIG, PEERS, PROBED_PEERS},
-    packet::{
-        ETH_LEN, Packet, PacketKind, address,
-        buffer::Buffer,
-        nat,
-        skb::Skb,
-        socket,
-        verdict::{Reject, Verdict, count},
-    },
-    shared::{Lookup, store},
-};
+use crate::lb::uplinks::own_address;
+use crate::maps::{CONFIG, PEERS, PROBED_PEERS};
+use crate::packet::buffer::Buffer;
+use crate::packet::skb::Skb;
+use crate::packet::verdict::{Reject, Verdict, count};
+use crate::packet::{ETH_LEN, Packet, PacketKind, address, nat, socket};
+use crate::shared::{Lookup, store};
 
 const PORT: Be16 = Be16::new(PROBE_PORT);
 
