@@ -1,12 +1,12 @@
 //! What keeps the code easy to find one's way in: crates and files of a bounded size, files that do not all need
 //! one another, and promises whose tests exist.
 //!
-//! `cargo test --release -p mesh-tests --test structure` checks these rules alone; with `-- --nocapture` it also
-//! prints every circle that is small enough to stay. The fixtures of each rule stand beside it.
+//! `cargo test -p mesh-tests --test structure` checks only these rules. With `-- --nocapture` it also prints the
+//! number of production lines and the import cycles that are within the limit.
 
 #![allow(clippy::unwrap_used, reason = "source that cannot be read fails the test")]
 
-mod circles;
+mod cycles;
 mod lines;
 mod modules;
 mod paths;
@@ -16,7 +16,7 @@ mod sources;
 
 use std::collections::BTreeMap;
 
-use circles::circles;
+use cycles::{Cycle, cycles};
 use modules::Crate;
 use sources::Sources;
 
@@ -26,8 +26,8 @@ const PACKAGE_LINES: usize = 12_000;
 const LARGE_PACKAGE: &str = "control/core";
 /// Lines that a file may have, comments and tests included, tables apart.
 const FILE_LINES: usize = 600;
-/// Files that may need one another in a circle; a module and its children count as one.
-const CIRCLE_FILES: usize = 3;
+/// Maximum number of files in an import cycle. `mod` lines and re-exports are not imports.
+const CYCLE_FILES: usize = 5;
 
 #[test]
 fn no_crate_is_too_large() {
@@ -38,7 +38,11 @@ fn no_crate_is_too_large() {
         let lines: usize = read.files().into_iter().map(|file| lines::code(sources.text(file))).sum();
         *packages.entry(root.package).or_default() += lines;
     }
-    println!("lines of code: {packages:#?}");
+    println!("Production lines, without comments, blank lines and tests:");
+    for (package, lines) in &packages {
+        println!("{lines:>7} {package}");
+    }
+    println!("{:>7} total", packages.values().sum::<usize>());
     packages.retain(|package, lines| *package != LARGE_PACKAGE && *lines > PACKAGE_LINES);
     assert!(packages.is_empty(), "more than {PACKAGE_LINES} lines of code: {packages:?}");
 }
@@ -55,18 +59,14 @@ fn no_file_is_too_long() {
 }
 
 #[test]
-fn no_large_circle_of_files() {
+fn no_import_cycle_is_too_large() {
     let sources = Sources::of_repository();
     let roots = sources.crate_roots();
-    let found = roots.iter().flat_map(|root| circles(&Crate::read(&sources, root.file)));
-    let (large, small): (Vec<_>, Vec<_>) = found.partition(|circle| circle.count > CIRCLE_FILES);
-    let print = |circles: &[circles::Circle]| circles.iter().map(ToString::to_string).collect::<String>();
-    println!("Circles that are small enough to stay:\n{}", print(&small));
-    assert!(
-        large.is_empty(),
-        "more than {CIRCLE_FILES} files use one another in a circle:\n{}",
-        print(&large)
-    );
+    let found = roots.iter().flat_map(|root| cycles(&Crate::read(&sources, root.file)));
+    let (large, small): (Vec<_>, Vec<_>) = found.partition(|cycle| cycle.files > CYCLE_FILES);
+    let print = |cycles: &[Cycle]| cycles.iter().map(ToString::to_string).collect::<String>();
+    println!("Import cycles within the limit:\n{}", print(&small));
+    assert!(large.is_empty(), "import cycles of more than {CYCLE_FILES} files:\n{}", print(&large));
 }
 
 #[test]

@@ -59,13 +59,6 @@ impl Crate {
         self.0.iter().map(|module| module.file.as_str()).collect()
     }
 
-    /// Files, each with that of the module around it. The root is nobody's parent here, or a crate would be one family.
-    pub fn parents(&self) -> BTreeMap<&str, &str> {
-        let nested = self.0.iter().filter(|module| module.parent != 0);
-        let pairs = nested.map(|module| (module.file.as_str(), self.0[module.parent].file.as_str()));
-        pairs.filter(|(file, parent)| file != parent).collect()
-    }
-
     /// What each file needs of the others.
     pub fn uses(&self) -> BTreeSet<Use> {
         let mut uses = BTreeSet::new();

@@ -2,7 +2,7 @@
 
 use proc_macro2::{TokenStream, TokenTree};
 use syn::visit::{self, Visit};
-use syn::{Attribute, Item, ItemMod, ItemUse, Macro, Meta, UseTree};
+use syn::{Attribute, Item, ItemMod, ItemUse, Macro, Meta, UseTree, Visibility};
 
 /// A path, segment by segment.
 pub type Path = Vec<String>;
@@ -85,6 +85,10 @@ impl<'ast> Visit<'ast> for Names {
     fn visit_item_mod(&mut self, _: &'ast ItemMod) {}
 
     fn visit_item_use(&mut self, item: &'ast ItemUse) {
+        // A re-export is not an import. If the module also uses the name, `visit_path` records that use.
+        if !matches!(item.vis, Visibility::Inherited) {
+            return;
+        }
         // What a glob brings is found where it is named.
         self.0
             .extend(imports(item).into_iter().filter(|import| import.name != "*").map(|import| import.path));

@@ -15,9 +15,10 @@ pub struct CrateRoot<'a> {
 }
 
 impl Sources {
-    /// The specification, and every Rust file that was written by hand.
+    /// Reads the specification and every hand-written Rust file of the repository around the current directory.
     pub fn of_repository() -> Self {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+        let current = std::env::current_dir().unwrap();
+        let root = current.ancestors().find(|folder| folder.join(crate::promises::FILE).exists()).unwrap();
         let mut files = BTreeMap::new();
         read_folder(root, "", &mut files);
         Self(files)

@@ -1,21 +1,21 @@
-//! Files that need one another in a circle: none of them can be understood, or moved, without the others.
+//! Finds import cycles. No file in a cycle can be understood or moved without the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::modules::{Crate, Use};
 
-/// Files each of which leads to every other one.
-pub struct Circle {
-    /// How many there are when a module and its children count as one.
-    pub count: usize,
-    /// What ties them.
-    ties: Vec<Use>,
+/// A strongly connected component of a crate's import graph.
+pub struct Cycle {
+    /// Number of files in the cycle.
+    pub files: usize,
+    /// The imports between those files.
+    imports: Vec<Use>,
 }
 
-/// The circles of a crate, in the order of their files' names.
-pub fn circles(read: &Crate) -> Vec<Circle> {
-    let (uses, parents) = (read.uses(), read.parents());
+/// Returns the import cycles of a crate, ordered by file name.
+pub fn cycles(read: &Crate) -> Vec<Cycle> {
+    let uses = read.uses();
     let mut needed: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for used in &uses {
         needed.entry(&used.from).or_default().insert(&used.to);
@@ -24,23 +24,15 @@ pub fn circles(read: &Crate) -> Vec<Circle> {
         needed.keys().map(|file| (*file, reach(file, &needed))).collect();
     let leads = |from: &str, to: &str| reached.get(from).is_some_and(|files| files.contains(to));
 
-    let (mut circles, mut seen) = (Vec::new(), BTreeSet::new());
-    for file in reached.keys().filter(|file| leads(file, file)) {
-        let files: BTreeSet<&str> =
-            reached[file].iter().copied().filter(|other| leads(other, file)).collect();
-        if seen.insert(files.clone()) {
-            let family = |file: &str| head(file, &files, &parents).to_owned();
-            let is_tie = |used: &&Use| {
-                files.contains(&*used.from)
-                    && files.contains(&*used.to)
-                    && family(&used.from) != family(&used.to)
-            };
-            let count = files.iter().map(|file| family(file)).collect::<BTreeSet<_>>().len();
-            circles.push(Circle { count, ties: uses.iter().filter(is_tie).cloned().collect() });
-        }
-    }
-    circles.retain(|circle| circle.count > 1);
-    circles
+    let components: BTreeSet<BTreeSet<&str>> = reached
+        .iter()
+        .map(|(file, others)| others.iter().copied().filter(|other| leads(other, file)).collect())
+        .collect();
+    let cycle = |files: &BTreeSet<&str>| {
+        let is_inside = |used: &&Use| files.contains(&*used.from) && files.contains(&*used.to);
+        Cycle { files: files.len(), imports: uses.iter().filter(is_inside).cloned().collect() }
+    };
+    components.iter().filter(|files| !files.is_empty()).map(cycle).collect()
 }
 
 /// The files that `file` leads to, over one use or many.
@@ -56,23 +48,15 @@ fn reach<'a>(file: &str, needed: &BTreeMap<&'a str, BTreeSet<&'a str>>) -> BTree
     reached
 }
 
-/// The file that stands for `file` in a circle: its parent's when that is in the circle, too.
-fn head<'a>(file: &'a str, circle: &BTreeSet<&str>, parents: &BTreeMap<&'a str, &'a str>) -> &'a str {
-    match parents.get(file) {
-        Some(parent) if circle.contains(parent) => head(parent, circle, parents),
-        _ => file,
-    }
-}
-
-impl fmt::Display for Circle {
-    /// One line for each file that needs another one, with the names that it needs.
+impl fmt::Display for Cycle {
+    /// Writes one line for each pair of importing and imported file, with the imported names.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut ties: BTreeMap<(&str, &str), Vec<&str>> = BTreeMap::new();
-        for tie in &self.ties {
-            ties.entry((&tie.from, &tie.to)).or_default().push(&tie.name);
+        let mut edges: BTreeMap<(&str, &str), Vec<&str>> = BTreeMap::new();
+        for import in &self.imports {
+            edges.entry((&import.from, &import.to)).or_default().push(&import.name);
         }
-        writeln!(f, "circle of {} files", self.count)?;
-        ties.iter().try_for_each(|((from, to), names)| writeln!(f, "  {from} -> {to}: {}", names.join(", ")))
+        writeln!(f, "cycle of {} files", self.files)?;
+        edges.iter().try_for_each(|((from, to), names)| writeln!(f, "  {from} -> {to}: {}", names.join(", ")))
     }
 }
 
@@ -81,13 +65,13 @@ mod tests {
     use super::*;
     use crate::sources::Sources;
 
-    fn found(files: &[(&str, &str)]) -> Vec<Circle> {
-        circles(&Crate::read(&Sources::of(files), "src/lib.rs"))
+    fn found(files: &[(&str, &str)]) -> Vec<Cycle> {
+        cycles(&Crate::read(&Sources::of(files), "src/lib.rs"))
     }
 
     /// Each file names the next one in another way; `d` names the first.
     #[test]
-    fn a_planted_circle_is_found_with_what_ties_it() {
+    fn cycle_is_reported_with_its_imports() {
         let found = found(&[
             ("src/lib.rs", "mod a; mod b; mod c; mod d; mod outside;"),
             ("src/a.rs", "use crate::b::{self, B as Other}; pub struct A(Other);"),
@@ -98,13 +82,13 @@ mod tests {
             ("src/outside.rs", "use crate::a::A; fn f(_: A) {}"),
         ]);
         let told: Vec<String> = found.iter().map(ToString::to_string).collect();
-        let expected = "circle of 4 files\n  src/a.rs -> src/b/inner.rs: B\n  src/b/inner.rs -> src/c.rs: new\n  \
+        let expected = "cycle of 4 files\n  src/a.rs -> src/b/inner.rs: B\n  src/b/inner.rs -> src/c.rs: new\n  \
                         src/c.rs -> src/d.rs: LIMIT\n  src/d.rs -> src/a.rs: A\n";
         assert_eq!(told, [expected]);
     }
 
     #[test]
-    fn a_module_and_its_children_count_as_one() {
+    fn parent_and_children_count_separately() {
         let found = found(&[
             ("src/lib.rs", "mod a; mod b;"),
             ("src/a/mod.rs", "mod x; mod y; use crate::b::B; pub struct A(x::X, B);"),
@@ -112,7 +96,16 @@ mod tests {
             ("src/a/y.rs", "use super::A; pub struct Y; fn f(_: A) {}"),
             ("src/b.rs", "pub struct B; fn f(_: crate::a::A) {}"),
         ]);
-        assert_eq!(found.iter().map(|circle| circle.count).collect::<Vec<_>>(), [2]);
+        assert_eq!(found.iter().map(|cycle| cycle.files).collect::<Vec<_>>(), [4]);
+    }
+
+    #[test]
+    fn reexport_counts_only_if_the_parent_uses_it() {
+        let child = ("src/a.rs", "pub struct A(crate::Root);");
+        let reexported = found(&[("src/lib.rs", "mod a; pub use a::A; pub struct Root;"), child]);
+        assert!(reexported.is_empty(), "{}", reexported[0]);
+        let used = found(&[("src/lib.rs", "mod a; pub use a::A; pub struct Root(Box<A>);"), child]);
+        assert_eq!(used.iter().map(|cycle| cycle.files).collect::<Vec<_>>(), [2]);
     }
 
     /// Tests may use everything, a folder's first file may show what others define, and other crates' names and
