@@ -8,6 +8,7 @@
 //! process and then asks how it ended, so the engine's events are not needed. The containers of this runtime carry
 //! its labels; no other is ever touched. With `live-restore` off, the engine kills its containers when it starts.
 
+mod config;
 mod copy;
 mod create;
 mod engine;
@@ -25,7 +26,6 @@ mod task_dir;
 mod volumes;
 
 use std::collections::{BTreeSet, HashMap};
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -38,6 +38,7 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
+pub use self::config::{DockerConfig, LABEL_OWNER};
 use self::engine::Engine;
 pub use self::image_store::DockerImages;
 use self::images::TaskImages;
@@ -68,11 +69,6 @@ use crate::task_locks::TaskLocks;
 use crate::task_state::{Listeners, TaskState};
 use crate::usage::{ProcessTable, Usage};
 
-/// Label with the task's id, as Swarm has it.
-const LABEL_TASK: &str = "com.docker.swarm.task.id";
-/// Label of every container of this runtime: the data directory of the node that it belongs to. It stays the same
-/// when the node joins another cluster, and several nodes of one machine differ in it.
-pub const LABEL_OWNER: &str = "mesh.data-dir";
 /// What the engine may need beyond a probe's own time.
 const EXEC_TIME: Duration = Duration::from_secs(10);
 /// Processes and threads that the engine may need inside of a task to start a command there.
@@ -81,40 +77,6 @@ const EXEC_PIDS: u64 = 8;
 const NO_EXEC: &str = "OCI runtime exec failed";
 /// How long the last words of a container may take, which are kept when it is removed.
 const LOG_TIME: Duration = Duration::from_secs(5);
-
-/// Where the engine is, and where the runtime keeps things.
-#[derive(Debug, Clone)]
-pub struct DockerConfig {
-    /// Socket of the engine (`/var/run/docker.sock`).
-    pub socket: PathBuf,
-    /// For what is gone after a reboot (`/run/mesh`). Shared with others; the runtime uses `netns/` in it.
-    pub run_dir: PathBuf,
-    /// For the files that containers see: a directory that the engine has at the same path (`/run/mesh/docker`).
-    pub shared_dir: PathBuf,
-    /// For the gate's binary, which must be on a file system that allows programs (`/var/lib/mesh/docker`), and for the
-    /// logs of removed tasks. The engine has it at the same path; its containers are labelled with it.
-    pub data_dir: PathBuf,
-    /// Parent cgroup of the containers, as the engine takes it: a path from `/`, or the name of a slice; `None`: its own.
-    pub cgroup_parent: Option<String>,
-    /// What the engine's names of this node's volumes begin with, where it has several nodes.
-    pub volume_prefix: String,
-    /// Socket of the node's API, which a task gets that binds Docker's.
-    pub api_socket: PathBuf,
-    /// The binary that is the gate and that the built-in images contain; `/proc/self/exe` in the daemon.
-    pub exe: PathBuf,
-}
-
-impl DockerConfig {
-    /// Value of [`LABEL_OWNER`].
-    fn owner(&self) -> String {
-        self.data_dir.display().to_string()
-    }
-
-    /// For images from other nodes, until the engine has them.
-    fn received(&self) -> PathBuf {
-        self.data_dir.join("received")
-    }
-}
 
 /// The Docker runtime of one node; clones are the same runtime. Dropping the last leaves the tasks running.
 #[derive(Debug, Clone)]

@@ -8,6 +8,7 @@
 
 pub(crate) mod cgroup;
 pub(crate) mod clock;
+mod config;
 pub(crate) mod container;
 mod contents;
 mod copy;
@@ -33,7 +34,6 @@ pub(crate) mod usage;
 mod volumes;
 
 use std::collections::HashMap;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -42,6 +42,7 @@ use mesh_core::id::TaskId;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+pub use self::config::NativeConfig;
 use self::exit_watcher::ExitWatcher;
 pub use self::image::is_built_in;
 pub use self::images::NativeImages;
@@ -66,25 +67,6 @@ use crate::task::{ExistingTask, PreparedTask, RunState, RunTimes, RuntimeEvent, 
 use crate::task_locks::TaskLocks;
 use crate::task_state::{Listeners, TaskState};
 use crate::usage::{ProcessTable, Usage};
-
-/// Where the runtime keeps things.
-#[derive(Debug, Clone)]
-pub struct NativeConfig {
-    /// For what is gone after a reboot: namespaces, state of running tasks (`/run/mesh`). Shared with others;
-    /// the runtime uses `netns/` and `tasks/` in it.
-    pub run_dir: PathBuf,
-    /// For what is large: image layers and the writable layers of tasks (`/var/lib/mesh/native`). The
-    /// runtime's own.
-    pub data_dir: PathBuf,
-    /// Cgroup below the root of each hierarchy that holds one cgroup for each task, without a leading slash.
-    /// No other daemon of this machine may use the same.
-    pub cgroup_prefix: String,
-    /// The binary that is re-executed as shim and that the built-in images contain; `/proc/self/exe` in the
-    /// daemon.
-    pub exe: PathBuf,
-    /// Socket of the node's API, which a task gets that binds Docker's.
-    pub api_socket: PathBuf,
-}
 
 /// The native runtime of one node; clones are the same runtime. Dropping the last leaves the tasks running.
 #[derive(Debug, Clone)]

@@ -10,8 +10,9 @@ use bollard::models::{
 };
 use mesh_core::spec::{self, MountSource};
 
+use super::config::{DockerConfig, LABEL_OWNER};
+use super::gate;
 use super::images::ResolvedImage;
-use super::{DockerConfig, LABEL_OWNER, gate};
 use crate::native::mounts::is_api;
 use crate::task::TaskLaunch;
 

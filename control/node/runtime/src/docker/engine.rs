@@ -18,7 +18,7 @@ use bollard::{API_DEFAULT_VERSION, Docker};
 use mesh_core::id::TaskId;
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 
-use super::{DockerConfig, LABEL_OWNER, LABEL_TASK};
+use super::config::{DockerConfig, LABEL_OWNER, LABEL_TASK};
 use crate::error::{Origin, RuntimeError};
 use crate::mutex::locked;
 
