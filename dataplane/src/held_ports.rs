@@ -60,7 +60,7 @@ fn hold((port, protocol): PortKey) -> io::Result<Socket> {
 }
 
 #[cfg(test)]
-mod tests {
+mod needs_root {
     use std::net::{TcpListener, UdpSocket};
 
     use super::*;

@@ -237,10 +237,15 @@ mod tests {
         assert!(matches!(Netns::open(missing), Err(NetnsError::Open { .. })));
         assert!(matches!(Netns::open(Path::new("/proc/version")), Err(NetnsError::NotANamespace { .. })));
     }
+}
+
+#[cfg(test)]
+mod needs_root {
+    use super::*;
 
     #[test]
     fn work_runs_in_the_namespace_and_the_caller_stays_where_it_was() {
-        let Ok(netns) = Netns::anonymous() else { return };
+        let netns = Netns::anonymous().unwrap();
         let before = Netns::current().unwrap().id().unwrap();
         let inside = netns.run(|| Netns::current().map(|here| here.id().unwrap()).unwrap()).unwrap();
         assert_eq!(inside, netns.id().unwrap());

@@ -55,37 +55,6 @@ fn mode(path: &Path) -> u32 {
 }
 
 #[test]
-fn what_was_copied_is_the_same_elsewhere() {
-    let (from, to) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let long = "n".repeat(120);
-    let tree = from.path().join("etc/app");
-    fs::create_dir_all(tree.join("closed")).unwrap();
-    fs::write(tree.join("closed").join(&long), "deep").unwrap();
-    fs::write(tree.join("run"), "program").unwrap();
-    fs::set_permissions(tree.join("run"), Permissions::from_mode(0o4755)).unwrap();
-    fs::set_permissions(tree.join("closed"), Permissions::from_mode(0o555)).unwrap();
-    symlink("/etc/passwd", tree.join("link")).unwrap();
-    mknodat(CWD, tree.join("pipe"), FileType::Fifo, Mode::RWXU, 0).unwrap();
-
-    let archive = packed(from.path(), "/etc/app", None).unwrap();
-    let inside = format!("app/closed/{long}");
-    assert_eq!(names(&archive), ["app/", "app/closed/", &inside, "app/link", "app/run"]);
-    assert_eq!(names(&packed(from.path(), "/etc/app/run", Some("x")).unwrap()), ["x"]);
-    assert_eq!(names(&packed(from.path(), "etc/app/closed/.", None).unwrap()), ["./", long.as_str()]);
-
-    unpacked(&archive, to.path(), "/", Some("copy")).unwrap();
-    let copy = to.path().join("copy");
-    assert_eq!(fs::read_to_string(copy.join("closed").join(&long)).unwrap(), "deep");
-    assert_eq!(fs::read_link(copy.join("link")).unwrap(), Path::new("/etc/passwd"));
-    assert_eq!((mode(&copy.join("closed")), mode(&copy.join("run"))), (0o555, 0o755), "and no setuid bit");
-    unpacked(&archive, to.path(), "/", Some("copy")).expect("over what is there");
-    let error = unpacked(&archive, to.path(), "/copy/run", None).unwrap_err();
-    assert_eq!(error.kind(), io::ErrorKind::NotADirectory);
-    let error = unpacked(&archive, to.path(), "/none", None).unwrap_err();
-    assert_eq!(error.kind(), io::ErrorKind::NotFound);
-}
-
-#[test]
 fn no_archive_writes_outside_of_its_directory() {
     let dir = TempDir::new().unwrap();
     let (inside, outside) = (dir.path().join("in"), dir.path().join("out"));
@@ -173,16 +142,58 @@ fn who_swaps_directories_for_links_shows_and_writes_only_his_own() {
             }
         });
         let written = archive("b/new", EntryType::Regular, "", b"x");
-        let (mut read, mut wrote) = (0, 0);
+        let (mut read, mut wrote, mut leaked) = (0, 0, false);
         for _ in 0..3000 {
             if let Ok(archive) = packed(&inside, "/a/b", None) {
-                assert!(!archive.windows(7).any(|window| window == b"foreign"));
+                leaked |= archive.windows(7).any(|window| window == b"foreign");
                 read += 1;
             }
             wrote += usize::from(unpacked(&written, &inside, "/a", None).is_ok());
         }
+        // A panic before this line would leave the scope waiting for the other thread forever.
         stop.store(true, Ordering::Relaxed);
+        assert!(!leaked, "a file outside the root was read");
         assert!(read > 0 && wrote > 0, "{read} read, {wrote} written");
     });
     assert!(statat(CWD, outside.join("b/new"), AtFlags::SYMLINK_NOFOLLOW).is_err());
+}
+
+/// Tests that write into a read-only directory.
+mod needs_root {
+    use super::*;
+
+    #[test]
+    fn what_was_copied_is_the_same_elsewhere() {
+        let (from, to) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        let long = "n".repeat(120);
+        let tree = from.path().join("etc/app");
+        fs::create_dir_all(tree.join("closed")).unwrap();
+        fs::write(tree.join("closed").join(&long), "deep").unwrap();
+        fs::write(tree.join("run"), "program").unwrap();
+        fs::set_permissions(tree.join("run"), Permissions::from_mode(0o4755)).unwrap();
+        fs::set_permissions(tree.join("closed"), Permissions::from_mode(0o555)).unwrap();
+        symlink("/etc/passwd", tree.join("link")).unwrap();
+        mknodat(CWD, tree.join("pipe"), FileType::Fifo, Mode::RWXU, 0).unwrap();
+
+        let archive = packed(from.path(), "/etc/app", None).unwrap();
+        let inside = format!("app/closed/{long}");
+        assert_eq!(names(&archive), ["app/", "app/closed/", &inside, "app/link", "app/run"]);
+        assert_eq!(names(&packed(from.path(), "/etc/app/run", Some("x")).unwrap()), ["x"]);
+        assert_eq!(names(&packed(from.path(), "etc/app/closed/.", None).unwrap()), ["./", long.as_str()]);
+
+        unpacked(&archive, to.path(), "/", Some("copy")).unwrap();
+        let copy = to.path().join("copy");
+        assert_eq!(fs::read_to_string(copy.join("closed").join(&long)).unwrap(), "deep");
+        assert_eq!(fs::read_link(copy.join("link")).unwrap(), Path::new("/etc/passwd"));
+        assert_eq!(
+            (mode(&copy.join("closed")), mode(&copy.join("run"))),
+            (0o555, 0o755),
+            "and no setuid bit"
+        );
+        unpacked(&archive, to.path(), "/", Some("copy")).expect("over what is there");
+        let error = unpacked(&archive, to.path(), "/copy/run", None).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::NotADirectory);
+        let error = unpacked(&archive, to.path(), "/none", None).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::NotFound);
+    }
 }
