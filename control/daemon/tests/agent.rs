@@ -12,7 +12,7 @@ use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use common::fakes::{FakeNetwork, FakeRuntime, Trouble};
 use common::images::{FakeImages, FakeManager};
@@ -30,6 +30,7 @@ use mesh_runtime::health::prober::Prober;
 use mesh_runtime::task::TaskLaunch;
 use tempfile::TempDir;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// An agent that knows of nothing.
@@ -48,7 +49,7 @@ impl Agent {
 
     async fn start_with(runtime: &FakeRuntime, images: Option<ImageFetcher>) -> Self {
         let images = images.map(Arc::new);
-        let dir = tempfile::tempdir().unwrap();
+        let dir = common::memory_dir();
         let facts = common::facts(NodeId::from_bits(1), "w1", [192, 0, 2, 11].into());
         let network = FakeNetwork::new(runtime.journal());
         let file = SavedStateFile::new(dir.path().join("view"));
@@ -187,7 +188,7 @@ async fn what_ends_before_the_managers_have_told_all_is_removed_too() {
     assert!(runtime.list().await.is_empty());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_removal_that_fails_is_tried_again_after_a_while() {
     let (runtime, id) = with_task(true).await;
     let agent = Agent::start(&runtime).await;
@@ -238,7 +239,7 @@ async fn a_node_that_cannot_look_at_a_task_or_stop_it_leaves_it_its_time() {
     agent.tell(&task);
     agent.reported(task.id, |status| (status.state == TaskState::Running).then_some(())).await;
     runtime.trouble(Some(Trouble::NoDescriptors));
-    let (begin, drain) = (tokio::time::Instant::now(), Duration::from_secs(10));
+    let (begin, drain) = (Instant::now(), Duration::from_secs(10));
     task.desired_state = TaskState::Shutdown;
     task.departure = Some(TaskDeparture { drain, deregistered: true });
     agent.tell(&task);
@@ -297,7 +298,7 @@ async fn a_task_whose_image_is_on_its_way_holds_up_no_other_and_is_stopped_at_on
     assert_eq!(agent.reported(stuck.id, why).await, "its image is on its way to this node");
 
     stuck.desired_state = TaskState::Shutdown;
-    let begin = tokio::time::Instant::now();
+    let begin = Instant::now();
     tell_both(&stuck);
     let end = agent.reported(stuck.id, |status| status.state.is_final().then_some(status.state)).await;
     assert_eq!(end, TaskState::Shutdown);
@@ -366,7 +367,7 @@ async fn an_endpoint_that_is_left_out_holds_up_no_word_of_what_is_applied() {
     tokio::time::timeout(common::PATIENCE, applied).await.expect("it says so");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_disk_that_hangs_keeps_new_tasks_away_and_no_dead_one_in_the_balancers() {
     let (runtime, task) = (FakeRuntime::default(), TaskId::from_bits(2));
     let agent = Agent::start(&runtime).await;
@@ -374,6 +375,12 @@ async fn a_disk_that_hangs_keeps_new_tasks_away_and_no_dead_one_in_the_balancers
     agent.reported(task, |status| (status.state == TaskState::Running).then_some(())).await;
     agent.network.wait_for(|network| network.serves(task)).await;
     let disk = agent.hang_disk();
+    // Tokio does not advance a paused clock while a blocking task runs, and the hung write is such a task.
+    tokio::spawn(async {
+        loop {
+            tokio::time::advance(Duration::from_millis(1)).await;
+        }
+    });
     runtime.kill(task, 1).await;
     let begin = Instant::now();
     agent.network.wait_for(|network| !network.serves(task)).await;

@@ -46,9 +46,18 @@ fn calls() -> Vec<String> {
     calls
 }
 
-/// Calls `path` with one message, and gives the code of the answer. A call that is still open after a while is
-/// one that is served.
+/// Calls `path` with one message and returns the status code. Panics if the call stays open.
 async fn code(channel: &Channel, path: &str, message: &[u8]) -> Code {
+    let ended = tokio::time::timeout(PATIENCE, call(channel, path, message)).await;
+    ended.unwrap_or_else(|_| panic!("{path} is served"))
+}
+
+/// Calls `path` with one message and returns the status code, or `Ok` if the call is still open after 500 ms.
+async fn code_of_served(channel: &Channel, path: &str, message: &[u8]) -> Code {
+    tokio::time::timeout(Duration::from_millis(500), call(channel, path, message)).await.unwrap_or(Code::Ok)
+}
+
+async fn call(channel: &Channel, path: &str, message: &[u8]) -> Code {
     let length = u32::try_from(message.len()).unwrap().to_be_bytes();
     let frame = [&[0], length.as_slice(), message].concat();
     let request = http::Request::post(path)
@@ -56,16 +65,13 @@ async fn code(channel: &Channel, path: &str, message: &[u8]) -> Code {
         .header("te", "trailers")
         .body(tonic::body::Body::new(Full::new(frame.into())))
         .unwrap();
-    let answered = async {
-        let response = channel.clone().oneshot(request).await.unwrap();
-        let (parts, body) = response.into_parts();
-        if let Some(status) = Status::from_header_map(&parts.headers) {
-            return status.code();
-        }
-        let trailers = body.collect().await.unwrap().trailers().cloned().unwrap_or_default();
-        Status::from_header_map(&trailers).map_or(Code::Ok, |status| status.code())
-    };
-    tokio::time::timeout(Duration::from_millis(500), answered).await.unwrap_or(Code::Ok)
+    let response = channel.clone().oneshot(request).await.unwrap();
+    let (parts, body) = response.into_parts();
+    if let Some(status) = Status::from_header_map(&parts.headers) {
+        return status.code();
+    }
+    let trailers = body.collect().await.unwrap().trailers().cloned().unwrap_or_default();
+    Status::from_header_map(&trailers).map_or(Code::Ok, |status| status.code())
 }
 
 fn is_refusal(code: Code) -> bool {
@@ -111,8 +117,13 @@ async fn try_all(who: &str, channel: &Channel, cluster: &Cluster, served: &[Acce
     let api = [format!("{API_PREFIX}/services"), format!("{API_PREFIX}/swarm")];
     for path in calls().into_iter().chain(api) {
         let access = Access::of(&path).unwrap_or_else(|| panic!("{path} is in no table"));
-        let code = code(channel, &path, &message(&path, cluster)).await;
-        assert_eq!(!is_refusal(code), served.contains(&access), "{who} calls {path}: {code:?}");
+        let (message, is_served) = (message(&path, cluster), served.contains(&access));
+        let code = if is_served {
+            code_of_served(channel, &path, &message).await
+        } else {
+            code(channel, &path, &message).await
+        };
+        assert_eq!(!is_refusal(code), is_served, "{who} calls {path}: {code:?}");
     }
     for path in ["/", "/mesh.v1.Join/Other", "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"] {
         assert_eq!(code(channel, path, &[]).await, Code::Unimplemented, "{who} calls {path}");
@@ -161,7 +172,7 @@ async fn no_call_is_served_to_another_clusters_node_or_with_a_certificate_that_i
     // And what a manager may do, it may.
     let manager = Somebody::new(own, Role::Manager, &cluster).connect(&cluster).await;
     for path in ["/mesh.v1.Managers/Members", "/mesh.v1.Dispatcher/Session"] {
-        let code = code(&manager, path, &[]).await;
+        let code = code_of_served(&manager, path, &[]).await;
         assert!(!is_refusal(code), "{path}: {code:?}");
     }
     // A stranger does not even get through TLS.

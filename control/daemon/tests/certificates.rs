@@ -63,7 +63,7 @@ impl Node {
     }
 
     fn of(cluster: &Cluster, identity: NodeIdentity, tls: ReloadableTls, phase: ManagerPhase) -> Self {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = common::memory_dir();
         let files = IdentityDir::new(dir.path().to_owned());
         files.save_trust(&tls.trusted()).unwrap();
         let keys = Keys::joined(files.clone(), identity).unwrap();

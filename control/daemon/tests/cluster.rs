@@ -60,11 +60,9 @@ fn ports_connected_to(addr: SocketAddr) -> BTreeSet<String> {
     const ESTABLISHED: &str = "01";
     let table = std::fs::read_to_string("/proc/self/net/tcp").unwrap();
     let lines = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let remote = format!(":{:04X}", addr.port());
-    lines
-        .filter(|line| line[2].ends_with(&remote) && line[3] == ESTABLISHED)
-        .map(|line| line[1].to_owned())
-        .collect()
+    let SocketAddr::V4(addr) = addr else { panic!("{addr} is not an IPv4 address") };
+    let remote = format!("{:08X}:{:04X}", u32::from_ne_bytes(addr.ip().octets()), addr.port());
+    lines.filter(|line| line[2] == remote && line[3] == ESTABLISHED).map(|line| line[1].to_owned()).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -175,8 +173,7 @@ async fn a_task_serves_until_every_node_has_let_go_of_it_and_then_until_nobody_i
     let at = workers.iter().position(|worker| worker.node() == node).unwrap();
     let there = workers.swap_remove(at);
     there.network.hold(false);
-    let waiting = cluster.wait_converged(Duration::from_millis(300)).await.waiting;
-    assert_eq!(waiting, [workers[0].node()]);
+    cluster.wait_only_for(workers[0].node()).await;
     assert!(!leaving(&cluster.raft().store()).unwrap().2, "one still does");
     workers[0].network.hold(false);
     cluster.wait("the word of both", |store| leaving(store).filter(|(_, _, cleared)| *cleared)).await;
@@ -356,8 +353,7 @@ async fn a_change_is_settled_once_the_slowest_node_has_it_and_the_dead_are_not_w
 
     slow.network.hold(true);
     cluster.create_service("one", 0).await;
-    let waited = cluster.wait_converged(Duration::from_millis(300)).await;
-    assert_eq!(waited, ConvergenceStatus { converged: false, waiting: vec![slow.node()] });
+    cluster.wait_only_for(slow.node()).await;
     let (later, ()) = tokio::join!(cluster.wait_converged(PATIENCE), async { slow.network.hold(false) });
     assert_eq!(later, all);
 

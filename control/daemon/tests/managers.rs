@@ -8,9 +8,10 @@
 mod common;
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use common::node::{Node, Stopped, leader, three};
-use common::{PATIENCE, amended, service};
+use common::{PATIENCE, amended, own_loopback, service};
 use mesh_core::command::{create_service, remove_node, update_node};
 use mesh_core::id::{NodeId, ServiceId};
 use mesh_core::spec::{NodeSpec, Role};
@@ -183,16 +184,16 @@ async fn a_node_that_knows_no_manager_any_more_is_told_where_they_are() {
     let first = &three[0];
     // The leader goes to where a node listens by its own port.
     let port = {
-        let free = tokio::net::TcpListener::bind("127.0.0.2:0").await.unwrap();
+        let free = tokio::net::TcpListener::bind(own_loopback(1)).await.unwrap();
         free.local_addr().unwrap().port()
     };
-    let at = |number| SocketAddr::from(([127, 0, 0, number], port));
-    let manager = Node::join_at(first, Role::Manager, at(2)).await;
+    let at = |number| SocketAddr::new(own_loopback(number).ip(), port);
+    let manager = Node::join_at(first, Role::Manager, at(1)).await;
     manager.manager_settled().await;
-    let worker = Node::join_at(first, Role::Worker, at(3)).await;
+    let worker = Node::join_at(first, Role::Worker, at(2)).await;
     worker.served().await;
     let away = [manager.stop().await, worker.stop().await];
-    let last = Node::join_at(first, Role::Manager, at(4)).await;
+    let last = Node::join_at(first, Role::Manager, at(3)).await;
     last.manager_settled().await;
     set_role_of(first, away[0].node(), Role::Worker).await;
     last.wait("demotion", |store| store.node(away[0].node())?.manager.is_none().then_some(())).await;
@@ -214,7 +215,7 @@ async fn a_node_that_knows_no_manager_any_more_is_told_where_they_are() {
 async fn a_manager_that_does_not_answer_is_not_let_in() {
     let first = Node::found().await;
     let closed = {
-        let free = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let free = tokio::net::TcpListener::bind(own_loopback(0)).await.unwrap();
         free.local_addr().unwrap()
     };
     let refused = Node::apply(&first, Role::Manager, closed).await.unwrap_err().to_string();
@@ -342,11 +343,16 @@ async fn a_manager_with_a_copy_of_when_there_were_fewer_comes_again_as_a_new_one
     assert!(numbers.iter().all(|number| third.raft().members().borrow().is_removed(*number)));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn an_only_manager_with_a_copy_starts_when_nobody_else_has_come() {
     let stopped = Node::found().await.stop().await;
     let copy = stopped.copy();
     let first = stopped.put_back(copy).start().await;
+    assert!(matches!(*first.lifecycle.phase().borrow(), ManagerPhase::Failed { .. }));
+    // Skips most of the 10 s that a restored manager waits for other managers.
+    tokio::time::pause();
+    tokio::time::sleep(Duration::from_secs(9)).await;
+    tokio::time::resume();
     assert!(matches!(*first.lifecycle.phase().borrow(), ManagerPhase::Failed { .. }));
     first.manager_settled().await;
     first.leads().await;

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use mesh_core::id::NodeId;
 use mesh_core::object::{Node as NodeObject, NodeState, NodeStatus};
@@ -13,6 +14,7 @@ use mesh_core::time::Timestamp;
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 
+use crate::RaftConfig;
 use crate::disk::{MemoryDisk, PersistentState};
 use crate::members::{ChangeOutcome, ChangeRejected, MemberChange};
 use crate::proposal::{self, ProposalId};
@@ -21,14 +23,16 @@ use crate::replica::{
     Driver, EffectSink, Effects, FlushError, Outcome, ReadId, Replica, ReplicaConfig, bootstrap_state,
 };
 
-/// A directory that goes with its owner.
+/// A temporary directory, on tmpfs if `/dev/shm` exists. On a busy disk an fsync can take longer than an election.
 pub(crate) struct TempDir(PathBuf);
 
 impl TempDir {
     pub fn new(name: &str) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let path = std::env::temp_dir().join(format!("mesh-raft-{}-{number}-{name}", std::process::id()));
+        let memory = Path::new("/dev/shm");
+        let parent = if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() };
+        let path = parent.join(format!("mesh-raft-{}-{number}-{name}", std::process::id()));
         std::fs::create_dir_all(&path).expect("temporary directory");
         Self(path)
     }
@@ -46,6 +50,13 @@ impl Drop for TempDir {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.0);
     }
+}
+
+/// Sets a 10 ms tick, so that heartbeats and retries are fast, but keeps the default election timeout of 500 ms. With a
+/// shorter timeout, a busy machine causes elections that the test does not expect.
+pub(crate) fn tick_fast(config: &mut RaftConfig) {
+    config.tick = Duration::from_millis(10);
+    config.replica.raft.election_ticks = 50;
 }
 
 /// Makes the node object `number`, which must not be there yet.

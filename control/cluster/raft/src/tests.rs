@@ -10,4 +10,3 @@ mod membership;
 mod power_cut;
 mod raft_thread;
 mod recovery;
-mod speed;

@@ -17,8 +17,9 @@ mod rules;
 mod scenario;
 mod sweep;
 
-/// Random scenarios in a run.
-const SEEDS: u64 = 1_000;
+/// Number of random scenarios by default, and with `MESH_LONG` (`make test-full`).
+const SEEDS: u64 = 100;
+const SEEDS_LONG: u64 = 1_000;
 
 fn from_environment(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
@@ -31,7 +32,8 @@ fn random_scenarios_keep_every_rule() {
         scenario::run(seed, true);
         return;
     }
-    let seeds = from_environment("SEEDS").unwrap_or(SEEDS);
+    let default = if std::env::var_os("MESH_LONG").is_some() { SEEDS_LONG } else { SEEDS };
+    let seeds = from_environment("SEEDS").unwrap_or(default);
     let broken = broken(seeds, |seed| scenario::run(seed, false));
     assert!(broken.is_empty(), "{}again with SEED=k: {broken:#?}", count(&broken, seeds));
 }

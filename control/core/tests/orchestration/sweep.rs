@@ -96,7 +96,7 @@ impl Case {
     }
 }
 
-/// Of this many combinations `make test` tries one; `make test-long` (`MESH_LONG`) tries all. It divides the number of
+/// Of this many combinations `make test` tries one; `make test-full` (`MESH_LONG`) tries all. It divides the number of
 /// choices of no setting, so each choice meets every other one.
 const STRIDE: usize = 5;
 

@@ -55,6 +55,23 @@ use tonic::transport::Channel;
 /// Nothing here takes this long unless it is broken.
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
+/// Creates a temporary directory, on tmpfs if possible. On a busy disk an fsync can take so long that raft reports a
+/// hung disk.
+pub fn memory_dir() -> TempDir {
+    thread_local! {
+        // Removed after the test's runtime has stopped, with any files that a node wrote while it was being dropped.
+        static PARENT: TempDir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+    }
+    PARENT.with(|parent| tempfile::tempdir_in(parent)).unwrap()
+}
+
+/// Returns port 0 at one of four loopback addresses (`number` 0 to 3) derived from the process ID, which has 22 bits.
+/// Tests in other processes cannot take a port there while its node restarts.
+pub fn own_loopback(number: u8) -> SocketAddr {
+    let [_, high, middle, low] = std::process::id().to_be_bytes();
+    ([127, number << 6 | high, middle, low], 0).into()
+}
+
 /// A cluster of one manager, which takes no tasks.
 pub struct Cluster {
     dir: TempDir,
@@ -72,8 +89,8 @@ pub async fn amended(raft: &Raft, decide: impl Fn(&Store) -> Result<Transaction,
 
 impl Cluster {
     pub async fn start() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let dir = memory_dir();
+        let listener = TcpListener::bind(own_loopback(0)).await.unwrap();
         let addr = listener.local_addr().unwrap();
         let cluster = ClusterId::new(&mut SystemEntropy);
         let authority = CertificateAuthority::create(cluster, SystemTime::now()).unwrap();
@@ -204,6 +221,20 @@ impl Cluster {
     pub async fn wait_converged(&self, patience: Duration) -> ConvergenceStatus {
         let index = self.raft().read().await.unwrap().index();
         self.manager.as_ref().unwrap().convergence().clone().wait(index, index, patience).await
+    }
+
+    /// Waits until `node` is the only node that has not converged. Panics if the cluster converges without it.
+    pub async fn wait_only_for(&self, node: NodeId) {
+        let others_converged = async {
+            loop {
+                let status = self.wait_converged(Duration::from_millis(100)).await;
+                assert!(!status.converged && status.waiting.contains(&node), "{status:?}");
+                if status.waiting == [node] {
+                    return;
+                }
+            }
+        };
+        tokio::time::timeout(PATIENCE, others_converged).await.expect("the other nodes converge");
     }
 
     /// Waits until `seen` finds something in the store; looks after every change.
@@ -365,7 +396,7 @@ impl Worker {
         let application = cluster.application(cluster.token(Role::Worker));
         let admission = application.run(drop).await.unwrap();
         assert_eq!(admission.membership.role, Role::Worker);
-        let dir = tempfile::tempdir().unwrap();
+        let dir = memory_dir();
         Self::start(admission, dir, FakeRuntime::default()).await
     }
 

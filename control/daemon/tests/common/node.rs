@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use mesh_agent::agent;
 use mesh_agent::handle::channel;
@@ -37,7 +37,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::fakes::{FakeNetwork, FakeRuntime};
-use super::{PATIENCE, first, issue};
+use super::{PATIENCE, first, issue, memory_dir, own_loopback};
 
 /// A node that is in a cluster.
 pub struct Node {
@@ -63,9 +63,9 @@ pub struct Stopped {
 impl Node {
     /// The first manager of a new cluster.
     pub async fn found() -> Self {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = memory_dir();
         let state = StateDir::new(dir.path().to_owned());
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = TcpListener::bind(own_loopback(0)).await.unwrap();
         let addr = listener.local_addr().unwrap();
         let (cluster, node) = (ClusterId::new(&mut SystemEntropy), NodeId::new(&mut SystemEntropy));
         let authority = CertificateAuthority::create(cluster, SystemTime::now()).unwrap();
@@ -97,7 +97,7 @@ impl Node {
 
     /// A node that joins by way of `by`, with the token of `role`.
     pub async fn join(by: &Self, role: Role) -> Self {
-        Self::join_at(by, role, ([127, 0, 0, 1], 0).into()).await
+        Self::join_at(by, role, own_loopback(0)).await
     }
 
     /// As [`Self::join`], to be reached at `addr`.
@@ -112,12 +112,12 @@ impl Node {
 
     /// A node that was let in, and whose daemon was killed at that moment.
     pub async fn let_in(by: &Self, role: Role) -> Stopped {
-        let (dir, ..) = Self::admitted(by, role, ([127, 0, 0, 1], 0).into()).await;
+        let (dir, ..) = Self::admitted(by, role, own_loopback(0)).await;
         Stopped { dir, runtime: FakeRuntime::default() }
     }
 
     async fn admitted(by: &Self, role: Role, addr: SocketAddr) -> (TempDir, Membership, Keys, TcpListener) {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = memory_dir();
         let state = StateDir::new(dir.path().to_owned());
         let listener = TcpListener::bind(addr).await.unwrap();
         let addr = listener.local_addr().unwrap();
@@ -357,7 +357,7 @@ impl Node {
 impl Stopped {
     /// A copy of its disk as it is now.
     pub fn copy(&self) -> TempDir {
-        let copy = tempfile::tempdir().unwrap();
+        let copy = memory_dir();
         let from = self.dir.path().join(".");
         let copied = Command::new("cp").arg("-a").args([&from, copy.path()]).status().unwrap();
         assert!(copied.success());
@@ -372,7 +372,7 @@ impl Stopped {
     /// It will be reached at another port from now on.
     pub async fn move_away(&self) -> SocketAddr {
         let state = StateDir::new(self.dir.path().to_owned());
-        let free = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let free = TcpListener::bind(own_loopback(0)).await.unwrap();
         let addr = free.local_addr().unwrap();
         let membership = state.load().unwrap().unwrap();
         let moved = Membership { listen_addr: addr, advertise_port: Some(addr.port()), ..membership };
@@ -421,9 +421,6 @@ pub async fn leader<'a>(nodes: &[&'a Node]) -> &'a Node {
     });
     found.await.expect("nobody leads")
 }
-
-/// Long enough for a step that must not happen.
-pub const MOMENT: Duration = Duration::from_millis(500);
 
 /// Three managers; the first leads.
 pub async fn three() -> [Node; 3] {

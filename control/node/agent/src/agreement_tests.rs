@@ -1,5 +1,4 @@
-//! After every one of a thousand random changes the names of each node, its load balancers and the managers' store say the
-//! same.
+//! Checks that the DNS table of each node, its load balancers and the store agree after every random change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -15,7 +14,6 @@ use crate::dns_table::dns_table;
 use crate::facts::{LocalFacts, LocalTask, NodeFacts};
 use crate::resolver_config::ResolverConfig;
 
-const CHANGES: u32 = 1000;
 const NODES: u32 = 4;
 
 fn node(number: u32) -> NodeId {
@@ -103,7 +101,8 @@ fn names_balancers_and_the_store_agree_after_every_change() {
     let mut cluster = VirtualCluster::new(NODES, 12);
     let networks = ["red", "green", "blue"].map(|name| cluster.create_network(network_spec(name)).unwrap());
     let (mut services, mut silent) = (Vec::new(), BTreeSet::new());
-    for number in 0..CHANGES {
+    let changes = if std::env::var_os("MESH_LONG").is_some() { 1000 } else { 150 };
+    for number in 0..changes {
         let target = node(1 + u32::try_from(cluster.below(NODES.into())).unwrap());
         let count = u64::try_from(services.len()).unwrap();
         let picked = usize::try_from(cluster.below(count.max(1))).unwrap();

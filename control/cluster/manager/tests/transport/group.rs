@@ -95,13 +95,13 @@ impl Group {
     }
 
     async fn seat(&mut self, id: u64) -> TcpListener {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = bind(own_loopback()).await;
         let node = NodeId::new(&mut SystemEntropy);
         let seat = Seat {
             node,
             identity: self.issue(node, Role::Manager),
             addr: listener.local_addr().unwrap(),
-            dir: tempfile::tempdir().unwrap(),
+            dir: memory_dir(),
             running: None,
         };
         self.nodes.insert(id, seat);
@@ -195,7 +195,7 @@ impl Group {
 
     /// Starts one again at another address, which is returned.
     pub async fn restart_elsewhere(&mut self, id: u64) -> SocketAddr {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = bind(own_loopback()).await;
         let addr = listener.local_addr().unwrap();
         self.nodes.get_mut(&id).unwrap().addr = addr;
         self.open(id, listener).await;
@@ -296,8 +296,21 @@ impl Group {
     }
 }
 
+/// Creates a temporary directory, on tmpfs if possible. On a busy disk an fsync can take so long that raft reports a
+/// hung disk.
+fn memory_dir() -> TempDir {
+    tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
+}
+
+/// Returns port 0 at a loopback address derived from the process ID. Tests in other processes cannot take a port there
+/// while its manager restarts.
+fn own_loopback() -> SocketAddr {
+    let [_, high, middle, low] = std::process::id().to_be_bytes();
+    ([127, high, middle, low], 0).into()
+}
+
 /// Listens where somebody else did a moment ago: a listener that was dropped is closed a little later.
-async fn bind(addr: SocketAddr) -> TcpListener {
+pub async fn bind(addr: SocketAddr) -> TcpListener {
     let begun = tokio::time::Instant::now();
     loop {
         match TcpListener::bind(addr).await {

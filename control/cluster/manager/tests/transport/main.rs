@@ -5,14 +5,14 @@
 
 mod group;
 
-use std::time::Duration;
-
-use group::{Group, PATIENCE};
+use group::{Group, PATIENCE, bind};
 use mesh_core::id::NodeId;
 use mesh_core::spec::Role;
 use mesh_raft::{MemberChange, Message, MessageType, wire};
 use mesh_rpc::proto::{RaftHello, RaftMessages, RaftPart};
+use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
@@ -92,10 +92,15 @@ async fn one_that_missed_that_its_leader_was_let_in_hears_it_and_answers() {
 async fn a_peer_that_accepts_and_never_answers_holds_nobody_up() {
     let mut group = Group::start(3).await;
     let frozen = group.kill_follower().await;
-    let listener = std::net::TcpListener::bind(group.addr(frozen)).unwrap();
-    let begun = tokio::time::Instant::now();
-    while begun.elapsed() < Duration::from_secs(4) {
-        write_on(&group).await;
+    let listener = bind(group.addr(frozen)).await;
+    // Two managers dial the frozen peer, so the third connection is a retry after a handshake has timed out.
+    for _ in 0..3 {
+        let (mut hung, _) = timeout(PATIENCE, listener.accept()).await.expect("a connection").unwrap();
+        for _ in 0..3 {
+            write_on(&group).await;
+        }
+        let closed = timeout(PATIENCE, hung.read_to_end(&mut Vec::new())).await;
+        closed.expect("the manager gives up the handshake").unwrap();
     }
     drop(listener);
     group.restart(frozen).await;
@@ -126,7 +131,7 @@ async fn a_peer_that_takes_a_stream_and_never_reads_holds_nobody_up_and_is_diall
 
 /// A write among those that answer.
 async fn write_on(group: &Group) -> NodeId {
-    let put = tokio::time::timeout(PATIENCE / 4, group.put(100 << 10)).await;
+    let put = timeout(PATIENCE / 4, group.put(100 << 10)).await;
     put.expect("a write among the two that answer")
 }
 
@@ -222,12 +227,12 @@ async fn a_stream_ends_when_a_newer_comes_and_when_its_manager_is_removed() {
     first.send(answer(gone, leader)).await.unwrap();
     let mut heard = group.raft(leader).active_peers();
     let stands = heard.wait_for(|heard| heard.contains(&gone));
-    drop(tokio::time::timeout(PATIENCE, stands).await.unwrap().unwrap());
+    drop(timeout(PATIENCE, stands).await.unwrap().unwrap());
     let (second, second_ended) = stand(&group, gone, leader).await;
-    let ended = tokio::time::timeout(PATIENCE, first_ended).await.unwrap().unwrap();
+    let ended = timeout(PATIENCE, first_ended).await.unwrap().unwrap();
     assert_eq!(ended, Code::Cancelled);
     group.change(MemberChange::Remove { id: gone }).await;
-    let ended = tokio::time::timeout(PATIENCE, second_ended).await.unwrap().unwrap();
+    let ended = timeout(PATIENCE, second_ended).await.unwrap().unwrap();
     assert_eq!(ended, Code::PermissionDenied);
     drop((first, second));
 

@@ -8,7 +8,8 @@ use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::statvfs::fstatvfs;
 
 /// The most that is kept beyond the end of the file, in bytes: many snapshots of a large store.
-const LARGEST: u64 = 64 << 20;
+/// The unit tests open hundreds of files on tmpfs, which allocates each reserved page, so they reserve less.
+const LARGEST: u64 = if cfg!(test) { 5 << 20 } else { 64 << 20 };
 
 /// Of what is free, no more than this part is kept.
 const SHARE: u64 = 20;

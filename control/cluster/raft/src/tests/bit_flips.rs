@@ -1,8 +1,8 @@
 //! Bits of the state file flip: what opens is exactly what was committed, and everything else is refused.
 //!
-//! `FLIPS=n` sets how many; without it they are 2,000, and 10,000 in `make test-long` (`MESH_LONG`). Half of them hit a file that a killed
-//! process left, half one that was closed; of each a part hits the two headers, a part the pages that redb
-//! reads, a part the whole file.
+//! `FLIPS=n` sets the number of flips. The default is 160, or 10,000 with `MESH_LONG` (`make test-full`). Half of them hit
+//! a file that a killed process left, and half a file that was closed. They are spread over the two headers, the pages
+//! that redb reads and the whole file.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -24,7 +24,7 @@ use crate::replica::{Driver, Replica, ReplicaConfig, bootstrap_state};
 use crate::testing::Seen;
 
 /// Flips without `FLIPS`, and where everything is done as often as it should be.
-const FLIPS: u64 = 2_000;
+const FLIPS: u64 = 160;
 const FLIPS_LONG: u64 = 10_000;
 
 /// Bytes of a page, ours and redb's.

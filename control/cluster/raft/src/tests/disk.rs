@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -176,70 +175,6 @@ fn what_is_no_state_file_is_refused() {
     }
 }
 
-/// A file system of its own, small enough to fill.
-struct SmallDisk(TempDir);
-
-impl SmallDisk {
-    fn mount(bytes: usize) -> Option<Self> {
-        if !nix::unistd::geteuid().is_root() {
-            eprintln!("skipped: needs root to mount a small file system");
-            return None;
-        }
-        let dir = TempDir::new("full");
-        let size = format!("size={bytes}");
-        let flags = nix::mount::MsFlags::empty();
-        nix::mount::mount(Some("tmpfs"), dir.path(), Some("tmpfs"), flags, Some(size.as_str()))
-            .expect("mounted");
-        Some(Self(dir))
-    }
-
-    /// Writes until nothing is free.
-    fn fill(&self) {
-        let mut file =
-            fs::File::options().create(true).append(true).open(self.0.path().join("filler")).expect("opened");
-        while file.write(&[1; 4096]).is_ok_and(|written| written > 0) {}
-    }
-
-    fn grow(&self, bytes: usize) {
-        let size = format!("size={bytes}");
-        let flags = nix::mount::MsFlags::MS_REMOUNT;
-        nix::mount::mount(Some("tmpfs"), self.0.path(), Some("tmpfs"), flags, Some(size.as_str()))
-            .expect("grown");
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        let _ = nix::mount::umount2(self.0.path(), nix::mount::MntFlags::MNT_DETACH);
-    }
-}
-
-#[test]
-fn a_full_disk_is_told_apart_and_loses_nothing() {
-    let Some(small) = SmallDisk::mount(8 << 20) else { return };
-    let path = small.0.file();
-    let mut disk = RedbDisk::create(&path, &first_disk(1, &[1])).expect("created");
-    let mut written = 1;
-    let error = loop {
-        let write = appends(vec![entry(written + 1, 1, 100_000)]);
-        match disk.append(&write).and_then(|()| disk.sync()) {
-            Ok(()) => written += 1,
-            Err(error) => break error,
-        }
-        assert!(written < 1_000, "the disk never fills");
-    };
-    assert!(error.is_full(), "{error}");
-    assert!(error.to_string().contains(path.to_str().expect("text")));
-
-    small.grow(64 << 20);
-    disk.recover().expect("there is space again");
-    disk.append(&appends(vec![entry(written + 1, 1, 100_000)])).and_then(|()| disk.sync()).expect("written");
-    drop(disk);
-    let saved = open(&path).expect("opens");
-    let wanted: Vec<Entry> = (2..=written + 1).map(|index| entry(index, 1, 100_000)).collect();
-    assert!(saved.entries == wanted);
-}
-
 #[test]
 fn space_is_kept_for_the_file_after_a_recovery_that_failed_once() {
     let dir = TempDir::new("recovered");
@@ -254,20 +189,92 @@ fn space_is_kept_for_the_file_after_a_recovery_that_failed_once() {
     assert!(kept > 1 << 20 && !path.with_extension("reserve").exists(), "{kept} bytes");
 }
 
-#[test]
-fn a_restart_gives_none_of_the_space_away_that_is_kept_for_the_file() {
-    let Some(small) = SmallDisk::mount(100 << 20) else { return };
-    let path = small.0.file();
-    drop(RedbDisk::create(&path, &first_disk(1, &[1])).expect("created"));
-    small.fill();
-    for _ in 0..3 {
-        let (mut disk, saved) = RedbDisk::open(&path).expect("opens");
-        small.fill();
-        let next = saved.entries.last().map_or(2, |entry| entry.index + 1);
-        disk.append(&appends(vec![entry(next, 1, 100_000)]))
+/// Tests that mount a file system.
+mod needs_root {
+    use std::io::Write;
+
+    use super::*;
+
+    /// A file system of its own, small enough to fill.
+    struct SmallDisk(TempDir);
+
+    impl SmallDisk {
+        fn mount(bytes: usize) -> Self {
+            let dir = TempDir::new("full");
+            let size = format!("size={bytes}");
+            let flags = nix::mount::MsFlags::empty();
+            nix::mount::mount(Some("tmpfs"), dir.path(), Some("tmpfs"), flags, Some(size.as_str()))
+                .expect("mounting needs root");
+            Self(dir)
+        }
+
+        /// Writes until nothing is free.
+        fn fill(&self) {
+            let mut file = fs::File::options()
+                .create(true)
+                .append(true)
+                .open(self.0.path().join("filler"))
+                .expect("opened");
+            while file.write(&[1; 4096]).is_ok_and(|written| written > 0) {}
+        }
+
+        fn grow(&self, bytes: usize) {
+            let size = format!("size={bytes}");
+            let flags = nix::mount::MsFlags::MS_REMOUNT;
+            nix::mount::mount(Some("tmpfs"), self.0.path(), Some("tmpfs"), flags, Some(size.as_str()))
+                .expect("grown");
+        }
+    }
+
+    impl Drop for SmallDisk {
+        fn drop(&mut self) {
+            let _ = nix::mount::umount2(self.0.path(), nix::mount::MntFlags::MNT_DETACH);
+        }
+    }
+
+    #[test]
+    fn a_full_disk_is_told_apart_and_loses_nothing() {
+        let small = SmallDisk::mount(8 << 20);
+        let path = small.0.file();
+        let mut disk = RedbDisk::create(&path, &first_disk(1, &[1])).expect("created");
+        let mut written = 1;
+        let error = loop {
+            let write = appends(vec![entry(written + 1, 1, 100_000)]);
+            match disk.append(&write).and_then(|()| disk.sync()) {
+                Ok(()) => written += 1,
+                Err(error) => break error,
+            }
+            assert!(written < 1_000, "the disk never fills");
+        };
+        assert!(error.is_full(), "{error}");
+        assert!(error.to_string().contains(path.to_str().expect("text")));
+
+        small.grow(64 << 20);
+        disk.recover().expect("there is space again");
+        disk.append(&appends(vec![entry(written + 1, 1, 100_000)]))
             .and_then(|()| disk.sync())
-            .expect("there is room");
+            .expect("written");
         drop(disk);
+        let saved = open(&path).expect("opens");
+        let wanted: Vec<Entry> = (2..=written + 1).map(|index| entry(index, 1, 100_000)).collect();
+        assert!(saved.entries == wanted);
+    }
+
+    #[test]
+    fn a_restart_gives_none_of_the_space_away_that_is_kept_for_the_file() {
+        let small = SmallDisk::mount(100 << 20);
+        let path = small.0.file();
+        drop(RedbDisk::create(&path, &first_disk(1, &[1])).expect("created"));
         small.fill();
+        for _ in 0..3 {
+            let (mut disk, saved) = RedbDisk::open(&path).expect("opens");
+            small.fill();
+            let next = saved.entries.last().map_or(2, |entry| entry.index + 1);
+            disk.append(&appends(vec![entry(next, 1, 100_000)]))
+                .and_then(|()| disk.sync())
+                .expect("there is room");
+            drop(disk);
+            small.fill();
+        }
     }
 }

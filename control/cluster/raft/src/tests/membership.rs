@@ -8,7 +8,7 @@ use std::time::Duration;
 use raft::eraftpb::Message;
 use tokio::sync::watch;
 
-use crate::testing::{TempDir, has, put};
+use crate::testing::{TempDir, has, put, tick_fast};
 use crate::{
     ChangeRejected, MemberChange, MemberChangeError, MemberChangeOptions, Members, ProposeError, Raft,
     RaftConfig, RaftRole, TransferError, Transport,
@@ -66,7 +66,7 @@ impl Site {
         let mut config = RaftConfig::new(self.dir.path().join(format!("{id}.redb")), id, 100 + id);
         config.voters = vec![1];
         config.addrs = [(1, addr(1))].into();
-        config.tick = Duration::from_millis(10);
+        tick_fast(&mut config);
         config.transport = Arc::new(self.wires.clone());
         config
     }
@@ -164,7 +164,8 @@ async fn a_change_that_cannot_be_is_refused_in_time() {
     let last = leader.change_members(MemberChange::Remove { id: 1 }).await;
     assert_eq!(last, Err(MemberChangeError::Rejected(ChangeRejected::LastVoter { id: 1 })));
     leader.change_members(add(2)).await.expect("added, though nobody answers there");
-    let soon = MemberChangeOptions { deadline: Duration::from_millis(200), ..MemberChangeOptions::default() };
+    // The leader refuses after nine tenths of the deadline. The last tenth must outlast a scheduling delay.
+    let soon = MemberChangeOptions { deadline: Duration::from_secs(3), ..MemberChangeOptions::default() };
     let behind = leader.change_members_with(MemberChange::Promote { id: 2 }, soon).await;
     assert_eq!(behind, Err(MemberChangeError::Rejected(ChangeRejected::NotCaughtUp { id: 2 })));
     assert_eq!(leader.transfer_leadership(None).await, Err(TransferError::NoTarget));

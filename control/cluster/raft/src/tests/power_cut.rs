@@ -30,10 +30,11 @@ struct Surface {
 }
 
 impl Surface {
-    fn whole(&self) -> Vec<u8> {
-        let mut bytes = self.durable.clone();
-        self.unsynced.iter().for_each(|(at, data)| bytes[*at..at + data.len()].copy_from_slice(data));
-        bytes
+    /// Makes all writes durable.
+    fn sync(&mut self) {
+        for (at, data) in self.unsynced.drain(..) {
+            self.durable[at..at + data.len()].copy_from_slice(&data);
+        }
     }
 
     /// Each sector of what was not synced is there or not.
@@ -66,15 +67,20 @@ impl StorageBackend for Platter {
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let start = usize::try_from(offset).expect("small");
-        let whole = self.lock().whole();
-        out.copy_from_slice(whole.get(start..start + out.len()).ok_or(io::ErrorKind::UnexpectedEof)?);
+        let (surface, end) = (self.lock(), start + out.len());
+        out.copy_from_slice(surface.durable.get(start..end).ok_or(io::ErrorKind::UnexpectedEof)?);
+        for (at, data) in &surface.unsynced {
+            let (from, to) = (start.max(*at), end.min(at + data.len()));
+            if from < to {
+                out[from - start..to - start].copy_from_slice(&data[from - at..to - at]);
+            }
+        }
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut surface = self.lock();
-        let whole = surface.whole();
-        (surface.durable, surface.unsynced) = (whole, Vec::new());
+        surface.sync();
         surface.durable.resize(usize::try_from(len).expect("small"), 0);
         Ok(())
     }
@@ -86,8 +92,7 @@ impl StorageBackend for Platter {
             Some(left) => *left -= 1,
             None => {}
         }
-        let whole = surface.whole();
-        (surface.durable, surface.unsynced) = (whole, Vec::new());
+        surface.sync();
         Ok(())
     }
 
@@ -160,15 +165,16 @@ fn work(seed: u64) -> (PersistentState, PersistentState, Vec<u8>) {
 #[test]
 fn a_power_cut_leaves_every_acknowledged_write_and_of_the_last_all_or_nothing() {
     let (mut kept, mut cut) = (0, 0);
-    for seed in 0..400 {
+    let seeds = if std::env::var_os("MESH_LONG").is_some() { 400 } else { 100 };
+    for seed in 0..seeds {
         let (acknowledged, on_its_way, left) = work(seed);
         let platter = Platter::default();
         platter.lock().durable = left;
         let opened = RedbDisk::open_in_memory(&both(), Arc::new(platter));
         let found = opened.unwrap_or_else(|error| panic!("seed {seed}: {error}")).1;
         assert!(found == acknowledged || found == on_its_way, "seed {seed}: neither before nor after");
-        kept += u32::from(found == on_its_way);
-        cut += u32::from(found == acknowledged);
+        kept += u64::from(found == on_its_way);
+        cut += u64::from(found == acknowledged);
     }
-    assert!(kept > 20 && cut > 20, "{kept} kept, {cut} cut");
+    assert!(kept > seeds / 20 && cut > seeds / 20, "{kept} kept, {cut} cut");
 }

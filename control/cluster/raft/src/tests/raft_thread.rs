@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use mesh_core::store::{Conflict, Transaction};
 use raft::eraftpb::{Message, MessageType};
 
 use crate::disk::{Disk, DiskError, MemoryDisk, WriteBatch};
-use crate::testing::{TempDir, first_disk, has, put};
+use crate::testing::{TempDir, first_disk, has, put, tick_fast};
 use crate::{Alarm, OpenError, ProposeError, Raft, RaftConfig, RaftRole, RaftStatus, ReadError, Transport};
 
 /// A disk that the test holds too, and can break.
@@ -46,8 +47,6 @@ impl Disk for Shared {
     }
 
     fn sync(&mut self) -> Result<(), DiskError> {
-        // As slow as a real one, so that proposals meet.
-        std::thread::sleep(Duration::from_millis(2));
         self.lock().sync()
     }
 
@@ -138,19 +137,23 @@ async fn a_conflict_changes_nothing_and_is_told() {
     assert_eq!(raft.store().digest(), digest);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn concurrent_proposals_share_syncs() {
     let (raft, disk) = on_shared_disk(config("batch")).await;
-    let before = disk.lock().syncs();
-    let all = (0..200).map(|number| {
-        let raft = raft.clone();
-        tokio::spawn(async move { raft.propose(put(number)).await })
-    });
-    for proposal in all.collect::<Vec<_>>() {
-        proposal.await.expect("no panic").expect("committed");
+    let mut proposals: Vec<_> = (0..200).map(|number| Box::pin(raft.propose(put(number)))).collect();
+    // The first poll queues a proposal. The lock stalls the disk until all of them are queued.
+    let before = {
+        let stalled = disk.lock();
+        for proposal in &mut proposals {
+            assert!(proposal.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        }
+        stalled.syncs()
+    };
+    for proposal in proposals {
+        proposal.await.expect("committed");
     }
     let syncs = disk.lock().syncs() - before;
-    assert!(syncs <= 50, "{syncs} syncs for 200 concurrent proposals");
+    assert!(syncs <= 4, "{syncs} syncs for 200 concurrent proposals");
     assert_eq!(raft.store().nodes().count(), 200);
 }
 
@@ -268,6 +271,7 @@ async fn a_leader_whose_disk_fails_waits_for_nobody_and_hears_who_leads() {
 
 async fn elected_without_a_disk(wires: LastVote) {
     let mut config = config("elected");
+    tick_fast(&mut config);
     config.voters = vec![1, 2, 3];
     config.transport = Arc::new(wires.clone());
     let (raft, disk) = on_shared_disk(config).await;
@@ -345,7 +349,7 @@ async fn three(dir: &TempDir) -> (Vec<Raft>, Channels) {
     for node in 1..=3 {
         let mut config = RaftConfig::new(dir.path().join(format!("{node}.redb")), node, 77 + node);
         config.voters = vec![1, 2, 3];
-        config.tick = Duration::from_millis(10);
+        tick_fast(&mut config);
         config.propose_deadline = Duration::from_millis(1_500);
         config.read_deadline = Duration::from_millis(1_500);
         config.transport = Arc::new(channels.clone());

@@ -19,7 +19,6 @@ const KILLS: u64 = 12;
 fn changes_without_end() {
     let Some(dir) = std::env::var_os(DIR) else { return };
     let store = Store::open(Path::new(&dir)).unwrap();
-    println!("\nbegun");
     for number in 0.. {
         let mut layer = Layer::default();
         for file in 0..20 {
@@ -27,6 +26,10 @@ fn changes_without_end() {
         }
         store.import(layer.build().as_slice(), Some(&format!("app:{}", number % 3)), &[], "").unwrap();
         store.lock().unwrap().prune(number % 5 == 0, &InUse::new()).unwrap();
+        // The first round prunes every image. After the second round the parent has an image to check.
+        if number == 1 {
+            println!("\nbegun");
+        }
     }
 }
 
@@ -34,6 +37,7 @@ fn changes_without_end() {
 fn kill_9_leaves_whole_images() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path()).unwrap();
+    let mut checked = 0;
     for kill in 1..=KILLS {
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "kill::changes_without_end", "--nocapture"])
@@ -58,6 +62,7 @@ fn kill_9_leaves_whole_images() {
             layers.extend(found.layers);
             let mut saved = Vec::new();
             store.save(&[image.id.to_string()], &mut saved).unwrap();
+            checked += 1;
         }
         assert_eq!(
             std::fs::read_dir(dir.path().join("layers")).unwrap().count(),
@@ -65,4 +70,5 @@ fn kill_9_leaves_whole_images() {
             "nothing else is kept"
         );
     }
+    assert!(checked > 0, "no kill left an image to check");
 }

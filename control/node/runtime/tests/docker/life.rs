@@ -137,8 +137,9 @@ async fn a_task_that_does_not_stop_is_killed_after_its_grace_period() {
     runtime.prepare(&launch).await.expect("prepare");
     runtime.start(&launch.id).await.expect("start");
     let begun = Instant::now();
-    assert_eq!(runtime.stop(&launch.id).await.expect("stop"), Some(137));
-    assert!(begun.elapsed() >= launch.stop_grace_period && begun.elapsed() < LIMIT);
+    let stopped = tokio::time::timeout(LIMIT, runtime.stop(&launch.id)).await;
+    assert_eq!(stopped.expect("the task is killed").expect("stop"), Some(137));
+    assert!(begun.elapsed() >= launch.stop_grace_period, "killed before the deadline");
     runtime.remove(&launch.id).await.expect("remove");
 }
 

@@ -352,11 +352,9 @@ fn many_tasks_start_at_once() {
                 runtime.start(&launch.id).await
             })
         });
-        let begun = std::time::Instant::now();
         for started in all.collect::<Vec<_>>() {
             started.await.expect("joined").expect("started");
         }
-        println!("{} tasks started in {:?}", launches.len(), begun.elapsed());
         assert_eq!(runtime.list().await.len(), launches.len());
         for launch in &launches {
             runtime.remove(&launch.id).await.expect("remove");

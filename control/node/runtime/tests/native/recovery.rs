@@ -14,7 +14,7 @@ use nix::mount::MsFlags;
 use nix::sys::signal::Signal;
 use nix::sys::statvfs::{FsFlags, statvfs};
 
-use crate::support::{exec, kill, launch, next, on_node, pidfd, running, state, wait_end};
+use crate::support::{LIMIT, exec, kill, launch, next, on_node, pidfd, running, state, wait_end};
 
 /// A command of a task may be `/proc/self/exe`: whoever writes there writes to the node's program.
 #[test]
@@ -57,18 +57,25 @@ fn a_daemon_that_comes_back_adopts_what_runs() {
 fn a_task_that_is_stopping_has_what_is_left_of_its_time() {
     on_node(async |node| {
         let mut launch = launch(46);
-        launch.stop_grace_period = Duration::from_secs(3);
+        launch.stop_grace_period = Duration::from_hours(1);
         let first = node.open().await;
         running(node, &first, &launch).await;
         let _stream = node.stream(launch.id, "/stream?seconds=60");
         let begun = Instant::now();
-        let cut_short = tokio::time::timeout(Duration::from_secs(2), first.stop(&launch.id)).await;
+        let cut_short = tokio::time::timeout(Duration::from_millis(100), first.stop(&launch.id)).await;
         assert!(cut_short.is_err(), "it serves its stream on");
         drop(first);
+        // Moves the stored deadline as if all but one second of the grace period had passed.
+        let file = node.task_dir(launch.id).join("stop.json");
+        let mut stop: serde_json::Value =
+            serde_json::from_slice(&fs::read(&file).expect("read")).expect("JSON");
+        let seconds = &mut stop["kill_at"]["secs"];
+        *seconds = (seconds.as_u64().expect("seconds") - (launch.stop_grace_period.as_secs() - 1)).into();
+        fs::write(&file, stop.to_string()).expect("written");
         let second = node.open().await;
-        assert_eq!(second.stop(&launch.id).await.expect("stop"), Some(137));
-        let took = begun.elapsed();
-        assert!((Duration::from_secs(3)..Duration::from_millis(4500)).contains(&took), "{took:?}");
+        let stopped = tokio::time::timeout(LIMIT, second.stop(&launch.id)).await;
+        assert_eq!(stopped.expect("the grace period does not restart").expect("stop"), Some(137));
+        assert!(begun.elapsed() >= Duration::from_secs(1), "killed before the deadline");
     });
 }
 

@@ -286,7 +286,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut log = LogWriter::new(dir.path().join("log"), dir.path().join("log.1"), 1 << 20);
         let mut flood = tempfile::tempfile().unwrap();
-        flood.write_all(&vec![b'\n'; 4 << 20]).unwrap();
+        flood.write_all(&b"a line of output\n".repeat(1 << 18)).unwrap();
         flood.rewind().unwrap();
         assert!(copy_output(&mut flood, OutputStream::Stdout, &mut log, TURN));
         let read = flood.stream_position().unwrap();
