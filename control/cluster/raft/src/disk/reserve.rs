@@ -5,11 +5,15 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::{FallocateFlags, fallocate};
+use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
 use nix::sys::statvfs::fstatvfs;
 
 /// The most that is kept beyond the end of the file, in bytes: many snapshots of a large store.
-/// The unit tests open hundreds of files on tmpfs, which allocates each reserved page, so they reserve less.
-const LARGEST: u64 = if cfg!(test) { 5 << 20 } else { 64 << 20 };
+const LARGEST: u64 = 64 << 20;
+
+/// Maximum size of the reserve on tmpfs, in bytes. There it occupies memory, and allocating [`LARGEST`] blocks the raft
+/// thread for about 40 ms.
+const LARGEST_ON_TMPFS: u64 = 5 << 20;
 
 /// Of what is free, no more than this part is kept.
 const SHARE: u64 = 20;
@@ -67,7 +71,9 @@ impl Reserve {
             return;
         }
         let free = fstatvfs(&self.file).map_or(0, |disk| disk.blocks_available() * disk.fragment_size());
-        if let Some(kept) = allocate(&self.file, size, LARGEST.min(self.kept.max(free / SHARE))) {
+        let on_tmpfs = fstatfs(&self.file).is_ok_and(|disk| disk.filesystem_type() == TMPFS_MAGIC);
+        let largest = if on_tmpfs { LARGEST_ON_TMPFS } else { LARGEST };
+        if let Some(kept) = allocate(&self.file, size, largest.min(self.kept.max(free / SHARE))) {
             (self.size, self.kept) = (Some(size), kept);
         }
     }
