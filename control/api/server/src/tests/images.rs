@@ -33,47 +33,6 @@ pub async fn import(client: &Client, query: &str) -> StatusCode {
 }
 
 #[tokio::test]
-async fn an_image_goes_in_and_out_and_away_on_a_node_without_a_cluster() {
-    let client = Client::new(Standing::Outside);
-    let changes = "changes=CMD%20%5B%22%2Fa%22%5D&changes=USER%20www&message=mine";
-    assert_eq!(import(&client, &format!("repo=me%2Fapp&tag=1&{changes}")).await, StatusCode::OK);
-    let listed = client.get("/v1.50/images/json").await;
-    assert_eq!(listed[0]["RepoTags"], json!(["me/app:1"]));
-    let shown = client.get("/images/me/app:1/json").await;
-    assert_eq!((&shown["Id"], &shown["Comment"]), (&listed[0]["Id"], &json!("mine")));
-    assert_eq!(shown["Config"], json!({"Cmd": ["/a"], "User": "www"}));
-
-    let saved = client.send("GET", "/images/me/app:1/get", "").await;
-    assert_eq!(saved.headers()["content-type"], "application/x-tar");
-    let archive = axum::body::to_bytes(saved.into_body(), usize::MAX).await.unwrap();
-    let elsewhere = Client::new(Standing::Worker);
-    let loaded = elsewhere.send_body("POST", "/images/load?quiet=1", Body::from(archive)).await;
-    let loaded = axum::body::to_bytes(loaded.into_body(), usize::MAX).await.unwrap();
-    assert_eq!(loaded, r#"{"stream":"Loaded image: me/app:1\n"}"#);
-    assert_eq!(elsewhere.get("/images/me/app:1/json").await["Id"], shown["Id"]);
-
-    let (status, _) = client.ask("POST", "/images/me/app:1/tag?repo=app&tag=", "").await;
-    assert_eq!(status, StatusCode::CREATED);
-    for (filter, found) in
-        [("{\"reference\":[\"app\"]}", 1), ("{\"reference\":[\"ap\"]}", 0), ("{\"dangling\":[\"1\"]}", 0)]
-    {
-        let path = format!(
-            "/images/json?filters={}",
-            filter.replace('"', "%22").replace('{', "%7B").replace('}', "%7D")
-        );
-        assert_eq!(client.get(&path).await.as_array().unwrap().len(), found, "{filter}");
-    }
-    let steps = client.get("/images/me/app:1/history").await;
-    assert_eq!((steps.as_array().unwrap().len(), &steps[0]["Id"]), (1, &shown["Id"]));
-    assert_eq!((&steps[0]["Comment"], &steps[0]["Size"]), (&json!("mine"), &listed[0]["Size"]));
-    let (_, removed) = client.ask("DELETE", "/images/me/app:1", "").await;
-    assert_eq!(removed, json!([{"Untagged": "me/app:1"}]));
-    let (_, removed) = client.ask("DELETE", "/images/app?force=0", "").await;
-    assert_eq!(removed, json!([{"Untagged": "app:latest"}, {"Deleted": shown["Id"]}]));
-    assert_eq!(client.post("/images/prune", "").await, json!({"ImagesDeleted": null, "SpaceReclaimed": 0}));
-}
-
-#[tokio::test]
 async fn refusals_have_dockers_status() {
     let client = Client::manager();
     for (method, path, status, words) in [
@@ -113,4 +72,53 @@ async fn a_built_in_image_has_a_digest_that_no_service_keeps() {
     client.post("/services/create", &wanted.to_string()).await;
     let made = client.get("/services/web").await;
     assert_eq!(made["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"], "mesh/whoami:1");
+}
+
+/// Tests that import an image, which sets the owners of its files.
+mod needs_root {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_image_goes_in_and_out_and_away_on_a_node_without_a_cluster() {
+        let client = Client::new(Standing::Outside);
+        let changes = "changes=CMD%20%5B%22%2Fa%22%5D&changes=USER%20www&message=mine";
+        assert_eq!(import(&client, &format!("repo=me%2Fapp&tag=1&{changes}")).await, StatusCode::OK);
+        let listed = client.get("/v1.50/images/json").await;
+        assert_eq!(listed[0]["RepoTags"], json!(["me/app:1"]));
+        let shown = client.get("/images/me/app:1/json").await;
+        assert_eq!((&shown["Id"], &shown["Comment"]), (&listed[0]["Id"], &json!("mine")));
+        assert_eq!(shown["Config"], json!({"Cmd": ["/a"], "User": "www"}));
+
+        let saved = client.send("GET", "/images/me/app:1/get", "").await;
+        assert_eq!(saved.headers()["content-type"], "application/x-tar");
+        let archive = axum::body::to_bytes(saved.into_body(), usize::MAX).await.unwrap();
+        let elsewhere = Client::new(Standing::Worker);
+        let loaded = elsewhere.send_body("POST", "/images/load?quiet=1", Body::from(archive)).await;
+        let loaded = axum::body::to_bytes(loaded.into_body(), usize::MAX).await.unwrap();
+        assert_eq!(loaded, r#"{"stream":"Loaded image: me/app:1\n"}"#);
+        assert_eq!(elsewhere.get("/images/me/app:1/json").await["Id"], shown["Id"]);
+
+        let (status, _) = client.ask("POST", "/images/me/app:1/tag?repo=app&tag=", "").await;
+        assert_eq!(status, StatusCode::CREATED);
+        for (filter, found) in
+            [("{\"reference\":[\"app\"]}", 1), ("{\"reference\":[\"ap\"]}", 0), ("{\"dangling\":[\"1\"]}", 0)]
+        {
+            let path = format!(
+                "/images/json?filters={}",
+                filter.replace('"', "%22").replace('{', "%7B").replace('}', "%7D")
+            );
+            assert_eq!(client.get(&path).await.as_array().unwrap().len(), found, "{filter}");
+        }
+        let steps = client.get("/images/me/app:1/history").await;
+        assert_eq!((steps.as_array().unwrap().len(), &steps[0]["Id"]), (1, &shown["Id"]));
+        assert_eq!((&steps[0]["Comment"], &steps[0]["Size"]), (&json!("mine"), &listed[0]["Size"]));
+        let (_, removed) = client.ask("DELETE", "/images/me/app:1", "").await;
+        assert_eq!(removed, json!([{"Untagged": "me/app:1"}]));
+        let (_, removed) = client.ask("DELETE", "/images/app?force=0", "").await;
+        assert_eq!(removed, json!([{"Untagged": "app:latest"}, {"Deleted": shown["Id"]}]));
+        assert_eq!(
+            client.post("/images/prune", "").await,
+            json!({"ImagesDeleted": null, "SpaceReclaimed": 0})
+        );
+    }
 }

@@ -15,50 +15,6 @@ const ALL: [&str; 5] = [
 ];
 
 #[tokio::test]
-async fn what_a_service_needs_stays_also_while_none_of_its_tasks_runs() {
-    let client = Client::manager();
-    for name in ["used", "before", "stacks", "unused"] {
-        let labels = if name == "stacks" { r#"{"com.docker.stack.namespace":"shop"}"# } else { "{}" };
-        let network = format!(r#"{{"Name":"{name}","Driver":"overlay","Labels":{labels}}}"#);
-        client.post("/networks/create", &network).await;
-        client.post("/volumes/create", &format!(r#"{{"Name":"{name}-1"}}"#)).await;
-        import(&client, &format!("repo={name}&tag=1&message={name}")).await;
-    }
-    let service = |name: &str| {
-        json!({
-            "Name": "web",
-            "Labels": {"com.docker.stack.namespace": "shop"},
-            "Mode": {"Replicated": {"Replicas": 0}},
-            "TaskTemplate": {
-                "ContainerSpec": {
-                    "Image": format!("docker.io/library/{name}:1"),
-                    "Mounts": [{"Type": "volume", "Source": format!("{name}-{{{{.Task.Slot}}}}"), "Target": "/data"}],
-                },
-                "Networks": [{"Target": name}],
-            },
-        })
-    };
-    client.post("/services/create", &service("before").to_string()).await;
-    let version = client.get("/services/web").await["Version"]["Index"].clone();
-    let path = format!("/services/web/update?version={version}");
-    client.post(&path, &service("used").to_string()).await;
-    let mut pruned = Vec::new();
-    for path in ALL {
-        pruned.push(client.post(&format!("/v1.50{path}"), "").await);
-    }
-    assert_eq!(pruned[0], json!({"ContainersDeleted": null, "SpaceReclaimed": 0}));
-    assert_eq!(pruned[1], json!({"NetworksDeleted": ["unused"]}));
-    assert_eq!(pruned[2]["VolumesDeleted"], json!(["stacks-1", "unused-1"]));
-    let untagged =
-        pruned[3]["ImagesDeleted"].as_array().unwrap().iter().filter_map(|it| it["Untagged"].as_str());
-    assert_eq!(untagged.collect::<std::collections::BTreeSet<_>>(), ["stacks:1", "unused:1"].into());
-    assert_eq!(pruned[4], json!({"CachesDeleted": null, "SpaceReclaimed": 0}));
-    client.ask("DELETE", "/services/web", "").await;
-    let left = client.post(ALL[1], "").await;
-    assert_eq!(left["NetworksDeleted"].as_array().unwrap().len(), 3, "{left}");
-}
-
-#[tokio::test]
 async fn a_prune_goes_through_on_every_node() {
     for standing in [Standing::Outside, Standing::Worker] {
         let client = Client::with_parts(standing, Parts::default());
@@ -86,4 +42,53 @@ async fn what_is_in_doubt_is_not_pruned() {
     worker.post(ALL[2], "").await;
     assert_eq!(worker.get("/volumes/data").await["Name"], "data");
     assert_eq!(worker.refusal("POST", &ALL[3].replace("false", "True"), "").await.0, 400);
+}
+
+/// Tests that import an image, which sets the owners of its files.
+mod needs_root {
+    use super::*;
+
+    #[tokio::test]
+    async fn what_a_service_needs_stays_also_while_none_of_its_tasks_runs() {
+        let client = Client::manager();
+        for name in ["used", "before", "stacks", "unused"] {
+            let labels = if name == "stacks" { r#"{"com.docker.stack.namespace":"shop"}"# } else { "{}" };
+            let network = format!(r#"{{"Name":"{name}","Driver":"overlay","Labels":{labels}}}"#);
+            client.post("/networks/create", &network).await;
+            client.post("/volumes/create", &format!(r#"{{"Name":"{name}-1"}}"#)).await;
+            import(&client, &format!("repo={name}&tag=1&message={name}")).await;
+        }
+        let service = |name: &str| {
+            json!({
+                "Name": "web",
+                "Labels": {"com.docker.stack.namespace": "shop"},
+                "Mode": {"Replicated": {"Replicas": 0}},
+                "TaskTemplate": {
+                    "ContainerSpec": {
+                        "Image": format!("docker.io/library/{name}:1"),
+                        "Mounts": [{"Type": "volume", "Source": format!("{name}-{{{{.Task.Slot}}}}"), "Target": "/data"}],
+                    },
+                    "Networks": [{"Target": name}],
+                },
+            })
+        };
+        client.post("/services/create", &service("before").to_string()).await;
+        let version = client.get("/services/web").await["Version"]["Index"].clone();
+        let path = format!("/services/web/update?version={version}");
+        client.post(&path, &service("used").to_string()).await;
+        let mut pruned = Vec::new();
+        for path in ALL {
+            pruned.push(client.post(&format!("/v1.50{path}"), "").await);
+        }
+        assert_eq!(pruned[0], json!({"ContainersDeleted": null, "SpaceReclaimed": 0}));
+        assert_eq!(pruned[1], json!({"NetworksDeleted": ["unused"]}));
+        assert_eq!(pruned[2]["VolumesDeleted"], json!(["stacks-1", "unused-1"]));
+        let untagged =
+            pruned[3]["ImagesDeleted"].as_array().unwrap().iter().filter_map(|it| it["Untagged"].as_str());
+        assert_eq!(untagged.collect::<std::collections::BTreeSet<_>>(), ["stacks:1", "unused:1"].into());
+        assert_eq!(pruned[4], json!({"CachesDeleted": null, "SpaceReclaimed": 0}));
+        client.ask("DELETE", "/services/web", "").await;
+        let left = client.post(ALL[1], "").await;
+        assert_eq!(left["NetworksDeleted"].as_array().unwrap().len(), 3, "{left}");
+    }
 }
