@@ -109,6 +109,7 @@ impl ActiveNode {
             keys: keys.clone(),
             managers: managers.clone(),
             api: api.clone(),
+            raft: mesh_raft::raft_node::RaftParameters::default(),
         };
         let lifecycle = ManagerLifecycle::open(place, manager).await?;
         let (agent, inbox) = channel();

@@ -22,8 +22,9 @@ use mesh_manager::convergence::ConvergenceWatch;
 use mesh_manager::forward::LeaderClient;
 use mesh_manager::manager::Manager;
 use mesh_manager::node_clients::NodeClients;
-use mesh_manager::transport::PeerTransport;
-use mesh_raft::{ForcedCluster, Raft};
+use mesh_manager::transport::{LocalManager, PeerTransport};
+use mesh_raft::raft_node::RaftParameters;
+use mesh_raft::{ForcedCluster, Raft, RaftConfig};
 use mesh_rpc::known_managers::KnownManagers;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -108,9 +109,18 @@ pub struct NodeContext {
     pub managers: KnownManagers,
     /// The API, for other managers.
     pub api: RemoteApi,
+    /// Raft's timeouts and limits.
+    pub raft: RaftParameters,
 }
 
 impl NodeContext {
+    /// Returns the result of [`raft_config`] with this node's raft parameters.
+    fn raft_config(&self, own: LocalManager) -> Result<(RaftConfig, PeerTransport), DaemonError> {
+        let (mut config, transport) = raft_config(&self.state, &self.keys, own)?;
+        config.replica.raft = self.raft;
+        Ok((config, transport))
+    }
+
     /// The way to the other managers.
     fn managers_client(&self) -> ManagersClient {
         ManagersClient {

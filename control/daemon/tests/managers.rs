@@ -15,6 +15,7 @@ use common::{PATIENCE, amended, own_loopback, service};
 use mesh_core::command::{create_service, remove_node, update_node};
 use mesh_core::id::{NodeId, ServiceId};
 use mesh_core::spec::{NodeSpec, Role};
+use mesh_core::store::Store;
 use mesh_rpc::clock::now;
 use mesh_rpc::entropy::SystemEntropy;
 use meshd::manager_lifecycle::{ManagerPhase, QuorumImpact};
@@ -102,7 +103,8 @@ async fn a_manager_departs_and_the_others_do_not_count_it() {
     assert_eq!(first.lifecycle.loss().await, QuorumImpact::Spare);
     second.lifecycle.depart().await;
     first.wait_voters(&[first.raft_id(), third.raft_id()]).await;
-    assert!(first.store().node(second.node()).unwrap().manager.is_none());
+    let departed = |store: &Store| store.node(second.node()).unwrap().manager.is_none().then_some(());
+    first.wait("departure", departed).await;
     // The leader goes, too: it hands over first.
     first.lifecycle.depart().await;
     third.wait_voters(&[third.raft_id()]).await;

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::Command;
 use super::managers_client::Opinion;
-use super::setup::{listen, raft_config};
+use super::setup::listen;
 use super::supervisor::ManagerSupervisor;
 use crate::error::DaemonError;
 use crate::state::Membership;
@@ -39,7 +39,7 @@ impl ManagerSupervisor {
     async fn survey(&mut self) -> Result<ForcedCluster, DaemonError> {
         let (membership, own) = self.own()?;
         self.stop_manager().await;
-        let (config, _) = raft_config(&self.node.state, &self.node.keys, own)?;
+        let (config, _) = self.node.raft_config(own)?;
         let surveyed = Raft::preview_new_cluster(config).await;
         self.reopen(&membership, Opinion::None, false).await?;
         surveyed.map_err(|error| DaemonError::part("raft", &error))
@@ -59,7 +59,7 @@ impl ManagerSupervisor {
     pub(super) async fn go_alone(&mut self) -> Result<ForcedCluster, DaemonError> {
         let (membership, own) = self.own()?;
         let listener = listen(membership.listen_addr).await?;
-        let (config, transport) = raft_config(&self.node.state, &self.node.keys, own)?;
+        let (config, transport) = self.node.raft_config(own)?;
         let (raft, forced) =
             Raft::force_new_cluster(config).await.map_err(|error| DaemonError::part("raft", &error))?;
         // From here on it is so, whatever happens.

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::managers_client::{Group, Opinion};
 use super::old_state::{self, OldState, Verdict};
-use super::setup::{draw_raft_id, listen, raft_config};
+use super::setup::{draw_raft_id, listen};
 use super::supervisor::{ManagerProcess, ManagerSupervisor};
 use super::{ActiveManager, ManagerPhase, ManagerStart};
 use crate::error::DaemonError;
@@ -101,7 +101,7 @@ impl ManagerSupervisor {
         }
         let listener = listen(membership.listen_addr).await?;
         let own = LocalManager { raft_id, addr: membership.manager_addr() };
-        let (config, transport) = raft_config(&self.node.state, &self.node.keys, own)?;
+        let (config, transport) = self.node.raft_config(own)?;
         let raft = match Raft::open(config).await {
             Ok(raft) => raft,
             Err(error) => {
@@ -164,7 +164,7 @@ impl ManagerSupervisor {
             None => listen(membership.listen_addr).await?,
         };
         let own = LocalManager { raft_id, addr: membership.manager_addr() };
-        let (config, transport) = raft_config(&self.node.state, &self.node.keys, own)?;
+        let (config, transport) = self.node.raft_config(own)?;
         let raft = match join_group(config, group).await {
             Ok(raft) => raft,
             Err(error) => {

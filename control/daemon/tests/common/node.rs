@@ -17,6 +17,7 @@ use mesh_core::store::Store;
 use mesh_identity::{CertificateAuthority, JoinToken, ReloadableTls, TrustBundle, UnlockKey};
 use mesh_manager::forward::LeaderClient;
 use mesh_manager::transport::LocalManager;
+use mesh_raft::raft_node::RaftParameters;
 use mesh_raft::{Raft, RaftStatus};
 use mesh_rpc::entropy::SystemEntropy;
 use mesh_rpc::known_managers::KnownManagers;
@@ -38,6 +39,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::fakes::{FakeNetwork, FakeRuntime};
 use super::{PATIENCE, first, issue, memory_dir, own_loopback};
+
+/// Returns raft parameters with three times the default election timeout. Most tests expect the first manager to stay the
+/// leader, so a busy machine must not cause an election.
+fn raft_parameters() -> RaftParameters {
+    let default = RaftParameters::default();
+    RaftParameters { election_ticks: 3 * default.election_ticks, ..default }
+}
 
 /// A node that is in a cluster.
 pub struct Node {
@@ -88,7 +96,8 @@ impl Node {
             forcing: false,
         };
         let own = LocalManager { raft_id: manager_lifecycle::FIRST_MANAGER, addr };
-        let (config, transport) = manager_lifecycle::raft_config(&state, &keys, own).unwrap();
+        let (mut config, transport) = manager_lifecycle::raft_config(&state, &keys, own).unwrap();
+        config.replica.raft = raft_parameters();
         let raft = Raft::bootstrap(config, first(&authority, cluster, node, addr)).await.unwrap();
         state.save(&membership).unwrap();
         let start = ManagerStart::Bootstrapped { raft, transport, listener };
@@ -168,6 +177,7 @@ impl Node {
             keys: keys.clone(),
             managers: managers.clone(),
             api: api.clone(),
+            raft: raft_parameters(),
         };
         let lifecycle = ManagerLifecycle::open(place, start).await.unwrap();
         let (agent, inbox) = channel();

@@ -128,6 +128,8 @@ impl Group {
         config.addrs = self.nodes.iter().map(|(id, seat)| (*id, seat.addr)).collect();
         config.replica.compaction.entries_kept = 2;
         config.replica.compaction.max_log_bytes = 1 << 20;
+        // A busy machine must not cause an election or the alarm for a hung disk.
+        config.replica.raft.election_ticks *= 3;
         config.propose_deadline = PATIENCE;
         config.transport = Arc::new(transport.clone());
         config
