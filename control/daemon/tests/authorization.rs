@@ -31,8 +31,16 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tower::ServiceExt;
 
-/// The path of every call in the protocol.
+/// The prefix of the calls that a node serves to the leader. No listening port may serve them.
+const NODE_SERVICE: &str = "/mesh.v1.Node/";
+
+/// Returns the paths of the calls that managers serve.
 fn calls() -> Vec<String> {
+    all_calls().into_iter().filter(|path| !path.starts_with(NODE_SERVICE)).collect()
+}
+
+/// Returns the path of every call in the protocol.
+fn all_calls() -> Vec<String> {
     let set = prost_types::FileDescriptorSet::decode(DESCRIPTORS).unwrap();
     let mut calls = Vec::new();
     for file in &set.file {
@@ -128,6 +136,17 @@ async fn try_all(who: &str, channel: &Channel, cluster: &Cluster, served: &[Acce
     for path in ["/", "/mesh.v1.Join/Other", "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"] {
         assert_eq!(code(channel, path, &[]).await, Code::Unimplemented, "{who} calls {path}");
     }
+    try_node_service(who, channel).await;
+}
+
+/// Asserts that a manager's endpoint serves no call of the `Node` service.
+async fn try_node_service(who: &str, channel: &Channel) {
+    let calls: Vec<_> = all_calls().into_iter().filter(|path| path.starts_with(NODE_SERVICE)).collect();
+    assert!(calls.iter().any(|path| path.ends_with("/StartExec")), "{calls:?}");
+    for path in calls {
+        assert_eq!(Access::of(&path), None, "{path}");
+        assert_eq!(code(channel, &path, &[]).await, Code::Unimplemented, "{who} calls {path}");
+    }
 }
 
 #[test]
@@ -175,6 +194,7 @@ async fn no_call_is_served_to_another_clusters_node_or_with_a_certificate_that_i
         let code = code_of_served(&manager, path, &[]).await;
         assert!(!is_refusal(code), "{path}: {code:?}");
     }
+    try_node_service("a manager", &manager).await;
     // A stranger does not even get through TLS.
     let other = CertificateAuthority::create(ClusterId::from_bits(9), SystemTime::now()).unwrap();
     let request = CertificateRequest::create().unwrap();

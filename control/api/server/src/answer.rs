@@ -36,20 +36,26 @@ pub async fn list<T: Serialize>(items: impl Iterator<Item = T>) -> Result<Respon
         }
     }
     text.push(b']');
-    Ok(([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], text).into_response())
+    Ok(json(text))
 }
 
-/// A body that ends with the server.
+/// Resolves when the server shuts down.
+pub async fn closed(mut closing: watch::Receiver<bool>) {
+    // An error means that the server has already been dropped.
+    let _ = closing.wait_for(|closing| *closing).await;
+}
+
+/// Returns a body that ends when the server shuts down.
 pub fn until_closed(
     closing: &watch::Receiver<bool>,
     pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
 ) -> Body {
-    let mut closing = closing.clone();
-    let closed = async move {
-        // A closed channel means that the server is gone, which is the same.
-        let _ = closing.wait_for(|closing| *closing).await;
-    };
-    Body::from_stream(pieces.take_until(closed))
+    Body::from_stream(pieces.take_until(closed(closing.clone())))
+}
+
+/// Returns a response whose body is already encoded as JSON.
+pub fn json(body: impl Into<Body>) -> Response {
+    ([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], body.into()).into_response()
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use crate::observe::checkup::gather;
 use axum::body::Body;
 use axum::extract::State;
 use axum::response::Response;
+use mesh_api::mesh::Checkup;
 
 use super::Api;
 use super::error::ApiError;
@@ -13,6 +14,11 @@ use crate::backend::LocalState;
 
 /// `GET /mesh/v1/checkup`
 pub async fn of_node(State(api): State<Api>) -> Result<Response, ApiError> {
+    Ok(json_lines(Body::from(line(&local(&api).await?))))
+}
+
+/// Runs this node's diagnostics.
+pub async fn local(api: &Api) -> Result<Checkup, ApiError> {
     let engine = match api.backend.engine() {
         Some(engine) => engine.inspect("/info").await.unwrap_or_default(),
         None => serde_json::Value::Null,
@@ -26,7 +32,7 @@ pub async fn of_node(State(api): State<Api>) -> Result<Response, ApiError> {
             .advice
             .push("its tasks end when Docker restarts: set \"live-restore\": true in daemon.json".to_owned());
     }
-    Ok(json_lines(Body::from(line(&checkup))))
+    Ok(checkup)
 }
 
 /// `GET /mesh/v1/cluster/checkup`

@@ -13,10 +13,12 @@ use mesh_convert::ConvertError;
 use mesh_core::command::{Refusal, RefusalKind};
 use mesh_core::store::LookupError;
 use mesh_identity::LockError;
+use mesh_rpc::envelope::EnvelopeError;
 use mesh_runtime::copy::CopyFailure;
 use mesh_runtime::error::{Origin, RuntimeError};
 use mesh_runtime::images::ImageError;
 use mesh_runtime::images::registries::RegistryError;
+use tonic::{Code, Status};
 
 /// A request that was not done.
 #[derive(Debug, thiserror::Error)]
@@ -256,6 +258,30 @@ impl From<ConvertError> for ApiError {
     }
 }
 
+/// Encodes an error for the `Node` service. The details carry the HTTP status, which gRPC codes cannot express.
+impl From<ApiError> for Status {
+    fn from(error: ApiError) -> Self {
+        let status = error.status();
+        let code = if status == StatusCode::NOT_FOUND { Code::NotFound } else { Code::Unknown };
+        Self::with_details(code, error.to_string(), status.as_u16().to_be_bytes().to_vec().into())
+    }
+}
+
+/// Decodes an error of the `Node` service. An error without an HTTP status is a transport failure.
+impl From<Status> for ApiError {
+    fn from(error: Status) -> Self {
+        let code = error.details().try_into().map_or(0, u16::from_be_bytes);
+        let status = StatusCode::from_u16(code).unwrap_or(StatusCode::SERVICE_UNAVAILABLE);
+        Self::Refused { status, message: error.message().to_owned() }
+    }
+}
+
+impl From<EnvelopeError> for ApiError {
+    fn from(error: EnvelopeError) -> Self {
+        Self::Cluster { message: error.to_string(), retry: false }
+    }
+}
+
 impl From<LockError> for ApiError {
     fn from(error: LockError) -> Self {
         let status = match error {
@@ -333,6 +359,13 @@ mod tests {
             (cluster(false), 500),
         ] {
             assert_eq!(error.status().as_u16(), status, "{error}");
+            let message = error.to_string();
+            let received = ApiError::from(Status::from(error));
+            assert_eq!(
+                (received.status().as_u16(), received.to_string()),
+                (status, message),
+                "through an RPC"
+            );
         }
     }
 }

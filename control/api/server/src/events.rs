@@ -30,11 +30,11 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use self::engine_teller::EngineTeller;
-use super::Api;
 use super::backend::{Peers, ReplicatedStore, StoreEvent};
 use super::error::ApiError;
 use super::extract::Params;
 use super::mesh::{json_lines, line};
+use super::{Api, answer};
 
 /// Events that wait for a slow reader before the store's news does.
 const WAITING: usize = 64;
@@ -74,7 +74,6 @@ pub async fn events(State(api): State<Api>, params: Params) -> Result<Response, 
     if let (true, Err(error)) = (tellers.is_empty(), replicated) {
         return Err(error.into());
     }
-    let mut closing = api.closing.clone();
     let teller = audience.clone();
     let telling = async move {
         // What is past is told whole and in order, however slow the reader; then each tells what comes.
@@ -88,8 +87,7 @@ pub async fn events(State(api): State<Api>, params: Params) -> Result<Response, 
             // The reader went away, or one of those who tell; nothing is left to do.
             _ = telling => {}
             () = audience.lines.closed() => {}
-            // A closed channel means that the server is gone, which is the same.
-            _ = closing.wait_for(|closing| *closing) => {}
+            () = answer::closed(api.closing) => {}
         }
     });
     Ok(json_lines(Body::from_stream(ReceiverStream::new(reader).map(Ok::<_, Infallible>))))

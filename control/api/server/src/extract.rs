@@ -40,6 +40,12 @@ impl RawPath {
     pub fn of(extensions: &Extensions) -> &str {
         extensions.get::<Self>().map_or("", |raw| &raw.0)
     }
+
+    /// Returns the decoded path parameter of a request. Fails if it is not UTF-8.
+    pub fn decode(extensions: &Extensions) -> Result<String, ApiError> {
+        let decoded = percent_decode_str(Self::of(extensions)).decode_utf8();
+        Ok(decoded.map_err(|error| ApiError::field("the path", error.to_string()))?.into_owned())
+    }
 }
 
 /// The route's path parameter, decoded.
@@ -49,8 +55,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Path {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, ApiError> {
-        let decoded = percent_decode_str(RawPath::of(&parts.extensions)).decode_utf8();
-        Ok(Self(decoded.map_err(|error| ApiError::field("the path", error.to_string()))?.into_owned()))
+        RawPath::decode(&parts.extensions).map(Self)
     }
 }
 

@@ -3,43 +3,53 @@
 
 use std::sync::Arc;
 
-use crate::observe::flows::cluster::gather;
+use crate::observe::flows::cluster::{FLOW_MAX, gather};
 use crate::observe::flows::query::FlowQuery;
-use crate::observe::nodes::{Cluster, Pieces};
-use axum::body::Body;
-use axum::extract::{Request, State};
+use crate::observe::nodes::{Cluster, Flows};
+use axum::extract::State;
 use axum::response::Response;
+use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use mesh_api::engine::filter::Filters;
+use mesh_api::mesh::Flow;
 use mesh_core::id::NodeId;
 use mesh_core::store::Store;
-use mesh_manager::node_clients::NodeClients;
+use mesh_manager::node_clients::{NodeClients, NodeRequestError, RESPONSE_TIMEOUT};
+use mesh_rpc::proto::{CheckupRequest, FlowsRequest};
+use tonic::Status;
 
-use super::Api;
 use super::backend::ReplicatedStore;
 use super::error::ApiError;
 use super::extract::Params;
-use super::mesh::{endless, json_lines, line};
+use super::mesh::endless;
+use super::{Api, wire};
 
 /// `GET /mesh/v1/flows`
 pub async fn of_node(State(api): State<Api>, params: Params) -> Result<Response, ApiError> {
-    let query = query(&params)?;
-    query.check_nodes(&[])?;
-    if query.follow {
-        return Ok(endless(&api, api.backend.follow_flows(query).await?));
-    }
-    let lines = futures_util::stream::iter(api.backend.flows(query).await?);
-    Ok(json_lines(Body::from_stream(lines.map(|flow| Ok::<_, ApiError>(line(&flow))))))
+    Ok(endless(&api, local(&api, query_of(&params)?).await?))
 }
 
 /// `GET /mesh/v1/cluster/flows`
 pub async fn of_cluster(State(api): State<Api>, params: Params) -> Result<Response, ApiError> {
-    Ok(endless(&api, gather(Nodes::of(&api)?, query(&params)?)?))
+    Ok(endless(&api, gather(Nodes::of(&api)?, query_of(&params)?)?))
 }
 
-fn query(params: &Params) -> Result<FlowQuery, ApiError> {
-    let filters = Filters::parse(params.text("filters"))?;
-    Ok(FlowQuery::new(filters, params.switch("follow"), params.number("limit")?)?)
+/// Returns the flows or flow events of this node.
+pub async fn local(api: &Api, query: FlowQuery) -> Result<BoxStream<'static, Flow>, ApiError> {
+    query.check_nodes(&[])?;
+    if query.follow {
+        return api.backend.follow_flows(query).await;
+    }
+    Ok(stream::iter(api.backend.flows(query).await?).boxed())
+}
+
+/// Parses and validates a flow query. `filters` is in Docker's JSON format.
+pub fn query(filters: &str, follow: bool, limit: Option<u64>) -> Result<FlowQuery, ApiError> {
+    Ok(FlowQuery::new(Filters::parse(filters)?, follow, limit)?)
+}
+
+fn query_of(params: &Params) -> Result<FlowQuery, ApiError> {
+    query(params.text("filters"), params.switch("follow"), params.number("limit")?)
 }
 
 /// The nodes, as this manager asks them.
@@ -66,12 +76,22 @@ impl Cluster for Nodes {
         self.replicated.peers().leads
     }
 
-    async fn get(&self, node: NodeId, target: &str) -> Result<Pieces, String> {
-        let request = Request::get(target).body(Body::empty()).map_err(|error| error.to_string())?;
-        let answer = self.clients.send(node, request).await.map_err(|error| error.to_string())?;
-        if !answer.status().is_success() {
-            return Err(format!("it answers {}", answer.status()));
-        }
-        Ok(answer.into_body().into_data_stream().map_err(|_| "its connection has ended".to_owned()).boxed())
+    async fn flows(&self, node: NodeId, request: FlowsRequest) -> Result<Flows, String> {
+        let mut client = self.clients.client(node, RESPONSE_TIMEOUT).max_decoding_message_size(FLOW_MAX);
+        let flows = client.flows(request).await.map_err(reason)?.into_inner();
+        Ok(flows.map_ok(wire::decode_flow).map_err(|_| "its connection has ended".to_owned()).boxed())
+    }
+
+    async fn checkup(&self, node: NodeId, limit: usize) -> Result<Vec<u8>, String> {
+        let mut client = self.clients.client(node, RESPONSE_TIMEOUT).max_decoding_message_size(limit);
+        Ok(client.checkup(CheckupRequest {}).await.map_err(reason)?.into_inner().json)
+    }
+}
+
+/// Describes a failed call. The node's own error text is omitted, because it could contain terminal escape sequences.
+fn reason(status: Status) -> String {
+    match NodeRequestError::of(&status) {
+        Some(error) => error.to_string(),
+        None => format!("it answers {}", ApiError::from(status).status()),
     }
 }

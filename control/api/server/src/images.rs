@@ -2,7 +2,7 @@
 //! of another node lacks, the leader asks for here.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::Json as Answer;
@@ -24,7 +24,7 @@ use super::error::ApiError;
 use super::extract::{Params, Path};
 use super::prune::{ServiceNeeds, Wanted};
 use super::registries;
-use super::transfer::download;
+use super::transfer::chunks;
 
 const FILTERS: [&str; 3] = ["reference", "dangling", "label"];
 
@@ -112,7 +112,7 @@ pub async fn inspect(State(api): State<Api>, Path(name): Path) -> Result<Answer<
 
 /// `GET /images/NAME/get`
 pub async fn save_one(State(api): State<Api>, Path(name): Path) -> Result<Response, ApiError> {
-    archive(&api, BTreeSet::new(), vec![name]).await
+    archive(&api, vec![name]).await
 }
 
 /// `GET /images/NAME/history`: returns the build steps, newest first.
@@ -138,7 +138,8 @@ pub async fn history(State(api): State<Api>, Path(name): Path) -> Result<Answer<
     Ok(Answer(steps))
 }
 
-fn describe(Details { summary, mut document }: Details) -> ImageInspect {
+/// Returns an image as `docker inspect` shows it.
+pub fn describe(Details { summary, mut document }: Details) -> ImageInspect {
     let text = |field: &str| document[field].as_str().unwrap_or_default().to_owned();
     let layers = document["rootfs"]["diff_ids"].as_array().into_iter().flatten();
     let comment = document["history"].as_array().and_then(|steps| steps.last()?["comment"].as_str());
@@ -161,17 +162,16 @@ fn describe(Details { summary, mut document }: Details) -> ImageInspect {
     }
 }
 
-/// `GET /images/get?names=`, for one or more; `known=` is a layer that another node has already
+/// `GET /images/get?names=`, for one or more
 pub async fn save(State(api): State<Api>, uri: Uri) -> Result<Response, ApiError> {
-    let known = parameters(&uri, "known").iter().filter_map(|layer| layer.parse().ok()).collect();
-    archive(&api, known, parameters(&uri, "names")).await
+    archive(&api, parameters(&uri, "names")).await
 }
 
-async fn archive(api: &Api, known: BTreeSet<Digest>, names: Vec<String>) -> Result<Response, ApiError> {
+async fn archive(api: &Api, names: Vec<String>) -> Result<Response, ApiError> {
     if names.is_empty() {
         return Err(ApiError::field("names", "name at least one image"));
     }
-    let body = download(api.backend.images().save_without(known, names).await?);
+    let body = Body::from_stream(chunks(api.backend.images().save(names).await?));
     Ok(([(header::CONTENT_TYPE, HeaderValue::from_static("application/x-tar"))], body).into_response())
 }
 

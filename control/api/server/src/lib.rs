@@ -25,6 +25,7 @@ mod mesh;
 pub mod metrics;
 mod names;
 mod networks;
+mod node_service;
 mod nodes;
 pub mod observe;
 mod prune;
@@ -47,6 +48,7 @@ mod unsupported;
 mod version;
 mod volumes;
 mod watch;
+mod wire;
 
 use std::sync::Arc;
 
@@ -68,10 +70,7 @@ pub async fn serve(
 ) {
     let (close, closing) = flag::channel(false);
     let api = Api::new(backend, closing);
-    remote.set(Some(RemoteRouters {
-        cluster: router::for_managers(api.clone()),
-        node: router::node(api.clone()),
-    }));
+    remote.set(Some(RemoteRouters::new(&api)));
     let closed = async move {
         shutdown.await;
         // Nobody listens any more when every answer is given already.

@@ -1,6 +1,5 @@
 //! The mesh's own: virtual addresses, counters, the store's digest, and whether the nodes have what it says.
 
-use std::convert::Infallible;
 use std::fmt::Write as _;
 use std::time::Duration;
 
@@ -16,9 +15,9 @@ use mesh_core::id::NodeId;
 use mesh_core::store::Store;
 use serde::Serialize;
 
-use super::Api;
 use super::error::ApiError;
 use super::extract::Params;
+use super::{Api, answer};
 
 /// `GET /mesh/v1/vips`
 pub async fn vips(State(api): State<Api>) -> Result<Answer<Vec<Vip>>, ApiError> {
@@ -32,13 +31,7 @@ pub async fn questions(State(api): State<Api>) -> Result<Response, ApiError> {
 
 /// Each value as a line, until the server closes.
 pub fn endless<T: Serialize + 'static>(api: &Api, values: BoxStream<'static, T>) -> Response {
-    let mut closing = api.closing.clone();
-    let closed = async move {
-        // A closed channel means that the server is gone, which is the same.
-        let _ = closing.wait_for(|closing| *closing).await;
-    };
-    let lines = values.take_until(Box::pin(closed)).map(|value| Ok::<_, Infallible>(line(&value)));
-    json_lines(Body::from_stream(lines))
+    json_lines(answer::until_closed(&api.closing, values.map(|value| Ok(line(&value)))))
 }
 
 /// `GET /mesh/v1/counters`
@@ -72,11 +65,9 @@ pub async fn convergence(State(api): State<Api>, params: Params) -> Result<Answe
     let asked = params.number("index")?;
     let known = replicated.read().await?.index();
     let index = asked.unwrap_or(known);
-    let mut closing = api.closing.clone();
     let status = tokio::select! {
         status = api.backend.wait_converged(known, index, patience) => status?,
-        // A closed channel means that the server is gone, which is the same.
-        _ = closing.wait_for(|closing| *closing) => return Err(closed()),
+        () = answer::closed(api.closing.clone()) => return Err(closed()),
     };
     let store = replicated.store();
     let waiting = status.waiting.iter().map(|id| node_name(&store, *id)).collect();

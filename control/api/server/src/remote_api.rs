@@ -1,7 +1,7 @@
 //! The parts of the API that other nodes call.
 //!
 //! The leader serves requests that other managers forward under [`API_PREFIX`], on its endpoint for nodes. Every node
-//! serves the leader on the connection that the node itself opened.
+//! serves the `Node` service to the leader, on the connection that the node itself opened.
 
 use std::convert::Infallible;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -17,20 +17,28 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use mesh_agent::session::RequestServer;
 use mesh_manager::forward::{API_PREFIX, ForwardError, LeaderClient};
 use mesh_manager::node_clients::{CONNECTION_WINDOW, REQUESTS_MAX, STREAM_WINDOW};
+use mesh_rpc::proto::node_server::NodeServer;
+use tonic::Status;
 use tower::ServiceExt;
 
-use crate::error::ApiError;
 use crate::forward::refused;
 use crate::route::ServedBy;
-use crate::{routes, unsupported};
+use crate::{Api, router, routes, unsupported};
 
 /// The routers that serve other nodes.
 #[derive(Clone)]
 pub struct RemoteRouters {
     /// The HTTP API that the leader serves for forwarded requests.
     pub cluster: Router,
-    /// For this node, by itself.
+    /// The `Node` gRPC service.
     pub node: Router,
+}
+
+impl RemoteRouters {
+    pub(crate) fn new(api: &Api) -> Self {
+        let node = Router::new().fallback_service(NodeServer::new(api.clone()));
+        Self { cluster: router::for_managers(api.clone()), node }
+    }
 }
 
 /// The API as managers ask it: on a manager's endpoint, and on the call that each node holds with the leader. It is
@@ -60,11 +68,7 @@ impl RemoteApi {
                 async move {
                     Ok::<_, Infallible>(match router {
                         Some(router) => router.oneshot(request.map(Body::new)).await.into_response(),
-                        None => ApiError::Cluster {
-                            message: "this node comes up: try again".to_owned(),
-                            retry: true,
-                        }
-                        .into_response(),
+                        None => Status::unavailable("this node comes up: try again").into_http(),
                     })
                 }
             });
@@ -122,9 +126,11 @@ mod tests {
 
     use axum::body::Bytes;
     use axum::http::StatusCode;
-    use axum::routing::get;
+    use axum::routing::post;
     use mesh_core::id::NodeId;
-    use mesh_manager::node_clients::{NodeClients, NodeRequestError};
+    use mesh_manager::node_clients::{NodeClients, NodeRequestError, RESPONSE_TIMEOUT};
+    use mesh_rpc::proto::{ContainerRequest, LogsRequest};
+    use tokio::time::timeout;
 
     use super::*;
 
@@ -136,28 +142,31 @@ mod tests {
         };
         let silent = async || std::future::pending::<StatusCode>().await;
         let node = Router::new()
-            .route("/log", get(endless))
-            .route("/silent", get(silent))
-            .route("/json", get(async || StatusCode::OK));
+            .route("/mesh.v1.Node/Logs", post(endless))
+            .route("/mesh.v1.Node/Stats", post(silent))
+            .route("/mesh.v1.Node/Wait", post(async || StatusCode::OK));
         let (api, clients, id) = (RemoteApi::default(), NodeClients::default(), NodeId::from_bits(1));
         api.set(Some(RemoteRouters { cluster: Router::new(), node }));
         let (ours, theirs) = tokio::io::duplex(64 << 10);
         tokio::spawn(api.request_server()(theirs));
         tokio::spawn(clients.clone().serve(id, ours));
-        let ask = async |path| clients.send(id, Request::get(path).body(Body::empty()).unwrap()).await;
-        while ask("/json").await.is_err() {
+        let client = || clients.client(id, RESPONSE_TIMEOUT);
+        let short_call = async || client().wait(ContainerRequest::default()).await.map(drop);
+        while short_call().await.is_err() {
             tokio::task::yield_now().await;
         }
         let mut followed = Vec::new();
         for _ in 1..REQUESTS_MAX {
-            followed.push(ask("/log").await.unwrap());
+            followed.push(client().logs(LogsRequest::default()).await.unwrap());
         }
-        assert_eq!(ask("/json").await.unwrap().status(), StatusCode::OK);
-        let unanswered = tokio::time::timeout(Duration::from_mins(1), ask("/silent")).await;
-        assert!(matches!(unanswered.unwrap(), Err(NodeRequestError::Silent { .. })));
-        followed.push(ask("/log").await.unwrap());
-        assert!(matches!(ask("/json").await, Err(NodeRequestError::Busy { .. })));
+        short_call().await.unwrap();
+        let unanswered = timeout(Duration::from_mins(1), client().stats(ContainerRequest::default())).await;
+        let status = unanswered.unwrap().unwrap_err();
+        assert!(matches!(NodeRequestError::of(&status), Some(NodeRequestError::Silent { .. })), "{status}");
+        followed.push(client().logs(LogsRequest::default()).await.unwrap());
+        let status = short_call().await.unwrap_err();
+        assert!(matches!(NodeRequestError::of(&status), Some(NodeRequestError::Busy { .. })), "{status}");
         followed.pop();
-        assert_eq!(ask("/json").await.unwrap().status(), StatusCode::OK);
+        short_call().await.unwrap();
     }
 }

@@ -37,19 +37,6 @@ pub fn for_managers(api: Api) -> Router {
         .with_state(api)
 }
 
-/// Returns the API that this node serves to the leader.
-pub fn node(api: Api) -> Router {
-    let serve =
-        async |State(api): State<Api>, Extension(route): Extension<&'static Route>, request: Request| {
-            let shared = ["/images/get", "/images/{*name}/json", "/mesh/v1/flows", "/mesh/v1/checkup"];
-            if matches!(route.served_by, ServedBy::TaskNode(_)) || shared.contains(&route.path) {
-                return (route.handler)(request, api).await;
-            }
-            crate::unsupported::unknown(request.method().clone(), request.uri().clone()).await.into_response()
-        };
-    Router::new().fallback(serve).layer(from_fn(find_route)).with_state(api)
-}
-
 async fn dispatch(
     State(api): State<Api>,
     Extension(route): Extension<&'static Route>,
@@ -68,7 +55,7 @@ async fn dispatch_forwarded(
     request: Request,
 ) -> Result<Response, ApiError> {
     match route.served_by {
-        ServedBy::TaskNode(operation) => remote::at_leader(api, operation, request).await,
+        ServedBy::TaskNode(operation) => remote::at_leader(api, operation, &route.handler, request).await,
         _ => Ok((route.handler)(request, api).await),
     }
 }

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use axum::http::Method;
 use mesh_core::id::{ConfigKind, SecretKind};
 
-use crate::containers::{archive, capture, dns, exec, logs, service_logs, stats};
+use crate::containers::{archive, dns, exec, logs, service_logs, stats};
 use crate::route::Endless::{self, Always};
 use crate::route::EngineRule::{
     AddVersions, CreateContainer, IfExec, IfLocalDriver, IfNetwork, IfPull, ListNetworks, PruneContainers,
@@ -90,7 +90,7 @@ static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(GET, "/containers/{id}/top", stats::top, TaskNode(Running)),
     Route::new(GET, "/containers/{id}/stats", stats::of_container, TaskNode(Running)).endless(STREAM),
     Route::new(GET, "/containers/{id}/dns", dns::of_container, TaskNode(AnyState)),
-    Route::new(GET, "/containers/{id}/capture", capture::of_container, TaskNode(Running)).endless(Always),
+    Route::new(GET, "/containers/{id}/capture", containers::capture, TaskNode(Running)).endless(Always),
     Route::new(HEAD, "/containers/{id}/archive", archive::look, TaskNode(Running)),
     Route::new(GET, "/containers/{id}/archive", archive::read, TaskNode(Running)),
     Route::new(PUT, "/containers/{id}/archive", archive::write, TaskNode(Running)).streams_body(),

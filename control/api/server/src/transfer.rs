@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use axum::body::Body;
-use futures_util::stream;
+use axum::body::{Body, Bytes};
+use futures_util::{Stream, stream};
 use mesh_runtime::error::RuntimeError;
 use mesh_runtime::images::transfer::{Cut, PART_TIMEOUT, Receiver, Sender, channel};
 use tokio::sync::Semaphore;
@@ -53,15 +53,13 @@ async fn send(body: Body, sender: Sender) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// An archive as a body. When it breaks off, so does the client's connection.
-pub fn download(archive: Receiver) -> Body {
-    let chunks = stream::unfold(archive, async |mut archive| Some((archive.next().await?, archive)));
-    Body::from_stream(chunks)
+/// Returns the chunks of an archive. The stream fails if the archive is truncated.
+pub fn chunks(archive: Receiver) -> impl Stream<Item = std::io::Result<Bytes>> + Send {
+    stream::unfold(archive, async |mut archive| Some((archive.next().await?, archive)))
 }
 
 #[cfg(test)]
 mod tests {
-    use axum::body::Bytes;
     use futures_util::StreamExt;
 
     use super::*;

@@ -22,11 +22,11 @@ use mesh_core::store::{Change, Delta, Store};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::Api;
 use super::backend::{ReplicatedStore, StoreEvent};
 use super::error::ApiError;
 use super::extract::Params;
 use super::mesh::{json_lines, line};
+use super::{Api, answer};
 
 /// Lines that wait for a slow reader before the store's news does.
 const WAITING: usize = 64;
@@ -39,12 +39,10 @@ pub async fn watch(State(api): State<Api>, params: Params) -> Result<Response, A
     let scope = Scope::read(&params, &store)?;
     let (lines, reader) = mpsc::channel(WAITING);
     let watcher = Watcher { replicated, scope, lines };
-    let mut closing = api.closing.clone();
     tokio::spawn(async move {
         tokio::select! {
             () = watcher.run(since) => {}
-            // A closed channel means that the server is gone, which is the same.
-            _ = closing.wait_for(|closing| *closing) => {}
+            () = answer::closed(api.closing) => {}
         }
     });
     Ok(json_lines(Body::from_stream(ReceiverStream::new(reader).map(Ok::<_, Infallible>))))

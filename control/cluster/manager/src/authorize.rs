@@ -37,7 +37,8 @@ pub enum Access {
     Member,
 }
 
-/// Every call there is.
+/// The calls that a manager serves. The `Node` service is absent on purpose: nodes serve it only to the leader, inside
+/// their `NodeRequests/Serve` call.
 const TABLE: &[(&str, Access)] = &[
     ("/mesh.v1.Join/Join", Access::Anyone),
     ("/mesh.v1.Certificates/Renew", Access::Node),

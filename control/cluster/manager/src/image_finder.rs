@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use axum::body::{Body, to_bytes};
-use axum::http::{Request, Response, StatusCode};
 use futures_util::stream::{self, StreamExt};
 use mesh_core::id::NodeId;
 use mesh_core::spec::Role;
 use mesh_core::store::Store;
-use serde_json::Value;
+use mesh_rpc::proto::{ImageDescription, ImageReference};
 use tokio::time::timeout;
+use tonic::Code;
 
 use crate::node_clients::NodeClients;
 
@@ -18,9 +17,6 @@ const ANSWER: Duration = Duration::from_secs(1);
 
 /// Nodes that are asked at once.
 const ASKED: usize = 32;
-
-/// Bytes of an image's description.
-const DESCRIPTION_MAX: usize = 4 << 20;
 
 /// An image on a node, all by that node's word. The greater one is the newer one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,39 +66,13 @@ pub async fn ask_node(
     node: NodeId,
     reference: &str,
 ) -> Result<Option<FoundImage>, NoAnswer> {
-    let path = format!("/images/{reference}/json");
-    let Some(description) = timeout(ANSWER, describe(clients, node, &path)).await.map_err(|_| NoAnswer)??
-    else {
-        return Ok(None);
-    };
-    let text = |key: &str| description.get(key).and_then(Value::as_str).map(str::to_owned);
-    let layers = description.pointer("/RootFS/Layers").cloned();
-    Ok(Some(FoundImage {
-        created: text("Created").unwrap_or_default(),
-        id: text("Id").ok_or(NoAnswer)?,
-        node,
-        layers: layers.and_then(|layers| serde_json::from_value(layers).ok()).unwrap_or_default(),
-        size: description.get("Size").and_then(Value::as_u64).unwrap_or_default(),
-    }))
-}
-
-async fn describe(clients: &NodeClients, node: NodeId, path: &str) -> Result<Option<Value>, NoAnswer> {
-    let Some(answer) = get(clients, node, path).await? else { return Ok(None) };
-    let whole = to_bytes(answer.into_body(), DESCRIPTION_MAX).await.map_err(|_| NoAnswer)?;
-    serde_json::from_slice(&whole).map(Some).map_err(|_| NoAnswer)
-}
-
-/// Asks a node for what is at this path; `None`: it does not have that.
-pub async fn get(
-    clients: &NodeClients,
-    node: NodeId,
-    path: &str,
-) -> Result<Option<Response<Body>>, NoAnswer> {
-    let request = Request::get(path).body(Body::empty()).map_err(|_| NoAnswer)?;
-    let answer = clients.send(node, request).await.map_err(|_| NoAnswer)?;
-    match answer.status() {
-        StatusCode::NOT_FOUND => Ok(None),
-        status if status.is_success() => Ok(Some(answer)),
-        _ => Err(NoAnswer),
+    let mut client = clients.client(node, ANSWER);
+    let call = client.describe_image(ImageReference { reference: reference.to_owned() });
+    match timeout(ANSWER, call).await.map_err(|_| NoAnswer)?.map(tonic::Response::into_inner) {
+        Ok(ImageDescription { id, created, layers, size }) => {
+            Ok(Some(FoundImage { created, id, node, layers, size }))
+        }
+        Err(status) if status.code() == Code::NotFound => Ok(None),
+        Err(_) => Err(NoAnswer),
     }
 }

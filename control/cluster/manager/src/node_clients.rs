@@ -1,4 +1,4 @@
-//! The managers' way to ask a node: HTTP over a call that the node holds with the leader.
+//! The leader's gRPC clients for the `Node` service, which run over the connections that the nodes have opened.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,9 +12,11 @@ use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use mesh_core::id::NodeId;
 use mesh_core::store::Store;
+use mesh_rpc::proto::node_client;
 use tokio::io::DuplexStream;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
+use tower::util::BoxCloneSyncService;
 
 /// Requests to one node that may be open at once: each log that is followed is one.
 pub const REQUESTS_MAX: u32 = 4096;
@@ -28,8 +30,14 @@ pub const CONNECTION_WINDOW: u32 = 1 << 30;
 /// How long a request waits until another one ends, when there are too many.
 const TURN: Duration = Duration::from_secs(5);
 
-/// How long a node may take to begin an answer. What changes something takes its time.
-const ANSWER: Duration = Duration::from_secs(30);
+/// Time within which a node must start its response to a call that changes nothing.
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A client for the `Node` service of one node. Transport failures are the source of the returned [`tonic::Status`];
+/// see [`NodeRequestError::of`].
+pub type NodeClient = node_client::NodeClient<
+    BoxCloneSyncService<Request<tonic::body::Body>, Response<Body>, NodeRequestError>,
+>;
 
 /// A node was not asked, or did not answer.
 #[derive(Debug, thiserror::Error)]
@@ -53,7 +61,7 @@ pub enum NodeRequestError {
         node: NodeId,
     },
     /// It is connected, and does not answer.
-    #[error("node {node} has not answered within {} s", ANSWER.as_secs())]
+    #[error("node {node} has not answered within {} s", RESPONSE_TIMEOUT.as_secs())]
     Silent {
         /// The node.
         node: NodeId,
@@ -68,12 +76,19 @@ pub enum NodeRequestError {
     },
 }
 
+impl NodeRequestError {
+    /// Returns the transport failure behind `status`, or `None` if the call reached the node.
+    pub fn of(status: &tonic::Status) -> Option<&Self> {
+        std::error::Error::source(status)?.downcast_ref()
+    }
+}
+
 /// Clients of the nodes that are connected to this manager, which is the leader. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct NodeClients(Arc<Mutex<HashMap<NodeId, NodeClient>>>);
+pub struct NodeClients(Arc<Mutex<HashMap<NodeId, Connection>>>);
 
 #[derive(Debug)]
-struct NodeClient {
+struct Connection {
     sender: SendRequest<Body>,
     /// Places for requests.
     places: Arc<Semaphore>,
@@ -82,18 +97,23 @@ struct NodeClient {
 }
 
 impl NodeClients {
-    /// Has a node answer a request for a path of its API. Bodies stream both ways.
-    pub async fn send(
-        &self,
+    /// Returns a client for `node`. A call fails if the node does not start its response within `limit`.
+    pub fn client(&self, node: NodeId, limit: Duration) -> NodeClient {
+        let clients = self.clone();
+        let send = move |request: Request<_>| clients.clone().send(node, limit, request.map(Body::new));
+        NodeClient::new(BoxCloneSyncService::new(tower::service_fn(send)))
+    }
+
+    async fn send(
+        self,
         node: NodeId,
+        limit: Duration,
         mut request: Request<Body>,
     ) -> Result<Response<Body>, NodeRequestError> {
         let client = self.lock().get(&node).map(|client| (client.sender.clone(), Arc::clone(&client.places)));
         let (mut sender, places) = client.ok_or(NodeRequestError::NotConnected { node })?;
         let place = timeout(TURN, places.acquire_owned()).await.ok().and_then(Result::ok);
         let place = place.ok_or(NodeRequestError::Busy { node })?;
-        let limit = if request.method().is_safe() { ANSWER } else { Duration::MAX };
-        *request.version_mut() = axum::http::Version::HTTP_2;
         *request.uri_mut() = absolute(std::mem::take(request.uri_mut()));
         let answered = timeout(limit, sender.send_request(request)).await;
         let lost = |error: hyper::Error| NodeRequestError::Lost { node, reason: error.to_string() };
@@ -121,7 +141,7 @@ impl NodeClients {
             let mut clients = self.lock();
             let number = clients.get(&node).map_or(0, |client| client.number.wrapping_add(1));
             let places = Arc::new(Semaphore::new(REQUESTS_MAX as usize));
-            clients.insert(node, NodeClient { sender, places, number });
+            clients.insert(node, Connection { sender, places, number });
             number
         };
         if let Err(error) = connection.await {
@@ -133,7 +153,7 @@ impl NodeClients {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<NodeId, NodeClient>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<NodeId, Connection>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

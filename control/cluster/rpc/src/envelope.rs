@@ -5,8 +5,9 @@ use serde::de::DeserializeOwned;
 
 use super::proto::Envelope;
 
-/// The form written today: postcard.
-const FORMAT: u32 = 5;
+/// The protocol version. Nodes reject envelopes of other versions, so raise it with every incompatible change to
+/// `mesh.proto` or to a type that travels in an envelope.
+const FORMAT: u32 = 6;
 
 /// An envelope that cannot be written or read.
 #[derive(Debug, thiserror::Error)]

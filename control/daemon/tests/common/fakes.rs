@@ -1,7 +1,7 @@
 //! A runtime without processes and a network without packets. Both write what they are asked into one
 //! journal, so that a test sees the order.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -56,6 +56,8 @@ pub struct FakeRuntime {
     unkillable: Arc<Mutex<u32>>,
     /// What the node is in the way of from now on.
     trouble: Arc<Mutex<Option<Trouble>>>,
+    /// The results of the next calls to `logs`. Later calls return an empty log.
+    pub logs: Arc<Mutex<VecDeque<LogStream>>>,
 }
 
 /// What the node itself does wrong.
@@ -263,7 +265,7 @@ impl Runtime for FakeRuntime {
     }
 
     async fn logs(&self, _: &TaskId, _: LogQuery) -> Result<LogStream, RuntimeError> {
-        Ok(futures_util::stream::empty().boxed())
+        Ok(self.logs.lock().unwrap().pop_front().unwrap_or_else(|| futures_util::stream::empty().boxed()))
     }
 
     async fn signal(&self, task: &TaskId, _: i32) -> Result<(), RuntimeError> {

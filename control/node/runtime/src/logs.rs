@@ -8,6 +8,7 @@ use std::io;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use mesh_core::time::Timestamp;
+use serde::{Deserialize, Serialize};
 
 pub(crate) use self::reader::read;
 pub(crate) use self::writer::LogWriter;
@@ -36,7 +37,7 @@ pub struct LogRecord {
 }
 
 /// Which records are wanted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogQuery {
     /// Those of the standard output.
     pub stdout: bool,

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mesh_core::time::Timestamp;
+use serde::{Deserialize, Serialize};
 
 /// What a task uses at one moment. Counters count from the task's start.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
     /// The moment.
     pub time: Timestamp,
@@ -23,7 +24,7 @@ pub struct Usage {
 }
 
 /// Time on the CPUs.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CpuUsage {
     /// Of the task.
     pub total: Duration,
@@ -42,7 +43,7 @@ pub struct CpuUsage {
 }
 
 /// Memory in bytes.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemoryUsage {
     /// Used, files that are cached for the task among it.
     pub bytes: u64,
@@ -53,7 +54,7 @@ pub struct MemoryUsage {
 }
 
 /// Processes and threads.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PidsUsage {
     /// How many there are.
     pub current: u64,
@@ -62,7 +63,7 @@ pub struct PidsUsage {
 }
 
 /// Bytes of one disk.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskUsage {
     /// Number of its driver.
     pub major: u64,
@@ -75,7 +76,7 @@ pub struct DiskUsage {
 }
 
 /// What went through an interface.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InterfaceUsage {
     /// To the task.
     pub received: Traffic,
@@ -84,7 +85,7 @@ pub struct InterfaceUsage {
 }
 
 /// Traffic in one direction.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Traffic {
     /// Bytes.
     pub bytes: u64,

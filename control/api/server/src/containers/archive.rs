@@ -1,65 +1,83 @@
 //! `/containers/ID/archive`: files of containers, in and out (`docker cp`).
 
+use axum::Extension;
 use axum::body::Body;
-use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use mesh_api::engine::archive::{PATH_STAT, PathStat, go_mode};
-use mesh_runtime::copy::{CopyTarget, FileInfo};
+use mesh_rpc::envelope::open;
+use mesh_rpc::proto::{Envelope, PathRequest, WriteArchiveRequest};
+use mesh_runtime::copy::FileInfo;
+use tonic::Status;
 
-use super::find_running;
-use crate::Api;
+use super::target::{Target, expect_message};
 use crate::error::ApiError;
-use crate::extract::{Params, Path};
-use crate::transfer::download;
+use crate::extract::Params;
 
-/// `HEAD`: what is at a path.
-pub async fn look(State(api): State<Api>, Path(id): Path, params: Params) -> Result<Response, ApiError> {
-    let (runtime, found) = find_running(&api, &id).await?;
-    let file = runtime.look(&found.launch.id, path(&params)?).await?;
-    Ok([(PATH_STAT, stat(&file)?)].into_response())
+/// `HEAD`: describes the file at a path.
+pub async fn look(Extension(mut target): Extension<Target>, params: Params) -> Result<Response, ApiError> {
+    let file = target.node.stat_path(path(target.name, &params)?).await?.into_inner();
+    Ok([(PATH_STAT, stat(Some(&file))?)].into_response())
 }
 
-/// `GET`: the same, with an archive of it.
-pub async fn read(State(api): State<Api>, Path(id): Path, params: Params) -> Result<Response, ApiError> {
-    let (runtime, found) = find_running(&api, &id).await?;
-    let (file, archive) = runtime.copy_from(&found.launch.id, path(&params)?).await?;
-    let kind = HeaderValue::from_static("application/x-tar");
-    Ok(([(CONTENT_TYPE.as_str(), kind), (PATH_STAT, stat(&file)?)], download(archive)).into_response())
+/// `GET`: describes the file at a path and returns a tar archive of it.
+pub async fn read(Extension(mut target): Extension<Target>, params: Params) -> Result<Response, ApiError> {
+    let mut messages = target.node.read_archive(path(target.name, &params)?).await?.into_inner();
+    let file = stat(expect_message(&mut messages).await?.file.as_ref())?;
+    let headers = [(CONTENT_TYPE.as_str(), HeaderValue::from_static("application/x-tar")), (PATH_STAT, file)];
+    Ok((headers, Body::from_stream(messages.map_ok(|message| message.data))).into_response())
 }
 
 /// `PUT`: unpacks an archive into a directory. A file never takes the place of a directory, nor the other way, whatever
 /// `noOverwriteDirNonDir` says.
 pub async fn write(
-    State(api): State<Api>,
-    Path(id): Path,
+    Extension(mut target): Extension<Target>,
     params: Params,
     body: Body,
 ) -> Result<StatusCode, ApiError> {
-    let (runtime, found) = find_running(&api, &id).await?;
-    let target = CopyTarget { directory: path(&params)?.to_owned(), as_user: params.switch("copyUIDGID") };
-    let task = found.launch.id;
-    let take = |archive| async move { runtime.copy_to(&task, &target, archive).await };
-    api.files_in.pass(body, take).await?;
+    let (directory, as_user) = (Some(path(target.name, &params)?), params.switch("copyUIDGID"));
+    let first = WriteArchiveRequest { directory, as_user, ..Default::default() };
+    target.node.write_archive(encode_upload(first, body)).await?;
     Ok(StatusCode::OK)
 }
 
-fn path(params: &Params) -> Result<&str, ApiError> {
+/// Returns the messages of an upload. If the body fails, the stream ends without the `end` mark.
+fn encode_upload(first: WriteArchiveRequest, body: Body) -> impl Stream<Item = WriteArchiveRequest> + Send {
+    let data = body
+        .into_data_stream()
+        .map_ok(|data| WriteArchiveRequest { data: data.into(), ..Default::default() });
+    let end = stream::iter([Ok(WriteArchiveRequest { end: true, ..Default::default() })]);
+    stream::iter([first]).chain(tokio_stream::StreamExt::map_while(data.chain(end), Result::ok))
+}
+
+/// Returns the archive in the messages that follow the first. The body fails if the `end` mark is missing.
+pub fn decode_upload(
+    messages: impl Stream<Item = Result<WriteArchiveRequest, Status>> + Send + 'static,
+) -> Body {
+    let truncated = stream::iter([Err(std::io::Error::other("the upload was interrupted"))]);
+    let messages = messages.map_err(std::io::Error::other).chain(truncated);
+    let parts = messages.try_take_while(|message| std::future::ready(Ok(!message.end)));
+    Body::from_stream(parts.map_ok(|message| message.data))
+}
+
+fn path(container: String, params: &Params) -> Result<PathRequest, ApiError> {
     match params.text("path") {
         "" => Err(ApiError::field("path", "missing")),
         path if path.contains('\0') => Err(ApiError::field("path", "it contains a byte 0")),
-        path => Ok(path),
+        path => Ok(PathRequest { container, path: path.to_owned() }),
     }
 }
 
-fn stat(file: &FileInfo) -> Result<HeaderValue, ApiError> {
+fn stat(file: Option<&Envelope>) -> Result<HeaderValue, ApiError> {
+    let file: FileInfo = open("the file information", file)?;
     let (seconds, nanos) = file.modified;
     let changed = jiff::Timestamp::new(seconds, i32::try_from(nanos).unwrap_or(0)).unwrap_or_default();
     let stat = PathStat {
-        name: file.name.clone(),
+        name: file.name,
         size: file.size,
         mode: go_mode(file.mode),
         mtime: changed.to_string(),
@@ -68,4 +86,20 @@ fn stat(file: &FileInfo) -> Result<HeaderValue, ApiError> {
     let failed = |error: String| ApiError::Cluster { message: error, retry: false };
     let text = serde_json::to_vec(&stat).map_err(|error| failed(error.to_string()))?;
     HeaderValue::try_from(STANDARD.encode(text)).map_err(|error| failed(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn transfer(parts: Vec<std::io::Result<&'static str>>) -> Option<bytes::Bytes> {
+        let messages = encode_upload(WriteArchiveRequest::default(), Body::from_stream(stream::iter(parts)));
+        axum::body::to_bytes(decode_upload(messages.skip(1).map(Ok)), usize::MAX).await.ok()
+    }
+
+    #[tokio::test]
+    async fn interrupted_upload_fails_on_the_node() {
+        assert_eq!(transfer(vec![Ok("a"), Ok(""), Ok("b")]).await.unwrap(), "ab");
+        assert_eq!(transfer(vec![Ok("a"), Err(std::io::Error::other("reset"))]).await, None);
+    }
 }

@@ -3,33 +3,34 @@
 
 use std::convert::Infallible;
 
-use axum::Json as Answer;
 use axum::body::{Body, Bytes};
 use axum::extract::{FromRequest, Request, State};
 use axum::http::header::{CONNECTION, CONTENT_TYPE, UPGRADE};
 use axum::http::{HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
-use futures_util::StreamExt;
+use axum::{Extension, Json as Answer};
+use futures_util::{Stream, TryStreamExt};
 use http_body_util::BodyExt;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use mesh_api::engine::container::{ExecCreate, ExecCreated, ExecInspect, ExecStart};
+use mesh_api::engine::container::{ExecCreate, ExecCreated, ExecStart};
 use mesh_api::engine::frames::{self, FrameKind};
 use mesh_convert::process_text;
-use mesh_core::id::Entropy;
-use mesh_rpc::entropy::SystemEntropy;
-use mesh_runtime::exec::{ExecCommand, ExecSession, TerminalSize};
-use mesh_runtime::logs::OutputStream;
+use mesh_rpc::envelope::seal;
+use mesh_rpc::proto::{CreateExecRequest, ExecInput, ExecOutput, ExecReference, ResizeExecRequest};
+use mesh_runtime::exec::{ExecCommand, TerminalSize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
+use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::exec_sessions::{ExecId, ExecState, unknown};
-use super::{conflict, find_running, find_task, logs, remote};
-use crate::Api;
+use super::exec_sessions::unknown;
+use super::target::{Target, document};
+use super::{logs, remote};
 use crate::error::ApiError;
 use crate::extract::{Json, Params, Path, RawPath};
 use crate::route::{TaskOperation, boxed};
+use crate::{Api, wire};
 
 /// The terminal of a client that does not tell its size.
 const TERMINAL: TerminalSize = TerminalSize { rows: 24, columns: 80 };
@@ -42,17 +43,12 @@ const PIECE: usize = 16 << 10;
 
 /// `POST /containers/ID/exec`
 pub async fn create(
-    State(api): State<Api>,
-    Path(id): Path,
+    Extension(mut target): Extension<Target>,
     Json(body): Json<ExecCreate>,
 ) -> Result<(StatusCode, Answer<ExecCreated>), ApiError> {
-    let command = command(body)?;
-    let (_, found) = find_running(&api, &id).await?;
-    let id = ExecId { task: found.launch.id, number: SystemEntropy.next_u128() };
-    if !api.exec_sessions.create(id, command) {
-        return Err(conflict("too many commands run in the containers of this node".to_owned()));
-    }
-    Ok((StatusCode::CREATED, Answer(ExecCreated { id: id.to_string() })))
+    let command = Some(seal("the command", &command(body)?)?);
+    let created = target.node.create_exec(CreateExecRequest { container: target.name, command }).await?;
+    Ok((StatusCode::CREATED, Answer(ExecCreated { id: created.into_inner().id })))
 }
 
 fn command(body: ExecCreate) -> Result<ExecCommand, ApiError> {
@@ -81,119 +77,45 @@ fn size([rows, columns]: [u16; 2]) -> TerminalSize {
 }
 
 /// `GET /exec/ID/json`
-pub async fn inspect(State(api): State<Api>, Path(id): Path) -> Result<Answer<ExecInspect>, ApiError> {
-    let (exec, state) = look_up(&api, &id)?;
-    let (running, pid, exit_code) = match state {
-        ExecState::Created(_) => (false, 0, None),
-        ExecState::Running { pid, .. } => (true, i64::from(pid), None),
-        ExecState::Exited { code } => (false, 0, Some(i64::from(code))),
-    };
-    let container = find_task(&api, exec.task).await.map(|found| found.prepared.container_id);
-    Ok(Answer(ExecInspect { id, running, exit_code, container_id: container.unwrap_or_default(), pid }))
+pub async fn inspect(Extension(mut target): Extension<Target>) -> Result<Response, ApiError> {
+    Ok(document(target.node.inspect_exec(ExecReference { id: target.name }).await?))
 }
 
 /// `POST /exec/ID/resize`
-pub async fn resize(State(api): State<Api>, Path(id): Path, params: Params) -> Result<StatusCode, ApiError> {
+pub async fn resize(
+    Extension(mut target): Extension<Target>,
+    params: Params,
+) -> Result<StatusCode, ApiError> {
     let number = |name: &str| {
         let value = params.number(name)?.and_then(|value| u16::try_from(value).ok());
         value.ok_or_else(|| ApiError::field(name, "a number of characters is expected"))
     };
-    let size = TerminalSize { rows: number("h")?, columns: number("w")? };
-    match look_up(&api, &id)?.1 {
-        ExecState::Running { resize: Some(resize), .. } => {
-            let failed =
-                |error: std::io::Error| ApiError::Cluster { message: error.to_string(), retry: false };
-            resize(size).map_err(failed)?;
-            Ok(StatusCode::OK)
-        }
-        _ => Err(conflict("the command has no terminal now".to_owned())),
-    }
+    let size = Some(seal("the terminal size", &size([number("h")?, number("w")?]))?);
+    target.node.resize_exec(ResizeExecRequest { id: target.name, size }).await?;
+    Ok(StatusCode::OK)
 }
 
-fn look_up(api: &Api, id: &str) -> Result<(ExecId, ExecState), ApiError> {
-    let found = id.parse().ok().and_then(|exec| Some((exec, api.exec_sessions.get(exec)?)));
-    found.ok_or_else(|| unknown(id))
-}
-
-/// `POST /exec/ID/attach`: starts the command on the node of its task. The body is its input and the answer its
-/// output; with `detach` nobody reads that.
+/// `POST /exec/ID/attach`: starts the command on the task's node. The request body is its input and the response body
+/// is its output. With `detach`, the output is discarded.
 pub async fn attach(
-    State(api): State<Api>,
-    Path(id): Path,
+    Extension(mut target): Extension<Target>,
     params: Params,
     body: Body,
-) -> Result<Response, ApiError> {
-    let exec: ExecId = id.parse()?;
-    let runtime = api.backend.runtime()?;
-    let command = api.exec_sessions.begin(exec).map_err(|state| match state {
-        Some(_) => conflict(format!("Error: Exec command {id} is already running")),
-        None => unknown(&id),
-    })?;
-    let started = runtime.exec(&exec.task, &command).await;
-    let session = started.map_err(|error| {
-        api.exec_sessions.set(exec, ExecState::Exited { code: 126 });
-        ApiError::from(error)
-    })?;
-    api.exec_sessions.set(exec, ExecState::Running { pid: session.pid, resize: session.resize.clone() });
-    let mut output = run(&api, exec, session, body, command.terminal.is_some());
-    if params.switch("detach") {
-        tokio::spawn(async move { while output.recv().await.is_some() {} });
-        return Ok(StatusCode::OK.into_response());
-    }
-    Ok(Body::from_stream(ReceiverStream::new(output).map(Ok::<_, Infallible>)).into_response())
-}
-
-/// Runs a command to its end, and remembers how that was; gives its output, which ends afterwards.
-fn run(
-    api: &Api,
-    exec: ExecId,
-    session: ExecSession,
-    input: Body,
-    is_terminal: bool,
-) -> mpsc::Receiver<Bytes> {
-    let (to, output) = mpsc::channel(WAITING);
-    let sessions = api.exec_sessions.clone();
-    let ExecSession { input: stdin, output: mut pieces, resize: _, pid, exit } = session;
-    tokio::spawn(async move {
-        let mut feeding = tokio::spawn(feed(input, stdin));
-        loop {
-            let piece = tokio::select! {
-                piece = pieces.next() => piece,
-                // The user has gone, and the terminal goes with him.
-                () = to.closed(), if is_terminal => break,
-                _ = &mut feeding, if is_terminal => break,
-            };
-            let Some(Ok((stream, text))) = piece else { break };
-            let kind = if stream == OutputStream::Stdout { FrameKind::Stdout } else { FrameKind::Stderr };
-            let piece = if is_terminal { text } else { frames::encode(kind, &text).into() };
-            // A command without a terminal runs on when nobody reads what it writes.
-            let _ = to.send(piece).await;
-        }
-        // All that holds the terminal open.
-        feeding.abort();
-        sessions.set(exec, ExecState::Running { pid, resize: None });
-        drop(pieces);
-        let code = exit.await.unwrap_or_else(|error| {
-            tracing::warn!(%exec, %error, "nobody knows how a command ended");
-            i32::from(u8::MAX)
-        });
-        sessions.set(exec, ExecState::Exited { code });
+) -> Result<Body, ApiError> {
+    let detach = params.switch("detach");
+    let response =
+        target.node.start_exec(input(ExecInput { id: target.name, detach, data: Vec::new() }, body)).await?;
+    let is_terminal = response.metadata().contains_key(wire::TERMINAL);
+    let output = response.into_inner().map_ok(move |ExecOutput { stderr, data }| {
+        let kind = if stderr { FrameKind::Stderr } else { FrameKind::Stdout };
+        if is_terminal { data } else { frames::encode(kind, &data) }
     });
-    output
+    Ok(if detach { Body::empty() } else { Body::from_stream(output) })
 }
 
-/// Passes the client's input on until either side ends. Without a command that reads, waits for ever.
-async fn feed(mut input: Body, stdin: Option<std::pin::Pin<Box<dyn AsyncWrite + Send>>>) {
-    let Some(mut stdin) = stdin else { return std::future::pending().await };
-    while let Some(Ok(frame)) = input.frame().await {
-        if let Ok(data) = frame.into_data()
-            && stdin.write_all(&data).await.is_err()
-        {
-            return;
-        }
-    }
-    // One that has ended takes no end of input.
-    let _ = stdin.shutdown().await;
+fn input(first: ExecInput, body: Body) -> impl Stream<Item = ExecInput> + Send {
+    let data = body.into_data_stream().map_while(Result::ok);
+    tokio_stream::once(first).chain(data.map(|data| ExecInput { data: data.into(), ..ExecInput::default() }))
 }
 
 /// `POST /exec/ID/start`: the client's connection becomes the command's streams.

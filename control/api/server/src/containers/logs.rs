@@ -2,22 +2,25 @@
 
 use std::io;
 
+use axum::Extension;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use futures_util::{Stream, StreamExt};
+use futures_util::{Stream, TryStreamExt};
 use mesh_api::engine::frames::{self, FrameKind};
 use mesh_convert::nano_time_text;
 use mesh_core::time::Timestamp;
+use mesh_rpc::envelope::seal;
+use mesh_rpc::proto::LogsRequest;
 use mesh_runtime::logs::{LogQuery, LogRecord, OutputStream};
 
-use super::find;
-use crate::Api;
+use super::target::Target;
 use crate::answer::until_closed;
 use crate::error::ApiError;
-use crate::extract::{Params, Path};
+use crate::extract::Params;
+use crate::{Api, wire};
 
 /// Content type of a stream in frames.
 pub const MULTIPLEXED: HeaderValue = HeaderValue::from_static("application/vnd.docker.multiplexed-stream");
@@ -37,19 +40,15 @@ pub struct LogFormat {
 /// `GET /containers/ID/logs`
 pub async fn of_container(
     State(api): State<Api>,
-    Path(id): Path,
+    Extension(mut target): Extension<Target>,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let query = query(&params)?;
-    let (runtime, task, tty) = match find(&api, &id).await {
-        Ok((runtime, found)) => (runtime, found.launch.id, found.launch.options.tty),
-        // The log of a task outlives it; managers know its id.
-        Err(unknown) => (api.backend.runtime()?, id.parse().map_err(|_| unknown)?, false),
-    };
-    let frames = !tty || params.switch("frames");
+    let query = Some(seal("the log query", &query(&params)?)?);
+    let response = target.node.logs(LogsRequest { container: target.name, query }).await?;
+    let frames = !response.metadata().contains_key(wire::TERMINAL) || params.switch("frames");
     let format = LogFormat { frames, timestamps: params.switch("timestamps") };
-    let records = runtime.logs(&task, query).await?;
-    Ok(answer(&api, format, records.map(move |record| Ok(format.write(&record?, None)))))
+    let pieces = response.into_inner().map_ok(move |record| format.write(&wire::decode_log(record), None));
+    Ok(answer(&api, format, pieces.map_err(io::Error::other)))
 }
 
 /// An answer that ends with the server.

@@ -1,4 +1,7 @@
-//! Finds the node that runs a task, and has it answer: this one, or another through the manager that leads.
+//! Finds the node that runs a task, and runs the handler with a client for that node. Requests about the tasks of other
+//! nodes are handled on the leader, because only the leader is connected to all nodes.
+
+use std::time::Duration;
 
 use axum::extract::Request;
 use axum::http::StatusCode;
@@ -8,12 +11,14 @@ use mesh_core::id::TaskId;
 use mesh_core::object::Task;
 use mesh_core::store::Store;
 use mesh_manager::forward::Forwarded;
-use mesh_manager::node_clients::{NodeRequestError, check_is_there};
+use mesh_manager::node_clients::{RESPONSE_TIMEOUT, check_is_there};
 
 use super::exec_sessions::ExecId;
+use super::target::Target;
 use super::{conflict, find_task};
 use crate::error::ApiError;
 use crate::extract::RawPath;
+use crate::node_service::local_client;
 use crate::route::{Handler, TaskOperation};
 use crate::{Api, forward};
 
@@ -22,24 +27,30 @@ pub async fn to_task_node(
     api: Api,
     operation: TaskOperation,
     handler: &Handler,
-    mut request: Request,
+    request: Request,
 ) -> Result<Response, ApiError> {
     let name = RawPath::of(request.extensions()).to_owned();
     if operation == TaskOperation::Inspect && is_task_id(&name) {
         return Err(ApiError::NoContainer { reference: name });
     }
-    let Some(leader) = api.backend.leader_client() else { return Ok(handler(request, api).await) };
+    let Some(leader) = api.backend.leader_client() else {
+        let name = RawPath::decode(request.extensions())?;
+        return Ok(call(handler, Target { node: local_client(api.clone()), name }, request, api).await);
+    };
     if let Some(task) = own_task(&api, &name, operation).await {
-        if operation != TaskOperation::Exec {
-            request.extensions_mut().insert(RawPath(task.to_string()));
-        }
-        return Ok(handler(request, api).await);
+        let name = if operation == TaskOperation::Exec { name } else { task.to_string() };
+        return Ok(call(handler, Target { node: local_client(api.clone()), name }, request, api).await);
     }
     let safe = request.method().is_safe();
     match forward::send(&leader, request).await.map_err(|error| forward::refused(&error, safe))? {
-        Forwarded::Local(request) => at_leader(api, operation, request).await,
+        Forwarded::Local(request) => at_leader(api, operation, handler, request).await,
         Forwarded::Answered(response) => Ok(response),
     }
+}
+
+async fn call(handler: &Handler, target: Target, mut request: Request, api: Api) -> Response {
+    request.extensions_mut().insert(target);
+    handler(request, api).await
 }
 
 /// Returns whether `name` looks like a task ID. `docker inspect` shows a task only if no container has that name, so
@@ -118,7 +129,8 @@ fn answer_for_ended(task: &Task, operation: TaskOperation) -> Option<Response> {
 pub async fn at_leader(
     api: Api,
     operation: TaskOperation,
-    mut request: Request,
+    handler: &Handler,
+    request: Request,
 ) -> Result<Response, ApiError> {
     let name = RawPath::of(request.extensions()).to_owned();
     let store = api.backend.manager()?.store();
@@ -133,15 +145,14 @@ pub async fn at_leader(
         return Ok(response);
     }
     let node = task.node.ok_or_else(|| unknown(task.id))?;
-    check_is_there(&store, node).map_err(|error| unanswered(&error))?;
-    if operation != TaskOperation::Exec {
-        // A node knows its tasks by ID, but does not know the names of services.
-        let target = request.uri().path_and_query().map(ToString::to_string).unwrap_or_default();
-        let target = target.replacen(&format!("/containers/{name}"), &format!("/containers/{}", task.id), 1);
-        *request.uri_mut() = target.parse().map_err(|_| unknown(task.id))?;
-    }
-    let clients = api.backend.node_clients().ok_or(ApiError::NotManager)?;
-    let response = clients.send(node, request).await.map_err(|error| unanswered(&error))?;
+    check_is_there(&store, node)
+        .map_err(|error| ApiError::Cluster { message: error.to_string(), retry: true })?;
+    // An operation that changes something can take any time, for example a stop with a long grace period.
+    let limit = if request.method().is_safe() { RESPONSE_TIMEOUT } else { Duration::MAX };
+    let node = api.backend.node_clients().ok_or(ApiError::NotManager)?.client(node, limit);
+    // A node knows its tasks by ID, but does not know the names of services.
+    let known_as = if operation == TaskOperation::Exec { name.clone() } else { task.id.to_string() };
+    let response = call(handler, Target { node, name: known_as }, request, api).await;
     // The node's message would name the task ID, which the user may never have seen.
     if operation == TaskOperation::Inspect && response.status() == StatusCode::NOT_FOUND {
         return Err(ApiError::NoContainer { reference: name });
@@ -149,14 +160,8 @@ pub async fn at_leader(
     Ok(response)
 }
 
-fn unanswered(error: &NodeRequestError) -> ApiError {
-    ApiError::Cluster { message: error.to_string(), retry: true }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use mesh_core::object::TaskState;
     use mesh_core::testing::{VirtualCluster, service_spec};
 

@@ -5,31 +5,32 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
-use axum::body::{Body, Bytes};
-use axum::extract::{Request, State};
-use axum::http::StatusCode;
+use axum::body::Bytes;
+use axum::extract::State;
 use axum::response::Response;
 use futures_util::future::join_all;
 use futures_util::stream::{BoxStream, FuturesUnordered};
 use futures_util::{StreamExt, TryStreamExt};
-use mesh_api::engine::frames::{self, Decoder, FrameKind};
-use mesh_convert::seconds_text;
+use mesh_api::engine::frames::{self, FrameKind};
 use mesh_core::command::Refusal;
 use mesh_core::id::{NodeId, ServiceId, TaskId};
 use mesh_core::object::{Task, TaskState};
 use mesh_core::store::Store;
 use mesh_core::time::Timestamp;
-use mesh_manager::node_clients::NodeClients;
-use mesh_runtime::logs::{LogQuery, LogRecord, OutputStream};
+use mesh_manager::node_clients::{NodeClients, NodeRequestError, RESPONSE_TIMEOUT};
+use mesh_rpc::envelope::seal;
+use mesh_rpc::proto::LogsRequest;
+use mesh_runtime::logs::{LogQuery, LogRecord};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status};
 
 use super::logs::{self, LogFormat};
-use crate::Api;
 use crate::backend::StoreEvent;
 use crate::error::ApiError;
 use crate::extract::{Params, Path};
+use crate::{Api, wire};
 
 /// Pieces of the answer that wait for a slow reader.
 const WAITING: usize = 64;
@@ -147,7 +148,7 @@ struct Gone;
 type Failure = String;
 
 /// What a node tells of the log of a task.
-type Records = BoxStream<'static, io::Result<LogRecord>>;
+type Records = BoxStream<'static, Result<LogRecord, Status>>;
 
 struct Collector {
     api: Api,
@@ -247,7 +248,7 @@ impl Collector {
         while let Some(record) = records.next().await {
             match record {
                 Ok(record) => self.tell(source, &record).await?,
-                Err(error) => return Ok(Err(source.failure(&error.to_string()))),
+                Err(status) => return Ok(Err(source.failure(status.message()))),
             }
         }
         Ok(Ok(()))
@@ -275,72 +276,34 @@ impl Collector {
 
     /// Asks the node for the log of a task.
     async fn open(&self, source: &Source, follow: bool) -> Result<Records, Failure> {
-        let target = format!("/containers/{}/logs?{}", source.task, parameters(self.query, source, follow));
-        let request = Request::get(target).body(Body::empty());
-        let request = request.map_err(|error| source.failure(&error.to_string()))?;
-        let asked = timeout(PATIENCE, self.clients.send(source.node, request)).await;
-        let answer = asked.map_err(|_| source.failure("it does not answer"))?;
-        let answer = answer.map_err(|error| error.to_string())?;
-        match answer.status() {
-            StatusCode::OK => Ok(records(answer.into_body())),
-            // It never ran, or that was long ago.
-            StatusCode::NOT_FOUND => Ok(futures_util::stream::empty().boxed()),
-            status => Err(source.failure(&status.to_string())),
+        let query = seal("the log query", &narrow(self.query, source, follow));
+        let query = Some(query.map_err(|error| source.failure(&error.to_string()))?);
+        let mut node = self.clients.client(source.node, RESPONSE_TIMEOUT);
+        let response =
+            timeout(PATIENCE, node.logs(LogsRequest { container: source.task.to_string(), query })).await;
+        match response.map_err(|_| source.failure("it does not answer"))? {
+            Ok(records) => Ok(records.into_inner().map_ok(wire::decode_log).boxed()),
+            // The task never ran, or its log has been deleted.
+            Err(status) if status.code() == Code::NotFound => Ok(futures_util::stream::empty().boxed()),
+            // A transport error already names the node.
+            Err(status) if NodeRequestError::of(&status).is_some() => Err(status.message().to_owned()),
+            Err(status) => Err(source.failure(status.message())),
         }
     }
 }
 
-/// What a node is asked for.
-fn parameters(query: LogQuery, source: &Source, follow: bool) -> String {
-    let LogQuery { stdout, stderr, since, until, tail, .. } = query;
-    let until = until.map(|until| format!("&until={}", seconds_text(until))).unwrap_or_default();
-    // What was told already is no part of what is there.
-    let tail = match tail {
-        Some(tail) if source.since == Timestamp::ZERO && (source.has_past || !follow) => {
-            format!("&tail={tail}")
-        }
-        _ => String::new(),
-    };
-    let since = seconds_text(since.max(source.since));
-    format!(
-        "frames=1&timestamps=1&stdout={stdout}&stderr={stderr}&since={since}{until}{tail}&follow={follow}"
-    )
+/// Returns the query for the records of `source` that have not been sent to the client yet.
+fn narrow(query: LogQuery, source: &Source, follow: bool) -> LogQuery {
+    // `tail` limits only the records that existed when the client's request arrived.
+    let tail = query.tail.filter(|_| source.since == Timestamp::ZERO && (source.has_past || !follow));
+    LogQuery { since: query.since.max(source.since), tail, follow, ..query }
 }
 
 /// The next record of what a task has written so far; `None`: that was all.
 async fn next(source: &Source, records: &mut Records) -> Result<Option<LogRecord>, Failure> {
     let next = timeout(PATIENCE, records.try_next()).await;
     let next = next.map_err(|_| source.failure("it stopped in the middle of a log"))?;
-    next.map_err(|error| source.failure(&error.to_string()))
-}
-
-/// The records in a node's answer.
-fn records(body: Body) -> Records {
-    let pieces = body.into_data_stream().map_err(io::Error::other);
-    let records =
-        futures_util::stream::try_unfold((pieces, Decoder::default()), async |(mut pieces, mut decoder)| {
-            loop {
-                if let Some((kind, text)) = decoder.next_frame().map_err(io::Error::other)? {
-                    let record =
-                        record(kind, text).ok_or_else(|| io::Error::other("a line without a time"))?;
-                    return Ok(Some((record, (pieces, decoder))));
-                }
-                match pieces.try_next().await? {
-                    Some(piece) => decoder.push(&piece),
-                    None => return Ok(None),
-                }
-            }
-        });
-    records.boxed()
-}
-
-/// Reads a line with its time in front.
-fn record(kind: FrameKind, mut text: Vec<u8>) -> Option<LogRecord> {
-    let blank = text.iter().position(|byte| *byte == b' ')?;
-    let rest = text.split_off(blank.saturating_add(1));
-    let time: jiff::Timestamp = std::str::from_utf8(&text).ok()?.trim_end().parse().ok()?;
-    let stream = if kind == FrameKind::Stdout { OutputStream::Stdout } else { OutputStream::Stderr };
-    Some(LogRecord { time: Timestamp(u64::try_from(time.as_nanosecond()).ok()?), stream, text: rest.into() })
+    next.map_err(|status| source.failure(status.message()))
 }
 
 #[cfg(test)]
@@ -359,22 +322,7 @@ mod tests {
             since: Timestamp::ZERO,
         };
         let query = LogQuery { tail: Some(0), ..LogQuery::default() };
-        assert!(parameters(query, &source(true), true).contains("&tail=0"));
-        assert!(!parameters(query, &source(false), true).contains("tail"));
-    }
-
-    #[tokio::test]
-    async fn a_nodes_answer_is_read_back() {
-        let told = LogRecord {
-            time: Timestamp(1_500_000_001),
-            stream: OutputStream::Stderr,
-            text: Bytes::from_static(b"a b\n"),
-        };
-        let format = LogFormat { frames: true, timestamps: true };
-        let answer = [format.write(&told, None), format.write(&told, None)].concat();
-        let pieces = answer.chunks(7).map(|piece| Ok::<_, io::Error>(Bytes::copy_from_slice(piece)));
-        let body = Body::from_stream(futures_util::stream::iter(pieces.collect::<Vec<_>>()));
-        let found: Vec<_> = records(body).map(|record| record.unwrap()).collect().await;
-        assert_eq!(found, [told.clone(), told]);
+        assert_eq!(narrow(query, &source(true), true).tail, Some(0));
+        assert_eq!(narrow(query, &source(false), true).tail, None);
     }
 }

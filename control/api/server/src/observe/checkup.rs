@@ -113,14 +113,7 @@ async fn ask(cluster: &impl Cluster, node: &Node) -> Result<Checkup, String> {
     if node.status.state.is_away() {
         return Err("it is down".to_owned());
     }
-    let (mut pieces, mut answer) = (cluster.get(node.id, "/mesh/v1/checkup").await?, Vec::new());
-    let limit = ANSWER_MAX * (cluster.store().nodes().count() + 16);
-    while answer.len() < limit
-        && let Some(piece) = pieces.next().await
-    {
-        answer.extend(piece?);
-    }
-    answer.truncate(limit);
+    let answer = cluster.checkup(node.id, ANSWER_MAX * (cluster.store().nodes().count() + 16)).await?;
     serde_json::from_slice(&answer).map_err(|_| "its answer is not what was asked for".to_owned())
 }
 

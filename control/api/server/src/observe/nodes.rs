@@ -1,12 +1,13 @@
 //! The way from the manager that leads to the nodes.
 
-use bytes::Bytes;
 use futures_util::stream::BoxStream;
+use mesh_api::mesh::Flow;
 use mesh_core::id::NodeId;
 use mesh_core::store::Store;
+use mesh_rpc::proto::FlowsRequest;
 
-/// The body of a node's answer; an error says in words why it broke off.
-pub type Pieces = BoxStream<'static, Result<Bytes, String>>;
+/// The flows that a node reports. An error describes why the stream failed.
+pub type Flows = BoxStream<'static, Result<Flow, String>>;
 
 /// The cluster, as its leader has it.
 pub trait Cluster: Send + Sync + 'static {
@@ -16,6 +17,13 @@ pub trait Cluster: Send + Sync + 'static {
     /// Whether this manager still leads: nodes answer no other.
     fn leads(&self) -> bool;
 
-    /// Has a node answer a GET request; an error says in words why it does not.
-    fn get(&self, node: NodeId, target: &str) -> impl Future<Output = Result<Pieces, String>> + Send;
+    /// Calls `Node.Flows` on a node. An error describes why the call failed.
+    fn flows(
+        &self,
+        node: NodeId,
+        request: FlowsRequest,
+    ) -> impl Future<Output = Result<Flows, String>> + Send;
+
+    /// Returns a node's diagnostics as JSON. Fails if they are larger than `limit` bytes.
+    fn checkup(&self, node: NodeId, limit: usize) -> impl Future<Output = Result<Vec<u8>, String>> + Send;
 }

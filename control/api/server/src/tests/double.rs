@@ -43,6 +43,7 @@ use tower::ServiceExt;
 use super::super::backend::{Backend, Peers, ReplicatedStore, StoreEvent};
 use super::super::engine::{Engine, SharedNetwork};
 use super::super::error::ApiError;
+use super::super::remote_api::RemoteRouters;
 use super::super::router;
 use super::super::{Api, CONNECTIONS};
 use super::fakes::FakeRuntime;
@@ -406,6 +407,8 @@ pub struct Client {
     /// How often the root was to be changed.
     pub rotations: Arc<AtomicUsize>,
     service: axum::Router,
+    /// The routers that other nodes would call.
+    pub remote: RemoteRouters,
     pub close: watch::Sender<bool>,
     /// Where the double has what it needs on a disk.
     pub dir: PathBuf,
@@ -458,7 +461,15 @@ impl Client {
             parts,
         });
         let (close, closing) = watch::channel(false);
-        Self { replicated, rotations, service: router::for_clients(Api::new(backend, closing)), close, dir }
+        let api = Api::new(backend, closing);
+        Self {
+            replicated,
+            rotations,
+            remote: RemoteRouters::new(&api),
+            service: router::for_clients(api),
+            close,
+            dir,
+        }
     }
 
     /// Serves it on a socket, as a daemon does.

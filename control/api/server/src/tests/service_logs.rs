@@ -1,24 +1,24 @@
 //! Logs of tasks on other nodes, which may break off.
 
 use std::io;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::http::Request;
 use futures_util::{StreamExt, stream};
-use hyper::server::conn::http2;
-use hyper_util::rt::{TokioExecutor, TokioIo};
-use hyper_util::service::TowerToHyperService;
 use mesh_agent::samples;
 use mesh_api::engine::frames::{Decoder, FrameKind, encode};
 use mesh_core::id::NodeId;
 use mesh_core::object::{Task, TaskState};
-use mesh_manager::node_clients::NodeClients;
+use mesh_core::time::Timestamp;
+use mesh_manager::node_clients::{NodeClients, RESPONSE_TIMEOUT};
+use mesh_rpc::proto::CheckupRequest;
+use mesh_runtime::logs::{LogRecord, LogStream, OutputStream};
+use tower::ServiceExt;
 
 use super::double::{Client, Parts, Standing};
+use super::fakes::FakeRuntime;
+use crate::remote_api::RemoteApi;
 
 /// What comes of an answer: lines, and how it ends.
 #[derive(Clone, Copy)]
@@ -28,37 +28,38 @@ enum End {
     Stuck,
 }
 
-fn log(line: &str, end: End) -> Body {
-    let line = format!("2026-01-01T00:00:00.000000000Z {line}\n");
-    let line = stream::iter([Ok(Bytes::from(encode(FrameKind::Stdout, line.as_bytes())))]);
+fn log(line: &str, end: End) -> LogStream {
+    let text = Bytes::from(format!("{line}\n"));
+    let line =
+        stream::iter([Ok(LogRecord { time: Timestamp(1_500_000_001), stream: OutputStream::Stderr, text })]);
     let cut = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
         Err(io::Error::other("cut"))
     };
     match end {
-        End::Whole => Body::from_stream(line),
-        End::Broken => Body::from_stream(line.chain(stream::once(cut))),
-        End::Stuck => Body::from_stream(line.chain(stream::pending::<io::Result<Bytes>>())),
+        End::Whole => line.boxed(),
+        End::Broken => line.chain(stream::once(cut)).boxed(),
+        End::Stuck => line.chain(stream::pending()).boxed(),
     }
 }
 
-/// A manager, and a node that answers one request after the other so; the last answer stays.
+/// Returns a manager that is connected to a worker. The worker returns these logs in turn and then repeats the last.
 async fn manager(answers: &'static [(&'static str, End)]) -> (Client, Task) {
-    let (nodes, asked) = (NodeClients::default(), Arc::<AtomicUsize>::default());
+    let runtime = FakeRuntime::default();
+    let answers = answers.iter().chain(std::iter::repeat_n(answers.last().unwrap(), 8));
+    runtime.logs.lock().unwrap().extend(answers.map(|(line, end)| log(line, *end)));
+    let worker = Client::with_parts(Standing::Worker, Parts { runtime, ..Parts::default() });
+    let (remote, nodes, node) =
+        (RemoteApi::default(), NodeClients::default(), NodeId::from_bits(samples::HERE));
+    remote.set(Some(worker.remote.clone()));
     let (ours, theirs) = tokio::io::duplex(1 << 16);
-    let node = NodeId::from_bits(samples::HERE);
     tokio::spawn(nodes.clone().serve(node, ours));
-    let answer = async move |request: Request<Body>| {
-        if request.uri().path() == "/" {
-            return Body::empty();
-        }
-        let (line, end) = answers[asked.fetch_add(1, Ordering::SeqCst).min(answers.len() - 1)];
-        log(line, end)
-    };
-    let router = TowerToHyperService::new(Router::new().fallback(answer));
-    let serving = http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(theirs), router);
-    tokio::spawn(serving);
-    while nodes.send(node, Request::get("/").body(Body::empty()).unwrap()).await.is_err() {
+    tokio::spawn(async move {
+        remote.request_server()(theirs).await;
+        // Dropping the worker earlier would end its streams.
+        drop(worker);
+    });
+    while nodes.client(node, RESPONSE_TIMEOUT).checkup(CheckupRequest {}).await.is_err() {
         tokio::task::yield_now().await;
     }
     let client = Client::with_parts(Standing::Manager, Parts { nodes: Some(nodes), ..Parts::default() });
@@ -119,4 +120,25 @@ async fn the_rest_of_a_followed_log_is_asked_for_again_when_it_broke_off() {
     let path = format!("/tasks/{}/logs?stdout=1&follow=1", task.id);
     let (lines, failure) = read(&client, &path).await;
     assert_eq!((lines.join(" "), failure.is_some()), ("a b b".to_owned(), true), "in vain");
+}
+
+#[tokio::test(start_paused = true)]
+async fn remote_log_records_keep_time_stream_and_text() {
+    let (client, task) = manager(&[("a b", End::Whole)]).await;
+    let expected = encode(FrameKind::Stderr, b"1970-01-01T00:00:01.500000001Z a b\n");
+    for path in ["/services/web".to_owned(), format!("/containers/{}", task.name())] {
+        let request = Request::get(format!("{path}/logs?stderr=1&timestamps=1")).body(Body::empty()).unwrap();
+        let response = client.remote.cluster.clone().oneshot(request).await.unwrap();
+        assert_eq!(axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap(), expected, "{path}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn remote_errors_keep_status_and_message() {
+    let (client, task) = manager(&[("a", End::Whole)]).await;
+    let request = Request::post(format!("/containers/{}/restart", task.name())).body(Body::empty()).unwrap();
+    let response = client.remote.cluster.clone().oneshot(request).await.unwrap();
+    assert_eq!(response.status(), 404);
+    let body = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
+    assert_eq!(body, format!(r#"{{"message":"No such container: {}"}}"#, task.id));
 }

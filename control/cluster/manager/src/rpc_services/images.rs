@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use futures_util::stream::{BoxStream, StreamExt};
+use futures_util::stream::{BoxStream, StreamExt, TryStreamExt};
 use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::{Task, TaskState};
 use mesh_core::spec::Role;
@@ -16,14 +16,14 @@ use mesh_core::store::Store;
 use mesh_raft::StoreAccess;
 use mesh_rpc::IMAGE_SOURCE;
 use mesh_rpc::proto::images_server::Images;
-use mesh_rpc::proto::{FetchImageRequest, ImageLoginRequest, ImageLoginResponse, Piece};
+use mesh_rpc::proto::{FetchImageRequest, ImageLoginRequest, ImageLoginResponse, Piece, SaveImageRequest};
 use tokio::time::timeout;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
 use self::transfers::Transfers;
 use crate::authorize::caller;
-use crate::image_finder::{self, FoundImage, ask, ask_node, nodes};
+use crate::image_finder::{FoundImage, ask, ask_node, nodes};
 use crate::node_clients::NodeClients;
 
 /// How long a node may take to begin to send an image.
@@ -91,15 +91,14 @@ impl ImagesService {
         without.extend(task.node);
         let image = &task.spec.container.image;
         for _ in 0..TRIES {
-            let FoundImage { node, layers, size, .. } = self.find(store, task, &without).await?;
-            let mut path = format!("/images/get?names={image}");
-            for layer in layers.iter().filter(|layer| request.layers.contains(layer)) {
-                path.push_str("&known=");
-                path.push_str(layer);
-            }
-            if let Ok(Ok(Some(answer))) = timeout(BEGIN, image_finder::get(&self.clients, node, &path)).await
+            let FoundImage { node, mut layers, size, .. } = self.find(store, task, &without).await?;
+            layers.retain(|layer| request.layers.contains(layer));
+            let wanted = SaveImageRequest { reference: image.clone(), known_layers: layers };
+            if let Ok(Ok(response)) =
+                timeout(BEGIN, self.clients.client(node, BEGIN).save_image(wanted)).await
             {
-                return Ok((node, answer.into_body(), transfers::patience(size)));
+                let archive = Body::from_stream(response.into_inner().map_ok(|piece| piece.data));
+                return Ok((node, archive, transfers::patience(size)));
             }
             without.insert(node);
         }

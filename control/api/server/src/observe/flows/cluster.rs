@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use mesh_api::engine::filter::FilterError;
@@ -14,6 +13,7 @@ use mesh_api::mesh::Flow;
 use mesh_core::id::NodeId;
 use mesh_core::object::Node;
 use mesh_core::store::Store;
+use mesh_rpc::proto::FlowsRequest;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
@@ -22,7 +22,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::node::{EVENTS_MAX, PERIOD};
 use super::query::FlowQuery;
 use super::warning;
-use crate::observe::nodes::{Cluster, Pieces};
+use crate::observe::nodes::{Cluster, Flows};
 use crate::observe::view::LatestNames;
 
 /// How long a node may take for its list, or to begin with its events.
@@ -31,8 +31,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// Pause between two looks at which nodes there are, and before one is asked again.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Bytes of a line.
-const LINE_MAX: usize = 2_048;
+/// Maximum size of one flow in bytes.
+pub const FLOW_MAX: usize = 2_048;
 
 /// Events that wait for a slow reader; the nodes count what they cannot tell meanwhile.
 const WAITING: usize = 256;
@@ -75,7 +75,7 @@ fn list_all(cluster: &Arc<impl Cluster>, query: &FlowQuery) -> BoxStream<'static
     let sources = Source::all(&cluster.store(), query);
     let share = query.limit.div_ceil(sources.len().max(1));
     let lists =
-        sources.into_iter().map(|source| source.list(Arc::clone(cluster), query.target(share), share));
+        sources.into_iter().map(|source| source.list(Arc::clone(cluster), query.request(share), share));
     // All are read before any is told, so that a slow reader takes nothing of a node's time.
     stream::once(futures_util::future::join_all(lists)).flat_map(stream::iter).flat_map(stream::iter).boxed()
 }
@@ -87,7 +87,7 @@ async fn follow_all(cluster: Arc<impl Cluster>, query: FlowQuery, to: mpsc::Send
         let mut before = std::mem::take(&mut followed);
         for source in Source::all(&cluster.store(), &query) {
             let start =
-                || tasks.spawn(source.clone().follow(Arc::clone(&cluster), query.target(0), to.clone()));
+                || tasks.spawn(source.clone().follow(Arc::clone(&cluster), query.request(0), to.clone()));
             let task = before.remove(&source).unwrap_or_else(start);
             followed.insert(source, task);
         }
@@ -126,11 +126,11 @@ impl Source {
         }
     }
 
-    async fn list(self, cluster: Arc<impl Cluster>, target: String, limit: usize) -> Vec<Flow> {
+    async fn list(self, cluster: Arc<impl Cluster>, request: FlowsRequest, limit: usize) -> Vec<Flow> {
         let mut flows = Vec::new();
         let read = async {
-            let mut lines = self.open(&*cluster, &target).await?;
-            while let Some(flow) = lines.next().await? {
+            let mut reported = self.open(&*cluster, &request).await?;
+            while let Some(flow) = next(&mut reported).await? {
                 // One line beyond the limit says that there are more.
                 if flows.len() > limit {
                     return Err(Gap::Garbled);
@@ -146,13 +146,13 @@ impl Source {
     }
 
     /// Passes events on until it is aborted. Each gap is told once.
-    async fn follow(self, cluster: Arc<impl Cluster>, target: String, to: mpsc::Sender<Flow>) {
+    async fn follow(self, cluster: Arc<impl Cluster>, request: FlowsRequest, to: mpsc::Sender<Flow>) {
         let mut is_told = false;
         loop {
-            let gap = match timeout(PATIENCE, self.open(&*cluster, &target)).await {
-                Ok(Ok(lines)) => {
+            let gap = match timeout(PATIENCE, self.open(&*cluster, &request)).await {
+                Ok(Ok(reported)) => {
                     is_told = false;
-                    self.pass_on(lines, &to).await
+                    self.pass_on(reported, &to).await
                 }
                 Ok(Err(gap)) => gap,
                 Err(_) => Gap::Silent,
@@ -165,11 +165,11 @@ impl Source {
     }
 
     /// Reads no faster than twice what a node may tell.
-    async fn pass_on(&self, mut lines: Lines, to: &mpsc::Sender<Flow>) -> Gap {
+    async fn pass_on(&self, mut reported: Flows, to: &mpsc::Sender<Flow>) -> Gap {
         loop {
             let period = sleep(PERIOD);
             for _ in 0..2 * EVENTS_MAX {
-                match lines.next().await {
+                match next(&mut reported).await {
                     // That nobody reads is seen by `follow_all`.
                     Ok(Some(flow)) => drop(to.send(self.signed(flow)).await),
                     Ok(None) => return Gap::Ended,
@@ -180,12 +180,11 @@ impl Source {
         }
     }
 
-    async fn open(&self, cluster: &impl Cluster, target: &str) -> Result<Lines, Gap> {
+    async fn open(&self, cluster: &impl Cluster, request: &FlowsRequest) -> Result<Flows, Gap> {
         if self.is_down {
             return Err(Gap::Down);
         }
-        let pieces = cluster.get(self.id, target).await.map_err(|reason| Gap::Unanswered { reason })?;
-        Ok(Lines { pieces, unread: Bytes::new() })
+        cluster.flows(self.id, request.clone()).await.map_err(|reason| Gap::Unanswered { reason })
     }
 
     fn signed(&self, flow: Flow) -> Flow {
@@ -197,32 +196,13 @@ impl Source {
     }
 }
 
-/// An answer of JSON lines.
-struct Lines {
-    pieces: Pieces,
-    unread: Bytes,
-}
-
-impl Lines {
-    async fn next(&mut self) -> Result<Option<Flow>, Gap> {
-        loop {
-            if let Some(end) = self.unread.iter().take(LINE_MAX).position(|byte| *byte == b'\n') {
-                return read(&self.unread.split_to(end + 1)).map(Some).ok_or(Gap::Garbled);
-            }
-            if self.unread.len() >= LINE_MAX {
-                return Err(Gap::Garbled);
-            }
-            match self.pieces.next().await {
-                Some(Ok(piece)) => self.unread = [&self.unread[..], &piece].concat().into(),
-                Some(Err(reason)) => return Err(Gap::Unanswered { reason }),
-                None if self.unread.is_empty() => return Ok(None),
-                None => return Err(Gap::Ended),
-            }
-        }
-    }
-}
-
-/// A line as a flow. No word of one needs an escape or more than ASCII, so no node writes lines or colours on a terminal.
-fn read(line: &[u8]) -> Option<Flow> {
-    serde_json::from_slice(line).ok().filter(|_| line.iter().all(|byte| *byte < 0x7f && *byte != b'\\'))
+/// Returns the next flow from a node, or `None` at the end of the stream.
+///
+/// Rejects flows that are too large or whose JSON form needs escapes or non-ASCII characters. Valid flows never do, and
+/// the check keeps a node from writing control sequences to the user's terminal.
+async fn next(flows: &mut Flows) -> Result<Option<Flow>, Gap> {
+    let flow = flows.next().await.transpose().map_err(|reason| Gap::Unanswered { reason })?;
+    let json = serde_json::to_vec(&flow).map_err(|_| Gap::Garbled)?;
+    let is_valid = json.len() < FLOW_MAX && json.iter().all(|byte| *byte < 0x7f && *byte != b'\\');
+    if is_valid { Ok(flow) } else { Err(Gap::Garbled) }
 }

@@ -4,9 +4,9 @@ use std::net::Ipv4Addr;
 use std::str::FromStr;
 
 use mesh_api::engine::filter::{FilterError, Filters};
-use mesh_api::percent_encode;
 use mesh_core::object::Node;
 use mesh_dataplane::{FlowPath, FlowRecord, LiveFlow};
+use mesh_rpc::proto::FlowsRequest;
 
 use crate::observe::view::{event_word, kind_word, protocol_word, state_word};
 
@@ -56,14 +56,10 @@ impl FlowQuery {
     }
 
     /// What a node is asked, for no more than `limit` flows.
-    pub(super) fn target(&self, limit: usize) -> String {
+    pub(super) fn request(&self, limit: usize) -> FlowsRequest {
         let mut filters = self.filters.clone();
         filters.remove("node");
-        format!(
-            "/mesh/v1/flows?follow={}&limit={limit}&filters={}",
-            self.follow,
-            percent_encode(&filters.to_json())
-        )
+        FlowsRequest { filters: filters.to_json(), follow: self.follow, limit: limit as u64 }
     }
 
     pub(super) fn wants_flow(&self, flow: &LiveFlow) -> bool {

@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use mesh_api::engine::filter::{FilterError, Filters};
 use mesh_api::mesh::Flow;
@@ -13,12 +12,13 @@ use mesh_core::store::Store;
 use mesh_core::testing::VirtualCluster;
 use mesh_dataplane::desired::Protocol;
 use mesh_dataplane::{FlowEvent, FlowKind, FlowPath, FlowRecord};
+use mesh_rpc::proto::FlowsRequest;
 use tokio::sync::broadcast;
 
-use super::cluster::gather;
+use super::cluster::{FLOW_MAX, gather};
 use super::node::{EVENTS_MAX, Follower, Told};
 use super::query::FlowQuery;
-use crate::observe::nodes::{Cluster, Pieces};
+use crate::observe::nodes::{Cluster, Flows};
 
 fn query(text: &str, follow: bool) -> Result<FlowQuery, FilterError> {
     let mut filters = Filters::default();
@@ -75,12 +75,12 @@ async fn events_that_come_too_fast_are_counted() {
 /// A cluster of one node, which always answers alike.
 struct OneNode {
     store: Store,
-    answer: fn() -> Result<Pieces, String>,
+    answer: fn() -> Result<Flows, String>,
     deposed: Arc<AtomicBool>,
 }
 
 impl OneNode {
-    fn new(answer: fn() -> Result<Pieces, String>) -> Self {
+    fn new(answer: fn() -> Result<Flows, String>) -> Self {
         let mut cluster = VirtualCluster::new(1, 1);
         cluster.run_for(Duration::from_secs(1));
         Self { store: cluster.store.clone(), answer, deposed: Arc::default() }
@@ -100,23 +100,28 @@ impl Cluster for OneNode {
         !self.deposed.load(Ordering::Relaxed)
     }
 
-    async fn get(&self, _: NodeId, _: &str) -> Result<Pieces, String> {
+    async fn flows(&self, _: NodeId, _: FlowsRequest) -> Result<Flows, String> {
         (self.answer)()
+    }
+
+    async fn checkup(&self, _: NodeId, _: usize) -> Result<Vec<u8>, String> {
+        Err("not connected".to_owned())
     }
 }
 
-fn endless(text: &'static str) -> Pieces {
-    stream::repeat(Ok(Bytes::from(text))).boxed()
+fn endless(service: &str) -> Flows {
+    stream::repeat(Ok(Flow { service: service.to_owned(), node: "other".to_owned(), ..Flow::default() }))
+        .boxed()
 }
 
 #[tokio::test(start_paused = true)]
 async fn no_node_holds_up_a_list_fills_it_or_speaks_for_another() {
     let silent = OneNode::new(|| Ok(stream::pending().boxed())).list().await;
     assert_eq!(silent[0].warning, "its flows are missing: it has not answered within 10 s");
-    let long = OneNode::new(|| Ok(endless("    "))).list().await;
+    let long = OneNode::new(|| Ok(endless(&"x".repeat(FLOW_MAX)))).list().await;
     assert_eq!(long[0].warning, "its flows are missing: its answer is not what was asked for");
-    assert_eq!(OneNode::new(|| Ok(endless("{\"Service\":\"\\u001b[31m\"}\n"))).list().await, long);
-    let many = OneNode::new(|| Ok(endless("{\"Node\":\"other\"}\n"))).list().await;
+    assert_eq!(OneNode::new(|| Ok(endless("\u{1b}[31m"))).list().await, long);
+    let many = OneNode::new(|| Ok(endless("web"))).list().await;
     assert_eq!((&many[0].node, &many[4..]), (&long[0].node, &long[..]));
 }
 

@@ -1,0 +1,127 @@
+//! Runs exec sessions in this node's containers, on behalf of the `Node` service.
+
+use futures_util::StreamExt;
+use futures_util::stream::{self, BoxStream};
+use mesh_api::engine::container::ExecInspect;
+use mesh_core::id::Entropy;
+use mesh_rpc::entropy::SystemEntropy;
+use mesh_rpc::proto::{ExecInput, ExecOutput};
+use mesh_runtime::exec::{ExecCommand, ExecSession, TerminalSize};
+use mesh_runtime::logs::OutputStream;
+use tokio::io::{AsyncWrite, AsyncWriteExt};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+
+use super::exec_sessions::{ExecId, ExecState, unknown};
+use super::target::expect_message;
+use super::{conflict, find_running, find_task};
+use crate::Api;
+use crate::error::ApiError;
+
+/// Maximum number of output chunks that are queued for a slow client.
+const WAITING: usize = 16;
+
+/// Registers a command for a running container. Fails if too many commands are running on this node.
+pub async fn create(api: &Api, container: &str, command: ExecCommand) -> Result<ExecId, ApiError> {
+    let (_, found) = find_running(api, container).await?;
+    let id = ExecId { task: found.launch.id, number: SystemEntropy.next_u128() };
+    if !api.exec_sessions.create(id, command) {
+        return Err(conflict("too many commands run in the containers of this node".to_owned()));
+    }
+    Ok(id)
+}
+
+pub async fn inspect(api: &Api, id: String) -> Result<ExecInspect, ApiError> {
+    let exec: ExecId = id.parse()?;
+    let (running, pid, exit_code) = match api.exec_sessions.get(exec).ok_or_else(|| unknown(&id))? {
+        ExecState::Created(_) => (false, 0, None),
+        ExecState::Running { pid, .. } => (true, i64::from(pid), None),
+        ExecState::Exited { code } => (false, 0, Some(i64::from(code))),
+    };
+    let container = find_task(api, exec.task).await.map(|found| found.prepared.container_id);
+    Ok(ExecInspect { id, running, exit_code, container_id: container.unwrap_or_default(), pid })
+}
+
+pub fn resize(api: &Api, id: &str, size: TerminalSize) -> Result<(), ApiError> {
+    match api.exec_sessions.get(id.parse()?).ok_or_else(|| unknown(id))? {
+        ExecState::Running { resize: Some(resize), .. } => {
+            resize(size).map_err(|error| ApiError::Cluster { message: error.to_string(), retry: false })
+        }
+        _ => Err(conflict("the command has no terminal now".to_owned())),
+    }
+}
+
+/// Starts the command that the first input message names. Returns its output, and whether it has a terminal.
+pub async fn start(
+    api: &Api,
+    mut input: Streaming<ExecInput>,
+) -> Result<(BoxStream<'static, ExecOutput>, bool), ApiError> {
+    let ExecInput { id, detach, .. } = expect_message(&mut input).await?;
+    let exec: ExecId = id.parse()?;
+    let runtime = api.backend.runtime()?;
+    let command = api.exec_sessions.begin(exec).map_err(|state| match state {
+        Some(_) => conflict(format!("Error: Exec command {id} is already running")),
+        None => unknown(&id),
+    })?;
+    let started = runtime.exec(&exec.task, &command).await;
+    let session = started.inspect_err(|_| api.exec_sessions.set(exec, ExecState::Exited { code: 126 }))?;
+    api.exec_sessions.set(exec, ExecState::Running { pid: session.pid, resize: session.resize.clone() });
+    let is_terminal = command.terminal.is_some();
+    let mut output = run(api, exec, session, input, is_terminal);
+    if detach {
+        tokio::spawn(async move { while output.recv().await.is_some() {} });
+        return Ok((stream::empty().boxed(), is_terminal));
+    }
+    Ok((ReceiverStream::new(output).boxed(), is_terminal))
+}
+
+/// Runs a command to its end, and remembers how that was; gives its output, which ends afterwards.
+fn run(
+    api: &Api,
+    exec: ExecId,
+    session: ExecSession,
+    input: Streaming<ExecInput>,
+    is_terminal: bool,
+) -> mpsc::Receiver<ExecOutput> {
+    let (to, output) = mpsc::channel(WAITING);
+    let sessions = api.exec_sessions.clone();
+    let ExecSession { input: stdin, output: mut pieces, resize: _, pid, exit } = session;
+    tokio::spawn(async move {
+        let mut feeding = tokio::spawn(feed(input, stdin));
+        loop {
+            let piece = tokio::select! {
+                piece = pieces.next() => piece,
+                // The user has gone, and the terminal goes with him.
+                () = to.closed(), if is_terminal => break,
+                _ = &mut feeding, if is_terminal => break,
+            };
+            let Some(Ok((stream, text))) = piece else { break };
+            let piece = ExecOutput { stderr: stream == OutputStream::Stderr, data: text.into() };
+            // A command without a terminal runs on when nobody reads what it writes.
+            let _ = to.send(piece).await;
+        }
+        // All that holds the terminal open.
+        feeding.abort();
+        sessions.set(exec, ExecState::Running { pid, resize: None });
+        drop(pieces);
+        let code = exit.await.unwrap_or_else(|error| {
+            tracing::warn!(%exec, %error, "nobody knows how a command ended");
+            i32::from(u8::MAX)
+        });
+        sessions.set(exec, ExecState::Exited { code });
+    });
+    output
+}
+
+/// Passes the client's input on until either side ends. Without a command that reads, waits for ever.
+async fn feed(mut input: Streaming<ExecInput>, stdin: Option<std::pin::Pin<Box<dyn AsyncWrite + Send>>>) {
+    let Some(mut stdin) = stdin else { return std::future::pending().await };
+    while let Ok(Some(message)) = input.message().await {
+        if stdin.write_all(&message.data).await.is_err() {
+            return;
+        }
+    }
+    // One that has ended takes no end of input.
+    let _ = stdin.shutdown().await;
+}

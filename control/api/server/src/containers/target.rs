@@ -1,0 +1,35 @@
+//! The node and container that a request is about.
+
+use mesh_manager::node_clients::{NodeClient, RESPONSE_TIMEOUT};
+use mesh_rpc::proto::{ContainerRequest, Document};
+use tokio::time::timeout;
+use tonic::Streaming;
+
+use crate::error::ApiError;
+
+/// The result of resolving a request's path parameter. `remote.rs` stores it in the request for the handler.
+#[derive(Clone)]
+pub struct Target {
+    /// A client for the task's node, which may be this node.
+    pub node: NodeClient,
+    /// The name under which that node finds the container or exec session.
+    pub name: String,
+}
+
+impl Target {
+    pub fn request(&self) -> ContainerRequest {
+        ContainerRequest { container: self.name.clone() }
+    }
+}
+
+/// Returns a node's JSON document as the response to the client.
+pub fn document(response: tonic::Response<Document>) -> axum::response::Response {
+    crate::answer::json(response.into_inner().json)
+}
+
+/// Returns the next message of a stream. Fails if the stream ends or stalls for [`RESPONSE_TIMEOUT`].
+pub async fn expect_message<T>(messages: &mut Streaming<T>) -> Result<T, ApiError> {
+    let message = timeout(RESPONSE_TIMEOUT, messages.message()).await.unwrap_or(Ok(None))?;
+    let missing = "the connection between the nodes ended or stalled before the expected message: try again";
+    message.ok_or_else(|| ApiError::Cluster { message: missing.to_owned(), retry: true })
+}

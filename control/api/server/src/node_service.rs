@@ -1,0 +1,270 @@
+//! The `Node` service of `mesh.proto`: the operations that run on a task's node.
+//!
+//! The leader calls it over the node's connection (`remote_api.rs`). The HTTP handlers of the same node call it in
+//! process through [`local_client`], so local and remote tasks share one code path.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{Stream, StreamExt, TryStreamExt};
+use mesh_api::engine::container::ContainerTop;
+use mesh_core::spec::MountSource;
+use mesh_manager::node_clients::NodeClient;
+use mesh_rpc::envelope::{open, seal};
+use mesh_rpc::proto::node_server::{Node, NodeServer};
+use mesh_rpc::proto::{
+    CaptureRequest, CheckupRequest, ContainerRequest, CreateExecRequest, Document, Done, Envelope, ExecInput,
+    ExecOutput, ExecReference, ExitStatus, Flow, FlowsRequest, ImageDescription, ImageReference, KillRequest,
+    LogRecord, LogsRequest, PathRequest, Piece, ReadArchiveResponse, RemoveRequest, ResizeExecRequest,
+    ResolveRequest, SaveImageRequest, TopRequest, UsageSample, WriteArchiveRequest,
+};
+use mesh_runtime::copy::CopyTarget;
+use mesh_runtime::task::{RunState, RuntimeEvent};
+use nix::sys::signal::Signal;
+use serde::Serialize;
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Response, Status, Streaming};
+use tower::ServiceExt;
+use tower::util::BoxCloneSyncService;
+
+use crate::containers::target::expect_message;
+use crate::containers::{self, archive, conflict, dns, exec_runner, find, find_running, is_running, show};
+use crate::error::ApiError;
+use crate::observe::capture;
+use crate::transfer::chunks;
+use crate::{Api, answer, checkup, flows, images, wire};
+
+/// Time between two samples of a container's resource usage.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
+type Reply<T> = Result<Response<T>, Status>;
+type Messages<T> = BoxStream<'static, Result<T, Status>>;
+
+/// Returns a client that calls this node's service without a network connection.
+pub fn local_client(api: Api) -> NodeClient {
+    let call = move |request: axum::http::Request<_>| NodeServer::new(api.clone()).oneshot(request);
+    let service = tower::service_fn(call).map_response(|response| response.map(Body::new));
+    NodeClient::new(BoxCloneSyncService::new(service.map_err(|never| match never {})))
+}
+
+fn failed(error: impl Into<ApiError>) -> Status {
+    error.into().into()
+}
+
+fn document(value: &impl Serialize) -> Reply<Document> {
+    let json = serde_json::to_vec(value).map_err(|error| Status::internal(error.to_string()))?;
+    Ok(Response::new(Document { json }))
+}
+
+/// Returns a response stream that ends when the server shuts down.
+fn until_closed<T>(
+    api: &Api,
+    messages: impl Stream<Item = Result<T, Status>> + Send + 'static,
+) -> Response<Messages<T>> {
+    Response::new(messages.take_until(answer::closed(api.closing.clone())).boxed())
+}
+
+fn mark_terminal<T>(mut response: Response<T>, is_terminal: bool) -> Response<T> {
+    if is_terminal {
+        response.metadata_mut().insert(wire::TERMINAL, MetadataValue::from_static("1"));
+    }
+    response
+}
+
+#[tonic::async_trait]
+impl Node for Api {
+    type WaitStream = Messages<ExitStatus>;
+    type LogsStream = Messages<LogRecord>;
+    type StatsStream = Messages<UsageSample>;
+    type CaptureStream = Messages<Piece>;
+    type ReadArchiveStream = Messages<ReadArchiveResponse>;
+    type StartExecStream = Messages<ExecOutput>;
+    type SaveImageStream = Messages<Piece>;
+    type FlowsStream = Messages<Flow>;
+
+    async fn inspect(&self, request: Request<ContainerRequest>) -> Reply<Document> {
+        let (_, found) = find(self, &request.get_ref().container).await?;
+        let has_volumes =
+            found.launch.options.mounts.iter().any(|it| matches!(it.source, MountSource::Volume { .. }));
+        let volumes = if has_volumes { self.backend.volumes().list().await } else { Ok(Vec::new()) };
+        // If the engine is unreachable, the container is shown without the paths of its volumes.
+        document(&show::container(&found, containers::health(self).of(&found), &volumes.unwrap_or_default()))
+    }
+
+    async fn stop(&self, request: Request<ContainerRequest>) -> Reply<Done> {
+        let (runtime, found) = find(self, &request.get_ref().container).await?;
+        runtime.stop(&found.launch.id).await.map_err(failed)?;
+        Ok(Response::new(Done {}))
+    }
+
+    async fn wait(&self, request: Request<ContainerRequest>) -> Reply<Self::WaitStream> {
+        let name = &request.get_ref().container;
+        // Subscribe before the lookup, so that an exit in between is not missed.
+        let mut events = containers::runtime(self, name)?.events();
+        let (_, found) = find(self, name).await?;
+        let exited = async move {
+            if let RunState::Exited { code } = found.state {
+                return Ok(ExitStatus { code });
+            }
+            loop {
+                match events.recv().await.ok_or_else(|| Status::unavailable("the runtime has stopped"))? {
+                    RuntimeEvent::Exited { task, code } if task == found.launch.id => {
+                        return Ok(ExitStatus { code });
+                    }
+                    _ => {}
+                }
+            }
+        };
+        Ok(until_closed(self, stream::once(exited)))
+    }
+
+    async fn kill(&self, request: Request<KillRequest>) -> Reply<Done> {
+        let (runtime, found) = find_running(self, &request.get_ref().container).await?;
+        runtime.signal(&found.launch.id, request.get_ref().signal).await.map_err(failed)?;
+        Ok(Response::new(Done {}))
+    }
+
+    async fn remove(&self, request: Request<RemoveRequest>) -> Reply<Done> {
+        let (runtime, found) = find(self, &request.get_ref().container).await?;
+        if is_running(&found) {
+            if !request.get_ref().force {
+                return Err(failed(conflict(format!(
+                    "You cannot remove a running container {}. Stop the container before attempting removal or force remove",
+                    found.prepared.container_id
+                ))));
+            }
+            runtime.signal(&found.launch.id, Signal::SIGKILL as i32).await.map_err(failed)?;
+            runtime.stop(&found.launch.id).await.map_err(failed)?;
+        }
+        Ok(Response::new(Done {}))
+    }
+
+    async fn logs(&self, request: Request<LogsRequest>) -> Reply<Self::LogsStream> {
+        let LogsRequest { container, query } = request.into_inner();
+        let (runtime, task, is_terminal) = match find(self, &container).await {
+            Ok((runtime, found)) => (runtime, found.launch.id, found.launch.options.tty),
+            // A task's log outlives its container, and the managers still know the task ID.
+            Err(unknown) => (self.backend.runtime()?, container.parse().map_err(|_| unknown)?, false),
+        };
+        let records = runtime.logs(&task, open("the log query", query.as_ref())?).await.map_err(failed)?;
+        Ok(mark_terminal(until_closed(self, records.map_ok(wire::encode_log).err_into()), is_terminal))
+    }
+
+    async fn stats(&self, request: Request<ContainerRequest>) -> Reply<Self::StatsStream> {
+        let (runtime, found) = find_running(self, &request.get_ref().container).await?;
+        let (task, container_id, container_name) =
+            (found.launch.id, found.prepared.container_id, found.launch.name);
+        let usages = stream::unfold(Duration::ZERO, move |delay| {
+            let runtime = Arc::clone(&runtime);
+            async move {
+                tokio::time::sleep(delay).await;
+                Some((runtime.usage(&task).await, SAMPLE_INTERVAL))
+            }
+        });
+        let samples = usages.map(move |usage| {
+            let usage = Some(seal("the resource usage", &usage.map_err(failed)?)?);
+            Ok(UsageSample {
+                container_id: container_id.clone(),
+                container_name: container_name.clone(),
+                usage,
+            })
+        });
+        Ok(until_closed(self, samples))
+    }
+
+    async fn top(&self, request: Request<TopRequest>) -> Reply<Document> {
+        let (runtime, found) = find_running(self, &request.get_ref().container).await?;
+        let table = runtime.processes(&found.launch.id, &request.get_ref().options).await.map_err(failed)?;
+        document(&ContainerTop { titles: table.titles, processes: table.rows })
+    }
+
+    async fn resolve(&self, request: Request<ResolveRequest>) -> Reply<Document> {
+        let ResolveRequest { container, name, record_type } = request.into_inner();
+        let (_, found) = find(self, &container).await?;
+        document(&dns::ask(self, Some(found.launch.id.to_string()), &name, &record_type).await?)
+    }
+
+    async fn capture(&self, request: Request<CaptureRequest>) -> Reply<Self::CaptureStream> {
+        let CaptureRequest { container, port, count, text } = request.into_inner();
+        let port = port.map(u16::try_from).transpose();
+        let port = port.map_err(|_| ApiError::field("port", "it is more than 65535"))?;
+        let netns = find_running(self, &container).await?.1.prepared.netns;
+        let frames = capture::start(capture::CaptureRequest { netns, port, count, text });
+        let frames = frames.map_err(|error| conflict(error.to_string()))?;
+        Ok(until_closed(self, frames.map(|data| Ok(Piece { data: data.into() }))))
+    }
+
+    async fn stat_path(&self, request: Request<PathRequest>) -> Reply<Envelope> {
+        let (runtime, found) = find_running(self, &request.get_ref().container).await?;
+        let file = runtime.look(&found.launch.id, &request.get_ref().path).await.map_err(failed)?;
+        Ok(Response::new(seal("the file information", &file)?))
+    }
+
+    async fn read_archive(&self, request: Request<PathRequest>) -> Reply<Self::ReadArchiveStream> {
+        let (runtime, found) = find_running(self, &request.get_ref().container).await?;
+        let (file, archive) =
+            runtime.copy_from(&found.launch.id, &request.get_ref().path).await.map_err(failed)?;
+        let first =
+            ReadArchiveResponse { file: Some(seal("the file information", &file)?), data: Vec::new() };
+        let rest = chunks(archive).map_ok(|data| ReadArchiveResponse { file: None, data: data.into() });
+        Ok(Response::new(stream::iter([Ok(first)]).chain(rest.err_into()).boxed()))
+    }
+
+    async fn write_archive(&self, request: Request<Streaming<WriteArchiveRequest>>) -> Reply<Done> {
+        let mut messages = request.into_inner();
+        let WriteArchiveRequest { directory, as_user, .. } = expect_message(&mut messages).await?;
+        let PathRequest { container, path } = directory.unwrap_or_default();
+        let (runtime, found) = find_running(self, &container).await?;
+        let target = CopyTarget { directory: path, as_user };
+        let extract = |archive| async move { runtime.copy_to(&found.launch.id, &target, archive).await };
+        self.files_in.pass(archive::decode_upload(messages), extract).await?;
+        Ok(Response::new(Done {}))
+    }
+
+    async fn create_exec(&self, request: Request<CreateExecRequest>) -> Reply<ExecReference> {
+        let CreateExecRequest { container, command } = request.into_inner();
+        let id = exec_runner::create(self, &container, open("the command", command.as_ref())?).await?;
+        Ok(Response::new(ExecReference { id: id.to_string() }))
+    }
+
+    async fn start_exec(&self, request: Request<Streaming<ExecInput>>) -> Reply<Self::StartExecStream> {
+        let (output, is_terminal) = exec_runner::start(self, request.into_inner()).await?;
+        Ok(mark_terminal(Response::new(output.map(Ok).boxed()), is_terminal))
+    }
+
+    async fn resize_exec(&self, request: Request<ResizeExecRequest>) -> Reply<Done> {
+        let ResizeExecRequest { id, size } = request.into_inner();
+        exec_runner::resize(self, &id, open("the terminal size", size.as_ref())?)?;
+        Ok(Response::new(Done {}))
+    }
+
+    async fn inspect_exec(&self, request: Request<ExecReference>) -> Reply<Document> {
+        document(&exec_runner::inspect(self, request.into_inner().id).await?)
+    }
+
+    async fn describe_image(&self, request: Request<ImageReference>) -> Reply<ImageDescription> {
+        let details = self.backend.images().inspect(&request.get_ref().reference).await.map_err(failed)?;
+        let image = images::describe(details);
+        let (id, created, layers, size) = (image.id, image.created, image.root_fs.layers, image.size);
+        Ok(Response::new(ImageDescription { id, created, layers, size }))
+    }
+
+    async fn save_image(&self, request: Request<SaveImageRequest>) -> Reply<Self::SaveImageStream> {
+        let SaveImageRequest { reference, known_layers } = request.into_inner();
+        let known = known_layers.iter().filter_map(|layer| layer.parse().ok()).collect();
+        let archive = self.backend.images().save_without(known, vec![reference]).await.map_err(failed)?;
+        Ok(Response::new(chunks(archive).map_ok(|data| Piece { data: data.into() }).err_into().boxed()))
+    }
+
+    async fn flows(&self, request: Request<FlowsRequest>) -> Reply<Self::FlowsStream> {
+        let FlowsRequest { filters, follow, limit } = request.into_inner();
+        let flows = flows::local(self, flows::query(&filters, follow, Some(limit))?).await?;
+        Ok(until_closed(self, flows.map(wire::encode_flow).map(Ok)))
+    }
+
+    async fn checkup(&self, _: Request<CheckupRequest>) -> Reply<Document> {
+        document(&checkup::local(self).await?)
+    }
+}
