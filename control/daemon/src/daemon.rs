@@ -1,6 +1,7 @@
 //! What the rest of the daemon (the API first of all) may ask of this node: become part of a cluster, leave
 //! it, tell how it stands, and hand out the parts that serve reads.
 
+mod backend;
 mod figures;
 mod info;
 mod init;
@@ -9,29 +10,21 @@ mod leave;
 mod operate;
 mod rejoin;
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mesh_agent::encryption::Encryption;
 use mesh_agent::network::dns_socket;
 use mesh_agent::node_description;
 use mesh_agent::session::SessionState;
 use mesh_api_server::backend::InitRequest;
-use mesh_api_server::engine::{Attachments, Engine};
+use mesh_api_server::engine::Engine;
 use mesh_api_server::remote_api::RemoteApi;
-use mesh_core::id::{NodeId, TaskId};
-use mesh_core::object::Health;
+use mesh_core::id::NodeId;
 use mesh_dataplane::Dataplane;
 use mesh_dns::client::{DnsControl, QuestionWatch};
 use mesh_identity::LockError;
-use mesh_manager::convergence::ConvergenceWatch;
 use mesh_manager::transport::LocalManager;
 use mesh_raft::Raft;
-use mesh_runtime::Runtime;
-use mesh_runtime::images::Images;
-use mesh_runtime::volume::Volumes;
-use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use self::init::NewCluster;
@@ -157,11 +150,6 @@ impl Daemon {
         }
     }
 
-    /// The volumes of this node, whether it is in a cluster or not.
-    pub fn volumes(&self) -> Arc<dyn Volumes> {
-        self.node_runtime().config(&self.inner.config).volumes()
-    }
-
     /// Makes a cluster with this node as its first manager, or goes on alone with the one that it manages;
     /// returns when the cluster accepts writes.
     pub async fn init(&self, request: InitRequest) -> Result<NodeId, DaemonError> {
@@ -227,21 +215,6 @@ impl Daemon {
         member.stop().await;
     }
 
-    /// The images of this node, in a cluster or not.
-    pub fn images(&self) -> Arc<dyn Images> {
-        self.node_runtime().config(&self.inner.config).images()
-    }
-
-    /// The Docker Engine whose containers are this node's tasks, when it has that runtime.
-    pub fn engine(&self) -> Option<Engine> {
-        (self.node_runtime() == NodeRuntime::Docker).then(|| self.inner.engine.clone())
-    }
-
-    /// The containers of that engine in networks of the mesh, when this node is in a cluster.
-    pub fn attachments(&self) -> Option<Attachments> {
-        self.member().ok()?.attachments()
-    }
-
     fn member(&self) -> Result<Arc<ActiveNode>, DaemonError> {
         match &*self.status() {
             Status::Active(member) => Ok(Arc::clone(member)),
@@ -272,20 +245,10 @@ impl Daemon {
         &self.inner.api
     }
 
-    /// What tells whether the nodes have what the store says, when this node is a manager.
-    pub fn convergence(&self) -> Result<ConvergenceWatch, DaemonError> {
-        Ok(self.serving()?.convergence)
-    }
-
     /// The node's dataplane (`vips()`, `flows()`, `counters()`), when it is in a cluster. It is to be let go
     /// of soon: a node that leaves waits for it.
     pub fn dataplane(&self) -> Result<Arc<Dataplane>, DaemonError> {
         Ok(self.member()?.dataplane())
-    }
-
-    /// What encrypts for its networks.
-    pub fn encryption(&self) -> Result<Encryption, DaemonError> {
-        Ok(self.member()?.encryption())
     }
 
     /// A connection to the node's DNS server, which lives on when this daemon does not.
@@ -300,18 +263,6 @@ impl Daemon {
         self.member()?;
         let watch = QuestionWatch::start(&dns_socket(&self.inner.config.run_dir)).await;
         watch.map_err(|error| DaemonError::part("DNS server", &error))
-    }
-
-    /// What runs the tasks of this node, when it is in a cluster.
-    pub fn runtime(&self) -> Result<Arc<dyn Runtime>, DaemonError> {
-        Ok(self.member()?.runtime())
-    }
-
-    /// What the probes of this node's tasks say, of those that have one.
-    pub fn health(&self) -> watch::Receiver<BTreeMap<TaskId, Health>> {
-        // A node that is in no cluster has no tasks.
-        let none = || watch::Sender::default().subscribe();
-        self.member().map_or_else(|_| none(), |member| member.agent().outbox.health())
     }
 
     /// Settles the addresses of a request: listen, advertise, data path.

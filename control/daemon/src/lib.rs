@@ -7,7 +7,6 @@
 pub mod active_node;
 pub mod addresses;
 pub mod args;
-mod backend;
 pub mod certificate_renewer;
 pub mod config;
 pub mod daemon;

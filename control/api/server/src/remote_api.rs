@@ -89,17 +89,8 @@ impl RemoteApi {
     /// the leader.
     pub fn routes(&self, leader_client: LeaderClient) -> Router {
         let api = self.clone();
-        let serve = move |request: Request| {
-            let (api, leader_client) = (api.clone(), leader_client.clone());
-            async move { api.answer(&leader_client, request).await }
-        };
-        Router::new().nest_service(
-            API_PREFIX,
-            tower::service_fn(move |request| {
-                let answer = serve(request);
-                async move { Ok::<_, Infallible>(answer.await) }
-            }),
-        )
+        let serve = async move |request: Request| api.answer(&leader_client, request).await;
+        Router::new().nest_service(API_PREFIX, axum::routing::any(serve))
     }
 
     async fn answer(&self, leader_client: &LeaderClient, request: Request<Body>) -> Response {

@@ -32,9 +32,10 @@ use mesh_runtime::images::Images;
 use mesh_runtime::volume::Volumes;
 use tokio::sync::watch;
 
-use crate::daemon::Daemon;
+use super::Daemon;
 use crate::error::DaemonError;
 use crate::question_watch;
+use crate::runtime_choice::NodeRuntime;
 
 #[async_trait]
 impl Backend for Daemon {
@@ -75,11 +76,13 @@ impl Backend for Daemon {
     }
 
     fn runtime(&self) -> Result<Arc<dyn Runtime>, ApiError> {
-        Ok(Daemon::runtime(self)?)
+        Ok(self.member()?.runtime())
     }
 
     fn health(&self) -> watch::Receiver<BTreeMap<TaskId, Health>> {
-        Daemon::health(self)
+        // A node outside a cluster has no tasks.
+        self.member()
+            .map_or_else(|_| watch::Sender::default().subscribe(), |member| member.agent().outbox.health())
     }
 
     async fn wait_converged(
@@ -88,7 +91,7 @@ impl Backend for Daemon {
         index: u64,
         patience: Duration,
     ) -> Result<ConvergenceStatus, ApiError> {
-        Ok(self.convergence()?.wait(known, index, patience).await)
+        Ok(self.serving()?.convergence.wait(known, index, patience).await)
     }
 
     fn info(&self) -> NodeInfo {
@@ -96,15 +99,15 @@ impl Backend for Daemon {
     }
 
     fn images(&self) -> Arc<dyn Images> {
-        self.images()
+        self.node_runtime().config(&self.inner.config).images()
     }
 
     fn engine(&self) -> Option<Engine> {
-        Daemon::engine(self)
+        (self.node_runtime() == NodeRuntime::Docker).then(|| self.inner.engine.clone())
     }
 
     async fn attach(&self, wanted: AttachRequest) -> Result<Option<SharedNetwork>, ApiError> {
-        match self.attachments() {
+        match self.member().ok().and_then(|member| member.attachments()) {
             Some(attachments) => attachments.attach(wanted).await,
             None => Ok(None),
         }
@@ -115,7 +118,7 @@ impl Backend for Daemon {
     }
 
     fn volumes(&self) -> Arc<dyn Volumes> {
-        Daemon::volumes(self)
+        self.node_runtime().config(&self.inner.config).volumes()
     }
 
     async fn vips(&self) -> Result<Vec<Vip>, ApiError> {
@@ -138,7 +141,8 @@ impl Backend for Daemon {
 
     async fn checkup(&self) -> Result<Checkup, ApiError> {
         let paths = self.dataplane()?.check_paths().await;
-        Ok(checkup::of_node(hostname(), paths, &self.encryption()?.sessions().await))
+        let encryption = self.member()?.encryption();
+        Ok(checkup::of_node(hostname(), paths, &encryption.sessions().await))
     }
 
     fn holdings(&self) -> Option<Holdings> {
