@@ -72,7 +72,7 @@ pub async fn events(State(api): State<Api>, params: Params) -> Result<Response, 
     }
     past.sort_by_key(|news| news.event.time_nano);
     if let (true, Err(error)) = (tellers.is_empty(), replicated) {
-        return Err(error.into());
+        return Err(error);
     }
     let teller = audience.clone();
     let telling = async move {
