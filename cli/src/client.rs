@@ -1,16 +1,8 @@
-//! The client of the daemon's API: one method for each request. Requests go through bollard where its models
-//! hold every field, and through [`crate::http`] where they would lose some (services, nodes in full, raw
-//! objects).
+//! The client of the daemon's API, with one method for each request.
 
-use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::OnceLock;
 
-use bollard::Docker;
-use bollard::errors::Error as BollardError;
-use bollard::query_parameters as query;
 use hyper::Method;
-use mesh_api::decode::decode_value;
 use mesh_api::engine::CreateResponse;
 use mesh_api::engine::container::{ContainerSummary, ExecCreate, ExecCreated, ExecInspect};
 use mesh_api::engine::content::{Content, ContentSpec};
@@ -26,16 +18,12 @@ use mesh_api::engine::volume::{Volume, VolumeCreate, VolumeList, VolumesPruned};
 use mesh_api::mesh::{Convergence, NewCluster};
 pub use mesh_api::percent_encode;
 use mesh_login::Login;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
 use crate::error::CliError;
 use crate::http::upload::Source;
 use crate::http::{HttpClient, JsonLines};
-
-/// Seconds to wait for a response. A join responds after 20.
-const TIMEOUT: u64 = 120;
 
 /// Secrets or configs: the API has the same requests for both.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,28 +65,13 @@ pub struct Rotate {
 
 /// A client of one daemon.
 pub struct Client {
-    path: PathBuf,
-    docker: OnceLock<Docker>,
     http: HttpClient,
 }
 
 impl Client {
     /// A client of the daemon at `host` (`unix:///PATH`). It connects with the first request.
     pub fn new(host: &str) -> Result<Self, CliError> {
-        let path = socket_path(host)?;
-        let http = HttpClient::new(&path);
-        Ok(Self { path, docker: OnceLock::new(), http })
-    }
-
-    /// bollard's client. It looks for the socket when it is made, which a command without requests does not need.
-    fn docker(&self) -> Result<&Docker, CliError> {
-        if let Some(docker) = self.docker.get() {
-            return Ok(docker);
-        }
-        let path = self.path.to_string_lossy();
-        let made = Docker::connect_with_unix(&path, TIMEOUT, bollard::API_DEFAULT_VERSION);
-        let made = made.map_err(|error| to_cli_error(&self.http, error))?;
-        Ok(self.docker.get_or_init(|| made))
+        Ok(Self { http: HttpClient::new(&socket_path(host)?) })
     }
 
     /// The HTTP client, for requests that have no method here.
@@ -108,13 +81,11 @@ impl Client {
 
     /// `GET /version`
     pub async fn version(&self) -> Result<VersionResponse, CliError> {
-        let response = self.docker()?.version().await;
-        self.convert(response)
+        self.http.get("/version").await
     }
 
     /// `GET /info`
     pub async fn info(&self) -> Result<SystemInfo, CliError> {
-        // bollard's model lacks fields of it.
         self.http.get("/info").await
     }
 
@@ -130,14 +101,13 @@ impl Client {
 
     /// `POST /swarm/join`
     pub async fn join(&self, request: &JoinRequest) -> Result<(), CliError> {
-        // bollard's model lacks the availability.
         self.http.post::<Value>("/swarm/join", request).await.map(|_| ())
     }
 
     /// `POST /swarm/leave`
     pub async fn leave(&self, force: bool) -> Result<(), CliError> {
-        let options = query::LeaveSwarmOptions { force };
-        self.docker()?.leave_swarm(Some(options)).await.map_err(|error| to_cli_error(&self.http, error))
+        let path = format!("/swarm/leave?force={force}");
+        self.http.with_timeout(self.http.post::<IgnoredAny>(&path, &Value::Null)).await.map(drop)
     }
 
     /// `GET /swarm`
@@ -168,20 +138,12 @@ impl Client {
 
     /// `GET /nodes`
     pub async fn nodes(&self, filters: &Filters) -> Result<Vec<Node>, CliError> {
-        let options = query::ListNodesOptions { filters: bollard_filters(filters) };
-        let response = self.docker()?.list_nodes(Some(options)).await;
-        self.convert(response)
-    }
-
-    /// `GET /nodes`, with the fields that bollard's model lacks
-    pub async fn nodes_in_full(&self, filters: &Filters) -> Result<Vec<Node>, CliError> {
-        self.http.get(&format!("/nodes?filters={}", percent_encode(&filters.to_json()))).await
+        self.list("/nodes?", filters).await
     }
 
     /// `GET /nodes/ID`
     pub async fn node(&self, reference: &str) -> Result<Node, CliError> {
-        let response = self.docker()?.inspect_node(&percent_encode(reference)).await;
-        self.convert(response)
+        self.http.get(&format!("/nodes/{}", percent_encode(reference))).await
     }
 
     /// `POST /nodes/ID/update`
@@ -192,46 +154,33 @@ impl Client {
 
     /// `DELETE /nodes/ID`
     pub async fn remove_node(&self, reference: &str, force: bool) -> Result<(), CliError> {
-        let options = query::DeleteNodeOptions { force };
-        self.docker()?
-            .delete_node(&percent_encode(reference), Some(options))
-            .await
-            .map_err(|error| to_cli_error(&self.http, error))
+        self.remove(&format!("/nodes/{}?force={force}", percent_encode(reference))).await
     }
 
     /// `GET /volumes`
     pub async fn volumes(&self, filters: &Filters) -> Result<Vec<Volume>, CliError> {
-        let options = query::ListVolumesOptions { filters: bollard_filters(filters) };
-        let response = self.docker()?.list_volumes(Some(options)).await;
-        Ok(self.convert::<_, VolumeList>(response)?.volumes)
+        Ok(self.list::<VolumeList>("/volumes?", filters).await?.volumes)
     }
 
     /// `POST /volumes/create`
     pub async fn create_volume(&self, request: &VolumeCreate) -> Result<Volume, CliError> {
-        let request: bollard::models::VolumeCreateRequest = self.convert(Ok(request))?;
-        let response = self.docker()?.create_volume(request).await;
-        self.convert(response)
+        self.http.with_timeout(self.http.post("/volumes/create", request)).await
     }
 
     /// `DELETE /volumes/NAME`
     pub async fn remove_volume(&self, name: &str, force: bool) -> Result<(), CliError> {
-        let options = query::RemoveVolumeOptions { force };
-        let removed = self.docker()?.remove_volume(&percent_encode(name), Some(options)).await;
-        removed.map_err(|error| to_cli_error(&self.http, error))
+        self.remove(&format!("/volumes/{}?force={force}", percent_encode(name))).await
     }
 
     /// `POST /volumes/prune`
     pub async fn prune_volumes(&self, filters: &Filters) -> Result<VolumesPruned, CliError> {
-        let options = query::PruneVolumesOptions { filters: bollard_filters(filters) };
-        let response = self.docker()?.prune_volumes(Some(options)).await;
-        self.convert(response)
+        let path = format!("/volumes/prune?filters={}", percent_encode(&filters.to_json()));
+        self.http.with_timeout(self.http.post(&path, &Value::Null)).await
     }
 
     /// `GET /networks`
     pub async fn networks(&self, filters: &Filters) -> Result<Vec<Network>, CliError> {
-        let options = query::ListNetworksOptions { filters: bollard_filters(filters) };
-        let response = self.docker()?.list_networks(Some(options)).await;
-        self.convert(response)
+        self.list("/networks?", filters).await
     }
 
     /// `GET /networks/ID`
@@ -241,23 +190,17 @@ impl Client {
 
     /// `POST /networks/create`
     pub async fn create_network(&self, request: &NetworkCreate) -> Result<NetworkCreated, CliError> {
-        let request = self.convert(Ok(request))?;
-        let response = self.docker()?.create_network(request).await;
-        self.convert(response)
+        self.http.with_timeout(self.http.post("/networks/create", request)).await
     }
 
     /// `DELETE /networks/ID`
     pub async fn remove_network(&self, reference: &str) -> Result<(), CliError> {
-        self.docker()?
-            .remove_network(&percent_encode(reference))
-            .await
-            .map_err(|error| to_cli_error(&self.http, error))
+        self.remove(&format!("/networks/{}", percent_encode(reference))).await
     }
 
     /// `GET /services`, with counts of tasks
     pub async fn services(&self, filters: &Filters) -> Result<Vec<Service>, CliError> {
-        let path = format!("/services?status=true&filters={}", percent_encode(&filters.to_json()));
-        self.http.get(&path).await
+        self.list("/services?status=true&", filters).await
     }
 
     /// `GET /services/ID`
@@ -311,15 +254,12 @@ impl Client {
 
     /// `DELETE /services/ID`
     pub async fn remove_service(&self, reference: &str) -> Result<(), CliError> {
-        self.docker()?
-            .delete_service(&percent_encode(reference))
-            .await
-            .map_err(|error| to_cli_error(&self.http, error))
+        self.remove(&format!("/services/{}", percent_encode(reference))).await
     }
 
     /// `GET /secrets` or `GET /configs`
     pub async fn contents(&self, kind: ContentKind, filters: &Filters) -> Result<Vec<Content>, CliError> {
-        self.http.get(&format!("/{}?filters={}", kind.collection(), percent_encode(&filters.to_json()))).await
+        self.list(&format!("/{}?", kind.collection()), filters).await
     }
 
     /// `GET /secrets/ID` or `GET /configs/ID`
@@ -347,26 +287,17 @@ impl Client {
 
     /// `DELETE /secrets/ID` or `DELETE /configs/ID`
     pub async fn remove_content(&self, kind: ContentKind, reference: &str) -> Result<(), CliError> {
-        let name = percent_encode(reference);
-        let removed = match kind {
-            ContentKind::Secret => self.docker()?.delete_secret(&name).await,
-            ContentKind::Config => self.docker()?.delete_config(&name).await,
-        };
-        removed.map_err(|error| to_cli_error(&self.http, error))
+        self.remove(&format!("/{}/{}", kind.collection(), percent_encode(reference))).await
     }
 
     /// `GET /tasks`
     pub async fn tasks(&self, filters: &Filters) -> Result<Vec<Task>, CliError> {
-        let options = query::ListTasksOptions { filters: bollard_filters(filters) };
-        let response = self.docker()?.list_tasks(Some(options)).await;
-        self.convert(response)
+        self.list("/tasks?", filters).await
     }
 
     /// `GET /containers/json`
     pub async fn containers(&self, filters: &Filters, all: bool) -> Result<Vec<ContainerSummary>, CliError> {
-        self.http
-            .get(&format!("/containers/json?all={all}&filters={}", percent_encode(&filters.to_json())))
-            .await
+        self.list(&format!("/containers/json?all={all}&"), filters).await
     }
 
     /// `POST /containers/ID/ACTION`, such as `stop`
@@ -377,13 +308,7 @@ impl Client {
 
     /// `DELETE /containers/ID`
     pub async fn remove_container(&self, reference: &str, force: bool) -> Result<(), CliError> {
-        self.http
-            .delete::<serde::de::IgnoredAny>(&format!(
-                "/containers/{}?force={force}",
-                percent_encode(reference)
-            ))
-            .await
-            .map(drop)
+        self.remove(&format!("/containers/{}?force={force}", percent_encode(reference))).await
     }
 
     /// `POST /containers/ID/exec`; returns the command's id
@@ -404,7 +329,7 @@ impl Client {
 
     /// `GET /images/json`
     pub async fn images(&self, filters: &Filters) -> Result<Vec<ImageSummary>, CliError> {
-        self.http.get(&format!("/images/json?filters={}", percent_encode(&filters.to_json()))).await
+        self.list("/images/json?", filters).await
     }
 
     /// `POST /images/create`: pulls an image, and tells how far that is
@@ -469,14 +394,13 @@ impl Client {
         self.http.get(&format!("/{collection}/{}{view}?insertDefaults=true", percent_encode(reference))).await
     }
 
-    /// Converts a bollard model to the type of mesh-api with the same fields, or back.
-    fn convert<T: Serialize, U: DeserializeOwned>(
-        &self,
-        response: Result<T, BollardError>,
-    ) -> Result<U, CliError> {
-        let response = response.map_err(|error| to_cli_error(&self.http, error))?;
-        let value = serde_json::to_value(response).map_err(|error| self.http.invalid_response(&error))?;
-        decode_value(value).map_err(|error| self.http.invalid_response(&error))
+    /// Sends a GET request with `filters` appended to `prefix`, which ends with `?` or `&`.
+    async fn list<T: DeserializeOwned>(&self, prefix: &str, filters: &Filters) -> Result<T, CliError> {
+        self.http.get(&format!("{prefix}filters={}", percent_encode(&filters.to_json()))).await
+    }
+
+    async fn remove(&self, path: &str) -> Result<(), CliError> {
+        self.http.delete::<IgnoredAny>(path).await.map(drop)
     }
 }
 
@@ -489,42 +413,6 @@ fn socket_path(host: &str) -> Result<PathBuf, CliError> {
     Err(CliError::Usage(format!(
         "invalid host {host:?}: expected unix:///PATH, such as unix:///run/meshd.sock"
     )))
-}
-
-fn to_cli_error(http: &HttpClient, error: BollardError) -> CliError {
-    let host = http.host().to_owned();
-    match error {
-        BollardError::DockerResponseServerError { status_code, message } => {
-            CliError::Daemon { status: status_code, message }
-        }
-        BollardError::SocketNotFoundError(_) => {
-            CliError::Unreachable { host, reason: "there is no such socket".to_owned() }
-        }
-        BollardError::RequestTimeoutError => {
-            CliError::ConnectionLost { host, reason: format!("no response within {TIMEOUT} s") }
-        }
-        BollardError::IOError { err } => CliError::Unreachable { host, reason: err.to_string() },
-        BollardError::HyperLegacyError { err } if err.is_connect() => {
-            CliError::Unreachable { host, reason: root_cause(&err) }
-        }
-        other => CliError::ConnectionLost { host, reason: root_cause(&other) },
-    }
-}
-
-/// The root cause of an error: bollard and hyper name it last.
-fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut error = error;
-    while let Some(cause) = error.source() {
-        error = cause;
-    }
-    error.to_string()
-}
-
-fn bollard_filters(filters: &Filters) -> Option<HashMap<String, Vec<String>>> {
-    if filters.is_empty() {
-        return None;
-    }
-    serde_json::from_str(&filters.to_json()).ok()
 }
 
 #[cfg(test)]

@@ -71,7 +71,7 @@ pub enum CliError {
     },
     /// The template of `--format` is wrong.
     #[error("template parsing error: {0}")]
-    Template(String),
+    Template(#[from] mesh_template::TemplateError),
     /// A file could not be read.
     #[error("cannot read {path}: {source}")]
     File {
@@ -193,7 +193,7 @@ mod tests {
     #[test]
     fn wrong_usage_has_a_status_of_its_own() {
         assert_eq!(CliError::Usage(String::new()).exit_status(), 64);
-        assert_eq!(CliError::Template(String::new()).exit_status(), 64);
+        assert_eq!(CliError::Template(mesh_template::TemplateError::TooExpensive).exit_status(), 64);
         assert_eq!(daemon_error(400, "x").exit_status(), 1);
         let absent = CliError::Unreachable { host: "unix:///x".to_owned(), reason: "gone".to_owned() };
         assert!(

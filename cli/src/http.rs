@@ -1,12 +1,12 @@
-//! A small HTTP client for requests whose types bollard lacks, or has without some fields. Each request opens
-//! a connection of its own.
+//! The HTTP client for the daemon's Unix socket. Each request opens its own connection.
 
 pub mod upload;
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Body, Incoming};
 use hyper::upgrade::Upgraded;
@@ -23,6 +23,9 @@ use self::upload::Source;
 use crate::error::CliError;
 
 const JSON: (&str, &str) = ("content-type", "application/json");
+
+/// Maximum time to wait for the response to a request that neither streams nor waits for a task.
+const TIMEOUT: Duration = Duration::from_mins(2);
 
 /// An HTTP client of the daemon behind a Unix socket.
 #[derive(Debug, Clone)]
@@ -42,9 +45,20 @@ impl HttpClient {
         &self.host
     }
 
+    /// Awaits `request`, and fails if it takes longer than [`TIMEOUT`].
+    pub async fn with_timeout<T>(
+        &self,
+        request: impl Future<Output = Result<T, CliError>>,
+    ) -> Result<T, CliError> {
+        tokio::time::timeout(TIMEOUT, request).await.unwrap_or_else(|_| {
+            let reason = format!("no response within {} s", TIMEOUT.as_secs());
+            Err(CliError::ConnectionLost { host: self.host.clone(), reason })
+        })
+    }
+
     /// Sends a GET request and decodes the JSON response.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
-        let bytes = self.send(Method::GET, path, Bytes::new()).await?;
+        let bytes = self.with_timeout(self.send(Method::GET, path)).await?;
         self.decode(&bytes)
     }
 
@@ -54,9 +68,7 @@ impl HttpClient {
         path: &str,
         body: &impl serde::Serialize,
     ) -> Result<T, CliError> {
-        let body = serde_json::to_vec(body).map_err(|error| self.invalid_response(&error))?;
-        let bytes = self.send(Method::POST, path, body.into()).await?;
-        self.decode_or_empty(&bytes)
+        self.post_with_login(path, body, None).await
     }
 
     /// As [`HttpClient::post`], with the user's login at a registry.
@@ -86,16 +98,12 @@ impl HttpClient {
         let login = login.map(Login::to_header);
         let login = login.as_ref().map(|login| (mesh_login::HEADER, login.as_str()));
         let headers: Vec<_> = [JSON].into_iter().chain(login).collect();
-        let response = self.request_with(Method::POST, path, Full::new(body), &headers).await?;
-        if response.status().is_success() { Ok(response) } else { Err(self.error_response(response).await) }
+        self.check_status(self.request_with(Method::POST, path, Full::new(body), &headers).await?).await
     }
 
     /// Sends a GET request whose response is a stream of frames.
     pub async fn frames(&self, path: &str) -> Result<Frames, CliError> {
-        let response = self.request(Method::GET, path, Bytes::new()).await?;
-        if !response.status().is_success() {
-            return Err(self.error_response(response).await);
-        }
+        let response = self.request(Method::GET, path).await?;
         Ok(Frames { http: self.clone(), body: response.into_body(), decoder: Decoder::default() })
     }
 
@@ -121,19 +129,13 @@ impl HttpClient {
 
     /// Sends a GET request whose response is a stream of JSON lines.
     pub async fn json_lines(&self, path: &str) -> Result<JsonLines, CliError> {
-        let response = self.request(Method::GET, path, Bytes::new()).await?;
-        if !response.status().is_success() {
-            return Err(self.error_response(response).await);
-        }
+        let response = self.request(Method::GET, path).await?;
         Ok(JsonLines { http: self.clone(), body: response.into_body(), buffer: Vec::new() })
     }
 
     /// Sends a HEAD request and returns a header of the response.
     pub async fn head(&self, path: &str, header: &str) -> Result<String, CliError> {
-        let response = self.request(Method::HEAD, path, Bytes::new()).await?;
-        if !response.status().is_success() {
-            return Err(self.error_response(response).await);
-        }
+        let response = self.request(Method::HEAD, path).await?;
         let value = response.headers().get(header).and_then(|value| value.to_str().ok());
         Ok(value.unwrap_or_default().to_owned())
     }
@@ -151,10 +153,7 @@ impl HttpClient {
         if let Ok(error) = failure.try_recv() {
             return Err(error);
         }
-        let response = response?;
-        if !response.status().is_success() {
-            return Err(self.error_response(response).await);
-        }
+        let response = self.check_status(response?).await?;
         self.decode_or_empty(&self.collect(response).await?)
     }
 
@@ -164,10 +163,7 @@ impl HttpClient {
         path: &str,
         mut write: impl FnMut(&[u8]) -> io::Result<()>,
     ) -> Result<(), CliError> {
-        let response = self.request(Method::GET, path, Bytes::new()).await?;
-        if !response.status().is_success() {
-            return Err(self.error_response(response).await);
-        }
+        let response = self.request(Method::GET, path).await?;
         let mut body = response.into_body();
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|error| self.connection_lost(&error))?;
@@ -180,20 +176,21 @@ impl HttpClient {
 
     /// Sends a DELETE request and decodes the JSON response.
     pub async fn delete<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
-        let bytes = self.send(Method::DELETE, path, Bytes::new()).await?;
+        let bytes = self.with_timeout(self.send(Method::DELETE, path)).await?;
         self.decode_or_empty(&bytes)
     }
 
-    async fn send(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, CliError> {
-        let response = self.request(method, path, body).await?;
-        if !response.status().is_success() {
-            return Err(self.error_response(response).await);
-        }
-        self.collect(response).await
+    async fn send(&self, method: Method, path: &str) -> Result<Bytes, CliError> {
+        self.collect(self.request(method, path).await?).await
     }
 
-    async fn request(&self, method: Method, path: &str, body: Bytes) -> Result<Response<Incoming>, CliError> {
-        self.request_with(method, path, Full::new(body), &[JSON]).await
+    /// Sends a request without a body. Fails unless the response has a success status.
+    async fn request(&self, method: Method, path: &str) -> Result<Response<Incoming>, CliError> {
+        self.check_status(self.request_with(method, path, Full::new(Bytes::new()), &[JSON]).await?).await
+    }
+
+    async fn check_status(&self, response: Response<Incoming>) -> Result<Response<Incoming>, CliError> {
+        if response.status().is_success() { Ok(response) } else { Err(self.error_response(response).await) }
     }
 
     async fn request_with<B>(
@@ -313,15 +310,7 @@ impl JsonLines {
                 return self.http.decode(&line).map(Some);
             }
             match self.body.frame().await {
-                Some(Ok(frame)) => {
-                    if let Ok(mut data) = frame.into_data() {
-                        while data.has_remaining() {
-                            let length = data.chunk().len();
-                            self.buffer.extend_from_slice(data.chunk());
-                            data.advance(length);
-                        }
-                    }
-                }
+                Some(Ok(frame)) => self.buffer.extend(frame.into_data().unwrap_or_default()),
                 Some(Err(error)) => return Err(self.http.connection_lost(&error)),
                 None => return Ok(None),
             }

@@ -1,14 +1,13 @@
 //! `meshctl`, the command line of the mesh.
 //!
 //! From the outside in: [`cli`] is the command line as it was typed, [`commands`] has one file or folder for
-//! each command, [`parse`] reads the values of flags, [`compose`] reads compose files. [`client`] sends requests to the daemon, [`watch`]
+//! each command, [`parse`] reads the values of flags, [`mesh_compose`] reads compose files. [`client`] sends requests to the daemon, [`watch`]
 //! follows changes of its objects. [`output`] writes to standard output and standard error, [`prompt`] asks
 //! the user for input.
 
 mod cli;
 mod client;
 mod commands;
-mod compose;
 mod error;
 mod http;
 mod output;

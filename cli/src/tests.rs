@@ -9,6 +9,7 @@ mod secret_config;
 mod service;
 mod stack;
 mod swarm;
+mod templates;
 
 use std::io::Write;
 use std::sync::{Arc, Mutex};

@@ -71,7 +71,7 @@ async fn query(args: &QueryArgs, client: &Client, output: &mut Output) -> Result
     let answer: NameAnswer = client.http().get(&asked).await?;
     let Some(format) = &args.format else { return Ok(output.raw(&pretty(&answer))?) };
     let value = serde_json::to_value(&answer).map_err(|error| CliError::Output(error.into()))?;
-    Ok(output.line(&formatted(format, &value)?)?)
+    Ok(output.line(&formatted::<NameAnswer>(format, &value)?)?)
 }
 
 fn pretty(answer: &NameAnswer) -> String {
@@ -101,7 +101,7 @@ async fn watch(args: &WatchArgs, client: &Client, output: &mut Output) -> Result
             Some(format) => {
                 let value =
                     serde_json::to_value(&question).map_err(|error| CliError::Output(error.into()))?;
-                formatted(format, &value)?
+                formatted::<NameQuestion>(format, &value)?
             }
         };
         output.line(&line)?;

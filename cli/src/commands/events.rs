@@ -81,7 +81,7 @@ fn path(args: &EventsArgs, now: Timestamp, zone: &TimeZone) -> Result<String, Cl
 enum Format<'a> {
     Line(&'a TimeZone),
     Json,
-    Template(Template),
+    Template(Box<Template>),
 }
 
 impl<'a> Format<'a> {
@@ -89,7 +89,7 @@ impl<'a> Format<'a> {
         match format {
             None | Some("") => Ok(Self::Line(zone)),
             Some("json") => Ok(Self::Json),
-            Some(template) => Template::parse(template).map(Self::Template),
+            Some(template) => Ok(Self::Template(Box::new(Template::parse(template)?))),
         }
     }
 
@@ -97,14 +97,7 @@ impl<'a> Format<'a> {
         match self {
             Self::Line(zone) => Ok(line(event, zone)),
             Self::Json => Ok(value(event)?.to_string()),
-            Self::Template(template) => {
-                let mut value = value(event)?;
-                // Templates use the names of Go's fields, which differ from JSON's.
-                for (name, json) in [("Scope", "scope"), ("Time", "time"), ("TimeNano", "timeNano")] {
-                    value[name] = value[json].clone();
-                }
-                template.render(&value)
-            }
+            Self::Template(template) => template.render_as::<Event>(&value(event)?),
         }
     }
 }

@@ -170,7 +170,7 @@ async fn watch(args: &WatchArgs, client: &Client, output: &mut Output) -> Result
 fn format_flow(flow: &Flow, as_json: bool, template: Option<&Template>) -> Result<String, CliError> {
     let value = serde_json::to_value(flow).map_err(|error| CliError::Output(error.into()))?;
     Ok(match (template, as_json) {
-        (Some(template), _) => format!("{}\n", template.render(&value)?),
+        (Some(template), _) => format!("{}\n", template.render_as::<Flow>(&value)?),
         (None, true) => format!("{value}\n"),
         (None, false) => {
             let service =

@@ -25,7 +25,7 @@ pub async fn run(args: &InfoArgs, client: &Client, output: &mut Output) -> Resul
     let info = client.info().await?;
     let Some(format) = &args.format else { return Ok(output.raw(&pretty(&info))?) };
     let value = serde_json::to_value(&info).map_err(|error| CliError::Output(error.into()))?;
-    Ok(output.line(&formatted(format, &value)?)?)
+    Ok(output.line(&formatted::<SystemInfo>(format, &value)?)?)
 }
 
 fn pretty(info: &SystemInfo) -> String {

@@ -1,6 +1,7 @@
 //! `meshctl inspect`, and `inspect` of each kind of object: JSON as the daemon returns it.
 
 use clap::Args;
+use mesh_api::engine::{container, content, image, network, node, service, task, volume};
 use serde_json::Value;
 
 use crate::client::Client;
@@ -48,7 +49,7 @@ pub async fn run(args: &InspectArgs, client: &Client, output: &mut Output) -> Re
                 Err(error) if error.is_not_found() => {}
                 // A worker has no services.
                 Err(CliError::Daemon { status: 503, .. }) if args.kind.is_none() => {}
-                found => return found,
+                found => return Ok((*collection, found?)),
             }
         }
         Err(CliError::NoSuch { kind: "object", name: reference.to_owned() })
@@ -67,21 +68,21 @@ pub async fn inspect(
 ) -> Result<(), CliError> {
     let find = async |reference: &str| {
         let found = client.inspect(collection, reference).await;
-        found.map_err(|error| error.or_no_such(kind, reference))
+        Ok((collection, found.map_err(|error| error.or_no_such(kind, reference))?))
     };
     show(references, format, find, output).await
 }
 
 /// Prints what `find` gives as a JSON array, or each object through the template `format`. For an object that does not exist
 /// it prints an error and goes on.
-async fn show(
+async fn show<'a>(
     references: &[String],
     format: Option<&str>,
-    find: impl AsyncFn(&str) -> Result<Value, CliError>,
+    find: impl AsyncFn(&str) -> Result<(&'a str, Value), CliError>,
     output: &mut Output,
 ) -> Result<(), CliError> {
     let template = format.filter(|format| *format != "json").map(Template::parse).transpose()?;
-    let mut found: Vec<Value> = Vec::new();
+    let mut found = Vec::new();
     let mut failed = false;
     for reference in references {
         match find(reference).await {
@@ -95,16 +96,30 @@ async fn show(
     }
     match (format, template) {
         (_, Some(template)) => {
-            for value in &found {
-                output.line(&template.render(value)?)?;
+            for (collection, value) in &found {
+                output.line(&render(&template, collection, value)?)?;
             }
         }
         (Some(_), None) => {
-            for value in &found {
+            for (_, value) in &found {
                 output.line(&value.to_string())?;
             }
         }
-        (None, None) => output.json(&Value::Array(found))?,
+        (None, None) => output.json(&found.into_iter().map(|(_, value)| value).collect())?,
     }
     if failed { Err(CliError::AlreadyReported) } else { Ok(()) }
+}
+
+/// Renders an object with the type that the objects of `collection` have.
+fn render(template: &Template, collection: &str, object: &Value) -> Result<String, CliError> {
+    match collection {
+        "containers" => template.render_as::<container::Container>(object),
+        "images" => template.render_as::<image::ImageInspect>(object),
+        "networks" => template.render_as::<network::Network>(object),
+        "volumes" => template.render_as::<volume::Volume>(object),
+        "services" => template.render_as::<service::Service>(object),
+        "tasks" => template.render_as::<task::Task>(object),
+        "nodes" => template.render_as::<node::Node>(object),
+        _ => template.render_as::<content::Content>(object),
+    }
 }

@@ -1,6 +1,8 @@
 //! `meshctl version`
 
 use clap::Args;
+use mesh_api::engine::system::VersionResponse;
+use serde::Deserialize;
 use serde_json::json;
 
 use crate::client::Client;
@@ -16,6 +18,15 @@ pub struct VersionArgs {
     format: Option<String>,
 }
 
+/// The data of `--format`.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+#[expect(dead_code, reason = "templates only need the types of the fields")]
+struct Versions {
+    client: VersionResponse,
+    server: Option<VersionResponse>,
+}
+
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Prints the versions of meshctl and of meshd; its own also when meshd cannot be reached.
@@ -28,7 +39,7 @@ pub async fn run(args: &VersionArgs, host: &str, output: &mut Output) -> Result<
         let shown = server.as_ref().map(|server| json!(server)).unwrap_or_default();
         let value =
             json!({"Client": {"Version": VERSION, "ApiVersion": mesh_api::API_VERSION}, "Server": shown});
-        output.line(&formatted(format, &value)?)?;
+        output.line(&formatted::<Versions>(format, &value)?)?;
         return server.map(|_| ());
     }
     output.line(&format!(

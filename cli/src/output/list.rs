@@ -1,12 +1,15 @@
 //! Lists of objects, as a table or in the format of `--quiet` and `--format`.
 
+use std::sync::Arc;
+
 use clap::Args;
 use mesh_api::engine::filter::Filters;
+use mesh_template::ToValue;
 use serde_json::{Map, Value};
 
 use super::Output;
 use super::table;
-use super::template::Template;
+use super::template::{Template, go_value};
 use super::text::printable;
 use crate::error::CliError;
 
@@ -65,17 +68,38 @@ pub struct Listing {
 }
 
 /// A row: the text of each field.
-pub struct Row(Map<String, Value>);
+pub struct Row {
+    cells: Map<String, Value>,
+    /// The labels that `{{.Label "KEY"}}` reads, if the listed objects have labels.
+    labels: Option<mesh_api::engine::Map>,
+}
 
 impl Row {
     /// A row of these fields, in the order of [`Listing::fields`].
     pub fn new<const N: usize>(fields: &[(&'static str, &'static str)], cells: [String; N]) -> Self {
         let named = fields.iter().map(|(field, _)| (*field).to_owned());
-        Self(named.zip(cells.map(|cell| Value::String(printable(&cell)))).collect())
+        Self { cells: named.zip(cells.map(|cell| Value::String(printable(&cell)))).collect(), labels: None }
+    }
+
+    /// Makes `labels` available to templates as `{{.Label "KEY"}}`.
+    pub fn with_labels(self, labels: mesh_api::engine::Map) -> Self {
+        Self { labels: Some(labels), ..self }
+    }
+
+    /// Replaces the text of `field` with a boolean, which `{{if}}` can test.
+    pub fn with_flag(mut self, field: &str, flag: bool) -> Self {
+        self.cells.insert(field.to_owned(), flag.into());
+        self
+    }
+
+    fn render(self, template: &Template) -> Result<String, CliError> {
+        let label =
+            self.labels.map(|labels| move |key: &str| printable(labels.get(key).map_or("", String::as_str)));
+        render(template, &self.cells, label)
     }
 
     fn cell(&self, field: &str) -> String {
-        self.0.get(field).and_then(Value::as_str).unwrap_or_default().to_owned()
+        self.cells.get(field).and_then(Value::as_str).unwrap_or_default().to_owned()
     }
 }
 
@@ -113,7 +137,9 @@ impl Listing {
 
     fn show_json(self, output: &mut Output) -> Result<(), CliError> {
         for row in self.rows {
-            output.line(&Value::Object(row.0).to_string())?;
+            // Go's encoder escapes these characters for HTML.
+            let json = Value::Object(row.cells).to_string();
+            output.line(&json.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026"))?;
         }
         Ok(())
     }
@@ -121,22 +147,38 @@ impl Listing {
     fn show_lines(self, format: &str, output: &mut Output) -> Result<(), CliError> {
         let template = Template::parse(format)?;
         for row in self.rows {
-            output.line(&template.render(&Value::Object(row.0))?)?;
+            output.line(&row.render(&template)?)?;
         }
         Ok(())
     }
 
     fn show_columns(self, template: &str, output: &mut Output) -> Result<(), CliError> {
-        let template = Template::parse(template)?;
         let headings = self.fields.iter().map(|(field, heading)| ((*field).to_owned(), (*heading).into()));
-        let header = Value::Object(headings.collect());
-        let mut lines = vec![template.render(&header)?];
+        // As in docker, the heading of the label `com.example.cost-center` is `cost center`.
+        let label = |key: &str| key.rsplit('.').next().unwrap_or(key).replace(['-', '_'], " ");
+        let mut lines = vec![render(&Template::parse_header(template)?, &headings.collect(), Some(label))?];
+        let template = Template::parse(template)?;
         for row in self.rows {
-            lines.push(template.render(&Value::Object(row.0))?);
+            lines.push(row.render(&template)?);
         }
         let rows = lines.iter().map(|line| line.split('\t').map(str::to_owned).collect());
         Ok(output.raw(&table::render(rows))?)
     }
+}
+
+/// Renders a row or the header. `label` implements the method `Label`.
+fn render(
+    template: &Template,
+    cells: &Map<String, Value>,
+    label: Option<impl Fn(&str) -> String + Send + Sync + 'static>,
+) -> Result<String, CliError> {
+    let method = label.map(|label| {
+        mesh_template::Value::Function(Arc::new(move |args| {
+            Ok(label(args.first().and_then(|key| key.as_str()).unwrap_or_default()).to_value())
+        }))
+    });
+    let fields = cells.iter().map(|(name, cell)| (name.as_str(), go_value::untyped(cell)));
+    template.render(&go_value::map(fields.chain(method.map(|method| ("Label", method)))))
 }
 
 #[cfg(test)]

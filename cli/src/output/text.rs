@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 use mesh_api::human::human_duration;
+pub use mesh_compose::notation::units::go_duration;
 
 /// How long ago an RFC 3339 time was, such as `About a minute ago`.
 pub fn since(time: &str, now: Timestamp) -> String {
@@ -63,34 +64,6 @@ fn size_in(bytes: u64, base: f64, units: [&str; 6], digits: usize) -> String {
     format!("{short}{}", units[unit])
 }
 
-/// A duration in nanoseconds as Go writes it: `5s`, `1m30s`, `1.5s`, `20ms`.
-pub fn go_duration(nanos: i64) -> String {
-    let sign = if nanos < 0 { "-" } else { "" };
-    let nanos = nanos.unsigned_abs();
-    let fraction = |value: u64, unit: u64| {
-        let rest = format!("{:09}", value % unit * (1_000_000_000 / unit));
-        let rest = rest.trim_end_matches('0');
-        if rest.is_empty() { String::new() } else { format!(".{rest}") }
-    };
-    let (hours, minutes) = (nanos / 3_600_000_000_000, nanos / 60_000_000_000 % 60);
-    let seconds = nanos % 60_000_000_000;
-    let body = match nanos {
-        0 => "0s".to_owned(),
-        1..1_000 => format!("{nanos}ns"),
-        1_000..1_000_000 => format!("{}{}µs", nanos / 1_000, fraction(nanos, 1_000)),
-        1_000_000..1_000_000_000 => format!("{}{}ms", nanos / 1_000_000, fraction(nanos, 1_000_000)),
-        _ => {
-            let tail = format!("{}{}s", seconds / 1_000_000_000, fraction(seconds, 1_000_000_000));
-            match (hours, minutes) {
-                (0, 0) => tail,
-                (0, minutes) => format!("{minutes}m{tail}"),
-                (hours, minutes) => format!("{hours}h{minutes}m{tail}"),
-            }
-        }
-    };
-    format!("{sign}{body}")
-}
-
 /// The text with a space for each control character: whoever's words are shown, such as the labels of an image, writes no lines
 /// or colours of their own.
 pub fn printable(text: &str) -> String {
@@ -132,23 +105,6 @@ mod tests {
         assert_eq!(since("2025-12-31T23:59:00Z", now), "About a minute ago");
         assert_eq!(go_time("2026-01-01T00:00:05.5Z"), "2026-01-01 00:00:05.5 +0000 utc");
         assert_eq!(go_time("2026-01-01T00:00:05Z"), "2026-01-01 00:00:05 +0000 utc");
-    }
-
-    #[test]
-    fn durations_as_go_writes_them() {
-        for (nanos, text) in [
-            (0, "0s"),
-            (5_000_000_000, "5s"),
-            (1_500_000_000, "1.5s"),
-            (90_000_000_000, "1m30s"),
-            (7_776_000_000_000_000, "2160h0m0s"),
-            (20_000_000, "20ms"),
-            (1_500, "1.5µs"),
-            (7, "7ns"),
-            (-1_000_000_000, "-1s"),
-        ] {
-            assert_eq!(go_duration(nanos), text);
-        }
     }
 
     #[test]

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use mesh_compose::notation::env::{lines, variable};
+
 use crate::error::CliError;
 
 /// Returns the variables of `--env-file` and `--env`. Where both set one, `--env` takes precedence.
@@ -23,27 +25,6 @@ pub fn environment(variables: &[String], files: &[String]) -> Result<Vec<String>
 /// Returns the name in `KEY=value` or `KEY`.
 pub fn key(variable: &str) -> &str {
     variable.split_once('=').map_or(variable, |(key, _)| key)
-}
-
-/// Returns the lines of an environment file that set a variable.
-pub fn lines(text: &str) -> impl Iterator<Item = &str> {
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#'))
-}
-
-/// Parses `KEY=value`, or `KEY` with the value that `lookup` finds. As in docker, a variable without one is left out.
-pub fn variable(
-    text: &str,
-    lookup: impl Fn(&str) -> Option<String>,
-) -> Result<Option<(String, String)>, String> {
-    let (key, value) = match text.split_once('=') {
-        Some((key, value)) => (key, Some(value.to_owned())),
-        None => (text, lookup(text)),
-    };
-    if key.is_empty() || key.contains(char::is_whitespace) {
-        return Err(format!("invalid environment variable {text:?}: expected KEY=value"));
-    }
-    Ok(value.map(|value| (key.to_owned(), value)))
 }
 
 /// Adds a variable; one without a value has that of this process. It replaces an earlier value of the same key.

@@ -3,11 +3,10 @@
 pub mod env;
 pub mod mount;
 pub mod network;
-pub mod publish;
 pub mod secret_config;
-pub mod shell_words;
 pub mod time;
-pub mod units;
+
+pub use mesh_compose::notation::{capability, fields, publish, shell_words, units};
 
 /// Parses `KEY=VALUE`, or `KEY` with an empty value.
 pub fn label(text: &str) -> Result<(String, String), String> {
@@ -16,17 +15,4 @@ pub fn label(text: &str) -> Result<(String, String), String> {
         return Err(format!("invalid label {text:?}: expected KEY=VALUE"));
     }
     Ok((key.to_owned(), value.to_owned()))
-}
-
-/// Writes a capability as Docker keeps it: `CAP_NET_ADMIN`, `ALL`.
-#[expect(clippy::unnecessary_wraps, reason = "clap's parsers may fail")]
-pub fn capability(text: &str) -> Result<String, String> {
-    let upper = text.to_ascii_uppercase();
-    Ok(if upper == "ALL" || upper.starts_with("CAP_") { upper } else { format!("CAP_{upper}") })
-}
-
-/// Splits `name=value,name=value` into its fields.
-pub fn fields(text: &str) -> Result<Vec<(&str, &str)>, String> {
-    let refused = |part: &str| format!("invalid field {part:?}: expected KEY=VALUE");
-    text.split(',').map(|part| part.split_once('=').ok_or_else(|| refused(part))).collect()
 }

@@ -107,7 +107,10 @@ async fn containers_are_stopped_and_looked_at_as_with_docker() {
     ]);
     assert_eq!(daemon.meshctl(&["stop", "web.1"]).await, "web.1\n");
     assert_eq!(daemon.meshctl(&["kill", "-s", "HUP", "web.1"]).await, "web.1\n");
-    assert_eq!(daemon.changes().len(), 2);
+    assert_eq!(
+        daemon.changes(),
+        ["POST /containers/web.1/stop null", "POST /containers/web.1/kill?signal=HUP null"]
+    );
     let inspected = daemon.meshctl(&["inspect", "--format", "{{json .}}", "web.1", "web", "own"]).await;
     let found = r#"{"Name":"/web.1.t1"}"#;
     assert_eq!(inspected, format!("no such object: own\n{found}\n{{\"ID\":\"abc\"}}\n"));

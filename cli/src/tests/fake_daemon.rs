@@ -87,6 +87,16 @@ impl FakeDaemon {
         buffer.text()
     }
 
+    /// Runs docker's CLI with these arguments against the daemon. Returns `None` if it is not installed.
+    pub async fn docker(&self, arguments: &[impl AsRef<std::ffi::OsStr>]) -> Option<std::process::Output> {
+        let mut command = tokio::process::Command::new("docker");
+        command.args(arguments).env("DOCKER_HOST", self.host()).env("DOCKER_API_VERSION", "1.50");
+        match command.env("DOCKER_CONFIG", self.dir.path()).output().await {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
+            ran => Some(ran.unwrap()),
+        }
+    }
+
     /// Removes the socket.
     pub fn remove_socket(&self) {
         std::fs::remove_file(self.dir.path().join("sock")).unwrap();

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 
 use serde_json::Value;
-use tokio::process::Command;
 
 use super::fake_daemon::FakeDaemon;
 use super::said;
@@ -35,9 +34,7 @@ fn empty_daemon() -> FakeDaemon {
 
 /// Runs docker's client; `None` where the machine has none.
 async fn docker(daemon: &FakeDaemon, arguments: &[String]) -> Option<String> {
-    let mut command = Command::new("docker");
-    command.args(arguments).env("DOCKER_HOST", daemon.host()).env("DOCKER_API_VERSION", "1.50");
-    let ran = command.env("DOCKER_CONFIG", FOLDER).output().await.ok()?;
+    let ran = daemon.docker(arguments).await?;
     assert!(ran.status.success(), "{ran:?}");
     Some(String::from_utf8(ran.stdout).unwrap())
 }

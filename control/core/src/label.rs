@@ -46,6 +46,12 @@ pub const PUBLIC_KEYS: &str = "overlay-keys";
 /// as [`template`](crate::template) knows it. Like the data, it never changes.
 pub const TEMPLATE: &str = "mesh.template";
 
+/// Prefix of the container labels in which a task keeps its service's labels for [templates](crate::template).
+///
+/// As in Swarm, a task sees the labels that its service had when the task was created. Users cannot set these labels, and
+/// [`ContainerSpec::user_labels`](crate::spec::ContainerSpec::user_labels) hides them.
+pub const SERVICE_LABEL_PREFIX: &str = "mesh.service-label.";
+
 /// Marks a service, and its task's container, that is there for a container outside of services; its value is that one's
 /// name. See [`attach_container`](crate::command::attach_container).
 pub const ATTACHMENT: &str = "mesh.attachment";

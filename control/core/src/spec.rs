@@ -1,6 +1,6 @@
 //! What users ask for. Specs are kept as given; what the cluster adds stands in [`crate::object`].
 //!
-//! A new field goes the way of the data: `cli/src/commands/service/flags` (its flag) and `cli/src/compose` →
+//! A new field goes the way of the data: `cli/src/commands/service/flags` (its flag) and `cli/compose` →
 //! `control/api/types/src/engine/service.rs`, or `container_spec.rs` (Docker's name for it) → `control/api/convert/src`
 //! (both ways) → here → [`crate::command`] (`validate`: its bounds) → `control/node/runtime/src/task.rs`, if the runtime needs
 //! it. It changes what is written: [`crate::store::TRANSACTION_FORMAT`] and its like.

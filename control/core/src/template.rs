@@ -1,126 +1,176 @@
-//! Docker's templates in the specs of services: `{{.Task.Slot}}` in a host name, an environment variable or the
-//! source of a mount becomes the task's own. In configs and secrets that say so, also `{{env "X"}}`, `{{secret "x"}}`
-//! and `{{config "x"}}`.
+//! Swarm's service templates: Go templates in a task's host name, environment and mount sources, and in secrets and
+//! configs that have a template driver.
+//!
+//! The data is `.Service.{ID,Name,Labels}`, `.Node.{ID,Hostname,Platform.{Architecture,OS}}` and
+//! `.Task.{ID,Name,Slot}`. Every template can call `join`. Secrets and configs can also call `env`, `secret` and
+//! `config`. Templates are untrusted input that runs inside meshd, so each [`Context`] has a [`Budget`].
 
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+pub use mesh_template::TemplateError;
+use mesh_template::{Budget, Engine, ToValue, Value, literals, map_field, tmap};
+
+use crate::content::Data;
 use crate::id::NodeId;
+use crate::label::SERVICE_LABEL_PREFIX;
+use crate::name;
 use crate::object::Task;
 
-/// What stands between the braces cannot be filled in.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum TemplateError {
-    /// It means nothing here.
-    #[error(
-        "template {{{{{action}}}}}: use .Service.ID, .Service.Name, .Node.ID, .Node.Hostname, .Task.ID, .Task.Name or \
-         .Task.Slot; in secrets and configs also env \"NAME\", secret \"TARGET\" or config \"TARGET\""
-    )]
-    Unknown {
-        /// What was written, cut to 64 characters.
-        action: String,
-    },
-    /// The braces are not closed.
-    #[error("template: \"{{{{\" without \"}}}}\"")]
-    Open,
-}
+/// Budget of all templates of one task. It allows about 130,000 steps, or several templates of the maximum size.
+const TASK_BUDGET: usize = 32 << 20;
 
-/// What a template asks for.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Value {
-    /// `.Service.ID`
-    ServiceId,
-    /// `.Service.Name`
-    ServiceName,
-    /// `.Node.ID`
-    NodeId,
-    /// `.Node.Hostname`
-    NodeHostname,
-    /// `.Task.ID`
-    TaskId,
-    /// `.Task.Name`
-    TaskName,
-    /// `.Task.Slot`; in a global service the node's id.
-    TaskSlot,
-    /// `env "NAME"`, in contents only.
-    Env(String),
-    /// `secret "TARGET"`, in contents only.
-    Secret(String),
-    /// `config "TARGET"`, in contents only.
-    Config(String),
-}
+/// Budget of a host name, which allows about 1,000 steps. It is small because the leader renders the host name of every
+/// task for DNS.
+const HOSTNAME_BUDGET: usize = 256 << 10;
 
-/// A piece of a text.
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum Part<'a> {
-    Text(&'a str),
-    Value(Value),
-}
+/// Maximum size of a rendered template, in bytes. A config has the same limit.
+const OUTPUT_MAX: usize = 1000 << 10;
 
-/// Whose values a task's templates get.
+/// The value of every field and function during validation. It is as long as an ID, so that `slice` works on it.
+const PLACEHOLDER: &str = "xxxxxxxxxxxxxxxxxxxxxxxxx";
+
+/// The results of `env`, `secret` and `config`, keyed by the function's name and its argument.
+pub type Sources = BTreeMap<(&'static str, String), Data>;
+
+/// The task and the node for which templates are rendered.
 #[derive(Debug, Clone, Copy)]
 pub struct TaskValues<'a> {
-    /// The task.
+    /// The task, which also holds its service's ID, name and labels.
     pub task: &'a Task,
-    /// The node that it runs on.
+    /// The ID of the task's node.
     pub node: NodeId,
-    /// Host name of that node.
+    /// The host name of the task's node.
     pub hostname: &'a str,
+    /// The CPU architecture of the task's node, such as `x86_64`.
+    pub arch: &'a str,
 }
 
-impl TaskValues<'_> {
-    /// What a value is for this task; `None` for those of contents.
-    pub fn get(&self, value: &Value) -> Option<String> {
-        let Self { task, node, hostname } = self;
-        Some(match value {
-            Value::ServiceId => task.service.to_string(),
-            Value::ServiceName => task.service_name.to_string(),
-            Value::NodeId => node.to_string(),
-            Value::NodeHostname => (*hostname).to_owned(),
-            Value::TaskId => task.id.to_string(),
-            Value::TaskName => task.name(),
-            Value::TaskSlot if task.slot == 0 => node.to_string(),
-            Value::TaskSlot => task.slot.to_string(),
-            Value::Env(_) | Value::Secret(_) | Value::Config(_) => return None,
-        })
-    }
-
-    /// A text of the task's spec with its templates filled in; one that [`check`] would refuse stays as it is.
-    pub fn fill(&self, text: &str) -> String {
-        let filled = parse(text).ok().and_then(|parts| {
-            let piece = |part| match part {
-                Part::Text(text) => Some(text.to_owned()),
-                Part::Value(value) => self.get(&value),
-            };
-            parts.into_iter().map(piece).collect()
-        });
-        filled.unwrap_or_else(|| text.to_owned())
-    }
+/// The data and the budget that the templates of one task share.
+pub struct Context<'a> {
+    /// The task, or `None` during validation.
+    values: Option<TaskValues<'a>>,
+    data: OnceCell<Value>,
+    budget: Budget,
 }
 
-/// Checks a text of a service's spec, in which only values of the task itself can be asked for.
-pub fn check(text: &str) -> Result<(), TemplateError> {
-    for part in parse(text)? {
-        if let Part::Value(Value::Env(name) | Value::Secret(name) | Value::Config(name)) = part {
-            return Err(TemplateError::Unknown { action: name.chars().take(64).collect() });
+impl<'a> Context<'a> {
+    /// Creates the context of a task.
+    pub fn new(values: TaskValues<'a>) -> Self {
+        Self { values: Some(values), ..Self::validation() }
+    }
+
+    /// Creates a context with placeholder values, for checking templates before any task exists.
+    pub fn validation() -> Self {
+        Self { values: None, data: OnceCell::new(), budget: Budget::new(TASK_BUDGET) }
+    }
+
+    /// Renders an environment variable or a mount source.
+    pub fn render(&self, text: &str) -> Result<String, TemplateError> {
+        let rendered = self.render_spec(text, &self.budget)?;
+        if rendered != text && rendered.contains('\0') {
+            return Err(TemplateError::Execution {
+                reason: "the result contains a NUL character".to_owned(),
+            });
+        }
+        Ok(rendered)
+    }
+
+    /// Renders a host name. Fails if the result is reserved, or would corrupt `/etc/hosts` or a DNS record.
+    pub fn render_hostname(&self, text: &str) -> Result<String, TemplateError> {
+        let rendered = self.render_spec(text, &Budget::new(HOSTNAME_BUDGET))?;
+        let is_malformed =
+            rendered.len() > 255 || rendered.contains(|c: char| c.is_whitespace() || c.is_control());
+        if rendered != text && (is_malformed || name::is_reserved(&rendered)) {
+            return Err(TemplateError::Execution {
+                reason: format!("\"{rendered:.64}\" is not a valid host name"),
+            });
+        }
+        Ok(rendered)
+    }
+
+    /// Renders a secret or config. As in Swarm, an unset variable is empty and an unknown target is an error.
+    pub fn render_content(&self, text: &str, sources: Sources) -> Result<String, TemplateError> {
+        let (sources, is_validation) = (Arc::new(sources), self.values.is_none());
+        let engine =
+            ["env", "secret", "config"].into_iter().fold(self.engine(&self.budget), |engine, function| {
+                let sources = sources.clone();
+                engine.function(function, move |args| {
+                    let [Value::String(name)] = args else {
+                        return Err(format!("{function} expects one string"));
+                    };
+                    let data = sources.get(&(function, name.to_string()));
+                    match data.and_then(|data| str::from_utf8(data.expose()).ok()) {
+                        Some(text) => Ok(text.to_value()),
+                        None if is_validation => Ok(PLACEHOLDER.to_value()),
+                        None if function == "env" => Ok("".to_value()),
+                        None => Err(format!("{function} target {name} not found")),
+                    }
+                })
+            });
+        engine.parse(text)?.render(self.data(), OUTPUT_MAX)
+    }
+
+    fn render_spec(&self, text: &str, budget: &Budget) -> Result<String, TemplateError> {
+        if !text.contains("{{") {
+            return Ok(text.to_owned());
+        }
+        match self.engine(budget).parse(text) {
+            // Validation rejects such a text, so it was stored by a version that treated it literally.
+            Err(TemplateError::Syntax { .. }) if self.values.is_some() => Ok(text.to_owned()),
+            parsed => parsed?.render(self.data(), OUTPUT_MAX),
         }
     }
-    Ok(())
+
+    fn engine(&self, budget: &Budget) -> Engine {
+        // During validation the labels are the only empty map, and any key in them may exist later.
+        let any_label = |value: &Value, name: &str| match value {
+            Value::Map(labels) if labels.is_empty() => Ok(PLACEHOLDER.to_value()),
+            _ => map_field(value, name),
+        };
+        Engine::new(budget, if self.values.is_some() { map_field } else { any_label }, Value::clone)
+            .with_swarm_join()
+    }
+
+    fn data(&self) -> &Value {
+        self.data.get_or_init(|| {
+            let text = |get: fn(TaskValues<'_>) -> String| self.values.map_or_else(|| PLACEHOLDER.to_owned(), get);
+            let labels = self.values.iter().flat_map(|it| &it.task.spec.container.labels);
+            let labels = labels.filter_map(|(key, value)| {
+                Some((key.strip_prefix(SERVICE_LABEL_PREFIX)?.into(), value.to_value()))
+            });
+            tmap! {
+                "Service" => tmap! {
+                    "ID" => text(|it| it.task.service.to_string()),
+                    "Name" => text(|it| it.task.service_name.to_string()),
+                    "Labels" => Value::Map(Arc::new(labels.collect())),
+                },
+                "Node" => tmap! {
+                    "ID" => text(|it| it.node.to_string()),
+                    "Hostname" => text(|it| it.hostname.to_owned()),
+                    "Platform" => tmap! { "Architecture" => text(|it| it.arch.to_owned()), "OS" => "linux" },
+                },
+                "Task" => tmap! {
+                    "ID" => text(|it| it.task.id.to_string()),
+                    "Name" => text(|it| it.task.name()),
+                    "Slot" => text(|it| if it.task.slot == 0 { it.node.to_string() } else { it.task.slot.to_string() }),
+                },
+            }
+        })
+    }
 }
 
-/// A text with a letter in the place of each template, to check what is around them.
+/// Returns a host name with each action replaced by a letter, so that the literal text can be validated.
 pub fn sample(text: &str) -> String {
-    fill(text, |_| Ok::<_, TemplateError>("x".to_owned())).unwrap_or_else(|_| text.to_owned())
+    literals(text, &Budget::new(HOSTNAME_BUDGET)).map_or_else(|_| text.to_owned(), |texts| texts.join("x"))
 }
 
-/// Whether a text becomes this one for some task.
-pub fn may_become(text: &str, filled: &str) -> bool {
-    let Ok(parts) = parse(text) else { return text == filled };
-    // What is between two templates may be empty; there is something before the first, and after the last.
-    let texts = parts.iter().filter_map(|part| match part {
-        Part::Text(text) => Some(*text),
-        Part::Value(_) => None,
-    });
-    let texts: Vec<_> = texts.collect();
+/// Returns whether `rendered` matches the template `text`, treating each action as a wildcard.
+pub fn may_become(text: &str, rendered: &str) -> bool {
+    let Ok(texts) = literals(text, &Budget::new(TASK_BUDGET)) else { return text == rendered };
     let Some((first, others)) = texts.split_first() else { return false };
-    let Some(mut rest) = filled.strip_prefix(first) else { return false };
+    let Some(mut rest) = rendered.strip_prefix(first) else { return false };
     let Some((last, between)) = others.split_last() else { return rest.is_empty() };
     for text in between {
         let Some((_, after)) = rest.split_once(text) else { return false };
@@ -129,111 +179,5 @@ pub fn may_become(text: &str, filled: &str) -> bool {
     rest.ends_with(last)
 }
 
-/// Fills in the templates of a text; `value` gives what each asks for, or an error.
-pub fn fill<E: From<TemplateError>>(
-    text: &str,
-    mut value: impl FnMut(&Value) -> Result<String, E>,
-) -> Result<String, E> {
-    let mut filled = String::with_capacity(text.len());
-    for part in parse(text)? {
-        match part {
-            Part::Text(text) => filled.push_str(text),
-            Part::Value(asked) => filled.push_str(&value(&asked)?),
-        }
-    }
-    Ok(filled)
-}
-
-fn parse(text: &str) -> Result<Vec<Part<'_>>, TemplateError> {
-    let (mut parts, mut rest) = (Vec::new(), text);
-    while let Some((before, after)) = rest.split_once("{{") {
-        let (action, after) = after.split_once("}}").ok_or(TemplateError::Open)?;
-        let (mut before, mut after) = (before, after);
-        let mut inner = action;
-        // Go trims the text beside "{{- " and " -}}".
-        if let Some(trimmed) = inner.strip_prefix("- ") {
-            (before, inner) = (before.trim_end(), trimmed);
-        }
-        if let Some(trimmed) = inner.strip_suffix(" -") {
-            (after, inner) = (after.trim_start(), trimmed);
-        }
-        parts.push(Part::Text(before));
-        let unknown = || TemplateError::Unknown { action: action.chars().take(64).collect() };
-        parts.push(Part::Value(parse_action(inner.trim()).ok_or_else(unknown)?));
-        rest = after;
-    }
-    parts.push(Part::Text(rest));
-    Ok(parts)
-}
-
-fn parse_action(action: &str) -> Option<Value> {
-    Some(match action {
-        ".Service.ID" => Value::ServiceId,
-        ".Service.Name" => Value::ServiceName,
-        ".Node.ID" => Value::NodeId,
-        ".Node.Hostname" => Value::NodeHostname,
-        ".Task.ID" => Value::TaskId,
-        ".Task.Name" => Value::TaskName,
-        ".Task.Slot" => Value::TaskSlot,
-        call => {
-            let (function, argument) = call.split_once(char::is_whitespace)?;
-            let argument = argument.trim();
-            let quoted = |quote| argument.strip_prefix(quote)?.strip_suffix(quote);
-            let name = quoted('"').or_else(|| quoted('`'))?;
-            if name.is_empty() || name.contains(['"', '\\', '`']) {
-                return None;
-            }
-            match function {
-                "env" => Value::Env(name.to_owned()),
-                "secret" => Value::Secret(name.to_owned()),
-                "config" => Value::Config(name.to_owned()),
-                _ => return None,
-            }
-        }
-    })
-}
-
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn filled(text: &str) -> Result<String, TemplateError> {
-        fill(text, |value| Ok(format!("<{value:?}>")))
-    }
-
-    #[test]
-    fn values_take_the_place_of_their_names() {
-        for (text, becomes) in [
-            ("plain } text {", "plain } text {"),
-            ("web-{{.Task.Slot}}.{{ .Node.Hostname }}", "web-<TaskSlot>.<NodeHostname>"),
-            ("a {{- .Task.ID -}} b", "a<TaskId>b"),
-            ("{{env \"A B\"}}{{secret `key`}}", "<Env(\"A B\")><Secret(\"key\")>"),
-        ] {
-            assert_eq!(filled(text).as_deref(), Ok(becomes), "{text}");
-        }
-    }
-
-    #[test]
-    fn a_template_is_known_by_what_it_becomes() {
-        let named = "{{.Service.Name}}-{{.Task.Slot}}-data";
-        for (text, filled) in [("data", "data"), ("data-{{.Task.Slot}}", "data-12"), (named, "db-1-data")] {
-            assert!(may_become(text, filled), "{text} {filled}");
-        }
-        for (text, filled) in [("data", "data2"), ("data-{{.Task.Slot}}", "date-1"), (named, "db-1-cache")] {
-            assert!(!may_become(text, filled), "{text} {filled}");
-        }
-    }
-
-    #[test]
-    fn what_cannot_be_filled_in_is_refused() {
-        assert_eq!(filled("a {{.Task.Slot"), Err(TemplateError::Open));
-        for action in
-            ["", ".Task", ".Service.Labels", "env", "env X", "env \"\"", "secret \"a", "if .Task.Slot"]
-        {
-            let error = filled(&format!("{{{{{action}}}}}")).unwrap_err();
-            assert_eq!(error, TemplateError::Unknown { action: action.to_owned() }, "{action}");
-        }
-        assert!(check("{{secret \"key\"}}").is_err(), "no secret gets into a spec's own texts");
-        assert!(check("{{.Node.ID}}").is_ok());
-    }
-}
+mod tests;

@@ -66,6 +66,7 @@ fn row(container: ContainerSummary, no_trunc: bool, now: i64) -> Row {
             labels.join(","),
         ],
     )
+    .with_labels(container.labels)
 }
 
 /// Writes ports in order, as `443/tcp, 0.0.0.0:8080->80/tcp`.

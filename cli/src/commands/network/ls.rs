@@ -53,4 +53,5 @@ fn row(network: Network, no_trunc: bool) -> Row {
             network.created,
         ],
     )
+    .with_labels(network.labels)
 }

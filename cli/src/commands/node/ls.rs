@@ -74,6 +74,7 @@ fn row(node: Node, own: &str) -> Row {
             marked,
         ],
     )
+    .with_flag("Self", is_own)
 }
 
 #[cfg(test)]

@@ -59,4 +59,5 @@ fn row(content: Content, now: Timestamp) -> Row {
             labels.join(","),
         ],
     )
+    .with_labels(content.spec.labels)
 }

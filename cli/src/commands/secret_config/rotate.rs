@@ -9,6 +9,7 @@ use clap::Args;
 use mesh_api::engine::content::{Base64, ConfigReference, Content, ContentSpec, SecretReference};
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::service::{Service, ServiceSpec};
+use mesh_compose::NAMESPACE_LABEL;
 
 use super::create::read_data;
 use super::version::version_of;
@@ -16,7 +17,6 @@ use crate::client::{Client, ContentKind};
 use crate::commands::service::flags::WaitFlags;
 use crate::commands::service::flags::secret_config::ContentReference;
 use crate::commands::service::wait::{ServiceChange, wait_for_services};
-use crate::compose::NAMESPACE_LABEL;
 use crate::error::CliError;
 use crate::output::Output;
 

@@ -221,6 +221,9 @@ mod tests {
         apply(&line.args, &mut spec, &NetworkIds::new()).unwrap();
         let left = spec.task_template.container_spec.unwrap();
         assert!(left.mounts.is_empty() && left.hosts.is_empty() && left.ulimits.is_empty());
+        assert!(left.sysctls.is_empty() && left.groups.is_empty());
+        assert!(left.dns_config.is_none_or(|dns| dns.nameservers.is_empty()));
+        assert_eq!((left.init, left.oom_score_adj), (Some(false), 0));
         assert_eq!((left.capability_add.len(), left.capability_drop.len(), left.tty), (0, 1, false));
     }
 

@@ -7,6 +7,7 @@ use mesh_api::engine::content::{ConfigReference, ContentSpec, SecretReference};
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::network::{ENCRYPTED_OPTION, NetworkCreate};
 use mesh_api::engine::service::{Service, ServiceSpec};
+use mesh_compose::{IMAGE_LABEL, Stack};
 
 use super::rm::remove_services;
 use super::{files, stack_name, with_stack};
@@ -15,7 +16,6 @@ use crate::commands::secret_config::version::put_back;
 use crate::commands::service::flags::secret_config::{ContentReference, find_ids};
 use crate::commands::service::flags::{WaitFlags, registry_login};
 use crate::commands::service::wait::{ServiceChange, wait_for_services};
-use crate::compose::{IMAGE_LABEL, Stack};
 use crate::error::CliError;
 use crate::output::Output;
 

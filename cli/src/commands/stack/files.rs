@@ -4,7 +4,8 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use crate::compose::{Compose, ComposeError, Surroundings};
+use mesh_compose::{Compose, ComposeError, Surroundings};
+
 use crate::error::CliError;
 
 /// Bytes of the largest file that is read: far more than the daemon takes, and no harm when the file never ends.

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use mesh_api::engine::filter::Filters;
+use mesh_compose::NAMESPACE_LABEL;
 
 use crate::client::Client;
-use crate::compose::NAMESPACE_LABEL;
 use crate::error::CliError;
 use crate::output::Output;
 use crate::output::list::{ListArgs, Listing, Row};

@@ -10,9 +10,9 @@ mod services;
 
 use clap::Subcommand;
 use mesh_api::engine::filter::Filters;
+use mesh_compose::NAMESPACE_LABEL;
 
 use crate::client::Client;
-use crate::compose::NAMESPACE_LABEL;
 use crate::error::CliError;
 use crate::output::Output;
 

@@ -124,7 +124,7 @@ async fn wait_for_rotation(
         let swarm = client.swarm().await?;
         let changed = swarm.tls_info.cert_issuer_public_key != before.tls_info.cert_issuer_public_key;
         if changed && !quiet {
-            let nodes = client.nodes_in_full(&Filters::default()).await?;
+            let nodes = client.nodes(&Filters::default()).await?;
             let line = progress(&swarm.tls_info.cert_issuer_public_key, &nodes);
             if line != printed {
                 output.note(&line);

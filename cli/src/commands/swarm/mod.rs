@@ -64,7 +64,7 @@ async fn inspect(format: Option<&str>, client: &Client, output: &mut Output) -> 
     let value: serde_json::Value = client.http().get("/swarm").await?;
     match format {
         None => output.json(&value)?,
-        Some(format) => output.line(&formatted(format, &value)?)?,
+        Some(format) => output.line(&formatted::<mesh_api::engine::swarm::Swarm>(format, &value)?)?,
     }
     Ok(())
 }

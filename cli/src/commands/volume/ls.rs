@@ -38,5 +38,5 @@ fn row(volume: Volume) -> Row {
     let labels: Vec<_> = volume.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let cells =
         [volume.name, volume.driver, volume.scope, volume.mountpoint, labels.join(","), volume.created_at];
-    Row::new(FIELDS, cells)
+    Row::new(FIELDS, cells).with_labels(volume.labels)
 }

@@ -3,8 +3,9 @@
 use mesh_api::engine::container_spec::ContainerSpec as WireContainer;
 use mesh_api::engine::says_nothing;
 use mesh_api::engine::service::{ResourceAmount as WireAmount, Resources as WireResources};
+use mesh_core::name;
 use mesh_core::spec::{ContainerSpec, ResourceAmount, Resources};
-use mesh_core::{name, template};
+use mesh_core::template::{self, Context};
 use mesh_runtime::task::signal_number;
 
 use super::ConvertError;
@@ -96,16 +97,12 @@ fn refuse_unsupported(wire: &WireContainer) -> Result<(), ConvertError> {
     Ok(())
 }
 
-/// Text in which templates are filled in for each task.
-fn template_text(field: &str, text: &str) -> Result<(), ConvertError> {
-    template::check(text).map_err(|error| ConvertError::field(field, error.to_string()))?;
-    process_text(field, text)
-}
-
 fn environment(env: &[String]) -> Result<Vec<String>, ConvertError> {
+    let context = Context::validation();
     for (at, entry) in env.iter().enumerate() {
         let field = format!("{FIELD}.Env[{at}]");
-        template_text(&field, entry)?;
+        context.render(entry).map_err(|error| ConvertError::template(&field, &error))?;
+        process_text(&field, entry)?;
         if entry.is_empty() || entry.starts_with('=') {
             return Err(ConvertError::field(field, format!("{entry:?}: KEY=value is expected")));
         }
@@ -115,7 +112,8 @@ fn environment(env: &[String]) -> Result<Vec<String>, ConvertError> {
 
 fn hostname(text: &str) -> Result<Option<String>, ConvertError> {
     let field = format!("{FIELD}.Hostname");
-    template_text(&field, text)?;
+    Context::validation().render_hostname(text).map_err(|error| ConvertError::template(&field, &error))?;
+    process_text(&field, text)?;
     if text.is_empty() {
         return Ok(None);
     }
@@ -273,7 +271,7 @@ mod tests {
         for (message, field) in [
             (refusal(|wire| wire.image = "A B".to_owned()), "Image"),
             (refusal(|wire| wire.env = vec!["=value".to_owned()]), "Env[0]"),
-            (refusal(|wire| wire.env = vec!["A={{.Task}}".to_owned()]), "Env[0]"),
+            (refusal(|wire| wire.env = vec!["A={{.Task.Nope}}".to_owned()]), "Env[0]"),
             (refusal(|wire| wire.hostname = "{{.Task.Slot}} a".to_owned()), "Hostname"),
             (refusal(|wire| wire.args = vec!["a\0b".to_owned()]), "Args[0]"),
             (refusal(|wire| wire.hostname = "-x".to_owned()), "Hostname"),

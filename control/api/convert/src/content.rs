@@ -12,7 +12,7 @@ use mesh_core::id::Id;
 use mesh_core::label;
 use mesh_core::spec::{ConfigReference, FileTarget, SecretReference};
 use mesh_core::store::ContentKind;
-use mesh_core::template::{self, TemplateError};
+use mesh_core::template::{Context, Sources};
 use serde_json::{Value, json};
 
 use super::ConvertError;
@@ -65,8 +65,8 @@ fn is_template(wire: &WireSpec) -> Result<bool, ConvertError> {
 fn check_template(data: &Data) -> Result<(), ConvertError> {
     let text = str::from_utf8(data.expose());
     let text = text.map_err(|_| ConvertError::field("Data", "a template has to be text in UTF-8"))?;
-    let checked = template::fill(text, |_| Ok::<_, TemplateError>(String::new()));
-    checked.map(drop).map_err(|error| ConvertError::field("Data", error.to_string()))
+    let rendered = Context::validation().render_content(text, Sources::new());
+    rendered.map(drop).map_err(|error| ConvertError::template("Data", &error))
 }
 
 /// The bytes. What cannot be read is not said back.
@@ -237,7 +237,8 @@ mod tests {
         let shown = show(&config).spec;
         assert_eq!((shown.templating, shown.labels.len()), (Some(json!({"Name": "golang"})), 0));
         assert!(
-            refusal(spec(&wire("{{if .Task}}"))).starts_with("invalid value for Data: template {{if .Task}}")
+            refusal(spec(&wire("{{if .Task}}")))
+                .starts_with("invalid value for Data: template: an if, range")
         );
     }
 

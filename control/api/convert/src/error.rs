@@ -38,6 +38,11 @@ impl ConvertError {
         Self::Field { field: field.into(), reason: reason.into() }
     }
 
+    /// Creates the error for a field whose template cannot be rendered.
+    pub fn template(field: &str, error: &mesh_core::template::TemplateError) -> Self {
+        Self::field(field, format!("template: {error}"))
+    }
+
     /// A field that asks for something that is not done here.
     pub fn unsupported(field: impl Into<String>, reason: impl Into<String>) -> Self {
         Self::Unsupported { field: field.into(), reason: reason.into() }

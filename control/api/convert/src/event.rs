@@ -249,7 +249,7 @@ fn service_differs(told: &mut News, old: &Service, new: &Service) {
 }
 
 fn task(task: &Task, store: &Store) -> News {
-    let mut told = News::new("task", task.id.to_string(), task.name(), &task.spec.container.labels);
+    let mut told = News::new("task", task.id.to_string(), task.name(), &task.spec.container.user_labels());
     let service = (task.service.to_string(), task.service_name.to_string());
     told.tell("service", service.1.clone());
     told.about.push(("service", service.0, service.1));

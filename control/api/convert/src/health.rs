@@ -138,7 +138,7 @@ pub fn show_check(check: &HealthCheck) -> Option<Healthcheck> {
 
 /// The container's labels, as the API shows them.
 pub fn show_labels(container: &ContainerSpec) -> Map {
-    let mut labels = container.labels.clone();
+    let mut labels = container.user_labels();
     if let HealthTest::Http { port, path } = &container.health.test {
         labels.insert(HEALTH_HTTP_LABEL.to_owned(), format!("{port}{path}"));
     }

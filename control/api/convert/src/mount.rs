@@ -4,7 +4,7 @@ use mesh_api::engine::container_spec::{
     BindOptions, Driver, Mount as WireMount, TmpfsOptions, VolumeOptions,
 };
 use mesh_core::spec::{Mount, MountSource};
-use mesh_core::template;
+use mesh_core::template::Context;
 
 use super::ConvertError;
 use super::container::FIELD;
@@ -13,9 +13,10 @@ use super::{labels, process_text};
 /// The mounts.
 pub fn mounts(wire: &[WireMount]) -> Result<Vec<Mount>, ConvertError> {
     let mut read: Vec<Mount> = Vec::with_capacity(wire.len());
+    let context = Context::validation();
     for (at, wire) in wire.iter().enumerate() {
         let field = format!("{FIELD}.Mounts[{at}]");
-        let mount = mount(&field, wire)?;
+        let mount = mount(&field, wire, &context)?;
         if read.iter().any(|other| other.target == mount.target) {
             return Err(ConvertError::field(field, format!("Duplicate mount point: {}", mount.target)));
         }
@@ -24,7 +25,7 @@ pub fn mounts(wire: &[WireMount]) -> Result<Vec<Mount>, ConvertError> {
     Ok(read)
 }
 
-fn mount(field: &str, wire: &WireMount) -> Result<Mount, ConvertError> {
+fn mount(field: &str, wire: &WireMount, context: &Context<'_>) -> Result<Mount, ConvertError> {
     let part = |name: &str| format!("{field}.{name}");
     process_text(&part("Target"), &wire.target)?;
     process_text(&part("Source"), &wire.source)?;
@@ -33,7 +34,7 @@ fn mount(field: &str, wire: &WireMount) -> Result<Mount, ConvertError> {
         let reason = format!("{:?}: an absolute path below / is expected", wire.target);
         return Err(ConvertError::field(part("Target"), reason));
     }
-    template::check(&wire.source).map_err(|error| ConvertError::field(part("Source"), error.to_string()))?;
+    context.render(&wire.source).map_err(|error| ConvertError::template(&part("Source"), &error))?;
     for (kind, given, name) in [
         ("bind", wire.bind_options.is_some(), "BindOptions"),
         ("volume", wire.volume_options.is_some(), "VolumeOptions"),
@@ -173,7 +174,10 @@ mod tests {
                 "Source: invalid mount path: 'a' mount path must be",
             ),
             (r#"{"Type":"bind","Source":"/a","Target":"a"}"#, "Target: "),
-            (r#"{"Type":"bind","Source":"/a{{x}}","Target":"/a"}"#, "Source: template {{x}}"),
+            (
+                r#"{"Type":"bind","Source":"/a{{x}}","Target":"/a"}"#,
+                "Source: template: function \"x\" not defined",
+            ),
             (r#"{"Type":"npipe","Source":"a","Target":"/a"}"#, "Type: mount type unknown"),
             (r#"{"Type":"tmpfs","Source":"a","Target":"/a"}"#, "Source: "),
             (

@@ -14,7 +14,7 @@ use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::label;
 use crate::object::{Cluster, EndpointId, Network, Node, NodeState, Service, Task, TaskState};
 use crate::store::Store;
-use crate::template::TaskValues;
+use crate::template::{Context, TaskValues};
 
 /// Whether the task's node is told of it: it was given to the node and has not ended.
 pub(super) fn is_told(task: &Task) -> bool {
@@ -221,9 +221,10 @@ pub(super) fn task_endpoints(store: &Store, task: Option<&Arc<Task>>) -> BTreeMa
     let active =
         task.status.state == TaskState::Running && task.desired_state == TaskState::Running && healthy;
     let node_is_away = store.node(node).is_none_or(|node| is_away(node));
-    let node_name = store.node(node).map_or("", |node| node.description.hostname.as_str());
-    let values = TaskValues { task, node, hostname: node_name };
-    let hostname = task.spec.container.hostname.as_ref().map(|text| values.fill(text));
+    let (hostname, arch) =
+        store.node(node).map_or(("", ""), |it| (&it.description.hostname, &it.description.arch));
+    let context = Context::new(TaskValues { task, node, hostname, arch });
+    let hostname = task.spec.container.hostname.as_ref().and_then(|text| context.render_hostname(text).ok());
     let view = |endpoint: &crate::object::TaskEndpoint| EndpointView {
         network: endpoint.network,
         address: endpoint.address,

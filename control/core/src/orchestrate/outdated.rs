@@ -37,8 +37,12 @@ fn has_other_spec(store: &Store, service: &Service, task: &Task) -> bool {
     if *task.spec == service.spec.task {
         return false;
     }
-    let placement = Placement::clone(&service.spec.task.placement);
-    let moved = TaskSpec { placement, ..TaskSpec::clone(&task.spec) };
+    let mut moved = TaskSpec::clone(&task.spec);
+    moved.container.labels = task.spec.container.user_labels();
+    if moved == service.spec.task {
+        return false;
+    }
+    moved.placement = Placement::clone(&service.spec.task.placement);
     let node = task.node.and_then(|node| store.node(node));
     let fits = node.is_some_and(|node| service.spec.task.placement.admits(node));
     moved != service.spec.task || !fits

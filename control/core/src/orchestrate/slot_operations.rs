@@ -11,9 +11,10 @@ use super::task_facts::{bound_node, is_being_vacated, is_completion, is_lost, se
 use super::update_status::{is_of_update, order};
 use crate::draft::{Draft, with_state};
 use crate::id::{ServiceId, TaskId};
+use crate::label::SERVICE_LABEL_PREFIX;
 use crate::object::{Meta, Service, Task, TaskDeparture, TaskState, TaskStatus};
 use crate::port::PublishMode;
-use crate::spec::{ServiceMode, UpdateOrder};
+use crate::spec::{MountSource, ServiceMode, TaskSpec, UpdateOrder};
 use crate::store::Store;
 
 /// Time that the connections of a service's last task get to end by themselves, enough for the requests that are under way:
@@ -29,7 +30,7 @@ pub(super) fn new_task(draft: &mut Draft<'_>, service: &Service, slot: Slot) -> 
         meta: Meta { created_at: now, updated_at: now, ..Meta::default() },
         service: service.id,
         service_name: service.spec.name.clone(),
-        spec: Arc::new(service.spec.task.clone()),
+        spec: Arc::new(task_spec(draft.store(), service)),
         spec_version: service.spec_version,
         slot: slot.number,
         node: slot.node,
@@ -52,6 +53,28 @@ pub(super) fn new_task(draft: &mut Draft<'_>, service: &Service, slot: Slot) -> 
         monitored: false,
     };
     Task { node: bound_node(draft.store(), &task), ..task }
+}
+
+/// Returns the spec for a new task. It includes the service's labels if one of the task's templates may read them.
+fn task_spec(store: &Store, service: &Service) -> TaskSpec {
+    let mut spec = service.spec.task.clone();
+    let container = &spec.container;
+    let sources = container.options.mounts.iter().filter_map(|mount| match &mount.source {
+        MountSource::Bind { path } => Some(path),
+        MountSource::Volume { name, .. } => name.as_ref(),
+        MountSource::Tmpfs { .. } => None,
+    });
+    let mut texts = container.env.iter().chain(&container.hostname).chain(sources);
+    let secrets = container.secrets.iter().filter_map(|it| Some(&store.secrets().get(it.secret)?.spec));
+    let configs = container.configs.iter().filter_map(|it| Some(&store.configs().get(it.config)?.spec));
+    if texts.any(|text| text.contains("{{") && text.contains("Labels"))
+        || secrets.chain(configs).any(|content| content.view().is_template)
+    {
+        let labels = service.spec.labels.iter();
+        let labels = labels.map(|(key, value)| (format!("{SERVICE_LABEL_PREFIX}{key}"), value.clone()));
+        spec.container.labels.extend(labels);
+    }
+    spec
 }
 
 /// Puts the first task into a slot. Where an earlier one is yet to end, it is prepared and starts after that, but for

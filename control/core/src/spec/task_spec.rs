@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ConfigId, NetworkId, SecretId};
-use crate::label::Labels;
+use crate::label::{Labels, SERVICE_LABEL_PREFIX};
 use crate::port::Port;
 use crate::spec::{ContainerOptions, DnsConfig, HostEntry};
 
@@ -77,6 +77,13 @@ pub struct ContainerSpec {
 }
 
 impl ContainerSpec {
+    /// Returns the container's labels without those that start with [`SERVICE_LABEL_PREFIX`].
+    pub fn user_labels(&self) -> Labels {
+        let mut labels = self.labels.clone();
+        labels.retain(|key, _| !key.starts_with(SERVICE_LABEL_PREFIX));
+        labels
+    }
+
     /// Time from the stop signal to SIGKILL.
     pub fn stop_grace(&self) -> Duration {
         self.stop_grace_period.unwrap_or(STOP_GRACE)

@@ -3,13 +3,10 @@
 use mesh_core::assignment::AssignmentSet;
 use mesh_core::command::content_path;
 use mesh_core::content::{ContentView, Data};
-use mesh_core::spec::FileTarget;
+use mesh_core::spec::{ContainerSpec, FileTarget};
 use mesh_core::store::ObjectKind;
-use mesh_core::template::{self, TaskValues, TemplateError, Value};
+use mesh_core::template::{Context, Sources, TemplateError};
 use mesh_runtime::task::TaskFile;
-
-/// Most bytes that a template's values have together: as many as a config may have.
-const FILLED_MAX: usize = 1000 << 10;
 
 /// A secret or config cannot be given to a task.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -43,75 +40,49 @@ pub enum FillError {
     /// It is no text.
     #[error("a template has to be text in UTF-8")]
     NoText,
-    /// It is none.
+    /// The template is invalid, fails or exceeds a limit.
     #[error(transparent)]
-    Syntax(#[from] TemplateError),
-    /// What it asks for is too much.
-    #[error("a filled-in template has at most {} KiB", FILLED_MAX >> 10)]
-    TooLarge,
-    /// It asks for a secret or config that the task does not get, or that is no text.
-    #[error("{kind} target {target} not found")]
-    Missing {
-        /// Secret or config.
-        kind: ObjectKind,
-        /// The target.
-        target: String,
-    },
+    Render(#[from] TemplateError),
 }
 
-/// What the files of a task hold, and where they are to be.
-pub fn files(set: &AssignmentSet, values: &TaskValues<'_>) -> Result<Vec<TaskFile>, ContentError> {
-    let spec = &values.task.spec.container;
+/// Returns the files for the secrets and configs of `spec`. `env` is the task's rendered environment.
+pub fn files(
+    set: &AssignmentSet,
+    spec: &ContainerSpec,
+    env: &[String],
+    context: &Context<'_>,
+) -> Result<Vec<TaskFile>, ContentError> {
     let secrets =
         spec.secrets.iter().map(|it| (ObjectKind::Secret, &it.name, &it.file, set.secrets.get(&it.secret)));
     let configs =
         spec.configs.iter().map(|it| (ObjectKind::Config, &it.name, &it.file, set.configs.get(&it.config)));
-    let file = |(kind, name, file, told): (ObjectKind, &String, &FileTarget, Option<&ContentView>)| {
-        let told = told.ok_or_else(|| ContentError::Untold { kind, name: name.clone() })?;
-        let data = if told.is_template {
-            let filled = fill(&told.data, set, values);
-            filled.map_err(|source| ContentError::Template { kind, name: name.clone(), source })?
+    let references = secrets.chain(configs);
+    // As in Swarm, a template reads the task's other secrets and configs by their targets, and gets them unrendered.
+    let render = |data: &Data| -> Result<Data, FillError> {
+        let text = str::from_utf8(data.expose()).map_err(|_| FillError::NoText)?;
+        let variables = env.iter().filter_map(|entry| entry.split_once('='));
+        let variables =
+            variables.map(|(name, value)| (("env", name.to_owned()), Data::new(value.as_bytes())));
+        let contents = references.clone().filter_map(|(kind, _, file, view)| {
+            Some(((kind.as_str(), file.path.clone()), view?.data.clone()))
+        });
+        let sources: Sources = variables.chain(contents).collect();
+        Ok(Data::new(context.render_content(text, sources)?.into_bytes()))
+    };
+    let file = |(kind, name, file, view): (ObjectKind, &String, &FileTarget, Option<&ContentView>)| {
+        let view = view.ok_or_else(|| ContentError::Untold { kind, name: name.clone() })?;
+        let data = if view.is_template {
+            render(&view.data).map_err(|source| ContentError::Template {
+                kind,
+                name: name.clone(),
+                source,
+            })?
         } else {
-            told.data.clone()
+            view.data.clone()
         };
         Ok(TaskFile { target: FileTarget { path: content_path(kind, file), ..file.clone() }, data })
     };
-    secrets.chain(configs).map(file).collect()
-}
-
-/// As in Swarm, a template gets other secrets and configs by the targets that they have in the same task, and as they are;
-/// a variable that the spec does not set is empty.
-fn fill(data: &Data, set: &AssignmentSet, values: &TaskValues<'_>) -> Result<Data, FillError> {
-    let spec = &values.task.spec.container;
-    let text = str::from_utf8(data.expose()).map_err(|_| FillError::NoText)?;
-    let piece = |kind, target: &String, told: Option<&ContentView>| {
-        let text = told.and_then(|told| str::from_utf8(told.data.expose()).ok());
-        text.map(str::to_owned).ok_or_else(|| FillError::Missing { kind, target: target.clone() })
-    };
-    let text_of = |value: &Value| match value {
-        Value::Env(name) => {
-            let value_of =
-                |entry: &String| entry.strip_prefix(name.as_str())?.strip_prefix('=').map(str::to_owned);
-            let set = spec.env.iter().rev().find_map(value_of);
-            Ok(set.map(|text| values.fill(&text)).unwrap_or_default())
-        }
-        Value::Secret(target) => {
-            let found = spec.secrets.iter().find(|it| it.file.path == *target);
-            piece(ObjectKind::Secret, target, found.and_then(|it| set.secrets.get(&it.secret)))
-        }
-        Value::Config(target) => {
-            let found = spec.configs.iter().find(|it| it.file.path == *target);
-            piece(ObjectKind::Config, target, found.and_then(|it| set.configs.get(&it.config)))
-        }
-        own => Ok(values.get(own).unwrap_or_default()),
-    };
-    let mut left = FILLED_MAX;
-    let filled = template::fill(text, |value| {
-        let text = text_of(value)?;
-        left = left.checked_sub(text.len()).ok_or(FillError::TooLarge)?;
-        Ok::<_, FillError>(text)
-    });
-    Ok(Data::new(filled?.into_bytes()))
+    references.clone().map(file).collect()
 }
 
 #[cfg(test)]
@@ -123,6 +94,7 @@ mod tests {
     use mesh_core::spec::{ConfigReference, SecretReference};
 
     use super::*;
+    use crate::launch::{LaunchError, launch};
     use crate::samples;
 
     fn file(path: &str) -> FileTarget {
@@ -141,20 +113,19 @@ mod tests {
         task
     }
 
-    fn files_of(config: &str, is_template: bool) -> Result<Vec<TaskFile>, ContentError> {
+    fn files_of(config: &str, is_template: bool) -> Result<Vec<TaskFile>, LaunchError> {
         let (task, node) = (task(), samples::node());
         let mut set = AssignmentSet::default();
         let view = |text: &str, is_template| ContentView { data: Data::new(text.as_bytes()), is_template };
         set.secrets.insert(SecretId::from_bits(7), view("hunter2", false));
         set.configs.insert(ConfigId::from_bits(8), view(config, is_template));
-        files(&set, &TaskValues { task: &task, node: node.id, hostname: &node.hostname })
+        launch(&task, &node, &set).map(|launch| launch.files)
     }
 
     #[test]
     fn files_have_what_the_managers_told_and_their_place() {
         let (task, node) = (task(), samples::node());
-        let values = TaskValues { task: &task, node: node.id, hostname: &node.hostname };
-        let error = files(&AssignmentSet::default(), &values).unwrap_err().to_string();
+        let error = launch(&task, &node, &AssignmentSet::default()).unwrap_err().to_string();
         assert!(error.starts_with("secret key.v1 did not reach this node"), "{error}");
         let files = files_of("{{.Task.Slot}}", false).unwrap();
         assert_eq!(files[0].target.path, "/run/secrets/key");
@@ -168,10 +139,10 @@ mod tests {
         assert_eq!(files_of(text, true).unwrap()[1].data.expose(), b"slot=1 key=hunter2 level=1 none=.");
         let error = files_of(r#"{{secret "other"}}"#, true).unwrap_err().to_string();
         assert_eq!(error, "config app: secret target other not found");
-        let endless = r#"{{secret "key"}}"#.repeat(FILLED_MAX / 7 + 1);
+        let endless = format!("{{{{range 1001}}}}{}{{{{end}}}}", "x".repeat(1024));
         assert_eq!(
             files_of(&endless, true).unwrap_err().to_string(),
-            "config app: a filled-in template has at most 1000 KiB"
+            "config app: the rendered template is larger than 1000 KiB"
         );
     }
 }

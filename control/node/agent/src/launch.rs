@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use mesh_core::assignment::AssignmentSet;
 use mesh_core::object::{Task, TaskEndpoint};
 use mesh_core::spec::{ContainerOptions, MountSource};
-use mesh_core::template::TaskValues;
+use mesh_core::template::{Context, TaskValues, TemplateError};
 use mesh_dataplane::desired::DNS_SERVER;
 use mesh_runtime::task::{TaskLaunch, TaskNetwork, signal_number};
 
@@ -25,22 +25,28 @@ pub enum LaunchError {
     /// A secret or config cannot be given to it.
     #[error(transparent)]
     Content(#[from] ContentError),
+    /// A template in the host name, the environment or a mount source cannot be rendered.
+    #[error("cannot render a template in the service's host name, environment or mounts: {0}")]
+    Template(#[from] TemplateError),
 }
 
 /// Fills in every default and template, and takes what the task's files hold from `set`.
 pub fn launch(task: &Task, node: &NodeFacts, set: &AssignmentSet) -> Result<TaskLaunch, LaunchError> {
     let spec = &task.spec.container;
-    let values = TaskValues { task, node: node.id, hostname: &node.hostname };
+    let arch = std::env::consts::ARCH;
+    let context = Context::new(TaskValues { task, node: node.id, hostname: &node.hostname, arch });
+    let env = spec.env.iter().map(|entry| context.render(entry)).collect::<Result<Vec<_>, _>>()?;
+    let files = contents::files(set, spec, &env, &context)?;
     Ok(TaskLaunch {
         id: task.id,
         name: task.name(),
         image: spec.image.clone(),
         command: spec.command.clone(),
         args: spec.args.clone(),
-        env: environment(task, node, &values),
-        labels: spec.labels.clone(),
+        env: environment(task, node, env),
+        labels: spec.user_labels(),
         hosts: spec.hosts.iter().map(|host| format!("{} {}", host.address, host.names.join(" "))).collect(),
-        hostname: spec.hostname.as_ref().map(|text| values.fill(text)),
+        hostname: spec.hostname.as_ref().map(|text| context.render_hostname(text)).transpose()?,
         address: own_address(task, set),
         dir: spec.dir.clone(),
         user: spec.user.clone(),
@@ -50,10 +56,10 @@ pub fn launch(task: &Task, node: &NodeFacts, set: &AssignmentSet) -> Result<Task
         read_only: spec.read_only,
         health: spec.health.clone(),
         resolv_conf: resolv_conf(task),
-        options: options(&spec.options, &values),
+        options: options(&spec.options, &context)?,
         networks: networks(task, set),
         host_ports: task.host_ports.clone(),
-        files: contents::files(set, &values)?,
+        files,
     })
 }
 
@@ -65,16 +71,16 @@ fn own_address(task: &Task, set: &AssignmentSet) -> Option<IpAddr> {
 }
 
 /// Where templates may stand, they are filled in.
-fn options(options: &ContainerOptions, values: &TaskValues<'_>) -> ContainerOptions {
+fn options(options: &ContainerOptions, context: &Context<'_>) -> Result<ContainerOptions, TemplateError> {
     let mut filled = options.clone();
     for mount in &mut filled.mounts {
         match &mut mount.source {
-            MountSource::Bind { path } => *path = values.fill(path),
-            MountSource::Volume { name: Some(name), .. } => *name = values.fill(name),
+            MountSource::Bind { path } => *path = context.render(path)?,
+            MountSource::Volume { name: Some(name), .. } => *name = context.render(name)?,
             MountSource::Volume { name: None, .. } | MountSource::Tmpfs { .. } => {}
         }
     }
-    filled
+    Ok(filled)
 }
 
 fn networks(task: &Task, set: &AssignmentSet) -> Vec<TaskNetwork> {
@@ -94,8 +100,7 @@ fn resolv_conf(task: &Task) -> Vec<String> {
 }
 
 /// The task's own variables come last, so that no spec can pretend to be another task.
-fn environment(task: &Task, node: &NodeFacts, values: &TaskValues<'_>) -> Vec<String> {
-    let mut env: Vec<_> = task.spec.container.env.iter().map(|entry| values.fill(entry)).collect();
+fn environment(task: &Task, node: &NodeFacts, mut env: Vec<String>) -> Vec<String> {
     env.extend(generic_resources::environment(&task.generic));
     env.extend([
         format!("MESH_TASK_ID={}", task.id),
@@ -153,6 +158,20 @@ mod tests {
             Some("{{.Service.Name}}-{{.Task.Slot}}".into());
         let launch = launch(&task, &samples::node(), &AssignmentSet::default()).unwrap();
         assert_eq!(launch.hostname, Some(format!("{}-1", task.service_name)));
+    }
+
+    #[test]
+    fn service_labels_reach_templates_but_not_the_container() {
+        let mut task = samples::task(1, 1);
+        let spec = &mut std::sync::Arc::make_mut(&mut task.spec).container;
+        spec.labels = [(format!("{}a", mesh_core::label::SERVICE_LABEL_PREFIX), "1".to_owned())].into();
+        spec.env = vec![r#"A={{index .Service.Labels "a"}}"#.into()];
+        let launched = launch(&task, &samples::node(), &AssignmentSet::default()).unwrap();
+        assert_eq!((&*launched.env[0], launched.labels.len()), ("A=1", 0));
+
+        std::sync::Arc::make_mut(&mut task.spec).container.env = vec!["B={{.Service.Labels.b}}".into()];
+        let error = launch(&task, &samples::node(), &AssignmentSet::default()).unwrap_err();
+        assert!(error.to_string().ends_with("no field \"b\"; there are a"), "{error}");
     }
 
     #[test]

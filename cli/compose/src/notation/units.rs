@@ -32,6 +32,34 @@ pub fn duration(text: &str) -> Result<i64, String> {
     i64::try_from(total).map_err(|_| refused())
 }
 
+/// A duration in nanoseconds as Go writes it: `5s`, `1m30s`, `1.5s`, `20ms`.
+pub fn go_duration(nanos: i64) -> String {
+    let sign = if nanos < 0 { "-" } else { "" };
+    let nanos = nanos.unsigned_abs();
+    let fraction = |value: u64, unit: u64| {
+        let rest = format!("{:09}", value % unit * (1_000_000_000 / unit));
+        let rest = rest.trim_end_matches('0');
+        if rest.is_empty() { String::new() } else { format!(".{rest}") }
+    };
+    let (hours, minutes) = (nanos / 3_600_000_000_000, nanos / 60_000_000_000 % 60);
+    let seconds = nanos % 60_000_000_000;
+    let body = match nanos {
+        0 => "0s".to_owned(),
+        1..1_000 => format!("{nanos}ns"),
+        1_000..1_000_000 => format!("{}{}µs", nanos / 1_000, fraction(nanos, 1_000)),
+        1_000_000..1_000_000_000 => format!("{}{}ms", nanos / 1_000_000, fraction(nanos, 1_000_000)),
+        _ => {
+            let tail = format!("{}{}s", seconds / 1_000_000_000, fraction(seconds, 1_000_000_000));
+            match (hours, minutes) {
+                (0, 0) => tail,
+                (0, minutes) => format!("{minutes}m{tail}"),
+                (hours, minutes) => format!("{hours}h{minutes}m{tail}"),
+            }
+        }
+    };
+    format!("{sign}{body}")
+}
+
 /// Parses a number of CPUs, such as `0.5`. Returns billionths of a CPU.
 pub fn cpus(text: &str) -> Result<i64, String> {
     decimal(text, 1_000_000_000)
@@ -91,6 +119,23 @@ mod tests {
         let beyond = format!("{}ns1ns", u128::MAX);
         for text in ["", "5", "s", "5x", "-5s", "5s5", "1..5s", "99999999999999h", " 5s", &beyond] {
             assert!(duration(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn durations_as_go_writes_them() {
+        for (nanos, text) in [
+            (0, "0s"),
+            (5_000_000_000, "5s"),
+            (1_500_000_000, "1.5s"),
+            (90_000_000_000, "1m30s"),
+            (7_776_000_000_000_000, "2160h0m0s"),
+            (20_000_000, "20ms"),
+            (1_500, "1.5µs"),
+            (7, "7ns"),
+            (-1_000_000_000, "-1s"),
+        ] {
+            assert_eq!(go_duration(nanos), text);
         }
     }
 

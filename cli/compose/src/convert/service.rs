@@ -10,8 +10,8 @@ use mesh_api::engine::service::{ServiceSpec, TaskSpec};
 use serde_json::json;
 
 use super::{IMAGE_LABEL, Names, content, mount, network, policy};
-use crate::compose::model::{Healthcheck, Logging, Service, Ulimit};
-use crate::parse::capability;
+use crate::model::{Healthcheck, Logging, Service, Ulimit};
+use crate::notation::capability;
 
 /// Makes the request for the service that the file calls `name`.
 pub fn spec(name: &str, service: &Service, names: &Names<'_>) -> Result<ServiceSpec, String> {

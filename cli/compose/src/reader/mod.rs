@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 use super::ComposeError;
 use super::keys::{BUILD, EXTERNAL, Keys, Others, Shape};
 use super::variables::Variables;
-use crate::parse::units;
+use crate::notation::units;
 
 /// Reads one file.
 pub struct Reader<'a> {

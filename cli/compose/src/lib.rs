@@ -1,110 +1,41 @@
 //! Compose files as `docker stack` reads them: the texts of files, variables and the contents of what the files name go in,
 //! requests of the Engine API come out. Nothing here opens a file or knows the daemon.
 //!
-//! The way of a file: [`yaml`] makes values of its text; [`reader`] checks them against the table of [`keys`], fills in
-//! [`variables`] and spells everything in one way; [`resolve`] finds what the file refers to; [`merge`] lays further files
-//! over the first. [`show`] writes the result for `stack config`, [`model`] gives it types, [`convert`] makes the requests.
+//! The way of a file: `yaml` makes values of its text; `reader` checks them against the table of `keys`, fills in
+//! `variables` and spells everything in one way; `resolve` finds what the file refers to; `merge` lays further files
+//! over the first. `show` writes the result for `stack config`, `model` gives it types, `convert` makes the requests.
 
 mod convert;
+mod error;
 mod ignored;
 mod keys;
 mod merge;
 mod model;
+pub mod notation;
 mod ports;
 mod reader;
 mod resolve;
 mod show;
+mod surroundings;
 #[cfg(test)]
 mod tests;
 mod variables;
 mod volumes;
-
-use std::io;
-use std::path::{Path, PathBuf};
+mod yaml;
 
 use serde_json::{Map, Value};
 
 pub use self::convert::{IMAGE_LABEL, NAMESPACE_LABEL, Stack};
+pub use self::error::ComposeError;
 use self::keys::{FILE_KEYS, Shape};
 use self::model::Project;
 use self::reader::Reader;
+pub use self::surroundings::Surroundings;
 pub use self::variables::Variables;
+pub use self::yaml::YamlError;
 
 /// The newest version 3.x of the format; files that name none have it.
 const NEWEST_VERSION: u8 = 13;
-
-/// Why compose files cannot be used.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ComposeError {
-    /// The text is no YAML.
-    #[error(transparent)]
-    Yaml(#[from] mesh_yaml::YamlError),
-    /// A file cannot have this value there.
-    #[error("{path} {reason}")]
-    Value {
-        /// Keys and places in lists, as in `services.web.ports.0`.
-        path: String,
-        /// What is wrong.
-        reason: String,
-    },
-    /// A dollar sign begins no variable.
-    #[error("invalid interpolation format for {path}: {text:?}; you may need to escape any $ with another $")]
-    Template {
-        /// Where it stands.
-        path: String,
-        /// The text with the dollar sign.
-        text: String,
-    },
-    /// A variable that must have a value has none.
-    #[error("{path}: required variable {name} is missing a value: {message}")]
-    Missing {
-        /// Where it stands.
-        path: String,
-        /// The variable.
-        name: String,
-        /// What the file says about it.
-        message: String,
-    },
-    /// A file that is referred to cannot be used.
-    #[error("cannot read {path}: {reason}")]
-    File {
-        /// The file.
-        path: String,
-        /// What is wrong.
-        reason: String,
-    },
-    /// What the files say does not go together.
-    #[error("{0}")]
-    Project(String),
-}
-
-/// What compose files refer to.
-pub struct Surroundings {
-    /// The user's environment.
-    pub variables: Variables,
-    /// Where relative paths begin.
-    pub folder: PathBuf,
-    /// Reads a file.
-    pub read: fn(&Path) -> io::Result<Vec<u8>>,
-}
-
-impl Surroundings {
-    fn path(&self, path: &str) -> PathBuf {
-        resolve::absolute(&self.folder, path)
-    }
-
-    fn bytes(&self, path: &Path) -> Result<Vec<u8>, ComposeError> {
-        (self.read)(path).map_err(|error| unreadable(path, &error.to_string()))
-    }
-
-    fn text(&self, path: &Path) -> Result<String, ComposeError> {
-        String::from_utf8(self.bytes(path)?).map_err(|_| unreadable(path, "it is not UTF-8"))
-    }
-}
-
-fn unreadable(path: &Path, reason: &str) -> ComposeError {
-    ComposeError::File { path: path.display().to_string(), reason: reason.to_owned() }
-}
 
 /// Compose files that were read and merged.
 #[derive(Debug)]
@@ -123,7 +54,7 @@ impl Compose {
         surroundings: &Surroundings,
         interpolate: bool,
     ) -> Result<Self, ComposeError> {
-        let files: Vec<Value> = texts.iter().map(|text| mesh_yaml::parse(text)).collect::<Result<_, _>>()?;
+        let files: Vec<Value> = texts.iter().map(|text| yaml::parse(text)).collect::<Result<_, _>>()?;
         let mut merged: Option<Map<String, Value>> = None;
         let mut notes = Vec::new();
         for file in &files {

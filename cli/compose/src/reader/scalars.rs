@@ -1,13 +1,13 @@
 //! Texts, numbers and what is written as one of them.
 
-use mesh_yaml::number_text;
+use crate::yaml::number_text;
 use serde_json::{Number, Value};
 
 use super::{Reader, must_be, refused, wrong};
-use crate::compose::ComposeError;
-use crate::compose::keys::Shape;
-use crate::compose::variables::{TemplateError, substitute};
-use crate::parse::shell_words::ShellWords;
+use crate::ComposeError;
+use crate::keys::Shape;
+use crate::notation::shell_words::ShellWords;
+use crate::variables::{TemplateError, substitute};
 
 /// Whether a value has the wanted type.
 type Check = fn(&Value) -> bool;

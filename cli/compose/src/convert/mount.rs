@@ -5,7 +5,7 @@ use mesh_api::engine::container_spec::{
 };
 
 use super::Names;
-use crate::compose::model::Mount;
+use crate::model::Mount;
 
 /// Makes the mount that the API takes.
 pub fn mount(mount: &Mount, names: &Names<'_>) -> Result<WireMount, String> {

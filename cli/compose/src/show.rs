@@ -1,10 +1,10 @@
 //! Files as `stack config` shows them: keys in the order of the table, durations and sizes as texts.
 
-use mesh_yaml::{Node, key_order, write};
+use crate::yaml::{Node, key_order, write};
 use serde_json::{Map, Value};
 
 use super::keys::{FILE_KEYS, Keys, Shape};
-use crate::output::text::go_duration;
+use crate::notation::units::go_duration;
 
 /// Writes what was read and merged.
 pub fn show(file: &Map<String, Value>) -> String {

@@ -1,12 +1,10 @@
 //! What a file says about things beside it: environment files, paths that begin in its folder, networks and the like that
 //! something else has made.
 
-use std::path::{Component, Path, PathBuf};
-
 use serde_json::{Map, Value};
 
 use super::{ComposeError, Surroundings};
-use crate::parse::env;
+use crate::notation::env;
 
 type Fields = Map<String, Value>;
 
@@ -144,22 +142,4 @@ fn resolve_file(
         return Err(ComposeError::Project(reason));
     }
     Ok(())
-}
-
-/// A path that begins in `folder` unless it is absolute, without `.` and `..`.
-pub fn absolute(folder: &Path, path: &str) -> PathBuf {
-    if path.starts_with('/') {
-        return path.into();
-    }
-    let mut whole = PathBuf::new();
-    for part in folder.join(path).components() {
-        match part {
-            Component::ParentDir => {
-                whole.pop();
-            }
-            Component::CurDir => {}
-            part => whole.push(part),
-        }
-    }
-    whole
 }

@@ -168,7 +168,7 @@ fn escaped(letter: char) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::parse;
+    use crate::yaml::parse;
 
     /// As docker's client wrote them.
     #[test]

@@ -8,8 +8,8 @@ use mesh_api::engine::content::{Base64, ContentSpec, FileTarget};
 use serde_json::json;
 
 use super::Names;
-use crate::compose::model::{Content, FileReference};
-use crate::compose::{ComposeError, Surroundings};
+use crate::model::{Content, FileReference};
+use crate::{ComposeError, Surroundings};
 
 /// Permission bits of a file when nothing is said.
 const DEFAULT_MODE: u32 = 0o444;

@@ -6,8 +6,8 @@ use mesh_api::engine::service::{
     ResourceAmount, Resources, RestartPolicy, ServiceMode, Spread, UpdateConfig,
 };
 
-use crate::compose::model::{self, Amount, Deploy, Port, Service, Update};
-use crate::parse::units;
+use crate::model::{self, Amount, Deploy, Port, Service, Update};
+use crate::notation::units;
 
 pub fn mode(deploy: &Deploy) -> Result<ServiceMode, String> {
     let none = ServiceMode::default();

@@ -6,7 +6,7 @@ use mesh_api::engine::network::{Ipam, IpamConfig, NetworkCreate, OVERLAY};
 use mesh_api::engine::service::NetworkAttachment;
 
 use super::Names;
-use crate::compose::model::{Network, Service};
+use crate::model::{Network, Service};
 
 /// The network of services that name none.
 const DEFAULT: &str = "default";
@@ -43,10 +43,8 @@ fn is_user_defined(name: &str) -> bool {
 }
 
 fn request(name: &str, network: &Network, names: &Names<'_>) -> NetworkCreate {
-    let range = |subnet: &crate::compose::model::Subnet| IpamConfig {
-        subnet: subnet.subnet.clone(),
-        ..IpamConfig::default()
-    };
+    let range =
+        |subnet: &crate::model::Subnet| IpamConfig { subnet: subnet.subnet.clone(), ..IpamConfig::default() };
     let ipam = Ipam {
         driver: network.ipam.driver.clone(),
         config: network.ipam.config.iter().map(range).collect(),

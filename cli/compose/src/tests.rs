@@ -1,5 +1,5 @@
 //! What is refused, and in which words; how files are laid over one another. That whole files mean what docker's client
-//! makes of them is shown in `crate::tests::stack`.
+//! makes of them is shown in `cli/src/tests/stack.rs`.
 
 use std::io;
 
@@ -204,7 +204,7 @@ fn what_has_no_effect_is_told() {
     assert_eq!((stack.external_networks, stack.networks.len()), (vec!["b".to_owned()], 0));
 }
 
-/// The rules are those of docker's client, which the golden files of `crate::tests::stack` show.
+/// The rules are those of docker's client, which the golden files of `cli/src/tests/stack.rs` show.
 #[test]
 fn a_file_that_says_nothing_about_a_key_leaves_it() {
     let base = "@command: a b\nenvironment: {A: '1', B: '2'}\nstop_grace_period: 5s\ndeploy: {replicas: 2}";

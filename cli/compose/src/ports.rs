@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::parse::publish::{self, ShortForm};
+use crate::notation::publish::{self, ShortForm};
 
 /// Writes the short form out, with notes on what has no effect.
 pub fn short(text: &str) -> Result<(Vec<Value>, Vec<String>), String> {

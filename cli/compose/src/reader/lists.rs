@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value};
 
 use super::{Reader, child, entry, items, must_be, refused, wrong};
-use crate::compose::ComposeError;
-use crate::compose::keys::{PORT, Shape};
-use crate::compose::{ports, volumes};
+use crate::ComposeError;
+use crate::keys::{PORT, Shape};
+use crate::{ports, volumes};
 
 impl Reader<'_> {
     pub(super) fn texts(&self, value: &Value, path: &str) -> Result<Value, ComposeError> {

@@ -1,0 +1,255 @@
+//! Template values that behave like the Go values that docker's CLI passes to its templates.
+//!
+//! JSON does not say which objects are structs, which fields were omitted, or which numbers are durations. [`typed`]
+//! recovers that from the wire types of `mesh_api`. [`Value`] has no variants for these Go types, so they are
+//! encoded as follows:
+//!
+//! | Go | [`Value`] |
+//! |---|---|
+//! | struct, `time.Time` | `Function`, which is always true and cannot be iterated over, like a struct |
+//! | `time.Duration` | `Uint`; all other integers are `Int` |
+//! | nil pointer | `Nil` |
+//! | nil slice, nil map, missing map key | an empty value that is recognised by its address |
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock};
+
+use mesh_template::{ToValue, Value, map_field};
+use serde::de::value::{MapDeserializer, SeqDeserializer};
+use serde::de::{DeserializeOwned, Deserializer, IntoDeserializer, Visitor};
+use serde_json::{Error, Value as Json};
+
+use crate::output::text::{go_duration, go_time};
+
+/// The names of the fields whose Go type is `time.Duration`.
+const DURATIONS: [&str; 10] = [
+    "Delay",
+    "Monitor",
+    "Window",
+    "StopGracePeriod",
+    "Interval",
+    "Timeout",
+    "StartPeriod",
+    "StartInterval",
+    "HeartbeatPeriod",
+    "NodeCertExpiry",
+];
+
+/// The fields of a struct or the entries of a map, in order.
+type Entries<'a> = Vec<(&'a str, Value)>;
+
+static NIL_SLICE: LazyLock<Arc<[Value]>> = LazyLock::new(|| Arc::new([]));
+static NIL_MAP: LazyLock<Arc<BTreeMap<Arc<str>, Value>>> = LazyLock::new(Arc::default);
+static NO_VALUE: LazyLock<Arc<str>> = LazyLock::new(|| String::new().into());
+
+/// Converts JSON to the Go value that corresponds to `T`. Falls back to [`untyped`] if the JSON is not a `T`.
+pub fn typed<T: DeserializeOwned>(json: &Json) -> Value {
+    let mut value = Value::Nil;
+    if T::deserialize(Recorder { json, value: &mut value }).is_ok() { value } else { untyped(json) }
+}
+
+/// Converts JSON to maps, lists and scalars.
+pub fn untyped(json: &Json) -> Value {
+    match json {
+        Json::Null => Value::Nil,
+        Json::Bool(flag) => Value::Bool(*flag),
+        Json::Number(number) => number.as_i64().map_or_else(|| number.as_f64().to_value(), Value::Int),
+        Json::String(text) => text.to_value(),
+        Json::Array(items) => Value::List(items.iter().map(untyped).collect()),
+        Json::Object(fields) => map(fields.iter().map(|(key, json)| (key.as_str(), untyped(json)))),
+    }
+}
+
+/// Evaluates `.name`. As in Go, a missing struct field is an error, and a missing map key prints as `<no value>`.
+pub fn field(value: &Value, name: &str) -> Result<Value, String> {
+    if let Value::Map(map) = value {
+        return Ok(map.get(name).cloned().unwrap_or_else(|| Value::String(NO_VALUE.clone())));
+    }
+    let Some([Value::Map(fields), ..]) = struct_parts(value) else { return map_field(value, name) };
+    // Some Go fields differ in case from their JSON keys: `ID` is `Id` and `TimeNano` is `timeNano`.
+    let is_alias = |key: &&Arc<str>| name.starts_with(char::is_uppercase) && key.eq_ignore_ascii_case(name);
+    let key = fields.keys().find(is_alias).map_or(name, |key| key);
+    map_field(&Value::Map(fields.clone()), key)
+}
+
+/// Replaces the values that only this module can print with the text that Go's `%v` prints for them.
+pub fn display(value: &Value) -> Value {
+    match value {
+        Value::Nil => "<nil>".to_value(),
+        Value::String(text) if Arc::ptr_eq(text, &NO_VALUE) => "<no value>".to_value(),
+        Value::Uint(nanos) => go_duration(nanos.cast_signed()).to_value(),
+        Value::List(items) => Value::List(items.iter().map(display).collect()),
+        Value::Map(entries) => map(entries.iter().map(|(key, value)| (&**key, display(value)))),
+        _ => struct_parts(value).map_or_else(|| value.clone(), |[_, text, _]| text),
+    }
+}
+
+/// Encodes a value as Go's `encoding/json` does, with struct fields in the order of their declaration.
+pub fn to_json(value: &Value) -> String {
+    match value {
+        Value::Nil => "null".to_owned(),
+        Value::String(text) if Arc::ptr_eq(text, &NO_VALUE) => "null".to_owned(),
+        Value::List(items) if Arc::ptr_eq(items, &NIL_SLICE) => "null".to_owned(),
+        Value::Map(entries) if Arc::ptr_eq(entries, &NIL_MAP) => "null".to_owned(),
+        Value::String(text) => Json::from(&**text).to_string(),
+        Value::List(items) => format!("[{}]", items.iter().map(to_json).collect::<Vec<_>>().join(",")),
+        Value::Map(entries) => json_object(entries.iter().map(|(key, value)| (&**key, value))),
+        _ => struct_parts(value).map_or_else(|| value.to_string(), |[_, _, json]| json.to_string()),
+    }
+}
+
+/// Returns a map with these entries.
+pub fn map<'a>(entries: impl Iterator<Item = (&'a str, Value)>) -> Value {
+    Value::Map(Arc::new(entries.map(|(key, value)| (key.into(), value)).collect()))
+}
+
+/// Encodes a JSON object. Methods, such as the `Label` of a row, are left out.
+fn json_object<'a>(entries: impl Iterator<Item = (&'a str, &'a Value)>) -> String {
+    let entries = entries.filter(|(_, value)| !value.is_function() || struct_parts(value).is_some());
+    let entries: Vec<_> =
+        entries.map(|(key, value)| format!("{}:{}", Json::from(key), to_json(value))).collect();
+    format!("{{{}}}", entries.join(","))
+}
+
+fn new_struct(fields: Value, text: &str, json: &str) -> Value {
+    let parts = Value::from(vec![fields, text.to_value(), json.to_value()]);
+    Value::Function(Arc::new(move |_| Ok(parts.clone())))
+}
+
+/// Returns the map of fields, the printed text and the JSON of a struct, or `None` for any other value.
+fn struct_parts(value: &Value) -> Option<[Value; 3]> {
+    let Value::Function(function) = value else { return None };
+    let Ok(Value::List(parts)) = function(&[]) else { return None };
+    parts.to_vec().try_into().ok()
+}
+
+/// Converts the field `name` of the struct `parent` if its Go type is `time.Duration` or `time.Time`.
+fn with_time_types(parent: &str, name: &str, value: Value) -> Value {
+    let is_time = match name {
+        "CreatedAt" => parent != "Volume",
+        "Created" => parent == "Network",
+        "StartedAt" | "CompletedAt" => parent == "UpdateStatus",
+        _ => matches!(name, "UpdatedAt" | "Timestamp" | "LastExecution"),
+    };
+    match &value {
+        Value::Int(nanos) if DURATIONS.contains(&name) => Value::Uint(nanos.cast_unsigned()),
+        Value::String(time) if is_time => {
+            new_struct(map(std::iter::empty()), &go_time(time).to_uppercase(), &to_json(&value))
+        }
+        _ => value,
+    }
+}
+
+/// A deserializer that feeds `json` to a wire type and stores the Go value that the type's requests imply.
+///
+/// It supplies every field of a struct, with `null` for an omitted one, and so learns each field's zero value.
+struct Recorder<'a> {
+    json: &'a Json,
+    value: &'a mut Value,
+}
+
+impl<'a> Recorder<'a> {
+    /// Feeds the entries of a struct or map to `visitor`, and returns their values.
+    fn visit_entries<'de, V: Visitor<'de>>(
+        &self,
+        keys: Vec<&'a str>,
+        visitor: V,
+    ) -> Result<(V::Value, Entries<'a>), Error> {
+        let mut entries: Vec<_> = keys.into_iter().map(|key| (key, Value::Nil)).collect();
+        let recorders =
+            entries.iter_mut().map(|(key, value)| (*key, Recorder { json: &self.json[*key], value }));
+        Ok((visitor.visit_map(MapDeserializer::new(recorders))?, entries))
+    }
+
+    fn keys(&self) -> impl Iterator<Item = &'a str> + use<'a> {
+        self.json.as_object().into_iter().flatten().map(|(key, _)| key.as_str())
+    }
+}
+
+/// Implements `deserialize_*` methods that replace `null` with a zero value.
+macro_rules! scalars {
+    ($($zero:expr => $($method:ident)+;)+) => {$($(
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+            let json = if self.json.is_null() { &Json::from($zero) } else { self.json };
+            Recorder { json, value: self.value }.deserialize_any(visitor)
+        }
+    )+)+};
+}
+
+impl<'de> Deserializer<'de> for Recorder<'_> {
+    type Error = Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        *self.value = untyped(self.json);
+        self.json.clone().deserialize_any(visitor)
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let result = visitor.visit_some(Recorder { json: self.json, value: self.value });
+        if self.json.is_null() && !matches!(self.value, Value::List(_) | Value::Map(_)) {
+            *self.value = Value::Nil;
+        }
+        result
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let items = self.json.as_array().map_or(&[][..], Vec::as_slice);
+        let mut values = vec![Value::Nil; items.len()];
+        let recorders = items.iter().zip(&mut values).map(|(json, value)| Recorder { json, value });
+        let result = visitor.visit_seq(SeqDeserializer::new(recorders));
+        *self.value = Value::List(if self.json.is_null() { NIL_SLICE.clone() } else { values.into() });
+        result
+    }
+
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let (result, entries) = self.visit_entries(self.keys().collect(), visitor)?;
+        *self.value =
+            if self.json.is_null() { Value::Map(NIL_MAP.clone()) } else { map(entries.into_iter()) };
+        Ok(result)
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        // A Docker Engine sends fields that the wire types lack. Serde ignores them, which records them untyped.
+        let unknown = self.keys().filter(|key| !fields.contains(key));
+        let (result, entries) =
+            self.visit_entries(fields.iter().copied().chain(unknown).collect(), visitor)?;
+        *self.value = record_struct(name, self.json, entries);
+        Ok(result)
+    }
+
+    scalars! {
+        false => deserialize_bool;
+        "" => deserialize_string;
+        0 => deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_i64 deserialize_f32;
+    }
+
+    serde::forward_to_deserialize_any! {
+        i8 i16 i32 f64 char str bytes byte_buf unit unit_struct newtype_struct tuple tuple_struct enum identifier
+        ignored_any
+    }
+}
+
+impl IntoDeserializer<'_, Error> for Recorder<'_> {
+    type Deserializer = Self;
+
+    fn into_deserializer(self) -> Self {
+        self
+    }
+}
+
+fn record_struct(name: &str, json: &Json, fields: Entries<'_>) -> Value {
+    let fields: Vec<_> =
+        fields.into_iter().map(|(key, value)| (key, with_time_types(name, key, value))).collect();
+    let texts: Vec<_> = fields.iter().map(|(_, value)| display(value).to_string()).collect();
+    // The daemon omits the same fields as Go's `omitempty` does.
+    let sent = fields.iter().filter(|(key, _)| json.get(key).is_some());
+    let json = json_object(sent.map(|(key, value)| (*key, value)));
+    // Docker's `Version` has a `String` method that prints only the index.
+    let text = if name == "Version" { texts.concat() } else { format!("{{{}}}", texts.join(" ")) };
+    new_struct(map(fields.into_iter()), &text, &json)
+}

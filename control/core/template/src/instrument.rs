@@ -1,0 +1,100 @@
+//! Rewrites a syntax tree so that gotmpl calls our hooks, which [`crate::engine`] implements as template functions.
+//!
+//! For example, `{{upper .A.B}}` becomes `{{upper (GET . "A" "B") | GET | PRINT}}`. The names of the hooks contain a
+//! space, so a template cannot call them.
+
+use std::mem;
+
+use gotmpl::parse::{CommandNode, Expr, ListNode, Node, PipeNode, Pos};
+
+use crate::error::TemplateError;
+
+/// Hook that every value passes through. Its arguments are the value and a path of field names, which may be empty.
+pub const GET: &str = "hook get";
+/// Hook that receives the value that an action prints.
+pub const PRINT: &str = "hook print";
+/// Hook that receives the value that `range` iterates over.
+pub const RANGE: &str = "hook range";
+/// Hook that receives a field and the arguments that follow it, as in `{{.Label "a"}}`.
+pub const METHOD: &str = "hook method";
+
+/// The position of inserted nodes. gotmpl does not report positions during execution.
+const INSERTED: Pos = Pos { offset: 0, line: 0 };
+
+/// Inserts the hooks into `list`. Fails if the template calls a function that is not in `functions`.
+pub fn instrument(list: &mut ListNode, functions: &[&str]) -> Result<(), TemplateError> {
+    for node in &mut list.nodes {
+        let is_range = matches!(node, Node::Range(_));
+        match node {
+            Node::Action(action) => {
+                pipeline(&mut action.pipe, functions)?;
+                if action.pipe.decl.is_empty() {
+                    action.pipe.commands.push(hook(PRINT, []));
+                }
+            }
+            Node::If(branch) | Node::With(branch) | Node::Range(branch) => {
+                pipeline(&mut branch.pipe, functions)?;
+                branch.pipe.commands.extend(is_range.then(|| hook(RANGE, [])));
+                instrument(&mut branch.body, functions)?;
+                branch.else_body.iter_mut().try_for_each(|body| instrument(body, functions))?;
+            }
+            Node::Template(call) => match &mut call.pipe {
+                Some(pipe) => pipeline(pipe, functions)?,
+                None => call.pipe = Some(get(Expr::Nil(INSERTED), Vec::new())),
+            },
+            Node::List(list) => instrument(list, functions)?,
+            Node::Text(_) | Node::Define(_) | Node::Break(_) | Node::Continue(_) => {}
+        }
+    }
+    Ok(())
+}
+
+fn pipeline(pipe: &mut PipeNode, functions: &[&str]) -> Result<(), TemplateError> {
+    for (position, command) in mem::take(&mut pipe.commands).into_iter().enumerate() {
+        let has_arguments = position > 0 || command.args.len() > 1;
+        let mut args = Vec::with_capacity(command.args.len());
+        for expr in command.args {
+            match expr {
+                Expr::Identifier(_, ref name) if args.is_empty() && functions.contains(&name.as_str()) => {
+                    args.push(expr);
+                }
+                _ if args.is_empty() && has_arguments => {
+                    args.extend([Expr::Identifier(INSERTED, METHOD.into()), operand(expr, functions)?]);
+                }
+                _ => args.push(operand(expr, functions)?),
+            }
+        }
+        let is_call = matches!(args.first(), Some(Expr::Identifier(..)));
+        pipe.commands.push(CommandNode { pos: command.pos, args });
+        pipe.commands.extend(is_call.then(|| hook(GET, [])));
+    }
+    Ok(())
+}
+
+fn operand(expr: Expr, functions: &[&str]) -> Result<Expr, TemplateError> {
+    let (base, path) = match expr {
+        Expr::Pipe(pos, mut pipe) => {
+            pipeline(&mut pipe, functions)?;
+            return Ok(Expr::Pipe(pos, pipe));
+        }
+        Expr::Identifier(_, name) if !functions.contains(&name.as_str()) => {
+            return Err(TemplateError::Syntax { reason: format!("function \"{name:.64}\" not defined") });
+        }
+        Expr::Field(pos, path) => (Expr::Dot(pos), path),
+        Expr::Variable(pos, name, path) => (Expr::Variable(pos, name, Vec::new()), path),
+        Expr::Chain(_, base, path) => (operand(*base, functions)?, path),
+        other => (other, Vec::new()),
+    };
+    let path = path.iter().map(|name| Expr::String(INSERTED, name.as_str().into()));
+    Ok(Expr::Pipe(INSERTED, get(base, path.collect())))
+}
+
+fn get(base: Expr, path: Vec<Expr>) -> PipeNode {
+    let commands = vec![hook(GET, [base].into_iter().chain(path))];
+    PipeNode { pos: INSERTED, decl: Vec::new(), commands, is_assign: false }
+}
+
+fn hook(name: &str, args: impl IntoIterator<Item = Expr>) -> CommandNode {
+    let args = [Expr::Identifier(INSERTED, name.into())].into_iter().chain(args);
+    CommandNode { pos: INSERTED, args: args.collect() }
+}
