@@ -391,6 +391,24 @@ async fn a_disk_that_hangs_keeps_new_tasks_away_and_no_dead_one_in_the_balancers
     drop(disk);
 }
 
+#[tokio::test]
+async fn heartbeats_do_not_rebuild_the_network() {
+    let agent = Agent::start(&FakeRuntime::default()).await;
+    let rebuilds = || agent.handle.state.borrow().network_rebuilds;
+    agent.tell_nothing();
+    agent.held().await;
+    let before = rebuilds();
+    for _ in 0..10 {
+        let (reply, response) = oneshot::channel();
+        agent.handle.events.send(Event::Attest(reply)).unwrap();
+        response.await.unwrap();
+    }
+    assert_eq!(rebuilds(), before);
+    agent.tell_nothing();
+    agent.held().await;
+    assert_eq!(rebuilds(), before + 1);
+}
+
 /// What the node says next of what keeps it from taking new tasks.
 async fn hindrance(agent: &Agent) -> String {
     let told = async {

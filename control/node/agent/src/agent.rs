@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use self::saving::Saving;
 use super::applied_versions::AppliedVersions;
 use super::drain::DEREGISTRATION_TIMEOUT;
-use super::facts::{NodeFacts, next_dns_client};
+use super::facts::{LocalFacts, NodeFacts, next_dns_client};
 use super::handle::{AgentState, Event, Inbox, Outcome};
 use super::image_fetcher::ImageFetcher;
 use super::managed_task::{ManagedTask, SHORTAGE_PATIENCE};
@@ -56,6 +56,8 @@ pub struct Agent {
     role_spec: watch::Sender<Option<NodeRoleSpec>>,
     set: AssignmentSet,
     version: u64,
+    /// The facts that the newest view was computed from; `None` when the assignments have changed since.
+    rendered: Option<LocalFacts>,
     /// Versions on their way into the network.
     versions: AppliedVersions,
     tasks: BTreeMap<TaskId, ManagedTask>,
@@ -105,6 +107,7 @@ pub async fn start<N: NodeNetwork>(
         role_spec,
         set: AssignmentSet::default(),
         version: 0,
+        rendered: None,
         versions: AppliedVersions::default(),
         tasks: BTreeMap::new(),
         unknown: BTreeMap::new(),
@@ -203,6 +206,7 @@ impl Agent {
             return;
         }
         self.versions.take_in(self.version);
+        self.rendered = None;
         self.unsaved = true;
         self.role_spec.send_if_modified(|told| {
             let changed = told.as_ref() != Some(&self.set.role_spec);
@@ -408,6 +412,7 @@ impl Agent {
         let state = AgentState {
             running: count(|run| matches!(run.process, Process::Running { .. })),
             present: count(|run| !run.removed),
+            ..*self.state.borrow()
         };
         self.state.send_if_modified(|old| {
             let changed = *old != state;

@@ -110,6 +110,8 @@ pub struct AgentState {
     pub running: usize,
     /// Tasks that still have something on this node.
     pub present: usize,
+    /// Number of times that the agent has computed the node's network state and DNS table.
+    pub network_rebuilds: u64,
 }
 
 /// The ways to and from an agent. They are there before the agent is, so that a session can be held while it

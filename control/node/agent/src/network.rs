@@ -30,7 +30,7 @@ const REVIVAL: Duration = Duration::from_millis(200);
 pub struct Network {
     dataplane: Arc<Dataplane>,
     /// Those that the dataplane was told last.
-    names_in_kernel: Arc<Mutex<Option<Table>>>,
+    names_in_kernel: Arc<Mutex<Option<Arc<Table>>>>,
     dns: Arc<Dns>,
     /// What encrypts for it.
     pub encryption: Encryption,
@@ -97,18 +97,16 @@ fn dns_launch(run_dir: &Path, netns: PathBuf, own: SocketAddr) -> Launch {
 
 impl Network {
     /// Hands names to the programs, and to the DNS server, which answers what these do not. Neither waits for the other.
-    async fn name(&self, table: &Table) -> Result<(), String> {
+    async fn name(&self, table: &Arc<Table>) -> Result<(), String> {
         let in_kernel = self.name_in_kernel(table).await;
         self.dns.publish(table).await.map_err(|error| error.to_string())?;
         in_kernel.map_err(|error| error.to_string())
     }
 
-    async fn name_in_kernel(&self, table: &Table) -> Result<(), DataplaneError> {
+    async fn name_in_kernel(&self, table: &Arc<Table>) -> Result<(), DataplaneError> {
         let mut known = self.names_in_kernel.lock().await;
-        let KernelNames { networks, names, all } = KernelNames::new(table, known.as_ref());
-        if known.as_ref() != Some(table) {
-            *known = Some(table.clone());
-        }
+        let KernelNames { networks, names, all } = KernelNames::new(table, known.as_deref());
+        *known = Some(Arc::clone(table));
         // What cannot be written now the dataplane writes the next time.
         self.dataplane.change_names(networks, names, all).await
     }
@@ -156,13 +154,13 @@ struct Dns {
 struct DnsState {
     server: Option<DnsControl>,
     /// What it was told last, whatever its number.
-    told: Option<Table>,
+    told: Option<Arc<Table>>,
     version: u64,
 }
 
 impl Dns {
     /// Hands the table to the server, unless it has it.
-    async fn publish(self: &Arc<Self>, table: &Table) -> Result<(), ControlError> {
+    async fn publish(self: &Arc<Self>, table: &Arc<Table>) -> Result<(), ControlError> {
         let mut state = self.state.lock().await;
         if state.server.is_some() && state.told.as_ref() == Some(table) {
             return Ok(());
@@ -170,17 +168,17 @@ impl Dns {
         self.tell(&mut state, table).await
     }
 
-    async fn tell(self: &Arc<Self>, state: &mut DnsState, table: &Table) -> Result<(), ControlError> {
+    async fn tell(self: &Arc<Self>, state: &mut DnsState, table: &Arc<Table>) -> Result<(), ControlError> {
         let server = match state.server.clone() {
             Some(server) => server,
             None => self.find(state).await?,
         };
         // Versions go on counting over restarts of the daemon.
         state.version = (state.version + 1).max(milliseconds());
-        let numbered = Table { version: state.version, ..table.clone() };
+        let numbered = Table { version: state.version, ..Table::clone(table) };
         match server.publish(&numbered).await {
             Ok(_) => {
-                state.told = Some(table.clone());
+                state.told = Some(Arc::clone(table));
                 Ok(())
             }
             Err(error) => {

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::future::Future;
+use std::sync::Arc;
 
 use mesh_dataplane::desired::DesiredState;
 use mesh_dns::table::Table;
@@ -15,7 +16,7 @@ pub struct DesiredNetwork {
     /// Interfaces, routes, balancers.
     pub state: DesiredState,
     /// Names.
-    pub names: Table,
+    pub names: Arc<Table>,
     /// Keys, where it has an encrypted network.
     pub encryption: Option<DesiredEncryption>,
 }

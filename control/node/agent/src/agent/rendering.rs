@@ -6,10 +6,11 @@ use super::Agent;
 use crate::encryption::desired::DesiredEncryption;
 use crate::facts::LocalFacts;
 use crate::handle::Event;
+use crate::network_reconciler::NumberedNetwork;
 use crate::node_network::DesiredNetwork;
 use crate::outbox::Obstacle;
 use crate::task_state_machine::EndpointPhase;
-use crate::{desired_network, dns_table, network_reconciler, reachability};
+use crate::{desired_network, dns_table, reachability};
 
 impl Agent {
     fn facts(&self) -> LocalFacts {
@@ -26,20 +27,9 @@ impl Agent {
             return;
         }
         let facts = self.facts();
-        self.outbox.put_reachable(reachability::reachable_though_away(&self.set, &facts));
-        let mut state = desired_network::desired_state(&self.set, &facts);
-        if let Some(earlier) = &self.views.borrow().view {
-            state = state.sharing_with(&earlier.state);
-        }
-        let names = dns_table::dns_table(&self.set, &facts, 0);
-        let fresh = DesiredNetwork { state, names, encryption: DesiredEncryption::of(&self.set, &self.node) };
-        let generation = self.views.borrow().generation;
-        let changed = self.views.borrow().view.as_deref() != Some(&fresh);
-        if changed {
-            self.views.send_replace(network_reconciler::NumberedNetwork {
-                generation: generation + 1,
-                view: Some(Arc::new(fresh)),
-            });
+        if self.rendered.as_ref() != Some(&facts) {
+            self.rebuild(&facts);
+            self.rendered = Some(facts);
         }
         let generation = self.views.borrow().generation;
         let version = self.versions.rendered(generation);
@@ -54,6 +44,22 @@ impl Agent {
         if waiting && generation <= self.tried() {
             // Nobody else tells of this view any more.
             let _ = self.events.send(Event::Again);
+        }
+    }
+
+    /// Computes the network state and the DNS table, and publishes them as a new view if they have changed.
+    fn rebuild(&self, facts: &LocalFacts) {
+        self.state.send_modify(|state| state.network_rebuilds += 1);
+        self.outbox.put_reachable(reachability::reachable_though_away(&self.set, facts));
+        let mut state = desired_network::desired_state(&self.set, facts);
+        if let Some(earlier) = &self.views.borrow().view {
+            state = state.sharing_with(&earlier.state);
+        }
+        let names = Arc::new(dns_table::dns_table(&self.set, facts, 0));
+        let fresh = DesiredNetwork { state, names, encryption: DesiredEncryption::of(&self.set, &self.node) };
+        if self.views.borrow().view.as_deref() != Some(&fresh) {
+            let generation = self.views.borrow().generation + 1;
+            self.views.send_replace(NumberedNetwork { generation, view: Some(Arc::new(fresh)) });
         }
     }
 
