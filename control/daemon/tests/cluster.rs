@@ -343,6 +343,28 @@ async fn the_session_of_an_agent_that_does_not_read_what_it_is_told_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn service_changes_reach_a_node_in_batches() {
+    let cluster = Cluster::start().await;
+    let worker = Worker::join(&cluster).await;
+    worker.served().await;
+    assert!(cluster.wait_converged(PATIENCE).await.converged);
+    let journal = worker.runtime.journal();
+    let (before, started) = (journal.lock().unwrap().len(), std::time::Instant::now());
+    for number in 0..50 {
+        cluster.create_service(&format!("web{number}"), 0).await;
+    }
+    assert!(cluster.wait_converged(PATIENCE).await.converged, "the last batch is sent");
+    let applied = journal.lock().unwrap().len() - before;
+    // Batches are at least 100 ms apart, and the registration of the node may flush one early. A slow machine only
+    // raises this limit.
+    let limit = 2 + started.elapsed().as_millis() / 100;
+    assert!(
+        (1..=limit).contains(&(applied as u128)),
+        "the network was applied {applied} times, limit {limit}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_is_settled_once_the_slowest_node_has_it_and_the_dead_are_not_waited_for() {
     let cluster = Cluster::start().await;
     let (quick, slow) = (Worker::join(&cluster).await, Worker::join(&cluster).await);

@@ -4,7 +4,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::convert::Infallible;
 use std::net::IpAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use mesh_core::assignment::{AssignmentDigest, AssignmentUpdate};
@@ -28,9 +28,11 @@ use crate::rpc_services::dispatcher::Outbound;
 
 mod history_follower;
 mod inbox;
+mod service_batch;
 
 use self::history_follower::HistoryFollower;
 pub use self::inbox::{Ended, Inbox, Queued};
+use self::service_batch::ServiceBatch;
 
 /// A session that was opened.
 #[derive(Debug)]
@@ -121,6 +123,7 @@ struct Term<'a> {
     seen: u64,
     changes: CommitStream,
     sessions: HashMap<SessionId, (NodeId, Outbound)>,
+    batch: ServiceBatch,
     /// Sessions that did not keep up, of which the core does not know yet that they are over.
     lost: Vec<(NodeId, SessionId)>,
     /// How proposals ended.
@@ -142,6 +145,7 @@ impl<'a> Term<'a> {
             seen: store.index(),
             changes,
             sessions: HashMap::new(),
+            batch: ServiceBatch::new(Instant::now()),
             lost: Vec::new(),
             outcomes: mpsc::unbounded_channel(),
             convergence,
@@ -155,6 +159,7 @@ impl<'a> Term<'a> {
         self.step(Event::Wake);
         loop {
             let wait = self.wake_at.map_or(Duration::MAX, |at| at.since(now()));
+            let wait = wait.min(self.batch.wait(Instant::now()));
             tokio::select! {
                 biased;
                 committed = self.changes.recv() => {
@@ -259,7 +264,15 @@ impl<'a> Term<'a> {
             tracing::warn!(%node, "a node does not bring what it is told into its network; tasks leave without waiting for it");
         }
         for (session, update) in send {
-            self.assign(session, &update);
+            for update in self.batch.push(session, update) {
+                self.assign(session, &update);
+            }
+        }
+        if self.batch.wait(Instant::now()).is_zero() {
+            for (session, update) in self.batch.flush(Instant::now(), self.leader.store().services().count())
+            {
+                self.assign(session, &update);
+            }
         }
         for (session, number) in acknowledge {
             self.tell(session, manager_message::Kind::Taken(StatusesTaken { number }));

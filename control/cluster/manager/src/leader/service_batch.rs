@@ -1,0 +1,132 @@
+//! Batches assignment updates that change only services.
+//!
+//! Every node receives the name of every service, and each update makes its agent rebuild the DNS table and save its
+//! state. That work is proportional to the number of services, and so is the interval between batches. A burst of
+//! changes therefore takes the same share of the CPU at any cluster size. To the core, a batch is only a network delay.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use mesh_core::assignment::{AssignmentChanges, AssignmentUpdate};
+use mesh_core::id::SessionId;
+
+/// Minimum interval between batches.
+const INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// Time that each service in the cluster adds to the interval.
+const INTERVAL_PER_SERVICE: Duration = Duration::from_micros(50);
+/// Maximum interval between batches, and therefore the maximum delay of an update.
+const INTERVAL_MAX: Duration = Duration::from_secs(1);
+
+/// The updates that are waiting for the next batch, merged into one increment per session.
+#[derive(Debug)]
+pub(super) struct ServiceBatch {
+    pending: BTreeMap<SessionId, AssignmentUpdate>,
+    /// Earliest time of the next batch.
+    next: Instant,
+}
+
+impl ServiceBatch {
+    /// Returns an empty batch that is due at once.
+    pub fn new(now: Instant) -> Self {
+        Self { pending: BTreeMap::new(), next: now }
+    }
+
+    /// Adds an update to the batch if it changes only services. Any other update is returned for immediate sending,
+    /// preceded by the session's pending update.
+    pub fn push(&mut self, session: SessionId, mut update: AssignmentUpdate) -> Vec<AssignmentUpdate> {
+        let (to, changes) = match &mut update {
+            AssignmentUpdate::Increment { to, changes, .. } if changes_only_services(changes) => {
+                (to, changes)
+            }
+            _ => return self.pending.remove(&session).into_iter().chain([update]).collect(),
+        };
+        if let Some(AssignmentUpdate::Increment { to: end, changes: merged, .. }) =
+            self.pending.get_mut(&session)
+        {
+            *end = *to;
+            merged.services.extend(std::mem::take(&mut changes.services));
+            merged.service_names.extend(std::mem::take(&mut changes.service_names));
+        } else {
+            self.pending.insert(session, update);
+        }
+        Vec::new()
+    }
+
+    /// Returns the time until the pending updates are due, or `Duration::MAX` if there are none.
+    pub fn wait(&self, now: Instant) -> Duration {
+        if self.pending.is_empty() { Duration::MAX } else { self.next.saturating_duration_since(now) }
+    }
+
+    /// Removes the pending updates and schedules the next batch for a cluster with this number of `services`.
+    pub fn flush(&mut self, now: Instant, services: usize) -> BTreeMap<SessionId, AssignmentUpdate> {
+        let interval = INTERVAL_MIN + INTERVAL_PER_SERVICE * u32::try_from(services).unwrap_or(u32::MAX);
+        self.next = now + interval.min(INTERVAL_MAX);
+        std::mem::take(&mut self.pending)
+    }
+}
+
+/// Returns whether services changed and nothing else did. The empty increment that resumes a session must not wait.
+fn changes_only_services(changes: &AssignmentChanges) -> bool {
+    let (services, service_names) = (changes.services.clone(), changes.service_names.clone());
+    !changes.is_empty()
+        && *changes == AssignmentChanges { services, service_names, ..AssignmentChanges::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_core::assignment::AssignmentSet;
+    use mesh_core::id::ServiceId;
+    use mesh_core::object::EndpointId;
+
+    use super::*;
+
+    const SESSION: SessionId = SessionId::from_bits(1);
+
+    fn increment(to: u64, changes: AssignmentChanges) -> AssignmentUpdate {
+        AssignmentUpdate::Increment { from: to - 1, to, changes: Box::new(changes) }
+    }
+
+    /// Returns an increment that creates one of seven services or, for every third version, removes it.
+    fn service_change(to: u64) -> AssignmentUpdate {
+        let name = (!to.is_multiple_of(3)).then(|| to.to_string());
+        let service_names = [(ServiceId::from_bits((to % 7).into()), name)].into();
+        increment(to, AssignmentChanges { service_names, ..AssignmentChanges::default() })
+    }
+
+    #[test]
+    fn larger_clusters_get_fewer_batches_with_the_same_result() {
+        for (services, expected_batches) in [(100, 20), (10_000, 4), (1_000_000, 2)] {
+            let mut now = Instant::now();
+            let (mut batch, mut batches) = (ServiceBatch::new(now), 0);
+            let [mut batched, mut direct] = [(); 2].map(|()| (AssignmentSet::default(), 0));
+            for version in 1..=2_000 {
+                direct.0.apply_update(&mut direct.1, service_change(version)).unwrap();
+                assert_eq!(batch.push(SESSION, service_change(version)), []);
+                if batch.wait(now).is_zero() {
+                    let update = batch.flush(now, services).remove(&SESSION).unwrap();
+                    batched.0.apply_update(&mut batched.1, update).unwrap();
+                    assert_eq!(batched, direct);
+                    batches += 1;
+                }
+                now += Duration::from_millis(1);
+            }
+            assert_eq!(batches, expected_batches, "{services} services");
+        }
+    }
+
+    #[test]
+    fn other_updates_are_sent_at_once_and_in_order() {
+        let endpoints = [(EndpointId(1), None)].into();
+        for update in [
+            increment(2, AssignmentChanges { endpoints, ..AssignmentChanges::default() }),
+            increment(2, AssignmentChanges::default()),
+            AssignmentUpdate::Full { version: 2, set: Box::default() },
+        ] {
+            let now = Instant::now();
+            let mut batch = ServiceBatch::new(now);
+            assert_eq!(batch.push(SESSION, service_change(1)), []);
+            assert_eq!(batch.push(SESSION, update.clone()), [service_change(1), update]);
+            assert_eq!(batch.wait(now), Duration::MAX);
+        }
+    }
+}
