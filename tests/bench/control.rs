@@ -1,6 +1,7 @@
 //! The control plane against the figures of a real Docker Swarm on one such machine (single node, local
 //! images: its best case).
 
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -11,14 +12,14 @@ use serde_json::{Value, json};
 
 use crate::Failed;
 use crate::http::Client;
-use crate::lab::{Lab, wait};
+use crate::lab::{Lab, PATIENCE, wait};
 use crate::table::Target::{AtLeast, AtMost};
 use crate::table::{Row, median};
 
 /// Services created one after the other, then by several clients; together as many as Swarm was asked to list.
-const SERIAL: u64 = 508;
-const PARALLEL: u64 = 1_600;
-const CLIENTS: u64 = 16;
+const SERIAL: u32 = 508;
+const PARALLEL: u32 = 1_600;
+const CLIENTS: u32 = 16;
 
 /// How often each rate is measured; the middle one counts.
 const ROUNDS: usize = 3;
@@ -50,7 +51,7 @@ pub fn three_managers(rows: &mut Vec<Row>) -> Result<(), Failed> {
     let leader = leader(&lab, 1)?;
     creates(&lab, leader, rows)?;
     let follower = if leader == 1 { 2 } else { 1 };
-    let rate = rate(&lab, follower, PARALLEL, CLIENTS)?;
+    let (_, rate) = create(&lab.socket(follower), PARALLEL, CLIENTS)?;
     rows.push(Row::new("creates/s, 16 clients, at a follower", "", rate, "/s", AtLeast(4_000.0)));
     failovers(&lab, rows)
 }
@@ -94,12 +95,14 @@ fn service(replicas: u64) -> Value {
 /// Serial and parallel creates at `node`; afterwards there are as many services as Swarm was asked to list.
 fn creates(lab: &Lab, node: u8, rows: &mut Vec<Row>) -> Result<(), Failed> {
     let (mut serial, mut parallel) = (Vec::new(), Vec::new());
-    for round in 0..ROUNDS {
-        if round > 0 {
-            remove_all(lab, node)?;
+    let (socket, mut ids) = (lab.socket(node), Vec::new());
+    for _ in 0..ROUNDS {
+        remove(&socket, &std::mem::take(&mut ids))?;
+        for (rates, count, clients) in [(&mut serial, SERIAL, 1), (&mut parallel, PARALLEL, CLIENTS)] {
+            let (created, rate) = create(&socket, count, clients)?;
+            ids.extend(created);
+            rates.push(rate);
         }
-        serial.push(rate(lab, node, SERIAL, 1)?);
-        parallel.push(rate(lab, node, PARALLEL, CLIENTS)?);
     }
     let spread = |rates: &mut Vec<f64>| {
         rates.sort_by(f64::total_cmp);
@@ -114,29 +117,29 @@ fn creates(lab: &Lab, node: u8, rows: &mut Vec<Row>) -> Result<(), Failed> {
     Ok(())
 }
 
-/// Services a second, each acknowledged; every client keeps its connection.
-fn rate(lab: &Lab, node: u8, count: u64, clients: u64) -> Result<f64, Failed> {
-    let mut open: Vec<Client> = (0..clients).map(|_| lab.client(node)).collect::<Result<_, _>>()?;
-    let begun = Instant::now();
-    thread::scope(|scope| {
-        let work = |client: &mut Client| -> Result<(), Failed> {
-            for _ in 0..count / clients {
-                client.post("/services/create", &service(0))?.json()?;
-            }
-            Ok(())
+/// Creates `count` services without replicas, over one connection per client. Returns their IDs and the creates per second.
+pub fn create(socket: &Path, count: u32, clients: u32) -> Result<(Vec<String>, f64), Failed> {
+    let open: Vec<Client> = (0..clients).map(|_| Client::open(socket, PATIENCE)).collect::<Result<_, _>>()?;
+    let work = |mut client: Client| -> Result<Vec<String>, Failed> {
+        let create = |_| {
+            let created = client.post("/services/create", &service(0))?.json()?;
+            Ok(created["ID"].as_str().ok_or("no service id")?.to_owned())
         };
-        let threads: Vec<_> = open.iter_mut().map(|client| scope.spawn(move || work(client))).collect();
-        threads.into_iter().try_for_each(|thread| thread.join().map_err(|_| "a client panicked")?)
-    })?;
-    #[allow(clippy::cast_precision_loss, reason = "thousands")]
-    let count = (count / clients * clients) as f64;
-    Ok(count / begun.elapsed().as_secs_f64())
+        (0..count / clients).map(create).collect()
+    };
+    let begun = Instant::now();
+    let ids: Result<Vec<_>, Failed> = thread::scope(|scope| {
+        let threads: Vec<_> = open.into_iter().map(|client| scope.spawn(move || work(client))).collect();
+        threads.into_iter().map(|thread| thread.join().map_err(|_| "a client panicked")?).collect()
+    });
+    let rate = f64::from(count / clients * clients) / begun.elapsed().as_secs_f64();
+    Ok((ids?.concat(), rate))
 }
 
-fn remove_all(lab: &Lab, node: u8) -> Result<(), Failed> {
-    let mut client = lab.client(node)?;
-    let services = client.get("/services")?.json()?;
-    for id in services.as_array().into_iter().flatten().filter_map(|service| service["ID"].as_str()) {
+/// Removes services one after the other.
+pub fn remove(socket: &Path, ids: &[String]) -> Result<(), Failed> {
+    let mut client = Client::open(socket, PATIENCE)?;
+    for id in ids {
         client.delete(&format!("/services/{id}"))?.json()?;
     }
     Ok(())

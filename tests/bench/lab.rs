@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use mesh_lab::layout::Layout;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::Failed;
 use crate::http::Client;
@@ -66,6 +66,13 @@ impl Lab {
             .stderr(log)
             .spawn()?;
         wait("engine that listens", || Ok(UnixStream::connect(self.engine_socket()).ok().map(drop)))
+    }
+
+    /// Makes the lab's Docker Engine a single-node Docker Swarm.
+    pub fn init_swarm(&self) -> Result<(), Failed> {
+        let addresses = json!({"ListenAddr": "127.0.0.1:12377", "AdvertiseAddr": "127.0.0.1:12377"});
+        Client::open(&self.engine_socket(), PATIENCE)?.post("/swarm/init", &addresses)?.json()?;
+        Ok(())
     }
 
     pub fn client(&self, node: u8) -> io::Result<Client> {

@@ -3,6 +3,7 @@
 //!
 //! `cargo bench -p mesh-tests --bench bench -- WORD …` measures the parts whose names hold one of the words.
 
+mod changes;
 mod control;
 mod dns_servers;
 mod http;
@@ -46,7 +47,7 @@ type Failed = Box<dyn Error + Send + Sync>;
 /// One part: its name, whose figures stand beside ours, and what measures it.
 type Part = (&'static str, &'static str, fn(&mut Vec<Row>) -> Result<(), Failed>);
 
-const PARTS: [Part; 15] = [
+const PARTS: [Part; 16] = [
     ("dataplane: traffic", "others, × routed", traffic::beside_routing),
     ("dataplane: joined sockets", "others", traffic::joined_sockets),
     ("dataplane: encrypted", "in clear", traffic::encrypted),
@@ -59,6 +60,7 @@ const PARTS: [Part; 15] = [
     ("control plane: one manager", "Swarm", control::one_manager),
     ("control plane: three managers", "Swarm", control::three_managers),
     ("control plane: tasks", "Swarm", control::tasks),
+    ("changes beside Docker Swarm", "Swarm", changes::beside_swarm),
     ("tasks beside Docker Swarm", "Swarm", swarm::beside_swarm),
     ("names: DNS server, 1,000 names", "others", dns_servers::beside_others),
     ("names: asked by a task", "DNS server", names::from_a_task),

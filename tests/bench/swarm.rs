@@ -41,12 +41,8 @@ pub fn beside_swarm(rows: &mut Vec<Row>) -> Result<(), Failed> {
     lab.start_default_engine()?;
     let engine = lab.engine_socket();
     let mesh = life(&lab.socket(1), Some(&engine))?;
-    let swarm = {
-        let mut client = Client::open(&engine, PATIENCE)?;
-        let here = json!({"ListenAddr": "127.0.0.1:12377", "AdvertiseAddr": "127.0.0.1:12377"});
-        client.post("/swarm/init", &here)?.json()?;
-        life(&engine, Some(&engine))?
-    };
+    lab.init_swarm()?;
+    let swarm = life(&engine, Some(&engine))?;
     drop(lab);
     let lab = Lab::up(1, 1)?;
     let native = life(&lab.socket(1), None)?;

@@ -1,0 +1,166 @@
+//! Compares the cost of creating, listing and removing services on meshd and on a real Docker Swarm.
+//!
+//! Both run as single-node clusters, one after the other, and receive the same requests. The services have no replicas,
+//! so only the control plane is measured. CPU time and written bytes come from the kernel's counters for the daemon.
+
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use nix::sys::socket::{getsockopt, sockopt};
+use nix::time::clock_getcpuclockid;
+use nix::unistd::Pid;
+
+use crate::Failed;
+use crate::control::{create, remove};
+use crate::http::Client;
+use crate::lab::{Lab, PATIENCE, wait};
+use crate::table::Target::{AtLeast, AtMost};
+use crate::table::{Row, middle};
+
+/// Services that one client creates in a round.
+const SERIAL: u32 = 1_000;
+/// Services that [`CLIENTS`] clients create together in a round.
+const PARALLEL: u32 = 1_104;
+const CLIENTS: u32 = 16;
+/// Number of rounds. The table shows the median.
+const ROUNDS: usize = 3;
+/// Number of `GET /services` requests in a round.
+const LISTS: usize = 15;
+
+/// Cluster sizes, in services, at which the cost of a create is measured.
+const SIZES: [u32; 2] = [100, 10_000];
+/// Number of services that are created and removed in one cycle. The cluster size is the midpoint of a cycle.
+const CYCLE: u32 = 100;
+const CYCLES: u32 = 30;
+
+/// The results of one round.
+struct Round {
+    /// Creates per second with one client.
+    serial: f64,
+    /// Creates per second with [`CLIENTS`] clients.
+    parallel: f64,
+    /// Median duration of `GET /services`, in milliseconds.
+    list: f64,
+    /// Removes per second with one client.
+    removes: f64,
+}
+
+/// The average cost of one create.
+#[derive(Clone, Copy, Default)]
+struct Cost {
+    /// User and system CPU time, in milliseconds.
+    cpu: f64,
+    /// Kilobytes written to storage.
+    written: f64,
+}
+
+/// The results for one daemon.
+struct Results {
+    rounds: Vec<Round>,
+    /// The cost at each of [`SIZES`].
+    costs: Vec<Cost>,
+}
+
+/// Measures meshd, including its DNS server, and then dockerd.
+pub fn beside_swarm(rows: &mut Vec<Row>) -> Result<(), Failed> {
+    let mesh = {
+        let lab = Lab::up(1, 1)?;
+        let meshd = lab.pid(1)?;
+        let dns = PathBuf::from(format!("/proc/{meshd}/root/run/mesh/dns.sock"));
+        let dns = wait("DNS server", || Ok(listener_pid(&dns).ok()))?;
+        measure(&lab.socket(1), &[Pid::from_raw(meshd), dns])?
+    };
+    let lab = Lab::with(&["--nodes", "1", "--runtime", "docker"])?;
+    lab.start_default_engine()?;
+    lab.init_swarm()?;
+    let swarm = measure(&lab.engine_socket(), &[listener_pid(&lab.engine_socket())?])?;
+
+    let medians = |figure: fn(&Round) -> f64| [&mesh, &swarm].map(|it| middle(it.rounds.iter().map(figure)));
+    for (what, [ours, theirs], factor) in [
+        ("creates/s, one client", medians(|round| round.serial), 2.0),
+        ("creates/s, 16 clients", medians(|round| round.parallel), 3.0),
+        ("removes/s", medians(|round| round.removes), 1.0),
+    ] {
+        rows.push(Row::new(what, &format!("{theirs:.0}"), ours, "/s", AtLeast(factor * theirs)));
+    }
+    let [ours, theirs] = medians(|round| round.list);
+    let what = format!("GET /services, {} services", SERIAL + PARALLEL);
+    rows.push(Row::new(&what, &format!("{theirs:.1}"), ours, "ms", AtMost(theirs / 3.0)));
+    for ((size, ours), theirs) in SIZES.into_iter().zip(&mesh.costs).zip(&swarm.costs) {
+        let (what, reference) = (format!("CPU per create, {size} services"), format!("{:.2}", theirs.cpu));
+        rows.push(if size == SIZES[0] {
+            Row::figure(&what, &reference, ours.cpu, "ms")
+        } else {
+            Row::new(&what, &reference, ours.cpu, "ms", AtMost(1.2 * mesh.costs[0].cpu))
+        });
+        let what = format!("written per create, {size} services");
+        rows.push(Row::figure(&what, &format!("{:.1}", theirs.written), ours.written, "KB"));
+    }
+    Ok(())
+}
+
+/// Measures the daemon that listens on `socket` and consists of `processes`.
+fn measure(socket: &Path, processes: &[Pid]) -> Result<Results, Failed> {
+    let rounds = (0..ROUNDS).map(|_| round(socket)).collect::<Result<_, _>>()?;
+    let (mut costs, mut present) = (Vec::new(), 0);
+    for size in SIZES {
+        let missing = size - CYCLE / 2 - present;
+        create(socket, missing, 10)?;
+        present += missing;
+        costs.push(cost(socket, processes)?);
+    }
+    Ok(Results { rounds, costs })
+}
+
+fn round(socket: &Path) -> Result<Round, Failed> {
+    let (mut ids, serial) = create(socket, SERIAL, 1)?;
+    let (more, parallel) = create(socket, PARALLEL, CLIENTS)?;
+    ids.extend(more);
+    let mut client = Client::open(socket, PATIENCE)?;
+    let listed = client.get("/services")?.json()?.as_array().map_or(0, Vec::len);
+    if listed != ids.len() {
+        return Err(format!("GET /services returned {listed} of {} services", ids.len()).into());
+    }
+    let mut lists = Vec::new();
+    for _ in 0..LISTS {
+        let started = Instant::now();
+        client.get("/services")?;
+        lists.push(started.elapsed().as_secs_f64() * 1e3);
+    }
+    let started = Instant::now();
+    remove(socket, &ids)?;
+    let removes = f64::from(SERIAL + PARALLEL) / started.elapsed().as_secs_f64();
+    Ok(Round { serial, parallel, list: middle(lists.into_iter()), removes })
+}
+
+/// Returns the cost of a create at the current cluster size. The removes that keep the size constant are not counted.
+fn cost(socket: &Path, processes: &[Pid]) -> Result<Cost, Failed> {
+    let (mut cost, creates) = (Cost::default(), f64::from(CYCLE * CYCLES));
+    for _ in 0..CYCLES {
+        let before = usage(processes)?;
+        let (ids, _) = create(socket, CYCLE, 1)?;
+        let after = usage(processes)?;
+        cost.cpu += (after.cpu - before.cpu) / creates;
+        cost.written += (after.written - before.written) / creates;
+        remove(socket, &ids)?;
+    }
+    Ok(cost)
+}
+
+/// Returns the total that `processes` have used since they started.
+fn usage(processes: &[Pid]) -> Result<Cost, Failed> {
+    let mut total = Cost::default();
+    for pid in processes {
+        total.cpu += Duration::from(clock_getcpuclockid(*pid)?.now()?).as_secs_f64() * 1e3;
+        let counters = std::fs::read_to_string(format!("/proc/{pid}/io"))?;
+        let bytes = counters.lines().find_map(|line| line.strip_prefix("write_bytes: "));
+        total.written += bytes.ok_or("the kernel does not report write_bytes")?.parse::<f64>()? / 1e3;
+    }
+    Ok(total)
+}
+
+/// Returns the process that listens on a Unix socket.
+fn listener_pid(socket: &Path) -> Result<Pid, Failed> {
+    Ok(Pid::from_raw(getsockopt(&UnixStream::connect(socket)?, sockopt::PeerCredentials)?.pid()))
+}
