@@ -18,10 +18,10 @@ use crate::output::text::plural;
     after_help = "Examples:\n  meshctl swarm init\n  meshctl swarm init --advertise-addr 192.0.2.11 --default-addr-pool 10.64.0.0/12\n  meshctl swarm init --autolock --cert-expiry 720h\n  meshctl swarm init --force-new-cluster --dry-run"
 )]
 pub struct InitArgs {
-    /// Advertised address (format: <ip|interface>[:port])
+    #[arg(help = "Advertised address (format: <ip|interface>[:port])")]
     #[arg(long, value_name = "ADDRESS", default_value = "", hide_default_value = true)]
     advertise_addr: String,
-    /// Listen address (format: <ip>[:port]) [default: 0.0.0.0:2377]
+    #[arg(help = "Listen address (format: <ip>[:port]) [default: 0.0.0.0:2377]")]
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "", hide_default_value = true)]
     listen_addr: String,
     /// Address or interface to use for data path traffic [default: the advertised one]

@@ -14,10 +14,10 @@ pub struct JoinArgs {
     /// Token for entry into the swarm
     #[arg(long, value_name = "TOKEN")]
     token: String,
-    /// Advertised address (format: <ip|interface>[:port])
+    #[arg(help = "Advertised address (format: <ip|interface>[:port])")]
     #[arg(long, value_name = "ADDRESS", default_value = "", hide_default_value = true)]
     advertise_addr: String,
-    /// Listen address (format: <ip>[:port]) [default: 0.0.0.0:2377]
+    #[arg(help = "Listen address (format: <ip>[:port]) [default: 0.0.0.0:2377]")]
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "", hide_default_value = true)]
     listen_addr: String,
     /// Address or interface to use for data path traffic [default: the advertised one]
