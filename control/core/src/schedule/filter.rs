@@ -72,6 +72,8 @@ impl Filter {
 
 /// The first filter that a node does not pass; `None`: it may have the task.
 pub(super) fn failed_filter(node: &Node, load: &NodeLoad, task: &Task) -> Option<Filter> {
+    #[cfg(test)]
+    crate::testing::count_work();
     FILTERS.into_iter().find(|filter| !filter.passes(node, load, task))
 }
 

@@ -39,6 +39,8 @@ impl Store {
 
     /// A task by id.
     pub fn task(&self, id: TaskId) -> Option<&Arc<Task>> {
+        #[cfg(test)]
+        crate::testing::count_work();
         self.tasks.get(&id)
     }
 
@@ -113,19 +115,19 @@ impl Store {
     /// A service's tasks, by slot, then id.
     pub fn service_tasks(&self, service: ServiceId) -> impl Iterator<Item = &Arc<Task>> {
         let range = (service, 0, TaskId::from_bits(0))..=(service, u32::MAX, TaskId::from_bits(u128::MAX));
-        self.slots.range(range).filter_map(|(_, _, task)| self.tasks.get(task))
+        self.slots.range(range).filter_map(|(_, _, task)| self.task(*task))
     }
 
     /// The tasks of one slot of a service, by id.
     pub fn slot_tasks(&self, service: ServiceId, slot: u32) -> impl Iterator<Item = &Arc<Task>> {
         let range = (service, slot, TaskId::from_bits(0))..=(service, slot, TaskId::from_bits(u128::MAX));
-        self.slots.range(range).filter_map(|(_, _, task)| self.tasks.get(task))
+        self.slots.range(range).filter_map(|(_, _, task)| self.task(*task))
     }
 
     /// The tasks placed on a node, by id.
     pub fn node_tasks(&self, node: NodeId) -> impl Iterator<Item = &Arc<Task>> {
         let range = (node, TaskId::from_bits(0))..=(node, TaskId::from_bits(u128::MAX));
-        self.placed.range(range).filter_map(|(_, task)| self.tasks.get(task))
+        self.placed.range(range).filter_map(|(_, task)| self.task(*task))
     }
 
     /// The services that join a network (the ingress network: those that publish a port through it).

@@ -26,13 +26,16 @@ pub(crate) fn cases(usual: u32) -> proptest::test_runner::Config {
     proptest::test_runner::Config { cases, failure_persistence: None, ..Default::default() }
 }
 
-/// Time that this thread has had a processor (`/proc/PID/schedstat`, first field): what a bound on work is
-/// measured in, whatever else the machine does.
 #[cfg(test)]
-pub(crate) fn processor_time() -> std::time::Duration {
-    let text = std::fs::read_to_string("/proc/thread-self/schedstat").expect("a kernel with schedstat");
-    let nanos = text.split(' ').next().and_then(|field| field.parse().ok());
-    std::time::Duration::from_nanos(nanos.expect("nanoseconds"))
+thread_local! {
+    /// Number of task lookups in a store and of scheduler filter runs on a node, since the last reset.
+    pub(crate) static WORK: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
+}
+
+/// Adds one to [`WORK`]. Tests bound this count instead of a time, so the result does not depend on the machine.
+#[cfg(test)]
+pub(crate) fn count_work() {
+    WORK.set(WORK.get() + 1);
 }
 
 impl Seeded {

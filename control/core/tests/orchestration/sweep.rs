@@ -96,9 +96,9 @@ impl Case {
     }
 }
 
-/// Of this many combinations `make test` tries one; `make test-full` (`MESH_LONG`) tries all. It divides the number of
-/// choices of no setting, so each choice meets every other one.
-const STRIDE: usize = 5;
+/// By default, one in this many combinations runs. This stride still covers every combination of any three settings.
+/// `make test-full` (`MESH_LONG`) runs all combinations.
+const STRIDE: usize = 13;
 
 #[test]
 fn every_combination_ends_as_it_should() {

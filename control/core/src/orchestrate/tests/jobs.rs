@@ -267,15 +267,15 @@ fn a_long_job_is_no_burden() {
         ends: Some((Duration::from_millis(50), TaskState::Complete)),
         ..Behaviour::default()
     });
-    let time = processor_time();
     let service = cluster.create_service(job(200, 5000)).unwrap();
     let done = |cluster: &VirtualCluster| completed(cluster, service) == 5000;
     for _ in 0..100 {
         cluster.run_for(Duration::from_millis(200));
     }
     assert!(done(&cluster), "{} are complete", completed(&cluster, service));
-    let time = processor_time().saturating_sub(time);
-    assert!(time < secs(20), "{time:?}");
+    // A leader that rescans the job for each completion needs thousands of steps per task.
+    let per_task = cluster.leader_work / 5000;
+    assert!(per_task <= 600, "{per_task} steps per task");
 }
 
 fn force(cluster: &mut VirtualCluster, service: ServiceId) {

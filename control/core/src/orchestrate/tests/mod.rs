@@ -18,7 +18,7 @@ use std::time::Duration;
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::object::{Task, TaskState};
 use crate::spec::{Availability, RestartCondition, ServiceMode};
-use crate::testing::{Behaviour, VirtualCluster, join_request, processor_time, service_spec};
+use crate::testing::{Behaviour, VirtualCluster, join_request, service_spec};
 
 const SOON: Duration = Duration::from_secs(2);
 
@@ -205,13 +205,13 @@ fn a_batch_fits_the_store_that_it_is_made_for() {
 #[test]
 fn a_crowd_converges() {
     let mut cluster = VirtualCluster::new(100, 5);
-    let (entries, time) = (cluster.applied, processor_time());
+    let entries = cluster.applied;
     let service = cluster.create_service(service_spec("web", 1000)).unwrap();
     let took = converge(&mut cluster, service, 1000);
     assert!(by_node(&cluster, service).into_values().all(|tasks| tasks == 10));
     assert!(took < secs(2), "{took:?} of virtual time");
-    let (entries, time) = (cluster.applied - entries, processor_time().saturating_sub(time));
+    let (entries, per_task) = (cluster.applied - entries, cluster.leader_work / 1000);
     assert!(entries <= 150, "{entries} log entries for 1000 tasks of seven states each");
-    assert!(time < secs(10), "{time:?}");
+    assert!(per_task <= 200, "{per_task} steps per task");
     cluster.check_assignments();
 }

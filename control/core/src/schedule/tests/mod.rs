@@ -14,7 +14,7 @@ use crate::id::{NodeId, ServiceId};
 use crate::object::{Task, TaskState};
 use crate::port::{Port, Protocol, PublishMode, PublishedPort};
 use crate::spec::{Availability, ServiceMode, ServiceSpec};
-use crate::testing::{Behaviour, VirtualCluster, join_request, processor_time, service_spec};
+use crate::testing::{Behaviour, VirtualCluster, join_request, service_spec};
 
 const SOON: Duration = Duration::from_secs(2);
 const GIB: u64 = 1 << 30;
@@ -274,7 +274,6 @@ fn a_drained_node_gets_nothing_while_tasks_churn() {
 #[test]
 fn thousands_are_placed_quickly() {
     let mut cluster = VirtualCluster::new(200, 1);
-    let started = processor_time();
     let service = cluster.create_service(service_spec("web", 4000)).unwrap();
     cluster
         .run_until(SOON, |cluster| {
@@ -282,9 +281,9 @@ fn thousands_are_placed_quickly() {
         })
         .unwrap();
     assert!(placed(&cluster, service).into_values().all(|tasks| tasks == 20));
-    // Nodes × tasks would take minutes in an unoptimised build.
-    let took = processor_time().saturating_sub(started);
-    assert!(took < Duration::from_secs(20), "{took:?}");
+    // A scheduler that filters every node for every task adds 200 steps per task.
+    let per_task = cluster.leader_work / 4000;
+    assert!(per_task <= 100, "{per_task} steps per task");
 }
 
 /// What a node carries of the tasks that have not ended.

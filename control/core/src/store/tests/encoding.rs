@@ -1,5 +1,8 @@
 //! Digests, snapshots and log entries.
 
+use proptest::collection::vec;
+use proptest::sample::Index;
+
 use super::*;
 
 #[test]
@@ -114,30 +117,57 @@ fn transactions_come_back_whole_or_are_refused() {
     assert!(matches!(Transaction::from_bytes(&lying), Err(DecodeError::Damaged { .. })));
 }
 
+/// Returns a valid log entry that creates a task and updates a service.
+fn log_entry(store: &Store) -> Vec<u8> {
+    let create = Write::create(task(store, 1, 1, "10.0.1.9").into());
+    let writes = vec![create, Write::update(Object::Service(web(store)))];
+    Transaction { at: AT, writes }.to_bytes().unwrap()
+}
+
+/// Returns `valid` with `noise` after its format version, and `valid` with `noise` written over the bytes from `at`.
+/// Noise alone rarely gets past the first few fields, so the second input takes it to the later ones.
+fn with_noise(valid: &[u8], noise: &[u8], at: Index) -> [Vec<u8>; 2] {
+    let (format, body) = valid.split_at(size_of::<u16>());
+    let (before, rest) = body.split_at(at.index(body.len()));
+    let after = rest.get(noise.len()..).unwrap_or_default();
+    [[format, noise].concat(), [format, before, noise, after].concat()]
+}
+
 proptest! {
     #![proptest_config(crate::testing::cases(512))]
 
-    /// Whatever stands in the log or in a snapshot file: an answer, no panic.
+    /// `Damaged` is the only error that shows that the bytes passed the version check and reached the decoder.
     #[test]
-    fn bytes_of_any_kind_are_read_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
-        let framed = [&[2, 0], bytes.as_slice()].concat();
-        for bytes in [bytes, framed] {
-            let _ = Store::from_snapshot(&bytes);
-            if let Ok(transaction) = Transaction::from_bytes(&bytes) {
-                let (mut store, _) = small();
-                let _ = apply(&mut store, transaction.writes);
+    fn bytes_of_any_kind_are_read_or_refused(
+        noise in prop_oneof![vec(any::<u8>(), 0..4), vec(any::<u8>(), 0..400)],
+        at: Index,
+    ) {
+        let (store, _) = small();
+        for bytes in with_noise(&store.to_snapshot().unwrap(), &noise, at) {
+            match Store::from_snapshot(&bytes) {
+                Ok(read) => prop_assert_eq!(read.digest(), store.digest()),
+                Err(error) => prop_assert!(matches!(error, DecodeError::Damaged { .. }), "{error}"),
+            }
+        }
+        for bytes in with_noise(&log_entry(&store), &noise, at) {
+            match Transaction::from_bytes(&bytes) {
+                Ok(transaction) => {
+                    let mut changed = store.clone();
+                    if apply(&mut changed, transaction.writes).is_err() {
+                        prop_assert_eq!(changed.digest(), store.digest());
+                    }
+                }
+                Err(error) => prop_assert!(matches!(error, DecodeError::Damaged { .. }), "{error}"),
             }
         }
     }
 
     /// A log entry with some bytes changed is refused or is another entry that a store can be asked to apply.
     #[test]
-    fn damaged_transactions_do_no_harm(at in 0_usize..400, flip in 1_u8..) {
+    fn damaged_transactions_do_no_harm(at: Index, flip in 1_u8..) {
         let (mut store, _) = small();
-        let writes = vec![Write::create(task(&store, 1, 1, "10.0.1.9").into()), Write::update(Object::Service(web(&store)))];
-        let mut bytes = Transaction { at: AT, writes }.to_bytes().unwrap();
-        let length = bytes.len();
-        bytes[at % length] ^= flip;
+        let mut bytes = log_entry(&store);
+        *at.get_mut(&mut bytes) ^= flip;
         if let Ok(transaction) = Transaction::from_bytes(&bytes) {
             let before = store.digest();
             if apply(&mut store, transaction.writes).is_err() {
@@ -156,7 +186,14 @@ proptest! {
 
     /// The same for constraints and images; what is taken says itself again.
     #[test]
-    fn any_text_is_read_as_a_constraint_or_an_image(text in "(node|engine)?[.a-zA-Z =!:/@é]{0,30}") {
+    fn any_text_is_read_as_a_constraint_or_an_image(
+        // The first pattern almost never yields a valid constraint, and rarely a valid image.
+        text in prop_oneof![
+            "(node|engine)?[.a-zA-Z =!:/@é]{0,30}",
+            r" ?(node\.(id|hostname|role|labels\.[a-zA-Z.]{1,5})|engine\.labels\.[a-z]{1,5}) ?[=!]= ?[.a-zA-Z :/é]{1,10}",
+            r"([a-z]{1,5}(\.io|:5000)?/){0,2}[a-z]{1,5}(:[.a-zA-Z0-9]{1,5})?(@sha256:[0-9a-f]{64})?",
+        ],
+    ) {
         if let Ok(constraint) = text.parse::<crate::spec::Constraint>() {
             prop_assert_eq!(constraint.to_string().parse(), Ok(constraint));
         }

@@ -48,6 +48,9 @@ pub struct VirtualCluster {
     pub overdue: Vec<NodeId>,
     /// Full sets and increments that agents were sent.
     pub sent: Sent,
+    /// Total [`super::WORK`] that the leader has done.
+    #[cfg(test)]
+    pub(crate) leader_work: u64,
     /// What a manager that does not lead keeps of the past.
     history: History,
     leader: Leader,
@@ -114,6 +117,8 @@ impl VirtualCluster {
             cut: Vec::new(),
             overdue: Vec::new(),
             sent: Sent::default(),
+            #[cfg(test)]
+            leader_work: 0,
             history,
             wake_at: Some(now),
             nodes: BTreeMap::new(),
@@ -276,7 +281,13 @@ impl VirtualCluster {
     }
 
     fn step(&mut self, event: Event) {
+        #[cfg(test)]
+        super::WORK.set(0);
         let actions = self.leader.step(event, self.now, &mut self.entropy);
+        #[cfg(test)]
+        {
+            self.leader_work += super::WORK.get();
+        }
         let Actions { propose, left_out, send, acknowledge, close, overdue, wake_at } = actions;
         assert_eq!(left_out, [], "every change fits into a log entry");
         self.wake_at = wake_at;

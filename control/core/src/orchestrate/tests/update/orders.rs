@@ -191,7 +191,7 @@ fn tasks_that_no_node_took_are_replaced_at_once() {
 #[test]
 fn a_crowd_is_changed() {
     let (mut cluster, service) = updating(30, 300, ordered(UpdateOrder::StartFirst, 0));
-    let time = processor_time();
+    let before = cluster.leader_work;
     set_image(&mut cluster, service, NEXT);
     until_state(&mut cluster, service, UpdateState::Completed);
     assert_eq!(images(&cluster, service), all(NEXT, 300));
@@ -199,8 +199,8 @@ fn a_crowd_is_changed() {
     set_image(&mut cluster, service, GOOD);
     until_state(&mut cluster, service, UpdateState::Completed);
     assert_eq!(images(&cluster, service), all(GOOD, 300));
-    let time = processor_time().saturating_sub(time);
-    assert!(time < secs(10), "{time:?}");
+    let per_task = (cluster.leader_work - before) / 600;
+    assert!(per_task <= 1500, "{per_task} steps per replaced task");
     assert_eq!(cluster.conflicts, 0);
     cluster.check_assignments();
 }
