@@ -6,8 +6,11 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::uri::{Authority, Scheme};
-use axum::http::{Request, Response, Uri};
+use axum::http::{HeaderMap, Request, Response, Uri};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
 use http_body_util::BodyExt;
+use hyper::body::Frame;
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use mesh_core::id::NodeId;
@@ -32,6 +35,9 @@ const TURN: Duration = Duration::from_secs(5);
 
 /// Time within which a node must start its response to a call that changes nothing.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The header that carries the details of a gRPC status, in base64.
+const STATUS_DETAILS: &str = "grpc-status-details-bin";
 
 /// A client for the `Node` service of one node. Transport failures are the source of the returned [`tonic::Status`];
 /// see [`NodeRequestError::of`].
@@ -117,13 +123,17 @@ impl NodeClients {
         *request.uri_mut() = absolute(std::mem::take(request.uri_mut()));
         let answered = timeout(limit, sender.send_request(request)).await;
         let lost = |error: hyper::Error| NodeRequestError::Lost { node, reason: error.to_string() };
-        let response = answered.map_err(|_| NodeRequestError::Silent { node })?.map_err(lost)?;
-        // The request has its place for as long as its answer's body is there.
-        let hold = move |frame| {
-            let _place = &place;
+        let mut response = answered.map_err(|_| NodeRequestError::Silent { node })?.map_err(lost)?;
+        remove_malformed_details(response.headers_mut());
+        let filter = move |mut frame: Frame<_>| {
+            // The request keeps its permit until the response body is dropped.
+            let _permit = &place;
+            if let Some(trailers) = frame.trailers_mut() {
+                remove_malformed_details(trailers);
+            }
             frame
         };
-        Ok(response.map(|body| Body::new(body.map_frame(hold))))
+        Ok(response.map(|body| Body::new(body.map_frame(filter))))
     }
 
     /// Asks a node over this connection from now on, until that ends.
@@ -167,6 +177,13 @@ pub fn check_is_there(store: &Store, node: NodeId) -> Result<(), NodeRequestErro
     Ok(())
 }
 
+/// Removes status details that are not valid base64, because tonic 0.14 panics on them and a node is not trusted.
+fn remove_malformed_details(headers: &mut HeaderMap) {
+    if headers.get(STATUS_DETAILS).is_some_and(|value| STANDARD_NO_PAD.decode(value).is_err()) {
+        headers.remove(STATUS_DETAILS);
+    }
+}
+
 /// HTTP/2 requests name a host; which one it is, the connection says.
 fn absolute(target: Uri) -> Uri {
     let mut parts = target.into_parts();
@@ -180,6 +197,36 @@ mod tests {
     use mesh_core::testing::VirtualCluster;
 
     use super::*;
+
+    #[tokio::test]
+    async fn malformed_status_details_do_not_panic() {
+        for in_trailers in [false, true] {
+            let respond = move |_| async move {
+                let status = [("grpc-status", "5"), (STATUS_DETAILS, "!")];
+                let status = status.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
+                let status = HeaderMap::from_iter(status);
+                let mut response = Response::new(Body::empty());
+                if in_trailers {
+                    let trailers = std::future::ready(Some(Ok(status)));
+                    *response.body_mut() = Body::new(Body::empty().with_trailers(trailers));
+                } else {
+                    *response.headers_mut() = status;
+                }
+                Ok::<_, std::convert::Infallible>(response)
+            };
+            let (ours, theirs) = tokio::io::duplex(1 << 16);
+            let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+            tokio::spawn(server.serve_connection(TokioIo::new(theirs), hyper::service::service_fn(respond)));
+            let (clients, node) = (NodeClients::default(), NodeId::from_bits(1));
+            tokio::spawn(clients.clone().serve(node, ours));
+            while !clients.lock().contains_key(&node) {
+                tokio::task::yield_now().await;
+            }
+            let mut client = clients.client(node, RESPONSE_TIMEOUT);
+            let status = client.top(mesh_rpc::proto::TopRequest::default()).await.unwrap_err();
+            assert_eq!(status.code(), tonic::Code::NotFound, "in trailers: {in_trailers}");
+        }
+    }
 
     #[test]
     fn a_node_that_is_lost_is_not_waited_for() {

@@ -3,14 +3,16 @@
 use std::convert::Infallible;
 
 use axum::body::Bytes;
-use axum::http::{self, StatusCode};
+use axum::http;
 use futures_util::stream;
+use http_body_util::BodyExt;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use mesh_core::store::{Conflict, Transaction};
 use mesh_core::testing::{VirtualCluster, service_spec};
 use mesh_raft::{ProposeError, ReadError};
+use mesh_rpc::proto::ImageDescription;
 use tonic::Code;
 
 use super::*;
@@ -57,24 +59,28 @@ impl Nodes {
         Self { service, store, ids: ids.try_into().unwrap() }
     }
 
-    /// Connects a node that answers so from now on: `Some` with the body for a path, or nothing.
+    /// Connects a fake node. `answer` maps the path of a gRPC method to its response body, or to `None` for `NotFound`.
     async fn connect(&self, node: NodeId, answer: fn(&str) -> Option<Body>) {
         let clients = &self.service.clients;
         let (ours, theirs) = tokio::io::duplex(64 << 10);
         let answer = service_fn(move |request: http::Request<_>| async move {
             let answer = answer(request.uri().path());
-            let status = if answer.is_some() { StatusCode::OK } else { StatusCode::NOT_FOUND };
-            let mut response = http::Response::new(answer.unwrap_or_default());
-            *response.status_mut() = status;
-            Ok::<_, Infallible>(response)
+            let Some(body) = answer else { return Ok(Status::not_found("no such image").into_http()) };
+            let mut trailers = http::HeaderMap::new();
+            Status::ok("").add_header(&mut trailers).unwrap();
+            let body = body.with_trailers(std::future::ready(Some(Ok(trailers))));
+            Ok::<_, Infallible>(http::Response::new(Body::new(body)))
         });
         tokio::spawn(
             http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(theirs), answer),
         );
         tokio::spawn(clients.clone().serve(node, ours));
-        while ask_node(clients, node, "any").await.is_err() {
-            tokio::task::yield_now().await;
-        }
+        let connected = async {
+            while ask_node(clients, node, "any").await.is_err() {
+                tokio::task::yield_now().await;
+            }
+        };
+        timeout(Duration::from_secs(30), connected).await.expect("the fake node did not respond");
     }
 
     async fn fetch(
@@ -99,12 +105,20 @@ impl Nodes {
 
 /// A node that has the image, whose archive has no end.
 fn has(path: &str) -> Option<Body> {
-    let archive = stream::repeat_with(|| Ok::<_, Infallible>(Bytes::from_static(&[0; 16 << 10])));
+    let piece = grpc_frame(&Piece { data: vec![0; 16 << 10].into() });
+    let archive = stream::repeat(Ok::<_, Infallible>(piece));
     says_it_has(path).or_else(|| Some(Body::from_stream(archive)))
 }
 
 fn says_it_has(path: &str) -> Option<Body> {
-    path.ends_with("/json").then(|| format!("{{\"Id\": {ID:?}}}").into())
+    let description = ImageDescription { id: ID.to_owned(), ..ImageDescription::default() };
+    path.ends_with("/DescribeImage").then(|| grpc_frame(&description).into())
+}
+
+/// Encodes an uncompressed, length-prefixed gRPC message.
+fn grpc_frame(message: &impl prost::Message) -> Bytes {
+    let length = u32::try_from(message.encoded_len()).unwrap().to_be_bytes();
+    [&[0][..], &length, &message.encode_to_vec()].concat().into()
 }
 
 fn lacks(_: &str) -> Option<Body> {
