@@ -89,7 +89,7 @@ impl Cluster for Nodes {
 }
 
 /// Describes a failed call. The node's own error text is omitted, because it could contain terminal escape sequences.
-fn reason(status: Status) -> String {
+pub fn reason(status: Status) -> String {
     match NodeRequestError::of(&status) {
         Some(error) => error.to_string(),
         None => format!("it answers {}", ApiError::from(status).status()),

@@ -30,6 +30,7 @@ use super::logs::{self, LogFormat};
 use crate::backend::StoreEvent;
 use crate::error::ApiError;
 use crate::extract::{Params, Path};
+use crate::flows::reason;
 use crate::{Api, wire};
 
 /// Pieces of the answer that wait for a slow reader.
@@ -248,7 +249,7 @@ impl Collector {
         while let Some(record) = records.next().await {
             match record {
                 Ok(record) => self.tell(source, &record).await?,
-                Err(status) => return Ok(Err(source.failure(status.message()))),
+                Err(status) => return Ok(Err(source.failure(&reason(status)))),
             }
         }
         Ok(Ok(()))
@@ -287,7 +288,7 @@ impl Collector {
             Err(status) if status.code() == Code::NotFound => Ok(futures_util::stream::empty().boxed()),
             // A transport error already names the node.
             Err(status) if NodeRequestError::of(&status).is_some() => Err(status.message().to_owned()),
-            Err(status) => Err(source.failure(status.message())),
+            Err(status) => Err(source.failure(&reason(status))),
         }
     }
 }
@@ -303,7 +304,7 @@ fn narrow(query: LogQuery, source: &Source, follow: bool) -> LogQuery {
 async fn next(source: &Source, records: &mut Records) -> Result<Option<LogRecord>, Failure> {
     let next = timeout(PATIENCE, records.try_next()).await;
     let next = next.map_err(|_| source.failure("it stopped in the middle of a log"))?;
-    next.map_err(|status| source.failure(status.message()))
+    next.map_err(|status| source.failure(&reason(status)))
 }
 
 #[cfg(test)]

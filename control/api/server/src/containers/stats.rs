@@ -22,6 +22,9 @@ use crate::error::ApiError;
 use crate::extract::Params;
 use crate::mesh::line;
 
+/// Maximum size of an encoded usage sample, in bytes. A sample from an untrusted node grows about twenty times as JSON.
+const SAMPLE_MAX: usize = 64 << 10;
+
 /// What ps shows when nothing is asked for.
 const PS_OPTIONS: &str = "-ef";
 
@@ -34,10 +37,11 @@ pub async fn top(Extension(mut target): Extension<Target>, params: Params) -> Re
 /// `GET /containers/ID/stats`: streams one sample per second until the container stops. With `stream=0` it returns the
 /// second sample, or the first if `one-shot` is also set.
 pub async fn of_container(
-    Extension(mut target): Extension<Target>,
+    Extension(target): Extension<Target>,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let mut samples = target.node.stats(target.request()).await?.into_inner();
+    let request = target.request();
+    let mut samples = target.node.max_decoding_message_size(SAMPLE_MAX).stats(request).await?.into_inner();
     let mut previous = None;
     let mut convert = move |sample: UsageSample| {
         let usage = open("the resource usage", sample.usage.as_ref())?;
