@@ -6,6 +6,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -45,13 +46,17 @@ impl RuntimeProvider for ConnectedSockets {
         Box::pin(async move {
             let socket = UdpSocket::bind(local).await?;
             socket.connect(server).await?;
-            Ok(ConnectedSocket(socket))
+            Ok(ConnectedSocket { socket, query_id: AtomicU16::new(0) })
         })
     }
 }
 
 /// A UDP socket that is connected to one upstream server.
-pub struct ConnectedSocket(UdpSocket);
+pub struct ConnectedSocket {
+    socket: UdpSocket,
+    /// The ID of the query that was sent. hickory uses a new socket for each query.
+    query_id: AtomicU16,
+}
 
 #[async_trait::async_trait]
 impl DnsUdpSocket for ConnectedSocket {
@@ -62,9 +67,12 @@ impl DnsUdpSocket for ConnectedSocket {
     /// Fails with `Unsupported` for a FORMERR response without a question, which servers without EDNS may send
     /// (RFC 6891 section 7). hickory would discard it as spoofed.
     async fn recv_from(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        let (length, server) = self.0.recv_from(buffer).await?;
-        let rejects_edns = Header::from_bytes(&buffer[..length])
-            .is_ok_and(|header| header.counts.queries == 0 && header.response_code == ResponseCode::FormErr);
+        let (length, server) = self.socket.recv_from(buffer).await?;
+        let rejects_edns = Header::from_bytes(&buffer[..length]).is_ok_and(|header| {
+            header.id == self.query_id.load(Ordering::Relaxed)
+                && header.counts.queries == 0
+                && header.response_code == ResponseCode::FormErr
+        });
         if rejects_edns { Err(io::ErrorKind::Unsupported.into()) } else { Ok((length, server)) }
     }
 
@@ -73,10 +81,31 @@ impl DnsUdpSocket for ConnectedSocket {
         cx: &mut Context<'_>,
         buffer: &mut [u8],
     ) -> Poll<io::Result<(usize, SocketAddr)>> {
-        DnsUdpSocket::poll_recv_from(&self.0, cx, buffer)
+        DnsUdpSocket::poll_recv_from(&self.socket, cx, buffer)
     }
 
     fn poll_send_to(&self, cx: &mut Context<'_>, buffer: &[u8], _: SocketAddr) -> Poll<io::Result<usize>> {
-        self.0.poll_send(cx, buffer)
+        if let Some(id) = buffer.first_chunk() {
+            self.query_id.store(u16::from_be_bytes(*id), Ordering::Relaxed);
+        }
+        self.socket.poll_send(cx, buffer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn formerr_with_wrong_id_does_not_disable_edns() {
+        let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let (local, address) = ("127.0.0.1:0".parse().unwrap(), server.local_addr().unwrap());
+        let client = ConnectedSockets::default().bind_udp(local, address).await.unwrap();
+        client.send_to(&[0, 7], address).await.unwrap();
+        let (_, from) = server.recv_from(&mut [0; 2]).await.unwrap();
+        for (id, expected) in [(8, None), (7, Some(io::ErrorKind::Unsupported))] {
+            server.send_to(&[0, id, 0x80, 1, 0, 0, 0, 0, 0, 0, 0, 0], from).await.unwrap();
+            assert_eq!(client.recv_from(&mut [0; 512]).await.err().map(|error| error.kind()), expected);
+        }
     }
 }
