@@ -308,7 +308,8 @@ impl Client {
 
     /// `DELETE /containers/ID`
     pub async fn remove_container(&self, reference: &str, force: bool) -> Result<(), CliError> {
-        self.remove(&format!("/containers/{}?force={force}", percent_encode(reference))).await
+        let path = format!("/containers/{}?force={force}", percent_encode(reference));
+        self.http.delete::<IgnoredAny>(&path).await.map(drop)
     }
 
     /// `POST /containers/ID/exec`; returns the command's id
@@ -400,7 +401,7 @@ impl Client {
     }
 
     async fn remove(&self, path: &str) -> Result<(), CliError> {
-        self.http.delete::<IgnoredAny>(path).await.map(drop)
+        self.http.with_timeout(self.http.delete::<IgnoredAny>(path)).await.map(drop)
     }
 }
 

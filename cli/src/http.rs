@@ -24,7 +24,7 @@ use crate::error::CliError;
 
 const JSON: (&str, &str) = ("content-type", "application/json");
 
-/// Maximum time to wait for the response to a request that neither streams nor waits for a task.
+/// Time limit of [`HttpClient::with_timeout`], which applies to GET requests that do not stream.
 const TIMEOUT: Duration = Duration::from_mins(2);
 
 /// An HTTP client of the daemon behind a Unix socket.
@@ -174,10 +174,10 @@ impl HttpClient {
         Ok(())
     }
 
-    /// Sends a DELETE request and decodes the JSON response.
+    /// Sends a DELETE request and decodes the JSON response. There is no time limit, because deleting a large image
+    /// can take minutes.
     pub async fn delete<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
-        let bytes = self.with_timeout(self.send(Method::DELETE, path)).await?;
-        self.decode_or_empty(&bytes)
+        self.decode_or_empty(&self.send(Method::DELETE, path).await?)
     }
 
     async fn send(&self, method: Method, path: &str) -> Result<Bytes, CliError> {
