@@ -82,6 +82,9 @@ struct UpArgs {
     /// XDP mode of the nodes' uplinks, which are veths and gain nothing by it
     #[arg(long, env = "MESH_LAB_XDP", default_value = "off", value_parser = ["off", "auto", "generic"])]
     xdp: String,
+    /// Keep the nodes' data directories in memory, so that a slow disk does not affect the lab
+    #[arg(long, env = "MESH_LAB_TMPFS")]
+    tmpfs: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -205,6 +208,7 @@ async fn bring_up(layout: &Layout, args: UpArgs, output: &mut dyn Output) -> Res
         nodes: args.nodes,
         managers: args.managers,
         mtu: args.mtu,
+        tmpfs: args.tmpfs,
         runtime: args.runtime,
         xdp: args.xdp,
     };

@@ -22,6 +22,8 @@ use crate::error::LabError;
 pub struct NodeMounts {
     /// The lab's run directory: the only thing of the host's `/run` that is seen, at the same path.
     pub run: PathBuf,
+    /// The lab's data directory. Its parent holds the data directories of all labs.
+    pub disks: PathBuf,
     /// The file that stands in for `/etc/resolv.conf`.
     pub resolv_conf: PathBuf,
 }
@@ -139,11 +141,10 @@ pub fn mounts_below(prefix: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Makes `dir` a private tmpfs, so that mount namespaces can be bound to files in it.
-pub fn mount_private_tmpfs(dir: &Path) -> Result<(), LabError> {
+/// Mounts a tmpfs with `flags` at `dir`. The mount is private, so that mount namespaces can be bound to files in it.
+pub fn mount_private_tmpfs(dir: &Path, flags: MsFlags) -> Result<(), LabError> {
     let failed = || LabError::system(format!("mount tmpfs at {}", dir.display()));
-    mount(Some("mesh-lab"), dir, Some("tmpfs"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, Some("mode=0755"))
-        .map_err(failed())?;
+    mount(Some("mesh-lab"), dir, Some("tmpfs"), flags, Some("mode=0755")).map_err(failed())?;
     mount(None::<&str>, dir, None::<&str>, MsFlags::MS_PRIVATE, None::<&str>).map_err(failed())
 }
 
@@ -167,8 +168,11 @@ fn arrange_mounts(mounts: &NodeMounts) -> Result<(), LabError> {
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)
         .map_err(LabError::system("make mounts private"))?;
     // The new namespace has copies of all mounts. Copies of other labs and machines would keep theirs alive.
-    for point in mounts_below(Path::new("/run")).iter().rev().filter(|point| **point != mounts.run) {
-        match umount2(point, MntFlags::MNT_DETACH) {
+    let in_run = mounts_below(Path::new("/run")).into_iter().filter(|point| *point != mounts.run);
+    let in_disks = mounts.disks.parent().map(mounts_below).unwrap_or_default();
+    let in_other_disks = in_disks.into_iter().filter(|point| !point.starts_with(&mounts.disks));
+    for point in in_run.chain(in_other_disks).rev() {
+        match umount2(&point, MntFlags::MNT_DETACH) {
             // Its directory was removed outside meanwhile, and that detaches it everywhere.
             Ok(()) | Err(Errno::ENOENT | Errno::EINVAL) => {}
             Err(error) => return Err(LabError::system(format!("detach {}", point.display()))(error)),

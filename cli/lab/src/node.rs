@@ -21,7 +21,7 @@ pub async fn boot(layout: &Layout, record: &mut NodeRecord, settings: &NodeSetti
         fs::write(&resolv_conf, "# no upstream servers in this lab\n")
             .map_err(LabError::file("write", &resolv_conf))?;
     }
-    let mounts = NodeMounts { run: layout.run(), resolv_conf };
+    let mounts = NodeMounts { run: layout.run(), disks: layout.disks(), resolv_conf };
     Namespaces::at(layout.namespaces_dir(machine)).create(&node.to_string(), Some(&mounts))?;
     fabric::connect(layout, machine, settings.mtu).await?;
     cgroup::create(&layout.node_cgroup(node))?;

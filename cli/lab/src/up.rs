@@ -3,6 +3,8 @@
 
 use std::fs;
 
+use nix::mount::MsFlags;
+
 use crate::cluster;
 use crate::daemon;
 use crate::down;
@@ -27,6 +29,8 @@ pub struct Options {
     pub runtime: String,
     /// XDP mode of the nodes.
     pub xdp: String,
+    /// Whether the nodes' data directories are on a tmpfs instead of the host's disk.
+    pub tmpfs: bool,
 }
 
 impl Options {
@@ -78,7 +82,12 @@ async fn create(
 ) -> Result<(), LabError> {
     let run = layout.run();
     fs::create_dir_all(&run).map_err(LabError::file("make", &run))?;
-    mount_private_tmpfs(&run)?;
+    mount_private_tmpfs(&run, MsFlags::MS_NOSUID | MsFlags::MS_NODEV)?;
+    if options.tmpfs {
+        let disks = layout.disks();
+        fs::create_dir_all(&disks).map_err(LabError::file("make", &disks))?;
+        mount_private_tmpfs(&disks, MsFlags::empty())?;
+    }
     let ns = run.join("ns");
     fs::create_dir_all(&ns).map_err(LabError::file("make", ns))?;
     cgroup::create(&layout.cgroup())?;
@@ -140,8 +149,14 @@ mod tests {
 
     #[test]
     fn options_out_of_range_are_refused_by_their_flag() {
-        let good =
-            Options { nodes: 3, managers: 1, mtu: 1500, runtime: "native".to_owned(), xdp: "off".to_owned() };
+        let good = Options {
+            nodes: 3,
+            managers: 1,
+            mtu: 1500,
+            runtime: "native".to_owned(),
+            xdp: "off".to_owned(),
+            tmpfs: false,
+        };
         assert!(good.check().is_ok());
         let cases = [
             ("nodes", Options { nodes: 0, ..good.clone() }),
