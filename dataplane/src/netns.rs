@@ -17,9 +17,6 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::statfs::{NSFS_MAGIC, fstatfs};
 
-/// Folder in which `ip netns` looks for namespaces by name.
-pub const NAMED_NETNS: &str = "/run/netns";
-
 const THREAD_NETNS: &str = "/proc/thread-self/ns/net";
 
 /// Why a namespace could not be made, opened, entered or removed.
@@ -93,16 +90,6 @@ impl Netns {
     /// The namespace that is bound to `path` (or that a `/proc/PID/ns/net` link leads to).
     pub fn open(path: &Path) -> Result<Self, NetnsError> {
         Self::from_file(path, &path.display().to_string())
-    }
-
-    /// The namespace that `ip netns` knows by this name.
-    pub fn open_named(name: &str) -> Result<Self, NetnsError> {
-        Self::open(&Self::named_path(name))
-    }
-
-    /// Where a namespace of this name is bound.
-    pub fn named_path(name: &str) -> PathBuf {
-        Path::new(NAMED_NETNS).join(name)
     }
 
     /// Makes a namespace that is bound to nothing: it ends with the last holder of this value.

@@ -57,12 +57,6 @@ impl Membership {
         let port = self.advertise_port.unwrap_or(self.listen_addr.port());
         SocketAddr::new(self.advertise_addr, port)
     }
-
-    /// The role that the node's certificate has to have: a manager needs its own until it is none any more,
-    /// since the others may need its vote to let it go.
-    pub fn certificate_role(&self) -> Role {
-        if self.raft_id.is_some() { Role::Manager } else { self.role }
-    }
 }
 
 /// Roles as the API writes them.

@@ -196,24 +196,6 @@ impl Netlink {
         self.change(name, "set the address of", |message| message.address(mac.0.to_vec())).await
     }
 
-    /// Moves a link into another namespace, under a new name there when one is given.
-    pub async fn move_link(
-        &self,
-        name: &str,
-        netns: &Netns,
-        new_name: Option<&str>,
-    ) -> Result<(), NetlinkError> {
-        let fd = netns.as_raw_fd();
-        self.change(name, "move", |message| {
-            let moved = message.setns_by_fd(fd);
-            match new_name {
-                Some(new_name) => moved.name(new_name),
-                None => moved,
-            }
-        })
-        .await
-    }
-
     /// Deletes a link; `false` when there was none.
     pub async fn delete_link(&self, name: &str) -> Result<bool, NetlinkError> {
         let Some(link) = self.find_link(name).await? else { return Ok(false) };
