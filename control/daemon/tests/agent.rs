@@ -1,12 +1,5 @@
 //! An agent alone, told by hand what it should have.
 
-// Clippy knows test functions only; this whole crate is a test.
-#![allow(clippy::unwrap_used)]
-
-// Each of these crates uses a part of it.
-#[allow(dead_code)]
-mod common;
-
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
@@ -14,8 +7,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common::fakes::{FakeNetwork, FakeRuntime, Trouble};
-use common::images::{FakeImages, FakeManager};
 use mesh_agent::agent;
 use mesh_agent::handle::{AgentHandle, Event, channel};
 use mesh_agent::image_fetcher::ImageFetcher;
@@ -33,6 +24,9 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::common::fakes::{FakeNetwork, FakeRuntime, Trouble};
+use crate::common::images::{FakeImages, FakeManager};
+
 /// An agent that knows of nothing.
 struct Agent {
     handle: AgentHandle,
@@ -49,8 +43,8 @@ impl Agent {
 
     async fn start_with(runtime: &FakeRuntime, images: Option<ImageFetcher>) -> Self {
         let images = images.map(Arc::new);
-        let dir = common::memory_dir();
-        let facts = common::facts(NodeId::from_bits(1), "w1", [192, 0, 2, 11].into());
+        let dir = crate::common::memory_dir();
+        let facts = crate::common::facts(NodeId::from_bits(1), "w1", [192, 0, 2, 11].into());
         let network = FakeNetwork::new(runtime.journal());
         let file = SavedStateFile::new(dir.path().join("view"));
         let (handle, inbox) = channel();
@@ -112,7 +106,7 @@ impl Agent {
     async fn rid_of_all(&self) {
         let mut state = self.handle.state.clone();
         let rid = state.wait_for(|state| state.present == 0 && state.running == 0);
-        drop(tokio::time::timeout(common::PATIENCE, rid).await.unwrap().unwrap());
+        drop(tokio::time::timeout(crate::common::PATIENCE, rid).await.unwrap().unwrap());
     }
 }
 
@@ -364,7 +358,7 @@ async fn an_endpoint_that_is_left_out_holds_up_no_word_of_what_is_applied() {
             agent.handle.outbox.changed().await;
         }
     };
-    tokio::time::timeout(common::PATIENCE, applied).await.expect("it says so");
+    tokio::time::timeout(crate::common::PATIENCE, applied).await.expect("it says so");
 }
 
 #[tokio::test(start_paused = true)]
@@ -419,7 +413,7 @@ async fn hindrance(agent: &Agent) -> String {
             }
         }
     };
-    tokio::time::timeout(common::PATIENCE, told).await.expect("it says so")
+    tokio::time::timeout(crate::common::PATIENCE, told).await.expect("it says so")
 }
 
 #[tokio::test]

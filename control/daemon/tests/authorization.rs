@@ -1,19 +1,11 @@
 //! Every call of the protocol, tried by everybody who has no right to it: the calls are taken from the
 //! protocol's own descriptors, so that a new one is tried without anybody thinking of it.
 
-// Clippy knows test functions only; this whole crate is a test.
-#![allow(clippy::unwrap_used)]
-
-// Each of these crates uses a part of it.
-#[allow(dead_code)]
-mod common;
-
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use axum::http;
-use common::{Cluster, PATIENCE, Worker};
 use http_body_util::{BodyExt, Full};
 use mesh_core::id::{ClusterId, NodeId};
 use mesh_core::spec::Role;
@@ -30,6 +22,8 @@ use tokio::io::AsyncReadExt;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tower::ServiceExt;
+
+use crate::common::{Cluster, PATIENCE, Worker};
 
 /// The prefix of the calls that a node serves to the leader. No listening port may serve them.
 const NODE_SERVICE: &str = "/mesh.v1.Node/";
@@ -248,7 +242,7 @@ async fn a_token_of_another_root_is_refused_before_anything_is_sent() {
     let wanted = CertificateAuthority::create(right, SystemTime::now()).unwrap();
     let secret = mesh_identity::TokenSecret::from_random(3);
     let token = JoinToken { root: wanted.root().digest(), secret };
-    let refused = common::application(token, addr.to_string(), 11).run(drop).await.unwrap_err();
+    let refused = crate::common::application(token, addr.to_string(), 11).run(drop).await.unwrap_err();
     assert!(refused.to_string().contains("does not match fingerprint"), "{refused}");
     let heard = tokio::time::timeout(PATIENCE, heard).await.unwrap().unwrap();
     assert_eq!(heard, Vec::<u8>::new());

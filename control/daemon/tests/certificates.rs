@@ -1,19 +1,11 @@
 //! Certificates through their lives, over real TLS: renewed in time, for another role and under another root, by
 //! nodes that look at a clock of the test's own.
 
-// Clippy knows test functions only; this whole crate is a test.
-#![allow(clippy::unwrap_used)]
-
-// Each of these crates uses a part of it.
-#[allow(dead_code)]
-mod common;
-
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
-use common::{Cluster, PATIENCE, amended, node};
 use mesh_core::assignment::NodeRoleSpec;
 use mesh_core::command::{begin_root_rotation, update_node};
 use mesh_core::id::NodeId;
@@ -32,6 +24,8 @@ use meshd::keys::{Keys, Stored};
 use meshd::manager_lifecycle::ManagerPhase;
 use tempfile::TempDir;
 use tokio::sync::watch;
+
+use crate::common::{Cluster, PATIENCE, amended, node};
 
 /// A node of which nothing runs but the care for its certificate.
 struct Node {
@@ -63,7 +57,7 @@ impl Node {
     }
 
     fn of(cluster: &Cluster, identity: NodeIdentity, tls: ReloadableTls, phase: ManagerPhase) -> Self {
-        let dir = common::memory_dir();
+        let dir = crate::common::memory_dir();
         let files = IdentityDir::new(dir.path().to_owned());
         files.save_trust(&tls.trusted()).unwrap();
         let keys = Keys::joined(files.clone(), identity).unwrap();

@@ -2,19 +2,11 @@
 //! from the user's request to its report, and restarts of either side. Runtime and network are fakes that
 //! remember what they were asked.
 
-// Clippy knows test functions only; this whole crate is a test.
-#![allow(clippy::unwrap_used)]
-
-// Each of these crates uses a part of it.
-#[allow(dead_code)]
-mod common;
-
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use common::{Cluster, PATIENCE, Worker, amended};
 use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::{self, Health, NodeDescription, NodeState, Task, TaskState};
 use mesh_core::spec::Role;
@@ -34,6 +26,8 @@ use mesh_runtime::health::{HealthCheck, Probe};
 use meshd::error::DaemonError;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
+
+use crate::common::{Cluster, PATIENCE, Worker, amended};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_service_runs_on_a_node_that_joined_by_token() {

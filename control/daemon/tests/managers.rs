@@ -1,17 +1,9 @@
 //! Several managers in one process, over real TLS on loopback: entering, leaving, restarts, and going on alone.
 
-// Clippy knows test functions only; this whole crate is a test.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 // Each test crate uses a part of it.
-#[allow(dead_code)]
-mod common;
-
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use common::node::{Node, Stopped, leader, three};
-use common::{PATIENCE, amended, own_loopback, service};
 use mesh_core::command::{create_service, remove_node, update_node};
 use mesh_core::id::{NodeId, ServiceId};
 use mesh_core::spec::{NodeSpec, Role};
@@ -19,6 +11,9 @@ use mesh_core::store::Store;
 use mesh_rpc::clock::now;
 use mesh_rpc::entropy::SystemEntropy;
 use meshd::manager_lifecycle::{ManagerPhase, QuorumImpact};
+
+use crate::common::node::{Node, Stopped, leader, three};
+use crate::common::{PATIENCE, amended, own_loopback, service};
 
 async fn create(node: &Node, name: &str) -> ServiceId {
     let (id, transaction) =

@@ -1,13 +1,7 @@
 //! Several managers in one process: what goes through one that does not lead, and nodes whose managers come and
 //! go.
 
-// Clippy knows test functions only; this whole crate is a test.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 // Each test crate uses a part of it.
-#[allow(dead_code)]
-mod common;
-
 use std::time::Duration;
 
 use axum::Router;
@@ -16,8 +10,6 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 use axum::routing::{get, post};
-use common::node::{Node, leader, three};
-use common::{PATIENCE, service};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use mesh_api_server::remote_api::RemoteRouters;
@@ -31,6 +23,9 @@ use mesh_rpc::entropy::SystemEntropy;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
+
+use crate::common::node::{Node, leader, three};
+use crate::common::{PATIENCE, service};
 
 async fn create(by: &Node, name: &str, replicas: u32) {
     let (_, transaction) =

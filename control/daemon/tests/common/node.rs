@@ -327,11 +327,6 @@ impl Node {
         assert!(outcome.is_ok(), "{wanted:?} do not vote: {:?}", self.raft().members().borrow());
     }
 
-    /// How it stands with its managers, as that changes.
-    pub fn session(&self) -> watch::Receiver<SessionState> {
-        self.state.clone()
-    }
-
     /// The way to the manager that leads, which it has when it is a manager.
     pub fn leader_client(&self) -> LeaderClient {
         self.lifecycle.serving().expect("a manager").leader_client
