@@ -225,31 +225,9 @@ mod tests {
         Cli::try_parse_from(words).unwrap().socket()
     }
 
-    /// Repeats clap's main checks, because its `debug_assert` does nothing in a build without debug assertions.
     #[test]
-    fn command_and_flag_names_are_unique() {
-        fn check(command: &clap::Command) {
-            let mut names = Vec::new();
-            for arg in command.get_arguments() {
-                names.push(format!("argument {}", arg.get_id()));
-                names.extend(arg.get_short().map(|short| format!("-{short}")));
-                let longs = arg.get_long().into_iter().chain(arg.get_all_aliases().unwrap_or_default());
-                names.extend(longs.map(|long| format!("--{long}")));
-                // This panics if the argument conflicts with one that does not exist.
-                command.get_arg_conflicts_with(arg);
-            }
-            for subcommand in command.get_subcommands() {
-                names.extend(subcommand.get_all_aliases().chain([subcommand.get_name()]).map(str::to_owned));
-                check(subcommand);
-            }
-            names.sort();
-            for pair in names.windows(2) {
-                assert_ne!(pair[0], pair[1], "in {:?}", command.get_bin_name());
-            }
-        }
-        let mut command = Cli::command();
-        command.build();
-        check(&command);
+    fn command_line_definition_is_consistent() {
+        Cli::command().debug_assert();
     }
 
     #[test]

@@ -63,7 +63,7 @@ pub fn holding(dir: &Path, wanted: &[u8]) -> Vec<PathBuf> {
 }
 
 pub fn holds(bytes: &[u8], wanted: &[u8]) -> bool {
-    bytes.windows(wanted.len()).any(|window| window == wanted)
+    memchr::memmem::find(bytes, wanted).is_some()
 }
 
 /// Makes what is to be looked for: a secret, a config, services that need both, a password in a task's

@@ -1,4 +1,4 @@
-//! Nodes whose tasks are containers of a Docker Engine. `make test-long` runs every other test of labs there, too.
+//! Nodes whose tasks are containers of a Docker Engine. `make test-full` runs every other test of labs there, too.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::Path;

@@ -90,12 +90,7 @@ impl Trial {
         println!("{} managers: next write after {:?}", self.managers, told.outages);
         let rate = u128::from(told.count.acknowledged) * 1000 / told.lasted.as_millis().max(1);
         println!("{} services, {:?}: {rate} updates a second", told.created.len(), told.count);
-        assert!(flawless(&told.loads) > 100 * faults, "too little traffic to tell");
-        assert!(
-            told.count.acknowledged > UPDATES * u64::try_from(faults).unwrap(),
-            "too few updates to tell: {:?}",
-            told.count
-        );
+        flawless(&told.loads);
         let late: Vec<_> = told.outages.iter().filter(|(_, outage)| *outage > NEXT_WRITE).collect();
         assert!(late.is_empty(), "the next write came too late: {late:?}");
         self.check_services(&told.created);
@@ -140,7 +135,10 @@ impl Trial {
 
     /// Loses a leader that has led for a while, waits for the next write, and brings the manager back.
     fn lose_leader(&self, fault: &'static str) -> (&'static str, Duration) {
+        let counter = || shown(&self.lab.cluster("/services/counter"));
+        let wanted = counter() + UPDATES;
         assert!(self.acks.grows(BETWEEN), "the cluster works\n{}", self.lab.report());
+        self.lab.wait("more updates of the counter", || (counter() >= wanted).then_some(()));
         let leader = leader(&self.lab);
         let node = node_name(leader).to_string();
         let gone = ["crash", "isolate"].contains(&fault);

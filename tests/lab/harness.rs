@@ -19,7 +19,8 @@ use serde_json::Value;
 
 use crate::call::{Said, call};
 
-/// Labs run one after the other: two cores give one lab the time its heartbeats expect.
+/// Serialises the labs of one process, which matters only under `cargo test`. Under cargo-nextest each test has its
+/// own process, and `.config/nextest.toml` decides which labs run together.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
 /// Waits for other labs of this process to be down.

@@ -49,7 +49,8 @@ fn without_any_manager_everything_answers_and_afterwards_nothing_has_moved() {
         let everybody = || lab.running("web").len() == 6 && lab.running("probe").len() == probes.len();
         lab.wait("every task to be seen running", || everybody().then_some(()));
     });
-    assert!(flawless(&loads) > usize::try_from(seconds * 150).unwrap(), "too little traffic to tell");
+    flawless(&loads);
+    assert!(loads.iter().all(|load| load.done > 0), "a client made no request: {loads:?}");
     assert_eq!(Standing::of(&lab), before);
     let history = lab.ctl(&["service", "ps", "-q", "web"]).ok();
     assert_eq!(history.lines().count(), 6, "no task was replaced: {history}");

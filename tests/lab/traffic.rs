@@ -155,7 +155,7 @@ pub fn paced(rate: u32, stop: &AtomicBool, mut ask: impl FnMut(usize) -> Result<
     seen
 }
 
-/// Every one of `loads` went without a failure. Answers how many requests there were.
+/// Asserts that `loads` made requests and that none failed. Returns the number of requests.
 #[track_caller]
 pub fn flawless(loads: &[Load]) -> usize {
     let failed: Vec<&String> = loads.iter().flat_map(|load| &load.failed).collect();
@@ -166,6 +166,7 @@ pub fn flawless(loads: &[Load]) -> usize {
         failed.len(),
         &failed[..failed.len().min(5)]
     );
+    assert!(done > 0, "no request was made");
     println!("{done} requests, {} of them late", loads.iter().map(|load| load.late).sum::<usize>());
     done
 }

@@ -1,7 +1,7 @@
 //! Nodes join, leave, are promoted, demoted, removed and killed at random: there is a leader whenever there is
 //! a quorum, and the cluster is whole at the end.
 //!
-//! `SEED=k` walks one seed again; `make test-long` walks 1,000 steps.
+//! `SEED=k` walks one seed again; `make test-full` walks 1,000 steps.
 
 pub mod model;
 

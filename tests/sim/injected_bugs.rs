@@ -17,13 +17,19 @@ use crate::{from_environment, run_plan};
 /// Seeds within which a planted mistake must be found.
 const SEEDS: u64 = 200;
 
-/// The first seed that meets a planted mistake, and how. It fails again in the same way, to the same trace.
+/// A seed that exposes [`Bug::AckBeforeSync`] with three managers, which few seeds do. Trying it first only saves time.
+/// If that test becomes slow, replace this number with the seed that the test prints.
+const ACK_BEFORE_SYNC_SEED: u64 = 168;
+
+/// Returns a seed that exposes the injected bug, and the violation. Asserts that a second run has the same trace.
 fn find(planted: Bug, managers: u64) -> Option<(u64, Violation)> {
     if from_environment("SEED").is_some() {
         return None;
     }
     let plan = |seed| Plan { bug: Some(planted), managers, ..Plan::from_seed(seed) };
-    let mut failures = (0..SEEDS).filter_map(|seed| Some((seed, run_plan(plan(seed)).err()?)));
+    let hint = (planted == Bug::AckBeforeSync && managers == 3).then_some(ACK_BEFORE_SYNC_SEED);
+    let mut failures =
+        hint.into_iter().chain(0..SEEDS).filter_map(|seed| Some((seed, run_plan(plan(seed)).err()?)));
     // A manager that has lost what it acknowledged can stay behind for good, which is not yet the loss that is sought.
     let is_stuck = |violation: &Violation| {
         planted == Bug::AckBeforeSync && matches!(violation, Violation::NoRest { .. })

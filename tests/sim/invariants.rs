@@ -1,6 +1,7 @@
 //! What must never happen, looked for after every step from outside.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::net::IpAddr;
 
 use mesh_core::id::{NetworkId, ServiceId, TaskId};
@@ -104,12 +105,12 @@ impl Invariants {
     fn numbers(&mut self, store: &Store) -> Result<(), Violation> {
         for network in store.networks() {
             let one = *self.vnis.entry(network.vni.0).or_insert(network.id);
-            once(format!("VNI {}", network.vni.0), &one, &network.id)?;
+            once(format_args!("VNI {}", network.vni.0), &one, &network.id)?;
         }
         for task in store.tasks() {
             for endpoint in &task.endpoints {
                 let one = *self.endpoints.entry(endpoint.id.0).or_insert(task.id);
-                once(format!("endpoint id {}", endpoint.id.0), &one, &task.id)?;
+                once(format_args!("endpoint id {}", endpoint.id.0), &one, &task.id)?;
             }
         }
         Ok(())
@@ -135,11 +136,11 @@ pub fn changed(changes: &[Change]) -> Result<(), Violation> {
     Ok(())
 }
 
-fn once<T: PartialEq + std::fmt::Display>(what: String, one: &T, other: &T) -> Result<(), Violation> {
+fn once<T: PartialEq + fmt::Display>(what: fmt::Arguments<'_>, one: &T, other: &T) -> Result<(), Violation> {
     if one == other {
         return Ok(());
     }
-    Err(Violation::Twice { what, one: one.to_string(), other: other.to_string() })
+    Err(Violation::Twice { what: what.to_string(), one: one.to_string(), other: other.to_string() })
 }
 
 /// Addresses and ports belong to one object at a time. Read from the objects, not from the store's indexes.
@@ -161,7 +162,7 @@ pub fn claims(store: &Store) -> Result<(), Violation> {
         let published = service.endpoint.ports.iter().filter(|port| port.mode == PublishMode::Ingress);
         for port in published {
             let one = *ports.entry((port.published, port.protocol)).or_insert(service.id);
-            once(format!("port {}/{}", port.published, port.protocol), &one, &service.id)?;
+            once(format_args!("port {}/{}", port.published, port.protocol), &one, &service.id)?;
         }
     }
     for task in store.tasks().filter(|task| task.status.state <= TaskState::Running) {

@@ -5,7 +5,8 @@
 //! memory. Between them lies a network that drops, delays, reorders, duplicates and partitions. After every
 //! step the [`ledger`] looks whether anything happened that never may.
 //!
-//! `SEEDS=n` runs that many seeds, `SEED=k` runs one and prints what it saw.
+//! `make test` runs 32 seeds and `make test-full` runs 200. `SEEDS=n` runs `n` seeds, and `SEED=k` runs only seed `k` and
+//! prints its report.
 
 mod agent;
 mod client;
@@ -31,9 +32,6 @@ use invariants::Violation;
 use plan::Plan;
 use report::{Failure, Report};
 use world::World;
-
-/// Seeds that are run when nothing else is asked for.
-const SEEDS: u64 = 200;
 
 fn from_environment(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
@@ -91,7 +89,7 @@ fn no_seed_breaks_a_promise() {
         }
         return;
     }
-    let count = from_environment("SEEDS").unwrap_or(SEEDS);
+    let count = from_environment("SEEDS").unwrap_or(mesh_tests::count(32, 200) as u64);
     let (total, failed) = first_failure(0..count);
     println!("{count} seeds: {total}");
     if let Some((seed, failure)) = failed {

@@ -1,7 +1,8 @@
-//! Nothing: what is tested here stands in the folders beside this one, one test program each.
+//! Helpers shared by the test programs in the neighbouring folders.
 
-/// How often a property is tried: as often as the issue that names it says in `make test-long`, fewer times in
-/// `make test`.
+/// Returns `long` under `make test-full`, which sets `MESH_LONG`, and `short` otherwise.
+///
+/// Tests use it to choose how often they repeat a scenario.
 pub fn count(short: usize, long: usize) -> usize {
     if std::env::var_os("MESH_LONG").is_some_and(|value| !value.is_empty()) { long } else { short }
 }
