@@ -7,14 +7,26 @@ MAKEFLAGS += --no-print-directory
 TRIPLE := $(shell rustc -vV | sed -n 's/^host: //p')
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 BIN := $(TARGET)/$(TRIPLE)/release
+DEV_BIN := $(TARGET)/$(TRIPLE)/debug
 PREFIX ?= /usr/local
 # Namespaces, BPF and cgroups need root: the demo, and the tests themselves. Cargo runs as who calls it, so
 # that target/ stays theirs.
-SUDO := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=PATH,HOME,CARGO_HOME,RUSTUP_HOME,MESH_BIN,MESH_LONG,MESH_RUNTIME,MESH_LAB_XDP,MESH_INGRESS_REPLY,MESH_SOCKET_LB,SEED,SEEDS)
+SUDO := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=PATH,HOME,CARGO_HOME,RUSTUP_HOME,XDG_CACHE_HOME,MESH_BIN,MESH_LONG,MESH_RUNTIME,MESH_LAB_XDP,MESH_LAB_TMPFS,MESH_INGRESS_REPLY,MESH_SOCKET_LB,SEED,SEEDS)
 RUNNER := CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER
 
-# Cargo for the demo and the tests: optimises less.
-QUICK := cargo
+export PATH := $(PATH):$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/mesh/tools/deny/bin
+
+# Every dev build selects the whole workspace, because Cargo derives the features of dependencies from the selection.
+WORKSPACE := --locked --workspace
+# cargo-nextest runs the labs in parallel (see .config/nextest.toml). Without it, `cargo test` runs them one by one.
+NEXTEST := $(shell command -v cargo-nextest)
+TEST := cargo $(if $(NEXTEST),nextest run,test) $(WORKSPACE) --no-fail-fast
+# Prefix that makes Cargo run the test programs as root.
+AS_ROOT := $(if $(SUDO),$(RUNNER)='$(SUDO)')
+
+# The test programs that need no root, except for the tests in modules named `needs_root`.
+UNPRIVILEGED_TESTS := --lib --bins \
+    $(addprefix --test ,captured copies daemon orchestration server sim structure transport whoami)
 
 .PHONY: help
 help: ## what there is
@@ -50,62 +62,78 @@ ebpf: setup ## the eBPF programs alone
 	@cargo build --release --locked -p mesh-dataplane
 
 .PHONY: demo
-demo: root setup ## bring up a three-node lab, run the main job, show it, clean up
-	@echo '==> building meshd and meshctl for a quick look (`make install` optimises them)'
-	@$(QUICK) build --locked -p meshd -p meshctl
-	@$(SUDO) tests/demo $(BIN)
+demo: root setup ## start a three-node lab, show the main features and clean up
+	@echo '==> building meshd and meshctl with the quick profile (`make install` optimises them)'
+	@cargo build $(WORKSPACE) --bin meshd --bin meshctl
+	@$(SUDO) tests/demo $(DEV_BIN)
 
+.PHONY: clippy
+clippy: ## check formatting and run clippy
+	@.ci/setup lint
+	@echo '==> checking formatting and running clippy'
+	@cargo fmt --all --check
+	@cargo fmt --manifest-path ebpf/programs/Cargo.toml --check
+	@cargo clippy $(WORKSPACE) --all-targets --quiet -- -D warnings
+	@cargo clippy --locked --manifest-path ebpf/programs/Cargo.toml --target-dir $(TARGET)/ebpf-lint --quiet -- -D warnings
+
+.PHONY: check
+check: clippy ## formatting, clippy and the tests that need no root
+	@$(TEST) $(UNPRIVILEGED_TESTS) -- --skip needs_root::
+	@cargo test $(WORKSPACE) --doc --quiet
+
+# The labs keep their data in memory, so that the result does not depend on the host's disk.
+# nextest starts a process for each test, so it skips the packet tests, which share their loaded eBPF programs.
 .PHONY: test
-test: root ## every test
+test: export MESH_LAB_TMPFS ?= true
+test: root clippy ## everything in `check`, and the packet, namespace and lab tests
 	@.ci/setup tests
-	@echo '==> building every test, and meshd and meshctl for them'
-	@$(QUICK) build --locked --workspace --bins --tests
-	@echo '==> running every test'
-	@MESH_BIN=$(abspath $(BIN)) $(if $(SUDO),$(RUNNER)='$(SUDO)') \
-	    $(QUICK) test --locked --workspace --no-fail-fast
-
-.PHONY: test-long
-test-long: export MESH_LONG := 1
-test-long: test ## every test, each property as often as the issue that names it says, and labs in Docker, too (hours)
-	@echo '==> running the tests of labs again, with their tasks in Docker'
-	@MESH_RUNTIME=docker MESH_BIN=$(abspath $(BIN)) $(if $(SUDO),$(RUNNER)='$(SUDO)') \
-	    $(QUICK) test --locked --workspace --test lab --no-fail-fast
+	@echo '==> building meshd, meshctl and the tests'
+	@cargo build $(WORKSPACE) --bins --tests
+	@cargo test $(WORKSPACE) --doc --quiet
+	@$(if $(NEXTEST),$(AS_ROOT) cargo test $(WORKSPACE) --test packet --quiet)
+	@$(AS_ROOT) $(TEST) --tests
 
 NETWORK_TESTS := doctor:: egress:: encryption:: ingress:: interfaces:: isolation:: kept_addresses:: names:: ports:: shares:: vip::
 
-.PHONY: test-matrix
-test-matrix: test ## every test, then those of the network with XDP, direct replies and joined sockets each on and off
+.PHONY: test-full
+test-full: export MESH_LONG := 1
+test-full: export MESH_LAB_TMPFS := false
+test-full: export NEXTEST_PROFILE := full
+test-full: test ## `test` with all repetitions, then the labs on Docker and in every dataplane mode (takes hours)
+	@echo '==> running the lab tests on the Docker runtime'
+	@MESH_RUNTIME=docker $(AS_ROOT) $(TEST) --test lab
 	@for xdp in off generic; do for reply in through direct; do for sockets in off on; do \
-	    echo "==> XDP $$xdp, replies $$reply, joined sockets $$sockets"; \
-	    MESH_LAB_XDP=$$xdp MESH_INGRESS_REPLY=$$reply MESH_SOCKET_LB=$$sockets \
-	    MESH_BIN=$(abspath $(BIN)) $(if $(SUDO),$(RUNNER)='$(SUDO)') \
-	    $(QUICK) test --locked --workspace --test lab -- $(NETWORK_TESTS); done; done; done
+	    echo "==> XDP $$xdp, ingress replies $$reply, sockmap redirect $$sockets"; \
+	    MESH_LONG= MESH_LAB_XDP=$$xdp MESH_INGRESS_REPLY=$$reply MESH_SOCKET_LB=$$sockets \
+	    $(AS_ROOT) $(TEST) --test lab -- $(NETWORK_TESTS); done; done; done
 
 .PHONY: sim
-sim: setup ## the deterministic simulation: SEEDS=n seeds, or SEED=k alone
-	@$(QUICK) test --locked -p mesh-tests --test sim -- --nocapture
+sim: setup ## run the deterministic simulation: SEEDS=n runs n seeds, SEED=k runs only seed k
+	@cargo test $(WORKSPACE) --test sim -- --nocapture
 
 .PHONY: bench
-bench: root build ## the figures of the design beside what others reach; never fails
+bench: root build ## measure the release build next to other systems; PARTS='word …' selects parts by name
 	@.ci/setup tests
-	@.ci/setup bench || echo 'bench: what is missing is left out'
-	@echo '==> measuring (labs come and go; keep the machine quiet)'
-	@MESH_BIN=$(abspath $(BIN)) $(if $(SUDO),$(RUNNER)='$(SUDO)') \
-	    cargo bench --locked -p mesh-tests --bench bench
+	@.ci/setup bench || echo 'bench: systems that could not be installed are skipped'
+	@echo '==> measuring (keep the machine idle)'
+	@MESH_BIN=$(abspath $(BIN)) $(AS_ROOT) cargo bench --locked -p mesh-tests --bench bench -- $(PARTS)
 
 .PHONY: lint
-lint: export PATH := $(PATH):$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/mesh/tools/deny/bin
-lint: ## formatting, clippy, and cargo deny where that or micromamba is installed
-	@.ci/setup lint
-	@cargo fmt --all --check
-	@cargo clippy --release --locked --workspace --all-targets --quiet -- -D warnings
-	@cargo clippy --release --locked -p meshctl --no-default-features --all-targets --quiet -- -D warnings
+lint: clippy ## `clippy`, then rustdoc, the client-only build and cargo-deny
+	@RUSTDOCFLAGS='-D warnings' cargo doc $(WORKSPACE) --no-deps --document-private-items --quiet
+	@cargo clippy --locked -p meshctl --no-default-features --all-targets --quiet -- -D warnings
 	@! cargo tree --locked -p meshctl --no-default-features --prefix none | grep '^mesh-dataplane ' || \
 	    { echo 'lint: `make client` would need the eBPF toolchain' >&2; exit 1; }
-	@if command -v cargo-deny >/dev/null; then cargo deny --log-level error check bans licenses sources; \
-	    else echo 'lint: cargo-deny is not installed, skipped (cargo install cargo-deny)'; fi
+	@features() { cargo tree $(WORKSPACE) --edges "$$1" --prefix none --format '{p} {f}' | sed 's/ (\*)$$//' | sort -u; }; \
+	    ! comm -23 <(features normal,build) <(features normal,build,dev) | grep . || \
+	    { echo 'lint: the tests enable more features in these crates; add them to tests/Cargo.toml' >&2; exit 1; }
+	@if ! command -v cargo-deny >/dev/null; then \
+	    echo 'lint: skipped cargo-deny, which is not installed (cargo install cargo-deny)'; \
+	elif timeout 60 cargo deny --log-level off fetch db 2>/dev/null; then cargo deny --log-level error check; \
+	else echo 'lint: skipped the advisory check, because the RustSec database cannot be reached'; \
+	    cargo deny --log-level error check bans licenses sources; fi
 
 .PHONY: clean
-clean: ## remove what was built (the tool cache stays)
+clean: ## remove the build output (the tool cache stays)
 	@cargo clean
 	@rm -rf ebpf/programs/target
