@@ -97,7 +97,7 @@ mod tests {
     fn larger_clusters_get_fewer_batches_with_the_same_result() {
         for (services, expected_batches) in [(100, 20), (10_000, 4), (1_000_000, 2)] {
             let mut now = Instant::now();
-            let (mut batch, mut batches) = (ServiceBatch::new(now), 0);
+            let (mut batch, mut flushes) = (ServiceBatch::new(now), 0);
             let [mut batched, mut direct] = [(); 2].map(|()| (AssignmentSet::default(), 0));
             for version in 1..=2_000 {
                 direct.0.apply_update(&mut direct.1, service_change(version)).unwrap();
@@ -106,11 +106,11 @@ mod tests {
                     let update = batch.flush(now, services).remove(&SESSION).unwrap();
                     batched.0.apply_update(&mut batched.1, update).unwrap();
                     assert_eq!(batched, direct);
-                    batches += 1;
+                    flushes += 1;
                 }
                 now += Duration::from_millis(1);
             }
-            assert_eq!(batches, expected_batches, "{services} services");
+            assert_eq!(flushes, expected_batches, "{services} services");
         }
     }
 

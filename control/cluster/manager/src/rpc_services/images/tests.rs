@@ -105,7 +105,7 @@ impl Nodes {
 
 /// A node that has the image, whose archive has no end.
 fn has(path: &str) -> Option<Body> {
-    let piece = grpc_frame(&Piece { data: vec![0; 16 << 10].into() });
+    let piece = grpc_frame(&Piece { data: vec![0; 16 << 10] });
     let archive = stream::repeat(Ok::<_, Infallible>(piece));
     says_it_has(path).or_else(|| Some(Body::from_stream(archive)))
 }
