@@ -5,7 +5,7 @@
 //! [`prepare_devices`] makes devices, still switched off; [`update_maps`] then knows their indexes; and
 //! [`finish_devices`] attaches programs, switches devices on and only then removes what nothing refers to any
 //! more. So a program never runs on a device that the maps do not know, and the maps never name a device that is
-//! gone. [`crate::apply`] carries the operations out.
+//! gone. [`crate::Dataplane::apply`] performs the operations.
 
 mod change;
 mod desired_maps;

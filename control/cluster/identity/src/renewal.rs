@@ -125,7 +125,7 @@ impl PeerIdentity {
         UnixSeconds(self.not_after)
     }
 
-    /// Whether the certificate is valid at `now`, give or take [`CLOCK_TOLERANCE`].
+    /// Whether the certificate is valid at `now`, allowing for clock skew.
     pub fn check_validity(&self, now: UnixSeconds) -> Result<(), PeerRejection> {
         let (begins, ends) = (UnixSeconds(self.not_before), self.expires_at());
         if ends.until(now) > MAX_CLOCK_SKEW {

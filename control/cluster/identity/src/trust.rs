@@ -32,7 +32,7 @@ impl TrustBundle {
     }
 
     /// Trust in the old and the new root of a rotation; `cross` is what
-    /// [`crate::Authority::cross_sign`] made of them. Refused when it is not.
+    /// [`crate::CertificateAuthority::cross_sign`] made of them. Refused when it is not.
     pub fn rotating(
         old: RootCertificate,
         new: RootCertificate,

@@ -1,8 +1,8 @@
 //! The agent's session with a manager: opened again and again, with one manager or another, for as long as the
 //! node is a member. What the manager says goes to the worker, what the outbox holds goes to the manager.
 //!
-//! [`ManagerSelector`] says whom to ask, [`HeartbeatTimer`](super::heartbeat::HeartbeatTimer) when one that is silent is given up,
-//! [`AssignmentCursor`] how far the assignments are; one session after the other goes on from there.
+//! `ManagerSelector` says whom to ask, `HeartbeatTimer` when one that is silent is given up,
+//! `AssignmentCursor` how far the assignments are; one session after the other goes on from there.
 
 mod attestation;
 mod connection;

@@ -233,7 +233,7 @@ pub fn write<T: Serialize>(path: &Path, value: &T) -> Result<(), RuntimeError> {
     write_by(&path.with_extension(format!("{}.new", std::process::id())), path, value)
 }
 
-/// As [`write`], for a file that has to outlast a power failure.
+/// As [`write()`], for a file that has to outlast a power failure.
 pub fn write_lasting<T: Serialize>(path: &Path, value: &T) -> Result<(), RuntimeError> {
     let draft = path.with_extension("whole");
     write(&draft, value)?;
@@ -244,7 +244,7 @@ pub fn write_lasting<T: Serialize>(path: &Path, value: &T) -> Result<(), Runtime
     kept.map_err(RuntimeError::io("write", path))
 }
 
-/// As [`write`], by way of `draft`, which may be there.
+/// As [`write()`], by way of `draft`, which may be there.
 fn write_by<T: Serialize>(draft: &Path, path: &Path, value: &T) -> Result<(), RuntimeError> {
     let written = serde_json::to_vec(value)
         .map_err(io::Error::from)
