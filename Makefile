@@ -11,7 +11,7 @@ DEV_BIN := $(TARGET)/$(TRIPLE)/debug
 PREFIX ?= /usr/local
 # The demo and the test programs need root for namespaces, BPF and cgroups. Cargo itself runs as the calling user,
 # so that the files in target/ are not owned by root.
-SUDO := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=PATH,HOME,CARGO_HOME,RUSTUP_HOME,XDG_CACHE_HOME,MESH_BIN,MESH_LONG,MESH_RUNTIME,MESH_LAB_XDP,MESH_LAB_TMPFS,MESH_INGRESS_REPLY,MESH_SOCKET_LB,SEED,SEEDS)
+SUDO := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=PATH,HOME,CARGO_HOME,RUSTUP_HOME,XDG_CACHE_HOME,MESH_BIN,MESH_DEBIAN_MIRROR,MESH_LONG,MESH_RUNTIME,MESH_LAB_XDP,MESH_LAB_TMPFS,MESH_INGRESS_REPLY,MESH_SOCKET_LB,SEED,SEEDS)
 RUNNER := CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER
 
 export PATH := $(PATH):$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/mesh/tools/deny/bin
@@ -106,6 +106,18 @@ test-full: test ## run `test` with all repetitions, then the lab tests on Docker
 	    echo "==> XDP $$xdp, ingress replies $$reply, sockmap redirect $$sockets"; \
 	    MESH_LONG= MESH_LAB_XDP=$$xdp MESH_INGRESS_REPLY=$$reply MESH_SOCKET_LB=$$sockets \
 	    $(AS_ROOT) $(TEST) --test lab -- $(NETWORK_TESTS); done; done; done
+
+.PHONY: test-kernel
+test-kernel: root ## start meshd on Debian 13's kernel in a virtual machine and send it a request
+	@.ci/setup vm
+	@cargo build $(WORKSPACE) --bin meshd --bin meshctl
+	@$(SUDO) tests/vm/run smoke $(abspath $(DEV_BIN))
+
+.PHONY: test-vm
+test-vm: test-kernel ## also run a cluster under systemd, and the packet tests on each Debian kernel (SERIES='6.12 …')
+	@$(SUDO) tests/vm/run systemd $(abspath $(DEV_BIN))
+	@tests=$$(cargo test $(WORKSPACE) --test packet --no-run --message-format json | \
+	    sed -n 's|.*"executable":"\([^"]*/deps/packet-[^"]*\)".*|\1|p'); $(SUDO) tests/vm/run kernels "$$tests" $(SERIES)
 
 .PHONY: reference
 reference: setup ## regenerate the pages in docs/reference from the code

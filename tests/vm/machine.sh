@@ -1,0 +1,74 @@
+# Starts virtual machines with QEMU's software emulation and runs commands in them.
+# Machine N has the address 192.0.2.1N. The test script is the client and the gateway, at 192.0.2.200.
+
+# Creates the bridge to which all machines are connected.
+create_network() {
+    ip link set lo up
+    ip link add br0 address 52:54:00:00:00:c8 type bridge
+    ip address add 192.0.2.200/24 dev br0
+    ip link set br0 up
+}
+
+# Usage: create_disk N ROOT KERNEL
+# Creates machine N's disk from the directory ROOT, after adding the agent and the modules of the cache entry KERNEL.
+create_disk() {
+    mkdir -p "$2/usr/lib" "$scratch/$1"
+    cp -a "$cache/$3/usr/lib/modules" "$2/usr/lib"
+    cp "$cache/$3/vmlinuz" "$scratch/$1"
+    install -D -t "$2/usr/local/sbin" "$here/guest/agent"
+    mke2fs -q -F -t ext4 -E lazy_itable_init=0 -d "$2" "$scratch/$1/disk" 4G >/dev/null
+}
+
+# Usage: power_on N [KERNEL_PARAMETERS...]
+# Starts machine N without waiting for it. The disk is an NVMe drive, for which the kernel needs no initramfs.
+power_on() {
+    local dir=$scratch/$1 share=$cache/tools/usr/share
+    if [ ! -e "$dir/agent.in" ]; then
+        mkfifo "$dir"/agent.{in,out}
+        ip tuntap add "tap$1" mode tap vnet_hdr
+        ip link set "tap$1" master br0 up
+    fi
+    tool usr/bin/qemu-system-x86_64 -L "$share/qemu" -L "$share/seabios" -nodefaults -display none -no-reboot \
+        -machine q35 -accel tcg -cpu Westmere -m 3G -kernel "$dir/vmlinuz" \
+        -append "root=/dev/nvme0n1 rw rootwait console=ttyS0 quiet panic=-1 mitigations=off no_timer_check ${*:2}" \
+        -drive "id=disk,file=$dir/disk,format=raw,if=none,cache=unsafe" -device nvme,drive=disk,serial=disk \
+        -netdev "tap,id=net,ifname=tap$1,script=no,downscript=no" \
+        -device "virtio-net-pci,netdev=net,mac=52:54:00:00:00:1$1,romfile=" \
+        -chardev "file,id=console,path=$dir/console,append=on" -serial chardev:console \
+        -chardev "pipe,id=agent,path=$dir/agent" -device virtio-serial-pci -device virtserialport,chardev=agent,nr=1 \
+        -device virtio-rng-pci &
+    echo $! >"$dir/pid"
+}
+
+# Usage: receive N
+# Prints the next line from the agent on machine N. Fails if the machine stops or sends nothing for $TIMEOUT seconds.
+receive() {
+    timeout "${TIMEOUT:-900}" head -n 1 "$scratch/$1/agent.out" | grep . || fail "machine $1 does not respond"
+}
+
+wait_for_boot() { [ "$(receive "$1")" = ready ]; }
+
+wait_for_power_off() { timeout 900 tail -s 0.2 --pid "$(<"$scratch/$1/pid")" -f /dev/null; }
+
+# Usage: on N SCRIPT
+# Runs SCRIPT with `sh -e` as root on machine N. Prints its standard output and error, and returns its exit status.
+on() {
+    local reply
+    printf '%s\n' "$(base64 -w0 <<<"$2")" 1<>"$scratch/$1/agent.in"
+    reply=$(receive "$1") || return
+    base64 -d <<<"${reply#* }"
+    return "${reply%% *}"
+}
+
+# Usage: boot_minimal KERNEL PROGRAM...
+# Boots machine 1 with BusyBox and runc but without systemd, and with the given programs in /usr/local/bin.
+boot_minimal() {
+    local root=$scratch/root
+    rm -rf "$root" "$scratch/1"/{disk,console}
+    cp -a "$cache/minimal" "$root"
+    install -D -s -t "$root/usr/local/bin" "${@:2}"
+    install "$here/guest/init" "$root/init"
+    create_disk 1 "$root" "$1"
+    power_on 1 init=/init
+    wait_for_boot 1
+}

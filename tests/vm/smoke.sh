@@ -1,0 +1,16 @@
+# Starts meshd on Debian 13's kernel, and sends a request to a published port from outside the machine.
+
+fetch() { :; }
+
+run() {
+    boot_minimal kernel-stable "$1/meshd" "$1/meshctl"
+    step "booted Linux $(on 1 'uname -r')"
+    on 1 'meshd >/dev/console 2>&1 &
+        until [ -S /run/meshd.sock ]; do kill -0 $!; sleep 1; done
+        meshctl swarm init --dispatcher-heartbeat 60s >/dev/null'
+    step 'created a cluster'
+    on 1 'meshctl service create --detach --quiet --no-healthcheck --name web -p 8080:80 mesh/whoami:1'
+    eventually client_address_is_preserved
+}
+
+client_address_is_preserved() { [[ $(curl -fsS -m 10 --noproxy '*' http://192.0.2.11:8080/) == *client=192.0.2.200:* ]]; }

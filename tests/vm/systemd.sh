@@ -1,0 +1,183 @@
+# Runs a cluster of two Debian 13 machines with systemd and cgroup v2. node1 is the manager and uses the native runtime.
+# node2 is a worker with a Docker Engine in its default configuration. Each step builds on the previous steps.
+
+fetch() { cached debian-13 bootstrap busybox-static,curl,docker-cli,docker.io,runc,ufw; }
+
+run() {
+    install_machines "$1"
+    local check
+    for check in init_ignores_docker_bridge quick_start_works tasks_reach_names_and_outside \
+        meshd_restart_keeps_tasks host_settings_are_repaired memory_limit_covers_swap cluster_works_with_ufw \
+        power_off_stops_tasks_gracefully cluster_returns_after_reboot permanent_error_is_not_restarted; do
+        step "$check"
+        "$check"
+    done
+}
+
+# Runs the script $1 on both machines at the same time.
+on_both() {
+    on 1 "$1" &
+    on 2 "$1"
+    wait $!
+}
+
+# Creates both disks with `make install` of the binaries in $1, and boots the machines.
+install_machines() {
+    local root=$scratch/root n
+    for n in 1 2; do
+        mkdir "$root"
+        tar -x -C "$root" -f "$cache/debian-13/root.tar"
+        make -s -C "$here/../.." -o build install BIN="$1" DESTDIR="$root" PREFIX=/usr/local
+        strip "$root"/usr/local/bin/*
+        echo "node$n" >"$root/etc/hostname"
+        printf '[Match]\nName=en*\n[Network]\nAddress=192.0.2.1%s/24\nGateway=192.0.2.200\nDNS=192.0.2.200\n' "$n" \
+            >"$root/etc/systemd/network/10-uplink.network"
+        cp "$here/guest/agent.service" "$root/etc/systemd/system"
+        chroot "$root" systemctl -q enable agent systemd-networkd
+        # These units take minutes under emulation.
+        chroot "$root" systemctl -q mask ldconfig systemd-hwdb-update systemd-journal-catalog-update
+        [ "$n" = 2 ] || chroot "$root" systemctl -q disable docker docker.socket containerd
+        create_disk "$n" "$root" kernel-stable
+        rm -r "$root"
+    done
+    boot_both
+}
+
+boot_both() {
+    power_on 1 systemd.journald.forward_to_console=1 systemd.journald.max_level_console=notice
+    power_on 2 systemd.journald.forward_to_console=1 systemd.journald.max_level_console=notice
+    wait_for_boot 1
+    wait_for_boot 2
+    on_both 'systemctl is-system-running --wait >/dev/null || { systemctl --failed; exit 1; }'
+}
+
+init_ignores_docker_bridge() {
+    on 2 'ip address show docker0 | grep -q "inet "
+        iptables -S FORWARD | grep -qx -- "-P FORWARD DROP"
+        systemctl start meshd
+        meshctl swarm init | grep 192.0.2.12:2377 >/dev/null
+        meshctl swarm leave --force
+        systemctl stop meshd'
+}
+
+# Runs the README's commands on the machines that their prompts name. Only the heartbeat period is changed, because
+# emulation is slow.
+quick_start_works() {
+    local prompt command token=''
+    sed -n '/^## Quick start on real machines/,/^## Comparison/s/^\([a-z0-9]*\)\$ /\1 /p' "$here/../../README.md" \
+        >"$scratch/commands"
+    while read -r prompt command <&3; do
+        case "$prompt $command" in
+        'nodes make install') ;;
+        nodes*) on_both "$command" ;;
+        *'swarm init'*) token=$(on "${prompt#node}" "$command --dispatcher-heartbeat 30s" | grep -o 'SWMTKN-[^ ]*') ;;
+        node*) on "${prompt#node}" "${command/TOKEN/$token} >/dev/null" ;;
+        client*) no_proxy='*' $command | grep client=192.0.2.200: ;;
+        *) fail "unknown prompt in the README: $prompt" ;;
+        esac
+    done 3<"$scratch/commands"
+    on 1 'meshctl info | grep -i "runtime.*native"; test -e /sys/fs/cgroup/cgroup.controllers'
+    on 2 'docker ps --format "{{.Names}}" | grep "^web\."'
+    published_port_works
+}
+
+# Sends enough requests to each node to reach the tasks on both nodes.
+published_port_works() {
+    local n
+    for n in 1 2; do
+        curl -fsS -m 30 --noproxy '*' -H 'Connection: close' "http://192.0.2.1$n:8080/bytes?n=200000&request=[1-9]" \
+            >/dev/null || return
+    done
+}
+
+# The `shell` service has one task on each node. After the stop signal, a task needs longer than the default grace
+# period before it writes a file to the host.
+tasks_reach_names_and_outside() {
+    mkdir "$scratch/www"
+    echo outside >"$scratch/www/index.html"
+    "$cache/minimal/usr/bin/busybox" httpd -p 192.0.2.200:80 -h "$scratch/www"
+    on_both 'mkdir -p /srv/shell /tmp/image/bin
+        cp /usr/bin/busybox /tmp/image/bin
+        for name in sh sleep wget tail head; do ln -s busybox /tmp/image/bin/$name; done'
+    on 1 'tar -c -C /tmp/image . | meshctl image import - busybox
+        meshctl network create --driver overlay app
+        meshctl service create -q --name api --mode global --network app --hostname "{{.Node.Hostname}}" mesh/whoami:1
+        meshctl service create -q --name shell --mode global --network app --stop-signal SIGUSR1 --stop-grace-period 2m \
+            --mount type=bind,src=/srv/shell,dst=/out busybox \
+            sh -c "trap \"sleep 20; echo graceful >/out/stopped; exit\" USR1; sleep 1d & wait"' >/dev/null
+    names_and_egress_work
+}
+
+names_and_egress_work() {
+    on 1 'for node in node1 node2; do
+        meshctl exec shell.$node sh -ec "wget -qO- -T 20 http://192.0.2.200/
+            for i in 1 2 3 4; do wget -qO- -T 20 http://api/; done" >/run/responses
+        for expected in outside node1 node2; do grep -q $expected /run/responses; done
+    done'
+}
+
+running_tasks() { on 1 'meshctl service ps -q --filter desired-state=running web api shell | sort'; }
+
+meshd_restart_keeps_tasks() {
+    local before
+    before=$(running_tasks)
+    on_both 'systemctl stop meshd'
+    published_port_works
+    on_both 'systemctl start meshd; systemctl daemon-reload; systemctl restart meshd
+        test "$(cat /proc/$(systemctl show -P MainPID meshd)/oom_score_adj)" -lt 0'
+    eventually names_and_egress_work
+    [ "$(running_tasks)" = "$before" ] || fail 'restarting meshd replaced tasks'
+    on 1 'test "$(meshctl exec shell.node1 head /proc/1/oom_score_adj)" = 0
+        journalctl -u meshd --priority info..info -q | grep -q .'
+}
+
+host_settings_are_repaired() {
+    on_both 'sysctl -q -w net.ipv4.ip_forward=1; sysctl -q -w net.ipv4.ip_forward=0
+        networkctl reconfigure $(ls /sys/class/net | grep ^en)'
+    eventually names_and_egress_work
+    eventually published_port_works
+}
+
+# As in Docker, a task can swap as much as its memory limit. 200 MB exceeds both limits together.
+memory_limit_covers_swap() {
+    on_both 'fallocate -l 512M /swap; chmod 600 /swap; mkswap -q /swap; swapon /swap'
+    on 1 'meshctl service create -d -q --name hungry --mode global --limit-memory 32M --restart-condition none busybox \
+        sh -c "head -c 200000000 /dev/zero | tail -n 1 >/dev/null"' >/dev/null
+    eventually on 1 'meshctl service ps --no-trunc hungry | tee /run/tasks; test "$(grep -c "Failed.*137" /run/tasks)" = 2'
+    on 1 'meshctl service rm hungry' >/dev/null
+}
+
+# Opens only the ports that docs/getting-started/requirements.md lists.
+cluster_works_with_ufw() {
+    on_both 'for port in 2377/tcp 4789/udp 7946/udp; do ufw allow $port; done; ufw --force enable' >/dev/null
+    published_port_works
+    names_and_egress_work
+    eventually on 1 'meshctl doctor'
+}
+
+power_off_stops_tasks_gracefully() {
+    local n
+    for n in 2 1; do
+        on "$n" 'systemd-run -q --on-active=1 systemctl poweroff'
+        wait_for_power_off "$n"
+        [ "$(debugfs -R 'cat /srv/shell/stopped' "$scratch/$n/disk" 2>/dev/null)" = graceful ] ||
+            fail "the task on node$n did not get its stop signal and grace period"
+        ! grep -aE 'Waiting for process|Failed unmounting|timed out\. Killing' "$scratch/$n/console" ||
+            fail "node$n did not shut down cleanly"
+    done
+}
+
+cluster_returns_after_reboot() {
+    boot_both
+    eventually published_port_works
+    eventually names_and_egress_work
+    eventually on 1 'meshctl service ls | tee /run/services; test "$(grep -cE " (3/3|2/2) " /run/services)" = 3'
+}
+
+permanent_error_is_not_restarted() {
+    on 2 'echo MESHD_XDP=invalid >/etc/default/meshd
+        ! systemctl restart meshd 2>/dev/null || exit
+        test "$(systemctl show -P SubState meshd)" = failed
+        journalctl --sync
+        journalctl -u meshd --priority err | grep -q invalid'
+}
