@@ -27,9 +27,10 @@ pub enum Fault {
     Promote,
     Leave,
     Transfer,
+    ClockStep,
 }
 
-/// All kinds of faults. The last four are membership and leadership changes.
+/// All kinds of faults except clock steps, which have their own schedule. The last four are membership and leadership changes.
 pub const FAULTS: [Fault; 17] = [
     Fault::Crash,
     Fault::CrashAtDisk,
@@ -54,6 +55,9 @@ pub const FAULTS: [Fault; 17] = [
 /// the leader.
 const FAILURE_KINDS: usize = FAULTS.len() - 4;
 
+/// The offsets from the correct time to which a wall clock can step, in seconds.
+const CLOCK_OFFSETS: [i64; 7] = [0, 3, -3, 600, -600, 80 * 86_400, -80 * 86_400];
+
 impl World {
     /// Attempts a random change of the Raft membership or leader, and schedules the next attempt.
     pub fn change_members(&mut self) {
@@ -72,6 +76,14 @@ impl World {
         self.inject(fault);
         let pause = self.rng.between(200 * MS, 2_500 * MS);
         self.schedule(pause, Event::Fault);
+    }
+
+    /// Steps the wall clock of a manager, usually the leader, and schedules the next step. The clocks stay wrong after
+    /// the faults have ended.
+    pub fn inject_next_clock_step(&mut self) {
+        self.inject(Fault::ClockStep);
+        let pause = self.rng.between(SECOND, 10 * SECOND);
+        self.schedule(pause, Event::StepClock);
     }
 
     /// Injects `fault` now. If the fault had an effect, counts it in the simulation's report.
@@ -137,6 +149,13 @@ impl World {
                 let managers: Vec<_> = managers.into_iter().map(Host::Manager).collect();
                 self.network.partition(&[Host::Agent(agent)], &managers);
                 self.schedule(duration, Event::Heal);
+                true
+            }
+            Fault::ClockStep => {
+                let id = self.leader().filter(|_| self.rng.chance(700)).unwrap_or(manager);
+                let seconds = *self.rng.pick(&CLOCK_OFFSETS).expect("the list should not be empty");
+                self.manager(id).clock_step = seconds * SECOND.cast_signed();
+                self.schedule_flush(id);
                 true
             }
             Fault::AgentRestart => self.restart_agent(agent),

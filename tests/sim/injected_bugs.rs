@@ -106,6 +106,11 @@ fn simulation_detects_stale_read_from_deposed_leader() {
 }
 
 #[test]
+fn simulation_detects_timers_that_follow_the_wall_clock() {
+    assert_found(Bug::WallClockTimers, 1, |found| matches!(found, Violation::NotConverged { .. }));
+}
+
+#[test]
 fn invariant_check_fails_if_address_or_port_is_allocated_twice() {
     let mut rng = Rng::new(1);
     let mut store = first_store(&mut rng);

@@ -2,13 +2,14 @@
 //! `Leader` state machine of `mesh_core`.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use mesh_core::assignment::AssignmentDigest;
 use mesh_core::id::{NodeId, SessionId};
 use mesh_core::leader::Leader;
 use mesh_core::object::NodeDescription;
 use mesh_core::store::{History, Store};
-use mesh_core::time::Timestamp;
+use mesh_core::time::{ClockReading, SteadyClock, Timestamp};
 use mesh_raft::proposal::ProposalId;
 use mesh_raft::raft_node::RaftParameters;
 use mesh_raft::replica::{
@@ -24,6 +25,8 @@ use crate::disk::SimDisk;
 #[derive(Debug, Clone, PartialEq)]
 pub enum Proposer {
     Leader,
+    /// A `Leader` state machine that was replaced after a clock step.
+    FormerLeader,
     Client(Op),
 }
 
@@ -36,6 +39,8 @@ pub struct Manager {
     pub disk: SimDisk,
     /// Offset of the host's clock from virtual time, in nanoseconds.
     pub skew: u64,
+    /// Additional offset of the host's wall clock after a clock step, in nanoseconds.
+    pub clock_step: i64,
     /// Interval between Raft ticks in nanoseconds. It varies between hosts to simulate clock drift.
     pub tick: u64,
     /// Clock drift of the host, in parts per 10,000. The host's clock runs this much faster than virtual time.
@@ -77,6 +82,7 @@ pub struct Opening {
 pub struct Leading {
     pub leader: Leader,
     pub term: u64,
+    pub clock: SteadyClock,
     pub wake_at: Option<Timestamp>,
     pub sessions: BTreeMap<SessionId, Session>,
     /// The store as it was when this manager became the leader.
@@ -143,10 +149,17 @@ impl Manager {
         self.process = None;
     }
 
-    /// Converts the simulation's virtual time `world` to the time that this manager's clock shows, including skew and
-    /// drift.
+    /// Converts the simulation's virtual time `world` to the time that this manager's wall clock shows, including
+    /// skew, drift and clock steps.
     pub fn now(&self, world: u64) -> Timestamp {
-        Timestamp(world + self.skew + world / 10_000 * self.drift)
+        self.clocks(world).wall
+    }
+
+    /// Reads this manager's wall clock and monotonic clock at the virtual time `world`.
+    pub fn clocks(&self, world: u64) -> ClockReading {
+        let elapsed = world + world / 10_000 * self.drift;
+        let wall = Timestamp((elapsed + self.skew).saturating_add_signed(self.clock_step));
+        ClockReading { wall, monotonic: Duration::from_nanos(elapsed) }
     }
 
     pub fn replica(&self) -> Option<&Replica> {

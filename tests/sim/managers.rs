@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use mesh_core::id::SessionId;
 use mesh_core::leader::{self, Leader};
 use mesh_core::store::{History, Transaction};
-use mesh_core::time::Timestamp;
+use mesh_core::time::{SteadyClock, Timestamp};
 use mesh_raft::members::ChangeOutcome;
 use mesh_raft::proposal::{self, ProposalId};
 use mesh_raft::raft_node::Input;
@@ -18,6 +18,7 @@ use crate::client::Op;
 use crate::invariants::{self, Violation};
 use crate::manager::{Leading, Proposer};
 use crate::network::{Host, MS};
+use crate::plan::Bug;
 use crate::world::{Event, World};
 
 impl World {
@@ -191,7 +192,7 @@ impl World {
             (Proposer::Leader, index) => return Some(leader::Event::ProposalDone { index }),
             (Proposer::Client(Op::MakeService(id, name)), Some(_)) => self.expected.service(id, name),
             (Proposer::Client(Op::MakeNetwork(id, name)), Some(_)) => self.expected.network(id, name),
-            (Proposer::Client(_), _) => {}
+            (Proposer::Client(_) | Proposer::FormerLeader, _) => {}
         }
         None
     }
@@ -212,6 +213,7 @@ impl World {
     }
 
     /// Starts or stops the `Leader` state machine of manager `id` if the manager's Raft role or term has changed.
+    /// Replaces the state machine if the manager's wall clock has stepped.
     ///
     /// In that case, also clears `events`, the queued inputs for the state machine. A new `Leader` does not need them,
     /// because it starts from the current store, which already contains all commits.
@@ -221,27 +223,47 @@ impl World {
         let replica = process.driver.replica();
         let term = replica.status().term;
         let leads = replica.is_leader();
-        if process.leading.as_ref().is_some_and(|leading| leads && leading.term == term) {
+        let clocks = manager.clocks(self.now);
+        let current = process.leading.as_ref().filter(|leading| leads && leading.term == term);
+        let has_stepped = current.is_some_and(|leading| leading.clock.has_wall_clock_stepped(clocks))
+            && self.plan.bug != Some(Bug::WallClockTimers);
+        if current.is_some() && !has_stepped {
             return;
         }
-        let (store, now) = (replica.store().clone(), manager.now(self.now));
+        let store = replica.store().clone();
         self.close_sessions(id);
         events.clear();
         let Some(process) = &mut self.manager(id).process else { return };
         process.leading = None;
+        if has_stepped {
+            let pending = process.proposers.values_mut().filter(|proposer| **proposer == Proposer::Leader);
+            pending.for_each(|proposer| *proposer = Proposer::FormerLeader);
+        }
         if leads {
-            let leader = Leader::new(&store, process.history.clone(), now);
+            let leader = Leader::new(&store, process.history.clone(), clocks.wall);
+            let clock = SteadyClock::new(clocks);
             let sessions = std::collections::BTreeMap::new();
-            process.leading = Some(Leading { leader, term, wake_at: None, sessions, first: store });
+            process.leading = Some(Leading { leader, term, clock, wake_at: None, sessions, first: store });
             events.push_back(leader::Event::Wake);
         }
+    }
+
+    /// Returns the time that the `Leader` state machine of manager `id` sees, or `None` if the manager is not the leader.
+    fn leader_time(&self, id: u64) -> Option<Timestamp> {
+        let manager = &self.managers[&id];
+        let (leading, clocks) = (manager.process.as_ref()?.leading.as_ref()?, manager.clocks(self.now));
+        Some(if self.plan.bug == Some(Bug::WallClockTimers) {
+            clocks.wall
+        } else {
+            leading.clock.now(clocks)
+        })
     }
 
     /// Passes `events` to the manager's `Leader` state machine and executes the resulting actions. Does nothing if the
     /// manager is not the leader.
     pub fn lead(&mut self, id: u64, mut events: VecDeque<leader::Event>) {
         while let Some(event) = events.pop_front() {
-            let now = self.managers[&id].now(self.now);
+            let Some(now) = self.leader_time(id) else { return };
             let manager = self.managers.get_mut(&id).expect("the manager should exist");
             let Some(leading) = manager.process.as_mut().and_then(|process| process.leading.as_mut()) else {
                 return;
@@ -278,7 +300,7 @@ impl World {
 
     pub fn wake_leader(&mut self, id: u64, term: u64) {
         let manager = &self.managers[&id];
-        let now = manager.now(self.now);
+        let Some(now) = self.leader_time(id) else { return };
         let leading = manager.process.as_ref().and_then(|process| process.leading.as_ref());
         let due = leading.is_some_and(|leading| {
             leading.term == term && leading.wake_at.is_some_and(|wake_at| wake_at <= now)

@@ -116,6 +116,7 @@ impl World {
             process: None,
             disk,
             skew,
+            clock_step: 0,
             tick,
             drift,
             frozen_until: 0,

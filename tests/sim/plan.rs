@@ -40,6 +40,8 @@ pub enum Bug {
     /// The leader serves reads without confirming its leadership with a quorum. It relies instead on a lease that is
     /// measured in Raft ticks.
     StaleRead,
+    /// The leader's timers follow the wall clock when it steps.
+    WallClockTimers,
 }
 
 impl Bug {

@@ -89,6 +89,7 @@ pub enum Event {
     /// Injects the given fault. This event is scheduled to coincide with a change of the Raft membership.
     FaultNow(Fault),
     ChangeMembers,
+    StepClock,
     EndFaults,
     CheckQuiescence,
     WatchQuorum,
@@ -202,6 +203,10 @@ impl World {
         self.schedule(SECOND, Event::WatchQuorum);
         self.schedule(2 * SECOND, Event::Fault);
         self.schedule(2 * SECOND, Event::ChangeMembers);
+        // Clock steps would only make the search for the other injected bugs longer.
+        if matches!(self.plan.bug, None | Some(Bug::WallClockTimers)) {
+            self.schedule(4 * SECOND, Event::StepClock);
+        }
         self.schedule(self.plan.fault_time, Event::EndFaults);
         let end = self.plan.fault_time + self.plan.recovery_time;
         while let Some(Reverse(next)) = self.queue.pop() {
@@ -294,6 +299,7 @@ impl World {
             Event::Fault if !self.faults_ended => self.inject_next_fault(),
             Event::FaultNow(fault) if !self.faults_ended => self.inject(fault),
             Event::ChangeMembers if !self.faults_ended => self.change_members(),
+            Event::StepClock if !self.faults_ended => self.inject_next_clock_step(),
             Event::EndFaults => {
                 self.end_faults();
                 self.schedule(SECOND, Event::CheckQuiescence);

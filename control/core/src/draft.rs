@@ -76,6 +76,11 @@ impl<'a> Draft<'a> {
         self.touched.len() >= BATCH_OBJECTS
     }
 
+    /// Returns whether the draft has modified no object.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.touched.is_empty()
+    }
+
     pub(crate) fn put_task(&mut self, mut task: Task) {
         let old = self.store.task(task.id).cloned();
         if !old.as_ref().is_some_and(|old| Arc::ptr_eq(&old.spec, &task.spec)) {

@@ -1,4 +1,4 @@
-//! Timestamps. This crate never reads a clock, so callers pass the current time in.
+//! Timestamps and clock readings. This crate never reads a clock, so callers pass the current time in.
 
 use std::ops::{Add, Sub};
 use std::time::Duration;
@@ -41,9 +41,61 @@ impl Sub<Duration> for Timestamp {
     }
 }
 
+/// Largest difference between two clocks that the leader ignores.
+pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
+
+/// A simultaneous reading of a machine's wall clock and monotonic clock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ClockReading {
+    /// The wall-clock time, which NTP or an operator can step in either direction.
+    pub wall: Timestamp,
+    /// The time since an arbitrary origin, which is never stepped.
+    pub monotonic: Duration,
+}
+
+/// A clock that starts at the wall-clock time and then advances with the monotonic clock. Its timestamps can be stored
+/// and displayed, and a step of the wall clock does not affect the timers that use them.
+#[derive(Debug, Clone, Copy)]
+pub struct SteadyClock {
+    start: ClockReading,
+}
+
+impl SteadyClock {
+    /// Creates a clock that agrees with the wall clock at `start`.
+    pub fn new(start: ClockReading) -> Self {
+        Self { start }
+    }
+
+    /// Returns this clock's time at `reading`.
+    pub fn now(self, reading: ClockReading) -> Timestamp {
+        self.start.wall + reading.monotonic.saturating_sub(self.start.monotonic)
+    }
+
+    /// Returns whether the wall clock has moved away from this clock by more than [`CLOCK_TOLERANCE`].
+    pub fn has_wall_clock_stepped(self, reading: ClockReading) -> bool {
+        Duration::from_nanos(self.now(reading).0.abs_diff(reading.wall.0)) > CLOCK_TOLERANCE
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn steady_clock_detects_wall_clock_steps_without_following_them() {
+        let (start, minute) = (Timestamp(1 << 60), Duration::from_mins(1));
+        let clock = SteadyClock::new(ClockReading { wall: start, monotonic: minute });
+        let expected = start + minute;
+        for (wall, stepped) in [
+            (expected, false),
+            (expected - CLOCK_TOLERANCE, false),
+            (expected - minute * 10, true),
+            (expected + minute * 10, true),
+        ] {
+            let reading = ClockReading { wall, monotonic: minute * 2 };
+            assert_eq!((clock.now(reading), clock.has_wall_clock_stepped(reading)), (expected, stepped));
+        }
+    }
 
     #[test]
     fn timestamp_arithmetic_saturates() {

@@ -7,7 +7,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::convert::Infallible;
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures_util::future::join_all;
 use mesh_core::assignment::{AssignmentDigest, AssignmentUpdate};
@@ -16,9 +16,9 @@ use mesh_core::id::{NodeId, SessionId};
 use mesh_core::leader::{Actions, Convergence, Event, Leader};
 use mesh_core::object::NodeDescription;
 use mesh_core::store::{Store, Transaction};
-use mesh_core::time::Timestamp;
+use mesh_core::time::SteadyClock;
 use mesh_raft::{CommitStream, Committed, Raft, RaftRole, TransactError};
-use mesh_rpc::clock::now;
+use mesh_rpc::clock::{self, now};
 use mesh_rpc::entropy::SystemEntropy;
 use mesh_rpc::envelope;
 use mesh_rpc::proto::{Close, ManagerMessage, StatusesAcknowledged, manager_message};
@@ -101,7 +101,7 @@ pub async fn run(
                 tracing::info!("this manager lost leadership");
                 true
             }
-            () = term.run(inputs) => false,
+            end = term.run(inputs) => end == TermEnd::ClockStepped,
         };
         follower = if in_sync {
             HistoryFollower::after_term(raft.clone(), term.changes, term.leader.history().clone())
@@ -111,6 +111,15 @@ pub async fn run(
         inbox.send_replace(None);
         convergence.send_replace(Convergence::default());
     }
+}
+
+/// The reason why the event loop must start again while this manager is still the leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum TermEnd {
+    /// The loop missed a Raft commit, a snapshot replaced the store, or an input channel closed.
+    OutOfSync,
+    /// The wall clock has stepped, so the times that the loop stores would no longer match the wall clock.
+    ClockStepped,
 }
 
 /// The state of one term of leadership. Dropping it ends all sessions.
@@ -129,7 +138,8 @@ struct Term<'a> {
     outcomes: (mpsc::UnboundedSender<Option<u64>>, mpsc::UnboundedReceiver<Option<u64>>),
     /// Publishes how far each node has applied the store's changes, for [`crate::convergence::ConvergenceWatch`].
     convergence: &'a watch::Sender<Convergence>,
-    wake_at: Option<Timestamp>,
+    /// The source of all times that the `Leader` state machine sees.
+    clock: SteadyClock,
 }
 
 impl<'a> Term<'a> {
@@ -139,7 +149,8 @@ impl<'a> Term<'a> {
         // `raft.store()` before `follower.into_history()`, so that the recorded history includes every change in
         // `store`.
         let store = raft.store();
-        let leader = Leader::new(&store, follower.into_history(), now());
+        let start = clock::read();
+        let leader = Leader::new(&store, follower.into_history(), start.wall);
         convergence.send_replace(leader.convergence().clone());
         Self {
             leader,
@@ -150,38 +161,40 @@ impl<'a> Term<'a> {
             lost: Vec::new(),
             outcomes: mpsc::unbounded_channel(),
             convergence,
-            wake_at: None,
+            clock: SteadyClock::new(start),
             raft: raft.clone(),
         }
     }
 
-    /// Runs the leader's event loop. Returns if the loop falls behind and misses a Raft commit, if a snapshot replaces
-    /// the store, or if an input channel closes.
-    async fn run(&mut self, mut inputs: mpsc::Receiver<Queued>) {
+    /// Runs the leader's event loop until its state must be rebuilt from the store.
+    async fn run(&mut self, mut inputs: mpsc::Receiver<Queued>) -> TermEnd {
         self.step(Event::Wake);
         loop {
-            let wait = self.wake_at.map_or(Duration::MAX, |at| at.since(now()));
+            let reading = clock::read();
+            if self.clock.has_wall_clock_stepped(reading) {
+                tracing::warn!("the system clock has stepped; restarting the leader's timers");
+                return TermEnd::ClockStepped;
+            }
+            let now = self.clock.now(reading);
+            let wait = self.leader.next_stall_check(now).since(now);
             let wait = wait.min(self.batch.wait(Instant::now()));
             tokio::select! {
                 biased;
                 committed = self.changes.recv() => {
                     // An error means that the channel has lagged or closed, so this loop has missed Raft commits.
                     // Return, so that the caller rebuilds the leader's state from the current store.
-                    let Ok(committed) = committed else { return };
+                    let Ok(committed) = committed else { return TermEnd::OutOfSync };
                     if !self.committed(&committed) {
-                        return;
+                        return TermEnd::OutOfSync;
                     }
                 }
                 Some(index) = self.outcomes.1.recv() => self.step(Event::ProposalDone { index }),
                 input = inputs.recv() => match input.map(|queued| queued.input) {
-                    Some(Input::CaughtUp { index }) if !self.catch_up(index) => return,
+                    Some(Input::CaughtUp { index }) if !self.catch_up(index) => return TermEnd::OutOfSync,
                     Some(input) => self.input(input),
-                    None => return,
+                    None => return TermEnd::OutOfSync,
                 },
-                () = sleep(wait) => {
-                    self.wake_at = None;
-                    self.step(Event::Wake);
-                }
+                () = sleep(wait) => self.step(Event::Wake),
             }
         }
     }
@@ -247,7 +260,7 @@ impl<'a> Term<'a> {
     fn step(&mut self, event: Event) {
         let mut next = Some(event);
         while let Some(event) = next {
-            let actions = self.leader.step(event, now(), &mut SystemEntropy);
+            let actions = self.leader.step(event, self.clock.now(clock::read()), &mut SystemEntropy);
             self.execute(actions);
             next = self.lost.pop().map(|(node, session)| Event::SessionClosed { node, session });
         }
@@ -262,8 +275,8 @@ impl<'a> Term<'a> {
     }
 
     fn execute(&mut self, actions: Actions) {
-        let Actions { propose, oversized, send, acknowledge, close, overdue, wake_at } = actions;
-        self.wake_at = wake_at;
+        // `Leader::next_stall_check` includes `wake_at`.
+        let Actions { propose, oversized, send, acknowledge, close, overdue, wake_at: _ } = actions;
         for object in oversized {
             tracing::error!(%object, "skipped a change that is too large for the Raft log");
         }

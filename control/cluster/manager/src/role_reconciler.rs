@@ -10,8 +10,9 @@ use mesh_core::command::leave_raft;
 use mesh_core::id::NodeId;
 use mesh_core::roles::{Decision, Member, Observed, RoleAction, RoleReconciler};
 use mesh_core::store::{Change, Store};
+use mesh_core::time::SteadyClock;
 use mesh_raft::{MemberChange, MemberKind, Raft, TransactError, wait_for_change};
-use mesh_rpc::clock::now;
+use mesh_rpc::clock::{self, now};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -52,7 +53,8 @@ impl Drop for JoiningManager {
 pub async fn run(raft: Raft, own: u64, entering: JoiningManagers, stop: CancellationToken) {
     while_leading(&raft, &stop, || {
         let (raft, entering) = (raft.clone(), entering.clone());
-        Term { raft, own, entering, roles: RoleReconciler::default() }.run()
+        Term { raft, own, entering, roles: RoleReconciler::default(), clock: SteadyClock::new(clock::read()) }
+            .run()
     })
     .await;
 }
@@ -63,6 +65,7 @@ struct Term {
     own: u64,
     entering: JoiningManagers,
     roles: RoleReconciler,
+    clock: SteadyClock,
 }
 
 impl Term {
@@ -76,7 +79,7 @@ impl Term {
             for action in actions {
                 self.execute(action).await;
             }
-            let delay = wake_at.map_or(Duration::MAX, |at| at.since(now()));
+            let delay = wake_at.map_or(Duration::MAX, |at| at.since(self.clock.now(clock::read())));
             tokio::select! {
                 open = wait_for_change(&mut changes, |change| matches!(change, Change::Node(_))) => if !open { return },
                 result = members.changed() => if result.is_err() { return },
@@ -106,7 +109,7 @@ impl Term {
             own: self.own,
             change_in_progress: members.is_joint(),
         };
-        self.roles.decide(observed, now())
+        self.roles.decide(observed, self.clock.now(clock::read()))
     }
 
     /// Executes an action that the role reconciler has chosen. A failure is only logged, because a later reconciliation

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::rate_limiter::RateLimiter;
-use super::reachability::ReachabilityReports;
+use super::reachability::{REACHABLE_DELAY_FACTOR, ReachabilityReports};
 use super::registration::Registration;
 use crate::draft::Draft;
 use crate::id::{NodeId, SessionId};
@@ -124,17 +124,27 @@ impl Liveness {
             last_planned_at: now - RESTART_GRACE,
         };
         let until = now + liveness.grace().max(TAKEOVER_GRACE);
+        let latest = until.max(now + RESTART_GRACE.max(liveness.replace_after * REACHABLE_DELAY_FACTOR));
         for node in store.nodes() {
-            let at = node.status.replace_at;
+            // Move the deadline back if a clock that is ahead of this leader's has written it. Also limit the result,
+            // because `updated_at` may be from a later write than the deadline.
+            let skew = node.meta.updated_at.since(now);
+            let pending = node.status.replace_at.filter(|at| *at > liveness.last_planned_at);
+            let at = pending.map(|at| (at - skew).min(latest));
             if !node.status.state.is_down_or_left() {
                 liveness.set_deadline(node.id, at.map_or(until, |at| at.max(until)), now);
-            } else if let Some(at) = at.filter(|at| *at > liveness.last_planned_at) {
+            } else if let Some(at) = at {
                 let deadline = Deadline { down_at: until, last_seen: at - liveness.replace_after };
                 liveness.silent.insert(node.id, deadline);
                 liveness.changed.insert(node.id);
             }
         }
         liveness
+    }
+
+    /// Returns the interval between a node's heartbeats.
+    pub(super) fn heartbeat(&self) -> Duration {
+        self.heartbeat
     }
 
     /// Returns the heartbeat timeout: three intervals, plus a tenth of an interval for network delay.

@@ -9,9 +9,14 @@
 //! expects the object version that it was based on. If a user changes the object in the meantime, the whole transaction
 //! fails and the leader plans again.
 //!
+//! The time that the caller passes in must come from one [`SteadyClock`](crate::time::SteadyClock). After a step of the
+//! wall clock, the caller replaces both the clock and the [`Leader`]. A clock step and an election between managers with
+//! different clocks are therefore the same case, which `leader/clock_skew.rs` handles.
+//!
 //! See `leader/liveness.rs` for the path from a node going down to the replacement of its tasks, and `dispatch/mod.rs`
 //! for the path from a failed health check to the load balancers.
 
+mod clock_skew;
 mod departure_tracker;
 mod event;
 mod in_flight;
@@ -39,6 +44,7 @@ use crate::schedule::Scheduler;
 use crate::store::{Change, Delta, History, Object, Store};
 use crate::text;
 use crate::time::Timestamp;
+use clock_skew::SkewedTasks;
 use departure_tracker::DepartureTracker;
 use in_flight::InFlight;
 use liveness::Liveness;
@@ -70,6 +76,7 @@ pub struct Leader {
     store: Store,
     history: History,
     in_flight: InFlight,
+    skewed: SkewedTasks,
     liveness: Liveness,
     orphans: Orphans,
     removed_networks: RemovedNetworks,
@@ -79,7 +86,7 @@ pub struct Leader {
     allocator: Allocator,
     scheduler: Scheduler,
     dispatcher: Dispatcher,
-    /// The wake-up time most recently requested in `Actions::wake_at`.
+    /// The time by which the caller is expected to call `step` again.
     requested_wake: Option<Timestamp>,
 }
 
@@ -94,8 +101,9 @@ impl Leader {
             store: store.clone(),
             history,
             in_flight: InFlight::default(),
+            skewed: SkewedTasks::new(store, now),
             liveness: Liveness::new(store, now),
-            orphans: Orphans::new(store),
+            orphans: Orphans::new(store, now),
             removed_networks: RemovedNetworks::new(store),
             reports: StatusReports::default(),
             departures: DepartureTracker::new(store, &dispatcher, now),
@@ -141,6 +149,16 @@ impl Leader {
         actions
     }
 
+    /// Returns the time by which the caller must call [`Leader::step`] again. That time is the last
+    /// [`Actions::wake_at`], but at most half a heartbeat interval after `now`.
+    ///
+    /// The leader recognizes its own stall by a late call. With only [`Actions::wake_at`], it would miss a stall that
+    /// ends just after the heartbeat deadlines, and would mark nodes as down whose heartbeats are waiting to be read.
+    pub fn next_stall_check(&mut self, now: Timestamp) -> Timestamp {
+        let check = now + self.liveness.heartbeat() / 2;
+        *self.requested_wake.insert(self.requested_wake.map_or(check, |at| at.min(check)))
+    }
+
     fn handle(&mut self, event: Event, now: Timestamp, actions: &mut Actions) {
         match event {
             Event::Wake => {}
@@ -149,7 +167,7 @@ impl Leader {
             Event::ProposalDone { index } => {
                 if let Some(lost) = self.in_flight.proposal_done(index, now) {
                     for object in &lost {
-                        self.requeue(object);
+                        self.requeue(object, now);
                     }
                 }
             }
@@ -246,7 +264,8 @@ impl Leader {
         self.store.replay(index, changes);
         self.history.push(self.store.clone(), changes);
         for change in changes {
-            self.orphans.observe(change);
+            self.skewed.observe(change, now);
+            self.orphans.observe(change, now);
             self.removed_networks.observe(change);
             self.reports.observe(&self.store, change);
             if let Some((node, session)) = self.liveness.observe(&self.store, change, now) {
@@ -265,6 +284,7 @@ impl Leader {
     fn has_work(&self, now: Timestamp) -> bool {
         let timers = [self.orchestrator.wake_at(), self.orphans.wake_at()];
         timers.into_iter().flatten().any(|at| at <= now)
+            || self.skewed.has_work()
             || self.liveness.has_work()
             || self.reports.has_work()
             || self.removed_networks.has_work()
@@ -279,21 +299,29 @@ impl Leader {
     fn propose(&mut self, now: Timestamp, entropy: &mut dyn Entropy, actions: &mut Actions) {
         let base = self.store.clone();
         let mut draft = Draft::new(&base, now, entropy);
-        self.liveness.plan(&mut draft);
-        self.reports.plan(&mut draft);
-        self.orphans.plan(&mut draft);
-        self.removed_networks.plan(&mut draft);
-        self.departures.plan(&mut draft);
-        self.observe_draft(&mut draft);
-        self.orchestrator.plan(&mut draft);
-        self.observe_draft(&mut draft);
-        self.allocator.plan(&mut draft);
-        self.observe_draft(&mut draft);
-        self.scheduler.plan(&mut draft);
-        self.observe_draft(&mut draft);
+        // Commit the corrected times in a batch of their own, so that no other stage derives a timer from a wrong time.
+        self.skewed.plan(&mut draft);
+        if draft.is_empty() {
+            self.plan(&mut draft);
+        }
         let Batch { transactions, touched, oversized } = draft.finish();
         self.in_flight.begin(base.index(), transactions.len(), touched);
         (actions.propose, actions.oversized) = (transactions, oversized);
+    }
+
+    fn plan(&mut self, draft: &mut Draft<'_>) {
+        self.liveness.plan(draft);
+        self.reports.plan(draft);
+        self.orphans.plan(draft);
+        self.removed_networks.plan(draft);
+        self.departures.plan(draft);
+        self.observe_draft(draft);
+        self.orchestrator.plan(draft);
+        self.observe_draft(draft);
+        self.allocator.plan(draft);
+        self.observe_draft(draft);
+        self.scheduler.plan(draft);
+        self.observe_draft(draft);
     }
 
     fn observe_draft(&mut self, draft: &mut Draft<'_>) {
@@ -313,7 +341,7 @@ impl Leader {
 
     /// Marks `object` to be reconsidered in the next batch of transactions. Call this when a batch that would have
     /// changed `object` has failed to commit.
-    fn requeue(&mut self, object: &Object) {
+    fn requeue(&mut self, object: &Object, now: Timestamp) {
         match object {
             Object::Node(node) => {
                 self.liveness.requeue(node.id);
@@ -322,6 +350,9 @@ impl Leader {
                 }
             }
             Object::Task(task) => {
+                if let Some(stored) = self.store.task(task.id) {
+                    self.skewed.requeue(stored, now);
+                }
                 self.orchestrator.requeue(task.service);
                 self.allocator.requeue(task.id);
                 self.scheduler.requeue(task.id, self.store.task(task.id));

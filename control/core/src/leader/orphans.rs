@@ -14,6 +14,10 @@ use crate::time::Timestamp;
 /// Time that a node may be down before its tasks are marked as orphaned.
 pub(super) const ORPHAN_AFTER: Duration = Duration::from_hours(24);
 
+/// Minimum time from when a leader first sees that a node is down until the node's tasks are marked as orphaned. The
+/// node may only appear to have been down for `ORPHAN_AFTER`, because the wall clock has stepped forward.
+const MIN_OBSERVED_DOWNTIME: Duration = Duration::from_mins(30);
+
 /// The nodes whose tasks will be marked as orphaned, each with its deadline.
 #[derive(Debug, Default)]
 pub(super) struct Orphans {
@@ -24,9 +28,9 @@ pub(super) struct Orphans {
 }
 
 impl Orphans {
-    pub(super) fn new(store: &Store) -> Self {
+    pub(super) fn new(store: &Store, now: Timestamp) -> Self {
         let mut orphans = Self::default();
-        store.nodes().for_each(|node| orphans.update_deadline(node));
+        store.nodes().for_each(|node| orphans.update_deadline(node, now));
         let gone: BTreeSet<_> = store.tasks().filter_map(|task| task.node).collect();
         let gone = gone.into_iter().filter(|node| store.node(*node).is_none());
         orphans.due.extend(gone.map(|node| (node, Timestamp::ZERO)));
@@ -35,9 +39,9 @@ impl Orphans {
 
     /// Handles a committed change to a node or task. Updates the time at which the affected node's tasks become
     /// orphaned.
-    pub(super) fn observe(&mut self, change: &Change) {
+    pub(super) fn observe(&mut self, change: &Change, now: Timestamp) {
         match change {
-            Change::Node(Delta { new: Some(node), .. }) => self.update_deadline(node),
+            Change::Node(Delta { new: Some(node), .. }) => self.update_deadline(node, now),
             Change::Node(Delta { old: Some(node), new: None }) => {
                 self.due.insert(node.id, Timestamp::ZERO);
             }
@@ -49,10 +53,11 @@ impl Orphans {
         }
     }
 
-    fn update_deadline(&mut self, node: &Node) {
+    fn update_deadline(&mut self, node: &Node, now: Timestamp) {
         match node.status.state {
             NodeState::Down => {
-                self.due.entry(node.id).or_insert(node.meta.updated_at + ORPHAN_AFTER);
+                let due = node.meta.updated_at.min(now) + ORPHAN_AFTER;
+                self.due.entry(node.id).or_insert(due.max(now + MIN_OBSERVED_DOWNTIME));
             }
             NodeState::Disconnected => {
                 self.due.insert(node.id, Timestamp::ZERO);

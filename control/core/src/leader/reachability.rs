@@ -11,7 +11,7 @@ use crate::id::NodeId;
 
 /// Multiplier for the task replacement delay. When a node stops sending heartbeats, the leader waits before replacing
 /// the node's tasks. The wait is this many times longer while a peer can still reach the node.
-const REACHABLE_DELAY_FACTOR: u32 = 3;
+pub(super) const REACHABLE_DELAY_FACTOR: u32 = 3;
 
 /// Reports that a node is still reachable from its peers, although it has stopped sending heartbeats. The outer key is
 /// the silent node, and the inner key is the reporting peer. The value is `true` until the peer withdraws its report.

@@ -123,7 +123,7 @@ impl Store {
         let there = self.service_tasks(service.id).filter_map(|task| {
             let runs = task.status.container.as_ref()?.pid != 0;
             let is_there = task.name().rsplit_once('.').is_some_and(|(slot, _)| slot == text);
-            is_there.then_some(((runs, task.meta.created_at, task.id), task))
+            is_there.then_some(((runs, task.meta.created_version, task.id), task))
         });
         there.max_by_key(|(order, _)| *order).map(|(_, task)| task)
     }

@@ -1,5 +1,6 @@
 //! Tests of the leader's batching and session handling, and helpers shared by the submodules.
 
+mod clock_skew;
 mod history;
 mod hung_nodes;
 mod leave_cluster;

@@ -195,6 +195,13 @@ impl VirtualCluster {
         self.new_leader_with(self.history.clone());
     }
 
+    /// Replaces the leader with a new one whose clock shows `now`. The agents' clocks move too, so a task must not be
+    /// starting or stopping when the clock moves back.
+    pub fn new_leader_at(&mut self, now: Timestamp) {
+        self.now = now;
+        self.new_leader();
+    }
+
     /// Replaces the leader with a new one. `history` holds the recent store changes that the new leader knows about.
     /// Sessions and uncommitted proposals are lost.
     pub fn new_leader_with(&mut self, history: History) {

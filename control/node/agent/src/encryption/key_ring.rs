@@ -41,10 +41,10 @@ impl KeyRing {
 
     /// Records that the managers have started to distribute the newest key. Returns a copy of the key ring with
     /// `distributed_since` set to `now`. Returns `None` if the newest key is not in `distributed_keys`, or if
-    /// `distributed_since` is already set.
+    /// `distributed_since` is already set. A time in the future counts as unset, because the clock has stepped back.
     pub fn confirmed(&self, distributed_keys: &[PublicKey], now: Timestamp) -> Option<Self> {
-        let is_new =
-            self.distributed_since.is_none() && distributed_keys.contains(&self.keys.first()?.public());
+        let is_new = self.distributed_since.is_none_or(|since| since > now)
+            && distributed_keys.contains(&self.keys.first()?.public());
         is_new.then(|| Self { keys: self.keys.clone(), distributed_since: Some(now) })
     }
 
@@ -71,6 +71,9 @@ mod tests {
             [late, late + period].map(|now| ring.due_in(period, now)),
             [Some(period), Some(Duration::ZERO)]
         );
+        let stepped_back = late - period * 100;
+        let restarted = ring.confirmed(&[new, old], stepped_back).unwrap();
+        assert_eq!(restarted.due_in(period, stepped_back + period), Some(Duration::ZERO));
         assert_eq!(ring.rotated([3; 32]).keys, [3, 2].map(|byte| PrivateKey::new([byte; 32])));
     }
 }
