@@ -3,6 +3,9 @@
 //! The certificate is renewed in the second half of its validity period, and when the node's desired role or the
 //! cluster's signing root changes. After a demotion, renewal waits until the node's manager component has stopped.
 //! Managers issue certificates through the `Certificates` gRPC service in `mesh-manager`.
+//!
+//! A certificate that was issued while a clock was wrong can be outside its validity period once the clock is corrected.
+//! No node can connect to a manager with such a certificate, so that manager issues its own replacement.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,13 +17,14 @@ use mesh_core::spec::Role;
 use mesh_identity::files::IdentityDir;
 use mesh_identity::tls::NodeIdentity;
 use mesh_identity::{
-    CertificateRequest, IdentityError, ReloadableTls, RenewalSchedule, RenewalState, RootDigest, TrustBundle,
-    UnixSeconds, certificate_to_pem, check_clock_skew,
+    CertificateRequest, IdentityError, PeerRejection, ReloadableTls, RenewalSchedule, RenewalState,
+    RootDigest, TrustBundle, UnixSeconds, certificate_to_pem, check_clock_skew,
 };
+use mesh_manager::rpc_services::certificates;
 use mesh_rpc::backoff::Backoff;
 use mesh_rpc::client;
 use mesh_rpc::proto::certificates_client::CertificatesClient;
-use mesh_rpc::proto::{RenewRequest, UsedRequest};
+use mesh_rpc::proto::{RenewRequest, RenewResponse, UsedRequest};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -43,9 +47,9 @@ const DELAY_AFTER_AGE_RENEWAL: Duration = Duration::from_mins(1);
 /// CA.
 const DELAY_AFTER_CHANGE_RENEWAL: Duration = Duration::from_millis(500);
 
-/// Maximum interval between checks of the certificate. The system clock can jump, so a single long sleep could miss the
-/// renewal time.
-const MAX_CHECK_INTERVAL: Duration = Duration::from_mins(10);
+/// Maximum interval between checks of the certificate. A step of the system clock can invalidate the certificate at any
+/// time.
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A source of wall-clock time that tests can replace.
 pub type Clock = Arc<dyn Fn() -> SystemTime + Send + Sync>;
@@ -61,6 +65,8 @@ pub enum Reason {
     /// The certificate has reached its renewal time, which is in the second half of its validity period, or has
     /// expired.
     Age,
+    /// The validity period of the certificate has not begun, because the clock was ahead when it was issued.
+    NotYetValid,
     /// The node's desired role differs from the role in the certificate.
     Role,
     /// The cluster now signs certificates with a different root CA than the one that signed this node's certificate.
@@ -106,6 +112,13 @@ impl RenewalInputs<'_> {
             if self.issuer != Some(RootDigest(role_spec.signer)) {
                 return Ok(Due::Now(Reason::Root));
             }
+        }
+        // It may be the current time that is wrong. A worker could not replace a certificate that has expired when the
+        // clocks are corrected, so it requests one only if the new validity period would overlap the old one.
+        let overlaps = now.until(peer.issued_at()) < peer.issued_at().until(peer.expires_at());
+        let is_early = matches!(peer.check_validity(now), Err(PeerRejection::NotYetValid { .. }));
+        if is_early && (self.is_manager || overlaps) {
+            return Ok(Due::Now(Reason::NotYetValid));
         }
         let plan = RenewalSchedule::plan(self.own.certificate(), peer.node.bits())?;
         Ok(match plan.state(now) {
@@ -196,7 +209,10 @@ impl CertificateRenewer {
             Due::Now(reason) => {
                 self.renew(reason).await?;
                 self.report_certificate().await?;
-                Ok(if reason == Reason::Age { DELAY_AFTER_AGE_RENEWAL } else { DELAY_AFTER_CHANGE_RENEWAL })
+                Ok(match reason {
+                    Reason::Age | Reason::NotYetValid => DELAY_AFTER_AGE_RENEWAL,
+                    Reason::Role | Reason::Root => DELAY_AFTER_CHANGE_RENEWAL,
+                })
             }
             Due::Later(wait) => {
                 if role_spec.is_some() {
@@ -221,12 +237,7 @@ impl CertificateRenewer {
     async fn renew(&self, reason: Reason) -> Result<(), StepError> {
         let csr = CertificateRequest::create()?;
         let request = RenewRequest { certificate_request: csr.request_pem.clone() };
-        let response = self
-            .call_managers(|mut client| {
-                let request = request.clone();
-                async move { client.renew(request).await }
-            })
-            .await?;
+        let response = self.request_certificate(request).await?;
         let identity = NodeIdentity::new(&response.certificate, &csr.key_pem)?;
         let node = self.keys.identity().peer().node;
         if identity.peer().node != node {
@@ -243,6 +254,25 @@ impl CertificateRenewer {
         }
         tracing::info!(?reason, role = identity.peer().role.as_str(), "renewed node certificate");
         Ok(())
+    }
+
+    /// Requests a certificate from the managers. If that fails on a manager whose current certificate is invalid, signs
+    /// the request with the CA key in the local store.
+    async fn request_certificate(&self, request: RenewRequest) -> Result<RenewResponse, StepError> {
+        let response = self.call_managers(|mut client| {
+            let request = request.clone();
+            async move { client.renew(request).await }
+        });
+        let response = response.await;
+        let (own, now) = (self.tls.own(), (self.clock)());
+        let phase = self.phase.borrow().clone();
+        match (response, phase, own.check_validity(UnixSeconds::from(now))) {
+            (Err(error), ManagerPhase::Active(manager), Err(_)) => {
+                tracing::warn!(%error, "this manager's certificate is not valid at the current time; issuing a new one");
+                Ok(certificates::renew(&manager.raft.store(), own.node, &request, now)?)
+            }
+            (response, ..) => response,
+        }
     }
 
     /// Reports to the managers which certificate this node has persisted and is using. Does nothing if that certificate
@@ -328,6 +358,20 @@ mod tests {
             assert_eq!(at(hours), Due::Now(Reason::Age), "{hours}");
         }
         assert_eq!(known.due(UnixSeconds::from(made + wait)).unwrap(), Due::Now(Reason::Age));
+    }
+
+    #[test]
+    fn future_certificate_is_renewed_unless_worker_could_be_locked_out() {
+        let made = SystemTime::now();
+        let authority = CertificateAuthority::create(ClusterId::from_bits(2), made).unwrap();
+        let own = identity(&authority, Role::Worker, made);
+        for (hours_early, is_manager, is_due) in
+            [(1, true, false), (3, false, true), (99, false, true), (101, false, false), (101, true, true)]
+        {
+            let known = RenewalInputs { own: &own, issuer: None, role_spec: None, is_manager };
+            let due = known.due(UnixSeconds::from(made - Duration::from_hours(hours_early))).unwrap();
+            assert_eq!(due == Due::Now(Reason::NotYetValid), is_due, "{hours_early} {is_manager}");
+        }
     }
 
     #[test]

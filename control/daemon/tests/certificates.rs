@@ -15,7 +15,9 @@ use mesh_identity::{
     CertificateRequest, JoinToken, NODE_CERTIFICATE_VALIDITY, ReloadableTls, RootDigest, TrustBundle,
 };
 use mesh_manager::root_rotation;
+use mesh_manager::rpc_services::certificates;
 use mesh_rpc::clock::now;
+use mesh_rpc::proto::RenewRequest;
 use meshd::certificate_renewer::{CertificateRenewer, StepError};
 use meshd::error::DaemonError;
 use meshd::join_client::JoinClient;
@@ -272,6 +274,28 @@ async fn root_rotation_completes_automatically_with_three_managers() {
     let stopped = [worker.stop().await, second.stop().await];
     for stopped in stopped {
         stopped.start().await.served().await;
+    }
+}
+
+/// The clocks of all nodes jump forward by 80 days, every node renews its certificate, and the clocks are corrected.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cluster_recovers_from_certificates_that_are_not_yet_valid() {
+    let manager = node::Node::bootstrap().await;
+    let worker = node::Node::join(&manager, Role::Worker).await;
+    worker.served().await;
+    let (store, future) = (manager.store(), SystemTime::now() + Duration::from_hours(80 * 24));
+    for node in [&manager, &worker] {
+        let csr = CertificateRequest::create().unwrap();
+        let request = RenewRequest { certificate_request: csr.request_pem };
+        let issued = certificates::renew(&store, node.node(), &request, future).unwrap();
+        node.keys.renew(NodeIdentity::new(&issued.certificate, &csr.key_pem).unwrap()).unwrap();
+    }
+    // Restart both nodes, so that they load the certificates and open new connections.
+    let (worker, manager) = (worker.stop().await, manager.stop().await);
+    let (manager, worker) = (manager.start().await, worker.start().await);
+    for node in [&manager, &worker] {
+        node.served().await;
+        assert_eq!(node.keys.identity().peer().check_validity(SystemTime::now().into()), Ok(()));
     }
 }
 

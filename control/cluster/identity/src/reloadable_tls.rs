@@ -215,7 +215,9 @@ impl ClientCertVerifier for ReloadableTls {
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
         let clients = Arc::clone(&self.current.load().trust.clients);
-        verify_client(end_entity, now, |at| clients.verify_client_cert(end_entity, intermediates, at))
+        verify_client(end_entity, &self.own(), now, |at| {
+            clients.verify_client_cert(end_entity, intermediates, at)
+        })
     }
 
     verify_tls13_signatures!();

@@ -118,18 +118,21 @@ pub(crate) fn verify_server<T>(
     Ok(verified)
 }
 
-/// Verifies a client certificate, but accepts it even if it has expired.
+/// Verifies a client certificate, but accepts it even if it has expired. Also accepts a certificate that is not valid
+/// yet, unless the server's `own` certificate is invalid too, which suggests that the server's clock is wrong.
 ///
-/// A node needs its expired certificate to prove its identity when it rejoins. The server must therefore check the
-/// validity period again for each request.
+/// A node needs its invalid certificate to prove its identity when it rejoins or replaces the certificate. The server
+/// must therefore check the validity period again for each request.
 pub(crate) fn verify_client<T>(
     certificate: &CertificateDer<'_>,
+    own: &PeerIdentity,
     now: UnixTime,
     chain: impl FnOnce(UnixTime) -> Result<T, rustls::Error>,
 ) -> Result<T, rustls::Error> {
     let (peer, verified) = verify_chain(certificate, now, chain)?;
     match peer.check_validity(UnixSeconds::from(now)) {
         Ok(()) | Err(PeerRejection::Expired { .. }) => Ok(verified),
+        Err(_) if own.check_validity(UnixSeconds::from(now)).is_ok() => Ok(verified),
         Err(other) => Err(other.into_tls()),
     }
 }

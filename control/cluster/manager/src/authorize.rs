@@ -41,13 +41,16 @@ pub enum Access {
     Member,
 }
 
+/// The path of the call that renews a node's certificate.
+const RENEW: &str = "/mesh.v1.Certificates/Renew";
+
 /// The gRPC methods that a manager serves, with the access level of each.
 ///
 /// The `Node` gRPC service is deliberately not listed, because it is not called over a direct connection. The leader
 /// tunnels those calls through the `NodeRequests/Serve` stream that each node opens.
 const TABLE: &[(&str, Access)] = &[
     ("/mesh.v1.Join/Join", Access::Anyone),
-    ("/mesh.v1.Certificates/Renew", Access::Node),
+    (RENEW, Access::Node),
     ("/mesh.v1.Certificates/Used", Access::Node),
     ("/mesh.v1.Dispatcher/Session", Access::Node),
     ("/mesh.v1.NodeRequests/Serve", Access::Node),
@@ -221,6 +224,11 @@ pub fn admit(view: View<'_>, call: Call<'_>, now: UnixSeconds) -> Result<Authori
         let requirements = [vec![(*forwarder, Access::Manager)], admitted.requirements].concat();
         return Ok(Authorized { requirements, forwarded: true, ..admitted });
     }
+    // A certificate that was issued while the clocks were ahead is not valid yet. Its node may still replace it.
+    let peer = peer.map(|(caller, valid)| match valid {
+        Err(Denied::NotYetValid(_)) if call.path == RENEW => (caller, Ok(())),
+        valid => (caller, valid),
+    });
     admit_caller(view, peer, access)
 }
 

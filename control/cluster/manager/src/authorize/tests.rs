@@ -210,6 +210,24 @@ fn expired_or_foreign_certificate_is_rejected() {
 }
 
 #[test]
+fn certificate_that_is_not_yet_valid_can_only_be_renewed() {
+    let store = store();
+    let early = |number, role| PeerIdentity {
+        not_before: 2 * NOW.0,
+        not_after: 3 * NOW.0,
+        ..certificate(number, role)
+    };
+    assert_eq!(node_of(call(&store, RENEW, &early(3, Role::Worker))), Some(id(3)));
+    assert_eq!(call(&store, RENEW, &early(9, Role::Worker)), Err(Denied::Removed { node: id(9) }));
+    for path in [SESSION, ENTER, MESSAGES, API] {
+        assert!(
+            matches!(call(&store, path, &early(1, Role::Manager)), Err(Denied::NotYetValid(_))),
+            "{path}"
+        );
+    }
+}
+
+#[test]
 fn forwarded_call_gets_permissions_of_original_caller() {
     let store = store();
     let (manager, worker) = (certificate(1, Role::Manager), certificate(3, Role::Worker));

@@ -34,6 +34,20 @@ pub fn sign(
         .map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
+/// Issues a new certificate for `node`, with the role that `store` records for it. Fails if the node is not in the
+/// store, the CA cannot be loaded or the request is invalid.
+pub fn renew(
+    store: &Store,
+    node: NodeId,
+    request: &RenewRequest,
+    now: SystemTime,
+) -> Result<RenewResponse, Status> {
+    let (cluster, node) = cluster_and_node(store, node)?;
+    let certificate = sign(cluster, &request.certificate_request, node.id, certificate_role(node), now)?;
+    tracing::info!(node = %node.id, role = certificate_role(node).as_str(), "renewed node certificate");
+    Ok(RenewResponse { certificate, trust: cluster.trust.clone() })
+}
+
 /// Loads the root CA certificate and private key with which the cluster currently signs certificates. Fails if either
 /// is invalid or they do not match.
 pub fn authority(cluster: &Cluster) -> Result<CertificateAuthority, IdentityError> {
@@ -52,11 +66,7 @@ impl Certificates for CertificatesService {
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<RenewResponse>, Status> {
         let caller = caller(&request)?;
         let store = self.read().await?;
-        let (cluster, node) = cluster_and_node(&store, caller.node)?;
-        let csr = &request.get_ref().certificate_request;
-        let certificate = sign(cluster, csr, node.id, certificate_role(node), SystemTime::now())?;
-        tracing::info!(node = %node.id, role = certificate_role(node).as_str(), "renewed node certificate");
-        Ok(Response::new(RenewResponse { certificate, trust: cluster.trust.clone() }))
+        renew(&store, caller.node, request.get_ref(), SystemTime::now()).map(Response::new)
     }
 
     async fn used(&self, request: Request<UsedRequest>) -> Result<Response<UsedResponse>, Status> {
