@@ -20,9 +20,11 @@
 //! [`crate::store::TRANSACTION_FORMAT`], and `spec/container_options/encoding.rs` for a backward-compatible way to add
 //! one.
 
+mod cluster_encoding;
 mod container_options;
 mod task_spec;
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -286,8 +288,36 @@ impl Role {
 /// Number of consecutive missed heartbeats after which a node is marked down.
 pub const HEARTBEATS_MISSED: u32 = 3;
 
-/// Cluster-wide settings.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// Raft's election timeout and heartbeat interval, in ticks of 100 ms. The defaults are Docker's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RaftTicks {
+    /// Longest time that a follower waits for the leader before it starts an election. The actual timeout is randomized
+    /// between half of this value and this value.
+    pub election: u32,
+    /// Longest time between the leader's heartbeats.
+    pub heartbeat: u32,
+}
+
+impl RaftTicks {
+    /// The default settings, for which the other timeouts between managers are chosen.
+    pub const DEFAULT: Self = Self { election: 10, heartbeat: 1 };
+
+    /// Allowed values of `election`.
+    pub const ELECTION_RANGE: RangeInclusive<u32> = 10..=100;
+
+    /// Returns the allowed values of `heartbeat`, which are at most a tenth of `election`.
+    pub fn heartbeat_range(self) -> RangeInclusive<u32> {
+        1..=self.election / 10
+    }
+
+    /// Lengthens `timeout`, which suits the default settings, in proportion to the election timeout.
+    pub fn scale(self, timeout: Duration) -> Duration {
+        timeout.saturating_mul(self.election) / Self::DEFAULT.election
+    }
+}
+
+/// Cluster-wide settings. `spec/cluster_encoding.rs` defines their stored form.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterSpec {
     pub labels: Labels,
     /// Number of tasks retained in the history of each replica, including the running task.
@@ -313,6 +343,8 @@ pub struct ClusterSpec {
     /// Time from a node's last heartbeat until its tasks are replaced on other nodes. The time is tripled if the node
     /// is still reachable from another node. Tasks are never replaced before their node is marked down.
     pub replace_after: Duration,
+    /// Raft's election timeout and heartbeat interval.
+    pub raft_ticks: RaftTicks,
 }
 
 impl Default for ClusterSpec {
@@ -330,6 +362,7 @@ impl Default for ClusterSpec {
             data_path_port: 4789,
             ingress_reply: IngressReply::Through,
             replace_after: Duration::from_secs(10),
+            raft_ticks: RaftTicks::DEFAULT,
         }
     }
 }

@@ -27,6 +27,14 @@ pub struct SettingFlags {
     /// for a new swarm: 1s]
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     dispatcher_heartbeat: Option<i64>,
+    /// Longest time that managers wait for a silent leader before they elect a new one, in ticks of 100ms (10 to 100).
+    /// Raise it if the managers are far apart [default for a new swarm: 10]
+    #[arg(long, value_name = "TICKS", value_parser = clap::value_parser!(i64).range(10..=100))]
+    election_tick: Option<i64>,
+    /// Longest time between the leader's Raft heartbeats, in ticks of 100ms. The maximum is a tenth of --election-tick
+    /// [default for a new swarm: 1]
+    #[arg(long, value_name = "TICKS", value_parser = clap::value_parser!(i64).range(1..=10))]
+    heartbeat_tick: Option<i64>,
     /// Number of additional Raft snapshots to retain; only 0 is supported
     #[arg(long, value_name = "NUMBER")]
     max_snapshots: Option<u64>,
@@ -81,6 +89,12 @@ impl SettingFlags {
         }
         if let Some(interval) = self.snapshot_interval {
             spec.raft.snapshot_interval = interval;
+        }
+        if let Some(ticks) = self.election_tick {
+            spec.raft.election_tick = ticks;
+        }
+        if let Some(ticks) = self.heartbeat_tick {
+            spec.raft.heartbeat_tick = ticks;
         }
         if self.task_history_limit.is_some() {
             spec.orchestration.task_history_retention_limit = self.task_history_limit;
@@ -156,6 +170,8 @@ mod tests {
             "2s",
             "--max-snapshots=0",
             "--snapshot-interval=200",
+            "--election-tick=30",
+            "--heartbeat-tick=2",
         ]);
         all.check().unwrap();
         all.apply(&mut spec);
@@ -163,6 +179,7 @@ mod tests {
         assert_eq!(spec.ca_config.node_cert_expiry, 48 * 3_600_000_000_000);
         assert_eq!(spec.dispatcher.heartbeat_period, 2_000_000_000);
         assert_eq!(spec.raft.snapshot_interval, 200);
+        assert_eq!((spec.raft.election_tick, spec.raft.heartbeat_tick), (30, 2));
         assert_eq!(spec.orchestration.task_history_retention_limit, Some(7));
         settings(&["--autolock=false"]).apply(&mut spec);
         assert_eq!(spec.encryption_config.auto_lock_managers, Some(false));

@@ -1,5 +1,6 @@
 //! Converts the cluster and its settings between Docker's API types and the internal types.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -10,7 +11,7 @@ use mesh_api::engine::{Version, is_empty_value};
 use mesh_api::mesh::{INGRESS_REPLY_LABEL, REPLACE_AFTER_LABEL};
 use mesh_core::label::duration;
 use mesh_core::object::Cluster;
-use mesh_core::spec::{ClusterSpec, IngressReply};
+use mesh_core::spec::{ClusterSpec, IngressReply, RaftTicks};
 use serde_json::Value;
 
 use super::ConvertError;
@@ -19,12 +20,7 @@ use super::{duration_from_nanos, labels, nanos, network, time_text};
 
 /// Allowed heartbeat periods. A shorter period would overload the agents. With a longer period, the leader would detect
 /// failed nodes too late.
-const HEARTBEAT_RANGE: std::ops::RangeInclusive<Duration> =
-    Duration::from_millis(100)..=Duration::from_mins(5);
-
-/// The values that the API reports as `ElectionTick` and `HeartbeatTick`. They are Docker's defaults and cannot be
-/// changed. Raft does not use them, because its timing comes from `RaftParameters`.
-const RAFT_TICKS: (i64, i64) = (10, 1);
+const HEARTBEAT_RANGE: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_mins(5);
 
 /// Returns the settings of a new cluster. Fails if a setting is invalid or unsupported.
 pub fn init_spec(request: &InitRequest) -> Result<ClusterSpec, ConvertError> {
@@ -105,6 +101,14 @@ pub fn change(spec: &mut ClusterSpec, wire: &SwarmSpec) -> Result<(), ConvertErr
     if wire.raft.log_entries_for_slow_followers != 0 {
         spec.entries_kept = wire.raft.log_entries_for_slow_followers;
     }
+    if wire.raft.election_tick != 0 {
+        spec.raft_ticks.election =
+            ticks("Raft.ElectionTick", wire.raft.election_tick, RaftTicks::ELECTION_RANGE)?;
+    }
+    if wire.raft.heartbeat_tick != 0 {
+        let range = spec.raft_ticks.heartbeat_range();
+        spec.raft_ticks.heartbeat = ticks("Raft.HeartbeatTick", wire.raft.heartbeat_tick, range)?;
+    }
     if let Some(autolock) = wire.encryption_config.auto_lock_managers {
         spec.autolock = autolock;
     }
@@ -139,9 +143,14 @@ fn heartbeat(nanos: i64) -> Result<Duration, ConvertError> {
     Err(ConvertError::field(FIELD, reason))
 }
 
+fn ticks(field: &str, value: i64, range: RangeInclusive<u32>) -> Result<u32, ConvertError> {
+    u32::try_from(value).ok().filter(|ticks| range.contains(ticks)).ok_or_else(|| {
+        ConvertError::field(field, format!("{value} is not between {} and {}", range.start(), range.end()))
+    })
+}
+
 fn reject_unsupported(wire: &SwarmSpec) -> Result<(), ConvertError> {
     let (raft, ca) = (&wire.raft, &wire.ca_config);
-    let differs = |given: i64, fixed: i64| given != 0 && given != fixed;
     let is_set = |value: &Option<Value>| value.as_ref().is_some_and(|value| !is_empty_value(value));
     for (field, is_unsupported, reason) in [
         ("Name", !matches!(wire.name.as_str(), "" | "default"), "the cluster name must be \"default\""),
@@ -149,16 +158,6 @@ fn reject_unsupported(wire: &SwarmSpec) -> Result<(), ConvertError> {
             "Raft.KeepOldSnapshots",
             raft.keep_old_snapshots.is_some_and(|keep| keep != 0),
             "only the latest snapshot is kept; set the field to 0 or omit it",
-        ),
-        (
-            "Raft.ElectionTick",
-            differs(raft.election_tick, RAFT_TICKS.0),
-            "this setting cannot be changed; omit the field",
-        ),
-        (
-            "Raft.HeartbeatTick",
-            differs(raft.heartbeat_tick, RAFT_TICKS.1),
-            "this setting cannot be changed; omit the field",
         ),
         (
             "CAConfig.ExternalCAs",
@@ -221,8 +220,8 @@ fn show_spec(spec: &ClusterSpec) -> SwarmSpec {
             snapshot_interval: spec.snapshot_interval,
             keep_old_snapshots: Some(0),
             log_entries_for_slow_followers: spec.entries_kept,
-            election_tick: RAFT_TICKS.0,
-            heartbeat_tick: RAFT_TICKS.1,
+            election_tick: spec.raft_ticks.election.into(),
+            heartbeat_tick: spec.raft_ticks.heartbeat.into(),
         },
         dispatcher: Dispatcher { heartbeat_period: nanos(spec.heartbeat) },
         ca_config: CaConfig { node_cert_expiry: nanos(spec.certificate_life), ..CaConfig::default() },
@@ -255,13 +254,15 @@ mod tests {
     #[test]
     fn settings_in_swarm_init_request_are_copied_to_cluster_spec() {
         let text = r#"{"AutoLockManagers":true,"Spec":{"Orchestration":{"TaskHistoryRetentionLimit":2},"Raft":
-            {"SnapshotInterval":200,"KeepOldSnapshots":0,"LogEntriesForSlowFollowers":20},"Dispatcher":
+            {"SnapshotInterval":200,"KeepOldSnapshots":0,"LogEntriesForSlowFollowers":20,
+            "ElectionTick":30,"HeartbeatTick":2},"Dispatcher":
             {"HeartbeatPeriod":5000000000},"CAConfig":{"NodeCertExpiry":3600000000000}}}"#;
         let wanted = ClusterSpec {
             autolock: true,
             task_history_limit: 2,
             snapshot_interval: 200,
             entries_kept: 20,
+            raft_ticks: RaftTicks { election: 30, heartbeat: 2 },
             heartbeat: Duration::from_secs(5),
             certificate_life: Duration::from_hours(1),
             ..ClusterSpec::default()
@@ -299,6 +300,7 @@ mod tests {
             certificate_life: Duration::from_hours(3),
             snapshot_interval: 77,
             entries_kept: 7,
+            raft_ticks: RaftTicks { election: 50, heartbeat: 5 },
             ingress_reply: IngressReply::Direct,
             ..ClusterSpec::default()
         };
@@ -313,6 +315,7 @@ mod tests {
         for (text, field) in [
             (r#"{"Spec":{"Raft":{"KeepOldSnapshots":1}}}"#, "Raft.KeepOldSnapshots"),
             (r#"{"Spec":{"Raft":{"ElectionTick":3}}}"#, "Raft.ElectionTick"),
+            (r#"{"Spec":{"Raft":{"HeartbeatTick":2}}}"#, "Raft.HeartbeatTick"),
             (r#"{"Spec":{"CAConfig":{"NodeCertExpiry":-1}}}"#, "CAConfig.NodeCertExpiry"),
             (r#"{"Spec":{"CAConfig":{"SigningCACert":"x"}}}"#, "CAConfig.SigningCACert"),
             (r#"{"Spec":{"CAConfig":{"SigningCAKey":"x"}}}"#, "CAConfig.SigningCACert"),

@@ -179,6 +179,7 @@ impl RaftNode {
                 self.tick_leadership();
                 self.tick_first_election();
             }
+            Input::Heartbeat => self.raw.ping(),
             Input::Message(message) => self.receive(*message)?,
             Input::Propose(data) => return self.propose(|raw| raw.propose(Vec::new(), data)),
             Input::Change(change) => {

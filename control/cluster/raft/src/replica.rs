@@ -9,6 +9,7 @@ mod initial_state;
 mod injected_bugs;
 mod member_change;
 mod snapshot;
+mod timing;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,6 +27,7 @@ use crate::raft_node::{
 
 use member_change::PendingChange;
 use snapshot::{decode_snapshot, encode_snapshot};
+use timing::Timing;
 
 pub use driver::{Driver, EffectSink, FlushError};
 pub use force_new_cluster::{ForcedCluster, force_new_cluster};
@@ -141,6 +143,7 @@ pub struct Replica {
     state: State,
     config: ReplicaConfig,
     reads: u64,
+    timing: Timing,
 }
 
 /// The replicated state machine (store and membership), plus the local requests that are waiting for entries to be
@@ -178,12 +181,22 @@ impl Replica {
             // because the election timeout also starts an election.
             let _ = node.step(Input::Campaign);
         }
-        Ok(Self { node, state: State::new(store, members, applied), config: settings, reads: 0 })
+        Ok(Self {
+            node,
+            state: State::new(store, members, applied),
+            config: settings,
+            reads: 0,
+            timing: Timing::default(),
+        })
     }
 
-    /// Passes an input to the Raft node. See [`RaftNode::step`].
+    /// Passes an input to the Raft node. See [`RaftNode::step`]. The cluster's settings determine how fast ticks
+    /// advance the node's timers.
     pub fn step(&mut self, input: Input) -> Result<(), StepError> {
-        self.node.step(input).map(drop)
+        match input {
+            Input::Tick => self.tick(),
+            input => self.node.step(input).map(drop),
+        }
     }
 
     /// Proposes `entry`, which must have been produced by [`proposal::encode`] with the same `id`. The result is

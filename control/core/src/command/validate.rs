@@ -15,7 +15,7 @@ use crate::port::PublishMode;
 use crate::refusal::{Refusal, excerpt};
 use crate::spec::{
     ClusterSpec, ContainerSpec, EndpointMode, EndpointSpec, HEARTBEATS_MISSED, Labels, NetworkAttachment,
-    NodeSpec, ResourceAmount, Resources, ServiceMode, ServiceSpec, TaskSpec, UpdateConfig,
+    NodeSpec, RaftTicks, ResourceAmount, Resources, ServiceMode, ServiceSpec, TaskSpec, UpdateConfig,
 };
 use crate::text::is_terminal_control;
 use crate::{image, label, name, template};
@@ -317,6 +317,14 @@ pub(super) fn cluster(spec: &ClusterSpec) -> Checked {
     require(entries.contains(&spec.snapshot_interval), "snapshot interval", "must be between 1 and 1000000")?;
     let kept = spec.entries_kept <= 1_000_000;
     require(kept, "log entries for slow followers", "must be at most 1000000")?;
+    let ticks = spec.raft_ticks;
+    require(
+        RaftTicks::ELECTION_RANGE.contains(&ticks.election),
+        "election tick",
+        "must be between 10 and 100",
+    )?;
+    let reason = "must be between 1 and a tenth of the election tick";
+    require(ticks.heartbeat_range().contains(&ticks.heartbeat), "heartbeat tick", reason)?;
     let ports = 1024..=49151;
     require(ports.contains(&spec.data_path_port), "data path port", "must be between 1024 and 49151")?;
     let own = [2377, 7946].contains(&spec.data_path_port);

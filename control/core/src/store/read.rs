@@ -10,8 +10,14 @@ use super::{ContentTable, Key, Object, Store};
 use crate::id::{ConfigKind, NetworkId, NodeId, SecretKind, ServiceId, TaskId};
 use crate::object::{Cluster, EndpointId, Network, Node, Service, Task};
 use crate::port::{Port, Protocol};
+use crate::spec::RaftTicks;
 
 impl Store {
+    /// Returns the cluster's Raft timing, or the default if the store has no cluster yet.
+    pub fn raft_ticks(&self) -> RaftTicks {
+        self.cluster().map_or(RaftTicks::DEFAULT, |cluster| cluster.spec.raft_ticks)
+    }
+
     /// Returns the index of the last applied log entry, or 0 for an empty store.
     pub fn index(&self) -> u64 {
         self.index

@@ -80,7 +80,7 @@ pub struct Orchestration {
     pub task_history_retention_limit: Option<i64>,
 }
 
-/// Raft settings. `election_tick` and `heartbeat_tick` are read-only.
+/// Raft settings. A tick is 100 ms.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Raft {
@@ -93,9 +93,9 @@ pub struct Raft {
     /// Number of log entries to keep after a snapshot so that slow followers can catch up.
     #[serde(skip_serializing_if = "blank")]
     pub log_entries_for_slow_followers: u64,
-    /// Number of ticks without a message from the leader before a follower starts an election.
+    /// Maximum number of ticks without a message from the leader before a follower starts an election, from 10 to 100.
     pub election_tick: i64,
-    /// Number of ticks between the leader's heartbeats.
+    /// Maximum number of ticks between the leader's heartbeats, from 1 to a tenth of `election_tick`.
     pub heartbeat_tick: i64,
 }
 

@@ -21,8 +21,8 @@ use super::snapshot::Snapshots;
 use super::{Dialer, QueuedMessage};
 use crate::rpc_services::raft::STREAM_MESSAGE_MAX;
 
-/// Timeouts that detect a frozen or partitioned peer within about three seconds. They assume low latency between
-/// managers.
+/// Timeouts that detect a frozen or partitioned peer within about three seconds. They grow with the cluster's
+/// election timeout, for managers that are far apart.
 const LIVENESS: Liveness = Liveness {
     connect: Duration::from_secs(1),
     keep_alive: Duration::from_secs(1),
@@ -110,7 +110,14 @@ impl Peer {
     /// established (`None` if connecting failed) and the reason for the failure.
     async fn attempt(&mut self, queue: &mut mpsc::Receiver<QueuedMessage>) -> (Option<Instant>, Ended) {
         let tls = Arc::clone(&self.dialer.tls);
-        match connect_with(self.addr.to_string(), tls, LIVENESS).await {
+        let ticks = self.dialer.raft.store().raft_ticks();
+        let liveness = Liveness {
+            connect: ticks.scale(LIVENESS.connect),
+            keep_alive_timeout: ticks.scale(LIVENESS.keep_alive_timeout),
+            unacknowledged: ticks.scale(LIVENESS.unacknowledged),
+            ..LIVENESS
+        };
+        match connect_with(self.addr.to_string(), tls, liveness).await {
             Ok(channel) => {
                 let since = Instant::now();
                 (Some(since), self.stream_messages(channel, queue).await)

@@ -34,6 +34,8 @@ impl Default for RaftParameters {
 pub enum Input {
     /// One tick of the logical clock.
     Tick,
+    /// A request to send heartbeats now. Only a leader acts on it.
+    Heartbeat,
     /// A message from a peer.
     Message(Box<Message>),
     /// A proposal to append this data as a new log entry.

@@ -54,6 +54,8 @@ pub struct RaftConfig {
     pub read_deadline: Duration,
     /// Transport for messages to the other managers.
     pub transport: Arc<dyn Transport>,
+    /// A function that the Raft thread calls first, for example to raise its scheduling priority.
+    pub on_thread_start: fn(),
 }
 
 impl RaftConfig {
@@ -72,6 +74,7 @@ impl RaftConfig {
             propose_deadline: Duration::from_secs(10),
             read_deadline: Duration::from_secs(5),
             transport: Arc::new(NoPeers),
+            on_thread_start: || {},
         }
     }
 }

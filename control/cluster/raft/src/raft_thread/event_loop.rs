@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use mesh_core::spec::RaftTicks;
 use raft::eraftpb::Message;
 use tokio::sync::oneshot;
 
@@ -41,7 +42,8 @@ const CHECKPOINT_RETRY_TICKS: u32 = 1_200;
 /// Number of ticks between calls to [`Disk::sync_deferred`].
 const DEFERRED_SYNC_TICKS: u32 = 20;
 
-/// Number of ticks between the `ReadIndex` requests with which the leader checks that a quorum still follows it.
+/// Number of ticks between the `ReadIndex` requests with which the leader checks that a quorum still follows it. The
+/// number is multiplied by the cluster's `HeartbeatTick`, because each request sends heartbeats.
 const CONFIRM_LEADERSHIP_TICKS: u32 = 4;
 
 /// A command sent from a `Raft` handle to the event loop.
@@ -101,7 +103,8 @@ pub(super) struct EventLoop<D> {
     deferred_sync_in: u32,
     /// Deadline for handing over leadership during a shutdown. `None` until a shutdown starts.
     closing: Option<Instant>,
-    election_timeout: Duration,
+    /// The minimum election timeout with the cluster's default settings.
+    default_election_timeout: Duration,
     /// Number of ticks that remain before the leader checks again that it still has a quorum.
     confirm_in: u32,
     /// A fatal error that stops the Raft thread. It is set when the Raft log of this node or of the leader was
@@ -148,7 +151,7 @@ impl<D: Disk> EventLoop<D> {
             reencrypting: Vec::new(),
             deferred_sync_in: DEFERRED_SYNC_TICKS,
             closing: None,
-            election_timeout: config.tick
+            default_election_timeout: config.tick
                 * u32::try_from(config.replica.raft.election_ticks).unwrap_or(u32::MAX),
             confirm_in: 0,
             stale_log_alarm: None,
@@ -313,8 +316,17 @@ impl<D: Disk> EventLoop<D> {
         if self.closing.is_none() && (self.alarm.is_some() || self.transfer(None).is_err()) {
             return LoopControl::Stop;
         }
-        self.closing.get_or_insert_with(|| Instant::now() + self.election_timeout * 2);
+        let deadline = Instant::now() + self.election_timeout() * 2;
+        self.closing.get_or_insert(deadline);
         LoopControl::Next
+    }
+
+    fn raft_ticks(&self) -> RaftTicks {
+        self.driver.replica().store().raft_ticks()
+    }
+
+    fn election_timeout(&self) -> Duration {
+        self.raft_ticks().scale(self.default_election_timeout)
     }
 
     fn has_handed_over(&self) -> bool {
@@ -355,7 +367,7 @@ impl<D: Disk> EventLoop<D> {
             // attempt.
             let _ = self.transfer(None);
         }
-        self.publisher.tick();
+        self.publisher.tick(self.raft_ticks());
     }
 
     /// Periodically sends a `ReadIndex` request to check that a quorum still accepts this manager as the leader.
@@ -368,7 +380,7 @@ impl<D: Disk> EventLoop<D> {
         if self.confirm_in > 0 || !leads || self.alarm.is_some() {
             return;
         }
-        self.confirm_in = CONFIRM_LEADERSHIP_TICKS;
+        self.confirm_in = CONFIRM_LEADERSHIP_TICKS * self.raft_ticks().heartbeat;
         let lifetime = self.confirmation_lifetime();
         self.publisher.confirming.retain(|_, sent_at| sent_at.elapsed() < lifetime);
         if let Ok(id) = self.driver.replica_mut().read() {
@@ -379,7 +391,7 @@ impl<D: Disk> EventLoop<D> {
     /// Returns how long this manager keeps reporting itself as the leader after a quorum last confirmed its leadership.
     /// This is not a lease, because the other managers may elect a new leader before this time has passed.
     fn confirmation_lifetime(&self) -> Duration {
-        self.election_timeout * 3
+        self.election_timeout() * 3
     }
 
     /// Starts a single `ReadIndex` request on behalf of all waiting reads.

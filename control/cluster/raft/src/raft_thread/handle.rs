@@ -82,8 +82,8 @@ pub(super) struct StateReceivers {
     pub members: watch::Receiver<Members>,
     pub active_peers: watch::Receiver<BTreeSet<u64>>,
     pub activity_is_known: watch::Receiver<bool>,
-    /// Timeout for one attempt to transfer leadership. Raft aborts a transfer after one election timeout, and this
-    /// timeout is slightly longer than that.
+    /// Timeout for one attempt to transfer leadership, with the cluster's default settings. Raft aborts a transfer after
+    /// one election timeout, and this timeout is slightly longer than that.
     pub transfer_timeout: Duration,
 }
 
@@ -164,12 +164,14 @@ impl Raft {
         };
         let (opened, is_open) = oneshot::channel();
         let watchdog = Arc::clone(&shared.watchdog);
+        let (settings, two_elections) =
+            (Arc::clone(&store), config.tick.saturating_mul(election.saturating_mul(2)));
         let watching = watch_thread(
             Arc::clone(&watchdog),
             status.clone(),
             shared.state.members.clone(),
             config.raft_id,
-            config.tick.saturating_mul(election.saturating_mul(2)).saturating_sub(STALL_GRACE_PERIOD),
+            move || settings.load().raft_ticks().scale(two_elections).saturating_sub(STALL_GRACE_PERIOD),
         );
         let senders = StateSenders { store, commits, status, members, active_peers, activity_is_known };
         let body = move || run(&config, &receiver, (senders, watchdog), open, opened);
@@ -398,6 +400,7 @@ fn run<D: Disk>(
     open: impl FnOnce(&RaftConfig) -> Result<(D, PersistentState), OpenError>,
     opened: oneshot::Sender<Result<(), OpenError>>,
 ) {
+    (config.on_thread_start)();
     let event_loop =
         open(config).and_then(|(disk, saved)| EventLoop::start(config, disk, saved, senders, watchdog));
     match event_loop {

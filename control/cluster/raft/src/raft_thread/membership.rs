@@ -79,7 +79,7 @@ impl Raft {
     ///
     /// Fails if this manager is not the leader, no eligible target is active, or every attempt times out.
     pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<u64, TransferError> {
-        let attempt_timeout = self.state().transfer_timeout;
+        let attempt_timeout = self.store().raft_ticks().scale(self.state().transfer_timeout);
         let mut outcome = Err(TransferError::Timeout { after: attempt_timeout * MAX_TRANSFER_ATTEMPTS });
         for attempt in 0..MAX_TRANSFER_ATTEMPTS {
             // Retry after a timeout, because Raft can abort a leadership transfer without reporting an error. This

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
+use mesh_core::spec::RaftTicks;
 use mesh_core::store::Store;
 use raft::eraftpb::Message;
 use tokio::sync::{broadcast, oneshot, watch};
@@ -19,7 +20,7 @@ use crate::members::{ChangeOutcome, Members};
 use crate::proposal::ProposalId;
 use crate::replica::{Committed, EffectSink, Effects, Outcome, ReadId, Replica};
 
-/// Ticks after which a `ReadIndex` request without a response is retried.
+/// Ticks after which a `ReadIndex` request without a response is retried, with the default election timeout.
 const READ_RETRY_TICKS: u32 = 6;
 
 pub(super) type ProposeReply = oneshot::Sender<Result<Arc<Committed>, ProposeError>>;
@@ -70,13 +71,14 @@ impl Publisher {
 
     /// Drops the proposals and membership changes whose caller has stopped waiting. Also queues timed-out `ReadIndex`
     /// requests for a retry. Called once per Raft tick.
-    pub fn tick(&mut self) {
+    pub fn tick(&mut self, ticks: RaftTicks) {
         self.proposals.retain(|_, reply| !reply.is_closed());
         self.member_changes.retain(|_, reply| !reply.is_closed());
         for (age, _) in self.in_flight_reads.values_mut() {
             *age += 1;
         }
-        for (_, (_, replies)) in self.in_flight_reads.extract_if(|_, (age, _)| *age >= READ_RETRY_TICKS) {
+        let timeout = READ_RETRY_TICKS * ticks.election / RaftTicks::DEFAULT.election;
+        for (_, (_, replies)) in self.in_flight_reads.extract_if(|_, (age, _)| *age >= timeout) {
             self.new_reads.extend(replies);
         }
     }

@@ -92,14 +92,14 @@ pub(super) async fn watch_thread(
     status: watch::Sender<RaftStatus>,
     members: watch::Receiver<Members>,
     id: u64,
-    stall_timeout: Duration,
+    stall_timeout: impl Fn() -> Duration,
 ) {
     let mut published = status.subscribe();
     while published.borrow().role != RaftRole::Stopped {
         let only_voter = members.borrow().is_only_voter(id);
         let before = watchdog.iterations.load(Ordering::Relaxed);
         let is_stalled = || watchdog.iterations.load(Ordering::Relaxed) == before;
-        sleep(if only_voter { ONLY_VOTER_STALL_TIMEOUT } else { stall_timeout }).await;
+        sleep(if only_voter { ONLY_VOTER_STALL_TIMEOUT } else { stall_timeout() }).await;
         if !is_stalled() {
             continue;
         }

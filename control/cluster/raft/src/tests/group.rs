@@ -1,5 +1,10 @@
 //! Tests for elections, replication and snapshots, using replicas on a simulated network.
 
+use mesh_core::command::init_cluster;
+use mesh_core::spec::RaftTicks;
+use mesh_core::store::Store;
+use mesh_core::testing::{Seeded, init_request};
+use mesh_core::time::Timestamp;
 use raft::StateRole;
 use raft::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, Message, MessageType,
@@ -38,6 +43,45 @@ fn three_voters_elect_leader_and_converge() {
     group.tick(4);
     group.assert_equal();
     assert_eq!(group.member(leader).replica().store().nodes().count(), 50);
+}
+
+/// Returns a group of three voters that has committed `ticks` as the cluster's setting, and its leader.
+fn group_with(ticks: RaftTicks) -> (Group, u64) {
+    let mut group = Group::new(&[1, 2, 3], ReplicaConfig::default());
+    let leader = group.elect();
+    let mut request = init_request();
+    request.spec.raft_ticks = ticks;
+    let init = init_cluster(&Store::default(), request, Timestamp(1), &mut Seeded(1));
+    group.commit(leader, &init.expect("the cluster should initialize"));
+    group.tick(4);
+    (group, leader)
+}
+
+#[test]
+fn election_tick_setting_lengthens_election_timeout() {
+    let (mut group, leader) = group_with(RaftTicks { election: 50, heartbeat: 1 });
+    let has_successor = |group: &Group| (1..=3).any(|id| id != leader && group.role(id) == StateRole::Leader);
+    group.isolated.insert(leader);
+    group.tick(40);
+    assert!(!has_successor(&group));
+    group.tick(160);
+    assert!(has_successor(&group));
+}
+
+#[test]
+fn heartbeat_tick_setting_determines_heartbeat_interval() {
+    for (heartbeat, expected) in [(1, 50..=55), (5, 10..=15), (10, 5..=5)] {
+        let (mut group, leader) = group_with(RaftTicks { election: 100, heartbeat });
+        let member = group.member(leader);
+        for _ in 0..100 {
+            member.driver.replica_mut().step(Input::Tick).expect("tick should be accepted");
+            member.flush().expect("disk should be healthy");
+        }
+        let is_counted =
+            |sent: &&Message| sent.get_msg_type() == MessageType::MsgHeartbeat && sent.to == leader % 3 + 1;
+        let sent = member.seen.messages.iter().filter(is_counted).count();
+        assert!(expected.contains(&sent), "{sent} heartbeats with a setting of {heartbeat}");
+    }
 }
 
 #[test]

@@ -104,6 +104,18 @@ fn init_rejects_invalid_cluster_settings() {
 }
 
 #[test]
+fn raft_ticks_outside_their_ranges_are_rejected() {
+    for (election, heartbeat, is_valid) in
+        [(10, 1, true), (100, 10, true), (9, 1, false), (101, 1, false), (20, 0, false), (29, 3, false)]
+    {
+        let mut request = init_request();
+        request.spec.raft_ticks = crate::spec::RaftTicks { election, heartbeat };
+        let outcome = init_cluster(&Store::default(), request, AT, &mut Seeded(1));
+        assert_eq!(outcome.is_ok(), is_valid, "{election} {heartbeat}");
+    }
+}
+
+#[test]
 fn cluster_update_rejects_stale_version_or_changed_data_path_port() {
     let mut fixture = Fixture::new();
     let spec = ClusterSpec { task_history_limit: 2, ..ClusterSpec::default() };
