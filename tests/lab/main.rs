@@ -8,6 +8,7 @@
 mod at_rest;
 mod bad_input;
 mod bpf_memory;
+mod busy_cpu;
 mod call;
 mod containers;
 mod crash;

@@ -5,10 +5,10 @@ use crate::ingress::on;
 use crate::traffic::{get, responders, whoami};
 
 /// The port on which lab nodes serve metrics.
-const PORT: u16 = 9323;
+pub const PORT: u16 = 9323;
 
 /// Returns the value of a series. `series` is the name and labels exactly as they appear in `text`.
-fn value(text: &str, series: &str) -> Option<f64> {
+pub fn value(text: &str, series: &str) -> Option<f64> {
     text.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' ')?.parse().ok())
 }
 

@@ -46,6 +46,23 @@ pub fn add(path: &Path, pid: u32) -> Result<(), LabError> {
     fs::write(&procs, pid.to_string()).map_err(LabError::file("write", procs))
 }
 
+/// Gives the cgroup at `path` the highest CPU weight among its siblings.
+///
+/// Has no effect on a hybrid host, where the CPU controller belongs to cgroup v1. The lab's daemons then stay in the
+/// caller's CPU cgroup, and compete with all of the lab's tasks as one group.
+pub fn raise_cpu_weight(path: &Path) -> Result<(), LabError> {
+    let root = unified_root()?;
+    for parent in path.ancestors().skip(1).collect::<Vec<_>>().into_iter().rev() {
+        let _unavailable = fs::write(root.join(parent).join("cgroup.subtree_control"), "+cpu");
+    }
+    let weight = root.join(path).join("cpu.weight");
+    if weight.exists() {
+        fs::write(&weight, "10000").map_err(LabError::file("write", weight))
+    } else {
+        Ok(())
+    }
+}
+
 /// Returns whether the contents of `cgroup.events` show a process in the cgroup or its descendants.
 fn populated(events: &str) -> bool {
     events.contains("populated 1")

@@ -65,6 +65,8 @@ pub fn start(layout: &Layout, record: &mut NodeRecord, settings: &NodeSettings) 
         process::start(&mut meshd, log)
     })??;
     cgroup::add(&group.join("daemon"), child.id())?;
+    // The daemon's cgroup is a sibling of each task's cgroup, so its share would otherwise shrink with every task.
+    cgroup::raise_cpu_weight(&group.join("daemon"))?;
     record.pid = i32::try_from(child.id()).unwrap_or(0);
     record.started = process_stat(record.pid).map_or(0, |stat| stat.started);
     wait_ready(layout, node, &mut child)

@@ -397,6 +397,7 @@ fn spawn_session(settings: SessionSettings, managers: KnownManagers, saved: Save
     let (state, state_rx) =
         watch::channel(SessionState::Lost { error: "not connected to a manager yet".to_owned() });
     let (end, end_rx) = watch::channel(None);
-    let session = tokio::spawn(async move { session::keep(settings, &saved, managers, state, end_rx).await });
+    let session = mesh_rpc::priority::control()
+        .spawn(async move { session::keep(settings, &saved, managers, state, end_rx).await });
     (state_rx, session, end)
 }

@@ -72,7 +72,9 @@ pub fn run(config: Config) -> Result<(), StartError> {
     set_dumpable(false).map_err(io::Error::from)?;
     raise_open_files().map_err(io::Error::from)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let high_priority = mesh_rpc::priority::start(runtime.handle().clone())?;
     let served = runtime.block_on(serve(config));
+    high_priority.into_iter().for_each(tokio::runtime::Runtime::shutdown_background);
     runtime.shutdown_background();
     drop(lock);
     served

@@ -246,8 +246,10 @@ impl LeaderClient {
         }
         // Connect in a separate task, so that the attempt continues if this request is cancelled. Otherwise, clients
         // that time out before a busy leader finishes the TLS handshake would restart the handshake forever.
+        //
+        // The connection also carries the heartbeats of forwarded sessions, so it runs at high priority.
         let client = self.clone();
-        let connecting = tokio::spawn(async move {
+        let connecting = mesh_rpc::priority::control().spawn(async move {
             client.inner.closed.run_until_cancelled(client.connect(class, leader, deadline)).await
         });
         let timed_out = |_| ForwardError::Unreachable { addr: leader.addr, error: TIMED_OUT.to_owned() };

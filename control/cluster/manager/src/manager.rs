@@ -5,7 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::middleware::from_fn_with_state;
+use axum::extract::Request;
+use axum::http::StatusCode;
+use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
 use mesh_core::id::ClusterId;
 use mesh_core::leader::Convergence;
 use mesh_identity::{IdentityError, ReloadableTls};
@@ -20,10 +23,10 @@ use mesh_rpc::proto::join_server::JoinServer;
 use mesh_rpc::proto::managers_server::ManagersServer;
 use mesh_rpc::proto::node_requests_server::NodeRequestsServer;
 use mesh_rpc::rediscovery::RediscoveryService;
-use mesh_rpc::{JOIN_MESSAGE_MAX, MESSAGE_MAX};
+use mesh_rpc::{JOIN_MESSAGE_MAX, MESSAGE_MAX, priority};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::service::Routes;
 
@@ -106,12 +109,23 @@ fn is_node_address(raft: Raft) -> IsNodeAddress {
     })
 }
 
+/// Handles an API request from another manager on the daemon's main runtime, where it cannot delay Raft messages.
+async fn at_normal_priority(request: Request, next: Next) -> Response {
+    // A `JoinSet` cancels the handler if the client disconnects.
+    let mut handler = JoinSet::new();
+    handler.spawn_on(next.run(request), &priority::normal());
+    let response = handler.join_next().await.and_then(Result::ok);
+    response.unwrap_or_else(|| StatusCode::INTERNAL_SERVER_ERROR.into_response())
+}
+
 impl Manager {
-    /// Starts the gRPC endpoint, the Raft transport and the leader's tasks. Fails if a TLS configuration cannot be
-    /// built.
+    /// Starts the gRPC endpoint, the Raft transport and the leader's tasks on the high-priority runtimes (see
+    /// [`priority`]). Fails if a TLS configuration cannot be built.
     pub fn start(parts: Parts) -> Result<Self, IdentityError> {
         let Parts { raft, transport, own, tls, listener, leader_client, api, cluster, managers: known } =
             parts;
+        let control = priority::control();
+        let _spawn_on_control = control.enter();
         let stopping = CancellationToken::new();
         let (inbox, leader) = watch::channel(None);
         let (nodes, nodes_seen) = watch::channel(Convergence::default());
@@ -145,7 +159,7 @@ impl Manager {
             .add_service(AttachmentsServer::new(AttachmentsService { raft: raft.clone() }))
             .into_axum_router()
             .layer(from_fn_with_state(leader_client.clone(), forward_to_leader))
-            .merge(api);
+            .merge(api.layer(from_fn(at_normal_priority)));
         let routes = Routes::from(routes)
             .add_service(messages)
             .add_service(RediscoveryService::new(cluster, known).into_server())
@@ -162,7 +176,7 @@ impl Manager {
         tokio::spawn(root_rotation::finish_when_due(raft.clone(), stopping.clone()));
         tokio::spawn(finder.run(stopping.clone()));
         tokio::spawn(leader_finder::run(raft.clone(), own.raft_id, client_config, stopping.clone()));
-        let leader = tokio::spawn(leader::run(raft.clone(), inbox, nodes, stopping.clone()));
+        let leader = priority::leader().spawn(leader::run(raft.clone(), inbox, nodes, stopping.clone()));
         let stop = stopping.drop_guard();
         Ok(Self {
             raft,

@@ -16,6 +16,7 @@ pub mod envelope;
 pub mod error;
 pub mod known_managers;
 pub mod listener;
+pub mod priority;
 pub mod rediscovery;
 #[cfg(test)]
 mod testing;

@@ -12,6 +12,7 @@ use mesh_manager::transport::{LocalManager, PeerTransport};
 use mesh_raft::RaftConfig;
 use mesh_raft::disk::Encryption;
 use mesh_rpc::entropy::SystemEntropy;
+use mesh_rpc::priority;
 use mesh_runtime::sockets::{Listener, PortHolder, listeners};
 use tokio::net::{TcpListener, TcpSocket};
 
@@ -40,6 +41,7 @@ pub fn raft_config(
         addrs: BTreeMap::from([(own.raft_id, own.addr)]),
         transport: Arc::new(transport.clone()),
         encryption: Encryption::Encrypted(keys.open_state_keys()?),
+        on_thread_start: priority::raise_current_thread,
         ..RaftConfig::new(state.raft_file(), own.raft_id, seed)
     };
     Ok((config, transport))
@@ -79,6 +81,9 @@ fn open(addr: SocketAddr) -> io::Result<TcpListener> {
     socket.set_reuseaddr(true)?;
     socket.set_reuseport(true)?;
     socket.bind(addr)?;
+    // Register the socket with the runtime that accepts its connections.
+    let control = priority::control();
+    let _register_with_control = control.enter();
     socket.listen(BACKLOG)
 }
 

@@ -16,7 +16,6 @@ use std::time::Duration;
 use mesh_core::assignment::{AssignmentDigest, GapError};
 use mesh_core::id::NodeId;
 use mesh_core::object::NodeDescription;
-use mesh_core::port::{Port, Protocol};
 use mesh_identity::{IdentityError, ReloadableTls};
 use mesh_rpc::entropy::SystemEntropy;
 use mesh_rpc::envelope;
@@ -34,7 +33,7 @@ use super::handle::Event;
 use super::manager_selector::{ManagerSelector, SelectorAction};
 use super::outbox::Outbox;
 use super::saved_state::SavedState;
-use crate::node_description::{describe, listening};
+use crate::node_description::describe;
 
 /// Timeouts for requesting the digest (hash) of the local agent's assignments. The first timeout applies until the
 /// agent has replied once. The second applies afterwards.
@@ -242,9 +241,4 @@ impl DigestClient {
 
 async fn describe_node() -> NodeDescription {
     tokio::task::spawn_blocking(describe).await.unwrap_or_default()
-}
-
-/// Returns the ports on which this node is listening, or `None` if the scan panics or is cancelled.
-async fn scan_ports() -> Option<Vec<(Port, Protocol)>> {
-    tokio::task::spawn_blocking(listening::now).await.ok()
 }

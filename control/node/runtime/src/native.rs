@@ -31,6 +31,7 @@ mod rootfs;
 mod secret_files;
 pub(crate) mod shim;
 mod spawn;
+mod start_limiter;
 pub(crate) mod task_dir;
 mod terminal;
 pub(crate) mod usage;
@@ -52,6 +53,7 @@ pub use self::image::is_built_in;
 pub use self::images::NativeImages;
 pub use self::oci::find_runtime;
 use self::provisioner::Provisioner;
+use self::start_limiter::StartLimiter;
 use self::task_dir::{TaskDir, TaskRecord};
 pub use self::volumes::VolumeStore;
 use crate::blocking::blocking;
@@ -81,6 +83,7 @@ struct Inner {
     provisioner: Provisioner,
     tasks: TaskTable<TaskRecord>,
     pending: Mutex<HashMap<TaskId, Pending>>,
+    starts: StartLimiter,
 }
 
 /// The resources that the daemon holds for a task that is prepared but not started. When the task starts, they are
@@ -161,7 +164,13 @@ impl NativeRuntime {
             Ok((provisioner, found))
         })
         .await?;
-        let inner = Arc::new(Inner { exe, provisioner, tasks: TaskTable::new(), pending: Mutex::default() });
+        let inner = Arc::new(Inner {
+            exe,
+            provisioner,
+            tasks: TaskTable::new(),
+            pending: Mutex::default(),
+            starts: StartLimiter::new(),
+        });
         for (record, recovered) in found {
             let times = inner.provisioner.task_dir(record.launch.id).times();
             let entry = inner.tasks.adopt(record, recovered.state, times);
@@ -194,12 +203,16 @@ impl Runtime for NativeRuntime {
 
     async fn prepare(&self, launch: &TaskLaunch) -> Result<PreparedTask, RuntimeError> {
         let (inner, launch) = (Arc::clone(&self.inner), launch.clone());
-        self.inner.tasks.exclusive(launch.id, blocking(move || inner.prepare(launch))).await
+        let (task, prepare) = (launch.id, blocking(move || inner.prepare(launch)));
+        self.inner.tasks.exclusive(task, self.inner.starts.clone().run(prepare)).await
     }
 
     async fn start(&self, task: &TaskId) -> Result<u32, RuntimeError> {
         let (inner, task) = (Arc::clone(&self.inner), *task);
-        self.inner.tasks.exclusive(task, blocking(move || inner.start(task))).await
+        self.inner
+            .tasks
+            .exclusive(task, self.inner.starts.clone().run(blocking(move || inner.start(task))))
+            .await
     }
 
     async fn probe(

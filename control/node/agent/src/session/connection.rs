@@ -14,7 +14,7 @@ use mesh_rpc::proto::{
     self, AgentMessage, Applied, Heartbeat, Hello, Leave, ManagerMessage, Reachable, RestartAnnounced,
     Statuses, Unschedulable, agent_message, manager_message,
 };
-use mesh_rpc::{MESSAGE_MAX, envelope};
+use mesh_rpc::{MESSAGE_MAX, envelope, priority};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep_until, timeout};
@@ -22,12 +22,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::requests;
-use super::{
-    CloseReason, SessionError, SessionKeeper, SessionState, close_requested, describe_node, scan_ports,
-};
+use super::{CloseReason, SessionError, SessionKeeper, SessionState, close_requested, describe_node};
 use crate::handle::Event;
 use crate::heartbeat::{HEARTBEAT_TIMEOUT, HeartbeatAction, HeartbeatTimer};
-use crate::node_description::engine_labels;
+use crate::node_description::{describe, engine_labels, listening};
 
 /// Delay between queuing a report for the manager and sending it. The delay lets several reports share one message.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
@@ -66,6 +64,9 @@ pub(super) struct Connection<'a> {
     digest_request: Option<oneshot::Receiver<Option<AssignmentDigest>>>,
     /// The tokio task that serves requests from managers. It is aborted when the session ends.
     request_tasks: JoinSet<()>,
+    /// The refresh of the node description that is in progress, if any. It runs beside the session, so that a slow
+    /// refresh does not delay heartbeats.
+    refresh: JoinSet<NodeDescription>,
 }
 
 /// The timers of a session.
@@ -88,6 +89,7 @@ impl<'a> Connection<'a> {
             open: None,
             digest_request: None,
             request_tasks: JoinSet::new(),
+            refresh: JoinSet::new(),
         }
     }
 
@@ -134,11 +136,13 @@ impl<'a> Connection<'a> {
                 () = outbox.changed(), if timers.report.is_none() => timers.report = Some(Instant::now() + BATCH_DELAY),
                 held = digest_reply(&mut self.digest_request) => self.compare(held, &to).await?,
                 _ = timers.compare.tick() => self.digest_request = Some(self.keeper.digest_client.request()),
-                _ = timers.description_refresh.tick() => {
-                    let node = describe_node().await;
+                Some(refreshed) = self.refresh.join_next() => if let Ok(node) = refreshed {
                     self.update_description(node, &to).await?;
+                },
+                _ = timers.description_refresh.tick(), if self.refresh.is_empty() => {
+                    self.refresh.spawn_blocking_on(describe, &priority::normal());
                 }
-                _ = timers.ports.tick() => self.scan_ports(&to).await?,
+                _ = timers.ports.tick(), if self.refresh.is_empty() => self.scan_ports(),
             }
         }
     }
@@ -150,7 +154,11 @@ impl<'a> Connection<'a> {
     ) -> Result<(ManagerSender, Streaming<ManagerMessage>), SessionError> {
         let tls = Arc::new(self.keeper.settings.tls.client_config()?);
         let liveness = Liveness { connect: connect_timeout, ..Liveness::QUICK };
-        let images = client::image_channel(manager.to_string(), Arc::clone(&tls));
+        let normal = priority::normal();
+        let images = {
+            let _transfer_at_normal_priority = normal.enter();
+            client::image_channel(manager.to_string(), Arc::clone(&tls))
+        };
         let channel = client::connect_with(manager.to_string(), tls, liveness).await.map_err(|error| {
             SessionError::Connect { manager, error: client::describe_connect_error(&error, &self.own()) }
         })?;
@@ -168,7 +176,8 @@ impl<'a> Connection<'a> {
         let from = answered.map_err(|status| self.refused(manager, status))?.into_inner();
         self.keeper.settings.channel.send_replace(Some(channel.clone()));
         self.keeper.settings.image_channel.send_replace(Some(images));
-        self.request_tasks.spawn(requests::serve(channel, Arc::clone(&self.keeper.settings.requests)));
+        self.request_tasks
+            .spawn_on(requests::serve(channel, Arc::clone(&self.keeper.settings.requests)), &normal);
         Ok((to, from))
     }
 
@@ -211,12 +220,16 @@ impl<'a> Connection<'a> {
         send(to, self.hello(None)?).await
     }
 
-    async fn scan_ports(&mut self, to: &ManagerSender) -> Result<(), SessionError> {
-        let Some(listening) = scan_ports().await else { return Ok(()) };
+    fn scan_ports(&mut self) {
+        let described = self.described.clone();
         // Send the manager the node's current engine labels as well as the listening ports. The labels contain this
         // node's public keys for encrypted networks, and other nodes may be waiting for those keys.
-        let node = NodeDescription { listening, engine_labels: engine_labels(), ..self.described.clone() };
-        self.update_description(node, to).await
+        let scan = move || NodeDescription {
+            listening: listening::now(),
+            engine_labels: engine_labels(),
+            ..described
+        };
+        self.refresh.spawn_blocking_on(scan, &priority::normal());
     }
 
     fn handle_message(&mut self, message: Option<ManagerMessage>) -> Result<(), SessionError> {
