@@ -47,10 +47,12 @@ build: setup ## build optimised meshd and meshctl binaries in target/<host>/rele
 	@cargo build --release --locked -p meshd -p meshctl
 
 .PHONY: install
-install: root build ## build and install meshd, meshctl and a systemd unit under PREFIX (default: /usr/local)
+install: root build ## build and install meshd, meshctl and the systemd units under PREFIX (default: /usr/local)
 	@$(if $(SUDO),sudo) install -D -t $(DESTDIR)$(PREFIX)/bin $(BIN)/meshd $(BIN)/meshctl
-	@sed 's|/usr/local|$(PREFIX)|' control/daemon/meshd.service | \
-	    $(if $(SUDO),sudo) install -D -m 644 /dev/stdin $(DESTDIR)$(PREFIX)/lib/systemd/system/meshd.service
+	@for unit in meshd.service mesh-shutdown.service; do \
+	    sed 's|/usr/local|$(PREFIX)|' control/daemon/$$unit | \
+	    $(if $(SUDO),sudo) install -D -m 644 /dev/stdin $(DESTDIR)$(PREFIX)/lib/systemd/system/$$unit || exit; \
+	done
 
 .PHONY: client
 client: ## build only meshctl, without `meshctl lab`; needs neither the eBPF toolchain nor root

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use mesh_abi::Be32;
 use mesh_abi::dns::{DnsAddresses, DnsName, DnsNetworks};
+use mesh_process::essential;
 use tokio::sync::{Mutex, broadcast, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 
@@ -142,13 +143,27 @@ impl Dataplane {
         let reader = flow::spawn_reader(ring, applied.clone(), records.clone());
         let mut tasks = vec![reader.map_err(background("the flow record reader"))?];
         let weak = || Arc::downgrade(&reconciler);
-        tasks.push(tokio::spawn(watch_uplinks(NetEvents::open(&netns)?, weak())));
-        tasks.extend(config.resync_every.map(|period| tokio::spawn(resync_every(period, weak()))));
+        let dropped = || {
+            let reconciler = weak();
+            move || reconciler.strong_count() == 0
+        };
+        tasks.push(essential::spawn_until(
+            "uplink watch",
+            dropped(),
+            watch_uplinks(NetEvents::open(&netns)?, weak()),
+        ));
+        tasks.extend(config.resync_every.map(|period| {
+            essential::spawn_until("dataplane resync", dropped(), resync_every(period, weak()))
+        }));
         let collector = Collector::start(&pins, applied.clone())
             .map_err(background("the conntrack garbage collector"))?;
         let probes = Probes::start(&netns, &pins, applied.clone())?;
         let paths = Arc::new(Paths::new(&netns, &reconciler, applied.clone()).await);
-        tasks.extend(config.check_paths_every.map(|period| tokio::spawn(Arc::clone(&paths).follow(period))));
+        tasks.extend(
+            config
+                .check_paths_every
+                .map(|period| essential::spawn_forever("path checks", Arc::clone(&paths).follow(period))),
+        );
         Ok(Self {
             reconciler,
             pins,

@@ -23,6 +23,7 @@ use aya::programs::ProgramFd;
 use mesh_abi::conntrack::FragmentPorts;
 use mesh_abi::fragment::{EarlyFragment, MAX_HELD_FRAGMENTS};
 use mesh_abi::{map, program};
+use mesh_process::essential;
 use nix::poll::{PollFd, PollFlags, poll};
 
 use self::waiting::{FRAGMENT_TIMEOUT, Key, Waiting};
@@ -98,6 +99,7 @@ impl Worker {
     }
 
     fn run(mut self, stopped: &UnixStream) {
+        let _guard = essential::Guard("fragment reordering");
         loop {
             let round_start = Instant::now();
             for _ in 0..RECORDS_PER_ROUND {

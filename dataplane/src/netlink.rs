@@ -15,6 +15,7 @@ use std::fmt;
 use std::io;
 use std::net::Ipv4Addr;
 
+use mesh_process::essential;
 use nix::errno::Errno;
 
 use crate::netns::{Netns, NetnsError};
@@ -132,7 +133,7 @@ impl Netlink {
         })?;
         let (connection, handle, _) =
             made.map_err(|source| NetlinkError::Socket { netns: netns.name().to_owned(), source })?;
-        runtime.spawn(connection);
+        essential::spawn("netlink connection", connection);
         Ok(Self { handle, netns: netns.clone() })
     }
 

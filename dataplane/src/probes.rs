@@ -13,6 +13,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 
 use mesh_abi::probe::{PROBE_PORT, ProbedPeer};
 use mesh_abi::{Be32, map};
+use mesh_process::essential;
 use nix::sys::socket::{setsockopt, sockopt};
 use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
 use tokio::sync::watch;
@@ -54,6 +55,7 @@ impl Probes {
         let mut prober =
             Prober { map: Hash::open(pins, map::PROBED_PEERS)?, socket: None, peers: BTreeMap::new() };
         let probe = move || {
+            let _guard = essential::Guard("liveness probes");
             if let Err(error) = sys::run_in_real_time() {
                 tracing::debug!(%error, "cannot give the probe thread real-time priority");
             }

@@ -70,7 +70,12 @@ fn run_on_two_machines(page: &str) {
             printed.clone_into(&mut token);
         }
     }
-    for file in ["bin/meshd", "bin/meshctl", "lib/systemd/system/meshd.service"] {
+    for file in [
+        "bin/meshd",
+        "bin/meshctl",
+        "lib/systemd/system/meshd.service",
+        "lib/systemd/system/mesh-shutdown.service",
+    ] {
         assert!(dir.path().join("usr/local").join(file).is_file(), "{file} was not installed");
     }
 }

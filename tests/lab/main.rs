@@ -24,6 +24,7 @@ mod explain;
 mod failover;
 mod harness;
 mod health;
+mod host_shutdown;
 mod images;
 mod ingress;
 mod interfaces;

@@ -19,6 +19,7 @@ use mesh_core::spec::Role;
 use mesh_dataplane::{Dataplane, FlowCapacity};
 use mesh_identity::ReloadableTls;
 use mesh_identity::files::IdentityDir;
+use mesh_process::essential;
 use mesh_rpc::known_managers::KnownManagers;
 use mesh_runtime::Runtime;
 use tokio::sync::watch;
@@ -139,14 +140,14 @@ impl ActiveNode {
         let stop_agent = agent_cancel.clone().drop_guard();
         report_support(membership.runtime.config(config), agent_cancel.clone()).await;
         let (session_state, session, end_session) = spawn_session(settings, managers.clone(), saved);
-        tokio::spawn(membership_file.clone().persist_managers(managers.watch()));
-        tokio::spawn(membership_file.clone().follow(agent.role_spec.clone()));
+        essential::spawn("manager list writer", membership_file.clone().persist_managers(managers.watch()));
+        essential::spawn("role writer", membership_file.clone().follow(agent.role_spec.clone()));
         let listening = RediscoveryListener {
             membership_file: membership_file.clone(),
             tls: tls.clone(),
             managers: managers.clone(),
         };
-        tokio::spawn(listening.run(session_state.clone(), agent_cancel.clone()));
+        essential::spawn("manager rediscovery", listening.run(session_state.clone(), agent_cancel.clone()));
         let files = state.identity();
         let renewing = CertificateRenewer {
             keys: keys.clone(),
@@ -158,7 +159,7 @@ impl ActiveNode {
             clock: system_clock(),
             reported_pem: None,
         };
-        tokio::spawn(renewing.run(agent_cancel.clone()));
+        essential::spawn("certificate renewal", renewing.run(agent_cancel.clone()));
         let running = Running { session, end_session, stop_agent };
         match start_agent(config, state, &membership, image_channel, inbox, agent_cancel.clone()).await {
             Ok((dataplane, network, runtime)) => {
@@ -264,13 +265,9 @@ impl ActiveNode {
         self.session.clone()
     }
 
-    /// Stops the daemon's components and notifies the managers that the node is restarting. Tasks, the dataplane and
-    /// the DNS server keep running.
-    pub async fn stop(&self) {
-        self.end(CloseReason::Restart).await;
-    }
-
-    async fn end(&self, reason: CloseReason) {
+    /// Stops the daemon's components and closes the session for `reason`. Tasks, the dataplane and the DNS server keep
+    /// running.
+    pub async fn end(&self, reason: CloseReason) {
         let running = self.running.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(running) = running else { return };
         // Close the agent's session before stopping the manager component. The session may be connected to this node's
@@ -367,26 +364,33 @@ async fn start_agent(
     inbox: Inbox,
     stop: CancellationToken,
 ) -> Result<(Arc<Dataplane>, Network, Arc<dyn Runtime>), DaemonError> {
-    let dataplane = Dataplane::open(dataplane_config(config))
-        .await
-        .map_err(|error| DaemonError::part("dataplane", &error))?;
+    let dataplane = Dataplane::open(dataplane_config(config)).await.map_err(DaemonError::dataplane)?;
     let dataplane = Arc::new(dataplane);
     let encryption = Encryption::start(&dataplane, &config.run_dir, config.overlay_key_rotation);
     let network = Network::new(Arc::clone(&dataplane), encryption, &config.run_dir, membership.listen_addr);
     let runtime = membership.runtime.config(config).open().await;
-    let runtime = runtime.map_err(|error| DaemonError::part("runtime", &error))?;
+    let runtime = runtime.map_err(DaemonError::runtime)?;
     let facts = node_facts::gather(config, membership).await;
-    tokio::spawn(node_facts::follow(facts.clone(), config.uplinks.clone(), inbox.events(), stop.clone()));
-    tokio::spawn(node_description::follow("xdp", dataplane.xdp_status().await));
-    tokio::spawn(node_description::follow("socket-lb", dataplane.socket_lb_status().await));
-    tokio::spawn(mesh_agent::reachability::follow(dataplane.probe_results(), inbox.events()));
+    essential::spawn(
+        "host configuration watch",
+        node_facts::follow(facts.clone(), config.uplinks.clone(), inbox.events(), stop.clone()),
+    );
+    essential::spawn("XDP label", node_description::follow("xdp", dataplane.xdp_status().await));
+    essential::spawn(
+        "socket-lb label",
+        node_description::follow("socket-lb", dataplane.socket_lb_status().await),
+    );
+    essential::spawn(
+        "reachability reports",
+        mesh_agent::reachability::follow(dataplane.probe_results(), inbox.events()),
+    );
     let file = SavedStateFile::new(state.view());
     let (images, fetched) =
         (membership.runtime.config(config).images(), FetchedImages::new(&state.cluster()));
     let image_fetcher = ImageFetcher::new(Arc::clone(&images), fetched.clone(), image_channel.clone());
     let (node, policy, manager) = (membership.node, config.image_gc, image_channel);
     let collector = ImageCollector { node, policy, images, fetched, runtime: Arc::clone(&runtime), manager };
-    tokio::spawn(stop.clone().run_until_cancelled_owned(collector.run()));
+    essential::spawn("image garbage collector", stop.clone().run_until_cancelled_owned(collector.run()));
     let images = Some(Arc::new(image_fetcher));
     agent::start(facts, Arc::clone(&runtime), images, network.clone(), file, inbox, stop).await?;
     Ok((dataplane, network, runtime))
@@ -397,6 +401,8 @@ fn spawn_session(settings: SessionSettings, managers: KnownManagers, saved: Save
     let (state, state_rx) =
         watch::channel(SessionState::Lost { error: "not connected to a manager yet".to_owned() });
     let (end, end_rx) = watch::channel(None);
-    let session = tokio::spawn(async move { session::keep(settings, &saved, managers, state, end_rx).await });
+    let session = essential::spawn("manager session", async move {
+        session::keep(settings, &saved, managers, state, end_rx).await
+    });
     (state_rx, session, end)
 }

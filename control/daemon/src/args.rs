@@ -11,6 +11,12 @@ pub struct CommandLine {
     /// Command to run instead of the daemon.
     #[command(subcommand)]
     pub command: Option<Command>,
+    /// Stop the tasks and helper processes that a stopped daemon has left running, and exit.
+    ///
+    /// mesh-shutdown.service runs this command when the host shuts down. Use the same settings as for the daemon. The
+    /// command fails while the daemon is running.
+    #[arg(long)]
+    pub stop_tasks: bool,
     /// Daemon settings.
     #[command(flatten)]
     pub settings: Settings,

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use mesh_agent::network::dns_socket;
 use mesh_agent::node_description;
-use mesh_agent::session::SessionState;
+use mesh_agent::session::{CloseReason, SessionState};
 use mesh_api_server::backend::InitRequest;
 use mesh_api_server::engine::Engine;
 use mesh_api_server::remote_api::RemoteApi;
@@ -24,6 +24,7 @@ use mesh_dataplane::Dataplane;
 use mesh_dns::client::{DnsControl, QueryWatch};
 use mesh_identity::LockError;
 use mesh_manager::transport::LocalManager;
+use mesh_process::essential;
 use mesh_raft::Raft;
 use tokio::task::JoinHandle;
 
@@ -32,6 +33,7 @@ use crate::active_node::{self, ActiveNode};
 use crate::addresses::{self, Addresses, RequestedAddresses};
 use crate::config::Config;
 use crate::error::DaemonError;
+use crate::host_shutdown;
 use crate::keys::{Keys, LockedKeys, Stored};
 use crate::manager_lifecycle::{self, ActiveManager, FIRST_MANAGER, ManagerPhase, ManagerStart};
 use crate::runtime_choice::{self, NodeRuntime};
@@ -170,7 +172,7 @@ impl Daemon {
         // Create the cluster in a separate tokio task, so that the creation completes even if the API request is
         // cancelled.
         let daemon = self.clone();
-        let done = tokio::spawn(async move {
+        let done = essential::spawn("init", async move {
             let made = daemon.create_cluster(request).await;
             match made {
                 Ok(member) => {
@@ -220,12 +222,24 @@ impl Daemon {
     /// the DNS server keep running. If the node is joining a cluster and the join can still be cancelled, this function
     /// only aborts the join.
     pub async fn stop(&self) {
+        self.end(CloseReason::Restart).await;
+    }
+
+    /// Deregisters and stops the node's service tasks, and then stops the daemon's components.
+    pub async fn stop_for_host_shutdown(&self) {
+        if let Ok(member) = self.member() {
+            host_shutdown::stop_service_tasks(&member).await;
+        }
+        self.end(CloseReason::HostShutdown).await;
+    }
+
+    async fn end(&self, reason: CloseReason) {
         let member = match &*self.status() {
             Status::Active(member) => Arc::clone(member),
             Status::Joining { attempt, .. } => return attempt.abort(),
             Status::Inactive | Status::Changing | Status::Locked(_) => return,
         };
-        member.stop().await;
+        member.end(reason).await;
     }
 
     fn member(&self) -> Result<Arc<ActiveNode>, DaemonError> {

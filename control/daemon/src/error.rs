@@ -1,15 +1,19 @@
 //! Errors from init, join, leave and other operations on the local node. Where Docker Swarm has the same error, the
 //! message uses Swarm's wording.
 
+use std::error::Error;
 use std::io;
 
 use axum::http::StatusCode;
 use mesh_api_server::error::ApiError;
 use mesh_core::command::Refusal;
+use mesh_dataplane::DataplaneError;
 use mesh_identity::files::FileError;
 use mesh_identity::{IdentityError, LockError};
 use mesh_rpc::error::chain;
+use mesh_runtime::error::RuntimeError;
 use mesh_runtime::sockets::PortHolder;
+use nix::libc::{EAGAIN, EMFILE, ENFILE, ENOMEM};
 
 /// An error from init, join, leave or another operation on the local node.
 #[derive(Debug, thiserror::Error)]
@@ -138,6 +142,14 @@ pub enum DaemonError {
     /// A file in the data directory is inaccessible or corrupt.
     #[error(transparent)]
     File(#[from] FileError),
+    /// The host lacks something that only the operator can provide, such as a kernel feature or an OCI runtime.
+    #[error("{part}: {message}")]
+    UnsupportedHost {
+        /// Name of the daemon component that cannot run.
+        part: &'static str,
+        /// The error's message, followed by its causes.
+        message: String,
+    },
     /// A component of the daemon, such as Raft or the dataplane, failed.
     #[error("{part}: {message}")]
     Part {
@@ -184,6 +196,7 @@ impl From<DaemonError> for ApiError {
             DaemonError::Listen { .. }
             | DaemonError::PortTaken { .. }
             | DaemonError::File(_)
+            | DaemonError::UnsupportedHost { .. }
             | DaemonError::Part { .. } => StatusCode::INTERNAL_SERVER_ERROR,
         };
         Self::Refused { status, message: error.to_string() }
@@ -192,8 +205,36 @@ impl From<DaemonError> for ApiError {
 
 impl DaemonError {
     /// Wraps `error` and its causes with the name of the component that failed.
-    pub fn part(part: &'static str, error: &dyn std::error::Error) -> Self {
+    pub fn part(part: &'static str, error: &dyn Error) -> Self {
         Self::Part { part, message: chain(error) }
+    }
+
+    /// Wraps an error from opening the dataplane.
+    #[expect(clippy::needless_pass_by_value, reason = "this function is passed to `map_err`")]
+    pub fn dataplane(error: DataplaneError) -> Self {
+        let (part, message) = ("dataplane", chain(&error));
+        // Loading eBPF programs and creating their maps also fails while the host is short of memory or descriptors.
+        let mut causes = std::iter::successors(Some(&error as &dyn Error), |cause| (*cause).source());
+        let is_shortage = causes.any(|cause| {
+            let code = cause.downcast_ref::<io::Error>().and_then(io::Error::raw_os_error);
+            matches!(code, Some(ENOMEM | EAGAIN | EMFILE | ENFILE))
+        });
+        match error {
+            DataplaneError::Load(_) if !is_shortage => Self::UnsupportedHost { part, message },
+            _ => Self::Part { part, message },
+        }
+    }
+
+    /// Wraps an error from opening the container runtime.
+    #[expect(clippy::needless_pass_by_value, reason = "this function is passed to `map_err`")]
+    pub fn runtime(error: RuntimeError) -> Self {
+        let (part, message) = ("runtime", chain(&error));
+        match error {
+            RuntimeError::NoCgroup { .. } | RuntimeError::NoOciRuntime { .. } => {
+                Self::UnsupportedHost { part, message }
+            }
+            _ => Self::Part { part, message },
+        }
     }
 }
 

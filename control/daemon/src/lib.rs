@@ -20,8 +20,8 @@
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let settings = Settings { data_dir: Some("/srv/mesh".into()), ..Settings::default() };
-//! // Blocks until the process receives SIGTERM or SIGINT.
-//! start::run(Config::new(settings)?)?;
+//! // Blocks until the process receives SIGTERM, SIGINT or SIGPWR.
+//! start::run(&Config::new(settings)?)?;
 //! # Ok(())
 //! # }
 //! ```
@@ -35,6 +35,7 @@ pub mod daemon;
 pub mod dataplane_command;
 mod dns_query_stream;
 pub mod error;
+mod host_shutdown;
 pub mod join_client;
 pub mod keys;
 pub mod log;
@@ -45,3 +46,4 @@ pub mod rediscovery;
 pub mod runtime_choice;
 pub mod start;
 pub mod state;
+mod systemd;

@@ -1,15 +1,21 @@
-//! Rate-limited logging to standard error, for meshd and the DNS server.
+//! Rate-limited logging to standard error, for meshd and its helper processes.
+//!
+//! If standard error is the systemd journal, each line starts with its syslog priority (`sd-daemon(3)`) and has no
+//! timestamp.
 //!
 //! Unauthenticated clients, tasks and local users can trigger the same log line repeatedly, in this project or in a
 //! library. To keep them from filling the disk, each call site has its own rate limiter. Lines over the limit are
 //! dropped and counted. Debug and trace lines are not limited.
 
 use std::collections::HashMap;
+use std::fmt::Display;
 use std::io::{self, Write};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use mesh_process::journal;
 use tracing::{Level, Metadata};
+use tracing_subscriber::Layer;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::{MakeWriter, layer};
 use tracing_subscriber::layer::SubscriberExt;
@@ -28,14 +34,44 @@ pub struct InvalidFilter(String);
 /// Installs the process's global logger. Fails if `filter` is not a valid level or filter.
 pub fn start(filter: &str) -> Result<(), InvalidFilter> {
     let targets: Targets = filter.parse().map_err(|_| InvalidFilter(filter.to_owned()))?;
-    let lines = layer().with_writer(RateLimitedLog::new(io::stderr)).with_ansi(false);
+    let to_journal = journal::is_connected();
+    let lines = layer()
+        .with_writer(RateLimitedLog { to_journal, ..RateLimitedLog::new(io::stderr) })
+        .with_ansi(false);
+    let lines = if to_journal { lines.without_time().with_level(false).boxed() } else { lines.boxed() };
     tracing_subscriber::registry().with(lines).with(targets).init();
+    if to_journal {
+        // The default hook's output would get the priority `info`.
+        std::panic::set_hook(Box::new(|panic| tracing::error!("{panic}")));
+    }
     Ok(())
+}
+
+/// Prints the error that ends the process. This works without a logger, and regardless of the log filter.
+pub fn fatal(error: &dyn Display) {
+    let line = format!("meshd: {error}\n").into_bytes();
+    let line = if journal::is_connected() { with_priority(Level::ERROR, &line) } else { line };
+    // Ignore a write error, because there is nowhere else to report it.
+    let _ = io::stderr().write_all(&line);
+}
+
+/// Prefixes each line of `text` with the syslog priority of `level`. Because every line gets a prefix, a logged value
+/// cannot choose its own priority.
+fn with_priority(level: Level, text: &[u8]) -> Vec<u8> {
+    let prefix = match level {
+        Level::ERROR => b"<3>",
+        Level::WARN => b"<4>",
+        Level::INFO => b"<6>",
+        _ => b"<7>",
+    };
+    text.split_inclusive(|byte| *byte == b'\n').flat_map(|line| prefix.iter().chain(line)).copied().collect()
 }
 
 /// A log writer that applies a rate limit to each call site.
 struct RateLimitedLog<M> {
     to: M,
+    /// Whether `to` is the systemd journal.
+    to_journal: bool,
     /// One rate limiter for each logging call site. The key is the call site's name, which has the form
     /// `event FILE:LINE`. All messages from the `log` crate share one limiter.
     limiters: Mutex<HashMap<&'static str, RateLimiter>>,
@@ -67,7 +103,7 @@ impl RateLimiter {
 
 impl<M> RateLimitedLog<M> {
     fn new(to: M) -> Self {
-        Self { to, limiters: Mutex::default() }
+        Self { to, to_journal: false, limiters: Mutex::default() }
     }
 
     fn take(&self, call_site: &'static str, bytes: usize) -> Option<u64> {
@@ -80,19 +116,20 @@ impl<'a, M: MakeWriter<'a> + 'a> MakeWriter<'a> for RateLimitedLog<M> {
     type Writer = Line<'a, M>;
 
     fn make_writer(&'a self) -> Self::Writer {
-        Line { log: self, call_site: None }
+        Line { log: self, level: Level::INFO, call_site: None }
     }
 
     fn make_writer_for(&'a self, line: &Metadata<'_>) -> Self::Writer {
         // Do not rate limit debug and trace lines, because the operator enabled them deliberately.
         let call_site = (*line.level() <= Level::INFO).then(|| line.name());
-        Line { log: self, call_site }
+        Line { log: self, level: *line.level(), call_site }
     }
 }
 
 /// The writer for a single log line. Each `write` call must contain the whole line.
 struct Line<'a, M> {
     log: &'a RateLimitedLog<M>,
+    level: Level,
     /// Name of the call site that logs this line, in the form `event FILE:LINE`. `None` if the line is exempt from rate
     /// limiting.
     call_site: Option<&'static str>,
@@ -100,15 +137,17 @@ struct Line<'a, M> {
 
 impl<'a, M: MakeWriter<'a>> Write for Line<'a, M> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        match self.call_site.map_or(Some(0), |call_site| self.log.take(call_site, line.len())) {
-            Some(0) => self.log.to.make_writer().write_all(line)?,
+        let text = match self.call_site.map_or(Some(0), |call_site| self.log.take(call_site, line.len())) {
+            Some(0) => line.to_vec(),
             Some(suppressed) => {
                 let text = line.strip_suffix(b"\n").unwrap_or(line);
                 let count = format!(" suppressed={suppressed}\n");
-                self.log.to.make_writer().write_all(&[text, count.as_bytes()].concat())?;
+                [text, count.as_bytes()].concat()
             }
-            None => {}
-        }
+            None => return Ok(line.len()),
+        };
+        let text = if self.log.to_journal { with_priority(self.level, &text) } else { text };
+        self.log.to.make_writer().write_all(&text)?;
         Ok(line.len())
     }
 
@@ -157,6 +196,11 @@ mod tests {
         assert!((50..500).contains(&count("library warning")), "{}", count("library warning"));
         assert!((50..500).contains(&count("repeated info")), "{}", count("repeated info"));
         assert_eq!((count("debug line"), count("something else")), (10_000, 1));
+    }
+
+    #[test]
+    fn every_journal_line_starts_with_priority() {
+        assert_eq!(with_priority(Level::WARN, b"first\n<0>second\n"), b"<4>first\n<4><0>second\n");
     }
 
     #[test]

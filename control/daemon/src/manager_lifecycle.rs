@@ -22,6 +22,7 @@ use mesh_manager::forward::LeaderClient;
 use mesh_manager::manager::Manager;
 use mesh_manager::node_clients::NodeClients;
 use mesh_manager::transport::{LocalManager, PeerTransport};
+use mesh_process::essential;
 use mesh_raft::raft_node::RaftParameters;
 use mesh_raft::{ForcedCluster, Raft, RaftConfig};
 use mesh_rpc::known_managers::KnownManagers;
@@ -162,7 +163,10 @@ impl ManagerLifecycle {
         let (commands, command_rx) = mpsc::channel(1);
         let mut supervisor = ManagerSupervisor::new(node.clone(), phase);
         supervisor.begin(start).await?;
-        let supervisor = Mutex::new(Some(tokio::spawn(supervisor.run(command_rx, stop.clone()))));
+        let supervisor = Mutex::new(Some(essential::spawn(
+            "manager supervisor",
+            supervisor.run(command_rx, stop.clone()),
+        )));
         Ok(Self { node, phase: phases, commands, stop, supervisor })
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use mesh_agent::node_description;
 use mesh_api_server::backend::RuntimeChoice;
 use mesh_core::runtime_support::{LOG_DRIVERS, UNSUPPORTED, VOLUME_DRIVERS};
+use mesh_process::essential;
 use mesh_runtime::RuntimeConfig;
 use mesh_runtime::docker::DockerConfig;
 use mesh_runtime::native::{NativeConfig, find_runtime};
@@ -178,12 +179,15 @@ pub async fn report_support(runtime: RuntimeConfig, stop: CancellationToken) {
         node_description::set_list(label, None::<&str>);
     }
     let _late = timeout(FIRST_SUPPORT_TIMEOUT, update_support(&runtime)).await;
-    tokio::spawn(stop.run_until_cancelled_owned(async move {
-        loop {
-            sleep(SUPPORT_INTERVAL).await;
-            update_support(&runtime).await;
-        }
-    }));
+    essential::spawn(
+        "runtime feature watch",
+        stop.run_until_cancelled_owned(async move {
+            loop {
+                sleep(SUPPORT_INTERVAL).await;
+                update_support(&runtime).await;
+            }
+        }),
+    );
 }
 
 async fn update_support(runtime: &RuntimeConfig) {

@@ -1,36 +1,36 @@
 //! Process startup and shutdown: checks the host, starts the daemon and its API server, and stops them on a signal.
 
 use std::fs::{self, File, OpenOptions};
-use std::io;
+use std::io::{self, Read};
+use std::os::fd::AsFd;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use mesh_api_server::{metrics, socket};
 use mesh_dataplane::check_kernel;
-use mesh_identity::files::create_private_dir;
+use mesh_identity::files::{FileError, create_private_dir};
+use mesh_process::essential;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
+use nix::libc::SIGPWR;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::prctl::set_dumpable;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Config, ConfigError};
+use crate::config::Config;
 use crate::daemon::Daemon;
 use crate::error::DaemonError;
-use crate::log::{self, InvalidFilter};
+use crate::host_shutdown;
 use crate::state::StateDir;
+use crate::systemd::{self, notify};
 
 /// An error that prevents meshd from starting. Each variant is displayed as a single line.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The configuration is invalid.
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    /// The log filter is invalid.
-    #[error(transparent)]
-    LogLevel(#[from] InvalidFilter),
     /// The kernel does not meet the dataplane's requirements.
     #[error(transparent)]
     Kernel(#[from] mesh_dataplane::HostError),
@@ -52,30 +52,93 @@ pub enum StartError {
     /// The node's state could not be loaded, or a component failed to start.
     #[error(transparent)]
     Daemon(#[from] DaemonError),
-    /// Setting up the process, tokio runtime or signal handlers failed, or the API server task panicked.
+    /// Setting up the process, tokio runtime or signal handlers failed.
     #[error("system error while running the daemon: {0}")]
     System(#[from] io::Error),
 }
 
-/// Runs the daemon until it receives SIGTERM or SIGINT. See [`StartError`] for the ways in which startup can fail.
-pub fn run(config: Config) -> Result<(), StartError> {
-    log::start(&config.log_level)?;
+impl StartError {
+    /// Returns whether every further start would fail too, until the operator changes the host or its files.
+    pub fn is_permanent(&self) -> bool {
+        matches!(
+            self,
+            Self::Kernel(mesh_dataplane::HostError::KernelTooOld { .. })
+                | Self::NotRoot
+                | Self::Daemon(
+                    DaemonError::UnsupportedHost { .. } | DaemonError::File(FileError::Corrupt { .. })
+                )
+        )
+    }
+}
+
+/// The extent of a requested stop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stop {
+    /// Only the daemon stops. Tasks and helper processes keep running.
+    Daemon,
+    /// The host is shutting down, so tasks and helper processes stop too.
+    Host,
+}
+
+/// Runs the daemon until it receives SIGTERM, SIGINT or SIGPWR. See [`StartError`] for the ways in which startup can
+/// fail.
+pub fn run(config: &Config) -> Result<(), StartError> {
     check_kernel()?;
     if !nix::unistd::geteuid().is_root() {
         return Err(StartError::NotRoot);
     }
     StateDir::new(config.data_dir.clone()).create().map_err(DaemonError::from)?;
-    create_run_dir(&config)?;
-    let lock = lock(&config)?;
+    create_run_dir(config)?;
+    let lock = lock(config)?;
     mesh_identity::tls::install_crypto_provider();
     // Disable core dumps, which would write secrets and keys to disk.
     set_dumpable(false).map_err(io::Error::from)?;
     raise_open_files().map_err(io::Error::from)?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    let served = runtime.block_on(serve(config));
-    runtime.shutdown_background();
+    wait_for_entropy()?;
+    // The first runtime takes the daemon's tasks with it, so that they cannot restart the helper processes.
+    if block_on(serve(config.clone()))?? == Stop::Host {
+        block_on(host_shutdown::stop_remaining(config))?;
+    }
     drop(lock);
-    served
+    Ok(())
+}
+
+/// Stops the tasks and helper processes that a stopped daemon has left running. Does nothing if the node is not in a
+/// cluster. Fails if the daemon is running.
+pub fn stop_tasks(config: &Config) -> Result<(), StartError> {
+    if StateDir::new(config.data_dir.clone()).cluster().try_exists()? {
+        let _lock = lock(config)?;
+        mesh_identity::tls::install_crypto_provider();
+        raise_open_files().map_err(io::Error::from)?;
+        block_on(host_shutdown::stop_remaining(config))?;
+    }
+    Ok(())
+}
+
+/// Runs `work` on a new Tokio runtime, and then drops the runtime's remaining tasks.
+fn block_on<T>(work: impl Future<Output = T>) -> io::Result<T> {
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    essential::enforce(true);
+    let result = runtime.block_on(work);
+    essential::enforce(false);
+    runtime.shutdown_timeout(std::time::Duration::from_millis(100));
+    Ok(result)
+}
+
+/// Waits until the kernel's random number generator is initialised, and logs the wait. Generating a key or an ID would
+/// otherwise block without an explanation. `/dev/random` becomes readable at that point (random(4)).
+fn wait_for_entropy() -> io::Result<()> {
+    let Ok(mut random) = File::open("/dev/random") else { return Ok(()) };
+    if poll(&mut [PollFd::new(random.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO)? == 0 {
+        tracing::warn!(
+            "waiting for entropy: the kernel's random number generator is not initialised; give a virtual machine a virtio-rng device"
+        );
+        notify(NotifyState::Status("waiting for entropy"));
+        random.read_exact(&mut [0])?;
+        notify(NotifyState::Status(""));
+        tracing::info!("the kernel's random number generator is initialised");
+    }
+    Ok(())
 }
 
 /// Raises the daemon's soft limit on open files to the hard limit. This does not affect tasks, whose limit is set
@@ -110,7 +173,7 @@ fn lock(config: &Config) -> Result<Flock<File>, StartError> {
     })
 }
 
-async fn serve(config: Config) -> Result<(), StartError> {
+async fn serve(config: Config) -> Result<Stop, StartError> {
     let mut signals = ShutdownSignals::new()?;
     // Bind the socket first, so that clients wait during startup instead of being refused.
     let listener = socket::bind(&config.socket).await?;
@@ -118,54 +181,61 @@ async fn serve(config: Config) -> Result<(), StartError> {
     let daemon = Daemon::open(config).await?;
     let stop = CancellationToken::new();
     let (backend, remote) = (Arc::new(daemon.clone()), daemon.remote_api().clone());
-    let mut server = tokio::spawn(mesh_api_server::serve(
-        backend.clone(),
-        remote,
-        listener,
-        stop.clone().cancelled_owned(),
-    ));
+    let stopped = {
+        let stop = stop.clone();
+        move || stop.is_cancelled()
+    };
+    let server = essential::spawn_until(
+        "API server",
+        stopped.clone(),
+        mesh_api_server::serve(backend.clone(), remote, listener, stop.clone().cancelled_owned()),
+    );
     if let Some(addr) = metrics_addr {
-        tokio::spawn(metrics::serve(backend, addr, stop.clone()));
+        essential::spawn_until("metrics server", stopped, metrics::serve(backend, addr, stop.clone()));
     }
     tracing::info!(socket = %socket.display(), "meshd is ready");
-    notify(sd_notify::NotifyState::Ready);
-    let ended = tokio::select! {
-        () = signals.next() => Ok(()),
-        ended = &mut server => ended.map_err(io::Error::other),
-    };
-    notify(sd_notify::NotifyState::Stopping);
-    tracing::info!("meshd is shutting down; tasks and the dataplane keep running");
-    stop.cancel();
-    daemon.stop().await;
+    notify(NotifyState::Ready);
+    let extent = signals.next().await;
+    notify(NotifyState::Stopping);
+    if extent == Stop::Host {
+        tracing::info!("the host is shutting down; stopping all tasks");
+        // Keep serving the API, because tasks may use it until they have stopped.
+        daemon.stop_for_host_shutdown().await;
+        stop.cancel();
+    } else {
+        tracing::info!("meshd is shutting down; tasks and the dataplane keep running");
+        stop.cancel();
+        daemon.stop().await;
+    }
     let _ = tokio::time::timeout(std::time::Duration::from_secs(1), server).await;
     // Remove the socket file while the data directory is still locked. Once the lock is released, a new daemon can bind
     // the same path. Removing the file then would delete the new daemon's socket.
     let _ = std::fs::remove_file(&socket);
-    Ok(ended?)
-}
-
-/// Notifies systemd of a state change, if the daemon runs under systemd.
-fn notify(state: sd_notify::NotifyState<'_>) {
-    if let Err(error) = sd_notify::notify(&[state]) {
-        tracing::debug!(%error, "failed to notify systemd");
-    }
+    Ok(extent)
 }
 
 /// Handlers for the signals that shut down the daemon.
 struct ShutdownSignals {
     terminate: Signal,
     interrupt: Signal,
+    power: Signal,
 }
 
 impl ShutdownSignals {
     fn new() -> io::Result<Self> {
-        Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
+        Ok(Self {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+            power: signal(SignalKind::from_raw(SIGPWR))?,
+        })
     }
 
-    async fn next(&mut self) {
+    async fn next(&mut self) -> Stop {
         tokio::select! {
-            _ = self.terminate.recv() => {}
-            _ = self.interrupt.recv() => {}
+            biased;
+            _ = self.power.recv() => Stop::Host,
+            _ = self.terminate.recv() => if systemd::is_host_shutting_down().await { Stop::Host } else { Stop::Daemon },
+            _ = self.interrupt.recv() => Stop::Daemon,
         }
     }
 }

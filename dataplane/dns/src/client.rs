@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_process::essential;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
@@ -107,7 +108,7 @@ impl DnsControl {
         let (stream, identity) = open(control).await?;
         let (requests, received) = mpsc::channel(16);
         let (gone, is_gone) = watch::channel(false);
-        tokio::spawn(async move {
+        essential::spawn("DNS control connection", async move {
             run_connection(stream, received).await;
             gone.send_replace(true);
         });

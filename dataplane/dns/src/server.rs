@@ -29,6 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Parser;
+use mesh_process::essential;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::signal::unix::{SignalKind, signal};
@@ -160,7 +161,7 @@ async fn run(args: &Args) -> Result<(), ServerError> {
     }
     drop(lock);
     if let Some(address) = args.hold {
-        tokio::spawn(port_reservation::hold(address));
+        essential::spawn("port reservation", port_reservation::hold(address));
     }
     report_ready();
     loop {
@@ -192,17 +193,6 @@ fn report_ready() {
     drop(writeln!(stdout, "{READY}").and_then(|()| stdout.flush()));
 }
 
-/// Spawns the receive loop `listener`, and aborts the process if the loop panics. The daemon replaces a DNS server that
-/// has exited, but would not notice a server that has only stopped listening.
-fn spawn_listener(listener: impl Future<Output = ()> + Send + 'static) {
-    let task = tokio::spawn(listener);
-    tokio::spawn(async move {
-        if task.await.is_err_and(|error| error.is_panic()) {
-            std::process::abort();
-        }
-    });
-}
-
 /// A running DNS server and the handles needed to shut it down.
 struct Server {
     end: watch::Sender<Option<ShutdownReason>>,
@@ -230,18 +220,34 @@ impl Server {
         let second = tcp.as_fd().try_clone_to_owned().map_err(io("duplicate the TCP socket"))?;
         let stop = CancellationToken::new();
         let (alive, pending_queries) = mpsc::channel(1);
-        spawn_listener(udp::serve(
-            Arc::clone(&resolver),
-            Arc::clone(&udp),
-            ClientKind::Tasks,
-            stop.clone(),
-            alive.clone(),
-        ));
+        let stopped = {
+            let stop = stop.clone();
+            move || stop.is_cancelled()
+        };
+        essential::spawn_until(
+            "DNS over UDP",
+            stopped.clone(),
+            udp::serve(
+                Arc::clone(&resolver),
+                Arc::clone(&udp),
+                ClientKind::Tasks,
+                stop.clone(),
+                alive.clone(),
+            ),
+        );
         if let Some(address) = args.node {
             let (resolver, stop) = (Arc::clone(&resolver), stop.clone());
-            spawn_listener(host_listener::serve(resolver, address, stop, alive.clone()));
+            essential::spawn_until(
+                "DNS for the host",
+                stopped.clone(),
+                host_listener::serve(resolver, address, stop, alive.clone()),
+            );
         }
-        spawn_listener(tcp::serve(Arc::clone(&resolver), tcp, ClientKind::Tasks, stop.clone(), alive));
+        essential::spawn_until(
+            "DNS over TCP",
+            stopped,
+            tcp::serve(Arc::clone(&resolver), tcp, ClientKind::Tasks, stop.clone(), alive),
+        );
         let table_writer = Arc::new(TableWriter::new(state.clone()));
         let (end, _) = watch::channel(None);
         let name = control.display().to_string();
@@ -256,7 +262,8 @@ impl Server {
             end: end.clone(),
             publishing: Mutex::default(),
         };
-        let control = tokio::spawn(control::serve(Arc::new(control), listener));
+        let control =
+            essential::spawn_forever("DNS control socket", control::serve(Arc::new(control), listener));
         tracing::info!(%listen, control = name, "DNS server is listening");
         Ok(Self { end, stop, pending_queries, table_writer, control, file })
     }

@@ -55,8 +55,9 @@ impl Server {
     pub async fn start(&self, device: File, address: Ipv4Addr) -> Result<(), ServerError> {
         let mut command = Command::new(BINARY);
         command.arg(SUBCOMMAND).arg(address.to_string()).arg(&self.0).env_clear();
+        mesh_process::journal::share_with(command.stderr(Stdio::null()).as_std_mut());
         // There is no need to wait for the child process, because tokio reaps it when it exits.
-        let mut child = command.stdin(device).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+        let mut child = command.stdin(device).stdout(Stdio::piped()).spawn()?;
         let status =
             read_line(child.stdout.take().ok_or(io::Error::from(io::ErrorKind::BrokenPipe))?).await?;
         if status == READY { Ok(()) } else { Err(ServerError::Start { reason: status }) }

@@ -11,6 +11,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::{fs, thread};
 
+use mesh_process::essential;
 use nix::sys::prctl;
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::{Gid, Uid, chdir, chroot, setgid, setgroups, setsid, setuid};
@@ -36,7 +37,11 @@ pub fn main(args: &[OsString]) -> ExitCode {
     // exited already.
     let _ =
         writeln!(io::stdout(), "{}", started.as_ref().map_or_else(ToString::to_string, |_| READY.to_owned()));
-    let Err(_) = started.and_then(|tunnels| tunnels.run());
+    let Err(error) = started.and_then(|tunnels| {
+        tracing::info!(%address, "encryption server is listening");
+        tunnels.run()
+    });
+    tracing::warn!(%error, "encryption server stopped");
     ExitCode::FAILURE
 }
 
@@ -57,6 +62,7 @@ fn start(address: Ipv4Addr, control: &Path) -> io::Result<Arc<Tunnels>> {
     drop_privileges(&control.with_extension("root"))?;
     let served = Arc::clone(&tunnels);
     thread::Builder::new().spawn(move || {
+        let _guard = essential::Guard("encryption control socket");
         for daemon in listener.incoming().flatten() {
             let tunnels = Arc::clone(&served);
             thread::spawn(move || serve_control_connection(&daemon, identity, &tunnels));
@@ -84,6 +90,8 @@ fn serve_control_connection(
     identity: Identity,
     tunnels: &Tunnels,
 ) -> io::Result<()> {
+    // A panic here could leave the keys and peers half updated. Only meshd can connect to the control socket.
+    let _guard = essential::Guard("encryption control connection");
     daemon.write_all(line(&identity)?.as_bytes())?;
     for request in BufReader::new(daemon).lines() {
         let settings = serde_json::from_str(&request?)?;

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use mesh_abi::conntrack::{self, Flow, FlowKey, Kind, SECOND, State, TCP, idle_limit};
 use mesh_abi::map;
+use mesh_process::essential;
 use tokio::sync::watch;
 
 use super::connection_counts::recount;
@@ -68,6 +69,7 @@ impl Collector {
         let (stopped, count) = (Arc::clone(&stop), Arc::clone(&collected));
         let pins = pins.clone();
         let thread = thread::Builder::new().name("flow-gc".to_owned()).spawn(move || {
+            let _guard = essential::Guard("conntrack garbage collector");
             while !stopped.load(Ordering::Relaxed) {
                 match pass(&mut maps, &mut tasks, monotonic_now()) {
                     Ok(gone) => {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use aya::maps::{MapData, RingBuf};
 use mesh_abi::drop::DropReason;
 use mesh_abi::record::{Event, FlowRecord as Raw};
+use mesh_process::essential;
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinHandle;
 
@@ -30,7 +31,7 @@ pub fn spawn_reader(
     let mut ring = sys::watch_ring(ring)?;
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    Ok(tokio::spawn(async move {
+    Ok(essential::spawn_forever("flow record reader", async move {
         loop {
             tokio::select! {
                 _ = ticks.tick() => {}

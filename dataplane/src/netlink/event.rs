@@ -2,6 +2,7 @@
 
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
+use mesh_process::essential;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{LinkAttribute, LinkMessage};
 use rtnetlink::MulticastGroup;
@@ -36,7 +37,7 @@ impl NetEvents {
         })?;
         let (connection, handle, messages) =
             made.map_err(|source| NetlinkError::Socket { netns: netns.name().to_owned(), source })?;
-        runtime.spawn(connection);
+        essential::spawn("netlink events", connection);
         let stream = messages
             .filter_map(move |(message, _)| {
                 // Capture the netlink handle in this closure, so that the handle lives as long as the event stream.

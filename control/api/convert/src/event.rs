@@ -112,7 +112,7 @@ pub fn health_name(health: Health) -> &'static str {
         Health::None => "none",
         Health::Starting => "starting",
         Health::Healthy | Health::Failing => "healthy",
-        Health::Unhealthy => "unhealthy",
+        Health::Unhealthy | Health::Stopping => "unhealthy",
     }
 }
 

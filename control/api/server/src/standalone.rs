@@ -23,6 +23,7 @@ use mesh_agent::launch;
 use mesh_convert::standalone::{NetworkMode, NewContainer};
 use mesh_core::id::TaskId;
 use mesh_core::label::ATTACHMENT;
+use mesh_process::essential;
 use mesh_rpc::entropy::SystemEntropy;
 use mesh_rpc::envelope::seal;
 use mesh_rpc::proto::{AttachRequest, AttachedNetwork};
@@ -70,7 +71,10 @@ impl StandaloneContainers {
         stop: CancellationToken,
     ) -> Self {
         let containers = Self { runtime, agent, manager, creating: Arc::default() };
-        tokio::spawn(stop.run_until_cancelled_owned(containers.clone().sweep_after_exits()));
+        essential::spawn(
+            "container sweep",
+            stop.run_until_cancelled_owned(containers.clone().sweep_after_exits()),
+        );
         containers
     }
 

@@ -17,6 +17,7 @@ use mesh_core::leader::{Actions, Convergence, Event, Leader};
 use mesh_core::object::NodeDescription;
 use mesh_core::store::{Store, Transaction};
 use mesh_core::time::Timestamp;
+use mesh_process::essential;
 use mesh_raft::{CommitStream, Committed, Raft, RaftRole, TransactError};
 use mesh_rpc::clock::now;
 use mesh_rpc::entropy::SystemEntropy;
@@ -225,7 +226,7 @@ impl<'a> Term<'a> {
             }
             Input::Leave { node, session } => {
                 self.sessions.remove(&session);
-                tokio::spawn(mark_node_left(self.raft.clone(), node));
+                essential::spawn("node departure", mark_node_left(self.raft.clone(), node));
                 Event::SessionClosed { node, session }
             }
         };
@@ -321,7 +322,7 @@ impl<'a> Term<'a> {
             return;
         }
         let (raft, outcomes) = (self.raft.clone(), self.outcomes.0.clone());
-        tokio::spawn(async move {
+        essential::spawn("leader proposal", async move {
             let done = join_all(batch.into_iter().map(|transaction| raft.propose(transaction))).await;
             for outcome in done {
                 let index = outcome.map(|committed| committed.index).map_err(|error| {

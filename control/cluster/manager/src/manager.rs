@@ -9,6 +9,7 @@ use axum::middleware::from_fn_with_state;
 use mesh_core::id::ClusterId;
 use mesh_core::leader::Convergence;
 use mesh_identity::{IdentityError, ReloadableTls};
+use mesh_process::essential;
 use mesh_raft::{Raft, RaftRole};
 use mesh_rpc::known_managers::KnownManagers;
 use mesh_rpc::listener::{self, IsNodeAddress};
@@ -153,16 +154,35 @@ impl Manager {
             .layer(from_fn_with_state(Authorizer::new(cluster, raft.clone()), authorize));
         let is_node = is_node_address(raft.clone());
         let served = listener::serve(listener, server_config, is_node, routes.into(), stopping.clone());
-        let endpoint = tokio::spawn(async move {
+        // The manager's tasks also return when Raft stops. meshd's `ManagerSupervisor` handles that case.
+        let (status, stop) = (raft.status(), stopping.clone());
+        let stopped = move || stop.is_cancelled() || status.borrow().role == RaftRole::Stopped;
+        let endpoint = essential::spawn_until("gRPC endpoint", stopped.clone(), async move {
             if let Err(error) = served.await {
                 tracing::error!(%error, "the manager's gRPC endpoint failed");
             }
         });
-        let roles = tokio::spawn(role_reconciler::run(raft.clone(), own.raft_id, entering, stopping.clone()));
-        tokio::spawn(root_rotation::finish_when_due(raft.clone(), stopping.clone()));
-        tokio::spawn(finder.run(stopping.clone()));
-        tokio::spawn(leader_finder::run(raft.clone(), own.raft_id, client_config, stopping.clone()));
-        let leader = tokio::spawn(leader::run(raft.clone(), inbox, nodes, stopping.clone()));
+        let roles = essential::spawn_until(
+            "role reconciler",
+            stopped.clone(),
+            role_reconciler::run(raft.clone(), own.raft_id, entering, stopping.clone()),
+        );
+        essential::spawn_until(
+            "root rotation",
+            stopped.clone(),
+            root_rotation::finish_when_due(raft.clone(), stopping.clone()),
+        );
+        essential::spawn_until("lost node finder", stopped.clone(), finder.run(stopping.clone()));
+        essential::spawn_until(
+            "leader finder",
+            stopped.clone(),
+            leader_finder::run(raft.clone(), own.raft_id, client_config, stopping.clone()),
+        );
+        let leader = essential::spawn_until(
+            "leader loop",
+            stopped,
+            leader::run(raft.clone(), inbox, nodes, stopping.clone()),
+        );
         let stop = stopping.drop_guard();
         Ok(Self {
             raft,

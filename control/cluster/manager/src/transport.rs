@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, PoisonError, RwLock};
 
+use mesh_process::essential;
 use mesh_raft::{Members, Message, Raft, Transport};
 use rustls::ClientConfig;
 use tokio::sync::{Notify, mpsc, watch};
@@ -118,7 +119,12 @@ impl PeerTransport {
     /// before this call are lost. Each handshake uses the certificate that `tls` holds at that time.
     pub fn start(&self, raft: Raft, own: LocalManager, tls: Arc<ClientConfig>) -> TransportTask {
         let shared = Arc::clone(&self.shared);
-        TransportTask { _task: Task(tokio::spawn(maintain_peers(shared, Dialer { raft, own, tls }))) }
+        TransportTask {
+            _task: Task(essential::spawn(
+                "Raft transport",
+                maintain_peers(shared, Dialer { raft, own, tls }),
+            )),
+        }
     }
 
     /// Records that the peer `id` has opened a stream and advertised `addr`. If this manager is waiting to reconnect to
@@ -217,7 +223,11 @@ impl Shared {
                 let (queue, waiting) = mpsc::channel(QUEUE_CAPACITY);
                 let inbound_connection = Arc::new(Notify::new());
                 let peer = peer::Peer::new(id, addr, dialer.clone(), Arc::clone(&inbound_connection));
-                PeerQueue { queue, inbound_connection, _task: Task(tokio::spawn(peer.run(waiting))) }
+                PeerQueue {
+                    queue,
+                    inbound_connection,
+                    _task: Task(essential::spawn("Raft peer", peer.run(waiting))),
+                }
             });
         }
     }

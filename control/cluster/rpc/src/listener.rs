@@ -20,6 +20,7 @@ use futures_util::future::try_join_all;
 use mesh_core::id::ClusterId;
 use mesh_core::spec::Role;
 use mesh_identity::PeerIdentity;
+use mesh_process::essential;
 use rustls::ServerConfig;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -138,7 +139,10 @@ pub async fn serve(
     // Stop the accept loop when `stop` is cancelled or, through the drop guard, when this future is dropped.
     let accepting = stop.child_token();
     let _accepts = accepting.clone().drop_guard();
-    tokio::spawn(accepting.run_until_cancelled_owned(accept(listener, Arc::new(endpoint))));
+    essential::spawn(
+        "node listener",
+        accepting.run_until_cancelled_owned(accept(listener, Arc::new(endpoint))),
+    );
     try_join_all(servers).await.map(drop)
 }
 

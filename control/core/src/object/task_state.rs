@@ -82,6 +82,9 @@ pub enum Health {
     Failing,
     /// Too many consecutive health checks failed. The task is about to be stopped.
     Unhealthy,
+    /// The task's host is shutting down. The agent reports this state instead of the health check result, so that the
+    /// leader deregisters the task from the load balancers and replaces it.
+    Stopping,
 }
 
 impl Health {
@@ -94,7 +97,7 @@ impl Health {
     }
 
     /// Returns the lowercase name of the state, or an empty string if there is no health check. The names are Docker's,
-    /// except for `failing`, which Docker does not have.
+    /// except for `failing` and `stopping`, which Docker does not have.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::None => "",
@@ -102,6 +105,7 @@ impl Health {
             Self::Healthy => "healthy",
             Self::Failing => "failing",
             Self::Unhealthy => "unhealthy",
+            Self::Stopping => "stopping",
         }
     }
 }

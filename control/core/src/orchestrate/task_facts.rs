@@ -2,7 +2,7 @@
 
 use crate::draft::Draft;
 use crate::id::NodeId;
-use crate::object::{NodeState, Service, Task, TaskState};
+use crate::object::{Health, NodeState, Service, Task, TaskState};
 use crate::orchestrate::slot::Slot;
 use crate::store::Store;
 use crate::time::Timestamp;
@@ -31,14 +31,16 @@ pub(super) fn ended_at(draft: &Draft<'_>, task: &Task) -> Timestamp {
 }
 
 /// Returns whether the task has ended or is assigned to a lost node. A node is lost if it has left the cluster, has
-/// been removed, or is still down at its `replace_at` deadline.
+/// been removed, or is still down at its `replace_at` deadline. A task that its agent is about to stop for a host
+/// shutdown is also lost.
 ///
-/// Returns `false` if the task has not ended and must wait for its node to return, for example because of a local
+/// Returns `false` if the task is on a down node and must wait for that node to return, for example because of a local
 /// volume.
 pub(super) fn is_lost(draft: &Draft<'_>, task: &Task) -> bool {
     let placed = task.status.state >= TaskState::Assigned;
     let node = task.node.and_then(|node| draft.store().node(node));
     task.status.state.is_final()
+        || task.status.container.as_ref().is_some_and(|container| container.health == Health::Stopping)
         || (placed
             && node.is_none_or(|node| node.status.has_lost_tasks(draft.now()))
             && !draft.store().waits_for_node_recovery(task))

@@ -8,6 +8,7 @@ use mesh_core::id::NodeId;
 use mesh_core::store::Store;
 use mesh_identity::{LockError, UnlockKey};
 use mesh_manager::root_rotation;
+use mesh_process::essential;
 use mesh_raft::{ForcedCluster, TransactError};
 use mesh_rpc::clock::now;
 
@@ -34,7 +35,8 @@ impl Daemon {
         let member = self.without_quorum().await?;
         let node = member.membership().now().node;
         // Spawn a task so that the operation completes even if the request is cancelled.
-        let forcing = tokio::spawn(async move { member.manager().force_new_cluster().await });
+        let forcing =
+            essential::spawn("force-new-cluster", async move { member.manager().force_new_cluster().await });
         forcing.await.map_err(|error| DaemonError::part("force-new-cluster", &error))??;
         Ok(node)
     }
@@ -80,7 +82,7 @@ impl Daemon {
         };
         // Spawn a task so that startup completes even if the request is cancelled.
         let daemon = self.clone();
-        let done = tokio::spawn(async move { daemon.start_unlocked(locked, keys).await });
+        let done = essential::spawn("unlock", async move { daemon.start_unlocked(locked, keys).await });
         done.await.map_err(|error| DaemonError::part("unlock", &error))?
     }
 

@@ -7,6 +7,7 @@ use std::time::SystemTime;
 use mesh_api_server::backend::JoinRequest;
 use mesh_core::spec::Role;
 use mesh_identity::JoinToken;
+use mesh_process::essential;
 use tokio::net::TcpListener;
 
 use super::{Daemon, Inner, JOIN_TIMEOUT, Status, wait_for_session};
@@ -58,7 +59,7 @@ impl Daemon {
         let (outcome_tx, outcome) = tokio::sync::oneshot::channel();
         let daemon = self.clone();
         let (start_tx, start_rx) = tokio::sync::oneshot::channel();
-        let attempt = tokio::spawn(async move {
+        let attempt = essential::spawn("join", async move {
             // Wait until `join` has set the daemon's status to `Joining`. Otherwise `Joining` could overwrite the final
             // status that this background task sets.
             let _ = start_rx.await;

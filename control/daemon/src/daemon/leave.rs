@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use mesh_core::spec::Role;
 use mesh_identity::LockError;
+use mesh_process::essential;
 
 use super::{Daemon, Inner, Status};
 use crate::active_node::ActiveNode;
@@ -49,7 +50,7 @@ impl Daemon {
         };
         let Some(member) = member else { return self.leave_while_locked().await };
         let daemon = self.clone();
-        let done = tokio::spawn(async move { daemon.forget(member).await });
+        let done = essential::spawn("leave", async move { daemon.forget(member).await });
         done.await.map_err(|error| DaemonError::part("leave", &error))?
     }
 

@@ -8,6 +8,7 @@ use mesh_manager::forward::LeaderClient;
 use mesh_manager::manager::{Manager, Parts};
 use mesh_manager::rediscovery::learn_members;
 use mesh_manager::transport::{LocalManager, PeerTransport};
+use mesh_process::essential;
 use mesh_raft::{MemberKind, OpenError, Raft, RaftConfig};
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
@@ -216,8 +217,11 @@ impl ManagerSupervisor {
         let membership = self.node.membership_file.now();
         let own =
             LocalManager { raft_id: membership.raft_id.unwrap_or_default(), addr: membership.manager_addr() };
-        tokio::spawn(self.node.keys.clone().follow(raft.clone()));
-        tokio::spawn(learn_members(self.node.managers.clone(), raft.members(), own.addr));
+        essential::spawn("unlock key watch", self.node.keys.clone().follow(raft.clone()));
+        essential::spawn(
+            "Raft member watch",
+            learn_members(self.node.managers.clone(), raft.members(), own.addr),
+        );
         let part = raft.members().borrow().get(own.raft_id).map(|member| member.kind);
         let leader_client = LeaderClient::new(raft.clone(), Arc::new(self.node.tls.client_config()?));
         let manager = Manager::start(Parts {

@@ -4,6 +4,7 @@
 //! starts the selected operations. The loop waits only for events, so a hung disk or task blocks neither the loop nor
 //! the node's network.
 
+mod host_shutdown;
 mod operations;
 mod rendering;
 mod saving;
@@ -19,6 +20,7 @@ use mesh_core::id::TaskId;
 use mesh_core::object::{TaskDeparture, TaskState};
 use mesh_dataplane::ProbeResults;
 use mesh_identity::files::FileError;
+use mesh_process::essential;
 use mesh_runtime::Runtime;
 use mesh_runtime::error::Origin;
 use mesh_runtime::health::prober::Prober;
@@ -27,6 +29,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use self::host_shutdown::HostShutdown;
 use self::saving::Saving;
 use super::applied_versions::AppliedVersions;
 use super::drain::DEREGISTRATION_TIMEOUT;
@@ -83,6 +86,8 @@ pub struct Agent {
     operations: Vec<(TaskId, Operation)>,
     /// The operation that is currently writing the agent's state to disk, if any.
     saving: Option<Saving>,
+    /// The host shutdown that is in progress, if any.
+    host_shutdown: Option<HostShutdown>,
 }
 
 /// Loads the saved state, adopts the runtime's existing tasks, and spawns the agent's event loop.
@@ -103,7 +108,15 @@ pub async fn start<N: NodeNetwork>(
     let found = runtime.list().await;
     let Inbox { handle, events, state, role_spec } = inbox;
     let (views, desired_networks) = watch::channel(network_reconciler::NumberedNetwork::default());
-    tokio::spawn(network_reconciler::run(network, desired_networks, handle.events.clone(), stop.clone()));
+    let stopped = {
+        let stop = stop.clone();
+        move || stop.is_cancelled()
+    };
+    essential::spawn_until(
+        "network reconciler",
+        stopped.clone(),
+        network_reconciler::run(network, desired_networks, handle.events.clone(), stop.clone()),
+    );
     let mut agent = Agent {
         node,
         probed: ProbeResults::new(),
@@ -129,9 +142,10 @@ pub async fn start<N: NodeNetwork>(
         network_error: None,
         operations: Vec::new(),
         saving: None,
+        host_shutdown: None,
     };
     agent.adopt(saved, found);
-    tokio::spawn(agent.run(events, runtime_events, stop));
+    essential::spawn_until("agent", stopped, agent.run(events, runtime_events, stop));
     Ok(())
 }
 
@@ -188,6 +202,7 @@ impl Agent {
             Event::Facts(reply) => drop(reply.send(self.node.clone())),
             Event::Node(node) => self.node = *node,
             Event::Probed(results) => self.probed = results,
+            Event::HostShutdown { deregister, stopped } => self.begin_host_shutdown(deregister, stopped),
             Event::Reconcile => {}
             Event::Ping(reply) => drop(reply.send(())),
             Event::SaveTimedOut => self.save_timed_out(),
@@ -341,6 +356,7 @@ impl Agent {
     /// the agent's state and starts the operations that the state machines requested.
     fn reconcile(&mut self) {
         self.settle();
+        self.stop_tasks_for_host_shutdown();
         let ids: Vec<TaskId> = self.tasks.keys().copied().collect();
         for id in ids {
             self.advance(id);
@@ -350,6 +366,7 @@ impl Agent {
         self.report_network_error();
         self.save();
         self.publish_state();
+        self.finish_host_shutdown();
     }
 
     fn advance(&mut self, id: TaskId) {

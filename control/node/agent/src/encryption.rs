@@ -16,6 +16,7 @@ use mesh_core::label::PUBLIC_KEYS;
 use mesh_dataplane::{Dataplane, DataplaneError, PathStatuses};
 use mesh_encryption::client::{Server, ServerError};
 use mesh_encryption::{PeerSettings, PrivateKey, Settings};
+use mesh_process::essential;
 use mesh_rpc::backoff::Backoff;
 use mesh_rpc::clock::now;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -83,7 +84,8 @@ impl Encryption {
         Self {
             target,
             queries,
-            supervisor: tokio::spawn(supervisor.run(targets, query_receiver)).abort_handle(),
+            supervisor: essential::spawn("encryption supervisor", supervisor.run(targets, query_receiver))
+                .abort_handle(),
         }
     }
 

@@ -48,6 +48,13 @@ pub enum Event {
     Node(Box<NodeFacts>),
     /// The results of the node-to-node liveness probes have changed.
     Probed(ProbeResults),
+    /// A request to stop every service task, and to start no new tasks, because the host is shutting down.
+    HostShutdown {
+        /// Whether to wait for the other nodes to deregister the tasks, which requires a session with a manager.
+        deregister: bool,
+        /// Channel on which the agent reports that the tasks are removed and their final states are saved.
+        stopped: oneshot::Sender<()>,
+    },
     /// A request that the agent check again whether any task can proceed. The event carries no new information.
     Reconcile,
     /// A check that the agent's event loop is still running. The loop replies immediately on the enclosed channel.

@@ -14,6 +14,7 @@ use mesh_dataplane::{ApplyErrors, Dataplane, DataplaneError, Report};
 use mesh_dns::client::{ControlError, DnsControl, Launch};
 use mesh_dns::kernel_names::KernelNames;
 use mesh_dns::table::{NODE, Table};
+use mesh_process::essential;
 use mesh_rpc::clock::now;
 use tokio::sync::Mutex;
 
@@ -205,7 +206,7 @@ impl Dns {
         let (server, origin) = DnsControl::adopt_or_spawn(&self.launch).await?;
         tracing::info!(pid = server.pid(), ?origin, "connected to the DNS server");
         state.server = Some(server.clone());
-        tokio::spawn(restart_on_exit(Arc::downgrade(self), server.clone()));
+        essential::spawn("DNS server supervisor", restart_on_exit(Arc::downgrade(self), server.clone()));
         Ok(server)
     }
 }

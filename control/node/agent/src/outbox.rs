@@ -73,6 +73,8 @@ pub enum UnschedulableCause {
     Disk,
     /// The node's network configuration failed to apply as a whole, not just for some endpoints.
     Network,
+    /// The host is shutting down.
+    HostShutdown,
 }
 
 /// A report to the managers: its sequence number within the session, and the task statuses that it carries.
@@ -189,6 +191,9 @@ impl Outbox {
         if is_new {
             match reason {
                 "" => tracing::info!(?cause, "a condition that made this node unschedulable has cleared"),
+                reason if cause == UnschedulableCause::HostShutdown => {
+                    tracing::info!(reason, "this node accepts no new tasks");
+                }
                 error => tracing::error!(error, "this node is unschedulable and accepts no new tasks"),
             }
             self.inner.changed.notify_one();

@@ -18,13 +18,15 @@ use std::sync::Arc;
 
 use mesh_core::assignment::{AssignmentChanges, AssignmentDigest, AssignmentSet};
 use mesh_core::id::TaskId;
-use mesh_core::object::{Task, TaskStatus};
+use mesh_core::object::{Task, TaskState, TaskStatus};
 use mesh_core::time::Timestamp;
 use mesh_identity::files::{FileError, write_private};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::sync::Mutex;
+
+use crate::task_state_machine::HOST_SHUTDOWN;
 
 /// Magic bytes at the start of a state file, including the format version number. Version numbers are chosen so that a
 /// single flipped bit cannot turn one supported version into another.
@@ -56,6 +58,18 @@ pub struct SavedState {
 }
 
 impl SavedState {
+    /// Records that a host shutdown has stopped `task` while no agent was running. The next agent then reports the task
+    /// as shut down instead of failed. Does nothing if the task is unknown or has already ended.
+    pub fn record_host_shutdown(&mut self, task: TaskId, exit_code: Option<i32>, now: Timestamp) {
+        let status = self.tasks.get_mut(&task).map(|task| &mut task.status);
+        let Some(status) = status.filter(|status| !status.state.is_final()) else { return };
+        (status.state, status.timestamp) = (TaskState::Shutdown, now);
+        (status.message, status.err) = (HOST_SHUTDOWN.to_owned(), String::new());
+        if let Some(container) = &mut status.container {
+            (container.pid, container.exit_code) = (0, exit_code);
+        }
+    }
+
     /// Returns the version and digest of the saved assignments, or `None` if there are none.
     pub fn digest(&self) -> Option<AssignmentDigest> {
         (self.version > 0).then(|| AssignmentDigest { version: self.version, digest: self.set.digest() })

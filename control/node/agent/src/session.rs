@@ -51,6 +51,8 @@ pub enum CloseReason {
     Restart,
     /// The node leaves the cluster.
     Leave,
+    /// The host is shutting down. The managers mark the node as down without the grace period of a restart.
+    HostShutdown,
 }
 
 /// A watch channel that closes the session when its value becomes `Some`. Dropping the sender also closes the session,

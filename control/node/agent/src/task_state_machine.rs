@@ -17,6 +17,9 @@ use mesh_runtime::task::{PreparedTask, RunState};
 /// Exit code of a process killed by SIGKILL. It is also assumed for a process whose exit code is unknown.
 pub const KILLED: i32 = 137;
 
+/// Status message of a task that was stopped because its host shut down.
+pub const HOST_SHUTDOWN: &str = "host shutdown";
+
 /// A task's desired state, reduced to the cases that the agent distinguishes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Wanted {
@@ -165,6 +168,8 @@ pub struct TaskRun {
     pub failure: Option<Failure>,
     /// Whether the task has been removed from the runtime.
     pub removed: bool,
+    /// Whether the task is being stopped because the host is shutting down.
+    pub host_shutdown: bool,
 }
 
 /// The next action for a task.
@@ -211,6 +216,7 @@ impl TaskRun {
             busy: None,
             failure: None,
             removed: false,
+            host_shutdown: false,
         }
     }
 
@@ -275,7 +281,11 @@ impl TaskRun {
             Process::Running { pid } => (pid, None),
             Process::Exited { code } => (0, Some(code)),
         };
-        let health = if self.process == Process::Gone { Health::Failing } else { self.health };
+        let health = match self.process {
+            Process::Gone => Health::Failing,
+            Process::Running { .. } if self.host_shutdown => Health::Stopping,
+            _ => self.health,
+        };
         Some(ContainerStatus { container_id, pid, exit_code, health })
     }
 }
@@ -407,7 +417,7 @@ fn shut_down(run: &TaskRun) -> Step {
         }
         Process::Gone | Process::Exited { .. } if has_to_flush(run) => Step::Run(Operation::Flush),
         Process::None | Process::Gone | Process::Exited { .. } => {
-            report_state(TaskState::Shutdown, "shutdown")
+            report_state(TaskState::Shutdown, if run.host_shutdown { HOST_SHUTDOWN } else { "shutdown" })
         }
     }
 }

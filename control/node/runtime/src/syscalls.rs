@@ -38,6 +38,19 @@ pub fn set_signals(signals: impl IntoIterator<Item = Signal>, ignore: bool) -> i
     Ok(())
 }
 
+/// Gives the calling thread the default scheduling policy, I/O priority and nice value.
+pub fn reset_priority() -> io::Result<()> {
+    const IOPRIO_WHO_PROCESS: libc::c_int = 1;
+    let priority: libc::c_int = 0;
+    // SAFETY: the kernel's `struct sched_param` consists of one `int`, and `priority` outlives the call.
+    // `ioprio_set(2)` takes no pointers.
+    unsafe {
+        checked(libc::syscall(libc::SYS_sched_setscheduler, 0, libc::SCHED_OTHER, &raw const priority))?;
+        checked(libc::syscall(libc::SYS_ioprio_set, IOPRIO_WHO_PROCESS, 0, 0))?;
+    }
+    Ok(rustix::process::setpriority_process(None, 0)?)
+}
+
 /// Waits for any signal and returns its number. The calling thread must have blocked all signals.
 pub fn wait_for_signal() -> io::Result<i32> {
     let (all, mut number) = (nix::sys::signal::SigSet::all(), 0);

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use mesh_core::id::TaskId;
 use mesh_core::time::Timestamp;
+use mesh_process::essential;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -126,7 +127,7 @@ impl<R: Record> TaskTable<R> {
             locks.insert(task, Arc::downgrade(&lock));
             lock
         };
-        finished(tokio::spawn(async move {
+        finished(essential::spawn("task operation", async move {
             let _guard = lock.lock().await;
             step.await
         }))

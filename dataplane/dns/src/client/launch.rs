@@ -38,7 +38,7 @@ pub struct Launch {
     /// The TCP address on which the daemon listens for other nodes. The DNS server keeps this address bound, so that
     /// another user's process cannot bind it while the daemon restarts.
     pub hold: Option<SocketAddr>,
-    /// Path of the log file, to which the server's standard error is appended.
+    /// Path of the log file, to which the server's standard error is appended unless the daemon logs to the journal.
     pub log: PathBuf,
 }
 
@@ -80,14 +80,14 @@ pub enum SpawnError {
         error: io::Error,
     },
     /// The process exited before it was ready.
-    #[error("the DNS server exited during startup ({status}); see {}", .log.display())]
+    #[error("the DNS server exited during startup ({status}); see the journal or {}", .log.display())]
     Ended {
         status: ExitStatus,
         /// Path of the server's log file.
         log: PathBuf,
     },
     /// The process did not become ready in time and was killed.
-    #[error("the DNS server did not become ready within {} s; see {}", START_TIMEOUT.as_secs(), .log.display())]
+    #[error("the DNS server did not become ready within {} s; see the journal or {}", START_TIMEOUT.as_secs(), .log.display())]
     TimedOut {
         /// Path of the server's log file.
         log: PathBuf,
@@ -105,8 +105,9 @@ pub async fn spawn_server(launch: &Launch) -> Result<u32, SpawnError> {
     };
     let log = File::options().create(true).append(true).open(&launch.log);
     let log = log.map_err(fail("open log file", &launch.log))?;
-    let mut child =
-        launch.command().stderr(log).spawn().map_err(fail("run the DNS server executable", &launch.exe))?;
+    let mut command = launch.command();
+    mesh_process::journal::share_with(command.stderr(log).as_std_mut());
+    let mut child = command.spawn().map_err(fail("run the DNS server executable", &launch.exe))?;
     let pid = child.id().unwrap_or_default();
     match timeout(START_TIMEOUT, ready(&mut child)).await {
         Ok(Ok(true)) => {

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError};
 
+use mesh_process::essential;
 use tokio::sync::Mutex;
 
 use crate::table::Table;
@@ -28,7 +29,7 @@ impl TableWriter {
     pub fn save(self: &Arc<Self>, table: Arc<Table>) {
         *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = Some(table);
         let table_writer = Arc::clone(self);
-        tokio::spawn(async move { table_writer.flush().await });
+        essential::spawn("DNS table writer", async move { table_writer.flush().await });
     }
 
     /// Waits for a write in progress, and then writes the pending table, if any. Errors are logged.

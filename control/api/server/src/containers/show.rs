@@ -42,6 +42,7 @@ fn health_text(health: Health) -> &'static str {
         Health::Healthy => " (healthy)",
         Health::Failing => " (health: failing)",
         Health::Unhealthy => " (unhealthy)",
+        Health::Stopping => " (stopping)",
     }
 }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use mesh_core::id::TaskId;
 use mesh_core::label::ATTACHMENT;
+use mesh_process::essential;
 use mesh_rpc::client::wait_for_channel;
 use mesh_rpc::proto::attachments_client::AttachmentsClient;
 use mesh_rpc::proto::{AttachRequest, AttachedNetwork};
@@ -73,7 +74,7 @@ impl Attachments {
         stop: CancellationToken,
     ) -> Self {
         let attachments = Self { runtime, engine, manager, stop, watched: Arc::default() };
-        tokio::spawn(attachments.clone().adopt_sandboxes());
+        essential::spawn("sandbox adoption", attachments.clone().adopt_sandboxes());
         attachments
     }
 
@@ -97,7 +98,10 @@ impl Attachments {
             Err(error) => return Err(error),
         };
         let (user, used_by) = oneshot::channel();
-        tokio::spawn(self.clone().stop_after_removal(task.launch.id, async move { used_by.await.ok() }));
+        essential::spawn(
+            "sandbox removal",
+            self.clone().stop_after_removal(task.launch.id, async move { used_by.await.ok() }),
+        );
         Ok(Some(SharedNetwork { container: task.prepared.container_id, user }))
     }
 
@@ -120,7 +124,7 @@ impl Attachments {
             let mut containers = containers.as_array().into_iter().flatten();
             let user = containers.find(|container| container["HostConfig"]["NetworkMode"] == mode);
             let user = user.and_then(|user| user["Id"].as_str()).map(str::to_owned);
-            tokio::spawn(self.clone().stop_after_removal(task.launch.id, ready(user)));
+            essential::spawn("sandbox removal", self.clone().stop_after_removal(task.launch.id, ready(user)));
         }
     }
 

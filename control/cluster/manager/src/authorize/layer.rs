@@ -16,6 +16,7 @@ use hyper::body::Frame;
 use mesh_core::id::ClusterId;
 use mesh_core::store::{Change, Delta};
 use mesh_identity::UnixSeconds;
+use mesh_process::essential;
 use mesh_raft::{CommitStream, Raft, wait_for_change};
 use mesh_rpc::listener::Peer;
 use tokio::sync::watch;
@@ -38,7 +39,7 @@ impl Authorizer {
     /// Creates the authorizer for a manager of `cluster`. Spawns a task that watches the store until Raft stops.
     pub fn new(cluster: ClusterId, raft: Raft) -> Self {
         let (departed, departures) = watch::channel(());
-        tokio::spawn(watch_departures(raft.commits(), departed));
+        essential::spawn("authorization watch", watch_departures(raft.commits(), departed));
         Self { cluster, raft, departures }
     }
 

@@ -4,6 +4,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use mesh_process::essential;
 use mesh_raft::wire::chunks::{ChunkError, split};
 use mesh_raft::{Message, Raft};
 use mesh_rpc::proto::RaftPart;
@@ -59,7 +60,7 @@ impl Snapshots {
         self.transfers += 1;
         let (peer, raft, transfer) = (self.peer, self.raft.clone(), self.transfers);
         let index = message.get_snapshot().get_metadata().index;
-        self.running = Some(Task(tokio::spawn(async move {
+        self.running = Some(Task(essential::spawn("Raft snapshot transfer", async move {
             let sent = send_snapshot(client, message, transfer).await;
             match &sent {
                 Ok(()) => tracing::info!(peer, index, "sent Raft snapshot to a manager"),

@@ -166,7 +166,10 @@ impl<D: Disk> EventLoop<D> {
         let reason = match ended {
             Ok(Ok(())) => "shutdown was requested".to_owned(),
             Ok(Err(error)) => error.to_string(),
-            Err(panic) => format!("internal error: {}", panic_text(panic.as_ref())),
+            Err(panic) => {
+                mesh_process::essential::fail("Raft", "panicked");
+                format!("internal error: {}", panic_text(panic.as_ref()))
+            }
         };
         let alarm = self.stale_log_alarm.take().unwrap_or(Alarm::Stopped { reason });
         tracing::info!(%alarm, "Raft thread stopped");

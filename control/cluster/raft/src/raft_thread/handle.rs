@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use mesh_core::store::{Store, Transaction};
+use mesh_process::essential;
 use prometheus_client::metrics::histogram::Histogram;
 use raft::eraftpb::Message;
 use tokio::sync::{broadcast, oneshot, watch};
@@ -172,7 +173,10 @@ impl Raft {
             config.tick.saturating_mul(election.saturating_mul(2)).saturating_sub(STALL_GRACE_PERIOD),
         );
         let senders = StateSenders { store, commits, status, members, active_peers, activity_is_known };
-        let body = move || run(&config, &receiver, (senders, watchdog), open, opened);
+        let body = move || {
+            let _guard = essential::Guard("Raft");
+            run(&config, &receiver, (senders, watchdog), open, opened);
+        };
         let thread = std::thread::Builder::new()
             .name("raft".to_owned())
             .spawn(body)
@@ -182,7 +186,7 @@ impl Raft {
             Err(OpenError::Thread { reason: "the thread exited while opening the state file".to_owned() })
         };
         is_open.await.unwrap_or_else(ended)?;
-        tokio::spawn(watching);
+        essential::spawn("Raft watchdog", watching);
         Ok(Self { shared: Arc::new(shared) })
     }
 

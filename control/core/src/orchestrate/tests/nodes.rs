@@ -205,3 +205,23 @@ fn service_converges_despite_frequent_leader_changes() {
     cluster.run_for(SOON);
     cluster.check_assignments();
 }
+
+#[test]
+fn host_shutdown_replaces_task_without_using_restart_attempt() {
+    let mut cluster = VirtualCluster::new(2, 5);
+    let mut spec = service_spec("web", 2);
+    spec.task.restart.condition = RestartCondition::OnFailure;
+    (spec.task.restart.delay, spec.task.restart.max_attempts) = (secs(60), 1);
+    let service = cluster.create_service(spec).unwrap();
+    converge(&mut cluster, service, 2);
+    let old = cluster.live(service).into_iter().find(|task| task.node == Some(node(2))).unwrap();
+    cluster.report_unschedulable(node(2), "the host is shutting down");
+    cluster.agent(node(2)).report_health(old.id, crate::object::Health::Stopping);
+    cluster.run_for(secs(15));
+    let old = cluster.store.task(old.id).unwrap();
+    assert_eq!(old.status.state, TaskState::Shutdown);
+    assert!(old.departure.is_some_and(|departure| departure.deregistered));
+    assert_eq!(by_node(&cluster, service).into_iter().collect::<Vec<_>>(), [(node(1), 2)]);
+    assert_eq!(cluster.running(service), 2);
+    assert!(cluster.live(service).iter().all(|task| task.restarts.is_empty()));
+}

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::id::TaskId;
+use mesh_process::essential;
 use mesh_rpc::backoff::Backoff;
 use mesh_rpc::error::chain;
 use mesh_runtime::Runtime;
@@ -45,7 +46,7 @@ impl Agent {
         let stop_requested = entry.stop_requested.clone();
         let on_host = entry.uses_host_network();
         let drain = (operation == Operation::Drain).then(|| entry.begin_drain());
-        tokio::spawn(async move {
+        essential::spawn("task operation", async move {
             let done = match operation {
                 Operation::Prepare => match launch {
                     Ok(None) => Ok(Outcome::Cancelled),

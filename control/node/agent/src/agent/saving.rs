@@ -8,6 +8,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use mesh_core::id::TaskId;
+use mesh_process::essential;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::{sleep, timeout};
 
@@ -54,7 +55,10 @@ impl Agent {
                 let set = self.set.without_contents();
                 let last_dns_client = self.last_dns_client;
                 let saved = SavedState { set, version: self.version, tasks, last_dns_client };
-                tokio::spawn(write(self.file.clone(), saved, self.outbox.clone(), self.events.clone()));
+                essential::spawn(
+                    "state writer",
+                    write(self.file.clone(), saved, self.outbox.clone(), self.events.clone()),
+                );
             }
         }
     }

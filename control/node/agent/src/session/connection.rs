@@ -308,14 +308,14 @@ impl<'a> Connection<'a> {
         to: ManagerSender,
         mut from: Streaming<ManagerMessage>,
     ) -> Result<(), SessionError> {
-        let final_message = match close_requested {
+        match close_requested {
             CloseReason::Restart => {
                 self.flush(&to, &mut from).await?;
-                agent_message::Kind::Restart(RestartAnnounced {})
+                send(&to, agent_message::Kind::Restart(RestartAnnounced {})).await?;
             }
-            CloseReason::Leave => agent_message::Kind::Leave(Leave {}),
-        };
-        send(&to, final_message).await?;
+            CloseReason::Leave => send(&to, agent_message::Kind::Leave(Leave {})).await?,
+            CloseReason::HostShutdown => self.flush(&to, &mut from).await?,
+        }
         drop(to);
         let ended = async { while let Ok(Some(_)) = from.message().await {} };
         if timeout(SESSION_TIMEOUT, ended).await.is_err() {

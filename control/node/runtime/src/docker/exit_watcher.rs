@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mesh_core::id::TaskId;
+use mesh_process::essential;
 use tokio::time::{sleep, timeout};
 
 use super::engine::Engine;
@@ -32,10 +33,10 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(2);
 pub fn start(inner: &Arc<Inner>, task: TaskId, entry: &Arc<TaskEntry>) {
     let process = entry.record.process;
     let (inner, held) = (Arc::downgrade(inner), Arc::downgrade(entry));
-    locked(&entry.watcher).spawn(async move {
+    locked(&entry.watcher).spawn(essential::guarded("exit watcher", async move {
         process.ended().await;
         on_exit(&inner, task, &held).await;
-    });
+    }));
 }
 
 async fn on_exit(inner: &Weak<Inner>, task: TaskId, entry: &Weak<TaskEntry>) {

@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mesh_core::id::TaskId;
+use mesh_process::essential;
 use tokio::time::{sleep, timeout};
 
 use super::engine::OwnContainer;
@@ -82,7 +83,7 @@ async fn state_of(
 
 /// Removes this node's orphaned containers in the background. Retries until it succeeds or the runtime is dropped.
 pub fn sweep(inner: Weak<Inner>) {
-    tokio::spawn(async move {
+    essential::spawn("container sweep", async move {
         while let Some(inner) = inner.upgrade() {
             let Err(error) = try_sweep(&inner).await else { return };
             tracing::warn!(%error, "failed to remove orphaned containers; retrying");

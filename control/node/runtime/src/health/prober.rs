@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use mesh_core::id::TaskId;
 use mesh_core::object::Health;
+use mesh_process::essential;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
@@ -51,7 +52,7 @@ impl Prober {
     ) -> Self {
         let tracker = HealthTracker::new(check, health);
         let probes = async move { run(&*runtime, task, tracker, age, &log, report).await };
-        Self(tokio::spawn(probes).abort_handle())
+        Self(essential::spawn("health checks", probes).abort_handle())
     }
 }
 

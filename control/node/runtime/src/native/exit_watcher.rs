@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mesh_core::id::TaskId;
+use mesh_process::essential;
 use rustix::process::WaitOptions;
 use tokio::time::sleep;
 
@@ -23,11 +24,11 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Starts waiting in the background for the exit of `shim`, the process that supervises the task.
 pub fn start(inner: &Arc<Inner>, entry: &Arc<TaskEntry<TaskRecord>>, shim: ProcessIdentity) {
     let (inner, held, task) = (Arc::downgrade(inner), Arc::downgrade(entry), entry.record.launch.id);
-    locked(&entry.watcher).spawn(async move {
+    locked(&entry.watcher).spawn(essential::guarded("exit watcher", async move {
         shim.ended().await;
         let _child_of_earlier_daemon = reap(shim.pid, WaitOptions::NOHANG);
         on_exit(&inner, task, &held).await;
-    });
+    }));
 }
 
 /// Returns the exit status that the task's supervisor process (shim) recorded. If the shim died without recording one,

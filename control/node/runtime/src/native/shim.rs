@@ -24,6 +24,14 @@ const USAGE: u8 = 64;
 /// Runs `shim ARGS`. The process must be single-threaded.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let args: Vec<OsString> = args.into_iter().collect();
+    // A process inherits the priority of the thread that spawns it, and tasks must not compete with meshd. These calls
+    // can fail only if they would raise the priority.
+    let _already_lower = crate::syscalls::reset_priority();
+    // Only `shim run` keeps meshd's protection from the OOM killer, because its task would die with it. The OCI runtime
+    // sets the task's own score.
+    if args.first().is_some_and(|verb| verb != "run") {
+        let _already_higher = std::fs::write("/proc/self/oom_score_adj", "0");
+    }
     match (args.first().and_then(|verb| verb.to_str()), args.get(1..)) {
         (Some("run"), Some([dir])) => run::run(&TaskDir::new(dir)),
         (Some(verb @ ("exec" | "probe")), Some([dir])) => exec::exec(&TaskDir::new(dir), verb == "probe"),

@@ -35,11 +35,12 @@ pub fn start_shim(
     let log = dir.file("shim.log");
     let stderr = std::fs::File::create(&log).map_err(RuntimeError::io("create", &log))?;
     let (socket, theirs) = UnixStream::pair().map_err(RuntimeError::io("create a socket for", exe))?;
-    let child = command(exe, "run", dir)
-        .stdin(OwnedFd::from(listener))
-        .stdout(OwnedFd::from(theirs))
-        .stderr(stderr)
-        .spawn();
+    // Drop the command after spawning, because it holds the shim's end of the socket open.
+    let child = {
+        let mut shim = command(exe, "run", dir);
+        mesh_process::journal::share_with(shim.stderr(stderr));
+        shim.stdin(OwnedFd::from(listener)).stdout(OwnedFd::from(theirs)).spawn()
+    };
     let mut child = child.map_err(RuntimeError::io("run", exe))?;
     let sent = secret_files::send(files, &socket).and_then(|()| socket.shutdown(Shutdown::Write));
     sent.map_err(RuntimeError::io("send the task's secrets to", exe))?;
@@ -52,7 +53,8 @@ pub fn start_shim(
         Ok(StartReport::Failed(failure)) => RuntimeError::Start(failure),
         Err(_) => {
             let output = std::fs::read_to_string(&log).unwrap_or_default();
-            RuntimeError::start(Origin::Node, format!("the shim failed: {}", output.trim()))
+            let output = if output.is_empty() { "see meshd's log" } else { output.trim() };
+            RuntimeError::start(Origin::Node, format!("the shim failed: {output}"))
         }
     };
     child.wait().map_err(RuntimeError::io("wait for", exe))?;

@@ -42,7 +42,7 @@ pub fn run(dir: &TaskDir) -> ExitCode {
     let code = streams.relay_until_exit(pid).and_then(|()| reap(pid, WaitOptions::empty()));
     let code = code.map_err(RuntimeError::io("supervise task", dir.path()));
     if let Err(error) = code.and_then(|code| dir.write_exit(Exit { code })) {
-        eprintln!("shim: {error}");
+        tracing::error!(%error, "shim failed");
         return ExitCode::FAILURE;
     }
     ExitCode::SUCCESS

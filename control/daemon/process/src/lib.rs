@@ -1,0 +1,9 @@
+//! Process-wide behaviour that meshd shares with its helper processes.
+//!
+//! - [`essential`] ends the process when a background task or thread that it depends on fails.
+//! - [`journal`] detects the systemd journal and passes it on to helper processes.
+//!
+//! This crate depends on no other crate of the workspace, so that every layer can use it.
+
+pub mod essential;
+pub mod journal;
