@@ -402,7 +402,7 @@ fn spawn_session(settings: SessionSettings, managers: KnownManagers, saved: Save
         watch::channel(SessionState::Lost { error: "not connected to a manager yet".to_owned() });
     let (end, end_rx) = watch::channel(None);
     let session = essential::spawn("manager session", async move {
-        session::keep(settings, &saved, managers, state, end_rx).await
+        session::keep(settings, &saved, managers, state, end_rx).await;
     });
     (state_rx, session, end)
 }

@@ -59,7 +59,7 @@ pub async fn stop_remaining(config: &Config) {
         match runtime.config(config).open().await {
             Ok(runtime) => stop_containers(config, &*runtime).await,
             Err(error) => {
-                tracing::warn!(%error, "cannot open the {} runtime to stop its tasks", runtime.as_str())
+                tracing::warn!(%error, "cannot open the {} runtime to stop its tasks", runtime.as_str());
             }
         }
     }
