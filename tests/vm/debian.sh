@@ -61,9 +61,16 @@ tool() {
 
 # Prints the newest release of each kernel series, such as 6.12.117+deb13-cloud-amd64, from the oldest series to the
 # newest. The first line is Debian 13's own kernel, and the others are backports.
+# Skips a release whose separate modules package has been removed from the archive.
 kernel_releases() {
-    debian apt-cache pkgnames linux-image- | sed -n 's/^linux-image-\([0-9.]*+deb13[0-9.]*-cloud-amd64\)$/\1/p' |
-        sort -rV | awk -F. '!seen[$1, $2]++' | sort -V
+    local release
+    debian apt-cache pkgnames linux- >"$scratch/packages"
+    for release in $(sed -n 's/^linux-image-\([0-9.]*+deb13[0-9.]*-cloud-amd64\)$/\1/p' "$scratch/packages"); do
+        if grep -qxF "linux-modules-$release" "$scratch/packages" ||
+            ! grep -qxF "linux-binary-$release" "$scratch/packages"; then
+            echo "$release"
+        fi
+    done | sort -rV | awk -F. '!seen[$1, $2]++' | sort -V
 }
 
 # Unpacks the kernel with the given release as ./vmlinuz, and its modules into ./usr/lib/modules.
