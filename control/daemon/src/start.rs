@@ -71,7 +71,10 @@ pub fn run(config: Config) -> Result<(), StartError> {
     // Disable core dumps, which would write secrets and keys to disk.
     set_dumpable(false).map_err(io::Error::from)?;
     raise_open_files().map_err(io::Error::from)?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .on_thread_start(mesh_rpc::priority::reset_current_thread)
+        .enable_all()
+        .build()?;
     let high_priority = mesh_rpc::priority::start(runtime.handle().clone())?;
     let served = runtime.block_on(serve(config));
     high_priority.into_iter().for_each(tokio::runtime::Runtime::shutdown_background);

@@ -14,6 +14,7 @@
 use std::io;
 use std::sync::{Once, OnceLock};
 
+use rustix::process::{getpid, getpriority_process, setpriority_process};
 use tokio::runtime::{Builder, Handle, Runtime};
 
 /// Nice value of the high-priority threads. Each such thread has 87 times the CPU weight of a normal thread. Unlike
@@ -49,11 +50,19 @@ pub fn start(normal: Handle) -> io::Result<[Runtime; 2]> {
 pub fn raise_current_thread() {
     static WARNING: Once = Once::new();
     // On Linux, the nice value belongs to the calling thread and not to its process (see setpriority(2)).
-    if let Err(error) = rustix::process::setpriority_process(None, NICE) {
+    if let Err(error) = setpriority_process(None, NICE) {
         WARNING.call_once(|| {
-            tracing::warn!(%error, "cannot raise the priority of Raft and heartbeats; high CPU load may cause elections");
+            tracing::warn!(%error, "cannot raise the priority of Raft and heartbeats; CPU load may cause elections");
         });
     }
+}
+
+/// Gives the calling thread the priority of the process's main thread. Each thread of the main runtime must call this
+/// first, because a thread inherits the priority of its creator, which may be a high-priority thread.
+pub fn reset_current_thread() {
+    // Ignore errors. A thread may always lower its own priority.
+    let main_thread = getpriority_process(Some(getpid()));
+    let _ = main_thread.and_then(|nice| setpriority_process(None, nice));
 }
 
 /// Returns the runtime for Raft messages and heartbeats.
