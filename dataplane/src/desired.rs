@@ -123,6 +123,9 @@ pub struct LocalNode {
     pub uplinks: Vec<String>,
     /// How a reply from a published port is routed back to the client.
     pub ingress_reply: IngressReply,
+    /// Whether egress from tasks to the cloud metadata address is rejected.
+    #[serde(default)]
+    pub block_metadata: bool,
 }
 
 /// Route that a reply from a published port takes to the client.

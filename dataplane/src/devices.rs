@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 use ipnet::{IpNet, Ipv4Net};
-use mesh_abi::addressing::{DOCKER_DNS_SERVER, TASK_CLIENT, task_mac};
+use mesh_abi::addressing::{DOCKER_DNS_SERVER, HOST_DEVICE_MAC, TASK_CLIENT, task_mac};
 
 use crate::bpf::sys;
 use crate::desired::{DNS_SERVER, DesiredState, EndpointId, Location};
@@ -25,6 +25,10 @@ const DNS_ROUTER: Ipv4Addr = Ipv4Addr::new(169, 254, 53, 54);
 /// MTU in bytes of the veth pair that connects the node to the DNS server's network namespace. DNS responses over UDP
 /// are limited to 1,232 bytes, so they fit this MTU without fragmentation.
 const DNS_MTU: u32 = 1280;
+
+/// MTU in bytes of the veth pair between the node and its tasks. This is the maximum for a veth, because the MTUs of
+/// the tasks' interfaces already limit the packet size.
+const HOST_MTU: u32 = 65_535;
 
 /// Maximum MTU of a TAP device.
 const TAP_MTU: u32 = 65_521;
@@ -87,6 +91,9 @@ impl Devices {
                 (LinkKind::Veth, None) if link.name == interface_names::DNS => {
                     found.dns = self.dns_is_configured(&link).await;
                 }
+                (LinkKind::Veth, None) if link.name == interface_names::HOST => {
+                    found.host = link.carrier && link.mac == Some(Mac(HOST_DEVICE_MAC));
+                }
                 _ if link.name == interface_names::ENCRYPTION => found.encryption = link.up,
                 _ => {}
             }
@@ -99,18 +106,34 @@ impl Devices {
         Ok(self.netlink.links().await?.into_iter().map(|link| (link.name, link.index)).collect())
     }
 
-    /// Adds a local route so that host processes can reply to connections from tasks. These connections come from
-    /// 169.254.53.55 (`TASK_CLIENT`). That address is not assigned to any interface.
-    pub async fn route_to_tasks(&self, node: IpAddr) -> Result<(), NetlinkError> {
-        match node {
-            IpAddr::V4(node) => self.netlink.set_local_route(TASK_CLIENT.into(), node).await,
-            IpAddr::V6(_) => Ok(()),
+    /// Creates the veth pair between the node and its tasks, replacing any existing one, and brings it up.
+    pub async fn add_host(&self) -> Result<(), DeviceError> {
+        let (host, peer) = (interface_names::HOST, interface_names::HOST_PEER);
+        self.netlink.delete_link(host).await?;
+        let here = VethEnd { name: host, mac: Some(Mac(HOST_DEVICE_MAC)), netns: None };
+        // The peer has another MAC address, so the kernel discards the packets that the eBPF program does not take.
+        let there = VethEnd { name: peer, mac: None, netns: None };
+        self.netlink.add_veth(&Veth { here, there, mtu: HOST_MTU }).await?;
+        // A task's packet also arrives here if the node has no route for it. The kernel reports that error to the task
+        // only if forwarding is enabled on the interface.
+        sysctl::write(self.netlink.netns(), &format!("net/ipv4/conf/{host}/forwarding"), "1")?;
+        for name in [host, peer] {
+            disable_ipv6(self.netlink.netns(), name)?;
+            self.netlink.disable_arp(name).await?;
+            self.netlink.set_up(name, true).await?;
         }
+        Ok(())
     }
 
-    /// Removes the route added by [`Self::route_to_tasks`].
-    pub async fn unroute_tasks(&self) -> Result<(), NetlinkError> {
-        self.netlink.delete_local_route(TASK_CLIENT.into()).await.map(drop)
+    /// Adds the route through which host processes reply to connections from tasks. These connections come from
+    /// 169.254.53.55 (`TASK_CLIENT`). The kernel removes the route together with the veth pair of [`Self::add_host`].
+    pub async fn route_to_tasks(&self, node: IpAddr) -> Result<(), NetlinkError> {
+        match node {
+            IpAddr::V4(node) => {
+                self.netlink.set_priority_route(TASK_CLIENT.into(), interface_names::HOST, node).await
+            }
+            IpAddr::V6(_) => Ok(()),
+        }
     }
 
     /// Creates the VXLAN device, replacing any existing one, and brings it up.

@@ -56,6 +56,9 @@ pub fn prepare_devices(observed: &DeviceState, desired: &DeviceState) -> Vec<Dev
     if desired.dns && !observed.dns {
         operations.push(DeviceOperation::AddDns);
     }
+    if desired.host && !observed.host {
+        operations.push(DeviceOperation::AddHost);
+    }
     if desired.encryption && !observed.encryption {
         operations.push(DeviceOperation::AddEncryption);
     }
@@ -235,6 +238,9 @@ pub fn finish_devices(observed: &DeviceState, desired: &DeviceState) -> Vec<Devi
     }
     if observed.encryption && !desired.encryption {
         operations.push(DeviceOperation::DeleteEncryption);
+    }
+    if observed.host && !desired.host {
+        operations.push(DeviceOperation::DeleteHost);
     }
     if observed.dns && !desired.dns {
         operations.push(DeviceOperation::DeleteDns);

@@ -30,8 +30,8 @@ use crate::interface_names;
 use crate::netlink::NetEvent;
 use crate::netns::Netns;
 use crate::plan::{
-    self, Attachment, DeviceOperation, DeviceState, Hook, HostInterfaces, MapOperation, MapState,
-    ServiceNumbers, SliceAllocator, Uplink,
+    self, Attachment, DeviceOperation, DeviceState, HostInterfaces, MapOperation, MapState, ServiceNumbers,
+    SliceAllocator, Uplink,
 };
 use crate::reserved_ports::ReservedPorts;
 use crate::sockmap::SockmapRedirect;
@@ -212,12 +212,8 @@ impl Reconciler {
     /// the most recent desired state.
     pub async fn uplinks_changed(&mut self) -> Result<Report, ApplyErrors> {
         self.cached_interfaces = None;
-        let on_uplinks: BTreeSet<_> = self
-            .attached
-            .iter()
-            .filter(|at| matches!(at.hook, Hook::UplinkIngress | Hook::UplinkEgress))
-            .cloned()
-            .collect();
+        let on_uplinks: BTreeSet<_> =
+            self.attached.iter().filter(|at| at.hook.is_on_uplink()).cloned().collect();
         // Check which eBPF programs are still attached to the uplink interfaces. An interface that was deleted and
         // recreated has lost its programs.
         let (still_attached, errors) = self.programs.upgrade_links(on_uplinks.clone());
@@ -246,9 +242,9 @@ impl Reconciler {
         let interfaces = self.interfaces(&state).await?;
         let state = self.without_missing_uplinks(state, &interfaces);
 
-        let mut desired = DeviceState::desired(&state);
-        if self.cached_devices.is_none() {
-            errors.extend(self.devices.route_to_tasks(state.node.data_path_addr).await.err().map(Into::into));
+        let mut desired = DeviceState::desired(&state, &interfaces);
+        let is_uncached = self.cached_devices.is_none();
+        if is_uncached {
             // Add a routing rule that allows only root to send to the overlay's UDP port. Without the rule, other nodes
             // would accept an ordinary user's packets as this node's tunnel traffic. A socket bound to an interface
             // bypasses the rule, so the `uplink_egress` program also drops forged tunnel packets.
@@ -266,6 +262,9 @@ impl Reconciler {
                 continue;
             }
             record(done, &operation, &mut observed, &mut report, &mut errors);
+        }
+        if is_uncached {
+            errors.extend(self.devices.route_to_tasks(state.node.data_path_addr).await.err().map(Into::into));
         }
         for (done, operation) in self.create_endpoints(endpoints).await {
             if !record(done, &operation, &mut observed, &mut report, &mut errors)
@@ -341,6 +340,7 @@ impl Reconciler {
         match operation {
             DeviceOperation::AddOverlay(overlay) => devices.add_overlay(*overlay).await?,
             DeviceOperation::AddEncryption => devices.add_encryption().await?,
+            DeviceOperation::AddHost => devices.add_host().await?,
             DeviceOperation::AddDns => devices.add_dns().await?,
             DeviceOperation::AddEndpoint(id, device) => {
                 devices.add_endpoint(*id, device).await.map_err(named(*id))?;
@@ -357,6 +357,12 @@ impl Reconciler {
             DeviceOperation::DeleteEncryption => {
                 devices.netlink().delete_link(interface_names::ENCRYPTION).await?;
                 self.unpin(|interface| interface == interface_names::ENCRYPTION)?;
+            }
+            DeviceOperation::DeleteHost => {
+                devices.netlink().delete_link(interface_names::HOST).await?;
+                self.unpin(|interface| {
+                    [interface_names::HOST, interface_names::HOST_PEER].contains(&interface)
+                })?;
             }
             DeviceOperation::DeleteDns => {
                 devices.delete_dns().await?;
@@ -386,10 +392,10 @@ impl Reconciler {
         self.applied.send_replace(Applied::default());
         match self.devices.observe(None).await {
             Ok(mut observed) => {
-                // Always delete the DNS server's network namespace and the encryption TAP device. To do so, mark both
-                // as present. `observe` may have reported either one as missing because it is only partly set up, for
-                // example when the TAP device is down.
-                (observed.dns, observed.encryption) = (true, true);
+                // Always delete the DNS server's network namespace, the encryption TAP device and `mesh-host`. To do
+                // so, mark them as present. `observe` may have reported one as missing because it is only partly set
+                // up, for example when the TAP device is down.
+                (observed.dns, observed.encryption, observed.host) = (true, true, true);
                 observed.attached = self.pins.attachments().unwrap_or_default();
                 for operation in plan::finish_devices(&observed, &DeviceState::default()) {
                     errors.extend(self.change_device(&operation).await.err());
@@ -397,7 +403,6 @@ impl Reconciler {
             }
             Err(error) => errors.push(error.into()),
         }
-        errors.extend(self.devices.unroute_tasks().await.err().map(DataplaneError::from));
         errors
             .extend(self.devices.netlink().restrict_port_to_root(None).await.err().map(DataplaneError::from));
         errors.extend(self.reserved_ports.clear());

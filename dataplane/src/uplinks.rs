@@ -19,10 +19,10 @@ pub struct Uplinks {
     pub names: Vec<String>,
     /// IPv4 addresses of the uplinks.
     pub addresses: BTreeSet<Ipv4Addr>,
-    /// Smallest MTU among the uplinks, in bytes. Bridge, dummy and loopback interfaces are ignored, unless they have
-    /// the address that this node uses for VXLAN traffic.
+    /// Smallest MTU among the uplinks, in bytes. Bridge, dummy, loopback and VPN interfaces are ignored, unless they
+    /// have the address that this node uses for VXLAN traffic.
     pub path_mtu: u16,
-    /// Interfaces that cannot serve published ports because they have no Ethernet header, such as tunnels and VPNs.
+    /// Interfaces that cannot serve published ports because their link type is not supported, such as GRE tunnels.
     pub left_out: Vec<String>,
 }
 
@@ -48,13 +48,14 @@ pub async fn find(
         if uplink.addresses.is_empty() || !(is_wanted || has_tunnels) {
             continue;
         }
-        if link.mac.is_none() {
-            left_out.push(link.name.clone());
-        } else {
+        let is_supported = link.mac.is_some() || link.is_raw_ip;
+        if is_supported {
             addresses.extend(uplink.addresses);
+        } else {
+            left_out.push(link.name.clone());
         }
-        if link.mac.is_some() || has_tunnels {
-            mtus.extend((has_tunnels || !uplink.is_virtual).then_some(uplink.mtu));
+        if is_supported || has_tunnels {
+            mtus.extend((has_tunnels || !(uplink.is_virtual || link.is_raw_ip)).then_some(uplink.mtu));
             names.insert(link.name);
         }
     }
@@ -93,6 +94,7 @@ fn describe(link: &Link, addresses: &[IpNet], data_path_addr: IpAddr) -> Uplink 
         mtu: if is_loopback { DEFAULT_MTU } else { u16::try_from(link.mtu).unwrap_or(u16::MAX) },
         addresses: usable.clone().map(Ipv4Net::addr).collect(),
         subnets: usable.map(Ipv4Net::trunc).collect(),
+        is_raw_ip: link.is_raw_ip,
         is_virtual: is_loopback
             || [LinkKind::Bridge, LinkKind::Other("dummy".to_owned())].contains(&link.kind),
     }

@@ -23,7 +23,7 @@ fn payload() -> Vec<u8> {
 }
 
 /// Builds a datagram with a new IP ID and returns its three fragments in the given `order`.
-fn fragments(from: SocketAddrV4, to: (Ipv4Addr, u16), order: [usize; 3]) -> [Vec<u8>; 3] {
+pub fn fragments(from: SocketAddrV4, to: (Ipv4Addr, u16), order: [usize; 3]) -> [Vec<u8>; 3] {
     static NEXT: AtomicU16 = AtomicU16::new(1);
     let id = NEXT.fetch_add(1, Ordering::Relaxed);
     let datagram = [[from.port(), to.1, 3008, 0].map(u16::to_be_bytes).concat(), payload()].concat();
@@ -39,7 +39,7 @@ fn fragments(from: SocketAddrV4, to: (Ipv4Addr, u16), order: [usize; 3]) -> [Vec
     })
 }
 
-fn send(netns: &Netns, to: Ipv4Addr, packets: &[Vec<u8>]) {
+pub fn send(netns: &Netns, to: Ipv4Addr, packets: &[Vec<u8>]) {
     let socket = netns.run(RawSocket::new).unwrap().unwrap();
     for packet in packets {
         socket.send_packet(to, packet).unwrap();
@@ -58,7 +58,7 @@ fn tunnel(world: &World, vni: u32, dmac: [u8; 6], packets: &[Vec<u8>]) {
     }
 }
 
-fn listen(netns: &Netns, port: u16) -> UdpSocket {
+pub fn listen(netns: &Netns, port: u16) -> UdpSocket {
     let socket = netns.run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))).unwrap().unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket
@@ -66,7 +66,7 @@ fn listen(netns: &Netns, port: u16) -> UdpSocket {
 
 /// Receives a datagram, asserts that its payload is complete, and returns the sender's address.
 #[track_caller]
-fn sender(socket: &UdpSocket) -> SocketAddrV4 {
+pub fn sender(socket: &UdpSocket) -> SocketAddrV4 {
     let mut buffer = [0; 4096];
     let (length, SocketAddr::V4(from)) = socket.recv_from(&mut buffer).unwrap() else { panic!("not IPv4") };
     assert_eq!(buffer[..length], payload());

@@ -15,7 +15,8 @@ const RESERVED: &str = "net/ipv4/ip_local_reserved_ports";
 async fn leaving_cluster_removes_interfaces_mounts_and_port_reservations() {
     let mut world = World::with_service(2, 2).await;
     let node = &world.nodes[0];
-    let devices = ["eth0", "lo", "mesh-dns", "mesh-vx", "mv1"].map(str::to_owned);
+    let devices =
+        ["eth0", "lo", "mesh-dns", "mesh-host", "mesh-host-peer", "mesh-vx", "mv1"].map(str::to_owned);
     assert_eq!(node.devices().await, BTreeSet::from(devices));
     assert_eq!(sysctl::read(&node.netns, RESERVED).unwrap(), PUBLISHED.to_string());
     let dns = node.dataplane().dns_netns();

@@ -225,11 +225,17 @@ impl World {
     /// Creates a cluster with one task per node. Tasks 1 to `backends` serve a VIP and a published TCP and UDP port.
     pub async fn with_service(nodes: u8, backends: u8) -> Self {
         let mut world = Self::new(nodes).await;
-        for index in 0..nodes {
-            world.add_task(u32::from(index) + 1, index.into(), VNI, Ipv4Addr::new(10, 0, 1, 3 + index));
+        world.add_service(backends).await;
+        world
+    }
+
+    /// Adds the tasks and the service of [`Self::with_service`] to a cluster without tasks.
+    pub async fn add_service(&mut self, backends: u8) {
+        for index in 0..u8::try_from(self.nodes.len()).unwrap() {
+            self.add_task(u32::from(index) + 1, index.into(), VNI, Ipv4Addr::new(10, 0, 1, 3 + index));
         }
         let backends: BTreeSet<EndpointId> = (1..=u32::from(backends)).collect();
-        world.vips.push(Vip {
+        self.vips.push(Vip {
             vni: VNI,
             address: VIP.into(),
             service: "web".to_owned(),
@@ -237,7 +243,7 @@ impl World {
             balancing: Balancing::default(),
         });
         for protocol in [Protocol::Tcp, Protocol::Udp] {
-            world.published.push(PublishedPort {
+            self.published.push(PublishedPort {
                 published: NonZeroU16::new(PUBLISHED).unwrap(),
                 target: NonZeroU16::new(TARGET).unwrap(),
                 protocol,
@@ -247,8 +253,7 @@ impl World {
                 inactive: BTreeSet::new(),
             });
         }
-        world.apply().await;
-        world
+        self.apply().await;
     }
 
     pub fn add_task(&mut self, id: EndpointId, node: usize, vni: Vni, address: Ipv4Addr) {
@@ -280,6 +285,7 @@ impl World {
                 data_path_port: 4789,
                 uplinks: vec!["eth0".to_owned()],
                 ingress_reply: self.reply,
+                block_metadata: false,
             },
             peers: others.filter(|address| *address != here).collect(),
             probed: BTreeSet::new(),

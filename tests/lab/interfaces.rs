@@ -53,8 +53,8 @@ fn published_port_works_on_bridge_and_anycast_addresses() {
         }
     }
     let info = lab.ctl(&["info"]).ok();
-    assert!(info.contains("published-on=192.0.2.11,198.51.100.1,203.0.113.1\n"), "{info}");
-    assert!(info.contains("not-published-on=vpn0"), "{info}");
+    assert!(info.contains("published-on=192.0.2.11,198.51.100.1,203.0.113.1,203.0.113.77\n"), "{info}");
+    assert!(!info.contains("not-published-on=vpn0"), "{info}");
 }
 
 #[test]

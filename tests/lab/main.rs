@@ -22,6 +22,7 @@ mod egress;
 mod encryption;
 mod explain;
 mod failover;
+mod firewall;
 mod harness;
 mod health;
 mod images;

@@ -1,10 +1,12 @@
 //! Tests for egress: source NAT of traffic from tasks to external addresses and to the node itself.
 
-use mesh_abi::addressing::INGRESS_VNI;
+use aya::maps::Array;
+use mesh_abi::addressing::{HOST_DEVICE_MAC, INGRESS_VNI};
 use mesh_abi::conntrack::{Flow, FlowKey, Kind, Tuple};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::egress::{PORTS, node_port};
+use mesh_abi::net::BLOCK_METADATA;
 use mesh_abi::{Be16, map, program};
 
 use crate::packet::{ACK, FIN, RST, SYN, error, mac, ping, pong, raw, syn, tcp, udp};
@@ -14,6 +16,8 @@ use crate::world::{
 
 const TCP: u8 = 6;
 const LOOPBACK: u32 = 1;
+/// Index of the interface on which the node receives packets from its tasks.
+const HOST_IF: u32 = 8;
 const ANN_PORT: &str = "10.0.1.10:40000";
 const FAR: &str = "9.9.9.9:443";
 /// Source address that host processes see for traffic from tasks.
@@ -28,6 +32,7 @@ fn mapped(address: &str, endpoint: u32, port: u16) -> String {
 fn open() -> World {
     let mut world = World::new();
     world.enable_egress();
+    world.map::<Array<_, u32>>(map::HOST_DEVICE).set(0, HOST_IF, 0).unwrap();
     world
 }
 
@@ -131,6 +136,19 @@ fn egress_rejects_unroutable_and_reserved_destinations() {
 }
 
 #[test]
+fn metadata_setting_blocks_existing_and_new_flows() {
+    let mut world = open();
+    let to = |from| udp(from, "169.254.169.254:80").dmac(mac(GATEWAY.parse().unwrap()));
+    world.task(ANN_IF, &to(ANN_PORT)).redirected();
+    world.configure(BLOCK_METADATA);
+    for sent in [to(ANN_PORT), to("10.0.1.10:40002")] {
+        let reply = error(GATEWAY, "10.0.1.10", 3, 3, 0, &sent).generated();
+        world.task(ANN_IF, &sent).rejected(DropReason::MetadataBlocked, ANN_IF, reply);
+    }
+    world.task(ANN_IF, &syn(ANN_PORT, FAR)).leaves_by(UPLINK, syn(&mapped(NODE, ANN, 40000), FAR));
+}
+
+#[test]
 fn task_cannot_send_packets_to_the_vxlan_port() {
     let mut world = open();
     for node in ["192.0.2.12", "9.9.9.9", NODE] {
@@ -144,8 +162,8 @@ fn task_cannot_send_packets_to_the_vxlan_port() {
 fn source_address_of_packet_from_task_to_host_is_translated() {
     let mut world = open();
     let (own, seen) = (format!("{NODE}:9100"), mapped(TASKS, ANN, 40000));
-    let sent = syn(&seen, &own).smac([0; 6]).dmac([0; 6]);
-    world.task(ANN_IF, &syn(ANN_PORT, &own)).injected(LOOPBACK, sent);
+    let sent = syn(&seen, &own).smac([0; 6]).dmac(HOST_DEVICE_MAC);
+    world.task(ANN_IF, &syn(ANN_PORT, &own)).injected(HOST_IF, sent);
     let reply = tcp(&own, &seen, SYN | ACK).bytes();
     world
         .frame(program::LOOPBACK_INGRESS, LOOPBACK, &reply)

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use aya::EbpfLoader;
 use aya::maps::{HashMap, Map};
-use aya::programs::{SchedClassifier, TcAttachType};
+use aya::programs::{LinkOrder, SchedClassifier, TcAttachType};
 use mesh_abi::net::FabricKey;
 use mesh_abi::{map, program};
 use mesh_dataplane::bpf::object::OBJECT;
@@ -58,8 +58,15 @@ pub async fn apply(layout: &Layout, rules: &[LossRule]) -> Result<(), LabError> 
         .map_err(fabric_error("load the packet loss program"))?;
     program.load().map_err(fabric_error("load the packet loss program"))?;
     for (name, _) in &ports {
-        tcx::attach_pinned(program, &fabric, name, TcAttachType::Egress, &pins.join(format!("link-{name}")))
-            .map_err(fabric_error(format!("attach the packet loss program to the bridge port of {name}")))?;
+        tcx::attach_pinned(
+            program,
+            &fabric,
+            name,
+            TcAttachType::Egress,
+            LinkOrder::first(),
+            &pins.join(format!("link-{name}")),
+        )
+        .map_err(fabric_error(format!("attach the packet loss program to the bridge port of {name}")))?;
     }
     Ok(())
 }

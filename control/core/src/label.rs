@@ -63,6 +63,13 @@ pub const WEIGHT: &str = "mesh.weight";
 /// The load balancing weight of a node that has no [`WEIGHT`] label.
 pub const DEFAULT_WEIGHT: u16 = 100;
 
+/// Cluster label that stops tasks from reaching the cloud metadata address, 169.254.169.254. It does not apply to tasks
+/// on the host network. `--block-metadata` sets this label.
+///
+/// - Values: `on`, `off`
+/// - Default: `off`
+pub const BLOCK_METADATA: &str = "mesh.block-metadata";
+
 /// Internal label that stores a network's `encrypted` option. That option enables encryption between nodes.
 pub const ENCRYPTED: &str = "mesh.encrypted";
 

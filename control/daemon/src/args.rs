@@ -105,8 +105,8 @@ pub struct Settings {
     /// Network interface to use for published ports and for egress from tasks; can be repeated [default: all].
     ///
     /// The interface that has the data path address is always used as well. By default, the daemon uses every interface
-    /// that is up and has an IPv4 address, except veths and members of bridges or bonds. Interfaces without Ethernet
-    /// headers, such as most VPN tunnels, cannot serve published ports.
+    /// that is up and has an IPv4 address, except veths and members of bridges or bonds. This includes VPN interfaces
+    /// such as WireGuard and TUN devices. GRE, IPIP, XFRM and InfiniBand interfaces are not supported.
     #[arg(long = "uplink", value_name = "IFACE", env = "MESHD_UPLINK", value_delimiter = ',')]
     pub uplinks: Vec<String>,
     /// Generic resource that this node offers to tasks; can be repeated [default: none].

@@ -79,6 +79,7 @@ impl<K: Pod, V: Pod> Hash<K, V> {
 pub struct Maps {
     config: Array<MapData, NodeConfig>,
     encryption_device: Array<MapData, u32>,
+    host_device: Array<MapData, u32>,
     peers: Hash<Be32, Peer>,
     task_interfaces: Hash<u32, TaskInterface>,
     kept_addresses: Hash<EndpointKey, KeptAddress>,
@@ -99,6 +100,7 @@ impl Maps {
         Ok(Self {
             config: pins.open(map::CONFIG)?,
             encryption_device: pins.open(map::ENCRYPTION_DEVICE)?,
+            host_device: pins.open(map::HOST_DEVICE)?,
             peers: Hash::open(pins, map::PEERS)?,
             task_interfaces: Hash::open(pins, map::TASK_INTERFACES)?,
             kept_addresses: Hash::open(pins, map::KEPT_ADDRESSES)?,
@@ -127,6 +129,8 @@ impl Maps {
         state
             .entries
             .extend((device != 0).then_some((MapKey::EncryptionDevice, MapValue::EncryptionDevice(device))));
+        let host = self.host_device.get(&0, 0).map_err(BpfMapError::new("read", map::HOST_DEVICE))?;
+        state.entries.extend((host != 0).then_some((MapKey::HostDevice, MapValue::HostDevice(host))));
         let entries = [
             self.peers.read_as(|key| MapKey::Peer(key.into()), MapValue::Peer)?,
             self.task_interfaces.read_as(MapKey::TaskInterface, MapValue::TaskInterface)?,
@@ -215,6 +219,9 @@ impl Maps {
                 .encryption_device
                 .set(0, ifindex, 0)
                 .map_err(BpfMapError::new("write", map::ENCRYPTION_DEVICE)),
+            (MapKey::HostDevice, MapValue::HostDevice(ifindex)) => {
+                self.host_device.set(0, ifindex, 0).map_err(BpfMapError::new("write", map::HOST_DEVICE))
+            }
             (MapKey::Peer(key), MapValue::Peer(value)) => self.peers.insert(key.into(), value),
             (MapKey::TaskInterface(key), MapValue::TaskInterface(value)) => {
                 self.task_interfaces.insert(key, value)
@@ -260,6 +267,7 @@ impl Maps {
         match key {
             MapKey::Config => self.put(key, MapValue::Config(NodeConfig::default())),
             MapKey::EncryptionDevice => self.put(key, MapValue::EncryptionDevice(0)),
+            MapKey::HostDevice => self.put(key, MapValue::HostDevice(0)),
             MapKey::Peer(key) => self.peers.remove(&key.into()),
             MapKey::TaskInterface(key) => self.task_interfaces.remove(&key),
             MapKey::KeptAddress(vni, address) => self.kept_addresses.remove(&endpoint_key(vni, address)),

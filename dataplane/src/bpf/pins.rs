@@ -124,6 +124,7 @@ fn layouts() -> Vec<MapLayout> {
         layout::<FragmentKey, FragmentPorts>(map::FRAGMENTS, MapType::LruHash, None),
         layout::<u32, u32>(map::GENERATION, MapType::Array, Some(1)),
         layout::<u32, u32>(map::ENCRYPTION_DEVICE, MapType::Array, Some(1)),
+        layout::<u32, u32>(map::HOST_DEVICE, MapType::Array, Some(1)),
         layout::<SocketOwner, u32>(map::SOCKET_OWNERS, MapType::Hash, None),
         layout::<FlowKey, u32>(map::SOCKETS, MapType::SockHash, None),
         layout::<u32, Meter>(map::METERS, MapType::Array, Some(METERS_LEN)),

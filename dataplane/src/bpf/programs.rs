@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use aya::maps::{Map, MapError};
-use aya::programs::{ProgramFd, SchedClassifier};
+use aya::programs::{LinkOrder, ProgramFd, SchedClassifier};
 use aya::{Ebpf, EbpfError};
 use mesh_abi::{map, program};
 
@@ -88,8 +88,19 @@ impl Programs {
     pub fn attach(&mut self, at: &Attachment) -> Result<(), TcxError> {
         let pin = self.pins.link(at);
         let netns = self.netns.clone();
+        let order = self.order(at).unwrap_or_else(LinkOrder::first);
         let Ok(program) = self.program(at.hook) else { return Ok(()) };
-        tcx::attach_pinned(program, &netns, &at.interface, at.hook.direction(), &pin)
+        tcx::attach_pinned(program, &netns, &at.interface, at.hook.direction(), order, &pin)
+    }
+
+    /// Returns the position of a program that must not run first on its interface. On an uplink without Ethernet
+    /// headers, `uplink_ingress` must follow the program that adds the header.
+    fn order(&mut self, at: &Attachment) -> Option<LinkOrder> {
+        let before = Attachment { hook: Hook::IpUplinkIngress, interface: at.interface.clone() };
+        if at.hook != Hook::UplinkIngress || !self.pins.link(&before).exists() {
+            return None;
+        }
+        LinkOrder::after_program(self.program(before.hook).ok()?).ok()
     }
 
     /// Attaches or detaches the XDP program on the interface `uplink`, according to the requested XDP mode `wanted`.

@@ -138,11 +138,14 @@ struct RunAttr {
     duration: u32,
 }
 
-/// Runs a traffic control program once on a zeroed frame, in the calling thread's network namespace. Fails if the
+/// Runs a traffic control program once on an empty IPv4 frame, in the calling thread's network namespace. Fails if the
 /// program returns a value other than 0.
 pub fn run_once(program: BorrowedFd<'_>) -> io::Result<()> {
     const LENGTH: u32 = 64;
     let mut frame = [0_u8; LENGTH as usize];
+    // The kernel derives the packet's protocol from this Ethernet type. A redirect to an interface without Ethernet
+    // headers keeps that protocol.
+    frame[12..14].copy_from_slice(&0x0800_u16.to_be_bytes());
     let mut attr = RunAttr {
         prog_fd: program.as_raw_fd().cast_unsigned(),
         data_size_in: LENGTH,

@@ -44,16 +44,17 @@ pub(crate) fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     reason.to_string()
 }
 
-/// Attaches `program` to `interface` in `netns`, ahead of any other programs. The program stays attached until the
-/// returned link is dropped.
+/// Attaches `program` to `interface` in `netns`, at the position `order` among the other programs. The program stays
+/// attached until the returned link is dropped.
 pub fn attach(
     program: &mut SchedClassifier,
     netns: &Netns,
     interface: &str,
     direction: TcAttachType,
+    order: LinkOrder,
 ) -> Result<FdLink, TcxError> {
     let refused = |source| TcxError::Attach { interface: interface.to_owned(), source };
-    let order = TcAttachOptions::TcxOrder(LinkOrder::first());
+    let order = TcAttachOptions::TcxOrder(order);
     let id = netns.run(|| program.attach_with_options(interface, direction, order))?.map_err(refused)?;
     let link: SchedClassifierLink = program.take_link(id).map_err(refused)?;
     link.try_into().map_err(|source| TcxError::Link { interface: interface.to_owned(), source })
@@ -66,12 +67,13 @@ pub fn attach_pinned(
     netns: &Netns,
     interface: &str,
     direction: TcAttachType,
+    order: LinkOrder,
     pin: &Path,
 ) -> Result<(), TcxError> {
     if update_pinned(program, interface, pin)? {
         return Ok(());
     }
-    let link = attach(program, netns, interface, direction)?;
+    let link = attach(program, netns, interface, direction, order)?;
     link.pin(pin).map(drop).map_err(|source| TcxError::Pin { path: pin.to_owned(), source })
 }
 

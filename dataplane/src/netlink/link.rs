@@ -4,7 +4,7 @@ use std::os::fd::AsRawFd;
 
 use futures_util::TryStreamExt;
 use netlink_packet_route::link::{
-    InfoData, InfoKind, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
+    InfoData, InfoKind, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage,
 };
 use nix::errno::Errno;
 use rtnetlink::{LinkBridge, LinkGetRequest, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan};
@@ -41,6 +41,9 @@ pub struct Link {
     pub kind: LinkKind,
     /// MAC address, or `None` if the link has no Ethernet address.
     pub mac: Option<Mac>,
+    /// Whether packets on the link start with the IP header, as on WireGuard, TUN and PPP devices. It is `false` for
+    /// GRE, IPIP and XFRM devices, whose received packets can still have an outer header at the tc hook.
+    pub is_raw_ip: bool,
     pub mtu: u32,
     /// Whether the link is administratively up.
     pub up: bool,
@@ -259,6 +262,7 @@ fn read_link(message: &LinkMessage) -> Link {
         name: String::new(),
         kind: LinkKind::Other(String::new()),
         mac: None,
+        is_raw_ip: false,
         mtu: 0,
         up: message.header.flags.contains(LinkFlags::Up),
         carrier: message.header.flags.contains(LinkFlags::LowerUp),
@@ -278,6 +282,11 @@ fn read_link(message: &LinkMessage) -> Link {
             _ => {}
         }
     }
+    link.is_raw_ip = link.kind != LinkKind::Other(InfoKind::Xfrm.to_string())
+        && matches!(
+            message.header.link_layer_type,
+            LinkLayerType::None | LinkLayerType::Ppp | LinkLayerType::Rawip
+        );
     link
 }
 

@@ -4,11 +4,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use futures_util::TryStreamExt;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteScope, RouteType};
+use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteScope};
 use rtnetlink::RouteMessageBuilder;
 
 use super::{Netlink, NetlinkError};
-use crate::interface_names;
 
 /// A route in the main routing table.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,28 +50,24 @@ impl Netlink {
             .map_err(|error| NetlinkError::new(format!("add {route}"), error))
     }
 
-    /// Adds a local route for `address` on `lo`, with `source` as the preferred source address. The host then treats
-    /// `address` as local although no interface has it.
-    pub async fn set_local_route(&self, address: Ipv4Addr, source: Ipv4Addr) -> Result<(), NetlinkError> {
-        let message = self.local_route(address).await?.pref_source(source).build();
-        let added = self.handle.route().add(message).replace().execute().await;
-        added.map_err(|error| NetlinkError::new(format!("add local route {address} src {source}"), error))
-    }
-
-    /// Deletes the route added by [`Self::set_local_route`]. Returns `false` if it did not exist.
-    pub async fn delete_local_route(&self, address: Ipv4Addr) -> Result<bool, NetlinkError> {
-        let message = self.local_route(address).await?.build();
-        self.delete(message, format!("delete local route {address}")).await
-    }
-
-    async fn local_route(&self, address: Ipv4Addr) -> Result<RouteMessageBuilder<Ipv4Addr>, NetlinkError> {
-        let index = self.link(interface_names::LOOPBACK).await?.index;
-        Ok(RouteMessageBuilder::<Ipv4Addr>::new()
+    /// Routes `address` through `link`, with `source` as the preferred source address. The route is added to the
+    /// `local` table, so that policy routing rules, such as those of a VPN, cannot override it.
+    pub async fn set_priority_route(
+        &self,
+        address: Ipv4Addr,
+        link: &str,
+        source: Ipv4Addr,
+    ) -> Result<(), NetlinkError> {
+        let message = RouteMessageBuilder::<Ipv4Addr>::new()
             .destination_prefix(address, 32)
-            .output_interface(index)
+            .output_interface(self.link(link).await?.index)
             .table_id(LOCAL_TABLE)
-            .kind(RouteType::Local)
-            .scope(RouteScope::Host))
+            .scope(RouteScope::Link)
+            .pref_source(source)
+            .build();
+        let added = self.handle.route().add(message).replace().execute().await;
+        added
+            .map_err(|error| NetlinkError::new(format!("add route {address} dev {link} src {source}"), error))
     }
 
     /// Deletes a route. Returns `false` if the route did not exist. Fails if the route's interface does not exist.

@@ -6,8 +6,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::Ipv4Net;
 use mesh_abi::balancing;
 use mesh_abi::net::{
-    DRAINING, DnsClient, EGRESS, ENCRYPTED, Endpoint, HOST_TUNNELS, JOINS_SOCKETS, NodeAddress, NodeConfig,
-    OFF_LINK, PUBLISHED_ONLY, Peer, REPLY_DIRECT, SERVICE_KNOWN, SHARED, TaskInterface,
+    BLOCK_METADATA, DRAINING, DnsClient, EGRESS, ENCRYPTED, Endpoint, HOST_TUNNELS, JOINS_SOCKETS,
+    NodeAddress, NodeConfig, OFF_LINK, PUBLISHED_ONLY, Peer, REPLY_DIRECT, SERVICE_KNOWN, SHARED,
+    TaskInterface,
 };
 use mesh_abi::{Be16, Be32};
 
@@ -61,6 +62,8 @@ pub struct Uplink {
     /// Whether this is a bridge, dummy or loopback interface, such as `docker0`. The addresses of such an interface may
     /// also exist on other machines.
     pub is_virtual: bool,
+    /// Whether packets on the interface have no Ethernet header, as on a VPN interface.
+    pub is_raw_ip: bool,
 }
 
 impl Uplink {
@@ -155,7 +158,8 @@ impl DesiredMaps {
             uplink_ifindex: uplink.map_or(0, |uplink| uplink.ifindex),
             tunnel_mtu: uplink.map_or(0, |uplink| overlay_mtu(uplink.mtu)).into(),
             flags: if state.node.ingress_reply == IngressReply::Direct { REPLY_DIRECT } else { 0 }
-                | if interfaces.has_ipsec { HOST_TUNNELS } else { 0 },
+                | if interfaces.has_ipsec { HOST_TUNNELS } else { 0 }
+                | if state.node.block_metadata { BLOCK_METADATA } else { 0 },
             data_path_port: Be16::new(state.node.data_path_port),
             reserved: 0,
         };
@@ -164,6 +168,8 @@ impl DesiredMaps {
         if device != 0 && state.networks.values().any(|network| network.encrypted) {
             self.entries.insert(MapKey::EncryptionDevice, MapValue::EncryptionDevice(device));
         }
+        let host = interfaces.index(interface_names::HOST);
+        self.entries.extend((host != 0).then_some((MapKey::HostDevice, MapValue::HostDevice(host))));
         for peer in &state.peers {
             if let IpAddr::V4(peer) = peer {
                 let on_link =

@@ -9,6 +9,7 @@ use ipnet::IpNet;
 use mesh_abi::addressing::task_mac;
 use mesh_abi::program;
 
+use super::desired_maps::HostInterfaces;
 use crate::desired::{DesiredState, Endpoint, EndpointId, LocalEndpoint, Location};
 use crate::interface_names;
 use crate::netlink::Mac;
@@ -24,20 +25,28 @@ pub enum Hook {
     TaskEgress,
     /// Handles packets from other nodes. The program is attached to the VXLAN device or the encryption TAP device.
     OverlayIngress,
+    /// Adds an Ethernet header for [`Self::UplinkIngress`] on an uplink without such headers. Programs are attached in
+    /// the order of these variants, so this variant must come first.
+    IpUplinkIngress,
+    /// Handles packets that leave through an uplink without Ethernet headers.
+    IpUplinkEgress,
     /// Handles packets that arrive on an uplink.
     UplinkIngress,
     /// Handles packets that leave through an uplink.
     UplinkEgress,
-    /// Handles packets that host processes send to local addresses. The program is attached to `lo`.
+    /// Handles packets that host processes send to local addresses. The program is attached to `lo`, and to
+    /// both ends of the veth pair between the node and its tasks.
     LoopbackIngress,
     /// Handles responses from the DNS server. The program is attached to the host end of the server's veth pair.
     DnsReply,
 }
 
 impl Hook {
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 8] = [
         Self::TaskEgress,
         Self::OverlayIngress,
+        Self::IpUplinkIngress,
+        Self::IpUplinkEgress,
         Self::UplinkIngress,
         Self::UplinkEgress,
         Self::LoopbackIngress,
@@ -49,6 +58,8 @@ impl Hook {
         match self {
             Self::TaskEgress => program::TASK_EGRESS,
             Self::OverlayIngress => program::OVERLAY_INGRESS,
+            Self::IpUplinkIngress => program::IP_UPLINK_INGRESS,
+            Self::IpUplinkEgress => program::IP_UPLINK_EGRESS,
             Self::UplinkIngress => program::UPLINK_INGRESS,
             Self::UplinkEgress => program::UPLINK_EGRESS,
             Self::LoopbackIngress => program::LOOPBACK_INGRESS,
@@ -59,9 +70,17 @@ impl Hook {
     /// Returns the side of the interface (ingress or egress) to which this hook's program attaches.
     pub const fn direction(self) -> TcAttachType {
         match self {
-            Self::UplinkEgress => TcAttachType::Egress,
+            Self::UplinkEgress | Self::IpUplinkEgress => TcAttachType::Egress,
             _ => TcAttachType::Ingress,
         }
+    }
+
+    /// Returns whether this hook's program is attached to uplinks.
+    pub const fn is_on_uplink(self) -> bool {
+        matches!(
+            self,
+            Self::IpUplinkIngress | Self::IpUplinkEgress | Self::UplinkIngress | Self::UplinkEgress
+        )
     }
 
     /// Returns the hook whose program has this name.
@@ -135,6 +154,8 @@ pub struct DeviceState {
     pub overlay: Option<OverlayDevice>,
     /// Whether the DNS server's network namespace and its veth pair exist.
     pub dns: bool,
+    /// Whether the veth pair between the node and its tasks exists and is up.
+    pub host: bool,
     /// Whether the TAP device for encrypted networks exists and is up.
     pub encryption: bool,
     /// The veth pairs that connect local tasks to their networks.
@@ -146,15 +167,21 @@ pub struct DeviceState {
 impl DeviceState {
     /// Returns the interfaces and attachments that `state` requires. Skips endpoints with an unknown network or a
     /// non-IPv4 address, which [`crate::validate`] rejects earlier.
-    pub fn desired(state: &DesiredState) -> Self {
+    pub fn desired(state: &DesiredState, interfaces: &HostInterfaces) -> Self {
         let mut attached: BTreeSet<Attachment> = BTreeSet::from([
             Attachment::new(Hook::OverlayIngress, interface_names::OVERLAY),
             Attachment::new(Hook::LoopbackIngress, interface_names::LOOPBACK),
+            Attachment::new(Hook::LoopbackIngress, interface_names::HOST),
+            Attachment::new(Hook::LoopbackIngress, interface_names::HOST_PEER),
             Attachment::new(Hook::DnsReply, interface_names::DNS),
         ]);
-        for hook in [Hook::UplinkIngress, Hook::UplinkEgress] {
-            let wired = state.node.uplinks.iter().filter(|uplink| *uplink != interface_names::LOOPBACK);
-            attached.extend(wired.map(|uplink| Attachment::new(hook, uplink)));
+        for name in state.node.uplinks.iter().filter(|name| *name != interface_names::LOOPBACK) {
+            let hooks: &[Hook] = if interfaces.uplinks.get(name).is_some_and(|uplink| uplink.is_raw_ip) {
+                &[Hook::IpUplinkIngress, Hook::UplinkIngress, Hook::IpUplinkEgress]
+            } else {
+                &[Hook::UplinkIngress, Hook::UplinkEgress]
+            };
+            attached.extend(hooks.iter().map(|hook| Attachment::new(*hook, name)));
         }
         let endpoints: BTreeMap<_, _> = state
             .endpoints
@@ -168,7 +195,7 @@ impl DeviceState {
         let encryption = state.networks.values().any(|network| network.encrypted);
         attached
             .extend(encryption.then(|| Attachment::new(Hook::OverlayIngress, interface_names::ENCRYPTION)));
-        Self { overlay, dns: true, encryption, endpoints, attached }
+        Self { overlay, dns: true, host: true, encryption, endpoints, attached }
     }
 
     /// Updates this state to reflect a completed operation. Deleting or recreating an interface also removes its
@@ -182,6 +209,11 @@ impl DeviceState {
             DeviceOperation::AddEncryption | DeviceOperation::DeleteEncryption => {
                 self.encryption = *operation == DeviceOperation::AddEncryption;
                 self.forget_programs(interface_names::ENCRYPTION);
+            }
+            DeviceOperation::AddHost | DeviceOperation::DeleteHost => {
+                self.host = *operation == DeviceOperation::AddHost;
+                self.forget_programs(interface_names::HOST);
+                self.forget_programs(interface_names::HOST_PEER);
             }
             DeviceOperation::AddDns => {
                 self.dns = true;
@@ -253,6 +285,8 @@ pub enum DeviceOperation {
     AddOverlay(OverlayDevice),
     /// Creates the DNS server's network namespace and its veth pair.
     AddDns,
+    /// Creates the veth pair between the node and its tasks.
+    AddHost,
     /// Creates the TAP device for encrypted networks.
     AddEncryption,
     /// Creates a veth pair and configures the task's end. The host end stays down.
@@ -269,6 +303,8 @@ pub enum DeviceOperation {
     DeleteEndpoints(Vec<EndpointId>),
     /// Deletes the DNS server's network namespace and its veth pair.
     DeleteDns,
+    /// Deletes the veth pair between the node and its tasks.
+    DeleteHost,
     /// Deletes the TAP device for encrypted networks.
     DeleteEncryption,
     /// Deletes the VXLAN device.

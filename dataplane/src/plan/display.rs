@@ -17,6 +17,7 @@ impl fmt::Display for MapKey {
         match self {
             Self::Config => f.write_str("config"),
             Self::EncryptionDevice => f.write_str("encryption-device"),
+            Self::HostDevice => f.write_str("host-device"),
             Self::Peer(address) => write!(f, "peer {address}"),
             Self::TaskInterface(ifindex) => write!(f, "task-interface {ifindex}"),
             Self::KeptAddress(vni, address) => write!(f, "kept-address {vni}/{address}"),
@@ -43,7 +44,7 @@ impl fmt::Display for MapValue {
                 config.tunnel_mtu,
                 config.flags
             ),
-            Self::EncryptionDevice(ifindex) => write!(f, "interface {ifindex}"),
+            Self::EncryptionDevice(ifindex) | Self::HostDevice(ifindex) => write!(f, "interface {ifindex}"),
             Self::Peer(peer) => write!(f, "mtu {}", peer.tunnel_mtu),
             Self::TaskInterface(interface) => write!(
                 f,
@@ -133,6 +134,8 @@ impl fmt::Display for DeviceOperation {
             }
             Self::AddEncryption => write!(f, "add tap {}", interface_names::ENCRYPTION),
             Self::DeleteEncryption => write!(f, "delete tap {}", interface_names::ENCRYPTION),
+            Self::AddHost => write!(f, "add veth {}", interface_names::HOST),
+            Self::DeleteHost => write!(f, "delete veth {}", interface_names::HOST),
             Self::AddDns => write!(f, "add dns namespace and veth {}", interface_names::DNS),
             Self::AddEndpoint(id, device) => {
                 write!(f, "add veth {} {device}", interface_names::host_side(*id))

@@ -32,6 +32,7 @@ impl Model {
             addresses: BTreeSet::from([Ipv4Addr::new(192, 0, 2, 11)]),
             subnets: BTreeSet::from(["192.0.2.0/24".parse().unwrap()]),
             is_virtual: false,
+            is_raw_ip: false,
         };
         Self {
             devices: DeviceState::default(),
@@ -78,7 +79,9 @@ impl Model {
     fn apply(&mut self, state: &DesiredState) -> Vec<String> {
         crate::validate::validate(state).unwrap();
         let services = ServiceNumbers::of(state);
-        self.change(&DeviceState::desired(state), |interfaces| DesiredMaps::new(state, interfaces, &services))
+        self.change(&DeviceState::desired(state, &self.interfaces), |interfaces| {
+            DesiredMaps::new(state, interfaces, &services)
+        })
     }
 
     fn leave(&mut self) -> Vec<String> {
@@ -95,6 +98,7 @@ impl Model {
         };
         match operation {
             DeviceOperation::AddOverlay(_) => add(interface_names::OVERLAY),
+            DeviceOperation::AddHost => add(interface_names::HOST),
             DeviceOperation::AddDns => add(interface_names::DNS),
             DeviceOperation::AddEndpoint(id, _) => add(&interface_names::host_side(*id)),
             DeviceOperation::DeleteEndpoints(ids) => {

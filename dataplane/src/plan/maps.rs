@@ -21,6 +21,8 @@ pub enum MapKey {
     Config,
     /// The single entry that holds the interface index of the TAP device for encrypted networks.
     EncryptionDevice,
+    /// The single entry that holds the index of the interface on which the node receives packets from its tasks.
+    HostDevice,
     /// A peer node, keyed by the address that it uses for overlay traffic.
     Peer(Ipv4Addr),
     /// The host end of a task's veth pair, by interface index.
@@ -50,6 +52,8 @@ pub enum MapValue {
     Config(NodeConfig),
     /// Interface index of the TAP device for encrypted networks.
     EncryptionDevice(u32),
+    /// Index of the interface on which the node receives packets from its tasks.
+    HostDevice(u32),
     Peer(Peer),
     TaskInterface(TaskInterface),
     KeptAddress(KeptAddress),

@@ -67,7 +67,12 @@ impl Reconciler {
         if let Some((name, uplink)) = found
             && self.xdp_uplink.replace(uplink.ifindex) != Some(uplink.ifindex)
         {
-            self.xdp_status.send_replace(self.programs.configure_xdp(self.xdp, (name, uplink.ifindex)));
+            let mode = if uplink.is_raw_ip { XdpMode::Off } else { self.xdp };
+            let mut status = self.programs.configure_xdp(mode, (name, uplink.ifindex));
+            if let Some(status) = status.as_mut().filter(|_| uplink.is_raw_ip) {
+                "the uplink has no Ethernet headers".clone_into(&mut status.reason);
+            }
+            self.xdp_status.send_replace(status);
         }
     }
 

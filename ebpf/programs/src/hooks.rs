@@ -7,7 +7,7 @@
 //! uplink (driver) ----> uplink_xdp --------> same uplink, or uplink_ingress
 //! uplink (incoming) --> uplink_ingress ----> task, tunnel, uplink or host
 //! VXLAN or TAP device > overlay_ingress ---> task, tunnel, uplink or host
-//! loopback -----------> loopback_ingress --> task, tunnel or host
+//! lo or mesh-host ----> loopback_ingress --> task, tunnel or host
 //! DNS server's veth --> dns_reply ---------> task
 //! uplink (outgoing) --> uplink_egress -----> network, or drop
 //! ```
@@ -22,7 +22,7 @@ mod sockmap;
 mod task;
 mod xdp;
 
-use aya_ebpf::bindings::sk_action::SK_PASS;
+use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_UNSPEC, sk_action::SK_PASS};
 use aya_ebpf::macros::{cgroup_skb, classifier, sk_msg, sock_ops, stream_verdict, xdp};
 use aya_ebpf::programs::{SkBuffContext, SkMsgContext, SockOpsContext, TcContext, XdpContext};
 use mesh_abi::{drop::DropReason, probe::CHECK_VNI};
@@ -102,8 +102,24 @@ pub fn uplink_egress(ctx: TcContext) -> i32 {
     run!(ctx, overlay::to_uplink)
 }
 
+/// Adds an Ethernet header to packets that arrive on an uplink without such headers, such as a VPN interface.
+/// [`uplink_ingress`] runs next on the same hook. If the header cannot be added, the packet goes directly to the host.
+///
+/// The kernel removes the header again, both when it passes the packet to the host and when it redirects a packet to
+/// such an uplink.
+#[classifier]
+pub fn ip_uplink_ingress(ctx: TcContext) -> i32 {
+    if Skb(ctx.skb.skb).add_ethernet_header().is_ok() { TC_ACT_UNSPEC } else { TC_ACT_OK }
+}
+
+/// Does the work of [`uplink_egress`] on an uplink without Ethernet headers.
+#[classifier]
+pub fn ip_uplink_egress(ctx: TcContext) -> i32 {
+    run!(ctx, overlay::to_ip_uplink)
+}
+
 /// Handles requests from host processes to published ports, and replies from host processes to tasks. Attached at tc
-/// ingress of the loopback interface.
+/// ingress of the loopback interface, and of both ends of the veth pair `mesh-host`.
 #[classifier]
 pub fn loopback_ingress(ctx: TcContext) -> i32 {
     run!(ctx, loopback::from_host)

@@ -20,6 +20,16 @@ pub struct SettingFlags {
         hide_possible_values = true
     )]
     autolock: Option<bool>,
+    /// Block tasks from reaching the cloud metadata address, 169.254.169.254. Tasks on the host network are not blocked
+    #[arg(
+        long,
+        value_name = "BOOL",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        hide_possible_values = true
+    )]
+    block_metadata: Option<bool>,
     /// Validity period for node certificates (ns|us|ms|s|m|h) [default for a new swarm: 2160h]
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     cert_expiry: Option<i64>,
@@ -90,6 +100,10 @@ impl SettingFlags {
         }
         if let Some(nanos) = self.replace_after {
             spec.labels.insert(mesh_api::mesh::REPLACE_AFTER_LABEL.to_owned(), format!("{nanos}ns"));
+        }
+        if let Some(block) = self.block_metadata {
+            let value = if block { "on" } else { "off" };
+            spec.labels.insert(mesh_api::mesh::BLOCK_METADATA_LABEL.to_owned(), value.to_owned());
         }
         if let Some(reply) = self.ingress_reply {
             reply.apply(&mut spec.labels);

@@ -8,14 +8,14 @@ use mesh_api::engine::swarm::{
 };
 use mesh_api::engine::{Version, is_empty_value};
 use mesh_api::mesh::{INGRESS_REPLY_LABEL, REPLACE_AFTER_LABEL};
-use mesh_core::label::duration;
+use mesh_core::label::{BLOCK_METADATA, duration};
 use mesh_core::object::Cluster;
 use mesh_core::spec::{ClusterSpec, IngressReply};
 use serde_json::Value;
 
 use super::ConvertError;
 use super::tls::TrustRoots;
-use super::{duration_from_nanos, labels, nanos, network, time_text};
+use super::{duration_from_nanos, labels_with, nanos, network, time_text};
 
 /// Allowed heartbeat periods. A shorter period would overload the agents. With a longer period, the leader would detect
 /// failed nodes too late.
@@ -86,7 +86,7 @@ pub fn change(spec: &mut ClusterSpec, wire: &SwarmSpec) -> Result<(), ConvertErr
     let mut plain = wire.labels.clone();
     spec.ingress_reply = ingress_reply(plain.remove(INGRESS_REPLY_LABEL).as_deref())?;
     spec.replace_after = replace_after(plain.remove(REPLACE_AFTER_LABEL).as_deref())?;
-    spec.labels = labels("Labels", &plain)?;
+    spec.labels = labels_with("Labels", &plain, &[BLOCK_METADATA])?;
     if let Some(limit) = wire.orchestration.task_history_retention_limit {
         spec.task_history_limit = u64::try_from(limit).map_err(|_| {
             ConvertError::field("Orchestration.TaskHistoryRetentionLimit", format!("{limit} is negative"))

@@ -30,6 +30,9 @@ pub const REPLACE_AFTER_LABEL: &str = "mesh.replace-after";
 /// Default value of [`REPLACE_AFTER_LABEL`].
 pub const REPLACE_AFTER_DEFAULT: &str = "10s";
 
+/// Cluster label that stops tasks from reaching the cloud metadata address.
+pub const BLOCK_METADATA_LABEL: &str = "mesh.block-metadata";
+
 /// Service label that pauses an update after a percentage of the tasks, such as `10%`, has been updated.
 pub const UPDATE_CANARY_LABEL: &str = "mesh.update-canary";
 

@@ -5,6 +5,7 @@
 //! applies each update, and `launch.rs` in the same directory turns an assigned task into a request to the runtime.
 
 mod compare;
+mod settings;
 #[cfg(test)]
 mod tests;
 
@@ -17,6 +18,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use compare::{directory_digest, is_same_work};
+pub use settings::ClusterSettings;
 
 use crate::balancing::{Balancing, Canary};
 use crate::content::ContentView;
@@ -24,7 +26,7 @@ use crate::id::{ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId};
 use crate::label::DEFAULT_WEIGHT;
 use crate::object::{EndpointId, Task, Vni};
 use crate::port::{Port, Protocol, PublishMode};
-use crate::spec::{IngressReply, Role};
+use crate::spec::Role;
 
 /// The complete assignments of one node.
 ///
@@ -122,29 +124,6 @@ pub struct AssignmentDigest {
     pub version: u64,
     /// The result of [`AssignmentSet::digest`].
     pub digest: [u8; 32],
-}
-
-/// The cluster settings that agents and the dataplane need.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClusterSettings {
-    /// UDP port for VXLAN overlay traffic.
-    pub data_path_port: u16,
-    /// The path that replies from published ports take: back through the node that received the request, or directly to
-    /// the client.
-    pub ingress_reply: IngressReply,
-    /// Interval between an agent's heartbeats.
-    pub heartbeat: std::time::Duration,
-}
-
-impl Default for ClusterSettings {
-    fn default() -> Self {
-        let cluster = crate::spec::ClusterSpec::default();
-        Self {
-            data_path_port: cluster.data_path_port,
-            ingress_reply: cluster.ingress_reply,
-            heartbeat: cluster.heartbeat,
-        }
-    }
 }
 
 /// The information about a node that all nodes receive.

@@ -155,6 +155,7 @@ pub(super) fn settings(cluster: &Cluster) -> ClusterSettings {
         data_path_port: cluster.spec.data_path_port,
         ingress_reply: cluster.spec.ingress_reply,
         heartbeat: cluster.spec.heartbeat,
+        block_metadata: label::switch(&cluster.spec.labels, label::BLOCK_METADATA).unwrap_or_default(),
     }
 }
 

@@ -48,6 +48,7 @@ fn local_node(set: &AssignmentSet, facts: &LocalFacts) -> LocalNode {
             spec::IngressReply::Through => IngressReply::Through,
             spec::IngressReply::Direct => IngressReply::Direct,
         },
+        block_metadata: set.settings.block_metadata,
     }
 }
 

@@ -1,12 +1,12 @@
 //! Egress: source NAT that lets a task reach the same destinations as its node.
 //!
 //! The source address becomes the node's address on the uplink that the routing table selects. Packets to the node
-//! itself are delivered over the loopback interface from the reserved address `TASK_CLIENT`, so that host processes
-//! cannot mistake a task for the node.
+//! itself arrive on the interface `mesh-host` from the reserved address `TASK_CLIENT`, so that neither host
+//! processes nor the node's firewall can mistake a task for the node.
 //!
 //! ```text
 //! task -> task_egress -> route lookup -+- remote address -> NAT to node address -> uplink
-//!                                      +- node's address -> NAT to TASK_CLIENT --> loopback
+//!                                      +- node's address -> NAT to TASK_CLIENT --> mesh-host
 //!
 //! reply -> uplink_ingress or loopback_ingress -> conntrack -> reverse NAT -> task
 //! ```
@@ -16,17 +16,17 @@ use aya_ebpf::bindings::{
     BPF_FIB_LOOKUP_SKIP_NEIGH, bpf_fib_lookup as FibLookup,
 };
 use aya_ebpf::helpers::bpf_fib_lookup;
-use mesh_abi::addressing::{OVERHEAD, OWN_NET, TASK_CLIENT};
+use mesh_abi::addressing::{CLOUD_METADATA, HOST_DEVICE_MAC, OWN_NET, TASK_CLIENT};
 use mesh_abi::conntrack::{Flow, FlowKey, ICMP, Kind, Tuple, UDP};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::egress::{is_node_port, node_port};
-use mesh_abi::net::{EGRESS, NodeConfig, TaskInterface};
+use mesh_abi::net::{BLOCK_METADATA, EGRESS, NodeConfig, TaskInterface};
 use mesh_abi::{Be16, Be32};
 
 use crate::conntrack::tables::find;
 use crate::lb::uplinks::own_address;
-use crate::maps::EGRESS_SOURCES;
+use crate::maps::{EGRESS_SOURCES, HOST_DEVICE};
 use crate::packet::next_hop::{FIB_LOOKUP_SIZE, INET, LOOPBACK_IFINDEX};
 use crate::packet::skb::{Cover, Skb, now};
 use crate::packet::verdict::{NET, Reject, Verdict, count};
@@ -106,14 +106,18 @@ fn source(skb: Skb, key: &FlowKey) -> u32 {
 /// the host.
 #[inline(always)]
 pub fn send(packet: &mut Packet, new: &Tuple, config: &NodeConfig) -> Result<Verdict, Reject> {
+    if new.dst == CLOUD_METADATA && config.flags & BLOCK_METADATA != 0 {
+        return Err(Reject::reset(DropReason::MetadataBlocked));
+    }
     if new.src == TASK_CLIENT {
+        let device = HOST_DEVICE.get(0).filter(|ifindex| **ifindex != 0).ok_or(DropReason::NotConfigured)?;
         count(packet.skb, Path::EgressHost);
         translate(packet, new)?;
-        nat::set_macs(packet.skb, [0; 6], [0; 6])?;
-        return Ok(Verdict::inject(LOOPBACK_IFINDEX));
+        nat::set_macs(packet.skb, [0; 6], HOST_DEVICE_MAC)?;
+        return Ok(Verdict::inject(*device));
     }
     let local = own_address(new.src).ok_or(Reject::reset(DropReason::NoRoute))?;
-    let mtu = config.tunnel_mtu + OVERHEAD;
+    let mtu = packet.skb.interface_mtu(local.ifindex);
     overlay::fits(packet, mtu)?;
     count(packet.skb, Path::EgressOut);
     translate(packet, new)?;

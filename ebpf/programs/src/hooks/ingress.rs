@@ -123,7 +123,12 @@ fn request(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) -> Res
         return Err(DropReason::Martian.into());
     }
     uplinks::note_request(packet.skb, packet.tuple.src, packet.dst);
-    let (uplink, key) = (packet.skb.ifindex(), packet.key());
+    let (skb, uplink) = (packet.skb, packet.skb.ifindex());
+    if uplink != config.uplink_ifindex {
+        // The backend's replies must fit this uplink. A VPN interface usually has a smaller MTU than the tasks.
+        nat::clamp_mss(packet, || skb.interface_mtu(uplink))?;
+    }
+    let key = packet.key();
     let is_hashed = frontend.is_hashed() && !hashed::is_tracked(packet, &key);
     let received = match is_hashed.then(|| hashed::backend(frontend, &key)).flatten() {
         Some(backend) => {

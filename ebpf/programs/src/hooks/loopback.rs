@@ -4,6 +4,9 @@
 //! Such requests never reach an uplink. The hook intercepts them on the loopback interface and handles them like
 //! external requests. The replies are injected back into the loopback interface.
 //!
+//! The hook also runs on the veth pair between the node and its tasks. On `mesh-host`, it intercepts the requests of
+//! tasks to published ports before the firewall sees them. On `mesh-host-peer`, it takes the host's replies to tasks.
+//!
 //! ```text
 //! host process -> loopback_ingress -+- published port --> hooks::ingress -> backend
 //!                                   +- reply to a task -> reverse NAT ----> task

@@ -139,13 +139,36 @@ pub fn to_uplink(skb: Skb) -> Result<Verdict, Reject> {
     if protocol != UDP || !first || u16::from_be_bytes([e0, e1]) != ETH_IPV4 || skb.is_own_tunnel() {
         return Ok(Verdict::PASS);
     }
+    outgoing_datagram(skb, ETH_LEN, version)
+}
+
+/// Does the work of [`to_uplink`] for a packet that starts with its IP header.
+#[inline(always)]
+pub fn to_ip_uplink(skb: Skb) -> Result<Verdict, Reject> {
+    let Some([version, _, _, _, _, _, f0, f1, _, protocol]) = skb.peek::<0, 10>() else {
+        return Ok(Verdict::PASS);
+    };
+    let first = u16::from_be_bytes([f0, f1]) & FRAGMENT_OFFSET == 0;
+    if protocol != UDP || !first || version >> 4 != 4 || skb.is_own_tunnel() {
+        return Ok(Verdict::PASS);
+    }
+    outgoing_datagram(skb, 0, version)
+}
+
+/// Drops an outgoing UDP datagram that imitates tunnel traffic, and tunnels a path check. `ip` is the offset of the IP
+/// header, and `version` is the first byte of that header.
+#[inline(always)]
+fn outgoing_datagram(skb: Skb, ip: u32, version: u8) -> Result<Verdict, Reject> {
     let config = config()?;
-    let port = ETH_LEN + u32::from(version & 15) * 4 + 2;
-    let from_here = skb.load::<4>(ETH_LEN + 12) == Some(config.data_path_addr.bytes());
+    let port = ip + u32::from(version & 15) * 4 + 2;
+    let from_here = skb.load::<4>(ip + 12) == Some(config.data_path_addr.bytes());
     if from_here && skb.load::<2>(port) == Some(config.data_path_port.bytes()) {
         return Err(DropReason::ForgedTunnel.into());
     }
     if from_here && skb.mark() == CHECK_MARK {
+        if ip == 0 {
+            skb.add_ethernet_header()?;
+        }
         return Ok(probe::send_check(skb, config));
     }
     Ok(Verdict::PASS)

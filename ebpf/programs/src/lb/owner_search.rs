@@ -8,7 +8,7 @@
 //! search is rate-limited, because every spoofed packet would otherwise cause a query to every candidate.
 
 use mesh_abi::Be32;
-use mesh_abi::addressing::{INGRESS_VNI, UNKNOWN_MARK, mac_of, marked_mac};
+use mesh_abi::addressing::{INGRESS_VNI, TASK_CLIENT, UNKNOWN_MARK, mac_of, marked_mac};
 use mesh_abi::conntrack::{Flow, FlowKey, Kind, SECOND, SEEKING_OWNER, State};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
@@ -50,9 +50,9 @@ pub fn next_owner(
     key: &FlowKey,
     frontend: &Frontend,
 ) -> Result<Option<&'static Endpoint>, DropReason> {
-    // A packet on the loopback interface comes from a local process. The conntrack entry of a local connection is kept
+    // These packets come from a host process or a local task. The conntrack entry of such a local connection is kept
     // until the connection ends, so there is no need to ask other nodes which backend the connection uses.
-    if packet.skb.ifindex() == LOOPBACK_IFINDEX {
+    if packet.skb.ifindex() == LOOPBACK_IFINDEX || packet.src == TASK_CLIENT {
         return Ok(None);
     }
     match seek_owner(packet.header, key, frontend) {

@@ -9,8 +9,9 @@ use core::mem::{MaybeUninit, offset_of, size_of};
 
 use aya_ebpf::bindings::{__sk_buff, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, BPF_F_RECOMPUTE_CSUM};
 use aya_ebpf::helpers::{
-    bpf_csum_diff, bpf_csum_update, bpf_get_prandom_u32, bpf_ktime_get_coarse_ns, bpf_l3_csum_replace,
-    bpf_l4_csum_replace, bpf_skb_change_tail, bpf_skb_change_type, bpf_skb_load_bytes, bpf_skb_store_bytes,
+    bpf_check_mtu, bpf_csum_diff, bpf_csum_update, bpf_get_prandom_u32, bpf_ktime_get_coarse_ns,
+    bpf_l3_csum_replace, bpf_l4_csum_replace, bpf_skb_change_head, bpf_skb_change_tail, bpf_skb_change_type,
+    bpf_skb_load_bytes, bpf_skb_store_bytes,
 };
 use mesh_abi::drop::DropReason;
 
@@ -324,6 +325,27 @@ impl Skb {
         // SAFETY: the context is valid. The call invalidates packet pointers; the verifier rejects any later use of
         // them.
         ok(unsafe { bpf_skb_change_tail(self.0, len, 0) })
+    }
+
+    /// Prepends an Ethernet header with zero MAC addresses to a packet that starts with its IP header.
+    #[inline(always)]
+    pub fn add_ethernet_header(self) -> Result<(), DropReason> {
+        // SAFETY: the context is valid. The call invalidates packet pointers; the verifier rejects any later use of
+        // them.
+        ok(unsafe { bpf_skb_change_head(self.0, 14, 0) })?;
+        // SAFETY: `self.0` is the context of the running program.
+        let ether_type = unsafe { (&raw const (*self.0).protocol).read_volatile() } as u16;
+        self.store(12, &ether_type)
+    }
+
+    /// Returns the MTU in bytes of the interface `ifindex`, or `u32::MAX` if the interface does not exist.
+    #[inline(always)]
+    pub fn interface_mtu(self, ifindex: u32) -> u32 {
+        let mut mtu = u32::MAX;
+        // SAFETY: `self.0` is the context of the running program, and `mtu` outlives the call. The helper stores the
+        // MTU in `mtu` whatever the result of its size check is.
+        unsafe { bpf_check_mtu(self.0.cast(), ifindex, &raw mut mtu, 0, 0) };
+        mtu
     }
 
     /// Sets the packet type to `PACKET_HOST`, so that the receiving stack accepts the packet regardless of its original
