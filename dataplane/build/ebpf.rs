@@ -37,6 +37,8 @@ fn rustflags(linker: &Path) -> OsString {
     let mut flags = OsString::from("-Clinker=");
     flags.push(linker);
     flags.push("\x1f-Cdebuginfo=2\x1f-Clink-arg=--btf");
+    // Without this flag, LLVM calls `memset` to zero a struct, and the call frame costs 32 bytes of the BPF stack.
+    flags.push("\x1f-Clink-arg=--disable-expand-memcpy-in-order");
     flags
 }
 

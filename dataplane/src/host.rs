@@ -1,21 +1,22 @@
-//! Checks the kernel version and mounts the dataplane's BPF file system.
+//! Checks the kernel's features and mounts the dataplane's BPF file system.
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use aya::programs::{ProgramError, SchedClassifier, TcAttachType};
+use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::statfs::{BPF_FS_MAGIC, statfs};
 use nix::sys::utsname::uname;
 
-/// Minimum kernel version. Linux 6.6 introduced TCX links (kernel commit e420bed02507).
-pub const OLDEST_KERNEL: (u32, u32) = (6, 6);
+use crate::interface_names::LOOPBACK;
 
 /// Error from checking or preparing the host.
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
     /// The kernel is too old to support TCX.
-    #[error("Linux {found} is too old: meshd requires {}.{} or newer", OLDEST_KERNEL.0, OLDEST_KERNEL.1)]
+    #[error("Linux {found} is too old: meshd requires TCX links, which Linux 6.6 introduced")]
     KernelTooOld {
         /// Kernel release, as printed by `uname -r`.
         found: String,
@@ -44,28 +45,20 @@ impl HostError {
     }
 }
 
-/// Fails if the running kernel is older than Linux 6.6.
+/// Fails if the running kernel does not support TCX links (kernel commit e420bed02507), which are the newest feature
+/// that the dataplane requires. Without root, the check is inconclusive and succeeds.
 pub fn check_kernel() -> Result<(), HostError> {
-    let name = uname().map_err(|errno| HostError::file("read", Path::new("/proc/version"))(errno.into()))?;
-    check_release(&name.release().to_string_lossy())
-}
-
-fn check_release(release: &str) -> Result<(), HostError> {
-    if version(release) >= OLDEST_KERNEL {
-        Ok(())
-    } else {
-        Err(HostError::KernelTooOld { found: release.to_owned() })
+    match SchedClassifier::query_tcx(LOOPBACK, TcAttachType::Ingress) {
+        Err(error) if is_unknown_attach_type(&error) => {
+            let release = uname().map(|name| name.release().to_string_lossy().into_owned());
+            Err(HostError::KernelTooOld { found: release.unwrap_or_default() })
+        }
+        _ => Ok(()),
     }
 }
 
-/// Returns the major and minor version of the running kernel, or `(0, 0)` if it is unknown.
-pub fn kernel_version() -> (u32, u32) {
-    uname().map_or((0, 0), |name| version(&name.release().to_string_lossy()))
-}
-
-fn version(release: &str) -> (u32, u32) {
-    let mut numbers = release.split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
-    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
+fn is_unknown_attach_type(error: &ProgramError) -> bool {
+    matches!(error, ProgramError::SyscallError(failed) if failed.io_error.raw_os_error() == Some(Errno::EINVAL as i32))
 }
 
 /// Mounts a BPF file system at `path` unless the path is already on one.
@@ -113,17 +106,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kernels_older_than_6_6_are_rejected() {
-        for good in ["6.6.0", "6.6", "6.12.9-amd64", "7.0.0-rc1", "6.18.44-fc-v657"] {
-            assert!(check_release(good).is_ok(), "{good}");
-        }
-        for old in ["6.5.13-generic", "5.15.0", "", "unknown"] {
-            assert!(check_release(old).is_err(), "{old}");
-        }
-        assert_eq!(
-            check_release("6.1.0-28-amd64").unwrap_err().to_string(),
-            "Linux 6.1.0-28-amd64 is too old: meshd requires 6.6 or newer"
-        );
+    fn only_einval_from_tcx_query_means_old_kernel() {
+        let failed =
+            |errno: Errno| aya::sys::SyscallError { call: "bpf_prog_query", io_error: errno.into() }.into();
+        assert!(is_unknown_attach_type(&failed(Errno::EINVAL)));
+        assert!(!is_unknown_attach_type(&failed(Errno::EPERM)));
     }
 
     #[test]

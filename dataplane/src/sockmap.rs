@@ -17,8 +17,10 @@ use std::path::PathBuf;
 use aya::maps::MapData;
 use aya::programs::links::{FdLink, LinkError};
 use aya::programs::{
-    CgroupAttachMode, CgroupSkb, CgroupSkbAttachType, ProgramError, ProgramFd, SkMsg, SkSkb, SockOps,
+    CgroupAttachMode, CgroupSkb, CgroupSkbAttachType, ProgramError, ProgramFd, ProgramType, SkMsg, SkSkb,
+    SockOps,
 };
+use aya::sys::{BpfHelper, is_helper_supported};
 use mesh_abi::sockets::{SOCKET_LAYOUT, SocketOwner};
 use mesh_abi::{map, program};
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
@@ -30,20 +32,14 @@ use crate::bpf::pins::{BpfMapError, Pins};
 use crate::bpf::sys::{self, SocketHook};
 use crate::bpf::tcx::{root_cause, unpin};
 use crate::desired::{DesiredState, Vni};
-use crate::host;
 use crate::netns::Netns;
-
-/// Minimum kernel version for sockmap redirect. The redirect needs two kernel features: redirected bytes must be
-/// charged to the receiving socket's memory, and `cgroup_skb` programs must be able to look up the network namespace.
-/// The redirect also needs some later kernel fixes, which a separate self-test checks for.
-const OLDEST_KERNEL: (u32, u32) = (6, 15);
 
 /// Reason why sockmap redirect is disabled.
 #[derive(Debug, thiserror::Error)]
 enum JoinError {
     #[error("set by --socket-lb")]
     Forbidden,
-    #[error("requires Linux {}.{} or newer", OLDEST_KERNEL.0, OLDEST_KERNEL.1)]
+    #[error("requires Linux 6.15 or newer")]
     KernelTooOld,
     #[error("cannot read the layout of the kernel's TCP socket structures from {}", kernel_types::PATH)]
     UnknownLayout,
@@ -157,7 +153,8 @@ fn owner(netns: &Netns, address: Ipv4Addr) -> io::Result<SocketOwner> {
 /// Loads the sockmap programs, configured with the running kernel's struct offsets, and attaches them. They replace any
 /// sockmap programs that a previous meshd process attached.
 fn attach(pins: &Pins) -> Result<(), JoinError> {
-    if host::kernel_version() < OLDEST_KERNEL {
+    // `cgroup_skb` programs can call this helper since Linux 6.15. The self-test checks the other requirements.
+    if !is_helper_supported(ProgramType::CgroupSkb, BpfHelper::BPF_FUNC_get_netns_cookie).map_err(refused)? {
         return Err(JoinError::KernelTooOld);
     }
     let layout = kernel_types::socket_layout().ok_or(JoinError::UnknownLayout)?;

@@ -1,15 +1,24 @@
 //! Tests that the flow cache (fast path) gives the same results as the slow path.
 
+use std::os::fd::AsFd;
+
 use aya::maps::{HashMap, MapData};
+use aya::programs::SchedClassifier;
+use aya::{Ebpf, EbpfLoader};
 use mesh_abi::addressing::{INGRESS_VNI, reply_mac};
 use mesh_abi::conntrack::{Flow, FlowKey, State};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
-use mesh_abi::map::FLOW_MAPS;
+use mesh_abi::map::{self, FLOW_MAPS};
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, unshare};
 
 use crate::packet::{ACK, FIN, Packet, RST, SYN, mac, syn, tcp, udp};
+use crate::run::{Context, test_run};
 use crate::wire;
-use crate::world::{ANN_IF, At, BLUE, BOB, BOB_IF, NODE, PEER, RIA, World, ip, key, request_key};
+use crate::world::{
+    ANN_IF, At, BLUE, BOB, BOB_IF, NODE, PEER, RIA, World, ip, key, object, request_key, stay_on_one_cpu,
+};
 
 const TCP: u8 = 6;
 const UDP: u8 = 17;
@@ -55,6 +64,44 @@ fn cached_flow_is_forwarded_without_conntrack() {
     world.invalidate_flow_cache();
     let reset = tcp(VIP_PORT, ANN_PORT, RST).no_payload().seq(1001, 0).generated();
     world.task(ANN_IF, &sent).rejected(DropReason::NoFlow, ANN_IF, reset);
+}
+
+/// Loads the programs again with the maps of `world`, except that `GENERATION` is the `COUNTERS` map. The slow path
+/// then increments the generation itself, after its lookups, when it counts a packet as `Path::Local`.
+fn load_with_counter_as_generation(world: &World) -> Ebpf {
+    let pins = tempfile::tempdir().unwrap();
+    let load = || {
+        unshare(CloneFlags::CLONE_NEWNS).unwrap();
+        mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>).unwrap();
+        mount(Some("bpf"), pins.path(), Some("bpf"), MsFlags::empty(), None::<&str>).unwrap();
+        let mut loader = EbpfLoader::new();
+        for name in map::ALL {
+            let shared = if name == map::GENERATION { map::COUNTERS } else { name };
+            world.loaded.ebpf.map(shared).unwrap().pin(pins.path().join(name)).unwrap();
+            loader.map_pin_path(name, pins.path().join(name));
+        }
+        loader.load(&object()).unwrap()
+    };
+    world.loaded.netns.run(load).unwrap()
+}
+
+#[test]
+fn map_change_during_slow_path_invalidates_its_verdict() {
+    let mut world = World::new();
+    let mut ebpf = load_with_counter_as_generation(&world);
+    let (name, ifindex, frame) = At::Task(ANN_IF).frame(&tcp(ANN_PORT, BOB_PORT, ACK));
+    let program: &mut SchedClassifier = ebpf.program_mut(name).unwrap().try_into().unwrap();
+    program.load().unwrap();
+    let destination = |world: &World| {
+        let run = || {
+            stay_on_one_cpu();
+            test_run(program.fd().unwrap().as_fd(), Context { ifindex, ..Context::default() }, &frame)
+        };
+        world.loaded.netns.run(run).unwrap().unwrap().cb[1]
+    };
+    assert_eq!(destination(&world), BOB_IF);
+    world.remove_endpoint(BOB);
+    assert_eq!(destination(&world), ANN_IF, "the sender should get an ICMP error");
 }
 
 #[test]

@@ -6,9 +6,10 @@ use std::fs;
 use std::path::Path;
 
 use aya::Ebpf;
-use aya::programs::{SchedClassifier, Xdp};
+use aya::programs::{ProgramError, SchedClassifier, Xdp};
 use mesh_abi::drop::DropReason;
 use mesh_abi::{map, program};
+use mesh_dataplane::LoadError;
 
 use crate::world::object;
 
@@ -31,6 +32,18 @@ fn verifier_accepts_programs_within_instruction_limit() {
         );
     }
     <&mut Xdp>::try_from(ebpf.program_mut(program::UPLINK_XDP).unwrap()).unwrap().load().unwrap();
+}
+
+#[test]
+fn load_error_shows_end_of_verifier_log() {
+    let log =
+        format!("first line\n{}combined stack size of 4 calls is 544. Too large\n", "r0 = 0\n".repeat(100));
+    let source = ProgramError::LoadError {
+        io_error: std::io::ErrorKind::PermissionDenied.into(),
+        verifier_log: aya_obj::VerifierLog::new(log),
+    };
+    let message = LoadError::Refused { program: program::TASK_EGRESS, source }.to_string();
+    assert!(message.ends_with("is 544. Too large") && !message.contains("first line"), "{message}");
 }
 
 #[test]

@@ -41,6 +41,7 @@ mod owners;
 mod probes;
 mod published;
 mod reopening;
+mod stack;
 mod tunnelled;
 mod vip;
 mod xdp;

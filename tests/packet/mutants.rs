@@ -77,7 +77,7 @@ const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "reverse entry lost",
         file: "conntrack.rs",
-        original: "match opening(flow.get().kind).insert(&partner, mirror(key, flow), u64::from(BPF_NOEXIST)) {",
+        original: "match opening(flow.get().kind).insert(&partner, mirrored, u64::from(BPF_NOEXIST)) {",
         replacement: "match Ok::<(), i32>(()) {",
     },
     Mutant {
@@ -167,8 +167,8 @@ const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "packet quoted in an ICMP error not rewritten",
         file: "packet/nat.rs",
-        original: "packet.skb.store(at, &after)?;",
-        replacement: "packet.skb.store(at, &before)?;",
+        original: "packet.skb.store(at, &quote)?;",
+        replacement: "",
     },
     Mutant {
         name: "ports of a first fragment not stored",

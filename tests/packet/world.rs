@@ -71,7 +71,7 @@ pub fn ip(text: &str) -> Be32 {
 
 /// The eBPF object, loaded once and used by one test at a time.
 pub struct Loaded {
-    ebpf: Ebpf,
+    pub ebpf: Ebpf,
     pub netns: Netns,
     tunnel: Tunnel,
 }

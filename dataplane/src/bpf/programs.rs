@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use aya::maps::{Map, MapError};
-use aya::programs::{ProgramFd, SchedClassifier};
+use aya::programs::{ProgramError, ProgramFd, SchedClassifier};
 use aya::{Ebpf, EbpfError};
 use mesh_abi::{map, program};
 
@@ -24,8 +24,22 @@ pub enum LoadError {
     #[error("the BPF object has no traffic control program named {program}")]
     NoProgram { program: &'static str },
     /// The kernel rejected a program, typically in the verifier.
-    #[error("the kernel rejected BPF program {program}: {}", root_cause(source))]
-    Refused { program: &'static str, source: aya::programs::ProgramError },
+    #[error("the kernel rejected BPF program {program}: {}{}", root_cause(source), log_end(source))]
+    Refused { program: &'static str, source: ProgramError },
+}
+
+/// Number of lines at the end of the verifier's log that an error shows. The verifier logs its reason last.
+const LOG_LINES: usize = 12;
+
+/// Returns the end of the verifier's log, or an empty string if `error` has no log.
+fn log_end(error: &ProgramError) -> String {
+    let ProgramError::LoadError { verifier_log, .. } = error else { return String::new() };
+    let log = verifier_log.to_string();
+    let lines: Vec<_> = log.lines().collect();
+    match &lines[lines.len().saturating_sub(LOG_LINES)..] {
+        [] => String::new(),
+        end => format!("; the verifier's log ends with:\n{}", end.join("\n")),
+    }
 }
 
 fn hint(error: &EbpfError) -> &'static str {

@@ -49,12 +49,12 @@ shared! {
         /// Time at which the entry was written, in units of 256 kernel ticks. The entry expires when the clock advances
         /// to the next unit.
         pub since: u32,
-        /// Value of [`crate::map::GENERATION`] when the entry was written. The daemon increments that counter after
-        /// changing forwarding state, which invalidates the entry.
+        /// Value of [`crate::map::GENERATION`] before the slow path's lookups. The daemon increments that counter
+        /// after changing forwarding state, which invalidates the entry.
         pub generation: u32,
-        /// The value that this slot's counter in [`crate::map::FLOW_EPOCHS`] had when the entry was written. The entry
-        /// is valid only while the counter keeps this value. A TCP SYN increments the counter, and thereby invalidates
-        /// the entry on all CPUs.
+        /// The value that this slot's counter in [`crate::map::FLOW_EPOCHS`] had before the conntrack lookup. The
+        /// entry is valid only while the counter keeps this value. A TCP SYN increments the counter, and thereby
+        /// invalidates the entry on all CPUs.
         pub epoch: u32,
         /// TCP sequence number of the packet that created the entry.
         pub number: u32,

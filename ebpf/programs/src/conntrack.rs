@@ -25,6 +25,7 @@ use crate::lb::backend_choice::{count_connection, hash};
 use crate::packet::skb::{Skb, random};
 use crate::packet::verdict::count;
 use crate::packet::{ACK, FIN, Header, Packet, PacketKind, RST, SYN, socket};
+use crate::scratch;
 use crate::shared::{Shared, store};
 
 /// Return value of [`claim`] if it has created the conntrack entry. Any other value is an error.
@@ -348,6 +349,15 @@ pub fn forget(key: &FlowKey, flow: &Shared<Flow>) {
     remove_pair(key, flow);
 }
 
+/// Returns an empty conntrack entry for the request direction of a flow, which the caller fills in and passes to
+/// [`open`]. The entry is in scratch memory, so the next call overwrites it.
+#[inline(always)]
+pub fn new_flow() -> Result<&'static Shared<Flow>, DropReason> {
+    let flow = &scratch::get()?.flow;
+    flow.set(Flow { state: State::Opening as u8, direction: Direction::Forward as u8, ..Flow::default() });
+    Ok(flow)
+}
+
 /// Creates the conntrack entries for both directions of a new flow.
 ///
 /// Two flows can reach one backend through different VIPs or published ports, with the same source address and port.
@@ -355,8 +365,7 @@ pub fn forget(key: &FlowKey, flow: &Shared<Flow>) {
 ///
 /// Fails with `NoSourcePort` if no port is free. If the entries cannot be stored, the packet is forwarded untracked.
 #[inline(always)]
-pub fn open(packet: &mut Packet, key: &FlowKey, flow: &mut Flow, now: u64) -> Result<(), DropReason> {
-    let flow = Shared::from_mut(flow);
+pub fn open(packet: &mut Packet, key: &FlowKey, flow: &Shared<Flow>, now: u64) -> Result<(), DropReason> {
     if open_flow(packet.skb.0, key, flow, now) != 0 {
         return Err(DropReason::NoSourcePort);
     }
@@ -468,7 +477,8 @@ extern "C" fn claim(key: *const FlowKey, flow: *const Shared<Flow>, now: u64, at
         }
         remove_pair(&partner, other);
     }
-    match opening(flow.get().kind).insert(&partner, mirror(key, flow), u64::from(BPF_NOEXIST)) {
+    let Some(mirrored) = mirror(key, flow) else { return 1 };
+    match opening(flow.get().kind).insert(&partner, mirrored, u64::from(BPF_NOEXIST)) {
         Ok(()) => CREATED,
         Err(error) => error,
     }
@@ -479,7 +489,7 @@ extern "C" fn claim(key: *const FlowKey, flow: *const Shared<Flow>, now: u64, at
 #[inline(always)]
 fn insert_forward(skb: Skb, key: &FlowKey, flow: &Shared<Flow>, now: u64) {
     if opening(flow.get().kind).insert(key, flow, u64::from(BPF_ANY)).is_err() {
-        let _ = opening(flow.get().kind).remove(flow.get().partner(key.protocol));
+        forget(key, flow);
         count(skb, Path::Stateless);
         return;
     }

@@ -11,6 +11,9 @@
 //! DNS server's veth --> dns_reply ---------> task
 //! uplink (outgoing) --> uplink_egress -----> network, or drop
 //! ```
+//!
+//! aya's macros wrap each entry point in another function. The large entry points are `#[inline(always)]`, because the
+//! wrapper's frame would otherwise cost 32 bytes of stack.
 #![expect(clippy::needless_pass_by_value, reason = "aya's macros define the signatures of the entry points")]
 
 mod egress;
@@ -62,6 +65,7 @@ macro_rules! run {
 
 /// Handles packets that a task sends. Attached at tc ingress of the task's host-side veth.
 #[classifier]
+#[inline(always)]
 pub fn task_egress(ctx: TcContext) -> i32 {
     if Skb(ctx.skb.skb).has_vlan_tag() {
         return drop_tagged(Skb(ctx.skb.skb));
@@ -72,6 +76,7 @@ pub fn task_egress(ctx: TcContext) -> i32 {
 /// Handles decapsulated and decrypted packets. Attached at tc ingress of the VXLAN device and the encryption TAP
 /// device.
 #[classifier]
+#[inline(always)]
 pub fn overlay_ingress(ctx: TcContext) -> i32 {
     if Skb(ctx.skb.skb).has_vlan_tag() {
         return drop_tagged(Skb(ctx.skb.skb));
@@ -81,6 +86,7 @@ pub fn overlay_ingress(ctx: TcContext) -> i32 {
 
 /// Handles packets that arrive from the underlay. Attached at tc ingress of each uplink.
 #[classifier]
+#[inline(always)]
 pub fn uplink_ingress(ctx: TcContext) -> i32 {
     if Skb(ctx.skb.skb).has_vlan_tag() {
         return finish(Skb(ctx.skb.skb), Verdict::PASS);
@@ -105,6 +111,7 @@ pub fn uplink_egress(ctx: TcContext) -> i32 {
 /// Handles requests from host processes to published ports, and replies from host processes to tasks. Attached at tc
 /// ingress of the loopback interface.
 #[classifier]
+#[inline(always)]
 pub fn loopback_ingress(ctx: TcContext) -> i32 {
     run!(ctx, loopback::from_host)
 }
@@ -173,6 +180,7 @@ fn drop_tagged(skb: Skb) -> i32 {
 /// are decapsulated, and all other packets go to `ingress::from_uplink`.
 #[inline(always)]
 fn from_uplink(skb: Skb) -> Result<Verdict, Reject> {
+    flow_cache::start_slow_path()?;
     match tunnel::read(skb) {
         // Do not decapsulate packets whose VNI is `CHECK_VNI`. They are connectivity probes between daemons. They must
         // pass through the kernel's network stack, so that they also test the host firewall and the VXLAN device.

@@ -25,14 +25,6 @@ impl<T: Copy> Shared<T> {
         Self(UnsafeCell::new(value))
     }
 
-    /// Returns a `Shared` reference to a local variable, without copying the variable.
-    #[inline(always)]
-    pub const fn from_mut(value: &mut T) -> &Self {
-        // SAFETY: the cast is valid, because `Shared<T>` has the same layout as `T`. `value` stays exclusively borrowed
-        // for as long as the returned reference exists.
-        unsafe { &*(&raw mut *value).cast::<Self>() }
-    }
-
     /// Returns a copy of the value. The compiler loads only the fields that the caller uses.
     #[inline(always)]
     pub fn get(&self) -> T {

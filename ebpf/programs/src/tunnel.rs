@@ -45,7 +45,7 @@ const HEADERS: usize = 64;
 #[inline(always)]
 pub fn send(skb: Skb, vni: u32, node: Be32) -> Option<i64> {
     let config = CONFIG.get(0)?;
-    let (inner, ecn, from) = inner_fields(skb, config)?;
+    let (ecn, from) = inner_fields(skb, config)?;
     let hop = next_hop::between(skb, config.data_path_addr, node)?;
     let flags = BPF_F_ADJ_ROOM_FIXED_GSO
         | BPF_F_ADJ_ROOM_ENCAP_L3_IPV4
@@ -57,7 +57,26 @@ pub fn send(skb: Skb, vni: u32, node: Be32) -> Option<i64> {
     if unsafe { bpf_skb_adjust_room(skb.0, OVERHEAD.cast_signed(), BPF_ADJ_ROOM_MAC, flags) } != 0 {
         return None;
     }
-    let total = (skb.len() - 14) as u16;
+    let written = write_headers(skb, config, hop, vni, u32::from(ecn) << 16 | u32::from(from));
+    Some(if written { next_hop::send(skb, hop) } else { i64::from(TC_ACT_SHOT) })
+}
+
+/// Writes the tunnel headers into the space that `bpf_skb_adjust_room` has inserted. Returns whether that succeeded.
+/// `fields` holds the ECN bits in its upper half, and the outer UDP source port in its lower half.
+///
+/// The headers need a large stack frame. This function is not inlined, so that the frame is not part of the slow path's
+/// call chains.
+#[inline(never)]
+fn write_headers(skb: Skb, config: &NodeConfig, hop: &Shared<NextHop>, vni: u32, fields: u32) -> bool {
+    let (data, end) = skb.linear();
+    if data + HEADERS > end {
+        return false;
+    }
+    // SAFETY: the length check above keeps every read inside the packet. All offsets are even, as `half_at` requires.
+    let mac = |at: usize| unsafe { half_at(data + at) };
+    // The packet's original Ethernet header is still in front of the inserted space. It becomes the outer header.
+    let inner = [mac(0), mac(2), mac(4), mac(6), mac(8), mac(10)];
+    let (ecn, from, total) = ((fields >> 16) as u16, fields as u16, (skb.len() - 14) as u16);
     let outer = outer_headers(config, hop, ecn, total, from, vni, inner);
     // The ingress VNI carries packets from external clients. The NIC may have computed a checksum when it received such
     // a packet, so add the tunnel headers to that checksum. Packets in other VNIs originate on this node and have no
@@ -65,18 +84,13 @@ pub fn send(skb: Skb, vni: u32, node: Be32) -> Option<i64> {
     if vni == INGRESS_VNI {
         skb.add_to_sum(&outer);
     }
-    // Write the tunnel headers into the space that `bpf_skb_adjust_room` has inserted. The packet's original Ethernet
-    // header stays in front of that space and becomes the outer Ethernet header.
-    if !skb.poke::<14, 25>(outer) {
-        return Some(i64::from(TC_ACT_SHOT));
-    }
-    Some(next_hop::send(skb, hop))
+    skb.poke::<14, 25>(outer)
 }
 
-/// Returns the values needed to encapsulate a packet in VXLAN: its MAC addresses, its ECN bits and the outer UDP source
-/// port. Returns `None` if the kernel's VXLAN device must encapsulate the packet instead.
+/// Returns the values needed to encapsulate a packet in VXLAN: its ECN bits and the outer UDP source port. Returns
+/// `None` if the kernel's VXLAN device must encapsulate the packet instead.
 #[inline(always)]
-pub fn inner_fields(skb: impl Buffer, config: &NodeConfig) -> Option<([u16; 6], u16, u16)> {
+pub fn inner_fields(skb: impl Buffer, config: &NodeConfig) -> Option<(u16, u16)> {
     let (data, end) = skb.linear();
     if data + 38 > end || skb.len() > MAX_FRAME_LEN || config.flags & HOST_TUNNELS != 0 {
         return None;
@@ -84,14 +98,13 @@ pub fn inner_fields(skb: impl Buffer, config: &NodeConfig) -> Option<([u16; 6], 
     // SAFETY: the length check above keeps every read inside the packet. All offsets are even, so the 16-bit reads are
     // aligned.
     let half = |at: usize| unsafe { half_at(data + at) };
-    let inner = [half(0), half(2), half(4), half(6), half(8), half(10)];
     let ecn = half(14).to_be() & 3;
     let addresses = u32::from(half(26) ^ half(30)) << 16 | u32::from(half(28) ^ half(32));
     // Derive the outer UDP source port from a hash of the inner addresses and ports. Leave out the ports for IP
     // fragments, so that all fragments of a packet take the same underlay path.
     let ports = if half(20).to_be() & FRAGMENTED == 0 { u32::from(half(34) ^ half(36)) } else { 0 };
     let from = 0xc000 | ((addresses ^ ports).wrapping_mul(0x9e37_79b1) >> 18) as u16;
-    Some((inner, ecn, from))
+    Some((ecn, from))
 }
 
 /// Builds the outer IP, UDP and VXLAN headers and the inner Ethernet header. `total` is the total length of the outer

@@ -11,6 +11,7 @@ use mesh_abi::addressing::{INSIDE_MARK, OVERHEAD};
 use mesh_abi::cache::{CachedFlow, FlowCacheKey};
 use mesh_abi::conntrack::{TCP, UDP};
 use mesh_abi::counter::Path;
+use mesh_abi::drop::DropReason;
 use mesh_abi::egress::is_node_port;
 use mesh_abi::map::FLOW_CACHE_LEN;
 use mesh_abi::{Be16, Be32, checksum};
@@ -22,6 +23,7 @@ use crate::packet::next_hop::cache_period;
 use crate::packet::skb::{Cover, Skb, half_at, word_at};
 use crate::packet::verdict::{Verdict, count_number};
 use crate::packet::{ACK, ETH_IPV4, FIN, FRAGMENTED, Packet, PacketKind, RST, SYN, nat};
+use crate::scratch::{self, Scratch};
 use crate::shared::{Shared, store};
 use crate::tunnel;
 
@@ -218,6 +220,56 @@ pub fn count(skb: impl Buffer, flow: &Shared<CachedFlow>) {
     count_number(skb, flow.get().paths >> 8 & 0xff);
 }
 
+/// A packet's cache key before NAT, and the values that the cache's invalidation counters had before the slow path
+/// looked anything up.
+///
+/// A writer changes a map first and increments a counter afterwards. A verdict that was computed from the old contents
+/// of the map is therefore cached with the old counter value, and no later packet uses that verdict.
+#[derive(Clone, Copy)]
+pub struct Arrival {
+    key: FlowCacheKey,
+    /// Sender of the packet. See [`CachedFlow::from`].
+    from: Be32,
+    generation: u32,
+    epoch: u32,
+}
+
+impl Arrival {
+    /// Reads both invalidation counters for a packet on an uplink. Call this before the first lookup on which the
+    /// verdict depends.
+    #[inline(always)]
+    pub fn now(key: FlowCacheKey) -> Self {
+        Self { key, from: Be32::ZERO, generation: generation(), epoch: epoch(&key) }
+    }
+}
+
+#[inline(always)]
+fn generation() -> u32 {
+    GENERATION.get(0).map_or(0, |generation| *generation)
+}
+
+#[inline(always)]
+fn epoch(key: &FlowCacheKey) -> u32 {
+    FLOW_EPOCHS.get(index_of(key)).map_or(0, Shared::get)
+}
+
+/// Saves the value of `GENERATION` for [`cache_verdict`]. A tc program that caches its verdict must call this before it
+/// looks up anything in a map that the daemon writes.
+#[inline(always)]
+pub fn start_slow_path() -> Result<(), DropReason> {
+    store!(&scratch::get()?.arrival, generation = generation());
+    Ok(())
+}
+
+/// Saves the rest of the packet's [`Arrival`] for [`cache_verdict`]. Call this before the conntrack lookup and before
+/// NAT. `from` identifies the packet's sender; see [`CachedFlow::from`].
+#[inline(always)]
+pub fn note_arrival(packet: &Packet, origin: u32, from: Be32) -> Result<(), DropReason> {
+    let arrival = &scratch::get()?.arrival;
+    store!(arrival, from = from, key = key(packet, origin), epoch = epoch(&arrival.get().key));
+    Ok(())
+}
+
 /// Returns the flow cache key of a packet. Call this before the packet is rewritten.
 #[inline(always)]
 pub fn key(packet: &Packet, origin: u32) -> FlowCacheKey {
@@ -231,17 +283,17 @@ fn ports(packet: &Packet) -> u32 {
 }
 
 /// Stores the slow path's result for a packet in the flow cache, if later packets can reuse it. A SYN also invalidates
-/// older entries for the flow.
-///
-/// `arrival_key` is the packet's cache key before NAT. `from` identifies the packet's sender. Later packets match the
-/// entry only if they come from the same sender; see [`CachedFlow::from`].
+/// older entries for the flow. The program must have called [`start_slow_path`] and [`note_arrival`].
 #[inline(always)]
-pub fn cache_verdict(packet: &Packet, arrival_key: &FlowCacheKey, verdict: &Verdict, from: Be32) {
+pub fn cache_verdict(packet: &Packet, verdict: &Verdict) {
     if packet.kind != PacketKind::Transport || packet.is_fragment() || packet.has_options() {
         return;
     }
+    let Ok(Scratch { arrival, .. }) = scratch::get() else { return };
     if packet.flags & SYN != 0 {
-        forget(arrival_key);
+        forget(&arrival.get().key);
+        // A SYN-ACK is cached below, and its own increment of the epoch must not invalidate that entry.
+        store!(arrival, epoch = arrival.get().epoch.wrapping_add(1));
     }
     let ends = packet.flags & (FIN | RST) != 0 || packet.flags & (SYN | ACK) == SYN;
     // Do not cache a "pass to the host" verdict if the destination port is in the range that egress SNAT allocates
@@ -252,7 +304,7 @@ pub fn cache_verdict(packet: &Packet, arrival_key: &FlowCacheKey, verdict: &Verd
     if ends || packet.cacheable == 0 || may_be_egress_reply || paths >= 1 << 16 || !verdict.is_cacheable() {
         return;
     }
-    insert(packet, arrival_key, verdict, paths, from);
+    insert(packet, arrival, verdict, paths);
 }
 
 /// Invalidates the flow's cache entry on all CPUs.
@@ -270,11 +322,12 @@ pub fn forget(key: &FlowCacheKey) {
 #[inline(always)]
 pub fn cache_verdict_without_nat(
     packet: &Plain,
+    arrival: &Shared<Arrival>,
     macs: [u16; 6],
     verdict: &Verdict,
     path: Path,
 ) -> Option<()> {
-    let flow = claim_slot(&packet.key, packet.number)?;
+    let flow = claim_slot(arrival, packet.number)?;
     store!(
         flow,
         addresses_sum = 0,
@@ -282,52 +335,44 @@ pub fn cache_verdict_without_nat(
         meter = 0,
         macs = macs,
         paths = path as u32 + 1,
-        verdict = verdict.words(),
-        from = Be32::ZERO
+        verdict = verdict.words()
     );
     Some(())
 }
 
-/// Starts a new flow cache entry for `key`, replacing the entry in that key's slot. `number` is the packet's TCP
+/// Starts a new flow cache entry, replacing the entry in the slot of `arrival`'s key. `number` is the packet's TCP
 /// sequence number, which is stored in the entry. Returns the entry, so that the caller can fill in the remaining
 /// fields.
 #[inline(always)]
-fn claim_slot(key: &FlowCacheKey, number: u32) -> Option<&'static Shared<CachedFlow>> {
-    let index = index_of(key);
-    let (generation, epoch) = (*GENERATION.get(0)?, FLOW_EPOCHS.get(index)?.get());
-    let flow = FLOW_CACHE.get(index)?;
-    store!(flow, key = *key, number = number, since = cache_period(), generation = generation, epoch = epoch);
+fn claim_slot(arrival: &Shared<Arrival>, number: u32) -> Option<&'static Shared<CachedFlow>> {
+    let flow = FLOW_CACHE.get(index_of(&arrival.get().key))?;
+    store!(flow, number = number, key = arrival.get().key, from = arrival.get().from);
+    store!(flow, generation = arrival.get().generation, epoch = arrival.get().epoch, since = cache_period());
     Some(flow)
 }
 
 #[inline(always)]
-fn insert(
-    packet: &Packet,
-    arrival_key: &FlowCacheKey,
-    verdict: &Verdict,
-    paths: u32,
-    from: Be32,
-) -> Option<()> {
+fn insert(packet: &Packet, arrival: &Shared<Arrival>, verdict: &Verdict, paths: u32) -> Option<()> {
     let (data, end) = packet.skb.linear();
     if data + 12 > end {
         return None;
     }
-    let flow = claim_slot(arrival_key, packet.seq)?;
+    let flow = claim_slot(arrival, packet.seq)?;
     // SAFETY: the bounds check above ensures that every read is within the packet. All offsets are even.
     let mac = |at: usize| unsafe { half_at(data + at) };
     store!(flow, meter = packet.meter, src = packet.src, dst = packet.dst, ports = ports(packet));
-    let addresses =
-        nat::difference(arrival_key.src, packet.src) + nat::difference(arrival_key.dst, packet.dst);
+    let addresses = nat::difference(arrival.get().key.src, packet.src)
+        + nat::difference(arrival.get().key.dst, packet.dst);
     store!(flow, addresses_sum = folded(addresses));
-    let [sport, dport] = [arrival_key.ports as u16, (arrival_key.ports >> 16) as u16].map(Be16::from_raw);
+    let [sport, dport] =
+        [arrival.get().key.ports as u16, (arrival.get().key.ports >> 16) as u16].map(Be16::from_raw);
     let tuple = &packet.tuple;
     store!(
         flow,
         ports_sum = folded(nat::difference16(sport, tuple.sport) + nat::difference16(dport, tuple.dport)),
         macs = [mac(0), mac(2), mac(4), mac(6), mac(8), mac(10)],
         paths = paths,
-        verdict = verdict.words(),
-        from = from
+        verdict = verdict.words()
     );
     Some(())
 }

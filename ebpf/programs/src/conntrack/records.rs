@@ -30,28 +30,22 @@ pub fn record(skb: Skb, event: Event, key: &FlowKey, flow: &Shared<Flow>, now: u
         count(skb, Path::RecordLost);
         return;
     };
-    let forward = flow.get().direction == Direction::Forward as u8;
-    let (original, translated, vni) = if forward {
-        (key.tuple, flow.get().rewrite, key.vni)
+    // Assign the fields one at a time. A struct expression would load them all first, which needs a larger stack frame.
+    let record = entry.write(FlowRecord { at: now, event: event as u8, ..FlowRecord::default() });
+    if flow.get().direction == Direction::Forward as u8 {
+        record.original = key.tuple;
+        record.translated = flow.get().rewrite;
+        record.vni = key.vni;
     } else {
-        (flow.get().rewrite.reversed(), key.tuple.reversed(), flow.get().partner_vni)
-    };
-    let record = entry.write(FlowRecord {
-        at: now,
-        original,
-        translated,
-        vni,
-        backend: flow.get().backend,
-        service: flow.get().service,
-        node: flow.get().node,
-        protocol: key.protocol,
-        event: event as u8,
-        kind: flow.get().kind,
-        reason: 0,
-        handshake: 0,
-        bytes: [0, 0],
-        is_metered: 0,
-    });
+        record.original = flow.get().rewrite.reversed();
+        record.translated = key.tuple.reversed();
+        record.vni = flow.get().partner_vni;
+    }
+    record.backend = flow.get().backend;
+    record.service = flow.get().service;
+    record.node = flow.get().node;
+    record.protocol = key.protocol;
+    record.kind = flow.get().kind;
     if event == Event::Closed
         && let Some(meter) = meter::close(key, flow)
     {

@@ -5,6 +5,7 @@ use mesh_abi::addressing::INGRESS_VNI;
 use mesh_abi::conntrack::{Direction, Flow, FlowKey, Kind, TCP};
 
 use crate::maps::{FLOWS, FLOWS_OPENING, REQUEST_FLOWS, REQUEST_RATE};
+use crate::scratch;
 use crate::shared::{Lookup, Shared, store};
 
 /// `-EEXIST`, the error for inserting a key that is already in the map.
@@ -37,17 +38,18 @@ pub fn opening(kind: u8) -> &'static LruHashMap<FlowKey, Shared<Flow>> {
 }
 
 /// Builds the conntrack entry for a flow's reply direction. `key` and `flow` are the key and value of the entry for the
-/// request direction.
+/// request direction. The next call overwrites the result.
 #[inline(always)]
-pub fn mirror(key: &FlowKey, flow: &Shared<Flow>) -> Shared<Flow> {
-    let other = Shared::new(flow.get());
+pub fn mirror(key: &FlowKey, flow: &Shared<Flow>) -> Option<&'static Shared<Flow>> {
+    let other = &scratch::get().ok()?.mirror;
+    other.set(flow.get());
     store!(
-        &other,
+        other,
         rewrite = key.tuple.reversed(),
         partner_vni = key.vni,
         direction = Direction::Reverse as u8
     );
-    other
+    Some(other)
 }
 
 /// Moves the conntrack entries of a TCP flow from their LRU map to `FLOWS`, where they cannot be evicted. `flow` must
@@ -60,8 +62,8 @@ pub fn promote(key: &FlowKey, flow: &Shared<Flow>) {
     let partner = flow.get().partner(key.protocol);
     let single = flow.get().kind == Kind::Remote as u8;
     if !single {
-        let mirrored = mirror(key, flow);
-        if !try_promote(&partner, find(&partner).unwrap_or(&mirrored)) {
+        let Some(other) = find(&partner).or_else(|| mirror(key, flow)) else { return };
+        if !try_promote(&partner, other) {
             return;
         }
     }

@@ -21,9 +21,7 @@ use mesh_abi::addressing::{
     INGRESS_VNI, REPLY_MARK, REPLY_VIA_INGRESS_MAC, REQUEST_MARK, SEARCH_MARK, UNKNOWN_MARK, mac_number,
     mac_of, marked_mac,
 };
-use mesh_abi::conntrack::{
-    Direction, Flow, FlowKey, Kind, REPLY_VIA_INGRESS, SEEKING_OWNER, State, Tuple, UDP,
-};
+use mesh_abi::conntrack::{Flow, FlowKey, Kind, REPLY_VIA_INGRESS, SEEKING_OWNER, State, Tuple, UDP};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::net::{Endpoint, Frontend, NodeConfig, PublishedKey, SHARED};
@@ -37,8 +35,9 @@ use crate::maps::{CONFIG, PEERS, PUBLISHED_PORTS, config};
 use crate::packet::buffer::Buffer;
 use crate::packet::skb::{Skb, now};
 use crate::packet::verdict::{Reject, Verdict, count};
-use crate::packet::{ETH_IPV4, Frame, Header, Packet, PacketKind, early_fragments, local_reply, nat};
-use crate::shared::{Lookup, Shared};
+use crate::packet::{ETH_IPV4, Frame, Packet, PacketKind, early_fragments, local_reply, nat};
+use crate::scratch;
+use crate::shared::{Lookup, Shared, store};
 use crate::tunnel::{encryption, overlay, probe};
 
 /// Handles a packet that arrived on an uplink and was not decapsulated as tunnel traffic.
@@ -47,19 +46,19 @@ use crate::tunnel::{encryption, overlay, probe};
 /// egress traffic. Other packets are passed to the host.
 #[inline(always)]
 pub fn from_uplink(skb: Skb) -> Result<Verdict, Reject> {
-    let mut header = Header::new(INGRESS_VNI);
-    let mut packet = Packet::new(skb, &mut header);
+    // SAFETY: the program parses only this packet.
+    let mut packet = Packet::new(skb, unsafe { scratch::header(INGRESS_VNI) }?);
     let frontend = requested(&mut packet);
     if probe::is_probe(&packet) {
         return probe::receive(&mut packet);
     }
-    let arrival_key = flow_cache::key(&packet, flow_cache::uplink_origin(skb.ifindex()));
+    flow_cache::note_arrival(&packet, flow_cache::uplink_origin(skb.ifindex()), Be32::ZERO)?;
     let verdict = match frontend {
         Some(_) if packet.has_options() => return Err(DropReason::IpOptions.into()),
         Some(frontend) => request(&mut packet, frontend, config()?)?,
         None => other_traffic(&mut packet)?,
     };
-    flow_cache::cache_verdict(&packet, &arrival_key, &verdict, Be32::ZERO);
+    flow_cache::cache_verdict(&packet, &verdict);
     Ok(verdict)
 }
 
@@ -273,22 +272,21 @@ fn start(
     if !packet.can_start_flow() && !packet.is_mid_stream() {
         return Err(Reject::reset(DropReason::NoFlow));
     }
-    let mut flow = Flow {
-        rewrite: Tuple { dst: backend.address, dport: frontend.target_port, ..packet.tuple },
-        partner_vni: backend.vni,
-        backend: backend.id,
-        service: frontend.service,
-        node,
-        state: State::Opening as u8,
-        direction: Direction::Forward as u8,
-        kind: Kind::Published as u8,
-        flags: if packet.skb.peek::<6, 6>() == Some(REPLY_VIA_INGRESS_MAC) { REPLY_VIA_INGRESS } else { 0 },
-        seen: now,
-        number: packet.ack,
-        created: 0,
-    };
-    conntrack::open(packet, key, &mut flow, now)?;
-    to_backend(packet, &flow.rewrite, backend, path)
+    let flow = conntrack::new_flow()?;
+    store!(
+        flow,
+        node = node,
+        rewrite = Tuple { dst: backend.address, dport: frontend.target_port, ..packet.tuple },
+        partner_vni = backend.vni,
+        backend = backend.id,
+        service = frontend.service,
+        kind = Kind::Published as u8,
+        flags = if packet.skb.peek::<6, 6>() == Some(REPLY_VIA_INGRESS_MAC) { REPLY_VIA_INGRESS } else { 0 },
+        number = packet.ack
+    );
+    conntrack::open(packet, key, flow, now)?;
+    let rewrite = flow.get().rewrite;
+    to_backend(packet, &rewrite, backend, path)
 }
 
 #[inline(always)]

@@ -19,15 +19,16 @@ use crate::lb::host_reply;
 use crate::maps::config;
 use crate::packet::skb::Skb;
 use crate::packet::verdict::{Reject, Verdict};
-use crate::packet::{ETH_IPV4, Frame, Header, Packet, PacketKind, local_reply, nat, socket};
+use crate::packet::{ETH_IPV4, Frame, Packet, PacketKind, local_reply, nat, socket};
+use crate::scratch;
 
 /// Handles a packet on the loopback interface. Forwards the packet if it is a request to a published port, or a reply
 /// from the host to a task. Passes all other packets to the host.
 #[inline(always)]
 pub fn from_host(skb: Skb) -> Result<Verdict, Reject> {
     let Ok(config) = config() else { return Ok(Verdict::PASS) };
-    let mut header = Header::new(INGRESS_VNI);
-    let mut packet = Packet::new(skb, &mut header);
+    // SAFETY: the program parses only this packet.
+    let mut packet = Packet::new(skb, unsafe { scratch::header(INGRESS_VNI) }?);
     let Some(frontend) = requested(&mut packet, config) else {
         return match egress::find_reply_flow(&mut packet) {
             Some(flow) if packet.dst == TASK_CLIENT => egress::to_task(&mut packet, flow),

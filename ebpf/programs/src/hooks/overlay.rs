@@ -31,8 +31,9 @@ use crate::maps::{PEERS, config};
 use crate::packet::skb::{Skb, now};
 use crate::packet::verdict::{Reject, Verdict, count};
 use crate::packet::{
-    ETH_IPV4, ETH_IPV6, ETH_LEN, FRAGMENT_OFFSET, Frame, Header, Packet, PacketKind, early_fragments, nat,
+    ETH_IPV4, ETH_IPV6, ETH_LEN, FRAGMENT_OFFSET, Frame, Packet, PacketKind, early_fragments, nat,
 };
+use crate::scratch;
 use crate::shared::Lookup;
 use crate::tunnel::{encryption, overlay, probe};
 
@@ -40,6 +41,7 @@ use crate::tunnel::{encryption, overlay, probe};
 /// sender is another cluster node.
 #[inline(always)]
 pub fn from_tunnel(skb: Skb) -> Result<Verdict, Reject> {
+    flow_cache::start_slow_path()?;
     config()?;
     let key = tunnel_key(skb);
     if key == 0 {
@@ -64,8 +66,8 @@ pub fn from_peer(skb: Skb, vni: u32, node: Be32) -> Result<Verdict, Reject> {
         ETH_IPV6 => return Err(DropReason::Ipv6.into()),
         _ => return Err(DropReason::EtherType.into()),
     }
-    let mut header = Header::new(vni);
-    let mut packet = Packet::new(skb, &mut header);
+    // SAFETY: the program parses only this packet.
+    let mut packet = Packet::new(skb, unsafe { scratch::header(vni) }?);
     packet.read_ip()?;
     if packet.has_options() {
         return Err(DropReason::IpOptions.into());
@@ -82,7 +84,7 @@ pub fn from_peer(skb: Skb, vni: u32, node: Be32) -> Result<Verdict, Reject> {
         return probe::receive_check(&mut packet, node, config);
     }
     early_fragments::keep(&mut packet, node);
-    let arrival_key = flow_cache::key(&packet, flow_cache::tunnel_origin(vni));
+    flow_cache::note_arrival(&packet, flow_cache::tunnel_origin(vni), node)?;
     let verdict = if vni == INGRESS_VNI {
         ingress::from_tunnel(&mut packet, node, config)?
     } else {
@@ -91,7 +93,7 @@ pub fn from_peer(skb: Skb, vni: u32, node: Be32) -> Result<Verdict, Reject> {
     // Do not add a decrypted packet's flow to the flow cache. A cache hit would let later packets of the flow through
     // even if they arrived in plaintext.
     if !encryption::is_decrypted(skb) {
-        flow_cache::cache_verdict(&packet, &arrival_key, &verdict, node);
+        flow_cache::cache_verdict(&packet, &verdict);
     }
     Ok(verdict)
 }

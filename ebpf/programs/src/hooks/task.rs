@@ -13,7 +13,7 @@
 
 use mesh_abi::Be32;
 use mesh_abi::addressing::{DNS_SERVER, DOCKER_DNS_SERVER, INGRESS_VNI, mac_number, mac_of, task_mac};
-use mesh_abi::conntrack::{Direction, Flow, FlowKey, Kind, REPLY_VIA_INGRESS, State, Tuple};
+use mesh_abi::conntrack::{Direction, Flow, FlowKey, Kind, REPLY_VIA_INGRESS, Tuple};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::net::{Endpoint, EndpointKey, Frontend, NodeConfig, PUBLISHED_ONLY, TaskInterface};
@@ -28,15 +28,17 @@ use crate::packet::buffer::Buffer;
 use crate::packet::skb::{Skb, now};
 use crate::packet::verdict::{HOST, NET, PROHIBITED, PROTOCOL, Reject, Verdict, count};
 use crate::packet::{
-    ETH_ARP, ETH_IPV4, ETH_IPV6, Frame, Header, Packet, PacketKind, arp, early_fragments, local_reply, nat,
+    ETH_ARP, ETH_IPV4, ETH_IPV6, Frame, Packet, PacketKind, arp, early_fragments, local_reply, nat,
 };
-use crate::shared::{Lookup, Shared};
+use crate::scratch;
+use crate::shared::{Lookup, Shared, store};
 use crate::tunnel::overlay;
 
 /// Handles a frame from a task. Checks the source MAC address, and then selects a handler based on the frame's Ethernet
 /// type.
 #[inline(always)]
 pub fn from_task(skb: Skb) -> Result<Verdict, Reject> {
+    flow_cache::start_slow_path()?;
     let config = config()?;
     let interface = TASK_INTERFACES.lookup(skb.ifindex()).ok_or(DropReason::UnknownInterface)?;
     let frame = Frame::read(skb)?;
@@ -60,8 +62,8 @@ fn from_address(
     mac: Be32,
     config: &NodeConfig,
 ) -> Result<Verdict, Reject> {
-    let mut header = Header::new(interface.vni);
-    let mut packet = Packet::new(skb, &mut header);
+    // SAFETY: the program parses only this packet.
+    let mut packet = Packet::new(skb, unsafe { scratch::header(interface.vni) }?);
     packet.read_ip()?;
     if packet.src != interface.address {
         return Err(DropReason::SpoofedAddress.into());
@@ -74,10 +76,10 @@ fn from_address(
         early_fragments::keep(&mut packet, Be32::ZERO);
         return Err(DropReason::FragmentUnknown.into());
     }
-    let arrival_key = flow_cache::key(&packet, flow_cache::from_task(skb.ifindex()));
+    flow_cache::note_arrival(&packet, flow_cache::from_task(skb.ifindex()), mac)?;
     let reject = match send(&mut packet, interface, config) {
         Ok(verdict) => {
-            flow_cache::cache_verdict(&packet, &arrival_key, &verdict, mac);
+            flow_cache::cache_verdict(&packet, &verdict);
             return Ok(verdict);
         }
         Err(reject) => reject,
@@ -292,20 +294,15 @@ fn start(
             rewrite.src = interface.gateway;
         }
     }
-    let mut flow = Flow {
-        rewrite,
-        partner_vni,
-        backend: backend.id,
-        service,
-        node: Be32::ZERO,
-        state: State::Opening as u8,
-        direction: Direction::Forward as u8,
-        kind: kind as u8,
-        flags: 0,
-        seen: now,
-        number: 0,
-        created: 0,
-    };
-    conntrack::open(packet, key, &mut flow, now)?;
-    Ok((flow.rewrite, kind as u8, backend))
+    let flow = conntrack::new_flow()?;
+    store!(
+        flow,
+        rewrite = rewrite,
+        partner_vni = partner_vni,
+        backend = backend.id,
+        service = service,
+        kind = kind as u8
+    );
+    conntrack::open(packet, key, flow, now)?;
+    Ok((flow.get().rewrite, kind as u8, backend))
 }

@@ -23,7 +23,7 @@ use mesh_abi::net::NodeConfig;
 use mesh_abi::probe::{PROBE_PORT, XDP_TEST_REQUEST};
 use mesh_abi::{Be16, Be32};
 
-use crate::conntrack::flow_cache::{self, INNER, Plain, tunnel_origin, uplink_origin};
+use crate::conntrack::flow_cache::{self, Arrival, INNER, Plain, tunnel_origin, uplink_origin};
 use crate::conntrack::tables::has_request;
 use crate::hooks::ingress;
 use crate::lb::uplinks::own_address;
@@ -146,7 +146,7 @@ fn request(frame: XdpFrame, config: &NodeConfig) -> Option<bool> {
         None => by_hash(frame, &packet, config)?,
     };
     let hop = next_hop_on_same_interface(frame, config.data_path_addr, node)?;
-    let (_, ecn, from) = tunnel::inner_fields(frame, config)?;
+    let (ecn, from) = tunnel::inner_fields(frame, config)?;
     let length = frame.len();
     frame.move_head(-OVERHEAD.cast_signed())?;
     count_bytes(Path::IngressOut as u32, length);
@@ -167,6 +167,7 @@ fn by_hash(frame: XdpFrame, packet: &Plain, config: &NodeConfig) -> Option<(Be32
     if !is_sound || ingress::is_martian(src, dst) || frame.ifindex() != config.uplink_ifindex {
         return None;
     }
+    let arrival = Shared::new(Arrival::now(packet.key));
     let [sport, dport] = [ports as u16, (ports >> 16) as u16].map(Be16::from_raw);
     let key = FlowKey::new(INGRESS_VNI, Tuple { src, dst, sport, dport }, TCP);
     let backend = hashed::backend(ingress::published(&key.tuple, TCP, dst)?, &key)?;
@@ -181,7 +182,7 @@ fn by_hash(frame: XdpFrame, packet: &Plain, config: &NodeConfig) -> Option<(Be32
     let macs = nat::mac_halves(mac_of(config.data_path_addr), to);
     if is_mid_stream(packet.flags) {
         let verdict = Verdict::tunnel(config.vxlan_ifindex, INGRESS_VNI, backend.node, mtu);
-        flow_cache::cache_verdict_without_nat(packet, macs, &verdict, Path::IngressOut);
+        flow_cache::cache_verdict_without_nat(packet, &arrival, macs, &verdict, Path::IngressOut);
     } else {
         flow_cache::forget(&packet.key);
     }

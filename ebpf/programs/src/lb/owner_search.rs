@@ -23,6 +23,7 @@ use crate::packet::next_hop::LOOPBACK_IFINDEX;
 use crate::packet::skb::now;
 use crate::packet::verdict::{Reject, Verdict, count};
 use crate::packet::{Header, Packet, PacketKind, nat};
+use crate::scratch;
 use crate::shared::{Lookup, Shared, store};
 use crate::tunnel::overlay;
 
@@ -116,8 +117,9 @@ fn record_query(key: &FlowKey, frontend: &Frontend, index: u32, task: u32) -> Op
         store!(rate, opened = MAX_QUERIES);
         return None;
     }
-    let flow = Flow { flags: SEEKING_OWNER, number: index, ..Flow::remote(key, task, frontend.service, now) };
-    REQUEST_FLOWS.insert(key, Shared::new(flow), 0).ok()
+    let flow = &scratch::get().ok()?.flow;
+    flow.set(Flow { flags: SEEKING_OWNER, number: index, ..Flow::remote(key, task, frontend.service, now) });
+    REQUEST_FLOWS.insert(key, flow, 0).ok()
 }
 
 #[inline(always)]

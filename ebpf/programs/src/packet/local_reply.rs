@@ -120,7 +120,10 @@ fn reset(packet: &mut Packet) -> Result<(), DropReason> {
 /// Turns a packet into an ICMP Destination Unreachable message. The message quotes the original packet.
 #[inline(never)]
 fn error(packet: &mut Packet, source: Be32, code: u8, mtu: u16) -> Result<(), DropReason> {
-    let quote: [u8; QUOTE] = packet.skb.load(ETH_LEN).ok_or(DropReason::Helper)?;
+    let mut quote = [0; QUOTE];
+    if !packet.skb.load_into(ETH_LEN, &mut quote) {
+        return Err(DropReason::Helper);
+    }
     reverse(packet);
     packet.src = source;
     packet.skb.resize(ETH_LEN + IP_LEN + 8 + QUOTE as u32)?;

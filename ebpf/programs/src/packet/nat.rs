@@ -1,13 +1,13 @@
 //! Network address translation: rewrites addresses and ports, and updates the affected checksums.
 
-use aya_ebpf::{bindings::__sk_buff, helpers::bpf_csum_diff};
+use aya_ebpf::bindings::__sk_buff;
 use mesh_abi::conntrack::{ICMP, TCP, Tuple, UDP};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::{Be16, Be32, checksum};
 
 use crate::packet::buffer::Buffer;
-use crate::packet::skb::{Cover, Skb, half_at};
+use crate::packet::skb::{Cover, Skb, half_at, sum};
 use crate::packet::verdict::count;
 use crate::packet::{ETH_LEN, Frame, Header, IP_LEN, Packet, PacketKind, SYN};
 
@@ -35,10 +35,12 @@ extern "C" fn rewrite_packet(skb: *mut __sk_buff, header: *mut Header, new: *con
 
 #[inline(always)]
 fn change(packet: &mut Packet, new: &Tuple) -> Result<(), DropReason> {
+    if packet.kind == PacketKind::IcmpError {
+        rewrite_error(packet, new)?;
+    }
     let old = packet.tuple;
     let mut outer = *new;
     if packet.kind == PacketKind::IcmpError {
-        rewrite_error(packet, new)?;
         // If a router along the path sent this ICMP error, the packet's source address is the router's own address. Do
         // not translate that address, because the router is not an endpoint of the connection.
         if packet.src != old.src {
@@ -99,32 +101,34 @@ fn rewrite_transport(packet: &Packet, old: &Tuple, new: &Tuple, addresses: u32) 
 #[inline(always)]
 fn rewrite_error(packet: &Packet, new: &Tuple) -> Result<(), DropReason> {
     let at = packet.l4 + 8;
-    let mut before: [u8; 28] = packet.skb.load(at).ok_or(DropReason::BadTransport)?;
-    let mut after = before;
+    let mut quote = [0; 28];
+    if !packet.skb.load_into(at, &mut quote) {
+        return Err(DropReason::BadTransport);
+    }
+    let before = sum(&quote, 0);
     let about = new.reversed();
-    after[12..16].copy_from_slice(&about.src.bytes());
-    after[16..20].copy_from_slice(&about.dst.bytes());
+    quote[12..16].copy_from_slice(&about.src.bytes());
+    quote[16..20].copy_from_slice(&about.dst.bytes());
     let was = packet.tuple.reversed();
     let addresses = difference(was.src, about.src) + difference(was.dst, about.dst);
     let ports = difference16(was.sport, about.sport) + difference16(was.dport, about.dport);
-    let ip = adjust_checksum([before[10], before[11]], addresses);
-    after[10..12].copy_from_slice(&ip);
+    let ip = adjust_checksum([quote[10], quote[11]], addresses);
+    quote[10..12].copy_from_slice(&ip);
     if packet.protocol == ICMP {
-        after[24..26].copy_from_slice(&about.sport.bytes());
-        let icmp = adjust_checksum([before[22], before[23]], ports);
-        after[22..24].copy_from_slice(&icmp);
+        quote[24..26].copy_from_slice(&about.sport.bytes());
+        let icmp = adjust_checksum([quote[22], quote[23]], ports);
+        quote[22..24].copy_from_slice(&icmp);
     } else {
-        after[20..22].copy_from_slice(&about.sport.bytes());
-        after[22..24].copy_from_slice(&about.dport.bytes());
+        quote[20..22].copy_from_slice(&about.sport.bytes());
+        quote[22..24].copy_from_slice(&about.dport.bytes());
     }
-    if packet.protocol == UDP && (before[26], before[27]) != (0, 0) {
-        let udp = adjust_checksum([before[26], before[27]], addresses + ports);
-        after[26..28].copy_from_slice(&udp);
+    if packet.protocol == UDP && (quote[26], quote[27]) != (0, 0) {
+        let udp = adjust_checksum([quote[26], quote[27]], addresses + ports);
+        quote[26..28].copy_from_slice(&udp);
     }
-    // SAFETY: `before` and `after` are both 28 bytes long, which is the size passed to the helper.
-    let change = unsafe { bpf_csum_diff(before.as_mut_ptr().cast(), 28, after.as_mut_ptr().cast(), 28, 0) };
-    packet.skb.store(at, &after)?;
-    packet.skb.fix_checksum(packet.l4 + 2, change.cast_unsigned() as u32, Cover::Body, false)
+    let change = u32::from(checksum::finish(before)) + sum(&quote, 0);
+    packet.skb.store(at, &quote)?;
+    packet.skb.fix_checksum(packet.l4 + 2, change, Cover::Body, false)
 }
 
 /// Lowers the MSS option of a SYN or SYN-ACK so that segments fit into IP packets of `mtu` bytes.

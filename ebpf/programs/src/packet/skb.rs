@@ -232,20 +232,21 @@ impl Skb {
     pub fn peek<const AT: usize, const N: usize>(self) -> Option<[u8; N]> {
         const { assert!(AT.is_multiple_of(2) && N.is_multiple_of(2), "the offset and length must be even") };
         let (data, end) = self.linear();
+        // Both branches read 16-bit words. Otherwise the compiler would spill each byte to its own stack slot.
+        let mut halves = [0; N];
         if data + AT + N > end {
-            return self.load(AT as u32);
+            let bytes: [u8; N] = self.load(AT as u32)?;
+            for at in 0..N / 2 {
+                halves[at] = u16::from_ne_bytes([bytes[at * 2], bytes[at * 2 + 1]]);
+            }
+        } else {
+            for (at, half) in halves[..N / 2].iter_mut().enumerate() {
+                // SAFETY: the bounds check above keeps the read inside the packet. The read is aligned, because `AT` is
+                // even and packets begin at even addresses.
+                *half = unsafe { half_at(data + AT + at * 2) };
+            }
         }
-        let mut bytes = MaybeUninit::<[u8; N]>::uninit();
-        let to = bytes.as_mut_ptr().cast::<u16>();
-        let mut half = 0;
-        while half < N / 2 {
-            // SAFETY: the bounds check above keeps the read inside the packet, and `half < N / 2` keeps the write
-            // inside `bytes`. The read is aligned, because `AT` is even and packets begin at even addresses.
-            unsafe { to.add(half).write_unaligned(half_at(data + AT + half * 2)) };
-            half += 1;
-        }
-        // SAFETY: `N` is even, so the loop has written all `N` bytes.
-        Some(unsafe { bytes.assume_init() })
+        Some(core::array::from_fn(|at| halves[at / 2].to_ne_bytes()[at % 2]))
     }
 
     /// Updates the whole-packet checksum (`CHECKSUM_COMPLETE`) after a header has been inserted. The packet has such a

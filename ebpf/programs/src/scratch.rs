@@ -1,0 +1,50 @@
+//! Per-CPU memory for the slow path's larger variables, which would otherwise fill the BPF stack.
+//!
+//! The verifier allows 512 bytes of stack for a whole call chain, and `tests/packet/stack.rs` allows 384.
+//!
+//! Only one program uses a CPU's scratch memory at a time. The kernel runs tc programs with softirqs disabled, and it
+//! redirects a packet only after the program has returned. The flow cache relies on the same two facts. Socket programs
+//! can be interrupted by a tc program, so they must not use this module.
+
+use core::cell::UnsafeCell;
+
+use mesh_abi::conntrack::Flow;
+use mesh_abi::drop::DropReason;
+
+use crate::conntrack::flow_cache::Arrival;
+use crate::maps::SCRATCH;
+use crate::packet::Header;
+use crate::shared::Shared;
+
+/// The value type of [`SCRATCH`]. Its contents are meaningful only until the running program returns.
+#[repr(C)]
+pub struct Scratch {
+    /// Conntrack entry that the program is about to insert.
+    pub flow: Shared<Flow>,
+    /// Conntrack entry for the reply direction of a flow, built by [`crate::conntrack::tables::mirror`].
+    pub mirror: Shared<Flow>,
+    /// Values that the flow cache needs once the slow path has a verdict.
+    pub arrival: Shared<Arrival>,
+    header: UnsafeCell<Header>,
+}
+
+// SAFETY: each CPU has its own value, and only one program uses that value at a time.
+unsafe impl Sync for Scratch {}
+
+/// Returns this CPU's scratch memory. The lookup cannot fail, but the verifier requires the check.
+#[inline(always)]
+pub fn get() -> Result<&'static Scratch, DropReason> {
+    SCRATCH.get(0).ok_or(DropReason::Helper)
+}
+
+/// Returns the header for an unparsed packet in the network `vni`.
+///
+/// # Safety
+/// The caller must not use the result of an earlier call afterwards.
+#[inline(always)]
+pub unsafe fn header(vni: u32) -> Result<&'static mut Header, DropReason> {
+    // SAFETY: no other program runs on this CPU, and the caller guarantees that this program has no other reference.
+    let header = unsafe { &mut *get()?.header.get() };
+    *header = Header::new(vni);
+    Ok(header)
+}
