@@ -23,6 +23,7 @@ mod egress;
 mod encryption;
 mod explain;
 mod failover;
+mod firewall;
 mod harness;
 mod health;
 mod host_shutdown;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use aya::maps::{Map, MapError};
-use aya::programs::{ProgramFd, SchedClassifier};
+use aya::programs::{LinkOrder, ProgramError, ProgramFd, SchedClassifier};
 use aya::{Ebpf, EbpfError};
 use mesh_abi::{map, program};
 
@@ -24,8 +24,22 @@ pub enum LoadError {
     #[error("the BPF object has no traffic control program named {program}")]
     NoProgram { program: &'static str },
     /// The kernel rejected a program, typically in the verifier.
-    #[error("the kernel rejected BPF program {program}: {}", root_cause(source))]
-    Refused { program: &'static str, source: aya::programs::ProgramError },
+    #[error("the kernel rejected BPF program {program}: {}{}", root_cause(source), log_end(source))]
+    Refused { program: &'static str, source: ProgramError },
+}
+
+/// Number of lines at the end of the verifier's log that an error shows. The verifier logs its reason last.
+const LOG_LINES: usize = 12;
+
+/// Returns the end of the verifier's log, or an empty string if `error` has no log.
+fn log_end(error: &ProgramError) -> String {
+    let ProgramError::LoadError { verifier_log, .. } = error else { return String::new() };
+    let log = verifier_log.to_string();
+    let lines: Vec<_> = log.lines().collect();
+    match &lines[lines.len().saturating_sub(LOG_LINES)..] {
+        [] => String::new(),
+        end => format!("; the verifier's log ends with:\n{}", end.join("\n")),
+    }
 }
 
 fn hint(error: &EbpfError) -> &'static str {
@@ -88,8 +102,19 @@ impl Programs {
     pub fn attach(&mut self, at: &Attachment) -> Result<(), TcxError> {
         let pin = self.pins.link(at);
         let netns = self.netns.clone();
+        let order = self.order(at).unwrap_or_else(LinkOrder::first);
         let Ok(program) = self.program(at.hook) else { return Ok(()) };
-        tcx::attach_pinned(program, &netns, &at.interface, at.hook.direction(), &pin)
+        tcx::attach_pinned(program, &netns, &at.interface, at.hook.direction(), order, &pin)
+    }
+
+    /// Returns the position of a program that must not run first on its interface. On an uplink without Ethernet
+    /// headers, `uplink_ingress` must follow the program that adds the header.
+    fn order(&mut self, at: &Attachment) -> Option<LinkOrder> {
+        let before = Attachment { hook: Hook::IpUplinkIngress, interface: at.interface.clone() };
+        if at.hook != Hook::UplinkIngress || !self.pins.link(&before).exists() {
+            return None;
+        }
+        LinkOrder::after_program(self.program(before.hook).ok()?).ok()
     }
 
     /// Attaches or detaches the XDP program on the interface `uplink`, according to the requested XDP mode `wanted`.

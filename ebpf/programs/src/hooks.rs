@@ -7,10 +7,13 @@
 //! uplink (driver) ----> uplink_xdp --------> same uplink, or uplink_ingress
 //! uplink (incoming) --> uplink_ingress ----> task, tunnel, uplink or host
 //! VXLAN or TAP device > overlay_ingress ---> task, tunnel, uplink or host
-//! loopback -----------> loopback_ingress --> task, tunnel or host
+//! lo or mesh-host ----> loopback_ingress --> task, tunnel or host
 //! DNS server's veth --> dns_reply ---------> task
 //! uplink (outgoing) --> uplink_egress -----> network, or drop
 //! ```
+//!
+//! aya's macros wrap each entry point in another function. The large entry points are `#[inline(always)]`, because the
+//! wrapper's frame would otherwise cost 32 bytes of stack.
 #![expect(clippy::needless_pass_by_value, reason = "aya's macros define the signatures of the entry points")]
 
 mod egress;
@@ -22,7 +25,7 @@ mod sockmap;
 mod task;
 mod xdp;
 
-use aya_ebpf::bindings::sk_action::SK_PASS;
+use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_UNSPEC, sk_action::SK_PASS};
 use aya_ebpf::macros::{cgroup_skb, classifier, sk_msg, sock_ops, stream_verdict, xdp};
 use aya_ebpf::programs::{SkBuffContext, SkMsgContext, SockOpsContext, TcContext, XdpContext};
 use mesh_abi::{drop::DropReason, probe::CHECK_VNI};
@@ -62,6 +65,7 @@ macro_rules! run {
 
 /// Handles packets that a task sends. Attached at tc ingress of the task's host-side veth.
 #[classifier]
+#[inline(always)]
 pub fn task_egress(ctx: TcContext) -> i32 {
     if Skb(ctx.skb.skb).has_vlan_tag() {
         return drop_tagged(Skb(ctx.skb.skb));
@@ -72,6 +76,7 @@ pub fn task_egress(ctx: TcContext) -> i32 {
 /// Handles decapsulated and decrypted packets. Attached at tc ingress of the VXLAN device and the encryption TAP
 /// device.
 #[classifier]
+#[inline(always)]
 pub fn overlay_ingress(ctx: TcContext) -> i32 {
     if Skb(ctx.skb.skb).has_vlan_tag() {
         return drop_tagged(Skb(ctx.skb.skb));
@@ -81,6 +86,7 @@ pub fn overlay_ingress(ctx: TcContext) -> i32 {
 
 /// Handles packets that arrive from the underlay. Attached at tc ingress of each uplink.
 #[classifier]
+#[inline(always)]
 pub fn uplink_ingress(ctx: TcContext) -> i32 {
     if Skb(ctx.skb.skb).has_vlan_tag() {
         return finish(Skb(ctx.skb.skb), Verdict::PASS);
@@ -102,9 +108,26 @@ pub fn uplink_egress(ctx: TcContext) -> i32 {
     run!(ctx, overlay::to_uplink)
 }
 
-/// Handles requests from host processes to published ports, and replies from host processes to tasks. Attached at tc
-/// ingress of the loopback interface.
+/// Adds an Ethernet header to packets that arrive on an uplink without such headers, such as a VPN interface.
+/// [`uplink_ingress`] runs next on the same hook. If the header cannot be added, the packet goes directly to the host.
+///
+/// The kernel removes the header again, both when it passes the packet to the host and when it redirects a packet to
+/// such an uplink.
 #[classifier]
+pub fn ip_uplink_ingress(ctx: TcContext) -> i32 {
+    if Skb(ctx.skb.skb).add_ethernet_header().is_ok() { TC_ACT_UNSPEC } else { TC_ACT_OK }
+}
+
+/// Does the work of [`uplink_egress`] on an uplink without Ethernet headers.
+#[classifier]
+pub fn ip_uplink_egress(ctx: TcContext) -> i32 {
+    run!(ctx, overlay::to_ip_uplink)
+}
+
+/// Handles requests from host processes to published ports, and replies from host processes to tasks. Attached at tc
+/// ingress of the loopback interface, and of both ends of the veth pair `mesh-host`.
+#[classifier]
+#[inline(always)]
 pub fn loopback_ingress(ctx: TcContext) -> i32 {
     run!(ctx, loopback::from_host)
 }
@@ -173,6 +196,7 @@ fn drop_tagged(skb: Skb) -> i32 {
 /// are decapsulated, and all other packets go to `ingress::from_uplink`.
 #[inline(always)]
 fn from_uplink(skb: Skb) -> Result<Verdict, Reject> {
+    flow_cache::start_slow_path()?;
     match tunnel::read(skb) {
         // Do not decapsulate packets whose VNI is `CHECK_VNI`. They are connectivity probes between daemons. They must
         // pass through the kernel's network stack, so that they also test the host firewall and the VXLAN device.

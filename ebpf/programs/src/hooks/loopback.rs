@@ -4,6 +4,9 @@
 //! Such requests never reach an uplink. The hook intercepts them on the loopback interface and handles them like
 //! external requests. The replies are injected back into the loopback interface.
 //!
+//! The hook also runs on the veth pair between the node and its tasks. On `mesh-host`, it intercepts the requests of
+//! tasks to published ports before the firewall sees them. On `mesh-host-peer`, it takes the host's replies to tasks.
+//!
 //! ```text
 //! host process -> loopback_ingress -+- published port --> hooks::ingress -> backend
 //!                                   +- reply to a task -> reverse NAT ----> task
@@ -19,15 +22,16 @@ use crate::lb::host_reply;
 use crate::maps::config;
 use crate::packet::skb::Skb;
 use crate::packet::verdict::{Reject, Verdict};
-use crate::packet::{ETH_IPV4, Frame, Header, Packet, PacketKind, local_reply, nat, socket};
+use crate::packet::{ETH_IPV4, Frame, Packet, PacketKind, local_reply, nat, socket};
+use crate::scratch;
 
 /// Handles a packet on the loopback interface. Forwards the packet if it is a request to a published port, or a reply
 /// from the host to a task. Passes all other packets to the host.
 #[inline(always)]
 pub fn from_host(skb: Skb) -> Result<Verdict, Reject> {
     let Ok(config) = config() else { return Ok(Verdict::PASS) };
-    let mut header = Header::new(INGRESS_VNI);
-    let mut packet = Packet::new(skb, &mut header);
+    // SAFETY: the program parses only this packet.
+    let mut packet = Packet::new(skb, unsafe { scratch::header(INGRESS_VNI) }?);
     let Some(frontend) = requested(&mut packet, config) else {
         return match egress::find_reply_flow(&mut packet) {
             Some(flow) if packet.dst == TASK_CLIENT => egress::to_task(&mut packet, flow),

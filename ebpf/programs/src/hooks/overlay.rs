@@ -31,8 +31,9 @@ use crate::maps::{PEERS, config};
 use crate::packet::skb::{Skb, now};
 use crate::packet::verdict::{Reject, Verdict, count};
 use crate::packet::{
-    ETH_IPV4, ETH_IPV6, ETH_LEN, FRAGMENT_OFFSET, Frame, Header, Packet, PacketKind, early_fragments, nat,
+    ETH_IPV4, ETH_IPV6, ETH_LEN, FRAGMENT_OFFSET, Frame, Packet, PacketKind, early_fragments, nat,
 };
+use crate::scratch;
 use crate::shared::Lookup;
 use crate::tunnel::{encryption, overlay, probe};
 
@@ -40,6 +41,7 @@ use crate::tunnel::{encryption, overlay, probe};
 /// sender is another cluster node.
 #[inline(always)]
 pub fn from_tunnel(skb: Skb) -> Result<Verdict, Reject> {
+    flow_cache::start_slow_path()?;
     config()?;
     let key = tunnel_key(skb);
     if key == 0 {
@@ -64,8 +66,8 @@ pub fn from_peer(skb: Skb, vni: u32, node: Be32) -> Result<Verdict, Reject> {
         ETH_IPV6 => return Err(DropReason::Ipv6.into()),
         _ => return Err(DropReason::EtherType.into()),
     }
-    let mut header = Header::new(vni);
-    let mut packet = Packet::new(skb, &mut header);
+    // SAFETY: the program parses only this packet.
+    let mut packet = Packet::new(skb, unsafe { scratch::header(vni) }?);
     packet.read_ip()?;
     if packet.has_options() {
         return Err(DropReason::IpOptions.into());
@@ -82,7 +84,7 @@ pub fn from_peer(skb: Skb, vni: u32, node: Be32) -> Result<Verdict, Reject> {
         return probe::receive_check(&mut packet, node, config);
     }
     early_fragments::keep(&mut packet, node);
-    let arrival_key = flow_cache::key(&packet, flow_cache::tunnel_origin(vni));
+    flow_cache::note_arrival(&packet, flow_cache::tunnel_origin(vni), node)?;
     let verdict = if vni == INGRESS_VNI {
         ingress::from_tunnel(&mut packet, node, config)?
     } else {
@@ -91,7 +93,7 @@ pub fn from_peer(skb: Skb, vni: u32, node: Be32) -> Result<Verdict, Reject> {
     // Do not add a decrypted packet's flow to the flow cache. A cache hit would let later packets of the flow through
     // even if they arrived in plaintext.
     if !encryption::is_decrypted(skb) {
-        flow_cache::cache_verdict(&packet, &arrival_key, &verdict, node);
+        flow_cache::cache_verdict(&packet, &verdict);
     }
     Ok(verdict)
 }
@@ -139,13 +141,36 @@ pub fn to_uplink(skb: Skb) -> Result<Verdict, Reject> {
     if protocol != UDP || !first || u16::from_be_bytes([e0, e1]) != ETH_IPV4 || skb.is_own_tunnel() {
         return Ok(Verdict::PASS);
     }
+    outgoing_datagram(skb, ETH_LEN, version)
+}
+
+/// Does the work of [`to_uplink`] for a packet that starts with its IP header.
+#[inline(always)]
+pub fn to_ip_uplink(skb: Skb) -> Result<Verdict, Reject> {
+    let Some([version, _, _, _, _, _, f0, f1, _, protocol]) = skb.peek::<0, 10>() else {
+        return Ok(Verdict::PASS);
+    };
+    let first = u16::from_be_bytes([f0, f1]) & FRAGMENT_OFFSET == 0;
+    if protocol != UDP || !first || version >> 4 != 4 || skb.is_own_tunnel() {
+        return Ok(Verdict::PASS);
+    }
+    outgoing_datagram(skb, 0, version)
+}
+
+/// Drops an outgoing UDP datagram that imitates tunnel traffic, and tunnels a path check. `ip` is the offset of the IP
+/// header, and `version` is the first byte of that header.
+#[inline(always)]
+fn outgoing_datagram(skb: Skb, ip: u32, version: u8) -> Result<Verdict, Reject> {
     let config = config()?;
-    let port = ETH_LEN + u32::from(version & 15) * 4 + 2;
-    let from_here = skb.load::<4>(ETH_LEN + 12) == Some(config.data_path_addr.bytes());
+    let port = ip + u32::from(version & 15) * 4 + 2;
+    let from_here = skb.load::<4>(ip + 12) == Some(config.data_path_addr.bytes());
     if from_here && skb.load::<2>(port) == Some(config.data_path_port.bytes()) {
         return Err(DropReason::ForgedTunnel.into());
     }
     if from_here && skb.mark() == CHECK_MARK {
+        if ip == 0 {
+            skb.add_ethernet_header()?;
+        }
         return Ok(probe::send_check(skb, config));
     }
     Ok(Verdict::PASS)

@@ -9,8 +9,9 @@ use core::mem::{MaybeUninit, offset_of, size_of};
 
 use aya_ebpf::bindings::{__sk_buff, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, BPF_F_RECOMPUTE_CSUM};
 use aya_ebpf::helpers::{
-    bpf_csum_diff, bpf_csum_update, bpf_get_prandom_u32, bpf_ktime_get_coarse_ns, bpf_l3_csum_replace,
-    bpf_l4_csum_replace, bpf_skb_change_tail, bpf_skb_change_type, bpf_skb_load_bytes, bpf_skb_store_bytes,
+    bpf_check_mtu, bpf_csum_diff, bpf_csum_update, bpf_get_prandom_u32, bpf_ktime_get_coarse_ns,
+    bpf_l3_csum_replace, bpf_l4_csum_replace, bpf_skb_change_head, bpf_skb_change_tail, bpf_skb_change_type,
+    bpf_skb_load_bytes, bpf_skb_store_bytes,
 };
 use mesh_abi::drop::DropReason;
 
@@ -232,20 +233,21 @@ impl Skb {
     pub fn peek<const AT: usize, const N: usize>(self) -> Option<[u8; N]> {
         const { assert!(AT.is_multiple_of(2) && N.is_multiple_of(2), "the offset and length must be even") };
         let (data, end) = self.linear();
+        // Both branches read 16-bit words. Otherwise the compiler would spill each byte to its own stack slot.
+        let mut halves = [0; N];
         if data + AT + N > end {
-            return self.load(AT as u32);
+            let bytes: [u8; N] = self.load(AT as u32)?;
+            for at in 0..N / 2 {
+                halves[at] = u16::from_ne_bytes([bytes[at * 2], bytes[at * 2 + 1]]);
+            }
+        } else {
+            for (at, half) in halves[..N / 2].iter_mut().enumerate() {
+                // SAFETY: the bounds check above keeps the read inside the packet. The read is aligned, because `AT` is
+                // even and packets begin at even addresses.
+                *half = unsafe { half_at(data + AT + at * 2) };
+            }
         }
-        let mut bytes = MaybeUninit::<[u8; N]>::uninit();
-        let to = bytes.as_mut_ptr().cast::<u16>();
-        let mut half = 0;
-        while half < N / 2 {
-            // SAFETY: the bounds check above keeps the read inside the packet, and `half < N / 2` keeps the write
-            // inside `bytes`. The read is aligned, because `AT` is even and packets begin at even addresses.
-            unsafe { to.add(half).write_unaligned(half_at(data + AT + half * 2)) };
-            half += 1;
-        }
-        // SAFETY: `N` is even, so the loop has written all `N` bytes.
-        Some(unsafe { bytes.assume_init() })
+        Some(core::array::from_fn(|at| halves[at / 2].to_ne_bytes()[at % 2]))
     }
 
     /// Updates the whole-packet checksum (`CHECKSUM_COMPLETE`) after a header has been inserted. The packet has such a
@@ -324,6 +326,27 @@ impl Skb {
         // SAFETY: the context is valid. The call invalidates packet pointers; the verifier rejects any later use of
         // them.
         ok(unsafe { bpf_skb_change_tail(self.0, len, 0) })
+    }
+
+    /// Prepends an Ethernet header with zero MAC addresses to a packet that starts with its IP header.
+    #[inline(always)]
+    pub fn add_ethernet_header(self) -> Result<(), DropReason> {
+        // SAFETY: the context is valid. The call invalidates packet pointers; the verifier rejects any later use of
+        // them.
+        ok(unsafe { bpf_skb_change_head(self.0, 14, 0) })?;
+        // SAFETY: `self.0` is the context of the running program.
+        let ether_type = unsafe { (&raw const (*self.0).protocol).read_volatile() } as u16;
+        self.store(12, &ether_type)
+    }
+
+    /// Returns the MTU in bytes of the interface `ifindex`, or `u32::MAX` if the interface does not exist.
+    #[inline(always)]
+    pub fn interface_mtu(self, ifindex: u32) -> u32 {
+        let mut mtu = u32::MAX;
+        // SAFETY: `self.0` is the context of the running program, and `mtu` outlives the call. The helper stores the
+        // MTU in `mtu` whatever the result of its size check is.
+        unsafe { bpf_check_mtu(self.0.cast(), ifindex, &raw mut mtu, 0, 0) };
+        mtu
     }
 
     /// Sets the packet type to `PACKET_HOST`, so that the receiving stack accepts the packet regardless of its original
