@@ -77,7 +77,7 @@ kernel_releases() {
 unpack_kernel() {
     local parts
     # Since Linux 6.19, Debian ships the image and the modules in separate packages.
-    parts=$(debian apt-cache depends "linux-image-$1" | awk '$2 ~ /^linux-(binary|modules)-/ { print $2 }')
+    parts=$(debian apt-cache depends "linux-image-$1" | awk '$2 ~ /^linux-(base|binary|modules)-[0-9]/ { print $2 }')
     unpack "linux-image-$1" $parts
     cp "$(find . -name 'vmlinuz*' -type f -print -quit)" vmlinuz
     (tool usr/sbin/depmod -b . "$1")
