@@ -12,7 +12,6 @@ use mesh_dataplane::check_kernel;
 use mesh_identity::files::{FileError, create_private_dir};
 use mesh_process::essential;
 use mesh_rpc::priority;
-use tokio::runtime::{Builder, Handle, Runtime};
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use nix::libc::SIGPWR;
@@ -20,6 +19,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::prctl::set_dumpable;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use sd_notify::NotifyState;
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -128,7 +128,8 @@ pub fn stop_tasks(config: &Config) -> Result<(), StartError> {
 
 /// Runs `work` on a new Tokio runtime, and then drops the runtime's remaining tasks.
 fn block_on<T>(work: impl Future<Output = T>) -> io::Result<T> {
-    let runtime = Builder::new_multi_thread().on_thread_start(priority::reset_current_thread).enable_all().build()?;
+    let runtime =
+        Builder::new_multi_thread().on_thread_start(priority::reset_current_thread).enable_all().build()?;
     essential::enforce(true);
     let result = runtime.block_on(work);
     essential::enforce(false);

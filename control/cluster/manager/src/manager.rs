@@ -195,7 +195,11 @@ impl Manager {
         let leader = {
             let runtime = priority::leader();
             let _spawn_on_leader_runtime = runtime.enter();
-            essential::spawn_until("leader loop", stopped, leader::run(raft.clone(), inbox, nodes, stopping.clone()))
+            essential::spawn_until(
+                "leader loop",
+                stopped,
+                leader::run(raft.clone(), inbox, nodes, stopping.clone()),
+            )
         };
         let stop = stopping.drop_guard();
         Ok(Self {
