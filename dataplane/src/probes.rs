@@ -82,9 +82,9 @@ fn publish(sender: &watch::Sender<ProbeResults>, results: ProbeResults) {
 
 struct Prober {
     map: Hash<Be32, ProbedPeer>,
-    /// UDP socket for sending liveness probes, bound to this node's address for overlay traffic. It is not opened until
+    /// UDP socket for sending liveness probes, with the data path address that it is bound to. It is not opened until
     /// there is a node to probe.
-    socket: Option<UdpSocket>,
+    socket: Option<(IpAddr, UdpSocket)>,
     peers: BTreeMap<Ipv4Addr, Peer>,
 }
 
@@ -104,12 +104,13 @@ impl Prober {
             return Ok(());
         }
         self.read_replies(state)?;
-        let socket = self.socket.take().map_or_else(|| open(state.node.data_path_addr), Ok);
-        let socket = socket.map_err(failed)?;
+        let own = state.node.data_path_addr;
+        let socket = self.socket.take().filter(|(bound, _)| *bound == own);
+        let socket = socket.map_or_else(|| open(own), |(_, socket)| Ok(socket)).map_err(failed)?;
         for (address, peer) in &mut self.peers {
             peer.send_probes(*address, &socket);
         }
-        self.socket = Some(socket);
+        self.socket = Some((own, socket));
         Ok(())
     }
 

@@ -174,6 +174,11 @@ impl Reconciler {
             }
             self.left_out.clone_from(&left_out);
         }
+        let address = state.node.data_path_addr;
+        if self.applied.borrow().state.as_ref().is_some_and(|old| old.node.data_path_addr != address) {
+            // Routes and cached uplinks refer to the previous address.
+            self.clear_cache();
+        }
         let services = Arc::new(ServiceNumbers::of(&state));
         self.applied.send_replace(Applied { state: Some(Arc::new(state)), services });
         Ok(Report { left_out, ..self.reconcile(None).await? })

@@ -5,6 +5,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
+mod addresses;
 mod at_rest;
 mod bad_input;
 mod bpf_memory;

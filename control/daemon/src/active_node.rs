@@ -26,6 +26,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::Channel;
 
+use crate::address_follower::AddressFollower;
 use crate::certificate_renewer::{CertificateRenewer, system_clock};
 use crate::config::Config;
 use crate::error::DaemonError;
@@ -48,6 +49,7 @@ pub struct ActiveNode {
     keys: Keys,
     files: IdentityDir,
     tls: ReloadableTls,
+    managers: KnownManagers,
     lifecycle: ManagerLifecycle,
     dataplane: Arc<Dataplane>,
     network: Network,
@@ -107,7 +109,9 @@ impl ActiveNode {
         encryption::load_keys(&config.run_dir);
         let tls = ReloadableTls::new(&keys.identity(), state.identity().load_trust()?)?;
         let saved = SavedStateFile::new(state.view()).load()?;
-        let membership_file = MembershipFile::new(state.clone(), membership.clone());
+        let membership_file = MembershipFile::new(state.clone(), membership);
+        let addresses = AddressFollower::start(membership_file.clone()).await;
+        let membership = membership_file.now();
         let managers = KnownManagers::new(membership.managers.clone());
         // Start the manager component and the agent's session first, so that the node sends heartbeats. The remaining
         // steps can be slow, and the leader marks a node as down if it stays silent for too long.
@@ -127,8 +131,7 @@ impl ActiveNode {
         let settings = SessionSettings {
             node: membership.node,
             tls: tls.clone(),
-            advertise_addr: membership.advertise_addr,
-            data_path_addr: membership.data_path_addr,
+            addresses: addresses.reported(),
             outbox: agent.outbox.clone(),
             events: agent.events.clone(),
             requests: api.request_server(),
@@ -160,7 +163,9 @@ impl ActiveNode {
         };
         tokio::spawn(renewing.run(agent_cancel.clone()));
         let running = Running { session, end_session, stop_agent };
-        match start_agent(config, state, &membership, image_channel, inbox, agent_cancel.clone()).await {
+        match start_agent(config, state, &membership, addresses, image_channel, inbox, agent_cancel.clone())
+            .await
+        {
             Ok((dataplane, network, runtime)) => {
                 let standalone = (membership.runtime != NodeRuntime::Docker).then(|| {
                     let (events, manager) = (agent.events.clone(), manager_channel.clone());
@@ -175,6 +180,7 @@ impl ActiveNode {
                     keys,
                     files,
                     tls,
+                    managers,
                     lifecycle,
                     dataplane,
                     network,
@@ -212,6 +218,11 @@ impl ActiveNode {
     /// Returns the node's TLS identity and trusted root certificates.
     pub fn tls(&self) -> &ReloadableTls {
         &self.tls
+    }
+
+    /// Returns the manager addresses that this node knows.
+    pub fn managers(&self) -> &KnownManagers {
+        &self.managers
     }
 
     /// Persists and activates the certificate and trusted roots received when rejoining. Fails if they cannot be
@@ -363,6 +374,7 @@ async fn start_agent(
     config: &Config,
     state: &StateDir,
     membership: &Membership,
+    addresses: AddressFollower,
     image_channel: watch::Receiver<Option<Channel>>,
     inbox: Inbox,
     stop: CancellationToken,
@@ -376,7 +388,13 @@ async fn start_agent(
     let runtime = membership.runtime.config(config).open().await;
     let runtime = runtime.map_err(|error| DaemonError::part("runtime", &error))?;
     let facts = node_facts::gather(config, membership).await;
-    tokio::spawn(node_facts::follow(facts.clone(), config.uplinks.clone(), inbox.events(), stop.clone()));
+    tokio::spawn(node_facts::follow(
+        facts.clone(),
+        config.uplinks.clone(),
+        addresses,
+        inbox.events(),
+        stop.clone(),
+    ));
     tokio::spawn(node_description::follow("xdp", dataplane.xdp_status().await));
     tokio::spawn(node_description::follow("socket-lb", dataplane.socket_lb_status().await));
     tokio::spawn(mesh_agent::reachability::follow(dataplane.probe_results(), inbox.events()));

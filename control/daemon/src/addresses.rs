@@ -1,37 +1,47 @@
-//! Selects the node's listen, advertise and data path addresses from the user's input and the host's interfaces.
+//! Selects the node's listen, advertise and data path addresses from the user's input and the host's interfaces, and
+//! selects them again when the input or the interfaces change.
 
-use std::net::{IpAddr, SocketAddr};
+mod host;
+#[cfg(test)]
+mod tests;
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use mesh_rpc::MANAGEMENT_PORT;
-use nix::ifaddrs::getifaddrs;
-use nix::net::if_::InterfaceFlags;
+use serde::{Deserialize, Serialize};
 
-use crate::config::listen_addr;
+use self::host::candidates;
+pub use self::host::{Host, LocalAddress, Rank, local_addresses, route_source};
+use crate::config::{Config, listen_addr};
 use crate::error::DaemonError;
 
-/// An IPv4 address assigned to one of the host's interfaces.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LocalAddress {
-    /// Interface name, such as `eth0`.
-    pub interface: String,
-    pub address: IpAddr,
-    /// Whether the address can be selected automatically: the interface is up and is not a loopback, and the address is
-    /// not link-local.
-    pub usable: bool,
+const UNSPECIFIED: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+
+/// The listen address of a node for which the user has specified none.
+const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(UNSPECIFIED, MANAGEMENT_PORT);
+
+/// Unparsed addresses from an init or join request, or from the daemon's flags. `None` means not specified.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RequestedAddresses<'a> {
+    /// Listen address: `ADDR`, `ADDR:PORT` or `:PORT`.
+    pub listen: Option<&'a str>,
+    /// Advertise address: `ADDR[:PORT]` or an interface name.
+    pub advertise: Option<&'a str>,
+    /// Data path address: `ADDR` or an interface name.
+    pub data_path: Option<&'a str>,
 }
 
-/// Returns the host's IPv4 addresses, or an empty list if they cannot be read.
-pub fn local_addresses() -> Vec<LocalAddress> {
-    let Ok(all) = getifaddrs() else { return Vec::new() };
-    all.filter_map(|entry| {
-        let address = entry.address?.as_sockaddr_in()?.ip();
-        let flags = entry.flags;
-        let usable = flags.contains(InterfaceFlags::IFF_UP)
-            && !flags.contains(InterfaceFlags::IFF_LOOPBACK)
-            && !address.is_link_local();
-        Some(LocalAddress { interface: entry.interface_name, address: address.into(), usable })
-    })
-    .collect()
+impl<'a> RequestedAddresses<'a> {
+    /// Takes the listen, advertise and data path addresses, in that order. An empty string counts as not specified.
+    pub fn new(texts: [&'a Option<String>; 3]) -> Self {
+        let [listen, advertise, data_path] = texts.map(|text| text.as_deref().filter(|it| !it.is_empty()));
+        Self { listen, advertise, data_path }
+    }
+
+    /// Returns the addresses that the daemon's flags specify.
+    pub fn flags(config: &'a Config) -> Self {
+        Self::new([&config.listen_addr, &config.advertise_addr, &config.data_path_addr])
+    }
 }
 
 /// The addresses that a node uses to communicate with other nodes.
@@ -45,52 +55,201 @@ pub struct Addresses {
     pub advertise_port: u16,
     /// IP address of this node's overlay tunnel endpoint.
     pub data_path: IpAddr,
+    pub origins: Origins,
 }
 
-/// Unparsed addresses from an init or join request, or from the daemon's configuration. `None` selects the default.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct RequestedAddresses<'a> {
-    /// Listen address: `ADDR`, `ADDR:PORT` or `:PORT`.
-    pub listen: Option<&'a str>,
-    /// Advertise address: `ADDR[:PORT]` or an interface name.
-    pub advertise: Option<&'a str>,
-    /// Data path address: `ADDR` or an interface name.
-    pub data_path: Option<&'a str>,
+/// The record of how each of a node's addresses was selected.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Origins {
+    listen: Origin,
+    advertise: Origin,
+    data_path: Origin,
+}
+
+impl Origins {
+    /// Returns whether nothing is recorded, as in the state that an older meshd saved.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Returns origins that preserve `addresses`, for a node that has not recorded how they were selected.
+    pub fn preserving(addresses: &Addresses) -> Self {
+        let Addresses { listen, advertise, advertise_port: port, data_path, .. } = *addresses;
+        let origin = |requested| Origin { requested, ..Origin::default() };
+        let advertised =
+            if port == listen.port() { advertise.to_string() } else { format!("{advertise}:{port}") };
+        Self {
+            listen: Origin::default(),
+            advertise: origin(Some(advertised)),
+            data_path: origin((data_path != advertise).then(|| data_path.to_string())),
+        }
+    }
+}
+
+/// The record of how one address was selected.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Origin {
+    /// Value of the daemon's flag when the daemon last started.
+    flag: Option<String>,
+    /// Value that the user specified last, in a request or in the flag. `None` selects the default.
+    requested: Option<String>,
+    /// Name of the interface that last had the address. `None` if the host has never had the address.
+    interface: Option<String>,
+}
+
+impl Origin {
+    /// Records the values that a request and the daemon's flag specify. Returns `true` if they replace the previous
+    /// choice. An unchanged flag replaces nothing, so the value of a request that overrode it survives a restart.
+    fn update(&mut self, request: Option<&str>, flag: Option<&str>) -> bool {
+        let old_flag = std::mem::replace(&mut self.flag, flag.map(str::to_owned));
+        let flag_applies = old_flag != self.flag && (flag.is_some() || old_flag == self.requested);
+        let is_replaced = request.is_some() || flag_applies;
+        if is_replaced {
+            (self.requested, self.interface) = (request.or(flag).map(str::to_owned), None);
+        }
+        is_replaced
+    }
+
+    /// Returns the address to use instead of `current`, and records its interface.
+    ///
+    /// The result is the first of these that the host has: the requested address (or `default` if none was requested),
+    /// `current`, and the only address of the interface that last had `current`. Otherwise it is `current`.
+    fn follow(&mut self, current: IpAddr, default: Option<IpAddr>, machine: &[LocalAddress]) -> IpAddr {
+        let parse = |text: &String| parse_reachable("", text, machine).ok().map(|(address, _)| address);
+        let preferred = self.requested.as_ref().map_or(default, parse);
+        let mut successors = machine.iter().filter(|local| {
+            local.rank != Rank::Excluded && self.interface.as_ref() == Some(&local.interface)
+        });
+        let successor = successors.next().filter(|_| successors.next().is_none());
+        let known = preferred.into_iter().chain([current]).find_map(|address| assigned(address, machine));
+        let Some(found) = known.or(successor) else { return current };
+        self.interface = Some(found.interface.clone());
+        found.address
+    }
 }
 
 impl Addresses {
-    /// Parses the requested addresses and fills in defaults. `default_listen` and `uplinks` come from the daemon's
-    /// configuration, and `machine` lists the host's addresses.
+    /// Selects the addresses of a node that creates or joins a cluster. `request` takes precedence over `flags`.
     ///
-    /// Fails if an address is invalid, or if an advertise address must be selected and there is not exactly one
+    /// Fails if an address is invalid, or if the advertise address must be detected and there is not exactly one
     /// candidate.
     pub fn resolve(
-        requested: RequestedAddresses<'_>,
-        default_listen: SocketAddr,
-        uplinks: &[String],
+        request: RequestedAddresses<'_>,
+        flags: RequestedAddresses<'_>,
+        host: Host<'_>,
+    ) -> Result<Self, DaemonError> {
+        let mut addresses = Self {
+            listen: DEFAULT_LISTEN,
+            advertise: UNSPECIFIED,
+            advertise_port: MANAGEMENT_PORT,
+            data_path: UNSPECIFIED,
+            origins: Origins::default(),
+        };
+        addresses.apply(request, flags, host.addresses)?;
+        if addresses.advertise.is_unspecified() {
+            addresses.advertise = host.detect()?;
+        }
+        if addresses.data_path.is_unspecified() {
+            addresses.data_path = addresses.advertise;
+        }
+        Ok(addresses.follow(host.addresses))
+    }
+
+    /// Returns a cluster member's addresses after applying `request` and those `flags` that have changed since the last
+    /// call. Fails if a new address is invalid, or if it is a listen or data path address that the host does not have.
+    pub fn change(
+        self,
+        request: RequestedAddresses<'_>,
+        flags: RequestedAddresses<'_>,
         machine: &[LocalAddress],
     ) -> Result<Self, DaemonError> {
-        let listen = match requested.listen {
-            Some(text) => listen_addr(text)
-                .map_err(|_| invalid("ListenAddr", text, "expected ADDR, ADDR:PORT or :PORT"))?,
-            None => default_listen,
-        };
-        let (advertise, advertise_port) = match requested.advertise {
-            Some(text) => parse_reachable("AdvertiseAddr", text, machine)?,
-            None if !listen.ip().is_unspecified() => (listen.ip(), None),
-            None => (only_address(uplinks, machine)?, None),
-        };
-        let data_path = match requested.data_path {
-            Some(text) => parse_reachable("DataPathAddr", text, machine)?.0,
-            // Prefer a non-loopback address for overlay traffic, because a loopback address cannot be a tunnel
-            // endpoint. This case arises when installers for single-host setups advertise a loopback address.
-            None if advertise.is_loopback() => {
-                machine.iter().find(|local| local.usable).map_or(advertise, |local| local.address)
-            }
-            None => advertise,
-        };
-        Ok(Self { listen, advertise, advertise_port: advertise_port.unwrap_or(listen.port()), data_path })
+        let mut addresses = self.follow(machine);
+        addresses.apply(request, flags, machine)?;
+        Ok(addresses.follow(machine))
     }
+
+    fn apply(
+        &mut self,
+        request: RequestedAddresses<'_>,
+        flags: RequestedAddresses<'_>,
+        machine: &[LocalAddress],
+    ) -> Result<(), DaemonError> {
+        let Origins { listen, advertise, data_path } = &mut self.origins;
+        if advertise.update(request.advertise, flags.advertise)
+            && let Some(text) = &advertise.requested
+        {
+            self.advertise = parse_reachable("AdvertiseAddr", text, machine)?.0;
+        }
+        if listen.update(request.listen, flags.listen) {
+            self.listen =
+                listen.requested.as_ref().map_or(Ok(DEFAULT_LISTEN), |it| parse_listen(it, machine))?;
+            if advertise.requested.is_none() && !self.listen.ip().is_unspecified() {
+                self.advertise = parse_reachable("ListenAddr", &self.listen.to_string(), machine)?.0;
+            }
+        }
+        if data_path.update(request.data_path, flags.data_path)
+            && let Some(text) = &data_path.requested
+        {
+            self.data_path = parse_data_path(text, machine)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the addresses to use now that the host has the addresses `machine`. An address that has disappeared is
+    /// replaced by the new address of its interface. It is kept if that interface has no address or several.
+    #[must_use]
+    pub fn follow(mut self, machine: &[LocalAddress]) -> Self {
+        let Origins { listen, advertise, data_path } = &mut self.origins;
+        self.listen.set_ip(listen.follow(self.listen.ip(), None, machine));
+        self.advertise = advertise.follow(self.advertise, Some(self.listen.ip()), machine);
+        let with_port = advertise.requested.as_ref().and_then(|text| text.parse::<SocketAddr>().ok());
+        self.advertise_port = with_port.unwrap_or(self.listen).port();
+        // A tunnel endpoint must be an address of this host that is not a loopback address. The advertise address may
+        // be neither, for example behind NAT or in a single-host setup.
+        let mut default =
+            Some(self.advertise).filter(|it| !it.is_loopback() && assigned(*it, machine).is_some());
+        if data_path.interface.is_none() || self.data_path.is_loopback() {
+            default = default.or(candidates(machine.iter()).first().map(|local| local.address));
+        }
+        self.data_path = data_path.follow(self.data_path, default, machine);
+        self
+    }
+
+    /// Returns whether the host can receive overlay traffic at the data path address.
+    ///
+    /// A lost carrier is ignored on the interface that also has the advertise address. The leader detects that failure
+    /// from the missing heartbeats.
+    pub fn has_data_path(&self, machine: &[LocalAddress]) -> bool {
+        let is_shared = self.origins.data_path.interface == self.origins.advertise.interface;
+        assigned(self.data_path, machine).is_some_and(|local| local.has_carrier || is_shared)
+    }
+}
+
+fn assigned(address: IpAddr, machine: &[LocalAddress]) -> Option<&LocalAddress> {
+    machine.iter().find(|local| local.address == address)
+}
+
+const NOT_ASSIGNED: &str = "no interface of this host has the address; specify one of the host's addresses";
+
+fn parse_listen(text: &str, machine: &[LocalAddress]) -> Result<SocketAddr, DaemonError> {
+    let refused = |reason| invalid("ListenAddr", text, reason);
+    let addr = listen_addr(text).map_err(|_| refused("expected ADDR, ADDR:PORT or :PORT"))?;
+    let ip = addr.ip();
+    let is_foreign =
+        ip.is_ipv4() && !ip.is_unspecified() && !ip.is_loopback() && assigned(ip, machine).is_none();
+    if is_foreign { Err(refused(NOT_ASSIGNED)) } else { Ok(addr) }
+}
+
+fn parse_data_path(text: &str, machine: &[LocalAddress]) -> Result<IpAddr, DaemonError> {
+    let reason = match parse_reachable("DataPathAddr", text, machine)? {
+        (_, Some(_)) => "the address cannot have a port; use --data-path-port when you create the cluster",
+        (address, None) if address.is_loopback() => "other nodes cannot reach a loopback address",
+        (address, None) if assigned(address, machine).is_none() => NOT_ASSIGNED,
+        (address, None) => return Ok(address),
+    };
+    Err(invalid("DataPathAddr", text, reason))
 }
 
 fn invalid(field: &'static str, value: &str, reason: &str) -> DaemonError {
@@ -145,23 +304,6 @@ fn interface_address(
     }
 }
 
-/// Returns the only usable address on the interfaces in `uplinks`, or on any interface if `uplinks` is empty. Fails if
-/// there is no usable address or more than one.
-fn only_address(uplinks: &[String], machine: &[LocalAddress]) -> Result<IpAddr, DaemonError> {
-    let mut candidates = machine
-        .iter()
-        .filter(|local| local.usable && (uplinks.is_empty() || uplinks.contains(&local.interface)));
-    match (candidates.next(), candidates.next()) {
-        (Some(only), None) => Ok(only.address),
-        (None, _) => Err(DaemonError::NoAddress),
-        (Some(_), Some(_)) => {
-            let named = |local: &LocalAddress| format!("{} on interface {}", local.address, local.interface);
-            let usable = machine.iter().filter(|local| local.usable);
-            Err(DaemonError::ManyAddresses { addresses: usable.map(named).collect() })
-        }
-    }
-}
-
 /// Normalizes a manager address (`ADDR[:PORT]` or `NAME[:PORT]`) to `HOST:PORT`. The port defaults to 2377. Fails if
 /// the host is malformed or the port is invalid or 0.
 pub fn remote(text: &str) -> Result<String, DaemonError> {
@@ -179,83 +321,4 @@ pub fn remote(text: &str) -> Result<String, DaemonError> {
         && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.'))
         && host.bytes().any(|byte| byte.is_ascii_alphabetic());
     if named && port != 0 { Ok(format!("{host}:{port}")) } else { Err(refused()) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn machine() -> Vec<LocalAddress> {
-        let local = |interface: &str, address: [u8; 4], usable| LocalAddress {
-            interface: interface.into(),
-            address: address.into(),
-            usable,
-        };
-        vec![
-            local("lo", [127, 0, 0, 1], false),
-            local("eth0", [192, 0, 2, 11], true),
-            local("eth1", [198, 51, 100, 4], true),
-            local("eth1", [198, 51, 100, 5], true),
-        ]
-    }
-
-    fn resolve(requested: RequestedAddresses<'_>, uplinks: &[&str]) -> Result<Addresses, String> {
-        let uplinks: Vec<String> = uplinks.iter().map(|name| (*name).to_owned()).collect();
-        Addresses::resolve(requested, ([0, 0, 0, 0], 2377).into(), &uplinks, &machine())
-            .map_err(|error| error.to_string())
-    }
-
-    #[test]
-    fn explicit_addresses_override_defaults() {
-        let requested = RequestedAddresses {
-            listen: Some(":2400"),
-            advertise: Some("192.0.2.99:2500"),
-            data_path: Some("eth0"),
-        };
-        let settled = resolve(requested, &[]).unwrap();
-        assert_eq!(settled.listen.to_string(), "0.0.0.0:2400");
-        assert_eq!((settled.advertise.to_string().as_str(), settled.advertise_port), ("192.0.2.99", 2500));
-        assert_eq!(settled.data_path.to_string(), "192.0.2.11");
-    }
-
-    #[test]
-    fn advertise_address_is_detected_only_if_there_is_one_candidate() {
-        assert_eq!(
-            resolve(RequestedAddresses::default(), &["eth0"]).unwrap().advertise.to_string(),
-            "192.0.2.11"
-        );
-        let error = resolve(RequestedAddresses::default(), &[]).unwrap_err();
-        assert!(error.contains("multiple addresses (192.0.2.11 on interface eth0"), "{error}");
-        assert!(resolve(RequestedAddresses::default(), &["eth9"]).unwrap_err().contains("--advertise-addr"));
-    }
-
-    #[test]
-    fn error_for_invalid_address_includes_field_name() {
-        for text in ["0.0.0.0", "224.0.0.1", "::1", "eth1", "eth9", "192.0.2.11:0", "", "300.1.1.1"] {
-            let error =
-                resolve(RequestedAddresses { advertise: Some(text), ..RequestedAddresses::default() }, &[])
-                    .unwrap_err();
-            assert!(error.starts_with("invalid AdvertiseAddr"), "{text:?}: {error}");
-        }
-        let error =
-            resolve(RequestedAddresses { listen: Some("x:y"), ..RequestedAddresses::default() }, &["eth0"])
-                .unwrap_err();
-        assert!(error.starts_with("invalid ListenAddr"), "{error}");
-    }
-
-    #[test]
-    fn manager_address_is_validated_and_port_defaults_to_2377() {
-        for (text, addr) in [
-            ("192.0.2.11", "192.0.2.11:2377"),
-            ("192.0.2.11:99", "192.0.2.11:99"),
-            ("n1.example", "n1.example:2377"),
-            ("n1:2400", "n1:2400"),
-            ("::1", "[::1]:2377"),
-        ] {
-            assert_eq!(remote(text).unwrap(), addr);
-        }
-        for text in ["", ":", "n1:", "n1:0", "n1:99999", "1.2.3", "a b", "http://n1", "192.0.2.11:0"] {
-            assert!(remote(text).is_err(), "{text}");
-        }
-    }
 }

@@ -75,25 +75,28 @@ pub struct Settings {
     pub host: Option<String>,
     /// TCP address on which a manager accepts connections from other nodes [default: 0.0.0.0:2377].
     ///
-    /// Used when a `swarm init` or `swarm join` request does not specify one. The node keeps the address until it
-    /// leaves the cluster.
+    /// Used when a `swarm init` or `swarm join` request does not specify one. On a cluster member, a
+    /// value that differs from the one at the previous start replaces the node's address.
     #[arg(long, value_name = "ADDR[:PORT]", env = "MESHD_LISTEN_ADDR")]
     pub listen_addr: Option<String>,
     /// IPv4 address or interface that other nodes use to reach this node [default: detected].
     ///
     /// An address may include a port; otherwise the listen port is advertised. The default is the listen address,
-    /// unless that is 0.0.0.0. In that case it is the only address of the `--uplink` interfaces or of the host, and
-    /// init and join fail if there are several.
+    /// unless that is 0.0.0.0. In that case, `swarm join` uses the source address of the route to the manager, and
+    /// `swarm init` uses the only address of the host's NICs or, if they have none, of its virtual interfaces other
+    /// than Docker's bridges. `--uplink` limits the choice to the specified interfaces.
     ///
-    /// Used when a `swarm init` or `swarm join` request does not specify one. The node keeps the address until it
-    /// leaves the cluster.
+    /// If the address disappears from its interface, the node takes the interface's new address.
+    ///
+    /// Used when a `swarm init` or `swarm join` request does not specify one. On a cluster member, a
+    /// value that differs from the one at the previous start replaces the node's address.
     #[arg(long, value_name = "ADDR|IFACE", env = "MESHD_ADVERTISE_ADDR")]
     pub advertise_addr: Option<String>,
     /// IPv4 address or interface for overlay network traffic between nodes [default: the advertise address, unless
-    /// that is a loopback address].
+    /// that is a loopback address or belongs to a NAT gateway].
     ///
-    /// Used when a `swarm init` or `swarm join` request does not specify one. The node keeps the address until it
-    /// leaves the cluster.
+    /// Used when a `swarm init` or `swarm join` request does not specify one. On a cluster member, a
+    /// value that differs from the one at the previous start replaces the node's address.
     #[arg(long, value_name = "ADDR|IFACE", env = "MESHD_DATA_PATH_ADDR")]
     pub data_path_addr: Option<String>,
     /// UDP port for overlay network traffic in a cluster that is created on this node [default: 4789].

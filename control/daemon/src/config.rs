@@ -54,13 +54,13 @@ pub struct Config {
     pub run_dir: PathBuf,
     /// Path of the API's Unix socket. Defaults to `/run/meshd.sock`.
     pub socket: PathBuf,
-    /// Address on which a manager listens for other nodes, unless the init or join request overrides it. Defaults to
-    /// `0.0.0.0:2377`.
-    pub listen_addr: SocketAddr,
+    /// Address on which a manager listens for other nodes, unless the init or join request overrides it. `None`
+    /// selects `0.0.0.0:2377`.
+    pub listen_addr: Option<String>,
     /// Address or interface that other nodes use to reach this node. `None` selects one automatically.
     pub advertise_addr: Option<String>,
     /// Address or interface of the overlay tunnel endpoint. `None` selects the advertise address. If the advertise
-    /// address is a loopback address, another local address is preferred.
+    /// address is a loopback address or is not local, another local address is used.
     pub data_path_addr: Option<String>,
     /// UDP port for overlay traffic in a cluster that is created on this node. `None` selects 4789.
     pub data_path_port: Option<u16>,
@@ -162,7 +162,7 @@ impl Config {
             data_dir: absolute("data-dir", settings.data_dir.or(file.data_dir), "/var/lib/mesh")?,
             run_dir,
             socket: socket(host.as_deref().unwrap_or("unix:///run/meshd.sock"))?,
-            listen_addr: listen_addr(listen.as_deref().unwrap_or("0.0.0.0"))?,
+            listen_addr: listen.map(|text| listen_addr(&text)).transpose()?.map(|addr| addr.to_string()),
             advertise_addr: settings.advertise_addr.or(file.advertise_addr),
             data_path_addr: settings.data_path_addr.or(file.data_path_addr),
             data_path_port: settings.data_path_port.or(file.data_path_port),
@@ -313,7 +313,7 @@ mod tests {
         let config = Config::new(settings).unwrap();
         assert_eq!(config.data_dir, Path::new("/flag"));
         assert_eq!(config.uplinks, ["eth1"]);
-        assert_eq!(config.listen_addr.to_string(), "0.0.0.0:2400");
+        assert_eq!(config.listen_addr.unwrap(), "0.0.0.0:2400");
         assert_eq!(config.metrics_addr, Some(([127, 0, 0, 1], 9323).into()));
         assert_eq!(config.run_dir, Path::new("/run/mesh"));
         assert_eq!(config.generic["ssd"], GenericAmount::Discrete(2));

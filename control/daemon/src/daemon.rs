@@ -16,7 +16,7 @@ use std::time::Duration;
 use mesh_agent::network::dns_socket;
 use mesh_agent::node_description;
 use mesh_agent::session::SessionState;
-use mesh_api_server::backend::InitRequest;
+use mesh_api_server::backend::{InitRequest, JoinRequest};
 use mesh_api_server::engine::Engine;
 use mesh_api_server::remote_api::RemoteApi;
 use mesh_core::id::NodeId;
@@ -29,7 +29,7 @@ use tokio::task::JoinHandle;
 
 use self::init::NewCluster;
 use crate::active_node::{self, ActiveNode};
-use crate::addresses::{self, Addresses, RequestedAddresses};
+use crate::addresses::{Addresses, Host, RequestedAddresses, local_addresses, route_source};
 use crate::config::Config;
 use crate::error::DaemonError;
 use crate::keys::{Keys, LockedKeys, Stored};
@@ -87,7 +87,7 @@ impl Daemon {
     /// Restores the node from its data directory. If the node is in a cluster, starts its components. If it was
     /// interrupted while leaving a cluster, finishes leaving.
     ///
-    /// Fails if the saved state cannot be read or a component cannot start.
+    /// Fails if the saved state cannot be read, an address flag cannot be applied, or a component cannot start.
     pub async fn open(config: Config) -> Result<Self, DaemonError> {
         let state = StateDir::new(config.data_dir.clone());
         let api = RemoteApi::default();
@@ -100,13 +100,14 @@ impl Daemon {
             }
             Some(membership) => match Keys::load(state.identity())? {
                 Stored::Open(keys) => {
-                    let membership = runtime_choice::follow(&config, &state, membership).await?;
+                    let membership = apply_flags(&config, &state, membership).await?;
                     let member =
                         ActiveNode::start(&config, &state, membership, keys, ManagerStart::Reopen, &api)
                             .await?;
                     Status::Active(Arc::new(member))
                 }
                 Stored::Locked(keys) => {
+                    let membership = apply_flags(&config, &state, membership).await?;
                     tracing::warn!(
                         "manager is locked; run `meshctl swarm unlock` (existing tasks keep running)"
                     );
@@ -164,7 +165,7 @@ impl Daemon {
     /// start.
     pub async fn init(&self, request: InitRequest) -> Result<NodeId, DaemonError> {
         if request.force_new_cluster {
-            return self.force_new_cluster().await;
+            return self.force_new_cluster(&request).await;
         }
         self.begin_change()?;
         // Create the cluster in a separate tokio task, so that the creation completes even if the API request is
@@ -190,8 +191,7 @@ impl Daemon {
 
     async fn create_cluster(&self, request: InitRequest) -> Result<Arc<ActiveNode>, DaemonError> {
         let Inner { config, state, .. } = &*self.inner;
-        let addresses =
-            self.addresses(&[&request.listen_addr, &request.advertise_addr, &request.data_path_addr])?;
+        let addresses = self.first_addresses(requested_by_init(&request), &[]).await?;
         let new_cluster = NewCluster::new(config, request, &addresses)?;
         let listener = manager_lifecycle::listen(addresses.listen).await?;
         state.clear_cluster()?;
@@ -281,19 +281,54 @@ impl Daemon {
         watch.map_err(|error| DaemonError::part("DNS server", &error))
     }
 
-    /// Determines the node's addresses for an init or join request. `requested` holds the listen, advertise and data
-    /// path addresses, in that order. Missing or empty values fall back to the daemon's configuration.
-    fn addresses(&self, requested: &[&Option<String>; 3]) -> Result<Addresses, DaemonError> {
+    /// Selects the addresses of a node that is not in a cluster yet. `remotes` lists the managers through which the
+    /// node joins, and is empty for `swarm init`.
+    async fn first_addresses(
+        &self,
+        request: RequestedAddresses<'_>,
+        remotes: &[String],
+    ) -> Result<Addresses, DaemonError> {
         let config = &self.inner.config;
-        let [listen, advertise, data_path] =
-            requested.map(|text| text.as_deref().filter(|text| !text.is_empty()));
-        let requested = RequestedAddresses {
-            listen,
-            advertise: advertise.or(config.advertise_addr.as_deref()),
-            data_path: data_path.or(config.data_path_addr.as_deref()),
-        };
-        Addresses::resolve(requested, config.listen_addr, &config.uplinks, &addresses::local_addresses())
+        let flags = RequestedAddresses::flags(config);
+        let is_specified = request.advertise.or(flags.advertise).is_some();
+        let route_source = if is_specified { None } else { route_source(remotes).await };
+        let addresses = &local_addresses().await?;
+        Addresses::resolve(request, flags, Host { addresses, uplinks: &config.uplinks, route_source })
     }
+}
+
+fn requested_by_init(request: &InitRequest) -> RequestedAddresses<'_> {
+    RequestedAddresses::new([&request.listen_addr, &request.advertise_addr, &request.data_path_addr])
+}
+
+fn requested_by_join(request: &JoinRequest) -> RequestedAddresses<'_> {
+    RequestedAddresses::new([&request.listen_addr, &request.advertise_addr, &request.data_path_addr])
+}
+
+/// Returns the addresses of a cluster member after applying `request` and the daemon's flags. See
+/// [`Addresses::change`].
+async fn changed_addresses(
+    config: &Config,
+    membership: &Membership,
+    request: RequestedAddresses<'_>,
+) -> Result<Addresses, DaemonError> {
+    membership.addresses().change(request, RequestedAddresses::flags(config), &local_addresses().await?)
+}
+
+/// Applies the address and runtime flags of a restarted daemon to the saved `membership`, and persists the result.
+async fn apply_flags(
+    config: &Config,
+    state: &StateDir,
+    mut membership: Membership,
+) -> Result<Membership, DaemonError> {
+    let addresses = changed_addresses(config, &membership, RequestedAddresses::default()).await?;
+    let Addresses { listen, advertise, data_path, .. } = addresses;
+    tracing::info!(%listen, %advertise, %data_path, "selected the node's addresses");
+    if addresses != membership.addresses() {
+        membership.set_addresses(addresses);
+        state.save(&membership)?;
+    }
+    runtime_choice::follow(config, state, membership).await
 }
 
 /// Waits up to `timeout` for the agent to open its session with a manager. A timeout is logged instead of returned as

@@ -72,7 +72,7 @@ pub enum DaemonError {
          Use the \"docker info\" command to see the current swarm status of your node."
     )]
     JoinTimeout,
-    /// This node tried to rejoin with an expired certificate, but no manager admitted it before the timeout.
+    /// This node tried to rejoin its cluster, but no manager admitted it before the timeout.
     #[error(
         "cannot rejoin the cluster: no manager responded within 20 s; check that a manager is running and \
          try again"

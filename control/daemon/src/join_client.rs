@@ -160,6 +160,7 @@ impl JoinClient {
             advertise_addr: self.addresses.advertise,
             advertise_port: Some(self.addresses.advertise_port),
             data_path_addr: self.addresses.data_path,
+            address_origins: self.addresses.origins.clone(),
             managers: given.managers.iter().filter_map(|addr| addr.parse().ok()).collect(),
             runtime: self.runtime,
             leaving: false,

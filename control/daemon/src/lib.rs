@@ -27,6 +27,7 @@
 //! ```
 
 pub mod active_node;
+mod address_follower;
 pub mod addresses;
 pub mod args;
 pub mod certificate_renewer;

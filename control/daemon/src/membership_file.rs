@@ -122,6 +122,7 @@ mod tests {
             advertise_addr: [192, 0, 2, 11].into(),
             advertise_port: None,
             data_path_addr: [192, 0, 2, 11].into(),
+            address_origins: crate::addresses::Origins::default(),
             managers: Vec::new(),
             runtime: crate::runtime_choice::NodeRuntime::Native,
             leaving: false,

@@ -1,5 +1,5 @@
-//! Collects the host information that the agent needs (hostname, uplinks, MTU and resolver configuration) and polls it
-//! for changes, such as a new name server from a DHCP lease.
+//! Collects the host information that the agent needs (hostname, addresses, uplinks, MTU and resolver configuration)
+//! and polls it for changes, such as a new address or name server from a DHCP lease.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -16,6 +16,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use crate::address_follower::AddressFollower;
 use crate::config::Config;
 use crate::state::Membership;
 
@@ -64,10 +65,15 @@ async fn find_uplinks(named: &[String], data_path_addr: IpAddr) -> Result<Uplink
 pub async fn follow(
     facts: NodeFacts,
     named: Vec<String>,
+    addresses: AddressFollower,
     agent: UnboundedSender<Event>,
     stop: CancellationToken,
 ) {
-    stop.run_until_cancelled(report_changes(facts, agent, |known| refresh(known, &named))).await;
+    let (addresses, named) = (&addresses, &named);
+    let poll = |known| async move {
+        refresh(NodeFacts { data_path_addr: addresses.poll().await, ..known }, named).await
+    };
+    stop.run_until_cancelled(report_changes(facts, agent, poll)).await;
 }
 
 async fn report_changes<PollFuture: Future<Output = NodeFacts>>(

@@ -13,6 +13,7 @@ use mesh_identity::files::{FileError, create_private_dir, write_private};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use crate::addresses::{Addresses, Origins};
 use crate::runtime_choice::NodeRuntime;
 
 /// Format version of `node.json`.
@@ -44,6 +45,10 @@ pub struct Membership {
     pub advertise_port: Option<u16>,
     /// IP address of this node's overlay tunnel endpoint.
     pub data_path_addr: IpAddr,
+    /// The record of how the node's addresses were selected. It is omitted from the file if it is empty, so that the
+    /// checksum of an older file stays valid.
+    #[serde(default, skip_serializing_if = "Origins::is_empty")]
+    pub address_origins: Origins,
     /// Last known addresses of the managers.
     pub managers: Vec<SocketAddr>,
     /// Runtime that runs this node's tasks.
@@ -61,6 +66,28 @@ impl Membership {
     pub fn manager_addr(&self) -> SocketAddr {
         let port = self.advertise_port.unwrap_or(self.listen_addr.port());
         SocketAddr::new(self.advertise_addr, port)
+    }
+
+    /// Returns the node's addresses together with the record of how they were selected.
+    pub fn addresses(&self) -> Addresses {
+        let mut addresses = Addresses {
+            listen: self.listen_addr,
+            advertise: self.advertise_addr,
+            advertise_port: self.manager_addr().port(),
+            data_path: self.data_path_addr,
+            origins: self.address_origins.clone(),
+        };
+        if addresses.origins.is_empty() {
+            addresses.origins = Origins::preserving(&addresses);
+        }
+        addresses
+    }
+
+    pub fn set_addresses(&mut self, addresses: Addresses) {
+        let Addresses { listen, advertise, advertise_port, data_path, origins } = addresses;
+        (self.listen_addr, self.data_path_addr) = (listen, data_path);
+        (self.advertise_addr, self.advertise_port) = (advertise, Some(advertise_port));
+        self.address_origins = origins;
     }
 }
 
@@ -227,6 +254,7 @@ mod tests {
             advertise_addr: [192, 0, 2, 11].into(),
             advertise_port: Some(2377),
             data_path_addr: [192, 0, 2, 11].into(),
+            address_origins: Origins::default(),
             managers: vec![([192, 0, 2, 11], 2377).into()],
             runtime: NodeRuntime::Native,
             leaving: false,
@@ -246,6 +274,20 @@ mod tests {
         assert_eq!(state.load().unwrap(), None);
         assert!(!state.cluster().exists());
         state.forget().unwrap();
+    }
+
+    #[test]
+    fn membership_without_address_origins_keeps_its_addresses() {
+        use crate::addresses::{LocalAddress, Rank};
+        let old =
+            Membership { advertise_port: Some(2500), data_path_addr: [10, 0, 0, 1].into(), ..membership() };
+        assert!(!serde_json::to_string(&old).unwrap().contains("origins"), "the checksum must not change");
+        let machine = [("eth0", old.advertise_addr), ("eth1", old.data_path_addr)].map(|(name, address)| {
+            LocalAddress { interface: name.to_owned(), address, rank: Rank::Physical, has_carrier: true }
+        });
+        let mut new = old.clone();
+        new.set_addresses(old.addresses().follow(&machine));
+        assert_eq!(Membership { address_origins: Origins::default(), ..new }, old);
     }
 
     #[test]

@@ -40,7 +40,8 @@ pub struct InitArgs {
     #[arg(long, value_name = "AVAILABILITY", default_value = "active", value_parser = ["active", "pause", "drain"])]
     availability: String,
     /// Force create a new cluster from the current state, after a majority of managers is permanently lost. Services,
-    /// networks, join tokens and running tasks are kept. Never restart the lost managers with their old state
+    /// networks, join tokens and running tasks are kept. Only the address flags can be combined with this flag. Never
+    /// restart the lost managers with their old state
     #[arg(long)]
     force_new_cluster: bool,
     /// Show what --force-new-cluster would keep and which managers it would drop, without changing anything

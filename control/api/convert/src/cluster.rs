@@ -43,6 +43,34 @@ pub fn init_spec(request: &InitRequest) -> Result<ClusterSpec, ConvertError> {
     Ok(spec)
 }
 
+/// Fails if a `ForceNewCluster` request has a setting other than the node's addresses. The recovered cluster keeps its
+/// settings, so the value would have no effect. Values that clients send by default are accepted.
+pub fn check_force_new_cluster(request: &InitRequest) -> Result<(), ConvertError> {
+    const FIXED: &str = "the setting cannot be changed after the cluster was created";
+    const UPDATE: &str = "use `swarm update` afterwards";
+    let mut spec = SwarmSpec { name: String::new(), ..request.spec.clone() };
+    let autolock =
+        spec.encryption_config.auto_lock_managers.take() == Some(true) || request.auto_lock_managers;
+    let default_size = u32::from(ClusterSpec::default().subnet_prefix_len);
+    for (field, is_set, hint) in [
+        ("AutoLockManagers", autolock, UPDATE),
+        ("Spec", spec != SwarmSpec::default(), UPDATE),
+        ("DefaultAddrPool", !request.default_addr_pool.is_empty(), FIXED),
+        ("SubnetSize", ![0, default_size].contains(&request.subnet_size), FIXED),
+        ("DataPathPort", request.data_path_port != 0, FIXED),
+        ("Availability", !matches!(&*request.availability, "" | "active"), "use `node update` afterwards"),
+        ("Runtime", !request.runtime.is_empty(), "drain the node and restart meshd with --runtime"),
+    ] {
+        if is_set {
+            return Err(ConvertError::field(
+                field,
+                format!("cannot be combined with --force-new-cluster; {hint}"),
+            ));
+        }
+    }
+    Ok(())
+}
+
 fn pool(ranges: &[String]) -> Result<Vec<IpNet>, ConvertError> {
     let mut pool: Vec<IpNet> = Vec::new();
     for (at, text) in ranges.iter().enumerate() {
@@ -250,6 +278,28 @@ mod tests {
             {"AutoLockManagers":false}},"AutoLockManagers":false,"Availability":"","DefaultAddrPool":[],
             "SubnetSize":24}"#;
         assert_eq!(init(text).unwrap(), ClusterSpec::default());
+    }
+
+    #[test]
+    fn force_new_cluster_refuses_settings_that_it_would_ignore() {
+        let check = |text: &str| check_force_new_cluster(&decode(text.as_bytes()).unwrap());
+        check(
+            r#"{"AdvertiseAddr":"eth0","SubnetSize":24,"Availability":"active","Spec":{"Labels":null,
+            "Raft":{"ElectionTick":0},"EncryptionConfig":{"AutoLockManagers":false}}}"#,
+        )
+        .unwrap();
+        for (field, value) in [
+            ("AutoLockManagers", "true"),
+            ("Spec", r#"{"Orchestration":{"TaskHistoryRetentionLimit":5}}"#),
+            ("DefaultAddrPool", r#"["10.0.0.0/8"]"#),
+            ("SubnetSize", "26"),
+            ("DataPathPort", "4790"),
+            ("Availability", r#""drain""#),
+            ("Runtime", r#""docker""#),
+        ] {
+            let error = check(&format!(r#"{{"{field}":{value}}}"#)).unwrap_err().to_string();
+            assert!(error.contains(field), "{error}");
+        }
     }
 
     #[test]

@@ -36,6 +36,9 @@ pub async fn init(
     params: Params,
     Json(request): Json<InitRequest>,
 ) -> Result<Response, ApiError> {
+    if request.force_new_cluster {
+        cluster::check_force_new_cluster(&request)?;
+    }
     if params.flag("dryRun") {
         if !request.force_new_cluster {
             return Err(ApiError::field("dryRun", "requires ForceNewCluster"));

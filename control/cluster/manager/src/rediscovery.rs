@@ -18,6 +18,7 @@ use mesh_core::spec::Role;
 use mesh_core::store::Store;
 use mesh_identity::ReloadableTls;
 use mesh_raft::{Members, Raft};
+use mesh_rpc::MANAGEMENT_PORT;
 use mesh_rpc::client::{Liveness, connect_as, tls_error};
 use mesh_rpc::error::chain;
 use mesh_rpc::known_managers::KnownManagers;
@@ -45,7 +46,7 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A background job on the leader that sends the manager addresses to nodes whose agent is not connected.
 pub struct LostNodeFinder {
     pub raft: Raft,
-    /// This manager's address. Workers are assumed to listen on the same port.
+    /// This manager's address. Workers are assumed to listen on the same port or on the default port.
     pub own: SocketAddr,
     /// This node's certificate and trusted roots.
     pub tls: ReloadableTls,
@@ -73,14 +74,17 @@ impl LostNodeFinder {
 
     async fn announce_to(&self, store: &Store, nodes: impl Iterator<Item = &NodeId>) {
         let request = &AnnounceManagersRequest { managers: managers(store) };
-        let announcements = nodes.filter_map(|id| store.node(*id)).map(|node| async move {
-            let addr = self.listen_addr(node);
+        let mut targets = Vec::new();
+        for node in nodes.filter_map(|id| store.node(*id)) {
+            targets.extend(self.listen_addrs(node).into_iter().map(|addr| (node.id, addr)));
+        }
+        let announcements = targets.into_iter().map(|(node, addr)| async move {
             match timeout(ANNOUNCE_TIMEOUT, self.announce(addr, request.clone())).await {
                 Ok(Ok(())) => {
-                    tracing::info!(node = %node.id, %addr, "sent manager addresses to a disconnected node");
+                    tracing::info!(%node, %addr, "sent manager addresses to a disconnected node");
                 }
-                Ok(Err(error)) => tracing::debug!(node = %node.id, %addr, error, "failed to send manager addresses to a disconnected node"),
-                Err(_) => tracing::debug!(node = %node.id, %addr, "timed out sending manager addresses to a disconnected node"),
+                Ok(Err(error)) => tracing::debug!(%node, %addr, error, "failed to send manager addresses to a disconnected node"),
+                Err(_) => tracing::debug!(%node, %addr, "timed out sending manager addresses to a disconnected node"),
             }
         });
         iter(announcements)
@@ -88,10 +92,14 @@ impl LostNodeFinder {
             .await;
     }
 
-    /// Returns the address at which `node` is expected to listen.
-    fn listen_addr(&self, node: &Node) -> SocketAddr {
-        let default_addr = SocketAddr::new(node.status.addr, self.own.port());
-        node.manager.as_ref().map_or(default_addr, |manager| manager.addr)
+    /// Returns the addresses at which `node` may be listening.
+    fn listen_addrs(&self, node: &Node) -> BTreeSet<SocketAddr> {
+        match &node.manager {
+            Some(manager) => [manager.addr].into(),
+            None => {
+                [self.own.port(), MANAGEMENT_PORT].map(|port| SocketAddr::new(node.status.addr, port)).into()
+            }
+        }
     }
 
     async fn announce(&self, addr: SocketAddr, request: AnnounceManagersRequest) -> Result<(), String> {

@@ -188,21 +188,34 @@ pub fn record_certificate(
 /// Checks the addresses that node `id` reports. Fails if an address is not unicast or another node already uses it.
 ///
 /// Nodes may share a loopback advertise address. The addresses of nodes that are down or have left count as free.
-pub(crate) fn check_addresses(
+fn check_addresses(store: &Store, id: NodeId, addr: IpAddr, data_path_addr: IpAddr) -> Result<(), Refusal> {
+    check_host_addresses(addr, data_path_addr)?;
+    check_data_path_is_free(store, id, data_path_addr)?;
+    match other_live_nodes(store, id).find(|other| other.status.addr == addr && !addr.is_loopback()) {
+        Some(other) => Err(taken("advertise address", addr, other)),
+        None => Ok(()),
+    }
+}
+
+fn other_live_nodes(store: &Store, id: NodeId) -> impl Iterator<Item = &Arc<Node>> {
+    store.nodes().filter(move |node| node.id != id && !node.status.state.is_down_or_left())
+}
+
+fn taken(what: &'static str, address: IpAddr, owner: &Node) -> Refusal {
+    Refusal::invalid(
+        what,
+        format!("{address} is the address of node {}; each node needs its own address", owner.id),
+    )
+}
+
+/// Fails if a node other than `id` uses `data_path_addr`, unless that node is down or has left.
+pub(crate) fn check_data_path_is_free(
     store: &Store,
     id: NodeId,
-    addr: IpAddr,
     data_path_addr: IpAddr,
 ) -> Result<(), Refusal> {
-    check_host_addresses(addr, data_path_addr)?;
     let data_path_text = data_path_addr.to_string();
-    for other in store.nodes().filter(|node| node.id != id && !node.status.state.is_down_or_left()) {
-        let taken = |what, address| {
-            Refusal::invalid(
-                what,
-                format!("{address} is the address of node {}; each node needs its own address", other.id),
-            )
-        };
+    for other in other_live_nodes(store, id) {
         let published_on =
             other.description.engine_labels.get(label::PUBLISHED_ON).map_or("", String::as_str);
         // Reject the data path address if another node has the same one. Also reject it if another node serves
@@ -214,16 +227,14 @@ pub(crate) fn check_addresses(
         if other.status.data_path_addr == data_path_addr
             || (is_new && published_on.split(',').any(|it| it == data_path_text))
         {
-            return Err(taken("data path address", data_path_addr));
-        }
-        if other.status.addr == addr && !addr.is_loopback() {
-            return Err(taken("advertise address", addr));
+            return Err(taken("data path address", data_path_addr, other));
         }
     }
     Ok(())
 }
 
-fn check_host_addresses(addr: IpAddr, data_path_addr: IpAddr) -> Result<(), Refusal> {
+/// Fails unless both addresses are unicast addresses, and other nodes can send overlay traffic to `data_path_addr`.
+pub(crate) fn check_host_addresses(addr: IpAddr, data_path_addr: IpAddr) -> Result<(), Refusal> {
     let is_specific = |address: IpAddr| !address.is_unspecified() && !address.is_multicast();
     let is_loopback_or_broadcast =
         data_path_addr.is_loopback() || data_path_addr == IpAddr::V4(Ipv4Addr::BROADCAST);

@@ -44,7 +44,7 @@ pub enum Event {
         description: Box<NodeDescription>,
         /// The node's advertise address.
         addr: IpAddr,
-        /// The address of the node's tunnel endpoint.
+        /// The address of the node's tunnel endpoint, or 0.0.0.0 if no working interface has that address.
         data_path_addr: IpAddr,
         /// Version and digest of the assignments that the agent kept from an earlier session.
         held: Option<AssignmentDigest>,

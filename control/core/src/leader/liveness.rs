@@ -1,7 +1,8 @@
 //! Tracks node liveness from sessions, heartbeats and announced restarts.
 //!
 //! A node becomes `Ready` when its agent opens a session, and `Down` after more than three heartbeat intervals of
-//! silence.
+//! silence. Heartbeats do not count while the node has no usable data path address, because other nodes then cannot
+//! reach its tasks (see `Liveness::is_isolated`).
 //!
 //! # From a node going down to the replacement of its tasks
 //!
@@ -185,19 +186,35 @@ impl Liveness {
     /// Registers a session and returns the ID of the session that it replaces, if any.
     pub(super) fn open(
         &mut self,
+        store: &Store,
         node: NodeId,
         id: SessionId,
         registration: Registration,
         now: Timestamp,
     ) -> Option<SessionId> {
-        self.set_deadline(node, now + self.grace(), now);
         self.changed.insert(node);
         self.restarting.remove(&node);
         let before = self.sessions.get(&node).filter(|session| session.id == id);
         let unschedulable_reason =
             before.map(|session| session.unschedulable_reason.clone()).unwrap_or_default();
         let old = self.sessions.insert(node, Session { id, registration, unschedulable_reason });
+        if !self.is_isolated(store, node) {
+            self.set_deadline(node, now + self.grace(), now);
+        }
         old.map(|old| old.id).filter(|old| *old != id)
+    }
+
+    /// Returns the reason why other nodes cannot reach the tasks of `node` although it has a session, if there is one.
+    fn data_path_problem(&self, store: &Store, node: NodeId) -> Option<String> {
+        self.sessions.get(&node)?.registration.data_path_problem(store, store.node(node)?)
+    }
+
+    /// Returns whether `node` has no usable data path address, while another live node has one. Without such a node,
+    /// replacing the tasks would only stop them.
+    fn is_isolated(&self, store: &Store, node: NodeId) -> bool {
+        let works =
+            |id: &NodeId| self.deadlines.contains_key(id) && self.data_path_problem(store, *id).is_none();
+        self.data_path_problem(store, node).is_some() && self.sessions.keys().any(works)
     }
 
     /// Removes the session if it is the node's current one. The heartbeat deadline keeps running.
@@ -207,7 +224,8 @@ impl Liveness {
         }
     }
 
-    /// Extends the node's heartbeat deadline. Returns `false` and does nothing if `id` is not its current session.
+    /// Extends the node's heartbeat deadline, unless the node is isolated. Returns `false` and does nothing if `id` is
+    /// not its current session.
     pub(super) fn record_heartbeat(
         &mut self,
         store: &Store,
@@ -216,6 +234,9 @@ impl Liveness {
         now: Timestamp,
     ) -> bool {
         let Some(session) = self.sessions.get(&node).filter(|session| session.id == id) else { return false };
+        if self.is_isolated(store, node) {
+            return true;
+        }
         let (mut until, state) = (now + self.grace(), session.state());
         if self.restarting.contains(&node) {
             until = until.max(self.deadlines.get(&node).map_or(until, |deadline| deadline.down_at));
@@ -246,9 +267,10 @@ impl Liveness {
     }
 
     /// Records that `node` is restarting, and gives it `RESTART_GRACE` before it is marked down. Does nothing unless
-    /// `id` is the node's current session.
-    pub(super) fn announce_restart(&mut self, node: NodeId, id: SessionId, now: Timestamp) {
-        if self.sessions.get(&node).is_some_and(|session| session.id == id) {
+    /// `id` is the node's current session and the node is not isolated.
+    pub(super) fn announce_restart(&mut self, store: &Store, node: NodeId, id: SessionId, now: Timestamp) {
+        if self.sessions.get(&node).is_some_and(|session| session.id == id) && !self.is_isolated(store, node)
+        {
             self.restarting.insert(node);
             self.set_deadline(node, now + RESTART_GRACE, now);
             self.changed.insert(node);
@@ -389,7 +411,8 @@ impl Liveness {
             None if is_alive && !node.status.state.is_down_or_left() => node.status.replace_at = restarted_by,
             _ if !is_alive && !node.status.state.is_down_or_left() => {
                 node.status.state = NodeState::Down;
-                "heartbeat failure".clone_into(&mut node.status.message);
+                node.status.message =
+                    self.data_path_problem(store, node.id).unwrap_or_else(|| "heartbeat failure".to_owned());
                 node.status.replace_at = replace_at;
             }
             // The node is down, but its tasks have not been replaced yet. Update the deadline for replacing them. The

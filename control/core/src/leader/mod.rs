@@ -191,7 +191,7 @@ impl Leader {
                 }
             }
             Event::RestartAnnounced { node, session } => {
-                self.liveness.announce_restart(node, session, now);
+                self.liveness.announce_restart(&self.store, node, session, now);
             }
         }
     }
@@ -210,7 +210,7 @@ impl Leader {
             Ok(registration) => registration,
             Err(end) => return actions.close.push((session, end)),
         };
-        if let Some(old) = self.liveness.open(node, session, registration, now) {
+        if let Some(old) = self.liveness.open(&self.store, node, session, registration, now) {
             self.reports.close(old);
             actions.close.push((old, SessionEnd::Replaced));
         }

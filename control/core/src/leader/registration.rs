@@ -7,7 +7,10 @@
 
 use std::net::IpAddr;
 
-use crate::command::{check_addresses, check_description, other_node_with_hostname, truncate_description};
+use crate::command::{
+    check_data_path_is_free, check_description, check_host_addresses, other_node_with_hostname,
+    truncate_description,
+};
 use crate::object::{Node, NodeDescription};
 use crate::refusal::Refusal;
 use crate::store::Store;
@@ -53,14 +56,33 @@ impl Registration {
         warnings
     }
 
+    /// Returns the reason why other nodes cannot send overlay traffic to `node`: the node has lost its data path
+    /// address, or has moved to an address that is invalid or belongs to another node. Returns `None` otherwise.
+    pub(super) fn data_path_problem(&self, store: &Store, node: &Node) -> Option<String> {
+        let (known, reported) = (node.status.data_path_addr, self.data_path_addr);
+        if reported == known {
+            return None;
+        }
+        if reported.is_unspecified() {
+            return Some(format!(
+                "no working interface of the node has its data path address {known}; restore the address, or \
+                 restart meshd with a new --advertise-addr or --data-path-addr"
+            ));
+        }
+        let checked = check_host_addresses(node.status.addr, reported)
+            .and_then(|()| check_data_path_is_free(store, node.id, reported));
+        checked.err().map(|refusal| format!("{refusal}; keeping the node's previous addresses"))
+    }
+
     fn apply_addresses(&self, store: &Store, node: &mut Node) -> Option<String> {
         let Self { addr, data_path_addr, .. } = *self;
         if (addr, data_path_addr) == (node.status.addr, node.status.data_path_addr) {
             return None;
         }
-        if let Err(refusal) = check_addresses(store, node.id, addr, data_path_addr) {
-            // The node reported invalid IP addresses for itself, so keep its previous addresses. Otherwise other nodes
-            // would send this node's traffic to the wrong destination.
+        if let Some(problem) = self.data_path_problem(store, node) {
+            return Some(problem);
+        }
+        if let Err(refusal) = check_host_addresses(addr, data_path_addr) {
             return Some(format!("{refusal}; keeping the node's previous addresses"));
         }
         node.status.data_path_addr = data_path_addr;

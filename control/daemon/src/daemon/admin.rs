@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use mesh_api_server::backend::InitRequest;
 use mesh_core::command::begin_root_rotation;
 use mesh_core::id::NodeId;
 use mesh_core::store::Store;
@@ -11,7 +12,7 @@ use mesh_manager::root_rotation;
 use mesh_raft::{ForcedCluster, TransactError};
 use mesh_rpc::clock::now;
 
-use super::{Daemon, Inner, Locked, Status};
+use super::{Daemon, Inner, Locked, Status, changed_addresses, requested_by_init};
 use crate::active_node::{self, ActiveNode};
 use crate::error::DaemonError;
 use crate::keys::Keys;
@@ -28,13 +29,20 @@ impl Daemon {
         self.without_quorum().await?.manager().preview_new_cluster().await
     }
 
-    /// Makes this node the only manager of its cluster and returns its node ID. Fails if this node is not a manager, or
-    /// if the cluster has other managers and a quorum.
-    pub(super) async fn force_new_cluster(&self) -> Result<NodeId, DaemonError> {
+    /// Makes this node the only manager of its cluster and returns its node ID. The node takes the addresses that
+    /// `request` specifies. Fails if this node is not a manager, if the cluster has other managers and a quorum, or if
+    /// an address is invalid.
+    pub(super) async fn force_new_cluster(&self, request: &InitRequest) -> Result<NodeId, DaemonError> {
         let member = self.without_quorum().await?;
-        let node = member.membership().now().node;
+        let membership = member.membership().now();
+        let node = membership.node;
+        let addresses =
+            changed_addresses(&self.inner.config, &membership, requested_by_init(request)).await?;
         // Spawn a task so that the operation completes even if the request is cancelled.
-        let forcing = tokio::spawn(async move { member.manager().force_new_cluster().await });
+        let forcing = tokio::spawn(async move {
+            member.membership().change(|membership| membership.set_addresses(addresses)).await?;
+            member.manager().force_new_cluster().await
+        });
         forcing.await.map_err(|error| DaemonError::part("force-new-cluster", &error))??;
         Ok(node)
     }

@@ -55,6 +55,7 @@ impl NewCluster {
             advertise_addr: addresses.advertise,
             advertise_port: Some(addresses.advertise_port),
             data_path_addr: addresses.data_path,
+            address_origins: addresses.origins.clone(),
             managers: vec![SocketAddr::new(addresses.advertise, addresses.advertise_port)],
             runtime: NodeRuntime::resolve(request.runtime, config)?,
             leaving: false,

@@ -2,14 +2,13 @@
 //! has timed out.
 
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use mesh_api_server::backend::JoinRequest;
 use mesh_core::spec::Role;
 use mesh_identity::JoinToken;
 use tokio::net::TcpListener;
 
-use super::{Daemon, Inner, JOIN_TIMEOUT, Status, wait_for_session};
+use super::{Daemon, Inner, JOIN_TIMEOUT, Status, requested_by_join, wait_for_session};
 use crate::active_node::{self, ActiveNode};
 use crate::addresses;
 use crate::error::DaemonError;
@@ -19,7 +18,8 @@ use crate::manager_lifecycle::{self, ManagerPhase, ManagerStart};
 use crate::runtime_choice::NodeRuntime;
 
 impl Daemon {
-    /// Joins a cluster, or rejoins the current cluster if this node's certificate has expired.
+    /// Joins a cluster, or rejoins the current cluster if this node's certificate has expired or its managers have new
+    /// addresses.
     ///
     /// After the node is admitted, waits for the agent's session with a manager. A new node with a manager token also
     /// waits until it has become a manager.
@@ -29,26 +29,24 @@ impl Daemon {
     /// rejects the node.
     pub async fn join(&self, request: JoinRequest) -> Result<(), DaemonError> {
         let token: JoinToken = request.token.parse()?;
-        let addresses =
-            self.addresses(&[&request.listen_addr, &request.advertise_addr, &request.data_path_addr])?;
         let remotes: Vec<String> =
             request.remotes.iter().map(|text| addresses::remote(text)).collect::<Result<_, _>>()?;
         if remotes.is_empty() {
             let reason = "specify at least one manager address in the form HOST[:PORT]".to_owned();
             return Err(DaemonError::InvalidField { field: "RemoteAddrs", value: String::new(), reason });
         }
+        if let Ok(member) = self.member() {
+            return self.rejoin(&member, &request, token, remotes).await;
+        }
         let join_client = JoinClient {
+            addresses: self.first_addresses(requested_by_join(&request), &remotes).await?,
             remotes,
             token,
-            addresses,
             listen_error: None,
             runtime: NodeRuntime::resolve(request.runtime, &self.inner.config)?,
             availability: request.availability,
             expired_identity: None,
         };
-        if let Some(member) = self.member_with_expired_certificate(SystemTime::now()) {
-            return self.rejoin(member, join_client).await;
-        }
         self.begin_change()?;
         // Try to listen on the manager port now, because a new manager must be reachable before the cluster admits it.
         // Do this on every joining node, because the node cannot tell from the join token whether it will be a manager.

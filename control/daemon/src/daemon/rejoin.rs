@@ -1,54 +1,100 @@
-//! Rejoins the cluster after the node's certificate has expired. The node identifies itself with the expired
-//! certificate, and so keeps its node ID and its tasks.
+//! Handles `swarm join` on a cluster member that cannot reconnect by itself, because its certificate has expired or it
+//! knows no current manager address. The node keeps its node ID and its tasks.
 
-use std::sync::Arc;
+use std::net::SocketAddr;
 use std::time::SystemTime;
 
-use mesh_identity::UnixSeconds;
+use mesh_api_server::backend::JoinRequest;
+use mesh_core::spec::Availability;
+use mesh_identity::{JoinToken, UnixSeconds};
+use tokio::net::lookup_host;
+use tokio::time::timeout;
 
-use super::{Daemon, JOIN_TIMEOUT, Status, wait_for_session};
+use super::{Daemon, JOIN_TIMEOUT, changed_addresses, requested_by_join, wait_for_session};
 use crate::active_node::ActiveNode;
-use crate::addresses::Addresses;
 use crate::error::DaemonError;
 use crate::join_client::JoinClient;
+use crate::runtime_choice::NodeRuntime;
 
 impl Daemon {
-    /// Returns the node's running components if it is in a cluster and its certificate expired before `now`.
-    pub(super) fn member_with_expired_certificate(&self, now: SystemTime) -> Option<Arc<ActiveNode>> {
-        let member = match &*self.status() {
-            Status::Active(member) => Arc::clone(member),
-            _ => return None,
-        };
-        (member.keys().identity().peer().expires_at() < UnixSeconds::from(now)).then_some(member)
-    }
-
-    /// Rejoins the cluster, identifying the node with its expired certificate, and installs the newly issued
-    /// certificate. Fails if a manager rejects the node, or if no manager admits it within `JOIN_TIMEOUT`.
+    /// Reconnects `member` to its cluster through the managers `remotes`, with the addresses in `request`. A node with
+    /// an expired certificate identifies itself with that certificate and installs a new one.
+    ///
+    /// Fails with [`DaemonError::AlreadyMember`] if the node has no need to rejoin. Also fails if a manager rejects the
+    /// node, or if no manager responds within `JOIN_TIMEOUT`.
     pub(super) async fn rejoin(
         &self,
-        member: Arc<ActiveNode>,
-        join_client: JoinClient,
+        member: &ActiveNode,
+        request: &JoinRequest,
+        token: JoinToken,
+        remotes: Vec<String>,
     ) -> Result<(), DaemonError> {
         let membership = member.membership().now();
-        let join_client = JoinClient {
-            expired_identity: Some(member.tls().clone()),
-            addresses: Addresses {
-                listen: membership.listen_addr,
-                advertise: membership.advertise_addr,
-                advertise_port: membership.manager_addr().port(),
-                data_path: membership.data_path_addr,
-            },
-            listen_error: (!member.is_manager()).then(|| "this node is a worker".to_owned()),
-            ..join_client
-        };
-        let result = tokio::time::timeout(JOIN_TIMEOUT, join_client.run(drop)).await;
-        let admission = result.map_err(|_| DaemonError::RejoinTimeout)??;
-        if admission.membership.node != membership.node {
-            return Err(DaemonError::NotMember);
+        let is_expired = member.keys().identity().peer().expires_at() < UnixSeconds::from(SystemTime::now());
+        let is_lost =
+            !member.session().borrow().is_open() && member.tls().trusted().root(token.root).is_some();
+        if !is_expired && !is_lost {
+            return Err(DaemonError::AlreadyMember);
         }
-        member.install_identity(&admission)?;
-        tracing::info!("rejoined the cluster with a new certificate");
-        wait_for_session(&member, JOIN_TIMEOUT).await;
-        Ok(())
+        self.check_unchanged(request, membership.runtime)?;
+        let addresses =
+            changed_addresses(&self.inner.config, &membership, requested_by_join(request)).await?;
+        let managers = resolve(&remotes).await;
+        if is_expired {
+            let join_client = JoinClient {
+                remotes,
+                token,
+                addresses: addresses.clone(),
+                listen_error: (!member.is_manager()).then(|| "this node is a worker".to_owned()),
+                runtime: membership.runtime,
+                availability: request.availability,
+                expired_identity: Some(member.tls().clone()),
+            };
+            let result = timeout(JOIN_TIMEOUT, join_client.run(drop)).await;
+            let admission = result.map_err(|_| DaemonError::RejoinTimeout)??;
+            if admission.membership.node != membership.node {
+                return Err(DaemonError::NotMember);
+            }
+            member.install_identity(&admission)?;
+            tracing::info!("rejoined the cluster with a new certificate");
+        } else if managers.iter().all(|manager| membership.managers.contains(manager)) {
+            return Err(DaemonError::AlreadyMember);
+        }
+        member.membership().change(|membership| membership.set_addresses(addresses)).await?;
+        member.managers().add(&managers);
+        wait_for_session(member, JOIN_TIMEOUT).await;
+        if is_expired || member.session().borrow().is_open() {
+            Ok(())
+        } else {
+            Err(DaemonError::RejoinTimeout)
+        }
     }
+
+    /// Fails if `request` specifies an availability, or a runtime other than the node's `runtime`.
+    fn check_unchanged(&self, request: &JoinRequest, runtime: NodeRuntime) -> Result<(), DaemonError> {
+        let wanted =
+            request.runtime.map_or(runtime, |choice| NodeRuntime::preferred(choice, &self.inner.config));
+        let (field, value, hint) = if wanted != runtime {
+            ("Runtime", wanted.as_str(), "drain the node and restart meshd with --runtime")
+        } else if request.availability != Availability::Active {
+            (
+                "Availability",
+                mesh_convert::node::availability_name(request.availability),
+                "use `meshctl node update` on a manager",
+            )
+        } else {
+            return Ok(());
+        };
+        let reason = format!("a node that rejoins its cluster keeps this setting; {hint}");
+        Err(DaemonError::InvalidField { field, value: value.to_owned(), reason })
+    }
+}
+
+/// Returns the socket addresses of `remotes` (`HOST:PORT`). Skips names that cannot be resolved.
+async fn resolve(remotes: &[String]) -> Vec<SocketAddr> {
+    let mut addrs = Vec::new();
+    for remote in remotes {
+        addrs.extend(lookup_host(remote).await.into_iter().flatten());
+    }
+    addrs
 }

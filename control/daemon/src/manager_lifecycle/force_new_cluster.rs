@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::Command;
 use super::managers_client::PeerView;
 use super::setup::listen;
-use super::supervisor::ManagerSupervisor;
+use super::supervisor::{ManagerSupervisor, manager_addrs};
 use crate::error::DaemonError;
 use crate::state::Membership;
 
@@ -86,6 +86,8 @@ impl ManagerSupervisor {
                 membership.managers = vec![own.addr];
             })
             .await?;
+        self.addrs = manager_addrs(&membership);
+        self.node.managers.add(&[own.addr]);
         self.run_manager(raft, transport, listener)?;
         Ok(forced)
     }

@@ -118,7 +118,9 @@ impl ManagersClient {
     /// Fetches the members of the Raft group. Fails if the request is denied or no manager can serve it.
     pub async fn members(&self) -> Result<Group, CallError> {
         let members = self
-            .call_any(MEMBERS_TIMEOUT, |mut client| async move { client.members(MembersRequest {}).await })
+            .call_any(self.others(), MEMBERS_TIMEOUT, |mut client| async move {
+                client.members(MembersRequest {}).await
+            })
             .await?
             .members;
         let voters = members.iter().filter(|member| member.votes).map(|member| member.raft_id).collect();
@@ -127,17 +129,20 @@ impl ManagersClient {
         Ok(Group { voters, addrs })
     }
 
-    /// Asks to join the Raft group as `raft_id`, and returns once this node is a voter.
+    /// Asks to join the Raft group as `raft_id`, and returns once this node is a voter at its current address.
+    /// If `is_leader` is set, sends the request to this node itself, because other managers would forward the request
+    /// to its previous address.
     ///
     /// Fails if the ID belonged to a former member, or if the request is denied or times out. Also fails if no other
     /// manager can serve the request, or if the leader cannot connect to this node.
-    pub async fn enter(&self, raft_id: u64) -> Result<(), CallError> {
+    pub async fn enter(&self, raft_id: u64, is_leader: bool) -> Result<(), CallError> {
         let request = EnterRequest { raft_id, addr: self.own.to_string() };
         let enter = |mut client: ManagersRpc<Channel>| {
             let request = request.clone();
             async move { client.enter(request).await }
         };
-        self.call_any(ENTER_TIMEOUT, enter).await.map(drop)
+        let managers = if is_leader { vec![self.own] } else { self.others() };
+        self.call_any(managers, ENTER_TIMEOUT, enter).await.map(drop)
     }
 
     /// Asks to leave the Raft group, and returns once this node has been removed. Fails if the request is rejected or
@@ -146,7 +151,7 @@ impl ManagersClient {
         let depart = |mut client: ManagersRpc<Channel>| async move {
             client.depart(DepartRequest { force: false }).await
         };
-        self.call_any(DEPART_TIMEOUT, depart).await.map(drop)
+        self.call_any(self.others(), DEPART_TIMEOUT, depart).await.map(drop)
     }
 
     /// Asks all other managers concurrently, with short timeouts, whether `raft_id` is a member of the Raft group.
@@ -155,8 +160,7 @@ impl ManagersClient {
     /// returned member lists includes it.
     pub async fn peer_view(&self, raft_id: u64) -> PeerView {
         let Ok(tls) = self.tls.client_config().map(Arc::new) else { return PeerView::None };
-        let managers = self.managers.borrow().clone();
-        let others = managers.into_iter().filter(|manager| *manager != self.own);
+        let others = self.others().into_iter();
         let mut queries =
             others.map(|manager| query_members(manager, Arc::clone(&tls))).collect::<FuturesUnordered<_>>();
         let mut peer_view = PeerView::None;
@@ -175,10 +179,15 @@ impl ManagersClient {
         peer_view
     }
 
-    /// Sends the RPC `call` to the other managers until one call succeeds. Stops early on an error that every manager
+    fn others(&self) -> Vec<SocketAddr> {
+        self.managers.borrow().iter().copied().filter(|manager| *manager != self.own).collect()
+    }
+
+    /// Sends the RPC `call` to each of `managers` until one call succeeds. Stops early on an error that every manager
     /// would return, such as `PermissionDenied`.
     async fn call_any<T, F>(
         &self,
+        managers: Vec<SocketAddr>,
         call_timeout: Duration,
         call: impl Fn(ManagersRpc<Channel>) -> F,
     ) -> Result<T, CallError>
@@ -186,8 +195,6 @@ impl ManagersClient {
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
         let tls = self.tls.client_config().map_err(|error| failed(error.to_string()))?;
-        let mut managers = self.managers.borrow().clone();
-        managers.retain(|manager| *manager != self.own);
         if managers.is_empty() {
             return Err(failed("no other manager is known".to_owned()));
         }

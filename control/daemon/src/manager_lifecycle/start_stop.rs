@@ -59,6 +59,18 @@ impl ManagerSupervisor {
         Ok(())
     }
 
+    /// Restarts a running manager after the node's listen address or advertised address has changed.
+    pub(super) async fn restart_at_new_address(&mut self) {
+        self.listener = None;
+        if matches!(self.process, ManagerProcess::Running { .. }) {
+            tracing::info!(addr = %self.addrs.1, "restarting the manager at its new address");
+            self.stop_manager().await;
+            if let Err(error) = self.begin(ManagerStart::Reopen).await {
+                self.fail(error.to_string());
+            }
+        }
+    }
+
     pub(super) async fn peer_view(&self, membership: &Membership) -> PeerView {
         match membership.raft_id {
             Some(raft_id) if !membership.forcing => self.node.managers_client().peer_view(raft_id).await,
@@ -218,7 +230,7 @@ impl ManagerSupervisor {
             LocalManager { raft_id: membership.raft_id.unwrap_or_default(), addr: membership.manager_addr() };
         tokio::spawn(self.node.keys.clone().follow(raft.clone()));
         tokio::spawn(learn_members(self.node.managers.clone(), raft.members(), own.addr));
-        let part = raft.members().borrow().get(own.raft_id).map(|member| member.kind);
+        let member = raft.members().borrow().get(own.raft_id).map(|member| (member.kind, member.addr));
         let leader_client = LeaderClient::new(raft.clone(), Arc::new(self.node.tls.client_config()?));
         let manager = Manager::start(Parts {
             raft,
@@ -232,8 +244,12 @@ impl ManagerSupervisor {
             managers: self.node.managers.clone(),
         })?;
         self.process = ManagerProcess::Running { manager, votes: false, dispensable: false };
-        if part == Some(MemberKind::Voter) {
+        if let Some((MemberKind::Voter, recorded)) = member {
             self.mark_as_voter();
+            if let ManagerProcess::Running { votes, .. } = &mut self.process {
+                // A manager with a new address serves requests, but must ask the leader to record that address.
+                *votes = recorded.is_none_or(|addr| addr == own.addr);
+            }
         } else {
             self.phase.send_replace(ManagerPhase::Joining { error: String::new() });
         }

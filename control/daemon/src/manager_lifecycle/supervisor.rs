@@ -1,6 +1,7 @@
 //! The reconciliation loop that promotes and demotes the node. It compares the desired role with the manager's actual
 //! state and performs the next step.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use mesh_core::spec::Role;
@@ -24,7 +25,7 @@ pub(super) enum ManagerProcess {
     Stopped,
     Running {
         manager: Manager,
-        /// Whether the manager is known to be a Raft voter.
+        /// Whether the manager is known to be a Raft voter at its current address.
         votes: bool,
         /// Whether this manager has been demoted and may now stop, because the Raft group no longer needs its vote.
         dispensable: bool,
@@ -40,7 +41,7 @@ pub(super) enum NextStep {
     Idle,
     /// Fetch the member list of the Raft group, so that this node can join the group.
     FetchMembers,
-    /// Ask the leader to make this manager a voter.
+    /// Ask the leader to make this manager a voter and to record its address.
     BecomeVoter,
     /// Watch for this manager to disappear from the cluster's list of managers.
     WatchMembership,
@@ -79,16 +80,24 @@ pub(super) struct ManagerSupervisor {
     pub(super) phase: watch::Sender<ManagerPhase>,
     pub(super) process: ManagerProcess,
     pub(super) listener: Option<TcpListener>,
+    /// The listen address and the advertised address that `process` and `listener` use.
+    pub(super) addrs: (SocketAddr, SocketAddr),
     pub(super) backoff: Backoff,
     pub(super) not_before: Instant,
     /// The earliest time at which the manager may be restarted from the Raft state on disk.
     pub(super) held_until: Option<Instant>,
 }
 
+/// Returns the node's listen address and the address that it advertises as a manager.
+pub(super) fn manager_addrs(membership: &Membership) -> (SocketAddr, SocketAddr) {
+    (membership.listen_addr, membership.manager_addr())
+}
+
 impl ManagerSupervisor {
     pub fn new(node: NodeContext, phase: watch::Sender<ManagerPhase>) -> Self {
         let not_before = Instant::now();
         Self {
+            addrs: manager_addrs(&node.membership_file.now()),
             node,
             phase,
             process: ManagerProcess::Stopped,
@@ -103,6 +112,11 @@ impl ManagerSupervisor {
     pub async fn run(mut self, mut commands: mpsc::Receiver<Command>, stop: CancellationToken) {
         loop {
             let membership = self.node.membership_file.now();
+            let addrs = manager_addrs(&membership);
+            if std::mem::replace(&mut self.addrs, addrs) != addrs {
+                self.restart_at_new_address().await;
+                continue;
+            }
             let next_step = self.next_step(&membership);
             match next_step {
                 NextStep::StepDown => {
@@ -134,7 +148,8 @@ impl ManagerSupervisor {
                 _ => {}
             }
             let mut membership_file = self.node.membership_file.watch();
-            let changed = membership_file.wait_for(|now| now.role != membership.role);
+            let changed =
+                membership_file.wait_for(|now| now.role != membership.role || manager_addrs(now) != addrs);
             let event = tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
@@ -152,6 +167,11 @@ impl ManagerSupervisor {
         if let ManagerProcess::Running { manager, .. } = self.process {
             manager.stop().await;
         }
+    }
+
+    /// Returns whether this node runs a manager that is the Raft leader.
+    pub(super) fn is_leader(&self) -> bool {
+        matches!(&self.process, ManagerProcess::Running { manager, .. } if manager.raft().status().borrow().is_leader())
     }
 
     fn next_step(&self, membership: &Membership) -> NextStep {
@@ -195,6 +215,10 @@ impl ManagerSupervisor {
         let done = match outcome {
             Outcome::Group(Ok(group)) => self.join(group).await.map_err(|error| error.to_string()),
             Outcome::Entered(Ok(())) => {
+                if self.is_leader() {
+                    // The agent of an only manager has no other source for the manager's new address.
+                    self.node.managers.add(&[self.addrs.1]);
+                }
                 self.mark_as_voter();
                 Ok(())
             }

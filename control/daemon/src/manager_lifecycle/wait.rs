@@ -44,7 +44,7 @@ impl ManagerSupervisor {
             NextStep::Idle | NextStep::StepDown => std::future::pending().await,
             NextStep::FetchMembers => Outcome::Group(calls.members().await),
             NextStep::BecomeVoter => {
-                Outcome::Entered(calls.enter(membership.raft_id.unwrap_or_default()).await)
+                Outcome::Entered(calls.enter(membership.raft_id.unwrap_or_default(), self.is_leader()).await)
             }
             NextStep::WatchMembership => {
                 wait_until_missing(self.node.managers.watch(), calls.own).await;

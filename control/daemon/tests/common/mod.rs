@@ -15,7 +15,7 @@ use mesh_agent::facts::NodeFacts;
 use mesh_agent::handle::channel;
 use mesh_agent::resolver_config::ResolverConfig;
 use mesh_agent::saved_state::SavedStateFile;
-use mesh_agent::session::{self, CloseReason, SessionSettings, SessionState};
+use mesh_agent::session::{self, CloseReason, NodeAddresses, SessionSettings, SessionState};
 use mesh_api_server::remote_api::RemoteApi;
 use mesh_core::command::{
     InitCluster, JoinNode, Refusal, create_service, init_cluster, remove_node, remove_service,
@@ -44,8 +44,9 @@ use mesh_raft::{Raft, RaftConfig};
 use mesh_rpc::clock::now;
 use mesh_rpc::entropy::SystemEntropy;
 use mesh_rpc::known_managers::KnownManagers;
-use meshd::addresses::Addresses;
+use meshd::addresses::{Addresses, Origins};
 use meshd::join_client::{JoinClient, Joined};
+use meshd::state::Membership;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -286,6 +287,7 @@ pub fn join_client(token: JoinToken, remote: String, number: u8) -> JoinClient {
             advertise: addr.into(),
             advertise_port: 2377,
             data_path: addr.into(),
+            origins: Origins::default(),
         },
         listen_error: Some("nothing listens here".into()),
         availability: Availability::Active,
@@ -427,8 +429,7 @@ impl Worker {
         let settings = SessionSettings {
             node: admission.membership.node,
             tls,
-            advertise_addr: admission.membership.advertise_addr,
-            data_path_addr: admission.membership.data_path_addr,
+            addresses: fixed_addresses(&admission.membership),
             outbox: agent.outbox.clone(),
             events: agent.events.clone(),
             requests: no_requests(),
@@ -498,4 +499,13 @@ pub fn no_requests() -> mesh_agent::session::RequestServer {
             std::future::pending::<()>().await;
         })
     })
+}
+
+/// Returns the addresses that the node reports in its sessions. They never change.
+pub fn fixed_addresses(membership: &Membership) -> watch::Receiver<NodeAddresses> {
+    watch::channel(NodeAddresses {
+        advertise: membership.advertise_addr,
+        data_path: membership.data_path_addr,
+    })
+    .1
 }

@@ -22,7 +22,7 @@ use mesh_raft::raft_node::RaftParameters;
 use mesh_raft::{Raft, RaftStatus};
 use mesh_rpc::entropy::SystemEntropy;
 use mesh_rpc::known_managers::KnownManagers;
-use meshd::addresses::Addresses;
+use meshd::addresses::{Addresses, Origins};
 use meshd::certificate_renewer::{CertificateRenewer, system_clock};
 use meshd::error::DaemonError;
 use meshd::join_client::{JoinClient, Joined};
@@ -92,6 +92,7 @@ impl Node {
             advertise_addr: addr.ip(),
             advertise_port: Some(addr.port()),
             data_path_addr: [192, 0, 2, 11].into(),
+            address_origins: Origins::default(),
             managers: vec![addr],
             leaving: false,
             forcing: false,
@@ -154,6 +155,7 @@ impl Node {
                 advertise: addr.ip(),
                 advertise_port: addr.port(),
                 data_path: [192, 0, 2, 11 + number].into(),
+                origins: Origins::default(),
             },
             listen_error: None,
             availability: Availability::Active,
@@ -192,8 +194,7 @@ impl Node {
         let settings = SessionSettings {
             node: membership.node,
             tls: tls.clone(),
-            advertise_addr: membership.advertise_addr,
-            data_path_addr: membership.data_path_addr,
+            addresses: super::fixed_addresses(&membership),
             outbox: agent.outbox.clone(),
             events: agent.events.clone(),
             requests: super::no_requests(),

@@ -84,16 +84,23 @@ impl SessionState {
     }
 }
 
+/// The addresses that a node reports to the leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NodeAddresses {
+    /// Address at which other nodes reach this node.
+    pub advertise: IpAddr,
+    /// Address of this node's overlay tunnel endpoint, or 0.0.0.0 if no working interface has that address.
+    pub data_path: IpAddr,
+}
+
 /// The configuration and channels of a session.
 #[derive(Clone)]
 pub struct SessionSettings {
     pub node: NodeId,
     /// This node's certificate and trust roots.
     pub tls: ReloadableTls,
-    /// Address at which other nodes reach this node.
-    pub advertise_addr: IpAddr,
-    /// Address of this node's overlay tunnel endpoint.
-    pub data_path_addr: IpAddr,
+    /// The node's current addresses. The session reports every change to the manager.
+    pub addresses: watch::Receiver<NodeAddresses>,
     /// Queue of task statuses and other reports that are waiting to be sent to the manager.
     pub outbox: Outbox,
     /// The agent's event queue, which receives the assignment updates.

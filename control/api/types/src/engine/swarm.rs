@@ -167,8 +167,8 @@ impl std::fmt::Debug for UnlockKey {
 #[serde(rename_all = "PascalCase", default)]
 pub struct InitRequest {
     /// The address to listen on for cluster management traffic: `ADDR`, `ADDR:PORT` or `:PORT`. An empty value or
-    /// Docker's default, `0.0.0.0:2377`, selects the daemon's configured listen address. With `force_new_cluster`, the
-    /// node keeps its current listen address instead.
+    /// Docker's default, `0.0.0.0:2377`, selects the daemon's configured listen address. With `force_new_cluster`, these
+    /// values keep the current listen address.
     pub listen_addr: String,
     /// The address that other nodes use to reach this node.
     pub advertise_addr: String,

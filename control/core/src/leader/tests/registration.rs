@@ -149,3 +149,55 @@ fn join_rejects_address_of_existing_node() {
         assert!(refusal.contains(&format!("is the address of node {}", node(2))), "{refusal}");
     }
 }
+
+const NO_ADDRESS: [u8; 4] = [0; 4];
+
+#[test]
+fn tasks_of_node_without_data_path_are_replaced_unless_they_have_volumes() {
+    let mut cluster = VirtualCluster::new(3, 1);
+    let web = cluster.create_service(service_spec("web", 3)).unwrap();
+    let mut spec = service_spec("db", 3);
+    spec.task.container.options.mounts = vec![crate::testing::volume("data")];
+    let db = cluster.create_service(spec).unwrap();
+    cluster.run_for(SOON);
+    let with_volumes =
+        |cluster: &VirtualCluster| cluster.live(db).iter().map(|task| task.id).collect::<Vec<_>>();
+    let before = with_volumes(&cluster);
+    assert_eq!((tasks_on(&cluster, web, 3), tasks_on(&cluster, db, 3)), (1, 1));
+    // New sessions must not postpone the replacement.
+    for _ in 0..10 {
+        cluster.set_address(node(3), NO_ADDRESS.into());
+        cluster.run_for(SOON);
+    }
+    let status = &cluster.node(node(3)).status;
+    assert!(status.state == NodeState::Down && status.message.contains("data path address"), "{status:?}");
+    assert_eq!((tasks_on(&cluster, web, 3), cluster.running(web)), (0, 3));
+    cluster.set_address(node(3), [192, 0, 2, 99].into());
+    until(&mut cluster, 3, NodeState::Ready).unwrap();
+    assert_eq!(with_volumes(&cluster), before);
+}
+
+#[test]
+fn nodes_stay_ready_if_none_has_a_data_path() {
+    let mut cluster = VirtualCluster::new(2, 1);
+    for number in [1, 2] {
+        cluster.set_address(node(number), NO_ADDRESS.into());
+    }
+    cluster.run_for(secs(60));
+    assert_eq!([state(&cluster, 1), state(&cluster, 2)], [NodeState::Ready; 2]);
+}
+
+#[test]
+fn two_nodes_can_swap_data_path_addresses() {
+    let mut cluster = VirtualCluster::new(3, 1);
+    cluster.run_for(SOON);
+    let swapped = [(2, join_request(3).addr), (3, join_request(2).addr)];
+    for (number, addr) in swapped {
+        cluster.set_address(node(number), addr);
+    }
+    cluster.run_for(secs(20));
+    for (number, addr) in swapped {
+        let status = &cluster.node(node(number)).status;
+        assert_eq!((status.state, status.data_path_addr), (NodeState::Ready, addr));
+    }
+}

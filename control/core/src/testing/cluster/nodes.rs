@@ -93,6 +93,13 @@ impl VirtualCluster {
         self.disconnect(id);
     }
 
+    /// Changes a node's advertise and data path addresses and ends its session, so that the agent reports them.
+    pub fn set_address(&mut self, id: NodeId, addr: std::net::IpAddr) {
+        let join = &mut self.nodes.get_mut(&id).expect("a node").join;
+        (join.addr, join.data_path_addr) = (addr, addr);
+        self.disconnect(id);
+    }
+
     pub(super) fn turn_node(&mut self, id: NodeId) {
         let now = self.now;
         let heartbeat = self.store.cluster().map_or(Duration::from_secs(1), |cluster| cluster.spec.heartbeat);

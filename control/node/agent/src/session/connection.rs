@@ -101,6 +101,8 @@ impl<'a> Connection<'a> {
     pub async fn run(&mut self, manager: SocketAddr, connect_timeout: Duration) -> Result<(), SessionError> {
         self.manager = Some(manager);
         let mut end = self.keeper.end.clone();
+        let mut addresses = self.keeper.settings.addresses.clone();
+        addresses.mark_unchanged();
         let (to, mut from) = tokio::select! {
             _ = close_requested(&mut end) => return Ok(()),
             opened = self.connect(manager, connect_timeout) => opened?,
@@ -138,6 +140,7 @@ impl<'a> Connection<'a> {
                     let node = describe_node().await;
                     self.update_description(node, &to).await?;
                 }
+                Ok(()) = addresses.changed() => send(&to, self.hello(None)?).await?,
                 _ = timers.ports.tick() => self.scan_ports(&to).await?,
             }
         }
@@ -189,11 +192,11 @@ impl<'a> Connection<'a> {
     }
 
     fn hello(&self, held: Option<AssignmentDigest>) -> Result<agent_message::Kind, SessionError> {
-        let settings = &self.keeper.settings;
+        let addresses = *self.keeper.settings.addresses.borrow();
         Ok(agent_message::Kind::Hello(Hello {
             description: Some(envelope::seal("the node's description", &self.described)?),
-            advertise_addr: settings.advertise_addr.to_string(),
-            data_path_addr: settings.data_path_addr.to_string(),
+            advertise_addr: addresses.advertise.to_string(),
+            data_path_addr: addresses.data_path.to_string(),
             held: held.map(digest_to_proto),
         }))
     }

@@ -1,0 +1,64 @@
+//! Updates a running node's addresses when the addresses of the host's interfaces change.
+//!
+//! A new address is saved in the [`MembershipFile`]. The agent's session then reports it to the leader, `node_facts`
+//! passes it to the dataplane, and the manager's supervisor restarts the manager at the new address.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use mesh_agent::session::NodeAddresses;
+use tokio::sync::watch;
+
+use crate::addresses::local_addresses;
+use crate::error::DaemonError;
+use crate::membership_file::MembershipFile;
+
+/// The component that keeps the node's saved and reported addresses up to date.
+pub struct AddressFollower {
+    membership_file: MembershipFile,
+    reported: watch::Sender<NodeAddresses>,
+}
+
+impl AddressFollower {
+    /// Creates the follower and checks the host's addresses once.
+    pub async fn start(membership_file: MembershipFile) -> Self {
+        let saved = membership_file.now();
+        let reported = NodeAddresses { advertise: saved.advertise_addr, data_path: saved.data_path_addr };
+        let follower = Self { membership_file, reported: watch::Sender::new(reported) };
+        follower.poll().await;
+        follower
+    }
+
+    /// Subscribes to the addresses that the node reports to the leader.
+    pub fn reported(&self) -> watch::Receiver<NodeAddresses> {
+        self.reported.subscribe()
+    }
+
+    /// Checks the host's addresses, applies any change, and returns the node's data path address. Errors are logged.
+    pub async fn poll(&self) -> IpAddr {
+        if let Err(error) = self.update().await {
+            tracing::warn!(%error, "failed to update the node's addresses");
+        }
+        self.membership_file.now().data_path_addr
+    }
+
+    async fn update(&self) -> Result<(), DaemonError> {
+        let machine = local_addresses().await?;
+        let saved = self.membership_file.now().addresses();
+        // Skip the write lock in the common case, because another writer can hold it while the disk hangs.
+        if saved.clone().follow(&machine) != saved {
+            self.membership_file.change(|it| it.set_addresses(it.addresses().follow(&machine))).await?;
+        }
+        let now = self.membership_file.now().addresses();
+        let data_path =
+            if now.has_data_path(&machine) { now.data_path } else { Ipv4Addr::UNSPECIFIED.into() };
+        let reported = NodeAddresses { advertise: now.advertise, data_path };
+        if self.reported.send_if_modified(|known| std::mem::replace(known, reported) != reported) {
+            if data_path.is_unspecified() {
+                tracing::error!(address = %now.data_path, "no working interface has the node's data path address");
+            } else {
+                tracing::info!(advertise = %now.advertise, %data_path, "node address changed");
+            }
+        }
+        Ok(())
+    }
+}
