@@ -30,7 +30,8 @@ pub enum Fault {
     ClockStep,
 }
 
-/// All kinds of faults except clock steps, which have their own schedule. The last four are membership and leadership changes.
+/// All kinds of faults except clock steps, which have their own schedule. The last four are membership and
+/// leadership changes.
 pub const FAULTS: [Fault; 17] = [
     Fault::Crash,
     Fault::CrashAtDisk,

@@ -248,7 +248,7 @@ impl World {
         }
     }
 
-    /// Returns the time that the `Leader` state machine of manager `id` sees, or `None` if the manager is not the leader.
+    /// Returns the time that the `Leader` state machine of manager `id` sees, or `None` unless it is the leader.
     fn leader_time(&self, id: u64) -> Option<Timestamp> {
         let manager = &self.managers[&id];
         let (leading, clocks) = (manager.process.as_ref()?.leading.as_ref()?, manager.clocks(self.now));

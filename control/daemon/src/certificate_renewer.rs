@@ -4,7 +4,7 @@
 //! cluster's signing root changes. After a demotion, renewal waits until the node's manager component has stopped.
 //! Managers issue certificates through the `Certificates` gRPC service in `mesh-manager`.
 //!
-//! A certificate that was issued while a clock was wrong can be outside its validity period once the clock is corrected.
+//! A certificate that was issued while a clock was wrong can be outside its validity period after a correction.
 //! No node can connect to a manager with such a certificate, so that manager issues its own replacement.
 
 use std::net::SocketAddr;
@@ -268,7 +268,7 @@ impl CertificateRenewer {
         let phase = self.phase.borrow().clone();
         match (response, phase, own.check_validity(UnixSeconds::from(now))) {
             (Err(error), ManagerPhase::Active(manager), Err(_)) => {
-                tracing::warn!(%error, "this manager's certificate is not valid at the current time; issuing a new one");
+                tracing::warn!(%error, "this manager's certificate is not valid now; issuing a new one");
                 Ok(certificates::renew(&manager.raft.store(), own.node, &request, now)?)
             }
             (response, ..) => response,

@@ -10,8 +10,8 @@
 //! fails and the leader plans again.
 //!
 //! The time that the caller passes in must come from one [`SteadyClock`](crate::time::SteadyClock). After a step of the
-//! wall clock, the caller replaces both the clock and the [`Leader`]. A clock step and an election between managers with
-//! different clocks are therefore the same case, which `leader/clock_skew.rs` handles.
+//! wall clock, the caller replaces both the clock and the [`Leader`]. A clock step and an election between managers
+//! with different clocks are therefore the same case, which `leader/clock_skew.rs` handles.
 //!
 //! See `leader/liveness.rs` for the path from a node going down to the replacement of its tasks, and `dispatch/mod.rs`
 //! for the path from a failed health check to the load balancers.

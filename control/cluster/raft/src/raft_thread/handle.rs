@@ -82,8 +82,8 @@ pub(super) struct StateReceivers {
     pub members: watch::Receiver<Members>,
     pub active_peers: watch::Receiver<BTreeSet<u64>>,
     pub activity_is_known: watch::Receiver<bool>,
-    /// Timeout for one attempt to transfer leadership, with the cluster's default settings. Raft aborts a transfer after
-    /// one election timeout, and this timeout is slightly longer than that.
+    /// Timeout for one attempt to transfer leadership, with the cluster's default settings. Raft aborts a transfer
+    /// after one election timeout, and this timeout is slightly longer than that.
     pub transfer_timeout: Duration,
 }
 
