@@ -9,7 +9,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use mesh_abi::egress::{FIRST_PORT, PORTS};
+use mesh_abi::egress::{FIRST_OVERFLOW_PORT, FIRST_PORT, PORTS, is_node_port};
 
 use crate::error::DataplaneError;
 use crate::host::HostError;
@@ -18,6 +18,9 @@ use crate::sysctl;
 
 const SETTING: &str = "net/ipv4/ip_local_reserved_ports";
 const EPHEMERAL_RANGE: &str = "net/ipv4/ip_local_port_range";
+
+/// Minimum number of ephemeral ports that the node must keep for egress NAT to reserve more than its preferred range.
+const MIN_HOST_PORTS: usize = 16_000;
 
 pub type Ports = BTreeSet<u16>;
 
@@ -100,9 +103,15 @@ fn reserve(current: &Ports, added: &Ports, published: &Ports) -> Reservation {
 
 /// Returns the egress NAT ports that overlap the kernel's ephemeral port range. `ephemeral_range` is the value of the
 /// sysctl `ip_local_port_range`, such as `32768 60999`.
+///
+/// If the node would keep fewer than [`MIN_HOST_PORTS`], the result is limited to the range that egress NAT prefers.
 fn overlapping_egress_ports(ephemeral_range: &str) -> Ports {
     let mut ends = ephemeral_range.split_whitespace().filter_map(|end| end.parse::<u16>().ok());
     let (Some(from), Some(to)) = (ends.next(), ends.next()) else { return Ports::new() };
+    let overlap: Ports = (from.max(FIRST_OVERFLOW_PORT)..=to).filter(|port| is_node_port(*port)).collect();
+    if (from..=to).len() - overlap.len() >= MIN_HOST_PORTS {
+        return overlap;
+    }
     (from.max(FIRST_PORT)..=to.min(FIRST_PORT + PORTS - 1)).collect()
 }
 
@@ -151,7 +160,8 @@ mod tests {
     #[test]
     fn egress_ports_in_ephemeral_range_are_reserved() {
         assert_eq!(overlapping_egress_ports("32768\t60999"), ports(&[]));
-        assert_eq!(format(&overlapping_egress_ports("1024 65535")), "14000-29999\n");
+        assert_eq!(format(&overlapping_egress_ports("1024 65535")), "1024-29999,61000-65535\n");
+        assert_eq!(format(&overlapping_egress_ports("1024 32000")), "14000-29999\n");
         assert_eq!(format(&overlapping_egress_ports("29998 40000")), "29998-29999\n");
         assert_eq!(overlapping_egress_ports("none"), ports(&[]));
     }

@@ -11,6 +11,7 @@ mod flow_counters;
 mod fragments;
 mod lifetimes;
 mod links;
+mod masquerade;
 mod names;
 mod ownership;
 mod path_checks;

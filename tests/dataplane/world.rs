@@ -381,7 +381,7 @@ pub fn network(subnet: &str, gateway: &str) -> Network {
 
 /// Connects `netns` to the test cluster's bridge with a veth pair. The end on the bridge is named `port`, and the end
 /// in `netns` is `eth0` with `address`.
-async fn plug(switch: &Netlink, netns: &Netns, port: &str, address: Ipv4Addr) {
+pub async fn plug(switch: &Netlink, netns: &Netns, port: &str, address: Ipv4Addr) {
     let here = VethEnd { name: port, mac: None, netns: None };
     let there = VethEnd { name: "eth0", mac: None, netns: Some(netns) };
     switch.add_veth(&Veth { here, there, mtu: 1500 }).await.unwrap();

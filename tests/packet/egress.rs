@@ -1,18 +1,24 @@
 //! Tests for egress: source NAT of traffic from tasks to external addresses and to the node itself.
 
+use std::net::UdpSocket;
+
 use mesh_abi::addressing::INGRESS_VNI;
 use mesh_abi::conntrack::{Flow, FlowKey, Kind, Tuple};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
-use mesh_abi::egress::{PORTS, node_port};
+use mesh_abi::egress::{MAX_PORT_ATTEMPTS, PORTS, is_preserved, node_port, retry_port};
+use mesh_abi::net::{Endpoint, NodeAddress, SERVICE_KNOWN};
 use mesh_abi::{Be16, map, program};
 
-use crate::packet::{ACK, FIN, RST, SYN, error, mac, ping, pong, raw, syn, tcp, udp};
+use crate::packet::{ACK, FIN, Packet, RST, SYN, error, mac, ping, pong, raw, syn, tcp, udp};
+use crate::run::{Context, test_run};
 use crate::world::{
-    ANN, ANN_IF, BLUE, BOB, CID, CID_IF, GATEWAY, NODE, UPLINK, World, ip, key, request_key, tuple,
+    ANN, ANN_IF, BLUE, BOB, BOB_IF, CID, CID_IF, GATEWAY, NODE, UPLINK, UPLINK_MAC, World, ip, key,
+    request_key, tuple,
 };
 
 const TCP: u8 = 6;
+const UDP: u8 = 17;
 const LOOPBACK: u32 = 1;
 const ANN_PORT: &str = "10.0.1.10:40000";
 const FAR: &str = "9.9.9.9:443";
@@ -53,7 +59,7 @@ fn tasks_with_same_address_and_port_get_distinct_nat_ports() {
     // Two tasks in different networks have the same address, and both send from the same port.
     let from = "10.0.1.11:40000";
     let mut ports = vec![];
-    for (interface, endpoint) in [(crate::world::BOB_IF, BOB), (CID_IF, CID)] {
+    for (interface, endpoint) in [(BOB_IF, BOB), (CID_IF, CID)] {
         let sent = world.task(interface, &udp(from, "9.9.9.9:53"));
         let port = u16::from_be_bytes(sent.output.bytes[34..36].try_into().unwrap());
         assert_eq!(sent.redirected(), [3, UPLINK, 0, 0]);
@@ -204,8 +210,9 @@ fn one_task_cannot_exhaust_egress_ports() {
         world.task(ANN_IF, &syn(ANN_PORT, FAR)).redirected();
         world.get(map::FLOWS_OPENING, &request_key(FAR, &mapped(NODE, ANN, 40000), TCP)).unwrap()
     };
-    for port in 0..PORTS {
-        let to = Tuple { dport: Be16::new(node_port(ANN, port)), ..remote };
+    let last_resort = (0..PORTS.into()).map(|random| retry_port(ANN, MAX_PORT_ATTEMPTS - 1, random));
+    for port in (0..=u16::MAX).filter(|port| is_preserved(*port)).chain(last_resort) {
+        let to = Tuple { dport: Be16::new(port), ..remote };
         world.put(map::FLOWS, FlowKey::new(INGRESS_VNI, to, TCP), held);
     }
     world.task(ANN_IF, &syn("10.0.1.10:40001", FAR)).dropped(DropReason::NoSourcePort);
@@ -225,10 +232,131 @@ fn egress_port_is_reused_after_close() {
     world.uplink(&tcp(FAR, &outside, SYN | ACK)).redirected();
     world.task(ANN_IF, &tcp(ANN_PORT, FAR, ACK | FIN)).redirected();
     world.uplink(&tcp(FAR, &outside, ACK | FIN)).redirected();
-    // Open a second connection from the task. NAT maps source ports that differ by `PORTS` to the same external port,
-    // so this connection reuses the external port of the closed one.
-    let again = format!("10.0.1.10:{}", 40000 - PORTS);
-    world.task(ANN_IF, &syn(&again, FAR)).leaves_by(UPLINK, syn(&outside, FAR));
+    // Open a second connection from the task. NAT ignores the lowest bit of the source port, so this connection reuses
+    // the external port of the closed one.
+    world.task(ANN_IF, &syn("10.0.1.10:40001", FAR)).leaves_by(UPLINK, syn(&outside, FAR));
     assert!(world.get::<_, Flow>(map::FLOWS_OPENING, &request_key(FAR, &outside, TCP)).is_some());
     world.counted(Path::Remapped, 0);
+}
+
+#[test]
+fn one_task_connects_from_every_ephemeral_port_to_one_destination() {
+    let mut world = open();
+    let (task, uplink) = (program::TASK_EGRESS, program::UPLINK_INGRESS);
+    let [task, uplink] = [task, uplink].map(|name| world.loaded.program(name));
+    let run = |program, ifindex, packet: Packet| {
+        test_run(program, Context { ifindex, ..Context::default() }, &packet.bytes()).unwrap().bytes
+    };
+    let connect = |port| {
+        let from = format!("10.0.1.10:{port}");
+        let outside = source_port(&run(task, ANN_IF, syn(&from, FAR)));
+        run(uplink, UPLINK, tcp(FAR, &format!("{NODE}:{outside}"), SYN | ACK));
+        run(task, ANN_IF, tcp(&from, FAR, ACK).seq(1001, 1001));
+    };
+    world.loaded.netns.run(|| (32_768..61_000).for_each(connect)).unwrap();
+    assert_eq!(world.new_drops(), []);
+    assert_eq!(world.flows(), (0, 2 * 28_232));
+}
+
+fn source_port(frame: &[u8]) -> u16 {
+    u16::from_be_bytes([frame[34], frame[35]])
+}
+
+#[test]
+fn udp_flow_and_ping_follow_new_node_address() {
+    let mut world = open();
+    let send_from = |world: &mut World, address: &str| {
+        let outside = mapped(address, ANN, 40000);
+        world.task(ANN_IF, &udp(ANN_PORT, FAR)).leaves_by(UPLINK, udp(&outside, FAR));
+        world.uplink(&udp(FAR, &outside)).reaches_task(ANN_IF, udp(FAR, ANN_PORT));
+        let sent = ping(address, "9.9.9.9").identifier(node_port(ANN, 7));
+        world.task(ANN_IF, &ping("10.0.1.10", "9.9.9.9")).leaves_by(UPLINK, sent);
+    };
+    send_from(&mut world, NODE);
+    // This is also the path for kernels whose route lookup reports no source address.
+    world.put(
+        map::NODE_ADDRESSES,
+        ip("192.0.2.5"),
+        NodeAddress { ifindex: UPLINK, mac: UPLINK_MAC, flags: 0 },
+    );
+    world.put(map::EGRESS_SOURCES, UPLINK, ip("192.0.2.5"));
+    send_from(&mut world, NODE);
+    world.remove::<_, NodeAddress>(map::NODE_ADDRESSES, &ip(NODE));
+    send_from(&mut world, "192.0.2.5");
+    assert_eq!(world.flows(), (4, 0), "the old translations should be removed");
+}
+
+#[test]
+fn source_port_is_not_preserved_if_node_or_another_service_uses_it() {
+    let mut world = open();
+    let ann: Endpoint = world.get(map::ENDPOINTS_BY_ID, &ANN).unwrap();
+    world.endpoint(Endpoint { flags: SERVICE_KNOWN, ..ann });
+    world.publish(5060, 5060, UDP, &[BOB]);
+    for port in [5060, 4789, 7946, 0] {
+        let sent = udp(&format!("10.0.1.10:{port}"), FAR);
+        world.task(ANN_IF, &sent).leaves_by(UPLINK, udp(&mapped(NODE, ANN, port), FAR));
+    }
+    // The requests of this published port go to another port of the task.
+    world.publish(5070, 5080, UDP, &[BOB]);
+    world.task(BOB_IF, &udp("10.0.1.11:5070", FAR)).leaves_by(UPLINK, udp(&mapped(NODE, BOB, 5070), FAR));
+}
+
+#[test]
+fn every_nat_port_candidate_avoids_host_sockets() {
+    let mut world = open();
+    world.task(ANN_IF, &udp("10.0.1.10:5000", FAR)).leaves_by(UPLINK, udp("192.0.2.11:5000", FAR));
+    // Bind 500 ports of the preferred range. Each later flow from port 5000 collides and gets a random port.
+    let bind = |port| UdpSocket::bind(("0.0.0.0", port)).unwrap();
+    let _sockets = world.loaded.netns.run(|| (20_000..20_500).map(bind).collect::<Vec<_>>()).unwrap();
+    for server in 1..=300 {
+        let server = format!("9.9.9.9:{server}");
+        world.task(ANN_IF, &udp("10.0.1.10:5000", &server));
+        let port = source_port(&world.task(CID_IF, &udp("10.0.1.11:5000", &server)).output.bytes);
+        assert!(port != 5000 && !(20_000..20_500).contains(&port), "{port}");
+    }
+}
+
+#[test]
+fn replacement_task_takes_over_preserved_port() {
+    for sends_first in [true, false] {
+        let mut world = open();
+        let (old, new, outside) = ("10.0.1.10:5060", "10.0.1.11:5060", "192.0.2.11:5060");
+        world.publish(5060, 5060, UDP, &[ANN]);
+        world.task(ANN_IF, &udp(old, FAR)).leaves_by(UPLINK, udp(outside, FAR));
+        world.uplink(&udp(FAR, outside)).reaches_task(ANN_IF, udp(FAR, old));
+        world.remove_endpoint(ANN);
+        world.publish(5060, 5060, UDP, &[BOB]);
+        if sends_first {
+            world.task(BOB_IF, &udp(new, FAR)).leaves_by(UPLINK, udp(outside, FAR));
+        }
+        world.uplink(&udp(FAR, outside)).reaches_task(BOB_IF, udp(FAR, new));
+    }
+}
+
+#[test]
+fn new_egress_flow_invalidates_cached_pass_to_host() {
+    let mut world = open();
+    let reply = |to| udp(FAR, to).payload(&[1; 100]);
+    world.uplink(&reply("192.0.2.11:5000")).passed();
+    world.task(ANN_IF, &udp("10.0.1.10:5000", FAR)).redirected();
+    world.uplink(&reply("192.0.2.11:5000")).reaches_task(ANN_IF, reply("10.0.1.10:5000"));
+}
+
+#[test]
+fn fragmented_egress_ping_is_translated() {
+    let mut world = open();
+    let split = |packet: Packet| packet.payload(&[1; 2000]).fragments(1408);
+    let outside = node_port(ANN, 7);
+    let requests = split(ping("10.0.1.10", "9.9.9.9"));
+    world.frame(program::TASK_EGRESS, ANN_IF, &requests[1]).dropped(DropReason::FragmentUnknown);
+    for (frame, expected) in requests.iter().zip(split(ping(NODE, "9.9.9.9").identifier(outside))) {
+        world.frame(program::TASK_EGRESS, ANN_IF, frame).leaves_by(UPLINK, expected);
+    }
+    let replies = split(pong("9.9.9.9", NODE).identifier(outside));
+    for (frame, expected) in replies.iter().zip(split(pong("9.9.9.9", "10.0.1.10"))) {
+        world.frame(program::UPLINK_INGRESS, UPLINK, frame).reaches_task(ANN_IF, expected);
+    }
+    for frame in [split(pong("9.9.9.8", NODE)), split(ping("9.9.9.7", NODE))].concat() {
+        world.frame(program::UPLINK_INGRESS, UPLINK, &frame).passed();
+    }
 }

@@ -2,6 +2,7 @@
 //!
 //! `mesh_abi::conntrack` explains how entries are paired and how they move between the maps.
 
+mod egress_ports;
 pub mod flow_cache;
 pub mod meter;
 pub mod records;
@@ -11,26 +12,25 @@ use aya_ebpf::bindings::{__sk_buff, BPF_ANY, BPF_NOEXIST};
 use mesh_abi::Be16;
 use mesh_abi::balancing::mix;
 use mesh_abi::conntrack::{
-    Direction, ENDING, FIN_FORWARD, FIN_REVERSE, Flow, FlowKey, ICMP, Kind, REOPEN_AFTER, RESET_OUTSIDE,
-    SECOND, STRAY_REPLY, State, TCP, Tuple, idle_limit,
+    Direction, ENDING, FIN_FORWARD, FIN_REVERSE, Flow, FlowKey, Kind, REOPEN_AFTER, RESET_OUTSIDE, SECOND,
+    STRAY_REPLY, State, TCP, Tuple, idle_limit,
 };
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
-use mesh_abi::egress::node_port;
+use mesh_abi::egress::MAX_PORT_ATTEMPTS;
 use mesh_abi::record::Event;
 
 use crate::conntrack::records::record;
 use crate::conntrack::tables::{EXISTS, find, mirror, opening, promote, remove_pair};
 use crate::lb::backend_choice::{count_connection, hash};
+use crate::maps::ENDPOINTS_BY_ID;
 use crate::packet::skb::{Skb, random};
 use crate::packet::verdict::count;
-use crate::packet::{ACK, FIN, Header, Packet, PacketKind, RST, SYN, socket};
+use crate::packet::{ACK, FIN, Header, Packet, PacketKind, RST, SYN};
 use crate::shared::{Shared, store};
 
 /// Return value of [`claim`] if it has created the conntrack entry. Any other value is an error.
 const CREATED: i32 = 0;
-/// Maximum number of source ports to try for a new flow. The flow's original source port counts as one attempt.
-const MAX_PORT_ATTEMPTS: u32 = 12;
 /// Start of the preferred port range for source NAT. If a flow's own source port is already in use, the flow gets a
 /// port from this range instead. The range lies above Linux's default ephemeral ports. Egress flows use a separate
 /// range.
@@ -378,58 +378,61 @@ extern "C" fn open_flow(
     let (Some(key), Some(flow)) = (unsafe { key.as_ref() }, unsafe { flow.as_ref() }) else { return 1 };
     let skb = Skb(skb);
     store!(flow, seen = now, created = (now / SECOND) as u32);
-    if collides_with_host_socket(skb, key, flow) {
-        set_source_port(flow, candidate_source_port(key, flow, 1));
-    }
+    let mut result = EXISTS;
     for attempt in 0..MAX_PORT_ATTEMPTS {
-        match claim(key, flow, now, attempt) {
-            CREATED => {
-                if attempt > 0 {
-                    count(skb, Path::Remapped);
-                }
-                insert_forward(skb, key, flow, now);
-                return 0;
-            }
-            EXISTS => set_source_port(flow, candidate_source_port(key, flow, attempt + 1)),
-            _ => {
-                count(skb, Path::Stateless);
-                return 0;
-            }
+        result = try_source_port(skb.0, key, flow, now, attempt);
+        if result != EXISTS {
+            break;
         }
     }
-    1
+    match result {
+        CREATED => insert_forward(skb, key, flow, now),
+        EXISTS => return 1,
+        _ => count(skb, Path::Stateless),
+    }
+    0
 }
 
-#[inline(always)]
-fn set_source_port(flow: &Shared<Flow>, sport: Be16) {
-    store!(flow, rewrite = Tuple { sport, ..flow.get().rewrite });
-}
-
-/// Returns whether a socket on the host already uses the source port that SNAT chose for an egress flow. That socket
-/// would receive the flow's replies.
-#[inline(always)]
-fn collides_with_host_socket(skb: Skb, key: &FlowKey, flow: &Shared<Flow>) -> bool {
-    flow.get().kind == Kind::Egress as u8
-        && key.protocol != ICMP
-        && socket::has_receiver(skb, &flow.get().rewrite.reversed(), key.protocol)
+/// Selects a source port for a new flow and tries to [`claim`] the port. `attempt` is the number of earlier tries.
+/// Returns the result of [`claim`], or [`EXISTS`] if the node itself uses the port. This is a BPF global function, so
+/// the verifier checks it once instead of for every attempt.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn try_source_port(
+    skb: *mut __sk_buff,
+    key: *const FlowKey,
+    flow: *const Shared<Flow>,
+    now: u64,
+    attempt: u32,
+) -> i32 {
+    // SAFETY: the only caller, `open_flow`, passes references.
+    let (Some(key), Some(flow)) = (unsafe { key.as_ref() }, unsafe { flow.as_ref() }) else { return 1 };
+    if flow.get().kind == Kind::Egress as u8 {
+        if !egress_ports::propose(Skb(skb), key, flow, attempt) {
+            return EXISTS;
+        }
+    } else if attempt > 0 {
+        store!(flow, rewrite = Tuple { sport: candidate_source_port(key, attempt), ..flow.get().rewrite });
+    }
+    let result = claim(key, flow, now, attempt);
+    if result == CREATED && attempt > 0 {
+        count(Skb(skb), Path::Remapped);
+    }
+    result
 }
 
 /// Picks a new source port for a flow whose source port is already in use. `attempt` counts the tries for this flow.
 ///
-/// Egress flows get a random port. For other flows, the first attempts derive the port from the flow's addresses and
+/// This function does not apply to egress flows. The first attempts derive the port from the flow's addresses and
 /// ports. A client that reconnects from the same port therefore gets the same new port.
 ///
 /// This matters because the backend may still have a socket in TIME-WAIT for that port. Such a socket accepts a new SYN
 /// only if the SYN has a higher sequence number or timestamp than the old connection. A SYN from the same client
 /// normally meets that condition.
 #[inline(always)]
-fn candidate_source_port(key: &FlowKey, flow: &Shared<Flow>, attempt: u32) -> Be16 {
-    let random = random();
-    if flow.get().kind == Kind::Egress as u8 {
-        return Be16::new(node_port(flow.get().backend, random as u16));
-    }
+fn candidate_source_port(key: &FlowKey, attempt: u32) -> Be16 {
     let number =
-        if attempt < FIRST_REUSE_ATTEMPT { mix(hash(&key.tuple).wrapping_add(attempt)) } else { random };
+        if attempt < FIRST_REUSE_ATTEMPT { mix(hash(&key.tuple).wrapping_add(attempt)) } else { random() };
     let from = if attempt < FIRST_WIDE_ATTEMPT { HIGH_RANGE_START } else { WIDE_RANGE_START };
     Be16::new((from + number % (0x1_0000 - from)) as u16)
 }
@@ -462,7 +465,10 @@ extern "C" fn claim(key: *const FlowKey, flow: *const Shared<Flow>, now: u64, at
         let same_task = flow.get().kind == Kind::Egress as u8 && other.get().backend == flow.get().backend;
         let spare =
             (attempt >= FIRST_REUSE_ATTEMPT || same_task) && other.get().state == State::Closing as u8;
-        let over = own || spare || was_reset(other) || is_idle(&partner, other, now);
+        // Release the egress port of a removed task, so that its replacement can send from the same port.
+        let orphaned =
+            other.get().kind == Kind::Egress as u8 && ENDPOINTS_BY_ID.get_ptr(other.get().backend).is_none();
+        let over = own || spare || orphaned || was_reset(other) || is_idle(&partner, other, now);
         if !over {
             return EXISTS;
         }

@@ -52,7 +52,10 @@ pub const FRAGMENT_OFFSET: u16 = 0x1fff;
 /// Mask for the IP header's fragment field. A packet is a fragment if any of these bits is set.
 pub const FRAGMENTED: u16 = MORE_FRAGMENTS | FRAGMENT_OFFSET;
 
-const ECHO_REQUEST: u8 = 8;
+/// ICMP type of an echo request.
+pub const ECHO_REQUEST: u8 = 8;
+/// ICMP type of an echo reply.
+pub const ECHO_REPLY: u8 = 0;
 
 /// A parsed Ethernet header.
 pub struct Frame {
@@ -84,7 +87,7 @@ pub enum PacketKind {
     /// A TCP or UDP packet that includes the transport header. It is either unfragmented or the first IP fragment.
     Transport,
     /// A fragment of a TCP or UDP packet, other than the first. It has no transport header, so its ports are taken from
-    /// the first fragment.
+    /// the first fragment. After [`Packet::read_echo`], this kind and the next also apply to ICMP fragments.
     Fragment,
     /// An IP fragment of a TCP or UDP packet. The ports are unknown, because the packet's first fragment has not been
     /// seen.
@@ -94,7 +97,7 @@ pub enum PacketKind {
     /// The error travels in the opposite direction to the quoted packet, so [`Header::tuple`] is the reverse of the
     /// quoted tuple. For an echo request, the identifier serves as the quoted source port.
     IcmpError,
-    /// An unfragmented ICMP echo request.
+    /// An unfragmented ICMP echo request. After [`Packet::read_echo`], the packet can also be a first fragment.
     EchoRequest,
     /// Any other packet. Only its IP addresses determine how it is forwarded.
     Other,
@@ -359,6 +362,16 @@ impl<'a> Packet<'a> {
         Ok(())
     }
 
+    /// Prepares a ping for NAT, which uses the echo identifier in place of the task's port. `expected` is
+    /// [`ECHO_REQUEST`] for a packet from a task, and [`ECHO_REPLY`] for a packet to a task. Later fragments get the
+    /// identifier of the first fragment. Does nothing for ICMP errors and other protocols.
+    #[inline(always)]
+    pub fn read_echo(&mut self, expected: u8) {
+        if self.protocol == ICMP && self.kind != PacketKind::IcmpError {
+            read_echo(self.skb.0, self.header, expected.into());
+        }
+    }
+
     /// Parses the original packet that is embedded in an ICMP error message. If the original is not TCP, UDP or an ICMP
     /// echo request, the kind of the outer packet remains [`PacketKind::Other`].
     #[inline(always)]
@@ -429,6 +442,33 @@ extern "C" fn read_transport(skb: *mut __sk_buff, header: *mut Header) -> i32 {
     // SAFETY: `header` is valid, because the only caller, `Packet::read_transport`, creates it from a reference.
     let Some(header) = (unsafe { header.as_mut() }) else { return 1 };
     i32::from(Packet::new(Skb(skb), header).read_rest().is_err())
+}
+
+/// Implements [`Packet::read_echo`] as a BPF global function, so that the verifier checks the code only once. The
+/// return value has no meaning, but a global function must have one.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn read_echo(skb: *mut __sk_buff, header: *mut Header, expected: u32) -> i32 {
+    // SAFETY: `header` is valid, because the only caller, `Packet::read_echo`, creates it from a reference.
+    let Some(header) = (unsafe { header.as_mut() }) else { return 1 };
+    let mut packet = Packet::new(Skb(skb), header);
+    if !packet.is_head() {
+        packet.recall_ports();
+        return 0;
+    }
+    match packet.skb.load::<6>(packet.l4) {
+        Some([kind, ..]) if u32::from(kind) != expected => {}
+        Some([ECHO_REQUEST, .., high, low]) => {
+            packet.tuple.sport = port([high, low]);
+            packet.kind = PacketKind::EchoRequest;
+        }
+        Some([.., high, low]) => packet.tuple.dport = port([high, low]),
+        None => return 1,
+    }
+    if packet.is_fragment() {
+        packet.remember_ports();
+    }
+    0
 }
 
 /// Returns whether these TCP flags mark a mid-stream segment: ACK is set, but neither SYN nor RST.

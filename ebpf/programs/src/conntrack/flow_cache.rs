@@ -9,9 +9,8 @@
 
 use mesh_abi::addressing::{INSIDE_MARK, OVERHEAD};
 use mesh_abi::cache::{CachedFlow, FlowCacheKey};
-use mesh_abi::conntrack::{TCP, UDP};
+use mesh_abi::conntrack::{TCP, Tuple, UDP};
 use mesh_abi::counter::Path;
-use mesh_abi::egress::is_node_port;
 use mesh_abi::map::FLOW_CACHE_LEN;
 use mesh_abi::{Be16, Be32, checksum};
 
@@ -244,12 +243,8 @@ pub fn cache_verdict(packet: &Packet, arrival_key: &FlowCacheKey, verdict: &Verd
         forget(arrival_key);
     }
     let ends = packet.flags & (FIN | RST) != 0 || packet.flags & (SYN | ACK) == SYN;
-    // Do not cache a "pass to the host" verdict if the destination port is in the range that egress SNAT allocates
-    // from. SNAT can assign that port to a task's outgoing flow at any time. Packets to the port must then go to the
-    // task instead of the host.
-    let may_be_egress_reply = verdict.passes() && is_node_port(packet.tuple.dport.get());
     let paths = packet.skb.paths();
-    if ends || packet.cacheable == 0 || may_be_egress_reply || paths >= 1 << 16 || !verdict.is_cacheable() {
+    if ends || packet.cacheable == 0 || paths >= 1 << 16 || !verdict.is_cacheable() {
         return;
     }
     insert(packet, arrival_key, verdict, paths, from);
@@ -263,6 +258,19 @@ pub fn forget(key: &FlowCacheKey) {
         // effect, so the increment need not be atomic.
         epoch.set(epoch.get().wrapping_add(1));
     }
+}
+
+/// Invalidates the cache entry for UDP packets that arrive on the uplink `ifindex` with the addresses and ports
+/// `tuple`.
+#[inline(always)]
+pub fn forget_datagrams(ifindex: u32, tuple: &Tuple) {
+    let ports = u32::from(tuple.sport.raw()) | u32::from(tuple.dport.raw()) << 16;
+    forget(&FlowCacheKey {
+        src: tuple.src,
+        dst: tuple.dst,
+        ports,
+        origin: uplink_origin(ifindex) | DATAGRAM,
+    });
 }
 
 /// Caches `verdict` for a packet that arrived on an uplink and needs no NAT. On a cache hit, the only change to a

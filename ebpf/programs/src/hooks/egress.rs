@@ -2,7 +2,8 @@
 //!
 //! The source address becomes the node's address on the uplink that the routing table selects. Packets to the node
 //! itself are delivered over the loopback interface from the reserved address `TASK_CLIENT`, so that host processes
-//! cannot mistake a task for the node.
+//! cannot mistake a task for the node. Like Linux's masquerade, a flow loses its translation when its source address
+//! disappears or its route moves to another interface.
 //!
 //! ```text
 //! task -> task_egress -> route lookup -+- remote address -> NAT to node address -> uplink
@@ -12,28 +13,31 @@
 //! ```
 
 use aya_ebpf::bindings::{
-    BPF_FIB_LKUP_RET_FRAG_NEEDED, BPF_FIB_LKUP_RET_NOT_FWDED, BPF_FIB_LKUP_RET_SUCCESS,
-    BPF_FIB_LOOKUP_SKIP_NEIGH, bpf_fib_lookup as FibLookup,
+    __sk_buff, BPF_FIB_LKUP_RET_FRAG_NEEDED, BPF_FIB_LKUP_RET_FWD_DISABLED, BPF_FIB_LKUP_RET_NOT_FWDED,
+    BPF_FIB_LKUP_RET_SUCCESS, BPF_FIB_LOOKUP_SKIP_NEIGH, BPF_FIB_LOOKUP_SRC, bpf_fib_lookup as FibLookup,
 };
 use aya_ebpf::helpers::bpf_fib_lookup;
+use mesh_abi::Be32;
 use mesh_abi::addressing::{OVERHEAD, OWN_NET, TASK_CLIENT};
-use mesh_abi::conntrack::{Flow, FlowKey, ICMP, Kind, Tuple, UDP};
+use mesh_abi::conntrack::{Flow, FlowKey, ICMP, Kind, TCP, Tuple, UDP};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
-use mesh_abi::egress::{is_node_port, node_port};
+use mesh_abi::egress::is_node_port;
 use mesh_abi::net::{EGRESS, NodeConfig, TaskInterface};
-use mesh_abi::{Be16, Be32};
 
 use crate::conntrack::tables::find;
 use crate::lb::uplinks::own_address;
 use crate::maps::EGRESS_SOURCES;
 use crate::packet::next_hop::{FIB_LOOKUP_SIZE, INET, LOOPBACK_IFINDEX};
-use crate::packet::skb::{Cover, Skb, now};
+use crate::packet::skb::{Cover, now};
 use crate::packet::verdict::{NET, Reject, Verdict, count};
-use crate::packet::{Packet, PacketKind, nat, port};
+use crate::packet::{ECHO_REPLY, Packet, PacketKind, nat};
 use crate::shared::{Lookup, Shared};
 use crate::tunnel::overlay;
 use crate::{conntrack, lb};
+
+/// `-EINVAL`, the error of `bpf_fib_lookup` for a flag that the kernel does not support.
+const UNSUPPORTED_FLAG: u32 = (-22_i32).cast_unsigned();
 
 /// Returns whether a task's packet is egress traffic. This requires that the task's `interface` allows egress. The
 /// destination must also be outside all of these ranges: the interface's subnet, the dataplane's link-local range,
@@ -49,14 +53,14 @@ pub fn is_egress(packet: &Packet, interface: &TaskInterface) -> bool {
         && first != 127
 }
 
-/// Selects the source NAT address and port for a new egress flow, and stores them in `rewrite`.
+/// Selects the source NAT address for a new egress flow, and stores the address in `rewrite`. [`conntrack::open`]
+/// selects the port.
 ///
 /// Rejects the packet if it cannot start a flow, is addressed to the VXLAN port, or has no route.
 #[inline(always)]
 pub fn translation(
     packet: &Packet,
     key: &FlowKey,
-    interface: &TaskInterface,
     config: &NodeConfig,
     rewrite: &mut Tuple,
 ) -> Result<(), Reject> {
@@ -68,20 +72,44 @@ pub fn translation(
     if packet.protocol == UDP && packet.tuple.dport == config.data_path_port {
         return Err(Reject::reset(DropReason::ForgedTunnel));
     }
-    rewrite.src = Be32::from_raw(source(packet.skb, key));
+    rewrite.src = Be32::from_raw(egress_source(packet.skb.0, key, 0));
     if rewrite.src == Be32::ZERO {
         return Err(Reject::unreachable(DropReason::NoRoute, NET));
     }
-    rewrite.sport = Be16::new(node_port(interface.endpoint, packet.tuple.sport.get()));
     Ok(())
 }
 
-/// Returns the source address for a new egress flow, in network byte order.
+/// Returns whether `flow` is an egress flow whose source address no longer matches the node's addresses and routes. The
+/// caller must then remove the flow. A UDP flow or a ping continues with a new address, and a TCP connection is reset.
 ///
-/// The result is normally this node's address on the outgoing uplink. It is [`TASK_CLIENT`] if the destination is the
-/// node itself, and 0 if there is no usable route.
+/// Fails if a TCP connection has no route at all. The flow is kept in that case, because the route may return.
+#[inline(always)]
+pub fn is_rerouted(packet: &Packet, key: &FlowKey, flow: &Shared<Flow>) -> Result<bool, Reject> {
+    if flow.get().kind != Kind::Egress as u8 {
+        return Ok(false);
+    }
+    let source = Be32::from_raw(egress_source(packet.skb.0, key, flow.get().rewrite.src.raw()));
+    if source == flow.get().rewrite.src {
+        return Ok(false);
+    }
+    let has_no_route = source == Be32::ZERO || (source == TASK_CLIENT && own_address(packet.dst).is_none());
+    if has_no_route && packet.protocol == TCP && !packet.is_syn() {
+        return Err(Reject::unreachable(DropReason::NoRoute, NET));
+    }
+    Ok(true)
+}
+
+/// Returns the source address for an egress flow. `current` is the flow's present source address, or 0 for a new flow.
+/// Both addresses are in network byte order.
+///
+/// The result is normally one of this node's addresses on the outgoing uplink. It is 0 if the route is not usable. It
+/// is [`TASK_CLIENT`] if the destination is the node itself or matches no route, because the route lookup reports both
+/// cases with the same code. This is a BPF global function, so the verifier checks it only once.
+#[unsafe(no_mangle)]
 #[inline(never)]
-fn source(skb: Skb, key: &FlowKey) -> u32 {
+extern "C" fn egress_source(skb: *mut __sk_buff, key: *const FlowKey, current: u32) -> u32 {
+    // SAFETY: both callers pass a reference.
+    let Some(key) = (unsafe { key.as_ref() }) else { return 0 };
     // SAFETY: the struct holds only integers, so all zeroes is a valid value.
     let mut fib: FibLookup = unsafe { core::mem::zeroed() };
     fib.family = INET;
@@ -90,16 +118,38 @@ fn source(skb: Skb, key: &FlowKey) -> u32 {
     // Use loopback as the input interface of the route lookup, as the kernel does for locally generated packets.
     fib.ifindex = LOOPBACK_IFINDEX;
     fib.__bindgen_anon_4.ipv4_dst = key.tuple.dst.raw();
-    // SAFETY: `skb.0` is the context of the running program, and `FIB_LOOKUP_SIZE` is the size of `fib`.
-    let found =
-        unsafe { bpf_fib_lookup(skb.0.cast(), &raw mut fib, FIB_LOOKUP_SIZE, BPF_FIB_LOOKUP_SKIP_NEIGH) };
-    match found.cast_unsigned() as u32 {
+    // SAFETY: `skb` is the context of the running program, and `FIB_LOOKUP_SIZE` is the size of `fib`.
+    let mut lookup = |flags| {
+        unsafe { bpf_fib_lookup(skb.cast(), &raw mut fib, FIB_LOOKUP_SIZE, flags) }.cast_unsigned() as u32
+    };
+    let mut found = lookup(BPF_FIB_LOOKUP_SKIP_NEIGH | BPF_FIB_LOOKUP_SRC);
+    if found == UNSUPPORTED_FLAG {
+        // `BPF_FIB_LOOKUP_SRC` was added in Linux 6.7.
+        found = lookup(BPF_FIB_LOOKUP_SKIP_NEIGH);
+    }
+    match found {
         BPF_FIB_LKUP_RET_NOT_FWDED => TASK_CLIENT.raw(),
+        // Forwarding is disabled on the loopback interface, so the route is unknown. Existing flows continue.
+        BPF_FIB_LKUP_RET_FWD_DISABLED => current,
         BPF_FIB_LKUP_RET_SUCCESS | BPF_FIB_LKUP_RET_FRAG_NEEDED => {
-            EGRESS_SOURCES.lookup(fib.ifindex).map_or(0, |source| source.raw())
+            // SAFETY: the address family is `INET`, so the union holds an IPv4 address.
+            let preferred = unsafe { fib.__bindgen_anon_3.ipv4_src };
+            if is_on_uplink(current, fib.ifindex) {
+                current
+            } else if is_on_uplink(preferred, fib.ifindex) {
+                preferred
+            } else {
+                EGRESS_SOURCES.lookup(fib.ifindex).map_or(0, |source| source.raw())
+            }
         }
         _ => 0,
     }
+}
+
+/// Returns whether the uplink `ifindex` has `address`, which is in network byte order.
+#[inline(always)]
+fn is_on_uplink(address: u32, ifindex: u32) -> bool {
+    address != 0 && own_address(Be32::from_raw(address)).is_some_and(|own| own.ifindex == ifindex)
 }
 
 /// Rewrites the addresses and ports of an egress packet to the tuple `new`, and sends the packet to the uplink or to
@@ -123,10 +173,10 @@ pub fn send(packet: &mut Packet, new: &Tuple, config: &NodeConfig) -> Result<Ver
 /// Returns the flow's conntrack entry if the packet is a reply on an egress flow, and `None` otherwise.
 #[inline(always)]
 pub fn find_reply_flow(packet: &mut Packet) -> Option<&'static Shared<Flow>> {
-    if packet.protocol == ICMP && packet.kind == PacketKind::Other && is_echo_reply(packet) {
-        packet.tuple.dport = identifier(packet).ok()?;
-    }
-    if !is_node_port(packet.tuple.dport.get()) {
+    packet.read_echo(ECHO_REPLY);
+    // A task's published UDP port can be outside the range of `is_node_port`. On an uplink, `ingress::receive` handles
+    // the replies to such a port.
+    if !is_node_port(packet.tuple.dport.get()) && packet.dst != TASK_CLIENT {
         return None;
     }
     find(&packet.key()).filter(|flow| flow.get().kind == Kind::Egress as u8)
@@ -147,24 +197,13 @@ pub fn to_task(packet: &mut Packet, flow: &Shared<Flow>) -> Result<Verdict, Reje
     overlay::deliver(packet, task)
 }
 
-#[inline(always)]
-fn is_echo_reply(packet: &Packet) -> bool {
-    !packet.is_fragment() && packet.skb.load::<1>(packet.l4) == Some([0])
-}
-
-/// Reads the identifier of an ICMP echo message, which conntrack uses in place of a port.
-#[inline(always)]
-pub fn identifier(packet: &Packet) -> Result<Be16, DropReason> {
-    packet.skb.load(packet.l4 + 4).map(port).ok_or(DropReason::BadTransport)
-}
-
 /// Rewrites the packet's addresses and ports to the tuple `new`. For an ICMP echo message, the identifier is rewritten
 /// in place of a port.
 #[inline(never)]
 fn translate(packet: &mut Packet, new: &Tuple) -> Result<(), DropReason> {
     let old = packet.tuple;
     nat::rewrite(packet, new)?;
-    if packet.protocol != ICMP || packet.kind == PacketKind::IcmpError {
+    if packet.protocol != ICMP || matches!(packet.kind, PacketKind::IcmpError | PacketKind::Fragment) {
         return Ok(());
     }
     // For a ping, one port of the tuple holds the ICMP identifier and the other is 0. ORing the ports therefore gives

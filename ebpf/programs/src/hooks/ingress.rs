@@ -155,10 +155,10 @@ pub fn receive(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) ->
     let key = packet.key();
     let (mut known, mut reopened, mut mark) = (None, false, REQUEST_MARK);
     if let Some(flow) = find(&key).filter(|flow| flow.get().flags & SEEKING_OWNER == 0) {
-        if flow.get().kind == Kind::Egress as u8 {
-            // The packet is a reply to a task's outbound connection, so deliver it to that task. It only looks like a
-            // request for a published port: SNAT chose this port for the connection, and a service published the same
-            // port later.
+        if flow.get().kind == Kind::Egress as u8 && lb::endpoint_by_id(flow.get().backend).is_some() {
+            // The packet is a reply to a task's outbound flow, so deliver it to that task. Either the task has sent
+            // from its own published UDP port, or a service published the port after SNAT had chosen it. Once the task
+            // is gone, the packet is an ordinary request.
             return egress::to_task(packet, flow);
         }
         if flow.get().kind == Kind::Published as u8 && is_taken_over(packet, flow, config.data_path_addr) {

@@ -29,9 +29,12 @@ pub fn from_host(skb: Skb) -> Result<Verdict, Reject> {
     let mut header = Header::new(INGRESS_VNI);
     let mut packet = Packet::new(skb, &mut header);
     let Some(frontend) = requested(&mut packet, config) else {
+        if packet.dst != TASK_CLIENT {
+            return Ok(Verdict::PASS);
+        }
         return match egress::find_reply_flow(&mut packet) {
-            Some(flow) if packet.dst == TASK_CLIENT => egress::to_task(&mut packet, flow),
-            _ => Ok(Verdict::PASS),
+            Some(flow) => egress::to_task(&mut packet, flow),
+            None => Ok(Verdict::PASS),
         };
     };
     if packet.dst == LOOPBACK {

@@ -13,7 +13,7 @@
 
 use mesh_abi::Be32;
 use mesh_abi::addressing::{DNS_SERVER, DOCKER_DNS_SERVER, INGRESS_VNI, mac_number, mac_of, task_mac};
-use mesh_abi::conntrack::{Direction, Flow, FlowKey, Kind, REPLY_VIA_INGRESS, State, Tuple};
+use mesh_abi::conntrack::{Direction, Flow, FlowKey, ICMP, Kind, REPLY_VIA_INGRESS, State, Tuple};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::net::{Endpoint, EndpointKey, Frontend, NodeConfig, PUBLISHED_ONLY, TaskInterface};
@@ -28,7 +28,8 @@ use crate::packet::buffer::Buffer;
 use crate::packet::skb::{Skb, now};
 use crate::packet::verdict::{HOST, NET, PROHIBITED, PROTOCOL, Reject, Verdict, count};
 use crate::packet::{
-    ETH_ARP, ETH_IPV4, ETH_IPV6, Frame, Header, Packet, PacketKind, arp, early_fragments, local_reply, nat,
+    ECHO_REQUEST, ETH_ARP, ETH_IPV4, ETH_IPV6, Frame, Header, Packet, PacketKind, arp, early_fragments,
+    local_reply, nat,
 };
 use crate::shared::{Lookup, Shared};
 use crate::tunnel::overlay;
@@ -70,6 +71,9 @@ fn from_address(
         return Err(DropReason::IpOptions.into());
     }
     packet.read_transport()?;
+    if packet.protocol == ICMP && egress::is_egress(&packet, interface) {
+        packet.read_echo(ECHO_REQUEST);
+    }
     if packet.kind == PacketKind::LostFragment {
         early_fragments::keep(&mut packet, Be32::ZERO);
         return Err(DropReason::FragmentUnknown.into());
@@ -99,7 +103,6 @@ fn send(packet: &mut Packet, interface: &TaskInterface, config: &NodeConfig) -> 
     }
     match packet.kind {
         PacketKind::EchoRequest if egress::is_egress(packet, interface) => {
-            packet.tuple.sport = egress::identifier(packet)?;
             send_flow(packet, interface, config)
         }
         PacketKind::EchoRequest | PacketKind::Other => send_plain(packet, interface, config),
@@ -178,7 +181,7 @@ fn send_flow(packet: &mut Packet, interface: &TaskInterface, config: &NodeConfig
         if flow.get().direction == Direction::Reverse as u8 {
             return reply(packet, &key, flow, config, now);
         }
-        if kept_addresses::supersedes(packet, flow) {
+        if kept_addresses::supersedes(packet, flow) || egress::is_rerouted(packet, &key, flow)? {
             conntrack::forget(&key, flow);
         } else if let Some(backend) = lb::backend_of_flow(packet, &key, flow, now)? {
             known = Some((flow.get().rewrite, flow.get().kind, backend));
@@ -274,7 +277,7 @@ fn start(
                 return Ok((rewrite, Kind::Direct as u8, endpoint));
             }
             None if egress::is_egress(packet, interface) => {
-                egress::translation(packet, key, interface, config, &mut rewrite)?;
+                egress::translation(packet, key, config, &mut rewrite)?;
                 // This connection leaves the cluster, so it is not load-balanced. Use the conntrack entry's `backend`
                 // field to record the sending task instead. Replies are then delivered to that task.
                 let task = lb::endpoint_by_id(interface.endpoint);

@@ -1,0 +1,84 @@
+//! Selects the source port of a new egress flow. `mesh_abi::egress` describes the port ranges.
+
+use aya_ebpf::bindings::__sk_buff;
+use mesh_abi::Be16;
+use mesh_abi::conntrack::{Flow, FlowKey, ICMP, Tuple, UDP};
+use mesh_abi::egress::{is_preserved, node_port, retry_port};
+use mesh_abi::net::PublishedKey;
+use mesh_abi::probe::PROBE_PORT;
+
+use crate::conntrack::flow_cache;
+use crate::maps::{CONFIG, ENDPOINTS_BY_ID, NODE_ADDRESSES, PUBLISHED_PORTS};
+use crate::packet::skb::{Skb, random};
+use crate::packet::socket;
+use crate::shared::{Lookup, Shared, store};
+
+/// Stores a candidate source port in the egress flow `flow`. `attempt` is the number of earlier candidates.
+///
+/// Returns `false` if the node itself uses the port. The caller must check whether another flow uses the port.
+#[inline(always)]
+pub fn propose(skb: Skb, key: &FlowKey, flow: &Shared<Flow>, attempt: u32) -> bool {
+    propose_egress_port(skb.0, key, flow, attempt) != 0
+}
+
+/// Implements [`propose`] as a BPF global function, so that the verifier checks the code once instead of for every
+/// attempt. Returns 1 if the port is available.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn propose_egress_port(
+    skb: *mut __sk_buff,
+    key: *const FlowKey,
+    flow: *const Shared<Flow>,
+    attempt: u32,
+) -> i32 {
+    // SAFETY: the only caller, `propose`, passes references.
+    let (Some(key), Some(flow)) = (unsafe { key.as_ref() }, unsafe { flow.as_ref() }) else { return 0 };
+    // The flow starts with the task's own source port. An ICMP identifier is always replaced, because the node's own
+    // pings cannot be detected with a socket lookup.
+    let keeps_port = attempt == 0 && key.protocol != ICMP && is_available(Skb(skb), key.protocol, flow, true);
+    if !keeps_port {
+        let task = flow.get().backend;
+        let port = if attempt == 0 {
+            node_port(task, key.tuple.sport.get())
+        } else {
+            retry_port(task, attempt, random())
+        };
+        store!(flow, rewrite = Tuple { sport: Be16::new(port), ..flow.get().rewrite });
+        if key.protocol != ICMP && !is_available(Skb(skb), key.protocol, flow, false) {
+            return 0;
+        }
+    }
+    if key.protocol == UDP
+        && let Some(own) = NODE_ADDRESSES.lookup(flow.get().rewrite.src)
+    {
+        // The destination may already have sent datagrams to this port, as in UDP hole punching. The flow cache would
+        // keep passing such datagrams to the host.
+        flow_cache::forget_datagrams(own.ifindex, &flow.get().rewrite.reversed());
+    }
+    1
+}
+
+/// Returns whether the TCP or UDP flow `flow` may use its current source port on the node. `is_original` means that the
+/// port is the task's own source port.
+///
+/// A published port is available only to a UDP server that listens behind the port under the same number. Any other
+/// task could intercept the requests of a client.
+#[inline(always)]
+fn is_available(skb: Skb, protocol: u8, flow: &Shared<Flow>, is_original: bool) -> bool {
+    let Some(config) = CONFIG.get(0) else { return false };
+    let port = flow.get().rewrite.sport;
+    if port == config.data_path_port || port.get() == PROBE_PORT {
+        return false;
+    }
+    let published = PublishedKey { address: config.data_path_addr, port, protocol, reserved: 0 };
+    let is_allowed = match PUBLISHED_PORTS.lookup(published) {
+        Some(frontend) => {
+            is_original
+                && protocol == UDP
+                && frontend.target_port == port
+                && ENDPOINTS_BY_ID.lookup(flow.get().backend).is_some_and(|task| task.serves_port(frontend))
+        }
+        None => !is_original || is_preserved(port.get()),
+    };
+    is_allowed && !socket::has_receiver(skb, &flow.get().rewrite.reversed(), protocol)
+}
