@@ -118,8 +118,8 @@ extern "C" fn egress_source(skb: *mut __sk_buff, key: *const FlowKey, current: u
     // Use loopback as the input interface of the route lookup, as the kernel does for locally generated packets.
     fib.ifindex = LOOPBACK_IFINDEX;
     fib.__bindgen_anon_4.ipv4_dst = key.tuple.dst.raw();
-    // SAFETY: `skb` is the context of the running program, and `FIB_LOOKUP_SIZE` is the size of `fib`.
     let mut lookup = |flags| {
+        // SAFETY: `skb` is the context of the running program, and `FIB_LOOKUP_SIZE` is the size of `fib`.
         unsafe { bpf_fib_lookup(skb.cast(), &raw mut fib, FIB_LOOKUP_SIZE, flags) }.cast_unsigned() as u32
     };
     let mut found = lookup(BPF_FIB_LOOKUP_SKIP_NEIGH | BPF_FIB_LOOKUP_SRC);
