@@ -27,6 +27,7 @@ use crate::host::{self, HostError};
 use crate::interface_names;
 use crate::map_usage::{MapUsage, map_bytes};
 use crate::netlink::NetEvents;
+use crate::netlink::settings::SettingChanges;
 use crate::netns::Netns;
 use crate::paths::{PathStatuses, Paths};
 use crate::probes::{ProbeResults, Probes};
@@ -143,6 +144,7 @@ impl Dataplane {
         let mut tasks = vec![reader.map_err(background("the flow record reader"))?];
         let weak = || Arc::downgrade(&reconciler);
         tasks.push(tokio::spawn(watch_uplinks(NetEvents::open(&netns)?, weak())));
+        tasks.push(tokio::spawn(watch_host_settings(SettingChanges::open(&netns)?, weak())));
         tasks.extend(config.resync_every.map(|period| tokio::spawn(resync_every(period, weak()))));
         let collector = Collector::start(&pins, applied.clone())
             .map_err(background("the conntrack garbage collector"))?;
@@ -322,6 +324,24 @@ async fn watch_uplinks(mut events: NetEvents, reconciler: Weak<Mutex<Reconciler>
         {
             tracing::warn!(%error, "cannot update the dataplane after an uplink interface changed");
         }
+    }
+}
+
+/// Restores the host's settings whenever a route, a routing rule or a forwarding sysctl changes. For example,
+/// systemd-networkd deletes other programs' rules, and a change of `ip_forward` overwrites the sysctl of `lo`.
+async fn watch_host_settings(changes: SettingChanges, reconciler: Weak<Mutex<Reconciler>>) {
+    /// Minimum time between two repairs, which limits their cost on a host whose routes change constantly.
+    const PAUSE: Duration = Duration::from_millis(250);
+    loop {
+        if let Err(error) = changes.changed().await {
+            tracing::warn!(%error, "cannot read netlink notifications about routes, rules and sysctls");
+        }
+        let Some(reconciler) = reconciler.upgrade() else { return };
+        for error in reconciler.lock().await.apply_host_settings().await {
+            tracing::warn!(%error, "cannot restore a host setting");
+        }
+        drop(reconciler);
+        tokio::time::sleep(PAUSE).await;
     }
 }
 

@@ -10,6 +10,7 @@ mod ipsec;
 mod link;
 mod route;
 mod rule;
+pub(crate) mod settings;
 
 use std::fmt;
 use std::io;

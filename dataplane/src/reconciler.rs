@@ -229,6 +229,21 @@ impl Reconciler {
         ApplyErrors::check(report, errors.into_iter().map(DataplaneError::from).collect())
     }
 
+    /// Sets the sysctls, the route and the routing rule that the dataplane needs on the host, unless no state has been
+    /// applied. Continues after errors and returns all of them. Settings that are already correct cause no netlink
+    /// notification.
+    pub async fn apply_host_settings(&self) -> Vec<DataplaneError> {
+        let Some(state) = self.applied.borrow().state.clone() else { return Vec::new() };
+        let netlink = self.devices.netlink();
+        let sysctls = configure_loopback(netlink.netns()).map_err(DataplaneError::from);
+        let route = self.devices.route_to_tasks(state.node.data_path_addr).await.map_err(Into::into);
+        // Add a routing rule that allows only root to send to the overlay's UDP port. Without the rule, other nodes
+        // would accept an ordinary user's packets as this node's tunnel traffic. A socket bound to an interface
+        // bypasses the rule, so the `uplink_egress` program also drops forged tunnel packets.
+        let rule = netlink.restrict_port_to_root(Some(state.node.data_path_port)).await.map_err(Into::into);
+        [sysctls, route, rule].into_iter().filter_map(Result::err).collect()
+    }
+
     fn clear_cache(&mut self) {
         (self.cached_devices, self.cached_maps, self.cached_interfaces) = (None, None, None);
     }
@@ -248,12 +263,7 @@ impl Reconciler {
 
         let mut desired = DeviceState::desired(&state);
         if self.cached_devices.is_none() {
-            errors.extend(self.devices.route_to_tasks(state.node.data_path_addr).await.err().map(Into::into));
-            // Add a routing rule that allows only root to send to the overlay's UDP port. Without the rule, other nodes
-            // would accept an ordinary user's packets as this node's tunnel traffic. A socket bound to an interface
-            // bypasses the rule, so the `uplink_egress` program also drops forged tunnel packets.
-            let guarded = self.devices.netlink().restrict_port_to_root(Some(state.node.data_path_port)).await;
-            errors.extend(guarded.err().map(DataplaneError::from));
+            errors.extend(self.apply_host_settings().await);
         }
         let mut observed = self.observe_devices(&state).await?;
         let mut operations = plan::prepare_devices(&observed, &desired);

@@ -9,6 +9,7 @@ mod encryption;
 mod floods;
 mod flow_counters;
 mod fragments;
+mod host_settings;
 mod lifetimes;
 mod links;
 mod names;

@@ -1,0 +1,37 @@
+//! Tests that the dataplane restores the host's settings after another program has changed them.
+
+use std::time::Duration;
+
+use crate::world::{World, shell};
+
+const FORWARDING: &str = "grep -qx 1 /proc/sys/net/ipv4/conf/lo/forwarding";
+
+#[tokio::test]
+async fn host_settings_are_restored_without_resync() {
+    let world = World::with_service(1, 1).await;
+    world.apply().await;
+    let netns = &world.nodes[0].netns;
+    for (damage, check) in [
+        ("echo 1 >/proc/sys/net/ipv4/ip_forward; echo 0 >/proc/sys/net/ipv4/ip_forward", FORWARDING),
+        ("ip rule del priority 4789", "ip rule | grep -q ^4789:"),
+        ("ip route del local 169.254.53.55 table local", "ip route show table local | grep -q 169.254.53.55"),
+    ] {
+        shell(netns, damage).unwrap();
+        let restored = async {
+            while shell(netns, check).is_err() {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        assert!(tokio::time::timeout(Duration::from_secs(20), restored).await.is_ok(), "{damage}");
+    }
+}
+
+#[tokio::test]
+async fn resync_restores_sysctls_that_send_no_notification() {
+    let world = World::with_service(1, 1).await;
+    world.apply().await;
+    let (node, setting) = (&world.nodes[0], "/proc/sys/net/ipv4/conf/lo/route_localnet");
+    shell(&node.netns, &format!("echo 0 >{setting}")).unwrap();
+    node.dataplane().resync().await.unwrap();
+    shell(&node.netns, &format!("grep -qx 1 {setting}")).unwrap();
+}
