@@ -10,6 +10,7 @@ mod firewall;
 mod floods;
 mod flow_counters;
 mod fragments;
+mod host_settings;
 mod lifetimes;
 mod links;
 mod masquerade;

@@ -8,7 +8,7 @@ use super::proto::Envelope;
 
 /// The protocol version. Nodes reject envelopes of other versions, so raise it with every incompatible change to
 /// `mesh.proto` or to a type that travels in an envelope.
-const FORMAT: u32 = 7;
+const FORMAT: u32 = 8;
 
 /// An error from encoding or decoding an envelope, which is a serialized value with a format version. In each variant,
 /// `what` names the value.
