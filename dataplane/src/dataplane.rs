@@ -261,6 +261,12 @@ impl Dataplane {
         tokio::spawn(async move { paths.check(paths.peers()).await }).await.ok()?
     }
 
+    /// Restores the sysctls, the route and the routing rule that the dataplane needs on the host. Returns an error for
+    /// each setting that cannot be restored.
+    pub async fn restore_host_settings(&self) -> Vec<DataplaneError> {
+        self.reconciler.lock().await.apply_host_settings().await
+    }
+
     /// Subscribes to the liveness probe results for the nodes in [`DesiredState::probed`]. The dataplane only collects
     /// the results. The agent acts on them (`control/node/agent/src/reachability.rs`).
     pub fn probe_results(&self) -> watch::Receiver<ProbeResults> {

@@ -263,9 +263,7 @@ impl Reconciler {
         let state = self.without_missing_uplinks(state, &interfaces);
 
         let mut desired = DeviceState::desired(&state, &interfaces);
-        if self.cached_devices.is_none() {
-            errors.extend(self.apply_host_settings().await);
-        }
+        let is_uncached = self.cached_devices.is_none();
         let mut observed = self.observe_devices(&state).await?;
         let mut operations = plan::prepare_devices(&observed, &desired);
         let first = operations.iter().position(DeviceOperation::creates_endpoint).unwrap_or(operations.len());
@@ -279,7 +277,8 @@ impl Reconciler {
             record(done, &operation, &mut observed, &mut report, &mut errors);
         }
         if is_uncached {
-            errors.extend(self.devices.route_to_tasks(state.node.data_path_addr).await.err().map(Into::into));
+            // The route to the tasks needs the interface `mesh-host`, which exists by now.
+            errors.extend(self.apply_host_settings().await);
         }
         for (done, operation) in self.create_endpoints(endpoints).await {
             if !record(done, &operation, &mut observed, &mut report, &mut errors)

@@ -14,7 +14,7 @@ async fn host_settings_are_restored_without_resync() {
     for (damage, check) in [
         ("echo 1 >/proc/sys/net/ipv4/ip_forward; echo 0 >/proc/sys/net/ipv4/ip_forward", FORWARDING),
         ("ip rule del priority 4789", "ip rule | grep -q ^4789:"),
-        ("ip route del local 169.254.53.55 table local", "ip route show table local | grep -q 169.254.53.55"),
+        ("ip route del 169.254.53.55 table local", "ip route show table local | grep -q 169.254.53.55"),
     ] {
         shell(netns, damage).unwrap();
         let restored = async {
@@ -34,4 +34,16 @@ async fn resync_restores_sysctls_that_send_no_notification() {
     shell(&node.netns, &format!("echo 0 >{setting}")).unwrap();
     node.dataplane().resync().await.unwrap();
     shell(&node.netns, &format!("grep -qx 1 {setting}")).unwrap();
+}
+
+#[tokio::test]
+async fn setting_that_cannot_be_restored_is_reported() {
+    let world = World::with_service(1, 1).await;
+    world.apply().await;
+    let node = &world.nodes[0];
+    shell(&node.netns, "ip link set mesh-host down").unwrap();
+    let errors = node.dataplane().restore_host_settings().await;
+    assert!(errors.iter().any(|error| error.to_string().contains("mesh-host")), "{errors:?}");
+    node.dataplane().resync().await.unwrap();
+    assert!(node.dataplane().restore_host_settings().await.is_empty());
 }

@@ -1,14 +1,15 @@
 # Runs a cluster of two Debian 13 machines with systemd and cgroup v2. node1 is the manager and uses the native runtime.
 # node2 is a worker with a Docker Engine in its default configuration. Each step builds on the previous steps.
 
-fetch() { cached debian-13 bootstrap busybox-static,curl,docker-cli,docker.io,runc,ufw; }
+fetch() { cached debian-13 bootstrap busybox-static,curl,docker-cli,docker.io,runc,ufw,wireguard-tools; }
 
 run() {
     install_machines "$1"
     local check
     for check in init_ignores_docker_bridge quick_start_works tasks_reach_names_and_outside \
         meshd_restart_keeps_tasks host_settings_are_repaired memory_limit_covers_swap cluster_works_with_ufw \
-        power_off_stops_tasks_gracefully cluster_returns_after_reboot permanent_error_is_not_restarted; do
+        power_off_stops_tasks_gracefully cluster_returns_after_reboot tasks_reach_hosts_behind_wireguard \
+        cluster_survives_clock_steps worker_follows_new_address permanent_error_is_not_restarted; do
         step "$check"
         "$check"
     done
@@ -33,10 +34,10 @@ install_machines() {
         printf '[Match]\nName=en*\n[Network]\nAddress=192.0.2.1%s/24\nGateway=192.0.2.200\nDNS=192.0.2.200\n' "$n" \
             >"$root/etc/systemd/network/10-uplink.network"
         cp "$here/guest/agent.service" "$root/etc/systemd/system"
-        chroot "$root" systemctl -q enable agent systemd-networkd
+        SYSTEMD_OFFLINE=1 SYSTEMD_LOG_LEVEL=err chroot "$root" systemctl -q enable agent systemd-networkd
         # These units take minutes under emulation.
-        chroot "$root" systemctl -q mask ldconfig systemd-hwdb-update systemd-journal-catalog-update
-        [ "$n" = 2 ] || chroot "$root" systemctl -q disable docker docker.socket containerd
+        SYSTEMD_OFFLINE=1 SYSTEMD_LOG_LEVEL=err chroot "$root" systemctl -q mask ldconfig systemd-hwdb-update systemd-journal-catalog-update
+        [ "$n" = 2 ] || SYSTEMD_OFFLINE=1 SYSTEMD_LOG_LEVEL=err chroot "$root" systemctl -q disable docker docker.socket containerd
         create_disk "$n" "$root" kernel-stable
         rm -r "$root"
     done
@@ -171,7 +172,54 @@ cluster_returns_after_reboot() {
     boot_both
     eventually published_port_works
     eventually names_and_egress_work
-    eventually on 1 'meshctl service ls | tee /run/services; test "$(grep -cE " (3/3|2/2) " /run/services)" = 3'
+    eventually all_replicas_run
+}
+
+all_replicas_run() {
+    on 1 'meshctl service ls | tee /run/services; test "$(grep -cE " (3/3|2/2) " /run/services)" = 3'
+}
+
+# The far end of the tunnel is a network namespace on node1.
+tasks_reach_hosts_behind_wireguard() {
+    on 1 'cd /run; umask 077; wg genkey >near.key; wg genkey >far.key
+        ip netns add far
+        ip link add wg0 type wireguard
+        ip link add wg1 type wireguard
+        wg set wg0 listen-port 51820 private-key near.key \
+            peer "$(wg pubkey <far.key)" allowed-ips 100.64.0.2/32 endpoint 127.0.0.1:51821
+        wg set wg1 listen-port 51821 private-key far.key \
+            peer "$(wg pubkey <near.key)" allowed-ips 100.64.0.1/32 endpoint 127.0.0.1:51820
+        ip link set wg1 netns far
+        ip address add 100.64.0.1/24 dev wg0
+        ip link set wg0 up
+        ip -n far address add 100.64.0.2/24 dev wg1
+        ip -n far link set wg1 up
+        ip netns exec far busybox httpd -p 80 -h /usr/bin'
+    eventually on 1 'meshctl exec shell.node1 wget -qO- -T 20 http://100.64.0.2/busybox | cmp - /usr/bin/busybox'
+    eventually on 1 'ip netns exec far curl -fsS -m 20 -H "Connection: close" "http://100.64.0.1:8080/?request=[1-9]" |
+        grep -c client=100.64.0.2: | grep -x 9'
+    on 1 'ip link delete wg0'
+}
+
+cluster_survives_clock_steps() {
+    local task
+    on 1 'date -s "-10 minutes"' >/dev/null
+    task=$(on 2 'docker kill $(docker ps -q --filter name=^api.)')
+    eventually on 2 "docker ps -q --filter name=^api. | grep -v $task"
+    # The certificates are due for renewal after 80 days.
+    on_both 'date -s "+80 days"; systemctl restart meshd' >/dev/null
+    eventually on 1 'meshctl service scale --detach web=3'
+    eventually all_replicas_run
+    on_both 'date -s "-80 days"; systemctl restart meshd' >/dev/null
+    eventually on 1 'timeout 120 meshctl service update --quiet --force api'
+    eventually names_and_egress_work
+}
+
+worker_follows_new_address() {
+    on 2 'sed -i s/192.0.2.12/192.0.2.22/ /etc/systemd/network/10-uplink.network; networkctl reload'
+    eventually on 1 'meshctl node inspect --format "{{.Status.State}} {{.Status.Addr}}" node2 | grep -x "ready 192.0.2.22"'
+    eventually names_and_egress_work
+    eventually curl -fsS -m 30 --noproxy '*' http://192.0.2.22:8080/
 }
 
 permanent_error_is_not_restarted() {

@@ -15,6 +15,7 @@ fn host(entries: &str) -> Vec<LocalAddress> {
             name: name.to_owned(),
             kind: LinkKind::Other(kind.to_owned()),
             mac: None,
+            is_raw_ip: false,
             mtu: 1500,
             up: true,
             carrier: true,

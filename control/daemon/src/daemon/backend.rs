@@ -156,9 +156,15 @@ impl Backend for Daemon {
     }
 
     async fn diagnostics(&self) -> Result<Diagnostics, ApiError> {
-        let paths = self.dataplane()?.check_paths().await;
+        let dataplane = self.dataplane()?;
+        let unrestored = dataplane.restore_host_settings().await;
+        let paths = dataplane.check_paths().await;
         let encryption = self.member()?.encryption();
-        Ok(diagnostics::of_node(hostname(), paths, &encryption.sessions().await))
+        let mut report = diagnostics::of_node(hostname(), paths, &encryption.sessions().await);
+        report
+            .problems
+            .extend(unrestored.iter().map(|error| format!("cannot restore a host setting: {error}")));
+        Ok(report)
     }
 
     fn map_usage(&self) -> Option<MapUsage> {
