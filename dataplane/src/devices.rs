@@ -114,9 +114,6 @@ impl Devices {
         // The peer has another MAC address, so the kernel discards the packets that the eBPF program does not take.
         let there = VethEnd { name: peer, mac: None, netns: None };
         self.netlink.add_veth(&Veth { here, there, mtu: HOST_MTU }).await?;
-        // A task's packet also arrives here if the node has no route for it. The kernel reports that error to the task
-        // only if forwarding is enabled on the interface.
-        sysctl::write(self.netlink.netns(), &format!("net/ipv4/conf/{host}/forwarding"), "1")?;
         for name in [host, peer] {
             disable_ipv6(self.netlink.netns(), name)?;
             self.netlink.disable_arp(name).await?;
@@ -399,13 +396,17 @@ fn configure_routing(netns: &Netns) -> Result<(), SysctlError> {
 /// These replies carry local addresses and arrive without a cached route, so the kernel accepts them only with
 /// `accept_local` and `route_localnet`. Forwarding is enabled on `lo` too, because the kernel otherwise rejects the
 /// eBPF programs' FIB lookups from that interface.
-pub fn configure_loopback(netns: &Netns) -> Result<(), SysctlError> {
+///
+/// A task's packet also arrives on `mesh-host` if the node has no route for it. The kernel reports that error to the
+/// task only if forwarding is enabled on that interface.
+pub fn set_host_sysctls(netns: &Netns) -> Result<(), SysctlError> {
     sysctl::write_existing(
         netns,
         &[
             ("net/ipv4/conf/lo/accept_local", "1"),
             ("net/ipv4/conf/lo/route_localnet", "1"),
             ("net/ipv4/conf/lo/forwarding", "1"),
+            (&format!("net/ipv4/conf/{}/forwarding", interface_names::HOST), "1"),
         ],
     )
 }

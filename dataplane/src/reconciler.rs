@@ -22,7 +22,7 @@ use crate::bpf::pins::Pins;
 use crate::bpf::programs::Programs;
 use crate::bpf::xdp::{XdpMode, XdpStatus};
 use crate::desired::{DesiredState, EndpointId};
-use crate::devices::{DeviceError, Devices, configure_loopback};
+use crate::devices::{DeviceError, Devices, set_host_sysctls};
 use crate::error::{ApplyErrors, DataplaneError};
 use crate::held_ports::HeldPorts;
 use crate::host;
@@ -133,7 +133,7 @@ impl Reconciler {
         sockets: SockmapRedirect,
     ) -> Result<Self, DataplaneError> {
         let pins = Pins::new(run_dir);
-        configure_loopback(netns)?;
+        set_host_sysctls(netns)?;
         Ok(Self {
             run_dir: run_dir.to_owned(),
             devices: Devices::open(netns, run_dir)?,
@@ -236,7 +236,7 @@ impl Reconciler {
     pub async fn apply_host_settings(&self) -> Vec<DataplaneError> {
         let Some(state) = self.applied.borrow().state.clone() else { return Vec::new() };
         let netlink = self.devices.netlink();
-        let sysctls = configure_loopback(netlink.netns()).map_err(DataplaneError::from);
+        let sysctls = set_host_sysctls(netlink.netns()).map_err(DataplaneError::from);
         let route = self.devices.route_to_tasks(state.node.data_path_addr).await.map_err(Into::into);
         // Add a routing rule that allows only root to send to the overlay's UDP port. Without the rule, other nodes
         // would accept an ordinary user's packets as this node's tunnel traffic. A socket bound to an interface

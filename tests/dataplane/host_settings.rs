@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use crate::world::{World, shell};
 
-const FORWARDING: &str = "grep -qx 1 /proc/sys/net/ipv4/conf/lo/forwarding";
+const FORWARDING: &str =
+    "cd /proc/sys/net/ipv4/conf; grep -qx 1 lo/forwarding && grep -qx 1 mesh-host/forwarding";
 
 #[tokio::test]
 async fn host_settings_are_restored_without_resync() {

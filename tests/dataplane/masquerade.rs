@@ -19,7 +19,7 @@ use mesh_dataplane::sysctl;
 use socket2::{Domain, Socket, Type};
 
 use crate::traffic::{
-    EchoConnection, NO_REPLY_TIMEOUT, TIMEOUT, checksum, tcp, tcp_from, tcp_server, udp_echo, udp_server,
+    EchoConnection, NO_REPLY_TIMEOUT, TIMEOUT, checksum, tcp, tcp_server, udp_echo, udp_server,
 };
 use crate::world::{VNI, World, plug, shell};
 
@@ -196,15 +196,13 @@ async fn protocols_fragments_and_errors_match_masquerade() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn source_port_preservation_matches_masquerade() {
+async fn published_source_port_matches_masquerade() {
     let scenario = |site: &Site| {
         let [first, second] = &site.tasks;
         // The last two sockets of tasks collide with the first socket and with the node's own socket.
         let sockets = [
             (first, PUBLISHED[0]),
             (first, PUBLISHED[1]),
-            (second, 123),
-            (second, 27_015),
             (&site.node, 7_000),
             (second, PUBLISHED[0]),
             (first, 7_000),
@@ -212,10 +210,9 @@ async fn source_port_preservation_matches_masquerade() {
         .map(|(netns, port)| (udp_from(netns, port, ECHO), port));
         let preserved = |(socket, port): &(UdpSocket, u16)| udp_source(socket, TEXT).unwrap().port() == *port;
         // The second round shows that no socket has lost its replies to a later socket.
-        let rounds = [(); 2].map(|()| sockets.each_ref().map(preserved));
-        (rounds, tcp_from(second, 2_020, ECHO).unwrap().seen.port())
+        [(); 2].map(|()| sockets.each_ref().map(preserved))
     };
-    compare(scenario, ([[true, true, true, true, true, false, false]; 2], 2_020)).await;
+    compare(scenario, [[true, true, true, false, false]; 2]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,7 +7,7 @@ use mesh_abi::addressing::{HOST_DEVICE_MAC, INGRESS_VNI};
 use mesh_abi::conntrack::{Flow, FlowKey, Kind, Tuple};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
-use mesh_abi::egress::{MAX_PORT_ATTEMPTS, PORTS, is_preserved, node_port, retry_port};
+use mesh_abi::egress::{MAX_PORT_ATTEMPTS, PORTS, is_node_port, node_port, retry_port};
 use mesh_abi::net::{BLOCK_METADATA, Endpoint, NodeAddress, SERVICE_KNOWN};
 use mesh_abi::{Be16, map, program};
 
@@ -228,7 +228,7 @@ fn one_task_cannot_exhaust_egress_ports() {
         world.get(map::FLOWS_OPENING, &request_key(FAR, &mapped(NODE, ANN, 40000), TCP)).unwrap()
     };
     let last_resort = (0..PORTS.into()).map(|random| retry_port(ANN, MAX_PORT_ATTEMPTS - 1, random));
-    for port in (0..=u16::MAX).filter(|port| is_preserved(*port)).chain(last_resort) {
+    for port in (0..30_000).filter(|port| is_node_port(*port)).chain(last_resort) {
         let to = Tuple { dport: Be16::new(port), ..remote };
         world.put(map::FLOWS, FlowKey::new(INGRESS_VNI, to, TCP), held);
     }
@@ -304,12 +304,12 @@ fn udp_flow_and_ping_follow_new_node_address() {
 }
 
 #[test]
-fn source_port_is_not_preserved_if_node_or_another_service_uses_it() {
+fn task_cannot_choose_source_port_that_it_does_not_publish() {
     let mut world = open();
     let ann: Endpoint = world.get(map::ENDPOINTS_BY_ID, &ANN).unwrap();
     world.endpoint(Endpoint { flags: SERVICE_KNOWN, ..ann });
     world.publish(5060, 5060, UDP, &[BOB]);
-    for port in [5060, 4789, 7946, 0] {
+    for port in [5060, 4789, 7946, 0, 53, 700, 2377] {
         let sent = udp(&format!("10.0.1.10:{port}"), FAR);
         world.task(ANN_IF, &sent).leaves_by(UPLINK, udp(&mapped(NODE, ANN, port), FAR));
     }
@@ -321,15 +321,15 @@ fn source_port_is_not_preserved_if_node_or_another_service_uses_it() {
 #[test]
 fn every_nat_port_candidate_avoids_host_sockets() {
     let mut world = open();
-    world.task(ANN_IF, &udp("10.0.1.10:5000", FAR)).leaves_by(UPLINK, udp("192.0.2.11:5000", FAR));
-    // Bind 500 ports of the preferred range. Each later flow from port 5000 collides and gets a random port.
+    // Bind 500 ports of the preferred range. The flow from port 5001 collides with the flow from port 5000, and gets a
+    // random port.
     let bind = |port| UdpSocket::bind(("0.0.0.0", port)).unwrap();
     let _sockets = world.loaded.netns.run(|| (20_000..20_500).map(bind).collect::<Vec<_>>()).unwrap();
     for server in 1..=300 {
         let server = format!("9.9.9.9:{server}");
         world.task(ANN_IF, &udp("10.0.1.10:5000", &server));
-        let port = source_port(&world.task(CID_IF, &udp("10.0.1.11:5000", &server)).output.bytes);
-        assert!(port != 5000 && !(20_000..20_500).contains(&port), "{port}");
+        let port = source_port(&world.task(ANN_IF, &udp("10.0.1.10:5001", &server)).output.bytes);
+        assert!(port != node_port(ANN, 5000) && !(20_000..20_500).contains(&port), "{port}");
     }
 }
 
@@ -353,10 +353,10 @@ fn replacement_task_takes_over_preserved_port() {
 #[test]
 fn new_egress_flow_invalidates_cached_pass_to_host() {
     let mut world = open();
-    let reply = |to| udp(FAR, to).payload(&[1; 100]);
-    world.uplink(&reply("192.0.2.11:5000")).passed();
+    let (outside, reply) = (mapped(NODE, ANN, 5000), |to: &str| udp(FAR, to).payload(&[1; 100]));
+    world.uplink(&reply(&outside)).passed();
     world.task(ANN_IF, &udp("10.0.1.10:5000", FAR)).redirected();
-    world.uplink(&reply("192.0.2.11:5000")).reaches_task(ANN_IF, reply("10.0.1.10:5000"));
+    world.uplink(&reply(&outside)).reaches_task(ANN_IF, reply("10.0.1.10:5000"));
 }
 
 #[test]

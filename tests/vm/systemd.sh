@@ -61,8 +61,8 @@ init_ignores_docker_bridge() {
         systemctl stop meshd'
 }
 
-# Runs the README's commands on the machines that their prompts name. Only the heartbeat period is changed, because
-# emulation is slow.
+# Runs the README's commands on the machines that their prompts name. Only the timeouts are changed, because emulation
+# is slow.
 quick_start_works() {
     local prompt command token=''
     sed -n '/^## Quick start on real machines/,/^## Comparison/s/^\([a-z0-9]*\)\$ /\1 /p' "$here/../../README.md" \
@@ -72,7 +72,12 @@ quick_start_works() {
         'nodes make install') ;;
         nodes*) on_both "$command" ;;
         *'swarm init'*) token=$(on "${prompt#node}" "$command --dispatcher-heartbeat 30s" | grep -o 'SWMTKN-[^ ]*') ;;
-        node*) on "${prompt#node}" "${command/TOKEN/$token} >/dev/null" ;;
+        *'swarm join'*)
+            # The client stops waiting after 20 seconds, but the node keeps joining.
+            on "${prompt#node}" "${command/TOKEN/$token} 2>&1 | grep -E 'joined a swarm|Timeout was reached'"
+            eventually on 1 'test "$(meshctl node ls | grep -c Ready)" = 2'
+            ;;
+        node*) on "${prompt#node}" "$command >/dev/null" ;;
         client*) no_proxy='*' $command | grep client=192.0.2.200: ;;
         *) fail "unknown prompt in the README: $prompt" ;;
         esac

@@ -45,9 +45,12 @@ impl AddressFollower {
         let machine = local_addresses().await?;
         let saved = self.membership_file.now().addresses();
         // Skip the write lock in the common case, because another writer can hold it while the disk hangs.
-        if saved.clone().follow(&machine) != saved {
-            self.membership_file.change(|it| it.set_addresses(it.addresses().follow(&machine))).await?;
-        }
+        let saving = if saved.clone().follow(&machine) == saved {
+            Ok(())
+        } else {
+            self.membership_file.change(|it| it.set_addresses(it.addresses().follow(&machine))).await
+        };
+        // If the new address could not be saved, report that the node has lost its old address.
         let now = self.membership_file.now().addresses();
         let data_path =
             if now.has_data_path(&machine) { now.data_path } else { Ipv4Addr::UNSPECIFIED.into() };
@@ -59,6 +62,6 @@ impl AddressFollower {
                 tracing::info!(advertise = %now.advertise, %data_path, "node address changed");
             }
         }
-        Ok(())
+        saving
     }
 }

@@ -206,8 +206,8 @@ impl Addresses {
         self.advertise = advertise.follow(self.advertise, Some(self.listen.ip()), machine);
         let with_port = advertise.requested.as_ref().and_then(|text| text.parse::<SocketAddr>().ok());
         self.advertise_port = with_port.unwrap_or(self.listen).port();
-        // A tunnel endpoint must be an address of this host that is not a loopback address. The advertise address may
-        // be neither, for example behind NAT or in a single-host setup.
+        // A tunnel endpoint must be a local, non-loopback address. The advertise address can be a NAT address or a
+        // loopback address.
         let mut default =
             Some(self.advertise).filter(|it| !it.is_loopback() && assigned(*it, machine).is_some());
         if data_path.interface.is_none() || self.data_path.is_loopback() {

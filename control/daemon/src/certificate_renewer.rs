@@ -113,8 +113,8 @@ impl RenewalInputs<'_> {
                 return Ok(Due::Now(Reason::Root));
             }
         }
-        // It may be the current time that is wrong. A worker could not replace a certificate that has expired when the
-        // clocks are corrected, so it requests one only if the new validity period would overlap the old one.
+        // The local clock may be behind. A worker cannot replace an expired certificate, so it renews early only if the
+        // new validity period would overlap the current one.
         let overlaps = now.until(peer.issued_at()) < peer.issued_at().until(peer.expires_at());
         let is_early = matches!(peer.check_validity(now), Err(PeerRejection::NotYetValid { .. }));
         if is_early && (self.is_manager || overlaps) {

@@ -340,7 +340,10 @@ async fn apply_flags(
     tracing::info!(%listen, %advertise, %data_path, "selected the node's addresses");
     if addresses != membership.addresses() {
         membership.set_addresses(addresses);
-        state.save(&membership)?;
+        // The node must start even if its disk is full. The next start selects the same addresses again.
+        if let Err(error) = state.save(&membership) {
+            tracing::warn!(%error, "failed to save the node's addresses");
+        }
     }
     runtime_choice::follow(config, state, membership).await
 }

@@ -97,7 +97,7 @@ pub fn run(config: &Config) -> Result<(), StartError> {
     set_dumpable(false).map_err(io::Error::from)?;
     raise_open_files().map_err(io::Error::from)?;
     wait_for_entropy()?;
-    // The first runtime takes the daemon's tasks with it, so that they cannot restart the helper processes.
+    // Shut down the daemon's runtime first, so that its supervisors cannot restart the helper processes.
     if block_on(serve_with_priorities(config.clone()))?? == Stop::Host {
         block_on(host_shutdown::stop_remaining(config))?;
     }

@@ -394,8 +394,10 @@ async fn other_managers_learn_the_new_address_of_a_manager() {
         })
         .await;
     first.wait_voters(&[first.raft_id(), second.raft_id(), third.raft_id()]).await;
-    let member = second.raft().members().borrow().get(third.raft_id()).unwrap();
-    assert_eq!(member.addr, Some(addr));
+    // A follower applies the change later than the leader.
+    let mut members = second.raft().members();
+    let learned = members.wait_for(|members| members.get(third.raft_id()).unwrap().addr == Some(addr));
+    tokio::time::timeout(TEST_TIMEOUT, learned).await.unwrap().unwrap();
 }
 
 /// Changes a node's desired role, as `node promote` and `node demote` do.

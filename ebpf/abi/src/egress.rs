@@ -5,7 +5,7 @@
 //!
 //! | Ports | Use |
 //! |---|---|
-//! | 1 to 29,999 | A flow keeps its own source port if that port is free ([`is_preserved`]). |
+//! | A task's own published UDP port | Preserved. A task cannot choose any other port, such as that of a host server. |
 //! | 14,000 to 29,999 | The first choice for all other flows ([`node_port`]) |
 //! | 1,024 to 29,999 | Used when the first range is nearly full ([`retry_port`]) |
 //! | 61,000 to 65,535 | Used last. Each task can use only half of these ports, so one task cannot take all ports. |
@@ -30,13 +30,6 @@ pub const MAX_PORT_ATTEMPTS: u32 = 128;
 const FIRST_OVERFLOW_ATTEMPT: u32 = 12;
 /// Number of failed attempts before the search moves to the ports from [`FIRST_RATIONED_PORT`] upwards.
 const FIRST_RATIONED_ATTEMPT: u32 = 96;
-
-/// Returns whether an egress flow keeps the task's source port `port`, provided that the port is free on the node.
-#[inline(always)]
-#[must_use]
-pub const fn is_preserved(port: u16) -> bool {
-    port != 0 && port < END
-}
 
 /// Returns the first source port to try for an egress flow that cannot keep its own. `endpoint` is the sending task's
 /// endpoint ID, and `port` is the task's own source port.
@@ -78,7 +71,7 @@ const fn below(limit: u16, random: u32) -> u16 {
 #[inline(always)]
 #[must_use]
 pub const fn is_node_port(port: u16) -> bool {
-    is_preserved(port) || port >= FIRST_RATIONED_PORT
+    (port >= FIRST_OVERFLOW_PORT && port < END) || port >= FIRST_RATIONED_PORT
 }
 
 #[cfg(test)]
@@ -95,7 +88,7 @@ mod tests {
     #[test]
     fn egress_source_ports_stay_in_range_and_spread_across_it() {
         assert!((0..=u16::MAX).all(|port| (FIRST_PORT..END).contains(&node_port(7, port))));
-        assert!(!is_node_port(0) && !(END..61_000).any(is_node_port));
+        assert!(!(0..FIRST_OVERFLOW_PORT).any(is_node_port) && !(END..61_000).any(is_node_port));
         let ephemeral = (32_768..60_999).step_by(2);
         let used: BTreeSet<u16> = ephemeral.clone().map(|port| node_port(7, port)).collect();
         assert_eq!(used.len(), ephemeral.count());
@@ -109,7 +102,7 @@ mod tests {
         let greedy = retry_ports(1);
         for other in 2..1000 {
             let last_resort = (0..2_268).map(|random| retry_port(other, MAX_PORT_ATTEMPTS - 1, random));
-            let left = last_resort.filter(|port| !greedy.contains(port) && !is_preserved(*port)).count();
+            let left = last_resort.filter(|port| !greedy.contains(port) && *port >= END).count();
             assert!(left >= 1_000, "endpoint {other} has {left} ports");
         }
     }

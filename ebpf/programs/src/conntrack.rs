@@ -13,7 +13,7 @@ use mesh_abi::Be16;
 use mesh_abi::balancing::mix;
 use mesh_abi::conntrack::{
     Direction, ENDING, FIN_FORWARD, FIN_REVERSE, Flow, FlowKey, Kind, REOPEN_AFTER, RESET_OUTSIDE, SECOND,
-    STRAY_REPLY, State, TCP, Tuple, idle_limit,
+    STRAY_REPLY, State, TCP, Tuple, UDP, idle_limit,
 };
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
@@ -424,6 +424,9 @@ extern "C" fn try_source_port(
         store!(flow, rewrite = Tuple { sport: candidate_source_port(key, attempt), ..flow.get().rewrite });
     }
     let result = claim(key, flow, now, attempt);
+    if result == CREATED && key.protocol == UDP && flow.get().kind == Kind::Egress as u8 {
+        egress_ports::invalidate_replies(flow);
+    }
     if result == CREATED && attempt > 0 {
         count(Skb(skb), Path::Remapped);
     }

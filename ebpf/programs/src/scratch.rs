@@ -4,17 +4,22 @@
 //!
 //! Only one program uses a CPU's scratch memory at a time. The kernel runs tc programs with softirqs disabled, and it
 //! redirects a packet only after the program has returned. The flow cache relies on the same two facts. Socket programs
-//! can be interrupted by a tc program, so they must not use this module.
+//! can be interrupted by a tc program, so they must not use this module. `PREEMPT_RT` kernels can preempt
+//! softirqs, and are not supported.
 
 use core::cell::UnsafeCell;
 
+use aya_ebpf::macros::map;
+use aya_ebpf::maps::PerCpuArray;
 use mesh_abi::conntrack::Flow;
 use mesh_abi::drop::DropReason;
 
 use crate::conntrack::flow_cache::Arrival;
-use crate::maps::SCRATCH;
 use crate::packet::Header;
 use crate::shared::Shared;
+
+#[map]
+static SCRATCH: PerCpuArray<Scratch> = PerCpuArray::with_max_entries(1, 0);
 
 /// The value type of [`SCRATCH`]. Its contents are meaningful only until the running program returns.
 #[repr(C)]

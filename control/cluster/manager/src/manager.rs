@@ -27,7 +27,7 @@ use mesh_rpc::rediscovery::RediscoveryService;
 use mesh_rpc::{JOIN_MESSAGE_MAX, MESSAGE_MAX, priority};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::service::Routes;
 
@@ -110,12 +110,9 @@ fn is_node_address(raft: Raft) -> IsNodeAddress {
     })
 }
 
-/// Handles an API request from another manager on the daemon's main runtime, where it cannot delay Raft messages.
+/// Runs an API handler on the daemon's main runtime. The response body is still streamed on the control runtime.
 async fn at_normal_priority(request: Request, next: Next) -> Response {
-    // A `JoinSet` cancels the handler if the client disconnects.
-    let mut handler = JoinSet::new();
-    handler.spawn_on(next.run(request), &priority::normal());
-    let response = handler.join_next().await.and_then(Result::ok);
+    let response = priority::run_normal(next.run(request)).await;
     response.unwrap_or_else(|| StatusCode::INTERNAL_SERVER_ERROR.into_response())
 }
 

@@ -254,7 +254,17 @@ impl Endpoint {
 
     async fn handshake(self: Arc<Self>, stream: TcpStream, addr: SocketAddr, slot: Slot) {
         let (evicted, begun) = (slot.evicted.clone(), Instant::now());
-        let accepted = timeout_at(begun + HANDSHAKE_TIMEOUT, self.accept_tls(stream, addr));
+        let accepted = async {
+            if self.is_known_address(addr.ip()) {
+                return self.accept_tls(stream, addr).await;
+            }
+            // A flood of handshakes from unauthenticated clients must not occupy the high-priority threads.
+            let endpoint = Arc::clone(&self);
+            let accepted =
+                crate::priority::run_normal(async move { endpoint.accept_tls(stream, addr).await });
+            accepted.await.unwrap_or_else(|| Err(io::Error::other("the handshake was aborted")))
+        };
+        let accepted = timeout_at(begun + HANDSHAKE_TIMEOUT, accepted);
         let failed = match evicted.run_until_cancelled(accepted).await {
             Some(Ok(Ok((stream, peer)))) => {
                 if let Some(identity) = &peer.identity {

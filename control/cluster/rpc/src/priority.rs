@@ -16,6 +16,7 @@ use std::sync::{Once, OnceLock};
 
 use rustix::process::{getpid, getpriority_process, setpriority_process};
 use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::task::JoinSet;
 
 /// Nice value of the high-priority threads. Each such thread has 87 times the CPU weight of a normal thread. Unlike
 /// real-time threads, they cannot starve the machine if the management port is flooded.
@@ -78,4 +79,11 @@ pub fn leader() -> Handle {
 /// Returns the daemon's main runtime, to which high-priority code hands slow work.
 pub fn normal() -> Handle {
     HANDLES.get().map_or_else(Handle::current, |handles| handles.normal.clone())
+}
+
+/// Runs `work` on the daemon's main runtime. Returns `None` if `work` panics. Dropping the future cancels `work`.
+pub async fn run_normal<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> Option<T> {
+    let mut task = JoinSet::new();
+    task.spawn_on(work, &normal());
+    task.join_next().await?.ok()
 }

@@ -24,7 +24,7 @@ use super::registration::Registration;
 use crate::draft::Draft;
 use crate::id::{NodeId, SessionId};
 use crate::object::{Node, NodeState};
-use crate::spec::HEARTBEATS_MISSED;
+use crate::spec::{Availability, HEARTBEATS_MISSED};
 use crate::store::{Change, Delta, Store};
 use crate::time::Timestamp;
 
@@ -219,12 +219,19 @@ impl Liveness {
         self.sessions.get(&node)?.registration.data_path_problem(store, store.node(node)?)
     }
 
-    /// Returns whether `node` has no usable data path address, while another live node has one. Without such a node,
-    /// replacing the tasks would only stop them.
+    /// Returns whether `node` has no usable data path address, while at least half of the connected active nodes still
+    /// have their address. In a wider outage, such as a switch failure, replacing the tasks would only stop them.
     fn is_isolated(&self, store: &Store, node: NodeId) -> bool {
-        let works =
-            |id: &NodeId| self.deadlines.contains_key(id) && self.data_path_problem(store, *id).is_none();
-        self.data_path_problem(store, node).is_some() && self.sessions.keys().any(works)
+        if self.data_path_problem(store, node).is_none() {
+            return false;
+        }
+        let is_active = |id| store.node(id).is_some_and(|it| it.spec.availability == Availability::Active);
+        let (mut active, mut working) = (0, 0);
+        for (id, session) in self.sessions.iter().filter(|(id, _)| is_active(**id)) {
+            active += 1;
+            working += usize::from(*id != node && !session.registration.data_path_addr.is_unspecified());
+        }
+        working > 0 && working * 2 >= active
     }
 
     /// Removes the session if it is the node's current one. The heartbeat deadline keeps running.

@@ -20,7 +20,7 @@ use crate::store::Store;
 pub(super) struct Registration {
     description: NodeDescription,
     addr: IpAddr,
-    data_path_addr: IpAddr,
+    pub(super) data_path_addr: IpAddr,
     /// A warning that the node's description was truncated, or `None` if it was not. The warning goes into the node's
     /// status message.
     truncation_warning: Option<String>,

@@ -57,7 +57,12 @@ impl Daemon {
             }
             member.install_identity(&admission)?;
             tracing::info!("rejoined the cluster with a new certificate");
-        } else if managers.iter().all(|manager| membership.managers.contains(manager)) {
+        } else if managers.is_empty() {
+            let reason = "the name cannot be resolved; specify a manager's address".to_owned();
+            return Err(DaemonError::InvalidField { field: "RemoteAddrs", value: remotes.join(","), reason });
+        } else if addresses == membership.addresses()
+            && managers.iter().all(|manager| membership.managers.contains(manager))
+        {
             return Err(DaemonError::AlreadyMember);
         }
         member.membership().change(|membership| membership.set_addresses(addresses)).await?;

@@ -3,7 +3,7 @@
 use aya_ebpf::bindings::__sk_buff;
 use mesh_abi::Be16;
 use mesh_abi::conntrack::{Flow, FlowKey, ICMP, Tuple, UDP};
-use mesh_abi::egress::{is_preserved, node_port, retry_port};
+use mesh_abi::egress::{node_port, retry_port};
 use mesh_abi::net::PublishedKey;
 use mesh_abi::probe::PROBE_PORT;
 
@@ -33,9 +33,8 @@ extern "C" fn propose_egress_port(
 ) -> i32 {
     // SAFETY: the only caller, `propose`, passes references.
     let (Some(key), Some(flow)) = (unsafe { key.as_ref() }, unsafe { flow.as_ref() }) else { return 0 };
-    // The flow starts with the task's own source port. An ICMP identifier is always replaced, because the node's own
-    // pings cannot be detected with a socket lookup.
-    let keeps_port = attempt == 0 && key.protocol != ICMP && is_available(Skb(skb), key.protocol, flow, true);
+    // The flow starts with the task's own source port.
+    let keeps_port = attempt == 0 && key.protocol == UDP && is_available(Skb(skb), key.protocol, flow, true);
     if !keeps_port {
         let task = flow.get().backend;
         let port = if attempt == 0 {
@@ -48,21 +47,25 @@ extern "C" fn propose_egress_port(
             return 0;
         }
     }
-    if key.protocol == UDP
-        && let Some(own) = NODE_ADDRESSES.lookup(flow.get().rewrite.src)
-    {
-        // The destination may already have sent datagrams to this port, as in UDP hole punching. The flow cache would
-        // keep passing such datagrams to the host.
+    1
+}
+
+/// Invalidates the flow cache's verdict for replies to the new UDP flow `flow`. The destination may already have sent
+/// datagrams to the port, as in UDP hole punching, and the cache would keep passing such datagrams to the host.
+///
+/// The flow's reply entry must exist already. Otherwise another CPU could cache the old verdict again.
+#[inline(never)]
+pub fn invalidate_replies(flow: &Shared<Flow>) {
+    if let Some(own) = NODE_ADDRESSES.lookup(flow.get().rewrite.src) {
         flow_cache::forget_datagrams(own.ifindex, &flow.get().rewrite.reversed());
     }
-    1
 }
 
 /// Returns whether the TCP or UDP flow `flow` may use its current source port on the node. `is_original` means that the
 /// port is the task's own source port.
 ///
-/// A published port is available only to a UDP server that listens behind the port under the same number. Any other
-/// task could intercept the requests of a client.
+/// A task keeps its own port only if it is a UDP server that is published under the same number. No other task gets a
+/// published port. A task that could choose its port could intercept the requests to another server on the node.
 #[inline(always)]
 fn is_available(skb: Skb, protocol: u8, flow: &Shared<Flow>, is_original: bool) -> bool {
     let Some(config) = CONFIG.get(0) else { return false };
@@ -74,11 +77,10 @@ fn is_available(skb: Skb, protocol: u8, flow: &Shared<Flow>, is_original: bool) 
     let is_allowed = match PUBLISHED_PORTS.lookup(published) {
         Some(frontend) => {
             is_original
-                && protocol == UDP
                 && frontend.target_port == port
                 && ENDPOINTS_BY_ID.lookup(flow.get().backend).is_some_and(|task| task.serves_port(frontend))
         }
-        None => !is_original || is_preserved(port.get()),
+        None => !is_original,
     };
     is_allowed && !socket::has_receiver(skb, &flow.get().rewrite.reversed(), protocol)
 }

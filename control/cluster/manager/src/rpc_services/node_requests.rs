@@ -27,8 +27,8 @@ impl NodeRequests for NodeRequestsService {
     async fn serve(&self, request: Request<Streaming<Piece>>) -> Result<Response<Self::ServeStream>, Status> {
         let node = caller(&request)?.node;
         let (connection, pieces, incoming) = byte_stream::connection();
-        tokio::spawn(incoming.feed(request.into_inner()));
-        tokio::spawn(self.clients.clone().serve(node, connection));
+        mesh_rpc::priority::normal().spawn(incoming.feed(request.into_inner()));
+        mesh_rpc::priority::normal().spawn(self.clients.clone().serve(node, connection));
         Ok(Response::new(pieces.map(Ok).boxed()))
     }
 }

@@ -11,7 +11,8 @@ use crate::raft_node::{Input, StepError};
 /// The progress towards the next tick of the Raft node and towards the next additional heartbeat.
 #[derive(Debug, Default)]
 pub(super) struct Timing {
-    /// Elapsed time in units of [`RaftTicks::election`]. The Raft node ticks when it reaches that setting.
+    /// An accumulator that grows by the default `ElectionTick` on each tick. The Raft node ticks when the accumulator
+    /// reaches the cluster's `ElectionTick`.
     credit: u32,
     /// Number of ticks since the last additional heartbeat.
     since_heartbeat: usize,

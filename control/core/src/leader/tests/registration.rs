@@ -178,8 +178,8 @@ fn tasks_of_node_without_data_path_are_replaced_unless_they_have_volumes() {
 }
 
 #[test]
-fn nodes_stay_ready_if_none_has_a_data_path() {
-    let mut cluster = VirtualCluster::new(2, 1);
+fn nodes_stay_ready_if_most_have_lost_their_data_path() {
+    let mut cluster = VirtualCluster::new(3, 1);
     for number in [1, 2] {
         cluster.set_address(node(number), NO_ADDRESS.into());
     }

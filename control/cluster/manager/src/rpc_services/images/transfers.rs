@@ -95,7 +95,7 @@ pub fn relay(
     transfer: Transfer,
 ) -> impl Stream<Item = Chunk> + Send + 'static {
     let (to, pieces) = mpsc::channel(QUEUE_CAPACITY);
-    tokio::spawn(async move {
+    mesh_rpc::priority::normal().spawn(async move {
         // Reserve one slot in the channel for the error of a failed transfer. Without the reservation, the error could
         // not be sent once the receiver stops reading and the channel fills up.
         let Ok(error_slot) = to.clone().reserve_owned().await else { return };
