@@ -8,13 +8,13 @@ use mesh_abi::conntrack::{Flow, FlowKey, Kind, Tuple};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::egress::{MAX_PORT_ATTEMPTS, PORTS, is_node_port, node_port, retry_port};
-use mesh_abi::net::{BLOCK_METADATA, Endpoint, NodeAddress, SERVICE_KNOWN};
+use mesh_abi::net::{BLOCK_METADATA, EGRESS, Endpoint, NodeAddress, SERVICE_KNOWN};
 use mesh_abi::{Be16, map, program};
 
 use crate::packet::{ACK, FIN, Packet, RST, SYN, error, mac, ping, pong, raw, syn, tcp, udp};
 use crate::run::{Context, test_run};
 use crate::world::{
-    ANN, ANN_IF, BLUE, BOB, BOB_IF, CID, CID_IF, GATEWAY, NODE, UPLINK, UPLINK_MAC, World, ip, key,
+    ANN, ANN_IF, BLUE, BOB, BOB_IF, CID, CID_IF, GATEWAY, NODE, RED, UPLINK, UPLINK_MAC, World, ip, key,
     request_key, tuple,
 };
 
@@ -22,7 +22,7 @@ const TCP: u8 = 6;
 const UDP: u8 = 17;
 const LOOPBACK: u32 = 1;
 /// Index of the interface on which the node receives packets from its tasks.
-const HOST_IF: u32 = 8;
+pub const HOST_IF: u32 = 8;
 const ANN_PORT: &str = "10.0.1.10:40000";
 const FAR: &str = "9.9.9.9:443";
 /// Source address that host processes see for traffic from tasks.
@@ -34,10 +34,20 @@ fn mapped(address: &str, endpoint: u32, port: u16) -> String {
     format!("{address}:{}", node_port(endpoint, port))
 }
 
+impl World {
+    /// Allows the tasks on all interfaces to send traffic to external networks (egress).
+    pub fn enable_egress(&mut self) {
+        self.interface(ANN_IF, BLUE, "10.0.1.10", "198.18.0.1", EGRESS);
+        self.interface(BOB_IF, BLUE, "10.0.1.11", "0.0.0.0", EGRESS);
+        self.interface(CID_IF, RED, "10.0.1.11", "198.18.0.2", EGRESS);
+        self.put(map::EGRESS_SOURCES, UPLINK, ip(NODE));
+        self.map::<Array<_, u32>>(map::HOST_DEVICE).set(0, HOST_IF, 0).unwrap();
+    }
+}
+
 fn open() -> World {
     let mut world = World::new();
     world.enable_egress();
-    world.map::<Array<_, u32>>(map::HOST_DEVICE).set(0, HOST_IF, 0).unwrap();
     world
 }
 

@@ -4,6 +4,7 @@ use mesh_abi::drop::DropReason;
 use mesh_abi::net::{Endpoint, PUBLISHED_ONLY};
 use mesh_abi::program;
 
+use crate::egress::HOST_IF;
 use crate::packet::{ACK, SYN, error, ping, syn, tcp, udp};
 use crate::world::{ANN_IF, BLUE, BOB, BOB_IF, GATEWAY, NODE, PEER, RIA, UPLINK, World, ip};
 
@@ -56,9 +57,9 @@ fn published_port_is_reachable_from_its_backend_and_from_other_tasks() {
         world.enable_egress();
         let from = if interface == ANN_IF { ANN_PORT } else { "10.0.1.11:40000" };
         let request = world.task(interface, &syn(from, PUBLISHED));
-        assert_eq!(request.output.cb[..2], [5, LOOPBACK]);
+        assert_eq!(request.output.cb[..2], [5, HOST_IF]);
         let request = request.output.bytes;
-        let received = world.frame(program::LOOPBACK_INGRESS, LOOPBACK, &request).bytes_to(BOB_IF);
+        let received = world.frame(program::LOOPBACK_INGRESS, HOST_IF, &request).bytes_to(BOB_IF);
         let client = std::net::Ipv4Addr::from(<[u8; 4]>::try_from(&received[26..30]).unwrap());
         let port = u16::from_be_bytes([received[34], received[35]]);
         let replied = world.task(BOB_IF, &tcp(BOB_PORT, &format!("{client}:{port}"), SYN | ACK));

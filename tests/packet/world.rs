@@ -20,8 +20,8 @@ use mesh_abi::drop::DropReason;
 use mesh_abi::kept::KeptAddress;
 use mesh_abi::map::FLOW_MAPS;
 use mesh_abi::net::{
-    ClientKey, DRAINING, DnsClient, EGRESS, Endpoint, EndpointKey, FabricKey, Frontend, NodeAddress,
-    NodeConfig, Peer, PublishedKey, TaskInterface,
+    ClientKey, DRAINING, DnsClient, Endpoint, EndpointKey, FabricKey, Frontend, NodeAddress, NodeConfig,
+    Peer, PublishedKey, TaskInterface,
 };
 use mesh_abi::record::FlowRecord;
 use mesh_abi::{Be16, Be32, map, program};
@@ -297,15 +297,7 @@ impl World {
         self.interface(ifindex, vni, address, dns_client, 0);
     }
 
-    /// Allows the tasks on all interfaces to send traffic to external networks (egress).
-    pub fn enable_egress(&mut self) {
-        self.interface(ANN_IF, BLUE, "10.0.1.10", "198.18.0.1", EGRESS);
-        self.interface(BOB_IF, BLUE, "10.0.1.11", "0.0.0.0", EGRESS);
-        self.interface(CID_IF, RED, "10.0.1.11", "198.18.0.2", EGRESS);
-        self.put(map::EGRESS_SOURCES, UPLINK, ip(NODE));
-    }
-
-    fn interface(&mut self, ifindex: u32, vni: u32, address: &str, dns_client: &str, flags: u32) {
+    pub fn interface(&mut self, ifindex: u32, vni: u32, address: &str, dns_client: &str, flags: u32) {
         let port = TaskInterface {
             vni,
             address: ip(address),

@@ -1,10 +1,14 @@
 # Runs a cluster of two Debian 13 machines with systemd and cgroup v2. node1 is the manager and uses the native runtime.
 # node2 is a worker with a Docker Engine in its default configuration. Each step builds on the previous steps.
 
+# Health check timers for emulation.
+slow_health='--health-interval 1m --health-timeout 1m'
+
 fetch() { cached debian-13 bootstrap busybox-static,curl,docker-cli,docker.io,runc,ufw,wireguard-tools; }
 
 run() {
     install_machines "$1"
+    trap '[ $? -eq 0 ] || TIMEOUT=60 on 1 "meshctl node ls; meshctl service ps --no-trunc \$(meshctl service ls -q)"' EXIT
     local check
     for check in init_ignores_docker_bridge quick_start_works tasks_reach_names_and_outside \
         meshd_restart_keeps_tasks host_settings_are_repaired memory_limit_covers_swap cluster_works_with_ufw \
@@ -31,7 +35,7 @@ install_machines() {
         make -s -C "$here/../.." -o build install BIN="$1" DESTDIR="$root" PREFIX=/usr/local
         strip "$root"/usr/local/bin/*
         echo "node$n" >"$root/etc/hostname"
-        printf '[Match]\nName=en*\n[Network]\nAddress=192.0.2.1%s/24\nGateway=192.0.2.200\nDNS=192.0.2.200\n' "$n" \
+        printf '[Match]\nName=en*\n[Network]\nAddress=192.0.2.1%s/24\nGateway=192.0.2.200\n' "$n" \
             >"$root/etc/systemd/network/10-uplink.network"
         cp "$here/guest/agent.service" "$root/etc/systemd/system"
         SYSTEMD_OFFLINE=1 SYSTEMD_LOG_LEVEL=err chroot "$root" systemctl -q enable agent systemd-networkd
@@ -77,7 +81,7 @@ quick_start_works() {
             on "${prompt#node}" "${command/TOKEN/$token} 2>&1 | grep -E 'joined a swarm|Timeout was reached'"
             eventually on 1 'test "$(meshctl node ls | grep -c Ready)" = 2'
             ;;
-        node*) on "${prompt#node}" "$command >/dev/null" ;;
+        node*) on "${prompt#node}" "timeout 300 ${command/--name/--quiet $slow_health --name} >/dev/null" ;;
         client*) no_proxy='*' $command | grep client=192.0.2.200: ;;
         *) fail "unknown prompt in the README: $prompt" ;;
         esac
@@ -107,10 +111,10 @@ tasks_reach_names_and_outside() {
         for name in sh sleep wget tail head; do ln -s busybox /tmp/image/bin/$name; done'
     on 1 'tar -c -C /tmp/image . | meshctl image import - busybox
         meshctl network create --driver overlay app
-        meshctl service create -q --name api --mode global --network app --hostname "{{.Node.Hostname}}" mesh/whoami:1
-        meshctl service create -q --name shell --mode global --network app --stop-signal SIGUSR1 --stop-grace-period 2m \
-            --mount type=bind,src=/srv/shell,dst=/out busybox \
-            sh -c "trap \"sleep 20; echo graceful >/out/stopped; exit\" USR1; sleep 1d & wait"' >/dev/null
+        create="timeout 300 meshctl service create --quiet --mode global --network app"
+        $create --name api --no-healthcheck --hostname "{{.Node.Hostname}}" mesh/whoami:1
+        $create --name shell --stop-signal SIGUSR1 --stop-grace-period 2m --mount type=bind,src=/srv/shell,dst=/out \
+            busybox sh -c "trap \"sleep 20; echo graceful >/out/stopped; exit\" USR1; sleep 1d & wait"' >&2
     names_and_egress_work
 }
 
