@@ -34,6 +34,7 @@ pub enum LinkKind {
 
 /// A network interface as reported by the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent properties of the interface")]
 pub struct Link {
     /// Interface index within the namespace.
     pub index: u32,

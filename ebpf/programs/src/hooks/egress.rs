@@ -18,7 +18,7 @@ use aya_ebpf::bindings::{
 };
 use aya_ebpf::helpers::bpf_fib_lookup;
 use mesh_abi::Be32;
-use mesh_abi::addressing::{CLOUD_METADATA, HOST_DEVICE_MAC, OVERHEAD, OWN_NET, TASK_CLIENT};
+use mesh_abi::addressing::{CLOUD_METADATA, HOST_DEVICE_MAC, OWN_NET, TASK_CLIENT};
 use mesh_abi::conntrack::{Flow, FlowKey, ICMP, Kind, TCP, Tuple, UDP};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
