@@ -22,7 +22,7 @@ const TCP: u8 = 6;
 const UDP: u8 = 17;
 const LOOPBACK: u32 = 1;
 /// Index of the interface on which the node receives packets from its tasks.
-pub const HOST_IF: u32 = 8;
+pub const HOST_IF: u32 = 7;
 const ANN_PORT: &str = "10.0.1.10:40000";
 const FAR: &str = "9.9.9.9:443";
 /// Source address that host processes see for traffic from tasks.

@@ -473,6 +473,9 @@ impl World {
 
     /// Moves the last-seen time of every conntrack entry back by `seconds`.
     pub fn age(&mut self, seconds: u64) {
+        // A timestamp cannot precede the boot. On a new machine, wait until the short timeouts can have expired.
+        let uptime = nix::time::ClockId::CLOCK_MONOTONIC.now().unwrap().into();
+        std::thread::sleep(std::time::Duration::from_secs(seconds.min(121)).saturating_sub(uptime));
         for name in FLOW_MAPS {
             for (key, mut flow) in self.all::<FlowKey, Flow>(name) {
                 flow.seen = flow.seen.saturating_sub(seconds * SECOND);

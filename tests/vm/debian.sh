@@ -100,5 +100,5 @@ bootstrap() {
 fetch_basics() {
     cached tools unpack_with_dependencies qemu-system-x86 kmod
     cached kernel-stable unpack_stable_kernel
-    cached minimal unpack_with_dependencies busybox-static kmod runc
+    cached minimal unpack_with_dependencies busybox-static ethtool iproute2 kmod runc
 }
