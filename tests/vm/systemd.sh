@@ -40,7 +40,8 @@ install_machines() {
         cp "$here/guest/agent.service" "$root/etc/systemd/system"
         SYSTEMD_OFFLINE=1 SYSTEMD_LOG_LEVEL=err chroot "$root" systemctl -q enable agent systemd-networkd
         # These units take minutes under emulation.
-        SYSTEMD_OFFLINE=1 SYSTEMD_LOG_LEVEL=err chroot "$root" systemctl -q mask ldconfig systemd-hwdb-update systemd-journal-catalog-update
+        SYSTEMD_OFFLINE=1 SYSTEMD_LOG_LEVEL=err chroot "$root" systemctl -q mask ldconfig serial-getty@ttyS0 \
+            systemd-hwdb-update systemd-journal-catalog-update
         [ "$n" = 2 ] || SYSTEMD_OFFLINE=1 SYSTEMD_LOG_LEVEL=err chroot "$root" systemctl -q disable docker docker.socket containerd
         create_disk "$n" "$root" kernel-stable
         rm -r "$root"
