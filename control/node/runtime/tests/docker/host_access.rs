@@ -60,7 +60,6 @@ async fn devices_and_security_options_reach_the_container() {
     let shm = statvfs(&inside(pid, "/dev/shm")).expect("/dev/shm");
     assert_eq!(shm.blocks() * shm.fragment_size(), 8 << 20);
     assert_eq!([status(pid, "NoNewPrivs"), status(pid, "Seccomp")], ["1", "0"]);
-    runtime.remove(&confined.id).await.expect("remove");
 
     let mut filtered = launch(71);
     let profile =
@@ -71,6 +70,8 @@ async fn devices_and_security_options_reach_the_container() {
     runtime.start(&filtered.id).await.expect("start");
     let (task, code) = next_exit(&mut events).await;
     assert!(task == filtered.id && code != 0, "the profile keeps the server from listening");
+    // Remove the first task only now, because its exit event can arrive after the removal has finished.
+    runtime.remove(&confined.id).await.expect("remove");
     runtime.remove(&filtered.id).await.expect("remove");
 }
 
