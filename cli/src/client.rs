@@ -17,13 +17,36 @@ use mesh_api::engine::task::Task;
 use mesh_api::engine::volume::{Volume, VolumeCreate, VolumeList, VolumesPruned};
 use mesh_api::mesh::{Convergence, NewCluster};
 pub use mesh_api::percent_encode;
-use mesh_login::Login;
+use mesh_login::{ConfigFile, Login};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
 use crate::error::CliError;
 use crate::http::upload::Source;
 use crate::http::{HttpClient, JsonLines};
+
+/// Settings for the image of a service that is being created or updated.
+#[derive(Default)]
+pub struct ImageOptions {
+    /// Registry credentials with which nodes pull the image. With `None`, a service keeps its current credentials.
+    pub login: Option<Login>,
+    /// Whether to store the image name as it is, instead of pinning it to a digest.
+    pub no_resolve: bool,
+}
+
+impl ImageOptions {
+    /// Returns the options for `spec`. With `with_registry_auth`, they include the user's stored credentials for the
+    /// image's registry, if there are any.
+    pub fn new(spec: &ServiceSpec, with_registry_auth: bool, no_resolve: bool) -> Self {
+        let container = spec.task_template.container_spec.as_ref().filter(|_| with_registry_auth);
+        Self { login: container.and_then(|it| ConfigFile::of_user().find(&it.image)), no_resolve }
+    }
+
+    /// Returns the query parameter for these options, preceded by `separator`, or an empty string for the defaults.
+    fn query(&self, separator: char) -> String {
+        if self.no_resolve { format!("{separator}noResolveImage=1") } else { String::new() }
+    }
+}
 
 /// Selects secrets or configs, which have identical API endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -210,26 +233,26 @@ impl Client {
         self.http.get(&format!("/services/{}", percent_encode(reference))).await
     }
 
-    /// Sends `POST /services/create`. Nodes use the registry credentials in `login` to pull the image.
+    /// Sends `POST /services/create`.
     pub async fn create_service(
         &self,
         spec: &ServiceSpec,
-        login: Option<&Login>,
+        image: &ImageOptions,
     ) -> Result<CreateResponse, CliError> {
-        self.http.post_with_login("/services/create", spec, login).await
+        let path = format!("/services/create{}", image.query('?'));
+        self.http.post_with_login(&path, spec, image.login.as_ref()).await
     }
 
-    /// Sends `POST /services/ID/update` and returns the daemon's warnings. If `login` is `None`, the service keeps its
-    /// current registry credentials.
+    /// Sends `POST /services/ID/update` and returns the daemon's warnings.
     pub async fn update_service(
         &self,
         id: &str,
         version: u64,
         spec: &ServiceSpec,
-        login: Option<&Login>,
+        image: &ImageOptions,
     ) -> Result<Vec<String>, CliError> {
-        let path = format!("/services/{}/update?version={version}", percent_encode(id));
-        let updated: CreateResponse = self.http.post_with_login(&path, spec, login).await?;
+        let path = format!("/services/{}/update?version={version}{}", percent_encode(id), image.query('&'));
+        let updated: CreateResponse = self.http.post_with_login(&path, spec, image.login.as_ref()).await?;
         Ok(updated.warnings.unwrap_or_default())
     }
 

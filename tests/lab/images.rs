@@ -41,6 +41,10 @@ fn image_imported_on_worker_runs_on_all_nodes() {
 
     let changes = ["-c", "ENTRYPOINT [\"/bin/whoami\"]", "-c", "ENV WHOAMI_VERSION=mine"];
     lab.ctl_on(2, &[&["image", "import", root, "me/app:1"], &changes[..]].concat()).ok();
+    lab.must("service create -d --name unpinned --replicas 0 --no-resolve-image me/app:1");
+    let image = lab.must("service inspect --format {{.Spec.TaskTemplate.ContainerSpec.Image}} unpinned");
+    assert_eq!(image.trim(), "me/app:1");
+    lab.must("service rm unpinned");
     let spread = ["service", "create", "--name", "web", "--replicas", "2", "--replicas-max-per-node", "1"];
     let created = lab.ctl(&[&spread[..], &WHOAMI_HEALTH_CHECK, &["-p", "8080:80", "me/app:1"]].concat());
     // Check that `service create` reports finding the image on the worker `n2`. Skip this with the Docker runtime,

@@ -136,13 +136,16 @@ fn daemon_with_stack(file: &str) -> (FakeDaemon, tempfile::TempDir, String) {
 #[tokio::test]
 async fn existing_stack_is_updated_and_pruned_when_deployed_again() {
     let (daemon, _dir, path) = daemon_with_stack("services: {web: {image: 'app:1'}}\n");
-    for (resolve, image) in
-        [("always", "app:1"), ("changed", "app:1@sha256:abc"), ("never", "app:1@sha256:abc")]
-    {
+    for (resolve, image, query) in [
+        ("always", "app:1", ""),
+        ("changed", "app:1@sha256:abc", ""),
+        ("never", "app:1@sha256:abc", "&noResolveImage=1"),
+    ] {
         let words = ["stack", "deploy", "-c", &path, "--resolve-image", resolve, "shop"];
         assert_eq!(daemon.meshctl(&words).await, "Updating service shop_web (id: webid)\n");
         let changes = daemon.changes();
-        let body = changes[0].strip_prefix("POST /services/webid/update?version=7 ").unwrap();
+        let body =
+            changes[0].strip_prefix(&format!("POST /services/webid/update?version=7{query} ")).unwrap();
         let spec: Value = serde_json::from_str(body).unwrap();
         assert_eq!(spec["TaskTemplate"]["ContainerSpec"]["Image"], image);
         assert_eq!((changes.len(), &spec["TaskTemplate"]["ForceUpdate"]), (1, &3.into()));

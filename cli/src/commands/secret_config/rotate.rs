@@ -13,7 +13,7 @@ use mesh_compose::NAMESPACE_LABEL;
 
 use super::create::read_data;
 use super::version::split_version;
-use crate::client::{Client, ContentKind};
+use crate::client::{Client, ContentKind, ImageOptions};
 use crate::commands::service::flags::WaitFlags;
 use crate::commands::service::flags::secret_config::ContentReference;
 use crate::commands::service::wait::{ServiceChange, wait_for_services};
@@ -120,7 +120,8 @@ async fn roll_out(
         if !replaced {
             continue;
         }
-        match client.update_service(&service.id, service.version.index, &spec, None).await {
+        match client.update_service(&service.id, service.version.index, &spec, &ImageOptions::default()).await
+        {
             Ok(_) => changed.push(service),
             Err(error) => {
                 output.note(&format!("{}: {error}", service.spec.name));

@@ -6,7 +6,7 @@ use mesh_api::engine::service::Service;
 use super::flags::WaitFlags;
 use super::flags::scale::set_replicas;
 use super::wait::{ServiceChange, wait_for_services};
-use crate::client::Client;
+use crate::client::{Client, ImageOptions};
 use crate::error::CliError;
 use crate::output::Output;
 
@@ -64,7 +64,7 @@ async fn scale(name: &str, replicas: u64, client: &Client) -> Result<Service, Cl
     let service = client.service(name).await.map_err(|error| error.or_no_such("service", name))?;
     let mut spec = service.spec.clone();
     set_replicas(spec.mode.get_or_insert_default(), replicas, "scale")?;
-    client.update_service(&service.id, service.version.index, &spec, None).await?;
+    client.update_service(&service.id, service.version.index, &spec, &ImageOptions::default()).await?;
     Ok(service)
 }
 

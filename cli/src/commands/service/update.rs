@@ -66,8 +66,8 @@ pub async fn run(args: &UpdateArgs, client: &Client, output: &mut Output) -> Res
             Err(CliError::Usage("other flags may not be combined with --rollback".to_owned()))
         };
     }
-    let login = args.spec.registry_login(&spec);
-    let updated = client.update_service(&service.id, service.version.index, &spec, login.as_ref()).await?;
+    let image = args.spec.image_options(&spec);
+    let updated = client.update_service(&service.id, service.version.index, &spec, &image).await?;
     for warning in &updated {
         output.note(warning);
     }

@@ -11,10 +11,10 @@ use mesh_compose::{IMAGE_LABEL, Stack};
 
 use super::rm::remove_services;
 use super::{files, stack_name, with_stack};
-use crate::client::{Client, ContentKind};
+use crate::client::{Client, ContentKind, ImageOptions};
 use crate::commands::secret_config::version::find_downgrades;
+use crate::commands::service::flags::WaitFlags;
 use crate::commands::service::flags::secret_config::{ContentReference, find_ids};
-use crate::commands::service::flags::{WaitFlags, registry_login};
 use crate::commands::service::wait::{ServiceChange, wait_for_services};
 use crate::error::CliError;
 use crate::output::Output;
@@ -35,7 +35,7 @@ pub struct DeployArgs {
     /// Prune services that are no longer referenced
     #[arg(long)]
     prune: bool,
-    /// When to resolve the image names of existing services again
+    /// When to resolve image names to digests
     #[arg(long, value_name = "WHEN", default_value = "always")]
     resolve_image: ResolveImage,
     /// Exit immediately instead of waiting for the stack services to converge [default: true]
@@ -59,14 +59,14 @@ pub struct DeployArgs {
     with_registry_auth: bool,
 }
 
-/// The values of `--resolve-image`. They determine when a deployment looks up the image of an existing service again.
+/// The values of `--resolve-image`. They determine when a deployment resolves an image name to a digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum ResolveImage {
     /// On every deployment
     Always,
     /// Only if the image name in the Compose file has changed
     Changed,
-    /// Keep the image that a service already uses (same as 'changed')
+    /// Never. A new image name is not pinned to a digest
     Never,
 }
 
@@ -208,10 +208,10 @@ async fn put_service(
     find_ids::<SecretReference>(&mut spec, client).await?;
     find_ids::<ConfigReference>(&mut spec, client).await?;
     let name = spec.name.clone();
-    let login = args.with_registry_auth.then(|| registry_login(&spec)).flatten();
+    let image = ImageOptions::new(&spec, args.with_registry_auth, args.resolve_image == ResolveImage::Never);
     let Some(current) = current else {
         output.line(&format!("Creating service {name}"))?;
-        let created = client.create_service(&spec, login.as_ref()).await;
+        let created = client.create_service(&spec, &image).await;
         let created = created.map_err(|error| failed("create service", &name, &error))?;
         created.warnings.iter().flatten().for_each(|warning| output.note(warning));
         return Ok(created.id);
@@ -220,7 +220,7 @@ async fn put_service(
     warn_about_downgrades::<SecretReference>(&mut spec, current, output);
     warn_about_downgrades::<ConfigReference>(&mut spec, current, output);
     keep_existing_values(&mut spec, &current.spec, args.resolve_image);
-    let updated = client.update_service(&current.id, current.version.index, &spec, login.as_ref()).await;
+    let updated = client.update_service(&current.id, current.version.index, &spec, &image).await;
     let warnings = updated.map_err(|error| failed("update service", &name, &error))?;
     for warning in &warnings {
         output.note(warning);

@@ -22,6 +22,7 @@ use mesh_runtime::native::is_built_in;
 use tokio::time::sleep;
 
 use super::Api;
+use super::extract::Params;
 use super::registries::query_registry;
 
 /// The placeholder digest that the API reports for the images that are built into meshd. Without a digest, Docker
@@ -54,9 +55,11 @@ enum Resolution {
 /// registry credentials. Returns a warning if the digest comes from a worker or cannot be determined.
 ///
 /// For a service update, `current_image` is the image name before the update. If the update keeps that name, no digest
-/// is appended, because changing the name would replace the service's tasks.
+/// is appended, because changing the name would replace the service's tasks. Nor is a digest appended if `params`
+/// contains `noResolveImage=1`.
 pub async fn pin(
     api: &Api,
+    params: &Params,
     wanted: &mut ServiceSpec,
     current_image: Option<&str>,
     login: Option<Login>,
@@ -67,7 +70,7 @@ pub async fn pin(
     }
     // Return early if this node is not a manager. No warning is needed, because the caller rejects the request on such
     // a node.
-    let (clients, store) = nodes(api)?;
+    let (clients, store) = nodes(api).filter(|_| !params.flag("noResolveImage"))?;
     // Return early if the image name is invalid. The error is reported later, when the service spec is validated.
     let reference = normalize(&container.image).ok()?;
     if reference.contains('@') || current_image == Some(&reference) || is_built_in(&reference) {

@@ -33,13 +33,14 @@ const FILTERS: [&str; 4] = ["id", "name", "label", "mode"];
 /// Handles `POST /services/create`.
 pub async fn create(
     State(api): State<Api>,
+    params: Params,
     headers: HeaderMap,
     Json(mut wanted): Json<ServiceSpec>,
 ) -> Result<(StatusCode, JsonResponse<CreateResponse>), ApiError> {
     let replicated = api.backend.manager()?;
     let login = login_of(&headers, &wanted)?;
     let registry_login = login.as_ref().map_or_else(SecretString::default, stored_login);
-    let warnings = image_pin::pin(&api, &mut wanted, None, login).await.map(|warning| vec![warning]);
+    let warnings = image_pin::pin(&api, &params, &mut wanted, None, login).await.map(|warning| vec![warning]);
     let id = commit(replicated.as_ref(), |store, entropy| {
         let wanted = with_name(&wanted, store, entropy);
         let spec = Spec { registry_login: registry_login.clone(), ..service::spec(&wanted, store)? };
@@ -141,7 +142,7 @@ pub async fn update(
         let present = found.map(|found| found.spec.task.container.image.clone());
         let login = found.map(|found| registry_login(found));
         let login = login.and_then(|login| Login::from_json(login.expose()).ok()).flatten();
-        let warning = image_pin::pin(&api, &mut wanted, present.as_deref(), login).await;
+        let warning = image_pin::pin(&api, &params, &mut wanted, present.as_deref(), login).await;
         warnings = warning.map(|warning| vec![warning]);
     }
     commit(replicated.as_ref(), |store, _| {

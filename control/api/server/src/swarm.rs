@@ -54,6 +54,7 @@ pub async fn init(
             advertise_addr: explicit_address(&request.advertise_addr),
             data_path_addr: explicit_address(&request.data_path_addr),
             spec,
+            has_data_path_port: request.data_path_port != 0,
             availability: node::availability(&request.availability)?,
             force_new_cluster: request.force_new_cluster,
             runtime: runtime(&request.runtime)?,

@@ -77,6 +77,8 @@ fn meshd_reference_page_is_current() {
         let short = arg.get_short().map(|short| format!("-{short}, ")).unwrap_or_default();
         sections.push(format!("### `--{flag}`\n\n`{short}{arg}`: {help}"));
     }
+    let stop_tasks = command.get_arguments().find(|arg| arg.get_id() == "stop_tasks").unwrap();
+    let stop_tasks = format!("## `--stop-tasks`\n\n{}", stop_tasks.get_long_help().unwrap());
     assert!(keys.is_empty(), "these keys of the configuration file have no flag: {keys:?}");
 
     let blocks = [
@@ -85,6 +87,7 @@ fn meshd_reference_page_is_current() {
         SETTINGS.to_owned(),
         page::table(["Flag", "Environment variable", "Configuration key", "Default"], rows),
         sections.join("\n\n"),
+        stop_tasks,
         "## Commands\n\nThese commands do not start the daemon. They configure the node's dataplane without a cluster."
             .to_owned(),
         page::table(["Command", "Description"], commands(&command)),

@@ -9,7 +9,7 @@ use mesh_core::command::{InitCluster, JoinNode, init_cluster};
 use mesh_core::id::{ClusterId, Entropy, NodeId};
 use mesh_core::object::ManagerStatus;
 use mesh_core::secret::SecretString;
-use mesh_core::spec::{ClusterSpec, NodeSpec, Role};
+use mesh_core::spec::{NodeSpec, Role};
 use mesh_core::store::{Store, Transaction};
 use mesh_identity::tls::NodeIdentity;
 use mesh_identity::{CertificateAuthority, CertificateRequest, TokenSecret, TrustBundle, UnlockKey};
@@ -90,9 +90,7 @@ fn first_transaction(
 ) -> Result<Transaction, DaemonError> {
     let entropy = &mut SystemEntropy;
     let mut spec = request.spec;
-    if let Some(port) = config.data_path_port
-        && spec.data_path_port == ClusterSpec::default().data_path_port
-    {
+    if let Some(port) = config.data_path_port.filter(|_| !request.has_data_path_port) {
         spec.data_path_port = port;
     }
     let addr = membership.managers.first().copied();

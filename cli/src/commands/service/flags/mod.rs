@@ -18,8 +18,8 @@ mod wait;
 use clap::Args;
 use mesh_api::engine::service::ServiceSpec;
 use mesh_api::mesh::UPDATE_CANARY_LABEL;
-use mesh_login::{ConfigFile, Login};
 
+use crate::client::ImageOptions;
 use crate::commands::unsupported::UnsupportedServiceFlags;
 use crate::error::CliError;
 
@@ -50,8 +50,8 @@ pub struct SpecFlags {
     update_canary: Option<String>,
     #[command(flatten, next_help_heading = "Rollback")]
     rollback: update::RollbackFlags,
-    /// Accepted for Docker compatibility and ignored, because the daemon resolves image names
-    #[arg(long, hide = true)]
+    /// Do not pin the image to a digest. Each node then resolves the image name by itself
+    #[arg(long)]
     no_resolve_image: bool,
     /// Send registry authentication details to swarm agents
     #[arg(long)]
@@ -60,16 +60,10 @@ pub struct SpecFlags {
     unsupported: UnsupportedServiceFlags,
 }
 
-/// Returns the user's stored credentials for the registry of the service's image, if any.
-pub fn registry_login(spec: &ServiceSpec) -> Option<Login> {
-    ConfigFile::of_user().find(&spec.task_template.container_spec.as_ref()?.image)
-}
-
 impl SpecFlags {
-    /// Returns the registry credentials to send with the spec. Returns `None` without `--with-registry-auth`, or if the
-    /// user has no stored credentials for the image's registry.
-    pub fn registry_login(&self, spec: &ServiceSpec) -> Option<Login> {
-        self.with_registry_auth.then(|| registry_login(spec)).flatten()
+    /// Returns the settings of `--with-registry-auth` and `--no-resolve-image` for the image in `spec`.
+    pub fn image_options(&self, spec: &ServiceSpec) -> ImageOptions {
+        ImageOptions::new(spec, self.with_registry_auth, self.no_resolve_image)
     }
 
     /// Applies the flags that are set to the service spec. Fails if a flag is unsupported, conflicts with another flag

@@ -44,6 +44,8 @@ pub struct InitRequest {
     pub data_path_addr: Option<String>,
     /// Settings of the new cluster.
     pub spec: ClusterSpec,
+    /// Whether the request specifies the data path port. If it does not, the daemon's `--data-path-port` applies.
+    pub has_data_path_port: bool,
     /// Whether tasks may be scheduled on this node.
     pub availability: Availability,
     /// Whether to make this node the only manager of its existing cluster, to recover from a permanent loss of quorum.
