@@ -69,7 +69,7 @@ fn start_tasks(lab: &Lab, replicas: usize) {
 /// up and regain leadership within one term.
 fn leadership(lab: &Lab) -> Vec<(f64, usize)> {
     let of_manager = |node| {
-        let metrics = lab.client(|| get(on(node, PORT), "/metrics")).unwrap();
+        let metrics = lab.wait("the metrics", || lab.client(|| get(on(node, PORT), "/metrics")).ok());
         let losses = String::from_utf8_lossy(&lab.log(node)).matches("lost leadership").count();
         (value(&metrics, "mesh_raft_term").unwrap(), losses)
     };

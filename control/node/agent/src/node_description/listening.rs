@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
+use std::sync::{Mutex, PoisonError};
 
 use mesh_core::port::{Port, Protocol};
 use mesh_rpc::MANAGEMENT_PORT;
@@ -35,11 +36,27 @@ struct ListenerFilter {
     ephemeral_ports: RangeInclusive<u16>,
 }
 
+/// The node's listening sockets, and the ports among them that the node reports.
+struct Scan {
+    listeners: Vec<Listener>,
+    ports: Vec<(Port, Protocol)>,
+}
+
 /// Returns the ports on which other processes listen. Blocks while reading the kernel's socket tables.
 ///
 /// The result omits loopback listeners, the ports in `OWN_PORTS`, ephemeral UDP ports, and ports from 1024 up that a
 /// regular login user has bound.
 pub fn now() -> Vec<(Port, Protocol)> {
+    // Listing this process's sockets takes longer with every task, so do it only when the listeners have changed.
+    static LAST: Mutex<Scan> = Mutex::new(Scan { listeners: Vec::new(), ports: Vec::new() });
+    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
+    if sockets::listeners() != last.listeners {
+        *last = scan();
+    }
+    last.ports.clone()
+}
+
+fn scan() -> Scan {
     let mut own = sockets::sockets_of(std::process::id());
     let listeners = sockets::listeners();
     // List this process's sockets a second time, because it may have opened a socket since the first listing. That
@@ -50,7 +67,7 @@ pub fn now() -> Vec<(Port, Protocol)> {
         ephemeral_ports: range(&read("/proc/sys/net/ipv4/ip_local_port_range"))
             .unwrap_or(DEFAULT_EPHEMERAL_PORTS),
     };
-    listener_filter.keep(listeners)
+    Scan { ports: listener_filter.keep(listeners.iter().copied()), listeners }
 }
 
 impl ListenerFilter {

@@ -24,6 +24,8 @@ const USAGE: u8 = 64;
 /// Runs `shim ARGS`. The process must be single-threaded.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let args: Vec<OsString> = args.into_iter().collect();
+    // Do not keep the file system of meshd's working directory busy. The shim uses only absolute paths.
+    let _unchanged = std::env::set_current_dir("/");
     // A process inherits the priority of the thread that spawns it, and tasks must not compete with meshd. These calls
     // can fail only if they would raise the priority.
     let _already_lower = crate::syscalls::reset_priority();

@@ -15,8 +15,9 @@ use tokio::time::timeout;
 const OPERATIONS_PER_CPU: usize = 4;
 
 /// Time after which an operation no longer counts against the limit. An operation that hangs, for example on a network
-/// file system, therefore does not keep other tasks from starting.
-const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// file system, therefore does not keep other tasks from starting. The time is long, because operations are also slow
+/// on an overloaded host, where admitting more of them would slow all of them further.
+const PERMIT_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A limit on the number of concurrent operations. Clones share the limit.
 #[derive(Debug, Clone)]
