@@ -125,6 +125,11 @@ test-vm: test-kernel ## also run a cluster under systemd, and the packet tests o
 reference: setup ## regenerate the pages in docs/reference from the code
 	@MESH_UPDATE_REFERENCE=1 cargo test $(WORKSPACE) --lib --bins --test structure --quiet -- reference_page_is_current
 
+.PHONY: fixtures
+fixtures: setup ## record this version's formats in tests/formats; run it only before the version is released
+	@mkdir -p tests/formats/$(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
+	@MESH_UPDATE_FIXTURES=1 cargo test $(WORKSPACE) --lib --test structure --quiet -- compatible_with_release_fixtures
+
 .PHONY: sim
 sim: setup ## run the deterministic simulation: SEEDS=n runs n seeds, SEED=k runs only seed k
 	@cargo test $(WORKSPACE) --test sim -- --nocapture

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 use ipnet::{IpNet, Ipv4Net};
-use mesh_abi::addressing::{DOCKER_DNS_SERVER, HOST_DEVICE_MAC, TASK_CLIENT, task_mac};
+use mesh_abi::addressing::{DOCKER_DNS_SERVER, HOST_DEVICE_MAC, TASK_CLIENT};
 
 use crate::bpf::sys;
 use crate::desired::{DNS_SERVER, DesiredState, EndpointId, Location};
@@ -278,12 +278,6 @@ async fn observe_task_end(state: Option<&DesiredState>, id: EndpointId, host: &L
     let endpoint = state.and_then(|state| state.endpoints.get(&id));
     let Some(Location::Local(local)) = endpoint.map(|endpoint| &endpoint.location) else { return not_found };
     match read_task_end(&local.netns, &local.ifname, host).await {
-        // An earlier release created this interface and derived its MAC address from the IP address. The current
-        // release derives the MAC address from the endpoint ID. Pretend that the interface already has the new MAC
-        // address. Otherwise the dataplane would recreate the interface, and the task would lose packets.
-        Ok(Some(link)) if link.has_mac_of_address() => {
-            EndpointDevice { mac: Some(Mac(task_mac(id))), ..link }
-        }
         Ok(Some(link)) => link,
         Ok(None) => not_found,
         Err(error) => {

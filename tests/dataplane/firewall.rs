@@ -38,7 +38,6 @@ async fn resync_repairs_interface_from_tasks_to_node() {
     let world = World::with_service(1, 1).await;
     let node = &world.nodes[0];
     tcp_server(&node.netns, 9100, "exporter");
-    // The last command installs the route that earlier releases used.
     for damage in [
         "ip link delete mesh-host",
         "ip link set mesh-host-peer down",

@@ -245,13 +245,3 @@ async fn adding_service_does_not_touch_other_services() {
     assert_eq!((report.devices.len(), report.maps.len()), (0, 1 + 2 * 10), "{report:?}");
     assert!(dataplane.resync().await.unwrap().is_empty());
 }
-
-#[tokio::test(flavor = "multi_thread")]
-async fn resync_keeps_interface_whose_mac_address_was_assigned_by_older_meshd() {
-    let world = World::with_service(1, 1).await;
-    let earlier = "ip link show eth0 | grep 02:42:00:00:00:01; ip link set eth0 address 02:42:0a:00:01:03";
-    crate::world::shell(&world.task(1).netns, earlier).unwrap();
-    assert!(world.nodes[0].dataplane().resync().await.unwrap().is_empty());
-    tcp_server(&world.task(1).netns, TARGET, "1");
-    assert!(tcp(&world.client, (world.nodes[0].address, PUBLISHED)).unwrap().echo(10_000).unwrap());
-}

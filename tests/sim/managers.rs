@@ -314,7 +314,8 @@ impl World {
     pub fn propose(&mut self, id: u64, transaction: &Transaction, proposer: Proposer) -> bool {
         self.proposals += 1;
         let proposal = ProposalId(self.proposals);
-        let entry = proposal::encode(proposal, transaction).expect("the proposal should encode");
+        let entry = proposal::encode(proposal, transaction, mesh_core::version::ClusterVersion::MAX)
+            .expect("the proposal should encode");
         let Some(process) = &mut self.manager(id).process else { return false };
         let accepted = process.driver.replica_mut().propose(proposal, entry).is_ok();
         if accepted {

@@ -95,8 +95,7 @@ impl World {
             return false;
         }
         let voters: Vec<u64> = members.voters().into_iter().collect();
-        let saved = joiner_state(id, &voters, &std::collections::BTreeMap::new())
-            .expect("the initial state should encode");
+        let saved = joiner_state(id, &voters, &std::collections::BTreeMap::new());
         self.new_manager(id, saved);
         self.schedule(MS, Event::ManagerBoot(id));
         true
@@ -159,8 +158,7 @@ impl World {
             change.mut_changes().push(single);
         }
         for id in fresh {
-            let saved = joiner_state(id, &voters, &std::collections::BTreeMap::new())
-                .expect("the initial state should encode");
+            let saved = joiner_state(id, &voters, &std::collections::BTreeMap::new());
             self.new_manager(id, saved);
             self.schedule(MS, Event::ManagerBoot(id));
         }

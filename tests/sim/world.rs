@@ -170,10 +170,7 @@ impl World {
             converged: false,
         };
         for id in &voters {
-            world.new_manager(
-                *id,
-                bootstrap_state(*id, &voters, &store).expect("the initial store should encode"),
-            );
+            world.new_manager(*id, bootstrap_state(*id, &voters, &store));
         }
         world
     }

@@ -7,6 +7,7 @@
 #![allow(clippy::unwrap_used, reason = "an unreadable source file should fail the test")]
 
 mod cycles;
+mod formats;
 mod guarantees;
 mod lines;
 mod links;

@@ -22,8 +22,8 @@ pub struct NodeSettings {
     pub mtu: u16,
     /// The value of meshd's `--runtime` flag.
     pub runtime: String,
-    /// The value of meshd's `--xdp` flag. `None` means `off` and occurs in state files of older versions.
-    pub xdp: Option<String>,
+    /// The value of meshd's `--xdp` flag.
+    pub xdp: String,
 }
 
 /// The contents of a lab's state file.

@@ -56,7 +56,7 @@ pub async fn run(layout: &Layout, options: &Options, output: &mut dyn Output) ->
         program: daemon::program()?,
         mtu: options.mtu,
         runtime: options.runtime.clone(),
-        xdp: Some(options.xdp.clone()),
+        xdp: options.xdp.clone(),
     };
     if layout.state().exists() {
         return Err(LabError::AlreadyUp { name: layout.name.clone() });

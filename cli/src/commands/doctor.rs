@@ -34,8 +34,9 @@ const FIELDS: &[(&str, &str)] = &[
     ("RoundTrip", "ROUND TRIP"),
     ("Encryption", "ENCRYPTION"),
     ("Status", "STATUS"),
+    ("Version", "VERSION"),
 ];
-const COLUMNS: &[&str] = &["From", "To", "MTU", "RoundTrip", "Encryption", "Status"];
+const COLUMNS: &[&str] = &["From", "Version", "To", "MTU", "RoundTrip", "Encryption", "Status"];
 
 /// Prints a table of the network paths between nodes, then each problem to standard error. Fails if there is any
 /// problem.
@@ -50,7 +51,9 @@ pub async fn run(args: &DoctorArgs, client: &Client, output: &mut Output) -> Res
             }
             response => response?,
         };
-    while let Some(Diagnostics { node, problems: own, advice, paths, .. }) = reports.next().await? {
+    while let Some(Diagnostics { node, engine_version, problems: own, advice, paths, .. }) =
+        reports.next().await?
+    {
         for advice in advice {
             output.note(&printable(&format!("WARNING: {node}: {advice}")));
         }
@@ -58,7 +61,7 @@ pub async fn run(args: &DoctorArgs, client: &Client, output: &mut Output) -> Res
         for path in paths {
             problems
                 .extend(path.problems.iter().map(|problem| format!("{node} to {}: {problem}", peer(&path))));
-            rows.push(row(&node, &path));
+            rows.push(row(&node, &engine_version, &path));
         }
     }
     let list = ListArgs { format: args.format.clone(), ..ListArgs::default() };
@@ -76,12 +79,13 @@ fn peer(path: &PeerPath) -> String {
     if path.peer.is_empty() { path.address.clone() } else { format!("{} ({})", path.peer, path.address) }
 }
 
-fn row(node: &str, path: &PeerPath) -> Row {
+fn row(node: &str, version: &str, path: &PeerPath) -> Row {
     let mtu = if path.mtu == 0 { "-".to_owned() } else { path.mtu.to_string() };
     let encryption = path.encrypted.map_or("-", |agreed| if agreed { "up" } else { "down" });
     let status = if path.problems.is_empty() { "ok" } else { "problem" };
     Row::new(
         FIELDS,
-        [node, &peer(path), &mtu, &short_duration(path.round_trip), encryption, status].map(printable),
+        [node, &peer(path), &mtu, &short_duration(path.round_trip), encryption, status, version]
+            .map(printable),
     )
 }

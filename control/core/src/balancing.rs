@@ -4,7 +4,7 @@
 //! [`ServiceView`](crate::assignment::ServiceView), and `control/node/agent/src/desired_network.rs` passes them to the
 //! dataplane.
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 
 use crate::label::Labels;
 
@@ -29,33 +29,41 @@ pub const AFFINITY: &str = "mesh.affinity";
 pub const PREFER: &str = "mesh.prefer";
 
 /// The load-balancing options parsed from a service's labels.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Balancing {
     /// The load-balancing algorithm. `None` lets the dataplane choose.
+    #[n(0)]
     pub method: Option<Method>,
     /// Whether all flows from one client IP address go to the same task.
+    #[n(1)]
     pub affinity: bool,
     /// Whether a node sends the service's traffic only to tasks on that node, as long as one of those tasks is healthy.
+    #[n(2)]
     pub prefer_local: bool,
 }
 
 /// The share of traffic that the new version of a service receives during a canary update.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Canary {
     /// Version number of the service's new spec. Tasks with this `spec_version` are the canary tasks.
+    #[n(0)]
     pub spec_version: u64,
     /// The percentage of new flows that go to the new version, from 1 to 99.
+    #[n(1)]
     pub percent: u8,
 }
 
 /// A load-balancing algorithm, which selects the task for a new flow.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum Method {
     /// Selects each task in turn.
+    #[n(0)]
     RoundRobin,
     /// Selects a task by a consistent hash of the flow.
+    #[n(1)]
     Maglev,
     /// Compares two candidate tasks and selects the one with fewer connections.
+    #[n(2)]
     LeastConnections,
 }
 

@@ -6,7 +6,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use minicbor::encode::{self, Write};
+use minicbor::{Decode, Decoder, Encode, Encoder, decode};
 
 use crate::id::{ConfigKind, Id, SecretKind};
 use crate::label;
@@ -21,21 +22,26 @@ pub type Secret = Content<SecretKind>;
 pub type Config = Content<ConfigKind>;
 
 /// A stored secret or config, depending on `K`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(bound = "")]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Content<K> {
+    #[cbor(n(0), bound = "K: Sized")]
     pub id: Id<K>,
+    #[n(1)]
     pub meta: Meta,
+    #[n(2)]
     pub spec: ContentSpec,
 }
 
 /// The user-supplied definition of a secret or config. Only the labels can be updated.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct ContentSpec {
     /// The name, which is unique among secrets or among configs.
+    #[n(0)]
     pub name: ContentName,
+    #[n(1)]
     pub labels: Labels,
     /// The contents of the file.
+    #[n(2)]
     pub data: Data,
 }
 
@@ -47,10 +53,12 @@ impl ContentSpec {
 }
 
 /// The data of a secret or config, as sent to nodes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct ContentView {
+    #[n(0)]
     pub data: Data,
     /// Whether the data is a [template](crate::template) that is rendered for each task.
+    #[n(1)]
     pub is_template: bool,
 }
 
@@ -86,28 +94,15 @@ impl fmt::Debug for Data {
     }
 }
 
-impl Serialize for Data {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(&self.0)
+impl<C> Encode<C> for Data {
+    fn encode<W: Write>(&self, encoder: &mut Encoder<W>, _: &mut C) -> Result<(), encode::Error<W::Error>> {
+        encoder.bytes(&self.0)?.ok()
     }
 }
 
-impl<'de> Deserialize<'de> for Data {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Bytes;
-        impl serde::de::Visitor<'_> for Bytes {
-            type Value = Data;
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("bytes")
-            }
-            fn visit_bytes<E: serde::de::Error>(self, bytes: &[u8]) -> Result<Data, E> {
-                Ok(Data::new(bytes))
-            }
-            fn visit_byte_buf<E: serde::de::Error>(self, bytes: Vec<u8>) -> Result<Data, E> {
-                Ok(Data::new(bytes))
-            }
-        }
-        deserializer.deserialize_bytes(Bytes)
+impl<C> Decode<'_, C> for Data {
+    fn decode(decoder: &mut Decoder<'_>, _: &mut C) -> Result<Self, decode::Error> {
+        decoder.bytes().map(Self::new)
     }
 }
 
@@ -132,11 +127,11 @@ mod tests {
     }
 
     #[test]
-    fn secret_data_is_unchanged_after_postcard_encoding_and_decoding() {
+    fn secret_data_is_unchanged_after_encoding_and_decoding() {
         for bytes in [vec![], vec![0, 255, 10], vec![7; 1000 << 10]] {
-            let encoded = postcard::to_stdvec(&Data::new(bytes.clone())).unwrap();
-            assert!(encoded.len() <= bytes.len() + 3, "the encoding adds only a length prefix");
-            assert_eq!(postcard::from_bytes::<Data>(&encoded).unwrap().expose(), bytes);
+            let encoded = mesh_encoding::encode(&Data::new(bytes.clone()));
+            assert!(encoded.len() <= bytes.len() + 5, "the encoding adds only a length prefix");
+            assert_eq!(mesh_encoding::decode::<Data>(&encoded).unwrap().expose(), bytes);
         }
     }
 }

@@ -8,9 +8,7 @@ use std::sync::Arc;
 
 use crate::id::Entropy;
 use crate::object::{EndpointId, Network, Node, Service, Task, TaskState};
-use crate::store::{
-    Change, Delta, Expect, Key, Object, Store, TRANSACTION_MAX, Transaction, Write, encoded_len,
-};
+use crate::store::{Change, Delta, Expect, Key, Object, Store, TRANSACTION_MAX, Transaction, Write};
 use crate::time::Timestamp;
 
 /// Number of modified objects at which a `Draft` is full. The leader then leaves the remaining work for its next batch
@@ -186,7 +184,7 @@ fn split(at: Timestamp, writes: impl Iterator<Item = Write>) -> (Vec<Transaction
     let (mut transactions, mut oversized): (Vec<Transaction>, _) = (Vec::new(), Vec::new());
     let mut bytes = 0;
     for write in writes {
-        let size = encoded_len(&write);
+        let size = mesh_encoding::encoded_len(&write);
         if size > WRITE_MAX {
             oversized.push(write.key());
             continue;
@@ -237,7 +235,7 @@ mod tests {
         let writes: Vec<_> = batch.transactions.iter().map(|transaction| transaction.writes.len()).collect();
         assert_eq!(writes, [1, 1, 1]);
         for transaction in &batch.transactions {
-            assert!(transaction.to_bytes().unwrap().len() <= TRANSACTION_MAX);
+            assert!(transaction.to_bytes().len() <= TRANSACTION_MAX);
         }
     }
 }

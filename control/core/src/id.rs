@@ -4,6 +4,8 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::str::FromStr;
 
+use minicbor::encode::{self, Write};
+use minicbor::{Decode, Decoder, Encode, Encoder, decode};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::base36;
@@ -83,21 +85,26 @@ impl<K> FromStr for Id<K> {
 
 impl<K> Serialize for Id<K> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        if serializer.is_human_readable() {
-            serializer.collect_str(self)
-        } else {
-            self.bits.serialize(serializer)
-        }
+        serializer.collect_str(self)
     }
 }
 
 impl<'de, K> Deserialize<'de> for Id<K> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        if deserializer.is_human_readable() {
-            String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
-        } else {
-            u128::deserialize(deserializer).map(Self::from_bits)
-        }
+        String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+    }
+}
+
+/// An ID is encoded as 16 bytes, big-endian.
+impl<C, K> Encode<C> for Id<K> {
+    fn encode<W: Write>(&self, encoder: &mut Encoder<W>, _: &mut C) -> Result<(), encode::Error<W::Error>> {
+        encoder.bytes(&self.bits.to_be_bytes())?.ok()
+    }
+}
+
+impl<C, K> Decode<'_, C> for Id<K> {
+    fn decode(decoder: &mut Decoder<'_>, context: &mut C) -> Result<Self, decode::Error> {
+        minicbor::bytes::decode(decoder, context).map(|bytes| Self::from_bits(u128::from_be_bytes(bytes)))
     }
 }
 

@@ -48,3 +48,4 @@ pub mod template;
 pub mod testing;
 mod text;
 pub mod time;
+pub mod version;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Decoder, Encode, decode};
 use sha2::{Digest, Sha256};
 
 /// Maximum length of a name in bytes, which is that of one DNS label (RFC 1035 section 2.3.4).
@@ -21,9 +21,9 @@ pub struct NameError {
 ///
 /// As in Swarm, a name has 1 to 63 letters, digits, `-` or `_`, and starts and ends with a letter or digit. Case is
 /// preserved, but DNS lookups ignore it.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String")]
-pub struct Name(String);
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Encode)]
+#[cbor(transparent)]
+pub struct Name(#[n(0)] String);
 
 impl Name {
     pub fn as_str(&self) -> &str {
@@ -40,6 +40,12 @@ impl FromStr for Name {
         } else {
             Err(NameError { text: text.chars().take(64).collect() })
         }
+    }
+}
+
+impl<C> Decode<'_, C> for Name {
+    fn decode(decoder: &mut Decoder<'_>, _: &mut C) -> Result<Self, decode::Error> {
+        Self::try_from(decoder.str()?.to_owned()).map_err(decode::Error::message)
     }
 }
 
@@ -119,9 +125,9 @@ pub enum ContentNameError {
 /// The name of a secret or config.
 ///
 /// As in Swarm, a name has 1 to 64 letters, digits, `-`, `_` or `.`, and starts and ends with a letter or digit.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String")]
-pub struct ContentName(String);
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Encode)]
+#[cbor(transparent)]
+pub struct ContentName(#[n(0)] String);
 
 impl ContentName {
     pub fn as_str(&self) -> &str {
@@ -144,6 +150,12 @@ impl FromStr for ContentName {
             }
             _ => Err(ContentNameError::Characters),
         }
+    }
+}
+
+impl<C> Decode<'_, C> for ContentName {
+    fn decode(decoder: &mut Decoder<'_>, _: &mut C) -> Result<Self, decode::Error> {
+        Self::try_from(decoder.str()?.to_owned()).map_err(decode::Error::message)
     }
 }
 

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ClusterId, NetworkId, NodeId, ServiceId, TaskId};
@@ -15,14 +16,16 @@ use crate::port::{Port, Protocol, PublishMode};
 use crate::secret::SecretString;
 use crate::spec::{ClusterSpec, GenericAmount, Labels, NetworkSpec, NodeSpec, ServiceSpec, TaskSpec};
 use crate::time::Timestamp;
+use crate::version::{ClusterVersion, VersionRange};
 
 pub use task_state::{ContainerStatus, Health, TaskDeparture, TaskState, TaskStatus};
 
 /// Version and timestamp metadata, which the store maintains for every object.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Meta {
     /// Index of the Raft log entry that last changed the object. Clients send it with an update for optimistic
     /// concurrency control.
+    #[n(0)]
     pub version: u64,
     /// Index of the Raft log entry that last changed a field that users control. Those fields are the spec, the
     /// cluster's join tokens and its unlock key.
@@ -30,12 +33,16 @@ pub struct Meta {
     /// An update is rejected as out of sequence if the client read the object before this index. Status changes do not
     /// advance the index, so they do not cause such conflicts. Tasks are an exception: users cannot update them, and
     /// every change advances their index.
+    #[n(1)]
     pub spec_changed: u64,
     /// Index of the log entry that created the object. It orders objects by age.
+    #[n(2)]
     pub created_version: u64,
     /// Creation time, by the leader's clock.
+    #[n(3)]
     pub created_at: Timestamp,
     /// Time of the last change, by the leader's clock.
+    #[n(4)]
     pub updated_at: Timestamp,
 }
 
@@ -48,12 +55,18 @@ impl Meta {
 
 /// The ID of an endpoint, which is a task's attachment to one network. The dataplane uses it to identify a load
 /// balancer backend. IDs are never reused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct EndpointId(pub u32);
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
+)]
+#[cbor(transparent)]
+pub struct EndpointId(#[n(0)] pub u32);
 
 /// A 24-bit VXLAN network identifier (RFC 7348).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Vni(pub u32);
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
+)]
+#[cbor(transparent)]
+pub struct Vni(#[n(0)] pub u32);
 
 /// The largest VNI that is allocated to networks. Higher values are reserved for the dataplane.
 pub const VNI_MAX: Vni = Vni(0x00ff_ff00);
@@ -62,86 +75,123 @@ pub const VNI_MAX: Vni = Vni(0x00ff_ff00);
 pub const VNI_MIN: Vni = Vni(4096);
 
 /// The cluster's settings, credentials and counters. An initialised store contains exactly one such object.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Cluster {
+    #[n(0)]
     pub id: ClusterId,
+    #[n(1)]
     pub meta: Meta,
+    #[n(2)]
     pub spec: ClusterSpec,
     /// PEM bundle of the root certificates that nodes trust. It normally has one certificate. During a CA rotation it
     /// has three: the old root, the new root and a cross-signed certificate.
+    #[n(3)]
     pub trust: String,
     /// SHA-256 of the DER-encoded root certificate that currently signs node certificates.
+    #[cbor(n(4), with = "minicbor::bytes")]
     pub signer: [u8; 32],
     /// The PEM-encoded private key of the root certificate that signs node certificates.
+    #[n(5)]
     pub signing_key: SecretString,
     /// The secret part of the worker join token.
+    #[n(6)]
     pub worker_token: SecretString,
     /// The secret part of the manager join token.
+    #[n(7)]
     pub manager_token: SecretString,
     /// The unlock key, in the form `SWMKEY-1-…`. It encrypts the key file on each manager's disk.
+    #[n(8)]
     pub unlock_key: SecretString,
     /// The next [`EndpointId`] to allocate.
+    #[n(9)]
     pub next_endpoint: u32,
     /// The next [`Vni`] to allocate.
+    #[n(10)]
     pub next_vni: u32,
+    /// The version of the formats that the cluster uses. It never decreases.
+    #[n(11)]
+    pub version: ClusterVersion,
 }
 
 /// A machine that has joined the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Node {
     /// The node ID, which is assigned on joining and is the common name (CN) in the node's certificate.
+    #[n(0)]
     pub id: NodeId,
+    #[n(1)]
     pub meta: Meta,
     /// The settings that the operator controls.
+    #[n(2)]
     pub spec: NodeSpec,
     /// The properties that the node's agent last reported.
+    #[n(3)]
     pub description: NodeDescription,
     /// The node's state as the managers observe it.
+    #[n(4)]
     pub status: NodeStatus,
     /// The node's Raft membership, or `None` if it is not a member. The desired role is `spec.role`.
+    #[n(5)]
     pub manager: Option<ManagerStatus>,
     /// SHA-256 of the DER-encoded root certificate that signed the node's certificate.
+    #[cbor(n(6), with = "minicbor::bytes")]
     pub issuer: [u8; 32],
 }
 
 /// The properties that a node's agent reports about its machine.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct NodeDescription {
+    #[n(0)]
     pub hostname: String,
     /// The operating system, such as `linux`.
+    #[n(1)]
     pub os: String,
     /// The CPU architecture, such as `x86_64` or `aarch64`.
+    #[n(2)]
     pub arch: String,
     /// The total CPU and memory available to tasks.
+    #[n(3)]
     pub resources: crate::spec::ResourceAmount,
     /// The node's total generic resources, such as GPUs. The key is the kind of resource.
+    #[n(4)]
     pub generic: BTreeMap<String, GenericAmount>,
     /// The version of meshd on the node.
+    #[n(5)]
     pub engine_version: String,
     /// Labels that the node reports itself. Constraints refer to them as `engine.labels.KEY`.
+    #[n(6)]
     pub engine_labels: Labels,
     /// The destinations of the node's routes. Subnet allocation avoids these ranges where possible.
+    #[cbor(n(7), with = "mesh_encoding::foreign")]
     pub routes: Vec<IpNet>,
     /// Ports on which host processes on this node already listen.
     ///
     /// The scheduler avoids this node for tasks that publish one of these ports in host mode. Managers also reject a
     /// request that starts publishing one of these ports in ingress mode. The managers skip that check if this node is
     /// down, has left the cluster or is a drained worker.
+    #[n(8)]
     pub listening: Vec<(Port, Protocol)>,
+    /// The cluster versions that the node's meshd supports.
+    #[n(9)]
+    pub versions: VersionRange,
 }
 
 /// The liveness of a node, as the managers observe it.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum NodeState {
     /// The node has joined but not yet connected, or reports itself as unschedulable. It keeps its tasks but gets no
     /// new ones.
     #[default]
+    #[n(0)]
     Unknown,
     /// The node's agent is sending heartbeats.
+    #[n(1)]
     Ready,
     /// The node has missed three heartbeats in a row.
+    #[n(2)]
     Down,
     /// The node has left the cluster and can be removed.
+    #[n(3)]
     Disconnected,
 }
 
@@ -153,17 +203,22 @@ impl NodeState {
 }
 
 /// A node's state and addresses, as recorded by the managers.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct NodeStatus {
+    #[n(0)]
     pub state: NodeState,
     /// An explanation of the state, such as why the node is not ready.
+    #[n(1)]
     pub message: String,
     /// The node's advertise address, used for management traffic.
+    #[n(2)]
     pub addr: IpAddr,
     /// The node's underlay address for overlay tunnels.
+    #[n(3)]
     pub data_path_addr: IpAddr,
     /// A deadline whose meaning depends on the node's state. If the node is down, its tasks are replaced at this time.
     /// If the node announced a restart, it is not marked down before this time. Otherwise the value is `None`.
+    #[n(4)]
     pub replace_at: Option<Timestamp>,
 }
 
@@ -180,34 +235,45 @@ impl NodeStatus {
 }
 
 /// A manager's membership in the Raft group.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct ManagerStatus {
     /// The manager's Raft ID, which is never reused.
+    #[n(0)]
     pub raft_id: u64,
     /// The address and port of the manager's management endpoint.
+    #[n(1)]
     pub addr: std::net::SocketAddr,
 }
 
 /// A service: its spec, its allocated VIPs and ports, and the progress of operations on it.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct Service {
+    #[n(0)]
     pub id: ServiceId,
+    #[n(1)]
     pub meta: Meta,
+    #[n(2)]
     pub spec: ServiceSpec,
     /// The spec before the last update, which a rollback restores.
+    #[n(3)]
     pub previous_spec: Option<Box<ServiceSpec>>,
     /// The version of the service's spec. It increases with each spec change that affects the tasks. A task with a
     /// lower `spec_version` may need to be replaced.
+    #[n(4)]
     pub spec_version: u64,
     /// The allocated VIPs and published ports.
+    #[n(5)]
     pub endpoint: ServiceEndpoint,
     /// The status of the latest rolling update or rollback, if any. A later spec change that replaces no tasks resets
     /// it to `None`.
+    #[n(6)]
     pub update: Option<UpdateStatus>,
     /// The current run of a job, or `None` if the service is not a job.
+    #[n(7)]
     pub job: Option<JobStatus>,
     /// The progress of a rebalance, which moves tasks to spread them evenly across nodes. `None` if no rebalance is in
     /// progress.
+    #[n(8)]
     pub rebalance: Option<Rebalance>,
 }
 
@@ -215,104 +281,140 @@ pub struct Service {
 ///
 /// A rebalance moves tasks from the nodes with the most tasks to those with the fewest, as long as that improves the
 /// spread. Each replacement starts before the old task stops.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Rebalance {
     /// Maximum number of tasks that move at the same time.
+    #[n(0)]
     pub parallelism: u32,
+    #[n(1)]
     pub started_at: Timestamp,
     /// Tasks that will be stopped once their replacements are serving.
+    #[n(2)]
     pub moving: BTreeSet<TaskId>,
     /// Number of tasks that this rebalance has moved to other nodes so far.
+    #[n(3)]
     pub moved: u32,
 }
 
 /// The progress of a rolling update or rollback. It contains everything that a new leader needs to continue.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct UpdateStatus {
+    #[n(0)]
     pub state: UpdateState,
+    #[n(1)]
     pub started_at: Timestamp,
     /// The time at which the update finished, or `None` if it has not.
+    #[n(2)]
     pub completed_at: Option<Timestamp>,
     /// A description of the update's state for users. A special prefix in the text marks a canary update that is
     /// waiting for the user to continue it (see [`UpdateStatus::is_held`]).
+    #[n(3)]
     pub message: String,
     /// Number of replicas (slots) that needed a new task when the update started.
+    #[n(4)]
     pub slots: u32,
     /// New tasks that failed within the update's monitor period.
+    #[n(5)]
     pub failed: BTreeSet<TaskId>,
 }
 
 /// The state of a rolling update, as defined by Swarm.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum UpdateState {
     /// The update is in progress.
+    #[n(0)]
     Updating,
     /// The update was paused because too many tasks failed.
+    #[n(1)]
     Paused,
     /// The update has finished.
+    #[n(2)]
     Completed,
     /// A rollback is in progress, either on request or because the update failed.
+    #[n(3)]
     RollbackStarted,
     /// The rollback was paused because too many tasks failed.
+    #[n(4)]
     RollbackPaused,
     /// The rollback has finished.
+    #[n(5)]
     RollbackCompleted,
 }
 
 /// The current run of a job service.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct JobStatus {
     /// Sequence number of the job's current run, starting at 0. Tasks of earlier runs do not count towards completion.
+    #[n(0)]
     pub iteration: u64,
     /// Start time of the job's current run.
+    #[n(1)]
     pub last_execution: Timestamp,
 }
 
 /// The VIPs and published ports that are allocated to a service.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ServiceEndpoint {
     /// The service's VIP in each network. Empty in `dnsrr` mode.
+    #[n(0)]
     pub vips: BTreeMap<NetworkId, IpAddr>,
     /// The published ports, including dynamically allocated ones.
+    #[n(1)]
     pub ports: Vec<AllocatedPort>,
 }
 
 /// A published port whose number has been allocated.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
+)]
 pub struct AllocatedPort {
     /// The port that clients connect to on a node.
+    #[n(0)]
     pub published: Port,
     /// Port that the task listens on.
+    #[n(1)]
     pub target: Port,
+    #[n(2)]
     pub protocol: Protocol,
     /// Whether the port is published on every node or only on nodes that run a task.
+    #[n(3)]
     pub mode: PublishMode,
 }
 
 /// An overlay network: its spec and its allocated VNI, subnet and gateway.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Network {
+    #[n(0)]
     pub id: NetworkId,
+    #[n(1)]
     pub meta: Meta,
+    #[n(2)]
     pub spec: NetworkSpec,
     /// VXLAN network identifier.
+    #[n(3)]
     pub vni: Vni,
     /// The subnet from the spec, or the one allocated from the cluster's address pool.
+    #[cbor(n(4), with = "mesh_encoding::foreign")]
     pub subnet: IpNet,
     /// The gateway address. The dataplane itself responds on this address.
+    #[n(5)]
     pub gateway: IpAddr,
     /// Whether the network is waiting to be deleted. A user has removed it, but some tasks are still shutting down and
     /// have addresses in it. The network's name can already be reused. The object is deleted when the last of those
     /// tasks ends.
+    #[n(6)]
     pub is_removed: bool,
 }
 
 /// A task's attachment to one network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct TaskEndpoint {
+    #[n(0)]
     pub id: EndpointId,
+    #[n(1)]
     pub network: NetworkId,
     /// The task's IP address in the network.
+    #[n(2)]
     pub address: IpAddr,
 }
 
@@ -321,49 +423,68 @@ pub struct TaskEndpoint {
 /// The orchestrator creates a task from the service's spec (`orchestrate/slot_operations.rs`), the allocator assigns
 /// its addresses, and the scheduler picks its node. The task then reaches that node's agent in
 /// [`AssignmentSet::tasks`](crate::assignment::AssignmentSet::tasks).
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct Task {
+    #[n(0)]
     pub id: TaskId,
+    #[n(1)]
     pub meta: Meta,
+    #[n(2)]
     pub service: ServiceId,
     /// The service's name when the task was created.
+    #[n(3)]
     pub service_name: Name,
     /// The spec that this task runs. It is normally copied from the service when the task is created, and never changes
     /// afterwards. In the store, tasks with equal specs share one `Arc`.
+    #[cbor(n(4), with = "mesh_encoding::foreign")]
     pub spec: Arc<TaskSpec>,
     /// The version of the service spec from which `spec` was copied. If this task replaces a task in a slot that a
     /// rolling update has not reached yet, it keeps the old task's version.
+    #[n(5)]
     pub spec_version: u64,
     /// The replica number, starting at 1. Tasks of global services have slot 0.
+    #[n(6)]
     pub slot: u32,
     /// The node that the task is placed on. The scheduler sets it, unless the task is bound to a node from its
     /// creation, as in a global service.
+    #[n(7)]
     pub node: Option<NodeId>,
     /// The state that the task should reach. Only managers set it.
+    #[n(8)]
     pub desired_state: TaskState,
     /// The task's observed status. The managers set the status until the task is assigned to a node. From then on, the
     /// node's agent reports the status. The only exception is the `Orphaned` state, which the managers set.
+    #[n(9)]
     pub status: TaskStatus,
     /// The task's address in each network. The ingress network comes first if the service publishes ports.
+    #[n(10)]
     pub endpoints: Vec<TaskEndpoint>,
     /// Host-mode ports that the task occupies on its node.
+    #[n(11)]
     pub host_ports: Vec<AllocatedPort>,
     /// The earliest time at which the desired state may become `Running`. This implements the restart delay.
+    #[n(12)]
     pub start_at: Timestamp,
     /// The times of earlier restarts that count towards the restart policy's `max_attempts`, oldest first.
+    #[n(13)]
     pub restarts: Vec<Timestamp>,
     /// The time at which the leader learned that the task was running, by the leader's clock.
+    #[n(14)]
     pub running_at: Option<Timestamp>,
     /// The progress of the task's graceful shutdown, which removes the task from the load balancers before stopping it.
     /// `None` if no graceful shutdown has begun.
+    #[n(15)]
     pub departure: Option<TaskDeparture>,
     /// The generic resources, such as GPUs, that the task has been assigned on its node. The key is the kind of
     /// resource.
+    #[n(16)]
     pub generic: BTreeMap<String, GenericAmount>,
     /// The job run that the task belongs to, or `None` if the service is not a job.
+    #[n(17)]
     pub job_iteration: Option<u64>,
     /// Whether a rolling update monitors the task. If a monitored task ends on its own within the update's monitoring
     /// period, it counts as a failure of the update.
+    #[n(18)]
     pub monitored: bool,
 }
 

@@ -4,6 +4,7 @@
 use crate::id::{NodeId, ServiceId};
 use crate::port::{Port, Protocol};
 use crate::store::{LookupError, ObjectKind};
+use crate::version::{ClusterVersion, UnsupportedVersion};
 
 /// Maximum number of characters of user input that `excerpt` keeps.
 const EXCERPT_CHARS: usize = 64;
@@ -203,6 +204,20 @@ pub enum Refusal {
         /// The nodes whose certificates were signed by the old root.
         nodes: Vec<NodeId>,
     },
+    /// A node that tries to join or connect does not support the cluster's version.
+    #[error(transparent)]
+    UnsupportedVersion(#[from] UnsupportedVersion),
+    /// An upgrade cannot be finalized, because some nodes do not support the next cluster version.
+    #[error(
+        "cannot finalize the upgrade: these nodes do not support cluster version {next}: {}. Upgrade meshd on \
+         them, or remove them with `meshctl node rm`",
+        nodes.join(", ")
+    )]
+    NodesNotUpgraded {
+        next: ClusterVersion,
+        /// The sorted host names of the nodes.
+        nodes: Vec<String>,
+    },
 }
 
 /// The way in which an existing service publishes a port. Port conflict errors include this value.
@@ -257,6 +272,8 @@ impl Refusal {
             | Self::RaftIdTaken { .. }
             | Self::LastManager
             | Self::QuorumLoss
+            | Self::UnsupportedVersion(_)
+            | Self::NodesNotUpgraded { .. }
             | Self::RootRotating
             | Self::RootUnchanged
             | Self::RootNeeded { .. } => RefusalKind::FailedPrecondition,

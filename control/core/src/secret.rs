@@ -2,11 +2,12 @@
 
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 
 /// A token or key. `Debug` hides the value, so read it explicitly with [`SecretString::expose`].
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SecretString(String);
+#[derive(Clone, Default, PartialEq, Eq, Encode, Decode)]
+#[cbor(transparent)]
+pub struct SecretString(#[n(0)] String);
 
 impl SecretString {
     pub fn new(text: impl Into<String>) -> Self {

@@ -16,11 +16,8 @@
 //! 7. The runtime turns that into an OCI config in `control/node/runtime/src/native/bundle.rs`, or into a Docker Engine
 //!    request in `control/node/runtime/src/docker/create.rs`.
 //!
-//! Specs are persisted, so a new field changes the encoding of log entries and snapshots. See
-//! [`crate::store::TRANSACTION_FORMAT`], and `spec/container_options/encoding.rs` for a backward-compatible way to add
-//! one.
+//! Specs are persisted and sent between nodes. [`mesh_encoding`] describes how to add a field without breaking them.
 
-mod cluster_encoding;
 mod container_options;
 mod task_spec;
 
@@ -28,7 +25,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 
 use crate::label;
 use crate::name::Name;
@@ -47,24 +44,32 @@ pub use task_spec::{
 };
 
 /// The desired state of a service.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct ServiceSpec {
     /// The service's unique name, which is also its DNS name.
+    #[n(0)]
     pub name: Name,
     /// The service's labels. Labels that start with `mesh.` are options, see [`crate::label`].
+    #[n(1)]
     pub labels: Labels,
     /// The service's mode and number of tasks.
+    #[n(2)]
     pub mode: ServiceMode,
     /// The template from which each task is created.
+    #[n(3)]
     pub task: TaskSpec,
     /// The service discovery mode and published ports.
+    #[n(4)]
     pub endpoint: EndpointSpec,
     /// The rolling update settings for spec changes.
+    #[n(5)]
     pub update: UpdateConfig,
     /// The rolling update settings for rollbacks.
+    #[n(6)]
     pub rollback: UpdateConfig,
     /// Credentials for the image's registry, as the JSON `AuthConfig` that Docker clients send. Empty if there are
     /// none. They are sent to nodes that pull the image and are never returned by the API.
+    #[n(7)]
     pub registry_login: SecretString,
 }
 
@@ -121,20 +126,29 @@ impl ServiceSpec {
 }
 
 /// The scheduling mode of a service, which determines its number of tasks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum ServiceMode {
     /// Runs a fixed number of tasks on any eligible nodes.
-    Replicated { replicas: u32 },
+    #[n(0)]
+    Replicated {
+        #[n(0)]
+        replicas: u32,
+    },
     /// Runs one task on each eligible node.
+    #[n(1)]
     Global,
     /// Runs tasks until a given number have completed successfully.
+    #[n(2)]
     ReplicatedJob {
         /// Maximum number of tasks that run at the same time.
+        #[n(0)]
         max_concurrent: u32,
         /// Number of tasks that must complete successfully.
+        #[n(1)]
         total_completions: u32,
     },
     /// Runs one task to successful completion on each eligible node.
+    #[n(3)]
     GlobalJob,
 }
 
@@ -151,40 +165,50 @@ impl ServiceMode {
 }
 
 /// The settings that determine how clients reach a service.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct EndpointSpec {
     /// Whether the service's name resolves to a VIP or to its tasks' addresses.
+    #[n(0)]
     pub mode: EndpointMode,
+    #[n(1)]
     pub ports: Vec<PublishedPort>,
 }
 
 /// The service discovery mode, which determines what a service's DNS name resolves to.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub enum EndpointMode {
     /// The name resolves to one virtual IP per network, which the dataplane load-balances.
     #[default]
+    #[n(0)]
     Vip,
     /// The service name resolves to the addresses of its ready, reachable tasks (DNS round robin). If the
     /// `mesh.publish-not-ready` label is `on`, the name also resolves to tasks that are not ready.
+    #[n(1)]
     Dnsrr,
 }
 
 /// The settings of a rolling update or rollback.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Encode, Decode)]
 pub struct UpdateConfig {
     /// Maximum number of replicas that are updated at the same time. 0 means no limit.
+    #[n(0)]
     pub parallelism: u64,
     /// Time to wait before a rolling update proceeds to the next replica. The wait begins when the previous replica's
     /// new task is running or has failed.
+    #[n(1)]
     pub delay: Duration,
     /// The action to take when the update fails.
+    #[n(2)]
     pub failure_action: FailureAction,
     /// Time for which each new task is monitored for failure. If `delay` is longer, the task is monitored for `delay`
     /// instead.
+    #[n(3)]
     pub monitor: Duration,
     /// Fraction of tasks that may fail before the update counts as failed, from 0.0 to 1.0.
+    #[n(4)]
     pub max_failure_ratio: f32,
     /// Whether the old task stops before or after the new task starts.
+    #[n(5)]
     pub order: UpdateOrder,
 }
 
@@ -202,76 +226,98 @@ impl Default for UpdateConfig {
 }
 
 /// The action to take when a rolling update fails.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum FailureAction {
     /// Pauses the update.
+    #[n(0)]
     Pause,
     /// Continues to update the remaining tasks despite the failure.
+    #[n(1)]
     Continue,
     /// Rolls back to the previous spec.
+    #[n(2)]
     Rollback,
 }
 
 /// The order in which an update stops the old task and starts the new one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum UpdateOrder {
     /// Stops the old task, then starts the new one.
+    #[n(0)]
     StopFirst,
     /// Starts the new task, then stops the old one.
+    #[n(1)]
     StartFirst,
 }
 
 /// The desired settings of an overlay network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct NetworkSpec {
+    #[n(0)]
     pub name: Name,
+    #[n(1)]
     pub labels: Labels,
     /// The network's subnet. `None` allocates a free subnet from the cluster's address pool.
+    #[cbor(n(2), with = "mesh_encoding::foreign")]
     pub subnet: Option<IpNet>,
     /// The gateway address. `None` selects the subnet's first host address.
+    #[n(3)]
     pub gateway: Option<std::net::IpAddr>,
     /// Whether traffic from this network to addresses outside the cluster is blocked.
+    #[n(4)]
     pub internal: bool,
     /// Whether standalone containers may join the network.
+    #[n(5)]
     pub attachable: bool,
     /// Whether this is the ingress network, which carries traffic to published ports.
+    #[n(6)]
     pub ingress: bool,
     /// MTU inside the network, in bytes. `None` means the underlay's path MTU minus the tunnel overhead.
+    #[n(7)]
     pub mtu: Option<u16>,
 }
 
 /// The settings of a node that the operator controls.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct NodeSpec {
     /// An optional name chosen by the operator, separate from the host name.
+    #[n(0)]
     pub name: Option<String>,
     /// Labels that constraints refer to as `node.labels.KEY`.
+    #[n(1)]
     pub labels: Labels,
+    #[n(2)]
     pub availability: Availability,
     /// The desired role. Raft membership follows it asynchronously.
+    #[n(3)]
     pub role: Role,
 }
 
 /// The operator's setting for whether tasks may be scheduled on a node.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum Availability {
     /// The node accepts new tasks.
     #[default]
+    #[n(0)]
     Active,
     /// The node keeps its tasks but accepts no new ones.
+    #[n(1)]
     Pause,
     /// The node accepts no new tasks, and its service tasks are stopped. Tasks of replicated services are replaced on
     /// other nodes. Standalone containers keep running.
+    #[n(2)]
     Drain,
 }
 
 /// The role of a node in the cluster.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum Role {
     /// A node that only runs tasks.
     #[default]
+    #[n(0)]
     Worker,
     /// A node that is a Raft member and serves the API, in addition to running tasks.
+    #[n(1)]
     Manager,
 }
 
@@ -289,12 +335,14 @@ impl Role {
 pub const HEARTBEATS_MISSED: u32 = 3;
 
 /// Raft's election timeout and heartbeat interval, in ticks of 100 ms. The defaults are Docker's.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct RaftTicks {
     /// Longest time that a follower waits for the leader before it starts an election. The actual timeout is randomized
     /// between half of this value and this value.
+    #[n(0)]
     pub election: u32,
     /// Longest time between the leader's heartbeats.
+    #[n(1)]
     pub heartbeat: u32,
 }
 
@@ -316,34 +364,47 @@ impl RaftTicks {
     }
 }
 
-/// Cluster-wide settings. `spec/cluster_encoding.rs` defines their stored form.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// Cluster-wide settings.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct ClusterSpec {
+    #[n(0)]
     pub labels: Labels,
     /// Number of tasks retained in the history of each replica, including the running task.
+    #[n(1)]
     pub task_history_limit: u64,
     /// Interval between an agent's heartbeats. A node is marked down after [`HEARTBEATS_MISSED`] intervals without one.
+    #[n(2)]
     pub heartbeat: Duration,
     /// Validity period of node certificates.
+    #[n(3)]
     pub certificate_life: Duration,
     /// Whether an operator must enter the cluster's unlock key after a manager restarts, as with Docker's `--autolock`.
+    #[n(4)]
     pub autolock: bool,
     /// Number of Raft log entries between snapshots.
+    #[n(5)]
     pub snapshot_interval: u64,
     /// Number of Raft log entries retained after a snapshot, so that slow followers can catch up.
+    #[n(6)]
     pub entries_kept: u64,
     /// Address ranges from which subnets are allocated for networks that do not specify one.
+    #[cbor(n(7), with = "mesh_encoding::foreign")]
     pub default_address_pool: Vec<IpNet>,
     /// Prefix length of the subnets allocated from `default_address_pool`.
+    #[n(8)]
     pub subnet_prefix_len: u8,
     /// UDP port for VXLAN overlay traffic.
+    #[n(9)]
     pub data_path_port: u16,
     /// The return path for replies from published ports.
+    #[n(10)]
     pub ingress_reply: IngressReply,
     /// Time from a node's last heartbeat until its tasks are replaced on other nodes. The time is tripled if the node
     /// is still reachable from another node. Tasks are never replaced before their node is marked down.
+    #[n(11)]
     pub replace_after: Duration,
     /// Raft's election timeout and heartbeat interval.
+    #[n(12)]
     pub raft_ticks: RaftTicks,
 }
 
@@ -368,12 +429,14 @@ impl Default for ClusterSpec {
 }
 
 /// The return path for replies from a published port.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub enum IngressReply {
     /// Replies return through the node that received the request.
     #[default]
+    #[n(0)]
     Through,
     /// Replies go directly from the task's node to the client (direct server return). Their source address is that of
     /// the node that received the request.
+    #[n(1)]
     Direct,
 }

@@ -126,12 +126,7 @@ impl<'a> Context<'a> {
         if !text.contains("{{") {
             return Ok(text.to_owned());
         }
-        match self.engine(budget).parse(text) {
-            // Return the text unchanged if it is not a valid template. Only an older meshd without template support can
-            // have stored such text, because the current version rejects it.
-            Err(TemplateError::Syntax { .. }) if self.values.is_some() => Ok(text.to_owned()),
-            parsed => parsed?.render(self.data(), OUTPUT_MAX),
-        }
+        self.engine(budget).parse(text)?.render(self.data(), OUTPUT_MAX)
     }
 
     fn engine(&self, budget: &Budget) -> Engine {

@@ -60,36 +60,14 @@ pub struct Addresses {
 
 /// The record of how each of a node's addresses was selected.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct Origins {
     listen: Origin,
     advertise: Origin,
     data_path: Origin,
 }
 
-impl Origins {
-    /// Returns whether nothing is recorded, as in the state that an older meshd saved.
-    pub fn is_empty(&self) -> bool {
-        *self == Self::default()
-    }
-
-    /// Returns origins that preserve `addresses`, for a node that has not recorded how they were selected.
-    pub fn preserving(addresses: &Addresses) -> Self {
-        let Addresses { listen, advertise, advertise_port: port, data_path, .. } = *addresses;
-        let origin = |requested| Origin { requested, ..Origin::default() };
-        let advertised =
-            if port == listen.port() { advertise.to_string() } else { format!("{advertise}:{port}") };
-        Self {
-            listen: Origin::default(),
-            advertise: origin(Some(advertised)),
-            data_path: origin((data_path != advertise).then(|| data_path.to_string())),
-        }
-    }
-}
-
 /// The record of how one address was selected.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 struct Origin {
     /// Value of the daemon's flag when the daemon last started.
     flag: Option<String>,

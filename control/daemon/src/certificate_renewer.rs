@@ -340,7 +340,12 @@ mod tests {
     }
 
     fn role_spec(role: Role, root: &CertificateAuthority) -> NodeRoleSpec {
-        NodeRoleSpec { role, trust: root.root().pem().to_owned(), signer: root.root().digest().0 }
+        NodeRoleSpec {
+            role,
+            trust: root.root().pem().to_owned(),
+            signer: root.root().digest().0,
+            ..NodeRoleSpec::default()
+        }
     }
 
     #[test]

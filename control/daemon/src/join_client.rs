@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use mesh_agent::node_description::describe;
 use mesh_core::spec::Availability;
+use mesh_core::version::VersionRange;
 use mesh_identity::tls::{NodeIdentity, joiner_config};
 use mesh_identity::{CertificateRequest, IdentityError, JoinToken, ReloadableTls, TrustBundle};
 use mesh_rpc::backoff::Backoff;
@@ -92,7 +93,7 @@ impl JoinClient {
         let connected = client::connect(remote.to_owned(), Arc::new(tls)).await;
         let channel = connected.map_err(|error| classify_connect_error(remote, &error))?;
         let mut client = JoinRpc::new(channel).max_decoding_message_size(JOIN_MESSAGE_MAX);
-        let request = self.request(csr).map_err(AttemptError::Permanent)?;
+        let request = self.request(csr);
         let result = tokio::time::timeout(REQUEST_TIMEOUT, client.join(request)).await;
         match result {
             Ok(Ok(response)) => {
@@ -106,12 +107,11 @@ impl JoinClient {
         }
     }
 
-    fn request(&self, csr: &CertificateRequest) -> Result<JoinRequest, DaemonError> {
-        let encode_error = |error: envelope::EnvelopeError| DaemonError::part("join", &error);
-        Ok(JoinRequest {
+    fn request(&self, csr: &CertificateRequest) -> JoinRequest {
+        JoinRequest {
             secret: self.token.secret.to_string(),
             certificate_request: csr.request_pem.clone(),
-            description: Some(envelope::seal("the node's description", &describe()).map_err(encode_error)?),
+            description: Some(envelope::seal(&describe())),
             advertise_addr: self.addresses.advertise.to_string(),
             data_path_addr: self.addresses.data_path.to_string(),
             manager_addr: if self.listen_error.is_none() {
@@ -119,10 +119,8 @@ impl JoinClient {
             } else {
                 String::new()
             },
-            availability: Some(
-                envelope::seal("the node's availability", &self.availability).map_err(encode_error)?,
-            ),
-        })
+            availability: Some(envelope::seal(&self.availability)),
+        }
     }
 
     /// Returns the error message with which a manager rejected the join. Appends `listen_error`, if it is set, to the
@@ -165,6 +163,7 @@ impl JoinClient {
             runtime: self.runtime,
             leaving: false,
             forcing: false,
+            cluster_version: VersionRange::SUPPORTED.min,
         };
         Ok(Joined { membership, identity, trust })
     }

@@ -69,10 +69,13 @@ impl MembershipFile {
         self.persist_updates(managers, |membership, known| membership.managers.clone_from(known)).await;
     }
 
-    /// Persists the node's desired role whenever the managers change it.
+    /// Persists the node's desired role and the cluster's version whenever the managers change them.
     pub async fn follow(self, role_spec: watch::Receiver<Option<NodeRoleSpec>>) {
         let follow = |membership: &mut Membership, spec: &Option<NodeRoleSpec>| {
-            membership.role = spec.as_ref().map_or(membership.role, |spec| spec.role);
+            if let Some(spec) = spec {
+                membership.role = spec.role;
+                membership.cluster_version = membership.cluster_version.max(spec.cluster_version);
+            }
         };
         self.persist_updates(role_spec, follow).await;
     }
@@ -127,6 +130,7 @@ mod tests {
             runtime: crate::runtime_choice::NodeRuntime::Native,
             leaving: false,
             forcing: false,
+            cluster_version: mesh_core::version::VersionRange::SUPPORTED.min,
         }
     }
 

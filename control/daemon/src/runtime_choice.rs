@@ -48,14 +48,6 @@ impl NodeRuntime {
         }
     }
 
-    /// Returns whether this is the native runtime. Serde uses this to omit the default runtime from the node's saved
-    /// cluster membership.
-    // This takes `&self` because serde's `skip_serializing_if` passes a reference.
-    #[allow(clippy::trivially_copy_pass_by_ref)]
-    pub fn is_native(&self) -> bool {
-        *self == Self::Native
-    }
-
     /// Selects the runtime for an init or join: the requested runtime, or else the configured one. Fails if the Docker
     /// Engine or OCI runtime that it needs is unavailable.
     pub fn resolve(requested: Option<RuntimeChoice>, config: &Config) -> Result<Self, DaemonError> {

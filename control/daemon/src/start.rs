@@ -67,7 +67,8 @@ impl StartError {
             Self::Kernel(mesh_dataplane::HostError::KernelTooOld { .. })
                 | Self::NotRoot
                 | Self::Daemon(
-                    DaemonError::UnsupportedHost { .. } | DaemonError::File(FileError::Corrupt { .. })
+                    DaemonError::UnsupportedHost { .. }
+                        | DaemonError::File(FileError::Corrupt { .. } | FileError::Incompatible { .. })
                 )
         )
     }

@@ -1,6 +1,7 @@
 //! The layout of the data directory and the persisted cluster membership (`node.json`). The node is in a cluster if and
 //! only if that file exists.
 
+use std::fmt::Display;
 use std::fs;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -9,29 +10,34 @@ use std::path::PathBuf;
 
 use mesh_core::id::{ClusterId, NodeId};
 use mesh_core::spec::Role;
+use mesh_core::version::{ClusterVersion, VersionRange};
 use mesh_identity::files::{FileError, create_private_dir, write_private};
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 
 use crate::addresses::{Addresses, Origins};
 use crate::runtime_choice::NodeRuntime;
 
-/// Format version of `node.json`.
-const FORMAT_VERSION: u32 = 1;
+/// Format version of `node.json`. Builds before release 0.2.0 wrote version 1.
+const FORMAT_VERSION: u32 = 2;
 
-/// A node's persisted cluster membership.
+const UNRELEASED_FORMAT: &str = "it was written by a development build that is older than release 0.2.0; start that \
+     build again, run `meshctl swarm leave --force`, and then create or join a cluster with this meshd";
+
+/// A node's persisted cluster membership. A new field needs `#[serde(default)]`. An older meshd ignores it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct Membership {
     pub node: NodeId,
     pub cluster: ClusterId,
+    /// The cluster's version, as last known. A meshd that does not support it refuses to start.
+    pub cluster_version: ClusterVersion,
     /// The role that this node should have, as last known: manager or worker. If the node currently has the other role,
     /// it joins or leaves the Raft group.
     #[serde(with = "role_name")]
     pub role: Role,
     /// This manager's Raft ID. A node that joins the Raft group saves the ID before it creates the Raft state. The ID
     /// is cleared after that state is deleted.
-    #[serde(default)]
     pub raft_id: Option<u64>,
     /// Address on which the node listens when it is a manager.
     ///
@@ -41,23 +47,18 @@ pub struct Membership {
     /// IP address that other nodes use to reach this node.
     pub advertise_addr: IpAddr,
     /// TCP port that other nodes use to reach this node when it is a manager. `None` means the listen port.
-    #[serde(default)]
     pub advertise_port: Option<u16>,
     /// IP address of this node's overlay tunnel endpoint.
     pub data_path_addr: IpAddr,
-    /// The record of how the node's addresses were selected. It is omitted from the file if it is empty, so that the
-    /// checksum of an older file stays valid.
-    #[serde(default, skip_serializing_if = "Origins::is_empty")]
+    /// The record of how the node's addresses were selected.
     pub address_origins: Origins,
     /// Last known addresses of the managers.
     pub managers: Vec<SocketAddr>,
     /// Runtime that runs this node's tasks.
-    #[serde(default, skip_serializing_if = "NodeRuntime::is_native")]
     pub runtime: NodeRuntime,
     /// Whether the node is in the middle of leaving the cluster. If the daemon restarts, it finishes leaving.
     pub leaving: bool,
     /// Whether a `--force-new-cluster` operation is in progress. A restarted daemon completes it.
-    #[serde(default)]
     pub forcing: bool,
 }
 
@@ -70,17 +71,13 @@ impl Membership {
 
     /// Returns the node's addresses together with the record of how they were selected.
     pub fn addresses(&self) -> Addresses {
-        let mut addresses = Addresses {
+        Addresses {
             listen: self.listen_addr,
             advertise: self.advertise_addr,
             advertise_port: self.manager_addr().port(),
             data_path: self.data_path_addr,
             origins: self.address_origins.clone(),
-        };
-        if addresses.origins.is_empty() {
-            addresses.origins = Origins::preserving(&addresses);
         }
-        addresses
     }
 
     pub fn set_addresses(&mut self, addresses: Addresses) {
@@ -112,17 +109,23 @@ mod role_name {
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 struct StateFile {
     format: u32,
-    membership: Membership,
+    /// A [`Membership`], kept as text so that the checksum also covers fields that this meshd does not know.
+    membership: Box<RawValue>,
     /// [`checksum`] of `membership`. It detects corruption that still parses, such as a flipped bit in an address.
     sha256: String,
 }
 
-/// Returns the SHA-256 digest of the membership's JSON encoding, in hexadecimal.
-fn checksum(membership: &Membership) -> Result<String, serde_json::Error> {
-    Ok(format!("{:x}", Sha256::digest(serde_json::to_vec(membership)?)))
+/// The only field of [`Membership`] that every release can read.
+#[derive(Deserialize)]
+struct VersionField {
+    cluster_version: ClusterVersion,
+}
+
+/// Returns the SHA-256 digest of the JSON text, in hexadecimal.
+fn checksum(membership: &RawValue) -> String {
+    format!("{:x}", Sha256::digest(membership.get()))
 }
 
 /// The node's data directory.
@@ -167,7 +170,7 @@ impl StateDir {
     }
 
     /// Reads the membership, or returns `None` if the node is not in a cluster. Fails, without modifying the file, if
-    /// it is unreadable, corrupt or in an unknown format version.
+    /// it is unreadable or corrupt, or if this meshd does not support the cluster's version.
     pub fn load(&self) -> Result<Option<Membership>, FileError> {
         let path = self.file();
         let text = match fs::read_to_string(&path) {
@@ -178,28 +181,34 @@ impl StateDir {
             }
             Err(source) => return Err(FileError::Access { path, source }),
         };
-        let file: StateFile = match serde_json::from_str(&text) {
-            Ok(file) => file,
-            Err(error) => return Err(FileError::Corrupt { path, reason: error.to_string() }),
-        };
-        if file.format != FORMAT_VERSION {
-            let reason = format!("unknown format version {}", file.format);
-            return Err(FileError::Corrupt { path, reason });
+        let corrupt =
+            |reason: &dyn Display| FileError::Corrupt { path: path.clone(), reason: reason.to_string() };
+        let incompatible = |reason: String| FileError::Incompatible { path: path.clone(), reason };
+        let file: StateFile = serde_json::from_str(&text).map_err(|error| corrupt(&error))?;
+        match file.format {
+            FORMAT_VERSION if checksum(&file.membership) == file.sha256 => {}
+            FORMAT_VERSION => return Err(corrupt(&"checksum mismatch")),
+            1 => return Err(incompatible(UNRELEASED_FORMAT.to_owned())),
+            other => return Err(corrupt(&format_args!("unknown format version {other}"))),
         }
-        match checksum(&file.membership) {
-            Ok(sum) if sum == file.sha256 => Ok(Some(file.membership)),
-            _ => Err(FileError::Corrupt { path, reason: "checksum mismatch".to_owned() }),
-        }
+        let text = file.membership.get();
+        let VersionField { cluster_version } = serde_json::from_str(text).map_err(|error| corrupt(&error))?;
+        VersionRange::SUPPORTED.check(cluster_version).map_err(|error| incompatible(error.to_string()))?;
+        serde_json::from_str(text).map(Some).map_err(|error| corrupt(&error))
     }
 
     /// Persists the membership, which makes the node a cluster member across restarts. Fails if the file cannot be
     /// written.
     pub fn save(&self, membership: &Membership) -> Result<(), FileError> {
         let path = self.file();
-        let written = checksum(membership).and_then(|sha256| {
-            let file = StateFile { format: FORMAT_VERSION, membership: membership.clone(), sha256 };
-            serde_json::to_vec_pretty(&file)
-        });
+        let written =
+            serde_json::to_string_pretty(membership).and_then(RawValue::from_string).and_then(|membership| {
+                serde_json::to_vec_pretty(&StateFile {
+                    format: FORMAT_VERSION,
+                    sha256: checksum(&membership),
+                    membership,
+                })
+            });
         let saved = written.map_err(io::Error::from).and_then(|text| write_private(&path, &text));
         saved.map_err(|source| FileError::Access { path, source })
     }
@@ -259,6 +268,7 @@ mod tests {
             runtime: NodeRuntime::Native,
             leaving: false,
             forcing: false,
+            cluster_version: VersionRange::SUPPORTED.min,
         }
     }
 
@@ -277,17 +287,21 @@ mod tests {
     }
 
     #[test]
-    fn membership_without_address_origins_keeps_its_addresses() {
-        use crate::addresses::{LocalAddress, Rank};
-        let old =
-            Membership { advertise_port: Some(2500), data_path_addr: [10, 0, 0, 1].into(), ..membership() };
-        assert!(!serde_json::to_string(&old).unwrap().contains("origins"), "the checksum must not change");
-        let machine = [("eth0", old.advertise_addr), ("eth1", old.data_path_addr)].map(|(name, address)| {
-            LocalAddress { interface: name.to_owned(), address, rank: Rank::Physical, has_carrier: true }
-        });
-        let mut new = old.clone();
-        new.set_addresses(old.addresses().follow(&machine));
-        assert_eq!(Membership { address_origins: Origins::default(), ..new }, old);
+    fn membership_from_newer_meshd_is_readable_until_cluster_version_rises() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = StateDir::new(dir.path().to_owned());
+        let load = |cluster_version: ClusterVersion| {
+            let mut newer = serde_json::to_value(Membership { cluster_version, ..membership() }).unwrap();
+            newer["added_later"] = true.into();
+            let membership = serde_json::value::to_raw_value(&newer).unwrap();
+            let file = StateFile { format: FORMAT_VERSION, sha256: checksum(&membership), membership };
+            fs::write(state.file(), serde_json::to_vec(&file).unwrap()).unwrap();
+            state.load()
+        };
+        assert_eq!(load(membership().cluster_version).unwrap(), Some(membership()));
+        let error = load(VersionRange::SUPPORTED.max + 1).unwrap_err();
+        assert!(matches!(error, FileError::Incompatible { .. }), "{error}");
+        assert!(error.to_string().contains("install a newer meshd"), "{error}");
     }
 
     #[test]
@@ -297,7 +311,7 @@ mod tests {
         state.save(&membership()).unwrap();
         let good = fs::read_to_string(state.file()).unwrap();
         let cut = &good[..good.len() / 2];
-        let newer = good.replace("\"format\": 1", "\"format\": 2");
+        let newer = good.replace("\"format\": 2", "\"format\": 9");
         for bytes in ["", "{}", "\u{0}\u{0}", cut, newer.as_str(), &good.replace("manager\"", "boss\"")] {
             fs::write(state.file(), bytes).unwrap();
             let error = state.load().unwrap_err();

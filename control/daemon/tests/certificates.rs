@@ -98,7 +98,8 @@ impl Node {
         let store = cluster.raft().store();
         let made = store.cluster().unwrap();
         let role = store.node(self.id()).unwrap().spec.role;
-        let role_spec = NodeRoleSpec { role, trust: made.trust.clone(), signer: made.signer };
+        let role_spec =
+            NodeRoleSpec { role, trust: made.trust.clone(), signer: made.signer, ..NodeRoleSpec::default() };
         self.role_spec.send_replace(Some(role_spec));
     }
 

@@ -163,6 +163,8 @@ async fn task_stops_only_after_leaving_load_balancers_and_draining() {
             worker.runtime.connect(task.id, 1);
         }
     }
+    // A worker that has not added the task to its load balancer yet would have nothing to remove.
+    assert!(cluster.wait_converged(TEST_TIMEOUT).await.converged);
     for worker in &workers {
         worker.network.hold(true);
     }
@@ -329,7 +331,7 @@ async fn manager_closes_session_when_agent_stops_reading() {
     let channel = mesh_rpc::client::connect(cluster.addr().to_string(), tls.into()).await.unwrap();
     let description = NodeDescription { hostname: "m1".into(), ..NodeDescription::default() };
     let hello = Hello {
-        description: Some(seal("the node's description", &description).unwrap()),
+        description: Some(seal(&description)),
         advertise_addr: "192.0.2.11".into(),
         data_path_addr: "192.0.2.11".into(),
         held: None,

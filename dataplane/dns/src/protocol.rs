@@ -1,7 +1,7 @@
 //! The control protocol between the daemon and the DNS server, over the server's Unix socket.
 //!
 //! A frame consists of the length of the rest of the frame (4 bytes, big endian), a protocol number (2 bytes, big
-//! endian) and a postcard-encoded body.
+//! endian) and a body in the encoding of [`mesh_encoding`].
 //!
 //! Protocol [`LIFECYCLE`] never changes, so any two releases can perform the handshake, hand over the sockets and
 //! request an exit. All other messages use [`PROTOCOL`].
@@ -9,8 +9,7 @@
 use std::io;
 use std::net::SocketAddr;
 
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use crate::question::{AnsweredQuery, Explanation, Question};
@@ -20,7 +19,7 @@ use crate::table::{Table, TableUpdate};
 /// Protocol number of [`Lifecycle`] and [`LifecycleReply`] frames. Their encoding must never change.
 pub const LIFECYCLE: u16 = 0;
 /// Protocol number of [`Command`] and [`CommandReply`] frames. Increment it when these types or [`Table`] change.
-pub const PROTOCOL: u16 = 4;
+pub const PROTOCOL: u16 = 5;
 /// Maximum length of a frame in bytes, excluding the length field.
 pub const FRAME_MAX: usize = 64 << 20;
 
@@ -28,78 +27,102 @@ const PROTOCOL_LENGTH: usize = size_of::<u16>();
 
 /// A control request to the DNS server, from the daemon or from a new server that replaces the running one. These
 /// requests never change, so a server of any release understands them.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
 pub enum Lifecycle {
     /// Requests the server's [`Identity`].
+    #[n(0)]
     Hello,
     /// Requests the listening sockets. The server persists its DNS table and replies with [`LifecycleReply::Sockets`].
     /// It then sends one more byte, which carries the UDP and TCP descriptors as `SCM_RIGHTS` ancillary data.
+    #[n(1)]
     HandOver,
     /// Requests that the server finish its pending queries and exit. The server does not write its state file before
     /// exiting.
+    #[n(2)]
     Exit,
 }
 
 /// A reply to a [`Lifecycle`] request.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum LifecycleReply {
-    Hello(Identity),
+    #[n(0)]
+    Hello(#[n(0)] Identity),
     /// The socket descriptors follow this frame.
+    #[n(1)]
     Sockets,
     /// The server is about to exit.
+    #[n(2)]
     Exiting,
     /// The server does not support the frame's protocol number or cannot decode its body.
+    #[n(3)]
     Unsupported,
 }
 
 /// Information about a running DNS server. The server sends it during the handshake.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Identity {
     /// The server's value of [`PROTOCOL`].
+    #[n(0)]
     pub protocol: u16,
+    #[n(1)]
     pub pid: u32,
     /// Address at which the server receives queries from tasks.
+    #[n(2)]
     pub listen: SocketAddr,
     /// Inode number of the network namespace that the server listens in.
+    #[n(3)]
     pub netns: u64,
 }
 
 /// A request from the daemon to the DNS server. Both must use the same [`PROTOCOL`] version.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Encode, Decode)]
 pub enum Command {
     /// Replaces the server's DNS table.
-    Publish(Table),
+    #[n(0)]
+    Publish(#[n(0)] Table),
     /// Requests the server's counters.
+    #[n(1)]
     Stats,
     /// Resolves a name on behalf of a task, and reports where the answer came from.
-    Explain(Question),
+    #[n(2)]
+    Explain(#[n(0)] Question),
     /// Subscribes to the query log. The connection cannot be used for other requests afterwards.
+    #[n(3)]
     Watch,
     /// Applies these changes to the last table sent on this connection, and makes the result the server's DNS table.
-    Update(TableUpdate),
+    #[n(4)]
+    Update(#[n(0)] TableUpdate),
 }
 
 /// A reply to a [`Command`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum CommandReply {
     /// The server has activated the table that the client sent, and answers all new queries from it.
-    Published(Published),
-    Stats(Stats),
+    #[n(0)]
+    Published(#[n(0)] Published),
+    #[n(1)]
+    Stats(#[n(0)] Stats),
     /// The result of [`Command::Explain`].
-    Explained(Explanation),
+    #[n(2)]
+    Explained(#[n(0)] Explanation),
     /// The query log subscription has started. [`CommandReply::Answered`] frames follow.
+    #[n(3)]
     Watching,
     /// An entry of the query log.
-    Answered(AnsweredQuery),
+    #[n(4)]
+    Answered(#[n(0)] AnsweredQuery),
 }
 
 /// The DNS server's acknowledgement that it has activated a new DNS table.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Published {
     /// The [`Table::version`] that the server now serves.
+    #[n(0)]
     pub version: u64,
     /// Number of new names that the server left out of its DNS table because they are not valid DNS names. The server
     /// logs them.
+    #[n(1)]
     pub unusable: u32,
 }
 
@@ -114,9 +137,9 @@ pub enum FrameError {
         /// The frame's length in bytes.
         length: usize,
     },
-    /// The body could not be encoded or decoded.
+    /// The body could not be decoded.
     #[error("malformed frame: {0}")]
-    Body(#[from] postcard::Error),
+    Body(#[from] mesh_encoding::DecodeError),
 }
 
 /// A received frame whose body has not been decoded yet.
@@ -152,15 +175,14 @@ impl Frame {
     }
 
     /// Decodes the body. Fails if it is malformed or has trailing bytes.
-    pub fn decode<T: DeserializeOwned>(&self) -> Result<T, FrameError> {
-        let (value, rest) = postcard::take_from_bytes(&self.body)?;
-        if rest.is_empty() { Ok(value) } else { Err(postcard::Error::DeserializeBadEncoding.into()) }
+    pub fn decode<T: for<'b> Decode<'b, ()>>(&self) -> Result<T, FrameError> {
+        Ok(mesh_encoding::decode(&self.body)?)
     }
 
     /// Encodes a complete frame. Fails if it would exceed [`FRAME_MAX`].
-    pub fn encode<T: Serialize>(protocol: u16, body: &T) -> Result<Vec<u8>, FrameError> {
-        let head = [&[0; 4][..], &protocol.to_be_bytes()].concat();
-        let mut bytes = postcard::to_extend(body, head)?;
+    pub fn encode<T: Encode<()>>(protocol: u16, body: &T) -> Result<Vec<u8>, FrameError> {
+        let mut bytes = [&[0; 4][..], &protocol.to_be_bytes()].concat();
+        mesh_encoding::append(body, &mut bytes);
         let length = bytes.len() - 4;
         let announced = u32::try_from(length).ok().filter(|_| length <= FRAME_MAX);
         bytes[..4].copy_from_slice(&announced.ok_or(FrameError::Length { length })?.to_be_bytes());

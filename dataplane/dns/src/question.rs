@@ -4,17 +4,20 @@
 use std::net::{IpAddr, SocketAddr};
 
 use hickory_proto::rr::{Name, RecordType};
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 
 /// A diagnostic DNS query on behalf of a task.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Question {
     /// ID of the task on whose behalf the name is resolved. `None` simulates a client that is attached to all of the
     /// networks that this node knows.
+    #[n(0)]
     pub task: Option<String>,
     /// The name to resolve, in dotted notation.
+    #[n(1)]
     pub name: String,
     /// The numeric record type (RFC 1035 section 3.2.2).
+    #[n(2)]
     pub kind: u16,
 }
 
@@ -49,44 +52,58 @@ impl Question {
 }
 
 /// The answer to a diagnostic DNS query. It includes where the records came from and why the server answered this way.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Explanation {
     /// The response code, such as `NOERROR` or `NXDOMAIN`.
+    #[n(0)]
     pub code: String,
     /// The answer records in zone file format.
+    #[n(1)]
     pub records: Vec<String>,
+    #[n(2)]
     pub source: AnswerSource,
     /// A human-readable reason for the answer.
+    #[n(3)]
     pub reason: String,
 }
 
 /// The source of the answer to a diagnostic query.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum AnswerSource {
     /// The node's DNS table. The DNS server's own error responses have this source too.
+    #[n(0)]
     Table,
     /// The cache of upstream responses.
+    #[n(1)]
     Cache,
     /// The upstream resolver at this address.
-    Upstream(SocketAddr),
+    #[n(2)]
+    Upstream(#[n(0)] SocketAddr),
     /// No source: all upstream resolvers failed, or none is configured.
+    #[n(3)]
     Nobody,
 }
 
 /// An entry of the query log: a query and the response that the server sent.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct AnsweredQuery {
     /// ID of the task that sent the query. Empty for host processes and unknown clients.
+    #[n(0)]
     pub task: String,
     /// The queried name as the client spelled it. Empty if the query was malformed.
+    #[n(1)]
     pub name: String,
     /// The record type, such as `A` or `AAAA`.
+    #[n(2)]
     pub kind: String,
     /// The response code, such as `NOERROR` or `NXDOMAIN`.
+    #[n(3)]
     pub code: String,
     /// The data of each answer record, as text.
+    #[n(4)]
     pub answers: Vec<String>,
     /// Number of queries since the previous log entry that were not logged because of the rate limit.
+    #[n(5)]
     pub left_out: u64,
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 
 /// An event that the DNS server counts. The discriminant is an index into [`Counters`]. It is never serialized, so the
 /// variants may be reordered.
@@ -66,34 +66,47 @@ impl Counters {
 }
 
 /// The DNS server's table size and its query counts since the process started.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Stats {
     /// Version of the current DNS table, or 0 if there is none.
+    #[n(0)]
     pub table_version: u64,
     /// Number of clients in the DNS table.
+    #[n(1)]
     pub clients: u64,
     /// Number of names in the DNS table.
+    #[n(2)]
     pub names: u64,
     /// UDP datagrams and TCP messages received.
+    #[n(3)]
     pub queries: u64,
     /// Queries answered NOERROR from the DNS table, with or without records.
+    #[n(4)]
     pub own: u64,
     /// Queries answered NXDOMAIN without being forwarded.
+    #[n(5)]
     pub nxdomain: u64,
     /// Queries that were refused, either because the client is unknown or because a host process queried an external
     /// name.
+    #[n(6)]
     pub refused: u64,
     /// Malformed packets and unsupported kinds of query.
+    #[n(7)]
     pub malformed: u64,
     /// Queries answered from the cache.
+    #[n(8)]
     pub cached: u64,
     /// Queries forwarded to upstream resolvers.
+    #[n(9)]
     pub forwarded: u64,
     /// Queries answered SERVFAIL, because all upstream resolvers failed or no table was loaded.
+    #[n(10)]
     pub failed: u64,
     /// Queries and TCP connections rejected by a concurrency limit.
+    #[n(11)]
     pub limited: u64,
     /// TCP connections accepted.
+    #[n(12)]
     pub connections: u64,
 }
 

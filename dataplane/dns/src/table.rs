@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use imbl::{OrdMap, OrdSet, ordmap, ordset};
 use ipnet::IpNet;
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 use sha2::{Digest, Sha256};
 
 /// The ID of a zone, which holds the DNS records of one network. The agent uses the network's VNI as the ID.
@@ -41,23 +41,30 @@ pub const NODE_ZONE: ZoneId = 0;
 /// table.apply(update);
 /// assert_eq!(table, new);
 /// ```
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Table {
     /// A version number that increases with each table. The DNS server returns this number to acknowledge the table.
+    #[n(0)]
     pub version: u64,
     /// The DNS settings of each client. A task's key is the source address that the dataplane assigns to its queries
     /// (in 198.18.0.0/15). The key for host processes is `NODE`.
+    #[n(1)]
     pub clients: BTreeMap<Ipv4Addr, Client>,
     /// The DNS records of each network.
+    #[n(2)]
     pub zones: BTreeMap<ZoneId, Zone>,
     /// Cluster subnets. Reverse lookups in these ranges are never forwarded upstream.
+    #[cbor(n(3), with = "mesh_encoding::foreign")]
     pub subnets: BTreeSet<IpNet>,
     /// The hashed name ([`service_digest`]) of every service in the cluster, including services in networks that this
     /// node is not part of. Queries for these names are not forwarded upstream.
+    #[cbor(n(4), with = "mesh_encoding::foreign")]
     pub services: OrdSet<String>,
     /// The node's upstream resolvers for external names, in order of preference.
+    #[n(5)]
     pub upstreams: Vec<SocketAddr>,
     /// The node's search domains, which the server appends to short external names.
+    #[n(6)]
     pub search: Vec<String>,
 }
 
@@ -66,13 +73,15 @@ pub struct Table {
 /// For the large collections (names, PTR records, ports and services), the update holds only the changed entries. All
 /// other fields are small and are included in full. The large collections are `imbl` collections, which share memory
 /// between clones, so computing the difference skips the unchanged parts.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct TableUpdate {
     /// A partial copy of the new DNS table. It includes only those DNS records, ports and services that were added or
     /// changed.
+    #[n(0)]
     pub added: Table,
     /// A partial copy of the old DNS table. It includes only those DNS records, ports and services that were removed or
     /// changed.
+    #[n(1)]
     pub removed: Table,
 }
 
@@ -139,50 +148,63 @@ pub fn service_digest(name: impl AsRef<[u8]>) -> String {
 }
 
 /// The DNS settings of one client: a task, or all host processes together.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Client {
     /// The task's ID. Empty for host processes.
+    #[n(0)]
     pub task: String,
     /// The zones that the client can resolve, in search order.
+    #[n(1)]
     pub zones: Vec<ZoneId>,
     /// Whether the client is attached only to internal networks, which have no access to external hosts. If so,
     /// external names get NXDOMAIN instead of being forwarded.
+    #[n(2)]
     pub internal: bool,
     /// Whether the client's `ndots` resolver option is above 0. This affects A and AAAA queries for unknown names that
     /// have no dots. If `true`, such a name is never forwarded upstream unchanged, and is looked up only with a search
     /// domain appended.
+    #[n(3)]
     pub searches_first: bool,
     /// The search domains that the client's resolver applies itself. If empty, the server applies [`Table::search`].
+    #[n(4)]
     pub search: Vec<String>,
     /// The client's own upstream resolvers. If empty, [`Table::upstreams`] is used.
+    #[n(5)]
     pub upstreams: Vec<SocketAddr>,
 }
 
 /// The DNS records of one network.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Zone {
     /// The network's name. It is used to resolve names of the form `SERVICE.NETWORK`.
+    #[n(0)]
     pub network: String,
     /// Whether the cluster is authoritative for all names of the form `NAME.NETWORK`, where `NETWORK` is this zone's
     /// network name. If so, an unknown name of that form gets NXDOMAIN instead of being forwarded upstream.
     ///
     /// The setting is ignored for a client that has a search domain ending in `NETWORK`.
+    #[n(1)]
     pub exclusive: bool,
     /// The names in the network: services, aliases, `tasks.SERVICE`, task names and host names. A name without
     /// addresses, such as a service with no VIP and no healthy task, gets an empty answer.
+    #[cbor(n(2), with = "mesh_encoding::foreign")]
     pub names: OrdMap<String, NameTarget>,
     /// The name of each address, used for PTR records and as the target of SRV records.
+    #[cbor(n(3), with = "mesh_encoding::foreign")]
     pub pointers: OrdMap<IpAddr, String>,
     /// The published ports of the service or task at each address, used for SRV records.
+    #[cbor(n(4), with = "mesh_encoding::foreign")]
     pub ports: OrdMap<IpAddr, Vec<ServicePort>>,
 }
 
 /// The addresses that a name resolves to.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct NameTarget {
     /// The kind of DNS name, such as a service name or an alias. If the same name exists in several of a client's
     /// networks, the kind decides which entry is used.
+    #[n(0)]
     pub kind: NameKind,
+    #[n(1)]
     pub addresses: Vec<IpAddr>,
 }
 
@@ -190,15 +212,19 @@ pub struct NameTarget {
 ///
 /// If several entries have the same name, the kind that is declared first in this enum takes precedence. An alias or
 /// host name therefore cannot hijack a service's name.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum NameKind {
     /// The name of a service.
+    #[n(0)]
     Service,
     /// A network alias. Several services can share one alias.
+    #[n(1)]
     Alias,
     /// The name of a task.
+    #[n(2)]
     Task,
     /// The host name that a service specifies for its tasks.
+    #[n(3)]
     Hostname,
 }
 
@@ -214,12 +240,15 @@ impl fmt::Display for NameKind {
 }
 
 /// A published port of a service.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct ServicePort {
     /// The published port number, which SRV queries specify, as in `_8080._tcp.web`.
+    #[n(0)]
     pub published: u16,
     /// The port on which the tasks listen.
+    #[n(1)]
     pub target: u16,
     /// `true` for UDP and `false` for TCP.
+    #[n(2)]
     pub udp: bool,
 }

@@ -1,6 +1,6 @@
 //! The state file, which holds the latest DNS table so that a restarted server can answer immediately.
 //!
-//! The file consists of a line with the format version, the SHA-256 hash of the body, and the postcard-encoded table.
+//! The file consists of a line with the format version, the SHA-256 hash of the body, and the encoded table.
 //! It is replaced atomically. The server renames a corrupt file instead of overwriting it.
 
 use std::fs::{self, File};
@@ -11,7 +11,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::table::Table;
 
-const FORMAT: &[u8] = b"mesh-dns table 3\n";
+const FORMAT: &[u8] = b"mesh-dns table 4\n";
 const DIGEST_LENGTH: usize = 32;
 
 /// An error in loading or saving the file that stores the DNS table.
@@ -28,8 +28,6 @@ pub enum TableFileError {
     /// The file is damaged or has a different format version.
     #[error("{} is corrupt: {problem}", .path.display())]
     Corrupt { path: PathBuf, problem: &'static str },
-    #[error("cannot encode the DNS table: {0}")]
-    Encode(#[from] postcard::Error),
 }
 
 fn io<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> TableFileError + 'a {
@@ -52,12 +50,12 @@ fn decode(bytes: &[u8]) -> Result<Table, &'static str> {
     if Sha256::digest(body).as_slice() != digest {
         return Err("checksum mismatch");
     }
-    postcard::from_bytes(body).map_err(|_| "cannot decode the DNS table")
+    mesh_encoding::decode(body).map_err(|_| "cannot decode the DNS table")
 }
 
 /// Writes `table` to a temporary file, syncs it and renames it to `path`.
 pub fn save(path: &Path, table: &Table) -> Result<(), TableFileError> {
-    let body = postcard::to_stdvec(table)?;
+    let body = mesh_encoding::encode(table);
     let new = path.with_added_extension(format!("new-{}", std::process::id()));
     let mut file = File::create(&new).map_err(io("create", &new))?;
     for part in [FORMAT, Sha256::digest(&body).as_slice(), &body] {

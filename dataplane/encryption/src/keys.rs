@@ -5,6 +5,7 @@ use std::fmt;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use boringtun::x25519;
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 /// A node's private key. `Debug` prints only the corresponding public key.
@@ -16,8 +17,9 @@ use serde::{Deserialize, Serialize};
 /// let public = PrivateKey::new([7; 32]).public();
 /// assert_eq!(PublicKey::parse(&public.to_string()), Some(public));
 /// ```
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PrivateKey([u8; 32]);
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
+#[cbor(transparent)]
+pub struct PrivateKey(#[cbor(n(0), with = "minicbor::bytes")] [u8; 32]);
 
 impl PrivateKey {
     /// Creates a key from 32 cryptographically random bytes.

@@ -134,12 +134,6 @@ pub struct EndpointDevice {
 }
 
 impl EndpointDevice {
-    /// Returns whether the MAC address is derived from the IPv4 address. Earlier versions of meshd assigned MAC
-    /// addresses that way.
-    pub fn has_mac_of_address(&self) -> bool {
-        matches!(self.address, Some(IpNet::V4(own)) if self.mac == Some(Mac::of_ipv4(own.addr())))
-    }
-
     /// Returns whether this veth pair must be recreated to match the desired configuration `wanted`. This is the case
     /// if the network namespace, interface name or MAC address differs.
     pub fn must_be_replaced(&self, wanted: &Self) -> bool {

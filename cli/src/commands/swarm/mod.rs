@@ -9,6 +9,7 @@ mod settings;
 mod unlock;
 mod unlock_key;
 mod update;
+mod upgrade;
 
 use clap::Subcommand;
 
@@ -30,6 +31,9 @@ pub enum Verb {
     Leave(leave::LeaveArgs),
     /// Update the swarm
     Update(update::UpdateArgs),
+    /// Show or complete a rolling upgrade of meshd
+    #[command(subcommand)]
+    Upgrade(upgrade::Verb),
     /// Unlock a restarted manager. The unlock key is read from the terminal or STDIN
     Unlock(unlock::UnlockArgs),
     /// Manage the unlock key
@@ -53,6 +57,7 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
         Verb::JoinToken(args) => join_token::run(&args, client, output).await,
         Verb::Leave(args) => leave::run(&args, client, output).await,
         Verb::Update(args) => update::run(&args, client, output).await,
+        Verb::Upgrade(verb) => upgrade::run(verb, client, output).await,
         Verb::Unlock(unlock::UnlockArgs {}) => unlock::run(client, output).await,
         Verb::UnlockKey(args) => unlock_key::run(&args, client, output).await,
         Verb::Ca(args) => ca::run(&args, client, output).await,

@@ -66,7 +66,7 @@ fn task(service: &WireSpec, store: &Store) -> Result<TaskSpec, ConvertError> {
     let mut container = container::container(process)?;
     container.options.log_driver = container_options::log_driver(wire.log_driver.as_ref())?;
     let attachments = attachments.map_or(&[][..], Vec::as_slice);
-    container.options.host_network = attachments.iter().any(|wanted| is_host_network(&wanted.target, store));
+    container.options.host_network = attachments.iter().any(|wanted| wanted.target == HOST_NETWORK);
     Ok(TaskSpec {
         container,
         resources: wire.resources.as_ref().map(container::resources).transpose()?.unwrap_or_default(),
@@ -93,14 +93,6 @@ fn reject_unsupported(wire: &WireTask) -> Result<(), ConvertError> {
     Ok(())
 }
 
-/// Returns whether `reference` names the predefined `host` network.
-///
-/// Earlier versions allowed an overlay network named `host`. If such a network exists, this returns `false`, so that
-/// its services stay on the overlay network.
-pub fn is_host_network(reference: &str, store: &Store) -> bool {
-    reference == HOST_NETWORK && store.network_by_name(HOST_NETWORK).is_none()
-}
-
 /// Resolves network attachments in the given order, skipping the host network. Duplicates are merged into one
 /// attachment with all their aliases.
 fn networks(wire: &[WireAttachment], store: &Store) -> Result<Vec<NetworkAttachment>, ConvertError> {
@@ -110,7 +102,7 @@ fn networks(wire: &[WireAttachment], store: &Store) -> Result<Vec<NetworkAttachm
         if !wanted.driver_opts.is_empty() {
             return Err(ConvertError::unsupported(format!("{field}.DriverOpts"), "omit the field"));
         }
-        if is_host_network(&wanted.target, store) {
+        if wanted.target == HOST_NETWORK {
             if wanted.aliases.is_empty() {
                 continue;
             }

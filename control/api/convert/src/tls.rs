@@ -84,6 +84,7 @@ mod tests {
             manager_token: SecretString::default(),
             unlock_key: SecretString::default(),
             next_endpoint: 1,
+            version: 1,
             next_vni: 4096,
         }
     }

@@ -1,7 +1,9 @@
 //! Commits API changes as Raft transactions.
 
+use axum::http::StatusCode;
 use mesh_core::id::Entropy;
 use mesh_core::store::{Store, Transaction};
+use mesh_raft::proposal::ProposalEncodeError;
 use mesh_raft::{ProposeError, ReadError, StoreAccess, TransactError, transact};
 use mesh_rpc::entropy::SystemEntropy;
 
@@ -37,6 +39,9 @@ impl From<ReadError> for ApiError {
 impl From<ProposeError> for ApiError {
     fn from(error: ProposeError) -> Self {
         let message = match &error {
+            ProposeError::Encode(ProposalEncodeError::Version(refusal)) => {
+                return Self::Refused { status: StatusCode::BAD_REQUEST, message: refusal.to_string() };
+            }
             ProposeError::Encode(_) => return Self::Cluster { message: error.to_string(), retry: false },
             error if error.is_outcome_unknown() => error.to_string(),
             error => format!("{error}; the change was not made, so try again"),

@@ -66,6 +66,7 @@ mod tasks;
 mod tests;
 mod transfer;
 mod unsupported;
+mod upgrade;
 mod version;
 mod volumes;
 mod watch;

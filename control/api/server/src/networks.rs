@@ -10,7 +10,6 @@ use mesh_api::engine::filter::Filters;
 use mesh_api::engine::network::{
     HOST_NETWORK, Network as WireNetwork, NetworkCreate, NetworkCreated, OVERLAY,
 };
-use mesh_convert::service::is_host_network;
 use mesh_convert::{network, time_text};
 use mesh_core::command::{Refusal, create_network, remove_network, subnet_warning};
 use mesh_core::id::{NetworkId, NodeId};
@@ -133,7 +132,7 @@ pub async fn inspect(
         }
         replicated => replicated?.read().await?,
     };
-    if is_host_network(&id, &store) {
+    if id == HOST_NETWORK {
         // Return a made-up entry for the predefined `host` network, which is not in the store. Docker's CLI looks up
         // each `--network` before it creates a service, so this lookup must succeed.
         return Ok(JsonResponse(WireNetwork {

@@ -181,7 +181,7 @@ impl Node for Api {
                 // cover the traffic of the whole node.
                 usage.interfaces.clear();
             }
-            let usage = Some(seal("the resource usage", &usage)?);
+            let usage = Some(seal(&usage));
             Ok(UsageSample {
                 container_id: container_id.clone(),
                 container_name: container_name.clone(),
@@ -222,15 +222,14 @@ impl Node for Api {
     async fn stat_path(&self, request: Request<PathRequest>) -> Reply<Envelope> {
         let (runtime, found) = find_running(self, &request.get_ref().container).await?;
         let file = runtime.stat(&found.launch.id, &request.get_ref().path).await.map_err(failed)?;
-        Ok(Response::new(seal("the file information", &file)?))
+        Ok(Response::new(seal(&file)))
     }
 
     async fn read_archive(&self, request: Request<PathRequest>) -> Reply<Self::ReadArchiveStream> {
         let (runtime, found) = find_running(self, &request.get_ref().container).await?;
         let (file, archive) =
             runtime.copy_from(&found.launch.id, &request.get_ref().path).await.map_err(failed)?;
-        let first =
-            ReadArchiveResponse { file: Some(seal("the file information", &file)?), data: Vec::new() };
+        let first = ReadArchiveResponse { file: Some(seal(&file)), data: Vec::new() };
         let rest = chunks(archive).map_ok(|data| ReadArchiveResponse { file: None, data: data.into() });
         Ok(Response::new(stream::iter([Ok(first)]).chain(rest.err_into()).boxed()))
     }

@@ -20,7 +20,7 @@ use crate::route::TaskOperation::{AnyState, Exec, Inspect, Remove, Running, Stop
 use crate::standalone::{attach, handlers as standalone};
 use crate::{
     containers, diagnostics, disk_usage, events, flows, images, mesh, metrics, networks, nodes, prune,
-    registries, secrets_and_configs, services, swarm, system, tasks, unsupported, volumes, watch,
+    registries, secrets_and_configs, services, swarm, system, tasks, unsupported, upgrade, volumes, watch,
 };
 
 const GET: Method = Method::GET;
@@ -163,6 +163,8 @@ static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(GET, "/mesh/v1/cluster/diagnostics", diagnostics::of_cluster, Leader),
     Route::new(GET, "/mesh/v1/digest", mesh::digest, Leader),
     Route::new(GET, "/mesh/v1/convergence", mesh::convergence, Leader),
+    Route::new(GET, "/mesh/v1/upgrade", upgrade::status, Leader),
+    Route::new(POST, "/mesh/v1/upgrade/finalize", upgrade::finalize, Leader),
     Route::new(GET, "/mesh/v1/watch", watch::watch, Leader).endless(Always),
     Route::new(POST, "/mesh/v1/services/{id}/rebalance", services::rebalance, Leader),
 ]);

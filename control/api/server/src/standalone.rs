@@ -119,7 +119,7 @@ impl StandaloneContainers {
                 .collect(),
             name: name.to_owned(),
             hostname: new.spec.hostname.clone().unwrap_or_default(),
-            ports: Some(seal("the ports", &new.ports)?),
+            ports: Some(seal(&new.ports)),
         };
         request_sandbox(&*self.runtime, &self.manager, request).await.map(Some)
     }

@@ -159,6 +159,9 @@ pub struct Flow {
 pub struct Diagnostics {
     /// The node's hostname.
     pub node: String,
+    /// The release of meshd on the node.
+    #[serde(skip_serializing_if = "blank")]
+    pub engine_version: String,
     /// The node's time when it responded, in nanoseconds since the Unix epoch.
     pub clock: u64,
     /// Descriptions of problems with the node itself.
@@ -167,6 +170,30 @@ pub struct Diagnostics {
     pub advice: Vec<String>,
     /// Probe results for the paths to other nodes.
     pub paths: Vec<PeerPath>,
+}
+
+/// The cluster's version, and the versions that its nodes support.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct UpgradeStatus {
+    /// The version of the formats that the cluster uses.
+    pub cluster_version: u16,
+    /// The nodes that have not left the cluster, sorted by hostname.
+    pub nodes: Vec<NodeVersions>,
+}
+
+/// The versions that a node last reported.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NodeVersions {
+    /// The node's hostname.
+    pub node: String,
+    /// The release of meshd on the node.
+    pub engine_version: String,
+    /// The lowest cluster version that the node supports.
+    pub min_cluster_version: u16,
+    /// The highest cluster version that the node supports.
+    pub max_cluster_version: u16,
 }
 
 /// The result of probing the network path to another node and back.

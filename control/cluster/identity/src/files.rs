@@ -32,6 +32,9 @@ pub enum FileError {
     /// The file has invalid contents.
     #[error("{path} is corrupt ({reason}); restore it from a backup, or move it away to reset this node")]
     Corrupt { path: PathBuf, reason: String },
+    /// The file is intact, but belongs to a version that this meshd does not support.
+    #[error("cannot use {path}: {reason}")]
+    Incompatible { path: PathBuf, reason: String },
 }
 
 /// Atomically replaces `path` with a file of mode 0600 that contains `bytes`. After a crash, the file has either the

@@ -307,13 +307,7 @@ impl<'a> Term<'a> {
     }
 
     fn assign(&mut self, session: SessionId, update: &AssignmentUpdate) {
-        match envelope::seal("an assignment update", update) {
-            Ok(sealed) => self.send_to_agent(session, manager_message::Kind::Assignments(sealed)),
-            Err(error) => {
-                tracing::error!(%error, "failed to encode assignment update; closing the session");
-                self.drop_session(session);
-            }
-        }
+        self.send_to_agent(session, manager_message::Kind::Assignments(envelope::seal(update)));
     }
 
     /// Queues a message for an agent. Drops the session if its queue is full or closed, so the agent has to open a new

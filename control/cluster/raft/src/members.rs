@@ -9,12 +9,12 @@ mod metadata;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
+use minicbor::{Decode, Encode};
 use raft::eraftpb::ConfState;
-use serde::{Deserialize, Serialize};
 
 pub use change::{ChangeOutcome, ChangeRejected, MemberChange};
 pub use metadata::MetadataError;
-pub(crate) use metadata::{ChangeContext, decode_metadata, encode_metadata};
+pub(crate) use metadata::{ChangeContext, decode_metadata};
 
 /// The voting status of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,10 +43,12 @@ pub struct Members {
 }
 
 /// Membership data that the `raft` crate does not store.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct MemberMetadata {
+    #[n(0)]
     pub addrs: BTreeMap<u64, SocketAddr>,
     /// IDs of removed members. They are never reused.
+    #[n(1)]
     pub removed: BTreeSet<u64>,
 }
 

@@ -3,6 +3,7 @@
 //! The layout is a version byte, the proposal ID (16 bytes, little-endian) and the encoded transaction.
 
 use mesh_core::store::{DecodeError, TRANSACTION_MAX, Transaction};
+use mesh_core::version::{ClusterVersion, NeedsUpgrade};
 
 /// Format version of an encoded proposal. Other versions are rejected.
 pub const VERSION: u8 = 1;
@@ -26,9 +27,9 @@ pub enum ProposalEncodeError {
         /// Maximum size of an encoded transaction, in bytes.
         limit: usize,
     },
-    /// Serialization failed.
-    #[error("transaction cannot be encoded: {reason}")]
-    Encoding { reason: String },
+    /// The transaction uses a field that some nodes may not support yet.
+    #[error(transparent)]
+    Version(#[from] NeedsUpgrade),
 }
 
 /// An error decoding the data of a log entry.
@@ -48,11 +49,15 @@ pub enum ProposalDecodeError {
     Transaction(#[from] DecodeError),
 }
 
-/// Encodes a proposal as the data of a log entry. Fails if the transaction is too large or cannot be serialized.
-pub fn encode(id: ProposalId, transaction: &Transaction) -> Result<Vec<u8>, ProposalEncodeError> {
-    let body = transaction
-        .to_bytes()
-        .map_err(|error| ProposalEncodeError::Encoding { reason: error.to_string() })?;
+/// Encodes a proposal as the data of a log entry. Fails if the transaction is too large, or if it requires a later
+/// cluster version than `version`.
+pub fn encode(
+    id: ProposalId,
+    transaction: &Transaction,
+    version: ClusterVersion,
+) -> Result<Vec<u8>, ProposalEncodeError> {
+    let body = transaction.to_bytes();
+    NeedsUpgrade::check(&body, version)?;
     if body.len() > TRANSACTION_MAX {
         return Err(ProposalEncodeError::TooLarge { bytes: body.len(), limit: TRANSACTION_MAX });
     }
@@ -85,13 +90,13 @@ mod tests {
     #[test]
     fn proposal_round_trips() {
         let transaction = Transaction { at: Timestamp(7), writes: Vec::new() };
-        let entry = encode(ProposalId(9), &transaction).expect("encoding should succeed");
+        let entry = encode(ProposalId(9), &transaction, 1).expect("encoding should succeed");
         assert_eq!(decode(&entry), Ok((ProposalId(9), transaction)));
     }
 
     #[test]
     fn decode_rejects_unknown_version_and_truncated_entry() {
-        let entry = encode(ProposalId(9), &Transaction::default()).expect("encoding should succeed");
+        let entry = encode(ProposalId(9), &Transaction::default(), 1).expect("encoding should succeed");
         let newer = [&[2], &entry[1..]].concat();
         assert_eq!(decode(&newer), Err(ProposalDecodeError::UnknownVersion { found: 2 }));
         assert_eq!(decode(&[]), Err(ProposalDecodeError::TooShort { bytes: 0 }));

@@ -123,9 +123,6 @@ pub enum ReplicaError {
         index: u64,
         source: DecodeError,
     },
-    /// The store cannot be encoded as a snapshot.
-    #[error("cannot encode a snapshot of the store: {reason}")]
-    Encoding { reason: String },
     /// The Raft node has failed.
     #[error(transparent)]
     Node(#[from] RaftNodeError),
@@ -305,7 +302,7 @@ impl Replica {
         if entries < snapshot_interval && !large && !wanted {
             return Ok(None);
         }
-        let data = encode_snapshot(self.state.members.metadata(), &self.state.store)?;
+        let data = encode_snapshot(self.state.members.metadata(), &self.state.store);
         Ok(Some(self.node.checkpoint(self.state.applied, data, keep())?))
     }
 }

@@ -11,6 +11,7 @@ use mesh_core::id::NodeId;
 use mesh_core::object::{Node as NodeObject, NodeState, NodeStatus};
 use mesh_core::store::{Expect, Object, Store, Transaction, Write};
 use mesh_core::time::Timestamp;
+use mesh_core::version::ClusterVersion;
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 
@@ -89,7 +90,7 @@ pub(crate) fn has(store: &Store, number: u128) -> bool {
 
 /// Returns the initial persistent state of `node` in a new group with the given voters and an empty store.
 pub(crate) fn initial_test_state(node: u64, voters: &[u64]) -> PersistentState {
-    bootstrap_state(node, voters, &Store::default()).expect("an empty store should encode")
+    bootstrap_state(node, voters, &Store::default())
 }
 
 /// An [`EffectSink`] that records the messages and effects of one replica.
@@ -247,7 +248,7 @@ impl Group {
     pub fn propose(&mut self, at: u64, transaction: &Transaction) -> Result<ProposalId, StepError> {
         self.proposals += 1;
         let id = ProposalId(self.proposals);
-        let entry = proposal::encode(id, transaction).expect("encoding should succeed");
+        let entry = proposal::encode(id, transaction, ClusterVersion::MAX).expect("encoding should succeed");
         self.member(at).driver.replica_mut().propose(id, entry).map(|()| id)
     }
 

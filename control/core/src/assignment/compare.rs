@@ -6,7 +6,8 @@ use std::net::SocketAddr;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem::{Add, Remove, Update};
-use serde::Serialize;
+use minicbor::Encode;
+use minicbor::bytes::ByteArray;
 use sha2::{Digest, Sha256};
 
 use super::{AssignmentChanges, AssignmentSet, ClusterNames, PeerView};
@@ -20,19 +21,31 @@ use crate::time::Timestamp;
 ///
 /// The task's status is excluded, because it comes from the agent itself. Store metadata is excluded, because the agent
 /// does not use it.
-#[derive(PartialEq, Serialize)]
+#[derive(PartialEq, Encode)]
 struct AgentWork<'a> {
+    #[n(0)]
     service: ServiceId,
+    #[n(1)]
     service_name: &'a Name,
+    #[n(2)]
     spec: &'a TaskSpec,
+    #[n(3)]
     spec_version: u64,
+    #[n(4)]
     slot: u32,
+    #[n(5)]
     node: Option<NodeId>,
+    #[n(6)]
     desired_state: TaskState,
+    #[n(7)]
     endpoints: &'a [TaskEndpoint],
+    #[n(8)]
     host_ports: &'a [AllocatedPort],
+    #[n(9)]
     generic: &'a BTreeMap<String, GenericAmount>,
+    #[n(10)]
     start_at: Timestamp,
+    #[n(11)]
     departure: Option<TaskDeparture>,
 }
 
@@ -87,7 +100,7 @@ impl AssignmentSet {
     pub(crate) fn digest_over(&self, common: [u8; 32], directory: [u8; 32]) -> [u8; 32] {
         let Self { tasks, settings, role_spec, secrets, configs, .. } = self;
         let mut all = TableHasher(Sha256::new());
-        all.add([(settings, role_spec, common, directory)]);
+        all.add([(settings, role_spec, ByteArray::from(common), ByteArray::from(directory))]);
         all.add(tasks.iter().map(|(id, task)| (id, AgentWork::of(task))));
         all.add(secrets.keys());
         all.add(configs.keys());
@@ -158,14 +171,11 @@ struct TableHasher(Sha256);
 impl TableHasher {
     /// Adds the entries of `table` to the hash, and then an end marker. The marker ensures that the digest depends on
     /// where each table ends.
-    fn add<T: Serialize>(&mut self, table: impl IntoIterator<Item = T>) {
+    fn add<T: Encode<()>>(&mut self, table: impl IntoIterator<Item = T>) {
         let mut buffer = Vec::new();
         for entry in table {
             buffer.clear();
-            // Serialization should never fail. If it does, hash the error text in place of the entry, so that the
-            // failure changes the resulting digest.
-            buffer =
-                postcard::to_extend(&entry, buffer).unwrap_or_else(|error| error.to_string().into_bytes());
+            mesh_encoding::append(&entry, &mut buffer);
             self.0.update((buffer.len() as u64).to_le_bytes());
             self.0.update(&buffer);
         }

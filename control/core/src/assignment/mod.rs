@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use ipnet::IpNet;
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use compare::{directory_digest, is_same_work};
@@ -48,73 +49,96 @@ use crate::spec::Role;
 /// assert_eq!((version, on_agent.digest()), (7, on_leader.digest()));
 /// # Ok::<(), mesh_core::assignment::GapError>(())
 /// ```
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Encode, Decode)]
 pub struct AssignmentSet {
     /// Tasks that are assigned to this node and have not ended. The agent cleans up a task that disappears from this
     /// table.
+    #[n(0)]
     pub tasks: BTreeMap<TaskId, Task>,
     /// Cluster-wide settings that apply to every node.
+    #[n(1)]
     pub settings: ClusterSettings,
     /// The node's desired role and the root certificates that it must use.
+    #[n(2)]
     pub role_spec: NodeRoleSpec,
     /// The management address of each manager.
+    #[n(3)]
     pub managers: BTreeMap<NodeId, SocketAddr>,
     /// All nodes that have not left the cluster. The table is identical for every node, so the assignment sets of all
     /// nodes share one copy.
+    #[cbor(n(4), with = "mesh_encoding::foreign")]
     pub peers: Arc<BTreeMap<NodeId, PeerView>>,
     /// The names of all services and networks. They are identical for every node, so the assignment sets of all nodes
     /// share one copy.
+    #[cbor(n(5), with = "mesh_encoding::foreign")]
     pub names: Arc<ClusterNames>,
     /// The networks of this node's tasks, plus the ingress network.
+    #[n(6)]
     pub networks: BTreeMap<NetworkId, NetworkView>,
     /// The endpoints of all tasks that are attached to one of this node's networks, including tasks on other nodes.
     /// Only tasks that are assigned to a node and have not ended are listed.
+    #[cbor(n(7), with = "mesh_encoding::foreign")]
     pub endpoints: OrdMap<EndpointId, EndpointView>,
     /// Services that are attached to one of this node's networks or that publish a port.
+    #[cbor(n(8), with = "mesh_encoding::foreign")]
     pub services: OrdMap<ServiceId, ServiceView>,
     /// IP addresses of ended tasks. Only addresses in this node's networks are listed. Each address maps to the ended
     /// task's service, so that connections to the address can be redirected to that service. If an address is allocated
     /// again, its entry is removed.
+    #[cbor(n(9), with = "mesh_encoding::foreign")]
     pub kept_addresses: OrdMap<(NetworkId, IpAddr), ServiceId>,
     /// Secrets used by this node's tasks. Secret data is immutable, so comparisons only use the ID.
+    #[n(10)]
     pub secrets: BTreeMap<SecretId, ContentView>,
     /// Configs used by this node's tasks. Config data is immutable, so comparisons only use the ID.
+    #[n(11)]
     pub configs: BTreeMap<ConfigId, ContentView>,
 }
 
 /// The names of all services and networks in the cluster.
 ///
 /// Every node receives them, so that it never forwards a DNS query for one of these names to an upstream resolver.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ClusterNames {
     /// A hash of each service's name, computed by [`digest`](crate::name::digest). The DNS server hashes a queried name
     /// and compares the result with these hashes.
+    #[cbor(n(0), with = "mesh_encoding::foreign")]
     pub services: OrdMap<ServiceId, String>,
     /// The name, VNI and subnet of each network.
+    #[n(1)]
     pub networks: BTreeMap<NetworkId, NetworkName>,
 }
 
 /// The information about a network that every node receives for DNS, even if it has no task in the network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct NetworkName {
     /// The network's name, which is the second label in the DNS name `SERVICE.NETWORK`.
+    #[n(0)]
     pub name: String,
     /// The network's VNI, which also identifies its DNS zone.
+    #[n(1)]
     pub vni: Vni,
     /// The network's subnet, which determines the reverse DNS names that belong to it.
+    #[cbor(n(2), with = "mesh_encoding::foreign")]
     pub subnet: IpNet,
 }
 
 /// The role and certificate authority that a node's certificate must match.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct NodeRoleSpec {
     /// The node's desired role. The node renews its certificate if the certificate contains a different role.
+    #[n(0)]
     pub role: Role,
     /// PEM bundle of the trusted root certificates.
+    #[n(1)]
     pub trust: String,
     /// SHA-256 of the DER-encoded root certificate that signs new node certificates. The node renews its certificate if
     /// a different root signed it.
+    #[cbor(n(2), with = "minicbor::bytes")]
     pub signer: [u8; 32],
+    /// The cluster's version. The node persists it, so that a meshd that is too old refuses to start.
+    #[n(3)]
+    pub cluster_version: crate::version::ClusterVersion,
 }
 
 /// The version and digest of the assignments that an agent holds.
@@ -127,14 +151,17 @@ pub struct AssignmentDigest {
 }
 
 /// The information about a node that all nodes receive.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct PeerView {
     /// The node's underlay address for overlay tunnels.
+    #[n(0)]
     pub address: IpAddr,
     /// Relative load-balancing weight of the node's tasks. See [`WEIGHT`](crate::label::WEIGHT).
+    #[n(1)]
     pub weight: u16,
     /// The node's public keys (at most two), which are used to encrypt overlay traffic. They come from its
     /// [`PUBLIC_KEYS`](crate::label::PUBLIC_KEYS) label.
+    #[n(2)]
     pub public_keys: Vec<String>,
 }
 
@@ -146,134 +173,186 @@ impl PeerView {
 }
 
 /// The network settings that a node needs in order to forward traffic in one network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct NetworkView {
     /// The network's name, which is the second label in the DNS name `SERVICE.NETWORK`.
+    #[n(0)]
     pub name: String,
     /// VXLAN network identifier.
+    #[n(1)]
     pub vni: Vni,
+    #[cbor(n(2), with = "mesh_encoding::foreign")]
     pub subnet: IpNet,
+    #[n(3)]
     pub gateway: IpAddr,
     /// Whether the network has no egress to addresses outside the cluster.
+    #[n(4)]
     pub internal: bool,
     /// Whether this is the ingress network, which carries traffic to published ports.
+    #[n(5)]
     pub ingress: bool,
     /// MTU inside the network, in bytes. `None` means the underlay's path MTU minus the tunnel overhead.
+    #[n(6)]
     pub mtu: Option<u16>,
     /// Whether traffic between nodes is encrypted. Defaults to `false` in task records that predate this field.
-    #[serde(default)]
+    #[n(7)]
     pub encrypted: bool,
 }
 
 /// A task's attachment to one network, as sent to the nodes in that network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct EndpointView {
+    #[n(0)]
     pub network: NetworkId,
     /// The task's IP address in the network.
+    #[n(1)]
     pub address: IpAddr,
     /// The node that runs the task.
+    #[n(2)]
     pub node: NodeId,
+    #[n(3)]
     pub task: TaskId,
     /// The task's DNS name.
+    #[n(4)]
     pub task_name: String,
     /// The container's host name with templates rendered, if the spec sets one.
+    #[n(5)]
     pub hostname: Option<String>,
     /// The service for which this endpoint is a backend.
+    #[n(6)]
     pub service: ServiceId,
     /// Whether the endpoint may receive new flows, which requires a running, healthy task that is not being stopped.
     ///
     /// An inactive endpoint's address is still routed, but load balancers exclude it. So do DNS answers for the
     /// service, unless the service sets `publish_not_ready`.
+    #[n(7)]
     pub active: bool,
     /// Whether the task is being stopped. If so, service discovery must no longer return the task to new clients.
+    #[n(8)]
     pub leaves: bool,
     /// Whether the task's node is down or has left the cluster. Other nodes then stop sending new flows to this
     /// endpoint, unless the task's node still replies to their liveness probes.
+    #[n(9)]
     pub node_is_away: bool,
     /// The service's `spec_version` when the task was created.
+    #[n(10)]
     pub spec_version: u64,
 }
 
 /// The information about a service that a node needs for load balancing and DNS.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct ServiceView {
+    #[n(0)]
     pub name: String,
     /// The Raft log index at which the service was created. It orders services by age.
+    #[n(1)]
     pub created: u64,
     /// The load-balancing options for new flows.
+    #[n(2)]
     pub balancing: Balancing,
     /// Whether new TCP connections to the address of a stopping or ended task are redirected to the service's other
     /// tasks.
+    #[n(3)]
     pub keeps_addresses: bool,
     /// Whether DNS returns the service's tasks before they are healthy.
+    #[n(4)]
     pub publish_not_ready: bool,
     /// The service's VIP in each network. Empty in `dnsrr` mode.
+    #[n(5)]
     pub vips: BTreeMap<NetworkId, IpAddr>,
     /// The service's DNS aliases in each of its networks. Only networks that are in this node's assignments are listed.
+    #[n(6)]
     pub aliases: BTreeMap<NetworkId, Vec<String>>,
     /// The service's published ports, in both ingress and host mode.
+    #[n(7)]
     pub published: Vec<PublishedView>,
     /// Whether the service's connections may bypass the network stack through a sockmap redirect. See
     /// [`SOCKET_LB`](crate::label::SOCKET_LB).
+    #[n(8)]
     pub joins_sockets: bool,
     /// The share of traffic that goes to the new version of the service while a canary update is in progress.
+    #[n(9)]
     pub canary: Option<Canary>,
 }
 
 /// A published port of a service, as sent to nodes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct PublishedView {
     /// The port that clients connect to on a node.
+    #[n(0)]
     pub published: Port,
     /// Port that the task listens on.
+    #[n(1)]
     pub target: Port,
+    #[n(2)]
     pub protocol: Protocol,
     /// Whether the port is published on every node or only on nodes that run a task.
+    #[n(3)]
     pub mode: PublishMode,
 }
 
 /// A message from the leader that updates a node's assignments.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub enum AssignmentUpdate {
     /// A complete set, which replaces the agent's previous assignments.
+    #[n(0)]
     Full {
         /// The Raft log index up to which the assignments in `set` are current.
+        #[n(0)]
         version: u64,
+        #[n(1)]
         set: Box<AssignmentSet>,
     },
     /// The changes since the previous update.
+    #[n(1)]
     Increment {
         /// The version of the assignments to which the changes apply. If the agent has a different version, it opens a
         /// new session.
+        #[n(0)]
         from: u64,
         /// The version of the agent's assignments after the changes have been applied.
+        #[n(1)]
         to: u64,
+        #[n(2)]
         changes: Box<AssignmentChanges>,
     },
 }
 
 /// The difference between two [`AssignmentSet`]s. Each table maps a changed key to its new value, or to `None` if the
 /// key was removed.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Encode, Decode)]
 pub struct AssignmentChanges {
     /// The tasks that changed. A task is omitted if only its status changed, because the receiving agent reported that
     /// status itself.
+    #[n(0)]
     pub tasks: BTreeMap<TaskId, Option<Task>>,
     /// The new cluster settings, if they changed.
+    #[n(1)]
     pub settings: Option<ClusterSettings>,
     /// The node's new role and root certificates, if they changed.
+    #[n(2)]
     pub role_spec: Option<NodeRoleSpec>,
+    #[n(3)]
     pub managers: BTreeMap<NodeId, Option<SocketAddr>>,
+    #[n(4)]
     pub peers: BTreeMap<NodeId, Option<PeerView>>,
     /// Changes to [`ClusterNames::services`].
+    #[n(5)]
     pub service_names: BTreeMap<ServiceId, Option<String>>,
     /// Changes to [`ClusterNames::networks`].
+    #[n(6)]
     pub network_names: BTreeMap<NetworkId, Option<NetworkName>>,
+    #[n(7)]
     pub networks: BTreeMap<NetworkId, Option<NetworkView>>,
+    #[n(8)]
     pub endpoints: BTreeMap<EndpointId, Option<EndpointView>>,
+    #[n(9)]
     pub services: BTreeMap<ServiceId, Option<ServiceView>>,
+    #[n(10)]
     pub kept_addresses: BTreeMap<(NetworkId, IpAddr), Option<ServiceId>>,
+    #[n(11)]
     pub secrets: BTreeMap<SecretId, Option<ContentView>>,
+    #[n(12)]
     pub configs: BTreeMap<ConfigId, Option<ContentView>>,
 }
 

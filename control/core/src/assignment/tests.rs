@@ -46,8 +46,8 @@ fn full_assignment_update_is_unchanged_after_encoding_and_decoding() {
     set.networks.insert(NetworkId::from_bits(1), network("a"));
     Arc::make_mut(&mut set.peers).insert(NodeId::from_bits(2), PeerView::at("192.0.2.2".parse().unwrap()));
     let update = AssignmentUpdate::Full { version: 7, set: Box::new(set) };
-    let bytes = postcard::to_stdvec(&update).unwrap();
-    assert_eq!(postcard::from_bytes::<AssignmentUpdate>(&bytes).unwrap(), update);
+    let bytes = mesh_encoding::encode(&update);
+    assert_eq!(mesh_encoding::decode::<AssignmentUpdate>(&bytes).unwrap(), update);
 }
 
 #[test]

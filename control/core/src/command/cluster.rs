@@ -1,9 +1,9 @@
-//! Commands that initialise the cluster and update its settings.
+//! Commands that initialise the cluster and update its settings and version.
 
 use super::node::{JoinNode, new_node};
 use super::{find, network, validate};
 use crate::id::{ClusterId, Entropy};
-use crate::object::{Cluster, Meta, VNI_MIN};
+use crate::object::{Cluster, Meta, NodeState, VNI_MIN};
 use crate::refusal::Refusal;
 use crate::secret::SecretString;
 use crate::spec::ClusterSpec;
@@ -74,6 +74,7 @@ pub fn init_cluster(
         manager_token: request.manager_token,
         next_endpoint: 1,
         next_vni: VNI_MIN.0,
+        version: node.description.versions.max,
     };
     let writes =
         vec![Write::create(cluster.into()), Write::create(node.into()), Write::create(ingress.into())];
@@ -97,6 +98,28 @@ pub fn update_cluster(store: &Store, request: UpdateCluster, now: Timestamp) -> 
     cluster.manager_token = request.manager_token.unwrap_or(cluster.manager_token);
     cluster.unlock_key = request.unlock_key.unwrap_or(cluster.unlock_key);
     Ok(Transaction { at: now, writes: vec![Write::update(cluster.into())] })
+}
+
+/// Builds the transaction that raises the cluster's version to the highest version that all nodes support. Nodes that
+/// are down count with the versions that they last reported. Nodes that have left do not count.
+///
+/// The transaction is empty if no node supports a higher version. Fails if only some nodes do.
+pub fn finalize_upgrade(store: &Store, now: Timestamp) -> Result<Transaction, Refusal> {
+    let cluster = find::cluster(store)?;
+    let members = || store.nodes().filter(|node| node.status.state != NodeState::Disconnected);
+    let newest = || members().map(|node| node.description.versions.max);
+    let version = newest().min().unwrap_or_default();
+    if version > cluster.version {
+        let cluster = Cluster { version, ..Cluster::clone(cluster) };
+        return Ok(Transaction { at: now, writes: vec![Write::update(cluster.into())] });
+    }
+    if newest().all(|max| max <= cluster.version) {
+        return Ok(Transaction { at: now, writes: Vec::new() });
+    }
+    let outdated = members().filter(|node| node.description.versions.max <= cluster.version);
+    let mut nodes: Vec<_> = outdated.map(|node| node.description.hostname.clone()).collect();
+    nodes.sort();
+    Err(Refusal::NodesNotUpgraded { next: cluster.version + 1, nodes })
 }
 
 /// Fails if `new` changes a setting that is immutable because existing networks and nodes depend on it.

@@ -3,12 +3,12 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use mesh_encoding::encoded_len;
 
 use super::validate;
 use crate::object::NodeDescription;
 use crate::refusal::Refusal;
 use crate::spec::GenericAmount;
-use crate::store::encoded_len;
 use crate::text::sanitize_text;
 
 /// Maximum number of routes stored per node. The same limit applies to the node's listening ports, and to the kinds of

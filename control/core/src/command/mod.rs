@@ -23,7 +23,7 @@ mod validate;
 
 pub use crate::refusal::{PortUsage, Refusal, RefusalKind};
 pub use attachment::{ATTACHMENTS_MAX, AttachContainer, attach_container, sandbox_spec};
-pub use cluster::{InitCluster, UpdateCluster, init_cluster, update_cluster};
+pub use cluster::{InitCluster, UpdateCluster, finalize_upgrade, init_cluster, update_cluster};
 pub use content::{create_content, remove_content, update_content};
 pub use content_references::{REFERENCES_MAX, path_of as content_path};
 pub(crate) use description::{check_description, truncate_description};

@@ -35,12 +35,14 @@ pub struct JoinNode {
 
 /// Builds the transaction that adds a node in state `Unknown`. The transaction is empty if the node already exists.
 ///
-/// Fails if the node's spec, description or addresses are invalid, or if another node has one of the addresses.
+/// Fails if the node's spec, description or addresses are invalid, if another node has one of the addresses, or if the
+/// node does not support the cluster's version.
 pub fn join_node(store: &Store, request: JoinNode, now: Timestamp) -> Result<Transaction, Refusal> {
     find::cluster(store)?;
     if store.node(request.id).is_some() {
         return Ok(empty_transaction(now));
     }
+    request.description.versions.check(store.cluster_version())?;
     check_addresses(store, request.id, request.addr, request.data_path_addr)?;
     let mut node = new_node(request)?;
     disambiguate_hostname(store, &mut node);
@@ -85,6 +87,7 @@ pub fn rejoin_node(
     now: Timestamp,
 ) -> Result<Transaction, Refusal> {
     let known = find::node(store, request.id)?;
+    request.description.versions.check(store.cluster_version())?;
     check_addresses(store, request.id, request.addr, request.data_path_addr)?;
     if request.spec.role == Role::Worker {
         quorum::check_demotion(store, known, reachable)?;

@@ -228,7 +228,8 @@ impl Dispatcher {
         if old != new {
             self.to_all(updates, |changes| changes.settings = new);
         }
-        let [old, new] = [&delta.old, &delta.new].map(|side| side.as_deref().map(node_view::roots));
+        let [old, new] =
+            [&delta.old, &delta.new].map(|side| side.as_deref().map(|it| (node_view::roots(it), it.version)));
         for (node, _) in self.convergence.sessions().filter(|_| old != new) {
             updates.entry(node).or_default().role_spec = Some(node_view::role_spec(entry.after, node));
         }

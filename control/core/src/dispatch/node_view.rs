@@ -129,7 +129,7 @@ pub(super) fn network_assignments(store: &Store, networks: &BTreeSet<NetworkId>)
 pub(super) fn role_spec(store: &Store, node: NodeId) -> NodeRoleSpec {
     let role = store.node(node).map(|node| node.spec.role).unwrap_or_default();
     let (trust, signer) = store.cluster().map(|cluster| roots(cluster)).unwrap_or_default();
-    NodeRoleSpec { role, trust: trust.to_owned(), signer }
+    NodeRoleSpec { role, trust: trust.to_owned(), signer, cluster_version: store.cluster_version() }
 }
 
 /// Returns the trusted root certificates in PEM format. Also returns the SHA-256 digest of the root that signs new node

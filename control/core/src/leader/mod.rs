@@ -172,7 +172,7 @@ impl Leader {
                 }
             }
             Event::SessionOpened { node, session, description, addr, data_path_addr, held } => {
-                let registration = Registration::new(*description, addr, data_path_addr);
+                let registration = Registration::new(&self.store, *description, addr, data_path_addr);
                 self.open(node, session, registration, held, now, actions);
             }
             Event::SessionClosed { node, session } => self.close(node, session),

@@ -28,14 +28,16 @@ pub(super) struct Registration {
 
 impl Registration {
     /// Creates a registration from the description and addresses that a node reported. Truncates `description` to its
-    /// size limits, and fails if the truncated description is invalid.
+    /// size limits, and fails if the truncated description is invalid or the node does not support the cluster's version.
     pub(super) fn new(
+        store: &Store,
         mut description: NodeDescription,
         addr: IpAddr,
         data_path_addr: IpAddr,
     ) -> Result<Self, Refusal> {
         let truncation_warning = truncate_description(&mut description);
         check_description(&description)?;
+        description.versions.check(store.cluster_version())?;
         Ok(Self { description, addr, data_path_addr, truncation_warning })
     }
 

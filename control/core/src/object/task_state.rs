@@ -2,88 +2,117 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 
 use crate::time::Timestamp;
 
 /// The lifecycle state of a task. States only advance, and their numeric values match Swarm's.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[repr(u16)]
 pub enum TaskState {
     /// An orchestrator has created the task.
+    #[n(0)]
     New = 0,
     /// The task has its addresses and is waiting to be scheduled.
+    #[n(1)]
     Pending = 64,
     /// The scheduler has assigned the task to a node.
+    #[n(2)]
     Assigned = 192,
     /// The node's agent has accepted the task.
+    #[n(3)]
     Accepted = 256,
     /// The agent is preparing the task's image, file system and network.
+    #[n(4)]
     Preparing = 320,
     /// The task is prepared and can be started.
+    #[n(5)]
     Ready = 384,
     /// The task is starting.
+    #[n(6)]
     Starting = 448,
     /// The task is running, and has passed its health check if it has one.
+    #[n(7)]
     Running = 512,
     /// The task exited successfully.
+    #[n(8)]
     Complete = 576,
     /// The task was stopped on request.
+    #[n(9)]
     Shutdown = 640,
     /// The task ended with an error.
+    #[n(10)]
     Failed = 704,
     /// The node rejected the task.
+    #[n(11)]
     Rejected = 768,
     /// The task should be stopped and deleted. This is only used as a desired state.
+    #[n(12)]
     Remove = 800,
     /// The managers have given up on the task, because its node has left, was removed or has been down for 24 hours.
+    #[n(13)]
     Orphaned = 832,
 }
 
 /// The observed status of a task, normally as last reported by its agent.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct TaskStatus {
+    #[n(0)]
     pub state: TaskState,
     /// The time of the observation, by the clock of the node that made it.
+    #[n(1)]
     pub timestamp: Timestamp,
     /// A description of the current state for users.
+    #[n(2)]
     pub message: String,
     /// The error message, or empty if there is no error.
+    #[n(3)]
     pub err: String,
     /// The status of the task's container, or `None` until the container has been prepared.
+    #[n(4)]
     pub container: Option<ContainerStatus>,
 }
 
 /// The status of a task's container and main process.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ContainerStatus {
     /// The container ID, 64 hexadecimal digits.
+    #[n(0)]
     pub container_id: String,
     /// The process ID on the node, or 0 if no process is running.
+    #[n(1)]
     pub pid: u32,
     /// The exit code, once the process has ended. It is 128 plus the signal number if a signal killed the process.
+    #[n(2)]
     pub exit_code: Option<i32>,
     /// The result of the task's health checks.
+    #[n(3)]
     pub health: Health,
 }
 
 /// The health of a task according to its health checks.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum Health {
     /// The task has no health check.
     #[default]
+    #[n(0)]
     None,
     /// No health check has succeeded yet.
+    #[n(1)]
     Starting,
     /// The last health check succeeded.
+    #[n(2)]
     Healthy,
     /// The last health check failed, but the retry limit has not been reached. The agent also reports this state if the
     /// task's process has ended with an exit code that is not known yet. The task receives no new flows in this state.
+    #[n(3)]
     Failing,
     /// Too many consecutive health checks failed. The task is about to be stopped.
+    #[n(4)]
     Unhealthy,
     /// The task's host is shutting down. The agent reports this state instead of the health check result, so that the
     /// leader deregisters the task from the load balancers and replaces it.
+    #[n(5)]
     Stopping,
 }
 
@@ -114,12 +143,14 @@ impl Health {
 ///
 /// The task is first deregistered from all load balancers and from DNS. Its connections then get time to drain, and
 /// finally it is stopped.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct TaskDeparture {
     /// Maximum time for open connections to finish, counted from the task's removal from the load balancers.
+    #[n(0)]
     pub drain: Duration,
     /// Whether the leader has stopped waiting for nodes to remove the task from their load balancers and DNS. The
     /// leader waits for every node that sends traffic to the task, unless that node is down or misses the deadline.
+    #[n(1)]
     pub deregistered: bool,
 }
 

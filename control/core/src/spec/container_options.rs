@@ -1,10 +1,9 @@
 //! Container options such as mounts, capabilities, resource limits and DNS settings.
 
-mod encoding;
-
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::label::Labels;
@@ -14,101 +13,123 @@ use crate::label::Labels;
 ///
 /// The API converts the options in `control/api/convert/src/container_options.rs`. See [`crate::spec`] for how a value
 /// gets from the CLI to the task's process.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 #[expect(clippy::struct_excessive_bools, reason = "each field is an independent option")]
-// With `remote = "Self"`, serde generates `serialize` and `deserialize` as inherent functions and does not implement
-// its traits. The `encoding` module implements `Serialize` and `Deserialize` by hand. For JSON, it calls the generated
-// functions.
-#[serde(remote = "Self")]
 pub struct ContainerOptions {
     /// The container's mounts, in the order that the user specified.
+    #[n(0)]
     pub mounts: Vec<Mount>,
     /// Supplementary groups of the process, as numeric IDs or names from the image's `/etc/group`.
+    #[n(1)]
     pub groups: Vec<String>,
     /// Runs an init process as PID 1, which reaps zombies and forwards signals.
+    #[n(2)]
     pub init: bool,
     /// Allocates a pseudo-terminal for the process.
+    #[n(3)]
     pub tty: bool,
     /// Keeps standard input open even if no client is attached.
+    #[n(4)]
     pub open_stdin: bool,
     /// The log driver for the task's output. `None` selects the node's default.
+    #[n(5)]
     pub log_driver: Option<LogDriver>,
     /// Capabilities to add to the default set, such as `CAP_NET_ADMIN`.
+    #[n(6)]
     pub capability_add: Vec<String>,
     /// Capabilities to remove from the default set. `ALL` removes all of them.
+    #[n(7)]
     pub capability_drop: Vec<String>,
     /// Namespaced kernel parameters, such as `net.core.somaxconn`.
+    #[n(8)]
     pub sysctls: BTreeMap<String, String>,
     /// Per-process resource limits.
+    #[n(9)]
     pub ulimits: Vec<Ulimit>,
     /// Adjustment of the OOM killer's score, from −1000 to 1000 (`oom_score_adj` in proc(5)).
+    #[n(10)]
     pub oom_score_adj: i16,
     /// Grants all capabilities and all of the node's devices, like `docker run --privileged`.
-    #[serde(default)]
+    #[n(11)]
     pub privileged: bool,
     /// Devices of the node that the task can use.
-    #[serde(default)]
+    #[n(12)]
     pub devices: Vec<Device>,
     /// Size of `/dev/shm` in bytes. The default is 64 MiB.
-    #[serde(default)]
+    #[n(13)]
     pub shm_size_bytes: Option<u64>,
     /// Settings for seccomp, AppArmor and `no_new_privs`.
-    #[serde(default)]
+    #[n(14)]
     pub security: SecurityOptions,
     /// Runs the task in the node's network namespace, like `--network host`.
-    #[serde(default)]
+    #[n(15)]
     pub host_network: bool,
 }
 
 /// A device of the node that a task can use.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Device {
     /// Absolute path on the node. A directory stands for all devices below it.
+    #[n(0)]
     pub host_path: String,
     /// Absolute path in the task.
+    #[n(1)]
     pub container_path: String,
     /// Device cgroup permissions: a non-empty subset of `r` (read), `w` (write) and `m` (mknod).
+    #[n(2)]
     pub permissions: String,
 }
 
 /// Kernel security settings of a task.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct SecurityOptions {
     /// Sets `no_new_privs` (prctl(2)), so that setuid programs and file capabilities have no effect.
+    #[n(0)]
     pub no_new_privileges: bool,
     /// The system call filter.
+    #[n(1)]
     pub seccomp: Seccomp,
     /// Name of an AppArmor profile that is loaded on the node, or `unconfined`. `None` selects the runtime's default.
+    #[n(2)]
     pub apparmor_profile: Option<String>,
 }
 
 /// The system call filter of a task.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Seccomp {
     /// The runtime's default allow list.
     #[default]
+    #[n(0)]
     Default,
     /// No filter.
+    #[n(1)]
     Unconfined,
     /// A profile in Docker's JSON format.
-    Custom(String),
+    #[n(2)]
+    Custom(#[n(0)] String),
 }
 
 /// The propagation type of a bind mount. See `mount_namespaces(7)`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Propagation {
     /// No mount events propagate, for the mount or any mount below it.
     #[default]
+    #[n(0)]
     RPrivate,
     /// No mount events propagate.
+    #[n(1)]
     Private,
     /// Mount events propagate from the node to the task, also for mounts below this mount.
+    #[n(2)]
     RSlave,
     /// Mount events propagate from the node to the task.
+    #[n(3)]
     Slave,
     /// Mount events propagate in both directions, also for mounts below this mount.
+    #[n(4)]
     RShared,
     /// Mount events propagate in both directions.
+    #[n(5)]
     Shared,
 }
 
@@ -131,53 +152,70 @@ impl Propagation {
 }
 
 /// The log driver that receives a task's output.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct LogDriver {
     /// The driver's name, such as `json-file`, `local` or `none`. The available drivers depend on the node.
+    #[n(0)]
     pub name: String,
     /// Driver-specific options, such as `max-size`.
+    #[n(1)]
     pub options: BTreeMap<String, String>,
 }
 
 /// A bind mount, volume or tmpfs in a task's file system.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Mount {
     /// The absolute path of the mount point inside the task.
+    #[n(0)]
     pub target: String,
+    #[n(1)]
     pub read_only: bool,
+    #[n(2)]
     pub source: MountSource,
 }
 
 /// The type and source of a [`Mount`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "encoding::StoredMountSource", into = "encoding::StoredMountSource")]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum MountSource {
     /// A bind mount of an existing file or directory on the node.
+    #[n(0)]
     Bind {
         /// The absolute path on the node.
+        #[n(0)]
         path: String,
         /// Direction in which mount events below `path` propagate between the node and the task.
+        #[n(1)]
         propagation: Propagation,
     },
     /// A volume, which is created on the node if it does not exist.
+    #[n(1)]
     Volume {
         /// The volume's name. `None` creates an anonymous volume that is removed with the task.
+        #[n(0)]
         name: Option<String>,
         /// The volume driver. An empty string means `local`.
+        #[n(1)]
         driver: String,
+        #[n(2)]
         driver_options: BTreeMap<String, String>,
         /// Labels to set on the volume if it has to be created.
+        #[n(3)]
         labels: Labels,
         /// Disables populating an empty volume with the image's files at the mount point.
+        #[n(4)]
         no_copy: bool,
         /// Path inside the volume that is mounted instead of its root. The path is relative, has no `..` and must exist.
+        #[n(5)]
         subpath: Option<String>,
     },
     /// An in-memory file system.
+    #[n(2)]
     Tmpfs {
         /// Maximum size in bytes. 0 sets no explicit limit.
+        #[n(0)]
         size_bytes: u64,
         /// Permission bits of the mount point. The default is 1777 (octal).
+        #[n(1)]
         mode: Option<u32>,
     },
 }
@@ -199,24 +237,30 @@ impl MountSource {
 }
 
 /// A per-process resource limit (setrlimit(2)). A value of −1 means unlimited.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Ulimit {
     /// The name of the resource, such as `nofile`.
+    #[n(0)]
     pub name: String,
     /// The soft limit, which a process may raise up to the hard limit.
+    #[n(1)]
     pub soft: i64,
     /// The hard limit, which only a privileged process may raise.
+    #[n(2)]
     pub hard: i64,
 }
 
 /// A task's DNS settings for names outside the cluster.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct DnsConfig {
     /// Upstream resolvers to use instead of the node's.
+    #[n(0)]
     pub nameservers: Vec<IpAddr>,
     /// Search domains for unqualified names.
+    #[n(1)]
     pub search: Vec<String>,
     /// Resolver options as in resolv.conf(5), such as `ndots:2`.
+    #[n(2)]
     pub options: Vec<String>,
 }
 
@@ -230,23 +274,25 @@ impl DnsConfig {
 }
 
 /// An additional entry in the task's `/etc/hosts`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct HostEntry {
+    #[n(0)]
     pub address: HostAddress,
+    #[n(1)]
     pub names: Vec<String>,
 }
 
 /// The address of a [`HostEntry`].
-///
-/// Specs stored by older versions use an [`IpAddr`] instead of this type. To keep them readable, `V4` and `V6` must be
-/// encoded exactly like the variants of `IpAddr`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum HostAddress {
     /// A fixed IPv4 address.
-    V4(Ipv4Addr),
+    #[n(0)]
+    V4(#[n(0)] Ipv4Addr),
     /// A fixed IPv6 address.
-    V6(Ipv6Addr),
+    #[n(1)]
+    V6(#[n(0)] Ipv6Addr),
     /// The address of the node that runs the task, written as `host-gateway`.
+    #[n(2)]
     Gateway,
 }
 

@@ -1,26 +1,11 @@
-//! The encoding of log entries and snapshots: a little-endian `u16` format version, followed by postcard.
-//!
-//! postcard does not encode field names, so **adding a field to a spec or object requires a new format version** for
-//! both transactions and snapshots.
-//!
-//! Appending an enum variant is the exception, because it leaves the meaning of all stored bytes unchanged.
-//! `spec/container_options/encoding.rs` adds fields in that way.
+//! The encoding of log entries and snapshots. See [`mesh_encoding`] for the rules that keep it compatible.
 
-use std::cmp::Ordering;
-use std::fmt;
+use minicbor::Decode;
 
-use postcard::ser_flavors::Size;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-
-/// Format version of an encoded [`Transaction`](super::Transaction). Entries with any other version are rejected.
-pub const TRANSACTION_FORMAT: u16 = 3;
+use crate::version::{ClusterVersion, VersionRange};
 
 /// Maximum size of an encoded transaction, in bytes.
 pub const TRANSACTION_MAX: usize = 16 << 20;
-
-/// Format version of an encoded snapshot.
-pub const SNAPSHOT_FORMAT: u16 = 4;
 
 /// Maximum size of an encoded snapshot, in bytes.
 pub const SNAPSHOT_MAX: usize = 4 << 30;
@@ -29,22 +14,11 @@ pub const SNAPSHOT_MAX: usize = 4 << 30;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The data was written by a newer version of meshd.
-    #[error("format version {found} is too new (the latest supported version is {known}); upgrade meshd")]
-    Newer {
-        found: u16,
-        /// The newest supported format version.
-        known: u16,
-    },
-    /// The data has an old format version that is no longer supported.
     #[error(
-        "format version {found} was written by an older meshd and is no longer supported (the oldest \
-         supported version is {known})"
+        "the data requires cluster version {required}, but this meshd supports {}; upgrade meshd",
+        VersionRange::SUPPORTED
     )]
-    Older {
-        found: u16,
-        /// The oldest supported format version.
-        known: u16,
-    },
+    Newer { required: ClusterVersion },
     /// The data exceeds the maximum size.
     #[error("the data is too large ({bytes} bytes; the limit is {limit} bytes)")]
     TooLarge { bytes: usize, limit: usize },
@@ -53,31 +27,21 @@ pub enum DecodeError {
     Damaged { reason: String },
 }
 
-/// Encodes `value`, prefixed with its format version. Fails if postcard cannot serialise it.
-pub fn encode(value: &impl Serialize, format: u16) -> Result<Vec<u8>, postcard::Error> {
-    postcard::to_extend(value, format.to_le_bytes().to_vec())
+impl From<mesh_encoding::DecodeError> for DecodeError {
+    fn from(error: mesh_encoding::DecodeError) -> Self {
+        Self::Damaged { reason: error.to_string() }
+    }
 }
 
-/// Returns the encoded size of `value` in bytes, excluding the format version.
-pub(crate) fn encoded_len(value: &impl Serialize) -> usize {
-    postcard::serialize_with_flavor(value, Size::default()).unwrap_or(usize::MAX)
-}
-
-/// Decodes a value written by [`encode`]. `known` is the supported format version.
+/// Decodes a value without dropping any of its fields.
 ///
-/// Fails if the input is larger than `limit` bytes, has another format version, is corrupt or has trailing bytes.
-pub fn decode<T: DeserializeOwned>(bytes: &[u8], known: u16, limit: usize) -> Result<T, DecodeError> {
-    let damaged = |reason: &dyn fmt::Display| DecodeError::Damaged { reason: reason.to_string() };
+/// Fails if the input is larger than `limit` bytes, has fields that this meshd does not support, or is corrupt.
+pub fn decode<'b, T: Decode<'b, ()>>(bytes: &'b [u8], limit: usize) -> Result<T, DecodeError> {
     if bytes.len() > limit {
         return Err(DecodeError::TooLarge { bytes: bytes.len(), limit });
     }
-    let (format, body) = bytes.split_first_chunk::<2>().ok_or_else(|| damaged(&"missing format version"))?;
-    let found = u16::from_le_bytes(*format);
-    match found.cmp(&known) {
-        Ordering::Less => return Err(DecodeError::Older { found, known }),
-        Ordering::Greater => return Err(DecodeError::Newer { found, known }),
-        Ordering::Equal => {}
+    match mesh_encoding::required_version(bytes)? {
+        required if required > VersionRange::SUPPORTED.max => Err(DecodeError::Newer { required }),
+        _ => Ok(mesh_encoding::decode(bytes)?),
     }
-    let (value, rest) = postcard::take_from_bytes(body).map_err(|error| damaged(&error))?;
-    if rest.is_empty() { Ok(value) } else { Err(damaged(&"unexpected trailing bytes")) }
 }

@@ -6,10 +6,10 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use serde::Serialize;
+use minicbor::Encode;
 
 use super::kept_addresses::KeptAddresses;
-use super::{Change, Delta, Store, encoded_len};
+use super::{Change, Delta, Store};
 
 /// Maximum number of changes in the store's history. Each change counts once, plus once for every 4 KiB of the changed
 /// object. A change to a task counts only once, regardless of the task's size.
@@ -115,8 +115,8 @@ impl History {
 
 /// Returns the weight of a change, which approximates the memory needed to retain it.
 fn change_weight(change: &Change) -> usize {
-    fn size<T: Serialize>(delta: &Delta<T>) -> usize {
-        delta.old.as_ref().or(delta.new.as_ref()).map_or(0, |object| encoded_len(&**object))
+    fn size<T: Encode<()>>(delta: &Delta<T>) -> usize {
+        delta.old.as_ref().or(delta.new.as_ref()).map_or(0, |object| mesh_encoding::encoded_len(&**object))
     }
     let bytes = match change {
         // Tasks count as size 0, because a task shares its spec with other tasks and its other fields are small.

@@ -15,7 +15,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 
 use super::Store;
 use crate::id::{NetworkId, ServiceId};
@@ -28,12 +28,16 @@ const KEPT_MAX: usize = 4096;
 
 /// The IP address of an ended task. Until the address is allocated again, new TCP connections to it go to the task's
 /// service.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct KeptAddress {
+    #[n(0)]
     pub(crate) network: NetworkId,
+    #[n(1)]
     pub(crate) address: IpAddr,
+    #[n(2)]
     pub(crate) service: ServiceId,
     /// The store's log index at the time when the address was reserved for the service.
+    #[n(3)]
     since: u64,
 }
 

@@ -34,8 +34,7 @@ use crate::port::{Port, Protocol};
 use crate::spec::TaskSpec;
 
 pub use content_table::{ContentKind, ContentTable};
-pub(crate) use format::encoded_len;
-pub use format::{DecodeError, SNAPSHOT_FORMAT, SNAPSHOT_MAX, TRANSACTION_FORMAT, TRANSACTION_MAX};
+pub use format::{DecodeError, SNAPSHOT_MAX, TRANSACTION_MAX, decode};
 pub use history::{HISTORY_CHANGES, History};
 pub use lookup::{LookupError, ObjectKind, pick_one};
 pub use transaction::{Change, Conflict, Delta, Expect, Key, Object, Transaction, UniqueValue, Write};

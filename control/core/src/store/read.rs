@@ -11,6 +11,7 @@ use crate::id::{ConfigKind, NetworkId, NodeId, SecretKind, ServiceId, TaskId};
 use crate::object::{Cluster, EndpointId, Network, Node, Service, Task};
 use crate::port::{Port, Protocol};
 use crate::spec::RaftTicks;
+use crate::version::{ClusterVersion, VersionRange};
 
 impl Store {
     /// Returns the cluster's Raft timing, or the default if the store has no cluster yet.
@@ -26,6 +27,11 @@ impl Store {
     /// Returns the cluster object, or `None` before the cluster is initialised.
     pub fn cluster(&self) -> Option<&Arc<Cluster>> {
         self.cluster.as_ref()
+    }
+
+    /// Returns the cluster's version, or the version of a new cluster if the store has no cluster yet.
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.cluster().map_or(VersionRange::SUPPORTED.max, |cluster| cluster.version)
     }
 
     pub fn node(&self, id: NodeId) -> Option<&Arc<Node>> {

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 use sha2::{Digest, Sha256};
 
-use super::format::{self, DecodeError, SNAPSHOT_FORMAT, SNAPSHOT_MAX};
+use super::format::{self, DecodeError, SNAPSHOT_MAX};
 use super::kept_addresses::KeptAddress;
 use super::{Change, Delta, Store};
 use crate::content::{Config, Secret};
@@ -15,23 +15,31 @@ use crate::id::{NetworkId, ServiceId};
 use crate::object::{Cluster, Network, Node, Service, Task};
 use crate::spec::TaskSpec;
 
-/// The previous snapshot format version, which contains only a [`SnapshotBody`]. The current version appends the IP
-/// addresses that stay reserved for a service after its tasks end.
-const FORMAT_WITHOUT_KEPT: u16 = 3;
-
 /// The body of a snapshot. Objects come before the objects that refer to them.
-#[derive(Serialize, Deserialize)]
+#[derive(Encode, Decode)]
 struct SnapshotBody {
+    #[n(0)]
     index: u64,
+    #[cbor(n(1), with = "minicbor::bytes")]
     digest: [u8; 32],
+    #[cbor(n(2), with = "mesh_encoding::foreign")]
     cluster: Option<Arc<Cluster>>,
+    #[cbor(n(3), with = "mesh_encoding::foreign")]
     nodes: Vec<Arc<Node>>,
+    #[cbor(n(4), with = "mesh_encoding::foreign")]
     networks: Vec<Arc<Network>>,
+    #[cbor(n(5), with = "mesh_encoding::foreign")]
     secrets: Vec<Arc<Secret>>,
+    #[cbor(n(6), with = "mesh_encoding::foreign")]
     configs: Vec<Arc<Config>>,
+    #[cbor(n(7), with = "mesh_encoding::foreign")]
     services: Vec<Arc<Service>>,
+    #[cbor(n(8), with = "mesh_encoding::foreign")]
     tasks: Vec<Arc<Task>>,
+    #[n(9)]
     cursors: Vec<(NetworkId, IpAddr)>,
+    #[n(10)]
+    kept: Vec<KeptAddress>,
 }
 
 impl Store {
@@ -42,25 +50,21 @@ impl Store {
     pub fn digest(&self) -> [u8; 32] {
         let mut all = Sha256::new();
         let mut buffer = Vec::new();
-        hash_table(&mut all, &mut buffer, self.cluster.iter());
-        hash_table(&mut all, &mut buffer, self.nodes.values());
-        hash_table(&mut all, &mut buffer, self.networks.values());
-        hash_table(&mut all, &mut buffer, self.services.values());
-        hash_table(&mut all, &mut buffer, self.tasks.values());
-        hash_table(&mut all, &mut buffer, self.secrets.iter());
-        hash_table(&mut all, &mut buffer, self.configs.iter());
+        hash_table(&mut all, &mut buffer, self.cluster.iter().map(Arc::as_ref));
+        hash_table(&mut all, &mut buffer, self.nodes.values().map(Arc::as_ref));
+        hash_table(&mut all, &mut buffer, self.networks.values().map(Arc::as_ref));
+        hash_table(&mut all, &mut buffer, self.services.values().map(Arc::as_ref));
+        hash_table(&mut all, &mut buffer, self.tasks.values().map(Arc::as_ref));
+        hash_table(&mut all, &mut buffer, self.secrets.iter().map(Arc::as_ref));
+        hash_table(&mut all, &mut buffer, self.configs.iter().map(Arc::as_ref));
         hash_table(&mut all, &mut buffer, self.cursors.iter());
-        // The `kept` table holds the reserved IP addresses of ended tasks. Snapshots in the previous format lack this
-        // table. Hash it only if it has entries, so that the digests of those snapshots stay valid.
-        if self.kept.iter().next().is_some() {
-            hash_table(&mut all, &mut buffer, self.kept.iter());
-        }
+        hash_table(&mut all, &mut buffer, self.kept.iter());
         all.finalize().into()
     }
 
-    /// Encodes the whole store as a snapshot. Fails if postcard cannot serialise it.
-    pub fn to_snapshot(&self) -> Result<Vec<u8>, postcard::Error> {
-        let contents = SnapshotBody {
+    /// Encodes the whole store as a snapshot.
+    pub fn to_snapshot(&self) -> Vec<u8> {
+        mesh_encoding::encode(&SnapshotBody {
             index: self.index,
             digest: self.digest(),
             cluster: self.cluster.clone(),
@@ -71,22 +75,19 @@ impl Store {
             services: self.services.values().cloned().collect(),
             tasks: self.tasks.values().cloned().collect(),
             cursors: self.cursors.iter().map(|(network, address)| (*network, *address)).collect(),
-        };
-        format::encode(&(contents, self.kept.iter().collect::<Vec<_>>()), SNAPSHOT_FORMAT)
+            kept: self.kept.iter().copied().collect(),
+        })
     }
 
     /// Decodes a snapshot and rebuilds the indexes.
     ///
-    /// Fails if the format version is unsupported, the data is corrupt, a uniqueness check fails or the digest does not
+    /// Fails if the snapshot needs a newer meshd, the data is corrupt, a uniqueness check fails or the digest does not
     /// match.
     pub fn from_snapshot(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let (contents, kept) = decode(bytes)?;
+        let contents: SnapshotBody = format::decode(bytes, SNAPSHOT_MAX)?;
         let (cluster, digest) = (contents.cluster.clone(), contents.digest);
         let mut store = Self { cluster: cluster.clone(), ..Self::default() };
         store.fill(contents)?;
-        for address in kept {
-            store.kept.insert(address);
-        }
         store.cluster = cluster;
         if store.digest() == digest {
             Ok(store)
@@ -121,6 +122,9 @@ impl Store {
             self.load_object(Change::Task(Delta { old: None, new: Some(task) }))?;
         }
         self.cursors = contents.cursors.into_iter().collect();
+        for address in contents.kept {
+            self.kept.insert(address);
+        }
         self.index = contents.index;
         Ok(())
     }
@@ -140,26 +144,11 @@ impl Store {
     }
 }
 
-/// Decodes a snapshot in the current or the previous format version.
-fn decode(bytes: &[u8]) -> Result<(SnapshotBody, Vec<KeptAddress>), DecodeError> {
-    match format::decode(bytes, SNAPSHOT_FORMAT, SNAPSHOT_MAX) {
-        Err(DecodeError::Older { .. }) => {
-            Ok((format::decode(bytes, FORMAT_WITHOUT_KEPT, SNAPSHOT_MAX)?, Vec::new()))
-        }
-        read => read,
-    }
-}
-
 /// Hashes a table followed by an end marker, so that table boundaries affect the digest.
-fn hash_table<T: Serialize>(all: &mut Sha256, buffer: &mut Vec<u8>, table: impl Iterator<Item = T>) {
+fn hash_table<T: Encode<()>>(all: &mut Sha256, buffer: &mut Vec<u8>, table: impl Iterator<Item = T>) {
     for entry in table {
         buffer.clear();
-        // Serialize the table entry for hashing. This should never fail. If it does, hash the error text so that the
-        // entry is not silently skipped.
-        match postcard::to_extend(&entry, std::mem::take(buffer)) {
-            Ok(bytes) => *buffer = bytes,
-            Err(error) => buffer.extend(error.to_string().bytes()),
-        }
+        mesh_encoding::append(&entry, buffer);
         all.update((buffer.len() as u64).to_le_bytes());
         all.update(&buffer);
     }

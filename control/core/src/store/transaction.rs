@@ -3,75 +3,100 @@
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 
-use super::format::{self, DecodeError, TRANSACTION_FORMAT, TRANSACTION_MAX};
+use super::format::{self, DecodeError, TRANSACTION_MAX};
 use crate::content::{Config, Secret};
 use crate::id::{ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId};
 use crate::object::{Cluster, Meta, Network, Node, Service, Task};
 use crate::time::Timestamp;
 
 /// A list of writes that are applied atomically.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Encode, Decode)]
 pub struct Transaction {
     /// The current time on the manager that proposed the transaction. It becomes the `updated_at` of written objects
     /// and the `created_at` of new ones.
+    #[n(0)]
     pub at: Timestamp,
     /// The writes, in order. Each write sees the effect of the earlier ones.
+    #[n(1)]
     pub writes: Vec<Write>,
 }
 
 /// A single write in a [`Transaction`].
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub enum Write {
     /// Creates or replaces an object. The store fills in its [`Meta`].
+    #[n(0)]
     Put {
+        #[n(0)]
         object: Object,
         /// The precondition on the stored object.
+        #[n(1)]
         expect: Expect,
     },
     /// Deletes an object.
+    #[n(1)]
     Delete {
+        #[n(0)]
         key: Key,
         /// The precondition for the deletion. The object must exist in every case, so [`Expect::New`] is treated as
         /// [`Expect::Any`].
+        #[n(1)]
         expect: Expect,
     },
 }
 
 /// The precondition of a write, used for optimistic concurrency control.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum Expect {
     /// The object must not exist.
+    #[n(0)]
     New,
     /// The object must exist and have this version.
-    Version(u64),
+    #[n(1)]
+    Version(#[n(0)] u64),
     /// The object must exist, with any version.
+    #[n(2)]
     Any,
 }
 
 /// A stored object of any kind.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub enum Object {
-    Cluster(Arc<Cluster>),
-    Node(Arc<Node>),
-    Network(Arc<Network>),
-    Service(Arc<Service>),
-    Task(Arc<Task>),
-    Secret(Arc<Secret>),
-    Config(Arc<Config>),
+    #[n(0)]
+    Cluster(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<Cluster>),
+    #[n(1)]
+    Node(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<Node>),
+    #[n(2)]
+    Network(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<Network>),
+    #[n(3)]
+    Service(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<Service>),
+    #[n(4)]
+    Task(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<Task>),
+    #[n(5)]
+    Secret(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<Secret>),
+    #[n(6)]
+    Config(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<Config>),
 }
 
 /// The kind and ID of a stored object.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub enum Key {
+    #[n(0)]
     Cluster,
-    Node(NodeId),
-    Network(NetworkId),
-    Service(ServiceId),
-    Task(TaskId),
-    Secret(SecretId),
-    Config(ConfigId),
+    #[n(1)]
+    Node(#[n(0)] NodeId),
+    #[n(2)]
+    Network(#[n(0)] NetworkId),
+    #[n(3)]
+    Service(#[n(0)] ServiceId),
+    #[n(4)]
+    Task(#[n(0)] TaskId),
+    #[n(5)]
+    Secret(#[n(0)] SecretId),
+    #[n(6)]
+    Config(#[n(0)] ConfigId),
 }
 
 /// The effect of a write on one object.
@@ -183,15 +208,14 @@ pub enum UniqueValue {
 }
 
 impl Transaction {
-    /// Encodes the transaction as a Raft log entry: a two-byte format version followed by the transaction in `postcard`
-    /// format. Fails if serialization fails.
-    pub fn to_bytes(&self) -> Result<Vec<u8>, postcard::Error> {
-        format::encode(self, TRANSACTION_FORMAT)
+    /// Encodes the transaction as a Raft log entry.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        mesh_encoding::encode(self)
     }
 
-    /// Decodes a Raft log entry. Fails if it is too large, has another format version or is corrupt.
+    /// Decodes a Raft log entry. Fails if it is too large, needs a newer meshd or is corrupt.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, DecodeError> {
-        format::decode(bytes, TRANSACTION_FORMAT, TRANSACTION_MAX)
+        format::decode(bytes, TRANSACTION_MAX)
     }
 }
 

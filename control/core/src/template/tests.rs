@@ -41,7 +41,6 @@ fn template_placeholders_are_replaced_with_task_service_and_node_metadata() {
         assert_eq!(context(&task).render(text).as_deref(), Ok(expected), "{text}");
     }
     assert!(context(&task).render("{{.Service.Labels.unset}}").is_err());
-    assert_eq!(context(&task).render("stored {{ text").as_deref(), Ok("stored {{ text"));
 
     let sources = [(("env", "A B".to_owned()), "1"), (("secret", "key".to_owned()), "2")];
     let sources = sources.map(|(key, text)| (key, Data::new(text.as_bytes())));

@@ -11,6 +11,7 @@ use mesh_core::object::ManagerStatus;
 use mesh_core::secret::SecretString;
 use mesh_core::spec::{NodeSpec, Role};
 use mesh_core::store::{Store, Transaction};
+use mesh_core::version::VersionRange;
 use mesh_identity::tls::NodeIdentity;
 use mesh_identity::{CertificateAuthority, CertificateRequest, TokenSecret, TrustBundle, UnlockKey};
 use mesh_rpc::clock::now;
@@ -60,6 +61,7 @@ impl NewCluster {
             runtime: NodeRuntime::resolve(request.runtime, config)?,
             leaving: false,
             forcing: false,
+            cluster_version: VersionRange::SUPPORTED.max,
         };
         let (validity, autolock) = (request.spec.certificate_life, request.spec.autolock);
         let unlock = UnlockKey::new(entropy);

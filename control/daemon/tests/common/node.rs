@@ -15,6 +15,7 @@ use mesh_api_server::remote_api::RemoteApi;
 use mesh_core::id::{ClusterId, NodeId};
 use mesh_core::spec::{Availability, Role};
 use mesh_core::store::Store;
+use mesh_core::version::VersionRange;
 use mesh_identity::{CertificateAuthority, JoinToken, ReloadableTls, TrustBundle, UnlockKey};
 use mesh_manager::forward::LeaderClient;
 use mesh_manager::transport::LocalManager;
@@ -96,6 +97,7 @@ impl Node {
             managers: vec![addr],
             leaving: false,
             forcing: false,
+            cluster_version: VersionRange::SUPPORTED.min,
         };
         let own = LocalManager { raft_id: manager_lifecycle::FIRST_MANAGER, addr };
         let (mut config, transport) = manager_lifecycle::raft_config(&state, &keys, own).unwrap();

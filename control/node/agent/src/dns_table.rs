@@ -44,10 +44,6 @@ pub fn dns_table(set: &AssignmentSet, facts: &LocalFacts, version: u64) -> Table
     let elsewhere = elsewhere.map(|(_, network)| (network.vni.0, empty_zone(&network.name, facts)));
     let subnets = set.networks.values().map(|view| view.subnet);
     let subnets = subnets.chain(set.names.networks.values().map(|network| network.subnet));
-    // `set.names` normally lists every service name, but is empty in state saved by an earlier version of meshd. Take
-    // any missing names from `set.services`.
-    let services = set.services.iter().filter(|(id, _)| !set.names.services.contains_key(*id));
-    let services = services.map(|(_, service)| name::digest(&service.name));
     let published = published_names(set, facts, &tasks).map(|zone| (NODE_ZONE, zone));
     let processes = (NODE, Client { zones: vec![NODE_ZONE], ..Client::default() });
     let clients = facts.tasks.iter().map(|(id, local)| client(set, *id, local));
@@ -60,7 +56,7 @@ pub fn dns_table(set: &AssignmentSet, facts: &LocalFacts, version: u64) -> Table
         clients: clients.chain([processes]).collect(),
         zones: elsewhere.chain(networks.map(zone)).chain(published).collect(),
         subnets: subnets.chain(NODE_RANGES.map(IpNet::V4)).collect(),
-        services: services.chain(set.names.services.values().cloned()).collect(),
+        services: set.names.services.values().cloned().collect(),
         upstreams: facts.node.resolver.servers.clone(),
         search,
     }

@@ -9,6 +9,7 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use ipnet::{IpNet, Ipv4Net};
 use mesh_core::object::NodeDescription;
 use mesh_core::spec::{GenericAmount, ResourceAmount};
+use mesh_core::version::VersionRange;
 use nix::unistd::{SysconfVar, gethostname, sysconf};
 use tokio::sync::watch;
 
@@ -77,6 +78,7 @@ pub fn describe() -> NodeDescription {
         arch: std::env::consts::ARCH.to_owned(),
         resources: ResourceAmount { nano_cpus: nano_cpus(), memory_bytes: memory_bytes() },
         generic: GENERIC_RESOURCES.get().cloned().unwrap_or_default(),
+        versions: VersionRange::SUPPORTED,
         engine_version: env!("CARGO_PKG_VERSION").to_owned(),
         engine_labels,
         routes: routes(&read("/proc/net/route")),

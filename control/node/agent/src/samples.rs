@@ -4,7 +4,9 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use mesh_core::assignment::{AssignmentSet, EndpointView, NetworkView, PeerView, PublishedView, ServiceView};
+use mesh_core::assignment::{
+    AssignmentSet, ClusterNames, EndpointView, NetworkView, PeerView, PublishedView, ServiceView,
+};
 use mesh_core::balancing::Balancing;
 use mesh_core::id::{NetworkId, NodeId, ServiceId, TaskId};
 use mesh_core::object::{EndpointId, Meta, Task, TaskEndpoint, TaskState, TaskStatus, Vni};
@@ -169,6 +171,13 @@ pub fn set() -> AssignmentSet {
             endpoint(1, FRONT, 3, THERE),
         ]
         .into(),
+        names: Arc::new(ClusterNames {
+            services: [(WEB, "web"), (DB, "db")]
+                .map(|(id, it)| (ServiceId::from_bits(id), mesh_core::name::digest(it)))
+                .to_vec()
+                .into(),
+            networks: [].into(),
+        }),
         services: vec![(ServiceId::from_bits(WEB), web), (ServiceId::from_bits(DB), db)].into(),
         ..AssignmentSet::default()
     }

@@ -3,11 +3,6 @@
 //!
 //! The state consists of a base file and an optional increment file, each of which is replaced atomically. Most writes
 //! replace only the increment, whose size does not depend on the size of the cluster.
-//!
-//! The encoding is postcard, which depends on the order and types of fields but not on their names.
-
-mod format_v5;
-mod format_v6;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,19 +16,14 @@ use mesh_core::id::TaskId;
 use mesh_core::object::{Task, TaskState, TaskStatus};
 use mesh_core::time::Timestamp;
 use mesh_identity::files::{FileError, write_private};
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 use sha2::{Digest, Sha256};
 use tokio::sync::Mutex;
 
 use crate::task_state_machine::HOST_SHUTDOWN;
 
-/// Magic bytes at the start of a state file, including the format version number. Version numbers are chosen so that a
-/// single flipped bit cannot turn one supported version into another.
-const MAGIC: &[u8; 8] = b"meshv08\n";
-/// Prefix that identifies a state file in an obsolete format. The agent ignores such a file, and the managers resend
-/// the assignments.
-const OBSOLETE_MAGIC: &[u8] = b"meshvw";
+/// Magic bytes at the start of a state file.
+const MAGIC: &[u8; 8] = b"meshv09\n";
 
 /// Length in bytes of the SHA-256 checksum that follows the magic bytes.
 const DIGEST: usize = 32;
@@ -44,16 +34,20 @@ const DIGEST: usize = 32;
 const INCREMENT_MAX: usize = 128;
 
 /// The agent's persistent state.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Encode, Decode)]
 pub struct SavedState {
     /// The latest assignments, without the data of secrets and configs.
+    #[n(0)]
     pub set: AssignmentSet,
     /// Raft log index of the assignments, or 0 if none have been received.
+    #[n(1)]
     pub version: u64,
     /// All tasks that the agent tracks, including those that are no longer assigned.
+    #[n(2)]
     pub tasks: BTreeMap<TaskId, SavedTask>,
     /// Address that was last allocated to a task as the source of its DNS queries. The next allocation continues after
     /// this address.
+    #[n(3)]
     pub last_dns_client: Option<Ipv4Addr>,
 }
 
@@ -77,15 +71,19 @@ impl SavedState {
 }
 
 /// The persistent state of one task.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct SavedTask {
     /// The task as it was assigned.
+    #[n(0)]
     pub task: Task,
     /// The task's latest status.
+    #[n(1)]
     pub status: TaskStatus,
     /// Source address of the task's DNS queries.
+    #[n(2)]
     pub dns_client: Option<Ipv4Addr>,
     /// Deadline for draining the task's connections, once draining has started.
+    #[n(3)]
     pub drains_until: Option<Timestamp>,
 }
 
@@ -96,16 +94,18 @@ impl SavedTask {
     }
 }
 
-/// The contents of the increment file: all changes since the base file was written. When the format version changes,
-/// the upgrade code must convert this file as well as the base file.
-#[derive(Serialize, Deserialize)]
+/// The contents of the increment file: all changes since the base file was written.
+#[derive(Encode, Decode)]
 struct Increment {
     /// Header (magic bytes and checksum) of the base file. The base file is the full copy of the state, and this
     /// increment holds the later changes. The increment is ignored if the base file on disk has a different header.
+    #[cbor(n(0), with = "minicbor::bytes")]
     base: Vec<u8>,
+    #[n(1)]
     changes: AssignmentChanges,
     /// The agent's current state, except for its assignments, which are left empty here. The assignments are stored in
     /// `changes`, as differences from the last complete copy on disk (the base file).
+    #[n(2)]
     state: SavedState,
 }
 
@@ -129,31 +129,18 @@ impl SavedStateFile {
         Self { path, base: Arc::default() }
     }
 
-    /// Reads the saved state. Returns an empty state if the file is missing or has an obsolete format version.
+    /// Reads the saved state. Returns an empty state if the file is missing.
     ///
     /// Fails if a file is unreadable or corrupt.
     pub fn load(&self) -> Result<SavedState, FileError> {
         let Some(bytes) = read_file(&self.path)? else { return Ok(SavedState::default()) };
-        if bytes.starts_with(OBSOLETE_MAGIC) {
-            tracing::warn!(
-                "ignoring saved agent state in an obsolete format; the managers will resend the assignments"
-            );
-            return Ok(SavedState::default());
-        }
-        let read = if bytes.starts_with(format_v5::MAGIC) {
-            decode(&bytes, format_v5::MAGIC).map(format_v5::upgrade)
-        } else if bytes.starts_with(format_v6::MAGIC) {
-            decode(&bytes, format_v6::MAGIC).map(format_v6::upgrade)
-        } else {
-            decode(&bytes, MAGIC)
-        };
         let corrupt = |path: &Path, reason: &str| FileError::Corrupt {
             path: path.to_owned(),
             reason: reason.to_owned(),
         };
-        let mut saved: SavedState = read.map_err(|reason| corrupt(&self.path, reason))?;
+        let mut saved: SavedState = decode(&bytes).map_err(|reason| corrupt(&self.path, reason))?;
         let path = self.increment_path();
-        let increment = read_file(&path)?.map(|bytes| decode::<Increment>(&bytes, MAGIC)).transpose();
+        let increment = read_file(&path)?.map(|bytes| decode::<Increment>(&bytes)).transpose();
         match increment.map_err(|reason| corrupt(&path, reason))? {
             Some(Increment { base, changes, state }) if bytes.starts_with(&base) => {
                 saved.set.apply_changes(changes);
@@ -207,10 +194,9 @@ fn read_file(path: &Path) -> Result<Option<Vec<u8>>, FileError> {
 }
 
 /// Replaces a file with the encoded `value`, and returns the file's header (magic bytes and checksum).
-async fn write_file(path: PathBuf, value: &impl Serialize) -> Result<Vec<u8>, FileError> {
-    let (body, target) = (postcard::to_stdvec(value), path.clone());
+async fn write_file(path: PathBuf, value: &impl Encode<()>) -> Result<Vec<u8>, FileError> {
+    let (body, target) = (mesh_encoding::encode(value), path.clone());
     let written = tokio::task::spawn_blocking(move || {
-        let body = body.map_err(io::Error::other)?;
         let head = [MAGIC.as_slice(), Sha256::digest(&body).as_slice()].concat();
         write_private(&target, &[&head[..], &body].concat()).map(|()| head)
     });
@@ -218,13 +204,13 @@ async fn write_file(path: PathBuf, value: &impl Serialize) -> Result<Vec<u8>, Fi
     written.map_err(|source| FileError::Access { path, source })
 }
 
-fn decode<T: DeserializeOwned>(bytes: &[u8], magic: &[u8]) -> Result<T, &'static str> {
-    let rest = bytes.strip_prefix(magic).ok_or("unknown format version")?;
+fn decode<T: for<'b> Decode<'b, ()>>(bytes: &[u8]) -> Result<T, &'static str> {
+    let rest = bytes.strip_prefix(MAGIC).ok_or("unknown format version")?;
     let (digest, body) = rest.split_at_checked(DIGEST).ok_or("file is truncated")?;
     if Sha256::digest(body).as_slice() != digest {
         return Err("checksum mismatch");
     }
-    postcard::from_bytes(body).map_err(|_| "the data in the file cannot be decoded")
+    mesh_encoding::decode(body).map_err(|_| "the data in the file cannot be decoded")
 }
 
 #[cfg(test)]
@@ -306,26 +292,6 @@ mod tests {
             fs::write(file.increment_path(), damaged).unwrap();
             let error = file.load().unwrap_err().to_string();
             assert!(error.contains("view.increment is corrupt"), "{error}");
-        }
-    }
-
-    #[tokio::test]
-    async fn state_files_in_older_formats_are_upgraded_or_ignored() {
-        let dir = tempfile::tempdir().unwrap();
-        let file = SavedStateFile::new(dir.path().join("view"));
-        fs::write(file.path(), [OBSOLETE_MAGIC, b"whatever it held"].concat()).unwrap();
-        assert_eq!(file.load().unwrap(), SavedState::default());
-        // Load state files that a real worker wrote in format versions 5 and 6. The worker was running one of the two
-        // tasks of the service `web`.
-        for form in
-            [&include_bytes!("saved_state/format_v5.bin")[..], include_bytes!("saved_state/format_v6.bin")]
-        {
-            fs::write(file.path(), form).unwrap();
-            let SavedState { set, tasks, .. } = file.load().unwrap();
-            assert_eq!(
-                (tasks.len(), set.endpoints.len(), &*set.services.values().next().unwrap().name),
-                (1, 2, "web")
-            );
         }
     }
 

@@ -5,6 +5,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
+use minicbor::{Decode, Encode};
 use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags, fstat, fstatfs, openat, openat2, readlinkat};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -24,17 +25,22 @@ const PSEUDO_FILESYSTEMS: [u64; 6] = [0x9fa0, 0x6265_6572, 0x0027_e0eb, 0x6367_7
 pub struct Root(OwnedFd);
 
 /// The metadata of a file inside a [`Root`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct FileInfo {
     /// The last component of the path, or `/` if it has none.
+    #[n(0)]
     pub name: String,
     /// Size in bytes.
+    #[n(1)]
     pub size: u64,
     /// File type and permission bits, as in `st_mode` of stat(2).
+    #[n(2)]
     pub mode: u32,
     /// Modification time, as seconds and nanoseconds since the Unix epoch.
+    #[n(3)]
     pub modified: (i64, u32),
     /// For a symlink, the final target of the chain of links. The target does not have to exist.
+    #[cbor(n(4), with = "mesh_encoding::foreign")]
     pub target: Option<PathBuf>,
 }
 

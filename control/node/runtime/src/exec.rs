@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWrite;
 
@@ -14,26 +15,34 @@ use crate::error::RuntimeError;
 use crate::logs::OutputStream;
 
 /// A command to run in a task, with settings that override those of the task's main process.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct ExecCommand {
     /// Program and arguments.
+    #[n(0)]
     pub argv: Vec<String>,
     /// Environment variables as `KEY=value`, applied on top of the task's.
+    #[n(1)]
     pub env: Vec<String>,
     /// User as `USER[:GROUP]`, by name or ID. `None` selects the task's user.
+    #[n(2)]
     pub user: Option<String>,
     /// Working directory. `None` selects the task's working directory.
+    #[n(3)]
     pub dir: Option<String>,
     /// Whether the command reads from [`ExecSession::input`]. Otherwise its standard input is empty.
+    #[n(4)]
     pub input: bool,
     /// Initial size of the command's terminal, or `None` to run without a terminal.
+    #[n(5)]
     pub terminal: Option<TerminalSize>,
 }
 
 /// The size of a terminal in characters.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct TerminalSize {
+    #[n(0)]
     pub rows: u16,
+    #[n(1)]
     pub columns: u16,
 }
 

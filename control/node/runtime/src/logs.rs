@@ -9,7 +9,7 @@ use std::io;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use mesh_core::time::Timestamp;
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 
 pub(crate) use self::forward::Forwarder;
 pub(crate) use self::reader::read;
@@ -36,19 +36,25 @@ pub struct LogRecord {
 }
 
 /// A filter for the records of a log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct LogQuery {
     /// Whether to include standard output.
+    #[n(0)]
     pub stdout: bool,
     /// Whether to include standard error.
+    #[n(1)]
     pub stderr: bool,
     /// The earliest timestamp to include.
+    #[n(2)]
     pub since: Timestamp,
     /// The latest timestamp to include.
+    #[n(3)]
     pub until: Option<Timestamp>,
     /// Maximum number of existing records to return, counted from the end.
+    #[n(4)]
     pub tail: Option<usize>,
     /// Whether to keep returning new records until the task exits.
+    #[n(5)]
     pub follow: bool,
 }
 

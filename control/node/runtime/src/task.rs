@@ -51,7 +51,6 @@ pub struct TaskLaunch {
     /// The task's hostname. `None` selects the first 12 characters of the container ID.
     pub hostname: Option<String>,
     /// IP address that `/etc/hosts` gives for the task's own hostname. `None` selects 127.0.0.1.
-    #[serde(default)]
     pub address: Option<IpAddr>,
     /// Working directory. `None` selects the image's working directory.
     pub dir: Option<String>,
@@ -66,7 +65,6 @@ pub struct TaskLaunch {
     /// Whether the root file system is mounted read-only.
     pub read_only: bool,
     /// Health check settings, which override those of the image.
-    #[serde(default)]
     pub health: HealthConfig,
     /// Lines of `/etc/resolv.conf`.
     pub resolv_conf: Vec<String>,
@@ -76,14 +74,11 @@ pub struct TaskLaunch {
     pub options: ContainerOptions,
     /// The task's networks. The first is the network of `eth0`. Runtimes only store this list, for container
     /// inspection.
-    #[serde(default)]
     pub networks: Vec<TaskNetwork>,
     /// The ports that the task publishes in host mode. The runtime does not act on them. It stores them only so that
     /// inspecting the container can show them.
-    #[serde(default)]
     pub host_ports: Vec<AllocatedPort>,
     /// The settings of a container that belongs to no service (`docker run`). `None` for a service's task.
-    #[serde(default)]
     pub standalone: Option<Standalone>,
     /// Secrets and configs. They are never serialized, so they do not appear in task records.
     #[serde(skip)]
@@ -160,7 +155,6 @@ pub struct PreparedTask {
     /// Container ID, 64 hexadecimal digits.
     pub container_id: String,
     /// The task's effective health check, if it has one.
-    #[serde(default)]
     pub health: Option<HealthCheck>,
 }
 

@@ -20,7 +20,6 @@ pub struct VolumeSpec {
     /// The volume's name, which is unique on the node.
     pub name: String,
     /// Name of the volume driver. An empty string selects [`LOCAL`].
-    #[serde(default)]
     pub driver: String,
     /// Driver options. The local driver takes `type`, `device` and `o` as in mount(8), or none for a plain directory.
     pub driver_options: BTreeMap<String, String>,

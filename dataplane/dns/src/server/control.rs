@@ -207,7 +207,7 @@ impl Control {
     }
 }
 
-async fn reply<T: serde::Serialize>(
+async fn reply<T: minicbor::Encode<()>>(
     stream: &mut UnixStream,
     protocol: u16,
     body: &T,

@@ -46,7 +46,7 @@ pub async fn create(
     Extension(mut target): Extension<Target>,
     Json(body): Json<ExecCreate>,
 ) -> Result<(StatusCode, JsonResponse<ExecCreated>), ApiError> {
-    let command = Some(seal("the command", &command(body)?)?);
+    let command = Some(seal(&command(body)?));
     let created = target.node.create_exec(CreateExecRequest { container: target.name, command }).await?;
     Ok((StatusCode::CREATED, JsonResponse(ExecCreated { id: created.into_inner().id })))
 }
@@ -98,7 +98,7 @@ pub async fn resize(
     Extension(mut target): Extension<Target>,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
-    let size = Some(seal("the terminal size", &requested_size(&params)?)?);
+    let size = Some(seal(&requested_size(&params)?));
     target.node.resize_exec(ResizeExecRequest { id: target.name, size }).await?;
     Ok(StatusCode::OK)
 }

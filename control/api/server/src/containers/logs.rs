@@ -43,7 +43,7 @@ pub async fn of_container(
     Extension(mut target): Extension<Target>,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let query = Some(seal("the log query", &query(&params)?)?);
+    let query = Some(seal(&query(&params)?));
     let response = target.node.logs(LogsRequest { container: target.name, query }).await?;
     let frames = !response.metadata().contains_key(wire::TERMINAL) || params.flag("frames");
     let format = LogFormat { frames, timestamps: params.flag("timestamps") };

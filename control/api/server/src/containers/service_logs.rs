@@ -297,8 +297,7 @@ impl Collector {
 
     /// Requests a task's log from its node.
     async fn open(&self, source: &Source, follow: bool) -> Result<Records, Failure> {
-        let query = seal("the log query", &remaining_query(self.query, source, follow));
-        let query = Some(query.map_err(|error| source.failure(&error.to_string()))?);
+        let query = Some(seal(&remaining_query(self.query, source, follow)));
         let mut node = self.clients.client(source.node, RESPONSE_TIMEOUT);
         let response =
             timeout(NODE_TIMEOUT, node.logs(LogsRequest { container: source.task.to_string(), query })).await;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use mesh_api::mesh::{Diagnostics, PeerPath};
-use mesh_core::object::{Node, NodeState};
+use mesh_core::object::{Node, NodeDescription, NodeState};
 use mesh_dataplane::{PathStatus, PathStatuses};
 use mesh_rpc::clock::now;
 use tokio::time::timeout;
@@ -57,6 +57,7 @@ pub fn of_node(
         |(peer, status)| path(peer, &status, sessions.as_ref().ok().and_then(|all| all.get(&peer).copied()));
     Diagnostics {
         node,
+        engine_version: env!("CARGO_PKG_VERSION").to_owned(),
         clock: now().0,
         advice: Vec::from_iter(unchecked),
         problems: Vec::from_iter(unencrypted),
@@ -111,7 +112,7 @@ pub async fn gather(cluster: impl Cluster) -> Vec<Diagnostics> {
 
 async fn check_node(cluster: &impl Cluster, node: &Node) -> Diagnostics {
     let timed_out = |_| Err(format!("the node did not respond within {} s", NODE_TIMEOUT.as_secs()));
-    let report = match timeout(NODE_TIMEOUT, fetch(cluster, node)).await.unwrap_or_else(timed_out) {
+    let mut report = match timeout(NODE_TIMEOUT, fetch(cluster, node)).await.unwrap_or_else(timed_out) {
         Ok(mut report) => {
             report.problems.extend(skew(report.clock, now().0));
             report.problems.extend(
@@ -124,7 +125,16 @@ async fn check_node(cluster: &impl Cluster, node: &Node) -> Diagnostics {
             Diagnostics { problems: vec![format!("not checked: {reason}")], ..Diagnostics::default() }
         }
     };
-    Diagnostics { node: node.description.hostname.clone(), ..report }
+    let NodeDescription { hostname, engine_version, versions, .. } = &node.description;
+    let version = cluster.store().cluster_version();
+    if versions.max > version {
+        report.advice.push(format!(
+            "meshd supports cluster version {}, but the cluster still runs at version {version}; run `meshctl \
+             swarm upgrade finalize` when all nodes are upgraded",
+            versions.max
+        ));
+    }
+    Diagnostics { node: hostname.clone(), engine_version: engine_version.clone(), ..report }
 }
 
 async fn fetch(cluster: &impl Cluster, node: &Node) -> Result<Diagnostics, String> {

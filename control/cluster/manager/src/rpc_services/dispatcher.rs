@@ -8,6 +8,7 @@ use mesh_core::assignment::AssignmentDigest;
 use mesh_core::id::{NodeId, SessionId, TaskId};
 use mesh_core::leader::Event;
 use mesh_core::object::{NodeDescription, TaskStatus};
+use mesh_core::version::NeedsUpgrade;
 use mesh_raft::Raft;
 use mesh_rpc::entropy::SystemEntropy;
 use mesh_rpc::envelope;
@@ -82,6 +83,7 @@ impl Dispatcher for DispatcherService {
         let leader = self.leader().await?;
         let mut inbound = request.into_inner();
         let first = inbound.message().await?.and_then(|message| message.kind);
+        first.iter().try_for_each(|kind| check_version(kind, &self.raft))?;
         let Some(agent_message::Kind::Hello(hello)) = first else {
             return Err(Status::invalid_argument("the first message of a session must be Hello"));
         };
@@ -92,9 +94,10 @@ impl Dispatcher for DispatcherService {
         let outbound = Outbound { queue: queue.clone(), _open: ended.clone().drop_guard() };
         let opened = opened(peer.node, session, &hello, Some(outbound))?;
         send_to_leader(&leader, peer.node, Input::Opened(Box::new(opened))).await?;
+        let raft = self.raft.clone();
         tokio::spawn(async move {
             // Forward the agent's messages to the leader's event loop. Stop early if the leader ends the session.
-            ended.run_until_cancelled(listen(peer.node, session, inbound, &leader, &queue)).await;
+            ended.run_until_cancelled(listen(peer.node, session, inbound, &leader, &queue, &raft)).await;
             // Ignore a send error. Sending fails only if this manager's term as leader has ended, which closes all
             // sessions anyway.
             let _ = send_to_leader(&leader, peer.node, Input::Closed { node: peer.node, session }).await;
@@ -171,9 +174,10 @@ async fn listen(
     mut inbound: Streaming<AgentMessage>,
     leader: &Inbox,
     queue: &Queue,
+    raft: &Raft,
 ) {
     while let Some(kind) = next(&mut inbound, leader, queue).await {
-        match to_input(node, session, kind, queue) {
+        match check_version(&kind, raft).and_then(|()| to_input(node, session, kind, queue)) {
             Ok(input) => {
                 if send_to_leader(leader, node, input).await.is_err() {
                     return;
@@ -187,6 +191,19 @@ async fn listen(
                 return;
             }
         }
+    }
+}
+
+/// Fails if a report that the leader would store uses a field of a later version than the cluster's. Raft would refuse
+/// the leader's whole transaction, which also contains the changes of other nodes.
+fn check_version(kind: &agent_message::Kind, raft: &Raft) -> Result<(), Status> {
+    match kind {
+        agent_message::Kind::Hello(Hello { description: Some(report), .. })
+        | agent_message::Kind::Statuses(Statuses { statuses: Some(report), .. }) => {
+            NeedsUpgrade::check(&report.body, raft.store().cluster_version())
+                .map_err(|error| Status::invalid_argument(error.to_string()))
+        }
+        _ => Ok(()),
     }
 }
 
@@ -272,8 +289,8 @@ mod tests {
                 err: String::new(),
                 container: None,
             };
-            let statuses = envelope::seal("task statuses", &vec![(TaskId::from_bits(1), status); count]);
-            let kind = agent_message::Kind::Statuses(Statuses { number: 1, statuses: statuses.ok() });
+            let statuses = envelope::seal(&vec![(TaskId::from_bits(1), status); count]);
+            let kind = agent_message::Kind::Statuses(Statuses { number: 1, statuses: Some(statuses) });
             to_input(NodeId::from_bits(1), SessionId::from_bits(1), kind, &queue).is_ok()
         };
         assert!(is_accepted(STATUSES_MAX) && !is_accepted(STATUSES_MAX + 1));

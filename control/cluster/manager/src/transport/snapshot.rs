@@ -95,12 +95,9 @@ async fn send_snapshot(
 
 /// Sends the snapshot's chunks in order. If the gRPC call has already ended, stops early and returns `Ok`, because the
 /// call itself returns the error.
-async fn feed(
-    parts: impl Iterator<Item = Result<Vec<u8>, ChunkError>>,
-    sender: mpsc::Sender<RaftPart>,
-) -> Result<(), NotSent> {
+async fn feed(parts: impl Iterator<Item = Vec<u8>>, sender: mpsc::Sender<RaftPart>) -> Result<(), NotSent> {
     for part in parts {
-        let taken = timeout(CHUNK_TIMEOUT, sender.send(RaftPart { part: part? })).await;
+        let taken = timeout(CHUNK_TIMEOUT, sender.send(RaftPart { part })).await;
         if taken.map_err(|_| NotSent::Timeout(CHUNK_TIMEOUT))?.is_err() {
             return Ok(());
         }

@@ -219,7 +219,7 @@ async fn invalid_or_unauthorized_snapshots_are_rejected() {
     let follower = (1..=3).find(|id| *id != leader).unwrap();
     let parts = |mut message: Message| -> Vec<RaftPart> {
         message.mut_snapshot().data = vec![7; 3 << 20].into();
-        wire::chunks::split(&message, 1).unwrap().map(|part| RaftPart { part: part.unwrap() }).collect()
+        wire::chunks::split(&message, 1).unwrap().map(|part| RaftPart { part }).collect()
     };
     let message = Message { from: leader, to: follower, ..Message::default() };
     let mut snapshot = message.clone();

@@ -31,10 +31,7 @@ use super::row::{self, RowDecodeError, RowId, RowKey};
 pub(super) const PAGE: u64 = 4096;
 
 /// Format version of the state file. Increment it for any change that older releases would misread.
-pub(super) const FORMAT: u32 = 3;
-/// Oldest format version of the state file that this release can open. Version 2 is the same as version 3, except that
-/// it has no journal.
-const OLDEST_FORMAT: u32 = 2;
+pub(super) const FORMAT: u32 = 4;
 
 /// The raw bytes of the Raft state file's header.
 pub(super) type Page = [u8; 4096];
@@ -62,11 +59,6 @@ pub(super) enum HeaderError {
 /// Writes the header page of a new, empty Raft state file. The header does not record a commit number yet.
 pub(super) fn create(backend: &dyn StorageBackend) -> Result<(), HeaderError> {
     backend.set_len(PAGE)?;
-    write_prefix(backend)
-}
-
-/// Writes the magic, the current format version and their checksum, without a sync.
-pub(super) fn write_prefix(backend: &dyn StorageBackend) -> Result<(), HeaderError> {
     let mut prefix = MAGIC.to_vec();
     prefix.extend_from_slice(&FORMAT.to_le_bytes());
     prefix.extend_from_slice(&checksum_of(&prefix));
@@ -86,7 +78,7 @@ pub(super) fn check(backend: &dyn StorageBackend) -> Result<(), HeaderError> {
         return Err(HeaderError::Magic);
     }
     let found = format.try_into().map(u32::from_le_bytes).map_err(|_| HeaderError::Magic)?;
-    if (OLDEST_FORMAT..=FORMAT).contains(&found) { Ok(()) } else { Err(HeaderError::Format { found }) }
+    if found == FORMAT { Ok(()) } else { Err(HeaderError::Format { found }) }
 }
 
 /// Writes a record to the header page that marks commit number `commit` as durable. Does not sync the file.

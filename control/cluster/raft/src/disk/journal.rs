@@ -8,6 +8,8 @@
 //! Journal records and redb commits share one sequence of commit numbers. The header therefore detects a damaged record
 //! in the same way as a damaged redb commit. Records are encrypted like rows, and two records never share a sector.
 
+use minicbor::bytes::ByteVec;
+use minicbor::{Decode, Encode};
 use protobuf::Message;
 use raft::eraftpb::{Entry, HardState};
 use redb::StorageBackend;
@@ -22,7 +24,15 @@ pub(super) const FIRST_SLOT: u64 = 2;
 
 /// A journal record: the commit number, the Raft log entries and Raft's hard state (term, vote and commit index). The
 /// entries and the hard state are protobuf-encoded.
-type Record = (u64, Vec<Vec<u8>>, Option<Vec<u8>>);
+#[derive(Encode, Decode)]
+struct Record {
+    #[n(0)]
+    commit: u64,
+    #[n(1)]
+    entries: Vec<ByteVec>,
+    #[n(2)]
+    hard_state: Option<ByteVec>,
+}
 
 /// Appends a batch of writes to the journal in the state file's header page, without syncing. `commit` is the new
 /// record's commit number, and `slot` is the sector at which the record starts. Returns the next free sector.
@@ -46,9 +56,10 @@ fn encode(
     if snapshot.is_some() || compact.is_some() || bytes > PAGE {
         return None;
     }
-    let entries = entries.iter().map(Message::write_to_bytes).collect::<Result<_, _>>().ok()?;
-    let hard_state = hard_state.as_ref().map(Message::write_to_bytes).transpose().ok()?;
-    postcard::to_stdvec::<Record>(&(commit, entries, hard_state)).ok()
+    let entries = entries.iter().map(|it| it.write_to_bytes().map(ByteVec::from));
+    let entries = entries.collect::<Result<_, _>>().ok()?;
+    let hard_state = hard_state.as_ref().map(Message::write_to_bytes).transpose().ok()?.map(ByteVec::from);
+    Some(mesh_encoding::encode(&Record { commit, entries, hard_state }))
 }
 
 /// Returns the journaled writes that follow commit number `last`, in order. Stops at the first record that is torn,
@@ -57,9 +68,9 @@ pub(super) fn read(page: &header::Page, encryption: &Encryption, last: u64) -> V
     let records = (last + 1..).scan(FIRST_SLOT, |slot, expected| {
         let (record, next) = header::read_record(page, encryption, *slot)?;
         *slot = next;
-        let (commit, entries, hard_state): Record = postcard::from_bytes(&record).ok()?;
+        let Record { commit, entries, hard_state } = mesh_encoding::decode(&record).ok()?;
         let entries = entries.iter().map(|it| Entry::parse_from_bytes(it)).collect::<Result<_, _>>().ok()?;
-        let hard_state = hard_state.as_deref().map(HardState::parse_from_bytes).transpose().ok()?;
+        let hard_state = hard_state.map(|it| HardState::parse_from_bytes(&it)).transpose().ok()?;
         (commit == expected).then(|| WriteBatch { entries, hard_state, ..WriteBatch::default() })
     });
     records.collect()

@@ -152,10 +152,6 @@ impl RedbDisk {
     fn attach(path: &Path, encryption: &Encryption, backend: Backend) -> Result<Self, DiskError> {
         let database = open_checked(path, Body(Arc::clone(&backend)))?;
         let (txn, found) = replay(path, encryption, &database, &backend)?;
-        // Upgrade the file header to the current format version, without syncing it. The header only has to reach the
-        // disk before the first journal record. This is guaranteed, because the first commit after opening bypasses the
-        // journal and syncs the whole file.
-        header::write_prefix(&*backend).map_err(|error| header_error(path, "open", error))?;
         // Commit numbers must never be reused. Both the database and the file header record the last number, so
         // continue from the higher of the two. The header's number is higher if the database was rolled back to an
         // older commit.

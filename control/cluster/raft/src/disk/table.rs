@@ -2,13 +2,13 @@
 //! provided by the caller.
 
 use bytes::Bytes;
+use minicbor::bytes::ByteVec;
+use minicbor::{Decode, Encode};
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, HardState, Snapshot, SnapshotMetadata};
 use redb::{
     ReadTransaction, ReadableTable as _, ReadableTableMetadata as _, TableDefinition, WriteTransaction,
 };
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 
 use super::encryption::Encryption;
 use super::row::{self, RowDecodeError, RowId, RowKey};
@@ -34,7 +34,7 @@ pub(super) enum TableError {
     #[error("{what}: {source}")]
     Proto { what: &'static str, source: protobuf::ProtobufError },
     #[error("{what}: {source}")]
-    Postcard { what: &'static str, source: postcard::Error },
+    Decode { what: &'static str, source: mesh_encoding::DecodeError },
     #[error("{what} is missing")]
     Missing { what: &'static str },
     #[error("expected log entry {wanted}, found entry {found}")]
@@ -55,16 +55,20 @@ impl From<redb::StorageError> for TableError {
     }
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Encode, Decode)]
 struct StoredPosition {
+    #[n(0)]
     index: u64,
+    #[n(1)]
     term: u64,
 }
 
 /// The protobuf-encoded metadata of a snapshot and the length of its data in bytes.
-#[derive(Serialize, Deserialize)]
+#[derive(Encode, Decode)]
 struct SnapshotHeader {
+    #[cbor(n(0), with = "minicbor::bytes")]
     metadata: Vec<u8>,
+    #[n(1)]
     bytes: u64,
 }
 
@@ -102,7 +106,7 @@ pub(super) fn write(
     append(txn, encryption, &write.entries)?;
     if let Some(hard_state) = &write.hard_state {
         let bytes = hard_state.write_to_bytes().map_err(proto("hard state"))?;
-        put(txn, encryption, "hard_state", &bytes)?;
+        put(txn, encryption, "hard_state", &ByteVec::from(bytes))?;
     }
     Ok(())
 }
@@ -160,7 +164,7 @@ fn put_snapshot(
 
 /// Reads the entire persistent state. Fails if a row is missing or invalid, or if the log has a gap.
 pub(super) fn read(txn: &ReadTransaction, encryption: &Encryption) -> Result<PersistentState, TableError> {
-    let hard_state: Vec<u8> = get(txn, encryption, "hard_state")?;
+    let hard_state: ByteVec = get(txn, encryption, "hard_state")?;
     let compacted: StoredPosition = get(txn, encryption, "compacted")?;
     let compacted = LogPosition { index: compacted.index, term: compacted.term };
     Ok(PersistentState {
@@ -311,25 +315,25 @@ fn numbered_row_id(table: &'static str, number: u64) -> RowId<'static> {
     RowId { table, key: RowKey::Number(number) }
 }
 
-fn put<T: Serialize>(
+fn put<T: Encode<()>>(
     txn: &WriteTransaction,
     encryption: &Encryption,
     key: &'static str,
     value: &T,
 ) -> Result<(), TableError> {
-    let bytes = postcard::to_stdvec(value).map_err(|source| TableError::Postcard { what: key, source })?;
+    let bytes = mesh_encoding::encode(value);
     txn.open_table(META)?.insert(key, row::encode(encryption, meta_row_id(key), &bytes)?.as_slice())?;
     Ok(())
 }
 
-fn get<T: DeserializeOwned>(
+fn get<T: for<'b> Decode<'b, ()>>(
     txn: &ReadTransaction,
     encryption: &Encryption,
     key: &'static str,
 ) -> Result<T, TableError> {
     let row = txn.open_table(META)?.get(key)?.ok_or(TableError::Missing { what: key })?;
-    postcard::from_bytes(&row::decode(encryption, meta_row_id(key), row.value())?)
-        .map_err(|source| TableError::Postcard { what: key, source })
+    mesh_encoding::decode(&row::decode(encryption, meta_row_id(key), row.value())?)
+        .map_err(|source| TableError::Decode { what: key, source })
 }
 
 fn proto(what: &'static str) -> impl Fn(protobuf::ProtobufError) -> TableError {

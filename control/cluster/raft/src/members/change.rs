@@ -2,29 +2,43 @@
 
 use std::net::SocketAddr;
 
+use minicbor::{Decode, Encode};
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
-use serde::{Deserialize, Serialize};
 
 use super::{MemberKind, Members};
 
 /// A membership change that affects a single member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum MemberChange {
     /// Adds a non-voting member.
+    #[n(0)]
     AddLearner {
         /// Raft ID of the new member. It must not have been used before.
+        #[n(0)]
         id: u64,
         /// Address at which the other managers reach the new member.
+        #[n(1)]
         addr: SocketAddr,
     },
     /// Promotes a learner to a voter once it has caught up with the log.
-    Promote { id: u64 },
+    #[n(1)]
+    Promote {
+        #[n(0)]
+        id: u64,
+    },
     /// Removes a member.
-    Remove { id: u64 },
+    #[n(2)]
+    Remove {
+        #[n(0)]
+        id: u64,
+    },
     /// Changes the address of a member.
+    #[n(3)]
     UpdateAddress {
+        #[n(0)]
         id: u64,
         /// The new address at which the other managers reach the member.
+        #[n(1)]
         addr: SocketAddr,
     },
 }

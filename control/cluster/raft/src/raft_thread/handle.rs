@@ -107,7 +107,7 @@ impl Raft {
         Self::start(config, move |config| {
             let mut store = Store::default();
             store.apply(1, &first)?;
-            let saved = first_member_state(config.raft_id, &config.voters, config.addrs.clone(), &store)?;
+            let saved = first_member_state(config.raft_id, &config.voters, config.addrs.clone(), &store);
             let disk = RedbDisk::create_encrypted(&config.path, &config.encryption, &saved)?;
             Ok((disk, saved))
         })
@@ -120,7 +120,7 @@ impl Raft {
     /// if `config.path` already exists.
     pub async fn join(config: RaftConfig) -> Result<Self, OpenError> {
         Self::start(config, |config| {
-            let saved = joiner_state(config.raft_id, &config.voters, &config.addrs)?;
+            let saved = joiner_state(config.raft_id, &config.voters, &config.addrs);
             let disk = RedbDisk::create_encrypted(&config.path, &config.encryption, &saved)?;
             Ok((disk, saved))
         })
@@ -201,7 +201,7 @@ impl Raft {
         self.check_responsive().map_err(ProposeError::ReadOnly)?;
         let begun = Instant::now();
         let id = self.next_id();
-        let entry = proposal::encode(id, &transaction)?;
+        let entry = proposal::encode(id, &transaction, self.store().cluster_version())?;
         let (reply, outcome) = oneshot::channel();
         let command = Command::Propose { id, entry, reply };
         self.shared.commands.try_send(command).map_err(|error| match error {

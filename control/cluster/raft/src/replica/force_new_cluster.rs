@@ -68,7 +68,7 @@ pub fn force_new_cluster(saved: &PersistentState) -> Result<(WriteBatch, ForcedC
     metadata.removed.remove(&saved.raft_id);
     metadata.addrs = own.map(|addr| (saved.raft_id, addr)).into_iter().collect();
     let mut snapshot =
-        Snapshot { data: encode_snapshot(&metadata, &state.store)?.into(), ..Snapshot::default() };
+        Snapshot { data: encode_snapshot(&metadata, &state.store).into(), ..Snapshot::default() };
     let meta = snapshot.mut_metadata();
     (meta.index, meta.term) = (last.index, last.term);
     meta.set_conf_state(ConfState::from((vec![saved.raft_id], Vec::new())));

@@ -44,7 +44,7 @@ impl Replica {
             })?;
         }
         let kind = self.state.members.get(change.id()).map(|member| member.kind);
-        let context = ChangeContext { id, change }.encode().map_err(|_| ChangeRejected::Busy)?;
+        let context = ChangeContext { id, change }.encode();
         match self.node.step(Input::Change(change.to_raft(kind, context))) {
             Ok(Some(at)) => {
                 self.state.end_change(ChangeOutcome::Overwritten);

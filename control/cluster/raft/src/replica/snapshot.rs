@@ -4,14 +4,11 @@ use mesh_core::store::Store;
 use raft::eraftpb::Snapshot;
 
 use super::ReplicaError;
-use crate::members::{MemberMetadata, Members, decode_metadata, encode_metadata};
+use crate::members::{MemberMetadata, Members, decode_metadata};
 
 /// Encodes the membership metadata and the store as snapshot data.
-pub(super) fn encode_snapshot(metadata: &MemberMetadata, store: &Store) -> Result<Vec<u8>, ReplicaError> {
-    let encoding = |reason: String| ReplicaError::Encoding { reason };
-    let mut data = encode_metadata(metadata).map_err(|error| encoding(error.to_string()))?;
-    data.append(&mut store.to_snapshot().map_err(|error| encoding(error.to_string()))?);
-    Ok(data)
+pub(super) fn encode_snapshot(metadata: &MemberMetadata, store: &Store) -> Vec<u8> {
+    [mesh_encoding::encode(metadata), store.to_snapshot()].concat()
 }
 
 /// Decodes the store and the membership from a snapshot.

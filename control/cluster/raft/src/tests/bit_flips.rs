@@ -86,7 +86,7 @@ struct PopulatedFile {
 fn populate() -> PopulatedFile {
     let mut store = Store::default();
     store.apply(1, &init_transaction()).expect("transaction should apply to an empty store");
-    let first = bootstrap_state(1, &[1], &store).expect("encoding should succeed");
+    let first = bootstrap_state(1, &[1], &store);
     let backend: Backend = Arc::new(redb::backends::InMemoryBackend::new());
     let mut disk = RedbDisk::create_in_memory(&encryption(), &first, Arc::clone(&backend))
         .expect("state should be created");
@@ -96,7 +96,7 @@ fn populate() -> PopulatedFile {
     driver.flush(&mut disk, &mut seen).expect("disk should be healthy");
     for number in 1..=SERVICES {
         let id = ProposalId(number.into());
-        let entry = proposal::encode(id, &user_transaction(driver.replica().store(), number))
+        let entry = proposal::encode(id, &user_transaction(driver.replica().store(), number), 1)
             .expect("encoding should succeed");
         driver.replica_mut().propose(id, entry).expect("the only voter should be the leader");
         driver.flush(&mut disk, &mut seen).expect("disk should be healthy");

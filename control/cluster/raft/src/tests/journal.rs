@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use raft::eraftpb::{Entry, HardState};
 use redb::backends::InMemoryBackend;
-use sha2::{Digest as _, Sha256};
 
 use crate::disk::{
     Backend, DataKey, Disk, DiskError, Encryption, KeyRing, MemoryDisk, PersistentState, RedbDisk, WriteBatch,
@@ -112,19 +111,4 @@ fn corrupt_journal_record_is_rejected() {
         file[offset] ^= 1;
         assert!(matches!(open(&file), Err(DiskError::Corrupt { .. })), "offset {offset}");
     }
-}
-
-#[test]
-fn state_file_in_format_version_2_is_upgraded_on_open() {
-    let mut fixture = Fixture::new();
-    fixture.commit(2, 1, 1);
-    let current = fixture.file();
-    let mut old = current.clone();
-    old[8] = 2;
-    let checksum = Sha256::digest(&old[..12]);
-    old[12..28].copy_from_slice(&checksum[..16]);
-    fixture.backend = backend_with(&old);
-    let (_disk, saved) = RedbDisk::open_in_memory(&encryption(), Arc::clone(&fixture.backend)).unwrap();
-    assert!(saved == fixture.model.crash());
-    assert_eq!(fixture.file()[..28], current[..28]);
 }

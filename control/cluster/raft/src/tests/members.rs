@@ -30,7 +30,7 @@ fn small_logs() -> ReplicaConfig {
 /// Starts a replica with the Raft ID `id` that the leader has not yet added to the group.
 fn start_joiner(group: &mut Group, id: u64) {
     let voters: Vec<u64> = group.members.keys().copied().collect();
-    group.start(joiner_state(id, &voters, &BTreeMap::new()).expect("encoding should succeed"));
+    group.start(joiner_state(id, &voters, &BTreeMap::new()));
 }
 
 fn add_voter(group: &mut Group, leader: u64, id: u64) {

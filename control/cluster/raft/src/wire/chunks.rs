@@ -3,9 +3,9 @@
 //! The chunks of a transfer arrive in order on one stream. Each carries the SHA-256 digest of the complete message,
 //! which is verified after reassembly.
 
+use minicbor::{Decode, Encode};
 use protobuf::Message as _;
 use raft::eraftpb::Message;
-use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 /// Maximum payload of one chunk, in bytes.
@@ -39,23 +39,25 @@ pub enum ChunkError {
     Changed { bytes: u64 },
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Encode, Decode)]
 struct Chunk<'a> {
+    #[n(0)]
     transfer: u64,
     /// Byte offset of this chunk within the message.
+    #[n(1)]
     at: u64,
     /// Size of the complete message in bytes.
+    #[n(2)]
     whole: u64,
+    #[cbor(n(3), with = "minicbor::bytes")]
     digest: [u8; 32],
+    #[cbor(b(4), with = "minicbor::bytes")]
     bytes: &'a [u8],
 }
 
 /// Splits `message` into encoded chunks. The ID `transfer` must differ from that of the previous transfer on the same
 /// stream. Fails if the message exceeds [`MAX_WHOLE_BYTES`].
-pub fn split(
-    message: &Message,
-    transfer: u64,
-) -> Result<impl Iterator<Item = Result<Vec<u8>, ChunkError>> + use<>, ChunkError> {
+pub fn split(message: &Message, transfer: u64) -> Result<impl Iterator<Item = Vec<u8>> + use<>, ChunkError> {
     let size = u64::from(message.compute_size());
     if size > MAX_WHOLE_BYTES as u64 {
         return Err(ChunkError::TooLarge { bytes: size });
@@ -69,9 +71,7 @@ pub fn split(
         let bytes = whole.get(at..whole.len().min(at + CHUNK_BYTES)).filter(|bytes| !bytes.is_empty())?;
         let chunk = Chunk { transfer, at: at as u64, whole: whole.len() as u64, digest, bytes };
         at += bytes.len();
-        let malformed =
-            |error: postcard::Error| ChunkError::Malformed { bytes: bytes.len(), reason: error.to_string() };
-        Some(postcard::to_stdvec(&chunk).map_err(malformed))
+        Some(mesh_encoding::encode(&chunk))
     }))
 }
 
@@ -101,7 +101,7 @@ impl ChunkAssembler {
             return Err(malformed("the chunk exceeds the size limit".to_owned()));
         }
         let Chunk { transfer, at, whole, digest, bytes } =
-            postcard::from_bytes(chunk).map_err(|error| malformed(error.to_string()))?;
+            mesh_encoding::decode(chunk).map_err(|error| malformed(error.to_string()))?;
         if whole > MAX_WHOLE_BYTES as u64 {
             return Err(ChunkError::TooLarge { bytes: whole });
         }
@@ -138,10 +138,7 @@ mod tests {
     }
 
     fn chunks(bytes: usize, transfer: u64) -> Vec<Vec<u8>> {
-        split(&message(bytes), transfer)
-            .expect("value should fit the integer type")
-            .map(|chunk| chunk.expect("encoding should succeed"))
-            .collect()
+        split(&message(bytes), transfer).expect("message should be within the size limit").collect()
     }
 
     fn gather(assembler: &mut ChunkAssembler, chunks: &[Vec<u8>]) -> Result<Option<Message>, ChunkError> {
@@ -194,7 +191,7 @@ mod tests {
         let large = vec![0; CHUNK_BYTES + OVERHEAD + 1];
         assert!(matches!(assembler.push(&large), Err(ChunkError::Malformed { .. })));
         let chunk = Chunk { transfer: 1, at: 0, whole: u64::MAX, digest: [0; 32], bytes: &[1] };
-        let chunk = postcard::to_stdvec(&chunk).expect("encoding should succeed");
+        let chunk = mesh_encoding::encode(&chunk);
         assert_eq!(assembler.push(&chunk), Err(ChunkError::TooLarge { bytes: u64::MAX }));
     }
 }

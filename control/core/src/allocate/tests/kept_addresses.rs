@@ -49,7 +49,7 @@ fn ip_of_ended_task_stays_reserved_except_in_ingress_network() {
     }
     let assigned = &cluster.agent(NodeId::from_bits(1)).set().kept_addresses;
     assert_eq!(*assigned, vec![((endpoint.network, endpoint.address), web)].into());
-    assert_eq!(kept(&Store::from_snapshot(&cluster.store.to_snapshot().unwrap()).unwrap()), [3]);
+    assert_eq!(kept(&Store::from_snapshot(&cluster.store.to_snapshot()).unwrap()), [3]);
 }
 
 #[test]

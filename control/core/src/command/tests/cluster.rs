@@ -145,3 +145,36 @@ fn cluster_update_rejects_stale_version_or_changed_data_path_port() {
     assert_eq!((cluster.worker_token.expose(), cluster.manager_token.expose()), ("new", "manager"));
     assert_eq!(cluster.unlock_key.expose(), "SWMKEY-1-other");
 }
+
+/// Returns a join request for node `number`, whose meshd supports the cluster versions from `min` to `max`.
+fn supporting(number: u32, min: u16, max: u16) -> JoinNode {
+    let mut request = join_request(number);
+    request.description.versions = crate::version::VersionRange { min, max };
+    request
+}
+
+#[test]
+fn upgrade_is_finalized_only_when_every_node_supports_it() {
+    let mut fixture = Fixture { store: Store::default(), entropy: Seeded(3) };
+    let init = InitCluster { node: supporting(1, 1, 1), ..init_request() };
+    fixture.apply(&init_cluster(&fixture.store, init, AT, &mut Seeded(1)).unwrap());
+    assert_eq!(finalize_upgrade(&fixture.store, AT).unwrap().writes, []);
+    for request in [supporting(2, 1, 3), supporting(3, 1, 1)] {
+        fixture.apply(&join_node(&fixture.store, request, AT).unwrap());
+    }
+    let refusal = finalize_upgrade(&fixture.store, AT).unwrap_err().to_string();
+    assert!(refusal.contains("do not support cluster version 2: n1, n3."), "{refusal}");
+
+    fixture.apply(&leave_cluster(&fixture.store, NodeId::from_bits(3), false, &NONE_REACHABLE, AT).unwrap());
+    fixture.apply(&rejoin_node(&fixture.store, supporting(1, 1, 2), &NONE_REACHABLE, AT).unwrap());
+    fixture.apply(&finalize_upgrade(&fixture.store, AT).unwrap());
+    assert_eq!(fixture.store.cluster_version(), 2);
+
+    for (request, advice) in
+        [(supporting(4, 1, 1), "install a newer"), (supporting(4, 3, 4), "install an older")]
+    {
+        let refusal = join_node(&fixture.store, request, AT).unwrap_err().to_string();
+        assert!(refusal.contains("cluster version 2") && refusal.contains(advice), "{refusal}");
+    }
+    assert!(rejoin_node(&fixture.store, supporting(3, 1, 1), &NONE_REACHABLE, AT).is_err());
+}

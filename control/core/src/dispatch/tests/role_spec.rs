@@ -80,7 +80,12 @@ fn new_root_certificate_reaches_all_nodes() {
     });
     let roles = [Role::Manager, Role::Worker, Role::Worker];
     for (changes, role) in received.iter().zip(roles) {
-        let expected = NodeRoleSpec { role, trust: root.trust.clone(), signer: root.signer };
+        let expected = NodeRoleSpec {
+            role,
+            trust: root.trust.clone(),
+            signer: root.signer,
+            cluster_version: cluster.store.cluster_version(),
+        };
         assert_eq!(changes.role_spec.as_ref(), Some(&expected));
     }
     let received = changes_caused_by(&mut cluster, |cluster| {

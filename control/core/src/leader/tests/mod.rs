@@ -191,7 +191,7 @@ fn tasks_with_large_specs_are_created_in_several_transactions() {
     let batch = commit(&mut leader, &mut store, &made, now, &mut entropy).propose;
     assert_eq!(batch.len(), 4);
     for transaction in batch {
-        assert!(transaction.to_bytes().unwrap().len() < 2 << 20);
+        assert!(transaction.to_bytes().len() < 2 << 20);
     }
 }
 

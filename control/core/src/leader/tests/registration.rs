@@ -201,3 +201,25 @@ fn two_nodes_can_swap_data_path_addresses() {
         assert_eq!((status.state, status.data_path_addr), (NodeState::Ready, addr));
     }
 }
+
+#[test]
+fn finalized_version_reaches_every_node() {
+    let mut cluster = VirtualCluster::new(2, 1);
+    let next = cluster.store.cluster_version() + 1;
+    for number in [1, 2] {
+        cluster.describe(node(number), |reported| reported.versions.max = next);
+    }
+    cluster.run_for(SOON);
+    cluster.commit(&crate::command::finalize_upgrade(&cluster.store, cluster.now).unwrap()).unwrap();
+    cluster.run_for(SOON);
+    assert_eq!(cluster.agent(node(2)).set().role_spec.cluster_version, next);
+}
+
+#[test]
+fn node_with_unsupported_version_gets_no_session() {
+    let store = VirtualCluster::new(1, 1).store;
+    let crate::command::JoinNode { mut description, addr, .. } = crate::testing::join_request(2);
+    description.versions.min = store.cluster_version() + 1;
+    let refusal = super::super::registration::Registration::new(&store, description, addr, addr).unwrap_err();
+    assert!(matches!(refusal, crate::refusal::Refusal::UnsupportedVersion(_)), "{refusal}");
+}

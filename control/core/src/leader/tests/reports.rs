@@ -104,7 +104,7 @@ fn oversized_container_id_does_not_inflate_raft_proposal() {
     let statuses = store.service_tasks(service).map(running).collect();
     let event = Event::Statuses { node: node(1), session: SEVEN, number: 1, statuses };
     let actions = leader.step(event, now, &mut entropy);
-    let bytes = actions.propose.iter().map(|transaction| transaction.to_bytes().unwrap().len());
+    let bytes = actions.propose.iter().map(|transaction| transaction.to_bytes().len());
     assert!(bytes.sum::<usize>() < 16 << 10);
     settle(&mut leader, &mut store, actions, now, &mut entropy);
     assert!(store.service_tasks(service).all(|task| task.status.state == TaskState::Running));

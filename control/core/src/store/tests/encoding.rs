@@ -4,6 +4,7 @@ use proptest::collection::vec;
 use proptest::sample::Index;
 
 use super::*;
+use crate::version::NeedsUpgrade;
 
 #[test]
 fn digest_of_store_differs_if_objects_or_versions_or_id_counters_differ() {
@@ -32,7 +33,7 @@ fn digest_of_empty_store_is_constant() {
     assert_eq!(empty, Store { index: 9, ..Store::default() }.digest());
     assert_eq!(
         &empty[..4],
-        &[0x86, 0x67, 0xe7, 0x18],
+        &[0x51, 0xcf, 0xa3, 0x2f],
         "changing the digest breaks clusters with mixed versions"
     );
 }
@@ -50,10 +51,10 @@ fn snapshot_round_trip_restores_objects_and_indexes() {
     apply(&mut store, vec![Write::Put { object: ended.into(), expect: Expect::Any }]).unwrap();
     add_task(&mut store, 5, 2, "10.0.1.9");
     add_task(&mut store, 4, 3, "10.0.1.8");
-    let bytes = store.to_snapshot().unwrap();
+    let bytes = store.to_snapshot();
     let mut restored = Store::from_snapshot(&bytes).unwrap();
     assert_eq!((restored.digest(), restored.index()), (store.digest(), store.index()));
-    assert_eq!(restored.to_snapshot().unwrap(), bytes);
+    assert_eq!(restored.to_snapshot(), bytes);
     assert_eq!(restored.next_endpoint(), store.next_endpoint());
     for endpoint in [1, 3] {
         let again = task(&store, 6, endpoint, "10.0.1.7");
@@ -64,36 +65,32 @@ fn snapshot_round_trip_restores_objects_and_indexes() {
     create(&mut store, next).unwrap();
     assert_eq!(restored.digest(), store.digest());
     assert_eq!(
-        Store::from_snapshot(&Store::default().to_snapshot().unwrap()).unwrap().digest(),
+        Store::from_snapshot(&Store::default().to_snapshot()).unwrap().digest(),
         Store::default().digest()
     );
 }
 
-#[test]
-fn snapshot_in_previous_format_is_readable() {
-    let (store, _) = small_store();
-    let bytes = store.to_snapshot().unwrap();
-    let before = [&3_u16.to_le_bytes(), bytes[2..].strip_suffix(&[0]).unwrap()].concat();
-    assert_eq!(Store::from_snapshot(&before).unwrap().digest(), store.digest());
+/// Returns the encoded struct `valid` with an additional field of cluster version 999.
+fn with_newer_field(valid: &[u8]) -> Vec<u8> {
+    let field = mesh_encoding::encode(&minicbor::data::Tagged::<60_999, _>::new(true));
+    // The first byte is the header of a CBOR array, which includes the number of items.
+    [&[valid[0] + 1], &valid[1..], &field].concat()
 }
 
 #[test]
 fn unsupported_or_corrupt_snapshot_is_rejected() {
     let (store, _) = small_store();
-    let bytes = store.to_snapshot().unwrap();
-    let newer = [&7_u16.to_le_bytes(), &bytes[2..]].concat();
-    let refusal = Store::from_snapshot(&newer).unwrap_err();
-    assert_eq!(
-        refusal.to_string(),
-        "format version 7 is too new (the latest supported version is 4); upgrade meshd"
+    let bytes = store.to_snapshot();
+    let refusal = Store::from_snapshot(&with_newer_field(&bytes)).unwrap_err().to_string();
+    assert!(
+        refusal.starts_with("the data requires cluster version 999, but this meshd supports"),
+        "{refusal}"
     );
-    let older = [&1_u16.to_le_bytes(), &bytes[2..]].concat();
-    assert!(matches!(Store::from_snapshot(&older), Err(DecodeError::Older { found: 1, known: 3 })));
     for short in [0, 1, 2, bytes.len() / 2, bytes.len() - 1] {
         assert!(Store::from_snapshot(&bytes[..short]).is_err(), "{short} bytes");
     }
     assert!(Store::from_snapshot(&[bytes.as_slice(), &[0]].concat()).is_err(), "trailing bytes are rejected");
-    let index_bytes = 3;
+    let index_bytes = 2;
     for at in index_bytes..bytes.len() {
         let mut flipped = bytes.clone();
         flipped[at] ^= 1;
@@ -112,15 +109,17 @@ fn transaction_decoder_accepts_valid_bytes_and_rejects_invalid_bytes() {
         Write::Delete { key: Key::Node(NodeId::from_bits(2)), expect: Expect::Version(3) },
     ];
     let transaction = Transaction { at: AT, writes };
-    let bytes = transaction.to_bytes().unwrap();
+    let bytes = transaction.to_bytes();
     assert_eq!(Transaction::from_bytes(&bytes), Ok(transaction));
     assert!(matches!(Transaction::from_bytes(&bytes[..9]), Err(DecodeError::Damaged { .. })));
-    assert!(matches!(Transaction::from_bytes(&[9, 9, 9]), Err(DecodeError::Newer { found: 0x0909, .. })));
+    assert_eq!(Transaction::from_bytes(&with_newer_field(&bytes)), Err(DecodeError::Newer { required: 999 }));
+    assert!(NeedsUpgrade::check(&with_newer_field(&bytes), 998).is_err());
+    assert_eq!(NeedsUpgrade::check(&with_newer_field(&bytes), 999), Ok(()));
     let large = vec![0; TRANSACTION_MAX + 1];
     assert!(matches!(Transaction::from_bytes(&large), Err(DecodeError::TooLarge { .. })));
     // Build a log entry whose length prefix is far larger than the entry itself. Decoding must fail without a large
     // allocation.
-    let lying = [&TRANSACTION_FORMAT.to_le_bytes()[..], &[0, 0xff, 0xff, 0xff, 0xff, 0x0f]].concat();
+    let lying = [0x82, 0, 0x9a, 0xff, 0xff, 0xff, 0xff];
     assert!(matches!(Transaction::from_bytes(&lying), Err(DecodeError::Damaged { .. })));
 }
 
@@ -128,48 +127,40 @@ fn transaction_decoder_accepts_valid_bytes_and_rejects_invalid_bytes() {
 fn log_entry(store: &Store) -> Vec<u8> {
     let create = Write::create(task(store, 1, 1, "10.0.1.9").into());
     let writes = vec![create, Write::update(Object::Service(web(store)))];
-    Transaction { at: AT, writes }.to_bytes().unwrap()
+    Transaction { at: AT, writes }.to_bytes()
 }
 
-/// Returns two corrupted versions of `valid`, an encoded snapshot or log entry. The first keeps only the leading format
-/// version number, followed by the random bytes `noise`. The second is `valid` with `noise` written over it at offset
-/// `at`.
+/// Returns two corrupted versions of `valid`, an encoded snapshot or log entry. The first keeps only the first byte,
+/// followed by the random bytes `noise`. The second is `valid` with `noise` written over it at offset `at`.
 ///
 /// Decoding pure noise usually fails in the first few fields, so the second version is needed to reach the later
 /// fields.
 fn with_noise(valid: &[u8], noise: &[u8], at: Index) -> [Vec<u8>; 2] {
-    let (format, body) = valid.split_at(size_of::<u16>());
+    let (head, body) = valid.split_at(1);
     let (before, rest) = body.split_at(at.index(body.len()));
     let after = rest.get(noise.len()..).unwrap_or_default();
-    [[format, noise].concat(), [format, before, noise, after].concat()]
+    [[head, noise].concat(), [head, before, noise, after].concat()]
 }
 
 proptest! {
     #![proptest_config(crate::testing::cases(512))]
 
-    /// Decoding corrupted snapshots and log entries never panics. Any error must be `Damaged`, which proves that the
-    /// input passed the version check and reached the decoder.
+    /// Decoding corrupted snapshots and log entries never panics.
     #[test]
     fn decoding_arbitrary_bytes_never_panics(
         noise in prop_oneof![vec(any::<u8>(), 0..4), vec(any::<u8>(), 0..400)],
         at: Index,
     ) {
         let (store, _) = small_store();
-        for bytes in with_noise(&store.to_snapshot().unwrap(), &noise, at) {
-            match Store::from_snapshot(&bytes) {
-                Ok(read) => prop_assert_eq!(read.digest(), store.digest()),
-                Err(error) => prop_assert!(matches!(error, DecodeError::Damaged { .. }), "{error}"),
+        for bytes in with_noise(&store.to_snapshot(), &noise, at) {
+            if let Ok(read) = Store::from_snapshot(&bytes) {
+                prop_assert_eq!(read.digest(), store.digest());
             }
         }
         for bytes in with_noise(&log_entry(&store), &noise, at) {
-            match Transaction::from_bytes(&bytes) {
-                Ok(transaction) => {
-                    let mut changed = store.clone();
-                    if apply(&mut changed, transaction.writes).is_err() {
-                        prop_assert_eq!(changed.digest(), store.digest());
-                    }
-                }
-                Err(error) => prop_assert!(matches!(error, DecodeError::Damaged { .. }), "{error}"),
+            let mut changed = store.clone();
+            if Transaction::from_bytes(&bytes).is_ok_and(|it| apply(&mut changed, it.writes).is_err()) {
+                prop_assert_eq!(changed.digest(), store.digest());
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Tests for applying transactions, looking up objects and keeping replicas identical.
 
 mod encoding;
+mod fixtures;
 mod integrity;
 mod secrets_and_configs;
 
@@ -365,7 +366,7 @@ proptest! {
             prop_assert_eq!(replica.digest(), store.digest());
             prop_assert_eq!(follower.digest(), store.digest());
             if entropy.below(5) == 0 {
-                replica = Store::from_snapshot(&store.to_snapshot().unwrap()).unwrap();
+                replica = Store::from_snapshot(&store.to_snapshot()).unwrap();
             }
             check_indexes(&store)?;
             check_indexes(&replica)?;
@@ -415,7 +416,7 @@ fn identical_task_specs_are_stored_only_once_in_memory() {
         let transaction = Transaction { at: AT, writes: vec![made] };
         // Encode and decode the transaction as the Raft log does. This gives each task its own copy of the spec, which
         // the store must then deduplicate.
-        let transaction = Transaction::from_bytes(&transaction.to_bytes().unwrap()).unwrap();
+        let transaction = Transaction::from_bytes(&transaction.to_bytes()).unwrap();
         store.apply(store.index() + 1, &transaction).unwrap();
     }
     let shared = |store: &Store| {
@@ -429,5 +430,5 @@ fn identical_task_specs_are_stored_only_once_in_memory() {
     changed.spec.task.force_update = 7;
     let write = Write::update(changed.into());
     store.apply(store.index() + 1, &Transaction { at: AT, writes: vec![write] }).unwrap();
-    assert!(shared(&Store::from_snapshot(&store.to_snapshot().unwrap()).unwrap()));
+    assert!(shared(&Store::from_snapshot(&store.to_snapshot()).unwrap()));
 }

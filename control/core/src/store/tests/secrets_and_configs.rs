@@ -112,11 +112,11 @@ fn secrets_and_configs_can_be_snapshotted_replayed_and_reverted() {
     let writes =
         vec![Write::create(secret.into()), Write::create(config.into()), put(with_both(&store, 1, 2))];
     let transaction = Transaction { at: AT, writes };
-    let transaction = Transaction::from_bytes(&transaction.to_bytes().unwrap()).unwrap();
+    let transaction = Transaction::from_bytes(&transaction.to_bytes()).unwrap();
     let (before, index) = (store.index(), store.index() + 1);
     let changes = store.apply(index, &transaction).unwrap();
     assert_ne!(store.digest(), empty.digest());
-    let restored = Store::from_snapshot(&store.to_snapshot().unwrap()).unwrap();
+    let restored = Store::from_snapshot(&store.to_snapshot()).unwrap();
     assert_eq!(restored.digest(), store.digest());
     let found: &Arc<Secret> = restored.secrets().by_name("KEY").unwrap();
     assert_eq!((found.spec.data.expose(), found.meta.version), (&b"key"[..], index));

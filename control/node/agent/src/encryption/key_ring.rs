@@ -8,27 +8,29 @@ use std::time::Duration;
 use mesh_core::time::Timestamp;
 use mesh_encryption::{PrivateKey, PublicKey};
 use mesh_identity::files::write_private;
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 
 /// This node's current and previous private key.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Encode, Decode)]
 pub struct KeyRing {
     /// This node's private keys, newest first. The list has at most two entries.
+    #[n(0)]
     pub keys: Vec<PrivateKey>,
     /// Time at which this node first learned that the managers are distributing this node's newest public key to other
     /// nodes.
+    #[n(1)]
     distributed_since: Option<Timestamp>,
 }
 
 impl KeyRing {
     /// Reads a key ring. Returns `None` if the file is missing, unreadable or invalid.
     pub fn load(path: &Path) -> Option<Self> {
-        postcard::from_bytes(&std::fs::read(path).ok()?).ok()
+        mesh_encoding::decode(&std::fs::read(path).ok()?).ok()
     }
 
     /// Replaces the file at `path` with this key ring. Fails if it cannot be written.
     pub fn store(&self, path: &Path) -> io::Result<()> {
-        write_private(path, &postcard::to_stdvec(self).map_err(io::Error::other)?)
+        write_private(path, &mesh_encoding::encode(self))
     }
 
     /// Returns a key ring with a new key that is generated from `random`. The current key becomes the previous key.

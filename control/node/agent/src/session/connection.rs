@@ -144,7 +144,7 @@ impl<'a> Connection<'a> {
                 _ = timers.description_refresh.tick(), if self.refresh.is_empty() => {
                     self.refresh.spawn_blocking_on(describe, &priority::normal());
                 }
-                Ok(()) = addresses.changed() => send(&to, self.hello(None)?).await?,
+                Ok(()) = addresses.changed() => send(&to, self.hello(None)).await?,
                 _ = timers.ports.tick(), if self.refresh.is_empty() => self.scan_ports(),
             }
         }
@@ -172,7 +172,7 @@ impl<'a> Connection<'a> {
         let held = self.keeper.digest_client.digest().await;
         let held = self.keeper.cursor.open(held);
         let (to, queue) = mpsc::channel(16);
-        send(&to, self.hello(held)?).await?;
+        send(&to, self.hello(held)).await?;
         let answered = timeout(SESSION_TIMEOUT, client.session(ReceiverStream::new(queue))).await;
         let silent = |_| SessionError::Silent { after: SESSION_TIMEOUT };
         let answered = answered.map_err(silent)?;
@@ -200,14 +200,14 @@ impl<'a> Connection<'a> {
         }
     }
 
-    fn hello(&self, held: Option<AssignmentDigest>) -> Result<agent_message::Kind, SessionError> {
+    fn hello(&self, held: Option<AssignmentDigest>) -> agent_message::Kind {
         let addresses = *self.keeper.settings.addresses.borrow();
-        Ok(agent_message::Kind::Hello(Hello {
-            description: Some(envelope::seal("the node's description", &self.described)?),
+        agent_message::Kind::Hello(Hello {
+            description: Some(envelope::seal(&self.described)),
             advertise_addr: addresses.advertise.to_string(),
             data_path_addr: addresses.data_path.to_string(),
             held: held.map(digest_to_proto),
-        }))
+        })
     }
 
     /// Sends the node description `node` to the manager if it differs from the last description sent.
@@ -220,7 +220,7 @@ impl<'a> Connection<'a> {
             return Ok(());
         }
         self.described = node;
-        send(to, self.hello(None)?).await
+        send(to, self.hello(None)).await
     }
 
     fn scan_ports(&mut self) {
@@ -289,14 +289,14 @@ impl<'a> Connection<'a> {
     async fn report(&self, to: &ManagerSender) -> Result<(), SessionError> {
         let outbox = &self.keeper.settings.outbox;
         if let Some((number, statuses)) = outbox.report() {
-            let statuses = Some(envelope::seal("task statuses", &statuses)?);
+            let statuses = Some(envelope::seal(&statuses));
             send(to, agent_message::Kind::Statuses(Statuses { number, statuses })).await?;
         }
         if let Some(reason) = outbox.take_unschedulable_reason() {
             send(to, agent_message::Kind::Unschedulable(Unschedulable { reason })).await?;
         }
         if let Some(nodes) = outbox.take_reachable() {
-            let nodes = Some(envelope::seal("reachable nodes", &nodes)?);
+            let nodes = Some(envelope::seal(&nodes));
             send(to, agent_message::Kind::Reachable(Reachable { nodes })).await?;
         }
         match outbox.take_applied() {

@@ -33,7 +33,6 @@ pub struct TaskRecord {
     /// The result of [`crate::Runtime::prepare`].
     pub prepared: PreparedTask,
     /// The ID and configuration of the task's image. The image's layers are stored by the Docker Engine.
-    #[serde(default)]
     pub image: Image,
     /// The time at which the task was prepared.
     pub created: Timestamp,

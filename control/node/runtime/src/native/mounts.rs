@@ -31,7 +31,6 @@ pub struct TaskMount {
     pub read_only: bool,
     pub source: TaskSource,
     /// Propagation type of a bind mount.
-    #[serde(default)]
     pub propagation: Propagation,
 }
 
@@ -65,7 +64,6 @@ pub struct TaskVolume {
     /// mounted in the task.
     pub device: Option<Device>,
     /// The path to mount instead of the whole volume, relative to the volume's root.
-    #[serde(default)]
     pub subpath: Option<String>,
 }
 

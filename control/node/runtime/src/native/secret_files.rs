@@ -13,7 +13,7 @@ use crate::task::TaskFile;
 /// the shim has already exited, because the shim reports its own error.
 pub fn send(files: &[TaskFile], mut to: impl Write) -> io::Result<()> {
     let files: Vec<_> = files.iter().map(|file| (&file.target, &file.data)).collect();
-    let bytes = Zeroizing::new(postcard::to_stdvec(&files).map_err(io::Error::other)?);
+    let bytes = Zeroizing::new(mesh_encoding::encode(&files));
     match to.write_all(&bytes) {
         Err(error) if matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) => {
             Ok(())
@@ -26,7 +26,7 @@ pub fn send(files: &[TaskFile], mut to: impl Write) -> io::Result<()> {
 pub fn receive(mut from: impl Read) -> io::Result<Vec<TaskFile>> {
     let mut bytes = Zeroizing::new(Vec::new());
     from.read_to_end(&mut bytes)?;
-    let files: Vec<(FileTarget, Data)> = postcard::from_bytes(&bytes).map_err(io::Error::other)?;
+    let files: Vec<(FileTarget, Data)> = mesh_encoding::decode(&bytes).map_err(io::Error::other)?;
     Ok(files.into_iter().map(|(target, data)| TaskFile { target, data }).collect())
 }
 

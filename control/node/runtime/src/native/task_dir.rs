@@ -46,12 +46,8 @@ pub struct TaskRecord {
     pub image: Image,
     /// The cgroup of the task's container.
     pub cgroup: TaskCgroup,
-    /// Settings for the OCI runtime. They are empty if the task was started by an older meshd that did not use an OCI
-    /// runtime.
-    #[serde(default)]
     pub oci: OciSettings,
     /// The task's mounts, with parents before their children.
-    #[serde(default)]
     pub mounts: Vec<TaskMount>,
     /// Directory that contains the `upper`, `work` and `root` directories of the task's overlay file system.
     pub overlay: PathBuf,
@@ -270,11 +266,11 @@ fn write_via<T: Serialize>(temp_path: &Path, path: &Path, value: &T) -> Result<(
 mod tests {
     use super::*;
 
-    /// Parses a `TaskRecord` that an older meshd wrote. If this test fails after a field was added, give the field a
-    /// serde default. The test also protects the Docker runtime's records, because they embed [`TaskLaunch`] too.
+    /// If this test fails after a field was added, give the field a serde default. The test also protects the Docker
+    /// runtime's records, because they embed [`TaskLaunch`] too.
     #[test]
-    fn task_record_written_by_older_version_is_readable() {
-        let record: TaskRecord = serde_json::from_str(include_str!("task_dir/earlier_launch.json")).unwrap();
+    fn task_record_of_first_release_is_readable() {
+        let record: TaskRecord = serde_json::from_str(include_str!("task_dir/record-0.2.0.json")).unwrap();
         assert_eq!((record.format, record.launch.networks.len()), (FORMAT, 2));
     }
 }

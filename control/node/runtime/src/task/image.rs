@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
     /// The image ID, or `None` for a built-in image.
-    #[serde(default)]
     pub id: Option<Digest>,
     /// Directories of the layers, topmost first. Empty with the Docker runtime.
     pub layers: Vec<PathBuf>,
@@ -33,20 +32,15 @@ pub struct ImageConfig {
     /// Working directory, empty for `/`.
     pub working_dir: String,
     /// Paths at which each task gets an anonymous volume.
-    #[serde(default)]
     pub volumes: Vec<String>,
     /// Ports that the program listens on, such as `80/tcp`.
-    #[serde(default)]
     pub exposed_ports: Vec<String>,
     /// Labels that the image's containers inherit.
-    #[serde(default)]
     pub labels: BTreeMap<String, String>,
     /// Number of the stop signal.
-    #[serde(default)]
     pub stop_signal: Option<i32>,
     /// The health check that the image defines. For an image that is built into meshd, call [`Image::health_config`]
     /// instead of reading this field. The check of such an image depends on the task's arguments and environment.
-    #[serde(default)]
     pub health: HealthConfig,
 }
 

@@ -91,12 +91,6 @@ fn run(dir: &TaskDir, is_probe: bool) -> Result<i32, RuntimeError> {
     let command: ExecCommand = serde_json::from_slice(text.as_encoded_bytes())
         .map_err(RuntimeError::io("parse the command to run for task", dir.path()))?;
     let (record, pidfd) = running_task(dir)?;
-    if record.oci.runtime.as_os_str().is_empty() {
-        return Err(RuntimeError::start(
-            Origin::Task,
-            "cannot run a command because an older meshd started this task; replace the task",
-        ));
-    }
     // Check the task's process limit explicitly. The kernel does not enforce it for a process that is moved into the
     // cgroup.
     let at_limit = || RuntimeError::start(Origin::Task, "the task has reached its process limit");

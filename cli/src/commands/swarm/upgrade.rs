@@ -1,0 +1,61 @@
+//! The `meshctl swarm upgrade` commands, which show and complete a rolling upgrade of meshd.
+
+use clap::Subcommand;
+use mesh_api::mesh::{NodeVersions, UpgradeStatus};
+
+use crate::client::Client;
+use crate::error::CliError;
+use crate::output::Output;
+use crate::output::list::{ListArgs, Listing, Row};
+
+/// Subcommands of `meshctl swarm upgrade`.
+#[derive(Debug, Subcommand)]
+pub enum Verb {
+    /// Show the cluster version and the versions that each node supports
+    #[command(after_help = "Examples:\n  meshctl swarm upgrade status")]
+    Status {
+        /// Format output as 'json' or using a Go template
+        #[arg(long, value_name = "FORMAT")]
+        format: Option<String>,
+    },
+    /// Raise the cluster version after all nodes have been upgraded. Nodes cannot be downgraded afterwards
+    #[command(after_help = "Examples:\n  meshctl swarm upgrade finalize")]
+    Finalize,
+}
+
+const ENDPOINT: &str = "/mesh/v1/upgrade";
+
+const FIELDS: &[(&str, &str)] = &[
+    ("Hostname", "HOSTNAME"),
+    ("EngineVersion", "ENGINE VERSION"),
+    ("Supported", "SUPPORTED VERSIONS"),
+    ("ClusterVersion", "CLUSTER VERSION"),
+];
+const COLUMNS: &[&str] = &["Hostname", "EngineVersion", "Supported", "ClusterVersion"];
+
+/// Runs the selected subcommand.
+pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(), CliError> {
+    let UpgradeStatus { cluster_version: before, nodes } = client.http().get(ENDPOINT).await?;
+    match verb {
+        Verb::Status { format } => {
+            let rows = nodes.into_iter().map(|node| row(node, before)).collect();
+            Listing { fields: FIELDS, columns: COLUMNS, rows }
+                .show(&ListArgs { format, ..ListArgs::default() }, output)
+        }
+        Verb::Finalize => {
+            let UpgradeStatus { cluster_version: after, .. } =
+                client.http().post(&format!("{ENDPOINT}/finalize"), &()).await?;
+            Ok(output.line(&if after == before {
+                format!("The cluster already runs at version {after}, and no node supports a later version.")
+            } else {
+                format!("Raised the cluster version from {before} to {after}.")
+            })?)
+        }
+    }
+}
+
+fn row(versions: NodeVersions, cluster_version: u16) -> Row {
+    let NodeVersions { node, engine_version, min_cluster_version: min, max_cluster_version: max } = versions;
+    let supported = if min == max { min.to_string() } else { format!("{min}-{max}") };
+    Row::new(FIELDS, [node, engine_version, supported, cluster_version.to_string()])
+}

@@ -1,0 +1,43 @@
+//! Handlers that report and raise the cluster's version. See [`mesh_core::version`].
+
+use axum::Json;
+use axum::extract::State;
+use mesh_api::mesh::{NodeVersions, UpgradeStatus};
+use mesh_core::command::finalize_upgrade;
+use mesh_core::object::{Node, NodeState};
+use mesh_core::store::Store;
+use mesh_rpc::clock::now;
+
+use super::Api;
+use super::change::commit;
+use super::error::ApiError;
+
+/// Handles `GET /mesh/v1/upgrade`.
+///
+/// Returns the cluster's `UpgradeStatus`.
+pub async fn status(State(api): State<Api>) -> Result<Json<UpgradeStatus>, ApiError> {
+    Ok(Json(show(&api.backend.manager()?.read().await?)))
+}
+
+/// Handles `POST /mesh/v1/upgrade/finalize`.
+///
+/// Raises the cluster version to the highest version that all nodes support, and returns the new `UpgradeStatus`. Does
+/// nothing if no node supports a higher version. Fails if only some nodes do.
+pub async fn finalize(State(api): State<Api>) -> Result<Json<UpgradeStatus>, ApiError> {
+    let replicated = api.backend.manager()?;
+    commit(replicated.as_ref(), |store, _| Ok(((), finalize_upgrade(store, now())?))).await?;
+    Ok(Json(show(&replicated.store())))
+}
+
+fn show(store: &Store) -> UpgradeStatus {
+    let versions = |Node { description, .. }: &Node| NodeVersions {
+        node: description.hostname.clone(),
+        engine_version: description.engine_version.clone(),
+        min_cluster_version: description.versions.min,
+        max_cluster_version: description.versions.max,
+    };
+    let members = store.nodes().filter(|node| node.status.state != NodeState::Disconnected);
+    let mut nodes: Vec<_> = members.map(|node| versions(node)).collect();
+    nodes.sort_by(|one, other| one.node.cmp(&other.node));
+    UpgradeStatus { cluster_version: store.cluster_version(), nodes }
+}

@@ -1,0 +1,69 @@
+//! Tests that the bytes that each release wrote still decode, and encode to the same bytes again.
+//!
+//! The bytes are in `tests/formats/VERSION`. `make fixtures` writes them for the current version.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use super::*;
+use crate::assignment::AssignmentSet;
+use crate::content::{ContentSpec, Data};
+use crate::id::SecretKind;
+use crate::spec::{FileTarget, SecretReference};
+use crate::testing::{VirtualCluster, volume};
+
+/// Writes the state of a cluster that has updated a service with a network, a port, a volume and a secret.
+fn write_fixtures(release: &Path) {
+    let mut cluster = VirtualCluster::new(2, 1);
+    let network = cluster.create_network(network_spec("net")).unwrap();
+    let key = ContentSpec { name: "key".parse().unwrap(), labels: [].into(), data: Data::new(*b"data") };
+    let secret = cluster.create_content::<SecretKind>(key).unwrap();
+    let file = FileTarget { path: "key".to_owned(), uid: "0".to_owned(), gid: "0".to_owned(), mode: 0o400 };
+    let mut spec = service_spec("web", 3);
+    spec.task.networks.push(NetworkAttachment { network, aliases: vec!["www".to_owned()] });
+    spec.task.container.secrets.push(SecretReference { secret, name: "key".to_owned(), file });
+    spec.task.container.options.mounts.push(volume("data"));
+    spec.task.placement.constraints.push("node.labels.zone!=b".parse().unwrap());
+    spec.endpoint.ports.push(published(8080, PublishMode::Ingress));
+    let service = cluster.create_service(spec).unwrap();
+    cluster.run_for(Duration::from_secs(10));
+    cluster.update_service(service, |spec| spec.task.container.env.push("A=1".to_owned())).unwrap();
+    cluster.run_for(Duration::from_mins(1));
+
+    let store = &cluster.store.clone();
+    let task = store.tasks().last().unwrap();
+    let assignments = cluster.agent(task.node.unwrap()).set();
+    let writes = vec![
+        Write::update(Object::Service(store.service(service).unwrap().clone())),
+        Write::Delete { key: Key::Task(task.id), expect: Expect::Any },
+    ];
+    fs::write(release.join("snapshot.cbor"), store.to_snapshot()).unwrap();
+    fs::write(release.join("transaction.cbor"), Transaction { at: AT, writes }.to_bytes()).unwrap();
+    fs::write(release.join("assignments.cbor"), mesh_encoding::encode(&assignments)).unwrap();
+    fs::write(release.join("assignments.sha256"), assignments.digest()).unwrap();
+}
+
+#[test]
+fn state_is_compatible_with_release_fixtures() {
+    let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/formats");
+    if std::env::var_os("MESH_UPDATE_FIXTURES").is_some() {
+        write_fixtures(&releases.join(env!("CARGO_PKG_VERSION")));
+    }
+    for release in fs::read_dir(releases).unwrap() {
+        let release = release.unwrap().path();
+        println!("checking {}", release.display());
+        let read = |name| fs::read(release.join(name)).unwrap();
+        let mut store = Store::from_snapshot(&read("snapshot.cbor")).unwrap();
+        assert_eq!(store.to_snapshot(), read("snapshot.cbor"));
+        assert_eq!(store.find_service("web").unwrap().spec.task.container.env, ["A=1"]);
+
+        let transaction = Transaction::from_bytes(&read("transaction.cbor")).unwrap();
+        assert_eq!(transaction.to_bytes(), read("transaction.cbor"));
+        store.apply(store.index() + 1, &transaction).unwrap();
+
+        let assignments: AssignmentSet = mesh_encoding::decode(&read("assignments.cbor")).unwrap();
+        assert_eq!(mesh_encoding::encode(&assignments), read("assignments.cbor"));
+        assert_eq!(assignments.digest()[..], read("assignments.sha256"));
+    }
+}
