@@ -109,7 +109,8 @@ fn check_run(client: &Client) {
     }
     let mut attached = client.spawn(remove);
     kill(Pid::from_raw(attached.id().try_into().unwrap()), Signal::SIGTERM).unwrap();
-    assert_eq!(attached.wait().unwrap().code(), Some(42));
+    let status = client.lab.wait("the signal to end the container", || attached.try_wait().unwrap());
+    assert_eq!(status.code(), Some(42));
     assert_eq!(client.names(), "");
 
     let mut killed = client.spawn(&format!("{remove} --name orphan"));

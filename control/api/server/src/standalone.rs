@@ -58,6 +58,8 @@ pub struct StandaloneContainers {
     manager: watch::Receiver<Option<Channel>>,
     /// The names of the containers that are being created.
     creating: Arc<Mutex<BTreeSet<String>>>,
+    /// The containers that are being started, with one entry for each start request.
+    starting: watch::Sender<Vec<TaskId>>,
 }
 
 impl StandaloneContainers {
@@ -70,12 +72,32 @@ impl StandaloneContainers {
         manager: watch::Receiver<Option<Channel>>,
         stop: CancellationToken,
     ) -> Self {
-        let containers = Self { runtime, agent, manager, creating: Arc::default() };
+        let containers =
+            Self { runtime, agent, manager, creating: Arc::default(), starting: watch::Sender::default() };
         essential::spawn(
             "container sweep",
             stop.run_until_cancelled_owned(containers.clone().sweep_after_exits()),
         );
         containers
+    }
+
+    /// Starts a container. Fails if the runtime cannot start it. This future must not be cancelled, or
+    /// [`Self::wait_for_start`] never returns.
+    async fn start(&self, id: TaskId) -> Result<u32, RuntimeError> {
+        self.starting.send_modify(|starting| starting.push(id));
+        let started = self.runtime.start(&id).await;
+        self.starting.send_modify(|starting| {
+            if let Some(index) = starting.iter().position(|other| *other == id) {
+                starting.swap_remove(index);
+            }
+        });
+        started
+    }
+
+    /// Waits until no start of the container is in progress.
+    async fn wait_for_start(&self, id: TaskId) {
+        // The channel cannot close, because `self` holds a sender.
+        drop(self.starting.subscribe().wait_for(|starting| !starting.contains(&id)).await);
     }
 
     /// Creates a container without starting it, and returns its ID. Fails if the name is in use, or if the network or the

@@ -28,7 +28,8 @@ pub(super) struct Registration {
 
 impl Registration {
     /// Creates a registration from the description and addresses that a node reported. Truncates `description` to its
-    /// size limits, and fails if the truncated description is invalid or the node does not support the cluster's version.
+    /// size limits, and fails if the truncated description is invalid. Also fails if the node does not support the
+    /// cluster's version.
     pub(super) fn new(
         store: &Store,
         mut description: NodeDescription,

@@ -41,7 +41,16 @@ const EXIT_CODE_NEVER_RAN: i32 = 125;
 /// manager, fails if `name` is an ID prefix that also matches a task in the store.
 pub async fn find(api: &Api, name: &str) -> Result<Option<ExistingTask>, ApiError> {
     let found = containers::find(api, name).await.ok().map(|(_, found)| found);
-    let Some(found) = found.filter(|found| found.launch.standalone.is_some()) else { return Ok(None) };
+    let Some(mut found) = found.filter(|found| found.launch.standalone.is_some()) else { return Ok(None) };
+    // A container's process runs and writes output before the runtime records the start. A client that reacts to that
+    // output, for example with `kill`, must not be told that the container is not running.
+    if found.state == RunState::Prepared
+        && let Ok(containers) = api.backend.standalone()
+    {
+        containers.wait_for_start(found.launch.id).await;
+        let Some(current) = containers.task(found.launch.id).await else { return Ok(None) };
+        found = current;
+    }
     if found.launch.name != name.trim_start_matches('/')
         && let Ok(replicated) = api.backend.manager()
     {
@@ -115,7 +124,7 @@ pub async fn start(
     }
     run_to_completion(async move {
         let id = container.launch.id;
-        let Err(error) = containers.runtime.start(&id).await else { return Ok(StatusCode::NO_CONTENT) };
+        let Err(error) = containers.start(id).await else { return Ok(StatusCode::NO_CONTENT) };
         // The container failed to start. Remove it if it was created with `--rm` and has never run. The second check is
         // needed because the start also fails if a concurrent request has already started the container.
         let is_prepared = containers.task(id).await.is_some_and(|it| it.state == RunState::Prepared);
