@@ -31,7 +31,7 @@ async fn veth_pair_connects_two_namespaces() {
 
     let inside = right_link.link("eth0").await.unwrap();
     assert_eq!((inside.mac, inside.mtu, inside.up, inside.kind), (Some(mac), 1400, true, LinkKind::Veth));
-    assert!(inside.peer_in_other_netns);
+    assert!(inside.peer_netns.is_some());
     assert_eq!(inside.peer, Some(left_link.link("host0").await.unwrap().index));
     assert!(left_link.find_link("eth0").await.unwrap().is_none());
     assert!(right_link.addresses("eth0").await.unwrap().contains(&net("10.9.0.2/24")));
@@ -98,4 +98,26 @@ async fn event_is_emitted_when_link_or_address_is_added() {
     netlink.add_address("br0", net("192.0.2.1/24")).await.unwrap();
     let index = netlink.link("br0").await.unwrap().index;
     while events.next().await != Some(NetEvent::Addresses(index)) {}
+}
+
+#[tokio::test]
+async fn veth_delivers_first_packet_after_it_is_brought_up() {
+    let (host, task) = (Netns::anonymous().unwrap(), Netns::anonymous().unwrap());
+    let (outside, inside) = (Netlink::open(&host).unwrap(), Netlink::open(&task).unwrap());
+    let server = host.run(|| UdpSocket::bind("0.0.0.0:7").unwrap()).unwrap();
+    server.set_read_timeout(Some(crate::traffic::TIMEOUT)).unwrap();
+    let client = task.run(|| UdpSocket::bind("0.0.0.0:0").unwrap()).unwrap();
+    for round in 0..100 {
+        // With equal MAC addresses and without ARP, the datagram is the first packet and nothing retransmits it.
+        let (name, mac) = (&format!("v{round}"), Some(Mac::of_ipv4(Ipv4Addr::new(10, 9, round, 1))));
+        let (here, there) = (VethEnd { name, mac, netns: None }, VethEnd { name, mac, netns: Some(&task) });
+        outside.add_veth(&Veth { here, there, mtu: 1500 }).await.unwrap();
+        outside.add_address(name, net(&format!("10.9.{round}.1/24"))).await.unwrap();
+        inside.add_address(name, net(&format!("10.9.{round}.2/24"))).await.unwrap();
+        inside.disable_arp(name).await.unwrap();
+        inside.set_up(name, true).await.unwrap();
+        outside.set_up(name, true).await.unwrap();
+        client.send_to(b"first", (Ipv4Addr::new(10, 9, round, 1), 7)).unwrap();
+        assert!(server.recv(&mut [0; 8]).is_ok(), "the first packet on {name} was lost");
+    }
 }

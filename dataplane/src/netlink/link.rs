@@ -1,10 +1,12 @@
 //! Netlink operations that create, query, change and delete links.
 
 use std::os::fd::AsRawFd;
+use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use netlink_packet_route::link::{
     InfoData, InfoKind, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage,
+    State,
 };
 use nix::errno::Errno;
 use rtnetlink::{LinkBridge, LinkGetRequest, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan};
@@ -15,6 +17,12 @@ use crate::netns::Netns;
 /// Link group used to delete several links with one request. The value is "mesh" in ASCII
 /// (`ip link show group 1835365224`).
 const DELETE_GROUP: u32 = 0x6d65_7368;
+
+/// Interval between checks of whether the peer of a veth is operational.
+const PEER_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Maximum number of those checks. The kernel delays a change of the operational state by at most one second.
+const PEER_POLLS: u32 = 1000;
 
 /// Device type of a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,12 +58,14 @@ pub struct Link {
     pub up: bool,
     /// Whether the link has carrier. For a veth, this means that its peer is up.
     pub carrier: bool,
+    /// Whether the operational state (RFC 2863) is up. The kernel updates it some time after the carrier.
+    pub operational: bool,
     /// Index of the bridge or bond that this link is a port of.
     pub controller: Option<u32>,
     /// For a veth, the interface index of its peer in the peer's namespace.
     pub peer: Option<u32>,
-    /// Whether this link's veth peer is in a different network namespace.
-    pub peer_in_other_netns: bool,
+    /// ID (`ip netns list-id`) of the network namespace of this link's veth peer, if that is a different namespace.
+    pub peer_netns: Option<i32>,
 }
 
 /// Parameters for one end of a new veth pair.
@@ -176,10 +186,28 @@ impl Netlink {
             .await
     }
 
-    /// Brings a link up or down.
+    /// Brings a link up or down. If the link is a veth whose peer is up, both ends can send when this returns.
     pub async fn set_up(&self, name: &str, up: bool) -> Result<(), NetlinkError> {
-        let action = if up { "bring up" } else { "bring down" };
-        self.change(name, action, |message| if up { message.up() } else { message.down() }).await
+        let (link, action) = (self.link(name).await?, if up { "bring up" } else { "bring down" });
+        self.change_link(&link, action, |message| if up { message.up() } else { message.down() }).await?;
+        if up && link.kind == LinkKind::Veth { self.wait_for_peer(&link).await } else { Ok(()) }
+    }
+
+    /// Waits until the peer of `veth` is operational, unless the peer has no carrier. The end of a pair that came up
+    /// first drops its packets until a kernel work item has activated its queue (`net/core/link_watch.c`).
+    async fn wait_for_peer(&self, veth: &Link) -> Result<(), NetlinkError> {
+        let Some(index) = veth.peer else { return Ok(()) };
+        for _ in 0..PEER_POLLS {
+            let mut request = self.handle.link().get().match_index(index);
+            request.message_mut().attributes.extend(veth.peer_netns.map(LinkAttribute::IfNetnsId));
+            match Self::first_link(request, &format!("the peer of {}", veth.name)).await? {
+                Some(peer) if peer.carrier && !peer.operational => {
+                    tokio::time::sleep(PEER_POLL_INTERVAL).await
+                }
+                _ => break,
+            }
+        }
+        Ok(())
     }
 
     /// Disables ARP on a link.
@@ -233,14 +261,22 @@ impl Netlink {
         action: &str,
         edit: impl FnOnce(LinkMessageBuilder<LinkUnspec>) -> LinkMessageBuilder<LinkUnspec>,
     ) -> Result<(), NetlinkError> {
-        let index = self.link(name).await?.index;
-        let message = edit(LinkMessageBuilder::<LinkUnspec>::new().index(index)).build();
+        self.change_link(&self.link(name).await?, action, edit).await
+    }
+
+    async fn change_link(
+        &self,
+        link: &Link,
+        action: &str,
+        edit: impl FnOnce(LinkMessageBuilder<LinkUnspec>) -> LinkMessageBuilder<LinkUnspec>,
+    ) -> Result<(), NetlinkError> {
+        let message = edit(LinkMessageBuilder::<LinkUnspec>::new().index(link.index)).build();
         self.handle
             .link()
             .set(message)
             .execute()
             .await
-            .map_err(|error| NetlinkError::new(format!("{action} {name}"), error))
+            .map_err(|error| NetlinkError::new(format!("{action} {}", link.name), error))
     }
 }
 
@@ -267,9 +303,10 @@ fn read_link(message: &LinkMessage) -> Link {
         mtu: 0,
         up: message.header.flags.contains(LinkFlags::Up),
         carrier: message.header.flags.contains(LinkFlags::LowerUp),
+        operational: false,
         controller: None,
         peer: None,
-        peer_in_other_netns: false,
+        peer_netns: None,
     };
     for attribute in &message.attributes {
         match attribute {
@@ -278,7 +315,8 @@ fn read_link(message: &LinkMessage) -> Link {
             LinkAttribute::Address(bytes) => link.mac = <[u8; 6]>::try_from(bytes.as_slice()).ok().map(Mac),
             LinkAttribute::Controller(index) => link.controller = (*index != 0).then_some(*index),
             LinkAttribute::Link(index) => link.peer = Some(*index),
-            LinkAttribute::LinkNetNsId(_) => link.peer_in_other_netns = true,
+            LinkAttribute::LinkNetNsId(id) => link.peer_netns = Some(*id),
+            LinkAttribute::OperState(state) => link.operational = *state == State::Up,
             LinkAttribute::LinkInfo(infos) => link.kind = read_kind(infos),
             _ => {}
         }

@@ -21,7 +21,8 @@ fn host(entries: &str) -> Vec<LocalAddress> {
             carrier: true,
             controller: None,
             peer: None,
-            peer_in_other_netns: false,
+            peer_netns: None,
+            operational: true,
         };
         LocalAddress::new(&link, address.parse().unwrap())
     };
