@@ -115,16 +115,14 @@ impl DnsControl {
         Ok(Self { identity, requests, gone: is_gone, published: Arc::default() })
     }
 
-    /// Connects to the running server if it is compatible and uses the address and network namespace from `launch`.
-    /// Otherwise, starts a new server, which replaces the running one. Fails if the new server cannot be started or
-    /// reached.
+    /// Connects to the running server if it is compatible and matches `launch`. Otherwise, starts a new server, which
+    /// replaces the running one. Fails if the new server cannot be started or reached.
     pub async fn adopt_or_spawn(launch: &Launch) -> Result<(Self, Origin), ControlError> {
         match Self::connect(&launch.control).await {
             Ok(running) if launch.matches(&running.identity) => return Ok((running, Origin::Adopted)),
             Ok(other) => tracing::info!(
                 pid = other.pid(),
-                "replacing the existing DNS server because its address or network namespace does not \
-                 match the configuration"
+                "replacing the existing DNS server because its executable, address or network namespace has changed"
             ),
             Err(error) => tracing::info!(%error, "no usable DNS server is running; starting one"),
         }

@@ -73,6 +73,9 @@ pub struct Identity {
     /// Inode number of the network namespace that the server listens in.
     #[n(3)]
     pub netns: u64,
+    /// Device and inode number of the server's executable.
+    #[n(4)]
+    pub executable: (u64, u64),
 }
 
 /// A request from the daemon to the DNS server. Both must use the same [`PROTOCOL`] version.

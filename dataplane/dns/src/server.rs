@@ -39,6 +39,7 @@ use tokio_util::sync::CancellationToken;
 pub use crate::message::Transport;
 use crate::protocol::{Identity, PROTOCOL};
 use crate::table_file::{self, TableFileError};
+pub(crate) use control::file_identity;
 use control::{Control, ControlFile};
 pub use resolver::{Action, Resolver};
 pub use sockets::{ClientKind, ListenError, Sockets, netns_inode};
@@ -211,7 +212,14 @@ impl Server {
         let resolver = Arc::new(Resolver::default());
         restore(&resolver, state)?;
         let listen = sockets.udp.local_addr().map_err(io("read the listening address"))?;
-        let identity = Identity { protocol: PROTOCOL, pid: std::process::id(), listen, netns: sockets.netns };
+        let executable = file_identity(Path::new("/proc/self/exe")).map_err(io("inspect the executable"))?;
+        let identity = Identity {
+            protocol: PROTOCOL,
+            pid: std::process::id(),
+            listen,
+            netns: sockets.netns,
+            executable,
+        };
         let udp = Arc::new(
             UdpSocket::from_std(sockets.udp).map_err(io("register the UDP socket with the event loop"))?,
         );

@@ -13,7 +13,7 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use crate::protocol::Identity;
-use crate::server::{READY, netns_inode};
+use crate::server::{READY, file_identity, netns_inode};
 
 /// Maximum time to wait for a new server to report that it is ready.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
@@ -43,10 +43,10 @@ pub struct Launch {
 }
 
 impl Launch {
-    /// Returns whether a running server listens on the address and in the network namespace that these settings
-    /// specify.
+    /// Returns whether a running server has the executable, address and network namespace that these settings specify.
     pub fn matches(&self, running: &Identity) -> bool {
         running.listen == self.listen
+            && file_identity(&self.exe).is_ok_and(|executable| executable == running.executable)
             && netns_inode(self.netns.as_deref()).is_ok_and(|netns| netns == running.netns)
     }
 

@@ -72,8 +72,9 @@ impl ControlFile {
     }
 }
 
-fn file_identity(path: &Path) -> io::Result<(u64, u64)> {
-    std::fs::symlink_metadata(path).map(|file| (file.dev(), file.ino()))
+/// Returns the device and inode number of the file at `path`.
+pub fn file_identity(path: &Path) -> io::Result<(u64, u64)> {
+    std::fs::metadata(path).map(|file| (file.dev(), file.ino()))
 }
 
 fn remove_if_exists(path: &Path) -> io::Result<()> {

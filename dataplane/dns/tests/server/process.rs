@@ -199,6 +199,22 @@ async fn dns_server_is_replaced_when_listen_address_is_changed() {
 }
 
 #[tokio::test]
+async fn server_is_replaced_when_executable_is_changed() {
+    let mut fixture = Fixture::new();
+    let former = fixture.serving(&table(1, 3, &[])).await;
+    // Copy the file in another process. A child that this process forks meanwhile would keep it open for writing.
+    let upgraded = fixture.directory.join("upgraded");
+    assert!(
+        std::process::Command::new("cp").args([&fixture.launch.exe, &upgraded]).status().unwrap().success()
+    );
+    fixture.launch.exe = upgraded;
+    assert_eq!(fixture.server().await.1, Origin::Started);
+    timeout(TEST_TIMEOUT, former.gone()).await.unwrap();
+    assert_eq!(fixture.dns_client(CLIENT).addresses("web.").await.1.len(), 1);
+    assert_eq!(fixture.server().await.1, Origin::Adopted);
+}
+
+#[tokio::test]
 async fn unresponsive_dns_server_is_replaced() {
     let fixture = Fixture::new();
     let former = fixture.serving(&table(1, 3, &[])).await;
@@ -251,7 +267,13 @@ async fn other_release(listener: tokio::net::UnixListener, identity: Identity) -
 async fn incompatible_server_is_stopped_and_replaced() {
     let fixture = Fixture::new();
     let listener = tokio::net::UnixListener::bind(&fixture.launch.control).unwrap();
-    let identity = Identity { protocol: 77, pid: 1, listen: "127.0.0.9:1".parse().unwrap(), netns: 0 };
+    let identity = Identity {
+        protocol: 77,
+        pid: 1,
+        listen: "127.0.0.9:1".parse().unwrap(),
+        netns: 0,
+        executable: (0, 0),
+    };
     let former = tokio::spawn(other_release(listener, identity));
     let refused = DnsControl::connect(&fixture.launch.control).await.unwrap_err();
     assert!(matches!(refused, ControlError::Incompatible { protocol: 77, .. }), "{refused}");
