@@ -4,6 +4,7 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{self, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use mesh_core::version::{NeedsUpgrade, VersionRange};
 use mesh_manager::forward::{API_PREFIX, ForwardError, Forwarded, LeaderClient, TrafficClass};
 
 use super::Api;
@@ -18,6 +19,7 @@ pub async fn to_leader(api: Api, route: &Route, request: Request) -> Result<Resp
     let safe = request.method().is_safe();
     let (parts, body) = request.into_parts();
     let body = read_for_forwarding(body).await?;
+    check_version(&api, route, &body).await?;
     let attempt = || async {
         match send(&leader, Request::from_parts(parts.clone(), Body::from(body.clone()))).await? {
             Forwarded::Local(request) => Ok((route.handler)(request, api.clone()).await),
@@ -36,6 +38,23 @@ pub async fn to_leader(api: Api, route: &Route, request: Request) -> Result<Resp
         response => response,
     };
     response.map_err(|error| refused(&error, safe))
+}
+
+/// Fails if the request uses a field of a later version than the cluster's. The leader checks this too, but during an
+/// upgrade it may run an older release, which would ignore the unknown field and accept the request.
+async fn check_version(api: &Api, route: &Route, body: &[u8]) -> Result<(), ApiError> {
+    let Ok(replicated) = api.backend.manager() else { return Ok(()) };
+    let store = replicated.store();
+    if store.cluster_version() < VersionRange::SUPPORTED.max
+        && let Some(spec) = (route.encode_spec)(body, &store)
+        && NeedsUpgrade::check(&spec, store.cluster_version()).is_err()
+    {
+        // The local store may not show yet that the upgrade has been finalized.
+        NeedsUpgrade::check(&spec, replicated.read().await?.cluster_version()).map_err(|refusal| {
+            ApiError::Refused { status: StatusCode::BAD_REQUEST, message: refusal.to_string() }
+        })?;
+    }
+    Ok(())
 }
 
 /// Sends `request` to the leader, without retrying. If this manager is the leader, returns the request unsent as

@@ -5,12 +5,17 @@ use axum::http::{Method, Uri};
 use axum::response::Response;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use mesh_core::store::Store;
 
 use crate::Api;
 use crate::extract::Params;
 
 /// An axum handler whose type has been erased.
 pub type Handler = Box<dyn Fn(Request, Api) -> BoxFuture<'static, Response> + Send + Sync>;
+
+/// A function that converts a request body to the spec that would be stored, and returns the spec's encoding. It returns
+/// `None` if the body is invalid.
+pub type SpecEncoder = fn(&[u8], &Store) -> Option<Vec<u8>>;
 
 /// Erases the type of an axum handler.
 pub fn boxed<T: 'static>(handler: impl axum::handler::Handler<T, Api>) -> Handler {
@@ -133,6 +138,8 @@ pub struct Route {
     /// A request is usually safe to resend, because it cannot take effect twice. A repeated create request fails
     /// because the name is taken, and a repeated update request fails because its version is outdated.
     pub is_repeatable: fn(&[u8]) -> bool,
+    /// The encoder with which `forward.rs` checks that the cluster's version supports the request.
+    pub encode_spec: SpecEncoder,
 }
 
 impl Route {
@@ -160,6 +167,7 @@ impl Route {
             endless,
             streams_body: false,
             is_repeatable: |_| true,
+            encode_spec: |_, _| None,
         }
     }
 
@@ -181,6 +189,10 @@ impl Route {
 
     pub fn repeatable_if(self, is_repeatable: fn(&[u8]) -> bool) -> Self {
         Self { is_repeatable, ..self }
+    }
+
+    pub fn versioned(self, encode_spec: SpecEncoder) -> Self {
+        Self { encode_spec, ..self }
     }
 
     /// Returns the path parameter, still percent-encoded, if this route matches a request. The parameter is empty if

@@ -56,6 +56,13 @@ pub fn has_name(body: &[u8]) -> bool {
     mesh_api::decode::decode::<ServiceSpec>(body).is_ok_and(|spec| !spec.name.is_empty())
 }
 
+/// Returns the encoding of the service spec in the body of a create or update request, or `None` if it is invalid.
+pub fn encode_spec(body: &[u8], store: &Store) -> Option<Vec<u8>> {
+    // The name is optional in a request, but not in a stored spec.
+    let wanted = ServiceSpec { name: "unnamed".to_owned(), ..mesh_api::decode::decode(body).ok()? };
+    Some(mesh_encoding::encode(&service::spec(&wanted, store).ok()?))
+}
+
 /// Returns the registry credentials in `headers`, if any. If the credentials name no registry, they apply to the
 /// registry that hosts the image in the service spec `wanted`.
 fn login_of(headers: &HeaderMap, wanted: &ServiceSpec) -> Result<Option<Login>, ApiError> {
