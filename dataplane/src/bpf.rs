@@ -7,5 +7,6 @@ pub mod object;
 pub(crate) mod pins;
 pub(crate) mod programs;
 pub(crate) mod sys;
+pub(crate) mod takeover;
 pub mod tcx;
 pub(crate) mod xdp;

@@ -16,7 +16,7 @@ use tokio::sync::{Mutex, broadcast, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::bpf::pins::{FlowCapacity, Pins};
-use crate::bpf::programs::Programs;
+use crate::bpf::takeover::take_over;
 use crate::bpf::xdp::{XdpMode, XdpStatus};
 use crate::counters::{Counters, read_counters};
 use crate::desired::DesiredState;
@@ -121,20 +121,13 @@ impl Dataplane {
         std::fs::create_dir_all(&run_dir).map_err(HostError::file("create", &run_dir))?;
         let pins = Pins::new(&run_dir);
         pins.prepare()?;
-        for map in pins.remove_incompatible()? {
-            tracing::warn!(map, "removed pinned BPF map with an incompatible layout");
-        }
         let capacity = config.flow_capacity.unwrap_or_else(|| FlowCapacity::of_memory(host::memory()));
         let owned = (pins.clone(), netns.clone());
-        let loaded = spawn_blocking(move || Programs::load(&owned.0, &owned.1, capacity)).await;
-        let mut programs = loaded.map_err(background("the BPF program loader"))??;
+        let loaded = spawn_blocking(move || take_over(&owned.0, &owned.1, capacity)).await;
+        let (mut programs, attached) = loaded.map_err(background("the BPF program loader"))??;
         let reorderer =
             Reorderer::start(&mut programs, &netns).map_err(background("the fragment reordering thread"))?;
         let map_ids = programs.map_ids();
-        let (attached, errors) = programs.upgrade_links(pins.attachments()?);
-        for error in errors {
-            tracing::warn!(%error, "cannot upgrade BPF program attached by a previous meshd process");
-        }
         let sockets = SockmapRedirect::new(&pins, config.socket_lb);
         let reconciler = Reconciler::new(&netns, &run_dir, programs, attached, config.xdp, sockets)?;
         let (applied, healed) = (reconciler.applied.subscribe(), Arc::clone(&reconciler.healed));

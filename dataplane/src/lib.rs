@@ -22,7 +22,7 @@
 //! Interfaces, pinned maps and pinned links stay in the kernel and keep forwarding packets while meshd is not running.
 //! The next meshd process adopts or removes them:
 //!
-//! 1. [`Dataplane::open`] removes pinned maps with an incompatible layout and reuses the others (`bpf/pins.rs`).
+//! 1. [`Dataplane::open`] reuses the pinned maps, and copies those whose layout has changed (`bpf/takeover.rs`).
 //! 2. `Programs::upgrade_links` (`bpf/programs.rs`) switches each pinned link to the newly loaded program, and unpins
 //!    the links of interfaces that no longer exist.
 //! 3. The first [`Dataplane::apply`] reads the existing interfaces (`Devices::observe`) and map entries (`Maps::read`).

@@ -21,6 +21,7 @@ mod paths;
 mod sockmap;
 mod takeover;
 mod traffic;
+mod upgrade;
 mod vpn;
 mod world;
 mod xdp;

@@ -129,7 +129,7 @@ async fn tampered_maps_and_interfaces_are_repaired_and_repairs_are_counted() {
 async fn pinned_map_with_wrong_layout_is_replaced() {
     let mut world = World::with_service(1, 1).await;
     world.nodes[0].dataplane = None;
-    let maps = world.nodes[0].run_dir.join(format!("bpf/v{}/maps", mesh_abi::SCHEMA_VERSION));
+    let maps = world.nodes[0].run_dir.join("bpf/maps");
     std::fs::remove_file(maps.join("VIPS")).unwrap();
     MapData::from_pin(maps.join("TASK_INTERFACES")).unwrap().pin(maps.join("VIPS")).unwrap();
     world.nodes[0].open().await;

@@ -102,7 +102,7 @@ pub struct Node {
 impl Node {
     /// Opens one of the node's pinned maps.
     pub fn map(&self, name: &str) -> Map {
-        let path = self.run_dir.join(format!("bpf/v{}/maps/{name}", mesh_abi::SCHEMA_VERSION));
+        let path = self.run_dir.join("bpf/maps").join(name);
         Map::from_map_data(MapData::from_pin(path).unwrap()).unwrap()
     }
 

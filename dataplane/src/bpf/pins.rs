@@ -1,9 +1,9 @@
 //! Manages the BPF file system in which the dataplane pins its maps and links. Pins survive a crash or restart of
 //! meshd.
 //!
-//! The file system is mounted at `<run_dir>/bpf`. Maps are pinned in `v<schema>/maps` and links in `v<schema>/links`.
-//! aya reuses a pinned map without checking its layout, so [`Pins::remove_incompatible`] compares each map with the ABI
-//! before the programs are loaded. The loader then creates any missing map.
+//! The file system is mounted at `<run_dir>/bpf`. Maps are pinned in `maps` and links in `links`. All releases use
+//! these paths. aya reuses a pinned map without checking its layout, so [`Pins::outdated_maps`] compares each map with
+//! the ABI before the programs are loaded. [`super::takeover`] replaces the maps that differ.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -24,7 +24,7 @@ use mesh_abi::net::{
 };
 use mesh_abi::probe::ProbedPeer;
 use mesh_abi::sockets::{Reader, SocketOwner};
-use mesh_abi::{Be32, SCHEMA_VERSION, map, program};
+use mesh_abi::{Be32, map, program};
 
 use crate::bpf::tcx::root_cause;
 use crate::host::{self, HostError};
@@ -34,11 +34,13 @@ use crate::plan::{Attachment, Hook};
 /// Size of the flow record ring buffer, in bytes.
 pub const RECORD_BYTES: u32 = 256 << 10;
 
+const REPLACEMENT_SUFFIX: &str = "-new";
+
 /// A map could not be opened, read or written.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {action} BPF map {map}: {}", root_cause(source))]
 pub struct BpfMapError {
-    /// Operation that failed: `open`, `read` or `write`.
+    /// Operation that failed: `open`, `read`, `write` or `copy`.
     pub action: &'static str,
     pub map: &'static str,
     pub source: MapError,
@@ -175,6 +177,11 @@ impl Pins {
         self.maps().join(name)
     }
 
+    /// Returns the path at which the replacement for a map is pinned until the programs use it.
+    pub fn replacement(&self, name: &str) -> PathBuf {
+        self.map(&format!("{name}{REPLACEMENT_SUFFIX}"))
+    }
+
     /// Returns the pin path of a TCX link.
     pub fn link(&self, at: &Attachment) -> PathBuf {
         self.links().join(interface_names::link_pin(at.hook.program(), &at.interface))
@@ -215,21 +222,28 @@ impl Pins {
         Ok(found)
     }
 
-    /// Removes pinned maps whose name or layout does not match the ABI, and returns their names.
-    pub fn remove_incompatible(&self) -> Result<Vec<String>, HostError> {
-        let (folder, layouts) = (self.maps(), layouts());
-        let mut removed = Vec::new();
-        for entry in fs::read_dir(&folder).map_err(HostError::file("read", &folder))? {
-            let entry = entry.map_err(HostError::file("read", &folder))?;
-            let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
-            let layout = layouts.iter().find(|layout| layout.name == name);
-            let info = MapInfo::from_pin(&path);
-            if !layout.is_some_and(|layout| info.is_ok_and(|info| matches_layout(layout, &info))) {
-                fs::remove_file(&path).map_err(HostError::file("remove", &path))?;
-                removed.push(name);
-            }
-        }
-        Ok(removed)
+    /// Returns the names of the pinned maps whose layout does not match the ABI.
+    pub fn outdated_maps(&self) -> Vec<&'static str> {
+        let is_outdated = |layout: &MapLayout| {
+            let path = self.map(layout.name);
+            path.exists() && !MapInfo::from_pin(path).is_ok_and(|info| matches_layout(layout, &info))
+        };
+        layouts().into_iter().filter(is_outdated).map(|layout| layout.name).collect()
+    }
+
+    /// Removes the pins of the maps and programs that only another release has, which detaches those programs.
+    pub fn remove_unknown(&self) -> Result<(), HostError> {
+        remove_files(&self.links(), |pin| {
+            let name = pin.split_once('-').map_or(pin, |(name, _)| name);
+            Hook::of_program(name).is_none()
+                && ![program::UPLINK_XDP, program::SOCKET_ESTABLISHED, program::SOCKET_ADMIT].contains(&name)
+        })?;
+        remove_files(&self.maps(), |pin| Self::pinned_maps().all(|name| name != pin))
+    }
+
+    /// Removes the replacement maps that an interrupted meshd process has left.
+    pub fn remove_replacements(&self) -> Result<(), HostError> {
+        remove_files(&self.maps(), |pin| pin.ends_with(REPLACEMENT_SUFFIX))
     }
 
     /// Returns the capacity of a pinned map, or `None` if the map does not exist. After a restart, meshd uses this to
@@ -244,10 +258,9 @@ impl Pins {
     pub fn remove_all(&self) -> Vec<HostError> {
         let mut errors = Vec::new();
         for folder in [self.links(), self.maps()] {
-            errors.extend(remove_files(&folder).err());
+            errors.extend(remove_files(&folder, |_| true).err());
             errors.extend(host::remove_dir(&folder).err());
         }
-        errors.extend(host::remove_dir(&self.schema()).err());
         if errors.is_empty() {
             errors.extend(host::unmount_bpffs(&self.bpffs).err());
         }
@@ -260,16 +273,12 @@ impl Pins {
         open().map_err(BpfMapError::new("open", name))
     }
 
-    fn schema(&self) -> PathBuf {
-        self.bpffs.join(format!("v{SCHEMA_VERSION}"))
-    }
-
     fn maps(&self) -> PathBuf {
-        self.schema().join("maps")
+        self.bpffs.join("maps")
     }
 
     fn links(&self) -> PathBuf {
-        self.schema().join("links")
+        self.bpffs.join("links")
     }
 }
 
@@ -280,14 +289,17 @@ fn matches_layout(layout: &MapLayout, info: &MapInfo) -> bool {
         && layout.entries.is_none_or(|entries| entries == info.max_entries())
 }
 
-fn remove_files(folder: &Path) -> Result<(), HostError> {
+/// Removes the files in `folder` for whose name `is_unwanted` returns `true`.
+fn remove_files(folder: &Path, is_unwanted: impl Fn(&str) -> bool) -> Result<(), HostError> {
     let entries = match fs::read_dir(folder) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         other => other.map_err(HostError::file("read", folder))?,
     };
     for entry in entries {
-        let path = entry.map_err(HostError::file("read", folder))?.path();
-        fs::remove_file(&path).map_err(HostError::file("remove", &path))?;
+        let entry = entry.map_err(HostError::file("read", folder))?;
+        if is_unwanted(&entry.file_name().to_string_lossy()) {
+            fs::remove_file(entry.path()).map_err(HostError::file("remove", &entry.path()))?;
+        }
     }
     Ok(())
 }

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use aya::maps::{Map, MapError};
-use aya::programs::{LinkOrder, ProgramError, ProgramFd, SchedClassifier};
+use aya::programs::links::FdLink;
+use aya::programs::{LinkOrder, ProgramError, ProgramFd, SchedClassifier, TcAttachType};
 use aya::{Ebpf, EbpfError};
 use mesh_abi::{map, program};
 
@@ -60,19 +61,29 @@ pub struct Programs {
 }
 
 impl Programs {
-    /// Loads the programs for all TCX hooks, reusing pinned maps and creating missing ones. Existing conntrack maps
-    /// keep their capacity. Blocks while the verifier runs, so do not call this on a tokio worker thread.
-    pub fn load(pins: &Pins, netns: &Netns, capacity: FlowCapacity) -> Result<Self, LoadError> {
+    /// Loads the programs for all TCX hooks, reusing pinned maps and creating missing ones. For each of the `outdated`
+    /// maps, the programs use an empty map at [`Pins::replacement`]. Existing conntrack maps keep their capacity.
+    ///
+    /// Blocks while the verifier runs, so do not call this on a tokio worker thread.
+    pub fn load(
+        pins: &Pins,
+        netns: &Netns,
+        capacity: FlowCapacity,
+        outdated: &[&'static str],
+    ) -> Result<Self, LoadError> {
         let mut loader = pins.loader();
+        for name in outdated {
+            loader.map_pin_path(name, pins.replacement(name));
+        }
         let sizes = [
             (map::FLOWS, capacity.established),
             (map::FLOWS_OPENING, capacity.opening),
             (map::REQUEST_FLOWS, capacity.requests),
-            (map::FLOW_RECORDS, RECORD_BYTES),
         ];
         for (name, entries) in sizes {
             loader.map_max_entries(name, pins.entries(name).unwrap_or(entries));
         }
+        loader.map_max_entries(map::FLOW_RECORDS, RECORD_BYTES);
         let object = loader.load(OBJECT).map_err(|source| LoadError::Object { source })?;
         let mut programs = Self { object, pins: pins.clone(), netns: netns.clone() };
         for hook in Hook::ALL {
@@ -135,6 +146,23 @@ impl Programs {
         let found = self.named(program)?;
         found.load().map_err(refused)?;
         found.fd().map_err(refused)
+    }
+
+    /// Loads [`program::PAUSE`] and attaches it in front of each ingress program in `attachments`. The links are not
+    /// pinned, so the kernel removes them if meshd crashes.
+    pub fn attach_pause(&mut self, attachments: &BTreeSet<Attachment>) -> Result<Vec<FdLink>, LoadError> {
+        self.load_unattached(program::PAUSE)?;
+        let netns = self.netns.clone();
+        let pause = self.named(program::PAUSE)?;
+        let ingress = attachments.iter().filter(|at| at.hook.direction() == TcAttachType::Ingress);
+        let interfaces: BTreeSet<&str> = ingress.map(|at| at.interface.as_str()).collect();
+        let attach = |interface| {
+            // A task that exited while meshd was stopped has a pinned link but no interface.
+            tcx::attach(pause, &netns, interface, TcAttachType::Ingress, LinkOrder::first())
+                .inspect_err(|error| tracing::warn!(%error, "cannot pause an interface"))
+                .ok()
+        };
+        Ok(interfaces.into_iter().filter_map(attach).collect())
     }
 
     /// Returns the kernel IDs of the maps that the loaded programs use.

@@ -50,12 +50,17 @@ fn batch_fd<K, V>(map: &MapData) -> io::Result<u32> {
 /// map's layout determines how many bytes the kernel copies. A per-CPU map, for example, has one value per CPU.
 fn check_layout<K, V>(kind: MapType, key_size: u32, value_size: u32) -> io::Result<()> {
     let (found, expected) = ((key_size as usize, value_size as usize), (size_of::<K>(), size_of::<V>()));
-    if matches!(kind, MapType::Hash | MapType::LruHash | MapType::Array) && found == expected {
+    if has_plain_entries(kind) && found == expected {
         return Ok(());
     }
     Err(io::Error::other(format!(
         "expected a BPF hash or array map with key and value sizes {expected:?}, found {kind:?} with {found:?}"
     )))
+}
+
+/// Returns whether each entry of such a map is one key and one value that consist only of data.
+fn has_plain_entries(kind: MapType) -> bool {
+    matches!(kind, MapType::Hash | MapType::LruHash | MapType::Array)
 }
 
 /// Calls `visit` for each entry of a BPF hash or array map. Stops early if `visit` returns `false`.
@@ -76,17 +81,9 @@ pub fn walk<K: Pod, V: Pod>(
     loop {
         (attr.keys, attr.values, attr.count) =
             (address(keys.as_mut_ptr()), address(values.as_mut_ptr()), BATCH);
-        // SAFETY: `attr` has the kernel's layout. `batch_fd` has checked that a map entry is one `K` and one `V`. Both
-        // buffers hold `count` elements. For hash and array maps, the kernel's batch cursor is a `u32`, like
-        // `position`.
-        let result =
-            unsafe { libc::syscall(libc::SYS_bpf, MAP_LOOKUP_BATCH, &raw mut attr, size_of::<BatchAttr>()) };
-        // `ENOENT` marks the end of the map and is not a failure. The call has still returned the last entries.
-        let is_last = match nix::Error::result(result) {
-            Ok(_) => false,
-            Err(nix::Error::ENOENT) => true,
-            Err(error) => return Err(error.into()),
-        };
+        // SAFETY: `batch_fd` has checked that a map entry is one `K` and one `V`. Both buffers hold `count` elements.
+        // For hash and array maps, the kernel's batch cursor is a `u32`, like `position`.
+        let is_last = unsafe { batch(MAP_LOOKUP_BATCH, &mut attr, nix::Error::ENOENT) }?;
         let mut entries = keys.iter().zip(&values).take(attr.count as usize).map(|(key, value)| {
             // SAFETY: the kernel has written the first `count` elements, and a `Pod` is valid for any bit pattern.
             unsafe { (key.assume_init(), value.assume_init()) }
@@ -119,6 +116,71 @@ pub fn write_all<K: Pod, V: Pod>(
     let result =
         unsafe { libc::syscall(libc::SYS_bpf, MAP_UPDATE_BATCH, &raw mut attr, size_of::<BatchAttr>()) };
     Ok(nix::Error::result(result).map(drop)?)
+}
+
+/// Copies the entries of one BPF hash or array map to another, until `to` is full. Each value is truncated or extended
+/// with zeros to the value size of `to`. Returns the number of copied entries.
+///
+/// Returns `None` and copies nothing if the key sizes differ, or if either map has another type.
+pub fn copy_entries(from: &MapData, to: &MapData) -> io::Result<Option<usize>> {
+    let sizes = |map: &MapData| {
+        let info = map.info().map_err(io::Error::other)?;
+        let is_plain = info.map_type().is_ok_and(has_plain_entries);
+        io::Result::Ok(is_plain.then_some((info.key_size() as usize, info.value_size() as usize)))
+    };
+    let (Some((key_size, old_size)), Some((new_key_size, new_size))) = (sizes(from)?, sizes(to)?) else {
+        return Ok(None);
+    };
+    if key_size != new_key_size {
+        return Ok(None);
+    }
+    let [mut keys, mut old_values, mut new_values] =
+        [key_size, old_size, new_size].map(|size| vec![0_u8; size * BATCH as usize]);
+    let attr = |map: &MapData| BatchAttr {
+        map_fd: map.fd().as_fd().as_raw_fd().cast_unsigned(),
+        ..BatchAttr::default()
+    };
+    let (mut position, mut copied, kept) = (0_u32, 0, old_size.min(new_size));
+    let mut read = BatchAttr { out_batch: address(&raw mut position), ..attr(from) };
+    loop {
+        (read.keys, read.values, read.count) =
+            (address(keys.as_mut_ptr()), address(old_values.as_mut_ptr()), BATCH);
+        // SAFETY: the buffers hold `count` keys and values of `from`. For hash and array maps, the kernel's batch
+        // cursor is a `u32`, like `position`.
+        let is_last = unsafe { batch(MAP_LOOKUP_BATCH, &mut read, nix::Error::ENOENT) }?;
+        let values = old_values.chunks_exact(old_size).zip(new_values.chunks_exact_mut(new_size));
+        for (old, new) in values.take(read.count as usize) {
+            new[..kept].copy_from_slice(&old[..kept]);
+        }
+        let mut write = BatchAttr {
+            keys: read.keys,
+            values: address(new_values.as_mut_ptr()),
+            count: read.count,
+            ..attr(to)
+        };
+        // SAFETY: the buffers hold at least `count` keys and values of `to`.
+        let is_full = unsafe { batch(MAP_UPDATE_BATCH, &mut write, nix::Error::E2BIG) }?;
+        copied += write.count as usize;
+        if is_last || is_full {
+            return Ok(Some(copied));
+        }
+        read.in_batch = read.out_batch;
+    }
+}
+
+/// Runs a batch command, and returns whether it stopped with the error `end`. That error is not a failure. In both
+/// cases, the kernel sets `attr.count` to the number of entries that it has processed.
+///
+/// # Safety
+/// The buffers in `attr` must be valid for `attr.count` keys and values of the map, and the cursors for its cursor type.
+unsafe fn batch(command: libc::c_long, attr: &mut BatchAttr, end: nix::Error) -> io::Result<bool> {
+    // SAFETY: `attr` has the kernel's layout, and the caller guarantees that its pointers are valid.
+    let result = unsafe { libc::syscall(libc::SYS_bpf, command, &raw mut *attr, size_of::<BatchAttr>()) };
+    match nix::Error::result(result) {
+        Ok(_) => Ok(false),
+        Err(error) if error == end => Ok(true),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// `BPF_PROG_RUN`.

@@ -25,14 +25,15 @@ mod sockmap;
 mod task;
 mod xdp;
 
-use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_UNSPEC, sk_action::SK_PASS};
+use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_SHOT, TC_ACT_UNSPEC, sk_action::SK_PASS};
 use aya_ebpf::macros::{cgroup_skb, classifier, sk_msg, sock_ops, stream_verdict, xdp};
 use aya_ebpf::programs::{SkBuffContext, SkMsgContext, SockOpsContext, TcContext, XdpContext};
 use mesh_abi::{drop::DropReason, probe::CHECK_VNI};
 
 use crate::conntrack::flow_cache;
+use crate::maps::PAUSED_UNTIL;
 use crate::packet::early_fragments;
-use crate::packet::skb::Skb;
+use crate::packet::skb::{Skb, now};
 use crate::packet::verdict::{Reject, Verdict, count_drop, finish};
 use crate::{dns, tunnel};
 
@@ -175,6 +176,13 @@ pub fn socket_admit(ctx: SkBuffContext) -> i32 {
 #[classifier]
 pub fn fragment_replay(ctx: TcContext) -> i32 {
     i32::from(early_fragments::replay(Skb(ctx.skb.skb)).is_none())
+}
+
+/// Drops all packets until the time in `PAUSED_UNTIL`, and otherwise passes them to the next program. The daemon
+/// attaches this program only while it replaces the conntrack maps (`dataplane/src/bpf/takeover.rs`).
+#[classifier]
+pub fn pause(_: TcContext) -> i32 {
+    if PAUSED_UNTIL.get(0).is_some_and(|until| now() < *until) { TC_ACT_SHOT } else { TC_ACT_UNSPEC }
 }
 
 /// Simulates packet loss and network partitions in a test cluster. Attached at tc egress of each port of the bridge

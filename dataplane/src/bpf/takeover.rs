@@ -1,0 +1,106 @@
+//! Takes over the pinned maps and links of a previous meshd process, which may belong to another release.
+//!
+//! A map whose layout differs is copied to a new map. The programs change the conntrack maps with every connection, and
+//! the links cannot all be switched at one instant. A connection that opened in between would be in only one of the
+//! maps, and would be reset. All packets are therefore dropped while the conntrack maps are copied and the links are
+//! switched. The senders retransmit them.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::time::{Duration, Instant};
+
+use aya::maps::{Array, MapData, MapError};
+use aya::programs::links::FdLink;
+use mesh_abi::conntrack::SECOND;
+use mesh_abi::map;
+
+use super::pins::{BpfMapError, FlowCapacity, Pins};
+use super::programs::Programs;
+use super::sys::copy_entries;
+use crate::error::DataplaneError;
+use crate::flow::monotonic_now;
+use crate::host::HostError;
+use crate::netns::Netns;
+use crate::plan::Attachment;
+
+/// Maximum length of a pause, in nanoseconds. It keeps the node reachable if meshd hangs during the copy.
+const PAUSE_MAX: u64 = 10 * SECOND;
+
+/// Time for the programs to finish the packets that arrived just before a pause. One packet takes microseconds.
+const DRAIN_TIME: Duration = Duration::from_millis(1);
+
+/// Loads this release's programs and switches the pinned links to them. Returns the programs and their attachments.
+///
+/// If the programs cannot be loaded or a map cannot be copied, the previous programs and maps stay in use. This
+/// function blocks, so do not call it on a tokio worker thread.
+pub fn take_over(
+    pins: &Pins,
+    netns: &Netns,
+    capacity: FlowCapacity,
+) -> Result<(Programs, BTreeSet<Attachment>), DataplaneError> {
+    pins.remove_replacements()?;
+    let outdated = pins.outdated_maps();
+    let mut programs = Programs::load(pins, netns, capacity, &outdated)?;
+    let pinned = pins.attachments()?;
+    let (conntrack, others): (Vec<&str>, Vec<&str>) =
+        outdated.iter().partition(|name| map::FLOW_MAPS.contains(*name));
+    others.into_iter().try_for_each(|name| copy(pins, name))?;
+    let pause = (!conntrack.is_empty()).then(|| Pause::begin(&mut programs, &pinned)).transpose()?;
+    conntrack.into_iter().try_for_each(|name| copy(pins, name))?;
+    let (attached, errors) = programs.upgrade_links(pinned);
+    for name in outdated {
+        let path = pins.map(name);
+        fs::rename(pins.replacement(name), &path).map_err(HostError::file("replace", &path))?;
+    }
+    pins.remove_unknown()?;
+    pause.map(Pause::end).transpose()?;
+    for error in errors {
+        tracing::warn!(%error, "cannot upgrade BPF program attached by a previous meshd process");
+    }
+    Ok((programs, attached))
+}
+
+/// Copies the entries of the pinned map `name` to its replacement, if the two layouts allow that.
+fn copy(pins: &Pins, name: &'static str) -> Result<(), BpfMapError> {
+    let copy_all = || {
+        let (old, new) = (MapData::from_pin(pins.map(name))?, MapData::from_pin(pins.replacement(name))?);
+        copy_entries(&old, &new).map_err(MapError::IoError)
+    };
+    if let Some(entries) = copy_all().map_err(BpfMapError::new("copy", name))? {
+        tracing::info!(map = name, entries, "copied BPF map to its new layout");
+    } else {
+        tracing::warn!(map = name, "replaced BPF map with an empty map, because its layout is incompatible");
+    }
+    Ok(())
+}
+
+/// A period in which the node drops all packets before the dataplane's programs see them. Dropping the value ends the
+/// pause one interface at a time.
+struct Pause {
+    until: Array<MapData, u64>,
+    began: Instant,
+    _links: Vec<FdLink>,
+}
+
+impl Pause {
+    /// Pauses the interfaces in `attachments`, all at the same instant.
+    fn begin(programs: &mut Programs, attachments: &BTreeSet<Attachment>) -> Result<Self, DataplaneError> {
+        let links = programs.attach_pause(attachments)?;
+        let mut pause =
+            Self { until: programs.take_map(map::PAUSED_UNTIL)?, began: Instant::now(), _links: links };
+        pause.set_end(monotonic_now() + PAUSE_MAX)?;
+        std::thread::sleep(DRAIN_TIME);
+        Ok(pause)
+    }
+
+    /// Resumes all interfaces at the same instant.
+    fn end(mut self) -> Result<(), BpfMapError> {
+        self.set_end(0)?;
+        tracing::info!(paused = ?self.began.elapsed(), "resumed forwarding with the new conntrack maps");
+        Ok(())
+    }
+
+    fn set_end(&mut self, time: u64) -> Result<(), BpfMapError> {
+        self.until.set(0, time, 0).map_err(BpfMapError::new("write", map::PAUSED_UNTIL))
+    }
+}

@@ -1,0 +1,188 @@
+//! Tests that meshd takes over from a release whose BPF maps have other layouts. `tests/lab/upgrade.rs` does the same
+//! with the binaries of two releases.
+
+use std::collections::VecDeque;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use aya::maps::{HashMap, MapData, MapInfo, MapType};
+use aya::programs::{LinkOrder, SchedClassifier, TcAttachType};
+use aya::{Ebpf, EbpfLoader, Pod};
+use mesh_abi::conntrack::{Flow, FlowKey};
+use mesh_abi::net::{EndpointKey, Frontend};
+use mesh_abi::{map, program};
+use mesh_dataplane::bpf::object::OBJECT;
+use mesh_dataplane::bpf::tcx;
+
+use crate::traffic::{TIMEOUT, tcp, tcp_server, udp, udp_echo, udp_server};
+use crate::world::{CLIENT, Node, PUBLISHED, TARGET, VIP, World};
+
+/// Pins an empty map with the given type and value size in place of the node's map `name`.
+fn replace_map(node: &Node, name: &str, kind: MapType, value_size: usize) {
+    let path = node.run_dir.join("bpf/maps").join(name);
+    let old = MapInfo::from_pin(&path).unwrap();
+    let layout = aya_obj::Map::new_from_params(
+        kind as u32,
+        old.key_size(),
+        value_size.try_into().unwrap(),
+        old.max_entries(),
+        0,
+    );
+    std::fs::remove_file(&path).unwrap();
+    MapData::create(layout, name, None).unwrap().pin(path).unwrap();
+}
+
+/// Replaces a hash map whose values have `FROM` bytes by a copy whose values have `TO` bytes. Added bytes are `0xff`.
+fn resize_values<K: Pod, const FROM: usize, const TO: usize>(node: &Node, name: &str) {
+    let old: HashMap<_, K, [u8; FROM]> = node.map(name).try_into().unwrap();
+    replace_map(node, name, MapType::Hash, TO);
+    let mut new: HashMap<_, K, [u8; TO]> = node.map(name).try_into().unwrap();
+    for (key, value) in old.iter().map(Result::unwrap) {
+        new.insert(key, std::array::from_fn(|at| value.get(at).copied().unwrap_or(0xff)), 0).unwrap();
+    }
+}
+
+/// Loads the programs with the node's pinned maps.
+fn load_object(node: &Node) -> Ebpf {
+    let mut loader = EbpfLoader::new();
+    for name in map::ALL.into_iter().filter(|name| !map::NOT_PINNED.contains(name)) {
+        loader.map_pin_path(name, node.run_dir.join("bpf/maps").join(name));
+    }
+    loader.load(OBJECT).unwrap()
+}
+
+fn loaded<'a>(object: &'a mut Ebpf, name: &str) -> &'a mut SchedClassifier {
+    let program: &mut SchedClassifier = object.program_mut(name).unwrap().try_into().unwrap();
+    if program.fd().is_err() {
+        program.load().unwrap();
+    }
+    program
+}
+
+fn flows_id(node: &Node) -> u32 {
+    MapInfo::from_pin(node.run_dir.join("bpf/maps").join(map::FLOWS)).unwrap().id()
+}
+
+/// Waits until the kernel has freed a map, which shows that no program that uses the map is attached anywhere.
+fn wait_until_freed(id: u32) {
+    let begun = Instant::now();
+    while MapInfo::from_id(id).is_ok() {
+        assert!(begun.elapsed() < 6 * TIMEOUT, "a program still uses the old map");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn flows_survive_when_map_values_grow_or_shrink() {
+    const FLOW: usize = size_of::<Flow>();
+    const FRONTEND: usize = size_of::<Frontend>();
+    let mut world = World::with_service(2, 2).await;
+    for id in [1, 2] {
+        tcp_server(&world.task(id).netns, TARGET, &id.to_string());
+        udp_server(&world.task(id).netns, Ipv4Addr::UNSPECIFIED, TARGET, &id.to_string());
+    }
+    tcp_server(&world.client, TARGET, "outside");
+    let (task, client) = (world.task(1).netns.clone(), world.client.clone());
+    let routes = [
+        (&task, (VIP, TARGET)),
+        (&task, (CLIENT, TARGET)),
+        (&client, (world.nodes[0].address, PUBLISHED)),
+        (&client, (world.nodes[1].address, PUBLISHED)),
+    ];
+    let mut connections: Vec<_> =
+        routes.iter().cycle().take(40).map(|(from, to)| tcp(from, *to).unwrap()).collect();
+    let sockets: Vec<_> = (0..16).map(|_| udp(&task, (VIP, TARGET))).collect();
+    let backends_before: Vec<_> = sockets.iter().map(|socket| udp_echo(socket, "hello").unwrap()).collect();
+
+    let node = &mut world.nodes[0];
+    node.dataplane = None;
+    let old_flows = flows_id(node);
+    // The other release has a program that this release lacks.
+    let pin = node.run_dir.join("bpf/links/retired-lo");
+    let mut object = load_object(node);
+    let retired = loaded(&mut object, program::LOOPBACK_INGRESS);
+    tcx::attach_pinned(retired, &node.netns, "lo", TcAttachType::Egress, LinkOrder::last(), &pin).unwrap();
+    drop(object);
+    // Its values are shorter in one map, as before an upgrade, and longer in others, as before a downgrade. The first
+    // map needs several batches.
+    let mut flows: HashMap<_, FlowKey, Flow> = node.map(map::FLOWS).try_into().unwrap();
+    let seen = mesh_dataplane::monotonic_now();
+    let padding = (10_000..13_000).map(|vni| FlowKey { vni, ..FlowKey::default() });
+    padding
+        .clone()
+        .for_each(|key| flows.insert(key, Flow { seen, created: 7, ..Flow::default() }, 0).unwrap());
+    drop(flows);
+    resize_values::<FlowKey, FLOW, { std::mem::offset_of!(Flow, created) }>(node, map::FLOWS);
+    resize_values::<FlowKey, FLOW, { FLOW + 8 }>(node, map::FLOWS_OPENING);
+    resize_values::<EndpointKey, FRONTEND, { FRONTEND + 4 }>(node, map::VIPS);
+
+    node.open().await;
+    let flows: HashMap<_, FlowKey, Flow> = node.map(map::FLOWS).try_into().unwrap();
+    padding.for_each(|key| assert_eq!(flows.get(&key, 0).unwrap(), Flow { seen, ..Flow::default() }));
+    wait_until_freed(old_flows);
+    for connection in &mut connections {
+        assert!(connection.echo(10_000).unwrap());
+    }
+    // Reverse the order, so that round robin could not select the same backends again.
+    let mut backends_after: Vec<_> =
+        sockets.iter().rev().map(|socket| udp_echo(socket, "hello").unwrap()).collect();
+    backends_after.reverse();
+    assert_eq!(backends_after, backends_before);
+    tcp(&task, (VIP, TARGET)).expect("the VIP should work before a state is applied");
+    let report = world.nodes[0].dataplane().apply(world.state(0)).await.unwrap();
+    assert!(report.is_empty(), "{report:?}");
+}
+
+/// Makes the stopped node run programs whose conntrack maps have another type. Unlike a change of the value size, this
+/// change of layout needs no second build of the programs.
+fn run_other_release(node: &Node) {
+    for name in map::FLOW_MAPS {
+        let kind = if name == map::FLOWS { MapType::LruHash } else { MapType::Hash };
+        replace_map(node, name, kind, size_of::<Flow>());
+    }
+    let mut object = load_object(node);
+    for pin in std::fs::read_dir(node.run_dir.join("bpf/links")).unwrap().map(Result::unwrap) {
+        let name = pin.file_name().into_string().unwrap();
+        let (program, interface) = name.split_once('-').unwrap();
+        assert!(tcx::update_pinned(loaded(&mut object, program), interface, &pin.path()).unwrap());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connections_opened_during_conntrack_copy_survive() {
+    let mut world = World::with_service(2, 2).await;
+    for id in [1, 2] {
+        tcp_server(&world.task(id).netns, TARGET, &id.to_string());
+    }
+    let routes = [
+        (world.task(1).netns.clone(), (VIP, TARGET)),
+        (world.client.clone(), (world.nodes[0].address, PUBLISHED)),
+    ];
+    let node = &mut world.nodes[0];
+    node.dataplane = None;
+    run_other_release(node);
+    let (old_flows, stop) = (flows_id(node), Arc::new(AtomicBool::new(false)));
+    let clients = routes.map(|(from, to)| {
+        let stop = Arc::clone(&stop);
+        std::thread::spawn(move || {
+            // Keep the latest connections open and in use, so that the loss of any recent flow causes a reset.
+            let mut recent = VecDeque::new();
+            while !stop.load(Ordering::Relaxed) {
+                recent.push_front(tcp(&from, to).unwrap());
+                if recent.len() > 20 {
+                    assert!(recent.pop_back().unwrap().echo(1).unwrap());
+                }
+                std::thread::sleep(Duration::from_micros(500));
+            }
+            recent.iter_mut().for_each(|connection| assert!(connection.echo(1).unwrap()));
+        })
+    });
+    node.open().await;
+    stop.store(true, Ordering::Relaxed);
+    for client in clients {
+        client.join().unwrap();
+    }
+    wait_until_freed(old_flows);
+}
