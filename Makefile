@@ -11,7 +11,7 @@ DEV_BIN := $(TARGET)/$(TRIPLE)/debug
 PREFIX ?= /usr/local
 # The demo and the test programs need root for namespaces, BPF and cgroups. Cargo itself runs as the calling user,
 # so that the files in target/ are not owned by root.
-SUDO := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=PATH,HOME,CARGO_HOME,RUSTUP_HOME,XDG_CACHE_HOME,MESH_BIN,MESH_DEBIAN_MIRROR,MESH_LONG,MESH_RUNTIME,MESH_LAB_XDP,MESH_LAB_TMPFS,MESH_INGRESS_REPLY,MESH_SOCKET_LB,SEED,SEEDS)
+SUDO := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=PATH,HOME,CARGO_HOME,RUSTUP_HOME,XDG_CACHE_HOME,MESH_BIN,MESH_OTHER_BIN,MESH_DEBIAN_MIRROR,MESH_LONG,MESH_RUNTIME,MESH_LAB_XDP,MESH_LAB_TMPFS,MESH_INGRESS_REPLY,MESH_SOCKET_LB,SEED,SEEDS)
 RUNNER := CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER
 
 export PATH := $(PATH):$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/mesh/tools/deny/bin
@@ -101,13 +101,28 @@ NETWORK_TESTS := doctor:: egress:: encryption:: ingress:: interfaces:: isolation
 test-full: export MESH_LONG := 1
 test-full: export MESH_LAB_TMPFS := false
 test-full: export NEXTEST_PROFILE := full
-test-full: test ## run `test` with all repetitions, then the lab tests on Docker and in every dataplane mode (takes hours)
+test-full: test test-upgrade ## run `test` with all repetitions, `test-upgrade`, and the lab tests on Docker and in every dataplane mode (takes hours)
 	@echo '==> running the lab tests on the Docker runtime'
 	@MESH_RUNTIME=docker $(AS_ROOT) $(TEST) --test lab
 	@for xdp in off generic; do for reply in through direct; do for sockets in off on; do \
 	    echo "==> XDP $$xdp, ingress replies $$reply, sockmap redirect $$sockets"; \
 	    MESH_LONG= MESH_LAB_XDP=$$xdp MESH_INGRESS_REPLY=$$reply MESH_SOCKET_LB=$$sockets \
 	    $(AS_ROOT) $(TEST) --test lab -- $(NETWORK_TESTS); done; done; done
+
+.PHONY: test-upgrade
+test-upgrade: export MESH_LAB_TMPFS ?= true
+test-upgrade: root ## upgrade a cluster under load, to a patched build and from the last release (RELEASE=commit)
+	@.ci/setup tests
+	@cargo build $(WORKSPACE) --bins --test lab
+	@echo '==> upgrading from this tree to a build with tests/upgrade/next.patch'
+	@$(call upgrade_test,next,upgrade_to_next)
+	@release=$(or $(RELEASE),$$(git describe --tags --abbrev=0 --match 'v[0-9]*' 2>/dev/null || true)); \
+	    if [ -z "$$release" ]; then echo '==> SKIPPED the upgrade from the last release: there is no git tag v* yet'; \
+	    else echo "==> upgrading from $$release to this tree"; $(call upgrade_test,release "$$release",upgrade_from_last); fi
+
+# Runs `tests/upgrade/build` with the first argument, and then the lab test whose name starts with the second.
+upgrade_test = other=$$(tests/upgrade/build $(1)); \
+    MESH_OTHER_BIN=$$other $(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture upgrade::$(2)
 
 .PHONY: test-kernel
 test-kernel: root ## start meshd on Debian 13's kernel in a virtual machine and send it a request

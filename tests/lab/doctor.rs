@@ -1,6 +1,8 @@
-//! Tests the diagnostics of `meshctl doctor`.
+//! Tests the diagnostics of `meshctl doctor`, and `meshctl swarm upgrade` in a cluster with one release.
 
 use std::time::Instant;
+
+use mesh_core::version::VersionRange;
 
 use crate::harness::Lab;
 
@@ -10,6 +12,11 @@ fn doctor_reports_blocked_ports_and_unreachable_nodes() {
     lab.wait_converged();
     let paths = lab.must("doctor --format {{.MTU}}/{{.Status}}");
     assert_eq!(paths, "1500/ok\n".repeat(6));
+    let status =
+        lab.must("swarm upgrade status --format {{.Hostname}}/{{.EngineVersion}}/{{.ClusterVersion}}");
+    let (release, version) = (env!("CARGO_PKG_VERSION"), VersionRange::SUPPORTED.max);
+    assert_eq!(status, [1, 2, 3].map(|node| format!("n{node}/{release}/{version}\n")).concat());
+    assert!(lab.must("swarm upgrade finalize").contains(&format!("already runs at version {version}")));
     let firewall = "table ip f { chain i { type filter hook input priority 0; ip saddr 192.0.2.12 udp dport 4789 drop; }; }";
     lab.lab(&["exec", "n3", "--", "nft", firewall]).ok();
     let (begun, ran) = (Instant::now(), lab.ctl(&["doctor"]));

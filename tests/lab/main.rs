@@ -63,6 +63,7 @@ mod traffic;
 mod tutorials;
 mod unauthenticated;
 mod updates;
+mod upgrade;
 mod vip;
 mod volumes;
 mod walk;

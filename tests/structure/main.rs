@@ -79,6 +79,19 @@ fn documented_guarantees_cite_tests_that_exist() {
 }
 
 #[test]
+fn patch_of_upgrade_test_applies() {
+    let mut git = std::process::Command::new("git");
+    // The tests run as root, who may not own the repository. An invalid GIT_DIR makes git ignore the repository.
+    git.args(["apply", "--check", "-C1", "tests/upgrade/next.patch"]).env("GIT_DIR", "/dev/null");
+    let output = git.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).output().unwrap();
+    assert!(
+        output.status.success(),
+        "update tests/upgrade/next.patch:\n{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+}
+
+#[test]
 fn markdown_links_resolve() {
     let broken = links::broken(&Sources::of_repository());
     assert!(broken.is_empty(), "broken links:\n{}", broken.join("\n"));

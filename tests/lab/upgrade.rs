@@ -1,0 +1,300 @@
+//! Tests a rolling upgrade under load, with the binaries of two releases. `make test-upgrade` builds the other release
+//! with `tests/upgrade/build`, and passes its directory in `MESH_OTHER_BIN`.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddrV4;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+use std::{fs, io, thread};
+
+use aya::maps::MapInfo;
+use mesh_core::version::VersionRange;
+use mesh_lab::layout::Machine;
+use nix::sys::socket::{getsockopt, sockopt};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::call::{Outcome, call};
+use crate::failover::{StopOnDrop, leader, managers_ready, vip};
+use crate::harness::{CmdOutput, Lab, RunningTask, TIMEOUT, bin, node_name};
+use crate::ingress::on;
+use crate::keep_alive::live;
+use crate::traffic::{assert_no_failures, paced, whoami};
+
+const NODES: [u8; 5] = [1, 2, 3, 4, 5];
+const MANAGERS: u8 = 3;
+const PORT: u16 = 8080;
+/// Total number of new connections per second.
+const RATE: u32 = 500;
+const LONG_CONNECTIONS: usize = 100;
+
+/// A lab in which each node can run another release.
+struct Cluster {
+    lab: Lab,
+    /// The directory of the symbolic link through which the lab starts meshd.
+    installed: TempDir,
+    /// Number of requests on new connections that have been made so far.
+    requests: AtomicUsize,
+}
+
+fn other_release() -> PathBuf {
+    std::env::var_os("MESH_OTHER_BIN").expect("`make test-upgrade` should set MESH_OTHER_BIN").into()
+}
+
+impl Cluster {
+    /// Starts a cluster with the binaries in the directory `release`. The service `web` has a published port and is in a
+    /// plain network. The service `vault` is in an encrypted network. Each node has a `probe` task in both networks.
+    fn start(name: &str, release: &Path) -> Self {
+        let installed = TempDir::new().unwrap();
+        let meshd = installed.path().join("meshd");
+        std::os::unix::fs::symlink(release.join("meshd"), &meshd).unwrap();
+        let options = ["--nodes", &NODES.len().to_string(), "--managers", &MANAGERS.to_string()];
+        let lab = Lab::with_env(name, &options, &[("MESH_MESHD", meshd.to_str().unwrap())]);
+        lab.must("network create -d overlay app");
+        lab.must("network create -d overlay -o encrypted safe");
+        lab.must(&format!("service create --name web --network app --replicas 5 -p {PORT}:80 mesh/whoami:1"));
+        lab.must("service create --name vault --network safe --replicas 3 mesh/whoami:1");
+        lab.must("service create --name probe --network app --network safe --mode global mesh/whoami:1");
+        Self { lab, installed, requests: AtomicUsize::new(0) }
+    }
+
+    /// Runs `steps` under load. Asserts that no request fails, no connection breaks and no task restarts.
+    fn under_load(&self, steps: impl FnOnce()) {
+        let (lab, stop) = (&self.lab, &AtomicBool::new(false));
+        let tasks = || {
+            let running = ["web", "vault", "probe"].into_iter().flat_map(|service| lab.running(service));
+            let history = lab.must("service ps -q web vault probe").lines().count();
+            (running.map(|task| (task.id, task.pid)).collect::<BTreeMap<_, _>>(), history)
+        };
+        let (before, probes) = (tasks(), lab.running("probe"));
+        // Each node receives requests on the published port, and sends requests to both VIPs.
+        let mut routes = Vec::new();
+        for probe in &probes {
+            let vips = lab.inside_task(probe.node, &probe.id, || ["web", "vault"].map(vip));
+            routes.extend(vips.map(|vip| (Some(probe), SocketAddrV4::new(vip, 80))));
+            routes.extend([(None, on(probe.node, PORT)); 2]);
+        }
+        let rate = RATE / u32::try_from(routes.len()).unwrap();
+        let (loads, connections) = thread::scope(|scope| {
+            let stop_guard = StopOnDrop(stop);
+            let request = |to: SocketAddrV4| {
+                let begun = Instant::now();
+                self.requests.fetch_add(1, Ordering::Relaxed);
+                whoami(to).map(|_| begun.elapsed()).map_err(|error| format!("{to}: {error}"))
+            };
+            let loads: Vec<_> = routes
+                .iter()
+                .map(|&(from, to)| {
+                    scope.spawn(move || self.send_from(from, || paced(rate, stop, |_| request(to))))
+                })
+                .collect();
+            let connections: Vec<_> = routes
+                .iter()
+                .cycle()
+                .take(LONG_CONNECTIONS)
+                .map(|&(from, to)| {
+                    scope.spawn(move || self.send_from(from, || live(to, Duration::from_millis(500), stop)))
+                })
+                .collect();
+            self.wait_for_requests();
+            steps();
+            self.wait_for_requests();
+            drop(stop_guard);
+            let loads: Vec<_> = loads.into_iter().map(|load| load.join().unwrap()).collect();
+            (loads, connections.into_iter().map(|client| client.join().unwrap()).collect::<Vec<_>>())
+        });
+        assert_no_failures(&loads);
+        for seen in connections {
+            assert!(seen.answers > 0 && seen.failed.is_empty() && seen.ended.is_empty(), "{seen:?}");
+        }
+        assert_eq!(tasks(), before, "no task should restart");
+    }
+
+    /// Runs `work` in the network namespace of `task`, or of the external client if there is no task.
+    fn send_from<T: Send>(&self, task: Option<&RunningTask>, work: impl FnOnce() -> T + Send) -> T {
+        match task {
+            Some(task) => self.lab.inside_task(task.node, &task.id, work),
+            None => self.lab.client(work),
+        }
+    }
+
+    /// Waits for another two seconds' worth of requests. A lost packet is retransmitted in that time, so one request
+    /// does not run into two restarts.
+    fn wait_for_requests(&self) {
+        let wanted = self.requests.load(Ordering::Relaxed) + 2 * RATE as usize;
+        self.lab.wait("more requests", || (self.requests.load(Ordering::Relaxed) >= wanted).then_some(()));
+    }
+
+    /// Selects the release that the next node starts.
+    fn install(&self, release: &Path) {
+        let meshd = self.installed.path().join("meshd");
+        fs::remove_file(&meshd).unwrap();
+        std::os::unix::fs::symlink(release.join("meshd"), meshd).unwrap();
+    }
+
+    /// Restarts each of the `nodes` with `release`, as `docs/operations/upgrade.md` describes. Waits until the node's
+    /// helper processes and eBPF programs have been replaced too.
+    fn switch(&self, nodes: &[u8], release: &Path) {
+        let (lab, meshd) = (&self.lab, release.join("meshd").canonicalize().unwrap());
+        self.install(release);
+        for &node in nodes {
+            let (name, flows) = (node_name(node).to_string(), self.flows(node).id());
+            lab.fault(&["term", &name]);
+            lab.fault(&["start", &name]);
+            lab.wait_state(node, "active");
+            let version = lab.api(node, "/version")["Version"].clone();
+            lab.wait("the managers to show the node's version", || {
+                let shown = lab.cluster(&format!("/nodes/{name}"));
+                (shown["Description"]["Engine"]["EngineVersion"] == version && managers_ready(lab, MANAGERS))
+                    .then_some(())
+            });
+            lab.wait_node_status(node, "ready");
+            for socket in ["dns.sock", "encryption.sock"] {
+                lab.wait(&format!("a new server at {socket}"), || {
+                    self.server(node, socket).ok().filter(|path| *path == meshd)
+                });
+            }
+            if self.flows(node).id() != flows {
+                lab.wait("the old programs to release their map", || MapInfo::from_id(flows).err());
+            }
+            self.wait_for_requests();
+        }
+    }
+
+    /// Returns the node's map of established connections.
+    fn flows(&self, node: u8) -> MapInfo {
+        self.lab
+            .inside(Machine::Node(node_name(node)), || MapInfo::from_pin("/run/mesh/bpf/maps/FLOWS").unwrap())
+    }
+
+    /// Returns the executable of the helper process that listens on `socket` in the node's run directory.
+    fn server(&self, node: u8, socket: &str) -> io::Result<PathBuf> {
+        let path = Path::new("/run/mesh").join(socket);
+        let stream = self.lab.inside(Machine::Node(node_name(node)), || UnixStream::connect(path))?;
+        fs::read_link(format!("/proc/{}/exe", getsockopt(&stream, sockopt::PeerCredentials)?.pid()))
+    }
+
+    /// Runs `meshctl swarm upgrade` from `release` against n1.
+    fn upgrade_command(&self, release: &Path, arguments: &[&str]) -> CmdOutput {
+        let host = format!("unix://{}", self.lab.socket(1).display());
+        let mut meshctl = Command::new(release.join("meshctl"));
+        meshctl.args(["-H", &host, "swarm", "upgrade"]).args(arguments).output().unwrap().into()
+    }
+
+    fn version(&self) -> u64 {
+        self.lab.cluster("/mesh/v1/upgrade")["ClusterVersion"].as_u64().unwrap()
+    }
+
+    /// Starts and removes a task on every node, which shows that the nodes of both releases follow the leader.
+    fn check_scheduling(&self) {
+        self.lab.must("service create --name check --network app --mode global mesh/whoami:1");
+        assert_eq!(self.lab.running("check").len(), NODES.len());
+        self.lab.must("service rm check");
+    }
+
+    /// Requests a service with the field that `tests/upgrade/next.patch` adds. Returns the status and the response.
+    fn create_with_new_field(&self, manager: u8) -> (u16, Value) {
+        let container = json!({"Image": "mesh/whoami:1", "NextField": 7});
+        let spec =
+            json!({"Name": "next", "TaskTemplate": {"ContainerSpec": container}, "Mode": {"Global": {}}});
+        match call(&self.lab.socket(manager), "POST", "/services/create", Some(&spec), TIMEOUT) {
+            Outcome::Response { status, body } => (status, body),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[track_caller]
+    fn assert_new_field_is_refused(&self, manager: u8) {
+        let ((status, body), next) = (self.create_with_new_field(manager), self.version() + 1);
+        let explanation = format!("uses a feature of cluster version {next}");
+        assert!(status == 400 && body.to_string().contains(&explanation), "{status} {body}");
+    }
+
+    /// Asserts that `old` refuses to start on `node` and changes no file. Then starts `new` again.
+    fn assert_downgrade_is_refused(&self, node: u8, old: &Path, new: &Path) {
+        let (lab, name) = (&self.lab, node_name(node).to_string());
+        lab.wait_converged();
+        lab.fault(&["term", &name]);
+        // The directories of running tasks change by themselves.
+        let script = "find node.json cluster -type f -exec sha256sum {} + | sort; ls -A";
+        let before = lab.shell(lab.disk(node), script).ok();
+        self.install(old);
+        // The lab takes the socket, which meshd opens first, as a sign that meshd has started.
+        drop(lab.lab(&["fault", "start", &name]));
+        lab.wait("the old meshd to exit", || (!lab.running_nodes().contains(&node)).then_some(()));
+        let log = String::from_utf8(lab.log(node)).unwrap();
+        let (message, version) = (log.lines().last().unwrap(), self.version());
+        println!("{message}");
+        assert!(message.contains(&format!("the cluster runs at cluster version {version}")), "{message}");
+        assert!(message.contains("install a newer meshd"), "{message}");
+        assert_eq!(lab.shell(lab.disk(node), script).ok(), before);
+        self.install(new);
+        lab.fault(&["start", &name]);
+        lab.wait_state(node, "active");
+        lab.wait("the managers to be ready", || managers_ready(lab, MANAGERS).then_some(()));
+    }
+}
+
+#[test]
+#[ignore = "needs a second build; run `make test-upgrade`"]
+fn upgrade_to_next_version_disturbs_no_traffic() {
+    let (old, new) = (bin(), other_release());
+    let cluster = Cluster::start("next", &old);
+    let (lab, version, flow_size) = (&cluster.lab, cluster.version(), cluster.flows(1).value_size());
+    cluster.under_load(|| {
+        // An upgraded manager must not forward the new field to the old leader, which would ignore it.
+        let old_leader = leader(lab);
+        let follower = old_leader % MANAGERS + 1;
+        cluster.switch(&[follower, 4], &new);
+        assert!(cluster.flows(4).value_size() > flow_size);
+        cluster.assert_new_field_is_refused(follower);
+        cluster.check_scheduling();
+        cluster.switch(&[old_leader], &new);
+        cluster.check_scheduling();
+        let refused = cluster.upgrade_command(&new, &["finalize"]);
+        assert!(refused.code == 1 && refused.stderr.contains("n5"), "{refused:?}");
+
+        cluster.switch(&[old_leader, 4, follower], &old);
+        assert_eq!(cluster.flows(4).value_size(), flow_size);
+        cluster.check_scheduling();
+
+        cluster.switch(&NODES, &new);
+        (1..=MANAGERS).for_each(|manager| cluster.assert_new_field_is_refused(manager));
+        let next = version + 1;
+        let status = cluster.upgrade_command(&new, &["status", "--format", "{{.Supported}}"]).ok();
+        assert_eq!(status.matches(&format!("-{next}\n")).count(), NODES.len(), "{status}");
+        let finalized = cluster.upgrade_command(&new, &["finalize"]).ok();
+        assert_eq!(finalized, format!("Raised the cluster version from {version} to {next}.\n"));
+        let (status, body) = cluster.create_with_new_field(leader(lab) % MANAGERS + 1);
+        assert_eq!(status, 201, "{body}");
+        lab.wait("tasks with the new field", || (lab.running("next").len() == NODES.len()).then_some(()));
+        for node in [2, 5] {
+            cluster.assert_downgrade_is_refused(node, &old, &new);
+        }
+        assert_eq!(lab.cluster("/services/next")["Spec"]["TaskTemplate"]["ContainerSpec"]["NextField"], 7);
+    });
+}
+
+#[test]
+#[ignore = "needs a second build; run `make test-upgrade`"]
+fn upgrade_from_last_release_disturbs_no_traffic() {
+    let (old, new) = (other_release(), bin());
+    let cluster = Cluster::start("release", &old);
+    let version = cluster.version();
+    cluster.under_load(|| {
+        cluster.switch(&[1, 2, 4], &new);
+        cluster.check_scheduling();
+        cluster.switch(&[1, 2, 4], &old);
+        cluster.check_scheduling();
+        cluster.switch(&NODES, &new);
+        cluster.upgrade_command(&new, &["finalize"]).ok();
+        assert_eq!(cluster.version(), u64::from(VersionRange::SUPPORTED.max));
+        cluster.check_scheduling();
+        if cluster.version() > version {
+            cluster.assert_downgrade_is_refused(2, &old, &new);
+        }
+    });
+}
