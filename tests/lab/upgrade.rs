@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::call::{Outcome, call};
+use crate::dns_client::query;
 use crate::failover::{StopOnDrop, leader, managers_ready, vip};
 use crate::harness::{CmdOutput, Lab, RunningTask, TIMEOUT, bin, node_name};
 use crate::ingress::on;
@@ -30,6 +31,8 @@ const PORT: u16 = 8080;
 /// Total number of new connections per second.
 const RATE: u32 = 500;
 const LONG_CONNECTIONS: usize = 100;
+/// A DNS record type (RFC 1035 section 3.2.2).
+const TXT: u16 = 16;
 
 /// A lab in which each node can run another release.
 struct Cluster {
@@ -45,8 +48,8 @@ fn other_release() -> PathBuf {
 }
 
 impl Cluster {
-    /// Starts a cluster with the binaries in the directory `release`. The service `web` has a published port and is in a
-    /// plain network. The service `vault` is in an encrypted network. Each node has a `probe` task in both networks.
+    /// Starts a cluster with the binaries in the directory `release`. The service `web` has a published port and is in
+    /// a plain network. The service `vault` is in an encrypted network. Each node has a `probe` task in both networks.
     fn start(name: &str, release: &Path) -> Self {
         let installed = TempDir::new().unwrap();
         let meshd = installed.path().join("meshd");
@@ -157,6 +160,9 @@ impl Cluster {
                     self.server(node, socket).ok().filter(|path| *path == meshd)
                 });
             }
+            // Only the DNS server answers a TXT query, and only if it has the cluster's names.
+            let probe = lab.running("probe").into_iter().find(|task| task.node == node).unwrap();
+            assert_eq!(lab.inside_task(node, &probe.id, || query("web", TXT)), (0, Vec::new()));
             if self.flows(node).id() != flows {
                 lab.wait("the old programs to release their map", || MapInfo::from_id(flows).err());
             }

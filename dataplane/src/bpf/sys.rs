@@ -172,7 +172,8 @@ pub fn copy_entries(from: &MapData, to: &MapData) -> io::Result<Option<usize>> {
 /// cases, the kernel sets `attr.count` to the number of entries that it has processed.
 ///
 /// # Safety
-/// The buffers in `attr` must be valid for `attr.count` keys and values of the map, and the cursors for its cursor type.
+/// The buffers in `attr` must be valid for `attr.count` keys and values of the map. Each cursor must be null or
+/// valid for the map's cursor type.
 unsafe fn batch(command: libc::c_long, attr: &mut BatchAttr, end: nix::Error) -> io::Result<bool> {
     // SAFETY: `attr` has the kernel's layout, and the caller guarantees that its pointers are valid.
     let result = unsafe { libc::syscall(libc::SYS_bpf, command, &raw mut *attr, size_of::<BatchAttr>()) };

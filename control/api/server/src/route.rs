@@ -13,8 +13,8 @@ use crate::extract::Params;
 /// An axum handler whose type has been erased.
 pub type Handler = Box<dyn Fn(Request, Api) -> BoxFuture<'static, Response> + Send + Sync>;
 
-/// A function that converts a request body to the spec that would be stored, and returns the spec's encoding. It returns
-/// `None` if the body is invalid.
+/// A function that converts a request body to the spec that would be stored, and returns the spec's encoding. It
+/// returns `None` if the body is invalid.
 pub type SpecEncoder = fn(&[u8], &Store) -> Option<Vec<u8>>;
 
 /// Erases the type of an axum handler.

@@ -45,7 +45,9 @@ static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(GET, "/metrics", metrics::metrics, ThisNode),
 
     Route::new(GET, "/services", services::list, Leader),
-    Route::new(POST, "/services/create", services::create, Leader).repeatable_if(services::has_name).versioned(services::encode_spec),
+    Route::new(POST, "/services/create", services::create, Leader)
+        .repeatable_if(services::has_name)
+        .versioned(services::encode_spec),
     Route::new(GET, "/services/{id}", services::inspect, Leader),
     Route::new(DELETE, "/services/{id}", services::remove, Leader),
     Route::new(POST, "/services/{id}/update", services::update, Leader).versioned(services::encode_spec),
