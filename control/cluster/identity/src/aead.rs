@@ -1,5 +1,5 @@
-//! Authenticated encryption of the key file with XChaCha20-Poly1305 (draft-irtf-cfrg-xchacha), whose nonces are long
-//! enough to be chosen at random.
+//! Authenticated encryption of key files and backups with XChaCha20-Poly1305 (draft-irtf-cfrg-xchacha), whose nonces
+//! are long enough to be chosen at random.
 //!
 //! The output is the nonce followed by the ciphertext and the tag. Decryption requires the same associated data
 //! (`context`).

@@ -42,8 +42,10 @@ pub enum FileError {
 pub fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temp_path = path.with_added_extension("new");
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
+    // Remove an incomplete file, which could otherwise keep the disk full.
+    file.write_all(bytes)
+        .and_then(|()| file.sync_all())
+        .inspect_err(|_| drop(fs::remove_file(&temp_path)))?;
     fs::rename(&temp_path, path)?;
     sync_dir(path)
 }

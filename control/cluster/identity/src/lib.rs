@@ -1,5 +1,5 @@
 //! Cluster identity: the certificate authority, node certificates, join tokens, TLS configuration, and the keys that
-//! encrypt a manager's state at rest.
+//! encrypt a manager's state at rest. It also encrypts the cluster's [`backup`] files.
 //!
 //! The daemon, the managers and the RPC layer use this crate to authenticate nodes with mutual TLS. The crate does no
 //! networking and does not access the cluster store. Its only I/O is on the key files in [`files`]. Certificate
@@ -14,6 +14,7 @@
 mod aead;
 mod authority;
 mod autolock;
+pub mod backup;
 mod certificate;
 mod data_keys;
 mod error;
