@@ -217,7 +217,8 @@ pub struct NodeStatus {
     #[n(3)]
     pub data_path_addr: IpAddr,
     /// A deadline whose meaning depends on the node's state. If the node is down, its tasks are replaced at this time.
-    /// If the node announced a restart, it is not marked down before this time. Otherwise the value is `None`.
+    /// If the node announced a restart or has yet to connect to a restored cluster, it is not marked down before this
+    /// time. Otherwise the value is `None`.
     #[n(4)]
     pub replace_at: Option<Timestamp>,
 }

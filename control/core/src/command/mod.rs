@@ -15,6 +15,7 @@ mod node;
 mod quorum;
 mod raft_members;
 mod rebalance;
+mod restore;
 mod root_rotation;
 mod service;
 #[cfg(test)]
@@ -35,6 +36,8 @@ pub(crate) use node::{check_data_path_is_free, check_host_addresses, other_node_
 pub(crate) use quorum::has_quorum;
 pub use raft_members::{enter_raft, force_new_cluster, leave_raft};
 pub use rebalance::rebalance_service;
+pub(crate) use restore::RESTORE_GRACE;
+pub use restore::{RESTORE_INDEX_GAP, restore_cluster};
 pub use root_rotation::{NewRoot, RootStage, begin_root_rotation, finish_root_rotation, root_stage};
 pub use service::{create_service, remove_service, rollback_service, update_service};
 pub use validate::{

@@ -67,7 +67,7 @@ pub(crate) fn other_node_with_hostname<'s>(
 ///
 /// Nodes report their own host names, and placement constraints match on them. Without this, a node could claim another
 /// node's name to receive its tasks and secrets.
-fn disambiguate_hostname(store: &Store, node: &mut Node) {
+pub(super) fn disambiguate_hostname(store: &Store, node: &mut Node) {
     let hostname = &mut node.description.hostname;
     if other_node_with_hostname(store, node.id, hostname).is_some() {
         let id = node.id.to_string();

@@ -21,6 +21,7 @@ use std::time::Duration;
 use super::rate_limiter::RateLimiter;
 use super::reachability::{REACHABLE_DELAY_FACTOR, ReachabilityReports};
 use super::registration::Registration;
+use crate::command::RESTORE_GRACE;
 use crate::draft::Draft;
 use crate::id::{NodeId, SessionId};
 use crate::object::{Node, NodeState};
@@ -131,6 +132,9 @@ impl Liveness {
             // because `updated_at` may be from a later write than the deadline.
             let skew = node.meta.updated_at.since(now);
             let pending = node.status.replace_at.filter(|at| *at > liveness.last_planned_at);
+            // The nodes of a restored cluster are `Unknown` until they connect, and have a longer deadline.
+            let is_unknown = node.status.state == NodeState::Unknown;
+            let latest = if is_unknown { latest.max(now + RESTORE_GRACE) } else { latest };
             let at = pending.map(|at| (at - skew).min(latest));
             if !node.status.state.is_down_or_left() {
                 liveness.set_deadline(node.id, at.map_or(until, |at| at.max(until)), now);

@@ -8,6 +8,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use mesh_core::command::RESTORE_INDEX_GAP;
 use mesh_core::store::{Store, Transaction};
 use mesh_process::essential;
 use prometheus_client::metrics::histogram::Histogram;
@@ -104,10 +105,28 @@ impl Raft {
     ///
     /// Fails if `config.path` already exists. If `first` cannot be applied, no state file is created.
     pub async fn bootstrap(config: RaftConfig, first: Transaction) -> Result<Self, OpenError> {
+        Self::create(config, Store::default(), 1, first).await
+    }
+
+    /// Creates a new Raft group from the store in a backup, after applying the transaction `first` to that store. The
+    /// log continues [`RESTORE_INDEX_GAP`] entries after the backup.
+    ///
+    /// Fails if `config.path` already exists. If `first` cannot be applied, no state file is created.
+    pub async fn restore(config: RaftConfig, backup: Store, first: Transaction) -> Result<Self, OpenError> {
+        let index = backup.index().saturating_add(RESTORE_INDEX_GAP);
+        Self::create(config, backup, index, first).await
+    }
+
+    async fn create(
+        config: RaftConfig,
+        mut store: Store,
+        index: u64,
+        first: Transaction,
+    ) -> Result<Self, OpenError> {
         Self::start(config, move |config| {
-            let mut store = Store::default();
-            store.apply(1, &first)?;
-            let saved = first_member_state(config.raft_id, &config.voters, config.addrs.clone(), &store);
+            store.apply(index, &first)?;
+            let saved =
+                first_member_state(config.raft_id, &config.voters, config.addrs.clone(), &store, index);
             let disk = RedbDisk::create_encrypted(&config.path, &config.encryption, &saved)?;
             Ok((disk, saved))
         })

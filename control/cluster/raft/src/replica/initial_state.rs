@@ -12,15 +12,16 @@ use crate::members::MemberMetadata;
 use crate::position::LogPosition;
 
 /// Returns the initial state of a founding member of a new Raft group. `store` must already contain the group's first
-/// transaction, which counts as log entry 1 of term 1 on every voter.
+/// transaction, which counts as log entry `index` of term 1 on every voter.
 pub(crate) fn first_member_state(
     raft_id: u64,
     voters: &[u64],
     addrs: BTreeMap<u64, SocketAddr>,
     store: &Store,
+    index: u64,
 ) -> PersistentState {
     let metadata = MemberMetadata { addrs, ..MemberMetadata::default() };
-    initial_state(raft_id, LogPosition { index: 1, term: 1 }, voters, &metadata, store)
+    initial_state(raft_id, LogPosition { index, term: 1 }, voters, &metadata, store)
 }
 
 /// Returns the initial state of a manager that joins an existing group. The manager knows the voters but is not one of
@@ -50,5 +51,5 @@ fn initial_state(
 /// addresses. `store` becomes the snapshot at index 1.
 #[cfg(any(test, feature = "testing"))]
 pub fn bootstrap_state(raft_id: u64, voters: &[u64], store: &Store) -> PersistentState {
-    first_member_state(raft_id, voters, BTreeMap::new(), store)
+    first_member_state(raft_id, voters, BTreeMap::new(), store, 1)
 }

@@ -8,6 +8,7 @@ mod network;
 mod node;
 mod options;
 mod raft_members;
+mod restore;
 mod root_rotation;
 mod update;
 

@@ -1,0 +1,78 @@
+//! The command that turns the store from a backup into the initial state of a restored cluster.
+//!
+//! Workers can outlive all managers, and then hold state that is newer than the backup. The restored cluster therefore
+//! skips the log indexes, endpoint IDs and VNIs that the lost managers may have used after the backup.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::find;
+use super::node::{JoinNode, disambiguate_hostname, new_node};
+use crate::object::{Cluster, Node, NodeState, VNI_MAX};
+use crate::refusal::Refusal;
+use crate::spec::Role;
+use crate::store::{Store, Transaction, Write};
+use crate::time::Timestamp;
+
+/// Number of Raft log indexes that a restored cluster skips, so that the versions of objects and assignments keep
+/// rising.
+pub const RESTORE_INDEX_GAP: u64 = 1_000_000_000;
+
+/// Number of endpoint IDs that a restored cluster skips.
+const ENDPOINT_GAP: u32 = 10_000_000;
+
+/// Number of VNIs that a restored cluster skips.
+const VNI_GAP: u32 = 10_000;
+
+/// Time that workers have to connect to a restored cluster before they are marked down.
+pub(crate) const RESTORE_GRACE: Duration = Duration::from_mins(5);
+
+/// Builds the transaction that makes `manager` the only manager of the cluster in `backup`. If the backup has a node
+/// with the same ID, `manager` replaces that node, and inherits its name, labels and tasks.
+///
+/// The previous managers become workers that are down. The other nodes keep their tasks, but get no new tasks until
+/// they connect.
+///
+/// Fails if `backup` has no cluster, or if `manager` is invalid or does not support the cluster's version.
+pub fn restore_cluster(backup: &Store, manager: JoinNode, now: Timestamp) -> Result<Transaction, Refusal> {
+    let mut cluster = Cluster::clone(find::cluster(backup)?);
+    manager.description.versions.check(cluster.version)?;
+    cluster.next_endpoint = cluster.next_endpoint.saturating_add(ENDPOINT_GAP);
+    cluster.next_vni = cluster.next_vni.saturating_add(VNI_GAP).min(VNI_MAX.0);
+    let mut manager = new_node(manager)?;
+    disambiguate_hostname(backup, &mut manager);
+
+    let others = backup.nodes().filter(|node| node.id != manager.id);
+    let restored = |node: &Arc<Node>| restored_node(node, &manager, cluster.spec.replace_after, now);
+    let mut writes: Vec<_> = others.map(|node| Write::update(restored(node).into())).collect();
+    writes.push(Write::update(cluster.into()));
+    writes.push(match backup.node(manager.id) {
+        Some(replaced) => {
+            manager.meta = replaced.meta;
+            manager.spec.name.clone_from(&replaced.spec.name);
+            manager.spec.labels.clone_from(&replaced.spec.labels);
+            Write::update(manager.into())
+        }
+        None => Write::create(manager.into()),
+    });
+    Ok(Transaction { at: now, writes })
+}
+
+/// Returns the state in which a node from the backup starts in the cluster of the new `manager`.
+fn restored_node(node: &Node, manager: &Node, replace_after: Duration, now: Timestamp) -> Node {
+    let was_manager = node.spec.role == Role::Manager || node.manager.is_some();
+    let has_lost_address = node.status.data_path_addr == manager.status.data_path_addr;
+    let mut node = node.clone();
+    (node.spec.role, node.manager) = (Role::Worker, None);
+    if node.status.state.is_down_or_left() {
+        return node;
+    }
+    let (state, message, delay) = if was_manager || has_lost_address {
+        (NodeState::Down, "the node was lost before the cluster was restored", replace_after)
+    } else {
+        (NodeState::Unknown, "waiting for the node to connect to the restored cluster", RESTORE_GRACE)
+    };
+    (node.status.state, node.status.replace_at) = (state, Some(now + delay));
+    message.clone_into(&mut node.status.message);
+    node
+}
