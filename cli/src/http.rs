@@ -84,6 +84,12 @@ impl HttpClient {
         self.decode_or_empty(&self.collect(response).await?)
     }
 
+    /// Sends a POST request with a JSON body and returns the binary response. Fails if the response is truncated.
+    pub async fn post_for_bytes(&self, path: &str, body: &impl serde::Serialize) -> Result<Bytes, CliError> {
+        let body = serde_json::to_vec(body).map_err(|error| self.invalid_response(&error))?;
+        self.collect(self.send_with_login(path, body.into(), None).await?).await
+    }
+
     /// Sends a POST request with an empty body and optional registry credentials, and returns the response as a stream
     /// of JSON lines.
     pub async fn post_for_lines(&self, path: &str, login: Option<&Login>) -> Result<JsonLines, CliError> {

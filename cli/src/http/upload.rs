@@ -49,6 +49,11 @@ impl Source {
         Ok(Self { name: shown, reader: Box::new(ArchiveReader { archive, packing: Some(packing) }) })
     }
 
+    /// Returns a source that yields `prefix` before the data of this source.
+    pub fn with_prefix(self, prefix: Vec<u8>) -> Self {
+        Self { name: self.name, reader: Box::new(io::Cursor::new(prefix).chain(self.reader)) }
+    }
+
     /// Starts reading on a background thread. Returns the request body and a channel that receives the read error, if
     /// any. A read error also aborts the body.
     pub fn into_body(self) -> (Upload, mpsc::Receiver<CliError>) {

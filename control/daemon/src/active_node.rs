@@ -28,6 +28,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::Channel;
 
 use crate::address_follower::AddressFollower;
+use crate::backups::LocalBackups;
 use crate::certificate_renewer::{CertificateRenewer, system_clock};
 use crate::config::Config;
 use crate::error::DaemonError;
@@ -125,7 +126,11 @@ impl ActiveNode {
             api: api.clone(),
             raft: mesh_raft::raft_node::RaftParameters::default(),
         };
+        // Read the key before the manager starts and learns of a rotation that this node has missed.
+        let backup_key = keys.unlock_key();
         let lifecycle = ManagerLifecycle::open(context, manager).await?;
+        let backups = LocalBackups { policy: config.backups.clone(), node: membership.node };
+        essential::spawn("scheduled backups", backups.run(lifecycle.phase(), backup_key));
         let (agent, inbox) = channel();
         let (to_manager, manager_channel) = watch::channel(None);
         let (to_images, image_channel) = watch::channel(None);

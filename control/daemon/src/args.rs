@@ -181,6 +181,21 @@ pub struct Settings {
     /// Interval between image garbage collection runs; at least 100ms [default: 1m].
     #[arg(long, value_name = "DURATION", env = "MESHD_IMAGE_GC_INTERVAL")]
     pub image_gc_interval: Option<String>,
+    /// Interval between the backups that this node writes while it is a manager; at least 1s [default: 6h].
+    ///
+    /// `off` disables scheduled backups. `meshctl swarm backup-key` prints the key that is needed to restore them.
+    #[arg(long, value_name = "DURATION|off", env = "MESHD_BACKUP_INTERVAL")]
+    pub backup_interval: Option<String>,
+    /// Number of scheduled backups that this node keeps; at least 1 [default: 8].
+    ///
+    /// The node keeps the same number of the backups that are taken before an upgrade is finalized.
+    #[arg(long, value_name = "NUMBER", env = "MESHD_BACKUP_KEEP")]
+    pub backup_keep: Option<usize>,
+    /// Directory for the backups that this node writes [default: `backups` in the data directory].
+    ///
+    /// The path must be absolute. Several managers can share the directory.
+    #[arg(long, value_name = "DIR", env = "MESHD_BACKUP_DIR")]
+    pub backup_dir: Option<PathBuf>,
     /// Maximum number of established TCP connections that this node tracks [default: one per 32 KiB of memory].
     ///
     /// The value is clamped to between 32768 and 2097152. Existing conntrack maps are not resized, so a change takes

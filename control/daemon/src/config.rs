@@ -77,6 +77,8 @@ pub struct Config {
     pub overlay_key_rotation: Duration,
     /// Policy for removing fetched images that no service needs.
     pub image_gc: GcPolicy,
+    /// Policy for the backups that this node writes while it is a manager.
+    pub backups: BackupPolicy,
     /// Maximum number of established TCP connections that the dataplane tracks. `None` derives the limit from the
     /// host's memory.
     pub max_connections: Option<u32>,
@@ -104,6 +106,17 @@ pub struct Config {
     pub log_level: String,
 }
 
+/// The location, schedule and retention limit of a manager's own backups.
+#[derive(Debug, Clone)]
+pub struct BackupPolicy {
+    /// Absolute path of the directory. Defaults to `backups` in the data directory.
+    pub dir: PathBuf,
+    /// Interval between scheduled backups, or `None` to disable them. At least 1 second; defaults to 6 hours.
+    pub interval: Option<Duration>,
+    /// Number of backups of each kind to keep. At least 1; defaults to 8.
+    pub keep: usize,
+}
+
 /// The contents of the TOML configuration file. The keys correspond to the flags in [`Settings`].
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
@@ -127,6 +140,9 @@ struct ConfigFile {
     image_gc_age: Option<String>,
     image_gc_threshold: Option<String>,
     image_gc_interval: Option<String>,
+    backup_interval: Option<String>,
+    backup_keep: Option<usize>,
+    backup_dir: Option<PathBuf>,
     max_connections: Option<u32>,
     metrics_addr: Option<String>,
     cgroup_parent: Option<String>,
@@ -158,8 +174,14 @@ impl Config {
         let node = docker_dir.as_deref().and_then(Path::file_name).map(|name| name.to_string_lossy());
         let docker_volume_prefix = node.map_or_else(String::new, |node| format!("{node}-"));
         let docker_dir = docker_dir.unwrap_or_else(|| run_dir.join("docker"));
+        let data_dir = absolute("data-dir", settings.data_dir.or(file.data_dir), "/var/lib/mesh")?;
         Ok(Self {
-            data_dir: absolute("data-dir", settings.data_dir.or(file.data_dir), "/var/lib/mesh")?,
+            backups: backups(
+                settings.backup_dir.or(file.backup_dir).unwrap_or_else(|| data_dir.join("backups")),
+                settings.backup_interval.or(file.backup_interval).as_deref().unwrap_or("6h"),
+                settings.backup_keep.or(file.backup_keep).unwrap_or(8),
+            )?,
+            data_dir,
             run_dir,
             socket: socket(host.as_deref().unwrap_or("unix:///run/meshd.sock"))?,
             listen_addr: listen.map(|text| listen_addr(&text)).transpose()?.map(|addr| addr.to_string()),
@@ -246,6 +268,23 @@ fn image_gc(age: &str, threshold: &str, interval: &str) -> Result<GcPolicy, Conf
             invalid_value("image-gc-interval", interval, "expected a duration of at least 100ms, such as 1m")
         })?,
     })
+}
+
+fn backups(dir: PathBuf, interval: &str, keep: usize) -> Result<BackupPolicy, ConfigError> {
+    let parse_interval = || {
+        label::duration(interval).ok().filter(|period| period.as_secs() >= 1).ok_or_else(|| {
+            invalid_value("backup-interval", interval, "use a duration of at least 1s, such as 6h, or off")
+        })
+    };
+    if keep == 0 {
+        return Err(invalid_value(
+            "backup-keep",
+            "0",
+            "keep at least 1 backup, or use --backup-interval off",
+        ));
+    }
+    let interval = (interval != "off").then(parse_interval).transpose()?;
+    Ok(BackupPolicy { dir: absolute("backup-dir", Some(dir), "")?, interval, keep })
 }
 
 fn absolute(setting: &'static str, given: Option<PathBuf>, default: &str) -> Result<PathBuf, ConfigError> {
@@ -335,7 +374,10 @@ mod tests {
     #[test]
     fn error_for_invalid_value_includes_the_flag() {
         type Set = fn(&mut Settings);
-        let cases: [(&str, Set); 13] = [
+        let cases: [(&str, Set); 16] = [
+            ("--backup-interval", |s| s.backup_interval = Some("0".into())),
+            ("--backup-keep", |s| s.backup_keep = Some(0)),
+            ("--backup-dir", |s| s.backup_dir = Some("relative".into())),
             ("--image-gc-age", |s| s.image_gc_age = Some("7".into())),
             ("--image-gc-threshold", |s| s.image_gc_threshold = Some("101%".into())),
             ("--image-gc-interval", |s| s.image_gc_interval = Some("0".into())),

@@ -9,6 +9,7 @@ mod join;
 mod leave;
 mod metrics;
 mod rejoin;
+mod restore;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -169,12 +170,26 @@ impl Daemon {
         if request.force_new_cluster {
             return self.force_new_cluster(&request).await;
         }
+        let daemon = self.clone();
+        self.start_cluster(async move {
+            let addresses = daemon.first_addresses(requested_by_init(&request), &[]).await?;
+            NewCluster::new(&daemon.inner.config, request, &addresses)
+        })
+        .await
+    }
+
+    /// Makes this node the only manager of the cluster that `prepare` returns, and returns the node's ID. Fails if the
+    /// node is already in a cluster, `prepare` fails or a component cannot start.
+    async fn start_cluster(
+        &self,
+        prepare: impl Future<Output = Result<NewCluster, DaemonError>> + Send + 'static,
+    ) -> Result<NodeId, DaemonError> {
         self.begin_change()?;
         // Create the cluster in a separate tokio task, so that the creation completes even if the API request is
         // cancelled.
         let daemon = self.clone();
         let done = essential::spawn("init", async move {
-            let made = daemon.create_cluster(request).await;
+            let made = async { daemon.create_cluster(prepare.await?).await }.await;
             match made {
                 Ok(member) => {
                     let node = member.membership().now().node;
@@ -191,20 +206,21 @@ impl Daemon {
         done.await.map_err(|error| DaemonError::part("init", &error))?
     }
 
-    async fn create_cluster(&self, request: InitRequest) -> Result<Arc<ActiveNode>, DaemonError> {
+    async fn create_cluster(&self, new_cluster: NewCluster) -> Result<Arc<ActiveNode>, DaemonError> {
         let Inner { config, state, .. } = &*self.inner;
-        let addresses = self.first_addresses(requested_by_init(&request), &[]).await?;
-        let new_cluster = NewCluster::new(config, request, &addresses)?;
-        let listener = manager_lifecycle::listen(addresses.listen).await?;
+        let listener = manager_lifecycle::listen(new_cluster.membership.listen_addr).await?;
         state.clear_cluster()?;
         state.identity().save_trust(&new_cluster.trust)?;
         let NewCluster { identity, unlock, autolock, .. } = new_cluster;
         let keys = Keys::for_first_manager(state.identity(), identity, unlock, autolock)?;
-        let own = LocalManager { raft_id: FIRST_MANAGER, addr: new_cluster.membership.manager_addr() };
+        let raft_id = new_cluster.membership.raft_id.unwrap_or(FIRST_MANAGER);
+        let own = LocalManager { raft_id, addr: new_cluster.membership.manager_addr() };
         let (raft, transport) = manager_lifecycle::raft_config(state, &keys, own)?;
-        let raft = Raft::bootstrap(raft, new_cluster.first)
-            .await
-            .map_err(|error| DaemonError::part("raft", &error))?;
+        let raft = match new_cluster.backup {
+            Some(backup) => Raft::restore(raft, backup, new_cluster.first).await,
+            None => Raft::bootstrap(raft, new_cluster.first).await,
+        };
+        let raft = raft.map_err(|error| DaemonError::part("raft", &error))?;
         let manager = ManagerStart::Bootstrapped { raft: raft.clone(), transport, listener };
         state.save(&new_cluster.membership)?;
         match ActiveNode::start(config, state, new_cluster.membership, keys, manager, &self.inner.api).await {

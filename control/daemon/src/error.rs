@@ -3,6 +3,8 @@
 
 use std::error::Error;
 use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
 
 use axum::http::StatusCode;
 use mesh_api_server::error::ApiError;
@@ -70,6 +72,17 @@ pub enum DaemonError {
          other managers instead (`meshctl node demote`, `meshctl node rm`)"
     )]
     HasQuorum,
+    /// A restore was requested although a manager of the backup's cluster is running.
+    #[error(
+        "a manager of this cluster is still running at {addr}, so a restore would split the cluster; run `meshctl \
+         swarm init --force-new-cluster` on that manager to keep its newer state, or stop its meshd first"
+    )]
+    ManagerStillRunning { addr: SocketAddr },
+    /// The backup directory cannot be read or written.
+    #[error(
+        "cannot save a backup in {path}: {source}; fix the directory, or restart meshd with another --backup-dir"
+    )]
+    BackupDir { path: PathBuf, source: io::Error },
     /// The join request timed out. The attempt continues in the background.
     #[error(
         "Timeout was reached before node joined. The attempt to join the swarm will continue in the background. \
@@ -183,6 +196,7 @@ impl From<DaemonError> for ApiError {
             | DaemonError::LeaveLosesQuorum { .. }
             | DaemonError::LeavesAsManager { .. }
             | DaemonError::HasQuorum
+            | DaemonError::ManagerStillRunning { .. }
             | DaemonError::JoinTimeout
             | DaemonError::RejoinTimeout
             | DaemonError::ManagerFailed { .. }
@@ -196,6 +210,7 @@ impl From<DaemonError> for ApiError {
             DaemonError::Listen { .. }
             | DaemonError::PortTaken { .. }
             | DaemonError::File(_)
+            | DaemonError::BackupDir { .. }
             | DaemonError::UnsupportedHost { .. }
             | DaemonError::Part { .. } => StatusCode::INTERNAL_SERVER_ERROR,
         };

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mesh_core::object::Cluster;
+use mesh_core::secret::SecretString;
 use mesh_core::store::Change;
 use mesh_identity::files::IdentityDir;
 use mesh_identity::tls::NodeIdentity;
@@ -152,6 +153,11 @@ impl Keys {
     /// Returns the node's certificate and private key.
     pub fn identity(&self) -> NodeIdentity {
         self.persisted().identity.clone()
+    }
+
+    /// Returns the unlock key that currently encrypts the key file, or `None` on a worker.
+    pub fn unlock_key(&self) -> Option<SecretString> {
+        self.persisted().state_keys.as_ref().map(|keys| SecretString::new(keys.unlock.to_string()))
     }
 
     /// Replaces the node's certificate and private key. Fails if they cannot be persisted.

@@ -30,6 +30,7 @@ pub mod active_node;
 mod address_follower;
 pub mod addresses;
 pub mod args;
+mod backups;
 pub mod certificate_renewer;
 pub mod config;
 pub mod daemon;

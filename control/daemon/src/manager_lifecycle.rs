@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::leave::QuorumImpact;
 use self::managers_client::ManagersClient;
-pub use self::setup::{FIRST_MANAGER, listen, raft_config};
+pub use self::setup::{FIRST_MANAGER, listen, raft_config, random_raft_id};
 use self::supervisor::ManagerSupervisor;
 use crate::error::DaemonError;
 use crate::keys::Keys;

@@ -1,5 +1,6 @@
 //! The `meshctl swarm` command, which has the alias `cluster`.
 
+mod backup;
 mod ca;
 mod init;
 mod join;
@@ -34,6 +35,15 @@ pub enum Verb {
     /// Show or complete a rolling upgrade of meshd
     #[command(subcommand)]
     Upgrade(upgrade::Verb),
+    /// Save an encrypted backup of the swarm's state, including its secrets. Volumes and images are not included
+    Backup(backup::BackupArgs),
+    /// Display the key of the backups that managers write by themselves. Store the key outside the swarm
+    #[command(
+        after_help = "Examples:\n  meshctl swarm backup-key\n  (umask 077; meshctl swarm backup-key > backup.key)"
+    )]
+    BackupKey,
+    /// Start a swarm from a backup after all managers were lost. This node becomes the only manager
+    Restore(backup::RestoreArgs),
     /// Unlock a restarted manager. The unlock key is read from the terminal or STDIN
     Unlock(unlock::UnlockArgs),
     /// Manage the unlock key
@@ -58,6 +68,9 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
         Verb::Leave(args) => leave::run(&args, client, output).await,
         Verb::Update(args) => update::run(&args, client, output).await,
         Verb::Upgrade(verb) => upgrade::run(verb, client, output).await,
+        Verb::Backup(args) => backup::backup(args, client, output).await,
+        Verb::BackupKey => backup::key(client, output).await,
+        Verb::Restore(args) => backup::restore(args, client, output).await,
         Verb::Unlock(unlock::UnlockArgs {}) => unlock::run(client, output).await,
         Verb::UnlockKey(args) => unlock_key::run(&args, client, output).await,
         Verb::Ca(args) => ca::run(&args, client, output).await,

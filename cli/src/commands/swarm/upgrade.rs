@@ -35,7 +35,7 @@ const COLUMNS: &[&str] = &["Hostname", "EngineVersion", "Supported", "ClusterVer
 
 /// Runs the selected subcommand.
 pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let UpgradeStatus { cluster_version: before, nodes } = client.http().get(ENDPOINT).await?;
+    let UpgradeStatus { cluster_version: before, nodes, .. } = client.http().get(ENDPOINT).await?;
     match verb {
         Verb::Status { format } => {
             let rows = nodes.into_iter().map(|node| row(node, before)).collect();
@@ -43,8 +43,11 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
                 .show(&ListArgs { format, ..ListArgs::default() }, output)
         }
         Verb::Finalize => {
-            let UpgradeStatus { cluster_version: after, .. } =
+            let UpgradeStatus { cluster_version: after, backup, .. } =
                 client.http().post(&format!("{ENDPOINT}/finalize"), &()).await?;
+            if !backup.is_empty() {
+                output.line(&format!("The leader saved a backup as {backup}."))?;
+            }
             Ok(output.line(&if after == before {
                 format!("The cluster already runs at version {after}, and no node supports a later version.")
             } else {

@@ -3,6 +3,7 @@
 mod lifecycle;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use mesh_api::mesh::{Counters, Diagnostics, DnsQueryRecord, Flow, Vip};
 pub use mesh_convert::peers::Peers;
 use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::Health;
+use mesh_core::store::Store;
 use mesh_dns::question::{Explanation, Question};
 use mesh_manager::convergence::ConvergenceStatus;
 use mesh_manager::forward::LeaderClient;
@@ -30,7 +32,9 @@ use mesh_runtime::volume::Volumes;
 use tokio::sync::watch;
 use tokio_stream::wrappers::{BroadcastStream, WatchStream};
 
-pub use self::lifecycle::{InitRequest, JoinRequest, JoinTokens, LocalState, NodeInfo, RuntimeChoice};
+pub use self::lifecycle::{
+    InitRequest, JoinRequest, JoinTokens, LocalState, NodeInfo, RestoreRequest, RuntimeChoice,
+};
 use super::engine::{Engine, SharedNetwork};
 use super::error::ApiError;
 use super::standalone::StandaloneContainers;
@@ -45,6 +49,12 @@ pub trait Backend: Send + Sync + 'static {
     /// Previews `--force-new-cluster`, which makes this node the only manager. Returns the cluster state that would be
     /// kept and the managers that would be removed. Changes nothing.
     async fn preview_new_cluster(&self) -> Result<ForcedCluster, ApiError>;
+
+    /// Starts a cluster from a backup with this node as its only manager, and returns the node's ID.
+    async fn restore(&self, request: RestoreRequest) -> Result<NodeId, ApiError>;
+
+    /// Saves `store` in this node's backup directory before the cluster version rises, and returns the file's path.
+    async fn save_upgrade_backup(&self, store: Store) -> Result<PathBuf, ApiError>;
 
     /// Joins an existing cluster through one of the managers in `request`.
     async fn join(&self, request: JoinRequest) -> Result<(), ApiError>;

@@ -89,6 +89,15 @@ pub async fn read_for_forwarding(mut body: Body) -> Result<Bytes, ApiError> {
     Ok(text.into())
 }
 
+/// Appends at least `LARGE_BODY_THRESHOLD` more bytes of a streamed body to `bytes`. Returns `false` if the body ends
+/// first. Fails if the body stalls or is truncated.
+pub async fn read_more(body: &mut Body, bytes: &mut Vec<u8>) -> Result<bool, ApiError> {
+    let limit = bytes.len() + LARGE_BODY_THRESHOLD;
+    timeout(READ_TIMEOUT, fill(body, bytes, limit))
+        .await
+        .map_err(|_| ApiError::SlowBody { limit: READ_TIMEOUT })?
+}
+
 /// Appends data from `body` to `text` until `text` is longer than `limit` bytes. Returns `false` if the body ends
 /// first.
 async fn fill(body: &mut Body, text: &mut Vec<u8>, limit: usize) -> Result<bool, ApiError> {

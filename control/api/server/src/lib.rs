@@ -24,6 +24,7 @@
 //! ```
 
 pub mod backend;
+mod backup;
 mod body;
 mod change;
 mod containers;

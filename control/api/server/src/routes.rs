@@ -19,8 +19,9 @@ use crate::route::ServedBy::{Engine, Leader, TaskNode, ThisNode};
 use crate::route::TaskOperation::{AnyState, Exec, Inspect, Remove, Running, Stop, Wait};
 use crate::standalone::{attach, handlers as standalone};
 use crate::{
-    containers, diagnostics, disk_usage, events, flows, images, mesh, metrics, networks, nodes, prune,
-    registries, secrets_and_configs, services, swarm, system, tasks, unsupported, upgrade, volumes, watch,
+    backup, containers, diagnostics, disk_usage, events, flows, images, mesh, metrics, networks, nodes,
+    prune, registries, secrets_and_configs, services, swarm, system, tasks, unsupported, upgrade, volumes,
+    watch,
 };
 
 const GET: Method = Method::GET;
@@ -167,6 +168,9 @@ static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(GET, "/mesh/v1/convergence", mesh::convergence, Leader),
     Route::new(GET, "/mesh/v1/upgrade", upgrade::status, Leader),
     Route::new(POST, "/mesh/v1/upgrade/finalize", upgrade::finalize, Leader),
+    Route::new(POST, "/mesh/v1/backup", backup::create, ThisNode),
+    Route::new(GET, "/mesh/v1/backup/key", backup::key, Leader),
+    Route::new(POST, "/mesh/v1/restore", backup::restore, ThisNode).streams_body(),
     Route::new(GET, "/mesh/v1/watch", watch::watch, Leader).endless(Always),
     Route::new(POST, "/mesh/v1/services/{id}/rebalance", services::rebalance, Leader),
 ]);

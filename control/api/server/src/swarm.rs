@@ -88,14 +88,15 @@ pub async fn join(State(api): State<Api>, Json(request): Json<JoinRequest>) -> R
     Ok(StatusCode::OK)
 }
 
-fn runtime(text: &str) -> Result<Option<RuntimeChoice>, ApiError> {
+/// Parses the name of a container runtime. Returns `None` if `text` is empty.
+pub fn runtime(text: &str) -> Result<Option<RuntimeChoice>, ApiError> {
     let choice = (!text.is_empty()).then(|| text.parse());
     choice.transpose().map_err(|reason: &str| ApiError::field("Runtime", reason))
 }
 
 /// Returns the address in `text`, or `None` if it is empty or is Docker's default listen address. With `None`, the
 /// daemon uses its own setting.
-fn explicit_address(text: &str) -> Option<String> {
+pub fn explicit_address(text: &str) -> Option<String> {
     (!text.is_empty() && text != DEFAULT_LISTEN_ADDR).then(|| text.to_owned())
 }
 

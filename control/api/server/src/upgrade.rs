@@ -22,11 +22,17 @@ pub async fn status(State(api): State<Api>) -> Result<Json<UpgradeStatus>, ApiEr
 /// Handles `POST /mesh/v1/upgrade/finalize`.
 ///
 /// Raises the cluster version to the highest version that all nodes support, and returns the new `UpgradeStatus`. Does
-/// nothing if no node supports a higher version. Fails if only some nodes do.
+/// nothing if no node supports a higher version. Fails if only some nodes do. The leader first saves a backup, and
+/// keeps the version if that fails.
 pub async fn finalize(State(api): State<Api>) -> Result<Json<UpgradeStatus>, ApiError> {
     let replicated = api.backend.manager()?;
+    let before = replicated.read().await?;
+    if finalize_upgrade(&before, now())?.writes.is_empty() {
+        return Ok(Json(show(&before)));
+    }
+    let backup = api.backend.save_upgrade_backup(before).await?.display().to_string();
     commit(replicated.as_ref(), |store, _| Ok(((), finalize_upgrade(store, now())?))).await?;
-    Ok(Json(show(&replicated.store())))
+    Ok(Json(UpgradeStatus { backup, ..show(&replicated.store()) }))
 }
 
 fn show(store: &Store) -> UpgradeStatus {
@@ -39,5 +45,5 @@ fn show(store: &Store) -> UpgradeStatus {
     let members = store.nodes().filter(|node| node.status.state != NodeState::Disconnected);
     let mut nodes: Vec<_> = members.map(|node| versions(node)).collect();
     nodes.sort_by(|one, other| one.node.cmp(&other.node));
-    UpgradeStatus { cluster_version: store.cluster_version(), nodes }
+    UpgradeStatus { cluster_version: store.cluster_version(), nodes, backup: String::new() }
 }

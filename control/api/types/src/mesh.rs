@@ -180,6 +180,9 @@ pub struct UpgradeStatus {
     pub cluster_version: u16,
     /// The nodes that have not left the cluster, sorted by hostname.
     pub nodes: Vec<NodeVersions>,
+    /// The path of the backup that the leader saved on its own disk before it raised the cluster version.
+    #[serde(skip_serializing_if = "blank")]
+    pub backup: String,
 }
 
 /// The versions that a node last reported.
@@ -194,6 +197,59 @@ pub struct NodeVersions {
     pub min_cluster_version: u16,
     /// The highest cluster version that the node supports.
     pub max_cluster_version: u16,
+}
+
+/// The body of a request for a backup.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BackupRequest {
+    /// The passphrase with which the backup is encrypted, in base64. It must be at least 8 bytes long.
+    pub passphrase: String,
+}
+
+/// The key of the backups that managers write by themselves.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BackupKey {
+    /// The text that serves as the passphrase of these backups. With autolock, it is also the unlock key.
+    pub key: String,
+}
+
+/// The first line of a request to restore a backup. All fields except `passphrase` can be empty.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RestoreRequest {
+    /// The passphrase of the backup, in base64.
+    pub passphrase: String,
+    /// The address to listen on for cluster management traffic, as in `POST /swarm/init`.
+    pub listen_addr: String,
+    /// The address that other nodes use to reach this node.
+    pub advertise_addr: String,
+    /// The local address for overlay traffic.
+    pub data_path_addr: String,
+    /// The availability of this node: `active`, `pause` or `drain`.
+    pub availability: String,
+    /// The container runtime for this node: `auto`, `docker` or `native`.
+    pub runtime: String,
+    /// The name or ID of a node in the backup. This node takes over its ID, labels and tasks.
+    pub replace_node: String,
+}
+
+/// A summary of a restored cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RestoredCluster {
+    /// The ID of the cluster's only manager.
+    #[serde(rename = "NodeID")]
+    pub node_id: String,
+    /// Number of services.
+    pub services: u64,
+    /// Number of networks.
+    pub networks: u64,
+    /// Number of secrets.
+    pub secrets: u64,
+    /// Number of configs.
+    pub configs: u64,
 }
 
 /// The result of probing the network path to another node and back.

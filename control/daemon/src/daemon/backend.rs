@@ -1,6 +1,7 @@
 //! Implements the API server's [`Backend`] trait for the daemon.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,9 @@ use mesh_agent::image_gc::FetchedImages;
 use mesh_agent::node_description::hostname;
 use mesh_api::engine::system::MapUsage;
 use mesh_api::mesh::{Counters, Diagnostics, DnsQueryRecord, Flow, Vip};
-use mesh_api_server::backend::{Backend, InitRequest, JoinRequest, JoinTokens, NodeInfo, ReplicatedStore};
+use mesh_api_server::backend::{
+    Backend, InitRequest, JoinRequest, JoinTokens, NodeInfo, ReplicatedStore, RestoreRequest,
+};
 use mesh_api_server::engine::{Engine, SharedNetwork};
 use mesh_api_server::error::ApiError;
 use mesh_api_server::metrics::Metrics;
@@ -36,6 +39,7 @@ use mesh_runtime::volume::Volumes;
 use tokio::sync::watch;
 
 use super::Daemon;
+use crate::backups::{BackupKind, LocalBackups};
 use crate::dns_query_stream;
 use crate::error::DaemonError;
 use crate::runtime_choice::NodeRuntime;
@@ -48,6 +52,16 @@ impl Backend for Daemon {
 
     async fn preview_new_cluster(&self) -> Result<ForcedCluster, ApiError> {
         Ok(Daemon::preview_new_cluster(self).await?)
+    }
+
+    async fn restore(&self, request: RestoreRequest) -> Result<NodeId, ApiError> {
+        Ok(Daemon::restore(self, request).await?)
+    }
+
+    async fn save_upgrade_backup(&self, store: Store) -> Result<PathBuf, ApiError> {
+        let node = self.member()?.membership().now().node;
+        let backups = LocalBackups { policy: self.inner.config.backups.clone(), node };
+        Ok(backups.save(BackupKind::Upgrade, store).await?)
     }
 
     async fn unlock(&self, key: &str) -> Result<(), ApiError> {

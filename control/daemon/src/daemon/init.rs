@@ -9,7 +9,7 @@ use mesh_core::command::{InitCluster, JoinNode, init_cluster};
 use mesh_core::id::{ClusterId, Entropy, NodeId};
 use mesh_core::object::ManagerStatus;
 use mesh_core::secret::SecretString;
-use mesh_core::spec::{NodeSpec, Role};
+use mesh_core::spec::{Availability, NodeSpec, Role};
 use mesh_core::store::{Store, Transaction};
 use mesh_core::version::VersionRange;
 use mesh_identity::tls::NodeIdentity;
@@ -24,9 +24,9 @@ use crate::manager_lifecycle::FIRST_MANAGER;
 use crate::runtime_choice::NodeRuntime;
 use crate::state::Membership;
 
-/// The initial state of a new cluster.
+/// The initial state of a new or restored cluster.
 pub struct NewCluster {
-    /// Trust bundle that contains the new root certificate.
+    /// Trust bundle that contains the cluster's root certificates.
     pub trust: TrustBundle,
     /// Key that encrypts the managers' key files.
     pub unlock: UnlockKey,
@@ -36,6 +36,8 @@ pub struct NewCluster {
     pub identity: NodeIdentity,
     /// The first manager's record of its membership in the cluster.
     pub membership: Membership,
+    /// The store to which `first` applies, if the cluster is restored from a backup.
+    pub backup: Option<Store>,
     /// The transaction that initializes the store.
     pub first: Transaction,
 }
@@ -47,32 +49,61 @@ impl NewCluster {
         let entropy = &mut SystemEntropy;
         let (cluster, node) = (ClusterId::new(entropy), NodeId::new(entropy));
         let authority = CertificateAuthority::create(cluster, SystemTime::now())?;
-        let membership = Membership {
-            node,
-            cluster,
-            role: Role::Manager,
-            raft_id: Some(FIRST_MANAGER),
-            listen_addr: addresses.listen,
-            advertise_addr: addresses.advertise,
-            advertise_port: Some(addresses.advertise_port),
-            data_path_addr: addresses.data_path,
-            address_origins: addresses.origins.clone(),
-            managers: vec![SocketAddr::new(addresses.advertise, addresses.advertise_port)],
-            runtime: NodeRuntime::resolve(request.runtime, config)?,
-            leaving: false,
-            forcing: false,
-            cluster_version: VersionRange::SUPPORTED.max,
-        };
+        let membership =
+            first_membership(node, cluster, addresses, NodeRuntime::resolve(request.runtime, config)?);
         let (validity, autolock) = (request.spec.certificate_life, request.spec.autolock);
         let unlock = UnlockKey::new(entropy);
         let first = first_transaction(config, request, &membership, &authority, &unlock)?;
         let trust = TrustBundle::single(authority.root().clone());
         let identity = own_identity(&authority, &membership, validity)?;
-        Ok(Self { trust, unlock, autolock, identity, membership, first })
+        Ok(Self { trust, unlock, autolock, identity, membership, backup: None, first })
     }
 }
 
-fn own_identity(
+/// Returns the membership of a cluster's first manager.
+pub fn first_membership(
+    node: NodeId,
+    cluster: ClusterId,
+    addresses: &Addresses,
+    runtime: NodeRuntime,
+) -> Membership {
+    Membership {
+        node,
+        cluster,
+        role: Role::Manager,
+        raft_id: Some(FIRST_MANAGER),
+        listen_addr: addresses.listen,
+        advertise_addr: addresses.advertise,
+        advertise_port: Some(addresses.advertise_port),
+        data_path_addr: addresses.data_path,
+        address_origins: addresses.origins.clone(),
+        managers: vec![SocketAddr::new(addresses.advertise, addresses.advertise_port)],
+        runtime,
+        leaving: false,
+        forcing: false,
+        cluster_version: VersionRange::SUPPORTED.max,
+    }
+}
+
+/// Returns the request that adds a cluster's first manager to the store.
+pub fn first_node(
+    membership: &Membership,
+    availability: Availability,
+    authority: &CertificateAuthority,
+) -> JoinNode {
+    JoinNode {
+        id: membership.node,
+        spec: NodeSpec { availability, role: Role::Manager, ..NodeSpec::default() },
+        description: describe(),
+        addr: membership.advertise_addr,
+        data_path_addr: membership.data_path_addr,
+        manager: membership.raft_id.map(|raft_id| ManagerStatus { raft_id, addr: membership.manager_addr() }),
+        issuer: authority.root().digest().0,
+    }
+}
+
+/// Generates this node's private key and issues its certificate. Fails if either cannot be created.
+pub fn own_identity(
     authority: &CertificateAuthority,
     membership: &Membership,
     validity: Duration,
@@ -95,16 +126,7 @@ fn first_transaction(
     if let Some(port) = config.data_path_port.filter(|_| !request.has_data_path_port) {
         spec.data_path_port = port;
     }
-    let addr = membership.managers.first().copied();
-    let node = JoinNode {
-        id: membership.node,
-        spec: NodeSpec { availability: request.availability, role: Role::Manager, ..NodeSpec::default() },
-        description: describe(),
-        addr: membership.advertise_addr,
-        data_path_addr: membership.data_path_addr,
-        manager: addr.map(|addr| ManagerStatus { raft_id: FIRST_MANAGER, addr }),
-        issuer: authority.root().digest().0,
-    };
+    let node = first_node(membership, request.availability, authority);
     let cluster = InitCluster {
         id: membership.cluster,
         spec,

@@ -48,7 +48,7 @@ pub fn raft_config(
 }
 
 /// Returns a random 64-bit Raft ID above [`FIRST_MANAGER`]. A collision with an earlier ID is very unlikely.
-pub(super) fn random_raft_id() -> u64 {
+pub fn random_raft_id() -> u64 {
     SystemEntropy.below(u64::MAX - FIRST_MANAGER) + FIRST_MANAGER + 1
 }
 

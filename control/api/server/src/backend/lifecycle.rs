@@ -1,4 +1,4 @@
-//! Request and status types for cluster membership: `swarm init`, `swarm join` and `info`.
+//! Request and status types for cluster membership: `swarm init`, `swarm join`, `swarm restore` and `info`.
 
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
@@ -6,6 +6,7 @@ use std::str::FromStr;
 use mesh_core::id::{ClusterId, NodeId};
 use mesh_core::object::NodeDescription;
 use mesh_core::spec::{Availability, ClusterSpec, Role};
+use mesh_core::store::Store;
 
 /// The container runtime that a user requests for a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,6 +61,25 @@ pub struct JoinRequest {
     /// Managers to contact, as `address[:port]`, in the order in which they are tried.
     pub remotes: Vec<String>,
     pub token: String,
+    /// Address and port to listen on for other nodes. Defaults to the daemon's `--listen-addr`.
+    pub listen_addr: Option<String>,
+    /// Address or interface at which other nodes reach this node. See [`InitRequest::advertise_addr`].
+    pub advertise_addr: Option<String>,
+    /// Address or interface for overlay tunnel traffic. See [`InitRequest::data_path_addr`].
+    pub data_path_addr: Option<String>,
+    /// Whether tasks may be scheduled on this node.
+    pub availability: Availability,
+    /// Container runtime for this node. Defaults to the daemon's `--runtime`.
+    pub runtime: Option<RuntimeChoice>,
+}
+
+/// A validated `swarm restore` request.
+#[derive(Clone)]
+pub struct RestoreRequest {
+    /// The decrypted contents of the backup.
+    pub backup: Store,
+    /// The node in the backup whose identity this node takes over. With `None`, this node gets a new ID.
+    pub replaced_node: Option<NodeId>,
     /// Address and port to listen on for other nodes. Defaults to the daemon's `--listen-addr`.
     pub listen_addr: Option<String>,
     /// Address or interface at which other nodes reach this node. See [`InitRequest::advertise_addr`].

@@ -49,7 +49,7 @@ use super::super::remote_api::RemoteRouters;
 use super::super::router;
 use super::super::{Api, CONNECTIONS_MAX};
 use super::fakes::FakeRuntime;
-use crate::backend::{InitRequest, JoinRequest, JoinTokens, LocalState, NodeInfo};
+use crate::backend::{InitRequest, JoinRequest, JoinTokens, LocalState, NodeInfo, RestoreRequest};
 use crate::standalone::StandaloneContainers;
 
 /// A fake [`Backend`]. The test sets `membership` to choose the node's role in the cluster.
@@ -205,6 +205,18 @@ impl Backend for FakeDaemon {
         let last = LogPosition { index: store.index(), term: 3 };
         let dropped = [(2, Some(([192, 0, 2, 12], 2377).into())), (3, None)].into();
         Ok(ForcedCluster { raft_id: 1, dropped, uncertain: 2, last, store })
+    }
+
+    async fn restore(&self, _request: RestoreRequest) -> Result<NodeId, ApiError> {
+        self.init(InitRequest::default()).await
+    }
+
+    /// Fails while the store has an alarm, which stands for a full disk.
+    async fn save_upgrade_backup(&self, store: Store) -> Result<PathBuf, ApiError> {
+        match self.replicated.alarm() {
+            Some(alarm) => Err(unavailable(&alarm)),
+            None => Ok(format!("version-{}.backup", store.cluster_version()).into()),
+        }
     }
 
     async fn unlock(&self, key: &str) -> Result<(), ApiError> {

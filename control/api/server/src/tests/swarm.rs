@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use axum::http::StatusCode;
+use mesh_core::object::Node;
+use mesh_core::store::{Transaction, Write};
 use mesh_raft::StoreAccess;
 use serde_json::{Value, json};
 
@@ -70,6 +72,27 @@ async fn unlock_key_changes_when_autolock_is_enabled_or_rotation_is_requested() 
     assert!(second.starts_with("SWMKEY-1-") && second != first);
     update(&client, "", |spec| spec["EncryptionConfig"]["AutoLockManagers"] = json!(false)).await;
     assert_eq!(key().await, "");
+}
+
+#[tokio::test]
+async fn cluster_version_rises_only_after_backup_is_saved() {
+    const FINALIZE: &str = "/mesh/v1/upgrade/finalize";
+    let client = Client::manager();
+    assert_eq!(client.post(FINALIZE, "").await["Backup"], Value::Null, "there is nothing to finalize yet");
+    let store = client.replicated.store();
+    let version = store.cluster_version();
+    let mut node = Node::clone(store.nodes().next().unwrap());
+    node.description.versions.max = version + 1;
+    let upgraded = Transaction { writes: vec![Write::update(node.into())], ..Transaction::default() };
+    client.replicated.apply(&upgraded).unwrap();
+
+    *client.replicated.alarm.lock().unwrap() = Some("disk full".to_owned());
+    assert_eq!(client.refusal("POST", FINALIZE, "").await.1, "disk full");
+    assert_eq!(client.replicated.store().cluster_version(), version);
+    *client.replicated.alarm.lock().unwrap() = None;
+    let status = client.post(FINALIZE, "").await;
+    assert_eq!(status["Backup"], format!("version-{version}.backup"));
+    assert_eq!(status["ClusterVersion"], version + 1);
 }
 
 #[tokio::test]

@@ -1,0 +1,185 @@
+//! The `meshctl swarm backup`, `backup-key` and `restore` commands. The daemon encrypts and decrypts the backups.
+
+use std::fs::{self, File};
+use std::io::{self, IsTerminal, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{self, Path};
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use clap::Args;
+use hyper::Method;
+use mesh_api::mesh::{BackupKey, BackupRequest, RestoreRequest, RestoredCluster};
+
+use super::join_token::join_command;
+use super::unlock_key;
+use crate::client::Client;
+use crate::error::CliError;
+use crate::http::upload::Source;
+use crate::output::Output;
+use crate::output::text::plural;
+use crate::prompt::read_secret;
+
+/// Maximum size of a key file, in bytes.
+const KEY_FILE_MAX: u64 = 4096;
+
+/// Arguments of `meshctl swarm backup`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  meshctl swarm backup cluster.backup\n  meshctl swarm backup --key-file backup.key cluster.backup"
+)]
+pub struct BackupArgs {
+    /// File to write, or '-' for STDOUT. An existing file is replaced only after the backup has succeeded
+    #[arg(value_name = "FILE")]
+    file: String,
+    /// Encrypt with the contents of this file, instead of a passphrase from the terminal or STDIN
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<String>,
+}
+
+/// Arguments of `meshctl swarm restore`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  meshctl swarm restore cluster.backup\n  meshctl swarm restore --key-file backup.key --advertise-addr 192.0.2.21 cluster.backup\n  meshctl swarm restore --replace-node n1 cluster.backup"
+)]
+pub struct RestoreArgs {
+    /// Backup to read, or '-' for STDIN
+    #[arg(value_name = "FILE")]
+    file: String,
+    /// Decrypt with the contents of this file, instead of a passphrase from the terminal or STDIN
+    #[arg(long, value_name = "FILE", required_if_eq("file", "-"))]
+    key_file: Option<String>,
+    /// Take over the ID, labels and tasks of this node from the backup, instead of adding a new node. Use this flag on
+    /// the machine that has the node's volumes
+    #[arg(long, value_name = "NODE")]
+    replace_node: Option<String>,
+    #[arg(help = "Advertised address (format: <ip|interface>[:port])")]
+    #[arg(long, value_name = "ADDRESS")]
+    advertise_addr: Option<String>,
+    #[arg(help = "Listen address (format: <ip>[:port]) [default: 0.0.0.0:2377]")]
+    #[arg(long, value_name = "ADDRESS:PORT")]
+    listen_addr: Option<String>,
+    /// Address or interface to use for data path traffic [default: the advertised address]
+    #[arg(long, value_name = "ADDRESS")]
+    data_path_addr: Option<String>,
+    /// Availability of the node [default: that of the replaced node, or active]
+    #[arg(long, value_name = "AVAILABILITY", value_parser = ["active", "pause", "drain"])]
+    availability: Option<String>,
+    /// Container runtime for the tasks of this node [default: the value of meshd --runtime, or auto]
+    #[arg(long, value_name = "RUNTIME", value_parser = ["auto", "docker", "native"])]
+    runtime: Option<String>,
+}
+
+/// Downloads an encrypted backup and saves it.
+pub async fn backup(args: BackupArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
+    let BackupArgs { file, key_file } = args;
+    if file == "-" && io::stdout().is_terminal() {
+        return Err(CliError::Usage(
+            "standard output is a terminal: redirect it, or specify a file".to_owned(),
+        ));
+    }
+    let resolve = |path: &String| fs::canonicalize(path).ok();
+    if resolve(&file).is_some_and(|file| Some(file) == key_file.as_ref().and_then(resolve)) {
+        return Err(CliError::Usage(format!("{file} is the key file; write the backup to another file")));
+    }
+    let passphrase = read_passphrase(key_file.as_deref(), "Passphrase for the backup: ", output).await?;
+    let is_typed = key_file.is_none() && io::stdin().is_terminal();
+    if is_typed && read_passphrase(None, "Repeat the passphrase: ", output).await? != passphrase {
+        return Err(CliError::Failed("the passphrases do not match; no backup was written".to_owned()));
+    }
+    let backup = client.http().post_for_bytes("/mesh/v1/backup", &BackupRequest { passphrase }).await?;
+    if file == "-" {
+        // Do not return `CliError::Output`, for which a closed pipe counts as success.
+        return output
+            .bytes(&backup)
+            .map_err(|error| CliError::Failed(format!("cannot write the backup: {error}")));
+    }
+    replace_file(Path::new(&file), &backup)
+        .map_err(|error| CliError::Failed(format!("cannot write {file}: {error}")))?;
+    Ok(output.line(&format!("Saved the backup to {file}. It does not contain volumes or images."))?)
+}
+
+/// Prints the key of the backups that the managers write by themselves.
+pub async fn key(client: &Client, output: &mut Output) -> Result<(), CliError> {
+    let BackupKey { key } = client.http().get("/mesh/v1/backup/key").await?;
+    Ok(output.line(&key)?)
+}
+
+/// Uploads a backup, from which the daemon starts a cluster, and prints the next steps.
+pub async fn restore(args: RestoreArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
+    let backup = match args.file.as_str() {
+        "-" => Source::standard_input("pipe in a backup, or specify a file")?,
+        path => Source::file(path)?,
+    };
+    let request = RestoreRequest {
+        passphrase: read_passphrase(args.key_file.as_deref(), "Passphrase or backup key: ", output).await?,
+        listen_addr: args.listen_addr.unwrap_or_default(),
+        advertise_addr: args.advertise_addr.unwrap_or_default(),
+        data_path_addr: args.data_path_addr.unwrap_or_default(),
+        availability: args.availability.unwrap_or_default(),
+        runtime: args.runtime.unwrap_or_default(),
+        replace_node: args.replace_node.unwrap_or_default(),
+    };
+    let mut line = serde_json::to_vec(&request).map_err(io::Error::from)?;
+    line.push(b'\n');
+    let RestoredCluster { node_id, services, networks, secrets, configs } =
+        client.http().upload(Method::POST, "/mesh/v1/restore", backup.with_prefix(line)).await?;
+    let counts = [(services, "service"), (networks, "network"), (secrets, "secret"), (configs, "config")];
+    output.line(&format!(
+        "Swarm restored: current node ({node_id}) is now its only manager.\n Restored: {}\n\n\
+         Workers reconnect by themselves. If `meshctl node ls` still shows a worker as Unknown after 30 seconds,\n\
+         run the following command on that worker within 5 minutes to keep its tasks:\n\n    {}\n\n\
+         Remove the nodes that are permanently lost with `meshctl node rm --force`, and add more managers.",
+        counts.map(|(count, noun)| plural(count, noun)).join(", "),
+        join_command(client, false).await?,
+    ))?;
+    if client.unlock_key().await?.is_empty() {
+        return Ok(());
+    }
+    output.line("")?;
+    unlock_key::show(client, output).await
+}
+
+/// Reads a passphrase from `key_file`, or else from standard input, and returns it in base64. Whitespace at both ends
+/// is ignored, so a key works in the same way whether it is typed or stored in a file.
+async fn read_passphrase(
+    key_file: Option<&str>,
+    prompt: &str,
+    output: &mut Output,
+) -> Result<String, CliError> {
+    let mut key = Vec::new();
+    match key_file {
+        Some(path) => {
+            let read = File::open(path).and_then(|file| file.take(KEY_FILE_MAX + 1).read_to_end(&mut key));
+            let length = read.map_err(|source| CliError::File { path: path.to_owned(), source })?;
+            if length as u64 > KEY_FILE_MAX {
+                return Err(CliError::Usage(format!(
+                    "the key file {path} is larger than {KEY_FILE_MAX} bytes"
+                )));
+            }
+        }
+        None => key = read_secret(prompt, output).await?.into_bytes(),
+    }
+    match key.trim_ascii() {
+        [] => Err(CliError::Usage(
+            "the passphrase or key file is empty; backups are always encrypted".to_owned(),
+        )),
+        key => Ok(BASE64_STANDARD.encode(key)),
+    }
+}
+
+/// Atomically replaces the file at `path` with a file of mode 0600, and syncs it to disk. Follows symbolic links, and
+/// writes directly to a device or pipe.
+fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
+        return fs::write(path, bytes);
+    }
+    let path = fs::canonicalize(path).or_else(|_| path::absolute(path))?;
+    let temporary = path.with_added_extension(format!("{}.part", std::process::id()));
+    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
+    let written = file.write_all(bytes).and_then(|()| file.sync_all());
+    written
+        .and_then(|()| fs::rename(&temporary, &path))
+        .inspect_err(|_| drop(fs::remove_file(&temporary)))?;
+    path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+}

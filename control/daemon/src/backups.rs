@@ -1,0 +1,254 @@
+//! The backups that a manager writes to its own disk: on a schedule, and before the cluster version rises.
+//!
+//! These backups are encrypted with the cluster's unlock key, which `meshctl swarm backup-key` prints. They are thus
+//! protected in the same way as the Raft state. With autolock, the manager's disk does not hold their key.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
+use mesh_core::id::NodeId;
+use mesh_core::secret::SecretString;
+use mesh_core::store::{Change, Store};
+use mesh_identity::backup::{self, KdfCost};
+use mesh_identity::files::{create_private_dir, write_private};
+use mesh_raft::{Raft, wait_for_change};
+use mesh_rpc::entropy::SystemEntropy;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use crate::config::BackupPolicy;
+use crate::error::DaemonError;
+use crate::manager_lifecycle::ManagerPhase;
+
+/// Maximum interval between checks of the schedule, and the delay before a failed backup is retried.
+const CHECK_INTERVAL: Duration = Duration::from_mins(1);
+
+/// Delay before the store is read again while the cluster has no quorum.
+const READ_RETRY: Duration = Duration::from_secs(2);
+
+/// Format of the UTC time in a file name.
+const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
+
+/// The reason for a backup. The retention limit applies to each kind separately.
+#[derive(Debug, Clone, Copy)]
+pub enum BackupKind {
+    Scheduled,
+    Upgrade,
+}
+
+impl BackupKind {
+    fn prefix(self) -> &'static str {
+        match self {
+            Self::Scheduled => "scheduled-",
+            Self::Upgrade => "upgrade-",
+        }
+    }
+}
+
+/// One node's files in the backup directory, which are named `KIND-TIME-NODE.backup`. Files of other nodes are never
+/// changed, so managers can share a directory, and a node that has left its cluster keeps that cluster's backups.
+#[derive(Debug, Clone)]
+pub struct LocalBackups {
+    pub policy: BackupPolicy,
+    pub node: NodeId,
+}
+
+impl LocalBackups {
+    /// Writes a backup of `store` and returns its path. Fails if the backup directory cannot be written.
+    pub async fn save(&self, kind: BackupKind, store: Store) -> Result<PathBuf, DaemonError> {
+        self.blocking(move |backups| backups.write(kind, &store, Timestamp::now())).await
+    }
+
+    /// Writes scheduled backups whenever this node is an active manager. `key` is the key of the existing backups, if
+    /// it is known. Returns when the manager's supervisor has stopped.
+    pub async fn run(self, mut phase: watch::Receiver<ManagerPhase>, mut key: Option<SecretString>) {
+        loop {
+            let raft = match &*phase.borrow_and_update() {
+                ManagerPhase::Active(manager) => Some(manager.raft.clone()),
+                _ => None,
+            };
+            if let Some(raft) = raft {
+                tokio::select! {
+                    () = self.follow(&raft, &mut key) => {}
+                    changed = phase.changed() => if changed.is_ok() { continue },
+                }
+            }
+            if phase.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Keeps the backups up to date with the schedule and the cluster's unlock key until Raft stops.
+    async fn follow(&self, raft: &Raft, key: &mut Option<SecretString>) {
+        let mut changes = raft.commits();
+        loop {
+            // Use a linearizable read. Otherwise a manager that is cut off from the quorum would replace its history of
+            // backups with copies of the same outdated state.
+            let delay = match raft.read().await {
+                Ok(store) => self.update(store, key).await.unwrap_or_else(|error| {
+                    tracing::error!(%error, "scheduled backup failed; retrying");
+                    CHECK_INTERVAL
+                }),
+                Err(_) => READ_RETRY,
+            };
+            tokio::select! {
+                open = wait_for_change(&mut changes, |change| matches!(change, Change::Cluster(_))) => {
+                    if !open { return }
+                }
+                () = sleep(delay.min(CHECK_INTERVAL)) => {}
+            }
+        }
+    }
+
+    /// Re-encrypts the backups if the cluster's unlock key differs from `key`, and writes a backup if one is due.
+    /// Returns the time until the next backup is due.
+    async fn update(&self, store: Store, key: &mut Option<SecretString>) -> Result<Duration, DaemonError> {
+        let current = store.cluster().ok_or(DaemonError::NoCluster)?.unlock_key.clone();
+        if let Some(old) = key.clone().filter(|old| *old != current) {
+            let new = current.clone();
+            if let Err(error) = self.blocking(move |backups| backups.reencrypt(&old, &new)).await {
+                tracing::error!(%error, "failed to re-encrypt backups; they still need the previous backup key");
+            }
+        }
+        *key = Some(current);
+        self.blocking(move |backups| backups.write_if_due(&store, Timestamp::now())).await
+    }
+
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, DaemonError> {
+        let backups = self.clone();
+        let result = spawn_blocking(move || work(&backups)).await.unwrap_or_else(|error| Err(error.into()));
+        result.map_err(|source| DaemonError::BackupDir { path: self.policy.dir.clone(), source })
+    }
+
+    /// Writes a scheduled backup if the interval has passed since the previous backup, or else since the creation of
+    /// the cluster. Returns the time until the next backup is due.
+    fn write_if_due(&self, store: &Store, now: Timestamp) -> io::Result<Duration> {
+        let (Some(interval), Some(cluster)) = (self.policy.interval, store.cluster()) else {
+            return Ok(Duration::MAX);
+        };
+        let created = Timestamp::from_nanosecond(cluster.meta.created_at.0.into()).ok();
+        let times = self.list(BackupKind::Scheduled)?.into_iter().map(|(time, _)| time).chain(created);
+        // The conversion fails for a time in the future, which a step of the clock can leave behind.
+        let age = times.filter_map(|time| Duration::try_from(now.duration_since(time)).ok()).min();
+        match age {
+            Some(age) if age < interval => Ok(interval.saturating_sub(age)),
+            _ => self.write(BackupKind::Scheduled, store, now).map(|_| interval),
+        }
+    }
+
+    /// Writes a backup, and then deletes the oldest backups of the same kind that exceed the retention limit.
+    fn write(&self, kind: BackupKind, store: &Store, now: Timestamp) -> io::Result<PathBuf> {
+        let cluster = store.cluster().ok_or_else(|| io::Error::other("the store has no cluster"))?;
+        let name = format!("{}{}-{}.backup", kind.prefix(), now.strftime(TIME_FORMAT), self.node);
+        let path = self.policy.dir.join(name);
+        create_private_dir(&self.policy.dir)?;
+        write_encrypted(&path, &store.to_snapshot(), &cluster.unlock_key)?;
+        tracing::info!(path = %path.display(), "saved a backup of the cluster");
+        let mut files = self.list(kind)?;
+        // Delete files from the future first. Otherwise they would displace every new backup after a step of the clock.
+        files.sort_by_key(|(time, _)| (*time <= now, *time));
+        for (_, expired) in files.iter().rev().skip(self.policy.keep) {
+            fs::remove_file(expired)?;
+        }
+        Ok(path)
+    }
+
+    /// Encrypts the backups that the key `old` decrypts with the key `new`, so that a leaked key becomes useless.
+    fn reencrypt(&self, old: &SecretString, new: &SecretString) -> io::Result<()> {
+        for (_, path) in [self.list(BackupKind::Scheduled)?, self.list(BackupKind::Upgrade)?].concat() {
+            if let Ok(snapshot) = backup::decrypt(&fs::read(&path)?, old.expose().as_bytes()) {
+                write_encrypted(&path, &snapshot, new)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the time and the path of each of this node's backups of one kind, in no particular order.
+    fn list(&self, kind: BackupKind) -> io::Result<Vec<(Timestamp, PathBuf)>> {
+        let entries = match fs::read_dir(&self.policy.dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            entries => entries?.collect::<io::Result<Vec<_>>>()?,
+        };
+        let suffix = format!("-{}.backup", self.node);
+        let parse = |entry: &fs::DirEntry| {
+            let name = entry.file_name();
+            let time = name.to_str()?.strip_prefix(kind.prefix())?.strip_suffix(&suffix)?;
+            let time = TimeZone::UTC.to_timestamp(DateTime::strptime(TIME_FORMAT, time).ok()?).ok()?;
+            Some((time, entry.path()))
+        };
+        Ok(entries.iter().filter_map(parse).collect())
+    }
+}
+
+fn write_encrypted(path: &Path, snapshot: &[u8], key: &SecretString) -> io::Result<()> {
+    let file = backup::encrypt(snapshot, key.expose().as_bytes(), KdfCost::RANDOM_KEY, &mut SystemEntropy);
+    write_private(path, &file.map_err(io::Error::other)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_core::command::init_cluster;
+    use mesh_core::testing::{Seeded, init_request};
+
+    use super::*;
+
+    /// Returns the store of a cluster that was created at the Unix epoch.
+    fn store() -> Store {
+        let mut store = Store::default();
+        let first = init_cluster(&store, init_request(), mesh_core::time::Timestamp::ZERO, &mut Seeded(1));
+        store.apply(1, &first.unwrap()).unwrap();
+        store
+    }
+
+    fn backups(dir: &Path, node: u128) -> LocalBackups {
+        let policy =
+            BackupPolicy { dir: dir.join("backups"), interval: Some(Duration::from_hours(2)), keep: 2 };
+        LocalBackups { policy, node: NodeId::from_bits(node) }
+    }
+
+    fn hour(hour: i64) -> Timestamp {
+        Timestamp::from_second(hour * 3600).unwrap()
+    }
+
+    fn times(backups: &LocalBackups, kind: BackupKind) -> Vec<Timestamp> {
+        let mut times: Vec<_> = backups.list(kind).unwrap().into_iter().map(|(time, _)| time).collect();
+        times.sort();
+        times
+    }
+
+    #[test]
+    fn scheduled_backups_follow_interval_and_retention_limit() {
+        let (dir, store) = (tempfile::tempdir().unwrap(), store());
+        let (own, other) = (backups(dir.path(), 1), backups(dir.path(), 2));
+        assert_eq!(own.write_if_due(&store, hour(1)).unwrap(), Duration::from_hours(1));
+        assert!(!own.policy.dir.exists());
+        other.write(BackupKind::Scheduled, &store, hour(0)).unwrap();
+        own.write(BackupKind::Upgrade, &store, hour(1)).unwrap();
+        for now in 2..=9 {
+            own.write_if_due(&store, hour(now)).unwrap();
+        }
+        assert_eq!(times(&own, BackupKind::Scheduled), [hour(6), hour(8)]);
+        assert_eq!(times(&own, BackupKind::Upgrade), [hour(1)]);
+        assert_eq!(times(&other, BackupKind::Scheduled), [hour(0)]);
+    }
+
+    #[test]
+    fn scheduled_backups_continue_after_clock_steps_back() {
+        let (dir, store) = (tempfile::tempdir().unwrap(), store());
+        let backups = backups(dir.path(), 1);
+        for now in [100, 102, 4, 6] {
+            backups.write_if_due(&store, hour(now)).unwrap();
+        }
+        assert_eq!(times(&backups, BackupKind::Scheduled), [hour(4), hour(6)]);
+    }
+}

@@ -1,0 +1,82 @@
+//! Handles `swarm restore`, which starts a cluster from a backup with this node as its only manager.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use mesh_api_server::backend::RestoreRequest;
+use mesh_core::command::restore_cluster;
+use mesh_core::id::NodeId;
+use mesh_core::store::Store;
+use mesh_identity::{ReloadableTls, TrustBundle};
+use mesh_manager::rpc_services::certificates::authority;
+use mesh_rpc::client;
+use mesh_rpc::clock::now;
+use mesh_rpc::entropy::SystemEntropy;
+use tokio::time::timeout;
+
+use super::Daemon;
+use super::init::{NewCluster, first_membership, first_node, own_identity};
+use crate::addresses::RequestedAddresses;
+use crate::error::DaemonError;
+use crate::manager_lifecycle::random_raft_id;
+use crate::runtime_choice::NodeRuntime;
+use crate::state::Membership;
+
+/// Timeout for connecting to a manager that the backup lists.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Daemon {
+    /// Starts the cluster in `request.backup` with this node as its only manager, and returns the node's ID.
+    ///
+    /// Fails if the node is in a cluster, the request is invalid, a manager from the backup is still running, or a
+    /// component cannot start. The node then stays outside any cluster.
+    pub async fn restore(&self, request: RestoreRequest) -> Result<NodeId, DaemonError> {
+        let daemon = self.clone();
+        self.start_cluster(async move { daemon.restored_cluster(request).await }).await
+    }
+
+    async fn restored_cluster(&self, request: RestoreRequest) -> Result<NewCluster, DaemonError> {
+        let requested =
+            RequestedAddresses::new([&request.listen_addr, &request.advertise_addr, &request.data_path_addr]);
+        let addresses = self.first_addresses(requested, &[]).await?;
+        let backup = request.backup;
+        let cluster = Arc::clone(backup.cluster().ok_or(DaemonError::NoCluster)?);
+        let node = request.replaced_node.unwrap_or_else(|| NodeId::new(&mut SystemEntropy));
+        let runtime = NodeRuntime::resolve(request.runtime, &self.inner.config)?;
+        let membership = Membership {
+            // With a new Raft ID, this manager rejects the Raft messages of a previous manager that returns.
+            raft_id: Some(random_raft_id()),
+            cluster_version: cluster.version,
+            ..first_membership(node, cluster.id, &addresses, runtime)
+        };
+        let authority = authority(&cluster)?;
+        let first =
+            restore_cluster(&backup, first_node(&membership, request.availability, &authority), now())?;
+        let trust = TrustBundle::from_pem(&cluster.trust)?;
+        let identity = own_identity(&authority, &membership, cluster.spec.certificate_life)?;
+        check_managers_are_gone(&backup, &ReloadableTls::new(&identity, trust.clone())?).await?;
+        tracing::warn!(cluster = %cluster.id, index = backup.index(), "restoring the cluster from a backup");
+        let (unlock, autolock) = (cluster.unlock_key.expose().parse()?, cluster.spec.autolock);
+        Ok(NewCluster { trust, unlock, autolock, identity, membership, backup: Some(backup), first })
+    }
+}
+
+/// Fails if a manager of the cluster still accepts connections at one of the managers' addresses in `backup`. The
+/// restored cluster would compete with that manager for the workers.
+async fn check_managers_are_gone(backup: &Store, tls: &ReloadableTls) -> Result<(), DaemonError> {
+    let tls = Arc::new(tls.client_config()?);
+    let mut attempts = FuturesUnordered::new();
+    for node in backup.nodes() {
+        let Some(addr) = node.manager.as_ref().map(|manager| manager.addr) else { continue };
+        let connect = client::connect(addr.to_string(), Arc::clone(&tls));
+        attempts.push(async move { (addr, timeout(CONNECT_TIMEOUT, connect).await) });
+    }
+    while let Some((addr, connected)) = attempts.next().await {
+        if matches!(connected, Ok(Ok(_))) {
+            return Err(DaemonError::ManagerStillRunning { addr });
+        }
+    }
+    Ok(())
+}
