@@ -7,6 +7,7 @@
 
 mod addresses;
 mod at_rest;
+mod backup;
 mod bad_input;
 mod bpf_memory;
 mod busy_cpu;
