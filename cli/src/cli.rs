@@ -1,5 +1,7 @@
 //! Top-level argument parsing and command dispatch.
 
+use std::path::PathBuf;
+
 use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::client::{Client, ContentKind};
@@ -130,6 +132,9 @@ enum Command {
     Lab(lab::LabArgs),
     /// Generate the autocompletion script for a shell
     Completion(completion::CompletionArgs),
+    /// Write the man pages to an existing directory
+    #[command(hide = true)]
+    Man { dir: PathBuf },
 }
 
 /// Runs the parsed command and returns the exit status for the process.
@@ -138,6 +143,7 @@ pub fn run(cli: Cli, output: &mut Output) -> Result<u8, CliError> {
     match cli.command {
         Command::Lab(args) => return lab::run(args, &cli.lab, output),
         Command::Completion(args) => return completion::run(&args, &mut Cli::command(), output).map(|()| 0),
+        Command::Man { dir } => return Ok(clap_mangen::generate_to(Cli::command(), dir).map(|()| 0)?),
         _ => {}
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -153,8 +159,8 @@ pub fn run(cli: Cli, output: &mut Output) -> Result<u8, CliError> {
     status
 }
 
-/// Runs a command in the caller's tokio runtime, for tests. Does nothing for the `exec`, `run`, `lab` and `completion`
-/// commands.
+/// Runs a command in the caller's tokio runtime, for tests. Does nothing for the `exec`, `run`, `lab`, `man` and
+/// `completion` commands.
 #[cfg(test)]
 pub async fn run_async(cli: Cli, output: &mut Output) -> Result<(), CliError> {
     let host = cli.socket()?;
@@ -203,6 +209,7 @@ async fn request(command: Command, host: &str, output: &mut Output) -> Result<()
         | Command::Run(_)
         | Command::Version(_)
         | Command::Lab(_)
+        | Command::Man { .. }
         | Command::Completion(_) => Ok(()),
     }
 }

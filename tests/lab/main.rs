@@ -50,6 +50,7 @@ mod ports;
 mod proxies;
 mod recovery;
 mod registry;
+mod reset;
 mod resolvers;
 mod restart;
 mod run;

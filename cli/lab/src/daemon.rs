@@ -49,6 +49,8 @@ pub fn start(layout: &Layout, record: &mut NodeRecord, settings: &NodeSettings) 
     let mut child = space.inside(|| {
         let mut meshd = Command::new(program);
         meshd
+            // The configuration file of an installed meshd does not apply to labs.
+            .args(["--config", "/dev/null"])
             .args(["--host", &format!("unix://{}", layout.socket(node).display())])
             .arg("--data-dir")
             .arg(&disk)

@@ -136,12 +136,8 @@ impl Namespaces {
 
 /// Returns the mount points strictly below `prefix` in this thread's mount namespace, in `mountinfo` order.
 pub fn mounts_below(prefix: &Path) -> Vec<PathBuf> {
-    let text = fs::read_to_string("/proc/thread-self/mountinfo").unwrap_or_default();
-    text.lines()
-        .filter_map(|line| line.split(' ').nth(4))
-        .map(PathBuf::from)
-        .filter(|point| point.starts_with(prefix) && point != prefix)
-        .collect()
+    let points = mesh_archive::tree::mount_points().unwrap_or_default();
+    points.into_iter().filter(|point| point.starts_with(prefix) && point != prefix).collect()
 }
 
 /// Mounts a tmpfs with `flags` at `dir`. The mount is private, so that mount namespaces can be bound to files in it.

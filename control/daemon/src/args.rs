@@ -1,12 +1,25 @@
 //! Command-line arguments and environment variables. [`crate::config`] validates them and applies the defaults.
 
 use std::path::PathBuf;
+use std::sync::LazyLock;
 
 use clap::{Args, Parser, Subcommand};
+use clap_complete::Shell;
+use mesh_core::version::VersionRange;
+
+/// The output of `--version`. `make build` sets `MESH_COMMIT`. Development builds do not, so that a new commit does
+/// not rebuild them.
+static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
+    let commit = option_env!("MESH_COMMIT").filter(|commit| !commit.is_empty()).unwrap_or("unknown");
+    format!("{} (commit {commit})\nSupports cluster {}", env!("CARGO_PKG_VERSION"), VersionRange::SUPPORTED)
+});
+
+const RESET_EXAMPLES: &str =
+    "Examples:\n  systemctl stop meshd && meshd reset\n  meshd reset --data-dir /srv/mesh --force";
 
 /// Run the mesh node daemon, as a manager or a worker.
 #[derive(Debug, Parser)]
-#[command(name = "meshd", version, about, args_conflicts_with_subcommands = true)]
+#[command(name = "meshd", version, long_version = LONG_VERSION.as_str(), args_conflicts_with_subcommands = true)]
 pub struct CommandLine {
     /// Command to run instead of the daemon.
     #[command(subcommand)]
@@ -34,6 +47,31 @@ pub enum Command {
         #[command(subcommand)]
         action: DataplaneAction,
     },
+    /// Kill this node's tasks and delete all of its state, including volumes, after asking for confirmation.
+    ///
+    /// The daemon must be stopped. The command also works if the state is damaged. It does not notify the managers, and
+    /// it keeps the images and volumes in a Docker Engine.
+    ///
+    /// The command reads the daemon's configuration file, but not /etc/default/meshd. If you start the daemon with
+    /// flags or environment variables, such as --data-dir, pass them to this command too.
+    #[command(mut_args(|arg| { let is_setting = arg.get_id() != "force"; arg.hide(is_setting) }))]
+    #[command(after_help = RESET_EXAMPLES)]
+    Reset {
+        /// Do not prompt for confirmation.
+        #[arg(short, long)]
+        force: bool,
+        #[command(flatten)]
+        settings: Box<Settings>,
+    },
+    /// Generate the autocompletion script for a shell.
+    #[command(after_help = "Examples:\n  meshd completion bash > /etc/bash_completion.d/meshd")]
+    Completion {
+        /// Shell to generate the script for.
+        shell: Shell,
+    },
+    /// Write the man pages to an existing directory.
+    #[command(hide = true)]
+    Man { dir: PathBuf },
 }
 
 /// Commands of `meshd dataplane`.
@@ -51,11 +89,11 @@ pub enum DataplaneAction {
 /// Daemon settings. A flag overrides its `MESHD_*` environment variable, which overrides the configuration file.
 #[derive(Debug, Default, Args)]
 pub struct Settings {
-    /// TOML configuration file to read [default: none].
+    /// TOML configuration file to read [default: /etc/mesh/meshd.toml].
     ///
     /// The keys are the flag names without the leading dashes, except that the repeatable flags are arrays named
     /// `uplinks` and `node-generic-resources`. Unknown keys are an error. Flags and environment variables override the
-    /// file.
+    /// file. The default file may be missing.
     #[arg(long, value_name = "FILE", env = "MESHD_CONFIG")]
     pub config: Option<PathBuf>,
     /// Directory for persistent state [default: /var/lib/mesh].

@@ -45,6 +45,7 @@ pub mod manager_lifecycle;
 pub mod membership_file;
 mod node_facts;
 pub mod rediscovery;
+pub mod reset;
 pub mod runtime_choice;
 pub mod start;
 pub mod state;

@@ -5,17 +5,19 @@
 
 use std::ffi::OsStr;
 use std::fmt::Display;
+use std::io::Write;
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::Parser;
 use clap::error::ErrorKind;
+use clap::{CommandFactory, Parser};
 use mesh_agent::network::DNS_SUBCOMMAND;
 use mesh_agent::node_description;
 use mesh_encryption::server as encryption_server;
 use mesh_process::essential;
-use meshd::args::{Command, CommandLine};
+use meshd::args::{Command, CommandLine, Settings};
 use meshd::config::Config;
-use meshd::{dataplane_command, log, start};
+use meshd::{dataplane_command, log, reset, start};
 use nix::sys::stat::{Mode, umask};
 
 /// Exit status for a usage error (`EX_USAGE` in `sysexits.h`).
@@ -23,6 +25,9 @@ const EX_USAGE: u8 = 64;
 /// Exit status for an error that a restart cannot fix (`EX_CONFIG` in `sysexits.h`). `meshd.service` lists both statuses
 /// in `RestartPreventExitStatus`.
 const EX_CONFIG: u8 = 78;
+
+/// The configuration file that meshd reads, if it exists, unless `--config` names another file.
+const DEFAULT_CONFIG: &str = "/etc/mesh/meshd.toml";
 
 fn main() -> ExitCode {
     if std::env::args_os().skip(1).take(2).eq(["shim", "run"]) {
@@ -51,22 +56,47 @@ fn main() -> ExitCode {
     };
     // Make files created by the daemon accessible only to their owner, root.
     umask(Mode::from_bits_truncate(0o077));
-    if let Some(Command::Dataplane { run_dir, action }) = line.command {
-        let result = dataplane_command::run(run_dir, &action);
-        return result.map_or_else(|error| fail(&error, 1), |()| ExitCode::SUCCESS);
+    match line.command {
+        None => with_config(line.settings, |config| run_daemon(config, line.stop_tasks)),
+        Some(Command::Dataplane { run_dir, action }) => exit_code(dataplane_command::run(run_dir, &action)),
+        Some(Command::Reset { force, settings }) => {
+            with_config(*settings, |config| exit_code(reset::run(config, force)))
+        }
+        Some(Command::Completion { shell }) => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut CommandLine::command(), "meshd", &mut script);
+            exit_code(std::io::stdout().write_all(&script))
+        }
+        Some(Command::Man { dir }) => exit_code(clap_mangen::generate_to(CommandLine::command(), dir)),
     }
-    let config = match Config::new(line.settings) {
+}
+
+/// Loads the configuration, starts logging and calls `work`. Returns [`EX_CONFIG`] if a setting is invalid.
+fn with_config(mut settings: Settings, work: impl FnOnce(&Config) -> ExitCode) -> ExitCode {
+    // Use the default file unless it is known to be missing, so that an unreadable file is reported.
+    let default = Some(PathBuf::from(DEFAULT_CONFIG)).filter(|file| file.try_exists().unwrap_or(true));
+    settings.config = settings.config.or(default);
+    let config = match Config::new(settings) {
         Ok(config) => config,
         Err(error) => return fail(&error, EX_CONFIG),
     };
     if let Err(error) = log::start(&config.log_level) {
         return fail(&error, EX_CONFIG);
     }
+    work(&config)
+}
+
+fn run_daemon(config: &Config, stop_tasks: bool) -> ExitCode {
     node_description::set_generic_resources(config.generic.clone());
-    match if line.stop_tasks { start::stop_tasks(&config) } else { start::run(&config) } {
+    match if stop_tasks { start::stop_tasks(config) } else { start::run(config) } {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(&error, if error.is_permanent() { EX_CONFIG } else { 1 }),
     }
+}
+
+/// Prints the error of a command, if any, and returns the command's exit status.
+fn exit_code(result: Result<(), impl Display>) -> ExitCode {
+    result.map_or_else(|error| fail(&error, 1), |()| ExitCode::SUCCESS)
 }
 
 /// Prints the error that ends the process, and returns `status`.

@@ -114,7 +114,8 @@ fn docker_data(config: &Config) -> PathBuf {
     config.data_dir.join("docker")
 }
 
-fn has_engine(config: &Config) -> bool {
+/// Returns whether a Docker Engine accepts connections at the configured socket.
+pub(crate) fn has_engine(config: &Config) -> bool {
     // Check that the Docker socket accepts connections. Also check that its path is not a symlink to this daemon's own
     // socket, so that the daemon does not mistake itself for a Docker Engine.
     let real = |path: &Path| std::fs::canonicalize(path).ok();

@@ -30,6 +30,9 @@ use crate::host_shutdown;
 use crate::state::StateDir;
 use crate::systemd::{self, notify};
 
+/// Name of the file in the data directory that a running daemon locks.
+pub(crate) const LOCK_FILE: &str = "meshd.lock";
+
 /// An error that prevents meshd from starting. Each variant is displayed as a single line.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
@@ -170,8 +173,8 @@ fn create_run_dir(config: &Config) -> Result<(), StartError> {
 
 /// Takes an exclusive lock on the data directory. Fails if another daemon holds the lock. The kernel releases the lock
 /// when the process exits.
-fn lock(config: &Config) -> Result<Flock<File>, StartError> {
-    let path = config.data_dir.join("meshd.lock");
+pub(crate) fn lock(config: &Config) -> Result<Flock<File>, StartError> {
+    let path = config.data_dir.join(LOCK_FILE);
     let failed = |source| StartError::Lock { path: path.clone(), source };
     let file = OpenOptions::new()
         .create(true)

@@ -128,7 +128,7 @@ fn checksum(membership: &RawValue) -> String {
     format!("{:x}", Sha256::digest(membership.get()))
 }
 
-/// The node's data directory.
+/// The node's data directory. [`crate::reset`] removes only the top-level entries that it lists by name.
 #[derive(Debug, Clone)]
 pub struct StateDir {
     root: PathBuf,

@@ -1,4 +1,5 @@
-//! Generates `docs/reference/meshd.md` from the clap definitions and the keys of the configuration file.
+//! Generates `docs/reference/meshd.md` from the clap definitions and the keys of the configuration file. Also checks
+//! the configuration file in the packages against these keys.
 
 #[path = "../../../../tests/structure/reference/page.rs"]
 mod page;
@@ -7,14 +8,14 @@ use std::collections::BTreeSet;
 
 use clap::{Arg, Command, CommandFactory};
 
-use super::ConfigFile;
-use crate::args::CommandLine;
+use super::{Config, ConfigFile};
+use crate::args::{CommandLine, Settings};
 
 const INTRODUCTION: &str = "
 `meshd` is the daemon that runs on every node. This page lists its settings. A flag overrides the environment variable,
 which overrides the configuration file. meshd reads its settings only when it starts.
 
-The configuration file is in TOML format, and meshd reads one only if `--config` or `MESHD_CONFIG` names it. Ports and
+The configuration file is `/etc/mesh/meshd.toml`, unless `--config` or `MESHD_CONFIG` names another file. Ports and
 counts are integers, repeatable settings are arrays of strings, and all other values are strings:";
 
 const EXAMPLE: &str = r#"uplinks = ["eth0", "eth1"]
@@ -48,13 +49,16 @@ fn help_and_default(arg: &Arg) -> (String, String) {
 
 /// Returns a table row with the usage and the description of each command below `parent`.
 fn commands(parent: &Command) -> Vec<[String; 2]> {
-    let rows = parent.get_subcommands().filter(|command| command.get_name() != "help").flat_map(|command| {
+    let visible =
+        parent.get_subcommands().filter(|command| !command.is_hide_set() && command.get_name() != "help");
+    let rows = visible.flat_map(|command| {
         if command.has_subcommands() {
             return commands(command);
         }
         let usage = command.clone().render_usage().to_string();
         let options = command.get_arguments().filter(|arg| !arg.is_positional() && arg.get_id() != "help");
-        let options: Vec<String> = options.map(|arg| format!("[{arg}]")).collect();
+        let options: Vec<String> =
+            options.filter(|arg| !arg.is_hide_set()).map(|arg| format!("[{arg}]")).collect();
         let usage = usage.trim_start_matches("Usage: ").replace("[OPTIONS]", &options.join(" "));
         vec![[format!("`{usage}`"), format!("{}.", command.get_about().unwrap())]]
     });
@@ -88,9 +92,32 @@ fn meshd_reference_page_is_current() {
         page::table(["Flag", "Environment variable", "Configuration key", "Default"], rows),
         sections.join("\n\n"),
         stop_tasks,
-        "## Commands\n\nThese commands do not start the daemon. They configure the node's dataplane without a cluster."
-            .to_owned(),
+        "## Commands\n\nThese commands do not start the daemon.".to_owned(),
         page::table(["Command", "Description"], commands(&command)),
     ];
     page::check("meshd.md", "meshd", &blocks);
+}
+
+#[test]
+fn packaged_configuration_file_shows_every_setting() {
+    let text = include_str!("../../packaging/meshd.toml");
+    assert!(
+        text.lines().all(|line| line.is_empty() || line.starts_with('#')),
+        "a setting is not commented out"
+    );
+    // A setting has no space after the `#`.
+    let settings: Vec<_> = text
+        .lines()
+        .filter_map(|line| line.strip_prefix('#'))
+        .filter(|line| line.starts_with(char::is_alphabetic))
+        .collect();
+    let mut keys: BTreeSet<_> =
+        settings.iter().map(|line| line.split(' ').next().unwrap().to_owned()).collect();
+    // This setting is hidden, because only labs need it.
+    keys.insert("docker-dir".to_owned());
+    assert_eq!(keys, file_keys());
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, settings.join("\n")).unwrap();
+    Config::new(Settings { config: Some(file.path().to_owned()), ..Settings::default() }).unwrap();
 }

@@ -6,9 +6,11 @@ use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, RenameFlags, openat, renameat_with, unlinkat};
+use rustix::fs::{
+    AtFlags, CWD, Dir, Mode, OFlags, RenameFlags, ResolveFlags, openat, openat2, renameat_with, unlinkat,
+};
 use rustix::io::Errno;
 
 /// Maximum recursion depth during removal. Each level holds a directory open.
@@ -29,7 +31,7 @@ pub fn create_shared(dir: &Path) -> io::Result<()> {
 }
 
 /// Removes the file or directory tree at `path` without following symlinks. Fails if `path` does not exist or an entry
-/// cannot be removed.
+/// cannot be removed. Does not enter a mount below `path`, and fails with `EXDEV` there.
 pub fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::IsADirectory => {}
@@ -58,7 +60,7 @@ fn clear(top: &OwnedFd, dir: &OwnedFd, depth: usize, moved: &mut u64) -> Result<
         }
         let removed = match unlinkat(dir, name, AtFlags::empty()) {
             Err(Errno::ISDIR) if depth == DEPTH_MAX => move_up(top, dir, name, moved),
-            Err(Errno::ISDIR) => openat(dir, name, DIRECTORY, Mode::empty())
+            Err(Errno::ISDIR) => openat2(dir, name, DIRECTORY, Mode::empty(), ResolveFlags::NO_XDEV)
                 .and_then(|inner| clear(top, &inner, depth + 1, moved))
                 .and_then(|()| unlinkat(dir, name, AtFlags::REMOVEDIR)),
             other => other,
@@ -78,6 +80,22 @@ fn move_up(top: &OwnedFd, dir: &OwnedFd, name: &CStr, moved: &mut u64) -> Result
             other => return other,
         }
     }
+}
+
+/// Returns the mount points in the calling thread's mount namespace, in mount order. Fails if `/proc` is not mounted.
+pub fn mount_points() -> io::Result<Vec<PathBuf>> {
+    let mountinfo = fs::read("/proc/thread-self/mountinfo")?;
+    let mountinfo = String::from_utf8_lossy(&mountinfo);
+    Ok(mountinfo.lines().filter_map(|line| line.split(' ').nth(4)).map(unescape_mount_point).collect())
+}
+
+/// Decodes the octal escapes that mountinfo (proc(5)) uses for spaces, tabs, newlines and backslashes.
+pub fn unescape_mount_point(field: &str) -> PathBuf {
+    let mut text = field.to_owned();
+    for (code, plain) in [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")] {
+        text = text.replace(code, plain);
+    }
+    PathBuf::from(text)
 }
 
 /// Returns the disk space that the files under `dir` occupy, in bytes. Entries that cannot be read are skipped.

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use mesh_core::label::Labels;
 use mesh_core::runtime_support::{self, Feature};
 
+use crate::blocking::blocking;
 use crate::docker::{self, DockerConfig, DockerImages, DockerRuntime, DockerVolumes};
 use crate::error::RuntimeError;
 use crate::images::Images;
-use crate::native::{NativeConfig, NativeImages, NativeRuntime, VolumeStore};
+use crate::native::{NativeConfig, NativeImages, NativeRuntime, VolumeStore, provisioner};
 use crate::runtime::Runtime;
 use crate::volume::Volumes;
 
@@ -75,6 +76,16 @@ impl RuntimeConfig {
             std::fs::read("/sys/module/apparmor/parameters/enabled").is_ok_and(|on| on.starts_with(b"Y"));
         let features = [(Feature::ExtendedLogOptions, false), (Feature::AppArmor, apparmor)];
         Ok(runtime_support::labels(&log_drivers, &["local"], &features))
+    }
+
+    /// Kills all tasks and removes their cgroups or containers, but not their files. Reads no state file, so it also
+    /// works if the runtime cannot be opened. Continues after errors and returns all of them.
+    pub async fn destroy_tasks(self) -> Vec<RuntimeError> {
+        let destroyed = match self {
+            Self::Native(config) => blocking(move || provisioner::destroy_tasks(&config)).await,
+            Self::Docker(config) => docker::destroy_tasks(&config).await,
+        };
+        destroyed.unwrap_or_else(|error| vec![error])
     }
 
     /// Opens the runtime and adopts the tasks that an earlier daemon left.

@@ -170,6 +170,17 @@ impl DockerRuntime {
     }
 }
 
+/// Kills and removes all containers of this node. Returns an error for each container that remains, and fails if the
+/// containers cannot be listed.
+pub(crate) async fn destroy_tasks(config: &DockerConfig) -> Result<Vec<RuntimeError>, RuntimeError> {
+    let engine = Engine::new(config);
+    let mut errors = Vec::new();
+    for container in engine.own_containers(None).await? {
+        errors.extend(engine.remove(&container.id).await.err());
+    }
+    Ok(errors)
+}
+
 /// Runs a command in a container and returns its exit status and the first part of its output.
 async fn run(engine: &Engine, container: &str, argv: Vec<String>) -> Result<(i32, String), RuntimeError> {
     let command = ExecCommand { argv, ..ExecCommand::default() };

@@ -11,6 +11,7 @@ use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use mesh_archive::tree::unescape_mount_point;
 use mesh_core::spec::Resources;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use serde::{Deserialize, Serialize};
@@ -45,7 +46,7 @@ impl Hierarchies {
         let mut legacy: Vec<(PathBuf, String)> = Vec::new();
         for line in mountinfo.lines() {
             let Some((before, after)) = line.split_once(" - ") else { continue };
-            let Some(point) = before.split(' ').nth(4).map(unescape) else { continue };
+            let Some(point) = before.split(' ').nth(4).map(unescape_mount_point) else { continue };
             let mut after = after.split(' ');
             match (after.next(), after.nth(1)) {
                 (Some("cgroup2"), _) => unified = unified.or(Some(point)),
@@ -87,15 +88,6 @@ impl Hierarchies {
         }
         found
     }
-}
-
-/// Decodes the octal escapes that mountinfo uses for spaces, tabs, newlines and backslashes.
-fn unescape(field: &str) -> PathBuf {
-    let mut text = field.to_owned();
-    for (code, plain) in [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")] {
-        text = text.replace(code, plain);
-    }
-    PathBuf::from(text)
 }
 
 /// The cgroups of one node's tasks.

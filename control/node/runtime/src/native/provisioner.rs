@@ -200,14 +200,38 @@ impl Provisioner {
             shim.signal(nix::libc::SIGKILL)
                 .map_err(RuntimeError::io("kill the shim process of task", dir.path()))?;
         }
-        let cgroup = self.cgroups.task(&task.to_string());
-        cgroup.kill()?;
-        if cgroup.wait_empty(KILL_TIMEOUT)? {
-            Ok(())
-        } else {
-            Err(RuntimeError::Unkillable { task, seconds: KILL_TIMEOUT.as_secs() })
+        kill_cgroup(&self.cgroups, task)
+    }
+}
+
+/// Kills the processes in a task's cgroup, and waits until they are gone.
+fn kill_cgroup(cgroups: &Cgroups, task: TaskId) -> Result<(), RuntimeError> {
+    let cgroup = cgroups.task(&task.to_string());
+    cgroup.kill()?;
+    if cgroup.wait_empty(KILL_TIMEOUT)? {
+        Ok(())
+    } else {
+        Err(RuntimeError::Unkillable { task, seconds: KILL_TIMEOUT.as_secs() })
+    }
+}
+
+/// Kills every task that has a cgroup, and removes the cgroups. Returns the errors of the individual tasks, and fails
+/// if the cgroups cannot be listed.
+pub fn destroy_tasks(config: &NativeConfig) -> Result<Vec<RuntimeError>, RuntimeError> {
+    let cgroups = match Cgroups::find(&config.cgroup_prefix) {
+        // The native runtime cannot have started a task on such a host.
+        Err(RuntimeError::NoCgroup { .. }) => return Ok(Vec::new()),
+        found => found?,
+    };
+    let mut errors = Vec::new();
+    for name in cgroups.task_names()? {
+        if let Ok(task) = name.parse() {
+            errors.extend(kill_cgroup(&cgroups, task).err());
+            errors.extend(cgroups.task(&name).remove());
         }
     }
+    cgroups.prune();
+    Ok(errors)
 }
 
 /// Checks the hostname, stop signal, environment, command and working directory. Fails if one of them is invalid.

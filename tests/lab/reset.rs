@@ -1,0 +1,115 @@
+//! Tests `meshd reset` on a lab node. `tests/vm/package.sh` checks a whole machine for leftovers.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use mesh_lab::layout::Layout;
+
+use crate::harness::{CmdOutput, Lab, in_docker, node_name};
+
+fn on_node(lab: &Lab, script: &str) -> CmdOutput {
+    lab.lab(&["exec", "n1", "--", "sh", "-ec", script])
+}
+
+/// Runs `meshd reset` with the settings of the lab's daemon, and responds to its prompt with `reply`.
+fn reset(lab: &Lab, reply: &str) -> CmdOutput {
+    let layout = Layout { name: lab.name().parse().unwrap() };
+    let script = format!(
+        "printf '{reply}' | {}/meshd reset --config /dev/null --data-dir {} --host unix://{} --docker-host unix://{} \
+         --docker-dir {} --cgroup-parent {}/n1 --max-connections 32768",
+        crate::harness::bin().display(),
+        lab.disk(1).display(),
+        lab.socket(1).display(),
+        lab.engine_socket().display(),
+        layout.container_files(node_name(1)).display(),
+        lab.cgroup().display(),
+    );
+    on_node(lab, &script)
+}
+
+#[track_caller]
+fn assert_refused(output: &CmdOutput, reason: &str) {
+    assert!(output.code == 1 && output.stderr.contains(reason), "{output:?}");
+}
+
+/// Starts a task that has a volume, a secret, an encrypted network and a published port.
+fn start_task(lab: &Lab) {
+    lab.shell("/", "echo hunter2 | meshctl secret create key -").ok();
+    lab.must("network create --driver overlay --opt encrypted secure");
+    lab.must(
+        "service create --name web --network secure -p 8080:80 --secret key --mount type=volume,src=data,dst=/data \
+         mesh/whoami:1",
+    );
+}
+
+/// Returns the directory of the node's cgroup in the cgroup v2 hierarchy.
+fn node_cgroup(lab: &Lab) -> PathBuf {
+    let groups = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"].map(|root| Path::new(root).join(lab.cgroup()));
+    groups.into_iter().find(|group| group.exists()).unwrap().join("n1")
+}
+
+fn assert_nothing_is_left(lab: &Lab) {
+    lab.wait("every process on the node to exit", || {
+        fs::read_to_string(node_cgroup(lab).join("cgroup.events"))
+            .unwrap()
+            .contains("populated 0")
+            .then_some(())
+    });
+    assert_eq!(
+        on_node(lab, "ls /run/mesh; ip -o link | cut -d' ' -f2 | cut -d@ -f1").ok(),
+        "lab\nlo:\neth0\n"
+    );
+    assert!(!lab.socket(1).exists());
+}
+
+#[test]
+fn reset_removes_damaged_state_and_nothing_else() {
+    let lab = Lab::native("reset");
+    let (disk, outside) = (lab.disk(1), tempfile::tempdir().unwrap());
+    start_task(&lab);
+    let task = node_cgroup(&lab).join(lab.running("web").remove(0).id);
+    assert_refused(&reset(&lab, "y"), "meshd is running");
+    lab.fault(&["kill", "n1"]);
+
+    let (precious, volume) = (outside.path().join("precious"), disk.join("native/volumes/data/_data"));
+    fs::write(&precious, "").unwrap();
+    let (outside, mount_point) = (outside.path().display(), volume.join("mount point"));
+    let damage = format!(
+        "cd {}; touch notes.txt; rm -r cluster; ln -s {outside} cluster; ln -s {outside} {}/link
+         for file in node.json native/volumes/data/volume.json /run/mesh/tasks/*/*.json; do echo damaged >$file; done
+         mkdir '{point}'; mount --bind {outside} '{point}'
+         mkdir /run/mesh/tasks/mounted; mount --bind {outside} /run/mesh/tasks/mounted",
+        disk.display(),
+        volume.display(),
+        point = mount_point.display(),
+    );
+    on_node(&lab, &damage).ok();
+    assert_refused(&reset(&lab, "y"), "mount point; unmount it");
+    on_node(&lab, &format!("umount '{}'", mount_point.display())).ok();
+    for reply in ["n", ""] {
+        assert_refused(&reset(&lab, reply), "nothing was removed");
+    }
+    assert!(volume.exists() && task.exists());
+
+    assert!(reset(&lab, "y").ok().contains("notes.txt"));
+    assert_nothing_is_left(&lab);
+    assert!(precious.exists() && !task.exists());
+    assert_eq!(on_node(&lab, &format!("ls -A {}", disk.display())).ok(), "notes.txt\n");
+    lab.fault(&["start", "n1"]);
+    lab.wait_state(1, "inactive");
+}
+
+#[test]
+fn reset_removes_docker_containers_but_keeps_volumes() {
+    in_docker(|| {
+        let lab = Lab::up("resetd", 1);
+        start_task(&lab);
+        lab.fault(&["kill", "n1"]);
+        assert_ne!(lab.docker(&["ps", "-q"]), "");
+        reset(&lab, "y").ok();
+        assert_eq!(lab.docker(&["ps", "-aq"]), "");
+        assert_eq!(lab.docker(&["volume", "ls", "-q"]), "n1-data\n");
+        assert_nothing_is_left(&lab);
+        assert!(!lab.disk(1).exists());
+    });
+}
