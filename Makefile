@@ -9,6 +9,7 @@ TARGET := $(or $(CARGO_TARGET_DIR),target)
 BIN := $(TARGET)/$(TRIPLE)/release
 DEV_BIN := $(TARGET)/$(TRIPLE)/debug
 PREFIX ?= /usr/local
+PACKAGING := control/daemon/packaging
 # The demo and the test programs need root for namespaces, BPF and cgroups. Cargo itself runs as the calling user,
 # so that the files in target/ are not owned by root.
 SUDO := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=PATH,HOME,CARGO_HOME,RUSTUP_HOME,XDG_CACHE_HOME,MESH_BIN,MESH_OTHER_BIN,MESH_DEBIAN_MIRROR,MESH_LONG,MESH_RUNTIME,MESH_LAB_XDP,MESH_LAB_TMPFS,MESH_INGRESS_REPLY,MESH_SOCKET_LB,SEED,SEEDS)
@@ -41,18 +42,25 @@ root:
 	@[ "$$(id -u)" -eq 0 ] || command -v sudo >/dev/null || \
 	    { echo 'make: namespaces, BPF and cgroups need root: become root, or install sudo' >&2; exit 1; }
 
+# Only this target passes the commit to `meshd --version`, so that a new commit does not rebuild development builds.
 .PHONY: build
+build: export MESH_COMMIT ?= $(shell git describe --always --dirty --abbrev=12 --exclude='*' 2>/dev/null)
 build: setup ## build optimised meshd and meshctl binaries in target/<host>/release
 	@echo '==> building meshd and meshctl (eBPF programs included)'
 	@cargo build --release --locked -p meshd -p meshctl
 
 .PHONY: install
-install: root build ## build and install meshd, meshctl and the systemd units under PREFIX (default: /usr/local)
-	@$(if $(SUDO),sudo) install -D -t $(DESTDIR)$(PREFIX)/bin $(BIN)/meshd $(BIN)/meshctl
-	@for unit in meshd.service mesh-shutdown.service; do \
-	    sed 's|/usr/local|$(PREFIX)|' control/daemon/$$unit | \
-	    $(if $(SUDO),sudo) install -D -m 644 /dev/stdin $(DESTDIR)$(PREFIX)/lib/systemd/system/$$unit || exit; \
-	done
+install: root build ## build and install meshd, meshctl, the systemd units and man pages under PREFIX (/usr/local)
+	@$(if $(SUDO),sudo) $(PACKAGING)/install $(BIN) $(DESTDIR)$(PREFIX) $(PREFIX)
+
+.PHONY: uninstall
+uninstall: root ## stop meshd and its tasks, and remove what `install` has installed; keeps the node's state
+	@$(if $(SUDO),sudo) $(PACKAGING)/uninstall $(DESTDIR)$(PREFIX)
+
+.PHONY: dist
+dist: build ## build a Debian package and a tarball for this machine's architecture in target/dist
+	@.ci/setup dist
+	@$(PACKAGING)/dist $(BIN) $(TARGET)/dist
 
 .PHONY: client
 client: ## build only meshctl, without `meshctl lab`; needs neither the eBPF toolchain nor root
@@ -131,7 +139,10 @@ test-kernel: root ## start meshd on Debian 13's kernel in a virtual machine and 
 	@$(SUDO) tests/vm/run smoke $(abspath $(DEV_BIN))
 
 .PHONY: test-vm
-test-vm: test-kernel ## also run a cluster under systemd, and the packet tests on each Debian kernel (SERIES='6.12 …')
+test-vm: test-kernel ## also test systemd, the Debian package and the packets on each Debian kernel (SERIES='6.12 …')
+	@.ci/setup dist
+	@$(PACKAGING)/dist --fast $(DEV_BIN) $(TARGET)/test-dist
+	@$(SUDO) tests/vm/run package $(abspath $(TARGET))/test-dist/*.deb
 	@$(SUDO) tests/vm/run systemd $(abspath $(DEV_BIN))
 	@tests=$$(cargo test $(WORKSPACE) --test packet --no-run --message-format json | \
 	    sed -n 's|.*"executable":"\([^"]*/deps/packet-[^"]*\)".*|\1|p'); $(SUDO) tests/vm/run kernels "$$tests" $(SERIES)

@@ -8,10 +8,10 @@ use crate::run::import_busybox;
 
 pub const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
-/// Prefixes of the commands that these tests skip. A lab has neither systemd nor an SSH server, `make demo` is covered
-/// by [`crate::demo`], and `make test` is what runs these tests.
-const SKIPPED: [&str; 5] =
-    ["systemctl ", "ssh ", "meshctl -H unix:///tmp/mesh.sock ", "make demo", "make test"];
+/// Prefixes of the commands that these tests skip. A lab has neither systemd nor an SSH server, `tests/vm` installs
+/// the package, `make demo` is covered by [`crate::demo`], and `make test` is what runs these tests.
+const SKIPPED: [&str; 6] =
+    ["apt ", "systemctl ", "ssh ", "meshctl -H unix:///tmp/mesh.sock ", "make demo", "make test"];
 
 /// Returns the prompt and the text of each command in a Markdown page, such as `("node1", "meshctl node ls")`. The
 /// prompt of a plain `$` is empty. With a `heading`, returns only the commands of that second-level section.
@@ -70,14 +70,26 @@ fn run_on_two_machines(page: &str) {
             printed.clone_into(&mut token);
         }
     }
+}
+
+#[test]
+fn uninstall_removes_only_installed_files() {
+    let (lab, dir) = (Lab::reserve("install"), tempfile::tempdir().unwrap());
+    let run = |script: &str| shell(&lab, dir.path(), script);
+    run("mkdir -p usr/local/share/man/man1; touch usr/local/share/man/man1/meshdiff.1.gz; make install");
     for file in [
         "bin/meshd",
         "bin/meshctl",
         "lib/systemd/system/meshd.service",
         "lib/systemd/system/mesh-shutdown.service",
+        "share/bash-completion/completions/meshctl",
+        "share/man/man1/meshctl-service-create.1.gz",
+        "share/man/man1/meshd-reset.1.gz",
     ] {
         assert!(dir.path().join("usr/local").join(file).is_file(), "{file} was not installed");
     }
+    run(&format!("make -C '{REPOSITORY}' uninstall PREFIX=/usr/local DESTDIR=$PWD"));
+    assert_eq!(run("find . -type f -o -name mesh"), "./usr/local/share/man/man1/meshdiff.1.gz\n");
 }
 
 #[test]

@@ -19,6 +19,19 @@ create_disk() {
     mke2fs -q -F -t ext4 -E lazy_itable_init=0 -d "$2" "$scratch/$1/disk" 4G >/dev/null
 }
 
+# Usage: configure_debian N ROOT
+# Sets the hostname and address of machine N in the Debian system in ROOT, and enables the agent.
+configure_debian() {
+    echo "node$1" >"$2/etc/hostname"
+    printf '[Match]\nName=en*\n[Network]\nAddress=192.0.2.1%s/24\nGateway=192.0.2.200\n' "$1" \
+        >"$2/etc/systemd/network/10-uplink.network"
+    cp "$here/guest/agent.service" "$2/etc/systemd/system"
+    SYSTEMD_OFFLINE=1 SYSTEMD_LOG_LEVEL=err chroot "$2" systemctl -q enable agent systemd-networkd
+    # These units take minutes under emulation.
+    SYSTEMD_OFFLINE=1 SYSTEMD_LOG_LEVEL=err chroot "$2" systemctl -q mask ldconfig serial-getty@ttyS0 \
+        systemd-hwdb-update systemd-journal-catalog-update
+}
+
 # Usage: power_on N [KERNEL_PARAMETERS...]
 # Starts machine N without waiting for it. The disk is an NVMe drive, for which the kernel needs no initramfs.
 power_on() {

@@ -34,14 +34,7 @@ install_machines() {
         tar -x -C "$root" -f "$cache/debian-13/root.tar"
         make -s -C "$here/../.." -o build install BIN="$1" DESTDIR="$root" PREFIX=/usr/local
         strip "$root"/usr/local/bin/*
-        echo "node$n" >"$root/etc/hostname"
-        printf '[Match]\nName=en*\n[Network]\nAddress=192.0.2.1%s/24\nGateway=192.0.2.200\n' "$n" \
-            >"$root/etc/systemd/network/10-uplink.network"
-        cp "$here/guest/agent.service" "$root/etc/systemd/system"
-        SYSTEMD_OFFLINE=1 SYSTEMD_LOG_LEVEL=err chroot "$root" systemctl -q enable agent systemd-networkd
-        # These units take minutes under emulation.
-        SYSTEMD_OFFLINE=1 SYSTEMD_LOG_LEVEL=err chroot "$root" systemctl -q mask ldconfig serial-getty@ttyS0 \
-            systemd-hwdb-update systemd-journal-catalog-update
+        configure_debian "$n" "$root"
         [ "$n" = 2 ] || SYSTEMD_OFFLINE=1 SYSTEMD_LOG_LEVEL=err chroot "$root" systemctl -q disable docker docker.socket containerd
         create_disk "$n" "$root" kernel-stable
         rm -r "$root"
@@ -70,12 +63,11 @@ init_ignores_docker_bridge() {
 # is slow.
 quick_start_works() {
     local prompt command token=''
-    sed -n '/^## Quick start on real machines/,/^## Comparison/s/^\([a-z0-9]*\)\$ /\1 /p' "$here/../../README.md" \
-        >"$scratch/commands"
+    quick_start_commands >"$scratch/commands"
     while read -r prompt command <&3; do
         case "$prompt $command" in
-        'nodes make install') ;;
-        nodes*) on_both "$command" ;;
+        # package.sh tests the package. These machines use `make install`, which does not enable meshd.
+        'nodes apt install '*) on_both 'systemctl enable --now meshd' ;;
         *'swarm init'*) token=$(on "${prompt#node}" "$command --dispatcher-heartbeat 30s" | grep -o 'SWMTKN-[^ ]*') ;;
         *'swarm join'*)
             # The client stops waiting after 20 seconds, but the node keeps joining.

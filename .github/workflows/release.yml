@@ -1,0 +1,74 @@
+name: Release
+
+# A tag such as v0.2.0 creates a draft release. A manual run only builds the packages.
+on:
+  push:
+    tags: ["v*"]
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  build:
+    strategy:
+      fail-fast: false
+      matrix:
+        # Each architecture is built natively, because `make dist` runs the binaries to generate the man pages.
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    # .ci/setup takes the eBPF toolchain from Debian 12's packages.
+    container: rust:1-bookworm
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+
+      - name: Check that the tag matches the version
+        if: github.ref_type == 'tag'
+        run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+
+      # The archive has source packages only for current versions, so glibc is upgraded before it is linked.
+      - name: Install Rust and update glibc
+        run: |
+          rustup toolchain install stable --profile minimal
+          sed -i 's/^Types: deb$/Types: deb deb-src/' /etc/apt/sources.list.d/debian.sources
+          apt-get update -q
+          apt-get install -q -y libc6-dev
+
+      - name: Build the packages
+        run: make dist MESH_COMMIT="$(echo "$GITHUB_SHA" | cut -c1-12)"
+
+      # The LGPL requires the source code of the statically linked glibc to be offered with the binaries.
+      - name: Download the source code of glibc
+        working-directory: target/dist
+        run: apt-get source -q --download-only "glibc=$(dpkg-query -W -f '${source:Version}' libc6-dev)"
+
+      - uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.runner }}
+          path: target/dist
+          if-no-files-found: error
+
+  publish:
+    if: github.ref_type == 'tag'
+    needs: build
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          path: artifacts
+
+      - name: Create a draft release
+        env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
+        run: |
+          mkdir release
+          for dir in artifacts/*; do cp "$dir"/* release; done
+          cat artifacts/*/SHA256SUMS >release/SHA256SUMS
+          gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "mesh ${GITHUB_REF_NAME#v}" \
+            --notes 'See CHANGELOG.md. The arm64 packages are untested.' release/*
