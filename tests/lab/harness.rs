@@ -138,8 +138,13 @@ impl Lab {
 
     /// Starts a single-node lab that uses the native runtime, regardless of `MESH_RUNTIME`.
     pub fn native(name: &str) -> Self {
+        Self::native_with_managers(name, 1, 1)
+    }
+
+    /// Starts a lab like [`Self::with_managers`] that uses the native runtime, regardless of `MESH_RUNTIME`.
+    pub fn native_with_managers(name: &str, nodes: u8, managers: u8) -> Self {
         RUNTIME.set(Some("native".to_owned()));
-        Self::up(name, 1)
+        Self::with_managers(name, nodes, managers)
     }
 
     /// Starts a lab, passing `options` to `meshctl lab up`.

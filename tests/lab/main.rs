@@ -61,6 +61,7 @@ mod services;
 mod sessions;
 mod stack;
 mod stacks;
+mod state_files;
 mod traffic;
 mod tutorials;
 mod unauthenticated;

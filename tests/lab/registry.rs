@@ -14,15 +14,15 @@ use crate::images::{WHOAMI_HEALTH_CHECK, empty_layer, wait_for_log};
 use crate::ingress::on;
 use crate::traffic::{responders, whoami};
 
-const USER: &str = "ann";
-const PASSWORD: &str = "hunter2-at-the-lab";
+pub const USER: &str = "ann";
+pub const PASSWORD: &str = "hunter2-at-the-lab";
 /// The bcrypt hash of [`PASSWORD`], as written by `htpasswd -B`.
 const HASH: &str = "$2b$05$b6MZPEQxeMpUOsKqkhkIaO9gptX6IqlLHr8HbMa.oPd7gPmb2tVyW";
 
 /// A running registry. Its certificate is installed in `/etc/docker/certs.d` until the value is dropped.
-struct Registry {
+pub struct Registry {
     dir: TempDir,
-    address: String,
+    pub address: String,
     process: Child,
     trusted: PathBuf,
 }
@@ -30,7 +30,7 @@ struct Registry {
 impl Registry {
     /// Starts the registry. Each test needs its own `port`, because all tests install their certificates in
     /// `/etc/docker/certs.d` under the registry's address and port.
-    fn start(lab: &Lab, port: u16) -> Self {
+    pub fn start(lab: &Lab, port: u16) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let address = format!("{CLIENT_ADDRESS}:{port}");
         let made = rcgen::generate_simple_self_signed([CLIENT_ADDRESS.to_string()]).unwrap();
@@ -104,7 +104,7 @@ impl Registry {
 
     /// Pushes an image to the registry as `app:TAG`. The tar archive `layer` is the image's only layer. The image sets
     /// the environment variable `WHOAMI_VERSION` to `version`.
-    fn push_with_layer(&self, tag: &str, version: &str, layer: &Path) {
+    pub fn push_with_layer(&self, tag: &str, version: &str, layer: &Path) {
         let (mut layer, config) = (self.push(layer), self.dir.path().join("config"));
         let process = json!({"Entrypoint": ["/bin/whoami"], "Env": [format!("WHOAMI_VERSION={version}")]});
         let layers = json!({"type": "layers", "diff_ids": [layer["digest"]]});

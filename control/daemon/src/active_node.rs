@@ -110,7 +110,7 @@ impl ActiveNode {
         node_description::set_runtime(membership.runtime.as_str());
         encryption::load_keys(&config.run_dir);
         let tls = ReloadableTls::new(&keys.identity(), state.identity().load_trust()?)?;
-        let saved = SavedStateFile::new(state.view()).load()?;
+        let saved = SavedStateFile::new(state.view()).load_or_reset()?;
         let membership_file = MembershipFile::new(state.clone(), membership);
         let addresses = AddressFollower::start(membership_file.clone()).await;
         let membership = membership_file.now();

@@ -37,6 +37,7 @@ use crate::error::DaemonError;
 use crate::host_shutdown;
 use crate::keys::{Keys, LockedKeys, Stored};
 use crate::manager_lifecycle::{self, ActiveManager, FIRST_MANAGER, ManagerPhase, ManagerStart};
+use crate::recovery;
 use crate::runtime_choice::{self, NodeRuntime};
 use crate::state::{Membership, StateDir};
 
@@ -94,14 +95,14 @@ impl Daemon {
     pub async fn open(config: Config) -> Result<Self, DaemonError> {
         let state = StateDir::new(config.data_dir.clone());
         let api = RemoteApi::default();
-        let status = match state.load()? {
+        let status = match recovery::load_membership(&state)? {
             Some(membership) if membership.leaving => {
                 tracing::info!("resuming an interrupted attempt to leave the cluster");
                 active_node::clear(&config, None).await;
                 state.forget()?;
                 Status::Inactive
             }
-            Some(membership) => match Keys::load(state.identity())? {
+            Some(membership) => match recovery::load_keys(&state, &membership)? {
                 Stored::Open(keys) => {
                     let membership = apply_flags(&config, &state, membership).await?;
                     let member =
@@ -118,6 +119,11 @@ impl Daemon {
                 }
             },
             None => {
+                // Only a copy of the membership remains if the operator has removed `node.json` to reset the node.
+                if state.membership_copy().exists() {
+                    active_node::clear(&config, None).await;
+                    state.move_cluster_aside()?;
+                }
                 state.clear_cluster()?;
                 node_description::set_runtime(NodeRuntime::preferred(config.runtime, &config).as_str());
                 Status::Inactive

@@ -155,6 +155,14 @@ pub enum DaemonError {
     /// A file in the data directory is inaccessible or corrupt.
     #[error(transparent)]
     File(#[from] FileError),
+    /// A file that the node needs in order to take part in the cluster is corrupt, and meshd cannot rebuild it.
+    #[error("{problem}. The file was not modified. {advice}")]
+    CorruptState {
+        /// The file's path and the kind of damage.
+        problem: String,
+        /// The commands that recover the node.
+        advice: String,
+    },
     /// The host lacks something that only the operator can provide, such as a kernel feature or an OCI runtime.
     #[error("{part}: {message}")]
     UnsupportedHost {
@@ -211,6 +219,7 @@ impl From<DaemonError> for ApiError {
             | DaemonError::PortTaken { .. }
             | DaemonError::File(_)
             | DaemonError::BackupDir { .. }
+            | DaemonError::CorruptState { .. }
             | DaemonError::UnsupportedHost { .. }
             | DaemonError::Part { .. } => StatusCode::INTERNAL_SERVER_ERROR,
         };

@@ -81,7 +81,7 @@ enum KeysError {
 impl LockedKeys {
     /// Decrypts the keys. Fails if `key` is wrong or the file's contents are invalid.
     pub fn unlock(&self, key: &UnlockKey) -> Result<Keys, IdentityError> {
-        let keys = self.file.unlock(key)?;
+        let keys = self.file.unlock(key).map_err(|error| self.files.key_file_error(error))?;
         opened(self.files.clone(), &keys, key.clone(), true)
     }
 }
@@ -132,8 +132,8 @@ impl Keys {
         if file.is_locked() {
             return Ok(Stored::Locked(LockedKeys { files, file }));
         }
-        let (keys, unlock) = (file.open()?, file.unlock_key()?.clone());
-        Ok(Stored::Open(opened(files, &keys, unlock, false)?))
+        let keys = file.open().map_err(|error| files.key_file_error(error))?;
+        Ok(Stored::Open(opened(files, &keys, file.unlock_key()?.clone(), false)?))
     }
 
     fn persisted(&self) -> MutexGuard<'_, PersistedKeys> {

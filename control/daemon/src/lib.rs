@@ -44,6 +44,7 @@ pub mod log;
 pub mod manager_lifecycle;
 pub mod membership_file;
 mod node_facts;
+mod recovery;
 pub mod rediscovery;
 pub mod reset;
 pub mod runtime_choice;

@@ -71,6 +71,7 @@ impl StartError {
                 | Self::NotRoot
                 | Self::Daemon(
                     DaemonError::UnsupportedHost { .. }
+                        | DaemonError::CorruptState { .. }
                         | DaemonError::File(FileError::Corrupt { .. } | FileError::Incompatible { .. })
                 )
         )

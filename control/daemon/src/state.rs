@@ -12,6 +12,7 @@ use mesh_core::id::{ClusterId, NodeId};
 use mesh_core::spec::Role;
 use mesh_core::version::{ClusterVersion, VersionRange};
 use mesh_identity::files::{FileError, create_private_dir, write_private};
+use mesh_process::quarantine::move_aside;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
@@ -165,14 +166,28 @@ impl StateDir {
         self.cluster().join("view")
     }
 
-    fn file(&self) -> PathBuf {
+    /// Returns the path of the file that stores the node's [`Membership`].
+    pub fn membership_file(&self) -> PathBuf {
         self.root.join("node.json")
+    }
+
+    /// Returns the path of the second copy of the membership file.
+    pub fn membership_copy(&self) -> PathBuf {
+        self.cluster().join("node.json.copy")
     }
 
     /// Reads the membership, or returns `None` if the node is not in a cluster. Fails, without modifying the file, if
     /// it is unreadable or corrupt, or if this meshd does not support the cluster's version.
     pub fn load(&self) -> Result<Option<Membership>, FileError> {
-        let path = self.file();
+        Self::read(self.membership_file())
+    }
+
+    /// Reads the second copy of the membership, or returns `None` if there is none. Fails like [`Self::load`].
+    pub fn load_copy(&self) -> Result<Option<Membership>, FileError> {
+        Self::read(self.membership_copy())
+    }
+
+    fn read(path: PathBuf) -> Result<Option<Membership>, FileError> {
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -200,7 +215,7 @@ impl StateDir {
     /// Persists the membership, which makes the node a cluster member across restarts. Fails if the file cannot be
     /// written.
     pub fn save(&self, membership: &Membership) -> Result<(), FileError> {
-        let path = self.file();
+        let path = self.membership_file();
         let written =
             serde_json::to_string_pretty(membership).and_then(RawValue::from_string).and_then(|membership| {
                 serde_json::to_vec_pretty(&StateFile {
@@ -209,7 +224,12 @@ impl StateDir {
                     membership,
                 })
             });
-        let saved = written.map_err(io::Error::from).and_then(|text| write_private(&path, &text));
+        let saved = written.map_err(io::Error::from).and_then(|text| {
+            // Write the copy first, so that restoring it never undoes a completed change.
+            create_private_dir(&self.cluster())?;
+            write_private(&self.membership_copy(), &text)?;
+            write_private(&path, &text)
+        });
         saved.map_err(|source| FileError::Access { path, source })
     }
 
@@ -219,12 +239,20 @@ impl StateDir {
     /// between the two steps can then complete the leave.
     pub fn forget(&self) -> Result<(), FileError> {
         self.clear_cluster()?;
-        remove(self.file(), fs::remove_file)
+        remove(self.membership_file(), fs::remove_file)
     }
 
     /// Deletes the cluster directory, if it exists, including anything left by an interrupted init or join.
     pub fn clear_cluster(&self) -> Result<(), FileError> {
         remove(self.cluster(), fs::remove_dir_all)
+    }
+
+    /// Renames the cluster directory of a node without a membership file. The directory is kept, because it may hold
+    /// the only copy of the cluster's state.
+    pub fn move_cluster_aside(&self) -> Result<(), FileError> {
+        let (path, problem) =
+            (self.cluster(), "node.json is missing, so this node is no longer in a cluster");
+        move_aside(&path, &problem).map_err(|source| FileError::Access { path, source })
     }
 
     /// Deletes the Raft log and snapshots, if they exist.
@@ -295,7 +323,7 @@ mod tests {
             newer["added_later"] = true.into();
             let membership = serde_json::value::to_raw_value(&newer).unwrap();
             let file = StateFile { format: FORMAT_VERSION, sha256: checksum(&membership), membership };
-            fs::write(state.file(), serde_json::to_vec(&file).unwrap()).unwrap();
+            fs::write(state.membership_file(), serde_json::to_vec(&file).unwrap()).unwrap();
             state.load()
         };
         assert_eq!(load(membership().cluster_version).unwrap(), Some(membership()));
@@ -309,17 +337,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let state = StateDir::new(dir.path().to_owned());
         state.save(&membership()).unwrap();
-        let good = fs::read_to_string(state.file()).unwrap();
+        let good = fs::read_to_string(state.membership_file()).unwrap();
         let cut = &good[..good.len() / 2];
         let newer = good.replace("\"format\": 2", "\"format\": 9");
         for bytes in ["", "{}", "\u{0}\u{0}", cut, newer.as_str(), &good.replace("manager\"", "boss\"")] {
-            fs::write(state.file(), bytes).unwrap();
+            fs::write(state.membership_file(), bytes).unwrap();
             let error = state.load().unwrap_err();
             assert!(matches!(error, FileError::Corrupt { .. }), "{error}");
             assert!(error.to_string().contains("node.json"), "{error}");
-            assert_eq!(fs::read_to_string(state.file()).unwrap(), bytes);
+            assert_eq!(fs::read_to_string(state.membership_file()).unwrap(), bytes);
         }
-        fs::write(state.file(), [0xff, 0xfe]).unwrap();
+        fs::write(state.membership_file(), [0xff, 0xfe]).unwrap();
         assert!(matches!(state.load(), Err(FileError::Corrupt { .. })));
     }
 
@@ -328,8 +356,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let state = StateDir::new(dir.path().to_owned());
         state.save(&membership()).unwrap();
-        let good = fs::read(state.file()).unwrap();
-        let file = fs::File::options().write(true).open(state.file()).unwrap();
+        let good = fs::read(state.membership_file()).unwrap();
+        let file = fs::File::options().write(true).open(state.membership_file()).unwrap();
         let mut refused = 0;
         for bit in 0..good.len() * 8 {
             let at = u64::try_from(bit / 8).unwrap();

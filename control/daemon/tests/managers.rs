@@ -292,18 +292,19 @@ async fn removing_manager_node_also_removes_it_from_raft_voters() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn manager_with_corrupt_raft_state_cannot_start_but_can_be_demoted() {
-    let [first, second, third] = three_managers().await;
-    let stopped = third.stop().await;
-    std::fs::write(stopped.raft_file(), "nothing that raft wrote").unwrap();
-    let third = stopped.start().await;
-    let phase = third.lifecycle.phase().borrow().clone();
+async fn corrupt_raft_state_is_kept_if_other_managers_have_no_quorum() {
+    let first = Node::bootstrap().await;
+    first.leads().await;
+    let second = Node::join(&first, Role::Manager).await;
+    second.wait_until_manager().await;
+    let stopped = second.stop().await;
+    let file = stopped.raft_file();
+    std::fs::write(&file, "nothing that raft wrote").unwrap();
+    let second = stopped.start().await;
+    let phase = second.lifecycle.phase().borrow().clone();
     let ManagerPhase::Failed { error } = phase else { panic!("corrupt Raft state must fail the manager") };
     assert!(error.contains("state.redb") && error.contains("--force-new-cluster"), "{error}");
-    third.served().await;
-    set_role(&first, &third, Role::Worker).await;
-    third.wait_until_worker().await;
-    first.wait_voters(&[first.raft_id(), second.raft_id()]).await;
+    assert_eq!(std::fs::read_to_string(file).unwrap(), "nothing that raft wrote");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Parser;
-use mesh_process::essential;
+use mesh_process::{essential, quarantine};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::signal::unix::{SignalKind, signal};
@@ -311,9 +311,8 @@ fn restore(resolver: &Resolver, path: &Path) -> Result<(), ServerError> {
         }
         Ok(None) => {}
         Err(error @ TableFileError::Corrupt { .. }) => {
-            let aside = table_file::quarantine(path)
-                .map_err(|error| io("load the state file")(io::Error::other(error)))?;
-            tracing::error!(%error, kept = %aside.display(), "state file is corrupt and was renamed; starting without a DNS table");
+            quarantine::move_aside(path, &format_args!("{error}; starting without a DNS table"))
+                .map_err(io("rename the corrupt state file"))?;
         }
         Err(error) => return Err(io("load the state file")(io::Error::other(error))),
     }

@@ -64,11 +64,3 @@ pub fn save(path: &Path, table: &Table) -> Result<(), TableFileError> {
     file.sync_all().map_err(io("sync", &new))?;
     fs::rename(&new, path).map_err(io("replace", path))
 }
-
-/// Renames a corrupt state file to `PATH.corrupt-N`, so that it can be inspected later. Returns the new path.
-pub fn quarantine(path: &Path) -> Result<PathBuf, TableFileError> {
-    let name = |number: u32| path.with_added_extension(format!("corrupt-{number}"));
-    let free = (1..=u32::MAX).map(name).find(|name| !name.exists()).unwrap_or_else(|| name(0));
-    fs::rename(path, &free).map_err(io("rename", path))?;
-    Ok(free)
-}

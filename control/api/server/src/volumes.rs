@@ -9,7 +9,7 @@ use mesh_api::engine::volume::{
 };
 use mesh_convert::{labels, time_text};
 use mesh_runtime::error::RuntimeError;
-use mesh_runtime::volume::{Volume, VolumeSpec};
+use mesh_runtime::volume::{CORRUPT_LABEL, Volume, VolumeSpec};
 
 use super::Api;
 use super::error::ApiError;
@@ -98,7 +98,13 @@ pub async fn prune(State(api): State<Api>, params: Params) -> Result<JsonRespons
         // Check that the `all` filter is present, because `allows` returns true for an absent filter.
         let all = wanted.filters.get("all").is_some() && wanted.filters.allows("all", true);
         let is_used = !volume.users.is_empty() || (!anonymous && needs.has_volume(&volume.spec.name));
-        if !(anonymous || all) || is_used || !wanted.selects(&volume.spec.labels, volume.created_at) {
+        // The filters cannot be applied to a volume whose labels were lost.
+        let is_corrupt = volume.spec.labels.contains_key(CORRUPT_LABEL);
+        if !(anonymous || all)
+            || is_used
+            || is_corrupt
+            || !wanted.selects(&volume.spec.labels, volume.created_at)
+        {
             continue;
         }
         match volumes.remove(&volume.spec.name).await {

@@ -45,10 +45,7 @@ pub enum LockError {
     #[error("swarm could not be unlocked: invalid key provided")]
     WrongKey,
     /// The key file is corrupt.
-    #[error(
-        "the manager key file is corrupt: {reason}; remove this manager from the cluster, then run \
-         `meshctl swarm join` on it"
-    )]
+    #[error("invalid manager key file: {reason}")]
     Corrupt { reason: &'static str },
 }
 

@@ -9,12 +9,13 @@ use std::path::{Path, PathBuf};
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
-use crate::autolock::KeyFile;
+use crate::autolock::{KeyFile, LockError};
 use crate::error::IdentityError;
 use crate::tls::NodeIdentity;
 use crate::trust::TrustBundle;
 
 const TRUST: &str = "ca.crt";
+const TRUST_COPY: &str = "ca.crt.copy";
 const NODE: &str = "node.pem";
 const KEYS: &str = "manager.keys";
 
@@ -30,7 +31,7 @@ pub enum FileError {
     #[error("{path}: {source}")]
     Access { path: PathBuf, source: io::Error },
     /// The file has invalid contents.
-    #[error("{path} is corrupt ({reason}); restore it from a backup, or move it away to reset this node")]
+    #[error("{path} is corrupt ({reason})")]
     Corrupt { path: PathBuf, reason: String },
     /// The file is intact, but belongs to a version that this meshd does not support.
     #[error("cannot use {path}: {reason}")]
@@ -78,14 +79,20 @@ impl IdentityDir {
         Self { path }
     }
 
-    /// Saves the trusted root certificates.
+    /// Saves the trusted root certificates, and a second copy of them.
     pub fn save_trust(&self, trust: &TrustBundle) -> Result<(), IdentityError> {
+        self.write_text(TRUST_COPY, &trust.to_pem())?;
         self.write_text(TRUST, &trust.to_pem())
     }
 
     /// Loads the trusted root certificates. Fails if the file is unreadable or corrupt.
     pub fn load_trust(&self) -> Result<TrustBundle, IdentityError> {
         TrustBundle::from_pem(&self.read_text(TRUST)?).map_err(|error| self.corrupt(TRUST, error))
+    }
+
+    /// Loads the second copy of the trusted root certificates. Fails if the file is unreadable or corrupt.
+    pub fn load_trust_copy(&self) -> Result<TrustBundle, IdentityError> {
+        TrustBundle::from_pem(&self.read_text(TRUST_COPY)?).map_err(|error| self.corrupt(TRUST_COPY, error))
     }
 
     /// Saves a worker's certificate and key, then removes any manager key file.
@@ -114,6 +121,14 @@ impl IdentityDir {
             }
             Err(IdentityError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
+        }
+    }
+
+    /// Converts an error from decrypting the manager's key file. Adds the file's path if the file is corrupt.
+    pub fn key_file_error(&self, error: LockError) -> IdentityError {
+        match error {
+            LockError::Corrupt { .. } => self.corrupt(KEYS, error.into()),
+            error => error.into(),
         }
     }
 

@@ -107,12 +107,8 @@ pub enum DiskError {
     /// The state file does not exist.
     #[error("Raft state file {} does not exist", path.display())]
     Missing { path: PathBuf },
-    /// The state file is corrupt.
-    #[error(
-        "Raft state file {} is corrupt ({what}) and was not modified; if the other managers have a \
-         quorum, run `meshctl swarm leave --force` on this node and join again; otherwise run `meshctl \
-         swarm init --force-new-cluster` on a manager whose state is intact", path.display()
-    )]
+    /// The state file is corrupt. The daemon adds recovery advice to the message (`meshd::recovery`).
+    #[error("Raft state file {} is corrupt ({what})", path.display())]
     Corrupt {
         path: PathBuf,
         /// Description of the corruption.

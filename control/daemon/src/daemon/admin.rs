@@ -18,6 +18,7 @@ use crate::active_node::{self, ActiveNode};
 use crate::error::DaemonError;
 use crate::keys::Keys;
 use crate::manager_lifecycle::{ActiveManager, ManagerStart};
+use crate::recovery;
 use crate::state::Membership;
 
 impl Daemon {
@@ -78,7 +79,9 @@ impl Daemon {
                 Status::Changing => return Err(DaemonError::Busy),
                 Status::Inactive | Status::Joining { .. } => return Err(DaemonError::NoCluster),
             };
-            let keys = locked.keys.unlock(&key?)?;
+            let keys = locked.keys.unlock(&key?);
+            let keys =
+                keys.map_err(|error| recovery::key_error(&self.inner.state, &locked.membership, error))?;
             match std::mem::replace(&mut *status, Status::Changing) {
                 Status::Locked(locked) => (locked, keys),
                 other => {

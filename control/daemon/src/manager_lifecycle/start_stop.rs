@@ -9,6 +9,7 @@ use mesh_manager::manager::{Manager, Parts};
 use mesh_manager::rediscovery::learn_members;
 use mesh_manager::transport::{LocalManager, PeerTransport};
 use mesh_process::essential;
+use mesh_raft::disk::DiskError;
 use mesh_raft::{MemberKind, OpenError, Raft, RaftConfig};
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
@@ -19,6 +20,7 @@ use super::setup::{listen, random_raft_id};
 use super::supervisor::{ManagerProcess, ManagerSupervisor};
 use super::{ActiveManager, ManagerPhase, ManagerStart};
 use crate::error::DaemonError;
+use crate::recovery;
 use crate::state::Membership;
 
 /// Delay before a manager starts if its saved Raft state may be outdated.
@@ -124,6 +126,15 @@ impl ManagerSupervisor {
         let (config, transport) = self.node.raft_config(own)?;
         let raft = match Raft::open(config).await {
             Ok(raft) => raft,
+            Err(OpenError::Disk(error @ DiskError::Corrupt { .. })) => {
+                drop(listener);
+                // The number of voters is unreadable, so only the leader can confirm that this manager is dispensable.
+                if peer_view.others_are_majority(0) {
+                    return self.rejoin_as_new_member(&error.to_string(), true).await;
+                }
+                self.hold(&recovery::corrupt_raft_message(&self.node.state, &error), HOLD_DURATION);
+                return Ok(());
+            }
             Err(error) => {
                 self.fail(error.to_string());
                 return Ok(());

@@ -16,6 +16,7 @@ use mesh_core::id::TaskId;
 use mesh_core::object::{Task, TaskState, TaskStatus};
 use mesh_core::time::Timestamp;
 use mesh_identity::files::{FileError, write_private};
+use mesh_process::quarantine::move_aside;
 use minicbor::{Decode, Encode};
 use sha2::{Digest, Sha256};
 use tokio::sync::Mutex;
@@ -147,6 +148,23 @@ impl SavedStateFile {
                 Ok(SavedState { set: saved.set, ..state })
             }
             _ => Ok(saved),
+        }
+    }
+
+    /// Reads the saved state like [`Self::load`]. If a file is corrupt, moves both files aside and returns an empty
+    /// state. The agent then keeps its tasks until the managers have sent its assignments again.
+    ///
+    /// The base file is not used without its increment, because an outdated state could start a task twice.
+    pub fn load_or_reset(&self) -> Result<SavedState, FileError> {
+        match self.load() {
+            Err(error @ FileError::Corrupt { .. }) => {
+                let problem = format!("{error}; the managers will send this node's assignments again");
+                for path in [self.path.clone(), self.increment_path()] {
+                    move_aside(&path, &problem).map_err(|source| FileError::Access { path, source })?;
+                }
+                Ok(SavedState::default())
+            }
+            loaded => loaded,
         }
     }
 

@@ -75,7 +75,8 @@ pub enum ImageError {
         source: io::Error,
     },
     /// A file in the store is corrupt.
-    #[error("{} is corrupt ({reason}); remove the image and load it again", path.display())]
+    #[error("{} is corrupt ({reason}); run `meshctl image pull IMAGE` or `meshctl image load --input FILE` on this \
+         node to repair the image", path.display())]
     Damaged { path: PathBuf, reason: String },
 }
 

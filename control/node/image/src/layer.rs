@@ -6,6 +6,7 @@ use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
+use mesh_process::quarantine::move_aside;
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 
@@ -47,11 +48,57 @@ impl LayerDir {
         self.0.join("archive.zst")
     }
 
-    /// Reads the layer's recorded sizes. Fails if the file is unreadable or corrupt.
+    /// Returns whether the layer exists and has its archive. A corrupt archive is moved aside when it is detected, so
+    /// that the next load or pull of the layer replaces it.
+    pub fn is_complete(&self) -> bool {
+        self.archive().exists()
+    }
+
+    /// Moves a corrupt archive aside, and returns the error that describes the corruption.
+    pub fn discard_archive(&self, reason: String) -> ImageError {
+        let path = self.archive();
+        let error = ImageError::Damaged { path: path.clone(), reason };
+        match move_aside(&path, &error) {
+            Ok(()) => error,
+            Err(error) => ImageError::io("rename", path)(error),
+        }
+    }
+
+    /// Converts an error from reading the archive. Discards the archive unless the operating system reported the error.
+    pub fn archive_error(&self, error: io::Error) -> ImageError {
+        match error.raw_os_error() {
+            Some(_) => ImageError::io("read", self.archive())(error),
+            None => self.discard_archive(error.to_string()),
+        }
+    }
+
+    /// Returns the layer's sizes. If their record is corrupt, measures the archive and writes the record again. Fails
+    /// if a file is unreadable, or if the archive is corrupt too.
     pub fn size(&self) -> Result<LayerSize, ImageError> {
         let path = self.size_file();
         let text = fs::read(&path).map_err(ImageError::io("read", &path))?;
-        serde_json::from_slice(&text).map_err(|error| ImageError::Damaged { path, reason: error.to_string() })
+        serde_json::from_slice(&text).or_else(|error| {
+            tracing::error!(path = %path.display(), %error, "a layer's size record is corrupt; rebuilding it");
+            let size = self.measure().map_err(|error| self.archive_error(error))?;
+            let write = || -> io::Result<()> {
+                let file = tempfile::NamedTempFile::new_in(&self.0)?;
+                serde_json::to_writer(&file, &size)?;
+                file.persist(&path)?;
+                Ok(())
+            };
+            write().map_err(ImageError::io("write", &path))?;
+            Ok(size)
+        })
+    }
+
+    /// Computes the layer's sizes from its archive.
+    fn measure(&self) -> io::Result<LayerSize> {
+        let open = || File::open(self.archive()).and_then(zstd::Decoder::new);
+        let archive = io::copy(&mut open()?, &mut io::sink())?;
+        // Stop at a tar error, because `unpack` accepts an archive that ends without padding.
+        let files =
+            tar::Archive::new(open()?).entries()?.map_while(Result::ok).map(|entry| entry.size()).sum();
+        Ok(LayerSize { archive, files })
     }
 
     fn size_file(&self) -> PathBuf {

@@ -42,7 +42,7 @@ impl Store {
     ) -> Result<Vec<Option<Descriptor>>, ImageError> {
         let layers = layers(config, chain.layers().len())?;
         let mut seen = BTreeSet::new();
-        let mut is_missing = |diff_id: &Digest| seen.insert(*diff_id) && !self.layer(*diff_id).0.exists();
+        let mut is_missing = |diff_id: &Digest| seen.insert(*diff_id) && !self.layer(*diff_id).is_complete();
         let found = layers.iter().zip(chain.layers());
         Ok(found.map(|(diff_id, layer)| is_missing(diff_id).then(|| layer.clone())).collect())
     }

@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 
+use mesh_process::quarantine::move_aside;
 use serde::Serialize;
 use sha2::Sha256;
 
 use crate::digest::Digest;
 use crate::error::ImageError;
+use crate::layer::LayerDir;
 use crate::manifest::blob_path;
 use crate::store::{Store, digest_of, normalize};
 
@@ -28,6 +30,17 @@ impl Store {
     /// If an image does not exist, this fails before writing anything. It also fails on I/O errors and corrupt layers.
     pub fn save(&self, names: &[String], to: impl Write) -> Result<(), ImageError> {
         self.save_without(BTreeSet::new(), names, to)
+    }
+
+    /// Fails if the image `name` does not exist, or if an earlier save found that one of its layers is corrupt.
+    pub fn check_savable(&self, name: &str) -> Result<(), ImageError> {
+        let layers = self.document(self.find(name)?)?.rootfs.diff_ids;
+        match layers.into_iter().map(|layer| self.layer(layer)).find(|layer| !layer.is_complete()) {
+            Some(layer) => {
+                Err(ImageError::Damaged { path: layer.0, reason: "its archive is missing".to_owned() })
+            }
+            None => Ok(()),
+        }
     }
 
     /// Writes an archive like [`Store::save`], but omits the layers in `known`, which the receiver already has.
@@ -86,8 +99,14 @@ impl Store {
             return Ok(());
         };
         let text = fs::read(&path).map_err(ImageError::io("read", &path))?;
-        let documents: Vec<String> = serde_json::from_slice(&text)
-            .map_err(|error| ImageError::Damaged { path, reason: error.to_string() })?;
+        let documents: Vec<String> = match serde_json::from_slice(&text) {
+            Ok(documents) => documents,
+            // Without the manifests, a receiving node rejects the image and pulls it from the registry.
+            Err(error) => {
+                let error = ImageError::Damaged { path: path.clone(), reason: error.to_string() };
+                return move_aside(&path, &error).map_err(ImageError::io("rename", path));
+            }
+        };
         for document in documents {
             append(
                 archive,
@@ -103,23 +122,26 @@ impl Store {
         let dir = self.layer(layer);
         let path = dir.archive();
         let packed = File::open(&path).and_then(zstd::Decoder::new).map_err(ImageError::io("read", &path))?;
-        let mut content = Hashed { inner: packed, digest: sha2::Digest::new() };
+        let mut content = Hashed { layer: &dir, inner: packed, digest: sha2::Digest::new() };
         append(archive, &blob_path(layer), dir.size()?.archive, &mut content)?;
         if Digest::finish(content.digest) == layer {
             return Ok(());
         }
-        Err(ImageError::Damaged { path, reason: "digest mismatch".to_owned() })
+        Err(dir.discard_archive("digest mismatch".to_owned()))
     }
 }
 
-struct Hashed<R> {
+/// A reader that hashes the decompressed archive of `layer`.
+struct Hashed<'a, R> {
+    layer: &'a LayerDir,
     inner: R,
     digest: Sha256,
 }
 
-impl<R: Read> Read for Hashed<R> {
+impl<R: Read> Read for Hashed<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let read = self.inner.read(buffer)?;
+        let read =
+            self.inner.read(buffer).map_err(|error| io::Error::other(self.layer.archive_error(error)))?;
         sha2::Digest::update(&mut self.digest, &buffer[..read]);
         Ok(read)
     }

@@ -90,13 +90,30 @@ impl Store {
         self.dir.join("manifests").join(digest.hex())
     }
 
+    /// Returns all references. If the file is corrupt, returns the entries that are still readable.
     pub(crate) fn references(&self) -> Result<References, ImageError> {
+        Ok(self.read_references()?.0)
+    }
+
+    /// Returns the readable references, and the parse error if the file is corrupt.
+    pub(crate) fn read_references(&self) -> Result<(References, Option<serde_json::Error>), ImageError> {
         let path = self.references_file();
-        match fs::read(&path) {
-            Ok(text) => serde_json::from_slice(&text)
-                .map_err(|error| ImageError::Damaged { path, reason: error.to_string() }),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(References::new()),
-            Err(error) => Err(ImageError::io("read", path)(error)),
+        let text = match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((References::new(), None)),
+            read => read.map_err(ImageError::io("read", path))?,
+        };
+        match serde_json::from_slice(&text) {
+            Ok(references) => Ok((references, None)),
+            Err(error) => {
+                // The file has one entry per line.
+                let entry = |line: &str| {
+                    serde_json::from_str::<References>(&format!("{{{}}}", line.trim_end_matches(','))).ok()
+                };
+                Ok((
+                    String::from_utf8_lossy(&text).lines().filter_map(entry).flatten().collect(),
+                    Some(error),
+                ))
+            }
         }
     }
 
@@ -106,14 +123,20 @@ impl Store {
         Ok(names.iter().filter_map(|name| Digest::from_hex(name)).collect())
     }
 
+    /// Returns an image's configuration. An image whose configuration is corrupt counts as missing, so that the agent
+    /// downloads the image again. Adding the image again replaces the file.
     pub(crate) fn config(&self, id: Digest) -> Result<Vec<u8>, ImageError> {
         let path = self.config_file(id);
         match fs::read(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                Err(ImageError::NoSuchImage { name: id.to_string() })
+            Ok(config) if Digest::of(&config) == id => return Ok(config),
+            Ok(_) => {
+                let error = ImageError::Damaged { path, reason: "digest mismatch".to_owned() };
+                tracing::error!(%error, "ignoring a corrupt image");
             }
-            other => other.map_err(ImageError::io("read", path)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(ImageError::io("read", path)(error)),
         }
+        Err(ImageError::NoSuchImage { name: id.to_string() })
     }
 
     pub(crate) fn document(&self, id: Digest) -> Result<Document, ImageError> {
@@ -152,10 +175,11 @@ impl Store {
         }
     }
 
-    /// Returns the digests of all stored layers.
+    /// Returns the digests of all layers that are stored completely.
     pub fn layers(&self) -> Result<BTreeSet<Digest>, ImageError> {
         let names = file_names(&self.dir.join("layers"))?;
-        Ok(names.iter().filter_map(|name| Digest::from_hex(name)).collect())
+        let layers = names.iter().filter_map(|name| Digest::from_hex(name));
+        Ok(layers.filter(|layer| self.layer(*layer).is_complete()).collect())
     }
 
     /// Returns the layer directories and configuration of an image. The directories exist until the image is removed.
@@ -184,7 +208,7 @@ impl Store {
         let mut images = Vec::new();
         for id in self.ids()? {
             match self.summary(id, &references) {
-                // Skip an image that was removed while the list was being built.
+                // Skip an image that is corrupt, or that was removed while the list was being built.
                 Err(ImageError::NoSuchImage { .. }) => {}
                 other => images.push(other?),
             }
@@ -196,8 +220,9 @@ impl Store {
     fn summary(&self, id: Digest, references: &References) -> Result<Summary, ImageError> {
         let document = self.document(id)?;
         let layers = document.rootfs.diff_ids.iter();
-        let layers = layers.map(|layer| Ok((*layer, self.layer(*layer).size()?.files)));
-        let layers: Vec<_> = layers.collect::<Result<_, ImageError>>()?;
+        // A layer whose size is unknown counts as empty, because the image can still run.
+        let size = |layer| self.layer(layer).size().map_or(0, |size| size.files);
+        let layers: Vec<_> = layers.map(|layer| (*layer, size(*layer))).collect();
         let named =
             references.iter().filter(|(_, named)| **named == id).map(|(reference, _)| reference.clone());
         let (digests, references) = named.partition(|reference| digest_of(reference).is_some());

@@ -5,6 +5,8 @@ use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use mesh_process::quarantine::move_aside;
+
 use crate::archive::Section;
 use crate::digest::Digest;
 use crate::error::ImageError;
@@ -87,7 +89,7 @@ impl Store {
     pub fn clean(&self) -> Result<(), ImageError> {
         let (path, lock) = self.lock_file("write.lock")?;
         match lock.try_lock() {
-            Ok(()) => self.writer(lock)?.collect().map(drop),
+            Ok(()) => self.writer(lock)?.collect(None).map(drop),
             Err(TryLockError::WouldBlock) => Ok(()),
             Err(TryLockError::Error(error)) => Err(ImageError::io("lock", path)(error)),
         }
@@ -108,8 +110,9 @@ impl Store {
     }
 
     fn writer(&self, lock: File) -> Result<Writer, ImageError> {
-        let writer = Writer { store: self.clone(), layers: BTreeMap::new(), drafts: 0, _lock: lock };
+        let mut writer = Writer { store: self.clone(), layers: BTreeMap::new(), drafts: 0, _lock: lock };
         writer.clear_drafts()?;
+        writer.repair_references()?;
         Ok(writer)
     }
 }
@@ -136,6 +139,19 @@ impl Writer {
         Ok(())
     }
 
+    /// Replaces a corrupt references file with one that has the readable entries, and keeps the corrupt file.
+    fn repair_references(&mut self) -> Result<(), ImageError> {
+        let (references, Some(error)) = self.store.read_references()? else { return Ok(()) };
+        let path = self.store.references_file();
+        let problem = format!(
+            "{error}; kept {} image names; find the images that lost their names with `meshctl image ls`, and run \
+             `meshctl image tag ID IMAGE` or `meshctl image pull IMAGE` for each",
+            references.len()
+        );
+        move_aside(&path, &problem).map_err(ImageError::io("rename", path))?;
+        self.write_references(&references)
+    }
+
     fn draft(&mut self) -> PathBuf {
         self.drafts += 1;
         self.store.drafts().join(self.drafts.to_string())
@@ -143,7 +159,7 @@ impl Writer {
 
     /// Returns whether a layer is in the store or has been added by this writer.
     pub(crate) fn has_layer(&self, diff_id: Digest) -> bool {
-        self.layers.contains_key(&diff_id) || self.store.layer(diff_id).0.exists()
+        self.layers.contains_key(&diff_id) || self.store.layer(diff_id).is_complete()
     }
 
     /// Unpacks a layer into the temporary `drafts` directory. Fails if the layer is invalid or its uncompressed digest
@@ -169,10 +185,11 @@ impl Writer {
         let dir = &self.store.dir;
         File::open(dir).and_then(|dir| Ok(rustix::fs::syncfs(dir)?)).map_err(ImageError::io("sync", dir))?;
         for (diff_id, draft) in std::mem::take(&mut self.layers) {
-            let path = self.store.layer(diff_id).0;
-            if !path.exists() {
-                fs::rename(&draft.0, &path).map_err(ImageError::io("create", path))?;
-            }
+            let layer = self.store.layer(diff_id);
+            // An existing layer lacks only its archive. Keep its unpacked files, which tasks may have mounted.
+            let (from, to) =
+                if layer.0.exists() { (draft.archive(), layer.archive()) } else { (draft.0, layer.0) };
+            fs::rename(from, &to).map_err(ImageError::io("create", to))?;
         }
         for image in images {
             self.write(&self.store.config_file(image.id), &image.config)?;
@@ -239,19 +256,20 @@ impl Writer {
         removed.removals.extend(gone.iter().cloned().map(Removal::Untagged));
         if gone.len() == of_image.len() && !in_use.contains_key(&id) {
             self.delete(id, &mut removed)?;
-            removed.reclaimed = self.collect()?;
+            removed.reclaimed = self.collect(Some(in_use))?;
         }
         Ok(removed)
     }
 
-    /// Deletes the unused images that have no tag, or all unused images if `all` is set. Also removes layers that a
-    /// killed process left behind.
+    /// Deletes the unused images that have no tag or are corrupt, or all unused images if `all` is set. Also removes
+    /// layers that a killed process left behind.
     pub fn prune(&mut self, all: bool, in_use: &InUse) -> Result<Removed, ImageError> {
         let mut references = self.store.references()?;
         let mut removed = Removed::default();
         for id in self.store.ids()? {
             let named = references.iter().any(|(name, of)| *of == id && digest_of(name).is_none());
-            if in_use.contains_key(&id) || (named && !all) {
+            let is_corrupt = || matches!(self.store.config(id), Err(ImageError::NoSuchImage { .. }));
+            if in_use.contains_key(&id) || (named && !all && !is_corrupt()) {
                 continue;
             }
             let gone = references.iter().filter(|(_, of)| **of == id).map(|(name, _)| name.clone());
@@ -260,7 +278,7 @@ impl Writer {
             self.write_references(&references)?;
             self.delete(id, &mut removed)?;
         }
-        removed.reclaimed = self.collect()?;
+        removed.reclaimed = self.collect(Some(in_use))?;
         Ok(removed)
     }
 
@@ -273,7 +291,10 @@ impl Writer {
 
     /// Removes the layers and stored registry manifests that no image uses any more. Returns the total file size of the
     /// removed layers, in bytes.
-    fn collect(&mut self) -> Result<u64, ImageError> {
+    ///
+    /// The layers of an image with a corrupt configuration are unknown. No layer is removed while a task may use such
+    /// an image. `in_use` is `None` if the images in use are unknown.
+    fn collect(&mut self, in_use: Option<&InUse>) -> Result<u64, ImageError> {
         let references = self.store.references()?;
         let manifests = self.store.dir.join("manifests");
         for name in file_names(&manifests)? {
@@ -285,7 +306,12 @@ impl Writer {
         }
         let mut used = BTreeSet::new();
         for id in self.store.ids()? {
-            used.extend(self.store.document(id)?.rootfs.diff_ids.iter().map(Digest::hex));
+            match self.store.document(id) {
+                Err(ImageError::NoSuchImage { .. })
+                    if in_use.is_some_and(|in_use| !in_use.contains_key(&id)) => {}
+                Err(ImageError::NoSuchImage { .. }) => return Ok(0),
+                document => used.extend(document?.rootfs.diff_ids.iter().map(Digest::hex)),
+            }
         }
         let (layers, mut reclaimed) = (self.store.dir.join("layers"), 0);
         for name in file_names(&layers)? {

@@ -144,10 +144,19 @@ pub enum RuntimeError {
         /// Name of the cgroup hierarchy that is not mounted.
         missing: &'static str,
     },
-    /// A state file cannot be parsed or has an unsupported format version.
-    #[error("{} is corrupt ({reason}); to continue without the task or volume that this file describes, move \
-         the file out of meshd's state directory", path.display())]
+    /// A task's state file cannot be parsed. Opening the runtime removes such a task.
+    #[error("{} is corrupt ({reason}); run `systemctl restart meshd` to remove the task that this file describes",
+         path.display())]
     Corrupt { path: PathBuf, reason: String },
+    /// A task's record has an unsupported format version.
+    #[error("{path} has format version {found}, but this meshd needs version {expected}; use the meshd release \
+         that wrote the file, or run `rm '{path}'` and `systemctl restart meshd` to remove the task",
+         path = path.display())]
+    Format { path: PathBuf, found: u32, expected: u32 },
+    /// A volume cannot be mounted, because the record that holds its driver options is corrupt.
+    #[error("{} is corrupt ({reason}), but the volume's data is intact; run `meshctl volume create {name}` on \
+         this node to write the file again, and add the volume's original --opt and --label flags", path.display())]
+    CorruptVolume { name: String, path: PathBuf, reason: String },
     /// A task still has processes after SIGKILL.
     #[error("task {task} still has processes {seconds} s after SIGKILL")]
     Unkillable {
@@ -230,6 +239,8 @@ impl RuntimeError {
             | Self::NoCgroup { .. }
             | Self::NoOciRuntime { .. }
             | Self::Corrupt { .. }
+            | Self::Format { .. }
+            | Self::CorruptVolume { .. }
             | Self::Unkillable { .. }
             | Self::ShuttingDown
             | Self::Cleanup { .. } => Origin::Node,

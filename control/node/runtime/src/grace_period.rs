@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::RuntimeError;
 use crate::mutex::locked;
-use crate::native::task_dir::{read, write};
+use crate::native::task_dir::{missing_if_corrupt, read, write};
 
 /// The stop grace period of one task.
 #[derive(Debug, Default)]
@@ -33,7 +33,7 @@ impl GracePeriod {
         let clock = |error| RuntimeError::io("read", "the system clock (CLOCK_BOOTTIME)")(error);
         let mut known = locked(&self.0);
         if known.is_none() {
-            *known = read(&path)?;
+            *known = missing_if_corrupt(read(&path), "the stop grace period starts again")?;
         }
         if let Some(deadline) = &*known {
             return deadline.remaining().map_err(clock);
@@ -94,6 +94,13 @@ mod tests {
         }
         let next_daemon = GracePeriod::default();
         assert!(next_daemon.begin(dir.path(), TIME, signalled_before).unwrap() < TIME);
+    }
+
+    #[test]
+    fn grace_period_starts_again_if_saved_deadline_is_corrupt() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("stop.json"), "{").unwrap();
+        assert_eq!(GracePeriod::default().begin(dir.path(), TIME, || Ok(())).unwrap(), TIME);
     }
 
     #[test]

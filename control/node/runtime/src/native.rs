@@ -155,7 +155,8 @@ impl Inner {
 impl NativeRuntime {
     /// Opens the runtime, adopts existing tasks and removes the tasks that an earlier daemon left incomplete.
     ///
-    /// Fails if the host has no cgroup v2 hierarchy or a state file cannot be read. Such a file is left unchanged.
+    /// A task with a corrupt state file is removed too. Fails if the host has no cgroup v2 hierarchy, or if a state
+    /// file is inaccessible or has an unsupported format version.
     pub async fn open(config: NativeConfig) -> Result<Self, RuntimeError> {
         let exe = config.exe.clone();
         let (provisioner, found) = blocking(move || {

@@ -29,14 +29,7 @@ async fn assert_refused(config: RaftConfig) {
     let before = fs::read(&path).expect("read should succeed");
     let refused = Raft::open(config).await.err().expect("a corrupt file should be rejected");
     assert!(matches!(refused, OpenError::Disk(DiskError::Corrupt { .. })), "{refused}");
-    let message = refused.to_string();
-    for expected in [
-        path.to_str().expect("path should be UTF-8"),
-        "swarm leave --force",
-        "swarm init --force-new-cluster",
-    ] {
-        assert!(message.contains(expected), "expected {expected} in: {message}");
-    }
+    assert!(refused.to_string().contains(path.to_str().expect("path should be UTF-8")), "{refused}");
     assert!(
         fs::read(&path).expect("read should succeed") == before,
         "the corrupt file should not be modified"

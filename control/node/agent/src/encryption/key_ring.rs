@@ -25,7 +25,11 @@ pub struct KeyRing {
 impl KeyRing {
     /// Reads a key ring. Returns `None` if the file is missing, unreadable or invalid.
     pub fn load(path: &Path) -> Option<Self> {
-        mesh_encoding::decode(&std::fs::read(path).ok()?).ok()
+        let ring = mesh_encoding::decode(&std::fs::read(path).ok()?).ok();
+        if ring.is_none() {
+            tracing::error!(path = %path.display(), "the overlay encryption keys are corrupt; generating a new key");
+        }
+        ring
     }
 
     /// Replaces the file at `path` with this key ring. Fails if it cannot be written.

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap should fail the test")]
 
 mod archives;
+mod corrupt;
 mod kill;
 mod pulled;
 mod registry;

@@ -13,6 +13,7 @@ use super::task_dir::{TaskDir, TaskRecord};
 use super::{Inner, exit_watcher, release};
 use crate::error::RuntimeError;
 use crate::native::mounts::renew_api_socket;
+use crate::native::task_dir::missing_if_corrupt;
 use crate::netns;
 use crate::task::RunState;
 
@@ -26,7 +27,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 pub async fn adopt_tasks(inner: &Arc<Inner>) -> Result<(), RuntimeError> {
     for task in known_tasks(inner)? {
         let dir = inner.task_dir(task);
-        if let Some(record) = dir.record()?
+        if let Some(record) = missing_if_corrupt(dir.record(), "removing the task")?
             && let Some(state) = state_of(inner, &dir, &record).await?
         {
             let entry = inner.tasks.adopt(record, state, dir.times());

@@ -66,7 +66,7 @@ impl TaskDir {
     /// Reads the task's record from `task.json`. Returns `None` if the file does not exist, which means that the task
     /// is not prepared or is partly removed. Fails if the record is corrupt or has another format version.
     pub fn record(&self) -> Result<Option<TaskRecord>, RuntimeError> {
-        read_versioned(&self.0.join("task.json"), FORMAT, |record: &TaskRecord| record.format)
+        read_versioned(&self.0.join("task.json"), FORMAT)
     }
 
     /// Writes the record, which marks the task as prepared.

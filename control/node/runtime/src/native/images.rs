@@ -104,7 +104,7 @@ impl Images for NativeImages {
     ) -> Result<Receiver, RuntimeError> {
         let (mut sender, receiver) = transfer::channel();
         let known = names.clone();
-        self.with(move |store| Ok(known.iter().try_for_each(|name| store.find(name).map(drop))?)).await?;
+        self.with(move |store| Ok(known.iter().try_for_each(|name| store.check_savable(name))?)).await?;
         let archive = self.clone();
         tokio::spawn(async move {
             let saved = archive.with(move |store| {

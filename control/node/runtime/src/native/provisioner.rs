@@ -15,7 +15,7 @@ use super::cgroup::Cgroups;
 use super::image::ImageStore;
 use super::log_store::{LogStore, part_bytes};
 use super::mounts::{self, TaskMount, TaskSource};
-use super::task_dir::{FORMAT, OciSettings, TaskDir, TaskRecord};
+use super::task_dir::{FORMAT, OciSettings, TaskDir, TaskRecord, missing_if_corrupt};
 use super::volumes::VolumeStore;
 use super::{clock, init, oci};
 use crate::error::RuntimeError;
@@ -194,7 +194,7 @@ impl Provisioner {
     /// Kills the task's processes and its shim, and waits until they are gone.
     pub fn kill(&self, task: TaskId) -> Result<(), RuntimeError> {
         let dir = self.task_dir(task);
-        if let Some(shim) = dir.shim()? {
+        if let Some(shim) = missing_if_corrupt(dir.shim(), "killing only the task's cgroup")? {
             // Kill the shim, the task's supervisor process, by PID. Killing the task's cgroup is not enough, because a
             // shim that has just started may not have entered the cgroup yet.
             shim.signal(nix::libc::SIGKILL)

@@ -8,7 +8,7 @@ use super::exit_watcher::end_without_shim;
 use super::mounts::renew_api_socket;
 use super::process::ProcessIdentity;
 use super::provisioner::Provisioner;
-use super::task_dir::{Exit, TaskRecord};
+use super::task_dir::{Exit, TaskRecord, missing_if_corrupt};
 use crate::error::RuntimeError;
 use crate::netns;
 use crate::task::RunState;
@@ -24,7 +24,7 @@ pub struct Recovered {
 pub fn recover_tasks(provisioner: &Provisioner) -> Result<Vec<(TaskRecord, Recovered)>, RuntimeError> {
     let (mut found, mut layers) = (Vec::new(), BTreeSet::new());
     for task in provisioner.known_tasks()? {
-        match recover_task(provisioner, task)? {
+        match missing_if_corrupt(recover_task(provisioner, task), "removing the task")? {
             Some((record, recovered)) => {
                 layers.extend(record.image.layers.iter().cloned());
                 found.push((record, recovered));

@@ -133,7 +133,7 @@ impl TaskDir {
     /// Reads the task's record, `launch.json`. Returns `None` if the file is missing, as for a task that is only partly
     /// prepared or partly removed. Fails if the record is corrupt or has another format version.
     pub fn record(&self) -> Result<Option<TaskRecord>, RuntimeError> {
-        read_versioned(&self.file("launch.json"), FORMAT, |record: &TaskRecord| record.format)
+        read_versioned(&self.file("launch.json"), FORMAT)
     }
 
     /// Writes the record, which marks the task as prepared.
@@ -223,18 +223,32 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, RuntimeError>
     serde_json::from_slice(&bytes).map(Some).map_err(damaged)
 }
 
-/// Reads a JSON file like [`read`], and fails unless the format version that `version` extracts is `expected`.
-pub fn read_versioned<T: DeserializeOwned>(
-    path: &Path,
-    expected: u32,
-    version: fn(&T) -> u32,
+/// Reads a JSON file like [`read`], and fails with `Format` unless its `format` field is `expected`.
+pub fn read_versioned<T: DeserializeOwned>(path: &Path, expected: u32) -> Result<Option<T>, RuntimeError> {
+    #[derive(Deserialize)]
+    struct Version {
+        format: u32,
+    }
+    match read(path)? {
+        Some(Version { format: found }) if found != expected => {
+            Err(RuntimeError::Format { path: path.to_owned(), found, expected })
+        }
+        _ => read(path),
+    }
+}
+
+/// Logs a corrupt state file and treats it as missing. `consequence` describes what happens without the file.
+pub fn missing_if_corrupt<T>(
+    read: Result<Option<T>, RuntimeError>,
+    consequence: &str,
 ) -> Result<Option<T>, RuntimeError> {
-    let value = read(path)?;
-    let Some(found) = value.as_ref().map(version).filter(|found| *found != expected) else {
-        return Ok(value);
-    };
-    let reason = format!("the file has format version {found}, but version {expected} is required");
-    Err(RuntimeError::Corrupt { path: path.to_owned(), reason })
+    match read {
+        Err(RuntimeError::Corrupt { path, reason }) => {
+            tracing::error!(path = %path.display(), reason, "a task's state file is corrupt; {consequence}");
+            Ok(None)
+        }
+        read => read,
+    }
 }
 
 /// Writes a JSON state file atomically, without syncing it to disk.

@@ -10,16 +10,17 @@ use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
 use mesh_core::time::Timestamp;
+use mesh_process::quarantine::move_aside;
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
 use super::clock::now;
 use super::mounts::{Device, TaskSource, TaskVolume, check_driver, create_data_dir};
-use super::task_dir::{TaskDir, read, write_durable};
+use super::task_dir::{TaskDir, missing_if_corrupt, read, write_durable};
 use super::{NativeConfig, blocking};
 use crate::error::RuntimeError;
 use crate::files::{create_private_dir, disk_usage, remove_dir_all};
-use crate::volume::{Volume, VolumeSpec, Volumes};
+use crate::volume::{CORRUPT_LABEL, Volume, VolumeSpec, Volumes};
 
 /// Maximum length of a directory name, in bytes.
 const NAME_MAX: usize = 255;
@@ -71,6 +72,17 @@ impl VolumeStore {
         Ok(TaskVolume { dir: self.volumes.join(&spec.name), fill: true, device, subpath: None })
     }
 
+    /// Creates a volume at a user's request. Unlike [`Self::use_volume`], replaces a corrupt record and keeps the data.
+    fn create_or_repair(&self, spec: &VolumeSpec) -> Result<Volume, RuntimeError> {
+        match self.get_or_create(spec) {
+            Err(RuntimeError::CorruptVolume { path, reason, .. }) => {
+                move_aside(&path, &reason).map_err(RuntimeError::io("rename", &path))?;
+                self.get_or_create(spec)
+            }
+            created => created,
+        }
+    }
+
     fn get_or_create(&self, spec: &VolumeSpec) -> Result<Volume, RuntimeError> {
         check_name(&spec.name)?;
         check_driver(&spec.driver)?;
@@ -90,18 +102,19 @@ impl VolumeStore {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             Err(error) => return Err(RuntimeError::io("list", &self.volumes)(error)),
         };
+        let directories = entries.flatten().filter(|entry| entry.path().is_dir());
         let mut names: Vec<_> =
-            entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect();
+            directories.filter_map(|entry| entry.file_name().into_string().ok()).collect();
         names.sort_unstable();
         let users = self.users()?;
-        let volume = |name: String| Ok(self.record(&name)?.map(|record| self.volume(record, &users)));
+        let volume = |name: String| Ok(self.listed_record(&name)?.map(|record| self.volume(record, &users)));
         names.into_iter().filter_map(|name| volume(name).transpose()).collect()
     }
 
     fn find(&self, name: &str) -> Result<Volume, RuntimeError> {
         check_name(name)?;
         let record =
-            self.record(name)?.ok_or_else(|| RuntimeError::NoSuchVolume { name: name.to_owned() })?;
+            self.listed_record(name)?.ok_or_else(|| RuntimeError::NoSuchVolume { name: name.to_owned() })?;
         Ok(self.volume(record, &self.users()?))
     }
 
@@ -129,6 +142,8 @@ impl VolumeStore {
     fn move_if_unused(&self, name: &str, to: &Path) -> Result<(), RuntimeError> {
         let _held = self.lock()?;
         let volume = self.find(name)?;
+        // A task whose record is corrupt may use the volume.
+        self.task_dirs().try_for_each(|task| task.record().map(drop))?;
         if !volume.users.is_empty() {
             return Err(RuntimeError::VolumeInUse { name: name.to_owned(), users: volume.users });
         }
@@ -137,7 +152,33 @@ impl VolumeStore {
     }
 
     fn record(&self, name: &str) -> Result<Option<VolumeRecord>, RuntimeError> {
-        read(&self.volumes.join(name).join("volume.json"))
+        let path = self.volumes.join(name).join("volume.json");
+        let reason = match read::<VolumeRecord>(&path) {
+            Ok(Some(record)) if record.spec.name != name => {
+                "it contains the name of another volume".to_owned()
+            }
+            Err(RuntimeError::Corrupt { reason, .. }) => reason,
+            record => return record,
+        };
+        Err(RuntimeError::CorruptVolume { name: name.to_owned(), path, reason })
+    }
+
+    /// Returns a volume's record. For a corrupt record, returns a substitute that has only the name and
+    /// [`CORRUPT_LABEL`], so that the volume can still be listed, inspected and removed.
+    fn listed_record(&self, name: &str) -> Result<Option<VolumeRecord>, RuntimeError> {
+        match self.record(name) {
+            Err(error @ RuntimeError::CorruptVolume { .. }) => {
+                tracing::error!(%error, "a volume's record is corrupt");
+                let labels = [(CORRUPT_LABEL.to_owned(), error.to_string())].into_iter().collect();
+                let spec = VolumeSpec { name: name.to_owned(), labels, ..VolumeSpec::default() };
+                Ok(Some(VolumeRecord { spec, created_at: Timestamp::ZERO }))
+            }
+            record => record,
+        }
+    }
+
+    fn task_dirs(&self) -> impl Iterator<Item = TaskDir> {
+        fs::read_dir(&self.tasks).into_iter().flatten().flatten().map(|entry| TaskDir::new(entry.path()))
     }
 
     fn volume(&self, record: VolumeRecord, users: &[(PathBuf, String)]) -> Volume {
@@ -154,8 +195,9 @@ impl VolumeStore {
     /// Returns the directory of each volume that a task mounts, paired with the task's container ID.
     fn users(&self) -> Result<Vec<(PathBuf, String)>, RuntimeError> {
         let mut users = Vec::new();
-        for entry in fs::read_dir(&self.tasks).into_iter().flatten().flatten() {
-            let Some(record) = TaskDir::new(entry.path()).record()? else { continue };
+        for task in self.task_dirs() {
+            let record = missing_if_corrupt(task.record(), "the task's volumes are unknown")?;
+            let Some(record) = record else { continue };
             for mount in &record.mounts {
                 if let TaskSource::Volume(volume) = &mount.source {
                     users.push((volume.dir.clone(), record.prepared.container_id.clone()));
@@ -201,7 +243,7 @@ impl Volumes for VolumeStore {
         let store = self.clone();
         blocking(move || {
             let _held = store.lock()?;
-            store.get_or_create(&spec)
+            store.create_or_repair(&spec)
         })
         .await
     }

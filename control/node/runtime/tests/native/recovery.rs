@@ -189,17 +189,22 @@ fn runtime_has_no_tasks_after_reboot_and_can_start_same_task_again() {
 }
 
 #[test]
-fn corrupt_state_file_is_reported_and_kept() {
+fn task_with_corrupt_record_is_removed_and_other_tasks_are_adopted() {
     on_node(async |node| {
-        let launch = launch(20);
+        let (damaged, intact) = (launch(20), launch(21));
         let first = node.open().await;
-        first.prepare(&launch).await.expect("prepare");
+        let task = pidfd(running(node, &first, &damaged).await);
+        let pid = running(node, &first, &intact).await;
         drop(first);
-        let path = node.task_dir(launch.id).join("launch.json");
+        let path = node.task_dir(damaged.id).join("launch.json");
+        fs::write(&path, "{\"format\":2}").expect("write");
+        let error = NativeRuntime::open(node.config.clone()).await.expect_err("the format is unknown");
+        assert!(matches!(error, RuntimeError::Format { found: 2, .. }), "{error}");
         fs::write(&path, "{\"format\":1").expect("damage");
-        let error = NativeRuntime::open(node.config.clone()).await.expect_err("damaged");
-        assert!(error.to_string().starts_with(&path.display().to_string()), "{error}");
-        assert_eq!(fs::read_to_string(&path).expect("kept"), "{\"format\":1");
+        let second = node.open().await;
+        wait_end(&task);
+        assert_eq!(node.leftovers(damaged.id), Vec::<String>::new());
+        assert_eq!(state(&second, intact.id).await, Some(RunState::Running { pid }));
     });
 }
 
