@@ -14,7 +14,7 @@ pub fn move_aside(path: &Path, problem: &dyn Display) -> io::Result<()> {
     let kept = (1..=u32::MAX).map(name).find(|name| !name.exists()).unwrap_or_else(|| name(0));
     match fs::rename(path, &kept) {
         Ok(()) => {
-            tracing::error!(path = %path.display(), kept = %kept.display(), "moved corrupt state aside: {problem}")
+            tracing::error!(path = %path.display(), kept = %kept.display(), "moved corrupt state aside: {problem}");
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
