@@ -176,7 +176,7 @@ async fn connections_opened_during_conntrack_copy_survive() {
                 }
                 std::thread::sleep(Duration::from_micros(500));
             }
-            recent.iter_mut().for_each(|connection| assert!(connection.echo(1).unwrap()));
+            assert!(recent.iter_mut().all(|connection| connection.echo(1).unwrap()));
         })
     });
     node.open().await;

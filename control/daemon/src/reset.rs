@@ -22,8 +22,10 @@ use crate::config::Config;
 use crate::runtime_choice::{NodeRuntime, has_engine};
 use crate::start::{self, LOCK_FILE, StartError};
 
-/// The entries that meshd creates in the data directory. All other entries are kept, such as the labs in `lab`.
-const DATA_ENTRIES: &[&str] = &["cluster", "docker", "native", "node.json", "node.json.new", LOCK_FILE];
+/// The entries that meshd creates in the data directory. A name that ends with a dot is a prefix. All other entries are
+/// kept, such as the labs in `lab`.
+const DATA_ENTRIES: &[&str] =
+    &["backups", "cluster", "cluster.", "docker", "native", "node.json", "node.json.", LOCK_FILE];
 /// The entries that meshd creates in the run directory. A name that ends with a dot is a prefix.
 const RUN_ENTRIES: &[&str] = &["bpf", "dns.", "docker", "encryption.", "netns", "reserved-ports", "tasks"];
 
@@ -132,9 +134,8 @@ impl Failures {
 
 fn confirm(targets: &Targets) -> Result<(), ResetError> {
     println!("WARNING! This will kill all tasks on this node, remove its network configuration and delete");
-    println!(
-        "its cluster state, keys, logs, images and volumes. A Docker Engine keeps its images and volumes."
-    );
+    println!("its cluster state, keys, logs, images, volumes and the backups in its data directory.");
+    println!("A Docker Engine keeps its images and volumes.");
     for path in targets.all() {
         println!("  {}", path.display());
     }

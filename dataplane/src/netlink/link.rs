@@ -202,7 +202,7 @@ impl Netlink {
             request.message_mut().attributes.extend(veth.peer_netns.map(LinkAttribute::IfNetnsId));
             match Self::first_link(request, &format!("the peer of {}", veth.name)).await? {
                 Some(peer) if peer.carrier && !peer.operational => {
-                    tokio::time::sleep(PEER_POLL_INTERVAL).await
+                    tokio::time::sleep(PEER_POLL_INTERVAL).await;
                 }
                 _ => break,
             }
