@@ -7,6 +7,9 @@ use mesh_lab::layout::Layout;
 
 use crate::harness::{CmdOutput, Lab, in_docker, node_name};
 
+/// The files that the lab itself puts in a node's data directory.
+const LAB_FILES: &str = "resolv.conf\n";
+
 fn on_node(lab: &Lab, script: &str) -> CmdOutput {
     lab.lab(&["exec", "n1", "--", "sh", "-ec", script])
 }
@@ -94,7 +97,7 @@ fn reset_removes_damaged_state_and_nothing_else() {
     assert!(reset(&lab, "y").ok().contains("notes.txt"));
     assert_nothing_is_left(&lab);
     assert!(precious.exists() && !task.exists());
-    assert_eq!(on_node(&lab, &format!("ls -A {}", disk.display())).ok(), "notes.txt\n");
+    assert_eq!(on_node(&lab, &format!("ls -A {}", disk.display())).ok(), format!("notes.txt\n{LAB_FILES}"));
     lab.fault(&["start", "n1"]);
     lab.wait_state(1, "inactive");
 }
@@ -110,6 +113,6 @@ fn reset_removes_docker_containers_but_keeps_volumes() {
         assert_eq!(lab.docker(&["ps", "-aq"]), "");
         assert_eq!(lab.docker(&["volume", "ls", "-q"]), "n1-data\n");
         assert_nothing_is_left(&lab);
-        assert!(!lab.disk(1).exists());
+        assert_eq!(on_node(&lab, &format!("ls -A {}", lab.disk(1).display())).ok(), LAB_FILES);
     });
 }

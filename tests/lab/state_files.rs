@@ -143,13 +143,13 @@ fn matches(patterns: &str, name: &str) -> bool {
 }
 
 /// Appends the name and path of each regular file below `dir` to `found`. Skips mounts, such as the BPF file system and
-/// network namespaces, and the lab's own directory.
+/// network namespaces, and the lab's own files.
 fn walk(dir: &Path, name: &str, found: &mut Vec<(String, PathBuf)>) {
     let Ok(device) = fs::metadata(dir).map(|dir| dir.dev()) else { return };
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let name = format!("{name}/{}", entry.file_name().display());
         match entry.metadata() {
-            Ok(file) if file.dev() != device || name == "run/lab" => {}
+            Ok(file) if file.dev() != device || name == "run/lab" || name == "data/resolv.conf" => {}
             Ok(file) if file.is_dir() => walk(&entry.path(), &name, found),
             Ok(file) if file.is_file() => found.push((name, entry.path())),
             _ => {}

@@ -14,7 +14,8 @@ pub use crate::files::disk_usage;
 /// Name of the built-in volume driver, which stores volumes on the node.
 pub const LOCAL: &str = "local";
 
-/// Label that a listed volume has in place of its own labels if its record is corrupt. The value is the error message.
+/// Internal label that a listed volume has in place of its own labels if its record is corrupt. The value is the error
+/// message.
 pub const CORRUPT_LABEL: &str = "mesh.corrupt";
 
 /// The definition of a volume.
