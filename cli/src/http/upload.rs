@@ -14,6 +14,7 @@ use mesh_archive::{Root, pack};
 use tokio::sync::mpsc;
 
 use crate::error::CliError;
+use crate::output::progress::ByteCounter;
 
 /// Size of the read buffer, in bytes.
 const CHUNK_SIZE: usize = 128 << 10;
@@ -22,6 +23,14 @@ const CHUNK_SIZE: usize = 128 << 10;
 pub struct Source {
     name: String,
     reader: Box<dyn Read + Send>,
+}
+
+struct Counted(Box<dyn Read + Send>, ByteCounter);
+
+impl Read for Counted {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read(buffer).inspect(|length| self.1.add(*length))
+    }
 }
 
 impl Source {
@@ -52,6 +61,11 @@ impl Source {
     /// Returns a source that yields `prefix` before the data of this source.
     pub fn with_prefix(self, prefix: Vec<u8>) -> Self {
         Self { name: self.name, reader: Box::new(io::Cursor::new(prefix).chain(self.reader)) }
+    }
+
+    /// Returns a source that adds the bytes that are read to `counter`.
+    pub fn with_progress(self, counter: ByteCounter) -> Self {
+        Self { name: self.name, reader: Box::new(Counted(self.reader, counter)) }
     }
 
     /// Starts reading on a background thread. Returns the request body and a channel that receives the read error, if

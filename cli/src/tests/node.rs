@@ -142,7 +142,7 @@ fn with_volume(name: &str, service: &str, volume: &str) -> String {
 }
 
 #[tokio::test]
-async fn drain_warns_about_local_volumes() {
+async fn drain_lists_volumes_that_will_move() {
     let before = node("worker", false, "ready")
         .replace(r#""ID":"n2id","#, r#""ID":"n2id","Description":{"Hostname":"n2"},"#);
     let nfs = with_volume("shop_files.1", "s1", "shared").replace(
@@ -166,7 +166,7 @@ async fn drain_warns_about_local_volumes() {
     ]);
     assert_eq!(
         daemon.meshctl(&["node", "update", "--availability", "drain", "n2"]).await,
-        "task shop_redis.1 will move without its volume shop_data, which stays on node n2\nn2\n"
+        "task shop_redis.1 stays on n2 until volume shop_data has been copied; see `meshctl service ps`\nn2\n"
     );
     assert_eq!(daemon.meshctl(&["node", "update", "--availability", "pause", "n2"]).await, "n2\n");
 }

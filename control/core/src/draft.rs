@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::id::Entropy;
-use crate::object::{EndpointId, Network, Node, Service, Task, TaskState};
+use crate::object::{EndpointId, Network, Node, Service, Task, TaskState, VolumeSet};
 use crate::store::{Change, Delta, Expect, Key, Object, Store, TRANSACTION_MAX, Transaction, Write};
 use crate::time::Timestamp;
 
@@ -102,6 +102,17 @@ impl<'a> Draft<'a> {
             let id = service.id;
             self.change(Key::Service(id), Change::Service(Delta { old, new: Some(Arc::new(service)) }));
         }
+    }
+
+    pub(crate) fn put_volume_set(&mut self, set: VolumeSet) {
+        let old = self.store.volume_set(set.id).cloned();
+        if old.as_deref() != Some(&set) {
+            self.change(Key::VolumeSet(set.id), Change::VolumeSet(Delta { old, new: Some(Arc::new(set)) }));
+        }
+    }
+
+    pub(crate) fn delete_volume_set(&mut self, set: &Arc<VolumeSet>) {
+        self.change(Key::VolumeSet(set.id), Change::VolumeSet(Delta { old: Some(set.clone()), new: None }));
     }
 
     pub(crate) fn delete_task(&mut self, task: &Arc<Task>) {

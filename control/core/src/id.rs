@@ -133,6 +133,8 @@ kinds! {
     SecretKind => SecretId,
     /// Marker type for config IDs.
     ConfigKind => ConfigId,
+    /// Marker type for the IDs of volume sets.
+    VolumeSetKind => VolumeSetId,
     /// Marker type for the IDs of agent sessions.
     SessionKind => SessionId,
 }

@@ -1,6 +1,7 @@
 //! The objects in the store. Each combines a user's spec with the state that managers assign and agents report.
 
 mod task_state;
+mod volume_set;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,6 +20,7 @@ use crate::time::Timestamp;
 use crate::version::{ClusterVersion, VersionRange};
 
 pub use task_state::{ContainerStatus, Health, TaskDeparture, TaskState, TaskStatus};
+pub use volume_set::{MovePhase, VolumeMove, VolumeSet};
 
 /// Version and timestamp metadata, which the store maintains for every object.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
@@ -487,6 +489,10 @@ pub struct Task {
     /// period, it counts as a failure of the update.
     #[n(18)]
     pub monitored: bool,
+    /// The names of the task's named local volumes. Templates are rendered, unless they depend on the task's ID or
+    /// node.
+    #[n(19)]
+    pub volumes: Vec<String>,
 }
 
 impl Task {
@@ -494,12 +500,6 @@ impl Task {
     /// earlier state in the task lifecycle. Such a task is called live, and any other task is called retired.
     pub fn should_run(&self) -> bool {
         self.desired_state <= TaskState::Running
-    }
-
-    /// Returns whether the task was removed and has ended. Such a task is hidden from users. The store may still keep
-    /// it as a record of which node holds the replica's local volumes.
-    pub fn is_removed(&self) -> bool {
-        self.desired_state == TaskState::Remove && self.status.state.is_final()
     }
 
     /// Returns a key that sorts tasks from oldest to newest. Uncommitted tasks sort last.
@@ -511,9 +511,14 @@ impl Task {
     /// Returns the task's container and DNS name: `SERVICE.SLOT.TASKID`, or `SERVICE.NODEID.TASKID` in a global
     /// service.
     pub fn name(&self) -> String {
+        format!("{}.{}", self.slot_name(), self.id)
+    }
+
+    /// Returns the task's name without its ID, such as `db.1`.
+    pub fn slot_name(&self) -> String {
         match (self.slot, self.node) {
-            (0, Some(node)) => format!("{}.{}.{}", self.service_name, node, self.id),
-            _ => format!("{}.{}.{}", self.service_name, self.slot, self.id),
+            (0, Some(node)) => format!("{}.{node}", self.service_name),
+            _ => format!("{}.{}", self.service_name, self.slot),
         }
     }
 }

@@ -108,6 +108,9 @@ pub enum Refusal {
         crate::label::MOVE_WITHOUT_DATA
     )]
     PinnedByVolumes { service: String },
+    /// A requested move of a local volume is not possible.
+    #[error("cannot move volume {name}: {reason}")]
+    VolumeCannotMove { name: String, reason: String },
     /// Another service already publishes the port.
     #[error("port '{port}' is already in use by service '{name}' ({service}) as {usage}")]
     PortTaken {
@@ -266,6 +269,7 @@ impl Refusal {
             | Self::NoIngress
             | Self::NoPreviousSpec { .. }
             | Self::PinnedByVolumes { .. }
+            | Self::VolumeCannotMove { .. }
             | Self::NodeNotDown { .. }
             | Self::NodeIsManager { .. }
             | Self::NodeNotManager { .. }

@@ -1,14 +1,14 @@
 //! The `meshctl image save` command.
 
-use std::fs::{self, File};
-use std::io::{self, IsTerminal, Write};
-use std::path::{Path, PathBuf};
+use std::io::{self, IsTerminal};
+use std::path::PathBuf;
 
 use clap::Args;
 
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::Output;
+use crate::output::file::OutputFile;
 
 /// Arguments of `meshctl image save`.
 #[derive(Debug, Args)]
@@ -33,37 +33,7 @@ pub async fn run(args: &SaveArgs, client: &Client, output: &mut Output) -> Resul
         }
         return client.save_images(&args.images, |bytes| output.bytes(bytes)).await;
     };
-    let temporary = temporary_path(path);
-    let written = write(&args.images, client, &temporary).await;
-    if temporary == *path {
-        return written;
-    }
-    match written {
-        Ok(()) => fs::rename(&temporary, path).map_err(|error| write_error(path, &error)),
-        Err(error) => {
-            // Remove the incomplete file. Ignore a failure to do so, so that the original error is reported.
-            let _ = fs::remove_file(&temporary);
-            Err(error)
-        }
-    }
-}
-
-/// Returns the path of a temporary file next to `path`. The caller renames that file once the archive is complete.
-/// Returns `path` itself if it exists but is not a regular file, for example if it is a pipe.
-fn temporary_path(path: &Path) -> PathBuf {
-    if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
-        return path.to_owned();
-    }
-    let mut name = path.as_os_str().to_owned();
-    name.push(format!(".{}.part", std::process::id()));
-    name.into()
-}
-
-async fn write(images: &[String], client: &Client, path: &Path) -> Result<(), CliError> {
-    let mut file = File::create(path).map_err(|error| write_error(path, &error))?;
-    client.save_images(images, |bytes| file.write_all(bytes)).await
-}
-
-fn write_error(path: &Path, error: &io::Error) -> CliError {
-    CliError::Failed(format!("cannot write {}: {error}", path.display()))
+    let mut file = OutputFile::create(path, 0o666)?;
+    client.save_images(&args.images, |bytes| file.write(bytes)).await?;
+    file.finish()
 }

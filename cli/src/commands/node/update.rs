@@ -6,7 +6,7 @@ use mesh_api::engine::node::NodeSpec;
 use super::role::{Role, wait_for_role};
 use super::{node_reference, update_spec};
 use crate::client::Client;
-use crate::commands::volume::locations::drain_warnings;
+use crate::commands::volume::locations::drain_notes;
 use crate::error::CliError;
 use crate::output::Output;
 use crate::parse::label;
@@ -20,7 +20,7 @@ pub struct UpdateArgs {
     /// Node name or ID, or 'self' for the current node
     node: String,
     /// Availability of the node. 'pause' stops scheduling new tasks on it. 'drain' also moves its tasks to other nodes;
-    /// the data in their local volumes does not move
+    /// their local volumes move with them
     #[arg(long, value_name = "AVAILABILITY", value_parser = ["active", "pause", "drain"])]
     availability: Option<String>,
     /// Role of the node
@@ -48,17 +48,17 @@ pub struct UpdateArgs {
 }
 
 /// Updates a node's spec. If the node's role changes, waits for the change unless `--detach` is set. With
-/// `--availability drain`, prints warnings about local volumes, whose data stays on the node.
+/// `--availability drain`, lists the tasks that wait for their local volumes to be copied.
 pub async fn run(args: &UpdateArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let id = node_reference(&args.node, client).await?;
     let before = client.node(&id).await.map_err(|error| error.or_no_such("node", &args.node))?;
-    let warnings = match args.availability.as_deref() {
-        // If the warnings about local volumes cannot be computed, drain the node without printing them.
-        Some("drain") => drain_warnings(&before, client).await.unwrap_or_default(),
+    let notes = match args.availability.as_deref() {
+        // If the notes about local volumes cannot be computed, drain the node without printing them.
+        Some("drain") => drain_notes(&before, client).await.unwrap_or_default(),
         _ => Vec::new(),
     };
     update_spec(&before.id, client, |spec| apply(args, spec)).await?;
-    for line in &warnings {
+    for line in &notes {
         output.note(line);
     }
     match &args.role {

@@ -1,9 +1,8 @@
 //! The `meshctl swarm backup`, `backup-key` and `restore` commands. The daemon encrypts and decrypts the backups.
 
 use std::fs::{self, File};
-use std::io::{self, IsTerminal, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{self, Path};
+use std::io::{self, IsTerminal, Read};
+use std::path::Path;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -17,6 +16,7 @@ use crate::client::Client;
 use crate::error::CliError;
 use crate::http::upload::Source;
 use crate::output::Output;
+use crate::output::file::OutputFile;
 use crate::output::text::plural;
 use crate::prompt::read_secret;
 
@@ -94,8 +94,9 @@ pub async fn backup(args: BackupArgs, client: &Client, output: &mut Output) -> R
             .bytes(&backup)
             .map_err(|error| CliError::Failed(format!("cannot write the backup: {error}")));
     }
-    replace_file(Path::new(&file), &backup)
-        .map_err(|error| CliError::Failed(format!("cannot write {file}: {error}")))?;
+    let mut saved = OutputFile::create(Path::new(&file), 0o600)?;
+    saved.write(&backup)?;
+    saved.finish()?;
     Ok(output.line(&format!("Saved the backup to {file}. It does not contain volumes or images."))?)
 }
 
@@ -166,20 +167,4 @@ async fn read_passphrase(
         )),
         key => Ok(BASE64_STANDARD.encode(key)),
     }
-}
-
-/// Atomically replaces the file at `path` with a file of mode 0600, and syncs it to disk. Follows symbolic links, and
-/// writes directly to a device or pipe.
-fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
-        return fs::write(path, bytes);
-    }
-    let path = fs::canonicalize(path).or_else(|_| path::absolute(path))?;
-    let temporary = path.with_added_extension(format!("{}.part", std::process::id()));
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
-    let written = file.write_all(bytes).and_then(|()| file.sync_all());
-    written
-        .and_then(|()| fs::rename(&temporary, &path))
-        .inspect_err(|_| drop(fs::remove_file(&temporary)))?;
-    path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
 }

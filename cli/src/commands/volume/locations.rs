@@ -22,11 +22,11 @@ async fn tasks(mut filters: Filters, client: &Client) -> Result<Vec<Task>, CliEr
     client.tasks(&filters).await
 }
 
-/// Returns a sorted list of warnings, one for each local volume that a task would leave behind if `node` were drained.
+/// Returns a sorted list of notes, one for each local volume that would move with its task if `node` were drained.
 ///
 /// Tasks of global services are skipped, because they do not move. So are services with the label
 /// `mesh.move-without-data=on`.
-pub async fn drain_warnings(node: &Node, client: &Client) -> Result<Vec<String>, CliError> {
+pub async fn drain_notes(node: &Node, client: &Client) -> Result<Vec<String>, CliError> {
     let mut filters = Filters::default();
     filters.add("node", &node.id);
     let mut tasks = tasks(filters, client).await?;
@@ -45,7 +45,7 @@ pub async fn drain_warnings(node: &Node, client: &Client) -> Result<Vec<String>,
     for task in tasks.iter().filter(|task| !may_move_without_data(task)) {
         let name = task.name.rsplit_once('.').map_or(task.name.as_str(), |(name, _)| name);
         lines.extend(volumes(task).map(|volume| {
-            format!("task {name} will move without its volume {volume}, which stays on node {hostname}")
+            format!("task {name} stays on {hostname} until volume {volume} has been copied; see `meshctl service ps`")
         }));
     }
     Ok(lines.into_iter().collect())

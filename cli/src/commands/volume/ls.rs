@@ -2,6 +2,7 @@
 
 use clap::Args;
 use mesh_api::engine::volume::Volume;
+use mesh_api::mesh::{ClusterVolume, ClusterVolumes};
 
 use crate::client::Client;
 use crate::error::CliError;
@@ -11,10 +12,15 @@ use crate::output::natural_order::natural_order;
 
 /// Arguments of `meshctl volume ls`.
 #[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  meshctl volume ls\n  meshctl volume ls --filter dangling=true -q")]
+#[command(
+    after_help = "Examples:\n  meshctl volume ls\n  meshctl volume ls --filter dangling=true -q\n  meshctl volume ls --cluster"
+)]
 pub struct LsArgs {
     #[command(flatten)]
     list: ListArgs,
+    /// List the volumes of all nodes, with their status and tasks. Needs a manager
+    #[arg(long, conflicts_with = "filter")]
+    cluster: bool,
 }
 
 const FIELDS: &[(&str, &str)] = &[
@@ -26,8 +32,28 @@ const FIELDS: &[(&str, &str)] = &[
     ("CreatedAt", "CREATED AT"),
 ];
 
+const CLUSTER_FIELDS: &[(&str, &str)] = &[
+    ("Name", "VOLUME NAME"),
+    ("Node", "NODE"),
+    ("Driver", "DRIVER"),
+    ("Tasks", "TASKS"),
+    ("Status", "STATUS"),
+];
+
 /// Lists volumes, sorted by name.
 pub async fn run(args: &LsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
+    if args.cluster {
+        let ClusterVolumes { volumes, warnings } = client.http().get("/mesh/v1/volumes").await?;
+        for warning in &warnings {
+            output.note(warning);
+        }
+        let row = |it: ClusterVolume| {
+            Row::new(CLUSTER_FIELDS, [it.name, it.node, it.driver, it.tasks.join(","), it.status])
+        };
+        let (columns, rows) =
+            (&["Name", "Node", "Driver", "Tasks", "Status"], volumes.into_iter().map(row).collect());
+        return Listing { fields: CLUSTER_FIELDS, columns, rows }.show(&args.list, output);
+    }
     let mut volumes = client.volumes(&args.list.filters()).await?;
     volumes.sort_by(|one, other| natural_order(&one.name, &other.name));
     let rows = volumes.into_iter().map(row).collect();

@@ -1,8 +1,9 @@
-//! The `meshctl volume` command, which manages the volumes on the connected node.
+//! The `meshctl volume` command, which manages the volumes of the connected node and of the cluster.
 
 pub mod locations;
 mod ls;
 mod prune;
+mod transfer;
 
 use clap::{Args, Subcommand};
 use mesh_api::engine::volume::{LOCAL, VolumeCreate};
@@ -19,7 +20,7 @@ use crate::parse::label;
 pub enum Verb {
     /// Create a volume on the node
     Create(CreateArgs),
-    /// List the volumes on the node
+    /// List the volumes on the node, or on all nodes
     #[command(alias = "list")]
     Ls(ls::LsArgs),
     /// Display detailed information on one or more volumes
@@ -44,6 +45,12 @@ pub enum Verb {
     },
     /// Remove unused volumes from the node
     Prune(prune::PruneArgs),
+    /// Move a volume and its task to another node. Run it on any manager
+    Move(transfer::MoveArgs),
+    /// Save the contents of a volume as a tar archive. Run it on any manager
+    Backup(transfer::BackupArgs),
+    /// Replace the contents of a volume with a tar archive. Run it on any manager
+    Restore(transfer::RestoreArgs),
 }
 
 /// Arguments of `meshctl volume create`.
@@ -80,6 +87,9 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
             with_location_hints(removed, &volumes, client, output).await
         }
         Verb::Prune(args) => prune::run(&args, client, output).await,
+        Verb::Move(args) => transfer::move_volume(&args, client, output).await,
+        Verb::Backup(args) => transfer::backup(&args, client, output).await,
+        Verb::Restore(args) => transfer::restore(&args, client, output).await,
     }
 }
 

@@ -144,7 +144,7 @@ pub fn from_container_event(event: &ContainerEvent) -> FilterableEvent {
 /// and `now` is the timestamp to use for a removal.
 pub fn from_change(change: &Change, store: &Store, now: Timestamp) -> Option<FilterableEvent> {
     match change {
-        Change::Cluster(_) => None,
+        Change::Cluster(_) | Change::VolumeSet(_) => None,
         Change::Node(delta) => from_delta(delta, |node| node.meta, node, add_node_changes, now),
         Change::Network(delta) => {
             from_delta(&delta.client_view(), |network| network.meta, network, |_, _, _| {}, now)
@@ -155,8 +155,7 @@ pub fn from_change(change: &Change, store: &Store, now: Timestamp) -> Option<Fil
             from_delta(delta, |service| service.meta, service, add_service_changes, now)
         }
         Change::Task(delta) => {
-            let delta = delta.client_view();
-            from_delta(&delta, |task| task.meta, |found| task(found, store), add_task_changes, now)
+            from_delta(delta, |task| task.meta, |found| task(found, store), add_task_changes, now)
         }
     }
 }
@@ -183,7 +182,7 @@ fn from_delta<T>(
 /// Reconstructs the events since `since` from the objects in `store`, sorted by time. Only the creation and the latest
 /// update of each existing object can be recovered.
 pub fn replay_since(store: &Store, since: Timestamp) -> Vec<FilterableEvent> {
-    let tasks = store.tasks().filter(|task| !task.is_removed());
+    let tasks = store.tasks();
     let objects = (store.nodes().map(|found| (found.meta, node(found))))
         .chain(store.networks().map(|found| (found.meta, network(found))))
         .chain(store.secrets().iter().map(|found| (found.meta, content(found))))

@@ -83,12 +83,26 @@ fn error_text(task: &Task, store: &Store) -> String {
         "waiting until the attached container's node recovers".to_owned()
     } else if store.waits_for_node_recovery(task) {
         format!("waiting because the node that holds the task's volume is down ({MOVE_WITHOUT_DATA_HINT})")
+    } else if let Some(text) = volume_move(task, store) {
+        text
     } else if is_bound && !err.is_empty() {
         format!("{err}: the task must run on the node that holds its volume ({MOVE_WITHOUT_DATA_HINT})")
     } else if store.is_held_back(task) {
         "update postponed until this task's node accepts new tasks".to_owned()
     } else {
         err.clone()
+    }
+}
+
+/// Describes the move of a live task's volumes, or the reason why the task stays on a node that it should leave.
+fn volume_move(task: &Task, store: &Store) -> Option<String> {
+    let set = store.volumes_of(task).filter(|_| task.should_run())?;
+    let names = task.volumes.join(", ");
+    match (store.describe_move(set), &set.error) {
+        (_, Some(error)) if store.must_leave_node(task) => {
+            Some(format!("cannot move volume {names}: {error}"))
+        }
+        (step, _) => Some(format!("volume {names} is {}", step?)),
     }
 }
 

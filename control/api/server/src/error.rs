@@ -132,7 +132,10 @@ impl From<RuntimeError> for ApiError {
             RuntimeError::Copy { failure: CopyFailure::NotFound, .. }
             | RuntimeError::NoSuchImage { .. }
             | RuntimeError::NoSuchVolume { .. } => StatusCode::NOT_FOUND,
-            RuntimeError::WrongState { .. } | RuntimeError::VolumeInUse { .. } => StatusCode::CONFLICT,
+            RuntimeError::WrongState { .. }
+            | RuntimeError::VolumeInUse { .. }
+            | RuntimeError::StaleVolume { .. }
+            | RuntimeError::VolumeTransfer { .. } => StatusCode::CONFLICT,
             other if other.origin() == Origin::Spec => StatusCode::BAD_REQUEST,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };

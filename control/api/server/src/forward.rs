@@ -17,6 +17,12 @@ use super::route::Route;
 pub async fn to_leader(api: Api, route: &Route, request: Request) -> Result<Response, ApiError> {
     let Some(leader) = api.backend.leader_client() else { return Ok((route.handler)(request, api).await) };
     let safe = request.method().is_safe();
+    if route.streams_body {
+        return match send(&leader, request).await.map_err(|error| refused(&error, safe))? {
+            Forwarded::Local(request) => Ok((route.handler)(request, api).await),
+            Forwarded::Answered(response) => Ok(response),
+        };
+    }
     let (parts, body) = request.into_parts();
     let body = read_for_forwarding(body).await?;
     check_version(&api, route, &body).await?;

@@ -1,5 +1,5 @@
 //! The `Node` gRPC service of `mesh.proto`. It implements the operations on a node's containers, and serves the node's
-//! images, flows and diagnostics.
+//! images, volumes, flows and diagnostics.
 //!
 //! The leader calls the service over a connection that the node has opened (`remote_api.rs`). The node's own HTTP
 //! handlers for containers call it in process through [`local_client`], so local and remote tasks share one code path.
@@ -19,7 +19,8 @@ use mesh_rpc::proto::{
     CaptureRequest, ContainerRequest, CreateExecRequest, DiagnosticsRequest, Document, Done, Envelope,
     ExecInput, ExecOutput, ExecReference, ExitStatus, Flow, FlowsRequest, ImageDescription, ImageReference,
     KillRequest, LogRecord, LogsRequest, PathRequest, Piece, ReadArchiveResponse, RemoveRequest,
-    ResizeExecRequest, ResolveRequest, SaveImageRequest, TopRequest, UsageSample, WriteArchiveRequest,
+    ResizeExecRequest, ResolveRequest, RestoredVolume, SaveImageRequest, TopRequest, UsageSample, VolumeList,
+    VolumeMessage, VolumeRequest, WriteArchiveRequest,
 };
 use mesh_runtime::copy::CopyTarget;
 use mesh_runtime::task::{RunState, RuntimeEvent};
@@ -35,13 +36,13 @@ use crate::containers::{self, archive, conflict, dns, exec_runner, find, find_ru
 use crate::error::ApiError;
 use crate::observe::capture;
 use crate::transfer::chunks;
-use crate::{Api, diagnostics, flows, images, response, wire};
+use crate::{Api, diagnostics, flows, images, response, volumes, wire};
 
 /// Time between two samples of a container's resource usage.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 type Reply<T> = Result<Response<T>, Status>;
-type Messages<T> = BoxStream<'static, Result<T, Status>>;
+pub type Messages<T> = BoxStream<'static, Result<T, Status>>;
 
 /// Returns a client that calls this node's service without a network connection.
 pub fn local_client(api: Api) -> NodeClient {
@@ -84,6 +85,9 @@ impl Node for Api {
     type StartExecStream = Messages<ExecOutput>;
     type SaveImageStream = Messages<Piece>;
     type FlowsStream = Messages<Flow>;
+    type SendVolumeStream = Messages<VolumeMessage>;
+    type ReceiveVolumeStream = Messages<VolumeMessage>;
+    type BackupVolumeStream = Messages<VolumeMessage>;
 
     async fn inspect(&self, request: Request<ContainerRequest>) -> Reply<Document> {
         let (_, found) = find(self, &request.get_ref().container).await?;
@@ -289,5 +293,39 @@ impl Node for Api {
 
     async fn diagnostics(&self, _: Request<DiagnosticsRequest>) -> Reply<Document> {
         document(&diagnostics::local(self).await?)
+    }
+
+    async fn list_volumes(&self, _: Request<Done>) -> Reply<VolumeList> {
+        Ok(Response::new(volumes::node::list(self).await?))
+    }
+
+    async fn prepare_volume_move(&self, request: Request<VolumeRequest>) -> Reply<VolumeList> {
+        Ok(Response::new(volumes::node::prepare_move(self, request.get_ref()).await?))
+    }
+
+    async fn send_volume(&self, request: Request<Streaming<VolumeMessage>>) -> Reply<Self::SendVolumeStream> {
+        Ok(until_closed(self, volumes::node::send(self, request.into_inner()).await?))
+    }
+
+    async fn receive_volume(
+        &self,
+        request: Request<Streaming<VolumeMessage>>,
+    ) -> Reply<Self::ReceiveVolumeStream> {
+        Ok(until_closed(self, volumes::node::receive(self, request.into_inner()).await?))
+    }
+
+    async fn finish_volume_move(&self, request: Request<VolumeRequest>) -> Reply<Done> {
+        volumes::node::finish_move(self, request.get_ref()).await?;
+        Ok(Response::new(Done {}))
+    }
+
+    async fn backup_volume(&self, request: Request<VolumeRequest>) -> Reply<Self::BackupVolumeStream> {
+        Ok(until_closed(self, volumes::node::backup(self, request.get_ref()).await?))
+    }
+
+    async fn restore_volume(&self, request: Request<Streaming<VolumeMessage>>) -> Reply<RestoredVolume> {
+        Ok(Response::new(RestoredVolume {
+            stopped: volumes::node::restore(self, request.into_inner()).await?,
+        }))
     }
 }

@@ -171,6 +171,11 @@ static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(POST, "/mesh/v1/backup", backup::create, ThisNode),
     Route::new(GET, "/mesh/v1/backup/key", backup::key, Leader),
     Route::new(POST, "/mesh/v1/restore", backup::restore, ThisNode).streams_body(),
+    Route::new(GET, "/mesh/v1/volumes", volumes::cluster::list, Leader),
+    Route::new(POST, "/mesh/v1/volumes/{name}/move", volumes::cluster::start_move, Leader),
+    Route::new(GET, "/mesh/v1/volume-moves/{id}", volumes::cluster::move_status, Leader),
+    Route::new(GET, "/mesh/v1/volumes/{name}/archive", volumes::cluster::backup, Leader),
+    Route::new(PUT, "/mesh/v1/volumes/{name}/archive", volumes::cluster::restore, Leader).streams_body(),
     Route::new(GET, "/mesh/v1/watch", watch::watch, Leader).endless(Always),
     Route::new(POST, "/mesh/v1/services/{id}/rebalance", services::rebalance, Leader),
 ]);

@@ -79,7 +79,7 @@ impl TaskFilter {
             (None, Some(nodes)) => nodes.iter().flat_map(|id| store.node_tasks(*id)).collect(),
             (None, None) => store.tasks().collect(),
         };
-        all.into_iter().map(AsRef::as_ref).filter(|task: &&Task| !task.is_removed()).collect()
+        all.into_iter().map(AsRef::as_ref).collect()
     }
 
     fn matches(&self, found: &Task, store: &Store) -> bool {

@@ -1,5 +1,8 @@
 //! Handlers that list, create, inspect, delete and prune this node's volumes.
 
+pub mod cluster;
+pub mod node;
+
 use axum::Json as JsonResponse;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -9,7 +12,7 @@ use mesh_api::engine::volume::{
 };
 use mesh_convert::{labels, time_text};
 use mesh_runtime::error::RuntimeError;
-use mesh_runtime::volume::{CORRUPT_LABEL, Volume, VolumeSpec};
+use mesh_runtime::volume::{CORRUPT_LABEL, STALE_LABEL, Volume, VolumeSpec};
 
 use super::Api;
 use super::error::ApiError;
@@ -97,7 +100,12 @@ pub async fn prune(State(api): State<Api>, params: Params) -> Result<JsonRespons
         let anonymous = volume.spec.labels.contains_key(ANONYMOUS_LABEL);
         // Check that the `all` filter is present, because `allows` returns true for an absent filter.
         let all = wanted.filters.get("all").is_some() && wanted.filters.allows("all", true);
-        let is_used = !volume.users.is_empty() || (!anonymous && needs.has_volume(&volume.spec.name));
+        // No task can use a stale copy. A copy that is still moving may be the only complete one.
+        let is_needed = match volume.spec.labels.get(STALE_LABEL) {
+            Some(state) => state != "stale",
+            None => !anonymous && needs.has_volume(&volume.spec.name),
+        };
+        let is_used = !volume.users.is_empty() || is_needed;
         // The filters cannot be applied to a volume whose labels were lost.
         let is_corrupt = volume.spec.labels.contains_key(CORRUPT_LABEL);
         if !(anonymous || all)

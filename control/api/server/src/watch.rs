@@ -192,7 +192,7 @@ impl Watcher {
             }));
         }
         if self.scope.has(ObjectKind::Task) {
-            let watched = |found: &&Arc<Task>| self.scope.of_service(found.service) && !found.is_removed();
+            let watched = |found: &&Arc<Task>| self.scope.of_service(found.service);
             let watched = store.tasks().filter(watched);
             all.extend(watched.map(|found| {
                 (
@@ -244,7 +244,7 @@ impl Watcher {
             _ => return Vec::new(),
         };
         let service = self.scope.service.filter(|_| self.scope.has(ObjectKind::Task));
-        let watched = |found: &Task| Some(found.service) == service && !found.is_removed();
+        let watched = |found: &Task| Some(found.service) == service;
         affected_tasks
             .into_iter()
             .filter(|found| watched(found))
@@ -254,7 +254,7 @@ impl Watcher {
 
     fn event(&self, index: u64, change: &Change, store: &Store) -> Option<WatchEvent> {
         let (kind, id, event) = match change {
-            Change::Cluster(_) | Change::Secret(_) | Change::Config(_) => return None,
+            Change::Cluster(_) | Change::Secret(_) | Change::Config(_) | Change::VolumeSet(_) => return None,
             Change::Node(delta) => {
                 let id = either_version(delta)?.id.to_string();
                 (ObjectKind::Node, id, delta.new.as_ref().map(|found| put(index, self.node(found, store))))
@@ -271,8 +271,7 @@ impl Watcher {
                 (ObjectKind::Service, id.to_string(), event)
             }
             Change::Task(delta) => {
-                let delta = delta.client_view();
-                let found = either_version(&delta)?;
+                let found = either_version(delta)?;
                 self.scope.of_service(found.service).then_some(())?;
                 let event = delta.new.as_ref().map(|found| task_event(index, found, store));
                 (ObjectKind::Task, found.id.to_string(), event)

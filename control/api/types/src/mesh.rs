@@ -199,6 +199,57 @@ pub struct NodeVersions {
     pub max_cluster_version: u16,
 }
 
+/// The volumes of all nodes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ClusterVolumes {
+    /// The volumes, sorted by name and node.
+    pub volumes: Vec<ClusterVolume>,
+    /// One message for each node that could not be queried.
+    pub warnings: Vec<String>,
+}
+
+/// One node's copy of a volume.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ClusterVolume {
+    pub name: String,
+    /// The hostname of the node.
+    pub node: String,
+    pub driver: String,
+    /// The state of the copy, such as `current`, `stale` or the progress of a move.
+    pub status: String,
+    /// The names of the live tasks that mount the volume, such as `db.1`.
+    pub tasks: Vec<String>,
+}
+
+/// The state of a move that a user has requested.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct VolumeMoveStatus {
+    /// The ID with which the state can be requested again.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// The names of all volumes that move together.
+    pub volumes: Vec<String>,
+    /// The hostname of the node that has the current data.
+    pub node: String,
+    /// The current step, or an empty string if the move has ended.
+    pub progress: String,
+    /// The reason why the move has failed.
+    pub error: String,
+}
+
+/// The result of restoring a volume.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct VolumeRestored {
+    /// The hostname of the volume's node.
+    pub node: String,
+    /// The names of the tasks that were stopped because they used the old contents.
+    pub stopped: Vec<String>,
+}
+
 /// The body of a request for a backup.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

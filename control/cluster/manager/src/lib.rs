@@ -9,6 +9,7 @@
 //! - [`leader`] passes events to the core and executes the resulting actions.
 //! - [`role_reconciler`] keeps the Raft membership in line with the node roles.
 //! - [`root_rotation`] completes rotations of the root certificate.
+//! - [`volume_mover`] copies the volumes that move between nodes.
 //! - [`rediscovery`] sends the manager addresses to nodes that have no session.
 //!
 //! An incoming call is checked by [`authorize`], sent to the leader by [`forward`] if necessary, and handled by one of
@@ -29,3 +30,4 @@ pub mod role_reconciler;
 pub mod root_rotation;
 pub mod rpc_services;
 pub mod transport;
+pub mod volume_mover;

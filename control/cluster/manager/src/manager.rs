@@ -50,6 +50,7 @@ use crate::rpc_services::managers::ManagersService;
 use crate::rpc_services::node_requests::NodeRequestsService;
 use crate::rpc_services::raft::RaftService;
 use crate::transport::{LocalManager, PeerTransport, TransportTask};
+use crate::volume_mover::VolumeMover;
 
 /// Timeout for each shutdown step: the leadership transfer, and the exit of each background tokio task.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -183,6 +184,8 @@ impl Manager {
             stopped.clone(),
             root_rotation::finish_when_due(raft.clone(), stopping.clone()),
         );
+        let mover = VolumeMover { raft: raft.clone(), nodes: node_clients.clone() };
+        essential::spawn_until("volume mover", stopped.clone(), mover.run(stopping.clone()));
         essential::spawn_until("lost node finder", stopped.clone(), finder.run(stopping.clone()));
         essential::spawn_until(
             "leader finder",

@@ -54,7 +54,8 @@ impl Allocator {
             | Change::Node(_)
             | Change::Service(_)
             | Change::Secret(_)
-            | Change::Config(_) => {}
+            | Change::Config(_)
+            | Change::VolumeSet(_) => {}
         }
     }
 

@@ -21,6 +21,7 @@ mod service;
 #[cfg(test)]
 mod tests;
 mod validate;
+mod volume;
 
 pub use crate::refusal::{PortUsage, Refusal, RefusalKind};
 pub use attachment::{ATTACHMENTS_MAX, AttachContainer, attach_container, sandbox_spec};
@@ -44,3 +45,4 @@ pub use validate::{
     ALIASES_MAX, CONSTRAINTS_MAX, LABELS_BYTES_MAX, LABELS_MAX, LIST_BYTES_MAX, LIST_ENTRIES_MAX,
     NETWORKS_MAX, PORTS_MAX, REPLICAS_MAX,
 };
+pub use volume::{move_volume, record_volume};

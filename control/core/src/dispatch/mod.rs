@@ -184,7 +184,7 @@ impl Dispatcher {
                 Change::Task(delta) => self.task(entry, &mut updates, delta),
                 // Ignore changes to secrets and configs. `queue_secrets_and_configs` sends them along with the tasks
                 // that use them.
-                Change::Secret(_) | Change::Config(_) => {}
+                Change::Secret(_) | Change::Config(_) | Change::VolumeSet(_) => {}
             }
         }
         self.queue_names(&mut updates, changes);

@@ -29,6 +29,7 @@ mod removed_networks;
 mod reports;
 #[cfg(test)]
 mod tests;
+mod volumes;
 
 pub use crate::dispatch::Convergence;
 pub use event::{Actions, Event, SessionEnd};
@@ -52,6 +53,7 @@ use orphans::Orphans;
 use registration::Registration;
 use removed_networks::RemovedNetworks;
 use reports::StatusReports;
+use volumes::VolumePlanner;
 
 /// The state machine that tracks nodes and orchestrates, allocates, schedules and dispatches tasks. One instance lives
 /// for one term of Raft leadership.
@@ -82,6 +84,7 @@ pub struct Leader {
     removed_networks: RemovedNetworks,
     reports: StatusReports,
     departures: DepartureTracker,
+    volumes: VolumePlanner,
     orchestrator: Orchestrator,
     allocator: Allocator,
     scheduler: Scheduler,
@@ -107,6 +110,7 @@ impl Leader {
             removed_networks: RemovedNetworks::new(store),
             reports: StatusReports::default(),
             departures: DepartureTracker::new(store, &dispatcher, now),
+            volumes: VolumePlanner::new(store),
             orchestrator: Orchestrator::new(store, now),
             allocator: Allocator::new(store),
             scheduler: Scheduler::new(store),
@@ -267,6 +271,7 @@ impl Leader {
             self.skewed.observe(change, now);
             self.orphans.observe(change, now);
             self.removed_networks.observe(change);
+            self.volumes.committed(change, now);
             self.reports.observe(&self.store, change);
             if let Some((node, session)) = self.liveness.observe(&self.store, change, now) {
                 self.close(node, session);
@@ -282,13 +287,14 @@ impl Leader {
     }
 
     fn has_work(&self, now: Timestamp) -> bool {
-        let timers = [self.orchestrator.wake_at(), self.orphans.wake_at()];
+        let timers = [self.orchestrator.wake_at(), self.orphans.wake_at(), self.volumes.wake_at()];
         timers.into_iter().flatten().any(|at| at <= now)
             || self.skewed.has_work()
             || self.liveness.has_work()
             || self.reports.has_work()
             || self.removed_networks.has_work()
             || self.departures.has_work()
+            || self.volumes.has_work()
             || self.orchestrator.has_work()
             || self.allocator.has_work()
             || self.scheduler.has_work()
@@ -316,6 +322,8 @@ impl Leader {
         self.removed_networks.plan(draft);
         self.departures.plan(draft);
         self.observe_draft(draft);
+        self.volumes.plan(draft, &self.scheduler);
+        self.observe_draft(draft);
         self.orchestrator.plan(draft);
         self.observe_draft(draft);
         self.allocator.plan(draft);
@@ -329,10 +337,11 @@ impl Leader {
         self.observe(draft.store(), &fresh);
     }
 
-    /// Notifies the orchestrator, allocator and scheduler of changes to the store. The changes are either already
+    /// Notifies the planning stages of changes to the store. The changes are either already
     /// committed, or belong to the batch that the leader is about to propose to Raft.
     fn observe(&mut self, store: &Store, changes: &[Change]) {
         for change in changes {
+            self.volumes.observe(store, change);
             self.orchestrator.observe(store, change);
             self.allocator.observe(change);
             self.scheduler.observe(change);
@@ -359,6 +368,7 @@ impl Leader {
             }
             Object::Service(service) => self.orchestrator.requeue(service.id),
             Object::Network(network) => self.removed_networks.requeue(network.id),
+            Object::VolumeSet(set) => self.volumes.requeue(&self.store, set),
             Object::Cluster(_) | Object::Secret(_) | Object::Config(_) => {}
         }
     }
@@ -366,8 +376,8 @@ impl Leader {
     fn next_wake(&self) -> Option<Timestamp> {
         let own = [self.liveness.wake_at(), self.in_flight.wake_at(), self.departures.wake_at()];
         // While a batch of transactions is being committed, the leader can neither orchestrate services nor handle
-        // orphaned tasks. Ignore those two timers during that time. The leader wakes up anyway when the batch ends.
-        let waits = [self.orchestrator.wake_at(), self.orphans.wake_at()];
+        // orphaned tasks. Ignore those timers during that time. The leader wakes up anyway when the batch ends.
+        let waits = [self.orchestrator.wake_at(), self.orphans.wake_at(), self.volumes.wake_at()];
         let waits = waits.into_iter().filter(|_| self.in_flight.is_idle());
         own.into_iter().chain(waits).flatten().min()
     }

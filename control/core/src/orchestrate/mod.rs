@@ -77,6 +77,14 @@ impl Orchestrator {
             Change::Task(Delta { old, new }) => {
                 self.queue.slots.extend(new.as_ref().or(old.as_ref()).map(|task| Slot::of(task)));
             }
+            Change::VolumeSet(Delta { old, new }) => {
+                for set in old.iter().chain(new) {
+                    let tasks = set.nodes().flat_map(|node| store.node_tasks(node));
+                    self.queue
+                        .slots
+                        .extend(tasks.filter(|task| set.is_mounted_by(task)).map(|task| Slot::of(task)));
+                }
+            }
             Change::Cluster(_) | Change::Network(_) | Change::Secret(_) | Change::Config(_) => {}
         }
     }

@@ -5,15 +5,19 @@
 //! which version of the service spec the replacement uses.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::restart_policy::{self, carried_restarts};
 use super::slot::Slot;
 use super::slot_operations::new_task;
 use super::successor_version::successor;
-use super::task_facts::{ended_by_itself, is_active_on_live_node, is_being_vacated};
+use super::task_facts::{are_volumes_busy, ended_by_itself, is_active_on_live_node, is_being_vacated};
 use super::work_queue::WorkQueue;
 use crate::draft::Draft;
 use crate::object::{Service, Task, TaskState};
+
+/// Interval between checks of whether another service's task has released a volume.
+const VOLUME_RETRY: Duration = Duration::from_millis(200);
 
 /// Creates the replacement for `last` if the restart policy allows it. `last` is the newest task of the replica `slot`.
 /// The new task then goes to the address allocator and the scheduler (`schedule/mod.rs`).
@@ -64,7 +68,9 @@ pub(super) fn start_when_due(
         queue.wait_until(task.start_at, slot);
         return;
     }
-    if start_first || !is_being_vacated(draft.store(), slot, task.node) {
+    if are_volumes_busy(draft.store(), task) {
+        queue.wait_until(draft.now().next_multiple_of(VOLUME_RETRY), slot);
+    } else if start_first || !is_being_vacated(draft.store(), slot, task.node) {
         draft.put_task(Task { desired_state: TaskState::Running, ..Task::clone(task) });
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::draft::Draft;
 use crate::id::{NodeId, ServiceId};
-use crate::object::{Node, NodeState, Service, Task};
+use crate::object::{Node, NodeState, Service, Task, VolumeSet};
 use crate::spec::Availability;
 use crate::store::Store;
 
@@ -61,14 +61,28 @@ impl Slot {
     /// Returns whether a new task may be created in this slot.
     ///
     /// A slot is tied to one node if its service is global or its data is in a local volume. That node must be ready
-    /// and active, and must satisfy the placement constraints.
+    /// and active, and must satisfy the placement constraints. The volume must not be moving.
     pub(super) fn may_get_task(self, store: &Store, service: &Service) -> bool {
         let takes_new = |node: &Node| {
             node.status.state == NodeState::Ready && node.spec.availability == Availability::Active
         };
         let may = |node: &Node| takes_new(node) && may_host(node, service);
-        let node = self.node.or_else(|| store.data_node(service, self.number, &service.spec.task));
-        node.is_none_or(|node| store.node(node).is_some_and(|node| may(node)))
+        let volumes = self.volumes(store, service);
+        let node = self.node.or(volumes.map(|set| set.node));
+        volumes.is_none_or(|set| set.transfer.is_none())
+            && node.is_none_or(|node| store.node(node).is_some_and(|node| may(node)))
+    }
+
+    /// Returns the volumes of the slot's newest task, if the service's current spec still mounts one of them.
+    fn volumes<'s>(self, store: &'s Store, service: &Service) -> Option<&'s Arc<VolumeSet>> {
+        let spec = &service.spec.task;
+        if self.number == 0 || !service.spec.is_pinned_by_volumes(spec) {
+            return None;
+        }
+        let is_shared = |volume: &str| spec.node_volumes().any(|other| other == volume);
+        let tasks = store.slot_tasks(self.service, self.number);
+        let tasks = tasks.filter(|task| task.spec.node_volumes().any(is_shared));
+        store.volumes_of(tasks.max_by_key(|task| task.age())?)
     }
 }
 

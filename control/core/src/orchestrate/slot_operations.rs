@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::restart_policy::carried_restarts;
 use super::slot::Slot;
-use super::task_facts::{bound_node, is_being_vacated, is_completion, is_lost, serving_rank};
+use super::task_facts::{bind_to_volumes, is_being_vacated, is_completion, is_lost, serving_rank};
 use super::update_status::{is_monitored_by_update, order};
 use crate::draft::{Draft, with_state};
 use crate::id::{ServiceId, TaskId};
@@ -59,8 +59,9 @@ pub(super) fn new_task(draft: &mut Draft<'_>, service: &Service, slot: Slot) -> 
         generic: BTreeMap::new(),
         job_iteration: service.job.map(|job| job.iteration),
         monitored: false,
+        volumes: Vec::new(),
     };
-    Task { node: bound_node(draft.store(), &task), ..task }
+    bind_to_volumes(draft.store(), task)
 }
 
 /// Returns the spec for a new task of `service`.
@@ -171,14 +172,8 @@ fn is_last_serving_task(store: &Store, service: &Service, task: &Task) -> bool {
 
 /// Removes a task. A task that is unassigned or has ended is deleted at once. Any other task gets desired state
 /// `Remove`, so that its agent stops it first.
-///
-/// An ended task may be the only record of which node holds the slot's volume data. Such a task is hidden from users
-/// instead of deleted, so that a later task in the slot can return to that node.
 pub(super) fn remove(draft: &mut Draft<'_>, task: &Arc<Task>) {
-    let has_ended = task.status.state.is_final();
-    if has_ended && draft.store().records_data_node(task) {
-        draft.put_task(Task { desired_state: TaskState::Remove, ..Task::clone(task) });
-    } else if has_ended || task.status.state < TaskState::Assigned {
+    if task.status.state.is_final() || task.status.state < TaskState::Assigned {
         draft.delete_task(task);
     } else {
         retire(draft, task, TaskState::Remove);
@@ -186,9 +181,6 @@ pub(super) fn remove(draft: &mut Draft<'_>, task: &Arc<Task>) {
 }
 
 /// Removes all tasks of `slot` (one replica of a service).
-///
-/// If the replica used local volumes, one task may stay in the store to record which node holds the volumes. The tasks
-/// are removed oldest first, so that only the newest task that used the volumes can stay.
 pub(super) fn empty(draft: &mut Draft<'_>, slot: Slot) {
     for task in slot.tasks(draft.store()) {
         remove(draft, &task);
@@ -236,7 +228,6 @@ fn trim_history(draft: &mut Draft<'_>, slot: Slot) {
         service
             .as_deref()
             .is_some_and(|service| is_monitored_by_update(service, task) || is_completion(service, task))
-            || draft.store().records_data_node(task)
     };
     let ended =
         tasks.iter().filter(|task| task.status.state.is_final() && !task.should_run() && !needed(task));

@@ -21,6 +21,7 @@ use super::task_facts::{
 use super::update_status::{is_paused, order};
 use super::work_queue::WorkQueue;
 use crate::draft::Draft;
+use crate::id::NodeId;
 use crate::object::{AllocatedPort, Service, Task, TaskState};
 use crate::schedule::is_suitable;
 use crate::spec::{Availability, UpdateOrder};
@@ -68,6 +69,12 @@ pub(super) fn reconcile(queue: &mut WorkQueue, draft: &mut Draft<'_>, service: &
     for at in tasks.iter().filter_map(|task| lost_at(draft.store(), task)).filter(|at| *at > draft.now()) {
         queue.wait_until(at, slot);
     }
+    let live = tasks.iter().filter(|task| task.should_run());
+    if let Some(set) = live.filter_map(|task| draft.store().volumes_of(task)).find(|set| set.is_switching()) {
+        let node = set.next_node();
+        follow_volumes(draft, service, slot, &tasks, node);
+        return clean_up(draft, slot);
+    }
     let SlotTasks { serving, successor } = SlotTasks::select(draft, service, &tasks);
     match (serving, successor, tasks.last()) {
         (serving, Some(next), _) if !has_to_move(draft.store(), service, &next) => {
@@ -90,6 +97,25 @@ pub(super) fn reconcile(queue: &mut WorkQueue, draft: &mut Draft<'_>, service: &
         _ => {}
     }
     clean_up(draft, slot);
+}
+
+/// Reconciles a slot whose volumes are switching to `node` (see `leader/volumes.rs`). Prepares a task on that node, and
+/// only then stops the running task, so that pulling the image causes no downtime. Starts no task.
+fn follow_volumes(draft: &mut Draft<'_>, service: &Service, slot: Slot, tasks: &[Arc<Task>], node: NodeId) {
+    let (lost, live): (Vec<_>, Vec<_>) =
+        tasks.iter().filter(|task| task.should_run()).partition(|task| is_lost(draft, task));
+    let (there, elsewhere): (Vec<_>, Vec<_>) = live.into_iter().partition(|task| task.node == Some(node));
+    if let (None, Some(last)) = (there.first(), elsewhere.last()) {
+        let fresh = new_task(draft, service, slot);
+        let same = successor(draft.store(), service, last, fresh.clone());
+        // If new constraints have caused the move, only the new spec can run on the node.
+        let is_admitted = draft.store().node(node).is_some_and(|node| same.spec.placement.admits(node));
+        let task = if is_admitted { same } else { fresh };
+        draft.put_task(Task { node: Some(node), desired_state: TaskState::Ready, ..task });
+    }
+    let is_prepared = there.iter().any(|task| task.status.state >= TaskState::Ready);
+    let stopping = elsewhere.into_iter().filter(|task| is_prepared || serving_rank(task) == 0);
+    lost.into_iter().chain(stopping).for_each(|task| retire(draft, task, TaskState::Shutdown));
 }
 
 /// Reconciles a slot (one replica of a service) that has a running task and no starting task. `serving` is the running
@@ -191,10 +217,14 @@ fn competes_for_resources(serving: &Task, next: &Task) -> bool {
 /// ones.
 ///
 /// A task can have a node before the scheduler has assigned it, for example the node that holds its volume data. Such a
-/// task must move if `bound_node` no longer returns that node.
+/// task must move if `bound_node` no longer returns that node. A task whose volumes can follow it stays until they have
+/// been copied.
 fn has_to_move(store: &Store, service: &Service, task: &Task) -> bool {
     if task.status.state < TaskState::Assigned {
         return task.node != bound_node(store, task);
+    }
+    if let Some(set) = store.volumes_of(task).filter(|set| set.is_portable()) {
+        return task.status.state < TaskState::Running && task.node != Some(set.node);
     }
     let Some(node) = task.node.and_then(|node| store.node(node)) else { return false };
     let spec = if is_outdated(store, service, task) { &task.spec } else { &service.spec.task };

@@ -1,7 +1,7 @@
 //! Chooses the spec version of a replacement task while an update or rollback is unfinished.
 
 use super::outdated::is_outdated;
-use super::task_facts::{bound_node, ended_by_itself};
+use super::task_facts::{bind_to_volumes, ended_by_itself};
 use super::update_status::state;
 use crate::object::{Service, Task, UpdateState};
 use crate::store::Store;
@@ -34,7 +34,7 @@ pub(super) fn successor(store: &Store, service: &Service, last: &Task, fresh: Ta
     if keeps_version(store, service, last) {
         let (spec, host_ports) = (last.spec.clone(), last.host_ports.clone());
         let task = Task { spec, host_ports, spec_version: last.spec_version, ..fresh };
-        return Task { node: bound_node(store, &task), ..task };
+        return bind_to_volumes(store, task);
     }
     let same = last.spec_version == service.spec_version;
     Task { monitored: same && last.monitored && !ended_by_itself(last), ..fresh }

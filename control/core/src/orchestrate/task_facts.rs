@@ -5,7 +5,11 @@ use crate::id::NodeId;
 use crate::object::{Health, NodeState, Service, Task, TaskState};
 use crate::orchestrate::slot::Slot;
 use crate::store::Store;
+use crate::template::{Context, TaskValues};
 use crate::time::Timestamp;
+
+/// Maximum length of a volume name, in bytes. A node rejects a task whose template produces a longer name.
+const VOLUME_NAME_MAX: usize = 255;
 
 /// Returns whether the task completed, failed or was rejected, as opposed to being shut down. Only then does the
 /// restart delay apply.
@@ -81,8 +85,34 @@ pub(super) fn is_being_vacated(store: &Store, slot: Slot, next: Option<NodeId>) 
 pub(super) fn bound_node(store: &Store, task: &Task) -> Option<NodeId> {
     match task.slot {
         0 => task.node,
-        slot => store.data_node(store.service(task.service)?, slot, &task.spec),
+        _ => store.volumes_of(task).map(|set| set.next_node()),
     }
+}
+
+/// Fills in the volume names of a new task, and binds the task to the node that has these volumes. The task gets the
+/// desired state `Ready` if it cannot use the volumes yet.
+pub(super) fn bind_to_volumes(store: &Store, mut task: Task) -> Task {
+    let context =
+        Context::new(TaskValues { task: &task, node: NodeId::from_bits(0), hostname: "", arch: "" });
+    let render = |name: &str| {
+        let is_stable = ![".Node", ".Task.ID", ".Task.Name"].iter().any(|field| name.contains(field));
+        let rendered = is_stable.then(|| context.render(name).ok()).flatten();
+        rendered.filter(|name| name.len() <= VOLUME_NAME_MAX).unwrap_or_else(|| name.to_owned())
+    };
+    task.volumes = task.spec.node_volumes().map(render).collect();
+    task.node = bound_node(store, &task);
+    if are_volumes_busy(store, &task) {
+        task.desired_state = TaskState::Ready;
+    }
+    task
+}
+
+/// Returns whether the task's volumes are switching to another node, or are still mounted by a task of a removed
+/// service. The second case arises when a stack is removed and deployed again at once.
+pub(super) fn are_volumes_busy(store: &Store, task: &Task) -> bool {
+    store.volumes_of(task).is_some_and(|set| {
+        set.is_switching() || store.volume_users(set).any(|user| store.service(user.service).is_none())
+    })
 }
 
 /// Ranks a task by how well it can serve traffic. Returns 0 if the task is not running, 1 if it is running but not

@@ -231,7 +231,7 @@ impl NodeLoads {
 }
 
 /// Returns whether the node is ready and active, and so accepts new tasks.
-pub(super) fn takes_tasks(node: &Node) -> bool {
+pub(crate) fn takes_tasks(node: &Node) -> bool {
     node.status.state == NodeState::Ready && node.spec.availability == Availability::Active
 }
 

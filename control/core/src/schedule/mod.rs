@@ -32,6 +32,7 @@ use failures::Failures;
 use filter::Explanation;
 pub(crate) use filter::is_suitable;
 use load::NodeLoads;
+pub(crate) use load::takes_tasks;
 use pending::{GroupKey, PendingTasks};
 use score::Scorer;
 
@@ -76,7 +77,8 @@ impl Scheduler {
             | Change::Network(_)
             | Change::Service(_)
             | Change::Secret(_)
-            | Change::Config(_) => {}
+            | Change::Config(_)
+            | Change::VolumeSet(_) => {}
         }
     }
 
@@ -128,6 +130,17 @@ impl Scheduler {
             self.place_group(draft, &key);
             self.explain_group(draft, &key);
         }
+    }
+
+    /// Returns the nodes that could run `task` now, best first. Reserves nothing.
+    pub(crate) fn rank_nodes<'a>(
+        &'a self,
+        task: &'a Task,
+        draft: &Draft<'_>,
+    ) -> impl Iterator<Item = NodeId> + use<'a> {
+        let scorer = self.scorer(task, draft);
+        let mut candidates = Candidates::new(scorer);
+        std::iter::from_fn(move || candidates.take_best(scorer))
     }
 
     fn place_preassigned(&mut self, draft: &mut Draft<'_>, id: TaskId) {

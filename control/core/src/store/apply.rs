@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{Change, Conflict, Delta, Expect, Key, Object, Store, Transaction, Write};
 use crate::content::Content;
-use crate::object::{Cluster, Meta, Network, Node, Service, Task};
+use crate::object::{Cluster, Meta, Network, Node, Service, Task, VolumeSet};
 use crate::spec::TaskSpec;
 use crate::time::Timestamp;
 
@@ -55,6 +55,7 @@ impl Store {
                 Change::Task(delta) => Change::Task(reverse(delta)),
                 Change::Secret(delta) => Change::Secret(reverse(delta)),
                 Change::Config(delta) => Change::Config(reverse(delta)),
+                Change::VolumeSet(delta) => Change::VolumeSet(reverse(delta)),
             });
         }
     }
@@ -94,6 +95,7 @@ impl Store {
             Key::Task(id) => Change::Task(Delta { old: self.tasks.get(&id).cloned(), new: None }),
             Key::Secret(id) => Change::Secret(Delta { old: self.secrets.get(id).cloned(), new: None }),
             Key::Config(id) => Change::Config(Delta { old: self.configs.get(id).cloned(), new: None }),
+            Key::VolumeSet(id) => Change::VolumeSet(Delta { old: self.volume_set(id).cloned(), new: None }),
         };
         self.apply_change(change.clone());
         Ok(change)
@@ -134,6 +136,9 @@ impl Store {
                     task.spec = spec;
                 }))
             }
+            Object::VolumeSet(new) => {
+                Change::VolumeSet(delta(self.volume_set(new.id), new, |it: &mut VolumeSet| it.meta = meta))
+            }
             Object::Secret(new) => {
                 Change::Secret(delta(self.secrets.get(new.id), new, |it: &mut Content<_>| it.meta = meta))
             }
@@ -169,6 +174,10 @@ impl Store {
             Change::Task(Delta { old, new }) => {
                 self.index_task(old.as_deref(), new.as_deref());
                 swap(&mut self.tasks, old, new, |task| task.id);
+            }
+            Change::VolumeSet(Delta { old, new }) => {
+                self.index_volume_set(old.as_deref(), new.as_deref());
+                swap(&mut self.volume_sets, old, new, |set| set.id);
             }
             Change::Secret(Delta { old, new }) => {
                 self.secrets.index(old.as_deref(), new.as_deref());

@@ -127,6 +127,7 @@ fn change_weight(change: &Change) -> usize {
         Change::Service(delta) => size(delta),
         Change::Secret(delta) => size(delta),
         Change::Config(delta) => size(delta),
+        Change::VolumeSet(delta) => size(delta),
     };
     1 + bytes / CHANGE_BYTES
 }

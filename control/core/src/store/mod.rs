@@ -10,7 +10,6 @@
 
 mod apply;
 mod content_table;
-mod data_node;
 mod format;
 mod history;
 mod index;
@@ -22,14 +21,15 @@ mod snapshot;
 #[cfg(test)]
 mod tests;
 mod transaction;
+mod volumes;
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 
-use crate::id::{ConfigKind, NetworkId, NodeId, SecretKind, ServiceId, TaskId};
-use crate::object::{Cluster, Network, Node, Service, Task};
+use crate::id::{ConfigKind, NetworkId, NodeId, SecretKind, ServiceId, TaskId, VolumeSetId};
+use crate::object::{Cluster, Network, Node, Service, Task, VolumeSet};
 use crate::port::{Port, Protocol};
 use crate::spec::TaskSpec;
 
@@ -77,6 +77,7 @@ pub struct Store {
     tasks: OrdMap<TaskId, Arc<Task>>,
     secrets: ContentTable<SecretKind>,
     configs: ContentTable<ConfigKind>,
+    volume_sets: OrdMap<VolumeSetId, Arc<VolumeSet>>,
     /// The most recently allocated address in each network. The search for the next address starts after it.
     cursors: OrdMap<NetworkId, IpAddr>,
     /// Former IP addresses of ended tasks. Until such an address is allocated again, new TCP connections to it are
@@ -93,4 +94,6 @@ pub struct Store {
     ingress_ports: OrdMap<(Port, Protocol), ServiceId>,
     host_ports: OrdSet<(Port, Protocol, ServiceId)>,
     ingress: Option<NetworkId>,
+    volume_names: OrdSet<(String, VolumeSetId)>,
+    volume_nodes: OrdSet<(NodeId, VolumeSetId)>,
 }

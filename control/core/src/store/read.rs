@@ -213,6 +213,7 @@ impl Store {
             Key::Task(id) => self.task(id).cloned().map(Object::Task),
             Key::Secret(id) => self.secrets.get(id).cloned().map(Object::Secret),
             Key::Config(id) => self.configs.get(id).cloned().map(Object::Config),
+            Key::VolumeSet(id) => self.volume_set(id).cloned().map(Object::VolumeSet),
         }
     }
 }

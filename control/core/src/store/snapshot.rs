@@ -12,7 +12,7 @@ use super::kept_addresses::KeptAddress;
 use super::{Change, Delta, Store};
 use crate::content::{Config, Secret};
 use crate::id::{NetworkId, ServiceId};
-use crate::object::{Cluster, Network, Node, Service, Task};
+use crate::object::{Cluster, Network, Node, Service, Task, VolumeSet};
 use crate::spec::TaskSpec;
 
 /// The body of a snapshot. Objects come before the objects that refer to them.
@@ -40,6 +40,8 @@ struct SnapshotBody {
     cursors: Vec<(NetworkId, IpAddr)>,
     #[n(10)]
     kept: Vec<KeptAddress>,
+    #[cbor(n(11), with = "mesh_encoding::foreign")]
+    volume_sets: Vec<Arc<VolumeSet>>,
 }
 
 impl Store {
@@ -59,6 +61,7 @@ impl Store {
         hash_table(&mut all, &mut buffer, self.configs.iter().map(Arc::as_ref));
         hash_table(&mut all, &mut buffer, self.cursors.iter());
         hash_table(&mut all, &mut buffer, self.kept.iter());
+        hash_table(&mut all, &mut buffer, self.volume_sets().map(Arc::as_ref));
         all.finalize().into()
     }
 
@@ -76,6 +79,7 @@ impl Store {
             tasks: self.tasks.values().cloned().collect(),
             cursors: self.cursors.iter().map(|(network, address)| (*network, *address)).collect(),
             kept: self.kept.iter().copied().collect(),
+            volume_sets: self.volume_sets().cloned().collect(),
         })
     }
 
@@ -120,6 +124,9 @@ impl Store {
                 Arc::make_mut(&mut task).spec = known.clone();
             }
             self.load_object(Change::Task(Delta { old: None, new: Some(task) }))?;
+        }
+        for set in contents.volume_sets {
+            self.load_object(Change::VolumeSet(Delta { old: None, new: Some(set) }))?;
         }
         self.cursors = contents.cursors.into_iter().collect();
         for address in contents.kept {

@@ -7,8 +7,8 @@ use minicbor::{Decode, Encode};
 
 use super::format::{self, DecodeError, TRANSACTION_MAX};
 use crate::content::{Config, Secret};
-use crate::id::{ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId};
-use crate::object::{Cluster, Meta, Network, Node, Service, Task};
+use crate::id::{ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId, VolumeSetId};
+use crate::object::{Cluster, Meta, Network, Node, Service, Task, VolumeSet};
 use crate::time::Timestamp;
 
 /// A list of writes that are applied atomically.
@@ -78,6 +78,8 @@ pub enum Object {
     Secret(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<Secret>),
     #[n(6)]
     Config(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<Config>),
+    #[n(7)]
+    VolumeSet(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<VolumeSet>),
 }
 
 /// The kind and ID of a stored object.
@@ -97,6 +99,8 @@ pub enum Key {
     Secret(#[n(0)] SecretId),
     #[n(6)]
     Config(#[n(0)] ConfigId),
+    #[n(7)]
+    VolumeSet(#[n(0)] VolumeSetId),
 }
 
 /// The effect of a write on one object.
@@ -109,6 +113,7 @@ pub enum Change {
     Task(Delta<Task>),
     Secret(Delta<Secret>),
     Config(Delta<Config>),
+    VolumeSet(Delta<VolumeSet>),
 }
 
 /// An object before and after a change.
@@ -125,16 +130,6 @@ impl Delta<Network> {
     #[must_use]
     pub fn client_view(&self) -> Self {
         let seen = |side: &Option<Arc<Network>>| side.clone().filter(|network| !network.is_removed);
-        Self { old: seen(&self.old), new: seen(&self.new) }
-    }
-}
-
-impl Delta<Task> {
-    /// Returns the change as API clients see it. A task that is marked as removed ([`Task::is_removed`]) is treated as
-    /// if it did not exist.
-    #[must_use]
-    pub fn client_view(&self) -> Self {
-        let seen = |side: &Option<Arc<Task>>| side.clone().filter(|task| !task.is_removed());
         Self { old: seen(&self.old), new: seen(&self.new) }
     }
 }
@@ -251,6 +246,7 @@ impl Object {
             Self::Task(task) => Key::Task(task.id),
             Self::Secret(secret) => Key::Secret(secret.id),
             Self::Config(config) => Key::Config(config.id),
+            Self::VolumeSet(set) => Key::VolumeSet(set.id),
         }
     }
 
@@ -263,6 +259,7 @@ impl Object {
             Self::Task(task) => task.meta,
             Self::Secret(secret) => secret.meta,
             Self::Config(config) => config.meta,
+            Self::VolumeSet(set) => set.meta,
         }
     }
 
@@ -297,6 +294,7 @@ impl std::fmt::Display for Key {
             Self::Task(id) => write!(f, "task {id}"),
             Self::Secret(id) => write!(f, "secret {id}"),
             Self::Config(id) => write!(f, "config {id}"),
+            Self::VolumeSet(id) => write!(f, "volume set {id}"),
         }
     }
 }
@@ -310,4 +308,4 @@ macro_rules! object_from {
         }
     )*};
 }
-object_from!(Cluster, Node, Network, Service, Task);
+object_from!(Cluster, Node, Network, Service, Task, VolumeSet);

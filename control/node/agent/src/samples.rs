@@ -91,6 +91,7 @@ pub fn task(id: u8, slot: u32) -> Task {
         generic: std::collections::BTreeMap::new(),
         job_iteration: None,
         monitored: false,
+        volumes: Vec::new(),
     }
 }
 

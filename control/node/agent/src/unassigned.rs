@@ -44,5 +44,6 @@ pub fn task(id: TaskId, service_name: &str, spec: TaskSpec, state: TaskState) ->
         generic: BTreeMap::new(),
         job_iteration: None,
         monitored: false,
+        volumes: Vec::new(),
     })
 }

@@ -8,7 +8,8 @@
 //! - A symlink in the last path component is not followed, unless it must name a directory, as in `link/`.
 //! - Only regular files, directories and links are copied. Devices, FIFOs and sockets are skipped.
 //!
-//! The [`tree`] module measures and removes untrusted directory trees that tasks have written.
+//! The [`tree`] module measures and removes untrusted directory trees that tasks have written. The [`volume`] module
+//! makes exact copies of such trees.
 //!
 //! # Examples
 //!
@@ -34,6 +35,7 @@ mod pack;
 mod root;
 pub mod tree;
 mod unpack;
+pub mod volume;
 
 pub use self::pack::pack;
 pub use self::root::{FileInfo, Root, open_confined};

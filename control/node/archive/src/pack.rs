@@ -115,7 +115,7 @@ impl<W: Write> Packer<W> {
 }
 
 /// Returns whether `error` indicates that a file was removed or replaced after its directory was listed.
-fn is_gone(error: &io::Error) -> bool {
+pub(crate) fn is_gone(error: &io::Error) -> bool {
     let gone = [Errno::NOENT, Errno::NOTDIR, Errno::LOOP, Errno::NXIO];
     gone.iter().any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))
 }

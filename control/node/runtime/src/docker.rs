@@ -67,6 +67,7 @@ use crate::sockets::Connections;
 use crate::task::{ExistingTask, PreparedTask, RuntimeEvent, TaskLaunch};
 use crate::task_table::TaskTable;
 use crate::usage::{ProcessTable, Usage};
+use crate::volume::Marks;
 
 /// Extra time, on top of a health check's timeout, for the engine to run the check.
 const EXEC_GRACE: Duration = Duration::from_secs(10);
@@ -195,6 +196,7 @@ async fn start(inner: Arc<Inner>, task: TaskId) -> Result<u32, RuntimeError> {
     if process.open().map_err(RuntimeError::io("open a pidfd for task", dir.path()))?.is_none() {
         return Err(provisioner::early_exit_error());
     }
+    Marks::new(&inner.config.data_dir).check(&entry.record.launch)?;
     dir.write_started()?;
     release::release(dir.path()).await?;
     inner.tasks.set_running(&entry, process.pid);

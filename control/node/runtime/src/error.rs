@@ -90,6 +90,15 @@ pub enum RuntimeError {
         /// IDs of the containers that use the volume.
         users: Vec<String>,
     },
+    /// A task mounts a copy of a volume that is not the current one.
+    #[error(
+        "volume {name} on this node is a stale copy from a move; find the current copy with `meshctl volume ls \
+         --cluster`, or run `meshctl volume rm {name}` on this node to start with an empty volume"
+    )]
+    StaleVolume { name: String },
+    /// A volume cannot be moved, backed up or restored.
+    #[error("volume {name}: {reason}")]
+    VolumeTransfer { name: String, reason: String },
     /// The runtime has no such task.
     #[error("no such task: {task}")]
     NoSuchTask { task: TaskId },
@@ -230,7 +239,11 @@ impl RuntimeError {
             | Self::Oci(_)
             | Self::NoSuchVolume { .. }
             | Self::VolumeInUse { .. } => Origin::Spec,
-            Self::NoSuchTask { .. } | Self::WrongState { .. } | Self::Copy { .. } => Origin::Task,
+            Self::NoSuchTask { .. }
+            | Self::WrongState { .. }
+            | Self::Copy { .. }
+            | Self::StaleVolume { .. }
+            | Self::VolumeTransfer { .. } => Origin::Task,
             Self::Start(failure) => failure.origin,
             Self::Engine { origin, .. } => *origin,
             Self::Io { .. }

@@ -70,6 +70,7 @@ use crate::sockets::Connections;
 use crate::task::{ExistingTask, PreparedTask, RunState, RuntimeEvent, TaskFile, TaskLaunch};
 use crate::task_table::TaskTable;
 use crate::usage::{ProcessTable, Usage};
+use crate::volume::Volumes;
 
 /// The native runtime of one node. Clones share the same state. Dropping the last clone leaves the tasks running.
 #[derive(Debug, Clone)]
@@ -119,6 +120,7 @@ impl Inner {
     /// This call blocks.
     fn start(self: &Arc<Self>, task: TaskId) -> Result<u32, RuntimeError> {
         let (entry, dir) = (self.tasks.prepared(task)?, self.provisioner.task_dir(task));
+        self.provisioner.volumes.marks().check(&entry.record.launch)?;
         let pending =
             locked(&self.pending).get_mut(&task).map(|held| (held.files.clone(), held.listener.take()));
         let (files, listener) = pending.unwrap_or_default();

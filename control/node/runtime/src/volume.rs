@@ -1,5 +1,8 @@
 //! Volumes: directories of the node that outlive the tasks that use them.
 
+mod marks;
+pub mod transfer;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
@@ -8,6 +11,7 @@ use mesh_core::spec::Labels;
 use mesh_core::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
+pub use self::marks::{Marks, STALE_LABEL};
 use crate::error::RuntimeError;
 pub use crate::files::disk_usage;
 
@@ -47,6 +51,11 @@ impl VolumeSpec {
     pub fn driver(&self) -> &str {
         if self.driver.is_empty() { LOCAL } else { &self.driver }
     }
+
+    /// Returns whether the volume is a plain directory on the node. Only such a volume can be moved or backed up.
+    pub fn is_plain(&self) -> bool {
+        self.driver() == LOCAL && self.driver_options.is_empty()
+    }
 }
 
 /// Returns a random name of 64 hexadecimal digits for an unnamed volume.
@@ -57,6 +66,9 @@ pub fn random_name() -> Result<String, RuntimeError> {
 /// The volume store of one node. It can be used before the node's container runtime has been opened.
 #[async_trait]
 pub trait Volumes: Send + Sync + 'static {
+    /// Returns the marks of the node's stale volumes.
+    fn marks(&self) -> &Marks;
+
     /// Lists all volumes, sorted by name.
     async fn list(&self) -> Result<Vec<Volume>, RuntimeError>;
 

@@ -10,6 +10,7 @@ mod rebalance;
 mod restarts;
 mod states;
 mod update;
+mod volume_moves;
 mod volumes;
 
 use std::collections::BTreeMap;

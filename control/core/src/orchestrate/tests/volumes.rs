@@ -7,7 +7,7 @@ use crate::object::UpdateState;
 use crate::spec::{Role, ServiceSpec, UpdateOrder};
 use crate::testing::volume;
 
-fn with_volume(replicas: u32) -> ServiceSpec {
+pub(super) fn with_volume(replicas: u32) -> ServiceSpec {
     let mut spec = service_spec("db", replicas);
     spec.task.container.options.mounts = vec![volume("data")];
     spec
@@ -15,7 +15,7 @@ fn with_volume(replicas: u32) -> ServiceSpec {
 
 /// Starts a single-replica service, and then runs nine other tasks on the replica's node. The extra load makes the
 /// scheduler prefer other nodes. Returns the cluster, the service and the loaded node.
-fn on_crowded_node(spec: ServiceSpec) -> (VirtualCluster, ServiceId, NodeId) {
+pub(super) fn on_crowded_node(spec: ServiceSpec) -> (VirtualCluster, ServiceId, NodeId) {
     let mut cluster = VirtualCluster::new(3, 7);
     let service = cluster.create_service(spec).unwrap();
     converge(&mut cluster, service, 1);
@@ -27,12 +27,12 @@ fn on_crowded_node(spec: ServiceSpec) -> (VirtualCluster, ServiceId, NodeId) {
     (cluster, service, home)
 }
 
-fn only(cluster: &VirtualCluster, service: ServiceId) -> Task {
+pub(super) fn only(cluster: &VirtualCluster, service: ServiceId) -> Task {
     let [task] = <[Task; 1]>::try_from(cluster.live(service)).unwrap();
     task
 }
 
-fn set_env(cluster: &mut VirtualCluster, service: ServiceId, entry: &str) {
+pub(super) fn set_env(cluster: &mut VirtualCluster, service: ServiceId, entry: &str) {
     cluster.update_service(service, |spec| spec.task.container.env = vec![entry.to_owned()]).unwrap();
 }
 
@@ -176,19 +176,10 @@ fn replica_with_volume_is_not_duplicated_if_node_goes_down_during_update() {
 }
 
 /// The user actions that allow a task to leave a node that is down. The task then moves without its volume data.
-const RELEASES: [Trigger; 4] = [
-    ("drain", |cluster, service| {
-        let home = only(cluster, service).node.unwrap();
-        cluster.update_node(home, |spec| spec.availability = Availability::Drain).unwrap();
-    }),
+const RELEASES: [Trigger; 2] = [
     ("removal", |cluster, service| {
         let home = only(cluster, service).node.unwrap();
         cluster.remove_node(home, true).unwrap();
-    }),
-    ("constraint", |cluster, service| {
-        let elsewhere = format!("node.id != {}", only(cluster, service).node.unwrap());
-        let constraints = vec![elsewhere.parse().unwrap()];
-        cluster.update_service(service, |spec| spec.task.placement.constraints = constraints).unwrap();
     }),
     ("label", |cluster, service| {
         let label = (MOVE_WITHOUT_DATA.to_owned(), "on".to_owned());
@@ -266,7 +257,7 @@ fn rebalance_rejects_service_with_local_volumes() {
 fn replica_with_volume_does_not_return_to_previously_drained_node() {
     let (mut cluster, service, home) = on_crowded_node(with_volume(1));
     cluster.update_node(home, |spec| spec.availability = Availability::Drain).unwrap();
-    cluster.run_for(secs(10));
+    super::volume_moves::complete_moves(&mut cluster);
     let second = only(&cluster, service).node.unwrap();
     assert_ne!(second, home);
     cluster.update_node(home, |spec| spec.availability = Availability::Active).unwrap();

@@ -83,6 +83,7 @@ fn task(store: &Store, number: u128, id: u32, address: &str) -> Task {
         generic: std::collections::BTreeMap::new(),
         job_iteration: None,
         monitored: false,
+        volumes: Vec::new(),
     }
 }
 

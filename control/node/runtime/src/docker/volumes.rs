@@ -15,19 +15,24 @@ use super::engine::Engine;
 use crate::blocking::blocking;
 use crate::error::RuntimeError;
 use crate::files::disk_usage;
-use crate::volume::{Volume, VolumeSpec, Volumes};
+use crate::volume::{Marks, Volume, VolumeSpec, Volumes};
 
 /// The volumes of a node in its Docker Engine.
 #[derive(Debug, Clone)]
 pub struct DockerVolumes {
     engine: Engine,
     prefix: String,
+    marks: Marks,
 }
 
 impl DockerVolumes {
     /// Creates a handle for the volumes of the configured engine.
     pub fn new(config: &DockerConfig) -> Self {
-        Self { engine: Engine::new(config), prefix: config.volume_prefix.clone() }
+        Self {
+            engine: Engine::new(config),
+            prefix: config.volume_prefix.clone(),
+            marks: Marks::new(&config.data_dir),
+        }
     }
 
     /// Returns the IDs of the containers that use each volume, keyed by the volume's name in the engine. Includes
@@ -53,12 +58,12 @@ impl DockerVolumes {
         let created = created.and_then(|time| u64::try_from(time.as_nanosecond()).ok());
         Some(Volume {
             users: users.remove(&found.name).unwrap_or_default(),
-            spec: VolumeSpec {
+            spec: self.marks.label(VolumeSpec {
                 name,
                 driver: found.driver,
                 driver_options: found.options.into_iter().collect(),
                 labels: found.labels.into_iter().collect(),
-            },
+            }),
             created_at: created.map_or(Timestamp::ZERO, Timestamp),
             mountpoint: found.mountpoint.into(),
         })
@@ -67,6 +72,10 @@ impl DockerVolumes {
 
 #[async_trait]
 impl Volumes for DockerVolumes {
+    fn marks(&self) -> &Marks {
+        &self.marks
+    }
+
     async fn list(&self) -> Result<Vec<Volume>, RuntimeError> {
         let mut users = self.users().await?;
         let listed = self.engine.call(async |docker| docker.list_volumes(None::<ListVolumesOptions>).await);
@@ -99,6 +108,7 @@ impl Volumes for DockerVolumes {
         let freed = blocking(move || Ok(disk_usage(&volume.mountpoint))).await?;
         let (full, none) = (format!("{}{name}", self.prefix), None::<RemoveVolumeOptions>);
         self.engine.call(async |docker| docker.remove_volume(&full, none).await).await?;
+        self.marks.clear(name)?;
         Ok(freed)
     }
 }

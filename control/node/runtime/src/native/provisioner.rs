@@ -46,7 +46,7 @@ pub struct Provisioner {
     tasks: PathBuf,
     netns: PathBuf,
     overlays: PathBuf,
-    volumes: VolumeStore,
+    pub volumes: VolumeStore,
     oci_runtime: PathBuf,
     /// The socket of the node's API.
     pub api_socket: PathBuf,

@@ -20,7 +20,7 @@ use super::task_dir::{TaskDir, missing_if_corrupt, read, write_durable};
 use super::{NativeConfig, blocking};
 use crate::error::RuntimeError;
 use crate::files::{create_private_dir, disk_usage, remove_dir_all};
-use crate::volume::{CORRUPT_LABEL, Volume, VolumeSpec, Volumes};
+use crate::volume::{CORRUPT_LABEL, Marks, Volume, VolumeSpec, Volumes};
 
 /// Maximum length of a directory name, in bytes.
 const NAME_MAX: usize = 255;
@@ -33,6 +33,7 @@ pub struct VolumeStore {
     /// tasks that need volumes.
     removed: PathBuf,
     tasks: PathBuf,
+    marks: Marks,
 }
 
 /// The contents of a volume's `volume.json`.
@@ -56,6 +57,7 @@ impl VolumeStore {
             volumes: config.data_dir.join("volumes"),
             removed: config.data_dir.join("volumes").join(".removed"),
             tasks: config.run_dir.join("tasks"),
+            marks: Marks::new(&config.data_dir),
         }
     }
 
@@ -148,7 +150,8 @@ impl VolumeStore {
             return Err(RuntimeError::VolumeInUse { name: name.to_owned(), users: volume.users });
         }
         let dir = self.volumes.join(name);
-        fs::rename(&dir, to).map_err(RuntimeError::io("remove", &dir))
+        fs::rename(&dir, to).map_err(RuntimeError::io("remove", &dir))?;
+        self.marks.clear(name)
     }
 
     fn record(&self, name: &str) -> Result<Option<VolumeRecord>, RuntimeError> {
@@ -187,7 +190,7 @@ impl VolumeStore {
         Volume {
             mountpoint: dir.join("_data"),
             users: own.map(|(_, container)| container.clone()).collect(),
-            spec: record.spec,
+            spec: self.marks.label(record.spec),
             created_at: record.created_at,
         }
     }
@@ -234,6 +237,10 @@ fn check_name(name: &str) -> Result<(), RuntimeError> {
 
 #[async_trait]
 impl Volumes for VolumeStore {
+    fn marks(&self) -> &Marks {
+        &self.marks
+    }
+
     async fn list(&self) -> Result<Vec<Volume>, RuntimeError> {
         let store = self.clone();
         blocking(move || store.all()).await

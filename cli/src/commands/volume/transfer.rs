@@ -1,0 +1,166 @@
+//! The `meshctl volume move`, `backup` and `restore` commands.
+
+use std::io::{self, IsTerminal};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use hyper::Method;
+use mesh_api::mesh::{ClusterVolumes, VolumeMoveStatus, VolumeRestored};
+use mesh_api::percent_encode;
+
+use crate::client::Client;
+use crate::error::CliError;
+use crate::http::upload::Source;
+use crate::output::Output;
+use crate::output::file::OutputFile;
+use crate::output::progress::ByteCounter;
+
+/// Interval at which the state of a move is requested.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Number of consecutive failed requests after which the command stops waiting. Requests fail during an election.
+const FAILURES_MAX: u32 = 60;
+
+/// Arguments of `meshctl volume move`.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  meshctl volume move data n3\n  meshctl volume move --from n2 data n3")]
+pub struct MoveArgs {
+    /// Volume name
+    volume: String,
+    /// Node to move the volume to
+    #[arg(value_name = "NODE")]
+    to: String,
+    /// Node that has the volume, if several nodes have a volume with this name
+    #[arg(long, value_name = "NODE")]
+    from: Option<String>,
+    /// Exit immediately instead of waiting for the move to end
+    #[arg(short, long)]
+    detach: bool,
+}
+
+/// Arguments of `meshctl volume backup`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  meshctl volume backup data data.tar\n  meshctl volume backup data - | zstd > data.tar.zst"
+)]
+pub struct BackupArgs {
+    /// Volume name
+    volume: String,
+    /// File to write, or '-' for STDOUT. An existing file is replaced only after the backup has succeeded
+    file: PathBuf,
+    /// Node that has the volume, if several nodes have a volume with this name
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+}
+
+/// Arguments of `meshctl volume restore`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  meshctl volume restore --node n2 data data.tar\n  zstd -dc data.tar.zst | meshctl volume restore --force data -"
+)]
+pub struct RestoreArgs {
+    /// Volume name
+    volume: String,
+    /// Uncompressed tar archive to read, or '-' for STDIN
+    file: String,
+    /// Node on which to restore the volume [default: the node that has it]
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+    /// Replace the existing contents, and stop the tasks that use them
+    #[arg(short, long)]
+    force: bool,
+}
+
+fn encode(node: Option<&String>) -> String {
+    node.map(|node| percent_encode(node)).unwrap_or_default()
+}
+
+/// Starts a move, and prints its steps until it ends.
+pub async fn move_volume(args: &MoveArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
+    let (name, to, from) =
+        (percent_encode(&args.volume), percent_encode(&args.to), encode(args.from.as_ref()));
+    let path = format!("/mesh/v1/volumes/{name}/move?to={to}&from={from}");
+    let mut status: VolumeMoveStatus = client.http().post(&path, &()).await?;
+    let (mut shown, mut failures) = (String::new(), 0);
+    while !status.progress.is_empty() {
+        if status.progress != shown {
+            output.note(&format!("{}: {}", status.volumes.join(", "), status.progress));
+            shown.clone_from(&status.progress);
+        }
+        if args.detach {
+            return Ok(());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        match client.http().get(&format!("/mesh/v1/volume-moves/{}", status.id)).await {
+            Ok(latest) => (status, failures) = (latest, 0),
+            Err(_) if failures < FAILURES_MAX => failures += 1,
+            Err(error) => return Err(error),
+        }
+    }
+    let VolumeMoveStatus { volumes, node, error, .. } = status;
+    if !error.is_empty() {
+        return Err(CliError::Failed(format!(
+            "cannot move volume {}: {error}; it stays on {node}",
+            args.volume
+        )));
+    }
+    Ok(output.line(&format!("Moved {} to {node}.", volumes.join(", ")))?)
+}
+
+/// Downloads a tar archive of a volume. Warns if a task is using the volume.
+pub async fn backup(args: &BackupArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
+    let to_stdout = args.file.as_os_str() == "-";
+    if to_stdout && io::stdout().is_terminal() {
+        return Err(CliError::Usage(
+            "standard output is a terminal: redirect it, or specify a file".to_owned(),
+        ));
+    }
+    let ClusterVolumes { volumes, .. } = client.http().get("/mesh/v1/volumes").await?;
+    let selected = volumes
+        .iter()
+        .filter(|it| it.name == args.volume && args.node.as_ref().is_none_or(|node| *node == it.node));
+    if let Some(task) = selected.flat_map(|volume| &volume.tasks).next() {
+        output.note(&format!(
+            "warning: task {task} is using the volume, so files that change during the backup can be inconsistent"
+        ));
+    }
+    let path = format!(
+        "/mesh/v1/volumes/{}/archive?node={}",
+        percent_encode(&args.volume),
+        encode(args.node.as_ref())
+    );
+    let mut counter = ByteCounter::new("Saved");
+    if to_stdout {
+        let saved = client
+            .http()
+            .download(&path, |bytes| output.bytes(bytes).map(|()| counter.add(bytes.len())))
+            .await;
+        // A closed pipe must not count as success, as it does for `CliError::Output`.
+        return saved.map_err(|error| match error {
+            CliError::Output(error) => CliError::Failed(format!("cannot write the backup: {error}")),
+            other => other,
+        });
+    }
+    let mut file = OutputFile::create(&args.file, 0o600)?;
+    client.http().download(&path, |bytes| file.write(bytes).map(|()| counter.add(bytes.len()))).await?;
+    drop(counter);
+    file.finish()?;
+    Ok(output.line(&format!("Saved volume {} to {}.", args.volume, args.file.display()))?)
+}
+
+/// Uploads a tar archive that replaces the contents of a volume.
+pub async fn restore(args: &RestoreArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
+    let archive = match args.file.as_str() {
+        "-" => Source::standard_input("pipe in a tar archive, or specify a file")?,
+        path => Source::file(path)?,
+    };
+    let (name, node) = (percent_encode(&args.volume), encode(args.node.as_ref()));
+    let path = format!("/mesh/v1/volumes/{name}/archive?node={node}&force={}", args.force);
+    let VolumeRestored { node, stopped } =
+        client.http().upload(Method::PUT, &path, archive.with_progress(ByteCounter::new("Sent"))).await?;
+    for task in stopped {
+        output.note(&format!("stopped {task}, which used the old contents; its restart policy applies"));
+    }
+    Ok(output.line(&format!("Restored volume {} on {node}.", args.volume))?)
+}

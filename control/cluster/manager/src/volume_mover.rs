@@ -1,0 +1,298 @@
+//! Carries out the steps of a volume move that need the nodes. `leader/volumes.rs` in `mesh-core` describes all steps.
+//!
+//! The leader relays the data, because nodes accept calls only from the leader. Each step can be repeated, and a copy
+//! transfers only the blocks that differ, so a new leader continues an interrupted move without starting over.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures_util::future::{AbortHandle, abortable};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use mesh_core::id::{NodeId, VolumeSetId};
+use mesh_core::object::{MovePhase, VolumeMove, VolumeSet};
+use mesh_core::store::{Change, Expect, Key, Store, Transaction, Write};
+use mesh_raft::{Raft, wait_for_change};
+use mesh_rpc::clock::now;
+use mesh_rpc::proto::{Done, VolumeInfo, VolumeMessage, VolumeRequest};
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Status, Streaming};
+
+use crate::leadership::while_leading;
+use crate::node_clients::{NodeClient, NodeClients, NodeRequestError, RESPONSE_TIMEOUT, check_node_is_up};
+
+/// Delay before a step is repeated after a node or Raft was unavailable.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Interval at which the progress of a copy is committed.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Timeout for marking the unused copy as stale. The task waits for that call, but does not depend on its result.
+const MARK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Interval at which the records of deleted volumes are removed.
+const CLEANUP_INTERVAL: Duration = Duration::from_mins(5);
+
+/// Number of messages that the leader buffers in each direction of a copy.
+const RELAY_MESSAGES: usize = 4;
+
+/// Maximum number of characters that are stored from a node's error message.
+const ERROR_MAX: usize = 500;
+
+/// The leader's background work for volume sets.
+pub struct VolumeMover {
+    pub raft: Raft,
+    pub nodes: NodeClients,
+}
+
+/// A failed call to a node.
+struct CallError(NodeId, Status);
+
+impl CallError {
+    /// Returns whether the node rejected the call, as opposed to being unreachable. A node's own errors carry an HTTP
+    /// status in their details. 503 means that the node is starting.
+    fn is_rejection(&self) -> bool {
+        let status = self.1.details().try_into().map(u16::from_be_bytes);
+        NodeRequestError::of(&self.1).is_none()
+            && (status.is_ok_and(|status| status != 503) || self.1.code() == Code::Unimplemented)
+    }
+}
+
+/// Returns the set's current step, which is the attempt and phase of its move.
+fn step_of(set: &VolumeSet) -> Option<(u64, MovePhase)> {
+    set.transfer.as_ref().map(|transfer| (transfer.started, transfer.phase))
+}
+
+impl VolumeMover {
+    /// Runs while this manager is the leader. Returns when Raft stops or `stop` is cancelled.
+    pub async fn run(self, stop: CancellationToken) {
+        let term = || async {
+            tokio::select! {
+                () = self.follow_moves() => {}
+                () = self.forget_deleted_volumes() => {}
+            }
+        };
+        while_leading(&self.raft, &stop, term).await;
+    }
+
+    /// Keeps one future running for each current step, and cancels it when its set changes to another step.
+    async fn follow_moves(&self) {
+        let mut commits = self.raft.commits();
+        // A new leader's store may lack committed entries. Acting on an earlier step could overwrite the current copy.
+        while self.raft.read().await.is_err() {
+            sleep(RETRY_DELAY).await;
+        }
+        let mut running = FuturesUnordered::new();
+        let mut steps: BTreeMap<(VolumeSetId, (u64, MovePhase)), AbortHandle> = BTreeMap::new();
+        loop {
+            let store = self.raft.store();
+            for (_, handle) in steps.extract_if(.., |(id, step), _| {
+                store.volume_set(*id).and_then(|set| step_of(set)) != Some(*step)
+            }) {
+                handle.abort();
+            }
+            for set in store.volume_sets() {
+                let Some(step) = step_of(set).filter(|(_, phase)| *phase != MovePhase::Stopping) else {
+                    continue;
+                };
+                steps.entry((set.id, step)).or_insert_with(|| {
+                    let (work, handle) = abortable(self.complete_step(VolumeSet::clone(set)));
+                    running.push(work);
+                    handle
+                });
+            }
+            let is_relevant = |change: &Change| matches!(change, Change::VolumeSet(delta) if delta.old.iter().chain(&delta.new).any(|set| set.transfer.is_some()));
+            tokio::select! {
+                open = wait_for_change(&mut commits, is_relevant) => if !open { return },
+                Some(_) = running.next() => {}
+            }
+        }
+    }
+
+    /// Repeats the set's current step until it succeeds or a node rejects it, and commits the outcome. If a node stays
+    /// unreachable, the core abandons the move.
+    async fn complete_step(&self, set: VolumeSet) {
+        let Some(transfer) = &set.transfer else { return };
+        let error = loop {
+            let is_finishing = transfer.phase == MovePhase::Finishing;
+            let done = if is_finishing {
+                self.finish(&set, transfer).await
+            } else {
+                self.copy(&set, transfer).await
+            };
+            match done {
+                Ok(()) => break None,
+                Err(error) if error.is_rejection() && !is_finishing => {
+                    let message = error.1.message().replace(char::is_control, " ");
+                    break Some(format!("on {}, {message:.ERROR_MAX$}", self.raft.store().hostname(error.0)));
+                }
+                Err(CallError(node, status)) => {
+                    tracing::debug!(%node, %status, "retrying a step of a volume move")
+                }
+            }
+            sleep(RETRY_DELAY).await;
+        };
+        let (volumes, from, to, phase) = (&set.names, transfer.from, transfer.to, transfer.phase);
+        if let Some(error) = &error {
+            tracing::warn!(?volumes, %from, %to, error, "failed to move volumes");
+        } else {
+            tracing::info!(?volumes, %from, %to, ?phase, "completed a step of a volume move");
+        }
+        let outcome =
+            |set: &VolumeSet| if error.is_some() { set.abandoned(error.clone()) } else { set.advanced() };
+        while !self.commit(&set, outcome).await {
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Changes the stored set, unless it has left the step of `known`. Returns `false` if Raft is unavailable.
+    async fn commit(&self, known: &VolumeSet, change: impl Fn(&VolumeSet) -> VolumeSet) -> bool {
+        let decide = |store: &Store| {
+            let current = store.volume_set(known.id).filter(|set| step_of(set) == step_of(known));
+            let changed = current.and_then(|set| Some(change(set)).filter(|changed| *changed != **set));
+            Ok::<_, Infallible>(
+                changed.map(|set| Transaction { at: now(), writes: vec![Write::update(set.into())] }),
+            )
+        };
+        self.raft.transact(decide).await.is_ok()
+    }
+
+    /// Returns a client without a response timeout, because measuring a large volume can take minutes.
+    fn client(&self, node: NodeId) -> NodeClient {
+        self.nodes.client(node, Duration::MAX)
+    }
+
+    /// Copies all volumes of the set from the source to the target, and commits the progress meanwhile.
+    async fn copy(&self, set: &VolumeSet, transfer: &VolumeMove) -> Result<(), CallError> {
+        let tasks: Vec<_> = self.raft.store().volume_users(set).map(|task| task.id.to_string()).collect();
+        let (is_final, mut volumes) = (transfer.phase == MovePhase::Syncing, Vec::new());
+        for name in &set.names {
+            let request = VolumeRequest { tasks: tasks.clone(), is_final, ..request(set, transfer, name) };
+            let found = self.client(transfer.from).prepare_volume_move(request).await;
+            let found = found.map_err(|status| CallError(transfer.from, status))?.into_inner().volumes.pop();
+            // Ignore the name in the response, so that a node cannot create other volumes on the target.
+            volumes.extend(found.map(|volume| VolumeInfo { name: name.clone(), ..volume }));
+        }
+        let total = volumes.iter().fold(1, |total: u64, volume| total.saturating_add(volume.size));
+        let (finished, compared) = (AtomicU64::new(0), AtomicU64::new(0));
+        let copy_all = async {
+            for volume in volumes {
+                let request = VolumeRequest { volume: Some(volume), ..request(set, transfer, "") };
+                self.relay(transfer, request, &compared).await?;
+                finished.fetch_add(compared.swap(0, Ordering::Relaxed), Ordering::Relaxed);
+            }
+            Ok(())
+        };
+        let report = async {
+            loop {
+                sleep(PROGRESS_INTERVAL).await;
+                let done = finished.load(Ordering::Relaxed).saturating_add(compared.load(Ordering::Relaxed));
+                let percent = u8::try_from((done.saturating_mul(100) / total).min(100)).unwrap_or(100);
+                let transfer = Some(VolumeMove { percent, ..transfer.clone() });
+                self.commit(set, |set| VolumeSet { transfer: transfer.clone(), ..set.clone() }).await;
+            }
+        };
+        tokio::select! {
+            copied = copy_all => copied,
+            never = report => never,
+        }
+    }
+
+    /// Passes the target's signatures to the source, and the source's changes to the target.
+    async fn relay(
+        &self,
+        transfer: &VolumeMove,
+        request: VolumeRequest,
+        compared: &AtomicU64,
+    ) -> Result<(), CallError> {
+        let input = || {
+            let (sender, receiver) = mpsc::channel(RELAY_MESSAGES);
+            let first = VolumeMessage { request: Some(request.clone()), ..VolumeMessage::default() };
+            (sender, tokio_stream::once(first).chain(ReceiverStream::new(receiver)))
+        };
+        let ((to_target, changes), (to_source, signatures)) = (input(), input());
+        let (at_target, at_source) =
+            (|status| CallError(transfer.to, status), |status| CallError(transfer.from, status));
+        let from_target =
+            self.client(transfer.to).receive_volume(changes).await.map_err(at_target)?.into_inner();
+        let from_source =
+            self.client(transfer.from).send_volume(signatures).await.map_err(at_source)?.into_inner();
+        // Keep both inputs open until the end. A node would report a closed input as its own error, which would hide the
+        // other node's error or turn a lost connection into a rejection.
+        let signatures =
+            async { forward(from_target, &to_source, &AtomicU64::new(0)).await.map_err(at_target) };
+        let changes = async { forward(from_source, &to_target, compared).await.map_err(at_source) };
+        tokio::try_join!(signatures, changes).map(drop)
+    }
+
+    /// Releases the copy on the set's node, and marks the other copy as stale if its node is reachable.
+    async fn finish(&self, set: &VolumeSet, transfer: &VolumeMove) -> Result<(), CallError> {
+        let finish_on = async |node: NodeId| {
+            for name in &set.names {
+                let request = VolumeRequest { is_current: node == set.node, ..request(set, transfer, name) };
+                self.client(node)
+                    .finish_volume_move(request)
+                    .await
+                    .map_err(|status| CallError(node, status))?;
+            }
+            Ok(())
+        };
+        finish_on(set.node).await?;
+        let other = if set.node == transfer.to { transfer.from } else { transfer.to };
+        if check_node_is_up(&self.raft.store(), other).is_ok() {
+            drop(timeout(MARK_TIMEOUT, finish_on(other)).await);
+        }
+        Ok(())
+    }
+
+    /// Periodically deletes the unused sets whose volumes no longer exist. Nodes do not report the removal of a volume.
+    async fn forget_deleted_volumes(&self) {
+        loop {
+            sleep(CLEANUP_INTERVAL).await;
+            let store = self.raft.store();
+            let unused = || store.volume_sets().filter(|set| set.transfer.is_none() && store.is_unused(set));
+            for node in unused().map(|set| set.node).collect::<BTreeSet<_>>() {
+                let Ok(list) = self.nodes.client(node, RESPONSE_TIMEOUT).list_volumes(Done {}).await else {
+                    continue;
+                };
+                let exists =
+                    |set: &VolumeSet| list.get_ref().volumes.iter().any(|it| set.names.contains(&it.name));
+                for set in unused().filter(|set| set.node == node && !exists(set)) {
+                    let delete = Write::Delete {
+                        key: Key::VolumeSet(set.id),
+                        expect: Expect::Version(set.meta.version),
+                    };
+                    // If the proposal fails, the next round tries again.
+                    drop(self.raft.propose(Transaction { at: now(), writes: vec![delete] }).await);
+                }
+            }
+        }
+    }
+}
+
+fn request(set: &VolumeSet, transfer: &VolumeMove, name: &str) -> VolumeRequest {
+    let volume = Some(VolumeInfo { name: name.to_owned(), ..VolumeInfo::default() });
+    VolumeRequest { volume, set: set.id.to_string(), attempt: transfer.started, ..VolumeRequest::default() }
+}
+
+/// Passes one node's data to the other node, until the node confirms that its part is complete.
+async fn forward(
+    mut from: Streaming<VolumeMessage>,
+    to: &mpsc::Sender<VolumeMessage>,
+    compared: &AtomicU64,
+) -> Result<(), Status> {
+    loop {
+        let message =
+            from.message().await?.ok_or_else(|| Status::unavailable("the transfer was interrupted"))?;
+        if message.end {
+            return Ok(());
+        }
+        compared.store(message.compared, Ordering::Relaxed);
+        // If the receiver has stopped, its own response stream reports why.
+        drop(to.send(VolumeMessage { data: message.data, ..VolumeMessage::default() }).await);
+    }
+}

@@ -1,0 +1,266 @@
+//! Records where the replicas' local volumes are, and decides when they move.
+//!
+//! A move starts when a task must leave its node, or on request (`command/volume.rs`). Three parts carry it out, and each
+//! derives its next step from [`VolumeSet::transfer`], so that a new leader can continue at any point:
+//!
+//! | [`MovePhase`] | Work | Done by |
+//! |---|---|---|
+//! | `Copying`, `Syncing`, `Finishing` | Copy the data and mark the copies | `mesh_manager::volume_mover` |
+//! | `Stopping` | Prepare the next task and stop the running task | `orchestrate/slot_reconciler.rs` |
+//! | Any | Start the move, end `Stopping`, and abandon a move that cannot succeed | This module |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::draft::Draft;
+use crate::id::{NodeId, TaskId, VolumeSetId};
+use crate::object::{MovePhase, Task, TaskState, VolumeMove, VolumeSet};
+use crate::schedule::Scheduler;
+use crate::spec::Availability;
+use crate::store::{Change, Delta, Store};
+use crate::time::Timestamp;
+
+/// Interval between checks of whether a move that could not start has become possible.
+const BLOCKED_RETRY: Duration = Duration::from_secs(2);
+
+/// Delay after the first failed move. It doubles with each failure, because an attempt can interrupt the service.
+const FAILED_RETRY: Duration = Duration::from_secs(5);
+
+/// Maximum number of times that [`FAILED_RETRY`] doubles. The longest delay is about 11 minutes.
+const DOUBLINGS_MAX: u32 = 7;
+
+/// The planning stage for [`VolumeSet`]s.
+#[derive(Debug, Default)]
+pub(super) struct VolumePlanner {
+    /// Tasks that have run, and whose volumes may not be recorded yet.
+    started: BTreeSet<TaskId>,
+    /// Sets to check in the next batch.
+    due: BTreeSet<VolumeSetId>,
+    timers: BTreeSet<(Timestamp, VolumeSetId)>,
+    /// For each set whose moves keep failing, the number of failures and the time of the last one.
+    failures: BTreeMap<VolumeSetId, (u32, Timestamp)>,
+}
+
+impl VolumePlanner {
+    pub(super) fn new(store: &Store) -> Self {
+        let started =
+            store.tasks().filter(|task| is_running_with_volumes(task)).map(|task| task.id).collect();
+        Self { started, due: store.volume_sets().map(|set| set.id).collect(), ..Self::default() }
+    }
+
+    /// Queues the tasks and sets that `change` affects. The change is either committed or part of the current batch.
+    pub(super) fn observe(&mut self, store: &Store, change: &Change) {
+        match change {
+            Change::Task(Delta { old, new }) => {
+                let has_run =
+                    |task: &Option<Arc<Task>>| task.as_ref().is_some_and(|task| task.running_at.is_some());
+                if let Some(task) = new.as_ref().or(old.as_ref()).filter(|task| !task.volumes.is_empty()) {
+                    self.started.extend((has_run(new) && !has_run(old)).then_some(task.id));
+                    self.queue_sets(store, task);
+                }
+            }
+            Change::Node(Delta { old, new }) => {
+                let nodes = new.iter().chain(old).take(1);
+                self.due.extend(nodes.flat_map(|node| store.node_volume_sets(node.id)).map(|set| set.id));
+            }
+            Change::Service(Delta { old: Some(old), new: Some(new) }) if old.spec != new.spec => {
+                store.service_tasks(new.id).for_each(|task| self.queue_sets(store, task));
+            }
+            Change::VolumeSet(Delta { old, new }) => self.due.extend(new.iter().chain(old).map(|set| set.id)),
+            _ => {}
+        }
+    }
+
+    /// Counts the failed moves in a committed change.
+    pub(super) fn committed(&mut self, change: &Change, now: Timestamp) {
+        let Change::VolumeSet(Delta { old: Some(old), new }) = change else { return };
+        let Some(transfer) = &old.transfer else { return };
+        if new.as_ref().is_some_and(|new| new.transfer.is_none() && new.node == transfer.from) {
+            let count = self.failures.get(&old.id).map_or(0, |(count, _)| *count);
+            self.failures.insert(old.id, (count + 1, now));
+        }
+    }
+
+    fn queue_sets(&mut self, store: &Store, task: &Task) {
+        let sets = task.volumes.iter().flat_map(|name| store.volume_sets_named(name));
+        self.due.extend(sets.filter(|set| set.nodes().any(|node| Some(node) == task.node)).map(|set| set.id));
+    }
+
+    /// Queues a set again after a batch that changed it has failed to commit.
+    pub(super) fn requeue(&mut self, store: &Store, set: &VolumeSet) {
+        self.due.insert(set.id);
+        let running = store.volume_users(set).filter(|task| is_running_with_volumes(task));
+        self.started.extend(running.map(|task| task.id));
+    }
+
+    pub(super) fn has_work(&self) -> bool {
+        !self.started.is_empty() || !self.due.is_empty()
+    }
+
+    pub(super) fn wake_at(&self) -> Option<Timestamp> {
+        self.timers.first().map(|(at, _)| *at)
+    }
+
+    /// Records the volumes of new tasks and advances the moves. Call this before the orchestrator plans.
+    pub(super) fn plan(&mut self, draft: &mut Draft<'_>, scheduler: &Scheduler) {
+        while let Some((_, id)) = self.timers.first().copied().filter(|(at, _)| *at <= draft.now()) {
+            self.timers.pop_first();
+            self.due.insert(id);
+        }
+        while !draft.is_full()
+            && let Some(id) = self.started.pop_first()
+        {
+            if let Some(task) = draft.store().task(id).cloned() {
+                record(draft, &task);
+            }
+        }
+        while !draft.is_full()
+            && let Some(id) = self.due.pop_first()
+        {
+            match draft.store().volume_set(id).cloned() {
+                Some(set) if draft.store().member(set.node).is_none() => draft.delete_volume_set(&set),
+                Some(set) => {
+                    let next = match &set.transfer {
+                        Some(transfer) => advance(draft.store(), &set, transfer),
+                        None => self.start(draft, scheduler, &set),
+                    };
+                    next.into_iter().for_each(|next| draft.put_volume_set(next));
+                }
+                None => drop(self.failures.remove(&id)),
+            }
+        }
+    }
+
+    /// Returns the set with a new move, or with the reason why none can start. Returns `None` if no move is due.
+    fn start(&mut self, draft: &Draft<'_>, scheduler: &Scheduler, set: &VolumeSet) -> Option<VolumeSet> {
+        let store = draft.store();
+        let Some(task) = leaving_task(store, set) else {
+            self.failures.remove(&set.id);
+            return None;
+        };
+        if is_down(store, set.node) {
+            return None;
+        }
+        if let Some((count, last)) = self.failures.get(&set.id) {
+            let retry_at = *last + FAILED_RETRY * (1 << (count - 1).min(DOUBLINGS_MAX));
+            if retry_at > draft.now() {
+                self.timers.insert((retry_at, set.id));
+                return None;
+            }
+        }
+        match store.sharing_conflict(set).map_or_else(|| choose_target(draft, scheduler, set, task), Err) {
+            Ok(to) => Some(set.moving_to(to, store.index(), false)),
+            Err(reason) => {
+                self.timers.insert((draft.now().next_multiple_of(BLOCKED_RETRY), set.id));
+                Some(VolumeSet { error: Some(reason), ..set.clone() })
+            }
+        }
+    }
+}
+
+fn is_running_with_volumes(task: &Task) -> bool {
+    task.status.state == TaskState::Running && !task.volumes.is_empty()
+}
+
+fn is_down(store: &Store, node: NodeId) -> bool {
+    store.node(node).is_none_or(|node| node.status.state.is_down_or_left())
+}
+
+/// Records that the replica of `task` has its volumes on the task's node. Merges the sets that the task uses together.
+fn record(draft: &mut Draft<'_>, task: &Task) {
+    let store = draft.store().clone();
+    let Some(node) = task.node.filter(|node| task.slot > 0 && store.member(*node).is_some()) else { return };
+    if store
+        .slot_tasks(task.service, task.slot)
+        .any(|other| other.running_at.is_some() && other.age() > task.age())
+    {
+        return;
+    }
+    let replica = (task.service_name.to_string(), task.slot);
+    let sets = task.volumes.iter().flat_map(|name| store.volume_sets_named(name));
+    let sets: BTreeMap<_, _> = sets.map(|set| (set.id, set)).collect();
+    let (mut here, elsewhere): (Vec<_>, Vec<_>) = sets.into_values().partition(|set| set.node == node);
+    for set in elsewhere.into_iter().filter(|set| set.users.contains(&replica)) {
+        let users = set.users.iter().filter(|user| **user != replica).cloned().collect();
+        draft.put_volume_set(VolumeSet { users, ..VolumeSet::clone(set) });
+    }
+    // A moving set must survive the merge, because only its move can release the marks on the nodes.
+    here.sort_by_key(|set| set.transfer.is_some());
+    let new = || VolumeSet::new(VolumeSetId::new(draft.entropy()), node);
+    let mut merged = here.pop().map_or_else(new, |set| VolumeSet::clone(set));
+    for set in here.into_iter().filter(|set| set.transfer.is_none()) {
+        merged.names.extend(set.names.iter().cloned());
+        merged.users.extend(set.users.iter().cloned());
+        draft.delete_volume_set(set);
+    }
+    merged.names.extend(task.volumes.iter().cloned());
+    if !merged.users.contains(&replica) {
+        merged.users.retain(|(service, _)| store.service_by_name(service).is_some());
+        merged.users.insert(replica);
+    }
+    draft.put_volume_set(merged);
+}
+
+/// Returns a task that must leave the set's node and take the volumes with it.
+fn leaving_task<'s>(store: &'s Store, set: &'s VolumeSet) -> Option<&'s Arc<Task>> {
+    let is_tied =
+        |task: &Task| set.is_portable() && store.volumes_of(task).is_some_and(|own| own.id == set.id);
+    store.volume_users(set).find(|task| task.should_run() && store.must_leave_node(task) && is_tied(task))
+}
+
+/// Returns the best node for the successor of `task` that has no other volume with one of the set's names.
+fn choose_target(
+    draft: &Draft<'_>,
+    scheduler: &Scheduler,
+    set: &VolumeSet,
+    task: &Task,
+) -> Result<NodeId, String> {
+    let store = draft.store();
+    let spec =
+        store.service(task.service).map_or_else(|| task.spec.clone(), |it| Arc::new(it.spec.task.clone()));
+    let next = Task { spec, node: None, ..task.clone() };
+    let mut suitable = scheduler.rank_nodes(&next, draft).peekable();
+    let reason = match suitable.peek() {
+        Some(_) => "every suitable node has a different volume with the same name",
+        None => "no other node can run the task",
+    };
+    suitable.find(|node| !store.has_name_conflict(set, *node)).ok_or_else(|| reason.to_owned())
+}
+
+/// Returns the set after the next step of its move, if that step is up to this module.
+fn advance(store: &Store, set: &VolumeSet, transfer: &VolumeMove) -> Option<VolumeSet> {
+    if transfer.phase == MovePhase::Finishing {
+        return None;
+    }
+    if let Some(reason) = obstacle(store, set, transfer) {
+        return Some(set.abandoned(Some(reason)));
+    }
+    match transfer.phase {
+        MovePhase::Copying if !transfer.is_requested && leaving_task(store, set).is_none() => {
+            Some(set.abandoned(None))
+        }
+        MovePhase::Stopping if store.volume_users(set).next().is_none() => Some(set.advanced()),
+        _ => None,
+    }
+}
+
+/// Returns the reason why a move cannot succeed.
+fn obstacle(store: &Store, set: &VolumeSet, transfer: &VolumeMove) -> Option<String> {
+    if let Some(node) = [transfer.from, transfer.to].into_iter().find(|node| is_down(store, *node)) {
+        return Some(format!("node {} is down", store.hostname(node)));
+    }
+    if transfer.phase == MovePhase::Syncing {
+        return None;
+    }
+    let target = store.hostname(transfer.to);
+    if store.node(transfer.to).is_some_and(|node| node.spec.availability != Availability::Active) {
+        return Some(format!("node {target} no longer accepts tasks"));
+    }
+    let is_successor =
+        |task: &&Arc<Task>| task.meta.created_version > transfer.started && set.is_mounted_by(task);
+    let mut successors = store.node_tasks(transfer.to).filter(is_successor);
+    let failed = successors.find(|task| !task.status.err.is_empty());
+    let failure = failed.map(|task| format!("the task cannot start on {target}: {}", task.status.err));
+    failure.or_else(|| store.sharing_conflict(set))
+}

@@ -1,0 +1,206 @@
+//! Tests the decisions of a volume move. The tests commit the steps that `mesh_manager::volume_mover` would commit.
+
+use super::volumes::{on_crowded_node, only, set_env, with_volume};
+use super::*;
+use crate::command::{move_volume, record_volume};
+use crate::object::{MovePhase, VolumeSet};
+use crate::store::{Transaction, Write};
+
+fn set(cluster: &VirtualCluster) -> VolumeSet {
+    let [set] = <[_; 1]>::try_from(cluster.store.volume_sets().collect::<Vec<_>>()).unwrap();
+    VolumeSet::clone(set)
+}
+
+fn phase(cluster: &VirtualCluster) -> Option<MovePhase> {
+    set(cluster).transfer.map(|transfer| transfer.phase)
+}
+
+fn put(cluster: &mut VirtualCluster, set: VolumeSet) {
+    cluster.commit(&Transaction { at: cluster.now, writes: vec![Write::update(set.into())] }).unwrap();
+}
+
+/// Runs the cluster for `span`. Panics if a task with the volume runs anywhere but on the node that has the data, or
+/// while the last changes are being copied.
+fn run_checked(cluster: &mut VirtualCluster, span: Duration) {
+    let is_unsafe = |cluster: &VirtualCluster| {
+        let set = set(cluster);
+        let started = |task: &Task| (TaskState::Starting..=TaskState::Running).contains(&task.status.state);
+        let mut running = cluster.store.tasks().filter(|task| set.is_mounted_by(task) && started(task));
+        running.any(|task| task.node != Some(set.node) || phase(cluster) == Some(MovePhase::Syncing))
+    };
+    assert_eq!(cluster.run_until(span, is_unsafe), None, "{:?}", set(cluster));
+    cluster.run_for(Duration::from_millis(1));
+}
+
+/// Completes the steps of the mover until the move has reached `wanted`.
+fn advance_to(cluster: &mut VirtualCluster, wanted: Option<MovePhase>) {
+    for _ in 0..8 {
+        run_checked(cluster, secs(3));
+        match phase(cluster) {
+            current if current == wanted => return,
+            None | Some(MovePhase::Stopping) => {}
+            Some(_) => put(cluster, set(cluster).advanced()),
+        }
+    }
+    panic!("the move did not reach {wanted:?}: {:?}", set(cluster));
+}
+
+pub(super) fn complete_moves(cluster: &mut VirtualCluster) {
+    advance_to(cluster, None);
+}
+
+fn drain(cluster: &mut VirtualCluster, node: NodeId) {
+    cluster.update_node(node, |spec| spec.availability = Availability::Drain).unwrap();
+}
+
+#[track_caller]
+fn assert_runs_with_data(cluster: &VirtualCluster, service: ServiceId) -> NodeId {
+    let task = only(cluster, service);
+    assert_eq!((task.node, task.status.state), (Some(set(cluster).node), TaskState::Running));
+    set(cluster).node
+}
+
+#[test]
+fn drained_task_runs_until_its_volume_is_copied() {
+    for loss in [0, 30] {
+        let (mut cluster, service, home) = on_crowded_node(with_volume(1));
+        let before = only(&cluster, service);
+        cluster.loss = loss;
+        drain(&mut cluster, home);
+        run_checked(&mut cluster, secs(60));
+        assert_eq!((only(&cluster, service).id, phase(&cluster)), (before.id, Some(MovePhase::Copying)));
+        for step in [Some(MovePhase::Syncing), Some(MovePhase::Finishing), None] {
+            cluster.new_leader();
+            advance_to(&mut cluster, step);
+        }
+        run_checked(&mut cluster, secs(10));
+        assert_ne!(assert_runs_with_data(&cluster, service), home);
+    }
+}
+
+#[test]
+fn task_stops_only_after_its_successor_is_prepared() {
+    let (mut cluster, service, home) = on_crowded_node(with_volume(1));
+    let before = only(&cluster, service);
+    cluster.set_behaviour(Behaviour { step: secs(30), ..Behaviour::default() });
+    drain(&mut cluster, home);
+    advance_to(&mut cluster, Some(MovePhase::Stopping));
+    run_checked(&mut cluster, secs(20));
+    assert!(cluster.store.task(before.id).unwrap().should_run());
+}
+
+#[test]
+fn task_returns_to_drained_node_if_move_fails() {
+    for step in [MovePhase::Copying, MovePhase::Syncing] {
+        for is_rejected in [false, true] {
+            let (mut cluster, service, home) = on_crowded_node(with_volume(1));
+            drain(&mut cluster, home);
+            advance_to(&mut cluster, Some(step));
+            if is_rejected {
+                let failed = set(&cluster).abandoned(Some("no space".to_owned()));
+                put(&mut cluster, failed);
+            } else {
+                cluster.silence(set(&cluster).transfer.unwrap().to);
+                cluster.run_until(secs(30), |cluster| phase(cluster) == Some(MovePhase::Finishing)).unwrap();
+            }
+            advance_to(&mut cluster, None);
+            assert_eq!(assert_runs_with_data(&cluster, service), home, "{step:?} {is_rejected}");
+            assert!(set(&cluster).error.is_some());
+            advance_to(&mut cluster, Some(MovePhase::Syncing));
+            complete_moves(&mut cluster);
+            assert_ne!(assert_runs_with_data(&cluster, service), home, "the move should be retried");
+        }
+    }
+}
+
+#[test]
+fn task_waits_if_source_goes_down_during_move() {
+    for step in [None, Some(MovePhase::Copying), Some(MovePhase::Syncing)] {
+        let (mut cluster, service, home) = on_crowded_node(with_volume(1));
+        if step.is_some() {
+            drain(&mut cluster, home);
+            advance_to(&mut cluster, step);
+        }
+        cluster.silence(home);
+        run_checked(&mut cluster, secs(30));
+        drain(&mut cluster, home);
+        run_checked(&mut cluster, secs(600));
+        assert!(cluster.store.waits_for_node_recovery(&only(&cluster, service)), "{step:?}");
+        cluster.resume(home);
+        advance_to(&mut cluster, Some(MovePhase::Syncing));
+        complete_moves(&mut cluster);
+        assert_ne!(assert_runs_with_data(&cluster, service), home);
+    }
+}
+
+#[test]
+fn volume_follows_new_constraint_and_update_waits_for_move() {
+    let (mut cluster, service, home) = on_crowded_node(with_volume(1));
+    let constraints = vec![format!("node.id != {home}").parse().unwrap()];
+    cluster.update_service(service, |spec| spec.task.placement.constraints = constraints).unwrap();
+    advance_to(&mut cluster, Some(MovePhase::Syncing));
+    set_env(&mut cluster, service, "A=1");
+    complete_moves(&mut cluster);
+    run_checked(&mut cluster, secs(30));
+    assert_ne!(assert_runs_with_data(&cluster, service), home);
+    assert_eq!(only(&cluster, service).spec.container.env, ["A=1"]);
+}
+
+#[test]
+fn shared_volume_stays_until_other_task_is_gone() {
+    let (mut cluster, service, home) = on_crowded_node(with_volume(1));
+    let mut sidecar = with_volume(1);
+    sidecar.name = "sidecar".parse().unwrap();
+    sidecar.task.placement.constraints = vec![format!("node.id == {home}").parse().unwrap()];
+    let sidecar = cluster.create_service(sidecar).unwrap();
+    converge(&mut cluster, sidecar, 1);
+    drain(&mut cluster, home);
+    run_checked(&mut cluster, secs(60));
+    assert!(set(&cluster).error.unwrap().ends_with("share it"));
+    assert_eq!((assert_runs_with_data(&cluster, service), phase(&cluster)), (home, None));
+    cluster.remove_service(sidecar).unwrap();
+    complete_moves(&mut cluster);
+    assert_ne!(assert_runs_with_data(&cluster, service), home);
+}
+
+#[test]
+fn volume_does_not_move_onto_volume_with_same_name() {
+    let mut cluster = VirtualCluster::new(2, 7);
+    let service = cluster.create_service(with_volume(2)).unwrap();
+    converge(&mut cluster, service, 2);
+    drain(&mut cluster, NodeId::from_bits(2));
+    cluster.run_for(secs(60));
+    let errors: Vec<_> = cluster.store.volume_sets().filter_map(|set| set.error.clone()).collect();
+    assert_eq!(errors, ["every suitable node has a different volume with the same name"]);
+    assert_eq!(cluster.running(service), 2);
+}
+
+#[test]
+fn recreated_service_finds_its_volume_and_waits_for_old_task() {
+    let (mut cluster, service, home) = on_crowded_node(with_volume(1));
+    cluster.agent(home).behaviour = Behaviour { stop: secs(20), ..Behaviour::default() };
+    cluster.remove_service(service).unwrap();
+    let service = cluster.create_service(with_volume(1)).unwrap();
+    cluster.run_for(secs(10));
+    assert_eq!(cluster.running(service), 0, "the old task still uses the volume");
+    cluster.run_for(secs(20));
+    assert_eq!(assert_runs_with_data(&cluster, service), home);
+}
+
+#[test]
+fn new_service_starts_on_node_to_which_unused_volume_was_moved() {
+    for to in [2, 3].map(NodeId::from_bits) {
+        let (mut cluster, from) = (VirtualCluster::new(3, 7), NodeId::from_bits(1));
+        let recorded = record_volume(&cluster.store, "data-1", from, cluster.now, &mut cluster.entropy);
+        cluster.commit(&recorded).unwrap();
+        let (_, moved) =
+            move_volume(&cluster.store, "data-1", (from, to), cluster.now, &mut cluster.entropy).unwrap();
+        cluster.commit(&moved).unwrap();
+        let mut spec = with_volume(1);
+        spec.task.container.options.mounts = vec![crate::testing::volume("data-{{.Task.Slot}}")];
+        advance_to(&mut cluster, Some(MovePhase::Syncing));
+        let service = cluster.create_service(spec).unwrap();
+        complete_moves(&mut cluster);
+        assert_eq!(assert_runs_with_data(&cluster, service), to);
+    }
+}

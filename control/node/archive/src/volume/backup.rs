@@ -1,0 +1,202 @@
+//! Converts between a tree and a tar archive that GNU tar can also read and write.
+//!
+//! Holes use the old GNU sparse format, and extended attributes use PAX records with the prefix `SCHILY.xattr.`. Tar
+//! cannot store sockets, and modification times are rounded down to whole seconds.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::ops::Range;
+use std::path::{Component, Path, PathBuf};
+
+use minicbor::bytes::ByteVec;
+use rustix::fs::{FileType, major, makedev, minor};
+use tar::{Archive, Builder, EntryType, GnuExtSparseHeader, GnuSparseHeader, Header};
+
+use super::reader::{each_block, extents, walk};
+use super::writer::{Writer, invalid};
+use super::{Entry, EntryKind, as_bytes, as_path};
+use crate::with_path;
+
+const XATTR_PREFIX: &str = "SCHILY.xattr.";
+
+/// Size in bytes to which tar pads the data of a file.
+const TAR_BLOCK: u64 = 512;
+
+/// A page of zeros. Such a page of a sparse file is restored as a hole.
+const ZEROS: [u8; 4096] = [0; 4096];
+
+/// Writes the tree at `top` as a tar archive. Fails if the tree cannot be read or `to` cannot be written.
+pub fn write_tar(top: &Path, to: impl Write) -> io::Result<()> {
+    let mut archive = Builder::new(to);
+    walk(top, &mut |entry, file| {
+        append(&mut archive, &entry, file).map_err(|error| with_path(as_path(&entry.path), &error))
+    })?;
+    archive.into_inner()?.flush()
+}
+
+fn append(archive: &mut Builder<impl Write>, entry: &Entry, file: Option<&File>) -> io::Result<()> {
+    let mut header = Header::new_gnu();
+    header.set_entry_type(match (&entry.kind, FileType::from_raw_mode(entry.mode)) {
+        (_, FileType::Socket) => return Ok(()),
+        (EntryKind::HardLink(_), _) => EntryType::Link,
+        (_, FileType::Directory) => EntryType::Directory,
+        (_, FileType::Symlink) => EntryType::Symlink,
+        (_, FileType::Fifo) => EntryType::Fifo,
+        (_, FileType::CharacterDevice) => EntryType::Char,
+        (_, FileType::BlockDevice) => EntryType::Block,
+        _ => EntryType::Regular,
+    });
+    header.set_size(0);
+    header.set_mode(entry.mode & 0o7777);
+    header.set_uid(entry.owner.0.into());
+    header.set_gid(entry.owner.1.into());
+    header.set_mtime(u64::try_from(entry.modified.0).unwrap_or(0));
+    let mut records = Vec::new();
+    for (name, value) in &entry.xattrs {
+        let name = str::from_utf8(name).ok().filter(|name| !name.contains('='));
+        let name = name.ok_or_else(|| invalid("tar cannot store the name of an extended attribute"))?;
+        records.push((format!("{XATTR_PREFIX}{name}"), value));
+    }
+    archive.append_pax_extensions(records.iter().map(|(key, value)| (key.as_str(), value.as_slice())))?;
+    let path = Path::new(".").join(as_path(&entry.path));
+    match (&entry.kind, file) {
+        (EntryKind::Symlink(target) | EntryKind::HardLink(target), _) => {
+            return archive.append_link(&mut header, path, as_path(target));
+        }
+        (EntryKind::File(size), Some(file)) => return append_file(archive, header, &path, file, *size),
+        (EntryKind::Special(device), _) => {
+            header.set_device_major(major(*device))?;
+            header.set_device_minor(minor(*device))?;
+        }
+        _ => {}
+    }
+    archive.append_data(&mut header, path, io::empty())
+}
+
+fn append_file(
+    archive: &mut Builder<impl Write>,
+    mut header: Header,
+    path: &Path,
+    file: &File,
+    size: u64,
+) -> io::Result<()> {
+    let extents = extents(file, size)?;
+    let stored: u64 = extents.iter().map(|extent| extent.end - extent.start).sum();
+    header.set_size(stored);
+    // The map of a sparse file ends with an empty extent at the end of the file.
+    let mut map = extents.iter().cloned().chain([size..size]).filter(|_| stored < size).peekable();
+    if stored < size {
+        header.set_entry_type(EntryType::GNUSparse);
+        let gnu = header.as_gnu_mut().ok_or_else(|| invalid("not a GNU header"))?;
+        gnu.set_real_size(size);
+        fill_map(&mut gnu.sparse, &mut map);
+        gnu.set_is_extended(map.peek().is_some());
+    }
+    archive.append_data(&mut header, path, io::empty())?;
+    let to = archive.get_mut();
+    while map.peek().is_some() {
+        let mut more = GnuExtSparseHeader::new();
+        fill_map(&mut more.sparse, &mut map);
+        more.set_is_extended(map.peek().is_some());
+        to.write_all(more.as_bytes())?;
+    }
+    for extent in &extents {
+        each_block(file, extent.clone(), |_, data| to.write_all(&data))?;
+    }
+    io::copy(&mut io::repeat(0).take(stored.next_multiple_of(TAR_BLOCK) - stored), to).map(drop)
+}
+
+fn fill_map(slots: &mut [GnuSparseHeader], extents: &mut impl Iterator<Item = Range<u64>>) {
+    for (slot, extent) in slots.iter_mut().zip(extents) {
+        slot.set_offset(extent.start);
+        slot.set_length(extent.end - extent.start);
+    }
+}
+
+/// Extracts a tar archive into the empty directory `top`, and syncs it to disk.
+///
+/// Fails if the archive is truncated or malformed, if a path leads out of `top`, or if a file cannot be written.
+pub fn read_tar(top: &Path, from: impl Read) -> io::Result<()> {
+    let (mut writer, mut archive) = (Writer::open(top)?, Archive::new(Unterminated(from)));
+    let mut buffer = Vec::new();
+    for stored in archive.entries()? {
+        let mut stored = stored?;
+        let Some(entry) = read_entry(&mut stored)? else { continue };
+        let size = if let EntryKind::File(size) = entry.kind { size } else { 0 };
+        writer.put(entry, false)?;
+        let (is_sparse, mut offset) = (stored.header().entry_type() == EntryType::GNUSparse, 0);
+        let step = if is_sparse { ZEROS.len() } else { 64 << 10 };
+        while offset < size {
+            buffer.resize(usize::try_from(size - offset).unwrap_or(step).min(step), 0);
+            stored.read_exact(&mut buffer)?;
+            if !is_sparse || buffer != ZEROS[..buffer.len()] {
+                writer.write(offset, &buffer)?;
+            }
+            offset += buffer.len() as u64;
+        }
+    }
+    io::copy(&mut archive.into_inner().0, &mut io::sink())?;
+    writer.finish()
+}
+
+/// Returns the metadata of a tar entry, or `None` if the entry is not a file.
+fn read_entry(stored: &mut tar::Entry<'_, impl Read>) -> io::Result<Option<Entry>> {
+    if stored.header().entry_type() == EntryType::XGlobalHeader {
+        return Ok(None);
+    }
+    let mut xattrs = Vec::new();
+    for record in stored.pax_extensions()?.into_iter().flatten() {
+        let record = record?;
+        if record.key_bytes().starts_with(b"GNU.sparse.") {
+            return Err(invalid("PAX sparse files are not supported; create the archive without --sparse"));
+        }
+        let name = record.key_bytes().strip_prefix(XATTR_PREFIX.as_bytes());
+        xattrs.extend(name.map(|name| (name.to_vec().into(), record.value_bytes().to_vec().into())));
+    }
+    let header = stored.header();
+    let target = || stored.link_name_bytes().ok_or_else(|| invalid("a link has no target"));
+    let device = || {
+        let number = makedev(header.device_major()?.unwrap_or(0), header.device_minor()?.unwrap_or(0));
+        io::Result::Ok(EntryKind::Special(number))
+    };
+    let (kind, file_type) = match header.entry_type() {
+        EntryType::Directory => (EntryKind::Directory, FileType::Directory),
+        EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
+            (EntryKind::File(stored.size()), FileType::RegularFile)
+        }
+        EntryType::Symlink => (EntryKind::Symlink(target()?.to_vec().into()), FileType::Symlink),
+        EntryType::Link => (EntryKind::HardLink(relative(&target()?)), FileType::RegularFile),
+        EntryType::Fifo => (EntryKind::Special(0), FileType::Fifo),
+        EntryType::Char => (device()?, FileType::CharacterDevice),
+        EntryType::Block => (device()?, FileType::BlockDevice),
+        _ => return Err(invalid("the archive has an entry of an unsupported type")),
+    };
+    let id = |id: u64| u32::try_from(id).map_err(|_| invalid("a user or group ID is out of range"));
+    Ok(Some(Entry {
+        path: relative(&stored.path_bytes()),
+        kind,
+        mode: file_type.as_raw_mode() | (header.mode()? & 0o7777),
+        owner: (id(header.uid()?)?, id(header.gid()?)?),
+        modified: (i64::try_from(header.mtime()?).unwrap_or(0), 0),
+        xattrs,
+    }))
+}
+
+/// Removes a leading `/` or `./` from a path.
+fn relative(path: &[u8]) -> ByteVec {
+    let parts =
+        as_path(path).components().filter(|part| !matches!(part, Component::RootDir | Component::CurDir));
+    as_bytes(&parts.collect::<PathBuf>())
+}
+
+/// A reader that fails at the end of its input. A complete archive has an end marker, at which reading stops earlier.
+struct Unterminated<R>(R);
+
+impl<R: Read> Read for Unterminated<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match self.0.read(buffer)? {
+            0 if !buffer.is_empty() => Err(invalid("the archive is truncated")),
+            length => Ok(length),
+        }
+    }
+}

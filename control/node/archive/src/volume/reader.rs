@@ -1,0 +1,171 @@
+//! Reads a tree that a task may be changing.
+
+use std::collections::HashMap;
+use std::ffi::OsStr;
+use std::fs::{self, File, Metadata};
+use std::io;
+use std::ops::Range;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use minicbor::bytes::ByteVec;
+use rustix::fs::{Mode, OFlags, SeekFrom, lgetxattr, llistxattr, open, seek};
+use rustix::io::Errno;
+
+use super::{Entry, EntryKind, SELINUX_LABEL, as_bytes, path_in};
+use crate::pack::is_gone;
+use crate::{DEPTH_MAX, with_path};
+
+/// Size in bytes of the blocks in which files are compared and copied.
+const BLOCK_SIZE: u64 = 64 << 10;
+
+/// Maximum size in bytes of an extended attribute's value, and of the list of their names (xattr(7)).
+const XATTR_MAX: usize = 64 << 10;
+
+type Visit<'a> = dyn FnMut(Entry, Option<&File>) -> io::Result<()> + 'a;
+
+/// Calls `visit` for each entry of the tree at `top`, in the order of their paths. A regular file is passed open. Skips
+/// entries that disappear during the walk.
+pub fn walk(top: &Path, visit: &mut Visit<'_>) -> io::Result<()> {
+    let top = open(top, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+    let mut walker = Walker { visit, links: HashMap::new(), buffer: vec![0; XATTR_MAX] };
+    walker.visit(&top, OsStr::new("."), Path::new(""))
+}
+
+struct Walker<'a, 'v> {
+    visit: &'a mut Visit<'v>,
+    /// The first path of each file with several links, keyed by device and inode number.
+    links: HashMap<(u64, u64), PathBuf>,
+    buffer: Vec<u8>,
+}
+
+impl Walker<'_, '_> {
+    fn visit(&mut self, parent: &OwnedFd, name: &OsStr, path: &Path) -> io::Result<()> {
+        let (entry, opened) = match self.read(&path_in(parent, name), path) {
+            Err(error) if is_gone(&error) => return Ok(()),
+            read => read.map_err(|error| with_path(path, &error))?,
+        };
+        let directory = match (&entry.kind, opened) {
+            (EntryKind::Directory, Some(directory)) => OwnedFd::from(directory),
+            (_, file) => return (self.visit)(entry, file.as_ref()),
+        };
+        if path.components().count() > DEPTH_MAX {
+            return Err(with_path(
+                path,
+                &io::Error::other(format!("more than {DEPTH_MAX} directories deep")),
+            ));
+        }
+        let names = fs::read_dir(path_in(&directory, OsStr::new(".")))
+            .and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>());
+        let mut names = match names {
+            Err(error) if is_gone(&error) => return Ok(()),
+            names => names.map_err(|error| with_path(path, &error))?,
+        };
+        names.sort_unstable();
+        (self.visit)(entry, None)?;
+        names.iter().try_for_each(|name| self.visit(&directory, name, &path.join(name)))
+    }
+
+    /// Returns the metadata of the file at `at`, and opens it if it is a directory or a regular file.
+    fn read(&mut self, at: &Path, path: &Path) -> io::Result<(Entry, Option<File>)> {
+        let mut found = fs::symlink_metadata(at)?;
+        let mut opened = None;
+        if found.is_dir() || found.is_file() {
+            // `O_PATH` has no side effects if the task has replaced the file with a device in the meantime.
+            let handle =
+                File::from(open(at, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?);
+            found = handle.metadata()?;
+            if found.is_dir() || found.is_file() {
+                let handle = OwnedFd::from(handle);
+                opened = Some(File::open(path_in(&handle, OsStr::new("")).components().as_path())?);
+            }
+        }
+        let xattrs = self.xattrs(at)?;
+        let kind = self.kind(at, path, &found)?;
+        let opened = opened.filter(|_| !matches!(kind, EntryKind::HardLink(_)));
+        let (owner, modified) =
+            ((found.uid(), found.gid()), (found.mtime(), found.mtime_nsec().try_into().unwrap_or(0)));
+        Ok((Entry { path: as_bytes(path), kind, mode: found.mode(), owner, modified, xattrs }, opened))
+    }
+
+    fn kind(&mut self, at: &Path, path: &Path, found: &Metadata) -> io::Result<EntryKind> {
+        let kind = if found.is_dir() {
+            return Ok(EntryKind::Directory);
+        } else if found.is_file() {
+            EntryKind::File(found.len())
+        } else if found.is_symlink() {
+            EntryKind::Symlink(as_bytes(&fs::read_link(at)?))
+        } else {
+            EntryKind::Special(found.rdev())
+        };
+        if found.nlink() > 1 {
+            let first = self.links.entry((found.dev(), found.ino())).or_insert_with(|| path.to_owned());
+            if first != path {
+                return Ok(EntryKind::HardLink(as_bytes(first)));
+            }
+        }
+        Ok(kind)
+    }
+
+    fn xattrs(&mut self, at: &Path) -> io::Result<Vec<(ByteVec, ByteVec)>> {
+        let mut xattrs = Vec::new();
+        for name in xattr_names(at)? {
+            match lgetxattr(at, name.as_slice(), &mut self.buffer[..]) {
+                Ok(length) => xattrs.push((name.into(), self.buffer[..length].to_vec().into())),
+                Err(Errno::NODATA) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(xattrs)
+    }
+}
+
+/// Returns the names of the extended attributes that are copied. Does not follow a symlink.
+pub fn xattr_names(at: &Path) -> io::Result<Vec<Vec<u8>>> {
+    if matches!(llistxattr(at, &mut [0_u8; 0][..]), Ok(0) | Err(Errno::NOTSUP)) {
+        return Ok(Vec::new());
+    }
+    let mut list = vec![0_u8; XATTR_MAX];
+    let length = llistxattr(at, &mut list[..])?;
+    let names = list[..length].split(|byte| *byte == 0);
+    Ok(names.filter(|name| !name.is_empty() && *name != SELINUX_LABEL).map(<[u8]>::to_vec).collect())
+}
+
+/// Returns the byte ranges below `size` that are not holes, in order.
+pub fn extents(file: &File, size: u64) -> io::Result<Vec<Range<u64>>> {
+    let (mut extents, mut offset) = (Vec::new(), 0);
+    while offset < size {
+        let extent = seek(file, SeekFrom::Data(offset))
+            .and_then(|start| Ok(start..seek(file, SeekFrom::Hole(start))?));
+        match extent {
+            Ok(extent) if extent.start < size => {
+                offset = extent.end.max(offset + 1);
+                extents.push(extent.start..extent.end.min(size));
+            }
+            Ok(_) | Err(Errno::NXIO) => break,
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(extents)
+}
+
+/// Calls `visit` with the offset and the data of each block in `extent`. No block crosses a multiple of the block size.
+/// If the file has shrunk, the missing bytes are zeros.
+pub fn each_block(
+    file: &File,
+    extent: Range<u64>,
+    mut visit: impl FnMut(u64, Vec<u8>) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut offset = extent.start;
+    while offset < extent.end {
+        let end = (offset + 1).next_multiple_of(BLOCK_SIZE).min(extent.end);
+        let mut block = vec![0; usize::try_from(end - offset).unwrap_or(0)];
+        match file.read_exact_at(&mut block, offset) {
+            Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => return Err(error),
+            _ => visit(offset, block)?,
+        }
+        offset = end;
+    }
+    Ok(())
+}

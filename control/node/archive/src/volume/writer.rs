@@ -1,0 +1,185 @@
+//! Creates and changes the files of a tree from untrusted input. No task may use the tree meanwhile.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{FileExt, PermissionsExt, lchown, symlink};
+use std::path::{Component, Path, PathBuf};
+
+use rustix::fs::{
+    AtFlags, CWD, FallocateFlags, FileType, Mode, OFlags, ResolveFlags, Timespec, Timestamps, XattrFlags,
+    fallocate, lremovexattr, lsetxattr, mkdirat, mknodat, open, syncfs, utimensat,
+};
+use rustix::io::Errno;
+
+use super::reader::xattr_names;
+use super::{Entry, EntryKind, SELINUX_LABEL, as_path, path_in};
+use crate::pack::is_gone;
+use crate::{DEPTH_MAX, open_confined, tree, with_path};
+
+/// A tree that is being written. [`Self::finish`] completes it.
+pub struct Writer {
+    top: OwnedFd,
+    /// The regular file that receives data. Its attributes are set afterwards, because a write resets some of them.
+    file: Option<(File, Entry)>,
+    /// The modification times of the directories. They are set last, because adding an entry changes them.
+    directory_times: BTreeMap<PathBuf, (i64, u32)>,
+}
+
+impl Writer {
+    pub fn open(top: &Path) -> io::Result<Self> {
+        let top = open(top, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+        Ok(Self { top, file: None, directory_times: BTreeMap::new() })
+    }
+
+    /// Creates `entry` and its missing parents, and replaces any other file at its path. An existing directory keeps
+    /// its entries. With `keeps_data`, an existing regular file keeps its contents.
+    pub fn put(&mut self, entry: Entry, keeps_data: bool) -> io::Result<()> {
+        self.close_file()?;
+        let path = as_path(&entry.path).to_owned();
+        self.create(&path, entry, keeps_data).map_err(|error| with_path(&path, &error))
+    }
+
+    fn create(&mut self, path: &Path, entry: Entry, keeps_data: bool) -> io::Result<()> {
+        let (_parent, at) = self.locate(path, true)?;
+        let existing = fs::symlink_metadata(&at).ok();
+        let is_kept = existing.as_ref().is_some_and(|existing| match entry.kind {
+            EntryKind::Directory => existing.is_dir(),
+            EntryKind::File(_) => keeps_data && existing.is_file(),
+            _ => false,
+        });
+        if !is_kept && (keeps_data || path.file_name().is_none()) {
+            return Err(invalid("the existing file has an unexpected type"));
+        }
+        if existing.is_some() && !is_kept {
+            tree::remove(&at)?;
+        }
+        match &entry.kind {
+            EntryKind::Directory => {
+                if !is_kept {
+                    fs::create_dir(&at)?;
+                }
+                self.directory_times.insert(path.to_owned(), entry.modified);
+            }
+            EntryKind::File(size) => {
+                let file = File::options().write(true).create_new(!is_kept).open(&at)?;
+                file.set_len(*size)?;
+                self.file = Some((file, entry));
+                return Ok(());
+            }
+            EntryKind::Symlink(target) => symlink(as_path(target), &at)?,
+            EntryKind::HardLink(target) => {
+                let (_directory, target) = self.locate(as_path(target), false)?;
+                return fs::hard_link(target, &at);
+            }
+            EntryKind::Special(device) => {
+                mknodat(CWD, &at, FileType::from_raw_mode(entry.mode), Mode::empty(), *device)?;
+            }
+        }
+        set_attributes(&at, &entry)
+    }
+
+    /// Writes `data` to the regular file that was put last.
+    pub fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.with_file(|file| file.write_all_at(data, offset))
+    }
+
+    /// Turns a range of the regular file that was put last into a hole.
+    pub fn punch_hole(&self, offset: u64, length: u64) -> io::Result<()> {
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        self.with_file(|file| Ok(fallocate(file, flags, offset, length)?))
+    }
+
+    fn with_file(&self, change: impl FnOnce(&File) -> io::Result<()>) -> io::Result<()> {
+        let (file, entry) = self.file.as_ref().ok_or_else(|| invalid("received data without a file"))?;
+        change(file).map_err(|error| with_path(as_path(&entry.path), &error))
+    }
+
+    /// Removes the file or directory at `path`, if it exists.
+    pub fn remove(&mut self, path: &Path) -> io::Result<()> {
+        self.close_file()?;
+        if path.file_name().is_none() {
+            return Err(invalid("cannot remove the top directory"));
+        }
+        match self.locate(path, false).and_then(|(_parent, at)| tree::remove(&at)) {
+            Err(error) if !is_gone(&error) => Err(with_path(path, &error)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Sets the remaining attributes, and syncs the file system.
+    pub fn finish(mut self) -> io::Result<()> {
+        self.close_file()?;
+        for (path, modified) in &self.directory_times {
+            let set = self.locate(path, false).and_then(|(_parent, at)| set_time(&at, *modified));
+            set.map_err(|error| with_path(path, &error))?;
+        }
+        Ok(syncfs(&self.top)?)
+    }
+
+    fn close_file(&mut self) -> io::Result<()> {
+        let Some((_, entry)) = self.file.take() else { return Ok(()) };
+        let path = as_path(&entry.path);
+        let set = self.locate(path, false).and_then(|(_parent, at)| set_attributes(&at, &entry));
+        set.map_err(|error| with_path(path, &error))
+    }
+
+    /// Returns the open parent of `path`, and a path for the entry that is valid while the parent is open.
+    fn locate(&self, path: &Path, creates_parents: bool) -> io::Result<(OwnedFd, PathBuf)> {
+        if path.components().any(|part| !matches!(part, Component::Normal(_))) {
+            return Err(invalid("the path must be relative and must not contain `..`"));
+        }
+        if path.components().count() > DEPTH_MAX + 1 {
+            return Err(invalid("the path is nested too deeply"));
+        }
+        let parent = self.directory(path.parent().unwrap_or(path), creates_parents)?;
+        let at = path_in(&parent, path.file_name().unwrap_or(OsStr::new(".")));
+        Ok((parent, at))
+    }
+
+    fn directory(&self, path: &Path, creates: bool) -> io::Result<OwnedFd> {
+        let scope = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
+        let open = || open_confined(&self.top, &Path::new(".").join(path), OFlags::DIRECTORY, scope);
+        match (open(), path.parent().zip(path.file_name())) {
+            (Err(Errno::NOENT), Some((parent, name))) if creates => {
+                let parent = self.directory(parent, true)?;
+                mkdirat(&parent, name, Mode::RWXU)?;
+                fs::set_permissions(path_in(&parent, name), Permissions::from_mode(0o755))?;
+                Ok(open()?)
+            }
+            (opened, _) => Ok(opened?),
+        }
+    }
+}
+
+/// Sets all attributes of the file at `at`, which must have the type of `entry`. The owner comes first, because
+/// chown(2) clears the setuid bit and the file's capabilities.
+fn set_attributes(at: &Path, entry: &Entry) -> io::Result<()> {
+    lchown(at, Some(entry.owner.0), Some(entry.owner.1))?;
+    for name in xattr_names(at)? {
+        lremovexattr(at, name)?;
+    }
+    if !matches!(entry.kind, EntryKind::Symlink(_)) {
+        fs::set_permissions(at, Permissions::from_mode(entry.mode & 0o7777))?;
+    }
+    for (name, value) in entry.xattrs.iter().filter(|(name, _)| name.as_slice() != SELINUX_LABEL) {
+        lsetxattr(at, name.as_slice(), value, XattrFlags::empty())?;
+    }
+    set_time(at, entry.modified)
+}
+
+fn set_time(at: &Path, (seconds, nanoseconds): (i64, u32)) -> io::Result<()> {
+    let time = Timespec { tv_sec: seconds, tv_nsec: nanoseconds.into() };
+    Ok(utimensat(
+        CWD,
+        at,
+        &Timestamps { last_access: time, last_modification: time },
+        AtFlags::SYMLINK_NOFOLLOW,
+    )?)
+}
+
+pub fn invalid(reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason)
+}

@@ -1,0 +1,304 @@
+//! A node's part in moving, backing up and restoring a volume. It works with the volumes of both runtimes.
+//!
+//! The leader drives a move (`mesh_manager::volume_mover`). The target's copy is marked from the start, and the source's
+//! copy before the last pass, so no task can start from either copy until the leader has committed the outcome.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use mesh_archive::volume::{apply_changes, read_tar, write_changes, write_signatures, write_tar};
+use mesh_core::id::TaskId;
+use rustix::fs::{CWD, RenameFlags, renameat_with, statvfs};
+
+use super::marks::Mark;
+use super::{CORRUPT_LABEL, STALE_LABEL, Volume, VolumeSpec, Volumes, disk_usage};
+use crate::Runtime;
+use crate::blocking::blocking;
+use crate::error::RuntimeError;
+use crate::files::remove_dir_all;
+use crate::images::transfer::{Receiver, Sender};
+use crate::task::{ExistingTask, RunState};
+
+/// The identity of one attempt to move a volume set.
+#[derive(Debug, Clone)]
+pub struct MoveId {
+    /// The ID of the set.
+    pub set: String,
+    /// The value of `VolumeMove::started`.
+    pub attempt: u64,
+}
+
+impl MoveId {
+    fn mark(&self) -> Mark {
+        Mark { set: self.set.clone(), attempt: Some(self.attempt) }
+    }
+}
+
+/// A handle to the volume with a given name, which may not exist.
+#[derive(Clone)]
+pub struct NamedVolume {
+    pub volumes: Arc<dyn Volumes>,
+    pub runtime: Arc<dyn Runtime>,
+    pub name: String,
+}
+
+impl NamedVolume {
+    fn refuse(&self, reason: impl Into<String>) -> RuntimeError {
+        RuntimeError::VolumeTransfer { name: self.name.clone(), reason: reason.into() }
+    }
+
+    fn failed(&self) -> impl Fn(io::Error) -> RuntimeError + use<'_> {
+        |error| self.refuse(error.to_string())
+    }
+
+    /// Returns the volume if it exists. Fails if it is not a plain directory.
+    async fn find(&self) -> Result<Option<Volume>, RuntimeError> {
+        let found = self.volumes.list().await?.into_iter().find(|volume| volume.spec.name == self.name);
+        match found.as_ref().map(|volume| (volume.spec.is_plain(), volume.spec.labels.get(CORRUPT_LABEL))) {
+            Some((false, _)) => {
+                Err(self.refuse("it has a driver or driver options, so its data is not on the node"))
+            }
+            Some((_, Some(corruption))) => Err(self.refuse(corruption)),
+            _ => Ok(found),
+        }
+    }
+
+    /// Returns the volume. Fails if it does not exist or is not a plain directory.
+    pub async fn get(&self) -> Result<Volume, RuntimeError> {
+        self.find().await?.ok_or_else(|| RuntimeError::NoSuchVolume { name: self.name.clone() })
+    }
+
+    /// Returns the tasks that use the volume and have not exited. Fails if another container uses it.
+    async fn users(&self, volume: &Volume) -> Result<Vec<ExistingTask>, RuntimeError> {
+        let mut tasks = self.runtime.list().await;
+        tasks.retain(|task| volume.users.contains(&task.prepared.container_id));
+        let is_task = |id: &&String| tasks.iter().any(|task| task.prepared.container_id == **id);
+        // A task's container may have been removed since the volume was listed, so look again.
+        if volume.users.iter().any(|id| !is_task(&id))
+            && let Some(other) = self.get().await?.users.iter().find(|id| !is_task(id))
+        {
+            return Err(self.refuse(format!("container {other:.12} uses it")));
+        }
+        tasks.retain(|task| !matches!(task.state, RunState::Exited { .. }));
+        Ok(tasks)
+    }
+
+    /// Waits until no other transfer is writing to the volume, and locks it until the returned file is closed.
+    async fn lock(volume: &Volume) -> Result<File, RuntimeError> {
+        // Lock the parent, because a restore replaces the directory itself.
+        let dir = volume.mountpoint.with_file_name("");
+        blocking(move || {
+            File::open(&dir).and_then(|dir| dir.lock().map(|()| dir)).map_err(RuntimeError::io("lock", &dir))
+        })
+        .await
+    }
+
+    /// Runs `work` on the blocking thread pool.
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> Result<T, RuntimeError> + Send + 'static,
+    ) -> Result<T, RuntimeError> {
+        let this = self.clone();
+        blocking(move || work(&this)).await
+    }
+
+    /// Checks that this node can be the source of a move, and returns the volume's definition and its disk usage in
+    /// bytes. Returns `None` if the volume does not exist. `is_final` marks the volume first.
+    ///
+    /// Fails if the volume is a stale copy, or if a container other than the `allowed` tasks uses it.
+    pub async fn prepare_source(
+        &self,
+        id: &MoveId,
+        allowed: &[TaskId],
+        is_final: bool,
+    ) -> Result<Option<(VolumeSpec, u64)>, RuntimeError> {
+        let Some(volume) = self.find().await? else { return Ok(None) };
+        let (mark, lock) = (id.mark(), Self::lock(&volume).await?);
+        let size = self
+            .run(move |this| {
+                let _lock = lock;
+                match this.volumes.marks().get(&this.name) {
+                    Some(other) if other != mark => return Err(this.refuse("it is a stale copy")),
+                    None if is_final => this.volumes.marks().set(&this.name, &mark)?,
+                    _ => {}
+                }
+                Ok(disk_usage(&volume.mountpoint))
+            })
+            .await?;
+        // List the users after marking. A container that passed its check before the mark is then in the list.
+        let mut volume = self.get().await?;
+        if let Some(other) = self.users(&volume).await?.iter().find(|task| !allowed.contains(&task.launch.id))
+        {
+            return Err(self.refuse(format!("container {} uses it", other.launch.name)));
+        }
+        volume.spec.labels.remove(STALE_LABEL);
+        Ok(Some((volume.spec, size)))
+    }
+
+    /// Writes the changes that make the target's copy equal to this volume. See [`write_changes`].
+    pub async fn send(
+        self,
+        signatures: Receiver,
+        mut changes: Sender,
+        progress: impl FnMut(u64) + Send + 'static,
+    ) -> Result<(), RuntimeError> {
+        let source = self.get().await?.mountpoint;
+        self.run(move |this| {
+            write_changes(&source, signatures, &mut changes, progress)
+                .and_then(|()| changes.finish())
+                .map_err(this.failed())
+        })
+        .await
+    }
+
+    /// Creates or updates this node's marked copy of the volume `spec`, which needs `size` bytes.
+    ///
+    /// Fails if the node has a different volume of that name or too little space. The copy is removed if the disk
+    /// fills up.
+    pub async fn receive(
+        self,
+        id: MoveId,
+        (spec, size): (VolumeSpec, u64),
+        changes: Receiver,
+        mut signatures: Sender,
+    ) -> Result<(), RuntimeError> {
+        let different = || self.refuse("a different volume with this name exists");
+        if self.find().await.map_err(|_| different())?.is_none() {
+            let mark = id.mark();
+            self.run(move |this| this.volumes.marks().set(&this.name, &mark)).await?;
+        } else if self.volumes.marks().get(&self.name).is_none_or(|mark| mark.set != id.set) {
+            return Err(different());
+        }
+        let volume = self.volumes.create(spec).await?;
+        let (lock, target) = (Self::lock(&volume).await?, volume.mountpoint);
+        let (claimed, signed) = (target.clone(), target.clone());
+        let mut lack = self.run(move |this| this.claim(&id, &claimed, size)).await?;
+        if lack.is_none() {
+            let sign = self.run(move |this| {
+                write_signatures(&signed, &mut signatures)
+                    .and_then(|()| signatures.finish())
+                    .map_err(this.failed())
+            });
+            let apply = self.run(move |this| {
+                let _lock = lock;
+                match apply_changes(&target, changes) {
+                    Err(error) if error.kind() == io::ErrorKind::StorageFull => Ok(Some(error.to_string())),
+                    applied => applied.map(|()| None).map_err(this.failed()),
+                }
+            });
+            // Do not wait for `sign` after `apply` has failed. It is blocked until the call ends.
+            lack = tokio::select! {
+                Err(error) = sign => return Err(error),
+                applied = apply => applied?,
+            };
+        }
+        let Some(reason) = lack else { return Ok(()) };
+        // The removal fails if a task has been prepared with the copy. The copy can then be pruned later.
+        drop(self.volumes.remove(&self.name).await);
+        Err(self.refuse(reason))
+    }
+
+    /// Takes over a marked copy for the move `id`. Returns the error text if `size` bytes do not fit.
+    fn claim(&self, id: &MoveId, target: &Path, size: u64) -> Result<Option<String>, RuntimeError> {
+        // Check again under the lock, because this request may come from a previous leader.
+        if self.volumes.marks().get(&self.name).is_none_or(|mark| mark.set != id.set) {
+            return Err(self.refuse("the move has ended"));
+        }
+        self.volumes.marks().set(&self.name, &id.mark())?;
+        let disk = statvfs(target).map_err(|error| self.refuse(error.to_string()))?;
+        let free = disk.f_bavail.saturating_mul(disk.f_frsize).saturating_add(disk_usage(target));
+        let megabytes = |bytes: u64| bytes.div_ceil(1_000_000);
+        Ok((free < size)
+            .then(|| format!("it needs {} MB, but only {} MB are free", megabytes(size), megabytes(free))))
+    }
+
+    /// Ends the move `id` on this node. If `is_current`, tasks may start from this copy again. Otherwise it stays stale,
+    /// and can be pruned. Does nothing if the move has not marked this copy.
+    pub async fn finish(&self, id: MoveId, is_current: bool) -> Result<(), RuntimeError> {
+        let volume = self.volumes.list().await?.into_iter().find(|volume| volume.spec.name == self.name);
+        let lock = match &volume {
+            Some(volume) if volume.spec.is_plain() => Some(Self::lock(volume).await?),
+            _ => None,
+        };
+        self.run(move |this| {
+            let (marks, _lock) = (this.volumes.marks(), lock);
+            match marks.get(&this.name) {
+                Some(mark) if mark != id.mark() => Ok(()),
+                Some(mark) if !is_current && volume.is_some() => {
+                    marks.set(&this.name, &Mark { attempt: None, ..mark })
+                }
+                _ => marks.clear(&this.name),
+            }
+        })
+        .await
+    }
+
+    /// Writes the contents of `volume` as a tar archive.
+    pub async fn backup(self, volume: Volume, mut archive: Sender) -> Result<(), RuntimeError> {
+        self.run(move |this| {
+            write_tar(&volume.mountpoint, &mut archive).and_then(|()| archive.finish()).map_err(this.failed())
+        })
+        .await
+    }
+
+    /// Replaces the volume's contents with a tar archive, and creates the volume if necessary. Then stops the tasks that
+    /// were running with the old contents, and returns their names.
+    ///
+    /// Changes nothing if the archive is invalid, or if the volume is not empty and `overwrite` is not set.
+    pub async fn restore(self, archive: Receiver, overwrite: bool) -> Result<Vec<String>, RuntimeError> {
+        let existing = self.find().await?;
+        if let Some(volume) = &existing {
+            let is_empty = fs::read_dir(&volume.mountpoint).map_err(self.failed())?.next().is_none();
+            if !overwrite && (!is_empty || !self.users(volume).await?.is_empty()) {
+                return Err(self.refuse("it has data or is in use; add --force to replace its contents"));
+            }
+            self.users(volume).await?;
+        }
+        let volume =
+            self.volumes.create(VolumeSpec { name: self.name.clone(), ..VolumeSpec::default() }).await?;
+        let (lock, other) = (Self::lock(&volume).await?, volume.mountpoint.with_file_name("_restore"));
+        let staging = other.clone();
+        let exchanged = self.run(move |this| this.extract_and_exchange(archive, &staging, &volume)).await;
+        let mut stopped = Vec::new();
+        if exchanged.is_ok() {
+            // A running task still has the old directory mounted, so that directory is removed after the task stops.
+            for task in self.users(&self.get().await?).await? {
+                if task.state != RunState::Prepared {
+                    self.runtime.stop(&task.launch.id).await?;
+                    stopped.push(task.launch.name);
+                }
+            }
+        }
+        blocking(move || remove_dir_all(&other)).await?;
+        drop(lock);
+        if exchanged.is_err() && existing.is_none() {
+            drop(self.volumes.remove(&self.name).await);
+        }
+        exchanged.map(|()| stopped)
+    }
+
+    fn extract_and_exchange(
+        &self,
+        archive: Receiver,
+        staging: &Path,
+        volume: &Volume,
+    ) -> Result<(), RuntimeError> {
+        let marks = self.volumes.marks();
+        if marks.get(&self.name).is_some_and(|mark| mark.attempt.is_some()) {
+            return Err(self.refuse("it is being moved"));
+        }
+        remove_dir_all(staging)?;
+        let exchange = || {
+            fs::create_dir(staging)?;
+            fs::set_permissions(staging, fs::Permissions::from_mode(0o755))?;
+            read_tar(staging, archive)?;
+            renameat_with(CWD, staging, CWD, &volume.mountpoint, RenameFlags::EXCHANGE)?;
+            File::open(staging.with_file_name(""))?.sync_all()
+        };
+        exchange().map_err(|error| self.refuse(format!("cannot extract the tar archive: {error}")))?;
+        marks.clear(&self.name)
+    }
+}
