@@ -68,6 +68,7 @@ mod unauthenticated;
 mod updates;
 mod upgrade;
 mod vip;
+mod volume_moves;
 mod volumes;
 mod walk;
 mod weights;

@@ -1,6 +1,8 @@
 //! Tests volumes and bind mounts of services, and the `volume` commands.
 
-use crate::harness::Lab;
+use std::fs;
+
+use crate::harness::{Lab, in_docker};
 
 #[test]
 fn volume_data_survives_task_replacement() {
@@ -12,8 +14,8 @@ fn volume_data_survives_task_replacement() {
     let bind = ["--mount", "type=bind,source=/etc,target=/host,readonly", "mesh/whoami:1"];
     lab.ctl(&[&create[..], &bind].concat()).ok();
     let path = |path: &str| format!("/proc/{}/root{path}", lab.running("web")[0].pid);
-    std::fs::write(path("/srv/data/kept"), "1").unwrap();
-    assert!(std::fs::write(path("/host/made-by-a-task"), "1").is_err(), "the bind mount should be read-only");
+    fs::write(path("/srv/data/kept"), "1").unwrap();
+    assert!(fs::write(path("/host/made-by-a-task"), "1").is_err(), "the bind mount should be read-only");
     let listed = lab.ctl(&["volume", "ls"]).ok();
     let rows: Vec<Vec<&str>> = listed.lines().map(|line| line.split_whitespace().collect()).collect();
     assert_eq!(rows, [vec!["DRIVER", "VOLUME", "NAME"], vec!["local", "data"], vec!["local", "data-1"]]);
@@ -22,7 +24,7 @@ fn volume_data_survives_task_replacement() {
     assert!(refused.code == 1 && refused.stderr.starts_with(words), "{refused:?}");
 
     lab.ctl(&["service", "update", "--force", "web"]).ok();
-    assert_eq!(std::fs::read_to_string(path("/srv/data/kept")).unwrap(), "1");
+    assert_eq!(fs::read_to_string(path("/srv/data/kept")).unwrap(), "1");
     lab.ctl(&["service", "rm", "web"]).ok();
     let removed = lab.wait("the volume `data` to become removable", || {
         let removed = lab.ctl(&["volume", "rm", "data"]);
@@ -42,4 +44,84 @@ fn volume_data_survives_task_replacement() {
         let text = "invalid mount config for type \"bind\": bind source path does not exist: /no/such";
         tasks.contains(text).then_some(())
     });
+}
+
+/// Returns the path of the file `/data/file` in the running task of the service `web`.
+fn data_file(lab: &Lab) -> String {
+    lab.wait("a running task", || Some(format!("/proc/{}/root/data/file", lab.running("web").first()?.pid)))
+}
+
+#[track_caller]
+fn assert_refused(lab: &Lab, line: &str, reason: &str) {
+    let output = lab.ctl(&line.split(' ').collect::<Vec<_>>());
+    assert!(output.code == 1 && output.stderr.contains(reason), "{output:?}");
+}
+
+/// Uses the volume commands through n1, for a volume that starts on the worker n2.
+fn move_back_up_and_restore(lab: &Lab) {
+    let create = "service create --name web --constraint node.role==worker --restart-delay 10ms \
+                  --mount source=data,target=/data mesh/whoami:1";
+    let list = || lab.must("volume ls --cluster --format {{.Node}}/{{.Tasks}}/{{.Status}}");
+    lab.must("node update --availability pause n3");
+    lab.must(create);
+    lab.must("node update --availability active n3");
+    fs::write(data_file(lab), "one").unwrap();
+
+    lab.ctl_on(3, &["volume", "create", "data"]).ok();
+    assert_refused(lab, "volume move data n3", "n2, n3 each have a volume data; select one with --from");
+    assert_refused(lab, "volume move --from n2 data n1", "does not meet the constraints");
+    let task = lab.running("web").remove(0).id;
+    lab.must("node update --availability drain n2");
+    let reason = "cannot move volume data: on n3, volume data: a different volume with this name exists";
+    lab.wait("the reason", || lab.must("service ps --no-trunc web").contains(reason).then_some(()));
+    lab.must("node update --availability active n2");
+    lab.wait("the attempt to end", || (!list().contains("moving")).then_some(()));
+    assert_eq!(lab.running("web")[0].id, task, "the task should stay");
+    lab.ctl_on(3, &["volume", "rm", "data"]).ok();
+
+    assert_eq!(lab.must("volume move data n3"), "Moved data to n3.\n");
+    assert_eq!(fs::read_to_string(data_file(lab)).unwrap(), "one");
+    assert_eq!(list(), "n2//stale\nn3/web.1/current\n");
+    lab.must("service create -d --name other --constraint node.hostname==n2 --restart-condition none --mount source=data,target=/data mesh/whoami:1");
+    lab.wait("the stale copy to be refused", || {
+        lab.must("service ps --no-trunc other").contains("is a stale copy").then_some(())
+    });
+    lab.must("service rm other");
+    lab.wait("the stale copy to be pruned", || {
+        lab.ctl_on(2, &["volume", "prune", "--all", "--force"]).ok().contains("data").then_some(())
+    });
+
+    let dir = tempfile::tempdir().unwrap();
+    let script =
+        "meshctl volume backup data data.tar; tar -xOf data.tar file; head -c 1024 data.tar >cut.tar";
+    assert!(lab.shell(&dir, script).ok().ends_with("one"));
+    fs::write(data_file(lab), "two").unwrap();
+    let [archive, cut] = ["data.tar", "cut.tar"].map(|name| dir.path().join(name).display().to_string());
+    assert_refused(lab, &format!("volume restore data {archive}"), "add --force");
+    assert_refused(lab, &format!("volume restore --force data {cut}"), "truncated");
+    assert_eq!(fs::read_to_string(data_file(lab)).unwrap(), "two");
+    lab.must(&format!("volume restore --force data {archive}"));
+    lab.wait("the restored data", || fs::read_to_string(data_file(lab)).ok().filter(|text| text == "one"));
+
+    // The scheduler would prefer n2, which has no task.
+    lab.must("service create --name crowd --constraint node.hostname==n3 --replicas 2 mesh/whoami:1");
+    lab.must("service rm web");
+    lab.must(create);
+    assert_eq!(fs::read_to_string(data_file(lab)).unwrap(), "one");
+}
+
+#[test]
+fn volume_is_moved_backed_up_and_restored_from_manager() {
+    let lab = Lab::native_with_managers("volmove", 3, 1);
+    move_back_up_and_restore(&lab);
+    fs::write(data_file(&lab), vec![1; 3 << 20]).unwrap();
+    let volumes = lab.disk(2).join("native/volumes").display().to_string();
+    lab.lab(&["exec", "n2", "--", "mount", "-t", "tmpfs", "-o", "size=1m", "small", &volumes]).ok();
+    assert_refused(&lab, "volume move data n2", "it needs 4 MB, but only 2 MB are free; it stays on n3");
+    assert_eq!(lab.must("volume ls --cluster --format {{.Node}}"), "n3\n");
+}
+
+#[test]
+fn docker_volume_is_moved_backed_up_and_restored_from_manager() {
+    in_docker(|| move_back_up_and_restore(&Lab::up("volmoved", 3)));
 }

@@ -14,7 +14,7 @@ use mesh_archive::{Root, pack};
 use tokio::sync::mpsc;
 
 use crate::error::CliError;
-use crate::output::progress::ByteCounter;
+use crate::output::byte_counter::ByteCounter;
 
 /// Size of the read buffer, in bytes.
 const CHUNK_SIZE: usize = 128 << 10;

@@ -1,10 +1,10 @@
 //! Command output and its formatting: tables, templates, JSON and progress displays. Results go to standard output.
 //! Progress, warnings and errors go to standard error.
 
+pub mod byte_counter;
 pub mod file;
 pub mod list;
 pub mod natural_order;
-pub mod progress;
 pub mod progress;
 pub mod table;
 pub mod template;

@@ -13,8 +13,8 @@ use crate::client::Client;
 use crate::error::CliError;
 use crate::http::upload::Source;
 use crate::output::Output;
+use crate::output::byte_counter::ByteCounter;
 use crate::output::file::OutputFile;
-use crate::output::progress::ByteCounter;
 
 /// Interval at which the state of a move is requested.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -131,7 +131,7 @@ impl VolumeMover {
                     break Some(format!("on {}, {message:.ERROR_MAX$}", self.raft.store().hostname(error.0)));
                 }
                 Err(CallError(node, status)) => {
-                    tracing::debug!(%node, %status, "retrying a step of a volume move")
+                    tracing::debug!(%node, %status, "retrying a step of a volume move");
                 }
             }
             sleep(RETRY_DELAY).await;

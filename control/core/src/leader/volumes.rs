@@ -125,7 +125,9 @@ impl VolumePlanner {
                         Some(transfer) => advance(draft.store(), &set, transfer),
                         None => self.start(draft, scheduler, &set),
                     };
-                    next.into_iter().for_each(|next| draft.put_volume_set(next));
+                    if let Some(next) = next {
+                        draft.put_volume_set(next);
+                    }
                 }
                 None => drop(self.failures.remove(&id)),
             }

@@ -1,6 +1,9 @@
 //! Tests of packing and unpacking, including malicious archives and concurrent file system changes.
 #![allow(clippy::unwrap_used, reason = "a panic in a helper should fail the test")]
 
+#[path = "copies/volumes.rs"]
+mod volumes;
+
 use std::ffi::OsStr;
 use std::fs::{self, Permissions};
 use std::io;

@@ -58,7 +58,7 @@ impl Inventory {
         for (node, listed) in nodes.iter().zip(join_all(nodes.iter().map(|node| list(*node))).await) {
             match listed {
                 Ok(listed) => {
-                    inventory.volumes.extend(listed.into_inner().volumes.into_iter().map(|it| (*node, it)))
+                    inventory.volumes.extend(listed.into_inner().volumes.into_iter().map(|it| (*node, it)));
                 }
                 Err(error) => inventory.failures.push((*node, error)),
             }

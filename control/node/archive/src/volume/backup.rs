@@ -84,7 +84,8 @@ fn append_file(
     let stored: u64 = extents.iter().map(|extent| extent.end - extent.start).sum();
     header.set_size(stored);
     // The map of a sparse file ends with an empty extent at the end of the file.
-    let mut map = extents.iter().cloned().chain([size..size]).filter(|_| stored < size).peekable();
+    let mut map =
+        extents.iter().cloned().chain(std::iter::once(size..size)).filter(|_| stored < size).peekable();
     if stored < size {
         header.set_entry_type(EntryType::GNUSparse);
         let gnu = header.as_gnu_mut().ok_or_else(|| invalid("not a GNU header"))?;

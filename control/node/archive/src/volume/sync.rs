@@ -166,7 +166,7 @@ impl<R: Read, W: Write> Differ<R, W> {
         progress: &mut impl FnMut(u64),
     ) -> io::Result<()> {
         let mut end = 0;
-        for extent in extents(file, size)?.into_iter().chain([size..size]) {
+        for extent in extents(file, size)?.into_iter().chain(std::iter::once(size..size)) {
             if keeps_data && extent.start > end {
                 send(&mut self.to, &TreeChange::PunchHole(end, extent.start - end))?;
             }

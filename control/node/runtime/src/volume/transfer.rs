@@ -175,8 +175,8 @@ impl NamedVolume {
         let volume = self.volumes.create(spec).await?;
         let (lock, target) = (Self::lock(&volume).await?, volume.mountpoint);
         let (claimed, signed) = (target.clone(), target.clone());
-        let mut lack = self.run(move |this| this.claim(&id, &claimed, size)).await?;
-        if lack.is_none() {
+        let mut shortage = self.run(move |this| this.claim(&id, &claimed, size)).await?;
+        if shortage.is_none() {
             let sign = self.run(move |this| {
                 write_signatures(&signed, &mut signatures)
                     .and_then(|()| signatures.finish())
@@ -190,12 +190,12 @@ impl NamedVolume {
                 }
             });
             // Do not wait for `sign` after `apply` has failed. It is blocked until the call ends.
-            lack = tokio::select! {
+            shortage = tokio::select! {
                 Err(error) = sign => return Err(error),
                 applied = apply => applied?,
             };
         }
-        let Some(reason) = lack else { return Ok(()) };
+        let Some(reason) = shortage else { return Ok(()) };
         // The removal fails if a task has been prepared with the copy. The copy can then be pruned later.
         drop(self.volumes.remove(&self.name).await);
         Err(self.refuse(reason))
