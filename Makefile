@@ -160,6 +160,11 @@ fixtures: setup ## record this version's formats in tests/formats; run it only b
 sim: setup ## run the deterministic simulation: SEEDS=n runs n seeds, SEED=k runs only seed k
 	@cargo test $(WORKSPACE) --test sim -- --nocapture
 
+.PHONY: fuzz
+fuzz: root ## fuzz each parser of untrusted input for DURATION seconds (600); TARGETS='name …' selects some
+	@.ci/setup fuzz
+	@$(SUDO) tests/fuzz/run $(or $(DURATION),600) $(TARGETS)
+
 .PHONY: bench
 bench: root build ## benchmark the release build against other systems; PARTS='name …' selects benchmarks
 	@.ci/setup tests

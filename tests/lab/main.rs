@@ -38,6 +38,7 @@ mod kept_addresses;
 mod kills;
 mod lab_commands;
 mod large_writes;
+mod linearizability;
 mod lost_nodes;
 mod manager_outage;
 mod metrics;

@@ -1,0 +1,195 @@
+//! Fuzz targets for the code that parses untrusted bytes. No input may cause a panic, a hang or excessive memory use.
+//!
+//! `make fuzz` runs the targets with libFuzzer, and `make test` replays the inputs in `corpus`. After fixing a crash, add
+//! its input to the target's directory there.
+
+#![allow(clippy::unwrap_used, reason = "a panic is how a fuzz target reports a failure")]
+
+use std::io;
+use std::net::Ipv4Addr;
+use std::sync::LazyLock;
+use std::time::{Duration, SystemTime};
+
+use mesh_api::decode::decode;
+use mesh_api::engine::filter::Filters;
+use mesh_compose::{Compose, LoadContext, Variables};
+use mesh_core::assignment::{AssignmentSet, AssignmentUpdate};
+use mesh_core::command::{JoinNode, create_network, create_service, join_node};
+use mesh_core::id::{ClusterId, NodeId, TaskId};
+use mesh_core::object::TaskStatus;
+use mesh_core::spec::Role;
+use mesh_core::store::{Store, Transaction};
+use mesh_core::testing::{Seeded, VirtualCluster, join_request};
+use mesh_core::time::Timestamp;
+use mesh_dns::server::{Action, Resolver, Transport};
+use mesh_dns::table::{Client, NameKind, NameTarget, Table, Zone};
+use mesh_identity::{CertificateAuthority, JoinToken, TrustBundle, UnlockKey};
+use mesh_rpc::envelope::open;
+use mesh_rpc::proto::{AgentMessage, JoinRequest, agent_message};
+use prost::Message;
+
+/// A fuzz target. It returns whether the input was accepted, which shows that a corpus reaches the code behind a parser.
+pub type Target = fn(&[u8]) -> bool;
+
+/// The targets, each with the name of its corpus directory.
+pub const TARGETS: [(&str, Target); 9] = [
+    ("api", api),
+    ("backup", backup),
+    ("compose", compose),
+    ("dns", dns),
+    ("image", image),
+    ("raft", raft),
+    ("rpc", rpc),
+    ("token", token),
+    ("volume", volume),
+];
+
+const NOW: Timestamp = Timestamp(2_000_000_000);
+
+static STORE: LazyLock<Store> = LazyLock::new(|| VirtualCluster::new(2, 1).store);
+
+/// Applies a transaction that a command has accepted. The transaction must survive Raft's encoding.
+fn commit(transaction: &Transaction) -> Store {
+    let mut store = STORE.clone();
+    store.apply(store.index() + 1, &Transaction::from_bytes(&transaction.to_bytes()).unwrap()).unwrap();
+    store
+}
+
+/// Treats the input as each kind of request body, and as a filter parameter.
+fn api(data: &[u8]) -> bool {
+    let service = || {
+        let spec = mesh_convert::service::spec(&decode(data).ok()?, &STORE).ok()?;
+        let (id, transaction) = create_service(&STORE, spec, NOW, &mut Seeded(2)).ok()?;
+        let store = commit(&transaction);
+        Some(mesh_convert::service::show(store.service(id).unwrap(), &store))
+    };
+    let network = || {
+        let spec = mesh_convert::network::spec(&decode(data).ok()?).ok()?;
+        Some(commit(&create_network(&STORE, spec, NOW, &mut Seeded(2)).ok()?.1))
+    };
+    let accepted = [
+        service().is_some(),
+        network().is_some(),
+        decode(data).is_ok_and(|body| mesh_convert::content::spec(&body).is_ok()),
+        decode(data).is_ok_and(|body| mesh_convert::standalone::new_container(&body).is_ok()),
+    ];
+    drop(decode(data).map(|body| mesh_convert::node::spec(&body)));
+    drop(decode(data).map(|body| mesh_convert::cluster::init_spec(&body)));
+    drop(str::from_utf8(data).map(Filters::parse));
+    accepted.contains(&true)
+}
+
+/// Treats the input as a cluster backup, and as the snapshot inside one.
+fn backup(data: &[u8]) -> bool {
+    // Skip a header that demands over 255 KiB for the key derivation. That work is bounded, but slow by design.
+    let is_decrypted =
+        data.get(8..11) == Some(&[0; 3]) && mesh_identity::backup::decrypt(data, b"correct horse").is_ok();
+    is_decrypted || Store::from_snapshot(data).is_ok()
+}
+
+fn compose(data: &[u8]) -> bool {
+    let Ok(text) = str::from_utf8(data) else { return false };
+    let context =
+        LoadContext { variables: Variables::new(), base_dir: "/stack".into(), read: |_| Ok(b"A=1".into()) };
+    Compose::read(&[text.to_owned()], &context, true).is_ok_and(|compose| {
+        drop(compose.to_yaml());
+        compose.stack("shop", &context).is_ok()
+    })
+}
+
+/// Treats the input as a query from a task, over both transports.
+fn dns(data: &[u8]) -> bool {
+    const TASK: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
+    static RESOLVER: LazyLock<Resolver> = LazyLock::new(|| {
+        let addresses = (2..200).map(|last| [10, 0, 1, last].into()).collect();
+        let names = vec![("web".to_owned(), NameTarget { kind: NameKind::Service, addresses })].into();
+        let zones = [(1, Zone { network: "app".to_owned(), names, ..Zone::default() })].into();
+        let clients = [(TASK, Client { zones: vec![1], ..Client::default() })].into();
+        let resolver = Resolver::default();
+        resolver.publish(&Table { version: 1, clients, zones, ..Table::default() });
+        resolver
+    });
+    let has_records = |action| matches!(action, Action::Reply(reply) if reply.get(6..8).is_some_and(|count| count != [0, 0]));
+    [Transport::Udp, Transport::Tcp]
+        .map(|transport| has_records(RESOLVER.answer(TASK.into(), transport, data)))
+        .contains(&true)
+}
+
+/// Treats the input as the archive of `image load`, and as the single layer of `image import`.
+fn image(data: &[u8]) -> bool {
+    let dir = tempfile::tempdir().unwrap();
+    let store = mesh_image::Store::open(dir.path()).unwrap();
+    let is_loaded = store.load(data).is_ok();
+    drop(store.import(data, None, &[], ""));
+    store.list().unwrap();
+    is_loaded
+}
+
+/// Treats the input as a Raft message, a snapshot chunk and a log entry.
+fn raft(data: &[u8]) -> bool {
+    drop(mesh_raft::wire::chunks::ChunkAssembler::default().push(data));
+    drop(mesh_raft::proposal::decode(data));
+    drop(
+        Transaction::from_bytes(data).map(|transaction| STORE.clone().apply(STORE.index() + 1, &transaction)),
+    );
+    mesh_raft::wire::decode(data).is_ok()
+}
+
+/// Treats the input as the messages that nodes and managers exchange, and as the values inside those messages.
+fn rpc(data: &[u8]) -> bool {
+    let join = |description| {
+        let joined = join_node(&STORE, JoinNode { description, ..join_request(9) }, NOW);
+        joined.map(|transaction| commit(&transaction)).is_ok()
+    };
+    let has_joined =
+        JoinRequest::decode(data).is_ok_and(|request| open("", request.description.as_ref()).is_ok_and(join));
+    match AgentMessage::decode(data).ok().and_then(|message| message.kind) {
+        Some(agent_message::Kind::Hello(hello)) => drop(open("", hello.description.as_ref()).map(join)),
+        Some(agent_message::Kind::Statuses(it)) => {
+            drop(open::<Vec<(TaskId, TaskStatus)>>("", it.statuses.as_ref()))
+        }
+        _ => {}
+    }
+    drop(mesh_encoding::decode::<Vec<(TaskId, TaskStatus)>>(data));
+    if let Ok(update) = mesh_encoding::decode::<AssignmentUpdate>(data) {
+        drop(AssignmentSet::default().apply_update(&mut 0, update));
+    }
+    has_joined || mesh_encoding::decode::<AssignmentSet>(data).map(|set| set.digest()).is_ok()
+}
+
+/// Treats the input as a join token, an unlock key, a trust bundle and a certificate request.
+fn token(data: &[u8]) -> bool {
+    const CLUSTER: ClusterId = ClusterId::from_bits(1);
+    static AUTHORITY: LazyLock<CertificateAuthority> =
+        LazyLock::new(|| CertificateAuthority::create(CLUSTER, SystemTime::now()).unwrap());
+    let Ok(text) = str::from_utf8(data) else { return false };
+    drop((text.parse::<UnlockKey>(), TrustBundle::from_pem(text)));
+    let subject = (NodeId::from_bits(1), Role::Worker, CLUSTER);
+    AUTHORITY.issue(text, subject, SystemTime::now(), Duration::from_hours(1)).is_ok()
+        || text.parse::<JoinToken>().is_ok()
+}
+
+/// Treats the input as the archive of `volume restore`, and as both streams of a volume move.
+fn volume(data: &[u8]) -> bool {
+    let dir = tempfile::tempdir().unwrap();
+    drop(mesh_archive::volume::write_changes(dir.path(), data, io::sink(), drop));
+    mesh_archive::volume::apply_changes(dir.path(), data).is_ok()
+        || mesh_archive::volume::read_tar(dir.path(), data).is_ok()
+}
+
+#[cfg(test)]
+mod needs_root {
+    use std::fs;
+    use std::path::Path;
+
+    #[test]
+    fn corpora_replay_without_panic() {
+        for (name, target) in super::TARGETS {
+            let files =
+                fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(name)).unwrap();
+            let accepted =
+                files.filter(|file| target(&fs::read(file.as_ref().unwrap().path()).unwrap())).count();
+            assert!(accepted > 0, "the corpus of {name} has no valid input");
+        }
+    }
+}
