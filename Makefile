@@ -163,7 +163,7 @@ sim: setup ## run the deterministic simulation: SEEDS=n runs n seeds, SEED=k run
 .PHONY: fuzz
 fuzz: root ## fuzz each parser of untrusted input for DURATION seconds (600); TARGETS='name …' selects some
 	@.ci/setup fuzz
-	@$(SUDO) tests/fuzz/run $(or $(DURATION),600) $(TARGETS)
+	@SUDO='$(SUDO)' tests/fuzz/run $(or $(DURATION),600) $(TARGETS)
 
 .PHONY: bench
 bench: root build ## benchmark the release build against other systems; PARTS='name …' selects benchmarks

@@ -152,7 +152,7 @@ fn rpc(data: &[u8]) -> bool {
     }
     drop(mesh_encoding::decode::<Vec<(TaskId, TaskStatus)>>(data));
     if let Ok(update) = mesh_encoding::decode::<AssignmentUpdate>(data) {
-        drop(AssignmentSet::default().apply_update(&mut 0, update));
+        return AssignmentSet::default().apply_update(&mut 0, update).is_ok();
     }
     has_joined || mesh_encoding::decode::<AssignmentSet>(data).map(|set| set.digest()).is_ok()
 }

@@ -19,9 +19,10 @@ use crate::failover::{StopOnDrop, leader, managers_ready};
 use crate::harness::{Lab, TIMEOUT, count};
 
 const MANAGERS: u8 = 3;
-const CLIENTS: usize = 5;
-/// Number of completed operations after which the clients use the next register.
-const OPERATIONS_PER_REGISTER: usize = 25;
+const CLIENTS: usize = 4;
+/// Number of completed operations after which the clients use the next register. They also do so after an
+/// unknown outcome, because each such outcome multiplies the size of the search.
+const OPERATIONS_PER_REGISTER: usize = 12;
 /// Number of completed operations during each fault, and after each recovery.
 const OPERATIONS_PER_PHASE: usize = 100;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -89,6 +90,7 @@ fn is_linearizable(calls: &[Call]) -> bool {
 struct Recorder {
     clock: AtomicUsize,
     completed: AtomicUsize,
+    current_register: AtomicUsize,
     registers: Mutex<BTreeMap<usize, Vec<Call>>>,
     /// Makes each client return its previous result for some reads, as a server that reads an outdated replica would.
     plants_stale_reads: AtomicBool,
@@ -104,7 +106,7 @@ impl Recorder {
         // The register, value and version of this client's last read.
         let mut seen: Option<(usize, usize, u64)> = None;
         while !stop.load(Ordering::Relaxed) {
-            let register = self.completed.load(Ordering::SeqCst) / OPERATIONS_PER_REGISTER;
+            let register = self.current_register.load(Ordering::SeqCst);
             let (socket, name) = (&sockets[rand::random_range(0..sockets.len())], format!("r{register}"));
             let spec =
                 |value: usize| json!({"Name": name, "Labels": {"value": value.to_string()}, "Data": "eA=="});
@@ -147,18 +149,18 @@ impl Recorder {
                 },
             };
             let end = response.map(|response| (self.tick(), response));
-            self.registers.lock().unwrap().entry(register).or_default().push(Call {
-                client,
-                operation,
-                start,
-                end,
-            });
+            let mut registers = self.registers.lock().unwrap();
+            let calls = registers.entry(register).or_default();
+            calls.push(Call { client, operation, start, end });
+            if end.is_none() || calls.len() >= OPERATIONS_PER_REGISTER {
+                self.current_register.fetch_max(register + 1, Ordering::SeqCst);
+            }
             self.completed.fetch_add(usize::from(end.is_some()), Ordering::SeqCst);
         }
     }
 
-    /// Runs the clients during `steps`, and returns the histories of the registers that are not linearizable.
-    fn violations(&self, lab: &Lab, steps: impl FnOnce()) -> Vec<Vec<Call>> {
+    /// Runs the clients during `steps`, and returns the history of the first register that is not linearizable.
+    fn violation(&self, lab: &Lab, steps: impl FnOnce()) -> Option<Vec<Call>> {
         let (stop, sockets) = (&AtomicBool::new(false), &lab.sockets(1..=MANAGERS));
         thread::scope(|scope| {
             let _stop = StopOnDrop(stop);
@@ -168,14 +170,14 @@ impl Recorder {
             steps();
         });
         // The next run starts with a new register.
-        self.completed.fetch_add(OPERATIONS_PER_REGISTER, Ordering::SeqCst);
+        self.current_register.fetch_add(1, Ordering::SeqCst);
         let registers = std::mem::take(&mut *self.registers.lock().unwrap());
         let calls = || registers.values().flatten();
         let updates = calls().filter(|call| matches!(call.end, Some((_, Response::Updated)))).count();
         let unknown = calls().filter(|call| call.end.is_none()).count();
         println!("{} operations, {updates} successful updates, {unknown} unknown outcomes", calls().count());
         assert!(updates > 0);
-        registers.into_values().filter(|calls| !is_linearizable(calls)).collect()
+        registers.into_values().find(|calls| !is_linearizable(calls))
     }
 
     fn wait_for_phase(&self, lab: &Lab) {
@@ -189,9 +191,9 @@ impl Recorder {
 #[test]
 fn api_is_linearizable_under_partitions_kills_and_pauses() {
     let (lab, recorder) = (Lab::with_managers("linear", MANAGERS, MANAGERS), Recorder::default());
-    let violations = recorder.violations(&lab, || {
+    let violation = recorder.violation(&lab, || {
         for (round, fault) in ["isolate", "kill", "stop", "partition"].into_iter().cycle().enumerate() {
-            if round >= 3 && recorder.completed.load(Ordering::SeqCst) >= count(0, 10_000) {
+            if round >= 4 && recorder.completed.load(Ordering::SeqCst) >= count(0, 10_000) {
                 break;
             }
             let leader = leader(&lab);
@@ -203,9 +205,9 @@ fn api_is_linearizable_under_partitions_kills_and_pauses() {
             recorder.wait_for_phase(&lab);
         }
     });
-    assert!(violations.is_empty(), "{violations:#?}");
+    assert!(violation.is_none(), "{violation:#?}");
 
     recorder.plants_stale_reads.store(true, Ordering::Relaxed);
-    let violations = recorder.violations(&lab, || (0..4).for_each(|_| recorder.wait_for_phase(&lab)));
-    assert!(!violations.is_empty(), "the checker should detect the planted stale reads");
+    let violation = recorder.violation(&lab, || (0..4).for_each(|_| recorder.wait_for_phase(&lab)));
+    assert!(violation.is_some(), "the checker should detect the planted stale reads");
 }

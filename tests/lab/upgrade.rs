@@ -273,7 +273,11 @@ fn upgrade_to_next_version_disturbs_no_traffic() {
         let status = cluster.upgrade_command(&new, &["status", "--format", "{{.Supported}}"]).ok();
         assert_eq!(status.matches(&format!("-{next}\n")).count(), NODES.len(), "{status}");
         let finalized = cluster.upgrade_command(&new, &["finalize"]).ok();
-        assert_eq!(finalized, format!("Raised the cluster version from {version} to {next}.\n"));
+        assert!(finalized.starts_with("The leader saved a backup as "), "{finalized}");
+        assert!(
+            finalized.ends_with(&format!("Raised the cluster version from {version} to {next}.\n")),
+            "{finalized}"
+        );
         let (status, body) = cluster.create_with_new_field(leader(lab) % MANAGERS + 1);
         assert_eq!(status, 201, "{body}");
         lab.wait("tasks with the new field", || (lab.running("next").len() == NODES.len()).then_some(()));

@@ -19,7 +19,7 @@ pub struct LsArgs {
     #[command(flatten)]
     list: ListArgs,
     /// List the volumes of all nodes, with their status and tasks. Needs a manager
-    #[arg(long, conflicts_with = "filter")]
+    #[arg(long, conflicts_with = "filters")]
     cluster: bool,
 }
 

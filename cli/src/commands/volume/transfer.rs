@@ -117,9 +117,15 @@ pub async fn backup(args: &BackupArgs, client: &Client, output: &mut Output) -> 
         ));
     }
     let ClusterVolumes { volumes, .. } = client.http().get("/mesh/v1/volumes").await?;
+    let node = match &args.node {
+        Some(node) => Some(
+            client.node(node).await.map_err(|error| error.or_no_such("node", node))?.description.hostname,
+        ),
+        None => None,
+    };
     let selected = volumes
         .iter()
-        .filter(|it| it.name == args.volume && args.node.as_ref().is_none_or(|node| *node == it.node));
+        .filter(|it| it.name == args.volume && node.as_ref().is_none_or(|node| *node == it.node));
     if let Some(task) = selected.flat_map(|volume| &volume.tasks).next() {
         output.note(&format!(
             "warning: task {task} is using the volume, so files that change during the backup can be inconsistent"

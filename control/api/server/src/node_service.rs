@@ -19,8 +19,8 @@ use mesh_rpc::proto::{
     CaptureRequest, ContainerRequest, CreateExecRequest, DiagnosticsRequest, Document, Done, Envelope,
     ExecInput, ExecOutput, ExecReference, ExitStatus, Flow, FlowsRequest, ImageDescription, ImageReference,
     KillRequest, LogRecord, LogsRequest, PathRequest, Piece, ReadArchiveResponse, RemoveRequest,
-    ResizeExecRequest, ResolveRequest, RestoredVolume, SaveImageRequest, TopRequest, UsageSample, VolumeList,
-    VolumeMessage, VolumeRequest, WriteArchiveRequest,
+    ResizeExecRequest, ResolveRequest, RestoredVolume, SaveImageRequest, TopRequest, UsageSample, VolumeInfo,
+    VolumeList, VolumeMessage, VolumeRequest, WriteArchiveRequest,
 };
 use mesh_runtime::copy::CopyTarget;
 use mesh_runtime::task::{RunState, RuntimeEvent};
@@ -299,7 +299,7 @@ impl Node for Api {
         Ok(Response::new(volumes::node::list(self).await?))
     }
 
-    async fn prepare_volume_move(&self, request: Request<VolumeRequest>) -> Reply<VolumeList> {
+    async fn prepare_volume_move(&self, request: Request<VolumeRequest>) -> Reply<VolumeInfo> {
         Ok(Response::new(volumes::node::prepare_move(self, request.get_ref()).await?))
     }
 

@@ -213,9 +213,11 @@ pub struct ClusterVolumes {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ClusterVolume {
+    /// The name of the volume.
     pub name: String,
     /// The hostname of the node.
     pub node: String,
+    /// The volume driver.
     pub driver: String,
     /// The state of the copy, such as `current`, `stale` or the progress of a move.
     pub status: String,

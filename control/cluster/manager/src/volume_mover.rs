@@ -16,7 +16,7 @@ use mesh_core::store::{Change, Expect, Key, Store, Transaction, Write};
 use mesh_raft::{Raft, wait_for_change};
 use mesh_rpc::clock::now;
 use mesh_rpc::proto::{Done, VolumeInfo, VolumeMessage, VolumeRequest};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -33,6 +33,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Timeout for marking the unused copy as stale. The task waits for that call, but does not depend on its result.
 const MARK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time without any relayed data after which a copy is abandoned. Measuring or syncing a large volume takes minutes.
+const STALL_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Interval at which the records of deleted volumes are removed.
 const CLEANUP_INTERVAL: Duration = Duration::from_mins(5);
@@ -59,6 +62,21 @@ impl CallError {
         let status = self.1.details().try_into().map(u16::from_be_bytes);
         NodeRequestError::of(&self.1).is_none()
             && (status.is_ok_and(|status| status != 503) || self.1.code() == Code::Unimplemented)
+    }
+}
+
+/// The progress of one step, which the relay updates.
+#[derive(Default)]
+struct Progress {
+    /// Number of bytes of the current volume that the source has compared.
+    compared: AtomicU64,
+    relayed: Notify,
+}
+
+impl Progress {
+    /// Returns when no data has been relayed for [`STALL_TIMEOUT`].
+    async fn stalled(&self) {
+        while timeout(STALL_TIMEOUT, self.relayed.notified()).await.is_ok() {}
     }
 }
 
@@ -117,24 +135,33 @@ impl VolumeMover {
     /// unreachable, the core abandons the move.
     async fn complete_step(&self, set: VolumeSet) {
         let Some(transfer) = &set.transfer else { return };
-        let error = loop {
-            let is_finishing = transfer.phase == MovePhase::Finishing;
-            let done = if is_finishing {
-                self.finish(&set, transfer).await
-            } else {
-                self.copy(&set, transfer).await
-            };
-            match done {
-                Ok(()) => break None,
-                Err(error) if error.is_rejection() && !is_finishing => {
-                    let message = error.1.message().replace(char::is_control, " ");
-                    break Some(format!("on {}, {message:.ERROR_MAX$}", self.raft.store().hostname(error.0)));
+        let (is_finishing, progress) = (transfer.phase == MovePhase::Finishing, Progress::default());
+        let attempts = async {
+            loop {
+                let done = if is_finishing {
+                    self.finish(&set, transfer).await
+                } else {
+                    self.copy(&set, transfer, &progress).await
+                };
+                match done {
+                    Ok(()) => return None,
+                    Err(error) if error.is_rejection() && !is_finishing => {
+                        let message = error.1.message().replace(char::is_control, " ");
+                        return Some(format!(
+                            "on {}, {message:.ERROR_MAX$}",
+                            self.raft.store().hostname(error.0)
+                        ));
+                    }
+                    Err(CallError(node, status)) => {
+                        tracing::debug!(%node, %status, "retrying a step of a volume move")
+                    }
                 }
-                Err(CallError(node, status)) => {
-                    tracing::debug!(%node, %status, "retrying a step of a volume move");
-                }
+                sleep(RETRY_DELAY).await;
             }
-            sleep(RETRY_DELAY).await;
+        };
+        let error = tokio::select! {
+            error = attempts => error,
+            () = progress.stalled(), if !is_finishing => Some("the copy has stalled".to_owned()),
         };
         let (volumes, from, to, phase) = (&set.names, transfer.from, transfer.to, transfer.phase);
         if let Some(error) = &error {
@@ -167,22 +194,27 @@ impl VolumeMover {
     }
 
     /// Copies all volumes of the set from the source to the target, and commits the progress meanwhile.
-    async fn copy(&self, set: &VolumeSet, transfer: &VolumeMove) -> Result<(), CallError> {
+    async fn copy(
+        &self,
+        set: &VolumeSet,
+        transfer: &VolumeMove,
+        progress: &Progress,
+    ) -> Result<(), CallError> {
         let tasks: Vec<_> = self.raft.store().volume_users(set).map(|task| task.id.to_string()).collect();
         let (is_final, mut volumes) = (transfer.phase == MovePhase::Syncing, Vec::new());
         for name in &set.names {
             let request = VolumeRequest { tasks: tasks.clone(), is_final, ..request(set, transfer, name) };
             let found = self.client(transfer.from).prepare_volume_move(request).await;
-            let found = found.map_err(|status| CallError(transfer.from, status))?.into_inner().volumes.pop();
+            let found = found.map_err(|status| CallError(transfer.from, status))?.into_inner();
             // Ignore the name in the response, so that a node cannot create other volumes on the target.
-            volumes.extend(found.map(|volume| VolumeInfo { name: name.clone(), ..volume }));
+            volumes.push(VolumeInfo { name: name.clone(), ..found });
         }
         let total = volumes.iter().fold(1, |total: u64, volume| total.saturating_add(volume.size));
-        let (finished, compared) = (AtomicU64::new(0), AtomicU64::new(0));
+        let (finished, compared) = (AtomicU64::new(0), &progress.compared);
         let copy_all = async {
             for volume in volumes {
                 let request = VolumeRequest { volume: Some(volume), ..request(set, transfer, "") };
-                self.relay(transfer, request, &compared).await?;
+                self.relay(transfer, request, progress).await?;
                 finished.fetch_add(compared.swap(0, Ordering::Relaxed), Ordering::Relaxed);
             }
             Ok(())
@@ -207,7 +239,7 @@ impl VolumeMover {
         &self,
         transfer: &VolumeMove,
         request: VolumeRequest,
-        compared: &AtomicU64,
+        progress: &Progress,
     ) -> Result<(), CallError> {
         let input = || {
             let (sender, receiver) = mpsc::channel(RELAY_MESSAGES);
@@ -223,9 +255,8 @@ impl VolumeMover {
             self.client(transfer.from).send_volume(signatures).await.map_err(at_source)?.into_inner();
         // Keep both inputs open until the end. A node would report a closed input as its own error, which would hide the
         // other node's error or turn a lost connection into a rejection.
-        let signatures =
-            async { forward(from_target, &to_source, &AtomicU64::new(0)).await.map_err(at_target) };
-        let changes = async { forward(from_source, &to_target, compared).await.map_err(at_source) };
+        let signatures = async { forward(from_target, &to_source, progress).await.map_err(at_target) };
+        let changes = async { forward(from_source, &to_target, progress).await.map_err(at_source) };
         tokio::try_join!(signatures, changes).map(drop)
     }
 
@@ -283,7 +314,7 @@ fn request(set: &VolumeSet, transfer: &VolumeMove, name: &str) -> VolumeRequest 
 async fn forward(
     mut from: Streaming<VolumeMessage>,
     to: &mpsc::Sender<VolumeMessage>,
-    compared: &AtomicU64,
+    progress: &Progress,
 ) -> Result<(), Status> {
     loop {
         let message =
@@ -291,7 +322,8 @@ async fn forward(
         if message.end {
             return Ok(());
         }
-        compared.store(message.compared, Ordering::Relaxed);
+        progress.compared.fetch_max(message.compared, Ordering::Relaxed);
+        progress.relayed.notify_one();
         // If the receiver has stopped, its own response stream reports why.
         drop(to.send(VolumeMessage { data: message.data, ..VolumeMessage::default() }).await);
     }

@@ -4,7 +4,7 @@ use crate::id::{Entropy, NodeId, VolumeSetId};
 use crate::object::VolumeSet;
 use crate::refusal::Refusal;
 use crate::schedule::{is_suitable, takes_tasks};
-use crate::store::{Store, Transaction, Write};
+use crate::store::{Expect, Key, Store, Transaction, Write};
 use crate::time::Timestamp;
 
 /// Returns the set that has the volume `name` on `node`, or a new set that has only that volume.
@@ -19,15 +19,30 @@ fn put(store: &Store, set: VolumeSet, now: Timestamp) -> Transaction {
     Transaction { at: now, writes: vec![write(set.into())] }
 }
 
-/// Records that `node` has a volume called `name`, so that a new service that mounts the volume starts there.
+/// Records that `node` has a restored volume called `name`, so that a new service that mounts the volume starts there.
+/// The volume also gets the users of the sets on other nodes for which `may_have_copy` returns `false`.
 pub fn record_volume(
     store: &Store,
     name: &str,
     node: NodeId,
+    may_have_copy: impl Fn(NodeId) -> bool,
     now: Timestamp,
     entropy: &mut dyn Entropy,
 ) -> Transaction {
-    put(store, set_of(store, name, node, entropy), now)
+    let (mut set, mut writes) = (set_of(store, name, node, entropy), Vec::new());
+    for old in store.volume_sets_named(name).filter(|old| old.node != node && !may_have_copy(old.node)) {
+        set.users.extend(old.users.iter().cloned());
+        let mut rest = VolumeSet::clone(old);
+        rest.names.remove(name);
+        writes.push(if rest.names.is_empty() {
+            Write::Delete { key: Key::VolumeSet(old.id), expect: Expect::Version(old.meta.version) }
+        } else {
+            Write::update(rest.into())
+        });
+    }
+    let mut transaction = put(store, set, now);
+    transaction.writes.extend(writes);
+    transaction
 }
 
 /// Starts to move the volume `name` between two nodes, together with its task and that task's other volumes. Returns

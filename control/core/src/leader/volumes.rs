@@ -252,12 +252,12 @@ fn obstacle(store: &Store, set: &VolumeSet, transfer: &VolumeMove) -> Option<Str
     if let Some(node) = [transfer.from, transfer.to].into_iter().find(|node| is_down(store, *node)) {
         return Some(format!("node {} is down", store.hostname(node)));
     }
-    if transfer.phase == MovePhase::Syncing {
-        return None;
-    }
     let target = store.hostname(transfer.to);
     if store.node(transfer.to).is_some_and(|node| node.spec.availability != Availability::Active) {
         return Some(format!("node {target} no longer accepts tasks"));
+    }
+    if transfer.phase == MovePhase::Syncing {
+        return None;
     }
     let is_successor =
         |task: &&Arc<Task>| task.meta.created_version > transfer.started && set.is_mounted_by(task);

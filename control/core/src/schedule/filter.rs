@@ -9,9 +9,9 @@ use std::fmt;
 use super::generic;
 use super::load::{NodeLoad, NodeLoads, takes_tasks};
 use crate::image::architecture;
-use crate::object::{AllocatedPort, Node, NodeState, Task};
+use crate::object::{AllocatedPort, Node, Task};
 use crate::runtime_support::{Feature, missing_feature};
-use crate::spec::{Availability, Placement, Platform, TaskSpec};
+use crate::spec::{Placement, Platform, TaskSpec};
 
 /// A scheduling filter. The variants are in evaluation order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,10 +60,7 @@ pub(super) fn failed_filter(node: &Node, load: &NodeLoad, task: &Task) -> Option
         load.holds_port(key) || node.description.listening.contains(&key)
     };
     let limit = placement.max_replicas_per_node;
-    // A task keeps running on a drained node until its volumes have moved, even if it has to be restarted.
-    let has_volumes_here = task.slot > 0 && task.node == Some(node.id) && !task.volumes.is_empty();
-    let is_draining = node.status.state == NodeState::Ready && node.spec.availability == Availability::Drain;
-    if !(takes_tasks(node) || (has_volumes_here && is_draining)) {
+    if !takes_tasks(node) {
         Some(Filter::Ready)
     } else if !has_resources(node, load, task) {
         Some(Filter::Resources)

@@ -25,7 +25,8 @@ use std::sync::Arc;
 
 use crate::draft::{Draft, with_state};
 use crate::id::{NodeId, TaskId};
-use crate::object::{Task, TaskState};
+use crate::object::{Node, Task, TaskState};
+use crate::spec::Availability;
 use crate::store::{Change, Delta, Store};
 use candidates::Candidates;
 use failures::Failures;
@@ -73,12 +74,14 @@ impl Scheduler {
                 }
                 self.set_task(task.id, new.as_ref());
             }
+            Change::VolumeSet(Delta { new, .. }) => {
+                new.iter().for_each(|set| self.pending.requeue_bound(set.node))
+            }
             Change::Cluster(_)
             | Change::Network(_)
             | Change::Service(_)
             | Change::Secret(_)
-            | Change::Config(_)
-            | Change::VolumeSet(_) => {}
+            | Change::Config(_) => {}
         }
     }
 
@@ -148,7 +151,10 @@ impl Scheduler {
         let outgoing = self.exclude_outgoing(draft, &task);
         let host = task.node.and_then(|node| self.loads.get(node));
         let mut why = Explanation::default();
-        let failed_filter = host.map(|(node, load)| filter::failed_filter(node, load, &task));
+        let failed_filter = host.map(|(node, load)| match waive_for_volumes(draft.store(), node, &task) {
+            Some((node, task)) => filter::failed_filter(&node, load, &task),
+            None => filter::failed_filter(node, load, &task),
+        });
         self.restore_outgoing(&outgoing);
         if let (Some(node), Some(None)) = (task.node, failed_filter) {
             self.assign(draft, &task, node, "scheduler confirmed task can run on preassigned node");
@@ -234,6 +240,20 @@ impl Scheduler {
         draft.put_task(task);
         self.set_task(id, draft.store().task(id));
     }
+}
+
+/// Returns copies of `node` and `task` without the restrictions that do not apply, because the task's volumes cannot
+/// leave the node yet. A drain never applies. A pause and the constraints do not apply after a move has failed.
+fn waive_for_volumes(store: &Store, node: &Node, task: &Task) -> Option<(Node, Task)> {
+    let has_failed = store.volumes_of(task).filter(|set| set.node == node.id)?.error.is_some();
+    let (mut node, mut task) = (node.clone(), task.clone());
+    if has_failed || node.spec.availability == Availability::Drain {
+        node.spec.availability = Availability::Active;
+    }
+    if has_failed {
+        Arc::make_mut(&mut task.spec).placement.constraints.clear();
+    }
+    Some((node, task))
 }
 
 /// Sets the task's error to `why`. Writes nothing if the task already has that error.

@@ -201,6 +201,11 @@ impl PendingTasks {
         self.preassigned.requeue(node);
     }
 
+    /// Queues the pending tasks that are bound to `node` for another attempt.
+    pub(super) fn requeue_bound(&mut self, node: NodeId) {
+        self.preassigned.requeue(node);
+    }
+
     fn of_service(&self, service: ServiceId) -> impl Iterator<Item = &GroupKey> {
         let first = GroupKey { service, spec_version: 0, ports: Vec::new() };
         self.groups.range(first..).map(|(key, _)| key).take_while(move |key| key.service == service)

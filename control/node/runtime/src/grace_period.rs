@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::RuntimeError;
 use crate::mutex::locked;
-use crate::native::task_dir::{missing_if_corrupt, read, write};
+use crate::state_file::{missing_if_corrupt, read, write};
 
 /// The stop grace period of one task.
 #[derive(Debug, Default)]

@@ -38,6 +38,7 @@ pub mod native;
 pub mod netns;
 mod runtime;
 pub mod sockets;
+mod state_file;
 mod syscalls;
 pub mod task;
 mod task_table;

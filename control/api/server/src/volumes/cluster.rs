@@ -65,6 +65,13 @@ impl Inventory {
         }
         inventory
     }
+
+    /// Returns the nodes that have a volume `name` that is not a stale copy.
+    fn current(&self, name: &str) -> impl Iterator<Item = NodeId> {
+        let is_current =
+            move |volume: &VolumeInfo| volume.name == name && !volume.labels.contains_key(STALE_LABEL);
+        self.volumes.iter().filter(move |(_, volume)| is_current(volume)).map(|(node, _)| *node)
+    }
 }
 
 /// Returns the node of the volume `name`. The query parameter `parameter` names the node. Without it, exactly one node
@@ -79,14 +86,13 @@ async fn locate(
     if !params.text(parameter).is_empty() {
         return Ok(Some(store.find_node(params.text(parameter)).map_err(Refusal::from)?.id));
     }
-    let Inventory { volumes, failures } = Inventory::read(api, store).await;
-    let current =
-        volumes.iter().filter(|(_, volume)| volume.name == name && !volume.labels.contains_key(STALE_LABEL));
+    let inventory = Inventory::read(api, store).await;
+    let failures = &inventory.failures;
     // The store knows the volumes of unreachable nodes, and the source of a move in its last steps.
     let recorded = store.volume_sets_named(name);
     let recorded =
         recorded.filter(|set| set.transfer.is_some() || failures.iter().any(|(node, _)| *node == set.node));
-    let mut nodes: Vec<_> = current.map(|(node, _)| *node).chain(recorded.map(|set| set.node)).collect();
+    let mut nodes: Vec<_> = inventory.current(name).chain(recorded.map(|set| set.node)).collect();
     nodes.sort_unstable();
     nodes.dedup();
     if nodes.len() > 1 {
@@ -147,7 +153,7 @@ fn show(store: &Store, node: NodeId, mut volume: VolumeInfo) -> ClusterVolume {
     }
 }
 
-/// Handles `POST /mesh/v1/volumes/NAME/move`.
+/// Handles `POST /mesh/v1/volumes/{name}/move`.
 ///
 /// Starts to move a volume and its task to the node `to`, and returns a `VolumeMoveStatus`. The parameter `from` selects
 /// the source if several nodes have a volume of that name.
@@ -172,7 +178,7 @@ pub async fn start_move(
     move_status(State(api), Path(id.to_string())).await
 }
 
-/// Handles `GET /mesh/v1/volume-moves/ID`.
+/// Handles `GET /mesh/v1/volume-moves/{id}`.
 ///
 /// Returns the `VolumeMoveStatus` of a move that was started earlier.
 pub async fn move_status(State(api): State<Api>, Path(id): Path) -> Result<Json<VolumeMoveStatus>, ApiError> {
@@ -191,7 +197,7 @@ pub async fn move_status(State(api): State<Api>, Path(id): Path) -> Result<Json<
     }))
 }
 
-/// Handles `GET /mesh/v1/volumes/NAME/archive`.
+/// Handles `GET /mesh/v1/volumes/{name}/archive`.
 ///
 /// Returns a tar archive of a volume. The parameter `node` selects a copy, which may also be a stale one.
 pub async fn backup(State(api): State<Api>, Path(name): Path, params: Params) -> Result<Response, ApiError> {
@@ -208,7 +214,7 @@ pub async fn backup(State(api): State<Api>, Path(name): Path, params: Params) ->
     Ok(([(CONTENT_TYPE, "application/x-tar")], Body::from_stream(data)).into_response())
 }
 
-/// Handles `PUT /mesh/v1/volumes/NAME/archive`.
+/// Handles `PUT /mesh/v1/volumes/{name}/archive`.
 ///
 /// Replaces the contents of a volume with the tar archive in the body, and returns a `VolumeRestored`. The parameter
 /// `node` selects the node, and is required for a new volume. A volume that has data or is in use needs `force`.
@@ -236,13 +242,23 @@ pub async fn restore(
                 "no reachable node has a current copy of volume {name}; select a node with --node"
             ))
         })?;
+        // A move whose current copy is unreachable cannot finish. Its other copy may then be all that is left.
+        let is_moving =
+            |set: &VolumeSet| set.transfer.is_some() && check_node_is_up(&store, set.node).is_ok();
+        if store.volume_sets_named(&name).any(|set| is_moving(set)) {
+            return Err(conflict(format!("volume {name} is being moved; try again when the move has ended")));
+        }
         let request = Some(VolumeRequest { overwrite: params.flag("force"), ..request(&name) });
         let first = stream::iter([VolumeMessage { request, ..VolumeMessage::default() }]);
         let upload = first.chain(tokio_stream::wrappers::ReceiverStream::new(upload));
         let stopped =
             client(&api, &store, node, Duration::MAX)?.restore_volume(upload).await?.into_inner().stopped;
+        let inventory = Inventory::read(&api, &store).await;
+        let may_have_copy = |node| {
+            inventory.current(&name).chain(inventory.failures.iter().map(|it| it.0)).any(|it| it == node)
+        };
         commit(replicated.as_ref(), |store, entropy| {
-            Ok(((), record_volume(store, &name, node, now(), entropy)))
+            Ok(((), record_volume(store, &name, node, may_have_copy, now(), entropy)))
         })
         .await?;
         Ok(Json(VolumeRestored { node: store.hostname(node), stopped }))

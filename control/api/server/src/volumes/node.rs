@@ -85,10 +85,11 @@ pub async fn list(api: &Api) -> Result<VolumeList, ApiError> {
     Ok(VolumeList { volumes: volumes.into_iter().map(|volume| info(volume.spec, 0)).collect() })
 }
 
-pub async fn prepare_move(api: &Api, request: &VolumeRequest) -> Result<VolumeList, ApiError> {
+pub async fn prepare_move(api: &Api, request: &VolumeRequest) -> Result<VolumeInfo, ApiError> {
     let tasks: Vec<_> = request.tasks.iter().filter_map(|task| task.parse().ok()).collect();
-    let found = volume(api, request)?.prepare_source(&move_id(request), &tasks, request.is_final).await?;
-    Ok(VolumeList { volumes: found.into_iter().map(|(spec, size)| info(spec, size)).collect() })
+    let (spec, size) =
+        volume(api, request)?.prepare_source(&move_id(request), &tasks, request.is_final).await?;
+    Ok(info(spec, size))
 }
 
 pub async fn send(

@@ -191,7 +191,8 @@ fn recreated_service_finds_its_volume_and_waits_for_old_task() {
 fn new_service_starts_on_node_to_which_unused_volume_was_moved() {
     for to in [2, 3].map(NodeId::from_bits) {
         let (mut cluster, from) = (VirtualCluster::new(3, 7), NodeId::from_bits(1));
-        let recorded = record_volume(&cluster.store, "data-1", from, cluster.now, &mut cluster.entropy);
+        let recorded =
+            record_volume(&cluster.store, "data-1", from, |_| true, cluster.now, &mut cluster.entropy);
         cluster.commit(&recorded).unwrap();
         let (_, moved) =
             move_volume(&cluster.store, "data-1", (from, to), cluster.now, &mut cluster.entropy).unwrap();
@@ -203,4 +204,29 @@ fn new_service_starts_on_node_to_which_unused_volume_was_moved() {
         complete_moves(&mut cluster);
         assert_eq!(assert_runs_with_data(&cluster, service), to);
     }
+}
+
+#[test]
+fn task_returns_to_excluded_node_if_move_fails() {
+    let (mut cluster, service, home) = on_crowded_node(with_volume(1));
+    let constraints = vec![format!("node.id != {home}").parse().unwrap()];
+    cluster.update_service(service, |spec| spec.task.placement.constraints = constraints).unwrap();
+    advance_to(&mut cluster, Some(MovePhase::Syncing));
+    let failed = set(&cluster).abandoned(Some("no space".to_owned()));
+    put(&mut cluster, failed);
+    complete_moves(&mut cluster);
+    assert_eq!(assert_runs_with_data(&cluster, service), home);
+}
+
+#[test]
+fn service_follows_deleted_volume_that_was_restored_on_another_node() {
+    let (mut cluster, service, home) = on_crowded_node(with_volume(1));
+    cluster.scale_service(service, 0).unwrap();
+    cluster.run_for(secs(10));
+    let other = cluster.store.nodes().map(|node| node.id).find(|node| *node != home).unwrap();
+    let restored = record_volume(&cluster.store, "data", other, |_| false, cluster.now, &mut cluster.entropy);
+    cluster.commit(&restored).unwrap();
+    cluster.scale_service(service, 1).unwrap();
+    cluster.run_for(secs(10));
+    assert_eq!(assert_runs_with_data(&cluster, service), other);
 }

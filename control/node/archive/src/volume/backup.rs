@@ -3,6 +3,7 @@
 //! Holes use the old GNU sparse format, and extended attributes use PAX records with the prefix `SCHILY.xattr.`. Tar
 //! cannot store sockets, and modification times are rounded down to whole seconds.
 
+use std::cell::RefCell;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::ops::Range;
@@ -21,6 +22,11 @@ const XATTR_PREFIX: &str = "SCHILY.xattr.";
 
 /// Size in bytes to which tar pads the data of a file.
 const TAR_BLOCK: u64 = 512;
+
+const HEADER_SIZE: usize = size_of::<Header>();
+
+/// Maximum size in bytes of one entry's headers, which are held in memory. It allows for 2.7 million extents.
+const HEADERS_MAX: usize = 64 << 20;
 
 /// A page of zeros. Such a page of a sparse file is restored as a hole.
 const ZEROS: [u8; 4096] = [0; 4096];
@@ -118,11 +124,18 @@ fn fill_map(slots: &mut [GnuSparseHeader], extents: &mut impl Iterator<Item = Ra
 ///
 /// Fails if the archive is truncated or malformed, if a path leads out of `top`, or if a file cannot be written.
 pub fn read_tar(top: &Path, from: impl Read) -> io::Result<()> {
-    let (mut writer, mut archive) = (Writer::open(top)?, Archive::new(Unterminated(from)));
-    let mut buffer = Vec::new();
-    for stored in archive.entries()? {
-        let mut stored = stored?;
-        let Some(entry) = read_entry(&mut stored)? else { continue };
+    let headers = RefCell::new(None);
+    let (mut writer, mut archive) =
+        (Writer::open(top)?, Archive::new(ArchiveInput { from, headers: &headers }));
+    let (mut entries, mut buffer) = (archive.entries()?, Vec::new());
+    loop {
+        headers.replace(Some(Vec::new()));
+        let Some(mut stored) = entries.next().transpose()? else { break };
+        let xattrs = read_xattrs(&headers.take().unwrap_or_default())?;
+        let Some(entry) = read_entry(&stored, xattrs)? else {
+            io::copy(&mut stored, &mut io::sink())?;
+            continue;
+        };
         let size = if let EntryKind::File(size) = entry.kind { size } else { 0 };
         writer.put(entry, false)?;
         let (is_sparse, mut offset) = (stored.header().entry_type() == EntryType::GNUSparse, 0);
@@ -136,23 +149,17 @@ pub fn read_tar(top: &Path, from: impl Read) -> io::Result<()> {
             offset += buffer.len() as u64;
         }
     }
-    io::copy(&mut archive.into_inner().0, &mut io::sink())?;
+    io::copy(&mut archive.into_inner().from, &mut io::sink())?;
     writer.finish()
 }
 
 /// Returns the metadata of a tar entry, or `None` if the entry is not a file.
-fn read_entry(stored: &mut tar::Entry<'_, impl Read>) -> io::Result<Option<Entry>> {
+fn read_entry(
+    stored: &tar::Entry<'_, impl Read>,
+    xattrs: Vec<(ByteVec, ByteVec)>,
+) -> io::Result<Option<Entry>> {
     if stored.header().entry_type() == EntryType::XGlobalHeader {
         return Ok(None);
-    }
-    let mut xattrs = Vec::new();
-    for record in stored.pax_extensions()?.into_iter().flatten() {
-        let record = record?;
-        if record.key_bytes().starts_with(b"GNU.sparse.") {
-            return Err(invalid("PAX sparse files are not supported; create the archive without --sparse"));
-        }
-        let name = record.key_bytes().strip_prefix(XATTR_PREFIX.as_bytes());
-        xattrs.extend(name.map(|name| (name.to_vec().into(), record.value_bytes().to_vec().into())));
     }
     let header = stored.header();
     let target = || stored.link_name_bytes().ok_or_else(|| invalid("a link has no target"));
@@ -190,14 +197,66 @@ fn relative(path: &[u8]) -> ByteVec {
     as_bytes(&parts.collect::<PathBuf>())
 }
 
-/// A reader that fails at the end of its input. A complete archive has an end marker, at which reading stops earlier.
-struct Unterminated<R>(R);
-
-impl<R: Read> Read for Unterminated<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        match self.0.read(buffer)? {
-            0 if !buffer.is_empty() => Err(invalid("the archive is truncated")),
-            length => Ok(length),
+/// Returns the extended attributes in the raw `headers` of an entry, which may start with the previous entry's padding.
+///
+/// The tar crate splits PAX records at newlines, so it cannot read a binary value such as an ACL.
+fn read_xattrs(headers: &[u8]) -> io::Result<Vec<(ByteVec, ByteVec)>> {
+    let (mut rest, mut xattrs) = (&headers[headers.len() % HEADER_SIZE..], Vec::new());
+    while let Some((header, after)) = rest.split_at_checked(HEADER_SIZE) {
+        let header = Header::from_byte_slice(header);
+        if !matches!(
+            header.entry_type(),
+            EntryType::XHeader | EntryType::GNULongName | EntryType::GNULongLink
+        ) {
+            break;
         }
+        let size = usize::try_from(header.entry_size()?).unwrap_or(usize::MAX).min(after.len());
+        let mut records = if header.entry_type() == EntryType::XHeader { &after[..size] } else { &[] };
+        while !records.is_empty() {
+            let (key, value) = take_record(&mut records).ok_or_else(|| invalid("malformed PAX record"))?;
+            if key.starts_with(b"GNU.sparse.") {
+                return Err(invalid(
+                    "PAX sparse files are not supported; create the archive without --sparse",
+                ));
+            }
+            xattrs.extend(
+                key.strip_prefix(XATTR_PREFIX.as_bytes())
+                    .map(|name| (name.to_vec().into(), value.to_vec().into())),
+            );
+        }
+        rest = after.get(size.next_multiple_of(HEADER_SIZE)..).unwrap_or_default();
+    }
+    Ok(xattrs)
+}
+
+/// Removes the first PAX record, `LENGTH KEY=VALUE\n`, and returns its key and value.
+fn take_record<'a>(records: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
+    let digits = records.iter().position(|byte| *byte == b' ')?;
+    let record = records.split_off(..str::from_utf8(&records[..digits]).ok()?.parse::<usize>().ok()?)?;
+    let pair = record.get(digits + 1..)?.strip_suffix(b"\n")?;
+    let (key, value) = pair.split_at(pair.iter().position(|byte| *byte == b'=')?);
+    Some((key, &value[1..]))
+}
+
+/// The input of an archive. It fails at its end, because a complete archive has an end marker at which reading stops.
+struct ArchiveInput<'a, R> {
+    from: R,
+    /// A buffer that receives a copy of the input while the headers of an entry are being read.
+    headers: &'a RefCell<Option<Vec<u8>>>,
+}
+
+impl<R: Read> Read for ArchiveInput<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.from.read(buffer)?;
+        if length == 0 && !buffer.is_empty() {
+            return Err(invalid("the archive is truncated"));
+        }
+        if let Some(headers) = &mut *self.headers.borrow_mut() {
+            headers.extend(&buffer[..length]);
+            if headers.len() > HEADERS_MAX {
+                return Err(invalid("the headers of an entry are too large"));
+            }
+        }
+        Ok(length)
     }
 }

@@ -23,6 +23,9 @@ const BLOCK_SIZE: u64 = 64 << 10;
 /// Maximum size in bytes of an extended attribute's value, and of the list of their names (xattr(7)).
 const XATTR_MAX: usize = 64 << 10;
 
+/// Maximum length of a path in bytes. A longer path could be read, but not be written again with openat2(2).
+const PATH_MAX: usize = 4000;
+
 type Visit<'a> = dyn FnMut(Entry, Option<&File>) -> io::Result<()> + 'a;
 
 /// Calls `visit` for each entry of the tree at `top`, in the order of their paths. A regular file is passed open. Skips
@@ -42,6 +45,12 @@ struct Walker<'a, 'v> {
 
 impl Walker<'_, '_> {
     fn visit(&mut self, parent: &OwnedFd, name: &OsStr, path: &Path) -> io::Result<()> {
+        if path.as_os_str().len() > PATH_MAX {
+            return Err(with_path(
+                path,
+                &io::Error::other(format!("the path is longer than {PATH_MAX} bytes")),
+            ));
+        }
         let (entry, opened) = match self.read(&path_in(parent, name), path) {
             Err(error) if is_gone(&error) => return Ok(()),
             read => read.map_err(|error| with_path(path, &error))?,
@@ -123,11 +132,11 @@ impl Walker<'_, '_> {
 
 /// Returns the names of the extended attributes that are copied. Does not follow a symlink.
 pub fn xattr_names(at: &Path) -> io::Result<Vec<Vec<u8>>> {
-    if matches!(llistxattr(at, &mut [0_u8; 0][..]), Ok(0) | Err(Errno::NOTSUP)) {
-        return Ok(Vec::new());
-    }
     let mut list = vec![0_u8; XATTR_MAX];
-    let length = llistxattr(at, &mut list[..])?;
+    let length = match llistxattr(at, &mut list[..]) {
+        Err(Errno::NOTSUP) => 0,
+        listed => listed?,
+    };
     let names = list[..length].split(|byte| *byte == 0);
     Ok(names.filter(|name| !name.is_empty() && *name != SELINUX_LABEL).map(<[u8]>::to_vec).collect())
 }

@@ -30,7 +30,7 @@ fn sample() -> TempDir {
         sparse.write_all_at(&[7; 4096], megabyte << 20).unwrap();
     }
     for (path, name) in [("setuid", "user.a"), ("a", "user.b"), ("escape", "trusted.c")] {
-        lsetxattr(dir.path().join(path), name, b"\0\xffvalue", XattrFlags::empty()).unwrap();
+        lsetxattr(dir.path().join(path), name, b"\0\xff\nvalue", XattrFlags::empty()).unwrap();
     }
     dir
 }

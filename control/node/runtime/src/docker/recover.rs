@@ -13,8 +13,8 @@ use super::task_dir::{TaskDir, TaskRecord};
 use super::{Inner, exit_watcher, release};
 use crate::error::RuntimeError;
 use crate::native::mounts::renew_api_socket;
-use crate::native::task_dir::missing_if_corrupt;
 use crate::netns;
+use crate::state_file::missing_if_corrupt;
 use crate::task::RunState;
 
 /// Maximum time to wait at startup for the exit status of a task that exited while no daemon was running.

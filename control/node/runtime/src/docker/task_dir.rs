@@ -15,7 +15,7 @@ use crate::error::RuntimeError;
 use crate::files::{create_owned, create_private_dir, modified_time, remove_dir_all, remove_file};
 use crate::native::process::ProcessIdentity;
 use crate::native::provisioner::etc_files;
-use crate::native::task_dir::{read_versioned, write};
+use crate::state_file::{read_versioned, write};
 use crate::task::{Image, PreparedTask, RunTimes, TaskLaunch};
 use crate::task_table::Record;
 

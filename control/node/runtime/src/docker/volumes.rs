@@ -58,12 +58,12 @@ impl DockerVolumes {
         let created = created.and_then(|time| u64::try_from(time.as_nanosecond()).ok());
         Some(Volume {
             users: users.remove(&found.name).unwrap_or_default(),
-            spec: self.marks.label(VolumeSpec {
+            spec: VolumeSpec {
+                labels: self.marks.label(&name, found.labels.into_iter().collect()),
                 name,
                 driver: found.driver,
                 driver_options: found.options.into_iter().collect(),
-                labels: found.labels.into_iter().collect(),
-            }),
+            },
             created_at: created.map_or(Timestamp::ZERO, Timestamp),
             mountpoint: found.mountpoint.into(),
         })

@@ -15,7 +15,7 @@ use super::cgroup::Cgroups;
 use super::image::ImageStore;
 use super::log_store::{LogStore, part_bytes};
 use super::mounts::{self, TaskMount, TaskSource};
-use super::task_dir::{FORMAT, OciSettings, TaskDir, TaskRecord, missing_if_corrupt};
+use super::task_dir::{FORMAT, OciSettings, TaskDir, TaskRecord};
 use super::volumes::VolumeStore;
 use super::{clock, init, oci};
 use crate::error::RuntimeError;
@@ -23,6 +23,7 @@ use crate::files::{create_private_dir, random_id, remove_dir_all};
 use crate::health::HealthCheck;
 use crate::logs::Forwarder;
 use crate::netns;
+use crate::state_file::missing_if_corrupt;
 use crate::task::{PreparedTask, SIGNAL_MAX, TaskLaunch};
 use crate::task_table::KILL_TIMEOUT;
 

@@ -8,9 +8,10 @@ use super::exit_watcher::end_without_shim;
 use super::mounts::renew_api_socket;
 use super::process::ProcessIdentity;
 use super::provisioner::Provisioner;
-use super::task_dir::{Exit, TaskRecord, missing_if_corrupt};
+use super::task_dir::{Exit, TaskRecord};
 use crate::error::RuntimeError;
 use crate::netns;
+use crate::state_file::missing_if_corrupt;
 use crate::task::RunState;
 
 /// The state in which a task was found at startup.

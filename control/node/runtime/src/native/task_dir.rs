@@ -4,13 +4,11 @@
 //! the shim. The shim then records its own process identity, the task's main process and the exit status. A restarted
 //! daemon recovers the task from these files, which are all written atomically.
 
-use std::fs::{self, OpenOptions};
-use std::io::{self, Seek, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use mesh_core::time::Timestamp;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::cgroup::TaskCgroup;
@@ -19,6 +17,7 @@ use super::mounts::TaskMount;
 use super::process::ProcessIdentity;
 use crate::error::{RuntimeError, StartFailure};
 use crate::files::{modified_time, remove_file};
+use crate::state_file::{overwrite, read, read_versioned, write, write_via};
 use crate::task::{PreparedTask, RunTimes, TaskLaunch};
 use crate::task_table::Record;
 
@@ -201,79 +200,6 @@ impl TaskDir {
         remove_file(&self.file("init.json"))?;
         remove_file(&self.file("shim.json"))
     }
-}
-
-/// Overwrites a file in place, so that its existing blocks are reused on a full file system.
-fn overwrite(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
-    file.write_all(bytes)?;
-    let end = file.stream_position()?;
-    file.set_len(end)
-}
-
-/// Reads a JSON state file. Returns `None` if it does not exist, and fails with `Corrupt` if it cannot be parsed.
-pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, RuntimeError> {
-    let bytes = match fs::read(path) {
-        Ok(bytes) => bytes,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(RuntimeError::io("read", path)(error)),
-    };
-    let damaged =
-        |error: serde_json::Error| RuntimeError::Corrupt { path: path.to_owned(), reason: error.to_string() };
-    serde_json::from_slice(&bytes).map(Some).map_err(damaged)
-}
-
-/// Reads a JSON file like [`read`], and fails with `Format` unless its `format` field is `expected`.
-pub fn read_versioned<T: DeserializeOwned>(path: &Path, expected: u32) -> Result<Option<T>, RuntimeError> {
-    #[derive(Deserialize)]
-    struct Version {
-        format: u32,
-    }
-    match read(path)? {
-        Some(Version { format: found }) if found != expected => {
-            Err(RuntimeError::Format { path: path.to_owned(), found, expected })
-        }
-        _ => read(path),
-    }
-}
-
-/// Logs a corrupt state file and treats it as missing. `consequence` describes what happens without the file.
-pub fn missing_if_corrupt<T>(
-    read: Result<Option<T>, RuntimeError>,
-    consequence: &str,
-) -> Result<Option<T>, RuntimeError> {
-    match read {
-        Err(RuntimeError::Corrupt { path, reason }) => {
-            tracing::error!(path = %path.display(), reason, "a task's state file is corrupt; {consequence}");
-            Ok(None)
-        }
-        read => read,
-    }
-}
-
-/// Writes a JSON state file atomically, without syncing it to disk.
-pub fn write<T: Serialize>(path: &Path, value: &T) -> Result<(), RuntimeError> {
-    write_via(&path.with_extension(format!("{}.new", std::process::id())), path, value)
-}
-
-/// Writes a JSON state file atomically and syncs it, so that it survives a power failure.
-pub fn write_durable<T: Serialize>(path: &Path, value: &T) -> Result<(), RuntimeError> {
-    let temp_path = path.with_extension("whole");
-    write(&temp_path, value)?;
-    let sync = |path: &Path| fs::File::open(path)?.sync_all();
-    let kept = sync(&temp_path)
-        .and_then(|()| fs::rename(&temp_path, path))
-        .and_then(|()| path.parent().map_or(Ok(()), sync));
-    kept.map_err(RuntimeError::io("write", path))
-}
-
-/// Writes `value` as JSON to `temp_path`, which may already exist, and renames `temp_path` to `path`.
-fn write_via<T: Serialize>(temp_path: &Path, path: &Path, value: &T) -> Result<(), RuntimeError> {
-    let written = serde_json::to_vec(value)
-        .map_err(io::Error::from)
-        .and_then(|bytes| overwrite(temp_path, &bytes))
-        .and_then(|()| fs::rename(temp_path, path));
-    written.map_err(RuntimeError::io("write", path))
 }
 
 #[cfg(test)]

@@ -16,10 +16,11 @@ use serde::{Deserialize, Serialize};
 
 use super::clock::now;
 use super::mounts::{Device, TaskSource, TaskVolume, check_driver, create_data_dir};
-use super::task_dir::{TaskDir, missing_if_corrupt, read, write_durable};
+use super::task_dir::TaskDir;
 use super::{NativeConfig, blocking};
 use crate::error::RuntimeError;
 use crate::files::{create_private_dir, disk_usage, remove_dir_all};
+use crate::state_file::{missing_if_corrupt, read, write_durable};
 use crate::volume::{CORRUPT_LABEL, Marks, Volume, VolumeSpec, Volumes};
 
 /// Maximum length of a directory name, in bytes.
@@ -190,7 +191,10 @@ impl VolumeStore {
         Volume {
             mountpoint: dir.join("_data"),
             users: own.map(|(_, container)| container.clone()).collect(),
-            spec: self.marks.label(record.spec),
+            spec: VolumeSpec {
+                labels: self.marks.label(&record.spec.name, record.spec.labels),
+                ..record.spec
+            },
             created_at: record.created_at,
         }
     }

@@ -5,13 +5,12 @@
 
 use std::path::{Path, PathBuf};
 
-use mesh_core::spec::MountSource;
+use mesh_core::spec::{Labels, MountSource};
 use serde::{Deserialize, Serialize};
 
-use super::VolumeSpec;
 use crate::error::RuntimeError;
 use crate::files::{create_private_dir, remove_file};
-use crate::native::task_dir::{read, write_durable};
+use crate::state_file::{read, write_durable};
 use crate::task::TaskLaunch;
 
 /// Internal label that marks a volume from which no task may start. The value is `moving` during a move, and `stale` for
@@ -64,13 +63,12 @@ impl Marks {
         std::fs::File::open(&self.0).and_then(|dir| dir.sync_all()).map_err(RuntimeError::io("sync", &self.0))
     }
 
-    /// Returns `spec` with [`STALE_LABEL`] if the volume is marked.
-    pub(crate) fn label(&self, mut spec: VolumeSpec) -> VolumeSpec {
-        if let Some(mark) = self.get(&spec.name) {
-            let state = if mark.attempt.is_some() { "moving" } else { "stale" };
-            spec.labels.insert(STALE_LABEL.to_owned(), state.to_owned());
-        }
-        spec
+    /// Returns a volume's `labels`, with [`STALE_LABEL`] exactly if the volume is marked.
+    pub(crate) fn label(&self, name: &str, mut labels: Labels) -> Labels {
+        labels.remove(STALE_LABEL);
+        let state = self.get(name).map(|mark| if mark.attempt.is_some() { "moving" } else { "stale" });
+        labels.extend(state.map(|state| (STALE_LABEL.to_owned(), state.to_owned())));
+        labels
     }
 
     /// Fails if the task mounts a marked volume.

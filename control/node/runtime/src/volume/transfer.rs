@@ -71,6 +71,15 @@ impl NamedVolume {
         self.find().await?.ok_or_else(|| RuntimeError::NoSuchVolume { name: self.name.clone() })
     }
 
+    async fn get_or_create(&self) -> Result<Volume, RuntimeError> {
+        match self.find().await? {
+            Some(volume) => Ok(volume),
+            None => {
+                self.volumes.create(VolumeSpec { name: self.name.clone(), ..VolumeSpec::default() }).await
+            }
+        }
+    }
+
     /// Returns the tasks that use the volume and have not exited. Fails if another container uses it.
     async fn users(&self, volume: &Volume) -> Result<Vec<ExistingTask>, RuntimeError> {
         let mut tasks = self.runtime.list().await;
@@ -106,7 +115,7 @@ impl NamedVolume {
     }
 
     /// Checks that this node can be the source of a move, and returns the volume's definition and its disk usage in
-    /// bytes. Returns `None` if the volume does not exist. `is_final` marks the volume first.
+    /// bytes. `is_final` marks the volume first. A missing volume is created, as a task would do.
     ///
     /// Fails if the volume is a stale copy, or if a container other than the `allowed` tasks uses it.
     pub async fn prepare_source(
@@ -114,8 +123,8 @@ impl NamedVolume {
         id: &MoveId,
         allowed: &[TaskId],
         is_final: bool,
-    ) -> Result<Option<(VolumeSpec, u64)>, RuntimeError> {
-        let Some(volume) = self.find().await? else { return Ok(None) };
+    ) -> Result<(VolumeSpec, u64), RuntimeError> {
+        let volume = self.get_or_create().await?;
         let (mark, lock) = (id.mark(), Self::lock(&volume).await?);
         let size = self
             .run(move |this| {
@@ -135,7 +144,7 @@ impl NamedVolume {
             return Err(self.refuse(format!("container {} uses it", other.launch.name)));
         }
         volume.spec.labels.remove(STALE_LABEL);
-        Ok(Some((volume.spec, size)))
+        Ok((volume.spec, size))
     }
 
     /// Writes the changes that make the target's copy equal to this volume. See [`write_changes`].
@@ -147,9 +156,11 @@ impl NamedVolume {
     ) -> Result<(), RuntimeError> {
         let source = self.get().await?.mountpoint;
         self.run(move |this| {
-            write_changes(&source, signatures, &mut changes, progress)
-                .and_then(|()| changes.finish())
-                .map_err(this.failed())
+            write_changes(&source, signatures, &mut changes, progress).map_err(this.failed())?;
+            if !source.exists() {
+                return Err(this.refuse("it was removed during the move"));
+            }
+            changes.finish().map_err(this.failed())
         })
         .await
     }
@@ -161,7 +172,7 @@ impl NamedVolume {
     pub async fn receive(
         self,
         id: MoveId,
-        (spec, size): (VolumeSpec, u64),
+        (mut spec, size): (VolumeSpec, u64),
         changes: Receiver,
         mut signatures: Sender,
     ) -> Result<(), RuntimeError> {
@@ -172,6 +183,7 @@ impl NamedVolume {
         } else if self.volumes.marks().get(&self.name).is_none_or(|mark| mark.set != id.set) {
             return Err(different());
         }
+        spec.labels.remove(CORRUPT_LABEL);
         let volume = self.volumes.create(spec).await?;
         let (lock, target) = (Self::lock(&volume).await?, volume.mountpoint);
         let (claimed, signed) = (target.clone(), target.clone());
@@ -249,35 +261,39 @@ impl NamedVolume {
     ///
     /// Changes nothing if the archive is invalid, or if the volume is not empty and `overwrite` is not set.
     pub async fn restore(self, archive: Receiver, overwrite: bool) -> Result<Vec<String>, RuntimeError> {
-        let existing = self.find().await?;
-        if let Some(volume) = &existing {
-            let is_empty = fs::read_dir(&volume.mountpoint).map_err(self.failed())?.next().is_none();
-            if !overwrite && (!is_empty || !self.users(volume).await?.is_empty()) {
-                return Err(self.refuse("it has data or is in use; add --force to replace its contents"));
-            }
-            self.users(volume).await?;
+        let existed = self.find().await?.is_some();
+        let volume = self.get_or_create().await?;
+        let is_used = !self.users(&volume).await?.is_empty();
+        if !overwrite {
+            self.check_unused(&volume, is_used)?;
         }
-        let volume =
-            self.volumes.create(VolumeSpec { name: self.name.clone(), ..VolumeSpec::default() }).await?;
         let (lock, other) = (Self::lock(&volume).await?, volume.mountpoint.with_file_name("_restore"));
         let staging = other.clone();
-        let exchanged = self.run(move |this| this.extract_and_exchange(archive, &staging, &volume)).await;
+        let exchanged =
+            self.run(move |this| this.extract_and_exchange(archive, &staging, &volume, overwrite)).await;
         let mut stopped = Vec::new();
         if exchanged.is_ok() {
-            // A running task still has the old directory mounted, so that directory is removed after the task stops.
+            // These tasks still have the old directory mounted, so that directory is removed after they have stopped.
             for task in self.users(&self.get().await?).await? {
-                if task.state != RunState::Prepared {
-                    self.runtime.stop(&task.launch.id).await?;
-                    stopped.push(task.launch.name);
-                }
+                self.runtime.stop(&task.launch.id).await?;
+                stopped.push(task.launch.name);
             }
         }
         blocking(move || remove_dir_all(&other)).await?;
         drop(lock);
-        if exchanged.is_err() && existing.is_none() {
+        if exchanged.is_err() && !existed {
             drop(self.volumes.remove(&self.name).await);
         }
         exchanged.map(|()| stopped)
+    }
+
+    /// Fails if a restore would replace data.
+    fn check_unused(&self, volume: &Volume, is_used: bool) -> Result<(), RuntimeError> {
+        let has_data = fs::read_dir(&volume.mountpoint).map_err(self.failed())?.next().is_some();
+        if has_data || is_used || self.volumes.marks().get(&self.name).is_some() {
+            return Err(self.refuse("it has data or is in use; add --force to replace its contents"));
+        }
+        Ok(())
     }
 
     fn extract_and_exchange(
@@ -285,20 +301,24 @@ impl NamedVolume {
         archive: Receiver,
         staging: &Path,
         volume: &Volume,
+        overwrite: bool,
     ) -> Result<(), RuntimeError> {
-        let marks = self.volumes.marks();
-        if marks.get(&self.name).is_some_and(|mark| mark.attempt.is_some()) {
-            return Err(self.refuse("it is being moved"));
-        }
         remove_dir_all(staging)?;
-        let exchange = || {
+        let extract = || {
             fs::create_dir(staging)?;
             fs::set_permissions(staging, fs::Permissions::from_mode(0o755))?;
-            read_tar(staging, archive)?;
+            read_tar(staging, archive)
+        };
+        extract().map_err(|error| self.refuse(format!("cannot extract the tar archive: {error}")))?;
+        // A task may have filled the volume during the upload.
+        if !overwrite {
+            self.check_unused(volume, false)?;
+        }
+        let exchange = || {
             renameat_with(CWD, staging, CWD, &volume.mountpoint, RenameFlags::EXCHANGE)?;
             File::open(staging.with_file_name(""))?.sync_all()
         };
-        exchange().map_err(|error| self.refuse(format!("cannot extract the tar archive: {error}")))?;
-        marks.clear(&self.name)
+        exchange().map_err(self.failed())?;
+        self.volumes.marks().clear(&self.name)
     }
 }

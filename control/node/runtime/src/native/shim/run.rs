@@ -23,7 +23,7 @@ use crate::native::bundle::devices::Devices;
 use crate::native::log_store::part_bytes;
 use crate::native::oci::{self, Target};
 use crate::native::process::{ProcessIdentity, reap};
-use crate::native::task_dir::{self, Exit, StartReport, TaskDir, TaskRecord};
+use crate::native::task_dir::{Exit, StartReport, TaskDir, TaskRecord};
 use crate::native::{bundle, init, rootfs, secret_files, user};
 use crate::syscalls;
 
@@ -142,7 +142,7 @@ fn write_bundle(record: &TaskRecord, dir: &TaskDir) -> Result<(), RuntimeError> 
     let terminal = options.tty.then_some(TerminalSize { rows: 0, columns: 0 });
     let command = ExecCommand { argv, terminal, ..ExecCommand::default() };
     let process = bundle::process::process(record, &command, &user::resolve(&root, record, None)?)?;
-    task_dir::write(
+    crate::state_file::write(
         &dir.file("config.json"),
         &bundle::config(record, process, mounts, Devices::find(options)?)?,
     )
