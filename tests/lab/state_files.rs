@@ -1,6 +1,7 @@
 //! Damages each kind of state file, follows the advice that meshd prints, and checks that the node is healthy again.
 //!
 //! [`FILES`] must list every kind of file that a healthy node has. `docs/operations/state-files.md` describes them.
+//! `stop.json` exists only while a task stops, so the runtime's `grace_period.rs` tests it.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -71,12 +72,7 @@ const FILES: &[(Subject, &str, Outcome)] = &[
     (Worker, "data/cluster/fetched-images/* data/native/logs/*/log", Harmless),
     (Worker, "data/cluster/node.json.copy data/cluster/identity/ca.crt.copy", Harmless),
     (Worker, "run/dns.log run/dns.sock.lock run/reserved-ports", Harmless),
-    (
-        Worker,
-        "run/tasks/*/config.json run/tasks/*/shim.log run/tasks/*/exit.new run/tasks/*/stop.json",
-        Harmless,
-    ),
-    (Worker, "run/tasks/*/exit.json", Repaired),
+    (Worker, "run/tasks/*/config.json run/tasks/*/shim.log run/tasks/*/exit.new", Harmless),
     (Worker, "data/node.json", Repaired),
     (Worker, "data/cluster/identity/ca.crt", Repaired),
     (Worker, "data/cluster/view", Repaired),
@@ -91,6 +87,7 @@ const FILES: &[(Subject, &str, Outcome)] = &[
     (Worker, "run/tasks/*/launch.json", TaskReplaced),
     (Worker, "run/tasks/*/shim.json", TaskReplaced),
     (Worker, "run/tasks/*/init.json", TaskReplaced),
+    (Worker, "run/tasks/*/exit.json", TaskReplaced),
     (Worker, "data/cluster/identity/node.pem", REJOIN),
     (Worker, "data/node.json data/cluster/node.json.copy", REJOIN),
     (Worker, "data/native/volumes/*/_data/** data/native/tasks/** run/tasks/*/oci/**", Unchecked),
@@ -305,6 +302,10 @@ impl<'a> Node<'a> {
         self.stop();
         if patterns == "run/dns.table" {
             self.kill_dns_server();
+        } else if patterns == "run/tasks/*/exit.json" {
+            kill(Pid::from_raw(before.pid.try_into().unwrap()), Signal::SIGKILL).unwrap();
+            let has_exited = || self.files().iter().any(|(name, _)| matches(patterns, name));
+            self.lab.wait("the shim to record the exit", || has_exited().then_some(()));
         }
         let mut files = self.files();
         files.retain(|(name, _)| matches(patterns, name));
@@ -372,7 +373,7 @@ fn worker_and_manager_recover_from_each_damaged_state_file() {
         let image = format!("{}/app:1", registry.address);
         let worker = Node { image: Some(image.clone()), ..Node::new(&lab, Worker, 4) };
         deploy(&lab);
-        // Make the worker fetch an image for a task, publish a port on the ingress network, and stop a container.
+        // Make the worker fetch an image for a task, and publish a port on the ingress network.
         let pinned = format!(
             "meshctl login -u {USER} -p {PASSWORD} {}\nmeshctl service create -d --name pinned -p 8081:80 \
              --with-registry-auth --restart-condition none --constraint node.hostname==n4 {image}",
@@ -383,11 +384,7 @@ fn worker_and_manager_recover_from_each_damaged_state_file() {
             worker.files().iter().any(|(name, _)| name.contains("fetched-images")).then_some(())
         });
         lab.must("service update -d --replicas 0 pinned");
-        worker
-            .run(&format!(
-                "meshctl image pull {image}\nmeshctl container stop $(meshctl run -d mesh/whoami:1)"
-            ))
-            .ok();
+        worker.run(&format!("meshctl image pull {image}")).ok();
         worker.recover_from_all(round);
         Node::new(&lab, Manager, 3).recover_from_all(round);
     }

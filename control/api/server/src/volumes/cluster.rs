@@ -178,7 +178,7 @@ pub async fn start_move(
     move_status(State(api), Path(id.to_string())).await
 }
 
-/// Handles `GET /mesh/v1/volume-moves/{id}`.
+/// Handles `GET /mesh/v1/volume-moves/ID`.
 ///
 /// Returns the `VolumeMoveStatus` of a move that was started earlier.
 pub async fn move_status(State(api): State<Api>, Path(id): Path) -> Result<Json<VolumeMoveStatus>, ApiError> {
