@@ -1,7 +1,7 @@
 //! Fuzz targets for the code that parses untrusted bytes. No input may cause a panic, a hang or excessive memory use.
 //!
-//! `make fuzz` runs the targets with libFuzzer, and `make test` replays the inputs in `corpus`. After fixing a crash, add
-//! its input to the target's directory there.
+//! `make fuzz` runs the targets with libFuzzer, and `make test` replays the inputs in `corpus`. After fixing a crash,
+//! add its input to the target's directory there.
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a fuzz target reports a failure")]
 
@@ -28,7 +28,8 @@ use mesh_rpc::envelope::open;
 use mesh_rpc::proto::{AgentMessage, JoinRequest, agent_message};
 use prost::Message;
 
-/// A fuzz target. It returns whether the input was accepted, which shows that a corpus reaches the code behind a parser.
+/// A fuzz target. It returns whether the input was accepted, which shows that a corpus reaches the code behind a
+/// parser.
 pub type Target = fn(&[u8]) -> bool;
 
 /// The targets, each with the name of its corpus directory.
@@ -109,7 +110,10 @@ fn dns(data: &[u8]) -> bool {
         resolver.publish(&Table { version: 1, clients, zones, ..Table::default() });
         resolver
     });
-    let has_records = |action| matches!(action, Action::Reply(reply) if reply.get(6..8).is_some_and(|count| count != [0, 0]));
+    let has_records = |action| match action {
+        Action::Reply(reply) => reply.get(6..8).is_some_and(|count| count != [0, 0]),
+        _ => false,
+    };
     [Transport::Udp, Transport::Tcp]
         .map(|transport| has_records(RESOLVER.answer(TASK.into(), transport, data)))
         .contains(&true)
@@ -146,7 +150,7 @@ fn rpc(data: &[u8]) -> bool {
     match AgentMessage::decode(data).ok().and_then(|message| message.kind) {
         Some(agent_message::Kind::Hello(hello)) => drop(open("", hello.description.as_ref()).map(join)),
         Some(agent_message::Kind::Statuses(it)) => {
-            drop(open::<Vec<(TaskId, TaskStatus)>>("", it.statuses.as_ref()))
+            drop(open::<Vec<(TaskId, TaskStatus)>>("", it.statuses.as_ref()));
         }
         _ => {}
     }

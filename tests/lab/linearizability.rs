@@ -1,8 +1,8 @@
 //! Checks that the API is linearizable while managers are partitioned, killed and paused.
 //!
-//! Each register is a config whose label holds a value. Clients read a register, or update it with the version that they
-//! last read, which is a compare-and-set. stateright's checker then searches each register's history for a sequential
-//! order. Its search is exponential, so the clients move on to a new register after a few operations.
+//! Each register is a config whose label holds a value. Clients read a register, or update it with the version that
+//! they last read, which is a compare-and-set. stateright's checker then searches each register's history for a
+//! sequential order. Its search is exponential, so the clients move on to a new register after a few operations.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

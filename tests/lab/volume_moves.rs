@@ -74,15 +74,17 @@ impl Database {
         let (lab, witness) = (Lab::with_managers(name, 5, MANAGERS), TempDir::new().unwrap());
         lab.shell(concat!(env!("CARGO_MANIFEST_DIR"), "/lab/tutorials"), "./images postgres").ok();
         let create = format!(
-            "service create --name db --constraint node.role==worker -p 5432:5432 --stop-grace-period 1m --restart-delay 1s \
-             --mount source=data,target=/data --mount type=bind,source={},target=/witness postgres:15 sh -ec",
+            "service create --name db --constraint node.role==worker -p 5432:5432 --stop-grace-period 1m \
+             --restart-delay 1s --mount source=data,target=/data \
+             --mount type=bind,source={},target=/witness postgres:15 sh -ec",
             witness.path().display()
         );
         lab.ctl(&create.split(' ').chain([START]).collect::<Vec<_>>()).ok();
         let database = Self { lab, witness, committed: Mutex::default() };
         // Seven rows fill one page of 8 KiB.
         database.query(&format!(
-            "create table commits (id bigint); create table filler as select id, repeat(md5(id::text), 33) as text from \
+            "create table commits (id bigint); \
+             create table filler as select id, repeat(md5(id::text), 33) as text from \
              generate_series(1, {}) id",
             megabytes * 128 * 7
         ));
@@ -135,8 +137,8 @@ impl Database {
         self.lab.wait_up_to(MOVE_TIMEOUT, "more commits", || (rows() >= wanted).then_some(()));
     }
 
-    /// Drains the database's node and calls `meanwhile` with the source and the target. Waits until the database commits
-    /// rows on the target, and returns the time that the move took.
+    /// Drains the database's node and calls `meanwhile` with the source and the target. Waits until the database
+    /// commits rows on the target, and returns the time that the move took.
     fn drain(&self, meanwhile: impl FnOnce(u8, u8)) -> Duration {
         let from = self.lab.running("db")[0].node;
         let to = WORKERS.into_iter().find(|node| *node != from).unwrap();

@@ -82,7 +82,10 @@ fn move_back_up_and_restore(lab: &Lab) {
     assert_eq!(lab.must("volume move data n3"), "Moved data to n3.\n");
     assert_eq!(fs::read_to_string(data_file(lab)).unwrap(), "one");
     assert_eq!(list(), "n2//stale\nn3/web.1/current\n");
-    lab.must("service create -d --name other --constraint node.hostname==n2 --restart-condition none --mount source=data,target=/data mesh/whoami:1");
+    lab.must(
+        "service create -d --name other --constraint node.hostname==n2 --restart-condition none \
+         --mount source=data,target=/data mesh/whoami:1",
+    );
     lab.wait("the stale copy to be refused", || {
         lab.must("service ps --no-trunc other").contains("is a stale copy").then_some(())
     });

@@ -27,7 +27,10 @@ pub struct PruneArgs {
 /// Removes unused volumes after confirmation, and prints their names and the reclaimed disk space.
 pub async fn run(args: &PruneArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let what = if args.all { "all volumes" } else { "anonymous volumes" };
-    let warning = format!("WARNING! This will remove {what} not used by at least one task on this node.");
+    let warning = format!(
+        "WARNING! This will remove {what} not used by at least one task on this node.\n\
+         Volumes that a service may need are kept, except for stale copies."
+    );
     if !args.force && !confirm(&warning, output)? {
         return Err(CliError::Failed("volume prune has been cancelled".to_owned()));
     }

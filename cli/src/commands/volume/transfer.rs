@@ -76,6 +76,10 @@ fn encode(node: Option<&String>) -> String {
     node.map(|node| percent_encode(node)).unwrap_or_default()
 }
 
+fn is_stale(volume: &ClusterVolume) -> bool {
+    matches!(volume.status.as_str(), "stale" | "moving")
+}
+
 /// Starts a move, and prints its steps until it ends.
 pub async fn move_volume(args: &MoveArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let (name, to, from) =
@@ -126,10 +130,14 @@ pub async fn backup(args: &BackupArgs, client: &Client, output: &mut Output) -> 
     let selected = volumes
         .iter()
         .filter(|it| it.name == args.volume && node.as_ref().is_none_or(|node| *node == it.node));
-    if let Some(task) = selected.flat_map(|volume| &volume.tasks).next() {
-        output.note(&format!(
-            "warning: task {task} is using the volume, so files that change during the backup can be inconsistent"
-        ));
+    for volume in selected.filter(|volume| node.is_some() || !is_stale(volume)) {
+        if is_stale(volume) {
+            output.note(&format!("warning: the copy on {} is stale", volume.node));
+        } else if let Some(task) = volume.tasks.first() {
+            output.note(&format!(
+                "warning: task {task} is using the volume, so files that change during the backup can be inconsistent"
+            ));
+        }
     }
     let path = format!(
         "/mesh/v1/volumes/{}/archive?node={}",
@@ -167,6 +175,16 @@ pub async fn restore(args: &RestoreArgs, client: &Client, output: &mut Output) -
         client.http().upload(Method::PUT, &path, archive.with_progress(ByteCounter::new("Sent"))).await?;
     for task in stopped {
         output.note(&format!("stopped {task}, which used the old contents; its restart policy applies"));
+    }
+    // The restore has succeeded, so a failure to list the other copies is not an error.
+    let ClusterVolumes { volumes, .. } = client.http().get("/mesh/v1/volumes").await.unwrap_or_default();
+    for other in volumes.iter().filter(|other| other.name == args.volume && other.node != node) {
+        for task in &other.tasks {
+            output.note(&format!(
+                "warning: task {task} still uses the other volume of this name on {}",
+                other.node
+            ));
+        }
     }
     Ok(output.line(&format!("Restored volume {} on {node}.", args.volume))?)
 }

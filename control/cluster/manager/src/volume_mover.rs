@@ -123,7 +123,12 @@ impl VolumeMover {
                     handle
                 });
             }
-            let is_relevant = |change: &Change| matches!(change, Change::VolumeSet(delta) if delta.old.iter().chain(&delta.new).any(|set| set.transfer.is_some()));
+            let is_relevant = |change: &Change| match change {
+                Change::VolumeSet(delta) => {
+                    delta.old.iter().chain(&delta.new).any(|set| set.transfer.is_some())
+                }
+                _ => false,
+            };
             tokio::select! {
                 open = wait_for_change(&mut commits, is_relevant) => if !open { return },
                 Some(_) = running.next() => {}
@@ -153,7 +158,7 @@ impl VolumeMover {
                         ));
                     }
                     Err(CallError(node, status)) => {
-                        tracing::debug!(%node, %status, "retrying a step of a volume move")
+                        tracing::debug!(%node, %status, "retrying a step of a volume move");
                     }
                 }
                 sleep(RETRY_DELAY).await;
@@ -253,8 +258,8 @@ impl VolumeMover {
             self.client(transfer.to).receive_volume(changes).await.map_err(at_target)?.into_inner();
         let from_source =
             self.client(transfer.from).send_volume(signatures).await.map_err(at_source)?.into_inner();
-        // Keep both inputs open until the end. A node would report a closed input as its own error, which would hide the
-        // other node's error or turn a lost connection into a rejection.
+        // Keep both inputs open until the end. A node would report a closed input as its own error, which would hide
+        // the other node's error or turn a lost connection into a rejection.
         let signatures = async { forward(from_target, &to_source, progress).await.map_err(at_target) };
         let changes = async { forward(from_source, &to_target, progress).await.map_err(at_source) };
         tokio::try_join!(signatures, changes).map(drop)

@@ -72,7 +72,7 @@ fn obstacle(store: &Store, set: &VolumeSet, to: NodeId) -> Option<String> {
         return Some(format!("it is already on {hostname}"));
     }
     let Some(target) = store.node(to).filter(|node| takes_tasks(node)) else {
-        return Some(format!("node {hostname} is not ready and active"));
+        return Some(format!("node {hostname} is down, drained or paused"));
     };
     if store.has_name_conflict(set, to) {
         return Some(format!("node {hostname} has a different volume with the same name"));

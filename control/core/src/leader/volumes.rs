@@ -1,7 +1,7 @@
 //! Records where the replicas' local volumes are, and decides when they move.
 //!
-//! A move starts when a task must leave its node, or on request (`command/volume.rs`). Three parts carry it out, and each
-//! derives its next step from [`VolumeSet::transfer`], so that a new leader can continue at any point:
+//! A move starts when a task must leave its node, or on request (`command/volume.rs`). Three parts carry it out, and
+//! each derives its next step from [`VolumeSet::transfer`], so that a new leader can continue at any point:
 //!
 //! | [`MovePhase`] | Work | Done by |
 //! |---|---|---|

@@ -74,14 +74,13 @@ impl Scheduler {
                 }
                 self.set_task(task.id, new.as_ref());
             }
-            Change::VolumeSet(Delta { new, .. }) => {
-                new.iter().for_each(|set| self.pending.requeue_bound(set.node))
-            }
+            Change::VolumeSet(Delta { new: Some(set), .. }) => self.pending.requeue_bound(set.node),
             Change::Cluster(_)
             | Change::Network(_)
             | Change::Service(_)
             | Change::Secret(_)
-            | Change::Config(_) => {}
+            | Change::Config(_)
+            | Change::VolumeSet(_) => {}
         }
     }
 

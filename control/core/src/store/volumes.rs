@@ -1,7 +1,7 @@
 //! Finds the local volumes of each replica (slot) of a service.
 //!
-//! Data in a local volume exists on only one node, so a slot's next task must start there. `leader/volumes.rs` moves the
-//! data if the task must leave that node. The label `mesh.move-without-data` turns both behaviours off.
+//! Data in a local volume exists on only one node, so a slot's next task must start there. `leader/volumes.rs` moves
+//! the data if the task must leave that node. The label `mesh.move-without-data` turns both behaviours off.
 
 use std::sync::Arc;
 

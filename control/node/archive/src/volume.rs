@@ -1,8 +1,8 @@
 //! Exact copies of a volume's directory tree, either incrementally to another node or as a tar archive.
 //!
 //! A copy preserves owners, modes, modification times, hard links, symlinks, special files, extended attributes and
-//! holes. A task may change the tree while it is read, and the data that is written may come from a hostile node. Neither
-//! can redirect an operation to a file outside the tree. All functions block, and need root.
+//! holes. A task may change the tree while it is read, and the data that is written may come from a hostile node.
+//! Neither can redirect an operation to a file outside the tree. All functions block, and need root.
 
 mod backup;
 mod reader;

@@ -43,7 +43,7 @@ pub async fn find(api: &Api, name: &str) -> Result<Option<ExistingTask>, ApiErro
     let found = containers::find(api, name).await.ok().map(|(_, found)| found);
     let Some(mut found) = found.filter(|found| found.launch.standalone.is_some()) else { return Ok(None) };
     // A container's process runs and writes output before the runtime records the start. A client that reacts to that
-    // output, for example with `kill`, must not be told that the container is not running.
+    // output, for example with `kill`, must not get the error that the container is not running.
     if found.state == RunState::Prepared
         && let Ok(containers) = api.backend.standalone()
     {

@@ -155,8 +155,8 @@ fn show(store: &Store, node: NodeId, mut volume: VolumeInfo) -> ClusterVolume {
 
 /// Handles `POST /mesh/v1/volumes/{name}/move`.
 ///
-/// Starts to move a volume and its task to the node `to`, and returns a `VolumeMoveStatus`. The parameter `from` selects
-/// the source if several nodes have a volume of that name.
+/// Starts to move a volume and its task to the node `to`, and returns a `VolumeMoveStatus`. The parameter `from`
+/// selects the source if several nodes have a volume of that name.
 pub async fn start_move(
     State(api): State<Api>,
     Path(name): Path,

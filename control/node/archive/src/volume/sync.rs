@@ -4,9 +4,9 @@
 //! target: write_signatures --> source: write_changes --> target: apply_changes
 //! ```
 //!
-//! The three functions run at the same time, so both trees are hashed in parallel and no list of files is held in memory.
-//! Both streams are in path order. A change is sent only after the signatures up to its path and offset have been read,
-//! so it never invalidates a signature that the source goes on to use.
+//! The three functions run at the same time, so both trees are hashed in parallel and no list of files is held in
+//! memory. Both streams are in path order. A change is sent only after the signatures up to its path and offset have
+//! been read, so it never invalidates a signature that the source goes on to use.
 //!
 //! Each record is a big-endian `u32` length and that many bytes of CBOR. Both streams end with an `End` record.
 

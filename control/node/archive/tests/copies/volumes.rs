@@ -1,4 +1,5 @@
-//! Tests exact copies of volumes. The trees are compared with standard tools, and the archives are checked with GNU tar.
+//! Tests exact copies of volumes. The trees are compared with standard tools, and the archives are checked with GNU
+//! tar.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -22,7 +23,8 @@ fn sample() -> TempDir {
     let dir = TempDir::new().unwrap();
     let script = "mkdir -p a/b a.b empty gone/deep; head -c 300000 /dev/urandom >a/b/data; echo x >gone/deep/file
         echo one >linked; ln linked a/linked; ln -s /etc/passwd escape; mkfifo fifo; mknod null c 1 3; touch nothing
-        echo long >a/$(printf 'n%.0s' {1..200}); echo program >setuid; chown -h 70000:9 setuid escape a; chmod 6751 setuid
+        echo long >a/$(printf 'n%.0s' {1..200}); echo program >setuid
+        chown -h 70000:9 setuid escape a; chmod 6751 setuid
         chown 5:6 .; chmod 710 .; truncate -s 50M sparse; touch -d @1000000000 a/b/data a/b";
     shell(dir.path(), script);
     let sparse = File::options().write(true).open(dir.path().join("sparse")).unwrap();

@@ -13,8 +13,8 @@ use crate::files::{create_private_dir, remove_file};
 use crate::state_file::{read, write_durable};
 use crate::task::TaskLaunch;
 
-/// Internal label that marks a volume from which no task may start. The value is `moving` during a move, and `stale` for
-/// a copy that a move has left behind.
+/// Internal label that marks a volume from which no task may start. The value is `moving` during a move, and `stale`
+/// for a copy that a move has left behind.
 pub const STALE_LABEL: &str = "mesh.stale";
 
 /// The origin of a stale copy.

@@ -1,7 +1,8 @@
 //! A node's part in moving, backing up and restoring a volume. It works with the volumes of both runtimes.
 //!
-//! The leader drives a move (`mesh_manager::volume_mover`). The target's copy is marked from the start, and the source's
-//! copy before the last pass, so no task can start from either copy until the leader has committed the outcome.
+//! The leader drives a move (`mesh_manager::volume_mover`). The target's copy is marked from the start, and the
+//! source's copy before the last pass, so no task can start from either copy until the leader has committed the
+//! outcome.
 
 use std::fs::{self, File};
 use std::io;
@@ -227,8 +228,8 @@ impl NamedVolume {
             .then(|| format!("it needs {} MB, but only {} MB are free", megabytes(size), megabytes(free))))
     }
 
-    /// Ends the move `id` on this node. If `is_current`, tasks may start from this copy again. Otherwise it stays stale,
-    /// and can be pruned. Does nothing if the move has not marked this copy.
+    /// Ends the move `id` on this node. If `is_current`, tasks may start from this copy again. Otherwise it stays
+    /// stale, and can be pruned. Does nothing if the move has not marked this copy.
     pub async fn finish(&self, id: MoveId, is_current: bool) -> Result<(), RuntimeError> {
         let volume = self.volumes.list().await?.into_iter().find(|volume| volume.spec.name == self.name);
         let lock = match &volume {
@@ -256,8 +257,8 @@ impl NamedVolume {
         .await
     }
 
-    /// Replaces the volume's contents with a tar archive, and creates the volume if necessary. Then stops the tasks that
-    /// were running with the old contents, and returns their names.
+    /// Replaces the volume's contents with a tar archive, and creates the volume if necessary. Then stops the tasks
+    /// that were running with the old contents, and returns their names.
     ///
     /// Changes nothing if the archive is invalid, or if the volume is not empty and `overwrite` is not set.
     pub async fn restore(self, archive: Receiver, overwrite: bool) -> Result<Vec<String>, RuntimeError> {
@@ -309,7 +310,11 @@ impl NamedVolume {
             fs::set_permissions(staging, fs::Permissions::from_mode(0o755))?;
             read_tar(staging, archive)
         };
-        extract().map_err(|error| self.refuse(format!("cannot extract the tar archive: {error}")))?;
+        extract().map_err(|error| {
+            self.refuse(format!(
+                "cannot extract the input, which must be an uncompressed tar archive: {error}"
+            ))
+        })?;
         // A task may have filled the volume during the upload.
         if !overwrite {
             self.check_unused(volume, false)?;
