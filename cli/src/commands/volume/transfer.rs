@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use hyper::Method;
-use mesh_api::mesh::{ClusterVolumes, VolumeMoveStatus, VolumeRestored};
+use mesh_api::mesh::{ClusterVolume, ClusterVolumes, VolumeMoveStatus, VolumeRestored};
 use mesh_api::percent_encode;
 
 use crate::client::Client;
