@@ -6,7 +6,8 @@ fetch() { cached debian-13-runc bootstrap bpftool,runc; }
 run() {
     boot_with_package "$1"
     trap '[ $? -eq 0 ] || TIMEOUT=60 on 1 "journalctl -n 40 -u meshd -u mesh-shutdown"' EXIT
-    on 1 'inventory >/root/before'
+    # The addresses are part of the inventory.
+    on 1 '/usr/lib/systemd/systemd-networkd-wait-online --any --ipv4; inventory >/root/before'
     local check
     for check in quick_start_works upgrade_keeps_tasks purge_keeps_state reinstallation_resumes_cluster \
         reset_and_purge_leave_nothing; do
