@@ -61,7 +61,10 @@ impl Store {
         hash_table(&mut all, &mut buffer, self.configs.iter().map(Arc::as_ref));
         hash_table(&mut all, &mut buffer, self.cursors.iter());
         hash_table(&mut all, &mut buffer, self.kept.iter());
-        hash_table(&mut all, &mut buffer, self.volume_sets().map(Arc::as_ref));
+        // Skip a later table while it is empty, so that adding a table does not change the digest of an existing store.
+        if !self.volume_sets.is_empty() {
+            hash_table(&mut all, &mut buffer, self.volume_sets().map(Arc::as_ref));
+        }
         all.finalize().into()
     }
 

@@ -216,10 +216,15 @@ async fn watchers_are_notified_when_task_starts_or_stops_waiting_for_its_node() 
         spec: service.spec.task.clone().into(),
         endpoints: Vec::new(),
         running_at: Some(Timestamp(1)),
+        volumes: vec!["data".to_owned()],
         ..samples::task(1, 1)
     };
     made.status.state = TaskState::Running;
     let node = made.node.unwrap();
+    let entropy = &mut mesh_core::testing::Seeded(1);
+    let recorded =
+        mesh_core::command::record_volume(&store, "data", node, |_| true, Timestamp::ZERO, entropy);
+    client.replicated.apply(&recorded).unwrap();
     let create = Transaction { at: Timestamp::ZERO, writes: vec![Write::create(made.into())] };
     client.replicated.apply(&create).unwrap();
     let mut lines = Lines::open(&client, "/mesh/v1/watch?kinds=service,task&service=web").await;

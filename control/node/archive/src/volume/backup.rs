@@ -64,12 +64,13 @@ fn append(archive: &mut Builder<impl Write>, entry: &Entry, file: Option<&File>)
         records.push((format!("{XATTR_PREFIX}{name}"), value));
     }
     archive.append_pax_extensions(records.iter().map(|(key, value)| (key.as_str(), value.as_slice())))?;
-    let path = Path::new(".").join(as_path(&entry.path));
+    // Add no `./` prefix. The tar crate keeps it only in long paths, and GNU tar then sets directory times too early.
+    let path = if entry.path.is_empty() { Path::new(".") } else { as_path(&entry.path) };
     match (&entry.kind, file) {
         (EntryKind::Symlink(target) | EntryKind::HardLink(target), _) => {
             return archive.append_link(&mut header, path, as_path(target));
         }
-        (EntryKind::File(size), Some(file)) => return append_file(archive, header, &path, file, *size),
+        (EntryKind::File(size), Some(file)) => return append_file(archive, header, path, file, *size),
         (EntryKind::Special(device), _) => {
             header.set_device_major(major(*device))?;
             header.set_device_minor(minor(*device))?;

@@ -25,7 +25,7 @@ fn sample() -> TempDir {
         echo one >linked; ln linked a/linked; ln -s /etc/passwd escape; mkfifo fifo; mknod null c 1 3; touch nothing
         echo long >a/$(printf 'n%.0s' {1..200}); echo program >setuid
         chown -h 70000:9 setuid escape a; chmod 6751 setuid
-        chown 5:6 .; chmod 710 .; truncate -s 50M sparse; touch -d @1000000000 a/b/data a/b";
+        chown 5:6 .; chmod 710 .; truncate -s 50M sparse; touch -d @1000000000 a/b/data a/b a";
     shell(dir.path(), script);
     let sparse = File::options().write(true).open(dir.path().join("sparse")).unwrap();
     for megabyte in 1..40 {
