@@ -121,9 +121,10 @@ struct HungDisk(PathBuf);
 
 impl Drop for HungDisk {
     fn drop(&mut self) {
-        let reader = File::options().read(true).custom_flags(nix::libc::O_NONBLOCK).open(&self.0);
-        std::fs::remove_file(&self.0).unwrap();
-        drop(reader.unwrap());
+        // Move the FIFO away first. The released writer fails, and then removes the file at the original path.
+        let moved = self.0.with_extension("fifo");
+        std::fs::rename(&self.0, &moved).unwrap();
+        File::options().read(true).custom_flags(nix::libc::O_NONBLOCK).open(moved).unwrap();
     }
 }
 
