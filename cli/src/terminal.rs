@@ -6,9 +6,21 @@ use std::os::fd::AsFd;
 use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::error::CliError;
+
 /// Returns whether standard input is a terminal.
 pub fn stdin_is_terminal() -> bool {
     io::stdin().is_terminal()
+}
+
+/// Fails if standard output is a terminal, to which a backup must not be written.
+pub fn check_stdout_is_redirected() -> Result<(), CliError> {
+    if io::stdout().is_terminal() {
+        return Err(CliError::Usage(
+            "standard output is a terminal: redirect it, or specify a file".to_owned(),
+        ));
+    }
+    Ok(())
 }
 
 /// Returns the terminal size as `[rows, columns]`, or `None` if standard output is not a terminal.

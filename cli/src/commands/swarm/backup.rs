@@ -19,6 +19,7 @@ use crate::output::Output;
 use crate::output::file::OutputFile;
 use crate::output::text::plural;
 use crate::prompt::read_secret;
+use crate::terminal::check_stdout_is_redirected;
 
 /// Maximum size of a key file, in bytes.
 const KEY_FILE_MAX: u64 = 4096;
@@ -73,10 +74,8 @@ pub struct RestoreArgs {
 /// Downloads an encrypted backup and saves it.
 pub async fn backup(args: BackupArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let BackupArgs { file, key_file } = args;
-    if file == "-" && io::stdout().is_terminal() {
-        return Err(CliError::Usage(
-            "standard output is a terminal: redirect it, or specify a file".to_owned(),
-        ));
+    if file == "-" {
+        check_stdout_is_redirected()?;
     }
     let resolve = |path: &String| fs::canonicalize(path).ok();
     if resolve(&file).is_some_and(|file| Some(file) == key_file.as_ref().and_then(resolve)) {

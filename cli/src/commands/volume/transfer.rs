@@ -1,6 +1,5 @@
 //! The `meshctl volume move`, `backup` and `restore` commands.
 
-use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use crate::http::upload::Source;
 use crate::output::Output;
 use crate::output::byte_counter::ByteCounter;
 use crate::output::file::OutputFile;
+use crate::terminal::check_stdout_is_redirected;
 
 /// Interval at which the state of a move is requested.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -115,10 +115,8 @@ pub async fn move_volume(args: &MoveArgs, client: &Client, output: &mut Output) 
 /// Downloads a tar archive of a volume. Warns if a task is using the volume.
 pub async fn backup(args: &BackupArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let to_stdout = args.file.as_os_str() == "-";
-    if to_stdout && io::stdout().is_terminal() {
-        return Err(CliError::Usage(
-            "standard output is a terminal: redirect it, or specify a file".to_owned(),
-        ));
+    if to_stdout {
+        check_stdout_is_redirected()?;
     }
     let ClusterVolumes { volumes, .. } = client.http().get("/mesh/v1/volumes").await?;
     let node = match &args.node {

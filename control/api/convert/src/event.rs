@@ -182,13 +182,12 @@ fn from_delta<T>(
 /// Reconstructs the events since `since` from the objects in `store`, sorted by time. Only the creation and the latest
 /// update of each existing object can be recovered.
 pub fn replay_since(store: &Store, since: Timestamp) -> Vec<FilterableEvent> {
-    let tasks = store.tasks();
     let objects = (store.nodes().map(|found| (found.meta, node(found))))
         .chain(store.networks().map(|found| (found.meta, network(found))))
         .chain(store.secrets().iter().map(|found| (found.meta, content(found))))
         .chain(store.configs().iter().map(|found| (found.meta, content(found))))
         .chain(store.services().map(|found| (found.meta, service(found))))
-        .chain(tasks.map(|found| (found.meta, task(found, store))));
+        .chain(store.tasks().map(|found| (found.meta, task(found, store))));
     let mut past = Vec::new();
     for (meta, entry) in objects {
         if meta.version != meta.created_version && meta.updated_at >= since {
@@ -268,7 +267,7 @@ fn task(task: &Task, store: &Store) -> FilterableEvent {
     entry.set_attribute("service", service.1.clone());
     entry.subjects.push(("service", service.0, service.1));
     if let Some(id) = task.node {
-        let name = store.node(id).map_or_else(|| id.to_string(), |node| node.description.hostname.clone());
+        let name = store.hostname(id);
         entry.set_attribute("node", name.clone());
         entry.subjects.push(("node", id.to_string(), name));
     }

@@ -17,21 +17,19 @@ use super::route::Route;
 pub async fn to_leader(api: Api, route: &Route, request: Request) -> Result<Response, ApiError> {
     let Some(leader) = api.backend.leader_client() else { return Ok((route.handler)(request, api).await) };
     let safe = request.method().is_safe();
-    if route.streams_body {
-        return match send(&leader, request).await.map_err(|error| refused(&error, safe))? {
-            Forwarded::Local(request) => Ok((route.handler)(request, api).await),
-            Forwarded::Answered(response) => Ok(response),
-        };
-    }
-    let (parts, body) = request.into_parts();
-    let body = read_for_forwarding(body).await?;
-    check_version(&api, route, &body).await?;
-    let attempt = || async {
-        match send(&leader, Request::from_parts(parts.clone(), Body::from(body.clone()))).await? {
+    let forward = |request| async {
+        match send(&leader, request).await? {
             Forwarded::Local(request) => Ok((route.handler)(request, api.clone()).await),
             Forwarded::Answered(response) => Ok(response),
         }
     };
+    if route.streams_body {
+        return forward(request).await.map_err(|error| refused(&error, safe));
+    }
+    let (parts, body) = request.into_parts();
+    let body = read_for_forwarding(body).await?;
+    check_version(&api, route, &body).await?;
+    let attempt = || forward(Request::from_parts(parts.clone(), Body::from(body.clone())));
     let response = match attempt().await {
         // Retry once if the connection to the leader broke. A retried write can fail because the leader already
         // committed the first attempt. The outcome of the write is therefore reported as unknown if the retry fails.

@@ -12,8 +12,6 @@ use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use mesh_api::mesh::{Convergence, Counters, Digest, Vip};
-use mesh_core::id::NodeId;
-use mesh_core::store::Store;
 use serde::Serialize;
 
 use super::error::ApiError;
@@ -87,12 +85,8 @@ pub async fn convergence(
         () = response::closed(api.closing.clone()) => return Err(ApiError::Cluster { message: "meshd is shutting down".to_owned(), retry: true }),
     };
     let store = replicated.store();
-    let waiting = status.waiting.iter().map(|id| node_name(&store, *id)).collect();
+    let waiting = status.waiting.iter().map(|id| store.hostname(*id)).collect();
     Ok(JsonResponse(Convergence { converged: status.converged, index, waiting }))
-}
-
-fn node_name(store: &Store, id: NodeId) -> String {
-    store.node(id).map_or_else(|| id.to_string(), |node| node.description.hostname.clone())
 }
 
 /// Serializes a value as one line of JSON.

@@ -138,7 +138,8 @@ pub struct Route {
     /// A request is usually safe to resend, because it cannot take effect twice. A repeated create request fails
     /// because the name is taken, and a repeated update request fails because its version is outdated.
     pub is_repeatable: fn(&[u8]) -> bool,
-    /// The encoder with which `forward.rs` checks that the cluster's version supports the request.
+    /// Encodes the spec in the request body. Before a manager forwards the request to the leader, it checks the result
+    /// for fields that the cluster's version does not support yet.
     pub encode_spec: SpecEncoder,
 }
 

@@ -337,8 +337,8 @@ impl Leader {
         self.observe(draft.store(), &fresh);
     }
 
-    /// Notifies the planning stages of changes to the store. The changes are either already
-    /// committed, or belong to the batch that the leader is about to propose to Raft.
+    /// Notifies the planning stages of changes to the store. The changes are either already committed, or belong to the
+    /// batch that the leader is about to propose to Raft.
     fn observe(&mut self, store: &Store, changes: &[Change]) {
         for change in changes {
             self.volumes.observe(store, change);

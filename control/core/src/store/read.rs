@@ -38,6 +38,11 @@ impl Store {
         self.nodes.get(&id)
     }
 
+    /// Returns the hostname of a node, or its ID if the node has been removed.
+    pub fn hostname(&self, node: NodeId) -> String {
+        self.node(node).map_or_else(|| node.to_string(), |node| node.description.hostname.clone())
+    }
+
     /// Returns the network with this ID, even if it is marked as removed.
     pub fn network(&self, id: NetworkId) -> Option<&Arc<Network>> {
         self.networks.get(&id)

@@ -123,11 +123,6 @@ impl Store {
         namesakes.any(|other| other.id != set.id && other.nodes().any(|used| used == node))
     }
 
-    /// Returns the hostname of a node, or its ID if the node has been removed.
-    pub fn hostname(&self, node: NodeId) -> String {
-        self.node(node).map_or_else(|| node.to_string(), |node| node.description.hostname.clone())
-    }
-
     /// Describes the move that is in progress, for users.
     pub fn describe_move(&self, set: &VolumeSet) -> Option<String> {
         let transfer = set.transfer.as_ref()?;

@@ -7,11 +7,11 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use mesh_api::engine::container::ContainerWait;
-use mesh_core::id::TaskId;
+use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::Task;
 use mesh_core::store::Store;
 use mesh_manager::forward::Forwarded;
-use mesh_manager::node_clients::{RESPONSE_TIMEOUT, check_node_is_up};
+use mesh_manager::node_clients::{NodeClient, RESPONSE_TIMEOUT, check_node_is_up};
 
 use super::exec_sessions::ExecId;
 use super::target::Target;
@@ -21,6 +21,14 @@ use crate::extract::RawPath;
 use crate::node_service::local_client;
 use crate::route::{Handler, TaskOperation};
 use crate::{Api, forward};
+
+/// Returns a client through which the leader calls `node`, with the response timeout `limit`. Fails if the node is down
+/// or this node is not a manager.
+pub fn node_client(api: &Api, store: &Store, node: NodeId, limit: Duration) -> Result<NodeClient, ApiError> {
+    check_node_is_up(store, node)
+        .map_err(|error| ApiError::Cluster { message: error.to_string(), retry: true })?;
+    Ok(api.backend.node_clients().ok_or(ApiError::NotManager)?.client(node, limit))
+}
 
 /// Finds the task that is specified in the request path, and runs `handler` with a client for that task's node. If the
 /// task is on another node, a manager forwards the request to the leader. Request and response bodies are streamed.
@@ -161,12 +169,10 @@ pub async fn handle_on_leader(
         return Ok(response);
     }
     let node = task.node.ok_or_else(|| unknown(task.id))?;
-    check_node_is_up(&store, node)
-        .map_err(|error| ApiError::Cluster { message: error.to_string(), retry: true })?;
     // Apply the response timeout only to read-only requests. Other requests have no time limit, because stopping a
     // container, for example, can take very long.
     let limit = if request.method().is_safe() { RESPONSE_TIMEOUT } else { Duration::MAX };
-    let node = api.backend.node_clients().ok_or(ApiError::NotManager)?.client(node, limit);
+    let node = node_client(&api, &store, node, limit)?;
     // Replace the container name with the task ID before forwarding the request. The receiving node cannot resolve
     // short names such as `web.1`. In an exec request, `name` is an exec ID and is forwarded unchanged.
     let target_name = if operation == TaskOperation::Exec { name.clone() } else { task.id.to_string() };

@@ -75,8 +75,7 @@ impl Scope {
         let source = |task: &Task| {
             let (context, had_started) = (context(task), task.status.state >= TaskState::Running);
             let node = task.node?;
-            let host =
-                store.node(node).map_or_else(|| node.to_string(), |it| it.description.hostname.clone());
+            let host = store.hostname(node);
             Some(Source { task: task.id, node, host, context, had_started, since: Timestamp::ZERO })
         };
         match self {

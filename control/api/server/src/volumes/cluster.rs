@@ -15,7 +15,7 @@ use mesh_core::command::{Refusal, move_volume, record_volume};
 use mesh_core::id::NodeId;
 use mesh_core::object::{NodeState, VolumeSet};
 use mesh_core::store::Store;
-use mesh_manager::node_clients::{NodeClient, RESPONSE_TIMEOUT, check_node_is_up};
+use mesh_manager::node_clients::{RESPONSE_TIMEOUT, check_node_is_up};
 use mesh_rpc::clock::now;
 use mesh_rpc::proto::{Done, VolumeInfo, VolumeMessage, VolumeRequest};
 use mesh_runtime::volume::STALE_LABEL;
@@ -25,17 +25,12 @@ use tonic::Status;
 use crate::Api;
 use crate::change::commit;
 use crate::containers::conflict;
+use crate::containers::remote::node_client;
 use crate::error::ApiError;
 use crate::extract::{Params, Path};
 
 /// Timeout for one node's list of volumes.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
-
-fn client(api: &Api, store: &Store, node: NodeId, limit: Duration) -> Result<NodeClient, ApiError> {
-    check_node_is_up(store, node)
-        .map_err(|error| ApiError::Cluster { message: error.to_string(), retry: true })?;
-    Ok(api.backend.node_clients().ok_or(ApiError::NotManager)?.client(node, limit))
-}
 
 /// The volumes that the nodes have reported.
 #[derive(Default)]
@@ -48,7 +43,8 @@ struct Inventory {
 impl Inventory {
     async fn read(api: &Api, store: &Store) -> Self {
         let list = async |node| {
-            let mut client = client(api, store, node, RESPONSE_TIMEOUT).map_err(|error| error.to_string())?;
+            let mut client =
+                node_client(api, store, node, RESPONSE_TIMEOUT).map_err(|error| error.to_string())?;
             let listed = timeout(LIST_TIMEOUT, client.list_volumes(Done {})).await;
             listed.map_err(|_| "no response".to_owned())?.map_err(|status| status.message().to_owned())
         };
@@ -166,7 +162,7 @@ pub async fn start_move(
     let store = replicated.read().await?;
     let to = store.find_node(params.text("to")).map_err(Refusal::from)?.id;
     let from = locate(&api, &store, &name, &params, "from").await?.ok_or_else(|| not_found(&name))?;
-    let listed = client(&api, &store, from, RESPONSE_TIMEOUT)?.list_volumes(Done {}).await?;
+    let listed = node_client(&api, &store, from, RESPONSE_TIMEOUT)?.list_volumes(Done {}).await?;
     if !listed.get_ref().volumes.iter().any(|volume| volume.name == name) {
         let message = format!("node {} has no volume {name}", store.hostname(from));
         return Err(ApiError::Refused { status: StatusCode::NOT_FOUND, message });
@@ -204,7 +200,7 @@ pub async fn backup(State(api): State<Api>, Path(name): Path, params: Params) ->
     let store = api.backend.manager()?.read().await?;
     let node = locate(&api, &store, &name, &params, "node").await?.ok_or_else(|| not_found(&name))?;
     let messages =
-        client(&api, &store, node, RESPONSE_TIMEOUT)?.backup_volume(request(&name)).await?.into_inner();
+        node_client(&api, &store, node, RESPONSE_TIMEOUT)?.backup_volume(request(&name)).await?.into_inner();
     let messages = messages.chain(stream::iter([Err(Status::unavailable("the transfer was interrupted"))]));
     let data = messages
         .try_take_while(|message| std::future::ready(Ok(!message.end)))
@@ -251,8 +247,11 @@ pub async fn restore(
         let request = Some(VolumeRequest { overwrite: params.flag("force"), ..request(&name) });
         let first = stream::iter([VolumeMessage { request, ..VolumeMessage::default() }]);
         let upload = first.chain(tokio_stream::wrappers::ReceiverStream::new(upload));
-        let stopped =
-            client(&api, &store, node, Duration::MAX)?.restore_volume(upload).await?.into_inner().stopped;
+        let stopped = node_client(&api, &store, node, Duration::MAX)?
+            .restore_volume(upload)
+            .await?
+            .into_inner()
+            .stopped;
         let inventory = Inventory::read(&api, &store).await;
         let may_have_copy = |node| {
             inventory.current(&name).chain(inventory.failures.iter().map(|it| it.0)).any(|it| it == node)
