@@ -76,7 +76,8 @@ struct LogEntry {
 /// Starts a container process with `streams` as its standard streams, or with a new terminal if `streams` is `None`.
 ///
 /// This function changes the working directory of the calling process. It returns an error if the OCI runtime fails or
-/// times out, or if the file descriptor `cancel` becomes readable before the OCI runtime exits.
+/// times out, or if the file descriptor `cancel` becomes readable before the OCI runtime exits. The process
+/// may be running even then, as a child of the caller, which must kill it.
 pub fn start(
     record: &TaskRecord,
     dir: &TaskDir,
@@ -109,6 +110,7 @@ pub fn start(
         let mut runtime = command.stdin(stdin).stdout(stdout).stderr(stderr).spawn()?;
         if !wait_for_exit(runtime.id(), cancel, START_TIMEOUT_MS.try_into().unwrap_or(PollTimeout::MAX))? {
             runtime.kill()?;
+            runtime.wait()?;
             return Ok(Err("the OCI runtime did not start the process in time".to_owned()));
         }
         let status = runtime.wait()?;

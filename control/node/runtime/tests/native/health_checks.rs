@@ -1,6 +1,7 @@
 //! HTTP and command health checks, and the cleanup of their processes.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use mesh_core::spec::{HealthConfig, HealthTest};
 use mesh_runtime::Runtime;
 use mesh_runtime::error::{Origin, RuntimeError};
 use mesh_runtime::health::{Probe, ProbeOutcome};
-use mesh_runtime::native::NativeRuntime;
+use mesh_runtime::native::{NativeConfig, NativeRuntime, find_runtime};
 use mesh_runtime::task::{RunState, TaskLaunch};
 
 use crate::support::{TEST_TIMEOUT, cgroup_mounts, launch, on_node, running, state};
@@ -32,14 +33,14 @@ async fn probe(runtime: &NativeRuntime, launch: &TaskLaunch, probe: &Probe) -> P
     runtime.probe(&launch.id, probe, TEST_TIMEOUT).await.expect("probe")
 }
 
-/// Waits until the task's main process is its only process.
-async fn wait_nothing_left(runtime: &NativeRuntime, launch: &TaskLaunch) {
-    let only_main_process = async {
-        while runtime.processes(&launch.id, "-o pid").await.expect("processes").rows.len() > 1 {
+/// Waits until the task has `count` processes, including its main process.
+async fn wait_for_processes(runtime: &NativeRuntime, launch: &TaskLaunch, count: usize) {
+    let reached = async {
+        while runtime.processes(&launch.id, "-o pid").await.expect("processes").rows.len() != count {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, only_main_process).await.expect("the health check's processes end");
+    tokio::time::timeout(TEST_TIMEOUT, reached).await.unwrap_or_else(|_| panic!("{count} processes"));
 }
 
 #[test]
@@ -106,12 +107,12 @@ fn health_check_command_leaves_no_processes_behind() {
         let pid = running(node, &runtime, &launch).await;
         let left = probe(&runtime, &launch, &command(&["/proc/1/exe", "leave"])).await;
         assert!(left.healthy, "{left:?}");
-        wait_nothing_left(&runtime, &launch).await;
+        wait_for_processes(&runtime, &launch, 1).await;
         let endless = command(&["/proc/1/exe", "parent"]);
         let late = runtime.probe(&launch.id, &endless, Duration::from_millis(500)).await.expect("probe");
         assert_eq!(late.output, "Health check exceeded timeout (500ms)");
         assert!(!late.healthy);
-        wait_nothing_left(&runtime, &launch).await;
+        wait_for_processes(&runtime, &launch, 1).await;
         assert_eq!(
             state(&runtime, launch.id).await,
             Some(RunState::Running { pid }),
@@ -119,6 +120,31 @@ fn health_check_command_leaves_no_processes_behind() {
         );
         runtime.remove(&launch.id).await.expect("remove");
         assert_eq!(node.leftovers(launch.id), Vec::<String>::new());
+    });
+}
+
+/// The OCI runtime in this test starts the command and then hangs, so the shim never learns the command's PID.
+#[test]
+fn health_check_cancelled_during_its_start_leaves_no_processes_behind() {
+    on_node(async |node| {
+        let (oci_runtime, runc) =
+            (node.dir.join("slow-runc"), find_runtime(Path::new("runc")).expect("runc"));
+        let script = format!(
+            "#!/bin/sh\n{} \"$@\" || exit\ncase \"$*\" in *' exec '*) exec /bin/sleep 1000; esac\n",
+            runc.display()
+        );
+        fs::write(&oci_runtime, script).expect("script");
+        fs::set_permissions(&oci_runtime, fs::Permissions::from_mode(0o755)).expect("mode");
+        let config = NativeConfig { oci_runtime, ..node.config.clone() };
+        let (runtime, launch) = (NativeRuntime::open(config).await.expect("open"), launch_with_check(46));
+        running(node, &runtime, &launch).await;
+        let endless = command(&["/proc/1/exe", "parent"]);
+        // Dropping the `probe` future cancels the health check, as a timeout would.
+        tokio::select! {
+            outcome = runtime.probe(&launch.id, &endless, TEST_TIMEOUT) => panic!("{outcome:?}"),
+            () = wait_for_processes(&runtime, &launch, 3) => {}
+        }
+        wait_for_processes(&runtime, &launch, 1).await;
     });
 }
 

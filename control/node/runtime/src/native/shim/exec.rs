@@ -109,7 +109,14 @@ fn run(dir: &TaskDir, is_probe: bool) -> Result<i32, RuntimeError> {
     let streams = command.terminal.is_none().then(|| [stdin, Stdio::inherit(), Stdio::inherit()]);
     let input = io::stdin();
     let cancel = is_probe.then(|| input.as_fd());
-    let started = match oci::start(&record, dir, Target::Exec(&process), streams, cancel) {
+    let started = oci::start(&record, dir, Target::Exec(&process), streams, cancel);
+    if started.is_err() {
+        // A health check can time out after the OCI runtime has started the command, but before it reports the PID.
+        for child in children().map_err(io("list the processes started for task"))? {
+            kill_session(&record, child)?;
+        }
+    }
+    let started = match started {
         Err(_) if pids_exhausted(&record.cgroup, oci::RUNTIME_THREADS) => return Err(at_limit()),
         // The command failed to start. Return an exit status instead of an error, because the OCI runtime has already
         // written the reason to stderr.
@@ -140,6 +147,12 @@ fn run(dir: &TaskDir, is_probe: bool) -> Result<i32, RuntimeError> {
 /// as 1, because 125 is reserved for checks that the node could not start.
 pub fn probe_status(code: i32) -> i32 {
     if code == i32::from(NOT_TRIED) { 1 } else { code }
+}
+
+/// Returns the children of the shim's main thread, including those that have exited (`proc_tid_children(5)`).
+fn children() -> io::Result<Vec<Pid>> {
+    let list = std::fs::read_to_string("/proc/thread-self/children")?;
+    Ok(list.split_ascii_whitespace().flat_map(str::parse).map(Pid::from_raw).collect())
 }
 
 /// Kills the task's processes that belong to one Unix session. `leader` is the PID of the session leader. The caller
