@@ -1,7 +1,8 @@
 //! Damages each kind of state file, follows the advice that meshd prints, and checks that the node is healthy again.
 //!
 //! [`FILES`] must list every kind of file that a healthy node has. `docs/operations/state-files.md` describes them.
-//! `stop.json` exists only while a task stops, so the runtime's `grace_period.rs` tests it.
+//! `stop.json` exists only while a task stops, so the runtime's `grace_period.rs` tests it. meshd never reads the
+//! scheduled backups, and `backup.rs` tests that a restore refuses a damaged one.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -83,7 +84,9 @@ const FILES: &[(Subject, &str, Outcome)] = &[
     (Worker, "data/native/images/manifests/*", PULL),
     (Worker, "data/native/images/images/*", PULL),
     (Worker, "data/native/images/references.json", PULL),
-    (Worker, "data/native/volumes/*/volume.json", Advice(&["meshctl volume create"])),
+    (Worker, "data/native/volumes/data/volume.json", Advice(&["meshctl volume create"])),
+    (Worker, "data/native/volumes/moved/volume.json", Advice(&["meshctl volume create"])),
+    (Worker, "data/native/stale-volumes/*", Advice(&["meshctl volume backup", "meshctl volume restore"])),
     (Worker, "run/tasks/*/launch.json", TaskReplaced),
     (Worker, "run/tasks/*/shim.json", TaskReplaced),
     (Worker, "run/tasks/*/init.json", TaskReplaced),
@@ -268,6 +271,8 @@ impl<'a> Node<'a> {
         self.lab.wait_node_status(self.number, "ready");
         self.read_stores().ok();
         assert_eq!(self.run("meshctl volume inspect -f '{{len .Labels}}' data").ok(), "0\n");
+        let corrupt_marks = self.run("meshctl volume ls -q --filter label=mesh.stale=moving").ok();
+        assert_eq!(corrupt_marks, "");
         let task = self.task();
         assert_eq!(fs::read_to_string(format!("/proc/{}/root/data/kept", task.pid)).unwrap(), "user data");
         task
@@ -279,13 +284,18 @@ impl<'a> Node<'a> {
             let start =
                 message.find(&format!("`{prefix}")).unwrap_or_else(|| panic!("no `{prefix} in {message}"));
             let command = message[start..].split('`').nth(1).unwrap();
-            let command =
-                command.replace("SERVICE", "pinned").replace("IMAGE", self.image.as_deref().unwrap_or(""));
+            let command = command
+                .replace("SERVICE", "pinned")
+                .replace("IMAGE", self.image.as_deref().unwrap_or(""))
+                .replace("NODE", &node_name(self.number).to_string());
             println!("  $ {command}");
             match *prefix {
                 "systemctl stop" => self.stop(),
                 "systemctl start" => self.start(),
-                "meshctl service update" | "meshctl node rm" => drop(self.run_on(1, &command).ok()),
+                "meshctl service update"
+                | "meshctl node rm"
+                | "meshctl volume backup"
+                | "meshctl volume restore" => drop(self.run_on(1, &command).ok()),
                 "meshctl swarm join-token" => {
                     let printed = self.run_on(1, &command).ok();
                     self.run(printed.lines().find(|line| line.contains("--token")).unwrap()).ok();
@@ -385,6 +395,9 @@ fn worker_and_manager_recover_from_each_damaged_state_file() {
         });
         lab.must("service update -d --replicas 0 pinned");
         worker.run(&format!("meshctl image pull {image}")).ok();
+        // Leave a stale copy on the worker.
+        worker.run("meshctl volume create moved").ok();
+        lab.must("volume move moved n1");
         worker.recover_from_all(round);
         Node::new(&lab, Manager, 3).recover_from_all(round);
     }

@@ -128,3 +128,22 @@ fn volume_is_moved_backed_up_and_restored_from_manager() {
 fn docker_volume_is_moved_backed_up_and_restored_from_manager() {
     in_docker(|| move_back_up_and_restore(&Lab::up("volmoved", 3)));
 }
+
+/// A bind mount of a directory that all lab nodes can see stands in for an NFS export.
+#[test]
+fn task_with_external_volume_moves_once_target_has_that_volume() {
+    let (lab, shared) = (Lab::with_managers("volnfs", 2, 1), tempfile::tempdir().unwrap());
+    let device = format!("device={}", shared.path().display());
+    let create = ["volume", "create", "-o", "type=none", "-o", "o=bind", "-o", &device, "data"];
+    lab.ctl_on(2, &create).ok();
+    lab.must("node update --availability pause n1");
+    lab.must("service create --name web --mount source=data,target=/data mesh/whoami:1");
+    fs::write(data_file(&lab), "one").unwrap();
+    lab.must("node update --availability active n1");
+    lab.must("node update --availability drain n2");
+    let reason = "on n1, volume data must first be created with the same driver and options";
+    lab.wait("the reason", || lab.must("service ps --no-trunc web").contains(reason).then_some(()));
+    lab.ctl_on(1, &create).ok();
+    lab.wait("the task to move", || lab.running("web").iter().any(|task| task.node == 1).then_some(()));
+    assert_eq!(fs::read_to_string(data_file(&lab)).unwrap(), "one");
+}

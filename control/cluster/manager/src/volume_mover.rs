@@ -61,7 +61,9 @@ impl CallError {
     fn is_rejection(&self) -> bool {
         let status = self.1.details().try_into().map(u16::from_be_bytes);
         NodeRequestError::of(&self.1).is_none()
-            && (status.is_ok_and(|status| status != 503) || self.1.code() == Code::Unimplemented)
+            && status.map_or(matches!(self.1.code(), Code::Unimplemented | Code::FailedPrecondition), |it| {
+                it != 503
+            })
     }
 }
 
@@ -211,6 +213,10 @@ impl VolumeMover {
             let request = VolumeRequest { tasks: tasks.clone(), is_final, ..request(set, transfer, name) };
             let found = self.client(transfer.from).prepare_volume_move(request).await;
             let found = found.map_err(|status| CallError(transfer.from, status))?.into_inner();
+            if found.is_external {
+                self.check_external_volume(transfer.to, name).await?;
+                continue;
+            }
             // Ignore the name in the response, so that a node cannot create other volumes on the target.
             volumes.push(VolumeInfo { name: name.clone(), ..found });
         }
@@ -237,6 +243,17 @@ impl VolumeMover {
             copied = copy_all => copied,
             never = report => never,
         }
+    }
+
+    /// Checks that the user has created the volume `name` on `node` with a driver or driver options. The definition is
+    /// not copied from the source, because driver options can mount any directory of the node.
+    async fn check_external_volume(&self, node: NodeId, name: &str) -> Result<(), CallError> {
+        let list = self.client(node).list_volumes(Done {}).await.map_err(|status| CallError(node, status))?;
+        if list.get_ref().volumes.iter().any(|volume| volume.name == name && volume.is_external) {
+            return Ok(());
+        }
+        let message = format!("volume {name} must first be created with the same driver and options");
+        Err(CallError(node, Status::failed_precondition(message)))
     }
 
     /// Passes the target's signatures to the source, and the source's changes to the target.

@@ -119,7 +119,7 @@ impl VolumePlanner {
             && let Some(id) = self.due.pop_first()
         {
             match draft.store().volume_set(id).cloned() {
-                Some(set) if draft.store().member(set.node).is_none() => draft.delete_volume_set(&set),
+                Some(set) if draft.store().member(set.node).is_none() => forget(draft, &set),
                 Some(set) => {
                     let next = match &set.transfer {
                         Some(transfer) => advance(draft.store(), &set, transfer),
@@ -202,6 +202,18 @@ fn record(draft: &mut Draft<'_>, task: &Task) {
         merged.users.insert(replica);
     }
     draft.put_volume_set(merged);
+}
+
+/// Deletes the set of a node that has been removed. If exactly one other node has a copy that no replica uses, such as
+/// a restored volume, the set's replicas continue there.
+fn forget(draft: &mut Draft<'_>, set: &Arc<VolumeSet>) {
+    let store = draft.store().clone();
+    let copies = set.names.iter().flat_map(|name| store.volume_sets_named(name));
+    let mut copies = copies.filter(|copy| copy.users.is_empty() && store.member(copy.node).is_some());
+    if let Some(copy) = copies.next().filter(|first| copies.all(|other| other.node == first.node)) {
+        draft.put_volume_set(VolumeSet { users: set.users.clone(), ..VolumeSet::clone(copy) });
+    }
+    draft.delete_volume_set(set);
 }
 
 /// Returns a task that must leave the set's node and take the volumes with it.

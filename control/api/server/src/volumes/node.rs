@@ -34,6 +34,7 @@ fn move_id(request: &VolumeRequest) -> MoveId {
 fn info(spec: VolumeSpec, size: u64) -> VolumeInfo {
     VolumeInfo {
         driver: spec.driver().to_owned(),
+        is_external: !spec.is_plain(),
         name: spec.name,
         labels: spec.labels.into_iter().collect(),
         size,

@@ -230,3 +230,26 @@ fn service_follows_deleted_volume_that_was_restored_on_another_node() {
     cluster.run_for(secs(10));
     assert_eq!(assert_runs_with_data(&cluster, service), other);
 }
+
+#[test]
+fn second_replica_continues_from_restored_volume_when_its_node_is_removed() {
+    let mut cluster = VirtualCluster::new(4, 7);
+    let service = cluster.create_service(with_volume(2)).unwrap();
+    converge(&mut cluster, service, 2);
+    let node_of = |cluster: &VirtualCluster, slot| {
+        cluster.live(service).iter().find(|task| task.slot == slot).unwrap().node.unwrap()
+    };
+    let (first, lost) = (node_of(&cluster, 1), node_of(&cluster, 2));
+    let other = cluster.store.nodes().map(|node| node.id).find(|node| ![first, lost].contains(node)).unwrap();
+    // Make the scheduler prefer the fourth node.
+    let mut crowd = service_spec("crowd", 9);
+    crowd.task.placement.constraints = vec![format!("node.id == {other}").parse().unwrap()];
+    cluster.create_service(crowd).unwrap();
+    cluster.silence(lost);
+    cluster.run_for(secs(60));
+    let restored = record_volume(&cluster.store, "data", other, |_| true, cluster.now, &mut cluster.entropy);
+    cluster.commit(&restored).unwrap();
+    cluster.remove_node(lost, true).unwrap();
+    cluster.run_for(secs(30));
+    assert_eq!(node_of(&cluster, 2), other);
+}

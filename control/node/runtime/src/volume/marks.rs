@@ -44,7 +44,12 @@ impl Marks {
     pub(super) fn get(&self, name: &str) -> Option<Mark> {
         let file = Some(self.file(name)).filter(|file| file.exists())?;
         read(&file).unwrap_or_else(|error| {
-            tracing::error!(%error, "cannot read the mark of a stale volume");
+            tracing::error!(
+                "{error}; no task can use this copy of volume {name}. If no other node has the current data, run \
+                 `meshctl volume backup --node NODE {name} FILE` and \
+                 `meshctl volume restore --node NODE --force {name} FILE` on a manager. Otherwise, run \
+                 `meshctl volume rm {name}` on this node"
+            );
             Some(Mark { attempt: Some(0), ..Mark::default() })
         })
     }

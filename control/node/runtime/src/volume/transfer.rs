@@ -55,9 +55,14 @@ impl NamedVolume {
         |error| self.refuse(error.to_string())
     }
 
+    /// Returns the volume if it exists, whatever its driver is.
+    async fn find_any(&self) -> Result<Option<Volume>, RuntimeError> {
+        Ok(self.volumes.list().await?.into_iter().find(|volume| volume.spec.name == self.name))
+    }
+
     /// Returns the volume if it exists. Fails if it is not a plain directory.
     async fn find(&self) -> Result<Option<Volume>, RuntimeError> {
-        let found = self.volumes.list().await?.into_iter().find(|volume| volume.spec.name == self.name);
+        let found = self.find_any().await?;
         match found.as_ref().map(|volume| (volume.spec.is_plain(), volume.spec.labels.get(CORRUPT_LABEL))) {
             Some((false, _)) => {
                 Err(self.refuse("it has a driver or driver options, so its data is not on the node"))
@@ -116,7 +121,8 @@ impl NamedVolume {
     }
 
     /// Checks that this node can be the source of a move, and returns the volume's definition and its disk usage in
-    /// bytes. `is_final` marks the volume first. A missing volume is created, as a task would do.
+    /// bytes. `is_final` marks the volume first. A missing volume is created, as a task would do. A volume with a
+    /// driver or driver options has no data to copy, and is not marked.
     ///
     /// Fails if the volume is a stale copy, or if a container other than the `allowed` tasks uses it.
     pub async fn prepare_source(
@@ -125,6 +131,9 @@ impl NamedVolume {
         allowed: &[TaskId],
         is_final: bool,
     ) -> Result<(VolumeSpec, u64), RuntimeError> {
+        if let Some(external) = self.find_any().await?.filter(|volume| !volume.spec.is_plain()) {
+            return Ok((external.spec, 0));
+        }
         let volume = self.get_or_create().await?;
         let (mark, lock) = (id.mark(), Self::lock(&volume).await?);
         let size = self
@@ -231,7 +240,7 @@ impl NamedVolume {
     /// Ends the move `id` on this node. If `is_current`, tasks may start from this copy again. Otherwise it stays
     /// stale, and can be pruned. Does nothing if the move has not marked this copy.
     pub async fn finish(&self, id: MoveId, is_current: bool) -> Result<(), RuntimeError> {
-        let volume = self.volumes.list().await?.into_iter().find(|volume| volume.spec.name == self.name);
+        let volume = self.find_any().await?;
         let lock = match &volume {
             Some(volume) if volume.spec.is_plain() => Some(Self::lock(volume).await?),
             _ => None,
