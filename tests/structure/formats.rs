@@ -1,12 +1,15 @@
-//! Checks that every field of a released binary format keeps its number and type, and that new fields are compatible.
+//! Checks that every field of a released format keeps its number and type, and that new fields are compatible. The
+//! formats are CBOR, the JSON state files, the node-to-node protocol and the layouts of the eBPF maps.
 //!
 //! `tests/formats/VERSION/fields.txt` lists the fields of each release. `make fixtures` writes the file for the current
 //! version. The tests in `control/core/src/store/tests/fixtures.rs` decode sample values from the same directories.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::ops::RangeInclusive;
 use std::path::Path;
 
+use mesh_core::version::VersionRange;
 use syn::spanned::Spanned;
 use syn::{Attribute, Fields, Item};
 
@@ -15,13 +18,30 @@ use crate::sources::Sources;
 /// The package whose types are replicated, so that an older meshd must never receive their new fields.
 const REPLICATED: &str = "control/core";
 
+/// The files and directories whose `Deserialize` types are stored as JSON, or sent to a helper process that can belong
+/// to another release.
+const JSON_SOURCES: [&str; 6] = [
+    "control/daemon/src/addresses.rs",
+    "control/daemon/src/runtime_choice.rs",
+    "control/daemon/src/state.rs",
+    "control/node/image/src/layer.rs",
+    "control/node/runtime/src/",
+    "dataplane/encryption/src/",
+];
+
+const PROTOCOL: &str = "control/cluster/rpc/proto/mesh.proto";
+
+/// The CBOR tag of a field is this number plus the cluster version that introduces the field.
+const TAG_BASE: u32 = 60_000;
+
 /// A field or an enum variant of an encoded type.
 struct Member {
     /// The package and the type, followed by the variant's name if the member is a field of a variant.
     owner: String,
     /// Whether old data decodes although it lacks the member.
     is_optional: bool,
-    has_version_tag: bool,
+    /// The cluster version in the member's CBOR tag.
+    version: Option<u32>,
 }
 
 /// Members, keyed by their line in `fields.txt`.
@@ -31,62 +51,135 @@ fn source(node: &impl Spanned) -> String {
     node.span().source_text().unwrap().split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// Returns the arguments of minicbor's attributes as one comma-separated list, such as `n(3), tag(60002)`.
-fn options(attributes: &[Attribute]) -> String {
-    let arguments = |attribute: &Attribute| match source(&attribute.meta) {
-        text if attribute.path().is_ident("n") => Some(text),
-        text => Some(text.strip_prefix("cbor(")?.strip_suffix(')')?.to_owned()),
-    };
-    attributes.iter().filter_map(arguments).collect::<Vec<_>>().join(", ")
+/// A derive macro that defines a format.
+#[derive(Clone, Copy)]
+enum Format {
+    Cbor,
+    Json,
 }
 
-fn add(members: &mut Members, owner: &str, attributes: &[Attribute], declaration: &str, is_optional: bool) {
-    let options = options(attributes);
-    let is_optional = is_optional || options.contains("skip_if");
-    let member = Member { owner: owner.to_owned(), is_optional, has_version_tag: options.contains("tag(") };
-    members.insert(format!("{owner} [{options}] {declaration}"), member);
-}
-
-fn add_fields(members: &mut Members, owner: &str, fields: &Fields) {
-    for field in fields {
-        let name = field.ident.as_ref().map_or_else(|| "_".to_owned(), ToString::to_string);
-        let kind = source(&field.ty);
-        add(members, owner, &field.attrs, &format!("{name}: {kind}"), kind.starts_with("Option<"));
+impl Format {
+    fn is_derived(self, attributes: &[Attribute]) -> bool {
+        let name = match self {
+            Self::Cbor => "Decode",
+            Self::Json => "Deserialize",
+        };
+        attributes.iter().any(|it| it.path().is_ident("derive") && source(it).contains(name))
     }
-}
 
-/// Returns the members of all top-level types that derive `Decode`.
-fn members(sources: &Sources) -> Members {
-    let is_encoded = |attributes: &[Attribute]| {
-        attributes.iter().any(|it| it.path().is_ident("derive") && source(it).contains("Decode"))
-    };
-    let mut members = Members::new();
-    for (path, text) in sources.rust_files().filter(|(_, text)| text.contains("minicbor")) {
-        let Some((package, _)) = path.split_once("/src/") else { continue };
-        for item in syn::parse_file(text).unwrap().items {
+    /// Returns the arguments of the format's attributes as one comma-separated list, such as `n(3), tag(60002)`.
+    fn options(self, attributes: &[Attribute]) -> String {
+        let arguments = |attribute: &Attribute| match (self, source(&attribute.meta)) {
+            (Self::Cbor, text) if attribute.path().is_ident("n") => Some(text),
+            (Self::Cbor, text) => Some(text.strip_prefix("cbor(")?.strip_suffix(')')?.to_owned()),
+            (Self::Json, text) => Some(text.strip_prefix("serde(")?.strip_suffix(')')?.to_owned()),
+        };
+        attributes.iter().filter_map(arguments).collect::<Vec<_>>().join(", ")
+    }
+
+    fn add_fields(self, members: &mut Members, owner: &str, fields: &Fields) {
+        for field in fields {
+            let name = field.ident.as_ref().map_or_else(|| "_".to_owned(), ToString::to_string);
+            let (kind, options) = (source(&field.ty), self.options(&field.attrs));
+            let has_default = match self {
+                Self::Cbor => options.contains("skip_if"),
+                Self::Json => options.contains("default") || owner.contains("default"),
+            };
+            add(
+                members,
+                owner,
+                &options,
+                &format!("{name}: {kind}"),
+                has_default || kind.starts_with("Option<"),
+            );
+        }
+    }
+
+    /// Adds the members of the top-level types in the Rust source `text` that have this format.
+    fn add_types(self, members: &mut Members, scope: &str, text: &str) {
+        let owner =
+            |name, attributes| format!("{scope} {name}({})", self.options(attributes)).replace("()", "");
+        for item in &syn::parse_file(text).unwrap().items {
             match item {
-                Item::Struct(item) if is_encoded(&item.attrs) => {
-                    let owner =
-                        format!("{package} {}({})", item.ident, options(&item.attrs)).replace("()", "");
-                    add_fields(&mut members, &owner, &item.fields);
+                Item::Struct(item) if self.is_derived(&item.attrs) => {
+                    self.add_fields(members, &owner(&item.ident, &item.attrs), &item.fields);
                 }
-                Item::Enum(item) if is_encoded(&item.attrs) => {
-                    let owner =
-                        format!("{package} {}({})", item.ident, options(&item.attrs)).replace("()", "");
+                Item::Enum(item) if self.is_derived(&item.attrs) => {
+                    let owner = owner(&item.ident, &item.attrs);
                     for variant in &item.variants {
-                        add(&mut members, &owner, &variant.attrs, &variant.ident.to_string(), true);
-                        add_fields(&mut members, &format!("{owner}::{}", variant.ident), &variant.fields);
+                        add(members, &owner, &self.options(&variant.attrs), &variant.ident.to_string(), true);
+                        self.add_fields(members, &format!("{owner}::{}", variant.ident), &variant.fields);
                     }
                 }
                 _ => {}
             }
         }
     }
+}
+
+fn add(members: &mut Members, owner: &str, options: &str, declaration: &str, is_optional: bool) {
+    let tag = options.split_once("tag(").and_then(|(_, rest)| rest.split_once(')')?.0.parse::<u32>().ok());
+    let member = Member {
+        owner: owner.to_owned(),
+        is_optional,
+        version: tag.and_then(|tag| tag.checked_sub(TAG_BASE)),
+    };
+    members.insert(format!("{owner} [{options}] {declaration}"), member);
+}
+
+/// Adds the fields and methods of the protobuf definition `text`.
+fn add_protocol(members: &mut Members, text: &str) {
+    let mut owner = String::new();
+    for line in text.lines() {
+        if let Some(name) = line.strip_prefix("message ").or(line.strip_prefix("service ")) {
+            owner = format!("protobuf {}", name.trim_end_matches([' ', '{', '}']));
+        } else if let Some(declaration) =
+            line.split("//").next().and_then(|line| line.trim().strip_suffix(';'))
+            && line.starts_with(' ')
+        {
+            add(members, &owner, "", declaration, true);
+        }
+    }
+}
+
+/// Adds the fields of the eBPF map keys and values in the Rust source `text`, each with its position in the struct.
+fn add_map_layouts(members: &mut Members, text: &str) {
+    let (mut owner, mut position) = (String::new(), 0);
+    let blocks = text.split("\nshared! {").skip(1).filter_map(|block| block.split("\n}").next());
+    for line in blocks.flat_map(str::lines).filter_map(|line| line.trim().strip_prefix("pub ")) {
+        if let Some((name, _)) = line.strip_prefix("struct ").and_then(|line| line.split_once(':')) {
+            (owner, position) = (format!("bpf {name}"), 0);
+        } else {
+            add(members, &owner, &position.to_string(), line.trim_end_matches(','), true);
+            position += 1;
+        }
+    }
+}
+
+/// Returns the members of all formats.
+fn members(sources: &Sources) -> Members {
+    let mut members = Members::new();
+    for (path, text) in sources.rust_files() {
+        let Some((package, _)) = path.split_once("/src/") else { continue };
+        if text.contains("minicbor") {
+            Format::Cbor.add_types(&mut members, package, text);
+        }
+        if text.contains("Deserialize") && JSON_SOURCES.iter().any(|prefix| path.starts_with(prefix)) {
+            Format::Json.add_types(&mut members, &format!("json {path}"), text);
+        }
+        if package == "ebpf/abi" {
+            add_map_layouts(&mut members, text);
+        }
+    }
+    if sources.contains(PROTOCOL) {
+        add_protocol(&mut members, sources.text(PROTOCOL));
+    }
     members
 }
 
-/// Returns the ways in which `current` is incompatible with the `released` list of fields.
-fn incompatibilities(released: &str, current: &Members) -> Vec<String> {
+/// Returns the ways in which `current` is incompatible with the `released` list of fields. `new_versions` are the
+/// cluster versions that have been added since that release.
+fn incompatibilities(released: &str, current: &Members, new_versions: &RangeInclusive<u32>) -> Vec<String> {
     let released: BTreeSet<&str> = released.lines().collect();
     // A variant without fields has no line that names it as an owner, so derive the owner from the variant's line.
     let owners =
@@ -100,10 +193,11 @@ fn incompatibilities(released: &str, current: &Members) -> Vec<String> {
             continue;
         }
         if !member.is_optional {
-            errors.push(format!("needs `Option` or `skip_if`: {line}"));
+            errors.push(format!("needs a default: {line}"));
         }
-        if !member.has_version_tag && member.owner.starts_with(REPLICATED) {
-            errors.push(format!("needs a version tag: {line}"));
+        let has_new_version = member.version.is_some_and(|version| new_versions.contains(&version));
+        if !has_new_version && member.owner.starts_with(REPLICATED) {
+            errors.push(format!("needs a new version tag: {line}"));
         }
     }
     errors
@@ -115,11 +209,16 @@ fn encoded_types_are_compatible_with_release_fixtures() {
     let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("formats");
     if std::env::var_os("MESH_UPDATE_FIXTURES").is_some() {
         let lines = current.keys().cloned().collect::<Vec<_>>().join("\n") + "\n";
-        fs::write(releases.join(env!("CARGO_PKG_VERSION")).join("fields.txt"), lines).unwrap();
+        let release = releases.join(env!("CARGO_PKG_VERSION"));
+        fs::write(release.join("fields.txt"), lines).unwrap();
+        fs::write(release.join("cluster-version"), format!("{}\n", VersionRange::SUPPORTED.max)).unwrap();
     }
     for release in fs::read_dir(releases).unwrap() {
         let path = release.unwrap().path().join("fields.txt");
-        let errors = incompatibilities(&fs::read_to_string(&path).unwrap(), &current).join("\n");
+        let version = fs::read_to_string(path.with_file_name("cluster-version")).unwrap();
+        let new_versions = version.trim().parse::<u32>().unwrap() + 1..=VersionRange::SUPPORTED.max.into();
+        let errors =
+            incompatibilities(&fs::read_to_string(&path).unwrap(), &current, &new_versions).join("\n");
         assert!(
             errors.is_empty(),
             "{}: see \"Format versions\" in CONTRIBUTING.md\n{errors}",
@@ -128,23 +227,42 @@ fn encoded_types_are_compatible_with_release_fixtures() {
     }
 }
 
+/// Asserts the kind of the first error for each change to the `old` fields. `template` is the contents of the file at
+/// `path`, with `FIELDS` in place of the fields.
+#[track_caller]
+fn assert_errors(path: &str, template: &str, old: &str, changes: &[(&str, &str)]) {
+    let of = |fields: &str| members(&Sources::of(&[(path, &template.replace("FIELDS", fields))]));
+    let released = of(old).into_keys().collect::<Vec<_>>().join("\n");
+    for (fields, expected) in changes {
+        let errors = incompatibilities(&released, &of(&fields.replace("OLD", old)), &(2..=2));
+        assert_eq!(errors.first().map_or("", |it| it.split_once(':').unwrap().0), *expected, "{fields}");
+    }
+}
+
 #[test]
 fn incompatible_changes_are_detected() {
-    let of = |fields: &str| {
-        let text = format!("#[derive(minicbor::Decode)] struct Spec {{ {fields} }}");
-        members(&Sources::of(&[("control/core/src/spec.rs", &text)]))
-    };
-    let old = "#[n(0)] min: u8, #[n(1)] max: u8";
-    let released = of(old).into_keys().collect::<Vec<_>>().join("\n");
-    for (fields, expected) in [
-        ("#[n(1)] max: u8, #[n(0)] min: u8".to_owned(), ""),
-        (format!("{old}, #[cbor(n(2), tag(60002))] step: Option<u8>"), ""),
-        ("#[n(1)] min: u8, #[n(0)] max: u8".to_owned(), "changed or removed"),
-        ("#[n(0)] min: u8, #[n(1)] max: String".to_owned(), "changed or removed"),
-        (format!("{old}, #[cbor(n(2), tag(60002))] step: u8"), "needs `Option` or `skip_if`"),
-        (format!("{old}, #[n(2)] step: Option<u8>"), "needs a version tag"),
-    ] {
-        let errors = incompatibilities(&released, &of(&fields));
-        assert_eq!(errors.first().map_or("", |it| it.split_once(':').unwrap().0), expected, "{fields}");
-    }
+    let (changed, required, untagged) = ("changed or removed", "needs a default", "needs a new version tag");
+    let cbor = [
+        ("#[n(1)] max: u8, #[n(0)] min: u8", ""),
+        ("OLD, #[cbor(n(2), tag(60002))] step: Option<u8>", ""),
+        ("#[n(1)] min: u8, #[n(0)] max: u8", changed),
+        ("#[n(0)] min: u8, #[n(1)] max: String", changed),
+        ("OLD, #[cbor(n(2), tag(60002))] step: u8", required),
+        ("OLD, #[n(2)] step: Option<u8>", untagged),
+        ("OLD, #[cbor(n(2), tag(60001))] step: Option<u8>", untagged),
+        ("OLD, #[cbor(n(2), tag(60003))] step: Option<u8>", untagged),
+    ];
+    let template = "#[derive(minicbor::Decode)] struct Spec { FIELDS }";
+    assert_errors("control/core/src/spec.rs", template, "#[n(0)] min: u8, #[n(1)] max: u8", &cbor);
+    let json = [("OLD, #[serde(default)] max: u8", ""), ("OLD, max: u8", required), ("low: u8", changed)];
+    assert_errors(JSON_SOURCES[0], "#[derive(Deserialize)] struct State { FIELDS }", "min: u8", &json);
+    let protobuf = [("OLD\n  bool max = 2;", ""), ("  bool min = 2;", changed)];
+    assert_errors(PROTOCOL, "message Hello {\nFIELDS\n}", "  bool min = 1; // Comment.", &protobuf);
+    let map = [("OLD\npub max: u8,", ""), ("pub max: u8,\nOLD", changed)];
+    assert_errors(
+        "ebpf/abi/src/net.rs",
+        "\nshared! {\npub struct Flow: 1 {\nFIELDS\n}}",
+        "pub min: u8,",
+        &map,
+    );
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-/// File contents, keyed by the path relative to the repository root. Files other than Rust and Markdown are listed
-/// with empty contents.
+/// File contents, keyed by the path relative to the repository root. Files other than Rust, Markdown and protobuf are
+/// listed with empty contents.
 pub struct Sources(BTreeMap<String, String>);
 
 /// The root file of a library, a binary or a build script.
@@ -88,7 +88,7 @@ fn read_folder(folder: &Path, prefix: &str, files: &mut BTreeMap<String, String>
             if name != ".git" && name != "target" {
                 read_folder(&entry.path(), &format!("{path}/"), files);
             }
-        } else if has_extension(&name, "rs") || has_extension(&name, "md") {
+        } else if ["rs", "md", "proto"].iter().any(|extension| has_extension(&name, extension)) {
             files.insert(path, fs::read_to_string(entry.path()).unwrap());
         } else {
             files.insert(path, String::new());
