@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use mesh_api::decode::decode;
 use mesh_api::engine::filter::Filters;
+use mesh_archive::{Ownership, Root, Unpack};
 use mesh_compose::{Compose, LoadContext, Variables};
 use mesh_core::assignment::{AssignmentSet, AssignmentUpdate};
 use mesh_core::command::{JoinNode, create_network, create_service, join_node};
@@ -119,8 +120,9 @@ fn dns(data: &[u8]) -> bool {
         .contains(&true)
 }
 
-/// Treats the input as the archive of `image load`, and as the single layer of `image import`.
+/// Treats the input as the archive of `image load`, the single layer of `image import`, and a registry's manifest.
 fn image(data: &[u8]) -> bool {
+    drop(mesh_image::ManifestChain::read(&[String::from_utf8_lossy(data).into_owned()], None));
     let dir = tempfile::tempdir().unwrap();
     let store = mesh_image::Store::open(dir.path()).unwrap();
     let is_loaded = store.load(data).is_ok();
@@ -139,8 +141,11 @@ fn raft(data: &[u8]) -> bool {
     mesh_raft::wire::decode(data).is_ok()
 }
 
-/// Treats the input as the messages that nodes and managers exchange, and as the values inside those messages.
+/// Treats the input as the messages that nodes and managers exchange, as the values inside those messages, and as
+/// pieces of encrypted frames.
 fn rpc(data: &[u8]) -> bool {
+    let mut reassembler = mesh_encryption::pieces::Reassembler::default();
+    data.chunks(32).for_each(|piece| drop(reassembler.add(piece)));
     let join = |description| {
         let joined = join_node(&STORE, JoinNode { description, ..join_request(9) }, NOW);
         joined.map(|transaction| commit(&transaction)).is_ok()
@@ -173,8 +178,11 @@ fn token(data: &[u8]) -> bool {
         || text.parse::<JoinToken>().is_ok()
 }
 
-/// Treats the input as the archive of `volume restore`, and as both streams of a volume move.
+/// Treats the input as the archive of `cp` and `volume restore`, and as both streams of a volume move.
 fn volume(data: &[u8]) -> bool {
+    let copied = tempfile::tempdir().unwrap();
+    let root = &Root::open(copied.path()).unwrap();
+    drop(Unpack { root, directory: "/".as_ref(), name: None, ownership: Ownership::Archive }.run(data));
     let dir = tempfile::tempdir().unwrap();
     drop(mesh_archive::volume::write_changes(dir.path(), data, io::sink(), drop));
     mesh_archive::volume::apply_changes(dir.path(), data).is_ok()

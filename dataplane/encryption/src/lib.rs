@@ -12,7 +12,7 @@
 pub mod client;
 mod keys;
 mod peer;
-mod pieces;
+pub mod pieces;
 mod protocol;
 pub mod server;
 mod tunnels;
