@@ -173,7 +173,10 @@ fn cluster_is_restored_at_new_address_after_all_managers_are_lost() {
     lab.fault(&["wipe", "n1"]);
     lab.fault(&["start", "n1"]);
     let (key_file, scheduled) = (key_file.display(), scheduled.display());
-    run(&lab, 1, &format!("swarm restore --replace-node n1 --key-file {key_file} {scheduled}"), "").ok();
+    let restore =
+        format!("swarm restore --replace-node n1 --remove-node n5 --key-file {key_file} {scheduled}");
+    assert!(run(&lab, 1, &restore, "").ok().contains(&key), "autolock should be on, with the current key");
+    assert_eq!(run(&lab, 1, "node inspect n5", "").code, 1);
     assert_eq!(lab.api(1, "/info")["Swarm"]["NodeID"], replaced);
     assert_eq!(objects(&lab, 1)[..2], before[..2]);
     lab.wait_node_status(FOUND, "ready");

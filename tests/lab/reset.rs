@@ -89,6 +89,9 @@ fn reset_removes_damaged_state_and_nothing_else() {
     on_node(&lab, &damage).ok();
     assert_refused(&reset(&lab, "y"), "mount point; unmount it");
     on_node(&lab, &format!("umount '{}'", mount_point.display())).ok();
+    fs::rename(disk.join("meshd.lock"), disk.join("hidden")).unwrap();
+    assert_refused(&reset(&lab, "y"), "does not seem to belong to meshd");
+    fs::rename(disk.join("hidden"), disk.join("meshd.lock")).unwrap();
     for reply in ["n", ""] {
         assert_refused(&reset(&lab, reply), "nothing was removed");
     }

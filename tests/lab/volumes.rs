@@ -122,6 +122,13 @@ fn volume_is_moved_backed_up_and_restored_from_manager() {
     lab.lab(&["exec", "n2", "--", "mount", "-t", "tmpfs", "-o", "size=1m", "small", &volumes]).ok();
     assert_refused(&lab, "volume move data n2", "it needs 4 MB, but only 2 MB are free; it stays on n3");
     assert_eq!(lab.must("volume ls --cluster --format {{.Node}}"), "n3\n");
+
+    lab.must("service scale web=0");
+    lab.wait("the volume to be removable", || {
+        (lab.ctl_on(3, &["volume", "rm", "data"]).code == 0).then_some(())
+    });
+    lab.ctl_on(2, &["volume", "create", "data"]).ok();
+    assert_refused(&lab, "volume backup data /dev/null", "was last used on n3, but only n2 has it");
 }
 
 #[test]

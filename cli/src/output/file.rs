@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{self, Path, PathBuf};
 
 use crate::error::CliError;
@@ -16,13 +16,22 @@ pub struct OutputFile {
 }
 
 impl OutputFile {
-    /// Creates a file with the permissions `mode` next to `path`. Follows symbolic links.
+    /// Creates a file with the permissions `mode` next to `path`. Follows symbolic links if the kernel allows
+    /// it (`protected_symlinks` in `proc_sys_fs(5)`).
     pub fn create(path: &Path, mode: u32) -> Result<Self, CliError> {
         let create = || {
-            if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
-                return Ok(Self { file: File::create(path)?, destination: path.to_owned(), temporary: None });
-            }
-            let destination = fs::canonicalize(path).or_else(|_| path::absolute(path))?;
+            let destination = match fs::metadata(path) {
+                Ok(found) if found.is_file() => resolve(path, &found)?,
+                Ok(_) => {
+                    return Ok(Self {
+                        file: File::create(path)?,
+                        destination: path.to_owned(),
+                        temporary: None,
+                    });
+                }
+                Err(error) if error.kind() == io::ErrorKind::NotFound => path::absolute(path)?,
+                Err(error) => return Err(error),
+            };
             let temporary = destination.with_added_extension(format!("{}.part", std::process::id()));
             let file = File::options().write(true).create_new(true).mode(mode).open(&temporary)?;
             Ok(Self { file, destination, temporary: Some(temporary) })
@@ -54,6 +63,35 @@ impl Drop for OutputFile {
     }
 }
 
+/// Returns the path without symbolic links of the file `found`, which the kernel has reached through `path`.
+fn resolve(path: &Path, found: &fs::Metadata) -> io::Result<PathBuf> {
+    // `canonicalize` reads the links by itself, which bypasses the kernel's restrictions.
+    let resolved = fs::canonicalize(path)?;
+    let actual = fs::symlink_metadata(&resolved)?;
+    let is_same = (actual.dev(), actual.ino()) == (found.dev(), found.ino());
+    is_same.then_some(resolved).ok_or_else(|| io::Error::other("the file was replaced in the meantime"))
+}
+
 fn describe(path: &Path, error: &io::Error) -> String {
     format!("cannot write {}: {error}", path.display())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn symlink_is_followed_only_if_kernel_follows_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let [target, link, looping] = ["target", "link", "loop"].map(|name| dir.path().join(name));
+        fs::write(&target, "old").unwrap();
+        symlink(&target, &link).unwrap();
+        OutputFile::create(&link, 0o600).unwrap().finish().unwrap();
+        assert!(link.is_symlink() && fs::read(&target).unwrap().is_empty());
+        // A loop stands in for a link that `protected_symlinks` forbids.
+        symlink(&looping, &looping).unwrap();
+        assert!(OutputFile::create(&looping, 0o600).is_err());
+    }
 }

@@ -3,21 +3,25 @@
 //! These backups are encrypted with the cluster's unlock key, which `meshctl swarm backup-key` prints. They are thus
 //! protected in the same way as the Raft state. With autolock, the manager's disk does not hold their key.
 
-use std::fs;
-use std::io;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use mesh_core::id::NodeId;
+use mesh_core::object::Cluster;
 use mesh_core::secret::SecretString;
-use mesh_core::store::{Change, Store};
+use mesh_core::store::{Change, SNAPSHOT_MAX, Store, Transaction, Write};
 use mesh_identity::backup::{self, KdfCost};
 use mesh_identity::files::{create_private_dir, write_private};
 use mesh_raft::{Raft, wait_for_change};
 use mesh_rpc::entropy::SystemEntropy;
+use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -31,6 +35,9 @@ const CHECK_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Delay before the store is read again while the cluster has no quorum.
 const READ_RETRY: Duration = Duration::from_secs(2);
+
+/// Maximum size of a backup, in bytes. The margin is for its header.
+const FILE_MAX: u64 = SNAPSHOT_MAX as u64 + 4096;
 
 /// Format of the UTC time in a file name.
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
@@ -67,7 +74,8 @@ impl LocalBackups {
 
     /// Writes scheduled backups whenever this node is an active manager. `key` is the key of the existing backups, if
     /// it is known. Returns when the manager's supervisor has stopped.
-    pub async fn run(self, mut phase: watch::Receiver<ManagerPhase>, mut key: Option<SecretString>) {
+    pub async fn run(self, mut phase: watch::Receiver<ManagerPhase>, key: Option<SecretString>) {
+        let mut keys = Vec::from_iter(key);
         loop {
             let raft = match &*phase.borrow_and_update() {
                 ManagerPhase::Active(manager) => Some(manager.raft.clone()),
@@ -75,7 +83,7 @@ impl LocalBackups {
             };
             if let Some(raft) = raft {
                 tokio::select! {
-                    () = self.follow(&raft, &mut key) => {}
+                    () = self.follow(&raft, &mut keys) => {}
                     changed = phase.changed() => if changed.is_ok() { continue },
                 }
             }
@@ -86,13 +94,13 @@ impl LocalBackups {
     }
 
     /// Keeps the backups up to date with the schedule and the cluster's unlock key until Raft stops.
-    async fn follow(&self, raft: &Raft, key: &mut Option<SecretString>) {
+    async fn follow(&self, raft: &Raft, keys: &mut Vec<SecretString>) {
         let mut changes = raft.commits();
         loop {
             // Use a linearizable read. Otherwise a manager that is cut off from the quorum would replace its history of
             // backups with copies of the same outdated state.
             let delay = match raft.read().await {
-                Ok(store) => self.update(store, key).await.unwrap_or_else(|error| {
+                Ok(store) => self.update(store, keys).await.unwrap_or_else(|error| {
                     tracing::error!(%error, "scheduled backup failed; retrying");
                     CHECK_INTERVAL
                 }),
@@ -107,17 +115,22 @@ impl LocalBackups {
         }
     }
 
-    /// Re-encrypts the backups if the cluster's unlock key differs from `key`, and writes a backup if one is due.
-    /// Returns the time until the next backup is due.
-    async fn update(&self, store: Store, key: &mut Option<SecretString>) -> Result<Duration, DaemonError> {
-        let current = store.cluster().ok_or(DaemonError::NoCluster)?.unlock_key.clone();
-        if let Some(old) = key.clone().filter(|old| *old != current) {
-            let new = current.clone();
-            if let Err(error) = self.blocking(move |backups| backups.reencrypt(&old, &new)).await {
-                tracing::error!(%error, "failed to re-encrypt backups; they still need the previous backup key");
+    /// Re-encrypts the backups if necessary, and writes a backup if one is due. `keys` are the keys that existing
+    /// backups may have. Returns the time until the next backup is due.
+    async fn update(&self, store: Store, keys: &mut Vec<SecretString>) -> Result<Duration, DaemonError> {
+        let cluster = Arc::clone(store.cluster().ok_or(DaemonError::NoCluster)?);
+        let current = cluster.unlock_key.clone();
+        keys.retain(|key| *key != current);
+        if !keys.is_empty() {
+            let old = keys.clone();
+            match self.blocking(move |backups| backups.reencrypt(&old, &cluster)).await {
+                Ok(()) => keys.clear(),
+                Err(error) => {
+                    tracing::error!(%error, "some backups still need the previous backup key; retrying")
+                }
             }
         }
-        *key = Some(current);
+        keys.push(current);
         self.blocking(move |backups| backups.write_if_due(&store, Timestamp::now())).await
     }
 
@@ -163,14 +176,14 @@ impl LocalBackups {
         Ok(path)
     }
 
-    /// Encrypts the backups that the key `old` decrypts with the key `new`, so that a leaked key becomes useless.
-    fn reencrypt(&self, old: &SecretString, new: &SecretString) -> io::Result<()> {
+    /// Changes the key of the backups that one of the `old` keys decrypts to the unlock key of `cluster`, so that a
+    /// leaked key becomes useless. Continues after an error, and returns the last one.
+    fn reencrypt(&self, old: &[SecretString], cluster: &Cluster) -> io::Result<()> {
+        let mut result = Ok(());
         for (_, path) in [self.list(BackupKind::Scheduled)?, self.list(BackupKind::Upgrade)?].concat() {
-            if let Ok(snapshot) = backup::decrypt(&fs::read(&path)?, old.expose().as_bytes()) {
-                write_encrypted(&path, &snapshot, new)?;
-            }
+            result = reencrypt_file(&path, old, cluster).and(result);
         }
-        Ok(())
+        result
     }
 
     /// Returns the time and the path of each of this node's backups of one kind, in no particular order.
@@ -188,6 +201,25 @@ impl LocalBackups {
         };
         Ok(entries.iter().filter_map(parse).collect())
     }
+}
+
+fn reencrypt_file(path: &Path, old: &[SecretString], current: &Cluster) -> io::Result<()> {
+    // Other users of a shared directory could plant a symlink, a FIFO or a huge file.
+    let file = File::options().read(true).custom_flags(O_NOFOLLOW | O_NONBLOCK).open(path)?;
+    let mut bytes = Vec::new();
+    file.take(FILE_MAX).read_to_end(&mut bytes)?;
+    let Some(snapshot) = old.iter().find_map(|key| backup::decrypt(&bytes, key.expose().as_bytes()).ok())
+    else {
+        return Ok(());
+    };
+    let mut store = Store::from_snapshot(&snapshot).map_err(io::Error::other)?;
+    // Change the key inside the snapshot too. A restore would otherwise bring back the old key, or turn off autolock.
+    if let Some(mut cluster) = store.cluster().map(|cluster| Cluster::clone(cluster)) {
+        (cluster.unlock_key, cluster.spec.autolock) = (current.unlock_key.clone(), current.spec.autolock);
+        let change = Transaction { at: current.meta.updated_at, writes: vec![Write::update(cluster.into())] };
+        store.apply(store.index() + 1, &change).map_err(io::Error::other)?;
+    }
+    write_encrypted(path, &store.to_snapshot(), &current.unlock_key)
 }
 
 fn write_encrypted(path: &Path, snapshot: &[u8], key: &SecretString) -> io::Result<()> {
@@ -250,5 +282,31 @@ mod tests {
             backups.write_if_due(&store, hour(now)).unwrap();
         }
         assert_eq!(times(&backups, BackupKind::Scheduled), [hour(4), hour(6)]);
+    }
+
+    #[test]
+    fn reencryption_changes_key_in_snapshot_despite_planted_files() {
+        let (dir, store) = (tempfile::tempdir().unwrap(), store());
+        let (backups, victim) = (backups(dir.path(), 1), dir.path().join("victim"));
+        let [link, fifo] = [1, 2].map(|now| backups.write(BackupKind::Scheduled, &store, hour(now)).unwrap());
+        let good = backups.write(BackupKind::Upgrade, &store, hour(3)).unwrap();
+        fs::write(&victim, "kept").unwrap();
+        for planted in [&link, &fifo] {
+            fs::remove_file(planted).unwrap();
+        }
+        for planted in [link, good.with_added_extension("new")] {
+            std::os::unix::fs::symlink(&victim, planted).unwrap();
+        }
+        nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).unwrap();
+
+        let mut cluster = Cluster::clone(store.cluster().unwrap());
+        let old = std::mem::replace(&mut cluster.unlock_key, SecretString::new("new key".to_owned()));
+        cluster.spec.autolock = true;
+        backups.reencrypt(&[old], &cluster).unwrap_err();
+        let restored =
+            Store::from_snapshot(&backup::decrypt(&fs::read(good).unwrap(), b"new key").unwrap()).unwrap();
+        let restored = restored.cluster().unwrap();
+        assert_eq!((restored.unlock_key.expose(), restored.spec.autolock), ("new key", true));
+        assert_eq!(fs::read_to_string(victim).unwrap(), "kept");
     }
 }

@@ -42,6 +42,12 @@ pub enum ResetError {
          the path is correct"
     )]
     ForeignDirectory { dir: PathBuf },
+    /// The data directory contains entries with meshd's names, but not the file that meshd creates at every start.
+    #[error(
+        "{dir} does not seem to belong to meshd, because it has no file {LOCK_FILE}; check the path, and create that \
+         file if the path is correct"
+    )]
+    NoLockFile { dir: PathBuf },
     /// A file system is mounted inside the node's persistent state.
     #[error("a file system is mounted at {point}; unmount it and try again")]
     Mounted { point: PathBuf },
@@ -98,6 +104,14 @@ pub fn run(config: &Config, force: bool) -> Result<(), ResetError> {
         other => ResetError::Lock(other),
     })?;
     let targets = Targets::find(config)?;
+    if targets.persistent.is_empty() {
+        let dir = config.data_dir.display();
+        eprintln!(
+            "WARNING: {dir} has no state. If meshd used another directory, specify it with --data-dir."
+        );
+    } else if !has_lock_file {
+        return Err(ResetError::NoLockFile { dir: config.data_dir.clone() });
+    }
     if let Some(point) = mounts_in(&targets.persistent)?.pop() {
         return Err(ResetError::Mounted { point });
     }
@@ -179,7 +193,10 @@ fn remove_files(config: &Config, failures: &mut Failures) -> Result<(), ResetErr
         failures.check(&format!("remove {}", config.socket.display()), fs::remove_file(&config.socket));
     }
     for path in targets.all() {
-        failures.check(&format!("remove {}", path.display()), tree::remove(path));
+        // After a failure, the next attempt needs the lock file to recognise the directory.
+        if failures.0.is_empty() || !path.ends_with(LOCK_FILE) {
+            failures.check(&format!("remove {}", path.display()), tree::remove(path));
+        }
     }
     for dir in [&config.run_dir, &config.data_dir] {
         // The directory stays if it is a mount point or a symlink, or if it has other entries.
@@ -190,6 +207,12 @@ fn remove_files(config: &Config, failures: &mut Failures) -> Result<(), ResetErr
         }
     }
     Ok(())
+}
+
+/// Returns whether `dir` has entries that a reset would delete, although meshd has never used the directory.
+pub(crate) fn has_foreign_entries(dir: &Path) -> bool {
+    let is_foreign = matches!(own_entries(dir, DATA_ENTRIES), Err(ResetError::ForeignDirectory { .. }));
+    is_foreign && !dir.join(LOCK_FILE).exists()
 }
 
 /// Returns the entries of `dir` that match one of `names`. Fails if there are any and `dir` does not have mode 0700.
@@ -241,7 +264,9 @@ mod tests {
         }
         set_mode(0o755);
         assert!(matches!(own_entries(dir.path(), DATA_ENTRIES), Err(ResetError::ForeignDirectory { .. })));
+        assert!(has_foreign_entries(dir.path()));
         set_mode(0o700);
+        assert!(!has_foreign_entries(dir.path()));
         let docker = dir.path().canonicalize().unwrap().join("docker");
         assert_eq!(own_entries(dir.path(), DATA_ENTRIES).unwrap(), [docker]);
     }

@@ -45,6 +45,12 @@ pub enum StartError {
     /// Another daemon holds the lock on the data directory.
     #[error("another meshd is using {data_dir}: stop it, or choose another --data-dir")]
     Running { data_dir: PathBuf },
+    /// The data directory has another program's files under names that meshd uses, such as `docker`.
+    #[error(
+        "{path} contains files that meshd did not create; choose another --data-dir, or change the mode of the \
+         directory to 0700 if the path is correct"
+    )]
+    ForeignDataDir { path: PathBuf },
     /// The run directory could not be created or restricted to root.
     #[error("cannot use {path} as the run directory: {source}; choose another with --run-dir")]
     RunDir { path: PathBuf, source: io::Error },
@@ -93,6 +99,9 @@ pub fn run(config: &Config) -> Result<(), StartError> {
     check_kernel()?;
     if !nix::unistd::geteuid().is_root() {
         return Err(StartError::NotRoot);
+    }
+    if crate::reset::has_foreign_entries(&config.data_dir) {
+        return Err(StartError::ForeignDataDir { path: config.data_dir.clone() });
     }
     StateDir::new(config.data_dir.clone()).create().map_err(DaemonError::from)?;
     create_run_dir(config)?;

@@ -179,6 +179,25 @@ async fn certificate_role_follows_promotion_and_demotion() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_worker_certificate_of_manager_cannot_be_exchanged() {
+    let cluster = Cluster::start().await;
+    let (csr, subject) =
+        (CertificateRequest::create().unwrap(), (cluster.identity().peer().node, Role::Worker, cluster.id()));
+    let old =
+        cluster.authority().issue(&csr.request_pem, subject, SystemTime::now(), NODE_CERTIFICATE_VALIDITY);
+    let identity = NodeIdentity::new(&old.unwrap(), &csr.key_pem).unwrap();
+    let tls = ReloadableTls::new(&identity, cluster.trust().clone()).unwrap();
+    let mut thief = Node::of(&cluster, identity, tls.clone(), ManagerPhase::None);
+    thief.sync_role_spec(&cluster);
+    let renewal = thief.step().await.unwrap_err().to_string();
+    assert!(renewal.contains("requires a manager certificate"), "{renewal}");
+    let mut rejoin = cluster.join_client(cluster.token(Role::Worker));
+    rejoin.expired_identity = Some(tls);
+    let refused = rejoin.run(drop).await.err().unwrap().to_string();
+    assert!(refused.contains("requires a manager certificate"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_node_cannot_renew_certificate() {
     let cluster = Cluster::start().await;
     let mut node = Node::join(&cluster).await;

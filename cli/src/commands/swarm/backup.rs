@@ -54,6 +54,9 @@ pub struct RestoreArgs {
     /// the machine that has the node's volumes
     #[arg(long, value_name = "NODE")]
     replace_node: Option<String>,
+    /// Remove this node from the backup before it can connect. Use this flag for a node that you no longer trust
+    #[arg(long, value_name = "NODE")]
+    remove_node: Vec<String>,
     #[arg(help = "Advertised address (format: <ip|interface>[:port])")]
     #[arg(long, value_name = "ADDRESS")]
     advertise_addr: Option<String>,
@@ -119,6 +122,7 @@ pub async fn restore(args: RestoreArgs, client: &Client, output: &mut Output) ->
         availability: args.availability.unwrap_or_default(),
         runtime: args.runtime.unwrap_or_default(),
         replace_node: args.replace_node.unwrap_or_default(),
+        remove_nodes: args.remove_node,
     };
     let mut line = serde_json::to_vec(&request).map_err(io::Error::from)?;
     line.push(b'\n');
@@ -129,7 +133,8 @@ pub async fn restore(args: RestoreArgs, client: &Client, output: &mut Output) ->
         "Swarm restored: current node ({node_id}) is now its only manager.\n Restored: {}\n\n\
          Workers reconnect by themselves. If `meshctl node ls` still shows a worker as Unknown after 30 seconds,\n\
          run the following command on that worker within 5 minutes to keep its tasks:\n\n    {}\n\n\
-         Remove the nodes that are permanently lost with `meshctl node rm --force`, and add more managers.",
+         Remove the nodes that are permanently lost with `meshctl node rm --force`, and add more managers.\n\
+         New scheduled backups need the key that `meshctl swarm backup-key` prints, which may be an earlier key.",
         counts.map(|(count, noun)| plural(count, noun)).join(", "),
         join_command(client, false).await?,
     ))?;

@@ -109,13 +109,21 @@ async fn read_upload(body: &mut Body) -> Result<(RestoreRequest, Vec<u8>), ApiEr
 }
 
 fn validate(request: &RestoreRequest, store: Store) -> Result<backend::RestoreRequest, ApiError> {
+    let find = |field: &'static str, name: &str| {
+        store.find_node(name).map_err(|error| {
+            let nodes: Vec<_> = store.nodes().map(|node| node.description.hostname.as_str()).collect();
+            ApiError::field(field, format!("{error}; the backup has the nodes {}", nodes.join(", ")))
+        })
+    };
     let replaced = match request.replace_node.as_str() {
         "" => None,
-        name => Some(store.find_node(name).map_err(|error| {
-            let nodes: Vec<_> = store.nodes().map(|node| node.description.hostname.as_str()).collect();
-            ApiError::field("ReplaceNode", format!("{error}; the backup has the nodes {}", nodes.join(", ")))
-        })?),
+        name => Some(find("ReplaceNode", name)?),
     };
+    let removed = request.remove_nodes.iter().map(|name| Ok(find("RemoveNodes", name)?.id));
+    let removed_nodes = removed.collect::<Result<Vec<_>, ApiError>>()?;
+    if replaced.is_some_and(|node| removed_nodes.contains(&node.id)) {
+        return Err(ApiError::field("RemoveNodes", "a node cannot be both replaced and removed"));
+    }
     let availability = match replaced {
         Some(replaced) if request.availability.is_empty() => replaced.spec.availability,
         _ => node::availability(&request.availability)?,
@@ -127,6 +135,7 @@ fn validate(request: &RestoreRequest, store: Store) -> Result<backend::RestoreRe
         availability,
         runtime: runtime(&request.runtime)?,
         replaced_node: replaced.map(|node| node.id),
+        removed_nodes,
         backup: store,
     })
 }

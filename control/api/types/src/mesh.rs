@@ -286,6 +286,8 @@ pub struct RestoreRequest {
     pub runtime: String,
     /// The name or ID of a node in the backup. This node takes over its ID, labels and tasks.
     pub replace_node: String,
+    /// The names or IDs of nodes in the backup to remove before any node can connect.
+    pub remove_nodes: Vec<String>,
 }
 
 /// A summary of a restored cluster.

@@ -42,7 +42,9 @@ pub enum FileError {
 /// old or the new contents.
 pub fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temp_path = path.with_added_extension("new");
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
+    // Never open an existing file. In a shared backup directory, it could be another user's symlink.
+    drop(fs::remove_file(&temp_path));
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path)?;
     // Remove an incomplete file, which could otherwise keep the disk full.
     file.write_all(bytes)
         .and_then(|()| file.sync_all())

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use super::find;
 use super::node::{JoinNode, disambiguate_hostname, new_node};
+use crate::id::NodeId;
 use crate::object::{Cluster, Node, NodeState, VNI_MAX};
 use crate::refusal::Refusal;
 use crate::spec::Role;
-use crate::store::{Store, Transaction, Write};
+use crate::store::{Expect, Key, Store, Transaction, Write};
 use crate::time::Timestamp;
 
 /// Number of Raft log indexes that a restored cluster skips, so that the versions of objects and assignments keep
@@ -31,10 +32,15 @@ pub(crate) const RESTORE_GRACE: Duration = Duration::from_mins(5);
 /// with the same ID, `manager` replaces that node, and inherits its name, labels and tasks.
 ///
 /// The previous managers become workers that are down. The other nodes keep their tasks, but get no new tasks until
-/// they connect.
+/// they connect. The `removed` nodes are deleted, so that they never connect.
 ///
 /// Fails if `backup` has no cluster, or if `manager` is invalid or does not support the cluster's version.
-pub fn restore_cluster(backup: &Store, manager: JoinNode, now: Timestamp) -> Result<Transaction, Refusal> {
+pub fn restore_cluster(
+    backup: &Store,
+    manager: JoinNode,
+    removed: &[NodeId],
+    now: Timestamp,
+) -> Result<Transaction, Refusal> {
     let mut cluster = Cluster::clone(find::cluster(backup)?);
     manager.description.versions.check(cluster.version)?;
     cluster.next_endpoint = cluster.next_endpoint.saturating_add(ENDPOINT_GAP);
@@ -43,8 +49,13 @@ pub fn restore_cluster(backup: &Store, manager: JoinNode, now: Timestamp) -> Res
     disambiguate_hostname(backup, &mut manager);
 
     let others = backup.nodes().filter(|node| node.id != manager.id);
-    let restored = |node: &Arc<Node>| restored_node(node, &manager, cluster.spec.replace_after, now);
-    let mut writes: Vec<_> = others.map(|node| Write::update(restored(node).into())).collect();
+    let write = |node: &Arc<Node>| {
+        if removed.contains(&node.id) {
+            return Write::Delete { key: Key::Node(node.id), expect: Expect::Version(node.meta.version) };
+        }
+        Write::update(restored_node(node, &manager, cluster.spec.replace_after, now).into())
+    };
+    let mut writes: Vec<_> = others.map(write).collect();
     writes.push(Write::update(cluster.into()));
     writes.push(match backup.node(manager.id) {
         Some(replaced) => {

@@ -52,8 +52,8 @@ impl Daemon {
             ..first_membership(node, cluster.id, &addresses, runtime)
         };
         let authority = authority(&cluster)?;
-        let first =
-            restore_cluster(&backup, first_node(&membership, request.availability, &authority), now())?;
+        let manager = first_node(&membership, request.availability, &authority);
+        let first = restore_cluster(&backup, manager, &request.removed_nodes, now())?;
         let trust = TrustBundle::from_pem(&cluster.trust)?;
         let identity = own_identity(&authority, &membership, cluster.spec.certificate_life)?;
         check_managers_are_gone(&backup, &ReloadableTls::new(&identity, trust.clone())?).await?;

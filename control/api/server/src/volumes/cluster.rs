@@ -99,6 +99,16 @@ async fn locate(
             "the nodes {hosts} each have a volume {name}; select one with --{parameter}"
         )));
     }
+    // Any worker can create a volume with this name, to receive a restore or to forge a backup.
+    let mut known = store.volume_sets_named(name).map(|set| set.node).peekable();
+    if let (Some(&expected), Some(&found)) = (known.peek(), nodes.first())
+        && !known.any(|node| node == found)
+    {
+        let [expected, found] = [expected, found].map(|node| store.hostname(node));
+        return Err(conflict(format!(
+            "volume {name} was last used on {expected}, but only {found} has it; select a node with --{parameter}"
+        )));
+    }
     Ok(nodes.pop())
 }
 
