@@ -118,15 +118,15 @@ test-full: test test-upgrade ## run `test` with all repetitions, `test-upgrade`,
 	    $(AS_ROOT) $(TEST) --test lab -- $(NETWORK_TESTS); done; done; done
 
 .PHONY: test-upgrade
+test-upgrade: RELEASE ?= $(file <$(lastword $(shell ls -v tests/formats/*/commit)))
 test-upgrade: export MESH_LAB_TMPFS ?= true
 test-upgrade: root ## upgrade a cluster under load, to a patched build and from the last release (RELEASE=commit)
 	@.ci/setup tests
 	@cargo build $(WORKSPACE) --bins --test lab
 	@echo '==> upgrading from this tree to a build with tests/upgrade/next.patch'
 	@$(call upgrade_test,next,upgrade_to_next)
-	@release=$(or $(RELEASE),$$(git describe --tags --abbrev=0 --match 'v[0-9]*' 2>/dev/null || true)); \
-	    if [ -z "$$release" ]; then echo '==> SKIPPED the upgrade from the last release: there is no git tag v* yet'; \
-	    else echo "==> upgrading from $$release to this tree"; $(call upgrade_test,release "$$release",upgrade_from_last); fi
+	@echo '==> upgrading from $(RELEASE) to this tree'
+	@$(call upgrade_test,release $(RELEASE),upgrade_from_last)
 
 # Runs `tests/upgrade/build` with the first argument, and then the lab test whose name starts with the second.
 upgrade_test = other=$$(tests/upgrade/build $(1)); \
@@ -152,8 +152,10 @@ reference: setup ## regenerate the pages in docs/reference from the code
 	@MESH_UPDATE_REFERENCE=1 cargo test $(WORKSPACE) --lib --bins --test structure --quiet -- reference_page_is_current
 
 .PHONY: fixtures
-fixtures: setup ## record this version's formats in tests/formats; run it only before the version is released
-	@mkdir -p tests/formats/$(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
+fixtures: FIXTURES = tests/formats/$(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
+fixtures: setup ## record this version's formats in tests/formats
+	@[ ! -e $(FIXTURES)/commit ] || { echo 'make: this version is released; raise it in Cargo.toml first' >&2; exit 1; }
+	@mkdir -p $(FIXTURES)
 	@MESH_UPDATE_FIXTURES=1 cargo test $(WORKSPACE) --lib --test structure --quiet -- compatible_with_release_fixtures
 
 .PHONY: sim

@@ -17,6 +17,8 @@ jobs:
         # Each architecture is built natively, because `make dist` runs the binaries to generate the man pages.
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
+    # arm64 is untested, so its failure does not hold back the release.
+    continue-on-error: ${{ endsWith(matrix.runner, '-arm') }}
     # .ci/setup takes the eBPF toolchain from Debian 12's packages.
     container: rust:1-bookworm
     timeout-minutes: 90
@@ -25,9 +27,11 @@ jobs:
         with:
           persist-credentials: false
 
-      - name: Check that the tag matches the version
+      - name: Check that the tag matches the version, and that its formats are recorded
         if: github.ref_type == 'tag'
-        run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+        run: |
+          grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+          test -s "tests/formats/${GITHUB_REF_NAME#v}/fields.txt"
 
       # The archive has source packages only for current versions, so glibc is upgraded before it is linked.
       - name: Install Rust and update glibc

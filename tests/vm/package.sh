@@ -9,8 +9,8 @@ run() {
     # The addresses are part of the inventory.
     on 1 '/usr/lib/systemd/systemd-networkd-wait-online --any --ipv4; inventory >/root/before'
     local check
-    for check in quick_start_works upgrade_keeps_tasks purge_keeps_state reinstallation_resumes_cluster \
-        reset_and_purge_leave_nothing; do
+    for check in quick_start_works documentation_is_installed upgrade_keeps_tasks purge_keeps_state \
+        reinstallation_resumes_cluster reset_and_purge_leave_nothing; do
         step "$check"
         "$check"
     done
@@ -51,6 +51,13 @@ quick_start_works() {
         meshd --version
         meshctl volume create data >/dev/null
         echo precious >/var/lib/mesh/native/volumes/data/_data/file'
+}
+
+documentation_is_installed() {
+    on 1 'cd /usr/share
+        ls man/man1/{meshd,meshctl,meshctl-service-create}.1.gz bash-completion/completions/meshctl \
+            zsh/vendor-completions/_meshctl doc/mesh/{copyright,changelog.gz} >/dev/null
+        zgrep -q tokio doc/mesh/*'
 }
 
 # dpkg runs the same scripts for a reinstallation as for an upgrade. The new daemon also reads the edited settings.
