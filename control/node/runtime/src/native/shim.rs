@@ -15,6 +15,9 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
+use nix::sys::signal::{SigSet, Signal};
+use nix::sys::stat::{Mode, umask};
+
 pub use self::exec::{EXEC_FAILED, EXEC_NOT_TRIED, NOT_TRIED, probe_status};
 use super::task_dir::TaskDir;
 
@@ -34,6 +37,10 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     if args.first().is_some_and(|verb| verb != "run") {
         let _already_higher = std::fs::write("/proc/self/oom_score_adj", "0");
     }
+    if let Err(error) = reset_inherited_settings() {
+        eprintln!("{EXEC_NOT_TRIED}cannot reset the signal settings: {error}");
+        return ExitCode::from(NOT_TRIED);
+    }
     match (args.first().and_then(|verb| verb.to_str()), args.get(1..)) {
         (Some("run"), Some([dir])) => run::run(&TaskDir::new(dir)),
         (Some(verb @ ("exec" | "probe")), Some([dir])) => exec::exec(&TaskDir::new(dir), verb == "probe"),
@@ -45,4 +52,12 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
             ExitCode::from(USAGE)
         }
     }
+}
+
+/// Resets the signal settings and the umask, which the task's processes would otherwise inherit from the daemon.
+fn reset_inherited_settings() -> std::io::Result<()> {
+    umask(Mode::from_bits_truncate(0o022));
+    let fixed = [Signal::SIGKILL, Signal::SIGSTOP, Signal::SIGPIPE];
+    crate::syscalls::set_signals(Signal::iterator().filter(|signal| !fixed.contains(signal)), false)?;
+    Ok(SigSet::empty().thread_set_mask()?)
 }

@@ -229,6 +229,19 @@ fn exit_events_carry_the_exit_status() {
 }
 
 #[test]
+fn exec_does_not_inherit_umask_of_daemon() {
+    on_node(async |node| {
+        // `on_node` has given this thread its own umask by unsharing the mount namespace.
+        nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o077));
+        let launch = crate::support::shell(node, 1, "sleep 1000").await;
+        let runtime = node.open().await;
+        runtime.prepare(&launch).await.expect("prepare");
+        runtime.start(&launch.id).await.expect("start");
+        assert_eq!(exec(&runtime, launch.id, &["sh", "-c", "umask"]).await, (0, "0022\n".to_owned()));
+    });
+}
+
+#[test]
 fn exec_returns_exit_status_and_output() {
     on_node(async |node| {
         let runtime = node.open().await;

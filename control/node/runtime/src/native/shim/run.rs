@@ -10,8 +10,7 @@ use std::process::ExitCode;
 
 use nix::sched::{CloneFlags, setns};
 use nix::sys::prctl::{set_dumpable, set_name};
-use nix::sys::signal::{SigSet, Signal};
-use nix::sys::stat::{Mode, umask};
+use nix::sys::signal::Signal;
 use nix::unistd::{dup2_stdout, setsid};
 use rustix::process::WaitOptions;
 
@@ -48,13 +47,8 @@ pub fn run(dir: &TaskDir) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Moves this process out of the daemon's session with `setsid`. Also resets the signal settings and umask, which the
-/// task would otherwise inherit from the daemon.
+/// Moves this process out of the daemon's session with `setsid`.
 fn detach() -> io::Result<ProcessIdentity> {
-    let fixed = [Signal::SIGKILL, Signal::SIGSTOP, Signal::SIGPIPE];
-    syscalls::set_signals(Signal::iterator().filter(|signal| !fixed.contains(signal)), false)?;
-    SigSet::empty().thread_set_mask()?;
-    umask(Mode::from_bits_truncate(0o022));
     setsid()?;
     set_name(c"mesh-shim")?;
     // Disable core dumps, because a dump would contain the task's secrets.
