@@ -83,6 +83,18 @@ fn image_imported_on_worker_runs_on_all_nodes() {
     assert_version("next");
     let listed = lab.ctl(&["service", "ls"]).ok();
     assert!(listed.contains(" me/app:1 "), "{listed}");
+
+    // The service keeps its digest if no node has the tag any more.
+    let pinned = || lab.must("service inspect --format {{.Spec.TaskTemplate.ContainerSpec.Image}} web");
+    let rename = |old, new| {
+        lab.ctl_on(2, &["image", "tag", old, new]).ok();
+        lab.ctl_on(2, &["image", "rm", old]).ok();
+    };
+    let before = pinned();
+    rename("me/app:1", "me/other:1");
+    lab.must("service update -d --image me/app:1 web");
+    assert_eq!(pinned(), before);
+    rename("me/other:1", "me/app:1");
     lab.ctl(&["service", "rm", "web"]).ok();
 
     lab.ctl_on(2, &["image", "save", "-o", saved, "me/app:1"]).ok();

@@ -56,7 +56,7 @@ enum Resolution {
 ///
 /// For a service update, `current_image` is the image name before the update. If the update keeps that name, no digest
 /// is appended, because changing the name would replace the service's tasks. Nor is a digest appended if `params`
-/// contains `noResolveImage=1`.
+/// contains `noResolveImage=1`. If the same tag can no longer be resolved, the service keeps its digest.
 pub async fn pin(
     api: &Api,
     params: &Params,
@@ -96,6 +96,12 @@ pub async fn pin(
             );
             (id, Some(warning))
         }
+        Resolution::Unknown(reason)
+            if let Some(pinned) = current_image.filter(|it| is_pin_of(it, &reference)) =>
+        {
+            pinned.clone_into(&mut container.image);
+            return Some(format!("cannot resolve image {reference}: {reason}. The service keeps {pinned}"));
+        }
         // The warning starts with the text that Docker prints when it cannot resolve an image to a digest.
         Resolution::Unknown(reason) => {
             return Some(format!(
@@ -107,6 +113,11 @@ pub async fn pin(
     };
     container.image = normalize(&format!("{reference}@{digest}")).unwrap_or(reference);
     warning
+}
+
+/// Returns whether `image` is `reference` with a digest.
+fn is_pin_of(image: &str, reference: &str) -> bool {
+    image.split_once('@').is_some_and(|(name, _)| name == reference)
 }
 
 /// Resolves the image name `reference` to a digest.
