@@ -105,7 +105,7 @@ impl CliError {
 }
 
 /// Hints to append to common daemon errors, as pairs of a message substring and its hint. The first match wins.
-const HINTS: [(&str, &str); 20] = [
+const HINTS: [(&str, &str); 21] = [
     ("name conflicts with an existing object", "choose another name, or remove the existing object first"),
     ("update out of sequence", "the object was modified concurrently; try again"),
     (
@@ -150,6 +150,7 @@ const HINTS: [(&str, &str); 20] = [
     ),
     ("needs to be unlocked before it can be used", "run `meshctl swarm unlock`"),
     ("invalid key provided", "run `meshctl swarm unlock-key` on an unlocked manager to display the key"),
+    ("the backup has the nodes", "specify one of these nodes"),
     (" not found", "use the `ls` subcommand to list existing objects"),
     ("is ambiguous", "use more characters of the ID"),
 ];

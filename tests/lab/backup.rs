@@ -181,3 +181,20 @@ fn cluster_is_restored_at_new_address_after_all_managers_are_lost() {
     assert_eq!(objects(&lab, 1)[..2], before[..2]);
     lab.wait_node_status(FOUND, "ready");
 }
+
+#[test]
+fn only_manager_keeps_its_volumes_through_restore() {
+    let lab = Lab::with_env("restore1", &["--nodes", "1"], &[("MESHD_BACKUP_INTERVAL", "1s")]);
+    let file = lab.disk(1).join("manual.backup").display().to_string();
+    lab.must("service create --name db --mount source=data,target=/data mesh/whoami:1");
+    run(&lab, 1, &format!("swarm backup {file}"), PASSPHRASE).ok();
+    lab.must("swarm leave --force");
+    let refused = run(&lab, 1, &format!("swarm restore {file}"), PASSPHRASE);
+    assert!(refused.code == 1 && refused.stderr.contains("add `--replace-node n1`"), "{refused:?}");
+
+    lab.shell(lab.disk(1), "rm -rf backups; touch backups").ok();
+    run(&lab, 1, &format!("swarm restore --replace-node n1 {file}"), PASSPHRASE).ok();
+    lab.wait("the task to run again", || (lab.running("db").len() == 1).then_some(()));
+    let is_reported = || lab.ctl(&["doctor"]).stdout.contains("scheduled backup failed");
+    lab.wait("doctor to report the unusable backup directory", || is_reported().then_some(()));
+}

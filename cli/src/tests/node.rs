@@ -163,7 +163,14 @@ async fn drain_lists_volumes_that_will_move() {
         ("GET /tasks", 200, &format!("[{}]", tasks.join(","))),
         ("GET /services", 200, services),
         ("POST /nodes/n2id/update", 200, ""),
+        ("DELETE /nodes/n2", 200, ""),
     ]);
+    assert!(
+        daemon
+            .meshctl(&["node", "rm", "n2"])
+            .await
+            .contains("volume shop_data stays on n2; task shop_redis.1")
+    );
     assert_eq!(
         daemon.meshctl(&["node", "update", "--availability", "drain", "n2"]).await,
         "task shop_redis.1 stays on n2 until volume shop_data has been copied; see `meshctl service ps`\nn2\n"

@@ -62,6 +62,8 @@ pub struct ActiveNode {
     standalone: Option<StandaloneContainers>,
     agent: AgentHandle,
     session: watch::Receiver<SessionState>,
+    /// The error of the last scheduled backup, if it failed.
+    pub(crate) backup_failure: watch::Receiver<Option<String>>,
     running: Mutex<Option<Running>>,
 }
 
@@ -130,7 +132,8 @@ impl ActiveNode {
         let backup_key = keys.unlock_key();
         let lifecycle = ManagerLifecycle::open(context, manager).await?;
         let backups = LocalBackups { policy: config.backups.clone(), node: membership.node };
-        essential::spawn("scheduled backups", backups.run(lifecycle.phase(), backup_key));
+        let (report_failure, backup_failure) = watch::channel(None);
+        essential::spawn("scheduled backups", backups.run(lifecycle.phase(), backup_key, report_failure));
         let (agent, inbox) = channel();
         let (to_manager, manager_channel) = watch::channel(None);
         let (to_images, image_channel) = watch::channel(None);
@@ -195,6 +198,7 @@ impl ActiveNode {
                     standalone,
                     agent,
                     session: session_state,
+                    backup_failure,
                     running: Mutex::new(Some(running)),
                 })
             }

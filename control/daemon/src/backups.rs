@@ -73,17 +73,23 @@ impl LocalBackups {
     }
 
     /// Writes scheduled backups whenever this node is an active manager. `key` is the key of the existing backups, if
-    /// it is known. Returns when the manager's supervisor has stopped.
-    pub async fn run(self, mut phase: watch::Receiver<ManagerPhase>, key: Option<SecretString>) {
+    /// it is known. `failure` holds the error of the last attempt. Returns when the manager's supervisor has stopped.
+    pub async fn run(
+        self,
+        mut phase: watch::Receiver<ManagerPhase>,
+        key: Option<SecretString>,
+        failure: watch::Sender<Option<String>>,
+    ) {
         let mut keys = Vec::from_iter(key);
         loop {
+            failure.send_replace(None);
             let raft = match &*phase.borrow_and_update() {
                 ManagerPhase::Active(manager) => Some(manager.raft.clone()),
                 _ => None,
             };
             if let Some(raft) = raft {
                 tokio::select! {
-                    () = self.follow(&raft, &mut keys) => {}
+                    () = self.follow(&raft, &mut keys, &failure) => {}
                     changed = phase.changed() => if changed.is_ok() { continue },
                 }
             }
@@ -94,16 +100,25 @@ impl LocalBackups {
     }
 
     /// Keeps the backups up to date with the schedule and the cluster's unlock key until Raft stops.
-    async fn follow(&self, raft: &Raft, keys: &mut Vec<SecretString>) {
+    async fn follow(
+        &self,
+        raft: &Raft,
+        keys: &mut Vec<SecretString>,
+        failure: &watch::Sender<Option<String>>,
+    ) {
         let mut changes = raft.commits();
         loop {
             // Use a linearizable read. Otherwise a manager that is cut off from the quorum would replace its history of
             // backups with copies of the same outdated state.
             let delay = match raft.read().await {
-                Ok(store) => self.update(store, keys).await.unwrap_or_else(|error| {
-                    tracing::error!(%error, "scheduled backup failed; retrying");
-                    CHECK_INTERVAL
-                }),
+                Ok(store) => {
+                    let result = self.update(store, keys).await;
+                    failure.send_replace(result.as_ref().err().map(ToString::to_string));
+                    result.unwrap_or_else(|error| {
+                        tracing::error!(%error, "scheduled backup failed; retrying");
+                        CHECK_INTERVAL
+                    })
+                }
                 Err(_) => READ_RETRY,
             };
             tokio::select! {
@@ -126,7 +141,7 @@ impl LocalBackups {
             match self.blocking(move |backups| backups.reencrypt(&old, &cluster)).await {
                 Ok(()) => keys.clear(),
                 Err(error) => {
-                    tracing::error!(%error, "some backups still need the previous backup key; retrying")
+                    tracing::error!(%error, "some backups still need the previous backup key; retrying");
                 }
             }
         }

@@ -78,6 +78,12 @@ pub enum DaemonError {
          swarm init --force-new-cluster` on that manager to keep its newer state, or stop its meshd first"
     )]
     ManagerStillRunning { addr: SocketAddr },
+    /// The machine of a restore has a volume that the backup records on a node with the same host name.
+    #[error(
+        "this machine has volume {volume} of the backup's node {hostname}; add `--replace-node {hostname}` to keep \
+         using that node's volumes, or `--remove-node {hostname}` to give them up"
+    )]
+    VolumeOfOldNode { volume: String, hostname: String },
     /// The backup directory cannot be read or written.
     #[error(
         "cannot save a backup in {path}: {source}; fix the directory, or restart meshd with another --backup-dir"
@@ -210,6 +216,7 @@ impl From<DaemonError> for ApiError {
             | DaemonError::ManagerFailed { .. }
             | DaemonError::Busy => StatusCode::SERVICE_UNAVAILABLE,
             DaemonError::InvalidField { .. }
+            | DaemonError::VolumeOfOldNode { .. }
             | DaemonError::NoAddress
             | DaemonError::ManyAddresses { .. }
             | DaemonError::Refused(_)

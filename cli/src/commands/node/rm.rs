@@ -1,9 +1,12 @@
 //! The `meshctl node rm` command.
 
+use std::cell::RefCell;
+
 use clap::Args;
 
 use crate::client::Client;
 use crate::commands::for_each::for_each;
+use crate::commands::volume::locations::volume_notes;
 use crate::error::CliError;
 use crate::output::Output;
 
@@ -19,10 +22,26 @@ pub struct RmArgs {
     force: bool,
 }
 
-/// Removes each node from the swarm and prints its name.
+/// Removes each node from the swarm and prints its name. Warns about the volumes that tasks leave behind.
 pub async fn run(args: &RmArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    for_each(&args.nodes, output, |name| async move {
-        client.remove_node(name, args.force).await.map_err(|error| error.or_no_such("node", name))
+    let warnings = &RefCell::new(Vec::new());
+    let result = for_each(&args.nodes, output, |name| async move {
+        // A failed lookup must not prevent the removal.
+        let notes = abandoned_volumes(name, client).await.unwrap_or_default();
+        client.remove_node(name, args.force).await.map_err(|error| error.or_no_such("node", name))?;
+        warnings.borrow_mut().extend(notes);
+        Ok(())
     })
-    .await
+    .await;
+    warnings.take().iter().for_each(|warning| output.note(warning));
+    result
+}
+
+async fn abandoned_volumes(name: &str, client: &Client) -> Result<Vec<String>, CliError> {
+    let describe = |task: &str, volume: &str| {
+        format!(
+            "warning: volume {volume} stays on {name}; task {task} gets an empty volume unless you restored a copy"
+        )
+    };
+    volume_notes(&client.node(name).await?, client, describe).await
 }

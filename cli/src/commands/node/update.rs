@@ -6,7 +6,7 @@ use mesh_api::engine::node::NodeSpec;
 use super::role::{Role, wait_for_role};
 use super::{node_reference, update_spec};
 use crate::client::Client;
-use crate::commands::volume::locations::drain_notes;
+use crate::commands::volume::locations::volume_notes;
 use crate::error::CliError;
 use crate::output::Output;
 use crate::parse::label;
@@ -52,9 +52,15 @@ pub struct UpdateArgs {
 pub async fn run(args: &UpdateArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let id = node_reference(&args.node, client).await?;
     let before = client.node(&id).await.map_err(|error| error.or_no_such("node", &args.node))?;
+    let describe = |task: &str, volume: &str| {
+        let hostname = &before.description.hostname;
+        format!(
+            "task {task} stays on {hostname} until volume {volume} has been copied; see `meshctl service ps`"
+        )
+    };
     let notes = match args.availability.as_deref() {
         // If the notes about local volumes cannot be computed, drain the node without printing them.
-        Some("drain") => drain_notes(&before, client).await.unwrap_or_default(),
+        Some("drain") => volume_notes(&before, client, describe).await.unwrap_or_default(),
         _ => Vec::new(),
     };
     update_spec(&before.id, client, |spec| apply(args, spec)).await?;

@@ -133,7 +133,8 @@ pub async fn restore(args: RestoreArgs, client: &Client, output: &mut Output) ->
         "Swarm restored: current node ({node_id}) is now its only manager.\n Restored: {}\n\n\
          Workers reconnect by themselves. If `meshctl node ls` still shows a worker as Unknown after 30 seconds,\n\
          run the following command on that worker within 5 minutes to keep its tasks:\n\n    {}\n\n\
-         Remove the nodes that are permanently lost with `meshctl node rm --force`, and add more managers.\n\
+         Restore the volumes that `meshctl volume ls --cluster` shows as unreachable. Then remove the nodes that\n\
+         are permanently lost with `meshctl node rm --force`, and add more managers.\n\
          New scheduled backups need the key that `meshctl swarm backup-key` prints, which may be an earlier key.",
         counts.map(|(count, noun)| plural(count, noun)).join(", "),
         join_command(client, false).await?,

@@ -22,11 +22,16 @@ async fn tasks(mut filters: Filters, client: &Client) -> Result<Vec<Task>, CliEr
     client.tasks(&filters).await
 }
 
-/// Returns a sorted list of notes, one for each local volume that would move with its task if `node` were drained.
+/// Returns a sorted list of notes, one for each local volume that ties a task to `node`. `describe` formats a note from the
+/// names of the task and the volume.
 ///
 /// Tasks of global services are skipped, because they do not move. So are services with the label
 /// `mesh.move-without-data=on`.
-pub async fn drain_notes(node: &Node, client: &Client) -> Result<Vec<String>, CliError> {
+pub async fn volume_notes(
+    node: &Node,
+    client: &Client,
+    describe: impl Fn(&str, &str) -> String,
+) -> Result<Vec<String>, CliError> {
     let mut filters = Filters::default();
     filters.add("node", &node.id);
     let mut tasks = tasks(filters, client).await?;
@@ -40,13 +45,10 @@ pub async fn drain_notes(node: &Node, client: &Client) -> Result<Vec<String>, Cl
         let label = service.and_then(|service| service.spec.labels.get(MOVE_WITHOUT_DATA_LABEL));
         label.is_some_and(|label| label == "on")
     };
-    let hostname = &node.description.hostname;
     let mut lines = BTreeSet::new();
     for task in tasks.iter().filter(|task| !may_move_without_data(task)) {
         let name = task.name.rsplit_once('.').map_or(task.name.as_str(), |(name, _)| name);
-        lines.extend(volumes(task).map(|volume| {
-            format!("task {name} stays on {hostname} until volume {volume} has been copied; see `meshctl service ps`")
-        }));
+        lines.extend(volumes(task).map(|volume| describe(name, volume)));
     }
     Ok(lines.into_iter().collect())
 }

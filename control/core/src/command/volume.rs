@@ -20,7 +20,8 @@ fn put(store: &Store, set: VolumeSet, now: Timestamp) -> Transaction {
 }
 
 /// Records that `node` has a restored volume called `name`, so that a new service that mounts the volume starts there.
-/// The volume also gets the users of the sets on other nodes for which `may_have_copy` returns `false`.
+/// The volume also gets the users of the sets on other nodes for which `may_have_copy` returns `false`. It also
+/// replaces the unused volumes of removed services, unless they belong to a set with further volumes.
 pub fn record_volume(
     store: &Store,
     name: &str,
@@ -30,7 +31,10 @@ pub fn record_volume(
     entropy: &mut dyn Entropy,
 ) -> Transaction {
     let (mut set, mut writes) = (set_of(store, name, node, entropy), Vec::new());
-    for old in store.volume_sets_named(name).filter(|old| old.node != node && !may_have_copy(old.node)) {
+    let is_obsolete = |old: &VolumeSet| {
+        !may_have_copy(old.node) || (old.names.len() == 1 && old.transfer.is_none() && store.is_unused(old))
+    };
+    for old in store.volume_sets_named(name).filter(|old| old.node != node && is_obsolete(old)) {
         set.users.extend(old.users.iter().cloned());
         let mut rest = VolumeSet::clone(old);
         rest.names.remove(name);

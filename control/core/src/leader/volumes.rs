@@ -151,7 +151,11 @@ impl VolumePlanner {
                 return None;
             }
         }
-        match store.sharing_conflict(set).map_or_else(|| choose_target(draft, scheduler, set, task), Err) {
+        let failures = self.failures.get(&set.id).map_or(0, |(count, _)| *count as usize);
+        match store
+            .sharing_conflict(set)
+            .map_or_else(|| choose_target(draft, scheduler, set, task, failures), Err)
+        {
             Ok(to) => Some(set.moving_to(to, store.index(), false)),
             Err(reason) => {
                 self.timers.insert((draft.now().next_multiple_of(BLOCKED_RETRY), set.id));
@@ -223,12 +227,14 @@ fn leaving_task<'s>(store: &'s Store, set: &'s VolumeSet) -> Option<&'s Arc<Task
     store.volume_users(set).find(|task| task.should_run() && store.must_leave_node(task) && is_tied(task))
 }
 
-/// Returns the best node for the successor of `task` that has no other volume with one of the set's names.
+/// Returns the best node for the successor of `task` that has no other volume with one of the set's names. After
+/// `failures` failed moves, it skips as many nodes, so that one unusable node does not block the move.
 fn choose_target(
     draft: &Draft<'_>,
     scheduler: &Scheduler,
     set: &VolumeSet,
     task: &Task,
+    failures: usize,
 ) -> Result<NodeId, String> {
     let store = draft.store();
     let spec =
@@ -239,7 +245,9 @@ fn choose_target(
         Some(_) => "every suitable node has a different volume with the same name",
         None => "no other node can run the task",
     };
-    suitable.find(|node| !store.has_name_conflict(set, *node)).ok_or_else(|| reason.to_owned())
+    let free: Vec<_> =
+        suitable.filter(|node| !store.has_name_conflict(set, *node)).take(failures + 1).collect();
+    failures.checked_rem(free.len()).map(|index| free[index]).ok_or_else(|| reason.to_owned())
 }
 
 /// Returns the set after the next step of its move, if that step is up to this module.

@@ -178,6 +178,8 @@ impl Backend for Daemon {
         report
             .problems
             .extend(unrestored.iter().map(|error| format!("cannot restore a host setting: {error}")));
+        let backup_failure = self.member()?.backup_failure.borrow().clone();
+        report.problems.extend(backup_failure.map(|error| format!("scheduled backup failed: {error}")));
         Ok(report)
     }
 

@@ -60,10 +60,6 @@ impl Daemon {
         } else if managers.is_empty() {
             let reason = "the name cannot be resolved; specify a manager's address".to_owned();
             return Err(DaemonError::InvalidField { field: "RemoteAddrs", value: remotes.join(","), reason });
-        } else if addresses == membership.addresses()
-            && managers.iter().all(|manager| membership.managers.contains(manager))
-        {
-            return Err(DaemonError::AlreadyMember);
         }
         member.membership().change(|membership| membership.set_addresses(addresses)).await?;
         member.managers().add(&managers);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use mesh_agent::node_description::hostname;
 use mesh_api_server::backend::RestoreRequest;
 use mesh_core::command::restore_cluster;
 use mesh_core::id::NodeId;
@@ -45,6 +46,11 @@ impl Daemon {
         let cluster = Arc::clone(backup.cluster().ok_or(DaemonError::NoCluster)?);
         let node = request.replaced_node.unwrap_or_else(|| NodeId::new(&mut SystemEntropy));
         let runtime = NodeRuntime::resolve(request.runtime, &self.inner.config)?;
+        if request.replaced_node.is_none() {
+            let volumes = runtime.config(&self.inner.config).volumes().list().await.unwrap_or_default();
+            let names: Vec<_> = volumes.into_iter().map(|volume| volume.spec.name).collect();
+            check_volumes_are_not_orphaned(&backup, &names, &request.removed_nodes)?;
+        }
         let membership = Membership {
             // With a new Raft ID, this manager rejects the Raft messages of a previous manager that returns.
             raft_id: Some(random_raft_id()),
@@ -60,6 +66,21 @@ impl Daemon {
         tracing::warn!(cluster = %cluster.id, index = backup.index(), "restoring the cluster from a backup");
         let (unlock, autolock) = (cluster.unlock_key.expose().parse()?, cluster.spec.autolock);
         Ok(NewCluster { trust, unlock, autolock, identity, membership, backup: Some(backup), first })
+    }
+}
+
+/// Fails if a node in `backup` has this machine's host name and one of its `volumes`, unless that node is `removed`.
+/// The machine would become a new node, and the tasks would lose track of their data.
+fn check_volumes_are_not_orphaned(
+    backup: &Store,
+    volumes: &[String],
+    removed: &[NodeId],
+) -> Result<(), DaemonError> {
+    let hostname = hostname();
+    let is_own = |node| !removed.contains(&node) && backup.hostname(node) == hostname;
+    match volumes.iter().find(|name| backup.volume_sets_named(name).any(|set| is_own(set.node))) {
+        Some(volume) => Err(DaemonError::VolumeOfOldNode { volume: volume.clone(), hostname }),
+        None => Ok(()),
     }
 }
 

@@ -93,7 +93,8 @@ pub enum RuntimeError {
     /// A task mounts a copy of a volume that is not the current one.
     #[error(
         "volume {name} on this node is a stale copy from a move; find the current copy with `meshctl volume ls \
-         --cluster`, or run `meshctl volume rm {name}` on this node to start with an empty volume"
+         --cluster`; to continue here, run `meshctl volume restore --force`, or `meshctl volume rm {name}` on this \
+         node to start with an empty volume"
     )]
     StaleVolume { name: String },
     /// A volume cannot be moved, backed up or restored.

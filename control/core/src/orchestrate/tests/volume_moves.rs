@@ -253,3 +253,31 @@ fn second_replica_continues_from_restored_volume_when_its_node_is_removed() {
     cluster.run_for(secs(30));
     assert_eq!(node_of(&cluster, 2), other);
 }
+
+#[test]
+fn failed_move_is_retried_with_another_target() {
+    let (mut cluster, _, home) = on_crowded_node(with_volume(1));
+    drain(&mut cluster, home);
+    let targets = [(); 2].map(|()| {
+        cluster.run_until(secs(60), |cluster| phase(cluster) == Some(MovePhase::Copying)).unwrap();
+        let (target, failed) =
+            (set(&cluster).transfer.unwrap().to, set(&cluster).abandoned(Some("full".to_owned())));
+        put(&mut cluster, failed);
+        complete_moves(&mut cluster);
+        target
+    });
+    assert_ne!(targets[0], targets[1]);
+}
+
+#[test]
+fn recreated_service_prefers_restored_volume_to_its_old_one() {
+    let (mut cluster, service, home) = on_crowded_node(with_volume(1));
+    cluster.remove_service(service).unwrap();
+    cluster.run_for(secs(10));
+    let other = cluster.store.nodes().map(|node| node.id).find(|node| *node != home).unwrap();
+    let restored = record_volume(&cluster.store, "data", other, |_| true, cluster.now, &mut cluster.entropy);
+    cluster.commit(&restored).unwrap();
+    let service = cluster.create_service(with_volume(1)).unwrap();
+    cluster.run_for(secs(10));
+    assert_eq!(only(&cluster, service).node, Some(other));
+}

@@ -229,6 +229,11 @@ fn check_name(name: &str) -> Result<(), RuntimeError> {
     if begins && name.len() > 1 && name.len() <= NAME_MAX && name.bytes().all(plain) {
         return Ok(());
     }
+    if begins && name.len() == 1 {
+        let reason =
+            "volume name is too short, names should be at least two alphanumeric characters".to_owned();
+        return Err(RuntimeError::Invalid { field: "volume name", reason });
+    }
     let name: String = name.chars().take(64).collect();
     Err(RuntimeError::Invalid {
         field: "volume name",

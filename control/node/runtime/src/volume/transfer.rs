@@ -190,8 +190,10 @@ impl NamedVolume {
         if self.find().await.map_err(|_| different())?.is_none() {
             let mark = id.mark();
             self.run(move |this| this.volumes.marks().set(&this.name, &mark)).await?;
-        } else if self.volumes.marks().get(&self.name).is_none_or(|mark| mark.set != id.set) {
-            return Err(different());
+        } else if self.volumes.marks().get(&self.name).ok_or_else(different)?.set != id.set {
+            return Err(
+                self.refuse("a stale copy of other data has this name; remove it with `meshctl volume rm`")
+            );
         }
         spec.labels.remove(CORRUPT_LABEL);
         let volume = self.volumes.create(spec).await?;
