@@ -18,7 +18,7 @@ use mesh_core::object::Cluster;
 use mesh_core::secret::SecretString;
 use mesh_core::store::{Change, SNAPSHOT_MAX, Store, Transaction, Write};
 use mesh_identity::backup::{self, KdfCost};
-use mesh_identity::files::{create_private_dir, write_private};
+use mesh_identity::files::{create_private_dir, write_private_in_shared_dir};
 use mesh_raft::{Raft, wait_for_change};
 use mesh_rpc::entropy::SystemEntropy;
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
@@ -239,7 +239,7 @@ fn reencrypt_file(path: &Path, old: &[SecretString], current: &Cluster) -> io::R
 
 fn write_encrypted(path: &Path, snapshot: &[u8], key: &SecretString) -> io::Result<()> {
     let file = backup::encrypt(snapshot, key.expose().as_bytes(), KdfCost::RANDOM_KEY, &mut SystemEntropy);
-    write_private(path, &file.map_err(io::Error::other)?)
+    write_private_in_shared_dir(path, &file.map_err(io::Error::other)?)
 }
 
 #[cfg(test)]

@@ -41,10 +41,20 @@ pub enum FileError {
 /// Atomically replaces `path` with a file of mode 0600 that contains `bytes`. After a crash, the file has either the
 /// old or the new contents.
 pub fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    replace(path, bytes, OpenOptions::new().create(true).truncate(true))
+}
+
+/// Works like [`write_private`] in a directory that other users can write to. It never opens an existing file, which
+/// could be another user's symlink or FIFO.
+pub fn write_private_in_shared_dir(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    drop(fs::remove_file(path.with_added_extension("new")));
+    replace(path, bytes, OpenOptions::new().create_new(true))
+}
+
+/// Writes `bytes` to a temporary file that is opened with `options`, and renames that file to `path`.
+fn replace(path: &Path, bytes: &[u8], options: &mut OpenOptions) -> io::Result<()> {
     let temp_path = path.with_added_extension("new");
-    // Never open an existing file. In a shared backup directory, it could be another user's symlink.
-    drop(fs::remove_file(&temp_path));
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path)?;
+    let mut file = options.write(true).mode(0o600).open(&temp_path)?;
     // Remove an incomplete file, which could otherwise keep the disk full.
     file.write_all(bytes)
         .and_then(|()| file.sync_all())
