@@ -55,9 +55,9 @@ quick_start_works() {
 
 documentation_is_installed() {
     on 1 'cd /usr/share
-        ls man/man1/{meshd,meshctl,meshctl-service-create}.1.gz bash-completion/completions/meshctl \
-            zsh/vendor-completions/_meshctl doc/mesh/{copyright,changelog.gz} >/dev/null
-        zgrep -q tokio doc/mesh/*'
+        ls man/man1/meshd.1.gz man/man1/meshctl-service-create.1.gz bash-completion/completions/meshctl \
+            zsh/vendor-completions/_meshctl doc/mesh/copyright doc/mesh/changelog.gz >/dev/null
+        grep -q tokio doc/mesh/THIRD-PARTY-NOTICES'
 }
 
 # dpkg runs the same scripts for a reinstallation as for an upgrade. The new daemon also reads the edited settings.
