@@ -108,8 +108,8 @@ pub fn corrupt_raft_message(state: &StateDir, problem: &dyn Display) -> String {
 }
 
 /// The last step of the recovery of a cluster that has lost its only manager.
-const RECREATE_CLUSTER: &str = "restore a backup with `meshctl swarm restore --replace-node NODE FILE` or create an empty cluster with \
-     `meshctl swarm init`";
+const RECREATE_CLUSTER: &str = "restore a backup with `meshctl swarm restore --replace-node NODE FILE` or create an \
+     empty cluster with `meshctl swarm init`";
 
 /// Returns the steps that take a node out of its cluster without a running daemon. `Daemon::open` completes them.
 fn reset_advice(state: &StateDir) -> String {

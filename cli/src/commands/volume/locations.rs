@@ -22,8 +22,8 @@ async fn tasks(mut filters: Filters, client: &Client) -> Result<Vec<Task>, CliEr
     client.tasks(&filters).await
 }
 
-/// Returns a sorted list of notes, one for each local volume that ties a task to `node`. `describe` formats a note from the
-/// names of the task and the volume.
+/// Returns a sorted list of notes, one for each local volume that ties a task to `node`. `describe` formats a note from
+/// the names of the task and the volume.
 ///
 /// Tasks of global services are skipped, because they do not move. So are services with the label
 /// `mesh.move-without-data=on`.
