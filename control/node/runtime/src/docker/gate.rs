@@ -12,7 +12,7 @@
 mod command;
 
 use std::ffi::OsString;
-use std::fs::{self, OpenOptions};
+use std::fs::OpenOptions;
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
@@ -27,13 +27,12 @@ use nix::sys::prctl::set_child_subreaper;
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::wait::waitpid;
-use nix::unistd::Pid;
 use rustix::process::WaitOptions;
 
 use self::command::{CommandError, find_program, step};
 use crate::error::{Origin, StartFailure};
 use crate::native::oci::wait_for_exit;
-use crate::native::process::reap;
+use crate::native::process::{children, reap};
 use crate::native::shim::{EXEC_FAILED, EXEC_NOT_TRIED, NOT_TRIED, probe_status};
 
 /// Path of the gate inside a container. The gate is the helper binary that delays the task's program until the network
@@ -215,18 +214,4 @@ fn kill_children() -> io::Result<()> {
             Err(error) => return Err(error.into()),
         }
     }
-}
-
-fn children() -> io::Result<Vec<Pid>> {
-    let own = std::process::id().to_string();
-    let numbers =
-        fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    let is_child = |pid: &i32| {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        // In `/proc/PID/stat`, the state and the parent PID follow the parenthesized command name (proc(5)). Split at
-        // the last `)`, because the name can contain any character.
-        let fields = stat.rsplit_once(')').map(|(_, fields)| fields);
-        fields.and_then(|fields| fields.split_ascii_whitespace().nth(1)) == Some(own.as_str())
-    };
-    Ok(numbers.filter(is_child).map(Pid::from_raw).collect())
 }

@@ -9,6 +9,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -18,7 +19,7 @@ use rustix::fs::{FileType, MemfdFlags, Mode, OFlags, makedev, memfd_create, mkno
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 use serde::Deserialize;
 
-use super::process::pidfd_of;
+use super::process::{has_executed, pidfd_of};
 use super::task_dir::{TaskDir, TaskRecord};
 use super::terminal;
 use crate::error::{Origin, RuntimeError};
@@ -134,6 +135,20 @@ pub fn start(
     result.map_err(RuntimeError::io("run", &record.oci.runtime))?.map_err(|message| classify(record, message))
 }
 
+/// Waits until a process that [`start`] returned has executed its program, or has exited.
+///
+/// runc exits slightly before its helper process calls execve(2). Until that call, the helper would handle the signals
+/// that are meant for the program: SIGTERM ends it with status 2.
+pub fn wait_for_exec(pid: u32) -> io::Result<()> {
+    let deadline = Instant::now() + Duration::from_millis(START_TIMEOUT_MS.into());
+    while !has_executed(pid)? && !wait_for_exit(pid, None, PollTimeout::from(1u8))? {
+        if Instant::now() > deadline {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+    }
+    Ok(())
+}
+
 /// Opens a new null device on a private file system, for use as the standard input of a container process.
 ///
 /// The node's `/dev/null` is not used, because a task could change its owner and mode through the descriptor.
@@ -179,4 +194,24 @@ fn classify(record: &TaskRecord, message: String) -> RuntimeError {
     let is_limited = (1..=RUNTIME_THREADS).contains(&record.launch.resources.pids_limit);
     let is_shortage = !is_limited && RESOURCE_EXHAUSTION_ERRORS.contains(&cause.as_str());
     RuntimeError::start(if is_shortage { Origin::Node } else { Origin::Task }, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader};
+
+    use super::*;
+
+    #[test]
+    fn wait_for_exec_returns_only_after_forked_process_executes() {
+        let script = "exec 3<&0; (sleep 0.3; exec cat <&3) & echo $!; wait";
+        let mut shell = Command::new("sh");
+        let mut shell =
+            shell.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut pid = String::new();
+        BufReader::new(shell.stdout.as_mut().unwrap()).read_line(&mut pid).unwrap();
+        wait_for_exec(pid.trim().parse().unwrap()).unwrap();
+        assert_eq!(fs::read_to_string(format!("/proc/{}/comm", pid.trim())).unwrap(), "cat\n");
+        shell.wait().unwrap();
+    }
 }

@@ -14,6 +14,14 @@ use crate::syscalls;
 /// Delay before retrying after an error while waiting for a process to exit.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+// Field numbers in `/proc/PID/stat`.
+const STAT_PARENT: usize = 4;
+const STAT_FLAGS: usize = 9;
+const STAT_START_TIME: usize = 22;
+
+/// The process flag that fork(2) sets and execve(2) clears (`include/linux/sched.h`).
+const PF_FORKNOEXEC: u64 = 0x40;
+
 /// The PID and start time of a process, which together are unique until the next reboot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessIdentity {
@@ -26,10 +34,7 @@ pub struct ProcessIdentity {
 impl ProcessIdentity {
     /// Returns the identity of the process that currently has this PID. Fails if there is no such process.
     pub fn of(pid: u32) -> io::Result<Self> {
-        let text = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-        let start =
-            start_time(&text).ok_or_else(|| io::Error::other(format!("/proc/{pid}/stat: {text:?}")))?;
-        Ok(Self { pid, start })
+        Ok(Self { pid, start: read_stat(pid, STAT_START_TIME)? })
     }
 
     /// Returns the identity of the calling process.
@@ -111,11 +116,31 @@ fn has_ended(pidfd: &OwnedFd) -> io::Result<bool> {
     Ok(poll(&mut [PollFd::new(pidfd.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO)? > 0)
 }
 
-fn start_time(stat: &str) -> Option<u64> {
-    // Split the `/proc/PID/stat` line at the last `)`, because the command name can contain spaces and parentheses. The
-    // remainder starts at field 3, and the start time is field 22.
+/// Returns the children of the calling process, including those that have exited but are not reaped.
+pub fn children() -> io::Result<Vec<nix::unistd::Pid>> {
+    let pids =
+        std::fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    let is_child =
+        |pid: &u32| read_stat(*pid, STAT_PARENT).is_ok_and(|parent| parent == u64::from(std::process::id()));
+    Ok(pids.filter(is_child).map(|pid| nix::unistd::Pid::from_raw(pid.cast_signed())).collect())
+}
+
+/// Returns whether the process has called execve(2) since it was forked. Fails if there is no such process.
+pub fn has_executed(pid: u32) -> io::Result<bool> {
+    Ok(read_stat(pid, STAT_FLAGS)? & PF_FORKNOEXEC == 0)
+}
+
+/// Reads a numeric field of `/proc/PID/stat`. Fields are numbered from 1, as in proc(5).
+fn read_stat(pid: u32, field: usize) -> io::Result<u64> {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    parse_stat(&text, field).ok_or_else(|| io::Error::other(format!("/proc/{pid}/stat: {text:?}")))
+}
+
+fn parse_stat(stat: &str, field: usize) -> Option<u64> {
+    // Split the line at the last `)`, because the command name can contain spaces and parentheses. The remainder starts
+    // at field 3.
     let (_, fields) = stat.rsplit_once(')')?;
-    fields.split_ascii_whitespace().nth(22 - 3)?.parse().ok()
+    fields.split_ascii_whitespace().nth(field - 3)?.parse().ok()
 }
 
 #[cfg(test)]
@@ -148,9 +173,9 @@ mod tests {
     fn start_time_is_parsed_even_if_command_name_contains_parentheses() {
         let rest = "S 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 4711 20 21";
         for name in ["(sh)", "(a) b)", "(((", "( 1 2 3 )"] {
-            assert_eq!(start_time(&format!("77 {name}) {rest}")), Some(4711), "{name}");
+            assert_eq!(parse_stat(&format!("77 {name}) {rest}"), STAT_START_TIME), Some(4711), "{name}");
         }
-        assert_eq!(start_time("77 (sh) S 1"), None);
+        assert_eq!(parse_stat("77 (sh) S 1", STAT_START_TIME), None);
     }
 
     #[test]

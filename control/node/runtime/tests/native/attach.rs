@@ -70,7 +70,8 @@ fn task_can_be_stopped_while_attached_client_is_not_reading_output() {
         let mut events = runtime.events();
         let mut launch = interactive(node, "yes").await;
         launch.stop_grace_period = std::time::Duration::from_millis(500);
-        let _unread = attach_and_start(&runtime, &launch).await;
+        let mut attachment = attach_and_start(&runtime, &launch).await;
+        attachment.output.next().await.expect("the task writes").expect("output");
         assert_eq!(runtime.stop(&launch.id).await.expect("stop"), Some(137));
         assert_eq!(next(&mut events).await, RuntimeEvent::Exited { task: launch.id, code: 137 });
     });

@@ -17,7 +17,7 @@ use mesh_runtime::logs::LogQuery;
 use mesh_runtime::task::{RunState, RuntimeEvent};
 
 use crate::support::{
-    TEST_TIMEOUT, cgroup_mounts, exec, kill, launch, next, on_node, running, start, state, status,
+    TEST_TIMEOUT, cgroup_mounts, exec, kill, launch, next, on_node, running, shell, start, state, status,
     wait_readable,
 };
 
@@ -406,5 +406,23 @@ fn container_is_killed_if_shim_fails_after_starting_it() {
         runtime.start(&launch.id).await.expect_err("the PID cannot be saved");
         node.wait_no_processes();
         fs::remove_dir(obstacle).expect("remove");
+    });
+}
+
+/// runc exits before its helper process has executed the task's program. A SIGTERM that reaches the helper ends it with
+/// status 2. The long argument list makes that interval longer.
+#[test]
+fn stop_signal_sent_right_after_start_reaches_the_program() {
+    on_node(async |node| {
+        let runtime = node.open().await;
+        for bits in 1..=3 {
+            let mut launch = shell(node, bits, "sleep 100").await;
+            launch.args = vec!["x".to_owned(); 100_000];
+            launch.stop_grace_period = Duration::from_millis(150);
+            runtime.prepare(&launch).await.expect("prepare");
+            runtime.start(&launch.id).await.expect("start");
+            assert_eq!(runtime.stop(&launch.id).await.expect("stop"), Some(137), "PID 1 ignores SIGTERM");
+            runtime.remove(&launch.id).await.expect("remove");
+        }
     });
 }

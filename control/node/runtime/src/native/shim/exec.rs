@@ -18,7 +18,7 @@ use crate::error::{Origin, RuntimeError, StartFailure};
 use crate::exec::ExecCommand;
 use crate::live_mounts::resolve;
 use crate::native::oci::{self, Target};
-use crate::native::process::reap;
+use crate::native::process::{children, reap};
 use crate::native::spawn::EXEC_OPTIONS;
 use crate::native::task_dir::{TaskDir, TaskRecord};
 use crate::native::usage::pids_exhausted;
@@ -147,12 +147,6 @@ fn run(dir: &TaskDir, is_probe: bool) -> Result<i32, RuntimeError> {
 /// as 1, because 125 is reserved for checks that the node could not start.
 pub fn probe_status(code: i32) -> i32 {
     if code == i32::from(NOT_TRIED) { 1 } else { code }
-}
-
-/// Returns the children of the shim's main thread, including those that have exited (`proc_tid_children(5)`).
-fn children() -> io::Result<Vec<Pid>> {
-    let list = std::fs::read_to_string("/proc/thread-self/children")?;
-    Ok(list.split_ascii_whitespace().flat_map(str::parse).map(Pid::from_raw).collect())
 }
 
 /// Kills the task's processes that belong to one Unix session. `leader` is the PID of the session leader. The caller

@@ -93,6 +93,7 @@ fn start_container(record: &TaskRecord, dir: &TaskDir) -> Result<(ProcessIdentit
     if let Some(terminal) = started.terminal {
         streams.use_terminal(terminal.into(), options.open_stdin).map_err(io("open the terminal of task"))?;
     }
+    oci::wait_for_exec(started.pid).map_err(io("start the main process of task"))?;
     let init = ProcessIdentity::of(started.pid).map_err(io("find the main process of task"))?;
     dir.write_init(init)?;
     Ok((init, streams))
