@@ -107,3 +107,18 @@ fn root_ca_can_be_rotated_while_cluster_is_running() {
     // the new root certificate.
     assert_eq!(lab.lab(&["add"]).ok(), "n5\n");
 }
+
+#[test]
+fn promoted_node_serves_requests_as_soon_as_leader_lists_it() {
+    let lab = Lab::up("promoted", 2);
+    for _ in 0..5 {
+        lab.must("node promote --detach n2");
+        let deadline = std::time::Instant::now() + crate::harness::TIMEOUT;
+        // Poll without a pause, because the node lags behind the leader by only a few milliseconds.
+        while lab.api(1, "/nodes/n2")["ManagerStatus"].is_null() {
+            assert!(std::time::Instant::now() < deadline, "n2 should become a manager");
+        }
+        lab.api(2, "/services");
+        lab.ctl_on(2, &["node", "demote", "self"]).ok();
+    }
+}

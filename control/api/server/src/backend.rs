@@ -68,6 +68,12 @@ pub trait Backend: Send + Sync + 'static {
     /// Starts rotating the cluster's root CA certificate. Every node renews its certificate during the rotation.
     async fn rotate_root(&self) -> Result<(), ApiError>;
 
+    /// Waits for a few seconds at most if this node is about to become a manager.
+    ///
+    /// The leader lists a promoted node as a manager slightly before that node learns of it. A client that has seen the
+    /// promotion must not be told that the node is a worker.
+    async fn wait_for_promotion(&self);
+
     /// Returns the replicated store. Fails with Swarm's error message if this node is not a manager or is locked.
     fn manager(&self) -> Result<Arc<dyn ReplicatedStore>, ApiError>;
 

@@ -44,6 +44,7 @@ async fn dispatch(
     Extension(route): Extension<&'static Route>,
     request: Request,
 ) -> Result<Response, ApiError> {
+    api.backend.wait_for_promotion().await;
     match route.served_by {
         ServedBy::ThisNode | ServedBy::Engine => Ok((route.handler)(request, api).await),
         ServedBy::Leader => forward::to_leader(api, route, request).await,

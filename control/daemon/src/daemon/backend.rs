@@ -42,7 +42,11 @@ use super::Daemon;
 use crate::backups::{BackupKind, LocalBackups};
 use crate::dns_query_stream;
 use crate::error::DaemonError;
+use crate::manager_lifecycle::ManagerPhase;
 use crate::runtime_choice::NodeRuntime;
+
+/// Maximum time for which an API request waits for this node's promotion to complete.
+const PROMOTION_WAIT: Duration = Duration::from_secs(3);
 
 #[async_trait]
 impl Backend for Daemon {
@@ -78,6 +82,13 @@ impl Backend for Daemon {
 
     async fn leave(&self, force: bool) -> Result<(), ApiError> {
         Ok(self.leave(force).await?)
+    }
+
+    async fn wait_for_promotion(&self) {
+        let Ok(mut phase) = self.member().map(|member| member.manager().phase()) else { return };
+        let settled =
+            phase.wait_for(|phase| !matches!(phase, ManagerPhase::Joining { error } if error.is_empty()));
+        drop(tokio::time::timeout(PROMOTION_WAIT, settled).await);
     }
 
     fn manager(&self) -> Result<Arc<dyn ReplicatedStore>, ApiError> {

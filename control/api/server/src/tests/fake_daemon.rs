@@ -245,6 +245,8 @@ impl Backend for FakeDaemon {
         if force { Ok(()) } else { Err(unavailable("This node is the last manager.")) }
     }
 
+    async fn wait_for_promotion(&self) {}
+
     fn manager(&self) -> Result<Arc<dyn ReplicatedStore>, ApiError> {
         match self.membership {
             Membership::Outside => Err(ApiError::NoCluster),
