@@ -85,3 +85,14 @@ fn replaced_task_is_stopped_after_network_partition_heals() {
         seen.iter().all(|answer| moved.contains(&answer["task"])).then_some(())
     });
 }
+
+#[test]
+fn panic_in_leader_loop_ends_daemon() {
+    let lab = Lab::up("panic", 1);
+    lab.fault(&["kill", "n1"]);
+    // The command fails if meshd exits before it opens its socket.
+    lab.shell("/", "MESH_PANIC_IN='leader loop' meshctl lab fault start n1 || true").ok();
+    lab.wait("meshd to exit", || lab.running_nodes().is_empty().then_some(()));
+    let log = String::from_utf8_lossy(&lab.log(1)).into_owned();
+    assert!(log.contains("essential task panicked; exiting task=\"leader loop\""), "{log}");
+}

@@ -7,6 +7,7 @@
 //! Start work with [`spawn`] or [`spawn_until`], or hold a [`Guard`] in its thread, unless the work serves a single
 //! request or connection. A panic in such work must affect only that client, because clients are not trusted.
 
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::task::JoinHandle;
@@ -44,8 +45,12 @@ impl Drop for Guard {
 }
 
 /// Wraps `work` so that a panic in it ends the process.
+///
+/// Tests inject such a panic by setting the environment variable `MESH_PANIC_IN` to `name`.
 pub async fn guarded<F: Future>(name: &'static str, work: F) -> F::Output {
+    static PANIC_IN: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("MESH_PANIC_IN").ok());
     let _guard = Guard(name);
+    assert!(PANIC_IN.as_deref() != Some(name), "panic injected by MESH_PANIC_IN");
     work.await
 }
 
