@@ -1,4 +1,5 @@
-# Starts meshd on Debian 13's kernel, and sends a request to a published port from outside the machine.
+# Starts meshd on Debian 13's kernel, and sends a request to a published port from outside the machine. Then
+# steps the clock, which the lab cannot do because it shares the host's clock.
 
 fetch() { :; }
 
@@ -11,6 +12,11 @@ run() {
     step 'created a cluster'
     on 1 'meshctl service create --detach --quiet --no-healthcheck --name web -p 8080:80 mesh/whoami:1'
     eventually client_address_is_preserved
+    step 'served a request'
+    # The step is longer than the timeout of `eventually`, so a timer that follows the wall clock fails the test.
+    on 1 'date -s "@$(($(date +%s) - 1800))" >/dev/null; kill -KILL $(pidof whoami)'
+    eventually client_address_is_preserved
+    step 'replaced a task after the clock stepped back'
 }
 
 client_address_is_preserved() { [[ $(curl -fsS -m 10 --noproxy '*' http://192.0.2.11:8080/) == *client=192.0.2.200:* ]]; }

@@ -205,7 +205,8 @@ tasks_reach_hosts_behind_wireguard() {
 
 cluster_survives_clock_steps() {
     local task
-    on 1 'date -s "-10 minutes"' >/dev/null
+    # The step is longer than the timeout of `eventually`, so a timer that follows the wall clock fails the test.
+    on 1 'date -s "-30 minutes"' >/dev/null
     task=$(on 2 'docker kill $(docker ps -q --filter name=^api.)')
     eventually on 2 "docker ps -q --filter name=^api. | grep -v $task"
     # The certificates are due for renewal after 80 days.
