@@ -51,6 +51,9 @@ pub enum CliError {
     /// Any other failure, with a message for the user.
     #[error("{0}")]
     Failed(String),
+    /// A task has failed, and the restart policy allows no replacement.
+    #[error("task {task_id} failed and will not be restarted: {error}")]
+    TaskFailed { task_id: String, error: String },
     /// The user pressed Ctrl-C before the command changed anything.
     #[error("interrupted: nothing was changed")]
     Interrupted,

@@ -293,4 +293,7 @@ pub struct PublishedPort {
     /// starting, unhealthy or stopping, for example. Other nodes may still forward requests to these endpoints.
     #[serde(default)]
     pub inactive: BTreeSet<EndpointId>,
+    /// Whether only host processes that connect to 127.0.0.1 can reach the port.
+    #[serde(default)]
+    pub loopback_only: bool,
 }

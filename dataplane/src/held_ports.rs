@@ -76,6 +76,7 @@ mod needs_root {
             backends: BTreeSet::new(),
             balancing: crate::desired::Balancing::default(),
             inactive: BTreeSet::new(),
+            loopback_only: false,
         }
     }
 

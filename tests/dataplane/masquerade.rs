@@ -97,6 +97,7 @@ impl Site {
             backends: [1].into(),
             balancing: Balancing::default(),
             inactive: BTreeSet::new(),
+            loopback_only: false,
         }));
         let site =
             Self::new(world.nodes[0].netns.clone(), [1, 2].map(|id| world.task(id).netns.clone())).await;

@@ -251,6 +251,7 @@ impl World {
                 backends: backends.clone(),
                 balancing: Balancing::default(),
                 inactive: BTreeSet::new(),
+                loopback_only: false,
             });
         }
         self.apply().await;

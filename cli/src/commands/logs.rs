@@ -19,6 +19,12 @@ use crate::parse::time::timestamp;
 /// Delay before `--follow` reconnects after losing the connection.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
+/// Number of lines of a failed task's output to show in an error report.
+const EXCERPT_LINES: usize = 30;
+
+/// Maximum time to wait for the output of a failed task.
+const EXCERPT_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Arguments of `meshctl logs`.
 #[expect(clippy::struct_excessive_bools, reason = "each bool is a command-line flag")]
 #[derive(Debug, Args)]
@@ -81,6 +87,23 @@ pub async fn run_for_service(args: &LogsArgs, client: &Client, output: &mut Outp
         Ok(target) => return print(args, &target, client, output).await,
     };
     printed.map_err(|error| if error.is_not_found() { missing() } else { error })
+}
+
+/// Returns the last lines of a task's output, for an error report. Returns fewer lines or none if the task's node does
+/// not deliver them in time.
+pub async fn last_lines(task_id: &str, client: &Client) -> Vec<String> {
+    let path =
+        format!("/tasks/{}/logs?frames=1&stdout=1&stderr=1&tail={EXCERPT_LINES}", percent_encode(task_id));
+    let mut text = Vec::new();
+    let read = async {
+        let mut frames = client.http().frames(&path).await.ok()?;
+        while let Some((_, part)) = frames.next().await.ok()?.filter(|(kind, _)| *kind != FrameKind::Error) {
+            text.extend_from_slice(&part);
+        }
+        Some(())
+    };
+    let _ = tokio::time::timeout(EXCERPT_TIMEOUT, read).await;
+    String::from_utf8_lossy(&text).lines().map(str::to_owned).collect()
 }
 
 /// Prints the logs from the API path `target` until they end or the user presses Ctrl-C. With `--follow`, a lost

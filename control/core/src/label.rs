@@ -3,8 +3,11 @@
 //! Options for which Docker's API has no field are passed as `mesh.*` labels. `docs/reference/labels.md` is generated
 //! from the doc comments of their constants, in the format that `tests/structure/reference/labels.rs` describes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+
+use crate::port::{Port, Protocol};
+use crate::refusal::excerpt;
 
 /// User-defined key-value metadata of an object.
 pub type Labels = BTreeMap<String, String>;
@@ -52,6 +55,20 @@ pub const SOCKET_LB: &str = "mesh.socket-lb";
 /// - Values: `1%` to `99%`
 /// - Default: No canary
 pub const UPDATE_CANARY: &str = "mesh.update-canary";
+
+/// Service label that delays the service's start and its updates until other services are ready. `depends_on` in a
+/// Compose file sets this label.
+///
+/// - Values: A comma-separated list of `SERVICE:started`, `SERVICE:healthy` or `SERVICE:completed`
+/// - Default: No dependencies
+pub const DEPENDS_ON: &str = "mesh.depends-on";
+
+/// Service label that restricts published ports to the address 127.0.0.1 of each node. A port such as
+/// `127.0.0.1:8080:80` in a Compose file sets this label.
+///
+/// - Values: A comma-separated list of published ports, such as `8080/tcp,53/udp`
+/// - Default: Ports are published on every address
+pub const LOOPBACK_PORTS: &str = "mesh.loopback-ports";
 
 /// Node label that sets the relative share of new connections that each of the node's tasks receives. For a service
 /// with `mesh.lb=least`, connection counts take precedence over weights.
@@ -122,6 +139,12 @@ pub enum LabelError {
         /// The invalid value, truncated to 64 characters.
         text: String,
     },
+    /// An entry of [`DEPENDS_ON`] is invalid.
+    #[error("{text:?} is not a valid dependency; use SERVICE:started, SERVICE:healthy or SERVICE:completed")]
+    Dependency { text: String },
+    /// An entry of [`LOOPBACK_PORTS`] is invalid.
+    #[error("{text:?} is not a valid port; use a number and a protocol, such as 8080/tcp")]
+    Port { text: String },
     /// The value is not a percentage from 1% to 99%.
     #[error("must be a percentage from 1% to 99%, including the % sign")]
     Share,
@@ -152,6 +175,22 @@ pub fn canary(labels: &Labels) -> Result<Option<u8>, LabelError> {
 pub fn weight(labels: &Labels) -> Result<u16, LabelError> {
     let Some(text) = labels.get(WEIGHT) else { return Ok(DEFAULT_WEIGHT) };
     text.parse().ok().filter(|weight| (1..=1000).contains(weight)).ok_or(LabelError::Weight)
+}
+
+/// Parses the [`LOOPBACK_PORTS`] label. Fails if an entry is not `PORT`, `PORT/tcp` or `PORT/udp`.
+pub fn loopback_ports(labels: &Labels) -> Result<BTreeSet<(Port, Protocol)>, LabelError> {
+    let port = |text: &str| match text.split_once('/').unwrap_or((text, "tcp")) {
+        (number, "tcp") => Some((number.parse().ok()?, Protocol::Tcp)),
+        (number, "udp") => Some((number.parse().ok()?, Protocol::Udp)),
+        _ => None,
+    };
+    let entries = list(labels, LOOPBACK_PORTS);
+    entries.map(|text| port(text).ok_or_else(|| LabelError::Port { text: excerpt(text) })).collect()
+}
+
+/// Returns the entries of a label whose value is a comma-separated list.
+pub(crate) fn list<'a>(labels: &'a Labels, label: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+    labels.get(label).into_iter().flat_map(|text| text.split(','))
 }
 
 /// Returns whether `label` is `on`. An absent label counts as `off`, and any other value is an error.

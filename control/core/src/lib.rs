@@ -25,6 +25,7 @@ pub mod balancing;
 pub mod base36;
 pub mod command;
 pub mod content;
+pub mod dependency;
 mod dispatch;
 mod draft;
 pub mod id;
@@ -49,3 +50,5 @@ pub mod testing;
 mod text;
 pub mod time;
 pub mod version;
+
+pub use orchestrate::Obstacle;

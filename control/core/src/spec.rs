@@ -27,6 +27,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use minicbor::{Decode, Encode};
 
+use crate::dependency::{self, Dependency};
 use crate::label;
 use crate::name::Name;
 use crate::port::PublishedPort;
@@ -78,6 +79,11 @@ impl ServiceSpec {
     /// [`DRAIN`](label::DRAIN) label sets this time.
     pub fn drain(&self) -> Option<Duration> {
         label::drain(&self.labels).ok().flatten()
+    }
+
+    /// Returns the services that the [`DEPENDS_ON`](label::DEPENDS_ON) label lists.
+    pub fn dependencies(&self) -> Vec<Dependency> {
+        dependency::parse(&self.labels).unwrap_or_default()
     }
 
     /// Returns whether tasks with the spec `task` are pinned to the node that has their local volumes.

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::Ipv4Net;
 use mesh_abi::balancing;
+use mesh_abi::balancing::LOOPBACK_ONLY;
 use mesh_abi::net::{
     BLOCK_METADATA, DRAINING, DnsClient, EGRESS, ENCRYPTED, Endpoint, HOST_TUNNELS, JOINS_SOCKETS,
     NodeAddress, NodeConfig, OFF_LINK, PUBLISHED_ONLY, Peer, REPLY_DIRECT, SERVICE_KNOWN, SHARED,
@@ -139,8 +140,13 @@ impl DesiredMaps {
         for port in &state.published {
             let frontend =
                 maps.frontend(state, &port.backends, services.number(&port.service), port.balancing);
-            let frontend =
-                DesiredFrontend { target_port: port.target.get(), owners: owners(state, port), ..frontend };
+            let flags = frontend.flags | if port.loopback_only { LOOPBACK_ONLY } else { 0 };
+            let frontend = DesiredFrontend {
+                flags,
+                target_port: port.target.get(),
+                owners: owners(state, port),
+                ..frontend
+            };
             maps.frontends
                 .insert(FrontendKey::Published(address, port.published.get(), port.protocol), frontend);
         }

@@ -25,6 +25,8 @@ pub const TABLE: u16 = 16;
 /// Flag that selects the smaller of the two Maglev table sizes, even if the backend list is long. The small table can
 /// be enough for a long list, because weights are implemented by listing the same backend several times.
 pub const SMALL_TABLE: u16 = 32;
+/// Flag that restricts a published port to host processes that connect to 127.0.0.1.
+pub const LOOPBACK_ONLY: u16 = 64;
 
 /// Session affinity timeout in nanoseconds, counted from the client's most recent new flow. Three hours is also the
 /// Kubernetes default.
@@ -64,6 +66,11 @@ pub const fn table_len(backends: u32) -> u32 {
 }
 
 impl Frontend {
+    /// Returns whether clients can reach this published port at addresses other than 127.0.0.1.
+    pub const fn is_public(&self) -> bool {
+        self.flags & LOOPBACK_ONLY == 0
+    }
+
     /// Returns whether the frontend selects backends by hash and has no session affinity. If so, a published port
     /// forwards TCP connections to other nodes without creating a conntrack entry.
     #[inline(always)]

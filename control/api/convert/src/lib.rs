@@ -104,12 +104,14 @@ pub fn labels_with(
 }
 
 /// The `mesh.*` labels that are allowed on a service.
-const SERVICE_OPTIONS: [&str; 9] = [
+const SERVICE_OPTIONS: [&str; 11] = [
     balancing::METHOD,
     balancing::AFFINITY,
     balancing::PREFER,
+    label::DEPENDS_ON,
     label::DRAIN,
     label::KEEP_ADDRESS,
+    label::LOOPBACK_PORTS,
     label::MOVE_WITHOUT_DATA,
     label::PUBLISH_NOT_READY,
     label::SOCKET_LB,

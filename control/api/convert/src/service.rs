@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 
 use mesh_api::engine::network::HOST_NETWORK;
 use mesh_api::engine::service::{
-    Endpoint, EndpointSpec as WireEndpoint, NetworkAttachment as WireAttachment, PortConfig,
-    Service as WireService, ServiceSpec as WireSpec, TaskSpec as WireTask, UpdateConfig as WireUpdate,
-    VirtualIp,
+    Endpoint, EndpointSpec as WireEndpoint, NetworkAttachment as WireAttachment, Obstacle as WireObstacle,
+    PortConfig, Service as WireService, ServiceSpec as WireSpec, TaskSpec as WireTask,
+    UpdateConfig as WireUpdate, VirtualIp,
 };
 use mesh_api::engine::{Version, is_empty_value};
+use mesh_core::Obstacle;
+use mesh_core::dependency::Dependency;
 use mesh_core::id::NetworkId;
 use mesh_core::name::{Name, is_alias};
 use mesh_core::object::{AllocatedPort, Service};
@@ -217,7 +219,25 @@ pub fn show(service: &Service, store: &Store) -> WireService {
         service_status: None,
         job_status: service.job.map(service_status::show_job),
         rebalance: service.rebalance.as_ref().map(service_status::show_rebalance),
+        obstacle: None,
     }
+}
+
+/// Returns the reason why `service` does not converge, in its API representation.
+pub fn show_obstacle(service: &Service, store: &Store) -> Option<WireObstacle> {
+    let dependency = |Dependency { service, condition }, failed| WireObstacle::Dependency {
+        service: service.to_string(),
+        condition: condition.to_string(),
+        failed,
+    };
+    Some(match store.obstacle(service)? {
+        Obstacle::Waiting(awaited) => dependency(awaited, false),
+        Obstacle::DependencyFailed(awaited) => dependency(awaited, true),
+        Obstacle::TaskFailed(task) => {
+            WireObstacle::TaskFailed { task_id: task.id.to_string(), error: task.status.err.clone() }
+        }
+        Obstacle::NoEligibleNode => WireObstacle::NoEligibleNode,
+    })
 }
 
 fn show_endpoint(service: &Service, store: &Store) -> Endpoint {

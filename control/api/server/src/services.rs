@@ -6,7 +6,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use mesh_api::engine::CreateResponse;
 use mesh_api::engine::filter::Filters;
-use mesh_api::engine::service::{Service as WireService, ServiceSpec};
+use mesh_api::engine::service::{Obstacle, Service as WireService, ServiceSpec};
 use mesh_convert::{mode, service};
 use mesh_core::command::{
     Refusal, create_service, rebalance_service, remove_service, rollback_service, update_service,
@@ -119,6 +119,8 @@ pub async fn inspect(
     let store = api.backend.manager()?.read().await?;
     let found = store.find_service(&id).map_err(Refusal::from)?;
     let mut shown = service::show(found, &store);
+    shown.obstacle =
+        service::show_obstacle(found, &store).filter(|it| matches!(it, Obstacle::Dependency { .. }));
     if params.flag("insertDefaults") {
         service::insert_defaults(&mut shown.spec);
     }

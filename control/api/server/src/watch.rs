@@ -6,7 +6,7 @@
 //!
 //! A task's `outdated` and `waits_for_node` flags depend on its service and its node. If a watch is limited to one
 //! service, that service's tasks are therefore sent again when its spec version changes, or when their node's state or
-//! availability changes.
+//! availability changes. Such a watch also reports the service's `Obstacle`, and sends the service again when it changes.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -15,11 +15,12 @@ use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::response::Response;
 use futures_util::StreamExt;
+use mesh_api::engine::service::{Obstacle, Service as WireService};
 use mesh_api::mesh::{Object, ObjectKind, WatchEvent};
 use mesh_convert::{network, node, service, task};
 use mesh_core::command::Refusal;
 use mesh_core::id::ServiceId;
-use mesh_core::object::Task;
+use mesh_core::object::{Service, Task};
 use mesh_core::store::{Change, Delta, Store};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -46,7 +47,7 @@ pub async fn watch(State(api): State<Api>, params: Params) -> Result<Response, A
     let store = replicated.read().await?;
     let scope = Scope::read(&params, &store)?;
     let (lines, reader) = mpsc::channel(QUEUE_LENGTH);
-    let watcher = Watcher { replicated, scope, lines };
+    let watcher = Watcher { replicated, scope, lines, obstacle: None };
     tokio::spawn(async move {
         tokio::select! {
             () = watcher.run(since) => {}
@@ -98,21 +99,24 @@ struct Watcher {
     replicated: Arc<dyn ReplicatedStore>,
     scope: Scope,
     lines: mpsc::Sender<Bytes>,
+    /// The obstacle of the watched service, as last sent to the client.
+    obstacle: Option<Obstacle>,
 }
 
 /// The error returned when the client has disconnected.
 struct ClientDisconnected;
 
 impl Watcher {
-    async fn run(self, since: u64) {
+    async fn run(mut self, since: u64) {
+        let lines = self.lines.clone();
         tokio::select! {
             // Stream changes to the client. Ignore the error, which only means that the client has disconnected.
             _ = self.follow(since) => {}
-            () = self.lines.closed() => {}
+            () = lines.closed() => {}
         }
     }
 
-    async fn follow(&self, since: u64) -> Result<(), ClientDisconnected> {
+    async fn follow(&mut self, since: u64) -> Result<(), ClientDisconnected> {
         // Subscribe before reading the store, so that no change is missed.
         let mut store_events = self.replicated.events();
         let mut peers = self.replicated.follow_peers();
@@ -149,15 +153,18 @@ impl Watcher {
 
     /// Sends the objects that changed after `since`, followed by the IDs of all watched objects. Returns the store's
     /// index.
-    async fn send_snapshot(&self, since: u64) -> Result<u64, ClientDisconnected> {
+    async fn send_snapshot(&mut self, since: u64) -> Result<u64, ClientDisconnected> {
         let store = self.replicated.store();
         let index = store.index();
+        self.obstacle = self.current_obstacle(&store);
+        // The obstacle can change without a new version of the service, so a resumed watch always gets the service.
+        let watched = self.scope.service.map(|id| id.to_string());
         let mut present = Vec::new();
         for (id, version, object) in self.objects(&store) {
-            present.push(id);
-            if version > since {
+            if version > since || watched.as_ref() == Some(&id) {
                 self.send_event(&object(self, &store, index).with_more()).await?;
             }
+            present.push(id);
         }
         self.send_event(&WatchEvent::Synced { index, present }).await?;
         Ok(index)
@@ -187,7 +194,7 @@ impl Watcher {
                 (
                     found.id.to_string(),
                     found.meta.version,
-                    event_builder(move |_, store, index| put(index, service_object(found, store))),
+                    event_builder(move |watcher, store, index| put(index, watcher.service(found, store))),
                 )
             }));
         }
@@ -207,9 +214,9 @@ impl Watcher {
 
     /// Sends the events for the changes in one Raft log entry. Every event except the last has `more` set, so that
     /// clients can apply them together.
-    async fn send_changes(&self, index: u64, changes: &[Change]) -> Result<(), ClientDisconnected> {
+    async fn send_changes(&mut self, index: u64, changes: &[Change]) -> Result<(), ClientDisconnected> {
         let store = self.replicated.store();
-        let mut last: Option<WatchEvent> = None;
+        let mut last = self.refresh_obstacle(index, changes, &store);
         for change in changes {
             let affected_tasks = self.affected_tasks(index, change, &store);
             for event in self.event(index, change, &store).into_iter().chain(affected_tasks) {
@@ -267,7 +274,7 @@ impl Watcher {
             Change::Service(delta) => {
                 let id = either_version(delta)?.id;
                 self.scope.of_service(id).then_some(())?;
-                let event = delta.new.as_ref().map(|found| put(index, service_object(found, store)));
+                let event = delta.new.as_ref().map(|found| put(index, self.service(found, store)));
                 (ObjectKind::Service, id.to_string(), event)
             }
             Change::Task(delta) => {
@@ -279,6 +286,38 @@ impl Watcher {
         };
         let gone = WatchEvent::Delete { index, kind, id, more: false };
         self.scope.has(kind).then_some(event.unwrap_or(gone))
+    }
+
+    fn service(&self, found: &Service, store: &Store) -> Object {
+        Object::Service(Box::new(WireService {
+            obstacle: self.obstacle.clone(),
+            ..service::show(found, store)
+        }))
+    }
+
+    fn watched_service<'a>(&self, store: &'a Store) -> Option<&'a Arc<Service>> {
+        store.service(self.scope.service.filter(|_| self.scope.has(ObjectKind::Service))?)
+    }
+
+    fn current_obstacle(&self, store: &Store) -> Option<Obstacle> {
+        service::show_obstacle(self.watched_service(store)?, store)
+    }
+
+    /// Updates `obstacle` after `changes`. Returns an event with the watched service if the obstacle has changed.
+    fn refresh_obstacle(&mut self, index: u64, changes: &[Change], store: &Store) -> Option<WatchEvent> {
+        let service = self.watched_service(store)?;
+        let is_related = |change: &Change| match change {
+            Change::Service(delta) => either_version(delta).is_some_and(|found| found.id == service.id),
+            Change::Task(delta) => either_version(delta).is_some_and(|task| task.service == service.id),
+            Change::Node(_) => service.spec.mode.is_global(),
+            _ => false,
+        };
+        if self.obstacle.is_none() && !changes.iter().any(is_related) {
+            return None;
+        }
+        let obstacle = self.current_obstacle(store);
+        let previous = std::mem::replace(&mut self.obstacle, obstacle);
+        (previous != self.obstacle).then(|| put(index, self.service(service, store)))
     }
 
     fn node(&self, found: &mesh_core::object::Node, store: &Store) -> Object {
@@ -299,10 +338,6 @@ fn event_builder<'a>(show: impl Fn(&Watcher, &Store, u64) -> WatchEvent + Send +
 
 fn network_object(found: &mesh_core::object::Network) -> Object {
     Object::Network(Box::new(network::show(found)))
-}
-
-fn service_object(found: &mesh_core::object::Service, store: &Store) -> Object {
-    Object::Service(Box::new(service::show(found, store)))
 }
 
 fn task_event(index: u64, found: &Task, store: &Store) -> WatchEvent {

@@ -289,6 +289,9 @@ pub struct PublishedView {
     /// Whether the port is published on every node or only on nodes that run a task.
     #[n(3)]
     pub mode: PublishMode,
+    /// Whether the port is published only on 127.0.0.1. See [`LOOPBACK_PORTS`](crate::label::LOOPBACK_PORTS).
+    #[cbor(n(4), tag(60002), skip_if = "mesh_encoding::is_default")]
+    pub loopback_only: bool,
 }
 
 /// A message from the leader that updates a node's assignments.

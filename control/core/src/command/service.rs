@@ -4,7 +4,6 @@
 //! (`orchestrate/slot_operations.rs`).
 
 use super::{find, validate};
-use crate::allocate;
 use crate::id::{Entropy, ServiceId};
 use crate::object::{JobStatus, Meta, Service, ServiceEndpoint};
 use crate::orchestrate::spec_change;
@@ -12,6 +11,8 @@ use crate::refusal::Refusal;
 use crate::spec::ServiceSpec;
 use crate::store::{Expect, Key, ObjectKind, Store, Transaction, Write};
 use crate::time::Timestamp;
+use crate::version::NeedsUpgrade;
+use crate::{allocate, dependency, label};
 
 /// Builds the transaction that creates a service and allocates its VIPs and published ports. An image without a tag
 /// gets `:latest`.
@@ -26,6 +27,7 @@ pub fn create_service(
 ) -> Result<(ServiceId, Transaction), Refusal> {
     find::cluster(store)?;
     validate::service(&mut spec)?;
+    check_labels(store, &spec)?;
     if store.service_by_name(spec.name.as_str()).is_some() {
         return Err(Refusal::NameTaken { kind: ObjectKind::Service, name: spec.name.to_string() });
     }
@@ -70,6 +72,7 @@ pub fn update_service(
         return Err(Refusal::OutOfSequence);
     }
     validate::service(&mut spec)?;
+    check_labels(store, &spec)?;
     if spec.name != old.spec.name {
         return Err(Refusal::invalid("name", "renaming services is not supported"));
     }
@@ -106,4 +109,30 @@ pub fn rollback_service(
 pub fn remove_service(store: &Store, id: ServiceId, now: Timestamp) -> Result<Transaction, Refusal> {
     find::service(store, id)?;
     Ok(Transaction { at: now, writes: vec![Write::Delete { key: Key::Service(id), expect: Expect::Any }] })
+}
+
+/// Validates the labels of `spec` that refer to its ports and to other services. Fails if the cluster's version is too
+/// old for these labels, because older nodes would ignore them.
+fn check_labels(store: &Store, spec: &ServiceSpec) -> Result<(), Refusal> {
+    let invalid = |name: &str, reason: String| Refusal::invalid(format!("label {name}"), reason);
+    let cluster = store.cluster_version();
+    for name in [label::DEPENDS_ON, label::LOOPBACK_PORTS] {
+        if cluster < 2 && spec.labels.contains_key(name) {
+            return Err(invalid(name, NeedsUpgrade { required: 2, cluster }.to_string()));
+        }
+    }
+    let ports = label::loopback_ports(&spec.labels);
+    for (number, protocol) in ports.map_err(|error| invalid(label::LOOPBACK_PORTS, error.to_string()))? {
+        if !spec.endpoint.ports.iter().any(|port| (port.published, port.protocol) == (Some(number), protocol))
+        {
+            let reason =
+                format!("the service does not publish port {number}/{protocol}; remove it from the label");
+            return Err(invalid(label::LOOPBACK_PORTS, reason));
+        }
+    }
+    dependency::parse(&spec.labels).map_err(|error| invalid(label::DEPENDS_ON, error.to_string()))?;
+    match dependency::find_cycle(store, spec) {
+        Some(cycle) => Err(invalid(label::DEPENDS_ON, format!("dependency cycle: {}", cycle.join(" -> ")))),
+        None => Ok(()),
+    }
 }

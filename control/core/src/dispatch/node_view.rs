@@ -269,6 +269,7 @@ pub(super) fn service(
     let ingress =
         service.joins_ingress() && store.ingress_network().is_some_and(|network| is_visible(network.id));
     let published = service.endpoint.ports.iter().filter(|_| ingress);
+    let loopback_ports = label::loopback_ports(&service.spec.labels).unwrap_or_default();
     let view = ServiceView {
         name: service.spec.name.to_string(),
         created: service.meta.created_version,
@@ -285,6 +286,7 @@ pub(super) fn service(
                 target: port.target,
                 protocol: port.protocol,
                 mode: port.mode,
+                loopback_only: loopback_ports.contains(&(port.published, port.protocol)),
             })
             .collect(),
     };

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use super::job;
 use super::slot::Slot;
 use super::slot_operations::{clean_up, empty, fill, retire};
 use super::slot_reconciler::reconcile;
 use super::work_queue::WorkQueue;
+use super::{dependencies, job};
 use crate::draft::Draft;
 use crate::object::{Service, TaskState};
 
@@ -41,7 +41,7 @@ pub(super) fn plan_on_node(queue: &mut WorkQueue, draft: &mut Draft<'_>, service
         live.for_each(|task| retire(draft, task, TaskState::Shutdown));
         clean_up(draft, slot);
     } else if tasks.iter().all(|task| task.desired_state == TaskState::Remove) {
-        if slot.may_get_task(draft.store(), service) {
+        if slot.may_get_task(draft.store(), service) && dependencies::are_ready(draft.store(), service) {
             fill(draft, service, slot);
         }
     } else {

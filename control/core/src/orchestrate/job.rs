@@ -9,12 +9,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::restart_policy;
 use super::slot::Slot;
 use super::slot_operations::{clean_up, empty, fill, remove, retire};
 use super::slot_reconciler::{each_slot, reconcile};
 use super::task_facts::{is_completion, is_from_current_run};
 use super::work_queue::WorkQueue;
+use super::{dependencies, restart_policy};
 use crate::draft::Draft;
 use crate::object::{Service, Task, TaskState};
 use crate::spec::ServiceMode;
@@ -56,7 +56,10 @@ pub(super) fn plan_on_node(queue: &mut WorkQueue, draft: &mut Draft<'_>, service
         empty(draft, slot);
     } else if !slot.may_keep_task(draft, service) {
         end_run(draft, service, slot);
-    } else if reconcile_run(queue, draft, service, slot) == JobProgress::None && may_get_task {
+    } else if reconcile_run(queue, draft, service, slot) == JobProgress::None
+        && may_get_task
+        && dependencies::are_ready(draft.store(), service)
+    {
         fill(draft, service, slot);
     }
 }
@@ -125,6 +128,9 @@ fn start_completions(draft: &mut Draft<'_>, service: &Service) -> bool {
     let (max_running, total) = (to_usize(max_concurrent), to_usize(total_completions));
     let mut slots = progress_by_slot(draft, service);
     remove_surplus(draft, service, &mut slots, total);
+    if !dependencies::are_ready(draft.store(), service) {
+        return true;
+    }
     let in_progress = slots.values().filter(|progress| **progress == JobProgress::InProgress).count();
     let fresh = max_running.saturating_sub(in_progress).min(total.saturating_sub(slots.len()));
     let free = (1..=u32::MAX).filter(|number| !slots.contains_key(number));

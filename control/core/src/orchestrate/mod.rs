@@ -7,15 +7,17 @@
 //! The modules form layers, each of which builds on the earlier ones:
 //!
 //! 1. Queries about slots and tasks: [`slot`], [`task_facts`].
-//! 2. Spec versions: [`outdated`], [`update_status`], [`spec_change`], [`successor_version`].
+//! 2. Spec versions: [`outdated`], [`update_status`], [`spec_change`], [`dependencies`], [`successor_version`].
 //! 3. Whether a task may be restarted: [`restart_policy`].
 //! 4. Creating, replacing and removing tasks: [`slot_operations`], [`restart`].
 //! 5. Reconciling one slot: [`slot_reconciler`].
 //! 6. Whole services: [`replicated`], [`global`], [`job`], rolling updates ([`update`]) and [`rebalance`].
 
 mod canary;
+mod dependencies;
 mod global;
 mod job;
+mod obstacle;
 mod outdated;
 mod rebalance;
 mod replicated;
@@ -42,6 +44,8 @@ use crate::object::{Node, NodeDescription, Service, Task};
 use crate::spec::ServiceMode;
 use crate::store::{Change, Delta, Store};
 use crate::time::Timestamp;
+use dependencies::Dependents;
+pub use obstacle::Obstacle;
 use slot::Slot;
 use update::{Updater, failures};
 use work_queue::WorkQueue;
@@ -53,6 +57,7 @@ pub(crate) struct Orchestrator {
     queue: WorkQueue,
     /// All global services and global jobs. A change to any node affects each of them.
     globals: BTreeSet<ServiceId>,
+    dependents: Dependents,
     updater: Updater,
 }
 
@@ -61,7 +66,10 @@ impl Orchestrator {
         let orphaned = store.tasks().map(|task| task.service).filter(|id| store.service(*id).is_none());
         let services = store.services().map(|service| service.id).chain(orphaned).collect();
         let globals = store.services().filter(|service| service.spec.mode.is_global());
+        let mut dependents = Dependents::default();
+        store.services().for_each(|service| dependents.add(service));
         Self {
+            dependents,
             queue: WorkQueue::of(services),
             globals: globals.map(|service| service.id).collect(),
             updater: Updater::new(now),
@@ -72,10 +80,13 @@ impl Orchestrator {
     /// committed or part of the transaction that the leader is building.
     pub(crate) fn observe(&mut self, store: &Store, change: &Change) {
         match change {
-            Change::Service(delta) => self.service_changed(delta),
+            Change::Service(delta) => self.service_changed(store, delta),
             Change::Node(delta) => self.node_changed(store, delta),
             Change::Task(Delta { old, new }) => {
-                self.queue.slots.extend(new.as_ref().or(old.as_ref()).map(|task| Slot::of(task)));
+                if let Some(task) = new.as_ref().or(old.as_ref()) {
+                    self.queue.slots.insert(Slot::of(task));
+                    self.queue.services.extend(self.dependents.waiting_for(store, &task.service_name));
+                }
             }
             Change::VolumeSet(Delta { old, new }) => {
                 for set in old.iter().chain(new) {
@@ -95,7 +106,7 @@ impl Orchestrator {
         self.queue.services.insert(service);
     }
 
-    fn service_changed(&mut self, delta: &Delta<Service>) {
+    fn service_changed(&mut self, store: &Store, delta: &Delta<Service>) {
         let Some(service) = delta.new.as_ref().or(delta.old.as_ref()) else { return };
         if let (Some(old), Some(new)) = (&delta.old, &delta.new)
             && failures::differ_only_in_failures(old, new)
@@ -103,6 +114,8 @@ impl Orchestrator {
             return;
         }
         self.queue.services.insert(service.id);
+        self.queue.services.extend(self.dependents.waiting_for(store, &service.spec.name));
+        self.dependents.update(delta);
         if delta.new.is_some() && service.spec.mode.is_global() {
             self.globals.insert(service.id);
         } else {

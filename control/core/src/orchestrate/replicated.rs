@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::dependencies;
 use super::slot::Slot;
 use super::slot_operations::{empty, fill};
 use super::slot_reconciler::{each_slot, reconcile};
@@ -22,6 +23,9 @@ pub(super) fn plan(queue: &mut WorkQueue, draft: &mut Draft<'_>, service: &Servi
     let wanted = usize::try_from(replicas).unwrap_or(usize::MAX);
     if slots.len() > wanted {
         return scale_down(draft, service, slots, wanted);
+    }
+    if !dependencies::are_ready(draft.store(), service) {
+        return true;
     }
     let free = (1..=u32::MAX).filter(|number| !slots.contains_key(number));
     for number in free.take(wanted - slots.len()) {

@@ -11,6 +11,7 @@ use super::task_facts::{ended_at, ended_by_itself, never_ran};
 use crate::draft::Draft;
 use crate::object::{Service, Task, TaskState};
 use crate::spec::RestartCondition;
+use crate::store::Store;
 use crate::time::Timestamp;
 
 /// Maximum number of restart times stored in a task. A policy with a higher `max_attempts` is effectively unlimited.
@@ -18,6 +19,11 @@ const RESTART_HISTORY_MAX: usize = 1000;
 
 /// Returns whether the restart policy of `last`, the slot's newest task, allows a replacement.
 pub(super) fn allows(draft: &Draft<'_>, service: &Service, slot: Slot, last: &Task) -> bool {
+    allows_at(draft.store(), service, slot, last, ended_at(draft, last))
+}
+
+/// Returns whether the restart policy of `last` allows a replacement, given that the task ended at the time `ended`.
+pub(super) fn allows_at(store: &Store, service: &Service, slot: Slot, last: &Task, ended: Timestamp) -> bool {
     let policy = &last.spec.restart;
     let condition = match policy.condition {
         RestartCondition::None => false,
@@ -28,7 +34,7 @@ pub(super) fn allows(draft: &Draft<'_>, service: &Service, slot: Slot, last: &Ta
     // of a job or global service if the task was shut down and did not end on its own.
     let always_replaced =
         never_ran(last) || ((slot.node.is_some() || service.spec.mode.is_job()) && !ended_by_itself(last));
-    always_replaced || (condition && (!ended_by_itself(last) || has_attempts(draft, service, last)))
+    always_replaced || (condition && (!ended_by_itself(last) || has_attempts(store, service, last, ended)))
 }
 
 /// Returns the restart times to store in `successor`, the task that replaces `last`.
@@ -47,14 +53,12 @@ pub(super) fn carried_restarts(successor: &Task, last: &Task, now: Timestamp) ->
     restarts.into_iter().skip(surplus).collect()
 }
 
-fn has_attempts(draft: &Draft<'_>, service: &Service, last: &Task) -> bool {
+fn has_attempts(store: &Store, service: &Service, last: &Task, ended: Timestamp) -> bool {
     let policy = &last.spec.restart;
-    let is_new_version =
-        last.spec_version != service.spec_version && !keeps_version(draft.store(), service, last);
+    let is_new_version = last.spec_version != service.spec_version && !keeps_version(store, service, last);
     if policy.max_attempts == 0 || is_new_version {
         return true;
     }
-    let ended = ended_at(draft, last);
     let counts = |at: &&Timestamp| policy.window == Duration::ZERO || ended.since(**at) < policy.window;
     let used = last.restarts.iter().filter(counts).count();
     u64::try_from(used).unwrap_or(u64::MAX) < policy.max_attempts

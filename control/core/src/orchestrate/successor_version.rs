@@ -1,5 +1,6 @@
 //! Chooses the spec version of a replacement task while an update or rollback is unfinished.
 
+use super::dependencies;
 use super::outdated::is_outdated;
 use super::task_facts::{bind_to_volumes, ended_by_itself};
 use super::update_status::state;
@@ -18,10 +19,11 @@ pub(super) fn awaits_update(store: &Store, service: &Service, last: &Task) -> bo
 /// Returns whether the replacement for the task `last` must keep that task's old spec version.
 ///
 /// This is the case if a rolling update is running or paused and has not reached the task's slot. Without this rule,
-/// restarts would spread the untested new version faster than the update allows.
+/// restarts would spread the untested new version faster than the update allows. The task also keeps its
+/// version while the new version waits for a dependency.
 pub(super) fn keeps_version(store: &Store, service: &Service, last: &Task) -> bool {
     let unfinished = matches!(state(service), Some(UpdateState::Updating | UpdateState::Paused));
-    unfinished && is_outdated(store, service, last)
+    is_outdated(store, service, last) && (unfinished || !dependencies::are_ready(store, service))
 }
 
 /// Builds the replacement for the task `last`. The replacement is based on `fresh`, a new task with the service's

@@ -225,6 +225,7 @@ fn published_port(
         backends,
         balancing,
         inactive,
+        loopback_only: port.loopback_only,
     }
 }
 

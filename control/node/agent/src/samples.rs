@@ -146,6 +146,7 @@ pub fn set() -> AssignmentSet {
             target: Port::new(80).unwrap(),
             protocol: Protocol::Tcp,
             mode: PublishMode::Ingress,
+            loopback_only: false,
         }],
     };
     let db = ServiceView {

@@ -77,6 +77,7 @@ fn is_available(skb: Skb, protocol: u8, flow: &Shared<Flow>, is_original: bool) 
     let is_allowed = match PUBLISHED_PORTS.lookup(published) {
         Some(frontend) => {
             is_original
+                && frontend.is_public()
                 && frontend.target_port == port
                 && ENDPOINTS_BY_ID.lookup(flow.get().backend).is_some_and(|task| task.serves_port(frontend))
         }

@@ -101,7 +101,7 @@ fn requested(packet: &mut Packet) -> Option<&'static Frontend> {
     // Ignore a packet whose source is one of this node's own addresses. Host processes connect over the loopback
     // interface, so such a packet on an uplink is spoofed. If it were accepted, the backend's replies would be
     // delivered to the host.
-    frontend.filter(|_| !host_reply::is_own_client(packet.tuple.src))
+    frontend.filter(|frontend| frontend.is_public() && !host_reply::is_own_client(packet.tuple.src))
 }
 
 /// Looks up the tuple's destination port among the published ports, and returns the port's load balancer frontend.

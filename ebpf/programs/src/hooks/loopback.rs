@@ -82,5 +82,8 @@ fn requested(packet: &mut Packet, config: &NodeConfig) -> Option<&'static Fronte
         _ => return None,
     };
     let frontend = ingress::published(&packet.tuple, packet.protocol, address)?;
+    if !frontend.is_public() && packet.dst != LOOPBACK {
+        return None;
+    }
     if socket::has_receiver(packet.skb, &packet.tuple, packet.protocol) { None } else { Some(frontend) }
 }

@@ -170,7 +170,8 @@ fn by_hash(frame: XdpFrame, packet: &Plain, config: &NodeConfig) -> Option<(Be32
     let arrival = Shared::new(Arrival::now(packet.key));
     let [sport, dport] = [ports as u16, (ports >> 16) as u16].map(Be16::from_raw);
     let key = FlowKey::new(INGRESS_VNI, Tuple { src, dst, sport, dport }, TCP);
-    let backend = hashed::backend(ingress::published(&key.tuple, TCP, dst)?, &key)?;
+    let frontend = ingress::published(&key.tuple, TCP, dst).filter(|frontend| frontend.is_public())?;
+    let backend = hashed::backend(frontend, &key)?;
     // Leave the packet to the tc hook if it arrived on one interface but is addressed to another. Replies must leave
     // through the interface on which the packet arrived. Only the tc hook can record which interface that was.
     let is_here = dst == config.data_path_addr || own_address(dst)?.ifindex == frame.ifindex();

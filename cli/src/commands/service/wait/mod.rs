@@ -10,7 +10,9 @@ mod update_status;
 mod waiter;
 mod watch_state;
 
-use mesh_api::engine::service::{Service, UpdateStatus};
+use std::time::Duration;
+
+use mesh_api::engine::service::{Obstacle, Service, UpdateStatus};
 use mesh_api::mesh::WatchEvent;
 
 pub use self::converged::wait_converged;
@@ -80,7 +82,7 @@ pub async fn wait_for_services(
     if flags.detach || changes.is_empty() {
         return Ok(());
     }
-    let waiter = Waiter { flags, client, output, failed: false };
+    let waiter = Waiter { flags, client, output, failed: Vec::new() };
     let interrupted = tokio::select! {
         done = waiter.wait(changes) => return done,
         interrupted = tokio::signal::ctrl_c() => interrupted,
@@ -94,9 +96,11 @@ pub async fn wait_for_services(
 
 /// Shows progress until all tasks of the service are running, or until a job service has completed.
 ///
-/// Fails if the service is removed. Also fails if a failure causes the service's update to be paused or rolled back.
+/// Fails if the service is removed, or if a failure causes its update to be paused or rolled back. Also fails if the
+/// service waits for a dependency that has failed. `failed` names the services whose own wait has already failed.
 async fn wait_complete(
     change: &ServiceChange<'_>,
+    failed: &[String],
     progress: &mut Progress,
     client: &Client,
     output: &mut Output,
@@ -110,20 +114,59 @@ async fn wait_complete(
                 "service rolled back: {reason}; run `meshctl service ps --no-trunc {}` for details",
                 change.service_name()
             ))),
+            (None, _) => check_dependency(&state, failed).map(|()| None),
             (completion, _) => Ok(completion),
         }
     })
     .await
 }
 
-/// Waits until the service is no longer converged, for example because a task has failed.
-async fn wait_incomplete(change: &ServiceChange<'_>, client: &Client) -> Result<(), CliError> {
-    let mut state = WatchState::default();
-    watch_until(client, &watch_path(change), |event| {
-        let current = apply_event(&mut state, event, change)?;
-        Ok(current.is_some_and(|(current, _)| current.completion.is_none()).then_some(()))
-    })
-    .await
+/// Fails if the service waits for a dependency that cannot become ready.
+fn check_dependency(state: &WatchState, failed_services: &[String]) -> Result<(), CliError> {
+    match state.service().and_then(|service| service.obstacle.as_ref()) {
+        Some(Obstacle::Dependency { service, failed, .. })
+            if *failed || failed_services.contains(service) =>
+        {
+            Err(CliError::Failed(format!(
+                "dependency {service} has failed or does not exist; existing tasks keep running, and new tasks \
+                 start when {service} is ready"
+            )))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The outcome of monitoring a converged service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stability {
+    Stable,
+    /// The service is no longer converged, for example because a task has failed.
+    Unstable,
+}
+
+/// Watches a converged service for at least `period`, and until the managers have completed its update.
+async fn monitor(
+    change: &ServiceChange<'_>,
+    period: Duration,
+    client: &Client,
+) -> Result<Stability, CliError> {
+    let (is_updating, mut updates) = tokio::sync::watch::channel(false);
+    let (mut state, path) = (WatchState::default(), watch_path(change));
+    let failure = watch_until(client, &path, |event| {
+        let Some((current, update)) = apply_event(&mut state, event, change)? else { return Ok(None) };
+        is_updating.send_replace(update.is_active);
+        Ok(current.completion.is_none().then_some(Stability::Unstable))
+    });
+    let settled = async {
+        tokio::time::sleep(period).await;
+        // The sender outlives this future, so the wait cannot fail.
+        let _ = updates.wait_for(|is_updating| !is_updating).await;
+    };
+    tokio::select! {
+        biased;
+        outcome = failure => outcome,
+        () = settled => Ok(Stability::Stable),
+    }
 }
 
 /// Applies an event from the daemon's watch stream to `state`, and returns the service's resulting progress.
@@ -143,8 +186,11 @@ fn apply_event(
     if state.is_removed() {
         return Err(CliError::NoSuch { kind: "service", name: change.service_name().to_owned() });
     }
-    let Some(Service { update_status, .. }) = state.service() else { return Ok(None) };
+    let Some(Service { update_status, obstacle, .. }) = state.service() else { return Ok(None) };
     let update = UpdateProgress::read(update_status.as_ref(), change)?;
+    if let Some(Obstacle::TaskFailed { task_id, error }) = obstacle {
+        return Err(CliError::TaskFailed { task_id: task_id.clone(), error: error.clone() });
+    }
     Ok(service_progress(state, &update, change.rebalance).map(|progress| (progress, update)))
 }
 

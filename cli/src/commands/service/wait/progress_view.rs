@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mesh_api::engine::service::ReplicatedJob;
+use mesh_api::engine::service::{Obstacle, ReplicatedJob, Service};
 use mesh_api::engine::task::Task;
 
 use super::update_status::UpdateProgress;
@@ -18,7 +18,11 @@ pub enum Completion {
         /// How long a task is monitored for failure after an update (`--update-monitor`). `None` if the service has no
         /// update configuration.
         monitor: Option<Duration>,
+        /// Whether the command started an update. The managers complete it only after the monitoring period.
+        updated: bool,
     },
+    /// The service is global, and no node can run its tasks.
+    NoEligibleNode,
     /// All tasks of the job have completed.
     JobComplete,
 }
@@ -39,10 +43,33 @@ pub fn service_progress(
     rebalance: bool,
 ) -> Option<ServiceProgress> {
     let service = state.service()?;
+    let mut progress = mode_progress(service, state, update, rebalance);
+    match &service.obstacle {
+        Some(Obstacle::NoEligibleNode) => {
+            return Some(ServiceProgress {
+                view: ProgressView::default(),
+                completion: Some(Completion::NoEligibleNode),
+            });
+        }
+        Some(Obstacle::Dependency { service, condition, .. }) if progress.completion.is_none() => {
+            progress.view.summary.push(format!("dependency: waiting for {service} ({condition})"));
+        }
+        _ => {}
+    }
+    Some(progress)
+}
+
+/// Computes the progress of a job or a long-running service from its tasks.
+fn mode_progress(
+    service: &Service,
+    state: &WatchState,
+    update: &UpdateProgress,
+    rebalance: bool,
+) -> ServiceProgress {
     let mode = service.spec.mode.clone().unwrap_or_default();
     if let Some(job) = &service.job_status {
         let slots = state.slots(mode.global_job.is_some(), Some(job.job_iteration.index));
-        return Some(job_progress(mode.replicated_job, &slots));
+        return job_progress(mode.replicated_job, &slots);
     }
     let replicas = mode
         .global
@@ -67,7 +94,7 @@ pub fn service_progress(
     if rebalance && service.rebalance.is_some() {
         progress.completion = None;
     }
-    Some(progress)
+    progress
 }
 
 /// Computes the progress of a long-running service by counting its running tasks.
@@ -105,7 +132,7 @@ fn task_progress(
             tasks: task_lines(slots, total),
             rolling_back: update.rolling_back,
         },
-        completion: complete.then_some(Completion::Running { monitor }),
+        completion: complete.then_some(Completion::Running { monitor, updated: update.is_own }),
     }
 }
 

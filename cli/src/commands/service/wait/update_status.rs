@@ -8,6 +8,7 @@ use crate::error::CliError;
 
 /// The state of a service's update, as seen by a command that waits for the service to converge.
 #[derive(Debug, Default, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
 pub struct UpdateProgress {
     /// Whether the service update that this CLI command waits for is being rolled back or has been rolled back.
     pub rolling_back: bool,
@@ -23,6 +24,10 @@ pub struct UpdateProgress {
     /// The daemon's status message for a paused canary update. A canary update pauses once it has reached the
     /// configured percentage of tasks.
     pub canary: Option<String>,
+    /// Whether the managers are still replacing or monitoring tasks.
+    pub is_active: bool,
+    /// Whether this CLI command started an update or rollback.
+    pub is_own: bool,
 }
 
 impl UpdateProgress {
@@ -36,7 +41,8 @@ impl UpdateProgress {
             previous.started_at != status.started_at || previous.message.starts_with(CANARY_MESSAGE)
         });
         let paused = |what: &str| Err(CliError::Failed(format!("service {what} paused: {}", status.message)));
-        match status.state.as_str() {
+        let is_active = matches!(status.state.as_str(), "updating" | "rollback_started");
+        let progress = match status.state.as_str() {
             "paused" if status.message.starts_with(CANARY_MESSAGE) => {
                 Ok(Self { stopped_earlier: true, canary: Some(status.message.clone()), ..Self::default() })
             }
@@ -50,7 +56,8 @@ impl UpdateProgress {
                 ..Self::default()
             }),
             _ => Ok(Self::default()),
-        }
+        };
+        Ok(Self { is_active, is_own, ..progress? })
     }
 }
 
@@ -107,7 +114,7 @@ mod tests {
         assert_eq!(failed.failure.as_deref(), Some("due to failure"));
         assert_eq!(
             read(Some(&status("updating")), &ServiceChange::default()).unwrap(),
-            UpdateProgress::default()
+            UpdateProgress { is_active: true, is_own: true, ..UpdateProgress::default() }
         );
     }
 }

@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::timeout;
 
 use super::progress_view::Completion;
-use super::{ServiceChange, wait_complete, wait_converged, wait_incomplete};
+use super::{ServiceChange, Stability, monitor, wait_complete, wait_converged};
 use crate::client::Client;
+use crate::commands::logs;
 use crate::commands::service::flags::WaitFlags;
 use crate::error::CliError;
 use crate::output::Output;
@@ -27,8 +27,8 @@ pub struct Waiter<'a> {
     pub flags: WaitFlags,
     pub client: &'a Client,
     pub output: &'a mut Output,
-    /// Whether any service has failed. The error has already been printed.
-    pub failed: bool,
+    /// The names of the services that have failed. Their errors have already been printed.
+    pub failed: Vec<String>,
 }
 
 /// A changed service that the command is still waiting for.
@@ -55,7 +55,7 @@ impl Waiter<'_> {
             for entry in pending {
                 match self.wait_complete(&entry).await {
                     Ok(completion) => complete.push((entry, completion)),
-                    Err(error) => self.fail(&entry, error)?,
+                    Err(error) => self.fail(&entry, error).await?,
                 }
             }
             if !complete.is_empty() {
@@ -66,8 +66,14 @@ impl Waiter<'_> {
             let mut running = Vec::new();
             for (entry, completion) in complete {
                 match completion {
-                    Completion::Running { monitor } if self.flags.monitor => {
+                    Completion::Running { monitor, .. } if self.flags.monitor => {
                         running.push((entry, monitor.unwrap_or(DEFAULT_MONITOR)));
+                    }
+                    Completion::Running { updated: true, .. } => {
+                        self.report(&entry, "verify: All tasks are updated")
+                    }
+                    Completion::NoEligibleNode => {
+                        self.report(&entry, "verify: No node is eligible to run the service")
                     }
                     Completion::Running { .. } => self.report(&entry, "verify: Service converged"),
                     Completion::JobComplete => self.report(&entry, "job complete"),
@@ -75,13 +81,14 @@ impl Waiter<'_> {
             }
             pending = self.monitor(running).await?;
         }
-        if self.failed { Err(CliError::AlreadyReported) } else { Ok(()) }
+        if self.failed.is_empty() { Ok(()) } else { Err(CliError::AlreadyReported) }
     }
 
     async fn wait_complete(&mut self, entry: &Pending<'_>) -> Result<Completion, CliError> {
         let mut progress =
             Progress::new(self.flags.quiet, self.output.interactive).with_prefix(&entry.prefix);
-        let completion = wait_complete(entry.change, &mut progress, self.client, self.output).await;
+        let completion =
+            wait_complete(entry.change, &self.failed, &mut progress, self.client, self.output).await;
         progress.finish(self.output);
         completion
     }
@@ -100,21 +107,20 @@ impl Waiter<'_> {
             self.output.note(&line);
         }
         let client = self.client;
-        let watched =
-            running.iter().map(|(entry, period)| timeout(*period, wait_incomplete(entry.change, client)));
+        let watched = running.iter().map(|(entry, period)| monitor(entry.change, *period, client));
         let outcomes = join_all(watched).await;
         let mut unstable = Vec::new();
         for ((mut entry, _), outcome) in running.into_iter().zip(outcomes) {
             match outcome {
-                Err(_) => self.report(&entry, "verify: Service converged"),
-                Ok(Err(error)) => self.fail(&entry, error)?,
-                Ok(Ok(())) => {
+                Ok(Stability::Stable) => self.report(&entry, "verify: Service converged"),
+                Err(error) => self.fail(&entry, error).await?,
+                Ok(Stability::Unstable) => {
                     self.report(&entry, "verify: Detected task failure");
                     entry.failures += 1;
                     if entry.failures < MAX_FAILURES {
                         unstable.push(entry);
                     } else {
-                        self.fail(&entry, keeps_failing(entry.change))?;
+                        self.fail(&entry, keeps_failing(entry.change)).await?;
                     }
                 }
             }
@@ -128,17 +134,23 @@ impl Waiter<'_> {
         }
     }
 
-    /// Prints a service's error and sets `failed`, so that the command can keep waiting for the other services.
+    /// Prints a service's error and adds the service to `failed`, so that the command can keep waiting for the other
+    /// services. The error of a failed task is preceded by the end of the task's output.
     ///
     /// Returns the error instead if there are no other services, or if the connection to the daemon failed.
-    fn fail(&mut self, entry: &Pending<'_>, error: CliError) -> Result<(), CliError> {
+    async fn fail(&mut self, entry: &Pending<'_>, error: CliError) -> Result<(), CliError> {
+        if let CliError::TaskFailed { task_id, .. } = &error {
+            for line in logs::last_lines(task_id, self.client).await {
+                self.output.note(&format!("{}output: {line}", entry.prefix));
+            }
+        }
         let is_connection_error =
             matches!(error, CliError::Unreachable { .. } | CliError::ConnectionLost { .. });
         if entry.prefix.is_empty() || is_connection_error {
             return Err(error);
         }
         self.output.note(&format!("{}{error}", entry.prefix));
-        self.failed = true;
+        self.failed.push(entry.change.service_name().to_owned());
         Ok(())
     }
 }

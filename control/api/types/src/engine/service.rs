@@ -42,7 +42,43 @@ pub struct Service {
     /// extension to the Docker API.
     #[serde(skip_serializing_if = "blank")]
     pub rebalance: Option<Rebalance>,
+    /// The reason why the service does not converge. This field is an extension to the Docker API. A watch of a single
+    /// service reports every obstacle, `GET /services/ID` reports only dependencies, and lists omit the field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub obstacle: Option<Obstacle>,
 }
+
+/// A reason why a service cannot reach its desired state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "Reason", rename_all_fields = "PascalCase")]
+pub enum Obstacle {
+    /// The service waits until another service is ready.
+    Dependency {
+        /// The name of the other service.
+        service: String,
+        /// The state that the other service must reach: `started`, `healthy` or `completed`.
+        condition: String,
+        /// Whether the other service does not exist, or has failed and is not restarted.
+        failed: bool,
+    },
+    /// A task has failed, and the restart policy allows no replacement.
+    TaskFailed {
+        #[serde(rename = "TaskID")]
+        task_id: String,
+        error: String,
+    },
+    /// The service is global, and no node can run its tasks.
+    NoEligibleNode,
+    /// An obstacle that a newer daemon reports.
+    #[serde(other)]
+    Unknown,
+}
+
+/// The service label that lists dependencies, as comma-separated `SERVICE:CONDITION` entries.
+pub const DEPENDS_ON_LABEL: &str = "mesh.depends-on";
+
+/// The service label that lists the ports to publish only on 127.0.0.1, as comma-separated `PORT/PROTOCOL` entries.
+pub const LOOPBACK_PORTS_LABEL: &str = "mesh.loopback-ports";
 
 /// The progress of a rebalance, which moves a service's tasks to spread them evenly over the nodes.
 /// `POST /mesh/v1/services/ID/rebalance?parallelism=N` starts a rebalance.

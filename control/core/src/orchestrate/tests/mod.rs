@@ -1,6 +1,7 @@
 //! Tests of scaling replicated services on virtual time, and helpers shared by the submodules.
 
 mod attachments;
+mod dependencies;
 mod global;
 mod jobs;
 mod moves;

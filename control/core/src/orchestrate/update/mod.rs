@@ -17,10 +17,10 @@ mod slot_progress;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::canary;
 use super::slot::Slot;
 use super::slot_operations::{new_task, replace};
 use super::update_status::{complete, config, is_paused, is_updating, order, state, was_never_updated};
+use super::{canary, dependencies};
 use crate::draft::Draft;
 use crate::id::ServiceId;
 use crate::object::{Service, Task};
@@ -121,7 +121,8 @@ impl Updater {
             limit => usize::try_from(limit).unwrap_or(usize::MAX),
         };
         let spared = canary::old_version_slots(service);
-        while rollout.changing.len() < max_changing && !is_paused(service) && !draft.is_full() {
+        let may_proceed = !is_paused(service) && dependencies::are_ready(draft.store(), service);
+        while rollout.changing.len() < max_changing && may_proceed && !draft.is_full() {
             let Some((_, slot)) = rollout.waiting.first().copied().filter(|_| rollout.waiting.len() > spared)
             else {
                 break;

@@ -76,6 +76,7 @@ fn progress_lines(state: &WatchState, update: &UpdateProgress) -> Vec<String> {
     let line = |line: TaskLine| format!("{} {} {}", line.label, line.state, line.error).trim_end().to_owned();
     let completion = progress.completion.map(|completion| match completion {
         Completion::Running { .. } => "running".to_owned(),
+        Completion::NoEligibleNode => "no node".to_owned(),
         Completion::JobComplete => "complete".to_owned(),
     });
     progress
@@ -117,7 +118,10 @@ fn progress_of_replica_is_taken_from_its_newest_task() {
         ["overall progress: 2 out of 2 tasks", "1/2 running", "2/2 running", "running"]
     );
     let completion = service_progress(&state, &UpdateProgress::default(), false).unwrap().completion;
-    assert_eq!(completion, Some(Completion::Running { monitor: Some(Duration::from_secs(7)) }));
+    assert_eq!(
+        completion,
+        Some(Completion::Running { monitor: Some(Duration::from_secs(7)), updated: false })
+    );
 }
 
 #[test]

@@ -1,0 +1,105 @@
+//! Delays the start and the updates of a service until its [dependencies](crate::dependency) are ready.
+//!
+//! Only the first task of each spec waits. Once that task exists, restarts, scaling and the rest of the update proceed
+//! even if a dependency fails, so that one failing service cannot stop the recovery of others. A rollback never waits.
+
+use std::collections::BTreeSet;
+
+use super::outdated::is_outdated;
+use super::slot::Slot;
+use super::task_facts::{is_completion, is_from_current_run, serving_rank};
+use super::update_status::is_rollback;
+use crate::dependency::{Condition, Dependency};
+use crate::id::ServiceId;
+use crate::name::Name;
+use crate::object::{Service, Task, TaskState};
+use crate::spec::ServiceMode;
+use crate::store::{Delta, Store};
+
+/// Returns the first dependency that keeps `service` from creating tasks with its current spec.
+pub(super) fn awaited(store: &Store, service: &Service) -> Option<Dependency> {
+    let dependencies = service.spec.dependencies();
+    if dependencies.is_empty() || is_rollback(service) || has_begun(store, service) {
+        return None;
+    }
+    dependencies.into_iter().find(|dependency| !is_ready(store, dependency))
+}
+
+/// Returns whether `service` may create tasks with its current spec.
+pub(super) fn are_ready(store: &Store, service: &Service) -> bool {
+    awaited(store, service).is_none()
+}
+
+/// Returns the tasks that have the current spec of `service`, including ended ones.
+pub(super) fn current_tasks<'a>(store: &'a Store, service: &'a Service) -> impl Iterator<Item = &'a Task> {
+    let tasks = store.service_tasks(service.id).map(|task| &**task);
+    tasks.filter(move |task| {
+        task.desired_state != TaskState::Remove
+            && is_from_current_run(service, task)
+            && !is_outdated(store, service, task)
+    })
+}
+
+fn has_begun(store: &Store, service: &Service) -> bool {
+    current_tasks(store, service).next().is_some()
+}
+
+fn is_ready(store: &Store, dependency: &Dependency) -> bool {
+    let Some(service) = store.service_by_name(dependency.service.as_str()) else { return false };
+    let mut tasks = current_tasks(store, service);
+    match (dependency.condition, service.spec.mode) {
+        (_, ServiceMode::Replicated { replicas: 0 }) => true,
+        (Condition::Started, _) => tasks.any(has_started),
+        (Condition::Healthy, _) => {
+            tasks.any(|task| (task.should_run() && serving_rank(task) == 2) || is_completion(service, task))
+        }
+        (Condition::Completed, ServiceMode::ReplicatedJob { total_completions, .. }) => {
+            tasks.filter(|task| is_completion(service, task)).count() >= total_completions as usize
+        }
+        (Condition::Completed, ServiceMode::GlobalJob) => {
+            let done: BTreeSet<_> = tasks.filter(|task| is_completion(service, task)).map(Slot::of).collect();
+            let mut slots = store.nodes().map(|node| Slot::on_node(service.id, node.id));
+            !done.is_empty() && slots.all(|slot| done.contains(&slot) || !slot.may_get_task(store, service))
+        }
+        (Condition::Completed, _) => tasks.any(|task| task.status.state == TaskState::Complete),
+    }
+}
+
+/// Returns whether the task's process has started. A task stays in `Starting` until its health check first passes.
+fn has_started(task: &Task) -> bool {
+    task.running_at.is_some()
+        || task.status.state == TaskState::Complete
+        || task.status.container.as_ref().is_some_and(|container| container.pid != 0)
+}
+
+/// An index from the name of a service to the services that depend on it.
+#[derive(Debug, Default)]
+pub(super) struct Dependents(BTreeSet<(Name, ServiceId)>);
+
+impl Dependents {
+    pub(super) fn add(&mut self, service: &Service) {
+        for dependency in service.spec.dependencies() {
+            self.0.insert((dependency.service, service.id));
+        }
+    }
+
+    /// Applies a change of a service to the index.
+    pub(super) fn update(&mut self, delta: &Delta<Service>) {
+        if let Some(old) = &delta.old {
+            for dependency in old.spec.dependencies() {
+                self.0.remove(&(dependency.service, old.id));
+            }
+        }
+        if let Some(new) = &delta.new {
+            self.add(new);
+        }
+    }
+
+    /// Returns the services that may be waiting for the service called `name`.
+    pub(super) fn waiting_for(&self, store: &Store, name: &Name) -> Vec<ServiceId> {
+        let entries =
+            self.0.range((name.clone(), ServiceId::from_bits(0))..).take_while(|(of, _)| of == name);
+        let services = entries.filter_map(|(_, id)| store.service(*id));
+        services.filter(|service| !has_begun(store, service)).map(|service| service.id).collect()
+    }
+}

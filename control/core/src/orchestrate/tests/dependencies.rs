@@ -1,0 +1,153 @@
+//! Tests of dependencies between services, and of the obstacles that clients see.
+
+use super::*;
+use crate::label::DEPENDS_ON;
+use crate::orchestrate::Obstacle;
+use crate::spec::ServiceSpec;
+
+fn dependent(name: &str, replicas: u32, dependencies: &str) -> ServiceSpec {
+    let mut spec = service_spec(name, replicas);
+    spec.labels.insert(DEPENDS_ON.to_owned(), dependencies.to_owned());
+    spec
+}
+
+fn migration() -> ServiceSpec {
+    let mut spec = service_spec("migrate", 0);
+    spec.mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
+    spec.task.restart.condition = RestartCondition::None;
+    spec
+}
+
+fn end_job(cluster: &mut VirtualCluster, job: ServiceId, state: TaskState) {
+    let mut tasks = cluster.live(job);
+    tasks.retain(|task| task.status.state == TaskState::Running);
+    end(cluster, &tasks[0], state);
+    cluster.run_for(secs(30));
+}
+
+fn obstacle(cluster: &VirtualCluster, service: ServiceId) -> String {
+    match cluster.store.obstacle(cluster.store.service(service).unwrap()) {
+        None => "none".to_owned(),
+        Some(Obstacle::Waiting(dependency)) => format!("waiting for {}", dependency.service),
+        Some(Obstacle::DependencyFailed(dependency)) => format!("{} failed", dependency.service),
+        Some(Obstacle::TaskFailed(_)) => "task failed".to_owned(),
+        Some(Obstacle::NoEligibleNode) => "no node".to_owned(),
+    }
+}
+
+fn images(cluster: &VirtualCluster, service: ServiceId) -> Vec<String> {
+    cluster.live(service).iter().map(|task| task.spec.container.image.clone()).collect()
+}
+
+#[test]
+fn every_service_mode_waits_for_its_dependency_across_leader_change() {
+    let job = ServiceMode::ReplicatedJob { max_concurrent: 2, total_completions: 2 };
+    for mode in [ServiceMode::Replicated { replicas: 2 }, ServiceMode::Global, job, ServiceMode::GlobalJob] {
+        let mut cluster = VirtualCluster::new(2, 5);
+        let app = ServiceSpec { mode, ..dependent("app", 0, "migrate:completed") };
+        let app = cluster.create_service(app).unwrap();
+        cluster.run_for(SOON);
+        assert_eq!(obstacle(&cluster, app), "migrate failed", "the dependency does not exist");
+        let migrate = cluster.create_service(migration()).unwrap();
+        cluster.run_for(SOON);
+        cluster.new_leader();
+        cluster.run_for(SOON);
+        assert_eq!(cluster.live(app).len(), 0, "{mode:?}");
+        assert_eq!(obstacle(&cluster, app), "waiting for migrate");
+        end_job(&mut cluster, migrate, TaskState::Complete);
+        assert_eq!(cluster.running(app), 2, "{mode:?}");
+        assert_eq!(obstacle(&cluster, app), "none");
+    }
+}
+
+#[test]
+fn healthy_condition_waits_until_dependency_runs() {
+    let mut cluster = VirtualCluster::new(1, 5);
+    cluster.set_behaviour(Behaviour { step: secs(1), ..Behaviour::default() });
+    let db = cluster.create_service(service_spec("db", 1)).unwrap();
+    let app = cluster.create_service(dependent("app", 1, "db:healthy")).unwrap();
+    cluster.run_until(secs(60), |cluster| !cluster.live(app).is_empty()).unwrap();
+    assert_eq!(cluster.running(db), 1);
+}
+
+#[test]
+fn failed_migration_keeps_old_version_until_it_succeeds() {
+    let mut cluster = VirtualCluster::new(2, 5);
+    let migrate = cluster.create_service(migration()).unwrap();
+    let app = cluster.create_service(dependent("app", 2, "migrate:completed")).unwrap();
+    cluster.run_for(SOON);
+    end_job(&mut cluster, migrate, TaskState::Complete);
+    let (old_tasks, old_images) = (ids(&cluster.live(app)), images(&cluster, app));
+    for service in [migrate, app] {
+        cluster.update_service(service, |spec| spec.task.container.image = "app:2".to_owned()).unwrap();
+    }
+    cluster.run_for(SOON);
+    end_job(&mut cluster, migrate, TaskState::Failed);
+    assert_eq!(ids(&cluster.live(app)), old_tasks);
+    assert_eq!([obstacle(&cluster, migrate), obstacle(&cluster, app)], ["task failed", "migrate failed"]);
+
+    // Neither a crash nor scaling up starts the new version.
+    let crashed = cluster.live(app)[0].clone();
+    end(&mut cluster, &crashed, TaskState::Failed);
+    cluster.scale_service(app, 3).unwrap();
+    cluster.run_for(secs(30));
+    assert_eq!((cluster.running(app), images(&cluster, app)), (2, old_images));
+
+    cluster.update_service(migrate, |spec| spec.task.force_update += 1).unwrap();
+    cluster.run_for(SOON);
+    end_job(&mut cluster, migrate, TaskState::Complete);
+    assert_eq!(images(&cluster, app), ["app:2"; 3]);
+}
+
+#[test]
+fn started_service_restarts_and_scales_without_its_dependency() {
+    let (mut cluster, web) = running(1, 1);
+    let app = cluster.create_service(dependent("app", 1, "web")).unwrap();
+    converge(&mut cluster, app, 1);
+    cluster.remove_service(web).unwrap();
+    let crashed = cluster.live(app)[0].clone();
+    end(&mut cluster, &crashed, TaskState::Failed);
+    cluster.scale_service(app, 2).unwrap();
+    converge(&mut cluster, app, 2);
+}
+
+#[test]
+fn dependency_cycles_and_invalid_labels_are_rejected() {
+    let mut cluster = VirtualCluster::new(1, 5);
+    cluster.create_service(dependent("a", 1, "b")).unwrap();
+    cluster.create_service(dependent("b", 1, "x,c:healthy")).unwrap();
+    for (dependencies, message) in [
+        ("a", "dependency cycle: c -> a -> b -> c"),
+        ("c", "dependency cycle: c -> c"),
+        ("a:ready", "\"a:ready\" is not a valid dependency"),
+    ] {
+        let error = cluster.create_service(dependent("c", 1, dependencies)).unwrap_err().to_string();
+        assert!(error.contains(message), "{error}");
+    }
+}
+
+#[test]
+fn task_failure_is_an_obstacle_only_after_last_restart_attempt() {
+    let mut cluster = VirtualCluster::new(1, 5);
+    let mut spec = service_spec("web", 1);
+    spec.task.restart.max_attempts = 1;
+    let web = cluster.create_service(spec).unwrap();
+    for expected in ["none", "task failed"] {
+        converge(&mut cluster, web, 1);
+        let task = cluster.live(web)[0].clone();
+        end(&mut cluster, &task, TaskState::Failed);
+        cluster.run_for(secs(1));
+        assert_eq!(obstacle(&cluster, web), expected);
+    }
+}
+
+#[test]
+fn global_service_without_eligible_node_has_an_obstacle() {
+    let mut cluster = VirtualCluster::new(1, 5);
+    let spec = ServiceSpec { mode: ServiceMode::Global, ..service_spec("web", 0) };
+    let web = cluster.create_service(spec).unwrap();
+    assert_eq!(obstacle(&cluster, web), "none");
+    cluster.update_node(node(1), |spec| spec.availability = Availability::Drain).unwrap();
+    cluster.run_for(secs(30));
+    assert_eq!(obstacle(&cluster, web), "no node");
+}
