@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 use mesh_api::decode::decode;
 use mesh_api::engine::filter::Filters;
 use mesh_archive::{Ownership, Root, Unpack};
-use mesh_compose::{Compose, LoadContext, Variables};
+use mesh_compose::{Compose, LoadContext, SourceFile};
 use mesh_core::assignment::{AssignmentSet, AssignmentUpdate};
 use mesh_core::command::{JoinNode, create_network, create_service, join_node};
 use mesh_core::id::{ClusterId, NodeId, TaskId};
@@ -91,12 +91,12 @@ fn backup(data: &[u8]) -> bool {
 
 fn compose(data: &[u8]) -> bool {
     let Ok(text) = str::from_utf8(data) else { return false };
-    let context =
-        LoadContext { variables: Variables::new(), base_dir: "/stack".into(), read: |_| Ok(b"A=1".into()) };
-    Compose::read(&[text.to_owned()], &context, true).is_ok_and(|compose| {
-        drop(compose.to_yaml());
-        compose.stack("shop", &context).is_ok()
-    })
+    let context = LoadContext { read: |_| Ok(b"A=1".into()), ..LoadContext::new("/stack") };
+    Compose::read(&[SourceFile { name: "compose.yaml".to_owned(), text: text.to_owned() }], &context, true)
+        .is_ok_and(|compose| {
+            drop(compose.to_yaml());
+            compose.stack("shop", &context).is_ok()
+        })
 }
 
 /// Treats the input as a query from a task, over both transports.

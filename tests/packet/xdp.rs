@@ -2,7 +2,7 @@
 //! unchanged.
 
 use mesh_abi::addressing::{INGRESS_VNI, reply_mac};
-use mesh_abi::balancing::HASH;
+use mesh_abi::balancing::{HASH, LOOPBACK_ONLY};
 use mesh_abi::conntrack::{TCP, UDP};
 use mesh_abi::net::Frontend;
 use mesh_abi::program::{UPLINK_INGRESS, UPLINK_XDP};
@@ -64,6 +64,21 @@ fn xdp_and_tc_produce_same_output_for_random_packets() {
 #[test]
 fn xdp_and_tc_produce_identical_packets_when_backends_are_selected_by_hash() {
     assert!(compare(HASH) > PACKETS / 500);
+}
+
+#[test]
+fn loopback_only_port_is_not_served_on_an_uplink() {
+    let mut world = World::new();
+    world.publish(8080, 80, TCP, &[RIA]);
+    let frame = At::Uplink.frame(&tcp(&format!("{NEIGHBOUR}:40000"), &format!("{NODE}:8080"), SYN));
+    for (name, xdp) in [(UPLINK_XDP, true), (UPLINK_INGRESS, false)] {
+        for flags in [HASH | LOOPBACK_ONLY, HASH] {
+            world.change_ports(|port| Frontend { flags, ..port });
+            let context = Context { ifindex: UPLINK, xdp, ..Context::default() };
+            let output = test_run(world.loaded.program(name), context, &frame).unwrap();
+            assert_eq!(output.bytes == frame, flags != HASH, "{name} with flags {flags}");
+        }
+    }
 }
 
 /// Runs the XDP and tc programs on the same random packets and compares their output. `flags` selects the load

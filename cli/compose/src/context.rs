@@ -3,10 +3,12 @@
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
+use crate::dotenv;
 use crate::error::ComposeError;
 use crate::variables::Variables;
 
 /// The environment variables, base directory and file access used to load Compose files.
+#[derive(Clone)]
 pub struct LoadContext {
     /// The user's environment variables.
     pub variables: Variables,
@@ -14,24 +16,75 @@ pub struct LoadContext {
     pub base_dir: PathBuf,
     /// The function that reads referenced files, such as environment files and secrets.
     pub read: fn(&Path) -> io::Result<Vec<u8>>,
+    /// The function that describes a regular file. It returns `None` for a directory or a missing file.
+    pub stat: fn(&Path) -> Option<FileInfo>,
+    /// The enabled profiles. If the list is empty, the variable `COMPOSE_PROFILES` supplies them.
+    pub profiles: Vec<String>,
+}
+
+/// The size and ownership of a regular file.
+#[derive(Debug, Clone, Copy)]
+pub struct FileInfo {
+    /// Size in bytes.
+    pub size: u64,
+    /// Unix permission bits.
+    pub mode: u32,
+    pub uid: u32,
+    pub gid: u32,
 }
 
 impl LoadContext {
+    /// Creates a context without variables, profiles or files.
+    pub fn new(base_dir: impl Into<PathBuf>) -> Self {
+        Self {
+            variables: Variables::new(),
+            base_dir: base_dir.into(),
+            read: |_| Err(io::ErrorKind::NotFound.into()),
+            stat: |_| None,
+            profiles: Vec::new(),
+        }
+    }
+
+    /// Adds the variables of the environment files `paths`, or of `.env` in the base directory if `paths` is empty.
+    /// Variables that are already set take precedence, and then later files.
+    ///
+    /// Fails if a file cannot be read or parsed. A missing `.env` is not an error.
+    pub fn add_env_files(&mut self, paths: &[PathBuf]) -> Result<(), ComposeError> {
+        let default = Some(self.path(".env")).filter(|path| paths.is_empty() && (self.stat)(path).is_some());
+        let own = self.variables.clone();
+        for path in paths.iter().chain(&default) {
+            let added = self.env_file(path).map_err(|message| ComposeError::new("", message))?;
+            self.variables.extend(added.into_iter().filter(|(name, _)| !own.contains_key(name)));
+        }
+        Ok(())
+    }
+
+    /// Returns whether `profile` is enabled. The name `*` enables all profiles.
+    pub(crate) fn has_profile(&self, profile: &str) -> bool {
+        let default = self.variables.get("COMPOSE_PROFILES").filter(|_| self.profiles.is_empty());
+        let mut enabled = self.profiles.iter().chain(default).flat_map(|list| list.split(','));
+        enabled.any(|name| name.trim() == profile || name == "*")
+    }
+
+    pub(crate) fn env_file(&self, path: &Path) -> Result<Variables, String> {
+        dotenv::parse(&self.text(path)?, &self.variables).map_err(|reason| read_error(path, &reason))
+    }
+
     pub(crate) fn path(&self, path: &str) -> PathBuf {
         absolute_path(&self.base_dir, path)
     }
 
-    pub(crate) fn bytes(&self, path: &Path) -> Result<Vec<u8>, ComposeError> {
+    pub(crate) fn bytes(&self, path: &Path) -> Result<Vec<u8>, String> {
         (self.read)(path).map_err(|error| read_error(path, &error.to_string()))
     }
 
-    pub(crate) fn text(&self, path: &Path) -> Result<String, ComposeError> {
+    pub(crate) fn text(&self, path: &Path) -> Result<String, String> {
         String::from_utf8(self.bytes(path)?).map_err(|_| read_error(path, "the file is not valid UTF-8"))
     }
 }
 
-fn read_error(path: &Path, reason: &str) -> ComposeError {
-    ComposeError::File { path: path.display().to_string(), reason: reason.to_owned() }
+fn read_error(path: &Path, reason: &str) -> String {
+    format!("cannot read {}: {reason}", path.display())
 }
 
 /// Resolves a relative `path` against `base_dir` and removes `.` and `..` components. An absolute path is returned

@@ -1,6 +1,6 @@
-//! Loads Compose files the way `docker stack` does and converts them into Engine API requests.
+//! Loads files that follow the Compose Specification, and converts them into Engine API requests.
 //!
-//! `meshctl stack deploy` and `meshctl stack config` use this crate. It performs no I/O of its own: the caller supplies
+//! `meshctl stack` uses this crate. It performs no I/O of its own: the caller supplies
 //! the file contents, the environment variables and a function that reads referenced files. The request types come from
 //! `mesh_api`.
 //!
@@ -9,29 +9,32 @@
 //! 1. `yaml` parses the text.
 //! 2. `reader` validates it against the schema in `keys`, interpolates variables and expands short syntax.
 //! 3. `resolve` loads environment files, makes paths absolute and names external resources.
-//! 4. `merge` applies each override file to the first file.
+//! 4. `load` follows `extends` and `include`, and `merge` applies each override file to the first file.
 //!
-//! `show` then prints the result for `stack config`. For `stack deploy`, the result is deserialized into the types in
-//! `model`, from which `convert` builds the requests.
+//! `show` then prints the result for `stack config`. For `stack deploy`, `unsupported` reports keys without effect, and
+//! the result is deserialized into the types in `model`. `adapt` rewrites the keys that are meant for a single host,
+//! and `convert` builds the requests.
 //!
 //! # Examples
 //!
 //! ```
-//! use mesh_compose::{Compose, LoadContext, Variables};
+//! use mesh_compose::{Compose, LoadContext, SourceFile};
 //!
-//! let context =
-//!     LoadContext { variables: Variables::new(), base_dir: "/srv/shop".into(), read: |path| std::fs::read(path) };
-//! let compose = Compose::read(&["services: {web: {image: nginx}}".to_owned()], &context, true)?;
+//! let context = LoadContext { read: |path| std::fs::read(path), ..LoadContext::new("/srv/shop") };
+//! let file = SourceFile { name: "compose.yaml".into(), text: "services: {web: {image: nginx}}".into() };
+//! let compose = Compose::read(&[file], &context, true)?;
 //! let stack = compose.stack("shop", &context)?;
 //! assert_eq!(stack.services[0].name, "shop_web");
 //! # Ok::<(), mesh_compose::ComposeError>(())
 //! ```
 
+mod adapt;
 mod context;
 mod convert;
+mod dotenv;
 mod error;
-mod ignored;
 mod keys;
+mod load;
 mod merge;
 mod model;
 pub mod notation;
@@ -41,61 +44,71 @@ mod resolve;
 mod show;
 #[cfg(test)]
 mod tests;
+mod unsupported;
 mod variables;
 mod volumes;
 mod yaml;
 
 use serde_json::{Map, Value};
 
-pub use self::context::LoadContext;
-pub use self::convert::{IMAGE_LABEL, NAMESPACE_LABEL, Stack};
+pub use self::context::{FileInfo, LoadContext};
+pub use self::convert::{IMAGE_LABEL, NAMESPACE_LABEL, ResolveImage, Stack};
 pub use self::error::ComposeError;
+use self::error::Locations;
 use self::keys::{FILE_KEYS, Shape};
+use self::load::Loader;
 use self::model::Project;
-use self::reader::Reader;
 pub use self::variables::Variables;
-pub use self::yaml::YamlError;
 
-/// Minor version of the newest supported Compose file format, 3.13. A file that specifies no version is read as 3.13.
-const NEWEST_VERSION: u8 = 13;
+/// The text of a Compose file, and its name for messages.
+#[derive(Debug, Clone)]
+pub struct SourceFile {
+    pub name: String,
+    pub text: String,
+}
 
 /// One or more Compose files, validated and merged.
 #[derive(Debug)]
 pub struct Compose {
     file: Map<String, Value>,
-    /// Warnings for the user about deprecated syntax and ignored values, such as the host address of a port.
-    pub warnings: Vec<String>,
-    /// Warnings about unsupported and deprecated service keys, in Docker's wording.
-    pub ignored: Vec<String>,
+    locations: Locations,
+    /// Warnings from reading the files, for example about unset variables.
+    pub warnings: Vec<ComposeError>,
 }
 
 impl Compose {
-    /// Parses and merges Compose files. Later files override earlier ones. Variables are substituted only if
-    /// `interpolate` is set.
+    /// Parses and merges Compose files, and drops the services whose profiles are not enabled. Later files override
+    /// earlier ones. Variables are substituted only if `interpolate` is set.
     ///
-    /// Fails if a file is invalid, if an environment file cannot be read, or if the files have different versions.
-    pub fn read(texts: &[String], context: &LoadContext, interpolate: bool) -> Result<Self, ComposeError> {
-        let files: Vec<Value> = texts.iter().map(|text| yaml::parse(text)).collect::<Result<_, _>>()?;
-        let mut merged: Option<Map<String, Value>> = None;
-        let mut warnings = Vec::new();
-        for file in &files {
-            let file = read_file(file, context, interpolate, &mut warnings)?;
-            match &mut merged {
-                None => merged = Some(file),
-                Some(merged) if merged.get("version") == file.get("version") => merge::merge(merged, file),
-                Some(merged) => {
-                    let version =
-                        |file: &Map<String, Value>| file["version"].as_str().unwrap_or_default().to_owned();
-                    return Err(ComposeError::Project(format!(
-                        "version mismatched between two composefiles : {} and {}",
-                        version(merged),
-                        version(&file)
-                    )));
+    /// Fails if a file is invalid, or if a file that it refers to cannot be read.
+    pub fn read(
+        files: &[SourceFile],
+        context: &LoadContext,
+        interpolate: bool,
+    ) -> Result<Self, ComposeError> {
+        let mut loader = Loader { interpolate, ..Loader::default() };
+        let mut file = loader.project(files, context, 0).map_err(|error| loader.locations.locate(error))?;
+        if let Some(Value::Object(services)) = file.get_mut("services") {
+            services.retain(|_, service| {
+                match service.as_object_mut().and_then(|it| it.remove("profiles")) {
+                    Some(Value::Array(profiles)) => {
+                        profiles.iter().filter_map(Value::as_str).any(|profile| context.has_profile(profile))
+                    }
+                    _ => true,
                 }
-            }
+            });
         }
-        let file = merged.unwrap_or_default();
-        Ok(Self { ignored: ignored::ignored(&files, &file), file, warnings })
+        Ok(Self { file, locations: loader.locations, warnings: loader.warnings })
+    }
+
+    /// Returns the project's top-level `name`.
+    pub fn name(&self) -> Option<&str> {
+        self.file.get("name")?.as_str()
+    }
+
+    /// Returns an error about the dotted path `key`, with the key's file and line.
+    pub fn error(&self, key: &str, message: String) -> ComposeError {
+        self.locations.locate(ComposeError::new(key, message))
     }
 
     /// Returns the merged file as YAML, as `stack config` prints it.
@@ -108,50 +121,16 @@ impl Compose {
     ///
     /// Fails if a service is invalid or refers to an undefined resource, or if a referenced file cannot be read.
     pub fn stack(&self, name: &str, context: &LoadContext) -> Result<Stack, ComposeError> {
-        let project = serde_path_to_error::deserialize(Value::Object(self.file.clone()));
-        let project: Project =
-            project.map_err(|error: serde_path_to_error::Error<serde_json::Error>| ComposeError::Value {
-                path: error.path().to_string(),
-                reason: format!("has an {}", error.inner()),
-            })?;
-        convert::stack(&project, name, context)
+        let (file, mut warnings) = (Value::Object(self.file.clone()), Vec::new());
+        let stack =
+            unsupported::check(&Shape::Mapping(&FILE_KEYS), &file, "", &mut warnings).and_then(|()| {
+                let mut project: Project = serde_path_to_error::deserialize(file).map_err(|error| {
+                    ComposeError::new(error.path().to_string(), error.inner().to_string())
+                })?;
+                adapt::adapt(&mut project, context, &mut warnings)?;
+                convert::stack(&project, name, context)
+            });
+        let locate = |error| self.locations.locate(error);
+        Ok(Stack { warnings: warnings.into_iter().map(locate).collect(), ..stack.map_err(locate)? })
     }
-}
-
-fn read_file(
-    file: &Value,
-    context: &LoadContext,
-    interpolate: bool,
-    warnings: &mut Vec<String>,
-) -> Result<Map<String, Value>, ComposeError> {
-    let fields = file
-        .as_object()
-        .ok_or_else(|| ComposeError::Project("top-level object must be a mapping".to_owned()))?;
-    let version = version(fields.get("version"))?;
-    ignored::check_forbidden(file)?;
-    let variables = interpolate.then_some(&context.variables);
-    let mut reader = Reader { version, variables, warnings: Vec::new() };
-    let read = reader.read(&Shape::Mapping(&FILE_KEYS), file, "")?;
-    let Value::Object(mut read) = read else { return Ok(Map::new()) };
-    warnings.append(&mut reader.warnings);
-    resolve::resolve(&mut read, version, context, warnings)?;
-    read.insert("version".to_owned(), format!("3.{version}").into());
-    read.entry("services").or_insert_with(|| Map::new().into());
-    Ok(read)
-}
-
-/// Parses the `version` key and returns its minor number, such as 8 for `3.8`. Fails for unsupported versions.
-fn version(value: Option<&Value>) -> Result<u8, ComposeError> {
-    let text = match value {
-        None => String::new(),
-        Some(Value::String(text)) => text.clone(),
-        Some(other) => other.to_string(),
-    };
-    if matches!(text.as_str(), "" | "3") {
-        return Ok(NEWEST_VERSION);
-    }
-    let minor = text.strip_prefix("3.").and_then(|minor| minor.parse().ok());
-    minor
-        .filter(|minor| *minor <= NEWEST_VERSION && text == format!("3.{minor}"))
-        .ok_or_else(|| ComposeError::Project(format!("unsupported Compose file version: {text}")))
 }

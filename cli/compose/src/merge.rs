@@ -22,6 +22,10 @@ type Fields = Map<String, Value>;
 /// extensions of `over` are ignored.
 pub fn merge(base: &mut Fields, over: Fields) {
     for (section, entries) in over {
+        if section == "name" {
+            base.insert(section, entries);
+            continue;
+        }
         let Value::Object(entries) = entries else { continue };
         if section.starts_with("x-") {
             continue;
@@ -42,7 +46,8 @@ pub fn merge(base: &mut Fields, over: Fields) {
     }
 }
 
-fn merge_service(base: &mut Fields, mut over: Fields) {
+/// Merges the definition `over` of a service into the definition `base`.
+pub fn merge_service(base: &mut Fields, mut over: Fields) {
     // Lists are sorted only when they are merged. Add an empty list to the overriding service (`over`) where only
     // `base` has one, so that the list in `base` is sorted too.
     for name in ["ports", "volumes", "secrets", "configs"] {
@@ -80,7 +85,9 @@ fn merge_value(key: Option<&Key>, base: &mut Value, over: Value) {
         (Shape::Ports | Shape::Volumes | Shape::Files, _, Value::Array(base), Value::Array(over)) => {
             merge_by_key(&key.shape, base, over);
         }
-        (Shape::Networks, _, Value::Object(base), Value::Object(over)) => merge_networks(base, over),
+        (Shape::Networks | Shape::Dependencies, _, Value::Object(base), Value::Object(over)) => {
+            merge_networks(base, over)
+        }
         (Shape::Variables, _, Value::Object(base), Value::Object(over)) => {
             for (name, value) in over {
                 if !is_blank(&value) || base.get(&name).is_none_or(Value::is_null) {
@@ -93,7 +100,7 @@ fn merge_value(key: Option<&Key>, base: &mut Value, over: Value) {
         }
         (_, Some(keys), Value::Object(base), Value::Object(over)) => merge_fields(keys, base, over),
         (_, _, Value::Array(base), Value::Array(over)) => base.extend(over),
-        (Shape::Integer | Shape::Number, _, base, over) if key.keeps_blank => *base = over,
+        (Shape::Integer | Shape::Number | Shape::Mode, _, base, over) if key.keeps_blank => *base = over,
         (_, _, base, over) if !is_blank(&over) => *base = over,
         _ => {}
     }

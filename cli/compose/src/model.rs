@@ -5,6 +5,9 @@ use std::collections::BTreeMap;
 use mesh_api::engine::Map;
 use serde::Deserialize;
 
+/// The network that a service joins if it lists no networks.
+pub const DEFAULT_NETWORK: &str = "default";
+
 /// The result of merging all Compose files.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -59,6 +62,40 @@ pub struct Service {
     pub oom_score_adj: i64,
     pub volumes: Vec<Mount>,
     pub working_dir: String,
+    pub depends_on: BTreeMap<String, Dependency>,
+    pub dns_opt: Vec<String>,
+    pub group_add: Vec<String>,
+    pub pull_policy: String,
+
+    // `adapt` rewrites the remaining keys into the keys above.
+    pub container_name: String,
+    pub cpus: String,
+    pub cpu_period: Option<u32>,
+    pub cpu_quota: u32,
+    pub links: Vec<String>,
+    pub mem_limit: i64,
+    pub mem_reservation: i64,
+    pub pids_limit: i64,
+    pub scale: Option<u64>,
+    pub tmpfs: Vec<String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Dependency {
+    pub condition: Condition,
+    pub required: Option<bool>,
+}
+
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Deserialize)]
+pub enum Condition {
+    #[default]
+    #[serde(rename = "service_started")]
+    Started,
+    #[serde(rename = "service_healthy")]
+    Healthy,
+    #[serde(rename = "service_completed_successfully")]
+    Completed,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -171,6 +208,7 @@ pub struct Port {
     pub mode: String,
     pub target: u32,
     pub published: u32,
+    pub host_ip: String,
     pub protocol: String,
 }
 
@@ -209,6 +247,9 @@ pub struct Mount {
     pub bind: Option<BindOptions>,
     pub volume: Option<VolumeOptions>,
     pub tmpfs: Option<TmpfsOptions>,
+    /// See [`SHIP_KEY`](crate::adapt::SHIP_KEY).
+    #[serde(rename = "x-mesh-client-path")]
+    pub is_client_path: bool,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -228,6 +269,7 @@ pub struct VolumeOptions {
 #[serde(default)]
 pub struct TmpfsOptions {
     pub size: i64,
+    pub mode: u32,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -240,6 +282,7 @@ pub struct Network {
     pub external: bool,
     pub internal: bool,
     pub attachable: bool,
+    pub enable_ipv4: Option<bool>,
     pub labels: Map,
 }
 
@@ -254,6 +297,8 @@ pub struct Ipam {
 #[serde(default)]
 pub struct Subnet {
     pub subnet: String,
+    pub gateway: String,
+    pub ip_range: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -272,6 +317,10 @@ pub struct Volume {
 pub struct Content {
     pub name: String,
     pub file: String,
+    /// The data itself.
+    pub content: String,
+    /// The name of the variable that holds the data.
+    pub environment: String,
     pub external: bool,
     pub labels: Map,
     pub driver: String,

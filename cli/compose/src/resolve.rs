@@ -1,43 +1,42 @@
 //! Resolves a Compose file's references to environment files, relative paths and external resources.
 
+use std::path::Path;
+
 use serde_json::{Map, Value};
 
 use super::{ComposeError, LoadContext};
+use crate::adapt::SHIP_KEY;
+use crate::error::at;
 use crate::notation::env;
+use crate::variables::Variables;
 
 type Fields = Map<String, Value>;
 
-/// Resolves a Compose file's environment files, relative paths and external resources, and appends deprecation warnings
-/// to `warnings`. `version` is the minor version of the file's format, such as 8 for `3.8`.
+/// Resolves a Compose file's environment files, relative paths and external resources, and appends warnings
+/// to `warnings`.
 ///
 /// Fails if an environment file cannot be read, a bind mount has no source, or options conflict.
 pub fn resolve(
     file: &mut Fields,
-    version: u8,
     context: &LoadContext,
-    warnings: &mut Vec<String>,
+    warnings: &mut Vec<ComposeError>,
 ) -> Result<(), ComposeError> {
-    for (_, service) in entries(file, "services") {
-        set_environment(service, context)?;
-        resolve_mounts(service, context)?;
+    let is_version_3 = text(file, "version").starts_with('3');
+    for (name, service) in entries(file, "services") {
+        let key = format!("services.{name}");
+        set_environment(&key, service, is_version_3, context, warnings)?;
+        set_labels(service, context).map_err(at(&format!("{key}.label_file")))?;
+        resolve_mounts(service, context).map_err(at(&format!("{key}.volumes")))?;
     }
-    for (section, kind, deprecated) in [
-        ("networks", "network", 5),
-        ("volumes", "volume", 4),
-        ("secrets", "secret", 5),
-        ("configs", "config", 5),
-    ] {
+    for section in ["networks", "volumes", "secrets", "configs"] {
         for (name, entry) in entries(file, section) {
-            if kind == "volume" {
-                check_external_volume(name, entry)?;
+            let key = format!("{section}.{name}");
+            if section == "volumes" {
+                check_external_volume(entry).map_err(at(&key))?;
             }
-            if set_external_name(kind, name, entry)? && version >= deprecated {
-                warnings.push(format!(
-                    "{kind} {name}: {kind}.external.name is deprecated in favor of {kind}.name"
-                ));
-            }
-            if matches!(kind, "secret" | "config") && !entry.contains_key("external") {
-                resolve_file(kind, name, entry, context)?;
+            set_external_name(name, entry).map_err(at(&key))?;
+            if matches!(section, "secrets" | "configs") && !entry.contains_key("external") {
+                resolve_file(entry, context).map_err(at(&key))?;
             }
         }
     }
@@ -53,25 +52,40 @@ fn text<'a>(fields: &'a Fields, name: &str) -> &'a str {
     fields.get(name).and_then(Value::as_str).unwrap_or_default()
 }
 
-/// Merges a service's `env_file` variables into `environment`, whose own entries take precedence. A variable with an
-/// empty or missing value takes its value from the user's environment, if it is set there.
-fn set_environment(service: &mut Fields, context: &LoadContext) -> Result<(), ComposeError> {
+/// Merges a service's `env_file` variables into `environment`, whose own entries take precedence. A variable without a
+/// value takes its value from the user's environment, if it is set there.
+///
+/// A file that declares version 3 follows the rules of `docker stack`, so that its meaning does not change: environment
+/// files are read literally, and an empty value counts as missing.
+fn set_environment(
+    key: &str,
+    service: &mut Fields,
+    is_version_3: bool,
+    context: &LoadContext,
+    warnings: &mut Vec<ComposeError>,
+) -> Result<(), ComposeError> {
     let mut all = Fields::new();
     let mut set = |name: String, value: Value| {
-        let is_empty = value.as_str().is_none_or(str::is_empty);
-        let known = context.variables.get(&name).filter(|_| is_empty);
+        let is_missing = value.is_null() || (is_version_3 && value == "");
+        let known = context.variables.get(&name).filter(|_| is_missing);
         all.insert(name, known.map_or(value, |known| known.as_str().into()));
     };
-    for file in
-        service.get("env_file").and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
-    {
-        let text = context.text(&context.path(file))?;
-        for line in env::lines(&text) {
-            let variable = env::variable(line, |name| context.variables.get(name).cloned());
-            let variable = variable.map_err(|reason| ComposeError::File { path: file.to_owned(), reason })?;
-            if let Some((name, value)) = variable {
-                set(name, value.into());
+    let key = format!("{key}.env_file");
+    for file in service.get("env_file").and_then(Value::as_array).into_iter().flatten() {
+        let path = context.path(file.get("path").unwrap_or(file).as_str().unwrap_or_default());
+        if file["required"] == false && (context.stat)(&path).is_none() {
+            continue;
+        }
+        let is_implicitly_raw = is_version_3 && file.is_string();
+        let is_raw = is_implicitly_raw || file["format"] == "raw";
+        let variables = if is_raw { raw_env_file(&path, context) } else { context.env_file(&path) };
+        for (name, value) in variables.map_err(at(&key))? {
+            if is_implicitly_raw && value.starts_with(['"', '\'']) {
+                let message =
+                    format!("the quotes are part of the value of {name}; to strip them, remove `version`");
+                warnings.push(ComposeError::new(&key, message));
             }
+            set(name, value.into());
         }
     }
     if let Some(Value::Object(environment)) = service.remove("environment") {
@@ -83,33 +97,55 @@ fn set_environment(service: &mut Fields, context: &LoadContext) -> Result<(), Co
     Ok(())
 }
 
+/// Reads an environment file without interpreting quotes or variables.
+fn raw_env_file(path: &Path, context: &LoadContext) -> Result<Variables, String> {
+    let text = context.text(path)?;
+    let variables =
+        env::lines(&text).map(|line| env::variable(line, |name| context.variables.get(name).cloned()));
+    variables.filter_map(Result::transpose).collect()
+}
+
+/// Merges a service's `label_file` entries into `labels`, whose own entries take precedence.
+fn set_labels(service: &mut Fields, context: &LoadContext) -> Result<(), String> {
+    let Some(Value::Array(files)) = service.remove("label_file") else { return Ok(()) };
+    let labels = service.entry("labels").or_insert_with(|| Fields::new().into());
+    for path in files.iter().rev().filter_map(Value::as_str) {
+        for (name, value) in context.env_file(&context.path(path))? {
+            if labels.get(&name).is_none() {
+                labels[name] = value.into();
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Makes the sources of bind mounts absolute and expands a leading `~`. Windows paths are left unchanged. Fails if a
 /// bind mount has no source.
-fn resolve_mounts(service: &mut Fields, context: &LoadContext) -> Result<(), ComposeError> {
+fn resolve_mounts(service: &mut Fields, context: &LoadContext) -> Result<(), String> {
     let mounts = service.get_mut("volumes").and_then(Value::as_array_mut).into_iter().flatten();
     for mount in mounts.filter_map(Value::as_object_mut).filter(|mount| text(mount, "type") == "bind") {
         let source = text(mount, "source");
         if source.is_empty() {
-            let reason = "invalid mount config for type \"bind\": field Source must not be empty";
-            return Err(ComposeError::Project(reason.to_owned()));
+            return Err("a bind mount needs a source".to_owned());
         }
         let home = context.variables.get("HOME").filter(|_| source.starts_with('~'));
         let source = home.map_or_else(|| source.to_owned(), |home| source.replacen('~', home, 1));
         let is_windows =
             source.get(1..3).is_some_and(|rest| matches!(rest, ":\\" | ":/")) || source.starts_with(r"\\");
         if !is_windows {
+            if !source.starts_with('/') {
+                mount.insert(SHIP_KEY.to_owned(), true.into());
+            }
             mount.insert("source".to_owned(), context.path(&source).to_string_lossy().into());
         }
     }
     Ok(())
 }
 
-fn check_external_volume(name: &str, volume: &Fields) -> Result<(), ComposeError> {
+fn check_external_volume(volume: &Fields) -> Result<(), String> {
     let conflict = ["driver", "driver_opts", "labels"].into_iter().find(|key| volume.contains_key(*key));
     match conflict.filter(|_| volume.contains_key("external")) {
-        Some(key) => Err(ComposeError::Project(format!(
-            "conflicting parameters \"external\" and {key:?} specified for volume {name:?}"
-        ))),
+        Some(key) => Err(format!("`external` and `{key}` conflict; use only one of them")),
         None => Ok(()),
     }
 }
@@ -117,35 +153,27 @@ fn check_external_volume(name: &str, volume: &Fields) -> Result<(), ComposeError
 /// Fills in the `name` field of an external network, volume, secret or config. Does nothing unless `entry` is marked
 /// `external`. A missing name is taken from the deprecated `external.name`, or else from the `name` argument.
 ///
-/// Returns whether `external.name` was used. Fails if the entry has both `name` and `external.name`.
-fn set_external_name(kind: &str, name: &str, entry: &mut Fields) -> Result<bool, ComposeError> {
-    let Some(external) = entry.get_mut("external") else { return Ok(false) };
+/// Fails if the entry has both `name` and `external.name`.
+fn set_external_name(name: &str, entry: &mut Fields) -> Result<(), String> {
+    let Some(external) = entry.get_mut("external") else { return Ok(()) };
     let old = external.get("name").and_then(Value::as_str).map(str::to_owned);
     *external = true.into();
     if old.is_some() && entry.contains_key("name") {
-        return Err(ComposeError::Project(format!(
-            "{kind} {name}: {kind}.external.name and {kind}.name conflict; only use {kind}.name"
-        )));
+        return Err("`external.name` and `name` conflict; use only `name`".to_owned());
     }
-    let is_old = old.is_some();
     entry.entry("name").or_insert_with(|| old.unwrap_or_else(|| name.to_owned()).into());
-    Ok(is_old)
+    Ok(())
 }
 
-/// Makes the `file` path of a secret or config absolute. Fails if both `file` and `driver` are set.
-fn resolve_file(
-    kind: &str,
-    name: &str,
-    entry: &mut Fields,
-    context: &LoadContext,
-) -> Result<(), ComposeError> {
-    let file = text(entry, "file");
-    if !entry.contains_key("driver") {
-        let path = context.path(file).to_string_lossy().into();
-        entry.insert("file".to_owned(), path);
-    } else if !file.is_empty() {
-        let reason = format!("{kind} {name}: {kind}.driver and {kind}.file conflict; only use {kind}.driver");
-        return Err(ComposeError::Project(reason));
+/// Makes the `file` path of a secret or config absolute. Fails unless the entry has exactly one source of data.
+fn resolve_file(entry: &mut Fields, context: &LoadContext) -> Result<(), String> {
+    let sources =
+        ["file", "environment", "content", "driver"].into_iter().filter(|key| entry.contains_key(*key));
+    match sources.collect::<Vec<_>>().as_slice() {
+        ["file"] => entry["file"] = context.path(text(entry, "file")).to_string_lossy().into(),
+        [_] => {}
+        [] => return Err("set `file`, `environment` or `external`".to_owned()),
+        [one, other, ..] => return Err(format!("`{one}` and `{other}` conflict; use only one of them")),
     }
     Ok(())
 }

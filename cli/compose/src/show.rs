@@ -27,7 +27,11 @@ fn node(shape: &Shape, value: &Value) -> Node {
             Node::Scalar(go_duration(nanos.as_i64().unwrap_or_default()).into())
         }
         (Shape::Size, _, Value::Number(bytes)) => Node::Scalar(bytes.to_string().into()),
-        (Shape::Networks | Shape::Ulimits | Shape::Named(_), Some(keys), Value::Object(entries)) => {
+        (
+            Shape::Networks | Shape::Dependencies | Shape::Ulimits | Shape::Named(_),
+            Some(keys),
+            Value::Object(entries),
+        ) => {
             let entry = |(name, value): (&String, &Value)| match value {
                 Value::Object(fields) => (name.clone(), mapping(keys, fields)),
                 value => (name.clone(), any(value)),

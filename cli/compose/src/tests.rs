@@ -1,6 +1,8 @@
 //! Tests for error messages, interpolation and merging. `cli/src/tests/stack.rs` compares whole files with the output
 //! of the Docker CLI.
 
+mod specification;
+
 use std::io;
 
 use super::*;
@@ -14,8 +16,17 @@ fn context() -> LoadContext {
             Some("/stack/a.env") => Ok(b"\xef\xbb\xbfA=1\n # no\nSET\nNOPE\nEMPTY=\nB=x=y \n".to_vec()),
             Some("/stack/seccomp.json") => Ok(b"{\n  \"defaultAction\": \"SCMP_ACT_LOG\"\n}\n".to_vec()),
             Some("/stack/bad.env") => Ok(b"A B=1\n".to_vec()),
+            Some("/stack/private.key") => Ok(b"key".to_vec()),
+            Some("/stack/sub/.env") => Ok(b"TAG='from-sub'".to_vec()),
+            Some("/stack/sub/db.yml") => Ok(b"services: {db: {image: 'db:$TAG', volumes: ['./data:/data']}}".to_vec()),
+            Some("/stack/loop.yml") => Ok(b"include: [loop.yml]".to_vec()),
             _ => Err(io::ErrorKind::NotFound.into()),
         },
+        stat: |path| {
+            let size = (context().read)(path).ok()?.len() as u64;
+            Some(FileInfo { size, mode: if path.ends_with("private.key") { 0o600 } else { 0o644 }, uid: 5, gid: 6 })
+        },
+        profiles: Vec::new(),
     }
 }
 
@@ -29,7 +40,8 @@ fn read(files: &[&str]) -> Result<Compose, ComposeError> {
         }
         None => (*text).to_owned(),
     };
-    Compose::read(&files.iter().map(whole).collect::<Vec<_>>(), &context(), true)
+    let source = |text| SourceFile { name: "c.yml".to_owned(), text: whole(text) };
+    Compose::read(&files.iter().map(source).collect::<Vec<_>>(), &context(), true)
 }
 
 fn error_message(text: &str) -> String {
@@ -47,133 +59,101 @@ fn merged(files: &[&str]) -> String {
         .fold(String::new(), |text, line| text + line + "\n")
 }
 
+/// Checks that each file is rejected with an error that starts with `c.yml:` and the given text.
+fn assert_errors(cases: &[(&str, &str)]) {
+    let errors = cases.iter().map(|(text, start)| (text, start, error_message(text)));
+    let wrong: Vec<_> = errors.filter(|(_, start, error)| !error.starts_with(&format!("c.yml:{start}"))).collect();
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
 #[test]
-fn schema_errors_use_docker_wording() {
-    for (text, message) in [
-        ("@foo: 1", "services.web Additional property foo is not allowed"),
-        ("foo: 1", "(root) Additional property foo is not allowed"),
-        ("services: {\"a b\": {image: a}}", "services Additional property a b is not allowed"),
-        ("networks: {a: {foo: 1}}", "networks.a Additional property foo is not allowed"),
-        ("services: 5", "services must be a mapping"),
-        ("services: {web: 5}", "services.web must be a mapping"),
-        ("[1]", "top-level object must be a mapping"),
-        ("", "top-level object must be a mapping"),
-        ("version: 3\n", "version must be a string"),
-        ("version: '2'", "unsupported Compose file version: 2"),
-        ("version: '3.14'", "unsupported Compose file version: 3.14"),
-        (
-            "version: '3.0'\nservices: {web: {secrets: [a]}}",
-            "services.web Additional property secrets is not allowed",
-        ),
-        ("version: '3.6'\nservices: {web: {x-a: 1}}", "services.web Additional property x-a is not allowed"),
-        ("@ports: 80", "services.web.ports must be a list"),
-        ("@ports: [{foo: 1}]", "services.web.ports.0 Additional property foo is not allowed"),
-        ("@ports: [a]", "services.web.ports.0 Does not match format 'ports'"),
-        ("@ports: [80, 80]", "services.web.ports array items[0,1] must be unique"),
-        ("@command: {a: 1}", "services.web.command must be a string"),
-        ("@command: [1]", "services.web.command.0 must be a string"),
-        ("@environment: {a: true}", "services.web.environment.a must be a string, number or null"),
-        ("@deploy: {replicas: x}", "services.web.deploy.replicas must be a integer"),
-        ("@deploy: {update_config: {delay: 5}}", "services.web.deploy.update_config.delay must be a string"),
-        (
-            "@deploy: {update_config: {delay: x}}",
-            "services.web.deploy.update_config.delay Does not match format 'duration'",
-        ),
-        (
-            "@deploy: {update_config: {order: x}}",
-            "services.web.deploy.update_config.order must be one of the following: \"start-first\", \"stop-first\"",
-        ),
-        ("@volumes: [{source: a}]", "services.web.volumes.0 type is required"),
-        (
-            "@volumes: ['aa:/b:']",
-            "services.web.volumes.0: invalid spec: aa:/b:: empty section between colons",
-        ),
-        ("@networks: 5", "services.web.networks must be a list"),
-        ("@networks: [a, a]", "services.web.networks array items[0,1] must be unique"),
-        ("@ulimits: {nofile: {soft: 1}}", "services.web.ulimits.nofile hard is required"),
-        ("@tty: 'true'", "services.web.tty must be a boolean"),
-        ("@tty: ${SET}", "services.web.tty must be a boolean, not \"set\""),
-        (
-            "@hostname: a ${",
-            "invalid interpolation format for services.web.hostname: \"a ${\"; you may need to escape any $ with \
-             another $",
-        ),
-        (
-            "@hostname: ${NOPE:?say it}",
-            "services.web.hostname: required variable NOPE is missing a value: say it",
-        ),
-        (
-            "@extends: b",
-            "Compose file contains unsupported options:\n\nextends: Support for `extends` is not implemented yet.\n",
-        ),
-    ] {
-        assert_eq!(error_message(text), message, "{text}");
-    }
+fn schema_errors_give_file_line_and_key() {
+    assert_errors(&[
+        ("@foo: 1", "4: services.web.foo: unknown key; remove it"),
+        ("@enviroment: {}", "4: services.web.enviroment: unknown key; did you mean `environment`?"),
+        ("foo: 1", "1: foo: unknown key"),
+        ("services: {\"a b\": {image: a}}", "1: services.a b: a name can contain only"),
+        ("networks: {a: {foo: 1}}", "1: networks.a.foo: unknown key"),
+        ("services: 5", "1: services: must be a mapping"),
+        ("services: {web: 5}", "1: services.web: must be a mapping"),
+        ("[1]", "1: top-level object must be a mapping"),
+        ("", "1: top-level object must be a mapping"),
+        ("a: 1\na: 2", "2: mapping key \"a\" already defined at line 1"),
+        ("@ports: 80", "4: services.web.ports: must be a list"),
+        ("@ports: [{foo: 1}]", "4: services.web.ports.0.foo: unknown key"),
+        ("@ports:\n- 80\n- a", "6: services.web.ports.1: invalid port \"a\""),
+        ("@command: {a: 1}", "4: services.web.command: must be a string"),
+        ("@environment: {a: []}", "4: services.web.environment.a: must be a string"),
+        ("@deploy: {replicas: x}", "4: services.web.deploy.replicas: must be a whole number, not \"x\""),
+        ("@deploy: {update_config: {delay: 5}}", "4: services.web.deploy.update_config.delay: must be a duration"),
+        ("@deploy: {update_config: {order: x}}", "4: services.web.deploy.update_config.order: must be one of"),
+        ("@volumes: [{source: a}]", "4: services.web.volumes.0: type is required"),
+        ("@volumes: ['aa:/b:']", "4: services.web.volumes.0: invalid spec: aa:/b:: empty section"),
+        ("@volumes: ['/a:/b:r0']", "4: services.web.volumes.0: invalid spec: /a:/b:r0: unknown option \"r0\""),
+        ("@extra_hosts: [db]", "4: services.web.extra_hosts.0: expected HOST:IP"),
+        ("@networks: 5", "4: services.web.networks: must be a list"),
+        ("@ulimits: {nofile: {soft: 1}}", "4: services.web.ulimits.nofile: hard is required"),
+        ("@tty: ${SET}", "4: services.web.tty: must be a boolean, not \"set\""),
+        ("@hostname: a ${", "4: services.web.hostname: invalid interpolation format"),
+        ("@hostname: ${NOPE:?say it}", "4: services.web.hostname: required variable NOPE is missing a value: say it"),
+    ]);
 }
 
 #[test]
 fn conflicting_options_and_undefined_references_are_rejected() {
-    for (text, message) in [
-        ("services: {web: {}}", "service web: invalid image reference: no image specified"),
-        ("@secrets: [a]", "service web: undefined secret \"a\""),
-        ("@configs: [a]", "service web: undefined config \"a\""),
-        ("@networks: [a]", "service web: undefined network \"a\""),
-        ("@volumes: ['data:/data']", "service web: undefined volume \"data\""),
+    assert_errors(&[
+        ("services: {web: {}}", "1: services.web.image: no image specified"),
+        ("@secrets: [a]", "4: services.web.secrets: undefined secret \"a\""),
+        ("@configs: [a]", "4: services.web.configs: undefined config \"a\""),
+        ("@networks: [a]", "4: services.web.networks: undefined network \"a\""),
+        ("@volumes: ['data:/data']", "4: services.web.volumes: undefined volume \"data\""),
+        ("@volumes: [{type: bind, target: /a}]", "4: services.web.volumes: a bind mount needs a source"),
+        ("@volumes: [{type: tmpfs, target: /a, volume: {}}]", "4: services.web.volumes: volume options are"),
+        ("@deploy: {mode: global, replicas: 2}", "4: services.web.deploy.mode: replicas can only be used with"),
+        ("@deploy: {replicas: -1}", "4: services.web.deploy.replicas: invalid value: integer `-1`"),
+        ("@deploy: {mode: x}", "4: services.web.deploy.mode: unknown mode \"x\""),
+        ("@network_mode: host\nnetworks: [default]", "5: services.web.networks: network_mode: host cannot be"),
+        ("@security_opt: [apparmor]", "4: services.web.security_opt: security option \"apparmor\" needs a value"),
+        ("@restart: x", "4: services.web.restart: unknown restart policy \"x\""),
+        ("@pull_policy: x", "4: services.web.pull_policy: unknown policy \"x\""),
+        ("@healthcheck: {test: a, disable: true}", "4: services.web.healthcheck: test and disable can't be set"),
+        ("@env_file: nope.env", "4: services.web.env_file: cannot read /stack/nope.env: entity not found"),
+        ("@env_file: bad.env", "4: services.web.env_file: cannot read /stack/bad.env: line 1: expected KEY=value"),
+        ("@scale: 1\ndeploy: {replicas: 2}", "4: services.web.scale: conflicts with the value under `deploy`"),
+        ("@extends: b", "4: services.web.extends: undefined service \"b\""),
+        ("@extends: web", "4: services.web.extends: the services extend each other in a cycle"),
+        ("@links: [b]", "4: services.web.links.0: undefined service \"b\""),
+        ("@depends_on: [b]", "4: services.web.depends_on.b: undefined service"),
         (
-            "@volumes: [{type: bind, target: /a}]",
-            "invalid mount config for type \"bind\": field Source must not be empty",
+            "services: {a: {depends_on: [b]}, b: {depends_on: [c]},\n c: {depends_on: [b]}}",
+            "2: services.c.depends_on.b: dependency cycle: b -> c -> b",
         ),
-        (
-            "@volumes: [{type: tmpfs, target: /a, volume: {}}]",
-            "service web: volume options are incompatible with type tmpfs",
-        ),
-        (
-            "@deploy: {mode: global, replicas: 2}",
-            "service web: replicas can only be used with replicated or replicated-job mode",
-        ),
-        (
-            "@deploy: {replicas: -1}",
-            "services.web.deploy.replicas has an invalid value: integer `-1`, expected u64",
-        ),
-        ("@deploy: {mode: x}", "service web: Unknown mode: x"),
-        (
-            "@network_mode: host\nnetworks: [default]",
-            "service web: network_mode: host cannot be combined with networks",
-        ),
-        ("@security_opt: [apparmor]", "service web: security option \"apparmor\" needs a value"),
-        ("@restart: x", "service web: unknown restart policy: x"),
-        (
-            "@healthcheck: {test: a, disable: true}",
-            "service web: test and disable can't be set at the same time",
-        ),
-        ("@env_file: nope.env", "cannot read /stack/nope.env: entity not found"),
-        (
-            "@env_file: bad.env",
-            "cannot read bad.env: invalid environment variable \"A B=1\": expected KEY=value",
-        ),
-        ("secrets: {a: {file: nope}}", "cannot read /stack/nope: entity not found"),
-        (
-            "volumes: {a: {external: true, driver: b}}",
-            "conflicting parameters \"external\" and \"driver\" specified for volume \"a\"",
-        ),
-        (
-            "networks: {a: {external: {name: b}, name: c}}",
-            "network a: network.external.name and network.name conflict; only use network.name",
-        ),
-        (
-            "secrets: {a: {driver: b, file: c}}",
-            "secret a: secret.driver and secret.file conflict; only use secret.driver",
-        ),
-    ] {
-        assert_eq!(error_message(text), message, "{text}");
-    }
-    let mismatch = read(&["version: '3.8'", "version: '3.7'"]).unwrap_err().to_string();
-    assert_eq!(mismatch, "version mismatched between two composefiles : 3.8 and 3.7");
+        ("secrets: {a: {file: nope}}", "1: secrets.a: cannot read /stack/nope: entity not found"),
+        ("secrets: {a: {environment: NOPE}}", "1: secrets.a: variable NOPE is not set"),
+        ("volumes: {a: {external: true, driver: b}}", "1: volumes.a: `external` and `driver` conflict"),
+        ("networks: {a: {external: {name: b}, name: c}}", "1: networks.a: `external.name` and `name` conflict"),
+        ("secrets: {a: {driver: b, file: c}}", "1: secrets.a: `file` and `driver` conflict"),
+    ]);
+    assert!(error_message("include: [loop.yml]").ends_with("include.0: the files include each other in a cycle"));
+    assert!(error_message("include: [sub/db.yml]\nservices: {db: {}}").contains("services.db is defined twice"));
+}
+
+#[test]
+fn keys_that_cannot_work_are_rejected_with_an_alternative() {
+    assert_errors(&[
+        ("@network_mode: service:vpn", "4: services.web.network_mode: not supported: tasks cannot share"),
+        ("@network_mode: none", "4: services.web.network_mode: not supported: attach the service only"),
+        ("@runtime: nvidia", "4: services.web.runtime: not supported: tasks use the runtime of their node"),
+        ("@volumes_from: [a]", "4: services.web.volumes_from: not supported: define a top-level volume"),
+        ("@ports: ['192.0.2.1:80:80']", "4: services.web.ports: host address 192.0.2.1 is not supported"),
+        ("@ports: ['127.0.0.1::80']", "4: services.web.ports: port 80 needs a published port"),
+        ("networks: {a: {driver: macvlan}}", "1: networks.a.driver: not supported: use `driver: overlay`"),
+    ]);
 }
 
 #[test]
 fn environment_variables_and_paths_are_resolved() {
-    let text = "@env_file: a.env\nenvironment: {EMPTY: , NUMBER: '', OTHER: '${NUMBER}'}";
+    let text = "version: '3.8'\nservices: {web: {env_file: a.env, environment: {EMPTY: , NUMBER: '', OTHER: '${NUMBER}'}}}";
     let expected = "environment:\n  A: \"1\"\n  B: 'x=y '\n  EMPTY: \"\"\n  NUMBER: \"7\"\n  OTHER: \"7\"\n  SET: set\n\
                     env_file:\n  - a.env\n";
     assert_eq!(merged(&[text]), expected);
@@ -187,27 +167,24 @@ fn environment_variables_and_paths_are_resolved() {
 }
 
 #[test]
-fn ignored_and_deprecated_keys_produce_warnings() {
+fn ignored_keys_and_unset_variables_produce_warnings() {
     let compose = read(&[
-        "@build: .\nnetwork_mode: none\ncontainer_name: x\nports: ['192.0.2.1:80:80']\nnetworks: [a]\n",
+        "@build: .\nuser: $NOPE\nnetworks: {a: {ipv4_address: 192.0.2.1}}\nvolumes: ['./data:/data:z']",
         "networks: {a: {external: {name: b}}}",
     ])
     .unwrap();
-    assert_eq!(
-        compose.warnings,
-        [
-            "ignoring the address 192.0.2.1 of port 192.0.2.1:80:80: ports are always published on every address",
-            "network a: network.external.name is deprecated in favor of network.name",
-        ]
-    );
-    assert_eq!(
-        compose.ignored,
-        [
-            "Ignoring unsupported options: build, network_mode\n",
-            "Ignoring deprecated options:\n\ncontainer_name: Setting the container name is not supported.\n",
-        ]
-    );
     let stack = compose.stack("shop", &context()).unwrap();
+    let warnings = compose.warnings.iter().chain(&stack.warnings);
+    assert_eq!(
+        warnings.map(|it| (it.location.as_ref().unwrap().1, it.key.as_str())).collect::<Vec<_>>(),
+        [
+            (5, "services.web.user"),
+            (4, "services.web.build"),
+            (6, "services.web.networks.a.ipv4_address"),
+            (7, "services.web.volumes.0.bind.selinux"),
+            (7, "services.web.volumes.0"),
+        ]
+    );
     assert_eq!((stack.external_networks, stack.networks.len()), (vec!["b".to_owned()], 0));
 }
 
@@ -251,8 +228,8 @@ fn privilege_and_device_options_are_converted_to_container_labels() {
     let file = "@privileged: true\nshm_size: 1gb\ndevices: ['/dev/fuse', '/dev/sda:/dev/xvda:r']\nnetwork_mode: host\n\
                 security_opt: ['no-new-privileges:true', 'seccomp=seccomp.json', 'label:disable']";
     let compose = read(&[file]).unwrap();
-    assert_eq!(compose.ignored, [""; 0]);
     let stack = compose.stack("shop", &context()).unwrap();
+    assert_eq!(stack.warnings, []);
     assert_eq!((stack.networks.len(), stack.external_networks.len()), (0, 0));
     let task = serde_json::to_value(&stack.services[0].task_template).unwrap();
     assert_eq!(task["Networks"], serde_json::json!([{"Target": "host"}]));

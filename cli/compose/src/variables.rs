@@ -1,5 +1,5 @@
-//! Variable interpolation: `$NAME`, `${NAME}`, `${NAME:-default}`, `${NAME:?error}`, and `$$` for a literal dollar
-//! sign.
+//! Variable interpolation: `$NAME`, `${NAME}`, `${NAME:-default}`, `${NAME:?error}`, `${NAME:+replacement}`, and `$$`
+//! for a literal dollar sign. Defaults and replacements can contain variables too.
 
 use std::collections::BTreeMap;
 
@@ -7,11 +7,13 @@ use std::collections::BTreeMap;
 pub type Variables = BTreeMap<String, String>;
 
 /// An error from variable interpolation.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TemplateError {
     /// A `$` is not followed by a valid variable reference.
+    #[error("invalid interpolation format; write $$ for a literal dollar sign")]
     Syntax,
     /// A required variable has no value.
+    #[error("required variable {name} is missing a value: {message}")]
     Missing {
         name: String,
         /// The `MESSAGE` in `${NAME:?MESSAGE}` or `${NAME?MESSAGE}`.
@@ -19,46 +21,76 @@ pub enum TemplateError {
     },
 }
 
-/// Substitutes the variables in `text`. An unset variable expands to an empty string, unless it has a default or is
-/// required.
-pub fn substitute(text: &str, variables: &Variables) -> Result<String, TemplateError> {
+/// Maximum nesting depth of `${...}` expressions.
+const MAX_DEPTH: usize = 16;
+
+/// Substitutes the variables in `text`. An unset variable without a default expands to an empty string, and its name is
+/// added to `unset`.
+pub fn substitute(
+    text: &str,
+    variables: &Variables,
+    unset: &mut Vec<String>,
+) -> Result<String, TemplateError> {
     let mut filled = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once('$') {
         filled.push_str(before);
-        if let Some(after) = after.strip_prefix('$') {
-            filled.push('$');
-            rest = after;
-        } else if let Some(after) = after.strip_prefix('{') {
-            let (expression, after) = after.split_once('}').ok_or(TemplateError::Syntax)?;
-            filled.push_str(value(expression, variables)?);
-            rest = after;
-        } else {
-            let (name, after) = split_name(after)?;
-            filled.push_str(variables.get(name).map_or("", String::as_str));
-            rest = after;
+        let (expression, after) = match after.strip_prefix('{') {
+            Some(inner) => split_expression(inner)?,
+            None => split_name(after).unwrap_or(("", after.strip_prefix('$').unwrap_or(after))),
+        };
+        match expression {
+            // A dollar sign is literal if it is doubled, or if no variable name follows.
+            "" => filled.push('$'),
+            _ => filled.push_str(&evaluate(expression, variables, unset)?),
         }
+        rest = after;
     }
     filled.push_str(rest);
     Ok(filled)
 }
 
-/// Evaluates `${expression}`. The operators `:-` and `:?` treat an empty variable as unset, while `-` and `?` do not.
-fn value<'a>(expression: &'a str, variables: &'a Variables) -> Result<&'a str, TemplateError> {
+/// Splits the text after `${` at the matching closing brace.
+fn split_expression(text: &str) -> Result<(&str, &str), TemplateError> {
+    let mut depth = 0;
+    for (at, letter) in text.char_indices() {
+        match letter {
+            '{' if depth == MAX_DEPTH => break,
+            '{' => depth += 1,
+            '}' if at == 0 => break,
+            '}' if depth == 0 => return Ok((&text[..at], &text[at + 1..])),
+            '}' => depth -= 1,
+            _ => {}
+        }
+    }
+    Err(TemplateError::Syntax)
+}
+
+/// Evaluates `${expression}`. An operator with a colon, such as `:-`, treats an empty variable as unset.
+fn evaluate(
+    expression: &str,
+    variables: &Variables,
+    unset: &mut Vec<String>,
+) -> Result<String, TemplateError> {
     let (name, operation) = split_name(expression)?;
-    let value = variables.get(name).map(String::as_str);
+    let value = variables.get(name).cloned();
+    if operation.is_empty() {
+        unset.extend(value.is_none().then(|| name.to_owned()));
+        return Ok(value.unwrap_or_default());
+    }
     let (value, operation) = match operation.strip_prefix(':') {
         Some(operation) => (value.filter(|value| !value.is_empty()), operation),
         None => (value, operation),
     };
-    if let Some(default) = operation.strip_prefix('-') {
-        return Ok(value.unwrap_or(default));
+    match (operation.split_at_checked(1), value) {
+        (Some(("-" | "?", _)), Some(value)) => Ok(value),
+        (Some(("-", text)), None) | (Some(("+", text)), Some(_)) => substitute(text, variables, unset),
+        (Some(("+", _)), None) => Ok(String::new()),
+        (Some(("?", message)), None) => {
+            Err(TemplateError::Missing { name: name.to_owned(), message: message.to_owned() })
+        }
+        _ => Err(TemplateError::Syntax),
     }
-    if let Some(message) = operation.strip_prefix('?') {
-        let missing = || TemplateError::Missing { name: name.to_owned(), message: message.to_owned() };
-        return value.ok_or_else(missing);
-    }
-    if expression == name { Ok(value.unwrap_or_default()) } else { Err(TemplateError::Syntax) }
 }
 
 /// Splits `text` into a leading variable name and the rest. Fails if `text` does not start with a valid name.
@@ -78,7 +110,7 @@ mod tests {
     fn filled(text: &str) -> Result<String, TemplateError> {
         let variables =
             [("SET", "set"), ("EMPTY", "")].map(|(name, value)| (name.to_owned(), value.to_owned()));
-        substitute(text, &variables.into())
+        substitute(text, &variables.into(), &mut Vec::new())
     }
 
     #[test]
@@ -91,7 +123,9 @@ mod tests {
             ("${UNSET-d} ${UNSET:-d} ${EMPTY-d} ${EMPTY:-d} ${SET:-d}", "d d  d set"),
             ("${UNSET:-a:-b} ${UNSET-x:?y} ${UNSET:-}", "a:-b x:?y "),
             ("${SET:?e} ${EMPTY?e}", "set "),
-            ("${UNSET:-${SET}}", "${SET}"),
+            ("${UNSET:-${EMPTY:-${SET}}}", "set"),
+            ("<${SET:+x}${EMPTY:+y}${EMPTY+z}${UNSET+w}>", "<xz>"),
+            ("$1 $- a $", "$1 $- a $"),
             // This crate treats the dash in `$SET-alpine` as plain text. Given the same input, the Docker CLI treats
             // the dash as the default-value operator.
             ("app:$SET-alpine ${SET:?is non-empty}", "app:set-alpine set"),
@@ -102,7 +136,7 @@ mod tests {
 
     #[test]
     fn interpolation_fails_if_syntax_is_invalid_or_required_variable_is_missing() {
-        for text in ["a $", "${", "${SET", "${1}", "$1", "${SET:+x}", "${SET }", "${}", "$-"] {
+        for text in ["${", "${SET", "${1}", "${SET:}", "${SET }", "${}"] {
             assert_eq!(filled(text), Err(TemplateError::Syntax), "{text}");
         }
         let missing = |name: &str, message: &str| {

@@ -25,9 +25,15 @@ pub fn parse_short(text: &str) -> Result<Value, String> {
         match option {
             "ro" => mount["read_only"] = true.into(),
             "nocopy" => mount["volume"] = json!({"nocopy": true}),
-            option if PROPAGATIONS.contains(&option) => mount["bind"] = json!({"propagation": option}),
-            // Ignore unrecognized mount options, as the Docker CLI does.
-            _ => {}
+            option if PROPAGATIONS.contains(&option) => mount["bind"]["propagation"] = option.into(),
+            "z" | "Z" if kind == "bind" => mount["bind"]["selinux"] = option.into(),
+            // These options have no effect on Linux. Volumes need no SELinux relabelling.
+            "" | "rw" | "z" | "Z" | "cached" | "delegated" | "consistent" => {}
+            _ => {
+                return Err(invalid(&format!(
+                    "unknown option {option:?}; use ro, rw, nocopy or a propagation mode"
+                )));
+            }
         }
     }
     Ok(mount)

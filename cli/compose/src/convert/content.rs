@@ -8,6 +8,7 @@ use mesh_api::engine::content::{Base64, ContentSpec, FileTarget};
 use serde_json::json;
 
 use super::Names;
+use crate::error::at;
 use crate::model::{Content, FileReference};
 use crate::{ComposeError, LoadContext};
 
@@ -16,6 +17,7 @@ const DEFAULT_MODE: u32 = 0o444;
 
 /// Builds the create requests for secrets or configs that are not external. Fails if a data file cannot be read.
 pub fn contents(
+    section: &str,
     contents: &BTreeMap<String, Content>,
     names: &Names<'_>,
     context: &LoadContext,
@@ -23,7 +25,7 @@ pub fn contents(
     let own = contents.iter().filter(|(_, content)| !content.external);
     own.map(|(name, content)| {
         let has_driver = !content.driver.is_empty();
-        let data = if has_driver { Vec::new() } else { context.bytes(content.file.as_ref())? };
+        let data = data(content, context).map_err(at(&format!("{section}.{name}")))?;
         let driver = || json!({"Name": content.driver, "Options": content.driver_opts});
         let templating = || json!({"Name": content.template_driver});
         Ok(ContentSpec {
@@ -35,6 +37,17 @@ pub fn contents(
         })
     })
     .collect()
+}
+
+fn data(content: &Content, context: &LoadContext) -> Result<Vec<u8>, String> {
+    if !content.file.is_empty() {
+        return context.bytes(content.file.as_ref());
+    }
+    let text = match content.environment.as_str() {
+        "" => &content.content,
+        name => context.variables.get(name).ok_or_else(|| format!("variable {name} is not set"))?,
+    };
+    Ok(text.clone().into_bytes())
 }
 
 /// Resolves a service's references to secrets or configs. Returns pairs of (object name in the cluster, target file in

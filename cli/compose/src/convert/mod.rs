@@ -6,12 +6,16 @@ mod network;
 mod policy;
 mod service;
 
+use std::collections::BTreeMap;
+
 use mesh_api::engine::Map;
 use mesh_api::engine::content::ContentSpec;
 use mesh_api::engine::network::NetworkCreate;
 pub use mesh_api::engine::service::NAMESPACE_LABEL;
 use mesh_api::engine::service::ServiceSpec;
 
+use super::adapt::start_order;
+use super::error::at;
 use super::model::Project;
 use super::{ComposeError, LoadContext};
 
@@ -27,26 +31,64 @@ pub struct Stack {
     pub networks: Vec<NetworkCreate>,
     pub secrets: Vec<ContentSpec>,
     pub configs: Vec<ContentSpec>,
-    /// Service specs. Their secret and config references have names but no IDs.
+    /// Service specs, each after the services that it depends on. Their secret and config references have names but no IDs.
     pub services: Vec<ServiceSpec>,
+    /// The `pull_policy` of the services that have one, by service name.
+    pub pull_policies: BTreeMap<String, ResolveImage>,
+    /// The dotted path at which each object is defined in the Compose files, by object type and name.
+    pub keys: BTreeMap<(&'static str, String), String>,
+    /// Warnings about settings that have no effect.
+    pub warnings: Vec<ComposeError>,
+}
+
+/// The setting for when a deployment resolves an image name to a digest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ResolveImage {
+    Always,
+    /// Only if the image name in the Compose file has changed.
+    Changed,
+    Never,
 }
 
 /// Builds the requests that deploy `project` as the stack `name`.
 pub fn stack(project: &Project, name: &str, context: &LoadContext) -> Result<Stack, ComposeError> {
     let names = Names { stack: name, project };
-    let services = project.services.iter().map(|(name, service)| {
-        let invalid = |reason: String| ComposeError::Project(format!("service {name}: {reason}"));
-        service::spec(name, service, &names, context).map_err(invalid)
-    });
-    let services = services.collect::<Result<_, _>>()?;
     let (networks, external_networks) = network::networks(&names);
-    Ok(Stack {
+    let mut stack = Stack {
         external_networks,
         networks,
-        secrets: content::contents(&project.secrets, &names, context)?,
-        configs: content::contents(&project.configs, &names, context)?,
-        services,
-    })
+        secrets: content::contents("secrets", &project.secrets, &names, context)?,
+        configs: content::contents("configs", &project.configs, &names, context)?,
+        ..Stack::default()
+    };
+    for name in start_order(project)? {
+        let (key, service) = (format!("services.{name}"), &project.services[name]);
+        let spec = service::spec(name, service, &names, context).map_err(|error| error.under(&key))?;
+        let policy = pull_policy(&service.pull_policy).map_err(at(&format!("{key}.pull_policy")))?;
+        stack.pull_policies.extend(policy.map(|policy| (spec.name.clone(), policy)));
+        stack.keys.insert(("service", spec.name.clone()), key);
+        stack.services.push(spec);
+    }
+    let networks = project.networks.iter().map(|(name, network)| ("network", name, &network.name));
+    let secrets = project.secrets.iter().map(|(name, secret)| ("secret", name, &secret.name));
+    let configs = project.configs.iter().map(|(name, config)| ("config", name, &config.name));
+    for (kind, name, explicit) in networks.chain(secrets).chain(configs) {
+        stack.keys.insert((kind, names.scoped(name, explicit)), format!("{kind}s.{name}"));
+    }
+    Ok(stack)
+}
+
+/// Converts a `pull_policy`. A deployment is the only time at which a tag is resolved, so periodic policies mean
+/// `always`.
+fn pull_policy(policy: &str) -> Result<Option<ResolveImage>, String> {
+    Ok(Some(match policy {
+        "" => return Ok(None),
+        "always" | "daily" | "weekly" | "refresh" => ResolveImage::Always,
+        "missing" | "if_not_present" => ResolveImage::Changed,
+        "never" | "build" => ResolveImage::Never,
+        _ if policy.starts_with("every_") => ResolveImage::Always,
+        _ => return Err(format!("unknown policy {policy:?}; use always, missing or never")),
+    }))
 }
 
 /// A helper that prefixes resource names with the stack's name and adds the stack's namespace label to resources.
@@ -59,6 +101,11 @@ impl Names<'_> {
     /// Returns a resource's name in the cluster: `explicit` if it is not empty, otherwise `{stack}_{name}`.
     fn scoped(&self, name: &str, explicit: &str) -> String {
         if explicit.is_empty() { format!("{}_{name}", self.stack) } else { explicit.to_owned() }
+    }
+
+    /// Returns a service's name in the cluster. A service name is a DNS label, so dots become dashes.
+    fn service(&self, name: &str) -> String {
+        self.scoped(&name.replace('.', "-"), "")
     }
 
     /// Returns a copy of `labels` with the stack's namespace label added.

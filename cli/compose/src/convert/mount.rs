@@ -13,7 +13,7 @@ pub fn mount(mount: &Mount, names: &Names<'_>) -> Result<WireMount, String> {
     let mut converted = WireMount {
         kind: mount.kind.clone(),
         source: mount.source.clone(),
-        target: mount.target.clone(),
+        target: absolute(&mount.target),
         read_only: mount.read_only,
         consistency: mount.consistency.clone(),
         bind_options: mount
@@ -21,15 +21,21 @@ pub fn mount(mount: &Mount, names: &Names<'_>) -> Result<WireMount, String> {
             .as_ref()
             .map(|bind| BindOptions { propagation: bind.propagation.clone(), ..BindOptions::default() }),
         volume_options: None,
-        tmpfs_options: mount
-            .tmpfs
-            .as_ref()
-            .map(|tmpfs| TmpfsOptions { size_bytes: tmpfs.size, ..TmpfsOptions::default() }),
+        tmpfs_options: mount.tmpfs.as_ref().map(|tmpfs| TmpfsOptions {
+            size_bytes: tmpfs.size,
+            mode: tmpfs.mode,
+            ..TmpfsOptions::default()
+        }),
     };
     if mount.kind == "volume" && !mount.source.is_empty() {
         (converted.source, converted.volume_options) = volume(mount, names)?;
     }
     Ok(converted)
+}
+
+/// Returns the mount target as an absolute path. Like `docker compose`, treats a relative target as relative to `/`.
+fn absolute(target: &str) -> String {
+    if target.starts_with('/') { target.to_owned() } else { format!("/{}", target.trim_start_matches("./")) }
 }
 
 /// Checks that the options and the source are valid for the mount's type.

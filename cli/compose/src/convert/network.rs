@@ -6,10 +6,7 @@ use mesh_api::engine::network::{HOST_NETWORK, Ipam, IpamConfig, NetworkCreate, O
 use mesh_api::engine::service::NetworkAttachment;
 
 use super::Names;
-use crate::model::{Network, Service};
-
-/// The network that a service joins if it lists no networks.
-const DEFAULT: &str = "default";
+use crate::model::{DEFAULT_NETWORK, Network, Service};
 
 /// Returns two lists that describe the networks used by the stack's services. The first holds the API requests that
 /// create the stack's own networks. The second holds the names of the networks declared as `external`, except built-in
@@ -33,7 +30,7 @@ pub fn networks(names: &Names<'_>) -> (Vec<NetworkCreate>, Vec<String>) {
 /// Returns the networks that a service joins, by their names in the Compose file.
 fn network_names(service: &Service) -> Vec<&str> {
     if service.networks.is_empty() && service.network_mode != HOST_NETWORK {
-        vec![DEFAULT]
+        vec![DEFAULT_NETWORK]
     } else {
         service.networks.keys().map(String::as_str).collect()
     }
@@ -45,8 +42,12 @@ fn is_user_defined(name: &str) -> bool {
 }
 
 fn request(name: &str, network: &Network, names: &Names<'_>) -> NetworkCreate {
-    let range =
-        |subnet: &crate::model::Subnet| IpamConfig { subnet: subnet.subnet.clone(), ..IpamConfig::default() };
+    let range = |subnet: &crate::model::Subnet| IpamConfig {
+        subnet: subnet.subnet.clone(),
+        gateway: subnet.gateway.clone(),
+        ip_range: subnet.ip_range.clone(),
+        ..IpamConfig::default()
+    };
     let ipam = Ipam {
         driver: network.ipam.driver.clone(),
         config: network.ipam.config.iter().map(range).collect(),
@@ -54,7 +55,8 @@ fn request(name: &str, network: &Network, names: &Names<'_>) -> NetworkCreate {
     };
     NetworkCreate {
         name: names.scoped(name, &network.name),
-        driver: if network.driver.is_empty() { OVERLAY.to_owned() } else { network.driver.clone() },
+        driver: OVERLAY.to_owned(),
+        enable_ipv4: network.enable_ipv4,
         ipam: (ipam != Ipam::default()).then_some(ipam),
         internal: network.internal,
         attachable: network.attachable,
@@ -83,7 +85,7 @@ pub fn attachments(
     }
     for network in network_names(service) {
         let known = names.project.networks.get(network);
-        if known.is_none() && network != DEFAULT {
+        if known.is_none() && network != DEFAULT_NETWORK {
             return Err(format!("undefined network {network:?}"));
         }
         let target = names.scoped(network, known.map_or("", |network| &network.name));

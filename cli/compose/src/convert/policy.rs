@@ -23,7 +23,7 @@ pub fn mode(deploy: &Deploy) -> Result<ServiceMode, String> {
             let job = ReplicatedJob { max_concurrent: replicas, total_completions: replicas };
             Ok(ServiceMode { replicated_job: Some(job), ..none })
         }
-        other => Err(format!("Unknown mode: {other}")),
+        other => Err(format!("unknown mode {other:?}; use replicated, global, replicated-job or global-job")),
     }
 }
 
@@ -75,7 +75,11 @@ fn amount(amount: &Amount) -> Result<ResourceAmount, String> {
 pub fn restart(service: &Service) -> Result<Option<RestartPolicy>, String> {
     if let Some(policy) = &service.deploy.restart_policy {
         return Ok(Some(RestartPolicy {
-            condition: policy.condition.clone(),
+            condition: match policy.condition.as_str() {
+                "always" | "unless-stopped" => "any",
+                "no" => "none",
+                other => other,
+            }.to_owned(),
             delay: policy.delay,
             max_attempts: policy.max_attempts,
             window: policy.window,
@@ -88,7 +92,8 @@ pub fn restart(service: &Service) -> Result<Option<RestartPolicy>, String> {
         ..RestartPolicy::default()
     };
     match policy_name {
-        "" | "no" => Ok(None),
+        "" => Ok(None),
+        "no" | "false" => Ok(Some(policy("none", None))),
         "always" | "unless-stopped" => Ok(Some(policy("any", None))),
         "on-failure" => {
             let attempts = attempts.parse();
@@ -96,8 +101,31 @@ pub fn restart(service: &Service) -> Result<Option<RestartPolicy>, String> {
                 |_| "invalid restart policy format: maximum retry count must be an integer".to_owned();
             Ok(Some(policy("on-failure", Some(attempts.map_err(invalid)?))))
         }
-        _ => Err(format!("unknown restart policy: {}", service.restart)),
+        _ => Err(format!(
+            "unknown restart policy {:?}; use no, always, on-failure or unless-stopped",
+            service.restart
+        )),
     }
+}
+
+/// Returns the ports to publish only on 127.0.0.1, each as `PORT/PROTOCOL`. Fails if a port has any other specific host
+/// address, because publishing it on every address would expose it.
+pub fn loopback_ports(service: &Service) -> Result<Vec<String>, String> {
+    let restricted =
+        service.ports.iter().filter(|port| !matches!(port.host_ip.as_str(), "" | "0.0.0.0" | "::"));
+    let entry = |port: &Port| match (port.host_ip.as_str(), port.published) {
+        ("127.0.0.1", 0) => {
+            Err(format!("port {} needs a published port, such as 127.0.0.1:8080:80", port.target))
+        }
+        ("127.0.0.1", number) => {
+            Ok(format!("{number}/{}", if port.protocol.is_empty() { "tcp" } else { &port.protocol }))
+        }
+        (address, _) => Err(format!(
+            "host address {address} is not supported, because a port is published on every node; use 127.0.0.1, or \
+             remove the address to publish the port on all addresses"
+        )),
+    };
+    restricted.map(entry).collect()
 }
 
 pub fn endpoint(service: &Service) -> EndpointSpec {
@@ -110,5 +138,7 @@ pub fn endpoint(service: &Service) -> EndpointSpec {
     };
     let mut ports: Vec<PortConfig> = service.ports.iter().map(port).collect();
     ports.sort_by_key(|port| port.published_port);
+    // A file can list the same port for IPv4 and for IPv6.
+    ports.dedup();
     EndpointSpec { mode: service.deploy.endpoint_mode.to_lowercase(), ports }
 }

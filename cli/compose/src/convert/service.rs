@@ -7,42 +7,56 @@ use mesh_api::engine::container_spec::{
     ContainerSpec, DnsConfig, Healthcheck as WireHealthcheck, LogDriver, Privileges, Ulimit as WireUlimit,
 };
 use mesh_api::engine::content::{ConfigReference, SecretReference};
-use mesh_api::engine::service::{ServiceSpec, TaskSpec};
+use mesh_api::engine::service::{DEPENDS_ON_LABEL, LOOPBACK_PORTS_LABEL, ServiceSpec, TaskSpec};
 use serde_json::json;
 
 use super::{IMAGE_LABEL, Names, content, mount, network, policy};
 use crate::context::LoadContext;
-use crate::model::{Healthcheck, Logging, Service, Ulimit};
+use crate::error::{ComposeError, at};
+use crate::model::{Condition, Healthcheck, Logging, Service, Ulimit};
 use crate::notation::{capability, container_labels, units};
 
-/// Builds the spec of the service that is called `name` in the Compose file. Fails if the service is invalid.
+/// Builds the spec of the service that is called `name` in the Compose file. Fails if the service is invalid,
+/// with a key that is relative to the service.
 pub fn spec(
     name: &str,
     service: &Service,
     names: &Names<'_>,
     context: &LoadContext,
-) -> Result<ServiceSpec, String> {
+) -> Result<ServiceSpec, ComposeError> {
     if service.image.is_empty() {
-        return Err("invalid image reference: no image specified".to_owned());
+        let message =
+            "no image specified; images are not built, so build and push the image, and set `image`";
+        return Err(ComposeError::new("image", message));
     }
     let deploy = &service.deploy;
     let mut labels = names.labels(&deploy.labels);
     labels.insert(IMAGE_LABEL.to_owned(), service.image.clone());
+    let dependencies = service.depends_on.iter().map(|(other, dependency)| {
+        let condition = match dependency.condition {
+            Condition::Started => "started",
+            Condition::Healthy => "healthy",
+            Condition::Completed => "completed",
+        };
+        format!("{}:{condition}", names.service(other))
+    });
+    append(&mut labels, DEPENDS_ON_LABEL, dependencies);
+    append(&mut labels, LOOPBACK_PORTS_LABEL, policy::loopback_ports(service).map_err(at("ports"))?);
     let log_driver =
         |logging: &Logging| LogDriver { name: logging.driver.clone(), options: logging.options.clone() };
     Ok(ServiceSpec {
-        name: names.scoped(name, ""),
+        name: names.service(name),
         labels,
         task_template: TaskSpec {
             container_spec: Some(container(service, names, context)?),
-            resources: Some(policy::resources(&deploy.resources)?),
-            restart_policy: policy::restart(service)?,
+            resources: Some(policy::resources(&deploy.resources).map_err(at("deploy.resources"))?),
+            restart_policy: policy::restart(service).map_err(at("restart"))?,
             placement: Some(policy::placement(&deploy.placement)),
-            networks: Some(network::attachments(name, service, names)?),
+            networks: Some(network::attachments(name, service, names).map_err(at("networks"))?),
             log_driver: service.logging.as_ref().map(log_driver),
             ..TaskSpec::default()
         },
-        mode: Some(policy::mode(deploy)?),
+        mode: Some(policy::mode(deploy).map_err(at("deploy.mode"))?),
         update_config: deploy.update_config.as_ref().map(policy::update),
         rollback_config: deploy.rollback_config.as_ref().map(policy::update),
         networks: None,
@@ -50,7 +64,18 @@ pub fn spec(
     })
 }
 
-fn container(service: &Service, names: &Names<'_>, context: &LoadContext) -> Result<ContainerSpec, String> {
+/// Appends `entries` to a label whose value is a comma-separated list.
+fn append(labels: &mut Map, label: &str, entries: impl IntoIterator<Item = String>) {
+    for entry in entries {
+        labels.entry(label.to_owned()).and_modify(|list| *list = format!("{list},{entry}")).or_insert(entry);
+    }
+}
+
+fn container(
+    service: &Service,
+    names: &Names<'_>,
+    context: &LoadContext,
+) -> Result<ContainerSpec, ComposeError> {
     let (capability_add, capability_drop) = capabilities(&service.cap_add, &service.cap_drop);
     let mounts = service.volumes.iter().map(|volume| mount::mount(volume, names));
     Ok(ContainerSpec {
@@ -62,6 +87,7 @@ fn container(service: &Service, names: &Names<'_>, context: &LoadContext) -> Res
         env: environment(service),
         dir: service.working_dir.clone(),
         user: service.user.clone(),
+        groups: service.group_add.clone(),
         stop_signal: service.stop_signal.clone(),
         stop_grace_period: service.stop_grace_period,
         read_only: service.read_only,
@@ -73,12 +99,12 @@ fn container(service: &Service, names: &Names<'_>, context: &LoadContext) -> Res
             .map(|spec| Privileges { credential_spec: Some(json!(spec)), ..Privileges::default() }),
         tty: service.tty,
         open_stdin: service.stdin_open,
-        mounts: mounts.collect::<Result<_, _>>()?,
-        healthcheck: service.healthcheck.as_ref().map(healthcheck).transpose()?,
+        mounts: mounts.collect::<Result<_, _>>().map_err(at("volumes"))?,
+        healthcheck: service.healthcheck.as_ref().map(healthcheck).transpose().map_err(at("healthcheck"))?,
         hosts: service.extra_hosts.iter().filter_map(|host| host_line(host)).collect(),
         dns_config: dns(service),
-        secrets: secrets(service, names)?,
-        configs: configs(service, names)?,
+        secrets: secrets(service, names).map_err(at("secrets"))?,
+        configs: configs(service, names).map_err(at("configs"))?,
         sysctls: service.sysctls.clone(),
         capability_add,
         capability_drop,
@@ -90,20 +116,23 @@ fn container(service: &Service, names: &Names<'_>, context: &LoadContext) -> Res
 
 /// Returns the container's labels. Docker's service spec has no field for some Compose keys, such as `privileged`, so
 /// these keys are added as `mesh.*` labels.
-fn labels(service: &Service, context: &LoadContext) -> Result<Map, String> {
+fn labels(service: &Service, context: &LoadContext) -> Result<Map, ComposeError> {
     let mut labels = service.labels.clone();
     if service.privileged {
         container_labels::set_privileged(&mut labels, true);
     }
     if !service.shm_size.is_empty() {
-        container_labels::set_shm_size(&mut labels, units::memory(&service.shm_size)?);
+        container_labels::set_shm_size(
+            &mut labels,
+            units::memory(&service.shm_size).map_err(at("shm_size"))?,
+        );
     }
     for device in &service.devices {
         container_labels::add_device(&mut labels, device);
     }
     for option in &service.security_opt {
-        let read = |path: &str| context.text(&context.path(path)).map_err(|error| error.to_string());
-        labels.extend([container_labels::security_opt(option, read)?]);
+        let read = |path: &str| context.text(&context.path(path));
+        labels.extend([container_labels::security_opt(option, read).map_err(at("security_opt"))?]);
     }
     Ok(labels)
 }
@@ -155,7 +184,7 @@ fn dns(service: &Service) -> Option<DnsConfig> {
     let config = DnsConfig {
         nameservers: service.dns.clone(),
         search: service.dns_search.clone(),
-        ..DnsConfig::default()
+        options: service.dns_opt.clone(),
     };
     (config != DnsConfig::default()).then_some(config)
 }

@@ -9,18 +9,16 @@ mod scalars;
 use serde_json::{Map, Value};
 
 use super::ComposeError;
-use super::keys::{BUILD, EXTERNAL, Keys, Shape, UnknownKeys};
+use super::keys::{EXTERNAL, Keys, Shape};
 use super::variables::Variables;
 use crate::notation::units;
 
 /// The state for validating and normalizing one Compose file.
 pub struct Reader<'a> {
-    /// Minor version of the Compose file format, such as 8 for version 3.8.
-    pub version: u8,
     /// The variables to interpolate, or `None` to disable interpolation.
     pub variables: Option<&'a Variables>,
     /// The warnings collected so far.
-    pub warnings: Vec<String>,
+    pub warnings: Vec<ComposeError>,
 }
 
 impl Reader<'_> {
@@ -28,35 +26,37 @@ impl Reader<'_> {
     /// location in the file, for error messages.
     pub fn read(&mut self, shape: &Shape, value: &Value, path: &str) -> Result<Value, ComposeError> {
         match shape {
-            Shape::Any => self.any(value, path),
+            Shape::Ignored(_) | Shape::Unsupported(_) => self.any(value, path),
             Shape::Text => self.text(value, path).map(Value::String),
-            Shape::StringOrNumber => {
-                self.string_or_number(value, path, "string or number").map(Value::String)
-            }
             Shape::OneOf(choices) => self.one_of(choices, value, path),
             Shape::External if value.is_object() => self
                 .mapping(&EXTERNAL, value, path)
                 .map(|name| if is_blank(&name) { true.into() } else { name }),
-            Shape::Boolean | Shape::Integer | Shape::Number | Shape::External => {
+            Shape::Boolean | Shape::Integer | Shape::Number | Shape::Mode | Shape::External => {
                 self.boolean_or_number(shape, value, path)
             }
             Shape::Duration => {
-                self.quantity(value, path, units::duration, "Does not match format 'duration'")
+                self.quantity(value, path, units::duration, "must be a duration, such as 1m30s")
             }
-            Shape::Size => self.quantity(value, path, units::memory, "must be a size, such as 64m"),
+            Shape::Size | Shape::Bytes => {
+                self.quantity(value, path, units::memory, "must be a size, such as 64m")
+            }
             Shape::Command | Shape::Test => self.command(shape, value, path),
-            Shape::StringList => self.strings(value, path),
-            Shape::StringOrList if value.is_string() => Ok(vec![self.text(value, path)?].into()),
-            Shape::UniqueStrings | Shape::StringOrList => self.unique_strings(value, path),
-            Shape::StringsOrNumbers => self.strings_or_numbers(value, path),
+            Shape::StringOrList | Shape::Paths(_) if value.is_string() => {
+                Ok(vec![self.text(value, path)?].into())
+            }
+            Shape::StringList | Shape::StringOrList => self.strings(value, path).map(Value::from),
             Shape::Hosts => self.hosts(value, path),
             Shape::Labels | Shape::Variables | Shape::Options => self.pairs(shape, value, path),
             Shape::Ports => self.ports(value, path),
-            Shape::Volumes | Shape::Files | Shape::List(_) => self.items(shape, value, path),
-            Shape::Networks | Shape::Ulimits | Shape::Named(_) => self.named(shape, value, path),
-            Shape::Build if value.is_string() => Ok(entry("context", self.text(value, path)?)),
-            Shape::Build => self.mapping(&BUILD, value, path),
-            Shape::Mapping(keys) => self.mapping(keys, value, path),
+            Shape::Volumes | Shape::Files | Shape::Devices | Shape::Paths(_) | Shape::List(_) => {
+                self.items(shape, value, path)
+            }
+            Shape::Networks | Shape::Dependencies | Shape::Ulimits | Shape::Named(_) => {
+                self.named(shape, value, path)
+            }
+            Shape::Short(keys) if value.is_string() => Ok(entry(keys.list[0].name, self.text(value, path)?)),
+            Shape::Short(keys) | Shape::Mapping(keys) => self.mapping(keys, value, path),
         }
     }
 
@@ -72,15 +72,17 @@ impl Reader<'_> {
         let mut read = Map::new();
         for (name, value) in fields {
             let path = child(path, name);
-            let known = keys.list.iter().find(|key| key.name == name && key.since <= self.version);
-            let (value, keeps_blank) = match (known, keys.on_unknown) {
-                (Some(key), _) => (self.read(&key.shape, value, &path)?, key.keeps_blank),
-                (None, UnknownKeys::Extensions(since)) if name.starts_with("x-") && since <= self.version => {
-                    (self.any(value, &path)?, true)
-                }
-                (None, UnknownKeys::Ignored) => continue,
-                (None, _) => return Err(unknown(&path, name)),
+            let (value, keeps_blank) = match keys.list.iter().find(|key| key.name == name) {
+                Some(_) if value.is_null() => continue,
+                Some(key) => (self.read(&key.shape, value, &path)?, key.keeps_blank),
+                None if name.starts_with("x-") => (self.any(value, &path)?, true),
+                None => return Err(unknown(&path, name, keys)),
             };
+            if name == "entrypoint" && is_blank(&value) {
+                let message =
+                    "ignored: the image's entrypoint cannot be cleared; set `entrypoint` to the command";
+                self.warnings.push(ComposeError::new(&path, message));
+            }
             if keeps_blank || !is_blank(&value) {
                 read.insert(name.clone(), value);
             }
@@ -90,10 +92,10 @@ impl Reader<'_> {
 
     /// Reads a mapping whose keys are user-chosen names, such as `services` or `ulimits`.
     fn named(&mut self, shape: &Shape, value: &Value, path: &str) -> Result<Value, ComposeError> {
-        if let (Shape::Networks, Value::Array(_)) = (shape, value) {
-            let names = self.unique_strings(value, path)?;
-            let names = names.as_array().into_iter().flatten().filter_map(Value::as_str);
-            return Ok(names.map(|name| (name.to_owned(), Value::Null)).collect::<Map<_, _>>().into());
+        if let (Shape::Networks | Shape::Dependencies, Value::Array(_)) = (shape, value) {
+            let options = if matches!(shape, Shape::Networks) { Value::Null } else { Map::new().into() };
+            let names = self.strings(value, path)?.into_iter();
+            return Ok(names.map(|name| (name, options.clone())).collect::<Map<_, _>>().into());
         }
         if !value.is_object() && matches!(shape, Shape::Networks) {
             return Err(type_error(path, "list"));
@@ -102,7 +104,10 @@ impl Reader<'_> {
         for (name, value) in fields(value, path)? {
             let path = child(path, name);
             if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte)) {
-                return Err(unknown(&path, name));
+                return Err(value_error(
+                    &path,
+                    "a name can contain only letters, digits, dots, dashes and underscores",
+                ));
             }
             let value = match (shape, shape.keys()) {
                 (Shape::Networks, _) if value.is_null() => Value::Null,
@@ -119,28 +124,25 @@ impl Reader<'_> {
 }
 
 /// Appends the key `name` to a dotted path.
-fn child(path: &str, name: &str) -> String {
+pub fn child(path: &str, name: &str) -> String {
     if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") }
 }
 
 fn value_error(path: &str, reason: impl Into<String>) -> ComposeError {
-    let path = if path.is_empty() { "(root)" } else { path };
-    ComposeError::Value { path: path.to_owned(), reason: reason.into() }
-}
-
-/// Returns an error of the form `PATH: REASON`, for a string with invalid syntax.
-fn syntax_error(path: &str, reason: &str) -> ComposeError {
-    value_error(&format!("{path}:"), reason)
+    ComposeError::new(path, reason)
 }
 
 fn type_error(path: &str, what: &str) -> ComposeError {
     value_error(path, format!("must be a {what}"))
 }
 
-/// Returns the error for the unknown key `name`, which is the last segment of `path`.
-fn unknown(path: &str, name: &str) -> ComposeError {
-    let parent = path.strip_suffix(name).unwrap_or(path).trim_end_matches('.');
-    value_error(parent, format!("Additional property {name} is not allowed"))
+/// Returns the error for the unknown key `name` at `path`. Suggests the most similar of the known `keys`.
+fn unknown(path: &str, name: &str, keys: &Keys) -> ComposeError {
+    let similar = keys.list.iter().map(|key| (strsim::jaro(name, key.name), key.name));
+    match similar.filter(|(score, _)| *score > 0.8).max_by(|one, other| one.0.total_cmp(&other.0)) {
+        Some((_, known)) => value_error(path, format!("unknown key; did you mean `{known}`?")),
+        None => value_error(path, "unknown key; remove it, or prefix it with `x-`"),
+    }
 }
 
 fn fields<'a>(value: &'a Value, path: &str) -> Result<&'a Map<String, Value>, ComposeError> {

@@ -3,11 +3,11 @@
 use crate::yaml::number_text;
 use serde_json::{Number, Value};
 
-use super::{Reader, syntax_error, type_error, value_error};
+use super::{Reader, type_error, value_error};
 use crate::ComposeError;
 use crate::keys::Shape;
 use crate::notation::shell_words::ShellWords;
-use crate::variables::{TemplateError, substitute};
+use crate::variables::substitute;
 
 /// A function that checks whether a value has the expected type.
 type Check = fn(&Value) -> bool;
@@ -17,39 +17,28 @@ type Parse = fn(&str) -> Option<Value>;
 
 impl Reader<'_> {
     /// Interpolates the variables in `text`, unless interpolation is disabled.
-    fn substitute(&self, text: &str, path: &str) -> Result<String, ComposeError> {
+    fn substitute(&mut self, text: &str, path: &str) -> Result<String, ComposeError> {
         let Some(variables) = self.variables else { return Ok(text.to_owned()) };
-        substitute(text, variables).map_err(|error| match error {
-            TemplateError::Syntax => ComposeError::Template { path: path.to_owned(), text: text.to_owned() },
-            TemplateError::Missing { name, message } => {
-                ComposeError::Missing { path: path.to_owned(), name, message }
-            }
-        })
+        let mut unset = Vec::new();
+        let filled =
+            substitute(text, variables, &mut unset).map_err(|error| value_error(path, error.to_string()))?;
+        let warning = |name| value_error(path, format!("variable {name} is not set; using an empty string"));
+        self.warnings.extend(unset.into_iter().map(warning));
+        Ok(filled)
     }
 
-    pub(super) fn text(&self, value: &Value, path: &str) -> Result<String, ComposeError> {
+    /// Reads a string, a number or a boolean as a string.
+    pub(super) fn text(&mut self, value: &Value, path: &str) -> Result<String, ComposeError> {
         match value {
             Value::String(text) => self.substitute(text, path),
+            Value::Number(number) => Ok(number_text(number)),
+            Value::Bool(value) => Ok(value.to_string()),
             _ => Err(type_error(path, "string")),
         }
     }
 
-    /// Reads a string or a number as a string. `expected` is the type name used in the error message.
-    pub(super) fn string_or_number(
-        &self,
-        value: &Value,
-        path: &str,
-        expected: &str,
-    ) -> Result<String, ComposeError> {
-        match value {
-            Value::String(text) => self.substitute(text, path),
-            Value::Number(number) => Ok(number_text(number)),
-            _ => Err(type_error(path, expected)),
-        }
-    }
-
     /// Interpolates every string in `value`, recursively.
-    pub(super) fn any(&self, value: &Value, path: &str) -> Result<Value, ComposeError> {
+    pub(super) fn any(&mut self, value: &Value, path: &str) -> Result<Value, ComposeError> {
         Ok(match value {
             Value::String(text) => self.substitute(text, path)?.into(),
             Value::Array(items) => {
@@ -66,7 +55,12 @@ impl Reader<'_> {
         })
     }
 
-    pub(super) fn one_of(&self, words: &[&str], value: &Value, path: &str) -> Result<Value, ComposeError> {
+    pub(super) fn one_of(
+        &mut self,
+        words: &[&str],
+        value: &Value,
+        path: &str,
+    ) -> Result<Value, ComposeError> {
         let text = self.text(value, path)?;
         if words.contains(&text.as_str()) {
             return Ok(text.into());
@@ -75,10 +69,10 @@ impl Reader<'_> {
         Err(value_error(path, format!("must be one of the following: {}", words.join(", "))))
     }
 
-    /// Reads a boolean or a number, as specified by `shape`. A string with variables, such as `"${REPLICAS}"`, is
-    /// accepted if it expands to a valid value. A string without variables, such as `"3"`, is an error.
+    /// Reads a boolean or a number, as specified by `shape`. A string such as `"3"` or `"${REPLICAS}"` is
+    /// accepted if it expands to a valid value.
     pub(super) fn boolean_or_number(
-        &self,
+        &mut self,
         shape: &Shape,
         value: &Value,
         path: &str,
@@ -86,7 +80,8 @@ impl Reader<'_> {
         let (expected, has_expected_type, parse): (_, Check, Parse) = match shape {
             Shape::Boolean => ("boolean", Value::is_boolean, boolean),
             Shape::External => ("boolean or mapping", Value::is_boolean, boolean),
-            Shape::Integer => ("integer", |value| value.is_i64() || value.is_u64(), integer),
+            Shape::Mode => ("file mode", Value::is_u64, octal),
+            Shape::Integer => ("whole number", |value| value.is_i64() || value.is_u64(), integer),
             _ => ("number", Value::is_number, number),
         };
         if has_expected_type(value) {
@@ -94,30 +89,32 @@ impl Reader<'_> {
         }
         let text = value.as_str().ok_or_else(|| type_error(path, expected))?;
         let filled = self.substitute(text, path)?;
-        if filled == text {
-            return Err(type_error(path, expected));
-        }
         parse(&filled).ok_or_else(|| value_error(path, format!("must be a {expected}, not {filled:?}")))
     }
 
     /// Reads a duration or size string and converts it with `parse`. `reason` is the error message if `parse` fails.
     pub(super) fn quantity(
-        &self,
+        &mut self,
         value: &Value,
         path: &str,
         parse: fn(&str) -> Result<i64, String>,
         reason: &str,
     ) -> Result<Value, ComposeError> {
-        parse(&self.text(value, path)?).map(Value::from).map_err(|_| value_error(path, reason))
+        parse(&mut self.text(value, path)?).map(Value::from).map_err(|_| value_error(path, reason))
     }
 
-    pub(super) fn command(&self, shape: &Shape, value: &Value, path: &str) -> Result<Value, ComposeError> {
+    pub(super) fn command(
+        &mut self,
+        shape: &Shape,
+        value: &Value,
+        path: &str,
+    ) -> Result<Value, ComposeError> {
         match (shape, value) {
-            (_, Value::Array(_)) => self.strings(value, path),
+            (_, Value::Array(_)) => self.strings(value, path).map(Value::from),
             (Shape::Test, _) => Ok(vec!["CMD-SHELL".to_owned(), self.text(value, path)?].into()),
             _ => {
                 let ShellWords(words) =
-                    self.text(value, path)?.parse().map_err(|reason: String| syntax_error(path, &reason))?;
+                    self.text(value, path)?.parse().map_err(|reason: String| value_error(path, reason))?;
                 Ok(words.into())
             }
         }
@@ -130,6 +127,10 @@ fn boolean(text: &str) -> Option<Value> {
         "n" | "no" | "false" | "off" => Some(false.into()),
         _ => None,
     }
+}
+
+fn octal(text: &str) -> Option<Value> {
+    u32::from_str_radix(text.trim_start_matches("0o"), 8).ok().map(Value::from)
 }
 
 fn integer(text: &str) -> Option<Value> {

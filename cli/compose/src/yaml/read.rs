@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use saphyr_parser::{Event, Marker, Parser, ScalarStyle, ScanError, Span, StrInput};
+use libyaml_safer::{EventData, Mark, Parser, ScalarStyle};
 use serde_json::{Map, Value};
 
 use super::scalar::{number_text, resolve};
@@ -22,73 +22,124 @@ const MAX_DEPTH: usize = 100;
 /// Maximum number of values in a document after alias expansion. This guards against "billion laughs" documents.
 const MAX_VALUES: usize = 200_000;
 
-/// Parses the first YAML document in `text`. Returns null if there is no document.
+/// Maximum length of a path whose line is recorded, in bytes. This bounds the memory that the paths use.
+const MAX_PATH: usize = 512;
+
+/// Prefix of the tags of YAML's core schema, such as `!!str`.
+const CORE_TAG_PREFIX: &str = "tag:yaml.org,2002:";
+
+/// A parsed YAML document.
+#[derive(Debug, Default)]
+pub struct Document {
+    pub value: Value,
+    /// The line of each mapping key and list item, by its dotted path such as `services.web.ports.0`.
+    pub lines: BTreeMap<String, usize>,
+    /// The paths of the keys that are tagged `!reset` or `!override`. `value` omits the keys that are tagged `!reset`.
+    pub replaced: Vec<Vec<String>>,
+}
+
+/// Parses the first YAML document in `text`. Its value is null if there is no document.
 ///
 /// Fails on invalid YAML, on duplicate keys, and if the document exceeds the depth or size limit.
-pub fn parse(text: &str) -> Result<Value, YamlError> {
-    let mut composer = Composer { parser: Parser::new_from_str(text), anchors: BTreeMap::new(), values: 0 };
+pub fn parse(text: &str) -> Result<Document, YamlError> {
+    // The parser panics if the input ends inside a block scalar without a line break.
+    let text = format!("{}\n", text.strip_suffix('\n').unwrap_or(text));
+    let mut parser = Parser::new();
+    parser.set_input(text.as_bytes());
+    let mut composer = Composer {
+        parser,
+        anchors: BTreeMap::new(),
+        values: 0,
+        path: Vec::new(),
+        document: Document::default(),
+    };
     loop {
         match composer.next_event()? {
-            (Event::StreamStart | Event::DocumentStart(_), _) => {}
-            (Event::StreamEnd, _) => return Ok(Value::Null),
-            (event, at) => return composer.value(event, at, 0),
+            (EventData::StreamStart { .. } | EventData::DocumentStart { .. }, _) => {}
+            (EventData::StreamEnd, _) => return Ok(composer.document),
+            (event, line) => {
+                return Ok(Document { value: composer.value(event, line, 0)?, ..composer.document });
+            }
         }
     }
 }
 
-fn error_at(at: Marker, reason: impl Into<String>) -> YamlError {
-    YamlError { line: at.line(), reason: reason.into() }
+fn error_at(line: usize, reason: impl Into<String>) -> YamlError {
+    YamlError { line, reason: reason.into() }
 }
 
-impl From<ScanError> for YamlError {
-    fn from(error: ScanError) -> Self {
-        error_at(*error.marker(), error.info())
-    }
+fn line_of(mark: Mark) -> usize {
+    usize::try_from(mark.line).unwrap_or_default() + 1
 }
 
 struct Composer<'a> {
-    parser: Parser<'a, StrInput<'a>>,
-    anchors: BTreeMap<usize, Value>,
+    parser: Parser<&'a [u8]>,
+    anchors: BTreeMap<String, Value>,
     /// Number of values parsed so far, including alias expansions.
     values: usize,
+    /// The keys and list indexes that lead to the current value.
+    path: Vec<String>,
+    document: Document,
 }
 
-impl<'a> Composer<'a> {
-    fn next_event(&mut self) -> Result<(Event<'a>, Marker), YamlError> {
-        let (event, span) = self.parser.next_event().unwrap_or(Ok((Event::StreamEnd, Span::default())))?;
-        Ok((event, span.start))
+impl Composer<'_> {
+    /// Returns the next event and its line number.
+    fn next_event(&mut self) -> Result<(EventData, usize), YamlError> {
+        match self.parser.parse() {
+            Ok(event) => Ok((event.data, line_of(event.start_mark))),
+            Err(error) => Err(error_at(error.problem_mark().map_or(1, line_of), error.problem())),
+        }
     }
 
     /// Parses the value that starts with `event`.
-    fn value(&mut self, event: Event<'a>, at: Marker, depth: usize) -> Result<Value, YamlError> {
+    fn value(&mut self, event: EventData, at: usize, depth: usize) -> Result<Value, YamlError> {
         if depth > MAX_DEPTH {
             return Err(error_at(at, format!("more than {MAX_DEPTH} levels of nesting")));
         }
         let (anchor, value) = match event {
-            Event::Alias(anchor) => {
-                let value = self.anchors.get(&anchor).cloned();
-                let value = value
-                    .ok_or_else(|| error_at(at, "recursive alias: the anchored value contains itself"))?;
+            EventData::Alias { anchor } => {
+                let unknown =
+                    || error_at(at, format!("anchor {anchor:?} is not defined, or contains itself"));
+                let value = self.anchors.get(&anchor).cloned().ok_or_else(unknown)?;
                 self.count(size(&value), at)?;
                 return Ok(value);
             }
-            Event::Scalar(text, style, anchor, tag) => {
-                let tag = tag.filter(|tag| tag.is_yaml_core_schema()).map(|tag| tag.suffix.clone());
-                (anchor, scalar(&text, style, tag.as_deref()))
+            EventData::Scalar { anchor, tag, value, style, .. } => {
+                let tag = tag.as_deref().and_then(|tag| tag.strip_prefix(CORE_TAG_PREFIX));
+                (anchor, scalar(&value, style, tag))
             }
-            Event::SequenceStart(anchor, _) => (anchor, self.list(depth)?),
-            Event::MappingStart(anchor, _) => (anchor, self.mapping(depth)?),
+            EventData::SequenceStart { anchor, .. } => (anchor, self.list(depth)?),
+            EventData::MappingStart { anchor, .. } => (anchor, self.mapping(depth)?),
             _ => return Err(error_at(at, "a value is missing")),
         };
         self.count(1, at)?;
-        // The parser uses anchor ID 0 for a value without an anchor.
-        if anchor != 0 {
+        if let Some(anchor) = anchor {
             self.anchors.insert(anchor, value.clone());
         }
         Ok(value)
     }
 
-    fn count(&mut self, more: usize, at: Marker) -> Result<(), YamlError> {
+    /// Parses the value of the key or list index `name`, and records `line` as its location.
+    fn child(
+        &mut self,
+        name: String,
+        line: usize,
+        event: EventData,
+        depth: usize,
+    ) -> Result<Value, YamlError> {
+        self.path.push(name);
+        if self.path.iter().map(String::len).sum::<usize>() <= MAX_PATH {
+            self.document.lines.insert(self.path.join("."), line);
+            if matches!(tag(&event), "!reset" | "!override") {
+                self.document.replaced.push(self.path.clone());
+            }
+        }
+        let value = self.value(event, line, depth + 1);
+        self.path.pop();
+        value
+    }
+
+    fn count(&mut self, more: usize, at: usize) -> Result<(), YamlError> {
         self.values += more;
         if self.values > MAX_VALUES {
             Err(error_at(at, format!("more than {MAX_VALUES} values")))
@@ -101,8 +152,8 @@ impl<'a> Composer<'a> {
         let mut items = Vec::new();
         loop {
             match self.next_event()? {
-                (Event::SequenceEnd, _) => return Ok(Value::Array(items)),
-                (event, at) => items.push(self.value(event, at, depth + 1)?),
+                (EventData::SequenceEnd, _) => return Ok(Value::Array(items)),
+                (event, at) => items.push(self.child(items.len().to_string(), at, event, depth)?),
             }
         }
     }
@@ -113,29 +164,41 @@ impl<'a> Composer<'a> {
         let mut lines: BTreeMap<String, usize> = BTreeMap::new();
         loop {
             let (event, at) = self.next_event()?;
-            if event == Event::MappingEnd {
+            if event == EventData::MappingEnd {
                 break;
             }
-            let is_merge = matches!(&event, Event::Scalar(text, ScalarStyle::Plain, ..) if text == "<<");
+            let is_merge =
+                matches!(&event, EventData::Scalar { value, style: ScalarStyle::Plain, .. } if value == "<<");
             let key = key_text(self.value(event, at, depth + 1)?, at)?;
-            if let Some(line) = lines.insert(key.clone(), at.line()) {
+            if let Some(line) = lines.insert(key.clone(), at) {
                 return Err(error_at(at, format!("mapping key {key:?} already defined at line {line}")));
             }
-            let (event, at) = self.next_event()?;
-            let value = self.value(event, at, depth + 1)?;
+            let (event, _) = self.next_event()?;
+            let is_reset = tag(&event) == "!reset";
+            let value = self.child(key.clone(), at, event, depth)?;
             if is_merge {
                 merged = mappings(value)
                     .ok_or_else(|| error_at(at, "map merge requires map or sequence of maps as the value"))?;
-            } else {
+            } else if !is_reset {
                 fields.insert(key, value);
             }
         }
         // The mapping's own keys take precedence over merged keys. Among the merged mappings, an earlier one takes
         // precedence over a later one.
-        for (key, value) in merged.into_iter().flatten() {
+        for (key, value) in merged.into_iter().flatten().filter(|(key, _)| !lines.contains_key(key)) {
             fields.entry(key).or_insert(value);
         }
         Ok(Value::Object(fields))
+    }
+}
+
+/// Returns the tag of the value that starts with `event`, or an empty string if it has none.
+fn tag(event: &EventData) -> &str {
+    match event {
+        EventData::Scalar { tag, .. }
+        | EventData::SequenceStart { tag, .. }
+        | EventData::MappingStart { tag, .. } => tag.as_deref().unwrap_or_default(),
+        _ => "",
     }
 }
 
@@ -149,7 +212,7 @@ fn scalar(text: &str, style: ScalarStyle, tag: Option<&str>) -> Value {
     found.unwrap_or_else(|| text.into())
 }
 
-fn key_text(key: Value, at: Marker) -> Result<String, YamlError> {
+fn key_text(key: Value, at: usize) -> Result<String, YamlError> {
     match key {
         Value::String(text) => Ok(text),
         Value::Number(number) => Ok(number_text(&number)),
@@ -186,6 +249,23 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    fn parse(text: &str) -> Result<Value, YamlError> {
+        super::parse(text).map(|document| document.value)
+    }
+
+    /// YAML 1.2 forbids these documents, but Docker's parser accepts them.
+    #[test]
+    fn flow_collections_and_quoted_scalars_need_no_indentation() {
+        for (text, expected) in [
+            ("a:\n  b: [\n    c,\n  ]\n", json!({"a": {"b": ["c"]}})),
+            ("a:\n  b: {\n  c: d\n}\n", json!({"a": {"b": {"c": "d"}}})),
+            ("a:\n  b: \"c\n  d\"\n", json!({"a": {"b": "c d"}})),
+        ] {
+            assert_eq!(parse(text), Ok(expected), "{text}");
+        }
+        assert_eq!(parse("a: |\n  b"), Ok(json!({"a": "b\n"})));
+    }
 
     #[test]
     fn yaml_aliases_and_merge_keys_are_expanded() {

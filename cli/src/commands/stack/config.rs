@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::files;
+use super::files::FileFlags;
 use crate::error::CliError;
 use crate::output::Output;
 
@@ -12,9 +12,8 @@ use crate::output::Output;
     after_help = "Examples:\n  meshctl stack config -c stack.yml -c production.yml\n  meshctl stack config -c stack.yml | meshctl stack deploy -c - shop"
 )]
 pub struct ConfigArgs {
-    /// Path to a Compose file, or '-' to read from STDIN. If repeated, later files override earlier ones
-    #[arg(short = 'c', long, value_name = "FILE", value_delimiter = ',', required = true)]
-    compose_file: Vec<String>,
+    #[command(flatten)]
+    files: FileFlags,
     /// Skip interpolation and output only merged config
     #[arg(long)]
     skip_interpolation: bool,
@@ -22,7 +21,6 @@ pub struct ConfigArgs {
 
 /// Merges the Compose files and prints the result as YAML.
 pub fn run(args: &ConfigArgs, output: &mut Output) -> Result<(), CliError> {
-    let (compose, _) = files::read(&args.compose_file, !args.skip_interpolation)?;
-    compose.warnings.iter().for_each(|note| output.note(note));
+    let (compose, _) = args.files.read(!args.skip_interpolation, output)?;
     Ok(output.raw(&compose.to_yaml())?)
 }

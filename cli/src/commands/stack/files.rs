@@ -2,11 +2,14 @@
 
 use std::fs::File;
 use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use mesh_compose::{Compose, ComposeError, LoadContext};
+use clap::Args;
+use mesh_compose::{Compose, ComposeError, FileInfo, LoadContext, SourceFile};
 
 use crate::error::CliError;
+use crate::output::Output;
 
 /// Maximum size of a Compose file or a file that it references, in bytes. The limit guards against endless files such
 /// as `/dev/zero`.
@@ -18,26 +21,58 @@ impl From<ComposeError> for CliError {
     }
 }
 
-/// Reads and merges Compose files, where `-` is standard input. Relative paths in all files are resolved against the
-/// directory of the first file, or against the current directory if the first file is `-`.
-pub fn read(paths: &[String], interpolate: bool) -> Result<(Compose, LoadContext), CliError> {
-    let texts = paths.iter().map(|path| {
-        let bytes = if path == "-" { read_limited(io::stdin()) } else { read_file(Path::new(path)) };
-        let text = bytes.and_then(|bytes| String::from_utf8(bytes).map_err(io::Error::other));
-        text.map_err(|source| CliError::File { path: path.clone(), source })
-    });
-    let texts: Vec<String> = texts.collect::<Result<_, _>>()?;
-    let first = paths.first().filter(|path| *path != "-").map(PathBuf::from);
-    let base_dir = first.and_then(|path| path.parent().map(Path::to_owned)).unwrap_or_default();
-    let load_context = LoadContext {
-        variables: std::env::vars_os()
-            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-            .collect(),
-        base_dir: std::env::current_dir()?.join(base_dir),
-        read: read_file,
-    };
-    let compose = Compose::read(&texts, &load_context, interpolate)?;
-    Ok((compose, load_context))
+/// The flags that select Compose files and their variables.
+#[derive(Debug, Args)]
+pub struct FileFlags {
+    /// Path to a Compose file, or '-' to read from STDIN. If repeated, later files override earlier ones
+    #[arg(short = 'c', long, value_name = "FILE", value_delimiter = ',', required = true)]
+    compose_file: Vec<String>,
+    /// Read variables from this file instead of the .env file next to the Compose file
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<PathBuf>,
+    /// Include the services of this profile [default: $COMPOSE_PROFILES]
+    #[arg(long, value_name = "NAME")]
+    profile: Vec<String>,
+}
+
+impl FileFlags {
+    /// Reads and merges the Compose files, and prints their warnings. Relative paths in all files are resolved against
+    /// the directory of the first file, or against the current directory if the first file is `-`.
+    pub fn read(&self, interpolate: bool, output: &mut Output) -> Result<(Compose, LoadContext), CliError> {
+        let files = self.compose_file.iter().map(|path| {
+            let bytes = if path == "-" { read_limited(io::stdin()) } else { read_file(Path::new(path)) };
+            let text = bytes.and_then(|bytes| String::from_utf8(bytes).map_err(io::Error::other));
+            let text = text.map_err(|source| CliError::File { path: path.clone(), source })?;
+            Ok(SourceFile { name: if path == "-" { "<stdin>" } else { path }.to_owned(), text })
+        });
+        let files = files.collect::<Result<Vec<_>, CliError>>()?;
+        let first = self.compose_file.first().filter(|path| *path != "-").map(PathBuf::from);
+        let base_dir = first.and_then(|path| path.parent().map(Path::to_owned)).unwrap_or_default();
+        let mut context = LoadContext {
+            variables: std::env::vars_os()
+                .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+                .collect(),
+            base_dir: std::env::current_dir()?.join(base_dir),
+            read: read_file,
+            stat,
+            profiles: self.profile.clone(),
+        };
+        context.add_env_files(&self.env_file)?;
+        let compose = Compose::read(&files, &context, interpolate)?;
+        warn(&compose.warnings, output);
+        Ok((compose, context))
+    }
+}
+
+pub fn warn(warnings: &[ComposeError], output: &mut Output) {
+    for warning in warnings {
+        output.note(&format!("warning: {warning}"));
+    }
+}
+
+fn stat(path: &Path) -> Option<FileInfo> {
+    let file = std::fs::metadata(path).ok().filter(std::fs::Metadata::is_file)?;
+    Some(FileInfo { size: file.len(), mode: file.mode(), uid: file.uid(), gid: file.gid() })
 }
 
 fn read_file(path: &Path) -> io::Result<Vec<u8>> {

@@ -2,8 +2,10 @@
 
 mod config;
 mod deploy;
+mod diff;
 mod files;
 mod ls;
+mod plan;
 mod ps;
 mod rm;
 mod services;
@@ -24,6 +26,8 @@ pub enum Verb {
     /// Deploy a new stack or update an existing stack
     #[command(alias = "up")]
     Deploy(deploy::DeployArgs),
+    /// Show what a deployment would change
+    Diff(diff::DiffArgs),
     /// List stacks
     #[command(alias = "list")]
     Ls(ls::LsArgs),
@@ -41,6 +45,7 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
     match verb {
         Verb::Config(args) => config::run(&args, output),
         Verb::Deploy(args) => deploy::run(&args, client, output).await,
+        Verb::Diff(args) => diff::run(&args, client, output).await,
         Verb::Ls(args) => ls::run(args, client, output).await,
         Verb::Ps(args) => ps::run(&args, client, output).await,
         Verb::Rm(args) => rm::run(&args, client, output).await,

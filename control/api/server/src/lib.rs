@@ -57,6 +57,7 @@ mod secrets_and_configs;
 mod service_cache;
 mod services;
 pub mod socket;
+mod stack_plan;
 pub mod standalone;
 mod state;
 mod streams;

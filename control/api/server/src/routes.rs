@@ -20,8 +20,8 @@ use crate::route::TaskOperation::{AnyState, Exec, Inspect, Remove, Running, Stop
 use crate::standalone::{attach, handlers as standalone};
 use crate::{
     backup, containers, diagnostics, disk_usage, events, flows, images, mesh, metrics, networks, nodes,
-    prune, registries, secrets_and_configs, services, swarm, system, tasks, unsupported, upgrade, volumes,
-    watch,
+    prune, registries, secrets_and_configs, services, stack_plan, swarm, system, tasks, unsupported, upgrade,
+    volumes, watch,
 };
 
 const GET: Method = Method::GET;
@@ -176,6 +176,7 @@ static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(GET, "/mesh/v1/volume-moves/{id}", volumes::cluster::move_status, Leader),
     Route::new(GET, "/mesh/v1/volumes/{name}/archive", volumes::cluster::backup, Leader),
     Route::new(PUT, "/mesh/v1/volumes/{name}/archive", volumes::cluster::restore, Leader).streams_body(),
+    Route::new(POST, "/mesh/v1/stacks/plan", stack_plan::plan, Leader),
     Route::new(GET, "/mesh/v1/watch", watch::watch, Leader).endless(Always),
     Route::new(POST, "/mesh/v1/services/{id}/rebalance", services::rebalance, Leader),
 ]);

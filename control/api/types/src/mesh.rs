@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::blank;
-use crate::engine::network::Network;
+use crate::engine::content::ContentSpec;
+use crate::engine::network::{Network, NetworkCreate};
 use crate::engine::node::Node;
-use crate::engine::service::Service;
+use crate::engine::service::{Service, ServiceSpec};
 use crate::engine::task::Task;
 
 /// Cluster label that selects whether replies from published ports return through the node that received the request,
@@ -447,6 +448,74 @@ pub struct DroppedManager {
     /// The manager's address as `address:port`.
     #[serde(skip_serializing_if = "blank")]
     pub addr: String,
+}
+
+/// The objects of a stack, for `POST /mesh/v1/stacks/plan`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct StackRequest {
+    /// The networks to create, each as for `POST /networks/create`.
+    pub networks: Vec<NetworkCreate>,
+    /// Names or IDs of the services to remove.
+    pub removed_services: Vec<String>,
+    /// The secrets with their data. If a secret exists with different data, a new version is planned.
+    pub secrets: Vec<ContentSpec>,
+    /// The configs with their data. If a config exists with different data, a new version is planned.
+    pub configs: Vec<ContentSpec>,
+    /// The services to create or update. They refer to secrets and configs by name only.
+    pub services: Vec<ServiceSpec>,
+}
+
+/// The result of checking a stack. Each list has the same order as in the request.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct StackPlan {
+    /// The first object that the cluster would reject. If this is set, the lists are incomplete.
+    #[serde(skip_serializing_if = "blank")]
+    pub problem: Option<StackProblem>,
+    /// The version of each secret that the services would use.
+    pub secrets: Vec<PlannedContent>,
+    /// The version of each config that the services would use.
+    pub configs: Vec<PlannedContent>,
+    /// The state of each service before and after the deployment.
+    pub services: Vec<PlannedService>,
+}
+
+/// An object of a stack that the cluster would reject.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct StackProblem {
+    /// The object type: `network`, `secret`, `config` or `service`.
+    pub kind: String,
+    /// The object's name.
+    pub name: String,
+    /// The error that the request for the object would return.
+    pub message: String,
+}
+
+/// The version of a secret or config that has the requested data.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PlannedContent {
+    /// The name in the request, such as `key`.
+    pub name: String,
+    /// The name of the version, such as `key` or `key.v2`.
+    pub version: String,
+    /// Whether the version has to be created.
+    pub is_new: bool,
+}
+
+/// A service before and after a deployment. Both specs refer to networks, secrets and configs by name.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PlannedService {
+    /// The spec that the cluster would store.
+    pub spec: ServiceSpec,
+    /// The current spec, if the service exists.
+    #[serde(skip_serializing_if = "blank")]
+    pub current: Option<ServiceSpec>,
+    /// Whether the service is a job that has failed, and the new spec alone would not run it again.
+    pub is_failed_job: bool,
 }
 
 /// One line of the response to `GET /mesh/v1/watch`. The field `Type` is `Put`, `Delete` or `Synced`.

@@ -27,14 +27,14 @@ impl Store {
     pub fn obstacle<'a>(&'a self, service: &'a Service) -> Option<Obstacle<'a>> {
         if let Some(dependency) = awaited(self, service) {
             let found = self.service_by_name(dependency.service.as_str());
-            let has_failed = found.is_none_or(|found| is_paused(found) || failed_task(self, found).is_some());
+            let has_failed = found.is_none_or(|found| is_paused(found) || self.failed_task(found).is_some());
             return Some(if has_failed {
                 Obstacle::DependencyFailed(dependency)
             } else {
                 Obstacle::Waiting(dependency)
             });
         }
-        if let Some(task) = failed_task(self, service) {
+        if let Some(task) = self.failed_task(service) {
             return Some(Obstacle::TaskFailed(task));
         }
         let has_no_node = service.spec.mode.is_global()
@@ -42,19 +42,19 @@ impl Store {
             && !self.nodes().any(|node| Slot::on_node(service.id, node.id).may_get_task(self, service));
         has_no_node.then_some(Obstacle::NoEligibleNode)
     }
-}
 
-/// Returns a failed task that will not be replaced. Returns `None` during an update, because the update's failure
-/// action decides what happens next.
-fn failed_task<'a>(store: &'a Store, service: &'a Service) -> Option<&'a Task> {
-    let is_final = |task: &&Task| {
-        let slot = Slot::of(task);
-        matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
-            && !allows_at(store, service, slot, task, task.meta.updated_at)
-            && slot.may_get_task(store, service)
-            && slot.tasks(store).iter().all(|other| other.id == task.id || is_superseded(other, task))
-    };
-    if is_updating(service) { None } else { current_tasks(store, service).find(is_final) }
+    /// Returns a failed task of `service` that will not be replaced. Returns `None` during an update, because the update's failure
+    /// action decides what happens next.
+    pub fn failed_task<'a>(&'a self, service: &'a Service) -> Option<&'a Task> {
+        let is_final = |task: &&Task| {
+            let slot = Slot::of(task);
+            matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
+                && !allows_at(self, service, slot, task, task.meta.updated_at)
+                && slot.may_get_task(self, service)
+                && slot.tasks(self).iter().all(|other| other.id == task.id || is_superseded(other, task))
+        };
+        if is_updating(service) { None } else { current_tasks(self, service).find(is_final) }
+    }
 }
 
 fn is_superseded(task: &Task, by: &Task) -> bool {

@@ -1,0 +1,69 @@
+//! Rewrites the keys that are meant for `docker compose` into the keys that describe a Swarm stack.
+
+mod dependencies;
+mod mounts;
+mod networks;
+
+pub use self::dependencies::start_order;
+pub use self::mounts::SHIP_KEY;
+use crate::model::{Project, Service};
+use crate::{ComposeError, LoadContext};
+
+/// The length of a CPU scheduling period if `cpu_period` is not set, in microseconds.
+const DEFAULT_CPU_PERIOD: u32 = 100_000;
+
+/// Rewrites `project`, and adds a warning for each setting that has no effect. Fails if settings conflict or cannot
+/// work in a cluster.
+pub fn adapt(
+    project: &mut Project,
+    context: &LoadContext,
+    warnings: &mut Vec<ComposeError>,
+) -> Result<(), ComposeError> {
+    dependencies::adapt(project, warnings)?;
+    networks::adapt(project, warnings)?;
+    mounts::adapt(project, context, warnings)?;
+    for (name, service) in &mut project.services {
+        resources(service).map_err(|error| error.under(&format!("services.{name}")))?;
+    }
+    Ok(())
+}
+
+/// Moves `scale` and the resource keys of version 2 files into `deploy`. Fails if `deploy` has a different value.
+fn resources(service: &mut Service) -> Result<(), ComposeError> {
+    fn set<T: Default + PartialEq>(key: &str, target: &mut T, value: T) -> Result<(), ComposeError> {
+        if value != T::default() {
+            if *target != T::default() && *target != value {
+                return Err(ComposeError::new(
+                    key,
+                    "conflicts with the value under `deploy`; set only one of them",
+                ));
+            }
+            *target = value;
+        }
+        Ok(())
+    }
+    if service.cpus.is_empty() && service.cpu_quota != 0 {
+        let period = service.cpu_period.unwrap_or(DEFAULT_CPU_PERIOD);
+        service.cpus = format!("{:.6}", f64::from(service.cpu_quota) / f64::from(period));
+    }
+    set("scale", &mut service.deploy.replicas, service.scale)?;
+    let resources = &mut service.deploy.resources;
+    if !service.cpus.is_empty() || service.mem_limit != 0 || service.pids_limit > 0 {
+        let limits = resources.limits.get_or_insert_default();
+        set("cpus", &mut limits.cpus, service.cpus.clone())?;
+        set("mem_limit", &mut limits.memory, service.mem_limit)?;
+        set("pids_limit", &mut limits.pids, service.pids_limit.max(0))?;
+    }
+    if service.mem_reservation != 0 {
+        set(
+            "mem_reservation",
+            &mut resources.reservations.get_or_insert_default().memory,
+            service.mem_reservation,
+        )?;
+    }
+    Ok(())
+}
+
+fn ignored(key: String, reason: &str) -> ComposeError {
+    ComposeError::new(key, format!("ignored: {reason}"))
+}

@@ -1,0 +1,89 @@
+//! Turns `tmpfs` entries into mounts, and ships small files from the client as configs or secrets.
+
+use std::path::Path;
+
+use super::ignored;
+use crate::model::{Content, FileReference, Mount, Project, TmpfsOptions};
+use crate::notation::units;
+use crate::{ComposeError, LoadContext};
+
+/// The key that marks a bind mount with a relative source. Such a path is on the client rather than on the nodes.
+pub const SHIP_KEY: &str = "x-mesh-client-path";
+
+/// Maximum size of a shipped file in bytes, which is the limit for a secret.
+const SHIP_MAX: u64 = (500 << 10) - 1;
+
+pub fn adapt(
+    project: &mut Project,
+    context: &LoadContext,
+    warnings: &mut Vec<ComposeError>,
+) -> Result<(), ComposeError> {
+    for (name, service) in &mut project.services {
+        for (at, mount) in std::mem::take(&mut service.volumes).into_iter().enumerate() {
+            let key = format!("services.{name}.volumes.{at}");
+            let file =
+                (context.stat)(Path::new(&mount.source)).filter(|_| mount.is_client_path && mount.read_only);
+            let Some(file) = file.filter(|file| (1..=SHIP_MAX).contains(&file.size)) else {
+                if mount.is_client_path {
+                    let message = format!(
+                        "{} must exist on every node that can run the service; only read-only files of up to 500 KiB \
+                         are copied to the nodes; consider a named volume",
+                        mount.source
+                    );
+                    warnings.push(ComposeError::new(key, message));
+                }
+                service.volumes.push(mount);
+                continue;
+            };
+            let source = content_name(name, &mount.target);
+            let reference =
+                FileReference { source: source.clone(), target: mount.target, ..FileReference::default() };
+            // Anyone who can read configs could read a private key, so a file that is private on the client stays so.
+            let contents = if file.mode & 0o004 == 0 {
+                let (uid, gid, mode) = (file.uid.to_string(), file.gid.to_string(), Some(file.mode & 0o550));
+                service.secrets.push(FileReference { uid, gid, mode, ..reference });
+                &mut project.secrets
+            } else {
+                let mode = Some(if file.mode & 0o111 == 0 { 0o444 } else { 0o555 });
+                service.configs.push(FileReference { mode, ..reference });
+                &mut project.configs
+            };
+            contents.insert(source, Content { file: mount.source, ..Content::default() });
+        }
+        for (at, entry) in service.tmpfs.iter().enumerate() {
+            service.volumes.push(tmpfs(&format!("services.{name}.tmpfs.{at}"), entry, warnings)?);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the name of the config or secret for a file of `service`: the start of the file's name, and a hash that
+/// distinguishes the files. The name is short, because a full name with the stack and a version has at most 64 bytes.
+fn content_name(service: &str, target: &str) -> String {
+    // This is the 32-bit FNV-1a hash. Changing it would restart the services of existing stacks.
+    let bytes = service.bytes().chain([0]).chain(target.bytes());
+    let hash = bytes.fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+    let letters = target.rsplit('/').next().unwrap_or_default().chars();
+    let stem: String = letters.map(|it| if it.is_ascii_alphanumeric() { it } else { '-' }).take(16).collect();
+    format!("{stem}-{hash:08x}")
+}
+
+/// Parses an entry of the form `TARGET[:OPTIONS]`.
+fn tmpfs(key: &str, entry: &str, warnings: &mut Vec<ComposeError>) -> Result<Mount, ComposeError> {
+    let (target, list) = entry.split_once(':').unwrap_or((entry, ""));
+    let mut mount = Mount { kind: "tmpfs".to_owned(), target: target.to_owned(), ..Mount::default() };
+    let mut options = TmpfsOptions::default();
+    for option in list.split(',') {
+        let invalid =
+            |_| ComposeError::new(key, format!("invalid option {option:?}; use size=64m or mode=1777"));
+        match option.split_once('=').unwrap_or((option, "")) {
+            ("size", size) => options.size = units::memory(size).map_err(drop).map_err(invalid)?,
+            ("mode", mode) => options.mode = u32::from_str_radix(mode, 8).map_err(drop).map_err(invalid)?,
+            ("ro", _) => mount.read_only = true,
+            ("" | "rw" | "noexec" | "nosuid" | "nodev", _) => {}
+            _ => warnings
+                .push(ignored(key.to_owned(), &format!("option {option:?}; only size, mode and ro apply"))),
+        }
+    }
+    Ok(Mount { tmpfs: Some(options), ..mount })
+}

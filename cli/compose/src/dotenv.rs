@@ -1,0 +1,97 @@
+//! Parses environment files in the syntax of the Compose Specification.
+//!
+//! Single quotes keep a value literally. Double quotes allow escape sequences. Variables are substituted unless a value
+//! is in single quotes. A quoted value can span lines.
+
+use crate::variables::{Variables, substitute};
+
+/// Parses an environment file. `environment` supplies the values of variables that the file refers to, and takes
+/// precedence over the file's earlier lines.
+///
+/// Fails with a message that gives the line number. The message omits the line, which may contain a secret.
+pub fn parse(text: &str, environment: &Variables) -> Result<Variables, String> {
+    let (mut parsed, mut scope) = (Variables::new(), environment.clone());
+    let mut lines = text.strip_prefix('\u{feff}').unwrap_or(text).lines().zip(1..);
+    while let Some((line, number)) = lines.next() {
+        let invalid = |reason: &str| format!("line {number}: {reason}");
+        let line = line.trim_start();
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let line = line.strip_prefix("export ").unwrap_or(line);
+        let (name, value) =
+            line.split_once(['=', ':']).map_or((line, None), |(name, value)| (name, Some(value)));
+        let name = name.trim();
+        if name.is_empty() || name.contains(char::is_whitespace) {
+            return Err(invalid("expected KEY=value"));
+        }
+        let Some(value) = value else {
+            parsed.extend(environment.get(name).map(|value| (name.to_owned(), value.clone())));
+            continue;
+        };
+        let template = match value.trim_start().split_at_checked(1) {
+            Some((quote @ ("'" | "\""), first)) => {
+                let rest = lines.by_ref().flat_map(|(line, _)| ['\n'].into_iter().chain(line.chars()));
+                unquote(quote == "'", first.chars().chain(rest))
+                    .ok_or_else(|| invalid("unterminated quote"))?
+            }
+            _ => value.split(" #").next().unwrap_or_default().trim().to_owned(),
+        };
+        let value =
+            substitute(&template, &scope, &mut Vec::new()).map_err(|error| invalid(&error.to_string()))?;
+        if !environment.contains_key(name) {
+            scope.insert(name.to_owned(), value.clone());
+        }
+        parsed.insert(name.to_owned(), value);
+    }
+    Ok(parsed)
+}
+
+/// Reads a value up to its closing quote, and doubles its literal dollar signs. Returns `None` if the quote is missing.
+fn unquote(is_single: bool, letters: impl Iterator<Item = char>) -> Option<String> {
+    let quote = if is_single { '\'' } else { '"' };
+    let (mut value, mut letters) = (String::new(), letters.peekable());
+    loop {
+        match letters.next()? {
+            letter if letter == quote => return Some(value),
+            '$' if is_single => value.push_str("$$"),
+            '\\' if is_single => value.push(letters.next_if_eq(&quote).unwrap_or('\\')),
+            '\\' => match letters.next()? {
+                'n' => value.push('\n'),
+                'r' => value.push('\r'),
+                't' => value.push('\t'),
+                '$' => value.push_str("$$"),
+                letter @ ('"' | '\\') => value.push(letter),
+                letter => value.extend(['\\', letter]),
+            },
+            letter => value.push(letter),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The examples come from the section "Env_file format" of the Compose Specification.
+    #[test]
+    fn env_file_values_follow_compose_specification() {
+        let environment = Variables::from([("OTHER".to_owned(), "o".to_owned())]);
+        for (text, expected) in [
+            ("VAR=VAL # comment", "VAL"),
+            ("VAR=VAL# not a comment", "VAL# not a comment"),
+            ("VAR=\"VAL # not a comment\"", "VAL # not a comment"),
+            ("export VAR = \"VAL\" # comment", "VAL"),
+            ("VAR: VAL", "VAL"),
+            ("VAR='$OTHER'", "$OTHER"),
+            (r"VAR='Let\'s go!'", "Let's go!"),
+            (r#"VAR="{\"hello\": \"json\"}""#, r#"{"hello": "json"}"#),
+            (r#"VAR="some\tvalue""#, "some\tvalue"),
+            (r"VAR='some\tvalue'", r"some\tvalue"),
+            ("A='x\ny'\nOTHER=ignored\nVAR=${A}${OTHER}", "x\nyo"),
+        ] {
+            assert_eq!(parse(text, &environment).unwrap()["VAR"], expected, "{text}");
+        }
+        assert_eq!(parse("\nA=\"secret", &environment), Err("line 2: unterminated quote".to_owned()));
+    }
+}

@@ -1,0 +1,204 @@
+//! Reads a set of Compose files, and the other files that their `extends` and `include` keys refer to.
+
+use std::path::{Path, PathBuf};
+
+use serde_json::{Map, Value};
+
+use crate::error::Locations;
+use crate::keys::{FILE_KEYS, Shape};
+use crate::reader::Reader;
+use crate::{ComposeError, LoadContext, SourceFile, merge, resolve, yaml};
+
+type Fields = Map<String, Value>;
+
+/// The version that `stack config` prints for a file without one, as the Docker CLI does.
+const DEFAULT_VERSION: &str = "3.13";
+
+/// Maximum length of a chain of `extends` or `include` keys. A longer chain is reported as a cycle.
+const MAX_DEPTH: usize = 16;
+
+/// Maximum number of files to read, counting each `extends` and `include` separately.
+const MAX_FILES: usize = 1000;
+
+/// The state that is shared while the files of one project are read.
+#[derive(Default)]
+pub struct Loader {
+    /// Whether to substitute variables.
+    pub interpolate: bool,
+    pub locations: Locations,
+    pub warnings: Vec<ComposeError>,
+}
+
+impl Loader {
+    /// Reads and merges `files`. `depth` is the number of `include` keys that led to them.
+    pub fn project(
+        &mut self,
+        files: &[SourceFile],
+        context: &LoadContext,
+        depth: usize,
+    ) -> Result<Fields, ComposeError> {
+        let mut merged: Option<Fields> = None;
+        for source in files {
+            let (mut file, replaced) = self.file(source, context)?;
+            let names = file["services"].as_object().into_iter().flat_map(Map::keys);
+            let services =
+                names.map(|name| Ok((name.clone(), self.service(&file, name, context, 0)?.into())));
+            let services = services.collect::<Result<Fields, ComposeError>>()?;
+            file.insert("services".to_owned(), services.into());
+            self.include(&mut file, context, depth)?;
+            match &mut merged {
+                None => merged = Some(file),
+                Some(merged) => {
+                    replaced.iter().for_each(|path| remove(merged, path));
+                    merge::merge(merged, file);
+                }
+            }
+        }
+        Ok(merged.unwrap_or_default())
+    }
+
+    /// Reads one file. Returns it with the paths of the keys that replace those of earlier files.
+    fn file(
+        &mut self,
+        source: &SourceFile,
+        context: &LoadContext,
+    ) -> Result<(Fields, Vec<Vec<String>>), ComposeError> {
+        let at_line = |line, message: String| ComposeError {
+            location: Some((source.name.clone(), line)),
+            ..ComposeError::new("", message)
+        };
+        let document = yaml::parse(&source.text).map_err(|error| at_line(error.line, error.reason))?;
+        if !document.value.is_object() {
+            return Err(at_line(1, "top-level object must be a mapping".to_owned()));
+        }
+        let own = Locations(vec![(source.name.clone(), document.lines)]);
+        let mut reader =
+            Reader { variables: self.interpolate.then_some(&context.variables), warnings: Vec::new() };
+        let read = reader.read(&Shape::Mapping(&FILE_KEYS), &document.value, "").and_then(|read| {
+            let Value::Object(mut file) = read else { return Ok(Map::new()) };
+            resolve::resolve(&mut file, context, &mut reader.warnings)?;
+            Ok(file)
+        });
+        let mut file = read.map_err(|error| own.locate(error))?;
+        self.warnings.extend(reader.warnings.into_iter().map(|warning| own.locate(warning)));
+        self.locations.0.extend(own.0);
+        if file.get("version").is_none_or(|version| version == "3") {
+            file.insert("version".to_owned(), DEFAULT_VERSION.into());
+        }
+        file.entry("services").or_insert_with(|| Map::new().into());
+        let services = file["services"].as_object_mut().into_iter().flatten();
+        for (name, service) in services.filter(|(_, service)| service.get("extends").is_some()) {
+            let own = document
+                .replaced
+                .iter()
+                .filter_map(|path| path.strip_prefix(&["services".to_owned(), name.clone()]));
+            service["extends"]["replaced"] = own.map(Value::from).collect();
+        }
+        Ok((file, document.replaced))
+    }
+
+    /// Returns the service `name` of `file`, merged into the service that it extends.
+    fn service(
+        &mut self,
+        file: &Fields,
+        name: &str,
+        context: &LoadContext,
+        depth: usize,
+    ) -> Result<Fields, ComposeError> {
+        let mut service = file["services"][name].as_object().cloned().unwrap_or_default();
+        let Some(extends) = service.remove("extends") else { return Ok(service) };
+        let key = format!("services.{name}.extends");
+        let other = match extends["file"].as_str().map(|path| context.path(path)) {
+            Some(path) => {
+                let context = LoadContext { base_dir: parent(&path), ..context.clone() };
+                let source = self.source(&path, &context, &key)?;
+                // Errors in the extended service belong to the file that extends it, so that file must win the lookup.
+                let (file, _) = self.file(&source, &context)?;
+                self.locations.0.rotate_right(1);
+                Some((file, context))
+            }
+            None => None,
+        };
+        let (file, context) = other.as_ref().map_or((file, context), |(file, context)| (file, context));
+        let base = extends["service"].as_str().unwrap_or_default();
+        if file["services"].get(base).is_none() {
+            return Err(ComposeError::new(key, format!("undefined service {base:?}")));
+        }
+        if depth == MAX_DEPTH {
+            return Err(ComposeError::new(key, "the services extend each other in a cycle"));
+        }
+        let mut merged = self.service(file, base, context, depth + 1)?;
+        let replaced: Vec<Vec<String>> =
+            serde_json::from_value(extends["replaced"].clone()).unwrap_or_default();
+        replaced.iter().for_each(|path| remove(&mut merged, path));
+        merge::merge_service(&mut merged, service);
+        Ok(merged)
+    }
+
+    /// Adds the services and other resources of the projects that `file` includes. Fails if a name is defined twice.
+    fn include(
+        &mut self,
+        file: &mut Fields,
+        context: &LoadContext,
+        depth: usize,
+    ) -> Result<(), ComposeError> {
+        let Some(Value::Array(entries)) = file.remove("include") else { return Ok(()) };
+        for (at, entry) in entries.iter().enumerate() {
+            let key = format!("include.{at}");
+            let paths = |value: &Value| -> Vec<PathBuf> {
+                let texts = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
+                texts.iter().filter_map(Value::as_str).map(|path| context.path(path)).collect()
+            };
+            let files = paths(entry.get("path").unwrap_or(entry));
+            let first = files.first().ok_or_else(|| ComposeError::new(&key, "path is required"))?;
+            if depth == MAX_DEPTH {
+                return Err(ComposeError::new(key, "the files include each other in a cycle"));
+            }
+            let base_dir = paths(&entry["project_directory"]).pop().unwrap_or_else(|| parent(first));
+            let mut context = LoadContext { base_dir, ..context.clone() };
+            context.add_env_files(&paths(&entry["env_file"])).map_err(|error| error.under(&key))?;
+            let sources = files.iter().map(|path| self.source(path, &context, &key));
+            let sources = sources.collect::<Result<Vec<_>, _>>()?;
+            let included = self.project(&sources, &context, depth + 1)?;
+            for (section, entries) in included.into_iter().filter(|(section, _)| !section.starts_with("x-")) {
+                let Value::Object(entries) = entries else { continue };
+                let own = file.entry(&section).or_insert_with(|| Map::new().into());
+                for (name, entry) in entries {
+                    if own.get(&name).is_some_and(|own| *own != entry) {
+                        let message =
+                            format!("{section}.{name} is defined twice; rename one of the definitions");
+                        return Err(ComposeError::new(key, message));
+                    }
+                    own[name] = entry;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the Compose file at `path`, which the key `key` refers to.
+    fn source(&self, path: &Path, context: &LoadContext, key: &str) -> Result<SourceFile, ComposeError> {
+        if self.locations.0.len() >= MAX_FILES {
+            return Err(ComposeError::new(key, format!("the project refers to more than {MAX_FILES} files")));
+        }
+        let text = context.text(path).map_err(|message| ComposeError::new(key, message))?;
+        Ok(SourceFile { name: path.display().to_string(), text })
+    }
+}
+
+fn parent(path: &Path) -> PathBuf {
+    path.parent().unwrap_or(path).to_owned()
+}
+
+/// Removes the key at `path`, if it exists.
+fn remove(fields: &mut Fields, path: &[String]) {
+    match path {
+        [] => {}
+        [last] => drop(fields.remove(last)),
+        [first, rest @ ..] => {
+            if let Some(Value::Object(inner)) = fields.get_mut(first) {
+                remove(inner, rest);
+            }
+        }
+    }
+}

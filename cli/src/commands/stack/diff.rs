@@ -1,0 +1,96 @@
+//! The `meshctl stack diff` command.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use clap::Args;
+use mesh_api::engine::service::ServiceSpec;
+use mesh_compose::{IMAGE_LABEL, ResolveImage};
+use serde_json::Value;
+
+use super::plan::{Deployment, StackFlags};
+use crate::client::Client;
+use crate::error::CliError;
+use crate::output::Output;
+
+/// Path of the environment variables in a service spec.
+const ENV: &str = "TaskTemplate.ContainerSpec.Env";
+
+/// Arguments of `meshctl stack diff`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  meshctl stack diff -c compose.yaml shop\n  meshctl stack diff -c compose.yaml --prune shop"
+)]
+pub struct DiffArgs {
+    #[command(flatten)]
+    stack: StackFlags,
+}
+
+/// Prints the objects that a deployment would create (`+`), change (`~`) or remove (`-`).
+pub async fn run(args: &DiffArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
+    let deployment = Deployment::read(&args.stack, client, output).await?;
+    // Only a deployment looks up tags, so compare the image names in the Compose files.
+    let plan = deployment.plan(|_| ResolveImage::Changed, client).await?;
+    let mut lines: Vec<_> =
+        deployment.stack.networks.iter().map(|it| format!("+ network {}", it.name)).collect();
+    for (kind, contents) in [("secret", &plan.secrets), ("config", &plan.configs)] {
+        lines.extend(contents.iter().filter(|it| it.is_new).map(|it| format!("+ {kind} {}", it.version)));
+    }
+    lines.extend(deployment.pruned.iter().map(|service| format!("- service {}", service.spec.name)));
+    for service in &plan.services {
+        let Some(current) = &service.current else {
+            lines.push(format!("+ service {}", service.spec.name));
+            continue;
+        };
+        let mut changes = changes(current, &service.spec);
+        changes.extend(service.is_failed_job.then(|| "the job has failed and runs again".to_owned()));
+        lines.extend((!changes.is_empty()).then(|| format!("~ service {}", service.spec.name)));
+        lines.extend(changes.iter().map(|change| format!("    {change}")));
+    }
+    if lines.is_empty() {
+        output.note("No changes.");
+    }
+    Ok(lines.iter().try_for_each(|line| output.line(line))?)
+}
+
+/// Describes each field that differs. Omits the values of environment variables, which often hold passwords.
+fn changes(current: &ServiceSpec, planned: &ServiceSpec) -> Vec<String> {
+    let [old, new] = [current, planned].map(|spec| {
+        let mut fields = BTreeMap::new();
+        flatten("", &serde_json::to_value(spec).unwrap_or_default(), &mut fields);
+        fields.remove(&format!("Labels.{IMAGE_LABEL}"));
+        fields
+    });
+    let paths: BTreeSet<_> =
+        old.keys().chain(new.keys()).filter(|path| old.get(*path) != new.get(*path)).collect();
+    let describe = |path: &String| match (old.get(path), new.get(path), path.starts_with(ENV)) {
+        (None, _, true) => format!("{path}: added"),
+        (_, None, true) => format!("{path}: removed"),
+        (_, _, true) => format!("{path}: changed"),
+        (old, new, false) => {
+            let [old, new] = [old, new].map(|value| value.map_or("(unset)", String::as_str));
+            format!("{path}: {old} -> {new}")
+        }
+    };
+    paths.into_iter().map(describe).collect()
+}
+
+/// Adds the values in `value` to `fields`, by dotted path. A list of strings counts as one value.
+fn flatten(path: &str, value: &Value, fields: &mut BTreeMap<String, String>) {
+    let child = |name: &str| if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
+    match value {
+        Value::Object(entries) => {
+            entries.iter().for_each(|(name, value)| flatten(&child(name), value, fields))
+        }
+        Value::Array(items) if path == ENV => {
+            let variables = items.iter().filter_map(Value::as_str);
+            fields.extend(
+                variables.map(|text| (child(text.split('=').next().unwrap_or(text)), text.to_owned())),
+            );
+        }
+        Value::Array(items) if items.iter().all(Value::is_object) => {
+            items.iter().enumerate().for_each(|(at, item)| flatten(&child(&at.to_string()), item, fields));
+        }
+        Value::Null => {}
+        value => drop(fields.insert(path.to_owned(), value.to_string())),
+    }
+}
