@@ -19,6 +19,9 @@ use crate::volume::{LOCAL, VolumeSpec};
 /// Standard paths of the Docker socket. A bind mount of either path gets the node's own API socket instead.
 const DOCKER_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 
+/// The directory in which a Docker Engine stores its volumes. Tools such as Portainer's agent mount it.
+const DOCKER_VOLUMES: &str = "/var/lib/docker/volumes";
+
 /// Maximum number of `VOLUME` entries in an image. Each costs the node a directory and a mount.
 const IMAGE_VOLUMES_MAX: usize = 256;
 
@@ -141,7 +144,9 @@ pub fn resolve(
         }
         let source = source(mount, volumes, &own.join(found.len().to_string()), api_socket)?;
         let propagation = match &mount.source {
-            MountSource::Bind { path, propagation } => check_propagation(path, *propagation)?,
+            MountSource::Bind { path, propagation } => {
+                check_propagation(&bind_source(path, volumes), *propagation)?
+            }
             _ => Propagation::RPrivate,
         };
         found.push(TaskMount { target, read_only: mount.read_only, source, propagation });
@@ -170,7 +175,7 @@ pub fn resolve(
 
 /// Checks that the host mount containing `path` supports the bind propagation type `propagation`. Returns `propagation`
 /// unchanged. Shared propagation needs a shared mount. Slave propagation needs a shared or slave mount.
-fn check_propagation(path: &str, propagation: Propagation) -> Result<Propagation, RuntimeError> {
+fn check_propagation(path: &Path, propagation: Propagation) -> Result<Propagation, RuntimeError> {
     let needed: &[&str] = match propagation {
         Propagation::RPrivate | Propagation::Private => return Ok(propagation),
         Propagation::RSlave | Propagation::Slave => &[" shared:", " master:"],
@@ -184,7 +189,8 @@ fn check_propagation(path: &str, propagation: Propagation) -> Result<Propagation
     if needed.iter().any(|tag| line.is_some_and(|line| line.contains(tag))) {
         return Ok(propagation);
     }
-    let reason = format!("{path} is not on a shared mount; run `mount --make-shared` on its mount point");
+    let reason =
+        format!("{} is not on a shared mount; run `mount --make-shared` on its mount point", path.display());
     Err(invalid("bind propagation", reason))
 }
 
@@ -233,10 +239,11 @@ fn source(
                     format!("invalid mount path: '{path}' mount path must be absolute"),
                 ));
             }
-            if !Path::new(path).exists() {
+            let found = bind_source(path, volumes);
+            if !found.exists() {
                 return Err(invalid(field, format!("bind source path does not exist: {path}")));
             }
-            TaskSource::Path(path.into())
+            TaskSource::Path(found)
         }
         MountSource::Tmpfs { size_bytes, mode } => TaskSource::Tmpfs { size_bytes: *size_bytes, mode: *mode },
         MountSource::Volume { name: None, driver, driver_options, no_copy, subpath, .. } => {
@@ -259,6 +266,16 @@ fn source(
             TaskSource::Volume(TaskVolume { fill: !no_copy, subpath: subpath.clone(), ..volume })
         }
     })
+}
+
+/// Returns the host path that a bind mount of `path` exposes. A missing path in Docker's volume directory stands for
+/// the same path in this runtime's volume directory, which has the same layout.
+fn bind_source(path: &str, volumes: &VolumeStore) -> PathBuf {
+    let path = Path::new(path);
+    match path.strip_prefix(DOCKER_VOLUMES) {
+        Ok(rest) if !path.exists() => volumes.dir().join(rest),
+        _ => path.to_owned(),
+    }
 }
 
 /// Fails for any volume driver other than `local`. Other drivers need a Docker Engine.

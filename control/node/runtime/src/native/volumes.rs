@@ -62,6 +62,11 @@ impl VolumeStore {
         }
     }
 
+    /// Returns the directory that contains each named volume as `NAME/_data`.
+    pub(super) fn dir(&self) -> &Path {
+        &self.volumes
+    }
+
     /// Acquires the exclusive lock on all volumes. Blocking.
     pub fn lock(&self) -> Result<VolumesLock, RuntimeError> {
         lock(&self.volumes).map(VolumesLock)

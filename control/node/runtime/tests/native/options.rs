@@ -135,6 +135,22 @@ fn files_containing(dir: &std::path::Path, text: &str) -> Vec<PathBuf> {
 }
 
 #[test]
+fn docker_volume_path_leads_to_native_volume() {
+    on_node(async |node| {
+        let runtime = node.open().await;
+        let mut owner = launch(141);
+        owner.options.mounts = vec![mount("/data", volume(Some("mesh-test-browsed")))];
+        fs::write(inside(running(node, &runtime, &owner).await, "/data/file"), "text").expect("write");
+        let path = "/var/lib/docker/volumes/mesh-test-browsed".to_owned();
+        let mut browser = launch(142);
+        browser.options.mounts =
+            vec![mount("/volume", MountSource::Bind { path, propagation: Propagation::RPrivate })];
+        let pid = running(node, &runtime, &browser).await;
+        assert_eq!(fs::read_to_string(inside(pid, "/volume/_data/file")).expect("read"), "text");
+    });
+}
+
+#[test]
 fn mounts_are_applied_and_volumes_outlive_tasks() {
     on_node(async |node| {
         let runtime = node.open().await;
