@@ -149,6 +149,7 @@ impl Cluster {
             lab.fault(&["start", &name]);
             lab.wait_state(node, "active");
             let version = lab.api(node, "/version")["Version"].clone();
+            let version = version.as_str().unwrap().rsplit("+mesh.").next().unwrap();
             lab.wait("the managers to show the node's version", || {
                 let shown = lab.cluster(&format!("/nodes/{name}"));
                 (shown["Description"]["Engine"]["EngineVersion"] == version && managers_ready(lab, MANAGERS))

@@ -76,6 +76,8 @@ pub fn new_network(store: &Store, now: Timestamp, rng: &mut Rng, number: u64) ->
         attachable: false,
         ingress: false,
         mtu: None,
+        ip_range: None,
+        other_options: mesh_core::spec::Labels::new(),
     };
     let (id, transaction) = create_network(store, spec, now, rng)?;
     Ok((Op::MakeNetwork(id, name), None, transaction))
@@ -115,6 +117,8 @@ pub fn new_service(store: &Store, now: Timestamp, rng: &mut Rng, number: u64) ->
         update: UpdateConfig::default(),
         rollback: UpdateConfig::default(),
         registry_login: mesh_core::secret::SecretString::default(),
+        legacy_networks: false,
+        network_options: [].into(),
     };
     let (id, transaction) = create_service(store, spec, now, rng)?;
     Ok((Op::MakeService(id, name), None, transaction))

@@ -96,11 +96,24 @@ impl FromStr for Constraint {
 impl FromStr for SpreadPreference {
     type Err = PlacementError;
 
-    /// Parses `spread=KEY`, or just `KEY` as the API sends it.
+    /// Parses `spread=KEY`, or just `KEY` as the API sends it. A key that starts with neither `node.` nor `engine.`
+    /// refers to a node label. Swarm accepts and ignores such a key.
     fn from_str(text: &str) -> Result<Self, PlacementError> {
         let key = text.strip_prefix("spread=").unwrap_or(text);
+        let lower = key.trim().to_ascii_lowercase();
+        let is_bare_label = !lower.starts_with("node.") && !lower.starts_with("engine.");
+        let key = if is_bare_label { format!("node.labels.{key}") } else { key.to_owned() };
         let descriptor = key.parse().map_err(|_| PlacementError::Preference { text: truncate(text) })?;
-        Ok(Self { descriptor })
+        Ok(Self { descriptor, is_bare_label })
+    }
+}
+
+impl std::fmt::Display for SpreadPreference {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.descriptor {
+            ConstraintKey::NodeLabel(key) if self.is_bare_label => f.write_str(key),
+            descriptor => write!(f, "{descriptor}"),
+        }
     }
 }
 
@@ -267,14 +280,19 @@ mod tests {
 
     #[test]
     fn spread_preference_must_refer_to_a_node_attribute() {
-        let zone = SpreadPreference { descriptor: ConstraintKey::NodeLabel("zone".to_owned()) };
+        let zone = SpreadPreference {
+            descriptor: ConstraintKey::NodeLabel("zone".to_owned()),
+            is_bare_label: false,
+        };
         assert_eq!("spread=node.labels.zone".parse(), Ok(zone.clone()));
-        assert_eq!("node.labels.zone".parse(), Ok(zone));
+        assert_eq!("node.labels.zone".parse(), Ok(zone.clone()));
+        let bare: SpreadPreference = "spread=zone".parse().unwrap();
+        assert_eq!((&bare.descriptor, bare.to_string().as_str()), (&zone.descriptor, "zone"));
         // The parser accepts `spread=node.id`. The preference is redundant, because the scheduler spreads tasks across
         // nodes by default.
-        let node = SpreadPreference { descriptor: ConstraintKey::NodeId };
+        let node = SpreadPreference { descriptor: ConstraintKey::NodeId, is_bare_label: false };
         assert_eq!("spread=node.id".parse(), Ok(node));
-        for text in ["spread=zone", "binpack=node.labels.zone", "spread="] {
+        for text in ["spread=node.label.zone", "binpack=node.labels.zone", "spread="] {
             assert!(text.parse::<SpreadPreference>().is_err(), "{text}");
         }
     }

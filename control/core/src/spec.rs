@@ -21,6 +21,7 @@
 mod container_options;
 mod task_spec;
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -28,6 +29,7 @@ use ipnet::IpNet;
 use minicbor::{Decode, Encode};
 
 use crate::dependency::{self, Dependency};
+use crate::id::NetworkId;
 use crate::label;
 use crate::name::Name;
 use crate::port::PublishedPort;
@@ -72,6 +74,12 @@ pub struct ServiceSpec {
     /// none. They are sent to nodes that pull the image and are never returned by the API.
     #[n(7)]
     pub registry_login: SecretString,
+    /// Whether the client listed the networks in the deprecated API field `Spec.Networks`, and expects them there.
+    #[cbor(n(9), tag(60002), skip_if = "mesh_encoding::is_default")]
+    pub legacy_networks: bool,
+    /// The driver options for each of the service's networks. They have no effect, but clients read them back.
+    #[cbor(n(10), tag(60002), skip_if = "mesh_encoding::is_default")]
+    pub network_options: BTreeMap<NetworkId, Labels>,
 }
 
 impl ServiceSpec {
@@ -281,6 +289,19 @@ pub struct NetworkSpec {
     /// MTU inside the network, in bytes. `None` means the underlay's path MTU minus the tunnel overhead.
     #[n(7)]
     pub mtu: Option<u16>,
+    /// The part of `subnet` from which tasks and virtual IPs get their addresses. `None` means the whole subnet.
+    #[cbor(n(8), tag(60002))]
+    pub ip_range: Option<IpRange>,
+    /// Driver options that have no effect. They are stored because clients read them back.
+    #[cbor(n(9), tag(60002), skip_if = "mesh_encoding::is_default")]
+    pub other_options: Labels,
+}
+
+/// A range of addresses inside a network's subnet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub struct IpRange {
+    #[cbor(n(0), with = "mesh_encoding::foreign")]
+    pub cidr: IpNet,
 }
 
 /// The settings of a node that the operator controls.
@@ -412,6 +433,9 @@ pub struct ClusterSpec {
     /// Raft's election timeout and heartbeat interval.
     #[n(12)]
     pub raft_ticks: RaftTicks,
+    /// A counter that clients change to request a rotation of the root certificate.
+    #[cbor(n(13), tag(60002), skip_if = "mesh_encoding::is_default")]
+    pub force_rotate: u64,
 }
 
 impl Default for ClusterSpec {
@@ -430,6 +454,7 @@ impl Default for ClusterSpec {
             ingress_reply: IngressReply::Through,
             replace_after: Duration::from_secs(10),
             raft_ticks: RaftTicks::DEFAULT,
+            force_rotate: 0,
         }
     }
 }

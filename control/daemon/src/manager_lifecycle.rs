@@ -15,6 +15,7 @@ mod wait;
 
 use std::sync::{Mutex, PoisonError};
 
+use mesh_api_server::backend::EventHistory;
 use mesh_api_server::remote_api::RemoteApi;
 use mesh_identity::ReloadableTls;
 use mesh_manager::convergence::ConvergenceWatch;
@@ -65,6 +66,8 @@ pub enum ManagerPhase {
 pub struct ActiveManager {
     /// The replicated store.
     pub raft: Raft,
+    /// The recent cluster events.
+    pub events: EventHistory,
     /// Tracks whether the nodes have applied the store's latest changes.
     pub convergence: ConvergenceWatch,
     /// Client that forwards requests to the leader.
@@ -227,6 +230,7 @@ impl From<&Manager> for ActiveManager {
     fn from(manager: &Manager) -> Self {
         Self {
             raft: manager.raft().clone(),
+            events: EventHistory::record(std::sync::Arc::new(manager.raft().clone())),
             convergence: manager.convergence().clone(),
             leader_client: manager.leader_client().clone(),
             node_clients: manager.node_clients().clone(),

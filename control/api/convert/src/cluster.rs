@@ -123,6 +123,9 @@ pub fn change(spec: &mut ClusterSpec, wire: &SwarmSpec) -> Result<(), ConvertErr
         spec.certificate_life =
             duration_from_nanos("CAConfig.NodeCertExpiry", wire.ca_config.node_cert_expiry)?;
     }
+    if wire.ca_config.force_rotate != 0 {
+        spec.force_rotate = wire.ca_config.force_rotate;
+    }
     if wire.raft.snapshot_interval != 0 {
         spec.snapshot_interval = wire.raft.snapshot_interval;
     }
@@ -252,7 +255,11 @@ fn show_spec(spec: &ClusterSpec) -> SwarmSpec {
             heartbeat_tick: spec.raft_ticks.heartbeat.into(),
         },
         dispatcher: Dispatcher { heartbeat_period: nanos(spec.heartbeat) },
-        ca_config: CaConfig { node_cert_expiry: nanos(spec.certificate_life), ..CaConfig::default() },
+        ca_config: CaConfig {
+            node_cert_expiry: nanos(spec.certificate_life),
+            force_rotate: spec.force_rotate,
+            ..CaConfig::default()
+        },
         encryption_config: EncryptionConfig { auto_lock_managers: Some(spec.autolock) },
         ..SwarmSpec::default()
     }

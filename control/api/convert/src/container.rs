@@ -61,7 +61,7 @@ pub fn container(wire: &WireContainer) -> Result<ContainerSpec, ConvertError> {
 pub fn show(container: &ContainerSpec) -> WireContainer {
     let mut wire = WireContainer {
         image: container.image.clone(),
-        labels: health::show_labels(container),
+        labels: privileges::without_stored_settings(health::show_labels(container)),
         command: container.command.clone(),
         args: container.args.clone(),
         hostname: container.hostname.clone().unwrap_or_default(),
@@ -165,8 +165,8 @@ fn stop_signal(text: &str) -> Result<Option<String>, ConvertError> {
     }
 }
 
-/// Validates and converts resource limits and reservations. Fails if an amount is invalid or a reservation exceeds its
-/// limit. Also fails on two unsupported settings: a reservation of PIDs, and a limit on generic resources.
+/// Validates and converts resource limits and reservations. Fails if an amount is invalid. Also fails on two
+/// unsupported settings: a reservation of PIDs, and a limit on generic resources.
 pub fn resources(wire: &WireResources) -> Result<Resources, ConvertError> {
     let none = WireAmount::default();
     let limits = wire.limits.as_ref().unwrap_or(&none);
@@ -183,33 +183,15 @@ pub fn resources(wire: &WireResources) -> Result<Resources, ConvertError> {
             "generic resources cannot be limited; set a reservation instead",
         ));
     }
-    let pids_limit = u64::try_from(limits.pids).map_err(|_| {
-        ConvertError::field("TaskTemplate.Resources.Limits.Pids", format!("{} is negative", limits.pids))
-    })?;
+    // As in Docker, a negative limit means no limit.
+    let pids_limit = u64::try_from(limits.pids).unwrap_or(0);
     let resources = Resources {
         limits: amount("TaskTemplate.Resources.Limits", limits)?,
         pids_limit,
         reservations: amount("TaskTemplate.Resources.Reservations", reservations)?,
-        generic: generic::reserved(&reservations.generic_resources)?,
+        ..Resources::default()
     };
-    check_reservations_within_limits(&resources)?;
-    Ok(resources)
-}
-
-fn check_reservations_within_limits(resources: &Resources) -> Result<(), ConvertError> {
-    let (limits, reserved) = (resources.limits, resources.reservations);
-    let above = |limit: u64, reserved: u64| limit != 0 && reserved > limit;
-    let field = if above(limits.nano_cpus, reserved.nano_cpus) {
-        "NanoCPUs"
-    } else if above(limits.memory_bytes, reserved.memory_bytes) {
-        "MemoryBytes"
-    } else {
-        return Ok(());
-    };
-    Err(ConvertError::field(
-        format!("TaskTemplate.Resources.Reservations.{field}"),
-        "the reservation must not exceed the limit",
-    ))
+    generic::reserve(resources, &reservations.generic_resources)
 }
 
 fn amount(field: &str, wire: &WireAmount) -> Result<ResourceAmount, ConvertError> {
@@ -234,7 +216,7 @@ pub fn show_resources(resources: &Resources) -> WireResources {
             ..show_amount(resources.limits)
         }),
         reservations: Some(WireAmount {
-            generic_resources: generic::show_reserved(&resources.generic),
+            generic_resources: generic::show_reserved(resources),
             ..show_amount(resources.reservations)
         }),
     }
@@ -304,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn resource_limit_is_rejected_if_below_minimum_or_below_reservation() {
+    fn resource_limit_is_rejected_only_if_below_minimum() {
         let both = |limit: WireAmount, reserved: WireAmount| {
             resources(&WireResources { limits: Some(limit), reservations: Some(reserved) })
         };
@@ -312,7 +294,7 @@ mod tests {
         let cpu = |nanos| WireAmount { nano_cpus: nanos, ..WireAmount::default() };
         assert!(both(memory(MEMORY_MIN), memory(MEMORY_MIN)).is_ok());
         assert!(both(memory(MEMORY_MIN - 1), memory(0)).is_err());
-        assert!(both(memory(MEMORY_MIN), memory(MEMORY_MIN + 1)).is_err());
+        assert!(both(memory(MEMORY_MIN), memory(MEMORY_MIN + 1)).is_ok());
         assert!(both(cpu(-1), cpu(0)).is_err());
         assert!(both(cpu(CPU_MIN), cpu(0)).is_ok());
     }

@@ -2,6 +2,8 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use mesh_api::decode::decode_value;
+use mesh_api::engine::container_spec::Driver;
 use mesh_api::engine::content::{
     Base64, ConfigReference as WireConfigReference, Content as WireContent, ContentSpec as WireSpec,
     FileTarget as WireFile, SecretReference as WireSecretReference,
@@ -58,9 +60,11 @@ fn is_template(wire: &WireSpec) -> Result<bool, ConvertError> {
             "secrets are always stored in the cluster; omit the driver",
         ));
     }
+    let is_golang =
+        |driver: &Value| decode_value::<Driver>(driver.clone()).is_ok_and(|it| it.name == TEMPLATE_DRIVER);
     match wire.templating.as_ref().filter(|value| !is_empty_value(value)) {
         None => Ok(false),
-        Some(driver) if driver["Name"] == TEMPLATE_DRIVER => Ok(true),
+        Some(driver) if is_golang(driver) => Ok(true),
         Some(_) => Err(ConvertError::unsupported("Templating", "the only template driver is golang")),
     }
 }

@@ -12,6 +12,7 @@ use mesh_runtime::container_events::{ContainerAction, ContainerEvent};
 
 use super::node::{availability_name, state_name};
 use super::peers::{Peers, Reachability};
+use super::service_status::show_update;
 
 /// The event filters that clients may use. `daemon`, `plugin` and `volume` match only a Docker Engine's events.
 pub const FILTERS: [&str; 15] = [
@@ -48,6 +49,11 @@ pub struct FilterableEvent {
 }
 
 impl FilterableEvent {
+    /// Returns the time at which the event occurred.
+    pub fn time(&self) -> Timestamp {
+        Timestamp(u64::try_from(self.event.time_nano).unwrap_or(0))
+    }
+
     /// Returns whether the event passes `filters`.
     ///
     /// Task events match only if the `type` filter includes `task`, because Docker has no such events and its clients
@@ -258,6 +264,12 @@ fn add_service_changes(entry: &mut FilterableEvent, old: &Service, new: &Service
     }
     let image = |service: &Service| service.spec.task.container.image.clone();
     entry.set_if_changed("image", image(old), image(new));
+    let state = |service: &Service| service.update.as_ref().map(|update| show_update(update).state);
+    match (state(old), state(new)) {
+        (Some(old), Some(new)) => entry.set_if_changed("updatestate", old, new),
+        (None, Some(new)) => entry.set_attribute("updatestate.new", new),
+        (_, None) => {}
+    }
 }
 
 fn task(task: &Task, store: &Store) -> FilterableEvent {

@@ -2,40 +2,44 @@
 
 use std::collections::BTreeMap;
 
-use mesh_api::engine::generic::GenericResource;
-use mesh_core::spec::GenericAmount;
+use mesh_api::engine::generic::{DiscreteResource, GenericResource, NamedResource};
+use mesh_core::spec::{GenericAmount, Resources};
 
 use super::ConvertError;
 
 const FIELD: &str = "TaskTemplate.Resources.Reservations.GenericResources";
 
-/// Converts a service's generic resource reservations to a map from resource kind, such as `gpu`, to the number of
-/// units. The scheduler picks the actual units when it places a task.
+/// Adds a service's generic resource reservations to `resources`. For a reservation by count, the scheduler picks the
+/// actual units when it places a task.
 ///
-/// Fails if a reservation names a specific unit instead of a count, if a count is negative, or if a kind is listed
-/// twice.
-pub fn reserved(wire: &[GenericResource]) -> Result<BTreeMap<String, u64>, ConvertError> {
-    let mut reserved = BTreeMap::new();
+/// Fails if an entry is empty, if a count is negative, or if a kind has two counts.
+pub fn reserve(mut resources: Resources, wire: &[GenericResource]) -> Result<Resources, ConvertError> {
     for (at, resource) in wire.iter().enumerate() {
         let invalid = |reason: String| ConvertError::field(format!("{FIELD}[{at}]"), reason);
-        let Some(discrete) = &resource.discrete_resource_spec else {
-            let kind = resource.named_resource_spec.as_ref().map_or("", |named| named.kind.as_str());
-            return Err(invalid(format!(
-                "invalid argument for resource {kind}: expected a count, not a name"
-            )));
-        };
-        let (kind, value) = (&discrete.kind, discrete.value);
-        let wanted = u64::try_from(value).map_err(|_| invalid(format!("{kind}: {value} is negative")))?;
-        if reserved.insert(kind.clone(), wanted).is_some() {
-            return Err(invalid(format!("{kind} is listed more than once")));
+        match (&resource.discrete_resource_spec, &resource.named_resource_spec) {
+            (Some(DiscreteResource { kind, value }), None) => {
+                let count =
+                    u64::try_from(*value).map_err(|_| invalid(format!("{kind}: {value} is negative")))?;
+                if resources.generic.insert(kind.clone(), count).is_some() {
+                    return Err(invalid(format!("{kind} is listed more than once")));
+                }
+            }
+            (None, Some(NamedResource { kind, value })) => {
+                resources.named.entry(kind.clone()).or_default().insert(value.clone());
+            }
+            _ => return Err(invalid("set either DiscreteResourceSpec or NamedResourceSpec".to_owned())),
         }
     }
-    Ok(reserved)
+    Ok(resources)
 }
 
-/// Converts a service's reservations to their API representation.
-pub fn show_reserved(reserved: &BTreeMap<String, u64>) -> Vec<GenericResource> {
-    reserved.iter().map(|(kind, wanted)| discrete(kind, *wanted)).collect()
+/// Converts a service's generic resource reservations to their API representation.
+pub fn show_reserved(resources: &Resources) -> Vec<GenericResource> {
+    let counted = resources.generic.iter().map(|(kind, count)| discrete(kind, *count));
+    let named = resources.named.iter();
+    counted
+        .chain(named.flat_map(|(kind, names)| names.iter().map(|name| GenericResource::named(kind, name))))
+        .collect()
 }
 
 /// Converts the generic resources of a node or a task to their API representation.
@@ -57,8 +61,12 @@ mod tests {
 
     #[test]
     fn generic_resources_convert_to_api_format() {
-        let given = vec![GenericResource::discrete("gpu", 2), GenericResource::discrete("ssd", 1)];
-        assert_eq!(show_reserved(&reserved(&given).unwrap()), given);
+        let given = vec![
+            GenericResource::discrete("gpu", 2),
+            GenericResource::discrete("ssd", 1),
+            GenericResource::named("gpu", "a"),
+        ];
+        assert_eq!(show_reserved(&reserve(Resources::default(), &given).unwrap()), given);
         let has = [
             ("gpu".to_owned(), GenericAmount::Named(["a".to_owned(), "b".to_owned()].into())),
             ("ssd".to_owned(), GenericAmount::Discrete(3)),
@@ -75,7 +83,7 @@ mod tests {
     #[test]
     fn invalid_generic_resource_reservations_are_rejected() {
         let cases = [
-            (vec![GenericResource::named("gpu", "a")], "[0]: invalid argument for resource gpu"),
+            (vec![GenericResource::default()], "[0]: set either"),
             (vec![GenericResource::discrete("gpu", -1)], "[0]: gpu: -1 is negative"),
             (
                 vec![GenericResource::discrete("gpu", 1), GenericResource::discrete("gpu", 1)],
@@ -83,7 +91,7 @@ mod tests {
             ),
         ];
         for (wire, suffix) in cases {
-            let message = reserved(&wire).unwrap_err().to_string();
+            let message = reserve(Resources::default(), &wire).unwrap_err().to_string();
             assert!(message.contains(&format!("{FIELD}{suffix}")), "{message}");
         }
     }

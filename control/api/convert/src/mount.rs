@@ -35,17 +35,19 @@ fn mount(field: &str, wire: &WireMount, context: &Context<'_>) -> Result<Mount, 
         return Err(ConvertError::field(part("Target"), reason));
     }
     context.render(&wire.source).map_err(|error| ConvertError::template(&part("Source"), &error))?;
+    // As in Swarm, the default type is `bind`.
+    let wanted = if wire.kind.is_empty() { "bind" } else { &wire.kind };
     for (kind, given, name) in [
         ("bind", wire.bind_options.is_some(), "BindOptions"),
         ("volume", wire.volume_options.is_some(), "VolumeOptions"),
         ("tmpfs", wire.tmpfs_options.is_some(), "TmpfsOptions"),
     ] {
-        if given && wire.kind != kind {
+        if given && wanted != kind {
             let reason = format!("must not be specified for type {:?}", wire.kind);
             return Err(ConvertError::field(part(name), reason));
         }
     }
-    let source = match wire.kind.as_str() {
+    let source = match wanted {
         "bind" => bind(field, wire)?,
         "volume" => volume(field, wire)?,
         "tmpfs" => tmpfs(field, wire)?,

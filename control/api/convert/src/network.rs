@@ -13,7 +13,7 @@ use mesh_core::assignment::NetworkView;
 use mesh_core::id::NetworkId;
 use mesh_core::label;
 use mesh_core::object::{EndpointId, Network};
-use mesh_core::spec::NetworkSpec;
+use mesh_core::spec::{IpRange, NetworkSpec};
 
 use super::ConvertError;
 use super::{labels, service, time_text};
@@ -25,6 +25,10 @@ const MTU_RANGE: std::ops::RangeInclusive<u16> = 68..=65_535;
 pub fn spec(wire: &NetworkCreate) -> Result<NetworkSpec, ConvertError> {
     reject_unsupported(wire)?;
     let (subnet, gateway) = range(wire.ipam.as_ref())?;
+    let config = wire.ipam.as_ref().and_then(|ipam| ipam.config.first());
+    let ip_range = self::subnet("IPAM.Config[0].IPRange", config.map_or("", |config| &config.ip_range))?;
+    let mut other_options = wire.options.clone();
+    other_options.retain(|key, _| ![ENCRYPTED_OPTION, MTU_OPTION].contains(&key.as_str()));
     let mut labels = labels("Labels", &wire.labels)?;
     labels.extend(encrypted(wire)?.map(|value| (label::ENCRYPTED.to_owned(), value.clone())));
     Ok(NetworkSpec {
@@ -36,7 +40,14 @@ pub fn spec(wire: &NetworkCreate) -> Result<NetworkSpec, ConvertError> {
         attachable: wire.attachable,
         ingress: wire.ingress,
         mtu: mtu(&wire.options)?,
+        ip_range: ip_range.map(|cidr| IpRange { cidr }),
+        other_options,
     })
+}
+
+/// Returns the warning for a network driver option that is stored but not used.
+pub fn no_effect(option: &str) -> String {
+    format!("the network driver option {option:?} has no effect")
 }
 
 fn reject_unsupported(wire: &NetworkCreate) -> Result<(), ConvertError> {
@@ -61,10 +72,15 @@ fn reject_unsupported(wire: &NetworkCreate) -> Result<(), ConvertError> {
     if wire.config_only || wire.config_from.is_some() {
         return Err(ConvertError::unsupported("ConfigOnly", "omit the field"));
     }
-    match wire.options.keys().find(|key| ![ENCRYPTED_OPTION, MTU_OPTION].contains(&key.as_str())) {
+    if wire.options.contains_key(VNI_OPTION) {
+        let reason = "the managers assign the VXLAN network identifier; omit the option";
+        return Err(ConvertError::unsupported(format!("Options[{VNI_OPTION}]"), reason));
+    }
+    // A misspelled `encrypted` must not result in an unencrypted network.
+    match wire.options.keys().find(|key| *key != ENCRYPTED_OPTION && key.to_lowercase().contains("crypt")) {
         Some(key) => Err(ConvertError::unsupported(
             format!("Options[{key}]"),
-            format!("the supported options are {ENCRYPTED_OPTION} and {MTU_OPTION}"),
+            format!("to encrypt the network, set the option {ENCRYPTED_OPTION}"),
         )),
         None => Ok(()),
     }
@@ -114,12 +130,6 @@ fn range(ipam: Option<&Ipam>) -> Result<(Option<IpNet>, Option<IpAddr>), Convert
         [one] => one,
         _ => return Err(ConvertError::unsupported("IPAM.Config", "a network can have only one subnet")),
     };
-    if !config.ip_range.is_empty() {
-        return Err(ConvertError::unsupported(
-            "IPAM.Config[0].IPRange",
-            "to limit the addresses that tasks get, use a smaller subnet",
-        ));
-    }
     if !config.auxiliary_addresses.is_empty() {
         return Err(ConvertError::unsupported("IPAM.Config[0].AuxiliaryAddresses", "omit the field"));
     }
@@ -127,8 +137,8 @@ fn range(ipam: Option<&Ipam>) -> Result<(Option<IpNet>, Option<IpAddr>), Convert
     Ok((subnet, gateway(&config.gateway, subnet)?))
 }
 
-/// Parses an IPv4 subnet in CIDR notation. Returns `None` for an empty string. Fails if the subnet is malformed, is
-/// IPv6 or has host bits set.
+/// Parses an IPv4 subnet in CIDR notation and clears its host bits. Returns `None` for an empty string. Fails if the
+/// subnet is malformed or is IPv6.
 pub fn subnet(field: &str, text: &str) -> Result<Option<IpNet>, ConvertError> {
     if text.is_empty() {
         return Ok(None);
@@ -136,14 +146,8 @@ pub fn subnet(field: &str, text: &str) -> Result<Option<IpNet>, ConvertError> {
     let net: IpNet = text.parse().map_err(|_| {
         ConvertError::field(field, format!("{text:?} is not a subnet in CIDR notation, such as 10.1.0.0/24"))
     })?;
-    if net.trunc() != net {
-        return Err(ConvertError::field(
-            field,
-            format!("{text} has host bits set; did you mean {}?", net.trunc()),
-        ));
-    }
     match net {
-        IpNet::V4(_) => Ok(Some(net)),
+        IpNet::V4(_) => Ok(Some(net.trunc())),
         IpNet::V6(_) => Err(ConvertError::unsupported(field, "networks are IPv4 only")),
     }
 }
@@ -165,6 +169,7 @@ fn gateway(text: &str, subnet: Option<IpNet>) -> Result<Option<IpAddr>, ConvertE
 /// Converts a network to its API representation.
 pub fn show(network: &Network) -> WireNetwork {
     let mut options = Map::from([(VNI_OPTION.to_owned(), network.vni.0.to_string())]);
+    options.extend(network.spec.other_options.clone());
     options.extend(network.spec.mtu.map(|mtu| (MTU_OPTION.to_owned(), mtu.to_string())));
     let mut labels = network.spec.labels.clone();
     options.extend(labels.remove(label::ENCRYPTED).map(|value| (ENCRYPTED_OPTION.to_owned(), value)));
@@ -180,6 +185,7 @@ pub fn show(network: &Network) -> WireNetwork {
             options: Map::new(),
             config: vec![IpamConfig {
                 subnet: network.subnet.to_string(),
+                ip_range: network.spec.ip_range.map(|range| range.cidr.to_string()).unwrap_or_default(),
                 gateway: network.gateway.to_string(),
                 ..IpamConfig::default()
             }],
@@ -253,10 +259,6 @@ mod tests {
     fn error_for_invalid_network_setting_includes_field_name() {
         for (rest, message) in [
             (
-                r#""IPAM":{"Config":[{"Subnet":"10.9.0.1/24"}]}"#,
-                "invalid value for IPAM.Config[0].Subnet: 10.9.0.1/24 has host bits set; did you mean 10.9.0.0/24?",
-            ),
-            (
                 r#""IPAM":{"Config":[{"Subnet":"10.9.0.0/33"}]}"#,
                 r#"invalid value for IPAM.Config[0].Subnet: "10.9.0.0/33" is not a subnet in CIDR notation, such as 10.1.0.0/24"#,
             ),
@@ -265,9 +267,8 @@ mod tests {
                 "invalid value for IPAM.Config[0].Gateway: 10.8.0.1 is not in the subnet 10.9.0.0/24",
             ),
             (
-                r#""Options":{"foo":""}"#,
-                "Options[foo] is not supported: the supported options are encrypted and \
-                 com.docker.network.driver.mtu",
+                r#""Options":{"encrypt":""}"#,
+                "Options[encrypt] is not supported: to encrypt the network, set the option encrypted",
             ),
             (
                 r#""Ingress":true,"Options":{"encrypted":""}"#,

@@ -34,7 +34,7 @@ pub fn placement(wire: &WirePlacement) -> Result<Placement, ConvertError> {
 /// Converts a placement to its API representation.
 pub fn show(placement: &Placement) -> WirePlacement {
     let preference = |preference: &SpreadPreference| PlacementPreference {
-        spread: Some(Spread { spread_descriptor: preference.descriptor.to_string() }),
+        spread: Some(Spread { spread_descriptor: preference.to_string() }),
     };
     WirePlacement {
         constraints: placement.constraints.iter().map(ToString::to_string).collect(),

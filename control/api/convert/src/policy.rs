@@ -43,7 +43,7 @@ pub fn show_restart(policy: &RestartPolicy) -> WireRestart {
         .to_owned(),
         delay: Some(nanos(policy.delay)),
         max_attempts: Some(policy.max_attempts),
-        window: (!policy.window.is_zero()).then(|| nanos(policy.window)),
+        window: Some(nanos(policy.window)),
     }
 }
 

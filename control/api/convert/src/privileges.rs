@@ -16,6 +16,9 @@ use mesh_core::spec::{ContainerSpec, Device, Labels, Seccomp, SecurityOptions};
 use super::ConvertError;
 
 const FIELD: &str = "TaskTemplate.ContainerSpec";
+/// Internal label that marks a container spec in which the client disabled SELinux with the `Privileges` field. The API
+/// then reports the setting in that field.
+const SELINUX_IN_FIELD: &str = "mesh.selinux-in-privileges";
 const UNCONFINED: &str = "unconfined";
 const SELINUX_UNSUPPORTED: &str = "SELinux labels can be disabled but not set";
 
@@ -26,6 +29,7 @@ const SELINUX_UNSUPPORTED: &str = "SELinux labels can be disabled but not set";
 /// with a label.
 pub fn apply(container: &mut ContainerSpec, privileges: Option<&Privileges>) -> Result<(), ConvertError> {
     let ContainerSpec { labels, options, .. } = container;
+    labels.remove(SELINUX_IN_FIELD);
     if let Some(privileges) = privileges {
         options.security = read_privileges(privileges, labels)?;
     }
@@ -80,10 +84,20 @@ pub fn show(container: &ContainerSpec) -> Option<Privileges> {
             .filter(|_| unlabelled(SECCOMP))
             .map(|(mode, profile)| SeccompOptions { mode: mode.to_owned(), profile }),
         app_armor: apparmor_disabled.then(|| AppArmorOptions { mode: "disabled".to_owned() }),
+        selinux_context: (!unlabelled(SELINUX_IN_FIELD))
+            .then(|| SelinuxContext { disable: true, ..SelinuxContext::default() }),
         no_new_privileges: security.no_new_privileges && unlabelled(NO_NEW_PRIVILEGES),
         ..Privileges::default()
     };
     (shown != Privileges::default()).then_some(shown)
+}
+
+/// Removes the labels that only store a setting of the `Privileges` field.
+pub fn without_stored_settings(mut labels: Labels) -> Labels {
+    if labels.remove(SELINUX_IN_FIELD).is_some() {
+        labels.remove(SELINUX);
+    }
+    labels
 }
 
 /// Converts Docker's `Privileges` field into security options. If the field disables SELinux labelling, that setting is
@@ -99,6 +113,7 @@ fn read_privileges(wire: &Privileges, labels: &mut Labels) -> Result<SecurityOpt
     match &wire.selinux_context {
         Some(SelinuxContext { disable: true, .. }) => {
             labels.entry(SELINUX.to_owned()).or_insert_with(|| "disable".to_owned());
+            labels.insert(SELINUX_IN_FIELD.to_owned(), String::new());
         }
         Some(context) if *context != SelinuxContext::default() => {
             return Err(ConvertError::unsupported(field("SELinuxContext"), SELINUX_UNSUPPORTED));
@@ -238,6 +253,9 @@ mod tests {
         let spec =
             container::container(&wire(&json!({}), &json!({"SELinuxContext": {"Disable": true}}))).unwrap();
         assert_eq!(spec.labels[mesh_core::label::SELINUX], "disable");
+        let shown = container::show(&spec);
+        assert!(shown.labels.is_empty());
+        assert_eq!(container::container(&shown).unwrap(), spec);
     }
 
     #[test]

@@ -24,7 +24,8 @@ use mesh_core::store::Store;
 
 use super::ConvertError;
 use super::{
-    container, container_options, labels_with, mode, nanos, placement, policy, service_status, time_text,
+    container, container_options, labels_with, mode, nanos, network, placement, policy, service_status,
+    time_text,
 };
 
 /// Validates and converts a service spec, resolving network names in `store`. Fails if a field is invalid or
@@ -47,7 +48,28 @@ pub fn spec(wire: &WireSpec, store: &Store) -> Result<ServiceSpec, ConvertError>
         // Leave the registry credentials empty. Clients send them separately from the spec, and the API never returns
         // them.
         registry_login: SecretString::default(),
+        // Before cluster version 2, the networks are reported only in `TaskTemplate.Networks`.
+        legacy_networks: wire.task_template.networks.as_ref().is_none_or(Vec::is_empty)
+            && !attachments(wire).is_empty()
+            && store.cluster_version() >= 2,
+        network_options: attachments(wire)
+            .iter()
+            .filter(|wanted| !wanted.driver_opts.is_empty())
+            .filter_map(|wanted| {
+                Some((store.find_network(&wanted.target).ok()?.id, wanted.driver_opts.clone()))
+            })
+            .collect(),
     })
+}
+
+/// Returns the networks in a request, from `TaskTemplate.Networks` or else from the deprecated `Networks`.
+fn attachments(wire: &WireSpec) -> &[WireAttachment] {
+    wire.task_template.networks.as_deref().or(wire.networks.as_deref()).unwrap_or_default()
+}
+
+/// Returns a warning for each network driver option in a request, because these options have no effect.
+pub fn warnings(wire: &WireSpec) -> impl Iterator<Item = String> {
+    attachments(wire).iter().flat_map(|wanted| wanted.driver_opts.keys()).map(|key| network::no_effect(key))
 }
 
 /// Parses an object name. Returns an error for `field` if the name is invalid.
@@ -64,10 +86,9 @@ fn task(service: &WireSpec, store: &Store) -> Result<TaskSpec, ConvertError> {
         .container_spec
         .as_ref()
         .ok_or_else(|| ConvertError::field("TaskTemplate.ContainerSpec", "the field is required"))?;
-    let attachments = wire.networks.as_ref().or(service.networks.as_ref());
     let mut container = container::container(process)?;
     container.options.log_driver = container_options::log_driver(wire.log_driver.as_ref())?;
-    let attachments = attachments.map_or(&[][..], Vec::as_slice);
+    let attachments = attachments(service);
     container.options.host_network = attachments.iter().any(|wanted| wanted.target == HOST_NETWORK);
     Ok(TaskSpec {
         container,
@@ -101,9 +122,6 @@ fn networks(wire: &[WireAttachment], store: &Store) -> Result<Vec<NetworkAttachm
     let mut joined: Vec<NetworkAttachment> = Vec::new();
     for (at, wanted) in wire.iter().enumerate() {
         let field = format!("TaskTemplate.Networks[{at}]");
-        if !wanted.driver_opts.is_empty() {
-            return Err(ConvertError::unsupported(format!("{field}.DriverOpts"), "omit the field"));
-        }
         if wanted.target == HOST_NETWORK {
             if wanted.aliases.is_empty() {
                 continue;
@@ -247,34 +265,49 @@ fn show_endpoint(service: &Service, store: &Store) -> Endpoint {
         network_id: network.to_string(),
         addr: format!("{address}/{}", prefix(*network)),
     };
+    // The dataplane needs no VIP in the ingress network, but clients such as Prometheus skip a service without VIPs.
+    // Report the network's gateway instead.
+    let is_published = service.endpoint.ports.iter().any(|port| port.mode == PublishMode::Ingress);
+    let ingress = store.ingress_network().filter(|_| is_published).map(|it| (&it.id, &it.gateway));
     Endpoint {
         spec: show_endpoint_spec(&service.spec.endpoint),
         ports: service.endpoint.ports.iter().copied().map(show_port).collect(),
-        virtual_ips: service.endpoint.vips.iter().map(vip).collect(),
+        virtual_ips: ingress.into_iter().chain(&service.endpoint.vips).map(vip).collect(),
     }
 }
 
 /// Converts a service spec to its API representation.
 pub fn show_spec(spec: &ServiceSpec) -> WireSpec {
-    // Omit the update and rollback configs for jobs, because the API rejects jobs that have them.
-    let replacement = |config| (!spec.mode.is_job()).then(|| policy::show_update(config));
+    let replacement =
+        |config: &UpdateConfig| (*config != UpdateConfig::default()).then(|| policy::show_update(config));
+    let mut task_template = show_task(&spec.task);
+    for (shown, joined) in task_template.networks.iter_mut().flatten().zip(&spec.task.networks) {
+        shown.driver_opts = spec.network_options.get(&joined.network).cloned().unwrap_or_default();
+    }
     WireSpec {
         name: spec.name.to_string(),
         labels: spec.labels.clone(),
-        task_template: show_task(&spec.task),
+        networks: task_template.networks.clone().filter(|_| spec.legacy_networks),
+        task_template,
         mode: Some(mode::show(spec.mode)),
         update_config: replacement(&spec.update),
         rollback_config: replacement(&spec.rollback),
-        networks: None,
         endpoint_spec: Some(show_endpoint_spec(&spec.endpoint)),
     }
 }
 
-/// Fills in the defaults for the stop grace period and the DNS config, which [`show_spec`] otherwise omits.
+/// Fills in the settings that [`show_spec`] omits because they have their default values.
 pub fn insert_defaults(spec: &mut WireSpec) {
     if let Some(container) = &mut spec.task_template.container_spec {
         container.stop_grace_period.get_or_insert(nanos(DEFAULT_STOP_GRACE_PERIOD));
         container.dns_config.get_or_insert_default();
+    }
+    spec.task_template.restart_policy.get_or_insert_with(|| policy::show_restart(&RestartPolicy::default()));
+    // The API rejects a job that has an update or rollback config.
+    if mode::mode(spec.mode.as_ref()).is_ok_and(|mode| !mode.is_job()) {
+        for config in [&mut spec.update_config, &mut spec.rollback_config] {
+            config.get_or_insert_with(|| policy::show_update(&UpdateConfig::default()));
+        }
     }
 }
 
@@ -292,7 +325,8 @@ pub fn show_task(task: &TaskSpec) -> WireTask {
     WireTask {
         container_spec: Some(container::show(&task.container)),
         resources: Some(container::show_resources(&task.resources)),
-        restart_policy: Some(policy::show_restart(&task.restart)),
+        restart_policy: (task.restart != RestartPolicy::default())
+            .then(|| policy::show_restart(&task.restart)),
         placement: Some(placement::show(&task.placement)),
         networks: (!networks.is_empty()).then_some(networks),
         log_driver: container_options::show_log_driver(task.container.options.log_driver.as_ref()),

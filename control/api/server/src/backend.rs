@@ -37,6 +37,7 @@ pub use self::lifecycle::{
 };
 use super::engine::{Engine, SharedNetwork};
 use super::error::ApiError;
+pub use super::events::EventHistory;
 use super::standalone::StandaloneContainers;
 
 /// The local node, as the API handlers access it. The daemon implements this trait in its `daemon/backend.rs`.
@@ -77,6 +78,9 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the replicated store. Fails with Swarm's error message if this node is not a manager or is locked.
     fn manager(&self) -> Result<Arc<dyn ReplicatedStore>, ApiError>;
 
+    /// Returns the history of cluster events, or `None` if this node is not a manager.
+    fn event_history(&self) -> Option<EventHistory>;
+
     /// Returns the client that forwards requests to the leader, or `None` if this node is not a manager.
     fn leader_client(&self) -> Option<LeaderClient>;
 
@@ -106,6 +110,9 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Returns the identity and cluster membership state of this node.
     fn info(&self) -> NodeInfo;
+
+    /// Returns the directory in which meshd stores its state, images and volumes.
+    fn data_dir(&self) -> PathBuf;
 
     /// Returns this node's image store, which is also available outside a cluster.
     fn images(&self) -> Arc<dyn Images>;

@@ -5,12 +5,13 @@
 //! `type=task`.
 //!
 //! Each manager reads its own store, so the stream survives a leader change. With `since`, the stream starts with the
-//! past events that can be reconstructed from the store ([`event::replay_since`]). With `until`, it ends at that time.
+//! events in the manager's [`history`]. With `until`, it ends at that time.
 
+mod cluster;
 mod containers;
 mod engine_events;
+mod history;
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
@@ -20,18 +21,17 @@ use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::response::Response;
 use futures_util::future::{BoxFuture, try_join_all};
-use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
 use mesh_api::engine::filter::Filters;
-use mesh_convert::event::{self, FILTERS, FilterableEvent};
-use mesh_core::store::{Change, Delta, Store};
+use mesh_convert::event::{FILTERS, FilterableEvent};
 use mesh_core::time::Timestamp;
 use mesh_rpc::clock::now;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
+use self::cluster::ClusterEvents;
 use self::engine_events::EngineEventForwarder;
-use super::backend::{Peers, ReplicatedStore, StoreEvent};
+pub use self::history::EventHistory;
 use super::error::ApiError;
 use super::extract::Params;
 use super::mesh::{json_lines, line};
@@ -56,7 +56,14 @@ pub async fn events(State(api): State<Api>, params: Params) -> Result<Response, 
     let (replicated, mut past) = (api.backend.manager(), Vec::new());
     let mut senders: Vec<BoxFuture<'static, Result<(), StreamClosed>>> = Vec::new();
     if let Ok(replicated) = &replicated {
-        senders.push(send_cluster_events(replicated, subscriber.clone(), &mut past).boxed());
+        let mut source = ClusterEvents::subscribe(Arc::clone(replicated));
+        if let (Some(since), Some(history)) = (since, api.backend.event_history())
+            && let Some((recorded, store)) = history.snapshot().await
+        {
+            past.extend(recorded.into_iter().filter(|item| item.time() >= since));
+            source.store = store;
+        }
+        senders.push(send_cluster_events(source, subscriber.clone()).boxed());
     }
     let runtime = api.backend.runtime().ok();
     // Omit the Docker Engine's events if the client has set the `task` filter, because the engine does not support that
@@ -114,8 +121,7 @@ struct StreamClosed;
 
 impl Subscriber {
     async fn emit(&self, news: &FilterableEvent) -> Result<(), StreamClosed> {
-        let time = Timestamp(u64::try_from(news.event.time_nano).unwrap_or(0));
-        if self.until.is_some_and(|until| time > until) || !news.matches(&self.filters) {
+        if self.until.is_some_and(|until| news.time() > until) || !news.matches(&self.filters) {
             return Ok(());
         }
         self.lines.send(line(&news.event)).await.map_err(|_| StreamClosed)
@@ -131,117 +137,16 @@ async fn sleep_until(time: Option<Timestamp>) {
     }
 }
 
-/// The subscriptions from which cluster events are derived.
-struct Sources {
-    store_events: BoxStream<'static, StoreEvent>,
-    peers: BoxStream<'static, Peers>,
-    replicated: Arc<dyn ReplicatedStore>,
-}
-
-/// Subscribes to cluster events at once, and returns a future that sends them to the client. If the client set the
-/// `since` parameter, also reconstructs earlier events from the store and appends them to `past`.
-fn send_cluster_events(
-    replicated: &Arc<dyn ReplicatedStore>,
-    subscriber: Subscriber,
-    past: &mut Vec<FilterableEvent>,
-) -> impl Future<Output = Result<(), StreamClosed>> + Send + use<> {
-    // Subscribe before reading the store, so that no change is missed.
-    let sources = Sources {
-        store_events: replicated.events(),
-        peers: replicated.follow_peers(),
-        replicated: Arc::clone(replicated),
-    };
-    let mut sender = ClusterEventSender { subscriber, store: replicated.store(), peers: replicated.peers() };
-    past.extend(
-        sender.subscriber.since.into_iter().flat_map(|since| event::replay_since(&sender.store, since)),
-    );
-    async move { sender.run(sources).await }
-}
-
-/// The state of one client's stream of cluster events.
-struct ClusterEventSender {
-    subscriber: Subscriber,
-    /// A copy of the store. It includes all changes that have been processed for the client's event stream so far.
-    store: Store,
-    /// The leader and the reachable managers, as last reported to the client. During an election, this still names the
-    /// previous leader.
-    peers: Peers,
-}
-
-impl ClusterEventSender {
-    async fn run(&mut self, sources: Sources) -> Result<(), StreamClosed> {
-        let Sources { mut store_events, mut peers, replicated } = sources;
-        let mut end = pin!(sleep_until(self.subscriber.until));
-        loop {
-            tokio::select! {
-                () = &mut end => return Ok(()),
-                update = store_events.next() => match update {
-                    Some(StoreEvent::Applied(entry)) if entry.index <= self.store.index() => {}
-                    Some(StoreEvent::Applied(entry)) => self.follow(entry.index, &entry.changes).await?,
-                    Some(StoreEvent::Lagged) => {
-                        let store = replicated.store();
-                        self.follow(store.index(), &difference(&self.store, &store)).await?;
-                    }
-                    None => return Err(StreamClosed),
-                },
-                Some(seen) = peers.next() => self.follow_peers(seen).await?,
-            }
+/// Sends cluster events to a client until the time in its `until` parameter.
+async fn send_cluster_events(mut source: ClusterEvents, subscriber: Subscriber) -> Result<(), StreamClosed> {
+    let mut end = pin!(sleep_until(subscriber.until));
+    loop {
+        let events = tokio::select! {
+            () = &mut end => return Ok(()),
+            events = source.next() => events.ok_or(StreamClosed)?,
+        };
+        for item in events {
+            subscriber.emit(&item).await?;
         }
     }
-
-    async fn follow(&mut self, index: u64, changes: &[Change]) -> Result<(), StreamClosed> {
-        self.store.replay(index, changes);
-        for change in changes {
-            if let Some(news) = event::from_change(change, &self.store, now()) {
-                self.subscriber.emit(&news).await?;
-            }
-        }
-        Ok(())
-    }
-
-    async fn follow_peers(&mut self, seen: Peers) -> Result<(), StreamClosed> {
-        let leader = seen.leader.or(self.peers.leader);
-        let before = std::mem::replace(&mut self.peers, Peers { leader, ..seen });
-        for node in self.store.clone().nodes() {
-            if let Some(news) = event::from_peer_change(node, &before, &self.peers, now()) {
-                self.subscriber.emit(&news).await?;
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Returns the changes between two versions of the store, with one change per object.
-fn difference(before: &Store, after: &Store) -> Vec<Change> {
-    let nodes = deltas(before.nodes(), after.nodes(), |node| (node.id, node.meta.version));
-    let networks = deltas(before.networks(), after.networks(), |network| (network.id, network.meta.version));
-    let services = deltas(before.services(), after.services(), |service| (service.id, service.meta.version));
-    let tasks = deltas(before.tasks(), after.tasks(), |task| (task.id, task.meta.version));
-    let secrets = deltas(before.secrets().iter(), after.secrets().iter(), |it| (it.id, it.meta.version));
-    let configs = deltas(before.configs().iter(), after.configs().iter(), |it| (it.id, it.meta.version));
-    (nodes.into_iter().map(Change::Node))
-        .chain(networks.into_iter().map(Change::Network))
-        .chain(secrets.into_iter().map(Change::Secret))
-        .chain(configs.into_iter().map(Change::Config))
-        .chain(services.into_iter().map(Change::Service))
-        .chain(tasks.into_iter().map(Change::Task))
-        .collect()
-}
-
-fn deltas<'a, T: 'a, K: Ord>(
-    before: impl Iterator<Item = &'a Arc<T>>,
-    after: impl Iterator<Item = &'a Arc<T>>,
-    key: impl Fn(&T) -> (K, u64),
-) -> Vec<Delta<T>> {
-    let mut old: BTreeMap<K, &Arc<T>> = before.map(|object| (key(object).0, object)).collect();
-    let mut deltas = Vec::new();
-    for new in after {
-        let (id, version) = key(new);
-        let old = old.remove(&id);
-        if old.is_none_or(|old| key(old).1 != version) {
-            deltas.push(Delta { old: old.cloned(), new: Some(Arc::clone(new)) });
-        }
-    }
-    deltas.extend(old.into_values().map(|gone| Delta { old: Some(Arc::clone(gone)), new: None }));
-    deltas
 }

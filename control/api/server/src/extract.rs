@@ -83,7 +83,7 @@ impl Params {
 
     /// Returns a boolean parameter. As in Docker, it is true unless it is absent, empty, `0`, `no`, `false` or `none`.
     pub fn flag(&self, name: &str) -> bool {
-        !matches!(self.text(name).to_ascii_lowercase().as_str(), "" | "0" | "no" | "false" | "none")
+        !matches!(self.text(name).trim().to_ascii_lowercase().as_str(), "" | "0" | "no" | "false" | "none")
     }
 
     /// Returns an unsigned integer parameter, or `None` if it is absent. Fails if it is malformed.
@@ -94,6 +94,15 @@ impl Params {
                 text.parse().map(Some).map_err(|_| ApiError::field(name, format!("{text:?} is not a number")))
             }
         }
+    }
+
+    /// Returns a parameter that limits the length of a list. As in Docker, the result is `None` (no limit) if the
+    /// parameter is absent, zero or negative. Fails if it is not an integer.
+    pub fn limit(&self, name: &str) -> Result<Option<usize>, ApiError> {
+        if self.text(name).parse::<i64>().is_ok_and(|limit| limit <= 0) {
+            return Ok(None);
+        }
+        Ok(self.number(name)?.and_then(|limit| usize::try_from(limit).ok()))
     }
 
     /// Returns a duration parameter such as `2s` or `500ms`, or `None` if it is absent. Fails if it is malformed.
@@ -111,7 +120,7 @@ impl Params {
     }
 
     /// Returns a Unix timestamp parameter in Docker's format, `SECONDS[.NANOSECONDS]`, or `None` if it is absent. Fails
-    /// if it is malformed.
+    /// if it is malformed. A time before 1970, such as the zero value of Go's `time.Time`, counts as 0.
     pub fn time(&self, name: &str) -> Result<Option<Timestamp>, ApiError> {
         let text = self.text(name);
         let (whole, part) = text.split_once('.').unwrap_or((text, ""));
@@ -119,12 +128,15 @@ impl Params {
         if text.is_empty() {
             return Ok(None);
         }
-        if part.len() > 9 || !part.bytes().all(|byte| byte.is_ascii_digit()) {
+        if !part.bytes().all(|byte| byte.is_ascii_digit()) {
             return Err(refused());
         }
+        if whole.parse::<i64>().is_ok_and(i64::is_negative) {
+            return Ok(Some(Timestamp::ZERO));
+        }
         let seconds: u64 = whole.parse().map_err(|_| refused())?;
-        // Pad the fraction to nine digits to get nanoseconds.
-        let nanos: u64 = format!("{part:0<9}").parse().map_err(|_| refused())?;
+        // Pad or truncate the fraction to nine digits to get nanoseconds.
+        let nanos: u64 = format!("{part:0<9.9}").parse().map_err(|_| refused())?;
         let time = seconds.checked_mul(1_000_000_000).and_then(|time| time.checked_add(nanos));
         time.map(|time| Some(Timestamp(time))).ok_or_else(refused)
     }
@@ -141,5 +153,31 @@ impl Params {
         let filters = Filters::parse(self.text("filters"))?;
         filters.check(known)?;
         Ok(filters)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn params(query: &str) -> Params {
+        Params::of(&format!("/?{query}").parse().unwrap())
+    }
+
+    #[test]
+    fn limit_that_is_not_positive_means_no_limit() {
+        let limits = ["", "n=", "n=-1", "n=0", "n=%2B2"].map(|query| params(query).limit("n").unwrap());
+        assert_eq!(limits, [None, None, None, None, Some(2)]);
+        params("n=x").limit("n").unwrap_err();
+    }
+
+    #[test]
+    fn time_accepts_negative_values_and_long_fractions() {
+        let time = |query| params(query).time("t").unwrap().unwrap().0;
+        assert_eq!(
+            ["t=-62135596800.000000000", "t=1.5", "t=1.0000000019"].map(time),
+            [0, 1_500_000_000, 1_000_000_001]
+        );
+        params("t=-x").time("t").unwrap_err();
     }
 }

@@ -7,9 +7,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use ipnet::IpNet;
 use mesh_api::engine::filter::Filters;
-use mesh_api::engine::network::{
-    HOST_NETWORK, Network as WireNetwork, NetworkCreate, NetworkCreated, OVERLAY,
-};
+use mesh_api::engine::network::{HOST_NETWORK, Ipam, Network as WireNetwork, NetworkCreate, NetworkCreated};
 use mesh_convert::{network, time_text};
 use mesh_core::command::{Refusal, create_network, remove_network, subnet_warning};
 use mesh_core::id::{NetworkId, NodeId};
@@ -34,30 +32,52 @@ pub async fn list(
     params: Params,
 ) -> Result<JsonResponse<Vec<WireNetwork>>, ApiError> {
     let filters = params.filters(&FILTERS)?;
-    let replicated = match api.backend.manager() {
+    filters.check_values("type", &["builtin", "custom"])?;
+    filters.check_values("dangling", &["true", "1", "false", "0"])?;
+    let mut all: Vec<_> = predefined(&api).map(|found| (found, false)).collect();
+    match api.backend.manager() {
+        Err(ApiError::NoCluster) => {}
         Err(ApiError::NotManager) => {
-            let attached =
-                attached_networks(&api).await.into_iter().filter(|found| matches(found, &filters, false));
-            return Ok(JsonResponse(
-                attached.map(|it| WireNetwork { containers: BTreeMap::new(), ..it }).collect(),
-            ));
+            let attached = attached_networks(&api).await.into_iter();
+            all.extend(attached.map(|it| (WireNetwork { containers: BTreeMap::new(), ..it }, false)));
         }
-        replicated => replicated?,
-    };
-    let store = replicated.read().await?;
-    let wanted = store.networks().filter_map(|found| {
-        let is_unused = store.network_services(found.id).next().is_none();
-        Some(network::show(found)).filter(|shown| matches(shown, &filters, is_unused))
-    });
-    Ok(JsonResponse(wanted.collect()))
+        replicated => {
+            let store = replicated?.read().await?;
+            let is_unused = |found: &Network| store.network_services(found.id).next().is_none();
+            all.extend(store.networks().map(|found| (network::show(found), is_unused(found))));
+        }
+    }
+    let wanted = all.into_iter().filter(|(found, is_unused)| matches(found, &filters, *is_unused));
+    Ok(JsonResponse(wanted.map(|(found, _)| found).collect()))
+}
+
+/// Returns the encoding of the network spec in the body of a create request, or `None` if it is invalid.
+pub fn encode_spec(body: &[u8], _: &Store) -> Option<Vec<u8>> {
+    Some(mesh_encoding::encode(&network::spec(&mesh_api::decode::decode(body).ok()?).ok()?))
+}
+
+/// Returns Docker's predefined networks, which stand for the network modes of standalone containers. Returns none on a
+/// node with a Docker Engine, because the engine has its own.
+fn predefined(api: &Api) -> impl Iterator<Item = WireNetwork> + use<> {
+    let is_native = api.backend.engine().is_none();
+    let drivers = [("bridge", "bridge"), (HOST_NETWORK, "host"), ("none", "null")];
+    drivers.into_iter().filter(move |_| is_native).map(|(name, driver)| WireNetwork {
+        name: name.to_owned(),
+        id: name.to_owned(),
+        created: time_text(Timestamp::ZERO),
+        scope: "local".to_owned(),
+        driver: driver.to_owned(),
+        ipam: Ipam { driver: "default".to_owned(), ..Ipam::default() },
+        ..WireNetwork::default()
+    })
 }
 
 fn matches(network: &WireNetwork, filters: &Filters, is_unused: bool) -> bool {
     filters.any("id", |id| network.id.starts_with(id.as_str()))
         && filters.matches("name", &network.name)
-        && filters.any("driver", |driver| driver == OVERLAY)
-        && filters.any("scope", |scope| scope == "swarm")
-        && filters.any("type", |kind| (kind == "builtin") == network.ingress)
+        && filters.any("driver", |driver| *driver == network.driver)
+        && filters.any("scope", |scope| *scope == network.scope)
+        && filters.any("type", |kind| (kind == "builtin") == (network.scope == "local"))
         && filters.allows("dangling", is_unused)
         && filters.labels("label", &network.labels)
 }
@@ -110,7 +130,9 @@ pub async fn create(
     })
     .await?;
     let warning = replicated.read().await.ok().and_then(|store| subnet_warning(&store, id));
-    let created_network = NetworkCreated { id: id.to_string(), warning: warning.unwrap_or_default() };
+    let unused = spec.other_options.keys().map(|key| network::no_effect(key));
+    let warning = warning.into_iter().chain(unused).collect::<Vec<_>>().join("; ");
+    let created_network = NetworkCreated { id: id.to_string(), warning };
     Ok((StatusCode::CREATED, JsonResponse(created_network)))
 }
 
@@ -121,11 +143,15 @@ pub async fn inspect(
     params: Params,
 ) -> Result<JsonResponse<WireNetwork>, ApiError> {
     let missing = || ApiError::NotFound { kind: "network", reference: id.clone() };
+    let is_local = |scope: &str| scope == "local" || scope.is_empty() && name_is_free(&api, &id);
+    if let Some(found) = predefined(&api).find(|found| found.name == id && is_local(params.text("scope"))) {
+        return Ok(JsonResponse(found));
+    }
     if !matches!(params.text("scope"), "" | "swarm" | "global") {
         return Err(missing());
     }
     let store = match api.backend.manager() {
-        Err(ApiError::NotManager) => {
+        Err(ApiError::NotManager | ApiError::NoCluster) => {
             let found =
                 attached_networks(&api).await.into_iter().find(|network| matches_reference(network, &id));
             return found.map(JsonResponse).ok_or_else(missing);
@@ -150,6 +176,11 @@ pub async fn inspect(
         shown.containers = containers_in(found, node, &store);
     }
     Ok(JsonResponse(shown))
+}
+
+/// Returns whether no overlay network is known to have the name `name`.
+fn name_is_free(api: &Api, name: &str) -> bool {
+    !api.backend.manager().is_ok_and(|replicated| replicated.store().network_by_name(name).is_some())
 }
 
 /// Returns the running tasks on `node` that are attached to `network`, keyed by container ID.

@@ -40,7 +40,8 @@ pub async fn create(
     let replicated = api.backend.manager()?;
     let login = login_of(&headers, &wanted)?;
     let registry_login = login.as_ref().map_or_else(SecretString::default, stored_login);
-    let warnings = image_pin::pin(&api, &params, &mut wanted, None, login).await.map(|warning| vec![warning]);
+    let image_warning = image_pin::pin(&api, &params, &mut wanted, None, login).await;
+    let warnings = all_warnings(image_warning, &wanted);
     let id = commit(replicated.as_ref(), |store, entropy| {
         let wanted = with_name(&wanted, store, entropy);
         let spec = Spec { registry_login: registry_login.clone(), ..service::spec(&wanted, store)? };
@@ -48,6 +49,12 @@ pub async fn create(
     })
     .await?;
     Ok((StatusCode::CREATED, JsonResponse(CreateResponse { id: id.to_string(), warnings })))
+}
+
+/// Returns the warnings about a service's image and spec, or `None` if there are none.
+fn all_warnings(image_warning: Option<String>, wanted: &ServiceSpec) -> Option<Vec<String>> {
+    let all: Vec<_> = image_warning.into_iter().chain(service::warnings(wanted)).collect();
+    (!all.is_empty()).then_some(all)
 }
 
 /// Returns whether the body of a create request names the service. An unnamed service gets a random name, so
@@ -152,7 +159,7 @@ pub async fn update(
         let login = found.map(|found| registry_login(found));
         let login = login.and_then(|login| Login::from_json(login.expose()).ok()).flatten();
         let warning = image_pin::pin(&api, &params, &mut wanted, present.as_deref(), login).await;
-        warnings = warning.map(|warning| vec![warning]);
+        warnings = all_warnings(warning, &wanted);
     }
     commit(replicated.as_ref(), |store, _| {
         let found = store.find_service(&id).map_err(Refusal::from)?;

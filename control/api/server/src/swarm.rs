@@ -119,10 +119,16 @@ pub async fn update(
     let version = params.version("swarm")?;
     let (worker, manager) = (params.flag("rotateWorkerToken"), params.flag("rotateManagerToken"));
     let unlock_key = params.flag("rotateManagerUnlockKey");
-    commit(replicated.as_ref(), |store, entropy| {
-        let before = &store.cluster().ok_or(ApiError::NoCluster)?.spec;
+    let rotates = commit(replicated.as_ref(), |store, entropy| {
+        let found = store.cluster().ok_or(ApiError::NoCluster)?;
+        let before = &found.spec;
         let mut spec = before.clone();
         cluster::change(&mut spec, &wanted)?;
+        let rotates = spec.force_rotate != before.force_rotate;
+        if found.version < 2 {
+            // Cluster version 1 cannot store the counter, so every value other than 0 requests a rotation.
+            spec.force_rotate = 0;
+        }
         if unlock_key && !spec.autolock {
             let reason = "cannot rotate because autolock is not turned on";
             return Err(ApiError::field("rotateManagerUnlockKey", reason));
@@ -137,12 +143,10 @@ pub async fn update(
             manager_token: manager.then(|| secret(entropy)),
             unlock_key: fresh_key.then(|| SecretString::new(UnlockKey::new(entropy).to_string())),
         };
-        Ok(((), update_cluster(store, request, now())?))
+        Ok((rotates, update_cluster(store, request, now())?))
     })
     .await?;
-    // Docker clients request a root CA rotation by incrementing the `ForceRotate` value that they last read. This API
-    // always reports 0, so any other value requests a rotation.
-    if wanted.ca_config.force_rotate != 0 {
+    if rotates {
         api.backend.rotate_root().await?;
     }
     Ok(StatusCode::OK)

@@ -21,7 +21,9 @@ use super::Api;
 use super::containers;
 use crate::backend::{LocalState, NodeInfo};
 
-const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// The server version that is reported to clients, which compare it with Docker's releases. It is the Docker release
+/// that introduced [`API_VERSION`], with meshd's own version as build metadata.
+const VERSION: &str = concat!("29.2.0+mesh.", env!("CARGO_PKG_VERSION"));
 
 /// Handles `GET /_ping` and `HEAD /_ping`.
 pub async fn ping(State(api): State<Api>) -> Response {
@@ -116,6 +118,7 @@ async fn add_native_info(info: &mut SystemInfo, api: &Api) {
     info.containers_stopped = info.containers - info.containers_running;
     info.images = api.backend.images().list().await.map_or(0, |images| images.len() as u64);
     "overlayfs".clone_into(&mut info.driver);
+    info.docker_root_dir = api.backend.data_dir().display().to_string();
     info.plugins.volume = vec![LOCAL.to_owned()];
     info.plugins.log = ["json-file", "local", "none"].map(str::to_owned).to_vec();
 }
@@ -134,6 +137,7 @@ fn add_engine_info(info: &mut SystemInfo, engine_info: &Value) {
     info.containers_stopped = count("ContainersStopped");
     info.images = count("Images");
     engine_info["Driver"].as_str().unwrap_or_default().clone_into(&mut info.driver);
+    engine_info["DockerRootDir"].as_str().unwrap_or_default().clone_into(&mut info.docker_root_dir);
     (info.plugins.volume, info.plugins.log) = (names("Volume"), names("Log"));
 }
 

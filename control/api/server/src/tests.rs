@@ -1,6 +1,7 @@
 //! Tests of the handlers against a fake daemon with a real store. They check the responses, and that a rejected request
 //! leaves the store unchanged.
 
+mod compatibility;
 mod containers;
 mod dns;
 mod docker_node;

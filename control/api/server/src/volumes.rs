@@ -55,6 +55,13 @@ pub async fn create(
     State(api): State<Api>,
     Json(wanted): Json<VolumeCreate>,
 ) -> Result<(StatusCode, JsonResponse<WireVolume>), ApiError> {
+    if api.backend.engine().is_none() && !matches!(wanted.driver.as_str(), "" | "local") {
+        let message = format!(
+            "volume driver {:?} not found: this node supports only the \"local\" driver",
+            wanted.driver
+        );
+        return Err(ApiError::Refused { status: StatusCode::NOT_FOUND, message });
+    }
     let mut spec = VolumeSpec {
         name: wanted.name,
         driver: wanted.driver,

@@ -43,12 +43,13 @@ pub(crate) fn address_count(network: &Network) -> usize {
     usize::try_from(count).unwrap_or(usize::MAX)
 }
 
-/// Returns the first and last host address of the network's subnet as integers, or `None` for IPv6.
+/// Returns the first and last host address of the network's subnet as integers, or `None` for IPv6. If the network has
+/// an IP range, only the addresses in that range count.
 fn hosts(network: &Network) -> Option<(u32, u32)> {
-    match network.subnet {
-        ipnet::IpNet::V4(subnet) => Some((subnet.network().to_bits() + 1, subnet.broadcast().to_bits() - 1)),
-        ipnet::IpNet::V6(_) => None,
-    }
+    let range = network.spec.ip_range.map_or(network.subnet, |range| range.cidr);
+    let (ipnet::IpNet::V4(subnet), ipnet::IpNet::V4(range)) = (network.subnet, range) else { return None };
+    let first = range.network().to_bits().max(subnet.network().to_bits() + 1);
+    Some((first, range.broadcast().to_bits().min(subnet.broadcast().to_bits() - 1)))
 }
 
 /// Returns the first free address in `first..=last`. An address is free if it is neither in use nor reserved. A service

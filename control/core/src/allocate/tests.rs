@@ -69,6 +69,21 @@ fn subnet_allocation_avoids_existing_networks_and_node_routes() {
 }
 
 #[test]
+fn addresses_come_only_from_the_ip_range() {
+    let mut cluster = VirtualCluster::new(1, 1);
+    let cidr: IpNet = "10.9.5.0/30".parse().unwrap();
+    let ip_range = Some(crate::spec::IpRange { cidr });
+    cluster.create_network(NetworkSpec { ip_range, ..in_subnet("outside", "10.8.0.0/16") }).unwrap_err();
+    let network =
+        cluster.create_network(NetworkSpec { ip_range, ..in_subnet("back", "10.9.0.0/16") }).unwrap();
+    cluster.create_service(joining("web", 5, &[network])).unwrap();
+    cluster.run_for(SETTLE_TIME);
+    let endpoints: Vec<_> = cluster.store.tasks().flat_map(|task| &task.endpoints).collect();
+    assert_eq!(endpoints.len(), 3, "the VIP takes the fourth address");
+    assert!(endpoints.iter().all(|endpoint| cidr.contains(&endpoint.address)));
+}
+
+#[test]
 fn explicit_subnet_may_overlap_host_route_but_cannot_contain_address_of_node() {
     let mut init = init_request();
     init.node.description.routes = vec!["0.0.0.0/0".parse().unwrap(), "192.168.7.0/24".parse().unwrap()];

@@ -134,6 +134,8 @@ pub fn attach_container(
         update: UpdateConfig::default(),
         rollback: UpdateConfig::default(),
         registry_login: SecretString::default(),
+        legacy_networks: false,
+        network_options: [].into(),
     };
     create_service(store, spec, now, entropy)
 }

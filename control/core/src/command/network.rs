@@ -12,7 +12,7 @@ use crate::id::{Entropy, NetworkId};
 use crate::name::Name;
 use crate::object::{Meta, Network, Node, NodeDescription, VNI_MIN, Vni};
 use crate::refusal::Refusal;
-use crate::spec::{ClusterSpec, Labels, NetworkSpec};
+use crate::spec::{ClusterSpec, IpRange, Labels, NetworkSpec};
 use crate::store::{Expect, Key, LookupError, ObjectKind, Store, Transaction, Write};
 use crate::time::Timestamp;
 
@@ -124,6 +124,8 @@ pub(super) fn ingress(
         attachable: false,
         ingress: true,
         mtu: None,
+        ip_range: None,
+        other_options: Labels::new(),
     };
     let subnet = allocate::choose_subnet(cluster, std::iter::empty(), &[node])?;
     new_network(spec, subnet, VNI_MIN, entropy)
@@ -150,6 +152,12 @@ fn new_network(
 
 fn check(spec: &NetworkSpec) -> Result<(), Refusal> {
     validate::labels(&spec.labels, "labels")?;
+    validate::labels(&spec.other_options, "options")?;
+    if let Some(IpRange { cidr }) = spec.ip_range
+        && !spec.subnet.is_some_and(|subnet| subnet.contains(&cidr))
+    {
+        return Err(Refusal::invalid("IP range", format!("{cidr} is not inside the network's --subnet")));
+    }
     if let Some(mtu) = spec.mtu.filter(|mtu| !MTU_RANGE.contains(mtu)) {
         return Err(Refusal::invalid("mtu", format!("{mtu} is not between 576 and 65535")));
     }

@@ -41,7 +41,7 @@ pub const NETWORKS_MAX: usize = 16;
 /// Maximum number of DNS aliases of a service in one network.
 pub const ALIASES_MAX: usize = 64;
 /// Maximum number of published ports per service.
-pub const PORTS_MAX: usize = 256;
+pub const PORTS_MAX: usize = 2048;
 /// Maximum length of a single text field, in bytes.
 const TEXT_MAX: usize = 4096;
 /// Maximum value of a duration in a service spec: 366 days.
@@ -99,6 +99,7 @@ pub(super) fn service(spec: &mut ServiceSpec) -> Checked {
     *image = image::normalize(image).map_err(|error| Refusal::invalid("image", error.to_string()))?;
     labels(&spec.labels, "labels")?;
     mesh_labels(&spec.labels)?;
+    spec.network_options.values().try_for_each(|options| labels(options, "network driver options"))?;
     mode(spec.mode)?;
     if spec.mode.is_job() {
         let plain = [spec.update, spec.rollback].iter().all(|config| *config == UpdateConfig::default());
@@ -158,7 +159,7 @@ fn container(spec: &ContainerSpec) -> Checked {
     string_list(&spec.command, "command")?;
     string_list(&spec.args, "args")?;
     string_list(&spec.env, "env")?;
-    let named = |entry: &String| entry.split_once('=').is_some_and(|(key, _)| !key.is_empty());
+    let named = |entry: &String| !entry.is_empty() && !entry.starts_with('=');
     if let Some(at) = spec.env.iter().position(|entry| !named(entry)) {
         return Err(Refusal::invalid(
             format!("env[{at}]"),
@@ -206,8 +207,12 @@ fn is_signal(text: &str) -> bool {
 }
 
 fn resources(resources: &Resources) -> Checked {
-    let Resources { limits, reservations, pids_limit, generic } = resources;
-    at_most(generic.len(), GENERIC_MAX, "generic resources")?;
+    let Resources { limits, reservations, pids_limit, generic, named } = resources;
+    at_most(generic.len() + named.len(), GENERIC_MAX, "generic resources")?;
+    for (kind, names) in named {
+        generic_kind(kind)?;
+        generic_names(names)?;
+    }
     for (kind, wanted) in generic {
         generic_kind(kind)?;
         require(*wanted > 0, "generic resources", format!("the count of {kind} must be at least 1"))?;

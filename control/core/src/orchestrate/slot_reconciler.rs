@@ -188,7 +188,8 @@ fn blocks_successor(store: &Store, serving: &Task, next: &Task) -> bool {
     let (needs, frees) = (&next.spec.resources, &serving.spec.resources);
     let fits = needs.reservations.nano_cpus <= frees.reservations.nano_cpus
         && needs.reservations.memory_bytes <= frees.reservations.memory_bytes
-        && needs.generic == frees.generic;
+        && needs.generic == frees.generic
+        && needs.named == frees.named;
     let node = serving.node.and_then(|node| store.node(node));
     let leaves = |task: &Task| !task.should_run() && is_active_on_live_node(store, task);
     competes_for_resources(serving, next)

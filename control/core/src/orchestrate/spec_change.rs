@@ -30,7 +30,7 @@ pub(crate) fn updated(
         return Ok(if service.spec == old.spec { service } else { canary::without_held_message(service) });
     }
     service.previous_spec = previous(old, &service);
-    let update = update_status::begin(store, &service, now);
+    let update = update_status::begin(store, old, &service, now);
     Ok(with_own_version(old, Service { update, ..service }))
 }
 

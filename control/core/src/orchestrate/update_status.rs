@@ -6,18 +6,22 @@ use std::time::Duration;
 use super::outdated::count_outdated_slots;
 use crate::draft::Draft;
 use crate::object::{Service, Task, UpdateState, UpdateStatus};
-use crate::spec::{UpdateConfig, UpdateOrder};
+use crate::spec::{ServiceMode, UpdateConfig, UpdateOrder};
 use crate::store::Store;
 use crate::time::Timestamp;
 
 /// Status message of an update in progress.
 pub(super) const IN_PROGRESS: &str = "update in progress";
 
-/// Returns the initial status of a rolling update. Returns `None` if the service is a job or has no outdated replicas
-/// to replace.
-pub(super) fn begin(store: &Store, service: &Service, now: Timestamp) -> Option<UpdateStatus> {
+/// Returns the initial status of the rolling update from `old` to `service`. Returns `None` if the service is a job or
+/// has no outdated replicas to replace.
+///
+/// The first tasks of a new service may not be committed yet. They count as outdated if the spec version has risen.
+pub(super) fn begin(store: &Store, old: &Service, service: &Service, now: Timestamp) -> Option<UpdateStatus> {
     let update = status(store, service, UpdateState::Updating, IN_PROGRESS, now)?;
-    (update.slots > 0).then_some(update)
+    let awaits_first_tasks = !matches!(old.spec.mode, ServiceMode::Replicated { replicas: 0 })
+        && store.service_tasks(old.id).next().is_none();
+    (update.slots > 0 || awaits_first_tasks && service.spec_version > old.spec_version).then_some(update)
 }
 
 /// Returns the initial status of a rollback, or `None` if the service is a job.

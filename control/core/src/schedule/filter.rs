@@ -101,7 +101,7 @@ fn has_resources(node: &Node, load: &NodeLoad, task: &Task) -> bool {
     let fits = |has: u64, used: u64, wants: u64| wants == 0 || has.saturating_sub(used) >= wants;
     fits(has.nano_cpus, used.nano_cpus, wants.reservations.nano_cpus)
         && fits(has.memory_bytes, used.memory_bytes, wants.reservations.memory_bytes)
-        && (wants.generic.is_empty() || generic::claim(node, &load.generic, task).is_some())
+        && (!wants.reserves_generic() || generic::claim(node, &load.generic, task).is_some())
 }
 
 /// Returns whether the node's OS and architecture match `platform`. An empty field matches anything.

@@ -1,9 +1,9 @@
 //! Accounting and allocation of generic resources, such as GPUs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::object::{Node, Task};
-use crate::spec::GenericAmount;
+use crate::spec::{GenericAmount, Resources};
 
 /// The generic resources held by a node's tasks, by kind.
 #[derive(Debug, Default)]
@@ -45,20 +45,29 @@ impl GenericUsage {
         }
     }
 
-    /// Selects unused units of the resource `kind`. `supply` is the node's total supply and `requested` is the number of
-    /// units needed. Returns `None` if too few are free.
-    fn select_free(&self, kind: &str, supply: &GenericAmount, requested: u64) -> Option<GenericAmount> {
+    /// Selects unused units of the resource `kind`: those in `required`, and `count` others. `supply` is the node's
+    /// total supply. Returns `None` if a required unit is missing or in use, or if too few others are free.
+    fn select_free(
+        &self,
+        kind: &str,
+        supply: &GenericAmount,
+        required: &BTreeSet<String>,
+        count: u64,
+    ) -> Option<GenericAmount> {
         match supply {
             GenericAmount::Discrete(units) => {
                 let used = self.units.get(kind).copied().unwrap_or(0);
-                (units.saturating_sub(used) >= requested).then_some(GenericAmount::Discrete(requested))
+                (required.is_empty() && units.saturating_sub(used) >= count)
+                    .then_some(GenericAmount::Discrete(count))
             }
             GenericAmount::Named(names) => {
-                let requested = usize::try_from(requested).ok()?;
+                let count = usize::try_from(count).ok()?;
                 let free = |name: &&String| !self.names.contains_key(&(kind.to_owned(), (*name).clone()));
-                let selected: std::collections::BTreeSet<_> =
-                    names.iter().filter(free).take(requested).cloned().collect();
-                (selected.len() == requested).then_some(GenericAmount::Named(selected))
+                let others = names.difference(required).filter(free).take(count);
+                let selected: BTreeSet<_> =
+                    names.intersection(required).filter(free).chain(others).cloned().collect();
+                (selected.len() == count.checked_add(required.len())?)
+                    .then_some(GenericAmount::Named(selected))
             }
         }
     }
@@ -71,12 +80,15 @@ pub(super) fn claim(
     used: &GenericUsage,
     task: &Task,
 ) -> Option<BTreeMap<String, GenericAmount>> {
-    let requested = task.spec.resources.generic.iter().filter(|(_, requested)| **requested > 0);
-    let select_free = |(kind, requested): (&String, &u64)| {
+    let Resources { generic, named, .. } = &task.spec.resources;
+    let counted = generic.iter().filter(|(_, count)| **count > 0).map(|(kind, _)| kind);
+    let none = BTreeSet::new();
+    let select_free = |kind: &String| {
         let supply = node.description.generic.get(kind)?;
-        Some((kind.clone(), used.select_free(kind, supply, *requested)?))
+        let (required, count) = (named.get(kind).unwrap_or(&none), generic.get(kind).copied().unwrap_or(0));
+        Some((kind.clone(), used.select_free(kind, supply, required, count)?))
     };
-    requested.map(select_free).collect()
+    counted.chain(named.keys()).map(select_free).collect()
 }
 
 /// Decrements the count for `key` and removes the entry when it reaches zero.

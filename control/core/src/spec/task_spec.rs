@@ -58,7 +58,7 @@ pub struct ContainerSpec {
     pub command: Vec<String>,
     #[n(2)]
     pub args: Vec<String>,
-    /// Environment variables in the form `KEY=value`.
+    /// Environment variables in the form `KEY=value`. A `KEY` without `=` unsets a variable of the image.
     #[n(3)]
     pub env: Vec<String>,
     #[n(4)]
@@ -238,12 +238,21 @@ pub struct Resources {
     /// Number of units of each generic resource kind, such as `gpu`, that the task reserves.
     #[n(3)]
     pub generic: BTreeMap<String, u64>,
+    /// The specific units of each generic resource kind that the task reserves, in addition to those in `generic`.
+    #[cbor(n(4), tag(60002), skip_if = "mesh_encoding::is_default")]
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub named: BTreeMap<String, BTreeSet<String>>,
 }
 
 impl Resources {
     /// Returns whether the task reserves any CPU, memory or generic resources.
     pub fn reserves_any(&self) -> bool {
-        self.reservations != ResourceAmount::default() || !self.generic.is_empty()
+        self.reservations != ResourceAmount::default() || self.reserves_generic()
+    }
+
+    /// Returns whether the task reserves generic resources, by count or by name.
+    pub fn reserves_generic(&self) -> bool {
+        !self.generic.is_empty() || !self.named.is_empty()
     }
 }
 
@@ -388,6 +397,9 @@ pub struct SpreadPreference {
     /// The node attribute, usually `node.labels.KEY` or `engine.labels.KEY`.
     #[n(0)]
     pub descriptor: ConstraintKey,
+    /// Whether the user wrote only the key of a node label, without `node.labels.`.
+    #[cbor(n(1), tag(60002), skip_if = "mesh_encoding::is_default")]
+    pub is_bare_label: bool,
 }
 
 /// A network that a service's tasks join.

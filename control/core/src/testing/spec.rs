@@ -75,6 +75,8 @@ pub fn service_spec(service: &str, replicas: u32) -> ServiceSpec {
         update: UpdateConfig::default(),
         rollback: UpdateConfig::default(),
         registry_login: SecretString::default(),
+        legacy_networks: false,
+        network_options: [].into(),
     }
 }
 
@@ -89,6 +91,8 @@ pub fn network_spec(network: &str) -> NetworkSpec {
         attachable: false,
         ingress: false,
         mtu: None,
+        ip_range: None,
+        other_options: Labels::new(),
     }
 }
 

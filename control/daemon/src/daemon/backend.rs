@@ -95,6 +95,14 @@ impl Backend for Daemon {
         Ok(Arc::new(Daemon::manager(self)?))
     }
 
+    fn event_history(&self) -> Option<mesh_api_server::backend::EventHistory> {
+        Some(self.serving().ok()?.events)
+    }
+
+    fn data_dir(&self) -> PathBuf {
+        self.inner.config.data_dir.clone()
+    }
+
     fn leader_client(&self) -> Option<LeaderClient> {
         Some(self.serving().ok()?.leader_client)
     }

@@ -5,11 +5,11 @@ use std::convert::Infallible;
 
 use axum::body::{Body, Bytes};
 use axum::extract::{FromRequest, Request, State};
-use axum::http::header::{CONNECTION, CONTENT_TYPE, UPGRADE};
+use axum::http::header::{CONNECTION, CONTENT_TYPE, UPGRADE, USER_AGENT};
 use axum::http::{HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json as JsonResponse};
-use futures_util::{Stream, TryStreamExt};
+use futures_util::{FutureExt, Stream, TryStreamExt};
 use http_body_util::BodyExt;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
@@ -126,6 +126,10 @@ fn input(first: ExecInput, body: Body) -> impl Stream<Item = ExecInput> + Send {
     tokio_stream::once(first).chain(data.map(|data| ExecInput { data: data.into(), ..ExecInput::default() }))
 }
 
+/// Time between the response headers and a command's first output for docker-py, which discards output that it receives
+/// together with the headers. Docker starts the command only after it has sent the headers, which has a similar effect.
+const DOCKER_PY_OUTPUT_DELAY: std::time::Duration = std::time::Duration::from_millis(100);
+
 /// Handles `POST /exec/ID/start`. Starts the command and upgrades the client's connection to carry its input and
 /// output.
 pub async fn start(
@@ -134,6 +138,8 @@ pub async fn start(
     mut request: Request,
 ) -> Result<Response, ApiError> {
     let upgrade = take_upgrade(&mut request);
+    let agent = request.headers().get(USER_AGENT);
+    let is_docker_py = agent.is_some_and(|agent| agent.as_bytes().starts_with(b"docker-sdk-python"));
     let Json(wanted) = Json::<ExecStart>::from_request(request, &()).await?;
     let (to, input) = mpsc::channel::<Bytes>(INPUT_QUEUE_LENGTH);
     let input = Body::from_stream(ReceiverStream::new(input).map(Ok::<_, Infallible>));
@@ -150,7 +156,12 @@ pub async fn start(
         tokio::spawn(async move { to.closed().await });
         return Ok(response);
     };
-    Ok(switch_protocols(upgrade, to, response.into_body(), wanted.tty))
+    let mut output = response.into_body();
+    if is_docker_py {
+        let delayed = tokio::time::sleep(DOCKER_PY_OUTPUT_DELAY).map(|()| output.into_data_stream());
+        output = Body::from_stream(delayed.flatten_stream());
+    }
+    Ok(switch_protocols(upgrade, to, output, wanted.tty))
 }
 
 /// Returns the pending upgrade of the client's connection, if the client has requested one.

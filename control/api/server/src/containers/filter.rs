@@ -67,10 +67,10 @@ impl ContainerFilter {
         for name in ["expose", "publish"] {
             filters.check_each(name, |text| port_range(text).is_some())?;
         }
-        let limit = params.number("limit")?.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(0);
+        let limit = params.limit("limit")?;
         Ok(Self {
-            all: params.flag("all") || limit > 0 || filters.get("status").is_some(),
-            limit: if limit == 0 { usize::MAX } else { limit },
+            all: params.flag("all") || limit.is_some() || filters.get("status").is_some(),
+            limit: limit.unwrap_or(usize::MAX),
             before: resolve_reference(api, &filters, "before", tasks).await?,
             since: resolve_reference(api, &filters, "since", tasks).await?,
             filters,

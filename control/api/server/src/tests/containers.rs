@@ -234,7 +234,8 @@ async fn container_list_supports_docker_filters() {
 #[tokio::test]
 async fn network_list_on_worker_contains_networks_of_its_tasks() {
     let (client, runtime, _) = worker();
-    assert_eq!(client.get("/networks").await, json!([]));
+    let predefined = client.get("/networks").await;
+    assert_eq!([0, 1, 2].map(|at| predefined[at]["Name"].clone()), ["bridge", "host", "none"]);
     let task = run(&runtime, "abc").await;
     let listed = client.get("/networks?filters=%7B%22name%22%3A%5B%22Front%22%5D%7D").await;
     assert_eq!((listed.as_array().unwrap().len(), &listed[0]["Driver"]), (1, &json!("overlay")));

@@ -112,10 +112,7 @@ async fn events_are_filtered_and_invalid_parameters_are_rejected() {
     for (query, message) in [
         ("filters=%7B%22bad%22%3A%5B%22x%22%5D%7D", "Invalid filter 'bad'"),
         ("since=soon", "invalid value for since: \"soon\" is not a Unix timestamp in seconds"),
-        (
-            "until=1.0000000001",
-            "invalid value for until: \"1.0000000001\" is not a Unix timestamp in seconds",
-        ),
+        ("until=1.5s", "invalid value for until: \"1.5s\" is not a Unix timestamp in seconds"),
         ("since=10&until=5", "invalid value for until: must not be earlier than the `since` time"),
     ] {
         let refusal = client.refusal("GET", &format!("/events?{query}"), "").await;
@@ -144,6 +141,20 @@ async fn event_stream_is_bounded_by_since_and_until_parameters() {
     let mut lines = Lines::open(&client, "/events?since=1700000001").await;
     assert_eq!(describe(&next(&mut lines).await), "service create web");
     assert_eq!(describe(&next(&mut lines).await), "service update web");
+}
+
+#[tokio::test]
+async fn history_has_removals_and_intermediate_changes() {
+    let client = Client::manager();
+    client.post("/services/create", WEB).await;
+    scale(&client, 2).await;
+    client.post("/services/web/update?version=3", &WEB.replace("whoami:1", "whoami:2")).await;
+    client.ask("DELETE", "/services/web", "").await;
+    let mut lines = Lines::open(&client, "/events?since=1700000001").await;
+    assert_eq!(describe(&next(&mut lines).await), "service create web");
+    assert_eq!(next(&mut lines).await.actor.attributes["replicas.new"], "2");
+    assert_eq!(next(&mut lines).await.actor.attributes["updatestate.new"], "updating");
+    assert_eq!(describe(&next(&mut lines).await), "service remove web");
 }
 
 #[tokio::test]
@@ -179,6 +190,8 @@ async fn slow_client_receives_all_past_events_even_after_requested_end_time_has_
             attachable: false,
             ingress: false,
             mtu: None,
+            ip_range: None,
+            other_options: Labels::new(),
         };
         let at = Timestamp(1_700_000_000_000_000_000);
         let (_, made) = create_network(&store, spec, at, &mut Counter(1_000 * (number + 1))).unwrap();

@@ -42,7 +42,7 @@ use tokio::sync::{broadcast, oneshot, watch};
 use tokio_stream::wrappers::{BroadcastStream, WatchStream};
 use tower::ServiceExt;
 
-use super::super::backend::{Backend, Peers, ReplicatedStore, StoreEvent};
+use super::super::backend::{Backend, EventHistory, Peers, ReplicatedStore, StoreEvent};
 use super::super::engine::{Engine, SharedNetwork};
 use super::super::error::ApiError;
 use super::super::remote_api::RemoteRouters;
@@ -60,6 +60,7 @@ pub struct FakeDaemon {
     pub rotations: Arc<AtomicUsize>,
     /// The directory for images and volumes.
     pub data_dir: TempDir,
+    events: EventHistory,
     parts: Parts,
     runtime: Arc<dyn Runtime>,
     engine: Engine,
@@ -254,6 +255,14 @@ impl Backend for FakeDaemon {
             Membership::Manager => Ok(self.replicated.clone()),
             Membership::Locked => Err(LockError::Locked.into()),
         }
+    }
+
+    fn event_history(&self) -> Option<EventHistory> {
+        Some(self.events.clone())
+    }
+
+    fn data_dir(&self) -> std::path::PathBuf {
+        self.data_dir.path().to_owned()
     }
 
     fn leader_client(&self) -> Option<LeaderClient> {
@@ -497,6 +506,7 @@ impl Client {
             rotations: rotations.clone(),
             engine: Engine::at(dir.join("docker.sock")),
             runtime: Arc::new(parts.runtime.clone()),
+            events: EventHistory::record(replicated.clone()),
             data_dir,
             parts,
         });

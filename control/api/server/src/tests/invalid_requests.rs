@@ -49,9 +49,9 @@ fn cases() -> Vec<(&'static str, String, u16, &'static str)> {
         (SERVICE, service(r#""Name":"x","Mode":{"Replicated":{"Replicas":4000000000}}"#), 400, "replicas"),
         (
             SERVICE,
-            r#"{"Name":"x","TaskTemplate":{"ContainerSpec":{"Image":"a"},"Resources":{"Reservations":{"GenericResources":[{"NamedResourceSpec":{"Kind":"gpu","Value":"a"}}]}}}}"#.to_owned(),
+            r#"{"Name":"x","TaskTemplate":{"ContainerSpec":{"Image":"a"},"Resources":{"Reservations":{"GenericResources":[{}]}}}}"#.to_owned(),
             400,
-            "TaskTemplate.Resources.Reservations.GenericResources[0]: invalid argument for resource gpu",
+            "TaskTemplate.Resources.Reservations.GenericResources[0]: set either DiscreteResourceSpec or NamedResourceSpec",
         ),
         (
             SERVICE,
@@ -79,7 +79,7 @@ fn cases() -> Vec<(&'static str, String, u16, &'static str)> {
         ),
         (
             SERVICE,
-            r#"{"Name":"x","TaskTemplate":{"ContainerSpec":{"Image":"a","Mounts":[{"Target":"/v"}]}}}"#.to_owned(),
+            r#"{"Name":"x","TaskTemplate":{"ContainerSpec":{"Image":"a","Mounts":[{"Type":"x","Target":"/v"}]}}}"#.to_owned(),
             400,
             "TaskTemplate.ContainerSpec.Mounts[0].Type",
         ),

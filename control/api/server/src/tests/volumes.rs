@@ -43,10 +43,12 @@ async fn invalid_volume_spec_is_rejected() {
     for (body, reason) in [
         (r#"{"Name":"a/b"}"#, "includes invalid characters for a local volume name"),
         (r#"{"Name":"..","Driver":"local"}"#, "includes invalid characters"),
-        (r#"{"Name":"ab","Driver":"nfs"}"#, "this node supports only the \"local\" driver"),
         (r#"{"Name":"ab","DriverOpts":{"size":"1g"}}"#, "the supported options are type, device and o"),
     ] {
         let (status, message) = client.refusal("POST", "/volumes/create", body).await;
         assert!(status == 400 && message.contains(reason), "{status} {message}");
     }
+    let (status, message) =
+        client.refusal("POST", "/volumes/create", r#"{"Name":"ab","Driver":"nfs"}"#).await;
+    assert!(status == 404 && message.contains("supports only the \"local\" driver"), "{status} {message}");
 }

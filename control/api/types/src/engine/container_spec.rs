@@ -21,7 +21,7 @@ pub struct ContainerSpec {
     pub args: Vec<String>,
     #[serde(skip_serializing_if = "blank")]
     pub hostname: String,
-    /// Environment variables as `KEY=value`.
+    /// Environment variables as `KEY=value`. A `KEY` without `=` unsets a variable of the image.
     #[serde(skip_serializing_if = "blank")]
     pub env: Vec<String>,
     /// Working directory.
@@ -170,7 +170,7 @@ pub struct LogDriver {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Mount {
-    /// The mount type: `bind`, `volume` or `tmpfs`.
+    /// The mount type: `bind`, `volume` or `tmpfs`. Empty means `bind`.
     #[serde(rename = "Type", skip_serializing_if = "blank")]
     pub kind: String,
     /// Host path for a bind mount, or the name of a volume.

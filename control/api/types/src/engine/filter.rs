@@ -27,10 +27,10 @@ pub enum FilterError {
 }
 
 impl Filters {
-    /// Parses the `filters` parameter. An empty string means no filters. Fails if the JSON is malformed.
+    /// Parses the `filters` parameter. An empty string or `null` means no filters. Fails on malformed JSON.
     pub fn parse(text: &str) -> Result<Self, FilterError> {
         let syntax_error = || FilterError::Syntax { text: text.chars().take(64).collect() };
-        if text.is_empty() {
+        if matches!(text, "" | "null") {
             return Ok(Self::default());
         }
         let filters: BTreeMap<String, Value> = serde_json::from_str(text).map_err(|_| syntax_error())?;

@@ -108,7 +108,7 @@ pub struct IpamConfig {
     /// The subnet in CIDR notation.
     #[serde(skip_serializing_if = "blank")]
     pub subnet: String,
-    /// The part of the subnet to allocate addresses from, in CIDR notation. This is not supported.
+    /// The part of the subnet to allocate addresses from, in CIDR notation.
     #[serde(rename = "IPRange", skip_serializing_if = "blank")]
     pub ip_range: String,
     #[serde(skip_serializing_if = "blank")]

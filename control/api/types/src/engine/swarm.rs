@@ -124,8 +124,7 @@ pub struct CaConfig {
     /// The private key for `signing_ca_cert`. This is not supported.
     #[serde(rename = "SigningCAKey", skip_serializing_if = "blank")]
     pub signing_ca_key: String,
-    /// A counter that clients increment to force a root certificate rotation. meshd always reports 0, and treats any
-    /// other value in an update as a request to rotate.
+    /// A counter that clients increment to force a root certificate rotation.
     #[serde(skip_serializing_if = "blank")]
     pub force_rotate: u64,
 }

@@ -12,7 +12,7 @@ use crate::blank;
 pub struct VersionResponse {
     pub platform: PlatformName,
     pub components: Vec<Component>,
-    /// Version of meshd.
+    /// The equivalent Docker release, followed by `+mesh.` and the version of meshd.
     pub version: String,
     /// Newest supported API version.
     pub api_version: String,
@@ -90,7 +90,7 @@ pub struct SystemInfo {
     pub ncpu: u64,
     /// Total memory in bytes.
     pub mem_total: u64,
-    /// Docker's data directory. meshd leaves this empty.
+    /// The data directory of the node's Docker Engine, or else of meshd.
     pub docker_root_dir: String,
     /// The node's hostname.
     pub name: String,
@@ -98,7 +98,7 @@ pub struct SystemInfo {
     pub labels: Vec<String>,
     /// Always `false`.
     pub experimental_build: bool,
-    /// Version of meshd.
+    /// The equivalent Docker release, followed by `+mesh.` and the version of meshd.
     pub server_version: String,
     pub runtimes: std::collections::BTreeMap<String, Value>,
     pub default_runtime: String,

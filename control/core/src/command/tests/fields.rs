@@ -41,8 +41,8 @@ fn create_rejects_invalid_service_fields() {
         (|spec| spec.task.container.image.clear(), "invalid image: image reference must be provided"),
         (|spec| spec.task.container.image = "A".into(), "invalid image: invalid reference format: \"A\""),
         (
-            |spec| spec.task.container.env = vec!["A=1".into(), "B".into()],
-            "invalid env[1]: expected KEY=value, got \"B\"",
+            |spec| spec.task.container.env = vec!["A=1".into(), String::new()],
+            "invalid env[1]: expected KEY=value, got \"\"",
         ),
         (
             |spec| spec.task.container.env = vec!["=1".into()],
@@ -157,8 +157,8 @@ fn service_with_invalid_limits_durations_or_ports_cannot_be_created() {
             "invalid ports: port published with ingress mode can't be used with dnsrr mode",
         ),
         (
-            |spec| spec.endpoint.ports = (1..=257).map(tcp).collect(),
-            "invalid ports: 257 entries exceed the limit of 256",
+            |spec| spec.endpoint.ports = (10_000..=12_048).map(tcp).collect(),
+            "invalid ports: 2049 entries exceed the limit of 2048",
         ),
     ];
     assert_each_rejected(cases);
@@ -167,7 +167,7 @@ fn service_with_invalid_limits_durations_or_ports_cannot_be_created() {
 #[test]
 fn create_accepts_valid_service_fields() {
     let cases: Vec<Change> = vec![
-        |spec| spec.task.container.env = vec!["A=".into(), "B=x=y".into()],
+        |spec| spec.task.container.env = vec!["A=".into(), "B=x=y".into(), "UNSET".into()],
         |spec| spec.task.container.hostname = Some("a.b-c.d".into()),
         |spec| spec.task.container.hostname = Some("app_1".into()),
         |spec| spec.task.container.hostname = Some("x".repeat(63)),

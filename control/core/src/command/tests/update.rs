@@ -28,7 +28,11 @@ fn spec_version_increments_only_when_update_affects_tasks() {
     for (at, (change, version)) in cases.into_iter().enumerate() {
         fixture.update(id, change).unwrap();
         assert_eq!(object(&fixture, id).spec_version, version, "change {at}");
-        assert_eq!(object(&fixture, id).update, None, "no update starts without tasks");
+        assert_eq!(
+            object(&fixture, id).update.is_some(),
+            version > 1,
+            "an update starts before the first task exists"
+        );
     }
 }
 

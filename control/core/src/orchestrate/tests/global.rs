@@ -39,6 +39,20 @@ fn global_service_stops_on_unavailable_nodes_and_resumes_when_they_return() {
 }
 
 #[test]
+fn update_completes_if_no_node_matches() {
+    let mut cluster = VirtualCluster::new(1, 5);
+    let mut spec = service_spec("agent", 0);
+    spec.mode = ServiceMode::Global;
+    spec.task.placement.constraints = vec!["node.labels.a==b".parse().unwrap()];
+    let service = cluster.create_service(spec).unwrap();
+    cluster.run_for(secs(1));
+    cluster.update_service(service, |spec| spec.task.force_update += 1).unwrap();
+    cluster.run_for(secs(1));
+    let state = cluster.store.service(service).unwrap().update.as_ref().map(|update| update.state);
+    assert_eq!(state, Some(crate::object::UpdateState::Completed));
+}
+
+#[test]
 fn global_task_follows_restart_policy() {
     let mut cluster = VirtualCluster::new(2, 5);
     let mut spec = service_spec("agent", 0);

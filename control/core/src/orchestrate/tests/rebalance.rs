@@ -143,7 +143,8 @@ fn rebalance_continues_under_new_leader() {
 fn rebalance_respects_spread_preferences() {
     let mut spec = service_spec("web", 6);
     let zone = crate::spec::ConstraintKey::NodeLabel("zone".to_owned());
-    spec.task.placement.preferences = vec![crate::spec::SpreadPreference { descriptor: zone }];
+    spec.task.placement.preferences =
+        vec![crate::spec::SpreadPreference { descriptor: zone, is_bare_label: false }];
     let (mut cluster, service) = crowded(4, spec);
     for (number, value) in [(1, "a"), (2, "b"), (3, "b"), (4, "b")] {
         let labels: Labels = [("zone".to_owned(), value.to_owned())].into();

@@ -57,6 +57,22 @@ fn named_resource_is_assigned_to_one_task_at_a_time() {
 }
 
 #[test]
+fn reservation_by_name_gets_that_unit() {
+    let mut cluster = VirtualCluster::new(3, 1);
+    has(&mut cluster, 1, "gpu", GenericAmount::Discrete(9));
+    has(&mut cluster, 2, "gpu", named(["a", "b", "c", "d"]));
+    has(&mut cluster, 3, "gpu", named(["x", "y"]));
+    cluster.run_for(SOON);
+    let service = create(&mut cluster, "web", 2, |spec| {
+        wants("gpu", 1)(spec);
+        spec.task.resources.named.insert("gpu".to_owned(), ["c".to_owned()].into());
+    });
+    assert_eq!(placed(&cluster, service), [(2, 1)].into());
+    assert_eq!(given(&cluster, service, "gpu"), ["a".to_owned(), "c".to_owned()].into());
+    assert_eq!(explained(&cluster, service), "no suitable node (insufficient resources on 3 nodes)");
+}
+
+#[test]
 fn scheduler_counts_units_of_discrete_resources() {
     let mut cluster = VirtualCluster::new(1, 1);
     has(&mut cluster, 1, "ssd", GenericAmount::Discrete(5));
