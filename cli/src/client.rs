@@ -8,7 +8,7 @@ use mesh_api::engine::container::{ContainerSummary, ExecCreate, ExecCreated, Exe
 use mesh_api::engine::content::{Content, ContentSpec};
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::image::{ImageRemoval, ImageSummary, ImagesPruned, Progress};
-use mesh_api::engine::network::{Network, NetworkCreate, NetworkCreated};
+use mesh_api::engine::network::{Network, NetworkCreate, NetworkCreated, NetworksPruned};
 use mesh_api::engine::node::{Node, NodeSpec};
 use mesh_api::engine::service::{Service, ServiceSpec};
 use mesh_api::engine::swarm::{InitRequest, JoinRequest, Swarm, SwarmSpec, UnlockKey};
@@ -221,6 +221,18 @@ impl Client {
     /// Sends `DELETE /networks/ID`.
     pub async fn remove_network(&self, reference: &str) -> Result<(), CliError> {
         self.remove(&format!("/networks/{}", percent_encode(reference))).await
+    }
+
+    /// Sends `POST /networks/prune`.
+    pub async fn prune_networks(&self, filters: &Filters) -> Result<NetworksPruned, CliError> {
+        let path = format!("/networks/prune?filters={}", percent_encode(&filters.to_json()));
+        self.http.with_timeout(self.http.post(&path, &Value::Null)).await
+    }
+
+    /// Sends `POST /networks/ID/connect` or `POST /networks/ID/disconnect`, as `action` specifies.
+    pub async fn change_connection(&self, network: &str, action: &str, body: &Value) -> Result<(), CliError> {
+        let path = format!("/networks/{}/{action}", percent_encode(network));
+        self.http.with_timeout(self.http.post::<Value>(&path, body)).await.map(|_| ())
     }
 
     /// Sends `GET /services`, requesting the task counts of each service.

@@ -4,6 +4,7 @@ mod container;
 mod dns;
 mod fake_daemon;
 mod image;
+mod network;
 mod node;
 #[cfg(feature = "lab")]
 mod reference;

@@ -39,7 +39,7 @@ unsupported_flags! {
 unsupported_flags! {
     /// Unsupported flags of `network create`.
     UnsupportedNetworkFlags {
-        ip_range = "ip-range", aux_address = "aux-address", ipam_driver = "ipam-driver", ipam_opt = "ipam-opt",
+        aux_address = "aux-address", ipam_driver = "ipam-driver", ipam_opt = "ipam-opt",
         config_from = "config-from"
     } switches { ipv6 = "ipv6", config_only = "config-only" }
 }

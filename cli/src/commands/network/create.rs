@@ -23,6 +23,9 @@ pub struct CreateArgs {
     /// Subnet in CIDR format, such as 10.9.0.0/24
     #[arg(long, value_name = "CIDR")]
     subnet: Option<String>,
+    /// Allocate addresses only from this part of the subnet
+    #[arg(long, value_name = "CIDR", requires = "subnet")]
+    ip_range: Option<String>,
     /// Gateway address for the subnet
     #[arg(long, value_name = "ADDRESS")]
     gateway: Option<String>,
@@ -62,6 +65,7 @@ fn request(args: CreateArgs) -> NetworkCreate {
     let ranged = args.subnet.is_some() || args.gateway.is_some();
     let range = IpamConfig {
         subnet: args.subnet.unwrap_or_default(),
+        ip_range: args.ip_range.unwrap_or_default(),
         gateway: args.gateway.unwrap_or_default(),
         ..IpamConfig::default()
     };

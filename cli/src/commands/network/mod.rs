@@ -1,7 +1,9 @@
 //! The `meshctl network` command.
 
+mod connect;
 mod create;
 mod ls;
+mod prune;
 
 use clap::{Args, Subcommand};
 
@@ -14,6 +16,10 @@ use crate::output::Output;
 /// Subcommands of `meshctl network`.
 #[derive(Debug, Subcommand)]
 pub enum Verb {
+    /// Connect a container to a local network of the node's Docker Engine
+    Connect(connect::ConnectArgs),
+    /// Disconnect a container from a local network of the node's Docker Engine
+    Disconnect(connect::DisconnectArgs),
     /// Create a network
     Create(Box<create::CreateArgs>),
     /// List networks
@@ -21,12 +27,17 @@ pub enum Verb {
     Ls(ls::LsArgs),
     /// Display detailed information on one or more networks
     Inspect(InspectArgs),
+    /// Remove all unused networks
+    Prune(prune::PruneArgs),
     /// Remove one or more networks
     #[command(alias = "remove", after_help = "Examples:\n  meshctl network rm back")]
     Rm {
         /// Network names or IDs
         #[arg(required = true, value_name = "NETWORK")]
         networks: Vec<String>,
+        /// Do not fail if a network does not exist
+        #[arg(short, long)]
+        force: bool,
     },
 }
 
@@ -52,9 +63,15 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
         Verb::Inspect(args) => {
             inspect("networks", "network", &args.networks, args.format.as_deref(), client, output).await
         }
-        Verb::Rm { networks } => {
+        Verb::Connect(args) => connect::connect(&args, client).await,
+        Verb::Disconnect(args) => connect::disconnect(&args, client).await,
+        Verb::Prune(args) => prune::run(&args, client, output).await,
+        Verb::Rm { networks, force } => {
             for_each(&networks, output, |name| async move {
-                client.remove_network(name).await.map_err(|error| error.or_no_such("network", name))
+                match client.remove_network(name).await {
+                    Err(error) if force && error.is_not_found() => Ok(()),
+                    result => result.map_err(|error| error.or_no_such("network", name)),
+                }
             })
             .await
         }

@@ -3,12 +3,16 @@
 use mesh_api::engine::generic::GenericResource;
 use mesh_api::engine::service::ServiceSpec;
 
-/// Parses `KIND=COUNT`. Fails if the kind is empty or the count is not a positive integer.
+/// Parses `KIND=COUNT` or `KIND=NAME`. Fails if a part is empty or the count is not positive.
 pub fn reservation(text: &str) -> Result<GenericResource, String> {
-    let expected = || format!("invalid generic resource {text:?}: expected KIND=COUNT, such as gpu=2");
-    let (kind, count) = text.split_once('=').filter(|(kind, _)| !kind.is_empty()).ok_or_else(expected)?;
-    let count = count.parse().ok().filter(|count| *count >= 1_i64).ok_or_else(expected)?;
-    Ok(GenericResource::discrete(kind, count))
+    let expected =
+        || format!("invalid generic resource {text:?}: expected KIND=COUNT or KIND=NAME, such as gpu=2");
+    let (kind, value) = text.split_once('=').filter(|(kind, _)| !kind.is_empty()).ok_or_else(expected)?;
+    match value.parse::<i64>() {
+        Ok(count @ 1..) => Ok(GenericResource::discrete(kind, count)),
+        Err(_) if !value.is_empty() => Ok(GenericResource::named(kind, value)),
+        _ => Err(expected()),
+    }
 }
 
 /// Adds reservations to the spec, replacing any existing reservation of the same kind.
@@ -44,9 +48,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn generic_resource_must_have_kind_and_positive_count() {
+    fn generic_resource_needs_kind_and_positive_count_or_name() {
         assert_eq!(reservation("gpu=2"), Ok(GenericResource::discrete("gpu", 2)));
-        for bad in ["gpu", "=2", "gpu=", "gpu=0", "gpu=-1", "gpu=some"] {
+        assert_eq!(reservation("gpu=UUID1"), Ok(GenericResource::named("gpu", "UUID1")));
+        for bad in ["gpu", "=2", "gpu=", "gpu=0", "gpu=-1"] {
             assert!(reservation(bad).unwrap_err().contains("KIND=COUNT"), "{bad}");
         }
     }

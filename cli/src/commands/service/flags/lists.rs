@@ -45,8 +45,8 @@ pub struct ListFlags {
     /// node unless mode=host is set
     #[arg(short, long, value_name = "PORT", value_parser = publish::publish)]
     publish: Vec<Vec<PortConfig>>,
-    /// Reserve a generic resource, such as gpu=2
-    #[arg(long, value_name = "KIND=COUNT", value_parser = generic_resource::reservation)]
+    /// Reserve a generic resource by count or by name, such as gpu=2 or gpu=UUID1
+    #[arg(long, value_name = "KIND=VALUE", value_parser = generic_resource::reservation)]
     generic_resource: Vec<GenericResource>,
 }
 
