@@ -109,13 +109,21 @@ NETWORK_TESTS := doctor:: egress:: encryption:: ingress:: interfaces:: isolation
 test-full: export MESH_LONG := 1
 test-full: export MESH_LAB_TMPFS := false
 test-full: export NEXTEST_PROFILE := full
-test-full: test test-upgrade ## run `test` with all repetitions, `test-upgrade`, and the lab tests on Docker and in every dataplane mode (takes hours)
+test-full: test test-upgrade test-clients ## run `test` with all repetitions, `test-upgrade`, `test-clients`, and the lab tests on Docker and in every dataplane mode (takes hours)
 	@echo '==> running the lab tests on the Docker runtime'
 	@MESH_RUNTIME=docker $(AS_ROOT) $(TEST) --test lab
 	@for xdp in off generic; do for reply in through direct; do for sockets in off on; do \
 	    echo "==> XDP $$xdp, ingress replies $$reply, sockmap redirect $$sockets"; \
 	    MESH_LONG= MESH_LAB_XDP=$$xdp MESH_INGRESS_REPLY=$$reply MESH_SOCKET_LB=$$sockets \
 	    $(AS_ROOT) $(TEST) --test lab -- $(NETWORK_TESTS); done; done; done
+
+.PHONY: test-clients
+test-clients: export MESH_LAB_TMPFS ?= true
+test-clients: root ## compare the API with a real Docker Swarm, and run docker-py's integration tests on both runtimes
+	@.ci/setup clients
+	@cargo build $(WORKSPACE) --bins --test lab
+	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture compat::
+	@MESH_RUNTIME=docker $(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture compat::docker_py
 
 .PHONY: test-upgrade
 test-upgrade: RELEASE ?= $(file <$(lastword $(shell ls -v tests/formats/*/commit)))

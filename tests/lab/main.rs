@@ -12,6 +12,7 @@ mod bad_input;
 mod bpf_memory;
 mod busy_cpu;
 mod call;
+mod compat;
 mod compose;
 mod containers;
 mod crash;

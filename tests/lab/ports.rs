@@ -32,6 +32,16 @@ fn send_request(stream: &mut TcpStream) -> String {
 }
 
 #[test]
+fn service_publishes_the_maximum_number_of_ports() {
+    let lab = Lab::up("maxports", 2);
+    let ports = (0..2048).map(|offset| format!("-p={}:80", 20_000 + offset)).collect::<Vec<_>>().join(" ");
+    lab.must(&format!("service create --name web {ports} mesh/whoami:1"));
+    for address in [on(1, 20_000), on(1, 22_047), on(2, 20_000), on(2, 22_047)] {
+        lab.wait("the port to be served", || lab.client(|| whoami(address)).ok());
+    }
+}
+
+#[test]
 fn connections_from_same_client_port_to_two_nodes_do_not_collide() {
     let lab = Lab::up("remap", 3);
     lab.ctl(&["service", "create", "--name", "web", "-p", "8080:80", "mesh/whoami:1"]).ok();
