@@ -18,7 +18,8 @@ pub fn import_busybox(lab: &Lab, node: u8) {
     let dir = tempfile::tempdir().unwrap();
     let script = "set -e; mkdir -p root/bin; program=$(command -v busybox); cp $program root/bin
         for library in $(ldd $program | grep -o '/[^ ]*'); do cp --parents $library root; done
-        for applet in sh cat echo ls nslookup sleep top true tty stty timeout wget; do ln -s busybox root/bin/$applet; done
+        for applet in sh cat echo ls nslookup sleep top true tty stty timeout wget
+        do ln -s busybox root/bin/$applet; done
         tar -C root -cf root.tar .";
     CmdOutput::from(Command::new("sh").args(["-c", script]).current_dir(dir.path()).output().unwrap()).ok();
     let archive = dir.path().join("root.tar");

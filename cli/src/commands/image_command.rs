@@ -8,19 +8,14 @@ use crate::error::CliError;
 #[derive(Debug, Args)]
 pub struct ImageCommand {
     /// Image to run, optionally followed by a command and its arguments
-    #[arg(
-        value_name = "IMAGE [COMMAND] [ARG...]",
-        required = true,
-        trailing_var_arg = true,
-        allow_hyphen_values = true
-    )]
+    #[arg(value_name = "IMAGE [COMMAND] [ARG...]", required = true, trailing_var_arg = true)]
     image: Vec<String>,
 }
 
 impl ImageCommand {
     /// Splits the arguments into the image and the command.
     ///
-    /// Returns a usage error if the image starts with `-`, because clap mistakes an unknown option for the image.
+    /// Returns a usage error if the image starts with `-`, which clap allows after `--`.
     /// `verb` is the subcommand's name, which the error uses to suggest `meshctl VERB --help`.
     pub fn split(&self, verb: &str) -> Result<(&str, &[String]), CliError> {
         let (image, command) =

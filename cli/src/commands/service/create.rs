@@ -169,6 +169,11 @@ mod tests {
     }
 
     #[test]
+    fn short_flag_takes_attached_value() {
+        assert_eq!(parse_spec("-p=80:80 -eA=b img").unwrap(), parse_spec("-p 80:80 -e A=b img").unwrap());
+    }
+
+    #[test]
     fn arguments_after_image_go_to_container() {
         let spec = parse_spec("--name web mesh/whoami:1 --start-delay 5s -v").unwrap();
         assert_eq!(spec.task_template.container_spec.unwrap().args, ["--start-delay", "5s", "-v"]);

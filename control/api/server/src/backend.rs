@@ -72,7 +72,7 @@ pub trait Backend: Send + Sync + 'static {
     /// Waits for a few seconds at most if this node is about to become a manager.
     ///
     /// The leader lists a promoted node as a manager slightly before that node learns of it. A client that has seen the
-    /// promotion must not be told that the node is a worker.
+    /// promotion must not get the error that the node is a worker.
     async fn wait_for_promotion(&self);
 
     /// Returns the replicated store. Fails with Swarm's error message if this node is not a manager or is locked.

@@ -82,7 +82,8 @@ static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(POST, "/configs/{id}/update", secrets_and_configs::update::<ConfigKind>, Leader),
 
     Route::new(GET, "/networks", networks::list, Leader).engine(ListNetworks),
-    Route::new(POST, "/networks/create", networks::create, Leader).engine(IfLocalDriver).versioned(networks::encode_spec),
+    Route::new(POST, "/networks/create", networks::create, Leader).engine(IfLocalDriver)
+        .versioned(networks::encode_spec),
     Route::new(POST, "/networks/prune", prune::networks, Leader).engine(PruneNetworks),
     // This route is not forwarded to the leader, because the response lists the containers on the node that the client
     // called.

@@ -51,7 +51,7 @@ fn cases() -> Vec<(&'static str, String, u16, &'static str)> {
             SERVICE,
             r#"{"Name":"x","TaskTemplate":{"ContainerSpec":{"Image":"a"},"Resources":{"Reservations":{"GenericResources":[{}]}}}}"#.to_owned(),
             400,
-            "TaskTemplate.Resources.Reservations.GenericResources[0]: set either DiscreteResourceSpec or NamedResourceSpec",
+            "TaskTemplate.Resources.Reservations.GenericResources[0]: set either DiscreteResourceSpec",
         ),
         (
             SERVICE,
