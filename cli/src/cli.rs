@@ -1,19 +1,20 @@
 //! Top-level argument parsing and command dispatch.
 
-use std::path::PathBuf;
+use std::env;
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 
 use crate::client::{Client, ContentKind};
 use crate::commands::{
-    capture, completion, container, dns, doctor, events, exec, flow, image, info, inspect, lab, login, logs,
-    network, node, secret_config, service, stack, swarm, version, vip, volume,
+    capture, completion, container, context, dns, doctor, events, exec, flow, image, info, inspect, lab,
+    login, logs, network, node, secret_config, service, stack, swarm, system, user, version, vip, volume,
 };
+use crate::context::{ContextStore, DEFAULT_CONTEXT};
+use crate::endpoint::{Endpoint, tls_files_in};
 use crate::error::CliError;
 use crate::output::Output;
-
-/// The socket that meshd listens on by default.
-const DEFAULT_HOST: &str = "unix:///run/meshd.sock";
 
 /// Manage a mesh cluster with Docker-compatible commands
 #[derive(Debug, Parser)]
@@ -25,22 +26,41 @@ const DEFAULT_HOST: &str = "unix:///run/meshd.sock";
     after_help = "Examples:\n  meshctl swarm init\n  meshctl service create --name web --replicas 3 -p 8080:80 mesh/whoami:1\n  meshctl service ps web\n  meshctl lab up\n  meshctl --node n2 node ls"
 )]
 pub struct Cli {
+    #[command(flatten)]
+    target: Target,
+    #[command(subcommand)]
+    command: Command,
+}
+
+// The flags that select the daemon. A doc comment would replace the description of meshctl in the help text.
+#[derive(Debug, Args)]
+struct Target {
     #[arg(
         short = 'H',
         long,
-        value_name = "unix:///PATH",
+        value_name = "HOST",
         env = "MESH_HOST",
-        help = "Daemon socket to connect to [default: unix:///run/meshd.sock]"
+        help = "Daemon to connect to: unix:///PATH, ssh://[USER@]HOST[:PORT][/SOCKET] or tcp://HOST[:PORT] \
+                [default: the current context, or unix:///run/meshd.sock]"
     )]
     host: Option<String>,
+    /// Directory with ca.pem, cert.pem and key.pem for a tcp:// address in --host
+    #[arg(long, value_name = "DIR", env = "MESH_CERT_PATH", requires = "host")]
+    cert_path: Option<PathBuf>,
+    #[arg(
+        short,
+        long,
+        value_name = "NAME",
+        conflicts_with = "node",
+        help = "Context to use; overrides MESH_HOST, MESH_CONTEXT and 'meshctl context use'"
+    )]
+    context: Option<String>,
     /// Connect to a node of a local lab cluster, such as n2
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
     /// Name of the lab that --node and the 'lab' command use
     #[arg(long = "name", value_name = "LAB", env = "MESH_LAB", default_value = "lab", id = "lab_name")]
     lab: String,
-    #[command(subcommand)]
-    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
@@ -80,6 +100,15 @@ enum Command {
     /// Manage swarm configs
     #[command(subcommand, mut_subcommands(|command| secret_config::describe(command, ContentKind::Config)))]
     Config(secret_config::Verb),
+    /// Manage the users who can connect with TLS
+    #[command(subcommand)]
+    User(user::Verb),
+    /// Manage contexts, which are named daemon addresses
+    #[command(subcommand)]
+    Context(context::Verb),
+    /// Commands that other programs call
+    #[command(subcommand, hide = true)]
+    System(system::Verb),
     /// Show the virtual IPs and published ports of a node, with their backends
     #[command(subcommand)]
     Vip(vip::Verb),
@@ -139,9 +168,8 @@ enum Command {
 
 /// Runs the parsed command and returns the exit status for the process.
 pub fn run(cli: Cli, output: &mut Output) -> Result<u8, CliError> {
-    let host = cli.socket()?;
     match cli.command {
-        Command::Lab(args) => return lab::run(args, &cli.lab, output),
+        Command::Lab(args) => return lab::run(args, &cli.target.lab, output),
         Command::Completion(args) => return completion::run(&args, &mut Cli::command(), output).map(|()| 0),
         Command::Man { dir } => return Ok(clap_mangen::generate_to(Cli::command(), dir).map(|()| 0)?),
         _ => {}
@@ -149,9 +177,11 @@ pub fn run(cli: Cli, output: &mut Output) -> Result<u8, CliError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let status = runtime.block_on(async {
         match cli.command {
-            Command::Exec(args) => exec::run(&args, &Client::new(&host)?, output).await,
-            Command::Run(args) => container::run::run(&args, &Client::new(&host)?, output).await,
-            command => request(command, &host, output).await.map(|()| 0),
+            Command::Exec(args) => exec::run(&args, &Client::new(cli.target.endpoint()?), output).await,
+            Command::Run(args) => {
+                container::run::run(&args, &Client::new(cli.target.endpoint()?), output).await
+            }
+            command => request(command, &cli.target, output).await.map(|()| 0),
         }
     });
     // Do not wait for blocking threads: a read from the terminal may never return.
@@ -163,16 +193,19 @@ pub fn run(cli: Cli, output: &mut Output) -> Result<u8, CliError> {
 /// `completion` commands.
 #[cfg(test)]
 pub async fn run_async(cli: Cli, output: &mut Output) -> Result<(), CliError> {
-    let host = cli.socket()?;
-    request(cli.command, &host, output).await
+    request(cli.command, &cli.target, output).await
 }
 
-async fn request(command: Command, host: &str, output: &mut Output) -> Result<(), CliError> {
-    if let Command::Version(args) = command {
-        return version::run(&args, host, output).await;
+async fn request(command: Command, target: &Target, output: &mut Output) -> Result<(), CliError> {
+    if let Command::Context(verb) = command {
+        return context::run(verb, || target.context_name(), output).await;
     }
-    let client = Client::new(host)?;
+    let endpoint = target.endpoint()?;
+    let client = Client::new(endpoint.clone());
     match command {
+        Command::System(system::Verb::DialStdio) => system::dial_stdio(&endpoint).await,
+        Command::Version(args) => version::run(&args, &client, output).await,
+        Command::User(verb) => user::run(verb, &client, output).await,
         Command::Swarm(verb) => swarm::run(verb, &client, output).await,
         Command::Node(verb) => node::run(verb, &client, output).await,
         Command::Service(verb) => service::run(*verb, &client, output).await,
@@ -207,19 +240,40 @@ async fn request(command: Command, host: &str, output: &mut Output) -> Result<()
         Command::Inspect(args) => inspect::run(&args, &client, output).await,
         Command::Exec(_)
         | Command::Run(_)
-        | Command::Version(_)
+        | Command::Context(_)
         | Command::Lab(_)
         | Command::Man { .. }
         | Command::Completion(_) => Ok(()),
     }
 }
 
-impl Cli {
-    /// Returns the address of the daemon's socket. `--node` takes precedence over `--host`.
-    fn socket(&self) -> Result<String, CliError> {
-        match &self.node {
-            None => Ok(self.host.clone().unwrap_or_else(|| DEFAULT_HOST.to_owned())),
-            Some(node) => lab::host(&self.lab, node),
+impl Target {
+    /// Returns the daemon to connect to. The order of precedence is `--node`, `--host` or `--context`, `MESH_HOST`,
+    /// and the current context.
+    fn endpoint(&self) -> Result<Endpoint, CliError> {
+        let is_flag = |variable: &str, value: Option<&OsStr>| {
+            value.is_some() && value != env::var_os(variable).as_deref()
+        };
+        let has_host_flag = is_flag("MESH_HOST", self.host.as_deref().map(OsStr::new))
+            || is_flag("MESH_CERT_PATH", self.cert_path.as_deref().map(Path::as_os_str));
+        match (&self.node, &self.context, &self.host) {
+            (Some(node), _, _) => Endpoint::new(&lab::host(&self.lab, node)?, None),
+            (_, Some(_), _) if has_host_flag => {
+                Err(CliError::Usage("--context cannot be used with --host or --cert-path".to_owned()))
+            }
+            (_, None, Some(host)) => {
+                Endpoint::new(host, self.cert_path.as_deref().map(tls_files_in).as_ref())
+            }
+            _ => ContextStore::of_user().endpoint(&self.context_name()?),
+        }
+    }
+
+    /// Returns the name of the context in use. As in Docker, an explicit address counts as the default context.
+    fn context_name(&self) -> Result<String, CliError> {
+        match &self.context {
+            Some(name) => Ok(name.clone()),
+            None if self.host.is_some() || self.node.is_some() => Ok(DEFAULT_CONTEXT.to_owned()),
+            None => ContextStore::of_user().current(),
         }
     }
 }
@@ -230,12 +284,18 @@ mod tests {
 
     fn socket(words: &[&str]) -> Result<String, CliError> {
         let words = ["meshctl"].iter().chain(words).chain(&["info"]);
-        Cli::try_parse_from(words).unwrap().socket()
+        Cli::try_parse_from(words).unwrap().target.endpoint().map(|endpoint| endpoint.host().to_owned())
     }
 
     #[test]
     fn clap_definition_is_consistent() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn context_flag_conflicts_with_host_flag() {
+        assert_eq!(socket(&["--context", "default"]).unwrap(), "unix:///run/meshd.sock");
+        assert_eq!(socket(&["--context", "default", "-H", "ssh://n1"]).unwrap_err().exit_status(), 64);
     }
 
     #[test]

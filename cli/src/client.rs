@@ -1,7 +1,5 @@
 //! A typed client for the daemon's API, with one method per endpoint.
 
-use std::path::PathBuf;
-
 use hyper::Method;
 use mesh_api::engine::CreateResponse;
 use mesh_api::engine::container::{ContainerSummary, ExecCreate, ExecCreated, ExecInspect};
@@ -21,6 +19,7 @@ use mesh_login::{ConfigFile, Login};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
+use crate::endpoint::Endpoint;
 use crate::error::CliError;
 use crate::http::upload::Source;
 use crate::http::{HttpClient, JsonLines};
@@ -92,10 +91,9 @@ pub struct Client {
 }
 
 impl Client {
-    /// Creates a client for the daemon at `host` (`unix:///PATH`) without connecting. Fails if `host` is not an
-    /// absolute Unix socket path.
-    pub fn new(host: &str) -> Result<Self, CliError> {
-        Ok(Self { http: HttpClient::new(&socket_path(host)?) })
+    /// Creates a client for the daemon at `endpoint` without connecting.
+    pub fn new(endpoint: Endpoint) -> Self {
+        Self { http: HttpClient::new(endpoint) }
     }
 
     /// Returns the underlying HTTP client, for endpoints that have no dedicated method.
@@ -443,31 +441,5 @@ impl Client {
 
     async fn remove(&self, path: &str) -> Result<(), CliError> {
         self.http.with_timeout(self.http.delete::<IgnoredAny>(path)).await.map(drop)
-    }
-}
-
-/// Extracts the path from `unix:///PATH` or `/PATH`. Returns a usage error for any other address.
-fn socket_path(host: &str) -> Result<PathBuf, CliError> {
-    let path = host.strip_prefix("unix://").unwrap_or(host);
-    if path.starts_with('/') {
-        return Ok(path.into());
-    }
-    Err(CliError::Usage(format!(
-        "invalid host {host:?}: expected unix:///PATH, such as unix:///run/meshd.sock"
-    )))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn daemon_address_is_rejected_unless_it_is_absolute_unix_socket_path() {
-        for host in ["unix:///run/meshd.sock", "/run/meshd.sock"] {
-            assert_eq!(socket_path(host).unwrap(), PathBuf::from("/run/meshd.sock"));
-        }
-        for host in ["tcp://1.2.3.4:2375", "unix://run", "", "http://x"] {
-            assert_eq!(socket_path(host).unwrap_err().exit_status(), 64, "{host}");
-        }
     }
 }

@@ -17,7 +17,7 @@ pub enum CliError {
     /// Connecting to the daemon's socket failed.
     #[error("{}", connect_failure(host, reason))]
     Unreachable {
-        /// The socket address, as `unix:///PATH`.
+        /// The daemon's address, in the format of `--host`.
         host: String,
         reason: std::io::Error,
     },
@@ -26,7 +26,7 @@ pub enum CliError {
         "lost the connection to meshd at {host}: {reason}; check whether the command took effect before you repeat it"
     )]
     ConnectionLost {
-        /// The socket address, as `unix:///PATH`.
+        /// The daemon's address, in the format of `--host`.
         host: String,
         reason: String,
     },
@@ -36,7 +36,7 @@ pub enum CliError {
          same version"
     )]
     InvalidResponse {
-        /// The socket address, as `unix:///PATH`.
+        /// The daemon's address, in the format of `--host`.
         host: String,
         reason: String,
     },
@@ -160,6 +160,16 @@ const HINTS: [(&str, &str); 21] = [
 
 /// Formats the message for a failed connection to `host`, with advice that depends on the cause.
 fn connect_failure(host: &str, reason: &std::io::Error) -> String {
+    let advice = match host.split_once("://") {
+        Some(("ssh", _)) => Some("you can log in with ssh, and run meshctl there without sudo"),
+        Some(("tcp", _)) => {
+            Some("the node is a manager with --tls-addr, and that your user exists in its cluster")
+        }
+        _ => None,
+    };
+    if let Some(advice) = advice {
+        return format!("Cannot connect to the mesh daemon at {host}: {reason}. Check that {advice}.");
+    }
     if reason.kind() == std::io::ErrorKind::PermissionDenied {
         return format!(
             "permission denied while trying to connect to the mesh daemon at {host}; run meshctl as root (for \

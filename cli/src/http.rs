@@ -1,9 +1,9 @@
-//! The HTTP client for the daemon's Unix socket. Each request opens its own connection.
+//! The HTTP client for the daemon.
 
+mod connections;
 pub mod upload;
 
 use std::io;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,9 +17,10 @@ use mesh_api::engine::ErrorResponse;
 use mesh_api::engine::frames::{Decoder, FrameKind};
 use mesh_login::Login;
 use serde::de::DeserializeOwned;
-use tokio::net::UnixStream;
 
+use self::connections::{Connection, Connections, RequestBody};
 use self::upload::Source;
+use crate::endpoint::Endpoint;
 use crate::error::CliError;
 
 const JSON: (&str, &str) = ("content-type", "application/json");
@@ -28,22 +29,22 @@ const JSON: (&str, &str) = ("content-type", "application/json");
 /// GET request.
 const TIMEOUT: Duration = Duration::from_mins(2);
 
-/// An HTTP/1.1 client for the daemon's Unix socket.
+/// An HTTP/1.1 client for the daemon.
 #[derive(Debug, Clone)]
 pub struct HttpClient {
-    path: PathBuf,
-    host: String,
+    endpoint: Endpoint,
+    connections: Connections,
 }
 
 impl HttpClient {
-    /// Creates a client for the socket at `path` without connecting.
-    pub fn new(path: &Path) -> Self {
-        Self { path: path.to_owned(), host: format!("unix://{}", path.display()) }
+    /// Creates a client without connecting.
+    pub fn new(endpoint: Endpoint) -> Self {
+        Self { endpoint, connections: Connections::default() }
     }
 
-    /// Returns the socket address in the `unix:///PATH` format of `--host`.
+    /// Returns the daemon's address in the format of `--host`.
     pub fn host(&self) -> &str {
-        &self.host
+        self.endpoint.host()
     }
 
     /// Awaits `request`, and fails if it takes longer than [`TIMEOUT`].
@@ -53,7 +54,7 @@ impl HttpClient {
     ) -> Result<T, CliError> {
         tokio::time::timeout(TIMEOUT, request).await.unwrap_or_else(|_| {
             let reason = format!("no response within {} s", TIMEOUT.as_secs());
-            Err(CliError::ConnectionLost { host: self.host.clone(), reason })
+            Err(CliError::ConnectionLost { host: self.host().to_owned(), reason })
         })
     }
 
@@ -214,20 +215,49 @@ impl HttpClient {
         B: Body<Data = Bytes> + Send + 'static,
         B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
-        let stream = UnixStream::connect(&self.path).await.map_err(|error| self.unreachable(error))?;
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-            .await
-            .map_err(|error| self.connection_lost(&error))?;
-        // Drive the connection in a background task. Its result can be ignored, because a connection error also fails
-        // the request below.
-        tokio::spawn(connection.with_upgrades());
         let request = Request::builder().method(method).uri(path).header("host", "meshd");
         let request = headers
             .iter()
             .fold(request, |request, (name, value)| request.header(*name, *value))
-            .body(body)
+            .body(body.map_err(Into::into).boxed_unsync())
             .map_err(|error| self.connection_lost(&error))?;
-        sender.send_request(request).await.map_err(|error| self.connection_lost(&error))
+        let mut connection = match self.connections.take().await {
+            Some(connection) => connection,
+            None => self.connect().await?,
+        };
+        let response =
+            connection.send_request(request).await.map_err(|error| self.connection_lost(&error))?;
+        if self.endpoint.is_remote() {
+            self.connections.put(connection);
+        }
+        Ok(response)
+    }
+
+    async fn connect(&self) -> Result<Connection, CliError> {
+        let stream = TokioIo::new(self.endpoint.connect().await?);
+        let handshake = hyper::client::conn::http1::handshake(stream).await;
+        let (mut connection, driver) = handshake.map_err(|error| self.connection_lost(&error))?;
+        // Drive the connection in a background task. Its result can be ignored, because a connection error also fails
+        // the request.
+        tokio::spawn(driver.with_upgrades());
+        if self.endpoint.is_remote() {
+            self.ping(&mut connection).await?;
+        }
+        Ok(connection)
+    }
+
+    /// Checks that the daemon accepts a new connection. Otherwise, a failed SSH login or a rejected certificate would
+    /// look like a connection that was lost after the real request had been sent.
+    async fn ping(&self, connection: &mut Connection) -> Result<(), CliError> {
+        let unreachable = |error: hyper::Error| {
+            let cause =
+                std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string);
+            CliError::Unreachable { host: self.host().to_owned(), reason: io::Error::other(cause) }
+        };
+        let ping = Request::get("/_ping").header("host", "meshd").body(RequestBody::default());
+        let response = connection.send_request(ping.map_err(|error| self.connection_lost(&error))?).await;
+        self.collect(self.check_status(response.map_err(unreachable)?).await?).await?;
+        connection.ready().await.map_err(unreachable)
     }
 
     async fn collect(&self, response: Response<Incoming>) -> Result<Bytes, CliError> {
@@ -263,17 +293,13 @@ impl HttpClient {
         self.decode(bytes)
     }
 
-    fn unreachable(&self, reason: io::Error) -> CliError {
-        CliError::Unreachable { host: self.host.clone(), reason }
-    }
-
     fn connection_lost(&self, error: &dyn std::error::Error) -> CliError {
-        CliError::ConnectionLost { host: self.host.clone(), reason: error.to_string() }
+        CliError::ConnectionLost { host: self.host().to_owned(), reason: error.to_string() }
     }
 
     /// Wraps a decoding error in [`CliError::InvalidResponse`].
     pub fn invalid_response(&self, error: &dyn std::error::Error) -> CliError {
-        CliError::InvalidResponse { host: self.host.clone(), reason: error.to_string() }
+        CliError::InvalidResponse { host: self.host().to_owned(), reason: error.to_string() }
     }
 }
 

@@ -1,17 +1,20 @@
 //! `meshctl`, the command-line client of `meshd`.
 //!
-//! Its commands and flags are modelled on Docker's CLI. It sends HTTP requests to the Unix socket of `meshd`. It
-//! uses the Docker Engine API and the extensions under `/mesh/v1`. The request and response types are in the `mesh_api`
-//! crate, and the server is in `control/api/server`.
+//! Its commands and flags are modelled on Docker's CLI. It sends HTTP requests to `meshd`, using the Docker Engine API
+//! and the extensions under `/mesh/v1`. The request and response types are in the `mesh_api` crate, and the server is
+//! in `control/api/server`.
 //!
 //! - [`cli`] defines the top-level arguments and dispatches to [`commands`], which has one module per command.
 //! - [`parse`] parses flag values, and [`mesh_compose`] reads Compose files.
+//! - [`endpoint`] connects through a Unix socket, SSH or TLS, and [`context`] stores named endpoints.
 //! - [`client`] sends requests to the daemon, and [`watch`] streams changes to cluster objects.
 //! - [`output`] writes to standard output and standard error, and [`prompt`] reads user input.
 
 mod cli;
 mod client;
 mod commands;
+mod context;
+mod endpoint;
 mod error;
 mod http;
 mod output;

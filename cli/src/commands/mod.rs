@@ -3,6 +3,7 @@
 pub mod capture;
 pub mod completion;
 pub mod container;
+pub mod context;
 pub mod dns;
 pub mod doctor;
 pub mod events;
@@ -28,8 +29,10 @@ pub mod secret_config;
 pub mod service;
 pub mod stack;
 pub mod swarm;
+pub mod system;
 mod task_list;
 mod unsupported;
+pub mod user;
 pub mod version;
 pub mod vip;
 pub mod volume;

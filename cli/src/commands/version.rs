@@ -30,11 +30,8 @@ struct Versions {
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Prints the versions of meshctl and meshd. If meshd is unreachable, prints the meshctl version and then fails.
-pub async fn run(args: &VersionArgs, host: &str, output: &mut Output) -> Result<(), CliError> {
-    let server = match Client::new(host) {
-        Ok(client) => client.version().await,
-        Err(error) => Err(error),
-    };
+pub async fn run(args: &VersionArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
+    let server = client.version().await;
     if let Some(format) = &args.format {
         let shown = server.as_ref().map(|server| json!(server)).unwrap_or_default();
         let value =

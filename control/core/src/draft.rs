@@ -176,7 +176,7 @@ fn releases_addresses(write: &Write) -> bool {
     match write {
         Write::Delete { .. } => true,
         Write::Put { object: Object::Task(task), .. } => task.status.state.is_final(),
-        Write::Put { .. } => false,
+        Write::Put { .. } | Write::Audit(_) => false,
     }
 }
 
@@ -197,7 +197,7 @@ fn split(at: Timestamp, writes: impl Iterator<Item = Write>) -> (Vec<Transaction
     for write in writes {
         let size = mesh_encoding::encoded_len(&write);
         if size > WRITE_MAX {
-            oversized.push(write.key());
+            oversized.extend(write.key());
             continue;
         }
         let fits = bytes + size <= TRANSACTION_BYTES;

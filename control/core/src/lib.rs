@@ -49,6 +49,7 @@ pub mod template;
 pub mod testing;
 mod text;
 pub mod time;
+pub mod user;
 pub mod version;
 
 pub use orchestrate::Obstacle;

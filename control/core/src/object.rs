@@ -17,6 +17,7 @@ use crate::port::{Port, Protocol, PublishMode};
 use crate::secret::SecretString;
 use crate::spec::{ClusterSpec, GenericAmount, Labels, NetworkSpec, NodeSpec, ServiceSpec, TaskSpec};
 use crate::time::Timestamp;
+use crate::user::Users;
 use crate::version::{ClusterVersion, VersionRange};
 
 pub use task_state::{ContainerStatus, Health, TaskDeparture, TaskState, TaskStatus};
@@ -113,6 +114,9 @@ pub struct Cluster {
     /// The version of the formats that the cluster uses. It never decreases.
     #[n(11)]
     pub version: ClusterVersion,
+    /// The users of the API's TLS listener, or `None` if there are none.
+    #[cbor(n(12), tag(60002))]
+    pub users: Option<Users>,
 }
 
 /// A machine that has joined the cluster.

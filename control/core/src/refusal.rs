@@ -48,7 +48,7 @@ pub enum Refusal {
     /// Another service or network already has the name.
     #[error("name conflicts with an existing object: {kind} {name} already exists")]
     NameTaken { kind: ObjectKind, name: String },
-    /// Another secret or config already has the name.
+    /// Another secret, config or user already has the name.
     #[error("{kind} {name} already exists")]
     ContentExists { kind: ObjectKind, name: String },
     /// The cluster already has an ingress network.

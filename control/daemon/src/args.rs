@@ -92,8 +92,8 @@ pub struct Settings {
     /// TOML configuration file to read [default: /etc/mesh/meshd.toml].
     ///
     /// The keys are the flag names without the leading dashes, except that the repeatable flags are arrays named
-    /// `uplinks` and `node-generic-resources`. Unknown keys are an error. Flags and environment variables override the
-    /// file. The default file may be missing.
+    /// `uplinks`, `tls-names` and `node-generic-resources`. Unknown keys are an error. Flags and environment variables
+    /// override the file. The default file may be missing.
     #[arg(long, value_name = "FILE", env = "MESHD_CONFIG")]
     pub config: Option<PathBuf>,
     /// Directory for persistent state [default: /var/lib/mesh].
@@ -113,10 +113,22 @@ pub struct Settings {
         long,
         value_name = "unix:///PATH",
         env = "MESHD_HOST",
-        help = "Unix socket on which to serve the Docker API; TCP is not supported [default: \
+        help = "Unix socket on which to serve the Docker API; for TCP, see --tls-addr [default: \
              unix:///run/meshd.sock]"
     )]
     pub host: Option<String>,
+    /// TCP address on which a manager serves the API to users with mutual TLS, such as 0.0.0.0:2376 [default: none].
+    ///
+    /// The port defaults to 2376. `meshctl user add` issues the client certificates. The node closes every connection
+    /// while it is not a manager or the cluster has no users.
+    #[arg(long, value_name = "ADDR[:PORT]", env = "MESHD_TLS_ADDR")]
+    pub tls_addr: Option<String>,
+    /// Additional DNS name or IP address under which users reach `--tls-addr`; can be repeated [default: none].
+    ///
+    /// The server certificate always includes the node's host name, its advertise address, the address in `--tls-addr`
+    /// and `localhost`.
+    #[arg(long = "tls-name", value_name = "NAME", env = "MESHD_TLS_NAME", value_delimiter = ',')]
+    pub tls_names: Vec<String>,
     /// TCP address on which a manager accepts connections from other nodes [default: 0.0.0.0:2377].
     ///
     /// Used when a `swarm init` or `swarm join` request does not specify one. On a cluster member, a

@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use mesh_agent::generic_resources;
 use mesh_agent::image_gc::GcPolicy;
+use mesh_api::user::TLS_PORT;
 use mesh_api_server::backend::RuntimeChoice;
+use mesh_api_server::tls::is_server_name;
 use mesh_core::label;
 use mesh_core::spec::GenericAmount;
 use mesh_dataplane::XdpMode;
@@ -54,6 +56,10 @@ pub struct Config {
     pub run_dir: PathBuf,
     /// Path of the API's Unix socket. Defaults to `/run/meshd.sock`.
     pub socket: PathBuf,
+    /// TCP address on which users reach the API with mutual TLS. `None` disables the listener.
+    pub tls_addr: Option<SocketAddr>,
+    /// Additional DNS names and IP addresses for the server certificate at `tls_addr`.
+    pub tls_names: Vec<String>,
     /// Address on which a manager listens for other nodes, unless the init or join request overrides it. `None`
     /// selects `0.0.0.0:2377`.
     pub listen_addr: Option<String>,
@@ -124,6 +130,8 @@ struct ConfigFile {
     data_dir: Option<PathBuf>,
     run_dir: Option<PathBuf>,
     host: Option<String>,
+    tls_addr: Option<String>,
+    tls_names: Vec<String>,
     listen_addr: Option<String>,
     advertise_addr: Option<String>,
     data_path_addr: Option<String>,
@@ -160,6 +168,8 @@ impl Config {
         let generic = generic_resources::parse(&named)
             .map_err(|(text, reason)| invalid_value("node-generic-resource", &text, reason))?;
         let host = settings.host.or(file.host);
+        let tls_addr = settings.tls_addr.or(file.tls_addr);
+        let tls_names = if settings.tls_names.is_empty() { file.tls_names } else { settings.tls_names };
         let listen = settings.listen_addr.or(file.listen_addr);
         let metrics = settings.metrics_addr.or(file.metrics_addr);
         let cgroup = settings.cgroup_parent.or(file.cgroup_parent);
@@ -184,6 +194,8 @@ impl Config {
             data_dir,
             run_dir,
             socket: socket(host.as_deref().unwrap_or("unix:///run/meshd.sock"))?,
+            tls_names: check_tls_names(tls_names, tls_addr.is_some())?,
+            tls_addr: tls_addr.map(|text| address("tls-addr", &text, TLS_PORT)).transpose()?,
             listen_addr: listen.map(|text| listen_addr(&text)).transpose()?.map(|addr| addr.to_string()),
             advertise_addr: settings.advertise_addr.or(file.advertise_addr),
             data_path_addr: settings.data_path_addr.or(file.data_path_addr),
@@ -233,6 +245,16 @@ impl ConfigFile {
 
 fn invalid_value(setting: &'static str, value: &str, reason: impl Into<String>) -> ConfigError {
     ConfigError::Value { setting, value: value.to_owned(), reason: reason.into() }
+}
+
+fn check_tls_names(names: Vec<String>, has_listener: bool) -> Result<Vec<String>, ConfigError> {
+    match names.iter().find(|name| !has_listener || !is_server_name(name)) {
+        Some(name) if has_listener => {
+            Err(invalid_value("tls-name", name, "expected a DNS name or an IP address"))
+        }
+        Some(name) => Err(invalid_value("tls-name", name, "requires --tls-addr")),
+        None => Ok(names),
+    }
 }
 
 fn socket_lb(text: &str) -> Result<bool, ConfigError> {

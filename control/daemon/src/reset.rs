@@ -27,7 +27,16 @@ use crate::start::{self, LOCK_FILE, StartError};
 const DATA_ENTRIES: &[&str] =
     &["backups", "cluster", "cluster.", "docker", "native", "node.json", "node.json.", LOCK_FILE];
 /// The entries that meshd creates in the run directory. A name that ends with a dot is a prefix.
-const RUN_ENTRIES: &[&str] = &["bpf", "dns.", "docker", "encryption.", "netns", "reserved-ports", "tasks"];
+const RUN_ENTRIES: &[&str] = &[
+    "bpf",
+    mesh_api_server::socket::DISCOVERY_DIR,
+    "dns.",
+    "docker",
+    "encryption.",
+    "netns",
+    "reserved-ports",
+    "tasks",
+];
 
 /// An error from `meshd reset`. Nothing has been removed, except after [`ResetError::Incomplete`].
 #[derive(Debug, thiserror::Error)]

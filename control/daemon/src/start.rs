@@ -2,12 +2,14 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};
+use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use mesh_api_server::{metrics, socket};
+use mesh_api_server::tls::TlsListener;
+use mesh_api_server::{Listeners, metrics, socket};
 use mesh_dataplane::check_kernel;
 use mesh_identity::files::{FileError, create_private_dir};
 use mesh_process::essential;
@@ -19,6 +21,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::prctl::set_dumpable;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use sd_notify::NotifyState;
+use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -60,6 +63,9 @@ pub enum StartError {
     /// The API socket could not be opened.
     #[error(transparent)]
     Socket(#[from] socket::SocketError),
+    /// The TCP address of the API could not be bound.
+    #[error("cannot listen on {addr}: {source}; choose another address with --tls-addr")]
+    TlsAddr { addr: SocketAddr, source: io::Error },
     /// The node's state could not be loaded, or a component failed to start.
     #[error(transparent)]
     Daemon(#[from] DaemonError),
@@ -199,10 +205,23 @@ pub(crate) fn lock(config: &Config) -> Result<Flock<File>, StartError> {
     })
 }
 
+async fn bind(config: &Config) -> Result<Listeners, StartError> {
+    let tls = match config.tls_addr {
+        Some(addr) => {
+            let socket =
+                TcpListener::bind(addr).await.map_err(|source| StartError::TlsAddr { addr, source })?;
+            Some(TlsListener { socket, names: config.tls_names.clone() })
+        }
+        None => None,
+    };
+    let api = socket::bind(&config.socket).await?;
+    Ok(Listeners { api, discovery: socket::bind_discovery(&config.run_dir).await?, tls })
+}
+
 async fn serve(config: Config) -> Result<Stop, StartError> {
     let mut signals = ShutdownSignals::new()?;
     // Bind the socket first, so that clients wait during startup instead of being refused.
-    let listener = socket::bind(&config.socket).await?;
+    let listeners = bind(&config).await?;
     let (socket, metrics_addr) = (config.socket.clone(), config.metrics_addr);
     let daemon = Daemon::open(config).await?;
     let stop = CancellationToken::new();
@@ -214,7 +233,7 @@ async fn serve(config: Config) -> Result<Stop, StartError> {
     let server = essential::spawn_until(
         "API server",
         stopped.clone(),
-        mesh_api_server::serve(backend.clone(), remote, listener, stop.clone().cancelled_owned()),
+        mesh_api_server::serve(backend.clone(), remote, listeners, stop.clone().cancelled_owned()),
     );
     if let Some(addr) = metrics_addr {
         essential::spawn_until("metrics server", stopped, metrics::serve(backend, addr, stop.clone()));

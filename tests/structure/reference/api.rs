@@ -19,7 +19,7 @@ use super::{doc_comment, page};
 use crate::sources::Sources;
 
 const SERVER: &str = "control/api/server/src";
-const TYPES: &str = "control/api/types/src/mesh.rs";
+const TYPES: [&str; 2] = ["control/api/types/src/mesh.rs", "control/api/types/src/user.rs"];
 
 /// The routes outside `/mesh/` that Docker does not have.
 const EXTENSIONS: [&str; 3] = ["/metrics", "/containers/{id}/dns", "/containers/{id}/capture"];
@@ -27,7 +27,9 @@ const EXTENSIONS: [&str; 3] = ["/metrics", "/containers/{id}/dns", "/containers/
 const INTRODUCTION: &str = "
 meshd serves HTTP on a Unix socket, by default `/run/meshd.sock`. It implements the
 [Docker Engine routes](#docker-engine-routes) that Swarm clients use, and adds [routes of its own](#mesh-routes), most
-of them under `/mesh/v1`. The API has no authentication, so access to the socket gives full control.
+of them under `/mesh/v1`. Access to the socket gives full control. The [TLS listener and the discovery
+socket](../guides/team-access.md) serve the same API with fewer rights. This page gives the lowest access level for each
+route: `discovery` for the discovery socket, `viewer` or `admin`. Other requests fail with status 403.
 
 ```console
 $ curl --unix-socket /run/meshd.sock http://mesh/mesh/v1/vips
@@ -77,6 +79,8 @@ struct Route {
     /// The route's `EngineRule` variant, or an empty string if it has none. The rule decides whether requests go to the
     /// Docker Engine.
     engine: String,
+    /// The route's `Access` variant, or an empty string if only admins may call the route.
+    access: String,
 }
 
 impl Route {
@@ -88,6 +92,10 @@ impl Route {
             "Engine" => "this node or its engine",
             other => panic!("describe ServedBy::{other} in {}", file!()),
         }
+    }
+
+    fn access(&self) -> String {
+        if self.access.is_empty() { "admin".to_owned() } else { self.access.to_lowercase() }
     }
 
     fn limitation(&self) -> &'static str {
@@ -132,6 +140,7 @@ impl Visit<'_> for Routes {
         match call.method.to_string().as_str() {
             "standalone" => route.standalone = source(&call.args[0]),
             "engine" => route.engine = source(&call.args[0]),
+            "open_to" => route.access = source(&call.args[0]),
             _ => {}
         }
     }
@@ -168,7 +177,11 @@ fn mesh_routes(sources: &Sources, routes: &[Route]) -> String {
         let Some(text) = comments.iter().find_map(|comment| comment.strip_prefix(&summary)) else {
             panic!("{} needs a doc comment that starts with {summary:?}; see {}", route.handler, file!());
         };
-        format!("### `{} {}`\n\n{text}\n\nServed by {}.", route.method, route.path, route.server())
+        let (server, access) = (route.server(), route.access());
+        format!(
+            "### `{} {}`\n\n{text}\n\nServed by {server}. Access level: {access}.",
+            route.method, route.path
+        )
     };
     routes.iter().map(section).collect::<Vec<_>>().join("\n\n")
 }
@@ -184,11 +197,12 @@ fn docker_routes(sources: &Sources, routes: &[Route]) -> String {
         [
             format!("`{} {}`", route.method, route.path),
             route.server().to_owned(),
+            route.access(),
             route.limitation().to_owned(),
             rule.map(|rule| doc_comment::text(&rule.attrs)).unwrap_or_default(),
         ]
     });
-    page::table(["Route", "Served by", "Limitation", "With the Docker runtime"], rows)
+    page::table(["Route", "Served by", "Access", "Limitation", "With the Docker runtime"], rows)
 }
 
 /// Returns the name and the Markdown description of each JSON type of the API.
@@ -204,14 +218,14 @@ fn types(sources: &Sources) -> Vec<(String, String)> {
         }
         _ => None,
     };
-    items(sources.text(TYPES)).into_iter().filter_map(section).collect()
+    TYPES.iter().flat_map(|file| items(sources.text(file))).filter_map(section).collect()
 }
 
 /// Returns the doc comment of a struct or variant and a table of its fields. Panics if a field is not documented.
 fn describe(attributes: &[syn::Attribute], fields: &Fields) -> String {
     let rows = fields.iter().map(|field| {
         let (name, description) = (json_name(field), doc_comment::text(&field.attrs));
-        assert!(!description.is_empty(), "the field {name} in {TYPES} needs a doc comment");
+        assert!(!description.is_empty(), "the field {name} in {TYPES:?} needs a doc comment");
         let optional = if serde_option(field, "skip_serializing_if").is_some() { ", optional" } else { "" };
         [format!("`{name}`"), json_type(&source(&field.ty)) + optional, description]
     });

@@ -21,8 +21,9 @@ use hyper::body::Body as _;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use hyper_util::server::graceful::GracefulShutdown;
+use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use hyper_util::service::TowerToHyperService;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
 use tokio::time::sleep;
 use tower::{Service, ServiceExt};
@@ -84,31 +85,42 @@ pub async fn serve<L, S>(
         else {
             continue;
         };
-        let (stream, timeout_disabled) = WriteTimeoutStream::new(stream, WRITE_TIMEOUT);
-        let service = service
-            .clone()
-            .map_request(|request: hyper::Request<Incoming>| request.map(Body::new))
-            .map_response(move |response: Response| {
-                // Disable the write timeout for streamed responses and upgraded connections. The user may be reading
-                // the output slowly in a pager.
-                let is_stream = response.body().size_hint().exact().is_none();
-                let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-                timeout_disabled.store(is_stream || is_upgrade, Ordering::Relaxed);
-                response
-            });
-        let mut server = auto::Builder::new(TokioExecutor::new()).http1_only();
-        server.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_MAX);
-        let connection =
-            server.serve_connection_with_upgrades(TokioIo::new(stream), TowerToHyperService::new(service));
-        let connection = open.watch(connection.into_owned());
+        let connection = serve_connection(stream, service.clone(), open.watcher());
         tokio::spawn(async move {
-            if let Err(error) = connection.await {
-                tracing::debug!(%error, "HTTP client connection failed");
-            }
+            connection.await;
             drop((permit, address_permit));
         });
     }
     open.shutdown().await;
+}
+
+/// Serves `service` on one connection until the connection is closed or upgraded.
+pub async fn serve_connection<S>(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    service: S,
+    shutdown: Watcher,
+) where
+    S: Service<Request, Response = Response, Error = Infallible> + Clone + Send + 'static,
+    S::Future: Send,
+{
+    let (stream, timeout_disabled) = WriteTimeoutStream::new(stream, WRITE_TIMEOUT);
+    let service = service
+        .map_request(|request: hyper::Request<Incoming>| request.map(Body::new))
+        .map_response(move |response: Response| {
+            // Disable the write timeout for streamed responses and upgraded connections. The user may be reading
+            // the output slowly in a pager.
+            let is_stream = response.body().size_hint().exact().is_none();
+            let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+            timeout_disabled.store(is_stream || is_upgrade, Ordering::Relaxed);
+            response
+        });
+    let mut server = auto::Builder::new(TokioExecutor::new()).http1_only();
+    server.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_MAX);
+    let connection =
+        server.serve_connection_with_upgrades(TokioIo::new(stream), TowerToHyperService::new(service));
+    if let Err(error) = shutdown.watch(connection.into_owned()).await {
+        tracing::debug!(%error, "HTTP client connection failed");
+    }
 }
 
 async fn accept<L: Listener>(
@@ -117,6 +129,11 @@ async fn accept<L: Listener>(
 ) -> (L::Stream, Option<OwnedSemaphorePermit>) {
     // Acquiring a permit cannot fail, because the semaphore is never closed.
     let permit = Arc::clone(permits).acquire_owned().await.ok();
+    (next_connection(listener).await, permit)
+}
+
+/// Waits for a connection. Logs errors and retries.
+pub async fn next_connection<L: Listener>(listener: &L) -> L::Stream {
     loop {
         match listener.accept().await {
             Ok(stream) if is_in_fd_reserve(&stream) => {
@@ -124,7 +141,7 @@ async fn accept<L: Listener>(
                 drop(stream);
                 sleep(Duration::from_secs(1)).await;
             }
-            Ok(stream) => return (stream, permit),
+            Ok(stream) => return stream,
             Err(error) => {
                 // Sleep before accepting again. The process has probably run out of file descriptors and must wait for
                 // some to be closed.

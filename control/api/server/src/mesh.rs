@@ -49,12 +49,17 @@ pub async fn counters(State(api): State<Api>) -> Result<JsonResponse<Counters>, 
 /// Returns the `Digest` of the cluster state.
 pub async fn digest(State(api): State<Api>) -> Result<JsonResponse<Digest>, ApiError> {
     let store = api.backend.manager()?.read().await?;
-    let mut digest = String::with_capacity(64);
-    for byte in store.digest() {
+    Ok(JsonResponse(Digest { digest: hex(&store.digest()) }))
+}
+
+/// Formats `bytes` as lowercase hexadecimal digits.
+pub fn hex(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(2 * bytes.len());
+    for byte in bytes {
         // Ignore the result, because writing to a `String` cannot fail.
-        let _ = write!(digest, "{byte:02x}");
+        let _ = write!(text, "{byte:02x}");
     }
-    Ok(JsonResponse(Digest { digest }))
+    text
 }
 
 /// The timeout of [`convergence`], as `(default, maximum)`.

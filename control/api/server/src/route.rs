@@ -117,6 +117,26 @@ impl Endless {
     }
 }
 
+/// The privileges of a client, from the fewest to the most. Each level includes the lower levels.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Access {
+    /// A client of the discovery socket.
+    Discovery,
+    /// A user with the viewer role.
+    Viewer,
+    /// A user with the admin role, or a client of the API socket.
+    Admin,
+}
+
+/// The treatment of a route's response if the client is not an admin.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Disclosure {
+    /// The response is JSON, from which `access/redact.rs` removes confidential values.
+    Redacted,
+    /// The response is sent unchanged.
+    Verbatim,
+}
+
 /// One entry of the route table.
 pub struct Route {
     /// The HTTP method, or `None` for all methods. A `GET` route also serves `HEAD`.
@@ -131,6 +151,9 @@ pub struct Route {
     pub served_by: ServedBy,
     pub engine: EngineRule,
     pub endless: Endless,
+    /// The lowest access level that may call the route.
+    pub access: Access,
+    pub disclosure: Disclosure,
     /// Whether the handler reads the request body as a stream. `body.rs` buffers all other bodies.
     pub streams_body: bool,
     /// Returns whether a request with this body may be resent after the leader has failed without responding.
@@ -144,7 +167,8 @@ pub struct Route {
 }
 
 impl Route {
-    /// Creates a route whose request body is buffered and whose response is not an endless stream.
+    /// Creates a route that only admins may call. Its request body is buffered, and its response is not an endless
+    /// stream.
     pub fn new<T: 'static>(
         method: impl Into<Option<Method>>,
         path: &'static str,
@@ -166,6 +190,8 @@ impl Route {
             served_by,
             engine,
             endless,
+            access: Access::Admin,
+            disclosure: Disclosure::Redacted,
             streams_body: false,
             is_repeatable: |_| true,
             encode_spec: |_, _| None,
@@ -182,6 +208,16 @@ impl Route {
 
     pub fn endless(self, endless: Endless) -> Self {
         Self { endless, ..self }
+    }
+
+    /// Lets clients with at least the level `access` call the route. Only admins get unredacted responses.
+    pub fn open_to(self, access: Access) -> Self {
+        Self { access, ..self }
+    }
+
+    /// Turns off redaction, for a response that is not JSON or never contains a confidential value.
+    pub fn verbatim(self) -> Self {
+        Self { disclosure: Disclosure::Verbatim, ..self }
     }
 
     pub fn streams_body(self) -> Self {

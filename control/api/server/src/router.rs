@@ -5,6 +5,7 @@ use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Router};
 
+use crate::access::authorize;
 use crate::body::{LargeBodies, discard_body, read_body};
 use crate::containers::remote;
 use crate::engine::{ClientUri, pass_to_engine};
@@ -16,14 +17,17 @@ use crate::streams::{Streams, limit_streams};
 use crate::version::{check_version, split_version};
 use crate::{Api, forward, routes, system};
 
-/// Returns the router for requests that arrive on this node's API socket. The middleware layer that is added last runs
-/// first.
+/// Returns a router for the requests of API clients. Each request must carry a
+/// [`Credential`](crate::access::Credential). Each router has its own limits on streams and large bodies.
+///
+/// The middleware layer that is added last runs first.
 pub fn for_clients(api: Api) -> Router {
     Router::new()
         .fallback(dispatch)
         .layer(from_fn_with_state(LargeBodies::default(), read_body))
         .layer(from_fn_with_state(api.clone(), pass_to_engine))
         .layer(from_fn_with_state(Streams::default(), limit_streams))
+        .layer(from_fn_with_state(api.clone(), authorize))
         .layer(from_fn(find_route))
         .layer(from_fn(strip_version))
         .layer(map_response(system::add_headers))

@@ -1,5 +1,7 @@
 //! The route table. For every endpoint, it lists the method, the path, the handler and which node handles the request.
 //!
+//! Only admins may call a route, unless its entry has [`Route::open_to`].
+//!
 //! `docs/reference/api.md` is generated from this table. If a route is not part of Docker's API, its handler needs a
 //! doc comment in the format that `tests/structure/reference/api.rs` describes.
 
@@ -9,6 +11,7 @@ use axum::http::Method;
 use mesh_core::id::{ConfigKind, SecretKind};
 
 use crate::containers::{archive, dns, exec, logs, service_logs, stats};
+use crate::route::Access::{Discovery, Viewer};
 use crate::route::Endless::{self, Always};
 use crate::route::EngineRule::{
     AddVersions, CreateContainer, IfExec, IfLocalDriver, IfNetwork, IfPull, ListNetworks, PruneContainers,
@@ -20,7 +23,7 @@ use crate::route::TaskOperation::{AnyState, Exec, Inspect, Remove, Running, Stop
 use crate::standalone::{attach, handlers as standalone};
 use crate::{
     backup, containers, diagnostics, disk_usage, events, flows, images, mesh, metrics, networks, nodes,
-    prune, registries, secrets_and_configs, services, stack_plan, swarm, system, tasks, unsupported, upgrade,
+    prune, registries, secrets_and_configs, services, stack_plan, swarm, system, tasks, unsupported, upgrade, users,
     volumes, watch,
 };
 
@@ -36,33 +39,33 @@ const STREAM: Endless = Endless::ByDefault("stream");
 
 /// All routes. The first match wins.
 #[rustfmt::skip]
-static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
-    Route::new(GET, "/_ping", system::ping, ThisNode).engine(AddVersions),
-    Route::new(GET, "/version", system::version, ThisNode),
-    Route::new(GET, "/info", system::info, ThisNode),
+pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
+    Route::new(GET, "/_ping", system::ping, ThisNode).engine(AddVersions).open_to(Discovery).verbatim(),
+    Route::new(GET, "/version", system::version, ThisNode).open_to(Discovery).verbatim(),
+    Route::new(GET, "/info", system::info, ThisNode).open_to(Discovery),
     // Every manager reports events from its own copy of the cluster state, so the event stream survives a leader
     // change.
-    Route::new(GET, "/events", events::events, ThisNode).endless(Always),
-    Route::new(GET, "/metrics", metrics::metrics, ThisNode),
+    Route::new(GET, "/events", events::events, ThisNode).endless(Always).open_to(Discovery),
+    Route::new(GET, "/metrics", metrics::metrics, ThisNode).open_to(Viewer).verbatim(),
 
-    Route::new(GET, "/services", services::list, Leader),
+    Route::new(GET, "/services", services::list, Leader).open_to(Discovery),
     Route::new(POST, "/services/create", services::create, Leader)
         .repeatable_if(services::has_name)
         .versioned(services::encode_spec),
-    Route::new(GET, "/services/{id}", services::inspect, Leader),
+    Route::new(GET, "/services/{id}", services::inspect, Leader).open_to(Discovery),
     Route::new(DELETE, "/services/{id}", services::remove, Leader),
     Route::new(POST, "/services/{id}/update", services::update, Leader).versioned(services::encode_spec),
-    Route::new(GET, "/services/{id}/logs", service_logs::of_service, Leader).endless(FOLLOW),
-    Route::new(GET, "/tasks", tasks::list, Leader),
-    Route::new(GET, "/tasks/{id}", tasks::inspect, Leader),
-    Route::new(GET, "/tasks/{id}/logs", service_logs::of_task, Leader).endless(FOLLOW),
+    Route::new(GET, "/services/{id}/logs", service_logs::of_service, Leader).endless(FOLLOW).open_to(Viewer).verbatim(),
+    Route::new(GET, "/tasks", tasks::list, Leader).open_to(Discovery),
+    Route::new(GET, "/tasks/{id}", tasks::inspect, Leader).open_to(Discovery),
+    Route::new(GET, "/tasks/{id}/logs", service_logs::of_task, Leader).endless(FOLLOW).open_to(Viewer).verbatim(),
 
-    Route::new(GET, "/nodes", nodes::list, Leader),
-    Route::new(GET, "/nodes/{id}", nodes::inspect, Leader),
+    Route::new(GET, "/nodes", nodes::list, Leader).open_to(Discovery),
+    Route::new(GET, "/nodes/{id}", nodes::inspect, Leader).open_to(Discovery),
     Route::new(DELETE, "/nodes/{id}", nodes::remove, Leader),
     Route::new(POST, "/nodes/{id}/update", nodes::update, Leader),
 
-    Route::new(GET, "/swarm", swarm::inspect, Leader),
+    Route::new(GET, "/swarm", swarm::inspect, Leader).open_to(Viewer),
     Route::new(POST, "/swarm/update", swarm::update, Leader),
     Route::new(GET, "/swarm/unlockkey", swarm::unlock_key, Leader),
     Route::new(POST, "/swarm/init", swarm::init, ThisNode),
@@ -70,35 +73,37 @@ static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(POST, "/swarm/leave", swarm::leave, ThisNode),
     Route::new(POST, "/swarm/unlock", swarm::unlock, ThisNode),
 
-    Route::new(GET, "/secrets", secrets_and_configs::list::<SecretKind>, Leader),
+    Route::new(GET, "/secrets", secrets_and_configs::list::<SecretKind>, Leader).open_to(Viewer),
     Route::new(POST, "/secrets/create", secrets_and_configs::create::<SecretKind>, Leader),
-    Route::new(GET, "/secrets/{id}", secrets_and_configs::inspect::<SecretKind>, Leader),
+    Route::new(GET, "/secrets/{id}", secrets_and_configs::inspect::<SecretKind>, Leader).open_to(Viewer),
     Route::new(DELETE, "/secrets/{id}", secrets_and_configs::remove::<SecretKind>, Leader),
     Route::new(POST, "/secrets/{id}/update", secrets_and_configs::update::<SecretKind>, Leader),
-    Route::new(GET, "/configs", secrets_and_configs::list::<ConfigKind>, Leader),
+    Route::new(GET, "/configs", secrets_and_configs::list::<ConfigKind>, Leader).open_to(Viewer),
     Route::new(POST, "/configs/create", secrets_and_configs::create::<ConfigKind>, Leader),
-    Route::new(GET, "/configs/{id}", secrets_and_configs::inspect::<ConfigKind>, Leader),
+    Route::new(GET, "/configs/{id}", secrets_and_configs::inspect::<ConfigKind>, Leader).open_to(Viewer),
     Route::new(DELETE, "/configs/{id}", secrets_and_configs::remove::<ConfigKind>, Leader),
     Route::new(POST, "/configs/{id}/update", secrets_and_configs::update::<ConfigKind>, Leader),
 
-    Route::new(GET, "/networks", networks::list, Leader).engine(ListNetworks),
+    Route::new(GET, "/networks", networks::list, Leader).engine(ListNetworks).open_to(Discovery),
     Route::new(POST, "/networks/create", networks::create, Leader).engine(IfLocalDriver)
         .versioned(networks::encode_spec),
     Route::new(POST, "/networks/prune", prune::networks, Leader).engine(PruneNetworks),
     // This route is not forwarded to the leader, because the response lists the containers on the node that the client
     // called.
-    Route::new(GET, "/networks/{id}", networks::inspect, ThisNode).engine(IfNetwork),
+    Route::new(GET, "/networks/{id}", networks::inspect, ThisNode).engine(IfNetwork).open_to(Discovery),
     Route::new(DELETE, "/networks/{id}", networks::remove, Leader).engine(IfNetwork),
     Route::new(ANY, "/networks/{id}/connect", unsupported::connect, ThisNode).engine(IfNetwork),
     Route::new(ANY, "/networks/{id}/disconnect", unsupported::connect, ThisNode).engine(IfNetwork),
 
-    Route::new(GET, "/containers/json", containers::list, ThisNode),
+    Route::new(GET, "/containers/json", containers::list, ThisNode).open_to(Discovery),
     Route::new(POST, "/containers/create", standalone::create, Engine).engine(CreateContainer),
     Route::new(POST, "/containers/prune", prune::containers, Engine).engine(PruneContainers),
-    Route::new(GET, "/containers/{id}/json", containers::inspect, TaskNode(Inspect)),
-    Route::new(GET, "/containers/{id}/logs", logs::of_container, TaskNode(AnyState)).endless(FOLLOW),
+    Route::new(GET, "/containers/{id}/json", containers::inspect, TaskNode(Inspect)).open_to(Discovery),
+    Route::new(GET, "/containers/{id}/logs", logs::of_container, TaskNode(AnyState)).endless(FOLLOW)
+        .open_to(Viewer).verbatim(),
     Route::new(GET, "/containers/{id}/top", stats::top, TaskNode(Running)),
-    Route::new(GET, "/containers/{id}/stats", stats::of_container, TaskNode(Running)).endless(STREAM),
+    Route::new(GET, "/containers/{id}/stats", stats::of_container, TaskNode(Running)).endless(STREAM)
+        .open_to(Viewer).verbatim(),
     Route::new(GET, "/containers/{id}/dns", dns::of_container, TaskNode(AnyState)),
     Route::new(GET, "/containers/{id}/capture", containers::capture, TaskNode(Running)).endless(Always),
     Route::new(HEAD, "/containers/{id}/archive", archive::head, TaskNode(Running)),
@@ -125,19 +130,19 @@ static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(POST, "/exec/{id}/resize", exec::resize, TaskNode(Exec)),
     Route::new(GET, "/exec/{id}/json", exec::inspect, TaskNode(Exec)),
 
-    Route::new(GET, "/volumes", volumes::list, ThisNode),
+    Route::new(GET, "/volumes", volumes::list, ThisNode).open_to(Viewer),
     Route::new(POST, "/volumes/create", volumes::create, ThisNode),
     Route::new(POST, "/volumes/prune", volumes::prune, ThisNode),
-    Route::new(GET, "/volumes/{name}", volumes::inspect, ThisNode),
+    Route::new(GET, "/volumes/{name}", volumes::inspect, ThisNode).open_to(Viewer),
     Route::new(DELETE, "/volumes/{name}", volumes::remove, ThisNode),
 
-    Route::new(GET, "/images/json", images::list, Engine),
+    Route::new(GET, "/images/json", images::list, Engine).open_to(Viewer),
     Route::new(GET, "/images/get", images::save, Engine),
     Route::new(POST, "/images/load", images::load, Engine).streams_body(),
     Route::new(POST, "/images/create", images::create, Engine).engine(IfPull).streams_body(),
     // meshd prunes images itself, because the Docker Engine does not know which images the services need.
     Route::new(POST, "/images/prune", images::prune, ThisNode),
-    Route::new(GET, "/images/{*name}/json", images::inspect, Engine),
+    Route::new(GET, "/images/{*name}/json", images::inspect, Engine).open_to(Viewer),
     Route::new(GET, "/images/{*name}/history", images::history, Engine),
     Route::new(GET, "/images/{*name}/get", images::save_one, Engine),
     Route::new(POST, "/images/{*name}/tag", images::tag, Engine),
@@ -157,29 +162,33 @@ static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(ANY, "/grpc/**", unsupported::build, Engine),
     Route::new(ANY, "/commit/**", unsupported::commit, Engine),
 
-    Route::new(GET, "/mesh/v1/vips", mesh::vips, ThisNode),
-    Route::new(GET, "/mesh/v1/counters", mesh::counters, ThisNode),
-    Route::new(GET, "/mesh/v1/flows", flows::of_node, ThisNode).endless(FOLLOW),
+    Route::new(GET, "/mesh/v1/vips", mesh::vips, ThisNode).open_to(Viewer).verbatim(),
+    Route::new(GET, "/mesh/v1/counters", mesh::counters, ThisNode).open_to(Viewer).verbatim(),
+    Route::new(GET, "/mesh/v1/flows", flows::of_node, ThisNode).endless(FOLLOW).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/diagnostics", diagnostics::of_node, ThisNode),
     Route::new(GET, "/mesh/v1/dns", dns::of_node, ThisNode),
     Route::new(GET, "/mesh/v1/dns/questions", mesh::dns_queries, ThisNode).endless(Always),
-    Route::new(GET, "/mesh/v1/cluster/flows", flows::of_cluster, Leader).endless(FOLLOW),
+    Route::new(GET, "/mesh/v1/cluster/flows", flows::of_cluster, Leader).endless(FOLLOW).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/cluster/diagnostics", diagnostics::of_cluster, Leader),
     Route::new(GET, "/mesh/v1/digest", mesh::digest, Leader),
     Route::new(GET, "/mesh/v1/convergence", mesh::convergence, Leader),
-    Route::new(GET, "/mesh/v1/upgrade", upgrade::status, Leader),
+    Route::new(GET, "/mesh/v1/upgrade", upgrade::status, Leader).open_to(Viewer).verbatim(),
     Route::new(POST, "/mesh/v1/upgrade/finalize", upgrade::finalize, Leader),
     Route::new(POST, "/mesh/v1/backup", backup::create, ThisNode),
     Route::new(GET, "/mesh/v1/backup/key", backup::key, Leader),
     Route::new(POST, "/mesh/v1/restore", backup::restore, ThisNode).streams_body(),
-    Route::new(GET, "/mesh/v1/volumes", volumes::cluster::list, Leader),
+    Route::new(GET, "/mesh/v1/volumes", volumes::cluster::list, Leader).open_to(Viewer).verbatim(),
     Route::new(POST, "/mesh/v1/volumes/{name}/move", volumes::cluster::start_move, Leader),
     Route::new(GET, "/mesh/v1/volume-moves/{id}", volumes::cluster::move_status, Leader),
     Route::new(GET, "/mesh/v1/volumes/{name}/archive", volumes::cluster::backup, Leader),
     Route::new(PUT, "/mesh/v1/volumes/{name}/archive", volumes::cluster::restore, Leader).streams_body(),
     Route::new(POST, "/mesh/v1/stacks/plan", stack_plan::plan, Leader),
-    Route::new(GET, "/mesh/v1/watch", watch::watch, Leader).endless(Always),
+    Route::new(GET, "/mesh/v1/watch", watch::watch, Leader).endless(Always).open_to(Viewer),
     Route::new(POST, "/mesh/v1/services/{id}/rebalance", services::rebalance, Leader),
+    Route::new(GET, "/mesh/v1/users", users::list, Leader),
+    // A repeated request cannot return the certificate that the first request has issued.
+    Route::new(POST, "/mesh/v1/users", users::add, Leader).repeatable_if(|_| false).versioned(users::encode_cluster),
+    Route::new(DELETE, "/mesh/v1/users/{name}", users::remove, Leader),
 ]);
 
 /// The route of requests that match no entry of the table.

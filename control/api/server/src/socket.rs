@@ -1,5 +1,4 @@
-//! Creates the API's Unix socket. Only the owner and group can connect, and a running daemon's socket is never
-//! replaced.
+//! Creates the API socket and the discovery socket. A running daemon's socket is never replaced.
 
 use std::fs;
 use std::io;
@@ -8,8 +7,11 @@ use std::path::{Path, PathBuf};
 
 use tokio::net::{UnixListener, UnixStream};
 
-/// The socket's permissions: read and write for the owner and group.
+/// The API socket's permissions: read and write for the owner and group.
 const MODE: u32 = 0o660;
+
+/// Name of the directory that contains only the discovery socket, relative to the run directory.
+pub const DISCOVERY_DIR: &str = "discovery";
 
 /// The reason why the API socket could not be opened.
 #[derive(Debug, thiserror::Error)]
@@ -33,6 +35,22 @@ pub enum SocketError {
 /// The socket is bound under a temporary name and renamed after its mode is set, so `path` never has looser
 /// permissions.
 pub async fn bind(path: &Path) -> Result<UnixListener, SocketError> {
+    bind_with_mode(path, MODE).await
+}
+
+/// Binds the discovery socket, `meshd.sock` in [`DISCOVERY_DIR`]. Fails like [`bind`].
+///
+/// A task mounts the directory, which outlives the daemon, so the task also sees the socket of the next daemon. Every
+/// user of such a task may connect. On the host, the mode of `run_dir` restricts access to root.
+pub async fn bind_discovery(run_dir: &Path) -> Result<UnixListener, SocketError> {
+    let dir = run_dir.join(DISCOVERY_DIR);
+    let listener = bind_with_mode(&dir.join("meshd.sock"), 0o666).await?;
+    fs::set_permissions(&dir, fs::Permissions::from_mode(0o755))
+        .map_err(|source| SocketError::System { path: dir, source })?;
+    Ok(listener)
+}
+
+async fn bind_with_mode(path: &Path, mode: u32) -> Result<UnixListener, SocketError> {
     let system = |source| SocketError::System { path: path.to_owned(), source };
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent).map_err(system)?;
@@ -41,7 +59,7 @@ pub async fn bind(path: &Path) -> Result<UnixListener, SocketError> {
     let temporary = path.with_added_extension(std::process::id().to_string());
     remove(&temporary).map_err(system)?;
     let listener = UnixListener::bind(&temporary).map_err(system)?;
-    fs::set_permissions(&temporary, fs::Permissions::from_mode(MODE)).map_err(system)?;
+    fs::set_permissions(&temporary, fs::Permissions::from_mode(mode)).map_err(system)?;
     fs::rename(&temporary, path).map_err(system)?;
     Ok(listener)
 }

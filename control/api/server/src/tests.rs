@@ -1,6 +1,7 @@
 //! Tests of the handlers against a fake daemon with a real store. They check the responses, and that a rejected request
 //! leaves the store unchanged.
 
+mod access;
 mod compatibility;
 mod containers;
 mod dns;
@@ -22,6 +23,8 @@ mod service_logs;
 mod services;
 mod stream;
 mod swarm;
+mod tls_client;
+mod users;
 mod volumes;
 
 use std::time::Duration;

@@ -27,6 +27,7 @@ pub mod decode;
 pub mod engine;
 pub mod human;
 pub mod mesh;
+pub mod user;
 
 /// The newest supported Engine API version.
 pub const API_VERSION: &str = "1.53";

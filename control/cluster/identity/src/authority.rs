@@ -13,8 +13,11 @@ use time::OffsetDateTime;
 use crate::certificate::{RootCertificate, organizational_unit};
 use crate::error::IdentityError;
 
+/// Common name of the root certificate for nodes, as in Swarm.
+const NODE_CA_NAME: &str = "swarm-ca";
+
 /// Validity period of a root certificate: 20 years.
-const ROOT_VALIDITY: Duration = Duration::from_hours(20 * 365 * 24);
+pub(crate) const ROOT_VALIDITY: Duration = Duration::from_hours(20 * 365 * 24);
 
 /// Default validity period of a node certificate: 90 days.
 pub const NODE_CERTIFICATE_VALIDITY: Duration = Duration::from_hours(90 * 24);
@@ -45,7 +48,7 @@ pub(crate) const BACKDATE: Duration = Duration::from_hours(1);
 /// ```
 pub struct CertificateAuthority {
     root: RootCertificate,
-    issuer: Issuer<'static, KeyPair>,
+    pub(crate) issuer: Issuer<'static, KeyPair>,
 }
 
 impl std::fmt::Debug for CertificateAuthority {
@@ -57,9 +60,13 @@ impl std::fmt::Debug for CertificateAuthority {
 impl CertificateAuthority {
     /// Generates a key and a self-signed root certificate for a new cluster.
     pub fn create(cluster: ClusterId, now: SystemTime) -> Result<Self, IdentityError> {
-        let key = new_key()?;
         // A path length of 1 allows for the cross-signed intermediate used during root rotation.
-        let mut params = root_params(&cluster.to_string(), 1);
+        Self::self_signed(root_params(NODE_CA_NAME, &cluster.to_string(), 1), now)
+    }
+
+    /// Generates a key and a self-signed root certificate with the subject and constraints in `params`.
+    pub(crate) fn self_signed(mut params: CertificateParams, now: SystemTime) -> Result<Self, IdentityError> {
+        let key = new_key()?;
         set_validity(&mut params, now, ROOT_VALIDITY);
         let certificate = params
             .self_signed(&key)
@@ -94,7 +101,7 @@ impl CertificateAuthority {
     pub fn cross_sign(&self, new: &Self) -> Result<RootCertificate, IdentityError> {
         let (cluster, valid_from, _) = cluster_and_validity(&new.root)?;
         let (_, _, expires_at) = cluster_and_validity(&self.root)?;
-        let mut params = root_params(&cluster, 0);
+        let mut params = root_params(NODE_CA_NAME, &cluster, 0);
         (params.not_before, params.not_after) = (valid_from, expires_at);
         params.use_authority_key_identifier_extension = true;
         let cross = params
@@ -115,14 +122,7 @@ impl CertificateAuthority {
         now: SystemTime,
         lifetime: Duration,
     ) -> Result<String, IdentityError> {
-        let request = CertificateSigningRequestParams::from_pem(request_pem)
-            .map_err(IdentityError::certificate("invalid certificate signing request"))?;
-        if request.public_key.algorithm() != &PKCS_ECDSA_P256_SHA256 {
-            return Err(IdentityError::Certificate {
-                what: "invalid certificate signing request",
-                reason: "the key is not ECDSA P-256".to_owned(),
-            });
-        }
+        let request = parse_request(request_pem)?;
         node_params(subject_of, now, lifetime)?
             .signed_by(&request.public_key, &self.issuer)
             .map(|certificate| certificate.pem())
@@ -130,13 +130,24 @@ impl CertificateAuthority {
     }
 }
 
+/// Parses a PEM certificate signing request. Fails if the request is invalid or its key is not P-256.
+pub(crate) fn parse_request(pem: &str) -> Result<CertificateSigningRequestParams, IdentityError> {
+    const WHAT: &str = "invalid certificate signing request";
+    let request = CertificateSigningRequestParams::from_pem(pem).map_err(IdentityError::certificate(WHAT))?;
+    if request.public_key.algorithm() != &PKCS_ECDSA_P256_SHA256 {
+        return Err(IdentityError::Certificate {
+            what: WHAT,
+            reason: "the key is not ECDSA P-256".to_owned(),
+        });
+    }
+    Ok(request)
+}
+
 /// Returns the parameters of a CA certificate with the path length constraint `path_len`.
-fn root_params(cluster: &str, path_len: u8) -> CertificateParams {
+pub(crate) fn root_params(name: &str, cluster: &str, path_len: u8) -> CertificateParams {
     let mut params = CertificateParams::default();
-    params.distinguished_name = subject(&[
-        (DnType::CommonName, "swarm-ca".to_owned()),
-        (DnType::OrganizationName, cluster.to_owned()),
-    ]);
+    params.distinguished_name =
+        subject(&[(DnType::CommonName, name.to_owned()), (DnType::OrganizationName, cluster.to_owned())]);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(path_len));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params
@@ -176,7 +187,7 @@ fn node_params(
     Ok(params)
 }
 
-fn subject(parts: &[(DnType, String)]) -> rcgen::DistinguishedName {
+pub(crate) fn subject(parts: &[(DnType, String)]) -> rcgen::DistinguishedName {
     let mut name = rcgen::DistinguishedName::new();
     for (kind, value) in parts {
         name.push(kind.clone(), value.clone());
@@ -184,13 +195,13 @@ fn subject(parts: &[(DnType, String)]) -> rcgen::DistinguishedName {
     name
 }
 
-fn set_validity(params: &mut CertificateParams, now: SystemTime, lifetime: Duration) {
+pub(crate) fn set_validity(params: &mut CertificateParams, now: SystemTime, lifetime: Duration) {
     let now = OffsetDateTime::from(now);
     params.not_before = now - BACKDATE;
     params.not_after = now + lifetime;
 }
 
-fn new_key() -> Result<KeyPair, IdentityError> {
+pub(crate) fn new_key() -> Result<KeyPair, IdentityError> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
         .map_err(IdentityError::certificate("cannot generate a key pair"))
 }

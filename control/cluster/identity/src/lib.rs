@@ -27,6 +27,7 @@ mod testing;
 pub mod tls;
 mod token;
 mod trust;
+mod user_authority;
 
 pub use authority::{CertificateAuthority, CertificateRequest, NODE_CERTIFICATE_VALIDITY};
 pub use autolock::{KeyFile, LockError, ManagerKeys, UnlockKey};
@@ -40,3 +41,4 @@ pub use reloadable_tls::ReloadableTls;
 pub use renewal::{MAX_CLOCK_SKEW, RenewalSchedule, RenewalState, UnixSeconds, check_clock_skew};
 pub use token::{JoinToken, RootDigest, TokenSecret};
 pub use trust::TrustBundle;
+pub use user_authority::{UserAuthority, UserCertificate, fingerprint};

@@ -193,6 +193,34 @@ impl Connections {
     }
 }
 
+/// A limit on the unauthenticated connections of another TCP listener. When the limit is reached, a new connection
+/// evicts the oldest connection from the IP prefix that has the most.
+#[derive(Debug)]
+pub struct UnauthenticatedQuota(Arc<OpenConnections>);
+
+impl UnauthenticatedQuota {
+    /// Creates a quota of `limit` connections.
+    pub fn new(limit: usize) -> Self {
+        let connections = Connections { slots: Slots::with_single_limit(limit), ..Connections::default() };
+        Self(Arc::new(OpenConnections(Mutex::new(connections))))
+    }
+
+    /// Counts a connection from `addr` against the quota until the returned future ends or is dropped. The future runs
+    /// `work`, and returns `None` if the connection is evicted first.
+    pub fn admit<F: Future>(
+        &self,
+        addr: SocketAddr,
+        work: F,
+    ) -> impl Future<Output = Option<F::Output>> + use<F> {
+        let slot = self.0.open(addr, &(Arc::new(|_| false) as IsNodeAddress));
+        async move {
+            let output = slot.evicted.run_until_cancelled(work).await;
+            drop(slot);
+            output
+        }
+    }
+}
+
 /// A guard that counts one connection against a connection quota until it is dropped.
 #[derive(Debug)]
 struct Slot {

@@ -75,6 +75,7 @@ pub fn init_cluster(
         next_endpoint: 1,
         next_vni: VNI_MIN.0,
         version: node.description.versions.max,
+        users: None,
     };
     let writes =
         vec![Write::create(cluster.into()), Write::create(node.into()), Write::create(ingress.into())];

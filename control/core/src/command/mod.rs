@@ -20,6 +20,7 @@ mod root_rotation;
 mod service;
 #[cfg(test)]
 mod tests;
+mod user;
 mod validate;
 mod volume;
 
@@ -41,6 +42,7 @@ pub(crate) use restore::RESTORE_GRACE;
 pub use restore::{RESTORE_INDEX_GAP, restore_cluster};
 pub use root_rotation::{NewRoot, RootStage, begin_root_rotation, finish_root_rotation, root_stage};
 pub use service::{create_service, remove_service, rollback_service, update_service};
+pub use user::{add_user, remove_user};
 pub use validate::{
     ALIASES_MAX, CONSTRAINTS_MAX, LABELS_BYTES_MAX, LABELS_MAX, LIST_BYTES_MAX, LIST_ENTRIES_MAX,
     NETWORKS_MAX, PORTS_MAX, REPLICAS_MAX,

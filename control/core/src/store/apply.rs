@@ -17,10 +17,13 @@ impl Store {
         let mut next = self.clone();
         let mut changes = Vec::with_capacity(transaction.writes.len());
         for write in &transaction.writes {
-            changes.push(match write {
-                Write::Put { object, expect } => next.put(index, transaction.at, object, *expect)?,
-                Write::Delete { key, expect } => next.delete(*key, *expect)?,
-            });
+            match write {
+                Write::Put { object, expect } => {
+                    changes.push(next.put(index, transaction.at, object, *expect)?)
+                }
+                Write::Delete { key, expect } => changes.push(next.delete(*key, *expect)?),
+                Write::Audit(record) => next.append_audit(record.clone()),
+            }
         }
         for change in &changes {
             next.check_references(change)?;

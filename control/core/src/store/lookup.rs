@@ -16,6 +16,7 @@ pub enum ObjectKind {
     Container,
     Secret,
     Config,
+    User,
 }
 
 /// The error returned when a name or ID does not match exactly one object.
@@ -201,6 +202,7 @@ impl ObjectKind {
             Self::Container => "container",
             Self::Secret => "secret",
             Self::Config => "config",
+            Self::User => "user",
         }
     }
 }

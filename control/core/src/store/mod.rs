@@ -9,6 +9,7 @@
 //! - A task's states only advance.
 
 mod apply;
+mod audit;
 mod content_table;
 mod format;
 mod history;
@@ -33,6 +34,7 @@ use crate::object::{Cluster, Network, Node, Service, Task, VolumeSet};
 use crate::port::{Port, Protocol};
 use crate::spec::TaskSpec;
 
+pub use audit::{AUDIT_RECORDS_MAX, AuditRecord};
 pub use content_table::{ContentKind, ContentTable};
 pub use format::{DecodeError, SNAPSHOT_MAX, TRANSACTION_MAX, decode};
 pub use history::{HISTORY_CHANGES, History};
@@ -78,6 +80,8 @@ pub struct Store {
     secrets: ContentTable<SecretKind>,
     configs: ContentTable<ConfigKind>,
     volume_sets: OrdMap<VolumeSetId, Arc<VolumeSet>>,
+    /// The audit trail, by sequence number.
+    audit: OrdMap<u64, Arc<AuditRecord>>,
     /// The most recently allocated address in each network. The search for the next address starts after it.
     cursors: OrdMap<NetworkId, IpAddr>,
     /// Former IP addresses of ended tasks. Until such an address is allocated again, new TCP connections to it are

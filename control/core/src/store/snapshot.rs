@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 
 use super::format::{self, DecodeError, SNAPSHOT_MAX};
 use super::kept_addresses::KeptAddress;
-use super::{Change, Delta, Store};
+use super::{AuditRecord, Change, Delta, Store};
 use crate::content::{Config, Secret};
 use crate::id::{NetworkId, ServiceId};
 use crate::object::{Cluster, Network, Node, Service, Task, VolumeSet};
@@ -42,6 +42,8 @@ struct SnapshotBody {
     kept: Vec<KeptAddress>,
     #[cbor(n(11), with = "mesh_encoding::foreign")]
     volume_sets: Vec<Arc<VolumeSet>>,
+    #[cbor(n(12), tag(60002), skip_if = "mesh_encoding::is_default")]
+    audit: Vec<(u64, AuditRecord)>,
 }
 
 impl Store {
@@ -65,6 +67,9 @@ impl Store {
         if !self.volume_sets.is_empty() {
             hash_table(&mut all, &mut buffer, self.volume_sets().map(Arc::as_ref));
         }
+        if !self.audit.is_empty() {
+            hash_table(&mut all, &mut buffer, self.audit_after(0));
+        }
         all.finalize().into()
     }
 
@@ -83,6 +88,7 @@ impl Store {
             cursors: self.cursors.iter().map(|(network, address)| (*network, *address)).collect(),
             kept: self.kept.iter().copied().collect(),
             volume_sets: self.volume_sets().cloned().collect(),
+            audit: self.audit_after(0).map(|(sequence, record)| (sequence, record.clone())).collect(),
         })
     }
 
@@ -135,6 +141,8 @@ impl Store {
         for address in contents.kept {
             self.kept.insert(address);
         }
+        self.audit =
+            contents.audit.into_iter().map(|(sequence, record)| (sequence, Arc::new(record))).collect();
         self.index = contents.index;
         Ok(())
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use minicbor::{Decode, Encode};
 
+use super::audit::AuditRecord;
 use super::format::{self, DecodeError, TRANSACTION_MAX};
 use crate::content::{Config, Secret};
 use crate::id::{ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId, VolumeSetId};
@@ -45,6 +46,9 @@ pub enum Write {
         #[n(1)]
         expect: Expect,
     },
+    /// Appends a record to the audit trail.
+    #[cbor(n(2), tag(60002))]
+    Audit(#[n(0)] AuditRecord),
 }
 
 /// The precondition of a write, used for optimistic concurrency control.
@@ -227,11 +231,12 @@ impl Write {
         Self::Put { object, expect }
     }
 
-    /// Returns the key of the written object.
-    pub(crate) fn key(&self) -> Key {
+    /// Returns the key of the written object, or `None` for an audit record.
+    pub(crate) fn key(&self) -> Option<Key> {
         match self {
-            Self::Put { object, .. } => object.key(),
-            Self::Delete { key, .. } => *key,
+            Self::Put { object, .. } => Some(object.key()),
+            Self::Delete { key, .. } => Some(*key),
+            Self::Audit(_) => None,
         }
     }
 }

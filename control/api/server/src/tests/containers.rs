@@ -34,7 +34,7 @@ pub async fn run(runtime: &FakeRuntime, prefix: &str) -> TaskId {
     start(runtime, launch::launch(&task, &samples::node(), &samples::set()).unwrap()).await
 }
 
-async fn start(runtime: &FakeRuntime, launch: TaskLaunch) -> TaskId {
+pub async fn start(runtime: &FakeRuntime, launch: TaskLaunch) -> TaskId {
     runtime.prepare(&launch).await.unwrap();
     runtime.start(&launch.id).await.unwrap();
     launch.id

@@ -43,7 +43,7 @@ async fn attach(mut request: Request) -> Response {
 
 /// Returns a client for a manager with a fake Docker Engine. The engine has two containers: `mine`, which a user
 /// created, and `theirs`, which is a task of another meshd instance.
-fn node() -> Client {
+pub fn node() -> Client {
     let client = Client::manager();
     let container = |labels| Json(json!({"Id": "c", "Config": {"Labels": labels}}));
     let list = json!([{"Id": "c", "Labels": {}}, {"Id": "d", "Labels": {(LABEL_OWNER): "/other"}}]);
@@ -66,7 +66,7 @@ fn node() -> Client {
 }
 
 /// Starts a fake Docker Engine on the node's Docker socket. The router `engine` handles its requests.
-fn serve(client: &Client, engine: Router) {
+pub fn serve(client: &Client, engine: Router) {
     let listener = UnixListener::bind(client.dir.join("docker.sock")).unwrap();
     tokio::spawn(async move { axum::serve(listener, engine).await });
 }

@@ -49,6 +49,7 @@ use super::super::remote_api::RemoteRouters;
 use super::super::router;
 use super::super::{Api, CONNECTIONS_MAX};
 use super::fakes::FakeRuntime;
+use crate::access::Credential;
 use crate::backend::{InitRequest, JoinRequest, JoinTokens, LocalState, NodeInfo, RestoreRequest};
 use crate::standalone::StandaloneContainers;
 
@@ -452,6 +453,7 @@ pub struct Client {
     /// Number of root CA rotations that have been requested.
     pub rotations: Arc<AtomicUsize>,
     service: axum::Router,
+    pub api: Api,
     /// The HTTP routers that handle API requests from other nodes.
     pub remote: RemoteRouters,
     pub close: watch::Sender<bool>,
@@ -516,7 +518,8 @@ impl Client {
             replicated,
             rotations,
             remote: RemoteRouters::new(&api),
-            service: router::for_clients(api),
+            service: router::for_clients(api.clone()).layer(axum::Extension(Credential::ApiSocket)),
+            api,
             close,
             dir,
         }

@@ -116,9 +116,16 @@ pub struct Slots {
     next: SlotId,
     parties: BTreeMap<SlotId, Party>,
     by_party: BTreeMap<Party, BTreeSet<SlotId>>,
+    /// A limit that replaces both the per-client and the shared limits of [`Party`].
+    single_limit: Option<usize>,
 }
 
 impl Slots {
+    /// Returns slots for `limit` connections in total. One client may use all slots that no other client needs.
+    pub fn with_single_limit(limit: usize) -> Self {
+        Self { single_limit: Some(limit), ..Self::default() }
+    }
+
     /// Records a new connection from `party`. Returns the new connection's ID, and the ID of an older connection to
     /// evict if a quota would be exceeded.
     pub fn open(&mut self, party: Party) -> (SlotId, Option<SlotId>) {
@@ -163,11 +170,13 @@ impl Slots {
     /// that prefix, the client with the most connections loses its oldest one. A connection flood therefore evicts
     /// connections from its own prefix first.
     fn victim(&self, party: Party) -> Option<SlotId> {
-        let own = self.by_party.get(&party).filter(|slot_ids| slot_ids.len() >= party.limit());
+        let (limit, shared_limit) =
+            self.single_limit.map_or((party.limit(), party.shared_limit()), |it| (it, it));
+        let own = self.by_party.get(&party).filter(|slot_ids| slot_ids.len() >= limit);
         if let Some(own) = own {
             return own.first().copied();
         }
-        if party.shared_limit() == usize::MAX {
+        if shared_limit == usize::MAX {
             return None;
         }
         let alike = || self.by_party.iter().filter(|(other, _)| other.is_same_kind(party));
@@ -175,7 +184,7 @@ impl Slots {
         for (other, slot_ids) in alike() {
             *networks.entry(other.network()).or_default() += slot_ids.len();
         }
-        if networks.values().sum::<usize>() < party.shared_limit() {
+        if networks.values().sum::<usize>() < shared_limit {
             return None;
         }
         let (fullest, _) = networks.into_iter().max_by_key(|(_, count)| *count)?;

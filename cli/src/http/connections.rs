@@ -1,0 +1,43 @@
+//! HTTP connections to the daemon. Remote connections are reused, because each one costs an SSH login or a TLS
+//! handshake.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use http_body_util::combinators::UnsyncBoxBody;
+use hyper::client::conn::http1::SendRequest;
+
+/// Maximum time after a response for which its connection is reused. meshd closes idle connections after 30 seconds.
+const REUSE_TIME: Duration = Duration::from_secs(15);
+
+/// The body of any request.
+pub type RequestBody = UnsyncBoxBody<Bytes, Box<dyn std::error::Error + Send + Sync>>;
+
+/// The sending half of an HTTP connection.
+pub type Connection = SendRequest<RequestBody>;
+
+/// The connections that have been used recently, with the time of their last response. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct Connections(Arc<Mutex<Vec<(Connection, Instant)>>>);
+
+impl Connections {
+    /// Removes and returns a connection whose previous response has been read completely.
+    pub async fn take(&self) -> Option<Connection> {
+        // Let the connections' tasks run, so that they notice the end of their responses.
+        tokio::task::yield_now().await;
+        let mut recent = self.lock();
+        recent.retain(|(connection, used)| !connection.is_closed() && used.elapsed() < REUSE_TIME);
+        let index = recent.iter().position(|(connection, _)| connection.is_ready())?;
+        Some(recent.swap_remove(index).0)
+    }
+
+    /// Keeps a connection whose response has just begun.
+    pub fn put(&self, connection: Connection) {
+        self.lock().push((connection, Instant::now()));
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Vec<(Connection, Instant)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,125 @@
+//! Authentication and authorization of API clients.
+//!
+//! The node that receives a request identifies the client, checks the route's [`Access`] level and redacts the
+//! response. This happens before the request goes to the Docker Engine or to another node, so neither needs to know
+//! about users.
+
+mod redact;
+
+use axum::Extension;
+use axum::extract::{Request, State};
+use axum::http::{StatusCode, Uri};
+use axum::middleware::Next;
+use axum::response::Response;
+use mesh_core::store::Store;
+use mesh_core::user::UserRole;
+use mesh_rpc::clock::now;
+use percent_encoding::percent_decode_str;
+
+use crate::Api;
+use crate::body::discard_body;
+use crate::error::ApiError;
+use crate::route::{Access, Disclosure, Endless, Route};
+
+/// The proof of a client's identity. The listener adds it to the extensions of each request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Credential {
+    /// A connection to the API socket, whose file permissions restrict access.
+    ApiSocket,
+    /// A connection to the discovery socket.
+    DiscoverySocket,
+    /// A TLS connection with a client certificate from the user CA. The field is the certificate's fingerprint.
+    Certificate([u8; 32]),
+}
+
+impl Credential {
+    /// Returns the client's access level. Fails if the certificate is no longer valid.
+    ///
+    /// A certificate is checked with a linearizable read. A manager that has missed a revocation, for example during a
+    /// network partition, therefore rejects the request.
+    pub async fn authenticate(self, api: &Api) -> Result<Access, ApiError> {
+        match self {
+            Self::ApiSocket => Ok(Access::Admin),
+            Self::DiscoverySocket => Ok(Access::Discovery),
+            Self::Certificate(fingerprint) => {
+                certificate_access(&api.backend.manager()?.read().await?, &fingerprint)
+            }
+        }
+    }
+}
+
+/// Returns the access level of the user with a certificate. Fails if the certificate is revoked or has expired.
+pub fn certificate_access(store: &Store, fingerprint: &[u8; 32]) -> Result<Access, ApiError> {
+    let users = store.cluster().and_then(|cluster| cluster.users.as_ref());
+    let Some((name, user)) = users.and_then(|users| users.with_certificate(fingerprint)) else {
+        return Err(denied("the client certificate has been revoked; ask an admin for a new certificate"));
+    };
+    if user.expires_at <= now() {
+        return Err(denied(&format!(
+            "the certificate of user {name} has expired; ask an admin for a new certificate"
+        )));
+    }
+    Ok(match user.role {
+        UserRole::Viewer => Access::Viewer,
+        UserRole::Admin => Access::Admin,
+    })
+}
+
+/// Returns an error with status 403. Status 401 is never used, because it can make Docker's CLI prompt for a registry
+/// login.
+pub fn denied(reason: &str) -> ApiError {
+    ApiError::Refused { status: StatusCode::FORBIDDEN, message: format!("permission denied: {reason}") }
+}
+
+/// Rejects a request that its client may not make, and redacts the response unless the client is an admin. This is an
+/// axum middleware.
+pub async fn authorize(
+    State(api): State<Api>,
+    Extension(route): Extension<&'static Route>,
+    Extension(credential): Extension<Credential>,
+    request: Request,
+    next: Next,
+) -> Result<Response, ApiError> {
+    let access = credential.authenticate(&api).await;
+    let access = match access.and_then(|access| check(access, route, &request).map(|()| access)) {
+        Ok(access) => access,
+        Err(error) => {
+            discard_body(request.into_body()).await;
+            return Err(error);
+        }
+    };
+    let response = next.run(request).await;
+    if access == Access::Admin || route.disclosure == Disclosure::Verbatim || !response.status().is_success()
+    {
+        Ok(response)
+    } else if route.endless == Endless::Never {
+        redact::document(response).await
+    } else {
+        Ok(redact::lines(response))
+    }
+}
+
+fn check(access: Access, route: &Route, request: &Request) -> Result<(), ApiError> {
+    let call = format!("{} {}", request.method(), request.uri().path());
+    match access {
+        Access::Admin => Ok(()),
+        Access::Discovery if route.access > access => {
+            Err(denied(&format!("{call} is not available on the discovery socket")))
+        }
+        Access::Viewer if route.access > access => Err(denied(&format!("{call} requires the admin role"))),
+        // A Docker Engine includes the environment variables that the log option `env` selects in the details.
+        _ if route.path == "/containers/{id}/logs" && requests_details(request.uri()) => {
+            Err(denied("the details of a container's logs require the admin role; omit --details"))
+        }
+        Access::Discovery | Access::Viewer => Ok(()),
+    }
+}
+
+/// Returns whether any `details` parameter is set. A Docker Engine uses the first of several parameters with the same
+/// name, whereas [`Params`](crate::extract::Params) keeps the last.
+fn requests_details(uri: &Uri) -> bool {
+    let mut pairs = uri.query().unwrap_or_default().split(['&', ';']).filter_map(|pair| pair.split_once('='));
+    pairs.any(|(name, value)| {
+        percent_decode_str(name).eq(*b"details") && !matches!(value, "" | "0" | "false" | "False")
+    })
+}

@@ -1,0 +1,41 @@
+//! Commands that add and remove the users of the API.
+
+use super::find;
+use crate::name::Name;
+use crate::object::Cluster;
+use crate::refusal::{Refusal, excerpt};
+use crate::store::{LookupError, ObjectKind, Store, Transaction, Write};
+use crate::time::Timestamp;
+use crate::user::{USERS_MAX, User, Users};
+
+/// Builds the transaction that adds `user` to `users` and stores the result. `users` is the cluster's current value, or
+/// a new CA without users if the cluster has none.
+///
+/// Fails if the name is taken or the cluster has [`USERS_MAX`] users.
+pub fn add_user(store: &Store, mut users: Users, name: Name, user: User) -> Result<Transaction, Refusal> {
+    if users.by_name.contains_key(&name) {
+        return Err(Refusal::ContentExists { kind: ObjectKind::User, name: name.to_string() });
+    }
+    if users.by_name.len() >= USERS_MAX {
+        let reason = format!("the cluster already has {USERS_MAX} users; remove one first");
+        return Err(Refusal::invalid("user", reason));
+    }
+    users.by_name.insert(name, user);
+    replace_users(store, Some(users), user.created_at)
+}
+
+/// Builds the transaction that removes a user, which revokes the user's certificate. Removing the last user also
+/// deletes the user CA.
+///
+/// Fails if no user has exactly this name.
+pub fn remove_user(store: &Store, name: &str, now: Timestamp) -> Result<Transaction, Refusal> {
+    let mut users = find::cluster(store)?.users.clone().unwrap_or_default();
+    let removed = name.parse::<Name>().ok().and_then(|name| users.by_name.remove(&name));
+    removed.ok_or_else(|| LookupError::NotFound { kind: ObjectKind::User, text: excerpt(name) })?;
+    replace_users(store, (!users.by_name.is_empty()).then_some(users), now)
+}
+
+fn replace_users(store: &Store, users: Option<Users>, now: Timestamp) -> Result<Transaction, Refusal> {
+    let cluster = Cluster { users, ..Cluster::clone(find::cluster(store)?) };
+    Ok(Transaction { at: now, writes: vec![Write::update(cluster.into())] })
+}

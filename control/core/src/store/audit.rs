@@ -1,0 +1,93 @@
+//! The audit trail: a bounded list of the changes that API clients have made.
+//!
+//! A record is written in the same transaction as its change, so neither exists without the other. Records produce no
+//! [`Change`](super::Change), so a store that follows another with [`Store::replay`] does not receive them.
+
+use std::sync::Arc;
+
+use minicbor::{Decode, Encode};
+
+use super::Store;
+use crate::time::Timestamp;
+
+/// Maximum number of records in the audit trail. A new record replaces the oldest one.
+pub const AUDIT_RECORDS_MAX: usize = 5000;
+
+/// One client's change to one object. A record contains the names of fields, but never their values.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct AuditRecord {
+    #[n(0)]
+    pub at: Timestamp,
+    /// The name of a user, or `uid:NUMBER` for a client of the API socket.
+    #[n(1)]
+    pub user: String,
+    /// The host name of the node that received the request.
+    #[n(2)]
+    pub node: String,
+    /// `create`, `update` or `remove`.
+    #[n(3)]
+    pub action: String,
+    /// The type of the changed object, such as `service`.
+    #[n(4)]
+    pub kind: String,
+    /// The ID of the changed object.
+    #[n(5)]
+    pub id: String,
+    /// The name of the changed object.
+    #[n(6)]
+    pub name: String,
+    /// The fields that an update has changed, as the API names them.
+    #[n(7)]
+    pub fields: Vec<String>,
+}
+
+impl Store {
+    /// Returns the audit records whose sequence number is above `sequence`, oldest first, with their sequence numbers.
+    /// The first record of a cluster has the number 1.
+    pub fn audit_after(&self, sequence: u64) -> impl DoubleEndedIterator<Item = (u64, &AuditRecord)> {
+        self.audit.range(sequence + 1..).map(|(sequence, record)| (*sequence, record.as_ref()))
+    }
+
+    pub(super) fn append_audit(&mut self, record: AuditRecord) {
+        let sequence = self.audit.get_max().map_or(0, |(last, _)| *last) + 1;
+        self.audit.insert(sequence, Arc::new(record));
+        if let Some(oldest) = sequence.checked_sub(AUDIT_RECORDS_MAX as u64) {
+            self.audit.remove(&oldest);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::{Expect, Key, Transaction, Write};
+    use crate::version::NeedsUpgrade;
+
+    fn transaction(records: usize) -> Transaction {
+        Transaction { at: Timestamp(1), writes: vec![Write::Audit(AuditRecord::default()); records] }
+    }
+
+    #[test]
+    fn audit_trail_keeps_newest_records_across_snapshots() {
+        let mut store = Store::default();
+        store.apply(1, &transaction(AUDIT_RECORDS_MAX + 2)).unwrap();
+        assert_ne!(store.digest(), Store::default().digest());
+        let restored = Store::from_snapshot(&store.to_snapshot()).unwrap();
+        let kept: Vec<_> = restored.audit_after(0).map(|(sequence, _)| sequence).collect();
+        assert_eq!((kept.len(), kept[0]), (AUDIT_RECORDS_MAX, 3));
+    }
+
+    #[test]
+    fn conflicting_transaction_leaves_no_audit_record() {
+        let (mut store, mut conflicting) = (Store::default(), transaction(1));
+        conflicting.writes.push(Write::Delete { key: Key::Cluster, expect: Expect::Any });
+        store.apply(1, &conflicting).unwrap_err();
+        assert_eq!(store.audit_after(0).count(), 0);
+    }
+
+    #[test]
+    fn audit_records_require_cluster_version_two() {
+        let encoded = mesh_encoding::encode(&transaction(1));
+        assert_eq!(NeedsUpgrade::check(&encoded, 1), Err(NeedsUpgrade { required: 2, cluster: 1 }));
+    }
+}

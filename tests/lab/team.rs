@@ -1,0 +1,144 @@
+//! Tests remote access with meshctl and Docker's CLI, over mutual TLS and SSH.
+
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use crate::harness::{CmdOutput, Lab, bin, node_name};
+
+/// Runs a script on the client machine, with its own Docker configuration in `dir`.
+fn on_client(lab: &Lab, dir: &Path, script: &str) -> CmdOutput {
+    lab.client(|| {
+        lab.shell(dir, &format!("unset MESH_HOST DOCKER_HOST; export DOCKER_CONFIG=$PWD/docker\n{script}"))
+    })
+}
+
+/// Adds a user, and has `program` create a context of the same name that points to `node`.
+fn add_user(lab: &Lab, dir: &Path, (name, role): (&str, &str), node: u8, program: &str) {
+    lab.shell(dir, &format!("meshctl user add {name} --role {role}")).ok();
+    lab.wait(&format!("n{node} to apply the change"), || {
+        let address = node_name(node).address();
+        let ping = format!("meshctl -H tcp://{address} --cert-path {name} version");
+        (on_client(lab, dir, &ping).code == 0).then_some(())
+    });
+    let files = format!("ca={name}/ca.pem,cert={name}/cert.pem,key={name}/key.pem");
+    let host = format!("tcp://{}:2376", node_name(node).address());
+    on_client(lab, dir, &format!("{program} context create {name} --docker host={host},{files}")).ok();
+}
+
+/// Starts a command on the client machine, and waits for its first line of output.
+fn start_stream(lab: &Lab, dir: &Path, program: &Path, arguments: &str) -> Child {
+    let mut command = Command::new(program);
+    command.args(arguments.split(' ')).env("DOCKER_CONFIG", dir.join("docker")).env_remove("DOCKER_HOST");
+    let mut child = lab.client(|| command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
+    let mut line = String::new();
+    BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
+    assert!(!line.is_empty() && child.try_wait().unwrap().is_none(), "{arguments} ended early");
+    child
+}
+
+fn wait_ended(lab: &Lab, mut stream: Child) {
+    lab.wait("the stream to end", || stream.try_wait().unwrap());
+}
+
+/// Starts the service `web`, which has a shell and a password in its environment.
+fn start_web(lab: &Lab, dir: &Path) {
+    crate::docker::copy_program("/usr/bin/busybox", &dir.join("root"));
+    let script = "tar -C root -cf root.tar . && meshctl image import root.tar team/busybox:1
+        meshctl service create -q --name web -e PASSWORD=hunter2 --stop-grace-period 1s team/busybox:1 \
+            /usr/bin/busybox sh -c 'echo started; exec /usr/bin/busybox sleep 1000'";
+    lab.shell(dir, script).ok();
+}
+
+#[test]
+fn users_get_their_role_until_revoked() {
+    let lab = Lab::with_env("team", &["--nodes", "3", "--managers", "3"], &[("MESHD_TLS_ADDR", "0.0.0.0")]);
+    let temporary = tempfile::tempdir().unwrap();
+    let dir = temporary.path();
+    start_web(&lab, dir);
+    add_user(&lab, dir, ("ann", "admin"), 2, "docker");
+    add_user(&lab, dir, ("bob", "viewer"), 3, "meshctl");
+    let task = &lab.running("web")[0].id;
+
+    for program in ["docker", "meshctl"] {
+        let run =
+            |user: &str, line: &str| on_client(&lab, dir, &format!("{program} --context {user} {line}"));
+        for line in [
+            "info",
+            "node ls",
+            "node inspect --pretty n1",
+            "service ls",
+            "service ps web",
+            "network ls",
+            "ps",
+        ] {
+            run("bob", line).ok();
+        }
+        for line in ["service inspect --pretty web".to_owned(), format!("inspect {task}")] {
+            let shown = run("bob", &line).ok();
+            assert!(shown.contains("PASSWORD=") && !shown.contains("hunter2"), "{shown}");
+        }
+        assert!(run("bob", "service logs web").ok().contains("started"));
+        let tokens = run("bob", "swarm join-token -q manager");
+        assert!(!tokens.stdout.contains("SWMTKN"), "{tokens:?}");
+        for line in ["service rm web".to_owned(), format!("exec {task} /usr/bin/busybox env")] {
+            assert!(run("bob", &line).stderr.contains("requires the admin role"), "{program} {line}");
+        }
+        assert!(run("ann", "service inspect web").ok().contains("hunter2"));
+        assert_eq!(run("ann", &format!("exec -i {task} /usr/bin/busybox cat <<< hello")).ok(), "hello\n");
+        run("ann", &format!("service update -d --label-add by={program} web")).ok();
+    }
+    assert_eq!(on_client(&lab, dir, "meshctl context use ann >&2; meshctl user ls -q").ok(), "ann\nbob\n");
+
+    let exec = format!("--context ann exec -i {task} /usr/bin/busybox cat /proc/version -");
+    let exec = start_stream(&lab, dir, Path::new("docker"), &exec);
+    let events = start_stream(&lab, dir, &bin().join("meshctl"), "--context bob events --since 1h");
+    lab.must("user rm ann");
+    wait_ended(&lab, exec);
+    assert!(on_client(&lab, dir, "docker --context ann service ls").stderr.contains("has been revoked"));
+    assert!(on_client(&lab, dir, "meshctl service ls").stderr.contains("has been revoked"));
+
+    // A manager without a quorum cannot learn of revocations, so it must stop serving users.
+    lab.fault(&["crash", "n1"]);
+    lab.fault(&["crash", "n2"]);
+    wait_ended(&lab, events);
+    assert_ne!(on_client(&lab, dir, "meshctl --context bob ps").code, 0);
+}
+
+#[test]
+fn ssh_host_reaches_the_api_socket() {
+    let (lab, temporary) = (Lab::up("ssh", 1), tempfile::tempdir().unwrap());
+    let (dir, path) = (temporary.path(), temporary.path().display());
+    start_web(&lab, dir);
+    let server = format!(
+        "HostKey {path}/host\nAuthorizedKeysFile {path}/user.pub\nStrictModes no\nUsePAM yes\nSetEnv PATH={}:/usr/bin\n",
+        bin().display()
+    );
+    // The client starts sshd on the node in inetd mode, so the test needs no listening port.
+    let client = format!(
+        "IdentityFile {path}/user\nBatchMode yes\nStrictHostKeyChecking no\nUserKnownHostsFile /dev/null\n\
+         LogLevel ERROR\nProxyCommand meshctl lab exec n1 -- sh -c \
+         'echo >> {path}/logins; mkdir -p /run/sshd; exec /usr/sbin/sshd -i -f {path}/sshd_config'\n"
+    );
+    let wrapper = format!("#!/bin/sh\nexec /usr/bin/ssh -F {path}/ssh_config \"$@\"\n");
+    for (name, text) in [("sshd_config", server), ("ssh_config", client), ("ssh", wrapper)] {
+        fs::write(dir.join(name), text).unwrap();
+    }
+    lab.shell(dir, "chmod +x ssh; for key in host user; do ssh-keygen -q -t ed25519 -N '' -f $key; done")
+        .ok();
+    let run = |user: &str, line: &str| {
+        lab.shell(
+            dir,
+            &format!("PATH=$PWD:$PATH meshctl -H ssh://{user}@n1{} {line}", lab.socket(1).display()),
+        )
+    };
+
+    assert!(run("root", "service ps web").ok().contains("Running"));
+    assert_eq!(fs::read(dir.join("logins")).unwrap().len(), 1, "requests should share one connection");
+    let exec = format!("exec -i {} /usr/bin/busybox cat <<< hello", lab.running("web")[0].id);
+    assert_eq!(run("root", &exec).ok(), "hello\n");
+    run("root", "service scale web=2").ok();
+    let refused = run("unknown-user", "service ls").stderr;
+    assert!(refused.contains("Permission denied") && refused.contains("Cannot connect"), "{refused}");
+}
