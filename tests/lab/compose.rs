@@ -95,7 +95,10 @@ fn failed_migration_fails_the_deploy_and_old_version_keeps_serving() {
             assert!(failed.stderr.contains(message), "{failed:?}");
         }
         assert_eq!(task_ids(&lab, "shop_app"), first);
-        assert_eq!(project.stack("diff").ok(), "~ service shop_migrate\n    the job has failed and runs again\n");
+        assert_eq!(
+            project.stack("diff").ok(),
+            "~ service shop_migrate\n    the job has failed and runs again\n"
+        );
 
         deploy(2, "CREATE TABLE release2 ();").ok();
         assert_eq!(lab.cluster("/services/shop_app")["UpdateStatus"]["State"], "completed");
@@ -150,12 +153,18 @@ secrets: {{key: {{file: key}}}}
     let project = Project::new(&lab, &file(1, "one", 8080));
     project.write("key", "one");
     let refused = project.stack("deploy");
-    assert!(refused.stderr.contains("compose.yaml:9: services.b: port '8080' is already in use"), "{refused:?}");
+    assert!(
+        refused.stderr.contains("compose.yaml:9: services.b: port '8080' is already in use"),
+        "{refused:?}"
+    );
     let left = ["service ls -q", "secret ls -q", "network ls -q -f name=s_"].map(|list| lab.must(list));
     assert_eq!((refused.code, left.concat().as_str()), (1, ""));
 
     project.write("compose.yaml", &file(1, "one", 8081));
-    assert_eq!(project.stack("diff").ok(), "+ network s_default\n+ secret s_key\n+ service s_a\n+ service s_b\n");
+    assert_eq!(
+        project.stack("diff").ok(),
+        "+ network s_default\n+ secret s_key\n+ service s_a\n+ service s_b\n"
+    );
     project.stack("deploy").ok();
     assert_eq!(project.stack("diff").ok(), "");
 
@@ -179,7 +188,9 @@ secrets: {{key: {{file: key}}}}
 #[test]
 fn service_commands_return_if_service_cannot_converge() {
     let lab = Lab::up("obstacles", 1);
-    for options in ["--mode=replicated-job --restart-condition=none", "--restart-max-attempts=1 --restart-delay=0s"] {
+    for options in
+        ["--mode=replicated-job --restart-condition=none", "--restart-max-attempts=1 --restart-delay=0s"]
+    {
         let line = format!("service create {options} --entrypoint=/missing mesh/whoami:1");
         let failed = lab.ctl(&line.split(' ').collect::<Vec<_>>());
         assert!(failed.code == 1 && failed.stderr.contains("failed and will not be restarted"), "{failed:?}");

@@ -89,6 +89,13 @@ fn users_get_their_role_until_revoked() {
         assert_eq!(run("ann", &format!("exec -i {task} /usr/bin/busybox cat <<< hello")).ok(), "hello\n");
         run("ann", &format!("service update -d --label-add by={program} web")).ok();
     }
+    // n2 has forwarded the updates to the leader, and n3 reports them from its own store.
+    let audit = lab.wait("both updates in the audit trail", || {
+        let audit = on_client(&lab, dir, "meshctl --context bob events --since 1h --until 0s").ok();
+        let update = "(fields=Labels, name=web, object=service, user=ann, via=n2)";
+        (audit.matches(update).count() == 2).then_some(audit)
+    });
+    assert!(audit.contains("(name=ann, object=user, user=uid:0, via=n1)"), "{audit}");
     assert_eq!(on_client(&lab, dir, "meshctl context use ann >&2; meshctl user ls -q").ok(), "ann\nbob\n");
 
     let exec = format!("--context ann exec -i {task} /usr/bin/busybox cat /proc/version -");

@@ -18,13 +18,20 @@ fn context() -> LoadContext {
             Some("/stack/bad.env") => Ok(b"A B=1\n".to_vec()),
             Some("/stack/private.key") => Ok(b"key".to_vec()),
             Some("/stack/sub/.env") => Ok(b"TAG='from-sub'".to_vec()),
-            Some("/stack/sub/db.yml") => Ok(b"services: {db: {image: 'db:$TAG', volumes: ['./data:/data']}}".to_vec()),
+            Some("/stack/sub/db.yml") => {
+                Ok(b"services: {db: {image: 'db:$TAG', volumes: ['./data:/data']}}".to_vec())
+            }
             Some("/stack/loop.yml") => Ok(b"include: [loop.yml]".to_vec()),
             _ => Err(io::ErrorKind::NotFound.into()),
         },
         stat: |path| {
             let size = (context().read)(path).ok()?.len() as u64;
-            Some(FileInfo { size, mode: if path.ends_with("private.key") { 0o600 } else { 0o644 }, uid: 5, gid: 6 })
+            Some(FileInfo {
+                size,
+                mode: if path.ends_with("private.key") { 0o600 } else { 0o644 },
+                uid: 5,
+                gid: 6,
+            })
         },
         profiles: Vec::new(),
     }
@@ -62,7 +69,8 @@ fn merged(files: &[&str]) -> String {
 /// Checks that each file is rejected with an error that starts with `c.yml:` and the given text.
 fn assert_errors(cases: &[(&str, &str)]) {
     let errors = cases.iter().map(|(text, start)| (text, start, error_message(text)));
-    let wrong: Vec<_> = errors.filter(|(_, start, error)| !error.starts_with(&format!("c.yml:{start}"))).collect();
+    let wrong: Vec<_> =
+        errors.filter(|(_, start, error)| !error.starts_with(&format!("c.yml:{start}"))).collect();
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
@@ -85,17 +93,29 @@ fn schema_errors_give_file_line_and_key() {
         ("@command: {a: 1}", "4: services.web.command: must be a string"),
         ("@environment: {a: []}", "4: services.web.environment.a: must be a string"),
         ("@deploy: {replicas: x}", "4: services.web.deploy.replicas: must be a whole number, not \"x\""),
-        ("@deploy: {update_config: {delay: 5}}", "4: services.web.deploy.update_config.delay: must be a duration"),
-        ("@deploy: {update_config: {order: x}}", "4: services.web.deploy.update_config.order: must be one of"),
+        (
+            "@deploy: {update_config: {delay: 5}}",
+            "4: services.web.deploy.update_config.delay: must be a duration",
+        ),
+        (
+            "@deploy: {update_config: {order: x}}",
+            "4: services.web.deploy.update_config.order: must be one of",
+        ),
         ("@volumes: [{source: a}]", "4: services.web.volumes.0: type is required"),
         ("@volumes: ['aa:/b:']", "4: services.web.volumes.0: invalid spec: aa:/b:: empty section"),
-        ("@volumes: ['/a:/b:r0']", "4: services.web.volumes.0: invalid spec: /a:/b:r0: unknown option \"r0\""),
+        (
+            "@volumes: ['/a:/b:r0']",
+            "4: services.web.volumes.0: invalid spec: /a:/b:r0: unknown option \"r0\"",
+        ),
         ("@extra_hosts: [db]", "4: services.web.extra_hosts.0: expected HOST:IP"),
         ("@networks: 5", "4: services.web.networks: must be a list"),
         ("@ulimits: {nofile: {soft: 1}}", "4: services.web.ulimits.nofile: hard is required"),
         ("@tty: ${SET}", "4: services.web.tty: must be a boolean, not \"set\""),
         ("@hostname: a ${", "4: services.web.hostname: invalid interpolation format"),
-        ("@hostname: ${NOPE:?say it}", "4: services.web.hostname: required variable NOPE is missing a value: say it"),
+        (
+            "@hostname: ${NOPE:?say it}",
+            "4: services.web.hostname: required variable NOPE is missing a value: say it",
+        ),
     ]);
 }
 
@@ -109,17 +129,35 @@ fn conflicting_options_and_undefined_references_are_rejected() {
         ("@volumes: ['data:/data']", "4: services.web.volumes: undefined volume \"data\""),
         ("@volumes: [{type: bind, target: /a}]", "4: services.web.volumes: a bind mount needs a source"),
         ("@volumes: [{type: tmpfs, target: /a, volume: {}}]", "4: services.web.volumes: volume options are"),
-        ("@deploy: {mode: global, replicas: 2}", "4: services.web.deploy.mode: replicas can only be used with"),
+        (
+            "@deploy: {mode: global, replicas: 2}",
+            "4: services.web.deploy.mode: replicas can only be used with",
+        ),
         ("@deploy: {replicas: -1}", "4: services.web.deploy.replicas: invalid value: integer `-1`"),
         ("@deploy: {mode: x}", "4: services.web.deploy.mode: unknown mode \"x\""),
-        ("@network_mode: host\nnetworks: [default]", "5: services.web.networks: network_mode: host cannot be"),
-        ("@security_opt: [apparmor]", "4: services.web.security_opt: security option \"apparmor\" needs a value"),
+        (
+            "@network_mode: host\nnetworks: [default]",
+            "5: services.web.networks: network_mode: host cannot be",
+        ),
+        (
+            "@security_opt: [apparmor]",
+            "4: services.web.security_opt: security option \"apparmor\" needs a value",
+        ),
         ("@restart: x", "4: services.web.restart: unknown restart policy \"x\""),
         ("@pull_policy: x", "4: services.web.pull_policy: unknown policy \"x\""),
-        ("@healthcheck: {test: a, disable: true}", "4: services.web.healthcheck: test and disable can't be set"),
+        (
+            "@healthcheck: {test: a, disable: true}",
+            "4: services.web.healthcheck: test and disable can't be set",
+        ),
         ("@env_file: nope.env", "4: services.web.env_file: cannot read /stack/nope.env: entity not found"),
-        ("@env_file: bad.env", "4: services.web.env_file: cannot read /stack/bad.env: line 1: expected KEY=value"),
-        ("@scale: 1\ndeploy: {replicas: 2}", "4: services.web.scale: conflicts with the value under `deploy`"),
+        (
+            "@env_file: bad.env",
+            "4: services.web.env_file: cannot read /stack/bad.env: line 1: expected KEY=value",
+        ),
+        (
+            "@scale: 1\ndeploy: {replicas: 2}",
+            "4: services.web.scale: conflicts with the value under `deploy`",
+        ),
         ("@extends: b", "4: services.web.extends: undefined service \"b\""),
         ("@extends: web", "4: services.web.extends: the services extend each other in a cycle"),
         ("@links: [b]", "4: services.web.links.0: undefined service \"b\""),
@@ -131,11 +169,18 @@ fn conflicting_options_and_undefined_references_are_rejected() {
         ("secrets: {a: {file: nope}}", "1: secrets.a: cannot read /stack/nope: entity not found"),
         ("secrets: {a: {environment: NOPE}}", "1: secrets.a: variable NOPE is not set"),
         ("volumes: {a: {external: true, driver: b}}", "1: volumes.a: `external` and `driver` conflict"),
-        ("networks: {a: {external: {name: b}, name: c}}", "1: networks.a: `external.name` and `name` conflict"),
+        (
+            "networks: {a: {external: {name: b}, name: c}}",
+            "1: networks.a: `external.name` and `name` conflict",
+        ),
         ("secrets: {a: {driver: b, file: c}}", "1: secrets.a: `file` and `driver` conflict"),
     ]);
-    assert!(error_message("include: [loop.yml]").ends_with("include.0: the files include each other in a cycle"));
-    assert!(error_message("include: [sub/db.yml]\nservices: {db: {}}").contains("services.db is defined twice"));
+    assert!(
+        error_message("include: [loop.yml]").ends_with("include.0: the files include each other in a cycle")
+    );
+    assert!(
+        error_message("include: [sub/db.yml]\nservices: {db: {}}").contains("services.db is defined twice")
+    );
 }
 
 #[test]

@@ -18,11 +18,11 @@ use crate::parse::time::timestamp;
 /// Arguments of `meshctl events`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  meshctl events\n  meshctl events --filter type=service --filter event=update\n  meshctl events --filter type=task --filter service=web\n  meshctl events --since 10m --until 0s\n  meshctl events --format '{{.Type}} {{.Action}} {{.Actor.Attributes.name}}'"
+    after_help = "Examples:\n  meshctl events\n  meshctl events --filter type=service --filter event=update\n  meshctl events --filter type=task --filter service=web\n  meshctl events --filter type=audit --since 24h --until 0s\n  meshctl events --since 10m --until 0s\n  meshctl events --format '{{.Type}} {{.Action}} {{.Actor.Attributes.name}}'"
 )]
 pub struct EventsArgs {
-    /// Filter output by type (such as container, node, service, network or task), event (such as create or die),
-    /// container, service, node, network, label or scope. Task events are shown only with type=task
+    /// Filter output by type (such as container, node, service, network, task or audit), event (such as create or
+    /// die), container, service, node, network, label or scope. Task events are shown only with type=task
     #[arg(short, long = "filter", value_name = "KEY=VALUE", value_parser = key_value)]
     filters: Vec<(String, String)>,
     /// Format output as 'json' or using a Go template, such as '{{.Type}} {{.Action}}'
@@ -68,7 +68,7 @@ fn path(args: &EventsArgs, now: Timestamp, zone: &TimeZone) -> Result<String, Cl
     for (name, value) in &args.filters {
         filters.add(name, value);
     }
-    let mut path = format!("/events?filters={}", percent_encode(&filters.to_json()));
+    let mut path = format!("/events?audit=1&filters={}", percent_encode(&filters.to_json()));
     for (name, text) in [("since", &args.since), ("until", &args.until)] {
         if let Some(text) = text {
             let time =
@@ -173,7 +173,7 @@ mod tests {
         let now = Timestamp::from_second(1_800_000_000).unwrap();
         assert_eq!(
             path(&args, now, &TimeZone::UTC).unwrap(),
-            "/events?filters=%7B%22type%22%3A%5B%22service%22%5D%7D&since=1799999400.000000000&until=1700000000"
+            "/events?audit=1&filters=%7B%22type%22%3A%5B%22service%22%5D%7D&since=1799999400.000000000&until=1700000000"
         );
         let wrong = EventsArgs { since: Some("soon".to_owned()), ..args };
         let usage_error = path(&wrong, now, &TimeZone::UTC).unwrap_err();

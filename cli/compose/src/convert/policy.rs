@@ -79,7 +79,8 @@ pub fn restart(service: &Service) -> Result<Option<RestartPolicy>, String> {
                 "always" | "unless-stopped" => "any",
                 "no" => "none",
                 other => other,
-            }.to_owned(),
+            }
+            .to_owned(),
             delay: policy.delay,
             max_attempts: policy.max_attempts,
             window: policy.window,

@@ -23,7 +23,10 @@ fn depends_on_sets_label_order_and_job_mode() {
       migrate: {image: a, depends_on: {db: {condition: service_healthy}}}
       proxy: {image: a, depends_on: [db, app]}";
     let stack = read(&[file]).unwrap().stack("shop", &context()).unwrap();
-    let order = stack.services.iter().map(|it| (it.name.as_str(), it.labels.get("mesh.depends-on").map(String::as_str)));
+    let order = stack
+        .services
+        .iter()
+        .map(|it| (it.name.as_str(), it.labels.get("mesh.depends-on").map(String::as_str)));
     assert_eq!(
         order.collect::<Vec<_>>(),
         [
@@ -40,12 +43,16 @@ fn depends_on_sets_label_order_and_job_mode() {
 
 #[test]
 fn version_2_keys_become_resources_and_mounts() {
-    let file = "version: '2.4'\nservices: {web: {image: a, mem_limit: 64m, mem_reservation: 1024, cpu_quota: 50000,
+    let file =
+        "version: '2.4'\nservices: {web: {image: a, mem_limit: 64m, mem_reservation: 1024, cpu_quota: 50000,
         pids_limit: 9, scale: 2, tmpfs: '/run:size=1m,mode=770', user: 1000, environment: {A: true, B: 1}}}";
     let web = &services(&[file])["web"];
     let resources = json!({"Limits": {"NanoCPUs": 500_000_000, "MemoryBytes": 64 << 20, "Pids": 9},
         "Reservations": {"MemoryBytes": 1024}});
-    assert_eq!((&web["TaskTemplate"]["Resources"], &web["Mode"]["Replicated"]["Replicas"]), (&resources, &json!(2)));
+    assert_eq!(
+        (&web["TaskTemplate"]["Resources"], &web["Mode"]["Replicated"]["Replicas"]),
+        (&resources, &json!(2))
+    );
     let container = container(file);
     assert_eq!((&container["User"], &container["Env"]), (&json!("1000"), &json!(["A=true", "B=1"])));
     assert_eq!(container["Mounts"][0]["TmpfsOptions"], json!({"SizeBytes": 1 << 20, "Mode": 0o770}));
@@ -55,7 +62,10 @@ fn version_2_keys_become_resources_and_mounts() {
 fn bridge_networks_container_names_and_links_become_overlays_and_aliases() {
     let file = "services: {web: {image: a, links: ['my.db:database']}, my.db: {image: a, container_name: pg}}
 networks: {default: {driver: bridge, ipam: {config: [{subnet: 172.20.0.0/16}, {subnet: 'fd00::/64'}]}}}";
-    assert_eq!(services(&[file])["my-db"]["TaskTemplate"]["Networks"][0]["Aliases"], json!(["pg", "database", "my.db"]));
+    assert_eq!(
+        services(&[file])["my-db"]["TaskTemplate"]["Networks"][0]["Aliases"],
+        json!(["pg", "database", "my.db"])
+    );
     let network = read(&[file]).unwrap().stack("shop", &context()).unwrap().networks.remove(0);
     assert_eq!((network.driver.as_str(), network.ipam.unwrap().config.len()), ("overlay", 1));
 }
@@ -71,10 +81,17 @@ fn only_small_read_only_files_with_relative_paths_are_shipped() {
     let container = container(
         "@volumes: ['./a.env:/etc/a:ro', './private.key:/etc/key:ro', './a.env:/rw', '/stack/a.env:/abs:ro', './dir:/d:ro']",
     );
-    let targets: Vec<_> = container["Mounts"].as_array().unwrap().iter().map(|mount| &mount["Target"]).collect();
+    let targets: Vec<_> =
+        container["Mounts"].as_array().unwrap().iter().map(|mount| &mount["Target"]).collect();
     assert_eq!(targets, ["/rw", "/abs", "/d"]);
-    assert_eq!(container["Configs"][0]["File"], json!({"Name": "/etc/a", "UID": "0", "GID": "0", "Mode": 0o444}));
-    assert_eq!(container["Secrets"][0]["File"], json!({"Name": "/etc/key", "UID": "5", "GID": "6", "Mode": 0o400}));
+    assert_eq!(
+        container["Configs"][0]["File"],
+        json!({"Name": "/etc/a", "UID": "0", "GID": "0", "Mode": 0o444})
+    );
+    assert_eq!(
+        container["Secrets"][0]["File"],
+        json!({"Name": "/etc/key", "UID": "5", "GID": "6", "Mode": 0o400})
+    );
 }
 
 #[test]
@@ -87,7 +104,10 @@ services:
     assert_eq!(services.as_object().unwrap().keys().collect::<Vec<_>>(), ["db", "web"]);
     assert_eq!(services["db"]["TaskTemplate"]["ContainerSpec"]["Image"], "db:from-sub");
     let web = container(file);
-    assert_eq!((&web["Env"], &web["Mounts"][0]["Source"]), (&json!(["A=1", "B=2"]), &json!("/stack/sub/data")));
+    assert_eq!(
+        (&web["Env"], &web["Mounts"][0]["Source"]),
+        (&json!(["A=1", "B=2"]), &json!("/stack/sub/data"))
+    );
 }
 
 #[test]
@@ -100,11 +120,18 @@ fn override_tag_replaces_list_of_earlier_file() {
 #[test]
 fn profiles_are_enabled_by_flag_or_else_by_variable() {
     let text = "services: {a: {profiles: [x]}, b: {profiles: [y, z]}, c: {}}".to_owned();
-    for (flag, variable, expected) in [(None, "", "c"), (None, "x,z", "abc"), (Some("y"), "x", "bc"), (Some("*"), "", "abc")] {
-        let mut context = LoadContext { profiles: flag.map(str::to_owned).into_iter().collect(), ..context() };
+    for (flag, variable, expected) in
+        [(None, "", "c"), (None, "x,z", "abc"), (Some("y"), "x", "bc"), (Some("*"), "", "abc")]
+    {
+        let mut context =
+            LoadContext { profiles: flag.map(str::to_owned).into_iter().collect(), ..context() };
         context.variables.insert("COMPOSE_PROFILES".to_owned(), variable.to_owned());
-        let compose = Compose::read(&[SourceFile { name: String::new(), text: text.clone() }], &context, true);
-        assert_eq!(compose.unwrap().file["services"].as_object().unwrap().keys().cloned().collect::<String>(), expected);
+        let compose =
+            Compose::read(&[SourceFile { name: String::new(), text: text.clone() }], &context, true);
+        assert_eq!(
+            compose.unwrap().file["services"].as_object().unwrap().keys().cloned().collect::<String>(),
+            expected
+        );
     }
 }
 

@@ -6,7 +6,7 @@ use mesh_api::engine::filter::Filters;
 use mesh_core::content::Content;
 use mesh_core::object::{Health, Meta, Network, Node, Service, Task};
 use mesh_core::spec::{Labels, ServiceMode};
-use mesh_core::store::{Change, ContentKind, Delta, Store};
+use mesh_core::store::{AuditRecord, Change, ContentKind, Delta, Store};
 use mesh_core::time::Timestamp;
 use mesh_runtime::container_events::{ContainerAction, ContainerEvent};
 
@@ -144,6 +144,22 @@ pub fn from_container_event(event: &ContainerEvent) -> FilterableEvent {
     "local".clone_into(&mut event.scope);
     (event.status, event.id, event.from) = (word.clone(), container_id.clone(), image.clone());
     entry.at(&word, *time)
+}
+
+/// Converts a record of the audit trail into an event of type `audit`.
+pub fn from_audit_record(record: &AuditRecord) -> FilterableEvent {
+    let AuditRecord { at, user, node, action, kind, id, name, fields } = record;
+    let mut entry = FilterableEvent::new("audit", id.clone(), name.clone(), &Labels::default());
+    // The filter `service=web` also matches the records about that service.
+    let subject = KINDS.into_iter().find(|known| known == kind);
+    entry.subjects.extend(subject.map(|kind| (kind, id.clone(), name.clone())));
+    entry.set_attribute("object", kind);
+    entry.set_attribute("user", user);
+    entry.set_attribute("via", node);
+    if !fields.is_empty() {
+        entry.set_attribute("fields", fields.join(" "));
+    }
+    entry.at(action, *at)
 }
 
 /// Returns the event for a store change, or `None` if the change has no event. `store` is the state after the change,

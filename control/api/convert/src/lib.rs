@@ -15,6 +15,7 @@
 //! assert_eq!(error.to_string(), r#"invalid value for Role: "king": expected worker or manager"#);
 //! ```
 
+pub mod audit;
 pub mod cluster;
 pub mod container;
 pub mod container_options;

@@ -11,15 +11,17 @@ use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
 use axum::middleware::Next;
 use axum::response::Response;
+use mesh_core::name::Name;
 use mesh_core::store::Store;
 use mesh_core::user::UserRole;
 use mesh_rpc::clock::now;
 use percent_encoding::percent_decode_str;
 
-use crate::Api;
 use crate::body::discard_body;
 use crate::error::ApiError;
+use crate::http::PeerUid;
 use crate::route::{Access, Disclosure, Endless, Route};
+use crate::{Api, audit};
 
 /// The proof of a client's identity. The listener adds it to the extensions of each request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,15 +34,23 @@ pub enum Credential {
     Certificate([u8; 32]),
 }
 
+/// An authenticated client.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Identity {
+    pub access: Access,
+    /// The user's name, or `None` for a client of a Unix socket.
+    pub user: Option<Name>,
+}
+
 impl Credential {
-    /// Returns the client's access level. Fails if the certificate is no longer valid.
+    /// Identifies the client. Fails if the certificate is no longer valid.
     ///
     /// A certificate is checked with a linearizable read. A manager that has missed a revocation, for example during a
     /// network partition, therefore rejects the request.
-    pub async fn authenticate(self, api: &Api) -> Result<Access, ApiError> {
+    pub async fn authenticate(self, api: &Api) -> Result<Identity, ApiError> {
         match self {
-            Self::ApiSocket => Ok(Access::Admin),
-            Self::DiscoverySocket => Ok(Access::Discovery),
+            Self::ApiSocket => Ok(Identity { access: Access::Admin, user: None }),
+            Self::DiscoverySocket => Ok(Identity { access: Access::Discovery, user: None }),
             Self::Certificate(fingerprint) => {
                 certificate_access(&api.backend.manager()?.read().await?, &fingerprint)
             }
@@ -48,8 +58,8 @@ impl Credential {
     }
 }
 
-/// Returns the access level of the user with a certificate. Fails if the certificate is revoked or has expired.
-pub fn certificate_access(store: &Store, fingerprint: &[u8; 32]) -> Result<Access, ApiError> {
+/// Returns the user with a certificate. Fails if the certificate is revoked or has expired.
+pub fn certificate_access(store: &Store, fingerprint: &[u8; 32]) -> Result<Identity, ApiError> {
     let users = store.cluster().and_then(|cluster| cluster.users.as_ref());
     let Some((name, user)) = users.and_then(|users| users.with_certificate(fingerprint)) else {
         return Err(denied("the client certificate has been revoked; ask an admin for a new certificate"));
@@ -59,10 +69,11 @@ pub fn certificate_access(store: &Store, fingerprint: &[u8; 32]) -> Result<Acces
             "the certificate of user {name} has expired; ask an admin for a new certificate"
         )));
     }
-    Ok(match user.role {
+    let access = match user.role {
         UserRole::Viewer => Access::Viewer,
         UserRole::Admin => Access::Admin,
-    })
+    };
+    Ok(Identity { access, user: Some(name.clone()) })
 }
 
 /// Returns an error with status 403. Status 401 is never used, because it can make Docker's CLI prompt for a registry
@@ -80,15 +91,21 @@ pub async fn authorize(
     request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
-    let access = credential.authenticate(&api).await;
-    let access = match access.and_then(|access| check(access, route, &request).map(|()| access)) {
-        Ok(access) => access,
+    let identity = credential.authenticate(&api).await;
+    let identity = identity.and_then(|identity| check(identity.access, route, &request).map(|()| identity));
+    let Identity { access, user } = match identity {
+        Ok(identity) => identity,
         Err(error) => {
             discard_body(request.into_body()).await;
             return Err(error);
         }
     };
-    let response = next.run(request).await;
+    let user = match (user, request.extensions().get()) {
+        (Some(name), _) => name.to_string(),
+        (None, Some(PeerUid(uid))) => format!("uid:{uid}"),
+        (None, None) => "unknown".to_owned(),
+    };
+    let response = audit::serve_as(&api, &user, request, next).await;
     if access == Access::Admin || route.disclosure == Disclosure::Verbatim || !response.status().is_success()
     {
         Ok(response)

@@ -7,9 +7,11 @@ use mesh_raft::proposal::ProposalEncodeError;
 use mesh_raft::{ProposeError, ReadError, StoreAccess, TransactError, transact};
 use mesh_rpc::entropy::SystemEntropy;
 
+use super::audit;
 use super::error::ApiError;
 
-/// Calls `decide` to build a transaction, and commits the transaction. Retries after conflicts, as [`transact`] does.
+/// Calls `decide` to build a transaction, and commits the transaction with its audit records. Retries after conflicts,
+/// as [`transact`] does.
 ///
 /// Fails if `decide` rejects the request or Raft cannot commit the change. This function does not check the object
 /// version that the client sent, so `decide` must reject a stale version itself.
@@ -18,7 +20,9 @@ pub async fn commit<T>(
     mut decide: impl FnMut(&Store, &mut dyn Entropy) -> Result<(T, Transaction), ApiError> + Send,
 ) -> Result<T, ApiError> {
     let decided = transact(store, |store| {
-        decide(store, &mut SystemEntropy).map(|(value, transaction)| (value, Some(transaction)))
+        let (value, mut transaction) = decide(store, &mut SystemEntropy)?;
+        audit::add_records(store, &mut transaction);
+        Ok((value, Some(transaction)))
     });
     decided.await.map_err(|error| match error {
         TransactError::Refused(refusal) => refusal,

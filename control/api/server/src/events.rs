@@ -2,11 +2,12 @@
 //!
 //! Managers report cluster events. Every node reports events of its own containers ([`containers`]) and forwards the
 //! other events of its Docker Engine ([`engine_events`]). Task events are sent only to clients that filter for
-//! `type=task`.
+//! `type=task`. Events from the [`audit`] trail require `type=audit` or the parameter `audit`, which meshctl sets.
 //!
 //! Each manager reads its own store, so the stream survives a leader change. With `since`, the stream starts with the
 //! events in the manager's [`history`]. With `until`, it ends at that time.
 
+mod audit;
 mod cluster;
 mod containers;
 mod engine_events;
@@ -17,6 +18,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Extension;
 use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::response::Response;
@@ -32,6 +34,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use self::cluster::ClusterEvents;
 use self::engine_events::EngineEventForwarder;
 pub use self::history::EventHistory;
+use super::access::Credential;
 use super::error::ApiError;
 use super::extract::Params;
 use super::mesh::{json_lines, line};
@@ -41,7 +44,7 @@ use super::{Api, response};
 const QUEUE_LENGTH: usize = 64;
 
 /// Handles `GET /events`.
-pub async fn events(State(api): State<Api>, params: Params) -> Result<Response, ApiError> {
+pub async fn events(State(api): State<Api>, Extension(credential): Extension<Credential>, params: Params) -> Result<Response, ApiError> {
     let filters = params.filters(&FILTERS)?;
     let (since, until) = (params.time("since")?, params.time("until")?);
     if let (Some(since), Some(until)) = (since, until)
@@ -64,6 +67,12 @@ pub async fn events(State(api): State<Api>, params: Params) -> Result<Response, 
             source.store = store;
         }
         senders.push(send_cluster_events(source, subscriber.clone()).boxed());
+        let types = subscriber.filters.get("type");
+        let wants_audit = types.map_or(params.flag("audit"), |types| types.contains("audit"));
+        if wants_audit && credential != Credential::DiscoverySocket {
+            let sender = audit::send_audit_events(Arc::clone(replicated), subscriber.clone(), &mut past);
+            senders.push(sender.boxed());
+        }
     }
     let runtime = api.backend.runtime().ok();
     // Omit the Docker Engine's events if the client has set the `task` filter, because the engine does not support that

@@ -30,7 +30,7 @@ use tower::{Service, ServiceExt};
 
 use mesh_rpc::descriptors::is_in_fd_reserve;
 
-pub use listener::Listener;
+pub use listener::{Listener, PeerUid};
 use write_timeout::WriteTimeoutStream;
 
 /// Timeout for receiving the request line and headers of an HTTP request. Idle connections are also closed after this
@@ -85,7 +85,14 @@ pub async fn serve<L, S>(
         else {
             continue;
         };
-        let connection = serve_connection(stream, service.clone(), open.watcher());
+        let uid = L::peer_uid(&stream);
+        let service = service.clone().map_request(move |mut request: Request| {
+            if let Some(uid) = uid {
+                request.extensions_mut().insert(uid);
+            }
+            request
+        });
+        let connection = serve_connection(stream, service, open.watcher());
         tokio::spawn(async move {
             connection.await;
             drop((permit, address_permit));

@@ -29,6 +29,7 @@
 //! ```
 
 mod access;
+mod audit;
 pub mod backend;
 mod backup;
 mod body;

@@ -15,7 +15,7 @@ use crate::route::{Route, ServedBy};
 use crate::standalone::handlers as standalone;
 use crate::streams::{Streams, limit_streams};
 use crate::version::{check_version, split_version};
-use crate::{Api, forward, routes, system};
+use crate::{Api, audit, forward, routes, system};
 
 /// Returns a router for the requests of API clients. Each request must carry a
 /// [`Credential`](crate::access::Credential). Each router has its own limits on streams and large bodies.
@@ -39,6 +39,7 @@ pub fn for_managers(api: Api) -> Router {
     Router::new()
         .fallback(dispatch_forwarded)
         .layer(from_fn_with_state(LargeBodies::default(), read_body))
+        .layer(from_fn(audit::with_caller))
         .layer(from_fn(find_route))
         .with_state(api)
 }

@@ -23,8 +23,8 @@ use crate::route::TaskOperation::{AnyState, Exec, Inspect, Remove, Running, Stop
 use crate::standalone::{attach, handlers as standalone};
 use crate::{
     backup, containers, diagnostics, disk_usage, events, flows, images, mesh, metrics, networks, nodes,
-    prune, registries, secrets_and_configs, services, stack_plan, swarm, system, tasks, unsupported, upgrade, users,
-    volumes, watch,
+    prune, registries, secrets_and_configs, services, stack_plan, swarm, system, tasks, unsupported, upgrade,
+    users, volumes, watch,
 };
 
 const GET: Method = Method::GET;

@@ -2,6 +2,7 @@
 //! leaves the store unchanged.
 
 mod access;
+mod audit;
 mod compatibility;
 mod containers;
 mod dns;

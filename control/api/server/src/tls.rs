@@ -183,7 +183,7 @@ impl Server {
     /// Returns the router for the user's role and a connection permit. Fails if the certificate is not valid or the
     /// role has no permit left.
     async fn admit(&self, fingerprint: [u8; 32]) -> Result<(Router, OwnedSemaphorePermit), ApiError> {
-        let access = Credential::Certificate(fingerprint).authenticate(&self.api).await?;
+        let access = Credential::Certificate(fingerprint).authenticate(&self.api).await?.access;
         let role = if access == Access::Admin { &self.admins } else { &self.viewers };
         let permit = Arc::clone(&role.permits).try_acquire_owned().map_err(|_| ApiError::Cluster {
             message: format!(

@@ -7,6 +7,10 @@ use std::os::fd::AsRawFd;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
+/// The user ID of a Unix socket's client. The server adds it to the extensions of each request.
+#[derive(Debug, Clone, Copy)]
+pub struct PeerUid(pub u32);
+
 /// A listening socket.
 pub trait Listener: Send + Sync + 'static {
     /// An accepted connection.
@@ -19,10 +23,19 @@ pub trait Listener: Send + Sync + 'static {
     fn source(_: &Self::Stream) -> Option<IpAddr> {
         None
     }
+
+    /// Returns the user ID of the peer's process. TCP sockets return `None`.
+    fn peer_uid(_: &Self::Stream) -> Option<PeerUid> {
+        None
+    }
 }
 
 impl Listener for UnixListener {
     type Stream = UnixStream;
+
+    fn peer_uid(stream: &UnixStream) -> Option<PeerUid> {
+        Some(PeerUid(stream.peer_cred().ok()?.uid()))
+    }
 
     async fn accept(&self) -> io::Result<UnixStream> {
         Ok(Self::accept(self).await?.0)

@@ -1,0 +1,62 @@
+//! Attributes changes to the client that has requested them.
+//!
+//! The node that receives a request names the client in [`CALLER_HEADER`], which travels with the request to the
+//! leader. The leader adds the audit records to the transaction that makes the change. `events/audit.rs` reports them.
+//!
+//! Requests that do not change the store, such as `exec`, appear only in the log of the node that received them.
+
+use axum::extract::Request;
+use axum::http::HeaderValue;
+use axum::middleware::Next;
+use axum::response::Response;
+use mesh_api::percent_encode;
+use mesh_core::store::{AuditRecord, Store, Transaction, Write};
+use mesh_core::version::ClusterVersion;
+
+use crate::Api;
+
+/// The header that names a request's client as `USER@NODE`. Any value that the client has sent is replaced.
+const CALLER_HEADER: &str = "mesh-caller";
+
+/// The first cluster version whose store has an audit trail.
+const AUDIT_VERSION: ClusterVersion = 2;
+
+tokio::task_local! {
+    /// The value of [`CALLER_HEADER`] in the request that the current task serves. A task-local value ensures that no
+    /// handler can commit a change without an audit record.
+    static CALLER: String;
+}
+
+/// Serves a request from the client `user`, and logs the request unless it is read-only.
+pub async fn serve_as(api: &Api, user: &str, mut request: Request, next: Next) -> Response {
+    request.headers_mut().remove(CALLER_HEADER);
+    if request.method().is_safe() {
+        return next.run(request).await;
+    }
+    let node = percent_encode(&api.backend.info().description.hostname);
+    if let Ok(caller) = HeaderValue::try_from(format!("{user}@{node}")) {
+        request.headers_mut().insert(CALLER_HEADER, caller);
+    }
+    // The query is left out, because it can contain credentials such as build arguments.
+    tracing::info!(user, method = %request.method(), path = request.uri().path(), "API request");
+    with_caller(request, next).await
+}
+
+/// Makes the client in [`CALLER_HEADER`] available to [`add_records`]. This is an axum middleware.
+pub async fn with_caller(request: Request, next: Next) -> Response {
+    let caller = request.headers().get(CALLER_HEADER).and_then(|caller| caller.to_str().ok());
+    CALLER.scope(caller.unwrap_or_default().to_owned(), next.run(request)).await
+}
+
+/// Appends the audit records for `transaction`, which is based on `store`, to that transaction.
+pub fn add_records(store: &Store, transaction: &mut Transaction) {
+    if store.cluster_version() < AUDIT_VERSION {
+        return;
+    }
+    let caller = CALLER.try_with(Clone::clone).unwrap_or_default();
+    let (user, node) = caller.split_once('@').unwrap_or(("unknown", ""));
+    for record in mesh_convert::audit::records(store, transaction) {
+        let record = AuditRecord { user: user.to_owned(), node: node.to_owned(), ..record };
+        transaction.writes.push(Write::Audit(record));
+    }
+}

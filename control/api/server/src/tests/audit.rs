@@ -1,0 +1,83 @@
+//! Tests of the audit trail.
+
+use axum::http::HeaderValue;
+use mesh_api::engine::event::Event;
+use mesh_raft::StoreAccess;
+use serde_json::json;
+
+use super::engine::escape;
+use super::fake_daemon::Client;
+use super::lines::Lines;
+use super::tls_client::{TestUser, listen, request};
+
+const WEB: &str = r#"{"Name":"web","TaskTemplate":{"ContainerSpec":{"Image":"mesh/whoami:1"}}}"#;
+
+/// Returns each record as `USER ACTION KIND NAME FIELD…`.
+fn trail(client: &Client) -> Vec<String> {
+    let store = client.replicated.store();
+    let lines = store.audit_after(0).map(|(_, it)| {
+        format!("{} {} {} {} {}", it.user, it.action, it.kind, it.name, it.fields.join(" ")).trim().to_owned()
+    });
+    lines.collect()
+}
+
+#[tokio::test]
+async fn audit_trail_names_user_and_fields_but_no_values() {
+    let client = Client::manager();
+    let (addr, ann) = (listen(&client).await, TestUser::add(&client, "ann", "admin").await);
+    let send = async |call: &str, body: &str| {
+        let mut forged = request(call, body);
+        forged.headers_mut().insert("mesh-caller", HeaderValue::from_static("bob@n9"));
+        ann.send(addr, forged).await.unwrap().status().as_u16()
+    };
+    let version = async |path: &str| client.get(path).await["Version"]["Index"].clone();
+    send("POST /services/create", WEB).await;
+    assert_eq!(send("POST /services/create", WEB).await, 409);
+    let changed = json!({"Name": "web", "Labels": {"hunter2": "hunter2"},
+        "TaskTemplate": {"ContainerSpec": {"Image": "mesh/whoami:1", "Env": ["A=hunter2"]}}});
+    send(&format!("POST /services/web/update?version={}", version("/services/web").await), &changed.to_string())
+        .await;
+    send("DELETE /services/web", "").await;
+    send("POST /networks/create", r#"{"Name":"back","Driver":"overlay"}"#).await;
+    send("DELETE /networks/back", "").await;
+    send("POST /secrets/create", r#"{"Name":"key","Data":"aHVudGVyMg=="}"#).await;
+    let drain = r#"{"Role":"manager","Availability":"drain"}"#;
+    send(&format!("POST /nodes/n1/update?version={}", version("/nodes/n1").await), drain).await;
+    let spec = client.get("/swarm").await["Spec"].to_string();
+    send(&format!("POST /swarm/update?rotateWorkerToken=1&version={}", version("/swarm").await), &spec).await;
+    client.ask("DELETE", "/mesh/v1/users/ann", "").await;
+
+    assert_eq!(
+        trail(&client),
+        [
+            "unknown create user ann",
+            "ann create service web",
+            "ann update service web Labels TaskTemplate.ContainerSpec.Env",
+            "ann remove service web",
+            "ann create network back",
+            "ann remove network back",
+            "ann create secret key",
+            "ann update node n1 Availability",
+            "ann update cluster default JoinTokens.Worker",
+            "unknown remove user ann",
+        ]
+    );
+}
+
+#[tokio::test]
+async fn audit_events_are_sent_only_on_request() {
+    let client = Client::manager();
+    client.post("/services/create", WEB).await;
+    let filters = escape(r#"{"type":["audit"],"service":["web"]}"#);
+    let mut audit = Lines::open(&client, &format!("/events?since=1&filters={filters}")).await;
+    let mut plain = Lines::open(&client, "/events").await;
+    client.post("/secrets/create", r#"{"Name":"key","Data":"YQ=="}"#).await;
+    client.ask("DELETE", "/services/web", "").await;
+
+    for (action, plain_kind) in [("create", "secret"), ("remove", "service")] {
+        let event: Event = audit.next().await.unwrap();
+        assert_eq!((event.kind.as_str(), event.action.as_str()), ("audit", action));
+        assert_eq!(event.actor.attributes["object"], "service");
+        assert_eq!(plain.next::<Event>().await.unwrap().kind, plain_kind);
+    }
+}
