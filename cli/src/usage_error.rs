@@ -67,8 +67,8 @@ mod tests {
                  global-job]",
             ),
             (
-                "servic ls",
-                "unrecognized subcommand 'servic' (a similar subcommand exists: 'service'; see `meshctl --help`)",
+                "netwrk ls",
+                "unrecognized subcommand 'netwrk' (a similar subcommand exists: 'network'; see `meshctl --help`)",
             ),
         ] {
             let line = error_line(words);

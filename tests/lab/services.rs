@@ -41,7 +41,7 @@ fn update_and_rollback_replace_tasks_and_show_progress() {
     assert_eq!((updated.code, updated.stdout.as_str()), (0, "web\n"), "{updated:?}");
     let printed = progress(&updated);
     assert!(printed.contains(&"overall progress: 3 out of 3 tasks"), "{printed:?}");
-    assert_eq!(printed.last(), Some(&"verify: Service converged"));
+    assert_eq!(printed.last(), Some(&"verify: All tasks are updated"));
     assert_eq!(images(&lab, "web"), [("mesh/whoami:2".to_owned(), 3)].into());
     let tasks = lab.ctl(&["service", "ps", "web"]).ok();
     assert_eq!(tasks.lines().filter(|line| line.contains(" \\_ web.")).count(), 3, "{tasks}");

@@ -70,7 +70,7 @@ fn xdp_and_tc_produce_identical_packets_when_backends_are_selected_by_hash() {
 fn loopback_only_port_is_not_served_on_an_uplink() {
     let mut world = World::new();
     world.publish(8080, 80, TCP, &[RIA]);
-    let frame = At::Uplink.frame(&tcp(&format!("{NEIGHBOUR}:40000"), &format!("{NODE}:8080"), SYN));
+    let (.., frame) = At::Uplink.frame(&tcp(&format!("{NEIGHBOUR}:40000"), &format!("{NODE}:8080"), SYN));
     for (name, xdp) in [(UPLINK_XDP, true), (UPLINK_INGRESS, false)] {
         for flags in [HASH | LOOPBACK_ONLY, HASH] {
             world.change_ports(|port| Frontend { flags, ..port });

@@ -249,7 +249,7 @@ pub struct Mount {
     pub tmpfs: Option<TmpfsOptions>,
     /// See [`SHIP_KEY`](crate::adapt::SHIP_KEY).
     #[serde(rename = "x-mesh-client-path")]
-    pub is_client_path: bool,
+    pub is_client_file: Option<bool>,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -133,10 +133,11 @@ fn resolve_mounts(service: &mut Fields, context: &LoadContext) -> Result<(), Str
         let is_windows =
             source.get(1..3).is_some_and(|rest| matches!(rest, ":\\" | ":/")) || source.starts_with(r"\\");
         if !is_windows {
+            let path = context.path(&source);
             if !source.starts_with('/') {
-                mount.insert(SHIP_KEY.to_owned(), true.into());
+                mount.insert(SHIP_KEY.to_owned(), (context.stat)(&path).is_some().into());
             }
-            mount.insert("source".to_owned(), context.path(&source).to_string_lossy().into());
+            mount.insert("source".to_owned(), path.to_string_lossy().into());
         }
     }
     Ok(())

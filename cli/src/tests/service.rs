@@ -126,7 +126,7 @@ async fn service_rollback_is_equivalent_to_update_with_rollback_flag() {
         assert_eq!(
             daemon.meshctl(words).await,
             "web\nrollback: manually requested rollback\noverall progress: rolling back update: 0 out of 1 tasks\n\
-             overall progress: rolling back update: 1 out of 1 tasks\nverify: Service converged\n"
+             overall progress: rolling back update: 1 out of 1 tasks\nverify: All tasks are updated\n"
         );
         assert!(daemon.changes()[0].starts_with("POST /services/s1/update?version=7&rollback=previous "));
     }

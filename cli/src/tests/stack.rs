@@ -28,6 +28,7 @@ fn empty_daemon() -> FakeDaemon {
         ("GET /networks/partner-net", 200, r#"{"Name":"partner-net","Scope":"swarm"}"#),
         ("GET /secrets", 200, secrets),
         ("GET /configs", 200, r#"[{"ID":"id-app-v2","Spec":{"Name":"app-v2"}}]"#),
+        ("POST /mesh/v1/stacks/plan", 200, "{}"),
         ("POST /networks/create", 201, r#"{"Id":"n","Warning":""}"#),
         ("POST /secrets/create", 201, r#"{"ID":"s"}"#),
         ("POST /configs/create", 201, r#"{"ID":"c"}"#),
@@ -59,6 +60,11 @@ fn requests(daemon: &FakeDaemon) -> BTreeSet<String> {
     daemon.changes().into_iter().filter(|line| line.starts_with("POST ")).map(request).collect()
 }
 
+/// Removes the leading warnings, which Docker does not print.
+fn without_warnings(output: &str) -> String {
+    output.split_inclusive('\n').skip_while(|line| line.starts_with("warning: ")).collect()
+}
+
 fn recorded(file: &str) -> String {
     std::fs::read_to_string(format!("{FOLDER}/{file}")).unwrap()
 }
@@ -70,7 +76,7 @@ async fn stack_config_output_matches_docker() {
         let arguments = arguments("config", files);
         let expected = recorded(&format!("{name}.config")).replace("$FOLDER", FOLDER);
         let words: Vec<_> = arguments.iter().map(String::as_str).collect();
-        assert_eq!(daemon.meshctl(&words).await, expected, "{name}");
+        assert_eq!(without_warnings(&daemon.meshctl(&words).await), expected, "{name}");
         if let Some(theirs) = docker(&daemon, &arguments).await {
             assert_eq!(
                 theirs, expected,
@@ -90,10 +96,7 @@ async fn stack_deploy_sends_same_requests_as_docker() {
         let words: Vec<_> = arguments.iter().map(String::as_str).collect();
         let output = daemon.meshctl(&words).await;
         assert_eq!(requests(&daemon), expected, "{output}");
-        assert!(
-            output.starts_with("Ignoring unsupported options: restart\n\nCreating network shop_"),
-            "{output}"
-        );
+        assert!(without_warnings(&output).starts_with("Creating network shop_"), "{output}");
         if docker(&daemon, &arguments).await.is_some() {
             assert_eq!(
                 requests(&daemon),
@@ -123,6 +126,7 @@ fn daemon_with_stack(file: &str) -> (FakeDaemon, tempfile::TempDir, String) {
         ("GET /secrets", 200, &format!("[{secret}]")),
         ("GET /secrets/shop_key", 200, secret),
         ("GET /configs", 200, "[]"),
+        ("POST /mesh/v1/stacks/plan", 200, "{}"),
         ("POST /secrets/keyid/update", 400, r#"{"message":"only updates to Labels are allowed"}"#),
         ("POST /services/webid/update", 200, "{}"),
         ("DELETE /services/oldid", 200, ""),

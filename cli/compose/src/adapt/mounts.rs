@@ -8,6 +8,7 @@ use crate::notation::units;
 use crate::{ComposeError, LoadContext};
 
 /// The key that marks a bind mount with a relative source. Such a path is on the client rather than on the nodes.
+/// The value is whether the path is a regular file. `stack config` prints only `true`, which keeps the file shipped.
 pub const SHIP_KEY: &str = "x-mesh-client-path";
 
 /// Maximum size of a shipped file in bytes, which is the limit for a secret.
@@ -21,10 +22,10 @@ pub fn adapt(
     for (name, service) in &mut project.services {
         for (at, mount) in std::mem::take(&mut service.volumes).into_iter().enumerate() {
             let key = format!("services.{name}.volumes.{at}");
-            let file =
-                (context.stat)(Path::new(&mount.source)).filter(|_| mount.is_client_path && mount.read_only);
+            let file = (context.stat)(Path::new(&mount.source))
+                .filter(|_| mount.is_client_file == Some(true) && mount.read_only);
             let Some(file) = file.filter(|file| (1..=SHIP_MAX).contains(&file.size)) else {
-                if mount.is_client_path {
+                if mount.is_client_file.is_some() {
                     let message = format!(
                         "{} must exist on every node that can run the service; only read-only files of up to 500 KiB \
                          are copied to the nodes; consider a named volume",

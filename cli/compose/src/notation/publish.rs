@@ -16,7 +16,8 @@ pub fn publish(text: &str) -> Result<Vec<PortConfig>, String> {
     let ShortForm { address, ports } = parse_short(text).map_err(invalid)?;
     if address.is_some() {
         return Err(invalid(
-            "a host address is not supported: ports are published on all addresses; remove the address"
+            "a host address is not supported: remove it to publish the port on all addresses, and add the label \
+             mesh.loopback-ports=PORT/tcp to publish it only on 127.0.0.1"
                 .to_owned(),
         ));
     }

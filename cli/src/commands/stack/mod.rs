@@ -5,14 +5,13 @@ mod deploy;
 mod diff;
 mod files;
 mod ls;
+mod name;
 mod plan;
 mod ps;
 mod rm;
 mod services;
 
 use clap::Subcommand;
-use mesh_api::engine::filter::Filters;
-use mesh_compose::NAMESPACE_LABEL;
 
 use crate::client::Client;
 use crate::error::CliError;
@@ -51,18 +50,4 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
         Verb::Rm(args) => rm::run(&args, client, output).await,
         Verb::Services(args) => services::run(&args, client, output).await,
     }
-}
-
-/// Validates a stack name. Fails if it is empty or consists only of whitespace and quotes.
-fn stack_name(text: &str) -> Result<String, String> {
-    if text.chars().all(|letter| letter.is_whitespace() || matches!(letter, '"' | '\'')) {
-        return Err(format!("invalid stack name: {text:?}"));
-    }
-    Ok(text.to_owned())
-}
-
-/// Adds a label filter that selects the objects of `stack`.
-fn with_stack(mut filters: Filters, stack: &str) -> Filters {
-    filters.add("label", &format!("{NAMESPACE_LABEL}={stack}"));
-    filters
 }

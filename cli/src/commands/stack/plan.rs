@@ -11,7 +11,7 @@ use mesh_api::mesh::{PlannedContent, StackPlan, StackProblem, StackRequest};
 use mesh_compose::{Compose, IMAGE_LABEL, ResolveImage, Stack};
 
 use super::files::{FileFlags, warn};
-use super::{stack_name, with_stack};
+use super::name::{stack_name, with_stack};
 use crate::client::Client;
 use crate::commands::force_counter::increment;
 use crate::commands::service::flags::secret_config::ContentReference;

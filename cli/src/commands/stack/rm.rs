@@ -7,7 +7,7 @@ use mesh_api::engine::filter::Filters;
 use mesh_api::engine::service::Service;
 use mesh_api::mesh::{Object, WatchEvent};
 
-use super::{stack_name, with_stack};
+use super::name::{stack_name, with_stack};
 use crate::client::{Client, ContentKind};
 use crate::error::CliError;
 use crate::output::Output;

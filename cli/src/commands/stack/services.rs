@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::{stack_name, with_stack};
+use super::name::{stack_name, with_stack};
 use crate::client::Client;
 use crate::commands::service::list_services;
 use crate::error::CliError;

@@ -44,7 +44,11 @@ use super::{Api, response};
 const QUEUE_LENGTH: usize = 64;
 
 /// Handles `GET /events`.
-pub async fn events(State(api): State<Api>, Extension(credential): Extension<Credential>, params: Params) -> Result<Response, ApiError> {
+pub async fn events(
+    State(api): State<Api>,
+    Extension(credential): Extension<Credential>,
+    params: Params,
+) -> Result<Response, ApiError> {
     let filters = params.filters(&FILTERS)?;
     let (since, until) = (params.time("since")?, params.time("until")?);
     if let (Some(since), Some(until)) = (since, until)

@@ -35,8 +35,11 @@ async fn audit_trail_names_user_and_fields_but_no_values() {
     assert_eq!(send("POST /services/create", WEB).await, 409);
     let changed = json!({"Name": "web", "Labels": {"hunter2": "hunter2"},
         "TaskTemplate": {"ContainerSpec": {"Image": "mesh/whoami:1", "Env": ["A=hunter2"]}}});
-    send(&format!("POST /services/web/update?version={}", version("/services/web").await), &changed.to_string())
-        .await;
+    send(
+        &format!("POST /services/web/update?version={}", version("/services/web").await),
+        &changed.to_string(),
+    )
+    .await;
     send("DELETE /services/web", "").await;
     send("POST /networks/create", r#"{"Name":"back","Driver":"overlay"}"#).await;
     send("DELETE /networks/back", "").await;

@@ -44,7 +44,7 @@ pub struct Service {
     pub rebalance: Option<Rebalance>,
     /// The reason why the service does not converge. This field is an extension to the Docker API. A watch of a single
     /// service reports every obstacle, `GET /services/ID` reports only dependencies, and lists omit the field.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "known_obstacle")]
     pub obstacle: Option<Obstacle>,
 }
 
@@ -69,9 +69,12 @@ pub enum Obstacle {
     },
     /// The service is global, and no node can run its tasks.
     NoEligibleNode,
-    /// An obstacle that a newer daemon reports.
-    #[serde(other)]
-    Unknown,
+}
+
+/// Deserializes an [`Obstacle`]. Returns `None` for a reason that only a newer daemon knows.
+fn known_obstacle<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Obstacle>, D::Error> {
+    let value = Option::<serde_json::Value>::deserialize(deserializer)?;
+    Ok(value.and_then(|value| serde_json::from_value(value).ok()))
 }
 
 /// The service label that lists dependencies, as comma-separated `SERVICE:CONDITION` entries.
