@@ -243,6 +243,11 @@ impl Client {
         self.http.get(&format!("/services/{}", percent_encode(reference))).await
     }
 
+    /// Returns a service whose unset fields have their default values.
+    pub async fn service_with_defaults(&self, reference: &str) -> Result<Service, CliError> {
+        self.http.get(&format!("/services/{}?insertDefaults=true", percent_encode(reference))).await
+    }
+
     /// Sends `POST /services/create`.
     pub async fn create_service(
         &self,

@@ -69,7 +69,7 @@ impl<'a> Project<'a> {
 
 #[test]
 fn failed_migration_fails_the_deploy_and_old_version_keeps_serving() {
-    let lab = Lab::up("migration", 1);
+    let lab = Lab::up("migrate", 1);
     lab.shell(docs::REPOSITORY, "docs/examples/stack/images").ok();
     let project = Project::new(&lab, SHOP);
     let deploy = |release: u8, migration: &str| {
@@ -117,6 +117,7 @@ fn port_with_loopback_address_is_reachable_only_from_the_nodes_themselves() {
     let file = "{name: s, services: {web: {image: 'mesh/whoami:1', ports: ['127.0.0.1:8080:80', '8081:80'],
         deploy: {update_config: {monitor: 1s}}}}}";
     Project::new(&lab, file).stack("deploy --detach=false").ok();
+    assert!(lab.must("service ls").contains("*:8081->80/tcp, 127.0.0.1:8080->80/tcp"));
     let task = &lab.running("s_web")[0];
     for node in [1, 2] {
         let check_private = || {
@@ -134,7 +135,7 @@ fn port_with_loopback_address_is_reachable_only_from_the_nodes_themselves() {
 
 #[test]
 fn invalid_stack_changes_nothing_and_diff_shows_valid_changes() {
-    let lab = Lab::up("stackdiff", 1);
+    let lab = Lab::up("diff", 1);
     let file = |replicas: u8, password: &str, port: u16| {
         format!(
             "name: s
@@ -187,7 +188,7 @@ secrets: {{key: {{file: key}}}}
 
 #[test]
 fn service_commands_return_if_service_cannot_converge() {
-    let lab = Lab::up("obstacles", 1);
+    let lab = Lab::up("obstacle", 1);
     for options in
         ["--mode=replicated-job --restart-condition=none", "--restart-max-attempts=1 --restart-delay=0s"]
     {

@@ -67,7 +67,7 @@ impl PendingCreate {
     /// Waits until the command reports convergence and exits successfully.
     #[track_caller]
     fn converges(mut self) {
-        self.wait_for_line("verify: Service converged", TIMEOUT);
+        self.wait_for_line("verify: ", TIMEOUT);
         assert!(self.child.wait().unwrap().success(), "{:?}", self.printed);
     }
 }

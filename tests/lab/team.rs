@@ -83,7 +83,8 @@ fn users_get_their_role_until_revoked() {
         let tokens = run("bob", "swarm join-token -q manager");
         assert!(!tokens.stdout.contains("SWMTKN"), "{tokens:?}");
         for line in ["service rm web".to_owned(), format!("exec {task} /usr/bin/busybox env")] {
-            assert!(run("bob", &line).stderr.contains("requires the admin role"), "{program} {line}");
+            let denied = run("bob", &line);
+            assert!(denied.stderr.contains("requires the admin role"), "{program} {line}: {denied:?}");
         }
         assert!(run("ann", "service inspect web").ok().contains("hunter2"));
         assert_eq!(run("ann", &format!("exec -i {task} /usr/bin/busybox cat <<< hello")).ok(), "hello\n");

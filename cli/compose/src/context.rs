@@ -67,7 +67,17 @@ impl LoadContext {
     }
 
     pub(crate) fn env_file(&self, path: &Path) -> Result<Variables, String> {
-        dotenv::parse(&self.text(path)?, &self.variables).map_err(|reason| read_error(path, &reason))
+        self.checked_env_file(path, &mut Vec::new())
+    }
+
+    /// Reads an environment file, and adds the number of each line that uses an unset variable to `unset_lines`.
+    pub(crate) fn checked_env_file(
+        &self,
+        path: &Path,
+        unset_lines: &mut Vec<usize>,
+    ) -> Result<Variables, String> {
+        dotenv::parse(&self.text(path)?, &self.variables, unset_lines)
+            .map_err(|reason| read_error(path, &reason))
     }
 
     pub(crate) fn path(&self, path: &str) -> PathBuf {

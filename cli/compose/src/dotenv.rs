@@ -6,10 +6,10 @@
 use crate::variables::{Variables, substitute};
 
 /// Parses an environment file. `environment` supplies the values of variables that the file refers to, and takes
-/// precedence over the file's earlier lines.
+/// precedence over the file's earlier lines. Adds the number of each line that uses an unset variable to `unset_lines`.
 ///
 /// Fails with a message that gives the line number. The message omits the line, which may contain a secret.
-pub fn parse(text: &str, environment: &Variables) -> Result<Variables, String> {
+pub fn parse(text: &str, environment: &Variables, unset_lines: &mut Vec<usize>) -> Result<Variables, String> {
     let (mut parsed, mut scope) = (Variables::new(), environment.clone());
     let mut lines = text.strip_prefix('\u{feff}').unwrap_or(text).lines().zip(1..);
     while let Some((line, number)) = lines.next() {
@@ -37,8 +37,9 @@ pub fn parse(text: &str, environment: &Variables) -> Result<Variables, String> {
             }
             _ => value.split(" #").next().unwrap_or_default().trim().to_owned(),
         };
-        let value =
-            substitute(&template, &scope, &mut Vec::new()).map_err(|error| invalid(&error.to_string()))?;
+        let mut unset = Vec::new();
+        let value = substitute(&template, &scope, &mut unset).map_err(|error| invalid(&error.to_string()))?;
+        unset_lines.extend((!unset.is_empty()).then_some(number));
         if !environment.contains_key(name) {
             scope.insert(name.to_owned(), value.clone());
         }
@@ -72,6 +73,10 @@ fn unquote(is_single: bool, letters: impl Iterator<Item = char>) -> Option<Strin
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn parse(text: &str, environment: &Variables) -> Result<Variables, String> {
+        super::parse(text, environment, &mut Vec::new())
+    }
 
     /// The examples come from the section "Env_file format" of the Compose Specification.
     #[test]

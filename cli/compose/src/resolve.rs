@@ -78,7 +78,20 @@ fn set_environment(
         }
         let is_implicitly_raw = is_version_3 && file.is_string();
         let is_raw = is_implicitly_raw || file["format"] == "raw";
-        let variables = if is_raw { raw_env_file(&path, context) } else { context.env_file(&path) };
+        let mut unset_lines = Vec::new();
+        let variables = if is_raw {
+            raw_env_file(&path, context)
+        } else {
+            context.checked_env_file(&path, &mut unset_lines)
+        };
+        // The warning omits the variable's name, which can be part of a password.
+        warnings.extend(unset_lines.into_iter().map(|line| {
+            let hint = "to keep a dollar sign, put the value in single quotes";
+            ComposeError::new(
+                &key,
+                format!("line {line} of {} uses an unset variable; {hint}", path.display()),
+            )
+        }));
         for (name, value) in variables.map_err(at(&key))? {
             if is_implicitly_raw && value.starts_with(['"', '\'']) {
                 let message =

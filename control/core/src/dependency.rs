@@ -2,14 +2,11 @@
 //!
 //! `orchestrate/dependencies.rs` enforces them.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::label::{self, LabelError, Labels};
 use crate::name::Name;
 use crate::refusal::excerpt;
-use crate::spec::ServiceSpec;
-use crate::store::Store;
 
 /// A service that must reach a state before another service starts or is updated.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,28 +48,4 @@ pub fn parse(labels: &Labels) -> Result<Vec<Dependency>, LabelError> {
     label::list(labels, label::DEPENDS_ON)
         .map(|text| entry(text).ok_or_else(|| LabelError::Dependency { text: excerpt(text) }))
         .collect()
-}
-
-/// Returns the service names along a dependency cycle that `spec` would create, starting and ending with its own name.
-pub(crate) fn find_cycle(store: &Store, spec: &ServiceSpec) -> Option<Vec<String>> {
-    // Maps each visited service to the service that depends on it.
-    let mut parents: BTreeMap<Name, &Name> = BTreeMap::new();
-    let mut pending = vec![spec];
-    while let Some(current) = pending.pop() {
-        for Dependency { service, .. } in current.dependencies() {
-            if service == spec.name {
-                let ancestors =
-                    std::iter::successors(Some(&current.name), |name| parents.get(*name).copied());
-                let mut cycle: Vec<_> =
-                    [&service].into_iter().chain(ancestors).map(Name::to_string).collect();
-                cycle.reverse();
-                return Some(cycle);
-            }
-            if !parents.contains_key(&service) {
-                pending.extend(store.service_by_name(service.as_str()).map(|found| &found.spec));
-                parents.insert(service, &current.name);
-            }
-        }
-    }
-    None
 }

@@ -215,7 +215,7 @@ async fn bind(config: &Config) -> Result<Listeners, StartError> {
         None => None,
     };
     let api = socket::bind(&config.socket).await?;
-    Ok(Listeners { api, discovery: socket::bind_discovery(&config.run_dir).await?, tls })
+    Ok(Listeners { api, discovery: socket::bind_discovery(&config.run_dir)?, tls })
 }
 
 async fn serve(config: Config) -> Result<Stop, StartError> {

@@ -26,9 +26,14 @@ pub fn adapt(
                 .filter(|_| mount.is_client_file == Some(true) && mount.read_only);
             let Some(file) = file.filter(|file| (1..=SHIP_MAX).contains(&file.size)) else {
                 if mount.is_client_file.is_some() {
+                    let reason = match (mount.is_client_file, mount.read_only) {
+                        (Some(true), true) => "it is empty or has 500 KiB or more",
+                        (Some(true), false) => "the mount is not read-only",
+                        _ => "it is missing on this machine or is not a regular file",
+                    };
                     let message = format!(
-                        "{} must exist on every node that can run the service; only read-only files of up to 500 KiB \
-                         are copied to the nodes; consider a named volume",
+                        "{} must exist on every node that can run the service; it is not copied to the nodes because \
+                         {reason}; consider a named volume",
                         mount.source
                     );
                     warnings.push(ComposeError::new(key, message));

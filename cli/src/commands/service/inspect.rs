@@ -39,7 +39,7 @@ pub async fn run(args: &InspectArgs, client: &Client, output: &mut Output) -> Re
     let names: BTreeMap<_, _> = networks.into_iter().map(|network| (network.id, network.name)).collect();
     let mut failed = false;
     for name in &args.services {
-        match client.service(name).await {
+        match client.service_with_defaults(name).await {
             Ok(service) => output.raw(&pretty(&service, &names, Timestamp::now()))?,
             Err(error) if error.is_not_found() => {
                 output.note(&error.or_no_such("service", name).to_string());

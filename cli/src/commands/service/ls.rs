@@ -1,7 +1,7 @@
 //! The `meshctl service ls` command.
 
 use clap::Args;
-use mesh_api::engine::service::{PortConfig, Service, ServiceMode};
+use mesh_api::engine::service::{LOOPBACK_PORTS_LABEL, PortConfig, Service, ServiceMode};
 
 use crate::client::Client;
 use crate::error::CliError;
@@ -59,7 +59,7 @@ fn row(service: &Service, no_trunc: bool) -> Row {
             mode_name(spec.mode.as_ref()).to_owned(),
             replicas(service),
             short_image(&image.unwrap_or_default()).to_owned(),
-            ports(&service.endpoint.ports),
+            ports_column(&service),
         ],
     )
 }
@@ -96,7 +96,20 @@ fn replicas(service: &Service) -> String {
     }
 }
 
-/// Formats the PORTS column as Docker does. Consecutive ports are merged into ranges, and host-mode ports are omitted.
+/// Formats the PORTS column. The ports that are published only on the loopback interface come last.
+fn ports_column(service: &Service) -> String {
+    let label = service.spec.labels.get(LOOPBACK_PORTS_LABEL).map_or("", String::as_str);
+    let (private, public): (Vec<_>, Vec<_>) = service.endpoint.ports.iter().cloned().partition(|port| {
+        label.split(',').any(|entry| {
+            let (number, protocol) = entry.trim().split_once('/').unwrap_or((entry.trim(), "tcp"));
+            number.parse() == Ok(port.published_port) && protocol == port.protocol
+        })
+    });
+    let parts = [ports(&public), ports(&private).replace('*', "127.0.0.1")];
+    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
+}
+
+/// Formats ports as Docker does. Consecutive ports are merged into ranges, and host-mode ports are omitted.
 fn ports(ports: &[PortConfig]) -> String {
     let mut ingress: Vec<_> = ports.iter().filter(|port| port.publish_mode != "host").collect();
     ingress.sort_by_key(|port| (port.protocol.as_str(), port.published_port));

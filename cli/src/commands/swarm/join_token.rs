@@ -49,7 +49,9 @@ pub async fn run(args: &JoinTokenArgs, client: &Client, output: &mut Output) -> 
 }
 
 async fn token(client: &Client, manager: bool) -> Result<String, CliError> {
-    let tokens = client.swarm().await?.join_tokens.unwrap_or_default();
+    let tokens = client.swarm().await?.join_tokens.ok_or_else(|| {
+        CliError::Failed("permission denied: reading join tokens requires the admin role".to_owned())
+    })?;
     Ok(if manager { tokens.manager } else { tokens.worker })
 }
 

@@ -52,7 +52,7 @@ fn compare(old: Option<Subject>, new: Option<Subject>) -> Option<AuditRecord> {
         (Some(old), Some(new)) => {
             let mut fields = Vec::new();
             add_changed_fields("", &old.fields, &new.fields, &mut fields);
-            Some(AuditRecord { fields, ..record("update", new) })
+            (!fields.is_empty()).then(|| AuditRecord { fields, ..record("update", new) })
         }
     }
 }

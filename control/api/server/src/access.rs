@@ -6,6 +6,8 @@
 
 mod redact;
 
+use std::sync::Arc;
+
 use axum::Extension;
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
@@ -16,12 +18,27 @@ use mesh_core::store::Store;
 use mesh_core::user::UserRole;
 use mesh_rpc::clock::now;
 use percent_encoding::percent_decode_str;
+use tokio::sync::Semaphore;
 
 use crate::body::discard_body;
 use crate::error::ApiError;
+use crate::extract::Params;
 use crate::http::PeerUid;
 use crate::route::{Access, Disclosure, Endless, Route};
 use crate::{Api, audit};
+
+/// Maximum number of redacted responses that one listener holds in memory. Further requests wait.
+pub const REDACTIONS_MAX: usize = 16;
+
+/// The semaphore that enforces [`REDACTIONS_MAX`].
+#[derive(Clone)]
+pub struct RedactionLimit(Arc<Semaphore>);
+
+impl Default for RedactionLimit {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(REDACTIONS_MAX)))
+    }
+}
 
 /// The proof of a client's identity. The listener adds it to the extensions of each request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,7 +102,7 @@ pub fn denied(reason: &str) -> ApiError {
 /// Rejects a request that its client may not make, and redacts the response unless the client is an admin. This is an
 /// axum middleware.
 pub async fn authorize(
-    State(api): State<Api>,
+    State((api, RedactionLimit(permits))): State<(Api, RedactionLimit)>,
     Extension(route): Extension<&'static Route>,
     Extension(credential): Extension<Credential>,
     request: Request,
@@ -100,19 +117,26 @@ pub async fn authorize(
             return Err(error);
         }
     };
+    let is_logged = !request.method().is_safe() || (user.is_some() && route.access == Access::Admin);
     let user = match (user, request.extensions().get()) {
         (Some(name), _) => name.to_string(),
         (None, Some(PeerUid(uid))) => format!("uid:{uid}"),
         (None, None) => "unknown".to_owned(),
     };
-    let response = audit::serve_as(&api, &user, request, next).await;
-    if access == Access::Admin || route.disclosure == Disclosure::Verbatim || !response.status().is_success()
-    {
-        Ok(response)
-    } else if route.endless == Endless::Never {
-        redact::document(response).await
-    } else {
-        Ok(redact::lines(response))
+    if is_logged {
+        // The query is left out, because it can contain credentials such as build arguments.
+        tracing::info!(user, method = %request.method(), path = request.uri().path(), "API request");
+    }
+    let serving = audit::serve_as(&api, &user, request, next);
+    if access == Access::Admin || route.disclosure == Disclosure::Verbatim {
+        return Ok(serving.await);
+    }
+    // Acquiring a permit cannot fail, because the semaphore is never closed.
+    let permit = if route.endless == Endless::Never { permits.acquire_owned().await.ok() } else { None };
+    match serving.await {
+        response if !response.status().is_success() => Ok(response),
+        response if route.endless == Endless::Never => redact::document(response, permit).await,
+        response => Ok(redact::lines(response)),
     }
 }
 
@@ -128,15 +152,24 @@ fn check(access: Access, route: &Route, request: &Request) -> Result<(), ApiErro
         _ if route.path == "/containers/{id}/logs" && requests_details(request.uri()) => {
             Err(denied("the details of a container's logs require the admin role; omit --details"))
         }
+        // A Docker Engine matches prefixes of `exec_start: COMMAND`, with which a client could guess the command.
+        _ if route.path == "/events" && filters_by_command(request.uri()) => {
+            Err(denied("filtering events by the command of an exec requires the admin role"))
+        }
         Access::Discovery | Access::Viewer => Ok(()),
     }
 }
 
 /// Returns whether any `details` parameter is set. A Docker Engine uses the first of several parameters with the same
-/// name, whereas [`Params`](crate::extract::Params) keeps the last.
+/// name, whereas [`Params`] keeps the last.
 fn requests_details(uri: &Uri) -> bool {
     let mut pairs = uri.query().unwrap_or_default().split(['&', ';']).filter_map(|pair| pair.split_once('='));
     pairs.any(|(name, value)| {
         percent_decode_str(name).eq(*b"details") && !matches!(value, "" | "0" | "false" | "False")
     })
+}
+
+fn filters_by_command(uri: &Uri) -> bool {
+    let filters = Params::of(uri).filters(&mesh_convert::event::FILTERS).unwrap_or_default();
+    filters.get("event").into_iter().flatten().any(|event| event.starts_with("exec_") && event.contains(':'))
 }

@@ -27,7 +27,7 @@ tokio::task_local! {
     static CALLER: String;
 }
 
-/// Serves a request from the client `user`, and logs the request unless it is read-only.
+/// Serves a request from the client `user`.
 pub async fn serve_as(api: &Api, user: &str, mut request: Request, next: Next) -> Response {
     request.headers_mut().remove(CALLER_HEADER);
     if request.method().is_safe() {
@@ -37,8 +37,6 @@ pub async fn serve_as(api: &Api, user: &str, mut request: Request, next: Next) -
     if let Ok(caller) = HeaderValue::try_from(format!("{user}@{node}")) {
         request.headers_mut().insert(CALLER_HEADER, caller);
     }
-    // The query is left out, because it can contain credentials such as build arguments.
-    tracing::info!(user, method = %request.method(), path = request.uri().path(), "API request");
     with_caller(request, next).await
 }
 

@@ -20,7 +20,7 @@
 //! async fn run(backend: Arc<dyn Backend>) -> Result<(), SocketError> {
 //!     let listeners = mesh_api_server::Listeners {
 //!         api: socket::bind(Path::new("/run/meshd.sock")).await?,
-//!         discovery: socket::bind_discovery(Path::new("/run/mesh")).await?,
+//!         discovery: socket::bind_discovery(Path::new("/run/mesh"))?,
 //!         tls: None,
 //!     };
 //!     mesh_api_server::serve(backend, RemoteApi::default(), listeners, std::future::pending()).await;

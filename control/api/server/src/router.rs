@@ -5,7 +5,7 @@ use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Router};
 
-use crate::access::authorize;
+use crate::access::{RedactionLimit, authorize};
 use crate::body::{LargeBodies, discard_body, read_body};
 use crate::containers::remote;
 use crate::engine::{ClientUri, pass_to_engine};
@@ -27,7 +27,7 @@ pub fn for_clients(api: Api) -> Router {
         .layer(from_fn_with_state(LargeBodies::default(), read_body))
         .layer(from_fn_with_state(api.clone(), pass_to_engine))
         .layer(from_fn_with_state(Streams::default(), limit_streams))
-        .layer(from_fn_with_state(api.clone(), authorize))
+        .layer(from_fn_with_state((api.clone(), RedactionLimit::default()), authorize))
         .layer(from_fn(find_route))
         .layer(from_fn(strip_version))
         .layer(map_response(system::add_headers))

@@ -35,32 +35,37 @@ pub enum SocketError {
 /// The socket is bound under a temporary name and renamed after its mode is set, so `path` never has looser
 /// permissions.
 pub async fn bind(path: &Path) -> Result<UnixListener, SocketError> {
-    bind_with_mode(path, MODE).await
-}
-
-/// Binds the discovery socket, `meshd.sock` in [`DISCOVERY_DIR`]. Fails like [`bind`].
-///
-/// A task mounts the directory, which outlives the daemon, so the task also sees the socket of the next daemon. Every
-/// user of such a task may connect. On the host, the mode of `run_dir` restricts access to root.
-pub async fn bind_discovery(run_dir: &Path) -> Result<UnixListener, SocketError> {
-    let dir = run_dir.join(DISCOVERY_DIR);
-    let listener = bind_with_mode(&dir.join("meshd.sock"), 0o666).await?;
-    fs::set_permissions(&dir, fs::Permissions::from_mode(0o755))
-        .map_err(|source| SocketError::System { path: dir, source })?;
-    Ok(listener)
-}
-
-async fn bind_with_mode(path: &Path, mode: u32) -> Result<UnixListener, SocketError> {
     let system = |source| SocketError::System { path: path.to_owned(), source };
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent).map_err(system)?;
     }
     check_free(path).await?;
-    let temporary = path.with_added_extension(std::process::id().to_string());
-    remove(&temporary).map_err(system)?;
-    let listener = UnixListener::bind(&temporary).map_err(system)?;
-    fs::set_permissions(&temporary, fs::Permissions::from_mode(mode)).map_err(system)?;
-    fs::rename(&temporary, path).map_err(system)?;
+    bind_and_rename(&path.with_added_extension(std::process::id().to_string()), path, MODE).map_err(system)
+}
+
+/// Binds the discovery socket, `meshd.sock` in [`DISCOVERY_DIR`], and replaces whatever has that name.
+///
+/// A task mounts the directory, which outlives the daemon, so the task also sees the socket of the next daemon. Every
+/// user of such a task may connect. On the host, the mode of `run_dir` restricts access to root.
+///
+/// A task with a writable mount controls the directory's entries, so the socket is prepared outside the directory.
+pub fn bind_discovery(run_dir: &Path) -> Result<UnixListener, SocketError> {
+    let dir = run_dir.join(DISCOVERY_DIR);
+    let path = dir.join("meshd.sock");
+    let system = |source| SocketError::System { path: path.clone(), source };
+    fs::create_dir_all(&dir).map_err(system)?;
+    fs::set_permissions(&dir, fs::Permissions::from_mode(0o755)).map_err(system)?;
+    if fs::symlink_metadata(&path).is_ok_and(|found| found.is_dir()) {
+        fs::remove_dir_all(&path).map_err(system)?;
+    }
+    bind_and_rename(&dir.with_added_extension("new"), &path, 0o666).map_err(system)
+}
+
+fn bind_and_rename(temporary: &Path, path: &Path, mode: u32) -> io::Result<UnixListener> {
+    remove(temporary)?;
+    let listener = UnixListener::bind(temporary)?;
+    fs::set_permissions(temporary, fs::Permissions::from_mode(mode))?;
+    fs::rename(temporary, path)?;
     Ok(listener)
 }
 
@@ -86,6 +91,20 @@ fn remove(path: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn discovery_socket_replaces_what_a_task_has_left() {
+        let plants: [fn(&Path) -> io::Result<()>; 2] =
+            [|path| fs::write(path, ""), |path| fs::create_dir_all(path.join("child"))];
+        for plant in plants {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("discovery/meshd.sock");
+            fs::create_dir(dir.path().join(DISCOVERY_DIR)).unwrap();
+            plant(&path).unwrap();
+            let _listener = bind_discovery(dir.path()).unwrap();
+            UnixStream::connect(path).await.unwrap();
+        }
+    }
 
     #[tokio::test]
     async fn bind_replaces_stale_socket_but_not_one_in_use() {

@@ -1,5 +1,7 @@
 //! Handlers that list and inspect tasks.
 
+use std::collections::BTreeSet;
+
 use axum::Json as JsonResponse;
 use axum::extract::State;
 use axum::response::Response;
@@ -39,8 +41,8 @@ pub async fn inspect(State(api): State<Api>, Path(id): Path) -> Result<JsonRespo
 /// The filters of a task list, with service and node names resolved to IDs.
 struct TaskFilter {
     filters: Filters,
-    services: Option<Vec<mesh_core::id::ServiceId>>,
-    nodes: Option<Vec<mesh_core::id::NodeId>>,
+    services: Option<BTreeSet<mesh_core::id::ServiceId>>,
+    nodes: Option<BTreeSet<mesh_core::id::NodeId>>,
     up_to_date: Option<bool>,
 }
 
@@ -84,7 +86,7 @@ impl TaskFilter {
 
     fn matches(&self, found: &Task, store: &Store) -> bool {
         let current = |wanted: bool| store.is_outdated(found) != wanted;
-        let on_node = |nodes: &Vec<_>| found.node.is_some_and(|node| nodes.contains(&node));
+        let on_node = |nodes: &BTreeSet<_>| found.node.is_some_and(|node| nodes.contains(&node));
         self.nodes.as_ref().is_none_or(on_node)
             && self.up_to_date.is_none_or(current)
             && self.filters.any("id", |id| found.id.to_string().starts_with(id.as_str()))

@@ -3,8 +3,11 @@
 //! These commands only write the service. The leader's orchestrators then create or replace its tasks
 //! (`orchestrate/slot_operations.rs`).
 
+use std::collections::BTreeMap;
+
 use super::{find, validate};
 use crate::id::{Entropy, ServiceId};
+use crate::name::Name;
 use crate::object::{JobStatus, Meta, Service, ServiceEndpoint};
 use crate::orchestrate::spec_change;
 use crate::refusal::Refusal;
@@ -131,8 +134,32 @@ fn check_labels(store: &Store, spec: &ServiceSpec) -> Result<(), Refusal> {
         }
     }
     dependency::parse(&spec.labels).map_err(|error| invalid(label::DEPENDS_ON, error.to_string()))?;
-    match dependency::find_cycle(store, spec) {
+    match find_cycle(store, spec) {
         Some(cycle) => Err(invalid(label::DEPENDS_ON, format!("dependency cycle: {}", cycle.join(" -> ")))),
         None => Ok(()),
     }
+}
+
+/// Returns the service names along a dependency cycle that `spec` would create, starting and ending with its own name.
+fn find_cycle(store: &Store, spec: &ServiceSpec) -> Option<Vec<String>> {
+    // Maps each visited service to the service that depends on it.
+    let mut parents: BTreeMap<Name, &Name> = BTreeMap::new();
+    let mut pending = vec![spec];
+    while let Some(current) = pending.pop() {
+        for dependency::Dependency { service, .. } in current.dependencies() {
+            if service == spec.name {
+                let ancestors =
+                    std::iter::successors(Some(&current.name), |name| parents.get(*name).copied());
+                let mut cycle: Vec<_> =
+                    [&service].into_iter().chain(ancestors).map(Name::to_string).collect();
+                cycle.reverse();
+                return Some(cycle);
+            }
+            if !parents.contains_key(&service) {
+                pending.extend(store.service_by_name(service.as_str()).map(|found| &found.spec));
+                parents.insert(service, &current.name);
+            }
+        }
+    }
+    None
 }

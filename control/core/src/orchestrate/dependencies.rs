@@ -1,7 +1,8 @@
 //! Delays the start and the updates of a service until its [dependencies](crate::dependency) are ready.
 //!
-//! Only the first task of each spec waits. Once that task exists, restarts, scaling and the rest of the update proceed
-//! even if a dependency fails, so that one failing service cannot stop the recovery of others. A rollback never waits.
+//! A service waits only while it has no task with its current spec. Otherwise scaling and the rest of the update
+//! proceed even if a dependency fails. Restarts and rollbacks never wait, so that one failing service cannot stop the
+//! recovery of others.
 
 use std::collections::BTreeSet;
 

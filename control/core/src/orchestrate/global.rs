@@ -17,22 +17,30 @@ pub(super) fn plan(queue: &mut WorkQueue, draft: &mut Draft<'_>, service: &Servi
     // Include removed nodes, so that their remaining tasks are cleaned up.
     let hosts = draft.store().service_tasks(service.id).filter_map(|task| task.node);
     let nodes: BTreeSet<_> = draft.store().nodes().map(|node| node.id).chain(hosts).collect();
+    let may_start = dependencies::are_ready(draft.store(), service);
     for node in nodes {
         if draft.is_full() {
             return false;
         }
         let slot = Slot::on_node(service.id, node);
         if service.spec.mode.is_job() {
-            job::plan_on_node(queue, draft, service, slot);
+            job::plan_on_node(queue, draft, service, slot, may_start);
         } else {
-            plan_on_node(queue, draft, service, slot);
+            plan_on_node(queue, draft, service, slot, may_start);
         }
     }
     true
 }
 
 /// Creates, replaces or stops a global service's task as needed on the node that `slot` refers to.
-pub(super) fn plan_on_node(queue: &mut WorkQueue, draft: &mut Draft<'_>, service: &Service, slot: Slot) {
+/// `may_start` is whether the dependencies of the service are ready.
+pub(super) fn plan_on_node(
+    queue: &mut WorkQueue,
+    draft: &mut Draft<'_>,
+    service: &Service,
+    slot: Slot,
+    may_start: bool,
+) {
     let tasks = slot.tasks(draft.store());
     if slot.is_gone(draft.store()) {
         empty(draft, slot);
@@ -41,7 +49,7 @@ pub(super) fn plan_on_node(queue: &mut WorkQueue, draft: &mut Draft<'_>, service
         live.for_each(|task| retire(draft, task, TaskState::Shutdown));
         clean_up(draft, slot);
     } else if tasks.iter().all(|task| task.desired_state == TaskState::Remove) {
-        if slot.may_get_task(draft.store(), service) && dependencies::are_ready(draft.store(), service) {
+        if slot.may_get_task(draft.store(), service) && may_start {
             fill(draft, service, slot);
         }
     } else {

@@ -50,16 +50,20 @@ pub(super) fn plan_slot(queue: &mut WorkQueue, draft: &mut Draft<'_>, service: &
 }
 
 /// Reconciles a global job on one node.
-pub(super) fn plan_on_node(queue: &mut WorkQueue, draft: &mut Draft<'_>, service: &Service, slot: Slot) {
+/// `may_start` is whether the dependencies of the service are ready.
+pub(super) fn plan_on_node(
+    queue: &mut WorkQueue,
+    draft: &mut Draft<'_>,
+    service: &Service,
+    slot: Slot,
+    may_start: bool,
+) {
     let may_get_task = slot.may_get_task(draft.store(), service);
     if slot.is_gone(draft.store()) {
         empty(draft, slot);
     } else if !slot.may_keep_task(draft, service) {
         end_run(draft, service, slot);
-    } else if reconcile_run(queue, draft, service, slot) == JobProgress::None
-        && may_get_task
-        && dependencies::are_ready(draft.store(), service)
-    {
+    } else if reconcile_run(queue, draft, service, slot) == JobProgress::None && may_get_task && may_start {
         fill(draft, service, slot);
     }
 }

@@ -137,6 +137,11 @@ impl Orchestrator {
         self.queue.slots.extend(store.node_tasks(node.id).map(|task| Slot::of(task)));
         let node = node.id;
         self.queue.slots.extend(self.globals.iter().map(|service| Slot::on_node(*service, node)));
+        // A global job can become complete because the last node on which it had not succeeded is no longer eligible.
+        let globals = self.globals.iter().filter_map(|id| store.service(*id));
+        for job in globals.filter(|service| service.spec.mode.is_job()) {
+            self.queue.services.extend(self.dependents.waiting_for(store, &job.spec.name));
+        }
     }
 
     pub(crate) fn has_work(&self) -> bool {
@@ -210,8 +215,11 @@ impl Orchestrator {
                 queue.services.extend(service.rebalance.as_ref().map(|_| service.id));
             }
             ServiceMode::ReplicatedJob { .. } => job::plan_slot(queue, draft, &service, slot),
-            ServiceMode::Global => global::plan_on_node(queue, draft, &service, slot),
-            ServiceMode::GlobalJob => job::plan_on_node(queue, draft, &service, slot),
+            ServiceMode::Global | ServiceMode::GlobalJob => {
+                let plan = if service.spec.mode.is_job() { job::plan_on_node } else { global::plan_on_node };
+                let may_start = dependencies::are_ready(draft.store(), &service);
+                plan(queue, draft, &service, slot, may_start);
+            }
         }
         if !service.spec.mode.is_job() {
             self.updater.refresh_slot(draft, &service, slot);

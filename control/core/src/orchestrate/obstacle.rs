@@ -1,11 +1,14 @@
 //! Explains why a service does not converge, for clients that wait for it.
 
+use std::collections::BTreeSet;
+
 use super::dependencies::{awaited, current_tasks};
 use super::restart_policy::allows_at;
 use super::slot::Slot;
 use super::update_status::{is_paused, is_updating};
 use crate::dependency::Dependency;
 use crate::object::{Service, Task, TaskState};
+use crate::spec::ServiceMode;
 use crate::store::Store;
 
 /// A reason why a service cannot reach its desired state.
@@ -13,7 +16,7 @@ use crate::store::Store;
 pub enum Obstacle<'a> {
     /// The service waits for a dependency that is not ready yet.
     Waiting(Dependency),
-    /// The service waits for a dependency that does not exist, or that has failed and is not restarted.
+    /// The service waits for a dependency that does not exist, has no eligible node, or has ended and is not restarted.
     DependencyFailed(Dependency),
     /// A task has failed, and the restart policy allows no replacement.
     TaskFailed(&'a Task),
@@ -27,7 +30,7 @@ impl Store {
     pub fn obstacle<'a>(&'a self, service: &'a Service) -> Option<Obstacle<'a>> {
         if let Some(dependency) = awaited(self, service) {
             let found = self.service_by_name(dependency.service.as_str());
-            let has_failed = found.is_none_or(|found| is_paused(found) || self.failed_task(found).is_some());
+            let has_failed = found.is_none_or(|found| self.is_stuck(found));
             return Some(if has_failed {
                 Obstacle::DependencyFailed(dependency)
             } else {
@@ -37,23 +40,49 @@ impl Store {
         if let Some(task) = self.failed_task(service) {
             return Some(Obstacle::TaskFailed(task));
         }
-        let has_no_node = service.spec.mode.is_global()
-            && !self.service_tasks(service.id).any(|task| task.should_run())
-            && !self.nodes().any(|node| Slot::on_node(service.id, node.id).may_get_task(self, service));
-        has_no_node.then_some(Obstacle::NoEligibleNode)
+        self.has_no_node(service).then_some(Obstacle::NoEligibleNode)
     }
 
-    /// Returns a failed task of `service` that will not be replaced. Returns `None` during an update, because the update's failure
-    /// action decides what happens next.
+    /// Returns a failed task of `service` that will not be replaced. Returns `None` during an update, because the
+    /// update's failure action decides what happens next.
     pub fn failed_task<'a>(&'a self, service: &'a Service) -> Option<&'a Task> {
-        let is_final = |task: &&Task| {
-            let slot = Slot::of(task);
+        if is_updating(service) || self.is_scaling_down(service) {
+            return None;
+        }
+        current_tasks(self, service).find(|task| {
             matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
-                && !allows_at(self, service, slot, task, task.meta.updated_at)
-                && slot.may_get_task(self, service)
-                && slot.tasks(self).iter().all(|other| other.id == task.id || is_superseded(other, task))
-        };
-        if is_updating(service) { None } else { current_tasks(self, service).find(is_final) }
+                && self.is_last(service, task)
+        })
+    }
+
+    /// Returns whether a dependency that is not ready will stay so until a user intervenes.
+    fn is_stuck(&self, service: &Service) -> bool {
+        let mut tasks = current_tasks(self, service).peekable();
+        let has_exited = !service.spec.mode.is_job()
+            && tasks.peek().is_some()
+            && tasks.all(|task| task.status.state == TaskState::Complete && self.is_last(service, task));
+        has_exited || is_paused(service) || self.failed_task(service).is_some() || self.has_no_node(service)
+    }
+
+    /// Returns whether the ended `task` will not be replaced.
+    fn is_last(&self, service: &Service, task: &Task) -> bool {
+        let slot = Slot::of(task);
+        !allows_at(self, service, slot, task, task.meta.updated_at)
+            && slot.may_get_task(self, service)
+            && slot.tasks(self).iter().all(|other| other.id == task.id || is_superseded(other, task))
+    }
+
+    /// Returns whether the orchestrator is about to remove replicas, which it does with the failed ones first.
+    fn is_scaling_down(&self, service: &Service) -> bool {
+        let ServiceMode::Replicated { replicas } = service.spec.mode else { return false };
+        let tasks = self.service_tasks(service.id).filter(|task| task.desired_state != TaskState::Remove);
+        tasks.map(|task| task.slot).collect::<BTreeSet<_>>().len() > replicas as usize
+    }
+
+    fn has_no_node(&self, service: &Service) -> bool {
+        service.spec.mode.is_global()
+            && !self.service_tasks(service.id).any(|task| task.should_run())
+            && !self.nodes().any(|node| Slot::on_node(service.id, node.id).may_get_task(self, service))
     }
 }
 

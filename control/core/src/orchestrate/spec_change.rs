@@ -4,7 +4,7 @@
 use crate::allocate;
 use crate::id::{ConfigKind, SecretKind};
 use crate::object::{Service, UpdateState};
-use crate::orchestrate::{canary, update_status};
+use crate::orchestrate::{canary, dependencies, update_status};
 use crate::refusal::{Refusal, excerpt};
 use crate::spec::{ServiceSpec, TaskSpec};
 use crate::store::{ContentKind, Store};
@@ -29,7 +29,7 @@ pub(crate) fn updated(
     if keeps_current_update(old, &service) {
         return Ok(if service.spec == old.spec { service } else { canary::without_held_message(service) });
     }
-    service.previous_spec = previous(old, &service);
+    service.previous_spec = previous(store, old, &service);
     let update = update_status::begin(store, old, &service, now);
     Ok(with_own_version(old, Service { update, ..service }))
 }
@@ -66,9 +66,10 @@ fn keeps_current_update(old: &Service, new: &Service) -> bool {
 /// Returns the spec that a rollback should restore after the service changes from `old` to `new`.
 ///
 /// The result is normally `old.spec`. The result is `old.previous_spec` if the spec has not changed, or if `old` was in
-/// the middle of a canary update.
-fn previous(old: &Service, new: &Service) -> Option<Box<ServiceSpec>> {
-    let same = new.spec == old.spec || old.canary().is_some();
+/// the middle of a canary update or of an update that still waited for a dependency.
+fn previous(store: &Store, old: &Service, new: &Service) -> Option<Box<ServiceSpec>> {
+    let never_ran = update_status::is_updating(old) && !dependencies::are_ready(store, old);
+    let same = new.spec == old.spec || old.canary().is_some() || never_ran;
     if same { old.previous_spec.clone() } else { Some(Box::new(old.spec.clone())) }
 }
 

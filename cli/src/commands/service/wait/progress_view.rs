@@ -52,7 +52,7 @@ pub fn service_progress(
             });
         }
         Some(Obstacle::Dependency { service, condition, .. }) if progress.completion.is_none() => {
-            progress.view.summary.push(format!("dependency: waiting for {service} ({condition})"));
+            progress.view.summary.push(format!("dependency: waiting until {service} is {condition}"));
         }
         _ => {}
     }

@@ -12,6 +12,7 @@ use axum::response::Response;
 use futures_util::StreamExt;
 use serde_json::Value;
 use serde_json::value::RawValue;
+use tokio::sync::OwnedSemaphorePermit;
 
 use crate::error::ApiError;
 use crate::mesh::line;
@@ -56,8 +57,24 @@ const PUBLIC_KEYS: &[&str] = &[
     "Network", "Log", "TrustRoot", "CertIssuerSubject", "CertIssuerPublicKey",
 ];
 
-/// Redacts a response that is one JSON value. Fails if the response is not JSON.
-pub async fn document(response: Response) -> Result<Response, ApiError> {
+/// The text of a response, with a permit that is released when the text has been sent.
+struct HeldText {
+    text: Bytes,
+    _permit: Option<OwnedSemaphorePermit>,
+}
+
+impl AsRef<[u8]> for HeldText {
+    fn as_ref(&self) -> &[u8] {
+        &self.text
+    }
+}
+
+/// Redacts a response that is one JSON value, and holds `permit` while the result is in memory. Fails if the response
+/// is not JSON.
+pub async fn document(
+    response: Response,
+    permit: Option<OwnedSemaphorePermit>,
+) -> Result<Response, ApiError> {
     let (mut parts, body) = response.into_parts();
     parts.headers.remove(CONTENT_LENGTH);
     let text = to_bytes(body, JSON_MAX).await.map_err(cannot_redact)?;
@@ -71,7 +88,8 @@ pub async fn document(response: Response) -> Result<Response, ApiError> {
     } else {
         parse(&text).map_err(cannot_redact)?.to_string().into()
     };
-    Ok(Response::from_parts(parts, body))
+    let text = to_bytes(body, usize::MAX).await.map_err(cannot_redact)?;
+    Ok(Response::from_parts(parts, Bytes::from_owner(HeldText { text, _permit: permit }).into()))
 }
 
 /// Redacts a response that is a stream with one JSON value per line. The stream fails at a line that is not JSON.
@@ -231,7 +249,11 @@ mod tests {
     #[tokio::test]
     async fn response_that_is_not_json_is_withheld() {
         assert!(
-            !document(Response::new("hunter2".into())).await.unwrap_err().to_string().contains("hunter2")
+            !document(Response::new("hunter2".into()), None)
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("hunter2")
         );
         assert!(to_bytes(lines(Response::new("hunter2\n".into())).into_body(), usize::MAX).await.is_err());
     }

@@ -214,3 +214,31 @@ async fn engine_receives_no_denied_request() {
     let inspected = text(viewer.send(addr, request("GET /containers/mine/json", "")).await.unwrap()).await;
     assert!(inspected.contains("PASSWORD=<redacted>"), "{inspected}");
 }
+
+#[tokio::test]
+async fn discovery_client_cannot_guess_exec_commands() {
+    let filters = super::engine::escape(r#"{"event":["health_status","exec_start: mysql -pA"]}"#);
+    let call = request(&format!("GET /events?filters={filters}"), "");
+    assert_eq!(discovery(&cluster().await).oneshot(call).await.unwrap().status(), 403);
+}
+
+#[tokio::test]
+async fn unread_redacted_responses_are_limited() {
+    let (router, mut unread) = (discovery(&cluster().await), Vec::new());
+    let list = || router.clone().oneshot(request("GET /services", ""));
+    for _ in 0..crate::access::REDACTIONS_MAX {
+        unread.push(list().await.unwrap());
+    }
+    assert!(tokio::time::timeout(std::time::Duration::from_millis(200), list()).await.is_err());
+    unread.pop();
+    assert_eq!(list().await.unwrap().status(), 200);
+}
+
+#[tokio::test]
+async fn task_filter_with_two_names_for_one_service_lists_tasks_once() {
+    let client = cluster().await;
+    let tasks = client.get("/tasks").await;
+    let id = tasks[0]["ServiceID"].as_str().unwrap();
+    let filters = super::engine::escape(&format!(r#"{{"service":["{id}","{}"]}}"#, &id[..id.len() - 1]));
+    assert_eq!(client.get(&format!("/tasks?filters={filters}")).await, tasks);
+}

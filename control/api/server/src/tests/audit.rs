@@ -40,6 +40,9 @@ async fn audit_trail_names_user_and_fields_but_no_values() {
         &changed.to_string(),
     )
     .await;
+    // An update that changes nothing leaves no record.
+    let call = format!("POST /services/web/update?version={}", version("/services/web").await);
+    assert_eq!(send(&call, &changed.to_string()).await, 200);
     send("DELETE /services/web", "").await;
     send("POST /networks/create", r#"{"Name":"back","Driver":"overlay"}"#).await;
     send("DELETE /networks/back", "").await;

@@ -100,6 +100,49 @@ fn failed_migration_keeps_old_version_until_it_succeeds() {
 }
 
 #[test]
+fn rollback_skips_specs_that_never_ran() {
+    let (mut cluster, web) = running(1, 1);
+    let app = cluster.create_service(dependent("app", 1, "web")).unwrap();
+    converge(&mut cluster, app, 1);
+    let serving = images(&cluster, app);
+    cluster.remove_service(web).unwrap();
+    for image in ["app:2", "app:3"] {
+        cluster.update_service(app, |spec| spec.task.container.image = image.to_owned()).unwrap();
+        cluster.run_for(SOON);
+    }
+    let previous = cluster.store.service(app).unwrap().previous_spec.clone().unwrap();
+    assert_eq!([previous.task.container.image], *serving);
+}
+
+#[test]
+fn dependent_starts_when_node_of_failed_global_job_is_drained() {
+    let mut cluster = VirtualCluster::new(2, 5);
+    let job = cluster.create_service(ServiceSpec { mode: ServiceMode::GlobalJob, ..migration() }).unwrap();
+    let app = cluster.create_service(dependent("app", 1, "migrate:completed")).unwrap();
+    cluster.run_for(SOON);
+    let tasks = cluster.live(job);
+    end(&mut cluster, &tasks[0], TaskState::Complete);
+    end(&mut cluster, &tasks[1], TaskState::Failed);
+    cluster.run_for(secs(30));
+    assert_eq!(obstacle(&cluster, app), "migrate failed");
+    cluster
+        .update_node(tasks[1].node.unwrap(), |spec| spec.availability = crate::spec::Availability::Drain)
+        .unwrap();
+    converge(&mut cluster, app, 1);
+}
+
+#[test]
+fn dependency_that_has_exited_for_good_counts_as_failed() {
+    let mut cluster = VirtualCluster::new(1, 5);
+    let once = ServiceSpec { mode: ServiceMode::Replicated { replicas: 1 }, ..migration() };
+    let once = cluster.create_service(once).unwrap();
+    cluster.run_for(SOON);
+    end_job(&mut cluster, once, TaskState::Complete);
+    let app = cluster.create_service(dependent("app", 1, "migrate:healthy")).unwrap();
+    assert_eq!(obstacle(&cluster, app), "migrate failed");
+}
+
+#[test]
 fn started_service_restarts_and_scales_without_its_dependency() {
     let (mut cluster, web) = running(1, 1);
     let app = cluster.create_service(dependent("app", 1, "web")).unwrap();
