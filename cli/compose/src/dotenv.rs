@@ -78,7 +78,7 @@ mod tests {
         super::parse(text, environment, &mut Vec::new())
     }
 
-    /// The examples come from the section "Env_file format" of the Compose Specification.
+    /// The examples come from the section on the `env_file` format of the Compose Specification.
     #[test]
     fn env_file_values_follow_compose_specification() {
         let environment = Variables::from([("OTHER".to_owned(), "o".to_owned())]);

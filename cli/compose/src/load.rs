@@ -49,7 +49,9 @@ impl Loader {
             match &mut merged {
                 None => merged = Some(file),
                 Some(merged) => {
-                    replaced.iter().for_each(|path| remove(merged, path));
+                    for path in &replaced {
+                        remove(merged, path);
+                    }
                     merge::merge(merged, file);
                 }
             }
@@ -130,7 +132,9 @@ impl Loader {
         let mut merged = self.service(file, base, context, depth + 1)?;
         let replaced: Vec<Vec<String>> =
             serde_json::from_value(extends["replaced"].clone()).unwrap_or_default();
-        replaced.iter().for_each(|path| remove(&mut merged, path));
+        for path in &replaced {
+            remove(&mut merged, path);
+        }
         merge::merge_service(&mut merged, service);
         Ok(merged)
     }

@@ -86,7 +86,7 @@ fn merge_value(key: Option<&Key>, base: &mut Value, over: Value) {
             merge_by_key(&key.shape, base, over);
         }
         (Shape::Networks | Shape::Dependencies, _, Value::Object(base), Value::Object(over)) => {
-            merge_networks(base, over)
+            merge_networks(base, over);
         }
         (Shape::Variables, _, Value::Object(base), Value::Object(over)) => {
             for (name, value) in over {

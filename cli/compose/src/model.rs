@@ -296,7 +296,8 @@ pub struct Ipam {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Subnet {
-    pub subnet: String,
+    #[serde(rename = "subnet")]
+    pub cidr: String,
     pub gateway: String,
     pub ip_range: String,
 }
@@ -318,7 +319,8 @@ pub struct Content {
     pub name: String,
     pub file: String,
     /// The data itself.
-    pub content: String,
+    #[serde(rename = "content")]
+    pub inline: String,
     /// The name of the variable that holds the data.
     pub environment: String,
     pub external: bool,

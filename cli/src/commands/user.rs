@@ -92,7 +92,7 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
             let remove = async |name: &str| {
                 client.http().delete::<Value>(&format!("{USERS}/{}", percent_encode(name))).await.map(drop)
             };
-            for_each(&names, output, |name| remove(name)).await
+            for_each(&names, output, remove).await
         }
     }
 }

@@ -81,7 +81,7 @@ fn tmpfs(key: &str, entry: &str, warnings: &mut Vec<ComposeError>) -> Result<Mou
     let mut options = TmpfsOptions::default();
     for option in list.split(',') {
         let invalid =
-            |_| ComposeError::new(key, format!("invalid option {option:?}; use size=64m or mode=1777"));
+            |()| ComposeError::new(key, format!("invalid option {option:?}; use size=64m or mode=1777"));
         match option.split_once('=').unwrap_or((option, "")) {
             ("size", size) => options.size = units::memory(size).map_err(drop).map_err(invalid)?,
             ("mode", mode) => options.mode = u32::from_str_radix(mode, 8).map_err(drop).map_err(invalid)?,

@@ -50,9 +50,9 @@ fn overlay(key: &str, network: &mut Network, warnings: &mut Vec<ComposeError>) -
         warnings
             .push(ignored(format!("{key}.driver_opts.{option}"), "the network is an overlay, not a bridge"));
     }
-    for range in network.ipam.config.extract_if(.., |range| range.subnet.contains(':')) {
+    for range in network.ipam.config.extract_if(.., |range| range.cidr.contains(':')) {
         warnings
-            .push(ignored(format!("{key}.ipam.config"), &format!("{} is not an IPv4 subnet", range.subnet)));
+            .push(ignored(format!("{key}.ipam.config"), &format!("{} is not an IPv4 subnet", range.cidr)));
     }
     Ok(())
 }

@@ -39,12 +39,12 @@ pub fn contents(
     .collect()
 }
 
-fn data(content: &Content, context: &LoadContext) -> Result<Vec<u8>, String> {
-    if !content.file.is_empty() {
-        return context.bytes(content.file.as_ref());
+fn data(source: &Content, context: &LoadContext) -> Result<Vec<u8>, String> {
+    if !source.file.is_empty() {
+        return context.bytes(source.file.as_ref());
     }
-    let text = match content.environment.as_str() {
-        "" => &content.content,
+    let text = match source.environment.as_str() {
+        "" => &source.inline,
         name => context.variables.get(name).ok_or_else(|| format!("variable {name} is not set"))?,
     };
     Ok(text.clone().into_bytes())

@@ -43,7 +43,7 @@ fn is_user_defined(name: &str) -> bool {
 
 fn request(name: &str, network: &Network, names: &Names<'_>) -> NetworkCreate {
     let range = |subnet: &crate::model::Subnet| IpamConfig {
-        subnet: subnet.subnet.clone(),
+        subnet: subnet.cidr.clone(),
         gateway: subnet.gateway.clone(),
         ip_range: subnet.ip_range.clone(),
         ..IpamConfig::default()

@@ -110,7 +110,6 @@ fn container(
         capability_drop,
         ulimits: service.ulimits.iter().map(|(name, limit)| ulimit(name, limit)).collect(),
         oom_score_adj: service.oom_score_adj,
-        ..ContainerSpec::default()
     })
 }
 

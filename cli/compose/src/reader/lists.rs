@@ -86,7 +86,7 @@ impl Reader<'_> {
                     parts.collect::<Vec<_>>().join(":").into()
                 }
                 (_, Some(keys)) if item.is_object() => self.mapping(keys, item, &path)?,
-                (Shape::Volumes, _) => volumes::parse_short(&mut self.text(item, &path)?)
+                (Shape::Volumes, _) => volumes::parse_short(&self.text(item, &path)?)
                     .map_err(|reason| value_error(&path, reason))?,
                 (Shape::Files, _) => entry("source", self.text(item, &path)?),
                 (Shape::Devices | Shape::Paths(_), _) => self.text(item, &path)?.into(),

@@ -100,7 +100,7 @@ impl Reader<'_> {
         parse: fn(&str) -> Result<i64, String>,
         reason: &str,
     ) -> Result<Value, ComposeError> {
-        parse(&mut self.text(value, path)?).map(Value::from).map_err(|_| value_error(path, reason))
+        parse(&self.text(value, path)?).map(Value::from).map_err(|_| value_error(path, reason))
     }
 
     pub(super) fn command(

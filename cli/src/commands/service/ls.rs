@@ -59,7 +59,7 @@ fn row(service: &Service, no_trunc: bool) -> Row {
             mode_name(spec.mode.as_ref()).to_owned(),
             replicas(service),
             short_image(&image.unwrap_or_default()).to_owned(),
-            ports_column(&service),
+            ports_column(service),
         ],
     )
 }

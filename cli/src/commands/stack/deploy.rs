@@ -23,7 +23,7 @@ use crate::output::Output;
 pub struct DeployArgs {
     #[command(flatten)]
     stack: StackFlags,
-    /// When to resolve image names to digests, for services without a pull_policy
+    /// When to resolve image names to digests, for services that set no pull policy
     #[arg(long, value_name = "WHEN", default_value = "always")]
     resolve_image: ResolveFlag,
     /// Exit immediately instead of waiting for the stack services to converge [default: true]

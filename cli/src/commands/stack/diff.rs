@@ -79,7 +79,9 @@ fn flatten(path: &str, value: &Value, fields: &mut BTreeMap<String, String>) {
     let child = |name: &str| if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
     match value {
         Value::Object(entries) => {
-            entries.iter().for_each(|(name, value)| flatten(&child(name), value, fields))
+            for (name, value) in entries {
+                flatten(&child(name), value, fields);
+            }
         }
         Value::Array(items) if path == ENV => {
             let variables = items.iter().filter_map(Value::as_str);

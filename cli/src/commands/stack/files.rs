@@ -30,7 +30,7 @@ pub struct FileFlags {
     /// Read variables from this file instead of the .env file next to the Compose file
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
-    /// Include the services of this profile [default: $COMPOSE_PROFILES]
+    /// Include the services of this profile [default: `$COMPOSE_PROFILES`]
     #[arg(long, value_name = "NAME")]
     profile: Vec<String>,
 }

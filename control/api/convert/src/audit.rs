@@ -35,8 +35,12 @@ pub fn records(store: &Store, transaction: &Transaction) -> Vec<AuditRecord> {
         let old = stored(store, key);
         match (&old, new) {
             (Some(Object::Cluster(old)), Some(Object::Cluster(new))) if old.users != new.users => {
-                records.extend(missing_users(&new.users, &old.users).map(|user| record("create", user)));
-                records.extend(missing_users(&old.users, &new.users).map(|user| record("remove", user)));
+                records.extend(
+                    missing_users(new.users.as_ref(), old.users.as_ref()).map(|user| record("create", user)),
+                );
+                records.extend(
+                    missing_users(old.users.as_ref(), new.users.as_ref()).map(|user| record("remove", user)),
+                );
             }
             _ => records.extend(compare(old.as_ref().and_then(subject), new.and_then(subject))),
         }
@@ -106,11 +110,11 @@ fn subject(object: &Object) -> Option<Subject> {
 }
 
 /// Returns the users that are in `users` but not in `others`.
-fn missing_users<'a>(users: &'a Option<Users>, others: &'a Option<Users>) -> impl Iterator<Item = Subject> {
-    let names = users.iter().flat_map(|users| users.by_name.keys());
-    names.filter(|name| !others.as_ref().is_some_and(|others| others.by_name.contains_key(*name))).map(
-        |name| Subject { kind: "user", id: name.to_string(), name: name.to_string(), fields: Value::Null },
-    )
+fn missing_users(users: Option<&Users>, others: Option<&Users>) -> impl Iterator<Item = Subject> {
+    let names = users.into_iter().flat_map(|users| users.by_name.keys());
+    names.filter(move |name| !others.is_some_and(|others| others.by_name.contains_key(*name))).map(|name| {
+        Subject { kind: "user", id: name.to_string(), name: name.to_string(), fields: Value::Null }
+    })
 }
 
 fn cluster_subject(found: &Cluster) -> Subject {

@@ -109,7 +109,7 @@ pub(crate) async fn serve(api: Api, listener: TlsListener) {
             stream = next_connection(&socket) => stream,
         };
         let Ok(addr) = stream.peer_addr() else { continue };
-        let authenticating = Arc::clone(&server).authenticate(stream, addr, open.watcher());
+        let authenticating = Box::pin(Arc::clone(&server).authenticate(stream, addr, open.watcher()));
         let admitted = quota.admit(addr, timeout(UNAUTHENTICATED_LIFETIME, authenticating));
         let (api, shutdown) = (api.clone(), open.watcher());
         tokio::spawn(async move {

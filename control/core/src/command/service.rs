@@ -155,10 +155,10 @@ fn find_cycle(store: &Store, spec: &ServiceSpec) -> Option<Vec<String>> {
                 cycle.reverse();
                 return Some(cycle);
             }
-            if !parents.contains_key(&service) {
-                pending.extend(store.service_by_name(service.as_str()).map(|found| &found.spec));
-                parents.insert(service, &current.name);
-            }
+            parents.entry(service).or_insert_with_key(|name| {
+                pending.extend(store.service_by_name(name.as_str()).map(|found| &found.spec));
+                &current.name
+            });
         }
     }
     None

@@ -19,7 +19,7 @@ impl Store {
         for write in &transaction.writes {
             match write {
                 Write::Put { object, expect } => {
-                    changes.push(next.put(index, transaction.at, object, *expect)?)
+                    changes.push(next.put(index, transaction.at, object, *expect)?);
                 }
                 Write::Delete { key, expect } => changes.push(next.delete(*key, *expect)?),
                 Write::Audit(record) => next.append_audit(record.clone()),

@@ -70,10 +70,10 @@ impl Waiter<'_> {
                         running.push((entry, monitor.unwrap_or(DEFAULT_MONITOR)));
                     }
                     Completion::Running { updated: true, .. } => {
-                        self.report(&entry, "verify: All tasks are updated")
+                        self.report(&entry, "verify: All tasks are updated");
                     }
                     Completion::NoEligibleNode => {
-                        self.report(&entry, "verify: No node is eligible to run the service")
+                        self.report(&entry, "verify: No node is eligible to run the service");
                     }
                     Completion::Running { .. } => self.report(&entry, "verify: Service converged"),
                     Completion::JobComplete => self.report(&entry, "job complete"),
