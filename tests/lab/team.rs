@@ -42,12 +42,12 @@ fn wait_ended(lab: &Lab, mut stream: Child) {
     lab.wait("the stream to end", || stream.try_wait().unwrap());
 }
 
-/// Starts the service `web`, which has a shell and a password in its environment.
+/// Starts the global service `web`, which has a shell and a password in its environment.
 fn start_web(lab: &Lab, dir: &Path) {
     crate::docker::copy_program("/usr/bin/busybox", &dir.join("root"));
     let script = "tar -C root -cf root.tar . && meshctl image import root.tar team/busybox:1
-        meshctl service create -q --name web -e PASSWORD=hunter2 --stop-grace-period 1s team/busybox:1 \
-            /usr/bin/busybox sh -c 'echo started; exec /usr/bin/busybox sleep 1000'";
+        meshctl service create -q --name web --mode global -e PASSWORD=hunter2 --stop-grace-period 1s \
+            team/busybox:1 /usr/bin/busybox sh -c 'echo started; exec /usr/bin/busybox sleep 1000'";
     lab.shell(dir, script).ok();
 }
 
@@ -59,7 +59,9 @@ fn users_get_their_role_until_revoked() {
     start_web(&lab, dir);
     add_user(&lab, dir, ("ann", "admin"), 2, "docker");
     add_user(&lab, dir, ("bob", "viewer"), 3, "meshctl");
-    let task = &lab.running("web")[0].id;
+    // Docker's CLI can only exec into a container on the node that it is connected to.
+    let tasks = lab.running("web");
+    let [task, bobs_task] = [2, 3].map(|node| &tasks.iter().find(|task| task.node == node).unwrap().id);
 
     for program in ["docker", "meshctl"] {
         let run =
@@ -75,14 +77,14 @@ fn users_get_their_role_until_revoked() {
         ] {
             run("bob", line).ok();
         }
-        for line in ["service inspect --pretty web".to_owned(), format!("inspect {task}")] {
+        for line in ["service inspect --pretty web".to_owned(), format!("inspect {bobs_task}")] {
             let shown = run("bob", &line).ok();
             assert!(shown.contains("PASSWORD=") && !shown.contains("hunter2"), "{shown}");
         }
         assert!(run("bob", "service logs web").ok().contains("started"));
         let tokens = run("bob", "swarm join-token -q manager");
         assert!(!tokens.stdout.contains("SWMTKN"), "{tokens:?}");
-        for line in ["service rm web".to_owned(), format!("exec {task} /usr/bin/busybox env")] {
+        for line in ["service rm web".to_owned(), format!("exec {bobs_task} /usr/bin/busybox env")] {
             let denied = run("bob", &line);
             assert!(denied.stderr.contains("requires the admin role"), "{program} {line}: {denied:?}");
         }

@@ -6,7 +6,7 @@ use std::fmt;
 
 use crate::label::{self, LabelError, Labels};
 use crate::name::Name;
-use crate::refusal::excerpt;
+use crate::text::excerpt;
 
 /// A service that must reach a state before another service starts or is updated.
 #[derive(Debug, Clone, PartialEq, Eq)]

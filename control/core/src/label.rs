@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::port::{Port, Protocol};
-use crate::refusal::excerpt;
+use crate::text::excerpt;
 
 /// User-defined key-value metadata of an object.
 pub type Labels = BTreeMap<String, String>;

@@ -6,14 +6,6 @@ use crate::port::{Port, Protocol};
 use crate::store::{LookupError, ObjectKind};
 use crate::version::{ClusterVersion, UnsupportedVersion};
 
-/// Maximum number of characters of user input that `excerpt` keeps.
-const EXCERPT_CHARS: usize = 64;
-
-/// Truncates user input so that it can be quoted in an error message.
-pub(crate) fn excerpt(text: &str) -> String {
-    text.chars().take(EXCERPT_CHARS).collect()
-}
-
 /// The category of a [`Refusal`]. The API server maps it to an HTTP status code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RefusalKind {

@@ -40,7 +40,7 @@ pub fn adapt(project: &mut Project, warnings: &mut Vec<ComposeError>) -> Result<
 /// Makes `network` an IPv4 overlay network. Fails if it has a driver other than `bridge` or `overlay`.
 fn overlay(key: &str, network: &mut Network, warnings: &mut Vec<ComposeError>) -> Result<(), ComposeError> {
     if !matches!(network.driver.as_str(), "" | "bridge" | "overlay") {
-        let message = "not supported: use `driver: overlay` with published ports, or `network_mode: host` on the service";
+        let message = "not supported: use `driver: overlay` with published ports, or `network_mode: host`";
         return Err(ComposeError::new(format!("{key}.driver"), message));
     }
     network.driver.clear();

@@ -31,7 +31,7 @@ pub struct Stack {
     pub networks: Vec<NetworkCreate>,
     pub secrets: Vec<ContentSpec>,
     pub configs: Vec<ContentSpec>,
-    /// Service specs, each after the services that it depends on. Their secret and config references have names but no IDs.
+    /// Service specs, each after its dependencies. Their secret and config references have names but no IDs.
     pub services: Vec<ServiceSpec>,
     /// The `pull_policy` of the services that have one, by service name.
     pub pull_policies: BTreeMap<String, ResolveImage>,

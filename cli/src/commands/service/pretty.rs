@@ -14,6 +14,9 @@ use mesh_api::engine::service::{
 use super::flags::health;
 use crate::output::text::{go_duration, human_size, since};
 
+/// The stop grace period that is not printed, in nanoseconds.
+const DEFAULT_STOP_GRACE_PERIOD: i64 = 10_000_000_000;
+
 /// Formats a service as human-readable text. `networks` maps network IDs to names.
 pub fn pretty(service: &Service, networks: &BTreeMap<String, String>, now: Timestamp) -> String {
     let mut page = Page(String::new());
@@ -159,7 +162,7 @@ impl Page {
             self.line(&format!(" Init:\t\t{init}"));
         }
         self.healthcheck(container);
-        if let Some(grace) = container.stop_grace_period {
+        if let Some(grace) = container.stop_grace_period.filter(|grace| *grace != DEFAULT_STOP_GRACE_PERIOD) {
             self.line(&format!(" StopGracePeriod: {}", go_duration(grace)));
         }
         if container.read_only {

@@ -6,7 +6,7 @@
 //!
 //! A task's `outdated` and `waits_for_node` flags depend on its service and its node. If a watch is limited to one
 //! service, that service's tasks are therefore sent again when its spec version changes, or when their node's state or
-//! availability changes. Such a watch also reports the service's `Obstacle`, and sends the service again when it changes.
+//! availability changes. Such a watch also reports the service's `Obstacle`, and resends the service when it changes.
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -14,7 +14,7 @@ use crate::label::ATTACHMENT;
 use crate::name::{is_alias, is_reserved};
 use crate::object::{Network, Service};
 use crate::port::{PublishMode, PublishedPort};
-use crate::refusal::{Refusal, excerpt};
+use crate::refusal::Refusal;
 use crate::secret::SecretString;
 use crate::spec::{
     Constraint, ConstraintKey, ContainerSpec, EndpointMode, EndpointSpec, HealthConfig, HealthTest,
@@ -22,7 +22,7 @@ use crate::spec::{
     TaskSpec, UpdateConfig,
 };
 use crate::store::{Key, LookupError, ObjectKind, Store, Transaction};
-use crate::text::{MESSAGE_MAX, sanitize_text};
+use crate::text::{MESSAGE_MAX, excerpt, sanitize_text};
 use crate::time::Timestamp;
 
 /// Maximum number of attached standalone containers per node.

@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::refusal::{Refusal, excerpt};
+use crate::refusal::Refusal;
 use crate::spec::{ContainerSpec, FileTarget};
 use crate::store::ObjectKind;
+use crate::text::excerpt;
 
 /// Maximum number of secrets per service. The same limit applies separately to configs.
 pub const REFERENCES_MAX: usize = 256;

@@ -3,8 +3,9 @@
 use super::find;
 use crate::name::Name;
 use crate::object::Cluster;
-use crate::refusal::{Refusal, excerpt};
+use crate::refusal::Refusal;
 use crate::store::{LookupError, ObjectKind, Store, Transaction, Write};
+use crate::text::excerpt;
 use crate::time::Timestamp;
 use crate::user::{USERS_MAX, User, Users};
 

@@ -12,12 +12,12 @@ use std::time::Duration;
 use super::content_references;
 use crate::balancing::Balancing;
 use crate::port::PublishMode;
-use crate::refusal::{Refusal, excerpt};
+use crate::refusal::Refusal;
 use crate::spec::{
     ClusterSpec, ContainerSpec, EndpointMode, EndpointSpec, HEARTBEATS_MISSED, Labels, NetworkAttachment,
     NodeSpec, RaftTicks, ResourceAmount, Resources, ServiceMode, ServiceSpec, TaskSpec, UpdateConfig,
 };
-use crate::text::is_terminal_control;
+use crate::text::{excerpt, is_terminal_control};
 use crate::{image, label, name, template};
 
 /// Maximum number of labels per object.

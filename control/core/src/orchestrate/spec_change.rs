@@ -5,9 +5,10 @@ use crate::allocate;
 use crate::id::{ConfigKind, SecretKind};
 use crate::object::{Service, UpdateState};
 use crate::orchestrate::{canary, dependencies, update_status};
-use crate::refusal::{Refusal, excerpt};
+use crate::refusal::Refusal;
 use crate::spec::{ServiceSpec, TaskSpec};
 use crate::store::{ContentKind, Store};
+use crate::text::excerpt;
 use crate::time::Timestamp;
 
 /// Returns the service with `spec` applied, starting an update if any task is now outdated.

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use super::{Change, Conflict, Delta, Expect, Key, Object, Store, Transaction, Write};
+use super::{
+    AUDIT_RECORDS_MAX, AuditRecord, Change, Conflict, Delta, Expect, Key, Object, Store, Transaction, Write,
+};
 use crate::content::Content;
 use crate::object::{Cluster, Meta, Network, Node, Service, Task, VolumeSet};
 use crate::spec::TaskSpec;
@@ -60,6 +62,14 @@ impl Store {
                 Change::Config(delta) => Change::Config(reverse(delta)),
                 Change::VolumeSet(delta) => Change::VolumeSet(reverse(delta)),
             });
+        }
+    }
+
+    fn append_audit(&mut self, record: AuditRecord) {
+        let sequence = self.audit.get_max().map_or(0, |(last, _)| *last) + 1;
+        self.audit.insert(sequence, Arc::new(record));
+        if let Some(oldest) = sequence.checked_sub(AUDIT_RECORDS_MAX as u64) {
+            self.audit.remove(&oldest);
         }
     }
 

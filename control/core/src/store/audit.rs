@@ -1,13 +1,11 @@
 //! The audit trail: a bounded list of the changes that API clients have made.
 //!
 //! A record is written in the same transaction as its change, so neither exists without the other. Records produce no
-//! [`Change`](super::Change), so a store that follows another with [`Store::replay`] does not receive them.
-
-use std::sync::Arc;
+//! [`Change`](super::Change), so a store that follows another with [`replay`](super::Store::replay) does not
+//! receive them.
 
 use minicbor::{Decode, Encode};
 
-use super::Store;
 use crate::time::Timestamp;
 
 /// Maximum number of records in the audit trail. A new record replaces the oldest one.
@@ -41,26 +39,10 @@ pub struct AuditRecord {
     pub fields: Vec<String>,
 }
 
-impl Store {
-    /// Returns the audit records whose sequence number is above `sequence`, oldest first, with their sequence numbers.
-    /// The first record of a cluster has the number 1.
-    pub fn audit_after(&self, sequence: u64) -> impl DoubleEndedIterator<Item = (u64, &AuditRecord)> {
-        self.audit.range(sequence + 1..).map(|(sequence, record)| (*sequence, record.as_ref()))
-    }
-
-    pub(super) fn append_audit(&mut self, record: AuditRecord) {
-        let sequence = self.audit.get_max().map_or(0, |(last, _)| *last) + 1;
-        self.audit.insert(sequence, Arc::new(record));
-        if let Some(oldest) = sequence.checked_sub(AUDIT_RECORDS_MAX as u64) {
-            self.audit.remove(&oldest);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::{Expect, Key, Transaction, Write};
+    use crate::store::{Expect, Key, Store, Transaction, Write};
     use crate::version::NeedsUpgrade;
 
     fn transaction(records: usize) -> Transaction {

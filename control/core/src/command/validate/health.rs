@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::{Checked, duration, require, string_list, text};
-use crate::refusal::excerpt;
 use crate::spec::{HealthConfig, HealthTest};
+use crate::text::excerpt;
 
 /// Smallest health check interval, timeout or start period. Docker has the same minimum.
 const TIME_MIN: Duration = Duration::from_millis(1);

@@ -3,8 +3,8 @@
 use super::{Checked, LABELS_BYTES_MAX, at_most, labels, require, string_list, text};
 use crate::label;
 use crate::port::PublishMode;
-use crate::refusal::excerpt;
 use crate::spec::{ContainerOptions, ContainerSpec, MountSource, Seccomp, ServiceSpec};
+use crate::text::excerpt;
 
 /// Maximum number of mounts per service.
 const MOUNTS_MAX: usize = 256;
