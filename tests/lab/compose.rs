@@ -19,7 +19,7 @@ name: shop
 services:
   app:
     image: shop/app:${RELEASE}
-    command: [sh, -ec, "psql -c 'SELECT * FROM release${RELEASE}'; exec python3 -m http.server 8000"]
+    command: [sh, -ec, "psql -c 'SELECT * FROM release${RELEASE}'; exec python3 -m http.server -p HTTP/1.1 8000"]
     init: true
     restart: "no"
     environment: &database {PGHOST: db, PGUSER: postgres, PGPASSWORD: "${PASSWORD}"}

@@ -42,12 +42,12 @@ fn wait_ended(lab: &Lab, mut stream: Child) {
     lab.wait("the stream to end", || stream.try_wait().unwrap());
 }
 
-/// Starts the global service `web`, which has a shell and a password in its environment.
+/// Starts the service `web`, which has a shell and a password in its environment.
 fn start_web(lab: &Lab, dir: &Path) {
     crate::docker::copy_program("/usr/bin/busybox", &dir.join("root"));
     let script = "tar -C root -cf root.tar . && meshctl image import root.tar team/busybox:1
-        meshctl service create -q --name web --mode global -e PASSWORD=hunter2 --stop-grace-period 1s \
-            team/busybox:1 /usr/bin/busybox sh -c 'echo started; exec /usr/bin/busybox sleep 1000'";
+        meshctl service create -q --name web -e PASSWORD=hunter2 --stop-grace-period 1s team/busybox:1 \
+            /usr/bin/busybox sh -c 'echo started; exec /usr/bin/busybox sleep 1000'";
     lab.shell(dir, script).ok();
 }
 
@@ -59,9 +59,9 @@ fn users_get_their_role_until_revoked() {
     start_web(&lab, dir);
     add_user(&lab, dir, ("ann", "admin"), 2, "docker");
     add_user(&lab, dir, ("bob", "viewer"), 3, "meshctl");
-    // Docker's CLI can only exec into a container on the node that it is connected to.
-    let tasks = lab.running("web");
-    let [task, bobs_task] = [2, 3].map(|node| &tasks.iter().find(|task| task.node == node).unwrap().id);
+    let running = &lab.running("web")[0];
+    let task = &running.id;
+    let container = running.value["Status"]["ContainerStatus"]["ContainerID"].as_str().unwrap();
 
     for program in ["docker", "meshctl"] {
         let run =
@@ -77,19 +77,22 @@ fn users_get_their_role_until_revoked() {
         ] {
             run("bob", line).ok();
         }
-        for line in ["service inspect --pretty web".to_owned(), format!("inspect {bobs_task}")] {
+        for line in ["service inspect --pretty web".to_owned(), format!("inspect {task}")] {
             let shown = run("bob", &line).ok();
             assert!(shown.contains("PASSWORD=") && !shown.contains("hunter2"), "{shown}");
         }
         assert!(run("bob", "service logs web").ok().contains("started"));
         let tokens = run("bob", "swarm join-token -q manager");
         assert!(!tokens.stdout.contains("SWMTKN"), "{tokens:?}");
-        for line in ["service rm web".to_owned(), format!("exec {bobs_task} /usr/bin/busybox env")] {
+        for line in ["service rm web".to_owned(), format!("exec {container} /usr/bin/busybox env")] {
             let denied = run("bob", &line);
             assert!(denied.stderr.contains("requires the admin role"), "{program} {line}: {denied:?}");
         }
         assert!(run("ann", "service inspect web").ok().contains("hunter2"));
-        assert_eq!(run("ann", &format!("exec -i {task} /usr/bin/busybox cat <<< hello")).ok(), "hello\n");
+        assert_eq!(
+            run("ann", &format!("exec -i {container} /usr/bin/busybox cat <<< hello")).ok(),
+            "hello\n"
+        );
         run("ann", &format!("service update -d --label-add by={program} web")).ok();
     }
     // n2 has forwarded the updates to the leader, and n3 reports them from its own store.
@@ -101,7 +104,7 @@ fn users_get_their_role_until_revoked() {
     assert!(audit.contains("(name=ann, object=user, user=uid:0, via=n1)"), "{audit}");
     assert_eq!(on_client(&lab, dir, "meshctl context use ann >&2; meshctl user ls -q").ok(), "ann\nbob\n");
 
-    let exec = format!("--context ann exec -i {task} /usr/bin/busybox cat /proc/version -");
+    let exec = format!("--context ann exec -i {container} /usr/bin/busybox cat /proc/version -");
     let exec = start_stream(&lab, dir, Path::new("docker"), &exec);
     let events = start_stream(&lab, dir, &bin().join("meshctl"), "--context bob events --since 1h");
     lab.must("user rm ann");
