@@ -15,6 +15,8 @@ const HOST: &str = "unix:///discovery/meshd.sock";
 fn start_client(lab: &Lab, name: &str, (program, arguments): (&str, &str), options: &str, config: &str) {
     let dir = tempfile::tempdir().unwrap();
     copy_program(program, &dir.path().join("root"));
+    // Traefik needs the dynamic loader, although `ldd` does not list it.
+    copy_program("/bin/true", &dir.path().join("root"));
     fs::write(dir.path().join("root/config.yml"), config).unwrap();
     let import =
         format!("tar -C root --mode a+rX -cf root.tar . && meshctl image import root.tar test/{name}:1");
