@@ -81,14 +81,14 @@ pub(super) fn claim(
     task: &Task,
 ) -> Option<BTreeMap<String, GenericAmount>> {
     let Resources { generic, named, .. } = &task.spec.resources;
-    let kinds = generic.iter().filter(|(_, count)| **count > 0).map(|(kind, _)| kind);
-    let none = BTreeSet::new();
+    let counted = generic.iter().filter(|(_, count)| **count > 0).map(|(kind, _)| kind);
+    let empty = BTreeSet::new();
     let select_free = |kind: &String| {
         let supply = node.description.generic.get(kind)?;
-        let (required, count) = (named.get(kind).unwrap_or(&none), generic.get(kind).copied().unwrap_or(0));
+        let (required, count) = (named.get(kind).unwrap_or(&empty), generic.get(kind).copied().unwrap_or(0));
         Some((kind.clone(), used.select_free(kind, supply, required, count)?))
     };
-    kinds.chain(named.keys()).map(select_free).collect()
+    counted.chain(named.keys()).map(select_free).collect()
 }
 
 /// Decrements the count for `key` and removes the entry when it reaches zero.
