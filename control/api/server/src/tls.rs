@@ -1,7 +1,7 @@
 //! The API's TCP listener, which authenticates users with mutual TLS.
 //!
 //! Only a manager can check certificates, so other nodes close each connection at once. So does a manager whose cluster
-//! has no users. [`crate::access`] checks each request, and this module closes the connections of revoked users.
+//! has no users. `access.rs` checks each request, and this module closes the connections of revoked users.
 
 use std::convert::Infallible;
 use std::io;
