@@ -71,14 +71,19 @@ fn loopback_only_port_is_not_served_on_an_uplink() {
     let mut world = World::new();
     world.publish(8080, 80, TCP, &[RIA]);
     let (.., frame) = At::Uplink.frame(&tcp(&format!("{NEIGHBOUR}:40000"), &format!("{NODE}:8080"), SYN));
-    for (name, xdp) in [(UPLINK_XDP, true), (UPLINK_INGRESS, false)] {
-        for flags in [HASH | LOOPBACK_ONLY, HASH] {
-            world.change_ports(|port| Frontend { flags, ..port });
-            let context = Context { ifindex: UPLINK, xdp, ..Context::default() };
-            let output = test_run(world.loaded.program(name), context, &frame).unwrap();
-            assert_eq!(output.bytes == frame, flags != HASH, "{name} with flags {flags}");
-        }
-    }
+    let mut is_forwarded = |name, flags| {
+        world.change_ports(|port| Frontend { flags, ..port });
+        let context = Context { ifindex: UPLINK, xdp: name == UPLINK_XDP, ..Context::default() };
+        world.run(Some(name), context, &frame).bytes != frame
+    };
+    // XDP needs the next hop that the tc program has cached, and the cache period can end during one round.
+    let round = || {
+        assert!(is_forwarded(UPLINK_INGRESS, HASH));
+        assert!(!is_forwarded(UPLINK_XDP, HASH | LOOPBACK_ONLY));
+        assert!(!is_forwarded(UPLINK_INGRESS, HASH | LOOPBACK_ONLY));
+        is_forwarded(UPLINK_XDP, HASH)
+    };
+    assert!(std::iter::repeat_with(round).take(20).any(|by_xdp| by_xdp));
 }
 
 /// Runs the XDP and tc programs on the same random packets and compares their output. `flags` selects the load
