@@ -4,6 +4,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::net::TcpListener;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use mesh_lab::layout::Machine;
@@ -44,9 +45,15 @@ fn run_directory_is_accessible_only_to_root() {
         assert_eq!(fs::metadata(run).unwrap().mode() & 0o777, 0o700);
         let mut found = Vec::new();
         open_to_others(run, &mut found);
+        setfsuid(Uid::from_raw(1_000));
+        let connected = UnixStream::connect(run.join("discovery/meshd.sock"));
+        assert_eq!(connected.unwrap_err().kind(), ErrorKind::PermissionDenied);
+        setfsuid(Uid::from_raw(0));
         found
     });
-    assert_eq!(found, [], "these files are accessible to other users");
+    // Every user of a task that mounts the discovery directory may connect to the socket in it.
+    let discovery = [("/run/mesh/discovery".into(), 0o755), ("/run/mesh/discovery/meshd.sock".into(), 0o666)];
+    assert_eq!(found, discovery, "these files are accessible to other users");
 }
 
 /// meshd resets the mode of its data directory to 0700. Other users then cannot reach the tasks' files inside the
