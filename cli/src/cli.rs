@@ -9,7 +9,8 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use crate::client::{Client, ContentKind};
 use crate::commands::{
     capture, completion, container, context, dns, doctor, events, exec, flow, image, info, inspect, lab,
-    login, logs, network, node, secret_config, service, stack, swarm, system, user, version, vip, volume,
+    login, logs, network, node, policy, secret_config, service, stack, swarm, system, user, version, vip,
+    volume,
 };
 use crate::context::{ContextStore, DEFAULT_CONTEXT};
 use crate::endpoint::{Endpoint, tls_files_in};
@@ -115,6 +116,11 @@ enum Command {
     /// Show the network flows (connections) in the swarm
     #[command(subcommand)]
     Flow(flow::Verb),
+    /// Show the network policy of the swarm
+    #[command(subcommand)]
+    Policy(policy::Verb),
+    /// Find out whether a connection would succeed, and if not, why
+    Explain(policy::ExplainArgs),
     /// Diagnose problems with ports, MTU, checksums and clocks between nodes
     Doctor(doctor::DoctorArgs),
     /// Capture the packets of a task on any node
@@ -220,6 +226,8 @@ async fn request(command: Command, target: &Target, output: &mut Output) -> Resu
         Command::Secret(verb) => secret_config::run(ContentKind::Secret, verb, &client, output).await,
         Command::Config(verb) => secret_config::run(ContentKind::Config, verb, &client, output).await,
         Command::Vip(verb) => vip::run(verb, &client, output).await,
+        Command::Policy(verb) => policy::run(verb, &client, output).await,
+        Command::Explain(args) => policy::explain(&args, &client, output).await,
         Command::Doctor(args) => doctor::run(&args, &client, output).await,
         Command::Flow(verb) => flow::run(verb, &client, output).await,
         Command::Capture(args) => capture::run(&args, &client, output).await,

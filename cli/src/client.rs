@@ -271,15 +271,16 @@ impl Client {
         Ok(updated.warnings.unwrap_or_default())
     }
 
-    /// Rolls a service back to its previous spec (`POST /services/ID/update` with `rollback=previous`).
+    /// Rolls a service back to its previous spec (`POST /services/ID/update` with `rollback=previous`). Returns the
+    /// daemon's warnings.
     pub async fn roll_back_service(
         &self,
         id: &str,
         version: u64,
         spec: &ServiceSpec,
-    ) -> Result<(), CliError> {
+    ) -> Result<Vec<String>, CliError> {
         let path = format!("/services/{}/update?version={version}&rollback=previous", percent_encode(id));
-        self.http.post::<CreateResponse>(&path, spec).await.map(|_| ())
+        Ok(self.http.post::<CreateResponse>(&path, spec).await?.warnings.unwrap_or_default())
     }
 
     /// Verifies credentials with their registry (`POST /auth`).

@@ -4,22 +4,25 @@ use std::collections::{BTreeSet, HashMap};
 use std::error::Error;
 use std::fs::File;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use aya::programs::ProgramFd;
 use mesh_abi::Be32;
 use mesh_abi::dns::{DnsAddresses, DnsName, DnsNetworks};
+use mesh_policy::Label;
 use mesh_process::essential;
 use tokio::sync::{Mutex, broadcast, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 
+use crate::bpf::maps::Hash;
 use crate::bpf::pins::{FlowCapacity, Pins};
 use crate::bpf::takeover::take_over;
 use crate::bpf::xdp::{XdpMode, XdpStatus};
 use crate::counters::{Counters, read_counters};
-use crate::desired::DesiredState;
+use crate::desired::{DesiredState, EndpointId, Location};
 use crate::devices::dns_netns;
 use crate::early_fragments::Reorderer;
 use crate::error::{ApplyErrors, DataplaneError};
@@ -31,6 +34,7 @@ use crate::netlink::NetEvents;
 use crate::netlink::settings::SettingChanges;
 use crate::netns::Netns;
 use crate::paths::{PathStatuses, Paths};
+use crate::policy::{self, Connection, PolicyCount, Verdict};
 use crate::probes::{ProbeResults, Probes};
 use crate::reconciler::{Applied, Reconciler, Report};
 use crate::sockmap::SockmapRedirect;
@@ -104,6 +108,8 @@ pub struct Dataplane {
     paths: Arc<Paths>,
     _reorderer: Reorderer,
     map_ids: BTreeSet<u32>,
+    /// The program that answers [`Dataplane::policy_verdicts`], and the namespace in which it must run.
+    verdict_program: (ProgramFd, Netns),
     tasks: Vec<JoinHandle<()>>,
 }
 
@@ -127,6 +133,9 @@ impl Dataplane {
         let (mut programs, attached) = loaded.map_err(background("the BPF program loader"))??;
         let reorderer =
             Reorderer::start(&mut programs, &netns).map_err(background("the fragment reordering thread"))?;
+        let verdict_program = programs.load_unattached(mesh_abi::program::POLICY_VERDICT)?.try_clone();
+        let verdict_program =
+            (verdict_program.map_err(background("the policy query program"))?, netns.clone());
         let map_ids = programs.map_ids();
         let sockets = SockmapRedirect::new(&pins, config.socket_lb);
         let reconciler = Reconciler::new(&netns, &run_dir, programs, attached, config.xdp, sockets)?;
@@ -134,7 +143,12 @@ impl Dataplane {
         let reconciler = Arc::new(Mutex::new(reconciler));
         let (records, _) = broadcast::channel(FLOW_RECORD_BUFFER);
         let ring = pins.open(mesh_abi::map::FLOW_RECORDS)?;
-        let reader = flow::spawn_reader(ring, applied.clone(), records.clone());
+        let reader = flow::spawn_reader(
+            ring,
+            Hash::open(&pins, mesh_abi::map::ENDPOINTS)?,
+            applied.clone(),
+            records.clone(),
+        );
         let mut tasks = vec![reader.map_err(background("the flow record reader"))?];
         let weak = || Arc::downgrade(&reconciler);
         let dropped = || {
@@ -175,6 +189,7 @@ impl Dataplane {
             paths,
             _reorderer: reorderer,
             map_ids,
+            verdict_program,
             tasks,
         })
     }
@@ -295,6 +310,34 @@ impl Dataplane {
         let counted = counted.map_err(background("the counter reader"))??;
         let healed = self.healed.load(Ordering::Relaxed);
         Ok(Counters { healed, flows_expired: self.collector.collected(), ..counted })
+    }
+
+    /// Returns the counters of the network policies that this node enforces.
+    pub fn policy_counts(&self) -> Result<Vec<PolicyCount>, DataplaneError> {
+        let Some(state) = self.applied.borrow().state.clone() else { return Ok(Vec::new()) };
+        Ok(policy::counts(&self.pins, &state)?)
+    }
+
+    /// Runs the eBPF code of network policy for a hypothetical connection, and returns the verdict of each label that
+    /// applies. Fails if this node does not know the connection's endpoints.
+    pub fn policy_verdicts(&self, connection: &Connection) -> io::Result<Vec<(Label, Verdict)>> {
+        let state = self.applied.borrow().state.clone();
+        let state = state.ok_or_else(|| io::Error::other("the node has not configured its network yet"))?;
+        let (program, netns) = &self.verdict_program;
+        netns.run(|| policy::verdicts(program, &state, connection)).map_err(io::Error::other)?
+    }
+
+    /// Returns the ID of a local endpoint in the network namespace at the path `netns`.
+    pub fn endpoint_in(&self, netns: &Path) -> Option<EndpointId> {
+        let state = self.applied.borrow().state.clone()?;
+        let is_there =
+            |location: &Location| matches!(location, Location::Local(local) if local.netns == netns);
+        state.endpoints.iter().find(|(_, endpoint)| is_there(&endpoint.location)).map(|(id, _)| *id)
+    }
+
+    /// Returns the directory in which the BPF maps are pinned.
+    pub fn map_directory(&self) -> PathBuf {
+        self.pins.maps()
     }
 
     /// Returns the usage of the BPF maps. Conntrack entry counts are from the last garbage collection pass.

@@ -18,6 +18,7 @@ use std::path::PathBuf;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use ipnet::IpNet;
+use mesh_policy::Policy;
 use serde::{Deserialize, Serialize};
 
 /// A 24-bit VXLAN network identifier (RFC 7348). Values from [`LOCAL_VNIS`] upwards identify node-local networks.
@@ -171,6 +172,10 @@ pub struct Endpoint {
     /// Relative share of new flows among the backends of a VIP or published port. 0 is treated as 1.
     #[serde(default)]
     pub weight: u64,
+    /// Name of the task's service, by which the network policy of other services identifies the task. `None` for a
+    /// standalone container.
+    #[serde(default)]
+    pub service: Option<String>,
 }
 
 /// The node on which an endpoint runs.
@@ -200,10 +205,16 @@ pub struct LocalEndpoint {
     /// only to connections with other endpoints on this node that also set this flag.
     #[serde(default)]
     pub joins_sockets: bool,
+    /// Network policy of the task's service, if it has one.
+    #[serde(default)]
+    pub policy: Option<Policy>,
 }
 
 /// Address to which tasks send DNS queries.
 pub const DNS_SERVER: Ipv4Addr = Ipv4Addr::new(169, 254, 53, 53);
+
+/// Source address with which a task arrives at a published port of its own node.
+pub const TASK_CLIENT: Ipv4Addr = Ipv4Addr::from_bits(mesh_abi::addressing::TASK_CLIENT.get());
 
 /// Transport protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -296,4 +307,7 @@ pub struct PublishedPort {
     /// Whether only host processes that connect to 127.0.0.1 can reach the port.
     #[serde(default)]
     pub loopback_only: bool,
+    /// Network policy of the service, if it restricts the clients. The policy needs no other label than `mesh.clients`.
+    #[serde(default)]
+    pub policy: Option<Policy>,
 }

@@ -42,6 +42,9 @@ pub enum FlowEvent {
     Closed,
     /// A packet was dropped. The value is the name of the drop reason.
     Dropped(&'static str),
+    /// A packet violates network policy, but passed in audit mode. The value is the name of the drop reason that would
+    /// otherwise apply.
+    Audited(&'static str),
 }
 
 /// Connection tracking state of a flow.
@@ -108,6 +111,10 @@ pub struct FlowRecord {
     pub path: FlowPath,
     /// Traffic counters of the flow. Always `None` unless `event` is `Closed`.
     pub figures: Option<FlowCounters>,
+    /// For a violation of network policy, the label that does not allow the flow.
+    pub label: Option<&'static str>,
+    /// For a violation of network policy, the name of the client's service.
+    pub caller: Option<String>,
 }
 
 /// A flow that is currently in the conntrack maps.

@@ -77,6 +77,7 @@ mod needs_root {
             balancing: crate::desired::Balancing::default(),
             inactive: BTreeSet::new(),
             loopback_only: false,
+            policy: None,
         }
     }
 

@@ -48,6 +48,7 @@ pub mod netlink;
 pub mod netns;
 mod paths;
 mod plan;
+pub mod policy;
 mod probes;
 mod reconciler;
 mod reserved_ports;

@@ -41,7 +41,7 @@ pub use change::Change;
 pub use desired_maps::{DesiredFrontend, DesiredMaps, HostInterfaces, Uplink};
 pub use devices::{Attachment, DeviceOperation, DeviceState, EndpointDevice, Hook, OverlayDevice};
 pub use maps::{CapacityError, FrontendKey, InstalledFrontend, MapKey, MapOperation, MapState, MapValue};
-pub use service_numbers::ServiceNumbers;
+pub use service_numbers::{ServiceNumbers, fnv1a};
 pub use slice_allocator::SliceAllocator;
 
 /// Returns the operations that create, recreate or reconfigure interfaces. They must run before the maps are updated.
@@ -159,6 +159,7 @@ fn is_current(existing: &InstalledFrontend, wanted: &DesiredFrontend) -> bool {
     existing.backends == wanted.backends
         && existing.owners == wanted.owners
         && existing.entry.flags == wanted.flags
+        && existing.entry.policy == wanted.policy
         && existing.entry.service == wanted.service
         && existing.entry.target_port.get() == wanted.target_port
 }
@@ -181,6 +182,7 @@ fn install(
         owners: u16::try_from(wanted.owners.len()).unwrap_or(u16::MAX),
         target_port: Be16::new(wanted.target_port),
         flags: wanted.flags,
+        policy: wanted.policy,
     };
     let slice = slices.allocate(entry.slice_len(), now).or_else(|_| {
         entry.flags &= !TABLE;

@@ -33,6 +33,7 @@ use crate::plan::{
     self, Attachment, DeviceOperation, DeviceState, HostInterfaces, MapOperation, MapState, ServiceNumbers,
     SliceAllocator, Uplink,
 };
+use crate::policy::PolicyMaps;
 use crate::reserved_ports::ReservedPorts;
 use crate::sockmap::SockmapRedirect;
 use crate::validate::{Problem, remove_invalid};
@@ -47,6 +48,8 @@ pub struct Report {
     pub devices: Vec<String>,
     /// Operations on the BPF maps, in execution order.
     pub maps: Vec<MapOperation>,
+    /// Number of writes to the rules of network policy.
+    pub policy_writes: u64,
     /// Validation problems of the desired state. The invalid entries were skipped.
     pub left_out: Vec<Problem>,
     /// Number of repair operations. A repair is needed when another process has changed interfaces, programs or map
@@ -57,7 +60,7 @@ pub struct Report {
 impl Report {
     /// Returns whether no operations were needed.
     pub fn is_empty(&self) -> bool {
-        self.devices.is_empty() && self.maps.is_empty()
+        self.devices.is_empty() && self.maps.is_empty() && self.policy_writes == 0
     }
 }
 
@@ -82,6 +85,7 @@ pub struct Reconciler {
     pub devices: Devices,
     programs: Programs,
     maps: Maps,
+    policies: PolicyMaps,
     /// BPF maps holding the DNS records with which the eBPF programs answer queries.
     pub names: NameMaps,
     /// The state of sockmap redirect, which passes TCP data directly between the sockets of local tasks.
@@ -139,6 +143,7 @@ impl Reconciler {
             devices: Devices::open(netns, run_dir)?,
             programs,
             maps: Maps::open(&pins)?,
+            policies: PolicyMaps::open(&pins)?,
             names: NameMaps::open(&pins)?,
             tunnel_mtus: host_interfaces::tunnel_mtus(&pins)?,
             sockets,
@@ -193,8 +198,9 @@ impl Reconciler {
         let mut report = self.reconcile(None).await?;
         let names = self.names.repair()?;
         if was_cached {
-            report.healed =
-                names + u64::try_from(report.devices.len() + report.maps.len()).unwrap_or(u64::MAX);
+            report.healed = names
+                + report.policy_writes
+                + u64::try_from(report.devices.len() + report.maps.len()).unwrap_or(u64::MAX);
             self.healed.fetch_add(report.healed, Ordering::Relaxed);
         }
         ApplyErrors::check(report, errors.into_iter().map(DataplaneError::from).collect())
@@ -247,6 +253,7 @@ impl Reconciler {
 
     fn clear_cache(&mut self) {
         (self.cached_devices, self.cached_maps, self.cached_interfaces) = (None, None, None);
+        self.policies.clear_cache();
     }
 
     /// Updates the kernel to match the most recent desired state. `part` describes an incremental change to that state.
@@ -293,12 +300,29 @@ impl Reconciler {
             self.devices.indexes().await?
         };
         let interfaces = HostInterfaces { indexes, tunnel_mtus: self.tunnel_mtus.clone(), ..interfaces };
-        errors.extend(self.update_maps(&state, replaced.as_ref(), &interfaces, &mut report).err());
+        // A policy is installed before any endpoint or published port refers to it.
+        let policies = crate::policy::wanted(&state, &whole.published);
+        errors.extend(self.install_policies(&policies, &state));
+        match self.update_maps(&state, replaced.as_ref(), &interfaces, &mut report) {
+            Ok(()) => errors.extend(self.policies.remove_others(&policies).err().map(DataplaneError::from)),
+            Err(error) => errors.push(error),
+        }
+        report.policy_writes = std::mem::take(&mut self.policies.writes);
+        if report.policy_writes > 0 {
+            errors.extend(self.maps.invalidate_flow_cache().err().map(DataplaneError::from));
+        }
         self.sockets.follow(&state).await;
         self.follow_tunnel_uplink(&state.node, &interfaces);
         self.cached_interfaces = Some(interfaces);
 
         for operation in plan::finish_devices(&observed, &desired) {
+            if let DeviceOperation::SwitchOn(own) = operation
+                && errors
+                    .iter()
+                    .any(|error| matches!(error, DataplaneError::Endpoint { id, .. } if *id == own))
+            {
+                continue;
+            }
             let done = self.change_device(&operation).await;
             record(done, &operation, &mut observed, &mut report, &mut errors);
         }

@@ -14,6 +14,7 @@ mod lab;
 mod load;
 mod packets;
 mod peers;
+mod policy;
 mod schedule;
 mod services;
 mod swarm;
@@ -26,6 +27,7 @@ mod traffic;
 mod packet_tests {
     pub mod outcome;
     pub mod packet;
+    pub mod rules;
     pub mod run;
     pub mod timing;
     pub mod wire;
@@ -37,7 +39,7 @@ mod packet_tests {
 mod network_tests {
     pub mod world;
 }
-use packet_tests::{outcome, packet, run, wire, world};
+use packet_tests::{outcome, packet, rules, run, wire, world};
 
 use std::error::Error;
 
@@ -50,10 +52,11 @@ type BenchError = Box<dyn Error + Send + Sync>;
 /// of results.
 type Part = (&'static str, &'static str, fn(&mut Vec<Row>) -> Result<(), BenchError>);
 
-const PARTS: [Part; 16] = [
+const PARTS: [Part; 17] = [
     ("dataplane: throughput vs plain routing", "others (× plain routing)", traffic::versus_routing),
     ("dataplane: sockmap redirect", "others", traffic::sockmap_redirect),
     ("dataplane: encrypted overlay", "unencrypted", traffic::encrypted),
+    ("dataplane: network policy with 10,000 rules", "nftables", policy::many),
     ("dataplane: XDP with 10,000 published ports", "", packets::xdp_with_many_ports),
     ("dataplane: verifier complexity", "", packets::verifier),
     ("dataplane: fast path time per packet", "target", packets::fast_path),

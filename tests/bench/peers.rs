@@ -102,6 +102,13 @@ impl Peer {
         })
     }
 
+    /// Loads an nftables ruleset on the server's node.
+    pub fn load_nftables(&self, ruleset: &str) -> Result<(), BenchError> {
+        let file = tempfile::NamedTempFile::new()?;
+        std::fs::write(&file, ruleset)?;
+        Ok(shell(&self.nodes.0.nodes[0].netns, &format!("nft -f {}", file.path().display()))?)
+    }
+
     /// Starts the load balancers in `names`. Skips any that fail to start, for example because they are not installed.
     /// The iptables and nftables rules contain the benchmarked service plus `others` additional services.
     pub async fn balancers(names: &[&'static str], others: u32) -> Vec<Self> {

@@ -24,9 +24,10 @@ fn change(state: &mut DesiredState, first: &DesiredState, rng: &mut StdRng) {
     match rng.random_range(0..12) {
         0..=2 => {
             let location = Location::Remote(*state.peers.first().unwrap());
-            state
-                .endpoints
-                .insert(id, Endpoint { vni: VNI, address, location, weight: rng.random_range(1..3) });
+            state.endpoints.insert(
+                id,
+                Endpoint { vni: VNI, address, location, weight: rng.random_range(1..3), service: None },
+            );
         }
         3 => drop(state.endpoints.remove(&id)),
         4 => {

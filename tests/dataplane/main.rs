@@ -18,6 +18,7 @@ mod names;
 mod ownership;
 mod path_checks;
 mod paths;
+mod policy;
 mod sockmap;
 mod takeover;
 mod traffic;

@@ -98,6 +98,7 @@ impl Site {
             balancing: Balancing::default(),
             inactive: BTreeSet::new(),
             loopback_only: false,
+            policy: None,
         }));
         let site =
             Self::new(world.nodes[0].netns.clone(), [1, 2].map(|id| world.task(id).netns.clone())).await;

@@ -8,7 +8,7 @@ use crate::traffic::{NO_REPLY_TIMEOUT, TIMEOUT, tcp, tcp_from, tcp_server};
 use crate::world::{TARGET, VIP, VNI, World, network};
 
 /// Creates one node with three tasks. Sockmap redirect is enabled for tasks 1 and 2. Task 1 is the backend of the VIP.
-async fn world() -> World {
+pub async fn world() -> World {
     let mut world = World::with_service(1, 1).await;
     for id in [2, 3] {
         world.add_task(id.into(), 0, VNI, Ipv4Addr::new(10, 0, 1, 10 + id));

@@ -21,6 +21,7 @@ use mesh_dataplane::netlink::{Netlink, Veth, VethEnd};
 use mesh_dataplane::netns::Netns;
 use mesh_dataplane::{Config, Dataplane, FlowCapacity, XdpMode};
 use mesh_encryption::{PeerSettings, PrivateKey, Settings, Tunnels};
+use mesh_policy::{Label, Policy, RuleList};
 use nix::mount::{MntFlags, umount2};
 
 /// Address of the external client.
@@ -175,6 +176,8 @@ pub struct World {
     pub reply: IngressReply,
     /// IDs of the task interfaces whose sockets should use eBPF sockmap redirect.
     pub joined: BTreeSet<EndpointId>,
+    /// Network policy by task. Each task belongs to its own service, `task<ID>`.
+    pub policies: BTreeMap<EndpointId, Policy>,
     pub switch: Netns,
     folder: Folder,
 }
@@ -198,6 +201,7 @@ impl World {
             published: Vec::new(),
             reply: IngressReply::Through,
             joined: BTreeSet::new(),
+            policies: BTreeMap::new(),
             switch,
             folder,
         };
@@ -252,6 +256,7 @@ impl World {
                 balancing: Balancing::default(),
                 inactive: BTreeSet::new(),
                 loopback_only: false,
+                policy: None,
             });
         }
         self.apply().await;
@@ -308,7 +313,7 @@ impl World {
         let backends = services * 10;
         for id in 100..100 + backends {
             let location = Location::Remote(peer);
-            let endpoint = Endpoint { vni: 5000, address: address(id), location, weight: 1 };
+            let endpoint = Endpoint { vni: 5000, address: address(id), location, weight: 1, service: None };
             state.endpoints.insert(id, endpoint);
         }
         for number in 0..services {
@@ -331,11 +336,31 @@ impl World {
                 default_route: task.ifname == "eth0",
                 dns_client: (task.ifname == "eth0").then(|| dns_client(task.id)),
                 joins_sockets: self.joined.contains(&task.id),
+                policy: self.policies.get(&task.id).cloned(),
             })
         } else {
             Location::Remote(self.nodes[task.node].address.into())
         };
-        Endpoint { vni: task.vni, address: task.address.into(), location, weight: 1 }
+        Endpoint {
+            vni: task.vni,
+            address: task.address.into(),
+            location,
+            weight: 1,
+            service: Some(format!("task{}", task.id)),
+        }
+    }
+
+    /// Gives the task `id` a policy with one label.
+    pub fn set_policy(&mut self, id: EndpointId, label: Label, rules: &str) {
+        let list =
+            RuleList { label, rules: mesh_policy::parse(label, rules, "").unwrap().into(), audit: false };
+        self.policies.insert(id, Policy { id: id.into(), service: format!("task{id}"), lists: vec![list] });
+    }
+
+    /// Calls [`Self::set_policy`] and applies the result.
+    pub async fn guard(&mut self, id: EndpointId, label: Label, rules: &str) {
+        self.set_policy(id, label, rules);
+        self.apply().await;
     }
 
     /// Applies the desired state on every node.

@@ -50,6 +50,7 @@ mod observe;
 mod operate;
 mod parity;
 mod path;
+mod policy;
 mod ports;
 mod proxies;
 mod recovery;

@@ -13,13 +13,13 @@ use crate::traffic::{responders, whoami, whoami_udp};
 
 /// A meshctl process that runs in the background against the lab's second node, `n2`. Dropping the value kills the
 /// process.
-struct Background {
+pub struct Background {
     child: Child,
     written: NamedTempFile,
 }
 
 impl Background {
-    fn start(lab: &Lab, arguments: &[&str]) -> Self {
+    pub fn start(lab: &Lab, arguments: &[&str]) -> Self {
         let written = NamedTempFile::new().unwrap();
         let file = || written.as_file().try_clone().unwrap();
         let mut command = Command::new(bin().join("meshctl"));
@@ -28,7 +28,7 @@ impl Background {
     }
 
     /// Returns all output so far if it contains `text`.
-    fn output_containing(&self, text: &str) -> Option<String> {
+    pub fn output_containing(&self, text: &str) -> Option<String> {
         fs::read_to_string(self.written.path()).ok().filter(|all| all.contains(text))
     }
 }

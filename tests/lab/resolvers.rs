@@ -59,7 +59,7 @@ fn start_upstream(lab: &Lab) -> QueryLog {
 }
 
 /// Returns the name in a DNS query and the offset at which its question section ends.
-fn parse_question(packet: &[u8]) -> (String, usize) {
+pub fn parse_question(packet: &[u8]) -> (String, usize) {
     let (mut labels, mut at) = (Vec::new(), 12);
     while packet[at] != 0 {
         let end = at + 1 + usize::from(packet[at]);

@@ -16,6 +16,7 @@ fn encrypted_network_drops_plaintext_in_both_directions() {
         ifindex: 0,
         node: ip(PEER),
         flags: ENCRYPTED,
+        ..Endpoint::default()
     });
     world.vip(&[RIA]);
     let (ann, ria) = ("10.0.1.10:40000", "10.0.1.20:80");

@@ -107,8 +107,15 @@ fn egress_flows_survive_external_syn_flood() {
 /// Opens 20 client connections to backends on two other nodes. Returns one pair per connection: the client's address,
 /// and the forwarding verdict for the client's packets as `[action, ifindex, vni, node]`.
 fn passed_on(world: &mut World) -> Vec<(String, [u32; 4])> {
-    let sue =
-        Endpoint { id: SUE, vni: BLUE, address: ip("10.0.1.21"), ifindex: 0, node: ip(PEER2), flags: 0 };
+    let sue = Endpoint {
+        id: SUE,
+        vni: BLUE,
+        address: ip("10.0.1.21"),
+        ifindex: 0,
+        node: ip(PEER2),
+        flags: 0,
+        ..Endpoint::default()
+    };
     world.endpoint(sue);
     world.publish(8080, 80, TCP, &[RIA, SUE]);
     let connect = |port| {

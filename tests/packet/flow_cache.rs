@@ -52,6 +52,17 @@ fn lose_flows(world: &mut World) {
 }
 
 #[test]
+fn udp_flow_from_another_node_is_cached_without_a_reply() {
+    let (mut world, datagram) = (World::new(), udp("10.0.1.20:40000", BOB_PORT).payload(&[0; 64]));
+    for _ in 0..2 {
+        world.tunnel(BLUE, PEER, &datagram).bytes_to(BOB_IF);
+    }
+    lose_flows(&mut world);
+    world.tunnel(BLUE, PEER, &datagram).bytes_to(BOB_IF);
+    assert_eq!(world.flows(), (0, 0), "the slow path would have created the entries again");
+}
+
+#[test]
 fn cached_flow_is_forwarded_without_conntrack() {
     let mut world = connected();
     lose_flows(&mut world);
@@ -177,7 +188,7 @@ fn oversized_packet_of_cached_flow_is_rejected_or_fragmented() {
     world.task(ANN_IF, &sent(1423)).rejected(DropReason::TooBig, ANN_IF, icmp);
     let oversized = sent(1500).may_fragment();
     let frame = world.task(ANN_IF, &oversized).enters_tunnel(BLUE, PEER, &oversized);
-    assert_eq!(frame, oversized.bytes(), "encapsulation should be left to the VXLAN device");
+    assert_eq!(frame[12..], oversized.bytes()[12..], "encapsulation should be left to the VXLAN device");
 }
 
 /// Runs the eBPF program on a packet. Returns the program's result code, the packet's control buffer (`skb->cb`) and

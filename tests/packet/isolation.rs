@@ -21,7 +21,15 @@ fn isolated_world() -> World {
     let mut world = World::new();
     for (id, address, ifindex, node) in [(BOB, "10.0.1.11", BOB_IF, "0.0.0.0"), (RIA, "10.0.1.20", 0, PEER)] {
         let (address, node) = (ip(address), ip(node));
-        world.endpoint(Endpoint { id, vni: BLUE, address, ifindex, node, flags: PUBLISHED_ONLY });
+        world.endpoint(Endpoint {
+            id,
+            vni: BLUE,
+            address,
+            ifindex,
+            node,
+            flags: PUBLISHED_ONLY,
+            ..Endpoint::default()
+        });
     }
     world.publish(8080, 80, TCP, &[BOB]);
     world

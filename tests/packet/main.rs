@@ -14,6 +14,7 @@
 mod encrypted;
 mod outcome;
 mod packet;
+mod rules;
 mod run;
 mod wire;
 mod world;
@@ -38,6 +39,7 @@ mod malformed;
 mod mutants;
 mod network;
 mod owners;
+mod policy;
 mod probes;
 mod published;
 mod reopening;

@@ -34,6 +34,11 @@ impl Outcome<'_> {
 
     /// Asserts that `expected` was tunnelled to `node` with `vni`. Returns the inner frame.
     pub fn enters_tunnel(self, vni: u32, node: &str, expected: impl Bytes) -> Vec<u8> {
+        let mut expected = expected.bytes();
+        // Between tasks, the inner source MAC address is that of the sending task.
+        if vni != INGRESS_VNI {
+            expected[6..12].copy_from_slice(&self.sent[6..12]);
+        }
         self.inner(vni, node).forwarded([4, VXLAN, vni, ip(node).get()], expected)
     }
 

@@ -38,7 +38,15 @@ fn tunnelled_ping_reaches_local_task() {
 #[test]
 fn vni_distinguishes_tasks_with_same_address() {
     let mut world = World::new();
-    let ron = Endpoint { id: 5, vni: RED, address: ip("10.0.1.20"), ifindex: 0, node: ip(PEER), flags: 0 };
+    let ron = Endpoint {
+        id: 5,
+        vni: RED,
+        address: ip("10.0.1.20"),
+        ifindex: 0,
+        node: ip(PEER),
+        flags: 0,
+        ..Endpoint::default()
+    };
     world.endpoint(ron);
     let sent = udp("10.0.1.20:53", "10.0.1.11:40000");
     world.tunnel(BLUE, PEER, &sent).reaches_task(BOB_IF, &sent);
@@ -199,6 +207,7 @@ fn forwarded_syn_gets_tcp_reset_if_backend_does_not_serve_published_port() {
         ifindex: BOB_IF,
         node: ip("0.0.0.0"),
         flags,
+        ..Endpoint::default()
     };
     let sent = request(syn(FROM, THERE).seq(41, 0), BOB);
     for flags in [0, PUBLISHED_ONLY | DRAINING, Endpoint::publishes(SERVICE + 1), PUBLISHED_ONLY] {

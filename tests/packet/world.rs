@@ -23,6 +23,7 @@ use mesh_abi::net::{
     ClientKey, DRAINING, DnsClient, Endpoint, EndpointKey, FabricKey, Frontend, NodeAddress, NodeConfig,
     Peer, PublishedKey, TaskInterface,
 };
+use mesh_abi::policy::{PingKey, ResolvedKey, ResolvedNames};
 use mesh_abi::record::FlowRecord;
 use mesh_abi::{Be16, Be32, map, program};
 use mesh_dataplane::netns::Netns;
@@ -219,6 +220,7 @@ impl World {
             ifindex: ANN_IF,
             node: Be32::ZERO,
             flags: 0,
+            ..Endpoint::default()
         });
         self.endpoint(Endpoint {
             id: BOB,
@@ -227,6 +229,7 @@ impl World {
             ifindex: BOB_IF,
             node: Be32::ZERO,
             flags: Endpoint::publishes(SERVICE),
+            ..Endpoint::default()
         });
         self.endpoint(Endpoint {
             id: RIA,
@@ -235,6 +238,7 @@ impl World {
             ifindex: 0,
             node: ip(PEER),
             flags: 0,
+            ..Endpoint::default()
         });
         self.endpoint(Endpoint {
             id: CID,
@@ -243,6 +247,7 @@ impl World {
             ifindex: CID_IF,
             node: Be32::ZERO,
             flags: 0,
+            ..Endpoint::default()
         });
         self.port(ANN_IF, BLUE, "10.0.1.10", "198.18.0.1");
         self.port(BOB_IF, BLUE, "10.0.1.11", "0.0.0.0");
@@ -311,6 +316,7 @@ impl World {
             },
             mtu: 1450,
             flags,
+            policy: 0,
         };
         self.put(map::TASK_INTERFACES, ifindex, port);
     }
@@ -554,6 +560,8 @@ fn clear(ebpf: &mut Ebpf) {
     clear_map::<Be32, DnsClient>(ebpf, map::DNS_CLIENTS);
     clear_map::<Be32, DnsNetworks>(ebpf, map::DNS_NETWORKS);
     clear_map::<DnsName, DnsAddresses>(ebpf, map::DNS_NAMES);
+    clear_map::<ResolvedKey, ResolvedNames>(ebpf, map::RESOLVED_ADDRESSES);
+    clear_map::<PingKey, u64>(ebpf, map::PINGS);
     for name in FLOW_MAPS {
         clear_map::<FlowKey, Flow>(ebpf, name);
     }

@@ -28,7 +28,7 @@ pub enum Verb {
     Ls(LsArgs),
     /// Stream flows as they are opened, closed or dropped
     #[command(
-        after_help = format!("{FILTERS}, event=new|closed|dropped\n\nExamples:\n  meshctl flow watch\n  meshctl flow watch --filter service=web --format json")
+        after_help = format!("{FILTERS}, event=new|closed|dropped|audited\n\nExamples:\n  meshctl flow watch\n  meshctl flow watch --filter service=web --format json")
     )]
     Watch(WatchArgs),
 }
@@ -173,10 +173,10 @@ fn format_flow(flow: &Flow, as_json: bool, template: Option<&Template>) -> Resul
         (Some(template), _) => format!("{}\n", template.render_as::<Flow>(&value)?),
         (None, true) => format!("{value}\n"),
         (None, false) => {
-            let service =
-                if flow.service.is_empty() { String::new() } else { format!(" ({})", flow.service) };
+            let [caller, service] = [&flow.caller, &flow.service]
+                .map(|name| if name.is_empty() { String::new() } else { format!(" ({name})") });
             format!(
-                "{} {} {:<6} {} {} -> {} -> {}{service}{}\n",
+                "{} {} {:<6} {} {}{caller} -> {} -> {}{service}{}\n",
                 flow.time,
                 flow.node,
                 flow.event,
@@ -194,9 +194,12 @@ fn size(bytes: Option<u64>) -> String {
     bytes.map_or_else(|| "-".to_owned(), human_size)
 }
 
-/// Returns the suffix of a `flow watch` line: the drop reason, or else the byte counts and handshake time. Returns an
-/// empty string if the flow has neither.
+/// Returns the suffix of a `flow watch` line: the violated label, the drop reason, or else the byte counts and
+/// handshake time. Returns an empty string if the flow has none of these.
 fn outcome(flow: &Flow) -> String {
+    if !flow.label.is_empty() {
+        return format!(": not allowed by {}", flow.label);
+    }
     if !flow.reason.is_empty() {
         return format!(": {}", flow.reason);
     }

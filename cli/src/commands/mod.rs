@@ -24,6 +24,7 @@ pub mod login;
 pub mod logs;
 pub mod network;
 pub mod node;
+pub mod policy;
 mod process;
 pub mod secret_config;
 pub mod service;

@@ -70,6 +70,44 @@ pub const DEPENDS_ON: &str = "mesh.depends-on";
 /// - Default: Ports are published on every address
 pub const LOOPBACK_PORTS: &str = "mesh.loopback-ports";
 
+/// Service label that lists the services that may connect to this service, and on which ports. In a stack, a name
+/// without a leading `/` means a service of that stack. `--allow-from` sets this label.
+///
+/// - Values: `none`, or a comma-separated list such as `app:5432, /monitor_*:9100-9199, logs:514/udp`
+/// - Default: Set by `mesh.default-policy`
+pub const ALLOW: &str = "mesh.allow";
+
+/// Service label that lists the source addresses that may use the service's published ports. A port in a rule is the
+/// task's own port. `--allow-client` sets this label.
+///
+/// - Values: `none`, or a comma-separated list such as `203.0.113.0/24:443, 198.51.100.7`
+/// - Default: All clients
+pub const CLIENTS: &str = "mesh.clients";
+
+/// Service label that lists the destinations outside the cluster that the service's tasks may resolve and reach.
+/// `--allow-egress` sets this label.
+///
+/// - Values: `none`, or a comma-separated list such as `api.example.com:443, *.example.org, 10.8.0.0/16`
+/// - Default: All destinations
+pub const EGRESS: &str = "mesh.egress";
+
+/// Service label that selects whether violations of the service's network policy are rejected or only reported.
+/// `--policy` sets this label.
+///
+/// - Values: `enforce`, `audit`
+/// - Default: `enforce`
+pub const POLICY: &str = "mesh.policy";
+
+/// The keys of all service labels that configure network policy.
+pub(crate) const POLICY_LABELS: [&str; 4] = [ALLOW, CLIENTS, EGRESS, POLICY];
+
+/// Cluster label that selects what happens to connections from other services to a service without `mesh.allow`.
+/// `swarm update --policy` sets this label.
+///
+/// - Values: `allow`, `audit`, `deny`
+/// - Default: `allow`
+pub const DEFAULT_POLICY: &str = "mesh.default-policy";
+
 /// Node label that sets the relative share of new connections that each of the node's tasks receives. For a service
 /// with `mesh.lb=least`, connection counts take precedence over weights.
 ///
@@ -145,6 +183,9 @@ pub enum LabelError {
     /// An entry of [`LOOPBACK_PORTS`] is invalid.
     #[error("{text:?} is not a valid port; use a number and a protocol, such as 8080/tcp")]
     Port { text: String },
+    /// The value of [`DEFAULT_POLICY`] is invalid.
+    #[error("expected \"allow\", \"audit\" or \"deny\", got {text:?}")]
+    Mode { text: String },
     /// The value is not a percentage from 1% to 99%.
     #[error("must be a percentage from 1% to 99%, including the % sign")]
     Share,

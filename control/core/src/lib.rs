@@ -36,6 +36,7 @@ pub mod name;
 pub mod object;
 mod orchestrate;
 pub mod placement;
+pub mod policy;
 pub mod port;
 mod refusal;
 pub mod roles;

@@ -62,6 +62,14 @@ impl fmt::Display for Name {
     }
 }
 
+/// Prefix of the names of the services that attach standalone containers to networks. A random ID follows.
+pub(crate) const SANDBOX_PREFIX: &str = "run-";
+
+/// Returns whether `name` has the form of the services that attach standalone containers to networks.
+pub fn is_sandbox(name: &str) -> bool {
+    name.strip_prefix(SANDBOX_PREFIX).is_some_and(|id| id.parse::<crate::id::ServiceId>().is_ok())
+}
+
 fn is_label(text: &str) -> bool {
     let edge = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
     let bytes = text.as_bytes();

@@ -500,6 +500,12 @@ pub struct Task {
 }
 
 impl Task {
+    /// Returns whether the task is running, is meant to keep running, and is healthy or has no health check.
+    pub fn accepts_connections(&self) -> bool {
+        let healthy = self.status.container.as_ref().is_none_or(|container| container.health.serves());
+        self.status.state == TaskState::Running && self.desired_state == TaskState::Running && healthy
+    }
+
     /// Returns whether the task is meant to run, now or later. This is the case if its desired state is `Running` or an
     /// earlier state in the task lifecycle. Such a task is called live, and any other task is called retired.
     pub fn should_run(&self) -> bool {

@@ -12,6 +12,7 @@ mod answer;
 pub mod client;
 #[cfg(test)]
 mod conformance;
+mod egress_policy;
 mod fd_passing;
 mod forward;
 pub mod index;

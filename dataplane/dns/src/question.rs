@@ -82,6 +82,9 @@ pub enum AnswerSource {
     /// No source: all upstream resolvers failed, or none is configured.
     #[n(3)]
     Nobody,
+    /// Network policy does not allow the name.
+    #[n(4)]
+    Policy,
 }
 
 /// An entry of the query log: a query and the response that the server sent.

@@ -78,6 +78,9 @@ pub struct Args {
     /// while the daemon restarts
     #[arg(long)]
     pub hold: Option<SocketAddr>,
+    /// Directory of the pinned BPF maps, which hold the rules of network policy
+    #[arg(long, default_value = "/run/mesh/bpf/maps")]
+    pub maps: PathBuf,
 }
 
 /// An error that prevents the DNS server from starting.
@@ -209,7 +212,7 @@ impl Server {
     /// runtime.
     fn start(sockets: Sockets, args: &Args) -> Result<Self, ServerError> {
         let Args { control, state, .. } = args;
-        let resolver = Arc::new(Resolver::default());
+        let resolver = Arc::new(Resolver::with_maps(args.maps.clone()));
         restore(&resolver, state)?;
         let listen = sockets.udp.local_addr().map_err(io("read the listening address"))?;
         let executable = file_identity(Path::new("/proc/self/exe")).map_err(io("inspect the executable"))?;

@@ -171,6 +171,9 @@ pub struct Client {
     /// The client's own upstream resolvers. If empty, [`Table::upstreams`] is used.
     #[n(5)]
     pub upstreams: Vec<SocketAddr>,
+    /// ID of the network policy of the task's service if the service has the label `mesh.egress`, and otherwise 0.
+    #[cbor(n(6), tag(60002), skip_if = "mesh_encoding::is_default")]
+    pub egress_policy: u64,
 }
 
 /// The DNS records of one network.

@@ -169,12 +169,15 @@ impl Maps {
                     many => self.put_endpoints(many),
                 }
             });
-        // Increment the generation counter, which invalidates the eBPF flow cache. Do this even after an error, because
-        // earlier operations may already have changed the maps.
+        // Invalidate the cache even after an error, because earlier operations may already have changed the maps.
+        self.invalidate_flow_cache().and(done)
+    }
+
+    /// Makes the next packet of every flow take the slow path, by incrementing the generation counter.
+    pub fn invalidate_flow_cache(&mut self) -> Result<(), BpfMapError> {
         let generation = self.generation.get(&0, 0).map_err(BpfMapError::new("read", map::GENERATION))?;
         let next = generation.wrapping_add(1);
-        self.generation.set(0, next, 0).map_err(BpfMapError::new("write", map::GENERATION))?;
-        done
+        self.generation.set(0, next, 0).map_err(BpfMapError::new("write", map::GENERATION))
     }
 
     /// Writes entries to the two endpoint maps. Uses batch system calls, because most map entries in a large cluster

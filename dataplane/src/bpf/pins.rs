@@ -22,6 +22,7 @@ use mesh_abi::net::{
     ClientKey, DnsClient, Endpoint, EndpointKey, Frontend, NodeAddress, NodeConfig, Peer, PublishedKey,
     TaskInterface,
 };
+use mesh_abi::policy::{CounterKey, ResolvedKey, ResolvedNames, RuleEntry, RuleKey};
 use mesh_abi::probe::ProbedPeer;
 use mesh_abi::sockets::{Reader, SocketOwner};
 use mesh_abi::{Be32, map, program};
@@ -119,6 +120,9 @@ fn layouts() -> Vec<MapLayout> {
         layout::<Be32, DnsClient>(map::DNS_CLIENTS, MapType::Hash, None),
         layout::<Be32, DnsNetworks>(map::DNS_NETWORKS, MapType::Hash, None),
         layout::<DnsName, DnsAddresses>(map::DNS_NAMES, MapType::Hash, None),
+        layout::<RuleKey, RuleEntry>(map::POLICY_RULES, MapType::LpmTrie, None),
+        layout::<CounterKey, u64>(map::POLICY_COUNTERS, MapType::Hash, None),
+        layout::<ResolvedKey, ResolvedNames>(map::RESOLVED_ADDRESSES, MapType::Hash, None),
         layout::<FlowKey, Flow>(map::FLOWS_OPENING, MapType::LruHash, None),
         layout::<FlowKey, Flow>(map::REQUEST_FLOWS, MapType::LruHash, None),
         layout::<FlowKey, Flow>(map::FLOWS, MapType::Hash, None),
@@ -273,7 +277,8 @@ impl Pins {
         open().map_err(BpfMapError::new("open", name))
     }
 
-    fn maps(&self) -> PathBuf {
+    /// Returns the directory in which the maps are pinned.
+    pub fn maps(&self) -> PathBuf {
         self.bpffs.join("maps")
     }
 

@@ -9,6 +9,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use aya::Pod;
 use aya::maps::{IterableMap, MapData, MapType, RingBuf};
+use mesh_abi::policy::{PolicyQuery, QUERY_OFFSET};
 use nix::libc;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -204,14 +205,29 @@ struct RunAttr {
 /// Runs a traffic control program once on an empty IPv4 frame, in the calling thread's network namespace. Fails if the
 /// program returns a value other than 0.
 pub fn run_once(program: BorrowedFd<'_>) -> io::Result<()> {
-    const LENGTH: u32 = 64;
-    let mut frame = [0_u8; LENGTH as usize];
+    match run(program, [0; 64])? {
+        0 => Ok(()),
+        _ => Err(io::Error::other("the BPF program returned a non-zero value")),
+    }
+}
+
+/// Runs [`mesh_abi::program::POLICY_VERDICT`] in the calling thread's network namespace, and returns its verdict.
+pub fn run_query(program: BorrowedFd<'_>, query: &PolicyQuery) -> io::Result<u32> {
+    let mut frame = [0; 64];
+    let field = &mut frame[QUERY_OFFSET..][..size_of::<PolicyQuery>()];
+    // SAFETY: `field` has the size of a `PolicyQuery`, which has no padding.
+    unsafe { field.as_mut_ptr().cast::<PolicyQuery>().write_unaligned(*query) };
+    run(program, frame)
+}
+
+/// Runs a traffic control program once on `frame`, and returns the program's result.
+fn run(program: BorrowedFd<'_>, mut frame: [u8; 64]) -> io::Result<u32> {
     // The kernel derives the packet's protocol from this Ethernet type. A redirect to an interface without Ethernet
     // headers keeps that protocol.
     frame[12..14].copy_from_slice(&0x0800_u16.to_be_bytes());
     let mut attr = RunAttr {
         prog_fd: program.as_raw_fd().cast_unsigned(),
-        data_size_in: LENGTH,
+        data_size_in: 64,
         data_in: address(frame.as_mut_ptr()),
         ..RunAttr::default()
     };
@@ -220,7 +236,7 @@ pub fn run_once(program: BorrowedFd<'_>) -> io::Result<()> {
     if unsafe { libc::syscall(libc::SYS_bpf, PROG_RUN, &raw mut attr, size_of::<RunAttr>()) } < 0 {
         return Err(io::Error::last_os_error());
     }
-    if attr.retval == 0 { Ok(()) } else { Err(io::Error::other("the BPF program returned a non-zero value")) }
+    Ok(attr.retval)
 }
 
 /// Attach type of a sockmap program.

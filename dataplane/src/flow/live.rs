@@ -1,7 +1,7 @@
 //! Lists the flows in the conntrack maps.
 
 use aya::maps::{Array, MapData};
-use mesh_abi::conntrack::{Direction, Flow, FlowKey, SECOND, idle_limit};
+use mesh_abi::conntrack::{Direction, Flow, FlowKey, INBOUND, SECOND, idle_limit};
 use mesh_abi::map;
 use mesh_abi::meter::{self, Meter};
 
@@ -37,11 +37,14 @@ pub fn live_flows(
 }
 
 /// Converts the conntrack entry for a flow's original direction into a `LiveFlow`. Returns `None` for reply-direction
-/// entries and expired entries. Also returns `None` for flows forwarded to another node, because the backend's node
-/// reports those.
+/// entries and expired entries. Also returns `None` for flows that another node reports: those forwarded to a remote
+/// backend, and those from a remote task.
 fn read(key: &FlowKey, flow: &Flow, services: &ServiceNumbers, now: u64) -> Option<LiveFlow> {
     let idle = now.saturating_sub(flow.seen);
-    if flow.direction != Direction::Forward as u8 || idle > idle_limit(key.protocol, flow.state, flow.flags) {
+    if flow.direction != Direction::Forward as u8
+        || flow.flags & INBOUND != 0
+        || idle > idle_limit(key.protocol, flow.state, flow.flags)
+    {
         return None;
     }
     let path = FlowPath {

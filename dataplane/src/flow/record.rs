@@ -1,17 +1,21 @@
 //! Reads flow records from the eBPF ring buffer.
 
 use std::io;
+use std::net::SocketAddrV4;
 use std::sync::Arc;
 use std::time::Duration;
 
 use aya::maps::{MapData, RingBuf};
 use mesh_abi::drop::DropReason;
+use mesh_abi::net::{Endpoint, EndpointKey};
 use mesh_abi::record::{Event, FlowRecord as Raw};
+use mesh_policy::Label;
 use mesh_process::essential;
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinHandle;
 
 use super::{FlowCounters, FlowEvent, FlowPath, FlowRecord};
+use crate::bpf::maps::Hash;
 use crate::bpf::sys;
 use crate::plan::ServiceNumbers;
 use crate::reconciler::Applied;
@@ -22,9 +26,11 @@ const BATCH: usize = 256;
 /// Polling interval of the ring buffer. The eBPF programs only send a wakeup once the buffer is a quarter full.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Spawns a task that sends every record from `ring` to `records`. The task runs until it is aborted.
+/// Spawns a task that sends every record from `ring` to `records`. `endpoints` is the `ENDPOINTS` map. The task runs
+/// until it is aborted.
 pub fn spawn_reader(
     ring: RingBuf<MapData>,
+    endpoints: Hash<EndpointKey, Endpoint>,
     applied: watch::Receiver<Applied>,
     records: broadcast::Sender<FlowRecord>,
 ) -> io::Result<JoinHandle<()>> {
@@ -40,7 +46,7 @@ pub fn spawn_reader(
                     Err(_) => return,
                 }
             }
-            while forward_batch(ring.get_mut(), &applied, &records) == BATCH {
+            while forward_batch(ring.get_mut(), &endpoints, &applied, &records) == BATCH {
                 tokio::task::yield_now().await;
             }
         }
@@ -50,6 +56,7 @@ pub fn spawn_reader(
 /// Reads up to [`BATCH`] flow records from `ring` and sends them to `records`. Returns the number of records read.
 fn forward_batch(
     ring: &mut RingBuf<MapData>,
+    endpoints: &Hash<EndpointKey, Endpoint>,
     applied: &watch::Receiver<Applied>,
     records: &broadcast::Sender<FlowRecord>,
 ) -> usize {
@@ -60,7 +67,7 @@ fn forward_batch(
     {
         taken += 1;
         // Ignore send errors, which only mean that nobody is subscribed to the records.
-        read(&item, &services).map(|record| records.send(record).ok());
+        read(&item, &services).map(|record| records.send(with_service_names(record, endpoints)).ok());
     }
     taken
 }
@@ -69,12 +76,13 @@ fn forward_batch(
 /// flow kind is unknown.
 fn read(bytes: &[u8], services: &ServiceNumbers) -> Option<FlowRecord> {
     let raw: Raw = sys::read_value(bytes)?;
+    let reason =
+        || DropReason::ALL.iter().find(|reason| **reason as u8 == raw.reason).map(|reason| reason.name());
     let event = match raw.event {
         number if number == Event::New as u8 => FlowEvent::New,
         number if number == Event::Closed as u8 => FlowEvent::Closed,
-        number if number == Event::Dropped as u8 => {
-            FlowEvent::Dropped(DropReason::ALL.iter().find(|reason| **reason as u8 == raw.reason)?.name())
-        }
+        number if number == Event::Dropped as u8 => FlowEvent::Dropped(reason()?),
+        number if number == Event::Audited as u8 => FlowEvent::Audited(reason()?),
         _ => return None,
     };
     let path = FlowPath {
@@ -89,7 +97,26 @@ fn read(bytes: &[u8], services: &ServiceNumbers) -> Option<FlowRecord> {
         ingress_node: super::node(raw.node),
     };
     let figures = (raw.is_metered != 0).then(|| FlowCounters::new(raw.bytes, raw.handshake));
-    Some(FlowRecord { at: raw.at, event, path, figures })
+    let labels = [
+        (DropReason::PolicyAllow, Label::Allow),
+        (DropReason::PolicyClients, Label::Clients),
+        (DropReason::PolicyEgress, Label::Egress),
+    ];
+    let label =
+        labels.into_iter().find(|(reason, _)| *reason as u8 == raw.reason).map(|(_, label)| label.key());
+    Some(FlowRecord { at: raw.at, event, path, figures, label, caller: None })
+}
+
+/// Adds the services of both sides to the record of a policy violation. Other records are returned unchanged.
+fn with_service_names(mut record: FlowRecord, endpoints: &Hash<EndpointKey, Endpoint>) -> FlowRecord {
+    let (Some(_), Some(vni)) = (record.label, record.path.network) else { return record };
+    let service_at = |at: SocketAddrV4| {
+        let endpoint = endpoints.get(&EndpointKey { vni, address: (*at.ip()).into() })?;
+        mesh_policy::service_name(endpoint.service.map(u64::to_ne_bytes).as_flattened())
+    };
+    record.caller = service_at(record.path.client);
+    record.path.service = record.path.service.or_else(|| service_at(record.path.backend));
+    record
 }
 
 #[cfg(test)]

@@ -11,7 +11,9 @@ use mesh_abi::net::{
     NodeAddress, NodeConfig, OFF_LINK, PUBLISHED_ONLY, Peer, REPLY_DIRECT, SERVICE_KNOWN, SHARED,
     TaskInterface,
 };
+use mesh_abi::policy::peer_key;
 use mesh_abi::{Be16, Be32};
+use mesh_policy::service_key;
 
 use super::kept_addresses;
 use super::maps::{FrontendKey, MapKey, MapValue};
@@ -40,6 +42,8 @@ pub struct DesiredFrontend {
     pub owners: Vec<EndpointId>,
     /// Load-balancing flags of this VIP or published port. They are defined in [`mesh_abi::balancing`].
     pub flags: u16,
+    /// ID of the network policy that restricts the clients of a published port, or 0.
+    pub policy: u64,
 }
 
 /// Desired contents of the BPF maps.
@@ -145,6 +149,7 @@ impl DesiredMaps {
                 flags,
                 target_port: port.target.get(),
                 owners: owners(state, port),
+                policy: port.policy.as_ref().map_or(0, |policy| policy.id),
                 ..frontend
             };
             maps.frontends
@@ -206,8 +211,16 @@ impl DesiredMaps {
         endpoint: &desired::Endpoint,
     ) {
         let IpAddr::V4(address) = endpoint.address else { return };
-        let mut entry =
-            Endpoint { id, vni: endpoint.vni, address: address.into(), ifindex: 0, node: Be32::ZERO, flags };
+        let service =
+            endpoint.service.as_deref().map(|name| peer_key(&service_key(name))).unwrap_or_default();
+        let mut entry = Endpoint {
+            id,
+            vni: endpoint.vni,
+            address: address.into(),
+            flags,
+            service,
+            ..Endpoint::default()
+        };
         match &endpoint.location {
             Location::Remote(IpAddr::V4(node)) => entry.node = (*node).into(),
             Location::Remote(IpAddr::V6(_)) => return,
@@ -218,6 +231,7 @@ impl DesiredMaps {
                     return;
                 }
                 entry.flags |= if local.joins_sockets { JOINS_SOCKETS } else { 0 };
+                entry.policy = local.policy.as_ref().map_or(0, |policy| policy.id);
                 self.task_interface(&entry, local, network);
             }
         }
@@ -237,6 +251,7 @@ impl DesiredMaps {
             endpoint: endpoint.id,
             mtu: network.mtu.into(),
             flags: if network.internal { 0 } else { EGRESS },
+            policy: endpoint.policy,
         };
         self.entries.insert(MapKey::TaskInterface(endpoint.ifindex), MapValue::TaskInterface(interface));
         if let Some(client) = local.dns_client {
@@ -262,6 +277,7 @@ impl DesiredMaps {
             weights,
             owners: Vec::new(),
             flags: flags(balancing),
+            policy: 0,
         }
     }
 }

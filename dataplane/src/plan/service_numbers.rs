@@ -73,7 +73,7 @@ fn names(state: &DesiredState) -> BTreeSet<&str> {
 }
 
 /// Returns the 32-bit FNV-1a hash of `text` (draft-eastlake-fnv).
-fn fnv1a(text: &str) -> u32 {
+pub fn fnv1a(text: &str) -> u32 {
     text.bytes().fold(0x811c_9dc5, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193))
 }
 

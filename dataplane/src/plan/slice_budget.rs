@@ -85,6 +85,7 @@ mod tests {
             weights,
             owners: Vec::new(),
             flags: HASH,
+            policy: 0,
         };
         let mut budget = SliceBudget { backends: 100, tables: table_len(2) };
         let granted = budget.grant(wanted);

@@ -1,12 +1,14 @@
 //! Updates the BPF maps, either completely or only for the part of the state that changed.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
 use mesh_abi::map::BACKEND_SLICES_LEN;
+use mesh_policy::Policy;
 
 use super::{Reconciler, Report};
-use crate::desired::DesiredState;
+use crate::desired::{DesiredState, Location};
 use crate::error::DataplaneError;
 use crate::plan::{self, Change, DesiredMaps, HostInterfaces, MapState, ServiceNumbers, SliceAllocator};
 use crate::validate::validate;
@@ -44,6 +46,32 @@ impl Reconciler {
             applied.state = Some(Arc::new(state));
         });
         are_kept
+    }
+
+    /// Installs `policies`. If a policy cannot be installed, returns an error for each local endpoint in `state` that
+    /// has the policy, so that its task does not start.
+    pub(super) fn install_policies(
+        &mut self,
+        policies: &BTreeMap<u64, &Policy>,
+        state: &DesiredState,
+    ) -> Vec<DataplaneError> {
+        let mut errors = Vec::new();
+        for policy in policies.values() {
+            let Err(error) = self.policies.install(policy) else { continue };
+            let failure =
+                || DataplaneError::Policy { service: policy.service.clone(), reason: error.to_string() };
+            let before = errors.len();
+            for (id, endpoint) in &state.endpoints {
+                if matches!(&endpoint.location, Location::Local(local) if local.policy.as_ref() == Some(policy))
+                {
+                    errors.push(DataplaneError::Endpoint { id: *id, source: Box::new(failure()) });
+                }
+            }
+            if errors.len() == before {
+                errors.push(failure());
+            }
+        }
+        errors
     }
 
     /// Updates the BPF maps to match `state`. For an incremental update, `replaced` holds the existing map entries that

@@ -52,7 +52,7 @@ shared! {
     }
 
     /// A conntrack entry, which describes one direction of a flow.
-    pub struct Flow: 48 {
+    pub struct Flow: 56 {
         /// The addresses and ports that packets in this direction of the flow have after NAT.
         pub rewrite: Tuple,
         /// VNI needed to look up the conntrack entry for the opposite direction of this flow.
@@ -72,8 +72,8 @@ shared! {
         pub direction: u8,
         /// Discriminant of the flow's [`Kind`].
         pub kind: u8,
-        /// Flags of the flow. The possible flags are [`REPLY_VIA_INGRESS`], [`SEEKING_OWNER`], [`STRAY_REPLY`] and each
-        /// bit of [`ENDING`].
+        /// Flags of the flow. The possible flags are [`REPLY_VIA_INGRESS`], [`SEEKING_OWNER`], [`STRAY_REPLY`],
+        /// [`INBOUND`] and each bit of [`ENDING`].
         pub flags: u8,
         /// Time of the last packet in this direction, in `CLOCK_MONOTONIC` nanoseconds. On an active flow, the value
         /// can be a few seconds out of date.
@@ -87,6 +87,10 @@ shared! {
         pub number: u32,
         /// Creation time of the flow, in `CLOCK_MONOTONIC` seconds.
         pub created: u32,
+        /// For an egress flow, the verdict of network policy for the first packet ([`crate::policy`]). Otherwise 0.
+        pub rule: u32,
+        /// Endpoint ID of the task that opened the flow, or 0 if it is unknown or not a task.
+        pub opener: u32,
     }
 
     /// Exponentially decaying count of recently opened client connections ([`crate::map::REQUEST_RATE`]).
@@ -157,6 +161,8 @@ impl Flow {
             seen: now,
             number: 0,
             created: (now / SECOND) as u32,
+            rule: 0,
+            opener: 0,
         }
     }
 
@@ -354,6 +360,9 @@ pub const SEEKING_OWNER: u8 = 16;
 /// belong to an earlier connection with the same addresses and ports. The bit is stored in the conntrack entry for the
 /// initiator's packets.
 pub const STRAY_REPLY: u8 = 32;
+/// Bit of [`Flow::flags`]: a task on another node has opened this UDP flow to a local task. The entries exist only to
+/// record which side opened the flow, which network policy depends on. The caller's node reports the flow.
+pub const INBOUND: u8 = 64;
 
 /// IP protocol number of ICMP.
 pub const ICMP: u8 = 1;

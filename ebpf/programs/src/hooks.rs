@@ -28,14 +28,16 @@ mod xdp;
 use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_SHOT, TC_ACT_UNSPEC, sk_action::SK_PASS};
 use aya_ebpf::macros::{cgroup_skb, classifier, sk_msg, sock_ops, stream_verdict, xdp};
 use aya_ebpf::programs::{SkBuffContext, SkMsgContext, SockOpsContext, TcContext, XdpContext};
-use mesh_abi::{drop::DropReason, probe::CHECK_VNI};
+use mesh_abi::conntrack::{FlowKey, Tuple};
+use mesh_abi::policy::{PolicyQuery, QUERY_OFFSET, UNKNOWN_ENDPOINT};
+use mesh_abi::{Be16, drop::DropReason, probe::CHECK_VNI};
 
 use crate::conntrack::flow_cache;
 use crate::maps::PAUSED_UNTIL;
 use crate::packet::early_fragments;
 use crate::packet::skb::{Skb, now};
 use crate::packet::verdict::{Reject, Verdict, count_drop, finish};
-use crate::{dns, tunnel};
+use crate::{dns, policy, tunnel};
 
 /// Processes a packet and executes the verdict. The optional argument `$known` is a function that looks the packet up
 /// in the flow cache, and it runs first. On a cache miss, the function `$program` does the full packet processing.
@@ -176,6 +178,17 @@ pub fn socket_admit(ctx: SkBuffContext) -> i32 {
 #[classifier]
 pub fn fragment_replay(ctx: TcContext) -> i32 {
     i32::from(early_fragments::replay(Skb(ctx.skb.skb)).is_none())
+}
+
+/// Returns the verdict of network policy for the `PolicyQuery` in the frame. The daemon runs this program for `meshctl
+/// explain` (`dataplane/src/policy.rs`).
+#[classifier]
+pub fn policy_verdict(ctx: TcContext) -> i32 {
+    let skb = Skb(ctx.skb.skb);
+    let Ok(query) = ctx.load::<PolicyQuery>(QUERY_OFFSET) else { return UNKNOWN_ENDPOINT.cast_signed() };
+    let tuple = Tuple { dst: query.dst, dport: Be16::new(query.port), ..Tuple::default() };
+    let to_host = egress::is_to_host(skb, &FlowKey::new(0, tuple, query.protocol as u8));
+    policy::answer(&query, to_host).cast_signed()
 }
 
 /// Drops all packets until the time in `PAUSED_UNTIL`, and otherwise passes them to the next program. The daemon

@@ -31,6 +31,7 @@ mod hooks;
 mod lb;
 mod maps;
 mod packet;
+mod policy;
 mod scratch;
 mod shared;
 mod tunnel;

@@ -149,6 +149,8 @@ pub struct Header {
     /// Handle of the flow's byte counter, or 0 if this packet was not counted. [`crate::conntrack::meter::add`] takes
     /// this handle.
     pub meter: u32,
+    /// Endpoint ID of the local task that sends the packet. The value is meaningless for other packets.
+    pub sender: u32,
     /// Total length of the IP packet in bytes.
     pub total: u16,
     /// Flags and fragment offset from the IP header, in host byte order.
@@ -165,6 +167,8 @@ pub struct Header {
     /// Non-zero if later packets of this flow may take the fast path, which skips conntrack. Leave this field at zero
     /// if later packets would change the flow's conntrack state.
     pub cacheable: u8,
+    /// Non-zero if network policy has denied the packet as a reply. The flow record then shows the opposite direction.
+    pub is_denied_reply: u8,
 }
 
 impl Header {
@@ -183,6 +187,7 @@ impl Header {
             seq: 0,
             ack: 0,
             meter: 0,
+            sender: vni,
             total: vni as u16,
             fragment: vni as u16,
             id: half,
@@ -191,6 +196,7 @@ impl Header {
             tcp_len: 0,
             kind: PacketKind::Other,
             cacheable: 0,
+            is_denied_reply: 0,
         }
     }
 
@@ -273,6 +279,23 @@ impl<'a> Packet<'a> {
     #[inline(always)]
     fn is_head(&self) -> bool {
         self.fragment & FRAGMENT_OFFSET == 0
+    }
+
+    /// Returns whether the packet is an ICMP echo request or the first fragment of one.
+    #[inline(always)]
+    pub fn is_ping(&self) -> bool {
+        self.protocol == ICMP && self.is_head() && self.skb.load(self.l4) == Some([ECHO_REQUEST])
+    }
+
+    /// Returns whether the packet is an ICMP error that may be about a packet to another host than its sender. A
+    /// fragmented error counts too, because a real error never exceeds 576 bytes (RFC 1812 section 4.3.2.3).
+    #[inline(always)]
+    pub fn is_foreign_error(&self) -> bool {
+        // The types are destination unreachable, source quench, redirect, time exceeded and parameter problem.
+        self.protocol == ICMP
+            && self.is_head()
+            && matches!(self.skb.load(self.l4), Some([3_u8..=5 | 11 | 12]))
+            && (self.is_fragment() || self.skb.load(self.l4 + 8 + 16) != Some(self.src.bytes()))
     }
 
     /// Returns the number of bytes after the IP header.

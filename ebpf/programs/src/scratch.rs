@@ -13,6 +13,7 @@ use aya_ebpf::macros::map;
 use aya_ebpf::maps::PerCpuArray;
 use mesh_abi::conntrack::Flow;
 use mesh_abi::drop::DropReason;
+use mesh_abi::policy::RuleKey;
 
 use crate::conntrack::flow_cache::Arrival;
 use crate::packet::Header;
@@ -30,6 +31,8 @@ pub struct Scratch {
     pub mirror: Shared<Flow>,
     /// Values that the flow cache needs once the slow path has a verdict.
     pub arrival: Shared<Arrival>,
+    /// Key with which [`crate::policy`] looks up rules.
+    pub rule: Shared<RuleKey>,
     header: UnsafeCell<Header>,
 }
 

@@ -4,7 +4,7 @@
 //! entry for both directions, and two cache keys can have the same hash. Other CPUs and the daemon use the entries too.
 //! A `&mut` to such an entry would be unsound, so the values that programs modify in place have the type [`Shared`].
 
-use core::{borrow::Borrow, cell::UnsafeCell};
+use core::{arch::asm, borrow::Borrow, cell::UnsafeCell};
 
 use aya_ebpf::maps::{HashMap, LruHashMap};
 
@@ -54,6 +54,18 @@ impl<T: Copy> Shared<T> {
     #[inline(always)]
     pub const fn as_ptr(&self) -> *mut T {
         self.0.get()
+    }
+}
+
+/// Atomically adds `amount` to a counter. Assembly is needed because `core` has no atomic addition on the BPF target.
+///
+/// # Safety
+/// `counter` must point to an aligned `u64` in a map value.
+#[inline(always)]
+pub unsafe fn atomic_add(counter: *mut u64, amount: u64) {
+    // SAFETY: the caller guarantees that the pointer is valid.
+    unsafe {
+        asm!("lock *(u64 *)({0} + 0) += {1}", in(reg) counter, in(reg) amount, options(nostack));
     }
 }
 

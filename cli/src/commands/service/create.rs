@@ -5,6 +5,7 @@ use mesh_api::engine::service::{EndpointSpec, ServiceSpec};
 
 use super::flags::container_lists::ContainerListFlags;
 use super::flags::lists::{ListFlags, NetworkIds};
+use super::flags::policy::PolicyFlags;
 use super::flags::scale::Mode;
 use super::flags::secret_config::SecretConfigFlags;
 use super::flags::{SpecFlags, WaitFlags};
@@ -39,6 +40,8 @@ pub struct CreateArgs {
     wait: WaitFlags,
     #[command(flatten)]
     spec: SpecFlags,
+    #[command(flatten)]
+    policy: PolicyFlags,
 }
 
 /// Creates the service and prints its ID. Unless `--detach` is set, then waits for the service to converge.
@@ -67,6 +70,7 @@ fn spec(args: &CreateArgs) -> Result<ServiceSpec, CliError> {
     args.spec.apply(&mut spec)?;
     args.container_lists.apply(&mut spec);
     args.lists.apply(&mut spec, &NetworkIds::new())?;
+    args.policy.apply(&mut spec)?;
     Ok(spec)
 }
 

@@ -35,7 +35,9 @@ pub async fn roll_back(
     client: &Client,
     output: &mut Output,
 ) -> Result<(), CliError> {
-    client.roll_back_service(&service.id, service.version.index, &service.spec).await?;
+    for warning in client.roll_back_service(&service.id, service.version.index, &service.spec).await? {
+        output.note(&warning);
+    }
     output.line(name)?;
     let change = ServiceChange { rollback: true, ..ServiceChange::of(service, name) };
     wait_for_service(&change, flags, client, output).await

@@ -6,6 +6,7 @@ use mesh_api::engine::service::ServiceSpec;
 
 use super::flags::container_lists::{ContainerListAddFlags, ContainerListRmFlags};
 use super::flags::lists::{ListAddFlags, ListRmFlags, NetworkIds};
+use super::flags::policy::PolicyUpdateFlags;
 use super::flags::secret_config::SecretConfigUpdateFlags;
 use super::flags::{SpecFlags, WaitFlags};
 use super::rollback;
@@ -19,7 +20,7 @@ use crate::parse::shell_words::ShellWords;
 /// Arguments of `meshctl service update`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  meshctl service update --replicas 5 web\n  meshctl service update --image mesh/whoami:2 --update-order start-first web\n  meshctl service update --publish-add 8081:80 --label-add tier=front web\n  meshctl service update --publish-rm 80 web"
+    after_help = "Examples:\n  meshctl service update --replicas 5 web\n  meshctl service update --image mesh/whoami:2 --update-order start-first web\n  meshctl service update --publish-add 8081:80 --label-add tier=front web\n  meshctl service update --publish-rm 80 web\n  meshctl service update --allow-from-add app:5432 db"
 )]
 pub struct UpdateArgs {
     /// Service name or ID
@@ -50,6 +51,8 @@ pub struct UpdateArgs {
     wait: WaitFlags,
     #[command(flatten)]
     spec: SpecFlags,
+    #[command(flatten)]
+    policy: PolicyUpdateFlags,
 }
 
 /// Updates or rolls back the service, and waits for it to converge unless `--detach` is set.
@@ -106,7 +109,8 @@ fn apply(args: &UpdateArgs, spec: &mut ServiceSpec, networks: &NetworkIds) -> Re
     args.container_lists_removed.apply(spec);
     args.container_lists_added.apply(spec);
     args.lists_removed.apply(spec, networks);
-    args.lists_added.apply(spec, networks)
+    args.lists_added.apply(spec, networks)?;
+    args.policy.apply(spec)
 }
 
 #[cfg(test)]

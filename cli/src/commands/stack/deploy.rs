@@ -3,6 +3,7 @@
 use clap::{Args, ValueEnum};
 use mesh_api::engine::content::{ConfigReference, ContentSpec, SecretReference};
 use mesh_api::engine::service::{Service, ServiceSpec};
+use mesh_api::policy::unknown_caller_warning;
 use mesh_compose::ResolveImage;
 
 use super::plan::{Deployment, StackFlags, keep_image};
@@ -92,11 +93,18 @@ pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Res
             put_content(kind, content, client, output).await?;
         }
     }
+    // A rule may name a service of this stack that is created a moment later.
+    let expected: Vec<_> = stack.services.iter().map(|spec| unknown_caller_warning(&spec.name)).collect();
     let mut changed = Vec::new();
     for spec in stack.services {
         let name = spec.name.clone();
         let current = existing.get(&name);
-        let id = put_service(spec, current, resolve(&name), args.with_registry_auth, client, output).await?;
+        let (id, warnings) =
+            put_service(spec, current, resolve(&name), args.with_registry_auth, client, output).await?;
+        warnings
+            .iter()
+            .filter(|warning| !expected.contains(warning))
+            .for_each(|warning| output.note(warning));
         changed.push((id, name, current));
     }
     let awaited: Vec<_> = changed
@@ -134,7 +142,7 @@ async fn put_content(
     }
 }
 
-/// Creates a service, or updates the existing service `current`. Returns the service ID.
+/// Creates a service, or updates the existing service `current`. Returns the service ID and the daemon's warnings.
 async fn put_service(
     mut spec: ServiceSpec,
     current: Option<&Service>,
@@ -142,7 +150,7 @@ async fn put_service(
     with_registry_auth: bool,
     client: &Client,
     output: &mut Output,
-) -> Result<String, CliError> {
+) -> Result<(String, Vec<String>), CliError> {
     find_ids::<SecretReference>(&mut spec, client).await?;
     find_ids::<ConfigReference>(&mut spec, client).await?;
     let name = spec.name.clone();
@@ -151,8 +159,7 @@ async fn put_service(
         output.line(&format!("Creating service {name}"))?;
         let created = client.create_service(&spec, &image).await;
         let created = created.map_err(|error| failed("create service", &name, &error))?;
-        created.warnings.iter().flatten().for_each(|warning| output.note(warning));
-        return Ok(created.id);
+        return Ok((created.id, created.warnings.unwrap_or_default()));
     };
     output.line(&format!("Updating service {name} (id: {})", current.id))?;
     warn_about_downgrades::<SecretReference>(&mut spec, current, output);
@@ -160,10 +167,7 @@ async fn put_service(
     keep_image(&mut spec, &current.spec, resolve);
     let updated = client.update_service(&current.id, current.version.index, &spec, &image).await;
     let warnings = updated.map_err(|error| failed("update service", &name, &error))?;
-    for warning in &warnings {
-        output.note(warning);
-    }
-    Ok(current.id.clone())
+    Ok((current.id.clone(), warnings))
 }
 
 /// Warns if the Compose files revert a service to an older version of a rotated secret or config.

@@ -30,6 +30,10 @@ pub struct SettingFlags {
         hide_possible_values = true
     )]
     block_metadata: Option<bool>,
+    /// Treatment of connections from other services to a service without the label mesh.allow [default for a new swarm:
+    /// allow]
+    #[arg(long, value_name = "MODE", value_parser = ["allow", "audit", "deny"])]
+    policy: Option<String>,
     /// Validity period for node certificates (ns|us|ms|s|m|h) [default for a new swarm: 2160h]
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     cert_expiry: Option<i64>,
@@ -119,6 +123,9 @@ impl SettingFlags {
             let value = if block { "on" } else { "off" };
             spec.labels.insert(mesh_api::mesh::BLOCK_METADATA_LABEL.to_owned(), value.to_owned());
         }
+        spec.labels.extend(
+            self.policy.clone().map(|mode| (mesh_api::policy::DEFAULT_POLICY_LABEL.to_owned(), mode)),
+        );
         if let Some(reply) = self.ingress_reply {
             reply.apply(&mut spec.labels);
         }

@@ -9,7 +9,7 @@ use mesh_api::engine::swarm::{
 };
 use mesh_api::engine::{Version, is_empty_value};
 use mesh_api::mesh::{INGRESS_REPLY_LABEL, REPLACE_AFTER_LABEL};
-use mesh_core::label::{BLOCK_METADATA, duration};
+use mesh_core::label::{BLOCK_METADATA, DEFAULT_POLICY, duration};
 use mesh_core::object::Cluster;
 use mesh_core::spec::{ClusterSpec, IngressReply, RaftTicks};
 use serde_json::Value;
@@ -110,7 +110,7 @@ pub fn change(spec: &mut ClusterSpec, wire: &SwarmSpec) -> Result<(), ConvertErr
     let mut plain = wire.labels.clone();
     spec.ingress_reply = ingress_reply(plain.remove(INGRESS_REPLY_LABEL).as_deref())?;
     spec.replace_after = replace_after(plain.remove(REPLACE_AFTER_LABEL).as_deref())?;
-    spec.labels = labels_with("Labels", &plain, &[BLOCK_METADATA])?;
+    spec.labels = labels_with("Labels", &plain, &[BLOCK_METADATA, DEFAULT_POLICY])?;
     if let Some(limit) = wire.orchestration.task_history_retention_limit {
         spec.task_history_limit = u64::try_from(limit).map_err(|_| {
             ConvertError::field("Orchestration.TaskHistoryRetentionLimit", format!("{limit} is negative"))

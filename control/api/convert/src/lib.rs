@@ -105,15 +105,19 @@ pub fn labels_with(
 }
 
 /// The `mesh.*` labels that are allowed on a service.
-const SERVICE_OPTIONS: [&str; 11] = [
+const SERVICE_OPTIONS: [&str; 15] = [
     balancing::METHOD,
     balancing::AFFINITY,
     balancing::PREFER,
+    label::ALLOW,
+    label::CLIENTS,
     label::DEPENDS_ON,
     label::DRAIN,
+    label::EGRESS,
     label::KEEP_ADDRESS,
     label::LOOPBACK_PORTS,
     label::MOVE_WITHOUT_DATA,
+    label::POLICY,
     label::PUBLISH_NOT_READY,
     label::SOCKET_LB,
     label::UPDATE_CANARY,

@@ -19,6 +19,7 @@ pub use mesh_convert::peers::Peers;
 use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::Health;
 use mesh_core::store::Store;
+use mesh_dataplane::Dataplane;
 use mesh_dns::question::{Explanation, Question};
 use mesh_manager::convergence::ConvergenceStatus;
 use mesh_manager::forward::LeaderClient;
@@ -137,6 +138,9 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Returns this node's volume store.
     fn volumes(&self) -> Arc<dyn Volumes>;
+
+    /// Returns the node's dataplane. Fails if the node is not an active cluster member.
+    fn dataplane(&self) -> Result<Arc<Dataplane>, ApiError>;
 
     /// Returns the VIPs and published ports in this node's dataplane, with their backends.
     async fn vips(&self) -> Result<Vec<Vip>, ApiError>;

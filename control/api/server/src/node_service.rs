@@ -16,11 +16,11 @@ use mesh_manager::node_clients::NodeClient;
 use mesh_rpc::envelope::{open, seal};
 use mesh_rpc::proto::node_server::{Node, NodeServer};
 use mesh_rpc::proto::{
-    CaptureRequest, ContainerRequest, CreateExecRequest, DiagnosticsRequest, Document, Done, Envelope,
-    ExecInput, ExecOutput, ExecReference, ExitStatus, Flow, FlowsRequest, ImageDescription, ImageReference,
-    KillRequest, LogRecord, LogsRequest, PathRequest, Piece, ReadArchiveResponse, RemoveRequest,
-    ResizeExecRequest, ResolveRequest, RestoredVolume, SaveImageRequest, TopRequest, UsageSample, VolumeInfo,
-    VolumeList, VolumeMessage, VolumeRequest, WriteArchiveRequest,
+    CaptureRequest, CheckConnectionRequest, ContainerRequest, CreateExecRequest, DiagnosticsRequest,
+    Document, Done, Envelope, ExecInput, ExecOutput, ExecReference, ExitStatus, Flow, FlowsRequest,
+    ImageDescription, ImageReference, KillRequest, LogRecord, LogsRequest, PathRequest, Piece,
+    ReadArchiveResponse, RemoveRequest, ResizeExecRequest, ResolveRequest, RestoredVolume, SaveImageRequest,
+    TopRequest, UsageSample, VolumeInfo, VolumeList, VolumeMessage, VolumeRequest, WriteArchiveRequest,
 };
 use mesh_runtime::copy::CopyTarget;
 use mesh_runtime::task::{RunState, RuntimeEvent};
@@ -36,7 +36,7 @@ use crate::containers::{self, archive, conflict, dns, exec_runner, find, find_ru
 use crate::error::ApiError;
 use crate::observe::capture;
 use crate::transfer::chunks;
-use crate::{Api, diagnostics, flows, images, response, volumes, wire};
+use crate::{Api, diagnostics, flows, images, policy, response, volumes, wire};
 
 /// Time between two samples of a container's resource usage.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -293,6 +293,16 @@ impl Node for Api {
 
     async fn diagnostics(&self, _: Request<DiagnosticsRequest>) -> Reply<Document> {
         document(&diagnostics::local(self).await?)
+    }
+
+    async fn policy_counts(&self, _: Request<Done>) -> Reply<Document> {
+        let counts = self.backend.dataplane()?.policy_counts();
+        document(&counts.map_err(|error| Status::internal(error.to_string()))?)
+    }
+
+    async fn check_connection(&self, request: Request<CheckConnectionRequest>) -> Reply<Document> {
+        let CheckConnectionRequest { container, connection } = request.into_inner();
+        document(&policy::check(self, &container, policy::decode(&connection.unwrap_or_default())?).await?)
     }
 
     async fn list_volumes(&self, _: Request<Done>) -> Reply<VolumeList> {

@@ -22,9 +22,9 @@ use crate::route::ServedBy::{Engine, Leader, TaskNode, ThisNode};
 use crate::route::TaskOperation::{AnyState, Exec, Inspect, Remove, Running, Stop, Wait};
 use crate::standalone::{attach, handlers as standalone};
 use crate::{
-    backup, containers, diagnostics, disk_usage, events, flows, images, mesh, metrics, networks, nodes,
-    prune, registries, secrets_and_configs, services, stack_plan, swarm, system, tasks, unsupported, upgrade,
-    users, volumes, watch,
+    backup, containers, diagnostics, disk_usage, events, explain, flows, images, mesh, metrics, networks,
+    nodes, policy, prune, registries, secrets_and_configs, services, stack_plan, swarm, system, tasks,
+    unsupported, upgrade, users, volumes, watch,
 };
 
 const GET: Method = Method::GET;
@@ -170,6 +170,8 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(GET, "/mesh/v1/dns/questions", mesh::dns_queries, ThisNode).endless(Always),
     Route::new(GET, "/mesh/v1/cluster/flows", flows::of_cluster, Leader).endless(FOLLOW).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/cluster/diagnostics", diagnostics::of_cluster, Leader),
+    Route::new(GET, "/mesh/v1/policy", policy::list, Leader).open_to(Viewer).verbatim(),
+    Route::new(GET, "/mesh/v1/explain", explain::explain, Leader),
     Route::new(GET, "/mesh/v1/digest", mesh::digest, Leader),
     Route::new(GET, "/mesh/v1/convergence", mesh::convergence, Leader),
     Route::new(GET, "/mesh/v1/upgrade", upgrade::status, Leader).open_to(Viewer).verbatim(),

@@ -7,12 +7,15 @@ use axum::response::Response;
 use mesh_api::engine::CreateResponse;
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::service::{Obstacle, Service as WireService, ServiceSpec};
+use mesh_api::policy::unknown_caller_warning;
 use mesh_convert::{mode, service};
 use mesh_core::command::{
     Refusal, create_service, rebalance_service, remove_service, rollback_service, update_service,
 };
 use mesh_core::id::Entropy;
+use mesh_core::label::{ALLOW, CLIENTS, EGRESS};
 use mesh_core::object::Service;
+use mesh_core::policy;
 use mesh_core::secret::SecretString;
 use mesh_core::spec::ServiceSpec as Spec;
 use mesh_core::store::Store;
@@ -41,19 +44,34 @@ pub async fn create(
     let login = login_of(&headers, &wanted)?;
     let registry_login = login.as_ref().map_or_else(SecretString::default, stored_login);
     let image_warning = image_pin::pin(&api, &params, &mut wanted, None, login).await;
-    let warnings = all_warnings(image_warning, &wanted);
     let id = commit(replicated.as_ref(), |store, entropy| {
         let wanted = with_name(&wanted, store, entropy);
         let spec = Spec { registry_login: registry_login.clone(), ..service::spec(&wanted, store)? };
         Ok(create_service(store, spec, now(), entropy)?)
     })
     .await?;
+    let warnings = all_warnings(image_warning, &wanted, &replicated.store());
     Ok((StatusCode::CREATED, JsonResponse(CreateResponse { id: id.to_string(), warnings })))
 }
 
 /// Returns the warnings about a service's image and spec, or `None` if there are none.
-fn all_warnings(image_warning: Option<String>, wanted: &ServiceSpec) -> Option<Vec<String>> {
-    let all: Vec<_> = image_warning.into_iter().chain(service::warnings(wanted)).collect();
+fn all_warnings(image_warning: Option<String>, wanted: &ServiceSpec, store: &Store) -> Option<Vec<String>> {
+    let mut all: Vec<_> = image_warning.into_iter().chain(service::warnings(wanted)).collect();
+    all.extend(
+        policy::unknown_callers(store, &wanted.labels).iter().map(|name| unknown_caller_warning(name)),
+    );
+    for name in policy::services_in_egress(store, &wanted.labels) {
+        all.push(format!(
+            "label {EGRESS}: {name} is a service, so the rule has no effect; use {ALLOW} on {name}"
+        ));
+    }
+    if wanted.labels.contains_key(CLIENTS)
+        && wanted.endpoint_spec.as_ref().is_none_or(|spec| spec.ports.is_empty())
+    {
+        all.push(format!(
+            "label {CLIENTS}: the service publishes no ports; to restrict other services, use {ALLOW}"
+        ));
+    }
     (!all.is_empty()).then_some(all)
 }
 
@@ -151,15 +169,17 @@ pub async fn update(
         Some(login) => stored_login(login),
         None => spec_with_login(found, &params).registry_login.clone(),
     };
-    let mut warnings = None;
-    if !is_rollback {
-        let store = replicated.store();
-        let found = store.find_service(&id).ok();
+    let warnings;
+    let store = replicated.store();
+    let found = store.find_service(&id).ok();
+    if is_rollback {
+        warnings = found.map(|found| policy::rollback_warnings(found)).filter(|all| !all.is_empty());
+    } else {
         let present = found.map(|found| found.spec.task.container.image.clone());
         let login = found.map(|found| registry_login(found));
         let login = login.and_then(|login| Login::from_json(login.expose()).ok()).flatten();
         let warning = image_pin::pin(&api, &params, &mut wanted, present.as_deref(), login).await;
-        warnings = all_warnings(warning, &wanted);
+        warnings = all_warnings(warning, &wanted, &store);
     }
     commit(replicated.as_ref(), |store, _| {
         let found = store.find_service(&id).map_err(Refusal::from)?;

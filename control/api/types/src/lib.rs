@@ -27,6 +27,7 @@ pub mod decode;
 pub mod engine;
 pub mod human;
 pub mod mesh;
+pub mod policy;
 pub mod user;
 
 /// The newest supported Engine API version.

@@ -100,7 +100,8 @@ pub struct Backend {
 pub struct Flow {
     /// Time of the event, or creation time of the flow, in RFC 3339 format.
     pub time: String,
-    /// `new`, `closed` or `dropped`. Set for events only.
+    /// `new`, `closed`, `dropped`, or `audited` for a violation of network policy that was let through. Set for events
+    /// only.
     #[serde(skip_serializing_if = "blank")]
     pub event: String,
     /// `opening`, `replied`, `established` or `closing`. Set for conntrack entries only.
@@ -109,9 +110,15 @@ pub struct Flow {
     /// Nanoseconds since the client's last packet. Set for conntrack entries only.
     #[serde(skip_serializing_if = "blank")]
     pub idle: u64,
-    /// The drop reason. Set for `dropped` events only.
+    /// The drop reason. Set for `dropped` and `audited` events only.
     #[serde(skip_serializing_if = "blank")]
     pub reason: String,
+    /// The label that does not allow the flow, such as `mesh.allow`. Set for violations of network policy only.
+    #[serde(skip_serializing_if = "blank")]
+    pub label: String,
+    /// Name of the client's service. Set for violations of network policy only.
+    #[serde(skip_serializing_if = "blank")]
+    pub caller: String,
     /// Payload bytes sent by the client, if they were counted.
     #[serde(skip_serializing_if = "blank")]
     pub sent: Option<u64>,
@@ -353,7 +360,7 @@ pub struct DnsLookup {
     /// The answer records in zone file format.
     pub records: Vec<String>,
     /// Source of the answer: `table` for cluster names, otherwise `cache` or `upstream`. The value is `nobody` if no
-    /// upstream resolver is configured or all of them failed.
+    /// upstream resolver is configured or all of them failed, and `policy` if `mesh.egress` does not allow the name.
     pub source: String,
     /// The `address:port` of the upstream resolver, if `source` is `upstream`.
     #[serde(skip_serializing_if = "blank")]

@@ -98,12 +98,16 @@ impl AssignmentSet {
     /// computed. `common` must be the result of `common_digest`, and `directory` must be the result of
     /// `directory_digest`.
     pub(crate) fn digest_over(&self, common: [u8; 32], directory: [u8; 32]) -> [u8; 32] {
-        let Self { tasks, settings, role_spec, secrets, configs, .. } = self;
+        let Self { tasks, settings, role_spec, secrets, configs, policies, .. } = self;
         let mut all = TableHasher(Sha256::new());
         all.add([(settings, role_spec, ByteArray::from(common), ByteArray::from(directory))]);
         all.add(tasks.iter().map(|(id, task)| (id, AgentWork::of(task))));
         all.add(secrets.keys());
         all.add(configs.keys());
+        // Nodes of cluster version 1 do not have this table, and must compute the same digest.
+        if !policies.is_empty() {
+            all.add(policies);
+        }
         all.0.finalize().into()
     }
 
@@ -123,6 +127,7 @@ impl AssignmentSet {
             kept_addresses: shared_table(&self.kept_addresses, &new.kept_addresses),
             secrets: table(&self.secrets, &new.secrets, |_, _| true),
             configs: table(&self.configs, &new.configs, |_, _| true),
+            policies: table(&self.policies, &new.policies, PartialEq::eq),
         }
     }
 }

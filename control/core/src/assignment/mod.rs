@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use ipnet::IpNet;
+use mesh_policy::Policy;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
@@ -93,6 +94,9 @@ pub struct AssignmentSet {
     /// Configs used by this node's tasks. Config data is immutable, so comparisons only use the ID.
     #[n(11)]
     pub configs: BTreeMap<ConfigId, ContentView>,
+    /// The network policy of each service that has one and has a task in `tasks`.
+    #[cbor(n(12), tag(60002), skip_if = "mesh_encoding::is_default")]
+    pub policies: BTreeMap<ServiceId, Policy>,
 }
 
 /// The names of all services and networks in the cluster.
@@ -239,6 +243,13 @@ pub struct EndpointView {
     pub spec_version: u64,
 }
 
+impl EndpointView {
+    /// Returns the name of the task's service, or `None` for the sandbox of a standalone container.
+    pub fn service_name(&self) -> Option<&str> {
+        self.task_name.split('.').next().filter(|name| !crate::name::is_sandbox(name))
+    }
+}
+
 /// The information about a service that a node needs for load balancing and DNS.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct ServiceView {
@@ -273,6 +284,9 @@ pub struct ServiceView {
     /// The share of traffic that goes to the new version of the service while a canary update is in progress.
     #[n(9)]
     pub canary: Option<Canary>,
+    /// The part of the service's network policy that restricts the clients of its published ports.
+    #[cbor(n(10), tag(60002), skip_if = "mesh_encoding::is_default")]
+    pub clients: Option<Policy>,
 }
 
 /// A published port of a service, as sent to nodes.
@@ -357,6 +371,8 @@ pub struct AssignmentChanges {
     pub secrets: BTreeMap<SecretId, Option<ContentView>>,
     #[n(12)]
     pub configs: BTreeMap<ConfigId, Option<ContentView>>,
+    #[cbor(n(13), tag(60002), skip_if = "mesh_encoding::is_default")]
+    pub policies: BTreeMap<ServiceId, Option<Policy>>,
 }
 
 /// The error returned when an incremental update does not start at the agent's current version.
@@ -451,6 +467,7 @@ impl AssignmentSet {
         merge(&mut self.networks, changes.networks);
         merge(&mut self.secrets, changes.secrets);
         merge(&mut self.configs, changes.configs);
+        merge(&mut self.policies, changes.policies);
         merge_shared(&mut self.endpoints, changes.endpoints);
         merge_shared(&mut self.services, changes.services);
         merge_shared(&mut self.kept_addresses, changes.kept_addresses);

@@ -98,6 +98,7 @@ fn sample(bits: u8) -> AssignmentSet {
         vips: [(NetworkId::from_bits(1), address)].into(),
         aliases: BTreeMap::new(),
         published: Vec::new(),
+        clients: None,
     };
     AssignmentSet {
         tasks: BTreeMap::new(),
@@ -119,6 +120,7 @@ fn sample(bits: u8) -> AssignmentSet {
         kept_addresses: vec![((NetworkId::from_bits(1), address), ServiceId::from_bits(1))].into(),
         secrets: [(SecretId::from_bits(number), content(b"key"))].into(),
         configs: [(ConfigId::from_bits(number), content(b"app"))].into(),
+        policies: BTreeMap::new(),
     }
 }
 

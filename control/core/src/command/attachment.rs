@@ -11,7 +11,7 @@ use super::create_service;
 use crate::allocate;
 use crate::id::{Entropy, NodeId, ServiceId};
 use crate::label::ATTACHMENT;
-use crate::name::{is_alias, is_reserved};
+use crate::name::{SANDBOX_PREFIX, is_alias, is_reserved};
 use crate::object::{Network, Service};
 use crate::port::{PublishMode, PublishedPort};
 use crate::refusal::Refusal;
@@ -124,7 +124,7 @@ pub fn attach_container(
     let placement = Placement { constraints: vec![here], ..Placement::default() };
     let task = TaskSpec { placement, networks, ..sandbox_spec(wanted.name, wanted.hostname) };
     let ports = wanted.ports.iter().map(|port| PublishedPort { mode: PublishMode::Host, ..*port }).collect();
-    let name = format!("run-{}", ServiceId::new(entropy));
+    let name = format!("{SANDBOX_PREFIX}{}", ServiceId::new(entropy));
     let spec = ServiceSpec {
         name: name.parse().map_err(|_| Refusal::invalid("name", name))?,
         labels: task.container.labels.clone(),

@@ -3,12 +3,14 @@
 use super::node::{JoinNode, new_node};
 use super::{find, network, validate};
 use crate::id::{ClusterId, Entropy};
+use crate::label::DEFAULT_POLICY;
 use crate::object::{Cluster, Meta, NodeState, VNI_MIN};
 use crate::refusal::Refusal;
 use crate::secret::SecretString;
 use crate::spec::ClusterSpec;
 use crate::store::{Store, Transaction, Write};
 use crate::time::Timestamp;
+use crate::version::NeedsUpgrade;
 
 /// The parameters of a new cluster.
 #[derive(Debug, Clone, PartialEq)]
@@ -92,6 +94,10 @@ pub fn update_cluster(store: &Store, request: UpdateCluster, now: Timestamp) -> 
     }
     if let Some(spec) = request.spec {
         validate::cluster(&spec)?;
+        if cluster.version < 2 && spec.labels.contains_key(DEFAULT_POLICY) {
+            let reason = NeedsUpgrade { required: 2, cluster: cluster.version }.to_string();
+            return Err(Refusal::invalid(format!("label {DEFAULT_POLICY}"), reason));
+        }
         check_immutable_settings(&cluster.spec, &spec)?;
         cluster.spec = spec;
     }

@@ -15,7 +15,7 @@ use crate::spec::ServiceSpec;
 use crate::store::{Expect, Key, ObjectKind, Store, Transaction, Write};
 use crate::time::Timestamp;
 use crate::version::NeedsUpgrade;
-use crate::{allocate, dependency, label};
+use crate::{allocate, dependency, label, policy};
 
 /// Builds the transaction that creates a service and allocates its VIPs and published ports. An image without a tag
 /// gets `:latest`.
@@ -119,11 +119,12 @@ pub fn remove_service(store: &Store, id: ServiceId, now: Timestamp) -> Result<Tr
 fn check_labels(store: &Store, spec: &ServiceSpec) -> Result<(), Refusal> {
     let invalid = |name: &str, reason: String| Refusal::invalid(format!("label {name}"), reason);
     let cluster = store.cluster_version();
-    for name in [label::DEPENDS_ON, label::LOOPBACK_PORTS] {
+    for name in [label::DEPENDS_ON, label::LOOPBACK_PORTS].into_iter().chain(label::POLICY_LABELS) {
         if cluster < 2 && spec.labels.contains_key(name) {
             return Err(invalid(name, NeedsUpgrade { required: 2, cluster }.to_string()));
         }
     }
+    policy::validate(spec)?;
     let ports = label::loopback_ports(&spec.labels);
     for (number, protocol) in ports.map_err(|error| invalid(label::LOOPBACK_PORTS, error.to_string()))? {
         if !spec.endpoint.ports.iter().any(|port| (port.published, port.protocol) == (Some(number), protocol))

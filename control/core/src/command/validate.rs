@@ -309,6 +309,8 @@ pub(super) fn cluster(spec: &ClusterSpec) -> Checked {
     labels(&spec.labels, "labels")?;
     label::switch(&spec.labels, label::BLOCK_METADATA)
         .map_err(|error| Refusal::invalid(format!("label {}", label::BLOCK_METADATA), error.to_string()))?;
+    crate::policy::parse_default(&spec.labels)
+        .map_err(|error| Refusal::invalid(format!("label {}", label::DEFAULT_POLICY), error.to_string()))?;
     let heartbeats = Duration::from_millis(100)..=Duration::from_hours(1);
     require(heartbeats.contains(&spec.heartbeat), "dispatcher heartbeat", "must be between 100ms and 1h")?;
     let least = spec.heartbeat * HEARTBEATS_MISSED;

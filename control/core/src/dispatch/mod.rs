@@ -18,6 +18,7 @@ mod digests;
 mod names;
 mod network_members;
 mod node_view;
+mod policies;
 #[cfg(test)]
 mod tests;
 
@@ -189,6 +190,9 @@ impl Dispatcher {
         }
         self.queue_names(&mut updates, changes);
         self.queue_secrets_and_configs(entry, &mut updates, changes);
+        for (node, service, policy) in policies::changes(before, after, changes) {
+            updates.entry(node).or_default().policies.insert(service, policy);
+        }
         self.queue_kept_addresses(entry, &mut updates);
         self.queue_membership_changes(entry, &mut updates);
         updates.into_iter().filter_map(|(node, changes)| self.increment(after, node, changes)).collect()
@@ -291,16 +295,15 @@ impl Dispatcher {
         let Some(id) = delta.new.as_ref().or(delta.old.as_ref()).map(|service| service.id) else { return };
         let sides = [&delta.old, &delta.new].into_iter().flatten();
         if sides.clone().any(|service| service.joins_ingress()) {
-            self.convergence.sessions().for_each(|(node, _)| self.queue_service(entry, updates, node, id));
+            self.queue_service(entry, updates, self.convergence.sessions().map(|(node, _)| node), id);
             return;
         }
         // Send the service change only to nodes that are currently in one of the service's networks.
         // `queue_membership_changes` handles the nodes that have just joined or left one of these networks.
         let networks = sides.flat_map(|service| &service.spec.task.networks);
         let nodes: BTreeSet<_> = networks.flat_map(|joined| self.members.nodes(joined.network)).collect();
-        for node in nodes.into_iter().filter(|node| self.convergence.session(*node).is_some()) {
-            self.queue_service(entry, updates, node, id);
-        }
+        let connected = nodes.into_iter().filter(|node| self.convergence.session(*node).is_some());
+        self.queue_service(entry, updates, connected, id);
     }
 
     fn task(&self, entry: Entry<'_>, updates: &mut ChangesByNode, delta: &Delta<Task>) {
@@ -414,22 +417,37 @@ impl Dispatcher {
                 changes.kept_addresses.extend(kept.map(|(key, service)| (key, Some(service))));
             }
             for service in services {
-                self.queue_service(entry, updates, *node, service);
+                self.queue_service(entry, updates, [*node], service);
             }
         }
     }
 
-    /// Adds service `id` to the pending update for `node`, if the Raft log entry `entry` changed that node's view of
-    /// the service.
-    fn queue_service(&self, entry: Entry<'_>, updates: &mut ChangesByNode, node: NodeId, id: ServiceId) {
-        let old = entry.before.service(id).and_then(|service| {
-            node_view::service(entry.before, service, |network| self.forwarded_for(entry, node, network))
-        });
-        let new = entry.after.service(id).and_then(|service| {
-            node_view::service(entry.after, service, |network| self.forwards_for(entry.after, node, network))
-        });
-        if old != new {
-            updates.entry(node).or_default().services.insert(id, new);
+    /// Adds service `id` to the pending update of each of `nodes` whose view of the service the Raft log entry `entry`
+    /// has changed.
+    fn queue_service(
+        &self,
+        entry: Entry<'_>,
+        updates: &mut ChangesByNode,
+        nodes: impl IntoIterator<Item = NodeId>,
+        id: ServiceId,
+    ) {
+        let [before, after] =
+            [entry.before, entry.after].map(|store| store.service(id).map(|it| (it, node_view::clients(it))));
+        // Equal rules that share their allocation are compared in constant time.
+        let is_same = before.as_ref().zip(after.as_ref()).is_some_and(|(old, new)| old.1 == new.1);
+        for node in nodes {
+            let new = after.as_ref().and_then(|(service, clients)| {
+                let is_visible = |network| self.forwards_for(entry.after, node, network);
+                node_view::service(entry.after, service, clients.as_ref(), is_visible)
+            });
+            let old = before.as_ref().and_then(|(service, clients)| {
+                let clients = after.as_ref().filter(|_| is_same).map_or(clients, |(_, same)| same);
+                let is_visible = |network| self.forwarded_for(entry, node, network);
+                node_view::service(entry.before, service, clients.as_ref(), is_visible)
+            });
+            if old != new {
+                updates.entry(node).or_default().services.insert(id, new);
+            }
         }
     }
 

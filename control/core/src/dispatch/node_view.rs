@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use mesh_policy::{Label, Policy};
+
 use crate::assignment::{
     AssignmentSet, ClusterNames, ClusterSettings, EndpointView, NetworkName, NetworkView, NodeRoleSpec,
     PeerView, PublishedView, ServiceView, directory_digest,
@@ -13,6 +15,7 @@ use crate::content::Data;
 use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::label;
 use crate::object::{Cluster, EndpointId, Network, Node, NodeState, Service, Task, TaskState};
+use crate::policy::{self, Mode};
 use crate::store::Store;
 use crate::template::{Context, TaskValues};
 
@@ -70,6 +73,7 @@ pub(super) fn node_assignments(store: &Store, node: NodeId, directory: &NodeDire
         managers: directory.managers.clone(),
         peers: directory.peers.clone(),
         names: directory.names.clone(),
+        policies: super::policies::of_node(store, node),
         ..secrets_and_configs(store, node)
     }
 }
@@ -118,7 +122,8 @@ pub(super) fn network_assignments(store: &Store, networks: &BTreeSet<NetworkId>)
         kept_addresses: networks.iter().flat_map(|id| kept_addresses(store, *id)).collect(),
         services: services
             .filter_map(|it| {
-                service(store, it, |network| networks.contains(&network)).map(|view| (it.id, view))
+                service(store, it, clients(it).as_ref(), |network| networks.contains(&network))
+                    .map(|view| (it.id, view))
             })
             .collect(),
         ..AssignmentSet::default()
@@ -233,9 +238,7 @@ pub(super) fn task_endpoints(store: &Store, task: Option<&Arc<Task>>) -> BTreeMa
     else {
         return BTreeMap::new();
     };
-    let healthy = task.status.container.as_ref().is_none_or(|container| container.health.serves());
-    let active =
-        task.status.state == TaskState::Running && task.desired_state == TaskState::Running && healthy;
+    let active = task.accepts_connections();
     let node_is_away = store.node(node).is_none_or(|node| is_down_or_left(node));
     let (hostname, arch) =
         store.node(node).map_or(("", ""), |it| (&it.description.hostname, &it.description.arch));
@@ -257,11 +260,18 @@ pub(super) fn task_endpoints(store: &Store, task: Option<&Arc<Task>>) -> BTreeMa
     task.endpoints.iter().map(|endpoint| (endpoint.id, view(endpoint))).collect()
 }
 
+/// Returns the part of the network policy of `service` that every node applies to the service's published ports.
+pub(super) fn clients(service: &Service) -> Option<Policy> {
+    policy::of_service(service, Mode::Allow, &[Label::Clients])
+}
+
 /// Returns the description of a service that is sent to nodes. The description covers only the networks for which
-/// `is_visible` returns `true`. Returns `None` if none of the service's networks is visible.
+/// `is_visible` returns `true`. Returns `None` if none of the service's networks is visible. `clients` must be the
+/// result of [`clients`].
 pub(super) fn service(
     store: &Store,
     service: &Service,
+    clients: Option<&Policy>,
     is_visible: impl Fn(NetworkId) -> bool,
 ) -> Option<ServiceView> {
     let vips = service.endpoint.vips.iter().filter(|(network, _)| is_visible(**network));
@@ -278,6 +288,7 @@ pub(super) fn service(
         publish_not_ready: service.spec.publishes_not_ready(),
         joins_sockets: label::switch(&service.spec.labels, label::SOCKET_LB).unwrap_or_default(),
         canary: service.canary(),
+        clients: clients.filter(|_| ingress).cloned(),
         vips: vips.map(|(network, address)| (*network, *address)).collect(),
         aliases: joined.map(|attachment| (attachment.network, attachment.aliases.clone())).collect(),
         published: published

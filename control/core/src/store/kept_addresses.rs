@@ -132,6 +132,11 @@ impl KeptAddresses {
 }
 
 impl Store {
+    /// Returns the service that keeps the address of one of its former tasks.
+    pub fn address_keeper(&self, network: NetworkId, address: IpAddr) -> Option<ServiceId> {
+        self.kept.in_network(network).find(|kept| kept.address == address).map(|kept| kept.service)
+    }
+
     pub(crate) fn kept_addresses(&self) -> &KeptAddresses {
         &self.kept
     }

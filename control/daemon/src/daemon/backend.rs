@@ -170,6 +170,10 @@ impl Backend for Daemon {
         self.node_runtime().config(&self.inner.config).volumes()
     }
 
+    fn dataplane(&self) -> Result<Arc<mesh_dataplane::Dataplane>, ApiError> {
+        Ok(Daemon::dataplane(self)?)
+    }
+
     async fn vips(&self) -> Result<Vec<Vip>, ApiError> {
         let seen = self.dataplane()?.vips();
         let names = Names::read(store(self).as_ref());

@@ -23,7 +23,9 @@ impl Daemon {
             status: raft.status().borrow().clone(),
             commit_latency: raft.commit_latency(),
         });
-        Metrics { node: self.node_metrics(), dataplane, dns: dns.ok().flatten(), raft, cluster: None }
+        let policy =
+            self.dataplane().ok().and_then(|dataplane| dataplane.policy_counts().ok()).unwrap_or_default();
+        Metrics { node: self.node_metrics(), dataplane, policy, dns: dns.ok().flatten(), raft, cluster: None }
     }
 
     async fn dataplane_metrics(&self) -> Option<(Counters, MapUsage)> {

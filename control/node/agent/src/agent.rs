@@ -229,6 +229,7 @@ impl Agent {
     }
 
     fn update(&mut self, update: AssignmentUpdate) {
+        let policies = self.set.policies.clone();
         if let Err(error) = self.set.apply_update(&mut self.version, update) {
             // The update is not based on the agent's current assignment version, so log and discard it. This should not
             // happen, because the version was already checked when the update arrived from the manager.
@@ -246,6 +247,13 @@ impl Agent {
             changed
         });
         let set = &self.set;
+        for ManagedTask { task, last_policy, .. } in self.tasks.values_mut() {
+            if set.tasks.contains_key(&task.id) && set.names.services.contains_key(&task.service) {
+                *last_policy = None;
+            } else if let Some(policy) = policies.get(&task.service) {
+                *last_policy = Some(policy.clone());
+            }
+        }
         let assigned = self.tasks.values_mut().filter(|entry| !entry.is_local());
         for entry in assigned.filter(|entry| !set.tasks.contains_key(&entry.task.id)) {
             entry.run.wanted = Wanted::Gone;

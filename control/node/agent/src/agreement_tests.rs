@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use mesh_core::id::{NetworkId, NodeId, ServiceId};
 use mesh_core::object::{Task, TaskState};
+use mesh_core::policy::{Mode, of_service};
 use mesh_core::spec::{EndpointMode, NetworkAttachment, ServiceMode, ServiceSpec};
 use mesh_core::testing::{VirtualCluster, network_spec, service_spec};
+use mesh_policy::Label;
 
 use crate::desired_network::desired_state;
 use crate::dns_table::dns_table;
@@ -38,6 +40,8 @@ fn facts(cluster: &VirtualCluster, id: NodeId) -> LocalFacts {
         endpoints: task.endpoints.clone(),
         serving: serves(task),
         has_ended: false,
+        policy: cluster.store.service(task.service).and_then(|it| of_service(it, Mode::Deny, &Label::ALL)),
+        service: Some(task.service_name.to_string()),
     };
     let here = cluster.store.node_tasks(id).filter(|task| task.status.state == TaskState::Running);
     let tasks = here.zip(0..).map(|(task, last)| (task.id, local((task, last)))).collect();

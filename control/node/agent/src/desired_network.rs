@@ -85,7 +85,8 @@ fn endpoints(set: &AssignmentSet, facts: &LocalFacts) -> BTreeMap<u32, Endpoint>
     let remote = living.filter_map(|(id, view)| {
         let location = Location::Remote(*others.get(&view.node)?);
         let vni = set.networks.get(&view.network)?.vni.0;
-        Some((id.0, Endpoint { vni, address: view.address, location, weight: 1 }))
+        let service = view.service_name().map(str::to_owned);
+        Some((id.0, Endpoint { vni, address: view.address, location, weight: 1, service }))
     });
     let here = facts.tasks.values().flat_map(|local| local_endpoints(set, local));
     remote.chain(here).chain(facts.tasks.values().filter_map(egress::endpoint)).collect()
@@ -105,8 +106,12 @@ fn local_endpoints(set: &AssignmentSet, local: &LocalTask) -> Vec<(u32, Endpoint
             default_route: gateway == Some(index),
             dns_client: (index == 0).then_some(local.dns_client),
             joins_sockets: service.is_some_and(|service| service.joins_sockets),
+            policy: local.policy.clone(),
         });
-        Some((endpoint.id.0, Endpoint { vni, address: endpoint.address, location, weight: 1 }))
+        Some((
+            endpoint.id.0,
+            Endpoint { vni, address: endpoint.address, location, weight: 1, service: local.service.clone() },
+        ))
     });
     made.collect()
 }
@@ -216,14 +221,14 @@ fn published_port(
         port::Protocol::Tcp => Protocol::Tcp,
         port::Protocol::Udp => Protocol::Udp,
     };
-    let (balancing, service) = (balancing_of(service), service.name.clone());
     PublishedPort {
         published: port.published,
         target: port.target,
         protocol,
-        service,
+        service: service.name.clone(),
         backends,
-        balancing,
+        balancing: balancing_of(service),
+        policy: service.clients.clone(),
         inactive,
         loopback_only: port.loopback_only,
     }

@@ -73,6 +73,11 @@ fn client(set: &AssignmentSet, task: TaskId, local: &LocalTask) -> (Ipv4Addr, Cl
         searches_first: local.dns.ndots() > 0,
         search: local.dns.search.clone(),
         upstreams: servers.collect(),
+        egress_policy: local
+            .policy
+            .iter()
+            .find(|policy| policy.list(mesh_policy::Label::Egress).is_some())
+            .map_or(0, |policy| policy.id),
     };
     (local.dns_client, client)
 }

@@ -34,8 +34,15 @@ pub fn endpoint(task: &LocalTask) -> Option<(u32, Endpoint)> {
         default_route: true,
         dns_client: Some(task.dns_client),
         joins_sockets: false,
+        policy: task.policy.clone(),
     });
-    let endpoint = Endpoint { vni: vni(task.dns_client), address: ADDRESS, location, weight: 1 };
+    let endpoint = Endpoint {
+        vni: vni(task.dns_client),
+        address: ADDRESS,
+        location,
+        weight: 1,
+        service: task.service.clone(),
+    };
     task.endpoints.is_empty().then_some((endpoint_id(task.dns_client), endpoint))
 }
 

@@ -8,6 +8,7 @@ use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::TaskEndpoint;
 use mesh_core::spec::DnsConfig;
 use mesh_dataplane::Reachability;
+use mesh_policy::Policy;
 
 use super::resolver_config::ResolverConfig;
 
@@ -43,6 +44,10 @@ pub struct LocalTask {
     pub serving: bool,
     /// Whether the task's process has ended.
     pub has_ended: bool,
+    /// Name of the task's service, or `None` for a standalone container.
+    pub service: Option<String>,
+    /// Network policy of the task's service, if it has one.
+    pub policy: Option<Policy>,
 }
 
 /// The state that the agent observes on this node. The agent combines it with the managers' assignments to compute the

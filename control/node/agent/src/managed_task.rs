@@ -4,8 +4,11 @@ use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use mesh_core::assignment::AssignmentSet;
+use mesh_core::name::is_sandbox;
 use mesh_core::object::{Health, Task, TaskDeparture, TaskState, TaskStatus};
 use mesh_core::time::Timestamp;
+use mesh_policy::Policy;
 use mesh_rpc::backoff::Backoff;
 use mesh_rpc::clock::now;
 use mesh_runtime::error::Origin;
@@ -53,6 +56,9 @@ pub(super) struct ManagedTask {
     pub run: TaskRun,
     pub status: TaskStatus,
     pub dns_client: Option<Ipv4Addr>,
+    /// The network policy that was in effect when the task lost its assignment or its service was removed. It protects
+    /// the task until the task has stopped.
+    pub last_policy: Option<Policy>,
     /// The first generation (version number) of the node's network configuration that includes the latest change to
     /// this task's endpoints. The value is `u64::MAX` until the agent has computed that generation.
     pub required_generation: u64,
@@ -87,7 +93,7 @@ impl ManagedTask {
     /// Creates a `ManagedTask`. `saved` describes a task that was either restored from disk or newly assigned. `run` is
     /// the observed state of that task.
     pub fn new(saved: SavedTask, mut run: TaskRun) -> Self {
-        let SavedTask { task, status, dns_client, drains_until } = saved;
+        let SavedTask { task, status, dns_client, drains_until, last_policy } = saved;
         if let Some(container) = status.container.as_ref().filter(|_| run.prepared.is_some()) {
             run.health = container.health;
             run.health_error.clone_from(&status.err);
@@ -99,6 +105,7 @@ impl ManagedTask {
             adopted: runs.then_some(status.timestamp),
             status,
             dns_client,
+            last_policy,
             required_generation: u64::MAX,
             prober: None,
             health_unreported: false,
@@ -220,6 +227,7 @@ impl ManagedTask {
             status: self.status.clone(),
             dns_client: self.dns_client,
             drains_until: self.drains_until,
+            last_policy: self.last_policy.clone(),
         }
     }
 
@@ -239,7 +247,7 @@ impl ManagedTask {
     ///
     /// Returns `None` if the task is detached from its networks or uses host networking. A task with host networking
     /// shares the node's network namespace, which the dataplane must not treat as a task's own namespace.
-    pub fn local(&self) -> Option<LocalTask> {
+    pub fn local(&self, set: &AssignmentSet) -> Option<LocalTask> {
         if self.run.endpoint_phase == EndpointPhase::Detached || self.uses_host_network() {
             return None;
         }
@@ -250,6 +258,8 @@ impl ManagedTask {
             endpoints: self.task.endpoints.clone(),
             serving: self.run.serves(),
             has_ended: self.run.process.has_ended(),
+            service: Some(self.task.service_name.to_string()).filter(|name| !is_sandbox(name)),
+            policy: set.policies.get(&self.task.service).or(self.last_policy.as_ref()).cloned(),
         })
     }
 }

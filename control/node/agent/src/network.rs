@@ -42,7 +42,7 @@ impl Network {
     /// Creates a handle to this node's dataplane, DNS server and overlay encryption. `run_dir` holds the DNS server's
     /// socket and files. `own` is the address at which this node listens for other nodes.
     pub fn new(dataplane: Arc<Dataplane>, encryption: Encryption, run_dir: &Path, own: SocketAddr) -> Self {
-        let launch = dns_launch(run_dir, dataplane.dns_netns(), own);
+        let launch = dns_launch(run_dir, &dataplane, own);
         let dns = Arc::new(Dns { launch, state: Mutex::default() });
         Self { dataplane, names_in_kernel: Arc::default(), dns, encryption }
     }
@@ -85,11 +85,12 @@ pub fn remove_dns_files(run_dir: &Path) {
     }
 }
 
-fn dns_launch(run_dir: &Path, netns: PathBuf, own: SocketAddr) -> Launch {
+fn dns_launch(run_dir: &Path, dataplane: &Dataplane, own: SocketAddr) -> Launch {
     Launch {
         exe: PathBuf::from("/proc/self/exe"),
         subcommand: vec![OsString::from(DNS_SUBCOMMAND)],
-        netns: Some(netns),
+        netns: Some(dataplane.dns_netns()),
+        maps: dataplane.map_directory(),
         listen: SocketAddr::new(DNS_SERVER.into(), DNS_PORT),
         node: Some(SocketAddr::new(NODE.into(), DNS_PORT)),
         control: dns_socket(run_dir),

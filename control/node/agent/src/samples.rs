@@ -148,6 +148,7 @@ pub fn set() -> AssignmentSet {
             mode: PublishMode::Ingress,
             loopback_only: false,
         }],
+        clients: None,
     };
     let db = ServiceView {
         name: "db".into(),
@@ -160,6 +161,7 @@ pub fn set() -> AssignmentSet {
         vips: [(net(BACK), address(2, 250))].into(),
         aliases: [(net(BACK), vec![])].into(),
         published: vec![],
+        clients: None,
     };
     AssignmentSet {
         tasks: [(TaskId::from_bits(2), task(2, 1))].into(),
@@ -194,6 +196,8 @@ pub fn local() -> LocalTask {
         endpoints: task(2, 1).endpoints,
         serving: true,
         has_ended: false,
+        policy: None,
+        service: None,
     }
 }
 

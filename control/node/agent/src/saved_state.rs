@@ -86,12 +86,15 @@ pub struct SavedTask {
     /// Deadline for draining the task's connections, once draining has started.
     #[n(3)]
     pub drains_until: Option<Timestamp>,
+    /// The network policy that protects the task after its service has been removed.
+    #[cbor(n(4), tag(60002), skip_if = "mesh_encoding::is_default")]
+    pub last_policy: Option<mesh_policy::Policy>,
 }
 
 impl SavedTask {
     /// Creates the initial state of a task for which nothing has been saved yet.
     pub fn from_task(task: Task) -> Self {
-        Self { status: task.status.clone(), task, dns_client: None, drains_until: None }
+        Self { status: task.status.clone(), task, dns_client: None, drains_until: None, last_policy: None }
     }
 }
 
@@ -247,6 +250,7 @@ mod tests {
             task,
             dns_client: Some(Ipv4Addr::new(198, 18, 1, 1)),
             drains_until: Some(Timestamp(9)),
+            last_policy: None,
         };
         SavedState {
             set: samples::set(),

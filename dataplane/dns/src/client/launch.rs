@@ -38,6 +38,8 @@ pub struct Launch {
     /// The TCP address on which the daemon listens for other nodes. The DNS server keeps this address bound, so that
     /// another user's process cannot bind it while the daemon restarts.
     pub hold: Option<SocketAddr>,
+    /// Directory of the pinned BPF maps.
+    pub maps: PathBuf,
     /// Path of the log file, to which the server's standard error is appended unless the daemon logs to the journal.
     pub log: PathBuf,
 }
@@ -54,6 +56,7 @@ impl Launch {
         let mut command = Command::new(&self.exe);
         command.args(&self.subcommand).arg("--listen").arg(self.listen.to_string());
         command.arg("--control").arg(&self.control).arg("--state").arg(&self.state);
+        command.arg("--maps").arg(&self.maps);
         if let Some(netns) = &self.netns {
             command.arg("--netns").arg(netns);
         }

@@ -44,12 +44,27 @@ impl Resolver {
                 &reason(table, &client, &request, &answer),
             );
         }
+        if !self.egress.allows(client.egress_policy, &request.query.name).unwrap_or(false) {
+            let reason = "the label mesh.egress of the task's service does not allow the name";
+            return Explanation {
+                source: AnswerSource::Policy,
+                ..from_table(ResponseCode::NXDomain, &[], reason)
+            };
+        }
         let upstreams = table.upstreams_for(&client, &request.key, request.query.query_type);
         let cached = forwarder.cached(&request, &upstreams);
         let (answer, is_cached) = match cached {
             Some(answer) => (answer, true),
             None => (forwarder.query(&request, &upstreams).await, false),
         };
+        // `meshctl explain` continues with the addresses, so they must be known as they are after a real query.
+        if let Err(error) = self.egress.record(client.egress_policy, &request.query.name, &answer.message) {
+            return from_table(
+                ResponseCode::ServFail,
+                &[],
+                &format!("cannot record the addresses for network policy: {error}"),
+            );
+        }
         let (source, reason) = match answer.from {
             None if upstreams.servers.is_empty() => {
                 (AnswerSource::Nobody, "no upstream resolver is configured".to_owned())

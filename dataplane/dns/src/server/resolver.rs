@@ -1,6 +1,7 @@
 //! Answers UDP and TCP queries from the DNS table, the cache or upstream resolvers, and enforces per-client limits.
 
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -9,6 +10,7 @@ use hickory_proto::op::{Message, ResponseCode};
 
 use super::query_log::QueryLog;
 use crate::answer::authoritative;
+use crate::egress_policy::EgressPolicy;
 use crate::forward::Forwarder;
 use crate::index::{Index, UnusableName, Upstreams};
 use crate::limiter::{Limiter, Limits, Permit};
@@ -31,6 +33,7 @@ pub struct Resolver {
     /// Each forwarder has its own cache. After the upstream resolvers change, a late answer from an old resolver
     /// therefore cannot enter the new cache.
     pub(super) published: ArcSwapOption<(Arc<Index>, Arc<Forwarder>)>,
+    pub(super) egress: EgressPolicy,
     waiting: Limiter,
     connections: Limiter,
     pub counters: Arc<Counters>,
@@ -54,6 +57,8 @@ pub enum Action {
 #[derive(Debug)]
 pub struct Pending {
     source: IpAddr,
+    /// The client's [`Client::egress_policy`](crate::table::Client::egress_policy).
+    egress_policy: u64,
     request: Box<Request>,
     upstreams: Upstreams,
     forwarder: Arc<Forwarder>,
@@ -64,6 +69,7 @@ impl Default for Resolver {
     fn default() -> Self {
         Self {
             published: ArcSwapOption::empty(),
+            egress: EgressPolicy::default(),
             waiting: Limiter::new(FORWARD_LIMITS),
             connections: Limiter::new(CONNECTION_LIMITS),
             counters: Arc::default(),
@@ -73,6 +79,11 @@ impl Default for Resolver {
 }
 
 impl Resolver {
+    /// Creates a resolver that enforces `mesh.egress` with the BPF maps that are pinned in `directory`.
+    pub fn with_maps(directory: PathBuf) -> Self {
+        Self { egress: EgressPolicy::new(directory), ..Self::default() }
+    }
+
     /// Replaces the DNS table, skipping any invalid names in `table`. Returns the invalid names that were not in the
     /// previous table. Clears the cache if the upstream resolvers or search domains have changed.
     pub fn publish(&self, table: &Table) -> Vec<UnusableName> {
@@ -84,6 +95,7 @@ impl Resolver {
             _ => Arc::new(Forwarder::new(Arc::clone(&self.counters))),
         };
         self.published.store(Some(Arc::new((Arc::new(index), forwarder))));
+        self.egress.retain(&table.clients.values().map(|client| client.egress_policy).collect());
         unusable
     }
 
@@ -152,23 +164,44 @@ impl Resolver {
             // upstream, so forwarding could loop. REFUSED makes such a resolver try its next server.
             return reply(Counter::Refused, empty_answer(ResponseCode::Refused));
         }
+        let egress_policy = client.egress_policy;
+        match self.egress.admit(egress_policy, &request.query.name) {
+            Ok(true) => {}
+            // After REFUSED, many resolvers would not try the name with their next search domain.
+            Ok(false) => return reply(Counter::Refused, empty_answer(ResponseCode::NXDomain)),
+            Err(error) => {
+                tracing::warn!(%error, "cannot read the rules of network policy");
+                return reply(Counter::Failed, empty_answer(ResponseCode::ServFail));
+            }
+        }
         let upstreams = table.upstreams_for(client, &request.key, kind);
         if let Some(answer) = forwarder.cached(&request, &upstreams) {
-            return Action::Reply(request.respond(&answer.message));
+            return Action::Reply(self.respond(egress_policy, &request, &answer.message));
         }
         let Some(permit) = self.waiting.try_acquire(source) else {
             return reply(Counter::Limited, empty_answer(ResponseCode::ServFail));
         };
         let (request, forwarder) = (Box::new(request), Arc::clone(forwarder));
-        Action::Forward(Pending { source, request, upstreams, forwarder, _permit: permit })
+        Action::Forward(Pending { source, egress_policy, request, upstreams, forwarder, _permit: permit })
     }
 
     /// Queries the upstream servers and returns the encoded response.
     pub async fn forward(&self, pending: Pending) -> Vec<u8> {
         let answer = pending.forwarder.query(&pending.request, &pending.upstreams).await;
-        let response = pending.request.respond(&answer.message);
+        let response = self.respond(pending.egress_policy, &pending.request, &answer.message);
         self.log.record_response(&response, || self.task(pending.source));
         response
+    }
+
+    /// Lets the client reach the addresses in an upstream answer, and returns the encoded response. The response is
+    /// SERVFAIL if the addresses cannot be recorded, because connections to them would be denied.
+    fn respond(&self, egress_policy: u64, request: &Request, answer: &Message) -> Vec<u8> {
+        if let Err(error) = self.egress.record(egress_policy, &request.query.name, answer) {
+            tracing::warn!(%error, "cannot record resolved addresses for network policy");
+            self.counters.add(Counter::Failed);
+            return request.respond(&empty_answer(ResponseCode::ServFail));
+        }
+        request.respond(answer)
     }
 
     /// Returns the ID of the task that queries from `source`, or an empty string if there is none.

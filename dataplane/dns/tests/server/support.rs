@@ -50,6 +50,7 @@ impl Fixture {
             state: directory.join("dns.state"),
             hold: None,
             log: directory.join("dns.log"),
+            maps: directory.join("maps"),
         };
         Self { directory, launch }
     }

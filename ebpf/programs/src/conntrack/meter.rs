@@ -1,14 +1,12 @@
 //! Updates the per-flow byte counters and handshake times. `mesh_abi::meter` defines their layout.
 
-use core::arch::asm;
-
 use aya_ebpf::helpers::bpf_ktime_get_ns;
 use mesh_abi::conntrack::{Direction, Flow, FlowKey, Kind, SECOND, State, TCP};
 use mesh_abi::meter::{Meter, slots, tag};
 
 use crate::maps::METERS;
 use crate::packet::{Header, Packet};
-use crate::shared::{Shared, store};
+use crate::shared::{Shared, atomic_add, store};
 
 /// Idle time, in seconds, after which an established TCP connection may lose its slot in the table of per-flow byte
 /// counters.
@@ -104,12 +102,8 @@ pub fn add(counter: u32, bytes: u32) {
     if bytes != 0
         && let Some(meter) = METERS.get((counter >> 1).wrapping_sub(1))
     {
-        // SAFETY: `sum` points to an aligned `u64` inside a value of the `METERS` map. Assembly is needed because
-        // `core` has no atomic addition on the BPF target.
-        unsafe {
-            let sum = &raw mut (*meter.as_ptr()).bytes[(counter & 1) as usize];
-            asm!("lock *(u64 *)({sum} + 0) += {bytes}", sum = in(reg) sum, bytes = in(reg) u64::from(bytes), options(nostack));
-        }
+        // SAFETY: the pointer points to an aligned `u64` inside a value of the `METERS` map.
+        unsafe { atomic_add(&raw mut (*meter.as_ptr()).bytes[(counter & 1) as usize], bytes.into()) };
     }
 }
 

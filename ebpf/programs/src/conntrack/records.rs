@@ -13,7 +13,7 @@ use crate::conntrack::meter;
 use crate::maps::{CONFIG, FLOW_RECORDS, PUBLISHED_PORTS, VIPS};
 use crate::packet::skb::{Skb, now};
 use crate::packet::verdict::count;
-use crate::packet::{Packet, PacketKind};
+use crate::packet::{Header, PacketKind};
 use crate::shared::{Lookup, Shared};
 
 /// Threshold for waking the daemon, in bytes. The daemon is woken when the unread flow records in the ring buffer
@@ -55,10 +55,10 @@ pub fn record(skb: Skb, event: Event, key: &FlowKey, flow: &Shared<Flow>, now: u
     entry.submit(u64::from(if unread > WAKEUP_THRESHOLD { BPF_RB_FORCE_WAKEUP } else { BPF_RB_NO_WAKEUP }));
 }
 
-/// Emits a flow record for a rejected packet. Skips the record if the ring buffer has a backlog of unread records, so
-/// that a flood of rejected packets cannot displace other records or wake the daemon.
+/// Emits a flow record for a packet that is rejected or audited. Skips the record if the ring buffer has a backlog of
+/// unread records, so that a flood of such packets cannot displace other records or wake the daemon.
 #[inline(never)]
-pub fn record_drop(packet: &Packet, reason: DropReason) {
+pub fn record_packet(packet: &Header, event: Event, reason: DropReason) {
     if packet.kind != PacketKind::Transport
         || FLOW_RECORDS.query(u64::from(BPF_RB_AVAIL_DATA)) > WAKEUP_THRESHOLD / 8
     {
@@ -66,7 +66,7 @@ pub fn record_drop(packet: &Packet, reason: DropReason) {
     }
     let (kind, service) = intended_target(packet, reason);
     let Some(mut entry) = FLOW_RECORDS.reserve::<FlowRecord>(0) else { return };
-    entry.write(FlowRecord {
+    let record = entry.write(FlowRecord {
         at: now(),
         original: packet.tuple,
         translated: packet.tuple,
@@ -75,20 +75,24 @@ pub fn record_drop(packet: &Packet, reason: DropReason) {
         service,
         node: Be32::ZERO,
         protocol: packet.protocol,
-        event: Event::Dropped as u8,
+        event: event as u8,
         kind: kind as u8,
         reason: reason as u8,
         handshake: 0,
         bytes: [0, 0],
         is_metered: 0,
     });
+    if packet.is_denied_reply != 0 {
+        record.original = packet.tuple.reversed();
+        record.translated = record.original;
+    }
     entry.submit(u64::from(BPF_RB_NO_WAKEUP));
 }
 
 /// Classifies a rejected packet by its destination, and returns the flow kind and the service number. The service
 /// number is 0 unless the destination is a VIP or a published port.
 #[inline(always)]
-fn intended_target(packet: &Packet, reason: DropReason) -> (Kind, u32) {
+fn intended_target(packet: &Header, reason: DropReason) -> (Kind, u32) {
     if packet.vni == INGRESS_VNI {
         let address = CONFIG.get(0).map_or(Be32::ZERO, |config| config.data_path_addr);
         let key = PublishedKey { address, port: packet.tuple.dport, protocol: packet.protocol, reserved: 0 };
@@ -96,7 +100,7 @@ fn intended_target(packet: &Packet, reason: DropReason) -> (Kind, u32) {
     }
     match VIPS.lookup(EndpointKey { vni: packet.vni, address: packet.dst }) {
         Some(vip) => (Kind::Vip, vip.service),
-        None if reason == DropReason::NoRoute => (Kind::Egress, 0),
+        None if matches!(reason, DropReason::NoRoute | DropReason::PolicyEgress) => (Kind::Egress, 0),
         None => (Kind::Direct, 0),
     }
 }

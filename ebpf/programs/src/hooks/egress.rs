@@ -29,9 +29,10 @@ use crate::conntrack::tables::find;
 use crate::lb::uplinks::own_address;
 use crate::maps::{EGRESS_SOURCES, HOST_DEVICE};
 use crate::packet::next_hop::{FIB_LOOKUP_SIZE, INET, LOOPBACK_IFINDEX};
-use crate::packet::skb::{Cover, now};
+use crate::packet::skb::{Cover, Skb, now};
 use crate::packet::verdict::{NET, Reject, Verdict, count};
 use crate::packet::{ECHO_REPLY, Packet, PacketKind, nat};
+use crate::policy::{self, Role};
 use crate::shared::{Lookup, Shared};
 use crate::tunnel::overlay;
 use crate::{conntrack, lb};
@@ -108,7 +109,7 @@ pub fn is_rerouted(packet: &Packet, key: &FlowKey, flow: &Shared<Flow>) -> Resul
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn egress_source(skb: *mut __sk_buff, key: *const FlowKey, current: u32) -> u32 {
-    // SAFETY: both callers pass a reference.
+    // SAFETY: all callers pass a reference.
     let Some(key) = (unsafe { key.as_ref() }) else { return 0 };
     // SAFETY: the struct holds only integers, so all zeroes is a valid value.
     let mut fib: FibLookup = unsafe { core::mem::zeroed() };
@@ -144,6 +145,12 @@ extern "C" fn egress_source(skb: *mut __sk_buff, key: *const FlowKey, current: u
         }
         _ => 0,
     }
+}
+
+/// Returns whether egress traffic with the conntrack key `key` would go to this node.
+#[inline(always)]
+pub fn is_to_host(skb: Skb, key: &FlowKey) -> bool {
+    egress_source(skb.0, key, 0) == TASK_CLIENT.raw()
 }
 
 /// Returns whether the uplink `ifindex` has `address`, which is in network byte order.
@@ -194,6 +201,9 @@ pub fn to_task(packet: &mut Packet, flow: &Shared<Flow>) -> Result<Verdict, Reje
     if packet.has_options() {
         return Err(DropReason::IpOptions.into());
     }
+    // The reply may be spoofed, so its sender gets no error.
+    policy::check_egress(packet, task.policy, flow.get().rule, packet.dst == TASK_CLIENT, Role::Reply)
+        .map_err(|_| DropReason::PolicyEgress)?;
     let (key, rewrite) = (packet.key(), flow.get().rewrite);
     conntrack::touch(packet, &key, flow, now());
     count(packet.skb, Path::EgressIn);

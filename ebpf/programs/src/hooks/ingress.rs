@@ -36,6 +36,7 @@ use crate::packet::buffer::Buffer;
 use crate::packet::skb::{Skb, now};
 use crate::packet::verdict::{Reject, Verdict, count};
 use crate::packet::{ETH_IPV4, Frame, Packet, PacketKind, early_fragments, local_reply, nat};
+use crate::policy::{self, Role};
 use crate::scratch;
 use crate::shared::{Lookup, Shared, store};
 use crate::tunnel::{encryption, overlay, probe};
@@ -178,8 +179,12 @@ pub fn receive(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) ->
             conntrack::touch(packet, &key, flow, now);
         }
         reopened = known.is_none();
-    } else if let Some(owner) = owner_search::next_owner(packet, &key, frontend)? {
-        (known, mark) = (Some(owner), SEARCH_MARK);
+    } else {
+        // The backend's node decides, but a flood from denied clients must not create state on this node either.
+        policy::check_client(packet, frontend.policy, frontend.target_port.get(), packet.dst, Role::Transit)?;
+        if let Some(owner) = owner_search::next_owner(packet, &key, frontend)? {
+            (known, mark) = (Some(owner), SEARCH_MARK);
+        }
     }
     let backend = match known {
         Some(backend) => backend,
@@ -254,6 +259,8 @@ fn follow(
     path: Path,
     now: u64,
 ) -> Result<Verdict, Reject> {
+    let role = Role::of_request(packet, true);
+    policy::check_client(packet, backend.policy, flow.get().rewrite.dport.get(), packet.dst, role)?;
     let rewrite = flow.get().rewrite;
     conntrack::touch(packet, key, flow, now);
     to_backend(packet, &rewrite, backend, path)
@@ -277,6 +284,8 @@ fn start(
     if !packet.can_start_flow() && !packet.is_mid_stream() {
         return Err(Reject::reset(DropReason::NoFlow));
     }
+    let role = Role::of_request(packet, false);
+    policy::check_client(packet, backend.policy, frontend.target_port.get(), packet.dst, role)?;
     let flow = conntrack::new_flow()?;
     store!(
         flow,

@@ -4,7 +4,7 @@
 //! `uplink_ingress` decapsulates most tunnel packets itself and calls [`from_peer`] directly.
 //!
 //! ```text
-//! VXLAN or TAP device -> overlay_ingress -+- network's VNI -> check sender, reverse NAT -> task
+//! VXLAN or TAP device -> overlay_ingress -+- network's VNI -> check sender and policy, reverse NAT -> task
 //!                                         +- ingress VNI ---> hooks::ingress
 //!                                         +- `CHECK_VNI` ---> echo to the sender, or deliver to meshd
 //!
@@ -18,23 +18,24 @@ use core::mem::size_of;
 use aya_ebpf::{bindings::bpf_tunnel_key, helpers::bpf_skb_get_tunnel_key};
 use mesh_abi::Be32;
 use mesh_abi::addressing::INGRESS_VNI;
-use mesh_abi::conntrack::{Direction, Kind, UDP};
+use mesh_abi::conntrack::{Direction, Flow, FlowKey, INBOUND, Kind, UDP};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
-use mesh_abi::net::{ENCRYPTED, Endpoint, PUBLISHED_ONLY};
+use mesh_abi::net::{ENCRYPTED, Endpoint, NodeConfig, PUBLISHED_ONLY};
 use mesh_abi::probe::{CHECK_MARK, CHECK_VNI};
 
-use crate::conntrack::tables::find;
 use crate::conntrack::{self, flow_cache};
 use crate::hooks::ingress;
 use crate::maps::{PEERS, config};
 use crate::packet::skb::{Skb, now};
 use crate::packet::verdict::{Reject, Verdict, count};
 use crate::packet::{
-    ETH_IPV4, ETH_IPV6, ETH_LEN, FRAGMENT_OFFSET, Frame, Packet, PacketKind, early_fragments, nat,
+    ETH_IPV4, ETH_IPV6, ETH_LEN, FRAGMENT_OFFSET, Frame, Packet, PacketKind, early_fragments, local_reply,
+    nat,
 };
+use crate::policy::{self, Role};
 use crate::scratch;
-use crate::shared::Lookup;
+use crate::shared::{Lookup, Shared};
 use crate::tunnel::{encryption, overlay, probe};
 
 /// Handles a packet that arrives on the VXLAN device or on the encryption TAP device. Drops the packet unless its
@@ -88,7 +89,7 @@ pub fn from_peer(skb: Skb, vni: u32, node: Be32) -> Result<Verdict, Reject> {
     let verdict = if vni == INGRESS_VNI {
         ingress::from_tunnel(&mut packet, node, config)?
     } else {
-        to_task(&mut packet, node)?
+        to_task(&mut packet, node, config)?
     };
     // Do not add a decrypted packet's flow to the flow cache. A cache hit would let later packets of the flow through
     // even if they arrived in plaintext.
@@ -98,27 +99,48 @@ pub fn from_peer(skb: Skb, vni: u32, node: Be32) -> Result<Verdict, Reject> {
     Ok(verdict)
 }
 
-/// Delivers an overlay packet from a task on `node` to a local task. If the packet is a reply to a request that was
-/// sent to a VIP, its source address is rewritten to that VIP.
+/// Delivers an overlay packet from a task on `node` to a local task, if network policy allows that. If the packet is a
+/// reply to a request that was sent to a VIP, its source address is rewritten to that VIP.
 #[inline(always)]
-fn to_task(packet: &mut Packet, node: Be32) -> Result<Verdict, Reject> {
+fn to_task(packet: &mut Packet, node: Be32, config: &NodeConfig) -> Result<Verdict, Reject> {
     let sender = overlay::endpoint(packet.vni, packet.src).filter(|sender| sender.node == node);
-    if lacks_encryption(packet.skb, sender.ok_or(DropReason::SourceElsewhere)?) {
+    let sender = sender.ok_or(DropReason::SourceElsewhere)?;
+    if lacks_encryption(packet.skb, sender) {
         return Err(DropReason::Unencrypted.into());
     }
-    match packet.kind {
-        PacketKind::LostFragment => return Err(DropReason::FragmentUnknown.into()),
-        PacketKind::EchoRequest | PacketKind::Other => {}
-        PacketKind::Transport | PacketKind::Fragment | PacketKind::IcmpError => reverse_nat(packet)?,
+    if packet.kind == PacketKind::LostFragment {
+        return Err(DropReason::FragmentUnknown.into());
     }
-    match overlay::endpoint(packet.vni, packet.dst) {
-        Some(endpoint) if endpoint.flags & PUBLISHED_ONLY != 0 => Err(DropReason::PublishedOnly.into()),
-        Some(endpoint) if endpoint.ifindex != 0 => {
-            count(packet.skb, Path::OverlayIn);
-            overlay::deliver(packet, endpoint)
+    let target = match overlay::endpoint(packet.vni, packet.dst) {
+        Some(endpoint) if endpoint.flags & PUBLISHED_ONLY != 0 => {
+            return Err(DropReason::PublishedOnly.into());
         }
-        _ => Err(DropReason::NotLocal.into()),
+        Some(endpoint) if endpoint.ifindex != 0 => endpoint,
+        _ => return Err(DropReason::NotLocal.into()),
+    };
+    let key = packet.key();
+    let has_ports = !matches!(packet.kind, PacketKind::EchoRequest | PacketKind::Other);
+    let flow = if has_ports { conntrack::find_for_sender(&key, sender.id) } else { None };
+    if target.policy != 0 {
+        if !overlay::is_sent_by(packet.skb, sender.id) {
+            return Err(DropReason::SourceElsewhere.into());
+        }
+        let is_reply = packet.dst == packet.tuple.dst && !packet.is_syn() && flow.is_some_and(is_reverse);
+        let role = Role::of_request(packet, flow.is_some());
+        if !is_reply && let Err(reject) = policy::check_caller(packet, target.policy, sender.id, role) {
+            let source = packet.dst;
+            if !local_reply::reject(packet, &reject, source) {
+                return Ok(Verdict::DROP);
+            }
+            packet.sender = target.id;
+            return overlay::forward(packet, sender, config);
+        }
     }
+    if has_ports {
+        track(packet, &key, flow, sender, target)?;
+    }
+    count(packet.skb, Path::OverlayIn);
+    overlay::deliver(packet, target)
 }
 
 /// Returns whether the packet arrived in plaintext although its sender is on an encrypted network.
@@ -176,25 +198,40 @@ fn outgoing_datagram(skb: Skb, ip: u32, version: u8) -> Result<Verdict, Reject> 
     Ok(Verdict::PASS)
 }
 
-/// Applies reverse NAT if the packet is a reply to a flow that a local task opened.
+/// Returns whether `flow` is the entry for the replies of a flow that a task has opened.
 #[inline(always)]
-fn reverse_nat(packet: &mut Packet) -> Result<(), DropReason> {
-    let key = packet.key();
-    match find(&key) {
-        Some(flow)
-            if flow.get().direction == Direction::Reverse as u8
-                && flow.get().kind != Kind::Published as u8 =>
-        {
+fn is_reverse(flow: &Shared<Flow>) -> bool {
+    flow.get().direction == Direction::Reverse as u8 && flow.get().kind != Kind::Published as u8
+}
+
+/// Applies reverse NAT if the packet is a reply to a flow that a local task opened. Otherwise tracks a UDP flow to
+/// `target`. `flow` is the conntrack entry for the packet's key `key`.
+#[inline(always)]
+fn track(
+    packet: &mut Packet,
+    key: &FlowKey,
+    flow: Option<&Shared<Flow>>,
+    sender: &Endpoint,
+    target: &Endpoint,
+) -> Result<(), DropReason> {
+    match flow {
+        Some(flow) if is_reverse(flow) => {
             let (rewrite, kind) = (flow.get().rewrite, flow.get().kind);
-            conntrack::touch(packet, &key, flow, now());
+            conntrack::touch(packet, key, flow, now());
             overlay::count_reverse(packet.skb, kind);
-            nat::rewrite(packet, &rewrite)
+            return nat::rewrite(packet, &rewrite);
         }
-        _ => {
+        Some(flow) if flow.get().flags & INBOUND != 0 && flow.get().backend == target.id => {
+            conntrack::touch(packet, key, flow, now());
+            // A flow without replies, such as syslog, must use the fast path too.
             packet.cacheable = 1;
-            Ok(())
         }
+        _ if key.protocol == UDP && packet.kind != PacketKind::IcmpError => {
+            conntrack::remember_inbound(key, sender.id, target.id, now());
+        }
+        _ => packet.cacheable = 1,
     }
+    Ok(())
 }
 
 /// Returns the outer source address (upper 32 bits) and VNI (lower 32 bits) of a decapsulated packet, in host byte

@@ -20,9 +20,10 @@ use aya_ebpf::bindings::{
 };
 use aya_ebpf::helpers::{bpf_get_netns_cookie, bpf_probe_read_kernel, bpf_skc_to_tcp_sock};
 use aya_ebpf::programs::{SkBuffContext, SkMsgContext, SockOpsContext};
-use mesh_abi::conntrack::{ENDING, Flow, FlowKey, TCP, Tuple};
+use mesh_abi::conntrack::{Direction, ENDING, Flow, FlowKey, TCP, Tuple};
 use mesh_abi::counter::Path;
 use mesh_abi::net::JOINS_SOCKETS;
+use mesh_abi::policy::{DENIED, RuleKey};
 use mesh_abi::sockets::{Reader, SocketLayout, SocketOwner, UNREAD_MAX, WRITES_MAX};
 use mesh_abi::{Be16, Be32};
 
@@ -31,6 +32,7 @@ use crate::conntrack::tables::find;
 use crate::maps::{READERS, SOCKET_OWNERS, SOCKETS};
 use crate::packet::skb::now;
 use crate::packet::verdict::count_bytes;
+use crate::policy;
 use crate::shared::{Lookup, Shared, store};
 use crate::tunnel::overlay;
 
@@ -66,7 +68,9 @@ pub fn redirect(ctx: &SkMsgContext) -> Option<()> {
     let key = key(ctx.msg.cast(), own)?;
     let flow = find(&key).filter(|flow| flow.get().flags & ENDING == 0)?;
     let mut peer = peer(&key, flow)?;
-    if !is_ready(own, &peer)? || SOCKETS.redirect_msg(ctx, &mut peer, BPF_F_INGRESS.into()) != SK_PASS.into()
+    if !is_allowed(&key, flow)?
+        || !is_ready(own, &peer)?
+        || SOCKETS.redirect_msg(ctx, &mut peer, BPF_F_INGRESS.into()) != SK_PASS.into()
     {
         return None;
     }
@@ -128,6 +132,21 @@ fn peer(key: &FlowKey, flow: &Shared<Flow>) -> Option<FlowKey> {
     let peer = flow.get().partner(TCP);
     (peer.vni == key.vni && overlay::endpoint(peer.vni, peer.tuple.src)?.flags & JOINS_SOCKETS != 0)
         .then_some(peer)
+}
+
+/// Returns whether network policy allows the connection. A denied write is left to TCP, whose packets are rejected.
+/// `flow` is the conntrack entry for `key`.
+#[inline(always)]
+fn is_allowed(key: &FlowKey, flow: &Shared<Flow>) -> Option<bool> {
+    let is_forward = flow.get().direction == Direction::Forward as u8;
+    let request = if is_forward { flow.get().rewrite } else { key.tuple.reversed() };
+    let caller = if is_forward { key.tuple.src } else { flow.get().rewrite.dst };
+    let policy = overlay::endpoint(key.vni, request.dst)?.policy;
+    if policy == 0 {
+        return Some(true);
+    }
+    let (caller, rule) = (overlay::endpoint(key.vni, caller), Shared::new(RuleKey::default()));
+    Some(policy::caller_verdict(&rule, policy, caller, request.dport.get(), TCP) != DENIED)
 }
 
 /// Returns whether a write on the socket `own` can be redirected to the socket `peer`.

@@ -12,13 +12,14 @@
 //! ```
 
 use mesh_abi::Be32;
-use mesh_abi::addressing::{DNS_SERVER, DOCKER_DNS_SERVER, INGRESS_VNI, mac_number, mac_of, task_mac};
+use mesh_abi::addressing::{
+    DNS_SERVER, DOCKER_DNS_SERVER, INGRESS_VNI, TASK_CLIENT, mac_number, mac_of, task_mac,
+};
 use mesh_abi::conntrack::{Direction, Flow, FlowKey, ICMP, Kind, REPLY_VIA_INGRESS, Tuple};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::net::{Endpoint, EndpointKey, Frontend, NodeConfig, PUBLISHED_ONLY, TaskInterface};
 
-use crate::conntrack::tables::find;
 use crate::conntrack::{self, flow_cache};
 use crate::dns;
 use crate::hooks::egress;
@@ -31,6 +32,7 @@ use crate::packet::{
     ECHO_REQUEST, ETH_ARP, ETH_IPV4, ETH_IPV6, Frame, Packet, PacketKind, arp, early_fragments, local_reply,
     nat,
 };
+use crate::policy::{self, Role};
 use crate::scratch;
 use crate::shared::{Lookup, Shared, store};
 use crate::tunnel::overlay;
@@ -65,6 +67,7 @@ fn from_address(
 ) -> Result<Verdict, Reject> {
     // SAFETY: the program parses only this packet.
     let mut packet = Packet::new(skb, unsafe { scratch::header(interface.vni) }?);
+    packet.sender = interface.endpoint;
     packet.read_ip()?;
     if packet.src != interface.address {
         return Err(DropReason::SpoofedAddress.into());
@@ -104,6 +107,10 @@ fn send(packet: &mut Packet, interface: &TaskInterface, config: &NodeConfig) -> 
         return Err(DropReason::NotUnicast.into());
     }
     match packet.kind {
+        // A task can report errors only about the packets that it has received. An error about another task's flow
+        // would be forwarded along that flow, past network policy.
+        PacketKind::IcmpError if packet.tuple.src != packet.src => Err(DropReason::SpoofedAddress.into()),
+        PacketKind::Other if packet.is_foreign_error() => Err(DropReason::SpoofedAddress.into()),
         PacketKind::EchoRequest if egress::is_egress(packet, interface) => {
             send_flow(packet, interface, config)
         }
@@ -136,10 +143,13 @@ fn send_plain(
         }
         return Err(Reject::unreachable(DropReason::Protocol, PROTOCOL));
     }
-    match addressed(packet)? {
-        Some(endpoint) => overlay::forward(packet, endpoint, config),
-        None => Err(unknown_destination(packet, interface)),
+    let Some(endpoint) = addressed(packet)? else { return Err(unknown_destination(packet, interface)) };
+    let role = Role::of_request(packet, false);
+    policy::check_caller(packet, endpoint.policy, interface.endpoint, role)?;
+    if interface.policy != 0 && packet.is_ping() {
+        policy::note_ping(interface.policy, endpoint.id);
     }
+    overlay::forward(packet, endpoint, config)
 }
 
 /// Returns the endpoint (a task's network attachment) that owns the packet's destination address, if any. Rejects the
@@ -179,13 +189,20 @@ fn send_flow(packet: &mut Packet, interface: &TaskInterface, config: &NodeConfig
     let now = now();
     let key = packet.key();
     let mut known = None;
-    if let Some(flow) = find(&key) {
+    if let Some(flow) = conntrack::find_for_sender(&key, interface.endpoint) {
         if flow.get().direction == Direction::Reverse as u8 {
-            return reply(packet, &key, flow, config, now);
+            return reply(packet, &key, flow, interface, config, now);
         }
         if kept_addresses::supersedes(packet, flow) || egress::is_rerouted(packet, &key, flow)? {
             conntrack::forget(&key, flow);
         } else if let Some(backend) = lb::backend_of_flow(packet, &key, flow, now)? {
+            let role = Role::of_request(packet, true);
+            if flow.get().kind == Kind::Egress as u8 {
+                let to_host = flow.get().rewrite.src == TASK_CLIENT;
+                policy::check_egress(packet, interface.policy, flow.get().rule, to_host, role)?;
+            } else {
+                policy::check_caller(packet, backend.policy, interface.endpoint, role)?;
+            }
             known = Some((flow.get().rewrite, flow.get().kind, backend));
             conntrack::touch(packet, &key, flow, now);
         }
@@ -203,21 +220,32 @@ fn reply(
     packet: &mut Packet,
     key: &FlowKey,
     flow: &Shared<Flow>,
+    interface: &TaskInterface,
     config: &NodeConfig,
     now: u64,
 ) -> Result<Verdict, Reject> {
     let (rewrite, node, kind) = (flow.get().rewrite, flow.get().node, flow.get().kind);
     let through = flow.get().flags & REPLY_VIA_INGRESS != 0;
+    let mut client = None;
+    if kind == Kind::Published as u8 {
+        policy::check_client(packet, interface.policy, packet.tuple.sport.get(), rewrite.src, Role::Reply)?;
+    } else {
+        client = overlay::endpoint(packet.vni, rewrite.dst);
+    }
+    match client {
+        Some(client) if !packet.is_syn() => {
+            policy::check_caller(packet, interface.policy, client.id, Role::Reply)?;
+        }
+        Some(client) => policy::check_caller(packet, client.policy, interface.endpoint, Role::Request)?,
+        None => {}
+    }
     conntrack::touch(packet, key, flow, now);
     nat::rewrite(packet, &rewrite)?;
     if kind == Kind::Published as u8 {
         return ingress_reply::send(packet, node, through, config);
     }
     overlay::count_reverse(packet.skb, kind);
-    match overlay::endpoint(packet.vni, packet.dst) {
-        Some(client) => overlay::forward(packet, client, config),
-        None => Err(DropReason::NoEndpoint.into()),
-    }
+    overlay::forward(packet, client.ok_or(DropReason::NoEndpoint)?, config)
 }
 
 /// Applies NAT to a packet that travels from a flow's client to its server, and forwards the packet. `new` holds the
@@ -275,6 +303,9 @@ fn start(
         None => match addressed(packet)? {
             Some(endpoint) if packet.can_start_flow() => (endpoint, Kind::Direct, 0),
             Some(endpoint) => {
+                // A TCP connection from another node has no conntrack entry here, so this can be a reply.
+                policy::check_caller(packet, interface.policy, endpoint.id, Role::Reply)?;
+                policy::check_caller(packet, endpoint.policy, interface.endpoint, Role::Request)?;
                 packet.cacheable = 1;
                 return Ok((rewrite, Kind::Direct as u8, endpoint));
             }
@@ -288,10 +319,12 @@ fn start(
             None => return Err(unknown_destination(packet, interface)),
         },
     };
-    let mut partner_vni = packet.vni;
+    let (mut partner_vni, mut rule) = (packet.vni, 0);
     if kind == Kind::Egress {
+        rule = policy::check_egress(packet, interface.policy, 0, rewrite.src == TASK_CLIENT, Role::Opening)?;
         partner_vni = INGRESS_VNI;
     } else {
+        policy::check_caller(packet, backend.policy, interface.endpoint, Role::Opening)?;
         rewrite.dst = backend.address;
         if backend.address == packet.tuple.src {
             rewrite.src = interface.gateway;
@@ -304,8 +337,10 @@ fn start(
         partner_vni = partner_vni,
         backend = backend.id,
         service = service,
-        kind = kind as u8
+        kind = kind as u8,
+        rule = rule
     );
+    store!(flow, opener = interface.endpoint);
     conntrack::open(packet, key, flow, now)?;
     Ok((flow.get().rewrite, kind as u8, backend))
 }

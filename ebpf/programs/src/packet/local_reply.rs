@@ -5,9 +5,10 @@ use aya_ebpf::bindings::__sk_buff;
 use mesh_abi::conntrack::{ICMP, TCP, Tuple};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
+use mesh_abi::record::Event;
 use mesh_abi::{Be32, checksum};
 
-use crate::conntrack::records::record_drop;
+use crate::conntrack::records::record_packet;
 use crate::packet::skb::{Cover, Skb, sum};
 use crate::packet::verdict::{PORT, Reject, RejectWith, TOO_BIG, count, count_drop};
 use crate::packet::{ACK, ETH_LEN, FIN, Header, IP_LEN, Packet, PacketKind, RST, SYN, nat};
@@ -58,7 +59,7 @@ extern "C" fn reject_packet(
 
 #[inline(always)]
 fn answer(packet: &mut Packet, reject: &Reject, source: Be32) -> bool {
-    record_drop(packet, reject.reason);
+    record_packet(packet, Event::Dropped, reject.reason);
     let value = reject.value;
     let made = match reject.with {
         _ if !may_be_answered(packet) => Err(reject.reason),
@@ -103,7 +104,7 @@ fn reset(packet: &mut Packet) -> Result<(), DropReason> {
         ([0; 4], packet.seq.wrapping_add(payload + phantom).to_be_bytes(), RST | ACK)
     };
     reverse(packet);
-    packet.skb.resize(ETH_LEN + IP_LEN + 20)?;
+    packet.skb.resize_to_overwrite(ETH_LEN + IP_LEN + 20)?;
     put_ip(packet, TCP, 20)?;
     let ([s0, s1], [d0, d1]) = (packet.tuple.sport.bytes(), packet.tuple.dport.bytes());
     let ([q0, q1, q2, q3], [a0, a1, a2, a3]) = (sequence, acknowledged);
@@ -126,7 +127,7 @@ fn error(packet: &mut Packet, source: Be32, code: u8, mtu: u16) -> Result<(), Dr
     }
     reverse(packet);
     packet.src = source;
-    packet.skb.resize(ETH_LEN + IP_LEN + 8 + QUOTE as u32)?;
+    packet.skb.resize_to_overwrite(ETH_LEN + IP_LEN + 8 + QUOTE as u32)?;
     put_ip(packet, ICMP, 8 + QUOTE as u16)?;
     let mut icmp = [UNREACHABLE, code, 0, 0, 0, 0, 0, 0];
     icmp[6..8].copy_from_slice(&mtu.to_be_bytes());

@@ -7,11 +7,12 @@
 use core::arch::asm;
 use core::mem::{MaybeUninit, offset_of, size_of};
 
+use aya_ebpf::bindings::bpf_adj_room_mode::BPF_ADJ_ROOM_MAC;
 use aya_ebpf::bindings::{__sk_buff, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, BPF_F_RECOMPUTE_CSUM};
 use aya_ebpf::helpers::{
     bpf_check_mtu, bpf_csum_diff, bpf_csum_update, bpf_get_prandom_u32, bpf_ktime_get_coarse_ns,
-    bpf_l3_csum_replace, bpf_l4_csum_replace, bpf_skb_change_head, bpf_skb_change_tail, bpf_skb_change_type,
-    bpf_skb_load_bytes, bpf_skb_store_bytes,
+    bpf_l3_csum_replace, bpf_l4_csum_replace, bpf_skb_adjust_room, bpf_skb_change_head, bpf_skb_change_tail,
+    bpf_skb_change_type, bpf_skb_load_bytes, bpf_skb_store_bytes,
 };
 use mesh_abi::drop::DropReason;
 
@@ -326,6 +327,21 @@ impl Skb {
         // SAFETY: the context is valid. The call invalidates packet pointers; the verifier rejects any later use of
         // them.
         ok(unsafe { bpf_skb_change_tail(self.0, len, 0) })
+    }
+
+    /// Makes the packet at least `len` bytes long, and truncates it to that length if possible. The caller must
+    /// overwrite everything after the Ethernet header.
+    ///
+    /// Unlike [`Skb::resize`], this works for a decapsulated packet that came from a veth device. The kernel still
+    /// marks such a packet as encapsulated, and refuses to change its tail. Any excess bytes then remain as padding.
+    #[inline(always)]
+    pub fn resize_to_overwrite(self, len: u32) -> Result<(), DropReason> {
+        if self.resize(len).is_ok() || self.len() >= len {
+            return Ok(());
+        }
+        // SAFETY: the context is valid. The call invalidates packet pointers; the verifier rejects any later use of
+        // them.
+        ok(unsafe { bpf_skb_adjust_room(self.0, (len - self.len()).cast_signed(), BPF_ADJ_ROOM_MAC, 0) })
     }
 
     /// Prepends an Ethernet header with zero MAC addresses to a packet that starts with its IP header.

@@ -21,23 +21,23 @@ fn device() -> u32 {
 /// Redirects a packet for the remote endpoint `to` to the encryption TAP device, where a user-space process reads and
 /// encrypts it. Fails if that device does not exist. The device drops packets while no process is reading from it.
 #[inline(always)]
-pub fn send(skb: Skb, to: &Endpoint) -> Result<Verdict, Reject> {
-    match address(skb, to) {
+pub fn send(skb: Skb, sender: u32, to: &Endpoint) -> Result<Verdict, Reject> {
+    match address(skb, sender, to) {
         0 => Err(DropReason::Unencrypted.into()),
         device => Ok(Verdict::encrypt(device)),
     }
 }
 
-/// Encodes the VNI and node address of the destination endpoint `to` in the packet's MAC addresses. The user-space
-/// encryption server reads the destination from those MAC addresses.
+/// Encodes the endpoint ID `sender`, and the VNI and node address of the destination endpoint `to`, in the packet's MAC
+/// addresses. The user-space encryption server reads the destination from those MAC addresses.
 ///
 /// Returns the interface index of the encryption TAP device, or 0 on failure.
 #[inline(never)]
-fn address(skb: Skb, to: &Endpoint) -> u32 {
+fn address(skb: Skb, sender: u32, to: &Endpoint) -> u32 {
     let device = device();
+    let ([s0, s1], [v0, v1, v2, v3]) = ((sender as u16).to_be_bytes(), to.vni.to_be_bytes());
     if device == 0
-        || nat::set_macs(skb, marked_mac(ENCRYPTED_MARK, to.vni), marked_mac(ENCRYPTED_MARK, to.node.get()))
-            .is_err()
+        || nat::set_macs(skb, [s0, s1, v0, v1, v2, v3], marked_mac(ENCRYPTED_MARK, to.node.get())).is_err()
     {
         return 0;
     }

@@ -1,7 +1,7 @@
 //! Forwarding between the endpoints of a network: directly to local tasks, and through the tunnel to remote tasks.
 
 use mesh_abi::Be32;
-use mesh_abi::addressing::{mac_of, task_mac};
+use mesh_abi::addressing::{mac_number, mac_of, task_mac};
 use mesh_abi::conntrack::Kind;
 use mesh_abi::counter::Path;
 use mesh_abi::net::{ENCRYPTED, Endpoint, EndpointKey, NodeConfig};
@@ -28,7 +28,7 @@ pub fn deliver(packet: &Packet, endpoint: &Endpoint) -> Result<Verdict, Reject> 
 }
 
 /// Forwards a task's packet to a local or remote endpoint in its network. For a remote endpoint, the path continues on
-/// that node in `hooks::overlay`.
+/// that node in `hooks::overlay`. The inner source MAC address then carries the sender's endpoint ID.
 #[inline(always)]
 pub fn forward(packet: &Packet, endpoint: &Endpoint, config: &NodeConfig) -> Result<Verdict, Reject> {
     if endpoint.ifindex != 0 {
@@ -36,13 +36,27 @@ pub fn forward(packet: &Packet, endpoint: &Endpoint, config: &NodeConfig) -> Res
         return deliver(packet, endpoint);
     }
     if endpoint.flags & ENCRYPTED != 0 {
-        return encryption::send(packet.skb, endpoint);
+        return encryption::send(packet.skb, packet.sender, endpoint);
     }
     let mtu = tunnel_mtu(endpoint.node, config);
     fits(packet, mtu)?;
     count(packet.skb, Path::OverlayOut);
-    nat::set_macs(packet.skb, mac_of(packet.src), mac_of(endpoint.address))?;
+    nat::set_macs(packet.skb, task_mac(packet.sender), mac_of(endpoint.address))?;
     Ok(encapsulate(packet, endpoint.vni, endpoint.node, mtu, config))
+}
+
+/// Returns whether the endpoint `sender` has sent a packet that arrived through the tunnel.
+///
+/// The source address does not prove this. The address may belong to a new task that this node does not know yet, for
+/// example because meshd is stopped.
+#[inline(never)]
+pub fn is_sent_by(skb: Skb, sender: u32) -> bool {
+    let Some(mac) = skb.peek::<6, 6>() else { return false };
+    if encryption::is_decrypted(skb) {
+        [mac[0], mac[1]] == (sender as u16).to_be_bytes()
+    } else {
+        mac_number(mac) == sender
+    }
 }
 
 /// Returns the maximum size in bytes of an inner IP packet in the tunnel to `node`.

@@ -8,6 +8,7 @@ pub mod container_lists;
 mod generic_resource;
 pub mod health;
 pub mod lists;
+pub mod policy;
 mod resources;
 mod restart;
 pub mod scale;
@@ -18,6 +19,7 @@ mod wait;
 use clap::Args;
 use mesh_api::engine::service::ServiceSpec;
 use mesh_api::mesh::UPDATE_CANARY_LABEL;
+use mesh_api::policy::POLICY_LABEL;
 
 use crate::client::ImageOptions;
 use crate::commands::unsupported::UnsupportedServiceFlags;
@@ -34,6 +36,10 @@ pub struct SpecFlags {
     /// [default: vip]
     #[arg(long, value_name = "MODE", value_parser = ["vip", "dnsrr"])]
     endpoint_mode: Option<String>,
+    /// Whether to reject the traffic that the service's network policy does not allow, or only to report it [default:
+    /// enforce]
+    #[arg(long, value_name = "MODE", value_parser = ["enforce", "audit"], help_heading = "Network policy")]
+    policy: Option<String>,
     #[command(flatten)]
     container: container::ContainerFlags,
     #[command(flatten)]
@@ -82,6 +88,7 @@ impl SpecFlags {
             Some(share) => drop(spec.labels.insert(UPDATE_CANARY_LABEL.to_owned(), share.to_owned())),
             None => {}
         }
+        spec.labels.extend(self.policy.clone().map(|mode| (POLICY_LABEL.to_owned(), mode)));
         if let Some(mode) = &self.endpoint_mode {
             spec.endpoint_spec.get_or_insert_default().mode.clone_from(mode);
         }

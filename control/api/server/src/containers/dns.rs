@@ -56,6 +56,7 @@ pub async fn resolve_name(
         AnswerSource::Cache => ("cache", String::new()),
         AnswerSource::Upstream(server) => ("upstream", server.to_string()),
         AnswerSource::Nobody => ("nobody", String::new()),
+        AnswerSource::Policy => ("policy", String::new()),
     };
     Ok(DnsLookup {
         code: found.code,

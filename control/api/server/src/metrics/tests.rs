@@ -108,6 +108,13 @@ fn full_metrics() -> Metrics {
         dns: Some(Stats { forwarded: 5, failed: 1, ..Stats::default() }),
         raft: Some(RaftMetrics { status: RaftStatus { term: 4, ..RaftStatus::default() }, commit_latency }),
         cluster: Some(ClusterMetrics::new(&cluster.store, |_| 1)),
+        policy: vec![mesh_dataplane::policy::PolicyCount {
+            policy: 1,
+            service: "web".to_owned(),
+            label: mesh_policy::Label::Allow,
+            verdict: mesh_dataplane::policy::Verdict::Denied,
+            count: 3,
+        }],
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use mesh_core::object::TaskState;
+use mesh_dataplane::policy::{PolicyCount, Verdict};
 use mesh_dataplane::{Counters, MapUsage};
 use mesh_dns::stats::Stats;
 use mesh_raft::RaftRole;
@@ -45,6 +46,7 @@ impl Collector for Metrics {
         if let Some((counters, usage)) = &self.dataplane {
             write_traffic(to, counters)?;
             write_map_usage(to, usage)?;
+            write_policy(to, &self.policy)?;
         }
         write_dns(to, self.dataplane.as_ref().map(|(counters, _)| counters), self.dns.as_ref())?;
         if let Some(raft) = &self.raft {
@@ -103,6 +105,26 @@ fn by_state(
     let states = TaskState::ALL.into_iter().filter(|state| *state != TaskState::Remove);
     let states = states.filter(move |state| (first..=last).contains(state));
     states.map(|state| (state.as_str(), counts.get(&state).copied().unwrap_or_default()))
+}
+
+fn write_policy(to: &mut Families<'_>, counts: &[PolicyCount]) -> fmt::Result {
+    let mut totals = BTreeMap::<_, u64>::new();
+    for PolicyCount { service, label, verdict, count, .. } in counts {
+        let action = match verdict {
+            Verdict::Denied => "deny",
+            Verdict::Audited => "audit",
+            _ => continue,
+        };
+        *totals
+            .entry([("service", service.as_str()), ("label", label.key()), ("action", action)])
+            .or_default() += count;
+    }
+    let help = "Number of packets and DNS queries that matched no rule of a service's network policy.";
+    to.family(
+        "mesh_policy_violations",
+        help,
+        totals.into_iter().map(|(labels, count)| (labels, ConstCounter::new(count))),
+    )
 }
 
 fn write_process(to: &mut Families<'_>, process: &ProcessMetrics) -> fmt::Result {

@@ -16,6 +16,8 @@ pub struct Metrics {
     pub node: NodeMetrics,
     /// The dataplane's counters and the usage of its eBPF maps, if the node is in a cluster.
     pub dataplane: Option<(Counters, MapUsage)>,
+    /// The counters of the network policies that the node enforces.
+    pub policy: Vec<mesh_dataplane::policy::PolicyCount>,
     /// The DNS server's counters.
     pub dns: Option<Stats>,
     /// The Raft metrics, if the node is a manager.

@@ -86,11 +86,13 @@ impl Names {
         Flow {
             time: time_text(wall_clock(seen.at)),
             event: event_name(seen.event).to_owned(),
-            reason: if let FlowEvent::Dropped(reason) = seen.event {
+            reason: if let FlowEvent::Dropped(reason) | FlowEvent::Audited(reason) = seen.event {
                 reason.to_owned()
             } else {
                 String::new()
             },
+            label: seen.label.unwrap_or_default().to_owned(),
+            caller: seen.caller.unwrap_or_default(),
             ..self.path(seen.path, seen.figures)
         }
     }
@@ -155,6 +157,7 @@ pub(crate) fn event_name(event: FlowEvent) -> &'static str {
         FlowEvent::New => "new",
         FlowEvent::Closed => "closed",
         FlowEvent::Dropped(_) => "dropped",
+        FlowEvent::Audited(_) => "audited",
     }
 }
 

@@ -34,7 +34,7 @@ const DISCOVERY: &str = "/_ping /version /info /events /services /services/{id} 
 const VIEWER: &str = "/metrics /swarm /secrets /secrets/{id} /configs /configs/{id} /volumes /volumes/{name} \
     /images/json /images/{*name}/json /services/{id}/logs /tasks/{id}/logs /containers/{id}/logs \
     /containers/{id}/stats /mesh/v1/vips /mesh/v1/counters /mesh/v1/flows /mesh/v1/cluster/flows /mesh/v1/upgrade \
-    /mesh/v1/volumes /mesh/v1/watch";
+    /mesh/v1/volumes /mesh/v1/watch /mesh/v1/policy";
 
 /// Parts of the confidential values in [`cluster`]: the test's own marker, its Base64 encoding, tokens and keys.
 const CONFIDENTIAL: [&str; 5] = ["hunter2", "aHVudGVyMg", "SWMTKN", "SWMKEY", "PRIVATE KEY"];

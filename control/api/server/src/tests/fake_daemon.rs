@@ -355,6 +355,10 @@ impl Backend for FakeDaemon {
         })
     }
 
+    fn dataplane(&self) -> Result<Arc<mesh_dataplane::Dataplane>, ApiError> {
+        Err(ApiError::NotManager)
+    }
+
     async fn vips(&self) -> Result<Vec<Vip>, ApiError> {
         Ok(Vec::new())
     }

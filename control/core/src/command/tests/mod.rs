@@ -7,6 +7,7 @@ mod fields;
 mod network;
 mod node;
 mod options;
+mod policy;
 mod raft_members;
 mod restore;
 mod root_rotation;

@@ -6,6 +6,7 @@ use super::*;
 use crate::command::{self, NewRoot};
 use crate::content::{ContentSpec, Data};
 use crate::id::ServiceId;
+use crate::label;
 use crate::object::ManagerStatus;
 use crate::spec::{Availability, FileTarget, Labels, Role, SecretReference, ServiceMode};
 use crate::store::History;
@@ -15,7 +16,7 @@ fn disturb(cluster: &mut VirtualCluster, services: &mut Vec<ServiceId>, nets: &[
     let pick =
         |cluster: &mut VirtualCluster, of: usize| usize::try_from(cluster.below(of.max(1) as u64)).unwrap();
     let number = 1 + u32::try_from(cluster.below(4)).unwrap();
-    let what = cluster.below(14);
+    let what = cluster.below(17);
     let service = services.get(pick(cluster, services.len())).copied();
     match (what, service) {
         (0 | 1, _) | (2..=4, None) => {
@@ -62,6 +63,20 @@ fn disturb(cluster: &mut VirtualCluster, services: &mut Vec<ServiceId>, nets: &[
         (10, _) => cluster.describe(node(number), |_| {}),
         (11, _) => drop(cluster.leave_cluster(node(number))),
         (12, _) => change_root(cluster),
+        (13 | 14, Some(service)) => {
+            let (key, value) = (label::POLICY_LABELS[pick(cluster, 3)], ["none", ""][pick(cluster, 2)]);
+            let change = |spec: &mut ServiceSpec| {
+                spec.labels.insert(key.to_owned(), value.to_owned());
+                spec.labels.retain(|_, value| !value.is_empty());
+            };
+            cluster.update_service(service, change).unwrap();
+        }
+        (15, _) => {
+            let mode = ["allow", "audit", "deny"][pick(cluster, 3)].to_owned();
+            cluster
+                .update_cluster(|spec| drop(spec.labels.insert(label::DEFAULT_POLICY.to_owned(), mode)))
+                .unwrap();
+        }
         _ => change_role(cluster, node(number)),
     }
 }

@@ -12,7 +12,7 @@ use crate::task_state_machine::EndpointPhase;
 
 impl Agent {
     fn facts(&self) -> LocalFacts {
-        let local = self.tasks.iter().filter_map(|(id, entry)| Some((*id, entry.local()?)));
+        let local = self.tasks.iter().filter_map(|(id, entry)| Some((*id, entry.local(&self.set)?)));
         let peers = reachability::by_node(&self.set, &self.probed);
         LocalFacts { node: self.node.clone(), tasks: local.collect(), peers }
     }

@@ -14,7 +14,8 @@ meshd exports these metrics in the Prometheus text format at `/metrics`, on its 
 [Metrics and logs](../guides/metrics-and-logs.md) shows how to collect them.";
 
 /// The description of each metric label.
-const LABELS: [(&str, &str); 12] = [
+const LABELS: [(&str, &str); 14] = [
+    ("action", "`deny` for rejected traffic, and `audit` for traffic that passed in audit mode."),
     (
         "answer",
         "The handling of the query. `kernel`: answered by the eBPF programs. `own`: answered by the DNS server from \
@@ -23,12 +24,13 @@ const LABELS: [(&str, &str); 12] = [
          name. `malformed`: invalid or unsupported. `limited`: rejected by a concurrency limit.",
     ),
     ("kind", "`vip` for virtual IPs, and `published` for published ports."),
+    ("label", "The service label whose rules were violated, such as `mesh.allow`."),
     ("le", "The upper bound of a histogram bucket."),
     ("location", "`local` for tasks on this node, and `remote` for tasks on other nodes."),
     ("node_id", "The ID of this node."),
     ("path", "A [packet path](drop-reasons.md#path-counters)."),
     ("reason", "A [drop reason](drop-reasons.md#drop-reasons)."),
-    ("service", "The name of a service. Services that are missing no tasks have no sample."),
+    ("service", "The name of a service. A service has no sample while its value is zero."),
     ("state", "The state of a task or a node."),
     ("swarm_id", "The ID of the cluster."),
     (

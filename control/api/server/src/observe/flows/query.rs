@@ -18,7 +18,7 @@ const ENUM_FILTERS: [(&str, &[&str]); 4] = [
     ("kind", &["vip", "direct", "published", "egress"]),
     ("protocol", &["tcp", "udp"]),
     ("state", &["opening", "replied", "established", "closing"]),
-    ("event", &["new", "closed", "dropped"]),
+    ("event", &["new", "closed", "dropped", "audited"]),
 ];
 
 /// An API request to list or stream network flows.
@@ -64,16 +64,17 @@ impl FlowQuery {
     }
 
     pub(super) fn wants_flow(&self, flow: &LiveFlow) -> bool {
-        self.has("state", state_name(flow.state)) && self.wants_path(&flow.path)
+        self.has("state", state_name(flow.state)) && self.wants_path(&flow.path, None)
     }
 
     pub(super) fn wants_event(&self, record: &FlowRecord) -> bool {
-        self.has("event", event_name(record.event)) && self.wants_path(&record.path)
+        self.has("event", event_name(record.event)) && self.wants_path(&record.path, record.caller.as_deref())
     }
 
-    fn wants_path(&self, path: &FlowPath) -> bool {
+    fn wants_path(&self, path: &FlowPath, caller: Option<&str>) -> bool {
         let ends = [path.client, path.frontend, path.backend];
-        self.has("service", path.service.as_deref().unwrap_or_default())
+        (self.has("service", path.service.as_deref().unwrap_or_default())
+            || caller.is_some_and(|caller| self.has("service", caller)))
             && self.has("kind", kind_name(path.kind))
             && self.has("protocol", protocol_name(path.protocol))
             && self.filters.any("address", |text| ends.iter().any(|end| text.parse() == Ok(*end.ip())))

@@ -41,7 +41,7 @@ fn record() -> FlowRecord {
         service: Some("web".to_owned()),
         ingress_node: None,
     };
-    FlowRecord { at: 0, event: FlowEvent::New, path, figures: None }
+    FlowRecord { at: 0, event: FlowEvent::New, path, figures: None, caller: None, label: None }
 }
 
 #[test]

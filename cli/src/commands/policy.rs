@@ -1,0 +1,98 @@
+//! The commands `meshctl policy` and `meshctl explain`.
+
+use clap::{Args, Subcommand};
+use mesh_api::percent_encode;
+use mesh_api::policy::{ConnectionCheck, PolicyReport, PolicyRule};
+
+use crate::client::Client;
+use crate::error::CliError;
+use crate::output::Output;
+use crate::output::list::{ListArgs, Listing, Row};
+use crate::output::text::printable;
+
+/// Subcommands of `meshctl policy`.
+#[derive(Debug, Subcommand)]
+pub enum Verb {
+    /// List the rules of network policy, with the number of allowed connections and of violations
+    #[command(
+        alias = "list",
+        after_help = "Filters: service, label, action=allow|audit|deny\n\nExamples:\n  meshctl policy ls\n  \
+                      meshctl policy ls --filter service=db\n  meshctl policy ls --filter action=audit"
+    )]
+    Ls(ListArgs),
+}
+
+/// Arguments of `meshctl explain`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Checks DNS, the network, the backends, the path between the nodes, network policy and the \
+                        listening socket. Exits with status 1 at the first check that fails.\n\nExamples:\n  \
+                        meshctl explain app db:5432\n  meshctl explain app api.example.com:443\n  \
+                        meshctl explain 203.0.113.7 web:8080\n  meshctl explain app.1 10.0.1.9:53/udp"
+)]
+pub struct ExplainArgs {
+    /// Service, task, or IPv4 address of a task or of a client outside the cluster
+    source: String,
+    /// Name or address, and port. For a client outside the cluster, a service or node and a published port
+    #[arg(value_name = "TARGET:PORT")]
+    target: String,
+    /// Print the checks as JSON
+    #[arg(long, value_name = "FORMAT", value_parser = ["json"])]
+    format: Option<String>,
+}
+
+const FIELDS: &[(&str, &str)] =
+    &[("Service", "SERVICE"), ("Label", "LABEL"), ("Rule", "RULE"), ("Action", "ACTION"), ("Count", "COUNT")];
+
+/// Runs the selected subcommand of `meshctl policy`.
+pub async fn run(Verb::Ls(args): Verb, client: &Client, output: &mut Output) -> Result<(), CliError> {
+    let filters = args.filters();
+    let checked = filters.check(&["service", "label", "action"]);
+    checked
+        .and_then(|()| filters.check_values("label", &mesh_policy::Label::ALL.map(mesh_policy::Label::key)))
+        .and_then(|()| filters.check_values("action", &["allow", "audit", "deny"]))
+        .map_err(|error| CliError::Usage(error.to_string()))?;
+    let report: PolicyReport = client.http().get("/mesh/v1/policy").await?;
+    report.warnings.iter().for_each(|warning| output.note(&format!("WARNING: {}", printable(warning))));
+    if report.default != "allow" {
+        let mode = printable(&report.default);
+        output.note(&format!(
+            "The default policy is {mode}. It is listed as mesh.allow for services without that label."
+        ));
+    }
+    let is_wanted = |rule: &PolicyRule| {
+        let fields = [("service", &rule.service), ("label", &rule.label), ("action", &rule.action)];
+        fields.into_iter().all(|(name, value)| filters.any(name, |wanted| wanted == value))
+    };
+    let row = |PolicyRule { service, label, rule, action, count }| {
+        let rule = if rule.is_empty() { "(other)".to_owned() } else { rule };
+        Row::new(FIELDS, [service, label, rule, action, count.to_string()])
+    };
+    let rows = report.rules.into_iter().filter(is_wanted).map(row).collect();
+    Listing { fields: FIELDS, columns: &["Service", "Label", "Rule", "Action", "Count"], rows }
+        .show(&args, output)
+}
+
+/// Prints the checks for a connection. Fails if one of them fails.
+pub async fn explain(args: &ExplainArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
+    let (source, target) = (percent_encode(&args.source), percent_encode(&args.target));
+    let checks: Vec<ConnectionCheck> =
+        match client.http().get(&format!("/mesh/v1/explain?source={source}&target={target}")).await {
+            Err(CliError::Daemon { status: 400, message }) => return Err(CliError::Usage(message)),
+            checks => checks?,
+        };
+    if args.format.is_some() {
+        output.json(&serde_json::to_value(&checks).map_err(|error| CliError::Output(error.into()))?)?;
+    } else {
+        for ConnectionCheck { check, passed, detail, fix } in &checks {
+            output.line(&printable(&format!(
+                "{:<7} {check:<9} {detail}",
+                if *passed { "ok" } else { "FAILED" }
+            )))?;
+            if !fix.is_empty() {
+                output.line(&printable(&format!("{:<7} {:<9} {fix}", "", "fix:")))?;
+            }
+        }
+    }
+    if checks.iter().all(|check| check.passed) { Ok(()) } else { Err(CliError::AlreadyReported) }
+}

@@ -1,0 +1,393 @@
+//! The parts of `meshctl explain` that need only the store: where a connection leads, and how to remove an obstacle.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr};
+use std::num::NonZeroU16;
+use std::sync::Arc;
+
+use mesh_api::mesh::DnsLookup;
+use mesh_core::id::{NetworkId, NodeId};
+use mesh_core::label::loopback_ports;
+use mesh_core::object::{Node, Service, Task, TaskState};
+use mesh_core::port::{Protocol, PublishMode};
+use mesh_core::store::{Key, Store};
+use mesh_dataplane::desired::TASK_CLIENT;
+use mesh_policy::Label;
+
+use crate::error::ApiError;
+
+/// A failed check.
+#[derive(Debug)]
+pub struct Obstacle {
+    pub check: &'static str,
+    pub detail: String,
+    /// The command or change that removes the obstacle, or empty.
+    pub fix: String,
+}
+
+/// A TCP or UDP port. It is displayed as in a rule.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Port {
+    pub number: u16,
+    pub udp: bool,
+}
+
+impl Port {
+    fn is(self, number: NonZeroU16, protocol: Protocol) -> bool {
+        self == Self { number: number.get(), udp: protocol == Protocol::Udp }
+    }
+}
+
+impl fmt::Display for Port {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", self.number, if self.udp { "/udp" } else { "" })
+    }
+}
+
+/// Parses `HOST:PORT`, with an optional `/tcp` or `/udp`.
+pub fn parse(text: &str) -> Result<(&str, Port), ApiError> {
+    let parsed = || {
+        let (host, port) = text.split_once(':').filter(|(host, _)| !host.is_empty())?;
+        let (number, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
+        let number = number.parse::<NonZeroU16>().ok().filter(|_| matches!(protocol, "tcp" | "udp"))?;
+        Some((host, Port { number: number.get(), udp: protocol == "udp" }))
+    };
+    parsed().ok_or_else(|| {
+        ApiError::field("target", format!("expected HOST:PORT or HOST:PORT/udp, got {text:?}"))
+    })
+}
+
+/// A task that can receive the connection.
+pub struct Backend<'a> {
+    pub task: &'a Task,
+    pub network: NetworkId,
+    pub endpoint: u32,
+    address: IpAddr,
+}
+
+/// The way of a connection to the tasks that serve it.
+pub struct Route<'a> {
+    store: &'a Store,
+    /// How the source reaches the target, as human-readable text.
+    pub description: String,
+    /// The node from which the connection is forwarded to a backend. `None` if a client can use any node.
+    pub node: Option<NodeId>,
+    /// The port on which the tasks receive the connection.
+    pub port: Port,
+    /// Name of the target's service.
+    service: String,
+    /// The tasks that accept the connection, each with the network in which it arrives.
+    tasks: Vec<(&'a Task, NetworkId)>,
+}
+
+impl<'a> Route<'a> {
+    /// Returns the backends. Fails if there is none.
+    pub fn backends(&self) -> Result<Vec<Backend<'a>>, Obstacle> {
+        let backend = |(task, network): &(&'a Task, NetworkId)| {
+            let endpoint = task.endpoints.iter().find(|endpoint| endpoint.network == *network)?;
+            Some(Backend { task, network: *network, endpoint: endpoint.id.0, address: endpoint.address })
+        };
+        let backends: Vec<_> = self.tasks.iter().filter_map(backend).collect();
+        if backends.is_empty() { Err(no_backends(&self.service)) } else { Ok(backends) }
+    }
+
+    /// Returns the node address to which a client connects in order to reach `backend`.
+    pub fn requested(&self, backend: &Backend<'_>) -> Ipv4Addr {
+        let node = self.node.or(backend.task.node).and_then(|node| self.store.node(node));
+        node.and_then(|node| ipv4(node.status.data_path_addr)).unwrap_or(Ipv4Addr::UNSPECIFIED)
+    }
+}
+
+fn ipv4(address: IpAddr) -> Option<Ipv4Addr> {
+    if let IpAddr::V4(address) = address { Some(address) } else { None }
+}
+
+fn no_backends(service: &str) -> Obstacle {
+    let detail = format!("{service} has no running, healthy task that accepts the connection");
+    Obstacle { check: "backends", detail, fix: format!("meshctl service ps {service}") }
+}
+
+/// Returns the tasks of `service` to which the load balancers send new connections.
+fn healthy<'a>(store: &'a Store, service: &Service) -> impl Iterator<Item = &'a Task> {
+    let is_up = |task: &Task| {
+        task.node.and_then(|node| store.node(node)).is_some_and(|node| !node.status.state.is_down_or_left())
+    };
+    store
+        .service_tasks(service.id)
+        .map(AsRef::as_ref)
+        .filter(move |task| task.accepts_connections() && is_up(task))
+}
+
+fn network_name(store: &Store, network: NetworkId) -> String {
+    store.network(network).map(|network| network.spec.name.to_string()).unwrap_or_default()
+}
+
+/// Returns the obstacle that `task` shares no network with `service`.
+fn no_shared_network(store: &Store, check: &'static str, task: &Task, service: &Service) -> Obstacle {
+    let (source, target) = (&task.service_name, &service.spec.name);
+    let fix = match service.spec.task.networks.first() {
+        Some(joined) => {
+            format!("meshctl service update --network-add {} {source}", network_name(store, joined.network))
+        }
+        None => format!(
+            "attach {source} and {target} to one overlay network with `meshctl service update --network-add`"
+        ),
+    };
+    Obstacle { check, detail: format!("{source} shares no network with {target}"), fix }
+}
+
+/// Returns the obstacle for a name that has no IPv4 address for `task`.
+pub fn unresolved(store: &Store, task: &Task, host: &str, port: Port, found: &DnsLookup) -> Obstacle {
+    let service = store.service_by_name(host.strip_prefix("tasks.").unwrap_or(host));
+    let shares_network = |service: &Service| {
+        task.endpoints
+            .iter()
+            .any(|own| service.spec.task.networks.iter().any(|joined| joined.network == own.network))
+    };
+    match service {
+        Some(service) if !shares_network(service) => no_shared_network(store, "dns", task, service),
+        None if found.source == "policy" && !host.contains('.') => {
+            let detail = format!("no service in the networks of {} has the name {host}", task.service_name);
+            Obstacle { check: "dns", detail, fix: "meshctl service ls".to_owned() }
+        }
+        _ if found.source == "policy" => {
+            Obstacle { check: "dns", ..denial(store, task, Label::Egress, &format!("{host}:{port}")) }
+        }
+        _ if found.source == "table" && found.code == "NOERROR" => no_backends(host),
+        _ => {
+            let detail = format!("{} cannot resolve {host}: {} ({})", task.name(), found.code, found.reason);
+            Obstacle { check: "dns", detail, fix: String::new() }
+        }
+    }
+}
+
+/// Returns the route from `task` to `addresses` if they are in a cluster network, and `None` if they are outside.
+pub fn in_networks<'a>(
+    store: &'a Store,
+    task: &Task,
+    host: &str,
+    addresses: &[Ipv4Addr],
+    port: Port,
+) -> Result<Option<Route<'a>>, Obstacle> {
+    let (mut tasks, mut found) = (Vec::new(), None);
+    for address in addresses.iter().map(|address| IpAddr::V4(*address)) {
+        let Some(network) =
+            store.networks().find(|network| !network.is_removed && network.subnet.contains(&address))
+        else {
+            continue;
+        };
+        let is_attached = task.endpoints.iter().any(|own| own.network == network.id);
+        let keeper = || {
+            store.address_keeper(network.id, address).filter(|keeper| *keeper != task.service && !port.udp)
+        };
+        let (service, own) = match store.address_owner(network.id, address) {
+            Some(Key::Service(id)) => (store.service(id), None),
+            Some(Key::Task(id)) => {
+                (store.task(id).and_then(|task| store.service(task.service)), store.task(id))
+            }
+            _ => (keeper().and_then(|keeper| store.service(keeper)), None),
+        };
+        let name = &network.spec.name;
+        let service = match service {
+            Some(service) if is_attached && !network.spec.ingress => service,
+            Some(service) if !network.spec.ingress => {
+                return Err(no_shared_network(store, "network", task, service));
+            }
+            // The address may also exist outside the cluster.
+            None if !is_attached => continue,
+            _ => {
+                let detail = format!(
+                    "no task that {} can reach has the address {address} in network {name}",
+                    task.name()
+                );
+                return Err(Obstacle { check: "network", detail, fix: String::new() });
+            }
+        };
+        match own {
+            // A task can be reached by its own address even if it is not healthy.
+            Some(own) if (TaskState::Starting..=TaskState::Running).contains(&own.status.state) => {
+                tasks.push((&**own, network.id));
+            }
+            Some(_) => {}
+            None => tasks.extend(healthy(store, service).map(|task| (task, network.id))),
+        }
+        found = Some((service.spec.name.to_string(), format!("{host} is in network {name}")));
+    }
+    Ok(found.map(|(service, description)| Route {
+        store,
+        description,
+        node: task.node,
+        port,
+        service,
+        tasks,
+    }))
+}
+
+/// Returns the endpoint through which `task` reaches addresses outside its networks, or 0 if it has no networks. Fails
+/// if all its networks are internal.
+pub fn egress_endpoint(store: &Store, task: &Task) -> Result<u32, Obstacle> {
+    let is_open = |network| store.network(network).is_some_and(|network| !network.spec.internal);
+    match task.endpoints.iter().find(|endpoint| is_open(endpoint.network)) {
+        Some(endpoint) => Ok(endpoint.id.0),
+        None if task.endpoints.is_empty() => Ok(0),
+        None => Err(Obstacle {
+            check: "network",
+            detail: format!("{} has only internal networks", task.name()),
+            fix: format!("attach {} to a network that is not internal", task.service_name),
+        }),
+    }
+}
+
+/// Returns the task that has `address` in an overlay network.
+pub fn task_at(store: &Store, address: Ipv4Addr) -> Option<&Arc<Task>> {
+    store.networks().find_map(|network| match store.address_owner(network.id, address.into())? {
+        Key::Task(id) => store.task(id),
+        _ => None,
+    })
+}
+
+fn node_at(store: &Store, address: Ipv4Addr) -> Option<&Arc<Node>> {
+    let has_address =
+        |node: &&Arc<Node>| [node.status.addr, node.status.data_path_addr].contains(&address.into());
+    store.nodes().filter(has_address).min_by_key(|node| node.status.state.is_down_or_left())
+}
+
+/// Returns the service that publishes `port` on `node`.
+fn publisher<'a>(store: &'a Store, node: &Node, port: Port) -> Option<&'a Arc<Service>> {
+    let (number, protocol) =
+        (NonZeroU16::new(port.number)?, if port.udp { Protocol::Udp } else { Protocol::Tcp });
+    let runs_there = |service: &&Arc<Service>| healthy(store, service).any(|task| task.node == Some(node.id));
+    store
+        .ingress_port_owner(number, protocol)
+        .or_else(|| store.host_port_owners(number, protocol).find(runs_there))
+}
+
+/// Returns the route from a client outside the cluster to the published port `port` of the service or node `host`.
+pub fn of_client<'a>(
+    store: &'a Store,
+    client: Ipv4Addr,
+    host: &str,
+    port: Port,
+) -> Result<Route<'a>, Obstacle> {
+    let obstacle = |detail| Obstacle { check: "network", detail, fix: String::new() };
+    if let Some(service) = store.service_by_name(host) {
+        return published(store, service, None, port, client);
+    }
+    let node = host.parse().map_or_else(|_| store.find_node(host).ok(), |address| node_at(store, address));
+    let node = node.ok_or_else(|| obstacle(format!("{host} is neither a service nor a node")))?;
+    let service = publisher(store, node, port)
+        .ok_or_else(|| obstacle(format!("no service publishes port {port} on {host}")))?;
+    published(store, service, Some(node.id), port, client)
+}
+
+/// Returns the route from `task` to a published port, if `address` belongs to a node that publishes `port`. Also
+/// returns the source address with which the task arrives there.
+pub fn through_node<'a>(
+    store: &'a Store,
+    task: &Task,
+    address: Ipv4Addr,
+    port: Port,
+) -> Result<Option<(Route<'a>, Ipv4Addr)>, Obstacle> {
+    let Some((node, service)) =
+        node_at(store, address).and_then(|node| Some((node, publisher(store, node, port)?)))
+    else {
+        return Ok(None);
+    };
+    let own = task.node.filter(|own| *own != node.id).and_then(|own| store.node(own));
+    let source = own.and_then(|own| ipv4(own.status.data_path_addr)).unwrap_or(TASK_CLIENT);
+    Ok(Some((published(store, service, Some(node.id), port, source)?, source)))
+}
+
+fn published<'a>(
+    store: &'a Store,
+    service: &Service,
+    node: Option<NodeId>,
+    port: Port,
+    client: Ipv4Addr,
+) -> Result<Route<'a>, Obstacle> {
+    let (name, ports) = (&service.spec.name, &service.endpoint.ports);
+    let obstacle = |detail, fix| Obstacle { check: "network", detail, fix };
+    let Some(found) = ports.iter().find(|known| port.is(known.published, known.protocol)) else {
+        let fix = match ports.iter().find(|known| port.is(known.target, known.protocol)) {
+            Some(known) => format!("connect to the published port {}", known.published),
+            None => format!("meshctl service update --publish-add {}:{port} {name}", port.number),
+        };
+        return Err(obstacle(format!("{name} does not publish port {port}"), fix));
+    };
+    let is_private = loopback_ports(&service.spec.labels)
+        .is_ok_and(|ports| ports.contains(&(found.published, found.protocol)));
+    if is_private && !client.is_loopback() {
+        let fix = "remove the port from the label mesh.loopback-ports".to_owned();
+        return Err(obstacle(format!("{name} publishes port {port} only on 127.0.0.1"), fix));
+    }
+    if service.spec.task.container.options.host_network {
+        let fix = "check the node's firewall".to_owned();
+        return Err(obstacle(format!("{name} uses the host network, which cannot be checked"), fix));
+    }
+    let is_reachable =
+        |task: &&Task| found.mode == PublishMode::Ingress || node.is_none() || task.node == node;
+    let ingress = store.ingress_network().map(|network| network.id);
+    let tasks =
+        healthy(store, service).filter(is_reachable).filter_map(|task| Some((task, ingress?))).collect();
+    let description = format!("{name} publishes its port {} as {port}", found.target);
+    let port = Port { number: found.target.get(), ..port };
+    Ok(Route { store, description, node, port, service: name.to_string(), tasks })
+}
+
+/// Returns the obstacle that `label` of the service of `task` denies a connection. `rule` would allow the connection.
+/// It is empty if the caller is a standalone container.
+pub fn denial(store: &Store, task: &Task, label: Label, rule: &str) -> Obstacle {
+    let (service, key) = (&task.service_name, label.key());
+    let has_label = store.service(task.service).is_some_and(|service| service.spec.labels.contains_key(key));
+    let source =
+        if has_label { format!("{key} of {service}") } else { format!("the default policy for {service}") };
+    let flag = match label {
+        Label::Allow if !rule.starts_with('/') => {
+            let detail = format!(
+                "{source} admits only services; it refuses standalone containers, and tasks and other nodes at \
+                 published ports"
+            );
+            let fix = format!(
+                "connect from a service to the name {service}, or from a process on a node to that same node"
+            );
+            return Obstacle { check: "policy", detail, fix };
+        }
+        Label::Allow => "--allow-from-add",
+        Label::Clients => "--allow-client-add",
+        Label::Egress => "--allow-egress-add",
+    };
+    let fix = format!("meshctl service update {flag} {rule} {service}");
+    Obstacle { check: "policy", detail: format!("{source} does not allow {rule}"), fix }
+}
+
+/// Fails unless one of the task's `listeners` accepts connections to `port` at the backend's address.
+pub fn check_listener(
+    backend: &Backend<'_>,
+    port: Port,
+    listeners: &[(IpAddr, u16)],
+) -> Result<(), Obstacle> {
+    let addresses: Vec<_> =
+        listeners.iter().filter(|(_, number)| *number == port.number).map(|(at, _)| *at).collect();
+    if addresses.iter().any(|at| at.is_unspecified() || at.to_canonical() == backend.address) {
+        return Ok(());
+    }
+    let name = backend.task.name();
+    let mut others: Vec<_> =
+        listeners.iter().filter(|(at, _)| !at.is_loopback()).map(|(_, number)| number.to_string()).collect();
+    others.dedup();
+    let (detail, fix) = match addresses.first() {
+        Some(at) => (
+            format!("{name} listens on port {port} only at {at}"),
+            "make the program listen on 0.0.0.0".to_owned(),
+        ),
+        None if others.is_empty() => (
+            format!("{name} does not listen on port {port}"),
+            format!("meshctl service logs {}", backend.task.service_name),
+        ),
+        None => (
+            format!("{name} does not listen on port {port}"),
+            format!("use one of its ports: {}", others.join(", ")),
+        ),
+    };
+    Err(Obstacle { check: "listener", detail, fix })
+}

@@ -1,0 +1,124 @@
+//! The endpoint behind `meshctl policy ls`, and the part of `meshctl explain` that runs on the node of a task.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use axum::Json as JsonResponse;
+use axum::extract::State;
+use futures_util::{StreamExt, stream};
+use mesh_api::policy::{PolicyReport, PolicyRule};
+use mesh_core::id::NodeId;
+use mesh_core::policy::{self, default_mode};
+use mesh_core::port::Protocol;
+use mesh_core::store::Store;
+use mesh_dataplane::policy::{Connection, PolicyCount, Verdict};
+use mesh_manager::node_clients::RESPONSE_TIMEOUT;
+use mesh_policy::{Label, Policy};
+use mesh_rpc::proto::{Document, Done};
+use mesh_runtime::{netns, sockets};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::Api;
+use crate::containers::remote::node_client;
+use crate::containers::{conflict, find};
+use crate::error::ApiError;
+use crate::flows::reason;
+
+/// Maximum number of nodes that are queried concurrently.
+const CONCURRENCY: usize = 32;
+/// Maximum number of listening sockets that a node reports for one task.
+const LISTENERS_MAX: usize = 256;
+
+/// Handles `GET /mesh/v1/policy`.
+///
+/// Returns the rules of network policy as a `PolicyReport`, with the counts of all nodes added up.
+pub async fn list(State(api): State<Api>) -> Result<JsonResponse<PolicyReport>, ApiError> {
+    let store = api.backend.manager()?.read().await?;
+    let default = default_mode(&store);
+    let mut policies: Vec<_> =
+        store.services().filter_map(|service| policy::of_service(service, default, &Label::ALL)).collect();
+    policies.sort_by(|one, other| one.service.cmp(&other.service));
+    let nodes = store.nodes().filter(|_| !policies.is_empty());
+    let requests: Vec<_> = nodes.map(|node| counts_of(&api, &store, node.id)).collect();
+    let (mut totals, mut warnings) = (BTreeMap::<_, u64>::new(), Vec::new());
+    for response in stream::iter(requests).buffered(CONCURRENCY).collect::<Vec<_>>().await {
+        for PolicyCount { policy, label, verdict, count, .. } in response.unwrap_or_else(|warning| {
+            warnings.push(warning);
+            Vec::new()
+        }) {
+            let total = totals.entry((policy, label, verdict)).or_default();
+            *total = total.saturating_add(count);
+        }
+    }
+    let rules = policies.iter().flat_map(|policy| rows(policy, &totals)).collect();
+    Ok(JsonResponse(PolicyReport { default: default.to_string(), rules, warnings }))
+}
+
+/// Returns one row for each rule of `policy`, and one for the traffic that matches no rule of a label.
+fn rows(policy: &Policy, totals: &BTreeMap<(u64, Label, Verdict), u64>) -> Vec<PolicyRule> {
+    let mut rows = Vec::new();
+    for list in &policy.lists {
+        let row = |rule: String, action: &str, verdict| PolicyRule {
+            service: policy.service.clone(),
+            label: list.label.key().to_owned(),
+            rule,
+            action: action.to_owned(),
+            count: totals.get(&(policy.id, list.label, verdict)).copied().unwrap_or(0),
+        };
+        rows.extend(
+            list.rules.iter().map(|rule| row(rule.to_string(), "allow", Verdict::Allowed(rule.clone()))),
+        );
+        let (action, verdict) =
+            if list.audit { ("audit", Verdict::Audited) } else { ("deny", Verdict::Denied) };
+        rows.push(row(String::new(), action, verdict));
+    }
+    rows
+}
+
+async fn counts_of(api: &Api, store: &Store, node: NodeId) -> Result<Vec<PolicyCount>, String> {
+    let counts = async {
+        let mut client =
+            node_client(api, store, node, RESPONSE_TIMEOUT).map_err(|error| error.to_string())?;
+        decode(client.policy_counts(Done {}).await.map_err(reason)?.get_ref())
+            .map_err(|error| error.to_string())
+    };
+    counts
+        .await
+        .map_err(|reason| format!("the counts of node {} are missing: {reason}", store.hostname(node)))
+}
+
+/// Decodes the JSON in a message from another node.
+pub fn decode<T: DeserializeOwned>(document: &Document) -> Result<T, ApiError> {
+    let message = "another node sent an invalid message".to_owned();
+    serde_json::from_slice(&document.json).map_err(|_| ApiError::Cluster { message, retry: false })
+}
+
+/// The results of checking a hypothetical connection to or from one of its tasks.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct NodeFindings {
+    /// The verdict of each label that applies, in the order of evaluation.
+    pub verdicts: Vec<(Label, Verdict)>,
+    /// The addresses and ports on which the task listens with the connection's protocol.
+    pub listeners: Vec<(IpAddr, u16)>,
+}
+
+/// Evaluates `connection` in this node's eBPF programs, and lists the listening sockets of the local task `container`.
+/// An endpoint ID of 0 in `connection` stands for the endpoint of a task without networks.
+pub async fn check(api: &Api, container: &str, mut connection: Connection) -> Result<NodeFindings, ApiError> {
+    let (_, task) = find(api, container).await?;
+    let dataplane = api.backend.dataplane()?;
+    if connection.endpoint == 0 {
+        connection.endpoint = dataplane.endpoint_in(&task.prepared.netns).unwrap_or(0);
+    }
+    let failed = |error: std::io::Error| conflict(format!("cannot check the connection: {error}; try again"));
+    let verdicts = dataplane.policy_verdicts(&connection).map_err(failed)?;
+    let protocol = if connection.udp { Protocol::Udp } else { Protocol::Tcp };
+    let mut listeners =
+        netns::run_in(&task.prepared.netns, || Ok(sockets::listeners())).await.map_err(failed)?;
+    listeners.retain(|listener| listener.protocol == protocol);
+    listeners.sort_by_key(|listener| (listener.port != connection.port, listener.port));
+    let listeners =
+        listeners.iter().take(LISTENERS_MAX).map(|listener| (listener.address, listener.port)).collect();
+    Ok(NodeFindings { verdicts, listeners })
+}

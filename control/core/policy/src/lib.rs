@@ -1,0 +1,234 @@
+//! The rules of network policy: their syntax, and the keys under which the eBPF programs look them up.
+//!
+//! The managers parse a service's labels into a [`Policy`] (`control/core/src/policy.rs`) and send it to the nodes. The
+//! dataplane writes it to a BPF map (`dataplane/src/policy.rs`). `docs/concepts/network-policy.md` describes the rules
+//! for users.
+//!
+//! # Examples
+//!
+//! ```
+//! use mesh_policy::{Label, parse};
+//!
+//! let rules = parse(Label::Allow, "app:5432, /monitor_*:9187", "shop")?;
+//! assert_eq!(rules.iter().map(ToString::to_string).collect::<Vec<_>>(), ["/shop_app:5432", "/monitor_*:9187"]);
+//! # Ok::<(), mesh_policy::RuleError>(())
+//! ```
+
+mod parse;
+
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use minicbor::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+pub use parse::{RANGES_PER_PEER_MAX, RULES_MAX, RuleError, parse};
+
+/// Number of labels of a DNS name that a key distinguishes. Any further labels are hashed together with the last one.
+const DOMAIN_LABELS: usize = 8;
+/// Bit of a key's first byte that is set for every service, so that `*` does not match a caller without a service. In
+/// the key of a DNS name, the bit likewise marks each label that is present.
+const PRESENT: u8 = 0x80;
+
+/// One of the three service labels that hold rules.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode)]
+#[cbor(index_only)]
+pub enum Label {
+    /// The services that may connect.
+    #[n(0)]
+    Allow,
+    /// The source addresses that may use the published ports.
+    #[n(1)]
+    Clients,
+    /// The destinations outside the cluster.
+    #[n(2)]
+    Egress,
+}
+
+impl Label {
+    pub const ALL: [Self; 3] = [Self::Allow, Self::Clients, Self::Egress];
+
+    /// Returns the label's key, such as `mesh.allow`.
+    pub const fn key(self) -> &'static str {
+        const ALLOW: &str = "mesh.allow";
+        const CLIENTS: &str = "mesh.clients";
+        const EGRESS: &str = "mesh.egress";
+        match self {
+            Self::Allow => ALLOW,
+            Self::Clients => CLIENTS,
+            Self::Egress => EGRESS,
+        }
+    }
+}
+
+/// The network policy of one service. Clones share the rules.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
+pub struct Policy {
+    /// Non-zero number that identifies the service in the BPF maps.
+    #[n(0)]
+    pub id: u64,
+    /// Name of the service.
+    #[n(1)]
+    pub service: String,
+    /// The rules of each label that is in effect. Traffic that no listed label covers is allowed.
+    #[n(2)]
+    pub lists: Vec<RuleList>,
+}
+
+impl Policy {
+    /// Returns the rules of `label`, or `None` if the label is not in effect.
+    pub fn list(&self, label: Label) -> Option<&RuleList> {
+        self.lists.iter().find(|list| list.label == label)
+    }
+}
+
+/// The rules of one label.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
+pub struct RuleList {
+    #[n(0)]
+    pub label: Label,
+    /// The allowed traffic. An empty list allows nothing.
+    #[cbor(n(1), with = "mesh_encoding::foreign")]
+    pub rules: Arc<Vec<Rule>>,
+    /// Whether violations are only counted.
+    #[n(2)]
+    pub audit: bool,
+}
+
+/// One entry of a label. It is displayed in the label's syntax, with full service names.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode)]
+pub struct Rule {
+    #[n(0)]
+    pub peer: Peer,
+    /// The allowed ports, or `None` for all ports and protocols.
+    #[n(1)]
+    pub ports: Option<Ports>,
+}
+
+/// An inclusive range of TCP or UDP ports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode)]
+pub struct Ports {
+    #[n(0)]
+    pub first: u16,
+    #[n(1)]
+    pub last: u16,
+    #[n(2)]
+    pub udp: bool,
+}
+
+impl Ports {
+    pub fn contains(self, port: u16, udp: bool) -> bool {
+        self.udp == udp && (self.first..=self.last).contains(&port)
+    }
+}
+
+/// The other side of the connections that a rule allows.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode)]
+pub enum Peer {
+    /// The service with this full name.
+    #[n(0)]
+    Service(#[n(0)] String),
+    /// All services whose full name starts with this text.
+    #[n(1)]
+    ServicePrefix(#[n(0)] String),
+    /// The addresses in an IPv4 subnet.
+    #[n(2)]
+    Subnet(#[cbor(n(0), with = "mesh_encoding::foreign")] IpNet),
+    /// The addresses to which this DNS name resolves. The name is in lower case and has no trailing dot.
+    #[n(3)]
+    Domain(#[n(0)] String),
+    /// The addresses of all DNS names below this one, at any depth. The empty name is the root.
+    #[n(4)]
+    Subdomains(#[n(0)] String),
+}
+
+impl Peer {
+    /// Returns the peer's key in the longest prefix match trie of the eBPF programs, and its length in bits.
+    pub fn key(&self) -> ([u8; 64], u32) {
+        let bits = |bytes: usize| u32::try_from(bytes.min(64) * 8).unwrap_or(u32::MAX);
+        let labels = |name: &str| name.rsplit_terminator('.').count();
+        match self {
+            Self::Service(name) => (service_key(name), bits(name.len() + 1)),
+            Self::ServicePrefix(prefix) => (service_key(prefix), bits(prefix.len()).max(1)),
+            Self::Subnet(subnet) => {
+                let mut key = [0; 64];
+                if let IpAddr::V4(address) = subnet.network() {
+                    key[..4].copy_from_slice(&address.octets());
+                }
+                (key, subnet.prefix_len().into())
+            }
+            Self::Domain(name) => (domain_key(name.rsplit('.').map(str::as_bytes)), bits(64)),
+            Self::Subdomains(name) => {
+                let (mut key, length) =
+                    (domain_key(name.rsplit_terminator('.').map(str::as_bytes)), labels(name));
+                if let Some(next) = key.get_mut(length * 8) {
+                    *next = PRESENT;
+                }
+                (key, bits(length * 8) + 1)
+            }
+        }
+    }
+}
+
+/// Returns the key that identifies the tasks of the service `name` as callers: the name, padded with zeroes.
+pub fn service_key(name: &str) -> [u8; 64] {
+    let mut key = [0; 64];
+    key.iter_mut().zip(name.bytes()).for_each(|(slot, byte)| *slot = byte);
+    key[0] |= PRESENT;
+    key
+}
+
+/// Reverses [`service_key`]. Returns `None` for the empty key of a caller without a service.
+pub fn service_name(key: &[u8]) -> Option<String> {
+    let name: String =
+        key.iter().take_while(|byte| **byte != 0).map(|byte| char::from(byte & !PRESENT)).collect();
+    (!name.is_empty()).then_some(name)
+}
+
+/// Returns the key of a DNS name. `labels` starts with the top-level domain, and case is ignored.
+///
+/// Each label becomes eight bytes of its SHA-256 hash, so a parent domain is a prefix of the key. The hash must resist
+/// preimage attacks, because a task chooses the names that it queries.
+pub fn domain_key<'a>(labels: impl Iterator<Item = &'a [u8]>) -> [u8; 64] {
+    let mut hashes: [Option<Sha256>; DOMAIN_LABELS] = Default::default();
+    for (index, label) in labels.enumerate() {
+        let hash = hashes[index.min(DOMAIN_LABELS - 1)].get_or_insert_default();
+        hash.update(label.len().to_le_bytes());
+        hash.update(label.to_ascii_lowercase());
+    }
+    let mut key = [0; 64];
+    for (slot, hash) in key.chunks_mut(8).zip(hashes.into_iter().flatten()) {
+        slot.copy_from_slice(&hash.finalize()[..8]);
+        slot[0] |= PRESENT;
+    }
+    key
+}
+
+impl fmt::Display for Peer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Service(name) => write!(f, "/{name}"),
+            Self::ServicePrefix(prefix) => write!(f, "/{prefix}*"),
+            Self::Subnet(subnet) if subnet.prefix_len() == 32 => write!(f, "{}", subnet.addr()),
+            Self::Subnet(subnet) => write!(f, "{subnet}"),
+            Self::Domain(name) => f.write_str(name),
+            Self::Subdomains(name) if name.is_empty() => f.write_str("*"),
+            Self::Subdomains(name) => write!(f, "*.{name}"),
+        }
+    }
+}
+
+impl fmt::Display for Rule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.peer)?;
+        let Some(Ports { first, last, udp }) = self.ports else { return Ok(()) };
+        write!(f, ":{first}")?;
+        if last != first {
+            write!(f, "-{last}")?;
+        }
+        f.write_str(if udp { "/udp" } else { "" })
+    }
+}

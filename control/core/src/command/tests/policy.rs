@@ -1,0 +1,56 @@
+//! Tests the validation of the labels that configure network policy.
+
+use super::*;
+use crate::label;
+use crate::version::VersionRange;
+
+fn labelled(key: &str, value: &str) -> ServiceSpec {
+    let mut spec = publishing("web", &[port(8080, PublishMode::Ingress, Protocol::Tcp)]);
+    spec.labels.insert(key.to_owned(), value.to_owned());
+    spec
+}
+
+fn set_default(fixture: &Fixture, mode: &str) -> Result<Transaction, Refusal> {
+    let labels = [(label::DEFAULT_POLICY.to_owned(), mode.to_owned())].into();
+    let spec = Some(ClusterSpec { labels, ..ClusterSpec::default() });
+    update_cluster(&fixture.store, UpdateCluster { version: 1, spec, ..UpdateCluster::default() }, AT)
+}
+
+#[test]
+fn invalid_policy_labels_are_rejected() {
+    let mut on_host = labelled(label::EGRESS, "none");
+    (on_host.task.container.options.host_network, on_host.endpoint.ports) = (true, Vec::new());
+    for (spec, expected) in [
+        (labelled(label::ALLOW, "app:80, db:http"), "label mesh.allow: rule 2 (\"db:http\"): invalid port"),
+        (labelled(label::CLIENTS, "10.0.0.0/8:8080"), "use the task's own port"),
+        (labelled(label::POLICY, "deny"), "expected \"audit\" or \"enforce\""),
+        (on_host, "does not apply to the host network"),
+    ] {
+        let message = Fixture::new().service(spec).unwrap_err().to_string();
+        assert!(message.contains(expected), "{message}");
+    }
+    assert!(set_default(&Fixture::new(), "enforce").is_err());
+    assert!(set_default(&Fixture::new(), "deny").is_ok());
+}
+
+#[test]
+fn policy_needs_cluster_version_2() {
+    let mut fixture = Fixture { store: Store::default(), entropy: Seeded(3) };
+    let mut init = init_request();
+    init.node.description.versions = VersionRange { min: 1, max: 1 };
+    fixture.apply(&init_cluster(&fixture.store, init, AT, &mut Seeded(1)).unwrap());
+    let refusals = [
+        fixture.service(labelled(label::ALLOW, "none")).unwrap_err(),
+        set_default(&fixture, "deny").unwrap_err(),
+    ];
+    for refusal in refusals {
+        assert!(refusal.to_string().contains("a feature of cluster version 2"), "{refusal}");
+    }
+}
+
+#[test]
+fn rule_for_missing_service_is_accepted_and_reported() {
+    let (mut fixture, spec) = (Fixture::new(), labelled(label::ALLOW, "web, later:80, other*"));
+    fixture.service(spec.clone()).unwrap();
+    assert_eq!(crate::policy::unknown_callers(&fixture.store, &spec.labels), ["later".to_owned()].into());
+}

@@ -1,0 +1,190 @@
+//! Applies the DNS names in `mesh.egress` to forwarded queries.
+//!
+//! The server does not forward a query for a name that the task's service may not reach. For an allowed name, it writes
+//! the addresses to a BPF map before it sends the response, so the task cannot connect too early. The rules are read
+//! from the map that the eBPF programs use ([`mesh_abi::policy`]), so both always agree.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+use aya::maps::lpm_trie::Key;
+use aya::maps::{HashMap as BpfHashMap, LpmTrie, Map, MapData, MapError};
+use hickory_proto::op::Message;
+use hickory_proto::rr::{Name, RData};
+use mesh_abi::map;
+use mesh_abi::policy::{
+    CounterKey, DENIED, KEY_DATA_LEN, PEER_BITS, PeerKey, ResolvedKey, ResolvedNames, RuleEntry, RuleKey,
+    Scope, peer_key,
+};
+
+/// Maximum number of resolved addresses per service and node. The least recently resolved address is evicted first.
+const ADDRESSES_MAX: usize = 4096;
+
+/// Access to the BPF maps of network policy. The maps are opened at the first query from a service with `mesh.egress`.
+#[derive(Debug, Default)]
+pub struct EgressPolicy {
+    /// Directory in which the maps are pinned.
+    directory: PathBuf,
+    maps: Mutex<Option<Maps>>,
+}
+
+#[derive(Debug)]
+struct Maps {
+    rules: LpmTrie<MapData, [u8; KEY_DATA_LEN], RuleEntry>,
+    counters: BpfHashMap<MapData, CounterKey, u64>,
+    resolved: BpfHashMap<MapData, ResolvedKey, ResolvedNames>,
+    /// The addresses in `resolved`, by policy ID.
+    recency: HashMap<u64, Recency>,
+}
+
+/// A set of addresses, ordered by the time at which they were last resolved.
+#[derive(Debug, Default)]
+struct Recency {
+    by_age: BTreeMap<u64, Ipv4Addr>,
+    ages: HashMap<Ipv4Addr, u64>,
+}
+
+impl Recency {
+    /// Makes `address` the newest. Returns the address that this evicts, if any.
+    fn touch(&mut self, address: Ipv4Addr) -> Option<Ipv4Addr> {
+        let age = self.by_age.last_key_value().map_or(0, |(age, _)| age + 1);
+        self.by_age.insert(age, address);
+        if let Some(previous) = self.ages.insert(address, age) {
+            self.by_age.remove(&previous);
+        }
+        if self.ages.len() > ADDRESSES_MAX { self.evict() } else { None }
+    }
+
+    /// Removes and returns the oldest address.
+    fn evict(&mut self) -> Option<Ipv4Addr> {
+        let (_, oldest) = self.by_age.pop_first()?;
+        self.ages.remove(&oldest);
+        Some(oldest)
+    }
+}
+
+fn name_key(name: &Name) -> PeerKey {
+    peer_key(&mesh_policy::domain_key(name.iter().rev()))
+}
+
+fn resolved_key(policy: u64, address: Ipv4Addr) -> ResolvedKey {
+    ResolvedKey { policy, address: address.into(), reserved: 0 }
+}
+
+impl Maps {
+    fn open(directory: &Path) -> Result<Self, MapError> {
+        let open = |name| Map::from_map_data(MapData::from_pin(directory.join(name))?);
+        let resolved: BpfHashMap<_, ResolvedKey, _> = open(map::RESOLVED_ADDRESSES)?.try_into()?;
+        let mut recency = HashMap::<u64, Recency>::new();
+        for key in resolved.keys().flatten() {
+            recency.entry(key.policy).or_default().touch(key.address.into());
+        }
+        let (rules, counters) =
+            (open(map::POLICY_RULES)?.try_into()?, open(map::POLICY_COUNTERS)?.try_into()?);
+        Ok(Self { rules, counters, resolved, recency })
+    }
+}
+
+impl EgressPolicy {
+    /// Creates the policy for the maps that are pinned in `directory`.
+    pub fn new(directory: PathBuf) -> Self {
+        Self { directory, maps: Mutex::default() }
+    }
+
+    fn with_maps<T>(&self, action: impl FnOnce(&mut Maps) -> Result<T, MapError>) -> Result<T, MapError> {
+        let mut maps = self.maps.lock().unwrap_or_else(PoisonError::into_inner);
+        match &mut *maps {
+            Some(maps) => action(maps),
+            None => action(maps.insert(Maps::open(&self.directory)?)),
+        }
+    }
+
+    /// Returns whether the service with the policy ID `policy` may resolve `name`. Policy 0 allows everything. Fails if
+    /// the maps cannot be read.
+    pub fn allows(&self, policy: u64, name: &Name) -> Result<bool, MapError> {
+        Ok(self.violation(policy, name)? != Some(DENIED))
+    }
+
+    /// Does the same as [`Self::allows`], and counts the query if it violates the policy.
+    pub fn admit(&self, policy: u64, name: &Name) -> Result<bool, MapError> {
+        let Some(verdict) = self.violation(policy, name)? else { return Ok(true) };
+        let key = CounterKey { policy, scope: Scope::Domains as u32, verdict };
+        // Ignore errors, because a full map of counters must not change the response.
+        let _ =
+            self.with_maps(|maps| maps.counters.insert(key, maps.counters.get(&key, 0).unwrap_or(0) + 1, 0));
+        Ok(verdict != DENIED)
+    }
+
+    /// Returns the policy's default verdict if no rule has `name`.
+    fn violation(&self, policy: u64, name: &Name) -> Result<Option<u32>, MapError> {
+        if policy == 0 {
+            return Ok(None);
+        }
+        let key = RuleKey::new(policy, Scope::Domains, name_key(name), PEER_BITS);
+        self.with_maps(|maps| match maps.rules.get(&Key::new(key.prefix_len, key.data()), 0) {
+            Ok(entry) => Ok((entry.count == 0).then_some(entry.default)),
+            Err(MapError::KeyNotFound) => Ok(None),
+            Err(error) => Err(error),
+        })
+    }
+
+    /// Records that `name` resolves to the IPv4 addresses in `answer` for the service with the policy ID `policy`.
+    /// Fails if the map cannot be written.
+    pub fn record(&self, policy: u64, name: &Name, answer: &Message) -> Result<(), MapError> {
+        if policy == 0 {
+            return Ok(());
+        }
+        let name = name_key(name);
+        self.with_maps(|Maps { resolved, recency, .. }| {
+            for record in &answer.answers {
+                let RData::A(address) = &record.data else { continue };
+                if let Some(evicted) = recency.entry(policy).or_default().touch(address.0) {
+                    // The entry is missing if its write has failed.
+                    let _ = resolved.remove(&resolved_key(policy, evicted));
+                }
+                let key = resolved_key(policy, address.0);
+                let ResolvedNames { mut names } = resolved.get(&key, 0).unwrap_or_default();
+                if names[0] != name {
+                    let replaced = names.iter().position(|known| *known == name).unwrap_or(names.len() - 1);
+                    names[..=replaced].rotate_right(1);
+                    names[0] = name;
+                    if resolved.insert(key, ResolvedNames { names }, 0).is_err() {
+                        // The map is full, so take an entry from the service that has the most.
+                        let largest = recency.iter_mut().max_by_key(|(_, addresses)| addresses.ages.len());
+                        if let Some((owner, Some(evicted))) = largest.map(|(id, all)| (*id, all.evict())) {
+                            let _ = resolved.remove(&resolved_key(owner, evicted));
+                        }
+                        resolved.insert(key, ResolvedNames { names }, 0)?;
+                    }
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Deletes the resolved addresses of all services except those with the policy IDs `in_use`.
+    pub fn retain(&self, in_use: &BTreeSet<u64>) {
+        let mut maps = self.maps.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(Maps { resolved, recency, .. }) = &mut *maps else { return };
+        for (policy, addresses) in recency.extract_if(|policy, _| !in_use.contains(policy)) {
+            for address in addresses.ages.into_keys() {
+                let _ = resolved.remove(&resolved_key(policy, address));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn least_recently_resolved_address_is_evicted_at_the_limit() {
+        let mut recency = Recency::default();
+        let limit = u32::try_from(ADDRESSES_MAX).unwrap();
+        assert!((0..limit).chain([0]).all(|number| recency.touch(number.into()).is_none()));
+        assert_eq!(recency.touch(limit.into()), Some(1.into()));
+    }
+}

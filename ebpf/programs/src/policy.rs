@@ -1,0 +1,398 @@
+//! Enforcement of network policy. `mesh_abi::policy` describes the rules.
+//!
+//! A service's policy is evaluated on the node of the service's own task, after load balancing and before any conntrack
+//! entry is created. Every packet that misses the flow cache is evaluated, in both directions. The daemon invalidates
+//! the cache when it changes a rule, so a revoked connection ends with its next packet.
+//!
+//! | Label | Requests | Replies |
+//! |---|---|---|
+//! | `mesh.allow` | `hooks::task` for local callers, `hooks::overlay` for remote callers | `hooks::task` |
+//! | `mesh.clients` | `hooks::ingress` | `hooks::task` |
+//! | `mesh.egress` | `hooks::task` | `hooks::egress` |
+
+use aya_ebpf::bindings::BPF_NOEXIST;
+use aya_ebpf::maps::lpm_trie::Key;
+use mesh_abi::Be32;
+use mesh_abi::addressing::{LOOPBACK, LOOPBACK_CLIENT, TASK_CLIENT};
+use mesh_abi::conntrack::{ICMP, SECOND};
+use mesh_abi::drop::DropReason;
+use mesh_abi::net::Endpoint;
+use mesh_abi::policy::{
+    AUDITED, CounterKey, DENIED, HEADER_BITS, KEY_DATA_LEN, MAX_NESTING, PEER_BITS, PeerKey, PingKey,
+    PolicyQuery, ResolvedKey, RuleEntry, RuleKey, SAME_SERVICE, Scope, UNKNOWN_ENDPOINT, UNRESTRICTED,
+};
+use mesh_abi::record::Event;
+
+use crate::conntrack::records::record_packet;
+use crate::maps::{
+    ENDPOINTS_BY_ID, NODE_ADDRESSES, PEERS, PINGS, POLICY_COUNTERS, POLICY_RULES, RESOLVED_ADDRESSES,
+};
+use crate::packet::skb::now;
+use crate::packet::verdict::Reject;
+use crate::packet::{Header, Packet, PacketKind, RST};
+use crate::scratch;
+use crate::shared::{Lookup, Shared, atomic_add, store};
+
+/// Time for which a task accepts ICMP messages from a task that it has pinged, in nanoseconds.
+const PING_TIMEOUT: u64 = 10 * SECOND;
+
+/// The role of a packet in its connection, which determines how the packet is counted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[repr(u32)]
+pub enum Role {
+    /// The first packet of a connection. It counts as a hit of the rule that allows it.
+    Opening,
+    /// A later packet from the side that opened the connection.
+    Request,
+    /// A packet from the other side.
+    Reply,
+    /// A packet that the backend's node evaluates again. It is counted here only if it is denied.
+    Transit,
+}
+
+impl Role {
+    /// Returns the role of a packet that is not a reply. `is_tracked` is set if the packet has a conntrack entry.
+    #[inline(always)]
+    pub fn of_request(packet: &Header, is_tracked: bool) -> Self {
+        let opens = packet.can_start_flow() || packet.kind == PacketKind::EchoRequest;
+        if opens && (!is_tracked || packet.is_syn()) { Self::Opening } else { Self::Request }
+    }
+}
+
+/// Applies `mesh.allow` to a packet between two tasks. `policy` is the policy of the called service, or 0 if the
+/// service has none or its task is on another node. `caller` is the endpoint ID of the task that opened the connection.
+#[inline(always)]
+pub fn check_caller(packet: &mut Packet, policy: u64, caller: u32, role: Role) -> Result<(), Reject> {
+    if policy != 0 && enforce_allow(packet.header, policy, caller, role as u32) == DENIED {
+        return Err(Reject::reset(DropReason::PolicyAllow));
+    }
+    Ok(())
+}
+
+/// Implements [`check_caller`] as a BPF global function, and returns the verdict.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn enforce_allow(header: *mut Header, policy: u64, caller: u32, role: u32) -> u32 {
+    // SAFETY: the only caller, `check_caller`, passes a reference.
+    let (Some(header), Ok(scratch)) = (unsafe { header.as_mut() }, scratch::get()) else { return DENIED };
+    if header.protocol == ICMP && header.kind != PacketKind::EchoRequest {
+        let sent = PINGS.lookup(PingKey { policy, target: caller, reserved: 0 });
+        if sent.is_some_and(|sent| now().saturating_sub(*sent) < PING_TIMEOUT) {
+            return UNRESTRICTED;
+        }
+    }
+    let port = if role == Role::Reply as u32 { header.tuple.sport } else { header.tuple.dport };
+    let verdict =
+        caller_verdict(&scratch.rule, policy, ENDPOINTS_BY_ID.lookup(caller), port.get(), header.protocol);
+    report(header, policy, Scope::Allow, verdict, role)
+}
+
+/// Returns the verdict of `mesh.allow`. A caller without an endpoint has no service identity. `key` is scratch memory.
+#[inline(always)]
+pub fn caller_verdict(
+    key: &Shared<RuleKey>,
+    policy: u64,
+    caller: Option<&Endpoint>,
+    port: u16,
+    protocol: u8,
+) -> u32 {
+    if let Some(caller) = caller {
+        set_name(key, &caller.service);
+    } else {
+        store!(key, prefix_len = HEADER_BITS);
+    }
+    store!(key, policy = policy, scope = Scope::Allow as u32);
+    evaluate_rules(key, port.into(), protocol.into())
+}
+
+/// Records that a task of the service with the policy `policy` has pinged the endpoint `target`, so that `mesh.allow`
+/// does not deny the reply.
+#[inline(never)]
+pub fn note_ping(policy: u64, target: u32) {
+    let _ = PINGS.insert(PingKey { policy, target, reserved: 0 }, now(), 0);
+}
+
+/// Applies `mesh.clients` to a packet of a published port, before NAT. `port` is the task's own port, and `requested`
+/// is the node address to which the client connects. A client outside the cluster gets no error.
+#[inline(always)]
+pub fn check_client(
+    packet: &mut Packet,
+    policy: u64,
+    port: u16,
+    requested: Be32,
+    role: Role,
+) -> Result<(), Reject> {
+    if policy == 0 {
+        return Ok(());
+    }
+    match enforce_clients(packet.header, policy, port.into(), requested.raw(), role as u32) {
+        0 => Ok(()),
+        scope if scope == Scope::Allow as u32 => Err(Reject::reset(DropReason::PolicyAllow)),
+        _ if role == Role::Reply => Err(Reject::reset(DropReason::PolicyClients)),
+        _ => Err(DropReason::PolicyClients.into()),
+    }
+}
+
+/// Implements [`check_client`] as a BPF global function. Returns the [`Scope`] that denies the packet, or 0.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn enforce_clients(header: *mut Header, policy: u64, port: u32, requested: u32, role: u32) -> u32 {
+    // SAFETY: the only caller, `check_client`, passes a reference.
+    let (Some(header), Ok(scratch)) = (unsafe { header.as_mut() }, scratch::get()) else {
+        return Scope::Clients as u32;
+    };
+    let client = if role == Role::Reply as u32 { header.tuple.dst } else { header.tuple.src };
+    if may_be_task(client, Be32::from_raw(requested)) {
+        let verdict = caller_verdict(&scratch.rule, policy, None, port as u16, header.protocol);
+        if report(header, policy, Scope::Allow, verdict, role) == DENIED {
+            return Scope::Allow as u32;
+        }
+    }
+    let client = client_address(client, Be32::from_raw(requested));
+    let verdict = number_verdict(&scratch.rule, policy, Scope::Clients, client, port as u16, header.protocol);
+    if report(header, policy, Scope::Clients, verdict, role) == DENIED { Scope::Clients as u32 } else { 0 }
+}
+
+/// Returns whether the client of a published port may be a task. Source NAT gives a task the address of its node, so
+/// every connection from one node to another counts. Such a client must not get past `mesh.allow`.
+#[inline(always)]
+fn may_be_task(client: Be32, requested: Be32) -> bool {
+    client == TASK_CLIENT || (client != requested && is_node(client))
+}
+
+/// Returns whether `address` belongs to this node, or is the data path address of another node.
+#[inline(always)]
+fn is_node(address: Be32) -> bool {
+    PEERS.get_ptr(address).is_some() || NODE_ADDRESSES.get_ptr(address).is_some()
+}
+
+/// Returns the address by which `mesh.clients` identifies a client whose packets have the source address `client`.
+#[inline(always)]
+fn client_address(client: Be32, requested: Be32) -> Be32 {
+    match client {
+        LOOPBACK_CLIENT => LOOPBACK,
+        TASK_CLIENT => requested,
+        _ => client,
+    }
+}
+
+/// Applies `mesh.egress` to a packet of a flow that leaves the cluster. `admitted_by` is the flow's
+/// `rule` field, and `to_host` is set if the destination is this node. Returns the verdict.
+#[inline(always)]
+pub fn check_egress(
+    packet: &mut Packet,
+    policy: u64,
+    admitted_by: u32,
+    to_host: bool,
+    role: Role,
+) -> Result<u32, Reject> {
+    if policy == 0 {
+        return Ok(UNRESTRICTED);
+    }
+    match enforce_egress(packet.header, policy, admitted_by, to_host.into(), role as u32) {
+        DENIED => Err(Reject::reset(DropReason::PolicyEgress)),
+        verdict => Ok(verdict),
+    }
+}
+
+/// Implements [`check_egress`] as a BPF global function, and returns the verdict.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn enforce_egress(
+    header: *mut Header,
+    policy: u64,
+    admitted_by: u32,
+    to_host: u32,
+    role: u32,
+) -> u32 {
+    // SAFETY: the only caller, `check_egress`, passes a reference.
+    let (Some(header), Ok(scratch)) = (unsafe { header.as_mut() }, scratch::get()) else { return DENIED };
+    let tuple = header.tuple;
+    let (address, port) =
+        if role == Role::Reply as u32 { (tuple.src, tuple.sport) } else { (tuple.dst, tuple.dport) };
+    let verdict = egress_verdict(
+        &scratch.rule,
+        policy,
+        (address, to_host != 0),
+        admitted_by,
+        port.get(),
+        header.protocol,
+    );
+    report(header, policy, Scope::Egress, verdict, role)
+}
+
+/// Returns the verdict of `mesh.egress` for a destination, which is given as its address and whether that address
+/// belongs to this node. `rule` is the rule that admitted the flow, or 0.
+#[inline(always)]
+fn egress_verdict(
+    key: &Shared<RuleKey>,
+    policy: u64,
+    (address, to_host): (Be32, bool),
+    rule: u32,
+    port: u16,
+    protocol: u8,
+) -> u32 {
+    let verdict = number_verdict(key, policy, Scope::Egress, address, port, protocol);
+    if verdict == UNRESTRICTED || verdict >= SAME_SERVICE {
+        return verdict;
+    }
+    // A DNS name never grants access to a node or a link-local address, whatever the name resolves to.
+    if to_host || address.get() >> 16 == 0xa9fe || PEERS.get_ptr(address).is_some() {
+        return verdict;
+    }
+    if rule >= SAME_SERVICE
+        && number_verdict(key, policy, Scope::DomainRules, Be32::new(rule), port, protocol) == rule
+    {
+        return rule;
+    }
+    let Some(resolved) = RESOLVED_ADDRESSES.lookup(ResolvedKey { policy, address, reserved: 0 }) else {
+        return verdict;
+    };
+    store!(key, scope = Scope::Domains as u32);
+    for name in &resolved.names {
+        set_name(key, name);
+        let by_name = evaluate_rules(key, port.into(), protocol.into());
+        if by_name >= SAME_SERVICE {
+            return by_name;
+        }
+    }
+    verdict
+}
+
+/// Returns the verdict that the first packet of the connection in `query` would get, without counting the packet.
+/// `to_host` is set if the destination belongs to this node.
+#[inline(always)]
+pub fn answer(query: &PolicyQuery, to_host: bool) -> u32 {
+    let (Some(endpoint), Ok(scratch)) = (ENDPOINTS_BY_ID.lookup(query.endpoint), scratch::get()) else {
+        return UNKNOWN_ENDPOINT;
+    };
+    let (key, policy, port, protocol) = (&scratch.rule, endpoint.policy, query.port, query.protocol as u8);
+    if query.scope == Scope::Egress as u32 {
+        return egress_verdict(key, policy, (query.dst, to_host), 0, port, protocol);
+    }
+    if query.scope == Scope::Clients as u32 {
+        return number_verdict(
+            key,
+            policy,
+            Scope::Clients,
+            client_address(query.src, query.dst),
+            port,
+            protocol,
+        );
+    }
+    match ENDPOINTS_BY_ID.lookup(query.caller) {
+        None if query.caller != 0 => UNKNOWN_ENDPOINT,
+        None if !may_be_task(query.src, query.dst) => UNRESTRICTED,
+        caller => caller_verdict(key, policy, caller, port, protocol),
+    }
+}
+
+/// Returns the verdict for a peer that is an IP address or another 32-bit number.
+#[inline(always)]
+fn number_verdict(
+    key: &Shared<RuleKey>,
+    policy: u64,
+    scope: Scope,
+    peer: Be32,
+    port: u16,
+    protocol: u8,
+) -> u32 {
+    store!(key, prefix_len = HEADER_BITS + 32, scope = scope as u32, policy = policy);
+    // SAFETY: the pointer comes from `key`, and no reference to the value inside `key` exists.
+    unsafe { (&raw mut (*key.as_ptr()).peer).cast::<u32>().write(peer.raw()) };
+    evaluate_rules(key, port.into(), protocol.into())
+}
+
+/// Makes `name` the peer of `key`.
+#[inline(always)]
+fn set_name(key: &Shared<RuleKey>, name: &PeerKey) {
+    store!(key, prefix_len = HEADER_BITS + PEER_BITS);
+    for (index, word) in name.iter().enumerate() {
+        // SAFETY: both arrays have the same length, and no reference to the value inside `key` exists. The write is
+        // volatile so that the compiler does not collect the words on the stack.
+        unsafe { (&raw mut (*key.as_ptr()).peer).cast::<u64>().add(index).write_volatile(*word) };
+    }
+}
+
+/// Tries all entries that match `key`, from the longest prefix to the shortest, and returns the verdict. Overwrites the
+/// key's prefix length. This is a BPF global function, so the verifier checks its loop only once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn evaluate_rules(key: *const Shared<RuleKey>, port: u32, protocol: u32) -> u32 {
+    // SAFETY: all callers pass a reference.
+    let Some(key) = (unsafe { key.as_ref() }) else { return DENIED };
+    for _ in 0..MAX_NESTING {
+        // SAFETY: a `RuleKey` has the layout of an LPM key, and nothing writes to `key` during the lookup.
+        let Some(entry) = POLICY_RULES.get(unsafe { &*key.as_ptr().cast::<Key<[u8; KEY_DATA_LEN]>>() })
+        else {
+            return UNRESTRICTED;
+        };
+        let verdict = match_ports(entry, port, protocol);
+        if verdict != UNRESTRICTED {
+            return verdict;
+        }
+        store!(key, prefix_len = entry.prefix_len.wrapping_sub(1));
+    }
+    DENIED
+}
+
+/// Returns the ID of the first rule in `entry` that allows the port, or else the entry's default verdict. Every rule
+/// allows ICMP. This is a BPF global function, so the verifier checks its loop only once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn match_ports(entry: *const RuleEntry, port: u32, protocol: u32) -> u32 {
+    // SAFETY: the only caller, `evaluate_rules`, passes a reference.
+    let Some(entry) = (unsafe { entry.as_ref() }) else { return DENIED };
+    for (index, range) in (0..).zip(&entry.ranges) {
+        if index >= entry.count {
+            break;
+        }
+        let in_range = port.wrapping_sub(range.first.into()) <= range.last.wrapping_sub(range.first).into();
+        if range.protocol == 0 || protocol == u32::from(ICMP) || (range.protocol == protocol && in_range) {
+            return range.rule;
+        }
+    }
+    entry.default
+}
+
+/// Counts a verdict, and returns it. Emits a flow record for a violation in audit mode. The hook that drops a denied
+/// packet emits the record for that packet.
+#[inline(always)]
+fn report(header: &mut Header, policy: u64, scope: Scope, verdict: u32, role: u32) -> u32 {
+    if count_verdict(header, policy, scope as u32, verdict, role) == AUDITED {
+        let reason = match scope {
+            Scope::Allow => DropReason::PolicyAllow,
+            Scope::Clients => DropReason::PolicyClients,
+            _ => DropReason::PolicyEgress,
+        };
+        record_packet(header, Event::Audited, reason);
+    }
+    verdict
+}
+
+/// Increments the counter of `verdict` if the packet's role calls for that. Returns `verdict` if it was counted, and 0
+/// otherwise. This is a BPF global function, so the verifier checks it only once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn count_verdict(header: *mut Header, policy: u64, scope: u32, verdict: u32, role: u32) -> u32 {
+    // SAFETY: the only caller, `report`, passes a reference.
+    let Some(header) = (unsafe { header.as_mut() }) else { return 0 };
+    header.is_denied_reply = u8::from(verdict == DENIED && role == Role::Reply as u32);
+    let counts = match verdict {
+        UNRESTRICTED => false,
+        DENIED => header.flags & RST == 0,
+        // Count data too, so that audit mode also finds connections that were already open.
+        AUDITED => role == Role::Opening as u32 || (role == Role::Request as u32 && header.payload() != 0),
+        _ => role == Role::Opening as u32,
+    };
+    if !counts {
+        return 0;
+    }
+    let key = CounterKey { policy, scope, verdict };
+    match POLICY_COUNTERS.lookup(&key) {
+        // SAFETY: the pointer comes from a reference to a map value, which is aligned to eight bytes.
+        Some(counter) => unsafe { atomic_add(counter.as_ptr(), 1) },
+        None => drop(POLICY_COUNTERS.insert(&key, Shared::new(1), u64::from(BPF_NOEXIST))),
+    }
+    verdict
+}

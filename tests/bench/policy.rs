@@ -1,0 +1,83 @@
+//! Measures the cost of network policy with many rules, next to the same rules in nftables.
+
+use std::fmt::Write as _;
+
+use mesh_policy::{Label, Policy};
+
+use super::BenchError;
+use super::load::{Load, NetPath, rates, serve};
+use super::network_tests::world::{TARGET, VIP, World};
+use super::packet::{ACK, SYN, syn, tcp};
+use super::peers::Peer;
+use super::rules::policy_of;
+use super::run::Context;
+use super::table::{Row, Target, median_f64};
+use super::traffic::on_one_cpu;
+use super::world::{self, ANN, ANN_IF, At, BOB, BOB_IF};
+
+const RULES: u32 = 10_000;
+
+/// Returns a policy with [`RULES`] rules, of which one allows `caller` on the port [`TARGET`]. The API accepts fewer
+/// rules per label, but the dataplane keeps the rules of all services in one map.
+fn many_rules(service: &str, caller: &str) -> Result<Policy, BenchError> {
+    let mut policy = policy_of(1, service, &[(Label::Allow, &format!("{caller}:{TARGET}"))]);
+    for number in 1..RULES {
+        let rules = mesh_policy::parse(Label::Allow, &format!("{caller}{number}:{TARGET}"), "")?;
+        std::sync::Arc::make_mut(&mut policy.lists[0].rules).extend(rules);
+    }
+    Ok(policy)
+}
+
+/// Returns a stateful nftables filter with a set of [`RULES`] source addresses and ports, which allows the benchmark.
+fn nftables() -> Result<String, BenchError> {
+    let mut elements = format!("10.2.1.2 . {TARGET}");
+    for number in 1..RULES {
+        write!(elements, ", 10.3.{}.{} . {TARGET}", number / 256, number % 256)?;
+    }
+    Ok(format!(
+        "table ip policy {{
+            set allowed {{ type ipv4_addr . inet_service; elements = {{ {elements} }}; }}
+            chain forward {{
+                type filter hook forward priority 0; policy drop;
+                ct state established,related accept
+                ip saddr . tcp dport @allowed accept
+            }}
+        }}\n"
+    ))
+}
+
+/// Measures the throughput to a VIP on another node, and the time for a cached flow, with and without the rules.
+pub fn many(rows: &mut Vec<Row>) -> Result<(), BenchError> {
+    on_one_cpu(async {
+        let mut worlds = [World::with_service(2, 1).await, World::with_service(2, 1).await];
+        worlds[1].policies.insert(1, many_rules("task1", "task2")?);
+        worlds[1].apply().await;
+        worlds.iter().try_for_each(|world| serve(&world.task(1).netns))?;
+        let ours = worlds.each_ref().map(|world| NetPath::new(&world.task(2).netns, VIP, TARGET));
+        let routers =
+            [Peer::bare(|routed| &routed.across).await?, Peer::bare(|routed| &routed.across).await?];
+        routers[1].load_nftables(&nftables()?)?;
+        for load in [Load::Connections, Load::Requests] {
+            let theirs = rates(&[&routers[0].path, &routers[1].path], load)?[1];
+            let (reference, reached) = (format!("{:.2}", theirs.ratio), rates(&ours.each_ref(), load)?[1]);
+            let row =
+                Row::new(load.name(), &reference, reached.ratio, "× without rules", Target::AtLeast(0.97));
+            rows.push(row.with(&load.show(reached.rate)));
+        }
+        Ok(())
+    })?;
+    let mut world = world::World::new();
+    let (ann, bob) = ("10.0.1.10:40000", "10.0.1.11:80");
+    world.set_service(ANN, "app", 0);
+    world.guard(BOB, &many_rules("db", "app")?);
+    world.task(ANN_IF, &syn(ann, bob)).redirected();
+    world.task(BOB_IF, &tcp(bob, ann, SYN | ACK)).redirected();
+    let (program, ifindex, frame) = At::Task(ANN_IF).frame(&tcp(ann, bob, ACK).seq(1001, 1001));
+    let mut time = |policy| {
+        world.set_service(BOB, "db", policy);
+        f64::from(world.time(program, Context { ifindex, ..Context::default() }, &frame))
+    };
+    let added = median_f64((0..41).map(|_| time(1) - time(0)));
+    rows.push(Row::new("added time for a cached flow", "", added, "ns", Target::AtMost(2.0)));
+    Ok(())
+}

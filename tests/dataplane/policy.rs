@@ -1,0 +1,88 @@
+//! Tests network policy with real sockets where the packet tests cannot: sockmap redirect, encryption and map errors.
+
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::process::Command;
+use std::time::Instant;
+
+use mesh_dataplane::DataplaneError;
+use mesh_policy::Label;
+
+use crate::traffic::{TIMEOUT, tcp, tcp_server};
+use crate::world::{TARGET, VIP, VNI, World, shell};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn revocation_cuts_sockmap_redirected_connections() {
+    let mut world = crate::sockmap::world().await;
+    world.guard(1, Label::Allow, "task2:80").await;
+    let listener = world.task(1).netns.run(|| TcpListener::bind(("0.0.0.0", TARGET))).unwrap().unwrap();
+    let connect = || {
+        let ends = [TcpStream::connect((VIP, TARGET)).unwrap(), listener.accept().unwrap().0];
+        ends.map(|end| end.set_read_timeout(Some(TIMEOUT)).map(|()| end).unwrap())
+    };
+    let pairs = world.task(2).netns.run(|| [connect(), connect()]).unwrap();
+    let carries = |[mut from, mut to]: [&TcpStream; 2]| {
+        from.write_all(b"x").unwrap();
+        // A denied sender gets a reset, which shows that its packet has been handled.
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            assert!(Instant::now() < deadline, "the write was neither delivered nor rejected");
+            to.set_nonblocking(true).unwrap();
+            match (to.read(&mut [0]).is_ok(), from.take_error().unwrap()) {
+                (false, None) => std::thread::yield_now(),
+                (has_data, _) => return has_data,
+            }
+        }
+    };
+    let directions = [[&pairs[0][0], &pairs[0][1]], [&pairs[1][1], &pairs[1][0]]];
+    let before = world.nodes[0].packets("socket").await;
+    assert_eq!(directions.map(carries), [true; 2]);
+    assert_eq!(world.nodes[0].packets("socket").await - before, 2);
+    world.guard(1, Label::Allow, "task2:81").await;
+    assert_eq!(directions.map(carries), [false; 2]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rules_apply_on_encrypted_networks_and_survive_a_restart() {
+    let mut world = World::with_service(2, 1).await;
+    let tunnels = world.encrypt().await;
+    tunnels[0].configure(&world.keys(0, &[1], &[2]));
+    tunnels[1].configure(&world.keys(1, &[2], &[1]));
+    world.guard(1, Label::Allow, "task2:80").await;
+    for port in [TARGET, 81] {
+        tcp_server(&world.task(1).netns, port, "1");
+    }
+    let check = |world: &World| {
+        assert!(tcp(&world.task(2).netns, (VIP, TARGET)).unwrap().echo(100_000).unwrap());
+        let refused = tcp(&world.task(2).netns, (VIP, 81)).map(drop).unwrap_err();
+        assert_eq!(refused.kind(), std::io::ErrorKind::ConnectionRefused);
+    };
+    check(&world);
+    world.nodes[0].dataplane = None;
+    check(&world);
+    world.nodes[0].open().await;
+    assert_eq!(world.nodes[0].dataplane().apply(world.state(0)).await.unwrap().policy_writes, 0);
+    check(&world);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn endpoint_fails_if_its_rules_cannot_be_installed() {
+    /// Freezes the pinned map whose path is the argument (`BPF_OBJ_GET`, then `BPF_MAP_FREEZE`).
+    const FREEZE: &str = "import ctypes, platform, struct, sys
+libc, number = ctypes.CDLL(None), {'x86_64': 321, 'aarch64': 280}[platform.machine()]
+path = ctypes.create_string_buffer(sys.argv[1].encode())
+fd = libc.syscall(number, 7, struct.pack('QII', ctypes.addressof(path), 0, 0), 16)
+sys.exit(libc.syscall(number, 22, struct.pack('i', fd), 4))";
+    let mut world = World::with_service(1, 1).await;
+    let rules = world.nodes[0].run_dir.join("bpf/maps/POLICY_RULES");
+    assert!(Command::new("python3").args(["-c", FREEZE]).arg(rules).status().unwrap().success());
+    for id in [2, 3] {
+        world.add_task(id.into(), 0, VNI, Ipv4Addr::new(10, 0, 1, 10 + id));
+    }
+    world.set_policy(2, Label::Allow, "none");
+    let errors = world.nodes[0].dataplane().apply(world.state(0)).await.unwrap_err().errors;
+    assert!(matches!(errors[..], [DataplaneError::Endpoint { id: 2, .. }]), "{errors:?}");
+    let is_up =
+        |name: &str| shell(&world.nodes[0].netns, &format!("ip link show up {name} | grep -q UP")).is_ok();
+    assert_eq!(["mv2", "mv3"].map(is_up), [false, true]);
+}

@@ -1,0 +1,440 @@
+//! Tests network policy on single packets: against an independent model, and against the tricks of an attacker.
+
+use std::net::Ipv4Addr;
+
+use mesh_abi::addressing::{INGRESS_VNI, request_mac, task_mac};
+use mesh_abi::conntrack::{Flow, TCP, UDP};
+use mesh_abi::drop::DropReason;
+use mesh_abi::egress::node_port;
+use mesh_abi::net::{Endpoint, Frontend};
+use mesh_abi::policy::{
+    DENIED, PolicyQuery, QUERY_OFFSET, ResolvedKey, ResolvedNames, UNKNOWN_ENDPOINT, peer_key,
+};
+use mesh_abi::record::Event;
+use mesh_abi::{map, program};
+use mesh_dataplane::policy::{Connection, Counterpart};
+use mesh_policy::{Label, domain_key};
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+
+use crate::outcome::Outcome;
+use crate::packet::{ACK, Packet, RST, SYN, error, ping, pong, raw, syn, tcp, udp};
+use crate::rules::policy_of;
+use crate::run::{Context, test_run};
+use crate::world::{ANN, ANN_IF, At, BLUE, BOB, BOB_IF, NODE, PEER, RIA, World, ip, key, stay_on_one_cpu};
+
+const ANN_PORT: &str = "10.0.1.10:40000";
+const RIA_PORT: &str = "10.0.1.20:40000";
+const BOB_PORT: &str = "10.0.1.11:80";
+const CLIENT: &str = "203.0.113.9:40000";
+const PUBLISHED: &str = "192.0.2.11:8080";
+
+/// Returns a node on which `BOB` belongs to the service `db` with these labels. The other tasks belong to `app`.
+fn guarded(labels: &[(Label, &str)]) -> World {
+    let mut world = World::new();
+    world.enable_egress();
+    world.vip(&[BOB]);
+    for id in [ANN, RIA] {
+        world.set_service(id, "app", 0);
+    }
+    world.guard(BOB, &policy_of(1, "db", labels));
+    world
+}
+
+/// Sends `packet` from `RIA` through the tunnel.
+fn from_ria(world: &mut World, packet: Packet) -> Outcome<'_> {
+    world.tunnel(BLUE, PEER, &packet.smac(task_mac(RIA)))
+}
+
+impl Outcome<'_> {
+    /// Asserts that the packet was dropped with `reason`, and did not reach the task behind `ifindex`.
+    fn kept_from(self, ifindex: u32, reason: DropReason) {
+        assert_eq!(self.world.new_drops(), [reason]);
+        assert_ne!(self.output.cb[..2], [2, ifindex]);
+    }
+}
+
+/// A rule of the model. It shares no code with the product.
+struct ModelRule {
+    name: &'static str,
+    is_prefix: bool,
+    ports: Option<(u16, u16, bool)>,
+}
+
+impl ModelRule {
+    fn random(random: &mut StdRng) -> Self {
+        let (name, is_prefix) = (*SERVICES.choose(random).unwrap(), random.random_bool(0.3));
+        let name = if is_prefix { &name[..random.random_range(0..=name.len())] } else { name };
+        let [one, other] = [(); 2].map(|()| *PORTS.choose(random).unwrap());
+        let range = if random.random_bool(0.5) { (one, one) } else { (one.min(other), one.max(other)) };
+        Self {
+            name,
+            is_prefix,
+            ports: random.random_bool(0.85).then_some((range.0, range.1, random.random_bool(0.4))),
+        }
+    }
+
+    fn text(&self) -> String {
+        let ports = self
+            .ports
+            .map(|(first, last, udp)| format!(":{first}-{last}/{}", if udp { "udp" } else { "tcp" }));
+        format!("/{}{}{}", self.name, if self.is_prefix { "*" } else { "" }, ports.unwrap_or_default())
+    }
+
+    fn allows(&self, caller: &str, port: u16, udp: bool) -> bool {
+        (caller == self.name || (self.is_prefix && caller.starts_with(self.name)))
+            && self.ports.is_none_or(|range| range.2 == udp && (range.0..=range.1).contains(&port))
+    }
+}
+
+const LONGEST: &str = "a12345678901234567890123456789012345678901234567890123456789012";
+const SERVICES: [&str; 9] = ["a", "app", "app2", "shop_db", "shop_db2", "shop_web", "Shop_web", "z", LONGEST];
+const PORTS: [u16; 7] = [1, 79, 80, 81, 255, 256, 65_535];
+
+/// Returns whether `policy_verdict`, which `meshctl explain` runs, allows the connection.
+fn explained(world: &World, connection: &Connection) -> bool {
+    connection.queries().iter().all(
+        |(_, PolicyQuery { endpoint, caller, src, dst, scope, port, protocol })| {
+            let words = [*endpoint, *caller, src.raw(), dst.raw(), *scope].map(u32::to_ne_bytes);
+            let halves = [*port, *protocol].map(u16::to_ne_bytes);
+            let frame = [&[0; QUERY_OFFSET], words.as_flattened(), halves.as_flattened(), &[0; 24]].concat();
+            let output =
+                test_run(world.loaded.program(program::POLICY_VERDICT), Context::default(), &frame).unwrap();
+            assert_ne!(output.result.cast_unsigned(), UNKNOWN_ENDPOINT);
+            output.result.cast_unsigned() != DENIED
+        },
+    )
+}
+
+/// Probes `BOB` on every port, protocol and path. `model` returns whether it allows a port. Returns the number of
+/// denied and of allowed probes. Each probe uses a new source port after `source_port`.
+fn probe(world: &World, source_port: &mut u16, model: impl Fn(u16, bool) -> bool) -> [usize; 2] {
+    let paths = [
+        (At::Task(ANN_IF), ANN, "10.0.1.10", "10.0.1.11"),
+        (At::Task(ANN_IF), ANN, "10.0.1.10", "10.0.1.100"),
+        (At::Tunnel(BLUE), RIA, "10.0.1.20", "10.0.1.11"),
+    ];
+    let mut counts = [0; 2];
+    for (at, caller, from, to) in paths {
+        for (port, is_udp) in PORTS.into_iter().flat_map(|port| [(port, false), (port, true)]) {
+            *source_port = source_port.checked_add(1).unwrap_or(1);
+            let (from, to) = (format!("{from}:{source_port}"), format!("{to}:{port}"));
+            let packet = if is_udp { udp(&from, &to) } else { syn(&from, &to) };
+            let (name, ifindex, frame) = at.frame(&packet.smac(task_mac(caller)));
+            let output =
+                test_run(world.loaded.program(name), Context { ifindex, ..Context::default() }, &frame);
+            let arrives = output.unwrap().cb[..2] == [2, BOB_IF];
+            let connection =
+                Connection { endpoint: BOB, counterpart: Counterpart::Caller(caller), port, udp: is_udp };
+            let expected = model(port, is_udp);
+            assert_eq!(
+                [arrives, explained(world, &connection)],
+                [expected; 2],
+                "{from} to {to}, UDP: {is_udp}"
+            );
+            counts[usize::from(expected)] += 1;
+        }
+    }
+    counts
+}
+
+#[test]
+fn packets_explain_and_model_agree_on_random_rules() {
+    let (mut world, mut random) = (guarded(&[]), StdRng::seed_from_u64(29));
+    let (mut counts, mut source_port) = ([0; 2], 0);
+    while counts[0] + counts[1] < 100_000 {
+        for (id, target) in (1..).zip(SERVICES) {
+            let rules: Vec<_> =
+                (0..random.random_range(0..12)).map(|_| ModelRule::random(&mut random)).collect();
+            let text = if rules.is_empty() {
+                "none".to_owned()
+            } else {
+                rules.iter().map(ModelRule::text).collect::<Vec<_>>().join(",")
+            };
+            let has_label = random.random_bool(0.9);
+            world.guard(
+                BOB,
+                &policy_of(
+                    id,
+                    target,
+                    &[(if has_label { (Label::Allow, &text) } else { (Label::Egress, "none") })],
+                ),
+            );
+            for caller in SERVICES {
+                world.set_service(ANN, caller, 0);
+                world.set_service(RIA, caller, 0);
+                let model = |port, udp| {
+                    !has_label || caller == target || rules.iter().any(|rule| rule.allows(caller, port, udp))
+                };
+                let run = || {
+                    stay_on_one_cpu();
+                    println!("{caller} to {target}: {text}");
+                    probe(&world, &mut source_port, model)
+                };
+                let [denied, allowed] = world.loaded.netns.clone().run(run).unwrap();
+                counts = [counts[0] + denied, counts[1] + allowed];
+            }
+        }
+    }
+    assert!(counts.iter().all(|count| *count > 20_000), "{counts:?}");
+}
+
+#[test]
+fn denied_caller_gets_an_error_and_creates_no_state() {
+    let mut world = guarded(&[(Label::Allow, "app:443")]);
+    for to in [BOB_PORT, "10.0.1.100:80"] {
+        let outcome = world.task(ANN_IF, &syn(ANN_PORT, to));
+        assert_eq!((&outcome.output.cb[..2], outcome.output.bytes[47]), (&[2, ANN_IF][..], RST | ACK));
+        outcome.kept_from(BOB_IF, DropReason::PolicyAllow);
+    }
+    for packet in [syn(RIA_PORT, BOB_PORT), udp(RIA_PORT, BOB_PORT)] {
+        let outcome = from_ria(&mut world, packet);
+        assert_eq!(
+            (outcome.output.cb[0], outcome.output.cb[3]),
+            (4, ip(PEER).get()),
+            "the error should be tunnelled"
+        );
+        outcome.kept_from(BOB_IF, DropReason::PolicyAllow);
+    }
+    assert_eq!(world.flows(), (0, 0));
+    let records: Vec<_> = world.records().iter().map(|record| (record.event, record.reason)).collect();
+    assert_eq!(records, [(Event::Dropped as u8, DropReason::PolicyAllow as u8); 4]);
+}
+
+#[test]
+fn audit_mode_reports_and_delivers() {
+    let mut world = guarded(&[]);
+    let mut policy = policy_of(1, "db", &[(Label::Allow, "none")]);
+    policy.lists[0].audit = true;
+    world.guard(BOB, &policy);
+    // The second packet belongs to a connection that was open before the label was set.
+    for packet in [syn(RIA_PORT, BOB_PORT), tcp("10.0.1.20:40001", BOB_PORT, ACK).payload(b"data")] {
+        from_ria(&mut world, packet).bytes_to(BOB_IF);
+        assert_eq!(
+            world.records().iter().map(|record| record.event).collect::<Vec<_>>(),
+            [Event::Audited as u8]
+        );
+    }
+}
+
+#[test]
+fn packets_other_than_syn_do_not_bypass_the_rules() {
+    let mut world = guarded(&[(Label::Allow, "app:443")]);
+    for (from, address) in [(ANN_PORT, "10.0.1.10"), (RIA_PORT, "10.0.1.20")] {
+        let unrelated = error(address, "10.0.1.11", 3, 3, 0, &udp(BOB_PORT, from));
+        let flags = [ACK, SYN | ACK, RST, 0].map(|flags| tcp(from, BOB_PORT, flags));
+        for packet in flags.into_iter().chain([unrelated, raw(address, "10.0.1.11", 132)]) {
+            let outcome =
+                if from == ANN_PORT { world.task(ANN_IF, &packet) } else { from_ria(&mut world, packet) };
+            outcome.kept_from(BOB_IF, DropReason::PolicyAllow);
+        }
+    }
+    for fragment in udp(RIA_PORT, BOB_PORT).payload(&[0; 64]).smac(task_mac(RIA)).fragments(32) {
+        world.tunnel_frame(BLUE, PEER, &fragment).kept_from(BOB_IF, DropReason::PolicyAllow);
+    }
+    for fragment in udp(ANN_PORT, BOB_PORT).payload(&[0; 64]).fragments(32) {
+        world.frame(program::TASK_EGRESS, ANN_IF, &fragment).kept_from(BOB_IF, DropReason::PolicyAllow);
+    }
+}
+
+#[test]
+fn guarded_task_receives_only_real_replies() {
+    let mut world = guarded(&[(Label::Allow, "none")]);
+    world.task(BOB_IF, &syn(BOB_PORT, RIA_PORT)).redirected();
+    from_ria(&mut world, tcp(RIA_PORT, BOB_PORT, SYN | ACK)).bytes_to(BOB_IF);
+    from_ria(&mut world, syn(RIA_PORT, BOB_PORT)).kept_from(BOB_IF, DropReason::PolicyAllow);
+    world.task(BOB_IF, &syn(BOB_PORT, ANN_PORT)).bytes_to(ANN_IF);
+    world.task(ANN_IF, &tcp(ANN_PORT, BOB_PORT, SYN | ACK)).bytes_to(BOB_IF);
+    world.task(ANN_IF, &syn(ANN_PORT, BOB_PORT)).kept_from(BOB_IF, DropReason::PolicyAllow);
+
+    let request = udp(BOB_PORT, RIA_PORT);
+    world.task(BOB_IF, &request).redirected();
+    from_ria(&mut world, error("10.0.1.20", "10.0.1.11", 3, 3, 0, &request)).bytes_to(BOB_IF);
+    world
+        .task(ANN_IF, &error("10.0.1.10", "10.0.1.11", 3, 3, 0, &request))
+        .kept_from(BOB_IF, DropReason::SpoofedAddress);
+
+    from_ria(&mut world, pong("10.0.1.20", "10.0.1.11")).kept_from(BOB_IF, DropReason::PolicyAllow);
+    world.task(BOB_IF, &ping("10.0.1.11", "10.0.1.20")).redirected();
+    from_ria(&mut world, pong("10.0.1.20", "10.0.1.11")).bytes_to(BOB_IF);
+    from_ria(&mut world, ping("10.0.1.20", "10.0.1.11")).kept_from(BOB_IF, DropReason::PolicyAllow);
+}
+
+#[test]
+fn task_with_reused_address_does_not_inherit_access() {
+    const NEW: u32 = 77;
+    let mut world = guarded(&[(Label::Allow, "app")]);
+    world.task(BOB_IF, &udp(BOB_PORT, RIA_PORT)).redirected();
+    // This node has not learned yet that the address belongs to a new task.
+    let from_new = |packet: Packet| packet.smac(task_mac(NEW));
+    world.tunnel(BLUE, PEER, &from_new(syn(RIA_PORT, BOB_PORT))).dropped(DropReason::SourceElsewhere);
+    let old = world.get::<u32, Endpoint>(map::ENDPOINTS_BY_ID, &RIA).unwrap();
+    world.remove_endpoint(RIA);
+    world.endpoint(Endpoint { id: NEW, ..old });
+    world.set_service(NEW, "intruder", 0);
+    world.tunnel(BLUE, PEER, &from_new(udp(RIA_PORT, BOB_PORT))).kept_from(BOB_IF, DropReason::PolicyAllow);
+}
+
+#[test]
+fn task_with_reused_address_does_not_inherit_replies() {
+    let mut world = guarded(&[(Label::Allow, "none")]);
+    for peer in [ANN_PORT, RIA_PORT] {
+        world.task(BOB_IF, &udp(BOB_PORT, peer)).redirected();
+    }
+    let old = world.get::<u32, Endpoint>(map::ENDPOINTS_BY_ID, &BOB).unwrap();
+    world.remove_endpoint(BOB);
+    world.endpoint(Endpoint { id: 77, ..old });
+    world.task(ANN_IF, &udp(ANN_PORT, BOB_PORT)).kept_from(BOB_IF, DropReason::PolicyAllow);
+    from_ria(&mut world, udp(RIA_PORT, BOB_PORT)).kept_from(BOB_IF, DropReason::PolicyAllow);
+}
+
+#[test]
+fn allowed_caller_cannot_forge_errors_about_other_flows() {
+    let mut world = guarded(&[(Label::Allow, "app:443")]);
+    let about = |quoted: Packet| error("10.0.1.10", "10.0.1.11", 3, 4, 600, &quoted);
+    let [first, _] = about(udp(BOB_PORT, RIA_PORT)).fragments(8);
+    for frame in [first, about(udp(BOB_PORT, RIA_PORT).ip_options()).bytes()] {
+        world.frame(program::TASK_EGRESS, ANN_IF, &frame).dropped(DropReason::SpoofedAddress);
+    }
+    world.task(ANN_IF, &about(raw("10.0.1.11", "10.0.1.10", 132))).bytes_to(BOB_IF);
+}
+
+#[test]
+fn next_request_restores_evicted_reply_entry() {
+    let mut world = guarded(&[(Label::Allow, "none")]);
+    world.task(BOB_IF, &udp(BOB_PORT, RIA_PORT)).redirected();
+    world.remove::<_, Flow>(map::FLOWS_OPENING, &key(BLUE, RIA_PORT, BOB_PORT, UDP));
+    world.task(BOB_IF, &udp(BOB_PORT, RIA_PORT)).redirected();
+    from_ria(&mut world, udp(RIA_PORT, BOB_PORT)).bytes_to(BOB_IF);
+}
+
+#[test]
+fn new_rule_cuts_open_flows_in_both_directions() {
+    for before in [&[][..], &[(Label::Allow, "app")]] {
+        let mut world = guarded(before);
+        world.task(ANN_IF, &syn(ANN_PORT, BOB_PORT)).bytes_to(BOB_IF);
+        let data: [fn(&str, &str) -> Packet; 2] = [udp, |from, to| tcp(from, to, ACK).payload(&[0; 20])];
+        for packet in data.repeat(3) {
+            world.task(ANN_IF, &packet(ANN_PORT, BOB_PORT)).bytes_to(BOB_IF);
+            world.task(BOB_IF, &packet(BOB_PORT, ANN_PORT)).bytes_to(ANN_IF);
+            from_ria(&mut world, packet(RIA_PORT, BOB_PORT)).bytes_to(BOB_IF);
+            world.task(BOB_IF, &packet(BOB_PORT, RIA_PORT)).redirected();
+        }
+        world.guard(BOB, &policy_of(1, "db", &[(Label::Allow, "none")]));
+        for packet in data {
+            for to in [ANN_PORT, RIA_PORT] {
+                let outcome = world.task(BOB_IF, &packet(BOB_PORT, to));
+                assert_eq!(outcome.output.cb[..2], [2, BOB_IF], "the server should get an error");
+                outcome.kept_from(ANN_IF, DropReason::PolicyAllow);
+            }
+            world.task(ANN_IF, &packet(ANN_PORT, BOB_PORT)).kept_from(BOB_IF, DropReason::PolicyAllow);
+            from_ria(&mut world, packet(RIA_PORT, BOB_PORT)).kept_from(BOB_IF, DropReason::PolicyAllow);
+        }
+    }
+}
+
+/// Returns a node that publishes port 80 of `backend` as 8080.
+fn published(labels: &[(Label, &str)], backend: u32) -> World {
+    let mut world = guarded(labels);
+    for protocol in [TCP, UDP] {
+        world.publish(8080, 80, protocol, &[backend]);
+    }
+    world.change_ports(|port| Frontend { policy: 1, ..port });
+    world
+}
+
+#[test]
+fn denied_client_is_dropped_silently_on_both_nodes() {
+    for backend in [BOB, RIA] {
+        let mut world = published(&[(Label::Clients, "203.0.113.0/29, 203.0.113.0/24:80/udp")], backend);
+        for packet in [syn(CLIENT, PUBLISHED), tcp(CLIENT, PUBLISHED, ACK)] {
+            world.uplink(&packet).dropped(DropReason::PolicyClients);
+            world
+                .tunnel(INGRESS_VNI, PEER, &syn(CLIENT, "192.0.2.12:8080").dmac(request_mac(BOB)))
+                .dropped(DropReason::PolicyClients);
+        }
+        assert_eq!(world.flows(), (0, 0));
+        world.uplink(&syn("203.0.113.7:40000", PUBLISHED)).redirected();
+        world.uplink(&udp(CLIENT, PUBLISHED)).redirected();
+    }
+}
+
+#[test]
+fn revoked_client_is_cut_in_both_directions() {
+    let mut world = published(&[(Label::Clients, "203.0.113.9")], BOB);
+    world.uplink(&udp(CLIENT, PUBLISHED)).bytes_to(BOB_IF);
+    world.task(BOB_IF, &udp(BOB_PORT, CLIENT)).redirected();
+    world.guard(BOB, &policy_of(1, "db", &[(Label::Clients, "none")]));
+    world.uplink(&udp(CLIENT, PUBLISHED)).dropped(DropReason::PolicyClients);
+    let outcome = world.task(BOB_IF, &udp(BOB_PORT, CLIENT));
+    assert_eq!(outcome.output.cb[..2], [2, BOB_IF]);
+    assert_eq!(world.new_drops(), [DropReason::PolicyClients]);
+}
+
+#[test]
+fn task_cannot_bypass_allow_through_a_published_port() {
+    let mut world = published(&[(Label::Allow, "/*"), (Label::Clients, "192.0.2.0/24")], BOB);
+    world.uplink(&syn("192.0.2.200:40000", PUBLISHED)).bytes_to(BOB_IF);
+    world.uplink(&syn("192.0.2.12:14000", PUBLISHED)).kept_from(BOB_IF, DropReason::PolicyAllow);
+    for (from, arrives) in [
+        ("169.254.53.55:14000", false),
+        ("192.0.2.11:14000", false),
+        ("192.0.2.13:14000", false),
+        ("192.0.2.12:40000", true),
+    ] {
+        let outcome = world.tunnel(INGRESS_VNI, PEER, &syn(from, "192.0.2.12:8080").dmac(request_mac(BOB)));
+        assert_eq!(outcome.output.cb[..2] == [2, BOB_IF], arrives, "{from}");
+    }
+}
+
+/// Records, as the DNS server would, that `name` has resolved to `address` for `BOB`.
+fn resolve(world: &mut World, name: &str, address: &str) -> ResolvedKey {
+    let (key, mut value) =
+        (ResolvedKey { policy: 1, address: ip(address), reserved: 0 }, ResolvedNames::default());
+    value.names[3] = peer_key(&domain_key(name.rsplit('.').map(str::as_bytes)));
+    world.put(map::RESOLVED_ADDRESSES, key, value);
+    key
+}
+
+#[test]
+fn egress_is_limited_to_subnets_and_resolved_names() {
+    let mut world = guarded(&[(Label::Egress, "9.9.0.0/16:53, *.example.org:443")]);
+    for address in ["8.8.8.8", "169.254.169.254", NODE, PEER] {
+        resolve(&mut world, "a.example.org", address);
+    }
+    resolve(&mut world, "example.org", "8.8.4.4");
+    for (address, port, allowed) in [
+        ("9.9.9.9", 53, true),
+        ("9.9.9.9", 443, false),
+        ("8.8.8.8", 443, true),
+        ("8.8.8.8", 53, false),
+        ("8.8.4.4", 443, false),
+        // DNS rebinding must not open the metadata service or a node.
+        ("169.254.169.254", 443, false),
+        (NODE, 443, false),
+        (PEER, 443, false),
+    ] {
+        let outcome = world.task(BOB_IF, &syn(BOB_PORT, &format!("{address}:{port}")));
+        assert_eq!(outcome.output.cb[..2] != [2, BOB_IF], allowed, "{address}:{port}");
+        assert_eq!(world.new_drops(), Vec::from_iter((!allowed).then_some(DropReason::PolicyEgress)));
+        let counterpart = Counterpart::Destination(address.parse::<Ipv4Addr>().unwrap());
+        let connection = Connection { endpoint: BOB, counterpart, port, udp: false };
+        assert_eq!(world.loaded.netns.clone().run(|| explained(&world, &connection)).unwrap(), allowed);
+    }
+}
+
+#[test]
+fn egress_flow_survives_eviction_but_not_revocation() {
+    let mut world = guarded(&[(Label::Egress, "*.example.org")]);
+    let key = resolve(&mut world, "a.example.org", "8.8.8.8");
+    let (request, reply) =
+        (udp(BOB_PORT, "8.8.8.8:443"), udp("8.8.8.8:443", &format!("{NODE}:{}", node_port(BOB, 80))));
+    world.task(BOB_IF, &request).redirected();
+    world.remove::<_, ResolvedNames>(map::RESOLVED_ADDRESSES, &key);
+    world.task(BOB_IF, &request).redirected();
+    world.uplink(&reply).bytes_to(BOB_IF);
+    world.guard(BOB, &policy_of(1, "db", &[(Label::Egress, "*.example.com")]));
+    world.uplink(&reply).dropped(DropReason::PolicyEgress);
+    assert_eq!(world.task(BOB_IF, &request).output.cb[..2], [2, BOB_IF]);
+}
