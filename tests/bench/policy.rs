@@ -35,7 +35,7 @@ fn nftables() -> Result<String, BenchError> {
         write!(elements, ", 10.3.{}.{} . {TARGET}", number / 256, number % 256)?;
     }
     Ok(format!(
-        "table ip policy {{
+        "table ip bench {{
             set allowed {{ type ipv4_addr . inet_service; elements = {{ {elements} }}; }}
             chain forward {{
                 type filter hook forward priority 0; policy drop;
