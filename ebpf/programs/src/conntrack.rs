@@ -5,6 +5,7 @@
 mod egress_ports;
 pub mod flow_cache;
 pub mod meter;
+pub mod ownership;
 pub mod records;
 pub mod tables;
 
@@ -12,24 +13,23 @@ use aya_ebpf::bindings::{__sk_buff, BPF_ANY, BPF_NOEXIST};
 use mesh_abi::Be16;
 use mesh_abi::balancing::mix;
 use mesh_abi::conntrack::{
-    Direction, ENDING, FIN_FORWARD, FIN_REVERSE, Flow, FlowKey, INBOUND, Kind, REOPEN_AFTER, RESET_OUTSIDE,
-    SECOND, STRAY_REPLY, State, TCP, Tuple, UDP, idle_limit,
+    Direction, ENDING, FIN_FORWARD, FIN_REVERSE, Flow, FlowKey, Kind, REOPEN_AFTER, RESET_OUTSIDE, SECOND,
+    STRAY_REPLY, State, TCP, Tuple, UDP, idle_limit,
 };
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::egress::MAX_PORT_ATTEMPTS;
-use mesh_abi::net::EndpointKey;
 use mesh_abi::record::Event;
 
 use crate::conntrack::records::record;
 use crate::conntrack::tables::{EXISTS, find, mirror, opening, promote, remove_pair};
 use crate::lb::backend_choice::{count_connection, hash};
-use crate::maps::{ENDPOINTS, ENDPOINTS_BY_ID, FLOWS_OPENING};
+use crate::maps::ENDPOINTS_BY_ID;
 use crate::packet::skb::{Skb, random};
 use crate::packet::verdict::count;
 use crate::packet::{ACK, FIN, Header, Packet, PacketKind, RST, SYN};
 use crate::scratch;
-use crate::shared::{Lookup, Shared, store};
+use crate::shared::{Shared, store};
 
 /// Return value of [`claim`] if it has created the conntrack entry. Any other value is an error.
 const CREATED: i32 = 0;
@@ -167,7 +167,7 @@ extern "C" fn touch_flow(
     }
     let is_between_tasks = flow.get().kind == Kind::Direct as u8 || flow.get().kind == Kind::Vip as u8;
     if key.protocol == UDP && segment.is_forward() && is_between_tasks {
-        restore_reply_entry(key, flow);
+        ownership::restore_reply_entry(key, flow);
     }
     if segment.has(FIN | RST) {
         if may_finish(flow, segment) {
@@ -354,40 +354,6 @@ pub fn forget(key: &FlowKey, flow: &Shared<Flow>) {
     remove_pair(key, flow);
 }
 
-/// Looks up the conntrack entry for a packet that the endpoint `sender` has sent. If the address of either side now
-/// belongs to another task, removes the flow and returns `None`. Network policy has not allowed the flow for that task.
-#[inline(always)]
-pub fn find_for_sender(key: &FlowKey, sender: u32) -> Option<&'static Shared<Flow>> {
-    let flow = find(key)?;
-    if is_inherited(key, flow, sender) {
-        forget(key, flow);
-        return None;
-    }
-    Some(flow)
-}
-
-#[inline(never)]
-fn is_inherited(key: &FlowKey, flow: &Shared<Flow>, sender: u32) -> bool {
-    let opener = flow.get().opener;
-    if flow.get().direction == Direction::Forward as u8 {
-        return opener != 0 && opener != sender;
-    }
-    let client = EndpointKey { vni: key.vni, address: flow.get().rewrite.dst };
-    flow.get().backend != sender
-        || (opener != 0 && ENDPOINTS.lookup(client).is_some_and(|client| client.id != opener))
-}
-
-/// Recreates the reply entry of a task's UDP flow if only that entry has been evicted. `flow` is the request entry.
-#[inline(never)]
-fn restore_reply_entry(key: &FlowKey, flow: &Shared<Flow>) {
-    let partner = flow.get().partner(UDP);
-    if FLOWS_OPENING.get_ptr(&partner).is_none()
-        && let Some(mirrored) = mirror(key, flow)
-    {
-        let _ = FLOWS_OPENING.insert(&partner, mirrored, u64::from(BPF_NOEXIST));
-    }
-}
-
 /// Returns an empty conntrack entry for the request direction of a flow, which the caller fills in and passes to
 /// [`open`]. The entry is in scratch memory, so the next call overwrites it.
 #[inline(always)]
@@ -550,27 +516,6 @@ fn insert_forward(skb: Skb, key: &FlowKey, flow: &Shared<Flow>, now: u64) {
 pub fn remember_remote(packet: &Packet, key: &FlowKey, backend: u32, service: u32, now: u64) {
     let flow = Flow { number: packet.ack, ..Flow::remote(key, backend, service, now) };
     let _ = opening(flow.kind).insert(key, Shared::new(flow), u64::from(BPF_ANY));
-}
-
-/// Creates the conntrack entries for a UDP flow from the remote endpoint `opener` to the local endpoint `backend`.
-/// Without them, the first reply would open a flow, and network policy would take the caller's datagrams for replies.
-#[inline(always)]
-pub fn remember_inbound(key: &FlowKey, opener: u32, backend: u32, now: u64) {
-    insert_inbound(key, opener, backend, now);
-}
-
-/// Implements [`remember_inbound`] as a BPF global function. Returns 0 on success.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn insert_inbound(key: *const FlowKey, opener: u32, backend: u32, now: u64) -> i32 {
-    // SAFETY: the only caller, `remember_inbound`, passes a reference.
-    let (Some(key), Ok(flow)) = (unsafe { key.as_ref() }, new_flow()) else { return 1 };
-    store!(flow, rewrite = key.tuple, partner_vni = key.vni, backend = backend, kind = Kind::Direct as u8);
-    store!(flow, flags = INBOUND, opener = opener, seen = now, created = (now / SECOND) as u32);
-    let Some(mirrored) = mirror(key, flow) else { return 1 };
-    let map = opening(Kind::Direct as u8);
-    let inserted = map.insert(&flow.get().partner(UDP), mirrored, u64::from(BPF_ANY));
-    i32::from(inserted.is_err() || map.insert(key, flow, u64::from(BPF_ANY)).is_err())
 }
 
 /// Looks up the conntrack entry for the request direction of a flow. Call this when a reply arrives from another node.

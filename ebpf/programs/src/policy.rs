@@ -287,7 +287,8 @@ pub fn answer(query: &PolicyQuery, to_host: bool) -> u32 {
     }
 }
 
-/// Returns the verdict for a peer that is an IP address or another 32-bit number.
+/// Returns the verdict of the rules in `scope` for `peer`. The peer is an IPv4 address, except in
+/// [`Scope::DomainRules`], where it is a rule ID.
 #[inline(always)]
 fn number_verdict(
     key: &Shared<RuleKey>,

@@ -24,7 +24,7 @@ use mesh_abi::drop::DropReason;
 use mesh_abi::net::{ENCRYPTED, Endpoint, NodeConfig, PUBLISHED_ONLY};
 use mesh_abi::probe::{CHECK_MARK, CHECK_VNI};
 
-use crate::conntrack::{self, flow_cache};
+use crate::conntrack::{self, flow_cache, ownership};
 use crate::hooks::ingress;
 use crate::maps::{PEERS, config};
 use crate::packet::skb::{Skb, now};
@@ -120,7 +120,7 @@ fn to_task(packet: &mut Packet, node: Be32, config: &NodeConfig) -> Result<Verdi
     };
     let key = packet.key();
     let has_ports = !matches!(packet.kind, PacketKind::EchoRequest | PacketKind::Other);
-    let flow = if has_ports { conntrack::find_for_sender(&key, sender.id) } else { None };
+    let flow = if has_ports { ownership::find_for_sender(&key, sender.id) } else { None };
     if target.policy != 0 {
         if !overlay::is_sent_by(packet.skb, sender.id) {
             return Err(DropReason::SourceElsewhere.into());
@@ -227,7 +227,7 @@ fn track(
             packet.cacheable = 1;
         }
         _ if key.protocol == UDP && packet.kind != PacketKind::IcmpError => {
-            conntrack::remember_inbound(key, sender.id, target.id, now());
+            ownership::remember_inbound(key, sender.id, target.id, now());
         }
         _ => packet.cacheable = 1,
     }

@@ -20,7 +20,7 @@ use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::net::{Endpoint, EndpointKey, Frontend, NodeConfig, PUBLISHED_ONLY, TaskInterface};
 
-use crate::conntrack::{self, flow_cache};
+use crate::conntrack::{self, flow_cache, ownership};
 use crate::dns;
 use crate::hooks::egress;
 use crate::lb::{self, Balance, ingress_reply, kept_addresses};
@@ -189,7 +189,7 @@ fn send_flow(packet: &mut Packet, interface: &TaskInterface, config: &NodeConfig
     let now = now();
     let key = packet.key();
     let mut known = None;
-    if let Some(flow) = conntrack::find_for_sender(&key, interface.endpoint) {
+    if let Some(flow) = ownership::find_for_sender(&key, interface.endpoint) {
         if flow.get().direction == Direction::Reverse as u8 {
             return reply(packet, &key, flow, interface, config, now);
         }
