@@ -108,7 +108,7 @@ pub struct Dataplane {
     paths: Arc<Paths>,
     _reorderer: Reorderer,
     map_ids: BTreeSet<u32>,
-    /// The program that answers [`Dataplane::policy_verdicts`], and the namespace in which it must run.
+    /// The eBPF program that [`Dataplane::policy_verdicts`] runs, and the node's network namespace, in which it runs.
     verdict_program: (ProgramFd, Netns),
     tasks: Vec<JoinHandle<()>>,
 }

@@ -502,8 +502,14 @@ pub struct Task {
 impl Task {
     /// Returns whether the task is running, is meant to keep running, and is healthy or has no health check.
     pub fn accepts_connections(&self) -> bool {
-        let healthy = self.status.container.as_ref().is_none_or(|container| container.health.serves());
-        self.status.state == TaskState::Running && self.desired_state == TaskState::Running && healthy
+        self.status.state == TaskState::Running
+            && self.desired_state == TaskState::Running
+            && self.is_healthy()
+    }
+
+    /// Returns whether the task passes its health check or has none.
+    pub(crate) fn is_healthy(&self) -> bool {
+        self.status.container.as_ref().is_none_or(|container| container.health.serves())
     }
 
     /// Returns whether the task is meant to run, now or later. This is the case if its desired state is `Running` or an

@@ -61,7 +61,7 @@ pub fn default_mode(store: &Store) -> Mode {
 
 /// Returns the number that identifies the policy of a service in the BPF maps. Service IDs are random, so 63 of their
 /// bits are unique in practice.
-pub fn policy_id(service: ServiceId) -> u64 {
+fn policy_id(service: ServiceId) -> u64 {
     u64::try_from(service.bits() % (1 << 63)).unwrap_or_default() | 1 << 63
 }
 

@@ -152,7 +152,8 @@ fn check(access: Access, route: &Route, request: &Request) -> Result<(), ApiErro
         _ if route.path == "/containers/{id}/logs" && requests_details(request.uri()) => {
             Err(denied("the details of a container's logs require the admin role; omit --details"))
         }
-        // A Docker Engine matches prefixes of `exec_start: COMMAND`, with which a client could guess the command.
+        // The filter `event=exec_start: TEXT` matches every command that starts with TEXT. A viewer could use it to
+        // guess a redacted command one character at a time.
         _ if route.path == "/events" && filters_by_command(request.uri()) => {
             Err(denied("filtering events by the command of an exec requires the admin role"))
         }

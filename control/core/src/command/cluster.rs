@@ -10,7 +10,6 @@ use crate::secret::SecretString;
 use crate::spec::ClusterSpec;
 use crate::store::{Store, Transaction, Write};
 use crate::time::Timestamp;
-use crate::version::NeedsUpgrade;
 
 /// The parameters of a new cluster.
 #[derive(Debug, Clone, PartialEq)]
@@ -94,10 +93,7 @@ pub fn update_cluster(store: &Store, request: UpdateCluster, now: Timestamp) -> 
     }
     if let Some(spec) = request.spec {
         validate::cluster(&spec)?;
-        if cluster.version < 2 && spec.labels.contains_key(DEFAULT_POLICY) {
-            let reason = NeedsUpgrade { required: 2, cluster: cluster.version }.to_string();
-            return Err(Refusal::invalid(format!("label {DEFAULT_POLICY}"), reason));
-        }
+        validate::label_of_version_2(&spec.labels, DEFAULT_POLICY, cluster.version)?;
         check_immutable_settings(&cluster.spec, &spec)?;
         cluster.spec = spec;
     }

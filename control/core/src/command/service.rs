@@ -14,7 +14,6 @@ use crate::refusal::Refusal;
 use crate::spec::ServiceSpec;
 use crate::store::{Expect, Key, ObjectKind, Store, Transaction, Write};
 use crate::time::Timestamp;
-use crate::version::NeedsUpgrade;
 use crate::{allocate, dependency, label, policy};
 
 /// Builds the transaction that creates a service and allocates its VIPs and published ports. An image without a tag
@@ -114,15 +113,12 @@ pub fn remove_service(store: &Store, id: ServiceId, now: Timestamp) -> Result<Tr
     Ok(Transaction { at: now, writes: vec![Write::Delete { key: Key::Service(id), expect: Expect::Any }] })
 }
 
-/// Validates the labels of `spec` that refer to its ports and to other services. Fails if the cluster's version is too
-/// old for these labels, because older nodes would ignore them.
+/// Validates the labels of `spec` that refer to its ports, to other services and to network policy. Fails if one of
+/// them is invalid, or if the cluster's version is too old for it.
 fn check_labels(store: &Store, spec: &ServiceSpec) -> Result<(), Refusal> {
     let invalid = |name: &str, reason: String| Refusal::invalid(format!("label {name}"), reason);
-    let cluster = store.cluster_version();
     for name in [label::DEPENDS_ON, label::LOOPBACK_PORTS].into_iter().chain(label::POLICY_LABELS) {
-        if cluster < 2 && spec.labels.contains_key(name) {
-            return Err(invalid(name, NeedsUpgrade { required: 2, cluster }.to_string()));
-        }
+        validate::label_of_version_2(&spec.labels, name, store.cluster_version())?;
     }
     policy::validate(spec)?;
     let ports = label::loopback_ports(&spec.labels);

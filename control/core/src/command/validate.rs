@@ -18,6 +18,7 @@ use crate::spec::{
     NodeSpec, RaftTicks, ResourceAmount, Resources, ServiceMode, ServiceSpec, TaskSpec, UpdateConfig,
 };
 use crate::text::{excerpt, is_terminal_control};
+use crate::version::{ClusterVersion, NeedsUpgrade};
 use crate::{image, label, name, template};
 
 /// Maximum number of labels per object.
@@ -303,6 +304,17 @@ pub(super) fn node(spec: &NodeSpec) -> Checked {
         .map_err(|error| Refusal::invalid(format!("label {}", label::WEIGHT), error.to_string()))?;
     let named = spec.name.as_ref().is_none_or(|text| text.is_empty() || name::is_node_name(text));
     require(named, "name", "must be valid as a DNS name component")
+}
+
+/// Fails if `labels` contains `name` and the `cluster` version is below 2, because older nodes would ignore the label.
+pub(super) fn label_of_version_2(labels: &Labels, name: &str, cluster: ClusterVersion) -> Checked {
+    if cluster < 2 && labels.contains_key(name) {
+        return Err(Refusal::invalid(
+            format!("label {name}"),
+            NeedsUpgrade { required: 2, cluster }.to_string(),
+        ));
+    }
+    Ok(())
 }
 
 pub(super) fn cluster(spec: &ClusterSpec) -> Checked {

@@ -22,25 +22,23 @@ pub(super) fn plan(queue: &mut WorkQueue, draft: &mut Draft<'_>, service: &Servi
         if draft.is_full() {
             return false;
         }
-        let slot = Slot::on_node(service.id, node);
-        if service.spec.mode.is_job() {
-            job::plan_on_node(queue, draft, service, slot, may_start);
-        } else {
-            plan_on_node(queue, draft, service, slot, may_start);
-        }
+        plan_slot(queue, draft, service, Slot::on_node(service.id, node), may_start);
     }
     true
 }
 
-/// Creates, replaces or stops a global service's task as needed on the node that `slot` refers to.
+/// Creates, replaces or stops the task of a global service or job as needed on the node that `slot` refers to.
 /// `may_start` is whether the dependencies of the service are ready.
-pub(super) fn plan_on_node(
+pub(super) fn plan_slot(
     queue: &mut WorkQueue,
     draft: &mut Draft<'_>,
     service: &Service,
     slot: Slot,
     may_start: bool,
 ) {
+    if service.spec.mode.is_job() {
+        return job::plan_on_node(queue, draft, service, slot, may_start);
+    }
     let tasks = slot.tasks(draft.store());
     if slot.is_gone(draft.store()) {
         empty(draft, slot);

@@ -216,9 +216,8 @@ impl Orchestrator {
             }
             ServiceMode::ReplicatedJob { .. } => job::plan_slot(queue, draft, &service, slot),
             ServiceMode::Global | ServiceMode::GlobalJob => {
-                let plan = if service.spec.mode.is_job() { job::plan_on_node } else { global::plan_on_node };
                 let may_start = dependencies::are_ready(draft.store(), &service);
-                plan(queue, draft, &service, slot, may_start);
+                global::plan_slot(queue, draft, &service, slot, may_start);
             }
         }
         if !service.spec.mode.is_job() {

@@ -55,7 +55,8 @@ impl Store {
         })
     }
 
-    /// Returns whether a dependency that is not ready will stay so until a user intervenes.
+    /// Returns whether `service` cannot become ready without a change by the user. Call this only for a dependency that
+    /// is not ready.
     fn is_stuck(&self, service: &Service) -> bool {
         let mut tasks = current_tasks(self, service).peekable();
         let has_exited = !service.spec.mode.is_job()

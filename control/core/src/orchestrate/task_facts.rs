@@ -118,9 +118,8 @@ pub(super) fn are_volumes_busy(store: &Store, task: &Task) -> bool {
 /// Ranks a task by how well it can serve traffic. Returns 0 if the task is not running, 1 if it is running but not
 /// healthy, and 2 if it is running and is healthy or has no health check.
 pub(super) fn serving_rank(task: &Task) -> u8 {
-    let healthy = task.status.container.as_ref().is_none_or(|container| container.health.serves());
     match task.status.state {
-        TaskState::Running if healthy => 2,
+        TaskState::Running if task.is_healthy() => 2,
         TaskState::Running => 1,
         _ => 0,
     }
