@@ -357,6 +357,7 @@ fn revocation_cuts_open_connections_and_spares_others() {
         lab.must("service update -d --allow-from-rm near --allow-from-rm far db");
         let replied = Instant::now();
         lab.wait_converged();
+        println!("the TCP writes start {:?} after the reply", replied.elapsed());
         for (index, ends) in idle.iter().enumerate() {
             let [mut from, mut to] = [&ends[index % 2], &ends[1 - index % 2]];
             from.write_all(b"x").unwrap();
