@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::process::ExitCode;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use http_body_util::BodyExt;
 use hyper::{Method, Request, StatusCode, Uri};
@@ -19,6 +19,9 @@ use crate::resolver::lookup;
 
 /// Maximum length of a body that is printed, in bytes. For a longer body, only the length is printed.
 const TEXT_MAX: usize = 2048;
+
+/// Timeout for a request to one of the server's `--upstream` URLs.
+const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A received response. UDP responses have no status.
 struct Received {
@@ -44,7 +47,8 @@ pub fn get(options: &Get) -> io::Result<ExitCode> {
     Ok(if failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn parse(url: &str) -> io::Result<Uri> {
+/// Parses an HTTP URL, whose scheme is optional.
+pub fn parse(url: &str) -> io::Result<Uri> {
     let invalid = |reason: &str| io::Error::new(io::ErrorKind::InvalidInput, format!("{url:?}: {reason}"));
     let full = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
     let uri: Uri = full.parse().map_err(|_| invalid("invalid URL; expected a form such as http://web/"))?;
@@ -86,18 +90,29 @@ async fn run(options: &Get, uri: &Uri) -> io::Result<u32> {
     Ok(failures)
 }
 
-async fn send_one(options: &Get, uri: &Uri, number: u32) -> io::Result<Received> {
+fn resolve(uri: &Uri) -> io::Result<SocketAddr> {
     let host = uri.host().unwrap_or_default();
-    let port = uri.port_u16().unwrap_or(80);
-    let address = match host.parse::<IpAddr>() {
-        Ok(address) => address,
-        Err(_) => lookup(host)?,
-    };
-    let to = SocketAddr::new(address, port);
-    if options.udp { datagram(to, number).await } else { request(options, uri, to).await }
+    let address = host.parse::<IpAddr>().or_else(|_| lookup(host))?;
+    Ok(SocketAddr::new(address, uri.port_u16().unwrap_or(80)))
 }
 
-async fn request(options: &Get, uri: &Uri, to: SocketAddr) -> io::Result<Received> {
+async fn send_one(options: &Get, uri: &Uri, number: u32) -> io::Result<Received> {
+    let to = resolve(uri)?;
+    if options.udp { datagram(to, number).await } else { request(options.upload, uri, to).await }
+}
+
+/// Returns whether a GET request to `uri` succeeds within [`UPSTREAM_TIMEOUT`].
+pub async fn call_upstream(uri: Uri) -> bool {
+    let call = async {
+        let resolved = uri.clone();
+        // The lookup blocks, and must not delay the server's other requests.
+        let to = tokio::task::spawn_blocking(move || resolve(&resolved)).await??;
+        request(None, &uri, to).await
+    };
+    timeout(UPSTREAM_TIMEOUT, call).await.is_ok_and(|received| received.is_ok_and(|received| received.ok()))
+}
+
+async fn request(upload: Option<u64>, uri: &Uri, to: SocketAddr) -> io::Result<Received> {
     let stream =
         TcpStream::connect(to).await.map_err(|error| with_context(&error, &format!("connect to {to}")))?;
     let (mut sender, connection) =
@@ -105,7 +120,7 @@ async fn request(options: &Get, uri: &Uri, to: SocketAddr) -> io::Result<Receive
     let driver = tokio::spawn(connection);
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let host = uri.authority().map_or("", |authority| authority.as_str());
-    let (method, content) = match options.upload {
+    let (method, content) = match upload {
         Some(bytes) => (Method::POST, Content::Filler(bytes)),
         None => (Method::GET, Content::Filler(0)),
     };

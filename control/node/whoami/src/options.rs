@@ -11,7 +11,7 @@ use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 /// GET /healthz returns 200 or 503. POST /healthz?status=503 sets the status that it returns from then on.
 ///
 /// GET /stream?seconds=60&interval=100ms streams numbered lines. GET /bytes?n=10000000 returns that many bytes. POST
-/// /upload reports the size of the request body.
+/// /upload reports the size of the request body. GET /status?code=404 returns that status.
 ///
 /// Any other path returns the task's identity as key=value lines, or as JSON if the request has the header Accept:
 /// application/json. A UDP datagram is answered with the same lines, followed by its own payload.
@@ -58,6 +58,15 @@ pub struct Serve {
     /// Keep accepting connections for this long after SIGTERM
     #[arg(long, env = "WHOAMI_SHUTDOWN_DELAY", default_value = "0s", value_parser = duration)]
     pub shutdown_delay: Duration,
+    /// Time to wait before responding with the task's identity
+    #[arg(long, env = "WHOAMI_DELAY", default_value = "0s", value_parser = duration)]
+    pub delay: Duration,
+    /// Return 500 instead of the task's identity for this percentage of requests, evenly spaced
+    #[arg(long, env = "WHOAMI_FAIL_PERCENT", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=100))]
+    pub fail_percent: u64,
+    /// Request these URLs before responding with the task's identity, and return 502 if one of them fails
+    #[arg(long, env = "WHOAMI_UPSTREAM", value_name = "URL", value_delimiter = ',', value_parser = crate::client::parse)]
+    pub upstream: Vec<hyper::Uri>,
 }
 
 /// Client subcommands.

@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::time::Duration;
 
 use http_body_util::BodyExt;
@@ -26,6 +26,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, tim
 
 use crate::answer::{Answer, Identity};
 use crate::body::Content;
+use crate::client::call_upstream;
 use crate::options::{Serve, duration};
 use crate::udp;
 
@@ -45,6 +46,8 @@ struct Server {
     /// The HTTP status that `/healthz` returns, as set by `POST /healthz`. If 0, the command-line options determine the
     /// status.
     health: AtomicU16,
+    /// Number of requests for the task's identity so far.
+    requests: AtomicU64,
 }
 
 /// Runs the server until SIGTERM or SIGINT, and then finishes the requests in progress. The options `--fail-start` and
@@ -84,6 +87,7 @@ async fn run(options: &Serve) -> io::Result<ExitCode> {
         options: options.clone(),
         started,
         health: AtomicU16::new(0),
+        requests: AtomicU64::new(0),
     });
     let exit = async {
         match options.exit_after {
@@ -211,7 +215,32 @@ impl Server {
                 }
                 Err(error) => bad_request(&error.to_string()),
             },
-            _ => respond_with(&self.identity.answer(&fields), json),
+            (_, "/status") => match query("code").and_then(|code| code.parse::<StatusCode>().ok()) {
+                Some(status) if !status.is_informational() => plain(status, Content::Filler(0)),
+                _ => bad_request("code must be an HTTP status code from 200 to 999"),
+            },
+            _ => {
+                let mut response = respond_with(&self.identity.answer(&fields), json);
+                *response.status_mut() = self.simulate_work().await;
+                response
+            }
+        }
+    }
+
+    /// Applies `--delay`, `--upstream` and `--fail-percent` to a request, and returns the status of its response.
+    async fn simulate_work(&self) -> StatusCode {
+        let Serve { delay, upstream, fail_percent, .. } = &self.options;
+        let number = self.requests.fetch_add(1, Ordering::Relaxed) + 1;
+        if !delay.is_zero() {
+            sleep(*delay).await;
+        }
+        let calls: JoinSet<_> = upstream.iter().cloned().map(call_upstream).collect();
+        if calls.join_all().await.contains(&false) {
+            StatusCode::BAD_GATEWAY
+        } else if number * fail_percent % 100 < *fail_percent {
+            StatusCode::INTERNAL_SERVER_ERROR
+        } else {
+            StatusCode::OK
         }
     }
 
