@@ -103,9 +103,10 @@ async fn connections_survive_floating_ip_moving_between_nodes() {
     for node in &world.nodes {
         let netlink = Netlink::open(&node.netns).unwrap();
         netlink.add_address("eth0", floating).await.unwrap();
+        // Until the dataplane has seen the address, the node's own TCP stack would reset a client's delayed ACK.
+        node.dataplane().resync().await.unwrap();
         let mac = netlink.link("eth0").await.unwrap().mac.unwrap();
         Netlink::open(&world.client).unwrap().set_neighbour("eth0", floating.addr(), mac).await.unwrap();
-        node.dataplane().resync().await.unwrap();
         assert_all_alive(&mut connections);
         connections.extend(connect(&world, Ipv4Addr::new(192, 0, 2, 99), 6));
         assert_all_alive(&mut connections);
