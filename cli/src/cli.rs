@@ -9,8 +9,8 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use crate::client::{Client, ContentKind};
 use crate::commands::{
     capture, completion, container, context, dns, doctor, events, exec, flow, image, info, inspect, lab,
-    login, logs, network, node, policy, secret_config, service, stack, swarm, system, user, version, vip,
-    volume,
+    login, logs, map, network, node, policy, secret_config, service, stack, swarm, system, user, version,
+    vip, volume,
 };
 use crate::context::{ContextStore, DEFAULT_CONTEXT};
 use crate::endpoint::{Endpoint, tls_files_in};
@@ -116,7 +116,11 @@ enum Command {
     /// Show the network flows (connections) in the swarm
     #[command(subcommand)]
     Flow(flow::Verb),
-    /// Show the network policy of the swarm
+    /// Show which services talk to each other, with rates, failures and latency
+    Map(map::MapArgs),
+    /// Open a live web page with the service map, the services and the nodes
+    Dashboard(map::DashboardArgs),
+    /// Show or learn the network policy of the swarm
     #[command(subcommand)]
     Policy(policy::Verb),
     /// Find out whether a connection would succeed, and if not, why
@@ -227,6 +231,8 @@ async fn request(command: Command, target: &Target, output: &mut Output) -> Resu
         Command::Config(verb) => secret_config::run(ContentKind::Config, verb, &client, output).await,
         Command::Vip(verb) => vip::run(verb, &client, output).await,
         Command::Policy(verb) => policy::run(verb, &client, output).await,
+        Command::Map(args) => map::map(&args, &client, output).await,
+        Command::Dashboard(args) => map::dashboard(&args, &client, output).await,
         Command::Explain(args) => policy::explain(&args, &client, output).await,
         Command::Doctor(args) => doctor::run(&args, &client, output).await,
         Command::Flow(verb) => flow::run(verb, &client, output).await,

@@ -25,6 +25,7 @@ use crate::counters::{Counters, read_counters};
 use crate::desired::{DesiredState, EndpointId, Location};
 use crate::devices::dns_netns;
 use crate::early_fragments::Reorderer;
+use crate::edges::{self, EdgeReader, Workloads};
 use crate::error::{ApplyErrors, DataplaneError};
 use crate::flow::{self, Collector, FlowRecord, LiveFlow};
 use crate::host::{self, HostError};
@@ -62,6 +63,8 @@ pub struct Config {
     /// Interval at which the network path to each peer node is checked for MTU and checksum problems. Defaults to one
     /// minute. With `None`, paths are checked only by [`Dataplane::check_paths`].
     pub check_paths_every: Option<Duration>,
+    /// Whether the eBPF programs count the traffic of the service map. Defaults to `true`.
+    pub traffic_metrics: bool,
 }
 
 impl Default for Config {
@@ -74,6 +77,7 @@ impl Default for Config {
             xdp: XdpMode::default(),
             socket_lb: true,
             check_paths_every: Some(Duration::from_mins(1)),
+            traffic_metrics: true,
         }
     }
 }
@@ -110,6 +114,8 @@ pub struct Dataplane {
     map_ids: BTreeSet<u32>,
     /// The eBPF program that [`Dataplane::policy_verdicts`] runs, and the node's network namespace, in which it runs.
     verdict_program: (ProgramFd, Netns),
+    /// The names for the service map, or `None` if the node does not count its traffic.
+    workloads: Option<Workloads>,
     tasks: Vec<JoinHandle<()>>,
 }
 
@@ -136,6 +142,7 @@ impl Dataplane {
         let verdict_program = programs.load_unattached(mesh_abi::program::POLICY_VERDICT)?.try_clone();
         let verdict_program =
             (verdict_program.map_err(background("the policy query program"))?, netns.clone());
+        edges::set_enabled(&pins, config.traffic_metrics)?;
         let map_ids = programs.map_ids();
         let sockets = SockmapRedirect::new(&pins, config.socket_lb);
         let reconciler = Reconciler::new(&netns, &run_dir, programs, attached, config.xdp, sockets)?;
@@ -190,6 +197,7 @@ impl Dataplane {
             _reorderer: reorderer,
             map_ids,
             verdict_program,
+            workloads: config.traffic_metrics.then(Workloads::default),
             tasks,
         })
     }
@@ -201,6 +209,9 @@ impl Dataplane {
     /// created, the rest of the state is still applied and the error is returned. The [crate documentation](crate)
     /// explains how a change reaches the BPF maps.
     pub async fn apply(&self, state: DesiredState) -> Result<Report, ApplyErrors> {
+        if let Some(workloads) = &self.workloads {
+            workloads.learn(&state);
+        }
         self.reconciler.lock().await.apply(state).await
     }
 
@@ -298,8 +309,15 @@ impl Dataplane {
         limit: usize,
         wanted: impl Fn(&LiveFlow) -> bool,
     ) -> Result<Vec<LiveFlow>, DataplaneError> {
-        let services = Arc::clone(&self.applied.borrow().services);
-        Ok(flow::live_flows(&self.pins, &services, flow::monotonic_now(), limit, wanted)?)
+        let applied = self.applied.borrow().clone();
+        Ok(flow::live_flows(&self.pins, &applied, crate::clock::monotonic_now(), limit, wanted)?)
+    }
+
+    /// Opens the reader of the service map's counters, or returns `None` without [`Config::traffic_metrics`]. Idle
+    /// edges are deleted only while a reader is in use.
+    pub fn edge_reader(&self) -> Result<Option<EdgeReader>, DataplaneError> {
+        let open = |workloads| EdgeReader::open(&self.pins, self.applied.clone(), workloads);
+        Ok(self.workloads.clone().map(open).transpose()?)
     }
 
     /// Returns the counters of the eBPF programs, summed over all CPUs, together with the dataplane's userspace

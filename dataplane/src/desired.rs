@@ -143,6 +143,9 @@ pub enum IngressReply {
 /// An overlay or node-local network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Network {
+    /// Name of the network, shown in VIP listings.
+    #[serde(default)]
+    pub name: String,
     pub subnet: IpNet,
     /// Gateway address. No interface has this address; the eBPF programs answer on its behalf. They also use it as the
     /// source address of hairpin flows, in which a task is load balanced to itself.
@@ -176,6 +179,19 @@ pub struct Endpoint {
     /// standalone container.
     #[serde(default)]
     pub service: Option<String>,
+    /// The service's spec version when the task was created. Traffic is counted separately for each version.
+    #[serde(default)]
+    pub version: u64,
+    /// Name of the task, shown in flow listings.
+    #[serde(default)]
+    pub task: String,
+}
+
+impl Endpoint {
+    /// Returns the number by which the service map's counters identify the endpoint's service and version.
+    pub(crate) fn workload(&self) -> u64 {
+        mesh_abi::edge::workload(self.service.as_deref().unwrap_or_default(), self.version)
+    }
 }
 
 /// The node on which an endpoint runs.

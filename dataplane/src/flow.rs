@@ -13,6 +13,7 @@ use mesh_abi::conntrack::{Kind, State, TCP, Tuple, UDP};
 use serde::Serialize;
 
 use crate::desired::{EndpointId, Protocol, Vni};
+use crate::reconciler::Applied;
 
 pub(crate) use gc::Collector;
 pub(crate) use live::live_flows;
@@ -40,6 +41,8 @@ pub enum FlowEvent {
     New,
     /// The TCP connection was reset, or closed by both sides.
     Closed,
+    /// The server answered the SYN with a reset.
+    Refused,
     /// A packet was dropped. The value is the name of the drop reason.
     Dropped(&'static str),
     /// A packet violates network policy, but passed in audit mode. The value is the name of the drop reason that would
@@ -59,6 +62,8 @@ pub enum FlowState {
     Established,
     /// The TCP connection was reset, or both sides have sent a FIN.
     Closing,
+    /// The server has answered the SYN with a reset.
+    Refused,
 }
 
 /// Addresses of a flow's client, frontend and backend.
@@ -77,11 +82,32 @@ pub struct FlowPath {
     /// Endpoint ID of the backend. For an egress flow, this is the ID of the task that opened the flow. It is 0 in the
     /// record of a dropped packet.
     pub endpoint: EndpointId,
-    /// Name of the service. `None` if the flow was not load balanced, or if the service has since been removed from
-    /// this node's dataplane.
+    /// Name of the target's service. `None` if the target is not a service, or has been removed from this node's
+    /// dataplane.
     pub service: Option<String>,
+    /// Name of the target's task, if the flow reached one.
+    pub task: Option<String>,
+    /// Name of the client's service, if the client is a task of a service.
+    pub caller: Option<String>,
+    /// Name of the client's task, if the client is one.
+    pub caller_task: Option<String>,
     /// Address of the node that received the request, for flows to a published port.
     pub ingress_node: Option<Ipv4Addr>,
+}
+
+impl FlowPath {
+    /// Fills in the services and tasks of both ends from their endpoint IDs, which are 0 if they are unknown.
+    fn with_names(mut self, applied: &Applied, opener: EndpointId, target: EndpointId) -> Self {
+        let endpoint = |id| applied.state.as_ref()?.endpoints.get(&id);
+        if let Some(caller) = endpoint(opener) {
+            (self.caller, self.caller_task) = (caller.service.clone(), Some(caller.task.clone()));
+        }
+        if let Some(target) = endpoint(target).filter(|_| self.kind != FlowKind::Egress) {
+            self.service = self.service.or_else(|| target.service.clone());
+            self.task = Some(target.task.clone());
+        }
+        self
+    }
 }
 
 /// Byte counts and handshake time of a flow.
@@ -109,12 +135,10 @@ pub struct FlowRecord {
     pub event: FlowEvent,
     #[serde(flatten)]
     pub path: FlowPath,
-    /// Traffic counters of the flow. Always `None` unless `event` is `Closed`.
+    /// Traffic counters of the flow. Always `None` unless `event` is `Closed` or `Refused`.
     pub figures: Option<FlowCounters>,
     /// For a violation of network policy, the label that does not allow the flow.
     pub label: Option<&'static str>,
-    /// For a violation of network policy, the name of the client's service.
-    pub caller: Option<String>,
 }
 
 /// A flow that is currently in the conntrack maps.
@@ -129,13 +153,6 @@ pub struct LiveFlow {
     pub age: u64,
     /// Time since the client's last packet, in nanoseconds. It can be a few seconds too high.
     pub idle: u64,
-}
-
-/// Returns `CLOCK_MONOTONIC` in nanoseconds. This is the clock that the eBPF programs use.
-pub fn monotonic_now() -> u64 {
-    let clock = nix::time::ClockId::CLOCK_MONOTONIC;
-    let now = clock.now().map_or(std::time::Duration::ZERO, std::time::Duration::from);
-    u64::try_from(now.as_nanos()).unwrap_or(u64::MAX)
 }
 
 fn source(tuple: &Tuple) -> SocketAddrV4 {

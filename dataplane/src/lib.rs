@@ -32,11 +32,13 @@
 
 pub mod bpf;
 pub mod capture;
+mod clock;
 mod counters;
 mod dataplane;
 pub mod desired;
 mod devices;
 mod early_fragments;
+mod edges;
 mod error;
 mod flow;
 mod held_ports;
@@ -61,11 +63,13 @@ mod vips;
 pub use bpf::pins::{BpfMapError, FlowCapacity};
 pub use bpf::programs::LoadError;
 pub use bpf::xdp::{XdpMode, XdpStatus};
+pub use clock::monotonic_now;
 pub use counters::{Counters, Traffic};
 pub use dataplane::{Config, Dataplane};
 pub use devices::DeviceError;
+pub use edges::EdgeReader;
 pub use error::{ApplyErrors, DataplaneError};
-pub use flow::{FlowCounters, FlowEvent, FlowKind, FlowPath, FlowRecord, FlowState, LiveFlow, monotonic_now};
+pub use flow::{FlowCounters, FlowEvent, FlowKind, FlowPath, FlowRecord, FlowState, LiveFlow};
 pub use host::{HostError, check_kernel};
 pub use map_usage::{FlowTable, MapUsage};
 pub use mtu::overlay_mtu;

@@ -12,6 +12,8 @@ use crate::desired::{DesiredState, EndpointId, Location, Protocol, Vni};
 pub struct VipView {
     /// VNI of the VIP's network, or `None` for a published port.
     pub network: Option<Vni>,
+    /// Name of the VIP's network, or an empty string for a published port.
+    pub network_name: String,
     /// The VIP, or `None` for a published port. A published port is served on every address of the node's external
     /// interfaces.
     pub address: Option<IpAddr>,
@@ -27,6 +29,8 @@ pub struct VipView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct BackendView {
     pub endpoint: EndpointId,
+    /// Name of the backend's task.
+    pub task: String,
     pub address: IpAddr,
     /// Data path address of the backend's node, or `None` if the backend is local.
     pub node: Option<IpAddr>,
@@ -39,6 +43,7 @@ pub fn vips(state: &DesiredState) -> Vec<VipView> {
     };
     let vips = state.vips.iter().map(|vip| VipView {
         network: Some(vip.vni),
+        network_name: state.networks.get(&vip.vni).map(|network| network.name.clone()).unwrap_or_default(),
         address: Some(vip.address),
         port: None,
         service: vip.service.clone(),
@@ -46,6 +51,7 @@ pub fn vips(state: &DesiredState) -> Vec<VipView> {
     });
     let published = state.published.iter().map(|port| VipView {
         network: None,
+        network_name: String::new(),
         address: None,
         port: Some((port.published.get(), port.protocol)),
         service: port.service.clone(),
@@ -60,5 +66,5 @@ fn backend(state: &DesiredState, id: EndpointId) -> Option<BackendView> {
         Location::Local(_) => None,
         Location::Remote(node) => Some(node),
     };
-    Some(BackendView { endpoint: id, address: endpoint.address, node })
+    Some(BackendView { endpoint: id, task: endpoint.task.clone(), address: endpoint.address, node })
 }

@@ -26,7 +26,15 @@ fn change(state: &mut DesiredState, first: &DesiredState, rng: &mut StdRng) {
             let location = Location::Remote(*state.peers.first().unwrap());
             state.endpoints.insert(
                 id,
-                Endpoint { vni: VNI, address, location, weight: rng.random_range(1..3), service: None },
+                Endpoint {
+                    vni: VNI,
+                    address,
+                    location,
+                    weight: rng.random_range(1..3),
+                    service: None,
+                    version: 1,
+                    task: String::new(),
+                },
             );
         }
         3 => drop(state.endpoints.remove(&id)),

@@ -98,6 +98,7 @@ pub struct Node {
     pub dataplane: Option<Dataplane>,
     pub xdp: XdpMode,
     pub socket_lb: bool,
+    pub traffic_metrics: bool,
 }
 
 impl Node {
@@ -125,6 +126,7 @@ impl Node {
             resync_every: None,
             xdp: self.xdp,
             socket_lb: self.socket_lb,
+            traffic_metrics: self.traffic_metrics,
             check_paths_every: None,
         };
         self.dataplane = Some(Dataplane::open(config).await.unwrap());
@@ -219,6 +221,7 @@ impl World {
                 dataplane: None,
                 xdp: XdpMode::Off,
                 socket_lb: true,
+                traffic_metrics: true,
             };
             node.open().await;
             world.nodes.push(node);
@@ -313,7 +316,15 @@ impl World {
         let backends = services * 10;
         for id in 100..100 + backends {
             let location = Location::Remote(peer);
-            let endpoint = Endpoint { vni: 5000, address: address(id), location, weight: 1, service: None };
+            let endpoint = Endpoint {
+                vni: 5000,
+                address: address(id),
+                location,
+                weight: 1,
+                service: None,
+                version: 1,
+                task: String::new(),
+            };
             state.endpoints.insert(id, endpoint);
         }
         for number in 0..services {
@@ -347,6 +358,8 @@ impl World {
             location,
             weight: 1,
             service: Some(format!("task{}", task.id)),
+            version: 1,
+            task: format!("task{}.1", task.id),
         }
     }
 
@@ -408,7 +421,15 @@ pub fn dns_client(id: EndpointId) -> Ipv4Addr {
 
 pub fn network(subnet: &str, gateway: &str) -> Network {
     let (subnet, gateway) = (subnet.parse().unwrap(), gateway.parse().unwrap());
-    Network { subnet, gateway, mtu: 1450, internal: false, ingress: false, encrypted: false }
+    Network {
+        name: String::new(),
+        subnet,
+        gateway,
+        mtu: 1450,
+        internal: false,
+        ingress: false,
+        encrypted: false,
+    }
 }
 
 /// Connects `netns` to the test cluster's bridge with a veth pair. The end on the bridge is named `port`, and the end

@@ -23,6 +23,7 @@ mod checksums;
 mod cluster_names;
 mod collisions;
 mod dns;
+mod edges;
 mod egress;
 mod errors;
 mod fabric;

@@ -213,13 +213,12 @@ impl World {
 
     fn populate(&mut self) {
         self.configure(0);
+        self.map::<Array<_, u32>>(map::EDGE_METRICS).set(0, 1, 0).unwrap();
         self.endpoint(Endpoint {
             id: ANN,
             vni: BLUE,
             address: ip("10.0.1.10"),
             ifindex: ANN_IF,
-            node: Be32::ZERO,
-            flags: 0,
             ..Endpoint::default()
         });
         self.endpoint(Endpoint {

@@ -92,6 +92,24 @@ fn patch_of_upgrade_test_applies() {
 }
 
 #[test]
+fn monitoring_examples_use_only_existing_metrics() {
+    let reference = include_str!("../../docs/reference/metrics.md");
+    let examples = [
+        include_str!("../../docs/examples/monitoring/alerts.yaml"),
+        include_str!("../../docs/examples/monitoring/grafana.json"),
+    ];
+    for text in examples {
+        let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
+        let names: Vec<_> =
+            words.filter(|word| word.starts_with("mesh_") || word.starts_with("swarm_")).collect();
+        assert!(!names.is_empty());
+        for name in names {
+            assert!(reference.contains(&format!("| `{}` |", name.trim_end_matches("_bucket"))), "{name}");
+        }
+    }
+}
+
+#[test]
 fn markdown_links_resolve() {
     let broken = links::broken(&Sources::of_repository());
     assert!(broken.is_empty(), "broken links:\n{}", broken.join("\n"));

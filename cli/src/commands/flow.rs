@@ -2,6 +2,7 @@
 
 use clap::{Args, Subcommand};
 use mesh_api::engine::filter::Filters;
+use mesh_api::human::short_task_name;
 use mesh_api::mesh::Flow;
 use mesh_api::percent_encode;
 
@@ -14,8 +15,7 @@ use crate::output::template::Template;
 use crate::output::text::{go_duration, human_size, printable, short_duration};
 
 /// Help text for the filters that `flow ls` and `flow watch` share.
-const FILTERS: &str =
-    "Filters: node, service, address, port, protocol=tcp|udp, kind=vip|direct|published|egress";
+const FILTERS: &str = "Filters: node, service (either end), caller, target, address, port, protocol=tcp|udp, kind=vip|direct|published|egress";
 
 /// Subcommands of `meshctl flow`.
 #[derive(Debug, Subcommand)]
@@ -23,12 +23,12 @@ pub enum Verb {
     /// List tracked flows. A manager lists the flows of all nodes, and a worker lists its own
     #[command(
         alias = "list",
-        after_help = format!("{FILTERS}, state=opening|replied|established|closing\n\nExamples:\n  meshctl flow ls\n  meshctl flow ls --filter service=web --filter node=n2")
+        after_help = format!("{FILTERS}, state=opening|replied|established|closing|refused\n\nExamples:\n  meshctl flow ls\n  meshctl flow ls --filter service=web --filter node=n2")
     )]
     Ls(LsArgs),
-    /// Stream flows as they are opened, closed or dropped
+    /// Stream flows as they are opened, closed, refused or dropped
     #[command(
-        after_help = format!("{FILTERS}, event=new|closed|dropped|audited\n\nExamples:\n  meshctl flow watch\n  meshctl flow watch --filter service=web --format json")
+        after_help = format!("{FILTERS}, event=new|closed|refused|dropped|audited\n\nExamples:\n  meshctl flow watch\n  meshctl flow watch --filter service=web --format json")
     )]
     Watch(WatchArgs),
 }
@@ -76,10 +76,22 @@ const FIELDS: &[(&str, &str)] = &[
     ("Sent", "SENT"),
     ("Received", "RECEIVED"),
     ("Handshake", "HANDSHAKE"),
+    ("Caller", "CALLER SERVICE"),
+    ("CallerTask", "CALLER"),
 ];
 
 const COLUMNS: &[&str] = &[
-    "Node", "Protocol", "Client", "Frontend", "Backend", "Service", "Kind", "State", "Idle", "Sent",
+    "Node",
+    "Protocol",
+    "CallerTask",
+    "Client",
+    "Frontend",
+    "Backend",
+    "Service",
+    "Kind",
+    "State",
+    "Idle",
+    "Sent",
     "Received",
 ];
 
@@ -152,6 +164,8 @@ fn row(flow: Flow) -> Row {
         size(flow.sent),
         size(flow.received),
         short_duration(flow.handshake),
+        flow.caller,
+        short_task_name(&flow.caller_task).to_owned(),
     ];
     Row::new(FIELDS, cells)
 }
@@ -173,10 +187,10 @@ fn format_flow(flow: &Flow, as_json: bool, template: Option<&Template>) -> Resul
         (Some(template), _) => format!("{}\n", template.render_as::<Flow>(&value)?),
         (None, true) => format!("{value}\n"),
         (None, false) => {
-            let [caller, service] = [&flow.caller, &flow.service]
+            let [caller, service] = [short_task_name(&flow.caller_task), &flow.service]
                 .map(|name| if name.is_empty() { String::new() } else { format!(" ({name})") });
             format!(
-                "{} {} {:<6} {} {}{caller} -> {} -> {}{service}{}\n",
+                "{} {} {:<7} {} {}{caller} -> {} -> {}{service}{}\n",
                 flow.time,
                 flow.node,
                 flow.event,
@@ -237,7 +251,7 @@ mod tests {
     fn network_flow_is_printed_in_default_or_custom_format() {
         assert_eq!(
             format_flow(&flow(), false, None).unwrap(),
-            "2026-01-01T00:00:00Z n1 new    tcp 192.0.2.200:40000 -> 192.0.2.11:8080 -> 10.0.0.3:80 (web)\n"
+            "2026-01-01T00:00:00Z n1 new     tcp 192.0.2.200:40000 -> 192.0.2.11:8080 -> 10.0.0.3:80 (web)\n"
         );
         let template = Template::parse("{{.Event}} {{.Service}}").unwrap();
         assert_eq!(format_flow(&flow(), true, Some(&template)).unwrap(), "new web\n");

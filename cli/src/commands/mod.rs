@@ -22,6 +22,7 @@ pub mod lab;
 pub mod lab;
 pub mod login;
 pub mod logs;
+pub mod map;
 pub mod network;
 pub mod node;
 pub mod policy;

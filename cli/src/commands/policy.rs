@@ -5,6 +5,7 @@ use mesh_api::percent_encode;
 use mesh_api::policy::{ConnectionCheck, PolicyReport, PolicyRule};
 
 use crate::client::Client;
+use crate::commands::map;
 use crate::error::CliError;
 use crate::output::Output;
 use crate::output::list::{ListArgs, Listing, Row};
@@ -20,6 +21,8 @@ pub enum Verb {
                       meshctl policy ls --filter service=db\n  meshctl policy ls --filter action=audit"
     )]
     Ls(ListArgs),
+    /// Print a Compose file with the labels that allow exactly the observed traffic of a stack
+    Learn(map::LearnArgs),
 }
 
 /// Arguments of `meshctl explain`.
@@ -45,7 +48,14 @@ const FIELDS: &[(&str, &str)] =
     &[("Service", "SERVICE"), ("Label", "LABEL"), ("Rule", "RULE"), ("Action", "ACTION"), ("Count", "COUNT")];
 
 /// Runs the selected subcommand of `meshctl policy`.
-pub async fn run(Verb::Ls(args): Verb, client: &Client, output: &mut Output) -> Result<(), CliError> {
+pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(), CliError> {
+    match verb {
+        Verb::Ls(args) => list(&args, client, output).await,
+        Verb::Learn(args) => map::learn(&args, client, output).await,
+    }
+}
+
+async fn list(args: &ListArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let filters = args.filters();
     let checked = filters.check(&["service", "label", "action"]);
     checked
@@ -70,7 +80,7 @@ pub async fn run(Verb::Ls(args): Verb, client: &Client, output: &mut Output) -> 
     };
     let rows = report.rules.into_iter().filter(is_wanted).map(row).collect();
     Listing { fields: FIELDS, columns: &["Service", "Label", "Rule", "Action", "Count"], rows }
-        .show(&args, output)
+        .show(args, output)
 }
 
 /// Prints the checks for a connection. Fails if one of them fails.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use clap::Args;
 use jiff::Timestamp;
 use mesh_api::engine::filter::Filters;
+use mesh_api::engine::service::Service;
 use mesh_api::engine::task::Task;
 
 use crate::client::Client;
@@ -175,6 +176,12 @@ fn row(task: &Task, name: String, names: &Names, no_trunc: bool, now: Timestamp)
             ports.join(","),
         ],
     )
+}
+
+/// Returns a line about the analysis of the service's latest automatic canary, if it has had one.
+pub fn canary_note(service: &Service) -> Option<String> {
+    let analysis = &service.update_status.as_ref()?.canary_analysis;
+    (!analysis.is_empty()).then(|| format!("Canary analysis of {} {analysis}", service.spec.name))
 }
 
 #[cfg(test)]

@@ -48,7 +48,8 @@ pub struct Canary {
     /// Version number of the service's new spec. Tasks with this `spec_version` are the canary tasks.
     #[n(0)]
     pub spec_version: u64,
-    /// The percentage of new flows that go to the new version, from 1 to 99.
+    /// The percentage of new flows that go to the new version, from 1 to 99. It is 0 while a version that has failed
+    /// its analysis is being rolled back.
     #[n(1)]
     pub percent: u8,
 }

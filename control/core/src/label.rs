@@ -56,6 +56,13 @@ pub const SOCKET_LB: &str = "mesh.socket-lb";
 /// - Default: No canary
 pub const UPDATE_CANARY: &str = "mesh.update-canary";
 
+/// Service label that lets the leader finish or roll back a canary update, depending on how often the new version fails
+/// requests. It requires `mesh.update-canary`. `--update-canary-auto` sets this label.
+///
+/// - Values: `on`, `off`
+/// - Default: `off`
+pub const UPDATE_CANARY_AUTO: &str = "mesh.update-canary-auto";
+
 /// Service label that delays the service's start and its updates until other services are ready. `depends_on` in a
 /// Compose file sets this label.
 ///

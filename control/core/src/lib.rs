@@ -23,6 +23,7 @@ mod allocate;
 pub mod assignment;
 pub mod balancing;
 pub mod base36;
+pub mod canary_analysis;
 pub mod command;
 pub mod content;
 pub mod dependency;

@@ -323,6 +323,9 @@ pub struct UpdateStatus {
     /// New tasks that failed within the update's monitor period.
     #[n(5)]
     pub failed: BTreeSet<TaskId>,
+    /// The automatic analysis of the update's canary. A rollback keeps the analysis that has caused it.
+    #[cbor(n(6), tag(60002), skip_if = "mesh_encoding::is_default")]
+    pub analysis: Option<Box<crate::canary_analysis::Analysis>>,
 }
 
 /// The state of a rolling update, as defined by Swarm.

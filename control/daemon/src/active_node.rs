@@ -15,6 +15,7 @@ use mesh_agent::session::{self, CloseReason, SessionSettings, SessionState};
 use mesh_api_server::engine::{Attachments, Engine};
 use mesh_api_server::remote_api::RemoteApi;
 use mesh_api_server::standalone::StandaloneContainers;
+use mesh_api_server::traffic::recorder::TrafficRecorder;
 use mesh_core::spec::Role;
 use mesh_dataplane::{Dataplane, FlowCapacity};
 use mesh_identity::ReloadableTls;
@@ -54,6 +55,8 @@ pub struct ActiveNode {
     managers: KnownManagers,
     lifecycle: ManagerLifecycle,
     dataplane: Arc<Dataplane>,
+    /// The node's history of the service map. `None` with `--traffic-metrics off`.
+    pub(crate) traffic: Option<TrafficRecorder>,
     network: Network,
     runtime: Arc<dyn Runtime>,
     /// Overlay network attachments of the Docker Engine's containers. `None` with the native runtime.
@@ -92,6 +95,7 @@ pub fn dataplane_config(config: &Config) -> mesh_dataplane::Config {
         flow_capacity: config.max_connections.map(FlowCapacity::of_connections),
         xdp: config.xdp,
         socket_lb: config.socket_lb,
+        traffic_metrics: config.traffic_metrics,
         ..mesh_dataplane::Config::default()
     }
 }
@@ -175,7 +179,7 @@ impl ActiveNode {
         match start_agent(config, state, &membership, addresses, image_channel, inbox, agent_cancel.clone())
             .await
         {
-            Ok((dataplane, network, runtime)) => {
+            Ok((dataplane, traffic, network, runtime)) => {
                 let standalone = (membership.runtime != NodeRuntime::Docker).then(|| {
                     let (events, manager) = (agent.events.clone(), manager_channel.clone());
                     StandaloneContainers::open(Arc::clone(&runtime), events, manager, agent_cancel.clone())
@@ -192,6 +196,7 @@ impl ActiveNode {
                     managers,
                     lifecycle,
                     dataplane,
+                    traffic,
                     network,
                     runtime,
                     attachments,
@@ -384,9 +389,11 @@ async fn start_agent(
     image_channel: watch::Receiver<Option<Channel>>,
     inbox: Inbox,
     stop: CancellationToken,
-) -> Result<(Arc<Dataplane>, Network, Arc<dyn Runtime>), DaemonError> {
+) -> Result<(Arc<Dataplane>, Option<TrafficRecorder>, Network, Arc<dyn Runtime>), DaemonError> {
     let dataplane = Dataplane::open(dataplane_config(config)).await.map_err(DaemonError::dataplane)?;
     let dataplane = Arc::new(dataplane);
+    let reader = dataplane.edge_reader().map_err(DaemonError::dataplane)?;
+    let traffic = reader.map(|reader| TrafficRecorder::new(reader, dns_socket(&config.run_dir)));
     let encryption = Encryption::start(&dataplane, &config.run_dir, config.overlay_key_rotation);
     let network = Network::new(Arc::clone(&dataplane), encryption, &config.run_dir, membership.listen_addr);
     let runtime = membership.runtime.config(config).open().await;
@@ -412,9 +419,12 @@ async fn start_agent(
     let (node, policy, manager) = (membership.node, config.image_gc, image_channel);
     let collector = ImageCollector { node, policy, images, fetched, runtime: Arc::clone(&runtime), manager };
     essential::spawn("image garbage collector", stop.clone().run_until_cancelled_owned(collector.run()));
+    if let Some(recorder) = traffic.clone() {
+        essential::spawn("traffic recorder", stop.clone().run_until_cancelled_owned(recorder.run()));
+    }
     let images = Some(Arc::new(image_fetcher));
     agent::start(facts, Arc::clone(&runtime), images, network.clone(), file, inbox, stop).await?;
-    Ok((dataplane, network, runtime))
+    Ok((dataplane, traffic, network, runtime))
 }
 type SpawnedSession = (watch::Receiver<SessionState>, JoinHandle<()>, watch::Sender<Option<CloseReason>>);
 

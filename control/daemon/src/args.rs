@@ -215,6 +215,9 @@ pub struct Settings {
     /// `auto` enables it for services with the label `mesh.socket-lb=on`. `off` disables it for all services.
     #[arg(long, value_name = "auto|off", env = "MESHD_SOCKET_LB")]
     pub socket_lb: Option<String>,
+    /// Count this node's traffic for the service map and for canary analysis [default: on].
+    #[arg(long, value_name = "on|off", env = "MESHD_TRAFFIC_METRICS")]
+    pub traffic_metrics: Option<String>,
     /// Interval at which this node rotates its key for encrypted overlay networks; at least 5s [default: 12h].
     #[arg(long, value_name = "DURATION", env = "MESHD_OVERLAY_KEY_ROTATION")]
     pub overlay_key_rotation: Option<String>,

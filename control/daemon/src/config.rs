@@ -78,6 +78,8 @@ pub struct Config {
     /// Whether services may opt in to sockmap redirect, which passes data directly between local TCP sockets. Defaults
     /// to `true`.
     pub socket_lb: bool,
+    /// Whether this node counts its traffic for the service map. Defaults to `true`.
+    pub traffic_metrics: bool,
     /// Interval at which this node rotates its key for encrypted overlay networks. At least 5 seconds; defaults to 12
     /// hours.
     pub overlay_key_rotation: Duration,
@@ -144,6 +146,7 @@ struct ConfigFile {
     docker_dir: Option<PathBuf>,
     xdp: Option<String>,
     socket_lb: Option<String>,
+    traffic_metrics: Option<String>,
     overlay_key_rotation: Option<String>,
     image_gc_age: Option<String>,
     image_gc_threshold: Option<String>,
@@ -202,7 +205,12 @@ impl Config {
             data_path_port: settings.data_path_port.or(file.data_path_port),
             uplinks,
             xdp: xdp.parse().map_err(|reason: &str| invalid_value("xdp", &xdp, reason))?,
-            socket_lb: socket_lb(settings.socket_lb.or(file.socket_lb).as_deref().unwrap_or("auto"))?,
+            socket_lb: switch("socket-lb", settings.socket_lb.or(file.socket_lb), "auto")?,
+            traffic_metrics: switch(
+                "traffic-metrics",
+                settings.traffic_metrics.or(file.traffic_metrics),
+                "on",
+            )?,
             overlay_key_rotation: key_rotation(
                 settings.overlay_key_rotation.or(file.overlay_key_rotation).as_deref().unwrap_or("12h"),
             )?,
@@ -257,11 +265,12 @@ fn check_tls_names(names: Vec<String>, has_listener: bool) -> Result<Vec<String>
     }
 }
 
-fn socket_lb(text: &str) -> Result<bool, ConfigError> {
+/// Parses the setting `name`, which is either `off` or its default value `on`.
+fn switch(name: &'static str, text: Option<String>, on: &str) -> Result<bool, ConfigError> {
     match text {
-        "auto" => Ok(true),
-        "off" => Ok(false),
-        _ => Err(invalid_value("socket-lb", text, "use auto or off")),
+        Some(text) if text == "off" => Ok(false),
+        Some(text) if text != on => Err(invalid_value(name, &text, format!("use {on} or off"))),
+        _ => Ok(true),
     }
 }
 

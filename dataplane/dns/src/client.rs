@@ -14,6 +14,7 @@ use tokio::net::UnixStream;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
+use crate::destinations::DestinationNames;
 use crate::lifecycle::{self, LifecycleError};
 use crate::protocol::{
     Command, CommandReply, Frame, FrameError, Identity, LIFECYCLE, Lifecycle, LifecycleReply, PROTOCOL,
@@ -167,6 +168,18 @@ impl DnsControl {
     pub async fn explain(&self, question: &Question) -> Result<Explanation, ControlError> {
         match self.command(&Command::Explain(question.clone())).await? {
             CommandReply::Explained(explanation) => Ok(explanation),
+            _ => Err(ControlError::Unexpected),
+        }
+    }
+
+    /// Returns the names through which each listed service has found the address beside it, and the queries that
+    /// network policy has denied since the previous call.
+    pub async fn destinations(
+        &self,
+        wanted: Vec<(String, std::net::Ipv4Addr)>,
+    ) -> Result<DestinationNames, ControlError> {
+        match self.command(&Command::Destinations(wanted)).await? {
+            CommandReply::Destinations(names) => Ok(names),
             _ => Err(ControlError::Unexpected),
         }
     }

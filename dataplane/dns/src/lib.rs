@@ -12,6 +12,7 @@ mod answer;
 pub mod client;
 #[cfg(test)]
 mod conformance;
+pub mod destinations;
 mod egress_policy;
 mod fd_passing;
 mod forward;

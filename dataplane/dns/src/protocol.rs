@@ -7,11 +7,12 @@
 //! request an exit. All other messages use [`PROTOCOL`].
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use minicbor::{Decode, Encode};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
+use crate::destinations::DestinationNames;
 use crate::question::{AnsweredQuery, Explanation, Question};
 use crate::stats::Stats;
 use crate::table::{Table, TableUpdate};
@@ -19,7 +20,7 @@ use crate::table::{Table, TableUpdate};
 /// Protocol number of [`Lifecycle`] and [`LifecycleReply`] frames. Their encoding must never change.
 pub const LIFECYCLE: u16 = 0;
 /// Protocol number of [`Command`] and [`CommandReply`] frames. Increment it when these types or [`Table`] change.
-pub const PROTOCOL: u16 = 5;
+pub const PROTOCOL: u16 = 6;
 /// Maximum length of a frame in bytes, excluding the length field.
 pub const FRAME_MAX: usize = 64 << 20;
 
@@ -96,6 +97,9 @@ pub enum Command {
     /// Applies these changes to the last table sent on this connection, and makes the result the server's DNS table.
     #[n(4)]
     Update(#[n(0)] TableUpdate),
+    /// Requests the names through which each listed service has found the address beside it.
+    #[n(5)]
+    Destinations(#[n(0)] Vec<(String, Ipv4Addr)>),
 }
 
 /// A reply to a [`Command`].
@@ -115,6 +119,9 @@ pub enum CommandReply {
     /// An entry of the query log.
     #[n(4)]
     Answered(#[n(0)] AnsweredQuery),
+    /// The result of [`Command::Destinations`].
+    #[n(5)]
+    Destinations(#[n(0)] DestinationNames),
 }
 
 /// The DNS server's acknowledgement that it has activated a new DNS table.

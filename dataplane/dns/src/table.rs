@@ -174,6 +174,9 @@ pub struct Client {
     /// ID of the network policy of the task's service if the service has the label `mesh.egress`, and otherwise 0.
     #[cbor(n(6), tag(60002), skip_if = "mesh_encoding::is_default")]
     pub egress_policy: u64,
+    /// Name of the task's service, or an empty string for a standalone container.
+    #[cbor(n(7), tag(60002), skip_if = "mesh_encoding::is_default")]
+    pub service: String,
 }
 
 /// The DNS records of one network.

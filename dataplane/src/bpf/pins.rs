@@ -16,6 +16,7 @@ use mesh_abi::conntrack::{Flow, FlowKey, FragmentKey, FragmentPorts, RequestRate
 use mesh_abi::counter::{COUNTERS_LEN, Count};
 use mesh_abi::dns::{DnsAddresses, DnsName, DnsNetworks};
 use mesh_abi::drop::DROPS_LEN;
+use mesh_abi::edge::{EdgeCounters, EdgeKey, EdgeUsage};
 use mesh_abi::kept::KeptAddress;
 use mesh_abi::meter::{METERS_LEN, Meter};
 use mesh_abi::net::{
@@ -68,7 +69,7 @@ pub struct FlowCapacity {
 impl FlowCapacity {
     /// Returns the conntrack map capacities for a machine with `bytes` of memory.
     ///
-    /// An entry takes about 150 bytes. When full, the maps use at most 1.5% of the memory, except on small machines
+    /// An entry takes about 165 bytes. When full, the maps use at most 1.5% of the memory, except on small machines
     /// where the minimum sizes apply. Only the `opening` and `requests` maps are preallocated.
     pub fn of_memory(bytes: u64) -> Self {
         let established = u32::try_from(bytes / 16_384).unwrap_or(u32::MAX).clamp(1 << 16, 1 << 22);
@@ -134,6 +135,9 @@ fn layouts() -> Vec<MapLayout> {
         layout::<SocketOwner, u32>(map::SOCKET_OWNERS, MapType::Hash, None),
         layout::<FlowKey, u32>(map::SOCKETS, MapType::SockHash, None),
         layout::<u32, Meter>(map::METERS, MapType::Array, Some(METERS_LEN)),
+        layout::<EdgeKey, EdgeCounters>(map::EDGES, MapType::Hash, None),
+        layout::<u64, EdgeUsage>(map::EDGE_QUOTAS, MapType::Hash, None),
+        layout::<u32, u32>(map::EDGE_METRICS, MapType::Array, Some(1)),
         layout::<FlowKey, Reader>(map::READERS, MapType::LruHash, None),
         layout::<(), ()>(map::FLOW_RECORDS, MapType::RingBuf, Some(RECORD_BYTES)),
         layout::<u32, Count>(map::COUNTERS, MapType::PerCpuArray, Some(COUNTERS_LEN)),

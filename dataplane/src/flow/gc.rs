@@ -16,10 +16,10 @@ use mesh_process::essential;
 use tokio::sync::watch;
 
 use super::connection_counts::recount;
-use super::monotonic_now;
 use super::task_sockets::TaskSockets;
 use crate::bpf::maps::Hash;
 use crate::bpf::pins::{BpfMapError, Pins};
+use crate::clock::monotonic_now;
 use crate::map_usage::FlowTable;
 use crate::reconciler::Applied;
 

@@ -1,20 +1,20 @@
 //! Lists the flows in the conntrack maps.
 
 use aya::maps::{Array, MapData};
-use mesh_abi::conntrack::{Direction, Flow, FlowKey, INBOUND, SECOND, idle_limit};
+use mesh_abi::conntrack::{Direction, Flow, FlowKey, INBOUND, REFUSED, SECOND, idle_limit};
 use mesh_abi::map;
 use mesh_abi::meter::{self, Meter};
 
-use super::{FlowCounters, FlowPath, LiveFlow};
+use super::{FlowCounters, FlowPath, FlowState, LiveFlow};
 use crate::bpf::maps::Hash;
 use crate::bpf::pins::{BpfMapError, Pins};
-use crate::plan::ServiceNumbers;
+use crate::reconciler::Applied;
 
 /// Returns up to `limit` flows from the conntrack maps, in map iteration order. Skips flows for which the predicate
 /// `wanted` returns `false`.
 pub fn live_flows(
     pins: &Pins,
-    services: &ServiceNumbers,
+    applied: &Applied,
     now: u64,
     limit: usize,
     wanted: impl Fn(&LiveFlow) -> bool,
@@ -24,7 +24,7 @@ pub fn live_flows(
     for name in map::FLOW_MAPS {
         Hash::open(pins, name)?.walk(|key: FlowKey, flow: Flow| {
             if flows.len() < limit {
-                let found = read(&key, &flow, services, now).filter(&wanted);
+                let found = read(&key, &flow, applied, now).filter(&wanted);
                 flows.extend(found.map(|live| LiveFlow {
                     figures: read_counters(&meters, meter::tag(&key, &flow)),
                     ..live
@@ -39,7 +39,7 @@ pub fn live_flows(
 /// Converts the conntrack entry for a flow's original direction into a `LiveFlow`. Returns `None` for reply-direction
 /// entries and expired entries. Also returns `None` for flows that another node reports: those forwarded to a remote
 /// backend, and those from a remote task.
-fn read(key: &FlowKey, flow: &Flow, services: &ServiceNumbers, now: u64) -> Option<LiveFlow> {
+fn read(key: &FlowKey, flow: &Flow, applied: &Applied, now: u64) -> Option<LiveFlow> {
     let idle = now.saturating_sub(flow.seen);
     if flow.direction != Direction::Forward as u8
         || flow.flags & INBOUND != 0
@@ -55,11 +55,21 @@ fn read(key: &FlowKey, flow: &Flow, services: &ServiceNumbers, now: u64) -> Opti
         frontend: super::destination(&key.tuple),
         backend: super::destination(&flow.rewrite),
         endpoint: flow.backend,
-        service: services.name(flow.service).map(str::to_owned),
+        service: applied.services.name(flow.service).map(str::to_owned),
+        task: None,
+        caller: None,
+        caller_task: None,
         ingress_node: super::node(flow.node),
     };
     let age = now.saturating_sub(u64::from(flow.created) * SECOND);
-    Some(LiveFlow { path, figures: None, state: super::state(flow.state)?, age, idle })
+    let state = if flow.flags & REFUSED == 0 { super::state(flow.state)? } else { FlowState::Refused };
+    Some(LiveFlow {
+        path: path.with_names(applied, flow.opener, flow.backend),
+        figures: None,
+        state,
+        age,
+        idle,
+    })
 }
 
 fn read_counters(meters: &Array<MapData, Meter>, tag: u32) -> Option<FlowCounters> {

@@ -1,8 +1,6 @@
 //! Reads flow records from the eBPF ring buffer.
 
 use std::io;
-use std::net::SocketAddrV4;
-use std::sync::Arc;
 use std::time::Duration;
 
 use aya::maps::{MapData, RingBuf};
@@ -17,7 +15,6 @@ use tokio::task::JoinHandle;
 use super::{FlowCounters, FlowEvent, FlowPath, FlowRecord};
 use crate::bpf::maps::Hash;
 use crate::bpf::sys;
-use crate::plan::ServiceNumbers;
 use crate::reconciler::Applied;
 
 /// Maximum number of records read before yielding to other tokio tasks.
@@ -60,27 +57,31 @@ fn forward_batch(
     applied: &watch::Receiver<Applied>,
     records: &broadcast::Sender<FlowRecord>,
 ) -> usize {
-    let services = Arc::clone(&applied.borrow().services);
+    let applied = applied.borrow().clone();
+    let endpoint_at = |key| endpoints.get(&key).map_or(0, |endpoint: Endpoint| endpoint.id);
     let mut taken = 0;
     while taken < BATCH
         && let Some(item) = ring.next()
     {
         taken += 1;
-        // Ignore send errors, which only mean that nobody is subscribed to the records.
-        read(&item, &services).map(|record| records.send(with_service_names(record, endpoints)).ok());
+        if records.receiver_count() != 0 {
+            // Ignore send errors, which only mean that the last subscriber has just left.
+            read(&item, &applied, endpoint_at).map(|record| records.send(record).ok());
+        }
     }
     taken
 }
 
 /// Parses a flow record from the eBPF ring buffer. Returns `None` if it is truncated, or if its event type, protocol or
-/// flow kind is unknown.
-fn read(bytes: &[u8], services: &ServiceNumbers) -> Option<FlowRecord> {
+/// flow kind is unknown. `endpoint_at` returns the ID of the endpoint with an address, or 0.
+fn read(bytes: &[u8], applied: &Applied, endpoint_at: impl Fn(EndpointKey) -> u32) -> Option<FlowRecord> {
     let raw: Raw = sys::read_value(bytes)?;
     let reason =
         || DropReason::ALL.iter().find(|reason| **reason as u8 == raw.reason).map(|reason| reason.name());
     let event = match raw.event {
         number if number == Event::New as u8 => FlowEvent::New,
         number if number == Event::Closed as u8 => FlowEvent::Closed,
+        number if number == Event::Refused as u8 => FlowEvent::Refused,
         number if number == Event::Dropped as u8 => FlowEvent::Dropped(reason()?),
         number if number == Event::Audited as u8 => FlowEvent::Audited(reason()?),
         _ => return None,
@@ -93,9 +94,19 @@ fn read(bytes: &[u8], services: &ServiceNumbers) -> Option<FlowRecord> {
         frontend: super::destination(&raw.original),
         backend: super::destination(&raw.translated),
         endpoint: raw.backend,
-        service: services.name(raw.service).map(str::to_owned),
+        service: applied.services.name(raw.service).map(str::to_owned),
+        task: None,
+        caller: None,
+        caller_task: None,
         ingress_node: super::node(raw.node),
     };
+    // The record of a rejected or audited packet has no endpoint IDs, because it belongs to no conntrack entry.
+    let [opener, target] = match raw.backend {
+        0 => [raw.original.src, raw.original.dst]
+            .map(|address| endpoint_at(EndpointKey { vni: raw.vni, address })),
+        backend => [raw.opener, backend],
+    };
+    let path = path.with_names(applied, opener, target);
     let figures = (raw.is_metered != 0).then(|| FlowCounters::new(raw.bytes, raw.handshake));
     let labels = [
         (DropReason::PolicyAllow, Label::Allow),
@@ -104,19 +115,7 @@ fn read(bytes: &[u8], services: &ServiceNumbers) -> Option<FlowRecord> {
     ];
     let label =
         labels.into_iter().find(|(reason, _)| *reason as u8 == raw.reason).map(|(_, label)| label.key());
-    Some(FlowRecord { at: raw.at, event, path, figures, label, caller: None })
-}
-
-/// Adds the services of both sides to the record of a policy violation. Other records are returned unchanged.
-fn with_service_names(mut record: FlowRecord, endpoints: &Hash<EndpointKey, Endpoint>) -> FlowRecord {
-    let (Some(_), Some(vni)) = (record.label, record.path.network) else { return record };
-    let service_at = |at: SocketAddrV4| {
-        let endpoint = endpoints.get(&EndpointKey { vni, address: (*at.ip()).into() })?;
-        mesh_policy::service_name(endpoint.service.map(u64::to_ne_bytes).as_flattened())
-    };
-    record.caller = service_at(record.path.client);
-    record.path.service = record.path.service.or_else(|| service_at(record.path.backend));
-    record
+    Some(FlowRecord { at: raw.at, event, path, figures, label })
 }
 
 #[cfg(test)]
@@ -141,7 +140,7 @@ mod tests {
 
     #[test]
     fn record_written_by_ebpf_programs_is_parsed() {
-        let read = read(&record(), &ServiceNumbers::default()).unwrap();
+        let read = read(&record(), &Applied::default(), |_| 0).unwrap();
         assert_eq!((read.at, read.event), (7, FlowEvent::New));
         let path = read.path;
         assert_eq!((path.protocol, path.kind, path.network), (Protocol::Tcp, FlowKind::Published, None));
@@ -155,7 +154,7 @@ mod tests {
     fn unknown_or_truncated_records_are_skipped() {
         let mut unknown = record();
         unknown[49] = 9;
-        assert_eq!(read(&unknown, &ServiceNumbers::default()), None);
-        assert_eq!(read(&record()[..40], &ServiceNumbers::default()), None);
+        assert_eq!(read(&unknown, &Applied::default(), |_| 0), None);
+        assert_eq!(read(&record()[..40], &Applied::default(), |_| 0), None);
     }
 }

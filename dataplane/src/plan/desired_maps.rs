@@ -219,6 +219,7 @@ impl DesiredMaps {
             address: address.into(),
             flags,
             service,
+            workload: endpoint.workload(),
             ..Endpoint::default()
         };
         match &endpoint.location {

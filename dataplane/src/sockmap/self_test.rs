@@ -13,8 +13,8 @@ use mesh_abi::{Be16, map};
 use socket2::{Domain, Socket, Type};
 
 use crate::bpf::pins::Pins;
+use crate::clock::monotonic_now;
 use crate::desired::Vni;
-use crate::flow::monotonic_now;
 use crate::interface_names::LOOPBACK;
 use crate::netlink::Netlink;
 use crate::netns::Netns;

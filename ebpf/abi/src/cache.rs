@@ -4,6 +4,7 @@
 //! was written. Losing an entry only sends the next packet through the slow path.
 
 use crate::byte_order::Be32;
+use crate::edge::ObservedFlow;
 
 shared! {
     /// A cached route and neighbour lookup ([`crate::map::NEXT_HOPS`]).
@@ -43,7 +44,7 @@ shared! {
 
     /// A flow cache entry ([`crate::map::FLOW_CACHE`]). It records how the slow path handled a packet, so that the
     /// fast path can handle the flow's next packets in the same way.
-    pub struct CachedFlow: 92 {
+    pub struct CachedFlow: 144 {
         /// Key of the cached flow. A lookup compares it with the packet's key to detect hash collisions.
         pub key: FlowCacheKey,
         /// Time at which the entry was written, in units of 256 kernel ticks. The entry expires when the clock advances
@@ -85,5 +86,9 @@ shared! {
         /// Handle of the flow's byte counter, or 0 if the flow has no counter. The handle encodes an index into
         /// [`crate::map::METERS`] and a direction bit.
         pub meter: u32,
+        /// Padding.
+        pub reserved: u32,
+        /// The edge of the service map to which the packets count.
+        pub observed: ObservedFlow,
     }
 }

@@ -52,7 +52,7 @@ shared! {
     }
 
     /// A conntrack entry, which describes one direction of a flow.
-    pub struct Flow: 56 {
+    pub struct Flow: 72 {
         /// The addresses and ports that packets in this direction of the flow have after NAT.
         pub rewrite: Tuple,
         /// VNI needed to look up the conntrack entry for the opposite direction of this flow.
@@ -73,7 +73,7 @@ shared! {
         /// Discriminant of the flow's [`Kind`].
         pub kind: u8,
         /// Flags of the flow. The possible flags are [`REPLY_VIA_INGRESS`], [`SEEKING_OWNER`], [`STRAY_REPLY`],
-        /// [`INBOUND`] and each bit of [`ENDING`].
+        /// [`INBOUND`], [`REFUSED`] and each bit of [`ENDING`].
         pub flags: u8,
         /// Time of the last packet in this direction, in `CLOCK_MONOTONIC` nanoseconds. On an active flow, the value
         /// can be a few seconds out of date.
@@ -91,6 +91,16 @@ shared! {
         pub rule: u32,
         /// Endpoint ID of the task that opened the flow, or 0 if it is unknown or not a task.
         pub opener: u32,
+        /// Time of the initiator's SYN or last new TCP data, as the low 32 bits of `CLOCK_MONOTONIC` in microseconds.
+        /// It is 0 once the responder has sent data. This field and the next three serve the counters of
+        /// [`crate::edge`], and are valid only in the forward entry.
+        pub sent_at: u32,
+        /// The sequence number after the initiator's last data, or 0 until the handshake completes.
+        pub next_forward: u32,
+        /// The sequence number after the responder's last data, or 0 if it is unknown.
+        pub next_reverse: u32,
+        /// The low 31 bits of the acknowledgement number of the last HTTP response, and the bit [`HAS_FAILED`].
+        pub answered: u32,
     }
 
     /// Exponentially decaying count of recently opened client connections ([`crate::map::REQUEST_RATE`]).
@@ -163,7 +173,18 @@ impl Flow {
             created: (now / SECOND) as u32,
             rule: 0,
             opener: 0,
+            sent_at: 0,
+            next_forward: 0,
+            next_reverse: 0,
+            answered: 0,
         }
+    }
+
+    /// Returns whether the initiator has sent data since the responder last did.
+    #[inline(always)]
+    #[must_use]
+    pub const fn awaits_response(&self) -> bool {
+        self.sent_at != 0 && (self.next_forward.wrapping_sub(self.answered) << 1).cast_signed() > 0
     }
 
     /// Returns the key of the conntrack entry that tracks the opposite direction of this flow.
@@ -363,6 +384,11 @@ pub const STRAY_REPLY: u8 = 32;
 /// Bit of [`Flow::flags`]: a task on another node has opened this UDP flow to a local task. The entries exist only to
 /// record which side opened the flow, which network policy depends on. The caller's node reports the flow.
 pub const INBOUND: u8 = 64;
+/// Bit of [`Flow::flags`]: the responder has answered the SYN with an RST.
+pub const REFUSED: u8 = 128;
+
+/// Bit of [`Flow::answered`]: the connection has been counted as [`crate::edge::Counter::FailedConnections`].
+pub const HAS_FAILED: u32 = 1 << 31;
 
 /// IP protocol number of ICMP.
 pub const ICMP: u8 = 1;

@@ -13,8 +13,8 @@ use aya_ebpf::bindings::{__sk_buff, BPF_ANY, BPF_NOEXIST};
 use mesh_abi::Be16;
 use mesh_abi::balancing::mix;
 use mesh_abi::conntrack::{
-    Direction, ENDING, FIN_FORWARD, FIN_REVERSE, Flow, FlowKey, Kind, REOPEN_AFTER, RESET_OUTSIDE, SECOND,
-    STRAY_REPLY, State, TCP, Tuple, UDP, idle_limit,
+    Direction, ENDING, FIN_FORWARD, FIN_REVERSE, Flow, FlowKey, Kind, REFUSED, REOPEN_AFTER, RESET_OUTSIDE,
+    SECOND, STRAY_REPLY, State, TCP, Tuple, UDP, idle_limit,
 };
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
@@ -28,8 +28,8 @@ use crate::maps::ENDPOINTS_BY_ID;
 use crate::packet::skb::{Skb, random};
 use crate::packet::verdict::count;
 use crate::packet::{ACK, FIN, Header, Packet, PacketKind, RST, SYN};
-use crate::scratch;
 use crate::shared::{Shared, store};
+use crate::{edges, scratch};
 
 /// Return value of [`claim`] if it has created the conntrack entry. Any other value is an error.
 const CREATED: i32 = 0;
@@ -140,6 +140,7 @@ pub fn touch(packet: &mut Packet, key: &FlowKey, flow: &Shared<Flow>, now: u64) 
         return;
     }
     meter::count_packet(packet, key, flow, now);
+    edges::count_packet(packet, key, flow);
     let segment = Segment::new(packet, flow.get().direction == Direction::Forward as u8);
     packet.cacheable = (touch_flow(packet.skb.0, key, flow, now, &raw const segment) == 0).into();
 }
@@ -237,7 +238,7 @@ fn may_finish(flow: &Shared<Flow>, segment: &Segment) -> bool {
 /// proof, because the RST may be spoofed.
 #[inline(always)]
 fn restart_handshake(key: &FlowKey, flow: &Shared<Flow>, segment: &Segment) {
-    store!(flow, state = State::Replied as u8, flags = flow.get().flags & !ENDING);
+    store!(flow, state = State::Replied as u8, flags = flow.get().flags & !(ENDING | REFUSED));
     if let Some(other) = find(&flow.get().partner(key.protocol)) {
         store!(other, flags = flow.get().flags);
         record_reply(other, segment);
@@ -256,6 +257,8 @@ fn finish(skb: Skb, key: &FlowKey, flow: &Shared<Flow>, segment: &Segment, now: 
     if closes {
         if flow.get().state == State::Established as u8 {
             count_connection(flow.get().backend, -1);
+        } else if flow.get().state == State::Opening as u8 && !segment.is_forward() && segment.has(ACK) {
+            store!(flow, flags = flow.get().flags | REFUSED);
         }
         store!(flow, state = State::Closing as u8, flags = flow.get().flags | RESET_OUTSIDE);
     }
@@ -266,7 +269,8 @@ fn finish(skb: Skb, key: &FlowKey, flow: &Shared<Flow>, segment: &Segment, now: 
         return;
     }
     if closes {
-        record(skb, Event::Closed, key, flow, now);
+        let event = if flow.get().flags & REFUSED == 0 { Event::Closed } else { Event::Refused };
+        record(skb, event, key, flow, now);
     }
     if let Some(other) = find(&flow.get().partner(key.protocol)) {
         store!(other, flags = flow.get().flags, state = flow.get().state);
@@ -371,7 +375,7 @@ pub fn new_flow() -> Result<&'static Shared<Flow>, DropReason> {
 /// Fails with `NoSourcePort` if no port is free. If the entries cannot be stored, the packet is forwarded untracked.
 #[inline(always)]
 pub fn open(packet: &mut Packet, key: &FlowKey, flow: &Shared<Flow>, now: u64) -> Result<(), DropReason> {
-    if open_flow(packet.skb.0, key, flow, now) != 0 {
+    if open_flow(packet.skb.0, packet.header, key, flow, now) != 0 {
         return Err(DropReason::NoSourcePort);
     }
     meter::open(packet, key, flow);
@@ -384,13 +388,18 @@ pub fn open(packet: &mut Packet, key: &FlowKey, flow: &Shared<Flow>, now: u64) -
 #[inline(never)]
 extern "C" fn open_flow(
     skb: *mut __sk_buff,
+    header: *const Header,
     key: *const FlowKey,
     flow: *const Shared<Flow>,
     now: u64,
 ) -> i32 {
     // SAFETY: the only caller, `open`, passes references.
-    let (Some(key), Some(flow)) = (unsafe { key.as_ref() }, unsafe { flow.as_ref() }) else { return 1 };
+    let (Some(header), Some(key), Some(flow)) = (unsafe { (header.as_ref(), key.as_ref(), flow.as_ref()) })
+    else {
+        return 1;
+    };
     let skb = Skb(skb);
+    edges::count_first_packet(skb, header, key, flow);
     store!(flow, seen = now, created = (now / SECOND) as u32);
     let mut result = EXISTS;
     for attempt in 0..MAX_PORT_ATTEMPTS {

@@ -15,11 +15,11 @@ use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::net::{DRAINING, Endpoint, Frontend};
 
-use crate::conntrack;
 use crate::maps::{ENDPOINTS_BY_ID, REQUEST_RATE};
 use crate::packet::Packet;
 use crate::packet::verdict::{Reject, count};
 use crate::shared::{Lookup, Shared};
+use crate::{conntrack, edges};
 
 const OPENING: u8 = State::Opening as u8;
 const CLOSING: u8 = State::Closing as u8;
@@ -90,6 +90,9 @@ pub fn backend_of_flow(
         _ => {}
     }
     count(packet.skb, Path::Reopened);
+    if packet.is_syn() {
+        edges::count_packet(packet, key, flow);
+    }
     conntrack::forget(key, flow);
     Ok(None)
 }

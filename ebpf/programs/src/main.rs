@@ -27,6 +27,7 @@
 
 mod conntrack;
 mod dns;
+mod edges;
 mod hooks;
 mod lb;
 mod maps;

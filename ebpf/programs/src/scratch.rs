@@ -13,6 +13,7 @@ use aya_ebpf::macros::map;
 use aya_ebpf::maps::PerCpuArray;
 use mesh_abi::conntrack::Flow;
 use mesh_abi::drop::DropReason;
+use mesh_abi::edge::{EdgeKey, ObservedFlow};
 use mesh_abi::policy::RuleKey;
 
 use crate::conntrack::flow_cache::Arrival;
@@ -33,6 +34,10 @@ pub struct Scratch {
     pub arrival: Shared<Arrival>,
     /// Key with which [`crate::policy`] looks up rules.
     pub rule: Shared<RuleKey>,
+    /// The edge of the service map to which the packet has been counted.
+    pub observed: Shared<ObservedFlow>,
+    /// Key of the edge that [`crate::edges`] is creating.
+    pub edge: Shared<EdgeKey>,
     header: UnsafeCell<Header>,
 }
 

@@ -19,8 +19,12 @@ use super::{doc_comment, page};
 use crate::sources::Sources;
 
 const SERVER: &str = "control/api/server/src";
-const TYPES: [&str; 3] =
-    ["control/api/types/src/mesh.rs", "control/api/types/src/policy.rs", "control/api/types/src/user.rs"];
+const TYPES: [&str; 4] = [
+    "control/api/types/src/map.rs",
+    "control/api/types/src/mesh.rs",
+    "control/api/types/src/policy.rs",
+    "control/api/types/src/user.rs",
+];
 
 /// The routes outside `/mesh/` that Docker does not have.
 const EXTENSIONS: [&str; 3] = ["/metrics", "/containers/{id}/dns", "/containers/{id}/capture"];

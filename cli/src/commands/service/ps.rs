@@ -3,7 +3,7 @@
 use clap::Args;
 
 use crate::client::Client;
-use crate::commands::task_list::{TaskArgs, list_tasks};
+use crate::commands::task_list::{TaskArgs, canary_note, list_tasks};
 use crate::error::CliError;
 use crate::output::Output;
 
@@ -20,13 +20,17 @@ pub struct PsArgs {
     tasks: TaskArgs,
 }
 
-/// Lists the tasks of the services. If a service does not exist, prints an error, continues and fails at the end.
+/// Lists the tasks of the services, followed by their canary analyses on standard error. If a service does not exist,
+/// prints an error, continues and fails at the end.
 pub async fn run(args: &PsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let mut filters = args.tasks.filters(client).await?;
-    let mut missing = false;
+    let (mut missing, mut notes) = (false, Vec::new());
     for name in &args.services {
         match client.service(name).await {
-            Ok(service) => filters.add("service", &service.id),
+            Ok(service) => {
+                filters.add("service", &service.id);
+                notes.extend(canary_note(&service));
+            }
             Err(error) if error.is_not_found() => {
                 output.note(&error.or_no_such("service", name).to_string());
                 missing = true;
@@ -36,6 +40,9 @@ pub async fn run(args: &PsArgs, client: &Client, output: &mut Output) -> Result<
     }
     if filters.get("service").is_some() {
         list_tasks(&filters, &args.tasks, client, output).await?;
+    }
+    for note in &notes {
+        output.note(note);
     }
     if missing { Err(CliError::AlreadyReported) } else { Ok(()) }
 }

@@ -5,7 +5,7 @@ mod deploy;
 mod diff;
 mod files;
 mod ls;
-mod name;
+pub mod name;
 mod plan;
 mod ps;
 mod rm;

@@ -1,10 +1,11 @@
 //! The `meshctl stack ps` command.
 
 use clap::Args;
+use mesh_api::engine::filter::Filters;
 
 use super::name::{stack_name, with_stack};
 use crate::client::Client;
-use crate::commands::task_list::{TaskArgs, show_tasks};
+use crate::commands::task_list::{TaskArgs, canary_note, show_tasks};
 use crate::error::CliError;
 use crate::output::Output;
 
@@ -21,12 +22,15 @@ pub struct PsArgs {
     tasks: TaskArgs,
 }
 
-/// Lists the tasks of the stack's services.
+/// Lists the tasks of the stack's services, followed by their canary analyses on standard error.
 pub async fn run(args: &PsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let filters = with_stack(args.tasks.filters(client).await?, &args.stack);
     let tasks = client.tasks(&filters).await?;
     if tasks.is_empty() {
         return Err(CliError::Failed(format!("nothing found in stack: {}", args.stack)));
     }
-    show_tasks(tasks, &args.tasks, client, output).await
+    show_tasks(tasks, &args.tasks, client, output).await?;
+    let services = client.services(&with_stack(Filters::default(), &args.stack)).await?;
+    services.iter().filter_map(canary_note).for_each(|note| output.note(&note));
+    Ok(())
 }

@@ -173,6 +173,7 @@ pub fn from_change(change: &Change, store: &Store, now: Timestamp) -> Option<Fil
         }
         Change::Secret(delta) => from_delta(delta, |found| found.meta, content, |_, _, _| {}, now),
         Change::Config(delta) => from_delta(delta, |found| found.meta, content, |_, _, _| {}, now),
+        Change::Service(delta) if adds_only_evidence(delta) => None,
         Change::Service(delta) => {
             from_delta(delta, |service| service.meta, service, add_service_changes, now)
         }
@@ -180,6 +181,14 @@ pub fn from_change(change: &Change, store: &Store, now: Timestamp) -> Option<Fil
             from_delta(delta, |task| task.meta, |found| task(found, store), add_task_changes, now)
         }
     }
+}
+
+/// Returns whether the change only saves the progress of a canary analysis, which happens every few seconds.
+fn adds_only_evidence(delta: &Delta<Service>) -> bool {
+    let Some((old, new)) = delta.old.as_ref().zip(delta.new.as_ref()) else { return false };
+    let analyses = old.analysis().zip(new.analysis());
+    old.spec == new.spec
+        && analyses.is_some_and(|(old, new)| old.verdict == new.verdict && old.evidence != new.evidence)
 }
 
 fn from_delta<T>(
@@ -285,6 +294,10 @@ fn add_service_changes(entry: &mut FilterableEvent, old: &Service, new: &Service
         (Some(old), Some(new)) => entry.set_if_changed("updatestate", old, new),
         (None, Some(new)) => entry.set_attribute("updatestate.new", new),
         (_, None) => {}
+    }
+    if let Some(analysis) = new.analysis().filter(|analysis| old.analysis() != Some(analysis)) {
+        entry.set_attribute("canary", analysis.verdict.as_str());
+        entry.set_attribute("canary.evidence", analysis.evidence.to_string());
     }
 }
 

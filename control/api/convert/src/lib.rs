@@ -105,7 +105,7 @@ pub fn labels_with(
 }
 
 /// The `mesh.*` labels that are allowed on a service.
-const SERVICE_OPTIONS: [&str; 15] = [
+const SERVICE_OPTIONS: [&str; 16] = [
     balancing::METHOD,
     balancing::AFFINITY,
     balancing::PREFER,
@@ -121,6 +121,7 @@ const SERVICE_OPTIONS: [&str; 15] = [
     label::PUBLISH_NOT_READY,
     label::SOCKET_LB,
     label::UPDATE_CANARY,
+    label::UPDATE_CANARY_AUTO,
 ];
 
 /// Returns the hint for the error about a rejected `mesh.*` label. For a known label, the hint says on which kind of

@@ -22,6 +22,7 @@ pub fn show_update(update: &UpdateStatus) -> WireUpdate {
         started_at: Some(time_text(update.started_at)),
         completed_at: update.completed_at.map(time_text),
         message: update.message.clone(),
+        canary_analysis: update.analysis.as_ref().map(ToString::to_string).unwrap_or_default(),
     }
 }
 
@@ -132,6 +133,7 @@ mod tests {
     #[test]
     fn statuses_of_updates_rebalances_and_jobs_are_serialized_as_expected() {
         let update = UpdateStatus {
+            analysis: None,
             state: UpdateState::RollbackStarted,
             started_at: Timestamp::ZERO,
             completed_at: None,

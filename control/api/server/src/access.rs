@@ -157,8 +157,19 @@ fn check(access: Access, route: &Route, request: &Request) -> Result<(), ApiErro
         _ if route.path == "/events" && filters_by_command(request.uri()) => {
             Err(denied("filtering events by the command of an exec requires the admin role"))
         }
+        // The check resolves the name as the task would, which lets the task reach the resulting addresses.
+        _ if route.path == "/mesh/v1/explain" && targets_external_name(request.uri()) => {
+            Err(denied("explaining a connection to a DNS name with a dot requires the admin role"))
+        }
         Access::Discovery | Access::Viewer => Ok(()),
     }
+}
+
+fn targets_external_name(uri: &Uri) -> bool {
+    let params = Params::of(uri);
+    let target = params.text("target");
+    let host = target.rsplit_once(':').map_or(target, |(host, _)| host);
+    host.contains('.') && host.parse::<std::net::Ipv4Addr>().is_err()
 }
 
 /// Returns whether any `details` parameter is set. A Docker Engine uses the first of several parameters with the same

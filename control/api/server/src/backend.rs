@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::metrics::Metrics;
 use crate::observe::flows::query::FlowQuery;
+use crate::traffic::recorder::TrafficRecorder;
 use async_trait::async_trait;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
@@ -141,6 +142,10 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Returns the node's dataplane. Fails if the node is not an active cluster member.
     fn dataplane(&self) -> Result<Arc<Dataplane>, ApiError>;
+
+    /// Returns this node's history of the service map, or `None` if traffic metrics are off. Fails if the node is not
+    /// an active cluster member.
+    fn traffic(&self) -> Result<Option<TrafficRecorder>, ApiError>;
 
     /// Returns the VIPs and published ports in this node's dataplane, with their backends.
     async fn vips(&self) -> Result<Vec<Vip>, ApiError>;

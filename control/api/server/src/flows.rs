@@ -30,8 +30,9 @@ use super::{Api, wire};
 ///
 /// - `follow`: if true, streams flow events from now on instead of listing the current flows.
 /// - `limit`: the maximum number of flows to list. The default and the maximum are 20,000.
-/// - `filters`: filters in Docker's JSON format, such as `{"service":["web"]}`. The filters are `service`, `kind`,
-///   `protocol`, `address` and `port`, as well as `state` for a list or `event` for a stream.
+/// - `filters`: filters in Docker's JSON format, such as `{"service":["web"]}`. The filters are `service` (either end),
+///   `caller`, `target`, `kind`, `protocol`, `address` and `port`, as well as `state` for a list or `event` for a
+///   stream.
 pub async fn of_node(State(api): State<Api>, params: Params) -> Result<Response, ApiError> {
     Ok(json_lines_stream(&api, local(&api, query_of(&params)?).await?))
 }

@@ -76,6 +76,7 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 pub mod tls;
+pub mod traffic;
 mod transfer;
 mod unsupported;
 mod upgrade;

@@ -305,6 +305,19 @@ impl Node for Api {
         document(&policy::check(self, &container, policy::decode(&connection.unwrap_or_default())?).await?)
     }
 
+    async fn traffic(&self, request: Request<Document>) -> Reply<Document> {
+        document(&crate::traffic::local(self, &policy::decode(request.get_ref())?).await?)
+    }
+
+    async fn version_traffic(
+        &self,
+        request: Request<mesh_rpc::proto::VersionTrafficRequest>,
+    ) -> Reply<Document> {
+        let recorder =
+            self.backend.traffic()?.ok_or_else(|| Status::failed_precondition("traffic metrics are off"))?;
+        document(&recorder.read(|recording| recording.history.versions(&request.get_ref().services)).await)
+    }
+
     async fn list_volumes(&self, _: Request<Done>) -> Reply<VolumeList> {
         Ok(Response::new(volumes::node::list(self).await?))
     }

@@ -24,7 +24,7 @@ use crate::standalone::{attach, handlers as standalone};
 use crate::{
     backup, containers, diagnostics, disk_usage, events, explain, flows, images, mesh, metrics, networks,
     nodes, policy, prune, registries, secrets_and_configs, services, stack_plan, swarm, system, tasks,
-    unsupported, upgrade, users, volumes, watch,
+    traffic, unsupported, upgrade, users, volumes, watch,
 };
 
 const GET: Method = Method::GET;
@@ -169,9 +169,11 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(GET, "/mesh/v1/dns", dns::of_node, ThisNode),
     Route::new(GET, "/mesh/v1/dns/questions", mesh::dns_queries, ThisNode).endless(Always),
     Route::new(GET, "/mesh/v1/cluster/flows", flows::of_cluster, Leader).endless(FOLLOW).open_to(Viewer).verbatim(),
-    Route::new(GET, "/mesh/v1/cluster/diagnostics", diagnostics::of_cluster, Leader),
+    Route::new(GET, "/mesh/v1/cluster/diagnostics", diagnostics::of_cluster, Leader).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/policy", policy::list, Leader).open_to(Viewer).verbatim(),
-    Route::new(GET, "/mesh/v1/explain", explain::explain, Leader),
+    Route::new(GET, "/mesh/v1/explain", explain::explain, Leader).open_to(Viewer).verbatim(),
+    Route::new(GET, "/mesh/v1/map", traffic::map, Leader).open_to(Viewer).verbatim(),
+    Route::new(GET, "/mesh/v1/map/history", traffic::history, Leader).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/digest", mesh::digest, Leader),
     Route::new(GET, "/mesh/v1/convergence", mesh::convergence, Leader),
     Route::new(GET, "/mesh/v1/upgrade", upgrade::status, Leader).open_to(Viewer).verbatim(),

@@ -37,5 +37,5 @@ macro_rules! flow_conversions {
 
 flow_conversions! {
     time event state idle reason sent received handshake kind protocol vni client frontend backend endpoint task
-    service ingress_node warning label caller
+    service ingress_node warning label caller caller_task
 }

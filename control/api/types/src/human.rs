@@ -22,6 +22,11 @@ pub fn human_duration(seconds: i64) -> String {
     }
 }
 
+/// Strips the task ID from a task name such as `web.1.TASKID`.
+pub fn short_task_name(name: &str) -> &str {
+    name.rsplit_once('.').map_or(name, |(slot, _)| slot)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -26,6 +26,7 @@ pub mod container_labels;
 pub mod decode;
 pub mod engine;
 pub mod human;
+pub mod map;
 pub mod mesh;
 pub mod policy;
 pub mod user;

@@ -57,7 +57,7 @@ pub const MOVE_WITHOUT_DATA_LABEL: &str = "mesh.move-without-data";
 pub struct Vip {
     /// Service name.
     pub service: String,
-    /// Network name, if the queried node knows it. Empty for a published port.
+    /// Network name. Empty for a published port.
     #[serde(skip_serializing_if = "blank")]
     pub network: String,
     /// VXLAN network identifier, or 0 for a published port.
@@ -85,7 +85,7 @@ pub struct Backend {
     pub id: u32,
     /// The backend's IP address in the overlay network.
     pub address: String,
-    /// Task name, if the queried node knows it.
+    /// Task name.
     #[serde(skip_serializing_if = "blank")]
     pub task: String,
     /// Hostname of the backend's node. If the queried node does not know the hostname, the field is empty for a local
@@ -100,11 +100,11 @@ pub struct Backend {
 pub struct Flow {
     /// Time of the event, or creation time of the flow, in RFC 3339 format.
     pub time: String,
-    /// `new`, `closed`, `dropped`, or `audited` for a violation of network policy that was let through. Set for events
-    /// only.
+    /// `new`, `closed`, `refused`, `dropped`, or `audited` for a violation of network policy that was let through. Set
+    /// for events only.
     #[serde(skip_serializing_if = "blank")]
     pub event: String,
-    /// `opening`, `replied`, `established` or `closing`. Set for conntrack entries only.
+    /// `opening`, `replied`, `established`, `closing` or `refused`. Set for conntrack entries only.
     #[serde(skip_serializing_if = "blank")]
     pub state: String,
     /// Nanoseconds since the client's last packet. Set for conntrack entries only.
@@ -116,9 +116,12 @@ pub struct Flow {
     /// The label that does not allow the flow, such as `mesh.allow`. Set for violations of network policy only.
     #[serde(skip_serializing_if = "blank")]
     pub label: String,
-    /// Name of the client's service. Set for violations of network policy only.
+    /// Name of the client's service, if the client is a task of a service.
     #[serde(skip_serializing_if = "blank")]
     pub caller: String,
+    /// Name of the client's task, if the client is a task.
+    #[serde(skip_serializing_if = "blank")]
+    pub caller_task: String,
     /// Payload bytes sent by the client, if they were counted.
     #[serde(skip_serializing_if = "blank")]
     pub sent: Option<u64>,
@@ -144,10 +147,10 @@ pub struct Flow {
     pub backend: String,
     /// The backend's endpoint ID.
     pub endpoint: u32,
-    /// Name of the backend's task, if the queried node knows it.
+    /// Name of the backend's task, if the flow has reached one.
     #[serde(skip_serializing_if = "blank")]
     pub task: String,
-    /// Name of the service, if it is still known.
+    /// Name of the target's service, if it is still known.
     #[serde(skip_serializing_if = "blank")]
     pub service: String,
     /// IP address of the node that received the request on a published port, if it differs from the reporting node.

@@ -17,6 +17,7 @@
 //! messages leave through [`transport`], and the leader calls nodes through [`node_clients`].
 
 pub mod authorize;
+mod canary_analyzer;
 pub mod convergence;
 pub mod forward;
 pub mod image_finder;

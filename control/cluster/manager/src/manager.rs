@@ -33,6 +33,7 @@ use tonic::service::Routes;
 
 use crate::authorize::Authorizer;
 use crate::authorize::layer::authorize;
+use crate::canary_analyzer::CanaryAnalyzer;
 use crate::convergence::ConvergenceWatch;
 use crate::forward::{LeaderClient, forward_to_leader};
 use crate::leader;
@@ -186,6 +187,8 @@ impl Manager {
         );
         let mover = VolumeMover { raft: raft.clone(), nodes: node_clients.clone() };
         essential::spawn_until("volume mover", stopped.clone(), mover.run(stopping.clone()));
+        let analyzer = CanaryAnalyzer { raft: raft.clone(), nodes: node_clients.clone() };
+        essential::spawn_until("canary analyzer", stopped.clone(), analyzer.run(stopping.clone()));
         essential::spawn_until("lost node finder", stopped.clone(), finder.run(stopping.clone()));
         essential::spawn_until(
             "leader finder",

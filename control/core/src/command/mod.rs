@@ -5,6 +5,7 @@
 //! [`crate::store::Store::apply`] returns a conflict and the caller runs the command again.
 
 mod attachment;
+mod canary;
 mod cluster;
 mod content;
 mod content_references;
@@ -26,6 +27,7 @@ mod volume;
 
 pub use crate::refusal::{PortUsage, Refusal, RefusalKind};
 pub use attachment::{ATTACHMENTS_MAX, AttachContainer, attach_container, sandbox_spec};
+pub use canary::record_canary_evidence;
 pub use cluster::{InitCluster, UpdateCluster, finalize_upgrade, init_cluster, update_cluster};
 pub use content::{create_content, remove_content, update_content};
 pub use content_references::{REFERENCES_MAX, path_of as content_path};

@@ -117,7 +117,10 @@ pub fn remove_service(store: &Store, id: ServiceId, now: Timestamp) -> Result<Tr
 /// them is invalid, or if the cluster's version is too old for it.
 fn check_labels(store: &Store, spec: &ServiceSpec) -> Result<(), Refusal> {
     let invalid = |name: &str, reason: String| Refusal::invalid(format!("label {name}"), reason);
-    for name in [label::DEPENDS_ON, label::LOOPBACK_PORTS].into_iter().chain(label::POLICY_LABELS) {
+    for name in [label::DEPENDS_ON, label::LOOPBACK_PORTS, label::UPDATE_CANARY_AUTO]
+        .into_iter()
+        .chain(label::POLICY_LABELS)
+    {
         validate::label_of_version_2(&spec.labels, name, store.cluster_version())?;
     }
     policy::validate(spec)?;

@@ -138,6 +138,11 @@ fn mesh_labels(labels: &Labels) -> Checked {
     duration(drain.unwrap_or_default(), &field)?;
     label::canary(labels)
         .map_err(|error| Refusal::invalid(format!("label {}", label::UPDATE_CANARY), error.to_string()))?;
+    let field = format!("label {}", label::UPDATE_CANARY_AUTO);
+    let is_automatic = label::switch(labels, label::UPDATE_CANARY_AUTO)
+        .map_err(|error| Refusal::invalid(&field, error.to_string()))?;
+    let reason = format!("requires the label {}, such as --update-canary 10%", label::UPDATE_CANARY);
+    require(!is_automatic || labels.contains_key(label::UPDATE_CANARY), &field, reason)?;
     for name in [label::KEEP_ADDRESS, label::MOVE_WITHOUT_DATA, label::PUBLISH_NOT_READY, label::SOCKET_LB] {
         let read = label::switch(labels, name);
         read.map_err(|error| Refusal::invalid(format!("label {name}"), error.to_string()))?;

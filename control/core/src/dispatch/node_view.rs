@@ -287,7 +287,7 @@ pub(super) fn service(
         keeps_addresses: service.spec.keeps_addresses(),
         publish_not_ready: service.spec.publishes_not_ready(),
         joins_sockets: label::switch(&service.spec.labels, label::SOCKET_LB).unwrap_or_default(),
-        canary: service.canary(),
+        canary: service.rejected_canary().or_else(|| service.canary()),
         clients: clients.filter(|_| ingress).cloned(),
         vips: vips.map(|(network, address)| (*network, *address)).collect(),
         aliases: joined.map(|attachment| (attachment.network, attachment.aliases.clone())).collect(),

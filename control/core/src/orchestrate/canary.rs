@@ -2,11 +2,18 @@
 //! [`label::UPDATE_CANARY`] label. It continues when the user raises the percentage or removes the label.
 //!
 //! A held update is still in progress, so task failures pause it or roll it back as usual.
+//!
+//! With [`label::UPDATE_CANARY_AUTO`], the update stops at the same point, and [`crate::canary_analysis`] decides how
+//! it continues. Such an update counts as held only if the analysis cannot decide.
 
+use super::spec_change::rolled_back;
 use super::update_status::{IN_PROGRESS, state};
 use crate::balancing::Canary;
+use crate::canary_analysis::{Analysis, Verdict};
 use crate::label;
 use crate::object::{Service, UpdateState, UpdateStatus};
+use crate::store::Store;
+use crate::time::Timestamp;
 
 /// Prefix of the status message of an update that has stopped at its canary percentage.
 ///
@@ -17,10 +24,41 @@ const HELD_MESSAGE_PREFIX: &str = "canary: ";
 impl Service {
     /// Returns the spec version that is being tried as a canary, and the percentage of new connections that it should
     /// receive. Returns `None` unless an update is in progress or paused and the service has a valid canary label.
+    /// Also returns `None` once the canary has passed its analysis.
     pub fn canary(&self) -> Option<Canary> {
-        let is_between = matches!(state(self), Some(UpdateState::Updating | UpdateState::Paused));
+        let is_between = matches!(state(self), Some(UpdateState::Updating | UpdateState::Paused))
+            && self.analysis().is_none_or(|analysis| analysis.verdict != Verdict::Passed);
         let percent = label::canary(&self.spec.labels).ok()?.filter(|_| is_between)?;
         Some(Canary { spec_version: self.spec_version, percent })
+    }
+
+    /// Returns the stored analysis of the latest update's canary.
+    pub fn analysis(&self) -> Option<&Analysis> {
+        self.update.as_ref()?.analysis.as_deref()
+    }
+
+    /// Returns the analysis that is in progress, which is empty until it is first stored. Returns `None` unless an
+    /// automatic canary update is waiting for its result.
+    pub fn running_analysis(&self) -> Option<Analysis> {
+        let canary = self
+            .canary()
+            .filter(|_| state(self) == Some(UpdateState::Updating) && self.has_automatic_canary())?;
+        Some(
+            self.analysis()
+                .cloned()
+                .unwrap_or(Analysis { spec_version: canary.spec_version, ..Analysis::default() }),
+        )
+    }
+
+    fn has_automatic_canary(&self) -> bool {
+        label::switch(&self.spec.labels, label::UPDATE_CANARY_AUTO) == Ok(true)
+    }
+
+    /// Returns the version that has failed its analysis, with a share of 0%, until its rollback has completed.
+    pub fn rejected_canary(&self) -> Option<Canary> {
+        let analysis = self.analysis().filter(|analysis| analysis.verdict == Verdict::Failed)?;
+        (state(self) != Some(UpdateState::RollbackCompleted))
+            .then_some(Canary { spec_version: analysis.spec_version, percent: 0 })
     }
 }
 
@@ -41,17 +79,29 @@ pub(super) fn old_version_slots(service: &Service) -> usize {
 /// Returns a copy of the service with a new status message. The message says that the update has stopped at the canary
 /// percentage. Its wording depends on `has_canaries`, which is `true` if any task has the new version.
 ///
-/// Returns `None` if the status already has that message or no canary update is in progress.
-pub(super) fn with_held_message(service: &Service, has_canaries: bool) -> Option<Service> {
+/// For an automatic canary, the copy instead records in its analysis that the canary tasks are running.
+///
+/// Returns `None` if nothing would change or no canary update is in progress.
+pub(super) fn with_held_message(
+    service: &Service,
+    has_canaries: bool,
+    store: &Store,
+    now: Timestamp,
+) -> Option<Service> {
     let percent = service.canary()?.percent;
+    if let Some(analysis) = service.running_analysis().filter(|_| has_canaries) {
+        let ready = Analysis { ready_at: analysis.ready_at.or(Some(now)), ..analysis };
+        return Some(with_analysis(store, service, ready, now)).filter(|changed| changed != service);
+    }
     let detail = if has_canaries {
         format!("the new version gets {percent}% of new connections")
     } else {
         "the service has too few replicas for a canary (scale the service up to try the new version)"
             .to_owned()
     };
+    let analysis = if service.has_automatic_canary() { "analysis held: " } else { "" };
     let message = format!(
-        "{HELD_MESSAGE_PREFIX}{detail}; to continue the update, remove the label {} (--update-canary off)",
+        "{HELD_MESSAGE_PREFIX}{analysis}{detail}; to continue the update, remove the label {} (--update-canary off)",
         label::UPDATE_CANARY
     );
     let update =
@@ -59,14 +109,80 @@ pub(super) fn with_held_message(service: &Service, has_canaries: bool) -> Option
     Some(Service { update: Some(UpdateStatus { message, ..update }), ..service.clone() })
 }
 
+/// Returns a copy of the service that stores `analysis`, with the update status that its verdict calls for. After the
+/// verdict `Failed`, the copy is rolling back, or is paused if the previous spec cannot be restored.
+pub(crate) fn with_analysis(store: &Store, service: &Service, analysis: Analysis, now: Timestamp) -> Service {
+    let Some(mut update) = service.update.clone() else { return service.clone() };
+    let mut service = service.clone();
+    match analysis.verdict {
+        Verdict::Running | Verdict::Passed => IN_PROGRESS.clone_into(&mut update.message),
+        Verdict::TooLittleTraffic | Verdict::Inconclusive => {
+            update.message = format!(
+                "{HELD_MESSAGE_PREFIX}analysis {analysis}. Wait for more traffic, finish the update with --update-canary \
+                 off, or roll it back"
+            );
+        }
+        Verdict::Failed => {
+            let reason = format!("because {}", analysis.evidence);
+            match rolled_back(
+                store,
+                &keeping_canary_labels(&service),
+                &format!("update rolled back {reason}"),
+                now,
+            ) {
+                Ok(restored) => {
+                    update = restored.update.clone().unwrap_or(update);
+                    service = restored;
+                }
+                Err(refusal) => {
+                    update.state = UpdateState::Paused;
+                    update.message = format!("update paused {reason}; no rollback: {refusal}");
+                }
+            }
+        }
+    }
+    Service { update: Some(UpdateStatus { analysis: Some(Box::new(analysis)), ..update }), ..service }
+}
+
+/// Returns a copy of the service whose previous spec has the current canary labels. If a rollback removed the labels,
+/// the next release would replace all tasks without an analysis.
+fn keeping_canary_labels(service: &Service) -> Service {
+    let mut copy = service.clone();
+    if let Some(previous) = &mut copy.previous_spec {
+        let labels = [label::UPDATE_CANARY, label::UPDATE_CANARY_AUTO]
+            .map(|key| service.spec.labels.get_key_value(key));
+        previous.labels.extend(labels.into_iter().flatten().map(|(key, value)| (key.clone(), value.clone())));
+    }
+    copy
+}
+
+/// Copies the changes of the scale and the labels from `old` to `new` into the previous spec, if an analysis is
+/// running. An automatic rollback, which can happen days later, then undoes only the release.
+pub(super) fn exempt_from_rollback(old: &Service, new: &mut Service) {
+    let Some(previous) = new.previous_spec.as_mut().filter(|_| old.running_analysis().is_some()) else {
+        return;
+    };
+    let (before, after) = (&old.spec.labels, &new.spec.labels);
+    if old.spec.mode != new.spec.mode {
+        previous.mode = new.spec.mode;
+    }
+    previous.labels.retain(|key, _| after.contains_key(key) || !before.contains_key(key));
+    let changed = after.iter().filter(|(key, value)| before.get(*key) != Some(value));
+    previous.labels.extend(changed.map(|(key, value)| (key.clone(), value.clone())));
+}
+
 /// Resets the status message of a held update to "update in progress". An update is held when it has replaced its
 /// canary percentage of the tasks.
 ///
 /// This function is called when the user changes the service. If the update still cannot continue, the updater restores
-/// the previous message.
+/// the previous message. An unfinished analysis is dropped if the user has switched it off.
 pub(super) fn without_held_message(mut service: Service) -> Service {
-    if let Some(update) = service.update.as_mut().filter(|update| update.is_held()) {
-        IN_PROGRESS.clone_into(&mut update.message);
+    let is_automatic = service.has_automatic_canary();
+    if let Some(update) = &mut service.update {
+        if update.is_held() {
+            IN_PROGRESS.clone_into(&mut update.message);
+        }
+        update.analysis.take_if(|analysis| !is_automatic && !analysis.verdict.is_final());
     }
     service
 }

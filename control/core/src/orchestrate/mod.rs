@@ -13,7 +13,7 @@
 //! 5. Reconciling one slot: [`slot_reconciler`].
 //! 6. Whole services: [`replicated`], [`global`], [`job`], rolling updates ([`update`]) and [`rebalance`].
 
-mod canary;
+pub(crate) mod canary;
 mod dependencies;
 mod global;
 mod job;

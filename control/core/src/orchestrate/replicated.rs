@@ -68,6 +68,9 @@ fn scale_down(
         let waits = task.status.state < TaskState::Assigned || draft.store().waits_for_node_recovery(task);
         task.should_run() && !waits
     };
+    // Keep one replica of the old version during a canary analysis. Otherwise the canary would win without a result.
+    let is_old = |(_, task): &&(u32, Arc<Task>)| task.spec_version != service.spec_version;
+    let baseline = service.running_analysis().and_then(|_| slots.iter().find(is_old)).map(|(slot, _)| *slot);
     let mut copies: BTreeMap<NodeId, u32> = BTreeMap::new();
     let mut ranked: Vec<(u32, u32)> = slots
         .into_iter()
@@ -83,7 +86,7 @@ fn scale_down(
             (nth, slot)
         })
         .collect();
-    ranked.sort_by_key(|(nth, _)| *nth);
+    ranked.sort_by_key(|(nth, slot)| (baseline != Some(*slot), *nth));
     for (_, slot) in ranked.split_off(wanted) {
         empty(draft, Slot::numbered(service.id, slot));
         if draft.is_full() {

@@ -28,6 +28,7 @@ pub(crate) fn updated(
     // Return early if the service keeps its current rolling update despite this spec change. Leave `previous_spec`
     // unchanged, so that a rollback still undoes the whole rolling update.
     if keeps_current_update(old, &service) {
+        canary::exempt_from_rollback(old, &mut service);
         return Ok(if service.spec == old.spec { service } else { canary::without_held_message(service) });
     }
     service.previous_spec = previous(store, old, &service);

@@ -50,6 +50,7 @@ fn status(
         message: message.to_owned(),
         slots: count_outdated_slots(store, service),
         failed: BTreeSet::new(),
+        analysis: None,
     })
 }
 
@@ -109,6 +110,13 @@ pub(super) fn complete(draft: &mut Draft<'_>, service: &Service) {
         (UpdateState::Completed, "update completed")
     };
     let (message, completed_at) = (message.to_owned(), Some(draft.now()));
-    let update = service.update.clone().map(|update| UpdateStatus { state, completed_at, message, ..update });
+    let analysis = service.analysis().filter(|analysis| analysis.verdict.is_final()).cloned().map(Box::new);
+    let update = service.update.clone().map(|update| UpdateStatus {
+        state,
+        completed_at,
+        message,
+        analysis,
+        ..update
+    });
     draft.put_service(Service { update, ..service.clone() });
 }

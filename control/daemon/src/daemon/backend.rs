@@ -20,8 +20,9 @@ use mesh_api_server::metrics::Metrics;
 use mesh_api_server::observe::diagnostics;
 use mesh_api_server::observe::flows::node as flows;
 use mesh_api_server::observe::flows::query::FlowQuery;
-use mesh_api_server::observe::view::{self, Names};
+use mesh_api_server::observe::view;
 use mesh_api_server::standalone::StandaloneContainers;
+use mesh_api_server::traffic::recorder::TrafficRecorder;
 use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::Health;
 use mesh_core::store::Store;
@@ -174,22 +175,23 @@ impl Backend for Daemon {
         Ok(Daemon::dataplane(self)?)
     }
 
+    fn traffic(&self) -> Result<Option<TrafficRecorder>, ApiError> {
+        Ok(self.member()?.traffic.clone())
+    }
+
     async fn vips(&self) -> Result<Vec<Vip>, ApiError> {
-        let seen = self.dataplane()?.vips();
-        let names = Names::read(store(self).as_ref());
-        Ok(seen.into_iter().map(|vip| names.vip(vip)).collect())
+        Ok(view::vips(self.dataplane()?.vips(), store(self).as_ref()))
     }
 
     async fn flows(&self, query: FlowQuery) -> Result<Vec<Flow>, ApiError> {
-        let (dataplane, store) = (self.dataplane()?, store(self));
-        let list = move || flows::list(&dataplane, &query, &Names::read(store.as_ref()));
+        let dataplane = self.dataplane()?;
+        let list = move || flows::list(&dataplane, &query);
         let listed = tokio::task::spawn_blocking(list).await.map_err(|error| dataplane_error(&error))?;
         listed.map_err(|error| dataplane_error(&error))
     }
 
     async fn follow_flows(&self, query: FlowQuery) -> Result<BoxStream<'static, Flow>, ApiError> {
-        let daemon = self.clone();
-        Ok(flows::follow(&self.dataplane()?, query, move || store(&daemon)).await)
+        Ok(flows::follow(&self.dataplane()?, query).await)
     }
 
     async fn diagnostics(&self) -> Result<Diagnostics, ApiError> {

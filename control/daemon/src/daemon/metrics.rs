@@ -25,7 +25,19 @@ impl Daemon {
         });
         let policy =
             self.dataplane().ok().and_then(|dataplane| dataplane.policy_counts().ok()).unwrap_or_default();
-        Metrics { node: self.node_metrics(), dataplane, policy, dns: dns.ok().flatten(), raft, cluster: None }
+        let edges = match self.member().ok().and_then(|member| member.traffic.clone()) {
+            Some(recorder) => recorder.read(|recording| recording.history.totals(recording.now)).await,
+            None => Vec::new(),
+        };
+        Metrics {
+            node: self.node_metrics(),
+            dataplane,
+            policy,
+            edges,
+            dns: dns.ok().flatten(),
+            raft,
+            cluster: None,
+        }
     }
 
     async fn dataplane_metrics(&self) -> Option<(Counters, MapUsage)> {

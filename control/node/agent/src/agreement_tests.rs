@@ -34,6 +34,8 @@ fn serves(task: &Task) -> bool {
 /// store.
 fn facts(cluster: &VirtualCluster, id: NodeId) -> LocalFacts {
     let local = |(task, last): (&Task, u8)| LocalTask {
+        name: task.name(),
+        spec_version: task.spec_version,
         netns: task.id.to_string().into(),
         dns_client: Ipv4Addr::new(198, 18, 1, last),
         dns: task.spec.container.dns.clone(),

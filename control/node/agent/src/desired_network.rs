@@ -56,6 +56,7 @@ fn networks(set: &AssignmentSet, facts: &LocalFacts) -> BTreeMap<u32, Network> {
     let overhead =
         |view: &NetworkView| if view.encrypted { mesh_encryption::OVERHEAD } else { VXLAN_OVERHEAD };
     let network = |view: &NetworkView| Network {
+        name: view.name.clone(),
         subnet: view.subnet,
         gateway: view.gateway,
         mtu: view.mtu.unwrap_or_else(|| facts.node.path_mtu.saturating_sub(overhead(view))),
@@ -86,7 +87,8 @@ fn endpoints(set: &AssignmentSet, facts: &LocalFacts) -> BTreeMap<u32, Endpoint>
         let location = Location::Remote(*others.get(&view.node)?);
         let vni = set.networks.get(&view.network)?.vni.0;
         let service = view.service_name().map(str::to_owned);
-        Some((id.0, Endpoint { vni, address: view.address, location, weight: 1, service }))
+        let (version, task) = (view.spec_version, view.task_name.clone());
+        Some((id.0, Endpoint { vni, address: view.address, location, weight: 1, service, version, task }))
     });
     let here = facts.tasks.values().flat_map(|local| local_endpoints(set, local));
     remote.chain(here).chain(facts.tasks.values().filter_map(egress::endpoint)).collect()
@@ -108,10 +110,7 @@ fn local_endpoints(set: &AssignmentSet, local: &LocalTask) -> Vec<(u32, Endpoint
             joins_sockets: service.is_some_and(|service| service.joins_sockets),
             policy: local.policy.clone(),
         });
-        Some((
-            endpoint.id.0,
-            Endpoint { vni, address: endpoint.address, location, weight: 1, service: local.service.clone() },
-        ))
+        Some((endpoint.id.0, local.endpoint(vni, endpoint.address, location)))
     });
     made.collect()
 }
@@ -133,11 +132,12 @@ fn backends(set: &AssignmentSet, facts: &LocalFacts, present: &BTreeMap<u32, End
     }
     let choose = |((service, network), mut tasks): ((ServiceId, NetworkId), Vec<(u32, &EndpointView)>)| {
         prefer(&mut tasks, |(_, view)| !is_lost(view, facts));
-        if set
-            .services
-            .get(&service)
-            .is_some_and(|service| service.balancing.prefer_local && service.canary.is_none())
-        {
+        let service_view = set.services.get(&service);
+        let canary = service_view.and_then(|service| service.canary);
+        if let Some(rejected) = canary.filter(|canary| canary.percent == 0) {
+            prefer(&mut tasks, |(_, view)| view.spec_version != rejected.spec_version);
+        }
+        if service_view.is_some_and(|service| service.balancing.prefer_local) && canary.is_none() {
             prefer(&mut tasks, |(_, view)| view.node == facts.node.id);
         }
         ((service, network), tasks.into_iter().map(|(id, _)| id).collect())

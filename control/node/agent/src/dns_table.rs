@@ -78,6 +78,7 @@ fn client(set: &AssignmentSet, task: TaskId, local: &LocalTask) -> (Ipv4Addr, Cl
             .iter()
             .find(|policy| policy.list(mesh_policy::Label::Egress).is_some())
             .map_or(0, |policy| policy.id),
+        service: local.service.clone().unwrap_or_default(),
     };
     (local.dns_client, client)
 }

@@ -20,8 +20,15 @@ const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 18, 0, 2));
 /// networks. The private network uses the full `path_mtu` as its MTU, because its traffic is not tunnelled.
 pub fn network(task: &LocalTask, path_mtu: u16) -> Option<(Vni, Network)> {
     let (subnet, gateway) = (IpNet::V4(SUBNET), GATEWAY);
-    let network =
-        Network { subnet, gateway, mtu: path_mtu, internal: false, ingress: false, encrypted: false };
+    let network = Network {
+        name: String::new(),
+        subnet,
+        gateway,
+        mtu: path_mtu,
+        internal: false,
+        ingress: false,
+        encrypted: false,
+    };
     task.endpoints.is_empty().then_some((vni(task.dns_client), network))
 }
 
@@ -36,13 +43,7 @@ pub fn endpoint(task: &LocalTask) -> Option<(u32, Endpoint)> {
         joins_sockets: false,
         policy: task.policy.clone(),
     });
-    let endpoint = Endpoint {
-        vni: vni(task.dns_client),
-        address: ADDRESS,
-        location,
-        weight: 1,
-        service: task.service.clone(),
-    };
+    let endpoint = task.endpoint(vni(task.dns_client), ADDRESS, location);
     task.endpoints.is_empty().then_some((endpoint_id(task.dns_client), endpoint))
 }
 

@@ -8,6 +8,7 @@ use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::TaskEndpoint;
 use mesh_core::spec::DnsConfig;
 use mesh_dataplane::Reachability;
+use mesh_dataplane::desired::{Endpoint, Location, Vni};
 use mesh_policy::Policy;
 
 use super::resolver_config::ResolverConfig;
@@ -48,6 +49,18 @@ pub struct LocalTask {
     pub service: Option<String>,
     /// Network policy of the task's service, if it has one.
     pub policy: Option<Policy>,
+    /// Name of the task.
+    pub name: String,
+    /// The service's spec version when the task was created.
+    pub spec_version: u64,
+}
+
+impl LocalTask {
+    /// Returns the dataplane's description of one of the task's endpoints.
+    pub(crate) fn endpoint(&self, vni: Vni, address: IpAddr, location: Location) -> Endpoint {
+        let (service, version, task) = (self.service.clone(), self.spec_version, self.name.clone());
+        Endpoint { vni, address, location, weight: 1, service, version, task }
+    }
 }
 
 /// The state that the agent observes on this node. The agent combines it with the managers' assignments to compute the

@@ -260,6 +260,8 @@ impl ManagedTask {
             has_ended: self.run.process.has_ended(),
             service: Some(self.task.service_name.to_string()).filter(|name| !is_sandbox(name)),
             policy: set.policies.get(&self.task.service).or(self.last_policy.as_ref()).cloned(),
+            name: self.task.name(),
+            spec_version: self.task.spec_version,
         })
     }
 }

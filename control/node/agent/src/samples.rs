@@ -190,6 +190,8 @@ pub fn set() -> AssignmentSet {
 /// Returns the locally observed state of the sample node's only task, which has ID 2.
 pub fn local() -> LocalTask {
     LocalTask {
+        name: String::new(),
+        spec_version: 1,
         netns: "/run/mesh/netns/2".into(),
         dns_client: Ipv4Addr::new(198, 18, 1, 2),
         dns: DnsConfig::default(),

@@ -166,6 +166,9 @@ impl Control {
             }
             Command::Stats => CommandReply::Stats(self.resolver.stats()),
             Command::Explain(question) => CommandReply::Explained(self.resolver.explain(&question).await),
+            Command::Destinations(wanted) => {
+                CommandReply::Destinations(self.resolver.destinations.take(&wanted))
+            }
             Command::Watch => return self.stream_query_log(stream).await,
         };
         reply(stream, PROTOCOL, &answer).await

@@ -10,6 +10,7 @@ use hickory_proto::op::{Message, ResponseCode};
 
 use super::query_log::QueryLog;
 use crate::answer::authoritative;
+use crate::destinations::Destinations;
 use crate::egress_policy::EgressPolicy;
 use crate::forward::Forwarder;
 use crate::index::{Index, UnusableName, Upstreams};
@@ -34,6 +35,7 @@ pub struct Resolver {
     /// therefore cannot enter the new cache.
     pub(super) published: ArcSwapOption<(Arc<Index>, Arc<Forwarder>)>,
     pub(super) egress: EgressPolicy,
+    pub(super) destinations: Destinations,
     waiting: Limiter,
     connections: Limiter,
     pub counters: Arc<Counters>,
@@ -59,6 +61,8 @@ pub struct Pending {
     source: IpAddr,
     /// The client's [`Client::egress_policy`](crate::table::Client::egress_policy).
     egress_policy: u64,
+    /// Name of the client's service.
+    service: String,
     request: Box<Request>,
     upstreams: Upstreams,
     forwarder: Arc<Forwarder>,
@@ -70,6 +74,7 @@ impl Default for Resolver {
         Self {
             published: ArcSwapOption::empty(),
             egress: EgressPolicy::default(),
+            destinations: Destinations::default(),
             waiting: Limiter::new(FORWARD_LIMITS),
             connections: Limiter::new(CONNECTION_LIMITS),
             counters: Arc::default(),
@@ -157,6 +162,9 @@ impl Resolver {
         let kind = request.query.query_type;
         if let Some(answer) = authoritative(&table.lookup(client, &request.key, kind), &request.query.name) {
             let exists = answer.metadata.response_code != ResponseCode::NXDomain;
+            if !exists && source != NODE {
+                self.destinations.record(&client.service, &request.query.name, &answer);
+            }
             return reply(if exists { Counter::Own } else { Counter::NxDomain }, answer);
         }
         if source == NODE {
@@ -168,7 +176,10 @@ impl Resolver {
         match self.egress.admit(egress_policy, &request.query.name) {
             Ok(true) => {}
             // After REFUSED, many resolvers would not try the name with their next search domain.
-            Ok(false) => return reply(Counter::Refused, empty_answer(ResponseCode::NXDomain)),
+            Ok(false) => {
+                self.destinations.record_failure(&client.service, &request.query.name);
+                return reply(Counter::Refused, empty_answer(ResponseCode::NXDomain));
+            }
             Err(error) => {
                 tracing::warn!(%error, "cannot read the rules of network policy");
                 return reply(Counter::Failed, empty_answer(ResponseCode::ServFail));
@@ -176,31 +187,41 @@ impl Resolver {
         }
         let upstreams = table.upstreams_for(client, &request.key, kind);
         if let Some(answer) = forwarder.cached(&request, &upstreams) {
-            return Action::Reply(self.respond(egress_policy, &request, &answer.message));
+            return Action::Reply(self.respond(&client.service, egress_policy, &request, &answer.message));
         }
         let Some(permit) = self.waiting.try_acquire(source) else {
             return reply(Counter::Limited, empty_answer(ResponseCode::ServFail));
         };
         let (request, forwarder) = (Box::new(request), Arc::clone(forwarder));
-        Action::Forward(Pending { source, egress_policy, request, upstreams, forwarder, _permit: permit })
+        Action::Forward(Pending {
+            source,
+            egress_policy,
+            service: client.service.clone(),
+            request,
+            upstreams,
+            forwarder,
+            _permit: permit,
+        })
     }
 
     /// Queries the upstream servers and returns the encoded response.
     pub async fn forward(&self, pending: Pending) -> Vec<u8> {
         let answer = pending.forwarder.query(&pending.request, &pending.upstreams).await;
-        let response = self.respond(pending.egress_policy, &pending.request, &answer.message);
+        let response =
+            self.respond(&pending.service, pending.egress_policy, &pending.request, &answer.message);
         self.log.record_response(&response, || self.task(pending.source));
         response
     }
 
     /// Lets the client reach the addresses in an upstream answer, and returns the encoded response. The response is
     /// SERVFAIL if the addresses cannot be recorded, because connections to them would be denied.
-    fn respond(&self, egress_policy: u64, request: &Request, answer: &Message) -> Vec<u8> {
+    fn respond(&self, service: &str, egress_policy: u64, request: &Request, answer: &Message) -> Vec<u8> {
         if let Err(error) = self.egress.record(egress_policy, &request.query.name, answer) {
             tracing::warn!(%error, "cannot record resolved addresses for network policy");
             self.counters.add(Counter::Failed);
             return request.respond(&empty_answer(ResponseCode::ServFail));
         }
+        self.destinations.record(service, &request.query.name, answer);
         request.respond(answer)
     }
 

@@ -12,6 +12,7 @@ use mesh_abi::cache::{CachedFlow, FlowCacheKey};
 use mesh_abi::conntrack::{TCP, Tuple, UDP};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
+use mesh_abi::edge::ObservedFlow;
 use mesh_abi::map::FLOW_CACHE_LEN;
 use mesh_abi::{Be16, Be32, checksum};
 
@@ -24,7 +25,7 @@ use crate::packet::verdict::{Verdict, count_number};
 use crate::packet::{ACK, ETH_IPV4, FIN, FRAGMENTED, Packet, PacketKind, RST, SYN, nat};
 use crate::scratch::{self, Scratch};
 use crate::shared::{Shared, store};
-use crate::tunnel;
+use crate::{edges, tunnel};
 
 /// Values for the top two bits of [`FlowCacheKey::origin`]. They record where a packet came from: a local task, an
 /// uplink or the tunnel.
@@ -192,10 +193,8 @@ fn apply(skb: Skb, flow: &Shared<CachedFlow>) -> Verdict {
     let datagram = flow.get().key.origin & DATAGRAM != 0;
     // SAFETY: the bounds check above ensures that every read is within the packet. All offsets are even.
     let (total, offset) = unsafe { (u16::from_be(half_at(data + 16)), half_at(data + 46) as u8 >> 4) };
-    meter::add(
-        flow.get().meter,
-        u32::from(total).saturating_sub(if datagram { 28 } else { 20 + u32::from(offset) * 4 }),
-    );
+    let payload = u32::from(total).saturating_sub(if datagram { 28 } else { 20 + u32::from(offset) * 4 });
+    meter::add(flow.get().meter, payload);
     let check = if datagram { 40 } else { 50 };
     let (addresses, ports) = (u32::from(flow.get().addresses_sum), u32::from(flow.get().ports_sum));
     if ports != 0 {
@@ -208,7 +207,14 @@ fn apply(skb: Skb, flow: &Shared<CachedFlow>) -> Verdict {
     if ports != 0 {
         let _ = skb.fix_checksum(check, ports, Cover::Body, datagram);
     }
+    edges::count_payload(skb, observed(flow), payload);
     verdict
+}
+
+#[inline(always)]
+fn observed(flow: &Shared<CachedFlow>) -> &Shared<ObservedFlow> {
+    // SAFETY: `Shared` is transparent, and the field lives as long as `flow`.
+    unsafe { &*(&raw const (*flow.as_ptr()).observed).cast() }
 }
 
 /// Adds a packet that hit the flow cache to the traffic counters. The cache entry `flow` lists up to two counters
@@ -264,7 +270,8 @@ pub fn start_slow_path() -> Result<(), DropReason> {
 /// NAT. `from` identifies the packet's sender; see [`CachedFlow::from`].
 #[inline(always)]
 pub fn note_arrival(packet: &Packet, origin: u32, from: Be32) -> Result<(), DropReason> {
-    let arrival = &scratch::get()?.arrival;
+    let Scratch { arrival, observed, .. } = scratch::get()?;
+    store!(observed, direction = 0);
     store!(arrival, from = from, key = key(packet, origin), epoch = epoch(&arrival.get().key));
     Ok(())
 }
@@ -288,7 +295,7 @@ pub fn cache_verdict(packet: &Packet, verdict: &Verdict) {
     if packet.kind != PacketKind::Transport || packet.is_fragment() || packet.has_options() {
         return;
     }
-    let Ok(Scratch { arrival, .. }) = scratch::get() else { return };
+    let Ok(Scratch { arrival, observed, .. }) = scratch::get() else { return };
     if packet.flags & SYN != 0 {
         forget(&arrival.get().key);
         // A SYN-ACK is cached below, and its own increment of the epoch must not invalidate that entry.
@@ -299,7 +306,9 @@ pub fn cache_verdict(packet: &Packet, verdict: &Verdict) {
     if ends || packet.cacheable == 0 || paths >= 1 << 16 || !verdict.is_cacheable() {
         return;
     }
-    insert(packet, arrival, verdict, paths);
+    if let Some(flow) = insert(packet, arrival, verdict, paths) {
+        store!(flow, observed = observed.get());
+    }
 }
 
 /// Invalidates the flow's cache entry on all CPUs.
@@ -336,6 +345,7 @@ pub fn cache_verdict_without_nat(
     path: Path,
 ) -> Option<()> {
     let flow = claim_slot(arrival, packet.number)?;
+    store!(observed(flow), direction = 0);
     store!(
         flow,
         addresses_sum = 0,
@@ -360,7 +370,12 @@ fn claim_slot(arrival: &Shared<Arrival>, number: u32) -> Option<&'static Shared<
 }
 
 #[inline(always)]
-fn insert(packet: &Packet, arrival: &Shared<Arrival>, verdict: &Verdict, paths: u32) -> Option<()> {
+fn insert(
+    packet: &Packet,
+    arrival: &Shared<Arrival>,
+    verdict: &Verdict,
+    paths: u32,
+) -> Option<&'static Shared<CachedFlow>> {
     let (data, end) = packet.skb.linear();
     if data + 12 > end {
         return None;
@@ -382,7 +397,7 @@ fn insert(packet: &Packet, arrival: &Shared<Arrival>, verdict: &Verdict, paths: 
         paths = paths,
         verdict = verdict.words()
     );
-    Some(())
+    Some(flow)
 }
 
 /// Reduces the 32-bit checksum difference `sum` to 16 bits by one's complement addition (RFC 1071). The result is 0

@@ -1,10 +1,10 @@
 //! Updates the per-flow byte counters and handshake times. `mesh_abi::meter` defines their layout.
 
-use aya_ebpf::helpers::bpf_ktime_get_ns;
 use mesh_abi::conntrack::{Direction, Flow, FlowKey, Kind, SECOND, State, TCP};
 use mesh_abi::meter::{Meter, slots, tag};
 
 use crate::maps::METERS;
+use crate::packet::skb::microseconds;
 use crate::packet::{Header, Packet};
 use crate::shared::{Shared, atomic_add, store};
 
@@ -126,10 +126,4 @@ fn first(tag: u32, fits: impl Fn(&Shared<Meter>) -> bool) -> Option<(u32, &'stat
     let [one, other] = slots(tag);
     let slot = if fits(METERS.get(one)?) { one } else { other };
     METERS.get(slot).filter(|meter| fits(meter)).map(|meter| (slot, meter))
-}
-
-#[inline(always)]
-fn microseconds() -> u32 {
-    // SAFETY: the helper takes no arguments.
-    (unsafe { bpf_ktime_get_ns() } / 1_000) as u32
 }

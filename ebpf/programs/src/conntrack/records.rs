@@ -46,7 +46,8 @@ pub fn record(skb: Skb, event: Event, key: &FlowKey, flow: &Shared<Flow>, now: u
     record.node = flow.get().node;
     record.protocol = key.protocol;
     record.kind = flow.get().kind;
-    if event == Event::Closed
+    record.opener = flow.get().opener;
+    if event != Event::New
         && let Some(meter) = meter::close(key, flow)
     {
         (record.handshake, record.bytes, record.is_metered) = (meter.handshake, meter.bytes, 1);
@@ -81,6 +82,8 @@ pub fn record_packet(packet: &Header, event: Event, reason: DropReason) {
         handshake: 0,
         bytes: [0, 0],
         is_metered: 0,
+        opener: 0,
+        reserved: 0,
     });
     if packet.is_denied_reply != 0 {
         record.original = packet.tuple.reversed();

@@ -5,10 +5,12 @@ use aya_ebpf::bindings::__sk_buff;
 use mesh_abi::conntrack::{ICMP, TCP, Tuple};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
+use mesh_abi::edge::DENIED_WINDOW;
 use mesh_abi::record::Event;
 use mesh_abi::{Be32, checksum};
 
 use crate::conntrack::records::record_packet;
+use crate::edges;
 use crate::packet::skb::{Cover, Skb, sum};
 use crate::packet::verdict::{PORT, Reject, RejectWith, TOO_BIG, count, count_drop};
 use crate::packet::{ACK, ETH_LEN, FIN, Header, IP_LEN, Packet, PacketKind, RST, SYN, nat};
@@ -59,12 +61,15 @@ extern "C" fn reject_packet(
 
 #[inline(always)]
 fn answer(packet: &mut Packet, reject: &Reject, source: Be32) -> bool {
+    edges::count_rejected(packet.header, reject.reason);
     record_packet(packet, Event::Dropped, reject.reason);
     let value = reject.value;
     let made = match reject.with {
         _ if !may_be_answered(packet) => Err(reject.reason),
         RejectWith::Nothing => Err(reject.reason),
-        RejectWith::Reset if packet.protocol == TCP => reset(packet),
+        RejectWith::Reset if packet.protocol == TCP => {
+            reset(packet, if reject.reason == DropReason::PolicyAllow { DENIED_WINDOW } else { 0 })
+        }
         RejectWith::Reset => error(packet, source, PORT, 0),
         RejectWith::Unreachable => error(packet, source, value as u8, 0),
         RejectWith::TooBig => error(packet, source, TOO_BIG, value.min(0xffff) as u16),
@@ -94,7 +99,7 @@ fn may_be_answered(packet: &Packet) -> bool {
 
 /// Turns a TCP segment into the matching RST in place (RFC 9293 section 3.10.7.1).
 #[inline(never)]
-fn reset(packet: &mut Packet) -> Result<(), DropReason> {
+fn reset(packet: &mut Packet, window: u16) -> Result<(), DropReason> {
     let payload =
         (u32::from(packet.total) + ETH_LEN).wrapping_sub(packet.l4).wrapping_sub(u32::from(packet.tcp_len));
     let phantom = u32::from(packet.flags & SYN != 0) + u32::from(packet.flags & FIN != 0);
@@ -109,6 +114,7 @@ fn reset(packet: &mut Packet) -> Result<(), DropReason> {
     let ([s0, s1], [d0, d1]) = (packet.tuple.sport.bytes(), packet.tuple.dport.bytes());
     let ([q0, q1, q2, q3], [a0, a1, a2, a3]) = (sequence, acknowledged);
     let mut made = [s0, s1, d0, d1, q0, q1, q2, q3, a0, a1, a2, a3, 5 << 4, flags, 0, 0, 0, 0, 0, 0];
+    made[14..16].copy_from_slice(&window.to_be_bytes());
     let pseudo = checksum::pseudo(packet.src.bytes(), packet.dst.bytes(), TCP, 20);
     let check = checksum::finish(sum(&made, pseudo));
     made[16..18].copy_from_slice(&check.to_ne_bytes());

@@ -11,8 +11,8 @@ use aya_ebpf::bindings::bpf_adj_room_mode::BPF_ADJ_ROOM_MAC;
 use aya_ebpf::bindings::{__sk_buff, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, BPF_F_RECOMPUTE_CSUM};
 use aya_ebpf::helpers::{
     bpf_check_mtu, bpf_csum_diff, bpf_csum_update, bpf_get_prandom_u32, bpf_ktime_get_coarse_ns,
-    bpf_l3_csum_replace, bpf_l4_csum_replace, bpf_skb_adjust_room, bpf_skb_change_head, bpf_skb_change_tail,
-    bpf_skb_change_type, bpf_skb_load_bytes, bpf_skb_store_bytes,
+    bpf_ktime_get_ns, bpf_l3_csum_replace, bpf_l4_csum_replace, bpf_skb_adjust_room, bpf_skb_change_head,
+    bpf_skb_change_tail, bpf_skb_change_type, bpf_skb_load_bytes, bpf_skb_store_bytes,
 };
 use mesh_abi::drop::DropReason;
 
@@ -427,4 +427,11 @@ pub unsafe fn half_at(address: usize) -> u16 {
 pub unsafe fn word_at(address: usize) -> u32 {
     // SAFETY: the caller guarantees bounds and alignment.
     unsafe { u32::from(half_at(address)) | u32::from(half_at(address + 2)) << 16 }
+}
+
+/// Returns the low 32 bits of `CLOCK_MONOTONIC` in microseconds. Unlike [`now`], this reads the precise clock.
+#[inline(always)]
+pub fn microseconds() -> u32 {
+    // SAFETY: the helper takes no arguments.
+    (unsafe { bpf_ktime_get_ns() } / 1_000) as u32
 }

@@ -17,7 +17,7 @@ mod update;
 mod wait;
 
 use clap::Args;
-use mesh_api::engine::service::ServiceSpec;
+use mesh_api::engine::service::{ServiceSpec, UPDATE_CANARY_AUTO_LABEL};
 use mesh_api::mesh::UPDATE_CANARY_LABEL;
 use mesh_api::policy::POLICY_LABEL;
 
@@ -54,6 +54,10 @@ pub struct SpecFlags {
     /// connections to those tasks. Use 'off' to let the update finish
     #[arg(long, value_name = "SHARE|off", help_heading = "Update")]
     update_canary: Option<String>,
+    /// Compare the canary's failed requests with the old version's, and finish or roll back the update accordingly.
+    /// Requires --update-canary
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", help_heading = "Update")]
+    update_canary_auto: Option<bool>,
     #[command(flatten, next_help_heading = "Rollback")]
     rollback: update::RollbackFlags,
     /// Do not pin the image to a digest. Each node then resolves the image name by itself
@@ -84,8 +88,15 @@ impl SpecFlags {
         spec.update_config = self.update.apply(spec.update_config.take());
         spec.rollback_config = self.rollback.apply(spec.rollback_config.take());
         match self.update_canary.as_deref() {
-            Some("off" | "100%") => drop(spec.labels.remove(UPDATE_CANARY_LABEL)),
+            Some("off" | "100%") => {
+                spec.labels.retain(|key, _| key != UPDATE_CANARY_LABEL && key != UPDATE_CANARY_AUTO_LABEL);
+            }
             Some(share) => drop(spec.labels.insert(UPDATE_CANARY_LABEL.to_owned(), share.to_owned())),
+            None => {}
+        }
+        match self.update_canary_auto {
+            Some(true) => drop(spec.labels.insert(UPDATE_CANARY_AUTO_LABEL.to_owned(), "on".to_owned())),
+            Some(false) => drop(spec.labels.remove(UPDATE_CANARY_AUTO_LABEL)),
             None => {}
         }
         spec.labels.extend(self.policy.clone().map(|mode| (POLICY_LABEL.to_owned(), mode)));

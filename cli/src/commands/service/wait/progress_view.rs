@@ -132,7 +132,8 @@ fn task_progress(
             tasks: task_lines(slots, total),
             rolling_back: update.rolling_back,
         },
-        completion: complete.then_some(Completion::Running { monitor, updated: update.is_own }),
+        completion: complete
+            .then_some(Completion::Running { monitor, updated: update.is_own && !update.stopped_earlier }),
     }
 }
 

@@ -6,6 +6,9 @@ use mesh_api::mesh::CANARY_MESSAGE;
 use super::ServiceChange;
 use crate::error::CliError;
 
+/// The start of the status message of an automatic canary update that is held.
+const HELD_ANALYSIS_MESSAGE: &str = "canary: analysis held";
+
 /// The state of a service's update, as seen by a command that waits for the service to converge.
 #[derive(Debug, Default, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
@@ -22,7 +25,7 @@ pub struct UpdateProgress {
     /// tasks. In both cases, tasks with the old spec keep running and count as converged.
     pub stopped_earlier: bool,
     /// The daemon's status message for a paused canary update. A canary update pauses once it has reached the
-    /// configured percentage of tasks.
+    /// configured percentage of tasks. For an automatic canary, this is otherwise the state of its analysis.
     pub canary: Option<String>,
     /// Whether the managers are still replacing or monitoring tasks.
     pub is_active: bool,
@@ -32,17 +35,20 @@ pub struct UpdateProgress {
 
 impl UpdateProgress {
     /// Interprets the service's update status. Fails if `change` caused an update or rollback that is now paused. The
-    /// planned pause of a canary update is not an error.
+    /// planned pause of a canary update is not an error, unless the canary is automatic.
     pub fn read(status: Option<&UpdateStatus>, change: &ServiceChange<'_>) -> Result<Self, CliError> {
         let Some(status) = status else { return Ok(Self::default()) };
         // Check whether this CLI command caused the update that `status` describes. It did if the update's start time
         // has changed since the command began, or if the command resumed a paused canary update.
-        let is_own = change.previous_update.is_none_or(|previous| {
-            previous.started_at != status.started_at || previous.message.starts_with(CANARY_MESSAGE)
-        });
+        let is_started =
+            change.previous_update.is_none_or(|previous| previous.started_at != status.started_at);
+        let is_own = is_started
+            || change.previous_update.is_some_and(|previous| previous.message.starts_with(CANARY_MESSAGE));
         let paused = |what: &str| Err(CliError::Failed(format!("service {what} paused: {}", status.message)));
         let is_active = matches!(status.state.as_str(), "updating" | "rollback_started");
         let progress = match status.state.as_str() {
+            // A script must not mistake an analysis without a result for a successful release.
+            "paused" if is_started && status.message.starts_with(HELD_ANALYSIS_MESSAGE) => paused("update"),
             "paused" if status.message.starts_with(CANARY_MESSAGE) => {
                 Ok(Self { stopped_earlier: true, canary: Some(status.message.clone()), ..Self::default() })
             }
@@ -53,6 +59,10 @@ impl UpdateProgress {
                 rolling_back: true,
                 message: Some(status.message.clone()),
                 failure: (!change.rollback).then(|| status.message.clone()),
+                ..Self::default()
+            }),
+            _ if is_own && !status.canary_analysis.is_empty() => Ok(Self {
+                canary: Some(format!("canary analysis {}", status.canary_analysis)),
                 ..Self::default()
             }),
             _ => Ok(Self::default()),
@@ -75,6 +85,7 @@ mod tests {
             started_at: Some("2026-01-01T00:00:00Z".to_owned()),
             completed_at: None,
             message: "due to failure".to_owned(),
+            canary_analysis: String::new(),
         }
     }
 

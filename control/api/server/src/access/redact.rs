@@ -35,7 +35,7 @@ const PUBLIC_KEYS: &[&str] = &[
     "Start", "End", "SystemTime", "LastTagTime",
     // States.
     "State", "Status", "DesiredState", "Message", "Health", "Availability", "Reachability", "LocalNodeState",
-    "Warnings",
+    "Warnings", "CanaryAnalysis",
     // Images.
     "Image", "ImageID", "from", "RepoTags", "RepoDigests", "Parent", "ParentId", "Layers",
     // Networks.

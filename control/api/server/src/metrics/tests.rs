@@ -11,6 +11,7 @@ use mesh_core::testing::{VirtualCluster, service_spec};
 use mesh_dataplane::{Counters, FlowTable, MapUsage, Traffic};
 use mesh_dns::stats::Stats;
 use mesh_raft::RaftStatus;
+use mesh_traffic::{Counts, Edge, Party};
 use prometheus_client::metrics::histogram::Histogram;
 
 use crate::metrics::{ClusterMetrics, Metrics, NodeMetrics, RaftMetrics};
@@ -115,6 +116,15 @@ fn full_metrics() -> Metrics {
             verdict: mesh_dataplane::policy::Verdict::Denied,
             count: 3,
         }],
+        edges: [(80, [0, 7, 0, 0, 1]), (443, [0; 5])]
+            .map(|(port, responses)| {
+                let (caller, target) = (Party::Outside, Party::Service("web".to_owned()));
+                (
+                    Edge { caller, target, port, udp: false },
+                    Counts { opened: 2, responses, ..Counts::default() },
+                )
+            })
+            .into(),
     }
 }
 
@@ -126,6 +136,10 @@ fn output_follows_prometheus_text_format() {
         families[family].samples[series]
     };
     for (series, expected) in [
+        (
+            r#"mesh_edge_responses_total{caller="(outside)",target="web",port="80",protocol="tcp",class="5xx"}"#,
+            1.0,
+        ),
         ("mesh_node_tasks{state=\"running\"}", 2.0),
         ("mesh_node_tasks_ended_total{state=\"failed\"}", 1.0),
         ("mesh_node_tasks_ended_total{state=\"rejected\"}", 0.0),

@@ -18,6 +18,8 @@ pub struct Metrics {
     pub dataplane: Option<(Counters, MapUsage)>,
     /// The counters of the network policies that the node enforces.
     pub policy: Vec<mesh_dataplane::policy::PolicyCount>,
+    /// The totals of the service map's edges, oldest edge first.
+    pub edges: Vec<(mesh_traffic::Edge, mesh_traffic::Counts)>,
     /// The DNS server's counters.
     pub dns: Option<Stats>,
     /// The Raft metrics, if the node is a manager.

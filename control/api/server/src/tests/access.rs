@@ -34,7 +34,8 @@ const DISCOVERY: &str = "/_ping /version /info /events /services /services/{id} 
 const VIEWER: &str = "/metrics /swarm /secrets /secrets/{id} /configs /configs/{id} /volumes /volumes/{name} \
     /images/json /images/{*name}/json /services/{id}/logs /tasks/{id}/logs /containers/{id}/logs \
     /containers/{id}/stats /mesh/v1/vips /mesh/v1/counters /mesh/v1/flows /mesh/v1/cluster/flows /mesh/v1/upgrade \
-    /mesh/v1/volumes /mesh/v1/watch /mesh/v1/policy";
+    /mesh/v1/volumes /mesh/v1/watch /mesh/v1/policy /mesh/v1/map /mesh/v1/map/history /mesh/v1/explain \
+    /mesh/v1/cluster/diagnostics";
 
 /// Parts of the confidential values in [`cluster`]: the test's own marker, its Base64 encoding, tokens and keys.
 const CONFIDENTIAL: [&str; 5] = ["hunter2", "aHVudGVyMg", "SWMTKN", "SWMKEY", "PRIVATE KEY"];
@@ -128,6 +129,16 @@ async fn viewer_can_only_read_redacted_routes() {
     let (addr, viewer) = (listen(&client).await, TestUser::add(&client, "ann", "viewer").await);
     walk(&client, &[DISCOVERY, VIEWER], async |call| viewer.send(addr, request(call, "{}")).await.unwrap())
         .await;
+}
+
+#[tokio::test]
+async fn viewer_cannot_make_a_task_resolve_external_names() {
+    let client = cluster().await;
+    let (addr, viewer) = (listen(&client).await, TestUser::add(&client, "ann", "viewer").await);
+    for (target, is_denied) in [("evil.example:443", true), ("db:443", false), ("192.0.2.1:443", false)] {
+        let call = request(&format!("GET /mesh/v1/explain?source=web&target={target}"), "");
+        assert_eq!(viewer.send(addr, call).await.unwrap().status() == 403, is_denied, "{target}");
+    }
 }
 
 #[tokio::test]

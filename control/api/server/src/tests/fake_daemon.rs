@@ -359,6 +359,10 @@ impl Backend for FakeDaemon {
         Err(ApiError::NotManager)
     }
 
+    fn traffic(&self) -> Result<Option<crate::traffic::recorder::TrafficRecorder>, ApiError> {
+        Ok(None)
+    }
+
     async fn vips(&self) -> Result<Vec<Vip>, ApiError> {
         Ok(Vec::new())
     }

@@ -80,6 +80,9 @@ fn known_obstacle<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<O
 /// The service label that lists dependencies, as comma-separated `SERVICE:CONDITION` entries.
 pub const DEPENDS_ON_LABEL: &str = "mesh.depends-on";
 
+/// Service label that lets the leader finish or roll back a canary update.
+pub const UPDATE_CANARY_AUTO_LABEL: &str = "mesh.update-canary-auto";
+
 /// The service label that lists the ports to publish only on 127.0.0.1, as comma-separated `PORT/PROTOCOL` entries.
 pub const LOOPBACK_PORTS_LABEL: &str = "mesh.loopback-ports";
 
@@ -130,6 +133,9 @@ pub struct UpdateStatus {
     #[serde(skip_serializing_if = "blank")]
     pub completed_at: Option<String>,
     pub message: String,
+    /// The verdict and the evidence of an automatic canary analysis. This field is a mesh extension.
+    #[serde(skip_serializing_if = "blank")]
+    pub canary_analysis: String,
 }
 
 /// The user-defined configuration of a service.

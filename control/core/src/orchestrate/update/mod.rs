@@ -168,7 +168,7 @@ impl Updater {
 fn hold(draft: &mut Draft<'_>, service: &Service) {
     let is_canary = |task: &Task| task.spec_version == service.spec_version && task.should_run();
     let has_canaries = draft.store().service_tasks(service.id).any(|task| is_canary(task));
-    if let Some(held) = canary::with_held_message(service, has_canaries) {
+    if let Some(held) = canary::with_held_message(service, has_canaries, draft.store(), draft.now()) {
         draft.put_service(held);
     }
 }

@@ -88,6 +88,7 @@ fn secret_cannot_be_deleted_during_service_update_if_previous_spec_uses_it() {
     service.previous_spec = Some(Box::new(service.spec.clone()));
     service.spec = web(&store).spec.clone();
     let status = |state| UpdateStatus {
+        analysis: None,
         state,
         started_at: AT,
         completed_at: None,

@@ -14,7 +14,7 @@ meshd exports these metrics in the Prometheus text format at `/metrics`, on its 
 [Metrics and logs](../guides/metrics-and-logs.md) shows how to collect them.";
 
 /// The description of each metric label.
-const LABELS: [(&str, &str); 14] = [
+const LABELS: [(&str, &str); 21] = [
     ("action", "`deny` for rejected traffic, and `audit` for traffic that passed in audit mode."),
     (
         "answer",
@@ -23,13 +23,28 @@ const LABELS: [(&str, &str); 14] = [
          sent to an upstream resolver. `refused`: the client is unknown, or is a host process that queried an external \
          name. `malformed`: invalid or unsupported. `limited`: rejected by a concurrency limit.",
     ),
+    ("caller", "The service that opened the connections, `(outside)` or `(container)`."),
+    (
+        "class",
+        "The status class, from `1xx` to `5xx`, or `none` if the target closed the connection without a response.",
+    ),
+    ("direction", "`sent` for bytes from the caller, and `received` for bytes from the target."),
     ("kind", "`vip` for virtual IPs, and `published` for published ports."),
     ("label", "The service label whose rules were violated, such as `mesh.allow`."),
     ("le", "The upper bound of a histogram bucket."),
     ("location", "`local` for tasks on this node, and `remote` for tasks on other nodes."),
     ("node_id", "The ID of this node."),
     ("path", "A [packet path](drop-reasons.md#path-counters)."),
+    (
+        "port",
+        "The target's own port. It is 0 for `(other)`, and for a DNS name that the caller may not resolve.",
+    ),
+    ("protocol", "`tcp` or `udp`."),
     ("reason", "A [drop reason](drop-reasons.md#drop-reasons)."),
+    (
+        "result",
+        "`opened`, `refused`, `unanswered` or `denied`. See [Service map](../guides/service-map.md#what-is-counted).",
+    ),
     ("service", "The name of a service. A service has no sample while its value is zero."),
     ("state", "The state of a task or a node."),
     ("swarm_id", "The ID of the cluster."),
@@ -37,6 +52,10 @@ const LABELS: [(&str, &str); 14] = [
         "table",
         "The connection tracking table. `established` holds established TCP connections. Of the other flows, \
          `opening` holds those that tasks opened, and `requests` holds those to published ports.",
+    ),
+    (
+        "target",
+        "A service, the DNS names or the address of an external destination, `(container)` or `(other)`.",
     ),
     ("version", "The version of meshd."),
 ];

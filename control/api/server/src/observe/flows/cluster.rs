@@ -24,7 +24,6 @@ use super::node::{EVENTS_MAX, PERIOD};
 use super::query::FlowQuery;
 use super::warning;
 use crate::observe::nodes::{Cluster, Flows};
-use crate::observe::view::NameCache;
 
 /// Maximum time for a node to return its list of flows, or to open its stream of flow events.
 const NODE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -63,17 +62,12 @@ enum SourceError {
 pub fn gather(cluster: impl Cluster, query: FlowQuery) -> Result<BoxStream<'static, Flow>, FilterError> {
     let (store, cluster) = (cluster.store(), Arc::new(cluster));
     query.check_nodes(&store.nodes().map(AsRef::as_ref).collect::<Vec<&Node>>())?;
-    let flows = if query.follow {
-        let (to, events) = mpsc::channel(QUEUE_LENGTH);
-        tokio::spawn(follow_all(Arc::clone(&cluster), query, to));
-        ReceiverStream::new(events).boxed()
-    } else {
-        list_all(&cluster, &query)
-    };
-    let mut names = NameCache::default();
-    let with_task =
-        move |flow: Flow| Flow { task: names.of(Some(&cluster.store())).task(flow.endpoint), ..flow };
-    Ok(flows.map(with_task).boxed())
+    if !query.follow {
+        return Ok(list_all(&cluster, &query));
+    }
+    let (to, events) = mpsc::channel(QUEUE_LENGTH);
+    tokio::spawn(follow_all(cluster, query, to));
+    Ok(ReceiverStream::new(events).boxed())
 }
 
 /// Lists the flows of all nodes that `query` selects. `query.limit` is divided equally among those nodes.

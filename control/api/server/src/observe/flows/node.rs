@@ -6,14 +6,13 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use mesh_api::mesh::Flow;
-use mesh_core::store::Store;
 use mesh_dataplane::{Dataplane, DataplaneError, FlowRecord};
 use tokio::sync::broadcast::{self, error::RecvError};
 use tokio::time::{Instant, sleep_until};
 
 use super::query::FlowQuery;
 use super::warning;
-use crate::observe::view::{NameCache, Names};
+use crate::observe::view;
 
 /// Maximum number of events that one client receives per [`PERIOD`]. Further events are counted as lost.
 pub(super) const EVENTS_MAX: usize = 1_000;
@@ -23,7 +22,7 @@ pub(super) const PERIOD: Duration = Duration::from_secs(1);
 /// its last item is a warning. Fails if the eBPF maps cannot be read.
 ///
 /// This function scans whole maps, so it must not run on a tokio worker thread.
-pub fn list(dataplane: &Dataplane, query: &FlowQuery, names: &Names) -> Result<Vec<Flow>, DataplaneError> {
+pub fn list(dataplane: &Dataplane, query: &FlowQuery) -> Result<Vec<Flow>, DataplaneError> {
     let found = dataplane.flows_where(query.limit + 1, |flow| query.wants_flow(flow))?;
     let more = (found.len() > query.limit).then(|| {
         warning(format!(
@@ -31,21 +30,16 @@ pub fn list(dataplane: &Dataplane, query: &FlowQuery, names: &Names) -> Result<V
             query.limit
         ))
     });
-    Ok(found.into_iter().take(query.limit).map(|flow| names.live_flow(flow)).chain(more).collect())
+    Ok(found.into_iter().take(query.limit).map(view::live_flow).chain(more).collect())
 }
 
-/// Streams flow events until the node leaves its cluster. `store` supplies the task names.
-pub async fn follow(
-    dataplane: &Arc<Dataplane>,
-    query: FlowQuery,
-    store: impl Fn() -> Option<Store> + Send + 'static,
-) -> BoxStream<'static, Flow> {
+/// Streams flow events until the node leaves its cluster.
+pub async fn follow(dataplane: &Arc<Dataplane>, query: FlowQuery) -> BoxStream<'static, Flow> {
     let follower = Follower::new(dataplane.flows(), Arc::downgrade(dataplane), query).await;
     let items =
         stream::unfold(follower, |mut follower| async move { Some((follower.next().await?, follower)) });
-    let mut names = NameCache::default();
-    let show = move |item| match item {
-        FollowerItem::Event(record) => names.of(store().as_ref()).flow_event(record),
+    let show = |item| match item {
+        FollowerItem::Event(record) => view::flow_event(record),
         FollowerItem::Lost(count) => {
             warning(format!("{count} flow events were dropped because they arrived too fast"))
         }
@@ -54,6 +48,7 @@ pub async fn follow(
 }
 
 #[derive(Debug, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "almost all items are events")]
 pub(super) enum FollowerItem {
     Event(FlowRecord),
     /// Number of flow events that were dropped. The count can include events that would not have matched the client's

@@ -17,8 +17,8 @@ const LIST_MAX: usize = 20_000;
 const ENUM_FILTERS: [(&str, &[&str]); 4] = [
     ("kind", &["vip", "direct", "published", "egress"]),
     ("protocol", &["tcp", "udp"]),
-    ("state", &["opening", "replied", "established", "closing"]),
-    ("event", &["new", "closed", "dropped", "audited"]),
+    ("state", &["opening", "replied", "established", "closing", "refused"]),
+    ("event", &["new", "closed", "refused", "dropped", "audited"]),
 ];
 
 /// An API request to list or stream network flows.
@@ -36,7 +36,17 @@ impl FlowQuery {
     /// Fails if a filter is unknown, is not available in the selected mode, or has an invalid value.
     pub fn new(filters: Filters, follow: bool, limit: Option<u64>) -> Result<Self, FilterError> {
         let mode_filter = if follow { "event" } else { "state" };
-        filters.check(&["node", "service", "kind", "protocol", "address", "port", mode_filter])?;
+        filters.check(&[
+            "node",
+            "service",
+            "caller",
+            "target",
+            "kind",
+            "protocol",
+            "address",
+            "port",
+            mode_filter,
+        ])?;
         for (name, values) in ENUM_FILTERS {
             filters.check_values(name, values)?;
         }
@@ -64,17 +74,19 @@ impl FlowQuery {
     }
 
     pub(super) fn wants_flow(&self, flow: &LiveFlow) -> bool {
-        self.has("state", state_name(flow.state)) && self.wants_path(&flow.path, None)
+        self.has("state", state_name(flow.state)) && self.wants_path(&flow.path)
     }
 
     pub(super) fn wants_event(&self, record: &FlowRecord) -> bool {
-        self.has("event", event_name(record.event)) && self.wants_path(&record.path, record.caller.as_deref())
+        self.has("event", event_name(record.event)) && self.wants_path(&record.path)
     }
 
-    fn wants_path(&self, path: &FlowPath, caller: Option<&str>) -> bool {
+    fn wants_path(&self, path: &FlowPath) -> bool {
         let ends = [path.client, path.frontend, path.backend];
         (self.has("service", path.service.as_deref().unwrap_or_default())
-            || caller.is_some_and(|caller| self.has("service", caller)))
+            || path.caller.as_ref().is_some_and(|caller| self.has("service", caller)))
+            && self.has("caller", path.caller.as_deref().unwrap_or_default())
+            && self.has("target", path.service.as_deref().unwrap_or_default())
             && self.has("kind", kind_name(path.kind))
             && self.has("protocol", protocol_name(path.protocol))
             && self.filters.any("address", |text| ends.iter().any(|end| text.parse() == Ok(*end.ip())))

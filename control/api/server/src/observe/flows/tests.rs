@@ -39,18 +39,36 @@ fn record() -> FlowRecord {
         backend: "10.0.0.3:80".parse().unwrap(),
         endpoint: 1,
         service: Some("web".to_owned()),
+        task: None,
+        caller: Some("app".to_owned()),
+        caller_task: None,
         ingress_node: None,
     };
-    FlowRecord { at: 0, event: FlowEvent::New, path, figures: None, caller: None, label: None }
+    FlowRecord { at: 0, event: FlowEvent::New, path, figures: None, label: None }
 }
 
 #[test]
 fn flow_is_selected_only_if_it_matches_every_filter() {
     let wants = |text| query(text, true).map(|query| query.wants_event(&record())).ok();
-    for text in ["", "service=web service=db", "port=80 address=192.0.2.200", "event=new protocol=tcp"] {
+    for text in [
+        "",
+        "service=app",
+        "caller=app target=web",
+        "service=web service=db",
+        "port=80 address=192.0.2.200",
+        "event=new protocol=tcp",
+    ] {
         assert_eq!(wants(text), Some(true), "{text}");
     }
-    for text in ["service=web kind=vip", "service=db", "port=81", "address=192.0.2.20", "event=closed"] {
+    for text in [
+        "caller=web",
+        "target=app",
+        "service=web kind=vip",
+        "service=db",
+        "port=81",
+        "address=192.0.2.20",
+        "event=closed",
+    ] {
         assert_eq!(wants(text), Some(false), "{text}");
     }
     for text in ["colour=red", "port=http", "address=web", "protocol=sctp", "state=closing"] {

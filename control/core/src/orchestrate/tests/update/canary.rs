@@ -1,7 +1,13 @@
 //! Tests of canary updates, which replace only a percentage of a service's tasks and then wait.
 
+use mesh_traffic::{Counts, Edge, Party, VersionReport};
+
 use super::*;
-use crate::label::UPDATE_CANARY;
+use crate::balancing::Canary;
+use crate::canary_analysis::{Analysis, Evidence, Sampler, Verdict};
+use crate::command::record_canary_evidence;
+use crate::label::{UPDATE_CANARY, UPDATE_CANARY_AUTO};
+use crate::spec::{ServiceMode, ServiceSpec};
 
 fn set_share(cluster: &mut VirtualCluster, service: ServiceId, share: &str) {
     cluster
@@ -66,4 +72,126 @@ fn failed_canary_update_is_rolled_back_to_original_spec() {
     set_image(&mut cluster, service, BAD);
     until_state(&mut cluster, service, UpdateState::RollbackCompleted);
     assert_eq!(images(&cluster, service), all(GOOD, 4));
+}
+
+/// Starts an automatic canary update of four replicas, and waits until the canary task is running.
+fn automatic() -> (VirtualCluster, ServiceId) {
+    let (mut cluster, service) = updating(2, 4, UpdateConfig::default());
+    let labels =
+        [(UPDATE_CANARY, "10%"), (UPDATE_CANARY_AUTO, "on")].map(|(key, value)| (key.into(), value.into()));
+    let release =
+        |spec: &mut ServiceSpec| (spec.labels, spec.task.container.image) = (labels.into(), NEXT.into());
+    cluster.update_service(service, release).unwrap();
+    let is_ready = |cluster: &VirtualCluster| {
+        object(cluster, service).analysis().is_some_and(|it| it.ready_at.is_some())
+    };
+    cluster.run_until(secs(60), is_ready).unwrap();
+    (cluster, service)
+}
+
+/// Waits 10 s, and adds a round with `requests` canary requests to the stored evidence, as a new leader would.
+fn analyse(cluster: &mut VirtualCluster, service: ServiceId, requests: u64, failed: u64) {
+    cluster.new_leader();
+    cluster.run_for(secs(10));
+    let Analysis { spec_version, mut evidence, .. } = object(cluster, service).running_analysis().unwrap();
+    let report = |version, good, failed_connections| VersionReport {
+        edge: Edge { caller: Party::Outside, target: Party::Service("web".to_owned()), port: 80, udp: false },
+        version,
+        counts: Counts {
+            responses: [0, good, 0, 0, failed_connections],
+            failed_connections,
+            ..Counts::default()
+        },
+    };
+    let (node, mut sampler) = (cluster.store.nodes().next().unwrap().id, Sampler::default());
+    for reports in [vec![], vec![report(1, 9 * requests, 0), report(spec_version, requests - failed, failed)]]
+    {
+        sampler.add_round(spec_version, [(node, reports)], &mut evidence);
+    }
+    assert_eq!(
+        record_canary_evidence(&cluster.store, service, spec_version + 1, &evidence, cluster.now),
+        None
+    );
+    if let Some(transaction) =
+        record_canary_evidence(&cluster.store, service, spec_version, &evidence, cluster.now)
+    {
+        cluster.commit(&transaction).unwrap();
+    }
+}
+
+#[test]
+fn automatic_canary_is_held_without_traffic_and_passes_across_leaders() {
+    let (mut cluster, service) = automatic();
+    analyse(&mut cluster, service, 0, 0);
+    assert!(!update(&cluster, service).is_held());
+    (0..3).for_each(|_| analyse(&mut cluster, service, 1, 0));
+    assert_eq!(when_held(&mut cluster, service), [3, 1]);
+    assert!(
+        update(&cluster, service)
+            .message
+            .contains("too little traffic, the new version has served 3 of the 500")
+    );
+    (0..2).for_each(|_| analyse(&mut cluster, service, 250, 0));
+    until_state(&mut cluster, service, UpdateState::Completed);
+    assert_eq!(images(&cluster, service), all(NEXT, 4));
+    assert!(
+        object(&cluster, service).analysis().unwrap().to_string().starts_with("passed: 0 of 503 requests")
+    );
+    // The labels still apply to the next release.
+    set_image(&mut cluster, service, GOOD);
+    assert_eq!(object(&cluster, service).running_analysis().unwrap().evidence, Evidence::default());
+}
+
+#[test]
+fn failed_automatic_canary_loses_its_traffic_and_is_rolled_back() {
+    let (mut cluster, service) = automatic();
+    let canary = object(&cluster, service).canary().unwrap();
+    (0..2).for_each(|_| analyse(&mut cluster, service, 20, 4));
+    assert_eq!(object(&cluster, service).rejected_canary(), Some(Canary { percent: 0, ..canary }));
+    let message = "update rolled back because 8 of 40 requests (20.0%) failed on the new version, and 0 of 360 \
+                   requests (0.0%) on the old version";
+    assert_eq!(update(&cluster, service).message, message);
+    until_state(&mut cluster, service, UpdateState::RollbackCompleted);
+    cluster.check_assignments();
+    assert_eq!(
+        (images(&cluster, service), object(&cluster, service).rejected_canary()),
+        (all(GOOD, 4), None)
+    );
+    assert_eq!(object(&cluster, service).analysis().unwrap().verdict, Verdict::Failed);
+    // The labels came with the failed release, and still protect the next one.
+    set_image(&mut cluster, service, NEXT);
+    assert!(object(&cluster, service).running_analysis().is_some());
+}
+
+#[test]
+fn automatic_rollback_keeps_changes_made_during_the_analysis() {
+    let (mut cluster, service) = automatic();
+    let change = |spec: &mut ServiceSpec| {
+        spec.mode = ServiceMode::Replicated { replicas: 6 };
+        spec.labels.insert("mesh.allow".into(), "none".into());
+    };
+    cluster.update_service(service, change).unwrap();
+    analyse(&mut cluster, service, 20, 10);
+    until_state(&mut cluster, service, UpdateState::RollbackCompleted);
+    assert_eq!(images(&cluster, service), all(GOOD, 6));
+    assert_eq!(object(&cluster, service).spec.labels["mesh.allow"], "none");
+}
+
+#[test]
+fn scaling_down_does_not_promote_an_automatic_canary() {
+    let (mut cluster, service) = automatic();
+    cluster.update_service(service, |spec| spec.mode = ServiceMode::Replicated { replicas: 1 }).unwrap();
+    cluster.run_for(secs(60));
+    assert_eq!(images(&cluster, service), all(GOOD, 1));
+    assert!(update(&cluster, service).message.contains("analysis held: the service has too few replicas"));
+}
+
+#[test]
+fn automatic_canary_needs_a_share_and_can_be_switched_off() {
+    let (mut cluster, service) = automatic();
+    let refusal =
+        cluster.update_service(service, |spec| drop(spec.labels.remove(UPDATE_CANARY))).unwrap_err();
+    assert!(refusal.to_string().contains("requires the label mesh.update-canary"), "{refusal}");
+    set_share(&mut cluster, service, "10%");
+    assert_eq!((when_held(&mut cluster, service), object(&cluster, service).analysis()), ([3, 1], None));
 }

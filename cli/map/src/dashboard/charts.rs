@@ -1,0 +1,67 @@
+//! Draws the traffic of the last hour as SVG bar charts, with one bar per minute.
+#![expect(clippy::cast_precision_loss, reason = "the values become pixels")]
+
+use maud::{Markup, html};
+use mesh_api::map::{EdgeTraffic, TrafficHistory};
+use mesh_api::percent_encode;
+
+use super::widgets::{self, Query};
+use crate::Daemon;
+use crate::summary::{NOT_MEASURED, duration, number, percent, rate};
+
+/// Height of the bars' area. A minute is one unit wide.
+const HEIGHT: f64 = 100.0;
+
+/// One kind of bar in a chart: its CSS class, and its value in a minute. Later kinds are drawn in front.
+type Bars = (&'static str, fn(&EdgeTraffic) -> Option<f64>);
+
+/// Renders the charts for the edges that the parameters `caller`, `target` and `port` select.
+pub async fn last_hour(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
+    let parameters =
+        ["caller", "target", "port"].map(|name| format!("{name}={}", percent_encode(query.get(name))));
+    let history: TrafficHistory =
+        daemon.get(&format!("/mesh/v1/map/history?{}", parameters.join("&"))).await?;
+    let Some(latest) = history.minutes.last() else {
+        return Ok(widgets::empty("No traffic in the last hour."));
+    };
+    let unit =
+        if latest.traffic.requests.is_some() { "Requests per second" } else { "Connections per second" };
+    let latencies: [Bars; 2] = [
+        ("back", |it| Some(it.requests.as_ref()?.p99? as f64)),
+        ("front", |it| Some(it.requests.as_ref()?.p50? as f64)),
+    ];
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the value was a u64")]
+    let time = |nanos: f64| duration(nanos as u64);
+    Ok(html! {
+        div.charts {
+            (chart(&history, unit, &[("front", |it| Some(rate(it)))], number))
+            (chart(&history, "Failure rate", &[("failures", |it| Some(1.0 - it.success_rate?))], percent))
+            (chart(&history, "Latency, p50 and p99", &latencies, time))
+        }
+    })
+}
+
+fn chart(history: &TrafficHistory, title: &str, kinds: &[Bars], show: impl Fn(f64) -> String) -> Markup {
+    let minute_of = |start: u64| 59 - (history.now.saturating_sub(start) / 60).min(59);
+    let bars = kinds.iter().flat_map(|(class, value)| {
+        history
+            .minutes
+            .iter()
+            .filter_map(move |minute| Some((*class, minute_of(minute.start), value(&minute.traffic)?)))
+    });
+    let bars: Vec<_> = bars.collect();
+    let maximum = bars.iter().map(|(.., value)| *value).reduce(f64::max);
+    html! {
+        figure {
+            figcaption { (title) span.detail { (maximum.map_or_else(|| NOT_MEASURED.to_owned(), |it| format!("peak {}", show(it)))) } }
+            svg viewBox={ "0 0 60 " (HEIGHT) } preserveAspectRatio="none" role="img" aria-label=(title) {
+                @for (class, minute, value) in &bars {
+                    @let height = (value / maximum.unwrap_or(1.0) * HEIGHT).max(1.5);
+                    rect class=(if *value > 0.0 { class } else { "zero" }) x={ (minute) ".1" } y=(format!("{:.1}", HEIGHT - height))
+                        width="0.8" height=(format!("{height:.1}")) { title { (show(*value)) ", " (59 - minute) " min ago" } }
+                }
+            }
+            div.axis { span { "1 hour ago" } span { "now" } }
+        }
+    }
+}

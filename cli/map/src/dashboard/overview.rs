@@ -1,0 +1,207 @@
+//! The regions that show graphs: the front page, and the surroundings of one service.
+//!
+//! The front page has one graph per stack, which stays readable in a large cluster and does not move when another stack
+//! changes. An edge between two stacks appears in both graphs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use maud::{Markup, html};
+use mesh_api::engine::node::Node;
+use mesh_api::engine::service::{NAMESPACE_LABEL, Service};
+use mesh_api::map::{MapEdge, MapParty, ServiceMap};
+use mesh_api::percent_encode;
+
+use super::graph::Canvas;
+use super::layout::Layouts;
+use super::widgets::{
+    self, Query, badge, edge_link, replicas, service_link, text, tile, update_state, value,
+};
+use crate::Daemon;
+use crate::summary::{
+    Health, NOT_MEASURED, Summary, duration, edge_name, number, percent, rate, short_name, slowest_service,
+};
+
+/// The horizontal padding and border of a stack's card, in pixels.
+const CARD_PADDING: f64 = 34.0;
+/// Number of problems that are listed before the user expands the list.
+const PROBLEMS_MAX: usize = 8;
+
+fn stack_of(service: &Service) -> &str {
+    service.spec.labels.get(NAMESPACE_LABEL).map_or("", String::as_str)
+}
+
+fn by_name(services: &[Service]) -> BTreeMap<&str, &Service> {
+    services.iter().map(|service| (service.spec.name.as_str(), service)).collect()
+}
+
+/// Renders the front page.
+pub async fn cluster(daemon: &Daemon, layouts: &Layouts, query: &Query) -> Result<Markup, String> {
+    let path = query.map_path();
+    let (map, services, nodes): (ServiceMap, Vec<Service>, Vec<Node>) =
+        tokio::try_join!(daemon.get(&path), daemon.get("/services?status=true"), daemon.get("/nodes"))?;
+    let services = &by_name(&services);
+    let mut stacks = BTreeMap::<_, Vec<_>>::new();
+    for service in services.values() {
+        stacks.entry((stack_of(service).is_empty(), stack_of(service))).or_default().push(*service);
+    }
+    let mut cards = Vec::new();
+    for ((_, stack), members) in stacks {
+        let is_member = |party: &MapParty| {
+            party.is_service() && party.stack == stack && services.contains_key(party.name.as_str())
+        };
+        let edges: Vec<_> =
+            map.edges.iter().filter(|edge| is_member(&edge.caller) || is_member(&edge.target)).collect();
+        cards.push(
+            stack_card(
+                &Canvas { layouts, services, stack, width: query.width() - CARD_PADDING, has_table: false },
+                &members,
+                edges,
+            )
+            .await,
+        );
+    }
+    Ok(html! {
+        (totals(&map.edges, services.len(), &nodes))
+        div { (widgets::warnings(&map.warnings)) (problems(&map.edges, services, &nodes)) }
+        @if services.is_empty() {
+            section.card.welcome {
+                h2 { "No services yet" }
+                p { "Create a service and send it a request. It appears here within seconds." }
+                pre { "meshctl service create --name web -p 8080:80 mesh/whoami:1\ncurl http://NODE:8080" }
+            }
+        }
+        div.stacks { @for card in cards { (card) } }
+    })
+}
+
+async fn stack_card(canvas: &Canvas<'_>, members: &[&Service], edges: Vec<&MapEdge>) -> Markup {
+    let drawn =
+        edges.iter().filter(|edge| edge.caller != edge.target).flat_map(|edge| [&edge.caller, &edge.target]);
+    let drawn: BTreeSet<_> =
+        drawn.filter(|party| party.is_service()).map(|party| party.name.as_str()).collect();
+    let idle: Vec<_> = members.iter().filter(|service| !drawn.contains(service.spec.name.as_str())).collect();
+    let graph = canvas.draw(edges).await.unwrap_or_else(|error| widgets::error(&error));
+    html! {
+        section.card.stack {
+            h2 {
+                @if canvas.stack.is_empty() { "Without a stack" } @else { (canvas.stack) }
+                " " span.detail { (members.len()) @if members.len() == 1 { " service" } @else { " services" } }
+            }
+            div { (graph) }
+            @if !idle.is_empty() {
+                div.chips {
+                    span.detail { "No traffic with others" }
+                    @for service in idle {
+                        @let (health, count) = replicas(service);
+                        @let party = MapParty { name: service.spec.name.clone(), stack: canvas.stack.to_owned(), ..MapParty::default() };
+                        a.chip.(health.name()) href=(service_link(&party.name)) data-name=(party.name) {
+                            (short_name(&party, canvas.stack)) " " span.detail { (count) }
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+#[expect(clippy::cast_precision_loss, reason = "three digits are displayed")]
+fn totals(edges: &[MapEdge], services: usize, nodes: &[Node]) -> Markup {
+    let http = || edges.iter().filter_map(|edge| Some((&edge.traffic, edge.traffic.requests.as_ref()?)));
+    let (total, failed) = http()
+        .fold((0.0, 0.0), |(total, failed), (_, it)| (total + it.total as f64, failed + it.failed as f64));
+    let measured = |text: String| if total > 0.0 { text } else { NOT_MEASURED.to_owned() };
+    let ready = nodes.iter().filter(|node| node.status.state == "ready").count();
+    let slowest = match slowest_service(edges) {
+        Some((party, own)) => html! {
+            (widgets::party(party)) " " span.detail title="Median latency, minus that of its slowest dependency" { (duration(own)) " by itself" }
+        },
+        None => value(NOT_MEASURED),
+    };
+    html! {
+        dl.tiles {
+            (tile("Services", &text(services)))
+            (tile("Nodes ready", &html! { a href="nodes" { (ready) "/" (nodes.len()) } }))
+            (tile("HTTP requests", &value(&measured(format!("{}/s", number(http().map(|(traffic, _)| rate(traffic)).sum()))))))
+            (tile("HTTP success", &value(&measured(percent(1.0 - failed / total)))))
+            div.tile.wide { dt { "Slowest service" } dd { (slowest) } }
+        }
+    }
+}
+
+/// Lists the nodes, services and edges that need attention, the worst first.
+fn problems(edges: &[MapEdge], services: &BTreeMap<&str, &Service>, nodes: &[Node]) -> Markup {
+    let mut found = Vec::new();
+    for node in nodes.iter().filter(|node| node.status.state != "ready") {
+        found.push((
+            Health::Failing,
+            "node",
+            "nodes".to_owned(),
+            node.description.hostname.clone(),
+            node.status.state.clone(),
+        ));
+    }
+    for (name, service) in services {
+        let mut add =
+            |health, kind, detail| found.push((health, kind, service_link(name), (*name).to_owned(), detail));
+        if let (health @ (Health::Failing | Health::Degraded), count) = replicas(service) {
+            add(health, "tasks", format!("{count} running"));
+        }
+        if let Some(((health, state), status)) = update_state(service).zip(service.update_status.as_ref()) {
+            let detail = if status.canary_analysis.is_empty() || status.state != "updating" {
+                status.message.clone()
+            } else {
+                format!("canary analysis {}", status.canary_analysis)
+            };
+            add(health, state, detail);
+        }
+    }
+    for edge in edges {
+        let health @ (Health::Degraded | Health::Failing | Health::Denied) = Health::of(&edge.traffic) else {
+            continue;
+        };
+        let Summary { success, problems, .. } = Summary::of(edge);
+        let detail = if health == Health::Denied {
+            "blocked by network policy".to_owned()
+        } else if edge.traffic.success_rate.is_none() {
+            problems
+        } else {
+            format!("success {success} ({problems})")
+        };
+        found.push((health, health.name(), edge_link(edge), edge_name(edge), detail));
+    }
+    found.sort_by_key(|(health, ..)| std::cmp::Reverse(*health));
+    let list = |entries: &[(Health, &str, String, String, String)]| {
+        html! {
+            ul { @for (health, kind, link, name, detail) in entries {
+                li { (badge(*health, kind)) a href=(link) { (name) } span.detail { (detail) } }
+            } }
+        }
+    };
+    let (first, rest) = found.split_at(found.len().min(PROBLEMS_MAX));
+    html! {
+        @if !first.is_empty() {
+            section.card.problems {
+                h2 { "Needs attention" }
+                (list(first))
+                @if !rest.is_empty() { details { summary { "Show " (rest.len()) " more" } (list(rest)) } }
+            }
+        }
+    }
+}
+
+/// Renders the edges that start or end at one service.
+pub async fn neighbours(daemon: &Daemon, layouts: &Layouts, query: &Query) -> Result<Markup, String> {
+    let path = format!("{}&service={}", query.map_path(), percent_encode(query.get("name")));
+    let (map, services): (ServiceMap, Vec<Service>) =
+        tokio::try_join!(daemon.get(&path), daemon.get("/services?status=true"))?;
+    let services = &by_name(&services);
+    let stack = services.get(query.get("name")).map_or("", |service| stack_of(service));
+    let graph = Canvas { layouts, services, stack, width: query.width(), has_table: true }
+        .draw(map.edges.iter().collect())
+        .await?;
+    Ok(html! {
+        div { (widgets::warnings(&map.warnings)) }
+        @if map.edges.is_empty() { (widgets::empty("This service has had no traffic in the selected period.")) }
+        @else { div { (graph) } }
+    })
+}

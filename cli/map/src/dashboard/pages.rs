@@ -1,0 +1,130 @@
+//! The static shells of the pages. Their live regions are filled in by `assets/app.js`.
+
+use maud::{DOCTYPE, Markup, html};
+use mesh_api::percent_encode;
+
+use super::widgets::{PERIODS, Query, edge_query, party};
+use crate::summary::{Health, Summary};
+
+/// Returns a live region that shows `region/SOURCE`, and requests it again after `seconds`.
+fn region(source: &str, seconds: u32) -> Markup {
+    html! { div.region data-source={ "region/" (source) } data-seconds=(seconds) { p.empty { "Loading…" } } }
+}
+
+fn card(title: &str, source: &str, seconds: u32) -> Markup {
+    html! { section.card { h2 { (title) } (region(source, seconds)) } }
+}
+
+/// Returns the page `name`, or `None` if there is no such page. `host` is the daemon's address.
+pub fn page(name: &str, query: &Query, host: &str) -> Option<Markup> {
+    let (title, content) = match name {
+        "" => (
+            "Service map".to_owned(),
+            html! {
+                div.heading {
+                    h1 { "Service map" }
+                    input #search type="search" placeholder="Find a service  ( / )" aria-label="Find a service";
+                }
+                (region("overview?", 2))
+                p #unmatched.empty hidden { "No service has this name." }
+                ul.legend aria-label="Legend" {
+                    @for (health, meaning) in Health::ALL.into_iter().zip(MEANINGS) { li.(health.name()) { (meaning) } }
+                }
+            },
+        ),
+        "service" => {
+            let (service, encoded) = (query.get("name"), percent_encode(query.get("name")));
+            (
+                service.to_owned(),
+                html! {
+                    div.heading { h1 { (service) } }
+                    (region(&format!("service?name={encoded}"), 2))
+                    (card("Traffic", &format!("neighbours?name={encoded}"), 2))
+                    (card("Incoming traffic in the last hour", &format!("charts?target={encoded}"), 5))
+                    div.columns {
+                        (card("Tasks", &format!("tasks?name={encoded}"), 2))
+                        (card("Addresses and backends", &format!("addresses?name={encoded}"), 5))
+                    }
+                    (card("Recent logs", &format!("logs?name={encoded}"), 5))
+                },
+            )
+        }
+        "edge" => {
+            let edge = query.edge();
+            let (parameters, [caller, target]) =
+                (edge_query(&edge), [&edge.caller, &edge.target].map(|it| percent_encode(&it.name)));
+            (
+                format!("{} → {}", edge.caller.name, edge.target.name),
+                html! {
+                    div.heading { h1 {
+                        (party(&edge.caller)) " → " (party(&edge.target))
+                        @if edge.port != 0 { " " span.detail { "port " (Summary::of(&edge).port) } }
+                    } }
+                    (region(&format!("edge?{parameters}"), 2))
+                    (card("Would a new connection succeed?", &format!("explain?{parameters}"), 30))
+                    (card("Last hour", &format!("charts?caller={caller}&target={target}&port={}", edge.port), 5))
+                    (card("Flows", &format!("flows?{parameters}"), 5))
+                },
+            )
+        }
+        "nodes" => (
+            "Nodes".to_owned(),
+            html! {
+                div.heading { h1 { "Nodes" } }
+                section.card { (region("nodes?", 2)) }
+                (card("Findings of meshctl doctor", "doctor?", 60))
+            },
+        ),
+        _ => return None,
+    };
+    Some(shell(name, &title, host, &content))
+}
+
+/// The legend's text for each of [`Health::ALL`].
+const MEANINGS: [&str; 5] =
+    ["Healthy", "Outcome not measured", "0.5% or more fail", "5% or more fail", "Denied by policy"];
+
+fn shell(name: &str, title: &str, host: &str, content: &Markup) -> Markup {
+    html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                title { (title) " · mesh" }
+                link rel="icon" href="icon.svg";
+                link rel="stylesheet" href="app.css";
+                script src="app.js" {}
+            }
+            body {
+                header {
+                    a.brand href="./" { img src="icon.svg" alt="" width="24" height="24"; span { "mesh" } }
+                    nav {
+                        a href="./" aria-current=[(name != "nodes").then_some("page")] { "Map" }
+                        a href="nodes" aria-current=[(name == "nodes").then_some("page")] { "Nodes" }
+                    }
+                    select #period aria-label="Period" hidden[name == "nodes"] {
+                        @for (seconds, text) in PERIODS { option value=(seconds) { (text) } }
+                    }
+                    button #theme type="button" aria-label="Switch between the light and the dark theme" { "◐" }
+                }
+                main {
+                    p #offline.notice.failing role="alert" hidden { "meshctl dashboard has stopped. This page is no longer updated." }
+                    (content)
+                }
+                footer {
+                    span { "Read-only view of " (host) }
+                    span.keys {
+                        @for (key, action) in [("m", "map"), ("n", "nodes"), ("/", "find"), ("j k", "move"), ("Esc", "back"), ("t", "theme")] {
+                            kbd { (key) } " " (action) " "
+                        }
+                    }
+                }
+                svg.markers aria-hidden="true" { defs { @for health in Health::ALL {
+                    marker id={ "arrow-" (health.name()) } class=(health.name()) viewBox="0 0 10 10" refX="9" refY="5"
+                        markerWidth="10" markerHeight="10" markerUnits="userSpaceOnUse" orient="auto" { path d="M0 1L10 5L0 9z" {} }
+                } } }
+            }
+        }
+    }
+}

@@ -1,0 +1,357 @@
+//! The regions of the pages for a service, an edge and the nodes.
+
+use maud::{Markup, html};
+use mesh_api::engine::frames::{Decoder, FrameKind};
+use mesh_api::engine::node::Node;
+use mesh_api::engine::service::{NAMESPACE_LABEL, Service, TaskSpec};
+use mesh_api::engine::task::Task;
+use mesh_api::human::short_task_name;
+use mesh_api::map::{MapEdge, ServiceMap};
+use mesh_api::mesh::{Diagnostics, Flow, Vip};
+use mesh_api::percent_encode;
+use mesh_api::policy::ConnectionCheck;
+
+use super::widgets::{
+    self, Query, badge, edge_query, empty, replicas, table, text, tile, update_state, value,
+};
+use crate::summary::{Health, NOT_MEASURED, Summary, duration, number};
+use crate::{Daemon, filters};
+
+/// Maximum number of rows in a table of tasks or flows, and of lines in the log.
+const ROWS_MAX: usize = 50;
+/// Maximum number of characters that are shown of a log line.
+const LINE_MAX: usize = 1000;
+/// The source address with which a connection from outside is explained. It is reserved for examples (RFC 5737).
+const EXAMPLE_CLIENT: &str = "203.0.113.7";
+
+/// Returns the service `name` with its task counts.
+async fn find_service(daemon: &Daemon, name: &str) -> Result<Service, String> {
+    let found: Vec<Service> =
+        daemon.get(&format!("/services?status=true&{}", filters(&[("name", name)]))).await?;
+    found
+        .into_iter()
+        .find(|service| service.spec.name == name)
+        .ok_or_else(|| format!("The service {name} does not exist."))
+}
+
+/// Returns an image reference without its digest.
+fn image(spec: &TaskSpec) -> &str {
+    spec.container_spec.as_ref().and_then(|container| container.image.split('@').next()).unwrap_or_default()
+}
+
+/// Renders a service's key facts and the progress of its update.
+pub async fn service(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
+    let service = find_service(daemon, query.get("name")).await?;
+    let (health, count) = replicas(&service);
+    let ports = service
+        .endpoint
+        .ports
+        .iter()
+        .map(|it| format!("{} → {}/{}", it.published_port, it.target_port, it.protocol));
+    let ports = Some(ports.collect::<Vec<_>>().join(", ")).filter(|ports| !ports.is_empty());
+    let mut update = html! {};
+    if let Some(status) = &service.update_status {
+        let state = update_state(&service);
+        let tasks = if state.is_some() { daemon.tasks(&service.id).await? } else { Vec::new() };
+        // Compare the containers only, because the service's own spec omits other defaults that a task's spec has.
+        let is_current = |spec: &TaskSpec| {
+            spec.container_spec == service.spec.task_template.container_spec
+                && spec.force_update == service.spec.task_template.force_update
+        };
+        // The versions can look the same, for example in a viewer's redacted copy. Only a task's age differs then.
+        let look_same = service.previous_spec.as_ref().is_some_and(|spec| is_current(&spec.task_template));
+        let is_new = |task: &Task| {
+            is_current(&task.spec) && (!look_same || Some(&task.created_at) >= status.started_at.as_ref())
+        };
+        let is_done =
+            |task: &Task| task.desired_state == "running" && task.status.state == "running" && is_new(task);
+        let done = tasks.iter().filter(|(task, _)| is_done(task)).count();
+        let desired = service.service_status.as_ref().map_or(0, |status| status.desired_tasks);
+        let finished = if status.state == "completed" {
+            (Health::Good, "completed")
+        } else {
+            (Health::Degraded, "rolled back")
+        };
+        let (health, name) = state.unwrap_or(finished);
+        update = html! {
+            section.card {
+                h2 { "Update " (badge(health, name)) }
+                @if state.is_some() { p.progress { progress value=(done) max=(desired) {} span { (done) " of " (desired) " tasks" } } }
+                p { (status.message) }
+                @if !status.canary_analysis.is_empty() && !status.message.contains(&status.canary_analysis) {
+                    p { "Canary analysis " (status.canary_analysis) }
+                }
+            }
+        };
+    }
+    Ok(html! {
+        dl.tiles.facts {
+            (tile("Tasks", &badge(health, &format!("{count} running"))))
+            (tile("Stack", &text(service.spec.labels.get(NAMESPACE_LABEL).map_or("none", String::as_str))))
+            (tile("Image", &text(image(&service.spec.task_template))))
+            (tile("Published ports", &text(ports.as_deref().unwrap_or("none"))))
+        }
+        (update)
+    })
+}
+
+/// Renders a service's current tasks, followed by the ended ones.
+pub async fn tasks(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
+    let tasks = daemon.tasks(query.get("name")).await?;
+    let row = |(task, node): &(Task, String)| {
+        let check = task.status.container_status.as_ref().map_or("", |container| container.health.as_str());
+        let (health, state) = match task.status.state.as_str() {
+            "running" if check == "unhealthy" => (Health::Failing, check),
+            "running" if task.desired_state != "running" => (Health::Unknown, "replaced"),
+            state @ "running" => (Health::Good, state),
+            state @ ("failed" | "rejected" | "orphaned") => (Health::Failing, state),
+            state => (Health::Unknown, state),
+        };
+        let state = html! { (badge(health, state)) @if !task.status.err.is_empty() { div.detail { (task.status.err) } } };
+        [text(short_task_name(&task.name)), text(node), text(image(&task.spec)), state]
+    };
+    Ok(html! {
+        @if tasks.is_empty() { (empty("The service has no tasks.")) }
+        @else { (table(["Task", "Node", "Image", "State"], tasks.iter().take(ROWS_MAX).map(row))) }
+        @if tasks.len() > ROWS_MAX { p.empty { (tasks.len() - ROWS_MAX) " more tasks are not shown." } }
+    })
+}
+
+/// Renders a service's VIPs and published ports.
+///
+/// A node has backends only for the VIPs in its own networks. For other VIPs, the running tasks are listed instead.
+pub async fn addresses(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
+    let service = find_service(daemon, query.get("name")).await?;
+    let (vips, tasks): (Vec<Vip>, _) =
+        tokio::try_join!(daemon.get("/mesh/v1/vips"), daemon.tasks(&service.id))?;
+    let without_prefix = |address: &str| address.split('/').next().unwrap_or_default().to_owned();
+    let backends = |vip: &Vip| {
+        vip.backends
+            .iter()
+            .map(|it| (it.address.clone(), short_task_name(&it.task).to_owned()))
+            .collect::<Vec<_>>()
+    };
+    let own = || vips.iter().filter(|vip| vip.service == service.spec.name);
+    let mut rows = Vec::new();
+    for vip in &service.endpoint.virtual_ips {
+        let address = without_prefix(&vip.addr);
+        let attached =
+            tasks.iter().flat_map(|(task, _)| task.networks_attachments.iter().map(move |it| (task, it)));
+        let attached: Vec<_> = attached.filter(|(_, it)| it.network.id == vip.network_id).collect();
+        let Some(network) = attached.first().map(|(_, it)| &it.network.spec).filter(|it| !it.ingress) else {
+            continue;
+        };
+        let running = attached
+            .iter()
+            .filter(|(task, _)| task.desired_state == "running" && task.status.state == "running");
+        let running = running.filter_map(|(task, it)| {
+            Some((without_prefix(it.addresses.first()?), short_task_name(&task.name).to_owned()))
+        });
+        let known = own().find(|known| known.address == address && known.network == network.name);
+        rows.push((address, network.name.clone(), known.map_or_else(|| running.collect(), backends)));
+    }
+    let published = own().filter(|vip| vip.published_port != 0);
+    rows.extend(published.map(|vip| {
+        (format!("*:{}/{}", vip.published_port, vip.protocol), "published".to_owned(), backends(vip))
+    }));
+    let row = |(address, network, backends): &(String, String, Vec<(String, String)>)| {
+        let list = html! {
+            @if backends.is_empty() { (badge(Health::Failing, "none")) }
+            @for (address, task) in backends.iter().take(ROWS_MAX) { div { (address) " " span.detail { (task) } } }
+        };
+        [text(address), text(network), list]
+    };
+    Ok(if rows.is_empty() {
+        empty("The service has no VIP and no published port.")
+    } else {
+        table(["Address", "Network", "Backends"], rows.iter().map(row))
+    })
+}
+
+/// Renders the last lines that a service's tasks have logged.
+pub async fn logs(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
+    let name = percent_encode(query.get("name"));
+    let path = format!("/services/{name}/logs?frames=1&stdout=1&stderr=1&timestamps=1&details=1&tail=20");
+    let (bytes, tasks) = tokio::try_join!(daemon.bytes(&path), daemon.tasks(query.get("name")))?;
+    let (mut decoder, mut lines, mut errors) = (Decoder::default(), Vec::new(), Vec::new());
+    for chunk in bytes.chunks(8192) {
+        decoder.push(chunk);
+        while let Ok(Some((kind, frame))) = decoder.next_frame() {
+            let frame = String::from_utf8_lossy(&frame);
+            let [time, details, message] =
+                frame.trim_end().splitn(3, ' ').chain([""; 3]).take(3).collect::<Vec<_>>()[..]
+            else {
+                continue;
+            };
+            if kind == FrameKind::Error {
+                errors.push(frame.into_owned());
+            } else {
+                let task = tasks
+                    .iter()
+                    .find(|(task, _)| details.contains(&task.id))
+                    .map_or("", |(task, _)| short_task_name(&task.name));
+                let printable =
+                    message.chars().take(LINE_MAX).map(|it| if it.is_control() { ' ' } else { it });
+                lines.push((time.to_owned(), task, printable.collect::<String>()));
+            }
+        }
+    }
+    lines.sort_by(|a, b| a.0.cmp(&b.0));
+    Ok(html! {
+        div { (widgets::warnings(&errors)) }
+        @if lines.is_empty() { (empty("The tasks have logged nothing.")) }
+        div.log { @for (time, task, message) in &lines[lines.len().saturating_sub(ROWS_MAX)..] {
+            div { time.detail datetime=(time) { (time.get(11..19).unwrap_or_default()) "Z" } " " span.task { (task) } " " bdi { (message) } }
+        } }
+    })
+}
+
+/// Renders an edge's numbers for the selected period.
+pub async fn edge(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
+    let (map, wanted): (ServiceMap, _) = (daemon.get(&query.map_path()).await?, edge_query(&query.edge()));
+    let Some(edge) = map.edges.iter().find(|edge| edge_query(edge) == wanted) else {
+        return Ok(
+            html! { section.card { (empty("This edge has had no traffic in the selected period.")) } },
+        );
+    };
+    let (traffic, Summary { rate, success, p50, p99, throughput, problems, .. }) =
+        (&edge.traffic, Summary::of(edge));
+    let or_unmeasured = |text: Option<String>| value(text.as_deref().unwrap_or(NOT_MEASURED));
+    let statuses = traffic.requests.as_ref().map(|requests| {
+        let classes = (1..).zip(&requests.responses).filter(|(_, count)| **count != 0);
+        classes.map(|(class, count)| format!("{class}xx: {count}")).collect::<Vec<_>>().join(", ")
+    });
+    Ok(html! {
+        div { @if !problems.is_empty() { p.notice.(Health::of(traffic).name()) { strong { "Failures in this period: " } (problems) } } }
+        dl.tiles {
+            @for (caption, text) in [("Rate", rate), ("Success", success), ("p50", p50), ("p99", p99)] { (tile(caption, &value(&text))) }
+        }
+        dl.tiles.facts {
+            (tile("Responses", &or_unmeasured(statuses)))
+            (tile("Throughput", &value(&throughput)))
+            (tile("TCP handshake", &or_unmeasured(traffic.handshake.map(duration))))
+            (tile("Retransmissions", &or_unmeasured(traffic.retransmitted.map(|count| count.to_string()))))
+        }
+    })
+}
+
+/// Renders the newest flows of an edge.
+#[expect(clippy::cast_precision_loss, reason = "three digits are displayed")]
+pub async fn flows(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
+    let flows = daemon.flows(&query.edge()).await?;
+    let size = |bytes: Option<u64>| {
+        value(&bytes.map_or_else(|| NOT_MEASURED.to_owned(), |bytes| format!("{}B", number(bytes as f64))))
+    };
+    let end = |task: &str, address: &str| html! { (short_task_name(task)) " " span.detail { (address) } };
+    let row = |flow: &Flow| {
+        let health = match flow.state.as_str() {
+            "established" => Health::Good,
+            "refused" => Health::Failing,
+            _ => Health::Unknown,
+        };
+        let (from, to) = (end(&flow.caller_task, &flow.client), end(&flow.task, &flow.backend));
+        [from, to, text(&flow.node), badge(health, &flow.state), size(flow.sent), size(flow.received)]
+    };
+    Ok(html! {
+        @if flows.is_empty() { (empty("No tracked flows. A connection that is denied on its own node has no flow.")) }
+        @else { (table(["From", "To", "Node", "State", "Sent", "Received"], flows.iter().take(ROWS_MAX / 3).map(row))) }
+        @if flows.len() > ROWS_MAX / 3 { p.empty { code { "meshctl flow ls" } " lists the other flows." } }
+    })
+}
+
+/// Returns the arguments of `meshctl explain` for an edge, or `None` if one of its ends has no name.
+async fn explain_arguments(daemon: &Daemon, edge: &MapEdge) -> Result<Option<(String, String)>, String> {
+    let host = edge.target.name.split(',').next().unwrap_or_default();
+    let (source, port) = match (edge.caller.kind.as_str(), edge.target.kind.as_str()) {
+        // An edge without a port is a denied DNS query, which fails for every port.
+        ("service", "service" | "external") => {
+            (edge.caller.name.as_str(), if edge.port == 0 { 443 } else { edge.port.into() })
+        }
+        ("outside", "service") => {
+            let ports = find_service(daemon, host).await?.endpoint.ports;
+            let port = ports
+                .iter()
+                .find(|it| it.target_port == u32::from(edge.port) && it.protocol == edge.protocol);
+            (EXAMPLE_CLIENT, port.ok_or("The service no longer publishes this port.")?.published_port)
+        }
+        _ => return Ok(None),
+    };
+    Ok(Some((
+        source.to_owned(),
+        format!("{host}:{port}{}", if edge.protocol == "udp" { "/udp" } else { "" }),
+    )))
+}
+
+/// Renders the result of `meshctl explain` for an edge.
+pub async fn explain(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
+    let Some((source, target)) = explain_arguments(daemon, &query.edge()).await? else {
+        return Ok(empty("Only connections from and to named parties can be checked."));
+    };
+    let path =
+        format!("/mesh/v1/explain?source={}&target={}", percent_encode(&source), percent_encode(&target));
+    let checks: Vec<ConnectionCheck> = daemon.get(&path).await?;
+    Ok(html! {
+        ul.checks { @for ConnectionCheck { check, passed, detail, fix } in &checks {
+            li {
+                (badge(if *passed { Health::Good } else { Health::Failing }, &format!("{} {check}", if *passed { "✓" } else { "✗" })))
+                div { (detail) @if !fix.is_empty() { pre { "Fix: " (fix) } } }
+            }
+        } }
+        p.empty { "From " code { "meshctl explain " (source) " " (target) } @if source == EXAMPLE_CLIENT { ", with an example address as the client" } }
+    })
+}
+
+/// Renders the state and version of each node.
+pub async fn nodes(daemon: &Daemon) -> Result<Markup, String> {
+    let running = format!("/tasks?{}", filters(&[("desired-state", "running")]));
+    let (mut nodes, tasks): (Vec<Node>, Vec<Task>) =
+        tokio::try_join!(daemon.get("/nodes"), daemon.get(&running))?;
+    nodes.sort_by_key(|node| (node.description.hostname.len(), node.description.hostname.clone()));
+    let row = |node: &Node| {
+        let role = match &node.manager_status {
+            Some(manager) if manager.leader => "manager (leader)".to_owned(),
+            Some(manager) if manager.reachability != "reachable" => {
+                format!("manager ({})", manager.reachability)
+            }
+            _ => node.spec.role.clone(),
+        };
+        let state = badge(
+            if node.status.state == "ready" { Health::Good } else { Health::Failing },
+            &node.status.state,
+        );
+        let count = tasks.iter().filter(|task| task.node_id == node.id).count();
+        let (name, version) =
+            (html! { strong { (node.description.hostname) } }, &node.description.engine.engine_version);
+        [
+            name,
+            state,
+            text(role),
+            text(&node.spec.availability),
+            text(&node.status.addr),
+            text(version),
+            text(count),
+        ]
+    };
+    Ok(table(["Node", "State", "Role", "Availability", "Address", "Version", "Tasks"], nodes.iter().map(row)))
+}
+
+/// Renders the findings of `meshctl doctor`.
+pub async fn doctor(daemon: &Daemon) -> Result<Markup, String> {
+    let reports: Vec<Diagnostics> = daemon.lines("/mesh/v1/cluster/diagnostics").await?;
+    let mut findings = Vec::new();
+    for Diagnostics { node, problems, advice, paths, .. } in &reports {
+        findings.extend(problems.iter().map(|problem| (Health::Failing, node.clone(), problem)));
+        for path in paths {
+            let peer = if path.peer.is_empty() { &path.address } else { &path.peer };
+            findings.extend(
+                path.problems.iter().map(|problem| (Health::Failing, format!("{node} → {peer}"), problem)),
+            );
+        }
+        findings.extend(advice.iter().map(|advice| (Health::Degraded, node.clone(), advice)));
+    }
+    let paths: usize = reports.iter().map(|report| report.paths.len()).sum();
+    Ok(html! {
+        ul.checks { @for (health, subject, finding) in &findings { li { (badge(*health, subject)) div { (finding) } } } }
+        p.empty { @if findings.is_empty() { "No problems. " } "Checked " (reports.len()) " nodes and " (paths) " paths between them." }
+    })
+}

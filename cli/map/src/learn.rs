@@ -1,0 +1,162 @@
+//! Derives the labels `mesh.allow` and `mesh.egress` from observed traffic, for `meshctl policy learn`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesh_api::human::human_duration;
+use mesh_api::map::{MapEdge, MapParty, ServiceMap};
+use mesh_policy::Label;
+
+use crate::summary::{Summary, edge_name, short_name};
+
+/// The result of [`labels`].
+#[derive(Debug, PartialEq, Eq)]
+pub struct Learned {
+    /// A Compose file that sets the labels, and that has the notes as comments.
+    pub file: String,
+    /// Sentences for the user, about how long the traffic was observed and about what the labels do not cover.
+    pub notes: Vec<String>,
+}
+
+/// Returns whether the edge's target has replied. Nothing else shows that a datagram was not denied on another node.
+fn has_passed(edge: &MapEdge) -> bool {
+    edge.traffic.received.is_some_and(|bytes| bytes != 0)
+        || (edge.traffic.opened != 0 && edge.protocol == "tcp")
+}
+
+/// Quotes `text` as a YAML string that Compose does not interpolate.
+fn quote(text: &str) -> String {
+    serde_json::Value::from(text.replace('$', "$$")).to_string()
+}
+
+/// Returns the labels that allow exactly the traffic in `map` for `services`, which are the services of `stack`.
+/// `window` is the period of the map in seconds, or `None` if the map has all that the nodes have counted.
+pub fn labels(stack: &str, services: &[String], map: &ServiceMap, window: Option<u64>) -> Learned {
+    let seconds = map.observed_seconds.min(window.unwrap_or(u64::MAX));
+    let period = human_duration(i64::try_from(seconds).unwrap_or(i64::MAX)).to_lowercase();
+    let observed = format!(
+        "The traffic was observed for {period}. Anything that did not happen in that time will be denied."
+    );
+    let mut notes: Vec<_> =
+        map.warnings.iter().map(|warning| format!("The labels may be incomplete: {warning}.")).collect();
+    let mut rules = BTreeMap::<(&str, Label), BTreeSet<String>>::new();
+    let is_member = |party: &MapParty| party.is_service() && services.contains(&party.name);
+    for edge in &map.edges {
+        let MapEdge { caller, target, .. } = edge;
+        let Summary { port, problems, .. } = Summary::of(edge);
+        let name = edge_name(edge);
+        if caller.kind == "outside" || caller == target {
+            // `mesh.allow` does not restrict published ports, or the tasks of one service.
+        } else if target.kind == "other" {
+            notes.push(format!(
+                "Not covered: {} has contacted too many destinations to list them all.",
+                caller.name
+            ));
+        } else if !has_passed(edge) && problems.is_empty() {
+            notes.push(format!(
+                "Not allowed, because the target never replied: {name}. Add a rule if it is one-way traffic."
+            ));
+        } else if !has_passed(edge) {
+            notes.push(format!("Not allowed, because it never succeeded: {name} ({problems})."));
+        } else if target.kind == "external" {
+            if target.name.contains(',') {
+                notes.push(format!(
+                    "Several names share one address. Remove those that are not needed: {name}."
+                ));
+            }
+            let peers = target.name.split(',').map(|peer| format!("{peer}:{port}"));
+            rules.entry((&caller.name, Label::Egress)).or_default().extend(peers);
+        } else if is_member(target) && caller.is_service() {
+            let short = short_name(caller, stack);
+            let peer = if short == caller.name { format!("/{short}") } else { short.to_owned() };
+            rules.entry((&target.name, Label::Allow)).or_default().insert(format!("{peer}:{port}"));
+        } else if is_member(target) {
+            notes.push(format!("Not covered, because a rule cannot name a standalone container: {name}."));
+        } else {
+            notes.push(format!("Not covered, because the target is not in the stack now: {name}."));
+        }
+    }
+    let mut lines = vec!["services:".to_owned()];
+    for service in services.iter().collect::<BTreeSet<_>>() {
+        let Some(short) = service.strip_prefix(stack).and_then(|rest| rest.strip_prefix('_')) else {
+            notes.push(format!("Not covered, because its name does not start with the stack's: {service}."));
+            continue;
+        };
+        lines.push(format!("  {}:\n    deploy:\n      labels:", quote(short)));
+        for label in [Label::Allow, Label::Egress] {
+            let list = rules.remove(&(service, label)).map(|rules| Vec::from_iter(rules).join(", "));
+            let list = list.unwrap_or_else(|| "none".to_owned());
+            if let Err(error) = mesh_policy::parse(label, &list, stack) {
+                notes.push(format!("Edit {} of {service} before you deploy it: {error}.", label.key()));
+            }
+            lines.push(format!("        {}: {}", label.key(), quote(&list)));
+        }
+    }
+    notes.insert(0, observed);
+    let comments = notes.iter().map(|note| format!("# {}", note.replace(char::is_control, " ")));
+    let file: Vec<_> = ["# Network policy from `meshctl policy learn`.".to_owned()]
+        .into_iter()
+        .chain(comments)
+        .chain(lines)
+        .collect();
+    Learned { file: file.join("\n") + "\n", notes }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{denied_edge, edge};
+
+    #[test]
+    fn labels_allow_only_traffic_that_has_passed() {
+        let mut one_way = edge("shop_web", "shop_db", 8125);
+        one_way.traffic.received = Some(0);
+        let udp = |edge| MapEdge { protocol: "udp".to_owned(), ..edge };
+        let mut denied_datagrams = udp(denied_edge("shop_web", "shop_db", 53));
+        denied_datagrams.traffic.opened = 1;
+        let edges = vec![
+            edge("(outside)", "shop_web", 80),
+            edge("(container)", "shop_db", 5432),
+            edge("shop_web", "shop_db", 5432),
+            edge("shop_db", "shop_db", 5433),
+            edge("shop_web", "a.example,b.example", 443),
+            udp(edge("shop_web", "10.8.0.1", 514)),
+            udp(edge("ops_backup", "shop_db", 69)),
+            edge("shop_web", "ops_mail", 25),
+            denied_edge("shop_db", "shop_web", 80),
+            denied_datagrams,
+            udp(one_way),
+            edge("shop_db", "(other)", 0),
+        ];
+        let map = ServiceMap { observed_seconds: 7300, edges, warnings: vec!["node n2 is down".to_owned()] };
+        let services = ["shop_web", "shop_db"].map(str::to_owned);
+        let Learned { file, notes } = labels("shop", &services, &map, None);
+        let expected = r#"
+services:
+  "db":
+    deploy:
+      labels:
+        mesh.allow: "/ops_backup:69/udp, web:5432"
+        mesh.egress: "none"
+  "web":
+    deploy:
+      labels:
+        mesh.allow: "none"
+        mesh.egress: "10.8.0.1:514/udp, a.example:443, b.example:443"
+"#;
+        assert!(file.ends_with(expected), "{file}");
+        let topics = [
+            "2 hours",
+            "n2",
+            "(container)",
+            "Several names",
+            "ops_mail:25",
+            "shop_web:80",
+            "53/udp",
+            "one-way",
+            "too many",
+        ];
+        assert_eq!(notes.len(), topics.len(), "{notes:#?}");
+        assert!(notes.iter().zip(topics).all(|(note, topic)| note.contains(topic)), "{notes:#?}");
+        assert!(labels("shop", &services, &map, Some(300)).notes[0].contains("5 minutes"));
+    }
+}

@@ -1,0 +1,233 @@
+//! Describes an edge's traffic in words and rounded numbers, in the same way for every view.
+#![expect(clippy::cast_precision_loss, reason = "at most four digits are displayed")]
+
+use std::collections::BTreeMap;
+
+use mesh_api::map::{EdgeTraffic, MapEdge, MapParty};
+
+/// The text in place of a value that cannot be measured.
+pub const NOT_MEASURED: &str = "not measured";
+
+/// The condition of an edge, from the best to the worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Health {
+    /// The edge has traffic, but its outcome is unknown.
+    Unknown,
+    Good,
+    /// At least 0.5% of the attempts fail.
+    Degraded,
+    /// At least 5% of the attempts fail.
+    Failing,
+    /// Network policy has denied traffic.
+    Denied,
+}
+
+impl Health {
+    pub(crate) const ALL: [Self; 5] =
+        [Self::Good, Self::Unknown, Self::Degraded, Self::Failing, Self::Denied];
+
+    /// Returns the condition of an edge with `traffic`.
+    pub fn of(traffic: &EdgeTraffic) -> Self {
+        match traffic.success_rate {
+            _ if traffic.denied != 0 => Self::Denied,
+            Some(rate) if rate <= 0.95 => Self::Failing,
+            Some(rate) if rate <= 0.995 => Self::Degraded,
+            None if traffic.refused != 0 => Self::Failing,
+            Some(_) => Self::Good,
+            None => Self::Unknown,
+        }
+    }
+
+    /// Returns the condition's name, which is also its CSS class.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Unknown => "unknown",
+            Self::Good => "good",
+            Self::Degraded => "degraded",
+            Self::Failing => "failing",
+            Self::Denied => "denied",
+        }
+    }
+}
+
+/// Returns whether the edge stands for DNS queries that have failed.
+fn is_lookup(edge: &MapEdge) -> bool {
+    edge.port == 0 && edge.target.kind == "external"
+}
+
+/// Returns the edge's name in a sentence, such as `web → db:5432`.
+pub(crate) fn edge_name(edge: &MapEdge) -> String {
+    let port = if edge.port == 0 { String::new() } else { format!(":{}", Summary::of(edge).port) };
+    format!("{} → {}{port}", edge.caller.name, edge.target.name)
+}
+
+/// The columns of an edge's row.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Summary {
+    /// The port, with `/udp` if it is not a TCP port.
+    pub port: String,
+    /// Requests per second for plain HTTP/1, and otherwise connection attempts per second.
+    pub rate: String,
+    pub success: String,
+    pub p50: String,
+    pub p99: String,
+    /// Payload bytes per second in both directions.
+    pub throughput: String,
+    /// The counts of all kinds of failures that occurred, or an empty string.
+    pub problems: String,
+}
+
+impl Summary {
+    /// Describes `edge`.
+    pub fn of(edge: &MapEdge) -> Self {
+        let MapEdge { port, protocol, traffic, .. } = edge;
+        let requests = traffic.requests.as_ref();
+        let or_unmeasured = |text: Option<String>| text.unwrap_or_else(|| NOT_MEASURED.to_owned());
+        let failures = [
+            ("denied", traffic.denied),
+            (if is_lookup(edge) { "no such name" } else { "refused" }, traffic.refused),
+            ("unanswered", traffic.unanswered),
+            ("reset", traffic.reset),
+            ("5xx", requests.and_then(|it| it.responses.get(4)).copied().unwrap_or(0)),
+            ("no response", requests.map_or(0, |it| it.aborted)),
+        ];
+        let problems =
+            failures.iter().filter(|(_, count)| *count != 0).map(|(name, count)| format!("{name}: {count}"));
+        let bytes = traffic.sent.zip(traffic.received).map(|(sent, received)| sent.saturating_add(received));
+        let unit = match requests {
+            Some(_) => "req/s",
+            None if is_lookup(edge) => "DNS/s",
+            None => "conn/s",
+        };
+        Self {
+            port: match (port, protocol.as_str()) {
+                (0, _) => "-".to_owned(),
+                (_, "udp") => format!("{port}/udp"),
+                _ => port.to_string(),
+            },
+            rate: format!("{} {unit}", number(rate(traffic))),
+            success: or_unmeasured(traffic.success_rate.map(percent)),
+            p50: or_unmeasured(requests.and_then(|it| it.p50).map(duration)),
+            p99: or_unmeasured(requests.and_then(|it| it.p99).map(duration)),
+            throughput: or_unmeasured(
+                bytes.map(|bytes| format!("{}B/s", number(per_second(bytes, traffic)))),
+            ),
+            problems: problems.collect::<Vec<_>>().join(", "),
+        }
+    }
+
+    /// Returns the two lines of the edge's label in a graph.
+    pub(crate) fn label(edge: &MapEdge) -> [String; 2] {
+        let Self { port, rate, success, p50, throughput, .. } = Self::of(edge);
+        let traffic = &edge.traffic;
+        let has_latency = traffic.requests.as_ref().is_some_and(|it| it.p50.is_some());
+        let port = if edge.port == 0 { "DNS".to_owned() } else { format!("port {port}") };
+        match Health::of(traffic) {
+            Health::Denied => ["denied".to_owned(), port],
+            _ if is_lookup(edge) => ["no such name".to_owned(), port],
+            _ if has_latency => [rate, format!("{success} · {p50}")],
+            Health::Failing | Health::Degraded => [rate, format!("{success} ok")],
+            _ if edge.port == 0 => [rate, "other".to_owned()],
+            _ => [if traffic.sent.is_some() { throughput } else { rate }, port],
+        }
+    }
+}
+
+fn per_second(count: u64, traffic: &EdgeTraffic) -> f64 {
+    count as f64 / traffic.seconds.max(1) as f64
+}
+
+/// Returns the requests per second for plain HTTP/1, and otherwise the connection attempts per second.
+pub(crate) fn rate(traffic: &EdgeTraffic) -> f64 {
+    let attempts = [traffic.opened, traffic.refused, traffic.unanswered, traffic.denied];
+    let attempts = attempts.into_iter().fold(0, u64::saturating_add);
+    per_second(traffic.requests.as_ref().map_or(attempts, |requests| requests.total), traffic)
+}
+
+/// Formats a number with about three digits and a decimal prefix, such as `0.25`, `120` or `3.4k`. Only zero is
+/// formatted as `0`.
+pub(crate) fn number(value: f64) -> String {
+    let prefixes = [(1e9, "G"), (1e6, "M"), (1e3, "k")];
+    let (scale, prefix) =
+        prefixes.into_iter().find(|(scale, _)| value >= scale * 0.9995).unwrap_or((1.0, ""));
+    let text = match value / scale {
+        value if value >= 99.95 => return format!("{value:.0}{prefix}"),
+        value if value >= 1.0 => format!("{value:.1}"),
+        value if value > 0.0 && value < 0.01 => return "<0.01".to_owned(),
+        value => format!("{value:.2}"),
+    };
+    format!("{}{prefix}", text.trim_end_matches('0').trim_end_matches('.'))
+}
+
+/// Formats a fraction as a percentage. Only 1 is formatted as `100%`.
+pub(crate) fn percent(fraction: f64) -> String {
+    let rounded = (fraction * 1000.0).round() / 10.0;
+    format!("{}%", if fraction < 1.0 { rounded.min(99.9) } else { rounded })
+}
+
+/// Formats nanoseconds, such as `0.25ms`, `51.2ms` or `1.5s`.
+pub(crate) fn duration(nanos: u64) -> String {
+    match nanos as f64 / 1e6 {
+        millis if millis >= 999.5 => format!("{}s", number(millis / 1e3)),
+        millis => format!("{}ms", number(millis)),
+    }
+}
+
+/// Returns a party's name without the prefix of the stack `stack`.
+pub(crate) fn short_name<'a>(party: &'a MapParty, stack: &str) -> &'a str {
+    let short = party.name.strip_prefix(stack).and_then(|rest| rest.strip_prefix('_'));
+    short
+        .filter(|short| party.stack == stack && !stack.is_empty() && !short.is_empty())
+        .unwrap_or(&party.name)
+}
+
+/// Returns the service that spends the most time on a request by itself, and that time in nanoseconds.
+///
+/// A service that waits for a slow service looks slow too. Its own time is therefore estimated as the median latency of
+/// its slowest caller, minus that of its slowest dependency.
+pub(crate) fn slowest_service(edges: &[MapEdge]) -> Option<(&MapParty, u64)> {
+    let mut latencies = BTreeMap::<&MapParty, [u64; 2]>::new();
+    for edge in edges {
+        let Some(p50) = edge.traffic.requests.as_ref().and_then(|requests| requests.p50) else { continue };
+        let ends = [&edge.target, &edge.caller].into_iter().enumerate();
+        for (side, party) in ends.take(if edge.caller == edge.target { 1 } else { 2 }) {
+            let slowest = &mut latencies.entry(party).or_default()[side];
+            *slowest = p50.max(*slowest);
+        }
+    }
+    let own = latencies.into_iter().map(|(party, [served, awaited])| (party, served.saturating_sub(awaited)));
+    own.filter(|(party, own)| party.is_service() && *own != 0).max_by_key(|(_, own)| *own)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{denied_edge, edge, http_edge};
+
+    #[test]
+    fn rounding_hides_neither_traffic_nor_failures() {
+        let numbers = [0.0, 0.001, 0.25, 1.0, 10.0, 99.96, 120.0, 999.6, 3400.0, 2e6].map(number);
+        assert_eq!(numbers, ["0", "<0.01", "0.25", "1", "10", "100", "120", "1k", "3.4k", "2M"]);
+        assert_eq!([1.0, 0.99999, 0.8, 0.0].map(percent), ["100%", "99.9%", "80%", "0%"]);
+        assert_eq!([250_000, 51_200_000, 1_500_000_000].map(duration), ["0.25ms", "51.2ms", "1.5s"]);
+    }
+
+    #[test]
+    fn traffic_that_is_not_http_has_no_latency() {
+        let Summary { rate, p50, p99, .. } = Summary::of(&edge("app", "db", 5432));
+        assert_eq!([rate, p50, p99], ["1 conn/s", NOT_MEASURED, NOT_MEASURED]);
+        let Summary { rate, p50, .. } = Summary::of(&http_edge("web", "app", 5));
+        assert_eq!([rate, p50], ["100 req/s", "5ms"]);
+        assert_eq!(Summary::of(&denied_edge("web", "db", 5432)).problems, "denied: 3");
+    }
+
+    #[test]
+    fn slowest_service_is_not_the_one_that_waits_for_it() {
+        let edges = [
+            http_edge("(outside)", "web", 84),
+            http_edge("web", "search", 82),
+            http_edge("search", "index", 2),
+        ];
+        assert_eq!(slowest_service(&edges), Some((&edges[1].target, 80_000_000)));
+    }
+}

@@ -1,0 +1,415 @@
+//! The live view of `meshctl map --watch`. Enter leads from an edge to its tasks, and from a task to its flows.
+
+use std::io;
+use std::pin::pin;
+use std::time::Duration;
+
+use mesh_api::engine::task::Task;
+use mesh_api::human::short_task_name;
+use mesh_api::map::{MapEdge, ServiceMap};
+use mesh_api::mesh::Flow;
+use ratatui::Frame;
+use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyModifiers};
+use ratatui::layout::{Constraint, Layout};
+use ratatui::style::{Color, Style, Stylize};
+use ratatui::text::Line;
+use ratatui::widgets::{Paragraph, Row, Table, TableState, Wrap};
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::Daemon;
+use crate::summary::{Health, NOT_MEASURED, Summary, number, rate};
+
+/// Time between the end of one refresh and the start of the next.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// Terminal width in columns from which the table of edges has all its columns.
+const WIDE: u16 = 120;
+
+/// The orders of the table of edges.
+const ORDERS: [&str; 4] = ["name", "failures", "latency", "rate"];
+
+/// A level of the view. Each has the state of the level above, to which Esc returns.
+#[derive(Clone, Default)]
+struct Place {
+    /// The edge whose tasks or flows are shown.
+    edge: Option<MapEdge>,
+    /// The name of the task whose flows are shown, or an empty string for all flows of the edge.
+    task: Option<String>,
+}
+
+/// The data of one refresh.
+#[derive(Default)]
+struct Data {
+    map: ServiceMap,
+    /// The running tasks at both ends of the selected edge, each with its role and its node.
+    tasks: Vec<(&'static str, Task, String)>,
+    flows: Vec<Flow>,
+}
+
+#[derive(Default)]
+struct View {
+    title: String,
+    place: Place,
+    data: Option<Data>,
+    error: Option<String>,
+    /// The selected row on each of the three levels.
+    selections: [TableState; 3],
+    /// An index into [`ORDERS`].
+    order: usize,
+}
+
+/// Shows the map at the API path `path` until the user quits. Fails if the terminal cannot be used.
+pub async fn watch(daemon: &Daemon, path: &str, title: String) -> io::Result<()> {
+    let mut terminated = signal(SignalKind::terminate())?;
+    let mut terminal = ratatui::try_init()?;
+    let (sender, mut events) = tokio::sync::mpsc::channel(16);
+    // The read blocks, so the thread ends only with the process or at the next event.
+    std::thread::spawn(move || while event::read().is_ok_and(|event| sender.blocking_send(event).is_ok()) {});
+    let mut view = View { title, ..View::default() };
+    let run = async {
+        let mut delay = Duration::ZERO;
+        loop {
+            let edge = view.place.edge.clone();
+            let wake = tokio::time::sleep(delay);
+            let mut refresh = pin!(async {
+                wake.await;
+                fetch(daemon, path, edge.as_ref()).await
+            });
+            let next = loop {
+                terminal.draw(|frame| view.draw(frame))?;
+                tokio::select! {
+                    data = &mut refresh => {
+                        view.update(data);
+                        break REFRESH_INTERVAL;
+                    }
+                    event = events.recv() => match event {
+                        Some(Event::Key(key)) if is_quit(key) => return Ok(()),
+                        Some(Event::Key(key)) if view.press(key.code) => break Duration::ZERO,
+                        Some(_) => {}
+                        None => return Ok(()),
+                    },
+                    _ = terminated.recv() => return Ok(()),
+                }
+            };
+            delay = next;
+        }
+    };
+    let result: io::Result<()> = run.await;
+    ratatui::try_restore().and(result)
+}
+
+fn is_quit(key: KeyEvent) -> bool {
+    key.code == KeyCode::Char('q')
+        || (key.code == KeyCode::Char('c') && key.modifiers == KeyModifiers::CONTROL)
+}
+
+async fn fetch(daemon: &Daemon, path: &str, edge: Option<&MapEdge>) -> Result<Data, String> {
+    let mut data = Data { map: daemon.get(path).await?, ..Data::default() };
+    let Some(edge) = edge else { return Ok(data) };
+    for (role, party) in [("target", &edge.target), ("caller", &edge.caller)] {
+        // A service that has been removed has no tasks.
+        let tasks =
+            if party.is_service() { daemon.tasks(&party.name).await.unwrap_or_default() } else { Vec::new() };
+        let running = tasks.into_iter().filter(|(task, _)| task.desired_state == "running");
+        data.tasks.extend(running.map(|(task, node)| (role, task, node)));
+    }
+    data.flows = daemon.flows(edge).await?;
+    Ok(data)
+}
+
+fn is_same_edge(a: &MapEdge, b: &MapEdge) -> bool {
+    (&a.caller, &a.target, a.port, &a.protocol) == (&b.caller, &b.target, b.port, &b.protocol)
+}
+
+fn has_task(flow: &Flow, task: &str) -> bool {
+    task.is_empty() || flow.task == task || flow.caller_task == task
+}
+
+/// Replaces control characters, because the text can come from another node.
+fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}
+
+/// The contents of the table on one level. The widths are in columns, and 0 stands for an equal share of the rest.
+struct Contents {
+    columns: Vec<(&'static str, u16)>,
+    rows: Vec<(Vec<String>, Color)>,
+    /// The text that is shown if there are no rows.
+    empty: &'static str,
+}
+
+impl View {
+    fn level(&self) -> usize {
+        usize::from(self.place.edge.is_some()) + usize::from(self.place.task.is_some())
+    }
+
+    fn edges(&self) -> &[MapEdge] {
+        self.data.as_ref().map_or(&[], |data| &data.map.edges)
+    }
+
+    fn selected_edge(&self) -> Option<MapEdge> {
+        self.edges().get(self.selections[0].selected().unwrap_or(0)).cloned()
+    }
+
+    /// Takes the result of a refresh. After an error, the previous data stays on the screen.
+    fn update(&mut self, data: Result<Data, String>) {
+        let selected = self.selected_edge();
+        self.error = data.map(|data| self.data = Some(data)).err();
+        self.sort();
+        let index = selected.and_then(|old| self.edges().iter().position(|edge| is_same_edge(edge, &old)));
+        self.selections[0].select(index.or(self.selections[0].selected()));
+    }
+
+    fn sort(&mut self) {
+        let Some(Data { map: ServiceMap { edges, .. }, .. }) = &mut self.data else { return };
+        let p50 = |edge: &MapEdge| edge.traffic.requests.as_ref().and_then(|requests| requests.p50);
+        let success = |edge: &MapEdge| {
+            edge.traffic.success_rate.unwrap_or(if edge.traffic.denied == 0 { 1.0 } else { 0.0 })
+        };
+        match ORDERS[self.order] {
+            "failures" => edges.sort_by(|a, b| success(a).total_cmp(&success(b))),
+            "latency" => edges.sort_by_key(|edge| std::cmp::Reverse(p50(edge))),
+            "rate" => edges.sort_by(|a, b| rate(&b.traffic).total_cmp(&rate(&a.traffic))),
+            _ => {
+                edges.sort_by(|a, b| (&a.caller.name, &a.target.name).cmp(&(&b.caller.name, &b.target.name)));
+            }
+        }
+    }
+
+    /// Handles a key. Returns whether the data must be refreshed at once.
+    fn press(&mut self, key: KeyCode) -> bool {
+        let level = self.level();
+        let selection = &mut self.selections[level];
+        match key {
+            KeyCode::Down | KeyCode::Char('j') => selection.select_next(),
+            KeyCode::Up | KeyCode::Char('k') => selection.select_previous(),
+            KeyCode::PageDown => selection.scroll_down_by(10),
+            KeyCode::PageUp => selection.scroll_up_by(10),
+            KeyCode::Char('s') if level == 0 => {
+                self.order = (self.order + 1) % ORDERS.len();
+                selection.select_first();
+                self.sort();
+            }
+            KeyCode::Enter | KeyCode::Right | KeyCode::Char('l') if level == 0 => {
+                self.place.edge = self.selected_edge();
+                self.selections[1].select_first();
+                if let Some(data) = &mut self.data {
+                    (data.tasks, data.flows) = Default::default();
+                }
+                return true;
+            }
+            KeyCode::Enter | KeyCode::Right | KeyCode::Char('l') if level == 1 => {
+                // The first row stands for all tasks.
+                let index = selection.selected().and_then(|row| row.checked_sub(1));
+                let task = index.and_then(|index| self.data.as_ref()?.tasks.get(index));
+                self.place.task = Some(task.map(|(_, task, _)| task.name.clone()).unwrap_or_default());
+                self.selections[2].select_first();
+            }
+            KeyCode::Esc | KeyCode::Left | KeyCode::Backspace | KeyCode::Char('h') if level == 2 => {
+                self.place.task = None;
+            }
+            KeyCode::Esc | KeyCode::Left | KeyCode::Backspace | KeyCode::Char('h') => self.place.edge = None,
+            _ => {}
+        }
+        false
+    }
+
+    fn draw(&mut self, frame: &mut Frame<'_>) {
+        let heights =
+            [Constraint::Length(1), Constraint::Fill(1), Constraint::Length(3), Constraint::Length(1)];
+        let [top, middle, details, bottom] = Layout::vertical(heights).areas(frame.area());
+        let level = self.level();
+        let edge = self
+            .place
+            .edge
+            .iter()
+            .map(|it| format!("{} → {}:{}", it.caller.name, it.target.name, Summary::of(it).port));
+        let task = self
+            .place
+            .task
+            .iter()
+            .map(|task| if task.is_empty() { "flows" } else { short_task_name(task) }.to_owned());
+        let trail: Vec<_> = [self.title.clone()].into_iter().chain(edge).chain(task).collect();
+        frame.render_widget(Line::from(printable(&trail.join(" › "))).bold(), top);
+        let Contents { columns, rows, empty } = self.contents(frame.area().width);
+        if rows.is_empty() {
+            let text = if self.data.is_some() { empty } else { "Loading…" };
+            frame.render_widget(Paragraph::new(format!("\n{text}")).wrap(Wrap { trim: true }), middle);
+        } else {
+            let widths = columns
+                .iter()
+                .map(|(_, width)| if *width == 0 { Constraint::Fill(1) } else { Constraint::Length(*width) });
+            let rows = rows
+                .into_iter()
+                .map(|(cells, colour)| Row::new(cells.iter().map(|cell| printable(cell))).fg(colour));
+            let header = Row::new(columns.iter().map(|(heading, _)| *heading)).underlined();
+            let table = Table::new(rows, widths).header(header).row_highlight_style(Style::new().reversed());
+            self.selections[level].selected_mut().get_or_insert(0);
+            frame.render_stateful_widget(table, middle, &mut self.selections[level]);
+        }
+        frame.render_widget(Paragraph::new(self.details()).wrap(Wrap { trim: true }), details);
+        let keys = [
+            format!("↑↓ select   Enter tasks   s sort ({})   q quit", ORDERS[self.order]),
+            "↑↓ select   Enter flows   Esc back   q quit".to_owned(),
+            "↑↓ scroll   Esc back   q quit".to_owned(),
+        ];
+        frame.render_widget(Line::from(keys[level].as_str()).dim(), bottom);
+    }
+
+    /// Returns the lines below the table: an error or a warning, and the values that a narrow table leaves out.
+    fn details(&self) -> Vec<Line<'static>> {
+        let warning = self.error.as_ref().or_else(|| self.data.as_ref()?.map.warnings.first());
+        let current = |old: &MapEdge| self.edges().iter().find(|edge| is_same_edge(edge, old)).cloned();
+        let edge = self.place.edge.as_ref().map_or_else(|| self.selected_edge(), current).map(|edge| {
+            let Summary { rate, success, p50, p99, throughput, problems, .. } = Summary::of(&edge);
+            let (caller, target) = (&edge.caller.name, &edge.target.name);
+            let latency =
+                if p50 == NOT_MEASURED { format!("latency {p50}") } else { format!("p50 {p50}, p99 {p99}") };
+            let problems = if problems.is_empty() { problems } else { format!(", {problems}") };
+            Line::from(printable(&format!(
+                "{caller} → {target}: {rate}, success {success}, {latency}, throughput {throughput}{problems}"
+            )))
+        });
+        warning.map(|text| Line::from(printable(text)).yellow()).into_iter().chain(edge).collect()
+    }
+
+    fn contents(&self, width: u16) -> Contents {
+        let (tasks, flows) = self.data.as_ref().map_or((&[][..], &[][..]), |data| (&data.tasks, &data.flows));
+        match &self.place {
+            Place { edge: None, .. } => edge_table(self.edges(), width >= WIDE),
+            Place { task: None, .. } => task_table(tasks, flows),
+            Place { task: Some(task), .. } => flow_table(flows.iter().filter(|flow| has_task(flow, task))),
+        }
+    }
+}
+
+fn edge_table(edges: &[MapEdge], is_wide: bool) -> Contents {
+    let mut columns = vec![
+        ("CALLER", 0),
+        ("TARGET", 0),
+        ("RATE", 11),
+        ("SUCCESS", 12),
+        ("P50 / P99", 15),
+        ("THROUGHPUT", 12),
+        ("PROBLEMS", 0),
+    ];
+    columns.truncate(if is_wide { 7 } else { 5 });
+    let row = |edge: &MapEdge| {
+        let Summary { port, rate, success, p50, p99, throughput, problems } = Summary::of(edge);
+        let target =
+            if edge.port == 0 { edge.target.name.clone() } else { format!("{}:{port}", edge.target.name) };
+        let latency = if p50 == NOT_MEASURED { p50 } else { format!("{p50} / {p99}") };
+        let (success, colour) = match Health::of(&edge.traffic) {
+            Health::Denied => ("denied".to_owned(), Color::Magenta),
+            Health::Failing => (success, Color::Red),
+            Health::Degraded => (success, Color::Yellow),
+            Health::Good | Health::Unknown => (success, Color::Reset),
+        };
+        let cells = [edge.caller.name.clone(), target, rate, success, latency, throughput, problems];
+        (cells[..columns.len()].to_vec(), colour)
+    };
+    let rows = edges.iter().map(row).collect();
+    Contents {
+        columns,
+        rows,
+        empty: "No traffic in this period. Edges appear when services or clients connect.",
+    }
+}
+
+fn task_table(tasks: &[(&'static str, Task, String)], flows: &[Flow]) -> Contents {
+    let count = |task: &str| flows.iter().filter(|flow| has_task(flow, task)).count().to_string();
+    let all = ["(all tasks)".to_owned(), String::new(), String::new(), String::new(), count("")];
+    let rows = tasks.iter().map(|(role, task, node)| {
+        [
+            short_task_name(&task.name).to_owned(),
+            (*role).to_owned(),
+            node.clone(),
+            task.status.state.clone(),
+            count(&task.name),
+        ]
+    });
+    Contents {
+        columns: vec![("TASK", 0), ("ROLE", 8), ("NODE", 0), ("STATE", 10), ("FLOWS", 6)],
+        rows: [all].into_iter().chain(rows).map(|cells| (cells.into(), Color::Reset)).collect(),
+        empty: "",
+    }
+}
+
+#[expect(clippy::cast_precision_loss, reason = "three digits are displayed")]
+fn flow_table<'a>(flows: impl Iterator<Item = &'a Flow>) -> Contents {
+    let size = |bytes: Option<u64>| {
+        bytes.map_or_else(|| "-".to_owned(), |bytes| format!("{}B", number(bytes as f64)))
+    };
+    let end = |task: &str, address: &str| match address.rsplit_once(':') {
+        Some((_, port)) if !task.is_empty() => format!("{}:{port}", short_task_name(task)),
+        _ => address.to_owned(),
+    };
+    let row = |flow: &Flow| {
+        let (from, to) = (end(&flow.caller_task, &flow.client), end(&flow.task, &flow.backend));
+        let colour = if flow.state == "refused" { Color::Red } else { Color::Reset };
+        (vec![from, to, flow.state.clone(), size(flow.sent), size(flow.received)], colour)
+    };
+    Contents {
+        columns: vec![("FROM", 0), ("TO", 0), ("STATE", 11), ("SENT", 7), ("RECEIVED", 8)],
+        rows: flows.map(row).collect(),
+        empty: "No tracked flows. A denied connection has no flow; `meshctl flow watch` shows it as it happens.",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ratatui::Terminal;
+    use ratatui::backend::TestBackend;
+
+    use super::*;
+    use crate::testing::{denied_edge, http_edge};
+
+    fn screen(view: &mut View) -> String {
+        let mut terminal = Terminal::new(TestBackend::new(80, 24)).unwrap();
+        terminal.draw(|frame| view.draw(frame)).unwrap();
+        terminal.backend().to_string()
+    }
+
+    fn data(edges: Vec<MapEdge>) -> Data {
+        let task =
+            |name: &str| ("target", Task { name: name.to_owned(), ..Task::default() }, "n1".to_owned());
+        let flow = |task: &str, client: &str| Flow {
+            task: task.to_owned(),
+            client: client.to_owned(),
+            ..Flow::default()
+        };
+        let (tasks, flows) =
+            (vec![task("app.1.a"), task("app.2.b")], vec![flow("app.1.a", "one"), flow("app.2.b", "two")]);
+        Data { map: ServiceMap { edges, ..ServiceMap::default() }, tasks, flows }
+    }
+
+    #[test]
+    fn keys_lead_from_the_selected_edge_to_the_flows_of_a_task() {
+        let mut view = View::default();
+        let edges = vec![denied_edge("job", "db", 5432), http_edge("web", "app", 50)];
+        view.update(Ok(data(edges.clone())));
+        let shown = screen(&mut view);
+        assert!(
+            ["denied", "not measured", "50ms / 100ms"].iter().all(|text| shown.contains(text)),
+            "{shown}"
+        );
+        view.press(KeyCode::Down);
+        // The selection stays on its edge when another edge appears above it.
+        let more = [vec![http_edge("admin", "app", 1)], edges].concat();
+        view.update(Ok(data(more.clone())));
+        assert!(view.press(KeyCode::Enter));
+        view.update(Ok(data(more)));
+        for key in [KeyCode::Down, KeyCode::Down, KeyCode::Enter] {
+            view.press(key);
+        }
+        let shown = screen(&mut view);
+        assert!(
+            shown.contains("web → app:80 › app.2") && shown.contains("two") && !shown.contains("one"),
+            "{shown}"
+        );
+        view.update(Err("lost the \u{1b}connection".to_owned()));
+        view.press(KeyCode::Esc);
+        view.press(KeyCode::Esc);
+        let shown = screen(&mut view);
+        assert!(shown.contains("lost the  connection") && shown.contains("admin"), "{shown}");
+    }
+}

@@ -1,0 +1,53 @@
+//! Builds edges for the tests.
+
+use mesh_api::map::{EdgeRequests, EdgeTraffic, MapEdge, MapParty};
+
+/// Returns a party. A name in parentheses is a kind, a name with a dot is external, and `STACK_NAME` is in a stack.
+pub fn party(name: &str) -> MapParty {
+    let kind = name.strip_prefix('(').and_then(|rest| rest.strip_suffix(')'));
+    MapParty {
+        kind: kind.unwrap_or(if name.contains('.') { "external" } else { "service" }).to_owned(),
+        name: name.to_owned(),
+        stack: name.split_once('_').map_or("", |(stack, _)| stack).to_owned(),
+    }
+}
+
+/// Returns an edge with one TCP connection per second that is not HTTP.
+pub fn edge(caller: &str, target: &str, port: u16) -> MapEdge {
+    let traffic = EdgeTraffic {
+        seconds: 60,
+        opened: 60,
+        sent: Some(600),
+        received: Some(600),
+        success_rate: Some(1.0),
+        ..EdgeTraffic::default()
+    };
+    MapEdge { caller: party(caller), target: party(target), port, protocol: "tcp".to_owned(), traffic }
+}
+
+/// Returns an edge with 100 requests per second, whose median latency is `millis`.
+pub fn http_edge(caller: &str, target: &str, millis: u64) -> MapEdge {
+    let mut edge = edge(caller, target, 80);
+    let (p50, p99) = (Some(millis * 1_000_000), Some(millis * 2_000_000));
+    edge.traffic.requests = Some(EdgeRequests {
+        total: 6000,
+        responses: vec![0, 6000, 0, 0, 0],
+        p50,
+        p99,
+        ..EdgeRequests::default()
+    });
+    edge
+}
+
+/// Returns an edge whose connections have all been denied.
+pub fn denied_edge(caller: &str, target: &str, port: u16) -> MapEdge {
+    let traffic = EdgeTraffic {
+        seconds: 60,
+        denied: 3,
+        sent: Some(0),
+        received: Some(0),
+        success_rate: Some(0.0),
+        ..EdgeTraffic::default()
+    };
+    MapEdge { traffic, ..edge(caller, target, port) }
+}

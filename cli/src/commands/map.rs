@@ -1,0 +1,279 @@
+//! The commands `meshctl map`, `meshctl dashboard` and `meshctl policy learn`. The crate `mesh_map` has their views.
+
+use std::process::Stdio;
+
+use clap::Args;
+use futures_util::FutureExt;
+use mesh_api::engine::filter::Filters;
+use mesh_api::map::{MapEdge, ServiceMap};
+use mesh_api::percent_encode;
+use mesh_map::dashboard::Dashboard;
+use mesh_map::summary::Summary;
+use mesh_map::{Daemon, export, learn, terminal};
+
+use crate::client::Client;
+use crate::commands::stack::name::{stack_name, with_stack};
+use crate::error::CliError;
+use crate::output::Output;
+use crate::output::list::{ListArgs, Listing, Row};
+use crate::output::text::go_duration;
+use crate::parse::units;
+
+/// Maximum size of a response for the dashboard or the terminal view, in bytes.
+const RESPONSE_MAX: usize = 256 << 20;
+
+/// Arguments of `meshctl map`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "RATE counts requests for plain HTTP/1, and connections otherwise. P50 and P99 are the time to the \
+                  first byte of a response.\n\nExamples:\n  meshctl map\n  meshctl map shop --since 15m\n  meshctl map \
+                  --watch\n  meshctl map --format dot | dot -Tsvg >map.svg"
+)]
+pub struct MapArgs {
+    /// Show only the edges that start or end at this stack or service
+    #[arg(value_name = "STACK|SERVICE", value_parser = stack_name)]
+    scope: Option<String>,
+    /// Length of the period, up to 1h, or 'all' for the time since meshd started
+    #[arg(long, value_name = "DURATION|all", default_value = "1m", value_parser = period)]
+    since: Period,
+    /// Format output as 'table', 'json', 'dot' or 'mermaid', or using a Go template, such as '{{.Target}} {{.P99}}'
+    #[arg(long, value_name = "FORMAT")]
+    format: Option<String>,
+    /// Show a live view, from which you can open the tasks and flows of an edge
+    #[arg(short, long, conflicts_with = "format")]
+    watch: bool,
+}
+
+/// Arguments of `meshctl dashboard`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "The page is read-only, and its address contains a random token. Press Ctrl-C to stop.\n\nExamples:\n  \
+                  meshctl dashboard\n  meshctl --context production dashboard\n  meshctl dashboard --port 8084 --no-open"
+)]
+pub struct DashboardArgs {
+    /// Port on 127.0.0.1 to listen on [default: a free port]
+    #[arg(short, long)]
+    port: Option<u16>,
+    /// Only print the address, and do not open it in a browser
+    #[arg(long)]
+    no_open: bool,
+}
+
+/// Arguments of `meshctl policy learn`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  meshctl policy learn shop >policy.yaml\n  meshctl stack deploy -c compose.yaml -c policy.yaml shop"
+)]
+pub struct LearnArgs {
+    /// Name of the stack
+    #[arg(value_parser = stack_name)]
+    stack: String,
+    /// Length of the period, up to 1h, or 'all' for the time since meshd started
+    #[arg(long, value_name = "DURATION|all", default_value = "all", value_parser = period)]
+    since: Period,
+    /// Print the labels even if the traffic of a node is missing
+    #[arg(short, long)]
+    force: bool,
+}
+
+/// The value of `--since` in seconds, or `None` for everything that the nodes have counted.
+#[derive(Debug, Clone, Copy)]
+struct Period(Option<u32>);
+
+fn period(text: &str) -> Result<Period, String> {
+    match units::duration(text).ok().and_then(|nanos| u32::try_from(nanos / 1_000_000_000).ok()) {
+        _ if text == "all" => Ok(Period(None)),
+        Some(seconds @ 1..=3600) => Ok(Period(Some(seconds))),
+        _ => Err("expected a duration from 1s to 1h, such as 15m, or 'all'".to_owned()),
+    }
+}
+
+impl Period {
+    /// Returns the API path of the map for this period.
+    fn path(self) -> String {
+        format!(
+            "/mesh/v1/map?since={}",
+            self.0.map_or_else(|| "all".to_owned(), |seconds| format!("{seconds}s"))
+        )
+    }
+
+    fn describe(self) -> String {
+        let last = |seconds| {
+            format!(
+                "in the last {}",
+                go_duration(i64::from(seconds) * 1_000_000_000).replace("m0s", "m").replace("h0m", "h")
+            )
+        };
+        self.0.map_or_else(|| "since meshd started".to_owned(), last)
+    }
+}
+
+const FIELDS: &[(&str, &str)] = &[
+    ("Caller", "CALLER"),
+    ("Target", "TARGET"),
+    ("Port", "PORT"),
+    ("Rate", "RATE"),
+    ("Success", "SUCCESS"),
+    ("P50", "P50"),
+    ("P99", "P99"),
+    ("Throughput", "THROUGHPUT"),
+    ("Problems", "PROBLEMS"),
+];
+
+/// Returns a client for the views that keep sending requests.
+fn daemon(client: &Client) -> Daemon {
+    let http = client.http().clone();
+    Daemon::new(move |path| {
+        let (http, mut body) = (http.clone(), Vec::new());
+        let fetch = async move {
+            let append = |chunk: &[u8]| {
+                body.extend_from_slice(chunk);
+                if body.len() > RESPONSE_MAX {
+                    Err(std::io::Error::other("the response is too large"))
+                } else {
+                    Ok(())
+                }
+            };
+            match http.download(&path, append).await {
+                Ok(()) => Ok(body),
+                Err(CliError::Daemon { message, .. }) => Err(message),
+                Err(CliError::ConnectionLost { host, reason }) => {
+                    Err(format!("lost the connection to meshd at {host}: {reason}"))
+                }
+                Err(error) => Err(error.to_string()),
+            }
+        };
+        fetch.boxed()
+    })
+}
+
+/// Fetches the map that `args` select, and returns it with its API path. A stack takes precedence over a service with
+/// the same name.
+async fn fetch(args: &MapArgs, client: &Client) -> Result<(String, ServiceMap), CliError> {
+    let get = async |path: String| client.http().get(&path).await.map(|map| (path, map));
+    let Some(name) = &args.scope else { return get(args.since.path()).await };
+    for kind in ["stack", "service"] {
+        match get(format!("{}&{kind}={}", args.since.path(), percent_encode(name))).await {
+            Err(error) if error.is_not_found() => {}
+            result => return result,
+        }
+    }
+    Err(CliError::NoSuch { kind: "stack or service", name: name.clone() })
+}
+
+/// Prints the service map, or shows it live.
+pub async fn map(args: &MapArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
+    if args.watch && !(output.interactive && crate::terminal::stdin_is_terminal()) {
+        return Err(CliError::Usage("--watch needs a terminal; use --format json in a script".to_owned()));
+    }
+    let format = args.format.as_deref();
+    if format.is_some_and(|format| {
+        !format.contains("{{") && !["table", "json", "dot", "mermaid"].contains(&format)
+    }) {
+        return Err(CliError::Usage(
+            "--format must be table, json, dot, mermaid or a Go template".to_owned(),
+        ));
+    }
+    let (path, map) = fetch(args, client).await?;
+    if args.watch {
+        let title = format!(
+            "Traffic of {} {}",
+            args.scope.as_deref().unwrap_or("the cluster"),
+            args.since.describe()
+        );
+        return Ok(terminal::watch(&daemon(client), &path, title).await?);
+    }
+    map.warnings.iter().for_each(|warning| output.note(&format!("WARNING: {warning}")));
+    // Allow for nodes that start a few seconds apart.
+    if map.edges.iter().any(|edge| edge.traffic.seconds > map.observed_seconds.saturating_add(10)) {
+        let seconds = map.observed_seconds;
+        output.note(&format!(
+            "WARNING: a node started counting only {seconds} s ago, so some rows cover a shorter period"
+        ));
+    }
+    match format {
+        Some("json") => {
+            output.json(&serde_json::to_value(&map).map_err(|error| CliError::Output(error.into()))?)?;
+        }
+        Some("dot") => output.raw(&export::dot(&map.edges))?,
+        Some("mermaid") => output.raw(&export::mermaid(&map.edges))?,
+        _ => {
+            let row = |edge: &MapEdge| {
+                let Summary { port, rate, success, p50, p99, throughput, problems } = Summary::of(edge);
+                let (caller, target) = (edge.caller.name.clone(), edge.target.name.clone());
+                Row::new(FIELDS, [caller, target, port, rate, success, p50, p99, throughput, problems])
+            };
+            let list = ListArgs { format: args.format.clone(), ..ListArgs::default() };
+            let columns =
+                &["Caller", "Target", "Port", "Rate", "Success", "P50", "P99", "Throughput", "Problems"];
+            Listing { fields: FIELDS, columns, rows: map.edges.iter().map(row).collect() }
+                .show(&list, output)?;
+            if map.edges.is_empty() && list.is_table() {
+                output.note(&format!("There was no traffic {}.", args.since.describe()));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Serves the dashboard until the user presses Ctrl-C. Fails if the daemon is not a manager or the port is in use.
+pub async fn dashboard(args: &DashboardArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
+    client.http().get::<ServiceMap>("/mesh/v1/map").await?;
+    let port = args.port.unwrap_or(0);
+    let bound = Dashboard::bind(daemon(client), client.http().host().to_owned(), port).await;
+    let dashboard = bound.map_err(|error| {
+        CliError::Failed(format!("cannot listen on 127.0.0.1:{port}: {error}; choose another --port"))
+    })?;
+    output.raw(&format!("{}\n", dashboard.url()?))?;
+    if !args.no_open && !open_browser(&dashboard.single_use_url()?) {
+        output.note("Cannot open a browser here. Open the address yourself, or run this command on your own machine with a context.");
+    }
+    output.note("Serving the dashboard. Press Ctrl-C to stop.");
+    tokio::select! {
+        () = dashboard.serve() => Ok(()),
+        interrupted = tokio::signal::ctrl_c() => Ok(interrupted?),
+    }
+}
+
+/// Starts the user's browser, and returns whether that was possible. Without a display, `xdg-open` would start a text
+/// browser in this terminal.
+fn open_browser(url: &str) -> bool {
+    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
+    let program = match variable("BROWSER") {
+        Some(browser) => browser,
+        None if cfg!(target_os = "macos") => "open".into(),
+        None if variable("DISPLAY").or_else(|| variable("WAYLAND_DISPLAY")).is_some() => "xdg-open".into(),
+        None => return false,
+    };
+    let mut command = tokio::process::Command::new(program);
+    // The browser gets its own process group, so that Ctrl-C does not close it.
+    command
+        .arg(url)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .process_group(0)
+        .spawn()
+        .is_ok()
+}
+
+/// Prints a Compose file with the policy labels that allow a stack's observed traffic.
+pub async fn learn(args: &LearnArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
+    let services = client.services(&with_stack(Filters::default(), &args.stack)).await?;
+    if services.is_empty() {
+        return Err(CliError::NoSuch { kind: "stack", name: args.stack.clone() });
+    }
+    let map: ServiceMap =
+        client.http().get(&format!("{}&stack={}", args.since.path(), percent_encode(&args.stack))).await?;
+    if !map.warnings.is_empty() && !args.force {
+        let warnings = map.warnings.join("; ");
+        return Err(CliError::Failed(format!(
+            "the labels could deny traffic that is in use, because {warnings}; use --force to print them anyway"
+        )));
+    }
+    let names: Vec<_> = services.into_iter().map(|service| service.spec.name).collect();
+    let learned = learn::labels(&args.stack, &names, &map, args.since.0.map(u64::from));
+    output.raw(&learned.file)?;
+    learned.notes.iter().for_each(|note| output.note(note));
+    Ok(())
+}

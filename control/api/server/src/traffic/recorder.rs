@@ -1,0 +1,153 @@
+//! Keeps this node's history of the service map. The samples come from the dataplane, and the names of external
+//! destinations from the DNS server.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mesh_dataplane::EdgeReader;
+use mesh_dns::client::DnsControl;
+use mesh_dns::destinations::DestinationNames;
+use mesh_rpc::clock;
+use mesh_traffic::{Counts, Edge, History, Party, Sample};
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
+use tokio::time::{MissedTickBehavior, interval, timeout};
+
+/// Time between two readings of the eBPF counters. A query causes an extra reading.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum time between two readings, which limits the cost of frequent queries.
+const SAMPLE_PAUSE: Duration = Duration::from_millis(20);
+/// Maximum time to wait for the DNS server. Without its reply, destinations are named by their addresses.
+const DNS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A handle to the node's traffic history. Clones share the history.
+#[derive(Clone)]
+pub struct TrafficRecorder(Arc<Mutex<Recorder>>);
+
+/// The node's history at the time of a query.
+pub struct Recording<'a> {
+    pub history: &'a History,
+    /// The time on the history's clock, in seconds since the Unix epoch.
+    pub now: u64,
+    /// Whether the node counts no new edges, because its BPF map is full.
+    pub is_full: bool,
+}
+
+struct Recorder {
+    reader: EdgeReader,
+    history: History,
+    /// The wall-clock time at the start, and the same moment on the monotonic clock. The history's clock is derived
+    /// from both, so that it never steps.
+    started: (Duration, Instant),
+    sampled: Instant,
+    dns_socket: PathBuf,
+    dns: Option<DnsControl>,
+}
+
+impl TrafficRecorder {
+    /// Creates an empty history. `dns_socket` is the control socket of the node's DNS server.
+    pub fn new(reader: EdgeReader, dns_socket: PathBuf) -> Self {
+        let started = (Duration::from_nanos(clock::now().0), Instant::now());
+        let history = History::new(started.0.as_secs());
+        Self(Arc::new(Mutex::new(Recorder {
+            reader,
+            history,
+            started,
+            sampled: started.1,
+            dns_socket,
+            dns: None,
+        })))
+    }
+
+    /// Records the traffic every second. Never returns.
+    pub async fn run(self) {
+        let mut ticks = interval(SAMPLE_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            self.read(|_| ()).await;
+        }
+    }
+
+    /// Records the latest traffic, and then calls `query` with the history.
+    pub async fn read<T>(&self, query: impl FnOnce(Recording<'_>) -> T) -> T {
+        let mut recorder = Arc::clone(&self.0).lock_owned().await;
+        if recorder.sampled.elapsed() >= SAMPLE_PAUSE {
+            // Sample in a separate task, because a cancelled request would lose the counts that it has already read.
+            let sampling = tokio::spawn(async move {
+                // Walking the BPF map can take milliseconds, so it runs on a blocking thread.
+                let walk = spawn_blocking(move || (recorder.reader.read(Instant::now()), recorder));
+                let (samples, mut recorder) = walk.await.ok()?;
+                let samples =
+                    samples.inspect_err(|error| tracing::warn!(%error, "cannot read the traffic counters"));
+                recorder.record(samples.unwrap_or_default()).await;
+                Some(recorder)
+            });
+            recorder = match sampling.await {
+                Ok(Some(recorder)) => recorder,
+                Ok(None) | Err(_) => Arc::clone(&self.0).lock_owned().await,
+            };
+        }
+        query(Recording {
+            history: &recorder.history,
+            now: recorder.now(),
+            is_full: recorder.reader.is_full(),
+        })
+    }
+}
+
+impl Recorder {
+    fn now(&self) -> u64 {
+        (self.started.0 + self.started.1.elapsed()).as_secs()
+    }
+
+    /// Names the external destinations in `samples`, and adds the samples and the failed DNS queries to the history.
+    async fn record(&mut self, mut samples: Vec<Sample>) {
+        let (mut external, mut wanted) = (Vec::new(), Vec::new());
+        for Sample { edge: Edge { caller, target, .. }, .. } in &mut samples {
+            if let Party::External(name) = target
+                && let Ok(address) = name.parse()
+            {
+                wanted.push((caller.service().unwrap_or_default().to_owned(), address));
+                external.push(name);
+            }
+        }
+        let DestinationNames { names, failed } = self.destination_names(wanted).await.unwrap_or_default();
+        for (name, found) in external.into_iter().zip(names).filter(|(_, found)| !found.is_empty()) {
+            *name = found.join(",");
+        }
+        let failed = failed.into_iter().map(|(service, name, count)| {
+            let mut counts = Counts::default();
+            // A name without a dot is most likely a missing service, even if policy has denied forwarding the query.
+            *(if name.contains('.') { &mut counts.denied } else { &mut counts.refused }) = count;
+            let caller = if service.is_empty() { Party::Container } else { Party::Service(service) };
+            Sample {
+                edge: Edge { caller, target: Party::External(name), port: 0, udp: false },
+                version: 0,
+                counts,
+            }
+        });
+        let now = self.now();
+        samples.into_iter().chain(failed).for_each(|sample| self.history.record(now, sample));
+        self.sampled = Instant::now();
+    }
+
+    /// Queries the DNS server, and connects to it again if the previous query has failed.
+    async fn destination_names(
+        &mut self,
+        wanted: Vec<(String, std::net::Ipv4Addr)>,
+    ) -> Option<DestinationNames> {
+        let (connected, socket) = (self.dns.take(), &self.dns_socket);
+        let query = async {
+            let server = match connected {
+                Some(server) => server,
+                None => DnsControl::connect(socket).await.ok()?,
+            };
+            Some((server.destinations(wanted).await.ok()?, server))
+        };
+        let (names, server) = timeout(DNS_TIMEOUT, query).await.ok()??;
+        self.dns = Some(server);
+        Some(names)
+    }
+}

@@ -1,0 +1,62 @@
+//! Tests how the leader adds up the nodes' traffic.
+
+use super::*;
+
+fn part(target: Party, counts: Counts, seconds: u64) -> EdgeReport {
+    let edge = Edge { caller: Party::Outside, target, port: 80, udp: false };
+    EdgeReport {
+        edge,
+        is_http: counts.response_count() != 0,
+        is_redirected: counts.redirected != 0,
+        counts,
+        seconds,
+    }
+}
+
+fn merged(parts: impl IntoIterator<Item = EdgeReport>) -> Vec<MapEdge> {
+    let node = |part| {
+        let report = Report { edges: vec![part], ..Report::default() };
+        (String::new(), NodeTraffic { report, ..NodeTraffic::default() })
+    };
+    merge(&Store::default(), parts.into_iter().map(node).collect(), Vec::new()).edges
+}
+
+fn web() -> Party {
+    Party::Service("web".to_owned())
+}
+
+#[test]
+fn nodes_are_added_up_over_the_longest_period() {
+    let served = Counts { responses: [0, 6, 0, 0, 1], ..Counts::default() };
+    let edges = merged([part(web(), served, 60), part(web(), Counts { denied: 1, ..Counts::default() }, 10)]);
+    let [MapEdge { traffic, .. }] = &edges[..] else { panic!("{edges:?}") };
+    let requests = traffic.requests.as_ref().unwrap();
+    assert_eq!(
+        (traffic.seconds, traffic.success_rate, requests.total, requests.p50),
+        (60, Some(0.75), 8, None)
+    );
+}
+
+#[test]
+fn unmeasured_values_are_null() {
+    let pooled = merged([part(web(), Counts { sent: 5, ..Counts::default() }, 60)]).remove(0).traffic;
+    assert_eq!(
+        (pooled.sent, pooled.requests, pooled.success_rate, pooled.handshake),
+        (Some(5), None, None, None)
+    );
+    let partly =
+        Counts { opened: 2, redirected: 1, sent: 5, responses: [0, 1, 0, 0, 0], ..Counts::default() };
+    let redirected = merged([part(web(), partly, 60)]).remove(0).traffic;
+    assert_eq!((redirected.opened, redirected.sent, redirected.requests), (2, None, None));
+}
+
+#[test]
+fn hostile_names_and_minutes_are_dropped() {
+    let names = ["\u{1b}[31m", "a\"b", "*", ""].map(str::to_owned);
+    let parties = names.clone().map(Party::External).into_iter().chain(names.map(Party::Service));
+    let parties = parties.chain([Party::Service("a,b".to_owned())]);
+    assert_eq!(merged(parties.map(|party| part(party, Counts::default(), 1))), []);
+    let minutes = [0, 7140, 7141, u64::MAX / 60 * 60].map(|start| ((start, false), Counts::default())).into();
+    let kept = merge_minutes(vec![(String::new(), NodeTraffic { minutes, ..NodeTraffic::default() })], 7150);
+    assert_eq!(kept.iter().map(|it| (it.start, it.traffic.seconds)).collect::<Vec<_>>(), [(7140, 11)]);
+}

@@ -1,0 +1,120 @@
+//! Polls the nodes' traffic counters during automatic canary updates. [`mesh_core::canary_analysis`] decides.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use mesh_core::canary_analysis::{Evidence, Sampler, Verdict};
+use mesh_core::command::record_canary_evidence;
+use mesh_core::id::{NodeId, ServiceId};
+use mesh_core::object::Task;
+use mesh_core::store::{Change, Store};
+use mesh_raft::{Raft, wait_for_change};
+use mesh_rpc::clock::now;
+use mesh_rpc::proto::VersionTrafficRequest;
+use mesh_traffic::VersionReport;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::leadership::while_leading;
+use crate::node_clients::NodeClients;
+
+/// Time between two rounds of polling.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Time between two rounds while all analysed updates are held or have no canary task, which can last for days.
+const HELD_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time within which a node must report its counters. A later report would not cover the same period as the others.
+const NODE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The leader's background work for automatic canary updates.
+pub struct CanaryAnalyzer {
+    pub raft: Raft,
+    pub nodes: NodeClients,
+}
+
+impl CanaryAnalyzer {
+    /// Runs while this manager is the leader. Returns when Raft stops or `stop` is cancelled.
+    pub async fn run(self, stop: CancellationToken) {
+        while_leading(&self.raft, &stop, || self.analyse()).await;
+    }
+
+    async fn analyse(&self) {
+        // A new leader's store may lack the last evidence that was committed.
+        while self.raft.read().await.is_err() {
+            sleep(POLL_INTERVAL).await;
+        }
+        let mut canaries = BTreeMap::<(ServiceId, u64), (Sampler, Evidence)>::new();
+        loop {
+            let mut commits = self.raft.commits();
+            let store = self.raft.store();
+            let running: Vec<_> =
+                store.services().filter_map(|it| Some((it, it.running_analysis()?))).collect();
+            canaries
+                .retain(|key, _| running.iter().any(|(service, it)| *key == (service.id, it.spec_version)));
+            if running.is_empty() {
+                let starts = |change: &Change| match change {
+                    Change::Service(delta) => delta.new.iter().any(|it| it.running_analysis().is_some()),
+                    _ => false,
+                };
+                if wait_for_change(&mut commits, starts).await {
+                    continue;
+                }
+                return;
+            }
+            drop(commits);
+            let round =
+                self.poll(&store, running.iter().map(|(it, _)| it.spec.name.to_string()).collect()).await;
+            for (service, analysis) in &running {
+                let key = (service.id, analysis.spec_version);
+                let (sampler, evidence) =
+                    canaries.entry(key).or_insert_with(|| (Sampler::default(), analysis.evidence.clone()));
+                let is_own = |report: &&VersionReport| {
+                    report.edge.target.service() == Some(service.spec.name.as_str())
+                };
+                let own = round
+                    .iter()
+                    .map(|(node, reports)| (*node, reports.iter().filter(is_own).cloned().collect()));
+                sampler.add_round(key.1, own, evidence);
+                self.record(key, evidence).await;
+            }
+            let is_urgent = running.iter().any(|(service, analysis)| {
+                let is_placed = |task: &Task| task.should_run() && task.node.is_some();
+                let mut canaries =
+                    store.service_tasks(service.id).filter(|it| it.spec_version == analysis.spec_version);
+                analysis.verdict == Verdict::Running && canaries.any(|task| is_placed(task))
+            });
+            sleep(if is_urgent { POLL_INTERVAL } else { HELD_POLL_INTERVAL }).await;
+        }
+    }
+
+    /// Returns the totals of the nodes that respond in time.
+    async fn poll(&self, store: &Store, services: Vec<String>) -> Vec<(NodeId, Vec<VersionReport>)> {
+        let request = &VersionTrafficRequest { services };
+        let poll = |node| async move {
+            let mut client = self.nodes.client(node, NODE_TIMEOUT);
+            let response = timeout(NODE_TIMEOUT, client.version_traffic(request.clone())).await;
+            let reports = response
+                .ok()
+                .and_then(Result::ok)
+                .and_then(|it| serde_json::from_slice(&it.get_ref().json).ok());
+            if reports.is_none() {
+                tracing::warn!(%node, "the canary analysis cannot read the traffic counters of a node");
+            }
+            Some((node, reports?))
+        };
+        let up = store.nodes().filter(|node| !node.status.state.is_down_or_left());
+        join_all(up.map(|node| poll(node.id))).await.into_iter().flatten().collect()
+    }
+
+    /// Commits the evidence and the verdict if they are due. After an error, the next round tries again.
+    async fn record(&self, (service, version): (ServiceId, u64), evidence: &Evidence) {
+        let decide = |store: &Store| record_canary_evidence(store, service, version, evidence, now());
+        // A transaction without writes would cost a round trip to the other managers.
+        if decide(&self.raft.store()).is_some()
+            && let Err(error) = self.raft.transact(|store| Ok::<_, Infallible>(decide(store))).await
+        {
+            tracing::warn!(%service, %error, "cannot record the canary analysis");
+        }
+    }
+}

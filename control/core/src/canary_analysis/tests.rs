@@ -1,0 +1,178 @@
+//! Simulates releases with random traffic, and feeds the counters through the [`Sampler`] as the leader does.
+
+use mesh_traffic::Party;
+
+use super::*;
+use crate::id::Entropy;
+use crate::testing::Seeded;
+
+/// Rounds per second, as in `mesh_manager::canary_analyzer`.
+const ROUNDS: u64 = 4;
+const OLD: u64 = 1;
+const NEW: u64 = 2;
+const MONITOR: Duration = Duration::from_secs(5);
+
+struct Release {
+    random: Seeded,
+    node: NodeId,
+    totals: BTreeMap<(&'static str, u64), Counts>,
+    sampler: Sampler,
+    analysis: Analysis,
+    rounds: u64,
+}
+
+impl Release {
+    fn new(seed: u64) -> Self {
+        let mut random = Seeded(seed);
+        let analysis = Analysis { spec_version: NEW, ready_at: Some(Timestamp::ZERO), ..Analysis::default() };
+        let (node, totals, sampler) = (NodeId::new(&mut random), BTreeMap::new(), Sampler::default());
+        Self { random, node, totals, sampler, analysis, rounds: 0 }
+    }
+
+    fn chance(&mut self, probability: f64) -> bool {
+        (self.random.below(1_000_000) as f64) < probability * 1e6
+    }
+
+    /// Sends requests on one connection each. A tenth goes to the canary. `rates` are the old and the new failure rate.
+    fn send(&mut self, caller: &'static str, requests: u64, rates: [f64; 2]) {
+        for _ in 0..requests {
+            let is_new = self.chance(0.1);
+            let fails = self.chance(rates[usize::from(is_new)]);
+            let counts = self.totals.entry((caller, if is_new { NEW } else { OLD })).or_default();
+            counts.responses[if fails { 4 } else { 1 }] += 1;
+            counts.failed_connections += u64::from(fails);
+        }
+    }
+
+    fn reports(&self) -> Vec<VersionReport> {
+        let report = |((caller, version), counts): (&(&str, u64), &Counts)| {
+            let [caller, target] = [*caller, "web"].map(|name| Party::Service(name.to_owned()));
+            VersionReport {
+                edge: Edge { caller, target, port: 80, udp: false },
+                version: *version,
+                counts: counts.clone(),
+            }
+        };
+        self.totals.iter().map(report).collect()
+    }
+
+    /// Runs rounds of `traffic` until the analysis ends or `seconds` have passed, and returns the last verdict.
+    fn run(&mut self, seconds: u64, mut traffic: impl FnMut(&mut Self)) -> Verdict {
+        loop {
+            self.sampler.add_round(NEW, [(self.node, self.reports())], &mut self.analysis.evidence);
+            let verdict = self.analysis.decide(MONITOR, Timestamp(self.rounds * 1_000_000_000 / ROUNDS));
+            if verdict.is_final() || self.rounds >= seconds * ROUNDS {
+                return verdict;
+            }
+            traffic(self);
+            self.rounds += 1;
+        }
+    }
+}
+
+#[test]
+fn ten_thousand_good_releases_pass_even_during_an_outage() {
+    for seed in 0..10_000 {
+        // Three in four releases meet an outage of a shared dependency, which lasts ten seconds.
+        let (outage, start) = ([0.0, 0.05, 0.3, 1.0][usize::try_from(seed % 4).unwrap()], seed % 61);
+        let verdict = Release::new(seed).run(1200, |release| {
+            let is_down = (start..start + 10 * ROUNDS).contains(&release.rounds);
+            release.send("app", 200 / ROUNDS, [0.001 + if is_down { outage } else { 0.0 }; 2]);
+        });
+        assert_eq!(verdict, Verdict::Passed, "seed {seed}");
+    }
+}
+
+#[test]
+fn release_that_fails_a_fifth_of_requests_is_rejected_within_seconds() {
+    let mut rounds = Vec::new();
+    for seed in 0..1000 {
+        let mut release = Release::new(seed);
+        assert_eq!(
+            release.run(60, |release| release.send("app", 200 / ROUNDS, [0.001, 0.2])),
+            Verdict::Failed
+        );
+        assert!(release.analysis.evidence.canary.failed <= 20, "{}", release.analysis);
+        rounds.push(release.rounds);
+    }
+    rounds.sort_unstable();
+    println!(
+        "rounds until the rollback: median {}, p99 {}, maximum {}",
+        rounds[500], rounds[990], rounds[999]
+    );
+    assert!(rounds[500] <= 2 * ROUNDS && rounds[990] <= 4 * ROUNDS);
+}
+
+#[test]
+fn release_that_fails_five_percent_never_passes() {
+    for seed in 0..300 {
+        let verdict = Release::new(seed).run(120, |release| release.send("app", 200 / ROUNDS, [0.001, 0.05]));
+        assert_eq!(verdict, Verdict::Failed, "seed {seed}");
+    }
+}
+
+#[test]
+fn one_failing_connection_holds_the_update_but_does_not_roll_it_back() {
+    let verdict = Release::new(1).run(400, |release| {
+        release.send("app", 200 / ROUNDS, [0.001; 2]);
+        let first = u64::from(release.rounds == 0);
+        let counts = release.totals.entry(("app", NEW)).or_default();
+        counts.responses[4] += 20;
+        counts.failed_connections += first;
+    });
+    assert_eq!(verdict, Verdict::Inconclusive);
+}
+
+#[test]
+fn canary_is_not_blamed_for_its_mix_of_callers() {
+    let verdict = Release::new(2).run(600, |release| {
+        release.send("crawler", 20, [0.1; 2]);
+        // This caller never fails, and keeps its connections to the old version.
+        release.totals.entry(("proxy", OLD)).or_default().responses[1] += 1000;
+    });
+    assert_eq!(verdict, Verdict::Passed);
+}
+
+#[test]
+fn idle_canary_is_not_blamed_for_an_outage_that_brings_it_connections() {
+    let mut release = Release::new(5);
+    release.totals.entry(("app", NEW)).or_default().responses[1] += 1;
+    release.run(300, |release| release.totals.entry(("app", OLD)).or_default().responses[1] += 100);
+    for (version, failures) in [(OLD, 27), (NEW, 3)] {
+        let counts = release.totals.entry(("app", version)).or_default();
+        (counts.responses[4], counts.failed_connections) = (failures, failures);
+    }
+    assert_eq!(release.run(300, |_| {}), Verdict::TooLittleTraffic);
+}
+
+#[test]
+fn update_is_held_without_enough_successful_http_requests() {
+    assert_eq!(Release::new(3).run(29, |_| {}), Verdict::Running);
+    assert_eq!(
+        Release::new(3).run(30, |release| release.send("app", 1, [0.0; 2])),
+        Verdict::TooLittleTraffic
+    );
+    assert_eq!(
+        Release::new(3).run(600, |release| release.send("app", 50, [1.0; 2])),
+        Verdict::TooLittleTraffic
+    );
+    let connections = |refused| {
+        move |release: &mut Release| {
+            release.totals.entry(("app", OLD)).or_default().opened += 90;
+            let canary = release.totals.entry(("app", NEW)).or_default();
+            (canary.opened, canary.refused) = (canary.opened + 10 - refused, canary.refused + refused);
+        }
+    };
+    assert_eq!(Release::new(3).run(600, connections(0)), Verdict::TooLittleTraffic);
+    assert_eq!(Release::new(3).run(600, connections(2)), Verdict::Failed);
+}
+
+#[test]
+fn traffic_that_a_node_counted_while_it_was_missing_is_ignored() {
+    let mut release = Release::new(4);
+    release.run(1, |release| release.send("app", 50, [0.0; 2]));
+    let before = release.analysis.evidence.clone();
+    release.sampler.add_round(NEW, [], &mut release.analysis.evidence);
+    release.send("app", 1000, [0.0, 1.0]);
+    assert_eq!((release.run(1, |_| {}), release.analysis.evidence), (Verdict::Running, before));
+}

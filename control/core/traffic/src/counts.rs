@@ -1,0 +1,193 @@
+//! The counters of an edge, and the rates and quantiles that follow from them.
+
+use mesh_abi::edge::{Counter, EdgeCounters, OCTAVES, STEPS, bucket_start};
+use serde::{Deserialize, Serialize};
+
+/// Defines [`Counts`] with one field for each listed [`Counter`].
+macro_rules! counts {
+    ($($field:ident: $counter:ident,)*) => {
+        /// The traffic of an edge in some period. Additions saturate, because other nodes are not trusted.
+        #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+        #[serde(default)]
+        pub struct Counts {
+            $(
+                #[doc = concat!("See [`Counter::", stringify!($counter), "`].")]
+                pub $field: u64,
+            )*
+            /// Number of HTTP/1 responses in the status classes 1xx to 5xx.
+            pub responses: [u64; 5],
+            /// The time to first byte of the responses.
+            pub latency: Histogram,
+        }
+
+        impl Counts {
+            /// Returns the traffic between two readings of an edge's counters.
+            pub fn between(old: &EdgeCounters, new: &EdgeCounters) -> Self {
+                let count = |index: usize| new.counts[index].saturating_sub(old.counts[index]);
+                let buckets = new.latency.as_flattened().iter().zip(old.latency.as_flattened());
+                let buckets = (0..=u8::MAX).zip(buckets.map(|(new, old)| new.saturating_sub(*old)));
+                Self {
+                    $($field: count(Counter::$counter as usize),)*
+                    responses: std::array::from_fn(|class| count(Counter::Status as usize + class)),
+                    latency: Histogram(buckets.filter(|(_, count)| *count != 0).collect()),
+                }
+            }
+
+            /// Adds `other` to these counts.
+            pub fn add(&mut self, other: &Self) {
+                $(self.$field = self.$field.saturating_add(other.$field);)*
+                for (own, other) in self.responses.iter_mut().zip(other.responses) {
+                    *own = own.saturating_add(other);
+                }
+                self.latency.add(&other.latency);
+            }
+        }
+    };
+}
+
+counts! {
+    opened: Opened,
+    refused: Refused,
+    unanswered: Unanswered,
+    denied: Denied,
+    reset: Reset,
+    sent: Sent,
+    received: Received,
+    retransmitted: Retransmitted,
+    handshake_micros: HandshakeMicros,
+    redirected: Redirected,
+    aborted: Aborted,
+    failed_connections: FailedConnections,
+    latency_micros: LatencyMicros,
+}
+
+fn sum(values: impl IntoIterator<Item = u64>) -> u64 {
+    values.into_iter().fold(0, u64::saturating_add)
+}
+
+impl Counts {
+    /// Returns the number of HTTP/1 responses.
+    pub fn response_count(&self) -> u64 {
+        sum(self.responses)
+    }
+
+    /// Returns whether the target has ever replied. `udp` is the edge's protocol.
+    pub fn is_answered(&self, udp: bool) -> bool {
+        self.received != 0 || (!udp && self.opened != 0)
+    }
+
+    /// Returns the number of connection attempts that failed.
+    pub fn unopened(&self) -> u64 {
+        sum([self.refused, self.unanswered, self.denied])
+    }
+
+    /// Returns the number of attempts, and how many of them failed.
+    ///
+    /// An attempt is a request if `is_http` is set, and a connection otherwise. A connection that cannot be opened
+    /// counts as a failed attempt in both cases. A 4xx response does not, because the caller has made the mistake.
+    pub fn outcomes(&self, is_http: bool) -> (u64, u64) {
+        let unopened = self.unopened();
+        let (total, failed) = if is_http {
+            (sum([self.response_count(), self.aborted]), sum([self.responses[4], self.aborted]))
+        } else {
+            // A connection that is reset may have been opened in an earlier period.
+            (self.opened.max(self.reset), self.reset)
+        };
+        (sum([total, unopened]), sum([failed, unopened]))
+    }
+}
+
+/// A sparse histogram of times, with the buckets of [`mesh_abi::edge::latency_bucket`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Histogram(Vec<(u8, u64)>);
+
+impl Histogram {
+    /// Adds the values of `other`. The buckets of the result are sorted and valid, even if those of `other` are not.
+    fn add(&mut self, other: &Self) {
+        for (bucket, count) in other.0.iter().filter(|(bucket, _)| usize::from(*bucket) < OCTAVES * STEPS) {
+            match self.0.binary_search_by_key(bucket, |(own, _)| *own) {
+                Ok(index) => self.0[index].1 = self.0[index].1.saturating_add(*count),
+                Err(index) => self.0.insert(index, (*bucket, *count)),
+            }
+        }
+    }
+
+    /// Returns the number of values.
+    pub fn count(&self) -> u64 {
+        self.count_below(u64::MAX)
+    }
+
+    /// Returns the number of values below `micros`. The result is exact if `micros` is a power of two.
+    pub fn count_below(&self, micros: u64) -> u64 {
+        let is_below = |bucket: u8| bucket_start(usize::from(bucket) + 1) <= micros;
+        sum(self.0.iter().filter(|(bucket, _)| is_below(*bucket)).map(|(_, count)| *count))
+    }
+
+    /// Returns the time in microseconds that `percent` percent of the values do not exceed, or `None` if there are no
+    /// values. The result is the middle of a bucket, so its error is at most 6.25%.
+    pub fn percentile(&self, percent: u8) -> Option<u64> {
+        let rank = (u128::from(self.count()) * u128::from(percent)).div_ceil(100).max(1);
+        let mut seen = 0;
+        let (bucket, _) = self.0.iter().find(|(_, count)| {
+            seen += u128::from(*count);
+            seen >= rank
+        })?;
+        Some(bucket_start(usize::from(*bucket)).midpoint(bucket_start(usize::from(*bucket) + 1)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_abi::edge::latency_bucket;
+
+    use super::*;
+
+    fn with_latencies(latencies: &[(u32, u64)]) -> Counts {
+        let mut counters = EdgeCounters::default();
+        for (micros, count) in latencies {
+            counters.latency.as_flattened_mut()[latency_bucket(*micros)] += count;
+        }
+        Counts::between(&EdgeCounters::default(), &counters)
+    }
+
+    #[test]
+    fn percentiles_are_within_seven_percent() {
+        for micros in (20..60_000_000).step_by(9_973) {
+            let found = with_latencies(&[(micros, 1)]).latency.percentile(50).unwrap();
+            assert!(found.abs_diff(micros.into()) * 100 <= u64::from(micros) * 7, "{micros}: {found}");
+        }
+        let mut counts = with_latencies(&[(50_000, 1)]);
+        counts.add(&with_latencies(&[(1_000, 98), (50_000, 1)]));
+        assert_eq!(
+            [50, 98, 99].map(|percent| counts.latency.percentile(percent).unwrap()),
+            [992, 992, 51_200]
+        );
+        assert_eq!([512, 1024, 65_536].map(|micros| counts.latency.count_below(micros)), [0, 98, 100]);
+        assert_eq!(Histogram::default().percentile(50), None);
+    }
+
+    #[test]
+    fn failures_include_unopened_connections_but_not_client_errors() {
+        let counts = Counts {
+            opened: 9,
+            refused: 1,
+            reset: 2,
+            aborted: 3,
+            responses: [0, 80, 5, 7, 4],
+            ..Counts::default()
+        };
+        assert_eq!([true, false].map(|is_http| counts.outcomes(is_http)), [(100, 8), (10, 3)]);
+    }
+
+    #[test]
+    fn hostile_counts_saturate_and_invalid_buckets_are_ignored() {
+        let hostile = Counts {
+            denied: u64::MAX,
+            latency: Histogram(vec![(255, 1), (9, u64::MAX)]),
+            ..Counts::default()
+        };
+        let mut total = Counts { refused: 1, ..Counts::default() };
+        (0..2).for_each(|_| total.add(&hostile));
+        assert_eq!((total.outcomes(true), total.latency.percentile(99)), ((u64::MAX, u64::MAX), Some(38)));
+    }
+}

@@ -1,0 +1,327 @@
+//! One node's memory of the traffic on its edges. Times are seconds since the Unix epoch, and must not decrease.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Counts, Edge, Party, Sample};
+
+/// Time for which the history keeps the counts of each minute, in seconds. Older traffic remains in the totals.
+pub const HISTORY_SECS: u64 = 3600;
+/// Resolution of the history in seconds, except for the most recent traffic.
+pub const MINUTE_SECS: u64 = 60;
+/// Resolution of the last minute, in seconds.
+const RECENT_SECS: u64 = 5;
+
+/// Maximum number of edges.
+pub const EDGES_MAX: usize = 4096;
+/// Maximum number of one caller's edges whose target has never replied.
+const UNANSWERED_MAX: usize = 64;
+/// Maximum number of one caller's other edges to destinations outside the cluster.
+const EXTERNAL_MAX: usize = 512;
+
+/// The traffic that one node has counted.
+///
+/// A caller that exceeds one of its limits displaces only its own edges of the same kind. Among those, the edge that
+/// has been idle longest is dropped. If the history is full, the caller with the most edges loses one.
+#[derive(Debug)]
+pub struct History {
+    started: u64,
+    edges: BTreeMap<Edge, Series>,
+    /// Number of dropped edges whose target had replied.
+    dropped: u64,
+    /// The time of the last traffic that has been lost with those edges.
+    dropped_until: u64,
+}
+
+#[derive(Debug, Default)]
+struct Series {
+    first_seen: u64,
+    last_seen: u64,
+    total: Counts,
+    /// The counts of the periods with traffic, oldest first, each with the start of its period.
+    periods: VecDeque<(u64, Counts)>,
+    /// The totals of each version of the target, with the time of their last change.
+    versions: BTreeMap<u64, (u64, Counts)>,
+}
+
+/// One node's part of the service map.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Report {
+    /// Time for which the node has been counting, in seconds.
+    pub observed_secs: u64,
+    /// Number of edges that are missing because the node had too many.
+    pub dropped: u64,
+    pub edges: Vec<EdgeReport>,
+}
+
+/// The traffic of one edge in the period that a [`Report`] covers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EdgeReport {
+    pub edge: Edge,
+    pub counts: Counts,
+    /// Length of the period in seconds. The period does not begin before the edge first had traffic.
+    pub seconds: u64,
+    /// Whether the edge has ever carried an HTTP/1 response.
+    pub is_http: bool,
+    /// Whether the edge has ever had a connection with sockmap redirect, whose payload is not counted.
+    pub is_redirected: bool,
+}
+
+/// The total traffic from one caller to one version of a service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VersionReport {
+    pub edge: Edge,
+    /// The spec version of the target's tasks.
+    pub version: u64,
+    pub counts: Counts,
+}
+
+impl Series {
+    /// Returns the per-caller limit to which the edge counts, if any.
+    fn limit(edge: &Edge, total: &Counts) -> Option<usize> {
+        match edge.target {
+            Party::Other => None,
+            _ if !total.is_answered(edge.udp) => Some(UNANSWERED_MAX),
+            Party::External(_) => Some(EXTERNAL_MAX),
+            _ => None,
+        }
+    }
+
+    /// Drops the periods that are older than the history, and merges those before the last minute into minutes.
+    fn compact(&mut self, now: u64) {
+        for (start, counts) in std::mem::take(&mut self.periods) {
+            let start =
+                if start + MINUTE_SECS + RECENT_SECS <= now { start - start % MINUTE_SECS } else { start };
+            match self.periods.back_mut() {
+                Some((previous, sum)) if *previous == start => sum.add(&counts),
+                _ if start + HISTORY_SECS + MINUTE_SECS <= now => {}
+                _ => self.periods.push_back((start, counts)),
+            }
+        }
+        self.versions.retain(|_, (changed, _)| *changed + HISTORY_SECS > now);
+    }
+}
+
+impl History {
+    /// Creates an empty history that begins at `now`.
+    pub fn new(now: u64) -> Self {
+        Self { started: now, edges: BTreeMap::new(), dropped: 0, dropped_until: 0 }
+    }
+
+    /// Adds the traffic in `sample` at the time `now`.
+    pub fn record(&mut self, now: u64, Sample { edge, version, counts }: Sample) {
+        if !self.edges.contains_key(&edge) && !self.make_space(&edge, &counts) {
+            return;
+        }
+        let series =
+            self.edges.entry(edge).or_insert_with(|| Series { first_seen: now, ..Series::default() });
+        series.last_seen = now;
+        series.total.add(&counts);
+        if version != 0 {
+            let (changed, total) = series.versions.entry(version).or_default();
+            *changed = now;
+            total.add(&counts);
+        }
+        let start = now - now % RECENT_SECS;
+        match series.periods.back_mut() {
+            Some((latest, sum)) if *latest == start => sum.add(&counts),
+            _ => {
+                series.compact(now);
+                series.periods.push_back((start, counts));
+            }
+        }
+    }
+
+    /// Drops an edge if the new edge `edge` would exceed a limit. Returns `false` if the new edge must be dropped.
+    fn make_space(&mut self, edge: &Edge, counts: &Counts) -> bool {
+        let limit = Series::limit(edge, counts);
+        let is_rival = |(other, series): &(&Edge, &Series)| {
+            other.caller == edge.caller && Series::limit(other, &series.total) == limit
+        };
+        let victim = if limit.is_some_and(|limit| self.edges.iter().filter(is_rival).count() >= limit) {
+            self.edges.iter().filter(is_rival).min_by_key(|(_, series)| series.last_seen)
+        } else if self.edges.len() >= EDGES_MAX {
+            let mut sizes = BTreeMap::<&Party, usize>::new();
+            self.edges.keys().for_each(|edge| *sizes.entry(&edge.caller).or_default() += 1);
+            let largest = sizes.into_iter().max_by_key(|(_, size)| *size).map(|(caller, _)| caller);
+            let own = self.edges.iter().filter(|(edge, _)| Some(&edge.caller) == largest);
+            own.min_by_key(|(edge, series)| (series.total.is_answered(edge.udp), series.last_seen))
+        } else {
+            return true;
+        };
+        let Some((victim, series)) = victim else { return true };
+        let (was_answered, last_seen) = (series.total.is_answered(victim.udp), series.last_seen);
+        let victim = victim.clone();
+        if was_answered && !counts.is_answered(edge.udp) {
+            return false;
+        }
+        if was_answered {
+            self.dropped += 1;
+            self.dropped_until = self.dropped_until.max(last_seen);
+        }
+        self.edges.remove(&victim);
+        true
+    }
+
+    /// Returns the edges for which `wanted` returns `true` and that had traffic in the last `window` seconds. The start
+    /// of the window is rounded down to the history's resolution. Without a window, returns the totals.
+    pub fn report(&self, now: u64, window: Option<u64>, wanted: impl Fn(&Edge) -> bool) -> Report {
+        let from = window.map_or(0, |window| {
+            let from = now.saturating_sub(window.min(HISTORY_SECS));
+            from - from % if window <= MINUTE_SECS { RECENT_SECS } else { MINUTE_SECS }
+        });
+        let edges = self.edges.iter().filter(|(edge, series)| series.last_seen >= from && wanted(edge));
+        let edges = edges.map(|(edge, series)| {
+            let mut counts = Counts::default();
+            if window.is_some() {
+                series.periods.iter().filter(|(start, _)| *start >= from).for_each(|(_, it)| counts.add(it));
+            } else {
+                counts.add(&series.total);
+            }
+            EdgeReport {
+                edge: edge.clone(),
+                counts,
+                // A sample holds the traffic of up to one second before its time.
+                seconds: now.saturating_sub(from.max(series.first_seen)) + 1,
+                is_http: series.total.response_count() != 0,
+                is_redirected: series.total.redirected != 0,
+            }
+        });
+        Report {
+            observed_secs: now.saturating_sub(self.started),
+            dropped: if self.dropped_until >= from { self.dropped } else { 0 },
+            edges: edges.collect(),
+        }
+    }
+
+    /// Returns the traffic of the edges for which `wanted` returns `true`, for each minute of the last hour that had
+    /// any. The key is the start of the minute and whether the edges carry HTTP/1.
+    pub fn minutes(&self, now: u64, wanted: impl Fn(&Edge) -> bool) -> BTreeMap<(u64, bool), Counts> {
+        let mut minutes = BTreeMap::<_, Counts>::new();
+        for (_, series) in self.edges.iter().filter(|(edge, _)| wanted(edge)) {
+            for (start, counts) in series.periods.iter().filter(|(start, _)| start + HISTORY_SECS > now) {
+                let key = (start - start % MINUTE_SECS, series.total.response_count() != 0);
+                minutes.entry(key).or_default().add(counts);
+            }
+        }
+        minutes
+    }
+
+    /// Returns the totals of the edges that had traffic in the last hour. Each caller's oldest edge comes first, then
+    /// each caller's second oldest, and so on. One caller therefore cannot fill a prefix of the result.
+    pub fn totals(&self, now: u64) -> Vec<(Edge, Counts)> {
+        let mut active: Vec<_> =
+            self.edges.iter().filter(|(_, it)| it.last_seen + HISTORY_SECS > now).collect();
+        active.sort_by_key(|(_, series)| series.first_seen);
+        let mut ranks = BTreeMap::<&Party, usize>::new();
+        let mut ranked: Vec<_> = active
+            .into_iter()
+            .map(|it| (*ranks.entry(&it.0.caller).and_modify(|rank| *rank += 1).or_default(), it))
+            .collect();
+        ranked.sort_by_key(|(rank, _)| *rank);
+        ranked.into_iter().map(|(_, (edge, series))| (edge.clone(), series.total.clone())).collect()
+    }
+
+    /// Returns the totals of each edge to one of `services`, for each version of that service.
+    pub fn versions(&self, services: &[String]) -> Vec<VersionReport> {
+        let is_wanted = |edge: &Edge| services.iter().any(|name| edge.target.service() == Some(name));
+        let edges = self.edges.iter().filter(|(edge, _)| is_wanted(edge));
+        let reports = edges.flat_map(|(edge, series)| {
+            series.versions.iter().map(|(version, (_, counts))| VersionReport {
+                edge: edge.clone(),
+                version: *version,
+                counts: counts.clone(),
+            })
+        });
+        reports.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const START: u64 = 6_000;
+
+    fn sample(caller: &str, target: Party, port: u16, counts: Counts) -> Sample {
+        Sample {
+            edge: Edge { caller: Party::Service(caller.to_owned()), target, port, udp: false },
+            version: 1,
+            counts,
+        }
+    }
+
+    fn opened(caller: &str, port: u16) -> Sample {
+        sample(caller, Party::Service("db".to_owned()), port, Counts { opened: 1, ..Counts::default() })
+    }
+
+    #[test]
+    fn caller_with_too_many_edges_displaces_only_its_own() {
+        let mut history = History::new(START);
+        history.record(START, opened("nightly", 5432));
+        (1..=4200).for_each(|port| history.record(START + 1, opened("greedy", port)));
+        history.record(START + 2, opened("late", 5432));
+        let first: Vec<_> =
+            history.totals(START + 2)[..3].iter().map(|(edge, _)| edge.caller.to_string()).collect();
+        assert_eq!(first, ["nightly", "greedy", "late"]);
+        let dropped = |now, window| history.report(now, window, |_| true).dropped;
+        assert_eq!(
+            [dropped(START + 2, Some(60)), dropped(START + 99, Some(60)), dropped(START + 99, None)],
+            [106, 0, 106]
+        );
+    }
+
+    #[test]
+    fn rate_is_right_for_every_window_and_memory_is_bounded() {
+        let mut history = History::new(START);
+        for now in START..START + 2 * HISTORY_SECS {
+            history.record(now, opened("app", 5432));
+            for window in [Some(1), Some(60), Some(61), Some(900), Some(HISTORY_SECS), None] {
+                let EdgeReport { counts, seconds, .. } =
+                    history.report(now, window, |_| true).edges.remove(0);
+                assert_eq!(counts.opened, seconds, "at {now} for {window:?}");
+                assert!(window.is_none_or(|window| seconds <= window + MINUTE_SECS));
+            }
+            assert!(history.edges.values().all(|series| series.periods.len() <= 76));
+        }
+    }
+
+    #[test]
+    fn idle_edge_leaves_the_window_but_keeps_its_total() {
+        let mut history = History::new(START);
+        history.record(START, opened("backup", 5432));
+        let later = START + 2 * HISTORY_SECS;
+        assert_eq!(history.minutes(START + 70, |_| true).into_keys().collect::<Vec<_>>(), [(START, false)]);
+        assert_eq!(history.report(START + 70, Some(60), |_| true).edges, []);
+        assert!(history.minutes(later, |_| true).is_empty() && history.totals(later).is_empty());
+        let report = history.report(later, None, |_| true);
+        assert_eq!((report.observed_secs, report.edges[0].counts.opened), (2 * HISTORY_SECS, 1));
+    }
+
+    #[test]
+    fn scans_and_crawlers_displace_only_their_own_edges() {
+        let mut history = History::new(START);
+        history.record(START, opened("scanner", 5432));
+        for port in 1..5000 {
+            let refused = Counts { refused: 1, ..Counts::default() };
+            history.record(START + 9, sample("scanner", Party::Service("web".to_owned()), port, refused));
+            let site = Party::External(format!("site{port}.example"));
+            history.record(START + 9, sample("scanner", site, 443, opened("", 0).counts));
+        }
+        assert_eq!(history.edges.len(), 1 + UNANSWERED_MAX + EXTERNAL_MAX);
+        assert!(history.edges.contains_key(&opened("scanner", 5432).edge));
+    }
+
+    #[test]
+    fn full_history_keeps_answered_edges_and_reports_losses() {
+        let mut history = History::new(START);
+        (1..=4097).for_each(|port| history.record(START + u64::from(port), opened("app", port)));
+        let refused = Sample { counts: Counts { refused: 1, ..Counts::default() }, ..opened("scanner", 1) };
+        history.record(START + 5000, refused);
+        let report = history.report(START + 5000, None, |_| true);
+        assert_eq!((report.edges.len(), report.dropped, report.edges[0].edge.port), (EDGES_MAX, 1, 2));
+        assert!(report.edges.iter().all(|edge| edge.counts.opened == 1));
+    }
+}

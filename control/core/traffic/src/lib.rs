@@ -1,0 +1,106 @@
+//! The data of the service map: edges, their counts, and one node's history of them. The crate does no I/O.
+//!
+//! ```text
+//! eBPF counters -> dataplane/src/edges.rs -> History -+-> GET /mesh/v1/map -> meshctl map, dashboard, policy learn
+//!                                                     +-> GET /metrics
+//!                                                     +-> canary analysis on the leader
+//! ```
+//!
+//! `control/api/server/src/traffic/recorder.rs` feeds the [`History`] on each node. `docs/guides/service-map.md`
+//! describes the map for users.
+//!
+//! # Examples
+//!
+//! ```
+//! use mesh_traffic::{Counts, Edge, History, Party, Sample};
+//!
+//! let [caller, target] = ["app", "db"].map(|name| Party::Service(name.to_owned()));
+//! let edge = Edge { caller, target, port: 5432, udp: false };
+//! let mut history = History::new(1_000);
+//! history.record(1_001, Sample { edge, version: 1, counts: Counts { opened: 3, ..Counts::default() } });
+//! assert_eq!(history.report(1_002, Some(60), |_| true).edges[0].counts.opened, 3);
+//! ```
+
+mod counts;
+mod history;
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+pub use counts::{Counts, Histogram};
+pub use history::{EDGES_MAX, EdgeReport, HISTORY_SECS, History, MINUTE_SECS, Report, VersionReport};
+
+/// One end of an [`Edge`].
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Party {
+    /// All clients of published ports.
+    Outside,
+    /// The tasks of the service with this name.
+    Service(String),
+    /// All standalone containers.
+    Container,
+    /// A destination that is not a task. The text is its IPv4 address, or the DNS names through which the caller has
+    /// found it, separated by commas.
+    External(String),
+    /// The destinations of a caller that has too many edges.
+    Other,
+}
+
+impl Party {
+    /// Returns the name of the variant in the API.
+    pub const fn kind(&self) -> &'static str {
+        match self {
+            Self::Outside => "outside",
+            Self::Service(_) => "service",
+            Self::Container => "container",
+            Self::External(_) => "external",
+            Self::Other => "other",
+        }
+    }
+
+    /// Returns the name of the service, if the party is one.
+    pub fn service(&self) -> Option<&str> {
+        if let Self::Service(name) = self { Some(name) } else { None }
+    }
+}
+
+/// Formats the party's name. A party without a name gets its kind in parentheses, which no name can contain.
+impl fmt::Display for Party {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Service(name) | Self::External(name) => f.write_str(name),
+            _ => write!(f, "({})", self.kind()),
+        }
+    }
+}
+
+/// The traffic from one caller to one port of one target.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Edge {
+    pub caller: Party,
+    pub target: Party,
+    /// The target's own port. It is 0 for [`Party::Other`], and for a DNS name that the caller may not resolve.
+    pub port: u16,
+    pub udp: bool,
+}
+
+impl Edge {
+    /// Returns `tcp` or `udp`, or an empty string if the edge has no port.
+    pub const fn protocol(&self) -> &'static str {
+        match (self.port, self.udp) {
+            (0, _) => "",
+            (_, false) => "tcp",
+            (_, true) => "udp",
+        }
+    }
+}
+
+/// The traffic of an edge since the previous sample.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Sample {
+    pub edge: Edge,
+    /// The spec version of the target's tasks, or 0 if the traffic reached no task.
+    pub version: u64,
+    pub counts: Counts,
+}

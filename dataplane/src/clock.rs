@@ -1,0 +1,8 @@
+//! The clock that meshd shares with the eBPF programs.
+
+/// Returns `CLOCK_MONOTONIC` in nanoseconds.
+pub fn monotonic_now() -> u64 {
+    let clock = nix::time::ClockId::CLOCK_MONOTONIC;
+    let now = clock.now().map_or(std::time::Duration::ZERO, std::time::Duration::from);
+    u64::try_from(now.as_nanos()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,180 @@
+//! Reads the per-edge traffic counters ([`mesh_abi::edge`]), names both ends of each edge, and deletes idle edges.
+
+use std::collections::{HashMap, HashSet};
+use std::net::Ipv4Addr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use aya::maps::{Array, MapData};
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+use mesh_abi::conntrack::UDP;
+use mesh_abi::edge::{Counter, EDGES_LEN, EdgeCounters, EdgeKey, EdgeUsage, OUTSIDE, Quota, Target};
+use mesh_abi::map;
+use mesh_traffic::{Counts, Edge, Party, Sample};
+use tokio::sync::watch;
+
+use crate::bpf::maps::Hash;
+use crate::bpf::pins::{BpfMapError, Pins};
+use crate::desired::{DesiredState, Endpoint, EndpointId};
+use crate::reconciler::Applied;
+
+/// Time without traffic after which an edge is deleted from the BPF map, which frees the caller's quota.
+const IDLE_TIMEOUT: Duration = Duration::from_mins(2);
+
+/// Switches the counting in the eBPF programs on or off.
+pub(crate) fn set_enabled(pins: &Pins, is_enabled: bool) -> Result<(), BpfMapError> {
+    let mut switch: Array<MapData, u32> = pins.open(map::EDGE_METRICS)?;
+    switch.set(0, u32::from(is_enabled), 0).map_err(BpfMapError::new("write", map::EDGE_METRICS))
+}
+
+/// The service and version behind each workload number. Clones share the table.
+///
+/// The table is updated with every applied state, so that it also knows a task that starts and ends between two
+/// readings of the counters.
+#[derive(Clone, Default)]
+pub(crate) struct Workloads(Arc<Mutex<WorkloadTable>>);
+
+#[derive(Default)]
+struct WorkloadTable {
+    names: HashMap<u64, (Party, u64)>,
+    /// The endpoints of the last applied state.
+    endpoints: OrdMap<EndpointId, Endpoint>,
+}
+
+impl Workloads {
+    fn lock(&self) -> MutexGuard<'_, WorkloadTable> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds the workloads of the endpoints that have changed. The cost does not depend on the unchanged endpoints.
+    pub fn learn(&self, state: &DesiredState) {
+        let mut table = self.lock();
+        let previous = std::mem::replace(&mut table.endpoints, state.endpoints.clone());
+        for difference in previous.diff(&state.endpoints) {
+            if let DiffItem::Add(_, new) | DiffItem::Update { new: (_, new), .. } = difference {
+                let name = new
+                    .service
+                    .clone()
+                    .map_or((Party::Container, 0), |name| (Party::Service(name), new.version));
+                table.names.insert(new.workload(), name);
+            }
+        }
+    }
+
+    fn get(&self, workload: u64) -> Option<(Party, u64)> {
+        if workload == OUTSIDE {
+            Some((Party::Outside, 0))
+        } else {
+            self.lock().names.get(&workload).cloned()
+        }
+    }
+
+    /// Forgets the workloads that have no endpoint and are not in `used`.
+    fn prune(&self, mut used: HashSet<u64>) {
+        let mut table = self.lock();
+        used.extend(table.endpoints.values().map(Endpoint::workload));
+        table.names.retain(|workload, _| used.contains(workload));
+    }
+}
+
+/// The reader of a node's edge counters. Only one reader may be in use at a time.
+pub struct EdgeReader {
+    edges: Hash<EdgeKey, EdgeCounters>,
+    quotas: Hash<u64, EdgeUsage>,
+    applied: watch::Receiver<Applied>,
+    /// The counters at the previous reading, and the time at which they last changed.
+    previous: HashMap<EdgeKey, (Box<EdgeCounters>, Instant)>,
+    workloads: Workloads,
+    pruned: Instant,
+}
+
+impl EdgeReader {
+    /// Opens the maps. The traffic that has been counted so far is skipped, because its time is unknown.
+    pub(crate) fn open(
+        pins: &Pins,
+        applied: watch::Receiver<Applied>,
+        workloads: Workloads,
+    ) -> Result<Self, BpfMapError> {
+        let (edges, quotas) = (Hash::open(pins, map::EDGES)?, Hash::open(pins, map::EDGE_QUOTAS)?);
+        let (mut previous, now) = (HashMap::new(), Instant::now());
+        edges.walk(|key, counters| previous.insert(key, (Box::new(counters), now)).is_none())?;
+        Ok(Self { edges, quotas, applied, previous, workloads, pruned: now })
+    }
+
+    /// Returns whether the BPF map was full at the last reading, so that new edges are not counted.
+    pub fn is_full(&self) -> bool {
+        self.previous.len() >= EDGES_LEN as usize
+    }
+
+    /// Returns the traffic since the previous call. A destination outside the cluster is named by its IPv4 address.
+    /// Fails if the maps cannot be accessed.
+    pub fn read(&mut self, now: Instant) -> Result<Vec<Sample>, BpfMapError> {
+        let Applied { state: Some(_), services } = self.applied.borrow().clone() else {
+            return Ok(Vec::new());
+        };
+        let mut changed = Vec::new();
+        self.edges.walk(|key, counters| {
+            let (previous, at) = self.previous.entry(key).or_insert_with(|| (Box::default(), now));
+            if **previous != counters {
+                changed.push((key, Counts::between(previous, &counters)));
+                (**previous, *at) = (counters, now);
+            }
+            true
+        })?;
+        let sample = |(key, counts): (EdgeKey, Counts)| {
+            let number = u32::try_from(key.target).unwrap_or(0);
+            let (target, version) = match key.kind {
+                kind if kind == Target::Workload as u32 => self.workloads.get(key.target)?,
+                kind if kind == Target::Frontend as u32 => {
+                    (Party::Service(services.name(number)?.to_owned()), 0)
+                }
+                kind if kind == Target::Address as u32 => {
+                    (Party::External(Ipv4Addr::from(number).to_string()), 0)
+                }
+                _ => (Party::Other, 0),
+            };
+            let edge =
+                Edge { caller: self.workloads.get(key.caller)?.0, target, port: key.port, udp: is_udp(&key) };
+            Some(Sample { edge, version, counts })
+        };
+        let samples = changed.into_iter().filter_map(sample).collect();
+        self.delete_idle_edges(now)?;
+        Ok(samples)
+    }
+
+    fn delete_idle_edges(&mut self, now: Instant) -> Result<(), BpfMapError> {
+        for (key, _) in self.previous.extract_if(|_, (_, changed)| now - *changed >= IDLE_TIMEOUT) {
+            self.edges.remove(&key)?;
+        }
+        if now - self.pruned >= IDLE_TIMEOUT {
+            self.workloads.prune(self.previous.keys().flat_map(|key| [key.caller, key.target]).collect());
+            self.pruned = now;
+        }
+        self.recount_quotas()
+    }
+
+    /// Writes the number of each caller's edges to the BPF map. An edge changes its quota when its target first
+    /// replies.
+    fn recount_quotas(&mut self) -> Result<(), BpfMapError> {
+        let mut usages = HashMap::<u64, EdgeUsage>::new();
+        for (key, (counters, _)) in &self.previous {
+            let has = |counter: Counter| counters.counts[counter as usize] != 0;
+            let is_answered = has(Counter::Received) || (!is_udp(key) && has(Counter::Opened));
+            usages.entry(key.caller).or_default().edges[Quota::of(key, is_answered) as usize] +=
+                u32::from(key.kind != Target::Other as u32);
+        }
+        for (caller, stored) in self.quotas.read_all::<Vec<_>>()? {
+            match usages.get(&caller) {
+                Some(usage) if *usage == stored => {}
+                Some(usage) => self.quotas.insert(caller, *usage)?,
+                None => self.quotas.remove(&caller)?,
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_udp(key: &EdgeKey) -> bool {
+    key.protocol == u16::from(UDP)
+}

@@ -1,0 +1,59 @@
+# Prometheus alerting rules for mesh. See docs/guides/metrics-and-logs.md.
+groups:
+  - name: mesh-traffic
+    rules:
+      - alert: MeshRequestsFailing
+        expr: |
+          sum by (caller, target, port) (rate(mesh_edge_responses_total{class=~"5xx|none"}[5m]))
+            / sum by (caller, target, port) (rate(mesh_edge_responses_total[5m])) > 0.05
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the requests from {{ $labels.caller }} to {{ $labels.target }} fail"
+      - alert: MeshRequestsSlow
+        expr: histogram_quantile(0.99, sum by (caller, target, port, le) (rate(mesh_edge_response_seconds_bucket[5m]))) > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The p99 latency from {{ $labels.caller }} to {{ $labels.target }} is {{ $value | humanizeDuration }}"
+      - alert: MeshConnectionsFailing
+        # Outside clients are excluded, because scanners cause unanswered connections on every public port.
+        expr: |
+          sum by (caller, target, port) (rate(mesh_edge_connections_total{caller!="(outside)", result=~"refused|unanswered"}[5m]))
+            / sum by (caller, target, port) (rate(mesh_edge_connections_total[5m])) > 0.05
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Connections from {{ $labels.caller }} to {{ $labels.target }}:{{ $labels.port }} fail"
+      - alert: MeshConnectionsDenied
+        expr: sum by (caller, target, port) (rate(mesh_edge_connections_total{caller!="(outside)", result="denied"}[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Network policy denies {{ $labels.caller }} access to {{ $labels.target }}:{{ $labels.port }}"
+      - alert: MeshEdgesOmitted
+        expr: mesh_edges_omitted > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has more edges than it exports, so other alerts can miss traffic"
+  - name: mesh-cluster
+    rules:
+      - alert: MeshNodeDown
+        expr: max(swarm_manager_nodes{state="down"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} nodes are down"
+      - alert: MeshNoLeader
+        expr: mesh_raft_has_leader == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The manager {{ $labels.instance }} has no leader"
+      - alert: MeshTasksMissing
+        expr: max by (service) (mesh_service_missing_tasks) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.service }} lacks {{ $value }} tasks"

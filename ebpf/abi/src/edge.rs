@@ -1,0 +1,189 @@
+//! Traffic counters per *edge* of the service map: a caller, a target and a port.
+//!
+//! An edge is counted on the node that tracks its flows. That is the caller's node, or the backend's node for a
+//! published port. A packet that network policy denies is counted on the node that denies it.
+//! `ebpf/programs/src/edges.rs` writes the counters, and `dataplane/src/edges.rs` reads them.
+//!
+//! Nothing is evicted from [`crate::map::EDGES`]. Instead, each caller has a [`Quota`] of edges, and its traffic beyond
+//! the quota shares one edge. A port scan therefore cannot displace other edges.
+
+use crate::conntrack::FlowKey;
+
+/// Capacity of [`crate::map::EDGES`].
+pub const EDGES_LEN: u32 = 4096;
+
+/// The value of [`EdgeKey::caller`] for all clients of published ports.
+pub const OUTSIDE: u64 = 1;
+
+/// The TCP window of a reset with which `mesh.allow` rejects a connection. The caller's node recognises the reset by
+/// this value, and does not count the denied connection a second time. Receivers ignore the window of a reset.
+pub const DENIED_WINDOW: u16 = 0x6d65;
+
+/// Number of powers of two in the latency histogram, which covers 16 µs to 67 s.
+pub const OCTAVES: usize = 22;
+/// Number of equally wide histogram buckets per power of two. A bucket is at most 12.5% wider than its lower bound.
+pub const STEPS: usize = 8;
+/// Base 2 logarithm of the lower bound of the first histogram bucket, in microseconds.
+const FIRST_OCTAVE: u32 = 4;
+
+shared! {
+    /// Key of [`crate::map::EDGES`].
+    pub struct EdgeKey: 24 {
+        /// The [`crate::net::Endpoint::workload`] of the task that opened the flows, or [`OUTSIDE`].
+        pub caller: u64,
+        /// The destination, as `kind` specifies.
+        pub target: u64,
+        /// Destination port after NAT, in host byte order.
+        pub port: u16,
+        /// IP protocol number.
+        pub protocol: u16,
+        /// Discriminant of a [`Target`].
+        pub kind: u32,
+    }
+
+    /// Value of [`crate::map::EDGES`]. All counters only increase.
+    pub struct EdgeCounters: 1552 {
+        /// The counters, indexed by [`Counter`].
+        pub counts: [u64; COUNTERS],
+        /// Number of HTTP responses by time to first byte, indexed by [`latency_bucket`].
+        pub latency: [[u64; STEPS]; OCTAVES],
+    }
+
+    /// Value of [`crate::map::EDGE_QUOTAS`]: the number of edges that one caller has, indexed by [`Quota`].
+    pub struct EdgeUsage: 12 {
+        pub edges: [u32; 3],
+    }
+
+    /// Everything that is needed to count the payload of a flow's packets in one direction.
+    pub struct ObservedFlow: 48 {
+        pub edge: EdgeKey,
+        /// Key of the flow's forward conntrack entry.
+        pub flow: FlowKey,
+        /// Discriminant of the packets' [`crate::conntrack::Direction`], or 0 if the packets are not counted.
+        pub direction: u32,
+    }
+}
+
+/// The meaning of [`EdgeKey::target`].
+#[repr(u32)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Target {
+    /// The [`crate::net::Endpoint::workload`] of a task.
+    Workload = 1,
+    /// The [`crate::net::Frontend::service`] of a VIP or published port that has rejected a packet.
+    Frontend = 2,
+    /// An IPv4 address that belongs to no task, in host byte order.
+    Address = 3,
+    /// All destinations beyond the caller's [`Quota`]. The target, the port and the protocol are 0.
+    Other = 4,
+}
+
+/// An index into [`EdgeCounters::counts`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Counter {
+    /// Completed TCP handshakes and new UDP flows.
+    Opened,
+    /// Connection attempts that got a reset, or that had no backend or route.
+    Refused,
+    /// SYN segments that the caller repeated because it got no reply.
+    Unanswered,
+    /// SYN segments and datagrams that network policy denied.
+    Denied,
+    /// Established connections that the target reset.
+    Reset,
+    /// Payload bytes from the caller, including retransmissions.
+    Sent,
+    /// Payload bytes from the target, including retransmissions.
+    Received,
+    /// TCP segments whose data had passed this node before, or that filled a gap.
+    Retransmitted,
+    /// Sum of the TCP handshake times, from the SYN to the caller's ACK, in microseconds.
+    HandshakeMicros,
+    /// Connections that use sockmap redirect. Their payload is not counted.
+    Redirected,
+    /// Connections that the target closed or reset without replying to the caller's last data.
+    Aborted,
+    /// Connections that were aborted or carried a 5xx response.
+    FailedConnections,
+    /// Sum of the times in [`EdgeCounters::latency`], in microseconds.
+    LatencyMicros,
+    /// HTTP/1 responses with the status 101. The counters for the classes 2xx to 5xx follow.
+    Status,
+}
+
+/// Length of [`EdgeCounters::counts`].
+pub const COUNTERS: usize = Counter::Status as usize + 5;
+
+/// A kind of edge of which each caller has a limited number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Quota {
+    /// Edges whose target has never replied.
+    Unanswered,
+    /// Edges to addresses outside the cluster.
+    External,
+    /// Edges to tasks.
+    Internal,
+}
+
+impl Quota {
+    /// Returns the quota to which the edge `key` counts.
+    #[inline(always)]
+    pub const fn of(key: &EdgeKey, is_answered: bool) -> Self {
+        if !is_answered {
+            Self::Unanswered
+        } else if key.kind == Target::Address as u32 {
+            Self::External
+        } else {
+            Self::Internal
+        }
+    }
+
+    /// Returns the maximum number of such edges per caller and node.
+    #[inline(always)]
+    pub const fn limit(self) -> u32 {
+        match self {
+            Self::Unanswered => 32,
+            Self::External => 256,
+            Self::Internal => 1024,
+        }
+    }
+}
+
+/// Returns the value of [`crate::net::Endpoint::workload`] for one version of a service. `service` is empty for a
+/// standalone container. The result is an FNV-1a hash, so it stays the same when meshd restarts.
+pub fn workload(service: &str, version: u64) -> u64 {
+    let bytes = service.bytes().chain(version.to_le_bytes());
+    bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3))
+        | 1 << 63
+}
+
+/// Returns the index of the histogram bucket for a time in microseconds. The first and the last bucket also hold all
+/// times beyond the histogram's range.
+#[inline(always)]
+pub const fn latency_bucket(micros: u32) -> usize {
+    let micros = if micros >> FIRST_OCTAVE == 0 { 1 << FIRST_OCTAVE } else { micros };
+    let octave = micros.ilog2();
+    let index =
+        (octave - FIRST_OCTAVE) as usize * STEPS + (micros >> (octave - STEPS.ilog2())) as usize % STEPS;
+    if index < OCTAVES * STEPS { index } else { OCTAVES * STEPS - 1 }
+}
+
+/// Returns the lower bound of the histogram bucket `index` in microseconds, which is the upper bound of the previous
+/// bucket. `index` must not exceed the number of buckets.
+pub const fn bucket_start(index: usize) -> u64 {
+    ((STEPS + index % STEPS) as u64) << (index / STEPS + (FIRST_OCTAVE - STEPS.ilog2()) as usize)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn latency_buckets_are_adjacent_and_contain_their_bounds() {
+        for index in 0..OCTAVES * STEPS {
+            let [first, next] = [index, index + 1].map(|index| u32::try_from(bucket_start(index)).unwrap());
+            assert_eq!([first, next - 1].map(latency_bucket), [index; 2]);
+        }
+        assert_eq!([0, u32::MAX].map(latency_bucket), [0, OCTAVES * STEPS - 1]);
+    }
+}
