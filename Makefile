@@ -109,7 +109,7 @@ NETWORK_TESTS := doctor:: egress:: encryption:: ingress:: interfaces:: isolation
 test-full: export MESH_LONG := 1
 test-full: export MESH_LAB_TMPFS := false
 test-full: export NEXTEST_PROFILE := full
-test-full: test test-upgrade test-clients ## run `test` with all repetitions, `test-upgrade`, `test-clients`, and the lab tests on Docker and in every dataplane mode (takes hours)
+test-full: test test-upgrade test-clients test-dashboard ## run `test` with all repetitions, `test-upgrade`, `test-clients`, `test-dashboard`, and the lab tests on Docker and in every dataplane mode (takes hours)
 	@echo '==> running the lab tests on the Docker runtime'
 	@MESH_RUNTIME=docker $(AS_ROOT) $(TEST) --test lab
 	@for xdp in off generic; do for reply in through direct; do for sockets in off on; do \
@@ -124,6 +124,13 @@ test-clients: root ## compare the API with a real Docker Swarm, and run docker-p
 	@cargo build $(WORKSPACE) --bins --test lab
 	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture compat::
 	@MESH_RUNTIME=docker $(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture compat::docker_py
+
+.PHONY: test-dashboard
+test-dashboard: export MESH_LAB_TMPFS ?= true
+test-dashboard: root ## test `meshctl dashboard` in headless Chromium, and save screenshots in target/screenshots
+	@.ci/setup browser
+	@cargo build $(WORKSPACE) --bins --test lab
+	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored dashboard::
 
 .PHONY: test-upgrade
 test-upgrade: RELEASE ?= $(file <$(lastword $(shell ls -v tests/formats/*/commit)))

@@ -20,6 +20,8 @@ const ROUNDS: usize = 21;
 
 /// Size of a request, a response or a datagram, in bytes.
 const SMALL: usize = 64;
+/// The response to every TCP request. It is HTTP/1, which gives the service map's counters the most work.
+const RESPONSE: &[u8; SMALL] = b"HTTP/1.1 200 OK\r\nContent-Length: 25\r\n\r\n0123456789012345678901234";
 /// Size of one write of the stream workload, in bytes.
 const LARGE: usize = 128 << 10;
 /// Number of datagrams or stream writes that the client sends before it waits for a response.
@@ -158,7 +160,7 @@ fn handle_connection(mut stream: TcpStream, bulk: &mut [u8]) -> io::Result<()> {
         stream.read_exact(&mut request)?;
         (0..if request[0] == Load::Stream as u8 { BURST } else { 0 })
             .try_for_each(|_| stream.read_exact(bulk))?;
-        stream.write_all(&request)?;
+        stream.write_all(RESPONSE)?;
     }
     Ok(())
 }

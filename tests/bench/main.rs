@@ -52,8 +52,9 @@ type BenchError = Box<dyn Error + Send + Sync>;
 /// of results.
 type Part = (&'static str, &'static str, fn(&mut Vec<Row>) -> Result<(), BenchError>);
 
-const PARTS: [Part; 17] = [
+const PARTS: [Part; 18] = [
     ("dataplane: throughput vs plain routing", "others (× plain routing)", traffic::versus_routing),
+    ("dataplane: traffic metrics", "× plain routing", traffic::metrics),
     ("dataplane: sockmap redirect", "others", traffic::sockmap_redirect),
     ("dataplane: encrypted overlay", "unencrypted", traffic::encrypted),
     ("dataplane: network policy with 10,000 rules", "nftables", policy::many),

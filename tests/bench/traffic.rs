@@ -88,6 +88,31 @@ pub fn versus_routing(rows: &mut Vec<Row>) -> Result<(), BenchError> {
     })
 }
 
+/// Measures the throughput to a VIP on another node with and without the service map's counters.
+pub fn metrics(rows: &mut Vec<Row>) -> Result<(), BenchError> {
+    on_one_cpu(async {
+        let mut worlds = [World::with_service(2, 1).await, World::with_service(2, 1).await];
+        for node in &mut worlds[0].nodes {
+            node.traffic_metrics = false;
+            node.dataplane = None;
+            node.open().await;
+        }
+        worlds[0].apply().await;
+        worlds.iter().try_for_each(|world| serve(&world.task(1).netns))?;
+        let [off, on] = worlds.each_ref().map(|world| NetPath::new(&world.task(2).netns, VIP, TARGET));
+        let routed = Routed::through(&worlds[1]).await?;
+        for load in TCP {
+            let (reached, versus_routing) =
+                (rates(&[&off, &on], load)?[1], rates(&[&routed.across, &on], load)?[1]);
+            let reference = format!("{:.2}", versus_routing.ratio);
+            let row =
+                Row::new(load.name(), &reference, reached.ratio, "× metrics off", Target::AtLeast(0.97));
+            rows.push(row.with(&load.show(reached.rate)));
+        }
+        Ok(())
+    })
+}
+
 /// Measures the throughput between two tasks on one node that connect through a VIP and use sockmap redirect. The
 /// baseline is a loopback connection within one task.
 pub fn sockmap_redirect(rows: &mut Vec<Row>) -> Result<(), BenchError> {

@@ -14,9 +14,14 @@ fn demo_prints_expected_output_and_cleans_up() {
     let text = String::from_utf8_lossy(&output.stdout);
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{text}\n{errors}");
-    for expected in
-        ["client 192.0.2.200", "failed=0 tasks=3", "non-zero exit (137)", "Down", "mounts were removed"]
-    {
+    for expected in [
+        "client 192.0.2.200",
+        "failed=0 tasks=3",
+        "non-zero exit (137)",
+        "Down",
+        "denied: 1",
+        "mounts were removed",
+    ] {
         assert!(text.contains(expected), "{expected:?} is missing from\n{text}\n{errors}");
     }
     println!("the demo took {:?}", start.elapsed());

@@ -25,20 +25,22 @@ use crate::observe::Background;
 use crate::resolvers::parse_question;
 use crate::traffic::{IO_TIMEOUT, assert_no_failures, get, load, whoami, whoami_udp};
 
-fn lab_with_network(name: &str) -> Lab {
+/// Starts a lab with two nodes and the overlay network `net`.
+pub fn lab_with_network(name: &str) -> Lab {
     let lab = Lab::up(name, 2);
     lab.must("network create -d overlay --subnet 10.9.0.0/26 net");
     lab
 }
 
 /// Creates a service with one task on `node`, and returns the task.
-fn start(lab: &Lab, name: &str, node: u8, options: &str) -> RunningTask {
+pub fn start(lab: &Lab, name: &str, node: u8, options: &str) -> RunningTask {
     let place = format!("--network net --constraint node.hostname==n{node}");
     lab.must(&format!("service create -q --name {name} {place} {options} mesh/whoami:1"));
     lab.running(name).remove(0)
 }
 
-fn inside<T: Send>(lab: &Lab, task: &RunningTask, work: impl FnOnce() -> T + Send) -> T {
+/// Runs `work` in the network namespace of `task`.
+pub fn inside<T: Send>(lab: &Lab, task: &RunningTask, work: impl FnOnce() -> T + Send) -> T {
     lab.inside_task(task.node, &task.id, work)
 }
 
@@ -385,7 +387,7 @@ fn revocation_cuts_open_connections_and_spares_others() {
 
 /// Starts a resolver on n1 that returns a new address in 100.64.0.0/10 for every query, with TTL 0. The first label of
 /// a name can choose the address instead, as in `192-0-2-11.example.org`.
-fn start_changing_resolver(lab: &Lab) {
+pub fn start_changing_resolver(lab: &Lab) {
     let socket = lab.inside(Machine::Node(node_name(1)), || UdpSocket::bind("127.0.0.1:53").unwrap());
     thread::spawn(move || {
         let mut packet = [0; 1500];

@@ -1,21 +1,25 @@
 //! Deploys the example stack, a web shop, with the commands from the documentation. Places orders through every node
-//! during updates and a node drain.
+//! during updates, a node drain and the enforcement of a learned network policy.
 
 use std::collections::BTreeSet;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, ErrorKind, Write};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream};
+use std::ops::Range;
 use std::process::Command;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use mesh_lab::layout::CLIENT_ADDRESS;
 use serde_json::Value;
 
+use crate::dns_client::addresses;
 use crate::docs;
 use crate::failover::StopOnDrop;
 use crate::harness::{Lab, count, node_name};
 use crate::ingress::on;
+use crate::policy::inside;
 use crate::traffic::{Load, assert_no_failures, paced, post};
 
 const NODES: u8 = 3;
@@ -28,13 +32,22 @@ const CLIENTS: u32 = 10;
 const ROLLOUT_TIMEOUT: Duration = Duration::from_mins(5);
 /// The services whose definition depends on the variable `RELEASE` in the compose file.
 const CHANGED: [&str; 3] = ["shop_proxy", "shop_app", "shop_worker"];
+/// The connections that the example shop makes.
+const USED_PAIRS: [&str; 6] = [
+    "proxy>app:8000",
+    "app>cache:6379",
+    "app>db:5432",
+    "worker>cache:6379",
+    "worker>db:5432",
+    "worker>client:9000",
+];
 
 /// The order numbers that the example shop has reported to the test's webhook server.
 type Notified = Arc<Mutex<BTreeSet<u64>>>;
 
 /// The example stack, running in a lab.
-struct Shop {
-    lab: Lab,
+pub struct Shop {
+    pub lab: Lab,
     notified: Notified,
 }
 
@@ -69,10 +82,9 @@ fn handle_webhook(mut stream: TcpStream, notified: &Notified) {
 }
 
 impl Shop {
-    /// Starts a test cluster and the webhook server. Then runs `commands` to deploy the example stack, which is a web
+    /// Starts the webhook server in `lab`. Then runs `commands` to deploy the example stack, which is a web
     /// shop.
-    fn open(commands: &[String]) -> Self {
-        let lab = Lab::up("stack", NODES);
+    fn open(lab: Lab, commands: &[String]) -> Self {
         let notified = listen(&lab);
         let shop = Self { lab, notified };
         for command in commands {
@@ -81,7 +93,13 @@ impl Shop {
         shop
     }
 
-    fn run(&self, command: &str) {
+    /// Deploys the example stack in `lab`, which must have three nodes, with the commands from the documentation.
+    pub fn deployed(lab: Lab) -> Self {
+        let commands = documented_commands();
+        Self::open(lab, &commands[deployment(&commands)])
+    }
+
+    pub fn run(&self, command: &str) {
         let command =
             if has_docker() { command.to_owned() } else { command.replace("docker stack", "meshctl stack") };
         let begun = Instant::now();
@@ -90,7 +108,7 @@ impl Shop {
     }
 
     /// Sends `POST /orders` requests to the nodes in round-robin order until `stop` is set.
-    fn order(&self, client: u32, stop: &AtomicBool) -> Load {
+    pub fn order(&self, client: u32, stop: &AtomicBool) -> Load {
         let ports: Vec<SocketAddrV4> = (1..=NODES).map(|node| on(node, PORT)).collect();
         self.lab.client(|| {
             paced(RATE / CLIENTS, stop, |turn| {
@@ -123,6 +141,43 @@ impl Shop {
         });
     }
 
+    /// Deploys the labels that `policy learn` prints, and denies all other traffic.
+    fn enforce_learned_policy(&self) {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let path = file.path().display();
+        self.run(&format!(
+            "meshctl policy learn shop | tee {path} >&2
+             RELEASE=3 meshctl stack deploy --detach=false -c docs/examples/stack/compose.yaml -c {path} shop
+             meshctl swarm update --policy deny"
+        ));
+        self.lab.wait_converged();
+    }
+
+    /// Connects from every service to every server on a shared network, and to two ports outside the cluster.
+    fn assert_only_used_pairs_connect(&self) {
+        let _other_server = self.lab.client(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 9001)).unwrap());
+        let mut connected = Vec::new();
+        for caller in ["proxy", "app", "worker", "cache", "db"] {
+            let task = self.lab.running(&format!("shop_{caller}")).remove(0);
+            let servers = [("proxy", 80), ("app", 8000), ("cache", 6379), ("db", 5432)];
+            inside(&self.lab, &task, || {
+                let inside = servers.into_iter().filter(|(name, _)| *name != caller);
+                let inside = inside.filter_map(|(name, port)| Some((name, *addresses(name).first()?, port)));
+                for (name, address, port) in
+                    inside.chain([9000, 9001].map(|port| ("client", CLIENT_ADDRESS, port)))
+                {
+                    match TcpStream::connect((address, port)) {
+                        Ok(_) => connected.push(format!("{caller}>{name}:{port}")),
+                        Err(error) => {
+                            assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{caller} to {name}");
+                        }
+                    }
+                }
+            });
+        }
+        assert_eq!(connected, USED_PAIRS);
+    }
+
     fn query_database(&self, sql: &str) -> u64 {
         let answer = self.lab.ctl(&["exec", "shop_db.1", "psql", "-U", "postgres", "-Atc", sql]).ok();
         answer.trim().parse().unwrap()
@@ -138,10 +193,21 @@ fn is_of(task: &Value, release: &str) -> bool {
         || container["Configs"][0]["ConfigName"] == format!("nginx-{release}")
 }
 
+fn documented_commands() -> Vec<String> {
+    let commands = docs::commands("docs/guides/compose.md", Some("Deploy the example stack"));
+    commands.into_iter().map(|(_, command)| command).collect()
+}
+
+/// Returns the range of the documented commands that deploy the first release. The commands before it start the cluster
+/// and the webhook server, which the tests do themselves. The command after it deploys the second release.
+fn deployment(commands: &[String]) -> Range<usize> {
+    let find = |start| commands.iter().position(|command| command.starts_with(start)).unwrap();
+    find("docs/examples/")..find("RELEASE=2 ")
+}
+
 #[test]
 fn example_stack_loses_no_orders_during_updates_and_drain() {
-    let commands = docs::commands("docs/guides/compose.md", Some("Deploy the example stack"));
-    let commands: Vec<String> = commands.into_iter().map(|(_, command)| command).collect();
+    let commands = documented_commands();
     let swap_client = |command: &String| match command.split_once("docker stack") {
         Some((before, after)) => format!("{before}meshctl stack{after}"),
         None => command.replace("meshctl stack", "docker stack"),
@@ -153,10 +219,8 @@ fn example_stack_loses_no_orders_during_updates_and_drain() {
 }
 
 fn check_no_order_lost(commands: &[String]) {
-    let update = commands.iter().position(|command| command.starts_with("RELEASE=2 ")).unwrap();
-    // Skip the documented commands that set up the test cluster and the webhook server. `Shop::open` starts both.
-    let first = commands.iter().position(|command| command.starts_with("docs/examples/")).unwrap();
-    let shop = Shop::open(&commands[first..update]);
+    let (shop, update) =
+        (Shop::open(Lab::up("stack", NODES), &commands[deployment(commands)]), deployment(commands).end);
     let (ended, begun) = (AtomicBool::new(false), Instant::now());
     let loads: Vec<Load> = thread::scope(|scope| {
         let stop_guard = StopOnDrop(&ended);
@@ -168,6 +232,9 @@ fn check_no_order_lost(commands: &[String]) {
             shop.wait_released(release);
         }
         shop.drain(2);
+        shop.enforce_learned_policy();
+        // New tasks have to open new connections under the policy.
+        shop.lab.must("service update -q --force shop_app");
         let time = Duration::from_secs(count(30, 300) as u64);
         thread::sleep(time.saturating_sub(begun.elapsed()));
         drop(stop_guard);
@@ -180,6 +247,7 @@ fn check_no_order_lost(commands: &[String]) {
     shop.lab.wait_up_to(ROLLOUT_TIMEOUT, "the webhook to receive every order", || {
         (shop.notified.lock().unwrap().len() as u64 == all).then_some(())
     });
+    shop.assert_only_used_pairs_connect();
     for command in &commands[update + 1..] {
         shop.run(command);
     }

@@ -15,7 +15,7 @@ fn on_client(lab: &Lab, dir: &Path, script: &str) -> CmdOutput {
 }
 
 /// Adds a user, and has `program` create a context of the same name that points to `node`.
-fn add_user(lab: &Lab, dir: &Path, (name, role): (&str, &str), node: u8, program: &str) {
+pub fn add_user(lab: &Lab, dir: &Path, (name, role): (&str, &str), node: u8, program: &str) {
     lab.shell(dir, &format!("meshctl user add {name} --role {role}")).ok();
     lab.wait(&format!("n{node} to apply the change"), || {
         let address = node_name(node).address();

@@ -1,0 +1,156 @@
+//! Tests automatic canary analysis under load: a bad release, good releases, an outage of a dependency, too little
+//! traffic and a change of leader.
+
+use std::io::{Error, ErrorKind};
+use std::sync::Mutex;
+use std::sync::atomic::AtomicBool;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use crate::failover::{StopOnDrop, leader};
+use crate::harness::{Lab, count, node_name};
+use crate::ingress::on;
+use crate::traffic::{paced, whoami};
+
+/// Requests per second, in total.
+const RATE: u32 = 200;
+const CLIENTS: u32 = 4;
+/// Maximum time from a bad canary's first failure to its last.
+const MAX_EXPOSURE: Duration = Duration::from_secs(5);
+const MAX_FAILURES: usize = 25;
+const ANALYSIS_TIMEOUT: Duration = Duration::from_mins(3);
+
+/// Creates the service `web`, whose updates begin with a canary that gets `share` of the connections.
+fn create_web(lab: &Lab, share: &str, options: &str) {
+    lab.must(&format!(
+        "service create -q --name web --replicas 3 -p 8080:80 --update-order start-first --update-monitor 1s \
+         --update-canary {share} --update-canary-auto {options} mesh/whoami:1"
+    ));
+    lab.wait_converged();
+}
+
+/// Runs `work` while clients send [`RATE`] requests per second to `node`. Returns the times of the failed requests.
+fn under_load(lab: &Lab, node: u8, work: impl FnOnce()) -> Vec<Instant> {
+    let (stop, failures) = (AtomicBool::new(false), Mutex::new(Vec::new()));
+    let send = |_| {
+        // A timeout on a busy machine is not caused by a release.
+        let is_timeout = |error: &Error| matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut);
+        if whoami(on(node, 8080)).is_err_and(|error| !is_timeout(&error)) {
+            failures.lock().unwrap().push(Instant::now());
+        }
+        Ok(Duration::ZERO)
+    };
+    thread::scope(|scope| {
+        let _stop = StopOnDrop(&stop);
+        for _ in 0..CLIENTS {
+            scope.spawn(|| lab.client(|| paced(RATE / CLIENTS, &stop, send)));
+        }
+        work();
+    });
+    failures.into_inner().unwrap()
+}
+
+/// Waits until the update of `web` has ended, and returns its status.
+fn wait_ended(lab: &Lab) -> Value {
+    lab.wait_up_to(ANALYSIS_TIMEOUT, "the update to end", || {
+        let status = lab.cluster("/services/web")["UpdateStatus"].take();
+        status["State"].as_str().is_some_and(|state| state.ends_with("completed")).then_some(status)
+    })
+}
+
+fn analysis(lab: &Lab) -> String {
+    lab.cluster("/services/web")["UpdateStatus"]["CanaryAnalysis"].as_str().unwrap_or_default().to_owned()
+}
+
+/// Returns the canary's failed and total requests in the committed evidence.
+fn evidence(lab: &Lab) -> (u32, u32) {
+    let text = analysis(lab);
+    let words: Vec<_> = text.split(' ').collect();
+    let counts =
+        |words: &[&str]| (words[0].parse().ok()).zip(words[2].parse().ok()).filter(|_| words[1] == "of");
+    words.windows(3).find_map(counts).unwrap_or_default()
+}
+
+#[test]
+fn failing_canary_is_out_of_traffic_within_five_seconds() {
+    let lab = Lab::up("badcan", 3);
+    create_web(&lab, "10%", "");
+    for _ in 0..count(1, 10) {
+        let failures = under_load(&lab, 2, || {
+            let update = lab.ctl(&["service", "update", "--env-add", "WHOAMI_FAIL_PERCENT=20", "web"]);
+            assert!(update.code != 0 && update.stderr.contains("failed on the new version"), "{update:?}");
+            assert_eq!(wait_ended(&lab)["State"], "rollback_completed");
+        });
+        let exposure = failures[failures.len() - 1] - failures[0];
+        println!("{} requests failed in {exposure:?}; {}", failures.len(), analysis(&lab));
+        assert!(failures.len() <= MAX_FAILURES && exposure <= MAX_EXPOSURE);
+    }
+    let tasks = lab.ctl(&["service", "ps", "web"]);
+    assert!(tasks.stderr.contains("Canary analysis of web failed"), "{tasks:?}");
+    let events = lab.must("events --since 10m --until 0s --filter service=web");
+    assert!(events.contains("canary=failed") && events.contains("failed on the new version"), "{events}");
+}
+
+/// Every second release starts while a dependency of both versions is down. The dependency recovers and fails once
+/// more.
+#[test]
+fn good_releases_pass_despite_outages_of_a_dependency() {
+    let lab = Lab::up("goodcan", 2);
+    lab.must("network create -d overlay net");
+    lab.must("service create -q --name db --network net mesh/whoami:1");
+    create_web(
+        &lab,
+        if count(0, 1) == 0 { "50%" } else { "10%" },
+        "--network net -e WHOAMI_UPSTREAM=http://db/",
+    );
+    under_load(&lab, 2, || {
+        for release in 0..count(1, 30) {
+            let has_outage = release % 2 == 0;
+            let begin_outage = || lab.must("service update --allow-from-add none db");
+            let end_outage = || lab.must("service update --label-rm mesh.allow db");
+            has_outage.then(begin_outage);
+            lab.must(&format!("service update -d --env-add RELEASE={release} web"));
+            if has_outage {
+                lab.wait("the canary to meet the outage", || (evidence(&lab).0 >= 10).then_some(()));
+                end_outage();
+                thread::sleep(Duration::from_secs(2));
+                begin_outage();
+                thread::sleep(Duration::from_secs(1));
+                end_outage();
+            }
+            let status = wait_ended(&lab);
+            println!("release {release}: {}", status["CanaryAnalysis"]);
+            assert!(status["State"] == "completed" && analysis(&lab).starts_with("passed"), "{status}");
+        }
+    });
+}
+
+#[test]
+fn held_analysis_continues_under_a_new_leader() {
+    let lab = Lab::with_managers("heldcan", 3, 3);
+    create_web(&lab, "50%", "");
+    let held = lab.ctl(&["service", "update", "--image", "mesh/whoami:2", "web"]);
+    assert!(held.code == 1 && held.stderr.contains("held: too little traffic"), "{held:?}");
+    let old_leader = leader(&lab);
+    let other = old_leader % 3 + 1;
+    let before = lab.wait("evidence to be committed", || {
+        lab.client(|| whoami(on(other, 8080))).unwrap();
+        Some(evidence(&lab).1).filter(|requests| *requests > 20)
+    });
+    lab.fault(&["kill", &node_name(old_leader).to_string()]);
+    lab.wait("a new leader", || (leader(&lab) != old_leader).then_some(()));
+    // The old leader's node may run the canary task, whose counts only its meshd can report.
+    lab.fault(&["start", &node_name(old_leader).to_string()]);
+    // The new leader's first write adds to the old evidence. By themselves, its few requests would be fewer.
+    let inherited = evidence(&lab).1;
+    let first = lab.wait("the new leader to commit evidence", || {
+        lab.client(|| whoami(on(other, 8080))).unwrap();
+        thread::sleep(Duration::from_millis(300));
+        Some(evidence(&lab).1).filter(|now| *now != inherited)
+    });
+    assert!(first > inherited && inherited >= before, "{before}, {inherited}, {first}");
+    let failures = under_load(&lab, other, || assert_eq!(wait_ended(&lab)["State"], "completed"));
+    assert_eq!(failures.len(), 0);
+}

@@ -1,0 +1,213 @@
+//! Tests `meshctl dashboard` in headless Chromium, as a user with the viewer role on another machine.
+//!
+//! `make test-dashboard` installs the browser and runs these tests. They leave a screenshot of every page in
+//! `target/screenshots`, in the light theme at 1,280 pixels and in the dark theme at 390 pixels.
+
+use std::fmt::Write as _;
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
+use std::sync::atomic::AtomicBool;
+use std::thread;
+
+use serde_json::json;
+use tempfile::TempDir;
+
+use crate::browser::{Browser, KillOnDrop};
+use crate::failover::StopOnDrop;
+use crate::harness::{Lab, bin};
+use crate::stack::Shop;
+use crate::team::add_user;
+
+/// Returns a description of each element that is cut off or overlaps another one, and of each failed region.
+const FIND_DEFECTS: &str = r#"
+    const all = (selector, parent = document) => [...parent.querySelectorAll(selector)];
+    const defects = all(".region > .notice.failing").map((error) => error.textContent);
+    for (const box of all("main *")) {
+        if (box.scrollWidth > box.clientWidth + 1 && getComputedStyle(box).overflowX !== "visible" && !box.closest("svg, thead")) {
+            defects.push(`${box.className} is cut off`);
+        }
+    }
+    if (document.documentElement.scrollWidth > innerWidth) defects.push("the page is too wide");
+    for (const graph of all(".graph svg")) {
+        const frame = graph.getBoundingClientRect();
+        const boxes = all("text", graph).map((text) => [text.textContent, text.getBoundingClientRect()]);
+        boxes.forEach(([text, a], index) => {
+            if (a.left < frame.left || a.right > frame.right || a.bottom > frame.bottom) defects.push(`${text} is cut off`);
+            for (const [other, b] of boxes.slice(0, index)) {
+                const overlaps = a.left < b.right && b.left < a.right && a.top + 2 < b.bottom && b.top + 2 < a.bottom;
+                if (overlaps) defects.push(`${text} overlaps ${other}`);
+            }
+        });
+    }
+    return defects;
+"#;
+
+/// The `WebDriver` code of the Enter key.
+const ENTER: char = '\u{e007}';
+
+fn lab_with_tls() -> Lab {
+    Lab::with_env("dash", &["--nodes", "3"], &[("MESHD_TLS_ADDR", "0.0.0.0")])
+}
+
+/// A browser that shows the dashboard of a user with the viewer role.
+struct Viewer<'a> {
+    lab: &'a Lab,
+    browser: Browser<'a>,
+    url: String,
+    _server: KillOnDrop,
+    _certificates: TempDir,
+}
+
+impl<'a> Viewer<'a> {
+    fn start(lab: &'a Lab) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        add_user(lab, dir.path(), ("bob", "viewer"), 1, "meshctl");
+        let mut command = Command::new(bin().join("meshctl"));
+        command
+            .args(["--context", "bob", "dashboard", "--no-open"])
+            .env("DOCKER_CONFIG", dir.path().join("docker"));
+        let mut server = KillOnDrop(lab.client(|| command.stdout(Stdio::piped()).spawn()).unwrap());
+        let url = BufReader::new(server.0.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+        Self { lab, browser: Browser::start(lab), url, _server: server, _certificates: dir }
+    }
+
+    /// Waits until the page has loaded and shows each of `texts`.
+    #[track_caller]
+    fn wait_for(&self, texts: &[&str]) {
+        let mut shown = serde_json::Value::Null;
+        let is_shown = || {
+            let now = self.browser.run("return document.querySelector('main').textContent");
+            let text = now.as_str().unwrap();
+            let is_complete = !text.contains("Loading…") && texts.iter().all(|wanted| text.contains(wanted));
+            if !is_complete && now != shown {
+                println!("waiting for {texts:?} in: {text:.1500}");
+                shown = now;
+            }
+            is_complete.then_some(())
+        };
+        self.lab.wait(&format!("the page to show {texts:?}"), is_shown);
+    }
+
+    /// Opens `page` at both widths, waits for `texts`, saves the screenshots as `name`, and checks the page for
+    /// defects.
+    #[track_caller]
+    fn check(&self, name: &str, page: &str, texts: &[&str]) {
+        let dir = bin().ancestors().nth(2).unwrap().join("screenshots");
+        std::fs::create_dir_all(&dir).unwrap();
+        for (size, scheme) in [((390, 844), "dark"), ((1280, 800), "light")] {
+            self.browser.emulate(size, scheme);
+            self.browser.open(&format!("{}{page}", self.url));
+            self.wait_for(texts);
+            self.browser.screenshot(&dir.join(format!("{name}-{}.png", size.0)));
+            assert_eq!(self.browser.run(FIND_DEFECTS), json!([]), "{name} at {size:?}");
+            assert_eq!(self.browser.console(), json!([]), "{name} at {size:?}");
+        }
+    }
+
+    /// Returns the address of the first link in the list of problems.
+    fn first_problem(&self) -> String {
+        let link = self.browser.run("return document.querySelector('.problems a').getAttribute('href')");
+        link.as_str().unwrap().to_owned()
+    }
+}
+
+#[test]
+#[ignore = "needs Chromium; run `make test-dashboard`"]
+fn example_stack_with_denial_update_and_failed_node() {
+    let shop = Shop::deployed(lab_with_tls());
+    let (lab, ended) = (&shop.lab, AtomicBool::new(false));
+    let viewer = Viewer::start(lab);
+    thread::scope(|scope| {
+        let _guard = StopOnDrop(&ended);
+        scope.spawn(|| shop.order(0, &ended));
+        viewer.check("shop", "", &["shop", "proxy", "worker", "192.0.2.200", "port 5432", "req/s"]);
+        let positions = "return [...document.querySelectorAll('.graph .node g')].map((it) => it.getAttribute('transform'))";
+        let before = viewer.browser.run(positions);
+        thread::sleep(std::time::Duration::from_secs(5));
+        assert!(
+            before.as_array().unwrap().len() >= 7 && viewer.browser.run(positions) == before,
+            "the layout moved"
+        );
+
+        viewer.browser.press(&format!("/shop_app{ENTER}"));
+        viewer.wait_for(&["Recent logs", "shop_app.3"]);
+        viewer.check("service", "service?name=shop_app", &["shop_app.3", "shop_front", "proxy"]);
+
+        lab.must("service update --allow-from-add app shop_cache");
+        // The old workers would wait forever for replies on the connections that the rule has cut.
+        lab.must("service update -q --force --update-parallelism 0 shop_worker");
+        viewer.check("denied", "", &["shop_worker → shop_cache:6379", "blocked by network policy"]);
+        viewer.check("edge", &viewer.first_problem(), &["mesh.allow", "Fix: meshctl service update"]);
+
+        lab.must("service update -d --update-canary 10% --update-canary-auto --env-add NEW=1 shop_app");
+        viewer.check("update", "service?name=shop_app", &["1 of 3 tasks", "failed on the new version"]);
+    });
+    lab.fault(&["crash", "n3"]);
+    lab.wait_node_status(3, "down");
+    viewer.check("failed-node", "", &["2/3", "n3"]);
+    viewer.check("nodes", "nodes", &["manager (leader)", "down", "Checked"]);
+}
+
+#[test]
+#[ignore = "needs Chromium; run `make test-dashboard`"]
+fn empty_cluster_html_in_logs_and_hundred_services() {
+    let lab = lab_with_tls();
+    let viewer = Viewer::start(&lab);
+    viewer.check("empty", "", &["No services yet"]);
+    viewer.browser.press("t");
+    assert_eq!(viewer.browser.run("return getComputedStyle(document.documentElement).colorScheme"), "dark");
+    viewer.browser.run("localStorage.clear()");
+
+    let html = "<img/src=x/onerror=document.title=1><script>document.title=1</script></div><h1>big</h1>";
+    let script = format!("echo '{html}'; echo {}; exec /usr/bin/busybox sleep 600", "x".repeat(500));
+    let dir = tempfile::tempdir().unwrap();
+    crate::docker::copy_program("/usr/bin/busybox", &dir.path().join("root"));
+    lab.shell(&dir, "tar -C root -cf root.tar . && meshctl image import root.tar busybox:1").ok();
+    lab.ctl(&[
+        "service",
+        "create",
+        "-q",
+        "--name",
+        "html",
+        "busybox:1",
+        "/usr/bin/busybox",
+        "sh",
+        "-c",
+        &script,
+    ])
+    .ok();
+    viewer.check("html", "service?name=html", &[html]);
+    assert_eq!(
+        viewer.browser.run("return [document.title, document.querySelectorAll('h1').length]"),
+        json!(["html · mesh", 1])
+    );
+    lab.must("service rm html");
+
+    // In each stack, every service calls the next ones like a node of a binary tree calls its children.
+    let stacks = [("billing", 10), ("catalog", 15), ("checkout", 10), ("platform", 40), ("search", 25)];
+    for (number, (stack, size)) in stacks.into_iter().enumerate() {
+        let mut file = "services:\n".to_owned();
+        for service in 1..=size {
+            let children =
+                (2 * service..=size.min(2 * service + 1)).map(|child| format!("http://api-{child}/"));
+            let upstream = children.collect::<Vec<_>>().join(",");
+            let command = if upstream.is_empty() { String::new() } else { format!("--upstream={upstream}") };
+            let port = if service == 1 { format!("'{}:80'", 8080 + number) } else { String::new() };
+            writeln!(
+                file,
+                "  api-{service}: {{image: 'mesh/whoami:1', command: [{command:?}], ports: [{port}]}}"
+            )
+            .unwrap();
+        }
+        std::fs::write(dir.path().join("compose.yaml"), file.replace("[\"\"]", "[]")).unwrap();
+        lab.shell(&dir, &format!("meshctl stack deploy -q --detach=false -c compose.yaml {stack}")).ok();
+    }
+    lab.wait_converged();
+    for port in 8080..8085 {
+        lab.client(|| crate::traffic::post(crate::ingress::on(1, port), "/", "")).unwrap();
+    }
+    viewer.check("hundred", "", &["Services100", "api-40"]);
+    assert_eq!(viewer.browser.run("return document.querySelectorAll('.graph .label').length"), 100);
+    viewer.browser.press("/search_api-25");
+    assert_eq!(viewer.browser.run("return document.querySelectorAll('.stack:not([hidden])').length"), 1);
+}

@@ -1,0 +1,175 @@
+//! Tests the service map in a cluster: exact request counts, latency, the names of both ends, and the metrics.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddrV4, TcpListener, TcpStream};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use mesh_lab::layout::CLIENT_ADDRESS;
+use serde_json::{Value, json};
+
+use crate::dns_client::addresses;
+use crate::failover::vip;
+use crate::harness::{Lab, count};
+use crate::ingress::on;
+use crate::metrics;
+use crate::observe::Background;
+use crate::policy::{inside, lab_with_network, start, start_changing_resolver};
+use crate::traffic::{get, whoami};
+
+/// The statuses that the clients request in rotation.
+const STATUSES: [u16; 10] = [200, 200, 404, 200, 302, 200, 503, 204, 200, 429];
+/// Maximum time from a response until the map shows it.
+const MAX_DELAY: Duration = Duration::from_secs(2);
+
+/// Returns the traffic of one edge since the start of the cluster, or null if the map lacks the edge.
+fn traffic(lab: &Lab, caller: &str, target: &str, port: u16) -> Value {
+    let map = lab.api(1, "/mesh/v1/map?since=all");
+    let is_wanted = |edge: &&Value| {
+        edge["Caller"]["Name"] == caller && edge["Target"]["Name"] == target && edge["Port"] == port
+    };
+    map["Edges"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(is_wanted)
+        .map_or(Value::Null, |edge| edge["Traffic"].clone())
+}
+
+/// Sends `requests` requests, 100 per connection, that get the [`STATUSES`] in rotation.
+fn request_statuses(to: SocketAddrV4, requests: usize) {
+    for _ in 0..requests / 100 {
+        let mut stream = BufReader::new(TcpStream::connect(to).unwrap());
+        for status in STATUSES.iter().cycle().take(100) {
+            let request = format!("GET /status?code={status} HTTP/1.1\r\nHost: web\r\n\r\n");
+            stream.get_mut().write_all(request.as_bytes()).unwrap();
+            let mut head = (&mut stream).lines().map(Result::unwrap);
+            assert!(head.next().unwrap().starts_with(&format!("HTTP/1.1 {status}")));
+            head.find(String::is_empty).unwrap();
+        }
+    }
+}
+
+#[test]
+fn requests_are_counted_exactly_and_delay_shows_on_its_edge() {
+    let lab = Lab::up("map", 3);
+    lab.must("network create -d overlay net");
+    let create = "service create -q --network net";
+    lab.must(&format!("{create} --name web --mode global -p 8080:80 mesh/whoami:1"));
+    lab.must(&format!("{create} --name app --mode global mesh/whoami:1"));
+    lab.must(&format!("{create} --name slow -e WHOAMI_DELAY=50ms mesh/whoami:1"));
+    lab.wait_converged();
+    let apps = lab.running("app");
+
+    // The slow requests go first, while the machine is not busy with the others.
+    let mut measured: Vec<Duration> = inside(&lab, &apps[0], || {
+        let to = SocketAddrV4::new(vip("slow"), 80);
+        let timed = |_| Some(Instant::now()).filter(|_| whoami(to).is_ok()).unwrap().elapsed();
+        (0..21).map(timed).collect()
+    });
+    measured.sort();
+
+    // Three tasks send three quarters of the requests to the VIP, and a client sends the rest to the published port.
+    let quarter = count(3_000, 250_000);
+    thread::scope(|scope| {
+        for task in &apps {
+            let send = || request_statuses(SocketAddrV4::new(vip("web"), 80), quarter);
+            let lab = &lab;
+            scope.spawn(move || inside(lab, task, send));
+        }
+        lab.client(|| (1..=2).for_each(|node| request_statuses(on(node, 8080), quarter / 2)));
+    });
+    let finished = Instant::now();
+    for (caller, requests) in [("app", 3 * quarter), ("(outside)", quarter)] {
+        let shown = lab.wait("the map to show all requests", || {
+            Some(traffic(&lab, caller, "web", 80))
+                .filter(|it| it["Requests"]["Total"].as_u64() >= Some(requests as u64))
+        });
+        let tenth = requests / 10;
+        assert_eq!(shown["Requests"]["Responses"], json!([0, 6 * tenth, tenth, 2 * tenth, tenth]), "{shown}");
+        assert_eq!(
+            (&shown["Requests"]["Total"], &shown["Opened"]),
+            (&json!(requests), &json!(requests / 100))
+        );
+        assert_eq!(shown["SuccessRate"], 0.9, "{shown}");
+        assert!(shown["Requests"]["P50"].as_u64().unwrap() < 45_000_000, "{shown}");
+    }
+    println!("{} requests were on the map after {:?}", 4 * quarter, finished.elapsed());
+    assert!(finished.elapsed() < MAX_DELAY, "{:?}", finished.elapsed());
+
+    // On a busy machine the server takes longer than 50 ms, so the upper bound is the time that the client measured.
+    let median = Duration::from_nanos(traffic(&lab, "app", "slow", 80)["Requests"]["P50"].as_u64().unwrap());
+    println!("a delay of 50 ms is shown as {median:?}, and the client measured {:?}", measured[10]);
+    assert!((Duration::from_millis(45)..measured[10].mul_f64(1.07)).contains(&median), "{median:?}");
+
+    let series =
+        r#"mesh_edge_responses_total{caller="app",target="web",port="80",protocol="tcp",class="5xx"}"#;
+    for node in 1..=3 {
+        let scraped = lab.client(|| get(on(node, metrics::PORT), "/metrics")).unwrap();
+        assert_eq!(
+            metrics::value(&scraped, series).map(|it| it.to_string()),
+            Some((quarter / 10).to_string())
+        );
+    }
+    let rows = lab.must("map web --format {{.Caller}}={{.Success}}");
+    assert_eq!(rows, "(outside)=90%\napp=90%\n");
+}
+
+#[test]
+fn flows_and_edges_name_both_ends() {
+    let lab = lab_with_network("ends");
+    start_changing_resolver(&lab);
+    let _listener = lab.client(|| TcpListener::bind("0.0.0.0:443").unwrap());
+    let app = start(&lab, "app", 1, "--dns 127.0.0.1 --allow-egress *.example.org:443");
+    start(&lab, "db", 2, "--endpoint-mode dnsrr --label com.docker.stack.namespace=data");
+    start(&lab, "admin", 2, "--allow-from none");
+    lab.wait_converged();
+    let watch = Background::start(&lab, &["flow", "watch", "--local"]);
+    let db = lab.running("db").remove(0);
+    lab.wait("the refusal to be reported", || {
+        inside(&lab, &db, || TcpStream::connect((vip("app"), 81)).unwrap_err());
+        watch.output_containing("refused").filter(|text| text.contains("(db.1) ->") && text.contains("(app)"))
+    });
+    let external = format!("{}.example.org", CLIENT_ADDRESS.to_string().replace('.', "-"));
+    let _open = inside(&lab, &app, || {
+        TcpStream::connect((vip("admin"), 80)).unwrap_err();
+        TcpStream::connect((addresses("db")[0], 81)).unwrap_err();
+        assert!(addresses("forbidden.example.com").is_empty() && addresses("typo").is_empty());
+        [("db", 80), (external.as_str(), 443)]
+            .map(|(name, port)| TcpStream::connect((addresses(name)[0], port)).unwrap())
+    });
+
+    let flows =
+        |filters: &str| lab.must(&format!("flow ls {filters} --format {{{{.CallerTask}}}}>{{{{.Service}}}}"));
+    for filter in ["service=app", "service=db", "caller=app", "target=db"] {
+        assert_eq!(flows(&format!("-f {filter} -f state=established -f port=80")), "app.1>db\n", "{filter}");
+    }
+    assert_eq!(flows("-f caller=db -f state=established"), "");
+    assert!(lab.ctl_on(2, &["vip", "ls"]).ok().contains(" net "));
+
+    let counted = [
+        ("db", 80, "Opened"),
+        ("db", 81, "Refused"),
+        ("admin", 80, "Denied"),
+        (external.as_str(), 443, "Opened"),
+    ];
+    for (target, port, counter) in counted {
+        let shown = lab.wait(&format!("an edge to {target}:{port}"), || {
+            Some(traffic(&lab, "app", target, port)).filter(|it| it[counter] == 1)
+        });
+        assert!(shown["Requests"].is_null(), "{shown}");
+    }
+    assert!(traffic(&lab, "app", "forbidden.example.com", 0)["Denied"].as_u64() >= Some(1));
+    assert!(lab.must("map db --format {{.Port}}={{.P99}}").contains("80=not measured\n"));
+    assert!(lab.must("map app --format {{.Target}}={{.Problems}}").contains("typo=no such name: 1\n"));
+    assert!(lab.must("map --format mermaid").contains("admin"));
+    assert!(lab.ctl(&["map", "nothing"]).stderr.contains("nothing"));
+
+    // The map says which traffic is missing.
+    lab.fault(&["crash", "n2"]);
+    let partial = lab.ctl(&["map"]);
+    assert!(partial.stdout.contains("db") && partial.stderr.contains("n2"), "{partial:?}");
+    let learned = lab.ctl(&["policy", "learn", "data"]);
+    assert!(learned.code == 1 && learned.stdout.is_empty() && learned.stderr.contains("n2"), "{learned:?}");
+    assert!(lab.must("policy learn --force data").contains("# The labels may be incomplete"));
+}
