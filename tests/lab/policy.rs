@@ -95,7 +95,7 @@ fn operator_can_find_and_fix_denials() {
         assert!(!calls(&lab, &other, "shop_db"));
         watch
             .output_containing("(shop_db): not allowed by mesh.allow")
-            .filter(|text| text.contains("(other) ->"))
+            .filter(|text| text.contains("(other.1) ->"))
     });
     let rules = lab.must("policy ls --filter label=mesh.allow --format {{.Rule}}={{.Action}}={{.Count}}");
     assert!(rules.starts_with("/shop_app:80=allow=1\n(other)=deny=") && !rules.ends_with("=0\n"), "{rules}");

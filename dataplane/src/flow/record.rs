@@ -134,7 +134,7 @@ mod tests {
         }
         bytes.extend([192, 0, 2, 11]);
         bytes.extend([6, 1, 3, 0, 0, 0, 0, 0]);
-        bytes.extend([0; 24]);
+        bytes.extend([0; 32]);
         bytes
     }
 
