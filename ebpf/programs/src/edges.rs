@@ -293,7 +293,7 @@ fn count_response(skb: Skb, counters: &Shared<EdgeCounters>, flow: &Shared<Flow>
         return None;
     }
     store!(flow, answered = flow.get().answered & HAS_FAILED | ack);
-    add(counters, Counter::Status as usize + usize::from(class - b'1'), 1);
+    add(counters, opaque(Counter::Status as usize + usize::from(class - b'1')), 1);
     if class == b'5' {
         count_failure(counters, flow);
     }
@@ -301,7 +301,7 @@ fn count_response(skb: Skb, counters: &Shared<EdgeCounters>, flow: &Shared<Flow>
     if sent_at != 0 {
         let micros = elapsed(sent_at);
         add(counters, Counter::LatencyMicros as usize, micros.into());
-        add(counters, COUNTERS + latency_bucket(micros), 1);
+        add(counters, opaque(COUNTERS + latency_bucket(micros)), 1);
     }
     Some(())
 }
@@ -380,6 +380,15 @@ fn add_to_edge(observed: &Shared<ObservedFlow>, is_answered: bool, counter: Coun
     if let Some(counters) = counters(edge_of(observed), is_answered) {
         add(counters, counter as usize, amount.into());
     }
+}
+
+/// Returns `index`, but hides its range from the compiler. The compiler would otherwise remove the bounds check in
+/// [`add`], without which the verifier of Linux 6.12 rejects the program.
+#[inline(always)]
+fn opaque(mut index: usize) -> usize {
+    // SAFETY: the instruction only copies a register to itself.
+    unsafe { core::arch::asm!("{0} = {0}", inout(reg) index, options(nomem, nostack)) };
+    index
 }
 
 /// Adds `amount` to a counter. The histogram's buckets have the indices from [`COUNTERS`] upwards.
