@@ -25,6 +25,7 @@ mod traffic;
 #[path = "../packet"]
 #[allow(dead_code, clippy::unwrap_used, clippy::needless_pass_by_value, reason = "shared with the tests")]
 mod packet_tests {
+    pub mod loaded;
     pub mod outcome;
     pub mod packet;
     pub mod rules;
@@ -39,7 +40,7 @@ mod packet_tests {
 mod network_tests {
     pub mod world;
 }
-use packet_tests::{outcome, packet, rules, run, wire, world};
+use packet_tests::{loaded, outcome, packet, rules, run, wire, world};
 
 use std::error::Error;
 

@@ -10,10 +10,11 @@ use mesh_abi::net::Frontend;
 use mesh_abi::program::{self, UPLINK_XDP};
 
 use super::BenchError;
+use super::loaded::object;
 use super::packet::{ACK, Packet, SYN, syn, tcp};
 use super::run::Context;
 use super::table::{Row, Target, median_f64};
-use super::world::{ANN_IF, At, BLUE, BOB, BOB_IF, NEIGHBOUR, NODE, PEER, RIA, World, ip, object};
+use super::world::{ANN_IF, At, BLUE, BOB, BOB_IF, NEIGHBOUR, NODE, PEER, RIA, World, ip};
 
 /// Target for the fast path: nanoseconds per packet in addition to the run time of an empty program.
 const FAST_PATH_TARGET: Target = Target::AtMost(230.0);

@@ -15,6 +15,7 @@ use tempfile::TempDir;
 use crate::browser::{Browser, KillOnDrop};
 use crate::failover::StopOnDrop;
 use crate::harness::{Lab, bin};
+use crate::run::import_busybox;
 use crate::stack::Shop;
 use crate::team::add_user;
 
@@ -159,23 +160,9 @@ fn empty_cluster_html_in_logs_and_hundred_services() {
     viewer.browser.run("localStorage.clear()");
 
     let html = "<img/src=x/onerror=document.title=1><script>document.title=1</script></div><h1>big</h1>";
-    let script = format!("echo '{html}'; echo {}; exec /usr/bin/busybox sleep 600", "x".repeat(500));
-    let dir = tempfile::tempdir().unwrap();
-    crate::docker::copy_program("/usr/bin/busybox", &dir.path().join("root"));
-    lab.shell(&dir, "tar -C root -cf root.tar . && meshctl image import root.tar busybox:1").ok();
-    lab.ctl(&[
-        "service",
-        "create",
-        "-q",
-        "--name",
-        "html",
-        "busybox:1",
-        "/usr/bin/busybox",
-        "sh",
-        "-c",
-        &script,
-    ])
-    .ok();
+    let script = format!("echo '{html}'; echo {}; exec /bin/sleep 600", "x".repeat(500));
+    import_busybox(&lab, 1);
+    lab.ctl(&["service", "create", "-q", "--name", "html", "busybox:latest", "/bin/sh", "-c", &script]).ok();
     viewer.check("html", "service?name=html", &[html]);
     assert_eq!(
         viewer.browser.run("return [document.title, document.querySelectorAll('h1').length]"),
@@ -184,6 +171,7 @@ fn empty_cluster_html_in_logs_and_hundred_services() {
     lab.must("service rm html");
 
     // In each stack, every service calls the next ones like a node of a binary tree calls its children.
+    let dir = tempfile::tempdir().unwrap();
     let stacks = [("billing", 10), ("catalog", 15), ("checkout", 10), ("platform", 40), ("search", 25)];
     for (number, (stack, size)) in stacks.into_iter().enumerate() {
         let mut file = "services:\n".to_owned();

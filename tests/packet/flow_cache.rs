@@ -13,11 +13,12 @@ use mesh_abi::map::{self, FLOW_MAPS};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 
+use crate::loaded::object;
 use crate::packet::{ACK, FIN, Packet, RST, SYN, mac, syn, tcp, udp};
 use crate::run::{Context, test_run};
 use crate::wire;
 use crate::world::{
-    ANN_IF, At, BLUE, BOB, BOB_IF, NODE, PEER, RIA, World, ip, key, object, request_key, stay_on_one_cpu,
+    ANN_IF, At, BLUE, BOB, BOB_IF, NODE, PEER, RIA, World, ip, key, request_key, stay_on_one_cpu,
 };
 
 const TCP: u8 = 6;

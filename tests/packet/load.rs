@@ -11,7 +11,7 @@ use mesh_abi::drop::DropReason;
 use mesh_abi::{map, program};
 use mesh_dataplane::LoadError;
 
-use crate::world::object;
+use crate::loaded::object;
 
 /// Maximum number of instructions that the verifier may process for each tc program in this test. The kernel's own
 /// limit is one million. This value leaves room for older kernels: Linux 6.12 processes three times as many

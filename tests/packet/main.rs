@@ -36,6 +36,7 @@ mod interfaces;
 mod isolation;
 mod kept_addresses;
 mod load;
+mod loaded;
 mod malformed;
 mod mutants;
 mod network;

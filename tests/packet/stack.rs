@@ -6,7 +6,7 @@
 use aya_obj::Object;
 use aya_obj::generated::{BPF_PSEUDO_CALL, bpf_insn};
 
-use crate::world::object;
+use crate::loaded::object;
 
 /// Maximum stack use of a call chain, in bytes. The kernel's limit is 512. The rest is a margin for other compilers.
 const STACK_LIMIT: i32 = 384;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh_api::human::human_duration;
+use mesh_api::human::{human_duration, printable};
 use mesh_api::map::{MapEdge, MapParty, ServiceMap};
 use mesh_policy::Label;
 
@@ -92,7 +92,7 @@ pub fn labels(stack: &str, services: &[String], map: &ServiceMap, window: Option
         }
     }
     notes.insert(0, observed);
-    let comments = notes.iter().map(|note| format!("# {}", note.replace(char::is_control, " ")));
+    let comments = notes.iter().map(|note| format!("# {}", printable(note)));
     let file: Vec<_> = ["# Network policy from `meshctl policy learn`.".to_owned()]
         .into_iter()
         .chain(comments)

@@ -62,11 +62,17 @@ impl Daemon {
             .collect()
     }
 
-    /// Returns the tasks of `service`, those that should be running first, each with the host name of its node.
-    async fn tasks(&self, service: &str) -> Result<Vec<(Task, String)>, String> {
+    /// Returns the tasks of `service`, those that should be running first.
+    async fn tasks(&self, service: &str) -> Result<Vec<Task>, String> {
         let mut tasks: Vec<Task> = self.get(&format!("/tasks?{}", filters(&[("service", service)]))).await?;
         tasks.sort_by(|a, b| b.created_at.cmp(&a.created_at));
         tasks.sort_by_key(|task| (task.desired_state != "running", task.slot));
+        Ok(tasks)
+    }
+
+    /// Returns the result of [`Self::tasks`], and the host name of each task's node.
+    async fn tasks_with_nodes(&self, service: &str) -> Result<Vec<(Task, String)>, String> {
+        let tasks = self.tasks(service).await?;
         let nodes: Vec<Node> = self.get("/nodes").await?;
         let with_node = |task: Task| {
             let node = nodes.iter().find(|node| node.id == task.node_id);

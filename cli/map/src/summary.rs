@@ -55,10 +55,27 @@ fn is_lookup(edge: &MapEdge) -> bool {
     edge.port == 0 && edge.target.kind == "external"
 }
 
-/// Returns the edge's name in a sentence, such as `web → db:5432`.
+/// Formats the edge's port, such as `5432` or `53/udp`. Returns `-` if the edge has no port.
+pub(crate) fn port_name(edge: &MapEdge) -> String {
+    match (edge.port, edge.protocol.as_str()) {
+        (0, _) => "-".to_owned(),
+        (port, "udp") => format!("{port}/udp"),
+        (port, _) => port.to_string(),
+    }
+}
+
+/// Formats the edge's target with its port, if it has one, such as `db:5432`.
+pub(crate) fn target_name(edge: &MapEdge) -> String {
+    if edge.port == 0 {
+        edge.target.name.clone()
+    } else {
+        format!("{}:{}", edge.target.name, port_name(edge))
+    }
+}
+
+/// Formats both ends of the edge, such as `web → db:5432`.
 pub(crate) fn edge_name(edge: &MapEdge) -> String {
-    let port = if edge.port == 0 { String::new() } else { format!(":{}", Summary::of(edge).port) };
-    format!("{} → {}{port}", edge.caller.name, edge.target.name)
+    format!("{} → {}", edge.caller.name, target_name(edge))
 }
 
 /// The columns of an edge's row.
@@ -80,7 +97,7 @@ pub struct Summary {
 impl Summary {
     /// Describes `edge`.
     pub fn of(edge: &MapEdge) -> Self {
-        let MapEdge { port, protocol, traffic, .. } = edge;
+        let traffic = &edge.traffic;
         let requests = traffic.requests.as_ref();
         let or_unmeasured = |text: Option<String>| text.unwrap_or_else(|| NOT_MEASURED.to_owned());
         let failures = [
@@ -100,11 +117,7 @@ impl Summary {
             None => "conn/s",
         };
         Self {
-            port: match (port, protocol.as_str()) {
-                (0, _) => "-".to_owned(),
-                (_, "udp") => format!("{port}/udp"),
-                _ => port.to_string(),
-            },
+            port: port_name(edge),
             rate: format!("{} {unit}", number(rate(traffic))),
             success: or_unmeasured(traffic.success_rate.map(percent)),
             p50: or_unmeasured(requests.and_then(|it| it.p50).map(duration)),

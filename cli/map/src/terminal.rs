@@ -1,11 +1,11 @@
-//! The live view of `meshctl map --watch`. Enter leads from an edge to its tasks, and from a task to its flows.
+//! The live view of `meshctl map --watch`. The Enter key opens the tasks of an edge, and then the flows of a task.
 
 use std::io;
 use std::pin::pin;
 use std::time::Duration;
 
 use mesh_api::engine::task::Task;
-use mesh_api::human::short_task_name;
+use mesh_api::human::{printable, short_task_name};
 use mesh_api::map::{MapEdge, ServiceMap};
 use mesh_api::mesh::Flow;
 use ratatui::Frame;
@@ -17,7 +17,7 @@ use ratatui::widgets::{Paragraph, Row, Table, TableState, Wrap};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::Daemon;
-use crate::summary::{Health, NOT_MEASURED, Summary, number, rate};
+use crate::summary::{Health, NOT_MEASURED, Summary, number, port_name, rate, target_name};
 
 /// Time between the end of one refresh and the start of the next.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,7 +27,7 @@ const WIDE: u16 = 120;
 /// The orders of the table of edges.
 const ORDERS: [&str; 4] = ["name", "failures", "latency", "rate"];
 
-/// A level of the view. Each has the state of the level above, to which Esc returns.
+/// The edge and the task that the user has opened. With neither, the view lists the edges.
 #[derive(Clone, Default)]
 struct Place {
     /// The edge whose tasks or flows are shown.
@@ -107,8 +107,11 @@ async fn fetch(daemon: &Daemon, path: &str, edge: Option<&MapEdge>) -> Result<Da
     let Some(edge) = edge else { return Ok(data) };
     for (role, party) in [("target", &edge.target), ("caller", &edge.caller)] {
         // A service that has been removed has no tasks.
-        let tasks =
-            if party.is_service() { daemon.tasks(&party.name).await.unwrap_or_default() } else { Vec::new() };
+        let tasks = if party.is_service() {
+            daemon.tasks_with_nodes(&party.name).await.unwrap_or_default()
+        } else {
+            Vec::new()
+        };
         let running = tasks.into_iter().filter(|(task, _)| task.desired_state == "running");
         data.tasks.extend(running.map(|(task, node)| (role, task, node)));
     }
@@ -122,11 +125,6 @@ fn is_same_edge(a: &MapEdge, b: &MapEdge) -> bool {
 
 fn has_task(flow: &Flow, task: &str) -> bool {
     task.is_empty() || flow.task == task || flow.caller_task == task
-}
-
-/// Replaces control characters, because the text can come from another node.
-fn printable(text: &str) -> String {
-    text.replace(char::is_control, " ")
 }
 
 /// The contents of the table on one level. The widths are in columns, and 0 stands for an equal share of the rest.
@@ -222,7 +220,7 @@ impl View {
             .place
             .edge
             .iter()
-            .map(|it| format!("{} → {}:{}", it.caller.name, it.target.name, Summary::of(it).port));
+            .map(|it| format!("{} → {}:{}", it.caller.name, it.target.name, port_name(it)));
         let task = self
             .place
             .task
@@ -294,9 +292,7 @@ fn edge_table(edges: &[MapEdge], is_wide: bool) -> Contents {
     ];
     columns.truncate(if is_wide { 7 } else { 5 });
     let row = |edge: &MapEdge| {
-        let Summary { port, rate, success, p50, p99, throughput, problems } = Summary::of(edge);
-        let target =
-            if edge.port == 0 { edge.target.name.clone() } else { format!("{}:{port}", edge.target.name) };
+        let Summary { rate, success, p50, p99, throughput, problems, .. } = Summary::of(edge);
         let latency = if p50 == NOT_MEASURED { p50 } else { format!("{p50} / {p99}") };
         let (success, colour) = match Health::of(&edge.traffic) {
             Health::Denied => ("denied".to_owned(), Color::Magenta),
@@ -304,7 +300,8 @@ fn edge_table(edges: &[MapEdge], is_wide: bool) -> Contents {
             Health::Degraded => (success, Color::Yellow),
             Health::Good | Health::Unknown => (success, Color::Reset),
         };
-        let cells = [edge.caller.name.clone(), target, rate, success, latency, throughput, problems];
+        let cells =
+            [edge.caller.name.clone(), target_name(edge), rate, success, latency, throughput, problems];
         (cells[..columns.len()].to_vec(), colour)
     };
     let rows = edges.iter().map(row).collect();

@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 use mesh_api::human::human_duration;
+pub use mesh_api::human::printable;
 pub use mesh_compose::notation::units::go_duration;
 
 /// Formats the age of an RFC 3339 timestamp, such as `About a minute ago`.
@@ -63,12 +64,6 @@ fn format_size(bytes: u64, base: f64, units: [&str; 6], digits: usize) -> String
     let text = format!("{size:.*}", digits.saturating_sub(whole));
     let short = if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { &text };
     format!("{short}{}", units[unit])
-}
-
-/// Replaces each control character with a space, so that untrusted text such as an image label cannot inject lines or
-/// terminal escape sequences.
-pub fn printable(text: &str) -> String {
-    text.replace(char::is_control, " ")
 }
 
 /// Converts the first letter of `word` to uppercase.

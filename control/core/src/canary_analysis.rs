@@ -8,7 +8,7 @@
 //! `mesh_manager::canary_analyzer` polls the nodes. The [`Analysis`] is part of the service's update status, so a new
 //! leader continues with the evidence that was last committed.
 //!
-//! # The tests
+//! # The statistical tests
 //!
 //! If both versions are equally good, a failure lands on the canary in proportion to its share of the requests. That
 //! also holds while a shared dependency is down. The canary fails when a mixture of sequential probability ratio tests

@@ -172,8 +172,8 @@ impl DnsControl {
         }
     }
 
-    /// Returns the names through which each listed service has found the address beside it, and the queries that
-    /// network policy has denied since the previous call.
+    /// Returns the DNS names that were resolved for each pair of a service and an address in `wanted`. Also returns the
+    /// queries that have failed since the previous call.
     pub async fn destinations(
         &self,
         wanted: Vec<(String, std::net::Ipv4Addr)>,

@@ -46,8 +46,10 @@ struct Services {
 #[derive(Debug, Default)]
 struct Service {
     last_used: u64,
-    /// The names of each address, least recently resolved first. An address is in one of the two generations.
+    /// The names that the service has resolved to each address, least recently resolved first. When this map is full,
+    /// it replaces `older` and starts empty.
     newer: HashMap<Ipv4Addr, Vec<String>>,
+    /// The previous contents of `newer`. An address moves back to `newer` when the service resolves it again.
     older: HashMap<Ipv4Addr, Vec<String>>,
     failed: BTreeMap<String, u64>,
 }
@@ -84,6 +86,9 @@ impl Destinations {
     pub fn record(&self, service: &str, name: &Name, answer: &Message) {
         if answer.metadata.response_code != ResponseCode::NoError && name.num_labels() == 1 {
             return self.record_failure(service, name);
+        }
+        if answer.answers.is_empty() {
+            return;
         }
         let Some(name) = host_name(name) else { return };
         let mut services = self.lock();

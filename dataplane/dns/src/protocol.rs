@@ -97,7 +97,7 @@ pub enum Command {
     /// Applies these changes to the last table sent on this connection, and makes the result the server's DNS table.
     #[n(4)]
     Update(#[n(0)] TableUpdate),
-    /// Requests the names through which each listed service has found the address beside it.
+    /// Requests, for each pair of a service and an address, the names that the service has resolved to the address.
     #[n(5)]
     Destinations(#[n(0)] Vec<(String, Ipv4Addr)>),
 }

@@ -32,18 +32,19 @@ pub struct Canvas<'a> {
 
 impl Canvas<'_> {
     /// Draws `edges` and the parties at their ends. Traffic within one service is not drawn.
-    pub async fn draw(&self, mut edges: Vec<&MapEdge>) -> Result<Markup, String> {
-        let table = edge_table(&edges);
-        edges.retain(|edge| edge.caller != edge.target);
+    pub async fn draw(&self, all: Vec<&MapEdge>) -> Result<Markup, String> {
+        let mut edges: Vec<_> = all.iter().copied().filter(|edge| edge.caller != edge.target).collect();
         let hidden = edges.len().saturating_sub(EDGES_MAX);
         if hidden != 0 {
             // Take the edges from each caller in turn, so that a port scan cannot hide the other callers.
             edges.sort_by_key(|edge| (edge.traffic.denied != 0, !edge.target.is_service()));
             let mut ranks = BTreeMap::new();
-            edges.sort_by_cached_key(|edge| {
-                *ranks.entry(&edge.caller).and_modify(|rank| *rank += 1).or_insert(0)
-            });
-            edges.truncate(EDGES_MAX);
+            let ranked = edges
+                .iter()
+                .map(|edge| (*ranks.entry(&edge.caller).and_modify(|rank| *rank += 1).or_insert(0), *edge));
+            let mut ranked: Vec<_> = ranked.collect();
+            ranked.sort_by_key(|(rank, _)| *rank);
+            edges = ranked.into_iter().take(EDGES_MAX).map(|(_, edge)| edge).collect();
         }
         let parties = Vec::from_iter(
             edges.iter().flat_map(|edge| [&edge.caller, &edge.target]).collect::<BTreeSet<_>>(),
@@ -56,7 +57,7 @@ impl Canvas<'_> {
             is_compact: false,
         };
         if edges.is_empty() {
-            return Ok(html! { @if self.has_table { (table) } });
+            return Ok(html! { @if self.has_table { (edge_table(&all)) } });
         }
         let mut layout = self.layouts.get(&shape).await?;
         if layout.size.0 * SCALE_MIN > self.width {
@@ -71,8 +72,8 @@ impl Canvas<'_> {
                 @for (edge, (centre, _)) in edges.iter().zip(&layout.edges) { (label(edge, *centre, &shape)) }
             } }
             @if hidden != 0 { p.empty { (hidden) " more edges are not drawn. " code { "meshctl map" } " lists them all." } }
-            @if self.has_table { (table) }
-            @else if shape.is_compact { details { summary { "Show the edges as a table" } (table) } }
+            @if self.has_table { (edge_table(&all)) }
+            @else if shape.is_compact { details { summary { "Show the edges as a table" } (edge_table(&all)) } }
         })
     }
 
@@ -97,7 +98,8 @@ impl Canvas<'_> {
                 (None, kind) => (Health::Unknown, kind.to_owned()),
             };
         let name = short_name(party, self.stack).trim_matches(['(', ')']);
-        // The space for text is 36 pixels narrower than the node. A character takes about 7.2 pixels.
+        // The space for text is 36 pixels narrower than the node. A character takes about 7.6 pixels, and can be
+        // squeezed to 6. A name that is still too long is truncated.
         let space = width - 36.0;
         let capacity = (space / 6.0) as usize;
         let shown: String = if name.len() > capacity {

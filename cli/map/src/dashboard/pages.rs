@@ -4,7 +4,7 @@ use maud::{DOCTYPE, Markup, html};
 use mesh_api::percent_encode;
 
 use super::widgets::{PERIODS, Query, edge_query, party};
-use crate::summary::{Health, Summary};
+use crate::summary::{Health, port_name};
 
 /// Returns a live region that shows `region/SOURCE`, and requests it again after `seconds`.
 fn region(source: &str, seconds: u32) -> Markup {
@@ -58,7 +58,7 @@ pub fn page(name: &str, query: &Query, host: &str) -> Option<Markup> {
                 html! {
                     div.heading { h1 {
                         (party(&edge.caller)) " → " (party(&edge.target))
-                        @if edge.port != 0 { " " span.detail { "port " (Summary::of(&edge).port) } }
+                        @if edge.port != 0 { " " span.detail { "port " (port_name(&edge)) } }
                     } }
                     (region(&format!("edge?{parameters}"), 2))
                     (card("Would a new connection succeed?", &format!("explain?{parameters}"), 30))

@@ -5,7 +5,7 @@ use mesh_api::engine::frames::{Decoder, FrameKind};
 use mesh_api::engine::node::Node;
 use mesh_api::engine::service::{NAMESPACE_LABEL, Service, TaskSpec};
 use mesh_api::engine::task::Task;
-use mesh_api::human::short_task_name;
+use mesh_api::human::{printable, short_task_name};
 use mesh_api::map::{MapEdge, ServiceMap};
 use mesh_api::mesh::{Diagnostics, Flow, Vip};
 use mesh_api::percent_encode;
@@ -65,7 +65,7 @@ pub async fn service(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
         };
         let is_done =
             |task: &Task| task.desired_state == "running" && task.status.state == "running" && is_new(task);
-        let done = tasks.iter().filter(|(task, _)| is_done(task)).count();
+        let done = tasks.iter().filter(|task| is_done(task)).count();
         let desired = service.service_status.as_ref().map_or(0, |status| status.desired_tasks);
         let finished = if status.state == "completed" {
             (Health::Good, "completed")
@@ -97,7 +97,7 @@ pub async fn service(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
 
 /// Renders a service's current tasks, followed by the ended ones.
 pub async fn tasks(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
-    let tasks = daemon.tasks(query.get("name")).await?;
+    let tasks = daemon.tasks_with_nodes(query.get("name")).await?;
     let row = |(task, node): &(Task, String)| {
         let check = task.status.container_status.as_ref().map_or("", |container| container.health.as_str());
         let (health, state) = match task.status.state.as_str() {
@@ -136,7 +136,7 @@ pub async fn addresses(daemon: &Daemon, query: &Query) -> Result<Markup, String>
     for vip in &service.endpoint.virtual_ips {
         let address = without_prefix(&vip.addr);
         let attached =
-            tasks.iter().flat_map(|(task, _)| task.networks_attachments.iter().map(move |it| (task, it)));
+            tasks.iter().flat_map(|task| task.networks_attachments.iter().map(move |it| (task, it)));
         let attached: Vec<_> = attached.filter(|(_, it)| it.network.id == vip.network_id).collect();
         let Some(network) = attached.first().map(|(_, it)| &it.network.spec).filter(|it| !it.ingress) else {
             continue;
@@ -188,11 +188,10 @@ pub async fn logs(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
             } else {
                 let task = tasks
                     .iter()
-                    .find(|(task, _)| details.contains(&task.id))
-                    .map_or("", |(task, _)| short_task_name(&task.name));
-                let printable =
-                    message.chars().take(LINE_MAX).map(|it| if it.is_control() { ' ' } else { it });
-                lines.push((time.to_owned(), task, printable.collect::<String>()));
+                    .find(|task| details.contains(&task.id))
+                    .map_or("", |task| short_task_name(&task.name));
+                let shown: String = message.chars().take(LINE_MAX).collect();
+                lines.push((time.to_owned(), task, printable(&shown)));
             }
         }
     }
@@ -263,7 +262,7 @@ pub async fn flows(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
 async fn explain_arguments(daemon: &Daemon, edge: &MapEdge) -> Result<Option<(String, String)>, String> {
     let host = edge.target.name.split(',').next().unwrap_or_default();
     let (source, port) = match (edge.caller.kind.as_str(), edge.target.kind.as_str()) {
-        // An edge without a port is a denied DNS query, which fails for every port.
+        // An edge without a port is a failed DNS query, which fails for every port.
         ("service", "service" | "external") => {
             (edge.caller.name.as_str(), if edge.port == 0 { 443 } else { edge.port.into() })
         }

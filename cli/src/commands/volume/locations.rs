@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::node::Node;
 use mesh_api::engine::task::Task;
+use mesh_api::human::short_task_name;
 use mesh_api::mesh::MOVE_WITHOUT_DATA_LABEL;
 
 use crate::client::Client;
@@ -47,7 +48,7 @@ pub async fn volume_notes(
     };
     let mut lines = BTreeSet::new();
     for task in tasks.iter().filter(|task| !may_move_without_data(task)) {
-        let name = task.name.rsplit_once('.').map_or(task.name.as_str(), |(name, _)| name);
+        let name = short_task_name(&task.name);
         lines.extend(volumes(task).map(|volume| describe(name, volume)));
     }
     Ok(lines.into_iter().collect())

@@ -49,7 +49,7 @@ pub enum Query {
     /// Requests the edges of the last `window` seconds, or their totals. With `services`, only those that start or end
     /// at one of these services are returned.
     Edges { window: Option<u64>, services: Option<BTreeSet<String>> },
-    /// Requests the sum of the matching edges for each minute. An empty name matches every party.
+    /// Requests the sum of the matching edges for each minute. An empty `caller` or `target` matches all edges.
     Minutes { caller: String, target: String, port: Option<u64> },
 }
 
@@ -174,15 +174,11 @@ fn merge(store: &Store, responses: Vec<(String, NodeTraffic)>, mut warnings: Vec
         MapParty { kind: party.kind().to_owned(), name: party.to_string(), stack: stack.unwrap_or_default() }
     };
     let show = |EdgeReport { edge, counts, seconds, is_http, is_redirected }| {
-        let mut traffic = show_traffic(&counts, seconds, is_http, edge.protocol() == "tcp");
+        // With sockmap redirect, only the payload to tasks on other nodes is counted. Showing that part would mislead.
+        let is_tcp = is_redirected || edge.protocol() == "tcp";
+        let mut traffic = show_traffic(&counts, seconds, is_http && !is_redirected, is_tcp);
         if is_redirected {
-            // Connections to tasks on other nodes are counted, but a part would be mistaken for the whole.
-            traffic = EdgeTraffic {
-                sent: None,
-                received: None,
-                retransmitted: None,
-                ..show_traffic(&counts, seconds, false, true)
-            };
+            (traffic.sent, traffic.received, traffic.retransmitted) = (None, None, None);
         }
         let (caller, target) = (party(&edge.caller), party(&edge.target));
         MapEdge { caller, target, port: edge.port, protocol: edge.protocol().to_owned(), traffic }

@@ -22,6 +22,12 @@ pub fn human_duration(seconds: i64) -> String {
     }
 }
 
+/// Replaces each control character with a space, so that untrusted text such as an image label cannot inject lines or
+/// terminal escape sequences.
+pub fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}
+
 /// Strips the task ID from a task name such as `web.1.TASKID`.
 pub fn short_task_name(name: &str) -> &str {
     name.rsplit_once('.').map_or(name, |(slot, _)| slot)

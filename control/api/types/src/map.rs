@@ -25,7 +25,7 @@ pub struct MapEdge {
     pub caller: MapParty,
     /// The side that received the connections.
     pub target: MapParty,
-    /// The target's own port. It is 0 for the target `other`, and for a DNS name that the caller may not resolve.
+    /// The target's own port. It is 0 for the target `other`, and for a DNS query that has failed.
     pub port: u16,
     /// `tcp` or `udp`. Empty if the port is 0.
     pub protocol: String,
@@ -63,7 +63,8 @@ pub struct EdgeTraffic {
     pub seconds: u64,
     /// Number of completed TCP handshakes and new UDP flows.
     pub opened: u64,
-    /// Number of connection attempts that got a reset, or that had no backend or route.
+    /// Number of connection attempts that got a reset, or that had no backend or route. For a DNS query, the number
+    /// of lookups of a name without a dot that failed.
     pub refused: u64,
     /// Number of connection attempts that got no reply, counted each time the caller repeated its SYN.
     pub unanswered: u64,

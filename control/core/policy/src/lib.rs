@@ -181,13 +181,6 @@ pub fn service_key(name: &str) -> [u8; 64] {
     key
 }
 
-/// Reverses [`service_key`]. Returns `None` for the empty key of a caller without a service.
-pub fn service_name(key: &[u8]) -> Option<String> {
-    let name: String =
-        key.iter().take_while(|byte| **byte != 0).map(|byte| char::from(byte & !PRESENT)).collect();
-    (!name.is_empty()).then_some(name)
-}
-
 /// Returns the key of a DNS name. `labels` starts with the top-level domain, and case is ignored.
 ///
 /// Each label becomes eight bytes of its SHA-256 hash, so a parent domain is a prefix of the key. The hash must resist

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// Defines [`Counts`] with one field for each listed [`Counter`].
 macro_rules! counts {
     ($($field:ident: $counter:ident,)*) => {
-        /// The traffic of an edge in some period. Additions saturate, because other nodes are not trusted.
+        /// The traffic of an edge in some period. Additions saturate, because a compromised node can report any value.
         #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(default)]
         pub struct Counts {

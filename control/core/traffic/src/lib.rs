@@ -65,7 +65,8 @@ impl Party {
     }
 }
 
-/// Formats the party's name. A party without a name gets its kind in parentheses, which no name can contain.
+/// Formats a service or an external destination as its name, and any other party as its kind in parentheses, such as
+/// `(outside)`. Names cannot contain parentheses, so the two forms never collide.
 impl fmt::Display for Party {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -80,7 +81,7 @@ impl fmt::Display for Party {
 pub struct Edge {
     pub caller: Party,
     pub target: Party,
-    /// The target's own port. It is 0 for [`Party::Other`], and for a DNS name that the caller may not resolve.
+    /// The target's own port. It is 0 for [`Party::Other`], and for a DNS query that has failed.
     pub port: u16,
     pub udp: bool,
 }

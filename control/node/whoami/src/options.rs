@@ -61,7 +61,7 @@ pub struct Serve {
     /// Time to wait before responding with the task's identity
     #[arg(long, env = "WHOAMI_DELAY", default_value = "0s", value_parser = duration)]
     pub delay: Duration,
-    /// Return 500 instead of the task's identity for this percentage of requests, evenly spaced
+    /// Respond with status 500 to this percentage of the requests for the task's identity, evenly spaced
     #[arg(long, env = "WHOAMI_FAIL_PERCENT", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=100))]
     pub fail_percent: u64,
     /// Request these URLs before responding with the task's identity, and return 502 if one of them fails

@@ -7,6 +7,7 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use mesh_api::engine::container::ContainerWait;
+use mesh_api::human::short_task_name;
 use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::Task;
 use mesh_core::store::Store;
@@ -122,7 +123,7 @@ fn with_hint(store: &Store, operation: TaskOperation, error: ApiError) -> ApiErr
     let tasks = service.into_iter().flat_map(|service| store.service_tasks(service.id));
     let first = tasks.filter(|task| !task.status.state.is_final()).min_by_key(|task| task.slot);
     let Some(name) = first.map(|task| task.name()) else { return error };
-    let task = name.rsplit_once('.').map_or(name.as_str(), |(slot, _)| slot).to_owned();
+    let task = short_task_name(&name).to_owned();
     ApiError::ServiceForContainer { service: reference.clone(), task }
 }
 

@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-/// Time between two readings of the eBPF counters. A query causes an extra reading.
+/// Time between two periodic readings of the eBPF counters. [`TrafficRecorder::read`] also reads them on demand.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two readings, which limits the cost of frequent queries.
 const SAMPLE_PAUSE: Duration = Duration::from_millis(20);

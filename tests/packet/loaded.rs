@@ -1,0 +1,80 @@
+//! Loads the eBPF object and creates the simulated node's interfaces, once for all packet tests.
+
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::{LazyLock, Mutex};
+
+use aya::programs::{SchedClassifier, Xdp};
+use aya::{Ebpf, EbpfLoader};
+use mesh_abi::{map, program};
+use mesh_dataplane::netns::Netns;
+
+use crate::run::Tunnel;
+use crate::world::{FLOWS_CAPACITY, NEIGHBOUR, NODE, PEER, REQUESTS_CAPACITY, UPLINK};
+
+/// The eBPF object, loaded once and used by one test at a time.
+pub struct Loaded {
+    pub ebpf: Ebpf,
+    pub netns: Netns,
+    pub tunnel: Tunnel,
+}
+
+impl Loaded {
+    pub fn program(&self, name: &str) -> BorrowedFd<'_> {
+        self.ebpf.program(name).unwrap().fd().unwrap().as_fd()
+    }
+}
+
+pub static LOADED: LazyLock<Mutex<Loaded>> = LazyLock::new(|| Mutex::new(load()));
+
+/// Returns the eBPF object under test: the file named by `$MESH_EBPF_OBJECT`, or else the one embedded in meshd.
+pub fn object() -> Vec<u8> {
+    match std::env::var_os("MESH_EBPF_OBJECT") {
+        Some(path) => std::fs::read(path).unwrap(),
+        None => mesh_dataplane::bpf::object::OBJECT.to_vec(),
+    }
+}
+
+fn load() -> Loaded {
+    let netns = Netns::anonymous().unwrap();
+    netns.run(make_interfaces).unwrap();
+    let mut loader = EbpfLoader::new();
+    loader.map_max_entries(map::FLOWS, FLOWS_CAPACITY).map_max_entries(map::REQUEST_FLOWS, REQUESTS_CAPACITY);
+    let mut ebpf = loader.load(&object()).unwrap();
+    for name in program::ALL {
+        let program: &mut SchedClassifier = ebpf.program_mut(name).unwrap().try_into().unwrap();
+        program.load().unwrap();
+    }
+    <&mut Xdp>::try_from(ebpf.program_mut(program::UPLINK_XDP).unwrap()).unwrap().load().unwrap();
+    let overlay: &SchedClassifier = ebpf.program(program::OVERLAY_INGRESS).unwrap().try_into().unwrap();
+    let tunnel = Tunnel::before(overlay.fd().unwrap().as_fd()).unwrap();
+    Loaded { ebpf, netns, tunnel }
+}
+
+fn make_interfaces() {
+    let ip = |arguments: &str| {
+        let status = std::process::Command::new("ip").args(arguments.split(' ')).status().unwrap();
+        assert!(status.success(), "ip {arguments}");
+    };
+    for index in [2, 4, 6] {
+        let (one, other) = (index, index + 1);
+        ip(&format!("link add if{one} index {one} type veth peer name if{other} index {other}"));
+    }
+    // Enable GRO so that the veth registers a receive queue, which an XDP test run needs.
+    assert!(
+        std::process::Command::new("ethtool").args(["-K", "if6", "gro", "on"]).status().unwrap().success()
+    );
+    // Set up the interfaces and routes. The default route uses the uplink. 198.51.100.0/24 is unreachable, and
+    // 203.0.113.0/24 is routed through an interface that is not an uplink.
+    for interface in ["lo", "if4", "if5", "if6", "if7"] {
+        ip(&format!("link set {interface} up"));
+    }
+    std::fs::write("/proc/sys/net/ipv4/conf/lo/forwarding", "1").unwrap();
+    ip(&format!("address add {NODE}/24 dev if{UPLINK}"));
+    ip(&format!("route add default via 192.0.2.1 dev if{UPLINK}"));
+    // Deliberately add no neighbour entry for the node `PEER2`. Packets for that node are then encapsulated by the
+    // kernel's VXLAN device instead of by the eBPF programs.
+    ip(&format!("neighbour add {PEER} lladdr 02:00:00:00:00:12 dev if{UPLINK} nud permanent"));
+    ip(&format!("neighbour add {NEIGHBOUR} lladdr 02:00:00:00:00:99 dev if{UPLINK} nud permanent"));
+    ip("route add unreachable 198.51.100.0/24");
+    ip("route add 203.0.113.0/24 dev if4");
+}
