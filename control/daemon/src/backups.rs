@@ -19,7 +19,7 @@ use mesh_core::secret::SecretString;
 use mesh_core::store::{Change, SNAPSHOT_MAX, Store, Transaction, Write};
 use mesh_identity::backup::{self, KdfCost};
 use mesh_identity::files::{create_private_dir, write_private_in_shared_dir};
-use mesh_raft::{Raft, wait_for_change};
+use mesh_raft::Raft;
 use mesh_rpc::entropy::SystemEntropy;
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
 use tokio::sync::watch;
@@ -106,7 +106,7 @@ impl LocalBackups {
         keys: &mut Vec<SecretString>,
         failure: &watch::Sender<Option<String>>,
     ) {
-        let mut changes = raft.commits();
+        let mut changes = raft.watch_changes(|change| matches!(change, Change::Cluster(_)));
         loop {
             // Use a linearizable read. Otherwise a manager that is cut off from the quorum would replace its history of
             // backups with copies of the same outdated state.
@@ -122,9 +122,7 @@ impl LocalBackups {
                 Err(_) => READ_RETRY,
             };
             tokio::select! {
-                open = wait_for_change(&mut changes, |change| matches!(change, Change::Cluster(_))) => {
-                    if !open { return }
-                }
+                result = changes.changed() => if result.is_err() { return },
                 () = sleep(delay.min(CHECK_INTERVAL)) => {}
             }
         }

@@ -15,7 +15,7 @@ use mesh_identity::files::IdentityDir;
 use mesh_identity::tls::NodeIdentity;
 use mesh_identity::{DataKeys, IdentityError, KeyFile, LockError, ManagerKeys, UnlockKey};
 use mesh_raft::disk::{DataKey, KeyRing as RaftKeys};
-use mesh_raft::{Raft, ReadError, ReencryptError, wait_for_change};
+use mesh_raft::{Raft, ReadError, ReencryptError};
 use mesh_rpc::entropy::SystemEntropy;
 use tokio::time::sleep;
 
@@ -259,7 +259,7 @@ impl Keys {
 
     /// Keeps the key file in sync with the cluster's unlock key and autolock setting until Raft stops.
     pub async fn follow(self, raft: Raft) {
-        let mut changes = raft.commits();
+        let mut changes = raft.watch_changes(|change| matches!(change, Change::Cluster(_)));
         loop {
             let result = self.reconcile_latest(&raft).await;
             let waited = async {
@@ -275,9 +275,7 @@ impl Keys {
                 }
             };
             tokio::select! {
-                open = wait_for_change(&mut changes, |change| matches!(change, Change::Cluster(_))) => {
-                    if !open { return }
-                }
+                result = changes.changed() => if result.is_err() { return },
                 () = waited => {}
             }
         }

@@ -10,7 +10,7 @@ use mesh_core::command::record_canary_evidence;
 use mesh_core::id::{NodeId, ServiceId};
 use mesh_core::object::Task;
 use mesh_core::store::{Change, Store};
-use mesh_raft::{Raft, wait_for_change};
+use mesh_raft::Raft;
 use mesh_rpc::clock::now;
 use mesh_rpc::proto::VersionTrafficRequest;
 use mesh_traffic::VersionReport;
@@ -45,24 +45,22 @@ impl CanaryAnalyzer {
             sleep(POLL_INTERVAL).await;
         }
         let mut canaries = BTreeMap::<(ServiceId, u64), (Sampler, Evidence)>::new();
+        let mut analyses = self.raft.watch_changes(|change: &Change| match change {
+            Change::Service(delta) => delta.new.iter().any(|it| it.running_analysis().is_some()),
+            _ => false,
+        });
         loop {
-            let mut commits = self.raft.commits();
             let store = self.raft.store();
             let running: Vec<_> =
                 store.services().filter_map(|it| Some((it, it.running_analysis()?))).collect();
             canaries
                 .retain(|key, _| running.iter().any(|(service, it)| *key == (service.id, it.spec_version)));
             if running.is_empty() {
-                let starts = |change: &Change| match change {
-                    Change::Service(delta) => delta.new.iter().any(|it| it.running_analysis().is_some()),
-                    _ => false,
-                };
-                if wait_for_change(&mut commits, starts).await {
+                if analyses.changed().await.is_ok() {
                     continue;
                 }
                 return;
             }
-            drop(commits);
             let round =
                 self.poll(&store, running.iter().map(|(it, _)| it.spec.name.to_string()).collect()).await;
             for (service, analysis) in &running {

@@ -11,7 +11,7 @@ use mesh_core::id::NodeId;
 use mesh_core::roles::{Decision, Member, Observed, RoleAction, RoleReconciler};
 use mesh_core::store::{Change, Store};
 use mesh_core::time::SteadyClock;
-use mesh_raft::{MemberChange, MemberKind, Raft, TransactError, wait_for_change};
+use mesh_raft::{MemberChange, MemberKind, Raft, TransactError};
 use mesh_rpc::clock::{self, now};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -72,7 +72,8 @@ impl Term {
     /// Brings the Raft membership in line with the nodes' desired roles. Repeats this whenever a node or the membership
     /// changes, until Raft stops.
     async fn run(mut self) {
-        let (mut changes, mut members) = (self.raft.commits(), self.raft.members());
+        let (mut changes, mut members) =
+            (self.raft.watch_changes(|change| matches!(change, Change::Node(_))), self.raft.members());
         loop {
             members.borrow_and_update();
             let Decision { actions, wake_at } = self.decide();
@@ -81,7 +82,7 @@ impl Term {
             }
             let delay = wake_at.map_or(Duration::MAX, |at| at.since(self.clock.now(clock::read())));
             tokio::select! {
-                open = wait_for_change(&mut changes, |change| matches!(change, Change::Node(_))) => if !open { return },
+                result = changes.changed() => if result.is_err() { return },
                 result = members.changed() => if result.is_err() { return },
                 () = sleep(delay) => {}
             }

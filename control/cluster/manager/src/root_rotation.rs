@@ -11,7 +11,7 @@ use mesh_core::object::Cluster;
 use mesh_core::secret::SecretString;
 use mesh_core::store::Change;
 use mesh_identity::{CertificateAuthority, IdentityError, RootDigest, TrustBundle};
-use mesh_raft::{ProposeError, Raft, wait_for_change};
+use mesh_raft::{ProposeError, Raft};
 use mesh_rpc::clock::now;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -49,7 +49,7 @@ pub async fn finish_when_due(raft: Raft, stop: CancellationToken) {
 }
 
 async fn finish_rotations(raft: &Raft) {
-    let mut changes = raft.commits();
+    let mut changes = raft.watch_changes(affects_rotation);
     loop {
         let delay = match finish(raft).await {
             Ok(()) => Duration::MAX,
@@ -59,7 +59,7 @@ async fn finish_rotations(raft: &Raft) {
             }
         };
         tokio::select! {
-            open = wait_for_change(&mut changes, affects_rotation) => if !open { return },
+            result = changes.changed() => if result.is_err() { return },
             () = sleep(delay) => {}
         }
     }

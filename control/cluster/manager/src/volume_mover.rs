@@ -13,7 +13,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use mesh_core::id::{NodeId, VolumeSetId};
 use mesh_core::object::{MovePhase, VolumeMove, VolumeSet};
 use mesh_core::store::{Change, Expect, Key, Store, Transaction, Write};
-use mesh_raft::{Raft, wait_for_change};
+use mesh_raft::Raft;
 use mesh_rpc::clock::now;
 use mesh_rpc::proto::{Done, VolumeInfo, VolumeMessage, VolumeRequest};
 use tokio::sync::{Notify, mpsc};
@@ -101,7 +101,10 @@ impl VolumeMover {
 
     /// Keeps one future running for each current step, and cancels it when its set changes to another step.
     async fn follow_moves(&self) {
-        let mut commits = self.raft.commits();
+        let mut moves = self.raft.watch_changes(|change: &Change| match change {
+            Change::VolumeSet(delta) => delta.old.iter().chain(&delta.new).any(|set| set.transfer.is_some()),
+            _ => false,
+        });
         // A new leader's store may lack committed entries. Acting on an earlier step could overwrite the current copy.
         while self.raft.read().await.is_err() {
             sleep(RETRY_DELAY).await;
@@ -125,14 +128,8 @@ impl VolumeMover {
                     handle
                 });
             }
-            let is_relevant = |change: &Change| match change {
-                Change::VolumeSet(delta) => {
-                    delta.old.iter().chain(&delta.new).any(|set| set.transfer.is_some())
-                }
-                _ => false,
-            };
             tokio::select! {
-                open = wait_for_change(&mut commits, is_relevant) => if !open { return },
+                result = moves.changed() => if result.is_err() { return },
                 Some(_) = running.next() => {}
             }
         }

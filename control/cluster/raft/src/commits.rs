@@ -1,26 +1,37 @@
 //! Subscriptions to the log entries that are applied to the store.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use mesh_core::store::Change;
-use tokio::sync::broadcast;
-use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::{broadcast, watch};
 
 use crate::Committed;
 
 /// A stream of the entries applied on this manager, in log order. See [`Raft::commits`](crate::Raft::commits).
 pub type CommitStream = broadcast::Receiver<Arc<Committed>>;
 
-/// Waits until a change that matches `is_relevant` is applied, and returns `true`.
-///
-/// Also returns `true` if such a change may have been missed, because a snapshot replaced the store or the receiver
-/// lagged. Returns `false` once the Raft thread has stopped. This function is cancel safe.
-pub async fn wait_for_change(commits: &mut CommitStream, is_relevant: impl Fn(&Change) -> bool) -> bool {
-    loop {
-        match commits.recv().await {
-            Ok(committed) if !committed.replaced && !committed.changes.iter().any(&is_relevant) => {}
-            Ok(_) | Err(RecvError::Lagged(_)) => return true,
-            Err(RecvError::Closed) => return false,
+/// A predicate that selects the store changes in which a subscriber is interested.
+pub type ChangeFilter = fn(&Change) -> bool;
+
+/// The subscribers of [`Raft::watch_changes`](crate::Raft::watch_changes). Dropping this value closes their channels.
+#[derive(Default)]
+pub struct ChangeWatchers(Mutex<Vec<(ChangeFilter, watch::Sender<()>)>>);
+
+impl ChangeWatchers {
+    /// Registers `sender` to be notified of the changes that match `filter`.
+    pub fn add(&self, filter: ChangeFilter, sender: watch::Sender<()>) {
+        let mut watchers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        watchers.retain(|(_, sender)| !sender.is_closed());
+        watchers.push((filter, sender));
+    }
+
+    /// Notifies each subscriber whose filter matches a change in `committed`. Notifies all subscribers if a snapshot
+    /// has replaced the store.
+    pub fn notify(&self, committed: &Committed) {
+        for (filter, sender) in &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
+            if committed.replaced || committed.changes.iter().any(filter) {
+                sender.send_replace(());
+            }
         }
     }
 }

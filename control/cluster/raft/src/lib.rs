@@ -36,7 +36,7 @@ pub mod wire;
 
 /// Raft protocol messages exchanged between managers.
 pub use ::raft::eraftpb::{Message, MessageType};
-pub use commits::{CommitStream, wait_for_change};
+pub use commits::{ChangeFilter, CommitStream};
 pub use members::{ChangeRejected, Member, MemberChange, MemberKind, Members};
 pub use position::LogPosition;
 pub use raft_thread::{

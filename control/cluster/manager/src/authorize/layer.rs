@@ -16,8 +16,7 @@ use hyper::body::Frame;
 use mesh_core::id::ClusterId;
 use mesh_core::store::{Change, Delta};
 use mesh_identity::UnixSeconds;
-use mesh_process::essential;
-use mesh_raft::{CommitStream, Raft, wait_for_change};
+use mesh_raft::Raft;
 use mesh_rpc::listener::Peer;
 use tokio::sync::watch;
 use tokio_stream::wrappers::WatchStream;
@@ -36,10 +35,9 @@ pub struct Authorizer {
 }
 
 impl Authorizer {
-    /// Creates the authorizer for a manager of `cluster`. Spawns a task that watches the store until Raft stops.
+    /// Creates the authorizer for a manager of `cluster`.
     pub fn new(cluster: ClusterId, raft: Raft) -> Self {
-        let (departed, departures) = watch::channel(());
-        essential::spawn("authorization watch", watch_departures(raft.commits(), departed));
+        let departures = raft.watch_changes(is_removal_or_demotion);
         Self { cluster, raft, departures }
     }
 
@@ -58,13 +56,6 @@ impl Authorizer {
     fn guard(&self, admitted: Arc<Authorized>) -> CallGuard {
         let departures = WatchStream::from_changes(self.departures.clone());
         CallGuard { admitted, raft: self.raft.clone(), departures }
-    }
-}
-
-/// Notifies `departed` whenever a node is removed or stops being a manager.
-async fn watch_departures(mut changes: CommitStream, departed: watch::Sender<()>) {
-    while wait_for_change(&mut changes, is_removal_or_demotion).await {
-        departed.send_replace(());
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -21,7 +21,7 @@ use super::event_loop::{Command, EventLoop};
 use super::publisher::StateSenders;
 use super::status::{Alarm, RaftRole, RaftStatus};
 use super::watchdog::{STALL_GRACE_PERIOD, Watchdog, watch_thread};
-use crate::commits::CommitStream;
+use crate::commits::{ChangeFilter, ChangeWatchers, CommitStream};
 use crate::disk::{Disk, Encryption, KeyRing, PersistentState, RedbDisk};
 use crate::members::Members;
 use crate::proposal::{self, ProposalId};
@@ -67,6 +67,7 @@ struct Shared {
     state: StateReceivers,
     store: Arc<ArcSwap<Store>>,
     commits: broadcast::WeakSender<Arc<Committed>>,
+    watchers: Weak<ChangeWatchers>,
     status: watch::Receiver<RaftStatus>,
     status_sender: watch::Sender<RaftStatus>,
     origin: u64,
@@ -154,6 +155,7 @@ impl Raft {
     {
         let (commands, receiver) = sync_channel(COMMAND_QUEUE_CAPACITY);
         let (commits, _) = broadcast::channel(COMMIT_CHANNEL_CAPACITY);
+        let watchers = Arc::default();
         let (status, status_seen) = watch::channel(RaftStatus::default());
         let (members, members_seen) = watch::channel(Members::default());
         let (active_peers, active_peers_seen) = watch::channel(BTreeSet::new());
@@ -171,6 +173,7 @@ impl Raft {
             },
             store: Arc::clone(&store),
             commits: commits.downgrade(),
+            watchers: Arc::downgrade(&watchers),
             status: status_seen,
             status_sender: status.clone(),
             origin: splitmix64(config.replica.seed ^ splitmix64(config.raft_id)),
@@ -193,7 +196,8 @@ impl Raft {
             config.raft_id,
             move || settings.load().raft_ticks().scale(two_elections).saturating_sub(STALL_GRACE_PERIOD),
         );
-        let senders = StateSenders { store, commits, status, members, active_peers, activity_is_known };
+        let senders =
+            StateSenders { store, commits, watchers, status, members, active_peers, activity_is_known };
         let body = move || {
             let _guard = essential::Guard("Raft");
             run(&config, &receiver, (senders, watchdog), open, opened);
@@ -315,6 +319,20 @@ impl Raft {
             Some(sender) => sender.subscribe(),
             None => broadcast::channel(1).1,
         }
+    }
+
+    /// Returns a receiver that is notified when a change that matches `filter` is applied, or when a snapshot replaces
+    /// the store. The channel closes when the Raft thread stops. To avoid missing a change, call this function before
+    /// reading the store.
+    ///
+    /// Unlike [`Raft::commits`], the receiver is not woken by unrelated changes. `filter` runs on the Raft thread, so
+    /// it must be fast.
+    pub fn watch_changes(&self, filter: ChangeFilter) -> watch::Receiver<()> {
+        let (sender, receiver) = watch::channel(());
+        if let Some(watchers) = self.shared.watchers.upgrade() {
+            watchers.add(filter, sender);
+        }
+        receiver
     }
 
     /// Returns the latency histogram, in seconds, of successful proposals made on this manager.

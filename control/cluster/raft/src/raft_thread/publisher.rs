@@ -15,6 +15,7 @@ use super::config::Transport;
 use super::error::{MemberChangeError, ProposeError, ReadError};
 use super::status::{Alarm, RaftStatus};
 use super::watchdog::Watchdog;
+use crate::commits::ChangeWatchers;
 use crate::disk::DiskError;
 use crate::members::{ChangeOutcome, Members};
 use crate::proposal::ProposalId;
@@ -32,6 +33,7 @@ pub(super) type ChangeReply = oneshot::Sender<Result<Members, MemberChangeError>
 pub(super) struct StateSenders {
     pub store: Arc<ArcSwap<Store>>,
     pub commits: broadcast::Sender<Arc<Committed>>,
+    pub watchers: Arc<ChangeWatchers>,
     pub status: watch::Sender<RaftStatus>,
     pub members: watch::Sender<Members>,
     pub active_peers: watch::Sender<BTreeSet<u64>>,
@@ -111,6 +113,7 @@ impl EffectSink for Publisher {
             self.state.store.store(Arc::new(replica.store().clone()));
         }
         for committed in effects.committed {
+            self.state.watchers.notify(&committed);
             // Ignore a send error, which only means that nothing has subscribed to commits.
             let _ = self.state.commits.send(committed);
         }

@@ -109,6 +109,19 @@ async fn single_manager_keeps_writes_across_restart() {
 }
 
 #[tokio::test]
+async fn watcher_is_notified_only_of_matching_changes() {
+    let dir = TempDir::new("watch");
+    let raft = Raft::bootstrap(RaftConfig::new(dir.file(), 1, 1), put(0)).await.unwrap();
+    let (all, mut none) = (raft.watch_changes(|_| true), raft.watch_changes(|_| false));
+    assert!(!all.has_changed().unwrap());
+    raft.propose(put(1)).await.unwrap();
+    assert!(all.has_changed().unwrap() && !none.has_changed().unwrap());
+    raft.shutdown().await;
+    assert!(none.changed().await.is_err(), "the channel should close when the thread stops");
+    assert!(raft.watch_changes(|_| true).changed().await.is_err());
+}
+
+#[tokio::test]
 async fn raft_does_not_start_with_missing_or_conflicting_state() {
     let dir = TempDir::new("begin");
     let config = || RaftConfig::new(dir.file(), 1, 1);
