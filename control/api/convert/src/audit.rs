@@ -2,9 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mesh_core::content::Content;
-use mesh_core::object::{Cluster, Network, Node, Service, VolumeSet};
-use mesh_core::store::{AuditRecord, ContentKind, Key, Object, Store, Transaction, Write};
+use mesh_core::store::{AuditRecord, Key, Object, Store, Transaction, Write};
 use mesh_core::user::Users;
 use serde_json::{Value, json};
 
@@ -13,13 +11,11 @@ use crate::{cluster, service};
 /// The fields whose keys the client chooses. They count as one field, which bounds the size of a record.
 const MAPS: [&str; 3] = ["Labels", "Options", "Sysctls"];
 
-/// The state of an object that a client can change.
+/// The object that an audit record refers to.
 struct Subject {
     kind: &'static str,
     id: String,
     name: String,
-    /// The values to compare. They can be confidential, and are never copied into a record.
-    fields: Value,
 }
 
 /// Returns one record for each object that `transaction` changes in `store`, except for tasks. The caller fills in
@@ -42,26 +38,26 @@ pub fn records(store: &Store, transaction: &Transaction) -> Vec<AuditRecord> {
                     missing_users(old.users.as_ref(), new.users.as_ref()).map(|user| record("remove", user)),
                 );
             }
-            _ => records.extend(compare(old.as_ref().and_then(subject), new.and_then(subject))),
+            _ => records.extend(compare(old.as_ref(), new)),
         }
     }
     records.into_iter().map(|record| AuditRecord { at: transaction.at, ..record }).collect()
 }
 
-fn compare(old: Option<Subject>, new: Option<Subject>) -> Option<AuditRecord> {
-    match (old, new) {
+fn compare(old: Option<&Object>, new: Option<&Object>) -> Option<AuditRecord> {
+    match (old.and_then(subject), new.and_then(subject)) {
         (None, None) => None,
-        (None, Some(new)) => Some(record("create", new)),
-        (Some(old), None) => Some(record("remove", old)),
-        (Some(old), Some(new)) => {
+        (None, Some(created)) => Some(record("create", created)),
+        (Some(removed), None) => Some(record("remove", removed)),
+        (Some(_), Some(updated)) => {
             let mut fields = Vec::new();
-            add_changed_fields("", &old.fields, &new.fields, &mut fields);
-            (!fields.is_empty()).then(|| AuditRecord { fields, ..record("update", new) })
+            add_changed_fields("", &values(old?), &values(new?), &mut fields);
+            (!fields.is_empty()).then(|| AuditRecord { fields, ..record("update", updated) })
         }
     }
 }
 
-fn record(action: &str, Subject { kind, id, name, .. }: Subject) -> AuditRecord {
+fn record(action: &str, Subject { kind, id, name }: Subject) -> AuditRecord {
     AuditRecord { action: action.to_owned(), kind: kind.to_owned(), id, name, ..AuditRecord::default() }
 }
 
@@ -97,64 +93,56 @@ fn stored(store: &Store, key: Key) -> Option<Object> {
 
 /// Returns `None` for a task, and for a network that is marked as removed.
 fn subject(object: &Object) -> Option<Subject> {
-    match object {
-        Object::Cluster(found) => Some(cluster_subject(found)),
-        Object::Node(found) => Some(node_subject(found)),
-        Object::Network(found) => (!found.is_removed).then(|| network_subject(found)),
-        Object::Service(found) => Some(service_subject(found)),
-        Object::Secret(found) => Some(content_subject(found)),
-        Object::Config(found) => Some(content_subject(found)),
-        Object::VolumeSet(found) => Some(volume_subject(found)),
-        Object::Task(_) => None,
-    }
+    let (kind, id, name) = match object {
+        Object::Cluster(it) => ("cluster", it.id.to_string(), "default".to_owned()),
+        Object::Node(it) => {
+            ("node", it.id.to_string(), it.spec.name.as_ref().unwrap_or(&it.description.hostname).clone())
+        }
+        Object::Network(it) if !it.is_removed => ("network", it.id.to_string(), it.spec.name.to_string()),
+        Object::Service(it) => ("service", it.id.to_string(), it.spec.name.to_string()),
+        Object::Secret(it) => ("secret", it.id.to_string(), it.spec.name.to_string()),
+        Object::Config(it) => ("config", it.id.to_string(), it.spec.name.to_string()),
+        Object::VolumeSet(it) => ("volume", it.id.to_string(), it.names.first().cloned().unwrap_or_default()),
+        Object::Network(_) | Object::Task(_) => return None,
+    };
+    Some(Subject { kind, id, name })
 }
 
 /// Returns the users that are in `users` but not in `others`.
 fn missing_users(users: Option<&Users>, others: Option<&Users>) -> impl Iterator<Item = Subject> {
     let names = users.into_iter().flat_map(|users| users.by_name.keys());
-    names.filter(move |name| !others.is_some_and(|others| others.by_name.contains_key(*name))).map(|name| {
-        Subject { kind: "user", id: name.to_string(), name: name.to_string(), fields: Value::Null }
-    })
+    names
+        .filter(move |name| !others.is_some_and(|others| others.by_name.contains_key(*name)))
+        .map(|name| Subject { kind: "user", id: name.to_string(), name: name.to_string() })
 }
 
-fn cluster_subject(found: &Cluster) -> Subject {
-    let mut fields = json!(cluster::show(found, None).spec);
-    fields["JoinTokens"] =
-        json!({"Worker": found.worker_token.expose(), "Manager": found.manager_token.expose()});
-    fields["UnlockKey"] = json!(found.unlock_key.expose());
-    fields["ClusterVersion"] = json!(found.version);
-    Subject { kind: "cluster", id: found.id.to_string(), name: "default".to_owned(), fields }
-}
-
-fn node_subject(Node { id, spec, description, .. }: &Node) -> Subject {
-    let fields = json!({
-        "Name": spec.name,
-        "Labels": spec.labels,
-        "Role": spec.role.as_str(),
-        "Availability": crate::node::availability_name(spec.availability),
-    });
-    let name = spec.name.as_ref().unwrap_or(&description.hostname).clone();
-    Subject { kind: "node", id: id.to_string(), name, fields }
-}
-
-fn network_subject(Network { id, spec, .. }: &Network) -> Subject {
-    Subject { kind: "network", id: id.to_string(), name: spec.name.to_string(), fields: Value::Null }
-}
-
-fn service_subject(Service { id, spec, rebalance, .. }: &Service) -> Subject {
-    let mut fields = json!(service::show_spec(spec));
-    fields["RegistryAuth"] = json!(spec.registry_login.expose());
-    fields["Rebalance"] = json!(rebalance.as_ref().map(|rebalance| rebalance.started_at.0));
-    Subject { kind: "service", id: id.to_string(), name: spec.name.to_string(), fields }
-}
-
-fn content_subject<K: ContentKind>(Content { id, spec, .. }: &Content<K>) -> Subject {
-    let fields = json!({"Labels": spec.labels});
-    Subject { kind: K::KIND.as_str(), id: id.to_string(), name: spec.name.to_string(), fields }
-}
-
-fn volume_subject(set: &VolumeSet) -> Subject {
-    let fields = json!({"Node": set.node.to_string(), "Move": set.transfer.is_some()});
-    let name = set.names.first().cloned().unwrap_or_default();
-    Subject { kind: "volume", id: set.id.to_string(), name, fields }
+/// Returns the fields of `object` that a client can change. The values can be confidential, so they are only compared
+/// and never copied into an audit record.
+fn values(object: &Object) -> Value {
+    match object {
+        Object::Cluster(it) => {
+            let mut fields = json!(cluster::show(it, None).spec);
+            fields["JoinTokens"] =
+                json!({"Worker": it.worker_token.expose(), "Manager": it.manager_token.expose()});
+            fields["UnlockKey"] = json!(it.unlock_key.expose());
+            fields["ClusterVersion"] = json!(it.version);
+            fields
+        }
+        Object::Node(it) => json!({
+            "Name": it.spec.name,
+            "Labels": it.spec.labels,
+            "Role": it.spec.role.as_str(),
+            "Availability": crate::node::availability_name(it.spec.availability),
+        }),
+        Object::Service(it) => {
+            let mut fields = json!(service::show_spec(&it.spec));
+            fields["RegistryAuth"] = json!(it.spec.registry_login.expose());
+            fields["Rebalance"] = json!(it.rebalance.as_ref().map(|rebalance| rebalance.started_at.0));
+            fields
+        }
+        Object::Secret(it) => json!({"Labels": it.spec.labels}),
+        Object::Config(it) => json!({"Labels": it.spec.labels}),
+        Object::VolumeSet(it) => json!({"Node": it.node.to_string(), "Move": it.transfer.is_some()}),
+        Object::Network(_) | Object::Task(_) => Value::Null,
+    }
 }

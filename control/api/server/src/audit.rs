@@ -33,7 +33,7 @@ pub async fn serve_as(api: &Api, user: &str, mut request: Request, next: Next) -
     if request.method().is_safe() {
         return next.run(request).await;
     }
-    let node = percent_encode(&api.backend.info().description.hostname);
+    let node = percent_encode(&api.backend.info().hostname);
     if let Ok(caller) = HeaderValue::try_from(format!("{user}@{node}")) {
         request.headers_mut().insert(CALLER_HEADER, caller);
     }

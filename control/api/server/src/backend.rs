@@ -18,7 +18,7 @@ use mesh_api::engine::system::MapUsage;
 use mesh_api::mesh::{Counters, Diagnostics, DnsQueryRecord, Flow, Vip};
 pub use mesh_convert::peers::Peers;
 use mesh_core::id::{NodeId, TaskId};
-use mesh_core::object::Health;
+use mesh_core::object::{Health, NodeDescription};
 use mesh_core::store::Store;
 use mesh_dataplane::Dataplane;
 use mesh_dns::question::{Explanation, Question};
@@ -112,6 +112,10 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Returns the identity and cluster membership state of this node.
     fn info(&self) -> NodeInfo;
+
+    /// Returns this node's platform, resources and listening ports. This is much slower than [`Self::info`], because it
+    /// reads `/proc` and lists the host's sockets.
+    fn description(&self) -> NodeDescription;
 
     /// Returns the directory in which meshd stores its state, images and volumes.
     fn data_dir(&self) -> PathBuf;

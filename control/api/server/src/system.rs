@@ -11,6 +11,7 @@ use mesh_api::engine::system::{
 use mesh_api::{API_VERSION, MIN_API_VERSION};
 use mesh_convert::{cluster, time_text};
 use mesh_core::image::architecture;
+use mesh_core::object::NodeDescription;
 use mesh_core::spec::Role;
 use mesh_core::store::Store;
 use mesh_runtime::task::{ExistingTask, RunState};
@@ -99,7 +100,7 @@ pub async fn info(State(api): State<Api>) -> Json<SystemInfo> {
     let store = replicated.as_ref().map(|replicated| replicated.store());
     let alarm = replicated.and_then(|replicated| replicated.alarm());
     let warnings = warnings(alarm, store.as_ref());
-    let mut info = SystemInfo { warnings, ..describe(&node, store.as_ref()) };
+    let mut info = SystemInfo { warnings, ..describe(&node, &api.backend.description(), store.as_ref()) };
     info.dataplane = api.backend.map_usage();
     match api.backend.engine() {
         Some(engine) => add_engine_info(&mut info, &engine.inspect("/info").await.unwrap_or_default()),
@@ -156,8 +157,7 @@ fn managers(store: &Store) -> u64 {
     store.nodes().filter(|node| node.manager.is_some()).count() as u64
 }
 
-fn describe(node: &NodeInfo, store: Option<&Store>) -> SystemInfo {
-    let described = &node.description;
+fn describe(node: &NodeInfo, described: &NodeDescription, store: Option<&Store>) -> SystemInfo {
     let runtime = described.engine_labels.get(RUNTIME_LABEL).map_or("native", String::as_str);
     SystemInfo {
         id: node.node.map(|id| id.to_string()).unwrap_or_default(),

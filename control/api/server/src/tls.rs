@@ -166,7 +166,7 @@ impl Server {
         let node = self.api.backend.info();
         let mut names = self.names.clone();
         names.extend(node.addr.map(|addr| addr.to_string()));
-        names.extend(Some(node.description.hostname).filter(|name| is_server_name(name)));
+        names.extend(Some(node.hostname).filter(|name| is_server_name(name)));
         let mut cache = self.acceptor.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(cached) =
             cache.as_ref().filter(|cached| cached.root == users.root && cached.names == names)

@@ -8,7 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::stream::BoxStream;
 use mesh_agent::image_gc::FetchedImages;
-use mesh_agent::node_description::hostname;
+use mesh_agent::node_description::{describe, hostname};
 use mesh_api::engine::system::MapUsage;
 use mesh_api::mesh::{Counters, Diagnostics, DnsQueryRecord, Flow, Vip};
 use mesh_api_server::backend::{
@@ -24,7 +24,7 @@ use mesh_api_server::observe::view;
 use mesh_api_server::standalone::StandaloneContainers;
 use mesh_api_server::traffic::recorder::TrafficRecorder;
 use mesh_core::id::{NodeId, TaskId};
-use mesh_core::object::Health;
+use mesh_core::object::{Health, NodeDescription};
 use mesh_core::store::Store;
 use mesh_dns::question::{Explanation, Question};
 use mesh_dns::stats::Stats;
@@ -137,6 +137,10 @@ impl Backend for Daemon {
 
     fn info(&self) -> NodeInfo {
         self.info()
+    }
+
+    fn description(&self) -> NodeDescription {
+        describe()
     }
 
     fn images(&self) -> Arc<dyn Images> {

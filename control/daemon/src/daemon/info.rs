@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
-use mesh_agent::node_description::describe;
+use mesh_agent::node_description::hostname;
 use mesh_agent::session::SessionState;
 use mesh_api_server::backend::{JoinTokens, LocalState, NodeInfo};
-use mesh_core::object::NodeDescription;
 use mesh_core::spec::Role;
 use mesh_identity::{JoinToken, TrustBundle};
 
@@ -17,11 +16,6 @@ use crate::manager_lifecycle::{ActiveManager, ManagerPhase};
 impl Daemon {
     /// Returns the node's local view of its membership, role and host.
     pub fn info(&self) -> NodeInfo {
-        NodeInfo { description: describe(), ..self.membership_info() }
-    }
-
-    /// Returns [`Self::info`] without the node description, which is expensive to collect.
-    pub(super) fn membership_info(&self) -> NodeInfo {
         let mut membership = None;
         let (state, member) = match &*self.status() {
             Status::Inactive | Status::Changing => (LocalState::Inactive, None),
@@ -42,7 +36,7 @@ impl Daemon {
             role: member.as_deref().map(effective_role),
             addr: membership.as_ref().map(|membership| membership.advertise_addr),
             managers: membership.map(|membership| membership.managers).unwrap_or_default(),
-            description: NodeDescription::default(),
+            hostname: hostname(),
             running_tasks: member.map_or(0, |member| member.agent().state.borrow().running),
         }
     }

@@ -46,7 +46,7 @@ impl Daemon {
     }
 
     fn node_metrics(&self) -> NodeMetrics {
-        let (node, member) = (self.membership_info(), self.member().ok());
+        let (node, member) = (self.info(), self.member().ok());
         let tasks = member.as_ref().map(|member| member.agent().outbox.task_counts()).unwrap_or_default();
         NodeMetrics {
             is_active: node.state == LocalState::Active,

@@ -4,7 +4,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use mesh_core::id::{ClusterId, NodeId};
-use mesh_core::object::NodeDescription;
 use mesh_core::spec::{Availability, ClusterSpec, Role};
 use mesh_core::store::Store;
 
@@ -126,8 +125,7 @@ pub struct NodeInfo {
     pub addr: Option<IpAddr>,
     /// The addresses of the managers that the node knows.
     pub managers: Vec<SocketAddr>,
-    /// The node's host name, platform and resources.
-    pub description: NodeDescription,
+    pub hostname: String,
     /// Number of tasks that are running on this node.
     pub running_tasks: usize,
 }

@@ -299,6 +299,10 @@ impl Backend for FakeDaemon {
         Ok(ConvergenceStatus { converged: waiting.is_empty(), waiting })
     }
 
+    fn description(&self) -> NodeDescription {
+        description()
+    }
+
     fn info(&self) -> NodeInfo {
         let member = self.membership != Membership::Outside;
         NodeInfo {
@@ -316,7 +320,7 @@ impl Backend for FakeDaemon {
             },
             addr: member.then(|| [192, 0, 2, 11].into()),
             managers: vec![([192, 0, 2, 11], 2377).into()],
-            description: description(),
+            hostname: description().hostname,
             running_tasks: 0,
         }
     }
