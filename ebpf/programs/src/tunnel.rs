@@ -37,6 +37,8 @@ const MAX_FRAME_LEN: u32 = 65_535 + 14 - OVERHEAD;
 /// The kernel's `BPF_F_ADJ_ROOM_DECAP_L4_UDP` flag, which clears the UDP tunnel state of a GSO packet. Kernels from
 /// 2025 and earlier reject the flag. On those kernels, the VXLAN device decapsulates GSO packets instead.
 const DECAP_UDP: u64 = 1 << 10;
+/// `-EALREADY`, which `bpf_skb_adjust_room` returns if the kernel has already marked the packet as encapsulated.
+const ALREADY_ENCAPSULATED: i64 = -114;
 /// Combined length in bytes of the outer Ethernet, IP, UDP and VXLAN headers and the inner Ethernet header.
 const HEADERS: usize = 64;
 
@@ -54,7 +56,16 @@ pub fn send(skb: Skb, vni: u32, node: Be32) -> Option<i64> {
     let flags = u64::from(flags) | 14 << BPF_ADJ_ROOM_ENCAP_L2_SHIFT;
     // SAFETY: `skb.0` is the context of the running program. The call invalidates all pointers into the packet, and the
     // BPF verifier rejects any later use of those pointers.
-    if unsafe { bpf_skb_adjust_room(skb.0, OVERHEAD.cast_signed(), BPF_ADJ_ROOM_MAC, flags) } != 0 {
+    let grow = |flags| unsafe { bpf_skb_adjust_room(skb.0, OVERHEAD.cast_signed(), BPF_ADJ_ROOM_MAC, flags) };
+    let mut result = grow(flags);
+    // A tunnel packet from a veth uplink keeps its offload state after `decapsulate`, so reuse that state. Do not fall
+    // back to the VXLAN device. Linux 6.18 would compute the offloaded checksum there, which corrupts a packet that
+    // `local_reply` has turned into a TCP reset or an ICMP error.
+    if result == ALREADY_ENCAPSULATED && skb.gso_size() == 0 && skb.ingress_ifindex() == config.uplink_ifindex
+    {
+        result = grow(0);
+    }
+    if result != 0 {
         return None;
     }
     let written = write_headers(skb, config, hop, vni, u32::from(ecn) << 16 | u32::from(from));
