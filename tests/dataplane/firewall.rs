@@ -5,10 +5,12 @@ use std::io::ErrorKind;
 use crate::traffic::{tcp, tcp_server, udp, udp_echo, udp_server};
 use crate::world::{PUBLISHED, TARGET, World, shell};
 
-/// A firewall that trusts `lo` and local source addresses, and lets tasks reach only port 9100.
+/// A firewall that trusts `lo` and local source addresses, and lets tasks reach only port 9100. It also opens the
+/// VXLAN port, because GSO tunnel packets pass through the firewall on kernels that cannot decapsulate them in eBPF.
 const FIREWALL: &str = r#"table ip f { chain i {
     type filter hook input priority 0; policy drop;
     iif lo accept; fib saddr type local accept; ct state established,related accept;
+    iifname "eth0" udp dport 4789 accept;
     iifname "mesh-host" th dport 9100 accept;
     iifname "mesh-host" tcp dport 5432 reject with tcp reset;
 }; }"#;
