@@ -30,6 +30,7 @@ pub(crate) fn published_ports(
                 published
             }
             None => previous_dynamic_port(current, port, &allocated)
+                .filter(|number| !is_requested(wanted, *number, port.protocol))
                 .or_else(|| dynamic(store, service, wanted, port, &allocated))
                 .ok_or(Refusal::PortsExhausted { protocol: port.protocol })?,
         };
@@ -37,6 +38,11 @@ pub(crate) fn published_ports(
         allocated.push(AllocatedPort { published, target, protocol, mode });
     }
     Ok(allocated)
+}
+
+/// Returns whether `wanted` explicitly publishes the port `number`.
+fn is_requested(wanted: &[PublishedPort], number: Port, protocol: Protocol) -> bool {
+    wanted.iter().any(|it| it.published == Some(number) && it.protocol == protocol)
 }
 
 fn is_already_allocated(current: &[AllocatedPort], port: PublishedPort, published: Port) -> bool {
@@ -67,11 +73,9 @@ fn dynamic(
     allocated: &[AllocatedPort],
 ) -> Option<Port> {
     let protocol = port.protocol;
-    let is_requested =
-        |number| wanted.iter().any(|it| it.published == Some(number) && it.protocol == protocol);
     let is_allocated = |number| allocated.iter().any(|it| it.published == number && it.protocol == protocol);
     let free = |number: &Port| {
-        !is_requested(*number)
+        !is_requested(wanted, *number, protocol)
             && !is_allocated(*number)
             && check_services(store, service, *number, protocol, port.mode).is_ok()
     };

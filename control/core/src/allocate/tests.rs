@@ -312,6 +312,18 @@ fn service_keeps_published_port_when_host_process_listens_on_same_port() {
 }
 
 #[test]
+fn dynamic_port_changes_if_update_publishes_its_number_explicitly() {
+    let mut cluster = VirtualCluster::new(1, 1);
+    let mut spec = service_spec("web", 1);
+    spec.endpoint.ports = vec![dynamic(80, PublishMode::Ingress)];
+    let service = cluster.create_service(spec).unwrap();
+    let explicit = PublishedPort { published: Port::new(30_000), ..dynamic(81, PublishMode::Ingress) };
+    cluster.update_service(service, |spec| spec.endpoint.ports.push(explicit)).unwrap();
+    let ports = &cluster.store.service(service).unwrap().endpoint.ports;
+    assert_eq!(ports.iter().map(|port| port.published.get()).collect::<Vec<_>>(), [30_001, 30_000]);
+}
+
+#[test]
 fn service_is_rejected_when_no_dynamic_port_is_free() {
     let mut cluster = VirtualCluster::new(1, 1);
     let publishing = |name: &str, ports: Vec<PublishedPort>| {
