@@ -76,17 +76,23 @@ fn matches(image: &ImageSummary, filters: &Filters) -> bool {
 /// Returns whether `text` matches a glob pattern. `*` matches any run of bytes and `?` matches one byte. Neither
 /// matches a slash.
 fn glob(pattern: &[u8], text: &[u8]) -> bool {
-    match (pattern, text) {
-        ([], []) => true,
-        ([b'*', rest @ ..], _) => {
-            let longest = text.iter().position(|byte| *byte == b'/').unwrap_or(text.len());
-            (0..=longest).any(|taken| glob(rest, &text[taken..]))
+    // `matched[n]` is true if the part of the pattern read so far matches the first `n` bytes of `text`. Backtracking
+    // instead would let a client choose a pattern that takes exponential time.
+    let mut matched = vec![false; text.len() + 1];
+    matched[0] = true;
+    for &wanted in pattern {
+        if wanted == b'*' {
+            for (at, &found) in text.iter().enumerate() {
+                matched[at + 1] |= matched[at] && found != b'/';
+            }
+        } else {
+            for (at, &found) in text.iter().enumerate().rev() {
+                matched[at + 1] = matched[at] && (wanted == found || (wanted == b'?' && found != b'/'));
+            }
+            matched[0] = false;
         }
-        ([wanted, rest @ ..], [found, others @ ..]) => {
-            (wanted == found || (*wanted == b'?' && *found != b'/')) && glob(rest, others)
-        }
-        _ => false,
     }
+    matched[text.len()]
 }
 
 /// Returns an image's creation time since the Unix epoch, or zero if it is unknown.
@@ -293,5 +299,10 @@ mod tests {
         for (pattern, text) in [("app", "apps"), ("*", "me/app"), ("a?p", "a/p"), ("app", ""), ("", "a")] {
             assert!(!glob(pattern.as_bytes(), text.as_bytes()), "{pattern} {text}");
         }
+    }
+
+    #[test]
+    fn glob_with_many_wildcards_does_not_backtrack() {
+        assert!(!glob(format!("{}!", "*".repeat(100_000)).as_bytes(), &[b'a'; 40]));
     }
 }
