@@ -94,6 +94,23 @@ fn assertions_about_docker_run_also_pass_against_real_docker_engine() {
     });
 }
 
+#[test]
+fn exec_start_sets_terminal_size() {
+    let lab = Lab::native("exec-size");
+    import_busybox(&lab, 1);
+    lab.must("run -d --network none --name idle busybox sleep 600");
+    let post = |path: &str, body: &str| {
+        let mut curl = Command::new("curl");
+        curl.arg("--unix-socket").arg(lab.socket(1));
+        curl.args(["-fsS", "--json", body, &format!("http://localhost{path}")]);
+        CmdOutput::from(curl.output().unwrap()).ok()
+    };
+    let command = r#"{"Tty": true, "Cmd": ["sh", "-c", "until stty size 2>&-; do sleep 0.1; done"]}"#;
+    let created: serde_json::Value = serde_json::from_str(&post("/containers/idle/exec", command)).unwrap();
+    let start = format!("/exec/{}/start", created["Id"].as_str().unwrap());
+    assert_eq!(post(&start, r#"{"Tty": true, "ConsoleSize": [33, 111]}"#).trim(), "33 111");
+}
+
 fn check_run(client: &Client) {
     let (keep, remove) = ("--network none", "--network none --rm");
     let ran =

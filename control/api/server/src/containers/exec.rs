@@ -104,15 +104,18 @@ pub async fn resize(
 }
 
 /// Handles `POST /exec/ID/attach`. Starts the command on the task's node. The request body is its input and the
-/// response body is its output. With `detach`, the output is discarded.
+/// response body is its output. With `detach`, the output is discarded. `h` and `w` set the terminal size.
 pub async fn attach(
     Extension(mut target): Extension<Target>,
     params: Params,
     body: Body,
 ) -> Result<Body, ApiError> {
     let detach = params.flag("detach");
-    let response =
-        target.node.start_exec(input(ExecInput { id: target.name, detach, data: Vec::new() }, body)).await?;
+    let size = if params.text("h").is_empty() { None } else { Some(seal(&requested_size(&params)?)) };
+    let response = target
+        .node
+        .start_exec(input(ExecInput { id: target.name, detach, size, data: Vec::new() }, body))
+        .await?;
     let is_terminal = response.metadata().contains_key(wire::TERMINAL);
     let output = response.into_inner().map_ok(move |ExecOutput { stderr, data }| {
         let kind = if stderr { FrameKind::Stderr } else { FrameKind::Stdout };
@@ -143,7 +146,9 @@ pub async fn start(
     let Json(wanted) = Json::<ExecStart>::from_request(request, &()).await?;
     let (to, input) = mpsc::channel::<Bytes>(INPUT_QUEUE_LENGTH);
     let input = Body::from_stream(ReceiverStream::new(input).map(Ok::<_, Infallible>));
-    let target = format!("/exec/{id}/attach{}", if wanted.detach { "?detach=1" } else { "" });
+    let size =
+        wanted.console_size.map(|[rows, columns]| format!("&h={rows}&w={columns}")).unwrap_or_default();
+    let target = format!("/exec/{id}/attach?detach={}{size}", u8::from(wanted.detach));
     let mut attach_request = Request::new(input);
     *attach_request.method_mut() = Method::POST;
     *attach_request.uri_mut() = target.parse().map_err(|_| unknown(&id))?;

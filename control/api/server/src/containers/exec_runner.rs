@@ -5,6 +5,7 @@ use futures_util::stream::{self, BoxStream};
 use mesh_api::engine::container::ExecInspect;
 use mesh_core::id::Entropy;
 use mesh_rpc::entropy::SystemEntropy;
+use mesh_rpc::envelope::open;
 use mesh_rpc::proto::{ExecInput, ExecOutput};
 use mesh_runtime::exec::{ExecCommand, ExecSession, TerminalSize};
 use mesh_runtime::logs::OutputStream;
@@ -61,13 +62,15 @@ pub async fn start(
     api: &Api,
     mut input: Streaming<ExecInput>,
 ) -> Result<(BoxStream<'static, ExecOutput>, bool), ApiError> {
-    let ExecInput { id, detach, .. } = expect_message(&mut input).await?;
+    let ExecInput { id, detach, size, .. } = expect_message(&mut input).await?;
+    let size = size.map(|size| open("the terminal size", Some(&size))).transpose()?;
     let exec: ExecId = id.parse()?;
     let runtime = api.backend.runtime()?;
-    let command = api.exec_sessions.begin(exec).map_err(|state| match state {
+    let mut command = api.exec_sessions.begin(exec).map_err(|state| match state {
         Some(_) => conflict(format!("Error: Exec command {id} is already running")),
         None => unknown(&id),
     })?;
+    command.terminal = command.terminal.map(|created| size.unwrap_or(created));
     let started = runtime.exec(&exec.task, &command).await;
     let session = started.inspect_err(|_| api.exec_sessions.set(exec, ExecState::Exited { code: 126 }))?;
     api.exec_sessions.set(exec, ExecState::Running { pid: session.pid, resize: session.resize.clone() });
