@@ -5,7 +5,7 @@ use mesh_api::engine::task::{
     TaskStatus,
 };
 use mesh_api::engine::{Map, Version};
-use mesh_core::label::ATTACHMENT;
+use mesh_core::label::{ATTACHMENT, ENCRYPTED};
 use mesh_core::object::{Network, Task, TaskEndpoint, TaskState};
 use mesh_core::store::Store;
 
@@ -108,13 +108,15 @@ fn volume_move(task: &Task, store: &Store) -> Option<String> {
 
 fn show_endpoint(endpoint: &TaskEndpoint, store: &Store) -> Option<NetworkAttachment> {
     let network: &Network = store.network(endpoint.network)?;
+    let mut labels = network.spec.labels.clone();
+    labels.remove(ENCRYPTED);
     Some(NetworkAttachment {
         network: AttachedNetwork {
             id: network.id.to_string(),
             version: Version { index: network.meta.version },
             spec: AttachedNetworkSpec {
                 name: network.spec.name.to_string(),
-                labels: network.spec.labels.clone(),
+                labels,
                 ingress: network.spec.ingress,
                 scope: "swarm".to_owned(),
             },
