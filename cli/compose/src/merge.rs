@@ -159,10 +159,11 @@ fn merge_by_key(shape: &Shape, base: &mut Vec<Value>, over: Vec<Value>) {
 fn merge_key(shape: &Shape, item: &Value) -> (u64, String, u64) {
     let text = |name: &str| item.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
     let number = |name: &str| item.get(name).and_then(Value::as_u64).unwrap_or_default();
+    let protocol = || item.get("protocol").and_then(Value::as_str).unwrap_or("tcp").to_owned();
     match shape {
         Shape::Ports => match number("published") {
-            0 => (0, text("protocol"), number("target")),
-            published => (published, text("protocol"), 0),
+            0 => (0, protocol(), number("target")),
+            published => (published, protocol(), 0),
         },
         Shape::Volumes => (0, text("target"), 0),
         _ => (0, text("source"), 0),

@@ -118,6 +118,13 @@ fn override_tag_replaces_list_of_earlier_file() {
 }
 
 #[test]
+fn port_in_long_syntax_overrides_port_in_short_syntax() {
+    let web = &services(&["@ports: ['8080:80']", "@ports: [{published: 8080, target: 81}]"])["web"];
+    let ports = web["EndpointSpec"]["Ports"].as_array().unwrap();
+    assert!(ports.len() == 1 && ports[0]["TargetPort"] == 81, "{ports:?}");
+}
+
+#[test]
 fn profiles_are_enabled_by_flag_or_else_by_variable() {
     let text = "services: {a: {profiles: [x]}, b: {profiles: [y, z]}, c: {}}".to_owned();
     for (flag, variable, expected) in

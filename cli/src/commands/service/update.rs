@@ -239,6 +239,14 @@ mod tests {
     }
 
     #[test]
+    fn mount_add_replaces_mount_with_same_target() {
+        let mut spec = changed("--mount-add source=old,target=/a");
+        let line = Line::try_parse_from(["update", "--mount-add", "source=new,target=/a", "web"]).unwrap();
+        apply(&line.args, &mut spec, &NetworkIds::new()).unwrap();
+        assert_eq!(spec, changed("--mount-add source=new,target=/a"));
+    }
+
+    #[test]
     fn force_flag_fails_when_force_update_counter_would_overflow() {
         let line = Line::try_parse_from(["update", "--force", "web"]).unwrap();
         let mut spec = ServiceSpec::default();

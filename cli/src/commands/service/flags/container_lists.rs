@@ -92,6 +92,7 @@ impl ContainerListFlags {
     /// Adds the values of the flags to the lists in the service spec.
     pub fn apply(&self, spec: &mut ServiceSpec) {
         let container: &mut ContainerSpec = spec.task_template.container_spec.get_or_insert_default();
+        container.mounts.retain(|existing| !self.mount.iter().any(|new| new.target == existing.target));
         container.mounts.extend(self.mount.iter().cloned());
         add(&mut container.groups, &self.group);
         add(&mut container.hosts, &self.host);
