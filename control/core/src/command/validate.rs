@@ -256,13 +256,23 @@ pub(super) fn generic_names(names: &BTreeSet<String>) -> Checked {
 
 fn amount(amount: &ResourceAmount, what: &str) -> Checked {
     let (cpu, memory) = (format!("cpu {what}"), format!("memory {what}"));
-    let cpu_good = amount.nano_cpus == 0 || (CPU_MIN..=1 << 53).contains(&amount.nano_cpus);
+    require(
+        amount.nano_cpus <= 1 << 53,
+        &cpu,
+        format!("{} nano-CPUs: must be at most 2^53", amount.nano_cpus),
+    )?;
+    require(
+        amount.memory_bytes <= 1 << 53,
+        &memory,
+        format!("{} bytes: must be at most 8PiB", amount.memory_bytes),
+    )?;
+    let cpu_good = amount.nano_cpus == 0 || amount.nano_cpus >= CPU_MIN;
     require(
         cpu_good,
         &cpu,
         format!("{} nano-CPUs: must be at least {CPU_MIN} (0.001 CPUs)", amount.nano_cpus),
     )?;
-    let memory_good = amount.memory_bytes == 0 || (MEMORY_MIN..=1 << 53).contains(&amount.memory_bytes);
+    let memory_good = amount.memory_bytes == 0 || amount.memory_bytes >= MEMORY_MIN;
     require(memory_good, &memory, format!("{} bytes: must be at least 4MiB", amount.memory_bytes))
 }
 

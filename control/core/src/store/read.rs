@@ -212,6 +212,7 @@ impl Store {
             && same(&self.tasks, &other.tasks)
             && same(&self.secrets.all, &other.secrets.all)
             && same(&self.configs.all, &other.configs.all)
+            && same(&self.volume_sets, &other.volume_sets)
     }
 
     /// Returns the object with this key, whatever its kind.
