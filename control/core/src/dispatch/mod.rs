@@ -248,8 +248,11 @@ impl Dispatcher {
                 changes.peers.insert(id, new.clone());
             });
         }
-        let [old, new] =
-            [&delta.old, &delta.new].map(|side| side.as_deref().is_some_and(node_view::is_down_or_left));
+        let [old, new] = [&delta.old, &delta.new].map(|side| {
+            side.as_deref().map(|node| {
+                (node_view::is_down_or_left(node), &node.description.hostname, &node.description.arch)
+            })
+        });
         if old != new {
             self.queue_node_endpoints(entry, updates, id);
         }
@@ -266,8 +269,8 @@ impl Dispatcher {
         }
     }
 
-    /// Adds the endpoints of all tasks on `node` to `updates`. This function is called when `node` goes down or
-    /// recovers. Each endpoint has a `node_is_away` flag, which tells the agents whether `node` is down.
+    /// Adds the endpoints of all tasks on `node` to `updates`. An endpoint reports whether its node is down, and its
+    /// host name can be a template that refers to the node's host name or architecture.
     fn queue_node_endpoints(&self, entry: Entry<'_>, updates: &mut ChangesByNode, node: NodeId) {
         let tasks = entry.after.node_tasks(node).filter(|task| node_view::is_assigned(task));
         for (id, view) in tasks.flat_map(|task| node_view::task_endpoints(entry.after, Some(task))) {

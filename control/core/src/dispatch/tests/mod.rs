@@ -349,3 +349,20 @@ fn secrets_reach_only_nodes_that_use_them() {
     assert!(set(&mut cluster, 1).secrets.is_empty(), "the secret should be withdrawn with its last task");
     cluster.check_assignments();
 }
+
+#[test]
+fn renaming_node_updates_templated_task_hostnames() {
+    let mut cluster = VirtualCluster::new(2, 1);
+    let network = cluster.create_network(network_spec("net")).unwrap();
+    let mut spec = joining("web", 2, &[network]);
+    spec.task.container.hostname = Some("web-{{.Node.Hostname}}".to_owned());
+    cluster.create_service(spec).unwrap();
+    cluster.run_for(Duration::from_secs(5));
+    cluster.describe(node(1), |description| description.hostname = "renamed".to_owned());
+    // Check often, because the periodic digest comparison would repair stale assignments.
+    for _ in 0..500 {
+        cluster.run_for(Duration::from_millis(10));
+        cluster.check_assignments();
+    }
+    assert_eq!(cluster.node(node(1)).description.hostname, "renamed");
+}
