@@ -26,6 +26,21 @@ pub fn broken(sources: &Sources) -> Vec<String> {
     broken
 }
 
+/// Returns one message for each Rust file that a comment or page cites in backticks, but that does not exist. Only
+/// paths that start with a top-level source directory are checked.
+pub fn missing_source_files(sources: &Sources) -> Vec<String> {
+    let is_source_path = |span: &&str| {
+        ["cli/", "control/", "dataplane/", "ebpf/", "tests/"].iter().any(|root| span.starts_with(root))
+            && matches!(span.rsplit_once('.'), Some((_, "rs")))
+    };
+    let mut missing = Vec::new();
+    for (file, text) in sources.markdown_files().chain(sources.rust_files()) {
+        let paths = text.split('`').filter(is_source_path).filter(|path| !sources.contains(path));
+        missing.extend(paths.map(|path| format!("{file}: {path}")));
+    }
+    missing
+}
+
 /// Converts a link in `page` to a path relative to the repository root. Returns `None` if the link points outside the
 /// repository.
 pub fn resolve(page: &str, link: &str) -> Option<String> {

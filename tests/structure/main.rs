@@ -114,3 +114,9 @@ fn markdown_links_resolve() {
     let broken = links::broken(&Sources::of_repository());
     assert!(broken.is_empty(), "broken links:\n{}", broken.join("\n"));
 }
+
+#[test]
+fn cited_source_files_exist() {
+    let missing = links::missing_source_files(&Sources::of_repository());
+    assert!(missing.is_empty(), "references to missing files:\n{}", missing.join("\n"));
+}
