@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr};
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use mesh_dataplane::desired::Vip;
 
@@ -228,7 +229,9 @@ async fn vlan_tagged_frames_from_tasks_are_dropped() {
         \x45\0\0\x1c\0\0\0\0\x40\x11\0\0\x0a\0\x01\x03\xc0\0\x02\xc8\0\x09\0\x09\0\x08\0\0";
     frames(&world.task(1).netns, "eth0").send(frame).unwrap();
     let node = &world.nodes[0];
+    let deadline = Instant::now() + Duration::from_secs(30);
     while node.drops("ether-type").await == 0 {
+        assert!(Instant::now() < deadline, "the frame was not dropped because of its EtherType");
         assert_eq!(node.packets("egress-out").await, 0);
     }
 }

@@ -135,7 +135,7 @@ async fn pinned_map_with_wrong_layout_is_replaced() {
     world.nodes[0].open().await;
     world.apply().await;
     tcp_server(&world.task(1).netns, TARGET, "1");
-    assert!(tcp(&world.task(1).netns, (world.task(1).address, TARGET)).is_ok());
+    assert!(tcp(&world.task(1).netns, (VIP, TARGET)).is_ok());
     let report = world.nodes[0].dataplane().apply(world.state(0)).await.unwrap();
     assert!(report.is_empty(), "{report:?}");
 }

@@ -11,7 +11,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::harness::{Lab, RunningTask, node_name};
 use crate::isolation::drops;
-use crate::traffic::{IO_TIMEOUT, whoami, whoami_udp};
+use crate::traffic::{IO_TIMEOUT, whoami};
 
 /// Payload size of one download, in bytes.
 const BYTES: usize = 16 << 20;
@@ -208,5 +208,4 @@ fn task_reaches_node_address_but_not_loopback() {
         }
     });
     drop(private);
-    let _ = whoami_udp;
 }

@@ -1,7 +1,7 @@
 //! Tests DNS for processes on the node itself. These processes can resolve services that publish a port. Tasks must not
 //! be able to use the node's resolver to look up services outside their own networks.
 
-use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
+use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::process::Command;
 use std::thread;
 
@@ -67,7 +67,7 @@ fn published_service_can_be_resolved_by_host_but_not_by_unrelated_tasks() {
             assert_eq!(query(name, 1).1, Vec::<Vec<u8>>::new(), "{name}");
         }
         assert!(
-            whoami(SocketAddrV4::new(NODE_RESOLVER.0, NODE_RESOLVER.1)).is_err(),
+            TcpStream::connect(NODE_RESOLVER).is_err(),
             "a task should not reach the node's loopback address"
         );
     });

@@ -115,11 +115,11 @@ fn stack_can_be_deployed_updated_listed_and_removed() {
     assert_eq!(lab.ctl(&["stack", "services", "shop", "--format", "{{.Name}}"]).ok(), "shop_agent\n");
     lab.ctl(&["stack", "rm", "--detach=false", "shop"]).ok();
     assert_eq!(lab.ctl(&["stack", "ls", "--format", "{{.Name}}"]).ok(), "");
-    for list in ["/services", "/secrets", "/configs", "/tasks"] {
-        let left = lab.api(1, list);
-        let is_running = |task: &&serde_json::Value| task["Status"]["State"] == "running";
-        assert_eq!(left.as_array().unwrap().iter().filter(is_running).count(), 0, "{list}: {left}");
+    for list in ["/services", "/secrets", "/configs"] {
+        assert_eq!(lab.api(1, list), serde_json::json!([]), "{list}");
     }
+    let tasks = lab.api(1, "/tasks");
+    assert!(tasks.as_array().unwrap().iter().all(|task| task["Status"]["State"] != "running"), "{tasks}");
     let networks = lab.ctl(&["network", "ls", "--filter", "scope=swarm", "--format", "{{.Name}}"]).ok();
     assert_eq!(networks, "ingress\n");
 }

@@ -50,7 +50,7 @@ impl Report {
         if seeds < 20 {
             return;
         }
-        for fault in FAULTS {
+        for fault in FAULTS.into_iter().chain([Fault::ClockStep]) {
             assert!(self.faults.contains_key(&fault), "{fault:?} was never injected");
         }
         for (what, count, floor) in [

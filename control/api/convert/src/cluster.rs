@@ -351,7 +351,7 @@ mod tests {
 
     #[test]
     fn cluster_spec_round_trips() {
-        let mut spec = ClusterSpec {
+        let spec = ClusterSpec {
             task_history_limit: 3,
             autolock: true,
             certificate_life: Duration::from_hours(3),
@@ -361,10 +361,9 @@ mod tests {
             ingress_reply: IngressReply::Direct,
             ..ClusterSpec::default()
         };
-        let before = spec.clone();
-        let shown = show_spec(&spec);
-        change(&mut spec, &shown).unwrap();
-        assert_eq!(spec, before);
+        let mut restored = ClusterSpec::default();
+        change(&mut restored, &show_spec(&spec)).unwrap();
+        assert_eq!(restored, spec);
     }
 
     #[test]

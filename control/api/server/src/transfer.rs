@@ -100,6 +100,7 @@ mod tests {
     async fn uploads_beyond_the_concurrency_limit_still_complete() {
         let uploads = Uploads::default();
         let (end, ended) = tokio::sync::watch::channel(false);
+        let started = std::cell::Cell::new(0);
         let begun = |number: usize| {
             let mut ended = ended.clone();
             let end = async move {
@@ -108,10 +109,14 @@ mod tests {
                 let _ = ended.wait_for(|ended| *ended).await;
                 Ok::<_, std::io::Error>(Bytes::from(vec![0; number]))
             };
-            uploads.stream_to(Body::from_stream(stream::once(end)), count)
+            uploads.stream_to(Body::from_stream(stream::once(end)), |archive| {
+                started.set(started.get() + 1);
+                count(archive)
+            })
         };
         let all = futures_util::future::join_all((0..=UPLOADS_MAX).map(begun));
-        let (passed, ()) = tokio::join!(all, async {
+        let (passed, ()) = tokio::join!(biased; all, async {
+            assert_eq!(started.get(), UPLOADS_MAX, "the last upload should wait");
             end.send_replace(true);
         });
         let passed: Vec<_> = passed.into_iter().map(|passed| passed.unwrap()).collect();

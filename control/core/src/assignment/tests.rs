@@ -120,7 +120,11 @@ fn sample(bits: u8) -> AssignmentSet {
         kept_addresses: vec![((NetworkId::from_bits(1), address), ServiceId::from_bits(1))].into(),
         secrets: [(SecretId::from_bits(number), content(b"key"))].into(),
         configs: [(ConfigId::from_bits(number), content(b"app"))].into(),
-        policies: BTreeMap::new(),
+        policies: [(
+            ServiceId::from_bits(1),
+            Policy { id: bits.into(), service: "web".to_owned(), lists: Vec::new() },
+        )]
+        .into(),
     }
 }
 
@@ -132,7 +136,7 @@ fn clearing_any_part_of_assignment_set_changes_its_digest() {
         change(&mut set);
         set
     };
-    let changes: [Change; 12] = [
+    let changes: [Change; 13] = [
         |set| set.settings = ClusterSettings::default(),
         |set| set.role_spec = NodeRoleSpec::default(),
         |set| set.managers.clear(),
@@ -145,6 +149,7 @@ fn clearing_any_part_of_assignment_set_changes_its_digest() {
         |set| set.kept_addresses.clear(),
         |set| set.secrets.clear(),
         |set| set.configs.clear(),
+        |set| set.policies.clear(),
     ];
     let mut digests: Vec<_> = changes.iter().map(|change| other(*change).digest()).collect();
     digests.push(sample(1).digest());

@@ -291,11 +291,14 @@ mod tests {
             file.store(&saved).await.unwrap();
             assert_eq!(file.load().unwrap(), saved);
             assert_eq!(fs::read(file.path()).unwrap(), base);
-            sizes.push(fs::metadata(file.increment_path()).unwrap().len());
+            let increment = fs::read(file.increment_path()).unwrap();
+            sizes.push(increment.len());
 
             add_services(&mut saved, 5_000..5_200);
             file.store(&saved).await.unwrap();
             assert_ne!(fs::read(file.path()).unwrap(), base);
+            // Restore the increment file, as if the agent had crashed before deleting it.
+            fs::write(file.increment_path(), increment).unwrap();
             assert_eq!(file.load().unwrap(), saved, "the old increment is ignored");
         }
         assert_eq!(sizes[0], sizes[1]);

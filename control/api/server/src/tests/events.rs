@@ -77,29 +77,19 @@ async fn leader_change_is_not_reported_twice() {
     let mut lines = Lines::open(&client, "/events").await;
     // Move leadership to another manager and back. Before each new leader is elected, the cluster briefly has no
     // leader.
-    for leader in [None, Some(2), None, Some(1)] {
+    for leader in [2, 1] {
+        client.replicated.peers.send_replace(Peers::default());
+        tokio::task::yield_now().await;
+        let is_local_leader = leader == 1;
         client.replicated.peers.send_replace(Peers {
-            leader,
-            is_local_leader: leader == Some(1),
+            leader: Some(leader),
+            is_local_leader,
             ..Peers::default()
         });
+        assert_eq!(next(&mut lines).await.actor.attributes["leader.new"], is_local_leader.to_string());
     }
     client.post("/services/create", WEB).await;
-    let mut received = Vec::new();
-    loop {
-        let event = next(&mut lines).await;
-        if event.kind == "service" {
-            break;
-        }
-        received.push((
-            event.actor.attributes["leader.old"].clone(),
-            event.actor.attributes["leader.new"].clone(),
-        ));
-    }
-    // Check that the old leader in each event equals the new leader in the previous event. Rapid leader changes may be
-    // merged into one event, but no change may be reported twice.
-    let alternate = received.windows(2).all(|pair| pair[0].1 == pair[1].0);
-    assert!(alternate && received.iter().all(|(old, new)| old != new), "{received:?}");
+    assert_eq!(describe(&next(&mut lines).await), "service create web");
 }
 
 #[tokio::test]

@@ -195,7 +195,7 @@ fn former_leader_can_be_removed_after_leadership_transfer() {
     // disrupt the new leader.
     group.tick(100);
     assert!(group.member(target).replica().is_leader());
-    assert!(!has(group.member(old).replica().store(), 99) && !voters(&mut group, target).contains(&old));
+    assert!(!has(group.member(old).replica().store(), 2) && !voters(&mut group, target).contains(&old));
 }
 
 #[test]

@@ -12,19 +12,14 @@ fn digest_of_store_differs_if_objects_or_versions_or_id_counters_differ() {
     let (mut forward, mut backward) = (store.clone(), store.clone());
     let tasks: Vec<_> = (1..=5).map(|n| task(&store, n.into(), n, &format!("10.0.1.{}", 100 + n))).collect();
     let at_once = |tasks: Vec<Task>| tasks.into_iter().map(|task| Write::create(task.into())).collect();
-    apply(&mut forward, at_once(tasks.clone())).unwrap();
+    apply(&mut forward, at_once(tasks)).unwrap();
     assert_ne!(forward.digest(), store.digest());
     let node = Object::Node(backward.node(NodeId::from_bits(2)).unwrap().clone());
-    apply(&mut backward, vec![Write::Put { object: node.clone(), expect: Expect::Any }]).unwrap();
+    apply(&mut backward, vec![Write::Put { object: node, expect: Expect::Any }]).unwrap();
     assert_ne!(backward.digest(), store.digest(), "object versions are part of the digest");
-    let index = forward.index() + 1;
-    forward
-        .apply(index, &Transaction { at: AT, writes: vec![Write::Put { object: node, expect: Expect::Any }] })
-        .unwrap();
-    let deletes = tasks.iter().map(|task| Write::Delete { key: Key::Task(task.id), expect: Expect::Any });
-    apply(&mut forward, deletes.collect()).unwrap();
-    assert_eq!(forward.task_count(), 0);
-    assert_ne!(forward.digest(), store.digest(), "ID counters are part of the digest");
+    let mut counted = store.clone();
+    Arc::make_mut(counted.cluster.as_mut().unwrap()).next_endpoint += 1;
+    assert_ne!(counted.digest(), store.digest(), "ID counters are part of the digest");
 }
 
 #[test]

@@ -12,7 +12,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::command;
-use crate::id::{Entropy, Id, SessionId};
+use crate::id::{Entropy, SessionId};
 use crate::object::{ContainerStatus, EndpointId, NodeState, TaskEndpoint, TaskState, TaskStatus, Vni};
 use crate::port::{PublishMode, PublishedPort};
 use crate::spec::{Availability, NetworkAttachment};
@@ -303,8 +303,6 @@ fn container_lookup_requires_unique_id_prefix() {
 
 #[test]
 fn task_lookup_fails_if_prefix_is_greater_than_largest_possible_id() {
-    let mut map: OrdMap<Id<crate::id::SessionKind>, Arc<()>> = OrdMap::new();
-    map.insert(SessionId::from_bits(u128::MAX), Arc::new(()));
     assert_eq!(SessionId::from_bits(u128::MAX).to_string(), "f5lxx1zz5pnorynqglhzmsp33");
     let (mut store, _) = small_store();
     add_task(&mut store, u128::MAX, 1, "10.0.1.9");
