@@ -33,7 +33,8 @@ pub struct Cli {
     command: Command,
 }
 
-// The flags that select the daemon. A doc comment would replace the description of meshctl in the help text.
+// The flags that select the daemon. This is not a doc comment, because clap would use a doc comment as the description
+// of meshctl in the help text.
 #[derive(Debug, Args)]
 struct Target {
     #[arg(
@@ -107,7 +108,7 @@ enum Command {
     /// Manage contexts, which are named daemon addresses
     #[command(subcommand)]
     Context(context::Verb),
-    /// Commands that other programs call
+    /// Internal commands for use by other programs
     #[command(subcommand, hide = true)]
     System(system::Verb),
     /// Show the virtual IPs and published ports of a node, with their backends
@@ -120,7 +121,7 @@ enum Command {
     Map(map::MapArgs),
     /// Open a live web page with the service map, the services and the nodes
     Dashboard(map::DashboardArgs),
-    /// Show or learn the network policy of the swarm
+    /// Show the swarm's network policy, or generate a policy from observed traffic
     #[command(subcommand)]
     Policy(policy::Verb),
     /// Find out whether a connection would succeed, and if not, why

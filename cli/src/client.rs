@@ -34,8 +34,8 @@ pub struct ImageOptions {
 }
 
 impl ImageOptions {
-    /// Returns the options for `spec`. With `with_registry_auth`, they include the user's stored credentials for the
-    /// image's registry, if there are any.
+    /// Returns the image options for `spec`. If `with_registry_auth` is set, includes any credentials that the user has
+    /// stored for the image's registry.
     pub fn new(spec: &ServiceSpec, with_registry_auth: bool, no_resolve: bool) -> Self {
         let container = spec.task_template.container_spec.as_ref().filter(|_| with_registry_auth);
         Self { login: container.and_then(|it| ConfigFile::of_user().find(&it.image)), no_resolve }
@@ -243,7 +243,7 @@ impl Client {
         self.http.get(&format!("/services/{}", percent_encode(reference))).await
     }
 
-    /// Returns a service whose unset fields have their default values.
+    /// Fetches a service, with default values filled in for its unset fields.
     pub async fn service_with_defaults(&self, reference: &str) -> Result<Service, CliError> {
         self.http.get(&format!("/services/{}?insertDefaults=true", percent_encode(reference))).await
     }

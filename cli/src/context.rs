@@ -65,7 +65,7 @@ impl ContextStore {
 
     fn selected(&self) -> Result<String, CliError> {
         let path = self.selection_file();
-        // A configuration directory that this user cannot enter has no selection. This happens after `su`.
+        // Use the default context if the file is missing or its directory is inaccessible, as can happen after `su`.
         if !path.exists() {
             return Ok(DEFAULT_CONTEXT.to_owned());
         }
@@ -135,7 +135,8 @@ impl ContextStore {
         write_private(&self.dir("meta", name).join("meta.json"), context.0.to_string().as_bytes())
     }
 
-    /// Deletes a context and its key. Fails if the context is selected, unless `force` is set.
+    /// Deletes a context and its TLS files. Fails if the context was selected with `meshctl context use`, unless
+    /// `force` is set.
     pub fn remove(&self, name: &str, force: bool) -> Result<(), CliError> {
         if name == DEFAULT_CONTEXT {
             return Err(CliError::Failed("the default context cannot be removed".to_owned()));

@@ -21,7 +21,7 @@ use crate::error::CliError;
 /// The socket that meshd listens on by default.
 pub const DEFAULT_HOST: &str = "unix:///run/meshd.sock";
 
-/// The names of the root certificate, the client certificate and the private key in a directory, as in Docker.
+/// The file names of the root certificate, the client certificate and the private key. Docker uses the same names.
 pub const TLS_FILES: [&str; 3] = ["ca.pem", "cert.pem", "key.pem"];
 
 /// Timeout for establishing a TCP connection, including the TLS handshake.
@@ -128,14 +128,17 @@ fn host_name(uri: &Uri) -> &str {
     uri.host().unwrap_or_default().trim_matches(['[', ']'])
 }
 
-/// Returns whether `uri` has no port or a numeric one. [`Uri`] treats any other port as absent.
+/// Returns whether the port in `uri` is absent or a valid port number. This check is needed because [`Uri`] treats an
+/// invalid port as absent.
 fn has_valid_port(uri: &Uri) -> bool {
     let (authority, host) = (uri.authority().map_or("", |it| it.as_str()), uri.host().unwrap_or_default());
     uri.port_u16().is_some() || authority.rsplit('@').next() == Some(host)
 }
 
-/// Returns the arguments with which `ssh` runs `meshctl system dial-stdio` on the host in `uri`. Returns `None` if the
-/// user or host has characters that an SSH configuration could pass to a shell, or if `uri` contains a password.
+/// Returns the `ssh` arguments for running `meshctl system dial-stdio` on the host in `uri`.
+///
+/// Returns `None` if `uri` contains a password, or if the user or host name contains unsafe characters. SSH options
+/// such as `ProxyCommand` can pass these names to a shell.
 fn ssh_arguments(uri: &Uri) -> Option<Vec<String>> {
     let is_plain = |text: &str, other: char| {
         let is_allowed = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it) || it == other;

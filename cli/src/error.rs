@@ -14,7 +14,7 @@ pub enum CliError {
         /// The message from the response body.
         message: String,
     },
-    /// Connecting to the daemon's socket failed.
+    /// Connecting to the daemon through its Unix socket, SSH or TLS failed.
     #[error("{}", connect_failure(host, reason))]
     Unreachable {
         /// The daemon's address, in the format of `--host`.

@@ -151,7 +151,8 @@ impl HttpClient {
         Ok(value.unwrap_or_default().to_owned())
     }
 
-    /// Streams a tar archive as the request body and decodes the JSON response.
+    /// Streams `archive`, which is a tar archive or a cluster backup, as the request body and decodes the JSON
+    /// response.
     pub async fn upload<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -246,8 +247,8 @@ impl HttpClient {
         Ok(connection)
     }
 
-    /// Checks that the daemon accepts a new connection. Otherwise, a failed SSH login or a rejected certificate would
-    /// look like a connection that was lost after the real request had been sent.
+    /// Sends `GET /_ping` to verify a new connection before its first real request. Without this check, a failed SSH
+    /// login or a rejected certificate would be reported as a connection that was lost during the request.
     async fn ping(&self, connection: &mut Connection) -> Result<(), CliError> {
         let unreachable = |error: hyper::Error| {
             let cause =

@@ -63,7 +63,7 @@ pub struct Config {
     /// Interval at which the network path to each peer node is checked for MTU and checksum problems. Defaults to one
     /// minute. With `None`, paths are checked only by [`Dataplane::check_paths`].
     pub check_paths_every: Option<Duration>,
-    /// Whether the eBPF programs count the traffic of the service map. Defaults to `true`.
+    /// Whether the eBPF programs count traffic for the service map. Defaults to `true`.
     pub traffic_metrics: bool,
 }
 
@@ -114,7 +114,7 @@ pub struct Dataplane {
     map_ids: BTreeSet<u32>,
     /// The eBPF program that [`Dataplane::policy_verdicts`] runs, and the node's network namespace, in which it runs.
     verdict_program: (ProgramFd, Netns),
-    /// The names for the service map, or `None` if the node does not count its traffic.
+    /// Lookup table that attributes traffic counters to services, or `None` if traffic metrics are disabled.
     workloads: Option<Workloads>,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -313,8 +313,8 @@ impl Dataplane {
         Ok(flow::live_flows(&self.pins, &applied, crate::clock::monotonic_now(), limit, wanted)?)
     }
 
-    /// Opens the reader of the service map's counters, or returns `None` without [`Config::traffic_metrics`]. Idle
-    /// edges are deleted only while a reader is in use.
+    /// Opens a reader for the service map's traffic counters. Returns `None` if [`Config::traffic_metrics`] is
+    /// disabled. Idle edges are deleted only while a reader is in use.
     pub fn edge_reader(&self) -> Result<Option<EdgeReader>, DataplaneError> {
         let open = |workloads| EdgeReader::open(&self.pins, self.applied.clone(), workloads);
         Ok(self.workloads.clone().map(open).transpose()?)
@@ -336,8 +336,8 @@ impl Dataplane {
         Ok(policy::counts(&self.pins, &state)?)
     }
 
-    /// Runs the eBPF code of network policy for a hypothetical connection, and returns the verdict of each label that
-    /// applies. Fails if this node does not know the connection's endpoints.
+    /// Runs the eBPF network policy check on a hypothetical connection, and returns the verdict for each policy label
+    /// that applies. Fails if this node does not know the connection's endpoints.
     pub fn policy_verdicts(&self, connection: &Connection) -> io::Result<Vec<(Label, Verdict)>> {
         let state = self.applied.borrow().state.clone();
         let state = state.ok_or_else(|| io::Error::other("the node has not configured its network yet"))?;
@@ -406,10 +406,11 @@ async fn watch_uplinks(mut events: NetEvents, reconciler: Weak<Mutex<Reconciler>
     }
 }
 
-/// Restores the host's settings whenever a route, a routing rule or a forwarding sysctl changes. For example,
-/// systemd-networkd deletes other programs' rules, and a change of `ip_forward` overwrites the sysctl of `lo`.
+/// Restores the host settings that the dataplane needs whenever a route, a routing rule or a forwarding sysctl changes.
+/// For example, systemd-networkd deletes routing rules that it did not create, and changing `ip_forward` overwrites the
+/// forwarding sysctl of `lo`.
 async fn watch_host_settings(changes: SettingChanges, reconciler: Weak<Mutex<Reconciler>>) {
-    /// Minimum time between two repairs, which limits their cost on a host whose routes change constantly.
+    /// Minimum time between two attempts to restore the settings. It limits CPU usage if routes change constantly.
     const PAUSE: Duration = Duration::from_millis(250);
     loop {
         if let Err(error) = changes.changed().await {

@@ -229,7 +229,7 @@ pub struct LocalEndpoint {
 /// Address to which tasks send DNS queries.
 pub const DNS_SERVER: Ipv4Addr = Ipv4Addr::new(169, 254, 53, 53);
 
-/// Source address with which a task arrives at a published port of its own node.
+/// Source address of a task's connections to its own node, including the node's published ports.
 pub const TASK_CLIENT: Ipv4Addr = Ipv4Addr::from_bits(mesh_abi::addressing::TASK_CLIENT.get());
 
 /// Transport protocol.
@@ -323,7 +323,8 @@ pub struct PublishedPort {
     /// Whether only host processes that connect to 127.0.0.1 can reach the port.
     #[serde(default)]
     pub loopback_only: bool,
-    /// Network policy of the service, if it restricts the clients. The policy needs no other label than `mesh.clients`.
+    /// Network policy of the service, if it restricts which clients may connect. Only the `mesh.clients` rules are
+    /// needed here.
     #[serde(default)]
     pub policy: Option<Policy>,
 }

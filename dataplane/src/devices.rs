@@ -111,7 +111,8 @@ impl Devices {
         let (host, peer) = (interface_names::HOST, interface_names::HOST_PEER);
         self.netlink.delete_link(host).await?;
         let here = VethEnd { name: host, mac: Some(Mac(HOST_DEVICE_MAC)), netns: None };
-        // The peer has another MAC address, so the kernel discards the packets that the eBPF program does not take.
+        // Give the peer a different MAC address, so that the kernel discards any packet that the eBPF program passes
+        // on.
         let there = VethEnd { name: peer, mac: None, netns: None };
         self.netlink.add_veth(&Veth { here, there, mtu: HOST_MTU }).await?;
         for name in [host, peer] {

@@ -1,4 +1,5 @@
-//! Reads the per-edge traffic counters ([`mesh_abi::edge`]), names both ends of each edge, and deletes idle edges.
+//! Reads the service map's traffic counters ([`mesh_abi::edge`]). An edge is the traffic from one caller to one target.
+//! This module resolves both ends of each edge to names, and deletes idle edges.
 
 use std::collections::{HashMap, HashSet};
 use std::net::Ipv4Addr;
@@ -19,19 +20,20 @@ use crate::bpf::pins::{BpfMapError, Pins};
 use crate::desired::{DesiredState, Endpoint, EndpointId};
 use crate::reconciler::Applied;
 
-/// Time without traffic after which an edge is deleted from the BPF map, which frees the caller's quota.
+/// Time after which an idle service map edge is deleted from the `EDGES` map. The edge then no longer counts against
+/// the calling service's quota.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(2);
 
-/// Switches the counting in the eBPF programs on or off.
+/// Enables or disables per-edge traffic counting in the eBPF programs.
 pub(crate) fn set_enabled(pins: &Pins, is_enabled: bool) -> Result<(), BpfMapError> {
     let mut switch: Array<MapData, u32> = pins.open(map::EDGE_METRICS)?;
     switch.set(0, u32::from(is_enabled), 0).map_err(BpfMapError::new("write", map::EDGE_METRICS))
 }
 
-/// The service and version behind each workload number. Clones share the table.
+/// A table that maps the workload numbers in the traffic counters to a service and version. Clones share the table.
 ///
-/// The table is updated with every applied state, so that it also knows a task that starts and ends between two
-/// readings of the counters.
+/// The table is updated with every applied state, so it also covers tasks that start and exit between two readings of
+/// the counters.
 #[derive(Clone, Default)]
 pub(crate) struct Workloads(Arc<Mutex<WorkloadTable>>);
 
@@ -47,7 +49,7 @@ impl Workloads {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds the workloads of the endpoints that have changed. The cost does not depend on the unchanged endpoints.
+    /// Records the service and version of each endpoint that was added or changed since the previous call.
     pub fn learn(&self, state: &DesiredState) {
         let mut table = self.lock();
         let previous = std::mem::replace(&mut table.endpoints, state.endpoints.clone());
@@ -78,7 +80,7 @@ impl Workloads {
     }
 }
 
-/// The reader of a node's edge counters. Only one reader may be in use at a time.
+/// A reader of this node's traffic counters for the service map. Only one reader may be in use at a time.
 pub struct EdgeReader {
     edges: Hash<EdgeKey, EdgeCounters>,
     quotas: Hash<u64, EdgeUsage>,
@@ -90,7 +92,8 @@ pub struct EdgeReader {
 }
 
 impl EdgeReader {
-    /// Opens the maps. The traffic that has been counted so far is skipped, because its time is unknown.
+    /// Opens the counter maps. Traffic that was counted earlier is not reported, because it is unknown when it
+    /// occurred.
     pub(crate) fn open(
         pins: &Pins,
         applied: watch::Receiver<Applied>,
@@ -102,7 +105,8 @@ impl EdgeReader {
         Ok(Self { edges, quotas, applied, previous, workloads, pruned: now })
     }
 
-    /// Returns whether the BPF map was full at the last reading, so that new edges are not counted.
+    /// Returns whether the `EDGES` map was full when it was last read. While the map is full, traffic on new service
+    /// map edges is not counted.
     pub fn is_full(&self) -> bool {
         self.previous.len() >= EDGES_LEN as usize
     }
@@ -154,8 +158,8 @@ impl EdgeReader {
         self.recount_quotas()
     }
 
-    /// Writes the number of each caller's edges to the BPF map. An edge changes its quota when its target first
-    /// replies.
+    /// Recounts each caller's edges and corrects the `EDGE_QUOTAS` map. An edge counts against a different quota once
+    /// its target has replied.
     fn recount_quotas(&mut self) -> Result<(), BpfMapError> {
         let mut usages = HashMap::<u64, EdgeUsage>::new();
         for (key, (counters, _)) in &self.previous {

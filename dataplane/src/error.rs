@@ -58,7 +58,7 @@ pub enum DataplaneError {
     /// One endpoint could not be set up. Other endpoints are not affected.
     #[error("endpoint {id}: {source}")]
     Endpoint { id: EndpointId, source: Box<DataplaneError> },
-    /// The rules of a service could not be written to the kernel.
+    /// A service's network policy rules could not be written to the kernel.
     #[error("cannot install the network policy of service {service}: {reason}")]
     Policy { service: String, reason: String },
     /// A background task or thread failed or could not be started.

@@ -85,18 +85,19 @@ pub struct FlowPath {
     /// Name of the target's service. `None` if the target is not a service, or has been removed from this node's
     /// dataplane.
     pub service: Option<String>,
-    /// Name of the target's task, if the flow reached one.
+    /// Name of the target task, if the flow reached a task.
     pub task: Option<String>,
     /// Name of the client's service, if the client is a task of a service.
     pub caller: Option<String>,
-    /// Name of the client's task, if the client is one.
+    /// Name of the client task, if the client is a task.
     pub caller_task: Option<String>,
     /// Address of the node that received the request, for flows to a published port.
     pub ingress_node: Option<Ipv4Addr>,
 }
 
 impl FlowPath {
-    /// Fills in the services and tasks of both ends from their endpoint IDs, which are 0 if they are unknown.
+    /// Fills in the service and task names of the client `opener` and the server `target`. An endpoint ID of 0 means
+    /// that the endpoint is unknown.
     fn with_names(mut self, applied: &Applied, opener: EndpointId, target: EndpointId) -> Self {
         let endpoint = |id| applied.state.as_ref()?.endpoints.get(&id);
         if let Some(caller) = endpoint(opener) {
@@ -137,7 +138,7 @@ pub struct FlowRecord {
     pub path: FlowPath,
     /// Traffic counters of the flow. Always `None` unless `event` is `Closed` or `Refused`.
     pub figures: Option<FlowCounters>,
-    /// For a violation of network policy, the label that does not allow the flow.
+    /// Key of the network policy label that the flow violates, if any.
     pub label: Option<&'static str>,
 }
 

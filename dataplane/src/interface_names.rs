@@ -20,7 +20,7 @@ pub const DNS_INSIDE: &str = "eth0";
 /// Name of the veth interface on which the node receives packets from its tasks. Users' firewall rules match this name.
 pub const HOST: &str = "mesh-host";
 
-/// Name of the other end of [`HOST`], where an eBPF program takes the node's replies to tasks.
+/// Name of the veth peer of [`HOST`]. An eBPF program on this interface forwards the node's replies to tasks.
 pub const HOST_PEER: &str = "mesh-host-peer";
 
 pub const LOOPBACK: &str = "lo";

@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn opening_namespace_fails_with_different_errors_for_missing_path_and_regular_file() {
+    fn open_distinguishes_missing_path_from_regular_file() {
         let missing = Path::new("/run/mesh-no-such-namespace");
         assert!(matches!(Netns::open(missing), Err(NetnsError::Open { .. })));
         assert!(matches!(Netns::open(Path::new("/proc/version")), Err(NetnsError::NotANamespace { .. })));

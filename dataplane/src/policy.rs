@@ -24,7 +24,8 @@ use crate::bpf::sys;
 use crate::desired::{DesiredState, EndpointId, Location, PublishedPort};
 use crate::plan::fnv1a;
 
-// An entry must hold the old and the new rules of a peer, including one implicit rule each.
+// During an update, a map entry holds both the old and the new rules for a peer. Each set can include one implicit
+// rule.
 const _: () = assert!(2 * (RANGES_PER_PEER_MAX + 1) <= MAX_RANGES);
 
 /// The entries of one policy in the `POLICY_RULES` map.
@@ -43,12 +44,13 @@ const fn scope_of(label: Label) -> Scope {
     }
 }
 
-/// Returns the scopes in which `label` has a default verdict.
+/// Returns the rule scopes in which the policy label `label` needs a default verdict for unmatched traffic.
+/// `mesh.egress` has one scope for IP addresses and one for DNS names.
 fn scopes(label: Label) -> impl Iterator<Item = Scope> {
     iter::once(scope_of(label)).chain((label == Label::Egress).then_some(Scope::Domains))
 }
 
-/// Returns the entries that implement `policy`.
+/// Converts `policy` to entries of the `POLICY_RULES` map.
 pub fn entries(policy: &Policy) -> Entries {
     fn entry(entries: &mut Entries, key: RuleKey) -> &mut RuleEntry {
         entries.entry(key).or_insert(RuleEntry { prefix_len: key.prefix_len, ..RuleEntry::default() })
@@ -101,10 +103,11 @@ fn used(entry: &RuleEntry) -> &[PortRange] {
     &entry.ranges[..MAX_RANGES.min(entry.count as usize)]
 }
 
-/// Returns the writes that turn the entries `old` into `new`, in order. `None` deletes an entry.
+/// Returns the sequence of map writes that replaces the `old` entries with the `new` entries. A value of `None` deletes
+/// the key.
 ///
-/// The first writes add the new rules, and only the later ones remove old rules. Traffic that both `old` and `new`
-/// allow is therefore never denied in between, and traffic that both deny is never allowed.
+/// All new rules are added before any old rule is removed. If `old` and `new` have the same verdict for a packet, that
+/// verdict therefore applies throughout the update.
 fn changes(old: &Entries, new: &Entries) -> Vec<(RuleKey, Option<RuleEntry>)> {
     let (mut additions, mut removals) = (Vec::new(), Vec::new());
     for (key, wanted) in new.iter().filter(|(key, wanted)| old.get(key) != Some(wanted)) {
@@ -127,7 +130,8 @@ pub(crate) fn wanted<'a>(
     published: &'a [PublishedPort],
 ) -> BTreeMap<u64, &'a Policy> {
     let of_ports = published.iter().filter_map(|port| port.policy.as_ref());
-    // A port's policy has only `mesh.clients`, so the complete policy of a local task replaces it.
+    // A published port carries only the `mesh.clients` part of a policy. Collect the local tasks' policies last, so
+    // that a complete policy overwrites the partial one.
     let of_tasks = state.endpoints.values().filter_map(|endpoint| match &endpoint.location {
         Location::Local(local) => local.policy.as_ref(),
         Location::Remote(_) => None,
@@ -138,7 +142,8 @@ pub(crate) fn wanted<'a>(
 /// The entries of a policy as they are in the kernel.
 #[derive(Default)]
 struct Installed {
-    /// The policy that the entries implement, or `None` if they have only been read from the kernel.
+    /// The policy that the entries implement. `None` if it is unknown because the entries were read back from the
+    /// kernel.
     policy: Option<Policy>,
     entries: Entries,
 }
@@ -216,7 +221,7 @@ impl PolicyMaps {
     }
 }
 
-/// Returns the keys of all counters that the entries of the policy `policy` can create.
+/// Returns every `POLICY_COUNTERS` key under which a verdict from `entries` can be counted. `policy` is the policy ID.
 fn counter_keys(policy: u64, entries: &Entries) -> HashSet<CounterKey> {
     let mut keys = HashSet::new();
     for (key, entry) in entries {
@@ -233,12 +238,12 @@ fn counter_keys(policy: u64, entries: &Entries) -> HashSet<CounterKey> {
     keys
 }
 
-/// The decision of network policy on a connection.
+/// The result of checking a connection against network policy.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Verdict {
-    /// The label is not in effect.
+    /// The policy label is not in effect, so the connection is allowed.
     Unrestricted,
-    /// The caller belongs to the called service.
+    /// The connection is allowed because both tasks belong to the same service.
     SameService,
     /// The rule allows the connection.
     Allowed(Rule),
@@ -256,7 +261,7 @@ impl Verdict {
     }
 }
 
-/// The number of times that a label of a service has produced a verdict on this node.
+/// The number of times that one of a service's network policy labels has produced a given verdict on this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyCount {
     /// ID of the service's policy.
@@ -265,7 +270,8 @@ pub struct PolicyCount {
     pub service: String,
     pub label: Label,
     pub verdict: Verdict,
-    /// Number of new connections for a rule. Number of packets and refused DNS queries for a violation.
+    /// For allowed traffic, the number of new connections. For violations, the number of packets and refused DNS
+    /// queries.
     pub count: u64,
 }
 
@@ -289,7 +295,7 @@ pub(crate) fn counts(pins: &Pins, state: &DesiredState) -> Result<Vec<PolicyCoun
     Ok(counts)
 }
 
-/// The other side of a connection in a [`Connection`].
+/// The party that the local task communicates with in a [`Connection`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Counterpart {
     /// The task with this endpoint connects to the local task.
@@ -312,7 +318,8 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Returns the queries for the `policy_verdict` program, in the order in which the labels apply to a packet.
+    /// Returns one query for the `policy_verdict` program per policy label that applies to this connection. The queries
+    /// are in the order in which the dataplane checks the labels.
     pub fn queries(&self) -> Vec<(Label, PolicyQuery)> {
         let protocol = if self.udp { UDP } else { TCP }.into();
         let base =
@@ -342,7 +349,7 @@ pub(crate) fn verdicts(
         Location::Local(local) => Some(&local.policy),
         Location::Remote(_) => None,
     });
-    let unknown = || io::Error::other("the node does not know both tasks yet");
+    let unknown = || io::Error::other("one of the tasks is not in the node's dataplane yet");
     let policy = policy.ok_or_else(unknown)?;
     let run = |(label, query)| match sys::run_query(program.as_fd(), &query)? {
         UNKNOWN_ENDPOINT => Err(unknown()),
@@ -351,7 +358,7 @@ pub(crate) fn verdicts(
             let mut known = policy.iter().filter_map(|policy| policy.list(label)).flat_map(Verdict::all);
             let (_, verdict) = known
                 .find(|(id, _)| *id == number)
-                .ok_or_else(|| io::Error::other("the rules are changing"))?;
+                .ok_or_else(|| io::Error::other("the network policy is being updated; try again"))?;
             Ok((label, verdict))
         }
     };
@@ -371,14 +378,15 @@ mod tests {
         entries(&Policy { id: 7, service: "web".to_owned(), lists })
     }
 
-    /// Returns whether `entries` allow `port` to a client that all of their subnets contain.
+    /// Returns whether `entries` allow a client to connect to `port`. Assumes that the client's address is in every
+    /// listed subnet.
     fn allows(entries: &Entries, port: u16) -> bool {
         entries.values().all(|entry| entry.default == UNRESTRICTED)
             || entries.values().flat_map(used).any(|range| range.first == port)
     }
 
     #[test]
-    fn rule_change_keeps_unchanged_verdicts_at_every_step() {
+    fn rule_update_never_flips_unaffected_verdicts() {
         let versions = [
             "",
             "none",
@@ -402,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn key_survives_conversion_to_kernel_layout() {
+    fn rule_key_round_trips_through_kernel_layout() {
         for key in clients("10.1.0.0/16").keys() {
             assert_eq!(RuleKey::from_data(key.prefix_len, &key.data()), *key);
         }

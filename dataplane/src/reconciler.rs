@@ -48,7 +48,7 @@ pub struct Report {
     pub devices: Vec<String>,
     /// Operations on the BPF maps, in execution order.
     pub maps: Vec<MapOperation>,
-    /// Number of writes to the rules of network policy.
+    /// Number of writes to the `POLICY_RULES` map.
     pub policy_writes: u64,
     /// Validation problems of the desired state. The invalid entries were skipped.
     pub left_out: Vec<Problem>,
@@ -181,7 +181,8 @@ impl Reconciler {
         }
         let address = state.node.data_path_addr;
         if self.applied.borrow().state.as_ref().is_some_and(|old| old.node.data_path_addr != address) {
-            // Routes and cached uplinks refer to the previous address.
+            // The data path address has changed. Clear the cache, because the routes and the cached uplinks refer to
+            // the old address.
             self.clear_cache();
         }
         let services = Arc::new(ServiceNumbers::of(&state));
@@ -236,9 +237,9 @@ impl Reconciler {
         ApplyErrors::check(report, errors.into_iter().map(DataplaneError::from).collect())
     }
 
-    /// Sets the sysctls, the route and the routing rule that the dataplane needs on the host, unless no state has been
-    /// applied. Continues after errors and returns all of them. Settings that are already correct cause no netlink
-    /// notification.
+    /// Sets the sysctls, the route and the routing rule that the dataplane needs on the host. Does nothing until the
+    /// first desired state has been applied. Continues after errors and returns all of them. Settings that are already
+    /// correct cause no netlink notification.
     pub async fn apply_host_settings(&self) -> Vec<DataplaneError> {
         let Some(state) = self.applied.borrow().state.clone() else { return Vec::new() };
         let netlink = self.devices.netlink();
@@ -284,7 +285,7 @@ impl Reconciler {
             record(done, &operation, &mut observed, &mut report, &mut errors);
         }
         if is_uncached {
-            // The route to the tasks needs the interface `mesh-host`, which exists by now.
+            // This must follow the creation of `mesh-host` above, because the route to the tasks uses that interface.
             errors.extend(self.apply_host_settings().await);
         }
         for (done, operation) in self.create_endpoints(endpoints).await {
@@ -300,7 +301,7 @@ impl Reconciler {
             self.devices.indexes().await?
         };
         let interfaces = HostInterfaces { indexes, tunnel_mtus: self.tunnel_mtus.clone(), ..interfaces };
-        // A policy is installed before any endpoint or published port refers to it.
+        // Install the policies first, so that no endpoint or published port refers to a missing policy.
         let policies = crate::policy::wanted(&state, &whole.published);
         errors.extend(self.install_policies(&policies, &state));
         match self.update_maps(&state, replaced.as_ref(), &interfaces, &mut report) {

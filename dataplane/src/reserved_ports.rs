@@ -19,7 +19,8 @@ use crate::sysctl;
 const SETTING: &str = "net/ipv4/ip_local_reserved_ports";
 const EPHEMERAL_RANGE: &str = "net/ipv4/ip_local_port_range";
 
-/// Minimum number of ephemeral ports that the node must keep for egress NAT to reserve more than its preferred range.
+/// Minimum number of ephemeral ports to leave for the host. If reserving all egress NAT ports would leave fewer, only
+/// the preferred NAT range is reserved.
 const MIN_HOST_PORTS: usize = 16_000;
 
 pub type Ports = BTreeSet<u16>;
@@ -104,7 +105,8 @@ fn reserve(current: &Ports, added: &Ports, published: &Ports) -> Reservation {
 /// Returns the egress NAT ports that overlap the kernel's ephemeral port range. `ephemeral_range` is the value of the
 /// sysctl `ip_local_port_range`, such as `32768 60999`.
 ///
-/// If the node would keep fewer than [`MIN_HOST_PORTS`], the result is limited to the range that egress NAT prefers.
+/// If reserving all these ports would leave the host fewer than [`MIN_HOST_PORTS`] ephemeral ports, returns only the
+/// overlap with egress NAT's preferred range.
 fn overlapping_egress_ports(ephemeral_range: &str) -> Ports {
     let mut ends = ephemeral_range.split_whitespace().filter_map(|end| end.parse::<u16>().ok());
     let (Some(from), Some(to)) = (ends.next(), ends.next()) else { return Ports::new() };

@@ -37,9 +37,9 @@ use crate::netns::Netns;
 /// Reason why sockmap redirect is disabled.
 #[derive(Debug, thiserror::Error)]
 enum JoinError {
-    #[error("set by --socket-lb")]
+    #[error("meshd is configured with --socket-lb off")]
     Forbidden,
-    #[error("requires Linux 6.15 or newer")]
+    #[error("sockmap redirect requires Linux 6.15 or newer")]
     KernelTooOld,
     #[error("cannot read the layout of the kernel's TCP socket structures from {}", kernel_types::PATH)]
     UnknownLayout,
@@ -153,7 +153,8 @@ fn owner(netns: &Netns, address: Ipv4Addr) -> io::Result<SocketOwner> {
 /// Loads the sockmap programs, configured with the running kernel's struct offsets, and attaches them. They replace any
 /// sockmap programs that a previous meshd process attached.
 fn attach(pins: &Pins) -> Result<(), JoinError> {
-    // `cgroup_skb` programs can call this helper since Linux 6.15. The self-test checks the other requirements.
+    // Detect Linux 6.15 or newer by checking whether `cgroup_skb` programs may call `bpf_get_netns_cookie`. The
+    // self-test checks the other kernel requirements.
     if !is_helper_supported(ProgramType::CgroupSkb, BpfHelper::BPF_FUNC_get_netns_cookie).map_err(refused)? {
         return Err(JoinError::KernelTooOld);
     }

@@ -30,7 +30,8 @@ pub struct Uplinks {
 /// `chosen`, plus the interface that has the address `data_path_addr`.
 ///
 /// If `chosen` is empty, selects every interface that is up and has an IPv4 address. This default excludes veths,
-/// members of a bridge or bond, and the dataplane's own interfaces.
+/// members of a bridge or bond, and the dataplane's own interfaces. Interfaces of an unsupported type are reported in
+/// `left_out`.
 pub async fn find(
     netlink: &Netlink,
     chosen: &[String],

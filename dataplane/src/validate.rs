@@ -142,8 +142,8 @@ fn remove(state: &mut DesiredState, subjects: &BTreeSet<Subject>) {
 
 type Addresses = BTreeMap<(Vni, IpAddr), EndpointId>;
 
-/// The part of the desired state that a validation problem refers to, such as a network or an endpoint. Using an enum
-/// avoids formatting a field path for every entry, although most entries are valid.
+/// The part of the desired state that a validation problem refers to, such as a network or an endpoint. It is an enum
+/// so that field paths only have to be formatted for invalid entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Subject {
     Node,

@@ -20,7 +20,8 @@ const ROUNDS: usize = 21;
 
 /// Size of a request, a response or a datagram, in bytes.
 const SMALL: usize = 64;
-/// The response to every TCP request. It is HTTP/1, which gives the service map's counters the most work.
+/// The response to every TCP request. It is an HTTP/1 response, because that is the most expensive case for the service
+/// map's counters.
 const RESPONSE: &[u8; SMALL] = b"HTTP/1.1 200 OK\r\nContent-Length: 25\r\n\r\n0123456789012345678901234";
 /// Size of one write of the stream workload, in bytes.
 const LARGE: usize = 128 << 10;

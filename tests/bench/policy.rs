@@ -1,4 +1,4 @@
-//! Measures the cost of network policy with many rules, next to the same rules in nftables.
+//! Measures the cost of network policy with many rules, and compares it with equivalent nftables rules.
 
 use std::fmt::Write as _;
 
@@ -17,8 +17,8 @@ use super::world::{self, ANN, ANN_IF, At, BOB, BOB_IF};
 
 const RULES: u32 = 10_000;
 
-/// Returns a policy with [`RULES`] rules, of which one allows `caller` on the port [`TARGET`]. The API accepts fewer
-/// rules per label, but the dataplane keeps the rules of all services in one map.
+/// Returns a policy with [`RULES`] rules, of which one allows `caller` on the port [`TARGET`]. The API would reject
+/// this many rules in one label. They stand in for the rules of many services, which share one map in the dataplane.
 fn many_rules(service: &str, caller: &str) -> Result<Policy, BenchError> {
     let mut policy = policy_of(1, service, &[(Label::Allow, &format!("{caller}:{TARGET}"))]);
     for number in 1..RULES {
@@ -28,7 +28,8 @@ fn many_rules(service: &str, caller: &str) -> Result<Policy, BenchError> {
     Ok(policy)
 }
 
-/// Returns a stateful nftables filter with a set of [`RULES`] source addresses and ports, which allows the benchmark.
+/// Returns a stateful nftables filter that allows [`RULES`] pairs of source address and destination port. One pair
+/// matches the benchmark's traffic.
 fn nftables() -> Result<String, BenchError> {
     let mut elements = format!("10.2.1.2 . {TARGET}");
     for number in 1..RULES {
@@ -46,7 +47,8 @@ fn nftables() -> Result<String, BenchError> {
     ))
 }
 
-/// Measures the throughput to a VIP on another node, and the time for a cached flow, with and without the rules.
+/// Measures the overhead of 10,000 network policy rules. Reports the relative connection and request rates to a service
+/// on another node, and the added time per packet on the fast path.
 pub fn many(rows: &mut Vec<Row>) -> Result<(), BenchError> {
     on_one_cpu(async {
         let mut worlds = [World::with_service(2, 1).await, World::with_service(2, 1).await];

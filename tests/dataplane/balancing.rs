@@ -103,7 +103,8 @@ async fn connections_survive_floating_ip_moving_between_nodes() {
     for node in &world.nodes {
         let netlink = Netlink::open(&node.netns).unwrap();
         netlink.add_address("eth0", floating).await.unwrap();
-        // Until the dataplane has seen the address, the node's own TCP stack would reset a client's delayed ACK.
+        // Resync before directing the client to this node. Until the dataplane knows the new address, the node's own
+        // TCP stack would answer a client's delayed ACK with an RST.
         node.dataplane().resync().await.unwrap();
         let mac = netlink.link("eth0").await.unwrap().mac.unwrap();
         Netlink::open(&world.client).unwrap().set_neighbour("eth0", floating.addr(), mac).await.unwrap();
@@ -134,7 +135,7 @@ async fn maglev_remaps_few_flows_on_backend_removal() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn least_connections_method_selects_backend_that_has_fewer_connections() {
+async fn least_connections_prefers_less_loaded_backend() {
     let mut world = world(3, Balancing { method: Some(Method::LeastConnections), affinity: false }).await;
     set_backends(&mut world, [1, 2]).await;
     let (kept, mut closed): (Vec<_>, Vec<_>) = connect(&world, world.nodes[0].address, 40)

@@ -106,7 +106,7 @@ async fn key_rotation_loses_no_packets_whichever_node_updates_first() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn external_packet_is_dropped_if_its_source_address_is_in_overlay_subnet() {
+async fn external_packet_with_spoofed_overlay_source_is_dropped() {
     let mut world = World::with_service(1, 1).await;
     world.networks.insert(VNI + 1, network("10.0.2.0/24", "10.0.2.1"));
     world.add_interface(9, 1, VNI + 1, [10, 0, 2, 3].into());

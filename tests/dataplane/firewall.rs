@@ -16,7 +16,7 @@ const FIREWALL: &str = r#"table ip f { chain i {
 }; }"#;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_firewall_filters_tasks_by_interface() {
+async fn node_firewall_filters_task_traffic_by_input_interface() {
     let world = World::with_service(2, 1).await;
     tcp_server(&world.task(1).netns, TARGET, "1");
     for (node, task) in world.nodes.iter().zip(&world.tasks) {
@@ -36,7 +36,7 @@ async fn node_firewall_filters_tasks_by_interface() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn resync_repairs_interface_from_tasks_to_node() {
+async fn resync_repairs_mesh_host_veth_and_route() {
     let world = World::with_service(1, 1).await;
     let node = &world.nodes[0];
     tcp_server(&node.netns, 9100, "exporter");

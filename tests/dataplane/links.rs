@@ -108,7 +108,8 @@ async fn veth_delivers_first_packet_after_it_is_brought_up() {
     server.set_read_timeout(Some(crate::traffic::TIMEOUT)).unwrap();
     let client = task.run(|| UdpSocket::bind("0.0.0.0:0").unwrap()).unwrap();
     for round in 0..100 {
-        // With equal MAC addresses and without ARP, the datagram is the first packet and nothing retransmits it.
+        // Disable ARP, so that the datagram is the first packet on the link and no ARP retry hides a loss. Without ARP,
+        // both ends need the same MAC address.
         let (name, mac) = (&format!("v{round}"), Some(Mac::of_ipv4(Ipv4Addr::new(10, 9, round, 1))));
         let (here, there) = (VethEnd { name, mac, netns: None }, VethEnd { name, mac, netns: Some(&task) });
         outside.add_veth(&Veth { here, there, mtu: 1500 }).await.unwrap();

@@ -28,7 +28,7 @@ const ECHO: (Ipv4Addr, u16) = (SERVER, 7);
 const TASKS: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 0, 1, 3), Ipv4Addr::new(10, 0, 1, 4)];
 /// UDP ports that the first task publishes. The second port is in Linux's ephemeral range.
 const PUBLISHED: [u16; 2] = [5060, 51_820];
-/// A payload that is long enough for the flow cache.
+/// A payload that makes a packet long enough to be handled by the flow cache.
 const TEXT: &str = "the quick brown fox jumps over the lazy dog";
 /// Maximum time for a change of an address or route to take effect.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -113,7 +113,7 @@ impl Site {
     }
 }
 
-/// Runs `scenario` on nftables and on the dataplane, and asserts that it observes `expected` on both.
+/// Runs `scenario` with nftables masquerade and with the dataplane, and asserts that both runs return `expected`.
 async fn compare<T: PartialEq + Debug>(scenario: impl Fn(&Site) -> T, expected: T) {
     assert_eq!(scenario(&Site::with_nftables().await), expected, "nftables masquerade");
     let mut world = World::new(1).await;
@@ -172,14 +172,15 @@ fn eventually<T: Debug>(expected: &str, attempt: impl Fn() -> io::Result<T>) -> 
     }
 }
 
-/// Keeps sending on `socket` until the server sees the source address `expected`. Returns the last outcome.
+/// Sends datagrams on `socket` until the server sees the source address `expected`, or until `CHANGE_TIMEOUT` has
+/// passed. Returns the source address or the error kind of the last attempt.
 fn udp_moves_to(socket: &UdpSocket, expected: &str) -> String {
     socket.set_read_timeout(Some(NO_REPLY_TIMEOUT)).unwrap();
     eventually(expected, || udp_source(socket, TEXT).map(|seen| seen.ip()))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn protocols_fragments_and_errors_match_masquerade() {
+async fn egress_nat_handles_protocols_fragments_and_errors_like_nftables() {
     let scenario = |site: &Site| {
         let task = &site.tasks[0];
         [
@@ -198,10 +199,10 @@ async fn protocols_fragments_and_errors_match_masquerade() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn published_source_port_matches_masquerade() {
+async fn egress_nat_preserves_published_source_port_like_nftables() {
     let scenario = |site: &Site| {
         let [first, second] = &site.tasks;
-        // The last two sockets of tasks collide with the first socket and with the node's own socket.
+        // The last two sockets use ports that the first task and the node already use, so NAT must change their ports.
         let sockets = [
             (first, PUBLISHED[0]),
             (first, PUBLISHED[1]),
@@ -211,14 +212,15 @@ async fn published_source_port_matches_masquerade() {
         ]
         .map(|(netns, port)| (udp_from(netns, port, ECHO), port));
         let preserved = |(socket, port): &(UdpSocket, u16)| udp_source(socket, TEXT).unwrap().port() == *port;
-        // The second round shows that no socket has lost its replies to a later socket.
+        // Use every socket twice. The second round checks that each socket still receives its replies after the other
+        // sockets have created their NAT mappings.
         [(); 2].map(|()| sockets.each_ref().map(preserved))
     };
     compare(scenario, [[true, true, true, false, false]; 2]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn connections_to_one_destination_match_masquerade() {
+async fn egress_nat_allows_many_connections_to_one_destination() {
     const CONNECTIONS: u16 = 20_000;
     let scenario = |site: &Site| {
         let (address, socket) =
@@ -240,7 +242,7 @@ async fn connections_to_one_destination_match_masquerade() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn address_changes_match_masquerade() {
+async fn egress_nat_follows_address_changes_like_nftables() {
     let scenario = |site: &Site| {
         let task = &site.tasks[0];
         let (socket, connection) = (udp_from(task, 0, ECHO), tcp(task, ECHO).unwrap());
@@ -253,8 +255,8 @@ async fn address_changes_match_masquerade() {
         seen.push(udp_moves_to(&socket, "198.51.100.20"));
         seen.push(eventually("true", || ping(task, 56)));
         seen.push(eventually("ConnectionReset", || tcp_exchange(&connection)));
-        // Add a lower address in a subnet that the server cannot reach. Then add an address in a reachable subnet, and
-        // route through that subnet. Only new flows get the last address.
+        // Add two addresses to `wan0`. The numerically lower address is unreachable from the server, so NAT must not
+        // choose it. The other address is in the subnet of the new default route, and only new flows should use it.
         let connection = tcp(task, ECHO).unwrap();
         shell(&site.outside, "ip address add 198.51.101.1/24 dev wan0").unwrap();
         site.on_node(
@@ -272,7 +274,7 @@ async fn address_changes_match_masquerade() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn route_changes_match_masquerade() {
+async fn egress_nat_follows_route_changes_like_nftables() {
     let scenario = |site: &Site| {
         let task = &site.tasks[0];
         let (socket, connection) = (udp_from(task, 0, ECHO), tcp(task, ECHO).unwrap());

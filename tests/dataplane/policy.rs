@@ -1,4 +1,5 @@
-//! Tests network policy with real sockets where the packet tests cannot: sockmap redirect, encryption and map errors.
+//! Tests the parts of network policy that the packet tests cannot cover: sockmap redirect, encryption and eBPF map
+//! errors.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -12,7 +13,7 @@ use crate::traffic::{TIMEOUT, tcp, tcp_server};
 use crate::world::{TARGET, VIP, VNI, World, shell};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn revocation_cuts_sockmap_redirected_connections() {
+async fn revoking_access_resets_sockmap_connections() {
     let mut world = crate::sockmap::world().await;
     world.guard(1, Label::Allow, "task2:80").await;
     let listener = world.task(1).netns.run(|| TcpListener::bind(("0.0.0.0", TARGET))).unwrap().unwrap();
@@ -23,7 +24,7 @@ async fn revocation_cuts_sockmap_redirected_connections() {
     let pairs = world.task(2).netns.run(|| [connect(), connect()]).unwrap();
     let carries = |[mut from, mut to]: [&TcpStream; 2]| {
         from.write_all(b"x").unwrap();
-        // A denied sender gets a reset, which shows that its packet has been handled.
+        // Wait until the byte arrives, or until the sender gets a TCP reset because the policy denied the packet.
         let deadline = Instant::now() + TIMEOUT;
         loop {
             assert!(Instant::now() < deadline, "the write was neither delivered nor rejected");
@@ -66,8 +67,9 @@ async fn rules_apply_on_encrypted_networks_and_survive_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn endpoint_fails_if_its_rules_cannot_be_installed() {
-    /// Freezes the pinned map whose path is the argument (`BPF_OBJ_GET`, then `BPF_MAP_FREEZE`).
+async fn endpoint_stays_down_if_policy_rules_cannot_be_installed() {
+    /// A Python script that makes a pinned BPF map read-only for user space (`BPF_OBJ_GET`, then `BPF_MAP_FREEZE`). The
+    /// script's argument is the path of the map.
     const FREEZE: &str = "import ctypes, platform, struct, sys
 libc, number = ctypes.CDLL(None), {'x86_64': 321, 'aarch64': 280}[platform.machine()]
 path = ctypes.create_string_buffer(sys.argv[1].encode())

@@ -62,7 +62,7 @@ async fn sockmap_applies_backpressure_and_survives_daemon_restart() {
         }
     }
     assert!(world.nodes[0].packets("socket").await > before);
-    for (is_allowed, expected) in [(true, "on"), (false, "off (set by --socket-lb)")] {
+    for (is_allowed, expected) in [(true, "on"), (false, "off (meshd is configured with --socket-lb off)")] {
         (world.nodes[0].dataplane, world.nodes[0].socket_lb) = (None, is_allowed);
         world.nodes[0].open().await;
         world.apply().await;

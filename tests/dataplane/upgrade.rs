@@ -65,7 +65,7 @@ fn flows_id(node: &Node) -> u32 {
     MapInfo::from_pin(node.run_dir.join("bpf/maps").join(map::FLOWS)).unwrap().id()
 }
 
-/// Waits until the kernel has freed a map, which shows that no program that uses the map is attached anywhere.
+/// Waits until the kernel has freed the BPF map `id`. This proves that all programs that used the map are detached.
 fn wait_until_freed(id: u32) {
     let begun = Instant::now();
     while MapInfo::from_id(id).is_ok() {
@@ -99,14 +99,14 @@ async fn flows_survive_when_map_values_grow_or_shrink() {
     let node = &mut world.nodes[0];
     node.dataplane = None;
     let old_flows = flows_id(node);
-    // The other release has a program that this release lacks.
+    // Simulate a program that only the previous release has. meshd must detach it.
     let pin = node.run_dir.join("bpf/links/retired-lo");
     let mut object = load_object(node);
     let retired = loaded(&mut object, program::LOOPBACK_INGRESS);
     tcx::attach_pinned(retired, &node.netns, "lo", TcAttachType::Egress, LinkOrder::last(), &pin).unwrap();
     drop(object);
-    // Its values are shorter in one map, as before an upgrade, and longer in others, as before a downgrade. The first
-    // map needs several batches.
+    // Simulate another release's map layouts. `FLOWS` gets shorter values, as before an upgrade, and two other maps get
+    // longer values, as before a downgrade. Add enough entries to `FLOWS` that copying it takes several batches.
     let mut flows: HashMap<_, FlowKey, Flow> = node.map(map::FLOWS).try_into().unwrap();
     let seen = mesh_dataplane::monotonic_now();
     let padding = (10_000..13_000).map(|vni| FlowKey { vni, ..FlowKey::default() });
@@ -125,7 +125,7 @@ async fn flows_survive_when_map_values_grow_or_shrink() {
     for connection in &mut connections {
         assert!(connection.echo(10_000).unwrap());
     }
-    // Reverse the order, so that round robin could not select the same backends again.
+    // Send in reverse order. If the conntrack entries were lost, round robin would then select different backends.
     let mut backends_after: Vec<_> =
         sockets.iter().rev().map(|socket| udp_echo(socket, "hello").unwrap()).collect();
     backends_after.reverse();
@@ -135,8 +135,8 @@ async fn flows_survive_when_map_values_grow_or_shrink() {
     assert!(report.is_empty(), "{report:?}");
 }
 
-/// Makes the stopped node run programs whose conntrack maps have another type. Unlike a change of the value size, this
-/// change of layout needs no second build of the programs.
+/// Simulates another release on a node whose meshd is stopped, by attaching programs whose conntrack maps have a
+/// different map type. Unlike a different value size, a different type needs no second build of the programs.
 fn run_other_release(node: &Node) {
     for name in map::FLOW_MAPS {
         let kind = if name == map::FLOWS { MapType::LruHash } else { MapType::Hash };
@@ -167,7 +167,8 @@ async fn connections_opened_during_conntrack_copy_survive() {
     let clients = routes.map(|(from, to)| {
         let stop = Arc::clone(&stop);
         std::thread::spawn(move || {
-            // Keep the latest connections open and in use, so that the loss of any recent flow causes a reset.
+            // Keep the 20 newest connections open, and send data on each before closing it. This detects a connection
+            // whose conntrack entry was lost while the map was copied.
             let mut recent = VecDeque::new();
             while !stop.load(Ordering::Relaxed) {
                 recent.push_front(tcp(&from, to).unwrap());

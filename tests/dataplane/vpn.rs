@@ -54,8 +54,9 @@ fn relay(ends: &[File; 2]) {
     }
 }
 
-/// Returns a two-node cluster whose first node has the additional uplink `vpn0`, and the namespace of the host at the
-/// other end of the VPN. That host advertises the segment size of Ethernet, like a host behind a VPN router.
+/// Returns a two-node cluster whose first node has the additional uplink `vpn0`, and the namespace of the remote host
+/// at the other end of the VPN. The remote host advertises a TCP MSS of 1460, like an Ethernet host behind a VPN
+/// router.
 async fn with_vpn(backends: u8) -> (World, Netns) {
     let (world, remote) = (World::with_service(2, backends).await, Netns::anonymous().unwrap());
     let node = &world.nodes[0];

@@ -236,7 +236,8 @@ impl World {
         world
     }
 
-    /// Adds the tasks and the service of [`Self::with_service`] to a cluster without tasks.
+    /// Adds one task per node to a cluster that has no tasks yet. Tasks 1 to `backends` serve a VIP and a published TCP
+    /// and UDP port.
     pub async fn add_service(&mut self, backends: u8) {
         for index in 0..u8::try_from(self.nodes.len()).unwrap() {
             self.add_task(u32::from(index) + 1, index.into(), VNI, Ipv4Addr::new(10, 0, 1, 3 + index));
@@ -363,14 +364,14 @@ impl World {
         }
     }
 
-    /// Gives the task `id` a policy with one label.
+    /// Sets the network policy of task `id`, as if its service had the label `label` with the value `rules`.
     pub fn set_policy(&mut self, id: EndpointId, label: Label, rules: &str) {
         let list =
             RuleList { label, rules: mesh_policy::parse(label, rules, "").unwrap().into(), audit: false };
         self.policies.insert(id, Policy { id: id.into(), service: format!("task{id}"), lists: vec![list] });
     }
 
-    /// Calls [`Self::set_policy`] and applies the result.
+    /// Sets the network policy of task `id` with [`Self::set_policy`], and applies the new state on every node.
     pub async fn guard(&mut self, id: EndpointId, label: Label, rules: &str) {
         self.set_policy(id, label, rules);
         self.apply().await;

@@ -29,7 +29,7 @@ use mesh_rpc::envelope::open;
 use mesh_rpc::proto::{AgentMessage, JoinRequest, agent_message};
 use prost::Message;
 
-/// A fuzz target. It returns whether the input was accepted, which shows that a corpus reaches the code behind a
+/// A fuzz target. It returns whether the input was valid, so that a test can check that each corpus gets past the
 /// parser.
 pub type Target = fn(&[u8]) -> bool;
 
@@ -50,7 +50,7 @@ const NOW: Timestamp = Timestamp(2_000_000_000);
 
 static STORE: LazyLock<Store> = LazyLock::new(|| VirtualCluster::new(2, 1).store);
 
-/// Applies a transaction that a command has accepted. The transaction must survive Raft's encoding.
+/// Encodes and decodes `transaction` as Raft does, and applies it to a copy of the store. Panics if a step fails.
 fn commit(transaction: &Transaction) -> Store {
     let mut store = STORE.clone();
     store.apply(store.index() + 1, &Transaction::from_bytes(&transaction.to_bytes()).unwrap()).unwrap();
@@ -81,9 +81,10 @@ fn api(data: &[u8]) -> bool {
     accepted.contains(&true)
 }
 
-/// Treats the input as a cluster backup, and as the snapshot inside one.
+/// Parses the input as an encrypted cluster backup and, if that fails, as a snapshot of the store.
 fn backup(data: &[u8]) -> bool {
-    // Skip a header that demands over 255 KiB for the key derivation. That work is bounded, but slow by design.
+    // Skip decryption if the header requests more than 255 KiB of memory for key derivation. Key derivation is
+    // deliberately expensive and would slow down the fuzzer.
     let is_decrypted =
         data.get(8..11) == Some(&[0; 3]) && mesh_identity::backup::decrypt(data, b"correct horse").is_ok();
     is_decrypted || Store::from_snapshot(data).is_ok()
@@ -99,7 +100,7 @@ fn compose(data: &[u8]) -> bool {
         })
 }
 
-/// Treats the input as a query from a task, over both transports.
+/// Treats the input as a DNS query from a task, over both UDP and TCP.
 fn dns(data: &[u8]) -> bool {
     const TASK: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
     static RESOLVER: LazyLock<Resolver> = LazyLock::new(|| {
@@ -178,7 +179,8 @@ fn token(data: &[u8]) -> bool {
         || text.parse::<JoinToken>().is_ok()
 }
 
-/// Treats the input as the archive of `cp` and `volume restore`, and as both streams of a volume move.
+/// Treats the input as a tar archive for `cp` and `volume restore`, and as the data that each of the two nodes receives
+/// during a volume move.
 fn volume(data: &[u8]) -> bool {
     let copied = tempfile::tempdir().unwrap();
     let root = &Root::open(copied.path()).unwrap();

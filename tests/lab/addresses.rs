@@ -41,7 +41,7 @@ fn create_web(lab: &Lab) {
 }
 
 #[test]
-fn worker_and_only_manager_follow_new_addresses() {
+fn worker_and_single_manager_recover_from_address_change() {
     let lab = Lab::up("address", 2);
     create_web(&lab);
     let tasks = task_ids(&lab, "web");
@@ -56,7 +56,7 @@ fn worker_and_only_manager_follow_new_addresses() {
 }
 
 #[test]
-fn one_of_three_managers_follows_new_address() {
+fn one_of_three_managers_recovers_from_address_change() {
     let lab = Lab::with_managers("address3", 3, 3);
     create_web(&lab);
     renumber(&lab, 1, 111);

@@ -15,9 +15,9 @@ use crate::traffic::whoami;
 const PASSPHRASE: &str = "correct horse";
 const SECRET: &str = "hippocrepiform";
 
-/// A worker that the restored leader finds by itself.
+/// A worker that the restored manager can contact on the default port.
 const FOUND: u8 = 4;
-/// A worker that listens on a port that the restored leader does not try.
+/// A worker that the restored manager cannot contact, because the worker listens on a non-default port.
 const HIDDEN: u8 = 5;
 /// The machine on which the cluster is restored.
 const NEW: u8 = 6;
@@ -42,7 +42,8 @@ fn worker_tasks(lab: &Lab) -> BTreeSet<(String, i64)> {
     tasks.map(|task| (task.id, task.pid)).collect()
 }
 
-/// Starts a cluster with three managers, two workers and a service, and a spare machine.
+/// Starts a cluster with three managers and two workers, and creates the service `web`. A sixth machine stays outside
+/// the cluster, as the target of the restore.
 fn start_cluster() -> Lab {
     let schedule = [("MESHD_BACKUP_INTERVAL", "3s")];
     let lab = Lab::with_env("backup", &["--nodes", "6", "--managers", "3"], &schedule);
@@ -59,13 +60,15 @@ fn start_cluster() -> Lab {
     lab
 }
 
-/// Enables autolock, which changes the backup key, and copies a scheduled backup that predates the change to `to`.
+/// Waits for a scheduled backup and then enables autolock, which changes the backup key. Copies the backup to `to` once
+/// it has been re-encrypted with the new key.
 fn copy_scheduled_backup(lab: &Lab, to: &Path) {
     let list = || -> BTreeSet<_> {
         let files = fs::read_dir(lab.disk(2).join("backups")).into_iter().flatten();
         files.map(|file| file.unwrap().path()).filter(|path| path.extension().unwrap() == "backup").collect()
     };
-    // A backup that is being written now may lack the service, so wait for the second new one.
+    // Wait for two more backups and use the later file. The first backup may have started before the service was
+    // created.
     let earlier = list();
     let file = lab.wait("two scheduled backups", || list().difference(&earlier).nth(1).cloned());
     let original = fs::read(&file).unwrap();
@@ -127,7 +130,8 @@ fn cluster_is_restored_at_new_address_after_all_managers_are_lost() {
     assert!(fs::read(&manual).unwrap() == bytes, "a failed backup must keep the existing file");
     assert_bad_restores_are_refused(&lab, &manual);
 
-    // The workers run tasks that the backup does not know, with addresses that the restored cluster allocates again.
+    // Start tasks that are not in the backup. The restored cluster considers their IP addresses free, and must stop
+    // these tasks.
     lab.must("service create --name lost --mode global --network app -p 8081:80 mesh/whoami:1");
     let lost = lab.running("lost");
     for node in ["n1", "n2", "n3"] {
@@ -157,7 +161,8 @@ fn cluster_is_restored_at_new_address_after_all_managers_are_lost() {
         SECRET
     );
 
-    // One old manager returns and becomes a worker, and the restored cluster accepts a second manager.
+    // Restart the former manager n3, which must rejoin as a worker. Then promote n3 to check that the restored cluster
+    // accepts a second manager.
     lab.fault(&["start", "n3"]);
     run(&lab, 3, "swarm unlock", &key).ok();
     lab.wait_node_status(3, "ready");
@@ -165,7 +170,7 @@ fn cluster_is_restored_at_new_address_after_all_managers_are_lost() {
     run(&lab, NEW, "node promote n3", "").ok();
     assert!(objects(&lab, 3) == before, "the objects differ after the promotion");
 
-    // Lose both managers. Restore the scheduled backup on a machine that takes over the identity of n1.
+    // Crash both managers. Restore the scheduled backup on a wiped machine, which takes over the node ID of n1.
     let replaced = lab.api(NEW, "/nodes/n1")["ID"].clone();
     for node in ["n3", "n6"] {
         lab.fault(&["crash", node]);
@@ -183,7 +188,7 @@ fn cluster_is_restored_at_new_address_after_all_managers_are_lost() {
 }
 
 #[test]
-fn only_manager_keeps_its_volumes_through_restore() {
+fn restoring_single_manager_with_volumes_requires_replace_node() {
     let lab = Lab::with_env("restore1", &["--nodes", "1"], &[("MESHD_BACKUP_INTERVAL", "1s")]);
     let file = lab.disk(1).join("manual.backup").display().to_string();
     lab.must("service create --name db --mount source=data,target=/data mesh/whoami:1");

@@ -27,7 +27,7 @@ pub struct Browser<'a> {
     _driver: KillOnDrop,
 }
 
-/// Sends a request to chromedriver, and returns the value of its response.
+/// Sends a request to chromedriver, and returns the `value` field of the JSON response.
 fn send(lab: &Lab, method: &str, path: &str, body: &Value) -> Option<Value> {
     let mut curl = Command::new("curl");
     curl.args([

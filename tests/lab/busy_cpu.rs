@@ -1,4 +1,4 @@
-//! Tests that Raft and heartbeats stay on time while starting tasks saturates the CPU.
+//! Tests that Raft messages and heartbeats are not delayed when many tasks start at once and saturate the CPU.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -22,7 +22,8 @@ const MAX_FAILOVER: Duration = Duration::from_millis(1500);
 /// Timeout for all tasks to start.
 const START_TIMEOUT: Duration = Duration::from_mins(15);
 
-/// `make test-full` starts 1,000 tasks on 20 nodes, five times. Run it on two cores, for example with `taskset -c 0,1`.
+/// Under `make test-full`, this test starts 1,000 tasks on 20 nodes in each of five rounds. To saturate the CPU, limit
+/// the test to two cores, for example with `taskset -c 0,1`.
 #[test]
 fn starting_many_tasks_causes_no_election_and_no_down_node() {
     for _ in 0..count(1, 5) {

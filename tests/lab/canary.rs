@@ -14,10 +14,10 @@ use crate::harness::{Lab, count, node_name};
 use crate::ingress::on;
 use crate::traffic::{paced, whoami};
 
-/// Requests per second, in total.
+/// Number of requests per second that all clients send together.
 const RATE: u32 = 200;
 const CLIENTS: u32 = 4;
-/// Maximum time from a bad canary's first failure to its last.
+/// Maximum time between the first and the last failed request while a faulty canary receives traffic.
 const MAX_EXPOSURE: Duration = Duration::from_secs(5);
 const MAX_FAILURES: usize = 25;
 const ANALYSIS_TIMEOUT: Duration = Duration::from_mins(3);
@@ -35,7 +35,7 @@ fn create_web(lab: &Lab, share: &str, options: &str) {
 fn under_load(lab: &Lab, node: u8, work: impl FnOnce()) -> Vec<Instant> {
     let (stop, failures) = (AtomicBool::new(false), Mutex::new(Vec::new()));
     let send = |_| {
-        // A timeout on a busy machine is not caused by a release.
+        // Do not count timeouts as failures. They are caused by a busy test machine, not by the canary.
         let is_timeout = |error: &Error| matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut);
         if whoami(on(node, 8080)).is_err_and(|error| !is_timeout(&error)) {
             failures.lock().unwrap().push(Instant::now());
@@ -64,7 +64,7 @@ fn analysis(lab: &Lab) -> String {
     lab.cluster("/services/web")["UpdateStatus"]["CanaryAnalysis"].as_str().unwrap_or_default().to_owned()
 }
 
-/// Returns the canary's failed and total requests in the committed evidence.
+/// Returns the canary's numbers of failed and total requests, as reported in the update status of `web`.
 fn evidence(lab: &Lab) -> (u32, u32) {
     let text = analysis(lab);
     let words: Vec<_> = text.split(' ').collect();
@@ -74,7 +74,7 @@ fn evidence(lab: &Lab) -> (u32, u32) {
 }
 
 #[test]
-fn failing_canary_is_out_of_traffic_within_five_seconds() {
+fn failing_canary_stops_receiving_traffic_within_five_seconds() {
     let lab = Lab::up("badcan", 3);
     create_web(&lab, "10%", "");
     for _ in 0..count(1, 10) {
@@ -93,10 +93,10 @@ fn failing_canary_is_out_of_traffic_within_five_seconds() {
     assert!(events.contains("canary=failed") && events.contains("failed on the new version"), "{events}");
 }
 
-/// Every second release starts while a dependency of both versions is down. The dependency recovers and fails once
-/// more.
+/// Every second update starts while the database, which both versions need, is unreachable. A second outage follows
+/// shortly after the first.
 #[test]
-fn good_releases_pass_despite_outages_of_a_dependency() {
+fn healthy_canary_passes_analysis_despite_dependency_outages() {
     let lab = Lab::up("goodcan", 2);
     lab.must("network create -d overlay net");
     lab.must("service create -q --name db --network net mesh/whoami:1");
@@ -113,7 +113,7 @@ fn good_releases_pass_despite_outages_of_a_dependency() {
             has_outage.then(begin_outage);
             lab.must(&format!("service update -d --env-add RELEASE={release} web"));
             if has_outage {
-                lab.wait("the canary to meet the outage", || (evidence(&lab).0 >= 10).then_some(()));
+                lab.wait("the canary to report failures", || (evidence(&lab).0 >= 10).then_some(()));
                 end_outage();
                 thread::sleep(Duration::from_secs(2));
                 begin_outage();
@@ -128,24 +128,26 @@ fn good_releases_pass_despite_outages_of_a_dependency() {
 }
 
 #[test]
-fn held_analysis_continues_under_a_new_leader() {
+fn canary_analysis_keeps_its_counts_after_leader_change() {
     let lab = Lab::with_managers("heldcan", 3, 3);
     create_web(&lab, "50%", "");
     let held = lab.ctl(&["service", "update", "--image", "mesh/whoami:2", "web"]);
     assert!(held.code == 1 && held.stderr.contains("held: too little traffic"), "{held:?}");
     let old_leader = leader(&lab);
     let other = old_leader % 3 + 1;
-    let before = lab.wait("evidence to be committed", || {
+    let before = lab.wait("request counts to be committed", || {
         lab.client(|| whoami(on(other, 8080))).unwrap();
         Some(evidence(&lab).1).filter(|requests| *requests > 20)
     });
     lab.fault(&["kill", &node_name(old_leader).to_string()]);
     lab.wait("a new leader", || (leader(&lab) != old_leader).then_some(()));
-    // The old leader's node may run the canary task, whose counts only its meshd can report.
+    // Restart the old leader's meshd. The canary task may run on that node, and only the local meshd reports its
+    // request counts.
     lab.fault(&["start", &node_name(old_leader).to_string()]);
-    // The new leader's first write adds to the old evidence. By themselves, its few requests would be fewer.
+    // Check that the new leader adds to the old leader's request count. Send requests slowly, so that a count that had
+    // restarted from zero would be lower than `inherited`.
     let inherited = evidence(&lab).1;
-    let first = lab.wait("the new leader to commit evidence", || {
+    let first = lab.wait("the new leader to commit request counts", || {
         lab.client(|| whoami(on(other, 8080))).unwrap();
         thread::sleep(Duration::from_millis(300));
         Some(evidence(&lab).1).filter(|now| *now != inherited)

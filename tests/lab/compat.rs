@@ -1,4 +1,5 @@
-//! Checks that Swarm's clients work unchanged, with docker-py's own tests and by comparing with a real Docker Swarm.
+//! Checks that Docker Swarm clients work with mesh unchanged. The tests run docker-py's integration tests, and compare
+//! mesh's API responses with those of a real Docker Swarm.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -76,7 +77,7 @@ fn docker_py_integration_tests_pass() {
 #[test]
 #[ignore = "run `make test-clients`"]
 fn api_differs_from_swarm_only_as_documented() {
-    // Swarm and mesh use the same ports, so Swarm gets the second node.
+    // Docker Swarm and mesh listen on the same ports, so run mesh on n1 and Docker Swarm on n2.
     let lab = Lab::native_with_managers("differ", 2, 1);
     import_busybox(&lab, 1);
     for node in [2, 1] {

@@ -1,4 +1,5 @@
-//! Deploys files that are written for `docker compose`: dependencies, migrations, private ports and shipped files.
+//! Tests deploying files written for `docker compose`: dependencies, migrations, loopback-only ports and bind mounts of
+//! local files.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -13,7 +14,8 @@ use crate::harness::{CmdOutput, Lab, node_name};
 use crate::ingress::{on, task_ids};
 use crate::traffic::{assert_no_failures, get, load};
 
-/// Neither the migration nor the application retries, so each fails if it starts too early.
+/// A Compose file with a database, a migration and an application. The migration and the application do not retry, so
+/// they fail if they start before their dependencies are ready.
 const SHOP: &str = r#"
 name: shop
 services:
@@ -107,7 +109,7 @@ fn failed_migration_fails_the_deploy_and_old_version_keeps_serving() {
         requests.join().unwrap()
     });
     assert!(assert_no_failures(&[requests]) > 0);
-    // The migration would fail if it ran again.
+    // Deploying the unchanged stack must not rerun the migration, which would fail because the table exists.
     deploy(2, "CREATE TABLE release2 ();").ok();
 }
 
@@ -187,7 +189,7 @@ secrets: {{key: {{file: key}}}}
 }
 
 #[test]
-fn service_commands_return_if_service_cannot_converge() {
+fn service_commands_do_not_hang_if_service_cannot_converge() {
     let lab = Lab::up("obstacle", 1);
     for options in
         ["--mode=replicated-job --restart-condition=none", "--restart-max-attempts=1 --restart-delay=0s"]

@@ -90,7 +90,7 @@ fn replaced_task_is_stopped_after_network_partition_heals() {
 fn panic_in_leader_loop_ends_daemon() {
     let lab = Lab::up("panic", 1);
     lab.fault(&["kill", "n1"]);
-    // The command fails if meshd exits before it opens its socket.
+    // Ignore the exit code of `fault start`, which fails if meshd panics before it opens its socket.
     lab.shell("/", "MESH_PANIC_IN='leader loop' meshctl lab fault start n1 || true").ok();
     lab.wait("meshd to exit", || lab.running_nodes().is_empty().then_some(()));
     let log = String::from_utf8_lossy(&lab.log(1)).into_owned();

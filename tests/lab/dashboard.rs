@@ -19,7 +19,7 @@ use crate::run::import_busybox;
 use crate::stack::Shop;
 use crate::team::add_user;
 
-/// Returns a description of each element that is cut off or overlaps another one, and of each failed region.
+/// JavaScript that lists the page's defects: elements that are cut off or overlap, and sections that show an error.
 const FIND_DEFECTS: &str = r#"
     const all = (selector, parent = document) => [...parent.querySelectorAll(selector)];
     const defects = all(".region > .notice.failing").map((error) => error.textContent);
@@ -89,8 +89,8 @@ impl<'a> Viewer<'a> {
         self.lab.wait(&format!("the page to show {texts:?}"), is_shown);
     }
 
-    /// Opens `page` at both widths, waits for `texts`, saves the screenshots as `name`, and checks the page for
-    /// defects.
+    /// Opens `page` at phone width and at desktop width. Each time, waits for `texts`, saves a screenshot as
+    /// `<name>-<width>.png`, and asserts that `FIND_DEFECTS` finds nothing and that the browser console is empty.
     #[track_caller]
     fn check(&self, name: &str, page: &str, texts: &[&str]) {
         let dir = bin().ancestors().nth(2).unwrap().join("screenshots");
@@ -105,7 +105,7 @@ impl<'a> Viewer<'a> {
         }
     }
 
-    /// Returns the address of the first link in the list of problems.
+    /// Returns the `href` of the first link in the dashboard's list of problems.
     fn first_problem(&self) -> String {
         let link = self.browser.run("return document.querySelector('.problems a').getAttribute('href')");
         link.as_str().unwrap().to_owned()
@@ -114,7 +114,7 @@ impl<'a> Viewer<'a> {
 
 #[test]
 #[ignore = "needs Chromium; run `make test-dashboard`"]
-fn example_stack_with_denial_update_and_failed_node() {
+fn dashboard_shows_denied_traffic_canary_and_failed_node() {
     let shop = Shop::deployed(lab_with_tls());
     let (lab, ended) = (&shop.lab, AtomicBool::new(false));
     let viewer = Viewer::start(lab);
@@ -135,7 +135,8 @@ fn example_stack_with_denial_update_and_failed_node() {
         viewer.check("service", "service?name=shop_app", &["shop_app.3", "shop_front", "proxy"]);
 
         lab.must("service update --allow-from-add app shop_cache");
-        // The old workers would wait forever for replies on the connections that the rule has cut.
+        // Restart the workers so that they try to reconnect. Otherwise they would wait forever for replies on the
+        // connections that the new rule blocks.
         lab.must("service update -q --force --update-parallelism 0 shop_worker");
         viewer.check("denied", "", &["shop_worker → shop_cache:6379", "blocked by network policy"]);
         viewer.check("edge", &viewer.first_problem(), &["mesh.allow", "Fix: meshctl service update"]);
@@ -151,7 +152,7 @@ fn example_stack_with_denial_update_and_failed_node() {
 
 #[test]
 #[ignore = "needs Chromium; run `make test-dashboard`"]
-fn empty_cluster_html_in_logs_and_hundred_services() {
+fn dashboard_escapes_logs_and_renders_empty_and_large_clusters() {
     let lab = lab_with_tls();
     let viewer = Viewer::start(&lab);
     viewer.check("empty", "", &["No services yet"]);
@@ -170,7 +171,7 @@ fn empty_cluster_html_in_logs_and_hundred_services() {
     );
     lab.must("service rm html");
 
-    // In each stack, every service calls the next ones like a node of a binary tree calls its children.
+    // The services of each stack form a binary tree: `api-N` calls `api-2N` and `api-2N+1`.
     let dir = tempfile::tempdir().unwrap();
     let stacks = [("billing", 10), ("catalog", 15), ("checkout", 10), ("platform", 40), ("search", 25)];
     for (number, (stack, size)) in stacks.into_iter().enumerate() {

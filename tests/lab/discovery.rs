@@ -15,7 +15,7 @@ const HOST: &str = "unix:///discovery/meshd.sock";
 fn start_client(lab: &Lab, name: &str, (program, arguments): (&str, &str), options: &str, config: &str) {
     let dir = tempfile::tempdir().unwrap();
     copy_program(program, &dir.path().join("root"));
-    // Traefik needs the dynamic loader, although `ldd` does not list it.
+    // Copy `/bin/true` to get the dynamic loader. Traefik needs the loader, but `ldd` does not list it for Traefik.
     copy_program("/bin/true", &dir.path().join("root"));
     fs::write(dir.path().join("root/config.yml"), config).unwrap();
     let import =

@@ -17,7 +17,7 @@ use crate::harness::{Lab, TIMEOUT, count, node_name, number};
 use crate::ingress::on;
 use crate::traffic::{assert_no_failures, load};
 
-/// Time within which an API write should succeed after a disk fault. It is also the timeout of each write attempt.
+/// Timeout of one API write attempt after a disk fault.
 const NEXT_WRITE: Duration = Duration::from_secs(2);
 
 /// Maximum latency of an API write before the test fails. The limit leaves enough time for a leader election.

@@ -1,4 +1,4 @@
-//! Tests the diagnostics of `meshctl doctor`, and `meshctl swarm upgrade` in a cluster with one release.
+//! Tests the diagnostics of `meshctl doctor`. Also tests `meshctl swarm upgrade` when all nodes run the same release.
 
 use std::time::Instant;
 

@@ -187,7 +187,7 @@ fn unschedulable_task_shows_reason_and_runs_once_cause_is_removed() {
 }
 
 #[test]
-fn error_for_port_conflict_contains_name_of_service_that_owns_port() {
+fn port_conflict_error_names_owning_service() {
     let lab = Lab::up("taken", 1);
     lab.ctl(&["service", "create", "-d", "--name", "web", "-p", "8080:80", "mesh/whoami:1"]).ok();
     let refused = lab.ctl(&["service", "create", "--name", "other", "-p", "8080:80", "mesh/whoami:1"]);

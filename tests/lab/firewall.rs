@@ -18,7 +18,7 @@ const DENY_INCOMING: &str = "table ip f {
 }";
 
 #[test]
-fn default_deny_firewall_blocks_only_node_ports() {
+fn default_deny_firewall_blocks_host_sockets_but_not_published_ports() {
     let lab = Lab::native("firewall");
     lab.lab(&["exec", "n1", "--", "nft", DENY_INCOMING]).ok();
     lab.must("network create -d overlay app");

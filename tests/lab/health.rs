@@ -111,7 +111,7 @@ fn unhealthy_task_gets_no_connections_until_it_recovers() {
 /// A task that stays unhealthy fails. Its error contains `unhealthy container` and the health check's output. The
 /// restart policy then replaces the task.
 #[test]
-fn unhealthy_task_is_replaced_and_service_create_returns_when_tasks_are_healthy() {
+fn unhealthy_task_is_replaced_and_create_waits_for_health() {
     let lab = Lab::up("unwell", 3);
     let create = "service create --name web --replicas 3 -p 8080:80 --health-interval 500ms --health-retries 2 \
                   --restart-delay 0s mesh/whoami:1";

@@ -21,8 +21,8 @@ use crate::traffic::whoami;
 /// A script that exits with status 0, but only one second after it has received `SIGUSR1`.
 const SLOW_TO_STOP: &str = "trap 'sleep 1; exit 0' USR1; while :; do sleep 1 & wait; done";
 
-/// Creates the service `db` on `node`, and returns its task. The service is not restarted after it has completed, and
-/// waits an hour after a failure.
+/// Creates the service `db` on `node`, and returns the ID of its task. The restart policy does not restart a completed
+/// task, and restarts a failed task only after an hour.
 fn create_db(lab: &Lab, node: u8) -> String {
     import_busybox(lab, node);
     let create = format!(
@@ -97,7 +97,7 @@ fn host_shutdown_deregisters_and_stops_tasks() {
     lab.wait("the global task to return", || (lab.running("web").len() == 2).then_some(()));
     lab.wait("n2 to serve the published port", || lab.client(|| whoami(on(2, 8080))).ok());
 
-    // The same signal leaves the tasks running while systemd is not shutting the host down.
+    // If systemd is not shutting the host down, `SIGTERM` must leave the tasks running.
     fs::write(&state, "degraded\n").unwrap();
     let before = task_ids(&lab, "web");
     lab.fault(&["term", "n1"]);
@@ -107,7 +107,7 @@ fn host_shutdown_deregisters_and_stops_tasks() {
 }
 
 #[test]
-fn docker_tasks_return_after_reboot_of_only_manager() {
+fn docker_tasks_are_replaced_after_single_manager_reboots() {
     in_docker(|| {
         let lab = Lab::up("reboot", 1);
         let db = create_db(&lab, 1);
@@ -145,7 +145,8 @@ fn tasks_do_not_inherit_priority_of_daemon() {
     const PRINT: &str = "set -- $(cat /proc/self/stat); echo $(cat /proc/self/oom_score_adj) ${19} ${41}";
     let lab = Lab::native("priority");
     import_busybox(&lab, 1);
-    // A positive score is inherited in the same way as a negative one, and needs no `CAP_SYS_RESOURCE`.
+    // Test with a positive `oom_score_adj`. It is inherited like a negative value, but setting it needs no
+    // `CAP_SYS_RESOURCE`.
     let pid = lab.daemon(1);
     let change = format!(
         "echo 300 >/proc/{pid}/oom_score_adj; chrt --all-tasks --batch --pid 0 {pid}
@@ -176,7 +177,7 @@ fn run_with_journal(arguments: &[&str]) -> (Option<i32>, String) {
 }
 
 #[test]
-fn permanent_error_prevents_restart() {
+fn invalid_setting_exits_with_status_that_prevents_systemd_restart() {
     let (status, log) = run_with_journal(&["--xdp", "nonsense"]);
     assert_eq!(status, Some(78));
     assert!(log.starts_with("<3>meshd: --xdp"), "{log}");
@@ -186,7 +187,7 @@ fn permanent_error_prevents_restart() {
 }
 
 #[test]
-fn helper_logs_to_journal_with_priority() {
+fn helper_process_logs_to_journal_with_syslog_priority() {
     let (_, log) = run_with_journal(&["encryption-server", "192.0.2.1", "/nonexistent/socket"]);
     assert!(log.starts_with("<4>mesh_encryption::server: encryption server stopped"), "{log}");
 }

@@ -84,7 +84,7 @@ fn image_imported_on_worker_runs_on_all_nodes() {
     let listed = lab.ctl(&["service", "ls"]).ok();
     assert!(listed.contains(" me/app:1 "), "{listed}");
 
-    // The service keeps its digest if no node has the tag any more.
+    // If no node has the image tag any more, `service update --image` must keep the pinned digest.
     let pinned = || lab.must("service inspect --format {{.Spec.TaskTemplate.ContainerSpec.Image}} web");
     let rename = |old, new| {
         lab.ctl_on(2, &["image", "tag", old, new]).ok();
@@ -117,7 +117,7 @@ pub fn wait_for_log(lab: &Lab, node: u8, message: &str, image: &str) {
 }
 
 #[test]
-fn image_gc_keeps_imported_images_and_rollback_images_and_last_copy_in_cluster() {
+fn image_gc_keeps_imports_rollback_images_and_last_copies() {
     // Skip this test with the Docker runtime. All test nodes then share one engine, so they never fetch images from
     // each other.
     if is_in_docker() {

@@ -20,14 +20,15 @@ use crate::harness::{Lab, TIMEOUT, count};
 
 const MANAGERS: u8 = 3;
 const CLIENTS: usize = 4;
-/// Number of completed operations after which the clients use the next register. They also do so after an
-/// unknown outcome, because each such outcome multiplies the size of the search.
+/// Number of completed operations after which the clients switch to the next register. The clients also switch after an
+/// update with an unknown outcome, because each such update multiplies the checker's search space.
 const OPERATIONS_PER_REGISTER: usize = 12;
 /// Number of completed operations during each fault, and after each recovery.
 const OPERATIONS_PER_PHASE: usize = 100;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The sequential model. Each update writes a new value, so a value identifies a version.
+/// The sequential specification of a register, against which the histories are checked. Each update writes a unique
+/// value, so comparing values is equivalent to comparing versions.
 #[derive(Debug, Clone, Default)]
 struct Register(usize);
 
@@ -60,7 +61,7 @@ impl SequentialSpec for Register {
     }
 }
 
-/// A request and its outcome. The times are positions in the order of all events.
+/// An API request and its outcome. The start and end times come from a logical clock that all clients share.
 #[derive(Debug, Clone, Copy)]
 struct Call {
     client: usize,
@@ -76,7 +77,8 @@ fn is_linearizable(calls: &[Call]) -> bool {
         calls.iter().filter_map(|call| call.end.map(|(time, response)| (time, (call, Some(response)))));
     let mut tester = LinearizabilityTester::new(Register::default());
     for (call, response) in starts.chain(ends).collect::<BTreeMap<_, _>>().into_values() {
-        // A call that never returns needs a thread of its own.
+        // The checker allows only one pending call per thread, so give each call with an unknown outcome its own thread
+        // ID.
         let thread = if call.end.is_some() { call.client } else { CLIENTS + call.start };
         match response {
             None => tester.on_invoke(thread, call.operation).unwrap(),
@@ -92,7 +94,8 @@ struct Recorder {
     completed: AtomicUsize,
     current_register: AtomicUsize,
     registers: Mutex<BTreeMap<usize, Vec<Call>>>,
-    /// Makes each client return its previous result for some reads, as a server that reads an outdated replica would.
+    /// Whether the clients simulate stale reads by recording the result of their previous read. This tests that the
+    /// checker detects violations.
     plants_stale_reads: AtomicBool,
 }
 
@@ -169,7 +172,7 @@ impl Recorder {
             }
             steps();
         });
-        // The next run starts with a new register.
+        // Switch to an unused register, so that the next call of this function starts with an empty history.
         self.current_register.fetch_add(1, Ordering::SeqCst);
         let registers = std::mem::take(&mut *self.registers.lock().unwrap());
         let calls = || registers.values().flatten();
@@ -187,7 +190,7 @@ impl Recorder {
     }
 }
 
-/// `make test-full` checks 10,000 operations.
+/// Under `make test-full`, this test checks at least 10,000 operations.
 #[test]
 fn api_is_linearizable_under_partitions_kills_and_pauses() {
     let (lab, recorder) = (Lab::with_managers("linear", MANAGERS, MANAGERS), Recorder::default());

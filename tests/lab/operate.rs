@@ -114,7 +114,8 @@ fn promoted_node_serves_requests_as_soon_as_leader_lists_it() {
     for _ in 0..5 {
         lab.must("node promote --detach n2");
         let deadline = std::time::Instant::now() + crate::harness::TIMEOUT;
-        // Poll without a pause, because the node lags behind the leader by only a few milliseconds.
+        // Poll without sleeping, to hit the few milliseconds in which the leader knows of the promotion but n2 does
+        // not.
         while lab.api(1, "/nodes/n2")["ManagerStatus"].is_null() {
             assert!(std::time::Instant::now() < deadline, "n2 should become a manager");
         }

@@ -44,7 +44,7 @@ pub fn inside<T: Send>(lab: &Lab, task: &RunningTask, work: impl FnOnce() -> T +
     lab.inside_task(task.node, &task.id, work)
 }
 
-/// Returns whether a request succeeded. Panics if it failed in any other way than by being refused.
+/// Returns whether a request succeeded. Panics on any error other than `ConnectionRefused`.
 #[track_caller]
 fn is_served<T>(result: io::Result<T>) -> bool {
     result.inspect_err(|error| assert_eq!(error.kind(), ErrorKind::ConnectionRefused)).is_ok()
@@ -54,7 +54,7 @@ fn calls(lab: &Lab, task: &RunningTask, name: &str) -> bool {
     inside(lab, task, || is_served(whoami(SocketAddrV4::new(addresses(name)[0], 80))))
 }
 
-/// Runs `meshctl explain`, and returns its last check and fix without the padding.
+/// Runs `meshctl explain`, and returns the last check that it prints and any suggested fix, with whitespace collapsed.
 fn explain(lab: &Lab, source: &str, target: &str) -> String {
     let output = lab.ctl(&["explain", source, target]);
     let last = output
@@ -103,7 +103,7 @@ fn operator_can_find_and_fix_denials() {
     let series = r#"mesh_policy_violations_total{service="shop_db",label="mesh.allow",action="deny"}"#;
     assert!(metrics::value(&scraped, series) >= Some(1.0), "{scraped}");
 
-    // Neither a client outside the list nor a task gets in through the published port.
+    // An external client that `mesh.clients` does not list must not reach the published port.
     let published = SocketAddr::from(on(1, 8080));
     assert!(lab.client(|| TcpStream::connect_timeout(&published, Duration::from_millis(200))).is_err());
     assert!(drops(&lab, 1, "policy-clients") > 0);
@@ -131,7 +131,7 @@ fn operator_can_find_and_fix_denials() {
 }
 
 #[test]
-fn explain_stops_at_the_first_obstacle() {
+fn explain_reports_first_failed_check() {
     let lab = lab_with_network("obstacle");
     start(&lab, "app", 1, "");
     start(&lab, "web", 2, "");
@@ -166,7 +166,7 @@ fn explain_stops_at_the_first_obstacle() {
 }
 
 #[test]
-fn default_policy_holds_without_daemons_and_until_tasks_stop() {
+fn default_policy_is_enforced_without_meshd_and_on_stopping_tasks() {
     let lab = lab_with_network("default");
     let (app, web) = (
         start(&lab, "app", 1, ""),
@@ -203,9 +203,9 @@ fn default_policy_holds_without_daemons_and_until_tasks_stop() {
 }
 
 #[test]
-fn traffic_explain_and_model_agree_on_random_rules() {
+fn random_rules_give_expected_verdicts_in_traffic_and_explain() {
     const NAMES: [&str; 9] = ["a", "a1", "a2", "b", "b1", "b2", "c", "c1", "c2"];
-    /// Each suffix of a rule, and whether it covers 80/tcp and 80/udp.
+    /// The port suffixes for the random rules, each with whether it matches 80/tcp and whether it matches 80/udp.
     const PORTS: [(&str, [bool; 2]); 5] = [
         ("", [true; 2]),
         (":80", [true, false]),
@@ -257,7 +257,7 @@ fn traffic_explain_and_model_agree_on_random_rules() {
 }
 
 #[test]
-fn starting_tasks_are_never_unprotected_or_refused() {
+fn policy_applies_from_first_packet_of_new_task() {
     const REPLICAS: usize = 5;
     let lab = lab_with_network("starts");
     let (db, intruder) = (start(&lab, "db", 1, "--allow-from good*"), start(&lab, "intruder", 2, ""));
@@ -268,7 +268,8 @@ fn starting_tasks_are_never_unprotected_or_refused() {
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         let _guard = StopOnDrop(&stop);
-        // The intruder keeps sending to every address on which a guarded server can start. Servers would reply.
+        // Keep sending datagrams from `intruder` to every address in the subnet. If a new `server` task were
+        // unprotected even briefly, it would reply, and the check at the end would fail.
         scope.spawn(|| {
             while !stop.load(Ordering::Relaxed) {
                 for host in (2..63).map(|last| Ipv4Addr::new(10, 9, 0, last)) {
@@ -317,7 +318,7 @@ fn starting_tasks_are_never_unprotected_or_refused() {
 }
 
 #[test]
-fn revocation_cuts_open_connections_and_spares_others() {
+fn revoking_access_resets_only_affected_connections() {
     let (_, limit) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, limit, limit).unwrap();
     let lab = lab_with_network("revoke");
@@ -385,8 +386,8 @@ fn revocation_cuts_open_connections_and_spares_others() {
     assert!(assert_no_failures(&[requests]) > 0);
 }
 
-/// Starts a resolver on n1 that returns a new address in 100.64.0.0/10 for every query, with TTL 0. The first label of
-/// a name can choose the address instead, as in `192-0-2-11.example.org`.
+/// Starts a resolver on n1 that returns a new address in 100.64.0.0/10 for every query, with TTL 0. If the first label
+/// of the queried name encodes an address, as in `192-0-2-11.example.org`, the resolver returns that address instead.
 pub fn start_changing_resolver(lab: &Lab) {
     let socket = lab.inside(Machine::Node(node_name(1)), || UdpSocket::bind("127.0.0.1:53").unwrap());
     thread::spawn(move || {
@@ -404,7 +405,7 @@ pub fn start_changing_resolver(lab: &Lab) {
 }
 
 #[test]
-fn allowed_names_never_race_with_connections() {
+fn egress_to_allowed_name_works_immediately_after_dns_answer() {
     let lab = lab_with_network("names");
     start_changing_resolver(&lab);
     lab.lab(&["exec", "n1", "--", "ip", "route", "add", "100.64.0.0/10", "via", &CLIENT_ADDRESS.to_string()])
@@ -420,7 +421,8 @@ fn allowed_names_never_race_with_connections() {
     for stream in [&first, &accepted] {
         stream.set_read_timeout(Some(IO_TIMEOUT)).unwrap();
     }
-    // The smaller count is above the limit of resolved addresses, so the address of `first` is evicted.
+    // Resolve more addresses than the egress policy can store, so that the address that `first` connected to is
+    // evicted.
     let pairs = count(4_200, 100_000);
     let connect_many = |pairs: usize| {
         inside(&lab, &app, || {
@@ -444,7 +446,7 @@ fn allowed_names_never_race_with_connections() {
             "the address should have been evicted"
         );
         assert_eq!(addresses("example.com"), [] as [Ipv4Addr; 0]);
-        assert!(!is_served(connect("192-0-2-11.example.org", 2377)), "a name must not lead to the node");
+        assert!(!is_served(connect("192-0-2-11.example.org", 2377)), "DNS rules must not allow node IPs");
     });
     assert!(explain(&lab, "app", "a.example.org:443").starts_with("ok policy"));
     assert!(explain(&lab, "app", "example.com:443").ends_with("--allow-egress-add example.com:443 app"));

@@ -51,7 +51,7 @@ fn run_directory_is_accessible_only_to_root() {
         setfsuid(Uid::from_raw(0));
         found
     });
-    // Every user of a task that mounts the discovery directory may connect to the socket in it.
+    // The discovery socket is the only exception. A task that mounts its directory must be able to connect as any user.
     let discovery = [("/run/mesh/discovery".into(), 0o755), ("/run/mesh/discovery/meshd.sock".into(), 0o666)];
     assert_eq!(found, discovery, "these files are accessible to other users");
 }

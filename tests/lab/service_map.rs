@@ -1,4 +1,4 @@
-//! Tests the service map in a cluster: exact request counts, latency, the names of both ends, and the metrics.
+//! Tests the service map in a cluster: exact request counts, latency, the names of callers and targets, and metrics.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddrV4, TcpListener, TcpStream};
@@ -17,12 +17,13 @@ use crate::observe::Background;
 use crate::policy::{inside, lab_with_network, start, start_changing_resolver};
 use crate::traffic::{get, whoami};
 
-/// The statuses that the clients request in rotation.
+/// The HTTP status codes that the clients make the server return, in round-robin order.
 const STATUSES: [u16; 10] = [200, 200, 404, 200, 302, 200, 503, 204, 200, 429];
-/// Maximum time from a response until the map shows it.
+/// Maximum time until an HTTP response is counted in the service map.
 const MAX_DELAY: Duration = Duration::from_secs(2);
 
-/// Returns the traffic of one edge since the start of the cluster, or null if the map lacks the edge.
+/// Returns the service map's statistics for traffic from `caller` to `port` of `target` since the cluster started.
+/// Returns null if the map has no such edge.
 fn traffic(lab: &Lab, caller: &str, target: &str, port: u16) -> Value {
     let map = lab.api(1, "/mesh/v1/map?since=all");
     let is_wanted = |edge: &&Value| {
@@ -36,7 +37,8 @@ fn traffic(lab: &Lab, caller: &str, target: &str, port: u16) -> Value {
         .map_or(Value::Null, |edge| edge["Traffic"].clone())
 }
 
-/// Sends `requests` requests, 100 per connection, that get the [`STATUSES`] in rotation.
+/// Sends HTTP requests for the status codes in [`STATUSES`], in rotation. `requests` is the total number, and each
+/// connection carries 100.
 fn request_statuses(to: SocketAddrV4, requests: usize) {
     for _ in 0..requests / 100 {
         let mut stream = BufReader::new(TcpStream::connect(to).unwrap());
@@ -51,7 +53,7 @@ fn request_statuses(to: SocketAddrV4, requests: usize) {
 }
 
 #[test]
-fn requests_are_counted_exactly_and_delay_shows_on_its_edge() {
+fn service_map_reports_exact_request_counts_and_latency() {
     let lab = Lab::up("map", 3);
     lab.must("network create -d overlay net");
     let create = "service create -q --network net";
@@ -61,7 +63,7 @@ fn requests_are_counted_exactly_and_delay_shows_on_its_edge() {
     lab.wait_converged();
     let apps = lab.running("app");
 
-    // The slow requests go first, while the machine is not busy with the others.
+    // Measure the latency of the service `slow` first, before the bulk requests make the machine busy.
     let mut measured: Vec<Duration> = inside(&lab, &apps[0], || {
         let to = SocketAddrV4::new(vip("slow"), 80);
         let timed = |_| Some(Instant::now()).filter(|_| whoami(to).is_ok()).unwrap().elapsed();
@@ -97,7 +99,8 @@ fn requests_are_counted_exactly_and_delay_shows_on_its_edge() {
     println!("{} requests were on the map after {:?}", 4 * quarter, finished.elapsed());
     assert!(finished.elapsed() < MAX_DELAY, "{:?}", finished.elapsed());
 
-    // On a busy machine the server takes longer than 50 ms, so the upper bound is the time that the client measured.
+    // The service `slow` delays each response by 50 ms, but can take longer on a busy machine. Therefore derive the
+    // upper bound for the reported latency from the median that the client measured.
     let median = Duration::from_nanos(traffic(&lab, "app", "slow", 80)["Requests"]["P50"].as_u64().unwrap());
     println!("a delay of 50 ms is shown as {median:?}, and the client measured {:?}", measured[10]);
     assert!((Duration::from_millis(45)..measured[10].mul_f64(1.07)).contains(&median), "{median:?}");
@@ -116,7 +119,7 @@ fn requests_are_counted_exactly_and_delay_shows_on_its_edge() {
 }
 
 #[test]
-fn flows_and_edges_name_both_ends() {
+fn flows_and_service_map_show_caller_and_target_names() {
     let lab = lab_with_network("ends");
     start_changing_resolver(&lab);
     let _listener = lab.client(|| TcpListener::bind("0.0.0.0:443").unwrap());
@@ -165,7 +168,7 @@ fn flows_and_edges_name_both_ends() {
     assert!(lab.must("map --format mermaid").contains("admin"));
     assert!(lab.ctl(&["map", "nothing"]).stderr.contains("nothing"));
 
-    // The map says which traffic is missing.
+    // If a node is down, `map` and `policy learn` must report that its traffic is missing.
     lab.fault(&["crash", "n2"]);
     let partial = lab.ctl(&["map"]);
     assert!(partial.stdout.contains("db") && partial.stderr.contains("n2"), "{partial:?}");

@@ -153,7 +153,8 @@ impl Shop {
         self.lab.wait_converged();
     }
 
-    /// Connects from every service to every server on a shared network, and to two ports outside the cluster.
+    /// Asserts that the network policy allows only the connections in `USED_PAIRS`. Each service tries every server on
+    /// its networks, and two ports outside the cluster.
     fn assert_only_used_pairs_connect(&self) {
         let _other_server = self.lab.client(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 9001)).unwrap());
         let mut connected = Vec::new();
@@ -198,8 +199,9 @@ fn documented_commands() -> Vec<String> {
     commands.into_iter().map(|(_, command)| command).collect()
 }
 
-/// Returns the range of the documented commands that deploy the first release. The commands before it start the cluster
-/// and the webhook server, which the tests do themselves. The command after it deploys the second release.
+/// Returns the index range of the `commands` that deploy the shop's first release. Earlier commands start the cluster
+/// and the webhook server, which the tests set up themselves. The first command after the range deploys the second
+/// release.
 fn deployment(commands: &[String]) -> Range<usize> {
     let find = |start| commands.iter().position(|command| command.starts_with(start)).unwrap();
     find("docs/examples/")..find("RELEASE=2 ")
@@ -233,7 +235,7 @@ fn check_no_order_lost(commands: &[String]) {
         }
         shop.drain(2);
         shop.enforce_learned_policy();
-        // New tasks have to open new connections under the policy.
+        // Replace the application's tasks, to check that the learned policy also allows new connections.
         shop.lab.must("service update -q --force shop_app");
         let time = Duration::from_secs(count(30, 300) as u64);
         thread::sleep(time.saturating_sub(begun.elapsed()));

@@ -61,7 +61,8 @@ const REJOIN: Outcome = Advice(&[
     "meshctl node rm",
     "meshctl swarm join-token",
 ]);
-/// The trailing backtick distinguishes `swarm init` from `swarm init --force-new-cluster`.
+/// The advice to create a new cluster. The trailing backtick keeps the last prefix from matching `swarm init
+/// --force-new-cluster`.
 const RECREATE: Outcome = Advice(&["systemctl stop", "mv", "systemctl start", "meshctl swarm init`"]);
 
 /// The state files, in the order in which they are damaged. Each row has one or more patterns, and all matching files
@@ -114,7 +115,8 @@ enum Damage {
 }
 
 impl Damage {
-    /// Returns the kind of damage for a row of [`FILES`]. Three rounds apply every kind to every row.
+    /// Returns the kind of damage to apply to a row of [`FILES`] in `round`. The kinds rotate, so each row gets all
+    /// three kinds within three rounds.
     fn select(row: usize, round: usize) -> Self {
         [Self::Empty, Self::Truncated, Self::Garbage][(row + round) % 3]
     }
@@ -237,7 +239,8 @@ impl<'a> Node<'a> {
         });
     }
 
-    /// Kills the DNS server, which reads its table only when it starts.
+    /// Kills the DNS server. A server reads the file `dns.table` only at startup, so a running server would not notice
+    /// damage to the file.
     fn kill_dns_server(&self) {
         let connect = || self.inside(|| UnixStream::connect("/run/mesh/dns.sock"));
         let server = getsockopt(&connect().unwrap(), sockopt::PeerCredentials).unwrap().pid();
@@ -351,7 +354,8 @@ impl<'a> Node<'a> {
         assert_eq!(self.assert_healthy().pid != before.pid, is_replaced);
     }
 
-    /// Damages and recovers all files of the node's rows. Consecutive harmless rows share one restart.
+    /// Damages each file that `FILES` lists for this kind of node, and checks the recovery. Consecutive `Harmless` rows
+    /// share one restart of meshd.
     fn recover_from_all(&self, round: usize) {
         fs::write(format!("/proc/{}/root/data/kept", self.task().pid), "user data").unwrap();
         self.assert_files_are_listed();
@@ -395,7 +399,7 @@ fn worker_and_manager_recover_from_each_damaged_state_file() {
         });
         lab.must("service update -d --replicas 0 pinned");
         worker.run(&format!("meshctl image pull {image}")).ok();
-        // Leave a stale copy on the worker.
+        // Move a volume away from the worker, so that the worker has a file in `stale-volumes`.
         worker.run("meshctl volume create moved").ok();
         lab.must("volume move moved n1");
         worker.recover_from_all(round);
@@ -404,7 +408,7 @@ fn worker_and_manager_recover_from_each_damaged_state_file() {
 }
 
 #[test]
-fn only_manager_on_docker_recovers_from_each_damaged_state_file() {
+fn single_manager_on_docker_recovers_from_each_damaged_state_file() {
     for round in 0..count(1, 3) {
         in_docker(|| {
             let lab = Lab::up("files1", 1);

@@ -14,7 +14,8 @@ fn on_client(lab: &Lab, dir: &Path, script: &str) -> CmdOutput {
     })
 }
 
-/// Adds a user, and has `program` create a context of the same name that points to `node`.
+/// Adds a user, and creates a Docker context with the user's name that connects to `node`. `program` is the CLI that
+/// creates the context.
 pub fn add_user(lab: &Lab, dir: &Path, (name, role): (&str, &str), node: u8, program: &str) {
     lab.shell(dir, &format!("meshctl user add {name} --role {role}")).ok();
     lab.wait(&format!("n{node} to apply the change"), || {
@@ -52,7 +53,7 @@ fn start_web(lab: &Lab, dir: &Path) {
 }
 
 #[test]
-fn users_get_their_role_until_revoked() {
+fn user_access_follows_role_and_ends_on_revocation() {
     let lab = Lab::with_env("team", &["--nodes", "3", "--managers", "3"], &[("MESHD_TLS_ADDR", "0.0.0.0")]);
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path();
@@ -95,7 +96,7 @@ fn users_get_their_role_until_revoked() {
         );
         run("ann", &format!("service update -d --label-add by={program} web")).ok();
     }
-    // n2 has forwarded the updates to the leader, and n3 reports them from its own store.
+    // Check that audit events are replicated: ann sent her updates to n2, and bob reads the events from n3.
     let audit = lab.wait("both updates in the audit trail", || {
         let audit = on_client(&lab, dir, "meshctl --context bob events --since 1h --until 0s").ok();
         let update = "(fields=Labels, name=web, object=service, user=ann, via=n2)";

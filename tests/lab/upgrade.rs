@@ -34,12 +34,12 @@ const LONG_CONNECTIONS: usize = 100;
 /// A DNS record type (RFC 1035 section 3.2.2).
 const TXT: u16 = 16;
 
-/// A lab in which each node can run another release.
+/// A test cluster whose nodes can run different releases.
 struct Cluster {
     lab: Lab,
     /// The directory of the symbolic link through which the lab starts meshd.
     installed: TempDir,
-    /// Number of requests on new connections that have been made so far.
+    /// Number of requests sent so far, counting only requests that opened a new connection.
     requests: AtomicUsize,
 }
 
@@ -124,14 +124,14 @@ impl Cluster {
         }
     }
 
-    /// Waits for another two seconds' worth of requests. A lost packet is retransmitted in that time, so one request
-    /// does not run into two restarts.
+    /// Waits until the clients have sent two more seconds' worth of requests. This gives a packet that was lost in one
+    /// restart time to be retransmitted before the next restart.
     fn wait_for_requests(&self) {
         let wanted = self.requests.load(Ordering::Relaxed) + 2 * RATE as usize;
         self.lab.wait("more requests", || (self.requests.load(Ordering::Relaxed) >= wanted).then_some(()));
     }
 
-    /// Selects the release that the next node starts.
+    /// Points the meshd symlink at `release`, so that nodes run that release when they next start.
     fn install(&self, release: &Path) {
         let meshd = self.installed.path().join("meshd");
         fs::remove_file(&meshd).unwrap();
@@ -161,7 +161,8 @@ impl Cluster {
                     self.server(node, socket).ok().filter(|path| *path == meshd)
                 });
             }
-            // Only the DNS server answers a TXT query, and only if it has the cluster's names.
+            // Check that the new DNS server has the cluster's records. Use a TXT query, because the eBPF programs would
+            // answer an A query themselves.
             let probe = lab.running("probe").into_iter().find(|task| task.node == node).unwrap();
             assert_eq!(lab.inside_task(node, &probe.id, || query("web", TXT)), (0, Vec::new()));
             if self.flows(node).id() != flows {
@@ -195,14 +196,15 @@ impl Cluster {
         self.lab.cluster("/mesh/v1/upgrade")["ClusterVersion"].as_u64().unwrap()
     }
 
-    /// Starts and removes a task on every node, which shows that the nodes of both releases follow the leader.
+    /// Starts and removes a task on every node, to check that nodes of either release accept tasks from the leader.
     fn check_scheduling(&self) {
         self.lab.must("service create --name check --network app --mode global mesh/whoami:1");
         assert_eq!(self.lab.running("check").len(), NODES.len());
         self.lab.must("service rm check");
     }
 
-    /// Requests a service with the field that `tests/upgrade/next.patch` adds. Returns the status and the response.
+    /// Tries to create a service that sets `NextField`, the field that `tests/upgrade/next.patch` adds. Returns the
+    /// HTTP status and the response body.
     fn create_with_new_field(&self, manager: u8) -> (u16, Value) {
         let container = json!({"Image": "mesh/whoami:1", "NextField": 7});
         let spec =
@@ -225,11 +227,12 @@ impl Cluster {
         let (lab, name) = (&self.lab, node_name(node).to_string());
         lab.wait_converged();
         lab.fault(&["term", &name]);
-        // The directories of running tasks change by themselves.
+        // Checksum only the cluster state, because running tasks keep changing their own files.
         let script = "find node.json cluster -type f -exec sha256sum {} + | sort; ls -A";
         let before = lab.shell(lab.disk(node), script).ok();
         self.install(old);
-        // The lab takes the socket, which meshd opens first, as a sign that meshd has started.
+        // Ignore the result of `fault start`. It can report success, because meshd opens its socket before it checks
+        // the cluster version.
         drop(lab.lab(&["fault", "start", &name]));
         lab.wait("the old meshd to exit", || (!lab.running_nodes().contains(&node)).then_some(()));
         let log = String::from_utf8(lab.log(node)).unwrap();
@@ -252,7 +255,8 @@ fn upgrade_to_next_version_disturbs_no_traffic() {
     let cluster = Cluster::start("next", &old);
     let (lab, version, flow_size) = (&cluster.lab, cluster.version(), cluster.flows(1).value_size());
     cluster.under_load(|| {
-        // An upgraded manager must not forward the new field to the old leader, which would ignore it.
+        // Upgrade a follower but not the leader. The follower must reject a spec with the field that the new release
+        // adds, because the leader would silently ignore that field.
         let old_leader = leader(lab);
         let follower = old_leader % MANAGERS + 1;
         cluster.switch(&[follower, 4], &new);

@@ -19,7 +19,8 @@ const WORKERS: [u8; 2] = [4, 5];
 const COMMIT_INTERVAL: Duration = Duration::from_millis(10);
 const MOVE_TIMEOUT: Duration = Duration::from_mins(10);
 
-/// Starts the server. All lab nodes share one kernel, so a lock in `/witness` detects two servers that run at once.
+/// A shell script that starts PostgreSQL. It locks a file in `/witness`, a directory that all nodes share, and creates
+/// `/witness/twice` if another server still holds the lock.
 const START: &str = "exec 9>/witness/lock; flock -n 9 || touch /witness/twice
     chown postgres: /data; chmod 700 /data
     [ -s /data/PG_VERSION ] || { gosu postgres initdb -N -A trust; echo 'host all all all trust' >>/data/pg_hba.conf; }
@@ -81,7 +82,7 @@ impl Database {
         );
         lab.ctl(&create.split(' ').chain([START]).collect::<Vec<_>>()).ok();
         let database = Self { lab, witness, committed: Mutex::default() };
-        // Seven rows fill one page of 8 KiB.
+        // Create a table with about `megabytes` MiB of data. Seven rows fill one 8 KiB page.
         database.query(&format!(
             "create table commits (id bigint); \
              create table filler as select id, repeat(md5(id::text), 33) as text from \
@@ -137,8 +138,8 @@ impl Database {
         self.lab.wait_up_to(MOVE_TIMEOUT, "more commits", || (rows() >= wanted).then_some(()));
     }
 
-    /// Drains the database's node and calls `meanwhile` with the source and the target. Waits until the database
-    /// commits rows on the target, and returns the time that the move took.
+    /// Drains the database's node, and calls `meanwhile` with the numbers of the source and target nodes. Waits until
+    /// the database commits rows on the target node, and returns the duration of the move.
     fn drain(&self, meanwhile: impl FnOnce(u8, u8)) -> Duration {
         let from = self.lab.running("db")[0].node;
         let to = WORKERS.into_iter().find(|node| *node != from).unwrap();
@@ -157,14 +158,16 @@ impl Database {
     }
 }
 
-/// `make test-full` moves 1 GB on each runtime, and crashes a node at ten random points of further moves.
+/// Under `make test-full`, this test moves a 1 GB volume with each runtime. It then moves the volume ten more times,
+/// and crashes a node at a random time during each move.
 #[test]
 fn database_moves_without_losing_rows_despite_crashes() {
     let database = Database::start("dbmove", count(8, 1024));
     let lab = &database.lab;
     database.under_load(|| {
         database.drain(|_, _| {});
-        // Later moves find the stale copy and have the image, so they are faster.
+        // Use the duration of the second move to time the crashes. The first move is slower, because the target node
+        // has neither the image nor an old copy of the volume.
         let duration = database.drain(|_, _| {});
         for round in 0..count(3, 10) {
             database.drain(|from, to| {
@@ -172,7 +175,7 @@ fn database_moves_without_losing_rows_despite_crashes() {
                 thread::sleep(delay);
                 println!("crashing n{victim} after {delay:?}");
                 lab.fault(&["crash", &format!("n{victim}")]);
-                // Alternate between a quick reboot and an outage that the managers notice.
+                // In every second round, delay the reboot until the managers have marked the node as down.
                 if round % 2 == 1 {
                     lab.wait_node_status(victim, "down");
                 }

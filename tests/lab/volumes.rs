@@ -57,7 +57,8 @@ fn assert_refused(lab: &Lab, line: &str, reason: &str) {
     assert!(output.code == 1 && output.stderr.contains(reason), "{output:?}");
 }
 
-/// Uses the volume commands through n1, for a volume that starts on the worker n2.
+/// Tests `volume move`, `volume backup` and `volume restore` through the manager n1, with a volume that starts on the
+/// worker n2.
 fn move_back_up_and_restore(lab: &Lab) {
     let create = "service create --name web --constraint node.role==worker --restart-delay 10ms \
                   --mount source=data,target=/data mesh/whoami:1";
@@ -73,10 +74,10 @@ fn move_back_up_and_restore(lab: &Lab) {
     let task = lab.running("web").remove(0).id;
     lab.must("node update --availability drain n2");
     let reason = "cannot move volume data: on n3, volume data: a different volume with this name exists";
-    lab.wait("the reason", || lab.must("service ps --no-trunc web").contains(reason).then_some(()));
+    lab.wait("the move error", || lab.must("service ps --no-trunc web").contains(reason).then_some(()));
     lab.must("node update --availability active n2");
-    lab.wait("the attempt to end", || (!list().contains("moving")).then_some(()));
-    assert_eq!(lab.running("web")[0].id, task, "the task should stay");
+    lab.wait("the move attempt to end", || (!list().contains("moving")).then_some(()));
+    assert_eq!(lab.running("web")[0].id, task, "the task should not be replaced");
     lab.ctl_on(3, &["volume", "rm", "data"]).ok();
 
     assert_eq!(lab.must("volume move data n3"), "Moved data to n3.\n");
@@ -106,7 +107,8 @@ fn move_back_up_and_restore(lab: &Lab) {
     lab.must(&format!("volume restore --force data {archive}"));
     lab.wait("the restored data", || fs::read_to_string(data_file(lab)).ok().filter(|text| text == "one"));
 
-    // The scheduler would prefer n2, which has no task.
+    // Check that a recreated service returns to its volume on n3. Put other tasks on n3, so that the scheduler would
+    // otherwise prefer n2.
     lab.must("service create --name crowd --constraint node.hostname==n3 --replicas 2 mesh/whoami:1");
     lab.must("service rm web");
     lab.must(create);
@@ -138,7 +140,7 @@ fn docker_volume_is_moved_backed_up_and_restored_from_manager() {
 
 /// A bind mount of a directory that all lab nodes can see stands in for an NFS export.
 #[test]
-fn task_with_external_volume_moves_once_target_has_that_volume() {
+fn task_moves_once_its_external_volume_exists_on_target_node() {
     let (lab, shared) = (Lab::with_managers("volnfs", 2, 1), tempfile::tempdir().unwrap());
     let device = format!("device={}", shared.path().display());
     let create = ["volume", "create", "-o", "type=none", "-o", "o=bind", "-o", &device, "data"];
@@ -149,7 +151,7 @@ fn task_with_external_volume_moves_once_target_has_that_volume() {
     lab.must("node update --availability active n1");
     lab.must("node update --availability drain n2");
     let reason = "on n1, volume data must first be created with the same driver and options";
-    lab.wait("the reason", || lab.must("service ps --no-trunc web").contains(reason).then_some(()));
+    lab.wait("the move error", || lab.must("service ps --no-trunc web").contains(reason).then_some(()));
     lab.ctl_on(1, &create).ok();
     lab.wait("the task to move", || lab.running("web").iter().any(|task| task.node == 1).then_some(()));
     assert_eq!(fs::read_to_string(data_file(&lab)).unwrap(), "one");

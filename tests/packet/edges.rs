@@ -24,7 +24,7 @@ const RIA_PORT: &str = "10.0.1.20:80";
 const VIP_PORT: &str = "10.0.1.100:80";
 const REQUEST: &[u8] = b"GET / HTTP/1.1\r\n\r\n";
 
-/// Returns a node without edges, on which the workload of each task is its endpoint ID plus 100.
+/// Returns a test node with an empty service map. Each task's workload ID is its endpoint ID plus 100.
 fn world() -> World {
     let mut world = World::new();
     for (key, _) in world.all::<EdgeKey, EdgeCounters>(map::EDGES) {
@@ -44,7 +44,7 @@ fn workload(id: u32) -> u64 {
     u64::from(id) + 100
 }
 
-/// Returns the counts of each edge, by caller, kind of target, target and port.
+/// Returns the counters of each service map edge, keyed by caller, target kind, target and port.
 fn edges(world: &mut World) -> BTreeMap<(u64, u32, u64, u16), Counts> {
     let all = world.all::<EdgeKey, EdgeCounters>(map::EDGES).into_iter();
     all.map(|(key, it)| {
@@ -53,7 +53,7 @@ fn edges(world: &mut World) -> BTreeMap<(u64, u32, u64, u16), Counts> {
     .collect()
 }
 
-/// Returns the counts of the only edge, and asserts its key.
+/// Asserts that the service map has exactly one edge, with the given caller, target and port. Returns its counters.
 #[track_caller]
 fn only(world: &mut World, caller: u64, (kind, target): (Target, u64), port: u16) -> Counts {
     let edges = edges(world);
@@ -100,7 +100,7 @@ impl Connection {
 }
 
 #[test]
-fn responses_are_counted_by_class_on_the_fast_and_the_slow_path() {
+fn http_responses_are_counted_by_status_class_on_fast_and_slow_path() {
     for (is_cached, start) in [(true, [1000, 5000]), (false, [u32::MAX - 40, (1 << 31) - 40])] {
         let mut connection = Connection::open(world(), start);
         for status in [200, 204, 301, 404, 500, 503, 200, 101] {
@@ -170,7 +170,7 @@ fn request_is_not_aborted_if_the_client_closes_first() {
 }
 
 #[test]
-fn caller_without_quota_for_answered_edges_gets_no_unanswered_edge() {
+fn caller_at_edge_quota_is_counted_on_overflow_edge() {
     let mut world = world();
     world.put(map::EDGE_QUOTAS, workload(ANN), EdgeUsage { edges: [0, 0, Quota::Internal.limit()] });
     world.task(ANN_IF, &udp(ANN_PORT, BOB_PORT)).redirected();
@@ -178,7 +178,7 @@ fn caller_without_quota_for_answered_edges_gets_no_unanswered_edge() {
 }
 
 #[test]
-fn requests_are_counted_while_all_flow_meters_are_taken() {
+fn requests_are_counted_when_per_flow_counters_are_exhausted() {
     let fill = |world: &mut World, meter| {
         let mut meters: Array<&mut MapData, Meter> = world.map(map::METERS);
         (0..METERS_LEN).for_each(|slot| meters.set(slot, meter, 0).unwrap());
@@ -192,7 +192,7 @@ fn requests_are_counted_while_all_flow_meters_are_taken() {
 }
 
 #[test]
-fn nothing_is_counted_with_metrics_off_and_no_payload_with_sockmap_redirect() {
+fn payload_is_not_counted_with_metrics_off_or_sockmap_redirect() {
     let mut off = world();
     off.map::<Array<&mut MapData, u32>>(map::EDGE_METRICS).set(0, 0, 0).unwrap();
     let mut connection = Connection::open(off, [1000, 5000]);
@@ -210,7 +210,7 @@ fn nothing_is_counted_with_metrics_off_and_no_payload_with_sockmap_redirect() {
 }
 
 #[test]
-fn reset_of_a_syn_is_a_refusal_and_a_repeated_syn_is_unanswered() {
+fn syn_counts_as_refused_if_reset_and_unanswered_if_retransmitted() {
     let mut world = world();
     for idle in [0, 0, 2] {
         world.age(idle);
@@ -224,7 +224,7 @@ fn reset_of_a_syn_is_a_refusal_and_a_repeated_syn_is_unanswered() {
 }
 
 #[test]
-fn vip_without_backends_refuses_on_the_edge_to_its_service() {
+fn syn_to_vip_without_backends_counts_as_refused() {
     let mut world = world();
     world.vip(&[]);
     world.task(ANN_IF, &syn(ANN_PORT, VIP_PORT));
@@ -240,7 +240,7 @@ fn denial_is_counted_only_on_the_node_that_denies() {
     let denied = Counts { denied: 1, ..Counts::default() };
     assert_eq!(only(&mut world, workload(RIA), (Target::Workload, workload(BOB)), 80), denied);
     assert_eq!(world.new_drops(), [DropReason::PolicyAllow]);
-    // Now take the caller's side, which receives such a reset.
+    // Now let a remote node deny a local task's connection. The RST from that node must not add an edge on this node.
     world.task(ANN_IF, &syn(ANN_PORT, RIA_PORT)).redirected();
     let mut frame = tcp(RIA_PORT, ANN_PORT, RST | ACK).no_payload().bytes();
     frame[48..50].copy_from_slice(&DENIED_WINDOW.to_be_bytes());
@@ -263,7 +263,7 @@ fn datagrams_are_counted_only_on_the_callers_node() {
 }
 
 #[test]
-fn port_scan_and_syn_flood_neither_add_many_edges_nor_evict_one() {
+fn port_scan_and_syn_flood_cannot_fill_service_map() {
     let mut connection = Connection::open(world(), [1000, 5000]);
     connection.exchange(200);
     let world = &mut connection.world;

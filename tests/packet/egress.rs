@@ -151,7 +151,7 @@ fn egress_rejects_unroutable_and_reserved_destinations() {
 }
 
 #[test]
-fn metadata_setting_blocks_existing_and_new_flows() {
+fn blocking_cloud_metadata_rejects_existing_and_new_flows() {
     let mut world = open();
     let to = |from| udp(from, "169.254.169.254:80").dmac(mac(GATEWAY.parse().unwrap()));
     world.task(ANN_IF, &to(ANN_PORT)).redirected();
@@ -300,7 +300,8 @@ fn udp_flow_and_ping_follow_new_node_address() {
         world.task(ANN_IF, &ping("10.0.1.10", "9.9.9.9")).leaves_by(UPLINK, sent);
     };
     send_from(&mut world, NODE);
-    // This is also the path for kernels whose route lookup reports no source address.
+    // Give the uplink a second address. The flows must keep the old address until it is removed. The new address comes
+    // from `EGRESS_SOURCES`, which is also the fallback on kernels whose route lookup returns no source address.
     world.put(
         map::NODE_ADDRESSES,
         ip("192.0.2.5"),
@@ -314,7 +315,7 @@ fn udp_flow_and_ping_follow_new_node_address() {
 }
 
 #[test]
-fn task_cannot_choose_source_port_that_it_does_not_publish() {
+fn egress_nat_rewrites_source_port_unless_task_publishes_it() {
     let mut world = open();
     let ann: Endpoint = world.get(map::ENDPOINTS_BY_ID, &ANN).unwrap();
     world.endpoint(Endpoint { flags: SERVICE_KNOWN, ..ann });
@@ -323,16 +324,16 @@ fn task_cannot_choose_source_port_that_it_does_not_publish() {
         let sent = udp(&format!("10.0.1.10:{port}"), FAR);
         world.task(ANN_IF, &sent).leaves_by(UPLINK, udp(&mapped(NODE, ANN, port), FAR));
     }
-    // The requests of this published port go to another port of the task.
+    // `BOB` publishes port 5070, but with the target port 5080. NAT must therefore not preserve the source port 5070.
     world.publish(5070, 5080, UDP, &[BOB]);
     world.task(BOB_IF, &udp("10.0.1.11:5070", FAR)).leaves_by(UPLINK, udp(&mapped(NODE, BOB, 5070), FAR));
 }
 
 #[test]
-fn every_nat_port_candidate_avoids_host_sockets() {
+fn random_nat_port_avoids_ports_bound_on_host() {
     let mut world = open();
-    // Bind 500 ports of the preferred range. The flow from port 5001 collides with the flow from port 5000, and gets a
-    // random port.
+    // Bind host sockets to 500 of the NAT ports. The task's source ports 5000 and 5001 map to the same NAT port, so the
+    // second flow gets a random port, which must not be one of the bound ports.
     let bind = |port| UdpSocket::bind(("0.0.0.0", port)).unwrap();
     let _sockets = world.loaded.netns.run(|| (20_000..20_500).map(bind).collect::<Vec<_>>()).unwrap();
     for server in 1..=300 {
@@ -344,7 +345,7 @@ fn every_nat_port_candidate_avoids_host_sockets() {
 }
 
 #[test]
-fn replacement_task_takes_over_preserved_port() {
+fn replacement_task_takes_over_nat_mapping_of_published_port() {
     for sends_first in [true, false] {
         let mut world = open();
         let (old, new, outside) = ("10.0.1.10:5060", "10.0.1.11:5060", "192.0.2.11:5060");
@@ -361,7 +362,7 @@ fn replacement_task_takes_over_preserved_port() {
 }
 
 #[test]
-fn new_egress_flow_invalidates_cached_pass_to_host() {
+fn new_egress_flow_invalidates_cached_host_delivery_verdict() {
     let mut world = open();
     let (outside, reply) = (mapped(NODE, ANN, 5000), |to: &str| udp(FAR, to).payload(&[1; 100]));
     world.uplink(&reply(&outside)).passed();

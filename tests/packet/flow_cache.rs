@@ -78,8 +78,10 @@ fn cached_flow_is_forwarded_without_conntrack() {
     world.task(ANN_IF, &sent).rejected(DropReason::NoFlow, ANN_IF, reset);
 }
 
-/// Loads the programs again with the maps of `world`, except that `GENERATION` is the `COUNTERS` map. The slow path
-/// then increments the generation itself, after its lookups, when it counts a packet as `Path::Local`.
+/// Loads a copy of the programs that simulates a map update while a packet is on the slow path.
+///
+/// The copy shares the maps of `world`, but uses `COUNTERS` as its `GENERATION` map. Counting a packet as `Path::Local`
+/// therefore increments the flow cache's generation, after the slow path has done its lookups.
 fn load_with_counter_as_generation(world: &World) -> Ebpf {
     let pins = tempfile::tempdir().unwrap();
     let load = || {
@@ -98,7 +100,7 @@ fn load_with_counter_as_generation(world: &World) -> Ebpf {
 }
 
 #[test]
-fn map_change_during_slow_path_invalidates_its_verdict() {
+fn cached_verdict_is_invalid_if_map_changed_during_slow_path() {
     let mut world = World::new();
     let mut ebpf = load_with_counter_as_generation(&world);
     let (name, ifindex, frame) = At::Task(ANN_IF).frame(&tcp(ANN_PORT, BOB_PORT, ACK));

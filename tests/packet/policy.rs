@@ -1,4 +1,4 @@
-//! Tests network policy on single packets: against an independent model, and against the tricks of an attacker.
+//! Tests network policy on single packets. Compares verdicts with a reference model, and tries to bypass the rules.
 
 use std::net::Ipv4Addr;
 
@@ -30,7 +30,8 @@ const BOB_PORT: &str = "10.0.1.11:80";
 const CLIENT: &str = "203.0.113.9:40000";
 const PUBLISHED: &str = "192.0.2.11:8080";
 
-/// Returns a node on which `BOB` belongs to the service `db` with these labels. The other tasks belong to `app`.
+/// Returns a test node on which the task `BOB` belongs to the service `db`, which has the policy labels `labels`. The
+/// tasks `ANN` and `RIA` belong to the service `app`.
 fn guarded(labels: &[(Label, &str)]) -> World {
     let mut world = World::new();
     world.enable_egress();
@@ -55,7 +56,7 @@ impl Outcome<'_> {
     }
 }
 
-/// A rule of the model. It shares no code with the product.
+/// A policy rule in the test's reference model, which shares no code with the real implementation.
 struct ModelRule {
     name: &'static str,
     is_prefix: bool,
@@ -107,8 +108,9 @@ fn explained(world: &World, connection: &Connection) -> bool {
     )
 }
 
-/// Probes `BOB` on every port, protocol and path. `model` returns whether it allows a port. Returns the number of
-/// denied and of allowed probes. Each probe uses a new source port after `source_port`.
+/// Sends TCP and UDP packets to each of `PORTS` on the task `BOB`: directly, through the VIP and through the tunnel.
+/// Asserts that each verdict equals `model(port, is_udp)`. Returns the numbers of denied and allowed packets.
+/// `source_port` is incremented for each packet.
 fn probe(world: &World, source_port: &mut u16, model: impl Fn(u16, bool) -> bool) -> [usize; 2] {
     let paths = [
         (At::Task(ANN_IF), ANN, "10.0.1.10", "10.0.1.11"),
@@ -140,7 +142,7 @@ fn probe(world: &World, source_port: &mut u16, model: impl Fn(u16, bool) -> bool
 }
 
 #[test]
-fn packets_explain_and_model_agree_on_random_rules() {
+fn random_rules_give_expected_verdicts_for_packets_and_explain() {
     let (mut world, mut random) = (guarded(&[]), StdRng::seed_from_u64(29));
     let (mut counts, mut source_port) = ([0; 2], 0);
     while counts[0] + counts[1] < 100_000 {
@@ -203,12 +205,12 @@ fn denied_caller_gets_an_error_and_creates_no_state() {
 }
 
 #[test]
-fn audit_mode_reports_and_delivers() {
+fn audit_mode_reports_violation_but_delivers_packet() {
     let mut world = guarded(&[]);
     let mut policy = policy_of(1, "db", &[(Label::Allow, "none")]);
     policy.lists[0].audit = true;
     world.guard(BOB, &policy);
-    // The second packet belongs to a connection that was open before the label was set.
+    // The second packet is not a SYN. It simulates a connection that was opened before the policy was applied.
     for packet in [syn(RIA_PORT, BOB_PORT), tcp("10.0.1.20:40001", BOB_PORT, ACK).payload(b"data")] {
         from_ria(&mut world, packet).bytes_to(BOB_IF);
         assert_eq!(
@@ -239,7 +241,7 @@ fn packets_other_than_syn_do_not_bypass_the_rules() {
 }
 
 #[test]
-fn guarded_task_receives_only_real_replies() {
+fn deny_all_task_receives_only_replies_to_its_own_requests() {
     let mut world = guarded(&[(Label::Allow, "none")]);
     world.task(BOB_IF, &syn(BOB_PORT, RIA_PORT)).redirected();
     from_ria(&mut world, tcp(RIA_PORT, BOB_PORT, SYN | ACK)).bytes_to(BOB_IF);
@@ -266,7 +268,8 @@ fn task_with_reused_address_does_not_inherit_access() {
     const NEW: u32 = 77;
     let mut world = guarded(&[(Label::Allow, "app")]);
     world.task(BOB_IF, &udp(BOB_PORT, RIA_PORT)).redirected();
-    // This node has not learned yet that the address belongs to a new task.
+    // A new remote task reuses the address of `RIA`. Its packets must be dropped both before and after this node learns
+    // of the task.
     let from_new = |packet: Packet| packet.smac(task_mac(NEW));
     world.tunnel(BLUE, PEER, &from_new(syn(RIA_PORT, BOB_PORT))).dropped(DropReason::SourceElsewhere);
     let old = world.get::<u32, Endpoint>(map::ENDPOINTS_BY_ID, &RIA).unwrap();
@@ -277,7 +280,7 @@ fn task_with_reused_address_does_not_inherit_access() {
 }
 
 #[test]
-fn task_with_reused_address_does_not_inherit_replies() {
+fn task_with_reused_address_gets_no_replies_meant_for_old_task() {
     let mut world = guarded(&[(Label::Allow, "none")]);
     for peer in [ANN_PORT, RIA_PORT] {
         world.task(BOB_IF, &udp(BOB_PORT, peer)).redirected();
@@ -290,7 +293,7 @@ fn task_with_reused_address_does_not_inherit_replies() {
 }
 
 #[test]
-fn allowed_caller_cannot_forge_errors_about_other_flows() {
+fn allowed_caller_cannot_forge_icmp_errors_about_other_flows() {
     let mut world = guarded(&[(Label::Allow, "app:443")]);
     let about = |quoted: Packet| error("10.0.1.10", "10.0.1.11", 3, 4, 600, &quoted);
     let [first, _] = about(udp(BOB_PORT, RIA_PORT)).fragments(8);
@@ -301,7 +304,7 @@ fn allowed_caller_cannot_forge_errors_about_other_flows() {
 }
 
 #[test]
-fn next_request_restores_evicted_reply_entry() {
+fn outgoing_packet_recreates_evicted_conntrack_entry_for_replies() {
     let mut world = guarded(&[(Label::Allow, "none")]);
     world.task(BOB_IF, &udp(BOB_PORT, RIA_PORT)).redirected();
     world.remove::<_, Flow>(map::FLOWS_OPENING, &key(BLUE, RIA_PORT, BOB_PORT, UDP));
@@ -310,7 +313,7 @@ fn next_request_restores_evicted_reply_entry() {
 }
 
 #[test]
-fn new_rule_cuts_open_flows_in_both_directions() {
+fn new_rule_blocks_open_flows_in_both_directions() {
     for before in [&[][..], &[(Label::Allow, "app")]] {
         let mut world = guarded(before);
         world.task(ANN_IF, &syn(ANN_PORT, BOB_PORT)).bytes_to(BOB_IF);
@@ -345,7 +348,7 @@ fn published(labels: &[(Label, &str)], backend: u32) -> World {
 }
 
 #[test]
-fn denied_client_is_dropped_silently_on_both_nodes() {
+fn denied_client_is_dropped_silently_on_ingress_and_backend_nodes() {
     for backend in [BOB, RIA] {
         let mut world = published(&[(Label::Clients, "203.0.113.0/29, 203.0.113.0/24:80/udp")], backend);
         for packet in [syn(CLIENT, PUBLISHED), tcp(CLIENT, PUBLISHED, ACK)] {
@@ -361,7 +364,7 @@ fn denied_client_is_dropped_silently_on_both_nodes() {
 }
 
 #[test]
-fn revoked_client_is_cut_in_both_directions() {
+fn revoked_client_is_blocked_in_both_directions() {
     let mut world = published(&[(Label::Clients, "203.0.113.9")], BOB);
     world.uplink(&udp(CLIENT, PUBLISHED)).bytes_to(BOB_IF);
     world.task(BOB_IF, &udp(BOB_PORT, CLIENT)).redirected();
@@ -373,7 +376,7 @@ fn revoked_client_is_cut_in_both_directions() {
 }
 
 #[test]
-fn task_cannot_bypass_allow_through_a_published_port() {
+fn task_cannot_bypass_allow_rules_through_published_port() {
     let mut world = published(&[(Label::Allow, "/*"), (Label::Clients, "192.0.2.0/24")], BOB);
     world.uplink(&syn("192.0.2.200:40000", PUBLISHED)).bytes_to(BOB_IF);
     world.uplink(&syn("192.0.2.12:14000", PUBLISHED)).kept_from(BOB_IF, DropReason::PolicyAllow);
@@ -410,7 +413,7 @@ fn egress_is_limited_to_subnets_and_resolved_names() {
         ("8.8.8.8", 443, true),
         ("8.8.8.8", 53, false),
         ("8.8.4.4", 443, false),
-        // DNS rebinding must not open the metadata service or a node.
+        // An allowed name that resolves to the metadata service or to a node must not grant access (DNS rebinding).
         ("169.254.169.254", 443, false),
         (NODE, 443, false),
         (PEER, 443, false),
@@ -425,7 +428,7 @@ fn egress_is_limited_to_subnets_and_resolved_names() {
 }
 
 #[test]
-fn egress_flow_survives_eviction_but_not_revocation() {
+fn egress_flow_survives_dns_entry_eviction_but_not_rule_removal() {
     let mut world = guarded(&[(Label::Egress, "*.example.org")]);
     let key = resolve(&mut world, "a.example.org", "8.8.8.8");
     let (request, reply) =

@@ -32,7 +32,7 @@ impl World {
     }
 }
 
-/// Returns the enforced policy of a service with these labels.
+/// Builds the network policy for a service with `labels`, with audit mode turned off.
 pub fn policy_of(id: u64, service: &str, labels: &[(Label, &str)]) -> Policy {
     let list = |(label, text): &(Label, &str)| RuleList {
         label: *label,

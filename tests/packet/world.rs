@@ -408,7 +408,8 @@ impl World {
 
     /// Moves the last-seen time of every conntrack entry back by `seconds`.
     pub fn age(&mut self, seconds: u64) {
-        // A timestamp cannot precede the boot. On a new machine, wait until the short timeouts can have expired.
+        // Conntrack timestamps count from boot and cannot be negative. On a freshly booted machine, wait until the
+        // uptime reaches `seconds`, up to a limit that covers the short conntrack timeouts.
         let uptime = nix::time::ClockId::CLOCK_MONOTONIC.now().unwrap().into();
         std::thread::sleep(std::time::Duration::from_secs(seconds.min(121)).saturating_sub(uptime));
         for name in FLOW_MAPS {

@@ -76,7 +76,8 @@ fn loopback_only_port_is_not_served_on_an_uplink() {
         let context = Context { ifindex: UPLINK, xdp: name == UPLINK_XDP, ..Context::default() };
         world.run(Some(name), context, &frame).bytes != frame
     };
-    // XDP needs the next hop that the tc program has cached, and the cache period can end during one round.
+    // XDP forwards a packet only while the tc program's cached next hop is valid. That entry can expire during a round,
+    // so retry until XDP forwards the packet without `LOOPBACK_ONLY`.
     let round = || {
         assert!(is_forwarded(UPLINK_INGRESS, HASH));
         assert!(!is_forwarded(UPLINK_XDP, HASH | LOOPBACK_ONLY));

@@ -79,8 +79,8 @@ impl World {
         self.schedule(pause, Event::Fault);
     }
 
-    /// Steps the wall clock of a manager, usually the leader, and schedules the next step. The clocks stay wrong after
-    /// the faults have ended.
+    /// Steps the wall clock of a manager, usually the leader, and schedules the next clock step. Stepped clocks are not
+    /// corrected when the simulation stops injecting faults.
     pub fn inject_next_clock_step(&mut self) {
         self.inject(Fault::ClockStep);
         let pause = self.rng.between(SECOND, 10 * SECOND);

@@ -215,8 +215,9 @@ impl World {
     /// Starts or stops the `Leader` state machine of manager `id` if the manager's Raft role or term has changed.
     /// Replaces the state machine if the manager's wall clock has stepped.
     ///
-    /// In that case, also clears `events`, the queued inputs for the state machine. A new `Leader` does not need them,
-    /// because it starts from the current store, which already contains all commits.
+    /// Also clears `events`, the queued inputs for the state machine, unless the current `Leader` keeps running. A new
+    /// `Leader` does not need these inputs, because it starts from the current store, which already contains all
+    /// commits.
     fn follow_role(&mut self, id: u64, events: &mut VecDeque<leader::Event>) {
         let manager = &self.managers[&id];
         let Some(process) = &manager.process else { return };
@@ -248,7 +249,8 @@ impl World {
         }
     }
 
-    /// Returns the time that the `Leader` state machine of manager `id` sees, or `None` unless it is the leader.
+    /// Returns the time that the `Leader` state machine of manager `id` sees, or `None` if that manager is not the
+    /// leader.
     fn leader_time(&self, id: u64) -> Option<Timestamp> {
         let manager = &self.managers[&id];
         let (leading, clocks) = (manager.process.as_ref()?.leading.as_ref()?, manager.clocks(self.now));
@@ -341,8 +343,8 @@ impl World {
         }
     }
 
-    /// Closes all agent sessions of manager `id` after it has lost leadership. Each agent is sent the ID of the new
-    /// leader, if it is known.
+    /// Closes all agent sessions of manager `id` after a loss of leadership or a clock step. Each agent is sent the ID
+    /// of the current leader, if it is known.
     fn close_sessions(&mut self, id: u64) {
         let leading = self.managers[&id].process.as_ref().and_then(|process| process.leading.as_ref());
         let sessions: Vec<SessionId> =

@@ -40,7 +40,7 @@ pub enum Bug {
     /// The leader serves reads without confirming its leadership with a quorum. It relies instead on a lease that is
     /// measured in Raft ticks.
     StaleRead,
-    /// The leader's timers follow the wall clock when it steps.
+    /// The leader's timers use the wall clock, so they fire early or late when that clock jumps.
     WallClockTimers,
 }
 

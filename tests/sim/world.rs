@@ -200,7 +200,7 @@ impl World {
         self.schedule(SECOND, Event::WatchQuorum);
         self.schedule(2 * SECOND, Event::Fault);
         self.schedule(2 * SECOND, Event::ChangeMembers);
-        // Clock steps would only make the search for the other injected bugs longer.
+        // Skip clock steps if an unrelated bug is injected, because they would slow down the search for that bug.
         if matches!(self.plan.bug, None | Some(Bug::WallClockTimers)) {
             self.schedule(4 * SECOND, Event::StepClock);
         }

@@ -15,7 +15,8 @@ use syn::{Attribute, Fields, Item};
 
 use crate::sources::Sources;
 
-/// The package whose types are replicated, so that an older meshd must never receive their new fields.
+/// The package that defines the types that Raft replicates. New fields in these types need a version tag, so that an
+/// older meshd never receives them.
 const REPLICATED: &str = "control/core";
 
 /// The files and directories whose `Deserialize` types are stored as JSON, or sent to a helper process that can belong
@@ -38,20 +39,20 @@ const TAG_BASE: u32 = 60_000;
 struct Member {
     /// The package and the type, followed by the variant's name if the member is a field of a variant.
     owner: String,
-    /// Whether old data decodes although it lacks the member.
+    /// Whether data that was written without this field or variant can still be decoded.
     is_optional: bool,
     /// The cluster version in the member's CBOR tag.
     version: Option<u32>,
 }
 
-/// Members, keyed by their line in `fields.txt`.
+/// The fields and enum variants of encoded types, keyed by the text of their line in `fields.txt`.
 type Members = BTreeMap<String, Member>;
 
 fn source(node: &impl Spanned) -> String {
     node.span().source_text().unwrap().split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// A derive macro that defines a format.
+/// A serialization format. A type uses the format if it derives `Decode` (CBOR) or `Deserialize` (JSON).
 #[derive(Clone, Copy)]
 enum Format {
     Cbor,
@@ -95,7 +96,8 @@ impl Format {
         }
     }
 
-    /// Adds the members of the top-level types in the Rust source `text` that have this format.
+    /// Finds the top-level types in the Rust source `text` that use this format, and adds their fields and enum
+    /// variants to `members`.
     fn add_types(self, members: &mut Members, scope: &str, text: &str) {
         let owner =
             |name, attributes| format!("{scope} {name}({})", self.options(attributes)).replace("()", "");
@@ -156,7 +158,7 @@ fn add_map_layouts(members: &mut Members, text: &str) {
     }
 }
 
-/// Returns the members of all formats.
+/// Returns the fields, enum variants and RPC methods of all CBOR, JSON, protobuf and eBPF map types in `sources`.
 fn members(sources: &Sources) -> Members {
     let mut members = Members::new();
     for (path, text) in sources.rust_files() {
@@ -181,7 +183,8 @@ fn members(sources: &Sources) -> Members {
 /// cluster versions that have been added since that release.
 fn incompatibilities(released: &str, current: &Members, new_versions: &RangeInclusive<u32>) -> Vec<String> {
     let released: BTreeSet<&str> = released.lines().collect();
-    // A variant without fields has no line that names it as an owner, so derive the owner from the variant's line.
+    // Collect the types and enum variants that existed in the release. Also add `OWNER::NAME` for each line, because a
+    // variant without fields never appears as an owner.
     let owners =
         released.iter().filter_map(|line| Some((line.split_once(" [")?.0, line.rsplit_once("] ")?.1)));
     let owners: BTreeSet<String> =
@@ -227,8 +230,9 @@ fn encoded_types_are_compatible_with_release_fixtures() {
     }
 }
 
-/// Asserts the kind of the first error for each change to the `old` fields. `template` is the contents of the file at
-/// `path`, with `FIELDS` in place of the fields.
+/// Runs the compatibility check on variations of the file at `path`. `template` is the file's text with the placeholder
+/// `FIELDS`, and `old` holds the released fields. Each entry of `changes` holds the new fields and the expected prefix
+/// of the first error, which is empty for a compatible change.
 #[track_caller]
 fn assert_errors(path: &str, template: &str, old: &str, changes: &[(&str, &str)]) {
     let of = |fields: &str| members(&Sources::of(&[(path, &template.replace("FIELDS", fields))]));

@@ -79,9 +79,10 @@ fn documented_guarantees_cite_tests_that_exist() {
 }
 
 #[test]
-fn patch_of_upgrade_test_applies() {
+fn next_release_patch_applies_cleanly() {
     let mut git = std::process::Command::new("git");
-    // The tests run as root, who may not own the repository. An invalid GIT_DIR makes git ignore the repository.
+    // Set an invalid `GIT_DIR`, so that git ignores the repository. The tests run as root, and git rejects a repository
+    // that another user owns.
     git.args(["apply", "--check", "-C1", "tests/upgrade/next.patch"]).env("GIT_DIR", "/dev/null");
     let output = git.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).output().unwrap();
     assert!(

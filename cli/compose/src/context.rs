@@ -16,7 +16,7 @@ pub struct LoadContext {
     pub base_dir: PathBuf,
     /// The function that reads referenced files, such as environment files and secrets.
     pub read: fn(&Path) -> io::Result<Vec<u8>>,
-    /// The function that describes a regular file. It returns `None` for a directory or a missing file.
+    /// A function that returns the metadata of a regular file, or `None` for a directory or a missing file.
     pub stat: fn(&Path) -> Option<FileInfo>,
     /// The enabled profiles. If the list is empty, the variable `COMPOSE_PROFILES` supplies them.
     pub profiles: Vec<String>,
@@ -34,7 +34,7 @@ pub struct FileInfo {
 }
 
 impl LoadContext {
-    /// Creates a context without variables, profiles or files.
+    /// Creates a context that has no variables or profiles, and that treats every file as missing.
     pub fn new(base_dir: impl Into<PathBuf>) -> Self {
         Self {
             variables: Variables::new(),
@@ -46,7 +46,7 @@ impl LoadContext {
     }
 
     /// Adds the variables of the environment files `paths`, or of `.env` in the base directory if `paths` is empty.
-    /// Variables that are already set take precedence, and then later files.
+    /// Later files override earlier files, but variables that were set before the call are kept.
     ///
     /// Fails if a file cannot be read or parsed. A missing `.env` is not an error.
     pub fn add_env_files(&mut self, paths: &[PathBuf]) -> Result<(), ComposeError> {

@@ -48,7 +48,8 @@ pub fn parse(text: &str, environment: &Variables, unset_lines: &mut Vec<usize>) 
     Ok(parsed)
 }
 
-/// Reads a value up to its closing quote, and doubles its literal dollar signs. Returns `None` if the quote is missing.
+/// Reads a quoted value up to its closing quote. Escapes literal dollar signs as `$$` to protect them from variable
+/// substitution. Returns `None` if the closing quote is missing.
 fn unquote(is_single: bool, letters: impl Iterator<Item = char>) -> Option<String> {
     let quote = if is_single { '\'' } else { '"' };
     let (mut value, mut letters) = (String::new(), letters.peekable());

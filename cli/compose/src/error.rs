@@ -18,7 +18,7 @@ impl ComposeError {
         Self { location: None, key: key.into(), message: message.into() }
     }
 
-    /// Makes the error's key relative to the top of the file, given that it is relative to `parent`.
+    /// Prefixes the error's key with the dotted path `parent`.
     pub(crate) fn under(self, parent: &str) -> Self {
         Self {
             key: if self.key.is_empty() { parent.to_owned() } else { format!("{parent}.{}", self.key) },
@@ -44,13 +44,14 @@ pub(crate) fn at(key: &str) -> impl Fn(String) -> ComposeError {
     move |message| ComposeError::new(key, message)
 }
 
-/// The line of each key in the files that have been read, as pairs of a file name and its lines by dotted path.
+/// The locations of the keys that have been read. Each entry holds a file name and a map from dotted path to line
+/// number.
 #[derive(Debug, Default)]
 pub(crate) struct Locations(pub Vec<(String, BTreeMap<String, usize>)>);
 
 impl Locations {
-    /// Fills in the location of the error's key. If no file contains the key, uses its closest parent. The last file
-    /// that contains a key wins.
+    /// Adds the file name and line number of `error.key` to the error. If several files contain the key, uses the last
+    /// file. If no file contains the key, uses the location of the closest parent key.
     pub fn locate(&self, error: ComposeError) -> ComposeError {
         let mut keys = std::iter::successors(Some(error.key.as_str()), |key| Some(key.rsplit_once('.')?.0));
         let find = |key| self.0.iter().rev().find_map(|(file, lines)| Some((file.clone(), *lines.get(key)?)));

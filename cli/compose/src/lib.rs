@@ -60,7 +60,7 @@ use self::load::Loader;
 use self::model::Project;
 pub use self::variables::Variables;
 
-/// The text of a Compose file, and its name for messages.
+/// The text of a Compose file, and the file name to show in errors and warnings.
 #[derive(Debug, Clone)]
 pub struct SourceFile {
     pub name: String,

@@ -30,7 +30,7 @@ pub struct Loader {
 }
 
 impl Loader {
-    /// Reads and merges `files`. `depth` is the number of `include` keys that led to them.
+    /// Reads and merges `files`. `depth` is the `include` nesting depth, which is 0 for the top-level files.
     pub fn project(
         &mut self,
         files: &[SourceFile],
@@ -59,7 +59,7 @@ impl Loader {
         Ok(merged.unwrap_or_default())
     }
 
-    /// Reads one file. Returns it with the paths of the keys that replace those of earlier files.
+    /// Reads one file. Also returns the paths of the keys that are tagged `!reset` or `!override`.
     fn file(
         &mut self,
         source: &SourceFile,
@@ -99,7 +99,7 @@ impl Loader {
         Ok((file, document.replaced))
     }
 
-    /// Returns the service `name` of `file`, merged into the service that it extends.
+    /// Returns the definition of the service `name` in `file`, including the settings inherited through `extends`.
     fn service(
         &mut self,
         file: &Fields,
@@ -114,7 +114,8 @@ impl Loader {
             Some(path) => {
                 let context = LoadContext { base_dir: parent(&path), ..context.clone() };
                 let source = self.source(&path, &context, &key)?;
-                // Errors in the extended service belong to the file that extends it, so that file must win the lookup.
+                // Errors are attributed to the last file that contains the key. Move the extended file to the front of
+                // the list, so that errors point to the extending file.
                 let (file, _) = self.file(&source, &context)?;
                 self.locations.0.rotate_right(1);
                 Some((file, context))

@@ -46,7 +46,7 @@ pub fn merge(base: &mut Fields, over: Fields) {
     }
 }
 
-/// Merges the definition `over` of a service into the definition `base`.
+/// Merges the overriding service definition `over` into `base`.
 pub fn merge_service(base: &mut Fields, mut over: Fields) {
     // Lists are sorted only when they are merged. Add an empty list to the overriding service (`over`) where only
     // `base` has one, so that the list in `base` is sorted too.
@@ -123,7 +123,8 @@ fn merge_extension(base: &mut Value, over: Value) {
     }
 }
 
-/// Merges a service's network attachments. Each option set in `over` replaces the same option in `base`.
+/// Merges a service's network attachments or dependencies. Each option set in `over` replaces the same option in
+/// `base`.
 fn merge_networks(base: &mut Fields, over: Fields) {
     for (name, over) in over {
         match (base.get_mut(&name), over) {

@@ -67,7 +67,7 @@ pub struct Service {
     pub group_add: Vec<String>,
     pub pull_policy: String,
 
-    // `adapt` rewrites the remaining keys into the keys above.
+    // The fields below are single-host settings. `adapt` converts them into the fields above.
     pub container_name: String,
     pub cpus: String,
     pub cpu_period: Option<u32>,
@@ -247,7 +247,8 @@ pub struct Mount {
     pub bind: Option<BindOptions>,
     pub volume: Option<VolumeOptions>,
     pub tmpfs: Option<TmpfsOptions>,
-    /// See [`SHIP_KEY`](crate::adapt::SHIP_KEY).
+    /// Whether the source is a regular file on the client. `None` unless this is a bind mount whose source was a
+    /// relative path. See [`SHIP_KEY`](crate::adapt::SHIP_KEY).
     #[serde(rename = "x-mesh-client-path")]
     pub is_client_file: Option<bool>,
 }
@@ -318,10 +319,10 @@ pub struct Volume {
 pub struct Content {
     pub name: String,
     pub file: String,
-    /// The data itself.
+    /// The data, if it is written inline in the Compose file.
     #[serde(rename = "content")]
     pub inline: String,
-    /// The name of the variable that holds the data.
+    /// The name of the environment variable that holds the data of the secret or config.
     pub environment: String,
     pub external: bool,
     pub labels: Map,

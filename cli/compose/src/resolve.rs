@@ -84,7 +84,7 @@ fn set_environment(
         } else {
             context.checked_env_file(&path, &mut unset_lines)
         };
-        // The warning omits the variable's name, which can be part of a password.
+        // Omit the variable name from the warning. The supposed name may be the rest of a password that contains `$`.
         warnings.extend(unset_lines.into_iter().map(|line| {
             let hint = "to keep a dollar sign, put the value in single quotes";
             ComposeError::new(

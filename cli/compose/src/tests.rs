@@ -144,7 +144,7 @@ fn conflicting_options_and_undefined_references_are_rejected() {
             "4: services.web.security_opt: security option \"apparmor\" needs a value",
         ),
         ("@restart: x", "4: services.web.restart: unknown restart policy \"x\""),
-        ("@pull_policy: x", "4: services.web.pull_policy: unknown policy \"x\""),
+        ("@pull_policy: x", "4: services.web.pull_policy: unknown pull policy \"x\""),
         (
             "@healthcheck: {test: a, disable: true}",
             "4: services.web.healthcheck: test and disable can't be set",
@@ -184,14 +184,14 @@ fn conflicting_options_and_undefined_references_are_rejected() {
 }
 
 #[test]
-fn keys_that_cannot_work_are_rejected_with_an_alternative() {
+fn unsupported_key_errors_suggest_an_alternative() {
     assert_errors(&[
         ("@network_mode: service:vpn", "4: services.web.network_mode: not supported: tasks cannot share"),
         ("@network_mode: none", "4: services.web.network_mode: not supported: attach the service only"),
         ("@runtime: nvidia", "4: services.web.runtime: not supported: tasks use the runtime of their node"),
         ("@volumes_from: [a]", "4: services.web.volumes_from: not supported: define a top-level volume"),
         ("@ports: ['192.0.2.1:80:80']", "4: services.web.ports: host address 192.0.2.1 is not supported"),
-        ("@ports: ['127.0.0.1::80']", "4: services.web.ports: port 80 needs a published port"),
+        ("@ports: ['127.0.0.1::80']", "4: services.web.ports: container port 80 needs a host port"),
         ("networks: {a: {driver: macvlan}}", "1: networks.a.driver: not supported: use `driver: overlay`"),
     ]);
 }

@@ -9,7 +9,7 @@ pub type Variables = BTreeMap<String, String>;
 /// An error from variable interpolation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TemplateError {
-    /// A `$` is not followed by a valid variable reference.
+    /// A `${...}` expression is malformed or nested too deeply.
     #[error("invalid interpolation format; write $$ for a literal dollar sign")]
     Syntax,
     /// A required variable has no value.

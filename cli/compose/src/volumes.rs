@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 const PROPAGATIONS: [&str; 6] = ["rprivate", "private", "rshared", "shared", "rslave", "slave"];
 
 /// Expands a mount in short syntax (`[SOURCE:]TARGET[:OPTIONS]`) into a long-syntax mapping. Fails if a colon-separated
-/// part is empty or if there are more than three parts.
+/// part is empty, there are more than three parts, or an option is unknown.
 pub fn parse_short(text: &str) -> Result<Value, String> {
     let invalid = |reason: &str| format!("invalid spec: {text}: {reason}");
     let parts = if text.len() > 2 { split(text) } else { vec![text.to_owned()] };
@@ -27,7 +27,8 @@ pub fn parse_short(text: &str) -> Result<Value, String> {
             "nocopy" => mount["volume"] = json!({"nocopy": true}),
             option if PROPAGATIONS.contains(&option) => mount["bind"]["propagation"] = option.into(),
             "z" | "Z" if kind == "bind" => mount["bind"]["selinux"] = option.into(),
-            // These options have no effect on Linux. Volumes need no SELinux relabelling.
+            // Ignore these options. `rw` is the default, volumes need no SELinux relabelling, and the consistency modes
+            // have no effect on Linux.
             "" | "rw" | "z" | "Z" | "cached" | "delegated" | "consistent" => {}
             _ => {
                 return Err(invalid(&format!(

@@ -49,7 +49,7 @@ pub fn start(layout: &Layout, record: &mut NodeRecord, settings: &NodeSettings) 
     let mut child = space.inside(|| {
         let mut meshd = Command::new(program);
         meshd
-            // The configuration file of an installed meshd does not apply to labs.
+            // Use an empty configuration, so that the lab ignores the settings of a meshd installed on this host.
             .args(["--config", "/dev/null"])
             .args(["--host", &format!("unix://{}", layout.socket(node).display())])
             .arg("--data-dir")
@@ -67,7 +67,7 @@ pub fn start(layout: &Layout, record: &mut NodeRecord, settings: &NodeSettings) 
         process::start(&mut meshd, log)
     })??;
     cgroup::add(&group.join("daemon"), child.id())?;
-    // The daemon's cgroup is a sibling of each task's cgroup, so its share would otherwise shrink with every task.
+    // Raise meshd's CPU weight. Its cgroup is a sibling of the tasks' cgroups, so many busy tasks could starve it.
     cgroup::raise_cpu_weight(&group.join("daemon"))?;
     record.pid = i32::try_from(child.id()).unwrap_or(0);
     record.started = process_stat(record.pid).map_or(0, |stat| stat.started);

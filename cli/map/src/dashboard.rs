@@ -41,9 +41,10 @@ use crate::Daemon;
 const CONNECTIONS_MAX: usize = 256;
 /// Time within which a client must send the header of its next request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum lifetime of a connection, which also ends one whose client does not read.
+/// Maximum lifetime of a connection. It stops a client that never reads the response from holding the connection open.
 const CONNECTION_TIMEOUT: Duration = Duration::from_mins(1);
-/// Maximum size of a request's header in bytes. Browsers send the cookies of all other servers on localhost too.
+/// Maximum size of a request's header in bytes. It is large because browsers also send the cookies of other servers on
+/// localhost.
 const HEADER_MAX: usize = 64 << 10;
 
 /// The headers of every response.
@@ -80,10 +81,10 @@ pub struct Dashboard {
 
 struct Site {
     daemon: Daemon,
-    /// The daemon's address, for display.
+    /// The daemon's address, which is shown on the pages.
     host: String,
     token: String,
-    /// A second token, which redirects to the first one once.
+    /// A token that is valid for one request, which is redirected to the URL that contains `token`.
     single_use_token: String,
     is_single_use_spent: AtomicBool,
     layouts: Layouts,
@@ -93,7 +94,7 @@ fn new_token() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 
-/// Compares two tokens in a time that does not depend on where they differ.
+/// Compares two tokens in constant time, to prevent timing attacks.
 fn is_same_token(one: &str, other: &str) -> bool {
     let difference =
         one.bytes().zip(other.bytes()).fold(0, |sum, (a, b)| std::hint::black_box(sum | (a ^ b)));
@@ -121,8 +122,8 @@ impl Dashboard {
         Ok(format!("http://{}/{}/", self.listener.local_addr()?, self.site.token))
     }
 
-    /// Returns a URL that leads to the front page once. Pass this one to a browser, because other users can read a
-    /// process's arguments.
+    /// Returns a single-use URL that redirects to the front page. Use it to launch a browser, because other users can
+    /// read the browser's command line.
     pub fn single_use_url(&self) -> io::Result<String> {
         Ok(format!("http://{}/{}/", self.listener.local_addr()?, self.site.single_use_token))
     }
@@ -132,7 +133,7 @@ impl Dashboard {
         let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
             let Ok((stream, _)) = self.listener.accept().await else {
-                // An error such as EMFILE would otherwise cause a busy loop.
+                // Wait before retrying, so that a persistent error such as `EMFILE` does not cause a busy loop.
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             };
@@ -148,7 +149,7 @@ impl Dashboard {
                     .header_read_timeout(HEADER_TIMEOUT)
                     .max_buf_size(HEADER_MAX)
                     .keep_alive(false);
-                // An error affects only this connection, and the page repeats its requests.
+                // Ignore errors. They affect only this connection, and the page polls again.
                 let _ = tokio::time::timeout(
                     CONNECTION_TIMEOUT,
                     builder.serve_connection(TokioIo::new(stream), service),
@@ -170,8 +171,8 @@ fn response(status: StatusCode, content_type: &'static str, body: impl Into<Byte
     response
 }
 
-/// Returns whether the request names a loopback host, which a DNS rebinding attack cannot do. Any port is accepted,
-/// because `ssh -L` can change it.
+/// Returns whether the `Host` header is a loopback name or address. This check prevents DNS rebinding attacks. Any port
+/// is accepted, because `ssh -L` can change the port.
 fn is_for_localhost(request: &Request<()>) -> bool {
     let host = request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     let name =
@@ -237,7 +238,8 @@ impl Site {
         response
     }
 
-    /// Renders a live region. Returns `None` if there is no region with this name.
+    /// Renders a live region, which is a part of a page that the browser refreshes periodically. Returns `None` if
+    /// there is no region with this name.
     async fn region(&self, name: &str, query: &Query) -> Option<Result<maud::Markup, String>> {
         let daemon = &self.daemon;
         Some(match name {

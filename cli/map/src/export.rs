@@ -6,7 +6,8 @@ use mesh_api::map::{MapEdge, MapParty};
 
 use crate::summary::{Health, Summary, short_name};
 
-/// Numbers the parties, and groups them by stack. The parties outside any stack are under the empty name.
+/// Assigns a number to each caller and target, and groups them by stack name. Those outside any stack are grouped under
+/// the empty string.
 fn number_parties(edges: &[MapEdge]) -> (BTreeMap<&MapParty, usize>, BTreeMap<&str, Vec<&MapParty>>) {
     let (mut numbers, mut stacks) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
     for party in edges.iter().flat_map(|edge| [&edge.caller, &edge.target]) {
@@ -27,7 +28,7 @@ fn colour(edge: &MapEdge) -> Option<&'static str> {
     }
 }
 
-/// Replaces every character that could have a meaning in one of the languages. A stack's name can be any text.
+/// Replaces characters that could be DOT or Mermaid syntax with `_`. Stack names can contain any character.
 fn plain(text: &str) -> String {
     text.replace(|letter: char| !letter.is_alphanumeric() && !"-_.,()/%· ".contains(letter), "_")
 }

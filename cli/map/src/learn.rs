@@ -8,16 +8,17 @@ use mesh_policy::Label;
 
 use crate::summary::{Summary, edge_name, short_name};
 
-/// The result of [`labels`].
+/// The network policy that [`labels`] has derived from observed traffic.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Learned {
-    /// A Compose file that sets the labels, and that has the notes as comments.
+    /// A Compose file that sets the labels. It starts with `notes` as comments.
     pub file: String,
     /// Sentences for the user, about how long the traffic was observed and about what the labels do not cover.
     pub notes: Vec<String>,
 }
 
-/// Returns whether the edge's target has replied. Nothing else shows that a datagram was not denied on another node.
+/// Returns whether the edge's target has sent data or accepted a TCP connection. A UDP flow without a reply does not
+/// count, because the target's node may have denied it.
 fn has_passed(edge: &MapEdge) -> bool {
     edge.traffic.received.is_some_and(|bytes| bytes != 0)
         || (edge.traffic.opened != 0 && edge.protocol == "tcp")
@@ -29,7 +30,7 @@ fn quote(text: &str) -> String {
 }
 
 /// Returns the labels that allow exactly the traffic in `map` for `services`, which are the services of `stack`.
-/// `window` is the period of the map in seconds, or `None` if the map has all that the nodes have counted.
+/// `window` is the period that `map` covers in seconds, or `None` for the whole time since meshd started.
 pub fn labels(stack: &str, services: &[String], map: &ServiceMap, window: Option<u64>) -> Learned {
     let seconds = map.observed_seconds.min(window.unwrap_or(u64::MAX));
     let period = human_duration(i64::try_from(seconds).unwrap_or(i64::MAX)).to_lowercase();
@@ -45,7 +46,7 @@ pub fn labels(stack: &str, services: &[String], map: &ServiceMap, window: Option
         let Summary { port, problems, .. } = Summary::of(edge);
         let name = edge_name(edge);
         if caller.kind == "outside" || caller == target {
-            // `mesh.allow` does not restrict published ports, or the tasks of one service.
+            // No rule is needed. `mesh.allow` restricts neither published ports nor traffic within one service.
         } else if target.kind == "other" {
             notes.push(format!(
                 "Not covered: {} has contacted too many destinations to list them all.",
@@ -107,7 +108,7 @@ mod tests {
     use crate::testing::{denied_edge, edge};
 
     #[test]
-    fn labels_allow_only_traffic_that_has_passed() {
+    fn learned_labels_allow_only_successful_traffic() {
         let mut one_way = edge("shop_web", "shop_db", 8125);
         one_way.traffic.received = Some(0);
         let udp = |edge| MapEdge { protocol: "udp".to_owned(), ..edge };

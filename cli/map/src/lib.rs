@@ -1,8 +1,8 @@
-//! The views of the service map in `meshctl`: the table's cells ([`summary`]), graph formats ([`export`]), the terminal
-//! view ([`terminal`]), the web dashboard ([`dashboard`]) and learned policy labels ([`learn`]).
+//! The views of the service map in `meshctl`: table rows ([`summary`]), graph formats ([`export`]), the terminal view
+//! ([`terminal`]), the web dashboard ([`dashboard`]) and learned policy labels ([`learn`]).
 //!
-//! The crate only reads from meshd, through a [`Daemon`] that `cli/src/commands/map.rs` supplies. Every view therefore
-//! works through any context. The server's side is in `control/api/server/src/traffic.rs`.
+//! The crate sends only read requests to meshd, through a [`Daemon`] that `cli/src/commands/map.rs` supplies. Every
+//! view therefore works over a Unix socket, SSH or TLS. The API handlers are in `control/api/server/src/traffic.rs`.
 
 pub mod dashboard;
 pub mod export;
@@ -24,7 +24,7 @@ use mesh_api::mesh::Flow;
 use mesh_api::percent_encode;
 use serde::de::DeserializeOwned;
 
-/// Maximum time for one request. The slowest is that for `meshctl doctor`, which waits 30 s for a node.
+/// Timeout for one API request. It must exceed the 30 s for which the diagnostics endpoint waits for a node.
 const TIMEOUT: Duration = Duration::from_secs(45);
 /// Maximum number of flows that are requested for one edge, from all nodes together.
 const FLOWS_MAX: usize = 1000;
@@ -52,7 +52,7 @@ impl Daemon {
         decode(&self.bytes(path).await?)
     }
 
-    /// Requests a response that has one JSON object per line.
+    /// Sends a GET request for `path`, and parses the response as newline-delimited JSON.
     async fn lines<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, String> {
         self.bytes(path)
             .await?
@@ -62,7 +62,7 @@ impl Daemon {
             .collect()
     }
 
-    /// Returns the tasks of `service`, those that should be running first.
+    /// Returns the tasks of `service`. Tasks whose desired state is `running` come first.
     async fn tasks(&self, service: &str) -> Result<Vec<Task>, String> {
         let mut tasks: Vec<Task> = self.get(&format!("/tasks?{}", filters(&[("service", service)]))).await?;
         tasks.sort_by(|a, b| b.created_at.cmp(&a.created_at));
@@ -81,8 +81,8 @@ impl Daemon {
         Ok(tasks.into_iter().map(with_node).collect())
     }
 
-    /// Returns tracked flows of `edge`, the open ones first. For an external DNS name, the result includes all of the
-    /// caller's external flows to the same port.
+    /// Returns the tracked flows that belong to `edge`, with open flows first. If the edge's target is an external DNS
+    /// name, the result includes all of the caller's egress flows to the edge's port, regardless of their destination.
     async fn flows(&self, edge: &MapEdge) -> Result<Vec<Flow>, String> {
         let port = edge.port.to_string();
         let mut wanted = vec![("port", port.as_str()), ("protocol", edge.protocol.as_str())];
@@ -113,7 +113,7 @@ fn decode<T: DeserializeOwned>(json: &[u8]) -> Result<T, String> {
     serde_json::from_slice(json).map_err(|error| format!("cannot decode the response from meshd: {error}"))
 }
 
-/// Returns the query parameter `filters` for these pairs of a filter and a value.
+/// Encodes (filter name, value) pairs as the `filters` query parameter.
 fn filters(pairs: &[(&str, &str)]) -> String {
     let mut filters = Filters::default();
     for (name, value) in pairs {

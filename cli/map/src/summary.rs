@@ -1,22 +1,23 @@
-//! Describes an edge's traffic in words and rounded numbers, in the same way for every view.
+//! Formats the traffic metrics of a service map edge for display. All views share this formatting.
 #![expect(clippy::cast_precision_loss, reason = "at most four digits are displayed")]
 
 use std::collections::BTreeMap;
 
 use mesh_api::map::{EdgeTraffic, MapEdge, MapParty};
 
-/// The text in place of a value that cannot be measured.
+/// The placeholder shown for a metric that cannot be measured.
 pub const NOT_MEASURED: &str = "not measured";
 
-/// The condition of an edge, from the best to the worst.
+/// The health of an edge, service or node, in order of increasing severity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Health {
-    /// The edge has traffic, but its outcome is unknown.
+    /// The health is unknown, for example because no success rate was measured for an edge's traffic.
     Unknown,
     Good,
-    /// At least 0.5% of the attempts fail.
+    /// For an edge, at least 0.5% of the requests or connection attempts fail.
     Degraded,
-    /// At least 5% of the attempts fail.
+    /// For an edge, at least 5% of the requests or connection attempts fail. An edge without a success rate also counts
+    /// as failing if any of its traffic was refused.
     Failing,
     /// Network policy has denied traffic.
     Denied,
@@ -26,7 +27,7 @@ impl Health {
     pub(crate) const ALL: [Self; 5] =
         [Self::Good, Self::Unknown, Self::Degraded, Self::Failing, Self::Denied];
 
-    /// Returns the condition of an edge with `traffic`.
+    /// Classifies an edge by its denied connections and its success rate.
     pub fn of(traffic: &EdgeTraffic) -> Self {
         match traffic.success_rate {
             _ if traffic.denied != 0 => Self::Denied,
@@ -38,7 +39,7 @@ impl Health {
         }
     }
 
-    /// Returns the condition's name, which is also its CSS class.
+    /// Returns the variant's lowercase name, which is also its CSS class.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Unknown => "unknown",
@@ -78,7 +79,7 @@ pub(crate) fn edge_name(edge: &MapEdge) -> String {
     format!("{} → {}", edge.caller.name, target_name(edge))
 }
 
-/// The columns of an edge's row.
+/// The formatted values for one row of the service map table. Each row describes an edge.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Summary {
     /// The port, with `/udp` if it is not a TCP port.
@@ -90,12 +91,12 @@ pub struct Summary {
     pub p99: String,
     /// Payload bytes per second in both directions.
     pub throughput: String,
-    /// The counts of all kinds of failures that occurred, or an empty string.
+    /// The failure counts by kind, such as `denied: 3, reset: 1`. Empty if nothing failed.
     pub problems: String,
 }
 
 impl Summary {
-    /// Describes `edge`.
+    /// Formats the port and the traffic metrics of `edge`.
     pub fn of(edge: &MapEdge) -> Self {
         let traffic = &edge.traffic;
         let requests = traffic.requests.as_ref();
@@ -157,8 +158,8 @@ pub(crate) fn rate(traffic: &EdgeTraffic) -> f64 {
     per_second(traffic.requests.as_ref().map_or(attempts, |requests| requests.total), traffic)
 }
 
-/// Formats a number with about three digits and a decimal prefix, such as `0.25`, `120` or `3.4k`. Only zero is
-/// formatted as `0`.
+/// Formats a number with up to three significant digits and an SI prefix, such as `0.25`, `120` or `3.4k`. Very small
+/// positive values are shown as `<0.01` instead of being rounded to `0`.
 pub(crate) fn number(value: f64) -> String {
     let prefixes = [(1e9, "G"), (1e6, "M"), (1e3, "k")];
     let (scale, prefix) =
@@ -172,7 +173,7 @@ pub(crate) fn number(value: f64) -> String {
     format!("{}{prefix}", text.trim_end_matches('0').trim_end_matches('.'))
 }
 
-/// Formats a fraction as a percentage. Only 1 is formatted as `100%`.
+/// Formats a fraction as a percentage. A fraction below 1 is never rounded up to `100%`.
 pub(crate) fn percent(fraction: f64) -> String {
     let rounded = (fraction * 1000.0).round() / 10.0;
     format!("{}%", if fraction < 1.0 { rounded.min(99.9) } else { rounded })
@@ -186,7 +187,7 @@ pub(crate) fn duration(nanos: u64) -> String {
     }
 }
 
-/// Returns a party's name without the prefix of the stack `stack`.
+/// Returns the name of a caller or target. Strips the stack prefix if `party` belongs to `stack`.
 pub(crate) fn short_name<'a>(party: &'a MapParty, stack: &str) -> &'a str {
     let short = party.name.strip_prefix(stack).and_then(|rest| rest.strip_prefix('_'));
     short
@@ -194,10 +195,10 @@ pub(crate) fn short_name<'a>(party: &'a MapParty, stack: &str) -> &'a str {
         .unwrap_or(&party.name)
 }
 
-/// Returns the service that spends the most time on a request by itself, and that time in nanoseconds.
+/// Returns the service with the highest latency excluding its dependencies, and that latency in nanoseconds.
 ///
-/// A service that waits for a slow service looks slow too. Its own time is therefore estimated as the median latency of
-/// its slowest caller, minus that of its slowest dependency.
+/// A service that waits for a slow dependency looks slow too. The estimate is therefore the highest median latency of
+/// its incoming edges, minus the highest median latency of its outgoing edges.
 pub(crate) fn slowest_service(edges: &[MapEdge]) -> Option<(&MapParty, u64)> {
     let mut latencies = BTreeMap::<&MapParty, [u64; 2]>::new();
     for edge in edges {
@@ -218,7 +219,7 @@ mod tests {
     use crate::testing::{denied_edge, edge, http_edge};
 
     #[test]
-    fn rounding_hides_neither_traffic_nor_failures() {
+    fn formatting_never_rounds_to_zero_or_100_percent() {
         let numbers = [0.0, 0.001, 0.25, 1.0, 10.0, 99.96, 120.0, 999.6, 3400.0, 2e6].map(number);
         assert_eq!(numbers, ["0", "<0.01", "0.25", "1", "10", "100", "120", "1k", "3.4k", "2M"]);
         assert_eq!([1.0, 0.99999, 0.8, 0.0].map(percent), ["100%", "99.9%", "80%", "0%"]);
@@ -226,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn traffic_that_is_not_http_has_no_latency() {
+    fn non_http_latency_is_shown_as_not_measured() {
         let Summary { rate, p50, p99, .. } = Summary::of(&edge("app", "db", 5432));
         assert_eq!([rate, p50, p99], ["1 conn/s", NOT_MEASURED, NOT_MEASURED]);
         let Summary { rate, p50, .. } = Summary::of(&http_edge("web", "app", 5));
@@ -235,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn slowest_service_is_not_the_one_that_waits_for_it() {
+    fn slowest_service_excludes_time_spent_in_dependencies() {
         let edges = [
             http_edge("(outside)", "web", 84),
             http_edge("web", "search", 82),

@@ -1,4 +1,5 @@
-//! The live view of `meshctl map --watch`. The Enter key opens the tasks of an edge, and then the flows of a task.
+//! The live view of `meshctl map --watch`. Pressing Enter on a service map edge lists the tasks at both ends. Pressing
+//! Enter on a task lists its flows.
 
 use std::io;
 use std::pin::pin;
@@ -21,13 +22,14 @@ use crate::summary::{Health, NOT_MEASURED, Summary, number, port_name, rate, tar
 
 /// Time between the end of one refresh and the start of the next.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// Terminal width in columns from which the table of edges has all its columns.
+/// Minimum terminal width, in characters, at which the edge table shows all its columns.
 const WIDE: u16 = 120;
 
-/// The orders of the table of edges.
+/// The sort orders of the edge table. The `s` key cycles through them.
 const ORDERS: [&str; 4] = ["name", "failures", "latency", "rate"];
 
-/// The edge and the task that the user has opened. With neither, the view lists the edges.
+/// The navigation state of the view. If the user has not opened an edge or a task, the view lists all edges of the
+/// service map.
 #[derive(Clone, Default)]
 struct Place {
     /// The edge whose tasks or flows are shown.
@@ -36,11 +38,12 @@ struct Place {
     task: Option<String>,
 }
 
-/// The data of one refresh.
+/// The data that is fetched from the daemon on each refresh.
 #[derive(Default)]
 struct Data {
     map: ServiceMap,
-    /// The running tasks at both ends of the selected edge, each with its role and its node.
+    /// The running tasks at both ends of the selected edge. Each entry holds the role (`caller` or `target`), the task,
+    /// and the host name of the task's node.
     tasks: Vec<(&'static str, Task, String)>,
     flows: Vec<Flow>,
 }
@@ -51,18 +54,19 @@ struct View {
     place: Place,
     data: Option<Data>,
     error: Option<String>,
-    /// The selected row on each of the three levels.
+    /// The selected row in the edge, task and flow tables, in that order.
     selections: [TableState; 3],
-    /// An index into [`ORDERS`].
+    /// The current sort order, as an index into [`ORDERS`].
     order: usize,
 }
 
-/// Shows the map at the API path `path` until the user quits. Fails if the terminal cannot be used.
+/// Polls the service map from the API path `path`, and displays it until the user quits. Fails if the terminal cannot
+/// be used.
 pub async fn watch(daemon: &Daemon, path: &str, title: String) -> io::Result<()> {
     let mut terminated = signal(SignalKind::terminate())?;
     let mut terminal = ratatui::try_init()?;
     let (sender, mut events) = tokio::sync::mpsc::channel(16);
-    // The read blocks, so the thread ends only with the process or at the next event.
+    // Read terminal events on a detached thread, because `event::read` blocks and cannot be cancelled.
     std::thread::spawn(move || while event::read().is_ok_and(|event| sender.blocking_send(event).is_ok()) {});
     let mut view = View { title, ..View::default() };
     let run = async {
@@ -106,7 +110,7 @@ async fn fetch(daemon: &Daemon, path: &str, edge: Option<&MapEdge>) -> Result<Da
     let mut data = Data { map: daemon.get(path).await?, ..Data::default() };
     let Some(edge) = edge else { return Ok(data) };
     for (role, party) in [("target", &edge.target), ("caller", &edge.caller)] {
-        // A service that has been removed has no tasks.
+        // Treat an error as an empty task list, because the service may have been removed.
         let tasks = if party.is_service() {
             daemon.tasks_with_nodes(&party.name).await.unwrap_or_default()
         } else {
@@ -127,7 +131,8 @@ fn has_task(flow: &Flow, task: &str) -> bool {
     task.is_empty() || flow.task == task || flow.caller_task == task
 }
 
-/// The contents of the table on one level. The widths are in columns, and 0 stands for an equal share of the rest.
+/// The contents of the edge, task or flow table. Column widths are in characters. Columns with width 0 share the
+/// remaining space equally.
 struct Contents {
     columns: Vec<(&'static str, u16)>,
     rows: Vec<(Vec<String>, Color)>,
@@ -148,7 +153,7 @@ impl View {
         self.edges().get(self.selections[0].selected().unwrap_or(0)).cloned()
     }
 
-    /// Takes the result of a refresh. After an error, the previous data stays on the screen.
+    /// Updates the view with newly fetched data. If the fetch failed, records the error and keeps the previous data.
     fn update(&mut self, data: Result<Data, String>) {
         let selected = self.selected_edge();
         self.error = data.map(|data| self.data = Some(data)).err();
@@ -173,7 +178,7 @@ impl View {
         }
     }
 
-    /// Handles a key. Returns whether the data must be refreshed at once.
+    /// Handles a key press. Returns whether the data must be refreshed immediately.
     fn press(&mut self, key: KeyCode) -> bool {
         let level = self.level();
         let selection = &mut self.selections[level];
@@ -196,7 +201,7 @@ impl View {
                 return true;
             }
             KeyCode::Enter | KeyCode::Right | KeyCode::Char('l') if level == 1 => {
-                // The first row stands for all tasks.
+                // Row 0 selects the flows of all tasks, so the individual tasks start at row 1.
                 let index = selection.selected().and_then(|row| row.checked_sub(1));
                 let task = index.and_then(|index| self.data.as_ref()?.tasks.get(index));
                 self.place.task = Some(task.map(|(_, task, _)| task.name.clone()).unwrap_or_default());
@@ -380,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_lead_from_the_selected_edge_to_the_flows_of_a_task() {
+    fn enter_key_opens_edge_then_task_flows() {
         let mut view = View::default();
         let edges = vec![denied_edge("job", "db", 5432), http_edge("web", "app", 50)];
         view.update(Ok(data(edges.clone())));
@@ -390,7 +395,7 @@ mod tests {
             "{shown}"
         );
         view.press(KeyCode::Down);
-        // The selection stays on its edge when another edge appears above it.
+        // The same service map edge must remain selected when a new row is inserted above it.
         let more = [vec![http_edge("admin", "app", 1)], edges].concat();
         view.update(Ok(data(more.clone())));
         assert!(view.press(KeyCode::Enter));

@@ -1,8 +1,9 @@
-//! Builds edges for the tests.
+//! Builds service map edges for tests.
 
 use mesh_api::map::{EdgeRequests, EdgeTraffic, MapEdge, MapParty};
 
-/// Returns a party. A name in parentheses is a kind, a name with a dot is external, and `STACK_NAME` is in a stack.
+/// Builds a caller or target from its name. `(KIND)` has the kind `KIND`, a name with a dot is external, and any other
+/// name is a service. The text before an underscore is the stack.
 pub fn party(name: &str) -> MapParty {
     let kind = name.strip_prefix('(').and_then(|rest| rest.strip_suffix(')'));
     MapParty {
@@ -12,7 +13,7 @@ pub fn party(name: &str) -> MapParty {
     }
 }
 
-/// Returns an edge with one TCP connection per second that is not HTTP.
+/// Returns a service map edge with non-HTTP traffic at a rate of one TCP connection per second.
 pub fn edge(caller: &str, target: &str, port: u16) -> MapEdge {
     let traffic = EdgeTraffic {
         seconds: 60,

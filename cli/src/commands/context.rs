@@ -52,7 +52,7 @@ pub enum Verb {
         #[arg(value_name = "CONTEXT")]
         names: Vec<String>,
     },
-    /// Remove one or more contexts, for Docker's CLI too
+    /// Remove one or more contexts. This also removes them from Docker's CLI
     #[command(visible_alias = "remove", after_help = "Examples:\n  meshctl context rm prod")]
     Rm {
         /// Remove a context even if it is the current one

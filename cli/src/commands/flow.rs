@@ -208,8 +208,8 @@ fn size(bytes: Option<u64>) -> String {
     bytes.map_or_else(|| "-".to_owned(), human_size)
 }
 
-/// Returns the suffix of a `flow watch` line: the violated label, the drop reason, or else the byte counts and
-/// handshake time. Returns an empty string if the flow has none of these.
+/// Returns the suffix of a `flow watch` line: the policy label that the flow violates, the drop reason, or else the
+/// byte counts and handshake time. Returns an empty string if the flow has none of these.
 fn outcome(flow: &Flow) -> String {
     if !flow.label.is_empty() {
         return format!(": not allowed by {}", flow.label);

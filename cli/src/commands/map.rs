@@ -1,4 +1,5 @@
-//! The commands `meshctl map`, `meshctl dashboard` and `meshctl policy learn`. The crate `mesh_map` has their views.
+//! The commands `meshctl map`, `meshctl dashboard` and `meshctl policy learn`. The `mesh_map` crate renders their
+//! output.
 
 use std::process::Stdio;
 
@@ -30,16 +31,16 @@ const RESPONSE_MAX: usize = 256 << 20;
                   --watch\n  meshctl map --format dot | dot -Tsvg >map.svg"
 )]
 pub struct MapArgs {
-    /// Show only the edges that start or end at this stack or service
+    /// Show only the traffic to or from this stack or service
     #[arg(value_name = "STACK|SERVICE", value_parser = stack_name)]
     scope: Option<String>,
-    /// Length of the period, up to 1h, or 'all' for the time since meshd started
+    /// Show traffic from this recent period, up to 1h, or 'all' for the time since meshd started
     #[arg(long, value_name = "DURATION|all", default_value = "1m", value_parser = period)]
     since: Period,
     /// Format output as 'table', 'json', 'dot' or 'mermaid', or using a Go template, such as '{{.Target}} {{.P99}}'
     #[arg(long, value_name = "FORMAT")]
     format: Option<String>,
-    /// Show a live view, from which you can open the tasks and flows of an edge
+    /// Show a live view, in which you can select a row to see its tasks and flows
     #[arg(short, long, conflicts_with = "format")]
     watch: bool,
 }
@@ -68,15 +69,15 @@ pub struct LearnArgs {
     /// Name of the stack
     #[arg(value_parser = stack_name)]
     stack: String,
-    /// Length of the period, up to 1h, or 'all' for the time since meshd started
+    /// Learn from traffic in this recent period, up to 1h, or 'all' for the time since meshd started
     #[arg(long, value_name = "DURATION|all", default_value = "all", value_parser = period)]
     since: Period,
-    /// Print the labels even if the traffic of a node is missing
+    /// Print the labels even if traffic data from some nodes is missing
     #[arg(short, long)]
     force: bool,
 }
 
-/// The value of `--since` in seconds, or `None` for everything that the nodes have counted.
+/// The value of `--since` in seconds, or `None` for `all`.
 #[derive(Debug, Clone, Copy)]
 struct Period(Option<u32>);
 
@@ -89,7 +90,7 @@ fn period(text: &str) -> Result<Period, String> {
 }
 
 impl Period {
-    /// Returns the API path of the map for this period.
+    /// Returns the API path for requesting the service map of this time period.
     fn path(self) -> String {
         format!(
             "/mesh/v1/map?since={}",
@@ -120,7 +121,7 @@ const FIELDS: &[(&str, &str)] = &[
     ("Problems", "PROBLEMS"),
 ];
 
-/// Returns a client for the views that keep sending requests.
+/// Wraps `client` for the dashboard and the terminal view. Responses are limited to `RESPONSE_MAX` bytes.
 fn daemon(client: &Client) -> Daemon {
     let http = client.http().clone();
     Daemon::new(move |path| {
@@ -147,8 +148,8 @@ fn daemon(client: &Client) -> Daemon {
     })
 }
 
-/// Fetches the map that `args` select, and returns it with its API path. A stack takes precedence over a service with
-/// the same name.
+/// Fetches the service map, and returns the requested API path and the map. If `args.scope` is the name of both a stack
+/// and a service, selects the stack.
 async fn fetch(args: &MapArgs, client: &Client) -> Result<(String, ServiceMap), CliError> {
     let get = async |path: String| client.http().get(&path).await.map(|map| (path, map));
     let Some(name) = &args.scope else { return get(args.since.path()).await };
@@ -184,7 +185,7 @@ pub async fn map(args: &MapArgs, client: &Client, output: &mut Output) -> Result
         return Ok(terminal::watch(&daemon(client), &path, title).await?);
     }
     map.warnings.iter().for_each(|warning| output.note(&format!("WARNING: {warning}")));
-    // Allow for nodes that start a few seconds apart.
+    // Warn if a node has observed only part of the period. Tolerate 10 s, because nodes do not start at the same time.
     if map.edges.iter().any(|edge| edge.traffic.seconds > map.observed_seconds.saturating_add(10)) {
         let seconds = map.observed_seconds;
         output.note(&format!(
@@ -235,8 +236,8 @@ pub async fn dashboard(args: &DashboardArgs, client: &Client, output: &mut Outpu
     }
 }
 
-/// Starts the user's browser, and returns whether that was possible. Without a display, `xdg-open` would start a text
-/// browser in this terminal.
+/// Opens `url` in the user's browser, and returns whether the process started. `xdg-open` is used only if there is a
+/// display, because it would otherwise start a text browser in this terminal.
 fn open_browser(url: &str) -> bool {
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     let program = match variable("BROWSER") {

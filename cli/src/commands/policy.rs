@@ -14,7 +14,7 @@ use crate::output::text::printable;
 /// Subcommands of `meshctl policy`.
 #[derive(Debug, Subcommand)]
 pub enum Verb {
-    /// List the rules of network policy, with the number of allowed connections and of violations
+    /// List network policy rules, with counts of allowed connections and violations
     #[command(
         alias = "list",
         after_help = "Filters: service, label, action=allow|audit|deny\n\nExamples:\n  meshctl policy ls\n  \
@@ -34,9 +34,10 @@ pub enum Verb {
                         meshctl explain 203.0.113.7 web:8080\n  meshctl explain app.1 10.0.1.9:53/udp"
 )]
 pub struct ExplainArgs {
-    /// Service, task, or IPv4 address of a task or of a client outside the cluster
+    /// Source of the connection: a service, a task, or the IPv4 address of a task or external client
     source: String,
-    /// Name or address, and port. For a client outside the cluster, a service or node and a published port
+    /// Destination name or address, with a port. If the source is an external client, specify a service or node and a
+    /// published port
     #[arg(value_name = "TARGET:PORT")]
     target: String,
     /// Print the checks as JSON
@@ -83,7 +84,8 @@ async fn list(args: &ListArgs, client: &Client, output: &mut Output) -> Result<(
         .show(args, output)
 }
 
-/// Prints the checks for a connection. Fails if one of them fails.
+/// Runs `meshctl explain`, which checks whether a connection would succeed, and prints the result of each check. Fails
+/// if any check fails.
 pub async fn explain(args: &ExplainArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let (source, target) = (percent_encode(&args.source), percent_encode(&args.target));
     let checks: Vec<ConnectionCheck> =

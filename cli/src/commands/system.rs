@@ -13,8 +13,8 @@ pub enum Verb {
     DialStdio,
 }
 
-/// Relays standard input and output until the daemon closes the connection. The end of the input only half-closes the
-/// connection, because `exec` still has output to deliver.
+/// Relays standard input and output until the daemon closes the connection. EOF on standard input only half-closes the
+/// connection, because a command started with `exec` may still produce output.
 pub async fn dial_stdio(endpoint: &Endpoint) -> Result<(), CliError> {
     let (mut from_daemon, mut to_daemon) = io::split(endpoint.connect().await?);
     tokio::spawn(async move {
@@ -23,7 +23,7 @@ pub async fn dial_stdio(endpoint: &Endpoint) -> Result<(), CliError> {
         let _ = to_daemon.shutdown().await;
     });
     let relayed = io::copy(&mut from_daemon, &mut io::stdout()).await;
-    // A reset means that the daemon closed the connection before it had read all input.
+    // Ignore a connection reset. It only means that the daemon closed the connection before reading all input.
     match relayed {
         Err(error) if error.kind() != io::ErrorKind::ConnectionReset => Err(error.into()),
         _ => Ok(io::stdout().flush().await?),

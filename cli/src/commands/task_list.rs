@@ -178,7 +178,7 @@ fn row(task: &Task, name: String, names: &Names, no_trunc: bool, now: Timestamp)
     )
 }
 
-/// Returns a line about the analysis of the service's latest automatic canary, if it has had one.
+/// Formats the canary analysis of the service's latest update as one line. Returns `None` if there is no analysis.
 pub fn canary_note(service: &Service) -> Option<String> {
     let analysis = &service.update_status.as_ref()?.canary_analysis;
     (!analysis.is_empty()).then(|| format!("Canary analysis of {} {analysis}", service.spec.name))

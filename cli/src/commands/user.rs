@@ -99,7 +99,8 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
 
 async fn add(args: &AddArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let dir = args.output.as_deref().unwrap_or(Path::new(&args.name));
-    // Create the directory first, so that a wrong path does not leave a user whose key is lost.
+    // Create the directory before adding the user. Otherwise, a bad path would leave behind a user whose private key
+    // was never saved.
     DirBuilder::new().mode(0o700).create(dir).map_err(|error| {
         CliError::Failed(format!(
             "cannot create {}: {error}; choose another directory with --output",

@@ -8,23 +8,23 @@ use bytes::Bytes;
 use http_body_util::combinators::UnsyncBoxBody;
 use hyper::client::conn::http1::SendRequest;
 
-/// Maximum time after a response for which its connection is reused. meshd closes idle connections after 30 seconds.
+/// Maximum time since its last response for a connection to be reused. meshd closes idle connections after 30 seconds.
 const REUSE_TIME: Duration = Duration::from_secs(15);
 
-/// The body of any request.
+/// A type-erased HTTP request body.
 pub type RequestBody = UnsyncBoxBody<Bytes, Box<dyn std::error::Error + Send + Sync>>;
 
 /// The sending half of an HTTP connection.
 pub type Connection = SendRequest<RequestBody>;
 
-/// The connections that have been used recently, with the time of their last response. Clones share them.
+/// A pool of recently used connections, each with the time of its last response. Clones share the pool.
 #[derive(Debug, Clone, Default)]
 pub struct Connections(Arc<Mutex<Vec<(Connection, Instant)>>>);
 
 impl Connections {
     /// Removes and returns a connection whose previous response has been read completely.
     pub async fn take(&self) -> Option<Connection> {
-        // Let the connections' tasks run, so that they notice the end of their responses.
+        // Yield, so that each connection's background task can finish its response and mark the connection as ready.
         tokio::task::yield_now().await;
         let mut recent = self.lock();
         recent.retain(|(connection, used)| !connection.is_closed() && used.elapsed() < REUSE_TIME);
@@ -32,7 +32,7 @@ impl Connections {
         Some(recent.swap_remove(index).0)
     }
 
-    /// Keeps a connection whose response has just begun.
+    /// Adds a connection to the pool. It is not reused until its current response body has been read.
     pub fn put(&self, connection: Connection) {
         self.lock().push((connection, Instant::now()));
     }

@@ -63,7 +63,7 @@ impl Source {
         Self { name: self.name, reader: Box::new(io::Cursor::new(prefix).chain(self.reader)) }
     }
 
-    /// Returns a source that adds the bytes that are read to `counter`.
+    /// Wraps this source so that `counter` counts the bytes read from it.
     pub fn with_progress(self, counter: ByteCounter) -> Self {
         Self { name: self.name, reader: Box::new(Counted(self.reader, counter)) }
     }

@@ -11,13 +11,13 @@ use crate::error::CliError;
 pub struct OutputFile {
     file: File,
     destination: PathBuf,
-    /// `None` if the destination is a device or pipe, which is written directly.
+    /// The path of the temporary file, or `None` if the destination is a device or pipe, which is written directly.
     temporary: Option<PathBuf>,
 }
 
 impl OutputFile {
-    /// Creates a file with the permissions `mode` next to `path`. Follows symbolic links if the kernel allows
-    /// it (`protected_symlinks` in `proc_sys_fs(5)`).
+    /// Creates a temporary file with the permissions `mode` next to the destination `path`. Follows symbolic links
+    /// unless the kernel forbids it (see `protected_symlinks` in `proc_sys_fs(5)`).
     pub fn create(path: &Path, mode: u32) -> Result<Self, CliError> {
         let create = || {
             let destination = match fs::metadata(path) {
@@ -39,7 +39,7 @@ impl OutputFile {
         create().map_err(|error| CliError::Failed(describe(path, &error)))
     }
 
-    /// Appends `bytes`. The error names the destination.
+    /// Appends `bytes` to the file. On failure, the error message includes the destination path.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.file.write_all(bytes).map_err(|error| io::Error::other(describe(&self.destination, &error)))
     }
@@ -58,14 +58,15 @@ impl OutputFile {
 
 impl Drop for OutputFile {
     fn drop(&mut self) {
-        // After `finish`, the temporary file no longer exists.
+        // Ignore errors, because `finish` may already have renamed the temporary file.
         drop(self.temporary.as_ref().map(fs::remove_file));
     }
 }
 
-/// Returns the path without symbolic links of the file `found`, which the kernel has reached through `path`.
+/// Resolves the symbolic links in `path`. Fails unless the result is the file that `found` describes.
 fn resolve(path: &Path, found: &fs::Metadata) -> io::Result<PathBuf> {
-    // `canonicalize` reads the links by itself, which bypasses the kernel's restrictions.
+    // `canonicalize` follows links in user space, which bypasses `protected_symlinks`. Therefore, check that it reaches
+    // the same inode as the kernel's lookup did.
     let resolved = fs::canonicalize(path)?;
     let actual = fs::symlink_metadata(&resolved)?;
     let is_same = (actual.dev(), actual.ino()) == (found.dev(), found.ino());
@@ -90,7 +91,7 @@ mod tests {
         symlink(&target, &link).unwrap();
         OutputFile::create(&link, 0o600).unwrap().finish().unwrap();
         assert!(link.is_symlink() && fs::read(&target).unwrap().is_empty());
-        // A loop stands in for a link that `protected_symlinks` forbids.
+        // Use a symlink loop to simulate a link that the kernel refuses to follow because of `protected_symlinks`.
         symlink(&looping, &looping).unwrap();
         assert!(OutputFile::create(&looping, 0o600).is_err());
     }

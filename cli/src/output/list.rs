@@ -50,7 +50,7 @@ impl ListArgs {
 }
 
 impl ListArgs {
-    /// Returns whether the output is a table. This is the case without `--quiet`, if `--format` is unset or selects a
+    /// Returns whether the output is a table, which means that `--quiet` is unset and `--format` is unset or selects a
     /// table.
     pub fn is_table(&self) -> bool {
         let format = self.format.as_deref().unwrap_or_default();

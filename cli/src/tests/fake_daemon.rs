@@ -103,7 +103,8 @@ impl FakeDaemon {
         std::fs::remove_file(self.dir.path().join("sock")).unwrap();
     }
 
-    /// Returns the requests that change something, received since the last call, each as `METHOD PATH BODY`.
+    /// Returns the requests received since the last call, each as `METHOD PATH BODY`. Omits GET requests and stack dry
+    /// runs.
     pub fn changes(&self) -> Vec<String> {
         let mut requests = std::mem::take(&mut *self.requests.lock().unwrap());
         requests.retain(|line| !line.starts_with("GET ") && !line.starts_with("POST /mesh/v1/stacks/plan "));

@@ -22,7 +22,7 @@ async fn image_table_matches_docker_columns() {
 }
 
 #[tokio::test]
-async fn archives_are_transferred_intact_when_images_are_loaded_imported_or_saved() {
+async fn image_load_import_and_save_transfer_archives_intact() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     std::fs::write(path("in"), "an archive").unwrap();

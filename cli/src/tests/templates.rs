@@ -50,7 +50,7 @@ async fn format_flag_output_matches_recorded_docker_output() {
 }
 
 #[tokio::test]
-async fn recorded_template_output_is_same_as_output_of_installed_docker_cli() {
+async fn recorded_template_output_matches_installed_docker() {
     let daemon = daemon();
     for (arguments, expected) in cases() {
         let Some(ran) = daemon.docker(&arguments).await else { return };

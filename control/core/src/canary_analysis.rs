@@ -1,5 +1,5 @@
 //! Automatic canary analysis ([`crate::label::UPDATE_CANARY_AUTO`]), which compares the failures of a new version with
-//! those of the old version over the same seconds.
+//! those of the old version over the same period.
 //!
 //! ```text
 //! nodes' counters -> Sampler -> Evidence -> Analysis::decide -> command::record_canary_evidence -> store
@@ -10,12 +10,13 @@
 //!
 //! # The statistical tests
 //!
-//! If both versions are equally good, a failure lands on the canary in proportion to its share of the requests. That
+//! If both versions are equally good, the canary's share of the failures matches its share of the requests. That
 //! also holds while a shared dependency is down. The canary fails when a mixture of sequential probability ratio tests
 //! rejects this hypothesis (Robbins, "Statistical Methods Related to the Law of the Iterated Logarithm", 1970). Such a
 //! test stays valid however often it is evaluated.
 //!
-//! The canary passes when a confidence bound shows that its excess failures are within a margin.
+//! The canary passes when a confidence bound shows that its failure rate exceeds the old version's by no more than a
+//! small margin.
 #![expect(clippy::cast_precision_loss, reason = "the statistics do not need more than 53 bits")]
 
 #[cfg(test)]
@@ -31,39 +32,44 @@ use minicbor::{Decode, Encode};
 use crate::id::NodeId;
 use crate::time::Timestamp;
 
-/// The alternative hypotheses: the factors by which the canary may be more likely to fail than the old version.
+/// The alternative hypotheses of the statistical test. Each value is a ratio of the canary's failure rate to the old
+/// version's.
 const FACTORS: [f64; 5] = [2.0, 4.0, 10.0, 50.0, 1000.0];
-/// Upper bound on the probability that a canary which is as good as the old version is rolled back.
+/// Maximum probability of rolling back a canary that is no worse than the old version (the false positive rate).
 const FALSE_ROLLBACK: f64 = 1e-5;
-/// Minimum number of connections on which the canary must have failed before it is rolled back.
+/// Minimum number of connections to the canary that must have had a failure before the update can be rolled back.
 const FAILED_CONNECTIONS_MIN: u64 = 3;
-/// Average number of failures per failed connection that count against the canary. One client that keeps failing on
-/// its connection therefore cannot cause a rollback.
+/// Maximum number of failures that count against the canary, on average per failed connection. The cap prevents one
+/// client from causing a rollback by failing repeatedly on the same connection.
 const FAILURES_PER_CONNECTION: u64 = 2;
 
-/// Number of HTTP requests that the canary must have served successfully before it can pass.
+/// Number of HTTP requests that the canary must serve successfully before it can pass the analysis.
 pub const SUCCESSES_MIN: u64 = 500;
-/// The tolerated excess failures, as a fraction of the canary's successful requests.
+/// Tolerance for the canary's failures beyond those expected from the old version, as a fraction of the canary's
+/// successful requests.
 const ABSOLUTE_MARGIN: f64 = 0.01;
-/// The additionally tolerated excess failures, as a fraction of the failures that the old version would have had.
+/// Additional tolerance for the canary's failures, as a fraction of the failures expected from the old version.
 const RELATIVE_MARGIN: f64 = 0.1;
-/// Number of standard deviations by which the excess failures must stay below the margin.
+/// Number of standard deviations by which the canary's excess failures must stay below the tolerance for it to pass.
 const Z_SCORE: f64 = 2.33;
 
-/// Time after which the update is held if the canary serves fewer than [`RATE_MIN`] requests per second.
+/// Time after which an update is put on hold if the canary has too little traffic. That means fewer than [`RATE_MIN`]
+/// successful HTTP requests per second, and fewer than `SUCCESSES_MIN` in total.
 const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(30);
 const RATE_MIN: u64 = 2;
-/// Time beyond the update's monitor period after which the update is held if the analysis has no result.
+/// Maximum time to wait for a verdict after the update's monitor period has ended. The update is then put on hold.
 const RESULT_TIMEOUT: Duration = Duration::from_mins(5);
 
-/// Number of rounds for which one version's requests wait for requests to the other version. After a longer time, they
-/// would not have met the same conditions.
+/// Maximum number of polling rounds for which requests to one version are kept while the other version has received
+/// none. They are then discarded, because requests that are far apart in time are not comparable.
 const PAIRING_ROUNDS: u32 = 8;
 
-/// Scale of the fixed-point numbers in [`Evidence`]. The store holds no floating-point numbers that need rounding.
+/// Scale factor of the fixed-point numbers in [`Evidence`], which is stored as integers instead of floating-point
+/// numbers.
 const SCALE: f64 = 1e6;
 
-/// The requests that one version has received. For traffic that is not HTTP/1, connections count as requests.
+/// Request and failure counts for one version of a service. For traffic that is not HTTP/1, each connection counts as
+/// one request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Outcomes {
     #[n(0)]
@@ -114,21 +120,21 @@ impl fmt::Display for Outcomes {
     }
 }
 
-/// The comparison of the two versions so far.
+/// The accumulated statistics that compare the canary with the old version of a service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Evidence {
     #[n(0)]
     pub canary: Outcomes,
-    /// The outcomes of all older versions, for the same callers and periods as `canary`.
+    /// The request and failure counts of all older versions, for the same callers and periods as `canary`.
     #[n(1)]
     pub baseline: Outcomes,
-    /// Number of the canary's failures that `log_ratios` includes.
+    /// Number of canary failures that were counted in `log_ratios`, after applying the `FAILURES_PER_CONNECTION` cap.
     #[n(2)]
     counted_failures: u64,
-    /// The failures that the canary would have had at the baseline's rates, times [`SCALE`].
+    /// Number of failures that the canary would have had at the old version's failure rate, multiplied by [`SCALE`].
     #[n(3)]
     expected_failures: i64,
-    /// The logarithm of the likelihood ratio for each of [`FACTORS`], times [`SCALE`].
+    /// The log-likelihood ratio for each hypothesis in [`FACTORS`], multiplied by [`SCALE`].
     #[n(4)]
     log_ratios: [i64; 5],
 }
@@ -139,7 +145,8 @@ fn add_scaled(sum: &mut i64, value: f64) {
 }
 
 impl Evidence {
-    /// Adds the outcomes that one caller has had with both versions in one period. Both must have requests.
+    /// Adds the results of one caller's requests to the two versions during the same period. `canary` and `baseline`
+    /// must each contain at least one request.
     fn add(&mut self, canary: Outcomes, baseline: Outcomes) {
         self.canary.add(canary);
         self.baseline.add(baseline);
@@ -162,7 +169,8 @@ impl Evidence {
             && ratios.sum::<f64>() / FACTORS.len() as f64 * FALSE_ROLLBACK >= 1.0
     }
 
-    /// Returns whether enough requests have shown that the canary's excess failures are within the margin.
+    /// Returns whether the canary has served enough requests, and its failure rate exceeds the old version's by no more
+    /// than the tolerated margin.
     fn is_as_good(&self) -> bool {
         let (failed, expected) = (self.canary.failed as f64, self.expected_failures as f64 / SCALE);
         let margin = ABSOLUTE_MARGIN * self.canary.http_successes as f64 + RELATIVE_MARGIN * expected;
@@ -187,10 +195,10 @@ pub enum Verdict {
     #[default]
     #[n(0)]
     Running,
-    /// The update is held, because the canary gets too few HTTP/1 requests.
+    /// The update is on hold, because the canary has served too few successful HTTP/1 requests.
     #[n(1)]
     TooLittleTraffic,
-    /// The update is held, because neither test has decided in time.
+    /// The update is on hold, because the canary has neither passed nor failed within the time limit.
     #[n(2)]
     Inconclusive,
     /// The update continues with the remaining tasks.
@@ -228,13 +236,15 @@ pub struct Analysis {
     pub verdict: Verdict,
     #[n(2)]
     pub evidence: Evidence,
-    /// The time at which all canary tasks were first running. Before then, the canary can fail but not pass.
+    /// The time when all canary tasks were running for the first time. Until then, the canary can fail the analysis but
+    /// cannot pass it.
     #[n(3)]
     pub ready_at: Option<Timestamp>,
 }
 
 impl Analysis {
-    /// Returns the verdict for the current evidence. The canary cannot pass before it has run for `monitor`.
+    /// Returns the verdict for the statistics collected so far. `monitor` is the minimum time that the canary must run
+    /// before it can pass the analysis.
     pub fn decide(&self, monitor: Duration, now: Timestamp) -> Verdict {
         let successes = self.evidence.canary.http_successes;
         match self.ready_at.map(|at| now.since(at)) {
@@ -269,22 +279,24 @@ impl fmt::Display for Analysis {
     }
 }
 
-/// Turns the nodes' running totals for one service into [`Evidence`].
+/// A converter from the nodes' cumulative traffic counters for one service to [`Evidence`].
 ///
-/// Each caller is compared by itself. Callers differ in their failure rates and in how soon they open new connections,
-/// so a comparison of the sums could blame the canary for its mix of callers.
+/// The versions are compared separately for each caller. Callers differ in their failure rates and in how often they
+/// open new connections. In a comparison of totals, the canary could look worse only because it serves a different mix
+/// of callers.
 #[derive(Debug, Default)]
 pub struct Sampler {
-    /// The totals of each node in the previous round, by edge and version.
+    /// The cumulative counters that each node reported in the previous polling round, by edge (caller, target and port)
+    /// and spec version.
     previous: BTreeMap<NodeId, BTreeMap<(Edge, u64), Counts>>,
-    /// The outcomes of the canary and of the baseline, for edges on which only one of them has had requests, and the
-    /// number of rounds that these outcomes have waited.
+    /// Results that cannot be compared yet, because only one version has received requests on their edge. Each value
+    /// holds the canary's results, the old version's results and their age in polling rounds.
     pending: BTreeMap<Edge, ([Outcomes; 2], u32)>,
 }
 
 impl Sampler {
-    /// Adds the traffic since the previous round to `evidence`. `round` holds the totals that the nodes have reported
-    /// at the same time. A node that is missing from a round contributes again from the round after its return.
+    /// Adds the traffic since the previous polling round to `evidence`. `round` holds the cumulative counters that the
+    /// nodes have just reported. A node's traffic counts only if the node reported in both rounds.
     pub fn add_round(
         &mut self,
         spec_version: u64,

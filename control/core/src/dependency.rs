@@ -15,7 +15,8 @@ pub struct Dependency {
     pub condition: Condition,
 }
 
-/// The state that a dependency must reach. Only tasks with the dependency's current spec count.
+/// The state that a service must reach before the services that depend on it can start. Tasks with an outdated spec are
+/// ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
     /// The process of a task has started.

@@ -74,7 +74,7 @@ impl<'a> Draft<'a> {
         self.touched.len() >= BATCH_OBJECTS
     }
 
-    /// Returns whether the draft has modified no object.
+    /// Returns `true` if the draft contains no changes.
     pub(crate) fn is_empty(&self) -> bool {
         self.touched.is_empty()
     }

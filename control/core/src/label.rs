@@ -56,8 +56,8 @@ pub const SOCKET_LB: &str = "mesh.socket-lb";
 /// - Default: No canary
 pub const UPDATE_CANARY: &str = "mesh.update-canary";
 
-/// Service label that lets the leader finish or roll back a canary update, depending on how often the new version fails
-/// requests. It requires `mesh.update-canary`. `--update-canary-auto` sets this label.
+/// Service label that lets the leader finish or roll back a canary update, depending on the new version's request error
+/// rate. It requires `mesh.update-canary`. `--update-canary-auto` sets this label.
 ///
 /// - Values: `on`, `off`
 /// - Default: `off`
@@ -85,7 +85,7 @@ pub const LOOPBACK_PORTS: &str = "mesh.loopback-ports";
 pub const ALLOW: &str = "mesh.allow";
 
 /// Service label that lists the source addresses that may use the service's published ports. A port in a rule is the
-/// task's own port. `--allow-client` sets this label.
+/// target port, not the published port. `--allow-client` sets this label.
 ///
 /// - Values: `none`, or a comma-separated list such as `203.0.113.0/24:443, 198.51.100.7`
 /// - Default: All clients

@@ -62,10 +62,12 @@ impl fmt::Display for Name {
     }
 }
 
-/// Prefix of the names of the services that attach standalone containers to networks. A random ID follows.
+/// Name prefix of the internal services that attach standalone containers to networks. The rest of the name is a random
+/// ID.
 pub(crate) const SANDBOX_PREFIX: &str = "run-";
 
-/// Returns whether `name` has the form of the services that attach standalone containers to networks.
+/// Returns whether `name` has the form `run-ID`. Such names belong to the internal services that attach standalone
+/// containers to networks.
 pub fn is_sandbox(name: &str) -> bool {
     name.strip_prefix(SANDBOX_PREFIX).is_some_and(|id| id.parse::<crate::id::ServiceId>().is_ok())
 }

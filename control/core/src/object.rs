@@ -34,8 +34,8 @@ pub struct Meta {
     /// cluster's join tokens and its unlock key.
     ///
     /// An update is rejected as out of sequence if the client read the object before this index. Status changes do not
-    /// advance the index, so they do not cause such conflicts. Tasks are an exception: users cannot update them, and
-    /// every change advances their index.
+    /// advance the index, so they do not cause such conflicts. Tasks and volume sets are exceptions: users cannot edit
+    /// them, and every change advances their index.
     #[n(1)]
     pub spec_changed: u64,
     /// Index of the log entry that created the object. It orders objects by age.
@@ -111,10 +111,10 @@ pub struct Cluster {
     /// The next [`Vni`] to allocate.
     #[n(10)]
     pub next_vni: u32,
-    /// The version of the formats that the cluster uses. It never decreases.
+    /// The cluster version, which selects the data formats that the nodes use. It never decreases.
     #[n(11)]
     pub version: ClusterVersion,
-    /// The users of the API's TLS listener, or `None` if there are none.
+    /// The user accounts that may access the API over TLS, or `None` if there are none.
     #[cbor(n(12), tag(60002))]
     pub users: Option<Users>,
 }
@@ -193,7 +193,7 @@ pub enum NodeState {
     /// The node's agent is sending heartbeats.
     #[n(1)]
     Ready,
-    /// The node has missed three heartbeats in a row.
+    /// The node has missed three heartbeats in a row, or has had no usable data path address for that long.
     #[n(2)]
     Down,
     /// The node has left the cluster and can be removed.
@@ -323,7 +323,8 @@ pub struct UpdateStatus {
     /// New tasks that failed within the update's monitor period.
     #[n(5)]
     pub failed: BTreeSet<TaskId>,
-    /// The automatic analysis of the update's canary. A rollback keeps the analysis that has caused it.
+    /// The state of the automatic canary analysis, if any. If the analysis triggers a rollback, it is kept in the
+    /// rollback's status.
     #[cbor(n(6), tag(60002), skip_if = "mesh_encoding::is_default")]
     pub analysis: Option<Box<crate::canary_analysis::Analysis>>,
 }
@@ -496,8 +497,8 @@ pub struct Task {
     /// period, it counts as a failure of the update.
     #[n(18)]
     pub monitored: bool,
-    /// The names of the task's named local volumes. Templates are rendered, unless they depend on the task's ID or
-    /// node.
+    /// The names of the local volumes that the task mounts, excluding anonymous volumes. A template in a name is
+    /// expanded, unless it depends on the task's ID or node.
     #[n(19)]
     pub volumes: Vec<String>,
 }

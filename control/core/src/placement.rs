@@ -96,8 +96,8 @@ impl FromStr for Constraint {
 impl FromStr for SpreadPreference {
     type Err = PlacementError;
 
-    /// Parses `spread=KEY`, or just `KEY` as the API sends it. A key that starts with neither `node.` nor `engine.`
-    /// refers to a node label. Swarm accepts and ignores such a key.
+    /// Parses `spread=KEY`, or the plain `KEY` that API requests use. A key without a `node.` or `engine.` prefix is
+    /// treated as a node label, whereas Docker Swarm silently ignores such a key.
     fn from_str(text: &str) -> Result<Self, PlacementError> {
         let key = text.strip_prefix("spread=").unwrap_or(text);
         let lower = key.trim().to_ascii_lowercase();

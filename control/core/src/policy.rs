@@ -18,15 +18,16 @@ use crate::text::excerpt;
 /// Label that holds the name of a service's stack.
 const STACK: &str = "com.docker.stack.namespace";
 
-/// The treatment of connections to a service without `mesh.allow`, as set by [`label::DEFAULT_POLICY`].
+/// The cluster's default network policy, as set by [`label::DEFAULT_POLICY`]. It applies to connections to services
+/// that have no `mesh.allow` label.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Mode {
-    /// The traffic passes.
+    /// Connections are allowed.
     #[default]
     Allow,
-    /// The traffic passes, and is counted as a violation.
+    /// Connections are allowed, but are counted as policy violations.
     Audit,
-    /// The traffic is rejected.
+    /// Connections are rejected.
     Deny,
 }
 
@@ -49,18 +50,19 @@ impl FromStr for Mode {
     }
 }
 
-/// Returns the mode for services without `mesh.allow`. Fails if the cluster's label is invalid.
+/// Parses the cluster's `mesh.default-policy` label. Returns `Allow` if the label is absent, and fails if it is
+/// invalid.
 pub(crate) fn parse_default(cluster_labels: &Labels) -> Result<Mode, LabelError> {
     cluster_labels.get(label::DEFAULT_POLICY).map_or(Ok(Mode::Allow), |text| text.parse())
 }
 
-/// Returns the cluster's mode for services without `mesh.allow`.
+/// Returns the cluster's default network policy, which applies to services that have no `mesh.allow` label.
 pub fn default_mode(store: &Store) -> Mode {
     store.cluster().and_then(|cluster| parse_default(&cluster.spec.labels).ok()).unwrap_or_default()
 }
 
-/// Returns the number that identifies the policy of a service in the BPF maps. Service IDs are random, so 63 of their
-/// bits are unique in practice.
+/// Returns the ID of a service's network policy in the BPF maps. The ID consists of the low 63 bits of the service ID,
+/// with the top bit set. Service IDs are random, so collisions do not occur in practice.
 fn policy_id(service: ServiceId) -> u64 {
     u64::try_from(service.bits() % (1 << 63)).unwrap_or_default() | 1 << 63
 }
@@ -70,16 +72,19 @@ fn rules(labels: &Labels, label: Label) -> Option<Result<Vec<mesh_policy::Rule>,
     labels.get(label.key()).map(|text| mesh_policy::parse(label, text, stack))
 }
 
-/// Returns the policy of `service`, reduced to `labels`. Returns `None` if none of these labels is in effect.
+/// Builds the network policy of `service` from the policy labels listed in `labels`, and ignores the others. Returns
+/// `None` if no restriction applies.
 ///
-/// `default` applies if the service does not have `mesh.allow`, except to the host network and standalone containers.
+/// The cluster's `default` policy applies if the service has no `mesh.allow` label. Services on the host network and
+/// standalone containers are exempt from the default.
 pub fn of_service(service: &Service, default: Mode, labels: &[Label]) -> Option<Policy> {
     let spec = &service.spec;
     let audit = spec.labels.get(label::POLICY).is_some_and(|mode| mode == "audit");
     let has_default =
         default != Mode::Allow && !spec.is_attachment() && !spec.task.container.options.host_network;
     let list = |label: &Label| match rules(&spec.labels, *label) {
-        // The labels have been validated. If one is invalid anyway, it allows nothing.
+        // The label was validated when it was set. If it is invalid anyway, use an empty rule list, which allows
+        // nothing.
         Some(rules) => Some(RuleList { label: *label, rules: rules.unwrap_or_default().into(), audit }),
         None if *label == Label::Allow && has_default => {
             Some(RuleList { label: *label, rules: Vec::new().into(), audit: audit || default == Mode::Audit })
@@ -120,7 +125,7 @@ pub(crate) fn validate(spec: &ServiceSpec) -> Result<(), Refusal> {
                 && let Some((port, _)) = ports().find(is_published)
             {
                 let reason =
-                    format!("rule {rule} has a published port; use the task's own port, {}", port.target);
+                    format!("rule {rule} names a published port; use the task's own port, {}", port.target);
                 return invalid(label.key(), reason);
             }
         }
@@ -128,7 +133,7 @@ pub(crate) fn validate(spec: &ServiceSpec) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Returns the services that `mesh.allow` in the service labels `labels` names, but that do not exist.
+/// Returns the service names in the `mesh.allow` label that match no existing service.
 pub fn unknown_callers(store: &Store, labels: &Labels) -> BTreeSet<String> {
     let exists =
         |name: &String| store.service_by_name(name).is_some_and(|service| service.spec.name.as_str() == name);
@@ -139,7 +144,8 @@ pub fn unknown_callers(store: &Store, labels: &Labels) -> BTreeSet<String> {
         .collect()
 }
 
-/// Returns the services that `mesh.egress` in the service labels `labels` names. Such a rule has no effect.
+/// Returns the names in the `mesh.egress` label that belong to services. A rule with such a name has no effect, because
+/// egress rules apply only to destinations outside the cluster.
 pub fn services_in_egress(store: &Store, labels: &Labels) -> BTreeSet<String> {
     let peers = rules(labels, Label::Egress).into_iter().flatten().flatten().map(|rule| rule.peer);
     peers

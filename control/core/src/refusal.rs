@@ -210,7 +210,7 @@ pub enum Refusal {
     )]
     NodesNotUpgraded {
         next: ClusterVersion,
-        /// The sorted host names of the nodes.
+        /// The sorted host names of the nodes that still have to be upgraded.
         nodes: Vec<String>,
     },
 }

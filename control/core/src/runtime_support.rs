@@ -16,7 +16,7 @@ pub const VOLUME_DRIVERS: &str = "volume-drivers";
 /// Engine label that lists the [names](Feature::name) of the features that the node lacks.
 pub const UNSUPPORTED: &str = "unsupported-options";
 
-/// A feature that a task can need and a runtime can lack.
+/// A container feature that some tasks require and that not every runtime supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Feature {
     /// Support for the log driver that the task uses.

@@ -74,10 +74,12 @@ pub struct ServiceSpec {
     /// none. They are sent to nodes that pull the image and are never returned by the API.
     #[n(7)]
     pub registry_login: SecretString,
-    /// Whether the client listed the networks in the deprecated API field `Spec.Networks`, and expects them there.
+    /// Whether the client listed the networks in the deprecated API field `Spec.Networks`. If so, the API returns them
+    /// in that field.
     #[cbor(n(9), tag(60002), skip_if = "mesh_encoding::is_default")]
     pub legacy_networks: bool,
-    /// The driver options for each of the service's networks. They have no effect, but clients read them back.
+    /// The driver options for each of the service's networks. They have no effect, and are stored only so that the API
+    /// can return them.
     #[cbor(n(10), tag(60002), skip_if = "mesh_encoding::is_default")]
     pub network_options: BTreeMap<NetworkId, Labels>,
 }
@@ -292,7 +294,7 @@ pub struct NetworkSpec {
     /// The part of `subnet` from which tasks and virtual IPs get their addresses. `None` means the whole subnet.
     #[cbor(n(8), tag(60002))]
     pub ip_range: Option<IpRange>,
-    /// Driver options that have no effect. They are stored because clients read them back.
+    /// Driver options that have no effect. They are stored only so that the API can return them.
     #[cbor(n(9), tag(60002), skip_if = "mesh_encoding::is_default")]
     pub other_options: Labels,
 }
@@ -331,7 +333,8 @@ pub enum Availability {
     #[n(1)]
     Pause,
     /// The node accepts no new tasks, and its service tasks are stopped. Tasks of replicated services are replaced on
-    /// other nodes. Standalone containers keep running.
+    /// other nodes. A replica with local volumes keeps running until its data has been copied. Standalone containers
+    /// keep running.
     #[n(2)]
     Drain,
 }
@@ -364,17 +367,18 @@ pub const HEARTBEATS_MISSED: u32 = 3;
 /// Raft's election timeout and heartbeat interval, in ticks of 100 ms. The defaults are Docker's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct RaftTicks {
-    /// Longest time that a follower waits for the leader before it starts an election. The actual timeout is randomized
-    /// between half of this value and this value.
+    /// Maximum number of ticks that a follower waits for the leader before it starts an election. The actual timeout is
+    /// chosen randomly between 50% and 100% of this value.
     #[n(0)]
     pub election: u32,
-    /// Longest time between the leader's heartbeats.
+    /// Maximum number of ticks between the leader's heartbeats.
     #[n(1)]
     pub heartbeat: u32,
 }
 
 impl RaftTicks {
-    /// The default settings, for which the other timeouts between managers are chosen.
+    /// The default Raft timing. Other timeouts between managers are tuned for it, and `scale` adapts them to other
+    /// settings.
     pub const DEFAULT: Self = Self { election: 10, heartbeat: 1 };
 
     /// Allowed values of `election`.
@@ -385,7 +389,7 @@ impl RaftTicks {
         1..=self.election / 10
     }
 
-    /// Lengthens `timeout`, which suits the default settings, in proportion to the election timeout.
+    /// Multiplies `timeout` by the ratio of the configured election timeout to the default election timeout.
     pub fn scale(self, timeout: Duration) -> Duration {
         timeout.saturating_mul(self.election) / Self::DEFAULT.election
     }

@@ -45,7 +45,8 @@ impl Sub<Duration> for Timestamp {
     }
 }
 
-/// Largest difference between two clocks that the leader ignores.
+/// Maximum difference between two clocks that the leader tolerates. A larger difference counts as clock skew or as a
+/// step of the wall clock.
 pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// A simultaneous reading of a machine's wall clock and monotonic clock.
@@ -53,12 +54,12 @@ pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 pub struct ClockReading {
     /// The wall-clock time, which NTP or an operator can step in either direction.
     pub wall: Timestamp,
-    /// The time since an arbitrary origin, which is never stepped.
+    /// The time elapsed since an arbitrary starting point. Setting the wall clock does not affect this value.
     pub monotonic: Duration,
 }
 
 /// A clock that starts at the wall-clock time and then advances with the monotonic clock. Its timestamps can be stored
-/// and displayed, and a step of the wall clock does not affect the timers that use them.
+/// and displayed like wall-clock times, but they do not jump when the wall clock is set.
 #[derive(Debug, Clone, Copy)]
 pub struct SteadyClock {
     start: ClockReading,
@@ -70,7 +71,7 @@ impl SteadyClock {
         Self { start }
     }
 
-    /// Returns this clock's time at `reading`.
+    /// Converts a reading of the machine's clocks to this clock's time. Only the monotonic part of `reading` is used.
     pub fn now(self, reading: ClockReading) -> Timestamp {
         self.start.wall + reading.monotonic.saturating_sub(self.start.monotonic)
     }

@@ -33,7 +33,7 @@ impl Users {
     }
 }
 
-/// A person or program with one client certificate.
+/// A person or program that authenticates to the API with a client certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct User {
     #[n(0)]
@@ -51,7 +51,7 @@ pub struct User {
 /// The permissions of a user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum UserRole {
-    /// Read-only access, without credentials and other confidential values.
+    /// Read-only access. Credentials and other confidential values are hidden.
     #[n(0)]
     Viewer,
     /// Full access, which is equivalent to root on every node.

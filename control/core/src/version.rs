@@ -1,8 +1,8 @@
 //! Cluster versions, which allow nodes to be upgraded one at a time.
 //!
 //! Each meshd supports a range of cluster versions, and the cluster runs at one version that all its nodes support.
-//! Fields of a newer version stay unset until [`crate::command::finalize_upgrade`] raises the cluster's version.
-//! [`mesh_encoding`] describes how a field is assigned to a version.
+//! Fields that were added in a newer version stay unset until [`crate::command::finalize_upgrade`] upgrades the cluster
+//! to that version. [`mesh_encoding`] describes how to declare which version a field requires.
 
 use std::fmt;
 
@@ -29,7 +29,7 @@ impl VersionRange {
         (self.min..=self.max).contains(&version)
     }
 
-    /// Fails unless a node with this range can be a member of a cluster that runs at version `cluster`.
+    /// Fails if the cluster version `cluster` is outside this range of supported versions.
     pub fn check(self, cluster: ClusterVersion) -> Result<(), UnsupportedVersion> {
         if self.contains(cluster) { Ok(()) } else { Err(UnsupportedVersion { cluster, supported: self }) }
     }
@@ -66,7 +66,7 @@ impl UnsupportedVersion {
     }
 }
 
-/// The error returned when a value uses a field of a later version than the cluster's.
+/// The error returned when a request sets a field that is only available after the cluster version is upgraded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the request uses a feature of cluster version {required}, but the cluster runs at version {cluster}; upgrade \
@@ -78,8 +78,8 @@ pub struct NeedsUpgrade {
 }
 
 impl NeedsUpgrade {
-    /// Fails if the value in `encoded` requires a later version than `cluster`. Malformed bytes pass this check,
-    /// because decoding rejects them.
+    /// Fails if the value in `encoded` requires a newer cluster version than `cluster`. Returns `Ok` for malformed
+    /// data, which is rejected later when it is decoded.
     pub fn check(encoded: &[u8], cluster: ClusterVersion) -> Result<(), Self> {
         match mesh_encoding::required_version(encoded) {
             Ok(required) if required > cluster => Err(Self { required, cluster }),

@@ -55,7 +55,7 @@ pub struct ActiveNode {
     managers: KnownManagers,
     lifecycle: ManagerLifecycle,
     dataplane: Arc<Dataplane>,
-    /// The node's history of the service map. `None` with `--traffic-metrics off`.
+    /// The recorder of this node's traffic for the service map, or `None` if `--traffic-metrics` is `off`.
     pub(crate) traffic: Option<TrafficRecorder>,
     network: Network,
     runtime: Arc<dyn Runtime>,
@@ -132,7 +132,7 @@ impl ActiveNode {
             api: api.clone(),
             raft: mesh_raft::raft_node::RaftParameters::default(),
         };
-        // Read the key before the manager starts and learns of a rotation that this node has missed.
+        // Read the unlock key before starting the manager, which replaces the key if this node has missed a rotation.
         let backup_key = keys.unlock_key();
         let lifecycle = ManagerLifecycle::open(context, manager).await?;
         let backups = LocalBackups { policy: config.backups.clone(), node: membership.node };

@@ -17,7 +17,7 @@ use crate::error::DaemonError;
 
 const UNSPECIFIED: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
-/// The listen address of a node for which the user has specified none.
+/// The listen address to use if the user does not specify one.
 const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(UNSPECIFIED, MANAGEMENT_PORT);
 
 /// Unparsed addresses from an init or join request, or from the daemon's flags. `None` means not specified.
@@ -69,7 +69,7 @@ pub struct Origins {
 /// The record of how one address was selected.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Origin {
-    /// Value of the daemon's flag when the daemon last started.
+    /// Value that the corresponding flag, such as `--advertise-addr`, had when the daemon last started.
     flag: Option<String>,
     /// Value that the user specified last, in a request or in the flag. `None` selects the default.
     requested: Option<String>,
@@ -78,8 +78,8 @@ struct Origin {
 }
 
 impl Origin {
-    /// Records the values that a request and the daemon's flag specify. Returns `true` if they replace the previous
-    /// choice. An unchanged flag replaces nothing, so the value of a request that overrode it survives a restart.
+    /// Records the values from an API request and from the daemon's flag. Returns `true` if they replace the previous
+    /// choice. An unchanged flag is ignored, so that an address set by an earlier request survives a restart.
     fn update(&mut self, request: Option<&str>, flag: Option<&str>) -> bool {
         let old_flag = std::mem::replace(&mut self.flag, flag.map(str::to_owned));
         let flag_applies = old_flag != self.flag && (flag.is_some() || old_flag == self.requested);
@@ -90,10 +90,11 @@ impl Origin {
         is_replaced
     }
 
-    /// Returns the address to use instead of `current`, and records its interface.
+    /// Selects the address again from the host's addresses in `machine`, and records the interface of the result.
     ///
-    /// The result is the first of these that the host has: the requested address (or `default` if none was requested),
-    /// `current`, and the only address of the interface that last had `current`. Otherwise it is `current`.
+    /// Returns the requested address (or `default` if none was requested) if the host has that address. Otherwise
+    /// returns `current`, unless `current` has disappeared and its interface now has exactly one usable address. In
+    /// that case, returns the interface's new address.
     fn follow(&mut self, current: IpAddr, default: Option<IpAddr>, machine: &[LocalAddress]) -> IpAddr {
         let parse = |text: &String| parse_reachable("", text, machine).ok().map(|(address, _)| address);
         let preferred = self.requested.as_ref().map_or(default, parse);
@@ -175,8 +176,8 @@ impl Addresses {
         Ok(())
     }
 
-    /// Returns the addresses to use now that the host has the addresses `machine`. An address that has disappeared is
-    /// replaced by the new address of its interface. It is kept if that interface has no address or several.
+    /// Returns the addresses to use, given the host's current addresses in `machine`. If an address has disappeared and
+    /// its interface now has exactly one address, that address replaces it. Otherwise the old address is kept.
     #[must_use]
     pub fn follow(mut self, machine: &[LocalAddress]) -> Self {
         let Origins { listen, advertise, data_path } = &mut self.origins;
@@ -184,8 +185,8 @@ impl Addresses {
         self.advertise = advertise.follow(self.advertise, Some(self.listen.ip()), machine);
         let with_port = advertise.requested.as_ref().and_then(|text| text.parse::<SocketAddr>().ok());
         self.advertise_port = with_port.unwrap_or(self.listen).port();
-        // A tunnel endpoint must be a local, non-loopback address. The advertise address can be a NAT address or a
-        // loopback address.
+        // Default to the advertise address only if it can be a tunnel endpoint, which rules out NAT and loopback
+        // addresses.
         let mut default =
             Some(self.advertise).filter(|it| !it.is_loopback() && assigned(*it, machine).is_some());
         if data_path.interface.is_none() || self.data_path.is_loopback() {
@@ -197,8 +198,8 @@ impl Addresses {
 
     /// Returns whether the host can receive overlay traffic at the data path address.
     ///
-    /// A lost carrier is ignored on the interface that also has the advertise address. The leader detects that failure
-    /// from the missing heartbeats.
+    /// The address must be assigned to an interface that has carrier. The carrier check is skipped if the same
+    /// interface has the advertise address, because the leader then detects the outage from missing heartbeats.
     pub fn has_data_path(&self, machine: &[LocalAddress]) -> bool {
         let is_shared = self.origins.data_path.interface == self.origins.advertise.interface;
         assigned(self.data_path, machine).is_some_and(|local| local.has_carrier || is_shared)

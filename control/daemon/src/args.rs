@@ -7,8 +7,8 @@ use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 use mesh_core::version::VersionRange;
 
-/// The output of `--version`. `make build` sets `MESH_COMMIT`. Development builds do not, so that a new commit does
-/// not rebuild them.
+/// The output of `--version`. `make build` sets `MESH_COMMIT`. Development builds leave it unset, so that a new commit
+/// does not trigger a rebuild.
 static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
     let commit = option_env!("MESH_COMMIT").filter(|commit| !commit.is_empty()).unwrap_or("unknown");
     format!("{} (commit {commit})\nSupports cluster {}", env!("CARGO_PKG_VERSION"), VersionRange::SUPPORTED)
@@ -131,28 +131,28 @@ pub struct Settings {
     pub tls_names: Vec<String>,
     /// TCP address on which a manager accepts connections from other nodes [default: 0.0.0.0:2377].
     ///
-    /// Used when a `swarm init` or `swarm join` request does not specify one. On a cluster member, a
-    /// value that differs from the one at the previous start replaces the node's address.
+    /// Used when a `swarm init` or `swarm join` request does not specify one. To change the address of a node that is
+    /// already in a cluster, restart meshd with a new value.
     #[arg(long, value_name = "ADDR[:PORT]", env = "MESHD_LISTEN_ADDR")]
     pub listen_addr: Option<String>,
     /// IPv4 address or interface that other nodes use to reach this node [default: detected].
     ///
     /// An address may include a port; otherwise the listen port is advertised. The default is the listen address,
     /// unless that is 0.0.0.0. In that case, `swarm join` uses the source address of the route to the manager, and
-    /// `swarm init` uses the only address of the host's NICs or, if they have none, of its virtual interfaces other
-    /// than Docker's bridges. `--uplink` limits the choice to the specified interfaces.
+    /// `swarm init` requires the host's NICs to have exactly one address. If no NIC has an address, virtual interfaces
+    /// other than Docker's bridges are considered instead. `--uplink` limits the choice to the specified interfaces.
     ///
-    /// If the address disappears from its interface, the node takes the interface's new address.
+    /// If the address disappears from its interface, the node switches to the interface's new address.
     ///
-    /// Used when a `swarm init` or `swarm join` request does not specify one. On a cluster member, a
-    /// value that differs from the one at the previous start replaces the node's address.
+    /// Used when a `swarm init` or `swarm join` request does not specify one. To change the address of a node that is
+    /// already in a cluster, restart meshd with a new value.
     #[arg(long, value_name = "ADDR|IFACE", env = "MESHD_ADVERTISE_ADDR")]
     pub advertise_addr: Option<String>,
-    /// IPv4 address or interface for overlay network traffic between nodes [default: the advertise address, unless
-    /// that is a loopback address or belongs to a NAT gateway].
+    /// IPv4 address or interface for overlay network traffic between nodes [default: the advertise address, unless that
+    /// is a loopback address or belongs to a NAT gateway].
     ///
-    /// Used when a `swarm init` or `swarm join` request does not specify one. On a cluster member, a
-    /// value that differs from the one at the previous start replaces the node's address.
+    /// Used when a `swarm init` or `swarm join` request does not specify one. To change the address of a node that is
+    /// already in a cluster, restart meshd with a new value.
     #[arg(long, value_name = "ADDR|IFACE", env = "MESHD_DATA_PATH_ADDR")]
     pub data_path_addr: Option<String>,
     /// UDP port for overlay network traffic in a cluster that is created on this node [default: 4789].
@@ -241,7 +241,7 @@ pub struct Settings {
     pub backup_interval: Option<String>,
     /// Number of scheduled backups that this node keeps; at least 1 [default: 8].
     ///
-    /// The node keeps the same number of the backups that are taken before an upgrade is finalized.
+    /// The same limit applies separately to the backups that are taken before an upgrade is finalized.
     #[arg(long, value_name = "NUMBER", env = "MESHD_BACKUP_KEEP")]
     pub backup_keep: Option<usize>,
     /// Directory for the backups that this node writes [default: `backups` in the data directory].

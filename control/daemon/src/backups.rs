@@ -1,7 +1,7 @@
-//! The backups that a manager writes to its own disk: on a schedule, and before the cluster version rises.
+//! The backups that a manager writes to its own disk: on a schedule, and before an upgrade is finalized.
 //!
 //! These backups are encrypted with the cluster's unlock key, which `meshctl swarm backup-key` prints. They are thus
-//! protected in the same way as the Raft state. With autolock, the manager's disk does not hold their key.
+//! protected in the same way as the Raft state. With autolock, that key is not stored on the manager's disk.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -36,7 +36,7 @@ const CHECK_INTERVAL: Duration = Duration::from_mins(1);
 /// Delay before the store is read again while the cluster has no quorum.
 const READ_RETRY: Duration = Duration::from_secs(2);
 
-/// Maximum size of a backup, in bytes. The margin is for its header.
+/// Maximum size of a backup file, in bytes. It allows for the largest snapshot plus 4 KiB for the file header.
 const FILE_MAX: u64 = SNAPSHOT_MAX as u64 + 4096;
 
 /// Format of the UTC time in a file name.
@@ -58,8 +58,10 @@ impl BackupKind {
     }
 }
 
-/// One node's files in the backup directory, which are named `KIND-TIME-NODE.backup`. Files of other nodes are never
-/// changed, so managers can share a directory, and a node that has left its cluster keeps that cluster's backups.
+/// This node's backup files, which are named `KIND-TIME-NODE.backup`.
+///
+/// Files with another node ID are never changed, so managers can share a backup directory. For the same reason, a
+/// node's old backups are kept after it has left its cluster and received a new ID.
 #[derive(Debug, Clone)]
 pub struct LocalBackups {
     pub policy: BackupPolicy,
@@ -72,8 +74,9 @@ impl LocalBackups {
         self.blocking(move |backups| backups.write(kind, &store, Timestamp::now())).await
     }
 
-    /// Writes scheduled backups whenever this node is an active manager. `key` is the key of the existing backups, if
-    /// it is known. `failure` holds the error of the last attempt. Returns when the manager's supervisor has stopped.
+    /// Writes scheduled backups whenever this node is an active manager. `key` is the key that encrypts the existing
+    /// backups, if known. Publishes the error of the latest attempt, if any, on `failure`. Returns when the manager's
+    /// supervisor has stopped.
     pub async fn run(
         self,
         mut phase: watch::Receiver<ManagerPhase>,
@@ -99,7 +102,8 @@ impl LocalBackups {
         }
     }
 
-    /// Keeps the backups up to date with the schedule and the cluster's unlock key until Raft stops.
+    /// Writes backups on schedule, and re-encrypts existing backups when the cluster's unlock key changes. Returns when
+    /// Raft stops.
     async fn follow(
         &self,
         raft: &Raft,
@@ -128,8 +132,8 @@ impl LocalBackups {
         }
     }
 
-    /// Re-encrypts the backups if necessary, and writes a backup if one is due. `keys` are the keys that existing
-    /// backups may have. Returns the time until the next backup is due.
+    /// Re-encrypts the backups if the unlock key has changed, and writes a backup if one is due. `keys` tracks the keys
+    /// with which existing backups may be encrypted. Returns the time until the next backup is due.
     async fn update(&self, store: Store, keys: &mut Vec<SecretString>) -> Result<Duration, DaemonError> {
         let cluster = Arc::clone(store.cluster().ok_or(DaemonError::NoCluster)?);
         let current = cluster.unlock_key.clone();
@@ -139,7 +143,7 @@ impl LocalBackups {
             match self.blocking(move |backups| backups.reencrypt(&old, &cluster)).await {
                 Ok(()) => keys.clear(),
                 Err(error) => {
-                    tracing::error!(%error, "some backups still need the previous backup key; retrying");
+                    tracing::error!(%error, "cannot re-encrypt some backups with the new key; retrying");
                 }
             }
         }
@@ -156,15 +160,15 @@ impl LocalBackups {
         result.map_err(|source| DaemonError::BackupDir { path: self.policy.dir.clone(), source })
     }
 
-    /// Writes a scheduled backup if the interval has passed since the previous backup, or else since the creation of
-    /// the cluster. Returns the time until the next backup is due.
+    /// Writes a scheduled backup if the previous backup, or the cluster if there is no backup yet, is at least one
+    /// interval old. Returns the time until the next backup is due.
     fn write_if_due(&self, store: &Store, now: Timestamp) -> io::Result<Duration> {
         let (Some(interval), Some(cluster)) = (self.policy.interval, store.cluster()) else {
             return Ok(Duration::MAX);
         };
         let created = Timestamp::from_nanosecond(cluster.meta.created_at.0.into()).ok();
         let times = self.list(BackupKind::Scheduled)?.into_iter().map(|(time, _)| time).chain(created);
-        // The conversion fails for a time in the future, which a step of the clock can leave behind.
+        // Ignore times in the future, which occur after the clock is set back. Their negative age fails to convert.
         let age = times.filter_map(|time| Duration::try_from(now.duration_since(time)).ok()).min();
         match age {
             Some(age) if age < interval => Ok(interval.saturating_sub(age)),
@@ -181,7 +185,8 @@ impl LocalBackups {
         write_encrypted(&path, &store.to_snapshot(), &cluster.unlock_key)?;
         tracing::info!(path = %path.display(), "saved a backup of the cluster");
         let mut files = self.list(kind)?;
-        // Delete files from the future first. Otherwise they would displace every new backup after a step of the clock.
+        // Delete backups with a future timestamp first. After the clock is set back, they would otherwise count as the
+        // newest, and every new backup would be deleted.
         files.sort_by_key(|(time, _)| (*time <= now, *time));
         for (_, expired) in files.iter().rev().skip(self.policy.keep) {
             fs::remove_file(expired)?;
@@ -189,8 +194,8 @@ impl LocalBackups {
         Ok(path)
     }
 
-    /// Changes the key of the backups that one of the `old` keys decrypts to the unlock key of `cluster`, so that a
-    /// leaked key becomes useless. Continues after an error, and returns the last one.
+    /// Re-encrypts every backup that uses one of the `old` keys with the unlock key of `cluster`, so that a leaked key
+    /// becomes useless. Continues after a failure, and returns the last error.
     fn reencrypt(&self, old: &[SecretString], cluster: &Cluster) -> io::Result<()> {
         let mut result = Ok(());
         for (_, path) in [self.list(BackupKind::Scheduled)?, self.list(BackupKind::Upgrade)?].concat() {
@@ -217,7 +222,7 @@ impl LocalBackups {
 }
 
 fn reencrypt_file(path: &Path, old: &[SecretString], current: &Cluster) -> io::Result<()> {
-    // Other users of a shared directory could plant a symlink, a FIFO or a huge file.
+    // Guard against a symlink, a FIFO or a huge file, which other users of a shared directory could plant.
     let file = File::options().read(true).custom_flags(O_NOFOLLOW | O_NONBLOCK).open(path)?;
     let mut bytes = Vec::new();
     file.take(FILE_MAX).read_to_end(&mut bytes)?;
@@ -298,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn reencryption_changes_key_in_snapshot_despite_planted_files() {
+    fn backup_reencryption_updates_key_and_skips_symlinks_and_fifos() {
         let (dir, store) = (tempfile::tempdir().unwrap(), store());
         let (backups, victim) = (backups(dir.path(), 1), dir.path().join("victim"));
         let [link, fifo] = [1, 2].map(|now| backups.write(BackupKind::Scheduled, &store, hour(now)).unwrap());

@@ -4,8 +4,8 @@
 //! cluster's signing root changes. After a demotion, renewal waits until the node's manager component has stopped.
 //! Managers issue certificates through the `Certificates` gRPC service in `mesh-manager`.
 //!
-//! A certificate that was issued while a clock was wrong can be outside its validity period after a correction.
-//! No node can connect to a manager with such a certificate, so that manager issues its own replacement.
+//! A certificate that was issued while a clock was wrong can become invalid when the clock is corrected. If this
+//! happens to a manager, no node can connect to it, so the manager issues itself a new certificate.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -113,8 +113,9 @@ impl RenewalInputs<'_> {
                 return Ok(Due::Now(Reason::Root));
             }
         }
-        // The local clock may be behind. A worker cannot replace an expired certificate, so it renews early only if the
-        // new validity period would overlap the current one.
+        // A certificate also appears not yet valid if the clock is behind now. A replacement could then expire as soon
+        // as the clock is corrected, which would lock a worker out. Workers therefore renew only if the new validity
+        // period would overlap the current one.
         let overlaps = now.until(peer.issued_at()) < peer.issued_at().until(peer.expires_at());
         let is_early = matches!(peer.check_validity(now), Err(PeerRejection::NotYetValid { .. }));
         if is_early && (self.is_manager || overlaps) {
@@ -256,8 +257,8 @@ impl CertificateRenewer {
         Ok(())
     }
 
-    /// Requests a certificate from the managers. If that fails on a manager whose current certificate is invalid, signs
-    /// the request with the CA key in the local store.
+    /// Requests a certificate from the managers. If the request fails, and this node is a manager whose certificate is
+    /// expired or not yet valid, the node issues its own certificate with the CA key in its local store.
     async fn request_certificate(&self, request: RenewRequest) -> Result<RenewResponse, StepError> {
         let response = self.call_managers(|mut client| {
             let request = request.clone();
@@ -366,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn future_certificate_is_renewed_unless_worker_could_be_locked_out() {
+    fn not_yet_valid_certificate_is_renewed_unless_worker_risks_lockout() {
         let made = SystemTime::now();
         let authority = CertificateAuthority::create(ClusterId::from_bits(2), made).unwrap();
         let own = identity(&authority, Role::Worker, made);

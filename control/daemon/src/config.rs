@@ -265,7 +265,7 @@ fn check_tls_names(names: Vec<String>, has_listener: bool) -> Result<Vec<String>
     }
 }
 
-/// Parses the setting `name`, which is either `off` or its default value `on`.
+/// Parses the on/off setting `name`. The argument `on` is the word that enables it, such as `auto`. Defaults to `true`.
 fn switch(name: &'static str, text: Option<String>, on: &str) -> Result<bool, ConfigError> {
     match text {
         Some(text) if text == "off" => Ok(false),

@@ -119,7 +119,8 @@ impl Daemon {
                 }
             },
             None => {
-                // Only a copy of the membership remains if the operator has removed `node.json` to reset the node.
+                // If `node.json` is gone but its copy remains, the operator has deleted the file to reset the node.
+                // Finish the reset.
                 if state.membership_copy().exists() {
                     active_node::clear(&config, None).await;
                     state.move_cluster_aside()?;
@@ -362,7 +363,8 @@ async fn apply_flags(
     tracing::info!(%listen, %advertise, %data_path, "selected the node's addresses");
     if addresses != membership.addresses() {
         membership.set_addresses(addresses);
-        // The node must start even if its disk is full. The next start selects the same addresses again.
+        // Only log a failed write, because the node must start even if its disk is full. The daemon selects the same
+        // addresses again when it restarts.
         if let Err(error) = state.save(&membership) {
             tracing::warn!(%error, "failed to save the node's addresses");
         }

@@ -78,10 +78,10 @@ pub enum DaemonError {
          swarm init --force-new-cluster` on that manager to keep its newer state, or stop its meshd first"
     )]
     ManagerStillRunning { addr: SocketAddr },
-    /// The machine of a restore has a volume that the backup records on a node with the same host name.
+    /// A restore would orphan a local volume, which the backup assigns to an old node with the same host name.
     #[error(
-        "this machine has volume {volume} of the backup's node {hostname}; add `--replace-node {hostname}` to keep \
-         using that node's volumes, or `--remove-node {hostname}` to give them up"
+        "the backup assigns local volume {volume} to node {hostname}; add `--replace-node {hostname}` to keep \
+         using that node's volumes, or `--remove-node {hostname}` to abandon them"
     )]
     VolumeOfOldNode { volume: String, hostname: String },
     /// The backup directory cannot be read or written.
@@ -244,7 +244,8 @@ impl DaemonError {
     #[expect(clippy::needless_pass_by_value, reason = "this function is passed to `map_err`")]
     pub fn dataplane(error: DataplaneError) -> Self {
         let (part, message) = ("dataplane", chain(&error));
-        // Loading eBPF programs and creating their maps also fails while the host is short of memory or descriptors.
+        // Do not report the host as unsupported if loading the eBPF programs failed only for lack of memory or file
+        // descriptors.
         let mut causes = std::iter::successors(Some(&error as &dyn Error), |cause| (*cause).source());
         let is_shortage = causes.any(|cause| {
             let code = cause.downcast_ref::<io::Error>().and_then(io::Error::raw_os_error);

@@ -33,8 +33,8 @@ use crate::systemd;
 /// Maximum time to wait for a session with a manager, for example during a leader election.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Time that a step may take in addition to the longest stop grace period. It covers deregistration (15 s), draining
-/// (30 s) and the removal of the tasks.
+/// Extra time to wait for tasks to stop, beyond their longest stop grace period. It covers deregistration (15 s),
+/// draining (30 s) and the removal of the tasks.
 const MARGIN: Duration = Duration::from_secs(75);
 
 /// Deregisters and stops the service tasks of a running node.
@@ -89,7 +89,8 @@ async fn stop_containers(config: &Config, runtime: &dyn Runtime) {
 async fn stop(runtime: &dyn Runtime, task: &ExistingTask) -> (TaskId, Option<i32>) {
     let id = task.launch.id;
     let stopped = match task.state {
-        // A prepared Docker container already has a process, which only the removal ends.
+        // Remove a prepared task instead of stopping it. Its Docker container already has a process, which keeps
+        // running until the container is removed.
         RunState::Prepared => runtime.remove(&id).await.map(|()| None),
         _ => runtime.stop(&id).await,
     };
@@ -107,8 +108,8 @@ async fn record(config: &Config, stopped: Vec<(TaskId, Option<i32>)>) -> Result<
     file.store(&saved).await
 }
 
-/// Waits for `work`, which stops `tasks`. Returns `None` if it exceeds their longest grace period by [`MARGIN`].
-/// Extends systemd's stop timeout beyond that limit.
+/// Waits for `work` to stop `tasks`. Returns `None` if that takes longer than their longest stop grace period plus
+/// [`MARGIN`]. Extends systemd's stop timeout beyond that limit.
 async fn within_grace_period<T>(tasks: &[ExistingTask], work: impl Future<Output = T>) -> Option<T> {
     let longest = tasks.iter().map(|task| task.launch.stop_grace_period).max().unwrap_or_default();
     let limit = longest.saturating_add(MARGIN);

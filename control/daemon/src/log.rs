@@ -41,7 +41,7 @@ pub fn start(filter: &str) -> Result<(), InvalidFilter> {
     let lines = if to_journal { lines.without_time().with_level(false).boxed() } else { lines.boxed() };
     tracing_subscriber::registry().with(lines).with(targets).init();
     if to_journal {
-        // The default hook's output would get the priority `info`.
+        // Log panics as errors. The journal would record the default panic hook's output with the priority `info`.
         std::panic::set_hook(Box::new(|panic| tracing::error!("{panic}")));
     }
     Ok(())
@@ -55,8 +55,8 @@ pub fn fatal(error: &dyn Display) {
     let _ = io::stderr().write_all(&line);
 }
 
-/// Prefixes each line of `text` with the syslog priority of `level`. Because every line gets a prefix, a logged value
-/// cannot choose its own priority.
+/// Prefixes each line of `text` with the syslog priority of `level`. Every line gets a prefix, so that untrusted text
+/// cannot forge a priority by including a newline.
 fn with_priority(level: Level, text: &[u8]) -> Vec<u8> {
     let prefix = match level {
         Level::ERROR => b"<3>",

@@ -22,8 +22,8 @@ use nix::sys::stat::{Mode, umask};
 
 /// Exit status for a usage error (`EX_USAGE` in `sysexits.h`).
 const EX_USAGE: u8 = 64;
-/// Exit status for an error that a restart cannot fix (`EX_CONFIG` in `sysexits.h`). `meshd.service` lists both statuses
-/// in `RestartPreventExitStatus`.
+/// Exit status for an error that a restart cannot fix (`EX_CONFIG` in `sysexits.h`). `meshd.service` lists this status
+/// and `EX_USAGE` in `RestartPreventExitStatus`.
 const EX_CONFIG: u8 = 78;
 
 /// The configuration file that meshd reads, if it exists, unless `--config` names another file.

@@ -20,8 +20,8 @@ use crate::address_follower::AddressFollower;
 use crate::config::Config;
 use crate::state::Membership;
 
-/// Interval at which the daemon rereads the hostname, the uplink interfaces and the resolver configuration. Polling is
-/// used because inotify can watch only files, and the kernel limits the number of inotify instances.
+/// Interval at which the daemon rereads the host's name, addresses, uplinks and resolver configuration. Polling is used
+/// because inotify can watch only files, and the kernel limits the number of inotify instances.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Reads the current host information.

@@ -1,8 +1,8 @@
 //! Loads the node's membership and identity at startup, and handles corrupt files.
 //!
 //! `node.json` and `ca.crt` each have a second copy, from which a corrupt file is restored. Private keys are stored
-//! only once, so a node with a corrupt key file must join again. The errors of this module list the commands for that.
-//! `docs/operations/state-files.md` covers all state files.
+//! only once, so a node with a corrupt key file must join the cluster again. The error messages include the necessary
+//! commands. `docs/operations/state-files.md` covers all state files.
 
 use std::fmt::Display;
 
@@ -52,7 +52,7 @@ fn repair<T: PartialEq, E: Display>(
         }
         (Err(error), None) => return Err(error),
     };
-    // The node must start even if its disk is full.
+    // Only log a failed write, because the node must start even if its disk is full.
     if let Err(error) = save(&value) {
         tracing::warn!(%error, "failed to rewrite a state file and its copy");
     }
@@ -107,11 +107,12 @@ pub fn corrupt_raft_message(state: &StateDir, problem: &dyn Display) -> String {
     )
 }
 
-/// The last step of the recovery of a cluster that has lost its only manager.
+/// The final instruction in the recovery advice for a cluster that has lost its only manager.
 const RECREATE_CLUSTER: &str = "restore a backup with `meshctl swarm restore --replace-node NODE FILE` or create an \
      empty cluster with `meshctl swarm init`";
 
-/// Returns the steps that take a node out of its cluster without a running daemon. `Daemon::open` completes them.
+/// Returns instructions for taking a node out of its cluster by renaming its membership file. `Daemon::open` cleans up
+/// the remaining cluster state when the daemon restarts.
 fn reset_advice(state: &StateDir) -> String {
     format!(
         "take this node out of the cluster with `systemctl stop meshd`, `mv '{file}' '{file}.old'` and `systemctl \

@@ -22,8 +22,8 @@ use crate::config::Config;
 use crate::runtime_choice::{NodeRuntime, has_engine};
 use crate::start::{self, LOCK_FILE, StartError};
 
-/// The entries that meshd creates in the data directory. A name that ends with a dot is a prefix. All other entries are
-/// kept, such as the labs in `lab`.
+/// Names of the entries that meshd creates in the data directory. A name that ends with a dot matches as a prefix. A
+/// reset keeps all other entries, such as the `lab` directory.
 const DATA_ENTRIES: &[&str] =
     &["backups", "cluster", "cluster.", "docker", "native", "node.json", "node.json.", LOCK_FILE];
 /// The entries that meshd creates in the run directory. A name that ends with a dot is a prefix.
@@ -38,20 +38,20 @@ const RUN_ENTRIES: &[&str] = &[
     "tasks",
 ];
 
-/// An error from `meshd reset`. Nothing has been removed, except after [`ResetError::Incomplete`].
+/// An error from `meshd reset`. Every variant except [`ResetError::Incomplete`] means that nothing was removed.
 #[derive(Debug, thiserror::Error)]
 pub enum ResetError {
     #[error("meshd reset must run as root")]
     NotRoot,
     #[error("meshd is running; stop it with `systemctl stop meshd` and try again")]
     Running,
-    /// A directory contains entries with meshd's names, but lacks the mode that meshd sets at every start.
+    /// A directory has entries with names that meshd uses, but lacks mode 0700, which meshd sets at every start.
     #[error(
         "{dir} does not seem to belong to meshd, because its mode is not 0700; check the path, and change the mode if \
          the path is correct"
     )]
     ForeignDirectory { dir: PathBuf },
-    /// The data directory contains entries with meshd's names, but not the file that meshd creates at every start.
+    /// The data directory has entries with names that meshd uses, but lacks meshd's lock file.
     #[error(
         "{dir} does not seem to belong to meshd, because it has no file {LOCK_FILE}; check the path, and create that \
          file if the path is correct"
@@ -73,7 +73,7 @@ pub enum ResetError {
     Incomplete { failures: Vec<String> },
 }
 
-/// The existing paths that a reset removes. Their parent directories contain no symlinks.
+/// The existing paths that a reset removes. Symlinks are already resolved in all but the last component of each path.
 struct Targets {
     /// Entries of the data directory.
     persistent: Vec<PathBuf>,
@@ -130,7 +130,8 @@ pub fn run(config: &Config, force: bool) -> Result<(), ResetError> {
 
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let mut failures = Failures::default();
-    // Remove symlinks first, because the dataplane and the helpers' clients would follow them.
+    // Remove symlinks first, because the code that tears down the dataplane and stops the helper processes would follow
+    // them.
     for link in targets.all().into_iter().filter(|path| path.is_symlink()) {
         failures.check(&format!("remove {}", link.display()), fs::remove_file(link));
     }
@@ -182,7 +183,7 @@ async fn stop_node(config: &Config, failures: &mut Failures) {
     }
     failures.check("stop the DNS server", stop_dns_server(&dns_socket(&config.run_dir)).await);
     encryption::clear(&config.run_dir).await;
-    // meshd has never configured a dataplane on a kernel that it does not support.
+    // Skip the dataplane on an unsupported kernel, where meshd cannot have set it up.
     if check_kernel().is_ok() {
         match Dataplane::open(dataplane_config(config)).await {
             Ok(dataplane) => failures.check("remove the dataplane", dataplane.leave().await),
@@ -202,7 +203,7 @@ fn remove_files(config: &Config, failures: &mut Failures) -> Result<(), ResetErr
         failures.check(&format!("remove {}", config.socket.display()), fs::remove_file(&config.socket));
     }
     for path in targets.all() {
-        // After a failure, the next attempt needs the lock file to recognise the directory.
+        // Keep the lock file if a step has failed, because the next reset needs it to recognise the data directory.
         if failures.0.is_empty() || !path.ends_with(LOCK_FILE) {
             failures.check(&format!("remove {}", path.display()), tree::remove(path));
         }
@@ -218,14 +219,16 @@ fn remove_files(config: &Config, failures: &mut Failures) -> Result<(), ResetErr
     Ok(())
 }
 
-/// Returns whether `dir` has entries that a reset would delete, although meshd has never used the directory.
+/// Returns whether `dir` seems to contain another program's files under names that meshd uses. A directory is assumed
+/// to belong to another program if it has no meshd lock file and its mode is not 0700.
 pub(crate) fn has_foreign_entries(dir: &Path) -> bool {
     let is_foreign = matches!(own_entries(dir, DATA_ENTRIES), Err(ResetError::ForeignDirectory { .. }));
     is_foreign && !dir.join(LOCK_FILE).exists()
 }
 
-/// Returns the entries of `dir` that match one of `names`. Fails if there are any and `dir` does not have mode 0700.
-/// This keeps a mistake such as `--data-dir /var/lib` from deleting `/var/lib/docker`.
+/// Returns the entries of `dir` that match one of `names`. Fails if an entry matches but `dir` does not have mode 0700,
+/// which meshd uses for its own directories. This check prevents a mistake such as `--data-dir /var/lib` from deleting
+/// `/var/lib/docker`.
 fn own_entries(dir: &Path, names: &[&str]) -> Result<Vec<PathBuf>, ResetError> {
     let found = entries(dir, |name| {
         names.iter().any(|own| if own.ends_with('.') { name.starts_with(own) } else { name == *own })
@@ -236,8 +239,8 @@ fn own_entries(dir: &Path, names: &[&str]) -> Result<Vec<PathBuf>, ResetError> {
     Ok(found)
 }
 
-/// Returns the sorted paths of the entries of `dir` whose names satisfy `is_wanted`. Symlinks in `dir` itself are
-/// resolved. A missing directory has no entries.
+/// Returns the sorted paths of the entries of `dir` whose names satisfy `is_wanted`. The path `dir` is canonicalized
+/// first. Returns an empty list if the directory does not exist.
 fn entries(dir: &Path, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<PathBuf>, ResetError> {
     let listed = dir.canonicalize().and_then(fs::read_dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
     let listed = match listed {

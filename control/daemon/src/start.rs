@@ -75,7 +75,7 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// Returns whether every further start would fail too, until the operator changes the host or its files.
+    /// Returns whether restarting meshd cannot succeed until the operator fixes the host or the state files.
     pub fn is_permanent(&self) -> bool {
         matches!(
             self,
@@ -90,7 +90,7 @@ impl StartError {
     }
 }
 
-/// The extent of a requested stop.
+/// The scope of a shutdown, which is either the daemon or the whole host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stop {
     /// Only the daemon stops. Tasks and helper processes keep running.
@@ -117,7 +117,8 @@ pub fn run(config: &Config) -> Result<(), StartError> {
     set_dumpable(false).map_err(io::Error::from)?;
     raise_open_files().map_err(io::Error::from)?;
     wait_for_entropy()?;
-    // Shut down the daemon's runtime first, so that its supervisors cannot restart the helper processes.
+    // Stop the helper processes on a second Tokio runtime. The daemon's runtime must be shut down first, or its
+    // background tasks would restart them.
     if block_on(serve_with_priorities(config.clone()))?? == Stop::Host {
         block_on(host_shutdown::stop_remaining(config))?;
     }
@@ -125,7 +126,7 @@ pub fn run(config: &Config) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Runs [`serve`] while the high-priority runtimes exist.
+/// Starts the high-priority Tokio runtimes, runs [`serve`], and then shuts those runtimes down.
 async fn serve_with_priorities(config: Config) -> Result<Stop, StartError> {
     let runtimes = priority::start(Handle::current())?;
     let served = serve(config).await;
@@ -157,13 +158,14 @@ fn block_on<T>(work: impl Future<Output = T>) -> io::Result<T> {
     Ok(result)
 }
 
-/// Waits until the kernel's random number generator is initialised, and logs the wait. Generating a key or an ID would
-/// otherwise block without an explanation. `/dev/random` becomes readable at that point (random(4)).
+/// Waits until the kernel's random number generator is initialised, which makes `/dev/random` readable (random(4)).
+/// Logs a warning if it has to wait. Without this check, meshd would block silently when it generates a key or an ID.
 fn wait_for_entropy() -> io::Result<()> {
     let Ok(mut random) = File::open("/dev/random") else { return Ok(()) };
     if poll(&mut [PollFd::new(random.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO)? == 0 {
         tracing::warn!(
-            "waiting for entropy: the kernel's random number generator is not initialised; give a virtual machine a virtio-rng device"
+            "waiting for entropy: the kernel's random number generator is not initialised; if this host is a virtual \
+             machine, add a virtio-rng device"
         );
         notify(NotifyState::Status("waiting for entropy"));
         random.read_exact(&mut [0])?;

@@ -26,12 +26,13 @@ const FORMAT_VERSION: u32 = 2;
 const UNRELEASED_FORMAT: &str = "it was written by a development build that is older than release 0.2.0; start that \
      build again, run `meshctl swarm leave --force`, and then create or join a cluster with this meshd";
 
-/// A node's persisted cluster membership. A new field needs `#[serde(default)]`. An older meshd ignores it.
+/// A node's persisted cluster membership. Add new fields with `#[serde(default)]`, so that existing files still load.
+/// An older meshd ignores unknown fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Membership {
     pub node: NodeId,
     pub cluster: ClusterId,
-    /// The cluster's version, as last known. A meshd that does not support it refuses to start.
+    /// The last known cluster version. meshd refuses to start if it does not support this version.
     pub cluster_version: ClusterVersion,
     /// The role that this node should have, as last known: manager or worker. If the node currently has the other role,
     /// it joins or leaves the Raft group.
@@ -129,7 +130,8 @@ fn checksum(membership: &RawValue) -> String {
     format!("{:x}", Sha256::digest(membership.get()))
 }
 
-/// The node's data directory. [`crate::reset`] removes only the top-level entries that it lists by name.
+/// The node's data directory. Add any new top-level entry to the list in [`crate::reset`], or `meshd reset` will not
+/// remove it.
 #[derive(Debug, Clone)]
 pub struct StateDir {
     root: PathBuf,
@@ -225,7 +227,8 @@ impl StateDir {
                 })
             });
         let saved = written.map_err(io::Error::from).and_then(|text| {
-            // Write the copy first, so that restoring it never undoes a completed change.
+            // Write the copy first, so that it is never older than the main file. Restoring from the copy could
+            // otherwise undo a saved change.
             create_private_dir(&self.cluster())?;
             write_private(&self.membership_copy(), &text)?;
             write_private(&path, &text)
@@ -247,8 +250,8 @@ impl StateDir {
         remove(self.cluster(), fs::remove_dir_all)
     }
 
-    /// Renames the cluster directory of a node without a membership file. The directory is kept, because it may hold
-    /// the only copy of the cluster's state.
+    /// Moves the cluster directory aside when the node's membership file is missing. The directory is renamed instead
+    /// of deleted, because it may hold the only copy of the cluster's state.
     pub fn move_cluster_aside(&self) -> Result<(), FileError> {
         let (path, problem) =
             (self.cluster(), "node.json is missing, so this node is no longer in a cluster");
@@ -301,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_membership_can_be_saved_and_loaded_and_deleted() {
+    fn membership_can_be_saved_loaded_and_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let state = StateDir::new(dir.path().to_owned());
         assert_eq!(state.load().unwrap(), None);
@@ -315,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn membership_from_newer_meshd_is_readable_until_cluster_version_rises() {
+    fn membership_from_newer_meshd_loads_if_cluster_version_is_supported() {
         let dir = tempfile::tempdir().unwrap();
         let state = StateDir::new(dir.path().to_owned());
         let load = |cluster_version: ClusterVersion| {

@@ -16,8 +16,8 @@ pub fn notify(state: NotifyState<'_>) {
     }
 }
 
-/// Returns whether systemd is shutting down or rebooting the host. systemd sends the same signal in that case as for
-/// `systemctl stop` and `systemctl restart`.
+/// Returns whether systemd is shutting down or rebooting the host. The stop signal does not reveal this, because
+/// systemd sends the same signal for `systemctl stop` and `systemctl restart`.
 pub async fn is_host_shutting_down() -> bool {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return false;

@@ -121,7 +121,7 @@ struct HungDisk(PathBuf);
 
 impl Drop for HungDisk {
     fn drop(&mut self) {
-        // Move the FIFO away first. The released writer fails, and then removes the file at the original path.
+        // Rename the FIFO before unblocking the writer, because the writer then fails and deletes the original path.
         let moved = self.0.with_extension("fifo");
         std::fs::rename(&self.0, &moved).unwrap();
         File::options().read(true).custom_flags(nix::libc::O_NONBLOCK).open(moved).unwrap();

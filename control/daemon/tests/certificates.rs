@@ -179,7 +179,7 @@ async fn certificate_role_follows_promotion_and_demotion() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn old_worker_certificate_of_manager_cannot_be_exchanged() {
+async fn pre_promotion_certificate_cannot_be_used_to_renew_or_rejoin() {
     let cluster = Cluster::start().await;
     let (csr, subject) =
         (CertificateRequest::create().unwrap(), (cluster.identity().peer().node, Role::Worker, cluster.id()));

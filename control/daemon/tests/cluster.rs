@@ -129,7 +129,7 @@ async fn network_failure_does_not_block_task_removal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn task_of_removed_service_is_taken_out_of_load_balancer_before_being_stopped() {
+async fn service_removal_deregisters_task_before_stopping_it() {
     let cluster = Cluster::start().await;
     let worker = Worker::join(&cluster).await;
     let service = cluster.create_service("web", 1).await;
@@ -163,7 +163,7 @@ async fn task_stops_only_after_leaving_load_balancers_and_draining() {
             worker.runtime.connect(task.id, 1);
         }
     }
-    // A worker that has not added the task to its load balancer yet would have nothing to remove.
+    // Wait until both workers have added the tasks to their load balancers, so that each has a backend to remove.
     assert!(cluster.wait_converged(TEST_TIMEOUT).await.converged);
     for worker in &workers {
         worker.network.hold(true);
@@ -281,7 +281,7 @@ async fn node_is_marked_disconnected_on_leave_but_not_on_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn join_fails_if_token_is_bad_or_manager_is_not_listening() {
+async fn join_fails_if_token_is_bad_or_joining_manager_is_not_listening() {
     let cluster = Cluster::start().await;
     let right = cluster.token(Role::Worker);
     let untrusted =

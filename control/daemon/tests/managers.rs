@@ -107,7 +107,7 @@ async fn departing_manager_is_removed_from_voters() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_leader_immediately_knows_that_it_can_leave_without_breaking_quorum() {
+async fn quorum_impact_is_correct_right_after_leadership_transfer() {
     let [first, second, third] = three_managers().await;
     for (from, to) in [(&first, &second), (&second, &third), (&third, &first)] {
         from.raft().transfer_leadership(Some(to.raft_id())).await.unwrap();
@@ -395,7 +395,7 @@ async fn other_managers_learn_the_new_address_of_a_manager() {
         })
         .await;
     first.wait_voters(&[first.raft_id(), second.raft_id(), third.raft_id()]).await;
-    // A follower applies the change later than the leader.
+    // Wait for the follower too, because it applies the change later than the leader.
     let mut members = second.raft().members();
     let learned = members.wait_for(|members| members.get(third.raft_id()).unwrap().addr == Some(addr));
     tokio::time::timeout(TEST_TIMEOUT, learned).await.unwrap().unwrap();

@@ -172,8 +172,8 @@ impl DnsControl {
         }
     }
 
-    /// Returns the DNS names that were resolved for each pair of a service and an address in `wanted`. Also returns the
-    /// queries that have failed since the previous call.
+    /// Returns, for each (service, address) pair in `wanted`, the DNS names that the service has resolved to that
+    /// address. Also returns the queries that have failed since the previous call.
     pub async fn destinations(
         &self,
         wanted: Vec<(String, std::net::Ipv4Addr)>,

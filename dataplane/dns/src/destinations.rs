@@ -1,7 +1,8 @@
-//! Remembers which external names each service has resolved, so that the service map can name its destinations.
+//! Records which external names each service has resolved, so that the service map can show host names instead of IP
+//! addresses.
 //!
-//! The daemon queries this state with [`crate::protocol::Command::Destinations`]. Tasks choose the names, so only host
-//! names are kept and every table is bounded.
+//! The daemon queries this state with [`crate::protocol::Command::Destinations`]. The names come from untrusted tasks,
+//! so only valid host names are kept and every table has a size limit.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::Ipv4Addr;
@@ -11,43 +12,46 @@ use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::{Name, RData};
 use minicbor::{Decode, Encode};
 
-/// Number of addresses per service after which the older half is forgotten.
+/// Maximum number of resolved addresses that are kept per service. At the limit, the older half is evicted.
 const ADDRESSES_MAX: usize = 2048;
-/// Maximum number of names per service and address.
+/// Maximum number of names that are kept for each address that a service has resolved.
 const NAMES_MAX: usize = 8;
-/// Maximum number of failed names per service between two queries of the daemon.
+/// Maximum number of distinct names per service for which failed queries are counted. The counts are cleared each time
+/// the daemon fetches them.
 const FAILED_MAX: usize = 16;
-/// Maximum number of services. The service that has been idle longest is forgotten.
+/// Maximum number of services that are tracked. At the limit, the least recently active service is evicted.
 const SERVICES_MAX: usize = 256;
 
 /// The reply to [`crate::protocol::Command::Destinations`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct DestinationNames {
-    /// For each requested address, the sorted names that the service has resolved to it.
+    /// One sorted list for each requested (service, address) pair. The list holds the DNS names that the service
+    /// queried and that resolved to the address.
     #[n(0)]
     pub names: Vec<Vec<String>>,
-    /// The failed queries since the previous request, as the service, the name and a count. These are the queries that
-    /// `mesh.egress` has denied, and those for a name without a dot that does not resolve.
+    /// The DNS queries that have failed since the previous request, as (service, name, count) tuples. A query counts as
+    /// failed if `mesh.egress` denied it, or if it was for a single-label name that did not resolve.
     #[n(1)]
     pub failed: Vec<(String, String, u64)>,
 }
 
-/// The names that each service has queried. Standalone containers share the empty service name.
+/// The DNS names that each service has queried. Queries from standalone containers are recorded under an empty service
+/// name.
 #[derive(Debug, Default)]
 pub(crate) struct Destinations(Mutex<Services>);
 
 #[derive(Debug, Default)]
 struct Services {
     by_name: HashMap<String, Service>,
-    /// Number of recorded queries, which orders the services by their last use.
+    /// Number of queries recorded so far. It serves as the logical clock for `Service::last_used`.
     queries: u64,
 }
 
 #[derive(Debug, Default)]
 struct Service {
     last_used: u64,
-    /// The names that the service has resolved to each address, least recently resolved first. When this map is full,
-    /// it replaces `older` and starts empty.
+    /// A map from each address to the queried DNS names that resolved to it, with the most recent name last. When this
+    /// map is full, its contents replace those of `older`, and it starts empty again.
     newer: HashMap<Ipv4Addr, Vec<String>>,
     /// The previous contents of `newer`. An address moves back to `newer` when the service resolves it again.
     older: HashMap<Ipv4Addr, Vec<String>>,
@@ -82,7 +86,7 @@ impl Destinations {
     }
 
     /// Records that `service` has resolved `name` to the IPv4 addresses in `answer`. If `answer` is an error and `name`
-    /// could be that of a service, counts a failure instead.
+    /// has a single label, as a service name does, counts a failed query instead.
     pub fn record(&self, service: &str, name: &Name, answer: &Message) {
         if answer.metadata.response_code != ResponseCode::NoError && name.num_labels() == 1 {
             return self.record_failure(service, name);
@@ -108,7 +112,7 @@ impl Destinations {
         }
     }
 
-    /// Counts a failed query of `service` for `name`. See [`DestinationNames::failed`].
+    /// Records that `service` sent a query for `name` and that the query failed. See [`DestinationNames::failed`].
     pub fn record_failure(&self, service: &str, name: &Name) {
         let Some(name) = host_name(name) else { return };
         let mut services = self.lock();
@@ -118,7 +122,8 @@ impl Destinations {
         }
     }
 
-    /// Looks up the names for pairs of a service and an address, and takes the failed queries.
+    /// Returns the recorded names for each (service, address) pair in `wanted`. Also returns and clears the counts of
+    /// failed queries.
     pub fn take(&self, wanted: &[(String, Ipv4Addr)]) -> DestinationNames {
         let mut services = self.lock();
         let names = |(service, address): &(String, Ipv4Addr)| {
@@ -149,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_kept_per_service_and_survive_a_crawler() {
+    fn busy_service_does_not_evict_names_of_other_services() {
         let destinations = Destinations::default();
         for name in ["B.example.", "a.example.", "b.example.", "*.example.", "10.0.0.1."] {
             resolve(&destinations, "app", name, 1);
@@ -161,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_names_are_bounded_and_reported_once() {
+    fn failed_query_list_is_capped_and_cleared_on_read() {
         let destinations = Destinations::default();
         for number in (0..100).chain([0]) {
             destinations.record_failure("app", &Name::from_ascii(format!("n{number}.example.")).unwrap());

@@ -1,8 +1,8 @@
-//! Applies the DNS names in `mesh.egress` to forwarded queries.
+//! Enforces the domain rules of a service's `mesh.egress` label on DNS queries for external names.
 //!
-//! The server does not forward a query for a name that the task's service may not reach. For an allowed name, it writes
-//! the addresses to a BPF map before it sends the response, so the task cannot connect too early. The rules are read
-//! from the map that the eBPF programs use ([`mesh_abi::policy`]), so both always agree.
+//! The server does not forward a query for a denied name. For an allowed name, it writes the resolved addresses to a
+//! BPF map before it responds, so that the task's first connection is already permitted. The server reads the rules
+//! from the same map as the eBPF programs ([`mesh_abi::policy`]), so both enforce the same rules.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::Ipv4Addr;
@@ -22,7 +22,7 @@ use mesh_abi::policy::{
 /// Maximum number of resolved addresses per service and node. The least recently resolved address is evicted first.
 const ADDRESSES_MAX: usize = 4096;
 
-/// Access to the BPF maps of network policy. The maps are opened at the first query from a service with `mesh.egress`.
+/// A handle to the network policy BPF maps. The maps are opened on the first query from a service with `mesh.egress`.
 #[derive(Debug, Default)]
 pub struct EgressPolicy {
     /// Directory in which the maps are pinned.
@@ -35,7 +35,7 @@ struct Maps {
     rules: LpmTrie<MapData, [u8; KEY_DATA_LEN], RuleEntry>,
     counters: BpfHashMap<MapData, CounterKey, u64>,
     resolved: BpfHashMap<MapData, ResolvedKey, ResolvedNames>,
-    /// The addresses in `resolved`, by policy ID.
+    /// The eviction order of the addresses in the `resolved` map, for each policy ID.
     recency: HashMap<u64, Recency>,
 }
 
@@ -47,7 +47,8 @@ struct Recency {
 }
 
 impl Recency {
-    /// Makes `address` the newest. Returns the address that this evicts, if any.
+    /// Marks `address` as the most recently resolved. If the set then exceeds its limit, evicts and returns the oldest
+    /// address.
     fn touch(&mut self, address: Ipv4Addr) -> Option<Ipv4Addr> {
         let age = self.by_age.last_key_value().map_or(0, |(age, _)| age + 1);
         self.by_age.insert(age, address);
@@ -88,7 +89,7 @@ impl Maps {
 }
 
 impl EgressPolicy {
-    /// Creates the policy for the maps that are pinned in `directory`.
+    /// Creates a handle for the BPF maps that are pinned in `directory`, without opening them.
     pub fn new(directory: PathBuf) -> Self {
         Self { directory, maps: Mutex::default() }
     }
@@ -107,17 +108,19 @@ impl EgressPolicy {
         Ok(self.violation(policy, name)? != Some(DENIED))
     }
 
-    /// Does the same as [`Self::allows`], and counts the query if it violates the policy.
+    /// Returns whether the policy with the ID `policy` allows a query for `name`. Unlike [`Self::allows`], also
+    /// increments the policy's violation counter if no rule matches the name.
     pub fn admit(&self, policy: u64, name: &Name) -> Result<bool, MapError> {
         let Some(verdict) = self.violation(policy, name)? else { return Ok(true) };
         let key = CounterKey { policy, scope: Scope::Domains as u32, verdict };
-        // Ignore errors, because a full map of counters must not change the response.
+        // Count the violation. Ignore errors, because a full counter map must not change the DNS response.
         let _ =
             self.with_maps(|maps| maps.counters.insert(key, maps.counters.get(&key, 0).unwrap_or(0) + 1, 0));
         Ok(verdict != DENIED)
     }
 
-    /// Returns the policy's default verdict if no rule has `name`.
+    /// Returns the policy's default verdict if no rule matches `name`. Returns `None` if a rule matches or the policy
+    /// does not restrict names.
     fn violation(&self, policy: u64, name: &Name) -> Result<Option<u32>, MapError> {
         if policy == 0 {
             return Ok(None);
@@ -141,7 +144,7 @@ impl EgressPolicy {
             for record in &answer.answers {
                 let RData::A(address) = &record.data else { continue };
                 if let Some(evicted) = recency.entry(policy).or_default().touch(address.0) {
-                    // The entry is missing if its write has failed.
+                    // Ignore errors, because the entry does not exist if its insertion failed earlier.
                     let _ = resolved.remove(&resolved_key(policy, evicted));
                 }
                 let key = resolved_key(policy, address.0);
@@ -151,7 +154,8 @@ impl EgressPolicy {
                     names[..=replaced].rotate_right(1);
                     names[0] = name;
                     if resolved.insert(key, ResolvedNames { names }, 0).is_err() {
-                        // The map is full, so take an entry from the service that has the most.
+                        // Assume that the map is full. Evict the oldest address of the service with the most addresses,
+                        // and retry.
                         let largest = recency.iter_mut().max_by_key(|(_, addresses)| addresses.ages.len());
                         if let Some((owner, Some(evicted))) = largest.map(|(id, all)| (*id, all.evict())) {
                             let _ = resolved.remove(&resolved_key(owner, evicted));
@@ -164,7 +168,7 @@ impl EgressPolicy {
         })
     }
 
-    /// Deletes the resolved addresses of all services except those with the policy IDs `in_use`.
+    /// Deletes the resolved addresses of every service whose policy ID is not in `in_use`.
     pub fn retain(&self, in_use: &BTreeSet<u64>) {
         let mut maps = self.maps.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(Maps { resolved, recency, .. }) = &mut *maps else { return };

@@ -218,7 +218,7 @@ fn unknown_names_in_cluster_domains_are_not_forwarded_upstream() {
 }
 
 #[test]
-fn unknown_name_that_ends_in_network_name_is_forwarded_if_in_search_domain() {
+fn unknown_name_in_search_domain_is_forwarded_despite_network_suffix() {
     let (index, name) = (build(&table()), NameKey::parse("nosuch.eu.back").unwrap());
     let searches = Client { search: vec!["eu.Back.".to_owned()], ..Client::default() };
     assert_eq!(index.nxdomain_reason(&searches, name.as_bytes()), None);

@@ -82,7 +82,7 @@ pub enum AnswerSource {
     /// No source: all upstream resolvers failed, or none is configured.
     #[n(3)]
     Nobody,
-    /// Network policy does not allow the name.
+    /// The service's network policy (`mesh.egress`), which denied the query.
     #[n(4)]
     Policy,
 }

@@ -78,7 +78,7 @@ pub struct Args {
     /// while the daemon restarts
     #[arg(long)]
     pub hold: Option<SocketAddr>,
-    /// Directory of the pinned BPF maps, which hold the rules of network policy
+    /// Directory of the pinned BPF maps that hold the network policy rules
     #[arg(long, default_value = "/run/mesh/bpf/maps")]
     pub maps: PathBuf,
 }

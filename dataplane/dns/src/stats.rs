@@ -12,9 +12,10 @@ pub enum Counter {
     Queries,
     /// A query was answered NOERROR from the DNS table, with or without records.
     Own,
-    /// A query was answered NXDOMAIN without being forwarded.
+    /// A query was answered NXDOMAIN from the DNS table, without being forwarded.
     NxDomain,
-    /// A query was refused, because the client is unknown or a host process queried an external name.
+    /// A query was rejected because the client is unknown, a host process queried an external name, or `mesh.egress`
+    /// denied the name.
     Refused,
     /// A packet was malformed, or contained a kind of query that the server does not support.
     Malformed,
@@ -22,7 +23,8 @@ pub enum Counter {
     Cached,
     /// A query was forwarded to upstream resolvers.
     Forwarded,
-    /// A query was answered SERVFAIL, because all upstream resolvers failed or no table is loaded.
+    /// A query was answered SERVFAIL because all upstream resolvers failed, no table is loaded, or the network policy
+    /// maps could not be accessed.
     Failed,
     /// A query or TCP connection was rejected by a concurrency limit.
     Limited,
@@ -83,11 +85,11 @@ pub struct Stats {
     /// Queries answered NOERROR from the DNS table, with or without records.
     #[n(4)]
     pub own: u64,
-    /// Queries answered NXDOMAIN without being forwarded.
+    /// Queries answered NXDOMAIN from the DNS table, without being forwarded.
     #[n(5)]
     pub nxdomain: u64,
-    /// Queries that were refused, either because the client is unknown or because a host process queried an external
-    /// name.
+    /// Queries rejected because the client is unknown, a host process queried an external name, or `mesh.egress` denied
+    /// the name.
     #[n(6)]
     pub refused: u64,
     /// Malformed packets and unsupported kinds of query.
@@ -99,7 +101,8 @@ pub struct Stats {
     /// Queries forwarded to upstream resolvers.
     #[n(9)]
     pub forwarded: u64,
-    /// Queries answered SERVFAIL, because all upstream resolvers failed or no table was loaded.
+    /// Queries answered SERVFAIL because all upstream resolvers failed, no table was loaded, or the network policy maps
+    /// could not be accessed.
     #[n(10)]
     pub failed: u64,
     /// Queries and TCP connections rejected by a concurrency limit.

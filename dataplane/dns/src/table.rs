@@ -171,7 +171,7 @@ pub struct Client {
     /// The client's own upstream resolvers. If empty, [`Table::upstreams`] is used.
     #[n(5)]
     pub upstreams: Vec<SocketAddr>,
-    /// ID of the network policy of the task's service if the service has the label `mesh.egress`, and otherwise 0.
+    /// The network policy ID of the task's service, or 0 if the service has no `mesh.egress` label.
     #[cbor(n(6), tag(60002), skip_if = "mesh_encoding::is_default")]
     pub egress_policy: u64,
     /// Name of the task's service, or an empty string for a standalone container.

@@ -90,7 +90,8 @@ fn serve_control_connection(
     identity: Identity,
     tunnels: &Tunnels,
 ) -> io::Result<()> {
-    // A panic here could leave the keys and peers half updated. Only meshd can connect to the control socket.
+    // Exit the process if this thread panics, because the keys and peers could be half updated. Untrusted clients
+    // cannot trigger this, since only meshd can connect to the control socket.
     let _guard = essential::Guard("encryption control connection");
     daemon.write_all(line(&identity)?.as_bytes())?;
     for request in BufReader::new(daemon).lines() {

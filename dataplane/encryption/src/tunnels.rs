@@ -133,9 +133,8 @@ impl Tunnels {
                 if let Some(mut frame) = peer.receive(datagram, &self.wire, output, now)
                     && let Some(node) = frame.get_mut(PEER_MAC)
                 {
-                    // The frame's destination MAC address encodes the sender's IP address, which the eBPF programs
-                    // read. The sender could have forged this value, so overwrite it with the encoded address of the
-                    // authenticated peer.
+                    // The eBPF programs read the sender's IP address from the frame's destination MAC address. Set that
+                    // field from the authenticated peer's address, so that the sender cannot forge it.
                     node.copy_from_slice(&marked_mac(ENCRYPTED_MARK, from.into()));
                     // Ignore write errors. The kernel rejects malformed frames, and such frames should be dropped.
                     let _ = (&self.device).write(&frame);

@@ -185,7 +185,7 @@ impl Pins {
         self.maps().join(name)
     }
 
-    /// Returns the path at which the replacement for a map is pinned until the programs use it.
+    /// Returns the temporary pin path for the new map that replaces the outdated map `name`.
     pub fn replacement(&self, name: &str) -> PathBuf {
         self.map(&format!("{name}{REPLACEMENT_SUFFIX}"))
     }
@@ -239,7 +239,8 @@ impl Pins {
         layouts().into_iter().filter(is_outdated).map(|layout| layout.name).collect()
     }
 
-    /// Removes the pins of the maps and programs that only another release has, which detaches those programs.
+    /// Unpins the maps and links that another release created and this release does not use. Unpinning a link detaches
+    /// its program.
     pub fn remove_unknown(&self) -> Result<(), HostError> {
         remove_files(&self.links(), |pin| {
             let name = pin.split_once('-').map_or(pin, |(name, _)| name);
@@ -249,7 +250,7 @@ impl Pins {
         remove_files(&self.maps(), |pin| Self::pinned_maps().all(|name| name != pin))
     }
 
-    /// Removes the replacement maps that an interrupted meshd process has left.
+    /// Removes the replacement maps left behind by a meshd process that was interrupted during an upgrade.
     pub fn remove_replacements(&self) -> Result<(), HostError> {
         remove_files(&self.maps(), |pin| pin.ends_with(REPLACEMENT_SUFFIX))
     }
@@ -298,7 +299,7 @@ fn matches_layout(layout: &MapLayout, info: &MapInfo) -> bool {
         && layout.entries.is_none_or(|entries| entries == info.max_entries())
 }
 
-/// Removes the files in `folder` for whose name `is_unwanted` returns `true`.
+/// Calls `is_unwanted` with the name of each file in `folder`, and removes the file if the result is `true`.
 fn remove_files(folder: &Path, is_unwanted: impl Fn(&str) -> bool) -> Result<(), HostError> {
     let entries = match fs::read_dir(folder) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
@@ -324,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn capacity_of_flow_tables_depends_on_memory_size_and_is_bounded() {
+    fn conntrack_capacity_scales_with_memory_within_bounds() {
         let small = FlowCapacity::of_memory(256 << 20);
         assert_eq!(small, FlowCapacity { established: 65_536, opening: 32_768, requests: 32_768 });
         assert_eq!(FlowCapacity::of_memory(16 << 30).established, 1 << 20);

@@ -29,7 +29,8 @@ pub enum LoadError {
     Refused { program: &'static str, source: ProgramError },
 }
 
-/// Number of lines at the end of the verifier's log that an error shows. The verifier logs its reason last.
+/// Number of trailing lines of the verifier log to include in an error. The reason for a rejection is at the end of the
+/// log.
 const LOG_LINES: usize = 12;
 
 /// Returns the end of the verifier's log, or an empty string if `error` has no log.
@@ -118,8 +119,8 @@ impl Programs {
         tcx::attach_pinned(program, &netns, &at.interface, at.hook.direction(), order, &pin)
     }
 
-    /// Returns the position of a program that must not run first on its interface. On an uplink without Ethernet
-    /// headers, `uplink_ingress` must follow the program that adds the header.
+    /// Returns where to attach a program in its interface's TCX chain, or `None` to attach it first. On an uplink
+    /// without Ethernet headers, `uplink_ingress` must run after the program that adds the header.
     fn order(&mut self, at: &Attachment) -> Option<LinkOrder> {
         let before = Attachment { hook: Hook::IpUplinkIngress, interface: at.interface.clone() };
         if at.hook != Hook::UplinkIngress || !self.pins.link(&before).exists() {
@@ -157,7 +158,7 @@ impl Programs {
         let ingress = attachments.iter().filter(|at| at.hook.direction() == TcAttachType::Ingress);
         let interfaces: BTreeSet<&str> = ingress.map(|at| at.interface.as_str()).collect();
         let attach = |interface| {
-            // A task that exited while meshd was stopped has a pinned link but no interface.
+            // Only log a failure. The interface no longer exists if its task exited while meshd was stopped.
             tcx::attach(pause, &netns, interface, TcAttachType::Ingress, LinkOrder::first())
                 .inspect_err(|error| tracing::warn!(%error, "cannot pause an interface"))
                 .ok()

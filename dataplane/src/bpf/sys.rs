@@ -59,7 +59,7 @@ fn check_layout<K, V>(kind: MapType, key_size: u32, value_size: u32) -> io::Resu
     )))
 }
 
-/// Returns whether each entry of such a map is one key and one value that consist only of data.
+/// Returns whether maps of type `kind` store a single plain-data value per key, unlike per-CPU maps and sockmaps.
 fn has_plain_entries(kind: MapType) -> bool {
     matches!(kind, MapType::Hash | MapType::LruHash | MapType::Array)
 }
@@ -122,7 +122,7 @@ pub fn write_all<K: Pod, V: Pod>(
 /// Copies the entries of one BPF hash or array map to another, until `to` is full. Each value is truncated or extended
 /// with zeros to the value size of `to`. Returns the number of copied entries.
 ///
-/// Returns `None` and copies nothing if the key sizes differ, or if either map has another type.
+/// Returns `None` and copies nothing if the key sizes differ, or if either map is not a hash or array map.
 pub fn copy_entries(from: &MapData, to: &MapData) -> io::Result<Option<usize>> {
     let sizes = |map: &MapData| {
         let info = map.info().map_err(io::Error::other)?;
@@ -222,8 +222,8 @@ pub fn run_query(program: BorrowedFd<'_>, query: &PolicyQuery) -> io::Result<u32
 
 /// Runs a traffic control program once on `frame`, and returns the program's result.
 fn run(program: BorrowedFd<'_>, mut frame: [u8; 64]) -> io::Result<u32> {
-    // The kernel derives the packet's protocol from this Ethernet type. A redirect to an interface without Ethernet
-    // headers keeps that protocol.
+    // Set the Ethernet type to IPv4. The kernel derives the packet's protocol from this field, and keeps that protocol
+    // if the packet is redirected to an interface without Ethernet headers.
     frame[12..14].copy_from_slice(&0x0800_u16.to_be_bytes());
     let mut attr = RunAttr {
         prog_fd: program.as_raw_fd().cast_unsigned(),

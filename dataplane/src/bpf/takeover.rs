@@ -1,9 +1,9 @@
 //! Takes over the pinned maps and links of a previous meshd process, which may belong to another release.
 //!
-//! A map whose layout differs is copied to a new map. The programs change the conntrack maps with every connection, and
-//! the links cannot all be switched at one instant. A connection that opened in between would be in only one of the
-//! maps, and would be reset. All packets are therefore dropped while the conntrack maps are copied and the links are
-//! switched. The senders retransmit them.
+//! If a pinned map's layout differs from this release's, its entries are copied to a new map. The old programs keep
+//! writing to the old conntrack maps until their links are switched, which happens one link at a time. A connection
+//! opened during that time could be missing from the new maps, and would be reset. All packets are therefore dropped
+//! while the conntrack maps are copied and the links are switched. TCP retransmits the lost segments.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -23,10 +23,12 @@ use crate::host::HostError;
 use crate::netns::Netns;
 use crate::plan::Attachment;
 
-/// Maximum length of a pause, in nanoseconds. It keeps the node reachable if meshd hangs during the copy.
+/// Maximum time for which forwarding is paused, in nanoseconds. The limit makes the node reachable again if meshd hangs
+/// while copying the conntrack maps.
 const PAUSE_MAX: u64 = 10 * SECOND;
 
-/// Time for the programs to finish the packets that arrived just before a pause. One packet takes microseconds.
+/// Time to wait after pausing, so that the eBPF programs can finish the packets that they are already processing. One
+/// packet takes microseconds.
 const DRAIN_TIME: Duration = Duration::from_millis(1);
 
 /// Loads this release's programs and switches the pinned links to them. Returns the programs and their attachments.
@@ -74,8 +76,8 @@ fn copy(pins: &Pins, name: &'static str) -> Result<(), BpfMapError> {
     Ok(())
 }
 
-/// A period in which the node drops all packets before the dataplane's programs see them. Dropping the value ends the
-/// pause one interface at a time.
+/// A guard that pauses forwarding by discarding all packets before they reach the dataplane's ingress programs. If the
+/// guard is dropped without a call to `end`, the interfaces resume one at a time.
 struct Pause {
     until: Array<MapData, u64>,
     began: Instant,

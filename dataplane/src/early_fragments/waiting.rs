@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn fragments_from_other_sources_are_kept_when_one_source_floods_buffer() {
+    fn flooding_source_evicts_only_its_own_fragments() {
         let (mut waiting, now) = (Waiting::new(8), Instant::now());
         waiting.keep([0; 16], TASK, vec![7], now);
         for packet in 1..=200 {

@@ -72,8 +72,9 @@ fn forward_batch(
     taken
 }
 
-/// Parses a flow record from the eBPF ring buffer. Returns `None` if it is truncated, or if its event type, protocol or
-/// flow kind is unknown. `endpoint_at` returns the ID of the endpoint with an address, or 0.
+/// Parses a flow record from the eBPF ring buffer. Returns `None` if it is truncated, or if its event type, drop
+/// reason, protocol or flow kind is unknown. `endpoint_at` looks up an endpoint ID by address, and returns 0 if there
+/// is none.
 fn read(bytes: &[u8], applied: &Applied, endpoint_at: impl Fn(EndpointKey) -> u32) -> Option<FlowRecord> {
     let raw: Raw = sys::read_value(bytes)?;
     let reason =
@@ -100,7 +101,7 @@ fn read(bytes: &[u8], applied: &Applied, endpoint_at: impl Fn(EndpointKey) -> u3
         caller_task: None,
         ingress_node: super::node(raw.node),
     };
-    // The record of a rejected or audited packet has no endpoint IDs, because it belongs to no conntrack entry.
+    // A rejected or audited packet has no conntrack entry, so its record has no endpoint IDs. Look them up by address.
     let [opener, target] = match raw.backend {
         0 => [raw.original.src, raw.original.dst]
             .map(|address| endpoint_at(EndpointKey { vni: raw.vni, address })),

@@ -21,7 +21,8 @@ const DELETE_GROUP: u32 = 0x6d65_7368;
 /// Interval between checks of whether the peer of a veth is operational.
 const PEER_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Maximum number of those checks. The kernel delays a change of the operational state by at most one second.
+/// Maximum number of times to check whether the peer of a veth is operational. The kernel delays a change of the
+/// operational state by at most one second.
 const PEER_POLLS: u32 = 1000;
 
 /// Device type of a link.
@@ -58,7 +59,8 @@ pub struct Link {
     pub up: bool,
     /// Whether the link has carrier. For a veth, this means that its peer is up.
     pub carrier: bool,
-    /// Whether the operational state (RFC 2863) is up. The kernel updates it some time after the carrier.
+    /// Whether the operational state (RFC 2863) is up. After a carrier change, the kernel updates this state with a
+    /// delay.
     pub operational: bool,
     /// Index of the bridge or bond that this link is a port of.
     pub controller: Option<u32>,
@@ -193,8 +195,8 @@ impl Netlink {
         if up && link.kind == LinkKind::Veth { self.wait_for_peer(&link).await } else { Ok(()) }
     }
 
-    /// Waits until the peer of `veth` is operational, unless the peer has no carrier. The end of a pair that came up
-    /// first drops its packets until a kernel work item has activated its queue (`net/core/link_watch.c`).
+    /// Waits until the peer of `veth` is operational, unless the peer has no carrier. Whichever end of a veth pair was
+    /// brought up first drops outgoing packets until a kernel work item activates its queue (`net/core/link_watch.c`).
     async fn wait_for_peer(&self, veth: &Link) -> Result<(), NetlinkError> {
         let Some(index) = veth.peer else { return Ok(()) };
         for _ in 0..PEER_POLLS {

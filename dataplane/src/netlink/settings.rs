@@ -38,7 +38,7 @@ impl SettingChanges {
         let mut ready = self.0.readable().await?;
         while let Ok(read) = ready.try_io(|socket| Ok(nix::unistd::read(socket.get_ref(), &mut [0])?)) {
             match read {
-                // `ENOBUFS` means that notifications were lost, which is a change like any other.
+                // Ignore `ENOBUFS`. It means that notifications were lost, so it also indicates a change.
                 Err(error) if error.raw_os_error() != Some(nix::libc::ENOBUFS) => return Err(error),
                 _ => {}
             }

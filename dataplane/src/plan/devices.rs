@@ -25,8 +25,8 @@ pub enum Hook {
     TaskEgress,
     /// Handles packets from other nodes. The program is attached to the VXLAN device or the encryption TAP device.
     OverlayIngress,
-    /// Adds an Ethernet header for [`Self::UplinkIngress`] on an uplink without such headers. Programs are attached in
-    /// the order of these variants, so this variant must come first.
+    /// Prepends an Ethernet header to packets that arrive on a raw IP uplink, because [`Self::UplinkIngress`] expects
+    /// one. Programs are attached in the order of these variants, so this variant must precede `UplinkIngress`.
     IpUplinkIngress,
     /// Handles packets that leave through an uplink without Ethernet headers.
     IpUplinkEgress,
@@ -34,8 +34,8 @@ pub enum Hook {
     UplinkIngress,
     /// Handles packets that leave through an uplink.
     UplinkEgress,
-    /// Handles packets that host processes send to local addresses. The program is attached to `lo`, and to
-    /// both ends of the veth pair between the node and its tasks.
+    /// Handles packets that host processes send to local addresses, and packets between the node and its tasks. The
+    /// program is attached to `lo` and to both ends of the `mesh-host` veth pair.
     LoopbackIngress,
     /// Handles responses from the DNS server. The program is attached to the host end of the server's veth pair.
     DnsReply,

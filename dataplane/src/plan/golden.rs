@@ -136,7 +136,7 @@ fn golden(file: &str, sections: &[(&str, Vec<String>)]) {
 }
 
 #[test]
-fn dataplane_plans_for_lifecycle_of_service_are_equal_to_golden_file() {
+fn service_lifecycle_plans_match_golden_file() {
     let mut model = Model::new();
     let first = example();
     let mut sections =
@@ -161,7 +161,7 @@ fn dataplane_plans_for_lifecycle_of_service_are_equal_to_golden_file() {
 }
 
 #[test]
-fn plan_for_replacing_endpoint_in_same_namespace_is_equal_to_golden_file() {
+fn endpoint_replacement_plan_matches_golden_file() {
     let mut model = Model::new();
     let mut first = example();
     let mut sections = vec![("create", model.apply(&first))];

@@ -88,7 +88,7 @@ shared! {
         pub meter: u32,
         /// Padding.
         pub reserved: u32,
-        /// The edge of the service map to which the packets count.
+        /// The service map edge under which this flow's packets are counted.
         pub observed: ObservedFlow,
     }
 }

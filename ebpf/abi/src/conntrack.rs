@@ -91,9 +91,9 @@ shared! {
         pub rule: u32,
         /// Endpoint ID of the task that opened the flow, or 0 if it is unknown or not a task.
         pub opener: u32,
-        /// Time of the initiator's SYN or last new TCP data, as the low 32 bits of `CLOCK_MONOTONIC` in microseconds.
-        /// It is 0 once the responder has sent data. This field and the next three serve the counters of
-        /// [`crate::edge`], and are valid only in the forward entry.
+        /// Time at which the initiator sent its SYN or its latest new TCP data, as the low 32 bits of `CLOCK_MONOTONIC`
+        /// in microseconds. It is reset to 0 when the responder sends data. This field and the next three are used for
+        /// the counters in [`crate::edge`], and are valid only in the forward entry.
         pub sent_at: u32,
         /// The sequence number after the initiator's last data, or 0 until the handshake completes.
         pub next_forward: u32,
@@ -180,7 +180,7 @@ impl Flow {
         }
     }
 
-    /// Returns whether the initiator has sent data since the responder last did.
+    /// Returns whether the initiator has sent data to which the responder has not replied yet.
     #[inline(always)]
     #[must_use]
     pub const fn awaits_response(&self) -> bool {

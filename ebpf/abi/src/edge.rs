@@ -15,13 +15,13 @@ pub const EDGES_LEN: u32 = 4096;
 /// The value of [`EdgeKey::caller`] for all clients of published ports.
 pub const OUTSIDE: u64 = 1;
 
-/// The TCP window of a reset with which `mesh.allow` rejects a connection. The caller's node recognises the reset by
-/// this value, and does not count the denied connection a second time. Receivers ignore the window of a reset.
+/// TCP window value that marks an RST as a rejection by `mesh.allow`. The caller's node checks for this value so that
+/// it does not count the denied connection a second time. TCP stacks ignore the window of an RST.
 pub const DENIED_WINDOW: u16 = 0x6d65;
 
 /// Number of powers of two in the latency histogram, which covers 16 µs to 67 s.
 pub const OCTAVES: usize = 22;
-/// Number of equally wide histogram buckets per power of two. A bucket is at most 12.5% wider than its lower bound.
+/// Number of equally wide histogram buckets per power of two. A bucket's width is at most 12.5% of its lower bound.
 pub const STEPS: usize = 8;
 /// Base 2 logarithm of the lower bound of the first histogram bucket, in microseconds.
 const FIRST_OCTAVE: u32 = 4;
@@ -31,7 +31,7 @@ shared! {
     pub struct EdgeKey: 24 {
         /// The [`crate::net::Endpoint::workload`] of the task that opened the flows, or [`OUTSIDE`].
         pub caller: u64,
-        /// The destination, as `kind` specifies.
+        /// The destination of the traffic. Its meaning depends on `kind`.
         pub target: u64,
         /// Destination port after NAT, in host byte order.
         pub port: u16,
@@ -74,7 +74,8 @@ pub enum Target {
     Frontend = 2,
     /// An IPv4 address that belongs to no task, in host byte order.
     Address = 3,
-    /// All destinations beyond the caller's [`Quota`]. The target, the port and the protocol are 0.
+    /// The overflow edge, which combines all new destinations once the caller's [`Quota`] is exhausted. The key's
+    /// target, port and protocol are 0.
     Other = 4,
 }
 
@@ -95,7 +96,7 @@ pub enum Counter {
     Sent,
     /// Payload bytes from the target, including retransmissions.
     Received,
-    /// TCP segments whose data had passed this node before, or that filled a gap.
+    /// TCP segments that repeat data which this node has already seen, or that fill a gap in the sequence numbers.
     Retransmitted,
     /// Sum of the TCP handshake times, from the SYN to the caller's ACK, in microseconds.
     HandshakeMicros,
@@ -107,14 +108,14 @@ pub enum Counter {
     FailedConnections,
     /// Sum of the times in [`EdgeCounters::latency`], in microseconds.
     LatencyMicros,
-    /// HTTP/1 responses with the status 101. The counters for the classes 2xx to 5xx follow.
+    /// HTTP/1 responses with the status 101. The next four indices count 2xx, 3xx, 4xx and 5xx responses.
     Status,
 }
 
 /// Length of [`EdgeCounters::counts`].
 pub const COUNTERS: usize = Counter::Status as usize + 5;
 
-/// A kind of edge of which each caller has a limited number.
+/// A category of edges. Each caller may have only a limited number of edges in each category.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Quota {
     /// Edges whose target has never replied.
@@ -126,7 +127,7 @@ pub enum Quota {
 }
 
 impl Quota {
-    /// Returns the quota to which the edge `key` counts.
+    /// Returns the quota that the edge `key` counts against. `is_answered` is whether the target has ever replied.
     #[inline(always)]
     pub const fn of(key: &EdgeKey, is_answered: bool) -> Self {
         if !is_answered {
@@ -138,7 +139,7 @@ impl Quota {
         }
     }
 
-    /// Returns the maximum number of such edges per caller and node.
+    /// Returns the maximum number of edges in this category, per caller and node.
     #[inline(always)]
     pub const fn limit(self) -> u32 {
         match self {
@@ -157,8 +158,8 @@ pub fn workload(service: &str, version: u64) -> u64 {
         | 1 << 63
 }
 
-/// Returns the index of the histogram bucket for a time in microseconds. The first and the last bucket also hold all
-/// times beyond the histogram's range.
+/// Returns the index of the histogram bucket for a latency in microseconds. Values outside the histogram's range are
+/// clamped to the first or last bucket.
 #[inline(always)]
 pub const fn latency_bucket(micros: u32) -> usize {
     let micros = if micros >> FIRST_OCTAVE == 0 { 1 << FIRST_OCTAVE } else { micros };

@@ -20,19 +20,22 @@ pub const PORTS: u16 = 16_000;
 const END: u16 = FIRST_PORT + PORTS;
 /// Lowest source port that SNAT assigns when the preferred range is nearly full. Lower ports are privileged.
 pub const FIRST_OVERFLOW_PORT: u16 = 1_024;
-/// Lowest port of the range of which each task can use only half. The range ends at 65,535.
+/// Lowest port of the last-resort SNAT range, which ends at 65,535. Each task can use only half of the ports in this
+/// range.
 const FIRST_RATIONED_PORT: u16 = 61_000;
 
 /// Maximum number of source ports to try for a new flow. Linux's NAT makes the same number of attempts
 /// (`NF_NAT_MAX_ATTEMPTS`) in its first pass.
 pub const MAX_PORT_ATTEMPTS: u32 = 128;
-/// Number of failed attempts before the search extends down to [`FIRST_OVERFLOW_PORT`].
+/// Number of failed attempts to find a free source port, after which SNAT also tries ports as low as
+/// [`FIRST_OVERFLOW_PORT`].
 const FIRST_OVERFLOW_ATTEMPT: u32 = 12;
-/// Number of failed attempts before the search moves to the ports from [`FIRST_RATIONED_PORT`] upwards.
+/// Number of failed attempts to find a free source port, after which SNAT tries only the ports from
+/// [`FIRST_RATIONED_PORT`] upwards.
 const FIRST_RATIONED_ATTEMPT: u32 = 96;
 
-/// Returns the first source port to try for an egress flow that cannot keep its own. `endpoint` is the sending task's
-/// endpoint ID, and `port` is the task's own source port.
+/// Returns the first SNAT port to try for an egress flow that cannot keep its original source port. `endpoint` is the
+/// sending task's endpoint ID, and `port` is the original source port.
 ///
 /// The kernel assigns a task's source ports in ascending order. This function preserves that order, which delays the
 /// reuse of a port. With random ports, SNAT would soon pick the port of an old connection that is still in TIME-WAIT on
@@ -54,7 +57,8 @@ pub const fn retry_port(endpoint: u32, attempt: u32, random: u32) -> u16 {
         let first = if attempt < FIRST_OVERFLOW_ATTEMPT { FIRST_PORT } else { FIRST_OVERFLOW_PORT };
         return first + below(END - first, random);
     }
-    // The rationed ports are grouped in pairs, and each endpoint can use only one port of each pair.
+    // Group the ports from `FIRST_RATIONED_PORT` upwards in pairs. Each task can use only one port of each pair, so
+    // that no single task can exhaust the range.
     let pair = below((u16::MAX - FIRST_RATIONED_PORT).div_ceil(2), random);
     FIRST_RATIONED_PORT + pair * 2 + (mix(mix(endpoint) ^ pair as u32) & 1) as u16
 }
@@ -66,8 +70,8 @@ const fn below(limit: u16, random: u32) -> u16 {
     (random % limit as u32) as u16
 }
 
-/// Returns whether an egress flow may have `port` as its source port on the node, even if the port is not published. An
-/// incoming packet for such a port may be a reply to a task.
+/// Returns whether `port` is in one of the ranges from which SNAT assigns source ports. An incoming packet for such a
+/// port may be a reply to a task.
 #[inline(always)]
 #[must_use]
 pub const fn is_node_port(port: u16) -> bool {

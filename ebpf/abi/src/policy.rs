@@ -18,12 +18,13 @@ pub const HEADER_BITS: u32 = 96;
 pub const PEER_BITS: u32 = 512;
 /// Size in bytes of a [`RuleKey`] without `prefix_len`.
 pub const KEY_DATA_LEN: usize = 76;
-/// Capacity of a [`RuleEntry`]. While rules change, an entry holds both the old and the new port ranges.
+/// Maximum number of port ranges in a [`RuleEntry`]. During an update, an entry holds both the old and the new ranges.
 pub const MAX_RANGES: usize = 32;
-/// Maximum number of entries that can match one peer: one per prefix of a service name, and the whole name.
+/// Maximum number of entries in the rule trie that can match one peer. A service name can match one wildcard entry for
+/// each of its prefixes, plus one exact entry.
 pub const MAX_NESTING: u32 = 66;
 
-/// Verdict for a service that does not have the label.
+/// Verdict when the service has no rules for the scope being checked. The packet is allowed.
 pub const UNRESTRICTED: u32 = 0;
 /// Verdict for a packet that matches no rule.
 pub const DENIED: u32 = 1;
@@ -31,8 +32,8 @@ pub const DENIED: u32 = 1;
 pub const AUDITED: u32 = 2;
 /// Verdict of a [`PolicyQuery`] for an endpoint that the node does not know.
 pub const UNKNOWN_ENDPOINT: u32 = 3;
-/// ID of the implicit rule that lets the tasks of one service connect to each other. This verdict and all higher ones
-/// are the IDs of the rules that allow a packet.
+/// ID of the implicit rule that lets the tasks of one service connect to each other. Any verdict from this value
+/// upwards is the ID of the rule that allowed the packet.
 pub const SAME_SERVICE: u32 = 4;
 
 /// The kind of peer that a rule describes.
@@ -47,8 +48,9 @@ pub enum Scope {
     Egress = 3,
     /// DNS names of destinations outside the cluster (`mesh.egress`).
     Domains = 4,
-    /// The IDs of the rules in [`Self::Domains`]. An open flow continues while the rule that admitted it is listed,
-    /// even if its address has been evicted from [`crate::map::RESOLVED_ADDRESSES`].
+    /// The rules of [`Self::Domains`], keyed by rule ID instead of by name. An open flow stays allowed as long as the
+    /// rule that admitted it exists here, even if the flow's destination has been evicted from
+    /// [`crate::map::RESOLVED_ADDRESSES`].
     DomainRules = 5,
 }
 
@@ -78,9 +80,10 @@ shared! {
 
     /// Value of [`crate::map::POLICY_RULES`]: the rules for one peer or prefix.
     pub struct RuleEntry: 396 {
-        /// Copy of [`RuleKey::prefix_len`], which a lookup does not return.
+        /// Copy of [`RuleKey::prefix_len`]. It is stored here because an LPM lookup does not return the matching key.
         pub prefix_len: u32,
-        /// [`DENIED`] or [`AUDITED`] in the entry with the empty prefix, and 0 in all other entries.
+        /// Verdict for packets that match no rule. It is [`DENIED`] or [`AUDITED`] in the entry with the empty prefix,
+        /// and 0 in all other entries.
         pub default: u32,
         /// Number of used elements of `ranges`.
         pub count: u32,
@@ -91,8 +94,8 @@ shared! {
     pub struct CounterKey: 16 {
         /// ID of the service's policy.
         pub policy: u64,
-        /// Discriminant of the [`Scope`] of the label. The DNS server counts the queries that it refuses under
-        /// [`Scope::Domains`].
+        /// The policy label that produced the verdict, as a [`Scope`] discriminant. The DNS server uses
+        /// [`Scope::Domains`] to count refused queries.
         pub scope: u32,
         /// [`DENIED`], [`AUDITED`] or the ID of a rule.
         pub verdict: u32,
@@ -100,7 +103,7 @@ shared! {
 
     /// Key of [`crate::map::RESOLVED_ADDRESSES`].
     pub struct ResolvedKey: 16 {
-        /// ID of the policy of the service that has resolved the address.
+        /// Policy ID of the service whose DNS query returned the address.
         pub policy: u64,
         pub address: Be32,
         /// Padding; always zero.
@@ -115,7 +118,7 @@ shared! {
 
     /// Key of [`crate::map::PINGS`].
     pub struct PingKey: 16 {
-        /// ID of the policy of the service that has sent the echo request.
+        /// Policy ID of the service that sent the echo request.
         pub policy: u64,
         /// Endpoint ID of the destination.
         pub target: u32,
@@ -133,7 +136,7 @@ shared! {
         pub src: Be32,
         /// Destination address of an egress packet, or of a packet to a published port.
         pub dst: Be32,
-        /// Discriminant of the [`Scope`] of the label to evaluate.
+        /// The policy label to evaluate, as a [`Scope`] discriminant.
         pub scope: u32,
         /// Destination port after NAT, in host byte order.
         pub port: u16,
@@ -165,7 +168,7 @@ impl RuleKey {
         data
     }
 
-    /// Reverses [`Self::data`].
+    /// Builds a key from its prefix length and the bytes that [`Self::data`] returns.
     pub fn from_data(prefix_len: u32, data: &[u8; KEY_DATA_LEN]) -> Self {
         let bytes = |from: usize| core::array::from_fn(|at| data[from + at]);
         let scope = u32::from_ne_bytes([data[0], data[1], data[2], data[3]]);

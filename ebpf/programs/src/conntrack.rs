@@ -480,7 +480,7 @@ fn was_reset(flow: &Shared<Flow>) -> bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn claim(key: *const FlowKey, flow: *const Shared<Flow>, now: u64, attempt: u32) -> i32 {
-    // SAFETY: the only caller, `open_flow`, passes references.
+    // SAFETY: the only caller, `try_source_port`, passes references.
     let (Some(key), Some(flow)) = (unsafe { key.as_ref() }, unsafe { flow.as_ref() }) else { return 1 };
     let partner = flow.get().partner(key.protocol);
     if let Some(other) = find(&partner) {

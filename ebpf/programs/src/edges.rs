@@ -6,9 +6,9 @@
 //! rejected packet -> count_rejected
 //! ```
 //!
-//! HTTP/1 is recognised without parsing requests. While the server has received data to which it has not sent a status
-//! line, the first 12 bytes of its segments are compared with `HTTP/1.x NNN`. Only the status class is kept. The state
-//! for this is in the flow's forward conntrack entry, so it does not depend on the flow having an entry in `METERS`.
+//! HTTP/1 is recognised without parsing requests. After the server receives new data, the first 12 bytes of each of its
+//! segments are compared with `HTTP/1.x NNN` until one matches. Only the status class is kept. The state for this is in
+//! the flow's forward conntrack entry, so it does not depend on the flow having an entry in `METERS`.
 
 use aya_ebpf::bindings::{__sk_buff, BPF_NOEXIST};
 use mesh_abi::addressing::INGRESS_VNI;
@@ -34,7 +34,7 @@ use crate::shared::{Lookup, Shared, atomic_add, store};
 /// Offset of the TCP header. Tracked packets have no IP options.
 const TCP_AT: usize = 34;
 
-/// The initial value of an edge, which is too large for the BPF stack.
+/// Initial counters of a new edge. This is a static because the value is too large for the BPF stack.
 static ZERO: EdgeCounters = EdgeCounters { counts: [0; COUNTERS], latency: [[0; STEPS]; OCTAVES] };
 
 /// Counts a packet of a tracked flow on the slow path. Call this before the packet changes the flow's state.
@@ -103,8 +103,8 @@ fn is_enabled() -> bool {
     EDGE_METRICS.get(0).is_some_and(|enabled| *enabled != 0)
 }
 
-/// Writes the keys of the flow's edge and forward conntrack entry to `observed`. Returns whether the flow can use
-/// sockmap redirect, or `None` if one of its tasks is gone.
+/// Stores the flow's service map edge key and its forward conntrack key in `observed`. Returns whether the flow can use
+/// sockmap redirect, or `None` if the task at either end no longer exists.
 #[inline(always)]
 fn identify(observed: &Shared<ObservedFlow>, key: &FlowKey, flow: &Shared<Flow>) -> Option<bool> {
     let edge = edge_of(observed);
@@ -153,7 +153,8 @@ fn count_caller_handshake(
         }
         return;
     }
-    // The ACK and the first data can pass on two CPUs at once, before either has changed the flow's state.
+    // Check `next_forward` as well as the state, to avoid counting the handshake twice. Two CPUs can process the final
+    // ACK and the first data segment before either has updated the flow's state.
     let is_first = flow.get().next_forward == 0 && flow.get().state == State::Replied as u8;
     if is_first && header.is_mid_stream() && flow.get().is_proven_by(header.ack) {
         store!(flow, next_forward = header.seq);
@@ -169,8 +170,9 @@ fn count_caller_handshake(
     }
 }
 
-/// Handles a SYN-ACK, FIN or RST from the target. `state` and `flags` are those of the flow before this segment. This
-/// is a BPF global function.
+/// Counts refused, reset and aborted connections when the server sends a FIN or RST. For a SYN-ACK, records the initial
+/// sequence numbers. `state` and `flags` are the flow's conntrack state and flags before this segment. This is a BPF
+/// global function.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn count_target_flags(
@@ -183,7 +185,8 @@ extern "C" fn count_target_flags(
     // SAFETY: the only caller, `observe_packet`, passes references.
     let (Some(header), Some(observed)) = (unsafe { (header.as_ref(), observed.as_ref()) }) else { return 1 };
     if state == State::Opening as u32 && header.flags & RST != 0 {
-        // Only the reset of a SYN has the ACK flag.
+        // Count a refusal only if the RST has the ACK flag, which shows that it answers a SYN. Skip an RST sent by
+        // network policy, because the denying node has already counted it.
         if header.flags & ACK != 0 && Skb(skb).load(TCP_AT as u32 + 14) != Some(DENIED_WINDOW.to_be_bytes()) {
             add_to_edge(observed, false, Counter::Refused, 1);
         }
@@ -199,7 +202,8 @@ extern "C" fn count_target_flags(
     if header.flags & SYN != 0 || flags & u32::from(FIN_REVERSE) != 0 {
         return 0;
     }
-    // A caller that has closed its side first may have given up, or may never have completed its request.
+    // Do not count an abort if the caller closed its side first. The caller may have given up, or may never have
+    // completed its request.
     let is_aborted =
         observed.get().direction != 0 && flags & u32::from(FIN_FORWARD) == 0 && flow.get().awaits_response();
     if (is_aborted || header.flags & RST != 0)
@@ -275,7 +279,8 @@ extern "C" fn observe_payload(
     0
 }
 
-/// Counts the status line with which a segment from the target starts, if the target owes the caller a response.
+/// Counts an HTTP/1 response if this segment from the target starts with a status line. Does nothing unless the target
+/// has acknowledged new data since its previous response.
 #[inline(always)]
 fn count_response(skb: Skb, counters: &Shared<EdgeCounters>, flow: &Shared<Flow>) -> Option<()> {
     let [a0, a1, a2, a3, offset, _] = skb.peek::<{ TCP_AT + 8 }, 6>()?;
@@ -288,7 +293,8 @@ fn count_response(skb: Skb, counters: &Shared<EdgeCounters>, flow: &Shared<Flow>
     else {
         return None;
     };
-    // The final response follows an interim one such as 100 or 103. Only 101 is final (RFC 9110 section 15.2).
+    // Skip interim responses such as 100 and 103, because a final response follows them. Count 101 (Switching
+    // Protocols), after which no HTTP/1 response follows (RFC 9110 section 15.2).
     if class == b'1' && last != b'1' {
         return None;
     }
@@ -306,7 +312,7 @@ fn count_response(skb: Skb, counters: &Shared<EdgeCounters>, flow: &Shared<Flow>
     Some(())
 }
 
-/// Counts the connection as failed, unless it has failed before.
+/// Increments the `FailedConnections` counter, unless this connection has already been counted as failed.
 #[inline(always)]
 fn count_failure(counters: &Shared<EdgeCounters>, flow: &Shared<Flow>) {
     if flow.get().answered & HAS_FAILED == 0 {
@@ -315,7 +321,8 @@ fn count_failure(counters: &Shared<EdgeCounters>, flow: &Shared<Flow>) {
     }
 }
 
-/// Returns the microseconds since `start`, which another CPU may have read from the clock slightly later.
+/// Returns the microseconds since `start`. Returns 0 if `start` is in the future, which can happen if another CPU
+/// recorded it.
 #[inline(always)]
 fn elapsed(start: u32) -> u32 {
     microseconds().wrapping_sub(start).cast_signed().max(0).cast_unsigned()
@@ -351,7 +358,8 @@ extern "C" fn observe_rejection(header: *const Header, reason: u32) -> i32 {
     0
 }
 
-/// Writes the key of a rejected packet's edge to `edge`. Returns `None` if the sender or the published port is unknown.
+/// Determines the service map edge of a rejected packet, and stores its key in `edge`. Returns `None` if the sender or
+/// the published port is unknown.
 #[inline(always)]
 fn identify_rejected(edge: &Shared<EdgeKey>, header: &Header) -> Option<()> {
     store!(edge, protocol = header.protocol.into(), kind = Target::Frontend as u32);
@@ -400,8 +408,9 @@ fn add(counters: &Shared<EdgeCounters>, index: usize, amount: u64) {
     }
 }
 
-/// Returns the counters of the edge `key`, or of the edge that the caller's traffic beyond its quota shares. Creates
-/// the edge if necessary. `is_answered` is set if the target has replied. Returns `None` if the map is full.
+/// Returns the counters of the edge `key`, creating the edge if necessary. If the caller's quota is exhausted, returns
+/// the counters of its overflow edge (`Target::Other`) instead. `is_answered` is set if the target has replied. Returns
+/// `None` if the map is full.
 #[inline(always)]
 fn counters(key: &Shared<EdgeKey>, is_answered: bool) -> Option<&'static Shared<EdgeCounters>> {
     // SAFETY: nothing writes to `key` during the lookup.
@@ -413,8 +422,8 @@ fn counters(key: &Shared<EdgeKey>, is_answered: bool) -> Option<&'static Shared<
     EDGES.lookup(unsafe { &*scratch::get().ok()?.edge.as_ptr() })
 }
 
-/// Creates the edge `key`, or the caller's shared edge if the quota is used up. Leaves the key of that edge in scratch
-/// memory. This is a BPF global function.
+/// Creates the edge `key`, or the caller's overflow edge (`Target::Other`) if its quota is exhausted. Leaves the key of
+/// the chosen edge in scratch memory. This is a BPF global function.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn create_edge(key: *const Shared<EdgeKey>, is_answered: u32) -> i32 {
@@ -429,7 +438,8 @@ extern "C" fn create_edge(key: *const Shared<EdgeKey>, is_answered: u32) -> i32 
     }
     let quota = Quota::of(key, is_answered != 0);
     let Some(usage) = EDGE_QUOTAS.lookup(&key.caller) else { return 1 };
-    // SAFETY: the index is below the array's length. An increment that two CPUs lose is restored by the daemon.
+    // SAFETY: the index is below the array's length. Concurrent increments can be lost; the daemon recounts
+    // periodically.
     let used = unsafe { &*(&raw const (*usage.as_ptr()).edges[quota as usize]).cast::<Shared<u32>>() };
     // An unanswered edge moves to another quota when its target replies, so that quota needs free space too.
     let later = Quota::of(key, true);

@@ -121,7 +121,7 @@ pub fn ip_uplink_ingress(ctx: TcContext) -> i32 {
     if Skb(ctx.skb.skb).add_ethernet_header().is_ok() { TC_ACT_UNSPEC } else { TC_ACT_OK }
 }
 
-/// Does the work of [`uplink_egress`] on an uplink without Ethernet headers.
+/// Equivalent of [`uplink_egress`] for an uplink without Ethernet headers.
 #[classifier]
 pub fn ip_uplink_egress(ctx: TcContext) -> i32 {
     run!(ctx, overlay::to_ip_uplink)

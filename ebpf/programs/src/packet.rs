@@ -87,7 +87,7 @@ pub enum PacketKind {
     /// A TCP or UDP packet that includes the transport header. It is either unfragmented or the first IP fragment.
     Transport,
     /// A fragment of a TCP or UDP packet, other than the first. It has no transport header, so its ports are taken from
-    /// the first fragment. After [`Packet::read_echo`], this kind and the next also apply to ICMP fragments.
+    /// the first fragment. After [`Packet::read_echo`], this kind and `LostFragment` also apply to ICMP fragments.
     Fragment,
     /// An IP fragment of a TCP or UDP packet. The ports are unknown, because the packet's first fragment has not been
     /// seen.
@@ -167,7 +167,8 @@ pub struct Header {
     /// Non-zero if later packets of this flow may take the fast path, which skips conntrack. Leave this field at zero
     /// if later packets would change the flow's conntrack state.
     pub cacheable: u8,
-    /// Non-zero if network policy has denied the packet as a reply. The flow record then shows the opposite direction.
+    /// Non-zero if the packet is a reply that network policy has denied. The flow record then swaps source and
+    /// destination, so that it shows the direction of the request.
     pub is_denied_reply: u8,
 }
 
@@ -287,8 +288,8 @@ impl<'a> Packet<'a> {
         self.protocol == ICMP && self.is_head() && self.skb.load(self.l4) == Some([ECHO_REQUEST])
     }
 
-    /// Returns whether the packet is an ICMP error that may be about a packet to another host than its sender. A
-    /// fragmented error counts too, because a real error never exceeds 576 bytes (RFC 1812 section 4.3.2.3).
+    /// Returns whether this is an ICMP error whose quoted packet was not addressed to the error's sender. Also returns
+    /// `true` for a fragmented error, because a real error never exceeds 576 bytes (RFC 1812 section 4.3.2.3).
     #[inline(always)]
     pub fn is_foreign_error(&self) -> bool {
         // The types are destination unreachable, source quench, redirect, time exceeded and parameter problem.

@@ -44,9 +44,10 @@ pub enum Role {
     Opening,
     /// A later packet from the side that opened the connection.
     Request,
-    /// A packet from the other side.
+    /// A packet from the side that accepted the connection.
     Reply,
-    /// A packet that the backend's node evaluates again. It is counted here only if it is denied.
+    /// A request to a published port that is checked before load balancing. The backend's node checks it again, so this
+    /// first check counts only denials.
     Transit,
 }
 
@@ -87,7 +88,8 @@ extern "C" fn enforce_allow(header: *mut Header, policy: u64, caller: u32, role:
     report(header, policy, Scope::Allow, verdict, role)
 }
 
-/// Returns the verdict of `mesh.allow`. A caller without an endpoint has no service identity. `key` is scratch memory.
+/// Returns the verdict of `mesh.allow`. If `caller` is `None`, only the rules that apply to every caller can match.
+/// `key` is scratch memory.
 #[inline(always)]
 pub fn caller_verdict(
     key: &Shared<RuleKey>,
@@ -105,15 +107,17 @@ pub fn caller_verdict(
     evaluate_rules(key, port.into(), protocol.into())
 }
 
-/// Records that a task of the service with the policy `policy` has pinged the endpoint `target`, so that `mesh.allow`
-/// does not deny the reply.
+/// Records a ping to the endpoint `target`, so that `mesh.allow` does not deny the reply. `policy` is the policy ID of
+/// the sender's service.
 #[inline(never)]
 pub fn note_ping(policy: u64, target: u32) {
     let _ = PINGS.insert(PingKey { policy, target, reserved: 0 }, now(), 0);
 }
 
-/// Applies `mesh.clients` to a packet of a published port, before NAT. `port` is the task's own port, and `requested`
-/// is the node address to which the client connects. A client outside the cluster gets no error.
+/// Applies `mesh.clients` to a packet to or from a published port, before NAT. Also applies `mesh.allow` if the client
+/// may be a task. `port` is the task's own port, and `requested` is the node address to which the client connects.
+///
+/// A request that `mesh.clients` denies is dropped without an RST or ICMP error.
 #[inline(always)]
 pub fn check_client(
     packet: &mut Packet,
@@ -153,8 +157,9 @@ extern "C" fn enforce_clients(header: *mut Header, policy: u64, port: u32, reque
     if report(header, policy, Scope::Clients, verdict, role) == DENIED { Scope::Clients as u32 } else { 0 }
 }
 
-/// Returns whether the client of a published port may be a task. Source NAT gives a task the address of its node, so
-/// every connection from one node to another counts. Such a client must not get past `mesh.allow`.
+/// Returns whether the client of a published port may be a task, which must not be able to bypass `mesh.allow` through
+/// that port. Source NAT hides a task behind its node's address, so any connection from one node to another may come
+/// from a task.
 #[inline(always)]
 fn may_be_task(client: Be32, requested: Be32) -> bool {
     client == TASK_CLIENT || (client != requested && is_node(client))
@@ -166,7 +171,8 @@ fn is_node(address: Be32) -> bool {
     PEERS.get_ptr(address).is_some() || NODE_ADDRESSES.get_ptr(address).is_some()
 }
 
-/// Returns the address by which `mesh.clients` identifies a client whose packets have the source address `client`.
+/// Returns the address to match against `mesh.clients`. This is normally the source address `client`. The reserved
+/// address for loopback clients maps to 127.0.0.1, and the one for local tasks maps to the node address `requested`.
 #[inline(always)]
 fn client_address(client: Be32, requested: Be32) -> Be32 {
     match client {
@@ -176,8 +182,9 @@ fn client_address(client: Be32, requested: Be32) -> Be32 {
     }
 }
 
-/// Applies `mesh.egress` to a packet of a flow that leaves the cluster. `admitted_by` is the flow's
-/// `rule` field, and `to_host` is set if the destination is this node. Returns the verdict.
+/// Applies `mesh.egress` to a packet of a flow that leaves the cluster, and returns the verdict. Fails if the packet is
+/// denied. `admitted_by` is the verdict for the flow's first packet (`Flow::rule`), and `to_host` is set if the
+/// destination is this node.
 #[inline(always)]
 pub fn check_egress(
     packet: &mut Packet,
@@ -221,8 +228,8 @@ extern "C" fn enforce_egress(
     report(header, policy, Scope::Egress, verdict, role)
 }
 
-/// Returns the verdict of `mesh.egress` for a destination, which is given as its address and whether that address
-/// belongs to this node. `rule` is the rule that admitted the flow, or 0.
+/// Returns the verdict of `mesh.egress` for the destination `address`. `to_host` is set if that address belongs to this
+/// node. `rule` is the rule that admitted the flow, or 0.
 #[inline(always)]
 fn egress_verdict(
     key: &Shared<RuleKey>,
@@ -236,7 +243,8 @@ fn egress_verdict(
     if verdict == UNRESTRICTED || verdict >= SAME_SERVICE {
         return verdict;
     }
-    // A DNS name never grants access to a node or a link-local address, whatever the name resolves to.
+    // Skip the DNS name rules if the destination is a node or a link-local address. An allowed name must not grant
+    // access to these addresses by resolving to them.
     if to_host || address.get() >> 16 == 0xa9fe || PEERS.get_ptr(address).is_some() {
         return verdict;
     }
@@ -304,7 +312,7 @@ fn number_verdict(
     evaluate_rules(key, port.into(), protocol.into())
 }
 
-/// Makes `name` the peer of `key`.
+/// Prepares `key` for looking up the rules that match `name`, which is a service name or a DNS name.
 #[inline(always)]
 fn set_name(key: &Shared<RuleKey>, name: &PeerKey) {
     store!(key, prefix_len = HEADER_BITS + PEER_BITS);
@@ -356,8 +364,8 @@ extern "C" fn match_ports(entry: *const RuleEntry, port: u32, protocol: u32) -> 
     entry.default
 }
 
-/// Counts a verdict, and returns it. Emits a flow record for a violation in audit mode. The hook that drops a denied
-/// packet emits the record for that packet.
+/// Updates the policy counter for `verdict`, and returns `verdict` unchanged. Emits a flow record for a violation in
+/// audit mode. Denied packets are recorded later, by the hook that drops them.
 #[inline(always)]
 fn report(header: &mut Header, policy: u64, scope: Scope, verdict: u32, role: u32) -> u32 {
     if count_verdict(header, policy, scope as u32, verdict, role) == AUDITED {
@@ -371,8 +379,9 @@ fn report(header: &mut Header, policy: u64, scope: Scope, verdict: u32, role: u3
     verdict
 }
 
-/// Increments the counter of `verdict` if the packet's role calls for that. Returns `verdict` if it was counted, and 0
-/// otherwise. This is a BPF global function, so the verifier checks it only once.
+/// Increments the counter of `verdict`, unless this packet is exempt from counting. For example, an allowed connection
+/// is counted only at its first packet. Returns `verdict` if it was counted, and 0 otherwise. This is a BPF global
+/// function, so the verifier checks it only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn count_verdict(header: *mut Header, policy: u64, scope: u32, verdict: u32, role: u32) -> u32 {
@@ -382,7 +391,8 @@ extern "C" fn count_verdict(header: *mut Header, policy: u64, scope: u32, verdic
     let counts = match verdict {
         UNRESTRICTED => false,
         DENIED => header.flags & RST == 0,
-        // Count data too, so that audit mode also finds connections that were already open.
+        // Also count request packets with a payload, so that audit mode reports connections that were opened before the
+        // policy took effect.
         AUDITED => role == Role::Opening as u32 || (role == Role::Request as u32 && header.payload() != 0),
         _ => role == Role::Opening as u32,
     };

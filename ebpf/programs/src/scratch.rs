@@ -34,7 +34,7 @@ pub struct Scratch {
     pub arrival: Shared<Arrival>,
     /// Key with which [`crate::policy`] looks up rules.
     pub rule: Shared<RuleKey>,
-    /// The edge of the service map to which the packet has been counted.
+    /// The service map edge under which the current packet was counted.
     pub observed: Shared<ObservedFlow>,
     /// Key of the edge that [`crate::edges`] is creating.
     pub edge: Shared<EdgeKey>,

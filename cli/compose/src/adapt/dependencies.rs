@@ -1,4 +1,4 @@
-//! Checks `depends_on`, and turns the services that others wait on to complete into jobs.
+//! Validates `depends_on`. A service becomes a job if another service waits for it to complete.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,8 @@ use super::ignored;
 use crate::ComposeError;
 use crate::model::{Condition, Project};
 
-/// Drops optional dependencies that do not exist, and makes jobs. Fails if a required dependency does not exist.
+/// Drops optional dependencies that do not exist, and turns each `service_completed_successfully` dependency into a
+/// job. Fails if a required dependency does not exist.
 pub fn adapt(project: &mut Project, warnings: &mut Vec<ComposeError>) -> Result<(), ComposeError> {
     let names: BTreeSet<String> = project.services.keys().cloned().collect();
     let mut jobs = BTreeSet::new();
@@ -44,7 +45,7 @@ pub fn adapt(project: &mut Project, warnings: &mut Vec<ComposeError>) -> Result<
     Ok(())
 }
 
-/// Returns the service names, each after the services that it depends on. Fails if the dependencies form a cycle.
+/// Returns the service names in topological order, with dependencies first. Fails if the dependencies form a cycle.
 pub fn start_order(project: &Project) -> Result<Vec<&str>, ComposeError> {
     let mut order = Vec::new();
     let mut done = BTreeSet::new();

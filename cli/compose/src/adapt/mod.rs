@@ -12,8 +12,8 @@ use crate::{ComposeError, LoadContext};
 /// The length of a CPU scheduling period if `cpu_period` is not set, in microseconds.
 const DEFAULT_CPU_PERIOD: u32 = 100_000;
 
-/// Rewrites `project`, and adds a warning for each setting that has no effect. Fails if settings conflict or cannot
-/// work in a cluster.
+/// Converts the single-host settings in `project` to their Swarm equivalents, and adds a warning for each setting that
+/// has no effect. Fails if settings conflict or cannot work in a cluster.
 pub fn adapt(
     project: &mut Project,
     context: &LoadContext,
@@ -28,7 +28,8 @@ pub fn adapt(
     Ok(())
 }
 
-/// Moves `scale` and the resource keys of version 2 files into `deploy`. Fails if `deploy` has a different value.
+/// Moves `scale` and the Compose version 2 resource keys, such as `mem_limit`, into `deploy`. Fails if `deploy` already
+/// has a different value for the same setting.
 fn resources(service: &mut Service) -> Result<(), ComposeError> {
     fn set<T: Default + PartialEq>(key: &str, target: &mut T, value: T) -> Result<(), ComposeError> {
         if value != T::default() {

@@ -1,4 +1,5 @@
-//! Turns `tmpfs` entries into mounts, and ships small files from the client as configs or secrets.
+//! Converts `tmpfs` entries into mounts. Also replaces read-only bind mounts of small files on the client machine with
+//! configs or secrets, so that the files are available on every node.
 
 use std::path::Path;
 
@@ -7,11 +8,13 @@ use crate::model::{Content, FileReference, Mount, Project, TmpfsOptions};
 use crate::notation::units;
 use crate::{ComposeError, LoadContext};
 
-/// The key that marks a bind mount with a relative source. Such a path is on the client rather than on the nodes.
-/// The value is whether the path is a regular file. `stack config` prints only `true`, which keeps the file shipped.
+/// The key that marks a bind mount whose source was a relative path, and is therefore on the client. Its value is
+/// `true` if the source is a regular file.
+///
+/// `stack config` prints the key only if it is `true`, so that deploying the output still copies the file to the nodes.
 pub const SHIP_KEY: &str = "x-mesh-client-path";
 
-/// Maximum size of a shipped file in bytes, which is the limit for a secret.
+/// Maximum size in bytes of a file that is copied from the client to the nodes. It equals the size limit of a secret.
 const SHIP_MAX: u64 = (500 << 10) - 1;
 
 pub fn adapt(
@@ -44,7 +47,8 @@ pub fn adapt(
             let source = content_name(name, &mount.target);
             let reference =
                 FileReference { source: source.clone(), target: mount.target, ..FileReference::default() };
-            // Anyone who can read configs could read a private key, so a file that is private on the client stays so.
+            // A file that is not world-readable may hold a private key. Store it as a secret, because the API reveals
+            // the data of configs.
             let contents = if file.mode & 0o004 == 0 {
                 let (uid, gid, mode) = (file.uid.to_string(), file.gid.to_string(), Some(file.mode & 0o550));
                 service.secrets.push(FileReference { uid, gid, mode, ..reference });
@@ -63,10 +67,12 @@ pub fn adapt(
     Ok(())
 }
 
-/// Returns the name of the config or secret for a file of `service`: the start of the file's name, and a hash that
-/// distinguishes the files. The name is short, because a full name with the stack and a version has at most 64 bytes.
+/// Returns a name for the config or secret that replaces the bind mount at `target`. The name consists of the first 16
+/// characters of the file name and a hash of `service` and `target`. It must still fit in 64 bytes after the stack
+/// prefix and a version suffix are added.
 fn content_name(service: &str, target: &str) -> String {
-    // This is the 32-bit FNV-1a hash. Changing it would restart the services of existing stacks.
+    // This is the 32-bit FNV-1a hash. A different hash would rename the configs and secrets of existing stacks, so
+    // their next deployment would restart the services.
     let bytes = service.bytes().chain([0]).chain(target.bytes());
     let hash = bytes.fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
     let letters = target.rsplit('/').next().unwrap_or_default().chars();

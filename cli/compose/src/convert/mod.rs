@@ -31,7 +31,8 @@ pub struct Stack {
     pub networks: Vec<NetworkCreate>,
     pub secrets: Vec<ContentSpec>,
     pub configs: Vec<ContentSpec>,
-    /// Service specs, each after its dependencies. Their secret and config references have names but no IDs.
+    /// Service specs, ordered so that dependencies come first. The specs refer to secrets and configs by name, without
+    /// IDs.
     pub services: Vec<ServiceSpec>,
     /// The `pull_policy` of the services that have one, by service name.
     pub pull_policies: BTreeMap<String, ResolveImage>,
@@ -41,11 +42,11 @@ pub struct Stack {
     pub warnings: Vec<ComposeError>,
 }
 
-/// The setting for when a deployment resolves an image name to a digest.
+/// The policy that determines when a deployment resolves an image name to a digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResolveImage {
     Always,
-    /// Only if the image name in the Compose file has changed.
+    /// Resolve the image only if its name in the Compose file has changed.
     Changed,
     Never,
 }
@@ -78,8 +79,8 @@ pub fn stack(project: &Project, name: &str, context: &LoadContext) -> Result<Sta
     Ok(stack)
 }
 
-/// Converts a `pull_policy`. A deployment is the only time at which a tag is resolved, so periodic policies mean
-/// `always`.
+/// Parses a `pull_policy`. Image tags are resolved only during a deployment, so periodic policies such as `daily` are
+/// treated as `always`.
 fn pull_policy(policy: &str) -> Result<Option<ResolveImage>, String> {
     Ok(Some(match policy {
         "" => return Ok(None),
@@ -87,7 +88,7 @@ fn pull_policy(policy: &str) -> Result<Option<ResolveImage>, String> {
         "missing" | "if_not_present" => ResolveImage::Changed,
         "never" | "build" => ResolveImage::Never,
         _ if policy.starts_with("every_") => ResolveImage::Always,
-        _ => return Err(format!("unknown policy {policy:?}; use always, missing or never")),
+        _ => return Err(format!("unknown pull policy {policy:?}; use always, missing or never")),
     }))
 }
 

@@ -109,14 +109,16 @@ pub fn restart(service: &Service) -> Result<Option<RestartPolicy>, String> {
     }
 }
 
-/// Returns the ports to publish only on 127.0.0.1, each as `PORT/PROTOCOL`. Fails if a port has any other specific host
-/// address, because publishing it on every address would expose it.
+/// Returns the ports to publish only on 127.0.0.1, each as `PORT/PROTOCOL`.
+///
+/// Fails if a loopback port has no published port number. Also fails if a port is bound to another specific host
+/// address, because ignoring that address would expose the port on all interfaces.
 pub fn loopback_ports(service: &Service) -> Result<Vec<String>, String> {
     let restricted =
         service.ports.iter().filter(|port| !matches!(port.host_ip.as_str(), "" | "0.0.0.0" | "::"));
     let entry = |port: &Port| match (port.host_ip.as_str(), port.published) {
         ("127.0.0.1", 0) => {
-            Err(format!("port {} needs a published port, such as 127.0.0.1:8080:80", port.target))
+            Err(format!("container port {} needs a host port, as in 127.0.0.1:8080:80", port.target))
         }
         ("127.0.0.1", number) => {
             Ok(format!("{number}/{}", if port.protocol.is_empty() { "tcp" } else { &port.protocol }))
@@ -139,7 +141,7 @@ pub fn endpoint(service: &Service) -> EndpointSpec {
     };
     let mut ports: Vec<PortConfig> = service.ports.iter().map(port).collect();
     ports.sort_by_key(|port| port.published_port);
-    // A file can list the same port for IPv4 and for IPv6.
+    // Remove duplicates, because a Compose file can list a port once for IPv4 and once for IPv6.
     ports.dedup();
     EndpointSpec { mode: service.deploy.endpoint_mode.to_lowercase(), ports }
 }

@@ -16,8 +16,8 @@ use crate::error::{ComposeError, at};
 use crate::model::{Condition, Healthcheck, Logging, Service, Ulimit};
 use crate::notation::{capability, container_labels, units};
 
-/// Builds the spec of the service that is called `name` in the Compose file. Fails if the service is invalid,
-/// with a key that is relative to the service.
+/// Builds the spec of the service that is called `name` in the Compose file. Fails if the service is invalid. The
+/// error's key is relative to the service.
 pub fn spec(
     name: &str,
     service: &Service,

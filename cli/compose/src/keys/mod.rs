@@ -22,7 +22,7 @@ pub enum Shape {
     Duration,
     /// A size such as `64m`, stored in bytes.
     Size,
-    /// A size like `Size` that `stack config` prints as a number.
+    /// A size that is parsed in the same way as `Size`, but that `stack config` prints as a number.
     Bytes,
     /// Permission bits, given as a number or as a string of octal digits.
     Mode,
@@ -59,13 +59,13 @@ pub enum Shape {
     Dependencies,
     /// A list of devices, each a string or a mapping. Mappings are stored as `SOURCE:TARGET:PERMISSIONS`.
     Devices,
-    /// A mapping with the given keys, or a string as the value of its first key.
+    /// A mapping with the given keys. A plain string is shorthand for a mapping that sets only the first key.
     Short(&'static Keys),
     /// A string, or a list whose items are strings or mappings with the given keys.
     Paths(&'static Keys),
     /// A key that has no effect in a cluster. Setting it causes a warning with this explanation.
     Ignored(&'static str),
-    /// A key without which the service would not work as intended. Setting it is an error with this explanation.
+    /// An unsupported key that is not safe to ignore. Setting it causes an error with the given explanation.
     Unsupported(&'static str),
     /// A list of mappings with the given keys.
     List(&'static Keys),

@@ -1,7 +1,7 @@
 //! Validates a Compose file against the schema, interpolates variables and normalizes values.
 //!
-//! Durations become nanoseconds, sizes become bytes, and short syntax is expanded. A key whose value is null, `false`,
-//! zero or empty is dropped, unless its schema sets `keeps_blank`.
+//! Durations become nanoseconds, sizes become bytes, and short syntax is expanded. A known key is dropped if its value
+//! is null. It is also dropped if its value is `false`, zero or empty, unless its schema sets `keeps_blank`.
 
 mod lists;
 mod scalars;

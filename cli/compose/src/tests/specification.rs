@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::*;
 
-/// Returns the stack's services as JSON, by their names without the stack's prefix.
+/// Returns the stack's service specs as a JSON object, keyed by service name without the stack prefix.
 fn services(files: &[&str]) -> Value {
     let stack = read(files).unwrap().stack("shop", &context()).unwrap();
     let named = stack.services.iter().map(|spec| (spec.name.replace("shop_", ""), json!(spec)));
@@ -16,7 +16,7 @@ fn container(text: &str) -> Value {
 }
 
 #[test]
-fn depends_on_sets_label_order_and_job_mode() {
+fn depends_on_sets_start_order_and_label_and_job_mode() {
     let file = "services:
       app: {image: a, depends_on: {migrate: {condition: service_completed_successfully}, x: {required: false}}}
       db: {image: a}
@@ -59,7 +59,7 @@ fn version_2_keys_become_resources_and_mounts() {
 }
 
 #[test]
-fn bridge_networks_container_names_and_links_become_overlays_and_aliases() {
+fn single_host_networking_becomes_overlay_with_aliases() {
     let file = "services: {web: {image: a, links: ['my.db:database']}, my.db: {image: a, container_name: pg}}
 networks: {default: {driver: bridge, ipam: {config: [{subnet: 172.20.0.0/16}, {subnet: 'fd00::/64'}]}}}";
     assert_eq!(
@@ -71,13 +71,13 @@ networks: {default: {driver: bridge, ipam: {config: [{subnet: 172.20.0.0/16}, {s
 }
 
 #[test]
-fn loopback_address_of_port_becomes_label() {
+fn ports_bound_to_localhost_set_loopback_ports_label() {
     let file = "@ports: ['127.0.0.1:80:80', '81:81', {target: 53, published: '53', protocol: udp, host_ip: 127.0.0.1}]";
     assert_eq!(services(&[file])["web"]["Labels"]["mesh.loopback-ports"], "80/tcp,53/udp");
 }
 
 #[test]
-fn only_small_read_only_files_with_relative_paths_are_shipped() {
+fn relative_read_only_file_mounts_become_configs_or_secrets() {
     let container = container(
         "@volumes: ['./a.env:/etc/a:ro', './private.key:/etc/key:ro', './a.env:/rw', '/stack/a.env:/abs:ro', './dir:/d:ro']",
     );
@@ -125,7 +125,7 @@ fn port_in_long_syntax_overrides_port_in_short_syntax() {
 }
 
 #[test]
-fn profiles_are_enabled_by_flag_or_else_by_variable() {
+fn profile_flag_overrides_compose_profiles_variable() {
     let text = "services: {a: {profiles: [x]}, b: {profiles: [y, z]}, c: {}}".to_owned();
     for (flag, variable, expected) in
         [(None, "", "c"), (None, "x,z", "abc"), (Some("y"), "x", "bc"), (Some("*"), "", "abc")]
@@ -149,9 +149,10 @@ fn env_file_keeps_quotes_only_in_version_3_files() {
     assert_eq!(container(&format!("version: '3.8'\n{service}"))["Env"], json!(["TAG='from-sub'"]));
 }
 
-/// A public Compose file had this policy, which `docker compose` accepts.
+/// `unless-stopped` is a value of `restart`, but `docker compose` also accepts it as `restart_policy.condition`. A
+/// published Compose file relies on this.
 #[test]
-fn restart_condition_accepts_names_of_restart_key() {
+fn restart_policy_condition_accepts_unless_stopped() {
     let web = &services(&["@deploy: {restart_policy: {condition: unless-stopped}}"])["web"];
     assert_eq!(web["TaskTemplate"]["RestartPolicy"]["Condition"], "any");
 }

@@ -22,7 +22,7 @@ const MAX_DEPTH: usize = 100;
 /// Maximum number of values in a document after alias expansion. This guards against "billion laughs" documents.
 const MAX_VALUES: usize = 200_000;
 
-/// Maximum length of a path whose line is recorded, in bytes. This bounds the memory that the paths use.
+/// Maximum length in bytes of a key path in `Document::lines`. Longer paths are not recorded, to limit memory use.
 const MAX_PATH: usize = 512;
 
 /// Prefix of the tags of YAML's core schema, such as `!!str`.
@@ -42,7 +42,7 @@ pub struct Document {
 ///
 /// Fails on invalid YAML, on duplicate keys, and if the document exceeds the depth or size limit.
 pub fn parse(text: &str) -> Result<Document, YamlError> {
-    // The parser panics if the input ends inside a block scalar without a line break.
+    // Make sure that the text ends with a newline. The parser panics if a block scalar ends the input without one.
     let text = format!("{}\n", text.strip_suffix('\n').unwrap_or(text));
     let mut parser = Parser::new();
     parser.set_input(text.as_bytes());

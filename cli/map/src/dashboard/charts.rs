@@ -9,13 +9,14 @@ use super::widgets::{self, Query};
 use crate::Daemon;
 use crate::summary::{NOT_MEASURED, duration, number, percent, rate};
 
-/// Height of the bars' area. A minute is one unit wide.
+/// Height of a chart's plot area, in SVG user units.
 const HEIGHT: f64 = 100.0;
 
-/// One kind of bar in a chart: its CSS class, and its value in a minute. Later kinds are drawn in front.
+/// A data series of a chart: its CSS class, and a function that computes a bar's value from one minute of traffic.
+/// Later series are drawn in front of earlier ones.
 type Bars = (&'static str, fn(&EdgeTraffic) -> Option<f64>);
 
-/// Renders the charts for the edges that the parameters `caller`, `target` and `port` select.
+/// Renders traffic charts for the service map edges that match the query parameters `caller`, `target` and `port`.
 pub async fn last_hour(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     let parameters =
         ["caller", "target", "port"].map(|name| format!("{name}={}", percent_encode(query.get(name))));

@@ -1,4 +1,4 @@
-//! Draws services and their edges as SVG.
+//! Draws the service map as an SVG graph.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,9 +12,10 @@ use crate::summary::{Health, Summary, rate, short_name};
 
 /// Maximum number of edges in one graph. The layout of a larger graph would be slow and unreadable.
 const EDGES_MAX: usize = 200;
-/// Width in pixels below which a graph runs from top to bottom.
+/// Width threshold in pixels. If less width is available, the graph is laid out vertically.
 const NARROW: f64 = 640.0;
-/// The smallest scale at which the text stays readable. A wider graph loses the labels of its edges.
+/// The smallest scale at which text stays readable. If a graph would have to shrink further to fit, its edge labels are
+/// replaced with dots.
 const SCALE_MIN: f64 = 0.7;
 
 /// The context in which a graph is drawn.
@@ -22,21 +23,24 @@ pub struct Canvas<'a> {
     pub layouts: &'a Layouts,
     /// All services, by name.
     pub services: &'a BTreeMap<&'a str, &'a Service>,
-    /// The stack whose services get their short names. Other parties are drawn as visitors.
+    /// The stack being drawn. Its services are shown without the stack prefix. All other graph nodes get the CSS class
+    /// `visitor`.
     pub stack: &'a str,
     /// The available width in pixels.
     pub width: f64,
-    /// Whether a table of the edges always follows the graph. Otherwise it follows only a graph that has no labels.
+    /// Whether to always show a table of the edges below the graph. If `false`, the table is offered only when the edge
+    /// labels do not fit.
     pub has_table: bool,
 }
 
 impl Canvas<'_> {
-    /// Draws `edges` and the parties at their ends. Traffic within one service is not drawn.
+    /// Draws up to `EDGES_MAX` edges with their callers and targets. Traffic from a service to itself is not drawn.
     pub async fn draw(&self, all: Vec<&MapEdge>) -> Result<Markup, String> {
         let mut edges: Vec<_> = all.iter().copied().filter(|edge| edge.caller != edge.target).collect();
         let hidden = edges.len().saturating_sub(EDGES_MAX);
         if hidden != 0 {
-            // Take the edges from each caller in turn, so that a port scan cannot hide the other callers.
+            // Select the edges to draw round-robin by caller. Otherwise, one caller with many edges, such as a port
+            // scanner, could use up the limit.
             edges.sort_by_key(|edge| (edge.traffic.denied != 0, !edge.target.is_service()));
             let mut ranks = BTreeMap::new();
             let ranked = edges
@@ -123,7 +127,8 @@ impl Canvas<'_> {
     }
 }
 
-/// Draws an edge as a smooth curve along `points`. Its thickness grows with the logarithm of its rate.
+/// Draws an edge as a smooth curve along `points`. The line width grows logarithmically with the edge's request or
+/// connection rate.
 fn line(edge: &MapEdge, points: &[Point]) -> Markup {
     let middle = |(a, b): (Point, Point)| format!("{:.1} {:.1}", a.0.midpoint(b.0), a.1.midpoint(b.1));
     let at = |point: Point| middle((point, point));

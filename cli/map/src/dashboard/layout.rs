@@ -1,6 +1,7 @@
 //! Positions the nodes and edges of a graph, with dagre's layered (Sugiyama) algorithm.
 //!
-//! A layout depends only on the graph's [`Shape`], and is cached. Changing numbers therefore never move anything.
+//! A layout depends only on the graph's [`Shape`], and is cached. Nodes therefore stay in place when the traffic
+//! metrics change.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,18 +10,18 @@ use dagre::graph::{Graph, GraphOptions};
 use dagre::layout::types::LabelPos;
 use dagre::{EdgeLabel, LayoutOptions, NodeLabel, RankDir};
 
-/// Maximum number of cached layouts. The cache starts again when it is full.
+/// Maximum number of cached layouts. The cache is cleared when it is full.
 const CACHE_MAX: usize = 512;
 /// Space around the graph, in pixels.
 const MARGIN: f64 = 8.0;
 
 pub type Point = (f64, f64);
 
-/// The input of a layout.
+/// The graph structure and display options from which a layout is computed.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Shape {
     pub nodes: usize,
-    /// The indices of the two nodes of each edge, which must differ.
+    /// The edges, as pairs of node indices. Self-loops are not allowed.
     pub edges: Vec<(usize, usize)>,
     /// Whether the graph is for a narrow screen. It then runs from top to bottom instead of from left to right.
     pub is_narrow: bool,
@@ -40,7 +41,7 @@ impl Shape {
     }
 }
 
-/// The positions in a graph, in pixels from its top left corner.
+/// The computed positions of a graph's nodes and edges, in pixels from the top left corner.
 #[derive(Debug, Default, PartialEq)]
 pub struct Layout {
     pub size: Point,
@@ -55,7 +56,7 @@ pub struct Layout {
 pub struct Layouts(Mutex<HashMap<Shape, Arc<Layout>>>);
 
 impl Layouts {
-    /// Returns the layout for `shape`, and computes it on another thread if it is new.
+    /// Returns the cached layout for `shape`. On a cache miss, computes the layout on a blocking thread.
     pub async fn get(&self, shape: &Shape) -> Result<Arc<Layout>, String> {
         let cache = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(layout) = cache().get(shape) {

@@ -1,7 +1,7 @@
-//! The regions that show graphs: the front page, and the surroundings of one service.
+//! Renders the dashboard's graphs: those on the front page, and the graph of one service's callers and targets.
 //!
-//! The front page has one graph per stack, which stays readable in a large cluster and does not move when another stack
-//! changes. An edge between two stacks appears in both graphs.
+//! The front page has one graph per stack. This keeps the graphs readable in a large cluster, and a change in one stack
+//! does not rearrange the others. An edge between two stacks appears in both graphs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +23,7 @@ use crate::summary::{
 
 /// The horizontal padding and border of a stack's card, in pixels.
 const CARD_PADDING: f64 = 34.0;
-/// Number of problems that are listed before the user expands the list.
+/// Maximum number of problems to show while the problem list is collapsed.
 const PROBLEMS_MAX: usize = 8;
 
 fn stack_of(service: &Service) -> &str {
@@ -189,7 +189,7 @@ fn problems(edges: &[MapEdge], services: &BTreeMap<&str, &Service>, nodes: &[Nod
     }
 }
 
-/// Renders the edges that start or end at one service.
+/// Renders the part of the service map that shows one service's incoming and outgoing traffic.
 pub async fn neighbours(daemon: &Daemon, layouts: &Layouts, query: &Query) -> Result<Markup, String> {
     let path = format!("{}&service={}", query.map_path(), percent_encode(query.get("name")));
     let (map, services): (ServiceMap, Vec<Service>) =

@@ -1,4 +1,4 @@
-//! The static shells of the pages. Their live regions are filled in by `assets/app.js`.
+//! The static HTML of the dashboard pages. `assets/app.js` loads the parts that show live data.
 
 use maud::{DOCTYPE, Markup, html};
 use mesh_api::percent_encode;
@@ -6,7 +6,7 @@ use mesh_api::percent_encode;
 use super::widgets::{PERIODS, Query, edge_query, party};
 use crate::summary::{Health, port_name};
 
-/// Returns a live region that shows `region/SOURCE`, and requests it again after `seconds`.
+/// Returns a placeholder that the browser fills with the HTML from `region/{source}` and refreshes every `seconds`.
 fn region(source: &str, seconds: u32) -> Markup {
     html! { div.region data-source={ "region/" (source) } data-seconds=(seconds) { p.empty { "Loading…" } } }
 }

@@ -1,4 +1,4 @@
-//! The regions of the pages for a service, an edge and the nodes.
+//! Renders the periodically refreshed parts of the dashboard's service, edge and node pages.
 
 use maud::{Markup, html};
 use mesh_api::engine::frames::{Decoder, FrameKind};
@@ -17,11 +17,11 @@ use super::widgets::{
 use crate::summary::{Health, NOT_MEASURED, Summary, duration, number};
 use crate::{Daemon, filters};
 
-/// Maximum number of rows in a table of tasks or flows, and of lines in the log.
+/// Maximum number of tasks, backends or log lines in a panel. The flow table shows a third as many rows.
 const ROWS_MAX: usize = 50;
-/// Maximum number of characters that are shown of a log line.
+/// Maximum number of characters to show per log line.
 const LINE_MAX: usize = 1000;
-/// The source address with which a connection from outside is explained. It is reserved for examples (RFC 5737).
+/// The source address that represents an external client in `meshctl explain`. RFC 5737 reserves it for documentation.
 const EXAMPLE_CLIENT: &str = "203.0.113.7";
 
 /// Returns the service `name` with its task counts.
@@ -53,12 +53,13 @@ pub async fn service(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     if let Some(status) = &service.update_status {
         let state = update_state(&service);
         let tasks = if state.is_some() { daemon.tasks(&service.id).await? } else { Vec::new() };
-        // Compare the containers only, because the service's own spec omits other defaults that a task's spec has.
+        // Do not compare the whole spec, because a task's spec includes defaults that the service's spec omits.
         let is_current = |spec: &TaskSpec| {
             spec.container_spec == service.spec.task_template.container_spec
                 && spec.force_update == service.spec.task_template.force_update
         };
-        // The versions can look the same, for example in a viewer's redacted copy. Only a task's age differs then.
+        // The old and new specs can look identical, for example after redaction for the viewer role. In that case,
+        // count a task as updated only if it was created after the update started.
         let look_same = service.previous_spec.as_ref().is_some_and(|spec| is_current(&spec.task_template));
         let is_new = |task: &Task| {
             is_current(&task.spec) && (!look_same || Some(&task.created_at) >= status.started_at.as_ref())
@@ -95,7 +96,7 @@ pub async fn service(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     })
 }
 
-/// Renders a service's current tasks, followed by the ended ones.
+/// Renders a table of a service's tasks. Tasks whose desired state is `running` come first.
 pub async fn tasks(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     let tasks = daemon.tasks_with_nodes(query.get("name")).await?;
     let row = |(task, node): &(Task, String)| {
@@ -117,9 +118,10 @@ pub async fn tasks(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     })
 }
 
-/// Renders a service's VIPs and published ports.
+/// Renders a service's VIPs and published ports with their backends.
 ///
-/// A node has backends only for the VIPs in its own networks. For other VIPs, the running tasks are listed instead.
+/// The connected node knows the backends of a VIP only if the node is attached to the VIP's network. For other VIPs,
+/// the service's running tasks are listed instead.
 pub async fn addresses(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     let service = find_service(daemon, query.get("name")).await?;
     let (vips, tasks): (Vec<Vip>, _) =
@@ -205,7 +207,7 @@ pub async fn logs(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     })
 }
 
-/// Renders an edge's numbers for the selected period.
+/// Renders an edge's traffic metrics for the selected period.
 pub async fn edge(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     let (map, wanted): (ServiceMap, _) = (daemon.get(&query.map_path()).await?, edge_query(&query.edge()));
     let Some(edge) = map.edges.iter().find(|edge| edge_query(edge) == wanted) else {
@@ -234,7 +236,7 @@ pub async fn edge(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     })
 }
 
-/// Renders the newest flows of an edge.
+/// Renders a table of the most recent flows between the caller and the target of a service map edge.
 #[expect(clippy::cast_precision_loss, reason = "three digits are displayed")]
 pub async fn flows(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     let flows = daemon.flows(&query.edge()).await?;
@@ -252,17 +254,18 @@ pub async fn flows(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
         [from, to, text(&flow.node), badge(health, &flow.state), size(flow.sent), size(flow.received)]
     };
     Ok(html! {
-        @if flows.is_empty() { (empty("No tracked flows. A connection that is denied on its own node has no flow.")) }
+        @if flows.is_empty() { (empty("No tracked flows. Connections denied on the source node are not tracked.")) }
         @else { (table(["From", "To", "Node", "State", "Sent", "Received"], flows.iter().take(ROWS_MAX / 3).map(row))) }
         @if flows.len() > ROWS_MAX / 3 { p.empty { code { "meshctl flow ls" } " lists the other flows." } }
     })
 }
 
-/// Returns the arguments of `meshctl explain` for an edge, or `None` if one of its ends has no name.
+/// Returns the source and target arguments of `meshctl explain` for an edge. Returns `None` unless the edge leads from
+/// a service to a service or external host, or from external clients to a service.
 async fn explain_arguments(daemon: &Daemon, edge: &MapEdge) -> Result<Option<(String, String)>, String> {
     let host = edge.target.name.split(',').next().unwrap_or_default();
     let (source, port) = match (edge.caller.kind.as_str(), edge.target.kind.as_str()) {
-        // An edge without a port is a failed DNS query, which fails for every port.
+        // Port 0 marks a failed DNS query. The port does not affect that failure, so use 443 as a placeholder.
         ("service", "service" | "external") => {
             (edge.caller.name.as_str(), if edge.port == 0 { 443 } else { edge.port.into() })
         }
@@ -284,7 +287,7 @@ async fn explain_arguments(daemon: &Daemon, edge: &MapEdge) -> Result<Option<(St
 /// Renders the result of `meshctl explain` for an edge.
 pub async fn explain(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     let Some((source, target)) = explain_arguments(daemon, &query.edge()).await? else {
-        return Ok(empty("Only connections from and to named parties can be checked."));
+        return Ok(empty("This connection cannot be checked, because its source or target has no name."));
     };
     let path =
         format!("/mesh/v1/explain?source={}&target={}", percent_encode(&source), percent_encode(&target));

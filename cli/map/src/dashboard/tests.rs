@@ -1,4 +1,4 @@
-//! Tests who may use the dashboard's server. `tests/lab/dashboard.rs` tests the pages in a browser.
+//! Tests the dashboard's access control and HTML escaping. `tests/lab/dashboard.rs` tests the pages in a browser.
 
 use futures_util::FutureExt;
 use http_body_util::BodyExt;

@@ -1,4 +1,4 @@
-//! The query parameters of pages and regions, and the pieces of HTML that several of them use.
+//! Query parameter handling and shared HTML components for the dashboard.
 
 use std::collections::BTreeMap;
 
@@ -32,18 +32,18 @@ impl Query {
         self.0.get(name).map_or("", String::as_str)
     }
 
-    /// Returns the API path of the map for the selected period.
+    /// Returns the API path for requesting the service map of the selected time period.
     pub fn map_path(&self) -> String {
         let period = PERIODS.iter().find(|(seconds, _)| self.get("since").parse() == Ok(*seconds));
         format!("/mesh/v1/map?since={}s", period.unwrap_or(&PERIODS[0]).0)
     }
 
-    /// Returns the width in CSS pixels that the browser has for the region.
+    /// Returns the width available for the requested page region, in CSS pixels, as reported by the browser.
     pub fn width(&self) -> f64 {
         self.get("width").parse::<u16>().unwrap_or(1200).max(280).into()
     }
 
-    /// Returns the edge that [`edge_query`] has described, without its traffic.
+    /// Parses the parameters that [`edge_query`] produces into an edge without traffic metrics.
     pub fn edge(&self) -> MapEdge {
         let party = |end: &str| {
             let (kind, name) = self.get(end).split_once(':').unwrap_or_default();
@@ -69,12 +69,12 @@ pub fn service_link(name: &str) -> String {
     format!("service?name={}", percent_encode(name))
 }
 
-/// Returns a party's name, as a link if it is a service.
+/// Renders the name of a caller or target. A service's name links to its page.
 pub fn party(party: &MapParty) -> Markup {
     html! { @if party.is_service() { a href=(service_link(&party.name)) { (party.name) } } @else { (party.name) } }
 }
 
-/// Returns whether the service has all its tasks, and their number as `RUNNING/DESIRED`.
+/// Returns the service's health based on its task counts, and the counts as `RUNNING/DESIRED`.
 pub fn replicas(service: &Service) -> (Health, String) {
     let (running, desired) =
         service.service_status.as_ref().map_or((0, 0), |it| (it.running_tasks, it.desired_tasks));
@@ -87,7 +87,8 @@ pub fn replicas(service: &Service) -> (Health, String) {
     (health, format!("{running}/{desired}"))
 }
 
-/// Returns the state of the service's update in words and as a condition, unless it has none or has completed it.
+/// Returns the health and the display text of the service's update or rollback. Returns `None` unless one is in
+/// progress or paused.
 pub fn update_state(service: &Service) -> Option<(Health, &'static str)> {
     let status = service.update_status.as_ref()?;
     Some(match status.state.as_str() {
@@ -103,12 +104,12 @@ pub fn badge(health: Health, text: &str) -> Markup {
     html! { span.badge.(health.name()) { (text) } }
 }
 
-/// Returns a value, which is greyed out if it is not measured.
+/// Renders a metric's value. The placeholder `NOT_MEASURED` is greyed out.
 pub fn value(text: &str) -> Markup {
     html! { @if text == NOT_MEASURED { span.unmeasured { (text) } } @else { (text) } }
 }
 
-/// Returns a tile with a caption and a large value.
+/// Renders an HTML tile that shows `caption`, and `value` in a large font.
 pub fn tile(caption: &str, value: &Markup) -> Markup {
     html! { div.tile { dt { (caption) } dd { (value) } } }
 }
@@ -125,7 +126,8 @@ pub fn empty(text: &str) -> Markup {
     html! { p.empty { (text) } }
 }
 
-/// Returns a table. On a narrow screen, each row becomes a block in which the cells carry their headings.
+/// Renders an HTML table. On a narrow screen, each row is shown as a block, and each cell is labelled with its column
+/// heading.
 pub fn table<const N: usize>(headings: [&str; N], rows: impl IntoIterator<Item = [Markup; N]>) -> Markup {
     html! {
         table {
@@ -135,12 +137,12 @@ pub fn table<const N: usize>(headings: [&str; N], rows: impl IntoIterator<Item =
     }
 }
 
-/// Returns a cell of plain text.
+/// Renders plain text as HTML for use in a table cell.
 pub fn text(text: impl maud::Render) -> Markup {
     text.render()
 }
 
-/// Returns a table with one row per edge.
+/// Renders an HTML table with one row per service map edge.
 pub fn edge_table(edges: &[&MapEdge]) -> Markup {
     let row = |edge: &MapEdge| {
         let Summary { port, rate, success, p50, p99, problems, .. } = Summary::of(edge);

@@ -22,11 +22,11 @@ pub struct RmArgs {
     force: bool,
 }
 
-/// Removes each node from the swarm and prints its name. Warns about the volumes that tasks leave behind.
+/// Removes each node from the swarm and prints its name. Warns about local volumes whose data stays on a removed node.
 pub async fn run(args: &RmArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let warnings = &RefCell::new(Vec::new());
     let result = for_each(&args.nodes, output, |name| async move {
-        // A failed lookup must not prevent the removal.
+        // The volumes are looked up only for warnings, so remove the node even if the lookup fails.
         let notes = abandoned_volumes(name, client).await.unwrap_or_default();
         client.remove_node(name, args.force).await.map_err(|error| error.or_no_such("node", name))?;
         warnings.borrow_mut().extend(notes);

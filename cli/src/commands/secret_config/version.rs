@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn downgrade_is_detected_only_if_older_version_of_secret_replaces_newer_version() {
+    fn secret_downgrade_is_detected_when_newer_version_is_dropped() {
         let spec = |names: &[&str]| {
             let mut spec = ServiceSpec::default();
             let reference =

@@ -14,7 +14,7 @@ use mesh_api::engine::service::{
 use super::flags::health;
 use crate::output::text::{go_duration, human_size, since};
 
-/// The stop grace period that is not printed, in nanoseconds.
+/// The default stop grace period, in nanoseconds. The output shows the period only if it differs from this value.
 const DEFAULT_STOP_GRACE_PERIOD: i64 = 10_000_000_000;
 
 /// Formats a service as human-readable text. `networks` maps network IDs to names.

@@ -20,8 +20,8 @@ pub struct PsArgs {
     tasks: TaskArgs,
 }
 
-/// Lists the tasks of the services, followed by their canary analyses on standard error. If a service does not exist,
-/// prints an error, continues and fails at the end.
+/// Lists the tasks of the services, then prints any canary analysis results to standard error. If a service does not
+/// exist, prints an error, continues and fails at the end.
 pub async fn run(args: &PsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let mut filters = args.tasks.filters(client).await?;
     let (mut missing, mut notes) = (false, Vec::new());

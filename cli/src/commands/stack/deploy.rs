@@ -73,7 +73,8 @@ pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Res
     };
     match deployment.plan(resolve, client).await {
         Ok(plan) => deployment.adopt(&plan)?,
-        // An older daemon lacks the route, and a stack's secrets and configs can exceed the size limit of one request.
+        // Deploy without the check if the daemon is too old to support it (404, 501), or if the stack's secrets and
+        // configs are too large for one request (413).
         Err(error @ CliError::Daemon { status: 404 | 413 | 501, .. }) => {
             output.note(&format!("warning: cannot check the stack before deploying it: {error}"));
         }
@@ -93,7 +94,8 @@ pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Res
             put_content(kind, content, client, output).await?;
         }
     }
-    // A rule may name a service of this stack that is created a moment later.
+    // A network policy rule may name a service of this stack that has not been created yet. Suppress the daemon's
+    // warnings about such rules.
     let expected: Vec<_> = stack.services.iter().map(|spec| unknown_caller_warning(&spec.name)).collect();
     let mut changed = Vec::new();
     for spec in stack.services {

@@ -28,7 +28,7 @@ pub struct DiffArgs {
 /// Prints the objects that a deployment would create (`+`), change (`~`) or remove (`-`).
 pub async fn run(args: &DiffArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let deployment = Deployment::read(&args.stack, client, output).await?;
-    // Only a deployment looks up tags, so compare the image names in the Compose files.
+    // Planning does not resolve tags to digests, so treat an image as changed only if its name has changed.
     let plan = deployment.plan(|_| ResolveImage::Changed, client).await?;
     let mut lines: Vec<_> =
         deployment.stack.networks.iter().map(|it| format!("+ network {}", it.name)).collect();
@@ -74,7 +74,8 @@ fn changes(current: &ServiceSpec, planned: &ServiceSpec) -> Vec<String> {
     paths.into_iter().map(describe).collect()
 }
 
-/// Adds the values in `value` to `fields`, by dotted path. A list of strings counts as one value.
+/// Flattens the JSON `value` into `fields`, keyed by dotted path. A list of strings becomes a single entry, except that
+/// each environment variable gets its own entry.
 fn flatten(path: &str, value: &Value, fields: &mut BTreeMap<String, String>) {
     let child = |name: &str| if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
     match value {

@@ -31,20 +31,20 @@ pub struct StackFlags {
     prune: bool,
 }
 
-/// A stack from Compose files, together with its existing services.
+/// The desired state of a stack from its Compose files, and the stack's currently deployed services.
 pub struct Deployment {
     compose: Compose,
     /// The desired stack, without the networks that already exist.
     pub stack: Stack,
-    /// The existing services that are still in the files, by name.
+    /// The deployed services that the Compose files still define, keyed by name.
     pub existing: BTreeMap<String, Service>,
     /// The services that `--prune` removes.
     pub pruned: Vec<Service>,
 }
 
 impl Deployment {
-    /// Reads the Compose files and the stack's existing objects, and prints warnings. Fails if a file is invalid, or if
-    /// a network is missing or would have to change.
+    /// Reads the Compose files and the stack's existing objects, and prints warnings. Fails if a file is invalid, an
+    /// external network is missing, or an existing network lacks a requested `encrypted` or `internal` setting.
     pub async fn read(flags: &StackFlags, client: &Client, output: &mut Output) -> Result<Self, CliError> {
         let (compose, context) = flags.files.read(true, output)?;
         let name = flags.stack.as_deref().or(compose.name()).ok_or_else(|| {
@@ -74,8 +74,9 @@ impl Deployment {
         Ok(Self { compose, stack, existing, pruned })
     }
 
-    /// Asks the daemon what the deployment would do. `resolve` returns the image policy of a service. Fails with the
-    /// location in the Compose files if the daemon would reject an object.
+    /// Requests a dry run of the deployment from the daemon. `resolve` returns the image resolution policy for a
+    /// service name. Fails if the daemon would reject an object. The error gives the object's location in the Compose
+    /// files.
     pub async fn plan(
         &self,
         resolve: impl Fn(&str) -> ResolveImage,
@@ -100,7 +101,8 @@ impl Deployment {
         Err(self.compose.error(key.map_or(&name, |(_, key)| key), message).into())
     }
 
-    /// Renames the secrets and configs to their planned versions, and makes failed jobs run again.
+    /// Gives the secrets and configs the versioned names from `plan`. Also increments `ForceUpdate` in the specs of
+    /// failed jobs, so that the deployment runs those jobs again.
     pub fn adopt(&mut self, plan: &StackPlan) -> Result<(), CliError> {
         let Stack { secrets, configs, services, .. } = &mut self.stack;
         rename::<SecretReference>(secrets, &plan.secrets, services);

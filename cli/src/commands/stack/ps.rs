@@ -22,7 +22,7 @@ pub struct PsArgs {
     tasks: TaskArgs,
 }
 
-/// Lists the tasks of the stack's services, followed by their canary analyses on standard error.
+/// Lists the tasks of the stack's services, then prints any canary analysis results to standard error.
 pub async fn run(args: &PsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let filters = with_stack(args.tasks.filters(client).await?, &args.stack);
     let tasks = client.tasks(&filters).await?;

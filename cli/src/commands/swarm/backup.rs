@@ -50,11 +50,11 @@ pub struct RestoreArgs {
     /// Decrypt with the contents of this file, instead of a passphrase from the terminal or STDIN
     #[arg(long, value_name = "FILE", required_if_eq("file", "-"))]
     key_file: Option<String>,
-    /// Take over the ID, labels and tasks of this node from the backup, instead of adding a new node. Use this flag on
-    /// the machine that has the node's volumes
+    /// Take over the ID, labels and tasks that NODE has in the backup, instead of adding a new node. Use this flag on
+    /// the machine that has the volumes of NODE
     #[arg(long, value_name = "NODE")]
     replace_node: Option<String>,
-    /// Remove this node from the backup before it can connect. Use this flag for a node that you no longer trust
+    /// Remove NODE from the restored swarm before it can connect. Use this flag for a node that you no longer trust
     #[arg(long, value_name = "NODE")]
     remove_node: Vec<String>,
     #[arg(help = "Advertised address (format: <ip|interface>[:port])")]
@@ -91,7 +91,8 @@ pub async fn backup(args: BackupArgs, client: &Client, output: &mut Output) -> R
     }
     let backup = client.http().post_for_bytes("/mesh/v1/backup", &BackupRequest { passphrase }).await?;
     if file == "-" {
-        // Do not return `CliError::Output`, for which a closed pipe counts as success.
+        // Return `CliError::Failed`. With `CliError::Output`, a broken pipe would exit with status 0 although the
+        // backup is incomplete.
         return output
             .bytes(&backup)
             .map_err(|error| CliError::Failed(format!("cannot write the backup: {error}")));
@@ -102,7 +103,7 @@ pub async fn backup(args: BackupArgs, client: &Client, output: &mut Output) -> R
     Ok(output.line(&format!("Saved the backup to {file}. It does not contain volumes or images."))?)
 }
 
-/// Prints the key of the backups that the managers write by themselves.
+/// Prints the key that encrypts the managers' automatic backups.
 pub async fn key(client: &Client, output: &mut Output) -> Result<(), CliError> {
     let BackupKey { key } = client.http().get("/mesh/v1/backup/key").await?;
     Ok(output.line(&key)?)
@@ -135,7 +136,7 @@ pub async fn restore(args: RestoreArgs, client: &Client, output: &mut Output) ->
          run the following command on that worker within 5 minutes to keep its tasks:\n\n    {}\n\n\
          Restore the volumes that `meshctl volume ls --cluster` shows as unreachable. Then remove the nodes that\n\
          are permanently lost with `meshctl node rm --force`, and add more managers.\n\
-         New scheduled backups need the key that `meshctl swarm backup-key` prints, which may be an earlier key.",
+         Store the key from `meshctl swarm backup-key` again, because the restore may have reverted it.",
         counts.map(|(count, noun)| plural(count, noun)).join(", "),
         join_command(client, false).await?,
     ))?;

@@ -37,7 +37,7 @@ pub enum Verb {
     Upgrade(upgrade::Verb),
     /// Save an encrypted backup of the swarm's state, including its secrets. Volumes and images are not included
     Backup(backup::BackupArgs),
-    /// Display the key of the backups that managers write by themselves. Store the key outside the swarm
+    /// Display the key that encrypts automatic backups. Store the key outside the swarm
     #[command(
         after_help = "Examples:\n  meshctl swarm backup-key\n  (umask 077; meshctl swarm backup-key > backup.key)"
     )]

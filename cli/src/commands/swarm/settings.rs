@@ -30,8 +30,8 @@ pub struct SettingFlags {
         hide_possible_values = true
     )]
     block_metadata: Option<bool>,
-    /// Treatment of connections from other services to a service without the label mesh.allow [default for a new swarm:
-    /// allow]
+    /// Default network policy for service-to-service connections whose target has no mesh.allow label [default for a
+    /// new swarm: allow]
     #[arg(long, value_name = "MODE", value_parser = ["allow", "audit", "deny"])]
     policy: Option<String>,
     /// Validity period for node certificates (ns|us|ms|s|m|h) [default for a new swarm: 2160h]
@@ -41,8 +41,8 @@ pub struct SettingFlags {
     /// for a new swarm: 1s]
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     dispatcher_heartbeat: Option<i64>,
-    /// Longest time that managers wait for a silent leader before they elect a new one, in ticks of 100ms (10 to 100).
-    /// Raise it if the managers are far apart [default for a new swarm: 10]
+    /// Maximum time without a heartbeat from the leader before the managers start an election, in ticks of 100ms (10 to
+    /// 100). Increase it if the latency between managers is high [default for a new swarm: 10]
     #[arg(long, value_name = "TICKS", value_parser = clap::value_parser!(i64).range(10..=100))]
     election_tick: Option<i64>,
     /// Longest time between the leader's Raft heartbeats, in ticks of 100ms. The maximum is a tenth of --election-tick

@@ -18,7 +18,7 @@ pub enum Verb {
         #[arg(long, value_name = "FORMAT")]
         format: Option<String>,
     },
-    /// Raise the cluster version after all nodes have been upgraded. Nodes cannot be downgraded afterwards
+    /// Upgrade the cluster version once all nodes run the new release. Nodes cannot be downgraded afterwards
     #[command(after_help = "Examples:\n  meshctl swarm upgrade finalize")]
     Finalize,
 }

@@ -18,7 +18,7 @@ use crate::output::natural_order::natural_order;
 pub struct LsArgs {
     #[command(flatten)]
     list: ListArgs,
-    /// List the volumes of all nodes, with their status and tasks. Needs a manager
+    /// List the volumes of all nodes, with their status and the tasks that use them. Requires a connection to a manager
     #[arg(long, conflicts_with = "filters")]
     cluster: bool,
 }

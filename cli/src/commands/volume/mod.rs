@@ -45,11 +45,11 @@ pub enum Verb {
     },
     /// Remove unused volumes from the node
     Prune(prune::PruneArgs),
-    /// Move a volume and its task to another node. Run it on any manager
+    /// Move a volume and its task to another node. Run this command on a manager
     Move(transfer::MoveArgs),
-    /// Save the contents of a volume as a tar archive. Run it on any manager
+    /// Save the contents of a volume as a tar archive. Run this command on a manager
     Backup(transfer::BackupArgs),
-    /// Replace the contents of a volume with a tar archive. Run it on any manager
+    /// Replace the contents of a volume with a tar archive. Run this command on a manager
     Restore(transfer::RestoreArgs),
 }
 

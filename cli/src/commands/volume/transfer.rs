@@ -16,10 +16,11 @@ use crate::output::byte_counter::ByteCounter;
 use crate::output::file::OutputFile;
 use crate::terminal::check_stdout_is_redirected;
 
-/// Interval at which the state of a move is requested.
+/// Interval at which the status of a volume move is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Number of consecutive failed requests after which the command stops waiting. Requests fail during an election.
+/// Maximum number of consecutive failed status requests that `volume move` tolerates. Requests fail temporarily during
+/// a leader election.
 const FAILURES_MAX: u32 = 60;
 
 /// Arguments of `meshctl volume move`.
@@ -67,7 +68,7 @@ pub struct RestoreArgs {
     /// Node on which to restore the volume [default: the node that has it]
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
-    /// Replace the existing contents, and stop the tasks that use them
+    /// Overwrite the volume's existing data, and stop the tasks that use the volume
     #[arg(short, long)]
     force: bool,
 }
@@ -80,7 +81,7 @@ fn is_stale(volume: &ClusterVolume) -> bool {
     matches!(volume.status.as_str(), "stale" | "moving")
 }
 
-/// Starts a move, and prints its steps until it ends.
+/// Starts moving a volume to another node. Unless `--detach` is set, prints the progress until the move ends.
 pub async fn move_volume(args: &MoveArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let (name, to, from) =
         (percent_encode(&args.volume), percent_encode(&args.to), encode(args.from.as_ref()));
@@ -148,7 +149,8 @@ pub async fn backup(args: &BackupArgs, client: &Client, output: &mut Output) -> 
             .http()
             .download(&path, |bytes| output.bytes(bytes).map(|()| counter.add(bytes.len())))
             .await;
-        // A closed pipe must not count as success, as it does for `CliError::Output`.
+        // Convert write errors to `CliError::Failed`. With `CliError::Output`, a broken pipe would exit with status 0
+        // although the backup is incomplete.
         return saved.map_err(|error| match error {
             CliError::Output(error) => CliError::Failed(format!("cannot write the backup: {error}")),
             other => other,
@@ -174,7 +176,8 @@ pub async fn restore(args: &RestoreArgs, client: &Client, output: &mut Output) -
     for task in stopped {
         output.note(&format!("stopped {task}, which used the old contents; its restart policy applies"));
     }
-    // The restore has succeeded, so a failure to list the other copies is not an error.
+    // Warn about tasks that use a volume with the same name on another node. Ignore a failure to list the volumes,
+    // because the restore has already succeeded.
     let ClusterVolumes { volumes, .. } = client.http().get("/mesh/v1/volumes").await.unwrap_or_default();
     for other in volumes.iter().filter(|other| other.name == args.volume && other.node != node) {
         for task in &other.tasks {

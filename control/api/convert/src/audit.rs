@@ -1,4 +1,4 @@
-//! Describes a transaction as audit records, with the field names of the API.
+//! Converts a store transaction into audit records. The records identify changed fields by their API names.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 use crate::{cluster, service};
 
-/// The fields whose keys the client chooses. They count as one field, which bounds the size of a record.
+/// The map fields with client-chosen keys. An audit record lists a changed map as one field instead of listing its
+/// keys, which bounds the record's size.
 const MAPS: [&str; 3] = ["Labels", "Options", "Sysctls"];
 
 /// The object that an audit record refers to.
@@ -91,7 +92,7 @@ fn stored(store: &Store, key: Key) -> Option<Object> {
     }
 }
 
-/// Returns `None` for a task, and for a network that is marked as removed.
+/// Returns the kind, ID and name of `object`. Returns `None` for a task, and for a network that is marked as removed.
 fn subject(object: &Object) -> Option<Subject> {
     let (kind, id, name) = match object {
         Object::Cluster(it) => ("cluster", it.id.to_string(), "default".to_owned()),

@@ -39,8 +39,8 @@ pub fn init_spec(request: &InitRequest) -> Result<ClusterSpec, ConvertError> {
     Ok(spec)
 }
 
-/// Fails if a `ForceNewCluster` request has a setting other than the node's addresses. The recovered cluster keeps its
-/// settings, so the value would have no effect. Values that clients send by default are accepted.
+/// Fails if a `ForceNewCluster` request sets anything other than the node's addresses. The recovered cluster keeps its
+/// existing settings, so new settings would have no effect. Values that clients send by default are accepted.
 pub fn check_force_new_cluster(request: &InitRequest) -> Result<(), ConvertError> {
     const FIXED: &str = "the setting cannot be changed after the cluster was created";
     const UPDATE: &str = "use `swarm update` afterwards";

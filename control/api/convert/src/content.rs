@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn template_in_config_is_detected_and_validated_when_config_is_created() {
+    fn config_template_is_validated_at_creation() {
         let wire = |text: &str| {
             let data = STANDARD.encode(text);
             let body = json!({"Name": "app", "Data": data, "Templating": {"Name": "golang"}});

@@ -150,7 +150,7 @@ pub fn from_container_event(event: &ContainerEvent) -> FilterableEvent {
 pub fn from_audit_record(record: &AuditRecord) -> FilterableEvent {
     let AuditRecord { at, user, node, action, kind, id, name, fields } = record;
     let mut entry = FilterableEvent::new("audit", id.clone(), name.clone(), &Labels::default());
-    // The filter `service=web` also matches the records about that service.
+    // Add the audited object as a subject, so that a filter such as `service=web` matches its audit records.
     let subject = KINDS.into_iter().find(|known| known == kind);
     entry.subjects.extend(subject.map(|kind| (kind, id.clone(), name.clone())));
     entry.set_attribute("object", kind);

@@ -12,7 +12,7 @@ const FIELD: &str = "TaskTemplate.Resources.Reservations.GenericResources";
 /// Adds a service's generic resource reservations to `resources`. For a reservation by count, the scheduler picks the
 /// actual units when it places a task.
 ///
-/// Fails if an entry is empty, if a count is negative, or if a kind has two counts.
+/// Fails if an entry sets both a count and a name or neither, if a count is negative, or if a kind has two counts.
 pub fn reserve(mut resources: Resources, wire: &[GenericResource]) -> Result<Resources, ConvertError> {
     for (at, resource) in wire.iter().enumerate() {
         let invalid = |reason: String| ConvertError::field(format!("{FIELD}[{at}]"), reason);

@@ -124,8 +124,8 @@ const SERVICE_OPTIONS: [&str; 16] = [
     label::UPDATE_CANARY_AUTO,
 ];
 
-/// Returns the hint for the error about a rejected `mesh.*` label. For a known label, the hint says on which kind of
-/// object to set it. For an unknown label, it lists the known labels.
+/// Returns the error hint for a rejected `mesh.*` label. For a known label, the hint names the kind of object that
+/// accepts it. For an unknown label, the hint lists the known labels.
 fn option_hint(key: &str) -> String {
     if SERVICE_OPTIONS.contains(&key) {
         "this key is a service label; set it with --label, or under deploy.labels in a Compose file"

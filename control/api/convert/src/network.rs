@@ -76,7 +76,7 @@ fn reject_unsupported(wire: &NetworkCreate) -> Result<(), ConvertError> {
         let reason = "the managers assign the VXLAN network identifier; omit the option";
         return Err(ConvertError::unsupported(format!("Options[{VNI_OPTION}]"), reason));
     }
-    // A misspelled `encrypted` must not result in an unencrypted network.
+    // Reject likely misspellings of `encrypted`, which would silently create an unencrypted network.
     match wire.options.keys().find(|key| *key != ENCRYPTED_OPTION && key.to_lowercase().contains("crypt")) {
         Some(key) => Err(ConvertError::unsupported(
             format!("Options[{key}]"),

@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn update_and_restart_policies_are_unchanged_after_conversion_from_and_to_api() {
+    fn update_and_restart_policies_round_trip() {
         let given = WireUpdate {
             parallelism: 2,
             delay: 3_000_000_000,

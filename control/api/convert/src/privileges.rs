@@ -2,7 +2,7 @@
 //!
 //! A client sets them with the [`container_labels`] or with Docker's `Privileges` field. The labels stay in the stored
 //! spec. The API therefore returns each setting in the form that the client used, and the client can send the spec back
-//! unchanged. The exception is `SELinuxContext`, which is stored and returned as a label.
+//! unchanged.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -92,7 +92,7 @@ pub fn show(container: &ContainerSpec) -> Option<Privileges> {
     (shown != Privileges::default()).then_some(shown)
 }
 
-/// Removes the labels that only store a setting of the `Privileges` field.
+/// Removes the labels that were added to store `Privileges.SELinuxContext`.
 pub fn without_stored_settings(mut labels: Labels) -> Labels {
     if labels.remove(SELINUX_IN_FIELD).is_some() {
         labels.remove(SELINUX);
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn security_options_in_container_labels_are_preserved_by_round_trip_conversion() {
+    fn security_option_labels_round_trip() {
         let labels = json!({
             PRIVILEGED: "on", SHM_SIZE: "1g", NO_NEW_PRIVILEGES: "true", SECCOMP: PROFILE, APPARMOR: "web",
             SELINUX: "disable", DEVICES: "/dev/a,/dev/b:r, /dev/c:/dev/d,/dev/e:/dev/f:rw",

@@ -48,7 +48,8 @@ pub fn spec(wire: &WireSpec, store: &Store) -> Result<ServiceSpec, ConvertError>
         // Leave the registry credentials empty. Clients send them separately from the spec, and the API never returns
         // them.
         registry_login: SecretString::default(),
-        // Before cluster version 2, the networks are reported only in `TaskTemplate.Networks`.
+        // Record whether the client used the deprecated `Networks` field, so that responses also fill in that field.
+        // This flag requires cluster version 2.
         legacy_networks: wire.task_template.networks.as_ref().is_none_or(Vec::is_empty)
             && !attachments(wire).is_empty()
             && store.cluster_version() >= 2,
@@ -241,7 +242,7 @@ pub fn show(service: &Service, store: &Store) -> WireService {
     }
 }
 
-/// Returns the reason why `service` does not converge, in its API representation.
+/// Returns the reason why `service` cannot reach its desired state, if any, in its API representation.
 pub fn show_obstacle(service: &Service, store: &Store) -> Option<WireObstacle> {
     let dependency = |Dependency { service, condition }, failed| WireObstacle::Dependency {
         service: service.to_string(),
@@ -303,7 +304,7 @@ pub fn insert_defaults(spec: &mut WireSpec) {
         container.dns_config.get_or_insert_default();
     }
     spec.task_template.restart_policy.get_or_insert_with(|| policy::show_restart(&RestartPolicy::default()));
-    // The API rejects a job that has an update or rollback config.
+    // Skip jobs, because the API rejects a job that has an update or rollback config.
     if mode::mode(spec.mode.as_ref()).is_ok_and(|mode| !mode.is_job()) {
         for config in [&mut spec.update_config, &mut spec.rollback_config] {
             config.get_or_insert_with(|| policy::show_update(&UpdateConfig::default()));

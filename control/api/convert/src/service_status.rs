@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn statuses_of_updates_rebalances_and_jobs_are_serialized_as_expected() {
+    fn update_rebalance_and_job_statuses_serialize_to_api_format() {
         let update = UpdateStatus {
             analysis: None,
             state: UpdateState::RollbackStarted,

@@ -94,7 +94,8 @@ fn error_text(task: &Task, store: &Store) -> String {
     }
 }
 
-/// Describes the move of a live task's volumes, or the reason why the task stays on a node that it should leave.
+/// Describes the progress of a task's volume move, or the error that prevents the move. Returns `None` if there is no
+/// move or the task is not meant to run.
 fn volume_move(task: &Task, store: &Store) -> Option<String> {
     let set = store.volumes_of(task).filter(|_| task.should_run())?;
     let names = task.volumes.join(", ");

@@ -60,10 +60,10 @@ pub struct Identity {
 }
 
 impl Credential {
-    /// Identifies the client. Fails if the certificate is no longer valid.
+    /// Identifies the client. Fails if its certificate has expired, has been revoked or cannot be checked.
     ///
-    /// A certificate is checked with a linearizable read. A manager that has missed a revocation, for example during a
-    /// network partition, therefore rejects the request.
+    /// Certificates are checked with a linearizable read, so a manager that is cut off from the quorum rejects the
+    /// request instead of accepting a certificate that may have been revoked.
     pub async fn authenticate(self, api: &Api) -> Result<Identity, ApiError> {
         match self {
             Self::ApiSocket => Ok(Identity { access: Access::Admin, user: None }),
@@ -75,7 +75,8 @@ impl Credential {
     }
 }
 
-/// Returns the user with a certificate. Fails if the certificate is revoked or has expired.
+/// Returns the identity of the user whose certificate has `fingerprint`. Fails if the certificate has been revoked or
+/// has expired.
 pub fn certificate_access(store: &Store, fingerprint: &[u8; 32]) -> Result<Identity, ApiError> {
     let users = store.cluster().and_then(|cluster| cluster.users.as_ref());
     let Some((name, user)) = users.and_then(|users| users.with_certificate(fingerprint)) else {
@@ -99,8 +100,8 @@ pub fn denied(reason: &str) -> ApiError {
     ApiError::Refused { status: StatusCode::FORBIDDEN, message: format!("permission denied: {reason}") }
 }
 
-/// Rejects a request that its client may not make, and redacts the response unless the client is an admin. This is an
-/// axum middleware.
+/// Rejects unauthorized requests. For clients other than admins, redacts the response unless the route is
+/// `Disclosure::Verbatim`. This is an axum middleware.
 pub async fn authorize(
     State((api, RedactionLimit(permits))): State<(Api, RedactionLimit)>,
     Extension(route): Extension<&'static Route>,
@@ -148,7 +149,8 @@ fn check(access: Access, route: &Route, request: &Request) -> Result<(), ApiErro
             Err(denied(&format!("{call} is not available on the discovery socket")))
         }
         Access::Viewer if route.access > access => Err(denied(&format!("{call} requires the admin role"))),
-        // A Docker Engine includes the environment variables that the log option `env` selects in the details.
+        // Log details can be confidential. A Docker Engine puts environment variables in them if the log option `env`
+        // is set.
         _ if route.path == "/containers/{id}/logs" && requests_details(request.uri()) => {
             Err(denied("the details of a container's logs require the admin role; omit --details"))
         }
@@ -157,7 +159,8 @@ fn check(access: Access, route: &Route, request: &Request) -> Result<(), ApiErro
         _ if route.path == "/events" && filters_by_command(request.uri()) => {
             Err(denied("filtering events by the command of an exec requires the admin role"))
         }
-        // The check resolves the name as the task would, which lets the task reach the resulting addresses.
+        // This request has a side effect. It resolves the name on behalf of the task, which can allow the task to
+        // connect to the resolved addresses.
         _ if route.path == "/mesh/v1/explain" && targets_external_name(request.uri()) => {
             Err(denied("explaining a connection to a DNS name with a dot requires the admin role"))
         }
@@ -172,8 +175,8 @@ fn targets_external_name(uri: &Uri) -> bool {
     host.contains('.') && host.parse::<std::net::Ipv4Addr>().is_err()
 }
 
-/// Returns whether any `details` parameter is set. A Docker Engine uses the first of several parameters with the same
-/// name, whereas [`Params`] keeps the last.
+/// Returns whether any `details` parameter in the query string is true. All occurrences are checked, because a Docker
+/// Engine uses the first value of a repeated parameter, whereas [`Params`] keeps the last.
 fn requests_details(uri: &Uri) -> bool {
     let mut pairs = uri.query().unwrap_or_default().split(['&', ';']).filter_map(|pair| pair.split_once('='));
     pairs.any(|(name, value)| {

@@ -22,12 +22,12 @@ const CALLER_HEADER: &str = "mesh-caller";
 const AUDIT_VERSION: ClusterVersion = 2;
 
 tokio::task_local! {
-    /// The value of [`CALLER_HEADER`] in the request that the current task serves. A task-local value ensures that no
-    /// handler can commit a change without an audit record.
+    /// The value of [`CALLER_HEADER`] in the request that the current Tokio task is serving. It is task-local so that
+    /// every commit can be audited without each handler having to pass the client's name along.
     static CALLER: String;
 }
 
-/// Serves a request from the client `user`.
+/// Serves a request and attributes its changes to `user` in the audit trail.
 pub async fn serve_as(api: &Api, user: &str, mut request: Request, next: Next) -> Response {
     request.headers_mut().remove(CALLER_HEADER);
     if request.method().is_safe() {
@@ -40,13 +40,14 @@ pub async fn serve_as(api: &Api, user: &str, mut request: Request, next: Next) -
     with_caller(request, next).await
 }
 
-/// Makes the client in [`CALLER_HEADER`] available to [`add_records`]. This is an axum middleware.
+/// Axum middleware that reads the client's name from [`CALLER_HEADER`] and makes it available to [`add_records`].
 pub async fn with_caller(request: Request, next: Next) -> Response {
     let caller = request.headers().get(CALLER_HEADER).and_then(|caller| caller.to_str().ok());
     CALLER.scope(caller.unwrap_or_default().to_owned(), next.run(request)).await
 }
 
-/// Appends the audit records for `transaction`, which is based on `store`, to that transaction.
+/// Appends audit records to `transaction` that describe its changes to `store`. Does nothing if the cluster version is
+/// below `AUDIT_VERSION`.
 pub fn add_records(store: &Store, transaction: &mut Transaction) {
     if store.cluster_version() < AUDIT_VERSION {
         return;

@@ -56,7 +56,7 @@ pub trait Backend: Send + Sync + 'static {
     /// Starts a cluster from a backup with this node as its only manager, and returns the node's ID.
     async fn restore(&self, request: RestoreRequest) -> Result<NodeId, ApiError>;
 
-    /// Saves `store` in this node's backup directory before the cluster version rises, and returns the file's path.
+    /// Backs up `store` to this node's backup directory before a cluster version upgrade. Returns the file's path.
     async fn save_upgrade_backup(&self, store: Store) -> Result<PathBuf, ApiError>;
 
     /// Joins an existing cluster through one of the managers in `request`.
@@ -71,10 +71,10 @@ pub trait Backend: Send + Sync + 'static {
     /// Starts rotating the cluster's root CA certificate. Every node renews its certificate during the rotation.
     async fn rotate_root(&self) -> Result<(), ApiError>;
 
-    /// Waits for a few seconds at most if this node is about to become a manager.
+    /// Waits up to a few seconds for a pending promotion of this node to take effect.
     ///
-    /// The leader lists a promoted node as a manager slightly before that node learns of it. A client that has seen the
-    /// promotion must not get the error that the node is a worker.
+    /// The leader lists a promoted node as a manager slightly before that node is notified. Without the wait, a client
+    /// that has seen the promotion could get a "not a manager" error.
     async fn wait_for_promotion(&self);
 
     /// Returns the replicated store. Fails with Swarm's error message if this node is not a manager or is locked.
@@ -147,8 +147,8 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the node's dataplane. Fails if the node is not an active cluster member.
     fn dataplane(&self) -> Result<Arc<Dataplane>, ApiError>;
 
-    /// Returns this node's history of the service map, or `None` if traffic metrics are off. Fails if the node is not
-    /// an active cluster member.
+    /// Returns the traffic history that this node records for the service map, or `None` if traffic metrics are off.
+    /// Fails if the node is not an active cluster member.
     fn traffic(&self) -> Result<Option<TrafficRecorder>, ApiError>;
 
     /// Returns the VIPs and published ports in this node's dataplane, with their backends.

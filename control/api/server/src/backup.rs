@@ -26,7 +26,8 @@ use crate::backend;
 /// Minimum length of the passphrase of a new backup, in bytes.
 const PASSPHRASE_MIN: usize = 8;
 
-/// Maximum size of the body of a restore request, in bytes. The margin is for the JSON line and the backup's header.
+/// Maximum size of the body of a restore request, in bytes. The extra 1 MiB allows for the JSON parameters on the first
+/// line and for the backup's header.
 const RESTORE_BODY_MAX: usize = SNAPSHOT_MAX + (1 << 20);
 
 /// Handles `POST /mesh/v1/backup`.
@@ -50,7 +51,7 @@ pub async fn create(State(api): State<Api>, Json(request): Json<BackupRequest>) 
 
 /// Handles `GET /mesh/v1/backup/key`.
 ///
-/// Returns the `BackupKey`.
+/// Returns the key that encrypts the managers' automatic backups, as a `BackupKey`.
 pub async fn key(State(api): State<Api>) -> Result<JsonResponse<BackupKey>, ApiError> {
     let store = api.backend.manager()?.read().await?;
     let cluster = store.cluster().ok_or(ApiError::NoCluster)?;
@@ -91,7 +92,8 @@ pub async fn restore(
     }))
 }
 
-/// Reads the body of a restore request. Rejects a file of another type before it has been buffered.
+/// Reads the JSON line and the backup file from the body of a restore request. If the file is not a backup, fails
+/// without buffering the rest of it.
 async fn read_upload(body: &mut Body) -> Result<(RestoreRequest, Vec<u8>), ApiError> {
     let mut file = Vec::new();
     let mut has_more = read_more(body, &mut file).await?;

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn client_receives_error_response_even_if_handler_does_not_read_request_body() {
+    async fn error_reaches_client_when_handler_ignores_body() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("api.sock");
         let reading = from_fn_with_state(LargeBodies::default(), read_body);

@@ -1,7 +1,7 @@
 //! The endpoint behind `meshctl explain`, which finds the first obstacle to a connection.
 //!
-//! The leader follows the connection through the store, and has the nodes involved run the real checks: a query to the
-//! DNS server, a path check, and the eBPF code of network policy (`policy::check`).
+//! The leader looks up the connection's route in the store. The nodes on that route then query their DNS server, check
+//! their tunnels and run the eBPF network policy code (`policy::check`).
 
 mod target;
 
@@ -63,7 +63,8 @@ pub async fn explain(
     Ok(JsonResponse(explainer.checks))
 }
 
-/// Returns the task that `source` names, or a running task of the service that `source` names.
+/// Resolves `source`, which identifies a task or a service, to a starting or running task. Fails if there is no such
+/// task or the task uses the host network.
 fn source_task<'a>(store: &'a Store, source: &str) -> Result<&'a Arc<Task>, ApiError> {
     let is_started =
         |task: &&Arc<Task>| (TaskState::Starting..=TaskState::Running).contains(&task.status.state);
@@ -89,7 +90,7 @@ fn source_task<'a>(store: &'a Store, source: &str) -> Result<&'a Arc<Task>, ApiE
     }
 }
 
-/// The reason why the checks end early.
+/// The reason why the remaining connection checks are skipped.
 enum Stop {
     Obstacle(Obstacle),
     /// A check could not be run.
@@ -171,14 +172,15 @@ impl Explainer<'_> {
             format!("{host} is outside the networks of {name}; mesh does not check the route to it"),
         );
         self.report_policy(task, &verdicts, &format!("{}:{}", self.host, self.port))?;
-        // A task that connects to a published port has the address of its node, or a reserved address on that node.
+        // If the target is a published port on a node, continue as for an external client. The source address is that
+        // of the task's node, or `TASK_CLIENT` if the task connects to its own node.
         let Some((route, source)) = target::through_node(self.store, task, addresses[0], self.port)? else {
             return Ok(());
         };
         self.reach(&route, None, |_| Counterpart::Client { source, requested: addresses[0] }).await
     }
 
-    /// Resolves the host as `task` would. Fails with an obstacle if the name has no IPv4 address.
+    /// Resolves the target's host name on behalf of `task`. The DNS check fails if the name has no IPv4 address.
     async fn resolve(&mut self, task: &Task) -> Result<Vec<Ipv4Addr>, Stop> {
         let (container, name) = (task.id.to_string(), self.host.to_owned());
         let request = ResolveRequest { container, name, record_type: "A".to_owned() };
@@ -194,7 +196,8 @@ impl Explainer<'_> {
         Ok(addresses)
     }
 
-    /// Checks the way to the backends of `route`. `caller` is the source if it is a task in the same network.
+    /// Runs the path, policy and listener checks for the backends of `route`. `caller` is the connecting task, if it is
+    /// in the same network as the backends.
     async fn reach(
         &mut self,
         route: &Route<'_>,
@@ -244,7 +247,7 @@ impl Explainer<'_> {
         Ok(())
     }
 
-    /// Has the node `from` check its tunnels to the nodes of `backends`.
+    /// Checks the tunnels from the node `from` to the nodes of `backends`, by running that node's diagnostics.
     async fn check_paths(&mut self, from: NodeId, backends: &[Backend<'_>]) -> Result<(), Stop> {
         let remote: Vec<_> = backends.iter().filter(|backend| backend.task.node != Some(from)).collect();
         let here = self.store.hostname(from);
@@ -286,8 +289,8 @@ impl Explainer<'_> {
         decode(self.client(task.node)?.check_connection(request).await?.get_ref())
     }
 
-    /// Reports the `verdicts` of the policy of `task`. `rule` is the rule that would allow the connection, or empty if
-    /// the caller is a standalone container.
+    /// Records the result of the network policy check for `task`. Fails if one of `verdicts` is a denial. `rule` is the
+    /// rule that would allow the connection, or empty if the caller is a standalone container.
     fn report_policy(
         &mut self,
         task: &Task,

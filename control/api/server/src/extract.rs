@@ -120,7 +120,7 @@ impl Params {
     }
 
     /// Returns a Unix timestamp parameter in Docker's format, `SECONDS[.NANOSECONDS]`, or `None` if it is absent. Fails
-    /// if it is malformed. A time before 1970, such as the zero value of Go's `time.Time`, counts as 0.
+    /// if it is malformed. A time before 1970, such as the zero value of Go's `time.Time`, is clamped to 0.
     pub fn time(&self, name: &str) -> Result<Option<Timestamp>, ApiError> {
         let text = self.text(name);
         let (whole, part) = text.split_once('.').unwrap_or((text, ""));
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn time_accepts_negative_values_and_long_fractions() {
+    fn time_parameter_accepts_negative_values_and_long_fractions() {
         let time = |query| params(query).time("t").unwrap().unwrap().0;
         assert_eq!(
             ["t=-62135596800.000000000", "t=1.5", "t=1.0000000019"].map(time),

@@ -44,7 +44,7 @@ pub async fn to_leader(api: Api, route: &Route, request: Request) -> Result<Resp
     response.map_err(|error| refused(&error, safe))
 }
 
-/// Fails if the request uses a field of a later version than the cluster's. The leader checks this too, but during an
+/// Fails if the request uses a field that requires a newer cluster version. The leader checks this too, but during an
 /// upgrade it may run an older release, which would ignore the unknown field and accept the request.
 async fn check_version(api: &Api, route: &Route, body: &[u8]) -> Result<(), ApiError> {
     let Ok(replicated) = api.backend.manager() else { return Ok(()) };
@@ -53,7 +53,8 @@ async fn check_version(api: &Api, route: &Route, body: &[u8]) -> Result<(), ApiE
         && let Some(spec) = (route.encode_spec)(body, &store)
         && NeedsUpgrade::check(&spec, store.cluster_version()).is_err()
     {
-        // The local store may not show yet that the upgrade has been finalized.
+        // Check again after a linearizable read, in case the upgrade has just been finalized and the local store is
+        // behind.
         NeedsUpgrade::check(&spec, replicated.read().await?.cluster_version()).map_err(|refusal| {
             ApiError::Refused { status: StatusCode::BAD_REQUEST, message: refusal.to_string() }
         })?;
@@ -142,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn outcome_of_write_is_reported_as_unknown_if_connection_to_leader_breaks() {
+    fn write_outcome_is_unknown_if_leader_connection_breaks() {
         assert!(refused(&ForwardError::Broken, false).to_string().contains("not known whether"));
         assert!(refused(&ForwardError::Broken, true).to_string().contains("try again"));
         assert_eq!(refused(&ForwardError::NoLeader, false).status(), 503);

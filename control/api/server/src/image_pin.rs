@@ -56,7 +56,7 @@ enum Resolution {
 ///
 /// For a service update, `current_image` is the image name before the update. If the update keeps that name, no digest
 /// is appended, because changing the name would replace the service's tasks. Nor is a digest appended if `params`
-/// contains `noResolveImage=1`. If the same tag can no longer be resolved, the service keeps its digest.
+/// contains `noResolveImage=1`. If an update keeps the tag and the lookup fails, the service keeps its current digest.
 pub async fn pin(
     api: &Api,
     params: &Params,
@@ -68,8 +68,8 @@ pub async fn pin(
     if let Some((name, BUILT_IN_DIGEST)) = container.image.split_once('@') {
         container.image.truncate(name.len());
     }
-    // Return early if this node is not a manager. No warning is needed, because the caller rejects the request on such
-    // a node.
+    // Return early if the client has disabled the lookup or this node is not a manager. The latter needs no warning,
+    // because the caller then rejects the request.
     let (clients, store) = nodes(api).filter(|_| !params.flag("noResolveImage"))?;
     // Return early if the image name is invalid. The error is reported later, when the service spec is validated.
     let reference = normalize(&container.image).ok()?;
@@ -115,7 +115,7 @@ pub async fn pin(
     warning
 }
 
-/// Returns whether `image` is `reference` with a digest.
+/// Returns whether `image` consists of `reference` followed by `@` and a digest.
 fn is_pin_of(image: &str, reference: &str) -> bool {
     image.split_once('@').is_some_and(|(name, _)| name == reference)
 }
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn image_found_only_on_workers_is_rejected_if_copies_have_different_ids() {
+    async fn worker_only_image_resolves_only_if_workers_agree() {
         for error in [missing, unreachable_registry] {
             let workers = vec![image(3, "same"), image(4, "same")];
             let (id, node, reason) = ("same".to_owned(), NodeId::from_bits(3), error().to_string());

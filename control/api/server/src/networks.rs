@@ -51,13 +51,14 @@ pub async fn list(
     Ok(JsonResponse(wanted.map(|(found, _)| found).collect()))
 }
 
-/// Returns the encoding of the network spec in the body of a create request, or `None` if it is invalid.
+/// Converts the body of a create request to an encoded network spec, for the cluster version check in `forward.rs`.
+/// Returns `None` if the body is invalid.
 pub fn encode_spec(body: &[u8], _: &Store) -> Option<Vec<u8>> {
     Some(mesh_encoding::encode(&network::spec(&mesh_api::decode::decode(body).ok()?).ok()?))
 }
 
-/// Returns Docker's predefined networks, which stand for the network modes of standalone containers. Returns none on a
-/// node with a Docker Engine, because the engine has its own.
+/// Returns Docker's predefined networks (`bridge`, `host` and `none`), which represent the network modes of standalone
+/// containers. The result is empty on a node with a Docker Engine, because the engine provides these networks.
 fn predefined(api: &Api) -> impl Iterator<Item = WireNetwork> + use<> {
     let is_native = api.backend.engine().is_none();
     let drivers = [("bridge", "bridge"), (HOST_NETWORK, "host"), ("none", "null")];
@@ -178,7 +179,7 @@ pub async fn inspect(
     Ok(JsonResponse(shown))
 }
 
-/// Returns whether no overlay network is known to have the name `name`.
+/// Returns `true` unless an overlay network is called `name`. Always returns `true` on a node that is not a manager.
 fn name_is_free(api: &Api, name: &str) -> bool {
     !api.backend.manager().is_ok_and(|replicated| replicated.store().network_by_name(name).is_some())
 }

@@ -32,7 +32,7 @@ const LISTENERS_MAX: usize = 256;
 
 /// Handles `GET /mesh/v1/policy`.
 ///
-/// Returns the rules of network policy as a `PolicyReport`, with the counts of all nodes added up.
+/// Returns the network policy rules as a `PolicyReport`. Each rule's count is the sum over all nodes.
 pub async fn list(State(api): State<Api>) -> Result<JsonResponse<PolicyReport>, ApiError> {
     let store = api.backend.manager()?.read().await?;
     let default = default_mode(&store);
@@ -55,7 +55,7 @@ pub async fn list(State(api): State<Api>) -> Result<JsonResponse<PolicyReport>, 
     Ok(JsonResponse(PolicyReport { default: default.to_string(), rules, warnings }))
 }
 
-/// Returns one row for each rule of `policy`, and one for the traffic that matches no rule of a label.
+/// Returns one row per rule of `policy`, plus one row per policy label for the traffic that matches none of its rules.
 fn rows(policy: &Policy, totals: &BTreeMap<(u64, Label, Verdict), u64>) -> Vec<PolicyRule> {
     let mut rows = Vec::new();
     for list in &policy.lists {
@@ -94,17 +94,18 @@ pub fn decode<T: DeserializeOwned>(document: &Document) -> Result<T, ApiError> {
     serde_json::from_slice(&document.json).map_err(|_| ApiError::Cluster { message, retry: false })
 }
 
-/// The results of checking a hypothetical connection to or from one of its tasks.
+/// A node's results of checking a hypothetical connection to or from a local task.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct NodeFindings {
-    /// The verdict of each label that applies, in the order of evaluation.
+    /// The verdict of each network policy label that applies, such as `mesh.allow`, in the order of evaluation.
     pub verdicts: Vec<(Label, Verdict)>,
     /// The addresses and ports on which the task listens with the connection's protocol.
     pub listeners: Vec<(IpAddr, u16)>,
 }
 
-/// Evaluates `connection` in this node's eBPF programs, and lists the listening sockets of the local task `container`.
-/// An endpoint ID of 0 in `connection` stands for the endpoint of a task without networks.
+/// Checks `connection` against the network policy in this node's eBPF programs, and lists the listening sockets of the
+/// local task `container`. If `connection.endpoint` is 0, as for a task without networks, the endpoint is looked up by
+/// the task's network namespace.
 pub async fn check(api: &Api, container: &str, mut connection: Connection) -> Result<NodeFindings, ApiError> {
     let (_, task) = find(api, container).await?;
     let dataplane = api.backend.dataplane()?;

@@ -13,8 +13,8 @@ use crate::extract::Params;
 /// An axum handler whose type has been erased.
 pub type Handler = Box<dyn Fn(Request, Api) -> BoxFuture<'static, Response> + Send + Sync>;
 
-/// A function that converts a request body to the spec that would be stored, and returns the spec's encoding. It
-/// returns `None` if the body is invalid.
+/// A function that converts a request body to a spec in the store's binary encoding. It returns `None` if the body is
+/// invalid.
 pub type SpecEncoder = fn(&[u8], &Store) -> Option<Vec<u8>>;
 
 /// Erases the type of an axum handler.
@@ -117,7 +117,7 @@ impl Endless {
     }
 }
 
-/// The privileges of a client, from the fewest to the most. Each level includes the lower levels.
+/// The access level of a client, ordered from least to most privileged. Each level includes the lower levels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Access {
     /// A client of the discovery socket.
@@ -128,7 +128,7 @@ pub enum Access {
     Admin,
 }
 
-/// The treatment of a route's response if the client is not an admin.
+/// A route's setting for whether responses to non-admin clients are redacted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Disclosure {
     /// The response is JSON, from which `access/redact.rs` removes confidential values.

@@ -190,7 +190,7 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(GET, "/mesh/v1/watch", watch::watch, Leader).endless(Always).open_to(Viewer),
     Route::new(POST, "/mesh/v1/services/{id}/rebalance", services::rebalance, Leader),
     Route::new(GET, "/mesh/v1/users", users::list, Leader),
-    // A repeated request cannot return the certificate that the first request has issued.
+    // Never retry this request. If the first attempt succeeded, a retry could not return the issued certificate.
     Route::new(POST, "/mesh/v1/users", users::add, Leader).repeatable_if(|_| false).versioned(users::encode_cluster),
     Route::new(DELETE, "/mesh/v1/users/{name}", users::remove, Leader),
 ]);

@@ -81,9 +81,10 @@ pub fn has_name(body: &[u8]) -> bool {
     mesh_api::decode::decode::<ServiceSpec>(body).is_ok_and(|spec| !spec.name.is_empty())
 }
 
-/// Returns the encoding of the service spec in the body of a create or update request, or `None` if it is invalid.
+/// Converts the body of a create or update request to an encoded service spec, for the cluster version check in
+/// `forward.rs`. Returns `None` if the body is invalid.
 pub fn encode_spec(body: &[u8], store: &Store) -> Option<Vec<u8>> {
-    // The name is optional in a request, but not in a stored spec.
+    // Use a placeholder name, because the request may have none and the conversion requires one.
     let wanted = ServiceSpec { name: "unnamed".to_owned(), ..mesh_api::decode::decode(body).ok()? };
     Some(mesh_encoding::encode(&service::spec(&wanted, store).ok()?))
 }

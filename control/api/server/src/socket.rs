@@ -43,12 +43,13 @@ pub async fn bind(path: &Path) -> Result<UnixListener, SocketError> {
     bind_and_rename(&path.with_added_extension(std::process::id().to_string()), path, MODE).map_err(system)
 }
 
-/// Binds the discovery socket, `meshd.sock` in [`DISCOVERY_DIR`], and replaces whatever has that name.
+/// Binds the discovery socket, `meshd.sock` in [`DISCOVERY_DIR`]. Replaces any file or directory at that path.
 ///
-/// A task mounts the directory, which outlives the daemon, so the task also sees the socket of the next daemon. Every
-/// user of such a task may connect. On the host, the mode of `run_dir` restricts access to root.
+/// Tasks mount the directory, so they see the new socket after a daemon restart. Any user in such a task may connect.
+/// On the host, the mode of `run_dir` restricts access to root.
 ///
-/// A task with a writable mount controls the directory's entries, so the socket is prepared outside the directory.
+/// A task with a writable mount can tamper with the directory's entries. The socket is therefore bound outside the
+/// directory and then renamed into it.
 pub fn bind_discovery(run_dir: &Path) -> Result<UnixListener, SocketError> {
     let dir = run_dir.join(DISCOVERY_DIR);
     let path = dir.join("meshd.sock");
@@ -93,7 +94,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn discovery_socket_replaces_what_a_task_has_left() {
+    async fn discovery_socket_replaces_existing_file_or_directory() {
         let plants: [fn(&Path) -> io::Result<()>; 2] =
             [|path| fs::write(path, ""), |path| fs::create_dir_all(path.join("child"))];
         for plant in plants {

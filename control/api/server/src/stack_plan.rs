@@ -35,7 +35,7 @@ pub async fn plan(
 }
 
 struct Planner {
-    /// A private copy of the store, with the changes so far.
+    /// A private copy of the store, to which the planned changes are applied one by one.
     store: Store,
     plan: StackPlan,
 }
@@ -88,8 +88,8 @@ impl Planner {
         self.apply(&remove_service(&self.store, id, now())?)
     }
 
-    /// Finds the version of a secret or config that has the wanted data, or else adds the next version. The versions of
-    /// `key` are called `key`, `key.v2`, `key.v3` and so on, as with `meshctl secret rotate`.
+    /// Finds the version of a secret or config whose data matches `wanted`, or plans a new version if none matches.
+    /// Versions are named `NAME`, `NAME.v2`, `NAME.v3` and so on, as with `meshctl secret rotate`.
     fn content<K: ContentKind>(&mut self, wanted: &ContentSpec) -> Result<PlannedContent, ApiError> {
         let spec = content::spec(wanted)?;
         let version = |name: &str| match name.strip_prefix(&wanted.name)? {
@@ -146,7 +146,8 @@ impl Planner {
         })
     }
 
-    /// Returns the ID and the name of the version that a reference to the secret or config `name` means.
+    /// Resolves a reference to the secret or config `name` to an ID and a versioned name, such as `key.v2`. Uses the
+    /// version in `planned` if there is one. Fails if the object does not exist.
     fn reference<K: ContentKind>(
         &self,
         planned: &[PlannedContent],
@@ -157,7 +158,8 @@ impl Planner {
         Ok((K::table(&self.store).by_name(name).ok_or_else(missing)?.id.to_string(), name.to_owned()))
     }
 
-    /// Converts a spec to its API representation, with names instead of IDs. The IDs of planned objects are not real.
+    /// Converts a spec to its API representation. Refers to networks, secrets and configs by name, because the IDs of
+    /// planned objects exist only in the private copy of the store.
     fn show(&self, spec: &Spec) -> ServiceSpec {
         let mut shown = service::show_spec(spec);
         for attachment in shown.task_template.networks.iter_mut().flatten() {

@@ -1,7 +1,8 @@
 //! Standalone containers (`docker run`) on a node without a Docker Engine.
 //!
-//! A standalone container is a task of the node's runtime that the agent ignores and the managers do not know. The
-//! handlers in `handlers` create, start and remove it. `ps`, `logs`, `exec` and the like treat it as any other task.
+//! A standalone container is a task that exists only in the node's runtime. The agent ignores it, and the managers have
+//! no record of it. The handlers in `handlers` create, start and remove it. `ps`, `logs`, `exec` and the like treat it
+//! as any other task.
 //!
 //! The container gets its network by sharing the namespace of an idle *sandbox* task, which the agent runs. For overlay
 //! networks and published ports, the managers create the sandbox ([`mesh_core::command::attach_container`]). Otherwise
@@ -94,7 +95,7 @@ impl StandaloneContainers {
         started
     }
 
-    /// Waits until no start of the container is in progress.
+    /// Waits until all pending requests to start the container have finished.
     async fn wait_for_start(&self, id: TaskId) {
         // The channel cannot close, because `self` holds a sender.
         drop(self.starting.subscribe().wait_for(|starting| !starting.contains(&id)).await);

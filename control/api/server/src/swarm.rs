@@ -126,7 +126,8 @@ pub async fn update(
         cluster::change(&mut spec, &wanted)?;
         let rotates = spec.force_rotate != before.force_rotate;
         if found.version < 2 {
-            // Cluster version 1 cannot store the counter, so every value other than 0 requests a rotation.
+            // Reset the `ForceRotate` counter, which cluster version 1 cannot store. At that version, every nonzero
+            // value therefore starts a CA rotation.
             spec.force_rotate = 0;
         }
         if unlock_key && !spec.autolock {

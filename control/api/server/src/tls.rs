@@ -1,7 +1,7 @@
 //! The API's TCP listener, which authenticates users with mutual TLS.
 //!
-//! Only a manager can check certificates, so other nodes close each connection at once. So does a manager whose cluster
-//! has no users. `access.rs` checks each request, and this module closes the connections of revoked users.
+//! Connections are closed immediately if the cluster has no users, or if this node is not a manager and therefore
+//! cannot check certificates. `access.rs` checks each request, and this module closes the connections of revoked users.
 
 use std::convert::Infallible;
 use std::io;
@@ -62,7 +62,8 @@ pub struct TlsListener {
     pub names: Vec<String>,
 }
 
-/// The router and the connection limit for the users with one role. Viewers therefore cannot lock out admins.
+/// The router and the connection limit for one user role. Each role has its own, so that viewers cannot lock out
+/// admins.
 struct RoleServer {
     router: Router,
     permits: Arc<Semaphore>,
@@ -181,7 +182,7 @@ impl Server {
     }
 
     /// Returns the router for the user's role and a connection permit. Fails if the certificate is not valid or the
-    /// role has no permit left.
+    /// connection limit for that role has been reached.
     async fn admit(&self, fingerprint: [u8; 32]) -> Result<(Router, OwnedSemaphorePermit), ApiError> {
         let access = Credential::Certificate(fingerprint).authenticate(&self.api).await?.access;
         let role = if access == Access::Admin { &self.admins } else { &self.viewers };
@@ -195,7 +196,7 @@ impl Server {
     }
 }
 
-/// Returns whether `name` is a DNS name or an IP address, which a server certificate can contain.
+/// Returns whether `name` is a valid DNS name or IP address, and can therefore be used in a server certificate.
 pub fn is_server_name(name: &str) -> bool {
     rustls::pki_types::ServerName::try_from(name).is_ok()
 }
@@ -203,8 +204,9 @@ pub fn is_server_name(name: &str) -> bool {
 impl Session {
     /// Serves requests until the connection ends or the user's certificate is no longer valid.
     ///
-    /// The HTTP server gets one end of an in-memory pipe instead of the TLS stream. After an upgrade, as for `exec`,
-    /// another task owns that end. This function still owns the TLS stream, and can close it.
+    /// The HTTP server gets one end of an in-memory pipe instead of the TLS stream. This function therefore keeps the
+    /// TLS stream, and can close it even after an HTTP upgrade (as for `exec`) has moved the pipe to another tokio
+    /// task.
     async fn serve(self, api: &Api, shutdown: Watcher) {
         let Self { stream, fingerprint, router, permit } = self;
         let Ok(replicated) = api.backend.manager() else { return };
@@ -222,8 +224,8 @@ impl Session {
     }
 }
 
-/// Copies bytes in both directions until the server has sent everything. The client may close its direction earlier, as
-/// `exec` does at the end of standard input.
+/// Copies bytes in both directions until the server has finished sending. The client may half-close the connection
+/// earlier, as `exec` does at the end of standard input.
 async fn relay(client: TlsStream<TcpStream>, server: DuplexStream) -> io::Result<()> {
     let (mut from_client, mut to_client) = tokio::io::split(client);
     let (mut from_server, mut to_server) = tokio::io::split(server);
@@ -249,8 +251,8 @@ async fn revoked(replicated: &dyn ReplicatedStore, fingerprint: &[u8; 32]) {
     while certificate_access(&replicated.store(), fingerprint).is_ok() && changes.next().await.is_some() {}
 }
 
-/// Resolves when a periodic check fails. The check notices an expired certificate, and a manager that would miss a
-/// revocation because it is cut off from the others.
+/// Rechecks the certificate periodically with a linearizable read, and resolves when a check fails or times out. This
+/// detects expiry. It also covers a network partition, during which this manager would miss a revocation.
 async fn unconfirmed(replicated: &dyn ReplicatedStore, fingerprint: &[u8; 32]) {
     let confirm = async || loop {
         match replicated.read().await {

@@ -1,4 +1,6 @@
-//! The routes of the service map. The leader queries the [`recorder`] of every node and adds up the results.
+//! Handlers for the service map. The leader queries the [`recorder`] of every node and adds up the results.
+//!
+//! An *edge* of the map is the traffic from one caller to one port of a target.
 
 pub mod recorder;
 #[cfg(test)]
@@ -33,23 +35,26 @@ use crate::policy::decode;
 
 /// Maximum number of nodes that are queried concurrently.
 const CONCURRENCY: usize = 64;
-/// Maximum time for a node to return its traffic. It is short, so that one hung node does not freeze a live view.
+/// Timeout for fetching a node's traffic metrics. It is short, so that one hung node does not freeze a live view of the
+/// service map.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum size of a node's response in bytes.
 const RESPONSE_MAX: usize = 16 << 20;
-/// Maximum length of a name in a node's response. An external destination can have eight DNS names.
+/// Maximum length in bytes of a caller or target name in a node's response. The name of an external destination can be
+/// a list of up to eight DNS names.
 const NAME_MAX: usize = 2048;
 
-/// Permits for the queries that run at once, which limits the memory that the nodes' responses occupy.
+/// The limit on concurrent cluster-wide queries. It bounds the memory that the nodes' responses occupy.
 static QUERIES: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(8);
 
-/// The leader's request for a node's traffic.
+/// The leader's request for a node's traffic metrics.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Query {
-    /// Requests the edges of the last `window` seconds, or their totals. With `services`, only those that start or end
-    /// at one of these services are returned.
+    /// Requests each edge's counts for the last `window` seconds, or its totals if `window` is `None`. If `services` is
+    /// set, only edges that start or end at one of those services are returned.
     Edges { window: Option<u64>, services: Option<BTreeSet<String>> },
-    /// Requests the sum of the matching edges for each minute. An empty `caller` or `target` matches all edges.
+    /// Requests per-minute traffic counts, summed over the matching service map edges. An empty `caller` or `target`
+    /// acts as a wildcard.
     Minutes { caller: String, target: String, port: Option<u64> },
 }
 
@@ -61,7 +66,8 @@ pub struct NodeTraffic {
     is_disabled: bool,
     is_full: bool,
     report: Report,
-    /// The start of each minute, whether its edges carry HTTP/1, and their counts.
+    /// The counts per minute. Each key holds the minute's start in Unix seconds, and whether the counts are for HTTP/1
+    /// edges.
     minutes: Vec<((u64, bool), Counts)>,
 }
 
@@ -100,9 +106,8 @@ fn respond(query: &Query, Recording { history, now, is_full }: &Recording<'_>) -
 ///
 /// Returns the traffic between services as a `ServiceMap`.
 ///
-/// - `since`: the length of the period, such as `300s`. The default is `60s`, and the maximum is `3600s`. The period
-///   starts at a multiple of 5 seconds, or of a minute if it is longer than one. `all` selects everything that the
-///   nodes have counted.
+/// - `since`: the length of the period, such as `300s`. The default is `60s`, and the maximum is `3600s`. The start is
+///   aligned to 5 seconds, or to a minute for periods over `60s`. `all` selects everything that the nodes have counted.
 /// - `service`: selects the edges that start or end at the service with this name or ID.
 /// - `stack`: selects the edges that start or end at a service of this stack.
 pub async fn map(State(api): State<Api>, params: Params) -> Result<JsonResponse<ServiceMap>, ApiError> {
@@ -113,7 +118,7 @@ pub async fn map(State(api): State<Api>, params: Params) -> Result<JsonResponse<
     if window.is_some_and(|window| !(1..=HISTORY_SECS).contains(&window)) {
         return Err(ApiError::field(
             "since",
-            "the nodes keep between 1 second and 1 hour; use \"all\" for the totals",
+            "the period must be between 1 second and 1 hour; use \"all\" for the totals",
         ));
     }
     let store = api.backend.manager()?.read().await?;
@@ -122,7 +127,8 @@ pub async fn map(State(api): State<Api>, params: Params) -> Result<JsonResponse<
     Ok(JsonResponse(merge(&store, responses, warnings)))
 }
 
-/// Returns the names of the services that the parameters select, or `None` for all. Fails if they select none.
+/// Returns the names of the services that `service` or `stack` selects, or `None` if both are empty. Fails if both are
+/// set or no service matches.
 fn selected_services(
     store: &Store,
     service: &str,
@@ -149,13 +155,14 @@ fn selected_services(
     Ok(Some(names))
 }
 
-/// Adds up the edges of all nodes. `responses` holds each node's host name and response.
+/// Builds the service map by summing each edge's counts over all nodes. `responses` holds each node's host name and
+/// response.
 fn merge(store: &Store, responses: Vec<(String, NodeTraffic)>, mut warnings: Vec<String>) -> ServiceMap {
     let observed_seconds = responses.iter().map(|(_, node)| node.report.observed_secs).min().unwrap_or(0);
     let mut edges = BTreeMap::<Edge, EdgeReport>::new();
     for (hostname, NodeTraffic { is_full, report, .. }) in responses {
         if is_full || report.dropped != 0 {
-            warnings.push(format!("node {hostname} has had too many edges, so some are missing"));
+            warnings.push(format!("node {hostname} reached its edge limit; some edges are missing"));
         }
         for part in
             report.edges.into_iter().filter(|it| is_valid(&it.edge.caller) && is_valid(&it.edge.target))
@@ -174,7 +181,8 @@ fn merge(store: &Store, responses: Vec<(String, NodeTraffic)>, mut warnings: Vec
         MapParty { kind: party.kind().to_owned(), name: party.to_string(), stack: stack.unwrap_or_default() }
     };
     let show = |EdgeReport { edge, counts, seconds, is_http, is_redirected }| {
-        // With sockmap redirect, only the payload to tasks on other nodes is counted. Showing that part would mislead.
+        // Omit the payload metrics of an edge that uses sockmap redirect. They cover only the traffic to other nodes,
+        // and would be misleading.
         let is_tcp = is_redirected || edge.protocol() == "tcp";
         let mut traffic = show_traffic(&counts, seconds, is_http && !is_redirected, is_tcp);
         if is_redirected {
@@ -186,7 +194,7 @@ fn merge(store: &Store, responses: Vec<(String, NodeTraffic)>, mut warnings: Vec
     ServiceMap { observed_seconds, edges: edges.into_values().map(show).collect(), warnings }
 }
 
-/// Returns whether a name from another node is safe to print and to use in a rule.
+/// Returns whether a name from another node is safe to print and to use in a network policy rule.
 fn is_valid(party: &Party) -> bool {
     let (Party::Service(name) | Party::External(name)) = party else { return true };
     let separators: &[u8] = if party.service().is_some() { b"-_" } else { b"-_.," };
@@ -224,9 +232,9 @@ fn show_traffic(counts: &Counts, seconds: u64, is_http: bool, is_tcp: bool) -> E
 
 /// Handles `GET /mesh/v1/map/history`.
 ///
-/// Returns the sum of some edges for each minute of the last hour, as a `TrafficHistory`.
+/// Returns the combined traffic of the selected edges for each minute of the last hour, as a `TrafficHistory`.
 ///
-/// - `caller`, `target`: select the edges whose end has this `Name`.
+/// - `caller`, `target`: select the edges whose caller or target has this `Name`.
 /// - `port`: selects the edges to this port.
 pub async fn history(
     State(api): State<Api>,
@@ -255,8 +263,8 @@ fn merge_minutes(responses: Vec<(String, NodeTraffic)>, now: u64) -> Vec<Traffic
     minutes.into_iter().filter(|((_, is_http), _)| *is_http == has_http).map(show).collect()
 }
 
-/// Sends `query` to all nodes that have not left. Returns the host name and response of each node that counts traffic,
-/// and a warning for each other node.
+/// Sends `query` to all nodes that have not left the cluster. Returns the responses with the nodes' host names, and a
+/// warning for each node that failed or has traffic metrics off.
 async fn gather(api: &Api, store: &Store, query: &Query) -> (Vec<(String, NodeTraffic)>, Vec<String>) {
     let _permit = QUERIES.acquire().await;
     let request = &Document { json: serde_json::to_vec(query).unwrap_or_default() };

@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn upload_fails_with_error_from_container_runtime_if_runtime_stops_reading() {
+    async fn upload_returns_runtime_error_if_runtime_stops_reading() {
         let body = Body::from_stream(stream::iter(
             (0..1000).map(|_| Ok::<_, std::io::Error>(Bytes::from_static(&[0; 4096]))),
         ));

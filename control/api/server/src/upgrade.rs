@@ -1,4 +1,4 @@
-//! Handlers that report and raise the cluster's version. See [`mesh_core::version`].
+//! Handlers that report and upgrade the cluster version. See [`mesh_core::version`].
 
 use axum::Json;
 use axum::extract::State;
@@ -22,8 +22,8 @@ pub async fn status(State(api): State<Api>) -> Result<Json<UpgradeStatus>, ApiEr
 /// Handles `POST /mesh/v1/upgrade/finalize`.
 ///
 /// Raises the cluster version to the highest version that all nodes support, and returns the new `UpgradeStatus`. Does
-/// nothing if no node supports a higher version. Fails if only some nodes do. The leader first saves a backup, and
-/// keeps the version if that fails.
+/// nothing if no node supports a higher version. Fails if only some nodes do. The leader first saves a backup. If the
+/// backup fails, the version stays unchanged.
 pub async fn finalize(State(api): State<Api>) -> Result<Json<UpgradeStatus>, ApiError> {
     let replicated = api.backend.manager()?;
     let before = replicated.read().await?;

@@ -42,8 +42,8 @@ pub async fn list(State(api): State<Api>) -> Result<JsonResponse<Vec<WireUser>>,
 
 /// Handles `POST /mesh/v1/users`.
 ///
-/// Adds the user that the `UserCreate` in the body describes, and returns a `UserCreated`. The first user also creates
-/// the certificate authority for users. Requires cluster version 2.
+/// Adds a user and returns a `UserCreated`. The body is a `UserCreate`. Adding the first user also creates the
+/// certificate authority for users. Requires cluster version 2.
 pub async fn add(
     State(api): State<Api>,
     Json(request): Json<UserCreate>,
@@ -76,7 +76,8 @@ pub async fn add(
     Ok((StatusCode::CREATED, JsonResponse(created.await?)))
 }
 
-/// Returns the encoding of the cluster object with users, which shows the cluster version that users require.
+/// Encodes the cluster object with its `users` field set, so that `forward.rs` can check whether the cluster version
+/// supports users.
 pub fn encode_cluster(_body: &[u8], store: &Store) -> Option<Vec<u8>> {
     Some(mesh_encoding::encode(&Cluster {
         users: Some(Users::default()),

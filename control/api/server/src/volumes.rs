@@ -107,13 +107,14 @@ pub async fn prune(State(api): State<Api>, params: Params) -> Result<JsonRespons
         let anonymous = volume.spec.labels.contains_key(ANONYMOUS_LABEL);
         // Check that the `all` filter is present, because `allows` returns true for an absent filter.
         let all = wanted.filters.get("all").is_some() && wanted.filters.allows("all", true);
-        // No task can use a stale copy. A copy that is still moving may be the only complete one.
+        // A stale copy left by a volume move can be pruned, because no task can use it. Keep a copy whose move is
+        // unfinished, because it may be the only complete copy.
         let is_needed = match volume.spec.labels.get(STALE_LABEL) {
             Some(state) => state != "stale",
             None => !anonymous && needs.has_volume(&volume.spec.name),
         };
         let is_used = !volume.users.is_empty() || is_needed;
-        // The filters cannot be applied to a volume whose labels were lost.
+        // Keep a volume whose labels were lost, because the filters cannot be applied to it.
         let is_corrupt = volume.spec.labels.contains_key(CORRUPT_LABEL);
         if !(anonymous || all)
             || is_used

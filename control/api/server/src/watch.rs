@@ -99,7 +99,7 @@ struct Watcher {
     replicated: Arc<dyn ReplicatedStore>,
     scope: Scope,
     lines: mpsc::Sender<Bytes>,
-    /// The obstacle of the watched service, as last sent to the client.
+    /// The reason why the watched service does not converge, as last sent to the client.
     obstacle: Option<Obstacle>,
 }
 
@@ -157,7 +157,8 @@ impl Watcher {
         let store = self.replicated.store();
         let index = store.index();
         self.obstacle = self.current_obstacle(&store);
-        // The obstacle can change without a new version of the service, so a resumed watch always gets the service.
+        // Always send the watched service, even when resuming. Its obstacle can change while its version stays the
+        // same.
         let watched = self.scope.service.map(|id| id.to_string());
         let mut present = Vec::new();
         for (id, version, object) in self.objects(&store) {
@@ -303,7 +304,8 @@ impl Watcher {
         service::show_obstacle(self.watched_service(store)?, store)
     }
 
-    /// Updates `obstacle` after `changes`. Returns an event with the watched service if the obstacle has changed.
+    /// Recomputes the reason why the watched service cannot reach its desired state (`self.obstacle`). If the reason
+    /// has changed, returns an event that resends the service.
     fn refresh_obstacle(&mut self, index: u64, changes: &[Change], store: &Store) -> Option<WatchEvent> {
         let service = self.watched_service(store)?;
         let is_related = |change: &Change| match change {

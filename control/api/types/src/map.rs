@@ -8,11 +8,12 @@ use crate::blank;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ServiceMap {
-    /// Time for which all responding nodes have been counting, in seconds. A node starts again when its meshd restarts.
+    /// Time for which all responding nodes have been counting traffic, in seconds. A node's counts are reset when its
+    /// meshd restarts.
     pub observed_seconds: u64,
     /// The edges that had traffic in the requested period, sorted by caller, target and port.
     pub edges: Vec<MapEdge>,
-    /// One message for each reason why traffic may be missing.
+    /// Warnings about nodes whose traffic is missing or incomplete.
     #[serde(skip_serializing_if = "blank")]
     pub warnings: Vec<String>,
 }
@@ -25,11 +26,12 @@ pub struct MapEdge {
     pub caller: MapParty,
     /// The side that received the connections.
     pub target: MapParty,
-    /// The target's own port. It is 0 for the target `other`, and for a DNS query that has failed.
+    /// The port on which the target receives the traffic. It is 0 if the target's kind is `other`, or if the edge
+    /// represents failed DNS queries.
     pub port: u16,
     /// `tcp` or `udp`. Empty if the port is 0.
     pub protocol: String,
-    /// The counts of all nodes.
+    /// The counts, summed over all nodes.
     pub traffic: EdgeTraffic,
 }
 
@@ -37,11 +39,12 @@ pub struct MapEdge {
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct MapParty {
-    /// `service`, `outside` for all clients of published ports, `container` for all standalone containers, `external`
-    /// for a destination that is not a task, or `other` for the destinations of a caller that has too many edges.
+    /// The kind of caller or target: `service`, `outside` (all clients of published ports), `container` (all standalone
+    /// containers), `external` (a destination that is not a task), or `other` (all further destinations of a caller
+    /// that has reached its edge limit).
     pub kind: String,
-    /// The name of a service. For an external destination, its IPv4 address or its DNS names, separated by commas.
-    /// Otherwise the kind in parentheses.
+    /// The display name. A service uses its own name, and an external destination uses its IPv4 address or its
+    /// comma-separated DNS names. All others use their kind in parentheses, such as `(outside)`.
     pub name: String,
     /// The name of the service's stack.
     #[serde(skip_serializing_if = "blank")]
@@ -49,22 +52,22 @@ pub struct MapParty {
 }
 
 impl MapParty {
-    /// Returns whether the party is a service.
+    /// Returns whether this end of the edge is a service.
     pub fn is_service(&self) -> bool {
         self.kind == "service"
     }
 }
 
-/// The traffic in one period. A field that is null could not be measured.
+/// The traffic metrics of a service map edge over one period. Metrics that could not be measured are null.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct EdgeTraffic {
-    /// Length of the period in seconds, for computing rates. The period does not begin before the first traffic.
+    /// Length of the period in seconds, for computing rates. Time before the edge's first traffic is excluded.
     pub seconds: u64,
     /// Number of completed TCP handshakes and new UDP flows.
     pub opened: u64,
-    /// Number of connection attempts that got a reset, or that had no backend or route. For a DNS query, the number
-    /// of lookups of a name without a dot that failed.
+    /// Number of connection attempts that got a reset, or that had no backend or route. For DNS queries, the number of
+    /// failed lookups of a single-label name such as `db`.
     pub refused: u64,
     /// Number of connection attempts that got no reply, counted each time the caller repeated its SYN.
     pub unanswered: u64,
@@ -72,22 +75,22 @@ pub struct EdgeTraffic {
     pub denied: u64,
     /// Number of established connections that the target reset.
     pub reset: u64,
-    /// Payload bytes from the caller, including retransmissions. Null with sockmap redirect.
+    /// Payload bytes from the caller, including retransmissions. Null if the edge uses sockmap redirect.
     pub sent: Option<u64>,
-    /// Payload bytes from the target, including retransmissions. Null with sockmap redirect.
+    /// Payload bytes from the target, including retransmissions. Null if the edge uses sockmap redirect.
     pub received: Option<u64>,
-    /// Number of retransmitted or reordered TCP segments. Null for UDP and with sockmap redirect.
+    /// Number of retransmitted or reordered TCP segments. Null if the edge uses UDP or sockmap redirect.
     pub retransmitted: Option<u64>,
     /// Mean duration of the TCP handshakes in nanoseconds.
     pub handshake: Option<u64>,
-    /// The fraction of the requests that did not fail, from 0 to 1. Without `Requests`, the fraction of the TCP
-    /// connections that were neither refused, unanswered, denied nor reset.
+    /// The fraction of the requests that did not fail, from 0 to 1. If `Requests` is null, the fraction of the TCP
+    /// connections that were not refused, unanswered, denied or reset.
     pub success_rate: Option<f64>,
-    /// The requests, if the traffic is plain HTTP/1.
+    /// Request counts and latencies. Set only if the traffic is unencrypted HTTP/1.
     pub requests: Option<EdgeRequests>,
 }
 
-/// The plain HTTP/1 requests in one period.
+/// Counts and latencies of the unencrypted HTTP/1 requests in one period.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct EdgeRequests {
@@ -95,7 +98,7 @@ pub struct EdgeRequests {
     pub total: u64,
     /// Number of 5xx responses, requests without a response, and connection attempts that failed.
     pub failed: u64,
-    /// Number of responses in each of the status classes 1xx to 5xx. Of 1xx, only 101 counts.
+    /// Number of responses in each of the status classes 1xx to 5xx. The 1xx count includes only status 101.
     pub responses: Vec<u64>,
     /// Number of requests after which the target closed the connection without a response.
     pub aborted: u64,
@@ -113,7 +116,7 @@ pub struct TrafficHistory {
     pub now: u64,
     /// The minutes that had traffic, oldest first.
     pub minutes: Vec<TrafficMinute>,
-    /// One message for each node whose traffic is missing.
+    /// One warning for each node whose traffic metrics are missing from the result.
     #[serde(skip_serializing_if = "blank")]
     pub warnings: Vec<String>,
 }
@@ -124,6 +127,6 @@ pub struct TrafficHistory {
 pub struct TrafficMinute {
     /// The start of the minute in seconds since the Unix epoch.
     pub start: u64,
-    /// The sum of the selected edges. If some of them carry HTTP/1, only those are included.
+    /// The combined traffic of the selected edges. If any selected edge carries HTTP/1, only HTTP/1 edges are counted.
     pub traffic: EdgeTraffic,
 }

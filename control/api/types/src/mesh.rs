@@ -101,8 +101,8 @@ pub struct Backend {
 pub struct Flow {
     /// Time of the event, or creation time of the flow, in RFC 3339 format.
     pub time: String,
-    /// `new`, `closed`, `refused`, `dropped`, or `audited` for a violation of network policy that was let through. Set
-    /// for events only.
+    /// The event type: `new`, `closed`, `refused`, `dropped` or `audited`. An `audited` flow violated network policy
+    /// but was let through. Set for events only.
     #[serde(skip_serializing_if = "blank")]
     pub event: String,
     /// `opening`, `replied`, `established`, `closing` or `refused`. Set for conntrack entries only.
@@ -114,7 +114,7 @@ pub struct Flow {
     /// The drop reason. Set for `dropped` and `audited` events only.
     #[serde(skip_serializing_if = "blank")]
     pub reason: String,
-    /// The label that does not allow the flow, such as `mesh.allow`. Set for violations of network policy only.
+    /// The network policy label that the flow violates, such as `mesh.allow`. Set for policy violations only.
     #[serde(skip_serializing_if = "blank")]
     pub label: String,
     /// Name of the client's service, if the client is a task of a service.
@@ -188,16 +188,16 @@ pub struct Diagnostics {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct UpgradeStatus {
-    /// The version of the formats that the cluster uses.
+    /// The cluster version, which determines the data formats that the nodes use.
     pub cluster_version: u16,
     /// The nodes that have not left the cluster, sorted by hostname.
     pub nodes: Vec<NodeVersions>,
-    /// The path of the backup that the leader saved on its own disk before it raised the cluster version.
+    /// The path of the backup that the leader saved on its own disk before it upgraded the cluster version.
     #[serde(skip_serializing_if = "blank")]
     pub backup: String,
 }
 
-/// The versions that a node last reported.
+/// A node's meshd release and supported cluster versions, as last reported by the node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NodeVersions {
@@ -237,11 +237,11 @@ pub struct ClusterVolume {
     pub tasks: Vec<String>,
 }
 
-/// The state of a move that a user has requested.
+/// The status of a volume move that a user has requested.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct VolumeMoveStatus {
-    /// The ID with which the state can be requested again.
+    /// The ID to pass to `GET /mesh/v1/volume-moves/ID` to poll the status.
     #[serde(rename = "ID")]
     pub id: String,
     /// The names of all volumes that move together.
@@ -272,11 +272,11 @@ pub struct BackupRequest {
     pub passphrase: String,
 }
 
-/// The key of the backups that managers write by themselves.
+/// The key that encrypts the managers' automatic backups.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct BackupKey {
-    /// The text that serves as the passphrase of these backups. With autolock, it is also the unlock key.
+    /// The passphrase for restoring an automatic backup. With autolock, it is also the unlock key.
     pub key: String,
 }
 
@@ -296,9 +296,9 @@ pub struct RestoreRequest {
     pub availability: String,
     /// The container runtime for this node: `auto`, `docker` or `native`.
     pub runtime: String,
-    /// The name or ID of a node in the backup. This node takes over its ID, labels and tasks.
+    /// The name or ID of a node in the backup. The restoring node takes over that node's ID, labels and tasks.
     pub replace_node: String,
-    /// The names or IDs of nodes in the backup to remove before any node can connect.
+    /// The names or IDs of nodes to remove from the restored cluster before it accepts connections from other nodes.
     pub remove_nodes: Vec<String>,
 }
 
@@ -346,7 +346,8 @@ pub struct Counters {
     pub paths: BTreeMap<String, Traffic>,
     /// Dropped packets by drop reason.
     pub drops: BTreeMap<String, u64>,
-    /// Number of times since meshd started that it restored kernel state which another program had changed.
+    /// Number of times that meshd has repaired kernel state changed by another program. The count resets when meshd
+    /// restarts.
     pub healed: u64,
     /// Number of conntrack entries that expired since meshd started.
     pub flows_expired: u64,
@@ -465,7 +466,7 @@ pub struct DroppedManager {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct StackRequest {
-    /// The networks to create, each as for `POST /networks/create`.
+    /// The networks to create, in the request format of `POST /networks/create`.
     pub networks: Vec<NetworkCreate>,
     /// Names or IDs of the services to remove.
     pub removed_services: Vec<String>,
@@ -481,7 +482,8 @@ pub struct StackRequest {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct StackPlan {
-    /// The first object that the cluster would reject. If this is set, the lists are incomplete.
+    /// The first object that the cluster would reject. If this is set, the plan's lists of secrets, configs and
+    /// services are incomplete.
     #[serde(skip_serializing_if = "blank")]
     pub problem: Option<StackProblem>,
     /// The version of each secret that the services would use.
@@ -500,7 +502,7 @@ pub struct StackProblem {
     pub kind: String,
     /// The object's name.
     pub name: String,
-    /// The error that the request for the object would return.
+    /// The error message that the API would return if the object were deployed.
     pub message: String,
 }
 
@@ -525,6 +527,6 @@ pub struct PlannedService {
     /// The current spec, if the service exists.
     #[serde(skip_serializing_if = "blank")]
     pub current: Option<ServiceSpec>,
-    /// Whether the service is a job that has failed, and the new spec alone would not run it again.
+    /// Whether the service is a failed job that applying the new spec would not rerun.
     pub is_failed_job: bool,
 }

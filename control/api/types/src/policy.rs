@@ -6,7 +6,7 @@ use crate::blank;
 
 /// Service label that selects whether network policy is enforced or only audited.
 pub const POLICY_LABEL: &str = "mesh.policy";
-/// Cluster label that holds the default for services without `mesh.allow`.
+/// Cluster label that sets the default network policy for services without `mesh.allow`.
 pub const DEFAULT_POLICY_LABEL: &str = "mesh.default-policy";
 
 /// Returns the warning for a rule of `mesh.allow` that names a service which does not exist.
@@ -21,43 +21,43 @@ pub fn unknown_caller_warning(service: &str) -> String {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct PolicyReport {
-    /// The treatment of connections to a service without `mesh.allow`: `allow`, `audit` or `deny`.
+    /// The default action for connections to a service that has no `mesh.allow` label: `allow`, `audit` or `deny`.
     pub default: String,
     /// The rules of all services, sorted by service name.
     pub rules: Vec<PolicyRule>,
-    /// One message for each node whose counts are missing.
+    /// One warning for each node whose policy counters could not be read.
     #[serde(skip_serializing_if = "blank")]
     pub warnings: Vec<String>,
 }
 
-/// A rule of network policy, or the treatment of the traffic that matches no rule of a label.
+/// A network policy rule, or a label's default action for traffic that matches none of its rules.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct PolicyRule {
-    /// Name of the service that has the label.
+    /// Name of the service whose label defines the rule.
     pub service: String,
-    /// `mesh.allow`, `mesh.clients` or `mesh.egress`.
+    /// The label that defines the rule: `mesh.allow`, `mesh.clients` or `mesh.egress`.
     pub label: String,
-    /// The rule with full service names. Empty for the traffic that matches no rule.
+    /// The text of the rule, with full service names. Empty in the entry that counts traffic not matched by any rule.
     pub rule: String,
-    /// `allow`, `audit` or `deny`.
+    /// The action applied to matching traffic: `allow`, `audit` or `deny`.
     pub action: String,
     /// Number of connections that the rule has allowed, or number of packets and DNS queries that matched no rule. A
-    /// node's share is lost when the service's last task leaves the node.
+    /// node discards its count when it no longer runs a task of the service.
     pub count: u64,
 }
 
-/// One check of whether a connection would succeed.
+/// The result of one of the checks that determine whether a connection would succeed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ConnectionCheck {
-    /// `dns`, `network`, `backends`, `path`, `policy` or `listener`.
+    /// The name of the check: `dns`, `network`, `backends`, `path`, `policy` or `listener`.
     pub check: String,
-    /// Whether the check found no obstacle.
+    /// Whether the check passed.
     pub passed: bool,
     /// The finding, as human-readable text.
     pub detail: String,
-    /// The command or change that removes the obstacle, if one is known.
+    /// The command or configuration change that would make a failed check pass. Empty if no fix is known.
     #[serde(skip_serializing_if = "blank")]
     pub fix: String,
 }

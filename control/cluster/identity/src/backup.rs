@@ -35,13 +35,14 @@ pub struct KdfCost {
 }
 
 impl KdfCost {
-    /// The cost for a passphrase that a person chose. RFC 9106, section 4, recommends these values.
+    /// The key derivation cost for a human-chosen passphrase, as recommended by RFC 9106, section 4.
     pub const PASSPHRASE: Self = Self { memory_kib: 64 << 10, passes: 3 };
 
-    /// The lowest cost, for a passphrase that contains 256 random bits and so cannot be guessed.
+    /// The minimum key derivation cost. Use it only for a passphrase with 256 random bits, which cannot be guessed.
     pub const RANDOM_KEY: Self = Self { memory_kib: 8 * LANES, passes: 1 };
 
-    /// The highest cost that a file may demand. The cost is paid before the file can be authenticated.
+    /// The highest cost that a backup's header may specify. The key is derived before the header can be authenticated,
+    /// so without a limit a forged file could exhaust memory or CPU time.
     const MAX: Self = Self { memory_kib: 256 << 10, passes: 8 };
 }
 
@@ -147,7 +148,7 @@ mod tests {
         assert_eq!(decrypt(&file(), b"correct horsf"), Err(BackupError::WrongKey));
     }
 
-    /// The sample was built from the documented layout with libargon2 and libsodium.
+    /// Decrypts a sample backup that was built with libargon2 and libsodium, following the documented file format.
     #[test]
     fn backup_from_independent_implementation_decrypts() {
         let sample = "TUVTSEJBSzEAAABAAAAAAjhxG7Pmvyu6g6pR7lahVBdKhx+SjID4lGZ19LX1aqnh\

@@ -33,7 +33,7 @@ pub enum FileError {
     /// The file has invalid contents.
     #[error("{path} is corrupt ({reason})")]
     Corrupt { path: PathBuf, reason: String },
-    /// The file is intact, but belongs to a version that this meshd does not support.
+    /// The file is not corrupt, but this meshd does not support its format version or cluster version.
     #[error("cannot use {path}: {reason}")]
     Incompatible { path: PathBuf, reason: String },
 }
@@ -44,8 +44,8 @@ pub fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
     replace(path, bytes, OpenOptions::new().create(true).truncate(true))
 }
 
-/// Works like [`write_private`] in a directory that other users can write to. It never opens an existing file, which
-/// could be another user's symlink or FIFO.
+/// Works like [`write_private`], but is safe to use in a directory that other users can write to. Never opens an
+/// existing file, which could be another user's symlink or FIFO.
 pub fn write_private_in_shared_dir(path: &Path, bytes: &[u8]) -> io::Result<()> {
     drop(fs::remove_file(path.with_added_extension("new")));
     replace(path, bytes, OpenOptions::new().create_new(true))
@@ -91,7 +91,7 @@ impl IdentityDir {
         Self { path }
     }
 
-    /// Saves the trusted root certificates, and a second copy of them.
+    /// Saves the trusted root certificates to two files, so that either file can be repaired from the other.
     pub fn save_trust(&self, trust: &TrustBundle) -> Result<(), IdentityError> {
         self.write_text(TRUST_COPY, &trust.to_pem())?;
         self.write_text(TRUST, &trust.to_pem())

@@ -121,8 +121,8 @@ pub(crate) fn verify_server<T>(
 /// Verifies a client certificate, but accepts it even if it has expired. Also accepts a certificate that is not valid
 /// yet, unless the server's `own` certificate is invalid too, which suggests that the server's clock is wrong.
 ///
-/// A node needs its invalid certificate to prove its identity when it rejoins or replaces the certificate. The server
-/// must therefore check the validity period again for each request.
+/// Such certificates are accepted so that a node can still prove its identity when it rejoins or requests a new
+/// certificate. The server must therefore check the validity period for each request.
 pub(crate) fn verify_client<T>(
     certificate: &CertificateDer<'_>,
     own: &PeerIdentity,

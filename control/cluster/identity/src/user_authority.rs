@@ -35,13 +35,13 @@ pub struct UserCertificate {
     pub fingerprint: [u8; 32],
 }
 
-/// Returns the SHA-256 digest of a certificate, which identifies its user in the store.
+/// Returns the SHA-256 digest of a certificate. The store uses this digest to identify the certificate's user.
 pub fn fingerprint(certificate: &CertificateDer<'_>) -> [u8; 32] {
     digest(certificate).0
 }
 
 impl UserAuthority {
-    /// Generates a new CA, and returns it in its stored form, without any users.
+    /// Generates a new CA. Returns a `Users` record for the store that contains the CA and no users yet.
     pub fn create(cluster: ClusterId, now: SystemTime) -> Result<Users, IdentityError> {
         let ca =
             CertificateAuthority::self_signed(root_params("mesh-user-ca", &cluster.to_string(), 0), now)?;

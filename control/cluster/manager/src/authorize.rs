@@ -224,15 +224,16 @@ pub fn admit(view: View<'_>, call: Call<'_>, now: UnixSeconds) -> Result<Authori
         let requirements = [vec![(*forwarder, Access::Manager)], admitted.requirements].concat();
         return Ok(Authorized { requirements, forwarded: true, ..admitted });
     }
-    // These calls would issue a manager certificate to a Raft member. Such a node already has one, so a worker
-    // certificate with its ID is a leftover from before a promotion or a `swarm restore --replace-node`.
+    // Reject a renewal or rejoin by a Raft member that presents a worker certificate, because the call would return a
+    // manager certificate. The real member already has a manager certificate, so the worker certificate is a leftover
+    // from before a promotion or a `swarm restore --replace-node`.
     let is_raft_member = |id| store.node(id).is_some_and(|node| node.manager.is_some());
     if (call.path == RENEW || access == Access::Anyone)
         && peer.as_ref().is_some_and(|(caller, _)| caller.role == Role::Worker && is_raft_member(caller.node))
     {
         return Err(Denied::Worker);
     }
-    // A certificate that was issued while the clocks were ahead is not valid yet. Its node may still replace it.
+    // Let a node renew a certificate that is not valid yet. Such a certificate was issued while the clocks were ahead.
     let peer = peer.map(|(caller, valid)| match valid {
         Err(Denied::NotYetValid(_)) if call.path == RENEW => (caller, Ok(())),
         valid => (caller, valid),

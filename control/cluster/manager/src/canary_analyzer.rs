@@ -1,4 +1,5 @@
-//! Polls the nodes' traffic counters during automatic canary updates. [`mesh_core::canary_analysis`] decides.
+//! Polls the nodes' traffic counters during automatic canary updates. [`mesh_core::canary_analysis`] evaluates the
+//! counters and produces the verdict.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -20,27 +21,30 @@ use tokio_util::sync::CancellationToken;
 use crate::leadership::while_leading;
 use crate::node_clients::NodeClients;
 
-/// Time between two rounds of polling.
+/// Interval at which the leader polls the nodes for traffic counters during a canary analysis.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Time between two rounds while all analysed updates are held or have no canary task, which can last for days.
+/// Polling interval while every automatic canary update is on hold or has no scheduled canary task. It is longer than
+/// usual because this state can last for days.
 const HELD_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Time within which a node must report its counters. A later report would not cover the same period as the others.
+/// Timeout for reading a node's traffic counters. Counters that arrive later would not cover the same period as those
+/// of the other nodes.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The leader's background work for automatic canary updates.
+/// The leader's background job that polls the nodes' traffic counters and decides whether each automatic canary update
+/// continues or is rolled back.
 pub struct CanaryAnalyzer {
     pub raft: Raft,
     pub nodes: NodeClients,
 }
 
 impl CanaryAnalyzer {
-    /// Runs while this manager is the leader. Returns when Raft stops or `stop` is cancelled.
+    /// Analyses canary updates whenever this manager is the leader. Returns when Raft stops or `stop` is cancelled.
     pub async fn run(self, stop: CancellationToken) {
         while_leading(&self.raft, &stop, || self.analyse()).await;
     }
 
     async fn analyse(&self) {
-        // A new leader's store may lack the last evidence that was committed.
+        // Wait for a linearizable read, because a new leader may not have applied the last committed evidence yet.
         while self.raft.read().await.is_err() {
             sleep(POLL_INTERVAL).await;
         }
@@ -86,7 +90,7 @@ impl CanaryAnalyzer {
         }
     }
 
-    /// Returns the totals of the nodes that respond in time.
+    /// Queries every node that is up for the traffic counters of `services`. Omits nodes that fail to respond in time.
     async fn poll(&self, store: &Store, services: Vec<String>) -> Vec<(NodeId, Vec<VersionReport>)> {
         let request = &VersionTrafficRequest { services };
         let poll = |node| async move {
@@ -105,10 +109,11 @@ impl CanaryAnalyzer {
         join_all(up.map(|node| poll(node.id))).await.into_iter().flatten().collect()
     }
 
-    /// Commits the evidence and the verdict if they are due. After an error, the next round tries again.
+    /// Commits a canary's statistics and verdict to the store if the verdict has changed or a periodic save is due. A
+    /// failed commit is logged and retried after the next poll.
     async fn record(&self, (service, version): (ServiceId, u64), evidence: &Evidence) {
         let decide = |store: &Store| record_canary_evidence(store, service, version, evidence, now());
-        // A transaction without writes would cost a round trip to the other managers.
+        // Check the local store first. Even a transaction without writes costs a round trip to the other managers.
         if decide(&self.raft.store()).is_some()
             && let Err(error) = self.raft.transact(|store| Ok::<_, Infallible>(decide(store))).await
         {

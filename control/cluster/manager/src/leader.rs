@@ -119,7 +119,7 @@ pub async fn run(
 enum TermEnd {
     /// The loop missed a Raft commit, a snapshot replaced the store, or an input channel closed.
     OutOfSync,
-    /// The wall clock has stepped, so the times that the loop stores would no longer match the wall clock.
+    /// The system clock has jumped, so the timestamps that the event loop writes would no longer match it.
     ClockStepped,
 }
 
@@ -139,7 +139,7 @@ struct Term<'a> {
     outcomes: (mpsc::UnboundedSender<Option<u64>>, mpsc::UnboundedReceiver<Option<u64>>),
     /// Publishes how far each node has applied the store's changes, for [`crate::convergence::ConvergenceWatch`].
     convergence: &'a watch::Sender<Convergence>,
-    /// The source of all times that the `Leader` state machine sees.
+    /// The clock that supplies the current time to the `Leader` state machine.
     clock: SteadyClock,
 }
 
@@ -276,7 +276,7 @@ impl<'a> Term<'a> {
     }
 
     fn execute(&mut self, actions: Actions) {
-        // `Leader::next_stall_check` includes `wake_at`.
+        // Ignore `wake_at`. The event loop sleeps until `Leader::next_stall_check`, which takes it into account.
         let Actions { propose, oversized, send, acknowledge, close, overdue, wake_at: _ } = actions;
         for object in oversized {
             tracing::error!(%object, "skipped a change that is too large for the Raft log");

@@ -10,6 +10,7 @@
 //! - [`role_reconciler`] keeps the Raft membership in line with the node roles.
 //! - [`root_rotation`] completes rotations of the root certificate.
 //! - [`volume_mover`] copies the volumes that move between nodes.
+//! - `canary_analyzer` collects the traffic counters for automatic canary updates.
 //! - [`rediscovery`] sends the manager addresses to nodes that have no session.
 //!
 //! An incoming call is checked by [`authorize`], sent to the leader by [`forward`] if necessary, and handled by one of

@@ -167,7 +167,8 @@ impl Manager {
             .layer(from_fn_with_state(Authorizer::new(cluster, raft.clone()), authorize));
         let is_node = is_node_address(raft.clone());
         let served = listener::serve(listener, server_config, is_node, routes.into(), stopping.clone());
-        // The manager's tasks also return when Raft stops. meshd's `ManagerSupervisor` handles that case.
+        // The tokio tasks below also return when Raft stops. Do not treat that as a task failure, because meshd's
+        // `ManagerSupervisor` handles it.
         let (status, stop) = (raft.status(), stopping.clone());
         let stopped = move || stop.is_cancelled() || status.borrow().role == RaftRole::Stopped;
         let endpoint = essential::spawn_until("gRPC endpoint", stopped.clone(), async move {

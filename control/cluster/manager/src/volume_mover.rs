@@ -1,7 +1,8 @@
-//! Carries out the steps of a volume move that need the nodes. `leader/volumes.rs` in `mesh-core` describes all steps.
+//! Carries out the steps of a volume move that require calls to nodes. `leader/volumes.rs` in `mesh-core` describes all
+//! steps.
 //!
-//! The leader relays the data, because nodes accept calls only from the leader. Each step can be repeated, and a copy
-//! transfers only the blocks that differ, so a new leader continues an interrupted move without starting over.
+//! The leader relays the data, because nodes accept calls only from the leader. Each step is idempotent, and copying
+//! transfers only the blocks that differ. A new leader can therefore resume an interrupted move.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -25,28 +26,30 @@ use tonic::{Code, Status, Streaming};
 use crate::leadership::while_leading;
 use crate::node_clients::{NodeClient, NodeClients, NodeRequestError, RESPONSE_TIMEOUT, check_node_is_up};
 
-/// Delay before a step is repeated after a node or Raft was unavailable.
+/// Delay before retrying a step of a volume move that failed because a node or Raft was unavailable.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Interval at which the progress of a copy is committed.
+/// Interval at which the progress of a volume transfer is committed to the store.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Timeout for marking the unused copy as stale. The task waits for that call, but does not depend on its result.
+/// Timeout for the call that marks the unused copy of a volume as stale. It is short because the call delays the start
+/// of the task that uses the volume, and a failure is ignored anyway.
 const MARK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Time without any relayed data after which a copy is abandoned. Measuring or syncing a large volume takes minutes.
+/// Maximum time without relayed data before a move is abandoned. It is long because a node can take minutes to compute
+/// the size of a large volume or to sync it to disk.
 const STALL_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Interval at which the records of deleted volumes are removed.
 const CLEANUP_INTERVAL: Duration = Duration::from_mins(5);
 
-/// Number of messages that the leader buffers in each direction of a copy.
+/// Number of messages that the leader buffers in each direction while it relays a volume between two nodes.
 const RELAY_MESSAGES: usize = 4;
 
 /// Maximum number of characters that are stored from a node's error message.
 const ERROR_MAX: usize = 500;
 
-/// The leader's background work for volume sets.
+/// The leader's background job that moves volumes between nodes and removes the records of deleted volumes.
 pub struct VolumeMover {
     pub raft: Raft,
     pub nodes: NodeClients,
@@ -56,8 +59,9 @@ pub struct VolumeMover {
 struct CallError(NodeId, Status);
 
 impl CallError {
-    /// Returns whether the node rejected the call, as opposed to being unreachable. A node's own errors carry an HTTP
-    /// status in their details. 503 means that the node is starting.
+    /// Returns whether the node rejected the call, as opposed to being unreachable. Errors that the node itself returns
+    /// carry an HTTP status code in their details. Status 503 is not a rejection, because it means that the node is
+    /// still starting.
     fn is_rejection(&self) -> bool {
         let status = self.1.details().try_into().map(u16::from_be_bytes);
         NodeRequestError::of(&self.1).is_none()
@@ -67,10 +71,10 @@ impl CallError {
     }
 }
 
-/// The progress of one step, which the relay updates.
+/// The progress of copying volumes during one step of a move.
 #[derive(Default)]
 struct Progress {
-    /// Number of bytes of the current volume that the source has compared.
+    /// Number of bytes of the current volume that the source node has compared with the target node's copy.
     compared: AtomicU64,
     relayed: Notify,
 }
@@ -82,13 +86,15 @@ impl Progress {
     }
 }
 
-/// Returns the set's current step, which is the attempt and phase of its move.
+/// Returns the attempt number and phase that identify the current step of a volume move, or `None` if `set` is not
+/// being moved.
 fn step_of(set: &VolumeSet) -> Option<(u64, MovePhase)> {
     set.transfer.as_ref().map(|transfer| (transfer.started, transfer.phase))
 }
 
 impl VolumeMover {
-    /// Runs while this manager is the leader. Returns when Raft stops or `stop` is cancelled.
+    /// Moves volumes and removes the records of deleted volumes whenever this manager is the leader. Returns when Raft
+    /// stops or `stop` is cancelled.
     pub async fn run(self, stop: CancellationToken) {
         let term = || async {
             tokio::select! {
@@ -99,13 +105,15 @@ impl VolumeMover {
         while_leading(&self.raft, &stop, term).await;
     }
 
-    /// Keeps one future running for each current step, and cancels it when its set changes to another step.
+    /// Runs the current step of every volume move concurrently. Cancels a step when the store shows that its move has
+    /// ended or reached another step.
     async fn follow_moves(&self) {
         let mut moves = self.raft.watch_changes(|change: &Change| match change {
             Change::VolumeSet(delta) => delta.old.iter().chain(&delta.new).any(|set| set.transfer.is_some()),
             _ => false,
         });
-        // A new leader's store may lack committed entries. Acting on an earlier step could overwrite the current copy.
+        // Wait for a linearizable read, because a new leader may not have applied all committed entries yet. Repeating
+        // an outdated step could overwrite the up-to-date copy of a volume.
         while self.raft.read().await.is_err() {
             sleep(RETRY_DELAY).await;
         }
@@ -135,8 +143,9 @@ impl VolumeMover {
         }
     }
 
-    /// Repeats the set's current step until it succeeds or a node rejects it, and commits the outcome. If a node stays
-    /// unreachable, the core abandons the move.
+    /// Retries the current step of a volume move until it succeeds, stalls or is rejected by a node, and commits the
+    /// outcome. The `Finishing` step is retried until it succeeds. If a node stays unreachable, the `Leader` state
+    /// machine abandons the move.
     async fn complete_step(&self, set: VolumeSet) {
         let Some(transfer) = &set.transfer else { return };
         let (is_finishing, progress) = (transfer.phase == MovePhase::Finishing, Progress::default());
@@ -180,7 +189,8 @@ impl VolumeMover {
         }
     }
 
-    /// Changes the stored set, unless it has left the step of `known`. Returns `false` if Raft is unavailable.
+    /// Applies `change` to the stored volume set, provided that its move is still at the same step as in `known`.
+    /// Returns `false` if Raft is unavailable.
     async fn commit(&self, known: &VolumeSet, change: impl Fn(&VolumeSet) -> VolumeSet) -> bool {
         let decide = |store: &Store| {
             let current = store.volume_set(known.id).filter(|set| step_of(set) == step_of(known));
@@ -192,12 +202,12 @@ impl VolumeMover {
         self.raft.transact(decide).await.is_ok()
     }
 
-    /// Returns a client without a response timeout, because measuring a large volume can take minutes.
+    /// Returns a client for `node` that has no response timeout, because computing a volume's size can take minutes.
     fn client(&self, node: NodeId) -> NodeClient {
         self.nodes.client(node, Duration::MAX)
     }
 
-    /// Copies all volumes of the set from the source to the target, and commits the progress meanwhile.
+    /// Copies all volumes of the set from the source node to the target node, and periodically commits the progress.
     async fn copy(
         &self,
         set: &VolumeSet,
@@ -214,7 +224,8 @@ impl VolumeMover {
                 self.check_external_volume(transfer.to, name).await?;
                 continue;
             }
-            // Ignore the name in the response, so that a node cannot create other volumes on the target.
+            // Ignore the volume name in the response, so that the source node cannot create arbitrary volumes on the
+            // target node.
             volumes.push(VolumeInfo { name: name.clone(), ..found });
         }
         let total = volumes.iter().fold(1, |total: u64, volume| total.saturating_add(volume.size));
@@ -242,8 +253,9 @@ impl VolumeMover {
         }
     }
 
-    /// Checks that the user has created the volume `name` on `node` with a driver or driver options. The definition is
-    /// not copied from the source, because driver options can mount any directory of the node.
+    /// Checks that the volume `name` already exists on `node` and has a driver or driver options. The user must create
+    /// such a volume. Copying its options from the source node would be unsafe, because they can mount any directory of
+    /// `node`.
     async fn check_external_volume(&self, node: NodeId, name: &str) -> Result<(), CallError> {
         let list = self.client(node).list_volumes(Done {}).await.map_err(|status| CallError(node, status))?;
         if list.get_ref().volumes.iter().any(|volume| volume.name == name && volume.is_external) {
@@ -253,7 +265,8 @@ impl VolumeMover {
         Err(CallError(node, Status::failed_precondition(message)))
     }
 
-    /// Passes the target's signatures to the source, and the source's changes to the target.
+    /// Relays one volume between two nodes: block signatures go from the target to the source, and the changed data
+    /// goes from the source to the target.
     async fn relay(
         &self,
         transfer: &VolumeMove,
@@ -272,14 +285,15 @@ impl VolumeMover {
             self.client(transfer.to).receive_volume(changes).await.map_err(at_target)?.into_inner();
         let from_source =
             self.client(transfer.from).send_volume(signatures).await.map_err(at_source)?.into_inner();
-        // Keep both inputs open until the end. A node would report a closed input as its own error, which would hide
-        // the other node's error or turn a lost connection into a rejection.
+        // Keep both request streams open until the relay ends. A node whose request stream closes early returns an
+        // error. That error would hide the other node's error, or make a lost connection look like a rejection.
         let signatures = async { forward(from_target, &to_source, progress).await.map_err(at_target) };
         let changes = async { forward(from_source, &to_target, progress).await.map_err(at_source) };
         tokio::try_join!(signatures, changes).map(drop)
     }
 
-    /// Releases the copy on the set's node, and marks the other copy as stale if its node is reachable.
+    /// Ends a move by releasing the volumes for use on `set.node`. Also marks the copies on the other node as stale, if
+    /// that node is reachable.
     async fn finish(&self, set: &VolumeSet, transfer: &VolumeMove) -> Result<(), CallError> {
         let finish_on = async |node: NodeId| {
             for name in &set.names {
@@ -299,7 +313,8 @@ impl VolumeMover {
         Ok(())
     }
 
-    /// Periodically deletes the unused sets whose volumes no longer exist. Nodes do not report the removal of a volume.
+    /// Periodically deletes unused volume sets whose volumes no longer exist. Polling is necessary because nodes do not
+    /// report the removal of a volume.
     async fn forget_deleted_volumes(&self) {
         loop {
             sleep(CLEANUP_INTERVAL).await;
@@ -329,7 +344,7 @@ fn request(set: &VolumeSet, transfer: &VolumeMove, name: &str) -> VolumeRequest 
     VolumeRequest { volume, set: set.id.to_string(), attempt: transfer.started, ..VolumeRequest::default() }
 }
 
-/// Passes one node's data to the other node, until the node confirms that its part is complete.
+/// Forwards volume data from one node to the other, until the sending node signals the end of its data.
 async fn forward(
     mut from: Streaming<VolumeMessage>,
     to: &mpsc::Sender<VolumeMessage>,
@@ -343,7 +358,7 @@ async fn forward(
         }
         progress.compared.fetch_max(message.compared, Ordering::Relaxed);
         progress.relayed.notify_one();
-        // If the receiver has stopped, its own response stream reports why.
+        // Ignore a send error. If the receiving node has stopped, its response stream reports the reason.
         drop(to.send(VolumeMessage { data: message.data, ..VolumeMessage::default() }).await);
     }
 }

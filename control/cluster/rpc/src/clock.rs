@@ -5,7 +5,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use mesh_core::time::{ClockReading, Timestamp};
 
-/// Maximum time between the two halves of a [`ClockReading`].
+/// Maximum time between reading the monotonic clock and reading the wall clock for one [`ClockReading`].
 const MAX_READING_DURATION: Duration = Duration::from_millis(50);
 
 /// Reads the wall clock and the monotonic clock together.
@@ -13,7 +13,7 @@ pub fn read() -> ClockReading {
     static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
     loop {
         let reading = ClockReading { monotonic: ORIGIN.elapsed(), wall: now() };
-        // Read again if the thread was preempted between the two clocks, which would look like a clock step.
+        // Retry if the thread was preempted between the two reads, because the delay would look like a clock step.
         if ORIGIN.elapsed() <= reading.monotonic + MAX_READING_DURATION {
             return reading;
         }

@@ -35,7 +35,7 @@ pub fn open<T: for<'b> Decode<'b, ()>>(
     envelope: Option<&Envelope>,
 ) -> Result<T, EnvelopeError> {
     let envelope = envelope.ok_or(EnvelopeError::Missing { what })?;
-    // gRPC has already limited the size of the message.
+    // Decode without a size limit, because gRPC has already limited the size of the message.
     store::decode(&envelope.body, usize::MAX).map_err(|source| EnvelopeError::Body { what, source })
 }
 

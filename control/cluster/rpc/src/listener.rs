@@ -193,8 +193,8 @@ impl Connections {
     }
 }
 
-/// A limit on the unauthenticated connections of another TCP listener. When the limit is reached, a new connection
-/// evicts the oldest connection from the IP prefix that has the most.
+/// A limit on unauthenticated connections, for use by TCP listeners outside this module. When the limit is reached, a
+/// new connection evicts an older one from the IP prefix that has the most connections.
 #[derive(Debug)]
 pub struct UnauthenticatedQuota(Arc<OpenConnections>);
 
@@ -286,7 +286,8 @@ impl Endpoint {
             if self.is_known_address(addr.ip()) {
                 return self.accept_tls(stream, addr).await;
             }
-            // A flood of handshakes from unauthenticated clients must not occupy the high-priority threads.
+            // Run handshakes from unknown addresses at normal priority, so that a connection flood cannot occupy the
+            // high-priority threads.
             let endpoint = Arc::clone(&self);
             let accepted =
                 crate::priority::run_normal(async move { endpoint.accept_tls(stream, addr).await });

@@ -50,7 +50,7 @@ pub fn start(normal: Handle) -> io::Result<[Runtime; 2]> {
 /// Gives the calling thread high priority. Logs one warning per process if the kernel refuses.
 pub fn raise_current_thread() {
     static WARNING: Once = Once::new();
-    // On Linux, the nice value belongs to the calling thread and not to its process (see setpriority(2)).
+    // This affects only the calling thread, because Linux keeps a nice value per thread (see setpriority(2)).
     if let Err(error) = setpriority_process(None, NICE) {
         WARNING.call_once(|| {
             tracing::warn!(%error, "cannot raise the priority of Raft and heartbeats; CPU load may cause elections");
@@ -76,7 +76,7 @@ pub fn leader() -> Handle {
     HANDLES.get().map_or_else(Handle::current, |handles| handles.leader.clone())
 }
 
-/// Returns the daemon's main runtime, to which high-priority code hands slow work.
+/// Returns the daemon's main runtime. High-priority code should spawn slow work on it.
 pub fn normal() -> Handle {
     HANDLES.get().map_or_else(Handle::current, |handles| handles.normal.clone())
 }

@@ -50,7 +50,7 @@ impl<C, T: Foreign> Decode<'_, C> for Item<T> {
     }
 }
 
-/// An array of the address and the prefix length.
+/// Encodes a subnet as an array of its address and prefix length.
 impl Foreign for IpNet {
     fn encode_to<W: Write>(&self, encoder: &mut Encoder<W>) -> Result<(), Error<W::Error>> {
         encoder.encode((self.addr(), self.prefix_len()))?.ok()
@@ -62,7 +62,7 @@ impl Foreign for IpNet {
     }
 }
 
-/// A byte string, because a path need not be UTF-8.
+/// Encodes a path as a byte string, because a path need not be UTF-8.
 impl Foreign for PathBuf {
     fn encode_to<W: Write>(&self, encoder: &mut Encoder<W>) -> Result<(), Error<W::Error>> {
         encoder.bytes(self.as_os_str().as_bytes())?.ok()
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn path_need_not_be_utf8_and_prefix_length_is_checked() {
+    fn decoding_accepts_non_utf8_path_and_rejects_invalid_subnet() {
         let path = Some(OsStr::from_bytes(b"\xff").into());
         let sample = Sample { routes: vec!["10.0.0.0/8".parse().unwrap()], path };
         assert_eq!(crate::decode(&crate::encode(&sample)), Ok(sample));

@@ -34,10 +34,11 @@ use minicbor::data::Type;
 use minicbor::encode::Write;
 use minicbor::{Decode, Decoder, Encode};
 
-/// The cluster version of data that contains no version tag.
+/// The cluster version that an encoded value requires if it contains no version tag.
 pub const FIRST_VERSION: u16 = 1;
 
-/// The CBOR tag that would mark cluster version 0. IANA has not assigned the tags that follow it.
+/// Base of the CBOR tags that mark cluster versions: version N has the tag `VERSION_TAG_BASE + N`. IANA has not
+/// assigned these tags.
 const VERSION_TAG_BASE: u64 = 60_000;
 
 /// An error decoding a value.
@@ -84,8 +85,10 @@ pub fn encoded_len(value: &impl Encode<()>) -> usize {
     counter.0
 }
 
-/// Panics if `value` cannot be represented. Among minicbor's own types, that applies only to a path that is not UTF-8
-/// (use [`foreign`]), a `SystemTime` before 1970 and a borrowed `RefCell`.
+/// Writes the encoding of `value` to `to`.
+///
+/// Panics if `value` cannot be encoded. Among the types that minicbor supports, this happens only for a path that is
+/// not UTF-8 (use [`foreign`]), a `SystemTime` before 1970 and a mutably borrowed `RefCell`.
 fn write(value: &impl Encode<()>, to: impl Write<Error = Infallible>) {
     minicbor::encode(value, to).expect("encoded types should have no unrepresentable values");
 }
@@ -169,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn required_version_is_that_of_the_newest_field_in_use() {
+    fn newest_field_in_use_determines_required_version() {
         for (priority, mode, version) in
             [(0, None, 1), (7, None, 2), (0, Some(Mode::Plain), 3), (7, Some(Mode::Strict), 4)]
         {
@@ -182,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn data_that_resembles_a_tag_requires_no_version() {
+    fn required_version_ignores_data_that_resembles_a_version_tag() {
         let tag = minicbor::bytes::ByteVec::from(vec![0xd9, 0xea, 0x62]);
         assert_eq!(required_version(&tag), Ok(2));
         assert_eq!(required_version(&encode(&(tag, 60_002))), Ok(1));

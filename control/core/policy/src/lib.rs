@@ -27,23 +27,24 @@ use sha2::{Digest, Sha256};
 
 pub use parse::{RANGES_PER_PEER_MAX, RULES_MAX, RuleError, parse};
 
-/// Number of labels of a DNS name that a key distinguishes. Any further labels are hashed together with the last one.
+/// Maximum number of DNS labels that are hashed separately in a lookup key. Any further labels share the last hash.
 const DOMAIN_LABELS: usize = 8;
-/// Bit of a key's first byte that is set for every service, so that `*` does not match a caller without a service. In
-/// the key of a DNS name, the bit likewise marks each label that is present.
+/// Marker bit that is set in the first byte of every service's lookup key. The wildcard `*` requires this bit, so it
+/// does not match a caller that belongs to no service. In the key of a DNS name, the bit is set in the hash of each
+/// label.
 const PRESENT: u8 = 0x80;
 
-/// One of the three service labels that hold rules.
+/// One of the three service labels that hold network policy rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Label {
-    /// The services that may connect.
+    /// `mesh.allow`, which lists the services that may connect to the service.
     #[n(0)]
     Allow,
-    /// The source addresses that may use the published ports.
+    /// `mesh.clients`, which lists the source addresses that may use the service's published ports.
     #[n(1)]
     Clients,
-    /// The destinations outside the cluster.
+    /// `mesh.egress`, which lists the destinations outside the cluster that the service may connect to.
     #[n(2)]
     Egress,
 }
@@ -64,7 +65,7 @@ impl Label {
     }
 }
 
-/// The network policy of one service. Clones share the rules.
+/// The network policy of one service. The rules are reference-counted, so cloning a policy does not copy them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Policy {
     /// Non-zero number that identifies the service in the BPF maps.
@@ -73,7 +74,8 @@ pub struct Policy {
     /// Name of the service.
     #[n(1)]
     pub service: String,
-    /// The rules of each label that is in effect. Traffic that no listed label covers is allowed.
+    /// One rule list for each policy label that is in effect. If a label has no list, its kind of traffic is
+    /// unrestricted.
     #[n(2)]
     pub lists: Vec<RuleList>,
 }
@@ -85,7 +87,7 @@ impl Policy {
     }
 }
 
-/// The rules of one label.
+/// The rules of one network policy label, such as `mesh.allow`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct RuleList {
     #[n(0)]
@@ -93,12 +95,13 @@ pub struct RuleList {
     /// The allowed traffic. An empty list allows nothing.
     #[cbor(n(1), with = "mesh_encoding::foreign")]
     pub rules: Arc<Vec<Rule>>,
-    /// Whether violations are only counted.
+    /// Whether traffic that violates the rules is only counted instead of being blocked.
     #[n(2)]
     pub audit: bool,
 }
 
-/// One entry of a label. It is displayed in the label's syntax, with full service names.
+/// One rule of a network policy label, such as `app:5432`. It is displayed in the label's syntax, with full service
+/// names.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode)]
 pub struct Rule {
     #[n(0)]
@@ -125,7 +128,7 @@ impl Ports {
     }
 }
 
-/// The other side of the connections that a rule allows.
+/// The source or destination of the connections that a rule allows.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode)]
 pub enum Peer {
     /// The service with this full name.
@@ -140,13 +143,13 @@ pub enum Peer {
     /// The addresses to which this DNS name resolves. The name is in lower case and has no trailing dot.
     #[n(3)]
     Domain(#[n(0)] String),
-    /// The addresses of all DNS names below this one, at any depth. The empty name is the root.
+    /// The addresses of all subdomains of this DNS name, at any depth. An empty name matches every domain.
     #[n(4)]
     Subdomains(#[n(0)] String),
 }
 
 impl Peer {
-    /// Returns the peer's key in the longest prefix match trie of the eBPF programs, and its length in bits.
+    /// Returns the peer's key for the BPF longest prefix match (LPM) trie, and the key's prefix length in bits.
     pub fn key(&self) -> ([u8; 64], u32) {
         let bits = |bytes: usize| u32::try_from(bytes.min(64) * 8).unwrap_or(u32::MAX);
         let labels = |name: &str| name.rsplit_terminator('.').count();
@@ -173,7 +176,8 @@ impl Peer {
     }
 }
 
-/// Returns the key that identifies the tasks of the service `name` as callers: the name, padded with zeroes.
+/// Returns the lookup key for connections that come from the service `name`. The key is the zero-padded name, with the
+/// highest bit of its first byte set.
 pub fn service_key(name: &str) -> [u8; 64] {
     let mut key = [0; 64];
     key.iter_mut().zip(name.bytes()).for_each(|(slot, byte)| *slot = byte);
@@ -181,10 +185,10 @@ pub fn service_key(name: &str) -> [u8; 64] {
     key
 }
 
-/// Returns the key of a DNS name. `labels` starts with the top-level domain, and case is ignored.
+/// Returns the BPF map lookup key for a DNS name. `labels` starts with the top-level domain, and case is ignored.
 ///
-/// Each label becomes eight bytes of its SHA-256 hash, so a parent domain is a prefix of the key. The hash must resist
-/// preimage attacks, because a task chooses the names that it queries.
+/// The key contains eight bytes of each label's SHA-256 hash, so the keys of all subdomains of a domain share a prefix.
+/// The hash must resist preimage attacks, because a malicious task can query any name.
 pub fn domain_key<'a>(labels: impl Iterator<Item = &'a [u8]>) -> [u8; 64] {
     let mut hashes: [Option<Sha256>; DOMAIN_LABELS] = Default::default();
     for (index, label) in labels.enumerate() {

@@ -7,9 +7,9 @@ use ipnet::Ipv4Net;
 
 use crate::{DOMAIN_LABELS, Label, Peer, Ports, Rule};
 
-/// Maximum number of rules in one label.
+/// Maximum number of rules in one network policy label, such as `mesh.allow`.
 pub const RULES_MAX: usize = 1024;
-/// Maximum number of rules in one label that have the same peer.
+/// Maximum number of rules for the same peer (service, subnet or domain) in one network policy label.
 pub const RANGES_PER_PEER_MAX: usize = 15;
 /// Maximum length in bytes of a service name, and of one label of a DNS name.
 const NAME_MAX: usize = 63;
@@ -29,8 +29,8 @@ pub struct RuleError {
 
 /// Parses a comma-separated list of rules, or `none`. Duplicates are removed.
 ///
-/// `stack` is the name of the service's stack, or empty. A service name without a leading `/` refers to that stack.
-/// Fails at the first malformed rule, and if the list exceeds [`RULES_MAX`] or [`RANGES_PER_PEER_MAX`].
+/// `stack` is the name of the service's stack, or empty. A service name without a leading `/` is relative to that
+/// stack. Fails if a rule is malformed, or if the list exceeds [`RULES_MAX`] or [`RANGES_PER_PEER_MAX`].
 pub fn parse(label: Label, text: &str, stack: &str) -> Result<Vec<Rule>, RuleError> {
     let mut rules = Vec::new();
     if text.trim() == "none" {
@@ -120,7 +120,9 @@ fn subnet(text: &str) -> Result<Peer, String> {
     let subnet = text.parse().or_else(|_| text.parse::<Ipv4Addr>().map(Ipv4Net::from));
     match subnet {
         Ok(subnet) if subnet == subnet.trunc() => Ok(Peer::Subnet(subnet.into())),
-        Ok(subnet) => Err(format!("the subnet has host bits; use {} or {}", subnet.trunc(), subnet.addr())),
+        Ok(subnet) => {
+            Err(format!("the subnet has host bits set; use {} or {}", subnet.trunc(), subnet.addr()))
+        }
         Err(_) => {
             Err("invalid IPv4 address or subnet; use an address or a subnet such as 203.0.113.0/24"
                 .to_owned())
@@ -136,7 +138,7 @@ fn domain(text: &str) -> Result<Peer, String> {
     match name.strip_prefix("*.") {
         _ if name == "*" => Ok(Peer::Subdomains(String::new())),
         Some(parent) if parent.split('.').count() >= DOMAIN_LABELS => {
-            Err(format!("a wildcard must be followed by fewer than {DOMAIN_LABELS} labels"))
+            Err(format!("a wildcard must be followed by fewer than {DOMAIN_LABELS} DNS labels"))
         }
         Some(parent) if is_valid(parent) => Ok(Peer::Subdomains(parent.to_owned())),
         None if is_valid(&name) => Ok(Peer::Domain(name)),
@@ -210,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_match_by_prefix() {
+    fn rule_keys_match_exact_and_wildcard_names() {
         let service = |rule, name| matches(Label::Allow, rule, service_key(name));
         assert!(
             service("web", "web") && service("web*", "web") && service("web*", "web2") && service("*", "a")
@@ -227,7 +229,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn displayed_rules_parse_to_themselves(text in "[/*]?[a1.]{0,7}[*]?(:[189]{1,2}(-9[0-9])?(/udp)?)?") {
+        fn rules_round_trip_through_display_and_parse(text in "[/*]?[a1.]{0,7}[*]?(:[189]{1,2}(-9[0-9])?(/udp)?)?") {
             for label in Label::ALL {
                 for rule in parse(label, &text, "shop").unwrap_or_default() {
                     prop_assert_eq!(parse(label, &rule.to_string(), "other"), Ok(vec![rule]));

@@ -37,7 +37,8 @@ fn next_free(store: &Store, network: &Network) -> Option<IpAddr> {
     found.map(|bits| Ipv4Addr::from_bits(bits).into())
 }
 
-/// Returns the number of host addresses in `network`, including the gateway's.
+/// Returns the number of host addresses in `network`, or in its IP range if it has one. The gateway's address is not
+/// subtracted.
 pub(crate) fn address_count(network: &Network) -> usize {
     let count = hosts(network).map_or(0, |(first, last)| (u64::from(last) + 1).saturating_sub(first.into()));
     usize::try_from(count).unwrap_or(usize::MAX)

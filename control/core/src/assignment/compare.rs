@@ -104,7 +104,8 @@ impl AssignmentSet {
         all.add(tasks.iter().map(|(id, task)| (id, AgentWork::of(task))));
         all.add(secrets.keys());
         all.add(configs.keys());
-        // Nodes of cluster version 1 do not have this table, and must compute the same digest.
+        // Omit `policies` if it is empty, so that the digest matches on nodes of cluster version 1, which lack this
+        // table.
         if !policies.is_empty() {
             all.add(policies);
         }

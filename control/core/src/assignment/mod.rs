@@ -94,7 +94,7 @@ pub struct AssignmentSet {
     /// Configs used by this node's tasks. Config data is immutable, so comparisons only use the ID.
     #[n(11)]
     pub configs: BTreeMap<ConfigId, ContentView>,
-    /// The network policy of each service that has one and has a task in `tasks`.
+    /// The network policies of the services that have a task on this node. Services without a policy are omitted.
     #[cbor(n(12), tag(60002), skip_if = "mesh_encoding::is_default")]
     pub policies: BTreeMap<ServiceId, Policy>,
 }
@@ -198,7 +198,7 @@ pub struct NetworkView {
     /// MTU inside the network, in bytes. `None` means the underlay's path MTU minus the tunnel overhead.
     #[n(6)]
     pub mtu: Option<u16>,
-    /// Whether traffic between nodes is encrypted. Defaults to `false` in task records that predate this field.
+    /// Whether traffic between nodes is encrypted.
     #[n(7)]
     pub encrypted: bool,
 }

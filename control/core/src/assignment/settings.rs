@@ -1,4 +1,4 @@
-//! The cluster settings in an assignment, and their backward-compatible encoding.
+//! The cluster settings that are part of every node's assignments.
 
 use std::time::Duration;
 

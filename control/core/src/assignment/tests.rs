@@ -69,8 +69,8 @@ fn applying_diff_to_old_assignment_set_produces_new_set() {
     }
 }
 
-/// Returns an assignment set in which every collection except `tasks` has entries. Different values of `bits` give
-/// different entries in each collection.
+/// Returns an assignment set in which every collection except `tasks` and `policies` has entries. Different values of
+/// `bits` give different entries in each collection.
 fn sample(bits: u8) -> AssignmentSet {
     let number = u128::from(bits);
     let address: IpAddr = [192, 0, 2, bits].into();

@@ -6,7 +6,7 @@ use super::*;
 use crate::id::Entropy;
 use crate::testing::Seeded;
 
-/// Rounds per second, as in `mesh_manager::canary_analyzer`.
+/// Number of polling rounds per second, as in `mesh_manager::canary_analyzer`.
 const ROUNDS: u64 = 4;
 const OLD: u64 = 1;
 const NEW: u64 = 2;
@@ -33,7 +33,8 @@ impl Release {
         (self.random.below(1_000_000) as f64) < probability * 1e6
     }
 
-    /// Sends requests on one connection each. A tenth goes to the canary. `rates` are the old and the new failure rate.
+    /// Simulates requests that each use a new connection. About 10% go to the canary. `rates` holds the failure rates
+    /// of the old and the new version.
     fn send(&mut self, caller: &'static str, requests: u64, rates: [f64; 2]) {
         for _ in 0..requests {
             let is_new = self.chance(0.1);
@@ -56,7 +57,8 @@ impl Release {
         self.totals.iter().map(report).collect()
     }
 
-    /// Runs rounds of `traffic` until the analysis ends or `seconds` have passed, and returns the last verdict.
+    /// Calls `traffic` once per simulated polling round until the analysis ends or the simulated clock reaches
+    /// `seconds`. Returns the last verdict.
     fn run(&mut self, seconds: u64, mut traffic: impl FnMut(&mut Self)) -> Verdict {
         loop {
             self.sampler.add_round(NEW, [(self.node, self.reports())], &mut self.analysis.evidence);
@@ -71,9 +73,9 @@ impl Release {
 }
 
 #[test]
-fn ten_thousand_good_releases_pass_even_during_an_outage() {
+fn healthy_canary_passes_analysis_despite_dependency_outage() {
     for seed in 0..10_000 {
-        // Three in four releases meet an outage of a shared dependency, which lasts ten seconds.
+        // In three out of four releases, simulate a ten-second outage of a dependency that both versions use.
         let (outage, start) = ([0.0, 0.05, 0.3, 1.0][usize::try_from(seed % 4).unwrap()], seed % 61);
         let verdict = Release::new(seed).run(1200, |release| {
             let is_down = (start..start + 10 * ROUNDS).contains(&release.rounds);
@@ -84,7 +86,7 @@ fn ten_thousand_good_releases_pass_even_during_an_outage() {
 }
 
 #[test]
-fn release_that_fails_a_fifth_of_requests_is_rejected_within_seconds() {
+fn release_with_twenty_percent_failure_rate_is_rejected_within_seconds() {
     let mut rounds = Vec::new();
     for seed in 0..1000 {
         let mut release = Release::new(seed);
@@ -104,7 +106,7 @@ fn release_that_fails_a_fifth_of_requests_is_rejected_within_seconds() {
 }
 
 #[test]
-fn release_that_fails_five_percent_never_passes() {
+fn release_with_five_percent_failure_rate_is_rejected() {
     for seed in 0..300 {
         let verdict = Release::new(seed).run(120, |release| release.send("app", 200 / ROUNDS, [0.001, 0.05]));
         assert_eq!(verdict, Verdict::Failed, "seed {seed}");
@@ -112,7 +114,7 @@ fn release_that_fails_five_percent_never_passes() {
 }
 
 #[test]
-fn one_failing_connection_holds_the_update_but_does_not_roll_it_back() {
+fn failures_on_one_connection_put_update_on_hold_without_rollback() {
     let verdict = Release::new(1).run(400, |release| {
         release.send("app", 200 / ROUNDS, [0.001; 2]);
         let first = u64::from(release.rounds == 0);
@@ -124,17 +126,18 @@ fn one_failing_connection_holds_the_update_but_does_not_roll_it_back() {
 }
 
 #[test]
-fn canary_is_not_blamed_for_its_mix_of_callers() {
+fn canary_passes_even_if_it_serves_only_error_prone_callers() {
     let verdict = Release::new(2).run(600, |release| {
         release.send("crawler", 20, [0.1; 2]);
-        // This caller never fails, and keeps its connections to the old version.
+        // Add a caller whose requests never fail and all go to the old version, which lowers that version's overall
+        // failure rate.
         release.totals.entry(("proxy", OLD)).or_default().responses[1] += 1000;
     });
     assert_eq!(verdict, Verdict::Passed);
 }
 
 #[test]
-fn idle_canary_is_not_blamed_for_an_outage_that_brings_it_connections() {
+fn idle_canary_is_not_rolled_back_when_both_versions_start_failing() {
     let mut release = Release::new(5);
     release.totals.entry(("app", NEW)).or_default().responses[1] += 1;
     release.run(300, |release| release.totals.entry(("app", OLD)).or_default().responses[1] += 100);
@@ -146,7 +149,7 @@ fn idle_canary_is_not_blamed_for_an_outage_that_brings_it_connections() {
 }
 
 #[test]
-fn update_is_held_without_enough_successful_http_requests() {
+fn too_few_successful_http_requests_put_update_on_hold() {
     assert_eq!(Release::new(3).run(29, |_| {}), Verdict::Running);
     assert_eq!(
         Release::new(3).run(30, |release| release.send("app", 1, [0.0; 2])),
@@ -168,7 +171,7 @@ fn update_is_held_without_enough_successful_http_requests() {
 }
 
 #[test]
-fn traffic_that_a_node_counted_while_it_was_missing_is_ignored() {
+fn traffic_is_ignored_if_node_missed_previous_polling_round() {
     let mut release = Release::new(4);
     release.run(1, |release| release.send("app", 50, [0.0; 2]));
     let before = release.analysis.evidence.clone();

@@ -141,8 +141,7 @@ pub fn attach_container(
 }
 
 /// Fails if one node's standalone containers already use their quota of IP addresses in `network`. The quota prevents a
-/// single node from exhausting the network. It is half of the addresses that remain after subtracting those of all
-/// other owners.
+/// single node from exhausting the network. It is half of the addresses that nothing else is using.
 ///
 /// `own` contains the services that represent the node's containers.
 fn check_address_quota(

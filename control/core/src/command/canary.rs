@@ -8,11 +8,12 @@ use crate::orchestrate::canary;
 use crate::store::{Store, Transaction, Write};
 use crate::time::Timestamp;
 
-/// Minimum time between two writes that change only the evidence. A new leader loses at most this much of it.
+/// Minimum time between two store writes that update the canary's evidence but not its verdict. Evidence collected
+/// since the last write is lost if the leader changes.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Builds the transaction that stores `evidence` for the canary with `spec_version`, and that continues, holds or rolls
-/// back the update as the evidence requires.
+/// Builds the transaction that stores `evidence` for the canary with `spec_version`. Depending on the resulting
+/// verdict, the transaction also continues, holds or rolls back the update.
 ///
 /// Returns `None` if that canary is not being analysed, or if nothing needs to be written yet.
 pub fn record_canary_evidence(

@@ -103,10 +103,10 @@ pub fn update_cluster(store: &Store, request: UpdateCluster, now: Timestamp) -> 
     Ok(Transaction { at: now, writes: vec![Write::update(cluster.into())] })
 }
 
-/// Builds the transaction that raises the cluster's version to the highest version that all nodes support. Nodes that
-/// are down count with the versions that they last reported. Nodes that have left do not count.
+/// Builds the transaction that raises the cluster's version to the highest version that all nodes support. For a node
+/// that is down, the last reported versions are used. Nodes that have left are ignored.
 ///
-/// The transaction is empty if no node supports a higher version. Fails if only some nodes do.
+/// The transaction is empty if no node supports a higher version. Fails if some nodes support one and others do not.
 pub fn finalize_upgrade(store: &Store, now: Timestamp) -> Result<Transaction, Refusal> {
     let cluster = find::cluster(store)?;
     let members = || store.nodes().filter(|node| node.status.state != NodeState::Disconnected);

@@ -1,7 +1,7 @@
 //! The command that turns the store from a backup into the initial state of a restored cluster.
 //!
-//! Workers can outlive all managers, and then hold state that is newer than the backup. The restored cluster therefore
-//! skips the log indexes, endpoint IDs and VNIs that the lost managers may have used after the backup.
+//! Workers that survive the loss of all managers may hold state that is newer than the backup. The restored cluster
+//! therefore skips the log indexes, endpoint IDs and VNIs that the lost managers may have used after the backup.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,24 +15,24 @@ use crate::spec::Role;
 use crate::store::{Expect, Key, Store, Transaction, Write};
 use crate::time::Timestamp;
 
-/// Number of Raft log indexes that a restored cluster skips, so that the versions of objects and assignments keep
-/// rising.
+/// Number of Raft log indexes that a restored cluster skips. Object and assignment versions are log indexes, so the gap
+/// keeps new versions above any that were used after the backup was taken.
 pub const RESTORE_INDEX_GAP: u64 = 1_000_000_000;
 
-/// Number of endpoint IDs that a restored cluster skips.
+/// Number of endpoint IDs that a restored cluster skips, to avoid reusing IDs that were allocated after the backup.
 const ENDPOINT_GAP: u32 = 10_000_000;
 
-/// Number of VNIs that a restored cluster skips.
+/// Number of VNIs that a restored cluster skips, to avoid reusing VNIs that were allocated after the backup.
 const VNI_GAP: u32 = 10_000;
 
-/// Time that workers have to connect to a restored cluster before they are marked down.
+/// Time within which a worker must connect to a restored cluster. After that, it is marked down.
 pub(crate) const RESTORE_GRACE: Duration = Duration::from_mins(5);
 
 /// Builds the transaction that makes `manager` the only manager of the cluster in `backup`. If the backup has a node
 /// with the same ID, `manager` replaces that node, and inherits its name, labels and tasks.
 ///
-/// The previous managers become workers that are down. The other nodes keep their tasks, but get no new tasks until
-/// they connect. The `removed` nodes are deleted, so that they never connect.
+/// The previous managers are demoted to workers and marked as down. The other nodes keep their tasks for a grace
+/// period, but get no new tasks until they connect. The nodes in `removed` are deleted, so that they cannot reconnect.
 ///
 /// Fails if `backup` has no cluster, or if `manager` is invalid or does not support the cluster's version.
 pub fn restore_cluster(
@@ -69,7 +69,8 @@ pub fn restore_cluster(
     Ok(Transaction { at: now, writes })
 }
 
-/// Returns the state in which a node from the backup starts in the cluster of the new `manager`.
+/// Returns `node`, a node from the backup, with its initial role and status in the restored cluster. `manager` is the
+/// restored cluster's only manager.
 fn restored_node(node: &Node, manager: &Node, replace_after: Duration, now: Timestamp) -> Node {
     let was_manager = node.spec.role == Role::Manager || node.manager.is_some();
     let has_lost_address = node.status.data_path_addr == manager.status.data_path_addr;

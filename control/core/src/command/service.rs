@@ -113,8 +113,8 @@ pub fn remove_service(store: &Store, id: ServiceId, now: Timestamp) -> Result<Tr
     Ok(Transaction { at: now, writes: vec![Write::Delete { key: Key::Service(id), expect: Expect::Any }] })
 }
 
-/// Validates the labels of `spec` that refer to its ports, to other services and to network policy. Fails if one of
-/// them is invalid, or if the cluster's version is too old for it.
+/// Validates the service labels for dependencies, loopback ports and network policy. Fails if one of them is invalid,
+/// or if a label requires a later cluster version.
 fn check_labels(store: &Store, spec: &ServiceSpec) -> Result<(), Refusal> {
     let invalid = |name: &str, reason: String| Refusal::invalid(format!("label {name}"), reason);
     for name in [label::DEPENDS_ON, label::LOOPBACK_PORTS, label::UPDATE_CANARY_AUTO]
@@ -140,7 +140,8 @@ fn check_labels(store: &Store, spec: &ServiceSpec) -> Result<(), Refusal> {
     }
 }
 
-/// Returns the service names along a dependency cycle that `spec` would create, starting and ending with its own name.
+/// Returns the names of the services in a dependency cycle that `spec` would create, or `None` if there is no cycle.
+/// The list starts and ends with `spec.name`.
 fn find_cycle(store: &Store, spec: &ServiceSpec) -> Option<Vec<String>> {
     // Maps each visited service to the service that depends on it.
     let mut parents: BTreeMap<Name, &Name> = BTreeMap::new();

@@ -9,8 +9,8 @@ use crate::text::excerpt;
 use crate::time::Timestamp;
 use crate::user::{USERS_MAX, User, Users};
 
-/// Builds the transaction that adds `user` to `users` and stores the result. `users` is the cluster's current value, or
-/// a new CA without users if the cluster has none.
+/// Builds the transaction that adds an API user. `users` must be the cluster's current user CA and user list, or a
+/// newly created CA if the cluster has none yet.
 ///
 /// Fails if the name is taken or the cluster has [`USERS_MAX`] users.
 pub fn add_user(store: &Store, mut users: Users, name: Name, user: User) -> Result<Transaction, Refusal> {

@@ -1,4 +1,5 @@
-//! The commands that record and move local volumes. `leader/volumes.rs` describes the steps of a move.
+//! Commands that record which node stores a local volume, and that move volumes between nodes. `leader/volumes.rs`
+//! describes the steps of a volume move.
 
 use crate::id::{Entropy, NodeId, VolumeSetId};
 use crate::object::VolumeSet;
@@ -7,7 +8,8 @@ use crate::schedule::{is_suitable, takes_tasks};
 use crate::store::{Expect, Key, Store, Transaction, Write};
 use crate::time::Timestamp;
 
-/// Returns the set that has the volume `name` on `node`, or a new set that has only that volume.
+/// Returns the volume set on `node` that contains the volume `name`. If there is none, returns a new set with only that
+/// volume.
 fn set_of(store: &Store, name: &str, node: NodeId, entropy: &mut dyn Entropy) -> VolumeSet {
     let new =
         || VolumeSet { names: [name.to_owned()].into(), ..VolumeSet::new(VolumeSetId::new(entropy), node) };
@@ -19,9 +21,11 @@ fn put(store: &Store, set: VolumeSet, now: Timestamp) -> Transaction {
     Transaction { at: now, writes: vec![write(set.into())] }
 }
 
-/// Records that `node` has a restored volume called `name`, so that a new service that mounts the volume starts there.
-/// The volume also gets the users of the sets on other nodes for which `may_have_copy` returns `false`. It also
-/// replaces the unused volumes of removed services, unless they belong to a set with further volumes.
+/// Records that the volume `name` was restored on `node`, so that a new service that mounts the volume starts there.
+///
+/// The restored volume replaces a volume of the same name on another node, and takes over its users, in two cases.
+/// Either `may_have_copy` returns `false` for that node, or the old volume is unused, is not moving and is the only
+/// volume in its set.
 pub fn record_volume(
     store: &Store,
     name: &str,
@@ -49,10 +53,11 @@ pub fn record_volume(
     transaction
 }
 
-/// Starts to move the volume `name` between two nodes, together with its task and that task's other volumes. Returns
-/// the ID of the set that moves.
+/// Starts moving the volume `name` between two nodes. The task that uses the volume moves too, along with its other
+/// volumes. Returns the ID of their volume set and the transaction to commit.
 ///
-/// Fails if the volume is already moving or is shared, or if the target cannot take the volume or its task.
+/// Fails if the volume is already moving or is shared by several replicas, or if the volume or its task cannot be
+/// placed on the target node.
 pub fn move_volume(
     store: &Store,
     name: &str,

@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_has_not_converged_until_reconnected_node_has_applied_its_assignments() {
+    fn convergence_waits_for_reconnected_node() {
         let mut convergence = Convergence::new(5);
         convergence.open(node(ONE), ONE);
         convergence.set_sent(node(ONE), 5);

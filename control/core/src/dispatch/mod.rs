@@ -183,8 +183,8 @@ impl Dispatcher {
                 Change::Network(delta) => self.network(entry, &mut updates, delta),
                 Change::Service(delta) => self.service(entry, &mut updates, delta),
                 Change::Task(delta) => self.task(entry, &mut updates, delta),
-                // Ignore changes to secrets and configs. `queue_secrets_and_configs` sends them along with the tasks
-                // that use them.
+                // `queue_secrets_and_configs` sends secrets and configs along with the tasks that use them. Volume sets
+                // are not part of a node's assignments.
                 Change::Secret(_) | Change::Config(_) | Change::VolumeSet(_) => {}
             }
         }
@@ -425,8 +425,8 @@ impl Dispatcher {
         }
     }
 
-    /// Adds service `id` to the pending update of each of `nodes` whose view of the service the Raft log entry `entry`
-    /// has changed.
+    /// Adds service `id` to the pending updates of `nodes`. Skips a node if the Raft log entry `entry` did not change
+    /// that node's view of the service.
     fn queue_service(
         &self,
         entry: Entry<'_>,
@@ -436,7 +436,8 @@ impl Dispatcher {
     ) {
         let [before, after] =
             [entry.before, entry.after].map(|store| store.service(id).map(|it| (it, node_view::clients(it))));
-        // Equal rules that share their allocation are compared in constant time.
+        // Compare the old and new client policies only once. If they are equal, the loop builds both views from the new
+        // policy. The views then share its rules, so comparing the rules for each node takes constant time.
         let is_same = before.as_ref().zip(after.as_ref()).is_some_and(|(old, new)| old.1 == new.1);
         for node in nodes {
             let new = after.as_ref().and_then(|(service, clients)| {

@@ -130,7 +130,7 @@ pub(super) fn network_assignments(store: &Store, networks: &BTreeSet<NetworkId>)
     }
 }
 
-/// Returns the node's desired role and the root certificates that it should trust.
+/// Returns the node's desired role, the root certificates that it should trust and the cluster version.
 pub(super) fn role_spec(store: &Store, node: NodeId) -> NodeRoleSpec {
     let role = store.node(node).map(|node| node.spec.role).unwrap_or_default();
     let (trust, signer) = store.cluster().map(|cluster| roots(cluster)).unwrap_or_default();

@@ -18,12 +18,13 @@ fn services_on(store: &Store, node: NodeId) -> BTreeSet<ServiceId> {
     store.node_tasks(node).filter(|task| is_assigned(task)).map(|task| task.service).collect()
 }
 
-/// Returns the policies that `node` enforces.
+/// Returns the network policies of the services that have a task on `node`.
 pub(super) fn of_node(store: &Store, node: NodeId) -> BTreeMap<ServiceId, Policy> {
     services_on(store, node).into_iter().filter_map(|id| Some((id, policy(store, id)?))).collect()
 }
 
-/// Returns how one log entry changes the policies of each node. `None` removes a policy from a node.
+/// Returns the network policy updates that a Raft log entry causes, by node and service. A policy of `None` means that
+/// the node must remove the service's policy.
 pub(super) fn changes(
     before: &Store,
     after: &Store,

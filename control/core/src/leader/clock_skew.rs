@@ -1,9 +1,8 @@
-//! Corrects the stored times of tasks that were written by a clock that is ahead of the leader's. Such a clock belongs
-//! to an earlier leader, or to this manager before its wall clock stepped back.
+//! Corrects task timestamps that lie in the future. Such timestamps were written by an earlier leader whose clock was
+//! ahead, or by this manager before its wall clock stepped back.
 //!
-//! Without the correction, restart delays and rolling updates would wait until the leader's clock had caught up. The
-//! deadlines of nodes need no correction in the store, because `liveness.rs` and `orphans.rs` limit them when they read
-//! them.
+//! Without the correction, restart delays and rolling updates would wait until the leader's clock had caught up. Node
+//! deadlines are not corrected in the store, because `liveness.rs` and `orphans.rs` cap each deadline that they read.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +12,7 @@ use crate::object::Task;
 use crate::store::{Change, Delta, Store};
 use crate::time::{CLOCK_TOLERANCE, Timestamp};
 
-/// The tasks whose last write may be dated in the future.
+/// The tasks that are queued for correction because clock skew has put their `updated_at` timestamp in the future.
 #[derive(Debug)]
 pub(super) struct SkewedTasks(BTreeSet<TaskId>);
 
@@ -22,14 +21,15 @@ impl SkewedTasks {
         Self(store.tasks().filter(|task| is_skewed(task, now)).map(|task| task.id).collect())
     }
 
-    /// Checks a committed change. A proposal from before a clock step can be committed after the step.
+    /// Queues a newly committed task for correction if its timestamp lies in the future. This happens when the write
+    /// was proposed before the wall clock stepped back, and committed afterwards.
     pub(super) fn observe(&mut self, change: &Change, now: Timestamp) {
         if let Change::Task(Delta { new: Some(task), .. }) = change {
             self.requeue(task, now);
         }
     }
 
-    /// Queues the stored `task` for correction if its last write is dated in the future.
+    /// Queues `task` to have its timestamps corrected if its `updated_at` time is in the future.
     pub(super) fn requeue(&mut self, task: &Task, now: Timestamp) {
         self.0.extend(is_skewed(task, now).then_some(task.id));
     }
@@ -38,7 +38,8 @@ impl SkewedTasks {
         !self.0.is_empty()
     }
 
-    /// Moves the times of each queued task back, as if its last write had happened now. Stops when `draft` is full.
+    /// Shifts the timestamps of each queued task back, as if the task had last been written just now. Stops when
+    /// `draft` is full.
     pub(super) fn plan(&mut self, draft: &mut Draft<'_>) {
         while !draft.is_full()
             && let Some(id) = self.0.pop_first()

@@ -128,11 +128,12 @@ impl Liveness {
         let until = now + liveness.grace().max(TAKEOVER_GRACE);
         let latest = until.max(now + RESTART_GRACE.max(liveness.replace_after * REACHABLE_DELAY_FACTOR));
         for node in store.nodes() {
-            // Move the deadline back if a clock that is ahead of this leader's has written it. Also limit the result,
-            // because `updated_at` may be from a later write than the deadline.
+            // A deadline may have been written by a clock that is ahead of this leader's, so subtract the skew. Also
+            // cap the result, because `updated_at` underestimates the skew if the node was written again later.
             let skew = node.meta.updated_at.since(now);
             let pending = node.status.replace_at.filter(|at| *at > liveness.last_planned_at);
-            // The nodes of a restored cluster are `Unknown` until they connect, and have a longer deadline.
+            // After a restore from a backup, nodes are `Unknown` until they connect. Allow such a node a deadline of up
+            // to `RESTORE_GRACE`.
             let is_unknown = node.status.state == NodeState::Unknown;
             let latest = if is_unknown { latest.max(now + RESTORE_GRACE) } else { latest };
             let at = pending.map(|at| (at - skew).min(latest));
@@ -218,13 +219,15 @@ impl Liveness {
         old.map(|old| old.id).filter(|old| *old != id)
     }
 
-    /// Returns the reason why other nodes cannot reach the tasks of `node` although it has a session, if there is one.
+    /// Returns the reason why the data path address that `node` reported is unusable. Returns `None` if the address is
+    /// usable or the node has no session.
     fn data_path_problem(&self, store: &Store, node: NodeId) -> Option<String> {
         self.sessions.get(&node)?.registration.data_path_problem(store, store.node(node)?)
     }
 
     /// Returns whether `node` has no usable data path address, while at least half of the connected active nodes still
-    /// have their address. In a wider outage, such as a switch failure, replacing the tasks would only stop them.
+    /// have theirs. The heartbeats of an isolated node are ignored, so that its tasks move to other nodes. Moving tasks
+    /// would not help in a wider outage, such as a switch failure.
     fn is_isolated(&self, store: &Store, node: NodeId) -> bool {
         if self.data_path_problem(store, node).is_none() {
             return false;
@@ -245,8 +248,8 @@ impl Liveness {
         }
     }
 
-    /// Extends the node's heartbeat deadline, unless the node is isolated. Returns `false` and does nothing if `id` is
-    /// not its current session.
+    /// Extends the node's heartbeat deadline, unless the node is cut off from the data path (see `is_isolated`).
+    /// Returns `false` and does nothing if `id` is not the node's current session.
     pub(super) fn record_heartbeat(
         &mut self,
         store: &Store,
@@ -287,8 +290,8 @@ impl Liveness {
         }
     }
 
-    /// Records that `node` is restarting, and gives it `RESTART_GRACE` before it is marked down. Does nothing unless
-    /// `id` is the node's current session and the node is not isolated.
+    /// Records that `node` is restarting, and gives it `RESTART_GRACE` before it is marked down. Does nothing if `id`
+    /// is not the node's current session, or if the node is cut off from the data path.
     pub(super) fn announce_restart(&mut self, store: &Store, node: NodeId, id: SessionId, now: Timestamp) {
         if self.sessions.get(&node).is_some_and(|session| session.id == id) && !self.is_isolated(store, node)
         {

@@ -156,8 +156,9 @@ impl Leader {
     /// Returns the time by which the caller must call [`Leader::step`] again. That time is the last
     /// [`Actions::wake_at`], but at most half a heartbeat interval after `now`.
     ///
-    /// The leader recognizes its own stall by a late call. With only [`Actions::wake_at`], it would miss a stall that
-    /// ends just after the heartbeat deadlines, and would mark nodes as down whose heartbeats are waiting to be read.
+    /// The leader detects that its process was stalled when `step` is called late. Without frequent calls, a stall that
+    /// ends just after the heartbeat deadlines would go unnoticed. The leader would then mark nodes as down although
+    /// their heartbeats are waiting to be read.
     pub fn next_stall_check(&mut self, now: Timestamp) -> Timestamp {
         let check = now + self.liveness.heartbeat() / 2;
         *self.requested_wake.insert(self.requested_wake.map_or(check, |at| at.min(check)))
@@ -305,7 +306,8 @@ impl Leader {
     fn propose(&mut self, now: Timestamp, entropy: &mut dyn Entropy, actions: &mut Actions) {
         let base = self.store.clone();
         let mut draft = Draft::new(&base, now, entropy);
-        // Commit the corrected times in a batch of their own, so that no other stage derives a timer from a wrong time.
+        // If any task timestamps need correcting for clock skew, commit the corrections in a separate batch first.
+        // Otherwise the other planning stages could set timers from the wrong timestamps.
         self.skewed.plan(&mut draft);
         if draft.is_empty() {
             self.plan(&mut draft);
@@ -375,8 +377,8 @@ impl Leader {
 
     fn next_wake(&self) -> Option<Timestamp> {
         let own = [self.liveness.wake_at(), self.in_flight.wake_at(), self.departures.wake_at()];
-        // While a batch of transactions is being committed, the leader can neither orchestrate services nor handle
-        // orphaned tasks. Ignore those timers during that time. The leader wakes up anyway when the batch ends.
+        // The timers for orchestration, orphaned tasks and volumes lead to new writes, so ignore them while a batch of
+        // transactions is being committed. The leader wakes up anyway when the batch ends.
         let waits = [self.orchestrator.wake_at(), self.orphans.wake_at(), self.volumes.wake_at()];
         let waits = waits.into_iter().filter(|_| self.in_flight.is_idle());
         own.into_iter().chain(waits).flatten().min()

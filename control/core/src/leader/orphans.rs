@@ -14,8 +14,8 @@ use crate::time::Timestamp;
 /// Time that a node may be down before its tasks are marked as orphaned.
 pub(super) const ORPHAN_AFTER: Duration = Duration::from_hours(24);
 
-/// Minimum time from when a leader first sees that a node is down until the node's tasks are marked as orphaned. The
-/// node may only appear to have been down for `ORPHAN_AFTER`, because the wall clock has stepped forward.
+/// Minimum time for which the current leader must have seen a node down before it marks the node's tasks as orphaned.
+/// This prevents a forward step of the wall clock from orphaning the tasks immediately.
 const MIN_OBSERVED_DOWNTIME: Duration = Duration::from_mins(30);
 
 /// The nodes whose tasks will be marked as orphaned, each with its deadline.

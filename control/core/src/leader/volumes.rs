@@ -1,11 +1,11 @@
 //! Records where the replicas' local volumes are, and decides when they move.
 //!
-//! A move starts when a task must leave its node, or on request (`command/volume.rs`). Three parts carry it out, and
-//! each derives its next step from [`VolumeSet::transfer`], so that a new leader can continue at any point:
+//! A volume move starts when a task must leave its node, or at a user's request (`command/volume.rs`). Three modules
+//! perform the move. Each derives its next step from [`VolumeSet::transfer`], so a new leader can resume at any point:
 //!
 //! | [`MovePhase`] | Work | Done by |
 //! |---|---|---|
-//! | `Copying`, `Syncing`, `Finishing` | Copy the data and mark the copies | `mesh_manager::volume_mover` |
+//! | `Copying`, `Syncing`, `Finishing` | Copy the data and mark the unused copy stale | `mesh_manager::volume_mover` |
 //! | `Stopping` | Prepare the next task and stop the running task | `orchestrate/slot_reconciler.rs` |
 //! | Any | Start the move, end `Stopping`, and abandon a move that cannot succeed | This module |
 
@@ -21,24 +21,25 @@ use crate::spec::Availability;
 use crate::store::{Change, Delta, Store};
 use crate::time::Timestamp;
 
-/// Interval between checks of whether a move that could not start has become possible.
+/// Interval at which the leader retries a volume move that could not start.
 const BLOCKED_RETRY: Duration = Duration::from_secs(2);
 
-/// Delay after the first failed move. It doubles with each failure, because an attempt can interrupt the service.
+/// Delay before a failed volume move is retried. The delay doubles with each further failure, because every attempt can
+/// interrupt the service.
 const FAILED_RETRY: Duration = Duration::from_secs(5);
 
 /// Maximum number of times that [`FAILED_RETRY`] doubles. The longest delay is about 11 minutes.
 const DOUBLINGS_MAX: u32 = 7;
 
-/// The planning stage for [`VolumeSet`]s.
+/// The part of the leader that records local volumes as [`VolumeSet`]s and decides when they move to another node.
 #[derive(Debug, Default)]
 pub(super) struct VolumePlanner {
-    /// Tasks that have run, and whose volumes may not be recorded yet.
+    /// Newly started tasks whose volumes may not be recorded in a volume set yet.
     started: BTreeSet<TaskId>,
-    /// Sets to check in the next batch.
+    /// Volume sets to check when the leader builds its next batch of writes.
     due: BTreeSet<VolumeSetId>,
     timers: BTreeSet<(Timestamp, VolumeSetId)>,
-    /// For each set whose moves keep failing, the number of failures and the time of the last one.
+    /// The number of failed moves and the time of the last failure, by volume set. Used for the retry backoff.
     failures: BTreeMap<VolumeSetId, (u32, Timestamp)>,
 }
 
@@ -49,7 +50,8 @@ impl VolumePlanner {
         Self { started, due: store.volume_sets().map(|set| set.id).collect(), ..Self::default() }
     }
 
-    /// Queues the tasks and sets that `change` affects. The change is either committed or part of the current batch.
+    /// Queues the tasks and volume sets that `change` affects. The change is either committed or part of the batch that
+    /// the leader is building.
     pub(super) fn observe(&mut self, store: &Store, change: &Change) {
         match change {
             Change::Task(Delta { old, new }) => {
@@ -72,7 +74,8 @@ impl VolumePlanner {
         }
     }
 
-    /// Counts the failed moves in a committed change.
+    /// Records a failure for the retry backoff if the committed `change` ends a volume move with the volumes still on
+    /// the source node.
     pub(super) fn committed(&mut self, change: &Change, now: Timestamp) {
         let Change::VolumeSet(Delta { old: Some(old), new }) = change else { return };
         let Some(transfer) = &old.transfer else { return };
@@ -87,7 +90,7 @@ impl VolumePlanner {
         self.due.extend(sets.filter(|set| set.nodes().any(|node| Some(node) == task.node)).map(|set| set.id));
     }
 
-    /// Queues a set again after a batch that changed it has failed to commit.
+    /// Queues a volume set to be checked again. Call this when a write to the set has failed to commit.
     pub(super) fn requeue(&mut self, store: &Store, set: &VolumeSet) {
         self.due.insert(set.id);
         let running = store.volume_users(set).filter(|task| is_running_with_volumes(task));
@@ -102,7 +105,8 @@ impl VolumePlanner {
         self.timers.first().map(|(at, _)| *at)
     }
 
-    /// Records the volumes of new tasks and advances the moves. Call this before the orchestrator plans.
+    /// Records the volumes of newly started tasks, and starts or advances volume moves. Call this before
+    /// `Orchestrator::plan`.
     pub(super) fn plan(&mut self, draft: &mut Draft<'_>, scheduler: &Scheduler) {
         while let Some((_, id)) = self.timers.first().copied().filter(|(at, _)| *at <= draft.now()) {
             self.timers.pop_first();
@@ -134,7 +138,10 @@ impl VolumePlanner {
         }
     }
 
-    /// Returns the set with a new move, or with the reason why none can start. Returns `None` if no move is due.
+    /// Starts moving the volumes in `set` if their task must leave its node. Returns a copy of the set that contains
+    /// either the new move or the reason why the move cannot start.
+    ///
+    /// Returns `None` if no move is needed, the node is down or the retry delay has not passed.
     fn start(&mut self, draft: &Draft<'_>, scheduler: &Scheduler, set: &VolumeSet) -> Option<VolumeSet> {
         let store = draft.store();
         let Some(task) = leaving_task(store, set) else {
@@ -173,7 +180,8 @@ fn is_down(store: &Store, node: NodeId) -> bool {
     store.node(node).is_none_or(|node| node.status.state.is_down_or_left())
 }
 
-/// Records that the replica of `task` has its volumes on the task's node. Merges the sets that the task uses together.
+/// Records that the volumes of `task` are on the task's node and belong to its replica. If the task mounts volumes from
+/// several volume sets, merges those sets into one.
 fn record(draft: &mut Draft<'_>, task: &Task) {
     let store = draft.store().clone();
     let Some(node) = task.node.filter(|node| task.slot > 0 && store.member(*node).is_some()) else { return };
@@ -191,7 +199,8 @@ fn record(draft: &mut Draft<'_>, task: &Task) {
         let users = set.users.iter().filter(|user| **user != replica).cloned().collect();
         draft.put_volume_set(VolumeSet { users, ..VolumeSet::clone(set) });
     }
-    // A moving set must survive the merge, because only its move can release the marks on the nodes.
+    // If one of the volume sets is moving, merge the others into it. That set must not be deleted, because its volumes
+    // can be locked on the nodes until the move finishes.
     here.sort_by_key(|set| set.transfer.is_some());
     let new = || VolumeSet::new(VolumeSetId::new(draft.entropy()), node);
     let mut merged = here.pop().map_or_else(new, |set| VolumeSet::clone(set));
@@ -208,8 +217,8 @@ fn record(draft: &mut Draft<'_>, task: &Task) {
     draft.put_volume_set(merged);
 }
 
-/// Deletes the set of a node that has been removed. If exactly one other node has a copy that no replica uses, such as
-/// a restored volume, the set's replicas continue there.
+/// Deletes a volume set whose node is no longer in the cluster. If exactly one other node has an unused copy of the
+/// volumes, such as a restored backup, assigns the set's replicas to that copy.
 fn forget(draft: &mut Draft<'_>, set: &Arc<VolumeSet>) {
     let store = draft.store().clone();
     let copies = set.names.iter().flat_map(|name| store.volume_sets_named(name));
@@ -220,15 +229,19 @@ fn forget(draft: &mut Draft<'_>, set: &Arc<VolumeSet>) {
     draft.delete_volume_set(set);
 }
 
-/// Returns a task that must leave the set's node and take the volumes with it.
+/// Returns a task that uses the volumes in `set` and must move to another node with them, for example because its node
+/// is being drained.
 fn leaving_task<'s>(store: &'s Store, set: &'s VolumeSet) -> Option<&'s Arc<Task>> {
     let is_tied =
         |task: &Task| set.is_portable() && store.volumes_of(task).is_some_and(|own| own.id == set.id);
     store.volume_users(set).find(|task| task.should_run() && store.must_leave_node(task) && is_tied(task))
 }
 
-/// Returns the best node for the successor of `task` that has no other volume with one of the set's names. After
-/// `failures` failed moves, it skips as many nodes, so that one unusable node does not block the move.
+/// Chooses the node to which `task` and its volumes move. Fails if no other node can run the task, or if every such
+/// node already has a volume of the same name.
+///
+/// Normally returns the node that the scheduler ranks highest. Each of the earlier `failures` shifts the choice to the
+/// next node, so that one broken node cannot block the move.
 fn choose_target(
     draft: &Draft<'_>,
     scheduler: &Scheduler,
@@ -250,7 +263,8 @@ fn choose_target(
     failures.checked_rem(free.len()).map(|index| free[index]).ok_or_else(|| reason.to_owned())
 }
 
-/// Returns the set after the next step of its move, if that step is up to this module.
+/// Abandons a volume move that cannot succeed or is no longer needed, or ends its `Stopping` phase once no task uses
+/// the volumes. Returns the updated set, or `None` if nothing changes.
 fn advance(store: &Store, set: &VolumeSet, transfer: &VolumeMove) -> Option<VolumeSet> {
     if transfer.phase == MovePhase::Finishing {
         return None;
@@ -267,7 +281,7 @@ fn advance(store: &Store, set: &VolumeSet, transfer: &VolumeMove) -> Option<Volu
     }
 }
 
-/// Returns the reason why a move cannot succeed.
+/// Returns the reason why the volume move `transfer` must be abandoned, or `None` if it can continue.
 fn obstacle(store: &Store, set: &VolumeSet, transfer: &VolumeMove) -> Option<String> {
     if let Some(node) = [transfer.from, transfer.to].into_iter().find(|node| is_down(store, *node)) {
         return Some(format!("node {} is down", store.hostname(node)));

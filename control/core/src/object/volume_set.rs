@@ -1,4 +1,4 @@
-//! The record of where a replica's local volumes are, and of their move to another node.
+//! Records which node stores a replica's local volumes, and the progress of moving them to another node.
 
 use std::collections::BTreeSet;
 
@@ -7,29 +7,31 @@ use minicbor::{Decode, Encode};
 use super::{Meta, Task};
 use crate::id::{NodeId, VolumeSetId};
 
-/// The named local volumes on one node that are used together, and that therefore move together.
+/// A group of named local volumes on one node. Tasks mount these volumes together, so they move between nodes as a
+/// unit.
 ///
-/// The leader creates a set when a replica first runs with a local volume (`leader/volumes.rs`). The set outlives the
-/// service, so that a service with the same name finds the volumes again.
+/// The leader creates a set when a replica first runs with a local volume (`leader/volumes.rs`). The set is kept when
+/// the service is removed, so that a new service with the same name reuses the volumes.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct VolumeSet {
     #[n(0)]
     pub id: VolumeSetId,
     #[n(1)]
     pub meta: Meta,
-    /// The node that has the current data. Changing this field is the commit point of a move.
+    /// The node that stores the up-to-date copy of the volumes. A volume move takes effect when this field changes to
+    /// the target node.
     #[n(2)]
     pub node: NodeId,
-    /// The names of the volumes, in the form of [`Task::volumes`].
+    /// The names of the volumes. Templates in the names are expanded in the same way as in [`Task::volumes`].
     #[n(3)]
     pub names: BTreeSet<String>,
     /// The service name and slot number of each replica that has run with the volumes.
     #[n(4)]
     pub users: BTreeSet<(String, u32)>,
-    /// The move that is in progress.
+    /// The move to another node that is in progress, if any.
     #[n(5)]
     pub transfer: Option<VolumeMove>,
-    /// The reason why the latest move failed or could not start.
+    /// The reason why the latest attempt to move the volumes to another node failed or could not start.
     #[n(6)]
     pub error: Option<String>,
 }
@@ -37,7 +39,7 @@ pub struct VolumeSet {
 /// One attempt to move a [`VolumeSet`]. `mesh_manager::volume_mover` copies the data.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct VolumeMove {
-    /// The store's index when the attempt started. It distinguishes the attempts of one set.
+    /// The Raft log index at which this attempt started. It distinguishes successive attempts to move the same volumes.
     #[n(0)]
     pub started: u64,
     #[n(1)]
@@ -49,46 +51,49 @@ pub struct VolumeMove {
     /// Whether a user started the move with `volume move`. Such a move is not retried.
     #[n(4)]
     pub is_requested: bool,
-    /// The progress of the current copy, from 0 to 100.
+    /// The progress of the current copy operation, in percent.
     #[n(5)]
     pub percent: u8,
 }
 
-/// The steps of a move, in order. A move that fails skips to `Finishing` without changing the set's node.
+/// The phases of a volume move, in order. A failed move skips to `Finishing` and leaves the volumes on the source node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum MovePhase {
-    /// The data is copied while the task runs.
+    /// The volumes are copied to the target node while the task keeps running on the source node.
     #[n(0)]
     Copying,
-    /// The next task is prepared on the target, and then the running task is stopped.
+    /// The replacement task is prepared on the target node, and then the running task is stopped.
     #[n(1)]
     Stopping,
-    /// No task can start from either copy, and the remaining changes are copied.
+    /// The remaining changes are copied. No task can start with the volumes on either node.
     #[n(2)]
     Syncing,
-    /// The copy on the set's node is released for tasks, and the other copy is marked as stale.
+    /// The volumes on `VolumeSet::node` become available to tasks again. The copy on the other node is marked as stale.
     #[n(3)]
     Finishing,
 }
 
 impl VolumeSet {
-    /// Returns a set without volumes or users.
+    /// Creates an empty volume set on `node`.
     pub(crate) fn new(id: VolumeSetId, node: NodeId) -> Self {
         let (names, users) = (BTreeSet::new(), BTreeSet::new());
         Self { id, meta: Meta::default(), node, names, users, transfer: None, error: None }
     }
 
-    /// Returns whether the volumes have the same names for every task and on every node, so that they can move.
+    /// Returns whether the volumes can move to another node. They cannot if a volume's name is a template that depends
+    /// on the task ID or the node.
     pub fn is_portable(&self) -> bool {
         !self.names.iter().any(|name| name.contains("{{"))
     }
 
-    /// Returns whether `task` mounts a volume that has one of the set's names.
+    /// Returns whether `task` mounts any volume in this set. Compares only the volume names, and ignores the task's
+    /// node.
     pub fn is_mounted_by(&self, task: &Task) -> bool {
         task.volumes.iter().any(|name| self.names.contains(name))
     }
 
-    /// Returns whether a move has reached a phase in which no task may start with the volumes.
+    /// Returns whether the volumes are moving to another node and the initial `Copying` phase is over. Tasks that mount
+    /// the volumes cannot start until the move ends.
     pub(crate) fn is_switching(&self) -> bool {
         self.transfer.as_ref().is_some_and(|transfer| transfer.phase > MovePhase::Copying)
     }
@@ -101,12 +106,14 @@ impl VolumeSet {
         }
     }
 
-    /// Returns the set's node and both nodes of its move. A node can occur twice.
+    /// Returns the node that stores the volumes and, during a move, the source and target nodes. A node can occur
+    /// twice.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> {
         self.transfer.iter().flat_map(|transfer| [transfer.from, transfer.to]).chain([self.node])
     }
 
-    /// Returns the set with a new move to the node `to`. `index` is the store's current index.
+    /// Returns a copy of the set in which a move to the node `to` has started. `index` is the store's current Raft log
+    /// index.
     pub(crate) fn moving_to(&self, to: NodeId, index: u64, is_requested: bool) -> Self {
         let transfer = VolumeMove {
             started: index,
@@ -119,7 +126,7 @@ impl VolumeSet {
         Self { transfer: Some(transfer), error: None, ..self.clone() }
     }
 
-    /// Returns the set after the current phase of its move has completed.
+    /// Returns a copy of the set with its move advanced to the next phase. After `Finishing`, the move is cleared.
     #[must_use]
     pub fn advanced(&self) -> Self {
         let Some(transfer) = &self.transfer else { return self.clone() };
@@ -133,7 +140,8 @@ impl VolumeSet {
         Self { node, transfer, ..self.clone() }
     }
 
-    /// Returns the set after its move has been abandoned. `error` is `None` if the move is no longer needed.
+    /// Returns a copy of the set in which the move is abandoned and skips to `Finishing`. `error` is the reason for the
+    /// failure, or `None` if the move is merely no longer needed.
     #[must_use]
     pub fn abandoned(&self, error: Option<String>) -> Self {
         let finishing = |transfer| VolumeMove { phase: MovePhase::Finishing, ..transfer };

@@ -32,13 +32,13 @@ impl Service {
         Some(Canary { spec_version: self.spec_version, percent })
     }
 
-    /// Returns the stored analysis of the latest update's canary.
+    /// Returns the stored canary analysis of the service's latest update, if any.
     pub fn analysis(&self) -> Option<&Analysis> {
         self.update.as_ref()?.analysis.as_deref()
     }
 
-    /// Returns the analysis that is in progress, which is empty until it is first stored. Returns `None` unless an
-    /// automatic canary update is waiting for its result.
+    /// Returns the canary analysis that is in progress, or an empty analysis if nothing has been stored yet. Returns
+    /// `None` unless an automatic canary update is waiting for a verdict.
     pub fn running_analysis(&self) -> Option<Analysis> {
         let canary = self
             .canary()
@@ -54,7 +54,8 @@ impl Service {
         label::switch(&self.spec.labels, label::UPDATE_CANARY_AUTO) == Ok(true)
     }
 
-    /// Returns the version that has failed its analysis, with a share of 0%, until its rollback has completed.
+    /// Returns the spec version that failed its canary analysis, with a traffic share of 0%. Returns `None` if no
+    /// analysis has failed or the rollback has completed.
     pub fn rejected_canary(&self) -> Option<Canary> {
         let analysis = self.analysis().filter(|analysis| analysis.verdict == Verdict::Failed)?;
         (state(self) != Some(UpdateState::RollbackCompleted))
@@ -76,10 +77,11 @@ pub(super) fn old_version_slots(service: &Service) -> usize {
     (update.slots as usize * usize::from(100 - canary.percent) / 100).max(1)
 }
 
-/// Returns a copy of the service with a new status message. The message says that the update has stopped at the canary
-/// percentage. Its wording depends on `has_canaries`, which is `true` if any task has the new version.
+/// Returns a copy of the service with a status message saying that the update has stopped at the canary percentage. The
+/// wording depends on `has_canaries`, which is `true` if any task has the new version.
 ///
-/// For an automatic canary, the copy instead records in its analysis that the canary tasks are running.
+/// If an automatic canary analysis is in progress and `has_canaries` is `true`, this function instead records the time
+/// at which the canary tasks became ready.
 ///
 /// Returns `None` if nothing would change or no canary update is in progress.
 pub(super) fn with_held_message(
@@ -109,8 +111,8 @@ pub(super) fn with_held_message(
     Some(Service { update: Some(UpdateStatus { message, ..update }), ..service.clone() })
 }
 
-/// Returns a copy of the service that stores `analysis`, with the update status that its verdict calls for. After the
-/// verdict `Failed`, the copy is rolling back, or is paused if the previous spec cannot be restored.
+/// Returns a copy of the service with `analysis` stored and the update status set according to the verdict. The verdict
+/// `Failed` starts a rollback, or pauses the update if the previous spec cannot be restored.
 pub(crate) fn with_analysis(store: &Store, service: &Service, analysis: Analysis, now: Timestamp) -> Service {
     let Some(mut update) = service.update.clone() else { return service.clone() };
     let mut service = service.clone();
@@ -144,8 +146,8 @@ pub(crate) fn with_analysis(store: &Store, service: &Service, analysis: Analysis
     Service { update: Some(UpdateStatus { analysis: Some(Box::new(analysis)), ..update }), ..service }
 }
 
-/// Returns a copy of the service whose previous spec has the current canary labels. If a rollback removed the labels,
-/// the next release would replace all tasks without an analysis.
+/// Returns a copy of the service with the current canary labels added to its previous spec, so that they survive a
+/// rollback. Without the labels, the next update would replace all tasks without a canary analysis.
 fn keeping_canary_labels(service: &Service) -> Service {
     let mut copy = service.clone();
     if let Some(previous) = &mut copy.previous_spec {
@@ -156,8 +158,8 @@ fn keeping_canary_labels(service: &Service) -> Service {
     copy
 }
 
-/// Copies the changes of the scale and the labels from `old` to `new` into the previous spec, if an analysis is
-/// running. An automatic rollback, which can happen days later, then undoes only the release.
+/// Preserves scaling and label changes that the user makes during a canary analysis, by also applying them to the
+/// previous spec of `new`. Otherwise an automatic rollback, which can happen days later, would undo them.
 pub(super) fn exempt_from_rollback(old: &Service, new: &mut Service) {
     let Some(previous) = new.previous_spec.as_mut().filter(|_| old.running_analysis().is_some()) else {
         return;
@@ -171,11 +173,11 @@ pub(super) fn exempt_from_rollback(old: &Service, new: &mut Service) {
     previous.labels.extend(changed.map(|(key, value)| (key.clone(), value.clone())));
 }
 
-/// Resets the status message of a held update to "update in progress". An update is held when it has replaced its
-/// canary percentage of the tasks.
+/// Resets the status message to "update in progress" if the update has stopped at its canary percentage. Also discards
+/// an unfinished canary analysis if the user has disabled automatic analysis.
 ///
 /// This function is called when the user changes the service. If the update still cannot continue, the updater restores
-/// the previous message. An unfinished analysis is dropped if the user has switched it off.
+/// the previous message.
 pub(super) fn without_held_message(mut service: Service) -> Service {
     let is_automatic = service.has_automatic_canary();
     if let Some(update) = &mut service.update {

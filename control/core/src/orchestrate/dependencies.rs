@@ -1,6 +1,6 @@
 //! Delays the start and the updates of a service until its [dependencies](crate::dependency) are ready.
 //!
-//! A service waits only while it has no task with its current spec. Otherwise scaling and the rest of the update
+//! A service waits only until it has one task with its current spec. From then on, scaling and the rest of the update
 //! proceed even if a dependency fails. Restarts and rollbacks never wait, so that one failing service cannot stop the
 //! recovery of others.
 
@@ -26,7 +26,7 @@ pub(super) fn awaited(store: &Store, service: &Service) -> Option<Dependency> {
     dependencies.into_iter().find(|dependency| !is_ready(store, dependency))
 }
 
-/// Returns whether `service` may create tasks with its current spec.
+/// Returns whether the dependencies of `service` allow it to create tasks with its current spec.
 pub(super) fn are_ready(store: &Store, service: &Service) -> bool {
     awaited(store, service).is_none()
 }
@@ -66,7 +66,8 @@ fn is_ready(store: &Store, dependency: &Dependency) -> bool {
     }
 }
 
-/// Returns whether the task's process has started. A task stays in `Starting` until its health check first passes.
+/// Returns whether the task's process has started. Also checks the PID, because a task stays in `Starting` until its
+/// first health check passes.
 fn has_started(task: &Task) -> bool {
     task.running_at.is_some()
         || task.status.state == TaskState::Complete
@@ -84,7 +85,7 @@ impl Dependents {
         }
     }
 
-    /// Applies a change of a service to the index.
+    /// Updates the index after a service was created, changed or removed.
     pub(super) fn update(&mut self, delta: &Delta<Service>) {
         if let Some(old) = &delta.old {
             for dependency in old.spec.dependencies() {

@@ -27,8 +27,8 @@ pub(super) fn plan(queue: &mut WorkQueue, draft: &mut Draft<'_>, service: &Servi
     true
 }
 
-/// Creates, replaces or stops the task of a global service or job as needed on the node that `slot` refers to.
-/// `may_start` is whether the dependencies of the service are ready.
+/// Creates, replaces or stops the task of a global service or job as needed on the node that `slot` refers to. Pass
+/// `true` for `may_start` if the service's dependencies are ready.
 pub(super) fn plan_slot(
     queue: &mut WorkQueue,
     draft: &mut Draft<'_>,

@@ -49,8 +49,7 @@ pub(super) fn plan_slot(queue: &mut WorkQueue, draft: &mut Draft<'_>, service: &
     }
 }
 
-/// Reconciles a global job on one node.
-/// `may_start` is whether the dependencies of the service are ready.
+/// Reconciles a global job on one node. Pass `true` for `may_start` if the job's dependencies are ready.
 pub(super) fn plan_on_node(
     queue: &mut WorkQueue,
     draft: &mut Draft<'_>,

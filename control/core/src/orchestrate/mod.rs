@@ -137,7 +137,8 @@ impl Orchestrator {
         self.queue.slots.extend(store.node_tasks(node.id).map(|task| Slot::of(task)));
         let node = node.id;
         self.queue.slots.extend(self.globals.iter().map(|service| Slot::on_node(*service, node)));
-        // A global job can become complete because the last node on which it had not succeeded is no longer eligible.
+        // Recheck the services that depend on a global job. If this node was the last one that still had to run the job
+        // and is no longer eligible, the job is now complete.
         let globals = self.globals.iter().filter_map(|id| store.service(*id));
         for job in globals.filter(|service| service.spec.mode.is_job()) {
             self.queue.services.extend(self.dependents.waiting_for(store, &job.spec.name));

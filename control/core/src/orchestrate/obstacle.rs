@@ -1,4 +1,4 @@
-//! Explains why a service does not converge, for clients that wait for it.
+//! Determines why a service cannot reach its desired state, so that waiting clients can report the reason.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,8 @@ use crate::store::Store;
 pub enum Obstacle<'a> {
     /// The service waits for a dependency that is not ready yet.
     Waiting(Dependency),
-    /// The service waits for a dependency that does not exist, has no eligible node, or has ended and is not restarted.
+    /// The service waits for a dependency that cannot become ready. The dependency does not exist, has no eligible
+    /// node, has a paused update, or has ended and will not be restarted.
     DependencyFailed(Dependency),
     /// A task has failed, and the restart policy allows no replacement.
     TaskFailed(&'a Task),
@@ -44,7 +45,7 @@ impl Store {
     }
 
     /// Returns a failed task of `service` that will not be replaced. Returns `None` during an update, because the
-    /// update's failure action decides what happens next.
+    /// update's failure action decides what happens next. Also returns `None` while the service is scaling down.
     pub fn failed_task<'a>(&'a self, service: &'a Service) -> Option<&'a Task> {
         if is_updating(service) || self.is_scaling_down(service) {
             return None;
@@ -55,8 +56,8 @@ impl Store {
         })
     }
 
-    /// Returns whether `service` cannot become ready without a change by the user. Call this only for a dependency that
-    /// is not ready.
+    /// Returns whether `service` needs user intervention to become ready. Call this only if another service is still
+    /// waiting for `service` as a dependency.
     fn is_stuck(&self, service: &Service) -> bool {
         let mut tasks = current_tasks(self, service).peekable();
         let has_exited = !service.spec.mode.is_job()
@@ -65,7 +66,7 @@ impl Store {
         has_exited || is_paused(service) || self.failed_task(service).is_some() || self.has_no_node(service)
     }
 
-    /// Returns whether the ended `task` will not be replaced.
+    /// Returns whether `task`, which has ended, has no replacement and will not get one under the restart policy.
     fn is_last(&self, service: &Service, task: &Task) -> bool {
         let slot = Slot::of(task);
         !allows_at(self, service, slot, task, task.meta.updated_at)
@@ -73,7 +74,8 @@ impl Store {
             && slot.tasks(self).iter().all(|other| other.id == task.id || is_superseded(other, task))
     }
 
-    /// Returns whether the orchestrator is about to remove replicas, which it does with the failed ones first.
+    /// Returns whether the service has more replicas than its spec requests. The orchestrator then removes the surplus,
+    /// starting with failed replicas.
     fn is_scaling_down(&self, service: &Service) -> bool {
         let ServiceMode::Replicated { replicas } = service.spec.mode else { return false };
         let tasks = self.service_tasks(service.id).filter(|task| task.desired_state != TaskState::Remove);

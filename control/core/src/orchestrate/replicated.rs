@@ -68,7 +68,8 @@ fn scale_down(
         let waits = task.status.state < TaskState::Assigned || draft.store().waits_for_node_recovery(task);
         task.should_run() && !waits
     };
-    // Keep one replica of the old version during a canary analysis. Otherwise the canary would win without a result.
+    // Keep one replica of the old version during a canary analysis. Otherwise scaling down could complete the update
+    // before the analysis reaches a verdict.
     let is_old = |(_, task): &&(u32, Arc<Task>)| task.spec_version != service.spec_version;
     let baseline = service.running_analysis().and_then(|_| slots.iter().find(is_old)).map(|(slot, _)| *slot);
     let mut copies: BTreeMap<NodeId, u32> = BTreeMap::new();

@@ -16,7 +16,7 @@ use super::work_queue::WorkQueue;
 use crate::draft::Draft;
 use crate::object::{Service, Task, TaskState};
 
-/// Interval between checks of whether another service's task has released a volume.
+/// Interval at which the leader checks whether the volumes that a task is waiting for have become available.
 const VOLUME_RETRY: Duration = Duration::from_millis(200);
 
 /// Creates the replacement for `last` if the restart policy allows it. `last` is the newest task of the replica `slot`.
@@ -52,8 +52,8 @@ pub(super) fn restart(
     draft.put_task(task);
 }
 
-/// Raises a task's desired state from `Ready` to `Running` once its restart delay has passed. The task also waits for
-/// the tasks that it replaces to stop, unless `start_first` is set.
+/// Raises a task's desired state from `Ready` to `Running` once its restart delay has passed and its volumes are
+/// available. The task also waits for the tasks that it replaces to stop, unless `start_first` is set.
 pub(super) fn start_when_due(
     queue: &mut WorkQueue,
     draft: &mut Draft<'_>,

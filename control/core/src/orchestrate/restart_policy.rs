@@ -22,7 +22,7 @@ pub(super) fn allows(draft: &Draft<'_>, service: &Service, slot: Slot, last: &Ta
     allows_at(draft.store(), service, slot, last, ended_at(draft, last))
 }
 
-/// Returns whether the restart policy of `last` allows a replacement, given that the task ended at the time `ended`.
+/// Returns whether the task `last`, which ended at the time `ended`, may be replaced under its restart policy.
 pub(super) fn allows_at(store: &Store, service: &Service, slot: Slot, last: &Task, ended: Timestamp) -> bool {
     let policy = &last.spec.restart;
     let condition = match policy.condition {

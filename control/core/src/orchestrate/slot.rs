@@ -73,7 +73,8 @@ impl Slot {
             && node.is_none_or(|node| store.node(node).is_some_and(|node| may(node)))
     }
 
-    /// Returns the volumes of the slot's newest task, if the service's current spec still mounts one of them.
+    /// Returns the volume set that ties this slot to a node, if any. The set is taken from the slot's newest task that
+    /// has a volume in common with the service's current spec.
     fn volumes<'s>(self, store: &'s Store, service: &Service) -> Option<&'s Arc<VolumeSet>> {
         let spec = &service.spec.task;
         if self.number == 0 || !service.spec.is_pinned_by_volumes(spec) {

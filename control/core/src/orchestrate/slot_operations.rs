@@ -150,7 +150,7 @@ fn departure(store: &Store, task: &Task) -> Option<TaskDeparture> {
             task.spec.container.stop_grace()
         }
     };
-    // A canary that has failed its analysis would keep failing requests on the connections that stay open.
+    // Do not drain a canary task that has failed its analysis. It would keep failing requests on its open connections.
     let is_rejected =
         service.rejected_canary().is_some_and(|canary| canary.spec_version == task.spec_version);
     let begun = || TaskDeparture {

@@ -99,8 +99,9 @@ pub(super) fn reconcile(queue: &mut WorkQueue, draft: &mut Draft<'_>, service: &
     clean_up(draft, slot);
 }
 
-/// Reconciles a slot whose volumes are switching to `node` (see `leader/volumes.rs`). Prepares a task on that node, and
-/// only then stops the running task, so that pulling the image causes no downtime. Starts no task.
+/// Reconciles a slot whose volumes are moving to `node` (see `leader/volumes.rs`). Prepares a replacement task on that
+/// node before stopping the running task, so that pulling the image causes no downtime. The replacement does not start
+/// until the move has finished.
 fn follow_volumes(draft: &mut Draft<'_>, service: &Service, slot: Slot, tasks: &[Arc<Task>], node: NodeId) {
     let (lost, live): (Vec<_>, Vec<_>) =
         tasks.iter().filter(|task| task.should_run()).partition(|task| is_lost(draft, task));
@@ -108,7 +109,8 @@ fn follow_volumes(draft: &mut Draft<'_>, service: &Service, slot: Slot, tasks: &
     if let (None, Some(last)) = (there.first(), elsewhere.last()) {
         let fresh = new_task(draft, service, slot);
         let same = successor(draft.store(), service, last, fresh.clone());
-        // If new constraints have caused the move, only the new spec can run on the node.
+        // During an update, the replacement normally keeps the old spec. Use the new spec if the old constraints
+        // exclude the target node, as happens when a constraint change caused the move.
         let is_admitted = draft.store().node(node).is_some_and(|node| same.spec.placement.admits(node));
         let task = if is_admitted { same } else { fresh };
         draft.put_task(Task { node: Some(node), desired_state: TaskState::Ready, ..task });
@@ -218,7 +220,9 @@ fn competes_for_resources(serving: &Task, next: &Task) -> bool {
 /// ones.
 ///
 /// A task can have a node before the scheduler has assigned it, for example the node that holds its volume data. Such a
-/// task must move if `bound_node` no longer returns that node. A task whose volumes can follow it stays until they have
+/// task must move if `bound_node` no longer returns that node.
+///
+/// Returns `false` for a running task with movable volumes. `follow_volumes` replaces such a task once its data has
 /// been copied.
 fn has_to_move(store: &Store, service: &Service, task: &Task) -> bool {
     if task.status.state < TaskState::Assigned {

@@ -25,8 +25,8 @@ pub(crate) fn updated(
     now: Timestamp,
 ) -> Result<Service, Refusal> {
     let mut service = with_spec(store, old, spec, now)?;
-    // Return early if the service keeps its current rolling update despite this spec change. Leave `previous_spec`
-    // unchanged, so that a rollback still undoes the whole rolling update.
+    // Return early if the service keeps its current rolling update despite this spec change. Do not replace
+    // `previous_spec`, so that a rollback still undoes the whole rolling update.
     if keeps_current_update(old, &service) {
         canary::exempt_from_rollback(old, &mut service);
         return Ok(if service.spec == old.spec { service } else { canary::without_held_message(service) });
@@ -67,8 +67,8 @@ fn keeps_current_update(old: &Service, new: &Service) -> bool {
 
 /// Returns the spec that a rollback should restore after the service changes from `old` to `new`.
 ///
-/// The result is normally `old.spec`. The result is `old.previous_spec` if the spec has not changed, or if `old` was in
-/// the middle of a canary update or of an update that still waited for a dependency.
+/// The result is normally `old.spec`. It is `old.previous_spec` if the spec has not changed, if `old.spec` was still
+/// being tried as a canary, or if the update to `old.spec` was still waiting for a dependency.
 fn previous(store: &Store, old: &Service, new: &Service) -> Option<Box<ServiceSpec>> {
     let never_ran = update_status::is_updating(old) && !dependencies::are_ready(store, old);
     let same = new.spec == old.spec || old.canary().is_some() || never_ran;

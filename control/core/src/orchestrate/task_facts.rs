@@ -89,8 +89,8 @@ pub(super) fn bound_node(store: &Store, task: &Task) -> Option<NodeId> {
     }
 }
 
-/// Fills in the volume names of a new task, and binds the task to the node that has these volumes. The task gets the
-/// desired state `Ready` if it cannot use the volumes yet.
+/// Fills in the volume names of a new task, and pins the task to the node that stores these volumes. If the volumes are
+/// not available yet, sets the desired state to `Ready` so that the task is prepared but not started.
 pub(super) fn bind_to_volumes(store: &Store, mut task: Task) -> Task {
     let context =
         Context::new(TaskValues { task: &task, node: NodeId::from_bits(0), hostname: "", arch: "" });
@@ -107,8 +107,9 @@ pub(super) fn bind_to_volumes(store: &Store, mut task: Task) -> Task {
     task
 }
 
-/// Returns whether the task's volumes are switching to another node, or are still mounted by a task of a removed
-/// service. The second case arises when a stack is removed and deployed again at once.
+/// Returns whether the task must wait for its volumes. It must wait while a volume move is past its `Copying` phase. It
+/// must also wait while a task of a removed service still mounts the volumes, which happens when a stack is removed and
+/// immediately redeployed.
 pub(super) fn are_volumes_busy(store: &Store, task: &Task) -> bool {
     store.volumes_of(task).is_some_and(|set| {
         set.is_switching() || store.volume_users(set).any(|user| store.service(user.service).is_none())

@@ -16,7 +16,8 @@ pub(super) const IN_PROGRESS: &str = "update in progress";
 /// Returns the initial status of the rolling update from `old` to `service`. Returns `None` if the service is a job or
 /// has no outdated replicas to replace.
 ///
-/// The first tasks of a new service may not be committed yet. They count as outdated if the spec version has risen.
+/// A new service may be updated before its first tasks are committed. Those tasks will have the old spec, so an update
+/// also begins in that case if the spec version has increased.
 pub(super) fn begin(store: &Store, old: &Service, service: &Service, now: Timestamp) -> Option<UpdateStatus> {
     let update = status(store, service, UpdateState::Updating, IN_PROGRESS, now)?;
     let awaits_first_tasks = !matches!(old.spec.mode, ServiceMode::Replicated { replicas: 0 })

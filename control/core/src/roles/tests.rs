@@ -224,7 +224,7 @@ fn leadership_is_transferred_only_to_reachable_voter_that_stays_manager() {
 }
 
 #[test]
-fn demoted_learners_are_removed_from_raft_first_and_demoted_leader_last() {
+fn demotion_removes_raft_learners_first_and_leader_last() {
     let mut group = Group::of(5);
     group.members.get_mut(&5).unwrap().is_voter = false;
     group.silence(4);

@@ -45,8 +45,9 @@ impl GenericUsage {
         }
     }
 
-    /// Selects unused units of the resource `kind`: those in `required`, and `count` others. `supply` is the node's
-    /// total supply. Returns `None` if a required unit is missing or in use, or if too few others are free.
+    /// Selects free units of the resource `kind` from `supply`, the node's total. Selects the units named in
+    /// `required`, plus `count` additional units. Returns `None` if a required unit is missing or in use, or if too few
+    /// additional units are free.
     fn select_free(
         &self,
         kind: &str,

@@ -134,7 +134,7 @@ impl Scheduler {
         }
     }
 
-    /// Returns the nodes that could run `task` now, best first. Reserves nothing.
+    /// Returns the nodes that could run `task` now, best first. Does not reserve any resources on those nodes.
     pub(crate) fn rank_nodes<'a>(
         &'a self,
         task: &'a Task,
@@ -241,8 +241,11 @@ impl Scheduler {
     }
 }
 
-/// Returns copies of `node` and `task` without the restrictions that do not apply, because the task's volumes cannot
-/// leave the node yet. A drain never applies. A pause and the constraints do not apply after a move has failed.
+/// Relaxes the scheduling filters for a task whose volumes are still on `node`, so that the task can run there until
+/// they move. Returns modified copies of the node and the task, or `None` if the task has no volumes on the node.
+///
+/// A drained node is always treated as active. If the last volume move failed or could not start, a paused node is also
+/// treated as active and the task's placement constraints are ignored.
 fn waive_for_volumes(store: &Store, node: &Node, task: &Task) -> Option<(Node, Task)> {
     let has_failed = store.volumes_of(task).filter(|set| set.node == node.id)?.error.is_some();
     let (mut node, mut task) = (node.clone(), task.clone());

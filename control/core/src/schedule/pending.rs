@@ -201,7 +201,7 @@ impl PendingTasks {
         self.preassigned.requeue(node);
     }
 
-    /// Queues the pending tasks that are bound to `node` for another attempt.
+    /// Queues another scheduling attempt for the pending tasks that can run only on `node`.
     pub(super) fn requeue_bound(&mut self, node: NodeId) {
         self.preassigned.requeue(node);
     }

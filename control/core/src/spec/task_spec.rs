@@ -238,7 +238,8 @@ pub struct Resources {
     /// Number of units of each generic resource kind, such as `gpu`, that the task reserves.
     #[n(3)]
     pub generic: BTreeMap<String, u64>,
-    /// The specific units of each generic resource kind that the task reserves, in addition to those in `generic`.
+    /// The generic resources that the task reserves by name, such as specific GPU UUIDs, keyed by kind. They are
+    /// reserved in addition to the counts in `generic`.
     #[cbor(n(4), tag(60002), skip_if = "mesh_encoding::is_default")]
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub named: BTreeMap<String, BTreeSet<String>>,

@@ -1,28 +1,29 @@
 //! The audit trail: a bounded list of the changes that API clients have made.
 //!
-//! A record is written in the same transaction as its change, so neither exists without the other. Records produce no
-//! [`Change`](super::Change), so a store that follows another with [`replay`](super::Store::replay) does not
-//! receive them.
+//! A record is written in the same transaction as the change that it describes, so neither exists without the other.
+//! Records produce no [`Change`](super::Change), so a copy of the store that is updated with
+//! [`replay`](super::Store::replay) does not receive them.
 
 use minicbor::{Decode, Encode};
 
 use crate::time::Timestamp;
 
-/// Maximum number of records in the audit trail. A new record replaces the oldest one.
+/// Maximum number of records in the audit trail. Beyond this limit, each new record evicts the oldest.
 pub const AUDIT_RECORDS_MAX: usize = 5000;
 
-/// One client's change to one object. A record contains the names of fields, but never their values.
+/// An audit record of a change that an API client made to one object. It contains the names of the changed fields, but
+/// never their values.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct AuditRecord {
     #[n(0)]
     pub at: Timestamp,
-    /// The name of a user, or `uid:NUMBER` for a client of the API socket.
+    /// The name of the user who made the change, or `uid:NUMBER` for a client of the local API socket.
     #[n(1)]
     pub user: String,
     /// The host name of the node that received the request.
     #[n(2)]
     pub node: String,
-    /// `create`, `update` or `remove`.
+    /// The kind of change: `create`, `update` or `remove`.
     #[n(3)]
     pub action: String,
     /// The type of the changed object, such as `service`.
@@ -34,7 +35,7 @@ pub struct AuditRecord {
     /// The name of the changed object.
     #[n(6)]
     pub name: String,
-    /// The fields that an update has changed, as the API names them.
+    /// The API names of the fields that an update changed.
     #[n(7)]
     pub fields: Vec<String>,
 }

@@ -33,9 +33,10 @@ impl From<mesh_encoding::DecodeError> for DecodeError {
     }
 }
 
-/// Decodes a value without dropping any of its fields.
+/// Decodes a stored value, such as a transaction or snapshot.
 ///
-/// Fails if the input is larger than `limit` bytes, has fields that this meshd does not support, or is corrupt.
+/// Fails if the input is larger than `limit` bytes or is corrupt. Also fails if the input has fields from a cluster
+/// version that this meshd does not support, because decoding would silently drop them.
 pub fn decode<'b, T: Decode<'b, ()>>(bytes: &'b [u8], limit: usize) -> Result<T, DecodeError> {
     if bytes.len() > limit {
         return Err(DecodeError::TooLarge { bytes: bytes.len(), limit });

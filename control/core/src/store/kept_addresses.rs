@@ -132,7 +132,8 @@ impl KeptAddresses {
 }
 
 impl Store {
-    /// Returns the service that keeps the address of one of its former tasks.
+    /// Returns the service for which `address` is reserved, if any. An address stays reserved for a service after the
+    /// task that used it has ended.
     pub fn address_keeper(&self, network: NetworkId, address: IpAddr) -> Option<ServiceId> {
         self.kept.in_network(network).find(|kept| kept.address == address).map(|kept| kept.service)
     }

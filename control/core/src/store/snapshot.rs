@@ -49,8 +49,8 @@ struct SnapshotBody {
 impl Store {
     /// Returns a SHA-256 digest of the store's contents, hashed in key order.
     ///
-    /// The digest covers all objects and the last allocated address of each network. It also covers the IP addresses
-    /// that stay reserved for a service after its tasks end. It does not cover [`Store::index`].
+    /// The digest covers all objects, the audit trail and the last allocated address of each network. It also covers
+    /// the IP addresses that stay reserved for a service after its tasks end. It does not cover [`Store::index`].
     pub fn digest(&self) -> [u8; 32] {
         let mut all = Sha256::new();
         let mut buffer = Vec::new();
@@ -63,7 +63,8 @@ impl Store {
         hash_table(&mut all, &mut buffer, self.configs.iter().map(Arc::as_ref));
         hash_table(&mut all, &mut buffer, self.cursors.iter());
         hash_table(&mut all, &mut buffer, self.kept.iter());
-        // Skip a later table while it is empty, so that adding a table does not change the digest of an existing store.
+        // The following tables were added to the format later. Hash them only if they are not empty, so that stores
+        // without them keep their digest.
         if !self.volume_sets.is_empty() {
             hash_table(&mut all, &mut buffer, self.volume_sets().map(Arc::as_ref));
         }

@@ -268,8 +268,8 @@ impl Object {
         }
     }
 
-    /// Returns whether the user-controlled fields of `self` and `other` are equal. Always returns `false` for tasks,
-    /// which users do not edit.
+    /// Returns whether the user-controlled fields of `self` and `other` are equal. Always returns `false` for tasks and
+    /// volume sets, which have no such fields.
     pub(super) fn has_same_spec(&self, other: &Self) -> bool {
         match (self, other) {
             // The join tokens and the unlock key are not in `spec`, but users control them, so compare them too.

@@ -22,13 +22,14 @@ impl Store {
         self.volume_sets.values()
     }
 
-    /// Returns the sets that have a volume called `name`. Each of them is on another node.
+    /// Returns the volume sets that contain a volume called `name`. There can be several, because different nodes can
+    /// have volumes of the same name.
     pub fn volume_sets_named(&self, name: &str) -> impl Iterator<Item = &Arc<VolumeSet>> + use<'_> {
         let range = (name.to_owned(), VolumeSetId::from_bits(0))..=(name.to_owned(), LAST_ID);
         self.volume_names.range(range).filter_map(|(_, id)| self.volume_set(*id))
     }
 
-    /// Returns the sets that are on `node`, or that are moving to or from it.
+    /// Returns the volume sets that are on `node`, or that are moving to or from it.
     pub(crate) fn node_volume_sets(&self, node: NodeId) -> impl Iterator<Item = &Arc<VolumeSet>> {
         let range = (node, VolumeSetId::from_bits(0))..=(node, LAST_ID);
         self.volume_nodes.range(range).filter_map(|(_, id)| self.volume_set(*id))
@@ -54,8 +55,8 @@ impl Store {
         self.node(id).filter(|node| node.status.state != NodeState::Disconnected)
     }
 
-    /// Returns the volumes that tie `task` to a node. Returns `None` for a task of a global service, which is created
-    /// for one specific node.
+    /// Returns the volume set whose location determines the node on which `task` must run, if any. Always returns
+    /// `None` for a task of a global service, because such a task is created for a specific node.
     pub fn volumes_of(&self, task: &Task) -> Option<&Arc<VolumeSet>> {
         let service = self.service(task.service).filter(|_| task.slot > 0 && !task.volumes.is_empty())?;
         if !service.spec.is_pinned_by_volumes(&task.spec) {
@@ -68,14 +69,18 @@ impl Store {
         (set.is_portable() || may_stay(node, &task.spec)).then_some(set)
     }
 
-    /// Returns the sets that have one of the task's volume names, each with its node. A set can occur twice.
+    /// Returns the volume sets that contain a volume name that `task` mounts, each paired with its node. A set occurs
+    /// once for each matching name. Skips nodes that are no longer in the cluster.
     fn candidates<'s>(&'s self, task: &Task) -> impl Iterator<Item = (&'s Arc<VolumeSet>, &'s Arc<Node>)> {
         let sets = task.volumes.iter().flat_map(|name| self.volume_sets_named(name));
         sets.filter_map(|set| Some((set, self.member(set.node)?)))
     }
 
-    /// Returns the only unused set with the task's volume names, such as a restored volume. If all replicas of a
-    /// service use the same names, only the first replica gets the set.
+    /// Finds an unused volume set that `task` can take over, such as a restored backup. The set must contain one of the
+    /// task's volume names and be on a node that satisfies the task's constraints. Returns `None` if several nodes have
+    /// such a set.
+    ///
+    /// Only the first replica can take over a set, unless every volume name includes the slot number.
     fn adoptable(&self, task: &Task) -> Option<(&Arc<VolumeSet>, &Arc<Node>)> {
         if task.slot > 1 && !task.spec.node_volumes().all(|name| name.contains(".Slot")) {
             return None;
@@ -92,7 +97,8 @@ impl Store {
         set.users.iter().all(|(service, _)| self.service_by_name(service).is_none())
     }
 
-    /// Returns the tasks on the set's node that mount one of its volumes and have not ended.
+    /// Returns the tasks that mount a volume in `set` and have not ended. Includes only tasks on the node that stores
+    /// the volumes.
     pub fn volume_users<'s>(&'s self, set: &'s VolumeSet) -> impl Iterator<Item = &'s Arc<Task>> {
         self.node_tasks(set.node).filter(|task| !task.status.state.is_final() && set.is_mounted_by(task))
     }
@@ -104,8 +110,8 @@ impl Store {
             .is_some_and(|(node, service)| !may_stay(node, &service.spec.task))
     }
 
-    /// Returns why the volumes cannot move, if they are used by several replicas or by a task that would not follow
-    /// them.
+    /// Returns an error message if the tasks that use `set` prevent it from moving. That is the case if several
+    /// replicas share the volumes, or if their task would not move with them, such as a task of a global service.
     pub(crate) fn sharing_conflict(&self, set: &VolumeSet) -> Option<String> {
         let live: Vec<_> = self.volume_users(set).filter(|task| task.should_run()).collect();
         let first = live.first()?;
@@ -114,16 +120,18 @@ impl Store {
             return Some(format!("the tasks {} and {} share it", first.slot_name(), other.slot_name()));
         }
         let follows = self.volumes_of(first).is_some_and(|own| own.id == set.id);
-        (!follows).then(|| format!("task {} uses it, and does not follow its volumes", first.slot_name()))
+        (!follows).then(|| format!("task {} uses it and cannot move with it", first.slot_name()))
     }
 
-    /// Returns whether another set with one of the same names is on `node`, or is moving there.
+    /// Returns whether moving `set` to `node` would clash with another volume of the same name. Volumes that are moving
+    /// to or from `node` count too.
     pub(crate) fn has_name_conflict(&self, set: &VolumeSet, node: NodeId) -> bool {
         let mut namesakes = set.names.iter().flat_map(|name| self.volume_sets_named(name));
         namesakes.any(|other| other.id != set.id && other.nodes().any(|used| used == node))
     }
 
-    /// Describes the move that is in progress, for users.
+    /// Returns a status text for the set's move, such as `moving to n2 (copying, 40%)`, or `None` if the set is not
+    /// moving.
     pub fn describe_move(&self, set: &VolumeSet) -> Option<String> {
         let transfer = set.transfer.as_ref()?;
         let step = match transfer.phase {

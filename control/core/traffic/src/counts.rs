@@ -1,4 +1,4 @@
-//! The counters of an edge, and the rates and quantiles that follow from them.
+//! Traffic counters and latency histograms for the edges of the service map.
 
 use mesh_abi::edge::{Counter, EdgeCounters, OCTAVES, STEPS, bucket_start};
 use serde::{Deserialize, Serialize};
@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 /// Defines [`Counts`] with one field for each listed [`Counter`].
 macro_rules! counts {
     ($($field:ident: $counter:ident,)*) => {
-        /// The traffic of an edge in some period. Additions saturate, because a compromised node can report any value.
+        /// The traffic counters of a service map edge over some period. The counters use saturating addition, because a
+        /// compromised node can report any value.
         #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(default)]
         pub struct Counts {
@@ -71,7 +72,7 @@ impl Counts {
         sum(self.responses)
     }
 
-    /// Returns whether the target has ever replied. `udp` is the edge's protocol.
+    /// Returns whether these counts show a reply from the target. Set `udp` if the edge carries UDP.
     pub fn is_answered(&self, udp: bool) -> bool {
         self.received != 0 || (!udp && self.opened != 0)
     }
@@ -84,25 +85,25 @@ impl Counts {
     /// Returns the number of attempts, and how many of them failed.
     ///
     /// An attempt is a request if `is_http` is set, and a connection otherwise. A connection that cannot be opened
-    /// counts as a failed attempt in both cases. A 4xx response does not, because the caller has made the mistake.
+    /// counts as a failed attempt in both cases. A 4xx response is a client error and does not count as a failure.
     pub fn outcomes(&self, is_http: bool) -> (u64, u64) {
         let unopened = self.unopened();
         let (total, failed) = if is_http {
             (sum([self.response_count(), self.aborted]), sum([self.responses[4], self.aborted]))
         } else {
-            // A connection that is reset may have been opened in an earlier period.
+            // A reset connection may have been opened in an earlier period, so count at least one attempt per reset.
             (self.opened.max(self.reset), self.reset)
         };
         (sum([total, unopened]), sum([failed, unopened]))
     }
 }
 
-/// A sparse histogram of times, with the buckets of [`mesh_abi::edge::latency_bucket`].
+/// A sparse latency histogram, with the buckets of [`mesh_abi::edge::latency_bucket`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Histogram(Vec<(u8, u64)>);
 
 impl Histogram {
-    /// Adds the values of `other`. The buckets of the result are sorted and valid, even if those of `other` are not.
+    /// Merges `other` into this histogram. The buckets of `other` may be unsorted. Out-of-range buckets are ignored.
     fn add(&mut self, other: &Self) {
         for (bucket, count) in other.0.iter().filter(|(bucket, _)| usize::from(*bucket) < OCTAVES * STEPS) {
             match self.0.binary_search_by_key(bucket, |(own, _)| *own) {
@@ -123,8 +124,8 @@ impl Histogram {
         sum(self.0.iter().filter(|(bucket, _)| is_below(*bucket)).map(|(_, count)| *count))
     }
 
-    /// Returns the time in microseconds that `percent` percent of the values do not exceed, or `None` if there are no
-    /// values. The result is the middle of a bucket, so its error is at most 6.25%.
+    /// Returns the latency at the given percentile, in microseconds, or `None` if the histogram is empty. The result is
+    /// the midpoint of a bucket, so its error is at most 6.25% for latencies within the histogram's logarithmic range.
     pub fn percentile(&self, percent: u8) -> Option<u64> {
         let rank = (u128::from(self.count()) * u128::from(percent)).div_ceil(100).max(1);
         let mut seen = 0;
@@ -151,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_within_seven_percent() {
+    fn latency_percentile_error_is_at_most_seven_percent() {
         for micros in (20..60_000_000).step_by(9_973) {
             let found = with_latencies(&[(micros, 1)]).latency.percentile(50).unwrap();
             assert!(found.abs_diff(micros.into()) * 100 <= u64::from(micros) * 7, "{micros}: {found}");

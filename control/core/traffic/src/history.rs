@@ -1,4 +1,4 @@
-//! One node's memory of the traffic on its edges. Times are seconds since the Unix epoch, and must not decrease.
+//! One node's traffic history for the service map. Times are seconds since the Unix epoch, and must not decrease.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -6,31 +6,32 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Counts, Edge, Party, Sample};
 
-/// Time for which the history keeps the counts of each minute, in seconds. Older traffic remains in the totals.
+/// Retention period of the per-minute counts, in seconds. Older traffic is only included in the totals.
 pub const HISTORY_SECS: u64 = 3600;
 /// Resolution of the history in seconds, except for the most recent traffic.
 pub const MINUTE_SECS: u64 = 60;
-/// Resolution of the last minute, in seconds.
+/// Resolution of the history for the most recent minute, in seconds.
 const RECENT_SECS: u64 = 5;
 
-/// Maximum number of edges.
+/// Maximum number of service map edges in one node's history.
 pub const EDGES_MAX: usize = 4096;
-/// Maximum number of one caller's edges whose target has never replied.
+/// Maximum number of unanswered edges per caller. An edge is unanswered if its target has never replied.
 const UNANSWERED_MAX: usize = 64;
-/// Maximum number of one caller's other edges to destinations outside the cluster.
+/// Maximum number of edges from one caller to external destinations that have replied.
 const EXTERNAL_MAX: usize = 512;
 
-/// The traffic that one node has counted.
+/// One node's traffic history for each edge of the service map.
 ///
-/// A caller that exceeds one of its limits displaces only its own edges of the same kind. Among those, the edge that
-/// has been idle longest is dropped. If the history is full, the caller with the most edges loses one.
+/// Each caller has one limit for unanswered edges and another for edges to external destinations. If a new edge exceeds
+/// such a limit, the caller's least recently used edge in that category is evicted. If the whole history is full, an
+/// edge is evicted from the caller that has the most edges.
 #[derive(Debug)]
 pub struct History {
     started: u64,
     edges: BTreeMap<Edge, Series>,
-    /// Number of dropped edges whose target had replied.
+    /// Number of evicted edges. Edges whose target never replied are not counted.
     dropped: u64,
-    /// The time of the last traffic that has been lost with those edges.
+    /// The most recent time at which any edge counted in `dropped` had traffic.
     dropped_until: u64,
 }
 
@@ -39,9 +40,9 @@ struct Series {
     first_seen: u64,
     last_seen: u64,
     total: Counts,
-    /// The counts of the periods with traffic, oldest first, each with the start of its period.
+    /// The start time and the counts of each period that had traffic, oldest first.
     periods: VecDeque<(u64, Counts)>,
-    /// The totals of each version of the target, with the time of their last change.
+    /// The time of the latest sample and the total counts, keyed by the spec version of the target's tasks.
     versions: BTreeMap<u64, (u64, Counts)>,
 }
 
@@ -49,9 +50,9 @@ struct Series {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Report {
-    /// Time for which the node has been counting, in seconds.
+    /// Number of seconds since the node started to record traffic.
     pub observed_secs: u64,
-    /// Number of edges that are missing because the node had too many.
+    /// Number of edges that the node has evicted to stay within the size limits of its history.
     pub dropped: u64,
     pub edges: Vec<EdgeReport>,
 }
@@ -65,7 +66,7 @@ pub struct EdgeReport {
     pub seconds: u64,
     /// Whether the edge has ever carried an HTTP/1 response.
     pub is_http: bool,
-    /// Whether the edge has ever had a connection with sockmap redirect, whose payload is not counted.
+    /// Whether any connection on this edge has used sockmap redirect. The payload of such connections is not counted.
     pub is_redirected: bool,
 }
 
@@ -79,7 +80,7 @@ pub struct VersionReport {
 }
 
 impl Series {
-    /// Returns the per-caller limit to which the edge counts, if any.
+    /// Returns the per-caller limit that applies to this kind of edge, if any.
     fn limit(edge: &Edge, total: &Counts) -> Option<usize> {
         match edge.target {
             Party::Other => None,
@@ -89,7 +90,7 @@ impl Series {
         }
     }
 
-    /// Drops the periods that are older than the history, and merges those before the last minute into minutes.
+    /// Drops periods older than `HISTORY_SECS`, and merges periods older than a minute into one-minute periods.
     fn compact(&mut self, now: u64) {
         for (start, counts) in std::mem::take(&mut self.periods) {
             let start =
@@ -134,7 +135,8 @@ impl History {
         }
     }
 
-    /// Drops an edge if the new edge `edge` would exceed a limit. Returns `false` if the new edge must be dropped.
+    /// Evicts an existing edge if adding `edge` would exceed a limit. Returns `false` if `edge` must be dropped
+    /// instead.
     fn make_space(&mut self, edge: &Edge, counts: &Counts) -> bool {
         let limit = Series::limit(edge, counts);
         let is_rival = |(other, series): &(&Edge, &Series)| {
@@ -165,8 +167,8 @@ impl History {
         true
     }
 
-    /// Returns the edges for which `wanted` returns `true` and that had traffic in the last `window` seconds. The start
-    /// of the window is rounded down to the history's resolution. Without a window, returns the totals.
+    /// Returns the traffic in the last `window` seconds for each edge that matches `wanted`, omitting idle edges. The
+    /// start of the window is rounded down to the history's resolution. If `window` is `None`, returns all-time totals.
     pub fn report(&self, now: u64, window: Option<u64>, wanted: impl Fn(&Edge) -> bool) -> Report {
         let from = window.map_or(0, |window| {
             let from = now.saturating_sub(window.min(HISTORY_SECS));
@@ -183,7 +185,7 @@ impl History {
             EdgeReport {
                 edge: edge.clone(),
                 counts,
-                // A sample holds the traffic of up to one second before its time.
+                // Add one second, because a sample covers up to one second before its timestamp.
                 seconds: now.saturating_sub(from.max(series.first_seen)) + 1,
                 is_http: series.total.response_count() != 0,
                 is_redirected: series.total.redirected != 0,
@@ -196,8 +198,9 @@ impl History {
         }
     }
 
-    /// Returns the traffic of the edges for which `wanted` returns `true`, for each minute of the last hour that had
-    /// any. The key is the start of the minute and whether the edges carry HTTP/1.
+    /// Returns the per-minute traffic of the last hour, summed over the edges that match `wanted`. Minutes without
+    /// traffic are omitted. HTTP/1 edges are summed separately from other edges, so the key is `(minute_start,
+    /// is_http)`.
     pub fn minutes(&self, now: u64, wanted: impl Fn(&Edge) -> bool) -> BTreeMap<(u64, bool), Counts> {
         let mut minutes = BTreeMap::<_, Counts>::new();
         for (_, series) in self.edges.iter().filter(|(edge, _)| wanted(edge)) {
@@ -210,7 +213,7 @@ impl History {
     }
 
     /// Returns the totals of the edges that had traffic in the last hour. Each caller's oldest edge comes first, then
-    /// each caller's second oldest, and so on. One caller therefore cannot fill a prefix of the result.
+    /// each caller's second oldest, and so on. If the list is truncated, one caller cannot crowd out the others.
     pub fn totals(&self, now: u64) -> Vec<(Edge, Counts)> {
         let mut active: Vec<_> =
             self.edges.iter().filter(|(_, it)| it.last_seen + HISTORY_SECS > now).collect();
@@ -224,7 +227,7 @@ impl History {
         ranked.into_iter().map(|(_, (edge, series))| (edge.clone(), series.total.clone())).collect()
     }
 
-    /// Returns the totals of each edge to one of `services`, for each version of that service.
+    /// Returns the total traffic of each edge whose target is in `services`, broken down by the target's spec version.
     pub fn versions(&self, services: &[String]) -> Vec<VersionReport> {
         let is_wanted = |edge: &Edge| services.iter().any(|name| edge.target.service() == Some(name));
         let edges = self.edges.iter().filter(|(edge, _)| is_wanted(edge));
@@ -258,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn caller_with_too_many_edges_displaces_only_its_own() {
+    fn full_history_evicts_from_caller_with_most_edges() {
         let mut history = History::new(START);
         history.record(START, opened("nightly", 5432));
         (1..=4200).for_each(|port| history.record(START + 1, opened("greedy", port)));
@@ -274,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn rate_is_right_for_every_window_and_memory_is_bounded() {
+    fn history_reports_exact_rates_with_bounded_memory() {
         let mut history = History::new(START);
         for now in START..START + 2 * HISTORY_SECS {
             history.record(now, opened("app", 5432));
@@ -289,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_edge_leaves_the_window_but_keeps_its_total() {
+    fn idle_edge_appears_only_in_all_time_report() {
         let mut history = History::new(START);
         history.record(START, opened("backup", 5432));
         let later = START + 2 * HISTORY_SECS;
@@ -301,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn scans_and_crawlers_displace_only_their_own_edges() {
+    fn port_scan_and_web_crawl_do_not_evict_service_edge() {
         let mut history = History::new(START);
         history.record(START, opened("scanner", 5432));
         for port in 1..5000 {
@@ -315,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn full_history_keeps_answered_edges_and_reports_losses() {
+    fn full_history_prefers_answered_edges_and_counts_evictions() {
         let mut history = History::new(START);
         (1..=4097).for_each(|port| history.record(START + u64::from(port), opened("app", port)));
         let refused = Sample { counts: Counts { refused: 1, ..Counts::default() }, ..opened("scanner", 1) };

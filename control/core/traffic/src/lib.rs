@@ -40,10 +40,10 @@ pub enum Party {
     Service(String),
     /// All standalone containers.
     Container,
-    /// A destination that is not a task. The text is its IPv4 address, or the DNS names through which the caller has
-    /// found it, separated by commas.
+    /// A destination that is not a task. The string is either its IPv4 address or a comma-separated list of the DNS
+    /// names that the caller resolved to that address.
     External(String),
-    /// The destinations of a caller that has too many edges.
+    /// A catch-all for further destinations, once a caller has too many edges.
     Other,
 }
 
@@ -59,7 +59,7 @@ impl Party {
         }
     }
 
-    /// Returns the name of the service, if the party is one.
+    /// Returns the service name, or `None` if this party is not a service.
     pub fn service(&self) -> Option<&str> {
         if let Self::Service(name) = self { Some(name) } else { None }
     }

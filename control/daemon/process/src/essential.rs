@@ -1,11 +1,12 @@
 //! Ends the process when an essential task or thread fails.
 //!
-//! Tokio and `std::thread` confine a panic to one task or thread. A process that has lost its leader loop would
-//! therefore still look healthy. A process that exits is restarted instead: meshd by its supervisor, and a DNS or
-//! encryption server by meshd.
+//! Tokio and `std::thread` confine a panic to one task or thread, so a process would still look healthy after, for
+//! example, its leader loop has panicked. Exiting lets the process be restarted. The service manager restarts meshd,
+//! and meshd restarts the DNS and encryption servers.
 //!
-//! Start work with [`spawn`] or [`spawn_until`], or hold a [`Guard`] in its thread, unless the work serves a single
-//! request or connection. A panic in such work must affect only that client, because clients are not trusted.
+//! Start background tasks with [`spawn`] or [`spawn_until`], and hold a [`Guard`] in background threads. Do not use
+//! this module for work that serves a single request or connection. Clients are not trusted, so a panic in such work
+//! must affect only that client.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +18,7 @@ pub const EXIT_STATUS: u8 = 70;
 
 static ENFORCED: AtomicBool = AtomicBool::new(false);
 
-/// Sets whether a failure ends the process. The default is `false`, which suits tests.
+/// Sets whether the process exits when an essential task fails. The default is `false`, which suits tests.
 ///
 /// Turn enforcement off before shutting down the Tokio runtime, which drops tasks in an arbitrary order.
 pub fn enforce(enforced: bool) {
@@ -54,8 +55,8 @@ pub async fn guarded<F: Future>(name: &'static str, work: F) -> F::Output {
     work.await
 }
 
-/// Spawns a task whose panic ends the process. Use this for work that returns when it is complete, or when the owner of
-/// its input channel is dropped.
+/// Spawns a task, and exits the process if the task panics. Use this for a task that may return normally, for example
+/// when its work is complete or its input channel is closed.
 pub fn spawn<F>(name: &'static str, work: F) -> JoinHandle<F::Output>
 where
     F: Future<Output: Send + 'static> + Send + 'static,

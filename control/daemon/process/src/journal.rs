@@ -8,8 +8,8 @@ use nix::sys::stat::fstat;
 /// Environment variable in which systemd passes the device and inode numbers of the journal connection.
 const STREAM: &str = "JOURNAL_STREAM";
 
-/// Returns the value of `JOURNAL_STREAM` if it identifies standard error. The variable alone proves nothing, because a
-/// process also inherits it when its output is redirected.
+/// Returns the value of `JOURNAL_STREAM` if it matches the device and inode numbers of standard error. The comparison
+/// is needed because a process inherits the variable even if its output is redirected.
 fn stream() -> Option<String> {
     let stderr = fstat(io::stderr()).ok()?;
     std::env::var(STREAM).ok().filter(|stream| *stream == format!("{}:{}", stderr.st_dev, stderr.st_ino))

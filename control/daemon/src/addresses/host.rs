@@ -11,15 +11,15 @@ use crate::error::DaemonError;
 /// Number of hexadecimal digits of the network ID in the name of a Docker bridge, such as `br-0123456789ab`.
 const DOCKER_NETWORK_ID_LEN: usize = 12;
 
-/// The preference for an address during detection. Earlier variants are preferred.
+/// The priority of a local address when the advertise address is auto-detected. Earlier variants are preferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rank {
     /// An address of a NIC.
     Physical,
     /// An address of a virtual device, such as a bond, VLAN, bridge, veth or VPN tunnel.
     Virtual,
-    /// An address that is never detected: a loopback or link-local address, or an address of an interface that is down
-    /// or belongs to Docker or to the dataplane.
+    /// An address that is never selected automatically: a loopback or link-local address, or an address of an interface
+    /// that is down or belongs to Docker or to the dataplane.
     Excluded,
 }
 
@@ -73,8 +73,8 @@ async fn read_addresses() -> Result<Vec<LocalAddress>, NetlinkError> {
     Ok(found)
 }
 
-/// Returns the source address of the host's route to the first of `remotes` (`HOST:PORT`) that has an IPv4 route. Sends
-/// no packet to the remote host.
+/// Returns the local source address that the host would use to reach `remotes` (`HOST:PORT`). Uses the first remote
+/// that has an IPv4 route, and sends no packet to it.
 pub async fn route_source(remotes: &[String]) -> Option<IpAddr> {
     for remote in remotes {
         for addr in lookup_host(remote).await.into_iter().flatten().filter(SocketAddr::is_ipv4) {
@@ -87,7 +87,7 @@ pub async fn route_source(remotes: &[String]) -> Option<IpAddr> {
     None
 }
 
-/// The information about the host from which a new node's advertise address is detected.
+/// The host's network configuration, which is used to auto-detect a new node's advertise address.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Host<'a> {
     pub addresses: &'a [LocalAddress],
@@ -100,8 +100,9 @@ pub struct Host<'a> {
 impl Host<'_> {
     /// Returns the address to advertise, by Docker's rules (`daemon/cluster/listen_addr_linux.go` in moby).
     ///
-    /// A joining node uses the source address of its route to the manager. Otherwise the result is the only address of
-    /// the host's NICs or, if the NICs have none, of its virtual devices. Fails unless there is exactly one candidate.
+    /// A joining node uses the source address of its route to the manager. Otherwise the candidates are the addresses
+    /// of the host's NICs. If no NIC has an address, the addresses of virtual devices are considered instead. Fails
+    /// unless there is exactly one candidate.
     pub(super) fn detect(&self) -> Result<IpAddr, DaemonError> {
         let is_allowed = |it: &&LocalAddress| self.uplinks.is_empty() || self.uplinks.contains(&it.interface);
         let allowed = self.addresses.iter().filter(is_allowed);

@@ -128,7 +128,7 @@ fn joining_node_advertises_source_of_route_to_manager() {
 }
 
 #[test]
-fn data_path_is_local_if_advertise_address_is_not() {
+fn data_path_uses_nic_when_advertising_nat_or_loopback_address() {
     for (text, expected) in [("203.0.113.9", "203.0.113.9:2377"), ("127.0.0.1", "127.0.0.1:2377")] {
         let addresses = init(advertise(text), NONE, "docker0=172.17.0.1 eth0=192.0.2.11");
         assert_eq!(show(&addresses), format!("0.0.0.0:2377 {expected} 192.0.2.11"));
@@ -138,7 +138,7 @@ fn data_path_is_local_if_advertise_address_is_not() {
 }
 
 #[test]
-fn addresses_follow_their_interfaces() {
+fn node_addresses_update_when_interface_addresses_change() {
     let request = RequestedAddresses { listen: Some("192.0.2.11:2400"), data_path: Some("eth1"), ..NONE };
     let mut addresses = init(request, NONE, "eth0=192.0.2.11 eth1=10.0.0.1");
     for (entries, own, data_path) in [
@@ -154,7 +154,7 @@ fn addresses_follow_their_interfaces() {
 }
 
 #[test]
-fn changed_flag_applies_on_restart() {
+fn changed_address_flag_applies_on_restart() {
     let entries = "eth0=192.0.2.11 eth1=10.0.0.1";
     let mut addresses = init(advertise("eth1"), advertise("eth0"), entries);
     let all =
@@ -171,7 +171,7 @@ fn changed_flag_applies_on_restart() {
 }
 
 #[test]
-fn unchanged_flag_does_not_restore_lost_address() {
+fn restart_prefers_new_interface_address_over_stale_flag() {
     let flags = RequestedAddresses { data_path: Some("192.0.2.11"), ..advertise("192.0.2.11") };
     let restarted = init(NONE, flags, "eth0=192.0.2.11").change(NONE, flags, &host("eth0=192.0.2.99"));
     assert_eq!(show(&restarted.unwrap()), "0.0.0.0:2377 192.0.2.99:2377 192.0.2.99");

@@ -1,5 +1,5 @@
 //! Generates `docs/reference/meshd.md` from the clap definitions and the keys of the configuration file. Also checks
-//! the configuration file in the packages against these keys.
+//! that the packaged `meshd.toml` lists every key.
 
 #[path = "../../../../tests/structure/reference/page.rs"]
 mod page;
@@ -105,7 +105,7 @@ fn packaged_configuration_file_shows_every_setting() {
         text.lines().all(|line| line.is_empty() || line.starts_with('#')),
         "a setting is not commented out"
     );
-    // A setting has no space after the `#`.
+    // Unlike a real comment, a commented-out setting has no space after the `#`.
     let settings: Vec<_> = text
         .lines()
         .filter_map(|line| line.strip_prefix('#'))
@@ -113,7 +113,7 @@ fn packaged_configuration_file_shows_every_setting() {
         .collect();
     let mut keys: BTreeSet<_> =
         settings.iter().map(|line| line.split(' ').next().unwrap().to_owned()).collect();
-    // This setting is hidden, because only labs need it.
+    // The packaged file omits this hidden setting, which is only needed for test clusters.
     keys.insert("docker-dir".to_owned());
     assert_eq!(keys, file_keys());
 

@@ -65,8 +65,8 @@ fn effective_role(member: &ActiveNode) -> Role {
     }
 }
 
-/// Returns the error to show in the node's status, if any. There are two possible errors: a failure of this node's
-/// manager component, and the loss of the agent's session with a manager. The first takes precedence.
+/// Returns the error to show in the node's status, if any. A manager failure, a failed promotion attempt or a Raft
+/// alarm takes precedence over the loss of the agent's session.
 fn status_error(member: &ActiveNode) -> Option<String> {
     match &*member.manager().phase().borrow() {
         ManagerPhase::Failed { error } => {

@@ -36,7 +36,7 @@ pub struct NewCluster {
     pub identity: NodeIdentity,
     /// The first manager's record of its membership in the cluster.
     pub membership: Membership,
-    /// The store to which `first` applies, if the cluster is restored from a backup.
+    /// The store from the backup, or `None` for a new cluster. The transaction `first` is applied on top of this store.
     pub backup: Option<Store>,
     /// The transaction that initializes the store.
     pub first: Transaction,

@@ -17,11 +17,11 @@ use crate::join_client::JoinClient;
 use crate::runtime_choice::NodeRuntime;
 
 impl Daemon {
-    /// Reconnects `member` to its cluster through the managers `remotes`, with the addresses in `request`. A node with
-    /// an expired certificate identifies itself with that certificate and installs a new one.
+    /// Reconnects `member` to its cluster through the managers at `remotes`, and applies the node addresses in
+    /// `request`. If the node's certificate has expired, the node authenticates with it and receives a new certificate.
     ///
-    /// Fails with [`DaemonError::AlreadyMember`] if the node has no need to rejoin. Also fails if a manager rejects the
-    /// node, or if no manager responds within `JOIN_TIMEOUT`.
+    /// Fails with [`DaemonError::AlreadyMember`] if the node does not need to rejoin. Also fails if a manager rejects
+    /// the node, or if no manager responds within `JOIN_TIMEOUT`.
     pub(super) async fn rejoin(
         &self,
         member: &ActiveNode,
@@ -71,7 +71,8 @@ impl Daemon {
         }
     }
 
-    /// Fails if `request` specifies an availability, or a runtime other than the node's `runtime`.
+    /// Rejects settings that cannot be changed by rejoining. Fails if `request` specifies an availability other than
+    /// `Active`, or a runtime other than the node's current `runtime`.
     fn check_unchanged(&self, request: &JoinRequest, runtime: NodeRuntime) -> Result<(), DaemonError> {
         let wanted =
             request.runtime.map_or(runtime, |choice| NodeRuntime::preferred(choice, &self.inner.config));

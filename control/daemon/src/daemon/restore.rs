@@ -29,10 +29,10 @@ use crate::state::Membership;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Daemon {
-    /// Starts the cluster in `request.backup` with this node as its only manager, and returns the node's ID.
+    /// Restores the cluster from `request.backup` with this node as its only manager, and returns the node's ID.
     ///
-    /// Fails if the node is in a cluster, the request is invalid, a manager from the backup is still running, or a
-    /// component cannot start. The node then stays outside any cluster.
+    /// Fails if the node is already in a cluster, the request is invalid, a manager from the backup is still running,
+    /// or a component cannot start. A failed restore leaves the node's cluster membership unchanged.
     pub async fn restore(&self, request: RestoreRequest) -> Result<NodeId, DaemonError> {
         let daemon = self.clone();
         self.start_cluster(async move { daemon.restored_cluster(request).await }).await
@@ -52,7 +52,7 @@ impl Daemon {
             check_volumes_are_not_orphaned(&backup, &names, &request.removed_nodes)?;
         }
         let membership = Membership {
-            // With a new Raft ID, this manager rejects the Raft messages of a previous manager that returns.
+            // Use a new Raft ID, so that this manager rejects Raft messages from any old manager that comes back.
             raft_id: Some(random_raft_id()),
             cluster_version: cluster.version,
             ..first_membership(node, cluster.id, &addresses, runtime)
@@ -69,8 +69,8 @@ impl Daemon {
     }
 }
 
-/// Fails if a node in `backup` has this machine's host name and one of its `volumes`, unless that node is `removed`.
-/// The machine would become a new node, and the tasks would lose track of their data.
+/// Fails if `backup` records one of the local `volumes` on a node with this machine's host name, unless that node is in
+/// `removed`. The restore would give this machine a new node ID, so tasks would no longer find their data.
 fn check_volumes_are_not_orphaned(
     backup: &Store,
     volumes: &[String],
@@ -84,8 +84,8 @@ fn check_volumes_are_not_orphaned(
     }
 }
 
-/// Fails if a manager of the cluster still accepts connections at one of the managers' addresses in `backup`. The
-/// restored cluster would compete with that manager for the workers.
+/// Connects to each manager address in `backup`, and fails if a manager of the original cluster is still running there.
+/// A restore would then split the cluster, because workers could connect to either manager.
 async fn check_managers_are_gone(backup: &Store, tls: &ReloadableTls) -> Result<(), DaemonError> {
     let tls = Arc::new(tls.client_config()?);
     let mut attempts = FuturesUnordered::new();

@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quorum_is_lost_if_manager_leaves_while_too_few_managers_are_reachable() {
+    fn quorum_impact_depends_on_number_of_reachable_managers() {
         for (reachable, total, quorum_impact) in [
             (1, 1, QuorumImpact::Cluster),
             (2, 2, QuorumImpact::KeepsQuorum),

@@ -25,9 +25,9 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for becoming a voter. It is long because the whole Raft state must be replicated first.
 const ENTER_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Timeout for fetching the Raft member list from another manager at startup. A manager uses the list to check that it
-/// is still a member. The timeout applies separately to the TCP connect and to the response. The TLS handshake is
-/// exempt, because it can be slow on a busy machine.
+/// Timeout for fetching the Raft member list at startup, when a manager checks that it is still a member. It applies
+/// separately to the TCP connect and to the response. The TLS handshake is exempt, because it can be slow on a busy
+/// machine.
 const STARTUP_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Timeout for a request to leave the Raft group.
@@ -129,9 +129,9 @@ impl ManagersClient {
         Ok(Group { voters, addrs })
     }
 
-    /// Asks to join the Raft group as `raft_id`, and returns once this node is a voter at its current address.
-    /// If `is_leader` is set, sends the request to this node itself, because other managers would forward the request
-    /// to its previous address.
+    /// Asks to join the Raft group as `raft_id`, and returns once this node is a voter at its current address. If this
+    /// node is the leader (`is_leader`), it sends the request to itself. After an address change, other managers would
+    /// forward the request to the leader's old address.
     ///
     /// Fails if the ID belonged to a former member, or if the request is denied or times out. Also fails if no other
     /// manager can serve the request, or if the leader cannot connect to this node.

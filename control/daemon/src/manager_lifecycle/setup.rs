@@ -81,7 +81,7 @@ fn open(addr: SocketAddr) -> io::Result<TcpListener> {
     socket.set_reuseaddr(true)?;
     socket.set_reuseport(true)?;
     socket.bind(addr)?;
-    // Register the socket with the runtime that accepts its connections.
+    // Register the socket with the high-priority Tokio runtime, which will accept its connections.
     let control = priority::control();
     let _register_with_control = control.enter();
     socket.listen(BACKLOG)

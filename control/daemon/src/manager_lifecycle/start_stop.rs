@@ -128,7 +128,8 @@ impl ManagerSupervisor {
             Ok(raft) => raft,
             Err(OpenError::Disk(error @ DiskError::Corrupt { .. })) => {
                 drop(listener);
-                // The number of voters is unreadable, so only the leader can confirm that this manager is dispensable.
+                // The local voter count is unreadable, so pass 0. The corrupt state is then discarded only if the
+                // leader confirms that the other managers have a quorum without this node.
                 if peer_view.others_are_majority(0) {
                     return self.rejoin_as_new_member(&error.to_string(), true).await;
                 }
@@ -262,7 +263,8 @@ impl ManagerSupervisor {
         if let Some((MemberKind::Voter, recorded)) = member {
             self.mark_as_voter();
             if let ManagerProcess::Running { votes, .. } = &mut self.process {
-                // A manager with a new address serves requests, but must ask the leader to record that address.
+                // If this manager's address has changed, clear `votes` so that the supervisor asks the leader to record
+                // the new address. The manager serves requests meanwhile.
                 *votes = recorded.is_none_or(|addr| addr == own.addr);
             }
         } else {

@@ -216,7 +216,8 @@ impl ManagerSupervisor {
             Outcome::Group(Ok(group)) => self.join(group).await.map_err(|error| error.to_string()),
             Outcome::Entered(Ok(())) => {
                 if self.is_leader() {
-                    // The agent of an only manager has no other source for the manager's new address.
+                    // Pass this manager's new address to the local agent. In a single-manager cluster, the agent has no
+                    // other way to learn it.
                     self.node.managers.add(&[self.addrs.1]);
                 }
                 self.mark_as_voter();

@@ -312,8 +312,8 @@ impl Agent {
             Outcome::Drained if run.departure == DeparturePhase::Draining => {
                 run.departure = DeparturePhase::Drained;
             }
-            // Ignore these outcomes of a task operation. `Started` and `Drained` are stale here, because the task
-            // changed state while the operation ran. `Retry` and `Cancelled` mean that the operation did not complete.
+            // Ignore these outcomes. `Started` and `Drained` are stale here, because the task changed state while the
+            // operation ran. `Retry` and `Cancelled` mean that the operation did not complete.
             Outcome::Started(_) | Outcome::Drained | Outcome::Retry | Outcome::Cancelled => {}
             Outcome::Flushed => run.flushed = true,
             Outcome::Stopped(code) => {

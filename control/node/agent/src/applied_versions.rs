@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn assignment_is_considered_applied_only_after_its_network_config_is_applied() {
+    fn assignment_is_acknowledged_after_network_is_applied() {
         let mut versions = AppliedVersions::default();
         assert_eq!(versions.rendered(1), None, "no version was received");
         versions.receive(7);
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn assignment_is_considered_applied_at_once_if_it_needs_no_network_change() {
+    fn assignment_without_network_change_is_acknowledged_at_once() {
         let mut versions = AppliedVersions::default();
         assert_eq!(versions.applied(4), None);
         versions.receive(7);
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn latest_assignment_is_reported_as_applied_even_if_earlier_versions_were_skipped() {
+    fn latest_assignment_is_acknowledged_despite_skipped_versions() {
         let mut versions = AppliedVersions::default();
         for version in 1..=3 {
             versions.receive(version);

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn manager_addresses_and_heartbeat_interval_are_taken_from_assignment_updates() {
+    fn update_sets_manager_addresses_and_heartbeat_interval() {
         let mut cursor = AssignmentCursor::after(&SavedState::default());
         cursor.advance(&full(5)).unwrap();
         assert_eq!(cursor.managers(), [addr(1), addr(2)]);
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn incremental_assignment_update_is_accepted_after_saved_state_is_loaded() {
+    fn incremental_update_is_accepted_after_restart() {
         let AssignmentUpdate::Full { set, .. } = full(5) else { unreachable!() };
         let saved = SavedState { set: *set, version: 5, ..SavedState::default() };
         let mut cursor = AssignmentCursor::after(&saved);

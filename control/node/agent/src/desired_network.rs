@@ -121,8 +121,10 @@ type Backends = BTreeMap<(ServiceId, NetworkId), BTreeSet<u32>>;
 /// connections.
 ///
 /// The managers clear `EndpointView::active` when a task fails its health check (`dispatch/node_view.rs` in
-/// `mesh_core`). For local tasks, this function also checks the agent's own observations in `facts`. The agent sees a
-/// failure before the managers do.
+/// `mesh_core`). For local tasks, this function also checks `facts`, because the agent sees a failure before the
+/// managers do.
+///
+/// Tasks on unreachable nodes, and canary tasks with a traffic share of 0%, are used only if there are no others.
 fn backends(set: &AssignmentSet, facts: &LocalFacts, present: &BTreeMap<u32, Endpoint>) -> Backends {
     let mut serving = BTreeMap::<_, Vec<_>>::new();
     for (id, view) in set.endpoints.iter().filter(|(id, view)| present.contains_key(&id.0) && view.active) {

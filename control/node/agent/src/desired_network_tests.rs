@@ -68,7 +68,7 @@ fn backends_of_vip_are_active_endpoints_on_same_network() {
 }
 
 #[test]
-fn port_that_is_published_in_host_mode_has_only_local_backends() {
+fn host_mode_port_has_only_local_backends() {
     let mut set = samples::set();
     set.services.get_mut(&ServiceId::from_bits(samples::WEB)).unwrap().published[0].mode =
         port::PublishMode::Host;

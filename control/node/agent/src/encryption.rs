@@ -150,8 +150,8 @@ pub async fn clear(run_dir: &Path) {
 }
 
 struct Supervisor {
-    /// The node's dataplane. A node that leaves the cluster waits up to 2 s for all other strong references to the
-    /// dataplane to be dropped. This reference is weak so that it does not cause such a wait.
+    /// The node's dataplane. The reference is weak because a node that leaves the cluster waits up to 2 s for strong
+    /// references to be dropped.
     dataplane: Weak<Dataplane>,
     paths: watch::Receiver<PathStatuses>,
     server: Server,

@@ -31,8 +31,8 @@ pub use self::records::{FetchRecord, FetchedImages};
 
 /// Timeout of each request to the leader or to a registry.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of garbage collection rounds that skip an image before its removal is tried again. An image is skipped if its
-/// removal failed, or if this node has the cluster's last copy. Skipping limits the number of requests to registries.
+/// Number of rounds for which the collector skips an image that it failed to remove, or that may be the cluster's last
+/// copy. Skipping limits the number of requests to registries.
 const SKIPPED_ROUNDS: u32 = 60;
 
 /// The reason why a round of garbage collection ended early.
@@ -58,8 +58,7 @@ pub struct ImageCollector {
     /// The records of which images this node has fetched. [`ImageFetcher`](crate::image_fetcher::ImageFetcher) writes
     /// them.
     pub fetched: FetchedImages,
-    /// The node's container runtime. To get registry credentials for an image, the collector finds a local task that
-    /// uses the same repository. It then requests that task's credentials from the leader.
+    /// The node's container runtime. Used to find a local task whose registry credentials apply to an image.
     pub runtime: Arc<dyn Runtime>,
     /// The connection to the current manager.
     pub manager: watch::Receiver<Option<Channel>>,

@@ -155,9 +155,8 @@ impl ManagedTask {
             self.stop_requested.cancel();
         }
         let (requested, before) = (DeparturePhase::of(departure), self.run.departure);
-        // Advance the task to the requested phase of its graceful shutdown. Ignore a request for an earlier phase,
-        // unless that phase is `DeparturePhase::None`. `None` cancels connection draining, so that the task stops
-        // immediately.
+        // Never go back to an earlier shutdown phase. The exception is `DeparturePhase::None`, which cancels connection
+        // draining so that the task stops immediately.
         self.run.departure =
             if requested == DeparturePhase::None { requested } else { requested.max(before) };
         self.drain = departure.map_or(Duration::ZERO, |departure| departure.drain);

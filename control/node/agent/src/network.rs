@@ -113,9 +113,8 @@ impl Network {
         let mut known = self.names_in_kernel.lock().await;
         let KernelNames { networks, names, all } = KernelNames::new(table, known.as_deref());
         *known = Some(Arc::clone(table));
-        // Write the changed DNS names to the eBPF maps. If the write fails, the dataplane itself retries the failed
-        // entries during the next update. It is therefore safe that the line above has already recorded the table as
-        // written.
+        // Write the changed DNS names to the eBPF maps. Recording the table as written beforehand is safe, because the
+        // dataplane retries failed entries during the next update.
         self.dataplane.change_names(networks, names, all).await
     }
 }

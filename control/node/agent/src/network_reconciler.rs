@@ -37,8 +37,8 @@ pub async fn run<N: NodeNetwork>(
     let mut failed_before = false;
     loop {
         let NumberedNetwork { generation, view } = views.borrow_and_update().clone();
-        // The `match` consumes `view`, an `Arc` of the network configuration, and drops it right after `apply`. While
-        // this reference exists, the agent must clone the configuration in order to modify it.
+        // Consume `view` here, so that the `Arc` is dropped right after `apply`. While it is held, the agent must clone
+        // the configuration in order to modify it.
         let applied = match view {
             Some(view) => network.apply(&view).await,
             None => Ok(BTreeSet::new()),

@@ -66,7 +66,7 @@ pub struct TaskCounts {
     pub ended: BTreeMap<TaskState, u64>,
 }
 
-/// The subsystem whose failure makes a node unschedulable.
+/// The kind of condition that makes a node unschedulable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum UnschedulableCause {
     /// The agent's state cannot be persisted.
@@ -177,8 +177,8 @@ impl Outbox {
         self.inner.changed.notify_one();
     }
 
-    /// Records that the node is unschedulable. `cause` identifies the subsystem with the problem, and `reason`
-    /// describes the problem. An empty `reason` clears the record for that subsystem.
+    /// Records that the node is unschedulable because of `cause`. `reason` is the message for the managers. An empty
+    /// `reason` clears the condition.
     pub fn set_unschedulable(&self, cause: UnschedulableCause, reason: &str) {
         let is_new = self.with(|statuses| {
             let known = statuses.unschedulable_reasons.remove(&cause).unwrap_or_default();
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn number_of_failed_tasks_ignores_repeated_report_of_same_failure() {
+    fn task_failure_is_counted_once() {
         let outbox = Outbox::default();
         outbox.put(ONE, status(TaskState::Failed));
         for state in [TaskState::Running, TaskState::Failed, TaskState::Failed] {
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn outbox_has_unacknowledged_reports_until_manager_confirms_latest_one() {
+    fn outbox_waits_for_acknowledgement_of_latest_report() {
         let outbox = Outbox::default();
         assert!(outbox.is_acknowledged());
         outbox.put(ONE, status(TaskState::Running));
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn applied_version_can_be_taken_from_outbox_only_once_and_only_in_same_session() {
+    async fn applied_version_is_reported_once_and_cleared_on_reconnect() {
         let outbox = Outbox::default();
         outbox.put_applied(3);
         outbox.put_applied(4);

@@ -53,8 +53,8 @@ pub struct SavedState {
 }
 
 impl SavedState {
-    /// Records that a host shutdown has stopped `task` while no agent was running. The next agent then reports the task
-    /// as shut down instead of failed. Does nothing if the task is unknown or has already ended.
+    /// Records that a host shutdown has stopped `task` while the agent was not running. When the agent restarts, it
+    /// reports the task as shut down instead of failed. Does nothing if the task is unknown or has already ended.
     pub fn record_host_shutdown(&mut self, task: TaskId, exit_code: Option<i32>, now: Timestamp) {
         let status = self.tasks.get_mut(&task).map(|task| &mut task.status);
         let Some(status) = status.filter(|status| !status.state.is_final()) else { return };

@@ -50,7 +50,7 @@ pub enum CloseReason {
     Restart,
     /// The node leaves the cluster.
     Leave,
-    /// The host is shutting down. The managers mark the node as down without the grace period of a restart.
+    /// The host is shutting down. The managers mark the node as down without waiting for its daemon to restart.
     HostShutdown,
 }
 

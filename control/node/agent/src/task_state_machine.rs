@@ -153,8 +153,8 @@ pub struct TaskRun {
     pub out_of_memory: bool,
     /// Desired state of the task's endpoints.
     pub endpoint_phase: EndpointPhase,
-    /// Whether `endpoint_phase` has been applied to the node's network configuration. `endpoint_phase` is the desired
-    /// state of the task's endpoints.
+    /// Whether the agent has finished applying `endpoint_phase` to the node's network. For `Draining` and `Detached`, a
+    /// failed attempt counts too.
     pub settled: bool,
     /// Current phase of the task's graceful shutdown.
     pub departure: DeparturePhase,

@@ -313,7 +313,7 @@ fn task_is_deregistered_and_drained_before_it_is_stopped() {
 }
 
 #[test]
-fn every_desired_state_is_treated_as_ready_or_running_or_stopped() {
+fn desired_state_maps_to_ready_running_or_stopped() {
     for (desired, wanted) in [
         (TaskState::Ready, Wanted::Ready),
         (TaskState::Running, Wanted::Running),

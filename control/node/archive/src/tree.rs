@@ -31,7 +31,7 @@ pub fn create_shared(dir: &Path) -> io::Result<()> {
 }
 
 /// Removes the file or directory tree at `path` without following symlinks. Fails if `path` does not exist or an entry
-/// cannot be removed. Does not enter a mount below `path`, and fails with `EXDEV` there.
+/// cannot be removed. Fails with `EXDEV` instead of descending into a file system that is mounted below `path`.
 pub fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::IsADirectory => {}

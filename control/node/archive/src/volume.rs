@@ -1,8 +1,8 @@
-//! Exact copies of a volume's directory tree, either incrementally to another node or as a tar archive.
+//! Makes exact copies of a volume's directory tree, either incrementally to another node or as a tar archive.
 //!
 //! A copy preserves owners, modes, modification times, hard links, symlinks, special files, extended attributes and
-//! holes. A task may change the tree while it is read, and the data that is written may come from a hostile node.
-//! Neither can redirect an operation to a file outside the tree. All functions block, and need root.
+//! holes in sparse files. No operation accesses a file outside the tree, even if a task modifies the tree during the
+//! copy or a hostile node supplies the data. All functions block and require root privileges.
 
 mod backup;
 mod reader;
@@ -26,7 +26,7 @@ const SELINUX_LABEL: &[u8] = b"security.selinux";
 /// The metadata of one file in a tree.
 #[derive(Debug, Encode, Decode)]
 struct Entry {
-    /// The path relative to the top of the tree, which itself has an empty path.
+    /// The file's path relative to the root of the tree. The path is empty for the root directory.
     #[n(0)]
     path: ByteVec,
     #[n(1)]
@@ -55,7 +55,7 @@ enum EntryKind {
     /// A symlink with this target.
     #[n(2)]
     Symlink(#[n(0)] ByteVec),
-    /// Another name of the earlier entry with this path.
+    /// A hard link to the earlier entry that has this path.
     #[n(3)]
     HardLink(#[n(0)] ByteVec),
     /// A FIFO, a socket, or a device with this device number.
@@ -71,8 +71,9 @@ fn as_bytes(path: &Path) -> ByteVec {
     path.as_os_str().as_bytes().to_vec().into()
 }
 
-/// Returns a path for the entry `name` of an open directory. No rename or symlink in the tree can redirect this path,
-/// provided that the caller does not follow a symlink in the last component. The xattr calls have no `*at` variants.
+/// Returns a `/proc/self/fd` path for the entry `name` of an open directory. It is needed because the xattr system
+/// calls have no `*at` variants. No rename or symlink in the tree can redirect this path, provided that the caller does
+/// not follow a symlink in the last component.
 fn path_in(directory: &OwnedFd, name: &OsStr) -> PathBuf {
     Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()).join(name)
 }

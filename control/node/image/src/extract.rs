@@ -275,8 +275,8 @@ impl<'a> Extractor<'a> {
     }
 }
 
-/// A reader that fails when the disk is nearly full. The data that it reads is going to be written to disk, so each
-/// byte is subtracted from the space that `FreeSpace` tracks.
+/// A reader that charges each byte against `FreeSpace`, and fails when the disk is nearly full. It wraps data that is
+/// about to be written to disk.
 struct SpaceChecked<'a, R> {
     inner: R,
     space: &'a FreeSpace,

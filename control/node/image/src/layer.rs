@@ -64,7 +64,8 @@ impl LayerDir {
         }
     }
 
-    /// Converts an error from reading the archive. Discards the archive unless the operating system reported the error.
+    /// Converts an error from reading the layer's archive. Any error other than an OS error means that the archive is
+    /// corrupt, so the archive is moved aside.
     pub fn archive_error(&self, error: io::Error) -> ImageError {
         match error.raw_os_error() {
             Some(_) => ImageError::io("read", self.archive())(error),
@@ -72,8 +73,8 @@ impl LayerDir {
         }
     }
 
-    /// Returns the layer's sizes. If their record is corrupt, measures the archive and writes the record again. Fails
-    /// if a file is unreadable, or if the archive is corrupt too.
+    /// Returns the layer's archive size and unpacked size from `size.json`. If that file is corrupt, rebuilds it from
+    /// the archive. Fails if a file cannot be read or written, or if the archive is corrupt too.
     pub fn size(&self) -> Result<LayerSize, ImageError> {
         let path = self.size_file();
         let text = fs::read(&path).map_err(ImageError::io("read", &path))?;
@@ -95,7 +96,7 @@ impl LayerDir {
     fn measure(&self) -> io::Result<LayerSize> {
         let open = || File::open(self.archive()).and_then(zstd::Decoder::new);
         let archive = io::copy(&mut open()?, &mut io::sink())?;
-        // Stop at a tar error, because `unpack` accepts an archive that ends without padding.
+        // Treat a tar error as the end of the archive, because `unpack` accepts archives that lack the final padding.
         let files =
             tar::Archive::new(open()?).entries()?.map_while(Result::ok).map(|entry| entry.size()).sum();
         Ok(LayerSize { archive, files })

@@ -101,7 +101,8 @@ impl Store {
         let text = fs::read(&path).map_err(ImageError::io("read", &path))?;
         let documents: Vec<String> = match serde_json::from_slice(&text) {
             Ok(documents) => documents,
-            // Without the manifests, a receiving node rejects the image and pulls it from the registry.
+            // Move the corrupt file aside and omit the manifests. The receiving node then rejects the image and pulls
+            // it from the registry.
             Err(error) => {
                 let error = ImageError::Damaged { path: path.clone(), reason: error.to_string() };
                 return move_aside(&path, &error).map_err(ImageError::io("rename", path));

@@ -90,12 +90,12 @@ impl Store {
         self.dir.join("manifests").join(digest.hex())
     }
 
-    /// Returns all references. If the file is corrupt, returns the entries that are still readable.
+    /// Returns all image references. If the references file is corrupt, returns the entries that are still readable.
     pub(crate) fn references(&self) -> Result<References, ImageError> {
         Ok(self.read_references()?.0)
     }
 
-    /// Returns the readable references, and the parse error if the file is corrupt.
+    /// Returns the readable entries of the image references file. If the file is corrupt, also returns the parse error.
     pub(crate) fn read_references(&self) -> Result<(References, Option<serde_json::Error>), ImageError> {
         let path = self.references_file();
         let text = match fs::read(&path) {
@@ -105,7 +105,7 @@ impl Store {
         match serde_json::from_slice(&text) {
             Ok(references) => Ok((references, None)),
             Err(error) => {
-                // The file has one entry per line.
+                // The file has one entry per line, so parse each line separately to recover the intact entries.
                 let entry = |line: &str| {
                     serde_json::from_str::<References>(&format!("{{{}}}", line.trim_end_matches(','))).ok()
                 };

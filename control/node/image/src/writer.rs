@@ -139,7 +139,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Replaces a corrupt references file with one that has the readable entries, and keeps the corrupt file.
+    /// If the references file is corrupt, moves it aside and writes the readable entries to a new file.
     fn repair_references(&mut self) -> Result<(), ImageError> {
         let (references, Some(error)) = self.store.read_references()? else { return Ok(()) };
         let path = self.store.references_file();
@@ -186,7 +186,8 @@ impl Writer {
         File::open(dir).and_then(|dir| Ok(rustix::fs::syncfs(dir)?)).map_err(ImageError::io("sync", dir))?;
         for (diff_id, draft) in std::mem::take(&mut self.layers) {
             let layer = self.store.layer(diff_id);
-            // An existing layer lacks only its archive. Keep its unpacked files, which tasks may have mounted.
+            // If the layer already exists, only its archive is missing. Add the archive and keep the unpacked files,
+            // which tasks may have mounted.
             let (from, to) =
                 if layer.0.exists() { (draft.archive(), layer.archive()) } else { (draft.0, layer.0) };
             fs::rename(from, &to).map_err(ImageError::io("create", to))?;
@@ -292,8 +293,8 @@ impl Writer {
     /// Removes the layers and stored registry manifests that no image uses any more. Returns the total file size of the
     /// removed layers, in bytes.
     ///
-    /// The layers of an image with a corrupt configuration are unknown. No layer is removed while a task may use such
-    /// an image. `in_use` is `None` if the images in use are unknown.
+    /// If an image in `in_use` has a corrupt configuration, no layers are removed, because the image could need any of
+    /// them. If `in_use` is `None`, every image is assumed to be in use.
     fn collect(&mut self, in_use: Option<&InUse>) -> Result<u64, ImageError> {
         let references = self.store.references()?;
         let manifests = self.store.dir.join("manifests");

@@ -90,11 +90,11 @@ pub enum RuntimeError {
         /// IDs of the containers that use the volume.
         users: Vec<String>,
     },
-    /// A task mounts a copy of a volume that is not the current one.
+    /// A task mounts a stale copy of a volume, which a volume move left on this node.
     #[error(
-        "volume {name} on this node is a stale copy from a move; find the current copy with `meshctl volume ls \
-         --cluster`; to continue here, run `meshctl volume restore --force`, or `meshctl volume rm {name}` on this \
-         node to start with an empty volume"
+        "volume {name} on this node is a stale copy left by a volume move; find the current copy with `meshctl \
+         volume ls --cluster`; to run the task here, restore a backup with `meshctl volume restore --force`, or run \
+         `meshctl volume rm {name}` on this node to start with an empty volume"
     )]
     StaleVolume { name: String },
     /// A volume cannot be moved, backed up or restored.
@@ -217,8 +217,8 @@ impl RuntimeError {
             Self::Image(error) => is_image_shortage(error),
             Self::Registry(error) => is_registry_shortage(error),
             // A failed pull is the node's fault only if the registry error is temporary and the image has to come from
-            // a registry. An image that is pinned by digest is one example. If the image could be a local build, the
-            // user may simply have forgotten to load it.
+            // a registry, for example because it is pinned by digest. If the image could be a local build, the user may
+            // have forgotten to load it.
             Self::ImageUnavailable { image, error } => {
                 is_registry_shortage(error) && (image.contains('@') || !may_be_local(image, error))
             }
@@ -311,7 +311,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn running_out_of_resources_is_classified_as_node_error_not_task_error() {
+    fn resource_exhaustion_is_classified_as_node_error() {
         let of = |errno: Errno| Origin::of_io(&errno.into());
         for lacking in [Errno::EMFILE, Errno::ENFILE, Errno::ENOMEM, Errno::EAGAIN, Errno::ENOSPC] {
             assert_eq!(of(lacking), Origin::Node, "{lacking}");

@@ -95,8 +95,8 @@ fn in_container(
     let pidfd = pidfd.try_clone()?;
     let (done, result) = mpsc::channel();
     thread::Builder::new().name("task-mounts".to_owned()).spawn(move || {
-        // Unshare this thread's file system attributes first. setns(2) does not let a thread enter a mount namespace
-        // while the thread shares those attributes.
+        // Unshare this thread's root and working directory (`CLONE_FS`) first. setns(2) does not let a thread enter a
+        // mount namespace while it shares them with other threads.
         let entered = unshare(CloneFlags::CLONE_FS).and_then(|()| setns(&pidfd, CloneFlags::CLONE_NEWNS));
         let _timed_out = done.send(entered.map_err(io::Error::from).and_then(|()| work(&resolve::root()?)));
     })?;

@@ -41,8 +41,8 @@ pub async fn run_in<T: Send + 'static>(
     result.await.unwrap_or_else(|_| Err(io::Error::other("a helper thread panicked in a network namespace")))
 }
 
-/// Creates a namespace with its loopback interface up, and mounts it at `path`. Does nothing if one is mounted there.
-/// Blocking.
+/// Creates a network namespace with its loopback interface up, and mounts it at `path`. Does nothing if a namespace is
+/// already mounted there. This call blocks.
 pub fn create(path: &Path) -> Result<(), RuntimeError> {
     if is_mounted(path) {
         return Ok(());

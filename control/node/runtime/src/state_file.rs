@@ -22,7 +22,8 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, RuntimeError>
     serde_json::from_slice(&bytes).map(Some).map_err(damaged)
 }
 
-/// Reads a JSON file like [`read`], and fails with `Format` unless its `format` field is `expected`.
+/// Reads a JSON file like [`read`]. Fails with `RuntimeError::Format` if the file's `format` field differs from
+/// `expected`.
 pub fn read_versioned<T: DeserializeOwned>(path: &Path, expected: u32) -> Result<Option<T>, RuntimeError> {
     #[derive(Deserialize)]
     struct Version {
@@ -36,7 +37,8 @@ pub fn read_versioned<T: DeserializeOwned>(path: &Path, expected: u32) -> Result
     }
 }
 
-/// Logs a corrupt state file and treats it as missing. `consequence` describes what happens without the file.
+/// Converts a `Corrupt` error in `read` into `Ok(None)` and logs it. `consequence` is added to the log message, and
+/// describes what happens without the file.
 pub fn missing_if_corrupt<T>(
     read: Result<Option<T>, RuntimeError>,
     consequence: &str,

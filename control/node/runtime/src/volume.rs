@@ -18,8 +18,8 @@ pub use crate::files::disk_usage;
 /// Name of the built-in volume driver, which stores volumes on the node.
 pub const LOCAL: &str = "local";
 
-/// Internal label that a listed volume has in place of its own labels if its record is corrupt. The value is the error
-/// message.
+/// Internal label that marks a volume whose metadata file is corrupt. It replaces the volume's own labels, and its
+/// value is the error message.
 pub const CORRUPT_LABEL: &str = "mesh.corrupt";
 
 /// The definition of a volume.
@@ -66,7 +66,7 @@ pub fn random_name() -> Result<String, RuntimeError> {
 /// The volume store of one node. It can be used before the node's container runtime has been opened.
 #[async_trait]
 pub trait Volumes: Send + Sync + 'static {
-    /// Returns the marks of the node's stale volumes.
+    /// Returns the marker files that record which of the node's volumes are stale or being moved.
     fn marks(&self) -> &Marks;
 
     /// Lists all volumes, sorted by name.

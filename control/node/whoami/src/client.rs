@@ -105,7 +105,7 @@ async fn send_one(options: &Get, uri: &Uri, number: u32) -> io::Result<Received>
 pub async fn call_upstream(uri: Uri) -> bool {
     let call = async {
         let resolved = uri.clone();
-        // The lookup blocks, and must not delay the server's other requests.
+        // Run the DNS lookup on the blocking thread pool, so that it does not delay the server's other requests.
         let to = tokio::task::spawn_blocking(move || resolve(&resolved)).await??;
         request(None, &uri, to).await
     };

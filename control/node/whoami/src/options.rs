@@ -61,7 +61,8 @@ pub struct Serve {
     /// Time to wait before responding with the task's identity
     #[arg(long, env = "WHOAMI_DELAY", default_value = "0s", value_parser = duration)]
     pub delay: Duration,
-    /// Respond with status 500 to this percentage of the requests for the task's identity, evenly spaced
+    /// Percentage of requests for the task's identity that fail with status 500. For example, 10 fails every tenth
+    /// request
     #[arg(long, env = "WHOAMI_FAIL_PERCENT", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=100))]
     pub fail_percent: u64,
     /// Request these URLs before responding with the task's identity, and return 502 if one of them fails

@@ -245,7 +245,7 @@ fn whoami_exit_code_is_configurable_and_is_64_for_invalid_flags() {
 }
 
 #[test]
-fn output_of_get_subcommand_contains_number_of_successful_and_failed_requests() {
+fn get_subcommand_reports_success_and_failure_counts() {
     let server = Server::start(&[]);
     let run = |args: &[&str]| {
         let output = whoami(args).output().expect("run");

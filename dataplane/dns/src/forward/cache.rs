@@ -71,8 +71,8 @@ impl Cache {
 /// Returns the cache key for `query`.
 ///
 /// Four flags affect the answer and must be part of the key: the DNSSEC bits DO and CD, `query_bare_name`, and whether
-/// the node has search domains. hickory's cache accepts only a DNS question as its key. The flags are therefore encoded
-/// in the question's class field, which is otherwise always IN.
+/// search domains apply to this query. hickory's cache accepts only a DNS question as its key. The flags are therefore
+/// encoded in the question's class field, which is otherwise always IN.
 fn key(query: &UpstreamQuery, upstreams: &Upstreams) -> Query {
     let flags =
         [query.dnssec_ok, query.checking_disabled, upstreams.query_bare_name, upstreams.search.is_empty()];

@@ -57,7 +57,8 @@ impl Resolver {
             Some(answer) => (answer, true),
             None => (forwarder.query(&request, &upstreams).await, false),
         };
-        // `meshctl explain` continues with the addresses, so they must be known as they are after a real query.
+        // Record the resolved addresses as a real query would, because `meshctl explain` next checks whether network
+        // policy allows connections to them.
         if let Err(error) = self.egress.record(client.egress_policy, &request.query.name, &answer.message) {
             return from_table(
                 ResponseCode::ServFail,

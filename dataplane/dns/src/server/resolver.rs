@@ -59,7 +59,7 @@ pub enum Action {
 #[derive(Debug)]
 pub struct Pending {
     source: IpAddr,
-    /// The client's [`Client::egress_policy`](crate::table::Client::egress_policy).
+    /// The network policy ID of the client's service, or 0 if the service has no `mesh.egress` label.
     egress_policy: u64,
     /// Name of the client's service.
     service: String,
@@ -175,13 +175,14 @@ impl Resolver {
         let egress_policy = client.egress_policy;
         match self.egress.admit(egress_policy, &request.query.name) {
             Ok(true) => {}
-            // After REFUSED, many resolvers would not try the name with their next search domain.
+            // Answer a denied query with NXDOMAIN instead of REFUSED. After REFUSED, many resolvers would not try their
+            // next search domain.
             Ok(false) => {
                 self.destinations.record_failure(&client.service, &request.query.name);
                 return reply(Counter::Refused, empty_answer(ResponseCode::NXDomain));
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot read the rules of network policy");
+                tracing::warn!(%error, "cannot read the network policy rules");
                 return reply(Counter::Failed, empty_answer(ResponseCode::ServFail));
             }
         }
@@ -213,8 +214,9 @@ impl Resolver {
         response
     }
 
-    /// Lets the client reach the addresses in an upstream answer, and returns the encoded response. The response is
-    /// SERVFAIL if the addresses cannot be recorded, because connections to them would be denied.
+    /// Records the addresses in an upstream answer for egress policy and the service map, and returns the encoded
+    /// response. The response is SERVFAIL if the policy's BPF map cannot be updated, because connections to the
+    /// addresses would be denied.
     fn respond(&self, service: &str, egress_policy: u64, request: &Request, answer: &Message) -> Vec<u8> {
         if let Err(error) = self.egress.record(egress_policy, &request.query.name, answer) {
             tracing::warn!(%error, "cannot record resolved addresses for network policy");

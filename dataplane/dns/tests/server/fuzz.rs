@@ -105,7 +105,7 @@ fn send_all(server: SocketAddr, pid: u32, seed: u64) -> (u64, u64) {
 }
 
 #[tokio::test]
-async fn server_keeps_answering_with_bounded_memory_when_flooded_with_malformed_queries() {
+async fn server_survives_malformed_query_flood_with_bounded_memory() {
     let fixture = Fixture::new();
     let control = fixture.serving(&table(1, 3, &[])).await;
     let (server, pid) = (fixture.launch.listen, control.pid());

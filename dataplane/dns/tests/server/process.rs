@@ -40,7 +40,7 @@ fn is_stopped(pid: u32) -> bool {
 }
 
 #[tokio::test]
-async fn dns_server_that_is_already_running_is_reused_and_keeps_its_records() {
+async fn running_server_is_reused_and_keeps_its_records() {
     let fixture = Fixture::new();
     let (first, origin) = fixture.server().await;
     assert_eq!(origin, Origin::Started);
@@ -199,10 +199,11 @@ async fn dns_server_is_replaced_when_listen_address_is_changed() {
 }
 
 #[tokio::test]
-async fn server_is_replaced_when_executable_is_changed() {
+async fn dns_server_is_replaced_when_executable_is_changed() {
     let mut fixture = Fixture::new();
     let former = fixture.serving(&table(1, 3, &[])).await;
-    // Copy the file in another process. A child that this process forks meanwhile would keep it open for writing.
+    // Copy the file with `cp`. If this process wrote the copy, a child forked by another test could inherit the open
+    // file, and executing the copy would fail with `ETXTBSY`.
     let upgraded = fixture.directory.join("upgraded");
     assert!(
         std::process::Command::new("cp").args([&fixture.launch.exe, &upgraded]).status().unwrap().success()

@@ -33,7 +33,8 @@ extern "C" fn propose_egress_port(
 ) -> i32 {
     // SAFETY: the only caller, `propose`, passes references.
     let (Some(key), Some(flow)) = (unsafe { key.as_ref() }, unsafe { flow.as_ref() }) else { return 0 };
-    // The flow starts with the task's own source port.
+    // On the first attempt, `flow` still has the task's original source port. Check whether a UDP flow may keep that
+    // port.
     let keeps_port = attempt == 0 && key.protocol == UDP && is_available(Skb(skb), key.protocol, flow, true);
     if !keeps_port {
         let task = flow.get().backend;
@@ -64,8 +65,9 @@ pub fn invalidate_replies(flow: &Shared<Flow>) {
 /// Returns whether the TCP or UDP flow `flow` may use its current source port on the node. `is_original` means that the
 /// port is the task's own source port.
 ///
-/// A task keeps its own port only if it is a UDP server that is published under the same number. No other task gets a
-/// published port. A task that could choose its port could intercept the requests to another server on the node.
+/// A task keeps its own port only if its service publishes that UDP port under the same number. Published ports are
+/// never assigned to other tasks. If a task could choose any port, it could intercept requests to another server on the
+/// node.
 #[inline(always)]
 fn is_available(skb: Skb, protocol: u8, flow: &Shared<Flow>, is_original: bool) -> bool {
     let Some(config) = CONFIG.get(0) else { return false };

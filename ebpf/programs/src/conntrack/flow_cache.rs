@@ -240,8 +240,8 @@ pub struct Arrival {
 }
 
 impl Arrival {
-    /// Reads both invalidation counters for a packet on an uplink. Call this before the first lookup on which the
-    /// verdict depends.
+    /// Captures the flow cache's current generation and epoch for a packet on an uplink. Call this before any map
+    /// lookup that affects the packet's verdict.
     #[inline(always)]
     pub fn now(key: FlowCacheKey) -> Self {
         Self { key, from: Be32::ZERO, generation: generation(), epoch: epoch(&key) }
@@ -266,8 +266,8 @@ pub fn start_slow_path() -> Result<(), DropReason> {
     Ok(())
 }
 
-/// Saves the rest of the packet's [`Arrival`] for [`cache_verdict`]. Call this before the conntrack lookup and before
-/// NAT. `from` identifies the packet's sender; see [`CachedFlow::from`].
+/// Saves the packet's cache key, sender and cache epoch in its [`Arrival`] for [`cache_verdict`]. Call this before the
+/// conntrack lookup and before NAT. `from` identifies the packet's sender; see [`CachedFlow::from`].
 #[inline(always)]
 pub fn note_arrival(packet: &Packet, origin: u32, from: Be32) -> Result<(), DropReason> {
     let Scratch { arrival, observed, .. } = scratch::get()?;
@@ -298,7 +298,8 @@ pub fn cache_verdict(packet: &Packet, verdict: &Verdict) {
     let Ok(Scratch { arrival, observed, .. }) = scratch::get() else { return };
     if packet.flags & SYN != 0 {
         forget(&arrival.get().key);
-        // A SYN-ACK is cached below, and its own increment of the epoch must not invalidate that entry.
+        // `forget` has just incremented the epoch. Increment the saved copy too, so that the entry cached below for a
+        // SYN-ACK is valid.
         store!(arrival, epoch = arrival.get().epoch.wrapping_add(1));
     }
     let ends = packet.flags & (FIN | RST) != 0 || packet.flags & (SYN | ACK) == SYN;

@@ -9,8 +9,9 @@ use crate::conntrack::{forget, new_flow};
 use crate::maps::{ENDPOINTS, FLOWS_OPENING};
 use crate::shared::{Lookup, Shared, store};
 
-/// Looks up the conntrack entry for a packet that the endpoint `sender` has sent. If the address of either side now
-/// belongs to another task, removes the flow and returns `None`. Network policy has not allowed the flow for that task.
+/// Looks up the conntrack entry for a packet from the endpoint `sender`. If the address of either side now belongs to
+/// another task, removes the flow and returns `None`, because network policy allowed the flow only for the previous
+/// task.
 #[inline(always)]
 pub fn find_for_sender(key: &FlowKey, sender: u32) -> Option<&'static Shared<Flow>> {
     let flow = find(key)?;
@@ -33,7 +34,8 @@ fn is_inherited(key: &FlowKey, flow: &Shared<Flow>, sender: u32) -> bool {
         || (opener != 0 && ENDPOINTS.lookup(client).is_some_and(|client| client.id != opener))
 }
 
-/// Recreates the reply entry of a task's UDP flow if only that entry has been evicted. `flow` is the request entry.
+/// Recreates the reply-direction conntrack entry of a task's UDP flow if it has been evicted. `flow` is the surviving
+/// entry for the request direction.
 #[inline(never)]
 pub fn restore_reply_entry(key: &FlowKey, flow: &Shared<Flow>) {
     let partner = flow.get().partner(UDP);
@@ -45,7 +47,8 @@ pub fn restore_reply_entry(key: &FlowKey, flow: &Shared<Flow>) {
 }
 
 /// Creates the conntrack entries for a UDP flow from the remote endpoint `opener` to the local endpoint `backend`.
-/// Without them, the first reply would open a flow, and network policy would take the caller's datagrams for replies.
+/// Without these entries, the local task's first reply would look like the start of a new flow. Network policy would
+/// then treat the remote task's datagrams as replies.
 #[inline(always)]
 pub fn remember_inbound(key: &FlowKey, opener: u32, backend: u32, now: u64) {
     insert_inbound(key, opener, backend, now);

@@ -125,12 +125,13 @@ extern "C" fn egress_source(skb: *mut __sk_buff, key: *const FlowKey, current: u
     };
     let mut found = lookup(BPF_FIB_LOOKUP_SKIP_NEIGH | BPF_FIB_LOOKUP_SRC);
     if found == UNSUPPORTED_FLAG {
-        // `BPF_FIB_LOOKUP_SRC` was added in Linux 6.7.
+        // Retry without `BPF_FIB_LOOKUP_SRC`, which was added in Linux 6.7.
         found = lookup(BPF_FIB_LOOKUP_SKIP_NEIGH);
     }
     match found {
         BPF_FIB_LKUP_RET_NOT_FWDED => TASK_CLIENT.raw(),
-        // Forwarding is disabled on the loopback interface, so the route is unknown. Existing flows continue.
+        // The route lookup failed because forwarding is disabled on the loopback interface. Keep the current source
+        // address, so that existing flows continue.
         BPF_FIB_LKUP_RET_FWD_DISABLED => current,
         BPF_FIB_LKUP_RET_SUCCESS | BPF_FIB_LKUP_RET_FRAG_NEEDED => {
             // SAFETY: the address family is `INET`, so the union holds an IPv4 address.
@@ -185,8 +186,8 @@ pub fn send(packet: &mut Packet, new: &Tuple, config: &NodeConfig) -> Result<Ver
 #[inline(always)]
 pub fn find_reply_flow(packet: &mut Packet) -> Option<&'static Shared<Flow>> {
     packet.read_echo(ECHO_REPLY);
-    // A task's published UDP port can be outside the range of `is_node_port`. On an uplink, `ingress::receive` handles
-    // the replies to such a port.
+    // Skip the lookup if SNAT never assigns this port. A task may also send from its published UDP port, but replies to
+    // that port on an uplink are handled by `ingress::receive`.
     if !is_node_port(packet.tuple.dport.get()) && packet.dst != TASK_CLIENT {
         return None;
     }
@@ -201,7 +202,7 @@ pub fn to_task(packet: &mut Packet, flow: &Shared<Flow>) -> Result<Verdict, Reje
     if packet.has_options() {
         return Err(DropReason::IpOptions.into());
     }
-    // The reply may be spoofed, so its sender gets no error.
+    // If the policy denies the reply, drop it without an RST or ICMP error, because its source address may be spoofed.
     policy::check_egress(packet, task.policy, flow.get().rule, packet.dst == TASK_CLIENT, Role::Reply)
         .map_err(|_| DropReason::PolicyEgress)?;
     let (key, rewrite) = (packet.key(), flow.get().rewrite);

@@ -125,7 +125,8 @@ fn request(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) -> Res
     uplinks::note_request(packet.skb, packet.tuple.src, packet.dst);
     let (skb, uplink) = (packet.skb, packet.skb.ifindex());
     if uplink != config.uplink_ifindex {
-        // The backend's replies must fit this uplink. A VPN interface usually has a smaller MTU than the tasks.
+        // Clamp the MSS so that the backend's replies fit this uplink. A VPN interface usually has a smaller MTU than
+        // the tasks' interfaces.
         nat::clamp_mss(packet, || skb.interface_mtu(uplink))?;
     }
     let key = packet.key();
@@ -161,9 +162,9 @@ pub fn receive(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) ->
     let (mut known, mut reopened, mut mark) = (None, false, REQUEST_MARK);
     if let Some(flow) = find(&key).filter(|flow| flow.get().flags & SEEKING_OWNER == 0) {
         if flow.get().kind == Kind::Egress as u8 && lb::endpoint_by_id(flow.get().backend).is_some() {
-            // The packet is a reply to a task's outbound flow, so deliver it to that task. Either the task has sent
-            // from its own published UDP port, or a service published the port after SNAT had chosen it. Once the task
-            // is gone, the packet is an ordinary request.
+            // The packet is a reply to a task's outbound flow, so deliver it to that task. Such a reply arrives at a
+            // published port if the task sent from its own published UDP port, or if a service published the port after
+            // SNAT had chosen it. After the task is removed, these packets are treated as ordinary requests.
             return egress::to_task(packet, flow);
         }
         if flow.get().kind == Kind::Published as u8 && is_taken_over(packet, flow, config.data_path_addr) {
@@ -180,7 +181,8 @@ pub fn receive(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) ->
         }
         reopened = known.is_none();
     } else {
-        // The backend's node decides, but a flood from denied clients must not create state on this node either.
+        // The backend's node enforces the policy. Check the client here as well, so that a flood from denied clients
+        // creates no conntrack entries on this node.
         policy::check_client(packet, frontend.policy, frontend.target_port.get(), packet.dst, Role::Transit)?;
         if let Some(owner) = owner_search::next_owner(packet, &key, frontend)? {
             (known, mark) = (Some(owner), SEARCH_MARK);

@@ -25,8 +25,8 @@ use crate::packet::verdict::{Reject, Verdict};
 use crate::packet::{ETH_IPV4, Frame, Packet, PacketKind, local_reply, nat, socket};
 use crate::scratch;
 
-/// Handles a packet on the loopback interface. Forwards the packet if it is a request to a published port, or a reply
-/// from the host to a task. Passes all other packets to the host.
+/// Handles a packet on the loopback interface or the `mesh-host` veth pair. Forwards the packet if it is a request to a
+/// published port, or a reply from the host to a task. Passes all other packets to the host.
 #[inline(always)]
 pub fn from_host(skb: Skb) -> Result<Verdict, Reject> {
     let Ok(config) = config() else { return Ok(Verdict::PASS) };

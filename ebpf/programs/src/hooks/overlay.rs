@@ -179,8 +179,8 @@ pub fn to_ip_uplink(skb: Skb) -> Result<Verdict, Reject> {
     outgoing_datagram(skb, 0, version)
 }
 
-/// Drops an outgoing UDP datagram that imitates tunnel traffic, and tunnels a path check. `ip` is the offset of the IP
-/// header, and `version` is the first byte of that header.
+/// Checks an outgoing UDP datagram. Drops it if it imitates tunnel traffic, or sends it into the tunnel if it is one of
+/// meshd's path check packets. `ip` is the offset of the IP header, and `version` is the first byte of that header.
 #[inline(always)]
 fn outgoing_datagram(skb: Skb, ip: u32, version: u8) -> Result<Verdict, Reject> {
     let config = config()?;
@@ -198,7 +198,7 @@ fn outgoing_datagram(skb: Skb, ip: u32, version: u8) -> Result<Verdict, Reject> 
     Ok(Verdict::PASS)
 }
 
-/// Returns whether `flow` is the entry for the replies of a flow that a task has opened.
+/// Returns whether `flow` is the reply-direction conntrack entry of a flow opened by a task.
 #[inline(always)]
 fn is_reverse(flow: &Shared<Flow>) -> bool {
     flow.get().direction == Direction::Reverse as u8 && flow.get().kind != Kind::Published as u8
@@ -223,7 +223,8 @@ fn track(
         }
         Some(flow) if flow.get().flags & INBOUND != 0 && flow.get().backend == target.id => {
             conntrack::touch(packet, key, flow, now());
-            // A flow without replies, such as syslog, must use the fast path too.
+            // Cache the flow even if it is not established, so that one-way traffic such as syslog uses the fast path
+            // too.
             packet.cacheable = 1;
         }
         _ if key.protocol == UDP && packet.kind != PacketKind::IcmpError => {

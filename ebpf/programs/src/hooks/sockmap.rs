@@ -60,7 +60,7 @@ pub fn enter(ctx: &SockOpsContext) -> Option<()> {
 
 /// Passes the data written to a socket directly to the peer socket's receive queue. Leaves the write to TCP if
 /// redirecting would reorder data or exceed the queue's limits. Also leaves the write to TCP if the connection is
-/// closing or has no conntrack entry, or if the peer socket is not registered for sockmap redirect.
+/// closing, untracked or denied by network policy, or if the peer socket is not registered for sockmap redirect.
 #[inline(always)]
 pub fn redirect(ctx: &SkMsgContext) -> Option<()> {
     // SAFETY: the context is valid, and its socket is either null or alive until the program returns.
@@ -134,8 +134,8 @@ fn peer(key: &FlowKey, flow: &Shared<Flow>) -> Option<FlowKey> {
         .then_some(peer)
 }
 
-/// Returns whether network policy allows the connection. A denied write is left to TCP, whose packets are rejected.
-/// `flow` is the conntrack entry for `key`.
+/// Returns whether network policy allows the connection. A denied write falls back to TCP, where the tc programs reject
+/// its packets. `flow` is the conntrack entry for `key`.
 #[inline(always)]
 fn is_allowed(key: &FlowKey, flow: &Shared<Flow>) -> Option<bool> {
     let is_forward = flow.get().direction == Direction::Forward as u8;

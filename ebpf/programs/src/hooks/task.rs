@@ -107,8 +107,8 @@ fn send(packet: &mut Packet, interface: &TaskInterface, config: &NodeConfig) -> 
         return Err(DropReason::NotUnicast.into());
     }
     match packet.kind {
-        // A task can report errors only about the packets that it has received. An error about another task's flow
-        // would be forwarded along that flow, past network policy.
+        // Drop an ICMP error unless it quotes a packet that was addressed to this task. An error about another task's
+        // flow would be forwarded along that flow and bypass network policy.
         PacketKind::IcmpError if packet.tuple.src != packet.src => Err(DropReason::SpoofedAddress.into()),
         PacketKind::Other if packet.is_foreign_error() => Err(DropReason::SpoofedAddress.into()),
         PacketKind::EchoRequest if egress::is_egress(packet, interface) => {
@@ -303,7 +303,8 @@ fn start(
         None => match addressed(packet)? {
             Some(endpoint) if packet.can_start_flow() => (endpoint, Kind::Direct, 0),
             Some(endpoint) => {
-                // A TCP connection from another node has no conntrack entry here, so this can be a reply.
+                // Check the packet both as a reply and as a request. It could be either, because a TCP connection from
+                // another node has no conntrack entry on this node.
                 policy::check_caller(packet, interface.policy, endpoint.id, Role::Reply)?;
                 policy::check_caller(packet, endpoint.policy, interface.endpoint, Role::Request)?;
                 packet.cacheable = 1;

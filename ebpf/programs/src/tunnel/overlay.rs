@@ -45,10 +45,11 @@ pub fn forward(packet: &Packet, endpoint: &Endpoint, config: &NodeConfig) -> Res
     Ok(encapsulate(packet, endpoint.vni, endpoint.node, mtu, config))
 }
 
-/// Returns whether the endpoint `sender` has sent a packet that arrived through the tunnel.
+/// Returns whether a tunnelled packet was sent by the endpoint `sender`, according to the endpoint ID in its inner
+/// source MAC address.
 ///
-/// The source address does not prove this. The address may belong to a new task that this node does not know yet, for
-/// example because meshd is stopped.
+/// The source IP address does not prove this. It may have been reassigned to a new task that this node does not know
+/// yet, for example because meshd is stopped.
 #[inline(never)]
 pub fn is_sent_by(skb: Skb, sender: u32) -> bool {
     let Some(mac) = skb.peek::<6, 6>() else { return false };

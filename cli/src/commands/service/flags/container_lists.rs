@@ -12,8 +12,9 @@ use crate::parse::{container_labels, label, mount, security_opt};
 #[command(next_help_heading = "Container")]
 pub struct ContainerListFlags {
     /// Attach a filesystem mount, such as source=data,target=/data or type=bind,source=/srv,target=/srv,readonly. A
-    /// task stays with its local volume, which moves with it if the node is drained or a constraint excludes the node.
-    /// The data is left behind if the node is removed, or if the service has the label mesh.move-without-data=on
+    /// task stays on the node that has its local volume. If that node is drained or excluded by a constraint, the task
+    /// and the volume move together. The data is left behind if the node is removed, or if the service has the label
+    /// mesh.move-without-data=on
     #[arg(long, value_name = "MOUNT", value_parser = mount::mount)]
     mount: Vec<Mount>,
     /// Set a supplementary user group for the container

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn health_check_of_image_is_restored_if_cmd_or_http_flag_is_empty() {
+    fn empty_health_flag_restores_image_health_check() {
         assert_eq!(check_after(&["CMD", "a"], None, &["--health-cmd", ""]), test(&[]));
         assert_eq!(check_after(&[], Some("80/"), &["--health-http", ""]), test(&[]));
     }

@@ -54,8 +54,8 @@ pub struct SpecFlags {
     /// connections to those tasks. Use 'off' to let the update finish
     #[arg(long, value_name = "SHARE|off", help_heading = "Update")]
     update_canary: Option<String>,
-    /// Compare the canary's failed requests with the old version's, and finish or roll back the update accordingly.
-    /// Requires --update-canary
+    /// Automatically finish or roll back a canary update by comparing the request failure rates of the new and old
+    /// tasks. Requires --update-canary
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", help_heading = "Update")]
     update_canary_auto: Option<bool>,
     #[command(flatten, next_help_heading = "Rollback")]

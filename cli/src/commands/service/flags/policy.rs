@@ -1,4 +1,4 @@
-//! Flags that set the labels of network policy.
+//! Flags that set a service's network policy labels.
 
 use clap::Args;
 use mesh_api::engine::service::{NAMESPACE_LABEL, ServiceSpec};
@@ -14,7 +14,7 @@ pub struct PolicyFlags {
     /// Allow connections only from these services, such as app:5432, '/monitor*' or none
     #[arg(long, value_name = "RULE", value_delimiter = ',')]
     allow_from: Vec<String>,
-    /// Allow only these clients at the published ports, such as 203.0.113.0/24 or 198.51.100.7:443
+    /// Allow only these clients to connect to the published ports, such as 203.0.113.0/24 or 198.51.100.7:443
     #[arg(long, value_name = "RULE", value_delimiter = ',')]
     allow_client: Vec<String>,
     /// Allow only these destinations outside the cluster, such as api.example.com:443, 10.8.0.0/16 or none
@@ -27,21 +27,21 @@ pub struct PolicyFlags {
 #[command(next_help_heading = "Network policy")]
 #[expect(clippy::struct_field_names, reason = "clap derives the flag names from the field names")]
 pub struct PolicyUpdateFlags {
-    /// Allow connections from a service, such as app:5432. The first rule denies all other services
+    /// Allow connections from a service, such as app:5432. Once a rule exists, unlisted services are denied
     #[arg(long, value_name = "RULE", value_delimiter = ',')]
     allow_from_add: Vec<String>,
-    /// Remove a rule, or all rules for a service, and end its connections. Use --label-rm mesh.allow to allow
-    /// everything
+    /// Remove a rule, or all rules for a service, and close the affected connections. Use --label-rm mesh.allow to
+    /// return to the swarm's default policy
     #[arg(long, value_name = "RULE", value_delimiter = ',')]
     allow_from_rm: Vec<String>,
-    /// Allow clients at the published ports, such as 203.0.113.0/24. The first rule denies all other clients
+    /// Allow clients at the published ports, such as 203.0.113.0/24. Once a rule exists, unlisted clients are denied
     #[arg(long, value_name = "RULE", value_delimiter = ',')]
     allow_client_add: Vec<String>,
     /// Remove a rule, or all rules for a subnet. Use --label-rm mesh.clients to allow everything
     #[arg(long, value_name = "RULE", value_delimiter = ',')]
     allow_client_rm: Vec<String>,
-    /// Allow a destination outside the cluster, such as api.example.com:443. The first rule denies all other
-    /// destinations
+    /// Allow a destination outside the cluster, such as api.example.com:443. Once a rule exists, unlisted destinations
+    /// are denied
     #[arg(long, value_name = "RULE", value_delimiter = ',')]
     allow_egress_add: Vec<String>,
     /// Remove a rule, or all rules for a destination. Use --label-rm mesh.egress to allow everything
@@ -67,8 +67,8 @@ impl PolicyUpdateFlags {
     }
 }
 
-/// Changes the rules in one label. A label that loses its last rule becomes `none`, so that removing a rule never
-/// allows more traffic.
+/// Removes and adds rules in one network policy label. If no rules remain, sets the label to `none`, because deleting
+/// the label could allow more traffic.
 fn edit(spec: &mut ServiceSpec, label: Label, added: &[String], removed: &[String]) -> Result<(), CliError> {
     if added.is_empty() && removed.is_empty() {
         return Ok(());
@@ -80,7 +80,7 @@ fn edit(spec: &mut ServiceSpec, label: Label, added: &[String], removed: &[Strin
         };
         mesh_policy::parse(label, text, stack).map(|mut rules| rules.pop()).map_err(invalid)
     };
-    // Each rule keeps the spelling that the user chose.
+    // Keep each rule's original text, so that rewriting the label does not normalize the user's spelling.
     let mut rules: Vec<(&str, Rule)> = Vec::new();
     for text in spec.labels.get(key).into_iter().flat_map(|text| text.split(',')) {
         rules.extend(parse(text)?.map(|rule| (text.trim(), rule)));
@@ -126,14 +126,14 @@ mod tests {
     }
 
     #[test]
-    fn rules_are_added_and_removed_by_meaning() {
+    fn policy_edit_matches_equivalent_rule_spellings() {
         assert_eq!(edited("none", &["app:80", "/shop_app:80/tcp", "/x"], &[]).unwrap(), "app:80, /x");
         assert_eq!(edited("app:80,app:81, db", &[], &["/shop_app:80"]).unwrap(), "app:81, db");
         assert_eq!(edited("app:80,app:81", &[], &["app"]).unwrap(), "none");
     }
 
     #[test]
-    fn edit_that_would_have_no_effect_fails() {
+    fn policy_edit_without_effect_is_rejected() {
         assert!(edited("app", &[], &["app:80"]).unwrap_err().to_string().contains("has no rule app:80"));
         assert!(edited("app", &["none"], &[]).unwrap_err().to_string().contains("cannot be combined"));
     }

@@ -97,7 +97,8 @@ pub async fn wait_for_services(
 /// Shows progress until all tasks of the service are running, or until a job service has completed.
 ///
 /// Fails if the service is removed, or if a failure causes its update to be paused or rolled back. Also fails if the
-/// service waits for a dependency that has failed. `failed` names the services whose own wait has already failed.
+/// service waits for a dependency that has failed. `failed` lists the services that this command has already reported
+/// as failed.
 async fn wait_complete(
     change: &ServiceChange<'_>,
     failed: &[String],

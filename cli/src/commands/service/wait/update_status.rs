@@ -6,7 +6,7 @@ use mesh_api::mesh::CANARY_MESSAGE;
 use super::ServiceChange;
 use crate::error::CliError;
 
-/// The start of the status message of an automatic canary update that is held.
+/// Prefix of the update's status message when an automatic canary analysis has paused the update without a verdict.
 const HELD_ANALYSIS_MESSAGE: &str = "canary: analysis held";
 
 /// The state of a service's update, as seen by a command that waits for the service to converge.
@@ -24,8 +24,8 @@ pub struct UpdateProgress {
     /// started before the command did. It also applies if a canary update has reached its configured percentage of
     /// tasks. In both cases, tasks with the old spec keep running and count as converged.
     pub stopped_earlier: bool,
-    /// The daemon's status message for a paused canary update. A canary update pauses once it has reached the
-    /// configured percentage of tasks. For an automatic canary, this is otherwise the state of its analysis.
+    /// The progress line for a canary update. It is the daemon's status message if the update is paused, and otherwise
+    /// the state of the automatic canary analysis.
     pub canary: Option<String>,
     /// Whether the managers are still replacing or monitoring tasks.
     pub is_active: bool,
@@ -35,7 +35,8 @@ pub struct UpdateProgress {
 
 impl UpdateProgress {
     /// Interprets the service's update status. Fails if `change` caused an update or rollback that is now paused. The
-    /// planned pause of a canary update is not an error, unless the canary is automatic.
+    /// planned pause of a manual canary update is not an error, but a pause after an inconclusive canary analysis is an
+    /// error.
     pub fn read(status: Option<&UpdateStatus>, change: &ServiceChange<'_>) -> Result<Self, CliError> {
         let Some(status) = status else { return Ok(Self::default()) };
         // Check whether this CLI command caused the update that `status` describes. It did if the update's start time
@@ -47,7 +48,7 @@ impl UpdateProgress {
         let paused = |what: &str| Err(CliError::Failed(format!("service {what} paused: {}", status.message)));
         let is_active = matches!(status.state.as_str(), "updating" | "rollback_started");
         let progress = match status.state.as_str() {
-            // A script must not mistake an analysis without a result for a successful release.
+            // Fail if the canary analysis was inconclusive, so that scripts do not treat the update as successful.
             "paused" if is_started && status.message.starts_with(HELD_ANALYSIS_MESSAGE) => paused("update"),
             "paused" if status.message.starts_with(CANARY_MESSAGE) => {
                 Ok(Self { stopped_earlier: true, canary: Some(status.message.clone()), ..Self::default() })

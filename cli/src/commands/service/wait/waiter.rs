@@ -135,7 +135,7 @@ impl Waiter<'_> {
     }
 
     /// Prints a service's error and adds the service to `failed`, so that the command can keep waiting for the other
-    /// services. The error of a failed task is preceded by the end of the task's output.
+    /// services. If the error is a task failure, first prints the task's last log lines.
     ///
     /// Returns the error instead if there are no other services, or if the connection to the daemon failed.
     async fn fail(&mut self, entry: &Pending<'_>, error: CliError) -> Result<(), CliError> {

@@ -18,13 +18,13 @@ use crate::error::ApiError;
 use crate::mesh::line;
 use crate::response::list_with;
 
-/// The replacement for a value whose presence is not confidential.
+/// The placeholder that replaces a confidential value.
 const REDACTED: &str = "<redacted>";
 
 /// Maximum size of a response, or of one line of a stream, that can be redacted, in bytes.
 const JSON_MAX: usize = 256 << 20;
 
-/// The keys whose strings, or arrays of strings, are not confidential.
+/// The JSON keys whose values (strings or arrays of strings) are not confidential.
 #[rustfmt::skip]
 const PUBLIC_KEYS: &[&str] = &[
     // Identifiers and names.
@@ -57,7 +57,7 @@ const PUBLIC_KEYS: &[&str] = &[
     "Network", "Log", "TrustRoot", "CertIssuerSubject", "CertIssuerPublicKey",
 ];
 
-/// The text of a response, with a permit that is released when the text has been sent.
+/// A redacted response body and its `RedactionLimit` permit. The permit is released once the body has been sent.
 struct HeldText {
     text: Bytes,
     _permit: Option<OwnedSemaphorePermit>,
@@ -172,8 +172,8 @@ fn redact_text(key: &str, text: &str) -> Option<String> {
     }
 }
 
-/// Keeps the task errors that meshd words itself. Errors from a runtime can quote commands and mount options, and the
-/// error for an unhealthy task ends with the output of its health check.
+/// Redacts a task's error unless it is a known message from meshd. Errors from a runtime can quote commands and mount
+/// options. For an unhealthy task, removes the health check output from the end of the error.
 fn redact_task_error(error: &str) -> String {
     const UNHEALTHY: &str = "unhealthy container";
     const PUBLIC_PREFIXES: [&str; 5] = [
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn engine_container_loses_confidential_and_unknown_strings() {
+    fn redaction_hides_confidential_and_unknown_container_strings() {
         let container = json!({
             "Id": "abc", "Path": "hunter2", "Args": ["hunter2"], "Future": {"Field": ["hunter2"], "Count": 1},
             "State": {"Error": "hunter2", "Health": {"Status": "healthy", "Log": [{"Output": "hunter2"}]}},
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn exec_event_split_across_chunks_loses_its_command() {
+    async fn exec_command_is_redacted_across_chunk_boundary() {
         let chunks =
             ["{\"Action\":\"exec_start: login hun", "ter2\"}\n{\"Action\":\"health_status: healthy\"}\n"];
         let response = lines(Response::new(Body::from_stream(stream::iter(chunks.map(Ok::<_, io::Error>)))));
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn response_that_is_not_json_is_withheld() {
+    async fn redaction_rejects_non_json_response() {
         assert!(
             !document(Response::new("hunter2".into()), None)
                 .await

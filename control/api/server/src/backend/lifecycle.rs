@@ -79,7 +79,7 @@ pub struct RestoreRequest {
     pub backup: Store,
     /// The node in the backup whose identity this node takes over. With `None`, this node gets a new ID.
     pub replaced_node: Option<NodeId>,
-    /// The nodes in the backup that the restored cluster must not have.
+    /// The nodes in the backup to leave out of the restored cluster.
     pub removed_nodes: Vec<NodeId>,
     /// Address and port to listen on for other nodes. Defaults to the daemon's `--listen-addr`.
     pub listen_addr: Option<String>,

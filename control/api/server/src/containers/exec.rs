@@ -129,8 +129,9 @@ fn input(first: ExecInput, body: Body) -> impl Stream<Item = ExecInput> + Send {
     tokio_stream::once(first).chain(data.map(|data| ExecInput { data: data.into(), ..ExecInput::default() }))
 }
 
-/// Time between the response headers and a command's first output for docker-py, which discards output that it receives
-/// together with the headers. Docker starts the command only after it has sent the headers, which has a similar effect.
+/// Delay between the response headers and a command's first output if the client is docker-py. That client discards
+/// output that arrives together with the headers. Docker has a similar delay, because it starts the command only after
+/// sending the headers.
 const DOCKER_PY_OUTPUT_DELAY: std::time::Duration = std::time::Duration::from_millis(100);
 
 /// Handles `POST /exec/ID/start`. Starts the command and upgrades the client's connection to carry its input and

@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn container_api_returns_same_status_codes_as_docker_if_task_has_ended() {
+    fn status_codes_for_ended_task_match_docker() {
         let mut task = mesh_agent::samples::task(1, 1);
         let status =
             |task: &Task, operation| Some(response_for_ended_task(task, operation)?.status().as_u16());

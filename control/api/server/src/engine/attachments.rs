@@ -56,8 +56,7 @@ pub struct Attachments {
     engine: Engine,
     manager: watch::Receiver<Option<Channel>>,
     stop: CancellationToken,
-    /// The sandbox tasks whose containers are being watched. A sandbox task is a placeholder that provides the network
-    /// namespace of a Docker container. It is stopped when that container is removed.
+    /// The sandbox tasks for which `stop_after_removal` is already running.
     watched: Arc<Mutex<BTreeSet<TaskId>>>,
 }
 
@@ -85,9 +84,8 @@ impl Attachments {
             Ok(task) => task,
             Err(error) if error.status() == StatusCode::NOT_FOUND => return Ok(None),
             Err(error @ ApiError::Cluster { .. }) => {
-                // The request asked for a sandbox task, which provides the container's network namespace. If the leader
-                // changed during the request, that task may exist despite the error. Check for unused sandbox tasks
-                // after a delay.
+                // If the leader changed during the request, the sandbox task may exist despite the error. Check for
+                // unused sandbox tasks after a delay.
                 let later = self.clone();
                 tokio::spawn(async move {
                     sleep(ORPHAN_CHECK_DELAY).await;

@@ -9,7 +9,8 @@ use mesh_convert::event::{FilterableEvent, from_audit_record};
 use super::{StreamClosed, Subscriber, sleep_until};
 use crate::backend::ReplicatedStore;
 
-/// Adds the stored records since the client's `since` time to `past`. Returns a future that sends the later records.
+/// Returns a future that sends new audit records to the client. If the client set `since`, first appends the records
+/// stored since that time to `past`.
 pub(super) fn send_audit_events(
     replicated: Arc<dyn ReplicatedStore>,
     subscriber: Subscriber,

@@ -11,12 +11,12 @@ use mesh_rpc::clock::now;
 
 use crate::backend::{Peers, ReplicatedStore, StoreEvent};
 
-/// A subscription that converts the changes of a manager's store and of the other managers' status into events.
+/// A subscription that converts store changes, and changes in the managers' leadership or reachability, into events.
 pub struct ClusterEvents {
     store_events: BoxStream<'static, StoreEvent>,
     peer_changes: BoxStream<'static, Peers>,
     replicated: Arc<dyn ReplicatedStore>,
-    /// A copy of the store that includes all changes for which events have been returned.
+    /// A copy of the store as of the last change that was converted to events.
     pub store: Store,
     /// The leader and the reachable managers, as last reported. During an election, this still names the previous
     /// leader.
@@ -46,7 +46,7 @@ impl ClusterEvents {
     }
 
     fn follow(&mut self, index: u64, changes: &[Change]) -> Vec<FilterableEvent> {
-        // Sharing the manager's store is cheaper than applying the changes a second time.
+        // Reuse the manager's store if it is at this index. That is cheaper than applying the changes to this copy.
         match self.replicated.store() {
             current if current.index() == index => self.store = current,
             _ => self.store.replay(index, changes),

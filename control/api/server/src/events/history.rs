@@ -15,7 +15,7 @@ use crate::backend::ReplicatedStore;
 /// displace the other events. Docker keeps 256 events.
 const EVENTS_MAX: usize = 1024;
 
-/// The recorded events, and the version of the store that contains exactly the changes that they describe.
+/// The recorded events, and the state of the store after the last recorded change.
 type Snapshot = (Vec<FilterableEvent>, Store);
 
 /// A handle to the task that records a manager's cluster events. The task ends when all handles have been dropped or
@@ -50,7 +50,8 @@ impl EventHistory {
         Self(handle)
     }
 
-    /// Returns the recorded events and the matching version of the store, or `None` if the store has stopped.
+    /// Returns the recorded events and the state of the store after the last recorded change. Returns `None` if the
+    /// store has stopped.
     pub(super) async fn snapshot(&self) -> Option<Snapshot> {
         let (reply, snapshot) = oneshot::channel();
         self.0.send(reply).await.ok()?;

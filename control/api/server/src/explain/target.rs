@@ -1,4 +1,5 @@
-//! The parts of `meshctl explain` that need only the store: where a connection leads, and how to remove an obstacle.
+//! The parts of `meshctl explain` that need only the store. They find a connection's backends and suggest fixes for
+//! failed checks.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
@@ -16,16 +17,16 @@ use mesh_policy::Label;
 
 use crate::error::ApiError;
 
-/// A failed check.
+/// A failed connection check, which explains why the connection would not succeed.
 #[derive(Debug)]
 pub struct Obstacle {
     pub check: &'static str,
     pub detail: String,
-    /// The command or change that removes the obstacle, or empty.
+    /// The command or configuration change that fixes the problem. Empty if no fix is known.
     pub fix: String,
 }
 
-/// A TCP or UDP port. It is displayed as in a rule.
+/// A TCP or UDP port. It is displayed as in a network policy rule: `80` or `53/udp`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Port {
     pub number: u16,
@@ -65,7 +66,7 @@ pub struct Backend<'a> {
     address: IpAddr,
 }
 
-/// The way of a connection to the tasks that serve it.
+/// The route from a connection's source to the tasks that serve the connection.
 pub struct Route<'a> {
     store: &'a Store,
     /// How the source reaches the target, as human-readable text.
@@ -76,7 +77,7 @@ pub struct Route<'a> {
     pub port: Port,
     /// Name of the target's service.
     service: String,
-    /// The tasks that accept the connection, each with the network in which it arrives.
+    /// The tasks that accept the connection, each with the network on which that task receives it.
     tasks: Vec<(&'a Task, NetworkId)>,
 }
 
@@ -122,7 +123,7 @@ fn network_name(store: &Store, network: NetworkId) -> String {
     store.network(network).map(|network| network.spec.name.to_string()).unwrap_or_default()
 }
 
-/// Returns the obstacle that `task` shares no network with `service`.
+/// Returns the obstacle to report when `task` shares no network with `service`.
 fn no_shared_network(store: &Store, check: &'static str, task: &Task, service: &Service) -> Obstacle {
     let (source, target) = (&task.service_name, &service.spec.name);
     let fix = match service.spec.task.networks.first() {
@@ -136,7 +137,7 @@ fn no_shared_network(store: &Store, check: &'static str, task: &Task, service: &
     Obstacle { check, detail: format!("{source} shares no network with {target}"), fix }
 }
 
-/// Returns the obstacle for a name that has no IPv4 address for `task`.
+/// Returns the obstacle to report when `task` cannot resolve `host` to an IPv4 address.
 pub fn unresolved(store: &Store, task: &Task, host: &str, port: Port, found: &DnsLookup) -> Obstacle {
     let service = store.service_by_name(host.strip_prefix("tasks.").unwrap_or(host));
     let shares_network = |service: &Service| {
@@ -161,7 +162,7 @@ pub fn unresolved(store: &Store, task: &Task, host: &str, port: Port, found: &Dn
     }
 }
 
-/// Returns the route from `task` to `addresses` if they are in a cluster network, and `None` if they are outside.
+/// Returns the route from `task` to `addresses`, or `None` if none of the addresses belongs to a cluster network.
 pub fn in_networks<'a>(
     store: &'a Store,
     task: &Task,
@@ -193,7 +194,8 @@ pub fn in_networks<'a>(
             Some(service) if !network.spec.ingress => {
                 return Err(no_shared_network(store, "network", task, service));
             }
-            // The address may also exist outside the cluster.
+            // The task is not attached to this network and no service uses the address, so treat the address as
+            // external.
             None if !is_attached => continue,
             _ => {
                 let detail = format!(
@@ -223,8 +225,8 @@ pub fn in_networks<'a>(
     }))
 }
 
-/// Returns the endpoint through which `task` reaches addresses outside its networks, or 0 if it has no networks. Fails
-/// if all its networks are internal.
+/// Returns the ID of the endpoint that carries the egress traffic of `task`, or 0 if the task has no networks. Fails if
+/// all of the task's networks are internal.
 pub fn egress_endpoint(store: &Store, task: &Task) -> Result<u32, Obstacle> {
     let is_open = |network| store.network(network).is_some_and(|network| !network.spec.internal);
     match task.endpoints.iter().find(|endpoint| is_open(endpoint.network)) {
@@ -281,7 +283,7 @@ pub fn of_client<'a>(
 }
 
 /// Returns the route from `task` to a published port, if `address` belongs to a node that publishes `port`. Also
-/// returns the source address with which the task arrives there.
+/// returns the connection's source address as that node sees it.
 pub fn through_node<'a>(
     store: &'a Store,
     task: &Task,
@@ -334,8 +336,8 @@ fn published<'a>(
     Ok(Route { store, description, node, port, service: name.to_string(), tasks })
 }
 
-/// Returns the obstacle that `label` of the service of `task` denies a connection. `rule` would allow the connection.
-/// It is empty if the caller is a standalone container.
+/// Returns the obstacle to report when the network policy `label` of the task's service denies a connection. `rule` is
+/// the rule that would allow the connection, or empty if the caller is a standalone container.
 pub fn denial(store: &Store, task: &Task, label: Label, rule: &str) -> Obstacle {
     let (service, key) = (&task.service_name, label.key());
     let has_label = store.service(task.service).is_some_and(|service| service.spec.labels.contains_key(key));
@@ -344,8 +346,8 @@ pub fn denial(store: &Store, task: &Task, label: Label, rule: &str) -> Obstacle 
     let flag = match label {
         Label::Allow if !rule.starts_with('/') => {
             let detail = format!(
-                "{source} admits only services; it refuses standalone containers, and tasks and other nodes at \
-                 published ports"
+                "{source} allows only services; it rejects standalone containers, and connections from tasks or \
+                 other nodes to published ports"
             );
             let fix = format!(
                 "connect from a service to the name {service}, or from a process on a node to that same node"

@@ -25,7 +25,7 @@ use crate::metrics::values::{ClusterMetrics, Metrics, NodeMetrics, RaftMetrics};
 /// Maximum number of services that get a series in the `mesh_service_missing_tasks` metric.
 const LISTED_SERVICES_MAX: usize = 100;
 
-/// Maximum number of edges of the service map that a node exports. Each has up to 35 series.
+/// Maximum number of service map edges (caller, target and port) that a node exports. Each has up to 35 series.
 const EDGES_MAX: usize = 500;
 
 /// The key in [`Counters::paths`] that counts the DNS queries answered directly by the eBPF programs.
@@ -135,7 +135,7 @@ fn write_policy(to: &mut Families<'_>, counts: &[PolicyCount]) -> fmt::Result {
     )
 }
 
-/// Returns the labels of an edge's series, followed by `extra`.
+/// Returns the Prometheus labels that identify a service map edge, followed by `extra`.
 fn edge_labels(edge: &Edge, extra: Option<(&'static str, &str)>) -> Vec<(&'static str, String)> {
     let own = [
         ("caller", edge.caller.to_string()),
@@ -146,7 +146,7 @@ fn edge_labels(edge: &Edge, extra: Option<(&'static str, &str)>) -> Vec<(&'stati
     own.into_iter().chain(extra.map(|(name, value)| (name, value.to_owned()))).collect()
 }
 
-/// Writes one series for each of `edges` and each value that `values` returns for it.
+/// Writes a counter family. For each edge, `values` returns `N` series, each as an optional extra label and a value.
 fn write_edge_counters<const N: usize>(
     to: &mut Families<'_>,
     (name, help): (&str, &str),
@@ -159,7 +159,7 @@ fn write_edge_counters<const N: usize>(
     to.family(name, help, series)
 }
 
-/// Writes the metrics of the service map. An edge has no series for a value that cannot be measured on it.
+/// Writes the metrics of the service map. Omits the series that do not apply to an edge, such as TCP resets for UDP.
 fn write_edges(to: &mut Families<'_>, edges: &[(Edge, Counts)]) -> fmt::Result {
     let help = "Number of edges of the service map that have no series, because a node exports at most 500.";
     to.one("mesh_edges_omitted", help, &ConstGauge::new(edges.len().saturating_sub(EDGES_MAX) as u64))?;
@@ -204,7 +204,7 @@ fn write_edges(to: &mut Families<'_>, edges: &[(Edge, Counts)]) -> fmt::Result {
     let mut family =
         to.0.encode_descriptor("mesh_edge_response_seconds", help, None, MetricType::Histogram)?;
     for (edge, Counts { latency, latency_micros, .. }) in tcp {
-        // The bounds are the powers of two from 256 µs to 17 s. The encoder expects each bucket's own count.
+        // The bucket bounds are the powers of two from 256 µs to 17 s. The encoder expects non-cumulative counts.
         let bounds = (8..=24).map(|power| (seconds(1 << power), 1 << power)).chain([(f64::MAX, u64::MAX)]);
         let mut below = 0;
         let bucket = |(bound, micros)| {

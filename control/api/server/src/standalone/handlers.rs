@@ -42,8 +42,8 @@ const EXIT_CODE_NEVER_RAN: i32 = 125;
 pub async fn find(api: &Api, name: &str) -> Result<Option<ExistingTask>, ApiError> {
     let found = containers::find(api, name).await.ok().map(|(_, found)| found);
     let Some(mut found) = found.filter(|found| found.launch.standalone.is_some()) else { return Ok(None) };
-    // A container's process runs and writes output before the runtime records the start. A client that reacts to that
-    // output, for example with `kill`, must not get the error that the container is not running.
+    // Wait for a pending start. The container can write output before the runtime records it as running. A client that
+    // reacts to that output, for example with `kill`, would otherwise get a "not running" error.
     if found.state == RunState::Prepared
         && let Ok(containers) = api.backend.standalone()
     {

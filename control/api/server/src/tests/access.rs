@@ -1,4 +1,4 @@
-//! Walks the whole route table with each kind of client, and checks what the responses disclose.
+//! Calls every route as each kind of client, and checks that non-admins receive no confidential values.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,22 +25,23 @@ use crate::route::{Endless, Route};
 use crate::router;
 use crate::routes::ROUTES;
 
-/// The `GET` routes of the discovery socket. These lists repeat the route table on purpose, so that opening a route
-/// takes two changes.
+/// The `GET` routes of the discovery socket. This list and `VIEWER` duplicate the route table on purpose, so that a
+/// test fails if a route is opened to non-admins by accident.
 const DISCOVERY: &str = "/_ping /version /info /events /services /services/{id} /tasks /tasks/{id} /nodes /nodes/{id} \
     /networks /networks/{id} /containers/json /containers/{id}/json";
 
-/// The further `GET` routes that a viewer may call.
+/// The `GET` routes that a viewer may call in addition to `DISCOVERY`.
 const VIEWER: &str = "/metrics /swarm /secrets /secrets/{id} /configs /configs/{id} /volumes /volumes/{name} \
     /images/json /images/{*name}/json /services/{id}/logs /tasks/{id}/logs /containers/{id}/logs \
     /containers/{id}/stats /mesh/v1/vips /mesh/v1/counters /mesh/v1/flows /mesh/v1/cluster/flows /mesh/v1/upgrade \
     /mesh/v1/volumes /mesh/v1/watch /mesh/v1/policy /mesh/v1/map /mesh/v1/map/history /mesh/v1/explain \
     /mesh/v1/cluster/diagnostics";
 
-/// Parts of the confidential values in [`cluster`]: the test's own marker, its Base64 encoding, tokens and keys.
+/// Substrings that reveal a leak of confidential data from [`cluster`]: the test password, its Base64 encoding, and the
+/// markers of join tokens, unlock keys and private keys.
 const CONFIDENTIAL: [&str; 5] = ["hunter2", "aHVudGVyMg", "SWMTKN", "SWMKEY", "PRIVATE KEY"];
 
-/// Returns a manager that has one object of each kind, with a confidential value wherever one fits.
+/// Returns a manager that has one object of each kind. The fields that can hold credentials contain `hunter2`.
 async fn cluster() -> Client {
     let parts = Parts::default();
     let runtime = parts.runtime.clone();
@@ -84,7 +85,8 @@ fn calls() -> Vec<(&'static Route, String)> {
     calls
 }
 
-/// Returns the body of a response. Of an endless stream, returns the chunks up to the first that mentions a task.
+/// Returns the body of a response. For the event and watch streams, stops after the first chunk that mentions a task.
+/// For other routes that can stream indefinitely, returns an empty string.
 async fn beginning(route: &Route, response: Response) -> String {
     if route.endless == Endless::Never {
         return text(response).await;
@@ -100,8 +102,8 @@ async fn beginning(route: &Route, response: Response) -> String {
     seen
 }
 
-/// Makes every call through `send`. Asserts that no response has a confidential value, that nothing changes, and that
-/// exactly the `GET` routes in `allowed` are served.
+/// Calls every route through `send`. Asserts that no response has a confidential value, that the store is unchanged,
+/// and that exactly the `GET` routes in `allowed` are served.
 async fn walk(client: &Client, allowed: &[&str], send: impl AsyncFn(&str) -> Response) {
     let (index, mut served) = (client.replicated.store().index(), BTreeSet::new());
     for (route, call) in calls() {
@@ -124,7 +126,7 @@ fn discovery(client: &Client) -> Router {
 }
 
 #[tokio::test]
-async fn viewer_can_only_read_redacted_routes() {
+async fn viewer_is_read_only_and_sees_no_confidential_values() {
     let client = cluster().await;
     let (addr, viewer) = (listen(&client).await, TestUser::add(&client, "ann", "viewer").await);
     walk(&client, &[DISCOVERY, VIEWER], async |call| viewer.send(addr, request(call, "{}")).await.unwrap())
@@ -164,7 +166,7 @@ async fn revoked_admin_is_denied_every_route() {
     walk(&client, &[], async |call| router.clone().oneshot(request(call, "{}")).await.unwrap()).await;
 }
 
-/// Returns the JSON pointers of the values in `full` that `shown` lacks or has changed.
+/// Returns the paths of the values in `full` that are missing or different in `shown`. The paths omit array indices.
 fn hidden(path: &str, full: &Value, shown: &Value) -> Vec<String> {
     match full {
         Value::Object(fields) if shown.is_object() => {
@@ -196,14 +198,14 @@ async fn redaction_hides_only_confidential_fields() {
         let pointers = hidden("", &get(&admin).await, &get(&viewer).await);
         fields.extend(pointers.iter().map(|pointer| pointer.rsplit('/').next().unwrap().to_owned()));
     }
-    // These values change between the two requests.
+    // Ignore the fields whose values can change between the two requests.
     fields.retain(|field| !["SystemTime", "Status"].contains(&field.as_str()));
     let expected = "Args Cmd Command Data Entrypoint Env JoinTokens Path Test device o type";
     assert_eq!(Vec::from_iter(fields).join(" "), expected);
 }
 
 #[tokio::test]
-async fn engine_receives_no_denied_request() {
+async fn denied_requests_never_reach_docker_engine() {
     let (client, requests) = (cluster().await, Arc::<AtomicUsize>::default());
     let counted = Arc::clone(&requests);
     let container = async move || {
@@ -234,7 +236,7 @@ async fn discovery_client_cannot_guess_exec_commands() {
 }
 
 #[tokio::test]
-async fn unread_redacted_responses_are_limited() {
+async fn requests_wait_while_too_many_redacted_responses_are_unread() {
     let (router, mut unread) = (discovery(&cluster().await), Vec::new());
     let list = || router.clone().oneshot(request("GET /services", ""));
     for _ in 0..crate::access::REDACTIONS_MAX {
@@ -246,7 +248,7 @@ async fn unread_redacted_responses_are_limited() {
 }
 
 #[tokio::test]
-async fn task_filter_with_two_names_for_one_service_lists_tasks_once() {
+async fn overlapping_service_filters_list_each_task_once() {
     let client = cluster().await;
     let tasks = client.get("/tasks").await;
     let id = tasks[0]["ServiceID"].as_str().unwrap();

@@ -22,7 +22,7 @@ fn trail(client: &Client) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn audit_trail_names_user_and_fields_but_no_values() {
+async fn audit_trail_records_user_and_field_names_without_values() {
     let client = Client::manager();
     let (addr, ann) = (listen(&client).await, TestUser::add(&client, "ann", "admin").await);
     let send = async |call: &str, body: &str| {

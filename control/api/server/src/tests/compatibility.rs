@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::fake_daemon::{Client, Membership};
 
-/// Returns a spec for the service `web`, with `fields` added at the top level and `template` added to its task.
+/// Returns a JSON spec for the service `web`, with `fields` at the top level and `template` in its `TaskTemplate`.
 fn spec(fields: Value, mut template: Value) -> String {
     let mut spec = fields;
     template["ContainerSpec"] = json!({"Image": "app:1", "Env": ["UNSET"]});
@@ -43,7 +43,7 @@ async fn info_has_docker_version_and_root_dir() {
 }
 
 #[tokio::test]
-async fn defaults_appear_only_on_request() {
+async fn service_inspect_shows_defaults_only_on_request() {
     let client = Client::manager();
     client.post("/services/create", &spec(json!({}), json!({}))).await;
     for (query, is_shown) in [("", false), ("?insertDefaults=true", true)] {
@@ -87,7 +87,7 @@ async fn driver_options_are_stored_with_a_warning() {
 }
 
 #[tokio::test]
-async fn new_options_need_cluster_version_2() {
+async fn new_service_and_network_options_require_cluster_version_2() {
     let client = at_cluster_version_1();
     client.post("/networks/create", r#"{"Name":"back","Driver":"overlay"}"#).await;
     let store = client.replicated.store();
@@ -110,7 +110,7 @@ async fn new_options_need_cluster_version_2() {
 }
 
 #[tokio::test]
-async fn older_requests_store_new_fields_only_at_version_2() {
+async fn legacy_networks_and_force_rotate_are_stored_only_at_version_2() {
     for (client, is_stored) in [(at_cluster_version_1(), false), (Client::manager(), true)] {
         client.post("/networks/create", r#"{"Name":"back","Driver":"overlay"}"#).await;
         client.post("/services/create", &spec(json!({"Networks": [{"Target": "back"}]}), json!({}))).await;

@@ -127,7 +127,7 @@ async fn conflicting_write_is_retried_up_to_a_limit() {
 /// The manager's copy of the store lags behind. Creating a service must still fail if the name is taken in the latest
 /// state, and succeed if the name is taken only in the stale copy.
 #[tokio::test]
-async fn name_conflicts_are_checked_against_latest_state_even_if_local_store_is_stale() {
+async fn name_conflict_check_ignores_stale_local_store() {
     let client = Client::manager();
     let create = || client.ask("POST", "/services/create", WEB);
     *client.replicated.behind.lock().unwrap() = Some(client.replicated.store());

@@ -134,7 +134,7 @@ async fn event_stream_is_bounded_by_since_and_until_parameters() {
 }
 
 #[tokio::test]
-async fn history_has_removals_and_intermediate_changes() {
+async fn event_history_includes_removals_and_intermediate_changes() {
     let client = Client::manager();
     client.post("/services/create", WEB).await;
     scale(&client, 2).await;
@@ -165,7 +165,7 @@ async fn slow_client_gets_each_create_event_once() {
 }
 
 #[tokio::test]
-async fn slow_client_receives_all_past_events_even_after_requested_end_time_has_passed() {
+async fn slow_client_gets_all_past_events_before_stream_ends() {
     let client = Client::manager();
     // Create enough networks that their events overflow the HTTP response queue. Backdate the networks to the creation
     // of the cluster, so that their events precede the request's `until` time.

@@ -213,7 +213,7 @@ impl Backend for FakeDaemon {
         self.init(InitRequest::default()).await
     }
 
-    /// Fails while the store has an alarm, which stands for a full disk.
+    /// Simulates a full disk by failing while the store has an alarm.
     async fn save_upgrade_backup(&self, store: Store) -> Result<PathBuf, ApiError> {
         match self.replicated.alarm() {
             Some(alarm) => Err(unavailable(&alarm)),

@@ -166,7 +166,7 @@ fn task(event: WatchEvent) -> Option<(String, bool)> {
 }
 
 #[tokio::test]
-async fn watchers_are_notified_that_tasks_are_outdated_after_service_is_updated() {
+async fn watch_marks_tasks_outdated_after_service_update() {
     let client = Client::manager();
     client.post("/services/create", WEB).await;
     let service = client.replicated.store().service_by_name("web").unwrap().clone();

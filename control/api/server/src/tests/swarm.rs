@@ -75,7 +75,7 @@ async fn unlock_key_changes_when_autolock_is_enabled_or_rotation_is_requested() 
 }
 
 #[tokio::test]
-async fn cluster_version_rises_only_after_backup_is_saved() {
+async fn cluster_version_is_upgraded_only_after_backup_is_saved() {
     const FINALIZE: &str = "/mesh/v1/upgrade/finalize";
     let client = Client::manager();
     assert_eq!(client.post(FINALIZE, "").await["Backup"], Value::Null, "there is nothing to finalize yet");

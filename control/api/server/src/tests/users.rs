@@ -87,7 +87,7 @@ async fn server_certificate_covers_node_and_configured_names() {
 }
 
 #[tokio::test]
-async fn removing_last_user_replaces_the_authority() {
+async fn removing_last_user_discards_user_ca() {
     let client = Client::manager();
     let (addr, old) = (listen(&client).await, TestUser::add(&client, "ann", "admin").await);
     old.handshake(addr, "n1").await.unwrap();
@@ -141,7 +141,7 @@ async fn revocation_closes_only_that_users_streams() {
 
     let ended = async { tokio::join!(revoked.read_u8(), events.into_body().into_data_stream().count()).0 };
     assert!(timeout(TEST_TIMEOUT, ended).await.unwrap().is_err());
-    // The fake engine echoes the input after its end, so this also checks that the connection can be half-closed.
+    // The fake engine echoes the input only after EOF, so this also checks that the connection can be half-closed.
     kept.write_all(b"hello").await.unwrap();
     kept.shutdown().await.unwrap();
     let mut echoed = String::new();
@@ -150,7 +150,7 @@ async fn revocation_closes_only_that_users_streams() {
 }
 
 #[tokio::test]
-async fn idle_connections_neither_block_users_nor_stay_open() {
+async fn unauthenticated_connections_time_out_and_do_not_block_users() {
     let client = Client::manager();
     let (addr, user) = (listen(&client).await, TestUser::add(&client, "ann", "viewer").await);
     let mut idle: Vec<TcpStream> = Vec::new();

@@ -1,5 +1,5 @@
-//! Keeps this node's history of the service map. The samples come from the dataplane, and the names of external
-//! destinations from the DNS server.
+//! Records this node's traffic history for the service map. The dataplane provides the samples, and the DNS server
+//! provides the names of external destinations.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,29 +16,30 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 /// Time between two periodic readings of the eBPF counters. [`TrafficRecorder::read`] also reads them on demand.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum time between two readings, which limits the cost of frequent queries.
+/// Minimum time between two readings of the eBPF counters. It limits the cost of frequent queries.
 const SAMPLE_PAUSE: Duration = Duration::from_millis(20);
-/// Maximum time to wait for the DNS server. Without its reply, destinations are named by their addresses.
+/// Timeout for requests to the node's DNS server. After a timeout, external destinations are recorded by IP address
+/// instead of by name.
 const DNS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A handle to the node's traffic history. Clones share the history.
 #[derive(Clone)]
 pub struct TrafficRecorder(Arc<Mutex<Recorder>>);
 
-/// The node's history at the time of a query.
+/// The node's traffic history at the time of a query.
 pub struct Recording<'a> {
     pub history: &'a History,
-    /// The time on the history's clock, in seconds since the Unix epoch.
+    /// The current time in seconds since the Unix epoch, from the monotonic clock that timestamps the history.
     pub now: u64,
-    /// Whether the node counts no new edges, because its BPF map is full.
+    /// Whether the BPF map of edges is full, so that new edges are not counted.
     pub is_full: bool,
 }
 
 struct Recorder {
     reader: EdgeReader,
     history: History,
-    /// The wall-clock time at the start, and the same moment on the monotonic clock. The history's clock is derived
-    /// from both, so that it never steps.
+    /// The recorder's start time on the wall clock and on the monotonic clock. History timestamps add the elapsed
+    /// monotonic time to the wall-clock start, so they never jump.
     started: (Duration, Instant),
     sampled: Instant,
     dns_socket: PathBuf,
@@ -102,7 +103,8 @@ impl Recorder {
         (self.started.0 + self.started.1.elapsed()).as_secs()
     }
 
-    /// Names the external destinations in `samples`, and adds the samples and the failed DNS queries to the history.
+    /// Replaces external addresses in `samples` with their DNS names, and adds the samples and the failed DNS queries
+    /// to the history.
     async fn record(&mut self, mut samples: Vec<Sample>) {
         let (mut external, mut wanted) = (Vec::new(), Vec::new());
         for Sample { edge: Edge { caller, target, .. }, .. } in &mut samples {
@@ -119,7 +121,8 @@ impl Recorder {
         }
         let failed = failed.into_iter().map(|(service, name, count)| {
             let mut counts = Counts::default();
-            // A name without a dot is most likely a missing service, even if policy has denied forwarding the query.
+            // Count a name without a dot as refused, even if network policy denied the query. Such a name most likely
+            // refers to a missing service.
             *(if name.contains('.') { &mut counts.denied } else { &mut counts.refused }) = count;
             let caller = if service.is_empty() { Party::Container } else { Party::Service(service) };
             Sample {
@@ -133,7 +136,8 @@ impl Recorder {
         self.sampled = Instant::now();
     }
 
-    /// Queries the DNS server, and connects to it again if the previous query has failed.
+    /// Requests the names of the `wanted` addresses from the DNS server, reconnecting if necessary. Returns `None` on
+    /// an error or timeout.
     async fn destination_names(
         &mut self,
         wanted: Vec<(String, std::net::Ipv4Addr)>,

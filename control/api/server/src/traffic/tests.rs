@@ -1,4 +1,4 @@
-//! Tests how the leader adds up the nodes' traffic.
+//! Tests how the leader aggregates the nodes' traffic metrics.
 
 use super::*;
 
@@ -26,7 +26,7 @@ fn web() -> Party {
 }
 
 #[test]
-fn nodes_are_added_up_over_the_longest_period() {
+fn merged_edge_sums_counts_and_uses_longest_period() {
     let served = Counts { responses: [0, 6, 0, 0, 1], ..Counts::default() };
     let edges = merged([part(web(), served, 60), part(web(), Counts { denied: 1, ..Counts::default() }, 10)]);
     let [MapEdge { traffic, .. }] = &edges[..] else { panic!("{edges:?}") };
@@ -38,7 +38,7 @@ fn nodes_are_added_up_over_the_longest_period() {
 }
 
 #[test]
-fn unmeasured_values_are_null() {
+fn unmeasured_traffic_metrics_are_null() {
     let pooled = merged([part(web(), Counts { sent: 5, ..Counts::default() }, 60)]).remove(0).traffic;
     assert_eq!(
         (pooled.sent, pooled.requests, pooled.success_rate, pooled.handshake),
@@ -51,7 +51,7 @@ fn unmeasured_values_are_null() {
 }
 
 #[test]
-fn hostile_names_and_minutes_are_dropped() {
+fn merge_drops_invalid_names_and_timestamps() {
     let names = ["\u{1b}[31m", "a\"b", "*", ""].map(str::to_owned);
     let parties = names.clone().map(Party::External).into_iter().chain(names.map(Party::Service));
     let parties = parties.chain([Party::Service("a,b".to_owned())]);

@@ -29,7 +29,7 @@ use crate::containers::remote::node_client;
 use crate::error::ApiError;
 use crate::extract::{Params, Path};
 
-/// Timeout for one node's list of volumes.
+/// Timeout for listing the volumes of one node.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The volumes that the nodes have reported.
@@ -62,7 +62,7 @@ impl Inventory {
         inventory
     }
 
-    /// Returns the nodes that have a volume `name` that is not a stale copy.
+    /// Returns the nodes that hold a current (not stale) copy of the volume `name`.
     fn current(&self, name: &str) -> impl Iterator<Item = NodeId> {
         let is_current =
             move |volume: &VolumeInfo| volume.name == name && !volume.labels.contains_key(STALE_LABEL);
@@ -70,8 +70,10 @@ impl Inventory {
     }
 }
 
-/// Returns the node of the volume `name`. The query parameter `parameter` names the node. Without it, exactly one node
-/// must have a current copy. Returns `None` if no node has one.
+/// Returns the node that holds the volume `name`, or `None` if no node has a current copy. If the query parameter named
+/// `parameter` is set, returns that node instead of searching.
+///
+/// The search fails if several nodes have a current copy, or if the only copy is not where the store expects it.
 async fn locate(
     api: &Api,
     store: &Store,
@@ -84,7 +86,8 @@ async fn locate(
     }
     let inventory = Inventory::read(api, store).await;
     let failures = &inventory.failures;
-    // The store knows the volumes of unreachable nodes, and the source of a move in its last steps.
+    // Also use the locations in the store. The inventory has no current copy if the node is unreachable, or if a move
+    // is in its last steps.
     let recorded = store.volume_sets_named(name);
     let recorded =
         recorded.filter(|set| set.transfer.is_some() || failures.iter().any(|(node, _)| *node == set.node));
@@ -99,7 +102,8 @@ async fn locate(
             "the nodes {hosts} each have a volume {name}; select one with --{parameter}"
         )));
     }
-    // Any worker can create a volume with this name, to receive a restore or to forge a backup.
+    // Reject a copy on an unexpected node. A compromised worker could create a volume with this name to receive the
+    // restored data or to forge a backup.
     let mut known = store.volume_sets_named(name).map(|set| set.node).peekable();
     if let (Some(&expected), Some(&found)) = (known.peek(), nodes.first())
         && !known.any(|node| node == found)
@@ -125,7 +129,8 @@ fn request(name: &str) -> VolumeRequest {
 
 /// Handles `GET /mesh/v1/volumes`.
 ///
-/// Returns the `ClusterVolumes`. For a node that cannot be queried, the list has the volumes that its tasks have used.
+/// Returns the volumes of all nodes as `ClusterVolumes`. If a node cannot be queried, the volumes that its tasks are
+/// known to have used are listed with the status `unreachable`.
 pub async fn list(State(api): State<Api>) -> Result<Json<ClusterVolumes>, ApiError> {
     let store = api.backend.manager()?.read().await?;
     let Inventory { volumes, failures } = Inventory::read(&api, &store).await;
@@ -205,7 +210,8 @@ pub async fn move_status(State(api): State<Api>, Path(id): Path) -> Result<Json<
 
 /// Handles `GET /mesh/v1/volumes/{name}/archive`.
 ///
-/// Returns a tar archive of a volume. The parameter `node` selects a copy, which may also be a stale one.
+/// Returns a tar archive of a volume. The parameter `node` selects the node to read from, even if that node's copy is
+/// stale.
 pub async fn backup(State(api): State<Api>, Path(name): Path, params: Params) -> Result<Response, ApiError> {
     let store = api.backend.manager()?.read().await?;
     let node = locate(&api, &store, &name, &params, "node").await?.ok_or_else(|| not_found(&name))?;
@@ -248,7 +254,8 @@ pub async fn restore(
                 "no reachable node has a current copy of volume {name}; select a node with --node"
             ))
         })?;
-        // A move whose current copy is unreachable cannot finish. Its other copy may then be all that is left.
+        // Reject a restore during a move, unless the node with the current copy is down. That move cannot finish, so a
+        // restore may be the only way to recover the volume.
         let is_moving =
             |set: &VolumeSet| set.transfer.is_some() && check_node_is_up(&store, set.node).is_ok();
         if store.volume_sets_named(&name).any(|set| is_moving(set)) {

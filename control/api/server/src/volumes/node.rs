@@ -41,7 +41,7 @@ fn info(spec: VolumeSpec, size: u64) -> VolumeInfo {
     }
 }
 
-/// Returns the request in the first of `messages`, and the data of the other messages as a byte stream.
+/// Splits a gRPC stream into the request from its first message and a byte stream of the remaining messages' data.
 async fn input(mut messages: Streaming<VolumeMessage>) -> Result<(VolumeRequest, Receiver), ApiError> {
     let request = expect_message(&mut messages).await?.request.unwrap_or_default();
     let (sender, receiver) = channel();
@@ -58,7 +58,7 @@ async fn input(mut messages: Streaming<VolumeMessage>) -> Result<(VolumeRequest,
     Ok((request, receiver))
 }
 
-/// Runs `work` to completion, even if the caller goes away.
+/// Runs `work` to completion, even if the returned future is dropped.
 fn detach<T: Send + 'static>(
     work: impl Future<Output = Result<T, RuntimeError>> + Send + 'static,
 ) -> impl Future<Output = Result<T, ApiError>> {
@@ -66,18 +66,19 @@ fn detach<T: Send + 'static>(
     async { Ok(work.await.map_err(|error| ApiError::Cluster { message: error.to_string(), retry: true })??) }
 }
 
-/// Returns the `data` that `work` writes, followed by an end message or the error of `work`.
+/// Runs `work` and streams its output, which arrives on `data`, as gRPC messages. The stream finishes with an end
+/// marker, or yields an error if `work` fails.
 fn output(
     data: Receiver,
     work: impl Future<Output = Result<(), RuntimeError>> + Send + 'static,
 ) -> Messages<VolumeMessage> {
-    // An interrupted byte stream means that `work` has failed, and its own error is more useful.
+    // Ignore an error in the byte stream. It means that `work` has failed, and the error from `work` is more useful.
     let data = tokio_stream::StreamExt::map_while(chunks(data), Result::ok);
     let data = data.map(|data| Ok(VolumeMessage { data: data.into(), ..VolumeMessage::default() }));
     let failure =
         stream::once(detach(work)).filter_map(async |done| done.err().map(|error| Err(error.into())));
     let end = stream::iter([Ok(VolumeMessage { end: true, ..VolumeMessage::default() })]);
-    // Report a failure at once, because the data may never end otherwise.
+    // Poll both streams together, because `data` may never end after `work` has failed.
     stream::select(data, failure).chain(end).boxed()
 }
 

@@ -18,7 +18,8 @@ pub struct Event {
     /// Legacy field with the image, set for container events only.
     #[serde(skip_serializing_if = "blank")]
     pub from: String,
-    /// Object type: `container`, `node`, `service`, `network`, `secret`, `config` or, if requested by a filter, `task`.
+    /// Object type: `container`, `node`, `service`, `network`, `secret` or `config`. The types `task` and `audit` are
+    /// sent only on request.
     #[serde(rename = "Type")]
     pub kind: String,
     /// `create`, `update` or `remove` for cluster objects. `create`, `start`, `die`, `destroy` or

@@ -43,7 +43,7 @@ pub struct Service {
     #[serde(skip_serializing_if = "blank")]
     pub rebalance: Option<Rebalance>,
     /// The reason why the service does not converge. This field is an extension to the Docker API. A watch of a single
-    /// service reports every obstacle, `GET /services/ID` reports only dependencies, and lists omit the field.
+    /// service reports any kind of reason, `GET /services/ID` reports only `Dependency`, and lists omit the field.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "known_obstacle")]
     pub obstacle: Option<Obstacle>,
 }
@@ -54,11 +54,11 @@ pub struct Service {
 pub enum Obstacle {
     /// The service waits until another service is ready.
     Dependency {
-        /// The name of the other service.
+        /// The name of the service that this service depends on.
         service: String,
-        /// The state that the other service must reach: `started`, `healthy` or `completed`.
+        /// The state that the dependency must reach: `started`, `healthy` or `completed`.
         condition: String,
-        /// Whether the other service does not exist, or has failed and is not restarted.
+        /// True if the dependency does not exist, or has failed and will not be restarted.
         failed: bool,
     },
     /// A task has failed, and the restart policy allows no replacement.
@@ -71,7 +71,7 @@ pub enum Obstacle {
     NoEligibleNode,
 }
 
-/// Deserializes an [`Obstacle`]. Returns `None` for a reason that only a newer daemon knows.
+/// Deserializes an [`Obstacle`]. Returns `None` for an unknown reason, which a newer daemon may send.
 fn known_obstacle<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Obstacle>, D::Error> {
     let value = Option::<serde_json::Value>::deserialize(deserializer)?;
     Ok(value.and_then(|value| serde_json::from_value(value).ok()))

@@ -90,7 +90,7 @@ pub struct SystemInfo {
     pub ncpu: u64,
     /// Total memory in bytes.
     pub mem_total: u64,
-    /// The data directory of the node's Docker Engine, or else of meshd.
+    /// The data directory of the node's Docker Engine, or meshd's data directory if the node uses no Docker Engine.
     pub docker_root_dir: String,
     /// The node's hostname.
     pub name: String,

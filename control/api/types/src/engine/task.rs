@@ -86,8 +86,8 @@ pub struct ContainerStatus {
     #[serde(rename = "PID")]
     pub pid: u64,
     pub exit_code: i64,
-    /// `starting`, `healthy`, `failing` or `unhealthy`, or empty if there is no health check. This field is an
-    /// extension to the Docker API.
+    /// `starting`, `healthy`, `failing` or `unhealthy`, or empty if there is no health check. While the host shuts
+    /// down, a running task reports `stopping`. This field is an extension to the Docker API.
     #[serde(skip_serializing_if = "blank")]
     pub health: String,
 }

@@ -194,8 +194,8 @@ async fn listen(
     }
 }
 
-/// Fails if a report that the leader would store uses a field of a later version than the cluster's. Raft would refuse
-/// the leader's whole transaction, which also contains the changes of other nodes.
+/// Fails if an agent's node description or task statuses use a field that the cluster version does not support yet.
+/// Without this check, Raft would reject the leader's whole transaction, including the changes of other nodes.
 fn check_version(kind: &agent_message::Kind, raft: &Raft) -> Result<(), Status> {
     match kind {
         agent_message::Kind::Hello(Hello { description: Some(report), .. })

@@ -21,8 +21,8 @@ use super::snapshot::Snapshots;
 use super::{Dialer, QueuedMessage};
 use crate::rpc_services::raft::STREAM_MESSAGE_MAX;
 
-/// Timeouts that detect a frozen or partitioned peer within about three seconds. They grow with the cluster's
-/// election timeout, for managers that are far apart.
+/// Timeouts that detect a frozen or partitioned peer within about three seconds. They are scaled with the cluster's
+/// election timeout, to support high-latency links between managers.
 const LIVENESS: Liveness = Liveness {
     connect: Duration::from_secs(1),
     keep_alive: Duration::from_secs(1),

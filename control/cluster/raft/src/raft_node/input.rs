@@ -34,7 +34,7 @@ impl Default for RaftParameters {
 pub enum Input {
     /// One tick of the logical clock.
     Tick,
-    /// A request to send heartbeats now. Only a leader acts on it.
+    /// A request to send heartbeats now. It is ignored unless the node is the leader.
     Heartbeat,
     /// A message from a peer.
     Message(Box<Message>),

@@ -54,7 +54,7 @@ pub struct RaftConfig {
     pub read_deadline: Duration,
     /// Transport for messages to the other managers.
     pub transport: Arc<dyn Transport>,
-    /// A function that the Raft thread calls first, for example to raise its scheduling priority.
+    /// A function that the Raft thread calls when it starts, for example to raise its scheduling priority.
     pub on_thread_start: fn(),
 }
 

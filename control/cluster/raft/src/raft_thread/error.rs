@@ -58,7 +58,7 @@ pub enum ProposeError {
         /// Raft ID of the leader, if known.
         leader: Option<u64>,
     },
-    /// The transaction cannot be encoded. It was not applied.
+    /// The transaction is too large or requires a later cluster version. It was not applied.
     #[error(transparent)]
     Encode(#[from] ProposalEncodeError),
     /// Too many proposals are pending, or a leadership transfer is in progress. The transaction was not applied.

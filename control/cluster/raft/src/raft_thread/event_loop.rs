@@ -42,8 +42,8 @@ const CHECKPOINT_RETRY_TICKS: u32 = 1_200;
 /// Number of ticks between calls to [`Disk::sync_deferred`].
 const DEFERRED_SYNC_TICKS: u32 = 20;
 
-/// Number of ticks between the `ReadIndex` requests with which the leader checks that a quorum still follows it. The
-/// number is multiplied by the cluster's `HeartbeatTick`, because each request sends heartbeats.
+/// Number of ticks between the `ReadIndex` requests with which the leader checks that a quorum still follows it. Each
+/// request sends heartbeats, so the interval is multiplied by the cluster's `HeartbeatTick` to respect that setting.
 const CONFIRM_LEADERSHIP_TICKS: u32 = 4;
 
 /// A command sent from a `Raft` handle to the event loop.
@@ -103,7 +103,7 @@ pub(super) struct EventLoop<D> {
     deferred_sync_in: u32,
     /// Deadline for handing over leadership during a shutdown. `None` until a shutdown starts.
     closing: Option<Instant>,
-    /// The minimum election timeout with the cluster's default settings.
+    /// The minimum election timeout, before it is scaled to the cluster's `ElectionTick` setting.
     default_election_timeout: Duration,
     /// Number of ticks that remain before the leader checks again that it still has a quorum.
     confirm_in: u32,

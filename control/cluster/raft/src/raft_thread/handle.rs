@@ -85,8 +85,8 @@ pub(super) struct StateReceivers {
     pub members: watch::Receiver<Members>,
     pub active_peers: watch::Receiver<BTreeSet<u64>>,
     pub activity_is_known: watch::Receiver<bool>,
-    /// Timeout for one attempt to transfer leadership, with the cluster's default settings. Raft aborts a transfer
-    /// after one election timeout, and this timeout is slightly longer than that.
+    /// Timeout for one attempt to transfer leadership, before it is scaled to the cluster's `ElectionTick` setting. It
+    /// is slightly longer than the election timeout, after which Raft aborts a transfer.
     pub transfer_timeout: Duration,
 }
 
@@ -110,7 +110,7 @@ impl Raft {
     }
 
     /// Creates a new Raft group from the store in a backup, after applying the transaction `first` to that store. The
-    /// log continues [`RESTORE_INDEX_GAP`] entries after the backup.
+    /// new log starts at the backup's last index plus [`RESTORE_INDEX_GAP`].
     ///
     /// Fails if `config.path` already exists. If `first` cannot be applied, no state file is created.
     pub async fn restore(config: RaftConfig, backup: Store, first: Transaction) -> Result<Self, OpenError> {

@@ -21,7 +21,8 @@ use crate::members::{ChangeOutcome, Members};
 use crate::proposal::ProposalId;
 use crate::replica::{Committed, EffectSink, Effects, Outcome, ReadId, Replica};
 
-/// Ticks after which a `ReadIndex` request without a response is retried, with the default election timeout.
+/// Number of ticks after which an unanswered `ReadIndex` request is retried. The value is scaled with the cluster's
+/// election timeout.
 const READ_RETRY_TICKS: u32 = 6;
 
 pub(super) type ProposeReply = oneshot::Sender<Result<Arc<Committed>, ProposeError>>;

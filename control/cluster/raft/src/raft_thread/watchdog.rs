@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn older_quorum_confirmation_does_not_shorten_leadership_lease() {
+    fn older_quorum_confirmation_does_not_replace_newer_one() {
         let now = Instant::now();
         let ago = |seconds| now.checked_sub(Duration::from_secs(seconds)).unwrap();
         let watchdog = Watchdog { started: ago(10), ..Watchdog::new() };

@@ -20,8 +20,8 @@ pub struct ForcedCluster {
     pub raft_id: u64,
     /// Addresses of the removed managers, by Raft ID. These IDs are never reused.
     pub dropped: BTreeMap<u64, Option<SocketAddr>>,
-    /// Number of log entries that this manager does not know to be committed. They are kept because the old leader may
-    /// have committed them and reported success to a client.
+    /// Number of log entries that may or may not have been committed. They are kept because the old leader may have
+    /// committed them and reported success to a client.
     pub uncertain: u64,
     /// Position of the last log entry, which the new snapshot includes.
     pub last: LogPosition,

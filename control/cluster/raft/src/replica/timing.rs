@@ -1,20 +1,21 @@
 //! Applies the cluster's `ElectionTick` and `HeartbeatTick` settings.
 //!
-//! The `raft` crate fixes its timeouts when a node is created. To lengthen them, the replica passes on only a share of
-//! the ticks, and requests additional heartbeats if the remaining ticks would send too few.
+//! The `raft` crate cannot change a node's timeouts after the node is created. To lengthen the election timeout, the
+//! replica passes only a fraction of its ticks to the node. This also slows down heartbeats, so the replica requests
+//! additional heartbeats if necessary.
 
 use mesh_core::spec::RaftTicks;
 
 use super::Replica;
 use crate::raft_node::{Input, StepError};
 
-/// The progress towards the next tick of the Raft node and towards the next additional heartbeat.
+/// Counters that determine when the Raft node next ticks and when it sends an additional heartbeat.
 #[derive(Debug, Default)]
 pub(super) struct Timing {
-    /// An accumulator that grows by the default `ElectionTick` on each tick. The Raft node ticks when the accumulator
-    /// reaches the cluster's `ElectionTick`.
+    /// An accumulator that slows down the Raft node's ticks. Each replica tick adds the default value of
+    /// `ElectionTick`. The Raft node ticks once whenever the sum reaches the configured `ElectionTick`.
     credit: u32,
-    /// Number of ticks since the last additional heartbeat.
+    /// Number of ticks since the replica last requested a heartbeat in addition to the Raft node's regular ones.
     since_heartbeat: usize,
 }
 

@@ -45,7 +45,8 @@ fn three_voters_elect_leader_and_converge() {
     assert_eq!(group.member(leader).replica().store().nodes().count(), 50);
 }
 
-/// Returns a group of three voters that has committed `ticks` as the cluster's setting, and its leader.
+/// Creates a group of three voters and commits `ticks` as the cluster's Raft timing. Returns the group and its leader's
+/// Raft ID.
 fn group_with(ticks: RaftTicks) -> (Group, u64) {
     let mut group = Group::new(&[1, 2, 3], ReplicaConfig::default());
     let leader = group.elect();

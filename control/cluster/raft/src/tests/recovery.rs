@@ -1,4 +1,4 @@
-//! Tests that a corrupt state file is rejected with recovery instructions, and that those instructions work.
+//! Tests that a corrupt state file is rejected, and that the cluster can recover from the loss of that file.
 
 use std::fs;
 use std::path::Path;

@@ -116,12 +116,12 @@ pub struct Slots {
     next: SlotId,
     parties: BTreeMap<SlotId, Party>,
     by_party: BTreeMap<Party, BTreeSet<SlotId>>,
-    /// A limit that replaces both the per-client and the shared limits of [`Party`].
+    /// Maximum number of connections. If set, it overrides both `Party::limit` and `Party::shared_limit`.
     single_limit: Option<usize>,
 }
 
 impl Slots {
-    /// Returns slots for `limit` connections in total. One client may use all slots that no other client needs.
+    /// Creates a quota of `limit` connections in total, with no lower limit per client.
     pub fn with_single_limit(limit: usize) -> Self {
         Self { single_limit: Some(limit), ..Self::default() }
     }

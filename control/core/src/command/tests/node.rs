@@ -133,7 +133,7 @@ fn recording_a_node_certificate_stores_its_issuer() {
 }
 
 #[test]
-fn node_that_is_not_down_cannot_be_removed_or_have_its_address_reused() {
+fn live_node_cannot_be_removed_or_have_its_address_reused() {
     let mut cluster = crate::testing::VirtualCluster::new(2, 1);
     let id = NodeId::from_bits(2);
     for unschedulable_reason in ["", "its disk is full"] {

@@ -47,7 +47,7 @@ fn invalid_devices_are_rejected() {
 }
 
 #[test]
-fn service_on_host_network_cannot_use_settings_that_need_separate_namespace() {
+fn host_network_rejects_settings_that_need_a_network_namespace() {
     let cases: [(Change, &str); 5] = [
         (
             |spec| {

@@ -49,7 +49,7 @@ fn policy_needs_cluster_version_2() {
 }
 
 #[test]
-fn rule_for_missing_service_is_accepted_and_reported() {
+fn policy_rule_for_unknown_service_is_accepted_and_reported() {
     let (mut fixture, spec) = (Fixture::new(), labelled(label::ALLOW, "web, later:80, other*"));
     fixture.service(spec.clone()).unwrap();
     assert_eq!(crate::policy::unknown_callers(&fixture.store, &spec.labels), ["later".to_owned()].into());

@@ -3,7 +3,7 @@
 use super::*;
 use crate::testing::VirtualCluster;
 
-/// Returns the request of a restored manager with the ID, host name and address of node `number`.
+/// Returns a manager's join request for `restore_cluster`, with the ID, host name and address of node `number`.
 fn manager(number: u32) -> JoinNode {
     let mut request = join_request(number);
     (request.spec.role, request.manager) = (Role::Manager, Some(status(77)));

@@ -57,8 +57,8 @@ fn all_nodes_are_notified_when_raft_membership_changes() {
         cluster.commit(&left).unwrap();
     });
     assert!(received.iter().all(|changes| changes.managers == [(node(2), None)].into()));
-    // Add node 2 to the Raft group again, and then make node 2 leave the cluster. Although node 2 is still a Raft
-    // member, the other nodes must no longer list it as a manager.
+    // Add node 2 to the Raft group again, and then make it leave the cluster without demoting it first. The other nodes
+    // must no longer list node 2 as a manager.
     let entered = command::enter_raft(&cluster.store, node(2), status, cluster.now).unwrap();
     cluster.commit(&entered).unwrap();
     cluster.leave_cluster(node(2)).unwrap();

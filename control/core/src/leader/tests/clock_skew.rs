@@ -1,4 +1,4 @@
-//! Tests of stored deadlines under a leader whose clock differs from the clock that wrote them.
+//! Tests of how stored deadlines behave when the leader's clock jumps backwards or forwards.
 
 use super::*;
 use crate::id::ServiceId;
@@ -6,7 +6,8 @@ use crate::spec::ServiceSpec;
 
 const EIGHTY_DAYS: Duration = Duration::from_hours(80 * 24);
 
-/// Returns a cluster of two nodes that runs a service with two replicas. Its clock is late enough to be set back.
+/// Returns a two-node cluster that runs a service with two replicas. Advances the clock first, so that tests can set it
+/// back by `EIGHTY_DAYS`.
 fn cluster_with_service(change: impl FnOnce(&mut ServiceSpec)) -> (VirtualCluster, ServiceId) {
     let mut cluster = VirtualCluster::new(2, 1);
     cluster.new_leader_at(cluster.now + EIGHTY_DAYS * 2);
@@ -19,7 +20,7 @@ fn cluster_with_service(change: impl FnOnce(&mut ServiceSpec)) -> (VirtualCluste
 }
 
 #[test]
-fn restart_delay_keeps_its_length_after_clock_steps_back() {
+fn restart_delay_is_unaffected_by_backward_clock_step() {
     let (mut cluster, service) = cluster_with_service(|spec| spec.task.restart.delay = secs(5));
     let (task, now) = (cluster.live(service)[0].clone(), cluster.now);
     cluster.agent(task.node.unwrap()).end(task.id, TaskState::Failed, now);
@@ -78,7 +79,7 @@ fn clock_step_forward_does_not_orphan_tasks() {
 }
 
 #[test]
-fn stall_that_ends_just_after_heartbeat_deadline_marks_no_node_down() {
+fn short_leader_stall_does_not_mark_nodes_down() {
     let (mut leader, _, mut entropy, now) = single_node_leader();
     assert_eq!(leader.next_stall_check(now), now + HEARTBEAT / 2);
     let actions = leader.step(Event::Wake, now + HEARTBEAT * 7 / 2, &mut entropy);

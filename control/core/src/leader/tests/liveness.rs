@@ -338,7 +338,7 @@ fn tasks_of_unresponsive_node_are_replaced_after_configured_delay() {
 }
 
 #[test]
-fn new_delay_for_replacing_tasks_is_applied_to_already_unresponsive_nodes() {
+fn changed_task_replacement_delay_applies_to_already_unresponsive_nodes() {
     for (is_down, new_leader) in [(false, false), (true, false), (true, true)] {
         let mut cluster = VirtualCluster::new(2, 1);
         let service = cluster.create_service(service_spec("web", 2)).unwrap();

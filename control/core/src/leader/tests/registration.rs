@@ -164,7 +164,8 @@ fn tasks_of_node_without_data_path_are_replaced_unless_they_have_volumes() {
         |cluster: &VirtualCluster| cluster.live(db).iter().map(|task| task.id).collect::<Vec<_>>();
     let before = with_volumes(&cluster);
     assert_eq!((tasks_on(&cluster, web, 3), tasks_on(&cluster, db, 3)), (1, 1));
-    // New sessions must not postpone the replacement.
+    // Node 3 keeps reconnecting without a data path address. Its new sessions must not postpone the replacement of its
+    // tasks.
     for _ in 0..10 {
         cluster.set_address(node(3), NO_ADDRESS.into());
         cluster.run_for(SOON);
@@ -178,7 +179,7 @@ fn tasks_of_node_without_data_path_are_replaced_unless_they_have_volumes() {
 }
 
 #[test]
-fn nodes_stay_ready_if_most_have_lost_their_data_path() {
+fn nodes_stay_ready_if_majority_loses_data_path_address() {
     let mut cluster = VirtualCluster::new(3, 1);
     for number in [1, 2] {
         cluster.set_address(node(number), NO_ADDRESS.into());
@@ -203,7 +204,7 @@ fn two_nodes_can_swap_data_path_addresses() {
 }
 
 #[test]
-fn finalized_version_reaches_every_node() {
+fn finalizing_an_upgrade_sends_new_cluster_version_to_agents() {
     let mut cluster = VirtualCluster::new(2, 1);
     let next = cluster.store.cluster_version() + 1;
     for number in [1, 2] {
@@ -216,7 +217,7 @@ fn finalized_version_reaches_every_node() {
 }
 
 #[test]
-fn node_with_unsupported_version_gets_no_session() {
+fn registration_rejects_node_with_incompatible_version() {
     let store = VirtualCluster::new(1, 1).store;
     let crate::command::JoinNode { mut description, addr, .. } = crate::testing::join_request(2);
     description.versions.min = store.cluster_version() + 1;

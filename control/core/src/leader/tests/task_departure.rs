@@ -138,7 +138,7 @@ fn task_deregistration_waits_until_unresponsive_node_is_marked_down() {
 }
 
 #[test]
-fn task_is_not_marked_as_removed_from_load_balancers_while_any_node_is_restarting() {
+fn task_deregistration_waits_for_restarting_node() {
     let mut cluster = VirtualCluster::new(3, 1);
     let (web, _) = service(&mut cluster, "web", 5);
     cluster.restart(node(3));

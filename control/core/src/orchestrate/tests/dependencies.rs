@@ -1,4 +1,4 @@
-//! Tests of dependencies between services, and of the obstacles that clients see.
+//! Tests of dependencies between services, and of the reasons that are reported when a service cannot converge.
 
 use super::*;
 use crate::label::DEPENDS_ON;
@@ -40,7 +40,7 @@ fn images(cluster: &VirtualCluster, service: ServiceId) -> Vec<String> {
 }
 
 #[test]
-fn every_service_mode_waits_for_its_dependency_across_leader_change() {
+fn services_of_all_modes_keep_waiting_for_dependency_after_leader_change() {
     let job = ServiceMode::ReplicatedJob { max_concurrent: 2, total_completions: 2 };
     for mode in [ServiceMode::Replicated { replicas: 2 }, ServiceMode::Global, job, ServiceMode::GlobalJob] {
         let mut cluster = VirtualCluster::new(2, 5);
@@ -61,7 +61,7 @@ fn every_service_mode_waits_for_its_dependency_across_leader_change() {
 }
 
 #[test]
-fn healthy_condition_waits_until_dependency_runs() {
+fn service_requiring_healthy_dependency_waits_until_dependency_is_running() {
     let mut cluster = VirtualCluster::new(1, 5);
     cluster.set_behaviour(Behaviour { step: secs(1), ..Behaviour::default() });
     let db = cluster.create_service(service_spec("db", 1)).unwrap();
@@ -71,7 +71,7 @@ fn healthy_condition_waits_until_dependency_runs() {
 }
 
 #[test]
-fn failed_migration_keeps_old_version_until_it_succeeds() {
+fn service_keeps_old_version_until_migration_job_succeeds() {
     let mut cluster = VirtualCluster::new(2, 5);
     let migrate = cluster.create_service(migration()).unwrap();
     let app = cluster.create_service(dependent("app", 2, "migrate:completed")).unwrap();
@@ -86,7 +86,7 @@ fn failed_migration_keeps_old_version_until_it_succeeds() {
     assert_eq!(ids(&cluster.live(app)), old_tasks);
     assert_eq!([obstacle(&cluster, migrate), obstacle(&cluster, app)], ["task failed", "migrate failed"]);
 
-    // Neither a crash nor scaling up starts the new version.
+    // Crash a task and scale the service up. Neither may start the new version, because the migration has failed.
     let crashed = cluster.live(app)[0].clone();
     end(&mut cluster, &crashed, TaskState::Failed);
     cluster.scale_service(app, 3).unwrap();
@@ -115,7 +115,7 @@ fn rollback_skips_specs_that_never_ran() {
 }
 
 #[test]
-fn dependent_starts_when_node_of_failed_global_job_is_drained() {
+fn draining_node_where_global_job_failed_unblocks_dependent_service() {
     let mut cluster = VirtualCluster::new(2, 5);
     let job = cluster.create_service(ServiceSpec { mode: ServiceMode::GlobalJob, ..migration() }).unwrap();
     let app = cluster.create_service(dependent("app", 1, "migrate:completed")).unwrap();
@@ -132,7 +132,7 @@ fn dependent_starts_when_node_of_failed_global_job_is_drained() {
 }
 
 #[test]
-fn dependency_that_has_exited_for_good_counts_as_failed() {
+fn exited_dependency_counts_as_failed_if_it_is_not_restarted() {
     let mut cluster = VirtualCluster::new(1, 5);
     let once = ServiceSpec { mode: ServiceMode::Replicated { replicas: 1 }, ..migration() };
     let once = cluster.create_service(once).unwrap();
@@ -143,7 +143,7 @@ fn dependency_that_has_exited_for_good_counts_as_failed() {
 }
 
 #[test]
-fn started_service_restarts_and_scales_without_its_dependency() {
+fn running_service_can_restart_and_scale_after_dependency_is_removed() {
     let (mut cluster, web) = running(1, 1);
     let app = cluster.create_service(dependent("app", 1, "web")).unwrap();
     converge(&mut cluster, app, 1);
@@ -170,7 +170,7 @@ fn dependency_cycles_and_invalid_labels_are_rejected() {
 }
 
 #[test]
-fn task_failure_is_an_obstacle_only_after_last_restart_attempt() {
+fn task_failure_is_reported_only_after_last_restart_attempt() {
     let mut cluster = VirtualCluster::new(1, 5);
     let mut spec = service_spec("web", 1);
     spec.task.restart.max_attempts = 1;
@@ -185,7 +185,7 @@ fn task_failure_is_an_obstacle_only_after_last_restart_attempt() {
 }
 
 #[test]
-fn global_service_without_eligible_node_has_an_obstacle() {
+fn global_service_reports_when_no_node_is_eligible() {
     let mut cluster = VirtualCluster::new(1, 5);
     let spec = ServiceSpec { mode: ServiceMode::Global, ..service_spec("web", 0) };
     let web = cluster.create_service(spec).unwrap();

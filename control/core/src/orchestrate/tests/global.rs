@@ -39,7 +39,7 @@ fn global_service_stops_on_unavailable_nodes_and_resumes_when_they_return() {
 }
 
 #[test]
-fn update_completes_if_no_node_matches() {
+fn global_service_update_completes_if_no_node_matches_constraints() {
     let mut cluster = VirtualCluster::new(1, 5);
     let mut spec = service_spec("agent", 0);
     spec.mode = ServiceMode::Global;

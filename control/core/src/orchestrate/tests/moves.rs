@@ -172,7 +172,7 @@ fn task_that_fails_while_being_moved_is_replaced_only_once() {
 }
 
 #[test]
-fn moving_task_to_another_node_is_not_interrupted_by_change_of_leader() {
+fn task_move_continues_after_leader_change() {
     let (mut cluster, service, old, on) = single_replica(2);
     cluster.set_behaviour(Behaviour { step: secs(1), ..Behaviour::default() });
     set(&mut cluster, on, Availability::Drain);

@@ -253,7 +253,7 @@ fn crash_loop_is_paced_by_restart_delay() {
     let service = cluster.create_service(spec).unwrap();
     cluster.run_for(secs(60));
     // Check that the restart delay slows down the crash loop. Each task runs for 1 s and is followed by a delay of 10
-    // s, so about five tasks fail in 60 s.
+    // s, so only six tasks fail in 60 s and few log entries are written. The history keeps five tasks.
     let made = cluster.store.service_tasks(service).map(|task| task.meta.created_version).max().unwrap();
     let rounds =
         cluster.store.service_tasks(service).filter(|task| task.status.state == TaskState::Failed).count();

@@ -1,4 +1,5 @@
-//! Tests the decisions of a volume move. The tests commit the steps that `mesh_manager::volume_mover` would commit.
+//! Tests of how the leader moves volumes between nodes. No data is copied. Instead, the tests commit the phase changes
+//! that `mesh_manager::volume_mover` would commit.
 
 use super::volumes::{on_crowded_node, only, set_env, with_volume};
 use super::*;
@@ -19,8 +20,8 @@ fn put(cluster: &mut VirtualCluster, set: VolumeSet) {
     cluster.commit(&Transaction { at: cluster.now, writes: vec![Write::update(set.into())] }).unwrap();
 }
 
-/// Runs the cluster for `span`. Panics if a task with the volume runs anywhere but on the node that has the data, or
-/// while the last changes are being copied.
+/// Runs the cluster for `span`. Panics if a task that mounts the volume runs on a node without the current data, or
+/// runs during the `Syncing` phase.
 fn run_checked(cluster: &mut VirtualCluster, span: Duration) {
     let is_unsafe = |cluster: &VirtualCluster| {
         let set = set(cluster);
@@ -32,7 +33,7 @@ fn run_checked(cluster: &mut VirtualCluster, span: Duration) {
     cluster.run_for(Duration::from_millis(1));
 }
 
-/// Completes the steps of the mover until the move has reached `wanted`.
+/// Advances the volume move until it reaches the phase `wanted`, or until it has ended if `wanted` is `None`.
 fn advance_to(cluster: &mut VirtualCluster, wanted: Option<MovePhase>) {
     for _ in 0..8 {
         run_checked(cluster, secs(3));
@@ -61,7 +62,7 @@ fn assert_runs_with_data(cluster: &VirtualCluster, service: ServiceId) -> NodeId
 }
 
 #[test]
-fn drained_task_runs_until_its_volume_is_copied() {
+fn task_on_drained_node_runs_until_its_volume_is_copied() {
     for loss in [0, 30] {
         let (mut cluster, service, home) = on_crowded_node(with_volume(1));
         let before = only(&cluster, service);
@@ -79,7 +80,7 @@ fn drained_task_runs_until_its_volume_is_copied() {
 }
 
 #[test]
-fn task_stops_only_after_its_successor_is_prepared() {
+fn volume_move_stops_task_only_after_replacement_is_prepared() {
     let (mut cluster, service, home) = on_crowded_node(with_volume(1));
     let before = only(&cluster, service);
     cluster.set_behaviour(Behaviour { step: secs(30), ..Behaviour::default() });
@@ -90,7 +91,7 @@ fn task_stops_only_after_its_successor_is_prepared() {
 }
 
 #[test]
-fn task_returns_to_drained_node_if_move_fails() {
+fn task_runs_on_drained_node_if_volume_move_fails() {
     for step in [MovePhase::Copying, MovePhase::Syncing] {
         for is_rejected in [false, true] {
             let (mut cluster, service, home) = on_crowded_node(with_volume(1));
@@ -114,7 +115,7 @@ fn task_returns_to_drained_node_if_move_fails() {
 }
 
 #[test]
-fn task_waits_if_source_goes_down_during_move() {
+fn task_waits_if_source_node_goes_down_during_volume_move() {
     for step in [None, Some(MovePhase::Copying), Some(MovePhase::Syncing)] {
         let (mut cluster, service, home) = on_crowded_node(with_volume(1));
         if step.is_some() {
@@ -134,7 +135,7 @@ fn task_waits_if_source_goes_down_during_move() {
 }
 
 #[test]
-fn volume_follows_new_constraint_and_update_waits_for_move() {
+fn constraint_change_moves_volume_before_update_proceeds() {
     let (mut cluster, service, home) = on_crowded_node(with_volume(1));
     let constraints = vec![format!("node.id != {home}").parse().unwrap()];
     cluster.update_service(service, |spec| spec.task.placement.constraints = constraints).unwrap();
@@ -147,7 +148,7 @@ fn volume_follows_new_constraint_and_update_waits_for_move() {
 }
 
 #[test]
-fn shared_volume_stays_until_other_task_is_gone() {
+fn volume_does_not_move_while_two_tasks_share_it() {
     let (mut cluster, service, home) = on_crowded_node(with_volume(1));
     let mut sidecar = with_volume(1);
     sidecar.name = "sidecar".parse().unwrap();
@@ -164,7 +165,7 @@ fn shared_volume_stays_until_other_task_is_gone() {
 }
 
 #[test]
-fn volume_does_not_move_onto_volume_with_same_name() {
+fn volume_move_does_not_overwrite_volume_with_same_name() {
     let mut cluster = VirtualCluster::new(2, 7);
     let service = cluster.create_service(with_volume(2)).unwrap();
     converge(&mut cluster, service, 2);
@@ -176,7 +177,7 @@ fn volume_does_not_move_onto_volume_with_same_name() {
 }
 
 #[test]
-fn recreated_service_finds_its_volume_and_waits_for_old_task() {
+fn recreated_service_reuses_volume_after_old_task_stops() {
     let (mut cluster, service, home) = on_crowded_node(with_volume(1));
     cluster.agent(home).behaviour = Behaviour { stop: secs(20), ..Behaviour::default() };
     cluster.remove_service(service).unwrap();
@@ -188,7 +189,7 @@ fn recreated_service_finds_its_volume_and_waits_for_old_task() {
 }
 
 #[test]
-fn new_service_starts_on_node_to_which_unused_volume_was_moved() {
+fn service_created_during_volume_move_starts_on_target_node() {
     for to in [2, 3].map(NodeId::from_bits) {
         let (mut cluster, from) = (VirtualCluster::new(3, 7), NodeId::from_bits(1));
         let recorded =
@@ -207,7 +208,7 @@ fn new_service_starts_on_node_to_which_unused_volume_was_moved() {
 }
 
 #[test]
-fn task_returns_to_excluded_node_if_move_fails() {
+fn failed_volume_move_restarts_task_on_old_node_despite_constraint() {
     let (mut cluster, service, home) = on_crowded_node(with_volume(1));
     let constraints = vec![format!("node.id != {home}").parse().unwrap()];
     cluster.update_service(service, |spec| spec.task.placement.constraints = constraints).unwrap();
@@ -219,7 +220,7 @@ fn task_returns_to_excluded_node_if_move_fails() {
 }
 
 #[test]
-fn service_follows_deleted_volume_that_was_restored_on_another_node() {
+fn task_starts_on_node_where_its_deleted_volume_was_restored() {
     let (mut cluster, service, home) = on_crowded_node(with_volume(1));
     cluster.scale_service(service, 0).unwrap();
     cluster.run_for(secs(10));
@@ -232,7 +233,7 @@ fn service_follows_deleted_volume_that_was_restored_on_another_node() {
 }
 
 #[test]
-fn second_replica_continues_from_restored_volume_when_its_node_is_removed() {
+fn replica_uses_restored_volume_after_its_node_is_removed() {
     let mut cluster = VirtualCluster::new(4, 7);
     let service = cluster.create_service(with_volume(2)).unwrap();
     converge(&mut cluster, service, 2);
@@ -241,7 +242,8 @@ fn second_replica_continues_from_restored_volume_when_its_node_is_removed() {
     };
     let (first, lost) = (node_of(&cluster, 1), node_of(&cluster, 2));
     let other = cluster.store.nodes().map(|node| node.id).find(|node| ![first, lost].contains(node)).unwrap();
-    // Make the scheduler prefer the fourth node.
+    // Put nine tasks on the node that gets the restored volume. If the scheduler ignored the volume, it would choose
+    // the remaining empty node.
     let mut crowd = service_spec("crowd", 9);
     crowd.task.placement.constraints = vec![format!("node.id == {other}").parse().unwrap()];
     cluster.create_service(crowd).unwrap();
@@ -255,7 +257,7 @@ fn second_replica_continues_from_restored_volume_when_its_node_is_removed() {
 }
 
 #[test]
-fn failed_move_is_retried_with_another_target() {
+fn failed_volume_move_is_retried_with_another_target_node() {
     let (mut cluster, _, home) = on_crowded_node(with_volume(1));
     drain(&mut cluster, home);
     let targets = [(); 2].map(|()| {
@@ -270,7 +272,7 @@ fn failed_move_is_retried_with_another_target() {
 }
 
 #[test]
-fn recreated_service_prefers_restored_volume_to_its_old_one() {
+fn recreated_service_prefers_restored_volume_over_original_volume() {
     let (mut cluster, service, home) = on_crowded_node(with_volume(1));
     cluster.remove_service(service).unwrap();
     cluster.run_for(secs(10));

@@ -262,7 +262,7 @@ fn replica_with_volume_does_not_return_to_previously_drained_node() {
     assert_ne!(second, home);
     cluster.update_node(home, |spec| spec.availability = Availability::Active).unwrap();
     // The volume is now on the node `second`. Replace the task in several ways, and check that each replacement starts
-    // there. If the scheduler ignored the volume, it would choose the node `home`, which has no tasks.
+    // there, even though the node `home` is active again.
     cluster.run_for(secs(10));
     for (trigger, act) in REPLACEMENT_TRIGGERS {
         act(&mut cluster, service);

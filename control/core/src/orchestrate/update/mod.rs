@@ -113,7 +113,7 @@ impl Updater {
     /// no work remains.
     ///
     /// A canary update replaces only a percentage of the tasks. When that percentage is reached, this function marks
-    /// the update as waiting for the user.
+    /// the update as waiting for the user or for the automatic canary analysis.
     fn advance(&mut self, draft: &mut Draft<'_>, service: &Service, mut rollout: Rollout) {
         rollout.release(draft.now());
         let max_changing = match config(service).parallelism {
@@ -163,8 +163,8 @@ impl Updater {
     }
 }
 
-/// Sets the service's update status to show that a canary update is waiting for the user. Called once the configured
-/// percentage of tasks has been replaced.
+/// Records in the update status that a canary update is waiting for the user or for the automatic analysis. Called once
+/// the configured percentage of tasks has been replaced.
 fn hold(draft: &mut Draft<'_>, service: &Service) {
     let is_canary = |task: &Task| task.spec_version == service.spec_version && task.should_run();
     let has_canaries = draft.store().service_tasks(service.id).any(|task| is_canary(task));

@@ -57,7 +57,7 @@ fn named_resource_is_assigned_to_one_task_at_a_time() {
 }
 
 #[test]
-fn reservation_by_name_gets_that_unit() {
+fn task_gets_the_gpu_that_it_reserves_by_name() {
     let mut cluster = VirtualCluster::new(3, 1);
     has(&mut cluster, 1, "gpu", GenericAmount::Discrete(9));
     has(&mut cluster, 2, "gpu", named(["a", "b", "c", "d"]));

@@ -7,7 +7,7 @@ use super::*;
 use crate::version::NeedsUpgrade;
 
 #[test]
-fn digest_of_store_differs_if_objects_or_versions_or_id_counters_differ() {
+fn store_digest_covers_objects_versions_and_id_counters() {
     let (store, _) = small_store();
     let (mut forward, mut backward) = (store.clone(), store.clone());
     let tasks: Vec<_> = (1..=5).map(|n| task(&store, n.into(), n, &format!("10.0.1.{}", 100 + n))).collect();
@@ -65,10 +65,10 @@ fn snapshot_round_trip_restores_objects_and_indexes() {
     );
 }
 
-/// Returns the encoded struct `valid` with an additional field of cluster version 999.
+/// Appends a field that requires cluster version 999 to the encoded struct `valid`, and returns the result.
 fn with_newer_field(valid: &[u8]) -> Vec<u8> {
     let field = mesh_encoding::encode(&minicbor::data::Tagged::<60_999, _>::new(true));
-    // The first byte is the header of a CBOR array, which includes the number of items.
+    // Increment the item count in the first byte, which is the CBOR array header.
     [&[valid[0] + 1], &valid[1..], &field].concat()
 }
 
@@ -186,7 +186,7 @@ proptest! {
     /// Parsing arbitrary text as a placement constraint or an image reference never panics. If the text is accepted,
     /// printing the value and parsing it again gives the same value.
     #[test]
-    fn placement_constraints_and_image_references_are_unchanged_when_parsed_again(
+    fn constraints_and_image_references_round_trip_through_text(
         // Generate `text` from one of three regular expressions. The first yields mostly invalid text. The second
         // resembles a placement constraint, and the third resembles an image reference.
         text in prop_oneof![

@@ -1,6 +1,6 @@
-//! Tests that the bytes that each release wrote still decode, and encode to the same bytes again.
+//! Tests that data from every release can still be decoded, and that encoding it again yields the same bytes.
 //!
-//! The bytes are in `tests/formats/VERSION`. `make fixtures` writes them for the current version.
+//! The fixtures are in `tests/formats/VERSION`. `make fixtures` writes them for the current version.
 
 use std::fs;
 use std::path::Path;
@@ -13,7 +13,8 @@ use crate::id::SecretKind;
 use crate::spec::{FileTarget, SecretReference};
 use crate::testing::{VirtualCluster, volume};
 
-/// Writes the state of a cluster that has updated a service with a network, a port, a volume and a secret.
+/// Writes the fixture files to the directory `release`. They come from a cluster with one service, which uses a
+/// network, a port, a volume and a secret and has been updated once.
 fn write_fixtures(release: &Path) {
     let mut cluster = VirtualCluster::new(2, 1);
     let network = cluster.create_network(network_spec("net")).unwrap();

@@ -195,8 +195,8 @@ impl VirtualCluster {
         self.new_leader_with(self.history.clone());
     }
 
-    /// Replaces the leader with a new one whose clock shows `now`. The agents' clocks move too, so a task must not be
-    /// starting or stopping when the clock moves back.
+    /// Sets the virtual time to `now` and replaces the leader. The agents share this clock, so do not set it back while
+    /// a task is starting or stopping.
     pub fn new_leader_at(&mut self, now: Timestamp) {
         self.now = now;
         self.new_leader();

@@ -93,7 +93,8 @@ impl VirtualCluster {
         self.disconnect(id);
     }
 
-    /// Changes a node's advertise and data path addresses and ends its session, so that the agent reports them.
+    /// Sets a node's advertise and data path addresses to `addr`. Also disconnects the node, so that its agent reports
+    /// the new addresses when it reconnects.
     pub fn set_address(&mut self, id: NodeId, addr: std::net::IpAddr) {
         let join = &mut self.nodes.get_mut(&id).expect("a node").join;
         (join.addr, join.data_path_addr) = (addr, addr);

@@ -1,8 +1,8 @@
 //! Stops the node's service tasks when the host shuts down. `host_shutdown.rs` in `meshd` describes the whole sequence.
 //!
-//! The agent reports each running task as `Health::Stopping`. The leader then retires the task, which deregisters and
-//! drains it as in an update. The task ends in the state `Shutdown` regardless of its exit code. It therefore counts
-//! neither as completed nor as a restart attempt.
+//! The agent reports each running task as `Health::Stopping`. The leader then shuts the task down as in a rolling
+//! update, so the task is removed from the load balancers and its connections are drained. The task ends in the state
+//! `Shutdown` regardless of its exit code. It therefore counts neither as completed nor as a restart attempt.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ const DRAIN_MAX: Duration = Duration::from_secs(30);
 
 /// A host shutdown that is in progress.
 pub(super) struct HostShutdown {
-    /// Whether running tasks wait until the other nodes have removed them from their load balancers.
+    /// Whether to delay stopping each task until the other nodes have removed it from their load balancers.
     deregister: bool,
     /// Channel that is notified once all service tasks have stopped.
     stopped: Option<oneshot::Sender<()>>,
@@ -38,19 +38,20 @@ impl Agent {
         self.host_shutdown = Some(HostShutdown { deregister, stopped: Some(stopped) });
     }
 
-    /// Starts to stop every service task during a host shutdown, including tasks that were assigned after it began.
+    /// Begins stopping all service tasks if the host is shutting down. This includes tasks that were assigned to the
+    /// node after the shutdown began.
     pub(super) fn stop_tasks_for_host_shutdown(&mut self) {
         let Some(HostShutdown { deregister, .. }) = self.host_shutdown else { return };
         let mut departures = Vec::new();
         for (id, entry) in self.tasks.iter_mut().filter(|(_, entry)| is_service_task(entry)) {
             entry.drain = entry.drain.min(DRAIN_MAX);
             let run = &mut entry.run;
-            // A task that has already exited keeps its own result.
+            // Skip tasks that are already stopping or have exited, so that they report their actual result.
             if run.wanted < Wanted::Stopped && !run.state.is_final() && !run.process.has_ended() {
                 (run.wanted, run.host_shutdown) = (Wanted::Stopped, true);
                 let serves = run.state == TaskState::Running;
                 entry.health_unreported = serves;
-                // The leader's departure later replaces the drain time.
+                // Start with a drain time of zero. The leader sends the actual drain time when it shuts the task down.
                 let departure = TaskDeparture { drain: Duration::ZERO, deregistered: !deregister };
                 departures.push((*id, serves.then_some(departure)));
             }

@@ -16,8 +16,7 @@ pub struct KeyRing {
     /// This node's private keys, newest first. The list has at most two entries.
     #[n(0)]
     pub keys: Vec<PrivateKey>,
-    /// Time at which this node first learned that the managers are distributing this node's newest public key to other
-    /// nodes.
+    /// Time at which this node first saw its newest public key in the assignments from the managers.
     #[n(1)]
     distributed_since: Option<Timestamp>,
 }

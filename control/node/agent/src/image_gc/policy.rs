@@ -68,8 +68,8 @@ pub fn decide(policy: &GcPolicy, node: NodeId, facts: &Facts) -> Decision {
     }
     let Some(copies) = &facts.copies else { return Decision::FindCopies };
     let has_lasting_copy = copies.iter().any(|copy| !copy.is_collectable || copy.node < node);
-    // The last check asks the leader whether a service needs the image. It comes last so that little time passes
-    // between the leader's response and the removal of the image.
+    // Query the leader last, to minimize the time in which a service could start to need the image before it is
+    // removed.
     match (has_lasting_copy, facts.in_registry, facts.is_needed) {
         (false, None, _) => Decision::QueryRegistry,
         (false, Some(false), _) => Decision::KeepLastCopy,
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn image_is_not_removed_until_peers_and_registry_and_leader_are_queried() {
+    fn gc_queries_peers_registry_and_leader_before_removal() {
         let next = |facts| decide(&POLICY, NODE, &facts);
         assert_eq!(next(Facts { copies: None, ..removable() }), Decision::FindCopies);
         assert_eq!(next(Facts { in_registry: None, ..removable() }), Decision::QueryRegistry);

@@ -36,7 +36,7 @@ struct ListenerFilter {
     ephemeral_ports: RangeInclusive<u16>,
 }
 
-/// The node's listening sockets, and the ports among them that the node reports.
+/// A snapshot of the host's listening sockets, together with the ports that the node reports to the managers as in use.
 struct Scan {
     listeners: Vec<Listener>,
     ports: Vec<(Port, Protocol)>,
@@ -47,7 +47,8 @@ struct Scan {
 /// The result omits loopback listeners, the ports in `OWN_PORTS`, ephemeral UDP ports, and ports from 1024 up that a
 /// regular login user has bound.
 pub fn now() -> Vec<(Port, Protocol)> {
-    // Listing this process's sockets takes longer with every task, so do it only when the listeners have changed.
+    // Cache the result until the listeners change. A scan lists this process's sockets, which is slow on a node with
+    // many tasks.
     static LAST: Mutex<Scan> = Mutex::new(Scan { listeners: Vec::new(), ports: Vec::new() });
     let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
     if sockets::listeners() != last.listeners {
@@ -118,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn listening_sockets_are_ignored_if_bound_to_loopback_or_owned_by_this_process() {
+    fn loopback_and_own_listeners_are_ignored() {
         let listeners = [
             ("0.0.0.0", 22, 1),
             ("127.0.0.1", 23, 2),
@@ -182,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn port_that_this_process_listens_on_is_not_reported_as_used() {
+    fn own_listening_port_is_not_reported() {
         let ours = TcpListener::bind("0.0.0.0:0").unwrap();
         let at = ours.local_addr().unwrap();
         let is_ours = |listener: &Listener| (listener.address, listener.port) == (at.ip(), at.port());

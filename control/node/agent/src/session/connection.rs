@@ -64,7 +64,7 @@ pub(super) struct Connection<'a> {
     digest_request: Option<oneshot::Receiver<Option<AssignmentDigest>>>,
     /// The tokio task that serves requests from managers. It is aborted when the session ends.
     request_tasks: JoinSet<()>,
-    /// The refresh of the node description that is in progress, if any. It runs beside the session, so that a slow
+    /// The refresh of the node description that is in progress, if any. It runs in the background, so that a slow
     /// refresh does not delay heartbeats.
     refresh: JoinSet<NodeDescription>,
 }

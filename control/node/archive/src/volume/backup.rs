@@ -28,7 +28,7 @@ const HEADER_SIZE: usize = size_of::<Header>();
 /// Maximum size in bytes of one entry's headers, which are held in memory. It allows for 2.7 million extents.
 const HEADERS_MAX: usize = 64 << 20;
 
-/// A page of zeros. Such a page of a sparse file is restored as a hole.
+/// A page of zeros for detecting holes. When a sparse file is restored, its all-zero pages are not written.
 const ZEROS: [u8; 4096] = [0; 4096];
 
 /// Writes the tree at `top` as a tar archive. Fails if the tree cannot be read or `to` cannot be written.
@@ -64,7 +64,8 @@ fn append(archive: &mut Builder<impl Write>, entry: &Entry, file: Option<&File>)
         records.push((format!("{XATTR_PREFIX}{name}"), value));
     }
     archive.append_pax_extensions(records.iter().map(|(key, value)| (key.as_str(), value.as_slice())))?;
-    // Add no `./` prefix. The tar crate keeps it only in long paths, and GNU tar then sets directory times too early.
+    // Do not prefix paths with `./`. The tar crate would keep the prefix only on long paths, and that mismatch makes
+    // GNU tar set a directory's modification time before it has extracted all of the directory's files.
     let path = if entry.path.is_empty() { Path::new(".") } else { as_path(&entry.path) };
     match (&entry.kind, file) {
         (EntryKind::Symlink(target) | EntryKind::HardLink(target), _) => {
@@ -154,7 +155,8 @@ pub fn read_tar(top: &Path, from: impl Read) -> io::Result<()> {
     writer.finish()
 }
 
-/// Returns the metadata of a tar entry, or `None` if the entry is not a file.
+/// Returns the metadata of a tar entry, or `None` for a PAX global header. Fails if the entry is malformed or has an
+/// unsupported type.
 fn read_entry(
     stored: &tar::Entry<'_, impl Read>,
     xattrs: Vec<(ByteVec, ByteVec)>,
@@ -198,9 +200,11 @@ fn relative(path: &[u8]) -> ByteVec {
     as_bytes(&parts.collect::<PathBuf>())
 }
 
-/// Returns the extended attributes in the raw `headers` of an entry, which may start with the previous entry's padding.
+/// Parses the extended attributes from the raw `headers` of a tar entry. `headers` may start with the previous entry's
+/// padding.
 ///
-/// The tar crate splits PAX records at newlines, so it cannot read a binary value such as an ACL.
+/// The tar crate's parser is not used, because it splits PAX records at newlines and so cannot read binary values such
+/// as ACLs.
 fn read_xattrs(headers: &[u8]) -> io::Result<Vec<(ByteVec, ByteVec)>> {
     let (mut rest, mut xattrs) = (&headers[headers.len() % HEADER_SIZE..], Vec::new());
     while let Some((header, after)) = rest.split_at_checked(HEADER_SIZE) {
@@ -239,7 +243,8 @@ fn take_record<'a>(records: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
     Some((key, &value[1..]))
 }
 
-/// The input of an archive. It fails at its end, because a complete archive has an end marker at which reading stops.
+/// A reader for a tar archive that reports end of file as an error. Reading a complete archive stops at its end marker,
+/// so reaching end of file means that the archive is truncated.
 struct ArchiveInput<'a, R> {
     from: R,
     /// A buffer that receives a copy of the input while the headers of an entry are being read.

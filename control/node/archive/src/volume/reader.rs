@@ -1,4 +1,4 @@
-//! Reads a tree that a task may be changing.
+//! Reads a volume's directory tree, which a running task may modify concurrently.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -20,16 +20,17 @@ use crate::{DEPTH_MAX, with_path};
 /// Size in bytes of the blocks in which files are compared and copied.
 const BLOCK_SIZE: u64 = 64 << 10;
 
-/// Maximum size in bytes of an extended attribute's value, and of the list of their names (xattr(7)).
+/// Maximum size in bytes of an extended attribute's value, and of a file's list of attribute names (xattr(7)).
 const XATTR_MAX: usize = 64 << 10;
 
-/// Maximum length of a path in bytes. A longer path could be read, but not be written again with openat2(2).
+/// Maximum length of a path in bytes. Longer paths are rejected because the receiver could not open them with
+/// openat2(2).
 const PATH_MAX: usize = 4000;
 
 type Visit<'a> = dyn FnMut(Entry, Option<&File>) -> io::Result<()> + 'a;
 
-/// Calls `visit` for each entry of the tree at `top`, in the order of their paths. A regular file is passed open. Skips
-/// entries that disappear during the walk.
+/// Calls `visit` for each entry of the tree at `top`, sorted by path. For a regular file, `visit` also receives the
+/// open file. Skips entries that disappear during the walk.
 pub fn walk(top: &Path, visit: &mut Visit<'_>) -> io::Result<()> {
     let top = open(top, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
     let mut walker = Walker { visit, links: HashMap::new(), buffer: vec![0; XATTR_MAX] };
@@ -38,7 +39,7 @@ pub fn walk(top: &Path, visit: &mut Visit<'_>) -> io::Result<()> {
 
 struct Walker<'a, 'v> {
     visit: &'a mut Visit<'v>,
-    /// The first path of each file with several links, keyed by device and inode number.
+    /// The path at which each hard-linked file was first seen, keyed by device and inode number.
     links: HashMap<(u64, u64), PathBuf>,
     buffer: Vec<u8>,
 }
@@ -81,7 +82,8 @@ impl Walker<'_, '_> {
         let mut found = fs::symlink_metadata(at)?;
         let mut opened = None;
         if found.is_dir() || found.is_file() {
-            // `O_PATH` has no side effects if the task has replaced the file with a device in the meantime.
+            // Open with `O_PATH` first and check the type again. The task may have replaced the file with a device, and
+            // opening a device normally can have side effects.
             let handle =
                 File::from(open(at, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?);
             found = handle.metadata()?;
@@ -130,7 +132,7 @@ impl Walker<'_, '_> {
     }
 }
 
-/// Returns the names of the extended attributes that are copied. Does not follow a symlink.
+/// Returns the names of a file's extended attributes, except for the SELinux label. Does not follow a symlink.
 pub fn xattr_names(at: &Path) -> io::Result<Vec<Vec<u8>>> {
     let mut list = vec![0_u8; XATTR_MAX];
     let length = match llistxattr(at, &mut list[..]) {

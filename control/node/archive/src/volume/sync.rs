@@ -5,8 +5,8 @@
 //! ```
 //!
 //! The three functions run at the same time, so both trees are hashed in parallel and no list of files is held in
-//! memory. Both streams are in path order. A change is sent only after the signatures up to its path and offset have
-//! been read, so it never invalidates a signature that the source goes on to use.
+//! memory. Both streams are in path order. The source sends a change only after it has read all signatures up to that
+//! path and offset. Applying a change therefore never invalidates a signature that the source still needs.
 //!
 //! Each record is a big-endian `u32` length and that many bytes of CBOR. Both streams end with an `End` record.
 
@@ -29,7 +29,8 @@ const RECORD_MAX: usize = 4 << 20;
 /// A record that describes the target tree.
 #[derive(Debug, PartialEq, Eq, Encode, Decode)]
 enum Signature {
-    /// The path of an entry, and whether it is a regular file that can be changed in place. That file's blocks follow.
+    /// The path of an entry, and whether the entry is a regular file that can be updated in place. If so, the file's
+    /// `Block` records follow.
     #[n(0)]
     Path(#[n(0)] ByteVec, #[n(1)] bool),
     /// The offset and the SHA-256 digest of a block.
@@ -76,10 +77,12 @@ fn block_signature(offset: u64, data: &[u8]) -> Signature {
     Signature::Block(offset, Sha256::digest(data).into())
 }
 
-/// Describes the tree at `target`. Fails if the tree cannot be read or `to` cannot be written.
+/// Writes the paths and block digests of the tree at `target` to `to`. Fails if the tree cannot be read or `to` cannot
+/// be written.
 pub fn write_signatures(target: &Path, mut to: impl Write) -> io::Result<()> {
     walk(target, &mut |entry, file| {
-        // Changing a file with several links would also change its other paths.
+        // Never update a file with several hard links in place, because that would also change it under its other
+        // paths.
         let file = file.filter(|file| file.metadata().is_ok_and(|found| found.nlink() == 1));
         send(&mut to, &Signature::Path(entry.path, file.is_some()))?;
         if let (Some(file), EntryKind::File(size)) = (file, entry.kind) {
@@ -116,7 +119,7 @@ pub fn write_changes(
 }
 
 struct Differ<R, W> {
-    /// The first signature that has not been used.
+    /// The next unprocessed record from the target's signature stream.
     next: Signature,
     signatures: R,
     to: W,
@@ -127,8 +130,8 @@ impl<R: Read, W: Write> Differ<R, W> {
         Ok(std::mem::replace(&mut self.next, receive(&mut self.signatures)?))
     }
 
-    /// Removes the target's entries that sort before `path`, or all remaining entries if `path` is `None`. Returns
-    /// whether the target has a file at `path` that can be changed in place.
+    /// Sends a `Remove` record for the target's entries that sort before `path`, or for all remaining entries if `path`
+    /// is `None`. Returns whether the target has a file at `path` that can be updated in place.
     fn skip_to(&mut self, path: Option<&Path>) -> io::Result<bool> {
         loop {
             match &self.next {
@@ -157,7 +160,8 @@ impl<R: Read, W: Write> Differ<R, W> {
         Ok(())
     }
 
-    /// Sends the blocks of `file` that the target lacks, and the holes if the target keeps its old data.
+    /// Sends the blocks of `file` that are missing or different on the target. If the target's file is updated in place
+    /// (`keeps_data`), also sends a `PunchHole` record for each hole.
     fn compare(
         &mut self,
         file: &File,
@@ -189,8 +193,8 @@ impl<R: Read, W: Write> Differ<R, W> {
 
 /// Applies `changes` to the tree at `target`, and syncs it to disk.
 ///
-/// Fails if a file cannot be written, or if the changes are truncated or malformed. The tree is then incomplete, but is
-/// a valid target for another attempt.
+/// Fails if a file cannot be written, or if the changes are truncated or malformed. The tree is then incomplete, but
+/// the copy can be retried into the same directory.
 pub fn apply_changes(target: &Path, mut changes: impl Read) -> io::Result<()> {
     let mut writer = Writer::open(target)?;
     loop {

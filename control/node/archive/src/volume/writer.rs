@@ -1,4 +1,4 @@
-//! Creates and changes the files of a tree from untrusted input. No task may use the tree meanwhile.
+//! Writes a volume's directory tree from untrusted input. No task may use the volume while it is being written.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -19,12 +19,14 @@ use super::{Entry, EntryKind, SELINUX_LABEL, as_path, path_in};
 use crate::pack::is_gone;
 use crate::{DEPTH_MAX, open_confined, tree, with_path};
 
-/// A tree that is being written. [`Self::finish`] completes it.
+/// A writer for a volume's directory tree. Call [`Self::finish`] after the last change.
 pub struct Writer {
     top: OwnedFd,
-    /// The regular file that receives data. Its attributes are set afterwards, because a write resets some of them.
+    /// The regular file that is currently being written. Its attributes are set when it is closed, because writing data
+    /// resets attributes such as the modification time.
     file: Option<(File, Entry)>,
-    /// The modification times of the directories. They are set last, because adding an entry changes them.
+    /// The modification time to set on each directory. `finish` applies these times, because creating a file updates
+    /// the modification time of its directory.
     directory_times: BTreeMap<PathBuf, (i64, u32)>,
 }
 
@@ -34,8 +36,9 @@ impl Writer {
         Ok(Self { top, file: None, directory_times: BTreeMap::new() })
     }
 
-    /// Creates `entry` and its missing parents, and replaces any other file at its path. An existing directory keeps
-    /// its entries. With `keeps_data`, an existing regular file keeps its contents.
+    /// Creates the file that `entry` describes, and any missing parent directories. An existing file at that path is
+    /// replaced, with two exceptions. A directory keeps its contents if `entry` is also a directory, and a regular file
+    /// is updated in place if `keeps_data` is set.
     pub fn put(&mut self, entry: Entry, keeps_data: bool) -> io::Result<()> {
         self.close_file()?;
         let path = as_path(&entry.path).to_owned();
@@ -81,12 +84,12 @@ impl Writer {
         set_attributes(&at, &entry)
     }
 
-    /// Writes `data` to the regular file that was put last.
+    /// Writes `data` at `offset` in the regular file from the last call to `put`.
     pub fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.with_file(|file| file.write_all_at(data, offset))
     }
 
-    /// Turns a range of the regular file that was put last into a hole.
+    /// Punches a hole in the regular file from the last call to `put`.
     pub fn punch_hole(&self, offset: u64, length: u64) -> io::Result<()> {
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         self.with_file(|file| Ok(fallocate(file, flags, offset, length)?))
@@ -126,7 +129,8 @@ impl Writer {
         set.map_err(|error| with_path(path, &error))
     }
 
-    /// Returns the open parent of `path`, and a path for the entry that is valid while the parent is open.
+    /// Opens the parent directory of `path`. Returns its descriptor and a `/proc/self/fd` path for the entry, which is
+    /// valid only while that descriptor is open.
     fn locate(&self, path: &Path, creates_parents: bool) -> io::Result<(OwnedFd, PathBuf)> {
         if path.components().any(|part| !matches!(part, Component::Normal(_))) {
             return Err(invalid("the path must be relative and must not contain `..`"));

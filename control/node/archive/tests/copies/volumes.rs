@@ -57,7 +57,7 @@ fn describe(dir: &Path, time: &str) -> String {
     text
 }
 
-/// Runs the three parts of a copy at the same time, and returns the size of the changes in bytes.
+/// Syncs `target` with `source`, running the three stages concurrently. Returns the size of the change stream in bytes.
 fn sync(source: &Path, target: &Path) -> usize {
     struct Counted(io::PipeReader, usize);
     impl io::Read for Counted {
@@ -86,7 +86,8 @@ mod needs_root {
         assert_eq!(describe(target, "%y"), describe(source, "%y"));
         assert!(sync(source, target) < 2000, "unchanged data should not be sent again");
 
-        // The first change keeps the file's size and modification time.
+        // Modify `a/b/data` without changing its size or modification time, so that only its contents reveal the
+        // change.
         let script = "printf changed | dd of=a/b/data bs=1 seek=70000 conv=notrunc; touch -d @1000000000 a/b/data
             rm -r gone linked escape empty nothing; ln -s a gone; echo two >linked; mkdir escape; echo x >escape/passwd
             echo file >empty; ln setuid a/again; fallocate -p -o 2M -l 1M sparse; truncate -s 30M sparse";
@@ -98,7 +99,7 @@ mod needs_root {
     }
 
     #[test]
-    fn truncated_changes_are_rejected() {
+    fn volume_sync_rejects_truncated_change_stream() {
         let (source, target) = (sample(), TempDir::new().unwrap());
         let (mut signatures, mut changes) = (Vec::new(), Vec::new());
         write_signatures(target.path(), &mut signatures).unwrap();

@@ -233,8 +233,8 @@ pub fn is_engine_shortage(status: u16, message: &str) -> bool {
     status == UNAVAILABLE || SHORTAGE_ERRORS.iter().any(|shortage| message.contains(shortage))
 }
 
-/// Classifies a Docker Engine error by its HTTP status and message. The result says whether the cause lies in the node,
-/// in the task's spec or in the task itself.
+/// Returns whether the node, the task's spec or the task itself caused a Docker Engine error, based on the error's HTTP
+/// status and message.
 pub fn origin_of(status: u16, message: &str) -> Origin {
     let is_unreachable = |message: String| UNREACHABLE_ERRORS.iter().any(|text| message.contains(text));
     match status {

@@ -138,8 +138,8 @@ impl Inner {
         ProcessIdentity::of(pid).map_err(RuntimeError::io("inspect process", pid.to_string()))
     }
 
-    /// Removes the resources of a task, even if the task was only partly created. Keeps its named volumes and the end
-    /// of its log. Continues after an error, and returns all errors together.
+    /// Removes the resources of a task, even if the task was only partly created. Keeps its named volumes and its most
+    /// recent log records. Continues after an error, and returns all errors together.
     pub async fn remove(&self, task: TaskId) -> Result<(), RuntimeError> {
         let mut errors = Vec::new();
         match self.engine.own_containers(Some(task)).await {
@@ -160,7 +160,7 @@ impl Inner {
         if errors.is_empty() { Ok(()) } else { Err(RuntimeError::Cleanup { task, errors }) }
     }
 
-    /// Saves the end of a container's log, so that users can still see why a removed task failed.
+    /// Saves a container's most recent log records, so that users can still see why a removed task failed.
     async fn save_log(&self, task: TaskId, container: &str) {
         let keeping = logs::keep(&self.engine, container, self.logs.of(task));
         let kept = timeout(SAVE_LOG_TIMEOUT, keeping).await.map_err(|_| "timed out".to_owned());

@@ -17,8 +17,8 @@ const FIRST_REPORT_DELAY: Duration = Duration::from_secs(2);
 /// Initial minimum time between two health reports that differ only in the check's output. The time doubles after each
 /// such report.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// Upper limit for the interval between health reports. The interval starts at [`REPORT_INTERVAL`] and doubles after
-/// each report.
+/// Upper limit for the interval between health reports that differ only in the check's output. The interval starts at
+/// [`REPORT_INTERVAL`] and doubles after each report.
 const REPORT_INTERVAL_MAX: Duration = Duration::from_mins(5);
 
 /// The health state of one task. All times are measured from the task's start.
@@ -124,7 +124,7 @@ impl HealthTracker {
             Health::Unhealthy => None,
             Health::Starting if now < self.check.start_period => {
                 // Shorten the delay if necessary, so that the next health check runs no later than the end of the start
-                // period. Failures begin to count at that point.
+                // period, when failures begin to count.
                 Some(self.check.start_interval.min(self.check.start_period.saturating_sub(now)))
             }
             _ => Some(self.check.interval),
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn health_is_reported_less_often_if_output_of_health_check_keeps_changing() {
+    fn health_reports_back_off_while_check_output_keeps_changing() {
         let reports = reports(|second| ProbeOutcome::exited(1, second.to_string()));
         let times: Vec<_> = reports.iter().map(|(second, _)| *second).take(9).collect();
         assert_eq!(times, [2, 7, 17, 37, 77, 157, 317, 617, 917]);

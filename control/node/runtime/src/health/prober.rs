@@ -37,10 +37,11 @@ impl Drop for Prober {
 }
 
 impl Prober {
-    /// Starts the health checks of a task that started `age` ago and whose last known health is `health`.
+    /// Starts the health checks of a task. `age` is the time since the task started, and `health` is its last known
+    /// health.
     ///
-    /// Every result is appended to `log`. `report` is called with the health and the latest failure whenever
-    /// [`HealthTracker::next_report_in`] says that a report is due.
+    /// Every result is appended to `log`. Whenever a report is due (see [`HealthTracker::next_report_in`]), `report` is
+    /// called with the task's health and, if the last check failed, an error message.
     pub fn start(
         runtime: Arc<dyn Runtime>,
         task: TaskId,

@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn image_may_be_local_after_registry_error_only_for_docker_hub_or_localhost() {
+    fn only_docker_hub_and_localhost_errors_allow_fallback_to_local_image() {
         let (registry, reason) = (String::new(), String::new());
         let denied = RegistryError::Denied { image: String::new(), registry: registry.clone(), reason };
         let away = RegistryError::Unreachable { registry: registry.clone(), reason: String::new() };

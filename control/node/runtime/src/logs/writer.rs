@@ -49,7 +49,7 @@ impl LogWriter {
     }
 
     /// Adds output that was read from `stream` at `time`, and writes the lines that are now complete. A line longer
-    /// than `RECORD_MAX` bytes is split into records. Its full records are written without waiting for the newline.
+    /// than `RECORD_MAX` bytes is written in records of that size, without waiting for its newline.
     pub fn append(&mut self, stream: OutputStream, bytes: &[u8], time: Timestamp) -> io::Result<()> {
         let mut unfinished = std::mem::take(&mut self.unfinished[stream as usize]);
         let mut lines = Vec::with_capacity(bytes.len().saturating_add(64));

@@ -31,7 +31,8 @@ use crate::logs::OutputStream;
 /// Maximum size of one read of output, in bytes.
 const READ_BYTES: usize = 16 << 10;
 
-/// Time to wait for more output after a command exits, as in Docker. Its child processes may hold the streams open.
+/// Time to wait for more output after a command exits, as in Docker. The limit is needed because the command's child
+/// processes may hold its output streams open.
 const LINGER: Duration = Duration::from_secs(2);
 
 /// Maximum number of bytes that the stdout and stderr pipes can hold together (pipe(7)).

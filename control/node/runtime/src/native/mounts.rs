@@ -268,8 +268,8 @@ fn source(
     })
 }
 
-/// Returns the host path that a bind mount of `path` exposes. A missing path in Docker's volume directory stands for
-/// the same path in this runtime's volume directory, which has the same layout.
+/// Returns the host path that a bind mount of `path` exposes. If `path` is in Docker's volume directory but does not
+/// exist, it is mapped into this runtime's volume directory, which has the same layout.
 fn bind_source(path: &str, volumes: &VolumeStore) -> PathBuf {
     let path = Path::new(path);
     match path.strip_prefix(DOCKER_VOLUMES) {

@@ -75,10 +75,11 @@ struct LogEntry {
 }
 
 /// Starts a container process with `streams` as its standard streams, or with a new terminal if `streams` is `None`.
+/// Changes the working directory of the calling process.
 ///
-/// This function changes the working directory of the calling process. It returns an error if the OCI runtime fails or
-/// times out, or if the file descriptor `cancel` becomes readable before the OCI runtime exits. The process
-/// may be running even then, as a child of the caller, which must kill it.
+/// Fails if the OCI runtime fails or times out, or if the file descriptor `cancel` becomes readable before the OCI
+/// runtime exits. After an error, the container process may still be running as a child of the caller. The caller must
+/// kill it.
 pub fn start(
     record: &TaskRecord,
     dir: &TaskDir,
@@ -137,8 +138,8 @@ pub fn start(
 
 /// Waits until a process that [`start`] returned has executed its program, or has exited.
 ///
-/// runc exits slightly before its helper process calls execve(2). Until that call, the helper would handle the signals
-/// that are meant for the program: SIGTERM ends it with status 2.
+/// runc exits slightly before its helper process calls execve(2). Until that call, a signal meant for the program would
+/// reach the helper instead. For example, SIGTERM would make the helper exit with status 2.
 pub fn wait_for_exec(pid: u32) -> io::Result<()> {
     let deadline = Instant::now() + Duration::from_millis(START_TIMEOUT_MS.into());
     while !has_executed(pid)? && !wait_for_exit(pid, None, PollTimeout::from(1u8))? {
@@ -203,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wait_for_exec_returns_only_after_forked_process_executes() {
+    fn wait_for_exec_blocks_until_process_calls_execve() {
         let script = "exec 3<&0; (sleep 0.3; exec cat <&3) & echo $!; wait";
         let mut shell = Command::new("sh");
         let mut shell =

@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn process_watcher_retries_after_errors_and_detects_that_process_exited() {
+    async fn process_watcher_retries_errors_and_detects_exit() {
         let mut lacking = 2;
         let watched = retry_forever(1, || {
             if lacking == 0 {

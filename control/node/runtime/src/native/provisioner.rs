@@ -220,7 +220,7 @@ fn kill_cgroup(cgroups: &Cgroups, task: TaskId) -> Result<(), RuntimeError> {
 /// if the cgroups cannot be listed.
 pub fn destroy_tasks(config: &NativeConfig) -> Result<Vec<RuntimeError>, RuntimeError> {
     let cgroups = match Cgroups::find(&config.cgroup_prefix) {
-        // The native runtime cannot have started a task on such a host.
+        // There is nothing to destroy, because the native runtime cannot start tasks on a host without cgroup v2.
         Err(RuntimeError::NoCgroup { .. }) => return Ok(Vec::new()),
         found => found?,
     };

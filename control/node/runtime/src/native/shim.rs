@@ -27,13 +27,13 @@ const USAGE: u8 = 64;
 /// Runs `shim ARGS`. The process must be single-threaded.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let args: Vec<OsString> = args.into_iter().collect();
-    // Do not keep the file system of meshd's working directory busy. The shim uses only absolute paths.
+    // Leave meshd's working directory, so that the shim does not prevent its file system from being unmounted.
     let _unchanged = std::env::set_current_dir("/");
-    // A process inherits the priority of the thread that spawns it, and tasks must not compete with meshd. These calls
-    // can fail only if they would raise the priority.
+    // Reset the priority that this process inherited from meshd, so that tasks do not run at meshd's high priority.
+    // Ignore a failure, which means that the priority is already below the default.
     let _already_lower = crate::syscalls::reset_priority();
-    // Only `shim run` keeps meshd's protection from the OOM killer, because its task would die with it. The OCI runtime
-    // sets the task's own score.
+    // Drop the OOM killer protection that this process inherited from meshd. Only `shim run` keeps the protection,
+    // because a task is killed if its shim dies. The OCI runtime sets the task's OOM score separately.
     if args.first().is_some_and(|verb| verb != "run") {
         let _already_higher = std::fs::write("/proc/self/oom_score_adj", "0");
     }

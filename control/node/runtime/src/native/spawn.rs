@@ -68,8 +68,9 @@ pub fn start_shim(
 
 /// Returns a command that runs the daemon binary `exe` with the arguments `shim VERB DIR`.
 ///
-/// Do not set a working directory or a `pre_exec` hook. In a static binary, either makes the standard library use
-/// `fork` instead of `posix_spawn`. `fork` locks the daemon's address space, which stalls Raft while the CPU is busy.
+/// Do not set a working directory or a `pre_exec` hook on the command. In a static binary, either setting makes the
+/// standard library use `fork` instead of `posix_spawn`. Forking locks the daemon's address space, which can stall Raft
+/// under high CPU load.
 pub fn command(exe: &Path, verb: &str, dir: &TaskDir) -> Command {
     let mut command = Command::new(exe);
     command.arg0(PROCESS_NAME).args(["shim", verb]).arg(dir.path()).env_clear();

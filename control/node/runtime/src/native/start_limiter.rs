@@ -1,7 +1,7 @@
 //! Limits how many tasks are prepared or started at once.
 //!
-//! Each start uses a thread of the daemon and contends for kernel locks. With hundreds of such threads, a thread that
-//! holds a lock waits a long time for the CPU, and so do the daemon's high-priority threads that need the same lock.
+//! Each start uses a thread of the daemon and contends for kernel locks. With hundreds of such threads, a lock holder
+//! can wait a long time for the CPU. This stalls the daemon's high-priority threads if they need the same lock.
 
 use std::num::NonZero;
 use std::pin::pin;
@@ -11,15 +11,18 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// Number of concurrent operations per CPU. It is above 1 because an operation spends part of its time waiting.
+/// Maximum number of tasks per CPU that are prepared or started at once. It is above 1 because these operations spend
+/// part of their time blocked.
 const OPERATIONS_PER_CPU: usize = 4;
 
-/// Time after which an operation no longer counts against the limit. An operation that hangs, for example on a network
-/// file system, therefore does not keep other tasks from starting. The time is long, because operations are also slow
-/// on an overloaded host, where admitting more of them would slow all of them further.
+/// Time after which a prepare or start operation releases its permit, even if it has not finished. A hung operation,
+/// for example on a network file system, therefore cannot block other starts forever.
+///
+/// The timeout is long so that it does not expire on a host that is merely overloaded, where more concurrent operations
+/// would add to the load.
 const PERMIT_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// A limit on the number of concurrent operations. Clones share the limit.
+/// A limit on the number of tasks that are prepared or started at once. Clones share the limit.
 #[derive(Debug, Clone)]
 pub struct StartLimiter(Arc<Semaphore>);
 
@@ -48,7 +51,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn hung_operation_delays_next_one_only_until_permit_timeout() {
+    async fn hung_operation_releases_its_permit_after_timeout() {
         let (limiter, start) = (StartLimiter(Arc::new(Semaphore::new(1))), Instant::now());
         tokio::select! {
             biased;

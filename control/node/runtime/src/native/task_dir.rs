@@ -61,7 +61,7 @@ pub struct OciSettings {
     pub runtime: PathBuf,
     /// Path of the container's cgroup, relative to the root of each cgroup hierarchy.
     pub cgroups_path: PathBuf,
-    /// The cgroup in which the tasks' supervisor processes (shims) and the OCI runtime run.
+    /// The cgroup in which this task's helper processes (shims) and the OCI runtime run.
     pub shim_cgroup: TaskCgroup,
     /// Whether the kernel supports a swap limit.
     pub can_limit_swap: bool,

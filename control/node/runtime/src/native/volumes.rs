@@ -80,7 +80,8 @@ impl VolumeStore {
         Ok(TaskVolume { dir: self.volumes.join(&spec.name), fill: true, device, subpath: None })
     }
 
-    /// Creates a volume at a user's request. Unlike [`Self::use_volume`], replaces a corrupt record and keeps the data.
+    /// Creates a volume at a user's request. If the volume exists but its `volume.json` is corrupt, replaces that file
+    /// and keeps the data.
     fn create_or_repair(&self, spec: &VolumeSpec) -> Result<Volume, RuntimeError> {
         match self.get_or_create(spec) {
             Err(RuntimeError::CorruptVolume { path, reason, .. }) => {
@@ -150,7 +151,7 @@ impl VolumeStore {
     fn move_if_unused(&self, name: &str, to: &Path) -> Result<(), RuntimeError> {
         let _held = self.lock()?;
         let volume = self.find(name)?;
-        // A task whose record is corrupt may use the volume.
+        // Refuse the removal if any task's record is corrupt, because that task might be using the volume.
         self.task_dirs().try_for_each(|task| task.record().map(drop))?;
         if !volume.users.is_empty() {
             return Err(RuntimeError::VolumeInUse { name: name.to_owned(), users: volume.users });

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn environment_variable_is_replaced_or_removed_by_later_entry_with_same_name() {
+    fn later_environment_entries_override_earlier_entries() {
         let entries = ["A=1", "B=1", "C=1", "A=2", "B", "D"].map(str::to_owned);
         assert_eq!(merge(entries.iter()), ["A=2", "C=1"]);
     }

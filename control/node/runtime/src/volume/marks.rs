@@ -1,7 +1,8 @@
-//! Marks the copies of a volume from which no task may start.
+//! Marks volumes that are being moved between nodes, and stale copies that a move left behind. A task that mounts a
+//! marked volume cannot start.
 //!
 //! The Docker Engine can neither rename a volume nor change its labels. Each mark is therefore a file
-//! `stale-volumes/NAME` in the runtime's data directory.
+//! `stale-volumes/NAME.json` in the runtime's data directory.
 
 use std::path::{Path, PathBuf};
 
@@ -13,20 +14,22 @@ use crate::files::{create_private_dir, remove_file};
 use crate::state_file::{read, write_durable};
 use crate::task::TaskLaunch;
 
-/// Internal label that marks a volume from which no task may start. The value is `moving` during a move, and `stale`
-/// for a copy that a move has left behind.
+/// Internal label that marks a volume that new tasks must not mount. The value is `moving` during a volume move, and
+/// `stale` for a copy that a move has left behind.
 pub const STALE_LABEL: &str = "mesh.stale";
 
-/// The origin of a stale copy.
+/// The contents of a marker file, which records that this node's copy of a volume is stale or being moved.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Mark {
-    /// The ID of the volume set that the copy belongs to. Only a move of that set may overwrite the copy.
+    /// The ID of the volume set (a group of volumes that move together) that the marked volume belongs to. A volume
+    /// move may overwrite the marked volume only if it has the same set ID.
     pub set: String,
-    /// The move that is still using the copy (`VolumeMove::started`). Such a copy may be the only complete one.
+    /// The attempt number (`VolumeMove::started`) of the move that still uses this copy, or `None` if the move has
+    /// ended. Until then, no other node is guaranteed to have a complete copy.
     pub attempt: Option<u64>,
 }
 
-/// The marks of one runtime's volumes. All methods block.
+/// A directory of marker files that record which volumes are stale or being moved. All methods block.
 #[derive(Debug, Clone)]
 pub struct Marks(PathBuf);
 
@@ -35,12 +38,14 @@ impl Marks {
         Self(data_dir.join("stale-volumes"))
     }
 
-    /// Returns the file of a mark. The extension keeps temporary files apart from other volumes' marks.
+    /// Returns the path of a volume's marker file. The `.json` extension keeps temporary files from colliding with the
+    /// marker files of other volumes.
     fn file(&self, name: &str) -> PathBuf {
         self.0.join(format!("{}.json", name.replace('/', "%")))
     }
 
-    /// Returns the mark of a volume. An unreadable mark counts as an unfinished move of an unknown set.
+    /// Reads a volume's marker file, if it has one. If the file is unreadable, logs an error and treats the volume as
+    /// part of an unfinished move.
     pub(super) fn get(&self, name: &str) -> Option<Mark> {
         let file = Some(self.file(name)).filter(|file| file.exists())?;
         read(&file).unwrap_or_else(|error| {
@@ -59,7 +64,7 @@ impl Marks {
         write_durable(&self.file(name), mark)
     }
 
-    /// Durably removes the mark of a volume, if it has one.
+    /// Durably removes the file that marks a volume as stale or being moved, if the file exists.
     pub(crate) fn clear(&self, name: &str) -> Result<(), RuntimeError> {
         if self.get(name).is_none() {
             return Ok(());
@@ -68,7 +73,8 @@ impl Marks {
         std::fs::File::open(&self.0).and_then(|dir| dir.sync_all()).map_err(RuntimeError::io("sync", &self.0))
     }
 
-    /// Returns a volume's `labels`, with [`STALE_LABEL`] exactly if the volume is marked.
+    /// Returns a volume's `labels`, with [`STALE_LABEL`] set if the volume is stale or being moved, and removed
+    /// otherwise.
     pub(crate) fn label(&self, name: &str, mut labels: Labels) -> Labels {
         labels.remove(STALE_LABEL);
         let state = self.get(name).map(|mark| if mark.attempt.is_some() { "moving" } else { "stale" });
@@ -76,7 +82,7 @@ impl Marks {
         labels
     }
 
-    /// Fails if the task mounts a marked volume.
+    /// Fails if the task mounts a volume that is marked as stale or being moved.
     pub(crate) fn check(&self, launch: &TaskLaunch) -> Result<(), RuntimeError> {
         let mut names = launch.options.mounts.iter().filter_map(|mount| match &mount.source {
             MountSource::Volume { name, .. } => name.as_ref(),

@@ -1,8 +1,8 @@
-//! A node's part in moving, backing up and restoring a volume. It works with the volumes of both runtimes.
+//! The node-side operations for moving, backing up and restoring a volume, for both the native and Docker runtimes.
 //!
-//! The leader drives a move (`mesh_manager::volume_mover`). The target's copy is marked from the start, and the
-//! source's copy before the last pass, so no task can start from either copy until the leader has committed the
-//! outcome.
+//! The leader drives a move (`mesh_manager::volume_mover`). The target node marks its copy as moving when the move
+//! starts. The source node marks its copy before the final transfer. Tasks cannot start with a marked copy, so neither
+//! copy can be used until the leader has committed the outcome.
 
 use std::fs::{self, File};
 use std::io;
@@ -23,12 +23,12 @@ use crate::files::remove_dir_all;
 use crate::images::transfer::{Receiver, Sender};
 use crate::task::{ExistingTask, RunState};
 
-/// The identity of one attempt to move a volume set.
+/// An identifier for one attempt to move a group of volumes to another node.
 #[derive(Debug, Clone)]
 pub struct MoveId {
-    /// The ID of the set.
+    /// The ID of the volume set, which is the group of volumes that move together.
     pub set: String,
-    /// The value of `VolumeMove::started`.
+    /// The number that distinguishes this attempt from other moves of the same volumes (`VolumeMove::started`).
     pub attempt: u64,
 }
 
@@ -38,7 +38,7 @@ impl MoveId {
     }
 }
 
-/// A handle to the volume with a given name, which may not exist.
+/// A handle that refers to a volume by name. The volume need not exist.
 #[derive(Clone)]
 pub struct NamedVolume {
     pub volumes: Arc<dyn Volumes>,
@@ -86,12 +86,14 @@ impl NamedVolume {
         }
     }
 
-    /// Returns the tasks that use the volume and have not exited. Fails if another container uses it.
+    /// Returns the tasks that use the volume and have not exited. Fails if the volume is used by a container that this
+    /// runtime does not manage.
     async fn users(&self, volume: &Volume) -> Result<Vec<ExistingTask>, RuntimeError> {
         let mut tasks = self.runtime.list().await;
         tasks.retain(|task| volume.users.contains(&task.prepared.container_id));
         let is_task = |id: &&String| tasks.iter().any(|task| task.prepared.container_id == **id);
-        // A task's container may have been removed since the volume was listed, so look again.
+        // An unknown container may belong to a task that was removed after `volume` was read. Read the volume's users
+        // again before failing.
         if volume.users.iter().any(|id| !is_task(&id))
             && let Some(other) = self.get().await?.users.iter().find(|id| !is_task(id))
         {
@@ -103,7 +105,7 @@ impl NamedVolume {
 
     /// Waits until no other transfer is writing to the volume, and locks it until the returned file is closed.
     async fn lock(volume: &Volume) -> Result<File, RuntimeError> {
-        // Lock the parent, because a restore replaces the directory itself.
+        // Lock the parent of the volume's data directory, because a restore replaces the data directory.
         let dir = volume.mountpoint.with_file_name("");
         blocking(move || {
             File::open(&dir).and_then(|dir| dir.lock().map(|()| dir)).map_err(RuntimeError::io("lock", &dir))
@@ -120,9 +122,11 @@ impl NamedVolume {
         blocking(move || work(&this)).await
     }
 
-    /// Checks that this node can be the source of a move, and returns the volume's definition and its disk usage in
-    /// bytes. `is_final` marks the volume first. A missing volume is created, as a task would do. A volume with a
-    /// driver or driver options has no data to copy, and is not marked.
+    /// Checks that this node can be the source of a move. Returns the volume's definition and its disk usage in bytes.
+    /// Creates the volume if it is missing.
+    ///
+    /// If `is_final` is set, also marks the volume as moving, so that no new task can use it. A volume with a non-local
+    /// driver or with driver options has no data to copy, and is never marked.
     ///
     /// Fails if the volume is a stale copy, or if a container other than the `allowed` tasks uses it.
     pub async fn prepare_source(
@@ -147,7 +151,8 @@ impl NamedVolume {
                 Ok(disk_usage(&volume.mountpoint))
             })
             .await?;
-        // List the users after marking. A container that passed its check before the mark is then in the list.
+        // List the volume's users only after marking it as moving. A container that starts concurrently then either
+        // sees the mark and fails, or appears in this list.
         let mut volume = self.get().await?;
         if let Some(other) = self.users(&volume).await?.iter().find(|task| !allowed.contains(&task.launch.id))
         {
@@ -157,7 +162,8 @@ impl NamedVolume {
         Ok((volume.spec, size))
     }
 
-    /// Writes the changes that make the target's copy equal to this volume. See [`write_changes`].
+    /// Sends the `changes` that bring the target node's copy up to date with this volume. `signatures` describes the
+    /// data that the target already has. See [`write_changes`].
     pub async fn send(
         self,
         signatures: Receiver,
@@ -175,10 +181,11 @@ impl NamedVolume {
         .await
     }
 
-    /// Creates or updates this node's marked copy of the volume `spec`, which needs `size` bytes.
+    /// Receives the volume `spec` from the source node of a move. Creates or updates this node's copy, and marks it as
+    /// moving. `size` is the required disk space in bytes.
     ///
-    /// Fails if the node has a different volume of that name or too little space. The copy is removed if the disk
-    /// fills up.
+    /// Fails if the node has a different volume with the same name. If there is not enough disk space, removes the copy
+    /// and fails.
     pub async fn receive(
         self,
         id: MoveId,
@@ -192,7 +199,7 @@ impl NamedVolume {
             self.run(move |this| this.volumes.marks().set(&this.name, &mark)).await?;
         } else if self.volumes.marks().get(&self.name).ok_or_else(different)?.set != id.set {
             return Err(
-                self.refuse("a stale copy of other data has this name; remove it with `meshctl volume rm`")
+                self.refuse("an unrelated stale volume has this name; remove it with `meshctl volume rm`")
             );
         }
         spec.labels.remove(CORRUPT_LABEL);
@@ -213,21 +220,25 @@ impl NamedVolume {
                     applied => applied.map(|()| None).map_err(this.failed()),
                 }
             });
-            // Do not wait for `sign` after `apply` has failed. It is blocked until the call ends.
+            // Do not wait for `sign` once `apply` has ended. After a failure, `sign` can stay blocked on sending
+            // signatures until the request ends.
             shortage = tokio::select! {
                 Err(error) = sign => return Err(error),
                 applied = apply => applied?,
             };
         }
         let Some(reason) = shortage else { return Ok(()) };
-        // The removal fails if a task has been prepared with the copy. The copy can then be pruned later.
+        // Remove the incomplete copy to free its disk space. Ignore a failure, which occurs if a prepared task mounts
+        // the copy. The copy can still be pruned later.
         drop(self.volumes.remove(&self.name).await);
         Err(self.refuse(reason))
     }
 
-    /// Takes over a marked copy for the move `id`. Returns the error text if `size` bytes do not fit.
+    /// Marks this node's copy of the volume as belonging to the move `id`. Returns `Some` with an error message if the
+    /// disk has no space for `size` bytes. Fails unless the copy is already marked for the same volume set.
     fn claim(&self, id: &MoveId, target: &Path, size: u64) -> Result<Option<String>, RuntimeError> {
-        // Check again under the lock, because this request may come from a previous leader.
+        // Check the mark again now that the volume is locked. This request may come from a previous leader, and the
+        // move may have ended in the meantime.
         if self.volumes.marks().get(&self.name).is_none_or(|mark| mark.set != id.set) {
             return Err(self.refuse("the move has ended"));
         }
@@ -239,8 +250,9 @@ impl NamedVolume {
             .then(|| format!("it needs {} MB, but only {} MB are free", megabytes(size), megabytes(free))))
     }
 
-    /// Ends the move `id` on this node. If `is_current`, tasks may start from this copy again. Otherwise it stays
-    /// stale, and can be pruned. Does nothing if the move has not marked this copy.
+    /// Ends the move `id` on this node. If `is_current` is set, this node's copy holds the current data and becomes
+    /// usable by tasks. Otherwise the copy is marked as stale, and can be pruned. Does nothing if the move has not
+    /// marked this copy.
     pub async fn finish(&self, id: MoveId, is_current: bool) -> Result<(), RuntimeError> {
         let volume = self.find_any().await?;
         let lock = match &volume {
@@ -271,7 +283,8 @@ impl NamedVolume {
     /// Replaces the volume's contents with a tar archive, and creates the volume if necessary. Then stops the tasks
     /// that were running with the old contents, and returns their names.
     ///
-    /// Changes nothing if the archive is invalid, or if the volume is not empty and `overwrite` is not set.
+    /// Fails without changing anything if the archive is invalid. Unless `overwrite` is set, also fails if the volume
+    /// has data, is in use, or is marked as stale or moving.
     pub async fn restore(self, archive: Receiver, overwrite: bool) -> Result<Vec<String>, RuntimeError> {
         let existed = self.find().await?.is_some();
         let volume = self.get_or_create().await?;
@@ -285,7 +298,7 @@ impl NamedVolume {
             self.run(move |this| this.extract_and_exchange(archive, &staging, &volume, overwrite)).await;
         let mut stopped = Vec::new();
         if exchanged.is_ok() {
-            // These tasks still have the old directory mounted, so that directory is removed after they have stopped.
+            // Stop the volume's tasks before deleting the old data directory, because they still have it mounted.
             for task in self.users(&self.get().await?).await? {
                 self.runtime.stop(&task.launch.id).await?;
                 stopped.push(task.launch.name);
@@ -299,7 +312,7 @@ impl NamedVolume {
         exchanged.map(|()| stopped)
     }
 
-    /// Fails if a restore would replace data.
+    /// Fails if the volume has data, is in use, or is marked as stale or moving.
     fn check_unused(&self, volume: &Volume, is_used: bool) -> Result<(), RuntimeError> {
         let has_data = fs::read_dir(&volume.mountpoint).map_err(self.failed())?.next().is_some();
         if has_data || is_used || self.volumes.marks().get(&self.name).is_some() {
@@ -326,7 +339,7 @@ impl NamedVolume {
                 "cannot extract the input, which must be an uncompressed tar archive: {error}"
             ))
         })?;
-        // A task may have filled the volume during the upload.
+        // Check again that the volume is empty, because a task may have written to it during the upload.
         if !overwrite {
             self.check_unused(volume, false)?;
         }

@@ -70,7 +70,8 @@ async fn devices_and_security_options_reach_the_container() {
     runtime.start(&filtered.id).await.expect("start");
     let (task, code) = next_exit(&mut events).await;
     assert!(task == filtered.id && code != 0, "the profile keeps the server from listening");
-    // Remove the first task only now, because its exit event can arrive after the removal has finished.
+    // Remove `confined` only now. If it were removed earlier, `next_exit` above could receive its exit event instead of
+    // the event for `filtered`.
     runtime.remove(&confined.id).await.expect("remove");
     runtime.remove(&filtered.id).await.expect("remove");
 }

@@ -131,7 +131,7 @@ fn task_with_ptrace_capability_cannot_read_host_files_by_racing_exec() {
 }
 
 #[test]
-fn task_cannot_use_ptrace_to_keep_shim_of_cancelled_health_check_alive() {
+fn cancelled_health_check_shim_exits_despite_ptrace() {
     on_node(async |node| {
         build_image(node, "race").await;
         let (runtime, mut launch) = (node.open().await, launch(62));

@@ -149,7 +149,7 @@ fn health_check_cancelled_during_its_start_leaves_no_processes_behind() {
 }
 
 #[test]
-fn health_check_fails_if_task_reaches_process_limit_but_not_if_node_does() {
+fn health_check_distinguishes_task_and_node_process_limits() {
     on_node(async |node| {
         let runtime = node.open().await;
         let mut launch = launch_with_check(45);

@@ -231,7 +231,8 @@ fn exit_events_carry_the_exit_status() {
 #[test]
 fn exec_does_not_inherit_umask_of_daemon() {
     on_node(async |node| {
-        // `on_node` has given this thread its own umask by unsharing the mount namespace.
+        // Changing the umask does not affect other tests. `on_node` has unshared this thread's mount namespace, which
+        // also gives the thread its own umask.
         nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o077));
         let launch = crate::support::shell(node, 1, "sleep 1000").await;
         let runtime = node.open().await;
@@ -395,7 +396,8 @@ fn many_tasks_start_concurrently() {
 #[test]
 fn container_is_killed_if_shim_fails_after_starting_it() {
     on_node(async |node| {
-        // Use a command that prints nothing. A write to the pipe of the failed shim would end the container anyway.
+        // Use a command that prints nothing. Otherwise a broken pipe could end the container, and the test would pass
+        // even if the shim did not kill it.
         let launch = crate::support::shell(node, 1, "sleep 1000").await;
         let runtime = node.open().await;
         runtime.prepare(&launch).await.expect("prepare");
@@ -409,8 +411,8 @@ fn container_is_killed_if_shim_fails_after_starting_it() {
     });
 }
 
-/// runc exits before its helper process has executed the task's program. A SIGTERM that reaches the helper ends it with
-/// status 2. The long argument list makes that interval longer.
+/// runc exits shortly before its helper process executes the task's program. A SIGTERM in that window would make the
+/// helper exit with status 2. The test uses a long argument list to widen the window.
 #[test]
 fn stop_signal_sent_right_after_start_reaches_the_program() {
     on_node(async |node| {

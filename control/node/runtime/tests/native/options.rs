@@ -135,7 +135,7 @@ fn files_containing(dir: &std::path::Path, text: &str) -> Vec<PathBuf> {
 }
 
 #[test]
-fn docker_volume_path_leads_to_native_volume() {
+fn bind_mount_of_docker_volume_path_exposes_native_volume() {
     on_node(async |node| {
         let runtime = node.open().await;
         let mut owner = launch(141);

@@ -20,8 +20,9 @@ const LABELS: [(&str, &str); 21] = [
         "answer",
         "The handling of the query. `kernel`: answered by the eBPF programs. `own`: answered by the DNS server from \
          the cluster's names. `nxdomain`: an unknown cluster name. `cached`: answered from the cache. `forwarded`: \
-         sent to an upstream resolver. `refused`: the client is unknown, or is a host process that queried an external \
-         name. `malformed`: invalid or unsupported. `limited`: rejected by a concurrency limit.",
+         sent to an upstream resolver. `refused`: the client is unknown, network policy denies the name, or a host \
+         process queried an external name. `malformed`: invalid or unsupported. `limited`: rejected by a concurrency \
+         limit.",
     ),
     ("caller", "The service that opened the connections, `(outside)` or `(container)`."),
     (

@@ -145,7 +145,7 @@ async fn flow_query_warns_if_node_response_is_missing_or_invalid() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn flow_stream_has_one_warning_per_unreachable_node_and_ends_when_leader_changes() {
+async fn flow_stream_warns_once_per_outage_and_ends_on_leader_change() {
     let cluster = OneNode::new(|| Err("not connected".to_owned()));
     let deposed = Arc::clone(&cluster.deposed);
     let events = gather(cluster, query("", true).unwrap()).unwrap();

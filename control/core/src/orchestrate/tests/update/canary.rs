@@ -15,8 +15,8 @@ fn set_share(cluster: &mut VirtualCluster, service: ServiceId, share: &str) {
         .unwrap();
 }
 
-/// Runs the cluster for two minutes, and asserts that the update is paused at its canary percentage. Returns the number
-/// of running tasks with the old image, followed by the number with the new image.
+/// Runs the cluster for two minutes, and asserts that the update is waiting at its canary percentage. Returns the
+/// number of running tasks with the old image, followed by the number with the new image.
 fn when_held(cluster: &mut VirtualCluster, service: ServiceId) -> [usize; 2] {
     cluster.run_for(secs(120));
     cluster.check_assignments();
@@ -25,7 +25,7 @@ fn when_held(cluster: &mut VirtualCluster, service: ServiceId) -> [usize; 2] {
 }
 
 #[test]
-fn only_configured_percentage_of_tasks_is_updated_until_canary_label_is_removed() {
+fn update_stops_at_canary_percentage_until_label_is_removed() {
     let (mut cluster, service) = updating(3, 10, UpdateConfig { parallelism: 0, ..UpdateConfig::default() });
     set_share(&mut cluster, service, "15%");
     set_image(&mut cluster, service, NEXT);
@@ -89,7 +89,8 @@ fn automatic() -> (VirtualCluster, ServiceId) {
     (cluster, service)
 }
 
-/// Waits 10 s, and adds a round with `requests` canary requests to the stored evidence, as a new leader would.
+/// Replaces the leader, waits 10 s and records one round of canary measurements. `requests` is the number of requests
+/// that the canary received, and `failed` is how many of them failed.
 fn analyse(cluster: &mut VirtualCluster, service: ServiceId, requests: u64, failed: u64) {
     cluster.new_leader();
     cluster.run_for(secs(10));
@@ -120,7 +121,7 @@ fn analyse(cluster: &mut VirtualCluster, service: ServiceId, requests: u64, fail
 }
 
 #[test]
-fn automatic_canary_is_held_without_traffic_and_passes_across_leaders() {
+fn automatic_canary_passes_only_after_enough_requests() {
     let (mut cluster, service) = automatic();
     analyse(&mut cluster, service, 0, 0);
     assert!(!update(&cluster, service).is_held());
@@ -137,7 +138,7 @@ fn automatic_canary_is_held_without_traffic_and_passes_across_leaders() {
     assert!(
         object(&cluster, service).analysis().unwrap().to_string().starts_with("passed: 0 of 503 requests")
     );
-    // The labels still apply to the next release.
+    // The canary labels remain set, so the next update must start a new analysis.
     set_image(&mut cluster, service, GOOD);
     assert_eq!(object(&cluster, service).running_analysis().unwrap().evidence, Evidence::default());
 }
@@ -158,13 +159,14 @@ fn failed_automatic_canary_loses_its_traffic_and_is_rolled_back() {
         (all(GOOD, 4), None)
     );
     assert_eq!(object(&cluster, service).analysis().unwrap().verdict, Verdict::Failed);
-    // The labels came with the failed release, and still protect the next one.
+    // The failed update added the canary labels. They must survive its rollback, so that the next update is also
+    // analysed.
     set_image(&mut cluster, service, NEXT);
     assert!(object(&cluster, service).running_analysis().is_some());
 }
 
 #[test]
-fn automatic_rollback_keeps_changes_made_during_the_analysis() {
+fn canary_rollback_keeps_replica_and_label_changes_made_during_analysis() {
     let (mut cluster, service) = automatic();
     let change = |spec: &mut ServiceSpec| {
         spec.mode = ServiceMode::Replicated { replicas: 6 };
@@ -187,7 +189,7 @@ fn scaling_down_does_not_promote_an_automatic_canary() {
 }
 
 #[test]
-fn automatic_canary_needs_a_share_and_can_be_switched_off() {
+fn automatic_canary_requires_a_percentage_and_can_be_disabled() {
     let (mut cluster, service) = automatic();
     let refusal =
         cluster.update_service(service, |spec| drop(spec.labels.remove(UPDATE_CANARY))).unwrap_err();

@@ -231,7 +231,7 @@ fn vips_and_endpoints_are_updated_when_service_changes_networks() {
 }
 
 #[test]
-fn failed_replicas_are_retried_and_failure_list_is_cleared_when_update_resumes() {
+fn resumed_update_clears_failures_and_retries_failed_replicas() {
     for order in [UpdateOrder::StopFirst, UpdateOrder::StartFirst] {
         let (mut cluster, service) = updating(2, 3, UpdateConfig { order, ..UpdateConfig::default() });
         cluster.update_service(service, |spec| spec.task.restart.condition = RestartCondition::None).unwrap();

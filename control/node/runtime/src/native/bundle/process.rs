@@ -18,7 +18,8 @@ use crate::task::merge;
 /// Value of `PATH` if neither the image nor the task sets one.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Returns the process that runs `command` as `user`, with the task's environment, capabilities and limits.
+/// Returns the OCI process configuration that runs `command` as `user`, with the task's environment, capabilities and
+/// limits.
 ///
 /// Fails if the task names an unknown capability or ulimit.
 pub fn process(record: &TaskRecord, command: &ExecCommand, user: &User) -> Result<Process, RuntimeError> {

@@ -111,7 +111,8 @@ fn run(dir: &TaskDir, is_probe: bool) -> Result<i32, RuntimeError> {
     let cancel = is_probe.then(|| input.as_fd());
     let started = oci::start(&record, dir, Target::Exec(&process), streams, cancel);
     if started.is_err() {
-        // A health check can time out after the OCI runtime has started the command, but before it reports the PID.
+        // Kill any process that the failed start left behind. For example, a health check can time out after the OCI
+        // runtime has started the command, but before the runtime has reported the PID.
         for child in children().map_err(io("list the processes started for task"))? {
             kill_session(&record, child)?;
         }
