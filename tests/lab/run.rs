@@ -96,7 +96,7 @@ fn assertions_about_docker_run_also_pass_against_real_docker_engine() {
 
 #[test]
 fn exec_start_sets_terminal_size() {
-    let lab = Lab::native("exec-size");
+    let lab = Lab::native("execsize");
     import_busybox(&lab, 1);
     lab.must("run -d --network none --name idle busybox sleep 600");
     let post = |path: &str, body: &str| {

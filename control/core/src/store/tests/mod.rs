@@ -12,7 +12,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::command;
-use crate::id::{Entropy, SessionId};
+use crate::id::{Entropy, Id, SessionId};
 use crate::object::{ContainerStatus, EndpointId, NodeState, TaskEndpoint, TaskState, TaskStatus, Vni};
 use crate::port::{PublishMode, PublishedPort};
 use crate::spec::{Availability, NetworkAttachment};
