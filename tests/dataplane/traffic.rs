@@ -97,7 +97,8 @@ impl EchoConnection {
 
     /// Sends `bytes` bytes of test data and returns whether the same data was echoed.
     pub fn echo(&mut self, bytes: usize) -> std::io::Result<bool> {
-        let sent: Vec<u8> = (0..=250_u8).cycle().take(bytes).collect();
+        let mut sent = (0..=250).collect::<Vec<u8>>().repeat(bytes.div_ceil(251));
+        sent.truncate(bytes);
         let mut writer = self.reader.get_ref().try_clone()?;
         std::thread::scope(|scope| {
             let writing = scope.spawn(|| writer.write_all(&sent));

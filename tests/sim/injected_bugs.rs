@@ -17,9 +17,17 @@ use crate::{from_environment, run_plan};
 /// Number of seeds that are searched for an injected bug before the test fails.
 const SEEDS: u64 = 200;
 
-/// One of the few seeds that expose [`Bug::AckBeforeSync`] with three managers. The search tries this seed first, only
-/// to save time. If the test for that bug becomes slow, replace this number with the seed that the test prints.
-const ACK_BEFORE_SYNC_SEED: u64 = 168;
+/// Returns a seed that is known to expose `bug` in a cluster with this many managers. The search tries that seed first,
+/// only to save time. If a test becomes slow, enter the seed that the test prints.
+fn known_seed(bug: Bug, managers: u64) -> Option<u64> {
+    match (bug, managers) {
+        (Bug::AckBeforeSync, 3) => Some(168),
+        (Bug::SkippedChangeCheck, 3) => Some(4),
+        (Bug::StaleRead, 3) => Some(15),
+        (Bug::WallClockTimers, 1) => Some(5),
+        _ => None,
+    }
+}
 
 /// Searches for a seed that exposes the injected bug, and returns the seed and the violation. Returns `None` without
 /// searching if the environment variable `SEED` is set.
@@ -30,7 +38,7 @@ fn find(bug_kind: Bug, managers: u64) -> Option<(u64, Violation)> {
         return None;
     }
     let plan = |seed| Plan { bug: Some(bug_kind), managers, ..Plan::from_seed(seed) };
-    let hint = (bug_kind == Bug::AckBeforeSync && managers == 3).then_some(ACK_BEFORE_SYNC_SEED);
+    let hint = known_seed(bug_kind, managers);
     let mut failures =
         hint.into_iter().chain(0..SEEDS).filter_map(|seed| Some((seed, run_plan(plan(seed)).err()?)));
     // The injected bug `AckBeforeSync` acknowledges writes before they are synced to disk. The test needs a seed for
