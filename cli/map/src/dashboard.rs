@@ -122,8 +122,8 @@ impl Dashboard {
         Ok(format!("http://{}/{}/", self.listener.local_addr()?, self.site.token))
     }
 
-    /// Returns a single-use URL that redirects to the front page. Use it to launch a browser, because other users can
-    /// read the browser's command line.
+    /// Returns a single-use URL that redirects to the front page. Use this URL to launch a browser. The normal URL
+    /// contains a secret, which other users could read from the browser's command line.
     pub fn single_use_url(&self) -> io::Result<String> {
         Ok(format!("http://{}/{}/", self.listener.local_addr()?, self.site.single_use_token))
     }

@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn membership_from_newer_meshd_loads_if_cluster_version_is_supported() {
+    fn newer_membership_file_is_accepted_if_cluster_version_is_supported() {
         let dir = tempfile::tempdir().unwrap();
         let state = StateDir::new(dir.path().to_owned());
         let load = |cluster_version: ClusterVersion| {

@@ -97,8 +97,8 @@ pub enum Command {
     /// Applies these changes to the last table sent on this connection, and makes the result the server's DNS table.
     #[n(4)]
     Update(#[n(0)] TableUpdate),
-    /// Requests the DNS names for a list of (service, address) pairs. A name is returned if the service queried it and
-    /// received that address.
+    /// Looks up the DNS names of external addresses. Each pair has a calling service and an address that it received in
+    /// a DNS answer.
     #[n(5)]
     Destinations(#[n(0)] Vec<(String, Ipv4Addr)>),
 }

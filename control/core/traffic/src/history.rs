@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn port_scan_and_web_crawl_do_not_evict_service_edge() {
+    fn port_scan_and_web_crawl_do_not_evict_traffic_between_services() {
         let mut history = History::new(START);
         history.record(START, opened("scanner", 5432));
         for port in 1..5000 {

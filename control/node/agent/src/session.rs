@@ -221,12 +221,11 @@ struct DigestClient {
 }
 
 impl DigestClient {
-    /// Returns the digest (hash) of the agent's assignments, or `None` if the agent has no assignments or does not
-    /// reply in time.
+    /// Returns the digest (hash) of the agent's assignments, or `None` if the agent has no assignments.
     ///
-    /// If the agent has never replied before, it may still be starting. On a timeout, this function then returns the
-    /// digest of the assignments on disk instead of `None`. [`AssignmentCursor::open`] checks whether that digest is
-    /// still current.
+    /// If the request times out and the agent has replied before, returns `None`. If the agent has never replied, it
+    /// may still be starting, so this function returns the digest of the assignments on disk.
+    /// [`AssignmentCursor::open`] checks whether that digest is still current.
     async fn digest(&mut self) -> Option<AssignmentDigest> {
         let limit = if self.up { DIGEST_TIMEOUT.1 } else { DIGEST_TIMEOUT.0 };
         match timeout(limit, self.request()).await {

@@ -53,11 +53,11 @@ impl Cache {
     pub fn insert(&self, query: &UpstreamQuery, upstreams: &Upstreams, answer: &Message, now: Instant) {
         let kind = query.query.query_type;
         let Some(seconds) = lifetime(answer, kind).filter(|seconds| *seconds > 0) else { return };
-        // The cache comes from the hickory DNS library. Store even a negative response as a positive entry, because
-        // hickory's negative entries cannot hold a CNAME chain.
+        // Store negative responses as positive entries too, because the negative entries of hickory's cache cannot hold
+        // a CNAME chain.
         //
-        // An entry expires according to the TTL of its records of the queried type. To set the lifetime, add a dummy
-        // record of that type with a TTL of `seconds`.
+        // hickory takes an entry's lifetime from the records that have the queried type. To set the lifetime, add a
+        // dummy record of that type with a TTL of `seconds`.
         let mut entry = answer.clone();
         entry.answers.reserve_exact(1);
         entry.answers.push(Record::update0(Name::root(), seconds, kind));

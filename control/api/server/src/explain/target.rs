@@ -388,7 +388,7 @@ pub fn check_listener(
         ),
         None => (
             format!("{name} does not listen on port {port}"),
-            format!("use one of its ports: {}", others.join(", ")),
+            format!("use one of its ports as the target port: {}", others.join(", ")),
         ),
     };
     Err(Obstacle { check: "listener", detail, fix })
