@@ -79,8 +79,8 @@ pub struct FlowPath {
     pub frontend: SocketAddrV4,
     /// Address at which the backend receives the flow, after translation.
     pub backend: SocketAddrV4,
-    /// Endpoint ID of the backend. For an egress flow, this is the ID of the task that opened the flow. It is 0 in the
-    /// record of a dropped packet.
+    /// Endpoint ID of the backend. For an egress flow, this is the ID of the endpoint that opened the flow. It is 0 in
+    /// the record of a dropped or audited packet.
     pub endpoint: EndpointId,
     /// Name of the target's service. `None` if the target is not a service, or has been removed from this node's
     /// dataplane.

@@ -16,7 +16,7 @@ type PortKey = (u16, Protocol);
 /// Placeholder sockets that are bound to the published ports and receive no traffic.
 pub struct HeldPorts {
     netns: Netns,
-    /// Socket for each port, or `None` if a host process had already bound the port.
+    /// Socket for each port, or `None` if the port could not be bound, usually because a host process is using it.
     held: BTreeMap<PortKey, Option<Socket>>,
 }
 

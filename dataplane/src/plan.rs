@@ -102,7 +102,8 @@ fn conflicting_endpoints<'a>(
 /// executes them.
 ///
 /// Frontends (VIPs and published ports) refer to other map entries. To keep these references valid, the order is: write
-/// entries, write frontends, delete frontends, delete entries.
+/// entries, write frontends, delete frontends, delete entries. As an exception, `KeptAddress` entries are deleted
+/// first.
 ///
 /// Each changed frontend gets a new slice of the backend array from `slices`, and its old slice is released. All slices
 /// that `observed` uses must already be allocated in `slices`.

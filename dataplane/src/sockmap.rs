@@ -69,7 +69,8 @@ pub struct SockmapRedirect {
 }
 
 impl SockmapRedirect {
-    /// Creates the controller for sockmap redirect. No connection is redirected until [`Self::follow`] is called.
+    /// Creates the controller for sockmap redirect. Any redirect that a previous meshd process set up is left unchanged
+    /// until [`Self::follow`] is called.
     pub fn new(pins: &Pins, is_allowed: bool) -> Self {
         Self {
             pins: pins.clone(),

@@ -15,7 +15,7 @@ pub struct VipView {
     /// Name of the VIP's network, or an empty string for a published port.
     pub network_name: String,
     /// The VIP, or `None` for a published port. A published port is served on every address of the node's external
-    /// interfaces.
+    /// interfaces, unless it is restricted to loopback.
     pub address: Option<IpAddr>,
     /// Published port and protocol, or `None` for a VIP.
     pub port: Option<(u16, Protocol)>,

@@ -81,8 +81,9 @@ impl Daemon {
         Ok(tasks.into_iter().map(with_node).collect())
     }
 
-    /// Returns the tracked flows that belong to `edge`, with open flows first. If the edge's target is an external DNS
-    /// name, the result includes all of the caller's egress flows to the edge's port, regardless of their destination.
+    /// Returns the tracked flows that belong to `edge`, with open flows first. Requests at most `FLOWS_MAX` flows. If
+    /// the edge's target is an external DNS name, the result includes the caller's egress flows to the edge's port,
+    /// regardless of their destination.
     async fn flows(&self, edge: &MapEdge) -> Result<Vec<Flow>, String> {
         let port = edge.port.to_string();
         let mut wanted = vec![("port", port.as_str()), ("protocol", edge.protocol.as_str())];

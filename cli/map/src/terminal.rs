@@ -42,8 +42,8 @@ struct Place {
 #[derive(Default)]
 struct Data {
     map: ServiceMap,
-    /// The running tasks at both ends of the selected edge. Each entry holds the role (`caller` or `target`), the task,
-    /// and the host name of the task's node.
+    /// The tasks at both ends of the selected edge whose desired state is `running`. Each entry holds the role
+    /// (`caller` or `target`), the task, and the host name of the task's node.
     tasks: Vec<(&'static str, Task, String)>,
     flows: Vec<Flow>,
 }

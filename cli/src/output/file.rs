@@ -16,8 +16,9 @@ pub struct OutputFile {
 }
 
 impl OutputFile {
-    /// Creates a temporary file with the permissions `mode` next to the destination `path`. Follows symbolic links
-    /// unless the kernel forbids it (see `protected_symlinks` in `proc_sys_fs(5)`).
+    /// Creates a temporary file with the permissions `mode` next to the destination `path`. If `path` is a device or
+    /// pipe, opens it directly instead. Follows symbolic links to existing files unless the kernel forbids it (see
+    /// `protected_symlinks` in `proc_sys_fs(5)`).
     pub fn create(path: &Path, mode: u32) -> Result<Self, CliError> {
         let create = || {
             let destination = match fs::metadata(path) {

@@ -297,6 +297,9 @@ pub struct Sampler {
 impl Sampler {
     /// Adds the traffic since the previous polling round to `evidence`. `round` holds the cumulative counters that the
     /// nodes have just reported. A node's traffic counts only if the node reported in both rounds.
+    ///
+    /// The traffic of an edge is held back until both the canary and the baseline have received requests on that edge.
+    /// It is discarded if that does not happen within `PAIRING_ROUNDS` rounds.
     pub fn add_round(
         &mut self,
         spec_version: u64,

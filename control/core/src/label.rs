@@ -16,7 +16,7 @@ pub type Labels = BTreeMap<String, String>;
 /// signal.
 ///
 /// - Values: A duration, such as `30s`
-/// - Default: The stop grace period, or `1s` if no other task is serving
+/// - Default: The stop grace period, or `1s` for the last task of a service with at most one replica
 pub const DRAIN: &str = "mesh.drain";
 
 /// Service label that allows a replacement task to start on a node that does not have the previous task's local

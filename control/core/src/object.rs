@@ -366,7 +366,7 @@ pub struct JobStatus {
 /// The VIPs and published ports that are allocated to a service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ServiceEndpoint {
-    /// The service's VIP in each network. Empty in `dnsrr` mode.
+    /// The service's VIP in each of its networks, excluding the ingress network. Empty in `dnsrr` mode.
     #[n(0)]
     pub vips: BTreeMap<NetworkId, IpAddr>,
     /// The published ports, including dynamically allocated ones.

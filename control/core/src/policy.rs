@@ -19,7 +19,7 @@ use crate::text::excerpt;
 const STACK: &str = "com.docker.stack.namespace";
 
 /// The cluster's default network policy, as set by [`label::DEFAULT_POLICY`]. It applies to connections to services
-/// that have no `mesh.allow` label.
+/// that have no `mesh.allow` label. Standalone containers and services on the host network are exempt.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Mode {
     /// Connections are allowed.

@@ -35,8 +35,8 @@ pub struct JoinClient {
     pub remotes: Vec<String>,
     pub token: JoinToken,
     pub addresses: Addresses,
-    /// The reason that this node is not listening for other nodes, or `None` if it is listening. A node must be
-    /// listening to join as a manager.
+    /// The reason that this node cannot accept connections as a manager: it failed to listen on the manager port, or it
+    /// is rejoining as a worker. The node can join as a manager only if this is `None`.
     pub listen_error: Option<String>,
     /// Runtime that will run this node's tasks.
     pub runtime: NodeRuntime,

@@ -35,8 +35,8 @@ pub struct DestinationNames {
     pub failed: Vec<(String, String, u64)>,
 }
 
-/// The DNS names that each service has queried. Queries from standalone containers are recorded under an empty service
-/// name.
+/// The external DNS names that each service has resolved, and the names that it failed to resolve. Queries from
+/// standalone containers are recorded under an empty service name.
 #[derive(Debug, Default)]
 pub(crate) struct Destinations(Mutex<Services>);
 

@@ -87,7 +87,8 @@ impl Forwarder {
         })
     }
 
-    /// Queries the upstream servers and caches the answer. The answer is SERVFAIL if all servers fail.
+    /// Queries the upstream servers. The answer is SERVFAIL if all servers fail. Only answers from the node's resolvers
+    /// (`upstreams.shared`) are cached.
     pub async fn query(&self, request: &Request, upstreams: &Upstreams) -> UpstreamAnswer {
         self.counters.add(Counter::Forwarded);
         let query = upstream_query(request);

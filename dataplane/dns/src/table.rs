@@ -53,7 +53,8 @@ pub struct Table {
     /// The DNS records of each network.
     #[n(2)]
     pub zones: BTreeMap<ZoneId, Zone>,
-    /// Cluster subnets. Reverse lookups in these ranges are never forwarded upstream.
+    /// The cluster's subnets and the node-local address ranges. Reverse lookups in these ranges are never forwarded
+    /// upstream.
     #[cbor(n(3), with = "mesh_encoding::foreign")]
     pub subnets: BTreeSet<IpNet>,
     /// The hashed name ([`service_digest`]) of every service in the cluster, including services in networks that this
@@ -160,9 +161,9 @@ pub struct Client {
     /// external names get NXDOMAIN instead of being forwarded.
     #[n(2)]
     pub internal: bool,
-    /// Whether the client's `ndots` resolver option is above 0. This affects A and AAAA queries for unknown names that
-    /// have no dots. If `true`, such a name is never forwarded upstream unchanged, and is looked up only with a search
-    /// domain appended.
+    /// Whether the client's `ndots` resolver option is above 0. If `true`, an A or AAAA query for an unknown name
+    /// without dots is forwarded upstream only with a search domain appended. If the server applies no search domains
+    /// for this client, a query of any type for such a name gets NXDOMAIN.
     #[n(3)]
     pub searches_first: bool,
     /// The search domains that the client's resolver applies itself. If empty, the server applies [`Table::search`].
@@ -174,7 +175,7 @@ pub struct Client {
     /// The network policy ID of the task's service, or 0 if the service has no `mesh.egress` label.
     #[cbor(n(6), tag(60002), skip_if = "mesh_encoding::is_default")]
     pub egress_policy: u64,
-    /// Name of the task's service, or an empty string for a standalone container.
+    /// Name of the task's service. Empty for standalone containers and host processes.
     #[cbor(n(7), tag(60002), skip_if = "mesh_encoding::is_default")]
     pub service: String,
 }

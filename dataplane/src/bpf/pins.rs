@@ -262,8 +262,8 @@ impl Pins {
         path.exists().then(|| MapInfo::from_pin(&path).ok().map(|info| info.max_entries())).flatten()
     }
 
-    /// Removes all pins and, if that succeeds, unmounts the file system. Continues after errors and returns all of
-    /// them.
+    /// Removes all pins and, if that succeeds, unmounts the file system. Returns the errors that occurred. An error
+    /// skips the remaining pins in the same directory, but both the links and the maps directory are always processed.
     pub fn remove_all(&self) -> Vec<HostError> {
         let mut errors = Vec::new();
         for folder in [self.links(), self.maps()] {

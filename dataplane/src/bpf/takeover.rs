@@ -85,7 +85,7 @@ struct Pause {
 }
 
 impl Pause {
-    /// Pauses the interfaces in `attachments`, all at the same instant.
+    /// Pauses incoming traffic on the interfaces that have an ingress hook in `attachments`, all at the same instant.
     fn begin(programs: &mut Programs, attachments: &BTreeSet<Attachment>) -> Result<Self, DataplaneError> {
         let links = programs.attach_pause(attachments)?;
         let mut pause =

@@ -24,7 +24,7 @@ const BATCH: usize = 256;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Spawns a task that sends every record from `ring` to `records`. `endpoints` is the `ENDPOINTS` map. The task runs
-/// until it is aborted.
+/// until it is aborted or polling `ring` fails.
 pub fn spawn_reader(
     ring: RingBuf<MapData>,
     endpoints: Hash<EndpointKey, Endpoint>,

@@ -195,8 +195,11 @@ impl Netlink {
         if up && link.kind == LinkKind::Veth { self.wait_for_peer(&link).await } else { Ok(()) }
     }
 
-    /// Waits until the peer of `veth` is operational, unless the peer has no carrier. Whichever end of a veth pair was
-    /// brought up first drops outgoing packets until a kernel work item activates its queue (`net/core/link_watch.c`).
+    /// Waits up to about two seconds for the peer of `veth` to become operational, unless the peer has no carrier. A
+    /// timeout is not an error.
+    ///
+    /// Whichever end of a veth pair was brought up first drops outgoing packets until a kernel work item activates its
+    /// queue (`net/core/link_watch.c`).
     async fn wait_for_peer(&self, veth: &Link) -> Result<(), NetlinkError> {
         let Some(index) = veth.peer else { return Ok(()) };
         for _ in 0..PEER_POLLS {

@@ -125,7 +125,8 @@ pub struct EndpointDevice {
     pub address: Option<IpNet>,
     /// MTU of both ends of the veth pair.
     pub mtu: u16,
-    /// Gateway of the default route, if that route uses this interface.
+    /// Gateway of the default route, if that route uses this interface. In the observed state, this is also `None` if
+    /// the interface lacks strict reverse path filtering, so that the interface is reconfigured.
     pub gateway: Option<IpAddr>,
     /// Whether the routes to the DNS server use this interface.
     pub dns_route: bool,

@@ -57,8 +57,8 @@ impl Reconciler {
         self.xdp_status.send_replace(Some(XdpStatus { mode: self.xdp, reason: reason.to_owned() }));
     }
 
-    /// Records which uplink has this node's tunnel address (`data_path_addr`). Configures XDP on that uplink, unless
-    /// XDP was already configured there.
+    /// Records which uplink has this node's tunnel address (`data_path_addr`), or `None` if the host has IPsec
+    /// policies. In both cases, configures XDP on that uplink, unless XDP was already configured there.
     pub(super) fn follow_tunnel_uplink(&mut self, node: &LocalNode, interfaces: &HostInterfaces) {
         let Some(address) = ipv4(node.data_path_addr) else { return };
         let found = interfaces.uplinks.iter().find(|(_, uplink)| uplink.addresses.contains(&address));

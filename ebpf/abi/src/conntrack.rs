@@ -108,7 +108,8 @@ shared! {
         /// Time at which the connection count `opened` was last updated. The value is `CLOCK_MONOTONIC` time in units
         /// of 2³² ns (4.3 s).
         pub period: u32,
-        /// Number of recently opened connections. The count is halved every 4.3 s.
+        /// Number of recently opened connections. The count is halved every 4.3 s. It is set to a large value when the
+        /// `FLOWS` map is full. In the `SEARCH_RATE` map, this field counts queries to other nodes instead.
         pub opened: u32,
     }
 
@@ -271,7 +272,7 @@ impl Flow {
 }
 
 /// Minimum advance of a flow's TCP sequence number, in bytes, before the new number is stored in [`Flow::number`]. The
-/// value is half of the maximum IP packet size.
+/// minimum applies only to segments from outside the cluster. The value is half of the maximum IP packet size.
 const SEQUENCE_STEP: u32 = 1 << 15;
 /// Maximum plausible jump in TCP sequence numbers, in bytes. Larger jumps are treated as spoofed. A legitimate jump
 /// occurs when a burst of packets is lost on the way to this node.
@@ -379,7 +380,7 @@ pub const REPLY_VIA_INGRESS: u8 = 8;
 pub const SEEKING_OWNER: u8 = 16;
 /// Bit of [`Flow::flags`] that is set if the responder replied with a segment other than a SYN-ACK. Such a reply may
 /// belong to an earlier connection with the same addresses and ports. The bit is stored in the conntrack entry for the
-/// initiator's packets.
+/// initiator's packets. It is not set if the flow began with a SYN to a published port.
 pub const STRAY_REPLY: u8 = 32;
 /// Bit of [`Flow::flags`]: a task on another node has opened this UDP flow to a local task. The entries exist only to
 /// record which side opened the flow, which network policy depends on. The caller's node reports the flow.

@@ -118,7 +118,7 @@ pub const COUNTERS: usize = Counter::Status as usize + 5;
 /// A category of edges. Each caller may have only a limited number of edges in each category.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Quota {
-    /// Edges whose target has never replied.
+    /// Edges whose target has never accepted a TCP connection or sent any data.
     Unanswered,
     /// Edges to addresses outside the cluster.
     External,

@@ -214,7 +214,8 @@ impl Header {
         self.kind == PacketKind::Transport && self.flags & (SYN | ACK | RST) == SYN
     }
 
-    /// Returns whether the packet can start a new flow. Only TCP SYN segments and UDP datagrams can.
+    /// Returns whether the packet can start a new TCP or UDP flow, which is true for SYN segments and UDP datagrams.
+    /// Returns `false` for a ping, although a ping can start an egress flow.
     #[inline(always)]
     pub fn can_start_flow(&self) -> bool {
         self.is_syn()

@@ -77,7 +77,8 @@ impl RemovalOutcome {
     /// Prints `Removing KIND NAME` and awaits `removal`. `self` is the outcome of the earlier removals. Returns the
     /// combined outcome of those removals and this one.
     ///
-    /// Fails only if the connection to the daemon fails. Any other error is printed and results in `Failed`.
+    /// Fails if the output cannot be written or the connection to the daemon fails. Any other error is printed and
+    /// results in `Failed`.
     async fn remove(
         self,
         kind: &str,

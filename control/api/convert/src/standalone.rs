@@ -54,7 +54,7 @@ pub enum NetworkMode {
     /// The node's network namespace.
     Host,
     /// The overlay networks to join, by name or ID, each with the container's DNS aliases in that network. If the list
-    /// is empty, the container can only connect to destinations outside the cluster.
+    /// is empty, the container can still publish ports and connect to destinations outside the cluster.
     Overlays(Vec<(String, Vec<String>)>),
 }
 

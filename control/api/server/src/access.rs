@@ -94,13 +94,13 @@ pub fn certificate_access(store: &Store, fingerprint: &[u8; 32]) -> Result<Ident
     Ok(Identity { access, user: Some(name.clone()) })
 }
 
-/// Returns an error with status 403. Status 401 is never used, because it can make Docker's CLI prompt for a registry
-/// login.
+/// Returns an error with status 403. Access checks do not use status 401, because it can make Docker's CLI prompt for a
+/// registry login.
 pub fn denied(reason: &str) -> ApiError {
     ApiError::Refused { status: StatusCode::FORBIDDEN, message: format!("permission denied: {reason}") }
 }
 
-/// Rejects unauthorized requests. For clients other than admins, redacts the response unless the route is
+/// Rejects unauthorized requests. For clients other than admins, redacts successful responses unless the route is
 /// `Disclosure::Verbatim`. This is an axum middleware.
 pub async fn authorize(
     State((api, RedactionLimit(permits))): State<(Api, RedactionLimit)>,

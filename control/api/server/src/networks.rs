@@ -26,7 +26,7 @@ use super::extract::{Json, Params, Path};
 
 const FILTERS: [&str; 7] = ["id", "name", "label", "driver", "scope", "type", "dangling"];
 
-/// Handles `GET /networks`. A worker lists only the networks of its own tasks.
+/// Handles `GET /networks`. A worker lists an overlay network only if one of its own containers is attached to it.
 pub async fn list(
     State(api): State<Api>,
     params: Params,

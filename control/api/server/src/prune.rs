@@ -39,8 +39,8 @@ pub struct PruneFilter {
 
 impl PruneFilter {
     /// Parses the filters of a prune request. `known` lists the boolean filters that the endpoint accepts besides
-    /// `label`, `label!` and `until`. Fails on any other filter or an invalid value. Only the first `until` value is
-    /// checked and used.
+    /// `label`, `label!` and `until`. Fails on any other filter or an invalid value. If `until` has several values,
+    /// only the first in lexicographic order is checked and used.
     pub fn read(params: &Params, known: &[&str]) -> Result<Self, ApiError> {
         let filters = params.filters(&[&["label", "label!", "until"], known].concat())?;
         known.iter().try_for_each(|name| filters.check_values(name, &["true", "1", "false", "0"]))?;

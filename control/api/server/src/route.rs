@@ -13,8 +13,8 @@ use crate::extract::Params;
 /// An axum handler whose type has been erased.
 pub type Handler = Box<dyn Fn(Request, Api) -> BoxFuture<'static, Response> + Send + Sync>;
 
-/// A function that converts a request body to a spec in the store's binary encoding. It returns `None` if the body is
-/// invalid.
+/// A function that returns the spec or object that a request would store, in the store's binary encoding. It returns
+/// `None` if the body is invalid or the route needs no cluster version check.
 pub type SpecEncoder = fn(&[u8], &Store) -> Option<Vec<u8>>;
 
 /// Erases the type of an axum handler.
@@ -210,7 +210,8 @@ impl Route {
         Self { endless, ..self }
     }
 
-    /// Lets clients with at least the level `access` call the route. Only admins get unredacted responses.
+    /// Lets clients with at least the level `access` call the route. Successful responses are redacted for clients
+    /// other than admins, unless the route is `verbatim`.
     pub fn open_to(self, access: Access) -> Self {
         Self { access, ..self }
     }

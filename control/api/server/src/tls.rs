@@ -57,8 +57,9 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// A bound TCP socket for the API.
 pub struct TlsListener {
     pub socket: TcpListener,
-    /// DNS names and IP addresses for the server certificate. The node's host name and advertise address, the socket's
-    /// address and the loopback addresses are always included.
+    /// DNS names and IP addresses for the server certificate. `localhost`, the loopback addresses and the node's
+    /// advertise address are added automatically. So are the node's host name if it is a valid server name, and the
+    /// socket's address unless it is a wildcard.
     pub names: Vec<String>,
 }
 

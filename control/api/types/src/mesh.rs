@@ -137,7 +137,8 @@ pub struct Flow {
     pub kind: String,
     /// `tcp` or `udp`.
     pub protocol: String,
-    /// VXLAN network identifier of the client's network, or 0 for an external client.
+    /// VXLAN network identifier of the client's network, or 0 for the ingress network, which carries flows to published
+    /// ports.
     #[serde(rename = "VNI", skip_serializing_if = "blank")]
     pub vni: u32,
     /// The client's `address:port`.

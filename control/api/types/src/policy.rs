@@ -57,7 +57,8 @@ pub struct ConnectionCheck {
     pub passed: bool,
     /// The finding, as human-readable text.
     pub detail: String,
-    /// The command or configuration change that would make a failed check pass. Empty if no fix is known.
+    /// A suggested command or configuration change that fixes or diagnoses a failed check. Empty if the check passed or
+    /// there is no suggestion.
     #[serde(skip_serializing_if = "blank")]
     pub fix: String,
 }

@@ -25,7 +25,7 @@ pub struct User {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct UserCreate {
-    /// The user's name: 1 to 63 letters, digits, `-` or `_`.
+    /// The user's name: 1 to 63 ASCII letters, digits, `-` or `_`. It must start and end with a letter or digit.
     pub name: String,
     /// `viewer` or `admin`.
     pub role: String,

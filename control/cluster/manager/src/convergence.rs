@@ -13,7 +13,7 @@ use crate::leader::{Inbox, Input};
 /// The result of [`ConvergenceWatch::wait`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConvergenceStatus {
-    /// Whether every connected node has applied the requested state.
+    /// Whether every connected node has applied the requested state. Nodes that are down or have left are ignored.
     pub converged: bool,
     /// The nodes that have not applied the requested state yet.
     pub waiting: Vec<NodeId>,

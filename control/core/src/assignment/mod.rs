@@ -69,8 +69,8 @@ pub struct AssignmentSet {
     /// nodes share one copy.
     #[cbor(n(4), with = "mesh_encoding::foreign")]
     pub peers: Arc<BTreeMap<NodeId, PeerView>>,
-    /// The names of all services and networks. They are identical for every node, so the assignment sets of all nodes
-    /// share one copy.
+    /// The names of all networks, and hashes of the names of all services. They are identical for every node, so the
+    /// assignment sets of all nodes share one copy.
     #[cbor(n(5), with = "mesh_encoding::foreign")]
     pub names: Arc<ClusterNames>,
     /// The networks of this node's tasks, plus the ingress network.
@@ -99,7 +99,7 @@ pub struct AssignmentSet {
     pub policies: BTreeMap<ServiceId, Policy>,
 }
 
-/// The names of all services and networks in the cluster.
+/// The names of all networks in the cluster, and hashes of the names of all services.
 ///
 /// Every node receives them, so that it never forwards a DNS query for one of these names to an upstream resolver.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]

@@ -31,8 +31,9 @@ pub(crate) const RESTORE_GRACE: Duration = Duration::from_mins(5);
 /// Builds the transaction that makes `manager` the only manager of the cluster in `backup`. If the backup has a node
 /// with the same ID, `manager` replaces that node, and inherits its name, labels and tasks.
 ///
-/// The previous managers are demoted to workers and marked as down. The other nodes keep their tasks for a grace
-/// period, but get no new tasks until they connect. The nodes in `removed` are deleted, so that they cannot reconnect.
+/// The previous managers are demoted to workers and marked as down. A worker with the same data path address as
+/// `manager` is also marked as down. The other nodes keep their tasks for a grace period, but get no new tasks until
+/// they connect. The nodes in `removed` are deleted, so that they cannot reconnect.
 ///
 /// Fails if `backup` has no cluster, or if `manager` is invalid or does not support the cluster's version.
 pub fn restore_cluster(

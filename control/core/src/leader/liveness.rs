@@ -280,8 +280,8 @@ impl Liveness {
         }
     }
 
-    /// Records that `reporter` can reach exactly the nodes in `nodes`. A node is ignored unless its heartbeat deadline
-    /// has expired.
+    /// Records that `reporter` can reach exactly the nodes in `nodes`. A node is ignored if its heartbeat deadline has
+    /// not expired, or if `reporter` has already withdrawn a report about that node.
     pub(super) fn set_reachable(&mut self, reporter: NodeId, nodes: &BTreeSet<NodeId>) {
         for node in self.silent.keys() {
             if self.reachability.record(reporter, *node, nodes.contains(node)) {

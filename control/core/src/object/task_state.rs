@@ -149,7 +149,8 @@ pub struct TaskDeparture {
     #[n(0)]
     pub drain: Duration,
     /// Whether the leader has stopped waiting for nodes to remove the task from their load balancers and DNS. The
-    /// leader waits for every node that sends traffic to the task, unless that node is down or misses the deadline.
+    /// leader waits, up to a deadline, for the nodes that can send traffic to the task. It skips nodes that are down or
+    /// unresponsive, or that have missed too many deadlines.
     #[n(1)]
     pub deregistered: bool,
 }

@@ -121,7 +121,8 @@ impl Explanation {
     }
 
     /// Updates the number of rejected nodes per filter after one node has changed. `old` is the filter that rejected
-    /// the node before, and `new` is the filter that rejects it now. `None` means that the node passes all filters.
+    /// the node before, and `new` is the filter that rejects it now. `None` means that the node passes all filters or
+    /// is not in the cluster.
     pub(super) fn change(&mut self, old: Option<Filter>, new: Option<Filter>) {
         if let Some(count) = self.count(old) {
             *count = count.saturating_sub(1);

@@ -13,8 +13,8 @@ use crate::time::Timestamp;
 /// The rank of a node for a task. Fields are compared in order, and the lowest score wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Score {
-    /// Number of times that the service's tasks recently failed on the node. It is 0 if there were too few failures to
-    /// penalise the node.
+    /// Number of recent failures on the node among tasks of the same service and spec version. It is 0 if there were
+    /// too few failures to penalise the node.
     recent_failures: usize,
     /// Number of live tasks on the node that belong to the service being scheduled.
     of_service: u32,

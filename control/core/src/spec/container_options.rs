@@ -214,7 +214,8 @@ pub enum MountSource {
         /// Maximum size in bytes. 0 sets no explicit limit.
         #[n(0)]
         size_bytes: u64,
-        /// Permission bits of the mount point. The default is 1777 (octal).
+        /// Permission bits of the mount point. The default is the mode of the image's directory at the mount target, or
+        /// 1777 (octal) if the image has no such directory.
         #[n(1)]
         mode: Option<u32>,
     },

@@ -18,8 +18,8 @@ pub enum Rank {
     Physical,
     /// An address of a virtual device, such as a bond, VLAN, bridge, veth or VPN tunnel.
     Virtual,
-    /// An address that is never selected automatically: a loopback or link-local address, or an address of an interface
-    /// that is down or belongs to Docker or to the dataplane.
+    /// A loopback or link-local address, or an address of an interface that is down or belongs to Docker or to the
+    /// dataplane. Auto-detection selects such an address only if it is the source address of the route to the manager.
     Excluded,
 }
 
@@ -93,7 +93,8 @@ pub struct Host<'a> {
     pub addresses: &'a [LocalAddress],
     /// The interfaces that `--uplink` specifies. If there are any, only their addresses are considered.
     pub uplinks: &'a [String],
-    /// The source address of the route to the manager through which the node joins. `None` for `swarm init`.
+    /// The source address of the route to the manager through which the node joins. `None` for `swarm init`, if the
+    /// user specified an advertise address, or if there is no IPv4 route to a manager.
     pub route_source: Option<IpAddr>,
 }
 

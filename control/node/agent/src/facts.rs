@@ -45,7 +45,8 @@ pub struct LocalTask {
     pub serving: bool,
     /// Whether the task's process has ended.
     pub has_ended: bool,
-    /// Name of the task's service, or `None` for a standalone container.
+    /// Name of the task's service, or `None` for a standalone container that the managers attached to a network. A task
+    /// that the node runs without the managers has the placeholder name `run`.
     pub service: Option<String>,
     /// Network policy of the task's service, if it has one.
     pub policy: Option<Policy>,

@@ -65,7 +65,8 @@ mod keys {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Healthcheck {
-    /// The check to run: `["NONE"]`, `["CMD", program, arguments...]` or `["CMD-SHELL", command]`.
+    /// The check to run: `["NONE"]`, `["CMD", program, arguments...]` or `["CMD-SHELL", command]`. Empty if the image
+    /// specifies no check.
     #[serde(deserialize_with = "nullable")]
     pub test: Vec<String>,
     /// Interval between health checks, in nanoseconds.

@@ -202,7 +202,7 @@ impl Store {
         Ok(Image { id, layers, config: document.config })
     }
 
-    /// Returns all images, newest first.
+    /// Returns all images, newest first. Corrupt images are skipped.
     pub fn list(&self) -> Result<Vec<Summary>, ImageError> {
         let references = self.references()?;
         let mut images = Vec::new();

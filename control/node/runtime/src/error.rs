@@ -20,8 +20,9 @@ pub enum Origin {
     Spec,
     /// The task's program, image or state is at fault, for example a missing command or an exited process.
     Task,
-    /// The node lacks something that every task needs, such as file descriptors, memory, threads, disk space or a
-    /// mount. The task may succeed on another node, or later on this node.
+    /// The cause is on the node, such as a shortage of file descriptors, memory or disk space, corrupt local state, or
+    /// an image that the node cannot download at the moment. The task may succeed on another node, or later on this
+    /// node.
     Node,
 }
 

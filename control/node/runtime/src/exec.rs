@@ -29,7 +29,8 @@ pub struct ExecCommand {
     /// Working directory. `None` selects the task's working directory.
     #[n(3)]
     pub dir: Option<String>,
-    /// Whether the command reads from [`ExecSession::input`]. Otherwise its standard input is empty.
+    /// Whether the command reads from [`ExecSession::input`]. Otherwise its standard input is empty, unless the command
+    /// has a terminal.
     #[n(4)]
     pub input: bool,
     /// Initial size of the command's terminal, or `None` to run without a terminal.
@@ -65,8 +66,8 @@ pub struct Attachment {
 pub struct ExecSession {
     /// The command's standard input, if it was requested. Dropping it closes the input.
     ///
-    /// In the native runtime, this is always `Some` for a command with a terminal. Dropping it does not close the
-    /// terminal.
+    /// In the native runtime, this is `Some` whenever a terminal was created for the command. Dropping it does not
+    /// close the terminal.
     pub input: Option<Pin<Box<dyn AsyncWrite + Send>>>,
     /// The command's standard output and standard error. Both arrive as standard output if the command has a terminal.
     pub output: BoxStream<'static, io::Result<(OutputStream, Bytes)>>,

@@ -91,8 +91,8 @@ pub trait Runtime: Send + Sync + 'static {
         })
     }
 
-    /// Returns the metadata of a path in a running task. A symbolic link is followed only if the path ends with a
-    /// slash.
+    /// Returns the metadata of a path in a running task. If the path names a symbolic link, the link is followed only
+    /// if the path ends with `/` or `/.`.
     async fn stat(&self, task: &TaskId, path: &str) -> Result<FileInfo, RuntimeError>;
 
     /// Returns the metadata of a path in a running task, and a tar archive of the path.

@@ -29,7 +29,8 @@ pub struct Listener {
     pub inode: u64,
 }
 
-/// Returns all listening sockets in the calling thread's network namespace. This call blocks.
+/// Returns the listening TCP sockets and the unconnected UDP sockets in the calling thread's network namespace. This
+/// call blocks.
 pub fn listeners() -> Vec<Listener> {
     // If the sock_diag(7) query fails, fall back to `/proc/net`, which is slower because it lists every connection.
     sock_diag::listeners().unwrap_or_else(|_| proc_net::listeners())

@@ -40,7 +40,7 @@ pub struct TaskLaunch {
     pub image: String,
     /// Command that replaces the image's entry point. An empty list keeps the image's entry point.
     pub command: Vec<String>,
-    /// Arguments that replace the image's `CMD`, unless they are empty.
+    /// Arguments that replace the image's `CMD`. The image's `CMD` is used only if both `args` and `command` are empty.
     pub args: Vec<String>,
     /// Environment variables as `KEY=value`, applied on top of the image's. For a service's task, the agent adds
     /// `MESH_TASK_ID`, `MESH_TASK_NAME`, `MESH_TASK_SLOT`, `MESH_SERVICE_NAME`, `MESH_SERVICE_ID`, `MESH_NODE_ID` and

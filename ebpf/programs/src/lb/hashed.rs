@@ -45,8 +45,9 @@ pub fn is_tracked(header: &Header, key: &FlowKey) -> bool {
     remembers_connection(header, key) != 0
 }
 
-/// Returns 1 if this node has a conntrack entry for the packet's connection, and 0 otherwise. This function implements
-/// [`is_tracked`]. It is a BPF global function, so the verifier checks it only once.
+/// Returns 1 if this node has a conntrack entry for the packet's connection, and 0 otherwise. A stale entry is removed
+/// and does not count. This function implements [`is_tracked`]. It is a BPF global function, so the verifier checks it
+/// only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn remembers_connection(header: *const Header, key: *const FlowKey) -> i32 {

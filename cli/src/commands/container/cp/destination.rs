@@ -9,7 +9,7 @@ pub struct CopySource<'a> {
     /// The last component of the source path. A local path such as `.` or `..` is first resolved to an absolute path.
     pub name: &'a str,
     pub is_directory: bool,
-    /// Whether to copy only the directory's contents, because the source path ends in `/.`.
+    /// Whether to copy only the directory's contents, because the source path is `.` or `/`, or ends in `/.`.
     pub contents: bool,
 }
 

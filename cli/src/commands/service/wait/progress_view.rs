@@ -18,7 +18,8 @@ pub enum Completion {
         /// How long a task is monitored for failure after an update (`--update-monitor`). `None` if the service has no
         /// update configuration.
         monitor: Option<Duration>,
-        /// Whether the command started an update. The managers complete it only after the monitoring period.
+        /// Whether the command started or resumed an update that is not paused. The managers complete the update only
+        /// after the monitoring period.
         updated: bool,
     },
     /// The service is global, and no node can run its tasks.

@@ -17,9 +17,9 @@ use crate::output::progress::Progress;
 /// Time for which tasks are monitored for failures if the service has no update configuration.
 const DEFAULT_MONITOR: Duration = Duration::from_secs(5);
 
-/// Number of task failures after which the command stops waiting for a service. Some failures are tolerated, because
-/// tasks may fail until their dependencies are ready. With the default restart delay, this many failures take about a
-/// minute.
+/// Number of failed monitoring periods after which the command stops waiting for a service. Some failures are
+/// tolerated, because tasks may fail until their dependencies are ready. With the default restart delay, this many
+/// failures take about a minute.
 const MAX_FAILURES: u32 = 10;
 
 /// The state of a command that is waiting for services to converge.
@@ -94,7 +94,8 @@ impl Waiter<'_> {
     }
 
     /// Watches all converged services concurrently for task failures. Each service has its own monitoring period.
-    /// Returns the services in which a task failed. The caller must wait for those services to converge again.
+    /// Returns the services in which a task failed. The caller must wait for those services to converge again. A
+    /// service that reaches `MAX_FAILURES` is reported as failed instead.
     async fn monitor<'a>(
         &mut self,
         running: Vec<(Pending<'a>, Duration)>,

@@ -22,7 +22,8 @@ use crate::error::ApiError;
 pub struct Obstacle {
     pub check: &'static str,
     pub detail: String,
-    /// The command or configuration change that fixes the problem. Empty if no fix is known.
+    /// A suggested command or configuration change that fixes or diagnoses the failure. Empty if there is no
+    /// suggestion.
     pub fix: String,
 }
 

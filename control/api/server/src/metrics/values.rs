@@ -10,7 +10,7 @@ use mesh_dns::stats::Stats;
 use mesh_raft::RaftStatus;
 use prometheus_client::metrics::histogram::Histogram;
 
-/// All metrics of a node. Sections that do not apply to the node are `None`.
+/// All metrics of a node. Sections that do not apply to the node are `None` or empty.
 #[derive(Debug, Default)]
 pub struct Metrics {
     pub node: NodeMetrics,

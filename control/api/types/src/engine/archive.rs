@@ -28,7 +28,7 @@ pub struct PathStat {
     pub mode: u32,
     /// Modification time in RFC 3339 format.
     pub mtime: String,
-    /// The fully resolved target of a symbolic link. Empty for other file types.
+    /// The target of a symbolic link, after following any chain of links. Empty for other file types.
     pub link_target: String,
 }
 

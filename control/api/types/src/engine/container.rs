@@ -28,7 +28,8 @@ pub struct ContainerSummary {
     /// service's ports in `ingress` mode are not listed as published.
     pub ports: Vec<ContainerPort>,
     pub labels: Map,
-    /// `created`, `running` or `exited`.
+    /// `created`, `running` or `exited`. A Docker Engine's own containers can also have Docker's other states, such as
+    /// `paused`.
     pub state: String,
     /// Human-readable state, such as `Up 5 minutes`.
     pub status: String,

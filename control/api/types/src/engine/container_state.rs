@@ -95,7 +95,8 @@ pub struct MountPoint {
     pub propagation: String,
 }
 
-/// A map from container port, such as `80/tcp`, to its host bindings. The value is `None` for an unpublished port.
+/// A map from container port, such as `80/tcp`, to its host bindings. The value is `None` for an exposed port that is
+/// not published in `host` mode.
 pub type Ports = BTreeMap<String, Option<Vec<PortBinding>>>;
 
 /// A host address and port on which a container port is published.

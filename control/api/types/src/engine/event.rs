@@ -19,11 +19,11 @@ pub struct Event {
     #[serde(skip_serializing_if = "blank")]
     pub from: String,
     /// Object type: `container`, `node`, `service`, `network`, `secret` or `config`. The types `task` and `audit` are
-    /// sent only on request.
+    /// sent only on request. Events forwarded from a Docker Engine can have other types.
     #[serde(rename = "Type")]
     pub kind: String,
-    /// `create`, `update` or `remove` for cluster objects. `create`, `start`, `die`, `destroy` or
-    /// `health_status: STATUS` for containers.
+    /// `create`, `update` or `remove` for cluster objects. `create`, `start`, `die`, `destroy` or `health_status:
+    /// STATUS` for containers. Events forwarded from a Docker Engine can have other actions.
     #[serde(rename = "Action")]
     pub action: String,
     #[serde(rename = "Actor")]

@@ -59,7 +59,7 @@ pub struct NetworkCreate {
     pub name: String,
     /// Network driver. Only `overlay` is supported.
     pub driver: String,
-    /// Scope of the network. It must be `swarm` or empty.
+    /// Scope of the network. For an overlay network, it must be `swarm` or empty.
     #[serde(skip_serializing_if = "blank")]
     pub scope: String,
     #[serde(rename = "EnableIPv4", skip_serializing_if = "blank")]

@@ -142,7 +142,7 @@ pub struct UpdateStatus {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ServiceSpec {
-    /// Service name. A random name is generated if it is empty.
+    /// Service name. If it is empty when the service is created, a random name is generated.
     pub name: String,
     pub labels: Map,
     pub task_template: TaskSpec,
@@ -308,7 +308,8 @@ pub struct PlacementPreference {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Spread {
-    /// The label to spread tasks over, as `node.labels.KEY` or `engine.labels.KEY`.
+    /// The label or node attribute to spread tasks over, such as `node.labels.KEY`, `engine.labels.KEY` or
+    /// `node.hostname`. A key without a `node.` or `engine.` prefix is treated as a node label.
     pub spread_descriptor: String,
 }
 

@@ -91,7 +91,7 @@ impl From<SenderRefused> for Status {
 /// An ID that is in neither `members` nor `store` is accepted only in these cases:
 ///
 /// - `node` has the manager role and is about to join Raft.
-/// - No `leader` is known, or `node` is the leader. The local manager may have been offline when `node` was added. It
+/// - No `leader` is known, or `from` is the leader. The local manager may have been offline when `node` was added. It
 ///   could never catch up if it rejected messages from `node`.
 ///
 /// Any other unknown ID is rejected until the leader has replicated the new member to the local manager.

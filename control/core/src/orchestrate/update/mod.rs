@@ -56,7 +56,7 @@ impl Updater {
         !self.touched.is_empty()
     }
 
-    /// Recomputes the update progress of all slots of a service. Called after the service has changed.
+    /// Recomputes the update progress of all slots of a service. Called whenever the whole service is reconciled.
     pub(super) fn refresh_service(&mut self, draft: &Draft<'_>, service: &Service) {
         self.forget(service.id);
         if was_never_updated(service) {

@@ -81,8 +81,9 @@ impl Agent {
     }
 }
 
-/// Converts a runtime error into a task failure, which records whether the node or the task is at fault. The node is
-/// blamed only if it ran out of a resource. Otherwise the task is blamed, even if the runtime reported `Origin::Node`.
+/// Converts a runtime error into a task failure, which records whether the node, the task or its spec is at fault. The
+/// error's origin is kept, except that `Origin::Node` becomes `Origin::Task` unless the node lacks something that every
+/// task needs (see `RuntimeError::is_shortage`).
 fn failure(error: &RuntimeError) -> Failure {
     let origin = match error.origin() {
         Origin::Node if !error.is_shortage() => Origin::Task,

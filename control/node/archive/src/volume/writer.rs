@@ -158,8 +158,8 @@ impl Writer {
     }
 }
 
-/// Sets all attributes of the file at `at`, which must have the type of `entry`. The owner comes first, because
-/// chown(2) clears the setuid bit and the file's capabilities.
+/// Sets all attributes of the file at `at`, except for its `SELinux` label. The file must have the type of `entry`. The
+/// owner comes first, because chown(2) clears the setuid bit and the file's capabilities.
 fn set_attributes(at: &Path, entry: &Entry) -> io::Result<()> {
     lchown(at, Some(entry.owner.0), Some(entry.owner.1))?;
     for name in xattr_names(at)? {

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 /// Label that holds the task ID, as in Swarm.
 pub const LABEL_TASK: &str = "com.docker.swarm.task.id";
-/// Internal label that marks a container in a Docker Engine as managed by meshd. Its value is the node's data
-/// directory.
+/// Internal label that marks a container in a Docker Engine as managed by meshd. Its value is the `docker` subdirectory
+/// of the node's data directory.
 ///
 /// The directory differs between nodes on one machine and does not change when the node joins another cluster.
 pub const LABEL_OWNER: &str = "mesh.data-dir";
@@ -40,8 +40,7 @@ pub struct DockerConfig {
 }
 
 impl DockerConfig {
-    /// Returns the path of this node's data directory. The path is the value of the Docker label [`LABEL_OWNER`], which
-    /// identifies the node that owns an object.
+    /// Returns the value of the label [`LABEL_OWNER`] for this node's Docker objects, which is the path in `data_dir`.
     pub(super) fn owner(&self) -> String {
         self.data_dir.display().to_string()
     }

@@ -27,7 +27,7 @@ pub fn early_exit_error() -> RuntimeError {
 }
 
 /// Makes `/etc/hosts` and `/etc/resolv.conf` writable in a container, by mounting copies over the read-only files. The
-/// container's program must not have started yet.
+/// container's program must not have started yet. Skips read-only containers, and any file that the task's spec mounts.
 ///
 /// The copies are on a small tmpfs that counts towards the container's memory. A failure to mount them is logged
 /// instead of returned.

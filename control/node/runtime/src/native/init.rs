@@ -81,7 +81,8 @@ fn watch(child: Pid) -> io::Result<u8> {
     }
 }
 
-/// Reaps all exited children. Returns the exit status of `child` if it is one of them.
+/// Reaps exited children until it reaps `child`, and returns the exit status of `child`. Returns `None` if `child` is
+/// not among the exited children.
 fn reap(child: Pid) -> io::Result<Option<u8>> {
     loop {
         match wait(WaitOptions::NOHANG) {

@@ -61,7 +61,8 @@ pub enum TaskSource {
 pub struct TaskVolume {
     /// The volume's directory on the node. The volume's files are in its `_data` subdirectory.
     pub dir: PathBuf,
-    /// Whether an empty volume is filled with the image's files at the mount target.
+    /// Whether an empty volume is filled with the image's files at the mount target. Ignored if the volume itself is
+    /// read-only.
     pub fill: bool,
     /// The file system that the volume's driver options describe, if any. It is mounted at `_data` before the volume is
     /// mounted in the task.

@@ -14,7 +14,7 @@ use crate::images::Images;
 use crate::images::registries::{self, Login, PullStep, Steps};
 use crate::images::transfer::{self, ForwardError, PART_TIMEOUT};
 
-/// Maximum number of concurrent layer downloads, the same as Docker's default.
+/// Maximum number of concurrent layer downloads per image pull. Docker's default limit is also 3.
 const CONCURRENT_DOWNLOADS: usize = 3;
 /// Slowest tolerated download rate, in bytes per second. A layer's download timeout is its size divided by this rate,
 /// plus `LAYER_BASE_TIMEOUT`.

@@ -30,7 +30,7 @@ pub struct Socket {
     pub port: u16,
     /// Remote address.
     pub peer: IpAddr,
-    /// One of the constants in [`state`].
+    /// The kernel's number for the socket's state. [`state`] defines constants for some of the values.
     pub state: u8,
     /// ID of the user who owns the socket.
     pub uid: u32,

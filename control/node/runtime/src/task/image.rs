@@ -23,7 +23,7 @@ pub struct Image {
 pub struct ImageConfig {
     /// The program and its first arguments.
     pub entrypoint: Vec<String>,
-    /// Default arguments, which a task's own arguments replace.
+    /// Default arguments. They are used only if the task specifies neither a command nor arguments.
     pub cmd: Vec<String>,
     /// Environment variables as `KEY=value`.
     pub env: Vec<String>,

@@ -126,9 +126,10 @@ impl NamedVolume {
     /// Creates the volume if it is missing.
     ///
     /// If `is_final` is set, also marks the volume as moving, so that no new task can use it. A volume with a non-local
-    /// driver or with driver options has no data to copy, and is never marked.
+    /// driver or with driver options has no data to copy, and is never checked or marked.
     ///
-    /// Fails if the volume is a stale copy, or if a container other than the `allowed` tasks uses it.
+    /// Fails if the volume is a stale copy, or if a container other than the `allowed` tasks uses it. Tasks that have
+    /// exited are ignored.
     pub async fn prepare_source(
         &self,
         id: &MoveId,
