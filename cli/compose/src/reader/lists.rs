@@ -74,7 +74,8 @@ impl Reader<'_> {
         Ok(read.into())
     }
 
-    /// Reads a list of mappings, expanding the short syntax for mounts, secrets and configs.
+    /// Reads a list of mappings or, if `shape` allows them, strings. Expands the short syntax for mounts, secrets and
+    /// configs, and converts device mappings to strings.
     pub(super) fn items(&mut self, shape: &Shape, value: &Value, path: &str) -> Result<Value, ComposeError> {
         let mut read = Vec::new();
         for (at, item) in items(value, path)?.iter().enumerate() {

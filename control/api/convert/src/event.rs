@@ -235,8 +235,9 @@ pub fn replay_since(store: &Store, since: Timestamp) -> Vec<FilterableEvent> {
     past
 }
 
-/// Returns a node update event if a manager's leadership or reachability has changed. `found` is the manager's node.
-/// `before` and `after` are the old and new status of the Raft group's members.
+/// Returns a node update event if a manager's leadership or reachability has changed. Changes to or from unknown
+/// reachability are ignored. `found` is the manager's node. `before` and `after` are the old and new status of the Raft
+/// group's members.
 pub fn from_peer_change(
     found: &Node,
     before: &Peers,
