@@ -231,7 +231,8 @@ pub struct EndpointView {
     /// service, unless the service sets `publish_not_ready`.
     #[n(7)]
     pub active: bool,
-    /// Whether the task is being stopped. If so, service discovery must no longer return the task to new clients.
+    /// Whether the task is being stopped. If so, DNS answers for the service omit the task, even if the service sets
+    /// `publish_not_ready`. The task's own DNS name still resolves.
     #[n(8)]
     pub leaves: bool,
     /// Whether the task's node is down or has left the cluster. Other nodes then stop sending new flows to this

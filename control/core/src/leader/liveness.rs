@@ -291,7 +291,7 @@ impl Liveness {
     }
 
     /// Records that `node` is restarting, and gives it `RESTART_GRACE` before it is marked down. Does nothing if `id`
-    /// is not the node's current session, or if the node is cut off from the data path.
+    /// is not the node's current session, or if the node is isolated (see `is_isolated`).
     pub(super) fn announce_restart(&mut self, store: &Store, node: NodeId, id: SessionId, now: Timestamp) {
         if self.sessions.get(&node).is_some_and(|session| session.id == id) && !self.is_isolated(store, node)
         {

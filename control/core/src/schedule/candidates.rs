@@ -1,8 +1,8 @@
 //! Selects nodes, best first, for a group of identical tasks.
 //!
 //! Without placement preferences, selection has two phases. The first phase returns the nodes that have no task of the
-//! service. It reads them from an index that is already sorted by load, so placing a few tasks does not scan every
-//! node. The second phase returns the remaining nodes by score.
+//! service and on which the service has not failed repeatedly. It reads them from an index that is already sorted by
+//! load, so placing a few tasks does not scan every node. The second phase returns the remaining nodes by score.
 //!
 //! With placement preferences, nodes are selected from a `PreferenceTree`.
 

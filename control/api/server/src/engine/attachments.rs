@@ -34,7 +34,7 @@ const MANAGER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay between a failed request to create a sandbox task and the search for unused sandbox tasks. A manager may have
 /// created the task despite the error.
 const ORPHAN_CHECK_DELAY: Duration = Duration::from_mins(1);
-/// Delay between requests to an engine that does not respond.
+/// Delay before retrying a failed request for the Docker Engine's container list.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A sandbox task, which provides the network namespace through which one Docker Engine container joins overlay
