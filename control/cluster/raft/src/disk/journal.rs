@@ -1,9 +1,9 @@
 //! A write-ahead journal for small commits, kept in the slots of the [`header`] page that follow the commit records.
 //!
 //! A redb commit rewrites about seven pages at scattered offsets, however little has changed. A journal record dirties
-//! only the header page, which every commit dirties anyway, so its sync takes less than half as long. The change also
-//! stays in an open redb transaction. That transaction is committed when a write does not fit into the remaining slots,
-//! and the journal then starts again at [`FIRST_SLOT`].
+//! only the header page, which every commit dirties anyway, so its sync takes less than half as long. When a write
+//! does not fit into the remaining slots, one redb commit stores it together with all journaled writes. The journal
+//! then starts again at [`FIRST_SLOT`].
 //!
 //! Journal records and redb commits share one sequence of commit numbers. The header therefore detects a damaged record
 //! in the same way as a damaged redb commit. Records are encrypted like rows, and two records never share a sector.

@@ -39,8 +39,8 @@ const UNCLEAN: u8 = 2;
 pub struct RedbDisk {
     path: PathBuf,
     encryption: Encryption,
-    /// The open redb transaction, which holds all changes since the last redb commit. This includes changes that are
-    /// already durable in the journal. The field is declared before `database` so that it is dropped first.
+    /// The open redb transaction, or `None` if nothing has changed since the last redb commit. The field is declared
+    /// before `database` so that it is dropped first.
     txn: Option<WriteTransaction>,
     database: Option<Database>,
     backend: Backend,
@@ -49,6 +49,8 @@ pub struct RedbDisk {
     /// Index at which the next record is written to the write-ahead journal, or `None` if the next commit must go
     /// directly to redb.
     journal_slot: Option<u64>,
+    /// The writes that are durable in the journal but have not been applied to `txn`, oldest first.
+    journaled: Vec<WriteBatch>,
     /// The writes that were appended since the last sync.
     unsynced: Vec<WriteBatch>,
     /// Whether the header has been written since it was last synced.
@@ -166,6 +168,7 @@ impl RedbDisk {
             backend,
             commit,
             journal_slot: None,
+            journaled: Vec::new(),
             unsynced: Vec::new(),
             header_unsynced: true,
             reencrypting: None,
@@ -186,8 +189,7 @@ impl RedbDisk {
     /// Writes the pending batch of changes to the write-ahead journal and syncs the journal. Returns `false` if the
     /// journal cannot be used. The caller must then commit to redb instead.
     fn sync_journal(&mut self, commit: u64) -> Result<bool, HeaderError> {
-        let unsynced = std::mem::take(&mut self.unsynced);
-        let (Some(slot), [write]) = (self.journal_slot.take(), &unsynced[..]) else { return Ok(false) };
+        let (Some(slot), [write]) = (self.journal_slot.take(), &self.unsynced[..]) else { return Ok(false) };
         self.journal_slot = journal::append(&*self.backend, &self.encryption, slot, commit, write)?;
         Ok(self.journal_slot.map(|_| self.backend.sync_data()).transpose()?.is_some())
     }
@@ -232,10 +234,7 @@ impl RedbDisk {
 
 impl Disk for RedbDisk {
     fn append(&mut self, write: &WriteBatch) -> Result<(), DiskError> {
-        let txn = self.begin()?;
-        table::write(&txn, &self.encryption, write)
-            .map_err(|error| table_error(&self.path, "write", error))?;
-        self.txn = Some(txn);
+        self.txn = Some(self.begin()?);
         self.unsynced.push(write.clone());
         Ok(())
     }
@@ -245,8 +244,11 @@ impl Disk for RedbDisk {
         let commit = self.commit + 1;
         if self.sync_journal(commit).map_err(|error| header_error(&self.path, "write", error))? {
             self.txn = Some(txn);
+            self.journaled.append(&mut self.unsynced);
         } else {
-            table::put_commit(&txn, &self.encryption, commit)
+            let writes: Vec<_> = self.journaled.drain(..).chain(self.unsynced.drain(..)).collect();
+            table::write(&txn, &self.encryption, &writes)
+                .and_then(|()| table::put_commit(&txn, &self.encryption, commit))
                 .map_err(|error| table_error(&self.path, "write", error))?;
             txn.commit().map_err(|error| redb_error(&self.path, "write", error.into()))?;
             self.journal_slot = Some(journal::FIRST_SLOT);
@@ -374,7 +376,7 @@ fn replay(
     let page = header::read_page(&**backend).map_err(|error| header_error(path, "read", error))?;
     let writes = journal::read(&page, encryption, commit);
     let txn = database.begin_write().map_err(|error| redb_error(path, "read", error.into()))?;
-    writes.iter().try_for_each(|write| table::write(&txn, encryption, write)).map_err(failed)?;
+    table::write(&txn, encryption, &writes).map_err(failed)?;
     Ok((txn, commit + writes.len() as u64))
 }
 

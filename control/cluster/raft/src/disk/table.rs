@@ -82,29 +82,31 @@ pub(super) fn create(
     write(
         txn,
         encryption,
-        &WriteBatch {
+        &[WriteBatch {
             snapshot: Some(saved.snapshot.clone()),
             compact: Some(Compact::All(saved.compacted)),
             entries: saved.entries.clone(),
             hard_state: Some(saved.hard_state.clone()),
-        },
+        }],
     )
 }
 
-/// Applies a [`WriteBatch`] to the tables.
+/// Applies `writes` to the tables, in order.
 pub(super) fn write(
     txn: &WriteTransaction,
     encryption: &Encryption,
-    write: &WriteBatch,
+    writes: &[WriteBatch],
 ) -> Result<(), TableError> {
-    if let Some(snapshot) = &write.snapshot {
-        put_snapshot(txn, encryption, snapshot)?;
+    for write in writes {
+        if let Some(snapshot) = &write.snapshot {
+            put_snapshot(txn, encryption, snapshot)?;
+        }
+        if let Some(compact) = write.compact {
+            compact_log(txn, encryption, compact)?;
+        }
+        append(txn, encryption, &write.entries)?;
     }
-    if let Some(compact) = write.compact {
-        compact_log(txn, encryption, compact)?;
-    }
-    append(txn, encryption, &write.entries)?;
-    if let Some(hard_state) = &write.hard_state {
+    if let Some(hard_state) = writes.iter().rev().find_map(|write| write.hard_state.as_ref()) {
         let bytes = hard_state.write_to_bytes().map_err(proto("hard state"))?;
         put(txn, encryption, "hard_state", &ByteVec::from(bytes))?;
     }

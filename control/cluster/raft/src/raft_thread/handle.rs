@@ -224,7 +224,7 @@ impl Raft {
         self.check_responsive().map_err(ProposeError::ReadOnly)?;
         let begun = Instant::now();
         let id = self.next_id();
-        let entry = proposal::encode(id, &transaction, self.store().cluster_version())?;
+        let entry = proposal::encode(id, &transaction, self.shared.store.load().cluster_version())?;
         let (reply, outcome) = oneshot::channel();
         let command = Command::Propose { id, entry, reply };
         self.shared.commands.try_send(command).map_err(|error| match error {
