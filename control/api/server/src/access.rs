@@ -8,10 +8,8 @@ mod redact;
 
 use std::sync::Arc;
 
-use axum::Extension;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::{StatusCode, Uri};
-use axum::middleware::Next;
 use axum::response::Response;
 use mesh_core::name::Name;
 use mesh_core::store::Store;
@@ -24,6 +22,7 @@ use crate::body::discard_body;
 use crate::error::ApiError;
 use crate::extract::Params;
 use crate::http::PeerUid;
+use crate::next::Next;
 use crate::route::{Access, Disclosure, Endless, Route};
 use crate::{Api, audit};
 
@@ -31,7 +30,6 @@ use crate::{Api, audit};
 pub const REDACTIONS_MAX: usize = 16;
 
 /// The semaphore that enforces [`REDACTIONS_MAX`].
-#[derive(Clone)]
 pub struct RedactionLimit(Arc<Semaphore>);
 
 impl Default for RedactionLimit {
@@ -101,15 +99,16 @@ pub fn denied(reason: &str) -> ApiError {
 }
 
 /// Rejects unauthorized requests. For clients other than admins, redacts successful responses unless the route is
-/// `Disclosure::Verbatim`. This is an axum middleware.
+/// `Disclosure::Verbatim`.
 pub async fn authorize(
-    State((api, RedactionLimit(permits))): State<(Api, RedactionLimit)>,
-    Extension(route): Extension<&'static Route>,
-    Extension(credential): Extension<Credential>,
+    api: &Api,
+    RedactionLimit(permits): &RedactionLimit,
+    route: &Route,
+    credential: Credential,
     request: Request,
-    next: Next,
+    next: Next<'_>,
 ) -> Result<Response, ApiError> {
-    let identity = credential.authenticate(&api).await;
+    let identity = credential.authenticate(api).await;
     let identity = identity.and_then(|identity| check(identity.access, route, &request).map(|()| identity));
     let Identity { access, user } = match identity {
         Ok(identity) => identity,
@@ -128,12 +127,13 @@ pub async fn authorize(
         // The query is left out, because it can contain credentials such as build arguments.
         tracing::info!(user, method = %request.method(), path = request.uri().path(), "API request");
     }
-    let serving = audit::serve_as(&api, &user, request, next);
+    let serving = audit::serve_as(api, &user, request, next);
     if access == Access::Admin || route.disclosure == Disclosure::Verbatim {
         return Ok(serving.await);
     }
     // Acquiring a permit cannot fail, because the semaphore is never closed.
-    let permit = if route.endless == Endless::Never { permits.acquire_owned().await.ok() } else { None };
+    let permit =
+        if route.endless == Endless::Never { Arc::clone(permits).acquire_owned().await.ok() } else { None };
     match serving.await {
         response if !response.status().is_success() => Ok(response),
         response if route.endless == Endless::Never => redact::document(response, permit).await,
@@ -142,13 +142,15 @@ pub async fn authorize(
 }
 
 fn check(access: Access, route: &Route, request: &Request) -> Result<(), ApiError> {
-    let call = format!("{} {}", request.method(), request.uri().path());
+    let (method, path) = (request.method(), request.uri().path());
     match access {
         Access::Admin => Ok(()),
         Access::Discovery if route.access > access => {
-            Err(denied(&format!("{call} is not available on the discovery socket")))
+            Err(denied(&format!("{method} {path} is not available on the discovery socket")))
         }
-        Access::Viewer if route.access > access => Err(denied(&format!("{call} requires the admin role"))),
+        Access::Viewer if route.access > access => {
+            Err(denied(&format!("{method} {path} requires the admin role")))
+        }
         // Log details can be confidential. A Docker Engine puts environment variables in them if the log option `env`
         // is set.
         _ if route.path == "/containers/{id}/logs" && requests_details(request.uri()) => {

@@ -7,13 +7,13 @@
 
 use axum::extract::Request;
 use axum::http::HeaderValue;
-use axum::middleware::Next;
 use axum::response::Response;
 use mesh_api::percent_encode;
 use mesh_core::store::{AuditRecord, Store, Transaction, Write};
 use mesh_core::version::ClusterVersion;
 
 use crate::Api;
+use crate::next::Next;
 
 /// The header that names a request's client as `USER@NODE`. Any value that the client has sent is replaced.
 const CALLER_HEADER: &str = "mesh-caller";
@@ -28,7 +28,7 @@ tokio::task_local! {
 }
 
 /// Serves a request and attributes its changes to `user` in the audit trail.
-pub async fn serve_as(api: &Api, user: &str, mut request: Request, next: Next) -> Response {
+pub async fn serve_as(api: &Api, user: &str, mut request: Request, next: Next<'_>) -> Response {
     request.headers_mut().remove(CALLER_HEADER);
     if request.method().is_safe() {
         return next.run(request).await;
@@ -40,8 +40,8 @@ pub async fn serve_as(api: &Api, user: &str, mut request: Request, next: Next) -
     with_caller(request, next).await
 }
 
-/// Axum middleware that reads the client's name from [`CALLER_HEADER`] and makes it available to [`add_records`].
-pub async fn with_caller(request: Request, next: Next) -> Response {
+/// Reads the client's name from [`CALLER_HEADER`] and makes it available to [`add_records`].
+pub async fn with_caller(request: Request, next: Next<'_>) -> Response {
     let caller = request.headers().get(CALLER_HEADER).and_then(|caller| caller.to_str().ok());
     CALLER.scope(caller.unwrap_or_default().to_owned(), next.run(request)).await
 }

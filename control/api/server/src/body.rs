@@ -3,18 +3,17 @@
 //! Without buffering, a handler could reject a request before its body has been read. The connection would then break
 //! before the client receives the error response.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
-use axum::extract::{Request, State};
-use axum::middleware::Next;
+use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use http_body_util::BodyExt;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::error::ApiError;
+use super::next::Next;
 use super::route::Route;
 
 /// Maximum size of a buffered request body, in bytes.
@@ -36,18 +35,17 @@ const READ_TIMEOUT: Duration = Duration::from_secs(20);
 /// left unread, the client might not receive the response.
 const DISCARD_MAX: usize = 256 << 20;
 
-/// The semaphore that limits concurrent large request bodies. Clones share it.
-#[derive(Debug, Clone)]
-pub struct LargeBodies(Arc<Semaphore>);
+/// The semaphore that limits concurrent large request bodies.
+pub struct LargeBodies(Semaphore);
 
 impl Default for LargeBodies {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(LARGE_BODIES_MAX)))
+        Self(Semaphore::new(LARGE_BODIES_MAX))
     }
 }
 
-/// Buffers the request body, unless the route streams it. This is an axum middleware.
-pub async fn read_body(State(permits): State<LargeBodies>, request: Request, next: Next) -> Response {
+/// Buffers the request body, unless the route streams it.
+pub async fn read_body(permits: &LargeBodies, request: Request, next: Next<'_>) -> Response {
     if request.extensions().get::<&Route>().is_some_and(|route| route.streams_body) {
         return next.run(request).await;
     }
@@ -128,7 +126,6 @@ mod tests {
 
     use axum::Router;
     use axum::http::StatusCode;
-    use axum::middleware::from_fn_with_state;
     use axum::routing::post;
     use futures_util::{StreamExt, stream};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -167,8 +164,10 @@ mod tests {
     async fn error_reaches_client_when_handler_ignores_body() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("api.sock");
-        let reading = from_fn_with_state(LargeBodies::default(), read_body);
-        let router = Router::new().route("/", post(async || StatusCode::FORBIDDEN)).layer(reading);
+        let reject = async |request: Request| {
+            read_body(&LargeBodies::default(), request, Next::new(|_| async { StatusCode::FORBIDDEN })).await
+        };
+        let router = Router::new().route("/", post(reject));
         tokio::spawn(crate::http::serve(
             UnixListener::bind(&path).unwrap(),
             1,

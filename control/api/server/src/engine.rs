@@ -11,11 +11,9 @@ mod attachments;
 mod connection;
 mod networks;
 
-use axum::Extension;
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::header::CONTENT_LENGTH;
-use axum::middleware::Next;
 use axum::response::Response;
 use mesh_api::engine::filter::Filters;
 use mesh_api::percent_encode;
@@ -31,15 +29,16 @@ use super::Api;
 use super::body::read_for_forwarding;
 use super::error::ApiError;
 use super::extract::{Params, RawPath};
+use super::next::Next;
 use super::route::{EngineRule, Route};
 
 /// Sends a request either to the node's Docker Engine or to meshd's own handler `next`, according to the route's
 /// [`EngineRule`]. Without an engine, every request goes to `next`.
 pub(crate) async fn pass_to_engine(
-    State(api): State<Api>,
-    Extension(route): Extension<&'static Route>,
+    api: &Api,
+    route: &Route,
     request: Request,
-    next: Next,
+    next: Next<'_>,
 ) -> Result<Response, ApiError> {
     let engine = if route.engine == EngineRule::Never { None } else { api.backend.engine() };
     let Some(engine) = engine else { return Ok(next.run(request).await) };
@@ -48,19 +47,19 @@ pub(crate) async fn pass_to_engine(
     let belongs_to_engine = match route.engine {
         EngineRule::Never => false,
         EngineRule::Always => true,
-        EngineRule::IfContainer => is_foreign(find_container(&api, &engine, name).await?),
+        EngineRule::IfContainer => is_foreign(find_container(api, &engine, name).await?),
         EngineRule::IfExec => is_foreign(container_of_exec(&engine, name).await),
         // A request with `scope=swarm` refers to a cluster network. Do not forward it to the Docker Engine, even if the
         // engine has a network with the same name, such as `host`.
         EngineRule::IfNetwork if Params::of(request.uri()).text("scope") == "swarm" => false,
-        EngineRule::IfNetwork => networks::belongs_to_engine(&api, &engine, name).await,
+        EngineRule::IfNetwork => networks::belongs_to_engine(api, &engine, name).await,
         EngineRule::IfPull => Params::of(request.uri()).text("fromSrc") != "-",
-        EngineRule::IfLocalDriver => return networks::create(&api, &engine, request, next).await,
+        EngineRule::IfLocalDriver => return networks::create(api, &engine, request, next).await,
         EngineRule::AddVersions => return Ok(engine.add_version_headers(next.run(request).await).await),
-        EngineRule::CreateContainer => return create(&api, &engine, request).await,
-        EngineRule::PruneContainers => return prune(&api, &engine, request).await,
+        EngineRule::CreateContainer => return create(api, &engine, request).await,
+        EngineRule::PruneContainers => return prune(api, &engine, request).await,
         EngineRule::ListNetworks => return networks::list(&engine, request, next).await,
-        EngineRule::PruneNetworks => return networks::prune(&api, &engine, request, next).await,
+        EngineRule::PruneNetworks => return networks::prune(api, &engine, request, next).await,
     };
     if belongs_to_engine { engine.proxy(request, &api.closing).await } else { Ok(next.run(request).await) }
 }

@@ -51,6 +51,7 @@ mod mesh;
 pub mod metrics;
 mod names;
 mod networks;
+mod next;
 mod node_service;
 mod nodes;
 pub mod observe;

@@ -1,54 +1,76 @@
 //! Looks up each request in the route table and sends it to the node that serves it.
 
+use std::sync::Arc;
+
 use axum::extract::{Request, State};
-use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Router};
 
-use crate::access::{RedactionLimit, authorize};
+use crate::access::{Credential, RedactionLimit, authorize};
 use crate::body::{LargeBodies, discard_body, read_body};
 use crate::containers::remote;
 use crate::engine::{ClientUri, pass_to_engine};
 use crate::error::ApiError;
 use crate::extract::RawPath;
+use crate::next::Next;
 use crate::route::{Route, ServedBy};
 use crate::standalone::handlers as standalone;
 use crate::streams::{Streams, limit_streams};
 use crate::version::{check_version, split_version};
 use crate::{Api, audit, forward, routes, system};
 
-/// Returns a router for the requests of API clients. Each request must carry a
-/// [`Credential`](crate::access::Credential). Each router has its own limits on streams and large bodies.
-///
-/// The middleware layer that is added last runs first.
+/// The state of one router. Each router has its own limits.
+struct RouterState {
+    api: Api,
+    large_bodies: LargeBodies,
+    streams: Streams,
+    redactions: RedactionLimit,
+}
+
+impl RouterState {
+    fn new(api: Api) -> Arc<Self> {
+        let (large_bodies, streams, redactions) = Default::default();
+        Arc::new(Self { api, large_bodies, streams, redactions })
+    }
+}
+
+/// Returns a router for the requests of API clients. Each request must carry a [`Credential`].
 pub fn for_clients(api: Api) -> Router {
-    Router::new()
-        .fallback(dispatch)
-        .layer(from_fn_with_state(LargeBodies::default(), read_body))
-        .layer(from_fn_with_state(api.clone(), pass_to_engine))
-        .layer(from_fn_with_state(Streams::default(), limit_streams))
-        .layer(from_fn_with_state((api.clone(), RedactionLimit::default()), authorize))
-        .layer(from_fn(find_route))
-        .layer(from_fn(strip_version))
-        .layer(map_response(system::add_headers))
-        .with_state(api)
+    Router::new().fallback(serve_client).with_state(RouterState::new(api))
 }
 
 /// Returns the router with which the leader serves API requests that other managers have forwarded.
 pub fn for_managers(api: Api) -> Router {
-    Router::new()
-        .fallback(dispatch_forwarded)
-        .layer(from_fn_with_state(LargeBodies::default(), read_body))
-        .layer(from_fn(audit::with_caller))
-        .layer(from_fn(find_route))
-        .with_state(api)
+    Router::new().fallback(serve_manager).with_state(RouterState::new(api))
 }
 
-async fn dispatch(
-    State(api): State<Api>,
-    Extension(route): Extension<&'static Route>,
-    request: Request,
-) -> Result<Response, ApiError> {
+async fn serve_client(
+    State(state): State<Arc<RouterState>>,
+    Extension(credential): Extension<Credential>,
+    mut request: Request,
+) -> Response {
+    let RouterState { api, large_bodies, streams, redactions } = &*state;
+    if let Err(error) = strip_version(&mut request) {
+        discard_body(request.into_body()).await;
+        return system::add_headers(error.into_response());
+    }
+    let route = find_route(&mut request);
+    // The stages are listed from last to first.
+    let next = Next::new(|request| dispatch(api.clone(), route, request));
+    let next = Next::new(|request| read_body(large_bodies, request, next));
+    let next = Next::new(|request| pass_to_engine(api, route, request, next));
+    let next = Next::new(|request| limit_streams(streams, route, request, next));
+    system::add_headers(authorize(api, redactions, route, credential, request, next).await.into_response())
+}
+
+async fn serve_manager(State(state): State<Arc<RouterState>>, mut request: Request) -> Response {
+    let route = find_route(&mut request);
+    let next = Next::new(|request| dispatch_forwarded(state.api.clone(), route, request));
+    let next = Next::new(|request| read_body(&state.large_bodies, request, next));
+    audit::with_caller(request, next).await
+}
+
+async fn dispatch(api: Api, route: &'static Route, request: Request) -> Result<Response, ApiError> {
     api.backend.wait_for_promotion().await;
     match route.served_by {
         ServedBy::ThisNode | ServedBy::Engine => Ok((route.handler)(request, api).await),
@@ -63,11 +85,7 @@ async fn dispatch(
     }
 }
 
-async fn dispatch_forwarded(
-    State(api): State<Api>,
-    Extension(route): Extension<&'static Route>,
-    request: Request,
-) -> Result<Response, ApiError> {
+async fn dispatch_forwarded(api: Api, route: &'static Route, request: Request) -> Result<Response, ApiError> {
     match route.served_by {
         ServedBy::TaskNode(operation) => {
             remote::handle_on_leader(api, operation, &route.handler, request).await
@@ -76,28 +94,25 @@ async fn dispatch_forwarded(
     }
 }
 
-/// Stores the request's [`Route`] and [`RawPath`] in its extensions, where the inner layers and the handler read them.
-async fn find_route(mut request: Request, next: Next) -> Response {
+/// Returns the request's route. Also stores the [`Route`] and the [`RawPath`] in the request's extensions.
+fn find_route(request: &mut Request) -> &'static Route {
     let (route, parameter) = routes::find(request.method(), request.uri().path());
     let parameter = RawPath(parameter.to_owned());
     request.extensions_mut().insert(route);
     request.extensions_mut().insert(parameter);
-    next.run(request).await
+    route
 }
 
 /// Removes `/v1.NN` from the path and rejects unsupported versions. [`ClientUri`] keeps the original URI.
-async fn strip_version(mut request: Request, next: Next) -> Response {
+fn strip_version(request: &mut Request) -> Result<(), ApiError> {
     let asked = request.uri().clone();
     if let Some((version, path)) = split_version(asked.path()) {
-        if let Err(message) = check_version(version) {
-            discard_body(request.into_body()).await;
-            return ApiError::ApiVersion(message).into_response();
-        }
+        check_version(version).map_err(ApiError::ApiVersion)?;
         let query = asked.query().map(|query| format!("?{query}")).unwrap_or_default();
         if let Ok(uri) = format!("{path}{query}").parse() {
             *request.uri_mut() = uri;
         }
     }
     request.extensions_mut().insert(ClientUri(asked));
-    next.run(request).await
+    Ok(())
 }

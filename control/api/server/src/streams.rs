@@ -3,16 +3,15 @@
 
 use std::sync::Arc;
 
-use axum::Extension;
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::header::CONNECTION;
-use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use http_body_util::BodyExt;
 use tokio::sync::Semaphore;
 
 use super::error::ApiError;
+use super::next::Next;
 use super::route::Route;
 
 /// Maximum number of concurrent connections to the API socket.
@@ -22,7 +21,6 @@ pub const CONNECTIONS_MAX: usize = 256;
 const STREAMS_MAX: usize = CONNECTIONS_MAX - CONNECTIONS_MAX / 4;
 
 /// The semaphore that limits concurrent streaming responses.
-#[derive(Clone)]
 pub struct Streams(Arc<Semaphore>);
 
 impl Default for Streams {
@@ -31,18 +29,18 @@ impl Default for Streams {
     }
 }
 
-/// Rejects a streaming request with status 503 if too many streaming responses are open. This is an axum middleware.
+/// Rejects a streaming request with status 503 if too many streaming responses are open.
 /// The rejection also closes the connection, so that it stops counting against [`CONNECTIONS_MAX`].
 pub async fn limit_streams(
-    State(Streams(permits)): State<Streams>,
-    Extension(route): Extension<&'static Route>,
+    Streams(permits): &Streams,
+    route: &Route,
     request: Request,
-    next: Next,
+    next: Next<'_>,
 ) -> Response {
     if !route.endless.applies(request.uri()) {
         return next.run(request).await;
     }
-    let Ok(permit) = permits.try_acquire_owned() else {
+    let Ok(permit) = Arc::clone(permits).try_acquire_owned() else {
         let message = format!(
             "too many event, log, stats or exec streams are open on this node (limit: {STREAMS_MAX}): \
                  close some and try again"
@@ -58,22 +56,16 @@ pub async fn limit_streams(
 
 #[cfg(test)]
 mod tests {
-    use axum::Router;
-    use axum::middleware::from_fn_with_state;
-    use tower::ServiceExt;
-
     use super::*;
 
     #[tokio::test]
     async fn short_requests_succeed_when_limit_on_streaming_requests_is_reached() {
-        let layer = from_fn_with_state(Streams::default(), limit_streams);
-        let router = Router::new().fallback(async || "answer").layer(layer);
+        let streams = Streams::default();
         let send = async |target: &str| {
             let method = if target.ends_with("/wait") || target.ends_with("/start") { "POST" } else { "GET" };
-            let mut request = Request::builder().method(method).uri(target).body(Body::empty()).unwrap();
+            let request = Request::builder().method(method).uri(target).body(Body::empty()).unwrap();
             let (route, _) = crate::routes::find(request.method(), request.uri().path());
-            request.extensions_mut().insert(route);
-            router.clone().oneshot(request).await.unwrap()
+            limit_streams(&streams, route, request, Next::new(|_| async { "response" })).await
         };
         let mut open = Vec::new();
         for _ in 0..STREAMS_MAX {

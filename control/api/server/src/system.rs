@@ -47,7 +47,7 @@ pub async fn ping(State(api): State<Api>) -> Response {
 }
 
 /// Adds the headers that Docker sets on every response.
-pub async fn add_headers(mut response: Response) -> Response {
+pub fn add_headers(mut response: Response) -> Response {
     let headers = response.headers_mut();
     for (name, value) in [
         ("api-version", API_VERSION),

@@ -6,7 +6,6 @@ use axum::Json as JsonResponse;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::StatusCode;
-use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use mesh_api::engine::network::{NetworkCreate, NetworksPruned, OVERLAY};
 use serde_json::Value;
@@ -16,6 +15,7 @@ use crate::Api;
 use crate::body::read_for_forwarding;
 use crate::error::ApiError;
 use crate::networks::name_of;
+use crate::next::Next;
 
 /// Returns whether `name` refers to a Docker Engine network rather than a cluster network.
 ///
@@ -29,7 +29,7 @@ pub async fn belongs_to_engine(api: &Api, engine: &Engine, name: &str) -> bool {
     }
 }
 
-pub async fn list(engine: &Engine, request: Request, next: Next) -> Result<Response, ApiError> {
+pub async fn list(engine: &Engine, request: Request, next: Next<'_>) -> Result<Response, ApiError> {
     let query = request.uri().query().unwrap_or_default().to_owned();
     let response = next.run(request).await;
     let theirs = engine.inspect(&format!("/networks?{query}")).await;
@@ -41,7 +41,12 @@ pub async fn list(engine: &Engine, request: Request, next: Next) -> Result<Respo
     Ok(JsonResponse(all).into_response())
 }
 
-pub async fn create(api: &Api, engine: &Engine, request: Request, next: Next) -> Result<Response, ApiError> {
+pub async fn create(
+    api: &Api,
+    engine: &Engine,
+    request: Request,
+    next: Next<'_>,
+) -> Result<Response, ApiError> {
     let (parts, body) = request.into_parts();
     let body = read_for_forwarding(body).await?;
     // If the body cannot be decoded, pass the request to meshd's own handler, which rejects it.
@@ -51,7 +56,12 @@ pub async fn create(api: &Api, engine: &Engine, request: Request, next: Next) ->
     if belongs_to_engine { engine.proxy(request, &api.closing).await } else { Ok(next.run(request).await) }
 }
 
-pub async fn prune(api: &Api, engine: &Engine, request: Request, next: Next) -> Result<Response, ApiError> {
+pub async fn prune(
+    api: &Api,
+    engine: &Engine,
+    request: Request,
+    next: Next<'_>,
+) -> Result<Response, ApiError> {
     let (parts, _) = request.into_parts();
     let again = Request::from_parts(parts.clone(), Body::empty());
     let response = next.run(Request::from_parts(parts, Body::empty())).await;
