@@ -158,6 +158,15 @@ async fn existing_stack_is_updated_and_pruned_when_deployed_again() {
     assert_eq!(pruned, "Removing service shop_old\nUpdating service shop_web (id: webid)\n");
 }
 
+#[tokio::test]
+async fn deploy_continues_but_fails_if_pruning_fails() {
+    let (daemon, _dir, path) = daemon_with_stack("services: {web: {image: 'app:1'}}\n");
+    daemon.set("DELETE /services/oldid", 403, r#"{"message":"denied"}"#);
+    let output = daemon.meshctl(&["stack", "deploy", "--prune", "-c", &path, "shop"]).await;
+    let end = "Updating service shop_web (id: webid)\nthe stack was deployed, but some services could not be pruned\n";
+    assert!(output.ends_with(end), "{output}");
+}
+
 /// Returns a response body for `GET /mesh/v1/watch` that describes a service with one task in `state`. `update` is
 /// appended to the service's JSON fields.
 ///

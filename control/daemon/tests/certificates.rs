@@ -262,6 +262,20 @@ async fn nodes_can_connect_throughout_root_rotation() {
     assert!(refused.to_string().contains("does not match fingerprint"), "{refused}");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn root_rotation_revokes_both_join_tokens() {
+    let cluster = Cluster::start().await;
+    let old_tokens = [Role::Worker, Role::Manager].map(|role| cluster.token(role));
+    let store = cluster.raft().store();
+    let root = root_rotation::new_root(store.cluster().unwrap(), SystemTime::now()).unwrap();
+    commit_change(cluster.raft(), |store| begin_root_rotation(store, root.clone(), now())).await;
+    for token in old_tokens {
+        let refused = cluster.join_client(token).run(drop).await.unwrap_err();
+        assert!(refused.to_string().contains("A valid join token is necessary"), "{refused}");
+    }
+    assert!(!cluster.token(Role::Worker).secret.matches(&cluster.token(Role::Manager).secret));
+}
+
 /// The test only starts the root rotation in the store. The nodes must then renew their certificates and complete the
 /// rotation by themselves.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -426,3 +426,19 @@ fn task_replacement_is_delayed_if_peer_can_still_reach_down_node() {
         assert!(expected.contains(&took.as_secs()), "{reports:?}: {took:?}");
     }
 }
+
+#[test]
+fn removing_node_withdraws_its_reachability_reports() {
+    let mut cluster = VirtualCluster::new(3, 1);
+    let service = cluster.create_service(service_spec("web", 3)).unwrap();
+    cluster.run_for(SOON);
+    cluster.silence(node(3));
+    until(&mut cluster, 3, NodeState::Down).unwrap();
+    cluster.report_reachable(node(2), &[node(3)]);
+    cluster.run_for(secs(12));
+    let moved =
+        |cluster: &VirtualCluster| cluster.live(service).iter().all(|task| task.node != Some(node(3)));
+    assert!(!moved(&cluster));
+    cluster.remove_node(node(2), true).unwrap();
+    assert!(cluster.run_until(secs(2), moved).is_some());
+}

@@ -283,3 +283,18 @@ fn recreated_service_prefers_restored_volume_over_original_volume() {
     cluster.run_for(secs(10));
     assert_eq!(only(&cluster, service).node, Some(other));
 }
+
+#[test]
+fn volume_move_error_omits_task_error() {
+    let (mut cluster, _, home) = on_crowded_node(with_volume(1));
+    let breaks = Some((TaskState::Preparing, TaskState::Failed));
+    cluster.set_behaviour(Behaviour { breaks, ..Behaviour::default() });
+    drain(&mut cluster, home);
+    advance_to(&mut cluster, Some(MovePhase::Copying));
+    let stopping = set(&cluster).advanced();
+    put(&mut cluster, stopping);
+    cluster.run_until(secs(30), |cluster| set(cluster).error.is_some()).unwrap();
+    let error = set(&cluster).error.unwrap();
+    let failed = cluster.store.tasks().find(|task| task.status.state == TaskState::Failed).unwrap();
+    assert!(error.contains("cannot start on") && !error.contains(&failed.status.err), "{error}");
+}

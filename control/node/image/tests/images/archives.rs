@@ -46,6 +46,12 @@ impl Layer {
         self.file(path, content)
     }
 
+    /// Adds PAX records that apply to the next entry.
+    pub fn pax(mut self, records: &[(&str, &str)]) -> Self {
+        self.0.append_pax_extensions(records.iter().map(|(key, value)| (*key, value.as_bytes()))).unwrap();
+        self
+    }
+
     pub fn dir(self, path: &str, mode: u32) -> Self {
         self.add(header(EntryType::Directory, 0, mode), path, "")
     }

@@ -74,6 +74,24 @@ fn xattr(path: &Path, name: &str) -> Vec<u8> {
 }
 
 #[test]
+fn extended_attribute_may_contain_newlines() {
+    let (_dir, store) = store();
+    let import = |value: &str, next: (&str, &str)| {
+        let records = [("SCHILY.xattr.user.note", value), next];
+        let layer = Layer::default().file("padded", "x").pax(&records).file("file", "x").build();
+        store.import(layer.as_slice(), Some("app:1"), &[], "")
+    };
+    import("a\n\nb", ("uid", "3000000")).unwrap();
+    let file = store.resolve("app:1").unwrap().layers[0].join("file");
+    assert_eq!(xattr(&file, "user.note"), b"a\n\nb");
+    assert_eq!(fs::metadata(&file).unwrap().uid(), 3_000_000);
+    // The tar crate reads the wrong path or size from these records, so the layers must be rejected.
+    assert!(import("a\n13 path=evil", ("uid", "0")).is_err());
+    assert!(import("a\n\nb", ("path", "other")).is_err());
+    assert!(import("a\nb", ("size", "2")).is_err());
+}
+
+#[test]
 fn unpacking_preserves_file_types_and_metadata() {
     let (_dir, store) = store();
     let long = format!("{}/{}", "d".repeat(90), "f".repeat(120));

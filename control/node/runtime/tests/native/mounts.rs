@@ -3,11 +3,14 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::Path;
+use std::sync::Arc;
 
 use mesh_core::spec::{Mount, MountSource, Propagation};
 use mesh_runtime::Runtime;
 use mesh_runtime::error::Origin;
 use mesh_runtime::native::VolumeStore;
+use mesh_runtime::task::RunState;
+use mesh_runtime::volume::transfer::NamedVolume;
 use mesh_runtime::volume::{VolumeSpec, Volumes};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
@@ -111,5 +114,27 @@ fn task_on_host_network_uses_network_namespace_of_node() {
         launch.options.host_network = true;
         let inode = fs::metadata("/proc/self/ns/net").expect("namespace").ino();
         assert_eq!(run_to_end(&runtime, &launch).await, format!("net:[{inode}]\n"));
+    });
+}
+
+#[test]
+fn restore_stops_tasks_despite_error_after_exchange() {
+    on_node(async |node| {
+        let runtime = node.open().await;
+        let mut launch = launch(88);
+        launch.options.mounts = vec![volume("/data", None, &[])];
+        running(node, &runtime, &launch).await;
+        // Put a directory at the path of the volume's marker file, so that the restore cannot remove the marker.
+        fs::create_dir_all(node.config.data_dir.join("stale-volumes/data.json")).expect("directory");
+        let data = NamedVolume {
+            volumes: Arc::new(VolumeStore::new(&node.config)),
+            runtime: Arc::new(runtime),
+            name: "data".to_owned(),
+        };
+        let empty = tar::Builder::new(Vec::new()).into_inner().expect("archive");
+        let error =
+            data.clone().restore(crate::images::stream_archive(empty), true).await.expect_err("restore");
+        assert!(error.to_string().contains("data.json"), "{error}");
+        assert!(matches!(data.runtime.list().await[0].state, RunState::Exited { .. }));
     });
 }
