@@ -87,10 +87,11 @@ impl Invariants {
     /// index and contain no duplicate allocations.
     pub fn applied(&mut self, manager: u64, index: u64, store: &Store) -> Result<(), Violation> {
         let digest = store.digest();
-        let (first, other) = *self.digests.entry(index).or_insert((digest, manager));
-        if first != digest {
-            return Err(Violation::Diverged { index, manager, other });
+        if let Some(&(first, other)) = self.digests.get(&index) {
+            // An equal store has already passed the checks below.
+            return if first == digest { Ok(()) } else { Err(Violation::Diverged { index, manager, other }) };
         }
+        self.digests.insert(index, (digest, manager));
         self.check_ids(store)?;
         check_allocations(store)
     }

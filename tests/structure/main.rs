@@ -55,6 +55,7 @@ fn files_are_within_length_limit() {
     let sources = Sources::of_repository();
     let long: BTreeMap<&str, usize> = sources
         .rust_files()
+        .filter(|(_, text)| text.lines().count() > FILE_LINES)
         .map(|(file, text)| (file, lines::outside_of_tables(text)))
         .filter(|(_, lines)| *lines > FILE_LINES)
         .collect();

@@ -74,7 +74,8 @@ impl Release {
 
 #[test]
 fn healthy_canary_passes_analysis_despite_dependency_outage() {
-    for seed in 0..10_000 {
+    let seeds = if std::env::var_os("MESH_LONG").is_some() { 10_000 } else { 1_000 };
+    for seed in 0..seeds {
         // In three out of four releases, simulate a ten-second outage of a dependency that both versions use.
         let (outage, start) = ([0.0, 0.05, 0.3, 1.0][usize::try_from(seed % 4).unwrap()], seed % 61);
         let verdict = Release::new(seed).run(1200, |release| {
