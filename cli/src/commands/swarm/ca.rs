@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
     after_help = "Examples:\n  meshctl swarm ca\n  meshctl swarm ca --rotate\n  meshctl swarm ca --rotate --detach --cert-expiry 720h"
 )]
 pub struct CaArgs {
-    /// Rotate the swarm CA: create a new root certificate and issue a new certificate to each node
+    /// Rotate the swarm CA: create a new root certificate and new join tokens, and issue a new certificate to each node
     #[arg(long)]
     rotate: bool,
     /// Validity period for node certificates (ns|us|ms|s|m|h). Requires --rotate

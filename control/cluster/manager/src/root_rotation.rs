@@ -7,12 +7,14 @@
 use std::time::{Duration, SystemTime};
 
 use mesh_core::command::{NewRoot, RootStage, finish_root_rotation, root_stage};
+use mesh_core::id::Entropy;
 use mesh_core::object::Cluster;
 use mesh_core::secret::SecretString;
 use mesh_core::store::Change;
-use mesh_identity::{CertificateAuthority, IdentityError, RootDigest, TrustBundle};
+use mesh_identity::{CertificateAuthority, IdentityError, RootDigest, TokenSecret, TrustBundle};
 use mesh_raft::{ProposeError, Raft};
 use mesh_rpc::clock::now;
+use mesh_rpc::entropy::SystemEntropy;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -22,16 +24,20 @@ use crate::rpc_services::certificates::authority;
 /// Delay before retrying a failed attempt to complete a rotation.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Creates a new root for `cluster`, cross-signed by the current root. Fails if the current root or its key is invalid.
+/// Creates a new root for `cluster`, cross-signed by the current root, and new join token secrets. Fails if the
+/// current root or its key is invalid.
 pub fn new_root(cluster: &Cluster, now: SystemTime) -> Result<NewRoot, IdentityError> {
     let old = authority(cluster)?;
     let new = CertificateAuthority::create(cluster.id, now)?;
     let cross = old.cross_sign(&new)?;
     let trust = TrustBundle::rotating(old.root().clone(), new.root().clone(), cross)?;
+    let token_secret = || SecretString::new(TokenSecret::from_random(SystemEntropy.next_u128()).to_string());
     Ok(NewRoot {
         trust: trust.to_pem(),
         signer: new.root().digest().0,
         signing_key: SecretString::new(new.key_pem()),
+        worker_token: token_secret(),
+        manager_token: token_secret(),
     })
 }
 

@@ -21,6 +21,10 @@ pub struct NewRoot {
     pub signer: [u8; 32],
     /// The new root's private key, PEM-encoded.
     pub signing_key: SecretString,
+    /// The secret part of the new worker join token.
+    pub worker_token: SecretString,
+    /// The secret part of the new manager join token.
+    pub manager_token: SecretString,
 }
 
 /// The progress of a root CA rotation.
@@ -47,8 +51,8 @@ pub fn root_stage(store: &Store) -> Result<RootStage, Refusal> {
     Ok(if waiting.is_empty() { RootStage::Renewed } else { RootStage::Waiting(waiting) })
 }
 
-/// Builds the transaction that makes `root` the signing CA. Fails if a rotation is in progress or `root` is already the
-/// signing CA.
+/// Builds the transaction that makes `root` the signing CA and replaces both join tokens. Fails if a rotation is in
+/// progress or `root` is already the signing CA.
 pub fn begin_root_rotation(store: &Store, root: NewRoot, now: Timestamp) -> Result<Transaction, Refusal> {
     let cluster = find::cluster(store)?;
     if is_rotating(cluster) {
@@ -57,8 +61,9 @@ pub fn begin_root_rotation(store: &Store, root: NewRoot, now: Timestamp) -> Resu
     if root.signer == cluster.signer {
         return Err(Refusal::RootUnchanged);
     }
-    let NewRoot { trust, signer, signing_key } = root;
-    let cluster = Cluster { trust, signer, signing_key, ..Cluster::clone(cluster) };
+    let NewRoot { trust, signer, signing_key, worker_token, manager_token } = root;
+    let cluster =
+        Cluster { trust, signer, signing_key, worker_token, manager_token, ..Cluster::clone(cluster) };
     Ok(Transaction { at: now, writes: vec![Write::update(cluster.into())] })
 }
 

@@ -126,7 +126,7 @@ impl Daemon {
     }
 
     /// Starts rotating the cluster's root certificate. Every node then renews its certificate, and the leader completes
-    /// the rotation once all have done so. Nodes stay connected throughout.
+    /// the rotation once all have done so. Nodes stay connected throughout. Both join tokens are replaced immediately.
     ///
     /// Fails if this node is not an active manager, or if the change is rejected or cannot be committed.
     pub async fn rotate_root(&self) -> Result<(), DaemonError> {

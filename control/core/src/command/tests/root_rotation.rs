@@ -6,7 +6,13 @@ use crate::secret::SecretString;
 const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----\nAA==\n-----END CERTIFICATE-----\n";
 
 fn new_root(signer: u8) -> NewRoot {
-    NewRoot { trust: CERTIFICATE.repeat(3), signer: [signer; 32], signing_key: SecretString::new("new key") }
+    NewRoot {
+        trust: CERTIFICATE.repeat(3),
+        signer: [signer; 32],
+        signing_key: SecretString::new("new key"),
+        worker_token: SecretString::new("new worker"),
+        manager_token: SecretString::new("new manager"),
+    }
 }
 
 fn renew(fixture: &mut Fixture, number: u128) {
@@ -36,7 +42,10 @@ fn signing_ca_and_trusted_roots_are_updated_when_rotation_begins() {
     let cluster = fixture.store.cluster().unwrap();
     assert_eq!((cluster.trust.as_str(), cluster.signer), (CERTIFICATE.repeat(3).as_str(), [2; 32]));
     assert_eq!(cluster.signing_key.expose(), "new key");
-    assert_eq!(cluster.manager_token.expose(), "manager", "join token secrets are unchanged");
+    assert_eq!(
+        (cluster.worker_token.expose(), cluster.manager_token.expose()),
+        ("new worker", "new manager")
+    );
     assert_eq!(root_stage(&fixture.store), Ok(RootStage::Waiting(nodes(&[1, 2, 3]))));
 }
 

@@ -108,7 +108,13 @@ fn change_role(cluster: &mut VirtualCluster, id: NodeId) {
 fn change_root(cluster: &mut VirtualCluster) {
     let signer = [u8::try_from(cluster.below(200)).unwrap(); 32];
     let trust = "-----BEGIN CERTIFICATE-----".repeat(3);
-    let root = NewRoot { trust, signer, signing_key: crate::secret::SecretString::new("key") };
+    let root = NewRoot {
+        trust,
+        signer,
+        signing_key: crate::secret::SecretString::new("key"),
+        worker_token: crate::secret::SecretString::new("new worker"),
+        manager_token: crate::secret::SecretString::new("new manager"),
+    };
     let begun = command::begin_root_rotation(&cluster.store, root, cluster.now);
     let step =
         begun.or_else(|_| command::finish_root_rotation(&cluster.store, "new".to_owned(), cluster.now));

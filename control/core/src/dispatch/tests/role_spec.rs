@@ -73,6 +73,8 @@ fn new_root_certificate_reaches_all_nodes() {
         trust: "-----BEGIN CERTIFICATE-----".repeat(3),
         signer: [2; 32],
         signing_key: crate::secret::SecretString::new("key"),
+        worker_token: crate::secret::SecretString::new("new worker"),
+        manager_token: crate::secret::SecretString::new("new manager"),
     };
     let received = changes_caused_by(&mut cluster, |cluster| {
         let begun = command::begin_root_rotation(&cluster.store, root.clone(), cluster.now).unwrap();
