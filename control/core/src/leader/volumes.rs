@@ -297,6 +297,10 @@ fn obstacle(store: &Store, set: &VolumeSet, transfer: &VolumeMove) -> Option<Str
         |task: &&Arc<Task>| task.meta.created_version > transfer.started && set.is_mounted_by(task);
     let mut successors = store.node_tasks(transfer.to).filter(is_successor);
     let failed = successors.find(|task| !task.status.err.is_empty());
-    let failure = failed.map(|task| format!("the task cannot start on {target}: {}", task.status.err));
+    // Do not quote the task's error. It can contain mount options, and viewers can read the reason for a failed move.
+    let failure = failed.map(|task| {
+        let service = &task.service_name;
+        format!("the task cannot start on {target}; see `meshctl service ps --no-trunc {service}`")
+    });
     failure.or_else(|| store.sharing_conflict(set))
 }
