@@ -5,6 +5,7 @@
 //! followed.
 
 mod attributes;
+mod pax;
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -62,13 +63,14 @@ impl<'a> Extractor<'a> {
         Ok(Self { root, space, last: None, directories: Vec::new(), directory_names: 0, entries: 0, size: 0 })
     }
 
-    /// Unpacks one archive entry. Fails if the entry is invalid, exceeds a limit, or cannot be written.
-    pub fn add(&mut self, entry: &mut Entry<'_, impl Read>) -> Result<(), ImageError> {
+    /// Unpacks one archive entry, whose raw tar headers are `headers`. Fails if the entry is invalid, exceeds a limit,
+    /// or cannot be written.
+    pub fn add(&mut self, entry: &mut Entry<'_, impl Read>, headers: &[u8]) -> Result<(), ImageError> {
         let path = entry.path_bytes().into_owned();
-        self.try_add(entry, &path).map_err(|error| unpack_error(&path, error))
+        self.try_add(entry, &path, headers).map_err(|error| unpack_error(&path, error))
     }
 
-    fn try_add(&mut self, entry: &mut Entry<'_, impl Read>, path: &[u8]) -> io::Result<()> {
+    fn try_add(&mut self, entry: &mut Entry<'_, impl Read>, path: &[u8], headers: &[u8]) -> io::Result<()> {
         self.entries += 1;
         if self.entries > ENTRIES_MAX {
             return Err(io::Error::other(format!("the layer has more than {ENTRIES_MAX} files")));
@@ -83,7 +85,7 @@ impl<'a> Extractor<'a> {
         if name.as_bytes().starts_with(WHITEOUT) {
             return self.white_out(name.as_bytes());
         }
-        let attributes = Attributes::read(entry)?;
+        let attributes = Attributes::read(entry, headers)?;
         let hidden = self.remove_existing(&name, entry.header().entry_type())?;
         match entry.header().entry_type() {
             EntryType::Directory => {

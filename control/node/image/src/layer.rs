@@ -1,7 +1,7 @@
 //! Stores a layer. A single pass computes its digest, compresses it for [`crate::Store::save`], and unpacks it for
 //! overlayfs.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
@@ -150,7 +150,7 @@ fn unpack(reader: &mut impl Read, tree: &Path, space: &FreeSpace) -> Result<u64,
         let end = entry.raw_file_position().saturating_add(entry.size());
         padding = end..end.checked_next_multiple_of(BLOCK).unwrap_or(end);
         limiter.unlimited();
-        extractor.add(&mut entry)?;
+        extractor.add(&mut entry, &limiter.headers.take())?;
         // Reject a sparse tar entry that `extractor.add` did not read to the end. The `io::copy` below would have to
         // read the rest. That could take unbounded time, because a small archive can describe a huge sparse file.
         if entry.header().entry_type().is_gnu_sparse() && entry.read(&mut [0]).map_err(broken)? > 0 {
@@ -188,19 +188,22 @@ impl<R: Read> Read for Tee<'_, R> {
 /// A reader that limits the header size of each tar entry. The `tar` crate buffers long names and attributes in memory
 /// without a limit.
 pub struct HeaderLimiter<R> {
-    inner: std::cell::RefCell<R>,
+    inner: RefCell<R>,
     left: Cell<u64>,
+    /// The raw headers of the current entry, preceded by the padding of the previous entry.
+    headers: RefCell<Vec<u8>>,
 }
 
 impl<R> HeaderLimiter<R> {
     /// Wraps a reader that is positioned at a header.
     pub fn new(inner: R) -> Self {
-        Self { inner: inner.into(), left: Cell::new(HEADERS_MAX) }
+        Self { inner: inner.into(), left: Cell::new(HEADERS_MAX), headers: RefCell::default() }
     }
 
     /// Resets the header size limit. Call this before reading the headers of the next entry.
     pub fn next_header(&self) {
         self.left.set(HEADERS_MAX);
+        self.headers.borrow_mut().clear();
     }
 
     /// Disables the header size limit. Call this before reading the content of an entry.
@@ -216,6 +219,9 @@ impl<R: Read> Read for &HeaderLimiter<R> {
         self.left.set(left.ok_or_else(|| {
             io::Error::other("the name, link target or attributes of a file in the layer are too long")
         })?);
+        if self.left.get() <= HEADERS_MAX {
+            self.headers.borrow_mut().extend_from_slice(&buffer[..read]);
+        }
         Ok(read)
     }
 }

@@ -11,6 +11,8 @@ use rustix::fs::{Gid, Uid};
 use rustix::io::Errno;
 use tar::{Entry, EntryType};
 
+use super::pax;
+
 /// Prefix of extended attribute keys in a PAX header.
 const XATTR: &str = "SCHILY.xattr.";
 /// Extended attribute that holds file capabilities.
@@ -29,30 +31,32 @@ pub struct Attributes {
 }
 
 impl Attributes {
-    /// Reads the metadata of an archive entry. Fails if a header field is invalid.
-    pub fn read(entry: &mut Entry<'_, impl Read>) -> io::Result<Self> {
+    /// Reads the metadata of an archive entry, whose raw tar headers are `headers`. Fails if a header field is invalid.
+    pub fn read(entry: &mut Entry<'_, impl Read>, headers: &[u8]) -> io::Result<Self> {
         // Treat an unparsable time, such as one before 1970, as 0.
         let seconds = entry.header().mtime().unwrap_or(0);
         let mut modified = Timespec { tv_sec: i64::try_from(seconds).unwrap_or(0), tv_nsec: 0 };
         let mut xattrs = Vec::new();
-        for extension in entry.pax_extensions()?.into_iter().flatten() {
-            let extension = extension?;
-            let Ok(key) = extension.key() else { continue };
+        let records = pax::records(entry, headers)?;
+        for (&key, &value) in &records {
             if key == "mtime" {
-                modified = extension.value().ok().and_then(time).unwrap_or(modified);
+                modified = str::from_utf8(value).ok().and_then(time).unwrap_or(modified);
             } else if let Some(name) = key.strip_prefix(XATTR)
                 && (name == CAPABILITY || name.starts_with(USER))
             {
-                xattrs.push((name.to_owned(), extension.value_bytes().to_owned()));
+                xattrs.push((name.to_owned(), value.to_owned()));
             }
         }
         let header = entry.header();
         let fields = header.as_old();
-        let id = |id: u64| u32::try_from(id).ok().filter(|id| *id != u32::MAX);
+        // Prefer the PAX record, because the tar crate ignores a UID or GID that follows a value with a newline.
+        let id = |key: &str, id: u64| {
+            u32::try_from(pax::number(&records, key).unwrap_or(id)).ok().filter(|id| *id != u32::MAX)
+        };
         let no_id = || io::Error::other("invalid UID or GID");
         Ok(Self {
-            uid: Uid::from_raw(id(number(&fields.uid, header.uid())?).ok_or_else(no_id)?),
-            gid: Gid::from_raw(id(number(&fields.gid, header.gid())?).ok_or_else(no_id)?),
+            uid: Uid::from_raw(id("uid", number(&fields.uid, header.uid())?).ok_or_else(no_id)?),
+            gid: Gid::from_raw(id("gid", number(&fields.gid, header.gid())?).ok_or_else(no_id)?),
             mode: Mode::from_raw_mode(number(&fields.mode, header.mode())? & 0o7777),
             modified,
             xattrs,
