@@ -299,11 +299,20 @@ impl NamedVolume {
             self.run(move |this| this.extract_and_exchange(archive, &staging, &volume, overwrite)).await;
         let mut stopped = Vec::new();
         if exchanged.is_ok() {
-            // Stop the volume's tasks before deleting the old data directory, because they still have it mounted.
+            let parent = other.with_file_name("");
+            let persist = move |this: &Self| {
+                File::open(parent).and_then(|dir| dir.sync_all()).map_err(this.failed())?;
+                this.volumes.marks().clear(&this.name)
+            };
+            let mut outcome = self.run(persist).await;
+            // Stop all of the volume's tasks even after an error, because they still have the old data directory
+            // mounted. Delete that directory only if every step has succeeded.
             for task in self.users(&self.get().await?).await? {
-                self.runtime.stop(&task.launch.id).await?;
+                let result = self.runtime.stop(&task.launch.id).await;
+                outcome = outcome.and(result.map(drop));
                 stopped.push(task.launch.name);
             }
+            outcome?;
         }
         blocking(move || remove_dir_all(&other)).await?;
         drop(lock);
@@ -344,11 +353,7 @@ impl NamedVolume {
         if !overwrite {
             self.check_unused(volume, false)?;
         }
-        let exchange = || {
-            renameat_with(CWD, staging, CWD, &volume.mountpoint, RenameFlags::EXCHANGE)?;
-            File::open(staging.with_file_name(""))?.sync_all()
-        };
-        exchange().map_err(self.failed())?;
-        self.volumes.marks().clear(&self.name)
+        renameat_with(CWD, staging, CWD, &volume.mountpoint, RenameFlags::EXCHANGE)
+            .map_err(|error| self.refuse(error.to_string()))
     }
 }
