@@ -350,6 +350,7 @@ impl Liveness {
         deadline.map(|deadline| self.by_time.remove(&(deadline.down_at, node)));
         self.silent.remove(&node);
         self.reachability.forget(node);
+        self.changed.extend(self.reachability.withdraw(node));
         self.restarting.remove(&node);
         self.changed.remove(&node);
         self.postponed.remove(&node);

@@ -33,8 +33,8 @@ impl ReachabilityReports {
         is_change
     }
 
-    /// Withdraws all reachability reports made by `reporter`, which has itself stopped sending heartbeats. Yields the
-    /// nodes that `reporter` had reported as reachable.
+    /// Withdraws all reachability reports made by `reporter`, which has stopped sending heartbeats or is no longer in
+    /// the cluster. Yields the nodes that `reporter` had reported as reachable.
     pub(super) fn withdraw(&mut self, reporter: NodeId) -> impl Iterator<Item = NodeId> {
         self.0
             .iter_mut()
