@@ -17,6 +17,7 @@ use mesh_dns::table::{NODE, Table};
 use mesh_process::essential;
 use mesh_rpc::clock::now;
 use tokio::sync::Mutex;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::encryption::Encryption;
 use super::node_network::{DesiredNetwork, NetworkError, NodeNetwork};
@@ -162,6 +163,8 @@ struct Dns {
 #[derive(Default)]
 struct DnsState {
     server: Option<DnsControl>,
+    /// A guard that cancels the current `restart_on_exit` task when it is replaced, so that only one such task runs.
+    supervisor: Option<DropGuard>,
     /// The DNS table that was last sent to the DNS server, without its version number.
     last_table: Option<Arc<Table>>,
     version: u64,
@@ -184,42 +187,49 @@ impl Dns {
     ) -> Result<(), ControlError> {
         let server = match state.server.clone() {
             Some(server) => server,
-            None => self.find(state).await?,
+            None => self.find().await?,
         };
         // Give the DNS table a version that is at least the current time in milliseconds, so that versions keep
         // increasing across daemon restarts.
         state.version = (state.version + 1).max(now().0 / 1_000_000);
         let numbered = Table { version: state.version, ..Table::clone(table) };
-        match server.publish(&numbered).await {
-            Ok(_) => {
-                state.last_table = Some(Arc::clone(table));
-                Ok(())
-            }
-            Err(error) => {
-                state.server = None;
-                Err(error)
-            }
+        server.publish(&numbered).await.inspect_err(|_| state.server = None)?;
+        state.last_table = Some(Arc::clone(table));
+        if state.server.is_none() {
+            state.server = Some(server.clone());
+            let replaced = CancellationToken::new();
+            drop(state.supervisor.replace(replaced.clone().drop_guard()));
+            essential::spawn(
+                "DNS server supervisor",
+                restart_on_exit(Arc::downgrade(self), server, replaced),
+            );
         }
+        Ok(())
     }
 
-    async fn find(self: &Arc<Self>, state: &mut DnsState) -> Result<DnsControl, ControlError> {
+    async fn find(&self) -> Result<DnsControl, ControlError> {
         let (server, origin) = DnsControl::adopt_or_spawn(&self.launch).await?;
         tracing::info!(pid = server.pid(), ?origin, "connected to the DNS server");
-        state.server = Some(server.clone());
-        essential::spawn("DNS server supervisor", restart_on_exit(Arc::downgrade(self), server.clone()));
         Ok(server)
     }
 }
 
 /// Waits for the DNS server to exit, and then restarts it with the last table. The server is not restarted if the
-/// `Network` has been dropped or `Network::stop_dns` has been called.
+/// `Network` has been dropped, `Network::stop_dns` has been called or `replaced` has been cancelled.
 ///
 /// The future is boxed because a restart calls this function recursively.
-fn restart_on_exit(dns: Weak<Dns>, server: DnsControl) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-    Box::pin(async move {
+fn restart_on_exit(
+    dns: Weak<Dns>,
+    server: DnsControl,
+    replaced: CancellationToken,
+) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+    let restart = async move {
         server.gone().await;
         drop(server);
         restart_with_retry(dns).await;
+    };
+    Box::pin(async move {
+        replaced.run_until_cancelled(restart).await;
     })
 }
 
@@ -234,10 +244,6 @@ async fn restart_with_retry(dns: Weak<Dns>) {
             // The DNS server is running again, so stop retrying. `send_table` has spawned a new tokio task that will
             // restart the server if it exits again.
             Ok(()) => return,
-            Err(error) if state.server.is_some() => {
-                tracing::warn!(%error, "the restarted DNS server rejected the DNS table");
-                return;
-            }
             Err(error) => tracing::warn!(%error, "cannot restart the DNS server; retrying"),
         }
     }
