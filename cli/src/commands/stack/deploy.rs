@@ -7,7 +7,7 @@ use mesh_api::policy::unknown_caller_warning;
 use mesh_compose::ResolveImage;
 
 use super::plan::{Deployment, StackFlags, keep_image};
-use super::rm::remove_services;
+use super::rm::{RemovalOutcome, remove_services};
 use crate::client::{Client, ContentKind, ImageOptions};
 use crate::commands::secret_config::version::find_downgrades;
 use crate::commands::service::flags::WaitFlags;
@@ -88,7 +88,7 @@ pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Res
             .await
             .map_err(|error| failed("create network", &network.name, &error))?;
     }
-    remove_services(&pruned, client, output).await?;
+    let removal = remove_services(&pruned, client, output).await?;
     for (kind, contents) in [(ContentKind::Secret, &stack.secrets), (ContentKind::Config, &stack.configs)] {
         for content in contents {
             put_content(kind, content, client, output).await?;
@@ -118,7 +118,13 @@ pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Res
     // When waiting for the services, keep monitoring their tasks after they have started, as Docker does. A task that
     // exits soon after starting is then reported as a failure.
     let flags = WaitFlags { detach: args.detach, quiet: args.quiet, monitor: true };
-    wait_for_services(&awaited, flags, client, output).await
+    wait_for_services(&awaited, flags, client, output).await?;
+    if removal == RemovalOutcome::Failed {
+        return Err(CliError::Failed(
+            "the stack was deployed, but some services could not be pruned".to_owned(),
+        ));
+    }
+    Ok(())
 }
 
 /// Creates a secret or config, or updates its labels if it already exists. Fails if the data of an existing object
