@@ -166,13 +166,20 @@ fn gateway(text: &str, subnet: Option<IpNet>) -> Result<Option<IpAddr>, ConvertE
     }
 }
 
+/// Returns the labels of `network` that the API shows, and the value of the internal label [`label::ENCRYPTED`].
+pub(crate) fn split_labels(network: &Network) -> (Map, Option<String>) {
+    let mut labels = network.spec.labels.clone();
+    let encryption = labels.remove(label::ENCRYPTED);
+    (labels, encryption)
+}
+
 /// Converts a network to its API representation.
 pub fn show(network: &Network) -> WireNetwork {
     let mut options = Map::from([(VNI_OPTION.to_owned(), network.vni.0.to_string())]);
     options.extend(network.spec.other_options.clone());
     options.extend(network.spec.mtu.map(|mtu| (MTU_OPTION.to_owned(), mtu.to_string())));
-    let mut labels = network.spec.labels.clone();
-    options.extend(labels.remove(label::ENCRYPTED).map(|value| (ENCRYPTED_OPTION.to_owned(), value)));
+    let (labels, encryption) = split_labels(network);
+    options.extend(encryption.map(|value| (ENCRYPTED_OPTION.to_owned(), value)));
     WireNetwork {
         name: network.spec.name.to_string(),
         id: network.id.to_string(),

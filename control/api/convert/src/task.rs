@@ -5,11 +5,12 @@ use mesh_api::engine::task::{
     TaskStatus,
 };
 use mesh_api::engine::{Map, Version};
-use mesh_core::label::{ATTACHMENT, ENCRYPTED};
+use mesh_core::label::ATTACHMENT;
 use mesh_core::object::{Network, Task, TaskEndpoint, TaskState};
 use mesh_core::store::Store;
 
 use super::generic;
+use super::network::split_labels;
 use super::service::{show_port, show_task};
 use super::time_text;
 
@@ -109,8 +110,7 @@ fn volume_move(task: &Task, store: &Store) -> Option<String> {
 
 fn show_endpoint(endpoint: &TaskEndpoint, store: &Store) -> Option<NetworkAttachment> {
     let network: &Network = store.network(endpoint.network)?;
-    let mut labels = network.spec.labels.clone();
-    labels.remove(ENCRYPTED);
+    let (labels, _) = split_labels(network);
     Some(NetworkAttachment {
         network: AttachedNetwork {
             id: network.id.to_string(),
