@@ -51,6 +51,8 @@ const DURATION_MAX: Duration = Duration::from_hours(8784);
 const MEMORY_MIN: u64 = 4 << 20;
 /// Smallest CPU limit or reservation, in nano-CPUs (10⁻⁹ cores).
 const CPU_MIN: u64 = 1_000_000;
+/// Maximum amount of a resource, in nano-CPUs or bytes. JSON clients that use 64-bit floats would round larger values.
+const AMOUNT_MAX: u64 = 1 << 53;
 
 type Checked = Result<(), Refusal>;
 
@@ -257,12 +259,12 @@ pub(super) fn generic_names(names: &BTreeSet<String>) -> Checked {
 fn amount(amount: &ResourceAmount, what: &str) -> Checked {
     let (cpu, memory) = (format!("cpu {what}"), format!("memory {what}"));
     require(
-        amount.nano_cpus <= 1 << 53,
+        amount.nano_cpus <= AMOUNT_MAX,
         &cpu,
         format!("{} nano-CPUs: must be at most 2^53", amount.nano_cpus),
     )?;
     require(
-        amount.memory_bytes <= 1 << 53,
+        amount.memory_bytes <= AMOUNT_MAX,
         &memory,
         format!("{} bytes: must be at most 8PiB", amount.memory_bytes),
     )?;

@@ -1,6 +1,6 @@
 //! Validation of container options, such as mounts, devices and security settings.
 
-use super::{Checked, LABELS_BYTES_MAX, at_most, labels, require, string_list, text};
+use super::{AMOUNT_MAX, Checked, LABELS_BYTES_MAX, at_most, labels, require, string_list, text};
 use crate::label;
 use crate::port::PublishMode;
 use crate::spec::{ContainerOptions, ContainerSpec, MountSource, Seccomp, ServiceSpec};
@@ -51,7 +51,7 @@ pub(super) fn check(spec: &ContainerSpec) -> Checked {
     }
     check_devices(options)?;
     check_security(options)?;
-    let shm_fits = options.shm_size_bytes.is_none_or(|bytes| (1..=1 << 53).contains(&bytes));
+    let shm_fits = options.shm_size_bytes.is_none_or(|bytes| (1..=AMOUNT_MAX).contains(&bytes));
     require(shm_fits, "shm size", "must be between 1 byte and 8PiB")?;
     at_most(options.ulimits.len(), ENTRIES_MAX, "ulimits")?;
     at_most(spec.dns.nameservers.len(), ENTRIES_MAX, "DNS servers")?;
