@@ -11,7 +11,8 @@ use crate::summary::{Summary, edge_name, short_name};
 /// The network policy that [`labels`] has derived from observed traffic.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Learned {
-    /// A Compose file that sets the labels. It starts with `notes` as comments.
+    /// The YAML text of a Compose override file that adds the network policy labels to the stack's services. The text
+    /// starts with `notes` as YAML comments.
     pub file: String,
     /// Sentences for the user, about how long the traffic was observed and about what the labels do not cover.
     pub notes: Vec<String>,
