@@ -32,12 +32,14 @@
 //! ```
 
 mod pack;
+mod pax;
 mod root;
 pub mod tree;
 mod unpack;
 pub mod volume;
 
 pub use self::pack::pack;
+pub use self::pax::pax_records;
 pub use self::root::{FileInfo, Root, open_confined};
 pub use self::unpack::{Ownership, Unpack};
 

@@ -16,14 +16,12 @@ use tar::{Archive, Builder, EntryType, GnuExtSparseHeader, GnuSparseHeader, Head
 use super::reader::{each_block, extents, walk};
 use super::writer::{Writer, invalid};
 use super::{Entry, EntryKind, as_bytes, as_path};
-use crate::with_path;
+use crate::{pax_records, with_path};
 
 const XATTR_PREFIX: &str = "SCHILY.xattr.";
 
 /// Size in bytes to which tar pads the data of a file.
 const TAR_BLOCK: u64 = 512;
-
-const HEADER_SIZE: usize = size_of::<Header>();
 
 /// Maximum size in bytes of one entry's headers, which are held in memory. It allows for 2.7 million extents.
 const HEADERS_MAX: usize = 64 << 20;
@@ -202,45 +200,16 @@ fn relative(path: &[u8]) -> ByteVec {
 
 /// Parses the extended attributes from the raw `headers` of a tar entry. `headers` may start with the previous entry's
 /// padding.
-///
-/// The tar crate's parser is not used, because it splits PAX records at newlines and so cannot read binary values such
-/// as ACLs.
 fn read_xattrs(headers: &[u8]) -> io::Result<Vec<(ByteVec, ByteVec)>> {
-    let (mut rest, mut xattrs) = (&headers[headers.len() % HEADER_SIZE..], Vec::new());
-    while let Some((header, after)) = rest.split_at_checked(HEADER_SIZE) {
-        let header = Header::from_byte_slice(header);
-        if !matches!(
-            header.entry_type(),
-            EntryType::XHeader | EntryType::GNULongName | EntryType::GNULongLink
-        ) {
-            break;
+    let mut xattrs = Vec::new();
+    for (key, value) in pax_records(headers)? {
+        if key.starts_with(b"GNU.sparse.") {
+            return Err(invalid("PAX sparse files are not supported; create the archive without --sparse"));
         }
-        let size = usize::try_from(header.entry_size()?).unwrap_or(usize::MAX).min(after.len());
-        let mut records = if header.entry_type() == EntryType::XHeader { &after[..size] } else { &[] };
-        while !records.is_empty() {
-            let (key, value) = take_record(&mut records).ok_or_else(|| invalid("malformed PAX record"))?;
-            if key.starts_with(b"GNU.sparse.") {
-                return Err(invalid(
-                    "PAX sparse files are not supported; create the archive without --sparse",
-                ));
-            }
-            xattrs.extend(
-                key.strip_prefix(XATTR_PREFIX.as_bytes())
-                    .map(|name| (name.to_vec().into(), value.to_vec().into())),
-            );
-        }
-        rest = after.get(size.next_multiple_of(HEADER_SIZE)..).unwrap_or_default();
+        let name = key.strip_prefix(XATTR_PREFIX.as_bytes());
+        xattrs.extend(name.map(|name| (name.to_vec().into(), value.to_vec().into())));
     }
     Ok(xattrs)
-}
-
-/// Removes the first PAX record, `LENGTH KEY=VALUE\n`, and returns its key and value.
-fn take_record<'a>(records: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
-    let digits = records.iter().position(|byte| *byte == b' ')?;
-    let record = records.split_off(..str::from_utf8(&records[..digits]).ok()?.parse::<usize>().ok()?)?;
-    let pair = record.get(digits + 1..)?.strip_suffix(b"\n")?;
-    let (key, value) = pair.split_at(pair.iter().position(|byte| *byte == b'=')?);
-    Some((key, &value[1..]))
 }
 
 /// A reader for a tar archive that reports end of file as an error. Reading a complete archive stops at its end marker,
