@@ -1,11 +1,11 @@
 //! SHA-256 digests, which identify image configurations and layers.
 
 use std::fmt;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::str::FromStr;
 
+use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use sha2::Sha256;
 
 const PREFIX: &str = "sha256:";
 
@@ -21,22 +21,49 @@ pub struct DigestError {
     text: String,
 }
 
+/// An incremental SHA-256 computation. It uses ring, which is faster than the sha2 crate on CPUs without SHA
+/// instructions.
+pub(crate) struct Hasher(Context);
+
+impl Hasher {
+    pub fn new() -> Self {
+        Self(Context::new(&SHA256))
+    }
+
+    pub fn update(&mut self, bytes: &[u8]) {
+        self.0.update(bytes);
+    }
+
+    pub fn finish(self) -> Digest {
+        let digest = self.0.finish();
+        Digest(std::array::from_fn(|at| digest.as_ref()[at]))
+    }
+}
+
+impl Write for Hasher {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.update(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 impl Digest {
     /// Computes the digest of `bytes`.
     pub fn of(bytes: &[u8]) -> Self {
-        Self(<Sha256 as sha2::Digest>::digest(bytes).into())
+        let mut hasher = Hasher::new();
+        hasher.update(bytes);
+        hasher.finish()
     }
 
     /// Computes the digest of a stream. Fails if reading fails.
     pub fn of_all(mut bytes: impl Read) -> io::Result<Self> {
-        let mut hasher: Sha256 = sha2::Digest::new();
+        let mut hasher = Hasher::new();
         io::copy(&mut bytes, &mut hasher)?;
-        Ok(Self::finish(hasher))
-    }
-
-    /// Finalizes `hasher` into a digest.
-    pub(crate) fn finish(hasher: Sha256) -> Self {
-        Self(sha2::Digest::finalize(hasher).into())
+        Ok(hasher.finish())
     }
 
     /// Returns the 64 hexadecimal digits without the `sha256:` prefix, as used in file names.

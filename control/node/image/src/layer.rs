@@ -8,10 +8,9 @@ use std::path::{Path, PathBuf};
 
 use mesh_process::quarantine::move_aside;
 use serde::{Deserialize, Serialize};
-use sha2::Sha256;
 
 use crate::compression::decoded;
-use crate::digest::Digest;
+use crate::digest::{Digest, Hasher};
 use crate::error::ImageError;
 use crate::extract::Extractor;
 use crate::free_space::FreeSpace;
@@ -115,15 +114,14 @@ impl LayerDir {
         let archive = self.archive();
         let file = File::create_new(&archive).map_err(ImageError::io("create", &archive))?;
         let encoder = zstd::Encoder::new(file, LEVEL).map_err(ImageError::io("write", &archive))?;
-        let mut content =
-            Tee { inner: decoded(layer)?, digest: sha2::Digest::new(), encoder, bytes: 0, space };
+        let mut content = Tee { inner: decoded(layer)?, digest: Hasher::new(), encoder, bytes: 0, space };
         let files = unpack(&mut content, &tree, space)?;
         content.encoder.finish().map_err(ImageError::io("write", &archive))?;
         let size = LayerSize { archive: content.bytes, files };
         let path = self.size_file();
         let text = serde_json::to_vec(&size).map_err(ImageError::io("write", &path))?;
         fs::write(&path, text).map_err(ImageError::io("write", &path))?;
-        Ok(Digest::finish(content.digest))
+        Ok(content.digest.finish())
     }
 }
 
@@ -167,7 +165,7 @@ fn unpack(reader: &mut impl Read, tree: &Path, space: &FreeSpace) -> Result<u64,
 /// A reader that hashes the data that it returns and writes a compressed copy.
 struct Tee<'a, R> {
     inner: R,
-    digest: Sha256,
+    digest: Hasher,
     encoder: zstd::Encoder<'static, File>,
     bytes: u64,
     space: &'a FreeSpace,
@@ -178,7 +176,7 @@ impl<R: Read> Read for Tee<'_, R> {
         let read = self.inner.read(buffer)?;
         let passed = &buffer[..read];
         self.space.take(read as u64)?;
-        sha2::Digest::update(&mut self.digest, passed);
+        self.digest.update(passed);
         self.encoder.write_all(passed)?;
         self.bytes += read as u64;
         Ok(read)

@@ -4,10 +4,8 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read, Write};
 
-use sha2::Sha256;
-
 use crate::archive::Section;
-use crate::digest::Digest;
+use crate::digest::{Digest, Hasher};
 use crate::error::ImageError;
 use crate::free_space::FreeSpace;
 use crate::load::{Loaded, diff_ids};
@@ -53,7 +51,7 @@ impl Store {
         let (dir, space) = (self.drafts(), FreeSpace::at(&self.dir)?);
         let mut file = tempfile::tempfile_in(&dir).map_err(ImageError::io("write to", &dir))?;
         space.take(wanted.size).map_err(ImageError::io("write to", &dir))?;
-        let mut hasher: Sha256 = sha2::Digest::new();
+        let mut hasher = Hasher::new();
         // Read one extra byte to detect an oversized layer.
         let mut layer = layer.take(wanted.size.saturating_add(1));
         let (mut buffer, mut length) = (vec![0; 128 << 10], 0);
@@ -65,7 +63,7 @@ impl Store {
                 Err(source) => return Err(ImageError::Transfer { doing: "read", source }),
             };
             length += read as u64;
-            sha2::Digest::update(&mut hasher, &buffer[..read]);
+            hasher.update(&buffer[..read]);
             let written = space.take(read as u64).and_then(|()| file.write_all(&buffer[..read]));
             written.map_err(ImageError::io("write to", &dir))?;
         }
@@ -73,7 +71,7 @@ impl Store {
             let reason = format!("a layer is larger than its declared size of {} bytes", wanted.size);
             return Err(ImageError::Manifest { reason });
         }
-        let (expected, found) = (wanted.digest, Digest::finish(hasher));
+        let (expected, found) = (wanted.digest, hasher.finish());
         if found == expected { Ok(file) } else { Err(ImageError::Digest { expected, found }) }
     }
 

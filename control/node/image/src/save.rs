@@ -6,9 +6,8 @@ use std::io::{self, Read, Write};
 
 use mesh_process::quarantine::move_aside;
 use serde::Serialize;
-use sha2::Sha256;
 
-use crate::digest::Digest;
+use crate::digest::{Digest, Hasher};
 use crate::error::ImageError;
 use crate::layer::LayerDir;
 use crate::manifest::blob_path;
@@ -123,9 +122,9 @@ impl Store {
         let dir = self.layer(layer);
         let path = dir.archive();
         let packed = File::open(&path).and_then(zstd::Decoder::new).map_err(ImageError::io("read", &path))?;
-        let mut content = Hashed { layer: &dir, inner: packed, digest: sha2::Digest::new() };
+        let mut content = Hashed { layer: &dir, inner: packed, digest: Hasher::new() };
         append(archive, &blob_path(layer), dir.size()?.archive, &mut content)?;
-        if Digest::finish(content.digest) == layer {
+        if content.digest.finish() == layer {
             return Ok(());
         }
         Err(dir.discard_archive("digest mismatch".to_owned()))
@@ -136,14 +135,14 @@ impl Store {
 struct Hashed<'a, R> {
     layer: &'a LayerDir,
     inner: R,
-    digest: Sha256,
+    digest: Hasher,
 }
 
 impl<R: Read> Read for Hashed<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read =
             self.inner.read(buffer).map_err(|error| io::Error::other(self.layer.archive_error(error)))?;
-        sha2::Digest::update(&mut self.digest, &buffer[..read]);
+        self.digest.update(&buffer[..read]);
         Ok(read)
     }
 }
