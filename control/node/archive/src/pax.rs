@@ -9,7 +9,7 @@ use tar::{EntryType, Header};
 const HEADER_SIZE: usize = size_of::<Header>();
 
 /// Returns the key and value of each PAX record in `headers`, the raw headers of one tar entry. `headers` may start
-/// with the previous entry's padding. Fails if a record is malformed.
+/// with the previous entry's padding. Fails if a record is malformed. Returns no records if `headers` is truncated.
 pub fn pax_records(headers: &[u8]) -> io::Result<Vec<(&[u8], &[u8])>> {
     let (mut data, mut records) = (extended_header(headers).unwrap_or_default(), Vec::new());
     while !data.is_empty() {

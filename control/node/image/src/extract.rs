@@ -79,13 +79,14 @@ impl<'a> Extractor<'a> {
         if matches!(entry.header().entry_type(), EntryType::XGlobalHeader) {
             return Ok(());
         }
+        let records = pax::records(entry, headers)?;
         // Skip the archive entry for `/`, because each task gets its own root directory.
         let Some((parent, name)) = split(path) else { return Ok(()) };
         self.enter(&parent)?;
         if name.as_bytes().starts_with(WHITEOUT) {
             return self.white_out(name.as_bytes());
         }
-        let attributes = Attributes::read(entry, headers)?;
+        let attributes = Attributes::read(entry, &records)?;
         let hidden = self.remove_existing(&name, entry.header().entry_type())?;
         match entry.header().entry_type() {
             EntryType::Directory => {

@@ -31,14 +31,13 @@ pub struct Attributes {
 }
 
 impl Attributes {
-    /// Reads the metadata of an archive entry, whose raw tar headers are `headers`. Fails if a header field is invalid.
-    pub fn read(entry: &mut Entry<'_, impl Read>, headers: &[u8]) -> io::Result<Self> {
+    /// Reads the metadata of an archive entry, whose PAX records are `records`. Fails if a header field is invalid.
+    pub fn read(entry: &Entry<'_, impl Read>, records: &pax::Records<'_>) -> io::Result<Self> {
         // Treat an unparsable time, such as one before 1970, as 0.
         let seconds = entry.header().mtime().unwrap_or(0);
         let mut modified = Timespec { tv_sec: i64::try_from(seconds).unwrap_or(0), tv_nsec: 0 };
         let mut xattrs = Vec::new();
-        let records = pax::records(entry, headers)?;
-        for (&key, &value) in &records {
+        for (&key, &value) in records {
             if key == "mtime" {
                 modified = str::from_utf8(value).ok().and_then(time).unwrap_or(modified);
             } else if let Some(name) = key.strip_prefix(XATTR)
@@ -51,7 +50,7 @@ impl Attributes {
         let fields = header.as_old();
         // Prefer the PAX record, because the tar crate ignores a UID or GID that follows a value with a newline.
         let id = |key: &str, id: u64| {
-            u32::try_from(pax::number(&records, key).unwrap_or(id)).ok().filter(|id| *id != u32::MAX)
+            u32::try_from(pax::number(records, key).unwrap_or(id)).ok().filter(|id| *id != u32::MAX)
         };
         let no_id = || io::Error::other("invalid UID or GID");
         Ok(Self {

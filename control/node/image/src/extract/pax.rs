@@ -4,15 +4,20 @@ use std::collections::BTreeMap;
 use std::io::{self, Read};
 
 use mesh_archive::pax_records;
-use tar::Entry;
+use tar::{Entry, EntryType};
+
+/// The values of an entry's PAX records, by key.
+pub type Records<'a> = BTreeMap<&'a str, &'a [u8]>;
 
 /// Returns the PAX records in `headers`, the raw headers of `entry`. Skips records whose key is not UTF-8.
 ///
 /// Fails if a record is malformed, or if the tar crate has read a different path, link target or size.
-pub fn records<'a>(
-    entry: &mut Entry<'_, impl Read>,
-    headers: &'a [u8],
-) -> io::Result<BTreeMap<&'a str, &'a [u8]>> {
+pub fn records<'a>(entry: &mut Entry<'_, impl Read>, headers: &'a [u8]) -> io::Result<Records<'a>> {
+    // The tar crate returns a PAX header as an entry if it lacks the ustar magic. `pax_extensions` would then read the
+    // entry's data into memory without a size limit.
+    if entry.header().entry_type() == EntryType::XHeader {
+        return Err(io::Error::other("a PAX header is not in ustar format"));
+    }
     let records = pax_records(headers)?.into_iter();
     let records: BTreeMap<_, _> =
         records.filter_map(|(key, value)| Some((str::from_utf8(key).ok()?, value))).collect();
@@ -31,6 +36,6 @@ pub fn records<'a>(
 }
 
 /// Returns the value of the record `key`, or `None` if the record is missing or is not a decimal number.
-pub fn number(records: &BTreeMap<&str, &[u8]>, key: &str) -> Option<u64> {
+pub fn number(records: &Records<'_>, key: &str) -> Option<u64> {
     str::from_utf8(records.get(key)?).ok()?.parse().ok()
 }

@@ -89,6 +89,19 @@ fn extended_attribute_may_contain_newlines() {
     assert!(import("a\n13 path=evil", ("uid", "0")).is_err());
     assert!(import("a\n\nb", ("path", "other")).is_err());
     assert!(import("a\nb", ("size", "2")).is_err());
+    assert!(import("a\n16 path=.wh.foo", ("uid", "0")).is_err());
+}
+
+#[test]
+fn pax_header_without_magic_is_rejected_before_reading_its_data() {
+    let (_dir, store) = store();
+    let (mut header, mut layer) = (tar::Header::new_old(), tar::Builder::new(Vec::new()));
+    let data = b"13 path=read\n";
+    header.set_entry_type(tar::EntryType::XHeader);
+    header.set_size(data.len() as u64);
+    layer.append_data(&mut header, "header", &data[..]).unwrap();
+    let error = store.import(layer.into_inner().unwrap().as_slice(), None, &[], "").unwrap_err();
+    assert!(error.to_string().contains("not in ustar format"), "{error}");
 }
 
 #[test]
