@@ -294,9 +294,9 @@ impl NamedVolume {
             self.check_unused(&volume, is_used)?;
         }
         let (lock, other) = (Self::lock(&volume).await?, volume.mountpoint.with_file_name("_restore"));
-        let staging = other.clone();
+        let (staging, target) = (other.clone(), volume.clone());
         let exchanged =
-            self.run(move |this| this.extract_and_exchange(archive, &staging, &volume, overwrite)).await;
+            self.run(move |this| this.extract_and_exchange(archive, &staging, &target, overwrite)).await;
         let mut stopped = Vec::new();
         if exchanged.is_ok() {
             let parent = other.with_file_name("");
@@ -307,12 +307,13 @@ impl NamedVolume {
             let mut outcome = self.run(persist).await;
             // Stop all of the volume's tasks even after an error, because they still have the old data directory
             // mounted. Delete that directory only if every step has succeeded.
-            for task in self.users(&self.get().await?).await? {
+            for task in self.users(&volume).await? {
                 let result = self.runtime.stop(&task.launch.id).await;
                 outcome = outcome.and(result.map(drop));
                 stopped.push(task.launch.name);
             }
-            outcome?;
+            let old = other.display();
+            outcome.map_err(|error| self.refuse(format!("the contents were replaced and the old data is in {old}, but a later step failed: {error}")))?;
         }
         blocking(move || remove_dir_all(&other)).await?;
         drop(lock);
