@@ -39,8 +39,8 @@ const UNCLEAN: u8 = 2;
 pub struct RedbDisk {
     path: PathBuf,
     encryption: Encryption,
-    /// The open redb transaction, or `None` if nothing has changed since the last redb commit. The field is declared
-    /// before `database` so that it is dropped first.
+    /// The open redb transaction. After the file is opened, it holds the replayed journal. `sync` does nothing without a
+    /// transaction, so `append` must begin one. The field is declared before `database` so that it is dropped first.
     txn: Option<WriteTransaction>,
     database: Option<Database>,
     backend: Backend,
