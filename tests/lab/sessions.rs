@@ -17,8 +17,8 @@ const MANAGERS: u8 = 3;
 /// Node number of the only worker. It is the last node, so this is also the size of the cluster.
 const WORKER: u8 = 4;
 
-/// Time limit for starting a task on a worker after a follower was killed. It allows one second for the agent to switch
-/// managers, plus the task's startup.
+/// Time limit for a worker to accept a new task after a follower was killed. Starting the container is excluded, because
+/// its duration depends on the host's disk.
 const SWITCH_LIMIT: Duration = Duration::from_secs(2);
 
 fn is_alive(task: &RunningTask) -> bool {
@@ -123,13 +123,21 @@ fn agent_switches_manager_within_two_seconds() {
         let start = Instant::now();
         let create = ["service", "create", "--name", &name, "--constraint", "node.hostname==n4"];
         lab.ctl_on(led, &[&create[..], &["--detach", "mesh/whoami:1"]].concat()).ok();
+        lab.wait("n4 to accept the task", || {
+            let tasks = lab.api(led, &format!("/tasks?filters=%7B%22service%22%3A%5B%22{name}%22%5D%7D"));
+            // Only the agent reports these states, so it must have a session.
+            matches!(
+                tasks[0]["Status"]["State"].as_str()?,
+                "accepted" | "preparing" | "ready" | "starting" | "running"
+            )
+            .then_some(())
+        });
+        let took = start.elapsed();
+        assert!(took < SWITCH_LIMIT, "n4 accepted the task {took:?} after {node} was killed");
         lab.wait("the task to run on n4", || {
             let tasks = lab.running(&name);
             (tasks.iter().map(|task| task.node).collect::<Vec<_>>() == [WORKER]).then_some(())
         });
-        let took = start.elapsed();
-        println!("the task was running on n4 {took:?} after {node} was killed");
-        assert!(took < SWITCH_LIMIT, "the task took {took:?} to start after {node} was killed");
         lab.fault(&["start", &node]);
         lab.wait("all managers to be reachable", || managers_ready(&lab, MANAGERS).then_some(()));
     }
