@@ -87,6 +87,27 @@ async fn demote_works_on_manager_that_cli_is_connected_to() {
 }
 
 #[tokio::test]
+async fn self_demotion_succeeds_if_its_response_is_lost() {
+    let worker =
+        r#"{"message":"This node is not a swarm manager. Worker nodes can't be used to view state."}"#;
+    // meshctl is connected to `n1id`. That node's role proves nothing about the demotion of `n2id`.
+    for (id, is_demoted) in [("n1id", true), ("n2id", false)] {
+        let (manager, inspect) =
+            (node("manager", true, "ready").replace("n2id", id), format!("GET /nodes/{id}"));
+        let daemon = FakeDaemon::new(&[
+            ("GET /info", 200, INFO),
+            (&inspect, 200, &manager),
+            (&inspect, 200, &manager),
+            (&format!("POST /nodes/{id}/update"), 503, r#"{"message":"the connection was lost"}"#),
+            (&inspect, 503, worker),
+            ("GET /mesh/v1/watch", 503, worker),
+        ]);
+        let output = daemon.meshctl(&["node", "demote", id]).await;
+        assert_eq!(output.contains("demoted in the swarm"), is_demoted, "{output}");
+    }
+}
+
+#[tokio::test]
 async fn demote_and_rm_errors_include_hints() {
     let manager = node("manager", true, "ready");
     let error_body = |message: &str| format!(r#"{{"message":"{message}"}}"#);

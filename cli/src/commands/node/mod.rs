@@ -80,7 +80,18 @@ async fn update_spec(
     let mut sent = None;
     let mut attempt = 1;
     loop {
-        let node = client.node(id).await?;
+        let node = match client.node(id).await {
+            // If a manager demotes itself, it can lose its connection to the leader before the response arrives. As a
+            // worker, it then rejects this request, which shows that the update has been committed.
+            Err(CliError::Daemon { message, .. })
+                if role::is_worker_error(&message)
+                    && sent.as_ref().is_some_and(|spec: &NodeSpec| spec.role == "worker")
+                    && client.info().await?.swarm.node_id == id =>
+            {
+                return Ok(());
+            }
+            node => node?,
+        };
         if sent.as_ref() == Some(&node.spec) {
             return Ok(());
         }

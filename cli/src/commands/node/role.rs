@@ -180,7 +180,8 @@ async fn watch_role(id: &str, role: Role, own: bool, client: &Client) -> Result<
     }
 }
 
-fn is_worker_error(message: &str) -> bool {
+/// Returns whether the daemon rejected a request because its node is a worker.
+pub fn is_worker_error(message: &str) -> bool {
     message.contains("Worker nodes can't be used")
 }
 
