@@ -27,7 +27,7 @@ use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 use tokio::sync::watch;
 
 use crate::bpf::maps::Hash;
-use crate::bpf::object::OBJECT;
+use crate::bpf::object::{OBJECT, load_with_retry};
 use crate::bpf::pins::{BpfMapError, Pins};
 use crate::bpf::sys::{self, SocketHook};
 use crate::bpf::tcx::{root_cause, unpin};
@@ -168,10 +168,10 @@ fn attach(pins: &Pins) -> Result<(), JoinError> {
         sys::attach_to_sockets(program.map_err(refused)?.as_fd(), sockets.fd().as_fd(), hook).map_err(refused)
     };
     let receive: &mut SkSkb = named(&mut object, program::SOCKET_RECEIVE)?;
-    receive.load().map_err(refused)?;
+    load_with_retry(|| receive.load()).map_err(refused)?;
     attach(receive.fd(), SocketHook::Receive)?;
     let send: &mut SkMsg = named(&mut object, program::SOCKET_SEND)?;
-    send.load().map_err(refused)?;
+    load_with_retry(|| send.load()).map_err(refused)?;
     attach(send.fd(), SocketHook::Send)?;
     attach_to_cgroup(&mut object, pins)
 }
@@ -183,11 +183,11 @@ fn attach_to_cgroup(object: &mut aya::Ebpf, pins: &Pins) -> Result<(), JoinError
         link.map_err(refused)?.pin(pins.cgroup_link(name)).map(drop).map_err(refused)
     };
     let admit: &mut CgroupSkb = named(object, program::SOCKET_ADMIT)?;
-    admit.load().map_err(refused)?;
+    load_with_retry(|| admit.load()).map_err(refused)?;
     let id = admit.attach(&cgroup, CgroupSkbAttachType::Ingress, mode).map_err(refused)?;
     keep(admit.take_link(id).map_err(refused)?.try_into(), program::SOCKET_ADMIT)?;
     let established: &mut SockOps = named(object, program::SOCKET_ESTABLISHED)?;
-    established.load().map_err(refused)?;
+    load_with_retry(|| established.load()).map_err(refused)?;
     let id = established.attach(&cgroup, mode).map_err(refused)?;
     keep(established.take_link(id).map_err(refused)?.try_into(), program::SOCKET_ESTABLISHED)
 }

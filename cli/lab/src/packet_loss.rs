@@ -9,7 +9,7 @@ use aya::maps::{HashMap, Map};
 use aya::programs::{LinkOrder, SchedClassifier, TcAttachType};
 use mesh_abi::net::FabricKey;
 use mesh_abi::{map, program};
-use mesh_dataplane::bpf::object::OBJECT;
+use mesh_dataplane::bpf::object::{OBJECT, load_with_retry};
 use mesh_dataplane::bpf::tcx;
 use mesh_dataplane::netlink::Netlink;
 use mesh_dataplane::netns::Netns;
@@ -56,7 +56,7 @@ pub async fn apply(layout: &Layout, rules: &[LossRule]) -> Result<(), LabError> 
         })?
         .try_into()
         .map_err(fabric_error("load the packet loss program"))?;
-    program.load().map_err(fabric_error("load the packet loss program"))?;
+    load_with_retry(|| program.load()).map_err(fabric_error("load the packet loss program"))?;
     for (name, _) in &ports {
         tcx::attach_pinned(
             program,

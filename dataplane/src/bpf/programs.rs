@@ -11,7 +11,7 @@ use mesh_abi::{map, program};
 use super::pins::{BpfMapError, FlowCapacity, Pins, RECORD_BYTES};
 use super::tcx::{self, TcxError, root_cause};
 use super::xdp::{self, XdpMode, XdpStatus};
-use crate::bpf::object::OBJECT;
+use crate::bpf::object::{OBJECT, load_with_retry};
 use crate::netns::Netns;
 use crate::plan::{Attachment, Hook};
 
@@ -88,8 +88,7 @@ impl Programs {
         let object = loader.load(OBJECT).map_err(|source| LoadError::Object { source })?;
         let mut programs = Self { object, pins: pins.clone(), netns: netns.clone() };
         for hook in Hook::ALL {
-            let program = hook.program();
-            programs.program(hook)?.load().map_err(|source| LoadError::Refused { program, source })?;
+            programs.load_unattached(hook.program())?;
         }
         Ok(programs)
     }
@@ -141,11 +140,11 @@ impl Programs {
         tcx::unpin(&self.pins.link(at)).map(drop)
     }
 
-    /// Loads a program that is not attached to a hook. meshd runs it with `BPF_PROG_RUN`.
+    /// Loads a program without attaching it. Fails if the program does not exist or the kernel rejects it.
     pub fn load_unattached(&mut self, program: &'static str) -> Result<&ProgramFd, LoadError> {
         let refused = |source| LoadError::Refused { program, source };
         let found = self.named(program)?;
-        found.load().map_err(refused)?;
+        load_with_retry(|| found.load()).map_err(refused)?;
         found.fd().map_err(refused)
     }
 

@@ -11,6 +11,7 @@ use aya::programs::{self, Xdp};
 
 use super::pins::Pins;
 use super::tcx::{self, TcxError};
+use crate::bpf::object::load_with_retry;
 use crate::netns::Netns;
 
 /// NIC drivers for which [`XdpMode::Auto`] enables XDP. They support `XDP_TX` and, unlike veth and virtual machine
@@ -121,7 +122,7 @@ fn attach(
 ) -> Result<(), TcxError> {
     let refused = |source| TcxError::Attach { interface: interface.to_owned(), source };
     if program.fd().is_err() {
-        program.load().map_err(refused)?;
+        load_with_retry(|| program.load()).map_err(refused)?;
     }
     let pinned = PinnedLink::from_pin(pin).ok().and_then(|link| XdpLink::try_from(FdLink::from(link)).ok());
     if let Some(id) = pinned.and_then(|link| program.attach_to_link(link).ok()) {
