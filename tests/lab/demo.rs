@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Instant;
 
-use crate::harness::{bin, lock_labs};
+use crate::harness::{Lab, bin, lock_labs};
 
 #[test]
 fn demo_prints_expected_output_and_cleans_up() {
@@ -25,4 +25,11 @@ fn demo_prints_expected_output_and_cleans_up() {
         assert!(text.contains(expected), "{expected:?} is missing from\n{text}\n{errors}");
     }
     println!("the demo took {:?}", start.elapsed());
+}
+
+#[test]
+fn failed_lab_up_prints_daemon_log() {
+    // `cat` acts as a daemon that fails. The first of its two lines of output names the option that it rejects.
+    let up = Lab::reserve("upfails").shell("/", "MESH_MESHD=/bin/cat meshctl lab up --nodes 1");
+    assert!(up.code == 1 && up.stderr.contains("--config"), "{up:?}");
 }

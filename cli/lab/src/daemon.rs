@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -78,8 +78,10 @@ pub fn start(layout: &Layout, record: &mut NodeRecord, settings: &NodeSettings) 
 /// last line of meshd's log.
 fn wait_ready(layout: &Layout, node: NodeName, child: &mut Child) -> Result<(), LabError> {
     let deadline = Instant::now() + START_DEADLINE;
-    let failed =
-        |what| LabError::Daemon { node, what, last: last_line(&layout.log(node)), log: layout.log(node) };
+    let failed = |what| {
+        let last = log_tail(layout, node, 1).unwrap_or_else(|| "the log is empty".to_owned());
+        LabError::Daemon { node, what, last, log: layout.log(node) }
+    };
     loop {
         if UnixStream::connect(layout.socket(node)).is_ok() {
             return Ok(());
@@ -94,9 +96,12 @@ fn wait_ready(layout: &Layout, node: NodeName, child: &mut Child) -> Result<(), 
     }
 }
 
-fn last_line(log: &Path) -> String {
-    let text = fs::read_to_string(log).unwrap_or_default();
-    text.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or("the log is empty").to_owned()
+/// Returns the last `count` non-empty lines of a node's log, or `None` if the log is missing or empty.
+pub fn log_tail(layout: &Layout, node: NodeName, count: usize) -> Option<String> {
+    let bytes = fs::read(layout.log(node)).ok()?;
+    let text = String::from_utf8_lossy(&bytes);
+    let lines: Vec<&str> = text.lines().filter(|line| !line.trim().is_empty()).collect();
+    (!lines.is_empty()).then(|| lines[lines.len().saturating_sub(count)..].join("\n"))
 }
 
 /// Sends a signal to a node's meshd. Does nothing if the process has already exited.

@@ -16,6 +16,9 @@ use crate::namespaces::{Namespaces, mount_private_tmpfs};
 use crate::state::{Fault, LabState, NodeRecord, NodeSettings};
 use crate::{Output, cgroup, node};
 
+/// Number of lines that a failed `lab up` prints from each node's log.
+const LOG_LINES: usize = 10;
+
 /// Options of `lab up`.
 #[derive(Debug, Clone)]
 pub struct Options {
@@ -67,6 +70,12 @@ pub async fn run(layout: &Layout, options: &Options, output: &mut dyn Output) ->
     match create(layout, options, settings, output).await {
         Ok(()) => Ok(()),
         Err(error) => {
+            // Print the logs now, because the rollback deletes them.
+            for node in (1..=options.nodes).filter_map(NodeName::numbered) {
+                if let Some(tail) = daemon::log_tail(layout, node, LOG_LINES) {
+                    output.progress(&format!("{node}: meshd's log ends with:\n{tail}"));
+                }
+            }
             if let Err(left) = down::remove_all(layout) {
                 output.progress(&left.to_string());
             }
