@@ -4,11 +4,11 @@
 use std::net::SocketAddrV4;
 use std::time::{Duration, Instant};
 
-use nix::sys::signal::kill;
+use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::failover::{leader, managers_ready, vip};
-use crate::harness::{Lab, RunningTask, node_name, number};
+use crate::harness::{Lab, RunningTask, meshctl_stdin, node_name, number};
 use crate::ingress::{on, task_ids};
 use crate::isolation::address;
 use crate::traffic::whoami;
@@ -17,8 +17,8 @@ const MANAGERS: u8 = 3;
 /// Node number of the only worker. It is the last node, so this is also the size of the cluster.
 const WORKER: u8 = 4;
 
-/// Time limit for a worker to accept a new task after a follower was killed. Starting the container is excluded, because
-/// its duration depends on the host's disk.
+/// Time limit for a worker to accept a new task after a follower was killed. Starting the container is excluded,
+/// because its duration depends on the host's disk.
 const SWITCH_LIMIT: Duration = Duration::from_secs(2);
 
 fn is_alive(task: &RunningTask) -> bool {
@@ -51,7 +51,8 @@ fn isolated_worker_does_not_stop_replaced_tasks_until_it_reconnects() {
         .expect("each node should run one task");
 
     lab.fault(&["isolate", "n4"]);
-    std::thread::sleep(Duration::from_millis(1_500)); // Keep the isolation short, so that worker n4 misses fewer than three heartbeats.
+    // Keep the isolation short, so that worker n4 misses fewer than three heartbeats.
+    std::thread::sleep(Duration::from_millis(1_500));
     lab.fault(&["heal"]);
     let change = ["service", "update", "-d", "--label-add", "seen=1", "web"];
     lab.ctl(&change).ok();
@@ -144,4 +145,33 @@ fn agent_switches_manager_within_two_seconds() {
     let nodes = lab.cluster("/nodes");
     let worker = nodes.as_array().unwrap().iter().find(|node| number(node) == WORKER).unwrap();
     assert_eq!(worker["Status"]["State"], "ready");
+}
+
+#[test]
+fn join_succeeds_if_daemon_stalls_while_loading_dataplane() {
+    let lab = Lab::up("slowjoin", 2);
+    lab.ctl_on(2, &["swarm", "leave"]).ok();
+    let token = lab.must("swarm join-token -q worker");
+    let manager = node_name(1).address().to_string();
+    let (daemon, log_start) = (Pid::from_raw(lab.daemon(2)), lab.log(2).len());
+    let pause = |duration| {
+        kill(daemon, Signal::SIGSTOP).unwrap();
+        std::thread::sleep(duration);
+        kill(daemon, Signal::SIGCONT).unwrap();
+    };
+    std::thread::scope(|scope| {
+        let (arguments, socket) = (["swarm", "join", "--token", token.trim(), &manager], lab.socket(2));
+        let join = scope.spawn(move || meshctl_stdin(&socket, &arguments, ""));
+        // The daemon loads the eBPF programs while it opens the session.
+        lab.wait("the session to open", || {
+            String::from_utf8_lossy(&lab.log(2)[log_start..]).contains("session established").then_some(())
+        });
+        // Exceed the timeout for admission. Then interrupt the BPF verifier repeatedly, because aya retries once.
+        pause(Duration::from_secs(20));
+        for _ in 0..12 {
+            pause(Duration::from_millis(5));
+            std::thread::sleep(Duration::from_millis(40));
+        }
+        join.join().unwrap().ok();
+    });
 }

@@ -41,8 +41,8 @@ use crate::recovery;
 use crate::runtime_choice::{self, NodeRuntime};
 use crate::state::{Membership, StateDir};
 
-/// Maximum time that a join request waits for the join to complete. After the timeout, a new node keeps trying in the
-/// background. A node that is rejoining with an expired certificate gives up.
+/// Maximum time that a join request waits for admission, and again for a session. After the timeout, a new node keeps
+/// trying in the background. A node that is rejoining with an expired certificate gives up.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Maximum time that `swarm init` waits for this node's agent to open a session with the manager.

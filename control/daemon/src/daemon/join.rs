@@ -2,12 +2,14 @@
 //! has timed out.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use mesh_api_server::backend::JoinRequest;
 use mesh_core::spec::Role;
 use mesh_identity::JoinToken;
 use mesh_process::essential;
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 
 use super::{Daemon, Inner, JOIN_TIMEOUT, Status, requested_by_join, wait_for_session};
 use crate::active_node::{self, ActiveNode};
@@ -18,6 +20,10 @@ use crate::keys::Keys;
 use crate::manager_lifecycle::{self, ManagerPhase, ManagerStart};
 use crate::runtime_choice::NodeRuntime;
 
+/// Maximum time that a join request waits for an admitted node to start its components. Loading the eBPF programs can
+/// take longer than [`JOIN_TIMEOUT`] on a busy host. The value matches `TimeoutStartSec` in meshd's systemd unit.
+const START_TIMEOUT: Duration = Duration::from_mins(5);
+
 impl Daemon {
     /// Joins a cluster, or rejoins the current cluster if this node's certificate has expired or its managers have new
     /// addresses.
@@ -25,9 +31,10 @@ impl Daemon {
     /// After the node is admitted, waits for the agent's session with a manager. A new node with a manager token also
     /// waits until it has become a manager.
     ///
-    /// If a new node has not completed these steps after 20 seconds, returns [`DaemonError::JoinTimeout`] and keeps
-    /// trying in the background. Also fails if the request is invalid, the node is already in a cluster, or a manager
-    /// rejects the node.
+    /// Returns [`DaemonError::JoinTimeout`] if a new node waits for the managers for 20 seconds, or does not
+    /// start its components within 5 minutes. The join then continues in the background.
+    ///
+    /// Also fails if the request is invalid, the node is already in a cluster, or a manager rejects the node.
     pub async fn join(&self, request: JoinRequest) -> Result<(), DaemonError> {
         let token: JoinToken = request.token.parse()?;
         let remotes: Vec<String> =
@@ -54,14 +61,15 @@ impl Daemon {
         let listener = manager_lifecycle::listen(join_client.addresses.listen).await;
         let listen_error = listener.as_ref().err().map(DaemonError::to_string);
         let join_client = JoinClient { listen_error, ..join_client };
-        let (outcome_tx, outcome) = tokio::sync::oneshot::channel();
+        let (outcome_tx, mut outcome) = tokio::sync::oneshot::channel();
         let daemon = self.clone();
         let (start_tx, start_rx) = tokio::sync::oneshot::channel();
+        let (restart_timeout, mut timeout) = watch::channel(JOIN_TIMEOUT);
         let attempt = essential::spawn("join", async move {
             // Wait until `join` has set the daemon's status to `Joining`. Otherwise `Joining` could overwrite the final
             // status that this background task sets.
             let _ = start_rx.await;
-            let joined = daemon.run(join_client, listener).await;
+            let joined = daemon.run(join_client, listener, &restart_timeout).await;
             match &joined {
                 Ok(()) | Err(DaemonError::NotMember) => {}
                 Err(error) => {
@@ -74,17 +82,24 @@ impl Daemon {
         });
         self.set_status(Status::Joining { error: String::new(), attempt });
         let _ = start_tx.send(());
-        match tokio::time::timeout(JOIN_TIMEOUT, outcome).await {
-            Ok(Ok(joined)) => joined,
-            Ok(Err(error)) => Err(DaemonError::part("join", &error)),
-            Err(_) => Err(DaemonError::JoinTimeout),
+        loop {
+            let limit = *timeout.borrow_and_update();
+            tokio::select! {
+                biased;
+                joined = &mut outcome => return joined.map_err(|error| DaemonError::part("join", &error))?,
+                Ok(()) = timeout.changed() => {}
+                () = tokio::time::sleep(limit) => return Err(DaemonError::JoinTimeout),
+            }
         }
     }
 
+    /// Requests admission, starts the node's components and waits for a session. Each value sent to `restart_timeout`
+    /// restarts the timeout of the waiting request with that duration.
     async fn run(
         &self,
         join_client: JoinClient,
         listener: Result<TcpListener, DaemonError>,
+        restart_timeout: &watch::Sender<Duration>,
     ) -> Result<(), DaemonError> {
         let daemon = self.clone();
         let admitted = join_client
@@ -106,6 +121,7 @@ impl Daemon {
             // Abort the join, because a concurrent request to leave the cluster has cancelled it.
             return Err(DaemonError::NotMember);
         }
+        restart_timeout.send_replace(START_TIMEOUT);
         let Inner { config, state, .. } = &*self.inner;
         state.clear_cluster()?;
         state.identity().save_trust(&trust)?;
@@ -115,7 +131,9 @@ impl Daemon {
             Ok(member) => {
                 let member = Arc::new(member);
                 self.set_status(Status::Active(Arc::clone(&member)));
-                wait_for_session(&member, JOIN_TIMEOUT).await;
+                restart_timeout.send_replace(JOIN_TIMEOUT);
+                // Wait longer than the request does, so that the request reports a missing session as a timeout.
+                wait_for_session(&member, 2 * JOIN_TIMEOUT).await;
                 wait_for_manager_join(&member).await;
                 Ok(())
             }
