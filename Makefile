@@ -119,11 +119,11 @@ test-full: test test-upgrade test-clients test-dashboard ## run `test` with all 
 
 .PHONY: test-clients
 test-clients: export MESH_LAB_TMPFS ?= true
-test-clients: root ## compare the API with a real Docker Swarm, and run docker-py's integration tests on both runtimes
+test-clients: root ## compare the API with a real Docker Swarm, and test docker-py, Traefik and Prometheus on both runtimes
 	@.ci/setup clients
 	@cargo build $(WORKSPACE) --bins --test lab
-	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture compat::
-	@MESH_RUNTIME=docker $(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture compat::docker_py
+	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture compat:: discovery::
+	@MESH_RUNTIME=docker $(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture compat::docker_py discovery::
 
 .PHONY: test-dashboard
 test-dashboard: export MESH_LAB_TMPFS ?= true

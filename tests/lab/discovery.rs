@@ -1,10 +1,10 @@
-//! Tests the discovery socket from unprivileged tasks. Traefik and Prometheus are tested only in `make test-full`.
+//! Tests the discovery socket from unprivileged tasks. Traefik and Prometheus are tested only in `make test-clients`.
 
 use std::process::Command;
 use std::{env, fs};
 
 use crate::docker::copy_program;
-use crate::harness::{CmdOutput, Lab, bin, count};
+use crate::harness::{CmdOutput, Lab, bin};
 use crate::ingress::on;
 use crate::traffic::whoami;
 
@@ -53,10 +53,8 @@ fn task_keeps_discovery_socket_across_daemon_restart() {
 }
 
 #[test]
+#[ignore = "needs Traefik and Prometheus; run `make test-clients`"]
 fn traefik_and_prometheus_discover_services() {
-    if count(0, 1) == 0 {
-        return;
-    }
     let lab = lab_with_web("scrape");
     let cache = env::var("XDG_CACHE_HOME").unwrap_or_else(|_| env::var("HOME").unwrap() + "/.cache");
     let traefik = format!("{cache}/mesh/tools/traefik/bin/traefik");
