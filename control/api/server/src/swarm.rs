@@ -9,7 +9,6 @@ use mesh_api::engine::swarm::{
 };
 use mesh_convert::{cluster, force_new_cluster, node};
 use mesh_core::command::{UpdateCluster, update_cluster};
-use mesh_core::id::Entropy;
 use mesh_core::secret::SecretString;
 use mesh_identity::{TokenSecret, UnlockKey};
 use mesh_rpc::clock::now;
@@ -140,8 +139,8 @@ pub async fn update(
         let request = UpdateCluster {
             version,
             spec: Some(spec),
-            worker_token: worker.then(|| secret(entropy)),
-            manager_token: manager.then(|| secret(entropy)),
+            worker_token: worker.then(|| TokenSecret::generate(entropy)),
+            manager_token: manager.then(|| TokenSecret::generate(entropy)),
             unlock_key: fresh_key.then(|| SecretString::new(UnlockKey::new(entropy).to_string())),
         };
         Ok((rotates, update_cluster(store, request, now())?))
@@ -151,10 +150,6 @@ pub async fn update(
         api.backend.rotate_root().await?;
     }
     Ok(StatusCode::OK)
-}
-
-fn secret(entropy: &mut dyn Entropy) -> SecretString {
-    SecretString::new(TokenSecret::from_random(entropy.next_u128()).to_string())
 }
 
 /// Handles `GET /swarm/unlockkey`. The key is empty if autolock is off.

@@ -4,6 +4,8 @@ use std::fmt;
 use std::str::FromStr;
 
 use mesh_core::base36;
+use mesh_core::id::Entropy;
+use mesh_core::secret::SecretString;
 
 use crate::error::IdentityError;
 
@@ -31,6 +33,11 @@ impl TokenSecret {
     /// Creates a secret from 128 random bits.
     pub fn from_random(bits: u128) -> Self {
         Self(bits.to_be_bytes())
+    }
+
+    /// Generates a secret and returns it in the text form that the cluster object stores.
+    pub fn generate(entropy: &mut dyn Entropy) -> SecretString {
+        SecretString::new(Self::from_random(entropy.next_u128()).to_string())
     }
 
     /// Compares two secrets in constant time.

@@ -7,7 +7,6 @@
 use std::time::{Duration, SystemTime};
 
 use mesh_core::command::{NewRoot, RootStage, finish_root_rotation, root_stage};
-use mesh_core::id::Entropy;
 use mesh_core::object::Cluster;
 use mesh_core::secret::SecretString;
 use mesh_core::store::Change;
@@ -31,13 +30,12 @@ pub fn new_root(cluster: &Cluster, now: SystemTime) -> Result<NewRoot, IdentityE
     let new = CertificateAuthority::create(cluster.id, now)?;
     let cross = old.cross_sign(&new)?;
     let trust = TrustBundle::rotating(old.root().clone(), new.root().clone(), cross)?;
-    let token_secret = || SecretString::new(TokenSecret::from_random(SystemEntropy.next_u128()).to_string());
     Ok(NewRoot {
         trust: trust.to_pem(),
         signer: new.root().digest().0,
         signing_key: SecretString::new(new.key_pem()),
-        worker_token: token_secret(),
-        manager_token: token_secret(),
+        worker_token: TokenSecret::generate(&mut SystemEntropy),
+        manager_token: TokenSecret::generate(&mut SystemEntropy),
     })
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use mesh_agent::node_description::describe;
 use mesh_api_server::backend::InitRequest;
 use mesh_core::command::{InitCluster, JoinNode, init_cluster};
-use mesh_core::id::{ClusterId, Entropy, NodeId};
+use mesh_core::id::{ClusterId, NodeId};
 use mesh_core::object::ManagerStatus;
 use mesh_core::secret::SecretString;
 use mesh_core::spec::{Availability, NodeSpec, Role};
@@ -133,8 +133,8 @@ fn first_transaction(
         trust: authority.root().pem().to_owned(),
         signer: authority.root().digest().0,
         signing_key: SecretString::new(authority.key_pem()),
-        worker_token: SecretString::new(TokenSecret::from_random(entropy.next_u128()).to_string()),
-        manager_token: SecretString::new(TokenSecret::from_random(entropy.next_u128()).to_string()),
+        worker_token: TokenSecret::generate(entropy),
+        manager_token: TokenSecret::generate(entropy),
         unlock_key: SecretString::new(unlock.to_string()),
         node,
     };
