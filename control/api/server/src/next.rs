@@ -1,4 +1,4 @@
-//! The link between two stages of request processing. `router.rs` defines the order of the stages.
+//! Passes a request from one middleware function to the next. `router.rs` defines their order.
 
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};

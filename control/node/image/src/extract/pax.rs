@@ -11,7 +11,7 @@ pub type Records<'a> = BTreeMap<&'a str, &'a [u8]>;
 
 /// Returns the PAX records in `headers`, the raw headers of `entry`. Skips records whose key is not UTF-8.
 ///
-/// Fails if a record is malformed, or if the tar crate has read a different path, link target or size.
+/// Fails if a record is malformed, or if the records and the tar crate disagree on the path, link target or size.
 pub fn records<'a>(entry: &mut Entry<'_, impl Read>, headers: &'a [u8]) -> io::Result<Records<'a>> {
     // The tar crate returns a PAX header as an entry if it lacks the ustar magic. `pax_extensions` would then read the
     // entry's data into memory without a size limit.

@@ -313,7 +313,8 @@ impl NamedVolume {
                 stopped.push(task.launch.name);
             }
             let old = other.display();
-            outcome.map_err(|error| self.refuse(format!("the contents were replaced and the old data is in {old}, but a later step failed: {error}")))?;
+            let replaced = format!("the contents were replaced and the old data is in {old}");
+            outcome.map_err(|error| self.refuse(format!("{replaced}, but a later step failed: {error}")))?;
         }
         blocking(move || remove_dir_all(&other)).await?;
         drop(lock);
