@@ -434,7 +434,8 @@ impl Lab {
         });
         let logs = state.nodes.iter().map(|record| {
             let log = std::fs::read_to_string(self.layout.log(record.name)).unwrap_or_default();
-            let lines: Vec<&str> = log.lines().collect();
+            // Omit the audit log, which would displace all other lines in a test that makes many requests.
+            let lines: Vec<&str> = log.lines().filter(|line| !line.contains("API request user=")).collect();
             let last = lines[lines.len().saturating_sub(15)..].join("\n");
             format!("--- log of {} ({})\n{last}\n", record.name, record.state())
         });
