@@ -19,7 +19,7 @@ const MAX_OUTAGE: Duration = Duration::from_secs(2);
 /// Minimum number of compare-and-set updates that the clients make to a shared counter between two leader failures.
 const UPDATES: u64 = 20;
 
-/// Minimum number of services created between two leader failures. Creating them takes about two seconds.
+/// Minimum number of services created between two leader failures. Creating them takes at least two seconds.
 const CREATES_BETWEEN_FAULTS: usize = 40;
 
 /// The faults that the test applies to the leader, in rotation. `kill` and `stop` affect only meshd, so the node keeps

@@ -20,6 +20,10 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before a retry, which keeps failing clients from using up the CPU.
 const BACK_OFF: Duration = Duration::from_millis(20);
 
+/// Pause after a counter update, as a multiple of the update's duration. The pause adapts the load to the machine.
+/// Otherwise, requests queue for longer than [`ATTEMPT_TIMEOUT`] on a slow machine, which counts as an outage.
+const THINK_TIME_FACTOR: u32 = 4;
+
 /// The start and end time of an acknowledged write.
 #[derive(Debug, Clone, Copy)]
 struct Ack {
@@ -89,7 +93,7 @@ impl Managers<'_> {
     }
 }
 
-/// Creates about `rate` services per second until `stop` is set, and returns their names. Each request is retried until
+/// Creates up to `rate` services per second until `stop` is set, and returns their names. Each request is retried until
 /// it succeeds or the service is found to exist. Every twentieth service has one replica, and the others have none.
 pub fn create(
     writer: usize,
@@ -123,7 +127,11 @@ fn create_one(managers: &mut Managers<'_>, name: &str, replicas: u32, acks: &Tim
     loop {
         let begun = Instant::now();
         match managers.send("POST", "/services/create", Some(&spec)) {
-            Outcome::Response { status: 201, .. } => return acks.note(begun),
+            Outcome::Response { status: 201, .. } => {
+                acks.note(begun);
+                // Pause to avoid overloading a slow machine. A longer pause could add to the measured outage.
+                return thread::sleep(begun.elapsed());
+            }
             Outcome::Response { status: 409, body } => {
                 assert!(
                     may_exist,
@@ -170,6 +178,7 @@ pub fn count_up(client: usize, rate: u32, sockets: &[PathBuf], service: &str, st
     let mut due = Instant::now();
     while !stop.load(Ordering::Relaxed) {
         thread::sleep(due.saturating_duration_since(Instant::now()));
+        let begun = Instant::now();
         let Outcome::Response { status: 200, body: found } =
             managers.send("GET", &format!("/services/{service}"), None)
         else {
@@ -179,7 +188,9 @@ pub fn count_up(client: usize, rate: u32, sockets: &[PathBuf], service: &str, st
         let seen = counter_value(&found);
         assert!(seen >= known, "stale read: client {client} read {seen} after {known}");
         known = seen;
-        match add_one(&managers, &found, seen) {
+        let outcome = add_one(&managers, &found, seen);
+        thread::sleep(begun.elapsed() * THINK_TIME_FACTOR);
+        match outcome {
             Outcome::Response { status: 200, .. } => {
                 (counts.acknowledged, known) = (counts.acknowledged + 1, seen + 1);
                 due = (due + Duration::from_secs(1) / rate).max(Instant::now());
