@@ -1,7 +1,10 @@
-//! Runs the script behind `make demo` and checks its output.
+//! Runs the script behind `make demo` and checks its output. Also tests `meshctl lab up`.
 
 use std::process::Command;
 use std::time::Instant;
+
+use nix::sched::{CpuSet, sched_getaffinity};
+use nix::unistd::Pid;
 
 use crate::harness::{Lab, bin, lock_labs};
 
@@ -32,4 +35,18 @@ fn failed_lab_up_prints_daemon_log() {
     // `cat` acts as a daemon that fails. The first of its two lines of output names the option that it rejects.
     let up = Lab::reserve("upfails").shell("/", "MESH_MESHD=/bin/cat meshctl lab up --nodes 1");
     assert!(up.code == 1 && up.stderr.contains("--config"), "{up:?}");
+}
+
+#[test]
+fn lab_starts_in_mount_namespace_created_on_another_cpu() {
+    let lab = Lab::reserve("nested");
+    let allowed = sched_getaffinity(Pid::from_raw(0)).unwrap();
+    let cpus: Vec<_> = (0..CpuSet::count()).filter(|cpu| allowed.is_set(*cpu).unwrap()).collect();
+    let (first, last) = (cpus[0], cpus[cpus.len() - 1]);
+    // On Linux 6.18, one of the two orders gives the node's namespace a lower ID than the outer namespace.
+    for (outer, inner) in [(first, last), (last, first)] {
+        let script = "meshctl lab up --nodes 1 && meshctl lab down";
+        lab.shell("/", &format!("taskset -c {outer} unshare --mount taskset -c {inner} sh -c '{script}'"))
+            .ok();
+    }
 }

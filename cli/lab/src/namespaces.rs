@@ -11,8 +11,8 @@ use std::thread;
 
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use nix::sched::{CloneFlags, setns, unshare};
-use nix::unistd::{gettid, sethostname};
+use nix::sched::{CloneFlags, CpuSet, sched_setaffinity, setns, unshare};
+use nix::unistd::{Pid, gettid, sethostname};
 
 use crate::error::LabError;
 
@@ -48,6 +48,24 @@ impl Namespaces {
 
     /// Creates the network and UTS namespaces and sets the hostname. With `mounts`, also creates a mount namespace.
     pub fn create(&self, hostname: &str, mounts: Option<&NodeMounts>) -> Result<(), LabError> {
+        // The kernel binds a mount namespace only if its ID is higher than that of the caller's mount namespace
+        // (`mnt_ns_loop` in `fs/namespace.c`). On Linux 6.18, the IDs increase only per CPU. In a container, the bind
+        // can therefore fail with `EINVAL`, except on the CPU that created the container's namespace. Try each CPU.
+        let try_each_cpu = || {
+            let mut cpus = 0..CpuSet::count();
+            loop {
+                match self.try_create(hostname, mounts) {
+                    Err(LabError::System { source: Errno::EINVAL, .. }) if cpus.any(pin_to_cpu) => {}
+                    result => return result,
+                }
+            }
+        };
+        // Use a new thread, so that the caller and its child processes keep their CPU affinity.
+        thread::scope(|scope| scope.spawn(try_each_cpu).join())
+            .map_err(|_| LabError::Thread { path: self.dir.clone() })?
+    }
+
+    fn try_create(&self, hostname: &str, mounts: Option<&NodeMounts>) -> Result<(), LabError> {
         fs::create_dir_all(&self.dir).map_err(LabError::file("create", &self.dir))?;
         let (tid_sender, tid) = mpsc::channel();
         let (release, released) = mpsc::channel::<()>();
@@ -73,7 +91,8 @@ impl Namespaces {
     }
 
     fn bind(&self, from: &str, with_mounts: bool) -> Result<(), LabError> {
-        let kinds: &[&str] = if with_mounts { &["net", "uts", "mnt"] } else { &["net", "uts"] };
+        // Bind `mnt` first, so that nothing is mounted yet if `create` has to retry.
+        let kinds: &[&str] = if with_mounts { &["mnt", "net", "uts"] } else { &["net", "uts"] };
         for kind in kinds {
             let target = self.dir.join(kind);
             File::create(&target).map_err(LabError::file("create", &target))?;
@@ -118,7 +137,10 @@ impl Namespaces {
             if !path.exists() {
                 continue;
             }
-            if let Err(error) = umount2(&path, MntFlags::MNT_DETACH) {
+            // `EINVAL` means that nothing is mounted on the file, which happens if `create` has failed.
+            if let Err(error) = umount2(&path, MntFlags::MNT_DETACH)
+                && error != Errno::EINVAL
+            {
                 leftovers.push(format!("{}: {error}", path.display()));
             }
             if let Err(error) = fs::remove_file(&path) {
@@ -150,6 +172,12 @@ pub fn mount_private_tmpfs(dir: &Path, flags: MsFlags) -> Result<(), LabError> {
 fn bind(from: &Path, target: &Path) -> Result<(), LabError> {
     mount(Some(from), target, None::<&str>, MsFlags::MS_BIND, None::<&str>)
         .map_err(LabError::system(format!("bind {} to {}", from.display(), target.display())))
+}
+
+/// Restricts the calling thread, and the threads that it starts, to `cpu`. Returns `false` if the CPU is unavailable.
+fn pin_to_cpu(cpu: usize) -> bool {
+    let mut set = CpuSet::new();
+    set.set(cpu).and_then(|()| sched_setaffinity(Pid::from_raw(0), &set)).is_ok()
 }
 
 fn unshare_all(hostname: &str, mounts: Option<&NodeMounts>) -> Result<(), LabError> {
