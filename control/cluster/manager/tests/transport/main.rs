@@ -6,6 +6,8 @@
 mod forwarding;
 mod group;
 
+use std::time::Duration;
+
 use group::{Group, TEST_TIMEOUT, bind};
 use mesh_core::id::NodeId;
 use mesh_core::spec::Role;
@@ -248,11 +250,17 @@ async fn raft_stream_is_closed_when_sender_reconnects_or_is_removed() {
     let leader = group.leader().await;
     let gone = (1..=3).find(|id| *id != leader).unwrap();
     group.kill(gone).await;
+    // Wait until the killed manager counts as inactive. Its next activity then proves that the first stream is open.
+    let mut active = group.raft(leader).active_peers();
+    drop(timeout(TEST_TIMEOUT, active.wait_for(|peers| !peers.contains(&gone))).await.unwrap().unwrap());
     let (first, first_ended) = open_stream(&group, gone, leader).await;
-    first.send(heartbeat_response(gone, leader)).await.unwrap();
-    let mut heard = group.raft(leader).active_peers();
-    let stands = heard.wait_for(|heard| heard.contains(&gone));
-    drop(timeout(TEST_TIMEOUT, stands).await.unwrap().unwrap());
+    let become_active = async {
+        while !active.borrow().contains(&gone) {
+            first.send(heartbeat_response(gone, leader)).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(TEST_TIMEOUT, become_active).await.unwrap();
     let (second, second_ended) = open_stream(&group, gone, leader).await;
     let ended = timeout(TEST_TIMEOUT, first_ended).await.unwrap().unwrap();
     assert_eq!(ended, Code::Cancelled);
