@@ -90,8 +90,9 @@ pub async fn run(
 ) {
     let mut follower = HistoryFollower::new(raft.clone());
     while follower.follow(&stop).await {
-        tracing::info!("this manager became the leader");
         let mut role = raft.status();
+        let raft_term = role.borrow().term;
+        tracing::info!(term = raft_term, "this manager became the leader");
         let (term_inbox, inputs) = Inbox::new();
         let mut term = Term::begin(&raft, follower, &convergence);
         inbox.send_replace(Some(term_inbox));

@@ -15,6 +15,7 @@ mod input;
 mod known_commit;
 mod peers;
 mod ready;
+mod tie_break;
 
 use std::collections::BTreeMap;
 
@@ -106,6 +107,8 @@ pub struct RaftNode {
     /// The pre-vote responses that this node received in its first election after startup. The value is `None` once
     /// this node has seen a leader.
     first_election: Option<FirstElection>,
+    /// The last term in which this node withdrew from a pre-vote round in favour of another voter.
+    withdrawn_in_term: Option<u64>,
     /// Whether to inject the bug `InjectedBug::NoJoint`, for tests only. With this bug, the node leaves a Raft joint
     /// configuration immediately after entering it.
     #[cfg(any(test, feature = "testing"))]
@@ -152,6 +155,7 @@ impl RaftNode {
             leading: (0, 0),
             known_commit: 0,
             first_election: Some(FirstElection::default()),
+            withdrawn_in_term: None,
             #[cfg(any(test, feature = "testing"))]
             skips_joint: false,
         };
@@ -235,6 +239,7 @@ impl RaftNode {
         if !self.admit_by_commit_index(&message) {
             return Ok(());
         }
+        self.break_pre_vote_tie(&message);
         let result = self.defer_pre_vote(message).map_or(Ok(()), |message| self.raw.step(message));
         self.release_deferred_votes();
         match result {

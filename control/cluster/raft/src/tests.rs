@@ -2,6 +2,7 @@
 
 mod bit_flips;
 mod disk;
+mod elections;
 mod encryption;
 mod group;
 mod journal;
