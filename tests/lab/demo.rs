@@ -35,6 +35,7 @@ fn failed_lab_up_prints_daemon_log() {
     // `cat` acts as a daemon that fails. The first of its two lines of output names the option that it rejects.
     let up = Lab::reserve("upfails").shell("/", "MESH_MESHD=/bin/cat meshctl lab up --nodes 1");
     assert!(up.code == 1 && up.stderr.contains("--config"), "{up:?}");
+    assert!(!up.stderr.contains("(see "), "the error refers to a deleted log: {up:?}");
 }
 
 #[test]

@@ -79,7 +79,13 @@ pub async fn run(layout: &Layout, options: &Options, output: &mut dyn Output) ->
             if let Err(left) = down::remove_all(layout) {
                 output.progress(&left.to_string());
             }
-            Err(error)
+            Err(match error {
+                // Omit the path of the log, which no longer exists.
+                LabError::Daemon { node, what, last, .. } => {
+                    LabError::Step { step: format!("meshd on {node} {what}"), message: last }
+                }
+                other => other,
+            })
         }
     }
 }
