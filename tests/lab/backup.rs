@@ -52,7 +52,7 @@ fn start_cluster() -> Lab {
         lab.must(&format!("node rm --force n{node}"));
     }
     let token = lab.must("swarm join-token -q worker");
-    run(&lab, HIDDEN, &format!("swarm join --listen-addr 0.0.0.0:2400 --token {token} 192.0.2.11"), "").ok();
+    run(&lab, HIDDEN, "swarm join --listen-addr 0.0.0.0:2400 --token - 192.0.2.11", &token).ok();
     lab.must("network create -d overlay app");
     run(&lab, 1, "secret create key -", SECRET).ok();
     lab.must("service create --name web --replicas 5 --network app --secret key -p 8080:80 mesh/whoami:1");

@@ -1,5 +1,6 @@
 //! Forms a lab's cluster by running the same `meshctl` commands as a user would.
 
+use std::io::{self, Write};
 use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -68,8 +69,8 @@ fn join(layout: &Layout, through: NodeName, record: &NodeRecord) -> Result<(), L
     let role = if record.manager { "manager" } else { "worker" };
     let token = meshctl(layout, through, &["swarm", "join-token", "-q", role])?;
     let (own, to) = (record.name.address().to_string(), format!("{}:2377", through.address()));
-    let join = ["swarm", "join", "--token", token.trim(), "--advertise-addr", &own, &to];
-    meshctl(layout, record.name, &join).map(|_| ())
+    let join = ["swarm", "join", "--token", "-", "--advertise-addr", &own, &to];
+    meshctl_with_input(layout, record.name, &join, &token).map(|_| ())
 }
 
 /// Waits until `node ls` shows each of `nodes` as `Ready` with its configured role. Runs `node ls` on `observer` and on
@@ -112,13 +113,26 @@ fn first_unready_reason(listing: &str, nodes: &[&NodeRecord]) -> Option<String> 
 /// Runs `meshctl` against a node's socket and returns its standard output. If the command fails, the error contains its
 /// standard error.
 fn meshctl(layout: &Layout, node: NodeName, arguments: &[&str]) -> Result<String, LabError> {
+    meshctl_with_input(layout, node, arguments, "")
+}
+
+/// Runs `meshctl` as [`meshctl`] does, with `input` as its standard input. `input` must fit into the smallest pipe
+/// buffer (4 KiB), because it is written before the command starts.
+fn meshctl_with_input(
+    layout: &Layout,
+    node: NodeName,
+    arguments: &[&str],
+    input: &str,
+) -> Result<String, LabError> {
     let own = std::env::current_exe().map_err(LabError::file("find", "/proc/self/exe"))?;
     let socket = format!("unix://{}", layout.socket(node).display());
-    let output = Command::new(&own)
-        .args(["-H", &socket])
-        .args(arguments)
-        .output()
-        .map_err(LabError::file("run", &own))?;
+    let run = || {
+        let (reader, mut writer) = io::pipe()?;
+        writer.write_all(input.as_bytes())?;
+        drop(writer);
+        Command::new(&own).args(["-H", &socket]).args(arguments).stdin(reader).output()
+    };
+    let output = run().map_err(LabError::file("run", &own))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }

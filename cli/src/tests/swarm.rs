@@ -184,6 +184,13 @@ async fn force_new_cluster_dry_run_prints_preview() {
 }
 
 #[tokio::test]
+async fn join_rejects_empty_token() {
+    let daemon = FakeDaemon::new(&[]);
+    let output = daemon.meshctl(&["swarm", "join", "--token", "", "192.0.2.11"]).await;
+    assert!(output.contains("the join token is empty"), "{output}");
+}
+
+#[tokio::test]
 async fn join_command_sends_its_options_and_prints_node_role() {
     let worker = INFO.replace("true", "false");
     let daemon = FakeDaemon::new(&[("POST /swarm/join", 200, ""), ("GET /info", 200, &worker)]);

@@ -6,12 +6,14 @@ use mesh_api::engine::swarm::JoinRequest;
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::Output;
+use crate::prompt::read_secret;
 
 /// Arguments of `meshctl swarm join`.
 #[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  meshctl swarm join --token SWMTKN-1-… 192.0.2.11:2377")]
+#[command(after_help = "Examples:\n  meshctl swarm join --token SWMTKN-1-… 192.0.2.11:2377\n  \
+    meshctl swarm join --token - 192.0.2.11:2377 < token.txt")]
 pub struct JoinArgs {
-    /// Token for entry into the swarm
+    /// Token for entry into the swarm. Use '-' to read it from standard input, which keeps it out of the process list
     #[arg(long, value_name = "TOKEN")]
     token: String,
     #[arg(help = "Advertised address (format: <ip|interface>[:port])")]
@@ -37,12 +39,19 @@ pub struct JoinArgs {
 
 /// Joins the cluster and prints whether the node joined as a manager or a worker.
 pub async fn run(args: JoinArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
+    let join_token = if args.token == "-" { read_secret("Join token: ", output).await? } else { args.token };
+    if join_token.is_empty() {
+        return Err(CliError::Usage(
+            "the join token is empty; run `meshctl swarm join-token worker` on a manager to display it"
+                .to_owned(),
+        ));
+    }
     let request = JoinRequest {
         listen_addr: args.listen_addr,
         advertise_addr: args.advertise_addr,
         data_path_addr: args.data_path_addr,
         remote_addrs: vec![args.remote],
-        join_token: args.token,
+        join_token,
         availability: args.availability,
         runtime: args.runtime.unwrap_or_default(),
     };
