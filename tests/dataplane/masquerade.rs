@@ -161,7 +161,7 @@ fn outcome<T: Debug>(result: io::Result<T>) -> String {
 }
 
 /// Repeats `attempt` until its outcome is `expected` or [`CHANGE_TIMEOUT`] has passed. Returns the last outcome.
-fn eventually<T: Debug>(expected: &str, attempt: impl Fn() -> io::Result<T>) -> String {
+pub fn eventually<T: Debug>(expected: &str, attempt: impl Fn() -> io::Result<T>) -> String {
     let deadline = Instant::now() + CHANGE_TIMEOUT;
     loop {
         let last = outcome(attempt());

@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use mesh_dataplane::netlink::{Netlink, Veth, VethEnd};
+use mesh_dataplane::netns::Netns;
 use mesh_dataplane::{Dataplane, DataplaneError, sysctl};
 
+use crate::masquerade::eventually;
 use crate::traffic::{tcp, tcp_server};
-use crate::world::{PUBLISHED, TARGET, VNI, World};
+use crate::world::{PUBLISHED, TARGET, VNI, World, shell};
 
 const RESERVED: &str = "net/ipv4/ip_local_reserved_ports";
 
@@ -111,9 +113,18 @@ async fn published_port_is_served_on_new_uplink_address() {
 async fn deleted_uplink_does_not_affect_other_uplinks() {
     let world = World::with_service(2, 2).await;
     let netlink = Netlink::open(&world.nodes[0].netns).unwrap();
+    let (second_client, second_address) = (Netns::anonymous().unwrap(), Ipv4Addr::new(198, 51, 100, 1));
     let add = async || {
-        let end = |name| VethEnd { name, mac: None, netns: None };
-        netlink.add_veth(&Veth { here: end("eth1"), there: end("far"), mtu: 1500 }).await.unwrap();
+        let end = |netns| VethEnd { name: "eth1", mac: None, netns };
+        netlink
+            .add_veth(&Veth { here: end(None), there: end(Some(&second_client)), mtu: 1500 })
+            .await
+            .unwrap();
+        for (netns, address) in
+            [(&world.nodes[0].netns, second_address), (&second_client, Ipv4Addr::new(198, 51, 100, 2))]
+        {
+            shell(netns, &format!("ip address add {address}/24 dev eth1; ip link set eth1 up")).unwrap();
+        }
     };
     add().await;
     let dataplane = world.nodes[0].dataplane();
@@ -133,10 +144,10 @@ async fn deleted_uplink_does_not_affect_other_uplinks() {
     for _ in 0..20 {
         assert_eq!(tcp(&world.client, (address, PUBLISHED)).unwrap().name, "2");
     }
+    // The dataplane must serve the published port on a recreated uplink without a new desired state.
     add().await;
-    let devices = dataplane.apply(state).await.unwrap().devices;
-    let followed = devices.is_empty() || devices.iter().any(|step| step.contains("eth1"));
-    assert!(followed, "{devices:?}");
+    let reaches_backend = || Ok(tcp(&second_client, (second_address, PUBLISHED))?.name == "2");
+    assert_eq!(eventually("true", reaches_backend), "true");
 }
 
 #[tokio::test(flavor = "multi_thread")]

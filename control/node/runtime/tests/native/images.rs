@@ -158,8 +158,10 @@ fn broken_image_is_reported_as_task_error_not_node_error() {
                 .await
                 .expect("import");
             let started = runtime.prepare(&launch).await.and(runtime.start(&launch.id).await);
-            let shortage = started.err().filter(RuntimeError::is_shortage);
-            blamed_on_node.extend(shortage.map(|error| format!("{path}, {change}: {error}")));
+            let error = started.expect_err("a task with a broken image should not start");
+            if error.is_shortage() {
+                blamed_on_node.push(format!("{path}, {change}: {error}"));
+            }
             runtime.remove(&launch.id).await.expect("remove");
         }
         assert_eq!(blamed_on_node, Vec::<String>::new());
