@@ -16,13 +16,14 @@ impl RaftNode {
     /// Ends this node's pre-vote round if `message` is a competing pre-vote request from a voter with a higher rank.
     ///
     /// The node withdraws at most once per term, so a rival that cannot win delays the election by at most one round.
-    /// The node never withdraws from its first election after startup, whose rounds are long and usually overlap.
+    /// The node never withdraws from its first election after startup, because it would lose its deferred pre-votes.
     pub(super) fn break_pre_vote_tie(&mut self, message: &Message) {
         let raft = &mut self.raw.raft;
         let term = raft.term;
         let competes = raft.state == StateRole::PreCandidate
             && message.get_msg_type() == MessageType::MsgRequestPreVote
-            && message.term > term;
+            && message.term > term
+            && raft.prs().conf().voters().contains(message.from);
         if !competes || self.first_election.is_some() || self.withdrawn_in_term == Some(term) {
             return;
         }

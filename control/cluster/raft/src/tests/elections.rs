@@ -51,18 +51,35 @@ fn longer_log_wins_against_higher_raft_id() {
     assert_eq!(group.role(followers[0]), StateRole::Leader);
 }
 
-/// A rival that can send messages but not receive them requests pre-votes forever. It must not block every election.
-#[test]
-fn pre_candidate_withdraws_only_once_per_term() {
-    let (mut group, _, followers) = elected_group(&[1, 2, 3], 0);
-    let (to, from) = (followers[0], followers[1]);
+/// Starts a pre-vote round on `to`, and delivers a competing request from `from`, whose log is identical. Returns
+/// whether `to` withdraws.
+fn withdraws(group: &mut Group, to: u64, from: u64) -> bool {
     let node = group.member(to).replica().node();
     let (term, index) = (node.status().term, node.last_index());
     let mut request = Message { from, to, term: term + 1, log_term: term, index, ..Message::default() };
     request.set_msg_type(MessageType::MsgRequestPreVote);
-    for expected in [StateRole::Follower, StateRole::PreCandidate] {
-        step(&mut group, to, Input::Campaign);
-        step(&mut group, to, Input::Message(Box::new(request.clone())));
-        assert_eq!(group.role(to), expected);
-    }
+    step(group, to, Input::Campaign);
+    step(group, to, Input::Message(Box::new(request)));
+    group.role(to) == StateRole::Follower
+}
+
+/// A rival that can send messages but not receive them requests pre-votes forever. It must not block every election.
+#[test]
+fn pre_candidate_withdraws_only_once_per_term() {
+    let (mut group, _, followers) = elected_group(&[1, 2, 3], 0);
+    assert!(withdraws(&mut group, followers[0], followers[1]));
+    assert!(!withdraws(&mut group, followers[0], followers[1]));
+}
+
+#[test]
+fn pre_candidate_does_not_withdraw_for_non_voter() {
+    let (mut group, _, followers) = elected_group(&[1, 2, 3], 0);
+    assert!(!withdraws(&mut group, followers[0], 4));
+}
+
+#[test]
+fn pre_candidate_does_not_withdraw_from_first_election() {
+    let (mut group, _, followers) = elected_group(&[1, 2, 3], 0);
+    group.restart(followers[0]);
+    assert!(!withdraws(&mut group, followers[0], followers[1]));
 }
