@@ -3,8 +3,8 @@
 use std::io::{self, BufRead, IsTerminal};
 use std::os::fd::AsFd;
 
-use nix::sys::termios::{LocalFlags, SetArg, Termios, tcgetattr, tcsetattr};
-use tokio::sync::oneshot;
+use nix::sys::termios::SpecialCharacterIndices::{VEOL, VINTR};
+use nix::sys::termios::{_POSIX_VDISABLE, LocalFlags, SetArg, Termios, tcgetattr, tcsetattr};
 
 use crate::error::CliError;
 use crate::output::Output;
@@ -25,41 +25,28 @@ pub fn line(prompt: &str, output: &mut Output) -> Result<String, CliError> {
 
 /// Reads a secret, such as a password, from standard input and returns it trimmed. On a terminal, first prints `prompt`
 /// and disables echo. Fails with [`CliError::Interrupted`] on Ctrl-C.
-pub async fn read_secret(prompt: &str, output: &mut Output) -> Result<String, CliError> {
+pub fn read_secret(prompt: &str, output: &mut Output) -> Result<String, CliError> {
     let stdin = io::stdin();
-    let interactive = stdin.is_terminal();
-    // Turn off terminal echo until `_echo_off` is dropped. The guard is dropped even on Ctrl-C, because the code below
-    // handles that signal.
-    let _echo_off = if interactive {
-        output.prompt(prompt)?;
-        Some(EchoOff::new(&stdin)?)
-    } else {
-        None
-    };
-    let (sender, line) = oneshot::channel();
-    // Use a plain thread instead of `spawn_blocking`. The read may block forever, and the runtime waits for its
-    // blocking pool on shutdown.
-    std::thread::spawn(move || {
-        let mut line = String::new();
-        let read = io::stdin().lock().read_line(&mut line).map(|_| line);
-        // Ignore a failed send. The receiver has been dropped if the user pressed Ctrl-C.
-        let _ = sender.send(read);
-    });
-    let line = tokio::select! {
-        line = line => line.map_err(|_| CliError::Interrupted)??,
-        interrupted = tokio::signal::ctrl_c() => {
-            interrupted?;
-            output.note("");
-            return Err(CliError::Interrupted);
-        }
-    };
-    if interactive {
-        output.note("");
+    if !stdin.is_terminal() {
+        return Ok(stdin.lines().next().transpose()?.unwrap_or_default().trim().to_owned());
     }
-    Ok(line.trim().to_owned())
+    let echo_off = EchoOff::new(&stdin)?;
+    output.prompt(prompt)?;
+    // A terminal returns one line per read.
+    let mut input = stdin.lock();
+    let line = input.fill_buf()?.to_vec();
+    input.consume(line.len());
+    output.note("");
+    if line.last() == Some(&echo_off.original.control_chars[VINTR as usize]) {
+        return Err(CliError::Interrupted);
+    }
+    Ok(io::read_to_string(line.as_slice())?.trim().to_owned())
 }
 
 /// A guard that disables terminal echo until it is dropped.
+///
+/// Meanwhile, Ctrl-C ends the input line instead of sending `SIGINT`, so that the guard can restore the terminal. A
+/// Tokio signal handler is unsuitable, because it stays installed and would disable Ctrl-C for the rest of the command.
 struct EchoOff<'a> {
     terminal: &'a io::Stdin,
     original: Termios,
@@ -70,6 +57,9 @@ impl<'a> EchoOff<'a> {
         let original = tcgetattr(terminal.as_fd())?;
         let mut no_echo = original.clone();
         no_echo.local_flags.remove(LocalFlags::ECHO);
+        no_echo.local_flags.insert(LocalFlags::ICANON);
+        no_echo.control_chars[VEOL as usize] = original.control_chars[VINTR as usize];
+        no_echo.control_chars[VINTR as usize] = _POSIX_VDISABLE;
         tcsetattr(terminal.as_fd(), SetArg::TCSANOW, &no_echo)?;
         Ok(Self { terminal, original })
     }

@@ -55,6 +55,7 @@ mod parity;
 mod path;
 mod policy;
 mod ports;
+mod prompts;
 mod proxies;
 mod recovery;
 mod registry;

@@ -51,7 +51,7 @@ pub async fn run(args: LoginArgs, client: &Client, output: &mut Output) -> Resul
         None if args.password_stdin => {
             io::read_to_string(io::stdin())?.trim_end_matches(['\r', '\n']).to_owned()
         }
-        None => read_secret("Password: ", output).await?,
+        None => read_secret("Password: ", output)?,
     };
     let login = Login { username, password, registry: args.server, ..Login::default() };
     client.check_login(&login).await?;

@@ -84,9 +84,9 @@ pub async fn backup(args: BackupArgs, client: &Client, output: &mut Output) -> R
     if resolve(&file).is_some_and(|file| Some(file) == key_file.as_ref().and_then(resolve)) {
         return Err(CliError::Usage(format!("{file} is the key file; write the backup to another file")));
     }
-    let passphrase = read_passphrase(key_file.as_deref(), "Passphrase for the backup: ", output).await?;
+    let passphrase = read_passphrase(key_file.as_deref(), "Passphrase for the backup: ", output)?;
     let is_typed = key_file.is_none() && io::stdin().is_terminal();
-    if is_typed && read_passphrase(None, "Repeat the passphrase: ", output).await? != passphrase {
+    if is_typed && read_passphrase(None, "Repeat the passphrase: ", output)? != passphrase {
         return Err(CliError::Failed("the passphrases do not match; no backup was written".to_owned()));
     }
     let backup = client.http().post_for_bytes("/mesh/v1/backup", &BackupRequest { passphrase }).await?;
@@ -116,7 +116,7 @@ pub async fn restore(args: RestoreArgs, client: &Client, output: &mut Output) ->
         path => Source::file(path)?,
     };
     let request = RestoreRequest {
-        passphrase: read_passphrase(args.key_file.as_deref(), "Passphrase or backup key: ", output).await?,
+        passphrase: read_passphrase(args.key_file.as_deref(), "Passphrase or backup key: ", output)?,
         listen_addr: args.listen_addr.unwrap_or_default(),
         advertise_addr: args.advertise_addr.unwrap_or_default(),
         data_path_addr: args.data_path_addr.unwrap_or_default(),
@@ -149,11 +149,7 @@ pub async fn restore(args: RestoreArgs, client: &Client, output: &mut Output) ->
 
 /// Reads a passphrase from `key_file`, or else from standard input, and returns it in base64. Whitespace at both ends
 /// is ignored, so a key works in the same way whether it is typed or stored in a file.
-async fn read_passphrase(
-    key_file: Option<&str>,
-    prompt: &str,
-    output: &mut Output,
-) -> Result<String, CliError> {
+fn read_passphrase(key_file: Option<&str>, prompt: &str, output: &mut Output) -> Result<String, CliError> {
     let mut key = Vec::new();
     match key_file {
         Some(path) => {
@@ -165,7 +161,7 @@ async fn read_passphrase(
                 )));
             }
         }
-        None => key = read_secret(prompt, output).await?.into_bytes(),
+        None => key = read_secret(prompt, output)?.into_bytes(),
     }
     match key.trim_ascii() {
         [] => Err(CliError::Usage(

@@ -22,7 +22,7 @@ pub async fn run(client: &Client, output: &mut Output) -> Result<(), CliError> {
         "locked" => {}
         _ => return Err(CliError::Failed("swarm is not locked".to_owned())),
     }
-    let key = read_secret("Please enter unlock key: ", output).await?;
+    let key = read_secret("Please enter unlock key: ", output)?;
     if key.is_empty() {
         return Err(CliError::Usage(
             "no unlock key was entered; run `meshctl swarm unlock-key` on an unlocked manager to display it"
