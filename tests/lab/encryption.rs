@@ -2,7 +2,6 @@
 
 use std::net::SocketAddrV4;
 use std::os::unix::net::UnixStream;
-use std::process::Command;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use nix::sys::socket::{getsockopt, sockopt};
 use nix::unistd::Pid;
 
 use crate::failover::StopOnDrop;
-use crate::harness::{Lab, bin, count, node_name};
+use crate::harness::{Lab, count, node_name};
 use crate::isolation::address;
 use crate::traffic::{assert_no_failures, get, paced, whoami, whoami_udp};
 
@@ -38,6 +37,14 @@ fn keys(lab: &Lab, node: u8) -> String {
     lab.cluster(&format!("/nodes/n{node}"))["Description"]["Engine"]["Labels"]["overlay-keys"].to_string()
 }
 
+/// Kills a node's meshd, restarts it with the key rotation period `period`, and waits until it has applied all changes.
+fn restart(lab: &Lab, node: u8, period: &str) {
+    lab.fault(&["kill", &format!("n{node}")]);
+    lab.shell("/", &format!("MESHD_OVERLAY_KEY_ROTATION={period} meshctl lab fault start n{node}")).ok();
+    lab.wait_state(node, "active");
+    lab.wait_converged();
+}
+
 #[test]
 fn no_packets_are_lost_when_daemons_are_restarted_or_keys_are_rotated() {
     let lab = Lab::up("rotate", 2);
@@ -48,23 +55,15 @@ fn no_packets_are_lost_when_daemons_are_restarted_or_keys_are_rotated() {
         let stopped = StopOnDrop(&stop);
         let datagrams = scope.spawn(|| lab.inside_task(1, &task, || paced(500, &stop, send_datagram)));
         let streams = scope.spawn(|| lab.inside_task(1, &task, || paced(20, &stop, fetch)));
-        for node in ["n2", "n1"] {
-            lab.fault(&["kill", node]);
-            let mut start = Command::new(bin().join("meshctl"));
-            start.env("MESHD_OVERLAY_KEY_ROTATION", format!("{}s", count(5, 10)));
-            assert!(
-                start
-                    .args(["lab", "--name", &lab.name(), "fault", "start", node])
-                    .status()
-                    .unwrap()
-                    .success()
-            );
-        }
-        for _ in 0..count(2, 12) {
-            let before = [1, 2].map(|node| (node, keys(&lab, node)));
-            lab.wait("both nodes to rotate their keys", || {
-                before.iter().all(|(node, old)| keys(&lab, *node) != *old).then_some(())
-            });
+        // Only one node at a time has a short rotation period. Otherwise, a node could rotate twice during its peer's
+        // restart, which discards the only key that the peer knows.
+        for node in [2, 1] {
+            restart(&lab, node, &format!("{}s", count(5, 10)));
+            for _ in 0..count(2, 12) {
+                let before = keys(&lab, node);
+                lab.wait("the node to rotate its key", || (keys(&lab, node) != before).then_some(()));
+            }
+            restart(&lab, node, "12h");
         }
         drop(stopped);
         [datagrams, streams].map(|load| load.join().unwrap())
