@@ -23,8 +23,8 @@ pub fn line(prompt: &str, output: &mut Output) -> Result<String, CliError> {
     Ok(line.trim().to_owned())
 }
 
-/// Reads a secret, such as a password, from standard input and returns it trimmed. On a terminal, first prints `prompt`
-/// and disables echo. Fails with [`CliError::Interrupted`] on Ctrl-C.
+/// Reads a secret, such as a password, from standard input and returns it trimmed. On a terminal, disables echo and
+/// prints `prompt`. Fails with [`CliError::Interrupted`] if the user presses Ctrl-C at that prompt.
 pub fn read_secret(prompt: &str, output: &mut Output) -> Result<String, CliError> {
     let stdin = io::stdin();
     if !stdin.is_terminal() {

@@ -116,8 +116,10 @@ fn meshctl(layout: &Layout, node: NodeName, arguments: &[&str]) -> Result<String
     meshctl_with_input(layout, node, arguments, "")
 }
 
-/// Runs `meshctl` as [`meshctl`] does, with `input` as its standard input. `input` must fit into the smallest pipe
-/// buffer (4 KiB), because it is written before the command starts.
+/// Runs `meshctl` against a node's socket with `input` as its standard input, and returns its standard output. If the
+/// command fails, the error contains its standard error.
+///
+/// `input` must fit into the smallest pipe buffer (4 KiB), because it is written before the command starts.
 fn meshctl_with_input(
     layout: &Layout,
     node: NodeName,

@@ -72,7 +72,7 @@ pub enum LabError {
         last: String,
         log: PathBuf,
     },
-    /// A step that runs `meshctl`, meshd or dockerd failed.
+    /// A program that the lab runs (meshctl, meshd or dockerd) failed.
     #[error("{step}: {message}")]
     Step { step: String, message: String },
     /// A system call failed.

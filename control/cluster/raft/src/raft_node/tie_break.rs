@@ -16,7 +16,8 @@ impl RaftNode {
     /// Ends this node's pre-vote round if `message` is a competing pre-vote request from a voter with a higher rank.
     ///
     /// The node withdraws at most once per term, so a rival that cannot win delays the election by at most one round.
-    /// The node never withdraws from its first election after startup, because it would lose its deferred pre-votes.
+    /// The node never withdraws from its first election after startup. That election collects pre-votes for several
+    /// ticks before counting them (see [`super::first_election`]), and withdrawing would discard them.
     pub(super) fn break_pre_vote_tie(&mut self, message: &Message) {
         let raft = &mut self.raw.raft;
         let term = raft.term;
