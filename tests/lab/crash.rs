@@ -42,20 +42,15 @@ fn tasks_move_off_crashed_node_and_node_rejoins() {
         let now = lab.running("web");
         (now.len() == 3 && now.iter().all(|task| task.node != 3)).then(|| task_ids(&lab, "web"))
     });
-    let state = |wanted: &str| {
-        let nodes = lab.api(1, "/nodes");
-        let n3 =
-            nodes.as_array().unwrap().iter().find(|node| node["Description"]["Hostname"] == "n3").cloned();
-        (n3?["Status"]["State"] == wanted).then_some(())
-    };
-    assert!(state("down").is_some());
+    assert_eq!(lab.api(1, "/nodes/n3")["Status"]["State"], "down");
     lab.wait_converged();
     for node in 1..=2 {
         let to = on(node, 8080);
         assert_eq!(lab.client(|| responders(60, || whoami(to))), moved, "n{node}");
     }
     lab.fault(&["start", "n3"]);
-    lab.wait("n3 to be ready again", || state("ready"));
+    // Until n3 has applied its new assignments, it serves the backends that it saved before the crash.
+    lab.wait_node_status(3, "ready");
     assert_eq!(task_ids(&lab, "web"), moved, "tasks should not move back to a recovered node");
     let to = on(3, 8080);
     lab.wait("n3 to serve the published port", || lab.client(|| whoami(to)).ok());
