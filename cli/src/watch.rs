@@ -87,6 +87,6 @@ mod tests {
         let worker =
             "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state.";
         assert_eq!(retry_limit(&daemon(503, worker)), None);
-        assert_eq!(retry_limit(&CliError::Interrupted), None);
+        assert_eq!(retry_limit(&CliError::AlreadyReported), None);
     }
 }

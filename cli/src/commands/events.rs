@@ -42,10 +42,11 @@ pub async fn run(args: &EventsArgs, client: &Client, output: &mut Output) -> Res
     let zone = TimeZone::system();
     let format = Format::parse(args.format.as_deref(), &zone)?;
     let mut lines = client.http().json_lines(&path(args, Timestamp::now(), &zone)?).await?;
+    let mut ctrl_c = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
         let event = tokio::select! {
             event = lines.next::<Event>() => event?,
-            interrupted = tokio::signal::ctrl_c() => return Ok(interrupted?),
+            interrupted = &mut ctrl_c => return Ok(interrupted?),
         };
         match event {
             Some(event) => output.raw(&(format.show(&event)? + "\n"))?,

@@ -110,19 +110,21 @@ pub async fn last_lines(task_id: &str, client: &Client) -> Vec<String> {
 /// connection is reopened. However, losing the connection before the first log line is an error.
 async fn print(args: &LogsArgs, target: &str, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let mut reader = Reader { args, client, prefixes: BTreeMap::new(), last: None };
-    loop {
-        let read = tokio::select! {
-            read = reader.read(target, output) => read,
-            interrupted = tokio::signal::ctrl_c() => return Ok(interrupted?),
-        };
-        match read {
-            Err(CliError::ConnectionLost { .. } | CliError::Unreachable { .. })
-                if args.follow && reader.last.is_some() =>
-            {
-                tokio::time::sleep(RECONNECT_DELAY).await;
+    let read = async {
+        loop {
+            match reader.read(target, output).await {
+                Err(CliError::ConnectionLost { .. } | CliError::Unreachable { .. })
+                    if args.follow && reader.last.is_some() =>
+                {
+                    tokio::time::sleep(RECONNECT_DELAY).await;
+                }
+                other => return other,
             }
-            other => return other,
         }
+    };
+    tokio::select! {
+        read = read => read,
+        interrupted = tokio::signal::ctrl_c() => Ok(interrupted?),
     }
 }
 

@@ -37,7 +37,7 @@ async fn promote_command_keeps_waiting_when_the_leader_changes() {
     ]);
     assert_eq!(
         daemon.meshctl(&["node", "promote", "n2"]).await,
-        "waiting until n2 is a manager\nNode n2 promoted to a manager in the swarm.\n"
+        "waiting until n2 is a manager (Ctrl-C does not cancel the change)\nNode n2 promoted to a manager in the swarm.\n"
     );
     let sent = daemon.changes();
     assert_eq!(sent.len(), 2, "the update must be retried after a version conflict: {sent:?}");
@@ -82,7 +82,7 @@ async fn demote_works_on_manager_that_cli_is_connected_to() {
     ]);
     assert_eq!(
         daemon.meshctl(&["node", "demote", "self"]).await,
-        "waiting until self is a worker\nManager self demoted in the swarm.\n"
+        "waiting until self is a worker (Ctrl-C does not cancel the change)\nManager self demoted in the swarm.\n"
     );
 }
 

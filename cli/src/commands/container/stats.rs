@@ -61,10 +61,11 @@ const COLUMNS: &[&str] = &["ID", "Name", "CPUPerc", "MemUsage", "MemPerc", "NetI
 /// Prints resource usage repeatedly until Ctrl-C, or once with `--no-stream`.
 pub async fn run(args: &StatsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let list = ListArgs { format: args.format.clone(), no_trunc: args.no_trunc, ..ListArgs::default() };
+    let mut ctrl_c = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
         let Sample { stats, warnings } = tokio::select! {
             sample = sample(args, client) => sample?,
-            interrupted = tokio::signal::ctrl_c() => return Ok(interrupted?),
+            interrupted = &mut ctrl_c => return Ok(interrupted?),
         };
         if output.interactive && !args.no_stream {
             output.raw(CLEAR)?;

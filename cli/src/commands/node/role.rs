@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use mesh_api::engine::node::Node;
 use mesh_api::mesh::{Object, WatchEvent};
-use tokio::time::sleep;
+use tokio::time::timeout;
 
 use super::{node_reference, update_spec};
 use crate::client::Client;
@@ -83,7 +83,7 @@ pub async fn run(args: &RoleArgs, role: Role, client: &Client, output: &mut Outp
     for name in &args.nodes {
         match set_role(name, role, args.detach, client, output).await {
             Ok(()) => {}
-            Err(error @ (CliError::Unreachable { .. } | CliError::Interrupted)) => return Err(error),
+            Err(error @ CliError::Unreachable { .. }) => return Err(error),
             Err(error) => {
                 output.note(&error.to_string());
                 failed = true;
@@ -120,7 +120,7 @@ async fn set_role(
 }
 
 /// Waits until the node has `role`, and fails after [`TIMEOUT`]. If the node is being promoted but is not ready, prints
-/// a note and returns immediately. Ctrl-C stops the wait but does not cancel the change.
+/// a note and returns immediately. Ctrl-C ends the process but does not cancel the change.
 pub async fn wait_for_role(
     node: &Node,
     name: &str,
@@ -140,16 +140,9 @@ pub async fn wait_for_role(
         Role::Manager => ("a manager", "not yet a manager"),
         Role::Worker => ("a worker", "still a manager"),
     };
-    output.note(&format!("waiting until {name} is {wanted}"));
-    tokio::select! {
-        changed = watch_role(&node.id, role, own, client) => return changed,
-        () = sleep(TIMEOUT) => {}
-        interrupted = tokio::signal::ctrl_c() => {
-            interrupted?;
-            output.note("Operation continuing in background.");
-            output.note("Use `meshctl node ls` to check progress.");
-            return Ok(());
-        }
+    output.note(&format!("waiting until {name} is {wanted} (Ctrl-C does not cancel the change)"));
+    if let Ok(changed) = timeout(TIMEOUT, watch_role(&node.id, role, own, client)).await {
+        return changed;
     }
     Err(CliError::TimedOut {
         what: format!("node {name} is {missed}"),

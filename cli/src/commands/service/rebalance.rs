@@ -3,7 +3,7 @@
 use clap::Args;
 
 use super::flags::WaitFlags;
-use super::wait::{ServiceChange, wait_for_service};
+use super::wait::{ServiceChange, Waiter};
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::Output;
@@ -31,7 +31,10 @@ pub async fn run(args: &RebalanceArgs, client: &Client, output: &mut Output) -> 
         client.rebalance_service(&service.id, args.parallelism).await?;
         output.line(name)?;
         let change = ServiceChange { rebalance: true, ..ServiceChange::of(&service, name) };
-        wait_for_service(&change, args.wait, client, output).await?;
+        if !args.wait.detach {
+            // Unlike `wait_for_service`, this lets Ctrl-C end the process before it changes the next service.
+            Waiter::new(args.wait, client, output).wait(&[change]).await?;
+        }
     }
     Ok(())
 }

@@ -18,7 +18,7 @@ use mesh_api::mesh::WatchEvent;
 pub use self::converged::wait_converged;
 use self::progress_view::{Completion, ServiceProgress, service_progress};
 use self::update_status::UpdateProgress;
-use self::waiter::Waiter;
+pub use self::waiter::Waiter;
 use self::watch_state::WatchState;
 use super::flags::WaitFlags;
 use crate::client::{Client, percent_encode};
@@ -73,6 +73,8 @@ pub async fn wait_for_service(
 ///
 /// With more than one service, progress lines start with the service name, the monitoring periods run concurrently, and
 /// a failure of one service does not stop the wait for the others.
+///
+/// Call this only as the last step of a command. It returns `Ok` after Ctrl-C, and its signal handler stays installed.
 pub async fn wait_for_services(
     changes: &[ServiceChange<'_>],
     flags: WaitFlags,
@@ -82,7 +84,7 @@ pub async fn wait_for_services(
     if flags.detach || changes.is_empty() {
         return Ok(());
     }
-    let waiter = Waiter { flags, client, output, failed: Vec::new() };
+    let waiter = Waiter::new(flags, client, output);
     let interrupted = tokio::select! {
         done = waiter.wait(changes) => return done,
         interrupted = tokio::signal::ctrl_c() => interrupted,

@@ -24,11 +24,11 @@ const MAX_FAILURES: u32 = 10;
 
 /// The state of a command that is waiting for services to converge.
 pub struct Waiter<'a> {
-    pub flags: WaitFlags,
-    pub client: &'a Client,
-    pub output: &'a mut Output,
+    flags: WaitFlags,
+    client: &'a Client,
+    output: &'a mut Output,
     /// The names of the services that have failed. Their errors have already been printed.
-    pub failed: Vec<String>,
+    failed: Vec<String>,
 }
 
 /// A changed service that the command is still waiting for.
@@ -40,7 +40,11 @@ struct Pending<'a> {
     failures: u32,
 }
 
-impl Waiter<'_> {
+impl<'a> Waiter<'a> {
+    pub fn new(flags: WaitFlags, client: &'a Client, output: &'a mut Output) -> Self {
+        Self { flags, client, output, failed: Vec::new() }
+    }
+
     /// Waits until all services have converged and, with `--monitor`, their tasks are stable. Fails if any service
     /// fails.
     pub async fn wait(mut self, changes: &[ServiceChange<'_>]) -> Result<(), CliError> {
@@ -96,10 +100,10 @@ impl Waiter<'_> {
     /// Watches all converged services concurrently for task failures. Each service has its own monitoring period.
     /// Returns the services in which a task failed. The caller must wait for those services to converge again. A
     /// service that reaches `MAX_FAILURES` is reported as failed instead.
-    async fn monitor<'a>(
+    async fn monitor<'c>(
         &mut self,
-        running: Vec<(Pending<'a>, Duration)>,
-    ) -> Result<Vec<Pending<'a>>, CliError> {
+        running: Vec<(Pending<'c>, Duration)>,
+    ) -> Result<Vec<Pending<'c>>, CliError> {
         let Some(longest) = running.iter().map(|(_, period)| period.as_secs().max(1)).max() else {
             return Ok(Vec::new());
         };
