@@ -54,9 +54,6 @@ pub enum CliError {
     /// A task has failed, and the restart policy allows no replacement.
     #[error("task {task_id} failed and will not be restarted: {error}")]
     TaskFailed { task_id: String, error: String },
-    /// The user pressed Ctrl-C before the command changed anything.
-    #[error("interrupted: nothing was changed")]
-    Interrupted,
     /// The command stopped waiting for a change, which continues in the background.
     #[error("{what} after {seconds} s; the operation continues in the background: {hint}")]
     TimedOut {

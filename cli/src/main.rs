@@ -21,6 +21,7 @@ mod output;
 mod parse;
 mod prompt;
 mod terminal;
+mod terminal_mode;
 #[cfg(test)]
 mod tests;
 mod usage_error;

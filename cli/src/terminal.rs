@@ -1,9 +1,7 @@
-//! Terminal handling for interactive commands: size, resize signals and raw mode.
+//! Terminal handling for interactive commands: size and resize signals.
 
-use std::io::{self, IsTerminal, Stdin};
-use std::os::fd::AsFd;
+use std::io::{self, IsTerminal};
 
-use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::error::CliError;
@@ -34,30 +32,5 @@ pub async fn wait_for_resize() -> bool {
     match signal(SignalKind::window_change()) {
         Ok(mut changes) => changes.recv().await.is_some(),
         Err(_) => false,
-    }
-}
-
-/// A guard that keeps the terminal in raw mode until it is dropped.
-pub struct RawTerminal {
-    terminal: Stdin,
-    original: Termios,
-}
-
-impl RawTerminal {
-    /// Puts the terminal on standard input into raw mode. Fails if standard input is not a terminal.
-    pub fn new() -> io::Result<Self> {
-        let terminal = io::stdin();
-        let original = tcgetattr(terminal.as_fd())?;
-        let mut raw = original.clone();
-        cfmakeraw(&mut raw);
-        tcsetattr(terminal.as_fd(), SetArg::TCSANOW, &raw)?;
-        Ok(Self { terminal, original })
-    }
-}
-
-impl Drop for RawTerminal {
-    fn drop(&mut self) {
-        // Restore the terminal's original settings. Ignore errors, because the terminal may have been closed.
-        let _ = tcsetattr(self.terminal.as_fd(), SetArg::TCSANOW, &self.original);
     }
 }

@@ -64,6 +64,7 @@ struct View {
 /// be used.
 pub async fn watch(daemon: &Daemon, path: &str, title: String) -> io::Result<()> {
     let mut terminated = signal(SignalKind::terminate())?;
+    let mut interrupted = signal(SignalKind::interrupt())?;
     let mut terminal = ratatui::try_init()?;
     let (sender, mut events) = tokio::sync::mpsc::channel(16);
     // Read terminal events on a detached thread, because `event::read` blocks and cannot be cancelled.
@@ -92,6 +93,7 @@ pub async fn watch(daemon: &Daemon, path: &str, title: String) -> io::Result<()>
                         None => return Ok(()),
                     },
                     _ = terminated.recv() => return Ok(()),
+                    _ = interrupted.recv() => return Ok(()),
                 }
             };
             delay = next;

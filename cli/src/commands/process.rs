@@ -10,7 +10,8 @@ use tokio::sync::mpsc;
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::Output;
-use crate::terminal::{self, RawTerminal};
+use crate::terminal;
+use crate::terminal_mode::TerminalMode;
 
 /// Size in bytes of the buffers for reading standard input and the remote process's output.
 const BUFFER_SIZE: usize = 16 << 10;
@@ -56,7 +57,7 @@ impl ProcessFlags {
         client: &Client,
         output: &mut Output,
     ) -> Result<(), CliError> {
-        let _raw = (self.tty && self.interactive).then(RawTerminal::new).transpose()?;
+        let _raw = (self.tty && self.interactive).then(TerminalMode::raw).transpose()?;
         let (from, to) = tokio::io::split(TokioIo::new(connection));
         if self.interactive {
             tokio::spawn(send_input(to));
