@@ -27,6 +27,7 @@ static ORIGINAL: OnceLock<Termios> = OnceLock::new();
 /// Signals that the process already ignores or handles are not affected. Do not install a handler for one of these
 /// signals while the guard exists.
 pub struct TerminalMode {
+    /// The signals for which this guard has installed a handler.
     handled: Vec<Signal>,
 }
 
@@ -100,7 +101,8 @@ extern "C" fn restore_and_raise(number: c_int) {
         let _ = SigSet::from(number).thread_unblock();
         let _ = raise(number);
     }
-    // The kernel does not apply default actions to PID 1, which meshctl may be in a container.
+    // Exit explicitly in case meshctl runs as PID 1, for example in a container. The kernel discards the raised signal
+    // for that process.
     // SAFETY: `_exit` is async-signal-safe.
     unsafe { libc::_exit(128 + number) }
 }

@@ -40,7 +40,8 @@ impl Meshctl {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("api.sock");
         let api = UnixListener::bind(&socket).unwrap();
-        // A test run in the background inherits ignored signals from its shell.
+        // Disable core dumps, which `SIGQUIT` would cause. Also restore the default signal actions, because a shell
+        // starts background jobs with some signals ignored.
         let process = Command::new("prlimit")
             .args(["--core=0", "env", "--default-signal=HUP,INT,QUIT"])
             .args(wrapper.split_whitespace())
@@ -115,7 +116,7 @@ fn read_request(connection: &UnixStream) -> String {
 /// Returns the master and the slave side of a new pseudo-terminal.
 fn terminal() -> (File, File) {
     let terminal = openpty(None, None).unwrap();
-    // Unlike the original descriptors, the clones have `FD_CLOEXEC`.
+    // Clone the descriptors to set `FD_CLOEXEC`, so that child processes do not inherit them.
     (terminal.master.try_clone().unwrap().into(), terminal.slave.try_clone().unwrap().into())
 }
 
@@ -206,7 +207,8 @@ fn sigint_ends_logs_while_reconnecting() {
     stream.write_all(b"\x01\0\0\0\0\0\0\x182026-01-01T00:00:00Z hi\n").unwrap();
     wait_readable(logs.process.stdout.as_ref().unwrap());
     drop(stream);
-    // The delay makes it likely that meshctl is waiting to reconnect. The result must be the same at any moment.
+    // Give meshctl time to notice the closed connection, so that the signal arrives while it waits to reconnect. The
+    // test also passes if the signal arrives earlier or later.
     std::thread::sleep(Duration::from_millis(50));
     assert_eq!(logs.stop(Signal::SIGINT).code(), Some(0));
 }

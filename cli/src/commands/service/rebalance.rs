@@ -32,7 +32,8 @@ pub async fn run(args: &RebalanceArgs, client: &Client, output: &mut Output) -> 
         output.line(name)?;
         let change = ServiceChange { rebalance: true, ..ServiceChange::of(&service, name) };
         if !args.wait.detach {
-            // Unlike `wait_for_service`, this lets Ctrl-C end the process before it changes the next service.
+            // Do not use `wait_for_service` here. It returns `Ok` after Ctrl-C, so the loop would continue with the
+            // next service.
             Waiter::new(args.wait, client, output).wait(&[change]).await?;
         }
     }
