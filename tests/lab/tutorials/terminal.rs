@@ -5,10 +5,12 @@ use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
 use std::process::{Command, Stdio};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::pty::{OpenptyResult, Winsize, openpty};
 use nix::sys::termios::{LocalFlags, OutputFlags, SetArg, tcgetattr, tcsetattr};
+
+use crate::harness::wait_or_kill;
 
 /// The terminal size. It is wide enough that no line of the tutorials' command output wraps.
 const SIZE: Winsize = Winsize { ws_row: 200, ws_col: 1000, ws_xpixel: 0, ws_ypixel: 0 };
@@ -52,18 +54,7 @@ fn start(mut command: Command, is_typed: bool, input: &str) -> TerminalOutput {
         None => File::from(master.try_clone().unwrap()).write_all(input.as_bytes()),
     };
     let reader = thread::spawn(move || read(master));
-    let deadline = Instant::now() + COMMAND_TIMEOUT;
-    let status = loop {
-        match child.try_wait().unwrap() {
-            Some(status) => break Some(status),
-            None if Instant::now() > deadline => {
-                child.kill().unwrap();
-                child.wait().unwrap();
-                break None;
-            }
-            None => thread::sleep(Duration::from_millis(10)),
-        }
-    };
+    let status = wait_or_kill(&mut child, COMMAND_TIMEOUT);
     let lines = screen(&reader.join().unwrap());
     TerminalOutput { code: status.and_then(|status| status.code()), lines }
 }
