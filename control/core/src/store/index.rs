@@ -40,7 +40,7 @@ impl Store {
         self.configs.index_user(old, new);
         if let Some(old) = old {
             self.kept.release(old, new);
-            self.service_names.remove(&old.spec.name.as_str().to_ascii_lowercase());
+            self.service_names.remove(&*old.spec.name.as_str().to_ascii_lowercase());
             for network in self.networks_of(old) {
                 self.service_networks.remove(&(network, old.id));
             }
@@ -59,7 +59,7 @@ impl Store {
         if self.task_specs.get(&new.id).is_none_or(|known| **known != new.spec.task) {
             self.task_specs.insert(new.id, Arc::new(new.spec.task.clone()));
         }
-        self.service_names.insert(new.spec.name.as_str().to_ascii_lowercase(), new.id);
+        self.service_names.insert(new.spec.name.as_str().to_ascii_lowercase().into(), new.id);
         for network in self.networks_of(new) {
             self.service_networks.insert((network, new.id));
         }

@@ -58,7 +58,7 @@ impl Store {
 
     fn check_service(&self, new: &Service) -> Result<(), Conflict> {
         let key = Key::Service(new.id);
-        if let Some(owner) = self.service_names.get(&new.spec.name.as_str().to_ascii_lowercase())
+        if let Some(owner) = self.service_names.get(&*new.spec.name.as_str().to_ascii_lowercase())
             && *owner != new.id
         {
             let what = UniqueValue::Name(new.spec.name.to_string());

@@ -89,7 +89,8 @@ pub struct Store {
     kept: kept_addresses::KeptAddresses,
     /// Each service's current task spec, which its tasks share.
     task_specs: OrdMap<ServiceId, Arc<TaskSpec>>,
-    service_names: OrdMap<String, ServiceId>,
+    /// Service IDs by lowercase name. Each change copies dozens of neighbouring keys, so keys must be cheap to clone.
+    service_names: OrdMap<Arc<str>, ServiceId>,
     network_names: OrdMap<String, NetworkId>,
     service_networks: OrdSet<(NetworkId, ServiceId)>,
     slots: OrdSet<(ServiceId, u32, TaskId)>,

@@ -112,7 +112,7 @@ impl Store {
 
     /// Returns the service with this name, ignoring case.
     pub fn service_by_name(&self, name: &str) -> Option<&Arc<Service>> {
-        self.service_names.get(&name.to_ascii_lowercase()).and_then(|id| self.services.get(id))
+        self.service_names.get(&*name.to_ascii_lowercase()).and_then(|id| self.services.get(id))
     }
 
     /// Returns the network with this name, ignoring case.
