@@ -7,7 +7,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::convert::Infallible;
 use std::net::IpAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use mesh_core::assignment::{AssignmentDigest, AssignmentUpdate};
@@ -23,9 +23,8 @@ use mesh_rpc::clock::{self, now};
 use mesh_rpc::entropy::SystemEntropy;
 use mesh_rpc::envelope;
 use mesh_rpc::proto::{Close, ManagerMessage, StatusesAcknowledged, manager_message};
-use tokio::sync::broadcast::error::TryRecvError;
 use tokio::sync::{mpsc, watch};
-use tokio::time::sleep;
+use tokio::time::{sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::rpc_services::dispatcher::Outbound;
@@ -37,6 +36,11 @@ mod service_batch;
 use self::history_follower::HistoryFollower;
 pub use self::inbox::{Ended, Inbox, Queued};
 use self::service_batch::ServiceBatch;
+
+/// Minimum interval at which Raft commits wake the event loop. The loop has high priority, so waking it for every
+/// commit of a burst would delay the API's responses. Other inputs, including the results of the loop's own proposals,
+/// wake it immediately.
+const COMMIT_BATCH_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The contents of a `Hello` message. An agent sends this message to open a session or to update its current session.
 #[derive(Debug)]
@@ -171,6 +175,7 @@ impl<'a> Term<'a> {
     /// Runs the leader's event loop until its state must be rebuilt from the store.
     async fn run(&mut self, mut inputs: mpsc::Receiver<Queued>) -> TermEnd {
         self.step(Event::Wake);
+        let mut next_batch = tokio::time::Instant::now();
         loop {
             let reading = clock::read();
             if self.clock.has_wall_clock_stepped(reading) {
@@ -180,23 +185,34 @@ impl<'a> Term<'a> {
             let now = self.clock.now(reading);
             let wait = self.leader.next_stall_check(now).since(now);
             let wait = wait.min(self.batch.wait(Instant::now()));
-            tokio::select! {
+            let next_commit = async {
+                sleep_until(next_batch).await;
+                self.changes.recv().await
+            };
+            let input = tokio::select! {
                 biased;
-                committed = self.changes.recv() => {
+                committed = next_commit => {
                     // An error means that the channel has lagged or closed, so this loop has missed Raft commits.
                     // Return, so that the caller rebuilds the leader's state from the current store.
-                    let Ok(committed) = committed else { return TermEnd::OutOfSync };
-                    if !self.committed(&committed) {
+                    if !committed.is_ok_and(|committed| self.committed(&committed)) {
                         return TermEnd::OutOfSync;
                     }
+                    next_batch = tokio::time::Instant::now() + COMMIT_BATCH_INTERVAL;
+                    None
                 }
-                Some(index) = self.outcomes.1.recv() => self.step(Event::ProposalDone { index }),
-                input = inputs.recv() => match input.map(|queued| queued.input) {
-                    Some(Input::CaughtUp { index }) if !self.catch_up(index) => return TermEnd::OutOfSync,
-                    Some(input) => self.input(input),
+                Some(index) = self.outcomes.1.recv() => Some(Input::Event(Event::ProposalDone { index })),
+                queued = inputs.recv() => match queued {
+                    Some(queued) => Some(queued.input),
                     None => return TermEnd::OutOfSync,
                 },
-                () = sleep(wait) => self.step(Event::Wake),
+                () = sleep(wait) => Some(Input::Event(Event::Wake)),
+            };
+            // An input may depend on any earlier commit. For example, a node's `Hello` follows its join.
+            if !self.drain_commits().await {
+                return TermEnd::OutOfSync;
+            }
+            if let Some(input) = input {
+                self.input(input);
             }
         }
     }
@@ -211,18 +227,14 @@ impl<'a> Term<'a> {
         !committed.replaced
     }
 
-    /// Passes all queued commits to the `Leader` state machine. Then sends `Event::CaughtUp`, which confirms that every
-    /// change up to `index` has been delivered. Returns `false` if commits were missed or a snapshot replaced the
-    /// store.
-    fn catch_up(&mut self, index: u64) -> bool {
-        loop {
-            match self.changes.try_recv() {
-                Ok(committed) if self.committed(&committed) => {}
-                Err(TryRecvError::Empty) => break,
-                Ok(_) | Err(_) => return false,
+    /// Passes the commits that are queued now to the `Leader` state machine. Returns `false` if commits were missed or
+    /// a snapshot replaced the store.
+    async fn drain_commits(&mut self) -> bool {
+        for _ in 0..self.changes.len() {
+            if !self.changes.recv().await.is_ok_and(|committed| self.committed(&committed)) {
+                return false;
             }
         }
-        self.step(Event::CaughtUp { index });
         true
     }
 
@@ -232,7 +244,7 @@ impl<'a> Term<'a> {
                 Some(event) => event,
                 None => return,
             },
-            Input::CaughtUp { .. } => return,
+            Input::CaughtUp { index } => Event::CaughtUp { index },
             Input::Event(event) => event,
             Input::Closed { node, session } => {
                 self.sessions.remove(&session);
