@@ -163,22 +163,20 @@ pub fn from_audit_record(record: &AuditRecord) -> FilterableEvent {
 }
 
 /// Returns the event for a store change, or `None` if the change has no event. `store` is the state after the change,
-/// and `now` is the timestamp to use for a removal.
-pub fn from_change(change: &Change, store: &Store, now: Timestamp) -> Option<FilterableEvent> {
+/// and `at` is the timestamp to use for a removal.
+pub fn from_change(change: &Change, store: &Store, at: Timestamp) -> Option<FilterableEvent> {
     match change {
         Change::Cluster(_) | Change::VolumeSet(_) => None,
-        Change::Node(delta) => from_delta(delta, |node| node.meta, node, add_node_changes, now),
+        Change::Node(delta) => from_delta(delta, |node| node.meta, node, add_node_changes, at),
         Change::Network(delta) => {
-            from_delta(&delta.client_view(), |network| network.meta, network, |_, _, _| {}, now)
+            from_delta(&delta.client_view(), |network| network.meta, network, |_, _, _| {}, at)
         }
-        Change::Secret(delta) => from_delta(delta, |found| found.meta, content, |_, _, _| {}, now),
-        Change::Config(delta) => from_delta(delta, |found| found.meta, content, |_, _, _| {}, now),
+        Change::Secret(delta) => from_delta(delta, |found| found.meta, content, |_, _, _| {}, at),
+        Change::Config(delta) => from_delta(delta, |found| found.meta, content, |_, _, _| {}, at),
         Change::Service(delta) if adds_only_evidence(delta) => None,
-        Change::Service(delta) => {
-            from_delta(delta, |service| service.meta, service, add_service_changes, now)
-        }
+        Change::Service(delta) => from_delta(delta, |service| service.meta, service, add_service_changes, at),
         Change::Task(delta) => {
-            from_delta(delta, |task| task.meta, |found| task(found, store), add_task_changes, now)
+            from_delta(delta, |task| task.meta, |found| task(found, store), add_task_changes, at)
         }
     }
 }
@@ -196,12 +194,12 @@ fn from_delta<T>(
     meta: impl Fn(&T) -> Meta,
     new_event: impl Fn(&T) -> FilterableEvent,
     add_changes: impl Fn(&mut FilterableEvent, &T, &T),
-    now: Timestamp,
+    at: Timestamp,
 ) -> Option<FilterableEvent> {
     match (&delta.old, &delta.new) {
         (None, None) => None,
         (None, Some(new)) => Some(new_event(new).at("create", meta(new).created_at)),
-        (Some(old), None) => Some(new_event(old).at("remove", now)),
+        (Some(old), None) => Some(new_event(old).at("remove", at)),
         (Some(old), Some(new)) => {
             let mut entry = new_event(new);
             add_changes(&mut entry, old, new);

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mesh_core::store::{Change, Conflict, DecodeError, Store};
+use mesh_core::time::Timestamp;
 use raft::eraftpb::{ConfState, Message, Snapshot};
 
 use crate::disk::{PersistentState, WriteBatch};
@@ -75,6 +76,8 @@ pub struct ReplicaConfig {
 pub struct Committed {
     /// Log index of the entry.
     pub index: u64,
+    /// Timestamp of the entry's transaction, from the proposer's clock. It is zero if `replaced` is set.
+    pub at: Timestamp,
     /// Changes that the entry made to the store's objects.
     pub changes: Vec<Change>,
     /// Whether a snapshot from the leader replaced the entire store. In that case the individual changes are unknown
@@ -354,7 +357,8 @@ impl StateMachine for State {
         // Drop the pending proposals at or before the snapshot's index without reporting a result. The snapshot does
         // not show whether they were committed.
         self.proposed = self.proposed.split_off(&(meta.index + 1));
-        let committed = Committed { index: meta.index, changes: Vec::new(), replaced: true };
+        let committed =
+            Committed { index: meta.index, at: Timestamp::ZERO, changes: Vec::new(), replaced: true };
         self.effects.committed.push(Arc::new(committed));
         Ok(())
     }
@@ -379,7 +383,8 @@ impl StateMachine for State {
         let owner = self.resolve_proposal(at, Some(id));
         let outcome = match result {
             Ok(changes) => {
-                let committed = Arc::new(Committed { index: at.index, changes, replaced: false });
+                let committed =
+                    Arc::new(Committed { index: at.index, at: transaction.at, changes, replaced: false });
                 self.effects.committed.push(Arc::clone(&committed));
                 Outcome::Committed(committed)
             }

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
+use futures_util::{FutureExt, StreamExt};
 use mesh_convert::event::{self, FilterableEvent};
 use mesh_core::store::{Change, Delta, Store};
+use mesh_core::time::Timestamp;
 use mesh_rpc::clock::now;
 
 use crate::backend::{Peers, ReplicatedStore, StoreEvent};
@@ -32,26 +33,33 @@ impl ClusterEvents {
 
     /// Waits for the next change and returns its events, or `None` if the store has stopped. It is cancel safe.
     pub async fn next(&mut self) -> Option<Vec<FilterableEvent>> {
+        self.next_after(std::future::ready(())).await
+    }
+
+    /// Waits like [`Self::next`], but leaves store changes queued until `delay` has completed. Changes in leadership or
+    /// reachability are not delayed, because they carry no timestamp.
+    pub async fn next_after(&mut self, delay: impl Future<Output = ()>) -> Option<Vec<FilterableEvent>> {
         Some(tokio::select! {
-            update = self.store_events.next() => match update? {
+            update = delay.then(|()| self.store_events.next()) => match update? {
                 StoreEvent::Applied(entry) if entry.index <= self.store.index() => Vec::new(),
-                StoreEvent::Applied(entry) => self.follow(entry.index, &entry.changes),
+                StoreEvent::Applied(entry) => self.follow(entry.index, entry.at, &entry.changes),
                 StoreEvent::Lagged => {
                     let store = self.replicated.store();
-                    self.follow(store.index(), &difference(&self.store, &store))
+                    self.follow(store.index(), now(), &difference(&self.store, &store))
                 }
             },
             Some(seen) = self.peer_changes.next() => self.follow_peers(seen),
         })
     }
 
-    fn follow(&mut self, index: u64, changes: &[Change]) -> Vec<FilterableEvent> {
+    /// Advances to log entry `index` and returns the events for its changes. Removal events get the timestamp `at`.
+    fn follow(&mut self, index: u64, at: Timestamp, changes: &[Change]) -> Vec<FilterableEvent> {
         // Reuse the manager's store if it is at this index. That is cheaper than applying the changes to this copy.
         match self.replicated.store() {
             current if current.index() == index => self.store = current,
             _ => self.store.replay(index, changes),
         }
-        changes.iter().filter_map(|change| event::from_change(change, &self.store, now())).collect()
+        changes.iter().filter_map(|change| event::from_change(change, &self.store, at)).collect()
     }
 
     fn follow_peers(&mut self, seen: Peers) -> Vec<FilterableEvent> {

@@ -148,6 +148,18 @@ async fn event_history_includes_removals_and_intermediate_changes() {
 }
 
 #[tokio::test]
+async fn removal_has_same_timestamp_live_and_in_history() {
+    let client = Client::manager();
+    client.post("/services/create", WEB).await;
+    let mut live = Lines::open(&client, "/events").await;
+    client.ask("DELETE", "/services/web", "").await;
+    let removal = next(&mut live).await;
+    let mut past = Lines::open(&client, "/events?since=1700000001").await;
+    assert_eq!(describe(&next(&mut past).await), "service create web");
+    assert_eq!(next(&mut past).await.time_nano, removal.time_nano);
+}
+
+#[tokio::test]
 async fn slow_client_gets_each_create_event_once() {
     let client = Client::manager();
     let mut lines = Lines::open(&client, "/events").await;

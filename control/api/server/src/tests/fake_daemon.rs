@@ -124,7 +124,8 @@ impl MemoryStore {
         let index = store.index() + 1;
         let changes = store.apply(index, transaction)?;
         // Ignore a send error, which only means that there are no subscribers.
-        let _ = self.commits.send(Arc::new(Committed { index, changes, replaced: false }));
+        let _ =
+            self.commits.send(Arc::new(Committed { index, at: transaction.at, changes, replaced: false }));
         Ok(index)
     }
 }

@@ -127,6 +127,7 @@ mod tests {
     use std::sync::Arc;
 
     use mesh_core::testing::{VirtualCluster, service_spec};
+    use mesh_core::time::Timestamp;
     use mesh_raft::Committed;
     use tokio::sync::broadcast;
 
@@ -140,7 +141,14 @@ mod tests {
         let task = cluster.store.service_tasks(service).next().unwrap().id.to_string();
         let (sender, commits) = broadcast::channel(1);
         for index in 1..4 {
-            sender.send(Arc::new(Committed { index, changes: Vec::new(), replaced: false })).unwrap();
+            sender
+                .send(Arc::new(Committed {
+                    index,
+                    at: Timestamp::ZERO,
+                    changes: Vec::new(),
+                    replaced: false,
+                }))
+                .unwrap();
         }
         let started =
             timeout(Duration::from_secs(10), wait_for_task(commits, service, || cluster.store.clone()));
