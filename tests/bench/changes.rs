@@ -1,7 +1,8 @@
 //! Compares the cost of creating, listing and removing services on meshd and on a real Docker Swarm.
 //!
-//! Both run as single-node clusters, one after the other, and receive the same requests. The services have no replicas,
-//! so only the control plane is measured. CPU time and written bytes come from the kernel's counters for the daemon.
+//! Both run as single-node clusters and receive the same requests. Their rounds alternate, so that changes in the
+//! machine's speed affect both. The services have no replicas, so only the control plane is measured. CPU time and
+//! written bytes come from the kernel's counters for the daemon.
 
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -25,7 +26,7 @@ const SERIAL: u32 = 1_000;
 const PARALLEL: u32 = 1_104;
 const CLIENTS: u32 = 16;
 /// Number of benchmark rounds. The printed results are the median over the rounds.
-const ROUNDS: usize = 3;
+const ROUNDS: usize = 9;
 /// Number of `GET /services` requests in a round.
 const LISTS: usize = 15;
 
@@ -36,6 +37,11 @@ const SIZES: [u32; 2] = [100, 10_000];
 /// a cycle starts with `n - CYCLE / 2` services, so the cluster has `n` services on average.
 const CYCLE: u32 = 100;
 const CYCLES: u32 = 30;
+
+/// Pause before each round, in which the other daemon finishes its background work.
+const ROUND_PAUSE: Duration = Duration::from_secs(1);
+/// Pause before reading a daemon's counters, so that they include meshd's last batch of commits.
+const COUNTER_PAUSE: Duration = Duration::from_millis(15);
 
 /// The measurements from one round of the benchmark.
 struct Round {
@@ -58,31 +64,28 @@ struct Cost {
     written: f64,
 }
 
-/// The benchmark results for one system, either meshd or Docker Swarm.
-struct Results {
-    rounds: Vec<Round>,
-    /// The cost of creating one service, measured once for each entry of [`SIZES`]. Each entry is the average number
-    /// of services that exist during the measurement.
-    costs: Vec<Cost>,
-}
-
-/// Measures the cost of control plane changes, first in meshd and then in Docker Swarm. The measurements of meshd
-/// include its DNS server process.
+/// Measures the cost of control plane changes in meshd and in Docker Swarm. The measurements of meshd include its DNS
+/// server process.
 pub fn versus_swarm(rows: &mut Vec<Row>) -> Result<(), BenchError> {
-    let mesh = {
-        let lab = Lab::up(1, 1)?;
-        let meshd = lab.pid(1)?;
-        let dns = PathBuf::from(format!("/proc/{meshd}/root/run/mesh/dns.sock"));
-        let dns = wait("the DNS server to listen", || Ok(listener_pid(&dns).ok()))?;
-        measure(&lab.socket(1), &[Pid::from_raw(meshd), dns])?
-    };
-    let lab = Lab::with(&["--nodes", "1", "--runtime", "docker"])?;
-    lab.start_default_engine()?;
-    lab.init_swarm()?;
-    let swarm = measure(&lab.engine_socket(), &[listener_pid(&lab.engine_socket())?])?;
+    let mesh_lab = Lab::up(1, 1)?;
+    let meshd = mesh_lab.pid(1)?;
+    let dns = PathBuf::from(format!("/proc/{meshd}/root/run/mesh/dns.sock"));
+    let dns = wait("the DNS server to listen", || Ok(listener_pid(&dns).ok()))?;
+    let swarm_lab = Lab::with(&["--nodes", "1", "--runtime", "docker"])?;
+    swarm_lab.start_default_engine()?;
+    swarm_lab.init_swarm()?;
+    let (mesh, swarm) = (mesh_lab.socket(1), swarm_lab.engine_socket());
+
+    let (mut mesh_rounds, mut swarm_rounds) = (Vec::new(), Vec::new());
+    for _ in 0..ROUNDS {
+        mesh_rounds.push(round(&mesh)?);
+        swarm_rounds.push(round(&swarm)?);
+    }
+    let mesh_costs = costs(&mesh, &[Pid::from_raw(meshd), dns])?;
+    let swarm_costs = costs(&swarm, &[listener_pid(&swarm)?])?;
 
     let medians =
-        |metric: fn(&Round) -> f64| [&mesh, &swarm].map(|it| median_f64(it.rounds.iter().map(metric)));
+        |metric: fn(&Round) -> f64| [&mesh_rounds, &swarm_rounds].map(|it| median_f64(it.iter().map(metric)));
     for (what, [ours, theirs], factor) in [
         ("service creates, 1 client", medians(|round| round.serial), 2.0),
         ("service creates, 16 clients", medians(|round| round.parallel), 3.0),
@@ -93,13 +96,13 @@ pub fn versus_swarm(rows: &mut Vec<Row>) -> Result<(), BenchError> {
     let [ours, theirs] = medians(|round| round.list);
     let what = format!("GET /services, {} services", SERIAL + PARALLEL);
     rows.push(Row::new(&what, &format!("{theirs:.1}"), ours, "ms", AtMost(theirs / 3.0)));
-    for ((size, ours), theirs) in SIZES.into_iter().zip(&mesh.costs).zip(&swarm.costs) {
+    for ((size, ours), theirs) in SIZES.into_iter().zip(&mesh_costs).zip(&swarm_costs) {
         let (what, reference) =
             (format!("CPU time per create, {size} services"), format!("{:.2}", theirs.cpu));
         rows.push(if size == SIZES[0] {
             Row::without_target(&what, &reference, ours.cpu, "ms")
         } else {
-            Row::new(&what, &reference, ours.cpu, "ms", AtMost(1.2 * mesh.costs[0].cpu))
+            Row::new(&what, &reference, ours.cpu, "ms", AtMost(1.2 * mesh_costs[0].cpu))
         });
         let what = format!("disk writes per create, {size} services");
         rows.push(Row::without_target(&what, &format!("{:.1}", theirs.written), ours.written, "KB"));
@@ -107,10 +110,9 @@ pub fn versus_swarm(rows: &mut Vec<Row>) -> Result<(), BenchError> {
     Ok(())
 }
 
-/// Runs the benchmark against the daemon that listens on `socket`. `processes` are the daemon's processes, whose CPU
-/// time and storage writes are measured.
-fn measure(socket: &Path, processes: &[Pid]) -> Result<Results, BenchError> {
-    let rounds = (0..ROUNDS).map(|_| round(socket)).collect::<Result<_, _>>()?;
+/// Returns the cost of creating one service for each entry of [`SIZES`]. `processes` are the processes of the daemon
+/// that listens on `socket`.
+fn costs(socket: &Path, processes: &[Pid]) -> Result<Vec<Cost>, BenchError> {
     let (mut costs, mut present) = (Vec::new(), 0);
     for size in SIZES {
         let missing = size - CYCLE / 2 - present;
@@ -118,10 +120,11 @@ fn measure(socket: &Path, processes: &[Pid]) -> Result<Results, BenchError> {
         present += missing;
         costs.push(cost(socket, processes)?);
     }
-    Ok(Results { rounds, costs })
+    Ok(costs)
 }
 
 fn round(socket: &Path) -> Result<Round, BenchError> {
+    std::thread::sleep(ROUND_PAUSE);
     let (mut ids, serial) = create(socket, SERIAL, 1)?;
     let (more, parallel) = create(socket, PARALLEL, CLIENTS)?;
     ids.extend(more);
@@ -159,6 +162,7 @@ fn cost(socket: &Path, processes: &[Pid]) -> Result<Cost, BenchError> {
 
 /// Returns the total CPU time and storage writes of `processes` since they started.
 fn usage(processes: &[Pid]) -> Result<Cost, BenchError> {
+    std::thread::sleep(COUNTER_PAUSE);
     let mut total = Cost::default();
     for pid in processes {
         total.cpu += Duration::from(clock_getcpuclockid(*pid)?.now()?).as_secs_f64() * 1e3;

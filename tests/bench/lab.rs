@@ -4,6 +4,7 @@ use std::io;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use mesh_lab::layout::Layout;
@@ -28,7 +29,9 @@ impl Lab {
 
     /// Starts a lab, passing `options` to `meshctl lab up`.
     pub fn with(options: &[&str]) -> Result<Self, BenchError> {
-        let name = format!("bench-{}", std::process::id()).parse()?;
+        static NEXT_NUMBER: AtomicU32 = AtomicU32::new(0);
+        let name =
+            format!("bench{}-{}", NEXT_NUMBER.fetch_add(1, Ordering::Relaxed), std::process::id()).parse()?;
         let lab = Self { layout: Layout { name } };
         lab.lab(&[&["up"], options].concat())?;
         Ok(lab)
