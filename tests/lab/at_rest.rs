@@ -128,7 +128,7 @@ fn manager_disk_has_no_plaintext_secrets() {
         let disk = lab.disk(node);
         let sizes =
             files(&disk.join("cluster/raft")).into_iter().map(|file| fs::metadata(file).unwrap().len());
-        assert!(sizes.sum::<u64>() > 10_000, "n{node} should have a Raft log and snapshot");
+        assert!(sizes.sum::<u64>() > 75_000, "n{node} should have a Raft log and snapshot");
         assert!(
             !files_containing(&disk, own_id(&lab, node).as_bytes()).is_empty(),
             "the search should find the node ID"

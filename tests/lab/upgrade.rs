@@ -172,6 +172,16 @@ impl Cluster {
         }
     }
 
+    /// Demotes and promotes a manager, so that its current meshd creates a new Raft state file.
+    fn recreate_raft_state(&self, node: u8) {
+        let (lab, file) = (&self.lab, self.lab.disk(node).join("cluster/raft/state.redb"));
+        assert!(file.exists());
+        lab.must(&format!("node demote n{node}"));
+        lab.wait("the node to remove its Raft state", || (!file.exists()).then_some(()));
+        lab.must(&format!("node promote n{node}"));
+        lab.wait("all managers to be ready", || managers_ready(lab, MANAGERS).then_some(()));
+    }
+
     /// Returns the node's map of established connections.
     fn flows(&self, node: u8) -> MapInfo {
         self.lab
@@ -301,6 +311,8 @@ fn upgrade_from_last_release_disturbs_no_traffic() {
     let version = cluster.version();
     cluster.under_load(|| {
         cluster.switch(&[1, 2, 4], &new);
+        // The old release must also be able to read a Raft state file that the new release has created.
+        cluster.recreate_raft_state(2);
         cluster.check_scheduling();
         cluster.switch(&[1, 2, 4], &old);
         cluster.check_scheduling();

@@ -222,7 +222,8 @@ impl Daemon {
         let keys = Keys::for_first_manager(state.identity(), identity, unlock, autolock)?;
         let raft_id = new_cluster.membership.raft_id.unwrap_or(FIRST_MANAGER);
         let own = LocalManager { raft_id, addr: new_cluster.membership.manager_addr() };
-        let (raft, transport) = manager_lifecycle::raft_config(state, &keys, own)?;
+        let (raft, transport) =
+            manager_lifecycle::raft_config(state, &keys, own, new_cluster.membership.cluster_version)?;
         let raft = match new_cluster.backup {
             Some(backup) => Raft::restore(raft, backup, new_cluster.first).await,
             None => Raft::bootstrap(raft, new_cluster.first).await,

@@ -163,7 +163,7 @@ impl JoinClient {
             runtime: self.runtime,
             leaving: false,
             forcing: false,
-            cluster_version: VersionRange::SUPPORTED.min,
+            cluster_version: VersionRange::SUPPORTED.min.max(given.cluster_version.try_into().unwrap_or(0)),
         };
         Ok(Joined { membership, identity, trust })
     }

@@ -121,7 +121,8 @@ impl NodeContext {
     /// Builds the Raft configuration and peer transport for the manager `own`, using this node's Raft timeouts and
     /// limits.
     fn raft_config(&self, own: LocalManager) -> Result<(RaftConfig, PeerTransport), DaemonError> {
-        let (mut config, transport) = raft_config(&self.state, &self.keys, own)?;
+        let version = self.membership_file.now().cluster_version;
+        let (mut config, transport) = raft_config(&self.state, &self.keys, own, version)?;
         config.replica.raft = self.raft;
         Ok((config, transport))
     }

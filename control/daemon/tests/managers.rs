@@ -8,6 +8,7 @@ use mesh_core::command::{create_service, remove_node, update_node};
 use mesh_core::id::{NodeId, ServiceId};
 use mesh_core::spec::{NodeSpec, Role};
 use mesh_core::store::Store;
+use mesh_core::version::VersionRange;
 use mesh_rpc::clock::now;
 use mesh_rpc::entropy::SystemEntropy;
 use meshd::manager_lifecycle::{ManagerPhase, QuorumImpact};
@@ -20,6 +21,13 @@ async fn create(node: &Node, name: &str) -> ServiceId {
         create_service(&node.store(), service(name, 0), now(), &mut SystemEntropy).unwrap();
     node.raft().propose(transaction).await.unwrap();
     id
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn joining_node_learns_cluster_version() {
+    let manager = Node::bootstrap().await;
+    let joined = Node::apply(&manager, Role::Worker, SocketAddr::from(([127, 0, 0, 1], 2377))).await.unwrap();
+    assert_eq!(joined.membership.cluster_version, VersionRange::SUPPORTED.max);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

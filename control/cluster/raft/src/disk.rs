@@ -1,6 +1,6 @@
 //! Persistent Raft state and the [`Disk`] trait that stores it.
 //!
-//! [`RedbDisk`] is the production implementation. Its state file consists of a header page followed by a redb database
+//! [`RedbDisk`] is the production implementation. Its state file consists of a header followed by a redb database
 //! whose rows can be encrypted. Tests and the simulation use an in-memory implementation.
 
 mod body;
@@ -26,6 +26,7 @@ pub(crate) use body::{Backend, Body};
 #[cfg(test)]
 pub(crate) use copy_on_write::CopyOnWrite;
 pub use encryption::{DataKey, Encryption, KeyRing};
+pub use header::Format;
 #[cfg(any(test, feature = "testing"))]
 pub use memory::{MemoryDisk, SyncFault};
 pub use redb_disk::RedbDisk;
@@ -80,7 +81,7 @@ pub trait Disk: Send {
     /// Restores the last durable state after an error.
     fn recover(&mut self) -> Result<(), DiskError>;
     /// Flushes to disk any metadata that [`Disk::sync`] left unflushed, such as the commit number in the file header.
-    /// Call this periodically.
+    /// May also move journaled writes to the database. Call this periodically, but not between an append and its sync.
     fn sync_deferred(&mut self) -> Result<(), DiskError> {
         Ok(())
     }
@@ -118,7 +119,7 @@ pub enum DiskError {
     #[error("Raft state file {} is locked; is another meshd using this data directory?", path.display())]
     InUse { path: PathBuf },
     /// The state file has an unsupported format version, usually because a newer release wrote it.
-    #[error("Raft state file {} has unsupported format version {found} (this meshd writes version {known}); \
+    #[error("Raft state file {} has unsupported format version {found} (this meshd supports up to {known}); \
          use the meshd release that wrote the file", path.display())]
     Format {
         path: PathBuf,

@@ -100,7 +100,8 @@ impl Node {
             cluster_version: VersionRange::SUPPORTED.min,
         };
         let own = LocalManager { raft_id: manager_lifecycle::FIRST_MANAGER, addr };
-        let (mut config, transport) = manager_lifecycle::raft_config(&state, &keys, own).unwrap();
+        let (mut config, transport) =
+            manager_lifecycle::raft_config(&state, &keys, own, membership.cluster_version).unwrap();
         config.replica.raft = raft_parameters();
         let raft = Raft::bootstrap(config, first(&authority, cluster, node, addr)).await.unwrap();
         state.save(&membership).unwrap();

@@ -72,6 +72,7 @@ impl Join for JoinService {
             certificate,
             trust: cluster.trust.clone(),
             managers: managers(&store),
+            cluster_version: cluster.version.into(),
         }))
     }
 }

@@ -1,4 +1,4 @@
-//! A view of the Raft state file that hides its header page, so that the redb database sees the rest as a complete
+//! A view of the Raft state file that hides its header, so that the redb database sees the rest as a complete
 //! file.
 
 use std::io;
@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use redb::{BackendError, StorageBackend};
 
-use super::header::PAGE;
+use super::header::Format;
 
 /// The storage of a whole Raft state file. It is shared by the redb database and the code that reads and writes the
-/// file's header page.
+/// file's header.
 pub(crate) type Backend = Arc<dyn StorageBackend>;
 
 /// Implements the locking and closing methods of [`StorageBackend`] by forwarding them to `self.$inner`.
@@ -47,22 +47,30 @@ macro_rules! forward_locks {
 }
 pub(super) use forward_locks;
 
-/// A view of the Raft state file without its header page. The header size is added to the offset of each read and
+/// A view of the Raft state file without its header. The header size is added to the offset of each read and
 /// write. The byte ranges of file locks are passed on unchanged, because only redb interprets them.
 #[derive(Debug)]
-pub(crate) struct Body(pub Backend);
+pub(crate) struct Body(pub Backend, pub Format);
+
+impl Body {
+    /// Converts an offset from the end of the header to an offset from the start of the file. Fails on overflow, since
+    /// a corrupt file can contain any offset.
+    fn file_offset(&self, offset: u64) -> io::Result<u64> {
+        offset.checked_add(self.1.header_bytes() as u64).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    }
+}
 
 impl StorageBackend for Body {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.0.len()?.saturating_sub(PAGE))
+        Ok(self.0.len()?.saturating_sub(self.file_offset(0)?))
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.0.read(file_offset(offset)?, out)
+        self.0.read(self.file_offset(offset)?, out)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(file_offset(len)?)
+        self.0.set_len(self.file_offset(len)?)
     }
 
     fn sync_data(&self) -> io::Result<()> {
@@ -70,14 +78,8 @@ impl StorageBackend for Body {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.write(file_offset(offset)?, data)
+        self.0.write(self.file_offset(offset)?, data)
     }
 
     forward_locks!(0);
-}
-
-/// Converts an offset from the end of the header page to an offset from the start of the file. Fails on overflow, since
-/// a corrupt file can contain any offset.
-fn file_offset(offset: u64) -> io::Result<u64> {
-    offset.checked_add(PAGE).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }

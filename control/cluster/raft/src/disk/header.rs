@@ -1,4 +1,4 @@
-//! The header page of a state file, which identifies the format and records the number of the last durable commit.
+//! The header of a state file, which identifies the format and records the number of the last durable commit.
 //!
 //! The commit number detects silent rollbacks. redb makes a commit durable with a single sync, and after an unclean
 //! shutdown it uses the newer of its two commits that has valid checksums. It cannot distinguish a torn commit, which
@@ -18,23 +18,48 @@
 //!   [`super::row`], and the first 16 bytes of the SHA-256 of both. If the newer record is invalid, the reader uses the
 //!   other, which is one commit older.
 //! - Remaining sectors: the [`super::journal`]. Its records use the same framing and may span several sectors.
+//!
+//! The size of the header depends on the [`Format`].
 
 use std::io;
 
+use mesh_core::version::ClusterVersion;
 use redb::StorageBackend;
 use sha2::{Digest as _, Sha256};
 
 use super::encryption::Encryption;
 use super::row::{self, RowDecodeError, RowId, RowKey};
 
-/// Size of the header in bytes. The redb database starts at this offset.
-pub(super) const PAGE: u64 = 4096;
+/// The format version of a state file. Add a version for any change that older releases would misread. A file keeps
+/// the format in which it was created.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Format {
+    /// The format of release 0.2.0. Its 4 KiB header holds up to 5 journal records.
+    V4 = 4,
+    /// The format of cluster version 2. Its 64 KiB header holds up to 125 journal records.
+    V5 = 5,
+}
 
-/// Format version of the state file. Increment it for any change that older releases would misread.
-pub(super) const FORMAT: u32 = 4;
+impl Format {
+    /// The newest format that this release supports.
+    pub const LATEST: Self = Self::V5;
+    pub(crate) const ALL: [Self; 2] = [Self::V4, Self::V5];
 
-/// The raw bytes of the Raft state file's header.
-pub(super) type Page = [u8; 4096];
+    /// Returns the newest format that every release with support for `version` can read. A node can be downgraded to
+    /// any of those releases.
+    pub fn for_cluster(version: ClusterVersion) -> Self {
+        if version < 2 { Self::V4 } else { Self::V5 }
+    }
+
+    /// Returns the size of the header in bytes. The redb database starts at this offset.
+    pub(crate) const fn header_bytes(self) -> usize {
+        match self {
+            Self::V4 => 4 << 10,
+            // A larger header could hold a record that is too long for its 2-byte length field.
+            Self::V5 => 64 << 10,
+        }
+    }
+}
 
 const MAGIC: [u8; 8] = *b"meshraft";
 const PREFIX_BYTES: usize = 28;
@@ -56,19 +81,21 @@ pub(super) enum HeaderError {
     Io(#[from] io::Error),
 }
 
-/// Writes the header page of a new, empty Raft state file. The header does not record a commit number yet.
-pub(super) fn create(backend: &dyn StorageBackend) -> Result<(), HeaderError> {
-    backend.set_len(PAGE)?;
-    let mut prefix = MAGIC.to_vec();
-    prefix.extend_from_slice(&FORMAT.to_le_bytes());
-    prefix.extend_from_slice(&checksum_of(&prefix));
-    Ok(backend.write(0, &prefix)?)
+/// Writes the header of a new, empty Raft state file. The header does not record a commit number yet.
+pub(super) fn create(backend: &dyn StorageBackend, format: Format) -> Result<(), HeaderError> {
+    let mut header = MAGIC.to_vec();
+    header.extend_from_slice(&(format as u32).to_le_bytes());
+    header.extend_from_slice(&checksum_of(&header));
+    // Write the empty journal too, so that the file system does not have to allocate its blocks during a commit.
+    header.resize(format.header_bytes(), 0);
+    backend.set_len(header.len() as u64)?;
+    Ok(backend.write(0, &header)?)
 }
 
-/// Checks that the file starts with a valid header and has a supported format version.
-pub(super) fn check(backend: &dyn StorageBackend) -> Result<(), HeaderError> {
+/// Returns the file's format. Fails if the header is invalid, the format is unsupported or no database follows.
+pub(super) fn check(backend: &dyn StorageBackend) -> Result<Format, HeaderError> {
     let mut prefix = [0; PREFIX_BYTES];
-    if backend.len()? <= PAGE {
+    if backend.len()? < PREFIX_BYTES as u64 {
         return Err(HeaderError::Magic);
     }
     backend.read(0, &mut prefix)?;
@@ -78,25 +105,29 @@ pub(super) fn check(backend: &dyn StorageBackend) -> Result<(), HeaderError> {
         return Err(HeaderError::Magic);
     }
     let found = format.try_into().map(u32::from_le_bytes).map_err(|_| HeaderError::Magic)?;
-    if found == FORMAT { Ok(()) } else { Err(HeaderError::Format { found }) }
+    let format =
+        Format::ALL.into_iter().find(|it| *it as u32 == found).ok_or(HeaderError::Format { found })?;
+    if backend.len()? > format.header_bytes() as u64 { Ok(format) } else { Err(HeaderError::Magic) }
 }
 
-/// Writes a record to the header page that marks commit number `commit` as durable. Does not sync the file.
+/// Writes a record to the header that marks commit number `commit` as durable. Does not sync the file.
 pub(super) fn record_commit(
     backend: &dyn StorageBackend,
     encryption: &Encryption,
     commit: u64,
 ) -> Result<(), HeaderError> {
-    write_record(backend, encryption, commit % 2, &commit.to_le_bytes()).map(drop)
+    // The commit records are the same in all formats.
+    write_record(backend, Format::V4, encryption, commit % 2, &commit.to_le_bytes()).map(drop)
 }
 
-/// Writes `value` as a record that begins at `slot`. A slot is a 512-byte sector of the header page. Does not sync the
+/// Writes `value` as a record that begins at `slot`. A slot is a 512-byte sector of the header. Does not sync the
 /// file.
 ///
-/// Returns the first slot after the record. If the record does not fit in the header page, writes nothing and returns
+/// Returns the first slot after the record. If the record does not fit in the header, writes nothing and returns
 /// `None`.
 pub(super) fn write_record(
     backend: &dyn StorageBackend,
+    format: Format,
     encryption: &Encryption,
     slot: u64,
     value: &[u8],
@@ -105,26 +136,33 @@ pub(super) fn write_record(
     let mut record = [&u16::try_from(row.len()).unwrap_or(u16::MAX).to_le_bytes(), &row[..]].concat();
     record.extend_from_slice(&checksum_of(&record));
     let next = slot + (record.len() as u64).div_ceil(SLOT_BYTES);
-    Ok((offset(next) <= PAGE).then(|| backend.write(offset(slot), &record).map(|()| next)).transpose()?)
+    let fits = offset(next) <= format.header_bytes() as u64;
+    Ok(fits.then(|| backend.write(offset(slot), &record).map(|()| next)).transpose()?)
 }
 
-/// Reads the header page.
-pub(super) fn read_page(backend: &dyn StorageBackend) -> Result<Page, HeaderError> {
-    let mut page = [0; size_of::<Page>()];
-    Ok(backend.read(0, &mut page).map(|()| page)?)
+/// Overwrites `slot` and all later slots with zeros. Does not sync the file.
+pub(super) fn erase_from(backend: &dyn StorageBackend, format: Format, slot: u64) -> io::Result<()> {
+    let zeros: Vec<u8> = (offset(slot)..format.header_bytes() as u64).map(|_| 0).collect();
+    backend.write(offset(slot), &zeros)
+}
+
+/// Reads the whole header. Fails if [`check`] fails.
+pub(super) fn read(backend: &dyn StorageBackend) -> Result<Vec<u8>, HeaderError> {
+    let mut header = vec![0; check(backend)?.header_bytes()];
+    Ok(backend.read(0, &mut header).map(|()| header)?)
 }
 
 /// Returns the highest recorded commit number. Fails if neither commit record is valid.
 pub(super) fn last_commit(backend: &dyn StorageBackend, encryption: &Encryption) -> Result<u64, HeaderError> {
-    let page = read_page(backend)?;
-    let commit = |slot| read_record(&page, encryption, slot)?.0.try_into().map(u64::from_le_bytes).ok();
+    let header = read(backend)?;
+    let commit = |slot| read_record(&header, encryption, slot)?.0.try_into().map(u64::from_le_bytes).ok();
     commit(0).max(commit(1)).ok_or(HeaderError::NoRecord)
 }
 
-/// Reads the record that starts at `slot`, a 512-byte sector of the header page. Returns the record's value and the
+/// Reads the record that starts at `slot`, a 512-byte sector of the header. Returns the record's value and the
 /// first slot after the record, or `None` if no valid record starts there.
-pub(super) fn read_record(page: &Page, encryption: &Encryption, slot: u64) -> Option<(Vec<u8>, u64)> {
-    let rest = page.get(usize::try_from(offset(slot)).ok()?..)?;
+pub(super) fn read_record(header: &[u8], encryption: &Encryption, slot: u64) -> Option<(Vec<u8>, u64)> {
+    let rest = header.get(usize::try_from(offset(slot)).ok()?..)?;
     let (record, rest) = rest.split_at_checked(2 + usize::from(u16::from_le_bytes(*rest.first_chunk()?)))?;
     let record = rest.starts_with(&checksum_of(record)).then_some(record)?;
     let value = row::decode(encryption, row_id(slot), &record[2..]).ok()?;
@@ -140,7 +178,7 @@ fn row_id(slot: u64) -> RowId<'static> {
     RowId { table: "header", key: RowKey::Number(slot) }
 }
 
-/// Returns the file offset of `slot`, a 512-byte sector of the header page. Each record starts in a new sector, so a
+/// Returns the file offset of `slot`, a 512-byte sector of the header. Each record starts in a new sector, so a
 /// torn write cannot corrupt another record.
 fn offset(slot: u64) -> u64 {
     (slot + 1) * SLOT_BYTES
@@ -152,9 +190,11 @@ mod tests {
 
     use super::*;
 
+    const PAGE: u64 = Format::V4.header_bytes() as u64;
+
     fn page(commits: std::ops::Range<u64>) -> InMemoryBackend {
         let backend = InMemoryBackend::new();
-        create(&backend).expect("state should be created");
+        create(&backend, Format::V4).expect("state should be created");
         backend.set_len(2 * PAGE).expect("resize should succeed");
         for commit in commits {
             record_commit(&backend, &Encryption::Plaintext, commit).expect("commit should be recorded");
@@ -186,10 +226,10 @@ mod tests {
                 assert!(matches!(prefix, Err(HeaderError::Magic)), "bit {bit}: {prefix:?}");
             } else {
                 prefix.expect("the prefix should be intact");
+                let seen =
+                    last_commit(&backend, &Encryption::Plaintext).expect("one record should be intact");
+                assert!(seen == 7 || seen == 6, "bit {bit}: {seen}");
             }
-            let seen =
-                last_commit(&backend, &Encryption::Plaintext).expect("one commit record should be intact");
-            assert!(seen == 7 || seen == 6, "bit {bit}: {seen}");
             flip(&backend, bit);
         }
     }

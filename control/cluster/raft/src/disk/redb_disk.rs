@@ -1,4 +1,4 @@
-//! A manager's state file: a header page followed by a redb database that holds the persistent Raft state.
+//! A manager's state file: a header followed by a redb database that holds the persistent Raft state.
 //!
 //! Each commit costs one sync, and small commits go to the [`journal`] first. When the file is opened, the [`header`]
 //! reveals whether redb fell back to an older commit. Such a file is rejected, because it has lost acknowledged writes.
@@ -14,7 +14,7 @@ use redb::{Builder, Database, ReadableDatabase as _, StorageBackend, WriteTransa
 use super::body::{Backend, Body};
 use super::copy_on_write::CopyOnWrite;
 use super::encryption::Encryption;
-use super::header::{self, HeaderError};
+use super::header::{self, Format, HeaderError};
 use super::journal;
 use super::reserve::Reserve;
 use super::row::RowDecodeError;
@@ -38,6 +38,7 @@ const UNCLEAN: u8 = 2;
 /// A [`Disk`] backed by an open state file.
 pub struct RedbDisk {
     path: PathBuf,
+    format: Format,
     encryption: Encryption,
     /// The open redb transaction. After the file is opened, it holds the replayed journal. `sync` does nothing without a
     /// transaction, so `append` must begin one. The field is declared before `database` so that it is dropped first.
@@ -78,6 +79,7 @@ impl RedbDisk {
     /// atomically. Fails if `path` already exists.
     pub fn create_encrypted(
         path: &Path,
+        format: Format,
         encryption: &Encryption,
         saved: &PersistentState,
     ) -> Result<Self, DiskError> {
@@ -87,7 +89,7 @@ impl RedbDisk {
         let temp_path = path.with_extension("new");
         let io = |operation| move |source| DiskError::io(path, operation, source);
         let file = File::options().read(true).write(true).create(true).truncate(true).open(&temp_path);
-        Self::initialize(path, encryption, saved, &file_backend(path, file.map_err(io("create"))?)?)?;
+        Self::initialize(path, format, encryption, saved, &file_backend(path, file.map_err(io("create"))?)?)?;
         std::fs::hard_link(&temp_path, path).map_err(io("create"))?;
         std::fs::remove_file(&temp_path).map_err(io("create"))?;
         sync_directory(path).map_err(io("create"))?;
@@ -100,13 +102,14 @@ impl RedbDisk {
     /// commit contains `saved`.
     fn initialize(
         path: &Path,
+        format: Format,
         encryption: &Encryption,
         saved: &PersistentState,
         backend: &Backend,
     ) -> Result<(), DiskError> {
-        header::create(&**backend).map_err(|error| header_error(path, "create", error))?;
+        header::create(&**backend, format).map_err(|error| header_error(path, "create", error))?;
         let database = builder()
-            .create_with_backend(Body(Arc::clone(backend)))
+            .create_with_backend(Body(Arc::clone(backend), format))
             .map_err(|error| redb_error(path, "create", error.into()))?;
         let txn = database.begin_write().map_err(|error| redb_error(path, "write", error.into()))?;
         table::create(&txn, encryption, saved)
@@ -152,7 +155,8 @@ impl RedbDisk {
     }
 
     fn attach(path: &Path, encryption: &Encryption, backend: Backend) -> Result<Self, DiskError> {
-        let database = open_checked(path, Body(Arc::clone(&backend)))?;
+        let format = header::check(&*backend).map_err(|error| header_error(path, "read", error))?;
+        let database = open_checked(path, Body(Arc::clone(&backend), format))?;
         let (txn, found) = replay(path, encryption, &database, &backend)?;
         // Commit numbers must never be reused. Both the database and the file header record the last number, so
         // continue from the higher of the two. The header's number is higher if the database was rolled back to an
@@ -162,6 +166,7 @@ impl RedbDisk {
         let database = Some(database);
         Ok(Self {
             path,
+            format,
             encryption,
             txn: Some(txn),
             database,
@@ -190,7 +195,8 @@ impl RedbDisk {
     /// journal cannot be used. The caller must then commit to redb instead.
     fn sync_journal(&mut self, commit: u64) -> Result<bool, HeaderError> {
         let (Some(slot), [write]) = (self.journal_slot.take(), &self.unsynced[..]) else { return Ok(false) };
-        self.journal_slot = journal::append(&*self.backend, &self.encryption, slot, commit, write)?;
+        self.journal_slot =
+            journal::append(&*self.backend, self.format, &self.encryption, slot, commit, write)?;
         Ok(self.journal_slot.map(|_| self.backend.sync_data()).transpose()?.is_some())
     }
 
@@ -204,7 +210,7 @@ impl RedbDisk {
 impl RedbDisk {
     /// Creates an unencrypted state file.
     pub fn create(path: &Path, saved: &PersistentState) -> Result<Self, DiskError> {
-        Self::create_encrypted(path, &Encryption::Plaintext, saved)
+        Self::create_encrypted(path, Format::LATEST, &Encryption::Plaintext, saved)
     }
 
     /// Opens an unencrypted state file.
@@ -222,12 +228,13 @@ impl RedbDisk {
 
     /// Creates a state file in an in-memory backend.
     pub(crate) fn create_in_memory(
+        format: Format,
         encryption: &Encryption,
         saved: &PersistentState,
         bytes: Backend,
     ) -> Result<Self, DiskError> {
         let path = Path::new("memory");
-        Self::initialize(path, encryption, saved, &bytes)?;
+        Self::initialize(path, format, encryption, saved, &bytes)?;
         Self::attach(path, encryption, bytes)
     }
 }
@@ -278,6 +285,9 @@ impl Disk for RedbDisk {
     }
 
     fn sync_deferred(&mut self) -> Result<(), DiskError> {
+        if self.journal_slot.take_if(|slot| *slot > journal::FIRST_SLOT + journal::RETAINED_SLOTS).is_some() {
+            self.sync()?;
+        }
         if !std::mem::take(&mut self.header_unsynced) {
             return Ok(());
         }
@@ -309,6 +319,9 @@ impl Disk for RedbDisk {
             // that, sync the newer record to disk, so that a crash cannot damage both records.
             self.sync_deferred()?;
             self.record_commit(self.commit - 1)?;
+            // The journal's records are obsolete, but the previous key could still decrypt them.
+            header::erase_from(&*self.backend, self.format, journal::FIRST_SLOT)
+                .map_err(|source| DiskError::io(&self.path, "write", source))?;
             self.header_unsynced = true;
         }
         Ok(cursor.is_none())
@@ -339,9 +352,9 @@ fn verify(
     backend: &Backend,
     rollback: Rollback,
 ) -> Result<PersistentState, DiskError> {
-    header::check(&**backend).map_err(|error| header_error(path, "read", error))?;
+    let format = header::check(&**backend).map_err(|error| header_error(path, "read", error))?;
     let attempt = catch_unwind(AssertUnwindSafe(|| {
-        let view = CopyOnWrite::new(Body(Arc::clone(backend)));
+        let view = CopyOnWrite::new(Body(Arc::clone(backend), format));
         let database = open_checked(path, view.map_err(|source| DiskError::io(path, "open", source))?)?;
         let (txn, commit) = replay(path, encryption, &database, backend)?;
         txn.commit().map_err(|error| redb_error(path, "read", error.into()))?;
@@ -373,8 +386,8 @@ fn replay(
     let failed = |error| table_error(path, "read", error);
     let txn = database.begin_read().map_err(|error| redb_error(path, "read", error.into()))?;
     let commit = table::commit(&txn, encryption).map_err(failed)?;
-    let page = header::read_page(&**backend).map_err(|error| header_error(path, "read", error))?;
-    let writes = journal::read(&page, encryption, commit);
+    let header = header::read(&**backend).map_err(|error| header_error(path, "read", error))?;
+    let writes = journal::read(&header, encryption, commit);
     let txn = database.begin_write().map_err(|error| redb_error(path, "read", error.into()))?;
     table::write(&txn, encryption, &writes).map_err(failed)?;
     Ok((txn, commit + writes.len() as u64))
@@ -403,7 +416,7 @@ fn header_error(path: &Path, operation: &'static str, error: HeaderError) -> Dis
     match error {
         HeaderError::Io(error) => redb_error(path, operation, redb::Error::Io(error)),
         HeaderError::Format { found } => {
-            DiskError::Format { path: path.to_owned(), found, known: header::FORMAT }
+            DiskError::Format { path: path.to_owned(), found, known: Format::LATEST as u32 }
         }
         other => DiskError::Corrupt { path: path.to_owned(), what: other.to_string() },
     }

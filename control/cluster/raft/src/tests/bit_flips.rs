@@ -17,7 +17,9 @@ use mesh_core::testing::{init_request, network_spec, service_spec};
 use mesh_core::time::Timestamp;
 use redb::StorageBackend;
 
-use crate::disk::{Backend, CopyOnWrite, DataKey, DiskError, Encryption, KeyRing, PersistentState, RedbDisk};
+use crate::disk::{
+    Backend, CopyOnWrite, DataKey, DiskError, Encryption, Format, KeyRing, PersistentState, RedbDisk,
+};
 use crate::proposal::{self, ProposalId};
 use crate::raft_node::splitmix64;
 use crate::replica::{Driver, Replica, ReplicaConfig, bootstrap_state};
@@ -28,7 +30,7 @@ use crate::testing::Seen;
 const FLIPS: u64 = 160;
 const FLIPS_LONG: u64 = 10_000;
 
-/// Size in bytes of the header page and of a redb page.
+/// Size in bytes of a redb page.
 const PAGE: u64 = 4096;
 
 /// Total number of objects (services and networks) to create. They make the Raft state file several megabytes
@@ -88,7 +90,7 @@ fn populate() -> PopulatedFile {
     store.apply(1, &init_transaction()).expect("transaction should apply to an empty store");
     let first = bootstrap_state(1, &[1], &store);
     let backend: Backend = Arc::new(redb::backends::InMemoryBackend::new());
-    let mut disk = RedbDisk::create_in_memory(&encryption(), &first, Arc::clone(&backend))
+    let mut disk = RedbDisk::create_in_memory(Format::LATEST, &encryption(), &first, Arc::clone(&backend))
         .expect("state should be created");
     let mut driver =
         Driver::new(Replica::new(first, ReplicaConfig::default()).expect("disk should be healthy"));
@@ -200,7 +202,7 @@ fn bits(count: u64, live: &[u64], length: u64) -> impl Iterator<Item = u64> {
         let at = splitmix64(draw);
         match number % 8 {
             0 => at % (2 * 512 * 8) + 512 * 8,
-            1 => PAGE * 8 + at % (320 * 8),
+            1 => Format::LATEST.header_bytes() as u64 * 8 + at % (320 * 8),
             2 => at % (length * 8),
             _ => {
                 let page =

@@ -1,4 +1,4 @@
-//! Tests for the write-ahead journal, which stores small commits in the header page of the Raft state file.
+//! Tests for the write-ahead journal, which stores small commits in the header of the Raft state file.
 
 use std::sync::Arc;
 
@@ -6,19 +6,19 @@ use raft::eraftpb::{Entry, HardState};
 use redb::backends::InMemoryBackend;
 
 use crate::disk::{
-    Backend, DataKey, Disk, DiskError, Encryption, KeyRing, MemoryDisk, PersistentState, RedbDisk, WriteBatch,
+    Backend, DataKey, Disk, DiskError, Encryption, Format, KeyRing, MemoryDisk, PersistentState, RedbDisk,
+    WriteBatch,
 };
-use crate::testing::initial_test_state;
+use crate::testing::{TempDir, initial_test_state};
 
-/// Size of the header page in bytes.
-const HEADER: usize = 4096;
-/// Byte offset of the journal within the header page of the Raft state file.
+/// Byte offset of the journal within the header of the Raft state file.
 const JOURNAL: usize = 1536;
 
 const SECRET: &[u8] = b"secret";
+const KEY: DataKey = DataKey { id: 1, bytes: [1; 32] };
 
 fn encryption() -> Encryption {
-    Encryption::Encrypted(KeyRing::new(DataKey { id: 1, bytes: [1; 32] }))
+    Encryption::Encrypted(KeyRing::new(KEY))
 }
 
 /// A Raft state file that is held in memory, and a `MemoryDisk` that holds the contents that the file should have.
@@ -29,9 +29,9 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new() -> Self {
+    fn new(format: Format) -> Self {
         let (first, backend): (_, Backend) = (initial_test_state(1, &[1]), Arc::new(InMemoryBackend::new()));
-        let disk = RedbDisk::create_in_memory(&encryption(), &first, Arc::clone(&backend)).unwrap();
+        let disk = RedbDisk::create_in_memory(format, &encryption(), &first, Arc::clone(&backend)).unwrap();
         Self { backend, disk, model: MemoryDisk::create(first) }
     }
 
@@ -62,53 +62,117 @@ fn open(file: &[u8]) -> Result<PersistentState, DiskError> {
     RedbDisk::open_in_memory(&encryption(), backend_with(file)).map(|(_, saved)| saved)
 }
 
-#[test]
-fn most_small_commits_go_to_journal_instead_of_database() {
-    let mut fixture = Fixture::new();
+/// Makes `commits` small commits and returns how many of them changed the database.
+fn count_redb_commits(format: Format, commits: u64) -> usize {
+    let (mut fixture, header) = (Fixture::new(format), format.header_bytes());
     let mut redb_commits = 0;
-    for index in 2..14 {
+    for index in 2..2 + commits {
         let before = fixture.file();
         fixture.commit(index, 1, 50);
-        redb_commits += usize::from(before[HEADER..] != fixture.file()[HEADER..]);
+        redb_commits += usize::from(before[header..] != fixture.file()[header..]);
     }
-    assert_eq!(redb_commits, 2);
     assert!(!fixture.file().windows(SECRET.len()).any(|bytes| bytes == SECRET));
+    redb_commits
+}
+
+#[test]
+fn most_small_commits_go_to_journal_instead_of_database() {
+    assert_eq!(count_redb_commits(Format::V4, 12), 2);
+    assert_eq!(count_redb_commits(Format::V5, 252), 2);
+}
+
+#[test]
+fn deferred_sync_moves_long_journal_to_database() {
+    let mut fixture = Fixture::new(Format::V5);
+    (2..20).for_each(|index| fixture.commit(index, 1, 50));
+    fixture.disk.sync_deferred().unwrap();
+    let mut file = fixture.file();
+    file[JOURNAL..Format::V5.header_bytes()].fill(0);
+    assert!(open(&file).unwrap() == fixture.model.crash());
+}
+
+#[test]
+fn key_rotation_erases_journal() {
+    for format in Format::ALL {
+        let mut fixture = Fixture::new(format);
+        (2..200).for_each(|index| fixture.commit(index, 1, 50));
+        let keys = KeyRing::new(DataKey { id: 2, bytes: [2; 32] });
+        fixture.disk.reencrypt(&Encryption::Encrypted(keys.clone().with_previous(KEY))).unwrap();
+        while !fixture.disk.reencrypt_some().unwrap() {}
+        let file = fixture.file();
+        assert!(file[JOURNAL..format.header_bytes()].iter().all(|byte| *byte == 0), "{format:?}");
+        let (_, saved) = RedbDisk::open_in_memory(&Encryption::Encrypted(keys), backend_with(&file)).unwrap();
+        assert!(saved == fixture.model.crash(), "{format:?}");
+    }
+}
+
+#[test]
+fn records_discarded_by_rollback_do_not_return() {
+    let (mut fixture, dir) = (Fixture::new(Format::V5), TempDir::new("rollback"));
+    (2..40).for_each(|index| fixture.commit(index, 1, 50));
+    let mut file = fixture.file();
+    // Entry 2 is in the database, so this corrupts entry 13.
+    file[JOURNAL + 10 * 512] ^= 1;
+    std::fs::write(dir.file(), file).unwrap();
+    let (disk, saved) = RedbDisk::open_rolled_back(&dir.file(), &encryption()).unwrap();
+    assert_eq!(saved.entries.last().unwrap().index, 12);
+    (fixture.disk, fixture.model) = (disk, MemoryDisk::create(saved));
+    for index in 13..30 {
+        fixture.commit(index, 2, 50);
+        assert!(open(&std::fs::read(dir.file()).unwrap()).unwrap() == fixture.model.crash(), "entry {index}");
+    }
+}
+
+#[test]
+fn cluster_version_one_uses_layout_of_first_release() {
+    let file = Fixture::new(Format::for_cluster(1)).file();
+    assert!(file.starts_with(b"meshraft\x04\0\0\0") && file[4096..].starts_with(b"redb"));
 }
 
 #[test]
 fn every_commit_survives_when_process_is_killed() {
-    let mut fixture = Fixture::new();
-    // Write Raft log entries of different sizes to disk. Small entries take one to five sectors of the write-ahead
-    // journal, and large entries go directly to the database. Every fourth entry replaces the previous one.
-    for (number, repeats) in (0..30).zip([1, 100, 1, 1, 200, 400, 1, 1_000, 1].into_iter().cycle()) {
-        fixture.commit(2 + number - number / 4, 1 + number / 4, repeats);
-        assert!(open(&fixture.file()).unwrap() == fixture.model.crash(), "commit {number}");
+    for format in Format::ALL {
+        let mut fixture = Fixture::new(format);
+        // Write Raft log entries that take one sector of the journal, several sectors, or more than the whole journal.
+        // Every fourth entry replaces the previous one.
+        let sizes = [1, 100, 1, 1, 200, 400, 1, 1_000, 1, 5_000, 5_000, 1, 11_000];
+        for (number, repeats) in (0..30).zip(sizes.into_iter().cycle()) {
+            fixture.commit(2 + number - number / 4, 1 + number / 4, repeats);
+            assert!(open(&fixture.file()).unwrap() == fixture.model.crash(), "{format:?}, commit {number}");
+        }
     }
 }
 
 #[test]
 fn journaled_commits_survive_repeated_reopen() {
-    let mut fixture = Fixture::new();
-    for index in 2..12 {
-        fixture.commit(index, 1, 1);
-        if index % 3 == 0 {
-            for _ in 0..2 {
-                fixture.backend = backend_with(&fixture.file());
-                fixture.disk =
-                    RedbDisk::open_in_memory(&encryption(), Arc::clone(&fixture.backend)).unwrap().0;
+    for format in Format::ALL {
+        let mut fixture = Fixture::new(format);
+        for index in 2..12 {
+            fixture.commit(index, 1, 1);
+            if index % 3 == 0 {
+                for _ in 0..2 {
+                    fixture.backend = backend_with(&fixture.file());
+                    fixture.disk =
+                        RedbDisk::open_in_memory(&encryption(), Arc::clone(&fixture.backend)).unwrap().0;
+                }
             }
+            assert!(open(&fixture.file()).unwrap() == fixture.model.crash(), "{format:?}, entry {index}");
         }
-        assert!(open(&fixture.file()).unwrap() == fixture.model.crash(), "entry {index}");
     }
 }
 
 #[test]
 fn corrupt_journal_record_is_rejected() {
-    let mut fixture = Fixture::new();
-    (2..8).for_each(|index| fixture.commit(index, 1, 50));
-    for offset in (JOURNAL..HEADER).step_by(512).flat_map(|record| [record, record + 200]) {
-        let mut file = fixture.file();
-        file[offset] ^= 1;
-        assert!(matches!(open(&file), Err(DiskError::Corrupt { .. })), "offset {offset}");
+    for format in Format::ALL {
+        let mut fixture = Fixture::new(format);
+        let records = (JOURNAL..format.header_bytes()).step_by(512);
+        // The first commit goes to the database, and the others fill the journal.
+        (2..3 + records.len() as u64).for_each(|index| fixture.commit(index, 1, 50));
+        assert!(open(&fixture.file()).unwrap() == fixture.model.crash());
+        for offset in records.flat_map(|record| [record, record + 200]) {
+            let mut file = fixture.file();
+            file[offset] ^= 1;
+            assert!(matches!(open(&file), Err(DiskError::Corrupt { .. })), "{format:?}, offset {offset}");
+        }
     }
 }
