@@ -63,7 +63,8 @@ impl Format {
 
 const MAGIC: [u8; 8] = *b"meshraft";
 const PREFIX_BYTES: usize = 28;
-const SLOT_BYTES: u64 = 512;
+const EMPTY_SLOT: [u8; 512] = [0; 512];
+const SLOT_BYTES: u64 = EMPTY_SLOT.len() as u64;
 const CHECKSUM_BYTES: usize = 16;
 
 /// An error reading or writing the header.
@@ -83,13 +84,13 @@ pub(super) enum HeaderError {
 
 /// Writes the header of a new, empty Raft state file. The header does not record a commit number yet.
 pub(super) fn create(backend: &dyn StorageBackend, format: Format) -> Result<(), HeaderError> {
-    let mut header = MAGIC.to_vec();
-    header.extend_from_slice(&(format as u32).to_le_bytes());
-    header.extend_from_slice(&checksum_of(&header));
-    // Write the empty journal too, so that the file system does not have to allocate its blocks during a commit.
-    header.resize(format.header_bytes(), 0);
-    backend.set_len(header.len() as u64)?;
-    Ok(backend.write(0, &header)?)
+    backend.set_len(format.header_bytes() as u64)?;
+    let mut prefix = MAGIC.to_vec();
+    prefix.extend_from_slice(&(format as u32).to_le_bytes());
+    prefix.extend_from_slice(&checksum_of(&prefix));
+    backend.write(0, &prefix)?;
+    // Write the empty slots too, so that the file system does not have to allocate their blocks during a commit.
+    Ok(erase_from(backend, format, 0)?)
 }
 
 /// Returns the file's format. Fails if the header is invalid, the format is unsupported or no database follows.
@@ -142,8 +143,10 @@ pub(super) fn write_record(
 
 /// Overwrites `slot` and all later slots with zeros. Does not sync the file.
 pub(super) fn erase_from(backend: &dyn StorageBackend, format: Format, slot: u64) -> io::Result<()> {
-    let zeros: Vec<u8> = (offset(slot)..format.header_bytes() as u64).map(|_| 0).collect();
-    backend.write(offset(slot), &zeros)
+    // Write one slot at a time. Linux would cache a single write in one large folio, and would then count each later
+    // record as a write of the whole header in `/proc/PID/io`.
+    let mut offsets = (slot..).map(offset).take_while(|at| *at < format.header_bytes() as u64);
+    offsets.try_for_each(|at| backend.write(at, &EMPTY_SLOT))
 }
 
 /// Reads the whole header. Fails if [`check`] fails.
