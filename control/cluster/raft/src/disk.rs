@@ -81,7 +81,9 @@ pub trait Disk: Send {
     /// Restores the last durable state after an error.
     fn recover(&mut self) -> Result<(), DiskError>;
     /// Flushes to disk any metadata that [`Disk::sync`] left unflushed, such as the commit number in the file header.
-    /// May also move journaled writes to the database. Call this periodically, but not between an append and its sync.
+    /// [`RedbDisk`] also empties its write-ahead journal into the database if a burst of writes has made it long.
+    ///
+    /// Call this periodically, but never between [`Disk::append`] and the following [`Disk::sync`].
     fn sync_deferred(&mut self) -> Result<(), DiskError> {
         Ok(())
     }

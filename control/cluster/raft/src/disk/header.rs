@@ -55,7 +55,7 @@ impl Format {
     pub(crate) const fn header_bytes(self) -> usize {
         match self {
             Self::V4 => 4 << 10,
-            // A larger header could hold a record that is too long for its 2-byte length field.
+            // Do not exceed 64 KiB. One record can fill the journal, and a record's length is stored in 2 bytes.
             Self::V5 => 64 << 10,
         }
     }
@@ -149,15 +149,16 @@ pub(super) fn erase_from(backend: &dyn StorageBackend, format: Format, slot: u64
     offsets.try_for_each(|at| backend.write(at, &EMPTY_SLOT))
 }
 
-/// Reads the whole header. Fails if [`check`] fails.
-pub(super) fn read(backend: &dyn StorageBackend) -> Result<Vec<u8>, HeaderError> {
-    let mut header = vec![0; check(backend)?.header_bytes()];
+/// Reads the whole header of a file that has the given format.
+pub(super) fn read(backend: &dyn StorageBackend, format: Format) -> Result<Vec<u8>, HeaderError> {
+    let mut header = vec![0; format.header_bytes()];
     Ok(backend.read(0, &mut header).map(|()| header)?)
 }
 
 /// Returns the highest recorded commit number. Fails if neither commit record is valid.
 pub(super) fn last_commit(backend: &dyn StorageBackend, encryption: &Encryption) -> Result<u64, HeaderError> {
-    let header = read(backend)?;
+    // The commit records have the same offsets in all formats, so read only as much as the smallest header.
+    let header = read(backend, Format::V4)?;
     let commit = |slot| read_record(&header, encryption, slot)?.0.try_into().map(u64::from_le_bytes).ok();
     commit(0).max(commit(1)).ok_or(HeaderError::NoRecord)
 }
@@ -229,10 +230,10 @@ mod tests {
                 assert!(matches!(prefix, Err(HeaderError::Magic)), "bit {bit}: {prefix:?}");
             } else {
                 prefix.expect("the prefix should be intact");
-                let seen =
-                    last_commit(&backend, &Encryption::Plaintext).expect("one record should be intact");
-                assert!(seen == 7 || seen == 6, "bit {bit}: {seen}");
             }
+            let seen =
+                last_commit(&backend, &Encryption::Plaintext).expect("one commit record should be intact");
+            assert!(seen == 7 || seen == 6, "bit {bit}: {seen}");
             flip(&backend, bit);
         }
     }

@@ -157,7 +157,7 @@ impl RedbDisk {
     fn attach(path: &Path, encryption: &Encryption, backend: Backend) -> Result<Self, DiskError> {
         let format = header::check(&*backend).map_err(|error| header_error(path, "read", error))?;
         let database = open_checked(path, Body(Arc::clone(&backend), format))?;
-        let (txn, found) = replay(path, encryption, &database, &backend)?;
+        let (txn, found) = replay(path, format, encryption, &database, &backend)?;
         // Commit numbers must never be reused. Both the database and the file header record the last number, so
         // continue from the higher of the two. The header's number is higher if the database was rolled back to an
         // older commit.
@@ -356,7 +356,7 @@ fn verify(
     let attempt = catch_unwind(AssertUnwindSafe(|| {
         let view = CopyOnWrite::new(Body(Arc::clone(backend), format));
         let database = open_checked(path, view.map_err(|source| DiskError::io(path, "open", source))?)?;
-        let (txn, commit) = replay(path, encryption, &database, backend)?;
+        let (txn, commit) = replay(path, format, encryption, &database, backend)?;
         txn.commit().map_err(|error| redb_error(path, "read", error.into()))?;
         let txn = database.begin_read().map_err(|error| redb_error(path, "read", error.into()))?;
         let saved = table::read(&txn, encryption).map_err(|error| table_error(path, "read", error))?;
@@ -379,6 +379,7 @@ fn verify(
 /// committing it, together with the commit number that the database has reached after those records.
 fn replay(
     path: &Path,
+    format: Format,
     encryption: &Encryption,
     database: &Database,
     backend: &Backend,
@@ -386,7 +387,7 @@ fn replay(
     let failed = |error| table_error(path, "read", error);
     let txn = database.begin_read().map_err(|error| redb_error(path, "read", error.into()))?;
     let commit = table::commit(&txn, encryption).map_err(failed)?;
-    let header = header::read(&**backend).map_err(|error| header_error(path, "read", error))?;
+    let header = header::read(&**backend, format).map_err(|error| header_error(path, "read", error))?;
     let writes = journal::read(&header, encryption, commit);
     let txn = database.begin_write().map_err(|error| redb_error(path, "read", error.into()))?;
     table::write(&txn, encryption, &writes).map_err(failed)?;

@@ -118,7 +118,7 @@ fn rotating_keys() -> Encryption {
 fn write(format: Format, number: u64, seed: u64) -> WriteBatch {
     let term = 1 + number / 10;
     let index = 2 + number;
-    // A few entries fill the journal.
+    // Scale the entry size with the journal's size, so that the journal overflows after a few entries.
     let limit = 4_000 + format.header_bytes() as u64 / 2;
     let bytes =
         usize::try_from(splitmix64(seed ^ number) % limit).expect("value should fit the integer type");
