@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use mesh_core::id::NodeId;
-use mesh_core::leader::Convergence;
+use mesh_core::leader::{Convergence, Event};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -49,7 +49,7 @@ impl ConvergenceWatch {
     /// The caller must obtain `known` from a completed Raft read.
     async fn converge(&mut self, known: u64, index: u64) -> bool {
         let Some(leader) = self.leader.borrow().clone() else { return false };
-        if leader.put_local(Input::CaughtUp { index: known }).await.is_err() {
+        if leader.put_local(Input::Event(Event::CaughtUp { index: known })).await.is_err() {
             return false;
         }
         self.nodes.wait_for(|nodes| nodes.has_converged(index)).await.is_ok()

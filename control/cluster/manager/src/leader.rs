@@ -69,15 +69,8 @@ pub enum Input {
     Opened(Box<Opened>),
     /// A session has ended.
     Closed { node: NodeId, session: SessionId },
-    /// An agent message that is passed unchanged to the `Leader` state machine.
+    /// An event that is passed unchanged to the `Leader` state machine, after all Raft commits that preceded it.
     Event(Event),
-    /// Notifies the event loop that the Raft commit channel has been sent every store change up to log index `index`.
-    /// That channel omits log entries that change nothing, so the channel does not show how far the log has been
-    /// applied.
-    CaughtUp {
-        /// The Raft log index up to which all store changes have been sent.
-        index: u64,
-    },
     /// The agent announced that its node is leaving the cluster.
     Leave { node: NodeId, session: SessionId },
 }
@@ -207,7 +200,8 @@ impl<'a> Term<'a> {
                 },
                 () = sleep(wait) => Some(Input::Event(Event::Wake)),
             };
-            // An input may depend on any earlier commit. For example, a node's `Hello` follows its join.
+            // Process the queued commits first, because the input may depend on them. For example, `Event::CaughtUp`
+            // asserts that the state machine has received every commit up to a log index.
             if !self.drain_commits().await {
                 return TermEnd::OutOfSync;
             }
@@ -244,7 +238,6 @@ impl<'a> Term<'a> {
                 Some(event) => event,
                 None => return,
             },
-            Input::CaughtUp { index } => Event::CaughtUp { index },
             Input::Event(event) => event,
             Input::Closed { node, session } => {
                 self.sessions.remove(&session);
