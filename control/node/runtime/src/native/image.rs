@@ -118,11 +118,7 @@ impl ImageStore {
     /// Returns the directory of the layer that the built-in images share. Creates the layer if it is missing.
     pub fn built_in_layer(&self) -> Result<PathBuf, RuntimeError> {
         let path = self.built_in_path()?;
-        if !path.exists() {
-            fs::create_dir_all(&self.layers).map_err(RuntimeError::io("create", &self.layers))?;
-            built_in::create_layer(&self.exe, &path)
-                .map_err(RuntimeError::io("create image layer", &path))?;
-        }
+        built_in::ensure_layer(&self.exe, &path).map_err(RuntimeError::io("create image layer", &path))?;
         Ok(path)
     }
 }

@@ -4,7 +4,8 @@
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use mesh_core::port::Port;
@@ -69,9 +70,19 @@ pub fn health_config(args: &[String], env: &[String]) -> HealthConfig {
 }
 
 /// Creates the file system layer of the built-in images at `path`, with the binary `exe` as `/bin/whoami`. The layer is
-/// built in a temporary directory and then renamed atomically.
-pub fn create_layer(exe: &Path, path: &Path) -> io::Result<()> {
-    let temp_dir = create_temp_sibling(path)?;
+/// built in a temporary directory and then renamed atomically. Does nothing if the layer exists. This call blocks.
+pub fn ensure_layer(exe: &Path, path: &Path) -> io::Result<()> {
+    // Tasks that start together wait for one copy of the binary, instead of making one copy each.
+    static CREATING: Mutex<()> = Mutex::new(());
+    let _creating = CREATING.lock().unwrap_or_else(PoisonError::into_inner);
+    if path.exists() {
+        return Ok(());
+    }
+    let temp_dir = path.with_extension("new");
+    if temp_dir.exists() {
+        fs::remove_dir_all(&temp_dir)?;
+    }
+    fs::create_dir_all(&temp_dir)?;
     // Set the modes explicitly, so that the umask does not affect the image.
     let set_mode = |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode));
     set_mode(&temp_dir, 0o755)?;
@@ -87,21 +98,7 @@ pub fn create_layer(exe: &Path, path: &Path) -> io::Result<()> {
         set_mode(&file, 0o644)?;
     }
     link_or_copy(exe, &temp_dir.join("bin/whoami"))?;
-    match fs::rename(&temp_dir, path) {
-        // Another task created the layer concurrently, so discard this temporary copy.
-        Err(_) if path.exists() => fs::remove_dir_all(&temp_dir),
-        other => other,
-    }
-}
-
-fn create_temp_sibling(path: &Path) -> io::Result<PathBuf> {
-    (0u32..)
-        .map(|n| path.with_extension(format!("{}.{n}.new", std::process::id())))
-        .find_map(|temp_dir| match fs::create_dir(&temp_dir) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => None,
-            other => Some(other.map(|()| temp_dir)),
-        })
-        .unwrap_or_else(|| Err(io::ErrorKind::AlreadyExists.into()))
+    fs::rename(&temp_dir, path)
 }
 
 /// Hard-links `exe` to `to`, so that several test nodes on one machine share one copy in memory. Falls back to copying,
@@ -121,6 +118,25 @@ fn link_or_copy(exe: &Path, to: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn concurrent_tasks_create_layer_after_failed_attempt() {
+        let dir = tempfile::tempdir().unwrap();
+        let (exe, layers) = (dir.path().join("meshd"), dir.path().join("layers"));
+        let layer = layers.join("whoami");
+        ensure_layer(&exe, &layer).expect_err("the binary does not exist yet");
+        let binary = vec![7; 8 << 20];
+        fs::write(&exe, &binary).unwrap();
+        std::thread::scope(|scope| {
+            for _ in 0..8 {
+                scope.spawn(|| {
+                    ensure_layer(&exe, &layer).unwrap();
+                    assert!(fs::read(layer.join("bin/whoami")).unwrap() == binary);
+                });
+            }
+        });
+        assert_eq!(fs::read_dir(layers).unwrap().count(), 1, "no temporary directory should remain");
+    }
 
     #[test]
     fn whoami_image_has_health_check_only_if_it_serves_http() {
