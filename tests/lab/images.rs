@@ -101,6 +101,29 @@ fn image_imported_on_worker_runs_on_all_nodes() {
     assert_eq!(lab.ctl_on(1, &["image", "load", "-i", saved]).ok(), "Loaded image: me/app:1\n");
 }
 
+#[test]
+fn concurrent_image_transfers_copy_shared_layer_once() {
+    const LAYER_BYTES: u64 = 32 << 20;
+    let (lab, dir) = (Lab::native_with_managers("layers", 2, 1), tempfile::tempdir().unwrap());
+    let script = format!(
+        "head -c {LAYER_BYTES} /dev/urandom >data; tar -cf layer.tar data
+         for app in a b c; do
+             meshctl image import layer.tar $app:1 -c \"CMD $app\"
+             meshctl service create -d --name $app --restart-condition none --constraint node.labels.go==yes $app:1 >&2
+         done
+         meshctl node update --label-add go=yes n2 >&2"
+    );
+    for id in lab.shell(&dir, &script).ok().lines() {
+        lab.wait("n2 to fetch the image", || {
+            (lab.ctl_on(2, &["image", "inspect", id]).code == 0).then_some(())
+        });
+    }
+    let links = lab.lab(&["exec", "n2", "--", "ip", "-json", "-stats", "link", "show", "eth0"]).ok();
+    let received =
+        serde_json::from_str::<Value>(&links).unwrap()[0]["stats64"]["rx"]["bytes"].as_u64().unwrap();
+    assert_eq!(received / LAYER_BYTES, 1, "n2 received {received} bytes");
+}
+
 /// Writes an empty tar archive and returns its path.
 pub fn empty_layer(lab: &Lab) -> PathBuf {
     let path = lab.disk(1).join("empty.tar");

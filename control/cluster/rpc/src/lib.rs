@@ -43,6 +43,10 @@ pub const JOIN_MESSAGE_MAX: usize = 64 << 10;
 /// Response header of `Images.Fetch` that holds the ID of the node that supplies the image.
 pub const IMAGE_SOURCE: &str = "mesh-image-source";
 
+/// Response header of `Images.Fetch` that holds the digest of the image's lowest layer that the caller lacks. The
+/// source node reports the digest, and the manager does not verify it. Release 0.2.0 does not send this header.
+pub const IMAGE_MISSING_LAYER: &str = "mesh-image-missing-layer";
+
 /// Maximum number of images that a node fetches from other nodes concurrently.
 pub const MAX_CONCURRENT_IMAGE_FETCHES: usize = 4;
 

@@ -11,7 +11,7 @@ use mesh_core::id::TaskId;
 use mesh_rpc::client::wait_for_channel;
 use mesh_rpc::proto::images_client::ImagesClient;
 use mesh_rpc::proto::{FetchImageRequest, ImageLoginRequest, Piece};
-use mesh_rpc::{IMAGE_BEGIN_TIMEOUT, IMAGE_SOURCE, MAX_CONCURRENT_IMAGE_FETCHES};
+use mesh_rpc::{IMAGE_BEGIN_TIMEOUT, IMAGE_MISSING_LAYER, IMAGE_SOURCE, MAX_CONCURRENT_IMAGE_FETCHES};
 use mesh_runtime::error::RuntimeError;
 use mesh_runtime::images::registries::Login;
 use mesh_runtime::images::transfer::{self, ForwardError, PART_TIMEOUT, Sender};
@@ -86,7 +86,8 @@ pub struct ImageFetcher {
     images: Arc<dyn Images>,
     fetched: FetchedImages,
     manager: watch::Receiver<Option<Channel>>,
-    /// One lock per image reference, held during the download, so that concurrent tasks download an image only once.
+    /// Locks that are held during downloads, so that concurrent tasks download an image or a shared layer only once.
+    /// A key is either an image reference, or a source node's ID followed by a layer digest.
     downloads: std::sync::Mutex<HashMap<String, Weak<Mutex<()>>>>,
     /// Permits that limit the number of concurrent transfers from other nodes.
     from_nodes: Semaphore,
@@ -160,12 +161,12 @@ impl ImageFetcher {
         task: TaskId,
         image: &str,
     ) -> Result<(), FetchError> {
-        let layers: Vec<_> = self.images.layers().await?.iter().map(ToString::to_string).collect();
         let (mut not_from, mut last) = (Vec::new(), FetchError::NoSource);
         while not_from.len() < MAX_SOURCES {
+            let layers = self.images.layers().await?;
             let request = FetchImageRequest {
                 task_id: task.to_string(),
-                layers: layers.clone(),
+                layers: layers.iter().flatten().map(ToString::to_string).collect(),
                 not_from: not_from.clone(),
             };
             let response = match timeout(FIND_TIMEOUT, client.fetch(request)).await {
@@ -173,8 +174,23 @@ impl ImageFetcher {
                 Ok(Err(status)) if status.code() == Code::NotFound => break,
                 Ok(response) => response.map_err(FetchError::Manager)?,
             };
-            let from = response.metadata().get(IMAGE_SOURCE).and_then(|node| node.to_str().ok());
-            let from = from.unwrap_or_default().to_owned();
+            let header = |name| response.metadata().get(name).and_then(|value| value.to_str().ok());
+            let from = header(IMAGE_SOURCE).unwrap_or_default().to_owned();
+            // If another download is fetching the same base layer, wait for that download and then request only the
+            // remaining layers. Each source has its own locks, so a node cannot delay downloads from other nodes.
+            let layer_lock = match header(IMAGE_MISSING_LAYER) {
+                Some(layer) if layers.is_some() => self.download_lock(&format!("{from} {layer}")),
+                _ => Arc::default(),
+            };
+            let Ok(_guard) = layer_lock.try_lock() else {
+                drop(response);
+                drop(layer_lock.lock().await);
+                continue;
+            };
+            // Repeat the request if another download finished while this request was in flight.
+            if self.images.layers().await? != layers {
+                continue;
+            }
             tracing::info!(%task, image, from, "downloading an image from another node");
             last = match self.receive(response.into_inner(), image).await {
                 Err(error) if error.is_sender_error() => error,
@@ -217,12 +233,12 @@ impl ImageFetcher {
         self.images.pull(image, login, steps).await.map_err(FetchError::Registry)
     }
 
-    /// Returns the lock that serializes the downloads of `image`.
-    fn download_lock(&self, image: &str) -> Arc<Mutex<()>> {
+    /// Returns the lock that serializes the downloads with this `key`. See [`Self::downloads`].
+    fn download_lock(&self, key: &str) -> Arc<Mutex<()>> {
         let mut downloads = self.downloads.lock().unwrap_or_else(PoisonError::into_inner);
         downloads.retain(|_, download_lock| download_lock.strong_count() > 0);
-        let download_lock = downloads.get(image).and_then(Weak::upgrade).unwrap_or_default();
-        downloads.insert(image.to_owned(), Arc::downgrade(&download_lock));
+        let download_lock = downloads.get(key).and_then(Weak::upgrade).unwrap_or_default();
+        downloads.insert(key.to_owned(), Arc::downgrade(&download_lock));
         download_lock
     }
 }

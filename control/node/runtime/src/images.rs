@@ -52,9 +52,9 @@ pub trait Images: Send + Sync + 'static {
     async fn save(&self, names: Vec<String>) -> Result<Receiver, RuntimeError>;
 
     /// Returns the digests of the layers that this node has. Another node may omit these layers from an archive that it
-    /// sends to [`Images::receive`].
-    async fn layers(&self) -> Result<BTreeSet<Digest>, RuntimeError> {
-        Ok(BTreeSet::new())
+    /// sends to [`Images::receive`]. Returns `None` if the runtime always needs complete archives.
+    async fn layers(&self) -> Result<Option<BTreeSet<Digest>>, RuntimeError> {
+        Ok(None)
     }
 
     /// Streams an archive of the images in `names`, as [`Images::save`] does. The archive may omit the layers in

@@ -14,12 +14,12 @@ use mesh_core::object::{Task, TaskState};
 use mesh_core::spec::Role;
 use mesh_core::store::Store;
 use mesh_raft::StoreAccess;
-use mesh_rpc::IMAGE_SOURCE;
 use mesh_rpc::proto::images_server::Images;
 use mesh_rpc::proto::{
     FetchImageRequest, ImageCopies, ImageCopy, ImageLoginRequest, ImageLoginResponse, ImageReference,
     ImageReferences, Piece, SaveImageRequest,
 };
+use mesh_rpc::{IMAGE_MISSING_LAYER, IMAGE_SOURCE};
 use tokio::time::timeout;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
@@ -40,6 +40,16 @@ pub struct ImagesService {
     store: Arc<dyn StoreAccess>,
     clients: NodeClients,
     transfers: Transfers,
+}
+
+/// An image archive that a node has started to send.
+struct Download {
+    from: NodeId,
+    archive: Body,
+    /// Timeout for receiving the first bytes of the archive.
+    begin: Duration,
+    /// Digest of the lowest layer that the receiving node lacks.
+    missing_layer: Option<String>,
 }
 
 impl ImagesService {
@@ -85,27 +95,37 @@ impl ImagesService {
         })
     }
 
-    /// Starts downloading the task's image as an archive from a node that has the image. Returns that node, the archive
-    /// stream, and a timeout for receiving the stream's first bytes.
+    /// Starts downloading the task's image as an archive from a node that has the image. Fails if no node can send it.
     async fn open(
         &self,
         store: &Store,
         task: &Task,
         request: &FetchImageRequest,
-    ) -> Result<(NodeId, Body, Duration), Status> {
+    ) -> Result<Download, Status> {
         let mut excluded: BTreeSet<_> =
             request.not_from.iter().filter_map(|node| node.parse().ok()).collect();
         excluded.extend(task.node);
         let image = &task.spec.container.image;
         for _ in 0..MAX_SOURCES {
             let FoundImage { node, mut layers, size, .. } = self.find(store, task, &excluded).await?;
+            // Check the length, because an oversized response header would close the receiving node's connection.
+            let missing_layer = layers
+                .iter()
+                .find(|layer| !request.layers.contains(layer))
+                .filter(|layer| layer.len() == "sha256:".len() + 64)
+                .cloned();
             layers.retain(|layer| request.layers.contains(layer));
             let wanted = SaveImageRequest { reference: image.clone(), known_layers: layers };
             if let Ok(Ok(response)) =
                 timeout(SAVE_TIMEOUT, self.clients.client(node, SAVE_TIMEOUT).save_image(wanted)).await
             {
                 let archive = Body::from_stream(response.into_inner().map_ok(|piece| piece.data));
-                return Ok((node, archive, transfers::first_byte_timeout(size)));
+                return Ok(Download {
+                    from: node,
+                    archive,
+                    begin: transfers::first_byte_timeout(size),
+                    missing_layer,
+                });
             }
             excluded.insert(node);
         }
@@ -160,11 +180,15 @@ impl Images for ImagesService {
         let task = task_of_caller(&store, &request, &request.get_ref().task_id)?;
         let node = caller(&request)?.node;
         let transfer = self.transfers.begin(node);
-        let (from, archive, begin) = transfer.run(self.open(&store, &task, request.get_ref())).await?;
+        let Download { from, archive, begin, missing_layer } =
+            transfer.run(self.open(&store, &task, request.get_ref())).await?;
         tracing::info!(%from, to = %node, image = task.spec.container.image, "transferring image between nodes");
         let mut response = Response::new(transfers::relay(archive, begin, transfer).boxed());
         if let Ok(from) = MetadataValue::try_from(from.to_string()) {
             response.metadata_mut().insert(IMAGE_SOURCE, from);
+        }
+        if let Some(Ok(layer)) = missing_layer.map(MetadataValue::try_from) {
+            response.metadata_mut().insert(IMAGE_MISSING_LAYER, layer);
         }
         Ok(response)
     }

@@ -93,8 +93,8 @@ impl Images for NativeImages {
         self.save_without(BTreeSet::new(), names).await
     }
 
-    async fn layers(&self) -> Result<BTreeSet<Digest>, RuntimeError> {
-        self.with(|store| Ok(store.layers()?)).await
+    async fn layers(&self) -> Result<Option<BTreeSet<Digest>>, RuntimeError> {
+        self.with(|store| Ok(Some(store.layers()?))).await
     }
 
     async fn save_without(
