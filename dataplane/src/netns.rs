@@ -132,9 +132,13 @@ impl Netns {
         &self.name
     }
 
-    /// Runs `work` on a temporary thread inside the namespace and blocks until it finishes. A panic in `work` is
-    /// propagated to the caller.
+    /// Runs `work` inside the namespace and blocks until it finishes. Uses a temporary thread unless the calling thread
+    /// is already in the namespace. In that case, `work` runs on the calling thread, so it must not call `unshare` or
+    /// start a tokio runtime. A panic in `work` is propagated to the caller.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T, NetnsError> {
+        if fs::metadata(THREAD_NETNS).is_ok_and(|current| self.id().is_ok_and(|id| id == current.ino())) {
+            return Ok(work());
+        }
         on_new_thread(|| {
             self.enter()?;
             Ok(work())
@@ -211,6 +215,12 @@ mod needs_root {
         assert_eq!(inside, netns.id().unwrap());
         assert_ne!(inside, before);
         assert_eq!(Netns::current().unwrap().id().unwrap(), before);
+    }
+
+    #[test]
+    fn work_in_current_namespace_starts_no_thread() {
+        let thread_id = || thread::current().id();
+        assert_eq!(Netns::current().unwrap().run(thread_id).unwrap(), thread_id());
     }
 
     #[test]
