@@ -137,7 +137,7 @@ impl Node {
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(30);
         while self.dataplane().counters().await.unwrap().flows_expired < entries {
             assert!(std::time::Instant::now() < deadline);
-            tokio::task::yield_now().await;
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     }
 
