@@ -82,7 +82,7 @@ struct UpArgs {
     /// XDP mode of the nodes' uplinks (for testing; XDP does not speed up veth devices)
     #[arg(long, env = "MESH_LAB_XDP", default_value = "off", value_parser = ["off", "auto", "generic"])]
     xdp: String,
-    /// Keep the nodes' data directories in memory, so that a slow disk does not affect the lab
+    /// Keep the nodes' data and a copy of meshd in memory, so that a slow disk does not affect the lab
     #[arg(long, env = "MESH_LAB_TMPFS")]
     tmpfs: bool,
 }

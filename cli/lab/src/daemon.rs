@@ -23,9 +23,12 @@ const MAX_CONNECTIONS: &str = "131072";
 /// Timeout for a new meshd to listen on its socket.
 const START_DEADLINE: Duration = Duration::from_secs(30);
 
+/// The environment variable that overrides the path of meshd.
+pub const PROGRAM_VARIABLE: &str = "MESH_MESHD";
+
 /// Returns the path of meshd: `MESH_MESHD` if set, otherwise the file next to meshctl or the first match in `PATH`.
 pub fn program() -> Result<PathBuf, LabError> {
-    if let Some(path) = std::env::var_os("MESH_MESHD") {
+    if let Some(path) = std::env::var_os(PROGRAM_VARIABLE) {
         return Ok(path.into());
     }
     let own = std::env::current_exe().map_err(LabError::file("find", "/proc/self/exe"))?;

@@ -93,7 +93,7 @@ pub async fn run(layout: &Layout, options: &Options, output: &mut dyn Output) ->
 async fn create(
     layout: &Layout,
     options: &Options,
-    settings: NodeSettings,
+    mut settings: NodeSettings,
     output: &mut dyn Output,
 ) -> Result<(), LabError> {
     let run = layout.run();
@@ -103,6 +103,13 @@ async fn create(
         let disks = layout.disks();
         mesh_archive::tree::create_shared(&disks).map_err(LabError::file("create", &disks))?;
         mount_private_tmpfs(&disks, MsFlags::empty())?;
+        // Run meshd from the tmpfs, so that the nodes can hard-link it into their built-in images instead of copying
+        // it. An explicit path is used as it is, because the user may replace that file to try an upgrade.
+        if std::env::var_os(daemon::PROGRAM_VARIABLE).is_none() {
+            let copy = disks.join("meshd");
+            fs::copy(&settings.program, &copy).map_err(LabError::file("create", &copy))?;
+            settings.program = copy;
+        }
     }
     let ns = run.join("ns");
     fs::create_dir_all(&ns).map_err(LabError::file("create", ns))?;
