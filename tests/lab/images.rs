@@ -105,6 +105,7 @@ fn image_imported_on_worker_runs_on_all_nodes() {
 fn concurrent_image_transfers_copy_shared_layer_once() {
     const LAYER_BYTES: u64 = 32 << 20;
     let (lab, dir) = (Lab::native_with_managers("layers", 2, 1), tempfile::tempdir().unwrap());
+    // The tasks wait for the node label `go`, so that their downloads start together.
     let script = format!(
         "head -c {LAYER_BYTES} /dev/urandom >data; tar -cf layer.tar data
          for app in a b c; do
@@ -121,7 +122,7 @@ fn concurrent_image_transfers_copy_shared_layer_once() {
     let links = lab.lab(&["exec", "n2", "--", "ip", "-json", "-stats", "link", "show", "eth0"]).ok();
     let received =
         serde_json::from_str::<Value>(&links).unwrap()[0]["stats64"]["rx"]["bytes"].as_u64().unwrap();
-    assert_eq!(received / LAYER_BYTES, 1, "n2 received {received} bytes");
+    assert!((LAYER_BYTES..2 * LAYER_BYTES).contains(&received), "n2 received {received} bytes");
 }
 
 /// Writes an empty tar archive and returns its path.

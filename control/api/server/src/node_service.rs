@@ -273,8 +273,9 @@ impl Node for Api {
     async fn describe_image(&self, request: Request<ImageReference>) -> Reply<ImageDescription> {
         let details = self.backend.images().inspect(&request.get_ref().reference).await.map_err(failed)?;
         let collectable = self.backend.fetched_images().get(&details.summary).await.is_some();
+        let layers = details.summary.layers.iter().map(|(digest, _)| digest.to_string()).collect();
         let image = images::describe(details);
-        let (id, created, layers, size) = (image.id, image.created, image.root_fs.layers, image.size);
+        let (id, created, size) = (image.id, image.created, image.size);
         Ok(Response::new(ImageDescription { id, created, layers, size, collectable }))
     }
 

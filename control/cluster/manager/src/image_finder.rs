@@ -27,7 +27,7 @@ pub struct FoundImage {
     pub id: String,
     /// The node that has the image.
     pub node: NodeId,
-    /// Digests of the uncompressed layers.
+    /// Digests of the uncompressed layers, lowest first. Empty on the Docker runtime, which always sends all layers.
     pub layers: Vec<String>,
     /// Total size of the files in bytes.
     pub size: u64,

@@ -86,7 +86,7 @@ pub struct ImageFetcher {
     images: Arc<dyn Images>,
     fetched: FetchedImages,
     manager: watch::Receiver<Option<Channel>>,
-    /// Locks that are held during downloads, so that concurrent tasks download an image or a shared layer only once.
+    /// Locks that are held during downloads, so that concurrent tasks download an image or a base layer only once.
     /// A key is either an image reference, or a source node's ID followed by a layer digest.
     downloads: std::sync::Mutex<HashMap<String, Weak<Mutex<()>>>>,
     /// Permits that limit the number of concurrent transfers from other nodes.
@@ -155,6 +155,9 @@ impl ImageFetcher {
     }
 
     /// Tries up to `MAX_SOURCES` nodes in turn until one has sent the image.
+    ///
+    /// If another download is receiving the image's lowest missing layer from the same node, waits for that download
+    /// and then requests the remaining layers. Waits only once, because the source node may be stalled or malicious.
     async fn fetch_from_nodes(
         &self,
         client: &mut ImagesClient<Channel>,
@@ -162,6 +165,7 @@ impl ImageFetcher {
         image: &str,
     ) -> Result<(), FetchError> {
         let (mut not_from, mut last) = (Vec::new(), FetchError::NoSource);
+        let mut may_wait = true;
         while not_from.len() < MAX_SOURCES {
             let layers = self.images.layers().await?;
             let request = FetchImageRequest {
@@ -176,20 +180,24 @@ impl ImageFetcher {
             };
             let header = |name| response.metadata().get(name).and_then(|value| value.to_str().ok());
             let from = header(IMAGE_SOURCE).unwrap_or_default().to_owned();
-            // If another download is fetching the same base layer, wait for that download and then request only the
-            // remaining layers. Each source has its own locks, so a node cannot delay downloads from other nodes.
-            let layer_lock = match header(IMAGE_MISSING_LAYER) {
-                Some(layer) if layers.is_some() => self.download_lock(&format!("{from} {layer}")),
-                _ => Arc::default(),
-            };
-            let Ok(_guard) = layer_lock.try_lock() else {
-                drop(response);
-                drop(layer_lock.lock().await);
-                continue;
-            };
-            // Repeat the request if another download finished while this request was in flight.
-            if self.images.layers().await? != layers {
-                continue;
+            let (layer_lock, layer_guard);
+            if may_wait
+                && layers.is_some()
+                && let Some(layer) = header(IMAGE_MISSING_LAYER)
+            {
+                // The key includes the source, so that a false digest affects only downloads from that source.
+                layer_lock = self.download_lock(&format!("{from} {layer}"));
+                layer_guard = layer_lock.try_lock();
+                // Another download may have stored the layer while this request was in flight.
+                if layer_guard.is_err()
+                    || self.images.layers().await?.iter().flatten().any(|stored| stored.to_string() == layer)
+                {
+                    tracing::info!(%task, image, layer, "waiting for another download of a shared layer");
+                    drop((response, layer_guard));
+                    drop(layer_lock.lock().await);
+                    may_wait = false;
+                    continue;
+                }
             }
             tracing::info!(%task, image, from, "downloading an image from another node");
             last = match self.receive(response.into_inner(), image).await {

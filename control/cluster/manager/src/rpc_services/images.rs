@@ -46,8 +46,7 @@ pub struct ImagesService {
 struct Download {
     from: NodeId,
     archive: Body,
-    /// Timeout for receiving the first bytes of the archive.
-    begin: Duration,
+    first_byte_timeout: Duration,
     /// Digest of the lowest layer that the receiving node lacks.
     missing_layer: Option<String>,
 }
@@ -108,7 +107,7 @@ impl ImagesService {
         let image = &task.spec.container.image;
         for _ in 0..MAX_SOURCES {
             let FoundImage { node, mut layers, size, .. } = self.find(store, task, &excluded).await?;
-            // Check the length, because an oversized response header would close the receiving node's connection.
+            // The source node is untrusted. An oversized response header could close the receiving node's connection.
             let missing_layer = layers
                 .iter()
                 .find(|layer| !request.layers.contains(layer))
@@ -123,7 +122,7 @@ impl ImagesService {
                 return Ok(Download {
                     from: node,
                     archive,
-                    begin: transfers::first_byte_timeout(size),
+                    first_byte_timeout: transfers::first_byte_timeout(size),
                     missing_layer,
                 });
             }
@@ -180,10 +179,10 @@ impl Images for ImagesService {
         let task = task_of_caller(&store, &request, &request.get_ref().task_id)?;
         let node = caller(&request)?.node;
         let transfer = self.transfers.begin(node);
-        let Download { from, archive, begin, missing_layer } =
+        let Download { from, archive, first_byte_timeout, missing_layer } =
             transfer.run(self.open(&store, &task, request.get_ref())).await?;
         tracing::info!(%from, to = %node, image = task.spec.container.image, "transferring image between nodes");
-        let mut response = Response::new(transfers::relay(archive, begin, transfer).boxed());
+        let mut response = Response::new(transfers::relay(archive, first_byte_timeout, transfer).boxed());
         if let Ok(from) = MetadataValue::try_from(from.to_string()) {
             response.metadata_mut().insert(IMAGE_SOURCE, from);
         }

@@ -61,6 +61,11 @@ fn broken_pipe() -> io::Error {
 }
 
 impl Sender {
+    /// Returns whether the receiver has been dropped.
+    pub fn is_closed(&self) -> bool {
+        self.chunks.is_closed()
+    }
+
     /// Sends a chunk. Returns `false` if the receiver has been dropped.
     pub async fn send(&self, bytes: Bytes) -> bool {
         self.chunks.send(Chunk::Data(bytes)).await.is_ok()

@@ -108,7 +108,12 @@ impl Images for NativeImages {
         let archive = self.clone();
         tokio::spawn(async move {
             let saved = archive.with(move |store| {
-                store.save_without(layers, &names, &mut sender)?;
+                let saved = store.save_without(layers, &names, &mut sender);
+                // A receiver may cancel the export, for example to wait for another download of a shared layer.
+                if sender.is_closed() {
+                    return Ok(());
+                }
+                saved?;
                 sender.finish().map_err(RuntimeError::io("send", "the archive"))
             });
             // Log an export error instead of returning it. The receiver of the archive still learns of the failure,
