@@ -411,17 +411,14 @@ impl Lab {
         self.wait_converged();
     }
 
-    /// Polls `condition` until it returns a value. After [`TIMEOUT`], panics with "timed out waiting for" followed by
-    /// `what`.
+    /// Polls `condition` every 20 ms until it returns a value. After [`TIMEOUT`], panics with "timed out waiting for"
+    /// followed by `what`.
     #[track_caller]
     pub fn wait<T>(&self, what: &str, condition: impl FnMut() -> Option<T>) -> T {
         self.wait_up_to(TIMEOUT, what, condition)
     }
 
-    /// Polls `condition` until it returns a value. Panics after `timeout`.
-    ///
-    /// The interval is 20 ms for the first three seconds, so that tests can check short time limits. It is 200 ms
-    /// afterwards, so that long waits use little CPU time.
+    /// Polls `condition` every 20 ms until it returns a value. Panics after `timeout`.
     #[track_caller]
     pub fn wait_up_to<T>(
         &self,
@@ -429,17 +426,17 @@ impl Lab {
         what: &str,
         mut condition: impl FnMut() -> Option<T>,
     ) -> T {
-        let start = Instant::now();
+        let deadline = Instant::now() + timeout;
         loop {
             if let Some(value) = condition() {
                 return value;
             }
             assert!(
-                start.elapsed() < timeout,
+                Instant::now() < deadline,
                 "timed out waiting for {what} after {timeout:?} in lab {}",
                 self.name()
             );
-            std::thread::sleep(Duration::from_millis(if start.elapsed().as_secs() < 3 { 20 } else { 200 }));
+            std::thread::sleep(Duration::from_millis(20));
         }
     }
 
