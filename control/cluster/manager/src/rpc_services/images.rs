@@ -107,11 +107,12 @@ impl ImagesService {
         let image = &task.spec.container.image;
         for _ in 0..MAX_SOURCES {
             let FoundImage { node, mut layers, size, .. } = self.find(store, task, &excluded).await?;
-            // The source node is untrusted. An oversized response header could close the receiving node's connection.
+            // Check the digest, because it comes from an untrusted node and `fetch` copies it into a response header.
+            // An oversized header could close the connection to the node that requested the image.
             let missing_layer = layers
                 .iter()
                 .find(|layer| !request.layers.contains(layer))
-                .filter(|layer| layer.len() == "sha256:".len() + 64)
+                .filter(|layer| looks_like_digest(layer))
                 .cloned();
             layers.retain(|layer| request.layers.contains(layer));
             let wanted = SaveImageRequest { reference: image.clone(), known_layers: layers };
@@ -130,6 +131,11 @@ impl ImagesService {
         }
         Err(Status::not_found(format!("no node could send image {image}")))
     }
+}
+
+/// Returns whether `text` has the prefix and the length of a SHA-256 digest.
+fn looks_like_digest(text: &str) -> bool {
+    text.strip_prefix("sha256:").is_some_and(|hex| hex.len() == 64)
 }
 
 /// Returns the task with this `id`. Fails if it does not exist or is not assigned to the caller.
@@ -219,7 +225,7 @@ impl Images for ImagesService {
     async fn find_copies(&self, request: Request<ImageReference>) -> Result<Response<ImageCopies>, Status> {
         let (store, node, id) = (self.store.store(), caller(&request)?.node, &request.get_ref().reference);
         // Accept only an image ID, so that a worker cannot discover the images on other nodes by guessing their names.
-        if id.strip_prefix("sha256:").is_none_or(|hex| hex.len() != 64) {
+        if !looks_like_digest(id) {
             return Err(Status::invalid_argument(
                 "the image reference must be a full image ID (sha256: and 64 hex digits)",
             ));
