@@ -104,7 +104,7 @@ async fn create(
         mesh_archive::tree::create_shared(&disks).map_err(LabError::file("create", &disks))?;
         mount_private_tmpfs(&disks, MsFlags::empty())?;
         // Run meshd from the tmpfs, so that the nodes can hard-link it into their built-in images instead of copying
-        // it. An explicit path is used as it is, because the user may replace that file to try an upgrade.
+        // it. Skip this if `MESH_MESHD` is set, because the user may replace that binary to try an upgrade.
         if std::env::var_os(daemon::PROGRAM_VARIABLE).is_none() {
             let copy = disks.join("meshd");
             fs::copy(&settings.program, &copy).map_err(LabError::file("create", &copy))?;

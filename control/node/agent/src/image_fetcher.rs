@@ -180,12 +180,14 @@ impl ImageFetcher {
             };
             let header = |name| response.metadata().get(name).and_then(|value| value.to_str().ok());
             let from = header(IMAGE_SOURCE).unwrap_or_default().to_owned();
+            // Declare the guard outside the `if`, so that the layer stays locked until the image has been received.
             let (layer_lock, layer_guard);
             if may_wait
                 && layers.is_some()
                 && let Some(layer) = header(IMAGE_MISSING_LAYER)
             {
-                // The key includes the source, so that a false digest affects only downloads from that source.
+                // A malicious source node can report any layer digest. Use separate locks for each source node, so that
+                // such a node cannot hold a lock that downloads from other nodes need.
                 layer_lock = self.download_lock(&format!("{from} {layer}"));
                 layer_guard = layer_lock.try_lock();
                 // Another download may have stored the layer while this request was in flight.

@@ -111,7 +111,7 @@ fn records_discarded_by_rollback_do_not_return() {
     let (mut fixture, dir) = (Fixture::new(Format::V5), TempDir::new("rollback"));
     (2..40).for_each(|index| fixture.commit(index, 1, 50));
     let mut file = fixture.file();
-    // Corrupt log entry 13. Entry 2 is in the database, and the journal has one sector for each later entry.
+    // Corrupt log entry 13. The journal starts with entry 3, and each entry occupies one 512-byte sector.
     file[JOURNAL + 10 * 512] ^= 1;
     std::fs::write(dir.file(), file).unwrap();
     let (disk, saved) = RedbDisk::open_rolled_back(&dir.file(), &encryption()).unwrap();
