@@ -25,6 +25,7 @@ mod traffic;
 #[path = "../packet"]
 #[allow(dead_code, clippy::unwrap_used, clippy::needless_pass_by_value, reason = "shared with the tests")]
 mod packet_tests {
+    pub mod clock;
     pub mod loaded;
     pub mod outcome;
     pub mod packet;
@@ -40,11 +41,14 @@ mod packet_tests {
 mod network_tests {
     pub mod world;
 }
-use packet_tests::{loaded, outcome, packet, rules, run, wire, world};
+use packet_tests::{clock, loaded, outcome, packet, rules, run, wire, world};
 
 use std::error::Error;
 
 use table::{Row, Table};
+
+/// Whether the eBPF programs read the simulated [`clock`]. Measurements must include the cost of the kernel's clock.
+const SIMULATE_CLOCK: bool = false;
 
 /// An error that aborts one benchmark. The error is shown as the last row of that benchmark's table.
 type BenchError = Box<dyn Error + Send + Sync>;

@@ -1,18 +1,16 @@
 //! Tests that the flow cache (fast path) gives the same results as the slow path.
 
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
+use std::time::Duration;
 
 use aya::maps::{HashMap, MapData};
-use aya::programs::SchedClassifier;
-use aya::{Ebpf, EbpfLoader};
 use mesh_abi::addressing::{INGRESS_VNI, reply_mac};
 use mesh_abi::conntrack::{Flow, FlowKey, State};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::map::{self, FLOW_MAPS};
-use nix::mount::{MsFlags, mount};
-use nix::sched::{CloneFlags, unshare};
 
+use crate::clock::CACHE_PERIOD;
 use crate::loaded::object;
 use crate::packet::{ACK, FIN, Packet, RST, SYN, mac, syn, tcp, udp};
 use crate::run::{Context, test_run};
@@ -78,38 +76,37 @@ fn cached_flow_is_forwarded_without_conntrack() {
     world.task(ANN_IF, &sent).rejected(DropReason::NoFlow, ANN_IF, reset);
 }
 
-/// Loads a copy of the programs that simulates a map update while a packet is on the slow path.
+#[test]
+fn cached_flow_expires_at_end_of_period() {
+    let (mut world, sent) = (connected(), tcp(ANN_PORT, VIP_PORT, ACK));
+    lose_flows(&mut world);
+    let tick = Duration::from_millis(1);
+    world.loaded.clock.advance(CACHE_PERIOD.saturating_sub(tick));
+    world.task(ANN_IF, &sent).reaches_task(BOB_IF, tcp(ANN_PORT, BOB_PORT, ACK));
+    world.loaded.clock.advance(tick);
+    let reset = tcp(VIP_PORT, ANN_PORT, RST).no_payload().seq(1001, 0).generated();
+    world.task(ANN_IF, &sent).rejected(DropReason::NoFlow, ANN_IF, reset);
+}
+
+/// Loads a copy of the program `name` that simulates a map update while a packet is on the slow path.
 ///
 /// The copy shares the maps of `world`, but uses `COUNTERS` as its `GENERATION` map. Counting a packet as `Path::Local`
 /// therefore increments the flow cache's generation, after the slow path has done its lookups.
-fn load_with_counter_as_generation(world: &World) -> Ebpf {
-    let pins = tempfile::tempdir().unwrap();
-    let load = || {
-        unshare(CloneFlags::CLONE_NEWNS).unwrap();
-        mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>).unwrap();
-        mount(Some("bpf"), pins.path(), Some("bpf"), MsFlags::empty(), None::<&str>).unwrap();
-        let mut loader = EbpfLoader::new();
-        for name in map::ALL {
-            let shared = if name == map::GENERATION { map::COUNTERS } else { name };
-            world.loaded.ebpf.map(shared).unwrap().pin(pins.path().join(name)).unwrap();
-            loader.map_pin_path(name, pins.path().join(name));
-        }
-        loader.load(&object()).unwrap()
-    };
-    world.loaded.netns.run(load).unwrap()
+fn load_with_counter_as_generation(world: &World, name: &str) -> OwnedFd {
+    world.loaded.clock.load_program(&object(), name, |map| {
+        world.loaded.ebpf.map(if map == map::GENERATION { map::COUNTERS } else { map }).unwrap()
+    })
 }
 
 #[test]
 fn cached_verdict_is_invalid_if_map_changed_during_slow_path() {
     let mut world = World::new();
-    let mut ebpf = load_with_counter_as_generation(&world);
     let (name, ifindex, frame) = At::Task(ANN_IF).frame(&tcp(ANN_PORT, BOB_PORT, ACK));
-    let program: &mut SchedClassifier = ebpf.program_mut(name).unwrap().try_into().unwrap();
-    program.load().unwrap();
+    let program = load_with_counter_as_generation(&world, name);
     let destination = |world: &World| {
         let run = || {
             stay_on_one_cpu();
-            test_run(program.fd().unwrap().as_fd(), Context { ifindex, ..Context::default() }, &frame)
+            test_run(program.as_fd(), Context { ifindex, ..Context::default() }, &frame)
         };
         world.loaded.netns.run(run).unwrap().unwrap().cb[1]
     };

@@ -47,9 +47,11 @@ fn fuzzed_packets_cannot_break_task_or_host_isolation() {
     // without `SERVICE_KNOWN` accepts forwarded requests for any published port. So set this flag, as the daemon does.
     let cid = world.get::<u32, Endpoint>(map::ENDPOINTS_BY_ID, &CID).unwrap();
     world.endpoint(Endpoint { flags: SERVICE_KNOWN, ..cid });
-    let (loaded, mut random) = (&*world.loaded, StdRng::seed_from_u64(1));
+    let netns = world.loaded.netns.clone();
+    let (loaded, mut random) = (&mut *world.loaded, StdRng::seed_from_u64(1));
     let until = Instant::now() + Duration::from_secs(mesh_tests::count(2, 600) as u64);
     let try_one = |(program, ifindex, mut frame): (&str, u32, Vec<u8>)| {
+        loaded.clock.advance(Duration::from_millis(1));
         for _ in 0..random.random_range(1..4) {
             let place = random.random_range(14..frame.len());
             frame[place] ^= if random.random() { random.random() } else { 1_u8 << random.random_range(0..8) };
@@ -62,5 +64,5 @@ fn fuzzed_packets_cannot_break_task_or_host_isolation() {
         1
     };
     let all = seeds().into_iter().cycle().take_while(|_| Instant::now() < until);
-    println!("{} packets", loaded.netns.run(|| all.map(try_one).sum::<u64>()).unwrap());
+    println!("{} packets", netns.run(|| all.map(try_one).sum::<u64>()).unwrap());
 }

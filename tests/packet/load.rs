@@ -6,12 +6,12 @@ use std::fs;
 use std::path::Path;
 
 use aya::Ebpf;
-use aya::programs::{ProgramError, SchedClassifier, Xdp};
+use aya::programs::ProgramError;
 use mesh_abi::drop::DropReason;
 use mesh_abi::{map, program};
 use mesh_dataplane::LoadError;
 
-use crate::loaded::object;
+use crate::loaded::{load_unmodified, object};
 
 /// Maximum number of instructions that the verifier may process for each tc program in this test. The kernel's own
 /// limit is one million. This value leaves room for older kernels: Linux 6.12 processes three times as many
@@ -22,16 +22,15 @@ const VERIFIED_LIMIT: u32 = 100_000;
 fn verifier_accepts_programs_within_instruction_limit() {
     let mut ebpf = Ebpf::load(&object()).unwrap();
     for name in program::ALL {
-        let program: &mut SchedClassifier = ebpf.program_mut(name).unwrap().try_into().unwrap();
-        program.load().unwrap();
-        let verified = program.info().unwrap().verified_instruction_count().unwrap();
+        load_unmodified(&mut ebpf, name);
+        let verified = ebpf.program(name).unwrap().info().unwrap().verified_instruction_count().unwrap();
         println!("{name}: {verified} instructions verified");
         assert!(
             verified < VERIFIED_LIMIT,
             "{name} needs {verified} verified instructions, which exceeds the limit"
         );
     }
-    <&mut Xdp>::try_from(ebpf.program_mut(program::UPLINK_XDP).unwrap()).unwrap().load().unwrap();
+    load_unmodified(&mut ebpf, program::UPLINK_XDP);
 }
 
 #[test]

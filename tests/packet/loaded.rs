@@ -1,13 +1,15 @@
 //! Loads the eBPF object and creates the simulated node's interfaces, once for all packet tests.
 
-use std::os::fd::{AsFd, BorrowedFd};
+use std::collections::HashMap;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{LazyLock, Mutex};
 
-use aya::programs::{SchedClassifier, Xdp};
+use aya::programs::{Program, SchedClassifier};
 use aya::{Ebpf, EbpfLoader};
 use mesh_abi::{map, program};
 use mesh_dataplane::netns::Netns;
 
+use crate::clock::Clock;
 use crate::run::Tunnel;
 use crate::world::{FLOWS_CAPACITY, NEIGHBOUR, NODE, PEER, REQUESTS_CAPACITY, UPLINK};
 
@@ -16,11 +18,13 @@ pub struct Loaded {
     pub ebpf: Ebpf,
     pub netns: Netns,
     pub tunnel: Tunnel,
+    pub clock: Clock,
+    programs: HashMap<&'static str, OwnedFd>,
 }
 
 impl Loaded {
     pub fn program(&self, name: &str) -> BorrowedFd<'_> {
-        self.ebpf.program(name).unwrap().fd().unwrap().as_fd()
+        self.programs[name].as_fd()
     }
 }
 
@@ -39,15 +43,29 @@ fn load() -> Loaded {
     netns.run(make_interfaces).unwrap();
     let mut loader = EbpfLoader::new();
     loader.map_max_entries(map::FLOWS, FLOWS_CAPACITY).map_max_entries(map::REQUEST_FLOWS, REQUESTS_CAPACITY);
-    let mut ebpf = loader.load(&object()).unwrap();
-    for name in program::ALL {
-        let program: &mut SchedClassifier = ebpf.program_mut(name).unwrap().try_into().unwrap();
-        program.load().unwrap();
+    let (object, clock) = (object(), Clock::new());
+    let mut ebpf = loader.load(&object).unwrap();
+    let mut programs = HashMap::new();
+    for name in program::ALL.into_iter().chain([program::UPLINK_XDP]) {
+        let program = if crate::SIMULATE_CLOCK {
+            clock.load_program(&object, name, |map| ebpf.map(map).unwrap())
+        } else {
+            load_unmodified(&mut ebpf, name)
+        };
+        programs.insert(name, program);
     }
-    <&mut Xdp>::try_from(ebpf.program_mut(program::UPLINK_XDP).unwrap()).unwrap().load().unwrap();
-    let overlay: &SchedClassifier = ebpf.program(program::OVERLAY_INGRESS).unwrap().try_into().unwrap();
-    let tunnel = Tunnel::before(overlay.fd().unwrap().as_fd()).unwrap();
-    Loaded { ebpf, netns, tunnel }
+    let tunnel = Tunnel::before(programs[program::OVERLAY_INGRESS].as_fd()).unwrap();
+    Loaded { ebpf, netns, tunnel, clock, programs }
+}
+
+/// Loads the tc or XDP program `name` as meshd does, so that the program reads the kernel's clock.
+pub fn load_unmodified(ebpf: &mut Ebpf, name: &str) -> OwnedFd {
+    let program = ebpf.program_mut(name).unwrap();
+    match &mut *program {
+        Program::Xdp(xdp) => xdp.load().unwrap(),
+        other => <&mut SchedClassifier>::try_from(other).unwrap().load().unwrap(),
+    }
+    program.fd().unwrap().as_fd().try_clone_to_owned().unwrap()
 }
 
 fn make_interfaces() {

@@ -11,6 +11,7 @@
     reason = "test helpers may panic, and take their arguments by value to keep call sites short"
 )]
 
+mod clock;
 mod encrypted;
 mod outcome;
 mod packet;
@@ -49,3 +50,6 @@ mod stack;
 mod tunnelled;
 mod vip;
 mod xdp;
+
+/// Whether the eBPF programs read the simulated [`clock`]. The benchmarks share [`loaded`] and set this to `false`.
+const SIMULATE_CLOCK: bool = true;

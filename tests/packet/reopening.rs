@@ -1,7 +1,9 @@
 //! Tests when an existing flow is moved to a new backend. A TCP SYN or a UDP datagram can trigger such a move.
 
+use std::time::Duration;
+
 use mesh_abi::addressing::{INGRESS_VNI, reply_mac, request_mac};
-use mesh_abi::conntrack::Flow;
+use mesh_abi::conntrack::{Flow, SECOND};
 use mesh_abi::counter::Path;
 use mesh_abi::map;
 
@@ -128,11 +130,12 @@ fn conntrack_timestamp_is_updated_at_most_once_per_second() {
     let sent = udp(ANN_PORT, VIP_PORT);
     world.task(ANN_IF, &sent).reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
     let first = seen(&mut world);
+    world.loaded.clock.advance(Duration::from_millis(999));
     world.task(ANN_IF, &sent).reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
     assert_eq!(seen(&mut world), first);
-    world.age(2);
+    world.loaded.clock.advance(Duration::from_millis(1));
     world.task(ANN_IF, &sent).reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
-    assert!(seen(&mut world) >= first);
+    assert_eq!(seen(&mut world), first + SECOND);
 }
 
 /// Returns a test node that has forwarded a client's connection to task `RIA`, the backend of a published port. The

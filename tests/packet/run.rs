@@ -1,16 +1,18 @@
-//! Raw `bpf(2)` calls for two features that aya lacks. The first is running a program on a test packet with a given
-//! context. The second is a small helper program that attaches tunnel metadata to a packet.
+//! Raw `bpf(2)` calls for features that aya lacks: running a program on a test packet with a given context, loading
+//! raw instructions, and attaching tunnel metadata to a packet.
 #![allow(unsafe_code)]
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
+use aya_obj::generated::{BPF_F_XDP_HAS_FRAGS, bpf_func_info};
 use nix::libc;
 
 const MAP_CREATE: u32 = 0;
 const MAP_UPDATE: u32 = 2;
 const PROG_LOAD: u32 = 5;
 const TEST_RUN: u32 = 10;
+const BTF_LOAD: u32 = 18;
 
 /// The `BPF_F_TEST_SKB_CHECKSUM_COMPLETE` flag for test runs.
 const CHECKSUM_COMPLETE: u32 = 1 << 2;
@@ -153,6 +155,25 @@ struct ProgLoad {
     log_level: u32,
     log_size: u32,
     log_buf: u64,
+    kern_version: u32,
+    prog_flags: u32,
+    prog_name: [u8; 16],
+    prog_ifindex: u32,
+    expected_attach_type: u32,
+    prog_btf_fd: u32,
+    func_info_rec_size: u32,
+    func_info: u64,
+    func_info_cnt: u32,
+    line_info_rec_size: u32,
+}
+
+#[repr(C)]
+#[derive(Default)]
+struct BtfLoad {
+    btf: u64,
+    log_buf: u64,
+    size: u32,
+    log_size: u32,
 }
 
 /// Encodes one BPF instruction.
@@ -164,6 +185,33 @@ pub const fn insn(code: u8, dst: u8, src: u8, offset: i16, immediate: i32) -> u6
 
 /// Loads raw instructions as a tc program, or as an XDP program if `xdp` is set.
 pub fn load(code: &[u64], xdp: bool) -> io::Result<OwnedFd> {
+    load_program(code, xdp, ProgLoad::default())
+}
+
+/// Loads a linked program like [`load`]. `functions` gives the type in `btf` of each of the program's functions. The
+/// verifier needs these types to check global functions separately.
+pub fn load_with_btf(
+    code: &[u64],
+    xdp: bool,
+    btf: &[u8],
+    functions: &[bpf_func_info],
+) -> io::Result<OwnedFd> {
+    let mut load =
+        BtfLoad { btf: btf.as_ptr() as u64, size: btf.len().try_into().unwrap(), ..BtfLoad::default() };
+    // SAFETY: the call returns a new file descriptor that nothing else owns.
+    let btf = unsafe { OwnedFd::from_raw_fd(bpf(BTF_LOAD, &mut load)?) };
+    let attributes = ProgLoad {
+        prog_flags: if xdp { BPF_F_XDP_HAS_FRAGS } else { 0 },
+        prog_btf_fd: btf.as_raw_fd().cast_unsigned(),
+        func_info_rec_size: size_of::<bpf_func_info>().try_into().unwrap(),
+        func_info: functions.as_ptr() as u64,
+        func_info_cnt: functions.len().try_into().unwrap(),
+        ..ProgLoad::default()
+    };
+    load_program(code, xdp, attributes)
+}
+
+fn load_program(code: &[u64], xdp: bool, attributes: ProgLoad) -> io::Result<OwnedFd> {
     const SCHED_CLS: u32 = 3;
     const XDP: u32 = 6;
     let mut load = ProgLoad {
@@ -171,7 +219,7 @@ pub fn load(code: &[u64], xdp: bool) -> io::Result<OwnedFd> {
         insn_cnt: u32::try_from(code.len()).unwrap(),
         insns: code.as_ptr() as u64,
         license: c"GPL".as_ptr() as u64,
-        ..ProgLoad::default()
+        ..attributes
     };
     // SAFETY: the call returns a new file descriptor that nothing else owns.
     Ok(unsafe { OwnedFd::from_raw_fd(bpf(PROG_LOAD, &mut load)?) })

@@ -7,11 +7,12 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::{MutexGuard, PoisonError};
+use std::time::Duration;
 
 use aya::maps::{Array, HashMap, MapData, PerCpuArray, RingBuf};
 use aya::{Ebpf, Pod};
 use mesh_abi::addressing::{INGRESS_VNI, mac_of, task_mac};
-use mesh_abi::conntrack::{Flow, FlowKey, FragmentKey, FragmentPorts, RequestRate, SECOND, Tuple};
+use mesh_abi::conntrack::{Flow, FlowKey, FragmentKey, FragmentPorts, RequestRate, Tuple};
 use mesh_abi::counter::{Count, Path};
 use mesh_abi::dns::{DnsAddresses, DnsName, DnsNetworks};
 use mesh_abi::drop::DropReason;
@@ -133,6 +134,7 @@ impl World {
     pub fn new() -> Self {
         let mut loaded = LOADED.lock().unwrap_or_else(PoisonError::into_inner);
         clear(&mut loaded.ebpf);
+        loaded.clock.start_test();
         let mut world =
             Self { loaded, drops: BTreeMap::new(), counts: BTreeMap::new(), slices: 0, summed: false };
         world.drops = world.read_drops();
@@ -406,18 +408,9 @@ impl World {
         self.map::<HashMap<&mut MapData, K, V>>(name).iter().map(Result::unwrap).collect()
     }
 
-    /// Moves the last-seen time of every conntrack entry back by `seconds`.
+    /// Advances the simulated clock of the eBPF programs by `seconds`.
     pub fn age(&mut self, seconds: u64) {
-        // Conntrack timestamps count from boot and cannot be negative. On a freshly booted machine, wait until the
-        // uptime reaches `seconds`, up to a limit that covers the short conntrack timeouts.
-        let uptime = nix::time::ClockId::CLOCK_MONOTONIC.now().unwrap().into();
-        std::thread::sleep(std::time::Duration::from_secs(seconds.min(121)).saturating_sub(uptime));
-        for name in FLOW_MAPS {
-            for (key, mut flow) in self.all::<FlowKey, Flow>(name) {
-                flow.seen = flow.seen.saturating_sub(seconds * SECOND);
-                self.put(name, key, flow);
-            }
-        }
+        self.loaded.clock.advance(Duration::from_secs(seconds));
     }
 
     /// Returns two counts of conntrack entries: those in the LRU maps, which can be evicted, and those in the map of

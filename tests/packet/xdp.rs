@@ -1,6 +1,8 @@
 //! Tests that the XDP program either produces the same output as the tc ingress program or passes the packet on
 //! unchanged.
 
+use std::time::Duration;
+
 use mesh_abi::addressing::{INGRESS_VNI, reply_mac};
 use mesh_abi::balancing::{HASH, LOOPBACK_ONLY};
 use mesh_abi::conntrack::{TCP, UDP};
@@ -76,15 +78,11 @@ fn loopback_only_port_is_not_served_on_an_uplink() {
         let context = Context { ifindex: UPLINK, xdp: name == UPLINK_XDP, ..Context::default() };
         world.run(Some(name), context, &frame).bytes != frame
     };
-    // XDP forwards a packet only while the tc program's cached next hop is valid. That entry can expire during a round,
-    // so retry until XDP forwards the packet without `LOOPBACK_ONLY`.
-    let round = || {
-        assert!(is_forwarded(UPLINK_INGRESS, HASH));
-        assert!(!is_forwarded(UPLINK_XDP, HASH | LOOPBACK_ONLY));
-        assert!(!is_forwarded(UPLINK_INGRESS, HASH | LOOPBACK_ONLY));
-        is_forwarded(UPLINK_XDP, HASH)
-    };
-    assert!(std::iter::repeat_with(round).take(20).any(|by_xdp| by_xdp));
+    // The tc program runs first, because it caches the next hop that XDP needs.
+    for name in [UPLINK_INGRESS, UPLINK_XDP] {
+        assert!(is_forwarded(name, HASH), "{name}");
+        assert!(!is_forwarded(name, HASH | LOOPBACK_ONLY), "{name}");
+    }
 }
 
 /// Runs the XDP and tc programs on the same random packets and compares their output. `flags` selects the load
@@ -96,11 +94,13 @@ fn compare(flags: u16) -> usize {
         world.publish(8081, 80, protocol, if flags == 0 { &[BOB] } else { &[BOB, RIA] });
     }
     world.change_ports(|port| Frontend { flags, ..port });
-    let loaded = &*world.loaded;
+    let (netns, loaded) = (world.loaded.netns.clone(), &mut *world.loaded);
     let compare = || {
         stay_on_one_cpu();
         let (mut random, mut forwarded, mut differ, mut opened) = (StdRng::seed_from_u64(1), [0; 2], 0, 0);
         for _ in 0..PACKETS {
+            // Let cache entries expire between packets, but never between the two runs on one packet.
+            loaded.clock.advance(Duration::from_micros(50));
             let frame = random_frame(&mut random);
             let run = |name, xdp| {
                 test_run(loaded.program(name), Context { ifindex: UPLINK, xdp, ..Context::default() }, &frame)
@@ -115,15 +115,12 @@ fn compare(flags: u16) -> usize {
             assert_eq!((by_xdp.result, by_xdp.bytes[5]), (XDP_TX, if is_reply { 0x99 } else { 0x12 }));
             forwarded[usize::from(is_reply)] += 1;
             opened += usize::from(!is_reply && frame[23] == TCP && frame[47] == SYN);
-            // Count the frames for which the XDP and tc programs produce different output. A difference is harmless if
-            // the flow cache entry expired between the XDP run and the tc run. To detect an expired entry, run XDP
-            // again. Count the frame only if XDP still forwards it.
             let is_same = by_tc.result == 7 && comparable(by_xdp, &frame) == comparable(by_tc, &frame);
-            differ += usize::from(!is_same && run(UPLINK_XDP, true).result == XDP_TX);
+            differ += usize::from(!is_same);
         }
         (forwarded, differ, opened)
     };
-    let (forwarded, differ, opened) = loaded.netns.run(compare).unwrap();
+    let (forwarded, differ, opened) = netns.run(compare).unwrap();
     assert!(
         differ == 0 && forwarded.iter().all(|count| *count > PACKETS / 50),
         "{differ} results differ; XDP forwarded [requests, replies] = {forwarded:?}"
