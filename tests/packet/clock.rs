@@ -13,24 +13,23 @@ use std::time::Duration;
 use aya::maps::{Array, IterableMap, Map, MapData};
 use aya_obj::Object;
 use aya_obj::btf::{Btf, BtfType, Func, FuncLinkage, FuncProto, Int, IntEncoding};
-use aya_obj::generated::bpf_func_id::{
-    BPF_FUNC_jiffies64, BPF_FUNC_ktime_get_coarse_ns, BPF_FUNC_ktime_get_ns,
-};
-use aya_obj::generated::{bpf_func_info, bpf_insn};
+use aya_obj::generated::{bpf_func_id, bpf_func_info, bpf_insn};
 use mesh_abi::conntrack::SECOND;
 use mesh_abi::program::UPLINK_XDP;
 
 use crate::run::{insn, load_with_btf};
 
-/// Lifetime of the flow cache and the next-hop cache: 256 ticks of the simulated clock.
+/// Length of a cache period, 256 ticks. Cached flows and next hops expire at every multiple of this duration.
 pub const CACHE_PERIOD: Duration = Duration::from_millis(256);
 
-/// The time helpers that the programs call, each with the unit of its result in nanoseconds. A tick lasts 1 ms, as with
+/// The kernel's time helpers, each with the unit of its result in nanoseconds. A tick lasts 1 ms, as with
 /// `CONFIG_HZ=1000`.
-const TIME_HELPERS: [(i32, i32); 3] = [
-    (BPF_FUNC_ktime_get_ns as i32, 1),
-    (BPF_FUNC_ktime_get_coarse_ns as i32, 1),
-    (BPF_FUNC_jiffies64 as i32, 1_000_000),
+const TIME_HELPERS: [(i32, i32); 5] = [
+    (bpf_func_id::BPF_FUNC_ktime_get_boot_ns as i32, 1),
+    (bpf_func_id::BPF_FUNC_ktime_get_tai_ns as i32, 1),
+    (bpf_func_id::BPF_FUNC_ktime_get_ns as i32, 1),
+    (bpf_func_id::BPF_FUNC_ktime_get_coarse_ns as i32, 1),
+    (bpf_func_id::BPF_FUNC_jiffies64 as i32, 1_000_000),
 ];
 
 /// Minimum simulated time between two tests in nanoseconds. Two days exceed every timeout of the programs, and are a
@@ -49,7 +48,7 @@ impl Clock {
         self.0.set(0, self.now() + u64::try_from(duration.as_nanos()).unwrap(), 0).unwrap();
     }
 
-    /// Advances to the start of a cache period, far enough that all entries of earlier tests have expired.
+    /// Advances to the start of a cache period, far enough that the timeouts that earlier tests started have passed.
     pub fn start_test(&mut self) {
         self.0.set(0, (self.now() + TEST_INTERVAL).next_multiple_of(TEST_INTERVAL), 0).unwrap();
     }
@@ -89,9 +88,8 @@ impl Clock {
                 insn(0x95, 0, 0, 0, 0),    // return r0
             ]);
         }
-        load_with_btf(&code, name == UPLINK_XDP, &btf.to_bytes(), &functions).unwrap_or_else(|error| {
-            panic!("cannot load {name}: {error}; the tests in load.rs print the verifier's log")
-        })
+        load_with_btf(&code, name == UPLINK_XDP, &btf.to_bytes(), &functions)
+            .unwrap_or_else(|error| panic!("cannot load {name} with the simulated clock: {error}"))
     }
 }
 

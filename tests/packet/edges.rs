@@ -1,6 +1,7 @@
 //! Tests the counters of the service map on single packets.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use aya::maps::{Array, MapData};
 use mesh_abi::addressing::task_mac;
@@ -95,6 +96,7 @@ impl Connection {
 
     fn exchange(&mut self, status: u16) {
         self.send(0, ACK, REQUEST);
+        self.world.loaded.clock.advance(Duration::from_micros(1_500));
         self.send(1, ACK, format!("HTTP/1.1 {status} X\r\n\r\n").as_bytes());
     }
 }
@@ -111,6 +113,7 @@ fn http_responses_are_counted_by_status_class_on_fast_and_slow_path() {
         }
         let counts = ann_to_bob(&mut connection.world);
         assert_eq!((counts.responses, counts.latency.count()), ([1, 3, 1, 1, 2], 8));
+        assert_eq!(counts.latency_micros, 8 * 1_500);
         assert_eq!([counts.opened, counts.failed_connections, counts.retransmitted], [1, 1, 0]);
         assert_eq!([counts.sent, counts.received], [8 * 18; 2]);
     }

@@ -170,8 +170,11 @@ fn flow_cache_does_not_accept_spoofed_packets() {
     let forged = tcp(ANN_PORT, VIP_PORT, ACK).smac(mac("10.0.1.11".parse().unwrap()));
     world.task(ANN_IF, &forged).dropped(DropReason::SpoofedMac);
     world.task(BOB_IF, &tcp(ANN_PORT, VIP_PORT, ACK)).dropped(DropReason::SpoofedMac);
-    let sent = udp("10.0.1.20:53", ANN_PORT);
-    world.tunnel(BLUE, PEER, &sent).reaches_task(ANN_IF, &sent);
+    // The fast path ignores IP packets that are shorter than 40 bytes.
+    let sent = udp("10.0.1.20:53", ANN_PORT).payload(&[0; 64]);
+    for _ in 0..2 {
+        world.tunnel(BLUE, PEER, &sent).reaches_task(ANN_IF, &sent);
+    }
     world.tunnel(BLUE, crate::world::PEER2, &sent).dropped(DropReason::SourceElsewhere);
     world.tunnel(BLUE, "192.0.2.66", &sent).dropped(DropReason::NotPeer);
 }

@@ -111,6 +111,18 @@ const MUTANTS: &[Mutant] = &[
         replacement: "",
     },
     Mutant {
+        name: "cached flow never expires",
+        file: "conntrack/flow_cache.rs",
+        original: "&& flow.get().since == cache_period()",
+        replacement: "",
+    },
+    Mutant {
+        name: "cached flow accepted from any node",
+        file: "conntrack/flow_cache.rs",
+        original: "flow.get().from == from",
+        replacement: "(flow.get().from == from || key.origin & TUNNEL == TUNNEL)",
+    },
+    Mutant {
         name: "cached flow survives a new SYN",
         file: "conntrack/flow_cache.rs",
         original: "&& flow.get().epoch == FLOW_EPOCHS.get(index)?.get()",

@@ -134,6 +134,7 @@ fn conntrack_timestamp_is_updated_at_most_once_per_second() {
     world.task(ANN_IF, &sent).reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
     assert_eq!(seen(&mut world), first);
     world.loaded.clock.advance(Duration::from_millis(1));
+    world.invalidate_flow_cache();
     world.task(ANN_IF, &sent).reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
     assert_eq!(seen(&mut world), first + SECOND);
 }

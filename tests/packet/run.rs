@@ -221,8 +221,17 @@ fn load_program(code: &[u64], xdp: bool, attributes: ProgLoad) -> io::Result<Own
         license: c"GPL".as_ptr() as u64,
         ..attributes
     };
-    // SAFETY: the call returns a new file descriptor that nothing else owns.
-    Ok(unsafe { OwnedFd::from_raw_fd(bpf(PROG_LOAD, &mut load)?) })
+    let fd = bpf(PROG_LOAD, &mut load).or_else(|error| {
+        // Logging slows the verifier down, so request the end of its log only after a failure.
+        let mut log = [0_u8; 4096];
+        (load.log_level, load.log_size) = (1, log.len().try_into().unwrap());
+        load.log_buf = log.as_mut_ptr() as u64;
+        bpf(PROG_LOAD, &mut load).map_err(|_| {
+            io::Error::other(format!("{error}\n{}", String::from_utf8_lossy(&log).trim_end_matches('\0')))
+        })
+    })?;
+    // SAFETY: the call returned a new file descriptor that nothing else owns.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
 impl Tunnel {

@@ -408,7 +408,7 @@ impl World {
         self.map::<HashMap<&mut MapData, K, V>>(name).iter().map(Result::unwrap).collect()
     }
 
-    /// Advances the simulated clock of the eBPF programs by `seconds`.
+    /// Advances the simulated clock of the eBPF programs by `seconds`. The benchmarks do not use that clock.
     pub fn age(&mut self, seconds: u64) {
         self.loaded.clock.advance(Duration::from_secs(seconds));
     }
