@@ -8,11 +8,11 @@ use std::sync::mpsc;
 
 use aya::maps::{HashMap, MapData};
 use mesh_abi::addressing::INGRESS_VNI;
-use mesh_abi::conntrack::{Direction, Flow, FlowKey, SECOND, State, TCP, Tuple};
+use mesh_abi::conntrack::{CLOSED_LIMIT, Direction, Flow, FlowKey, SECOND, State, TCP, Tuple};
 use mesh_dataplane::netns::Netns;
 
 use crate::traffic::{RawSocket, tcp, tcp_server};
-use crate::world::{CLIENT, Node, PUBLISHED, TARGET, World};
+use crate::world::{CLIENT, Node, PUBLISHED, TARGET, World, wait_for_uptime};
 
 const SYN: u8 = 2;
 const RST: u8 = 4;
@@ -28,6 +28,7 @@ fn flows(node: &Node) -> Flows {
 
 /// Ages every established flow on `node` by an hour and waits for a garbage collection pass.
 async fn pass_an_hour(node: &Node) {
+    wait_for_uptime(CLOSED_LIMIT).await;
     let mut flows = flows(node);
     let all: Vec<(FlowKey, Flow)> = flows.iter().map(Result::unwrap).collect();
     for (key, flow) in all {

@@ -5,19 +5,13 @@ use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use aya::maps::{HashMap, MapData};
-use mesh_abi::conntrack::{Direction, Flow, FlowKey, SECOND, State, TCP, Tuple, UDP};
+use mesh_abi::conntrack::{Direction, Flow, FlowKey, SECOND, State, TCP, Tuple, UDP, idle_limit};
 use mesh_abi::net::{EndpointKey, Frontend, Peer};
 use mesh_abi::{Be16, Be32};
 use mesh_dataplane::netlink::Netlink;
 
 use crate::traffic::{tcp, tcp_server, udp, udp_echo, udp_server};
-use crate::world::{Node, PUBLISHED, TARGET, VIP, VNI, World};
-
-/// Returns `CLOCK_MONOTONIC` in nanoseconds, rounded down to a whole second.
-fn now() -> u64 {
-    let now = nix::time::clock_gettime(nix::time::ClockId::CLOCK_MONOTONIC).unwrap().tv_sec();
-    u64::try_from(now).unwrap() * SECOND
-}
+use crate::world::{Node, PUBLISHED, TARGET, VIP, VNI, World, wait_for_uptime};
 
 /// Opens the node's dataplane, and waits until its garbage collector has deleted expired conntrack entries. `entries`
 /// is the number of deletions to wait for.
@@ -181,7 +175,7 @@ async fn flows_expire_only_when_both_directions_are_idle() {
     let mut world = World::with_service(1, 1).await;
     world.nodes[0].dataplane = None;
     let mut flows: HashMap<_, FlowKey, Flow> = HashMap::try_from(world.nodes[0].map("FLOWS")).unwrap();
-    let now = now();
+    let now = wait_for_uptime(idle_limit(UDP, State::Established as u8, 0)).await;
     // Create three flows, identified by source port. Flow 1 is idle in both directions, flow 2 is idle in one
     // direction, and flow 3 is active in both.
     let mut keys = Vec::new();
@@ -216,7 +210,7 @@ async fn closed_connections_expire_early_when_conntrack_map_fills_up() {
     let mut world = World::with_service(1, 1).await;
     world.nodes[0].dataplane = None;
     let mut flows: HashMap<_, FlowKey, Flow> = HashMap::try_from(world.nodes[0].map("FLOWS")).unwrap();
-    let seen = now() - 10 * SECOND;
+    let seen = wait_for_uptime(10 * SECOND).await - 10 * SECOND;
     // Fill more than half of the conntrack map. The garbage collector then deletes closed connections earlier than
     // usual.
     let (closed, living) = (33_000, 100);

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use aya::maps::{Map, MapData};
 use ipnet::IpNet;
@@ -134,10 +135,10 @@ impl Node {
 
     /// Waits until the garbage collector has deleted at least `entries` conntrack entries.
     pub async fn wait_expired(&self, entries: u64) {
-        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(30);
+        let deadline = std::time::Instant::now() + Duration::from_secs(30);
         while self.dataplane().counters().await.unwrap().flows_expired < entries {
             assert!(std::time::Instant::now() < deadline);
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
@@ -452,4 +453,13 @@ pub async fn plug(switch: &Netlink, netns: &Netns, port: &str, address: Ipv4Addr
 pub fn shell(netns: &Netns, script: &str) -> Result<(), String> {
     let done = netns.run(|| Command::new("sh").args(["-ec", script]).output()).unwrap().unwrap();
     if done.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&done.stderr).trim().to_owned()) }
+}
+
+/// Waits until `CLOCK_MONOTONIC` has reached `minimum`, and returns that clock. Both values are in nanoseconds.
+///
+/// Conntrack timestamps count from boot, so a test cannot create an entry that is older than the host's uptime.
+pub async fn wait_for_uptime(minimum: u64) -> u64 {
+    let uptime = || Duration::from(nix::time::ClockId::CLOCK_MONOTONIC.now().unwrap());
+    tokio::time::sleep(Duration::from_nanos(minimum).saturating_sub(uptime())).await;
+    uptime().as_nanos().try_into().unwrap()
 }
