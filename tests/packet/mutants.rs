@@ -272,13 +272,14 @@ struct Tally {
 }
 
 /// Runs the packet tests whose names match `filters` against the eBPF object at `object`. An empty list matches every
-/// test. The mutation tests and the `random_packets` tests are always skipped.
+/// test. The mutation tests, the fuzz test and the `random_packets` tests are always skipped.
 fn run_fixtures(object: &Path, filters: &[&str]) -> Tally {
     // `/proc/self/exe` refers to the running binary even if a concurrent build has replaced the file.
     let output = Command::new("/proc/self/exe")
-        .args(["--skip", "mutants::", "--skip", "random_packets", "--color", "never"])
+        .args(["--skip", "mutants::", "--skip", "fuzz::", "--skip", "random_packets", "--color", "never"])
         .args(filters)
         .env("MESH_EBPF_OBJECT", object)
+        .env_remove("MESH_LONG")
         .env("RUST_BACKTRACE", "0")
         .output()
         .unwrap();
