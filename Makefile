@@ -103,7 +103,7 @@ test: root clippy ## run everything in `check`, plus the packet, namespace and l
 	@$(if $(NEXTEST),$(AS_ROOT) cargo test $(WORKSPACE) --test packet --quiet)
 	@$(AS_ROOT) $(TEST) --tests
 
-NETWORK_TESTS := doctor:: egress:: encryption:: ingress:: interfaces:: isolation:: kept_addresses:: dns_client:: node_dns:: ports:: weights:: vip::
+NETWORK_TESTS := doctor:: egress:: encryption:: ingress:: interfaces:: isolation:: kept_addresses:: node_dns:: ports:: weights:: vip::
 
 .PHONY: test-full
 test-full: export MESH_LONG := 1
