@@ -81,6 +81,11 @@ const PARTS: [Part; 18] = [
 fn main() {
     // Skip flags such as `--bench`, which Cargo adds.
     let words: Vec<String> = std::env::args().skip(1).filter(|word| !word.starts_with("--")).collect();
+    let names = PARTS.map(|(name, ..)| name);
+    if let Some(word) = words.iter().find(|word| !names.iter().any(|name| name.contains(word.as_str()))) {
+        eprintln!("no benchmark name contains {word:?}. The benchmarks are:\n  {}", names.join("\n  "));
+        std::process::exit(2);
+    }
     let wanted = |name: &str| words.is_empty() || words.iter().any(|word| name.contains(word.as_str()));
     let (mut missed, mut missing) = (0, 0);
     for (name, reference, measure) in PARTS.into_iter().filter(|(name, ..)| wanted(name)) {
