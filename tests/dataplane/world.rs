@@ -20,7 +20,7 @@ use mesh_dataplane::desired::{
 };
 use mesh_dataplane::netlink::{Netlink, Veth, VethEnd};
 use mesh_dataplane::netns::Netns;
-use mesh_dataplane::{Config, Dataplane, FlowCapacity, XdpMode};
+use mesh_dataplane::{Config, Dataplane, FlowCapacity, XdpMode, monotonic_now};
 use mesh_encryption::{PeerSettings, PrivateKey, Settings, Tunnels};
 use mesh_policy::{Label, Policy, RuleList};
 use nix::mount::{MntFlags, umount2};
@@ -455,11 +455,10 @@ pub fn shell(netns: &Netns, script: &str) -> Result<(), String> {
     if done.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&done.stderr).trim().to_owned()) }
 }
 
-/// Waits until `CLOCK_MONOTONIC` has reached `minimum`, and returns that clock. Both values are in nanoseconds.
+/// Waits until the host has been up for `minimum` nanoseconds. Returns the uptime (`CLOCK_MONOTONIC`) in nanoseconds.
 ///
 /// Conntrack timestamps count from boot, so a test cannot create an entry that is older than the host's uptime.
 pub async fn wait_for_uptime(minimum: u64) -> u64 {
-    let uptime = || Duration::from(nix::time::ClockId::CLOCK_MONOTONIC.now().unwrap());
-    tokio::time::sleep(Duration::from_nanos(minimum).saturating_sub(uptime())).await;
-    uptime().as_nanos().try_into().unwrap()
+    tokio::time::sleep(Duration::from_nanos(minimum.saturating_sub(monotonic_now()))).await;
+    monotonic_now()
 }
