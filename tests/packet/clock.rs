@@ -48,7 +48,7 @@ impl Clock {
         self.0.set(0, self.now() + u64::try_from(duration.as_nanos()).unwrap(), 0).unwrap();
     }
 
-    /// Advances to the start of a cache period, far enough that the timeouts that earlier tests started have passed.
+    /// Advances the clock past every timeout of the earlier tests, and aligns it with the start of a cache period.
     pub fn start_test(&mut self) {
         self.0.set(0, (self.now() + TEST_INTERVAL).next_multiple_of(TEST_INTERVAL), 0).unwrap();
     }
@@ -57,8 +57,8 @@ impl Clock {
         self.0.get(&0, 0).unwrap()
     }
 
-    /// Loads the program `name` from the ELF file `elf` so that the program reads this clock. `maps` returns the map
-    /// that the program uses for a map name.
+    /// Loads the program `name` from the ELF file `elf` so that the program reads this clock. `maps` looks up a loaded
+    /// BPF map by its name in the ELF file.
     pub fn load_program<'a>(&self, elf: &[u8], name: &str, maps: impl Fn(&str) -> &'a Map) -> OwnedFd {
         let mut object = Object::parse(elf).unwrap();
         object.programs.retain(|other, _| other == name);

@@ -51,5 +51,6 @@ mod tunnelled;
 mod vip;
 mod xdp;
 
-/// Whether the eBPF programs read the simulated [`clock`]. The benchmarks share [`loaded`] and set this to `false`.
+/// Whether the eBPF programs read a simulated clock instead of the kernel's clock. `loaded.rs` reads this constant.
+/// The benchmarks also compile that file, and define the constant as `false` in `tests/bench/main.rs`.
 const SIMULATE_CLOCK: bool = true;

@@ -188,8 +188,8 @@ pub fn load(code: &[u64], xdp: bool) -> io::Result<OwnedFd> {
     load_program(code, xdp, ProgLoad::default())
 }
 
-/// Loads a linked program like [`load`]. `functions` gives the type in `btf` of each of the program's functions. The
-/// verifier needs these types to check global functions separately.
+/// Loads raw instructions like [`load`], together with their type information `btf`. `functions` holds the offset and
+/// the BTF type ID of each function in `code`. The verifier needs these types to check global functions separately.
 pub fn load_with_btf(
     code: &[u64],
     xdp: bool,

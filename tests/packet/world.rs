@@ -408,7 +408,8 @@ impl World {
         self.map::<HashMap<&mut MapData, K, V>>(name).iter().map(Result::unwrap).collect()
     }
 
-    /// Advances the simulated clock of the eBPF programs by `seconds`. The benchmarks do not use that clock.
+    /// Advances the simulated clock of the eBPF programs by `seconds`. This has no effect in the benchmarks,
+    /// where the programs read the kernel's clock.
     pub fn age(&mut self, seconds: u64) {
         self.loaded.clock.advance(Duration::from_secs(seconds));
     }

@@ -99,7 +99,8 @@ fn compare(flags: u16) -> usize {
         stay_on_one_cpu();
         let (mut random, mut forwarded, mut differ, mut opened) = (StdRng::seed_from_u64(1), [0; 2], 0, 0);
         for _ in 0..PACKETS {
-            // Let cache entries expire between packets, but never between the two runs on one packet.
+            // Advance the clock so that flow cache entries expire during the test. The XDP and tc programs process each
+            // packet at the same simulated time, so both see the same entries.
             loaded.clock.advance(Duration::from_micros(50));
             let frame = random_frame(&mut random);
             let run = |name, xdp| {
