@@ -89,24 +89,31 @@ mod tests {
     }
 
     #[test]
-    fn cycle_detection_treats_parent_and_child_modules_as_separate_files() {
+    fn child_may_import_its_parent() {
         let found = found(&[
             ("src/lib.rs", "mod a; mod b;"),
-            ("src/a/mod.rs", "mod x; mod y; use crate::b::B; pub struct A(x::X, B);"),
+            ("src/a.rs", "mod x; mod y; use crate::b::B; pub struct A(x::X, B);"),
             ("src/a/x.rs", "use super::{A, y::Y}; pub struct X(Y); fn f(_: A) {}"),
             ("src/a/y.rs", "use super::A; pub struct Y; fn f(_: A) {}"),
             ("src/b.rs", "pub struct B; fn f(_: crate::a::A) {}"),
         ]);
-        assert_eq!(found.iter().map(|cycle| cycle.files).collect::<Vec<_>>(), [4]);
+        assert_eq!(found.iter().map(|cycle| cycle.files).collect::<Vec<_>>(), [2], "only a.rs and b.rs");
     }
 
     #[test]
     fn reexport_creates_module_cycle_only_if_parent_module_uses_the_item() {
-        let child = ("src/a.rs", "pub struct A(crate::Root);");
-        let reexported = found(&[("src/lib.rs", "mod a; pub use a::A; pub struct Root;"), child]);
+        let with_parent = |parent| {
+            found(&[
+                ("src/lib.rs", "mod a; mod b;"),
+                ("src/a.rs", parent),
+                ("src/a/x.rs", "pub struct X(crate::b::B);"),
+                ("src/b.rs", "pub struct B(crate::a::A);"),
+            ])
+        };
+        let reexported = with_parent("mod x; pub use x::X; pub struct A;");
         assert!(reexported.is_empty(), "{}", reexported[0]);
-        let used = found(&[("src/lib.rs", "mod a; pub use a::A; pub struct Root(Box<A>);"), child]);
-        assert_eq!(used.iter().map(|cycle| cycle.files).collect::<Vec<_>>(), [2]);
+        let used = with_parent("mod x; pub use x::X; pub struct A(Box<X>);");
+        assert_eq!(used.iter().map(|cycle| cycle.files).collect::<Vec<_>>(), [3]);
     }
 
     /// The cycle check must not count test modules or re-exports as imports. It must also ignore a variable or external

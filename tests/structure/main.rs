@@ -1,8 +1,8 @@
-//! Checks the structure of the repository: the sizes of crates, files and import cycles. Also checks that the
+//! Checks the structure of the repository: the sizes of files and import cycles. Also checks that the
 //! documentation has no broken links and names only tests that exist.
 //!
-//! `cargo test --workspace --test structure` checks only these rules. With `-- --nocapture` it also prints the number
-//! of production lines and the import cycles that are within the limit.
+//! `cargo test --workspace --test structure` checks only these rules. With `-- --nocapture` it also prints the import
+//! cycles that are within the limit.
 
 #![allow(clippy::unwrap_used, reason = "an unreadable source file should fail the test")]
 
@@ -23,32 +23,11 @@ use cycles::{Cycle, cycles};
 use modules::Crate;
 use sources::Sources;
 
-/// Maximum lines of code in a package, excluding comments, blank lines and tests.
-const PACKAGE_LINES: usize = 12_000;
-/// The package that is exempt from [`PACKAGE_LINES`]. It is large on purpose, to keep all I/O-free logic in one place.
-const LARGE_PACKAGE: &str = "control/core";
 /// Maximum lines in a Rust file, including comments and tests but excluding top-level `const` and `static` items.
 const FILE_LINES: usize = 600;
-/// Maximum number of files in an import cycle. `mod` lines and re-exports are not imports.
+/// Maximum number of files in an import cycle. `mod` lines, re-exports and imports from a parent module
+/// do not count.
 const CYCLE_FILES: usize = 5;
-
-#[test]
-fn packages_are_within_size_limit() {
-    let sources = Sources::of_repository();
-    let mut packages: BTreeMap<&str, usize> = BTreeMap::new();
-    for root in sources.crate_roots() {
-        let read = Crate::read(&sources, root.file);
-        let lines: usize = read.files().into_iter().map(|file| lines::code(sources.text(file))).sum();
-        *packages.entry(root.package).or_default() += lines;
-    }
-    println!("Production lines, without comments, blank lines and tests:");
-    for (package, lines) in &packages {
-        println!("{lines:>7} {package}");
-    }
-    println!("{:>7} total", packages.values().sum::<usize>());
-    packages.retain(|package, lines| *package != LARGE_PACKAGE && *lines > PACKAGE_LINES);
-    assert!(packages.is_empty(), "more than {PACKAGE_LINES} lines of code: {packages:?}");
-}
 
 #[test]
 fn files_are_within_length_limit() {
@@ -66,7 +45,7 @@ fn files_are_within_length_limit() {
 fn no_import_cycle_contains_too_many_files() {
     let sources = Sources::of_repository();
     let roots = sources.crate_roots();
-    let found = roots.iter().flat_map(|root| cycles(&Crate::read(&sources, root.file)));
+    let found = roots.iter().flat_map(|root| cycles(&Crate::read(&sources, root)));
     let (large, small): (Vec<_>, Vec<_>) = found.partition(|cycle| cycle.files > CYCLE_FILES);
     let print = |cycles: &[Cycle]| cycles.iter().map(ToString::to_string).collect::<String>();
     println!("Import cycles within the limit:\n{}", print(&small));

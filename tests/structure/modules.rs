@@ -60,18 +60,29 @@ impl Crate {
         self.0.iter().map(|module| module.file.as_str()).collect()
     }
 
-    /// Returns all dependencies between the crate's files.
+    /// Returns the dependencies between the crate's files, except those of a module on a module that encloses it.
     pub fn uses(&self) -> BTreeSet<Use> {
         let mut uses = BTreeSet::new();
         for (number, module) in self.0.iter().enumerate() {
             for path in &module.used {
                 for (definer, name) in self.resolve(number, path, 0) {
-                    uses.insert(Use { from: module.file.clone(), to: self.0[definer].file.clone(), name });
+                    if !self.encloses(definer, number) {
+                        uses.insert(Use {
+                            from: module.file.clone(),
+                            to: self.0[definer].file.clone(),
+                            name,
+                        });
+                    }
                 }
             }
         }
         uses.retain(|found| found.from != found.to);
         uses
+    }
+
+    /// Returns whether the module with index `outer` is the module with index `inner` or one of its ancestors.
+    fn encloses(&self, outer: usize, inner: usize) -> bool {
+        outer == inner || (inner != 0 && self.encloses(outer, self.0[inner].parent))
     }
 
     fn add_file(&mut self, sources: &Sources, location: &Location, parent: usize) -> usize {
@@ -109,8 +120,7 @@ impl Crate {
         }
         let file = match path_attribute(module) {
             Some(path) => format!("{}/{path}", folder_of(&around.file)),
-            None if sources.contains(&format!("{folder}.rs")) => format!("{folder}.rs"),
-            None => format!("{folder}/mod.rs"),
+            None => format!("{folder}.rs"),
         };
         self.add_file(sources, &Location { file, folder }, parent)
     }

@@ -8,13 +8,6 @@ use std::path::Path;
 /// listed with empty contents.
 pub struct Sources(BTreeMap<String, String>);
 
-/// The root file of a library, a binary or a build script.
-pub struct CrateRoot<'a> {
-    /// The directory of the crate's package, such as `control/core`.
-    pub package: &'a str,
-    pub file: &'a str,
-}
-
 impl Sources {
     /// Reads the files of the repository that contains the current directory.
     pub fn of_repository() -> Self {
@@ -55,10 +48,9 @@ impl Sources {
         self.0.iter().map(|(path, text)| (path.as_str(), text.as_str()))
     }
 
-    pub fn crate_roots(&self) -> Vec<CrateRoot<'_>> {
-        self.rust_files()
-            .filter_map(|(file, _)| Some(CrateRoot { package: package_of_root(file)?, file }))
-            .collect()
+    /// Returns the root files of the libraries, binaries and build scripts.
+    pub fn crate_roots(&self) -> Vec<&str> {
+        self.rust_files().map(|(file, _)| file).filter(|file| is_crate_root(file)).collect()
     }
 }
 
@@ -66,16 +58,12 @@ fn has_extension(path: &str, extension: &str) -> bool {
     Path::new(path).extension().is_some_and(|actual| actual == extension)
 }
 
-/// Returns the directory of the Cargo package if `file` is a crate root, such as `src/lib.rs`, `src/main.rs` or
-/// `build.rs`.
-fn package_of_root(file: &str) -> Option<&str> {
-    if let Some(package) = file.strip_suffix("/build.rs") {
-        return (!package.contains("/src")).then_some(package);
+fn is_crate_root(file: &str) -> bool {
+    match file.split_once("/src/") {
+        Some((_, "lib.rs" | "main.rs")) => true,
+        Some((_, name)) => name.strip_prefix("bin/").is_some_and(|name| !name.contains('/')),
+        None => file.ends_with("/build.rs"),
     }
-    let (package, name) = file.split_once("/src/")?;
-    let is_root = matches!(name, "lib.rs" | "main.rs")
-        || name.strip_prefix("bin/").is_some_and(|name| !name.contains('/'));
-    is_root.then_some(package)
 }
 
 /// Adds the files below `folder` to `files`. Skips `.git` and `target` directories.

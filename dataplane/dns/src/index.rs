@@ -364,5 +364,4 @@ fn service_port(name: &NameKey) -> Option<(u16, bool)> {
 }
 
 #[cfg(test)]
-#[path = "index_tests.rs"]
 pub mod tests;

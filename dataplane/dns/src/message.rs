@@ -194,5 +194,4 @@ pub fn code_text(code: ResponseCode) -> String {
 }
 
 #[cfg(test)]
-#[path = "message_tests.rs"]
 mod tests;

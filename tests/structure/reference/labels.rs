@@ -94,8 +94,8 @@ impl Strings {
     fn of(sources: &Sources) -> Self {
         let mut strings = Self::default();
         // Skip build scripts. Their `mesh.*` strings are file names, such as `mesh.o`, and not labels.
-        for root in sources.crate_roots().iter().filter(|root| !root.file.ends_with("/build.rs")) {
-            let read = Crate::read(sources, root.file);
+        for root in sources.crate_roots().iter().filter(|root| !root.ends_with("/build.rs")) {
+            let read = Crate::read(sources, root);
             let texts = read.files().into_iter().map(|file| sources.text(file));
             for text in texts.filter(|text| text.contains("\"mesh.")) {
                 strings.visit_file(&syn::parse_file(text).unwrap());

@@ -232,5 +232,4 @@ impl KeyFile {
 }
 
 #[cfg(test)]
-#[path = "autolock_tests.rs"]
 mod tests;

@@ -85,5 +85,4 @@ impl DataKeys {
 }
 
 #[cfg(test)]
-#[path = "data_keys_tests.rs"]
 mod tests;

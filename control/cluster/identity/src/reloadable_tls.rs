@@ -224,5 +224,4 @@ impl ClientCertVerifier for ReloadableTls {
 }
 
 #[cfg(test)]
-#[path = "reloadable_tls_tests.rs"]
 mod tests;

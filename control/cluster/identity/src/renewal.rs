@@ -159,5 +159,4 @@ pub fn check_clock_skew(ours: UnixSeconds, theirs: UnixSeconds) -> Result<(), Pe
 }
 
 #[cfg(test)]
-#[path = "renewal_tests.rs"]
 mod tests;

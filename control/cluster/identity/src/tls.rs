@@ -251,5 +251,4 @@ impl ServerCertVerifier for PinnedRoot {
 }
 
 #[cfg(test)]
-#[path = "tls_tests.rs"]
 mod tests;

@@ -139,5 +139,4 @@ fn public_key(certificate: &CertificateDer<'_>) -> Result<Vec<u8>, IdentityError
 }
 
 #[cfg(test)]
-#[path = "trust_tests.rs"]
 mod tests;

@@ -1,6 +1,6 @@
 //! The leader's allocator, which assigns IP addresses to `New` tasks and moves them to `Pending`.
 //!
-//! The scheduler (`schedule/mod.rs`) then places the pending tasks on nodes.
+//! The scheduler (`schedule.rs`) then places the pending tasks on nodes.
 
 use std::collections::BTreeSet;
 

@@ -8,12 +8,12 @@
 //!
 //! 1. `Liveness::expire` detects the timeout. `Liveness::plan` writes the `Down` state and `replace_at`, the time at
 //!    which the node's tasks are replaced.
-//! 2. `Orchestrator::node_changed` (`orchestrate/mod.rs`) queues the slots of the node's tasks, and
+//! 2. `Orchestrator::node_changed` (`orchestrate.rs`) queues the slots of the node's tasks, and
 //!    `slot_reconciler::reconcile` sets a timer for `replace_at`.
 //! 3. At that time `task_facts::is_lost` becomes true. The reconciler retires each task, and `restart::restart` creates
 //!    its replacement. Tasks with local volumes wait for their node instead, and global tasks are only retired.
-//! 4. The allocator gives the replacement its addresses, the scheduler (`schedule/mod.rs`) picks a node, and the
-//!    dispatcher (`dispatch/mod.rs`) sends the task to that node's agent.
+//! 4. The allocator gives the replacement its addresses, the scheduler (`schedule.rs`) picks a node, and the
+//!    dispatcher (`dispatch.rs`) sends the task to that node's agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

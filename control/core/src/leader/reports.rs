@@ -3,7 +3,7 @@
 //! A status is accepted only if the task is assigned to the reporting node and the status supersedes the stored one. A
 //! report is acknowledged once each of its statuses is committed or obsolete.
 //!
-//! Task statuses include health check results. Once a change in health is committed, the dispatcher (`dispatch/mod.rs`)
+//! Task statuses include health check results. Once a change in health is committed, the dispatcher (`dispatch.rs`)
 //! sends the changed endpoints to the other nodes, which update their load balancers.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

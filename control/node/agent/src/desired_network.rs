@@ -249,5 +249,4 @@ fn balancing_of(service: &ServiceView) -> Balancing {
 }
 
 #[cfg(test)]
-#[path = "desired_network_tests.rs"]
 mod tests;

@@ -241,5 +241,4 @@ fn service_port(port: PublishedView) -> ServicePort {
 }
 
 #[cfg(test)]
-#[path = "dns_table_tests.rs"]
 mod tests;

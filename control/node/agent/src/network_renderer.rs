@@ -174,5 +174,4 @@ fn update<K: Ord, V: Ord>(index: &mut Index<K, V>, key: K, value: V, present: bo
 }
 
 #[cfg(test)]
-#[path = "network_renderer_tests.rs"]
 pub mod tests;

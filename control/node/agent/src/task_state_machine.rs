@@ -456,5 +456,4 @@ fn clean_up(run: &TaskRun) -> Step {
 }
 
 #[cfg(test)]
-#[path = "task_state_machine_tests.rs"]
 mod tests;

@@ -11,7 +11,7 @@
 //!    unhealthy task (`serves` and `next` in `control/node/agent/src/task_state_machine.rs`).
 //! 5. The leader replaces the stopped task (`restart` in `control/core/src/orchestrate/restart.rs`).
 //!
-//! `control/core/src/dispatch/mod.rs` describes how the failure reaches the load balancers of the other nodes.
+//! `control/core/src/dispatch.rs` describes how the failure reaches the load balancers of the other nodes.
 
 pub mod health_tracker;
 pub mod http;

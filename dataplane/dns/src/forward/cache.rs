@@ -121,5 +121,4 @@ fn memory_size(record: &Record) -> usize {
 }
 
 #[cfg(test)]
-#[path = "cache_tests.rs"]
 mod tests;

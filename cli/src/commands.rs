@@ -18,7 +18,7 @@ pub mod inspect;
 #[cfg(feature = "lab")]
 pub mod lab;
 #[cfg(not(feature = "lab"))]
-#[path = "no_lab.rs"]
+#[path = "commands/no_lab.rs"]
 pub mod lab;
 pub mod login;
 pub mod logs;

@@ -13,7 +13,7 @@
 //! wall clock, the caller replaces both the clock and the [`Leader`]. A clock step and an election between managers
 //! with different clocks are therefore the same case, which `leader/clock_skew.rs` handles.
 //!
-//! See `leader/liveness.rs` for the path from a node going down to the replacement of its tasks, and `dispatch/mod.rs`
+//! See `leader/liveness.rs` for the path from a node going down to the replacement of its tasks, and `dispatch.rs`
 //! for the path from a failed health check to the load balancers.
 
 mod clock_skew;

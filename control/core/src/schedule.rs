@@ -7,7 +7,7 @@
 //! Tasks with the same spec are scheduled as a group. When a node changes, only that node is checked against the
 //! waiting groups, so a change stays cheap with many nodes or pending tasks.
 //!
-//! Once an assignment is committed, the dispatcher (`dispatch/mod.rs`) sends the task to the node's agent.
+//! Once an assignment is committed, the dispatcher (`dispatch.rs`) sends the task to the node's agent.
 
 mod candidates;
 mod failures;
