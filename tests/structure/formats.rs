@@ -224,7 +224,7 @@ fn encoded_types_are_compatible_with_release_fixtures() {
             incompatibilities(&fs::read_to_string(&path).unwrap(), &current, &new_versions).join("\n");
         assert!(
             errors.is_empty(),
-            "{}: see \"Format versions\" in CONTRIBUTING.md\n{errors}",
+            "{}: see \"Format versions\" in docs/project/service-option.md\n{errors}",
             path.display()
         );
     }
