@@ -8,8 +8,9 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use mesh_api_server::observe::metrics;
 use mesh_api_server::tls::TlsListener;
-use mesh_api_server::{Listeners, metrics, socket};
+use mesh_api_server::{Listeners, socket};
 use mesh_dataplane::check_kernel;
 use mesh_identity::files::{FileError, create_private_dir};
 use mesh_process::essential;

@@ -162,7 +162,7 @@ fn items(text: &str) -> Vec<Item> {
 
 fn routes(sources: &Sources) -> Vec<Route> {
     let mut routes = Routes::default();
-    for item in items(sources.text(&format!("{SERVER}/routes.rs"))) {
+    for item in items(sources.text(&format!("{SERVER}/routing/routes.rs"))) {
         if matches!(&item, Item::Static(table) if table.ident == "ROUTES") {
             routes.visit_item(&item);
         }
@@ -193,10 +193,11 @@ fn mesh_routes(sources: &Sources, routes: &[Route]) -> String {
 }
 
 fn docker_routes(sources: &Sources, routes: &[Route]) -> String {
-    let rules = items(sources.text(&format!("{SERVER}/route.rs"))).into_iter().find_map(|item| match item {
-        Item::Enum(item) if item.ident == "EngineRule" => Some(item.variants),
-        _ => None,
-    });
+    let rules =
+        items(sources.text(&format!("{SERVER}/docker/engine.rs"))).into_iter().find_map(|item| match item {
+            Item::Enum(item) if item.ident == "EngineRule" => Some(item.variants),
+            _ => None,
+        });
     let rules = rules.unwrap();
     let rows = routes.iter().map(|route| {
         let rule = rules.iter().find(|rule| rule.ident == route.engine);

@@ -297,6 +297,10 @@ fn refusal_status(kind: RefusalKind) -> StatusCode {
     }
 }
 
+pub fn conflict(message: String) -> ApiError {
+    ApiError::Refused { status: StatusCode::CONFLICT, message }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

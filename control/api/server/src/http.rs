@@ -1,9 +1,16 @@
-//! The HTTP server for this node's sockets.
+//! The HTTP server for this node's sockets, and helpers for requests and responses. Nothing here accesses the daemon.
 //!
 //! The server limits the number of connections. It closes a connection if the client takes too long to send its request
 //! headers, or stops reading a response that is not a stream.
 
+pub mod body;
+pub mod extract;
 mod listener;
+pub mod next;
+pub mod response;
+pub mod socket;
+pub mod transfer;
+pub mod version;
 mod write_timeout;
 
 use std::collections::BTreeMap;
@@ -17,21 +24,19 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
-use hyper::body::Body as _;
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use hyper_util::service::TowerToHyperService;
+use mesh_rpc::descriptors::is_in_fd_reserve;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
 use tokio::time::sleep;
 use tower::{Service, ServiceExt};
 
-use mesh_rpc::descriptors::is_in_fd_reserve;
-
-pub use listener::{Listener, PeerUid};
-use write_timeout::WriteTimeoutStream;
+pub use self::listener::{Credential, Listener, PeerUid};
+use self::write_timeout::WriteTimeoutStream;
 
 /// Timeout for receiving the request line and headers of an HTTP request. Idle connections are also closed after this
 /// time.

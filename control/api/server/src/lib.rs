@@ -1,11 +1,20 @@
 //! The HTTP API of `meshd`: the supported parts of the Docker Engine API, and the mesh's own API under `/mesh/v1`.
 //!
-//! `meshctl` and the Docker CLI connect to it through a Unix socket, or with mutual TLS ([`tls`]). `access.rs` decides
-//! what each client may do. The request and response types are in `mesh_api`.
+//! `meshctl` and the Docker CLI connect to it through a Unix socket, or with mutual TLS ([`tls`]). The request and
+//! response types are in `mesh_api`. Start at `routing/routes.rs`, which lists every route and its handler.
 //!
-//! `routes.rs` lists every route and the node that serves it, and `router.rs` dispatches requests accordingly. Handlers
-//! convert request bodies with [`mesh_convert`] and commit changes as Raft transactions (`change.rs`). They reach the
-//! daemon only through the [`backend::Backend`] trait, so they can be tested without a daemon.
+//! A module imports only from the rows below its own:
+//!
+//! | Module | Concern |
+//! |---|---|
+//! | `routing` | The route table, access control, and forwarding to the node that serves a request |
+//! | `node_service` | The gRPC service through which the leader reaches a node's containers and dataplane |
+//! | `docker`, `admin`, [`observe`] | The handlers for Docker's resources, cluster administration and observability |
+//! | `cluster` | The store, audited commits and calls to other nodes |
+//! | `http` | Connections, request bodies and responses |
+//!
+//! Each group of handlers reaches the daemon only through its own [`backend`] trait and that of `cluster`, so the
+//! handlers can be tested without a daemon.
 //!
 //! # Example
 //!
@@ -17,7 +26,7 @@
 //! use mesh_api_server::remote_api::RemoteApi;
 //! use mesh_api_server::socket::{self, SocketError};
 //!
-//! async fn run(backend: Arc<dyn Backend>) -> Result<(), SocketError> {
+//! async fn run(backend: Arc<impl Backend>) -> Result<(), SocketError> {
 //!     let listeners = mesh_api_server::Listeners {
 //!         api: socket::bind(Path::new("/run/meshd.sock")).await?,
 //!         discovery: socket::bind_discovery(Path::new("/run/mesh"))?,
@@ -28,77 +37,34 @@
 //! }
 //! ```
 
-mod access;
-mod audit;
+mod admin;
 pub mod backend;
-mod backup;
-mod body;
-mod change;
-mod containers;
-mod diagnostics;
-mod disk_usage;
-pub mod engine;
+mod cluster;
+mod docker;
 pub mod error;
-mod events;
-mod explain;
-mod extract;
-mod flows;
-mod forward;
 mod http;
-mod image_pin;
-mod images;
-mod mesh;
-pub mod metrics;
-mod names;
-mod networks;
-mod next;
 mod node_service;
-mod nodes;
 pub mod observe;
-mod policy;
-mod prune;
-mod registries;
-pub mod remote_api;
-mod response;
-mod route;
-mod router;
-mod routes;
-mod secrets_and_configs;
-mod service_cache;
-mod services;
-pub mod socket;
-mod stack_plan;
-pub mod standalone;
-mod state;
-mod streams;
-mod swarm;
-mod system;
-mod tasks;
+mod routing;
 #[cfg(test)]
 mod tests;
-pub mod tls;
-pub mod traffic;
-mod transfer;
-mod unsupported;
-mod upgrade;
-mod users;
-mod version;
-mod volumes;
-mod watch;
-mod wire;
 
 use std::sync::Arc;
 
 use axum::Extension;
 use futures_util::future::OptionFuture;
 use tokio::net::UnixListener;
-use tokio::sync::watch as flag;
+use tokio::sync::watch;
 
-use self::access::Credential;
 use self::backend::Backend;
-use self::remote_api::{RemoteApi, RemoteRouters};
-use self::state::Api;
-use self::streams::CONNECTIONS_MAX;
+pub use self::docker::{engine, standalone};
+pub use self::http::socket;
+use self::http::{Credential, response};
+use self::routing::remote_api::{RemoteApi, RemoteRouters};
+use self::routing::router;
+use self::routing::state::Api;
+use self::routing::streams::CONNECTIONS_MAX;
+pub use self::routing::{remote_api, tls};
 
 /// The sockets on which clients reach the API.
 pub struct Listeners {
@@ -115,13 +81,13 @@ pub struct Listeners {
 /// Other nodes call this node's API through `remote`. This function installs the API's HTTP routers in `remote`, and
 /// removes them when the server stops.
 pub async fn serve(
-    backend: Arc<dyn Backend>,
+    backend: Arc<impl Backend>,
     remote: RemoteApi,
     listeners: Listeners,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) {
-    let (close, closing) = flag::channel(false);
-    let api = Api::new(backend, closing);
+    let (close, closing) = watch::channel(false);
+    let api = Api::new(backend, closing.clone());
     remote.set(Some(RemoteRouters::new(&api)));
     let closed = async move {
         shutdown.await;
@@ -131,7 +97,7 @@ pub async fn serve(
     };
     let serve_socket = |listener, credential| {
         let router = router::for_clients(api.clone()).layer(Extension(credential));
-        http::serve(listener, CONNECTIONS_MAX, router, response::closed(api.closing.clone()))
+        http::serve(listener, CONNECTIONS_MAX, router, response::closed(closing.clone()))
     };
     tokio::join!(
         closed,

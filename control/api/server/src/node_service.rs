@@ -8,8 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use futures_util::stream::{self, BoxStream};
-use futures_util::{Stream, StreamExt, TryStreamExt};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use mesh_api::engine::container::ContainerTop;
 use mesh_core::spec::MountSource;
 use mesh_manager::node_clients::NodeClient;
@@ -31,22 +30,29 @@ use tonic::{Request, Response, Status, Streaming};
 use tower::ServiceExt;
 use tower::util::BoxCloneSyncService;
 
-use crate::containers::target::expect_message;
-use crate::containers::{self, archive, conflict, dns, exec_runner, find, find_running, is_running, show};
-use crate::error::ApiError;
-use crate::observe::capture;
-use crate::transfer::chunks;
-use crate::{Api, diagnostics, flows, images, policy, response, volumes, wire};
+use crate::cluster::nodes::{decode, expect_message};
+use crate::cluster::wire::{self, Messages};
+use crate::docker::containers::{self, archive, exec_runner, find, find_running, is_running, show};
+use crate::docker::{DockerApi, images, volumes};
+use crate::error::{ApiError, conflict};
+use crate::http::response;
+use crate::http::transfer::chunks;
+use crate::observe::{ObserveApi, capture, diagnostics, dns, flows, policy, traffic};
 
 /// Time between two samples of a container's resource usage.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 type Reply<T> = Result<Response<T>, Status>;
-pub type Messages<T> = BoxStream<'static, Result<T, Status>>;
+
+/// The implementation of the `Node` service.
+pub struct NodeService {
+    pub docker: DockerApi,
+    pub observe: ObserveApi,
+}
 
 /// Returns a client that calls this node's service without a network connection.
-pub fn local_client(api: Api) -> NodeClient {
-    let call = move |request: axum::http::Request<_>| NodeServer::new(api.clone()).oneshot(request);
+pub fn local_client(node: Arc<NodeService>) -> NodeClient {
+    let call = move |request: axum::http::Request<_>| NodeServer::from_arc(node.clone()).oneshot(request);
     let service = tower::service_fn(call).map_response(|response| response.map(Body::new));
     NodeClient::new(BoxCloneSyncService::new(service.map_err(|never| match never {})))
 }
@@ -62,10 +68,10 @@ fn document(value: &impl Serialize) -> Reply<Document> {
 
 /// Returns a response stream that ends when the server shuts down.
 fn until_closed<T>(
-    api: &Api,
+    node: &NodeService,
     messages: impl Stream<Item = Result<T, Status>> + Send + 'static,
 ) -> Response<Messages<T>> {
-    Response::new(messages.take_until(response::closed(api.closing.clone())).boxed())
+    Response::new(messages.take_until(response::closed(node.docker.closing.clone())).boxed())
 }
 
 fn mark_terminal<T>(mut response: Response<T>, is_terminal: bool) -> Response<T> {
@@ -76,7 +82,7 @@ fn mark_terminal<T>(mut response: Response<T>, is_terminal: bool) -> Response<T>
 }
 
 #[tonic::async_trait]
-impl Node for Api {
+impl Node for NodeService {
     type WaitStream = Messages<ExitStatus>;
     type LogsStream = Messages<LogRecord>;
     type StatsStream = Messages<UsageSample>;
@@ -90,19 +96,21 @@ impl Node for Api {
     type BackupVolumeStream = Messages<VolumeMessage>;
 
     async fn inspect(&self, request: Request<ContainerRequest>) -> Reply<Document> {
-        let (_, found) = find(self, &request.get_ref().container).await?;
+        let (_, found) = find(&self.docker, &request.get_ref().container).await?;
         let has_volumes =
             found.launch.options.mounts.iter().any(|it| matches!(it.source, MountSource::Volume { .. }));
-        let volumes = if has_volumes { self.backend.volumes().list().await } else { Ok(Vec::new()) };
-        let (health, checks) =
-            (containers::health(self).of(&found), self.backend.health_history(found.launch.id));
+        let volumes = if has_volumes { self.docker.backend.volumes().list().await } else { Ok(Vec::new()) };
+        let (health, checks) = (
+            containers::health(&self.docker).of(&found),
+            self.docker.backend.health_history(found.launch.id),
+        );
         // Ignore an error from listing the volumes, which occurs if the Docker Engine is unreachable. The container is
         // then shown without the host paths of its volumes.
         document(&show::container(&found, health, checks, &volumes.unwrap_or_default()))
     }
 
     async fn stop(&self, request: Request<ContainerRequest>) -> Reply<Done> {
-        let (runtime, found) = find(self, &request.get_ref().container).await?;
+        let (runtime, found) = find(&self.docker, &request.get_ref().container).await?;
         runtime.stop(&found.launch.id).await.map_err(failed)?;
         Ok(Response::new(Done {}))
     }
@@ -111,8 +119,8 @@ impl Node for Api {
         let name = &request.get_ref().container;
         // Subscribe to the runtime's events before looking up the container, so that an exit between the two steps is
         // not missed.
-        let mut events = containers::runtime(self, name)?.events();
-        let (_, found) = find(self, name).await?;
+        let mut events = containers::runtime(&self.docker, name)?.events();
+        let (_, found) = find(&self.docker, name).await?;
         let exited = async move {
             if let RunState::Exited { code } = found.state {
                 return Ok(ExitStatus { code });
@@ -134,13 +142,13 @@ impl Node for Api {
     }
 
     async fn kill(&self, request: Request<KillRequest>) -> Reply<Done> {
-        let (runtime, found) = find_running(self, &request.get_ref().container).await?;
+        let (runtime, found) = find_running(&self.docker, &request.get_ref().container).await?;
         runtime.signal(&found.launch.id, request.get_ref().signal).await.map_err(failed)?;
         Ok(Response::new(Done {}))
     }
 
     async fn remove(&self, request: Request<RemoveRequest>) -> Reply<Done> {
-        let (runtime, found) = find(self, &request.get_ref().container).await?;
+        let (runtime, found) = find(&self.docker, &request.get_ref().container).await?;
         if is_running(&found) {
             if !request.get_ref().force {
                 return Err(failed(conflict(format!(
@@ -156,18 +164,18 @@ impl Node for Api {
 
     async fn logs(&self, request: Request<LogsRequest>) -> Reply<Self::LogsStream> {
         let LogsRequest { container, query } = request.into_inner();
-        let (runtime, task, is_terminal) = match find(self, &container).await {
+        let (runtime, task, is_terminal) = match find(&self.docker, &container).await {
             Ok((runtime, found)) => (runtime, found.launch.id, found.launch.options.tty),
             // The container was not found, but its log may still exist. A manager that requests logs puts the task ID
             // in the `container` field, so try to parse the field as a task ID.
-            Err(unknown) => (self.backend.runtime()?, container.parse().map_err(|_| unknown)?, false),
+            Err(unknown) => (self.docker.backend.runtime()?, container.parse().map_err(|_| unknown)?, false),
         };
         let records = runtime.logs(&task, open("the log query", query.as_ref())?).await.map_err(failed)?;
         Ok(mark_terminal(until_closed(self, records.map_ok(wire::encode_log).err_into()), is_terminal))
     }
 
     async fn stats(&self, request: Request<ContainerRequest>) -> Reply<Self::StatsStream> {
-        let (runtime, found) = find_running(self, &request.get_ref().container).await?;
+        let (runtime, found) = find_running(&self.docker, &request.get_ref().container).await?;
         let on_host = found.launch.options.host_network;
         let (task, container_id, container_name) =
             (found.launch.id, found.prepared.container_id, found.launch.name);
@@ -196,22 +204,24 @@ impl Node for Api {
     }
 
     async fn top(&self, request: Request<TopRequest>) -> Reply<Document> {
-        let (runtime, found) = find_running(self, &request.get_ref().container).await?;
+        let (runtime, found) = find_running(&self.docker, &request.get_ref().container).await?;
         let table = runtime.processes(&found.launch.id, &request.get_ref().options).await.map_err(failed)?;
         document(&ContainerTop { titles: table.titles, processes: table.rows })
     }
 
     async fn resolve(&self, request: Request<ResolveRequest>) -> Reply<Document> {
         let ResolveRequest { container, name, record_type } = request.into_inner();
-        let (_, found) = find(self, &container).await?;
-        document(&dns::resolve_name(self, Some(found.launch.id.to_string()), &name, &record_type).await?)
+        let (_, found) = find(&self.docker, &container).await?;
+        document(
+            &dns::resolve_name(&self.observe, Some(found.launch.id.to_string()), &name, &record_type).await?,
+        )
     }
 
     async fn capture(&self, request: Request<CaptureRequest>) -> Reply<Self::CaptureStream> {
         let CaptureRequest { container, port, count, text } = request.into_inner();
         let port = port.map(u16::try_from).transpose();
         let port = port.map_err(|_| ApiError::field("port", "must be at most 65535"))?;
-        let (_, found) = find_running(self, &container).await?;
+        let (_, found) = find_running(&self.docker, &container).await?;
         if found.launch.options.host_network {
             let reason =
                 "the task uses the host network and has no interfaces of its own; run tcpdump on its node";
@@ -224,13 +234,13 @@ impl Node for Api {
     }
 
     async fn stat_path(&self, request: Request<PathRequest>) -> Reply<Envelope> {
-        let (runtime, found) = find_running(self, &request.get_ref().container).await?;
+        let (runtime, found) = find_running(&self.docker, &request.get_ref().container).await?;
         let file = runtime.stat(&found.launch.id, &request.get_ref().path).await.map_err(failed)?;
         Ok(Response::new(seal(&file)))
     }
 
     async fn read_archive(&self, request: Request<PathRequest>) -> Reply<Self::ReadArchiveStream> {
-        let (runtime, found) = find_running(self, &request.get_ref().container).await?;
+        let (runtime, found) = find_running(&self.docker, &request.get_ref().container).await?;
         let (file, archive) =
             runtime.copy_from(&found.launch.id, &request.get_ref().path).await.map_err(failed)?;
         let first = ReadArchiveResponse { file: Some(seal(&file)), data: Vec::new() };
@@ -242,37 +252,39 @@ impl Node for Api {
         let mut messages = request.into_inner();
         let WriteArchiveRequest { directory, as_user, .. } = expect_message(&mut messages).await?;
         let PathRequest { container, path } = directory.unwrap_or_default();
-        let (runtime, found) = find_running(self, &container).await?;
+        let (runtime, found) = find_running(&self.docker, &container).await?;
         let target = CopyTarget { directory: path, as_user };
         let extract = |archive| async move { runtime.copy_to(&found.launch.id, &target, archive).await };
-        self.file_uploads.stream_to(archive::decode_upload(messages), extract).await?;
+        self.docker.file_uploads.stream_to(archive::decode_upload(messages), extract).await?;
         Ok(Response::new(Done {}))
     }
 
     async fn create_exec(&self, request: Request<CreateExecRequest>) -> Reply<ExecReference> {
         let CreateExecRequest { container, command } = request.into_inner();
-        let id = exec_runner::create(self, &container, open("the command", command.as_ref())?).await?;
+        let id =
+            exec_runner::create(&self.docker, &container, open("the command", command.as_ref())?).await?;
         Ok(Response::new(ExecReference { id: id.to_string() }))
     }
 
     async fn start_exec(&self, request: Request<Streaming<ExecInput>>) -> Reply<Self::StartExecStream> {
-        let (output, is_terminal) = exec_runner::start(self, request.into_inner()).await?;
+        let (output, is_terminal) = exec_runner::start(&self.docker, request.into_inner()).await?;
         Ok(mark_terminal(Response::new(output.map(Ok).boxed()), is_terminal))
     }
 
     async fn resize_exec(&self, request: Request<ResizeExecRequest>) -> Reply<Done> {
         let ResizeExecRequest { id, size } = request.into_inner();
-        exec_runner::resize(self, &id, open("the terminal size", size.as_ref())?)?;
+        exec_runner::resize(&self.docker, &id, open("the terminal size", size.as_ref())?)?;
         Ok(Response::new(Done {}))
     }
 
     async fn inspect_exec(&self, request: Request<ExecReference>) -> Reply<Document> {
-        document(&exec_runner::inspect(self, request.into_inner().id).await?)
+        document(&exec_runner::inspect(&self.docker, request.into_inner().id).await?)
     }
 
     async fn describe_image(&self, request: Request<ImageReference>) -> Reply<ImageDescription> {
-        let details = self.backend.images().inspect(&request.get_ref().reference).await.map_err(failed)?;
-        let collectable = self.backend.fetched_images().get(&details.summary).await.is_some();
+        let details =
+            self.docker.backend.images().inspect(&request.get_ref().reference).await.map_err(failed)?;
+        let collectable = self.docker.backend.fetched_images().get(&details.summary).await.is_some();
         let layers = details.summary.layers.iter().map(|(digest, _)| digest.to_string()).collect();
         let image = images::describe(details);
         let (id, created, size) = (image.id, image.created, image.size);
@@ -282,74 +294,79 @@ impl Node for Api {
     async fn save_image(&self, request: Request<SaveImageRequest>) -> Reply<Self::SaveImageStream> {
         let SaveImageRequest { reference, known_layers } = request.into_inner();
         let known = known_layers.iter().filter_map(|layer| layer.parse().ok()).collect();
-        let archive = self.backend.images().save_without(known, vec![reference]).await.map_err(failed)?;
+        let archive =
+            self.docker.backend.images().save_without(known, vec![reference]).await.map_err(failed)?;
         Ok(Response::new(chunks(archive).map_ok(|data| Piece { data: data.into() }).err_into().boxed()))
     }
 
     async fn flows(&self, request: Request<FlowsRequest>) -> Reply<Self::FlowsStream> {
         let FlowsRequest { filters, follow, limit } = request.into_inner();
-        let flows = flows::local(self, flows::query(&filters, follow, Some(limit))?).await?;
+        let flows = flows::local(&self.observe, flows::parse_query(&filters, follow, Some(limit))?).await?;
         Ok(until_closed(self, flows.map(wire::encode_flow).map(Ok)))
     }
 
     async fn diagnostics(&self, _: Request<DiagnosticsRequest>) -> Reply<Document> {
-        document(&diagnostics::local(self).await?)
+        document(&diagnostics::local(&self.observe).await?)
     }
 
     async fn policy_counts(&self, _: Request<Done>) -> Reply<Document> {
-        let counts = self.backend.dataplane()?.policy_counts();
+        let counts = self.observe.backend.dataplane()?.policy_counts();
         document(&counts.map_err(|error| Status::internal(error.to_string()))?)
     }
 
     async fn check_connection(&self, request: Request<CheckConnectionRequest>) -> Reply<Document> {
         let CheckConnectionRequest { container, connection } = request.into_inner();
-        document(&policy::check(self, &container, policy::decode(&connection.unwrap_or_default())?).await?)
+        let (_, task) = find(&self.docker, &container).await?;
+        document(&policy::check(&self.observe, &task, decode(&connection.unwrap_or_default())?).await?)
     }
 
     async fn traffic(&self, request: Request<Document>) -> Reply<Document> {
-        document(&crate::traffic::local(self, &policy::decode(request.get_ref())?).await?)
+        document(&traffic::local(&self.observe, &decode(request.get_ref())?).await?)
     }
 
     async fn version_traffic(
         &self,
         request: Request<mesh_rpc::proto::VersionTrafficRequest>,
     ) -> Reply<Document> {
-        let recorder =
-            self.backend.traffic()?.ok_or_else(|| Status::failed_precondition("traffic metrics are off"))?;
+        let recorder = self
+            .observe
+            .backend
+            .traffic()?
+            .ok_or_else(|| Status::failed_precondition("traffic metrics are off"))?;
         document(&recorder.read(|recording| recording.history.versions(&request.get_ref().services)).await)
     }
 
     async fn list_volumes(&self, _: Request<Done>) -> Reply<VolumeList> {
-        Ok(Response::new(volumes::node::list(self).await?))
+        Ok(Response::new(volumes::node::list(&self.docker).await?))
     }
 
     async fn prepare_volume_move(&self, request: Request<VolumeRequest>) -> Reply<VolumeInfo> {
-        Ok(Response::new(volumes::node::prepare_move(self, request.get_ref()).await?))
+        Ok(Response::new(volumes::node::prepare_move(&self.docker, request.get_ref()).await?))
     }
 
     async fn send_volume(&self, request: Request<Streaming<VolumeMessage>>) -> Reply<Self::SendVolumeStream> {
-        Ok(until_closed(self, volumes::node::send(self, request.into_inner()).await?))
+        Ok(until_closed(self, volumes::node::send(&self.docker, request.into_inner()).await?))
     }
 
     async fn receive_volume(
         &self,
         request: Request<Streaming<VolumeMessage>>,
     ) -> Reply<Self::ReceiveVolumeStream> {
-        Ok(until_closed(self, volumes::node::receive(self, request.into_inner()).await?))
+        Ok(until_closed(self, volumes::node::receive(&self.docker, request.into_inner()).await?))
     }
 
     async fn finish_volume_move(&self, request: Request<VolumeRequest>) -> Reply<Done> {
-        volumes::node::finish_move(self, request.get_ref()).await?;
+        volumes::node::finish_move(&self.docker, request.get_ref()).await?;
         Ok(Response::new(Done {}))
     }
 
     async fn backup_volume(&self, request: Request<VolumeRequest>) -> Reply<Self::BackupVolumeStream> {
-        Ok(until_closed(self, volumes::node::backup(self, request.get_ref()).await?))
+        Ok(until_closed(self, volumes::node::backup(&self.docker, request.get_ref()).await?))
     }
 
     async fn restore_volume(&self, request: Request<Streaming<VolumeMessage>>) -> Reply<RestoredVolume> {
         Ok(Response::new(RestoredVolume {
-            stopped: volumes::node::restore(self, request.into_inner()).await?,
+            stopped: volumes::node::restore(&self.docker, request.into_inner()).await?,
         }))
     }
 }

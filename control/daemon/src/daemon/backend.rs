@@ -1,4 +1,4 @@
-//! Implements the API server's [`Backend`] trait for the daemon.
+//! Implements the API server's backend traits for the daemon.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -12,17 +12,18 @@ use mesh_agent::node_description::{describe, hostname};
 use mesh_api::engine::system::MapUsage;
 use mesh_api::mesh::{Counters, Diagnostics, DnsQueryRecord, Flow, Vip};
 use mesh_api_server::backend::{
-    Backend, InitRequest, JoinRequest, JoinTokens, NodeInfo, ReplicatedStore, RestoreRequest,
+    AdminBackend, ClusterBackend, DockerBackend, InitRequest, JoinRequest, JoinTokens, NodeInfo,
+    ObserveBackend, ReplicatedStore, RestoreRequest,
 };
 use mesh_api_server::engine::{Engine, SharedNetwork};
 use mesh_api_server::error::ApiError;
-use mesh_api_server::metrics::Metrics;
 use mesh_api_server::observe::diagnostics;
 use mesh_api_server::observe::flows::node as flows;
 use mesh_api_server::observe::flows::query::FlowQuery;
+use mesh_api_server::observe::metrics::Metrics;
+use mesh_api_server::observe::traffic::recorder::TrafficRecorder;
 use mesh_api_server::observe::view;
 use mesh_api_server::standalone::StandaloneContainers;
-use mesh_api_server::traffic::recorder::TrafficRecorder;
 use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::{Health, NodeDescription};
 use mesh_core::store::Store;
@@ -50,7 +51,33 @@ use crate::runtime_choice::NodeRuntime;
 const PROMOTION_WAIT: Duration = Duration::from_secs(3);
 
 #[async_trait]
-impl Backend for Daemon {
+impl ClusterBackend for Daemon {
+    async fn wait_for_promotion(&self) {
+        let Ok(mut phase) = self.member().map(|member| member.manager().phase()) else { return };
+        let settled =
+            phase.wait_for(|phase| !matches!(phase, ManagerPhase::Joining { error } if error.is_empty()));
+        drop(tokio::time::timeout(PROMOTION_WAIT, settled).await);
+    }
+
+    fn manager(&self) -> Result<Arc<dyn ReplicatedStore>, ApiError> {
+        Ok(Arc::new(Daemon::manager(self)?))
+    }
+
+    fn leader_client(&self) -> Option<LeaderClient> {
+        Some(self.serving().ok()?.leader_client)
+    }
+
+    fn node_clients(&self) -> Option<NodeClients> {
+        Some(self.serving().ok()?.node_clients)
+    }
+
+    fn info(&self) -> NodeInfo {
+        self.info()
+    }
+}
+
+#[async_trait]
+impl AdminBackend for Daemon {
     async fn init(&self, request: InitRequest) -> Result<NodeId, ApiError> {
         Ok(self.init(request).await?)
     }
@@ -85,31 +112,19 @@ impl Backend for Daemon {
         Ok(self.leave(force).await?)
     }
 
-    async fn wait_for_promotion(&self) {
-        let Ok(mut phase) = self.member().map(|member| member.manager().phase()) else { return };
-        let settled =
-            phase.wait_for(|phase| !matches!(phase, ManagerPhase::Joining { error } if error.is_empty()));
-        drop(tokio::time::timeout(PROMOTION_WAIT, settled).await);
+    fn join_tokens(&self) -> Result<JoinTokens, ApiError> {
+        Ok(self.join_tokens()?)
     }
+}
 
-    fn manager(&self) -> Result<Arc<dyn ReplicatedStore>, ApiError> {
-        Ok(Arc::new(Daemon::manager(self)?))
-    }
-
+#[async_trait]
+impl DockerBackend for Daemon {
     fn event_history(&self) -> Option<mesh_api_server::backend::EventHistory> {
         Some(self.serving().ok()?.events)
     }
 
     fn data_dir(&self) -> PathBuf {
         self.inner.config.data_dir.clone()
-    }
-
-    fn leader_client(&self) -> Option<LeaderClient> {
-        Some(self.serving().ok()?.leader_client)
-    }
-
-    fn node_clients(&self) -> Option<NodeClients> {
-        Some(self.serving().ok()?.node_clients)
     }
 
     fn runtime(&self) -> Result<Arc<dyn Runtime>, ApiError> {
@@ -124,19 +139,6 @@ impl Backend for Daemon {
 
     fn health_history(&self, task: TaskId) -> HealthHistory {
         self.member().map(|member| member.agent().outbox.health_history(task)).unwrap_or_default()
-    }
-
-    async fn wait_converged(
-        &self,
-        known: u64,
-        index: u64,
-        timeout: Duration,
-    ) -> Result<ConvergenceStatus, ApiError> {
-        Ok(self.serving()?.convergence.wait(known, index, timeout).await)
-    }
-
-    fn info(&self) -> NodeInfo {
-        self.info()
     }
 
     fn description(&self) -> NodeDescription {
@@ -167,12 +169,24 @@ impl Backend for Daemon {
         self.member()?.standalone().ok_or(ApiError::NoEngine { reason })
     }
 
-    fn join_tokens(&self) -> Result<JoinTokens, ApiError> {
-        Ok(self.join_tokens()?)
-    }
-
     fn volumes(&self) -> Arc<dyn Volumes> {
         self.node_runtime().config(&self.inner.config).volumes()
+    }
+
+    fn map_usage(&self) -> Option<MapUsage> {
+        Some(view::map_usage(&self.dataplane().ok()?.map_usage()))
+    }
+}
+
+#[async_trait]
+impl ObserveBackend for Daemon {
+    async fn wait_converged(
+        &self,
+        known: u64,
+        index: u64,
+        timeout: Duration,
+    ) -> Result<ConvergenceStatus, ApiError> {
+        Ok(self.serving()?.convergence.wait(known, index, timeout).await)
     }
 
     fn dataplane(&self) -> Result<Arc<mesh_dataplane::Dataplane>, ApiError> {
@@ -199,21 +213,25 @@ impl Backend for Daemon {
     }
 
     async fn diagnostics(&self) -> Result<Diagnostics, ApiError> {
+        // Query the engine first. A delay after the report has read the clock would appear as clock skew.
+        let engine = async { self.engine()?.inspect("/info").await }.await;
         let dataplane = self.dataplane()?;
         let unrestored = dataplane.restore_host_settings().await;
         let paths = dataplane.check_paths().await;
         let encryption = self.member()?.encryption();
-        let mut report = diagnostics::of_node(hostname(), paths, &encryption.sessions().await);
+        let mut report = diagnostics::report(hostname(), paths, &encryption.sessions().await);
         report
             .problems
             .extend(unrestored.iter().map(|error| format!("cannot restore a host setting: {error}")));
         let backup_failure = self.member()?.backup_failure.borrow().clone();
         report.problems.extend(backup_failure.map(|error| format!("scheduled backup failed: {error}")));
+        if engine.is_some_and(|info| info["LiveRestoreEnabled"] == false) {
+            report.advice.push(
+                "tasks on this node stop when Docker restarts: set \"live-restore\": true in daemon.json"
+                    .to_owned(),
+            );
+        }
         Ok(report)
-    }
-
-    fn map_usage(&self) -> Option<MapUsage> {
-        Some(view::map_usage(&self.dataplane().ok()?.map_usage()))
     }
 
     async fn counters(&self) -> Result<Counters, ApiError> {

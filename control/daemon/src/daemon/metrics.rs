@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mesh_api_server::backend::LocalState;
-use mesh_api_server::metrics::{Metrics, NodeMetrics, RaftMetrics};
+use mesh_api_server::observe::metrics::{Metrics, NodeMetrics, RaftMetrics};
 use mesh_core::spec::Role;
 use mesh_dataplane::{Counters, MapUsage};
 use tokio::time::timeout;

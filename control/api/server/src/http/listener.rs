@@ -53,3 +53,14 @@ impl Listener for TcpListener {
         Ok(Self::accept(self).await?.0)
     }
 }
+
+/// The proof of a client's identity. The listener adds it to the extensions of each request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Credential {
+    /// A connection to the API socket, whose file permissions restrict access.
+    ApiSocket,
+    /// A connection to the discovery socket.
+    DiscoverySocket,
+    /// A TLS connection with a client certificate from the user CA. The field is the certificate's fingerprint.
+    Certificate([u8; 32]),
+}

@@ -8,13 +8,20 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use axum::Extension;
+use axum::body::Body;
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use mesh_api::engine::frames::{FrameKind, encode};
 use mesh_dataplane::capture::{Capture, CapturedPacket};
 use mesh_dataplane::netns::{Netns, NetnsError};
+use mesh_rpc::proto;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout};
+
+use crate::cluster::target::Target;
+use crate::error::ApiError;
+use crate::http::extract::Params;
 
 /// Maximum number of concurrent captures on one node.
 const CAPTURES_MAX: usize = 8;
@@ -123,4 +130,22 @@ impl Session {
 
 fn note(text: &str) -> Vec<u8> {
     encode(FrameKind::Stderr, text.as_bytes())
+}
+
+/// Handles `GET /containers/ID/capture`.
+///
+/// Streams the container's packets in the multiplexed format of Docker's logs. Standard output carries a pcap file, and
+/// standard error carries status messages.
+///
+/// - `port`: captures only TCP and UDP packets from or to this port.
+/// - `count`: ends the capture after this number of packets.
+/// - `text`: if true, sends one line of text per packet instead of a pcap file.
+pub async fn of_container(
+    Extension(mut target): Extension<Target>,
+    params: Params,
+) -> Result<Body, ApiError> {
+    let (port, count, text) = (params.number("port")?, params.number("count")?, params.flag("text"));
+    let chunks =
+        target.node.capture(proto::CaptureRequest { container: target.name, port, count, text }).await?;
+    Ok(Body::from_stream(chunks.into_inner().map_ok(|chunk| chunk.data)))
 }

@@ -7,6 +7,9 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use axum::body::Body;
+use axum::extract::State;
+use axum::response::Response;
 use futures_util::{StreamExt, stream};
 use mesh_api::mesh::{Diagnostics, PeerPath};
 use mesh_core::object::{Node, NodeDescription, NodeState};
@@ -14,7 +17,11 @@ use mesh_dataplane::{PathStatus, PathStatuses};
 use mesh_rpc::clock::now;
 use tokio::time::timeout;
 
-use crate::observe::nodes::Cluster;
+use super::ObserveApi;
+use super::nodes::{Cluster, Nodes};
+use crate::cluster::LocalState;
+use crate::error::ApiError;
+use crate::http::response::{json_lines, line};
 
 /// Maximum time for a node to return its diagnostics.
 const NODE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,7 +48,7 @@ const PEER_DOWN_BUT_REACHABLE: &str = "the peer is marked down but responds to p
 /// Builds this node's diagnostics. `paths` holds the probe results for the network paths to other nodes, or is `None`
 /// if probing was not possible. `sessions` records, for each peer that needs encryption, whether an encrypted session
 /// is established.
-pub fn of_node(
+pub fn report(
     node: String,
     paths: Option<PathStatuses>,
     sessions: &Result<BTreeMap<Ipv4Addr, bool>, String>,
@@ -83,7 +90,7 @@ fn path(peer: Ipv4Addr, status: &PathStatus, encrypted: Option<bool>) -> PeerPat
 
 /// Collects the diagnostics of all nodes that have not left the cluster, sorted by host name. A node that is down or
 /// does not respond is listed with that problem.
-pub async fn gather(cluster: impl Cluster) -> Vec<Diagnostics> {
+async fn gather(cluster: impl Cluster) -> Vec<Diagnostics> {
     let mut nodes: Vec<_> = cluster
         .store()
         .nodes()
@@ -159,6 +166,32 @@ fn skew(theirs: u64, ours: u64) -> Option<String> {
             apart.as_secs()
         )
     })
+}
+
+/// Handles `GET /mesh/v1/diagnostics`.
+///
+/// Checks the node and its network paths to the other nodes. The response is one line of JSON that holds a
+/// `Diagnostics` object.
+pub(crate) async fn of_node(State(api): State<ObserveApi>) -> Result<Response, ApiError> {
+    Ok(json_lines(Body::from(line(&local(&api).await?))))
+}
+
+/// Runs this node's diagnostics.
+pub(crate) async fn local(api: &ObserveApi) -> Result<Diagnostics, ApiError> {
+    let mut report = api.backend.diagnostics().await?;
+    if let LocalState::Pending { error } | LocalState::Error { error } = api.cluster.info().state {
+        report.problems.push(error);
+    }
+    Ok(report)
+}
+
+/// Handles `GET /mesh/v1/cluster/diagnostics`.
+///
+/// Checks all nodes and the network paths between them. The response has one line of JSON per node, each holding a
+/// `Diagnostics` object.
+pub(crate) async fn of_cluster(State(api): State<ObserveApi>) -> Result<Response, ApiError> {
+    let lines: Vec<_> = gather(Nodes::of(&api)?).await.iter().map(line).collect();
+    Ok(json_lines(Body::from(lines.concat())))
 }
 
 #[cfg(test)]

@@ -1,15 +1,69 @@
-//! Flow listings and flow events. [`query`] parses the filters, [`node`] reads this node's flows, and [`cluster`]
+//! Flow listings and flow events. [`query`] parses the filters, [`node`] reads this node's flows, and `cluster`
 //! collects the flows of all nodes.
 
-pub mod cluster;
+pub(crate) mod cluster;
 pub mod node;
 pub mod query;
 #[cfg(test)]
 mod tests;
 
+use axum::extract::State;
+use axum::response::Response;
+use futures_util::StreamExt;
+use futures_util::stream::{self, BoxStream};
+use mesh_api::engine::filter::Filters;
 use mesh_api::mesh::Flow;
+
+use self::cluster::gather;
+use self::query::FlowQuery;
+use super::ObserveApi;
+use super::nodes::Nodes;
+use crate::error::ApiError;
+use crate::http::extract::Params;
+use crate::http::response::json_lines_stream;
 
 /// Returns a `Flow` that describes no traffic and only carries a warning about missing data.
 fn warning(text: String) -> Flow {
     Flow { warning: text, ..Flow::default() }
+}
+
+/// Handles `GET /mesh/v1/flows`.
+///
+/// Lists the flows that the node tracks, as one `Flow` per line.
+///
+/// - `follow`: if true, streams flow events from now on instead of listing the current flows.
+/// - `limit`: the maximum number of flows to list. The default and the maximum are 20,000.
+/// - `filters`: filters in Docker's JSON format, such as `{"service":["web"]}`. The filters are `service` (either end),
+///   `caller`, `target`, `kind`, `protocol`, `address` and `port`, as well as `state` for a list or `event` for a
+///   stream.
+pub(crate) async fn of_node(State(api): State<ObserveApi>, params: Params) -> Result<Response, ApiError> {
+    Ok(json_lines_stream(&api.closing, local(&api, query_of(&params)?).await?))
+}
+
+/// Handles `GET /mesh/v1/cluster/flows`.
+///
+/// Lists the flows of all nodes, as one `Flow` per line.
+///
+/// - `follow`, `limit`: as for `/mesh/v1/flows`.
+/// - `filters`: as for `/mesh/v1/flows`. The additional filter `node` selects nodes by hostname or ID.
+pub(crate) async fn of_cluster(State(api): State<ObserveApi>, params: Params) -> Result<Response, ApiError> {
+    Ok(json_lines_stream(&api.closing, gather(Nodes::of(&api)?, query_of(&params)?)?))
+}
+
+/// Returns the flows or flow events of this node.
+pub(crate) async fn local(api: &ObserveApi, query: FlowQuery) -> Result<BoxStream<'static, Flow>, ApiError> {
+    query.check_nodes(&[])?;
+    if query.follow {
+        return api.backend.follow_flows(query).await;
+    }
+    Ok(stream::iter(api.backend.flows(query).await?).boxed())
+}
+
+/// Parses and validates a flow query. `filters` is in Docker's JSON format.
+pub(crate) fn parse_query(filters: &str, follow: bool, limit: Option<u64>) -> Result<FlowQuery, ApiError> {
+    Ok(FlowQuery::new(Filters::parse(filters)?, follow, limit)?)
+}
+
+fn query_of(params: &Params) -> Result<FlowQuery, ApiError> {
+    parse_query(params.text("filters"), params.flag("follow"), params.number("limit")?)
 }

@@ -1,10 +1,21 @@
 //! The trait through which the leader queries nodes for network flows and diagnostics.
 
+use std::sync::Arc;
+
 use futures_util::stream::BoxStream;
+use futures_util::{StreamExt, TryStreamExt};
 use mesh_api::mesh::Flow;
 use mesh_core::id::NodeId;
 use mesh_core::store::Store;
-use mesh_rpc::proto::FlowsRequest;
+use mesh_manager::node_clients::{NodeClients, RESPONSE_TIMEOUT};
+use mesh_rpc::proto::{DiagnosticsRequest, FlowsRequest};
+
+use super::ObserveApi;
+use super::flows::cluster::FLOW_MAX;
+use crate::cluster::nodes::reason;
+use crate::cluster::store::ReplicatedStore;
+use crate::cluster::wire;
+use crate::error::ApiError;
 
 /// A stream of the network flows that a node reports. An error item describes why the stream failed.
 pub type Flows = BoxStream<'static, Result<Flow, String>>;
@@ -28,4 +39,43 @@ pub trait Cluster: Send + Sync + 'static {
     /// Returns a node's diagnostics as JSON. Fails if they are larger than `limit` bytes.
     fn diagnostics(&self, node: NodeId, limit: usize)
     -> impl Future<Output = Result<Vec<u8>, String>> + Send;
+}
+
+/// The cluster store and a gRPC client for each node. The leader uses them to query other nodes.
+pub struct Nodes {
+    replicated: Arc<dyn ReplicatedStore>,
+    clients: NodeClients,
+}
+
+impl Nodes {
+    pub fn of(api: &ObserveApi) -> Result<Self, ApiError> {
+        Ok(Self {
+            replicated: api.cluster.manager()?,
+            clients: api.cluster.node_clients().ok_or(ApiError::NotManager)?,
+        })
+    }
+}
+
+impl Cluster for Nodes {
+    fn store(&self) -> Store {
+        self.replicated.store()
+    }
+
+    fn is_local_leader(&self) -> bool {
+        self.replicated.peers().is_local_leader
+    }
+
+    async fn flows(&self, node: NodeId, request: FlowsRequest) -> Result<Flows, String> {
+        let mut client = self.clients.client(node, RESPONSE_TIMEOUT).max_decoding_message_size(FLOW_MAX);
+        let flows = client.flows(request).await.map_err(reason)?.into_inner();
+        Ok(flows
+            .map_ok(wire::decode_flow)
+            .map_err(|_| "the connection to the node was lost".to_owned())
+            .boxed())
+    }
+
+    async fn diagnostics(&self, node: NodeId, limit: usize) -> Result<Vec<u8>, String> {
+        let mut client = self.clients.client(node, RESPONSE_TIMEOUT).max_decoding_message_size(limit);
+        Ok(client.diagnostics(DiagnosticsRequest {}).await.map_err(reason)?.into_inner().json)
+    }
 }

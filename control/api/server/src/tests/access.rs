@@ -20,10 +20,10 @@ use super::containers::{start, task_id};
 use super::docker_node::serve;
 use super::fake_daemon::{Client, Membership, Parts};
 use super::tls_client::{TestUser, listen, request, text};
-use crate::access::Credential;
-use crate::route::{Endless, Route};
-use crate::router;
-use crate::routes::ROUTES;
+use crate::http::Credential;
+use crate::routing::route::{Endless, Route};
+use crate::routing::router;
+use crate::routing::routes::ROUTES;
 
 /// The `GET` routes of the discovery socket. This list and `VIEWER` duplicate the route table on purpose, so that a
 /// test fails if a route is opened to non-admins by accident.
@@ -239,7 +239,7 @@ async fn discovery_client_cannot_guess_exec_commands() {
 async fn requests_wait_while_too_many_redacted_responses_are_unread() {
     let (router, mut unread) = (discovery(&cluster().await), Vec::new());
     let list = || router.clone().oneshot(request("GET /services", ""));
-    for _ in 0..crate::access::REDACTIONS_MAX {
+    for _ in 0..crate::routing::access::REDACTIONS_MAX {
         unread.push(list().await.unwrap());
     }
     assert!(tokio::time::timeout(std::time::Duration::from_millis(200), list()).await.is_err());

@@ -99,13 +99,16 @@ async fn new_service_and_network_options_require_cluster_version_2() {
         json!({"Resources": {"Reservations": {"GenericResources": named}}}),
     ] {
         let body = spec(json!({}), template);
-        assert!(needs_upgrade(crate::services::encode_spec(body.as_bytes(), &store)), "{body}");
+        assert!(
+            needs_upgrade(crate::docker::objects::services::encode_spec(body.as_bytes(), &store)),
+            "{body}"
+        );
     }
     for rest in
         [r#""Options":{"a":"b"}"#, r#""IPAM":{"Config":[{"Subnet":"10.8.0.0/16","IPRange":"10.8.1.0/24"}]}"#]
     {
         let body = format!(r#"{{"Name":"new","Driver":"overlay",{rest}}}"#);
-        assert!(needs_upgrade(crate::networks::encode_spec(body.as_bytes(), &store)), "{body}");
+        assert!(needs_upgrade(crate::docker::networks::encode_spec(body.as_bytes(), &store)), "{body}");
     }
 }
 

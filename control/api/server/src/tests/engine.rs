@@ -12,8 +12,8 @@ use mesh_core::time::Timestamp;
 use mesh_raft::StoreAccess;
 use serde_json::{Value, json};
 
-use super::super::backend::ReplicatedStore;
 use super::fake_daemon::{Client, Membership};
+use crate::cluster::store::ReplicatedStore;
 
 const WEB: &str = r#"{"Name":"web","Labels":{},"TaskTemplate":{"ContainerSpec":{"Image":"mesh/whoami:1","Init":false,
     "DNSConfig":{}},"Resources":{"Limits":{},"Reservations":{}},"Placement":{},"ForceUpdate":0},"Mode":{"Replicated":

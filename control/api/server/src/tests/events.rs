@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use mesh_api::engine::event::Event;
+use mesh_convert::peers::Peers;
 use mesh_core::command::create_network;
 use mesh_core::spec::{Labels, NetworkSpec};
 use mesh_core::time::Timestamp;
 use mesh_raft::StoreAccess;
 use serde_json::json;
 
-use super::super::backend::Peers;
 use super::engine::escape;
 use super::fake_daemon::{Client, Counter};
 use super::lines::Lines;

@@ -1,21 +1,19 @@
 //! A fake daemon with an in-memory store, and a test client for the API in front of it.
 
+mod backend;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
-use crate::metrics::{Metrics, NodeMetrics};
-use crate::observe::flows::query::FlowQuery;
 use async_trait::async_trait;
 use axum::body::Body;
 use axum::http::{Request, StatusCode};
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
-use mesh_agent::image_gc::FetchedImages;
-use mesh_api::engine::system::MapUsage;
-use mesh_api::mesh::{Counters, Diagnostics, DnsQueryRecord, Flow, Vip};
+use mesh_convert::peers::Peers;
 use mesh_core::command::{InitCluster, JoinNode, init_cluster};
 use mesh_core::id::{ClusterId, Entropy, NodeId, TaskId};
 use mesh_core::object::{Health, ManagerStatus, NodeDescription, Task};
@@ -23,37 +21,29 @@ use mesh_core::secret::SecretString;
 use mesh_core::spec::{ClusterSpec, NodeSpec, Role};
 use mesh_core::store::{Store, Transaction, Write};
 use mesh_core::time::Timestamp;
-use mesh_dns::question::{AnswerSource, Explanation, Question};
-use mesh_identity::{CertificateAuthority, LockError, UnlockKey};
-use mesh_manager::convergence::ConvergenceStatus;
-use mesh_manager::forward::LeaderClient;
+use mesh_identity::CertificateAuthority;
 use mesh_manager::node_clients::NodeClients;
-use mesh_raft::{Committed, ForcedCluster, LogPosition, ProposeError, ReadError, StoreAccess};
-use mesh_rpc::proto::AttachRequest;
+use mesh_raft::{Committed, ProposeError, ReadError, StoreAccess};
 use mesh_runtime::Runtime;
-use mesh_runtime::health::log::{HealthHistory, HealthLog};
-use mesh_runtime::images::Images;
-use mesh_runtime::native::{NativeConfig, NativeImages, VolumeStore};
-use mesh_runtime::volume::Volumes;
+use mesh_runtime::health::log::HealthLog;
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::net::UnixListener;
-use tokio::sync::{broadcast, oneshot, watch};
+use tokio::sync::{broadcast, watch};
 use tokio_stream::wrappers::{BroadcastStream, WatchStream};
 use tower::ServiceExt;
 
-use super::super::backend::{Backend, EventHistory, Peers, ReplicatedStore, StoreEvent};
-use super::super::engine::{Engine, SharedNetwork};
-use super::super::error::ApiError;
-use super::super::remote_api::RemoteRouters;
-use super::super::router;
-use super::super::{Api, CONNECTIONS_MAX};
 use super::fakes::FakeRuntime;
-use crate::access::Credential;
-use crate::backend::{InitRequest, JoinRequest, JoinTokens, LocalState, NodeInfo, RestoreRequest};
-use crate::standalone::StandaloneContainers;
+use crate::cluster::store::{ReplicatedStore, StoreEvent};
+use crate::docker::engine::Engine;
+use crate::docker::events::EventHistory;
+use crate::http::Credential;
+use crate::routing::remote_api::RemoteRouters;
+use crate::routing::router;
+use crate::routing::state::Api;
+use crate::routing::streams::CONNECTIONS_MAX;
 
-/// A fake [`Backend`]. The test sets `membership` to choose the node's role in the cluster.
+/// A fake daemon. The test sets `membership` to choose the node's role in the cluster.
 pub struct FakeDaemon {
     pub replicated: Arc<MemoryStore>,
     pub membership: Membership,
@@ -175,251 +165,6 @@ impl ReplicatedStore for MemoryStore {
     fn follow_peers(&self) -> BoxStream<'static, Peers> {
         WatchStream::new(self.peers.subscribe()).boxed()
     }
-}
-
-impl FakeDaemon {
-    fn runtime_config(&self) -> NativeConfig {
-        let dir = self.data_dir.path();
-        NativeConfig {
-            run_dir: dir.join("run"),
-            data_dir: dir.join("data"),
-            cgroup_prefix: "mesh-api-test".to_owned(),
-            oci_runtime: "runc".into(),
-            exe: "/proc/self/exe".into(),
-            api_socket: dir.join("api.sock"),
-        }
-    }
-}
-
-#[async_trait]
-impl Backend for FakeDaemon {
-    async fn init(&self, request: InitRequest) -> Result<NodeId, ApiError> {
-        match self.membership {
-            Membership::Manager if request.force_new_cluster => Ok(NodeId::from_bits(1)),
-            Membership::Outside => Ok(NodeId::from_bits(1)),
-            Membership::Worker | Membership::Manager | Membership::Locked => {
-                Err(unavailable("This node is already part of a swarm."))
-            }
-        }
-    }
-
-    async fn preview_new_cluster(&self) -> Result<ForcedCluster, ApiError> {
-        let store = self.manager()?.store();
-        let last = LogPosition { index: store.index(), term: 3 };
-        let dropped = [(2, Some(([192, 0, 2, 12], 2377).into())), (3, None)].into();
-        Ok(ForcedCluster { raft_id: 1, dropped, uncertain: 2, last, store })
-    }
-
-    async fn restore(&self, _request: RestoreRequest) -> Result<NodeId, ApiError> {
-        self.init(InitRequest::default()).await
-    }
-
-    /// Simulates a full disk by failing while the store has an alarm.
-    async fn save_upgrade_backup(&self, store: Store) -> Result<PathBuf, ApiError> {
-        match self.replicated.alarm() {
-            Some(alarm) => Err(unavailable(&alarm)),
-            None => Ok(format!("version-{}.backup", store.cluster_version()).into()),
-        }
-    }
-
-    async fn unlock(&self, key: &str) -> Result<(), ApiError> {
-        match self.membership {
-            Membership::Outside => Err(ApiError::NoCluster),
-            Membership::Worker => Err(ApiError::NotManager),
-            Membership::Manager => Err(LockError::NotLocked.into()),
-            Membership::Locked => {
-                let key: UnlockKey = key.parse()?;
-                let right = UNLOCK_KEY.parse().is_ok_and(|right| key.matches(&right));
-                if right { Ok(()) } else { Err(LockError::WrongKey.into()) }
-            }
-        }
-    }
-
-    async fn rotate_root(&self) -> Result<(), ApiError> {
-        self.rotations.fetch_add(1, Ordering::SeqCst);
-        Ok(())
-    }
-
-    async fn join(&self, _request: JoinRequest) -> Result<(), ApiError> {
-        Err(unavailable("Timeout was reached before node joined."))
-    }
-
-    async fn leave(&self, force: bool) -> Result<(), ApiError> {
-        if force { Ok(()) } else { Err(unavailable("This node is the last manager.")) }
-    }
-
-    async fn wait_for_promotion(&self) {}
-
-    fn manager(&self) -> Result<Arc<dyn ReplicatedStore>, ApiError> {
-        match self.membership {
-            Membership::Outside => Err(ApiError::NoCluster),
-            Membership::Worker => Err(ApiError::NotManager),
-            Membership::Manager => Ok(self.replicated.clone()),
-            Membership::Locked => Err(LockError::Locked.into()),
-        }
-    }
-
-    fn event_history(&self) -> Option<EventHistory> {
-        Some(self.events.clone())
-    }
-
-    fn data_dir(&self) -> std::path::PathBuf {
-        self.data_dir.path().to_owned()
-    }
-
-    fn leader_client(&self) -> Option<LeaderClient> {
-        None
-    }
-
-    fn node_clients(&self) -> Option<NodeClients> {
-        self.parts.nodes.clone()
-    }
-
-    fn runtime(&self) -> Result<Arc<dyn Runtime>, ApiError> {
-        match self.membership {
-            Membership::Outside | Membership::Locked => Err(ApiError::NoCluster),
-            Membership::Worker | Membership::Manager => Ok(Arc::clone(&self.runtime)),
-        }
-    }
-
-    fn health(&self) -> watch::Receiver<BTreeMap<TaskId, Health>> {
-        self.parts.health.subscribe()
-    }
-
-    fn health_history(&self, _: TaskId) -> HealthHistory {
-        self.parts.health_log.history()
-    }
-
-    async fn wait_converged(
-        &self,
-        known: u64,
-        index: u64,
-        _: Duration,
-    ) -> Result<ConvergenceStatus, ApiError> {
-        let waiting = if index > known { vec![NodeId::from_bits(1)] } else { Vec::new() };
-        Ok(ConvergenceStatus { converged: waiting.is_empty(), waiting })
-    }
-
-    fn description(&self) -> NodeDescription {
-        description()
-    }
-
-    fn info(&self) -> NodeInfo {
-        let member = self.membership != Membership::Outside;
-        NodeInfo {
-            state: match self.membership {
-                Membership::Outside => LocalState::Inactive,
-                Membership::Locked => LocalState::Locked,
-                Membership::Worker | Membership::Manager => LocalState::Active,
-            },
-            node: member.then(|| NodeId::from_bits(1)),
-            cluster: member.then(|| ClusterId::from_bits(9)),
-            role: match self.membership {
-                Membership::Outside => None,
-                Membership::Worker => Some(Role::Worker),
-                Membership::Manager | Membership::Locked => Some(Role::Manager),
-            },
-            addr: member.then(|| [192, 0, 2, 11].into()),
-            managers: vec![([192, 0, 2, 11], 2377).into()],
-            hostname: description().hostname,
-            running_tasks: 0,
-        }
-    }
-
-    fn images(&self) -> Arc<dyn Images> {
-        Arc::new(NativeImages::new(self.runtime_config()))
-    }
-
-    fn fetched_images(&self) -> FetchedImages {
-        FetchedImages::new(self.data_dir.path())
-    }
-
-    fn volumes(&self) -> Arc<dyn Volumes> {
-        Arc::new(VolumeStore::new(&self.runtime_config()))
-    }
-
-    fn engine(&self) -> Option<Engine> {
-        self.data_dir.path().join("docker.sock").exists().then(|| self.engine.clone())
-    }
-
-    /// Simulates attaching a container to overlay networks. Returns `None` if any network other than `app` is
-    /// requested.
-    async fn attach(&self, wanted: AttachRequest) -> Result<Option<SharedNetwork>, ApiError> {
-        let is_open = wanted.networks.iter().all(|joined| joined.network == "app");
-        Ok(is_open.then(|| SharedNetwork { container: "other".to_owned(), user: oneshot::channel().0 }))
-    }
-
-    fn standalone(&self) -> Result<StandaloneContainers, ApiError> {
-        Err(ApiError::NoCluster)
-    }
-
-    fn join_tokens(&self) -> Result<JoinTokens, ApiError> {
-        Ok(JoinTokens {
-            worker: "SWMTKN-1-root-worker".to_owned(),
-            manager: "SWMTKN-1-root-manager".to_owned(),
-        })
-    }
-
-    fn dataplane(&self) -> Result<Arc<mesh_dataplane::Dataplane>, ApiError> {
-        Err(ApiError::NotManager)
-    }
-
-    fn traffic(&self) -> Result<Option<crate::traffic::recorder::TrafficRecorder>, ApiError> {
-        Ok(None)
-    }
-
-    async fn vips(&self) -> Result<Vec<Vip>, ApiError> {
-        Ok(Vec::new())
-    }
-
-    async fn flows(&self, _: FlowQuery) -> Result<Vec<Flow>, ApiError> {
-        Ok(vec![Flow { state: "established".to_owned(), ..Flow::default() }])
-    }
-
-    async fn follow_flows(&self, _: FlowQuery) -> Result<BoxStream<'static, Flow>, ApiError> {
-        let items = futures_util::stream::iter([Flow { event: "new".to_owned(), ..Flow::default() }]);
-        Ok(items.chain(futures_util::stream::pending()).boxed())
-    }
-
-    async fn diagnostics(&self) -> Result<Diagnostics, ApiError> {
-        Ok(Diagnostics::default())
-    }
-
-    fn map_usage(&self) -> Option<MapUsage> {
-        None
-    }
-
-    async fn counters(&self) -> Result<Counters, ApiError> {
-        Ok(Counters { healed: 1, ..Counters::default() })
-    }
-
-    async fn metrics(&self) -> Metrics {
-        let is_manager = self.membership == Membership::Manager;
-        Metrics { node: NodeMetrics { is_manager, ..NodeMetrics::default() }, ..Metrics::default() }
-    }
-
-    async fn follow_dns_queries(&self) -> Result<BoxStream<'static, DnsQueryRecord>, ApiError> {
-        let items = futures_util::stream::iter([DnsQueryRecord {
-            name: "web.".to_owned(),
-            ..DnsQueryRecord::default()
-        }]);
-        Ok(items.chain(futures_util::stream::pending()).boxed())
-    }
-
-    async fn explain_dns_query(&self, question: &Question) -> Result<Explanation, ApiError> {
-        Ok(Explanation {
-            code: "NXDOMAIN".to_owned(),
-            records: Vec::new(),
-            source: AnswerSource::Table,
-            reason: format!("{} {}", question.name, question.kind),
-        })
-    }
-}
-
-/// Returns a 503 error with `message`, like the errors that the real daemon returns for init, join and leave requests.
-/// The real errors are tested in `meshd::error`.
-fn unavailable(message: &str) -> ApiError {
-    ApiError::Refused { status: StatusCode::SERVICE_UNAVAILABLE, message: message.to_owned() }
 }
 
 fn description() -> NodeDescription {

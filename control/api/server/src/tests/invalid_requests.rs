@@ -151,7 +151,7 @@ async fn invalid_request_has_no_effect_and_error_includes_field_name() {
 #[tokio::test]
 async fn oversized_body_returns_413() {
     let client = Client::manager();
-    let body = format!(r#"{{"Name":"{}"}}"#, "x".repeat(super::super::body::BODY_MAX));
+    let body = format!(r#"{{"Name":"{}"}}"#, "x".repeat(crate::http::body::BODY_MAX));
     let (status, message) = client.refusal("POST", "/services/create", &body).await;
     assert_eq!((status, message.contains("larger than")), (413, true), "{message}");
 }

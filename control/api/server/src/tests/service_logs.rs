@@ -19,7 +19,7 @@ use tower::ServiceExt;
 
 use super::fake_daemon::{Client, Membership, Parts};
 use super::fakes::FakeRuntime;
-use crate::remote_api::RemoteApi;
+use crate::routing::remote_api::RemoteApi;
 
 /// The way in which a fake log stream ends after its only line.
 #[derive(Clone, Copy)]

@@ -2,12 +2,12 @@
 
 use mesh_agent::samples;
 use mesh_api::mesh::{Object, ObjectKind, WatchEvent};
+use mesh_convert::peers::Peers;
 use mesh_core::object::{Node, NodeState, Task, TaskState};
 use mesh_core::store::{Transaction, Write};
 use mesh_core::time::Timestamp;
 use mesh_raft::StoreAccess;
 
-use super::super::backend::Peers;
 use super::fake_daemon::Client;
 use super::lines::Lines;
 

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use axum::http::StatusCode;
+use mesh_convert::peers::Peers;
 use mesh_core::object::Node;
 use mesh_core::store::{Transaction, Write};
 use mesh_raft::StoreAccess;
 use serde_json::{Value, json};
 
-use super::super::backend::Peers;
 use super::fake_daemon::{Client, Membership, UNLOCK_KEY};
 
 /// Updates the cluster spec as the Docker CLI does: reads it, applies `change` and sends it back.

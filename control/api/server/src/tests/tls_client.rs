@@ -19,7 +19,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::fake_daemon::Client;
-use crate::tls::{self, TlsListener};
+use crate::routing::tls::{self, TlsListener};
 
 /// Starts the TLS listener of the fake daemon on a loopback address.
 pub async fn listen(client: &Client) -> SocketAddr {

@@ -53,7 +53,7 @@ async fn users_require_cluster_version_two() {
     let store = Client::manager().replicated.store();
     let version = |encoded: &[u8]| mesh_encoding::required_version(encoded).unwrap();
     assert_eq!(version(&mesh_encoding::encode(store.cluster().unwrap().as_ref())), 1);
-    assert_eq!(version(&crate::users::encode_cluster(b"", &store).unwrap()), 2);
+    assert_eq!(version(&crate::admin::users::encode_cluster(b"", &store).unwrap()), 2);
 }
 
 #[tokio::test]

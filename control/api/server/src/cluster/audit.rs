@@ -1,0 +1,66 @@
+//! Attributes changes to the client that has requested them.
+//!
+//! The node that receives a request names the client in [`CALLER_HEADER`], which travels with the request to the
+//! leader. The leader adds the audit records to the transaction that makes the change. `GET /events` reports them.
+//!
+//! Requests that do not change the store, such as `exec`, appear only in the log of the node that received them.
+
+use axum::extract::Request;
+use axum::http::HeaderValue;
+use axum::response::Response;
+use mesh_api::percent_encode;
+use mesh_core::store::{AuditRecord, Store, Transaction, Write};
+use mesh_core::version::ClusterVersion;
+
+use super::ClusterBackend;
+use crate::http::next::Next;
+
+/// The header that names a request's client as `USER@NODE`. Any value that the client has sent is replaced.
+const CALLER_HEADER: &str = "mesh-caller";
+
+/// The first cluster version whose store has an audit trail.
+const AUDIT_VERSION: ClusterVersion = 2;
+
+tokio::task_local! {
+    /// The value of [`CALLER_HEADER`] in the request that the current Tokio task is serving. It is task-local so that
+    /// every commit can be audited without each handler having to pass the client's name along.
+    static CALLER: String;
+}
+
+/// Serves a request and attributes its changes to `user` in the audit trail.
+pub async fn serve_as(
+    cluster: &dyn ClusterBackend,
+    user: &str,
+    mut request: Request,
+    next: Next<'_>,
+) -> Response {
+    request.headers_mut().remove(CALLER_HEADER);
+    if request.method().is_safe() {
+        return next.run(request).await;
+    }
+    let node = percent_encode(&cluster.info().hostname);
+    if let Ok(caller) = HeaderValue::try_from(format!("{user}@{node}")) {
+        request.headers_mut().insert(CALLER_HEADER, caller);
+    }
+    with_caller(request, next).await
+}
+
+/// Reads the client's name from [`CALLER_HEADER`] and makes it available to [`add_records`].
+pub async fn with_caller(request: Request, next: Next<'_>) -> Response {
+    let caller = request.headers().get(CALLER_HEADER).and_then(|caller| caller.to_str().ok());
+    CALLER.scope(caller.unwrap_or_default().to_owned(), next.run(request)).await
+}
+
+/// Appends audit records to `transaction` that describe its changes to `store`. Does nothing if the cluster version is
+/// below `AUDIT_VERSION`.
+pub fn add_records(store: &Store, transaction: &mut Transaction) {
+    if store.cluster_version() < AUDIT_VERSION {
+        return;
+    }
+    let caller = CALLER.try_with(Clone::clone).unwrap_or_default();
+    let (user, node) = caller.split_once('@').unwrap_or(("unknown", ""));
+    for record in mesh_convert::audit::records(store, transaction) {
+        let record = AuditRecord { user: user.to_owned(), node: node.to_owned(), ..record };
+        transaction.writes.push(Write::Audit(record));
+    }
+}

@@ -1,0 +1,55 @@
+//! Commits API changes as Raft transactions.
+
+use axum::http::StatusCode;
+use mesh_core::id::Entropy;
+use mesh_core::store::{Store, Transaction};
+use mesh_raft::proposal::ProposalEncodeError;
+use mesh_raft::{ProposeError, ReadError, StoreAccess, TransactError, transact};
+use mesh_rpc::entropy::SystemEntropy;
+
+use super::audit;
+use crate::error::ApiError;
+
+/// Calls `decide` to build a transaction, and commits the transaction with its audit records. Retries after conflicts,
+/// as [`transact`] does.
+///
+/// Fails if `decide` rejects the request or Raft cannot commit the change. This function does not check the object
+/// version that the client sent, so `decide` must reject a stale version itself.
+pub async fn commit<T>(
+    store: &(impl StoreAccess + ?Sized),
+    mut decide: impl FnMut(&Store, &mut dyn Entropy) -> Result<(T, Transaction), ApiError> + Send,
+) -> Result<T, ApiError> {
+    let decided = transact(store, |store| {
+        let (value, mut transaction) = decide(store, &mut SystemEntropy)?;
+        audit::add_records(store, &mut transaction);
+        Ok((value, Some(transaction)))
+    });
+    decided.await.map_err(|error| match error {
+        TransactError::Refused(refusal) => refusal,
+        TransactError::Read(error) => error.into(),
+        TransactError::Propose(error) => error.into(),
+        conflict @ TransactError::Conflict(_) => {
+            ApiError::Cluster { message: conflict.to_string(), retry: true }
+        }
+    })
+}
+
+impl From<ReadError> for ApiError {
+    fn from(error: ReadError) -> Self {
+        Self::Cluster { message: error.to_string(), retry: true }
+    }
+}
+
+impl From<ProposeError> for ApiError {
+    fn from(error: ProposeError) -> Self {
+        let message = match &error {
+            ProposeError::Encode(ProposalEncodeError::Version(refusal)) => {
+                return Self::Refused { status: StatusCode::BAD_REQUEST, message: refusal.to_string() };
+            }
+            ProposeError::Encode(_) => return Self::Cluster { message: error.to_string(), retry: false },
+            error if error.is_outcome_unknown() => error.to_string(),
+            error => format!("{error}; the change was not made, so try again"),
+        };
+        Self::Cluster { message, retry: true }
+    }
+}

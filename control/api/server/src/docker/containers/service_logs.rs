@@ -1,0 +1,354 @@
+//! `GET /services/ID/logs` and `GET /tasks/ID/logs`: collects task logs from all nodes.
+//!
+//! The leader first fetches the existing records and merges them by time. With `follow`, it then forwards new records
+//! as they arrive.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::time::Duration;
+
+use axum::body::Bytes;
+use axum::extract::State;
+use axum::response::Response;
+use futures_util::future::join_all;
+use futures_util::stream::{BoxStream, FuturesUnordered};
+use futures_util::{StreamExt, TryStreamExt};
+use mesh_api::engine::frames::{self, FrameKind};
+use mesh_core::command::Refusal;
+use mesh_core::id::{NodeId, ServiceId, TaskId};
+use mesh_core::object::{Task, TaskState};
+use mesh_core::store::Store;
+use mesh_core::time::Timestamp;
+use mesh_manager::node_clients::{NodeClients, NodeRequestError, RESPONSE_TIMEOUT};
+use mesh_rpc::envelope::seal;
+use mesh_rpc::proto::LogsRequest;
+use mesh_runtime::logs::{LogQuery, LogRecord};
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status};
+
+use super::logs::{self, LogFormat};
+use crate::cluster::nodes::reason;
+use crate::cluster::store::StoreEvent;
+use crate::cluster::{ClusterApi, wire};
+use crate::error::ApiError;
+use crate::http::extract::{Params, Path};
+
+/// Maximum number of response chunks that are queued for a slow client.
+const QUEUE_LENGTH: usize = 64;
+
+/// Maximum time for a node to open a log stream, or to send the next stored record.
+const NODE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Delay before reopening the log stream of a followed task.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Handles `GET /services/ID/logs`.
+pub async fn of_service(
+    State(api): State<ClusterApi>,
+    Path(id): Path,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let store = api.cluster.manager()?.store();
+    let service = store.find_service(&id).map_err(Refusal::from)?;
+    collect(&api, Scope::Service(service.id), service.spec.task.container.options.tty, &params)
+}
+
+/// Handles `GET /tasks/ID/logs`.
+pub async fn of_task(
+    State(api): State<ClusterApi>,
+    Path(id): Path,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let store = api.cluster.manager()?.store();
+    let task = store.find_task(&id).map_err(Refusal::from)?;
+    collect(&api, Scope::Task(task.id), task.spec.container.options.tty, &params)
+}
+
+/// The service or task whose logs are requested.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    Service(ServiceId),
+    Task(TaskId),
+}
+
+impl Scope {
+    /// Returns a log source for each requested task that has been assigned to a node.
+    fn sources(self, store: &Store) -> Vec<Source> {
+        let source = |task: &Task| {
+            let (context, had_started) = (context(task), task.status.state >= TaskState::Running);
+            let node = task.node?;
+            let host = store.hostname(node);
+            Some(Source { task: task.id, node, host, context, had_started, since: Timestamp::ZERO })
+        };
+        match self {
+            Self::Service(id) => store.service_tasks(id).filter_map(|task| source(task)).collect(),
+            Self::Task(id) => store.task(id).and_then(|task| source(task)).into_iter().collect(),
+        }
+    }
+
+    /// Returns whether the response may later have to include the logs of new tasks. This is true if the request is for
+    /// a service that still exists.
+    fn can_gain_tasks(self, store: &Store) -> bool {
+        matches!(self, Self::Service(id) if store.service(id).is_some())
+    }
+}
+
+/// A task whose log is read.
+#[derive(Debug, Clone)]
+struct Source {
+    task: TaskId,
+    node: NodeId,
+    /// The node's host name, for error messages.
+    host: String,
+    /// The node, service and task IDs that precede each line if the client requests `details`.
+    context: String,
+    /// Whether the task had started when the request arrived. If it had not, its log is followed from the beginning,
+    /// regardless of `tail`.
+    had_started: bool,
+    /// The time from which to resume reading the task's log. All earlier records have been sent to the client.
+    since: Timestamp,
+}
+
+impl Source {
+    /// Returns an error text that consists of the task's node and `reason`. The text explains why the task's log is
+    /// incomplete.
+    fn failure(&self, reason: &str) -> Failure {
+        format!("node {}: {reason}", self.host)
+    }
+}
+
+/// Returns a task's node ID, service ID and task ID as comma-separated `key=value` pairs. Docker clients use these IDs
+/// to build the prefix of each log line.
+fn context(task: &Task) -> String {
+    let node = task.node.map(|node| node.to_string()).unwrap_or_default();
+    format!(
+        "com.docker.swarm.node.id={node},com.docker.swarm.service.id={},com.docker.swarm.task.id={}",
+        task.service, task.id
+    )
+}
+
+fn collect(api: &ClusterApi, scope: Scope, tty: bool, params: &Params) -> Result<Response, ApiError> {
+    // As in Docker, logs are sent in stdout/stderr frames unless the container has a terminal. The query parameter
+    // `frames` turns framing on even with a terminal. `meshctl` always sets that parameter.
+    let format = LogFormat { frames: !tty || params.flag("frames"), timestamps: params.flag("timestamps") };
+    let (sender, chunks) = mpsc::channel(QUEUE_LENGTH);
+    let collector = Collector {
+        api: api.clone(),
+        clients: api.cluster.node_clients().ok_or(ApiError::NotManager)?,
+        scope,
+        query: logs::query(params)?,
+        format,
+        details: params.flag("details"),
+        sender: sender.clone(),
+    };
+    tokio::spawn(async move {
+        tokio::select! {
+            // Ignore the result, because the collector fails only if the client has disconnected.
+            _ = collector.run() => {}
+            () = sender.closed() => {}
+        }
+    });
+    Ok(logs::log_response(api, format, ReceiverStream::new(chunks).map(Ok::<_, io::Error>)))
+}
+
+/// The error returned when the client has disconnected.
+struct ClientDisconnected;
+
+/// A message that explains why a task's log is incomplete.
+type Failure = String;
+
+/// A stream of one task's log records from its node.
+type Records = BoxStream<'static, Result<LogRecord, Status>>;
+
+struct Collector {
+    api: ClusterApi,
+    clients: NodeClients,
+    scope: Scope,
+    query: LogQuery,
+    format: LogFormat,
+    details: bool,
+    sender: mpsc::Sender<Bytes>,
+}
+
+impl Collector {
+    async fn run(self) -> Result<(), ClientDisconnected> {
+        let Ok(replicated) = self.api.cluster.manager() else { return Ok(()) };
+        // Subscribe before reading the store, so that no new task is missed.
+        let mut store_events = replicated.events();
+        let mut sources = self.scope.sources(&replicated.store());
+        let mut failures = self.send_existing(&mut sources).await?;
+        if !self.query.follow {
+            return self.send_failures(&failures).await;
+        }
+        let mut known: BTreeSet<TaskId> = sources.iter().map(|source| source.task).collect();
+        // Discard the errors from the first read of each task's log. The code below continues each log where that read
+        // stopped, so the missing records are requested again.
+        failures.clear();
+        let mut followed: FuturesUnordered<_> =
+            sources.into_iter().map(|source| self.follow(source)).collect();
+        while !followed.is_empty() || self.scope.can_gain_tasks(&replicated.store()) {
+            tokio::select! {
+                Some(ended) = followed.next() => failures.extend(ended?.err()),
+                event = store_events.next() => match event {
+                    Some(StoreEvent::Applied(_) | StoreEvent::Lagged) => {
+                        let now = self.scope.sources(&replicated.store());
+                        for source in now.into_iter().filter(|source| known.insert(source.task)) {
+                            followed.push(self.follow(Source { had_started: false, ..source }));
+                        }
+                    }
+                    None => break,
+                },
+            }
+        }
+        self.send_failures(&failures).await
+    }
+
+    /// Sends the existing log records of all tasks in `sources`, in time order. Returns an error message for each log
+    /// that could not be read completely.
+    async fn send_existing(&self, sources: &mut [Source]) -> Result<Vec<Failure>, ClientDisconnected> {
+        let opened = join_all(sources.iter().map(|source| self.open_existing(source))).await;
+        let (mut heads, mut failures) = (Vec::new(), Vec::new());
+        for (index, opened) in opened.into_iter().enumerate() {
+            match opened {
+                Ok(opened) => heads.extend(opened.map(|(first, records)| (first, index, records))),
+                Err(failure) => failures.push(failure),
+            }
+        }
+        while let Some(first) = (0..heads.len()).min_by_key(|at| heads[*at].0.time) {
+            let (record, index, records) = &mut heads[first];
+            let source = &mut sources[*index];
+            self.send_record(source, record).await?;
+            match next(source, records).await {
+                Ok(Some(next)) => *record = next,
+                ended => {
+                    failures.extend(ended.err());
+                    drop(heads.swap_remove(first));
+                }
+            }
+        }
+        Ok(failures)
+    }
+
+    /// Opens a task's existing log. Returns its first record and the remaining stream, or `None` if the log is empty.
+    async fn open_existing(&self, source: &Source) -> Result<Option<(LogRecord, Records)>, Failure> {
+        let mut records = self.open(source, false).await?;
+        Ok(next(source, &mut records).await?.map(|first| (first, records)))
+    }
+
+    /// Sends a task's new log records to the client until the task ends. Reopens the log stream if it breaks. Once the
+    /// task has ended, makes at most one more attempt to read the rest.
+    async fn follow(&self, mut source: Source) -> Result<Result<(), Failure>, ClientDisconnected> {
+        let mut is_last = false;
+        loop {
+            let read = self.stream_new_records(&mut source).await?;
+            let store = self.api.cluster.manager().map(|replicated| replicated.store());
+            let runs = |task: &Task| task.status.state <= TaskState::Running;
+            // Look up in the cluster store whether the task is still running. The end of its log stream does not prove
+            // that the task has ended, because a daemon restart on the task's node also ends the stream.
+            let is_running = store.is_ok_and(|store| store.task(source.task).is_some_and(|task| runs(task)));
+            if !is_running && (read.is_ok() || is_last) {
+                return Ok(read);
+            }
+            is_last = !is_running;
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn stream_new_records(
+        &self,
+        source: &mut Source,
+    ) -> Result<Result<(), Failure>, ClientDisconnected> {
+        let mut records = match self.open(source, true).await {
+            Ok(records) => records,
+            Err(failure) => return Ok(Err(failure)),
+        };
+        while let Some(record) = records.next().await {
+            match record {
+                Ok(record) => self.send_record(source, &record).await?,
+                Err(status) => return Ok(Err(source.failure(&reason(status)))),
+            }
+        }
+        Ok(Ok(()))
+    }
+
+    async fn send_record(&self, source: &mut Source, record: &LogRecord) -> Result<(), ClientDisconnected> {
+        source.since = Timestamp(record.time.0.saturating_add(1));
+        let chunk = self.format.write(record, self.details.then_some(source.context.as_str()));
+        self.sender.send(chunk).await.map_err(|_| ClientDisconnected)
+    }
+
+    /// Sends a final error frame that explains why some logs are incomplete, as Docker does. Sends nothing if the
+    /// response is a raw stream without frames.
+    async fn send_failures(&self, failures: &[Failure]) -> Result<(), ClientDisconnected> {
+        if failures.is_empty() || !self.format.frames {
+            return Ok(());
+        }
+        // Remove duplicate error messages, because reading the logs of tasks on the same node usually fails for the
+        // same reason.
+        let reasons: BTreeSet<&str> = failures.iter().map(String::as_str).collect();
+        let text = format!(
+            "warning: incomplete log stream. some logs could not be retrieved for the following reasons: {}",
+            reasons.into_iter().collect::<Vec<_>>().join(", ")
+        );
+        self.sender
+            .send(frames::encode(FrameKind::Error, text.as_bytes()).into())
+            .await
+            .map_err(|_| ClientDisconnected)
+    }
+
+    /// Requests a task's log from its node.
+    async fn open(&self, source: &Source, follow: bool) -> Result<Records, Failure> {
+        let query = Some(seal(&remaining_query(self.query, source, follow)));
+        let mut node = self.clients.client(source.node, RESPONSE_TIMEOUT);
+        let response =
+            timeout(NODE_TIMEOUT, node.logs(LogsRequest { container: source.task.to_string(), query })).await;
+        match response.map_err(|_| source.failure("timed out while opening the log stream"))? {
+            Ok(records) => Ok(records.into_inner().map_ok(wire::decode_log).boxed()),
+            // Treat a missing log as empty. The task never ran, or its log has been deleted.
+            Err(status) if status.code() == Code::NotFound => Ok(futures_util::stream::empty().boxed()),
+            // Return the message of a transport error unchanged, because it already names the node.
+            Err(status) if NodeRequestError::of(&status).is_some() => Err(status.message().to_owned()),
+            Err(status) => Err(source.failure(&reason(status))),
+        }
+    }
+}
+
+/// Returns a log query that selects only the records of `source` that the client has not received yet.
+fn remaining_query(query: LogQuery, source: &Source, follow: bool) -> LogQuery {
+    // The client's `tail` option selects the last N records of a log. Ignore that option when resuming an interrupted
+    // read, or when following a task that started after the request. In both cases, the client must receive every new
+    // record.
+    let tail = query.tail.filter(|_| source.since == Timestamp::ZERO && (source.had_started || !follow));
+    LogQuery { since: query.since.max(source.since), tail, follow, ..query }
+}
+
+/// Returns the next record of a task's existing log, or `None` at the end of the log. Fails if the stream breaks or
+/// stalls.
+async fn next(source: &Source, records: &mut Records) -> Result<Option<LogRecord>, Failure> {
+    let next = timeout(NODE_TIMEOUT, records.try_next()).await;
+    let next = next.map_err(|_| source.failure("the log stream stalled"))?;
+    next.map_err(|status| source.failure(&reason(status)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tail_option_is_ignored_for_tasks_started_after_the_request() {
+        let (task, node) = (TaskId::from_bits(1), NodeId::from_bits(1));
+        let source = |had_started| Source {
+            task,
+            node,
+            host: String::new(),
+            context: String::new(),
+            had_started,
+            since: Timestamp::ZERO,
+        };
+        let query = LogQuery { tail: Some(0), ..LogQuery::default() };
+        assert_eq!(remaining_query(query, &source(true), true).tail, Some(0));
+        assert_eq!(remaining_query(query, &source(false), true).tail, None);
+    }
+}

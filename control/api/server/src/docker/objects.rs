@@ -1,0 +1,10 @@
+//! Handlers for the objects that exist only in the cluster's store. They have no access to this node's runtime.
+
+pub mod image_pin;
+mod names;
+pub mod nodes;
+pub mod secrets_and_configs;
+pub mod service_cache;
+pub mod services;
+pub mod stack_plan;
+pub mod tasks;

@@ -1,0 +1,255 @@
+//! Handlers that create, list, inspect, update, rebalance and delete services.
+
+use axum::Json as JsonResponse;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
+use mesh_api::engine::CreateResponse;
+use mesh_api::engine::filter::Filters;
+use mesh_api::engine::service::{Obstacle, Service as WireService, ServiceSpec};
+use mesh_api::policy::unknown_caller_warning;
+use mesh_convert::{mode, service};
+use mesh_core::command::{
+    Refusal, create_service, rebalance_service, remove_service, rollback_service, update_service,
+};
+use mesh_core::id::Entropy;
+use mesh_core::label::{ALLOW, CLIENTS, EGRESS};
+use mesh_core::object::Service;
+use mesh_core::policy;
+use mesh_core::secret::SecretString;
+use mesh_core::spec::ServiceSpec as Spec;
+use mesh_core::store::Store;
+use mesh_rpc::clock::now;
+use mesh_runtime::images::registries::Login;
+
+use super::{image_pin, names};
+use crate::cluster::ClusterApi;
+use crate::cluster::change::commit;
+use crate::docker::registries::login;
+use crate::error::ApiError;
+use crate::http::extract::{Json, Params, Path};
+use crate::http::response;
+
+const FILTERS: [&str; 4] = ["id", "name", "label", "mode"];
+
+/// Handles `POST /services/create`.
+pub async fn create(
+    State(api): State<ClusterApi>,
+    params: Params,
+    headers: HeaderMap,
+    Json(mut wanted): Json<ServiceSpec>,
+) -> Result<(StatusCode, JsonResponse<CreateResponse>), ApiError> {
+    let replicated = api.cluster.manager()?;
+    let login = login_of(&headers, &wanted)?;
+    let registry_login = login.as_ref().map_or_else(SecretString::default, stored_login);
+    let image_warning = image_pin::pin(&api, &params, &mut wanted, None, login).await;
+    let id = commit(replicated.as_ref(), |store, entropy| {
+        let wanted = with_name(&wanted, store, entropy);
+        let spec = Spec { registry_login: registry_login.clone(), ..service::spec(&wanted, store)? };
+        Ok(create_service(store, spec, now(), entropy)?)
+    })
+    .await?;
+    let warnings = all_warnings(image_warning, &wanted, &replicated.store());
+    Ok((StatusCode::CREATED, JsonResponse(CreateResponse { id: id.to_string(), warnings })))
+}
+
+/// Returns the warnings about a service's image and spec, or `None` if there are none.
+fn all_warnings(image_warning: Option<String>, wanted: &ServiceSpec, store: &Store) -> Option<Vec<String>> {
+    let mut all: Vec<_> = image_warning.into_iter().chain(service::warnings(wanted)).collect();
+    all.extend(
+        policy::unknown_callers(store, &wanted.labels).iter().map(|name| unknown_caller_warning(name)),
+    );
+    for name in policy::services_in_egress(store, &wanted.labels) {
+        all.push(format!(
+            "label {EGRESS}: {name} is a service, so the rule has no effect; use {ALLOW} on {name}"
+        ));
+    }
+    if wanted.labels.contains_key(CLIENTS)
+        && wanted.endpoint_spec.as_ref().is_none_or(|spec| spec.ports.is_empty())
+    {
+        all.push(format!(
+            "label {CLIENTS}: the service publishes no ports; to restrict other services, use {ALLOW}"
+        ));
+    }
+    (!all.is_empty()).then_some(all)
+}
+
+/// Returns whether the body of a create request names the service. An unnamed service gets a random name, so
+/// repeating the request would create a second service.
+pub fn has_name(body: &[u8]) -> bool {
+    mesh_api::decode::decode::<ServiceSpec>(body).is_ok_and(|spec| !spec.name.is_empty())
+}
+
+/// Converts the body of a create or update request to an encoded service spec, for the cluster version check in
+/// `forward.rs`. Returns `None` if the body is invalid.
+pub fn encode_spec(body: &[u8], store: &Store) -> Option<Vec<u8>> {
+    // Use a placeholder name, because the request may have none and the conversion requires one.
+    let wanted = ServiceSpec { name: "unnamed".to_owned(), ..mesh_api::decode::decode(body).ok()? };
+    Some(mesh_encoding::encode(&service::spec(&wanted, store).ok()?))
+}
+
+/// Returns the registry credentials in `headers`, if any. If the credentials name no registry, they apply to the
+/// registry that hosts the image in the service spec `wanted`.
+fn login_of(headers: &HeaderMap, wanted: &ServiceSpec) -> Result<Option<Login>, ApiError> {
+    let image = wanted.task_template.container_spec.as_ref().map_or("", |container| &container.image);
+    Ok(login(headers)?.map(|login| login.for_image(image)))
+}
+
+/// Serializes registry credentials for the store.
+fn stored_login(login: &Login) -> SecretString {
+    SecretString::new(login.to_json())
+}
+
+/// Returns a copy of the spec. If the spec has no name, the copy gets an unused random name.
+fn with_name(wanted: &ServiceSpec, store: &Store, entropy: &mut dyn Entropy) -> ServiceSpec {
+    let mut wanted = wanted.clone();
+    if wanted.name.is_empty() {
+        let mut name = names::random(entropy);
+        while store.service_by_name(&name).is_some() {
+            name.push_str(&entropy.below(10).to_string());
+        }
+        wanted.name = name;
+    }
+    wanted
+}
+
+/// Handles `GET /services`.
+pub async fn list(
+    State(api): State<ClusterApi>,
+    State(cache): State<std::sync::Arc<tokio::sync::Mutex<super::service_cache::ServiceCache>>>,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let replicated = api.cluster.manager()?;
+    let filters = params.filters(&FILTERS)?;
+    filters.check_values("mode", &MODES)?;
+    let with_status = params.flag("status");
+    let store = replicated.read().await?;
+    let mut cache = cache.lock().await;
+    cache.prune();
+    let matching = store.services().filter(|found| matches(found, &filters));
+    response::list_with(matching, |text, found| cache.write(text, found, &store, with_status)).await
+}
+
+const MODES: [&str; 4] = ["replicated", "global", "replicated-job", "global-job"];
+
+fn matches(service: &Service, filters: &Filters) -> bool {
+    filters.any("id", |id| service.id.to_string().starts_with(id.as_str()))
+        && filters.any("name", |name| service.spec.name.as_str().starts_with(name.as_str()))
+        && filters.any("mode", |wanted| wanted == mode::filter_name(service.spec.mode))
+        && filters.labels("label", &service.spec.labels)
+}
+
+/// Handles `GET /services/ID`. With `insertDefaults=true`, unset fields show their default values.
+pub async fn inspect(
+    State(api): State<ClusterApi>,
+    Path(id): Path,
+    params: Params,
+) -> Result<JsonResponse<WireService>, ApiError> {
+    let store = api.cluster.manager()?.read().await?;
+    let found = store.find_service(&id).map_err(Refusal::from)?;
+    let mut shown = service::show(found, &store);
+    shown.obstacle =
+        service::show_obstacle(found, &store).filter(|it| matches!(it, Obstacle::Dependency { .. }));
+    if params.flag("insertDefaults") {
+        service::insert_defaults(&mut shown.spec);
+    }
+    Ok(JsonResponse(shown))
+}
+
+/// Handles `POST /services/ID/update`.
+pub async fn update(
+    State(api): State<ClusterApi>,
+    Path(id): Path,
+    params: Params,
+    headers: HeaderMap,
+    Json(mut wanted): Json<ServiceSpec>,
+) -> Result<JsonResponse<CreateResponse>, ApiError> {
+    let replicated = api.cluster.manager()?;
+    let version = params.version("service")?;
+    check_update(&params)?;
+    let (given, is_rollback) = (login_of(&headers, &wanted)?, params.text("rollback") == "previous");
+    // Keep the service's stored registry credentials unless the request supplies new credentials.
+    let registry_login = |found: &Service| match &given {
+        Some(login) => stored_login(login),
+        None => spec_with_login(found, &params).registry_login.clone(),
+    };
+    let warnings;
+    let store = replicated.store();
+    let found = store.find_service(&id).ok();
+    if is_rollback {
+        warnings = found.map(|found| policy::rollback_warnings(found)).filter(|all| !all.is_empty());
+    } else {
+        let present = found.map(|found| found.spec.task.container.image.clone());
+        let login = found.map(|found| registry_login(found));
+        let login = login.and_then(|login| Login::from_json(login.expose()).ok()).flatten();
+        let warning = image_pin::pin(&api, &params, &mut wanted, present.as_deref(), login).await;
+        warnings = all_warnings(warning, &wanted, &store);
+    }
+    commit(replicated.as_ref(), |store, _| {
+        let found = store.find_service(&id).map_err(Refusal::from)?;
+        if is_rollback {
+            return Ok(((), rollback_service(store, found.id, version, now())?));
+        }
+        let spec = Spec { registry_login: registry_login(found), ..service::spec(&wanted, store)? };
+        Ok(((), update_service(store, found.id, version, spec, now())?))
+    })
+    .await?;
+    Ok(JsonResponse(CreateResponse { warnings, ..CreateResponse::default() }))
+}
+
+/// Returns the spec whose registry credentials an update reuses. This is the previous spec if `params` has
+/// `registryAuthFrom=previous-spec`, and otherwise the current spec.
+fn spec_with_login<'a>(service: &'a Service, params: &Params) -> &'a Spec {
+    let previous =
+        service.previous_spec.as_deref().filter(|_| params.text("registryAuthFrom") == "previous-spec");
+    previous.unwrap_or(&service.spec)
+}
+
+/// Fails if the `rollback` or `registryAuthFrom` parameter has an unknown value.
+fn check_update(params: &Params) -> Result<(), ApiError> {
+    for (name, known) in
+        [("rollback", ["", "none", "previous"]), ("registryAuthFrom", ["", "spec", "previous-spec"])]
+    {
+        let text = params.text(name);
+        if !known.contains(&text) {
+            return Err(ApiError::field(name, format!("{text:?}: expected {} or {}", known[1], known[2])));
+        }
+    }
+    Ok(())
+}
+
+/// Handles `POST /mesh/v1/services/ID/rebalance`.
+///
+/// Starts moving a service's tasks from the nodes with the most tasks to those with the fewest. Returns status 200 and
+/// an empty body without waiting for the tasks. Fails if the service is not replicated, or if local volumes tie its
+/// tasks to their nodes.
+///
+/// - `parallelism`: the number of tasks to move at a time. The default is 1.
+pub async fn rebalance(
+    State(api): State<ClusterApi>,
+    Path(id): Path,
+    params: Params,
+) -> Result<StatusCode, ApiError> {
+    let replicated = api.cluster.manager()?;
+    let wanted = params.number("parallelism")?.unwrap_or(1);
+    let parallelism = u32::try_from(wanted).map_err(|_| {
+        ApiError::field("parallelism", format!("{wanted} exceeds the maximum of {}", u32::MAX))
+    })?;
+    commit(replicated.as_ref(), |store, _| {
+        let found = store.find_service(&id).map_err(Refusal::from)?.id;
+        Ok(((), rebalance_service(store, found, parallelism, now())?))
+    })
+    .await?;
+    Ok(StatusCode::OK)
+}
+
+/// Handles `DELETE /services/ID`.
+pub async fn remove(State(api): State<ClusterApi>, Path(id): Path) -> Result<StatusCode, ApiError> {
+    let replicated = api.cluster.manager()?;
+    commit(replicated.as_ref(), |store, _| {
+        let found = store.find_service(&id).map_err(Refusal::from)?.id;
+        Ok(((), remove_service(store, found, now())?))
+    })
+    .await?;
+    Ok(StatusCode::OK)
+}

@@ -1,0 +1,322 @@
+//! The endpoint behind `meshctl explain`, which finds the first obstacle to a connection.
+//!
+//! The leader looks up the connection's route in the store. The nodes on that route then query their DNS server, check
+//! their tunnels and run the eBPF network policy code (`policy::check`).
+
+mod target;
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+
+use axum::Json as JsonResponse;
+use axum::extract::State;
+use mesh_api::mesh::{Diagnostics, DnsLookup};
+use mesh_api::policy::ConnectionCheck;
+use mesh_core::id::NodeId;
+use mesh_core::label::ENCRYPTED;
+use mesh_core::object::{Task, TaskState};
+use mesh_core::store::Store;
+use mesh_dataplane::policy::{Connection, Counterpart, Verdict};
+use mesh_manager::node_clients::{NodeClient, RESPONSE_TIMEOUT};
+use mesh_policy::Label;
+use mesh_rpc::proto::{CheckConnectionRequest, DiagnosticsRequest, Document, ResolveRequest};
+
+use self::target::{Backend, Obstacle, Port, Route};
+use super::policy::NodeFindings;
+use crate::cluster::ClusterApi;
+use crate::cluster::nodes::decode;
+use crate::error::ApiError;
+use crate::http::extract::Params;
+
+/// Maximum number of backends that are checked.
+const BACKENDS_MAX: usize = 32;
+
+/// Handles `GET /mesh/v1/explain`.
+///
+/// Checks whether a connection would succeed, and returns an array of `ConnectionCheck`. The array ends with the first
+/// check that fails.
+///
+/// - `source`: a service, a task, or the IPv4 address of a task or of a client outside the cluster.
+/// - `target`: `HOST:PORT` or `HOST:PORT/udp`. For a client outside the cluster, the host is a service or a node, and
+///   the port is a published port.
+pub async fn explain(
+    State(api): State<ClusterApi>,
+    params: Params,
+) -> Result<JsonResponse<Vec<ConnectionCheck>>, ApiError> {
+    let (host, port) = target::parse(params.text("target"))?;
+    let store = api.cluster.manager()?.read().await?;
+    let mut explainer = Explainer { api: &api, store: &store, host, port, checks: Vec::new() };
+    let source = params.text("source");
+    let result = match source.parse() {
+        Ok(address) if let Some(task) = target::task_at(&store, address) => explainer.follow_task(task).await,
+        Ok(client) => explainer.follow_client(client).await,
+        Err(_) => explainer.follow_task(source_task(&store, source)?).await,
+    };
+    match result {
+        Ok(()) => {}
+        Err(Stop::Error(error)) => return Err(error),
+        Err(Stop::Obstacle(Obstacle { check, detail, fix })) => {
+            explainer.checks.push(ConnectionCheck { check: check.to_owned(), passed: false, detail, fix });
+        }
+    }
+    Ok(JsonResponse(explainer.checks))
+}
+
+/// Resolves `source`, which identifies a task or a service, to a starting or running task. Fails if there is no such
+/// task or the task uses the host network.
+fn source_task<'a>(store: &'a Store, source: &str) -> Result<&'a Arc<Task>, ApiError> {
+    let is_started =
+        |task: &&Arc<Task>| (TaskState::Starting..=TaskState::Running).contains(&task.status.state);
+    let task = match (store.find_service(source), store.find_container(source)) {
+        (Ok(service), _) => {
+            store.service_tasks(service.id).filter(is_started).min_by_key(|task| task.desired_state)
+        }
+        (_, Ok(task)) => Some(task).filter(is_started),
+        _ => {
+            return Err(ApiError::field(
+                "source",
+                format!("{source:?} is not a service, a task or an IPv4 address"),
+            ));
+        }
+    };
+    match task {
+        None => Err(ApiError::field("source", format!("{source} is not running; see `meshctl service ps`"))),
+        Some(task) if task.spec.container.options.host_network => Err(ApiError::field(
+            "source",
+            format!("{source} uses the host network; specify its node's address"),
+        )),
+        Some(task) => Ok(task),
+    }
+}
+
+/// The reason why the remaining connection checks are skipped.
+enum Stop {
+    Obstacle(Obstacle),
+    /// A check could not be run.
+    Error(ApiError),
+}
+
+impl From<Obstacle> for Stop {
+    fn from(obstacle: Obstacle) -> Self {
+        Self::Obstacle(obstacle)
+    }
+}
+
+impl From<ApiError> for Stop {
+    fn from(error: ApiError) -> Self {
+        Self::Error(error)
+    }
+}
+
+struct Explainer<'a> {
+    api: &'a ClusterApi,
+    store: &'a Store,
+    host: &'a str,
+    port: Port,
+    /// The checks that have passed so far.
+    checks: Vec<ConnectionCheck>,
+}
+
+impl Explainer<'_> {
+    fn pass(&mut self, check: &str, detail: String) {
+        self.checks.push(ConnectionCheck {
+            check: check.to_owned(),
+            passed: true,
+            detail,
+            fix: String::new(),
+        });
+    }
+
+    fn client(&self, node: Option<NodeId>) -> Result<NodeClient, ApiError> {
+        let node = node.ok_or_else(|| ApiError::field("source", "the task has no node"))?;
+        self.api.cluster.node_client(self.store, node, RESPONSE_TIMEOUT)
+    }
+
+    async fn follow_client(&mut self, client: Ipv4Addr) -> Result<(), Stop> {
+        let route = target::of_client(self.store, client, self.host, self.port)?;
+        self.reach(&route, None, |backend| Counterpart::Client {
+            source: client,
+            requested: route.requested(backend),
+        })
+        .await
+    }
+
+    async fn follow_task(&mut self, task: &Task) -> Result<(), Stop> {
+        if self.host == "localhost" || self.host.parse().is_ok_and(|address: Ipv4Addr| address.is_loopback())
+        {
+            let reason = format!("a connection to {} does not leave the task; specify a service", self.host);
+            return Err(ApiError::field("target", reason).into());
+        }
+        let addresses = match self.host.parse() {
+            Ok(address) => vec![address],
+            Err(_) => self.resolve(task).await?,
+        };
+        if let Some(route) = target::in_networks(self.store, task, self.host, &addresses, self.port)? {
+            let endpoint =
+                |backend: &Backend<'_>| task.endpoints.iter().find(|own| own.network == backend.network);
+            let caller =
+                |backend: &Backend<'_>| Counterpart::Caller(endpoint(backend).map_or(0, |own| own.id.0));
+            return self.reach(&route, Some(task), caller).await;
+        }
+        let endpoint = target::egress_endpoint(self.store, task)?;
+        let mut verdicts = BTreeSet::new();
+        for address in &addresses {
+            let counterpart = Counterpart::Destination(*address);
+            let connection = Connection { endpoint, counterpart, port: self.port.number, udp: self.port.udp };
+            verdicts.extend(self.check(task, &connection).await?.verdicts);
+        }
+        let (host, name) = (self.host, task.name());
+        self.pass(
+            "network",
+            format!("{host} is outside the networks of {name}; mesh does not check the route to it"),
+        );
+        self.report_policy(task, &verdicts, &format!("{}:{}", self.host, self.port))?;
+        // If the target is a published port on a node, continue as for an external client. The source address is that
+        // of the task's node, or `TASK_CLIENT` if the task connects to its own node.
+        let Some((route, source)) = target::through_node(self.store, task, addresses[0], self.port)? else {
+            return Ok(());
+        };
+        self.reach(&route, None, |_| Counterpart::Client { source, requested: addresses[0] }).await
+    }
+
+    /// Resolves the target's host name on behalf of `task`. The DNS check fails if the name has no IPv4 address.
+    async fn resolve(&mut self, task: &Task) -> Result<Vec<Ipv4Addr>, Stop> {
+        let (container, name) = (task.id.to_string(), self.host.to_owned());
+        let request = ResolveRequest { container, name, record_type: "A".to_owned() };
+        let found: DnsLookup =
+            decode(self.client(task.node)?.resolve(request).await.map_err(ApiError::from)?.get_ref())?;
+        let address = |record: &String| record.rsplit(' ').next()?.parse().ok();
+        let addresses: Vec<Ipv4Addr> = found.records.iter().filter_map(address).take(BACKENDS_MAX).collect();
+        if addresses.is_empty() {
+            return Err(target::unresolved(self.store, task, self.host, self.port, &found).into());
+        }
+        let shown: Vec<_> = addresses.iter().map(ToString::to_string).collect();
+        self.pass("dns", format!("{} resolves {} to {}", task.name(), self.host, shown.join(", ")));
+        Ok(addresses)
+    }
+
+    /// Runs the path, policy and listener checks for the backends of `route`. `caller` is the connecting task, if it is
+    /// in the same network as the backends.
+    async fn reach(
+        &mut self,
+        route: &Route<'_>,
+        caller: Option<&Task>,
+        counterpart: impl Fn(&Backend<'_>) -> Counterpart,
+    ) -> Result<(), Stop> {
+        self.pass("network", route.description.clone());
+        let backends = route.backends()?;
+        let backends = &backends[..backends.len().min(BACKENDS_MAX)];
+        let names: Vec<_> = backends.iter().map(|backend| backend.task.name()).collect();
+        self.pass("backends", names.join(", "));
+        if let Some(from) = route.node {
+            self.check_paths(from, backends).await?;
+        }
+        let mut findings = Vec::new();
+        for backend in backends {
+            let counterpart = counterpart(backend);
+            let connection = Connection {
+                endpoint: backend.endpoint,
+                counterpart,
+                port: route.port.number,
+                udp: route.port.udp,
+            };
+            findings.push((backend, counterpart, self.check(backend.task, &connection).await?));
+        }
+        let services: BTreeSet<_> = backends.iter().map(|backend| backend.task.service).collect();
+        for service in services {
+            let own: Vec<_> =
+                findings.iter().filter(|(backend, ..)| backend.task.service == service).collect();
+            let verdicts = own.iter().flat_map(|(.., found)| found.verdicts.clone()).collect();
+            let peer = match (caller, own[0].1) {
+                (Some(caller), _)
+                    if caller.spec.container.labels.contains_key(mesh_core::label::ATTACHMENT) =>
+                {
+                    String::new()
+                }
+                (Some(caller), _) => format!("/{}:{}", caller.service_name, route.port),
+                (None, Counterpart::Client { source, .. }) => format!("{source}:{}", route.port),
+                (None, _) => String::new(),
+            };
+            self.report_policy(own[0].0.task, &verdicts, &peer)?;
+        }
+        for (backend, _, found) in &findings {
+            target::check_listener(backend, route.port, &found.listeners)?;
+        }
+        self.pass("listener", format!("every backend listens on port {}", route.port));
+        Ok(())
+    }
+
+    /// Checks the tunnels from the node `from` to the nodes of `backends`, by running that node's diagnostics.
+    async fn check_paths(&mut self, from: NodeId, backends: &[Backend<'_>]) -> Result<(), Stop> {
+        let remote: Vec<_> = backends.iter().filter(|backend| backend.task.node != Some(from)).collect();
+        let here = self.store.hostname(from);
+        if remote.is_empty() {
+            self.pass("path", format!("all backends run on {here}"));
+            return Ok(());
+        }
+        let response = self.client(Some(from))?.diagnostics(DiagnosticsRequest {}).await;
+        let report: Diagnostics = decode(response.map_err(ApiError::from)?.get_ref())?;
+        let mut notes = BTreeSet::new();
+        for backend in remote {
+            let Some(node) = backend.task.node.and_then(|node| self.store.node(node)) else { continue };
+            let there = &node.description.hostname;
+            let address: IpAddr = node.status.data_path_addr;
+            let Some(path) = report.paths.iter().find(|path| path.address == address.to_string()) else {
+                notes.insert(format!("{here} cannot check its path to {there}"));
+                continue;
+            };
+            let is_encrypted =
+                self.store.network(backend.network).is_some_and(|it| it.spec.labels.contains_key(ENCRYPTED));
+            let works = if is_encrypted { path.encrypted != Some(false) } else { path.round_trip != 0 };
+            let problems = path.problems.join("; ");
+            if !works {
+                let detail = format!("{here} cannot reach {there}: {problems}");
+                return Err(Obstacle { check: "path", detail, fix: "meshctl doctor".to_owned() }.into());
+            }
+            notes.insert(format!(
+                "{here} reaches {there}{}{problems}",
+                if problems.is_empty() { "" } else { ", but " }
+            ));
+        }
+        self.pass("path", Vec::from_iter(notes).join("; "));
+        Ok(())
+    }
+
+    async fn check(&self, task: &Task, connection: &Connection) -> Result<NodeFindings, ApiError> {
+        let connection = Some(Document { json: serde_json::to_vec(connection).unwrap_or_default() });
+        let request = CheckConnectionRequest { container: task.id.to_string(), connection };
+        decode(self.client(task.node)?.check_connection(request).await?.get_ref())
+    }
+
+    /// Records the result of the network policy check for `task`. Fails if one of `verdicts` is a denial. `rule` is the
+    /// rule that would allow the connection, or empty if the caller is a standalone container.
+    fn report_policy(
+        &mut self,
+        task: &Task,
+        verdicts: &BTreeSet<(Label, Verdict)>,
+        rule: &str,
+    ) -> Result<(), Obstacle> {
+        let service = &task.service_name;
+        let mut notes = Vec::new();
+        for (label, verdict) in verdicts {
+            let key = label.key();
+            match verdict {
+                Verdict::Denied => return Err(target::denial(self.store, task, *label, rule)),
+                Verdict::Unrestricted => {}
+                Verdict::SameService => {
+                    notes.push(format!("the tasks of {service} may connect to each other"));
+                }
+                Verdict::Allowed(rule) => notes.push(format!("{key} of {service} has the rule {rule}")),
+                Verdict::Audited => {
+                    notes.push(format!("{key} of {service} has no matching rule, but is only audited"));
+                }
+            }
+        }
+        self.pass(
+            "policy",
+            if notes.is_empty() { format!("no rule of {service} applies") } else { notes.join("; ") },
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,363 @@
+//! Encodes the metrics in the Prometheus text format. Metrics that Swarm also exports keep Swarm's names (`swarm_…`).
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use mesh_core::object::TaskState;
+use mesh_dataplane::policy::{PolicyCount, Verdict};
+use mesh_dataplane::{Counters, MapUsage};
+use mesh_dns::stats::Stats;
+use mesh_raft::RaftRole;
+use mesh_traffic::{Counts, Edge};
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{
+    DescriptorEncoder, EncodeLabelSet, EncodeMetric, NoLabelSet, prometheus_text,
+};
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::metrics::{MetricType, TypedMetric};
+use prometheus_client::registry::Registry;
+
+use super::process::ProcessMetrics;
+use super::values::{ClusterMetrics, Metrics, NodeMetrics, RaftMetrics};
+
+/// Maximum number of services that get a series in the `mesh_service_missing_tasks` metric.
+const LISTED_SERVICES_MAX: usize = 100;
+
+/// Maximum number of service map edges (caller, target and port) that a node exports. Each has up to 35 series.
+const EDGES_MAX: usize = 500;
+
+/// The key in [`Counters::paths`] that counts the DNS queries answered directly by the eBPF programs.
+const EBPF_DNS_PATH: &str = "dns-own-name";
+
+impl Metrics {
+    /// Encodes the metrics in the Prometheus text format.
+    pub fn into_text(self) -> String {
+        let mut registry = Registry::default();
+        registry.register_collector(Box::new(self));
+        let mut text = String::new();
+        // Writing to a String cannot fail.
+        let _ = prometheus_text::encode(&mut text, &registry);
+        text
+    }
+}
+
+impl Collector for Metrics {
+    fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let to = &mut Families(encoder);
+        if let Some(process) = ProcessMetrics::read() {
+            write_process(to, &process)?;
+        }
+        write_node(to, &self.node)?;
+        if let Some((counters, usage)) = &self.dataplane {
+            write_traffic(to, counters)?;
+            write_map_usage(to, usage)?;
+            write_policy(to, &self.policy)?;
+            write_edges(to, &self.edges)?;
+        }
+        write_dns(to, self.dataplane.as_ref().map(|(counters, _)| counters), self.dns.as_ref())?;
+        if let Some(raft) = &self.raft {
+            write_raft(to, raft)?;
+        }
+        self.cluster.as_ref().map_or(Ok(()), |cluster| write_cluster(to, cluster))
+    }
+}
+
+/// A writer for Prometheus metric families. The underlying encoder appends `_total` to counter names.
+struct Families<'a>(DescriptorEncoder<'a>);
+
+impl Families<'_> {
+    /// Writes a metric without labels.
+    fn one<M: EncodeMetric + TypedMetric>(&mut self, name: &str, help: &str, metric: &M) -> fmt::Result {
+        metric.encode(self.0.encode_descriptor(name, help, None, M::TYPE)?)
+    }
+
+    /// Writes a gauge that is 1 for true and 0 for false.
+    fn flag(&mut self, name: &str, help: &str, is_set: bool) -> fmt::Result {
+        self.one(name, help, &ConstGauge::new(u64::from(is_set)))
+    }
+
+    /// Writes a metric family with one sample per value of `label`.
+    fn each<'v, M: EncodeMetric + TypedMetric>(
+        &mut self,
+        name: &str,
+        help: &str,
+        label: &str,
+        metric: fn(u64) -> M,
+        values: impl IntoIterator<Item = (&'v str, u64)>,
+    ) -> fmt::Result {
+        let values = values.into_iter().map(|(member, value)| ([(label, member)], metric(value)));
+        self.family(name, help, values)
+    }
+
+    fn family<L: EncodeLabelSet, M: EncodeMetric + TypedMetric>(
+        &mut self,
+        name: &str,
+        help: &str,
+        members: impl IntoIterator<Item = (L, M)>,
+    ) -> fmt::Result {
+        let mut family = self.0.encode_descriptor(name, help, None, M::TYPE)?;
+        members.into_iter().try_for_each(|(labels, metric)| metric.encode(family.encode_family(&labels)?))
+    }
+}
+
+/// Returns the name and task count of each task state in `first..=last`. A state that is missing from `counts` has the
+/// count 0.
+fn by_state(
+    counts: &BTreeMap<TaskState, u64>,
+    first: TaskState,
+    last: TaskState,
+) -> impl Iterator<Item = (&'static str, u64)> + '_ {
+    // Skip `Remove`. It is only used as a desired state and is never a task's actual state.
+    let states = TaskState::ALL.into_iter().filter(|state| *state != TaskState::Remove);
+    let states = states.filter(move |state| (first..=last).contains(state));
+    states.map(|state| (state.as_str(), counts.get(&state).copied().unwrap_or_default()))
+}
+
+fn write_policy(to: &mut Families<'_>, counts: &[PolicyCount]) -> fmt::Result {
+    let mut totals = BTreeMap::<_, u64>::new();
+    for PolicyCount { service, label, verdict, count, .. } in counts {
+        let action = match verdict {
+            Verdict::Denied => "deny",
+            Verdict::Audited => "audit",
+            _ => continue,
+        };
+        *totals
+            .entry([("service", service.as_str()), ("label", label.key()), ("action", action)])
+            .or_default() += count;
+    }
+    let help = "Number of packets and DNS queries that matched no rule of a service's network policy.";
+    to.family(
+        "mesh_policy_violations",
+        help,
+        totals.into_iter().map(|(labels, count)| (labels, ConstCounter::new(count))),
+    )
+}
+
+/// Returns the Prometheus labels that identify a service map edge, followed by `extra`.
+fn edge_labels(edge: &Edge, extra: Option<(&'static str, &str)>) -> Vec<(&'static str, String)> {
+    let own = [
+        ("caller", edge.caller.to_string()),
+        ("target", edge.target.to_string()),
+        ("port", edge.port.to_string()),
+        ("protocol", edge.protocol().to_owned()),
+    ];
+    own.into_iter().chain(extra.map(|(name, value)| (name, value.to_owned()))).collect()
+}
+
+/// Writes a counter family. For each edge, `values` returns `N` series, each as an optional extra label and a value.
+fn write_edge_counters<const N: usize>(
+    to: &mut Families<'_>,
+    (name, help): (&str, &str),
+    edges: &[&(Edge, Counts)],
+    values: impl Fn(&Counts) -> [(Option<(&'static str, &'static str)>, u64); N],
+) -> fmt::Result {
+    let series = edges.iter().flat_map(|(edge, counts)| {
+        values(counts).map(|(extra, value)| (edge_labels(edge, extra), ConstCounter::new(value)))
+    });
+    to.family(name, help, series)
+}
+
+/// Writes the metrics of the service map. Omits the series that do not apply to an edge, such as TCP resets for UDP.
+fn write_edges(to: &mut Families<'_>, edges: &[(Edge, Counts)]) -> fmt::Result {
+    let help = "Number of edges of the service map that have no series, because a node exports at most 500.";
+    to.one("mesh_edges_omitted", help, &ConstGauge::new(edges.len().saturating_sub(EDGES_MAX) as u64))?;
+    let mut edges: Vec<_> = edges.iter().take(EDGES_MAX).collect();
+    let metric =
+        ("mesh_edge_connections", "Number of connection attempts and UDP flows on an edge, by result.");
+    write_edge_counters(to, metric, &edges, |it| {
+        [("opened", it.opened), ("refused", it.refused), ("unanswered", it.unanswered), ("denied", it.denied)]
+            .map(|(result, count)| (Some(("result", result)), count))
+    })?;
+    let mut tcp: Vec<_> = edges.iter().copied().filter(|(edge, _)| edge.protocol() == "tcp").collect();
+    let metric =
+        ("mesh_edge_resets", "Number of established connections that the target of an edge has reset.");
+    write_edge_counters(to, metric, &tcp, |it| [(None, it.reset)])?;
+    let seconds = |micros| Duration::from_micros(micros).as_secs_f64();
+    let help = "Total duration of the TCP handshakes of an edge's opened connections, in seconds.";
+    let handshakes = tcp
+        .iter()
+        .map(|(edge, it)| (edge_labels(edge, None), ConstCounter::new(seconds(it.handshake_micros))));
+    to.family("mesh_edge_handshake_seconds", help, handshakes)?;
+    for list in [&mut edges, &mut tcp] {
+        list.retain(|(_, counts)| counts.redirected == 0);
+    }
+    let metric = ("mesh_edge_bytes", "Number of payload bytes on an edge, including retransmissions.");
+    write_edge_counters(to, metric, &edges, |it| {
+        [(Some(("direction", "sent")), it.sent), (Some(("direction", "received")), it.received)]
+    })?;
+    let metric =
+        ("mesh_edge_retransmissions", "Number of retransmitted or reordered TCP segments on an edge.");
+    write_edge_counters(to, metric, &tcp, |it| [(None, it.retransmitted)])?;
+    tcp.retain(|(_, counts)| counts.response_count() != 0);
+    let metric = (
+        "mesh_edge_responses",
+        "Number of plain HTTP/1 requests on an edge, by the status class of the response.",
+    );
+    write_edge_counters(to, metric, &tcp, |it| {
+        let [one, two, three, four, five] = it.responses;
+        [("1xx", one), ("2xx", two), ("3xx", three), ("4xx", four), ("5xx", five), ("none", it.aborted)]
+            .map(|(class, count)| (Some(("class", class)), count))
+    })?;
+    let help = "Time from the end of a plain HTTP/1 request to the first byte of its response, in seconds.";
+    let mut family =
+        to.0.encode_descriptor("mesh_edge_response_seconds", help, None, MetricType::Histogram)?;
+    for (edge, Counts { latency, latency_micros, .. }) in tcp {
+        // The bucket bounds are the powers of two from 256 µs to 17 s. The encoder expects non-cumulative counts.
+        let bounds = (8..=24).map(|power| (seconds(1 << power), 1 << power)).chain([(f64::MAX, u64::MAX)]);
+        let mut below = 0;
+        let bucket = |(bound, micros)| {
+            let previous = std::mem::replace(&mut below, latency.count_below(micros));
+            (bound, below - previous)
+        };
+        let buckets: Vec<_> = bounds.map(bucket).collect();
+        let labels = edge_labels(edge, None);
+        let mut series = family.encode_family(&labels)?;
+        series.encode_histogram::<NoLabelSet>(seconds(*latency_micros), latency.count(), &buckets, None)?;
+    }
+    Ok(())
+}
+
+fn write_process(to: &mut Families<'_>, process: &ProcessMetrics) -> fmt::Result {
+    let cpu = ConstCounter::new(process.cpu.as_secs_f64());
+    to.one("process_cpu_seconds", "Total user and system CPU time of meshd, in seconds.", &cpu)?;
+    let resident = ConstGauge::new(process.resident);
+    to.one("process_resident_memory_bytes", "Resident memory of meshd, in bytes.", &resident)?;
+    let open = ConstGauge::new(process.descriptors);
+    to.one("process_open_fds", "Number of file descriptors that meshd has open.", &open)?;
+    let limit = ConstGauge::new(process.descriptors_limit);
+    to.one("process_max_fds", "Maximum number of file descriptors that meshd can open.", &limit)?;
+    let started = ConstGauge::new(process.started.as_secs_f64());
+    to.one("process_start_time_seconds", "Start time of meshd, in seconds since the Unix epoch.", &started)
+}
+
+fn write_node(to: &mut Families<'_>, node: &NodeMetrics) -> fmt::Result {
+    let version = [(env!("CARGO_PKG_VERSION"), 1)];
+    to.each(
+        "mesh_build_info",
+        "The version of meshd, as a label. The value is always 1.",
+        "version",
+        ConstGauge::new,
+        version,
+    )?;
+    let ids = node.ids.map(|(cluster, node)| {
+        ([("swarm_id", cluster.to_string()), ("node_id", node.to_string())], ConstGauge::new(1_u64))
+    });
+    to.family(
+        "swarm_node_info",
+        "The IDs of this node and its cluster, as labels. The value is always 1.",
+        ids,
+    )?;
+    to.flag("swarm_node_manager", "Whether this node is a manager.", node.is_manager)?;
+    let help = "Whether this node is in a cluster, is unlocked, and is connected to a manager.";
+    to.flag("mesh_node_active", help, node.is_active)?;
+    if let Some(expires_at) = node.certificate_expires_at {
+        let help =
+            "Expiry time of this node's certificate, in seconds since the Unix epoch. Renewal is automatic.";
+        to.one("mesh_node_certificate_expiry_timestamp_seconds", help, &ConstGauge::new(expires_at))?;
+    }
+    let help = "Number of tasks on this node by state, including ended tasks that the managers still retain.";
+    let states = by_state(&node.tasks, TaskState::Accepted, TaskState::Rejected);
+    to.each("mesh_node_tasks", help, "state", ConstGauge::new, states)?;
+    let help = "Number of tasks that have ended on this node since meshd started, by final state.";
+    let states = by_state(&node.ended_tasks, TaskState::Complete, TaskState::Rejected);
+    to.each("mesh_node_tasks_ended", help, "state", ConstCounter::new, states)
+}
+
+fn write_traffic(to: &mut Families<'_>, counters: &Counters) -> fmt::Result {
+    let packets = counters.paths.iter().map(|(path, traffic)| (*path, traffic.packets));
+    let help = "Number of packets that the eBPF programs have processed, by packet path.";
+    to.each("mesh_dataplane_packets", help, "path", ConstCounter::new, packets)?;
+    let bytes = counters.paths.iter().map(|(path, traffic)| (*path, traffic.bytes));
+    let help = "Number of bytes that the eBPF programs have processed, by packet path.";
+    to.each("mesh_dataplane_bytes", help, "path", ConstCounter::new, bytes)?;
+    let drops = counters.drops.iter().map(|(reason, count)| (*reason, *count));
+    let help = "Number of packets that the eBPF programs have dropped, by drop reason.";
+    to.each("mesh_dataplane_dropped_packets", help, "reason", ConstCounter::new, drops)?;
+    let help =
+        "Number of interfaces, eBPF programs and map entries that meshd has repaired after external changes.";
+    to.one("mesh_dataplane_repairs", help, &ConstCounter::new(counters.healed))
+}
+
+fn write_map_usage(to: &mut Families<'_>, usage: &MapUsage) -> fmt::Result {
+    let frontends = [("vip", usage.vips), ("published", usage.published_ports)];
+    let help = "Number of VIPs and published ports that this node load-balances.";
+    to.each("mesh_dataplane_frontends", help, "kind", ConstGauge::new, frontends)?;
+    let backends = [("vip", usage.vip_backends), ("published", usage.published_backends)];
+    let help = "Number of backends that accept new connections, for VIPs and for published ports.";
+    to.each("mesh_dataplane_backends", help, "kind", ConstGauge::new, backends)?;
+    let endpoints = [("local", usage.local_endpoints), ("remote", usage.remote_endpoints)];
+    let help = "Number of task addresses known to this node, by location (local or remote).";
+    to.each("mesh_dataplane_endpoints", help, "location", ConstGauge::new, endpoints)?;
+    let entries = usage.flow_tables.iter().map(|table| (table.name, table.entries));
+    let help = "Number of entries in each connection tracking table. A connection uses two entries.";
+    to.each("mesh_dataplane_flow_entries", help, "table", ConstGauge::new, entries)?;
+    let limits = usage.flow_tables.iter().map(|table| (table.name, table.limit));
+    let help = "Maximum number of entries in each connection tracking table.";
+    to.each("mesh_dataplane_flow_entries_limit", help, "table", ConstGauge::new, limits)
+}
+
+fn write_dns(to: &mut Families<'_>, counters: Option<&Counters>, dns: Option<&Stats>) -> fmt::Result {
+    let by_ebpf = counters.and_then(|counters| counters.paths.get(EBPF_DNS_PATH));
+    let by_ebpf = by_ebpf.map(|traffic| ("kernel", traffic.packets));
+    let by_server = dns.map(|dns| {
+        [
+            ("own", dns.own),
+            ("nxdomain", dns.nxdomain),
+            ("cached", dns.cached),
+            ("forwarded", dns.forwarded),
+            ("refused", dns.refused),
+            ("malformed", dns.malformed),
+            ("limited", dns.limited),
+        ]
+    });
+    let answers = by_ebpf.into_iter().chain(by_server.into_iter().flatten());
+    let help = "Number of DNS queries from tasks, by how they were answered.";
+    to.each("mesh_dns_questions", help, "answer", ConstCounter::new, answers)?;
+    let Some(dns) = dns else { return Ok(()) };
+    let help = "Number of forwarded DNS queries that no upstream resolver answered.";
+    to.one("mesh_dns_upstream_failures", help, &ConstCounter::new(dns.failed))
+}
+
+fn write_raft(to: &mut Families<'_>, raft: &RaftMetrics) -> fmt::Result {
+    let RaftMetrics { status, commit_latency } = raft;
+    let is_leader = status.role == RaftRole::Leader;
+    to.flag("swarm_manager_leader", "Whether this manager is the Raft leader.", is_leader)?;
+    let help = "Whether this manager knows of a current Raft leader. Without a leader, the cluster cannot be changed.";
+    to.flag("mesh_raft_has_leader", help, status.leader.is_some())?;
+    let help =
+        "Whether this manager can write to its Raft log. Writes fail if the disk is full or unresponsive.";
+    to.flag("mesh_raft_writable", help, status.alarm.is_none())?;
+    to.one(
+        "mesh_raft_term",
+        "The current Raft term, which increases with every election.",
+        &ConstGauge::new(status.term),
+    )?;
+    let help = "Time taken to commit a change that this manager proposed, in seconds.";
+    to.one("swarm_raft_transaction_latency_seconds", help, commit_latency)
+}
+
+fn write_cluster(to: &mut Families<'_>, cluster: &ClusterMetrics) -> fmt::Result {
+    let index = ConstGauge::new(cluster.index);
+    to.one(
+        "mesh_raft_applied_index",
+        "Index of the last Raft log entry that this manager has applied.",
+        &index,
+    )?;
+    let help = "Number of nodes in the cluster, by state.";
+    to.each("swarm_manager_nodes", help, "state", ConstGauge::new, cluster.nodes.iter().copied())?;
+    let services = ConstGauge::new(cluster.services);
+    to.one("mesh_cluster_services", "Number of services in the cluster.", &services)?;
+    let help =
+        "Number of tasks in the cluster by state, including ended tasks that the managers still retain.";
+    let states = by_state(&cluster.tasks, TaskState::New, TaskState::Orphaned);
+    to.each("mesh_cluster_tasks", help, "state", ConstGauge::new, states)?;
+    let degraded = ConstGauge::new(cluster.missing_tasks.len() as u64);
+    let help = "Number of services with fewer running tasks than desired.";
+    to.one("mesh_cluster_degraded_services", help, &degraded)?;
+    let missing = cluster.missing_tasks.iter().take(LISTED_SERVICES_MAX);
+    let help = "Number of a service's desired tasks that are not running. Reported for at most 100 services.";
+    let missing = missing.map(|(service, count)| (service.as_str(), *count));
+    to.each("mesh_service_missing_tasks", help, "service", ConstGauge::new, missing)
+}

@@ -1,0 +1,305 @@
+//! Handlers for the service map. The leader queries the [`recorder`] of every node and adds up the results.
+//!
+//! An *edge* of the map is the traffic from one caller to one port of a target.
+
+pub mod recorder;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use axum::Json as JsonResponse;
+use axum::extract::State;
+use futures_util::{StreamExt, stream};
+use mesh_api::engine::service::NAMESPACE_LABEL;
+use mesh_api::map::{
+    EdgeRequests, EdgeTraffic, MapEdge, MapParty, ServiceMap, TrafficHistory, TrafficMinute,
+};
+use mesh_core::id::NodeId;
+use mesh_core::object::NodeState;
+use mesh_core::store::Store;
+use mesh_rpc::clock::now;
+use mesh_rpc::proto::Document;
+use mesh_traffic::{Counts, Edge, EdgeReport, HISTORY_SECS, MINUTE_SECS, Party, Report};
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use self::recorder::Recording;
+use super::ObserveApi;
+use crate::cluster::nodes::{decode, reason};
+use crate::error::ApiError;
+use crate::http::extract::Params;
+
+/// Maximum number of nodes that are queried concurrently.
+const CONCURRENCY: usize = 64;
+/// Timeout for fetching a node's traffic metrics. It is short, so that one hung node does not freeze a live view of the
+/// service map.
+const NODE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum size of a node's response in bytes.
+const RESPONSE_MAX: usize = 16 << 20;
+/// Maximum length in bytes of a caller or target name in a node's response. The name of an external destination can be
+/// a list of up to eight DNS names.
+const NAME_MAX: usize = 2048;
+
+/// The limit on concurrent cluster-wide queries. It bounds the memory that the nodes' responses occupy.
+static QUERIES: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(8);
+
+/// The leader's request for a node's traffic metrics.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Query {
+    /// Requests each edge's counts for the last `window` seconds, or its totals if `window` is `None`. If `services` is
+    /// set, only edges that start or end at one of those services are returned.
+    Edges { window: Option<u64>, services: Option<BTreeSet<String>> },
+    /// Requests per-minute traffic counts, summed over the matching service map edges. An empty `caller` or `target`
+    /// acts as a wildcard.
+    Minutes { caller: String, target: String, port: Option<u64> },
+}
+
+/// A node's response to a [`Query`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeTraffic {
+    /// Whether the node runs with `--traffic-metrics off`.
+    is_disabled: bool,
+    is_full: bool,
+    report: Report,
+    /// The counts per minute. Each key holds the minute's start in Unix seconds, and whether the counts are for HTTP/1
+    /// edges.
+    minutes: Vec<((u64, bool), Counts)>,
+}
+
+/// Returns this node's response to `query`.
+pub(crate) async fn local(api: &ObserveApi, query: &Query) -> Result<NodeTraffic, ApiError> {
+    let Some(recorder) = api.backend.traffic()? else {
+        return Ok(NodeTraffic { is_disabled: true, ..NodeTraffic::default() });
+    };
+    Ok(recorder.read(|recording| respond(query, &recording)).await)
+}
+
+fn respond(query: &Query, Recording { history, now, is_full }: &Recording<'_>) -> NodeTraffic {
+    let mut response = NodeTraffic { is_full: *is_full, ..NodeTraffic::default() };
+    match query {
+        Query::Edges { window, services } => {
+            let has =
+                |names: &BTreeSet<_>, party: &Party| party.service().is_some_and(|name| names.contains(name));
+            let is_wanted =
+                |edge: &Edge| services.iter().all(|it| has(it, &edge.caller) || has(it, &edge.target));
+            response.report = history.report(*now, *window, is_wanted);
+        }
+        Query::Minutes { caller, target, port } => {
+            let is = |party: &Party, name: &str| name.is_empty() || party.to_string() == name;
+            let is_wanted = |edge: &Edge| {
+                is(&edge.caller, caller)
+                    && is(&edge.target, target)
+                    && port.is_none_or(|it| it == u64::from(edge.port))
+            };
+            response.minutes = history.minutes(*now, is_wanted).into_iter().collect();
+        }
+    }
+    response
+}
+
+/// Handles `GET /mesh/v1/map`.
+///
+/// Returns the traffic between services as a `ServiceMap`.
+///
+/// - `since`: the length of the period, such as `300s`. The default is `60s`, and the maximum is `3600s`. The start is
+///   aligned to 5 seconds, or to a minute for periods over `60s`. `all` selects everything that the nodes have counted.
+/// - `service`: selects the edges that start or end at the service with this name or ID.
+/// - `stack`: selects the edges that start or end at a service of this stack.
+pub(crate) async fn map(
+    State(api): State<ObserveApi>,
+    params: Params,
+) -> Result<JsonResponse<ServiceMap>, ApiError> {
+    let window = match params.text("since") {
+        "all" => None,
+        _ => Some(params.duration("since")?.map_or(MINUTE_SECS, |since| since.as_secs())),
+    };
+    if window.is_some_and(|window| !(1..=HISTORY_SECS).contains(&window)) {
+        return Err(ApiError::field(
+            "since",
+            "the period must be between 1 second and 1 hour; use \"all\" for the totals",
+        ));
+    }
+    let store = api.cluster.manager()?.read().await?;
+    let services = selected_services(&store, params.text("service"), params.text("stack"))?;
+    let (responses, warnings) = gather(&api, &store, &Query::Edges { window, services }).await;
+    Ok(JsonResponse(merge(&store, responses, warnings)))
+}
+
+/// Returns the names of the services that `service` or `stack` selects, or `None` if both are empty. Fails if both are
+/// set or no service matches.
+fn selected_services(
+    store: &Store,
+    service: &str,
+    stack: &str,
+) -> Result<Option<BTreeSet<String>>, ApiError> {
+    let names: BTreeSet<_> = match (service, stack) {
+        ("", "") => return Ok(None),
+        (_, "") => {
+            [store.find_service(service).map_err(mesh_core::command::Refusal::from)?.spec.name.to_string()]
+                .into()
+        }
+        ("", _) => {
+            let members = store
+                .services()
+                .filter(|it| it.spec.labels.get(NAMESPACE_LABEL).is_some_and(|it| it == stack));
+            members.map(|service| service.spec.name.to_string()).collect()
+        }
+        _ => return Err(ApiError::field("stack", "cannot be combined with service")),
+    };
+    if names.is_empty() {
+        let message = format!("stack {stack} not found");
+        return Err(ApiError::Refused { status: axum::http::StatusCode::NOT_FOUND, message });
+    }
+    Ok(Some(names))
+}
+
+/// Builds the service map by summing each edge's counts over all nodes. `responses` holds each node's host name and
+/// response.
+fn merge(store: &Store, responses: Vec<(String, NodeTraffic)>, mut warnings: Vec<String>) -> ServiceMap {
+    let observed_seconds = responses.iter().map(|(_, node)| node.report.observed_secs).min().unwrap_or(0);
+    let mut edges = BTreeMap::<Edge, EdgeReport>::new();
+    for (hostname, NodeTraffic { is_full, report, .. }) in responses {
+        if is_full || report.dropped != 0 {
+            warnings.push(format!("node {hostname} reached its edge limit; some edges are missing"));
+        }
+        for part in
+            report.edges.into_iter().filter(|it| is_valid(&it.edge.caller) && is_valid(&it.edge.target))
+        {
+            let empty = || EdgeReport { counts: Counts::default(), edge: part.edge.clone(), ..part };
+            let sum = edges.entry(part.edge.clone()).or_insert_with(empty);
+            sum.counts.add(&part.counts);
+            sum.seconds = sum.seconds.max(part.seconds);
+            sum.is_http |= part.is_http;
+            sum.is_redirected |= part.is_redirected;
+        }
+    }
+    let party = |party: &Party| {
+        let service = party.service().and_then(|name| store.service_by_name(name));
+        let stack = service.and_then(|service| service.spec.labels.get(NAMESPACE_LABEL)).cloned();
+        MapParty { kind: party.kind().to_owned(), name: party.to_string(), stack: stack.unwrap_or_default() }
+    };
+    let show = |EdgeReport { edge, counts, seconds, is_http, is_redirected }| {
+        // Omit the payload metrics of an edge that uses sockmap redirect. They cover only the traffic to other nodes,
+        // and would be misleading.
+        let is_tcp = is_redirected || edge.protocol() == "tcp";
+        let mut traffic = show_traffic(&counts, seconds, is_http && !is_redirected, is_tcp);
+        if is_redirected {
+            (traffic.sent, traffic.received, traffic.retransmitted) = (None, None, None);
+        }
+        let (caller, target) = (party(&edge.caller), party(&edge.target));
+        MapEdge { caller, target, port: edge.port, protocol: edge.protocol().to_owned(), traffic }
+    };
+    ServiceMap { observed_seconds, edges: edges.into_values().map(show).collect(), warnings }
+}
+
+/// Returns whether a name from another node is safe to print and to use in a network policy rule.
+fn is_valid(party: &Party) -> bool {
+    let (Party::Service(name) | Party::External(name)) = party else { return true };
+    let separators: &[u8] = if party.service().is_some() { b"-_" } else { b"-_.," };
+    (1..=NAME_MAX).contains(&name.len())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || separators.contains(&byte))
+}
+
+#[expect(clippy::cast_precision_loss, reason = "a rate does not need more than 53 bits")]
+fn show_traffic(counts: &Counts, seconds: u64, is_http: bool, is_tcp: bool) -> EdgeTraffic {
+    let (total, failed) = counts.outcomes(is_http);
+    let nanos = |micros: u64| micros.saturating_mul(1000);
+    let requests = is_http.then(|| EdgeRequests {
+        total,
+        failed,
+        responses: counts.responses.into(),
+        aborted: counts.aborted,
+        p50: counts.latency.percentile(50).map(nanos),
+        p99: counts.latency.percentile(99).map(nanos),
+    });
+    EdgeTraffic {
+        seconds: seconds.max(1),
+        opened: counts.opened,
+        refused: counts.refused,
+        unanswered: counts.unanswered,
+        denied: counts.denied,
+        reset: counts.reset,
+        sent: Some(counts.sent),
+        received: Some(counts.received),
+        retransmitted: is_tcp.then_some(counts.retransmitted),
+        handshake: nanos(counts.handshake_micros).checked_div(counts.opened).filter(|nanos| *nanos != 0),
+        success_rate: (is_tcp && total != 0).then(|| 1.0 - failed as f64 / total as f64),
+        requests,
+    }
+}
+
+/// Handles `GET /mesh/v1/map/history`.
+///
+/// Returns the combined traffic of the selected edges for each minute of the last hour, as a `TrafficHistory`.
+///
+/// - `caller`, `target`: select the edges whose caller or target has this `Name`.
+/// - `port`: selects the edges to this port.
+pub(crate) async fn history(
+    State(api): State<ObserveApi>,
+    params: Params,
+) -> Result<JsonResponse<TrafficHistory>, ApiError> {
+    let [caller, target] = ["caller", "target"].map(|name| params.text(name).to_owned());
+    let query = Query::Minutes { caller, target, port: params.number("port")? };
+    let store = api.cluster.manager()?.read().await?;
+    let (responses, warnings) = gather(&api, &store, &query).await;
+    let now = Duration::from_nanos(now().0).as_secs();
+    Ok(JsonResponse(TrafficHistory { now, minutes: merge_minutes(responses, now), warnings }))
+}
+
+fn merge_minutes(responses: Vec<(String, NodeTraffic)>, now: u64) -> Vec<TrafficMinute> {
+    let mut minutes = BTreeMap::<(u64, bool), Counts>::new();
+    for (key, counts) in responses.into_iter().flat_map(|(_, node)| node.minutes) {
+        if key.0 % MINUTE_SECS == 0 && key.0 <= now && now - key.0 < HISTORY_SECS {
+            minutes.entry(key).or_default().add(&counts);
+        }
+    }
+    let has_http = minutes.keys().any(|(_, is_http)| *is_http);
+    let show = |((start, is_http), counts): ((u64, bool), Counts)| TrafficMinute {
+        start,
+        traffic: show_traffic(&counts, (now - start + 1).min(MINUTE_SECS), is_http, true),
+    };
+    minutes.into_iter().filter(|((_, is_http), _)| *is_http == has_http).map(show).collect()
+}
+
+/// Sends `query` to all nodes that have not left the cluster. Returns the responses with the nodes' host names, and a
+/// warning for each node that failed or has traffic metrics off.
+async fn gather(api: &ObserveApi, store: &Store, query: &Query) -> (Vec<(String, NodeTraffic)>, Vec<String>) {
+    let _permit = QUERIES.acquire().await;
+    let request = &Document { json: serde_json::to_vec(query).unwrap_or_default() };
+    let query_node = |node: NodeId| async move {
+        let client = api
+            .cluster
+            .node_client(store, node, 2 * NODE_TIMEOUT)
+            .map_err(|_| "the node is down".to_owned())?;
+        let response =
+            timeout(NODE_TIMEOUT, client.max_decoding_message_size(RESPONSE_MAX).traffic(request.clone()))
+                .await;
+        let response =
+            response.map_err(|_| format!("the node did not respond within {} s", NODE_TIMEOUT.as_secs()))?;
+        match decode(response.map_err(reason)?.get_ref()).map_err(|error| error.to_string())? {
+            NodeTraffic { is_disabled: true, .. } => {
+                Err("its meshd runs with --traffic-metrics off".to_owned())
+            }
+            traffic if traffic.report.edges.len() > mesh_traffic::EDGES_MAX => {
+                Err("its report is invalid".to_owned())
+            }
+            traffic => Ok(traffic),
+        }
+    };
+    let nodes: Vec<_> =
+        store.nodes().filter(|it| it.status.state != NodeState::Disconnected).map(|it| it.id).collect();
+    let requests: Vec<_> = nodes.iter().copied().map(query_node).collect();
+    let results: Vec<_> = stream::iter(requests).buffered(CONCURRENCY).collect().await;
+    let (mut responses, mut warnings) = (Vec::new(), Vec::new());
+    for (hostname, result) in nodes.into_iter().map(|node| store.hostname(node)).zip(results) {
+        match result {
+            Ok(traffic) => responses.push((hostname, traffic)),
+            Err(reason) => warnings.push(format!("the traffic of node {hostname} is missing: {reason}")),
+        }
+    }
+    warnings.sort_unstable();
+    (responses, warnings)
+}

@@ -1,0 +1,16 @@
+//! Takes a request from a listener to its handler.
+//!
+//! [`routes`] lists the endpoints. [`router`] checks the client's [`access`], applies the limits, and sends the request
+//! to this node, its Docker Engine, the leader ([`forward`]) or the node of a task ([`task_node`]).
+
+pub mod access;
+mod exec_relay;
+mod forward;
+pub mod remote_api;
+pub mod route;
+pub mod router;
+pub mod routes;
+pub mod state;
+pub mod streams;
+mod task_node;
+pub mod tls;

@@ -1,0 +1,127 @@
+//! Looks up each request in the route table and sends it to the node that serves it.
+
+use std::sync::Arc;
+
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Router};
+
+use super::access::{RedactionLimit, authorize};
+use super::route::{Route, ServedBy};
+use super::state::Api;
+use super::streams::{Streams, limit_streams};
+use super::{forward, routes, task_node};
+use crate::cluster::audit;
+use crate::docker::engine::{ClientUri, pass_to_engine};
+use crate::docker::standalone::handlers as standalone;
+use crate::docker::system;
+use crate::error::ApiError;
+use crate::http::Credential;
+use crate::http::body::{LargeBodies, discard_body, read_body};
+use crate::http::extract::RawPath;
+use crate::http::next::Next;
+use crate::http::version::{check_version, split_version};
+
+/// The state of one router. Each router has its own limits.
+struct RouterState {
+    api: Api,
+    large_bodies: LargeBodies,
+    streams: Streams,
+    redactions: RedactionLimit,
+}
+
+impl RouterState {
+    fn new(api: Api) -> Arc<Self> {
+        let (large_bodies, streams, redactions) = Default::default();
+        Arc::new(Self { api, large_bodies, streams, redactions })
+    }
+}
+
+/// Returns a router for the requests of API clients. Each request must carry a [`Credential`].
+pub fn for_clients(api: Api) -> Router {
+    Router::new().fallback(serve_client).with_state(RouterState::new(api))
+}
+
+/// Returns the router with which the leader serves API requests that other managers have forwarded.
+pub fn for_managers(api: Api) -> Router {
+    Router::new().fallback(serve_manager).with_state(RouterState::new(api))
+}
+
+async fn serve_client(
+    State(state): State<Arc<RouterState>>,
+    Extension(credential): Extension<Credential>,
+    mut request: Request,
+) -> Response {
+    let RouterState { api, large_bodies, streams, redactions } = &*state;
+    if let Err(error) = strip_version(&mut request) {
+        discard_body(request.into_body()).await;
+        return system::add_headers(error.into_response());
+    }
+    let route = find_route(&mut request);
+    // The stages are listed from last to first.
+    let next = Next::new(|request| dispatch(api.clone(), route, request));
+    let next =
+        if route.streams_body { next } else { Next::new(|request| read_body(large_bodies, request, next)) };
+    let next = Next::new(|request| pass_to_engine(&api.node.docker, route.engine, request, next));
+    let next = Next::new(|request| limit_streams(streams, route, request, next));
+    system::add_headers(
+        authorize(&*api.cluster, redactions, route, credential, request, next).await.into_response(),
+    )
+}
+
+async fn serve_manager(State(state): State<Arc<RouterState>>, mut request: Request) -> Response {
+    let route = find_route(&mut request);
+    let next = Next::new(|request| dispatch_forwarded(state.api.clone(), route, request));
+    let next = if route.streams_body {
+        next
+    } else {
+        Next::new(|request| read_body(&state.large_bodies, request, next))
+    };
+    audit::with_caller(request, next).await
+}
+
+async fn dispatch(api: Api, route: &'static Route, request: Request) -> Result<Response, ApiError> {
+    api.cluster.wait_for_promotion().await;
+    match route.served_by {
+        ServedBy::ThisNode | ServedBy::Engine => Ok((route.handler)(request, api).await),
+        ServedBy::Leader => forward::to_leader(api, route, request).await,
+        ServedBy::TaskNode(operation) => {
+            let name = RawPath::decode(request.extensions())?;
+            match standalone::find(&api.node.docker, &name).await? {
+                Some(container) => Ok(task_node::serve_standalone(api, route, container, request).await),
+                None => task_node::route_to_task_node(api, operation, &route.handler, request).await,
+            }
+        }
+    }
+}
+
+async fn dispatch_forwarded(api: Api, route: &'static Route, request: Request) -> Result<Response, ApiError> {
+    match route.served_by {
+        ServedBy::TaskNode(operation) => {
+            task_node::handle_on_leader(api, operation, &route.handler, request).await
+        }
+        _ => Ok((route.handler)(request, api).await),
+    }
+}
+
+/// Returns the request's route. Also stores the [`RawPath`] in the request's extensions.
+fn find_route(request: &mut Request) -> &'static Route {
+    let (route, parameter) = routes::find(request.method(), request.uri().path());
+    let parameter = RawPath(parameter.to_owned());
+    request.extensions_mut().insert(parameter);
+    route
+}
+
+/// Removes `/v1.NN` from the path and rejects unsupported versions. [`ClientUri`] keeps the original URI.
+fn strip_version(request: &mut Request) -> Result<(), ApiError> {
+    let asked = request.uri().clone();
+    if let Some((version, path)) = split_version(asked.path()) {
+        check_version(version).map_err(ApiError::ApiVersion)?;
+        let query = asked.query().map(|query| format!("?{query}")).unwrap_or_default();
+        if let Ok(uri) = format!("{path}{query}").parse() {
+            *request.uri_mut() = uri;
+        }
+    }
+    request.extensions_mut().insert(ClientUri(asked));
+    Ok(())
+}

@@ -1,0 +1,314 @@
+//! The route table. For every endpoint, it lists the method, the path, the handler and which node handles the request.
+//!
+//! Only admins may call a route, unless its entry has [`Route::open_to`].
+//!
+//! `docs/reference/api.md` is generated from this table. If a route is not part of Docker's API, its handler needs a
+//! doc comment in the format that `tests/structure/reference/api.rs` describes.
+
+use std::sync::LazyLock;
+
+use axum::http::Method;
+use mesh_core::id::{ConfigKind, SecretKind};
+
+use super::exec_relay;
+use super::route::Access::{Discovery, Viewer};
+use super::route::Endless::{self, Always};
+use super::route::Route;
+use super::route::ServedBy::{Engine, Leader, TaskNode, ThisNode};
+use super::route::TaskOperation::{AnyState, Exec, Inspect, Remove, Running, Stop, Wait};
+use crate::admin::{backup, swarm, upgrade, users};
+use crate::docker::containers::{self, archive, exec, logs, service_logs, stats};
+use crate::docker::engine::EngineRule::{
+    AddVersions, CreateContainer, IfExec, IfLocalDriver, IfNetwork, IfPull, ListNetworks, PruneContainers,
+    PruneNetworks,
+};
+use crate::docker::objects::{nodes, secrets_and_configs, services, stack_plan, tasks};
+use crate::docker::standalone::{attach, handlers as standalone};
+use crate::docker::{disk_usage, events, images, networks, prune, registries, system, unsupported, volumes};
+use crate::observe::{capture, diagnostics, dns, explain, flows, metrics, policy, status, traffic, watch};
+
+const GET: Method = Method::GET;
+const HEAD: Method = Method::HEAD;
+const POST: Method = Method::POST;
+const PUT: Method = Method::PUT;
+const DELETE: Method = Method::DELETE;
+const ANY: Option<Method> = None;
+
+const FOLLOW: Endless = Endless::If("follow");
+const STREAM: Endless = Endless::ByDefault("stream");
+
+/// All routes. The first match wins.
+#[rustfmt::skip]
+pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
+    Route::new(GET, "/_ping", system::ping, ThisNode).engine(AddVersions).open_to(Discovery).verbatim(),
+    Route::new(GET, "/version", system::version, ThisNode).open_to(Discovery).verbatim(),
+    Route::new(GET, "/info", system::info, ThisNode).open_to(Discovery),
+    // Every manager reports events from its own copy of the cluster state, so the event stream survives a leader
+    // change.
+    Route::new(GET, "/events", events::events, ThisNode).endless(Always).open_to(Discovery),
+    Route::new(GET, "/metrics", metrics::metrics, ThisNode).open_to(Viewer).verbatim(),
+
+    Route::new(GET, "/services", services::list, Leader).open_to(Discovery),
+    Route::new(POST, "/services/create", services::create, Leader)
+        .repeatable_if(services::has_name)
+        .versioned(services::encode_spec),
+    Route::new(GET, "/services/{id}", services::inspect, Leader).open_to(Discovery),
+    Route::new(DELETE, "/services/{id}", services::remove, Leader),
+    Route::new(POST, "/services/{id}/update", services::update, Leader).versioned(services::encode_spec),
+    Route::new(GET, "/services/{id}/logs", service_logs::of_service, Leader).endless(FOLLOW).open_to(Viewer).verbatim(),
+    Route::new(GET, "/tasks", tasks::list, Leader).open_to(Discovery),
+    Route::new(GET, "/tasks/{id}", tasks::inspect, Leader).open_to(Discovery),
+    Route::new(GET, "/tasks/{id}/logs", service_logs::of_task, Leader).endless(FOLLOW).open_to(Viewer).verbatim(),
+
+    Route::new(GET, "/nodes", nodes::list, Leader).open_to(Discovery),
+    Route::new(GET, "/nodes/{id}", nodes::inspect, Leader).open_to(Discovery),
+    Route::new(DELETE, "/nodes/{id}", nodes::remove, Leader),
+    Route::new(POST, "/nodes/{id}/update", nodes::update, Leader),
+
+    Route::new(GET, "/swarm", swarm::inspect, Leader).open_to(Viewer),
+    Route::new(POST, "/swarm/update", swarm::update, Leader),
+    Route::new(GET, "/swarm/unlockkey", swarm::unlock_key, Leader),
+    Route::new(POST, "/swarm/init", swarm::init, ThisNode),
+    Route::new(POST, "/swarm/join", swarm::join, ThisNode),
+    Route::new(POST, "/swarm/leave", swarm::leave, ThisNode),
+    Route::new(POST, "/swarm/unlock", swarm::unlock, ThisNode),
+
+    Route::new(GET, "/secrets", secrets_and_configs::list::<SecretKind>, Leader).open_to(Viewer),
+    Route::new(POST, "/secrets/create", secrets_and_configs::create::<SecretKind>, Leader),
+    Route::new(GET, "/secrets/{id}", secrets_and_configs::inspect::<SecretKind>, Leader).open_to(Viewer),
+    Route::new(DELETE, "/secrets/{id}", secrets_and_configs::remove::<SecretKind>, Leader),
+    Route::new(POST, "/secrets/{id}/update", secrets_and_configs::update::<SecretKind>, Leader),
+    Route::new(GET, "/configs", secrets_and_configs::list::<ConfigKind>, Leader).open_to(Viewer),
+    Route::new(POST, "/configs/create", secrets_and_configs::create::<ConfigKind>, Leader),
+    Route::new(GET, "/configs/{id}", secrets_and_configs::inspect::<ConfigKind>, Leader).open_to(Viewer),
+    Route::new(DELETE, "/configs/{id}", secrets_and_configs::remove::<ConfigKind>, Leader),
+    Route::new(POST, "/configs/{id}/update", secrets_and_configs::update::<ConfigKind>, Leader),
+
+    Route::new(GET, "/networks", networks::list, Leader).engine(ListNetworks).open_to(Discovery),
+    Route::new(POST, "/networks/create", networks::create, Leader).engine(IfLocalDriver)
+        .versioned(networks::encode_spec),
+    Route::new(POST, "/networks/prune", prune::networks, Leader).engine(PruneNetworks),
+    // This route is not forwarded to the leader, because the response lists the containers on the node that the client
+    // called.
+    Route::new(GET, "/networks/{id}", networks::inspect, ThisNode).engine(IfNetwork).open_to(Discovery),
+    Route::new(DELETE, "/networks/{id}", networks::remove, Leader).engine(IfNetwork),
+    Route::new(ANY, "/networks/{id}/connect", unsupported::connect, ThisNode).engine(IfNetwork),
+    Route::new(ANY, "/networks/{id}/disconnect", unsupported::connect, ThisNode).engine(IfNetwork),
+
+    Route::new(GET, "/containers/json", containers::list, ThisNode).open_to(Discovery),
+    Route::new(POST, "/containers/create", standalone::create, Engine).engine(CreateContainer),
+    Route::new(POST, "/containers/prune", prune::containers, Engine).engine(PruneContainers),
+    Route::new(GET, "/containers/{id}/json", containers::inspect, TaskNode(Inspect)).open_to(Discovery),
+    Route::new(GET, "/containers/{id}/logs", logs::of_container, TaskNode(AnyState)).endless(FOLLOW)
+        .open_to(Viewer).verbatim(),
+    Route::new(GET, "/containers/{id}/top", stats::top, TaskNode(Running)),
+    Route::new(GET, "/containers/{id}/stats", stats::of_container, TaskNode(Running)).endless(STREAM)
+        .open_to(Viewer).verbatim(),
+    Route::new(GET, "/containers/{id}/dns", dns::of_container, TaskNode(AnyState)),
+    Route::new(GET, "/containers/{id}/capture", capture::of_container, TaskNode(Running)).endless(Always),
+    Route::new(HEAD, "/containers/{id}/archive", archive::head, TaskNode(Running)),
+    Route::new(GET, "/containers/{id}/archive", archive::read, TaskNode(Running)),
+    Route::new(PUT, "/containers/{id}/archive", archive::write, TaskNode(Running)).streams_body(),
+    Route::new(POST, "/containers/{id}/start", unsupported::container, TaskNode(AnyState)).standalone(standalone::start),
+    Route::new(POST, "/containers/{id}/stop", containers::stop, TaskNode(Stop)).standalone(standalone::stop),
+    Route::new(POST, "/containers/{id}/restart", containers::stop, TaskNode(AnyState)).standalone(standalone::restart),
+    Route::new(POST, "/containers/{id}/wait", containers::wait, TaskNode(Wait)).standalone(standalone::wait).endless(Always),
+    Route::new(POST, "/containers/{id}/kill", containers::kill, TaskNode(Running)),
+    Route::new(DELETE, "/containers/{id}", containers::remove, TaskNode(Remove)).standalone(standalone::remove),
+    Route::new(POST, "/containers/{id}/exec", exec::create, TaskNode(Running)),
+    Route::new(ANY, "/containers/{id}/attach", unsupported::container, TaskNode(AnyState)).standalone(attach::attach).endless(Always),
+    Route::new(POST, "/containers/{id}/resize", unsupported::container, TaskNode(AnyState)).standalone(attach::resize),
+    Route::new(ANY, "/containers/{id}/changes", unsupported::changes, TaskNode(AnyState)),
+    Route::new(ANY, "/containers/{id}/export", unsupported::changes, TaskNode(AnyState)),
+    Route::new(ANY, "/containers/{id}/**", unsupported::container, TaskNode(AnyState)).standalone(unsupported::needs_engine),
+    Route::new(ANY, "/containers/**", unsupported::container, ThisNode),
+
+    // This node upgrades the client's HTTP connection to a raw stream, and relays the stream to `/exec/{id}/attach` on
+    // the task's node.
+    Route::new(POST, "/exec/{id}/start", exec_relay::start, ThisNode).engine(IfExec).endless(Always),
+    Route::new(POST, "/exec/{id}/attach", exec::attach, TaskNode(Exec)).streams_body(),
+    Route::new(POST, "/exec/{id}/resize", exec::resize, TaskNode(Exec)),
+    Route::new(GET, "/exec/{id}/json", exec::inspect, TaskNode(Exec)),
+
+    Route::new(GET, "/volumes", volumes::list, ThisNode).open_to(Viewer),
+    Route::new(POST, "/volumes/create", volumes::create, ThisNode),
+    Route::new(POST, "/volumes/prune", volumes::prune, ThisNode),
+    Route::new(GET, "/volumes/{name}", volumes::inspect, ThisNode).open_to(Viewer),
+    Route::new(DELETE, "/volumes/{name}", volumes::remove, ThisNode),
+
+    Route::new(GET, "/images/json", images::list, Engine).open_to(Viewer),
+    Route::new(GET, "/images/get", images::save, Engine),
+    Route::new(POST, "/images/load", images::load, Engine).streams_body(),
+    Route::new(POST, "/images/create", images::create, Engine).engine(IfPull).streams_body(),
+    // meshd prunes images itself, because the Docker Engine does not know which images the services need.
+    Route::new(POST, "/images/prune", images::prune, ThisNode),
+    Route::new(GET, "/images/{*name}/json", images::inspect, Engine).open_to(Viewer),
+    Route::new(GET, "/images/{*name}/history", images::history, Engine),
+    Route::new(GET, "/images/{*name}/get", images::save_one, Engine),
+    Route::new(POST, "/images/{*name}/tag", images::tag, Engine),
+    Route::new(DELETE, "/images/{*name}", images::remove, Engine),
+    Route::new(ANY, "/images/**", unsupported::needs_engine, Engine),
+    Route::new(GET, "/distribution/{*name}/json", registries::look_up, Leader),
+    Route::new(POST, "/auth", registries::check_login, Engine),
+
+    Route::new(GET, "/system/df", disk_usage::of_node, Engine),
+    Route::new(ANY, "/system/**", unsupported::unknown, Engine),
+    Route::new(GET, "/plugins", disk_usage::plugins, Engine),
+    Route::new(GET, "/plugins/{name}/json", disk_usage::plugin, Engine),
+    Route::new(ANY, "/plugins/**", unsupported::plugin, Engine),
+    Route::new(POST, "/build/prune", prune::builds, Engine),
+    Route::new(ANY, "/build/**", unsupported::build, Engine),
+    Route::new(ANY, "/session/**", unsupported::build, Engine),
+    Route::new(ANY, "/grpc/**", unsupported::build, Engine),
+    Route::new(ANY, "/commit/**", unsupported::commit, Engine),
+
+    Route::new(GET, "/mesh/v1/vips", status::vips, ThisNode).open_to(Viewer).verbatim(),
+    Route::new(GET, "/mesh/v1/counters", status::counters, ThisNode).open_to(Viewer).verbatim(),
+    Route::new(GET, "/mesh/v1/flows", flows::of_node, ThisNode).endless(FOLLOW).open_to(Viewer).verbatim(),
+    Route::new(GET, "/mesh/v1/diagnostics", diagnostics::of_node, ThisNode),
+    Route::new(GET, "/mesh/v1/dns", dns::of_node, ThisNode),
+    Route::new(GET, "/mesh/v1/dns/questions", dns::dns_queries, ThisNode).endless(Always),
+    Route::new(GET, "/mesh/v1/cluster/flows", flows::of_cluster, Leader).endless(FOLLOW).open_to(Viewer).verbatim(),
+    Route::new(GET, "/mesh/v1/cluster/diagnostics", diagnostics::of_cluster, Leader).open_to(Viewer).verbatim(),
+    Route::new(GET, "/mesh/v1/policy", policy::list, Leader).open_to(Viewer).verbatim(),
+    Route::new(GET, "/mesh/v1/explain", explain::explain, Leader).open_to(Viewer).verbatim(),
+    Route::new(GET, "/mesh/v1/map", traffic::map, Leader).open_to(Viewer).verbatim(),
+    Route::new(GET, "/mesh/v1/map/history", traffic::history, Leader).open_to(Viewer).verbatim(),
+    Route::new(GET, "/mesh/v1/digest", status::digest, Leader),
+    Route::new(GET, "/mesh/v1/convergence", status::convergence, Leader),
+    Route::new(GET, "/mesh/v1/upgrade", upgrade::status, Leader).open_to(Viewer).verbatim(),
+    Route::new(POST, "/mesh/v1/upgrade/finalize", upgrade::finalize, Leader),
+    Route::new(POST, "/mesh/v1/backup", backup::create, ThisNode),
+    Route::new(GET, "/mesh/v1/backup/key", backup::key, Leader),
+    Route::new(POST, "/mesh/v1/restore", backup::restore, ThisNode).streams_body(),
+    Route::new(GET, "/mesh/v1/volumes", volumes::cluster::list, Leader).open_to(Viewer).verbatim(),
+    Route::new(POST, "/mesh/v1/volumes/{name}/move", volumes::cluster::start_move, Leader),
+    Route::new(GET, "/mesh/v1/volume-moves/{id}", volumes::cluster::move_status, Leader),
+    Route::new(GET, "/mesh/v1/volumes/{name}/archive", volumes::cluster::backup, Leader),
+    Route::new(PUT, "/mesh/v1/volumes/{name}/archive", volumes::cluster::restore, Leader).streams_body(),
+    Route::new(POST, "/mesh/v1/stacks/plan", stack_plan::plan, Leader),
+    Route::new(GET, "/mesh/v1/watch", watch::watch, Leader).endless(Always).open_to(Viewer),
+    Route::new(POST, "/mesh/v1/services/{id}/rebalance", services::rebalance, Leader),
+    Route::new(GET, "/mesh/v1/users", users::list, Leader),
+    // Never retry this request. If the first attempt succeeded, a retry could not return the issued certificate.
+    Route::new(POST, "/mesh/v1/users", users::add, Leader).repeatable_if(|_| false).versioned(users::encode_cluster),
+    Route::new(DELETE, "/mesh/v1/users/{name}", users::remove, Leader),
+]);
+
+/// The route of requests that match no entry of the table.
+static UNKNOWN: LazyLock<Route> = LazyLock::new(|| Route::new(ANY, "/**", unsupported::unknown, ThisNode));
+
+/// Returns the route that matches a request, together with the value of the route's path parameter. `path` must not
+/// start with an API version.
+pub fn find<'a>(method: &Method, path: &'a str) -> (&'static Route, &'a str) {
+    let found = ROUTES.iter().find_map(|route| Some((route, route.matches(method, path)?)));
+    found.unwrap_or((&UNKNOWN, ""))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_route_is_shadowed_by_an_earlier_one() {
+        for route in ROUTES.iter() {
+            let path = route.path.replace("{id}", "x").replace("{name}", "x").replace("{*name}", "x/y");
+            let (found, _) = find(route.method.as_ref().unwrap_or(&Method::PATCH), &path.replace("/**", ""));
+            assert!(std::ptr::eq(found, route), "{} is shadowed by {}", route.path, found.path);
+        }
+    }
+
+    #[test]
+    fn route_lookup_returns_matching_route_and_path_parameter() {
+        for (method, path, pattern, parameter) in [
+            (GET, "/services/web", "/services/{id}", "web"),
+            (HEAD, "/_ping", "/_ping", ""),
+            (GET, "/images/a/json/b:1/json", "/images/{*name}/json", "a/json/b:1"),
+            (DELETE, "/images/json", "/images/{*name}", "json"),
+            (POST, "/containers/a/attach/ws", "/containers/{id}/**", "a"),
+            (POST, "/build", "/build/**", ""),
+            (POST, "/builder", "/**", ""),
+            (GET, "/services/", "/**", ""),
+            (GET, "/services/web/other", "/**", ""),
+            (PUT, "/services/web", "/**", ""),
+        ] {
+            let (route, found) = find(&method, path);
+            assert_eq!((route.path, found), (pattern, parameter), "{method} {path}");
+        }
+    }
+
+    #[test]
+    fn cluster_requests_go_to_the_leader() {
+        for (method, path) in [
+            (GET, "/services"),
+            (POST, "/services/create"),
+            (POST, "/services/web/update"),
+            (GET, "/tasks/x"),
+            (POST, "/nodes/n/update"),
+            (GET, "/networks"),
+            (DELETE, "/networks/app"),
+            (POST, "/networks/create"),
+            (POST, "/secrets/create"),
+            (GET, "/configs"),
+            (GET, "/swarm"),
+            (POST, "/swarm/update"),
+            (GET, "/swarm/unlockkey"),
+            (GET, "/mesh/v1/digest"),
+            (GET, "/mesh/v1/convergence"),
+            (GET, "/mesh/v1/watch"),
+        ] {
+            assert_eq!(find(&method, path).0.served_by, Leader, "{method} {path}");
+        }
+    }
+
+    #[test]
+    fn node_specific_requests_are_not_forwarded() {
+        for (method, path) in [
+            (GET, "/_ping"),
+            (GET, "/version"),
+            (GET, "/info"),
+            (GET, "/events"),
+            (POST, "/swarm/init"),
+            (POST, "/swarm/join"),
+            (POST, "/swarm/leave"),
+            (POST, "/swarm/unlock"),
+            (GET, "/networks/app"),
+            (GET, "/mesh/v1/vips"),
+            (GET, "/mesh/v1/flows"),
+            (GET, "/mesh/v1/counters"),
+            (GET, "/servicesx"),
+            (GET, "/containers"),
+            (GET, "/containers/json"),
+            (POST, "/exec/x/start"),
+            (GET, "/"),
+        ] {
+            assert_eq!(find(&method, path).0.served_by, ThisNode, "{method} {path}");
+        }
+    }
+
+    #[test]
+    fn container_requests_go_to_node_that_runs_the_task() {
+        for (method, path, operation, parameter) in [
+            (GET, "/containers/web.1/logs", AnyState, "web.1"),
+            (DELETE, "/containers/web.1", Remove, "web.1"),
+            (GET, "/exec/e/json", Exec, "e"),
+        ] {
+            let (route, found) = find(&method, path);
+            assert_eq!((route.served_by, found), (TaskNode(operation), parameter), "{method} {path}");
+        }
+    }
+
+    #[test]
+    fn request_to_create_unnamed_service_is_not_retried() {
+        for (path, body, is_repeatable) in [
+            ("/services/create", r#"{"Name":"web"}"#, true),
+            ("/services/create", r#"{"name":"web"}"#, true),
+            ("/services/create", r#"{"Name":""}"#, false),
+            ("/services/create", "{}", false),
+            ("/services/web/update", "{}", true),
+            ("/networks/create", r#"{"Name":"app"}"#, true),
+        ] {
+            assert_eq!((find(&POST, path).0.is_repeatable)(body.as_bytes()), is_repeatable, "{path} {body}");
+        }
+    }
+}

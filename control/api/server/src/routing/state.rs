@@ -1,0 +1,73 @@
+//! Divides the daemon among the handlers.
+
+use std::sync::Arc;
+
+use axum::extract::FromRef;
+use tokio::sync::watch;
+
+use crate::admin::{AdminApi, AdminBackend};
+use crate::backend::Backend;
+use crate::cluster::{ClusterApi, ClusterBackend};
+use crate::docker::DockerApi;
+use crate::docker::containers::exec_sessions::ExecSessions;
+use crate::http::transfer::Uploads;
+use crate::node_service::NodeService;
+use crate::observe::ObserveApi;
+
+/// The state of the routers. A handler extracts only its own part, such as `State<ClusterApi>`. Clones share the state.
+#[derive(Clone)]
+pub struct Api {
+    pub(super) cluster: Arc<dyn ClusterBackend>,
+    pub(super) closing: watch::Receiver<bool>,
+    pub(super) node: Arc<NodeService>,
+    admin: Arc<dyn AdminBackend>,
+    service_cache: Arc<tokio::sync::Mutex<crate::docker::objects::service_cache::ServiceCache>>,
+}
+
+impl Api {
+    /// Creates the state. `closing` must become `true` when the server shuts down.
+    pub fn new(backend: Arc<impl Backend>, closing: watch::Receiver<bool>) -> Self {
+        let docker = DockerApi {
+            cluster: backend.clone(),
+            backend: backend.clone(),
+            closing: closing.clone(),
+            exec_sessions: ExecSessions::default(),
+            image_uploads: Uploads::default(),
+            file_uploads: Uploads::default(),
+        };
+        let observe =
+            ObserveApi { cluster: backend.clone(), backend: backend.clone(), closing: closing.clone() };
+        let node = Arc::new(NodeService { docker, observe });
+        Self { cluster: backend.clone(), closing, node, admin: backend, service_cache: Arc::default() }
+    }
+}
+
+impl FromRef<Api> for ClusterApi {
+    fn from_ref(api: &Api) -> Self {
+        Self { cluster: api.cluster.clone(), closing: api.closing.clone() }
+    }
+}
+
+impl FromRef<Api> for AdminApi {
+    fn from_ref(api: &Api) -> Self {
+        Self { cluster: api.cluster.clone(), backend: api.admin.clone() }
+    }
+}
+
+impl FromRef<Api> for DockerApi {
+    fn from_ref(api: &Api) -> Self {
+        api.node.docker.clone()
+    }
+}
+
+impl FromRef<Api> for ObserveApi {
+    fn from_ref(api: &Api) -> Self {
+        api.node.observe.clone()
+    }
+}
+
+impl FromRef<Api> for Arc<tokio::sync::Mutex<crate::docker::objects::service_cache::ServiceCache>> {
+    fn from_ref(api: &Api) -> Self {
+        api.service_cache.clone()
+    }
+}
