@@ -20,6 +20,8 @@ use mesh_runtime::images::ImageError;
 use mesh_runtime::images::registries::RegistryError;
 use tonic::{Code, Status};
 
+pub use crate::http::version::VersionError;
+
 /// The reason why an API request failed.
 ///
 /// ```
@@ -73,8 +75,8 @@ pub enum ApiError {
         task: String,
     },
     /// The requested API version is invalid or unsupported.
-    #[error("{0}")]
-    ApiVersion(String),
+    #[error(transparent)]
+    ApiVersion(#[from] VersionError),
     /// No route matches the request.
     #[error("unknown API endpoint: {method} {path}")]
     NoEndpoint { method: String, path: String },
@@ -327,7 +329,7 @@ mod tests {
             (ApiError::field("Name", "bad"), 400),
             (ApiError::unsupported("Mounts", "leave it out"), 400),
             (ApiError::NoVersion { kind: "service", text: String::new() }, 400),
-            (ApiError::ApiVersion("too new".to_owned()), 400),
+            (VersionError::TooNew { version: "9.0".to_owned() }.into(), 400),
             (ApiError::NotFound { kind: "network", reference: "x".to_owned() }, 404),
             (ApiError::NotImplemented { what: "exec".to_owned() }, 501),
             (ApiError::NoEngine { reason: "no Docker here" }, 501),

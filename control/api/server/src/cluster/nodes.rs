@@ -1,5 +1,7 @@
 //! Interprets the responses of other nodes, which are not trusted.
 
+use std::time::Duration;
+
 use mesh_manager::node_clients::{NodeRequestError, RESPONSE_TIMEOUT};
 use mesh_rpc::proto::Document;
 use serde::de::DeserializeOwned;
@@ -8,12 +10,35 @@ use tonic::{Status, Streaming};
 
 use crate::error::ApiError;
 
+/// The reason why a node's part of a cluster-wide response is missing.
+#[derive(Debug, thiserror::Error)]
+pub enum NodeError {
+    #[error("the node is down")]
+    Down,
+    #[error("the node did not respond within {} s", limit.as_secs())]
+    TimedOut { limit: Duration },
+    #[error("the node sent an invalid response")]
+    InvalidResponse,
+    #[error("the node closed the stream")]
+    Ended,
+    #[error("the log stream stalled")]
+    LogStalled,
+    #[error("the connection to the node was lost")]
+    ConnectionLost,
+    #[error("its meshd runs with --traffic-metrics off")]
+    TrafficMetricsOff,
+    #[error("{}", describe(.0))]
+    Call(Status),
+    #[error(transparent)]
+    Api(#[from] ApiError),
+}
+
 /// Describes a failed gRPC call to a node. The node's own error text is omitted, because it could contain terminal
 /// escape sequences.
-pub fn reason(status: Status) -> String {
-    match NodeRequestError::of(&status) {
+fn describe(status: &Status) -> String {
+    match NodeRequestError::of(status) {
         Some(error) => error.to_string(),
-        None => format!("the node responded with {}", ApiError::from(status).status()),
+        None => format!("the node responded with {}", ApiError::from(status.clone()).status()),
     }
 }
 

@@ -10,23 +10,32 @@ pub fn split_version(path: &str) -> Option<(&str, &str)> {
     numeric.then(|| (version, path.get(start..).unwrap_or("/")))
 }
 
-/// Fails if `version` is malformed or outside the supported range. The range errors use Docker's wording.
-pub fn check_version(version: &str) -> Result<(), String> {
-    let Some(requested) = version_number(version) else {
-        return Err(format!("invalid API version {version}"));
-    };
-    if Some(requested) < version_number(MIN_API_VERSION) {
-        return Err(format!(
-            "client version {version} is too old. Minimum supported API version is {MIN_API_VERSION}, please \
-             upgrade your client to a newer version"
-        ));
+/// An API version that the server does not support. The range errors use Docker's wording.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum VersionError {
+    #[error("invalid API version {version}")]
+    Malformed { version: String },
+    #[error(
+        "client version {version} is too old. Minimum supported API version is {MIN_API_VERSION}, please upgrade \
+         your client to a newer version"
+    )]
+    TooOld { version: String },
+    #[error("client version {version} is too new. Maximum supported API version is {API_VERSION}")]
+    TooNew { version: String },
+}
+
+/// Fails if `version` is malformed or outside the supported range.
+pub fn check_version(version: &str) -> Result<(), VersionError> {
+    match version_number(version) {
+        None => Err(VersionError::Malformed { version: version.to_owned() }),
+        number if number < version_number(MIN_API_VERSION) => {
+            Err(VersionError::TooOld { version: version.to_owned() })
+        }
+        number if number > version_number(API_VERSION) => {
+            Err(VersionError::TooNew { version: version.to_owned() })
+        }
+        Some(_) => Ok(()),
     }
-    if Some(requested) > version_number(API_VERSION) {
-        return Err(format!(
-            "client version {version} is too new. Maximum supported API version is {API_VERSION}"
-        ));
-    }
-    Ok(())
 }
 
 /// Parses a version such as `1.41` into its major and minor numbers, for comparison.
@@ -53,8 +62,8 @@ mod tests {
         for version in ["1.24", "1.41", "1.50", API_VERSION] {
             assert_eq!(check_version(version), Ok(()), "{version}");
         }
-        assert!(check_version("1.23").unwrap_err().starts_with("client version 1.23 is too old"));
-        assert!(check_version("1.99").unwrap_err().starts_with("client version 1.99 is too new"));
+        assert!(check_version("1.23").unwrap_err().to_string().starts_with("client version 1.23 is too old"));
+        assert!(check_version("1.99").unwrap_err().to_string().starts_with("client version 1.99 is too new"));
         assert!(check_version("2.0").is_err());
         assert!(check_version("1").is_err());
     }

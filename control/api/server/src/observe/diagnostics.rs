@@ -20,6 +20,7 @@ use tokio::time::timeout;
 use super::ObserveApi;
 use super::nodes::{Cluster, Nodes};
 use crate::cluster::LocalState;
+use crate::cluster::nodes::NodeError;
 use crate::error::ApiError;
 use crate::http::response::{json_lines, line};
 
@@ -118,7 +119,7 @@ async fn gather(cluster: impl Cluster) -> Vec<Diagnostics> {
 }
 
 async fn check_node(cluster: &impl Cluster, node: &Node) -> Diagnostics {
-    let timed_out = |_| Err(format!("the node did not respond within {} s", NODE_TIMEOUT.as_secs()));
+    let timed_out = |_| Err(NodeError::TimedOut { limit: NODE_TIMEOUT });
     let mut report = match timeout(NODE_TIMEOUT, fetch(cluster, node)).await.unwrap_or_else(timed_out) {
         Ok(mut report) => {
             report.problems.extend(skew(report.clock, now().0));
@@ -144,14 +145,14 @@ async fn check_node(cluster: &impl Cluster, node: &Node) -> Diagnostics {
     Diagnostics { node: hostname.clone(), engine_version: engine_version.clone(), ..report }
 }
 
-async fn fetch(cluster: &impl Cluster, node: &Node) -> Result<Diagnostics, String> {
+async fn fetch(cluster: &impl Cluster, node: &Node) -> Result<Diagnostics, NodeError> {
     if node.status.state.is_down_or_left() {
-        return Err("the node is down".to_owned());
+        return Err(NodeError::Down);
     }
     let response = cluster
         .diagnostics(node.id, RESPONSE_BYTES_PER_NODE * (cluster.store().nodes().count() + 16))
         .await?;
-    serde_json::from_slice(&response).map_err(|_| "the node sent an invalid response".to_owned())
+    serde_json::from_slice(&response).map_err(|_| NodeError::InvalidResponse)
 }
 
 /// Returns a problem description if a node's clock (`theirs`) differs from the leader's (`ours`) by more than

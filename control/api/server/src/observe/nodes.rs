@@ -12,13 +12,13 @@ use mesh_rpc::proto::{DiagnosticsRequest, FlowsRequest};
 
 use super::ObserveApi;
 use super::flows::cluster::FLOW_MAX;
-use crate::cluster::nodes::reason;
+use crate::cluster::nodes::NodeError;
 use crate::cluster::store::ReplicatedStore;
 use crate::cluster::wire;
 use crate::error::ApiError;
 
 /// A stream of the network flows that a node reports. An error item describes why the stream failed.
-pub type Flows = BoxStream<'static, Result<Flow, String>>;
+pub type Flows = BoxStream<'static, Result<Flow, NodeError>>;
 
 /// The operations that the leader uses to read the store and to send requests to other nodes.
 pub trait Cluster: Send + Sync + 'static {
@@ -28,17 +28,19 @@ pub trait Cluster: Send + Sync + 'static {
     /// Returns whether this manager is still the leader. Only the leader can query nodes.
     fn is_local_leader(&self) -> bool;
 
-    /// Requests a stream of network flows from a node with the `Node.Flows` RPC. An error describes why the call
-    /// failed.
+    /// Requests a stream of network flows from a node with the `Node.Flows` RPC.
     fn flows(
         &self,
         node: NodeId,
         request: FlowsRequest,
-    ) -> impl Future<Output = Result<Flows, String>> + Send;
+    ) -> impl Future<Output = Result<Flows, NodeError>> + Send;
 
     /// Returns a node's diagnostics as JSON. Fails if they are larger than `limit` bytes.
-    fn diagnostics(&self, node: NodeId, limit: usize)
-    -> impl Future<Output = Result<Vec<u8>, String>> + Send;
+    fn diagnostics(
+        &self,
+        node: NodeId,
+        limit: usize,
+    ) -> impl Future<Output = Result<Vec<u8>, NodeError>> + Send;
 }
 
 /// The cluster store and a gRPC client for each node. The leader uses them to query other nodes.
@@ -65,17 +67,14 @@ impl Cluster for Nodes {
         self.replicated.peers().is_local_leader
     }
 
-    async fn flows(&self, node: NodeId, request: FlowsRequest) -> Result<Flows, String> {
+    async fn flows(&self, node: NodeId, request: FlowsRequest) -> Result<Flows, NodeError> {
         let mut client = self.clients.client(node, RESPONSE_TIMEOUT).max_decoding_message_size(FLOW_MAX);
-        let flows = client.flows(request).await.map_err(reason)?.into_inner();
-        Ok(flows
-            .map_ok(wire::decode_flow)
-            .map_err(|_| "the connection to the node was lost".to_owned())
-            .boxed())
+        let flows = client.flows(request).await.map_err(NodeError::Call)?.into_inner();
+        Ok(flows.map_ok(wire::decode_flow).map_err(|_| NodeError::ConnectionLost).boxed())
     }
 
-    async fn diagnostics(&self, node: NodeId, limit: usize) -> Result<Vec<u8>, String> {
+    async fn diagnostics(&self, node: NodeId, limit: usize) -> Result<Vec<u8>, NodeError> {
         let mut client = self.clients.client(node, RESPONSE_TIMEOUT).max_decoding_message_size(limit);
-        Ok(client.diagnostics(DiagnosticsRequest {}).await.map_err(reason)?.into_inner().json)
+        Ok(client.diagnostics(DiagnosticsRequest {}).await.map_err(NodeError::Call)?.into_inner().json)
     }
 }

@@ -20,7 +20,8 @@ use mesh_runtime::{netns, sockets};
 use serde::{Deserialize, Serialize};
 
 use super::ObserveApi;
-use crate::cluster::nodes::{decode, reason};
+use crate::cluster::ClusterApi;
+use crate::cluster::nodes::{NodeError, decode};
 use crate::error::{ApiError, conflict};
 
 /// Maximum number of nodes that are queried concurrently.
@@ -31,7 +32,7 @@ const LISTENERS_MAX: usize = 256;
 /// Handles `GET /mesh/v1/policy`.
 ///
 /// Returns the network policy rules as a `PolicyReport`. Each rule's count is the sum over all nodes.
-pub async fn list(State(api): State<ObserveApi>) -> Result<JsonResponse<PolicyReport>, ApiError> {
+pub async fn list(State(api): State<ClusterApi>) -> Result<JsonResponse<PolicyReport>, ApiError> {
     let store = api.cluster.manager()?.read().await?;
     let default = default_mode(&store);
     let mut policies: Vec<_> =
@@ -40,9 +41,10 @@ pub async fn list(State(api): State<ObserveApi>) -> Result<JsonResponse<PolicyRe
     let nodes = store.nodes().filter(|_| !policies.is_empty());
     let requests: Vec<_> = nodes.map(|node| counts_of(&api, &store, node.id)).collect();
     let (mut totals, mut warnings) = (BTreeMap::<_, u64>::new(), Vec::new());
-    for response in stream::iter(requests).buffered(CONCURRENCY).collect::<Vec<_>>().await {
-        for PolicyCount { policy, label, verdict, count, .. } in response.unwrap_or_else(|warning| {
-            warnings.push(warning);
+    let responses = stream::iter(requests).buffered(CONCURRENCY).collect::<Vec<_>>().await;
+    for (node, response) in store.nodes().zip(responses) {
+        for PolicyCount { policy, label, verdict, count, .. } in response.unwrap_or_else(|error| {
+            warnings.push(format!("the counts of node {} are missing: {error}", store.hostname(node.id)));
             Vec::new()
         }) {
             let total = totals.entry((policy, label, verdict)).or_default();
@@ -74,16 +76,9 @@ fn rows(policy: &Policy, totals: &BTreeMap<(u64, Label, Verdict), u64>) -> Vec<P
     rows
 }
 
-async fn counts_of(api: &ObserveApi, store: &Store, node: NodeId) -> Result<Vec<PolicyCount>, String> {
-    let counts = async {
-        let mut client =
-            api.cluster.node_client(store, node, RESPONSE_TIMEOUT).map_err(|error| error.to_string())?;
-        decode(client.policy_counts(Done {}).await.map_err(reason)?.get_ref())
-            .map_err(|error| error.to_string())
-    };
-    counts
-        .await
-        .map_err(|reason| format!("the counts of node {} are missing: {reason}", store.hostname(node)))
+async fn counts_of(api: &ClusterApi, store: &Store, node: NodeId) -> Result<Vec<PolicyCount>, NodeError> {
+    let mut client = api.cluster.node_client(store, node, RESPONSE_TIMEOUT)?;
+    Ok(decode(client.policy_counts(Done {}).await.map_err(NodeError::Call)?.get_ref())?)
 }
 
 /// A node's results of checking a hypothetical connection to or from a local task.

@@ -27,7 +27,8 @@ use tokio::time::timeout;
 
 use self::recorder::Recording;
 use super::ObserveApi;
-use crate::cluster::nodes::{decode, reason};
+use crate::cluster::ClusterApi;
+use crate::cluster::nodes::{NodeError, decode};
 use crate::error::ApiError;
 use crate::http::extract::Params;
 
@@ -109,7 +110,7 @@ fn respond(query: &Query, Recording { history, now, is_full }: &Recording<'_>) -
 /// - `service`: selects the edges that start or end at the service with this name or ID.
 /// - `stack`: selects the edges that start or end at a service of this stack.
 pub(crate) async fn map(
-    State(api): State<ObserveApi>,
+    State(api): State<ClusterApi>,
     params: Params,
 ) -> Result<JsonResponse<ServiceMap>, ApiError> {
     let window = match params.text("since") {
@@ -238,7 +239,7 @@ fn show_traffic(counts: &Counts, seconds: u64, is_http: bool, is_tcp: bool) -> E
 /// - `caller`, `target`: select the edges whose caller or target has this `Name`.
 /// - `port`: selects the edges to this port.
 pub(crate) async fn history(
-    State(api): State<ObserveApi>,
+    State(api): State<ClusterApi>,
     params: Params,
 ) -> Result<JsonResponse<TrafficHistory>, ApiError> {
     let [caller, target] = ["caller", "target"].map(|name| params.text(name).to_owned());
@@ -266,25 +267,19 @@ fn merge_minutes(responses: Vec<(String, NodeTraffic)>, now: u64) -> Vec<Traffic
 
 /// Sends `query` to all nodes that have not left the cluster. Returns the responses with the nodes' host names, and a
 /// warning for each node that failed or has traffic metrics off.
-async fn gather(api: &ObserveApi, store: &Store, query: &Query) -> (Vec<(String, NodeTraffic)>, Vec<String>) {
+async fn gather(api: &ClusterApi, store: &Store, query: &Query) -> (Vec<(String, NodeTraffic)>, Vec<String>) {
     let _permit = QUERIES.acquire().await;
     let request = &Document { json: serde_json::to_vec(query).unwrap_or_default() };
     let query_node = |node: NodeId| async move {
-        let client = api
-            .cluster
-            .node_client(store, node, 2 * NODE_TIMEOUT)
-            .map_err(|_| "the node is down".to_owned())?;
+        let client = api.cluster.node_client(store, node, 2 * NODE_TIMEOUT).map_err(|_| NodeError::Down)?;
         let response =
             timeout(NODE_TIMEOUT, client.max_decoding_message_size(RESPONSE_MAX).traffic(request.clone()))
                 .await;
-        let response =
-            response.map_err(|_| format!("the node did not respond within {} s", NODE_TIMEOUT.as_secs()))?;
-        match decode(response.map_err(reason)?.get_ref()).map_err(|error| error.to_string())? {
-            NodeTraffic { is_disabled: true, .. } => {
-                Err("its meshd runs with --traffic-metrics off".to_owned())
-            }
+        let response = response.map_err(|_| NodeError::TimedOut { limit: NODE_TIMEOUT })?;
+        match decode(response.map_err(NodeError::Call)?.get_ref())? {
+            NodeTraffic { is_disabled: true, .. } => Err(NodeError::TrafficMetricsOff),
             traffic if traffic.report.edges.len() > mesh_traffic::EDGES_MAX => {
-                Err("its report is invalid".to_owned())
+                Err(NodeError::InvalidResponse)
             }
             traffic => Ok(traffic),
         }

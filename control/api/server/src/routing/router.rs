@@ -116,7 +116,7 @@ fn find_route(request: &mut Request) -> &'static Route {
 fn strip_version(request: &mut Request) -> Result<(), ApiError> {
     let asked = request.uri().clone();
     if let Some((version, path)) = split_version(asked.path()) {
-        check_version(version).map_err(ApiError::ApiVersion)?;
+        check_version(version)?;
         let query = asked.query().map(|query| format!("?{query}")).unwrap_or_default();
         if let Ok(uri) = format!("{path}{query}").parse() {
             *request.uri_mut() = uri;

@@ -19,7 +19,7 @@ use mesh_core::id::{NodeId, ServiceId, TaskId};
 use mesh_core::object::{Task, TaskState};
 use mesh_core::store::Store;
 use mesh_core::time::Timestamp;
-use mesh_manager::node_clients::{NodeClients, NodeRequestError, RESPONSE_TIMEOUT};
+use mesh_manager::node_clients::{NodeClients, RESPONSE_TIMEOUT};
 use mesh_rpc::envelope::seal;
 use mesh_rpc::proto::LogsRequest;
 use mesh_runtime::logs::{LogQuery, LogRecord};
@@ -29,7 +29,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
 use super::logs::{self, LogFormat};
-use crate::cluster::nodes::reason;
+use crate::cluster::nodes::NodeError;
 use crate::cluster::store::StoreEvent;
 use crate::cluster::{ClusterApi, wire};
 use crate::error::ApiError;
@@ -112,10 +112,8 @@ struct Source {
 }
 
 impl Source {
-    /// Returns an error text that consists of the task's node and `reason`. The text explains why the task's log is
-    /// incomplete.
-    fn failure(&self, reason: &str) -> Failure {
-        format!("node {}: {reason}", self.host)
+    fn failure(&self, error: NodeError) -> Failure {
+        Failure { host: self.host.clone(), error }
     }
 }
 
@@ -156,8 +154,13 @@ fn collect(api: &ClusterApi, scope: Scope, tty: bool, params: &Params) -> Result
 /// The error returned when the client has disconnected.
 struct ClientDisconnected;
 
-/// A message that explains why a task's log is incomplete.
-type Failure = String;
+/// The reason why a task's log is incomplete.
+#[derive(Debug, thiserror::Error)]
+#[error("node {host}: {error}")]
+struct Failure {
+    host: String,
+    error: NodeError,
+}
 
 /// A stream of one task's log records from its node.
 type Records = BoxStream<'static, Result<LogRecord, Status>>;
@@ -267,7 +270,7 @@ impl Collector {
         while let Some(record) = records.next().await {
             match record {
                 Ok(record) => self.send_record(source, &record).await?,
-                Err(status) => return Ok(Err(source.failure(&reason(status)))),
+                Err(status) => return Ok(Err(source.failure(NodeError::Call(status)))),
             }
         }
         Ok(Ok(()))
@@ -287,7 +290,7 @@ impl Collector {
         }
         // Remove duplicate error messages, because reading the logs of tasks on the same node usually fails for the
         // same reason.
-        let reasons: BTreeSet<&str> = failures.iter().map(String::as_str).collect();
+        let reasons: BTreeSet<_> = failures.iter().map(Failure::to_string).collect();
         let text = format!(
             "warning: incomplete log stream. some logs could not be retrieved for the following reasons: {}",
             reasons.into_iter().collect::<Vec<_>>().join(", ")
@@ -304,13 +307,11 @@ impl Collector {
         let mut node = self.clients.client(source.node, RESPONSE_TIMEOUT);
         let response =
             timeout(NODE_TIMEOUT, node.logs(LogsRequest { container: source.task.to_string(), query })).await;
-        match response.map_err(|_| source.failure("timed out while opening the log stream"))? {
+        match response.map_err(|_| source.failure(NodeError::TimedOut { limit: NODE_TIMEOUT }))? {
             Ok(records) => Ok(records.into_inner().map_ok(wire::decode_log).boxed()),
             // Treat a missing log as empty. The task never ran, or its log has been deleted.
             Err(status) if status.code() == Code::NotFound => Ok(futures_util::stream::empty().boxed()),
-            // Return the message of a transport error unchanged, because it already names the node.
-            Err(status) if NodeRequestError::of(&status).is_some() => Err(status.message().to_owned()),
-            Err(status) => Err(source.failure(&reason(status))),
+            Err(status) => Err(source.failure(NodeError::Call(status))),
         }
     }
 }
@@ -328,8 +329,8 @@ fn remaining_query(query: LogQuery, source: &Source, follow: bool) -> LogQuery {
 /// stalls.
 async fn next(source: &Source, records: &mut Records) -> Result<Option<LogRecord>, Failure> {
     let next = timeout(NODE_TIMEOUT, records.try_next()).await;
-    let next = next.map_err(|_| source.failure("the log stream stalled"))?;
-    next.map_err(|status| source.failure(&reason(status)))
+    let next = next.map_err(|_| source.failure(NodeError::LogStalled))?;
+    next.map_err(|status| source.failure(NodeError::Call(status)))
 }
 
 #[cfg(test)]

@@ -24,6 +24,7 @@ use tonic::Status;
 
 use crate::cluster::ClusterApi;
 use crate::cluster::change::commit;
+use crate::cluster::nodes::NodeError;
 use crate::error::{ApiError, conflict};
 use crate::http::extract::{Params, Path};
 
@@ -34,17 +35,18 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Default)]
 struct Inventory {
     volumes: Vec<(NodeId, VolumeInfo)>,
-    /// The nodes that could not be queried, each with the error text.
-    failures: Vec<(NodeId, String)>,
+    /// The nodes that could not be queried.
+    failures: Vec<(NodeId, NodeError)>,
 }
 
 impl Inventory {
     async fn read(api: &ClusterApi, store: &Store) -> Self {
         let list = async |node| {
-            let mut client =
-                api.cluster.node_client(store, node, RESPONSE_TIMEOUT).map_err(|error| error.to_string())?;
+            let mut client = api.cluster.node_client(store, node, RESPONSE_TIMEOUT)?;
             let listed = timeout(LIST_TIMEOUT, client.list_volumes(Done {})).await;
-            listed.map_err(|_| "no response".to_owned())?.map_err(|status| status.message().to_owned())
+            listed
+                .map_err(|_| NodeError::TimedOut { limit: LIST_TIMEOUT })?
+                .map_err(|status| NodeError::Api(status.into()))
         };
         let members = store.nodes().filter(|node| node.status.state != NodeState::Disconnected);
         let nodes: Vec<_> = members.map(|node| node.id).collect();

@@ -23,6 +23,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::node::{EVENTS_MAX, PERIOD};
 use super::query::FlowQuery;
 use super::warning;
+use crate::cluster::nodes::NodeError;
 use crate::observe::nodes::{Cluster, Flows};
 
 /// Maximum time for a node to return its list of flows, or to open its stream of flow events.
@@ -38,21 +39,6 @@ pub const FLOW_MAX: usize = 2_048;
 /// Maximum number of flow events that the leader queues for a slow client. While the queue is full, the leader stops
 /// reading from the nodes, which then drop events and count them as lost.
 const QUEUE_LENGTH: usize = 256;
-
-/// The reason why some of a node's flows are missing.
-#[derive(Debug, thiserror::Error)]
-enum SourceError {
-    #[error("the node is down")]
-    Down,
-    #[error("the node did not respond within {} s", NODE_TIMEOUT.as_secs())]
-    TimedOut,
-    #[error("the node sent an invalid response")]
-    InvalidResponse,
-    #[error("the node closed the stream")]
-    Ended,
-    #[error("{reason}")]
-    RequestFailed { reason: String },
-}
 
 /// Returns the matching flows of all nodes, with a warning for each node whose flows are incomplete. Fails if a `node`
 /// filter matches no node.
@@ -137,13 +123,15 @@ impl Source {
                 // A node may send up to `limit` flows, followed by one warning that the list is truncated. Reject the
                 // response if yet another entry arrives.
                 if flows.len() > limit {
-                    return Err(SourceError::InvalidResponse);
+                    return Err(NodeError::InvalidResponse);
                 }
                 flows.push(self.with_node_name(flow));
             }
             Ok(())
         };
-        if let Err(failure) = timeout(NODE_TIMEOUT, read).await.unwrap_or(Err(SourceError::TimedOut)) {
+        if let Err(failure) =
+            timeout(NODE_TIMEOUT, read).await.unwrap_or(Err(NodeError::TimedOut { limit: NODE_TIMEOUT }))
+        {
             flows.push(self.missing(&failure));
         }
         flows
@@ -160,7 +148,7 @@ impl Source {
                     self.forward(reported, &to).await
                 }
                 Ok(Err(failure)) => failure,
-                Err(_) => SourceError::TimedOut,
+                Err(_) => NodeError::TimedOut { limit: NODE_TIMEOUT },
             };
             if !std::mem::replace(&mut is_reported, true) && to.send(self.missing(&failure)).await.is_err() {
                 return;
@@ -171,7 +159,7 @@ impl Source {
 
     /// Forwards flow events from `reported` to `to` until the stream fails or ends. Reading is throttled to twice the
     /// node's rate limit, as protection against a node that ignores the limit.
-    async fn forward(&self, mut reported: Flows, to: &mpsc::Sender<Flow>) -> SourceError {
+    async fn forward(&self, mut reported: Flows, to: &mpsc::Sender<Flow>) -> NodeError {
         loop {
             let period = sleep(PERIOD);
             for _ in 0..2 * EVENTS_MAX {
@@ -179,7 +167,7 @@ impl Source {
                     // Ignore a send error, which means that the client has disconnected. `follow_all` handles the
                     // disconnect.
                     Ok(Some(flow)) => drop(to.send(self.with_node_name(flow)).await),
-                    Ok(None) => return SourceError::Ended,
+                    Ok(None) => return NodeError::Ended,
                     Err(failure) => return failure,
                 }
             }
@@ -187,18 +175,18 @@ impl Source {
         }
     }
 
-    async fn open(&self, cluster: &impl Cluster, request: &FlowsRequest) -> Result<Flows, SourceError> {
+    async fn open(&self, cluster: &impl Cluster, request: &FlowsRequest) -> Result<Flows, NodeError> {
         if self.is_down {
-            return Err(SourceError::Down);
+            return Err(NodeError::Down);
         }
-        cluster.flows(self.id, request.clone()).await.map_err(|reason| SourceError::RequestFailed { reason })
+        cluster.flows(self.id, request.clone()).await
     }
 
     fn with_node_name(&self, flow: Flow) -> Flow {
         Flow { node: self.hostname.clone(), ..flow }
     }
 
-    fn missing(&self, failure: &SourceError) -> Flow {
+    fn missing(&self, failure: &NodeError) -> Flow {
         self.with_node_name(warning(format!("flows are missing: {failure}")))
     }
 }
@@ -207,9 +195,9 @@ impl Source {
 ///
 /// Fails if the flow's JSON is too large, or contains escapes or non-ASCII characters. A valid flow contains neither.
 /// The check keeps a node from writing control sequences to the user's terminal.
-async fn next(flows: &mut Flows) -> Result<Option<Flow>, SourceError> {
-    let flow = flows.next().await.transpose().map_err(|reason| SourceError::RequestFailed { reason })?;
-    let json = serde_json::to_vec(&flow).map_err(|_| SourceError::InvalidResponse)?;
+async fn next(flows: &mut Flows) -> Result<Option<Flow>, NodeError> {
+    let flow = flows.next().await.transpose()?;
+    let json = serde_json::to_vec(&flow).map_err(|_| NodeError::InvalidResponse)?;
     let is_valid = json.len() < FLOW_MAX && json.iter().all(|byte| *byte < 0x7f && *byte != b'\\');
-    if is_valid { Ok(flow) } else { Err(SourceError::InvalidResponse) }
+    if is_valid { Ok(flow) } else { Err(NodeError::InvalidResponse) }
 }

@@ -19,6 +19,7 @@ use tokio::sync::broadcast;
 use super::cluster::{FLOW_MAX, gather};
 use super::node::{EVENTS_MAX, Follower, FollowerItem};
 use super::query::FlowQuery;
+use crate::cluster::nodes::NodeError;
 use crate::observe::nodes::{Cluster, Flows};
 
 fn query(text: &str, follow: bool) -> Result<FlowQuery, FilterError> {
@@ -94,12 +95,12 @@ async fn flow_events_over_rate_limit_are_reported_as_lost() {
 /// A fake one-node cluster. Its node responds to every request for flows with the result of `respond`.
 struct OneNode {
     store: Store,
-    respond: fn() -> Result<Flows, String>,
+    respond: fn() -> Result<Flows, NodeError>,
     deposed: Arc<AtomicBool>,
 }
 
 impl OneNode {
-    fn new(respond: fn() -> Result<Flows, String>) -> Self {
+    fn new(respond: fn() -> Result<Flows, NodeError>) -> Self {
         let mut cluster = VirtualCluster::new(1, 1);
         cluster.run_for(Duration::from_secs(1));
         Self { store: cluster.store.clone(), respond, deposed: Arc::default() }
@@ -119,17 +120,18 @@ impl Cluster for OneNode {
         !self.deposed.load(Ordering::Relaxed)
     }
 
-    async fn flows(&self, _: NodeId, _: FlowsRequest) -> Result<Flows, String> {
+    async fn flows(&self, _: NodeId, _: FlowsRequest) -> Result<Flows, NodeError> {
         (self.respond)()
     }
 
-    async fn diagnostics(&self, _: NodeId, _: usize) -> Result<Vec<u8>, String> {
-        Err("not connected".to_owned())
+    async fn diagnostics(&self, _: NodeId, _: usize) -> Result<Vec<u8>, NodeError> {
+        Err(NodeError::ConnectionLost)
     }
 }
 
 fn endless(service: &str) -> Flows {
-    stream::repeat(Ok(Flow { service: service.to_owned(), node: "other".to_owned(), ..Flow::default() }))
+    stream::repeat(Flow { service: service.to_owned(), node: "other".to_owned(), ..Flow::default() })
+        .map(Ok)
         .boxed()
 }
 
@@ -146,7 +148,7 @@ async fn flow_query_warns_if_node_response_is_missing_or_invalid() {
 
 #[tokio::test(start_paused = true)]
 async fn flow_stream_warns_once_per_outage_and_ends_on_leader_change() {
-    let cluster = OneNode::new(|| Err("not connected".to_owned()));
+    let cluster = OneNode::new(|| Err(NodeError::ConnectionLost));
     let deposed = Arc::clone(&cluster.deposed);
     let events = gather(cluster, query("", true).unwrap()).unwrap();
     tokio::time::sleep(Duration::from_secs(30)).await;
@@ -154,6 +156,9 @@ async fn flow_stream_warns_once_per_outage_and_ends_on_leader_change() {
     let warnings: Vec<_> = events.map(|flow| flow.warning).collect().await;
     assert_eq!(
         warnings,
-        ["flows are missing: not connected", "flow stream ended because the leader changed"]
+        [
+            "flows are missing: the connection to the node was lost",
+            "flow stream ended because the leader changed"
+        ]
     );
 }
