@@ -22,6 +22,7 @@ use mesh_manager::node_clients::{CONNECTION_WINDOW, REQUESTS_MAX, STREAM_WINDOW}
 use mesh_rpc::proto::node_server::NodeServer;
 use tonic::Status;
 use tower::ServiceExt;
+use tracing::Instrument;
 
 use super::forward::refused;
 use super::route::ServedBy;
@@ -73,9 +74,12 @@ impl RemoteApi {
             let api = api.clone();
             let service = service_fn(move |request: hyper::Request<Incoming>| {
                 let router = api.routers().map(|routers| routers.node);
+                let span = router::request_span(&request);
                 async move {
                     Ok::<_, Infallible>(match router {
-                        Some(router) => router.oneshot(request.map(Body::new)).await.into_response(),
+                        Some(router) => {
+                            router.oneshot(request.map(Body::new)).instrument(span).await.into_response()
+                        }
                         None => Status::unavailable("this node is starting: try again").into_http(),
                     })
                 }

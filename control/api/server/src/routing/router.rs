@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Router};
+use tracing::{Instrument, Span};
 
 use super::access::{RedactionLimit, authorize};
 use super::route::{Route, ServedBy};
@@ -39,12 +40,27 @@ impl RouterState {
 
 /// Returns a router for the requests of API clients. Each request must carry a [`Credential`].
 pub fn for_clients(api: Api) -> Router {
-    Router::new().fallback(serve_client).with_state(RouterState::new(api))
+    let serve = |state, credential, request: Request| {
+        let span = request_span(&request);
+        serve_client(state, credential, request).instrument(span)
+    };
+    Router::new().fallback(serve).with_state(RouterState::new(api))
 }
 
 /// Returns the router with which the leader serves API requests that other managers have forwarded.
 pub fn for_managers(api: Api) -> Router {
-    Router::new().fallback(serve_manager).with_state(RouterState::new(api))
+    let serve = |state, request: Request| {
+        let span = request_span(&request);
+        serve_manager(state, request).instrument(span)
+    };
+    Router::new().fallback(serve).with_state(RouterState::new(api))
+}
+
+/// Returns the span in which a request is served. Its level is `ERROR`, so that it is shown at every log level.
+///
+/// The span omits the query and the headers, because they can contain credentials.
+pub fn request_span<B>(request: &Request<B>) -> Span {
+    tracing::error_span!("request", method = %request.method(), path = request.uri().path())
 }
 
 async fn serve_client(

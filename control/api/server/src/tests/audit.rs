@@ -1,9 +1,13 @@
 //! Tests of the audit trail.
 
-use axum::http::HeaderValue;
+use std::convert::Infallible;
+
+use axum::body::Body;
+use axum::http::{HeaderValue, Request};
 use mesh_api::engine::event::Event;
 use mesh_raft::StoreAccess;
 use serde_json::json;
+use tower::ServiceExt;
 
 use super::engine::escape;
 use super::fake_daemon::Client;
@@ -86,4 +90,26 @@ async fn audit_events_are_sent_only_on_request() {
         assert_eq!(event.actor.attributes["object"], "service");
         assert_eq!(plain.next::<Event>().await.unwrap().kind, plain_kind);
     }
+}
+
+#[tokio::test]
+async fn warning_names_its_request_without_the_query() {
+    let client = Client::manager();
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let subscriber =
+        tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_writer(log.reopen().unwrap());
+    // While only one subscriber exists, tracing lets the thread of another test disable a span for all threads.
+    let _second = tracing::Dispatch::new(tracing_subscriber::registry());
+    let _guard = tracing::subscriber::set_default(subscriber.finish());
+    let request = || {
+        let body = futures_util::stream::once(async {
+            tracing::warn!("reading the body");
+            Ok::<_, Infallible>(WEB)
+        });
+        Request::post("/services/create?token=hunter2").body(Body::from_stream(body)).unwrap()
+    };
+    client.send_request(request()).await;
+    client.remote.cluster.clone().oneshot(request()).await.unwrap();
+    let log = std::fs::read_to_string(log).unwrap();
+    assert_eq!(log.matches(r#"WARN request{method=POST path="/services/create"}:"#).count(), 2, "{log}");
 }

@@ -20,6 +20,7 @@ use mesh_runtime::exec::{ExecCommand, TerminalSize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
+use tracing::Instrument;
 
 use super::logs;
 use crate::cluster::target::{Target, document};
@@ -130,14 +131,15 @@ pub fn take_upgrade(request: &mut Request) -> Option<OnUpgrade> {
 /// Returns a `101 Switching Protocols` response. After the upgrade, a background task forwards the client's input to
 /// the channel `to` and writes `output` to the client.
 pub fn switch_protocols(upgrade: OnUpgrade, to: mpsc::Sender<Bytes>, output: Body, tty: bool) -> Response {
-    tokio::spawn(async move {
+    let relaying = async move {
         match upgrade.await {
             Ok(connection) => relay(TokioIo::new(connection), to, output).await,
             Err(error) => {
                 tracing::debug!(%error, "failed to upgrade the client connection for exec or attach");
             }
         }
-    });
+    };
+    tokio::spawn(relaying.in_current_span());
     let headers = [
         (CONNECTION, HeaderValue::from_static("Upgrade")),
         (UPGRADE, HeaderValue::from_static("tcp")),

@@ -13,6 +13,7 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
+use tracing::Instrument;
 
 use super::exec_sessions::{ExecId, ExecState, unknown};
 use super::{find_running, find_task};
@@ -95,7 +96,7 @@ fn run(
     let (to, output) = mpsc::channel(OUTPUT_QUEUE_LENGTH);
     let sessions = api.exec_sessions.clone();
     let ExecSession { input: stdin, output: mut chunks, resize: _, pid, exit } = session;
-    tokio::spawn(async move {
+    let running = async move {
         let mut input_task = tokio::spawn(forward_input(input, stdin));
         loop {
             let chunk = tokio::select! {
@@ -121,7 +122,8 @@ fn run(
             i32::from(u8::MAX)
         });
         sessions.set(exec, ExecState::Exited { code });
-    });
+    };
+    tokio::spawn(running.in_current_span());
     output
 }
 

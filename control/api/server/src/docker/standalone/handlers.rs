@@ -24,6 +24,7 @@ use serde_json::{Value, json};
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::timeout;
+use tracing::Instrument;
 
 use super::attach::set_terminal_size;
 use crate::docker::DockerApi;
@@ -93,7 +94,7 @@ pub async fn create(
 async fn run_to_completion<T: Send + 'static>(
     work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
 ) -> Result<T, ApiError> {
-    let result = tokio::spawn(work).await;
+    let result = tokio::spawn(work.in_current_span()).await;
     result.map_err(|error| ApiError::Cluster { message: error.to_string(), retry: false })?
 }
 

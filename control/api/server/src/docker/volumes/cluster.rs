@@ -232,8 +232,11 @@ pub async fn backup(
     let data = messages
         .try_take_while(|message| std::future::ready(Ok(!message.end)))
         .map_ok(|message| message.data);
-    let data = data
-        .inspect_err(move |status| tracing::warn!(name, error = status.message(), "a volume backup failed"));
+    // The body is streamed after the handler has returned and left its span.
+    let span = tracing::Span::current();
+    let data = data.inspect_err(
+        move |status| tracing::warn!(parent: &span, name, error = status.message(), "a volume backup failed"),
+    );
     Ok(([(CONTENT_TYPE, "application/x-tar")], Body::from_stream(data)).into_response())
 }
 

@@ -10,6 +10,7 @@ use mesh_runtime::images::transfer::{Receiver, channel};
 use mesh_runtime::volume::VolumeSpec;
 use mesh_runtime::volume::transfer::{MoveId, NamedVolume};
 use tonic::Streaming;
+use tracing::Instrument;
 
 use crate::cluster::nodes::expect_message;
 use crate::cluster::wire::Messages;
@@ -62,7 +63,7 @@ async fn input(mut messages: Streaming<VolumeMessage>) -> Result<(VolumeRequest,
 fn detach<T: Send + 'static>(
     work: impl Future<Output = Result<T, RuntimeError>> + Send + 'static,
 ) -> impl Future<Output = Result<T, ApiError>> {
-    let work = tokio::spawn(work);
+    let work = tokio::spawn(work.in_current_span());
     async { Ok(work.await.map_err(|error| ApiError::Cluster { message: error.to_string(), retry: true })??) }
 }
 
