@@ -4,7 +4,6 @@ pub mod image_pin;
 mod names;
 pub mod nodes;
 pub mod secrets_and_configs;
-pub mod service_cache;
 pub mod services;
 pub mod stack_plan;
 pub mod tasks;

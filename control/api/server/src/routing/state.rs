@@ -21,7 +21,6 @@ pub struct Api {
     pub(super) closing: watch::Receiver<bool>,
     pub(super) node: Arc<NodeService>,
     admin: Arc<dyn AdminBackend>,
-    service_cache: Arc<tokio::sync::Mutex<crate::docker::objects::service_cache::ServiceCache>>,
 }
 
 impl Api {
@@ -38,7 +37,7 @@ impl Api {
         let observe =
             ObserveApi { cluster: backend.clone(), backend: backend.clone(), closing: closing.clone() };
         let node = Arc::new(NodeService { docker, observe });
-        Self { cluster: backend.clone(), closing, node, admin: backend, service_cache: Arc::default() }
+        Self { cluster: backend.clone(), closing, node, admin: backend }
     }
 }
 
@@ -63,11 +62,5 @@ impl FromRef<Api> for DockerApi {
 impl FromRef<Api> for ObserveApi {
     fn from_ref(api: &Api) -> Self {
         api.node.observe.clone()
-    }
-}
-
-impl FromRef<Api> for Arc<tokio::sync::Mutex<crate::docker::objects::service_cache::ServiceCache>> {
-    fn from_ref(api: &Api) -> Self {
-        api.service_cache.clone()
     }
 }

@@ -1,5 +1,7 @@
 //! Handlers that create, list, inspect, update, rebalance and delete services.
 
+use std::sync::Arc;
+
 use axum::Json as JsonResponse;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
@@ -8,7 +10,7 @@ use mesh_api::engine::CreateResponse;
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::service::{Obstacle, Service as WireService, ServiceSpec};
 use mesh_api::policy::unknown_caller_warning;
-use mesh_convert::{mode, service};
+use mesh_convert::{mode, service, service_status};
 use mesh_core::command::{
     Refusal, create_service, rebalance_service, remove_service, rollback_service, update_service,
 };
@@ -114,20 +116,18 @@ fn with_name(wanted: &ServiceSpec, store: &Store, entropy: &mut dyn Entropy) -> 
 }
 
 /// Handles `GET /services`.
-pub async fn list(
-    State(api): State<ClusterApi>,
-    State(cache): State<std::sync::Arc<tokio::sync::Mutex<super::service_cache::ServiceCache>>>,
-    params: Params,
-) -> Result<Response, ApiError> {
+pub async fn list(State(api): State<ClusterApi>, params: Params) -> Result<Response, ApiError> {
     let replicated = api.cluster.manager()?;
     let filters = params.filters(&FILTERS)?;
     filters.check_values("mode", &MODES)?;
     let with_status = params.flag("status");
     let store = replicated.read().await?;
-    let mut cache = cache.lock().await;
-    cache.prune();
     let matching = store.services().filter(|found| matches(found, &filters));
-    response::list_with(matching, |text, found| cache.write(text, found, &store, with_status)).await
+    let show = |found: &Arc<Service>| WireService {
+        service_status: with_status.then(|| service_status::counts(found, &store)),
+        ..service::show(found, &store)
+    };
+    response::list(matching.map(show)).await
 }
 
 const MODES: [&str; 4] = ["replicated", "global", "replicated-job", "global-job"];
