@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
-use futures_util::{FutureExt, StreamExt};
 use mesh_convert::event::{self, FilterableEvent};
 use mesh_convert::peers::Peers;
 use mesh_core::store::{Change, Delta, Store};
@@ -34,14 +34,8 @@ impl ClusterEvents {
 
     /// Waits for the next change and returns its events, or `None` if the store has stopped. It is cancel safe.
     pub async fn next(&mut self) -> Option<Vec<FilterableEvent>> {
-        self.next_after(std::future::ready(())).await
-    }
-
-    /// Waits like [`Self::next`], but leaves store changes queued until `delay` has completed. Changes in leadership or
-    /// reachability are not delayed, because they carry no timestamp.
-    pub async fn next_after(&mut self, delay: impl Future<Output = ()>) -> Option<Vec<FilterableEvent>> {
         Some(tokio::select! {
-            update = delay.then(|()| self.store_events.next()) => match update? {
+            update = self.store_events.next() => match update? {
                 StoreEvent::Applied(entry) if entry.index <= self.store.index() => Vec::new(),
                 StoreEvent::Applied(entry) => self.follow(entry.index, entry.at, &entry.changes),
                 StoreEvent::Lagged => {

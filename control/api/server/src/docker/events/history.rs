@@ -2,15 +2,11 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures_util::FutureExt;
 use mesh_convert::event::{self, FilterableEvent};
 use mesh_core::store::Store;
 use mesh_core::time::Timestamp;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::coop::{consume_budget, unconstrained};
-use tokio::time::sleep;
 
 use super::cluster::ClusterEvents;
 use crate::cluster::store::ReplicatedStore;
@@ -18,10 +14,6 @@ use crate::cluster::store::ReplicatedStore;
 /// Maximum number of events in the history. Task events are counted separately, so that a crashing service does not
 /// displace the other events. Docker keeps 256 events.
 const EVENTS_MAX: usize = 1024;
-
-/// Minimum interval at which store changes wake the recorder. Waking it for each change would delay the API's response
-/// to that change.
-const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The recorded events, and the state of the store after the last recorded change.
 type Snapshot = (Vec<FilterableEvent>, Store);
@@ -41,25 +33,17 @@ impl EventHistory {
             let mut recent = Recent::default();
             recent.extend(event::replay_since(&source.store, Timestamp::ZERO));
             loop {
-                let mut reply = None;
+                // Record all pending changes before serving a request, so that a snapshot is never outdated.
                 tokio::select! {
-                    events = source.next_after(sleep(BATCH_INTERVAL)) => match events {
+                    biased;
+                    events = source.next() => match events {
                         Some(events) => recent.extend(events),
                         None => return,
                     },
                     request = requests.recv() => match request {
-                        Some(request) => reply = Some(request),
+                        Some(reply) => drop(reply.send((recent.all(), source.store.clone()))),
                         None => return,
                     },
-                }
-                // Record all pending changes before serving a request, so that a snapshot is never outdated. Without
-                // `unconstrained`, the stream would appear empty once this task had used up its Tokio budget.
-                while let Some(events) = unconstrained(source.next()).now_or_never().flatten() {
-                    recent.extend(events);
-                    consume_budget().await;
-                }
-                if let Some(reply) = reply {
-                    drop(reply.send((recent.all(), source.store.clone())));
                 }
             }
         });
