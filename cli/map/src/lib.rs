@@ -2,7 +2,8 @@
 //! ([`terminal`]), the web dashboard ([`dashboard`]) and learned policy labels ([`learn`]).
 //!
 //! The crate sends only read requests to meshd, through a [`Daemon`] that `cli/src/commands/map.rs` supplies. Every
-//! view therefore works over a Unix socket, SSH or TLS. The API handlers are in `control/api/server/src/traffic.rs`.
+//! view therefore works over a Unix socket, SSH or TLS. The API handlers are in
+//! `control/api/server/src/observe/traffic.rs`.
 
 pub mod dashboard;
 pub mod export;

@@ -6,8 +6,8 @@
 //!                                                     +-> canary analysis on the leader
 //! ```
 //!
-//! `control/api/server/src/traffic/recorder.rs` feeds the [`History`] on each node. `docs/guides/service-map.md`
-//! describes the map for users.
+//! `control/api/server/src/observe/traffic/recorder.rs` feeds the [`History`] on each node.
+//! `docs/guides/service-map.md` describes the map for users.
 //!
 //! # Examples
 //!
