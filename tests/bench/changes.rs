@@ -40,8 +40,6 @@ const CYCLES: u32 = 30;
 
 /// Pause before each round, in which the other daemon finishes its background work.
 const ROUND_PAUSE: Duration = Duration::from_secs(1);
-/// Pause before reading a daemon's counters, so that they include meshd's last batch of commits.
-const COUNTER_PAUSE: Duration = Duration::from_millis(15);
 
 /// The measurements from one round of the benchmark.
 struct Round {
@@ -162,7 +160,6 @@ fn cost(socket: &Path, processes: &[Pid]) -> Result<Cost, BenchError> {
 
 /// Returns the total CPU time and storage writes of `processes` since they started.
 fn usage(processes: &[Pid]) -> Result<Cost, BenchError> {
-    std::thread::sleep(COUNTER_PAUSE);
     let mut total = Cost::default();
     for pid in processes {
         total.cpu += Duration::from(clock_getcpuclockid(*pid)?.now()?).as_secs_f64() * 1e3;

@@ -7,7 +7,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::convert::Infallible;
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures_util::future::join_all;
 use mesh_core::assignment::{AssignmentDigest, AssignmentUpdate};
@@ -24,7 +24,7 @@ use mesh_rpc::entropy::SystemEntropy;
 use mesh_rpc::envelope;
 use mesh_rpc::proto::{Close, ManagerMessage, StatusesAcknowledged, manager_message};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{sleep, sleep_until};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::rpc_services::dispatcher::Outbound;
@@ -36,11 +36,6 @@ mod service_batch;
 use self::history_follower::HistoryFollower;
 pub use self::inbox::{Ended, Inbox, Queued};
 use self::service_batch::ServiceBatch;
-
-/// Minimum interval at which Raft commits wake the event loop. The loop has high priority, so waking it for every
-/// commit of a burst would delay the API's responses. Other inputs, including the results of the loop's own proposals,
-/// wake it immediately.
-const COMMIT_BATCH_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The contents of a `Hello` message. An agent sends this message to open a session or to update its current session.
 #[derive(Debug)]
@@ -168,7 +163,6 @@ impl<'a> Term<'a> {
     /// Runs the leader's event loop until its state must be rebuilt from the store.
     async fn run(&mut self, mut inputs: mpsc::Receiver<Queued>) -> TermEnd {
         self.step(Event::Wake);
-        let mut next_batch = tokio::time::Instant::now();
         loop {
             let reading = clock::read();
             if self.clock.has_wall_clock_stepped(reading) {
@@ -178,19 +172,14 @@ impl<'a> Term<'a> {
             let now = self.clock.now(reading);
             let wait = self.leader.next_stall_check(now).since(now);
             let wait = wait.min(self.batch.wait(Instant::now()));
-            let next_commit = async {
-                sleep_until(next_batch).await;
-                self.changes.recv().await
-            };
             let input = tokio::select! {
                 biased;
-                committed = next_commit => {
+                committed = self.changes.recv() => {
                     // An error means that the channel has lagged or closed, so this loop has missed Raft commits.
                     // Return, so that the caller rebuilds the leader's state from the current store.
                     if !committed.is_ok_and(|committed| self.committed(&committed)) {
                         return TermEnd::OutOfSync;
                     }
-                    next_batch = tokio::time::Instant::now() + COMMIT_BATCH_INTERVAL;
                     None
                 }
                 Some(index) = self.outcomes.1.recv() => Some(Input::Event(Event::ProposalDone { index })),
