@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::error::Error;
-use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,7 +28,6 @@ use crate::edges::{self, EdgeReader, Workloads};
 use crate::error::{ApplyErrors, DataplaneError};
 use crate::flow::{self, Collector, FlowRecord, LiveFlow};
 use crate::host::{self, HostError};
-use crate::interface_names;
 use crate::map_usage::{MapUsage, map_bytes};
 use crate::netlink::NetEvents;
 use crate::netlink::settings::SettingChanges;
@@ -252,17 +250,6 @@ impl Dataplane {
     /// task requests sockmap redirect.
     pub async fn socket_lb_status(&self) -> watch::Receiver<Option<String>> {
         self.reconciler.lock().await.sockets.status.subscribe()
-    }
-
-    /// Opens the TAP device for encrypted networks ([`mesh_abi::encryption`]). The file is non-blocking, and each frame
-    /// starts with a `virtio_net_hdr`.
-    ///
-    /// Fails if the device is already open, or if the applied state has no encrypted network.
-    pub async fn open_encryption_device(&self) -> Result<File, DataplaneError> {
-        let devices = &self.reconciler.lock().await.devices;
-        // Check that the device exists, because opening a missing TAP device would create it.
-        devices.netlink().link(interface_names::ENCRYPTION).await?;
-        Ok(devices.open_encryption()?)
     }
 
     /// Subscribes to the status of the network path to each peer node. Subscribers are notified when a path's MTU

@@ -160,7 +160,7 @@ pub struct Network {
     #[serde(default)]
     pub ingress: bool,
     /// Whether traffic between nodes must be encrypted. If so, the traffic is passed to the encryption server through
-    /// the TAP device of [`crate::Dataplane::open_encryption_device`]. It is dropped rather than sent unencrypted.
+    /// the TAP device of [`crate::open_encryption_device`]. It is dropped rather than sent unencrypted.
     #[serde(default)]
     pub encrypted: bool,
 }

@@ -150,15 +150,13 @@ impl Devices {
     /// Creates the TAP device for encrypted networks, replacing any existing one, and brings it up.
     pub async fn add_encryption(&self) -> Result<(), DeviceError> {
         self.netlink.delete_link(interface_names::ENCRYPTION).await?;
-        self.open_encryption()?;
+        self.netlink
+            .netns()
+            .run(|| sys::open_tap(interface_names::ENCRYPTION, true))?
+            .map_err(DeviceError::Tap)?;
         disable_ipv6(self.netlink.netns(), interface_names::ENCRYPTION)?;
         self.netlink.set_mtu(interface_names::ENCRYPTION, TAP_MTU).await?;
         Ok(self.netlink.set_up(interface_names::ENCRYPTION, true).await?)
-    }
-
-    /// Opens the TAP device for encrypted networks. Fails if it is already open.
-    pub fn open_encryption(&self) -> Result<File, DeviceError> {
-        self.netlink.netns().run(|| sys::open_tap(interface_names::ENCRYPTION))?.map_err(DeviceError::Tap)
     }
 
     /// Creates the DNS namespace if it does not exist, and connects it to the host with a new veth pair.
@@ -261,6 +259,17 @@ impl Devices {
 /// Returns the path at which the DNS namespace is bind-mounted.
 pub fn dns_netns(run_dir: &Path) -> PathBuf {
     run_dir.join("netns").join("mesh-dns")
+}
+
+/// Opens the TAP device for encrypted networks ([`mesh_abi::encryption`]) in the calling thread's network namespace.
+/// The file is non-blocking, and each frame starts with a `virtio_net_hdr`.
+///
+/// Fails if the device is already open, or if the applied state has no encrypted network.
+pub fn open_encryption_device() -> std::io::Result<File> {
+    let index = || nix::net::if_::if_nametoindex(interface_names::ENCRYPTION);
+    // Opening a missing device creates it, so check that the dataplane has not deleted the device in the meantime.
+    let (before, device) = (index()?, sys::open_tap(interface_names::ENCRYPTION, false)?);
+    if index()? == before { Ok(device) } else { Err(nix::Error::ENODEV.into()) }
 }
 
 /// Reads the settings of the veth interface inside a task's network namespace. `state` provides the path of that

@@ -66,7 +66,7 @@ pub use bpf::xdp::{XdpMode, XdpStatus};
 pub use clock::monotonic_now;
 pub use counters::{Counters, Traffic};
 pub use dataplane::{Config, Dataplane};
-pub use devices::DeviceError;
+pub use devices::{DeviceError, open_encryption_device};
 pub use edges::EdgeReader;
 pub use error::{ApplyErrors, DataplaneError};
 pub use flow::{FlowCounters, FlowEvent, FlowKind, FlowPath, FlowRecord, FlowState, LiveFlow};

@@ -284,7 +284,11 @@ pub(crate) fn counts(pins: &Pins, state: &DesiredState) -> Result<Vec<PolicyCoun
         for list in &policy.lists {
             for (number, verdict) in Verdict::all(list) {
                 let key = |scope| CounterKey { policy: id, scope: scope as u32, verdict: number };
-                let count = scopes(list.label).filter_map(|scope| counters.get(&key(scope))).sum();
+                // The DNS server can write any value to the map.
+                let count = scopes(list.label)
+                    .filter_map(|scope| counters.get(&key(scope)))
+                    .copied()
+                    .fold(0, u64::saturating_add);
                 if count > 0 || matches!(verdict, Verdict::Denied | Verdict::Audited) {
                     let service = policy.service.clone();
                     counts.push(PolicyCount { policy: id, service, label: list.label, verdict, count });

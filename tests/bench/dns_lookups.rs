@@ -117,7 +117,8 @@ impl Node {
         let node = &self.world.nodes[0];
         let control = node.run_dir.join("dns.sock");
         let mut command = Command::new(binary("meshd")?);
-        command.arg("dns-server").arg("--netns").arg(node.dataplane().dns_netns());
+        command.args(["dns-server", "--listen", &format!("{DNS_SERVER}:53")]);
+        command.arg("--netns").arg(node.dataplane().dns_netns());
         command.arg("--control").arg(&control).arg("--state").arg(node.run_dir.join("dns.table"));
         let server = Server(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
         publish_names(&control, dns_client(TASK))?;

@@ -393,7 +393,7 @@ impl World {
         self.apply().await;
         let mut all = Vec::new();
         for node in &self.nodes {
-            let device = node.dataplane().open_encryption_device().await.unwrap();
+            let device = node.netns.run(mesh_dataplane::open_encryption_device).unwrap().unwrap();
             let tunnels = Arc::new(node.netns.run(|| Tunnels::open(device, node.address)).unwrap().unwrap());
             all.push(Arc::clone(&tunnels));
             std::thread::spawn(move || tunnels.run());

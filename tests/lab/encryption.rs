@@ -1,14 +1,10 @@
 //! Tests encrypted overlay networks, including key rotation and the encryption server process.
 
 use std::net::SocketAddrV4;
-use std::os::unix::net::UnixStream;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use mesh_lab::layout::Machine;
-use nix::sys::signal::{Signal, kill};
-use nix::sys::socket::{getsockopt, sockopt};
-use nix::unistd::Pid;
 
 use crate::failover::StopOnDrop;
 use crate::harness::{Lab, count, node_name};
@@ -17,20 +13,12 @@ use crate::traffic::{assert_no_failures, get, paced, whoami, whoami_udp};
 
 /// Starts a task on each of two nodes in an encrypted network. Returns the ID of the task on n1 and the address of the
 /// task on n2.
-fn deploy(lab: &Lab) -> (String, SocketAddrV4) {
+pub fn deploy(lab: &Lab) -> (String, SocketAddrV4) {
     lab.must("network create -d overlay -o encrypted safe");
     lab.must("service create --name web --network safe --mode global mesh/whoami:1");
     let [near, far] =
         [1, 2].map(|node| lab.running("web").into_iter().find(|task| task.node == node).unwrap());
     (near.id, SocketAddrV4::new(address(&far), 80))
-}
-
-/// Returns the PID of a node's encryption server, or `None` if it is not listening.
-fn server(lab: &Lab, node: u8) -> Option<Pid> {
-    let socket = lab
-        .inside(Machine::Node(node_name(node)), || UnixStream::connect("/run/mesh/encryption.sock"))
-        .ok()?;
-    Some(Pid::from_raw(getsockopt(&socket, sockopt::PeerCredentials).ok()?.pid()))
 }
 
 fn keys(lab: &Lab, node: u8) -> String {
@@ -74,7 +62,7 @@ fn no_packets_are_lost_when_daemons_are_restarted_or_keys_are_rotated() {
 }
 
 #[test]
-fn encryption_server_is_unprivileged_and_runs_only_while_needed() {
+fn encryption_server_runs_only_while_needed() {
     let lab = Lab::up("sealed", 2);
     lab.wait_converged();
     assert!(
@@ -84,15 +72,6 @@ fn encryption_server_is_unprivileged_and_runs_only_while_needed() {
     let (task, to) = deploy(&lab);
     assert_eq!(lab.cluster("/networks/safe")["Options"]["encrypted"], "");
     lab.inside_task(1, &task, || whoami(to)).unwrap();
-    let first = server(&lab, 2).unwrap();
-    let status = std::fs::read_to_string(format!("/proc/{first}/status")).unwrap();
-    assert!(status.contains("CapPrm:\t0000000000000000") && !status.contains("Uid:\t0"), "{status}");
-    lab.fault(&["kill", "n1"]);
-    kill(first, Signal::SIGKILL).unwrap();
-    lab.wait("the encryption server to restart", || server(&lab, 2).filter(|pid| *pid != first));
-    lab.wait("a response over the encrypted network", || lab.inside_task(1, &task, || whoami(to)).ok());
-    lab.fault(&["start", "n1"]);
-    lab.wait_state(1, "active");
     lab.ctl_on(2, &["swarm", "leave"]).ok();
     lab.must("service rm web");
     for node in [1, 2] {

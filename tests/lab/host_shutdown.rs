@@ -188,6 +188,7 @@ fn invalid_setting_exits_with_status_that_prevents_systemd_restart() {
 
 #[test]
 fn helper_process_logs_to_journal_with_syslog_priority() {
-    let (_, log) = run_with_journal(&["encryption-server", "192.0.2.1", "/nonexistent/socket"]);
-    assert!(log.starts_with("<4>mesh_encryption::server: encryption server stopped"), "{log}");
+    let (_, log) =
+        run_with_journal(&["encryption-server", "--listen=192.0.2.1:7946", "--control=/nonexistent/socket"]);
+    assert!(log.starts_with("<3>mesh_helper::server: cannot start the encryption server"), "{log}");
 }

@@ -34,6 +34,7 @@ mod failover;
 mod firewall;
 mod harness;
 mod health;
+mod helpers;
 mod host_shutdown;
 mod images;
 mod ingress;

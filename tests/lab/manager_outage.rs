@@ -59,7 +59,7 @@ fn traffic_and_tasks_survive_outage_of_all_managers() {
 fn kill_dns_server(lab: &Lab, node: u8) {
     let pid = lab.inside(Machine::Node(node_name(node)), || {
         let runtime = tokio::runtime::Runtime::new().unwrap();
-        runtime.block_on(DnsControl::connect(Path::new("/run/mesh/dns.sock"))).unwrap().pid()
+        runtime.block_on(DnsControl::connect(Path::new("/run/mesh/dns.sock"))).unwrap().helper.pid()
     });
     kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL).unwrap();
 }

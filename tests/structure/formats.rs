@@ -21,13 +21,12 @@ const REPLICATED: &str = "control/core";
 
 /// The files and directories whose `Deserialize` types are stored as JSON, or sent to a helper process that can belong
 /// to another release.
-const JSON_SOURCES: [&str; 6] = [
+const JSON_SOURCES: [&str; 5] = [
     "control/daemon/src/addresses.rs",
     "control/daemon/src/runtime_choice.rs",
     "control/daemon/src/state.rs",
     "control/node/image/src/layer.rs",
     "control/node/runtime/src/",
-    "dataplane/encryption/src/",
 ];
 
 const PROTOCOL: &str = "control/cluster/rpc/proto/mesh.proto";

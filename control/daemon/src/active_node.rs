@@ -8,7 +8,7 @@ use mesh_agent::encryption::{self, Encryption};
 use mesh_agent::handle::{AgentHandle, Inbox, channel};
 use mesh_agent::image_fetcher::ImageFetcher;
 use mesh_agent::image_gc::{FetchedImages, ImageCollector};
-use mesh_agent::network::{Network, dns_socket, remove_dns_files, stop_dns_server};
+use mesh_agent::network::{Network, dns_socket, remove_dns_table, stop_dns_server};
 use mesh_agent::node_description;
 use mesh_agent::saved_state::{SavedState, SavedStateFile};
 use mesh_agent::session::{self, CloseReason, SessionSettings, SessionState};
@@ -304,7 +304,7 @@ impl ActiveNode {
     /// Stops all components and removes the node's tasks, DNS server and dataplane state.
     pub async fn leave(self: Arc<Self>, config: &Config) {
         self.end(CloseReason::Leave).await;
-        self.network.encryption.stop();
+        self.network.encryption.stop().await;
         if let Err(error) = self.network.stop_dns().await {
             tracing::warn!(%error, "failed to stop the DNS server");
         }
@@ -328,7 +328,7 @@ pub async fn clear(config: &Config, dataplane: Option<Arc<Dataplane>>) {
     if let Err(error) = stop_dns_server(&dns_socket(&config.run_dir)).await {
         tracing::warn!(%error, "failed to stop the DNS server");
     }
-    remove_dns_files(&config.run_dir);
+    remove_dns_table(&config.run_dir);
     encryption::clear(&config.run_dir).await;
     let dataplane = match dataplane {
         Some(dataplane) => release(dataplane).await,

@@ -11,7 +11,6 @@ use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser};
-use mesh_agent::network::DNS_SUBCOMMAND;
 use mesh_agent::node_description;
 use mesh_encryption::server as encryption_server;
 use mesh_process::essential;
@@ -40,13 +39,13 @@ fn main() -> ExitCode {
     }
     let mut args = std::env::args_os().skip(1);
     match args.next().as_deref().and_then(OsStr::to_str) {
-        Some(DNS_SUBCOMMAND) => {
+        Some(mesh_dns::server::SUBCOMMAND) => {
             start_helper();
             return mesh_dns::server::main(args);
         }
         Some(encryption_server::SUBCOMMAND) => {
             start_helper();
-            return encryption_server::main(&args.collect::<Vec<_>>());
+            return encryption_server::main(args, mesh_dataplane::open_encryption_device);
         }
         _ => {}
     }

@@ -35,6 +35,26 @@ pub struct DestinationNames {
     pub failed: Vec<(String, String, u64)>,
 }
 
+impl DestinationNames {
+    /// Removes the entries that a correct server does not send. meshd keeps the names in memory and shows them to
+    /// users, so it cannot rely on the checks in the server.
+    pub(crate) fn sanitized(mut self) -> Self {
+        let is_name = |name: &String| {
+            name.len() <= Name::MAX_LENGTH
+                && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+        };
+        for names in &mut self.names {
+            names.truncate(NAMES_MAX);
+            names.retain(is_name);
+        }
+        self.failed.truncate(SERVICES_MAX * FAILED_MAX);
+        self.failed.retain(|(service, name, count)| {
+            is_name(service) && is_name(name) && u32::try_from(*count).is_ok()
+        });
+        self
+    }
+}
+
 /// The external DNS names that each service has resolved, and the names that it failed to resolve. Queries from
 /// standalone containers are recorded under an empty service name.
 #[derive(Debug, Default)]
@@ -163,6 +183,17 @@ mod tests {
         let wanted = [("app", 1), ("crawler", 1), ("crawler", 2), ("crawler", 9_999)];
         let found = destinations.take(&wanted.map(|(service, address)| (service.to_owned(), address.into())));
         assert_eq!(found.names, [vec!["a.example", "b.example"], vec![], vec![], vec!["site.example"]]);
+    }
+
+    #[test]
+    fn hostile_names_are_removed_from_reply() {
+        let names = ["a.example".to_owned(), "\x1b[2J".to_owned(), "a".repeat(256)];
+        let failed = names.clone().map(|name| (String::new(), name, 1));
+        let reply = DestinationNames { names: vec![names.to_vec()], failed: failed.to_vec() }.sanitized();
+        assert_eq!(
+            reply,
+            DestinationNames { names: vec![names[..1].to_vec()], failed: failed[..1].to_vec() }
+        );
     }
 
     #[test]

@@ -5,8 +5,10 @@
 //! from the same map as the eBPF programs ([`mesh_abi::policy`]), so both enforce the same rules.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::io;
 use std::net::Ipv4Addr;
-use std::path::{Path, PathBuf};
+use std::os::fd::{FromRawFd as _, OwnedFd, RawFd};
+use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use aya::maps::lpm_trie::Key;
@@ -18,15 +20,15 @@ use mesh_abi::policy::{
     CounterKey, DENIED, KEY_DATA_LEN, PEER_BITS, PeerKey, ResolvedKey, ResolvedNames, RuleEntry, RuleKey,
     Scope, peer_key,
 };
+use nix::errno::Errno;
+use nix::{NixPath as _, libc};
 
 /// Maximum number of resolved addresses per service and node. The least recently resolved address is evicted first.
 const ADDRESSES_MAX: usize = 4096;
 
-/// A handle to the network policy BPF maps. The maps are opened on the first query from a service with `mesh.egress`.
+/// A handle to the network policy BPF maps. The default handle has no maps, and fails for every policy except 0.
 #[derive(Debug, Default)]
 pub struct EgressPolicy {
-    /// Directory in which the maps are pinned.
-    directory: PathBuf,
     maps: Mutex<Option<Maps>>,
 }
 
@@ -74,6 +76,29 @@ fn resolved_key(policy: u64, address: Ipv4Addr) -> ResolvedKey {
     ResolvedKey { policy, address: address.into(), reserved: 0 }
 }
 
+/// Opens a pinned map without write access, which aya cannot do.
+#[expect(unsafe_code, reason = "calls bpf(2)")]
+fn open_read_only(path: &Path) -> io::Result<OwnedFd> {
+    const BPF_OBJ_GET: libc::c_long = 7;
+    const BPF_F_RDONLY: u32 = 1 << 3;
+    #[repr(C)]
+    struct Attributes {
+        pathname: u64,
+        bpf_fd: u32,
+        file_flags: u32,
+    }
+    let fd = path.with_nix_path(|path| {
+        let attributes = Attributes { pathname: path.as_ptr() as u64, bpf_fd: 0, file_flags: BPF_F_RDONLY };
+        // SAFETY: `attributes` has the layout of `bpf_attr` for this command. It and `path` outlive the call.
+        Errno::result(unsafe {
+            libc::syscall(libc::SYS_bpf, BPF_OBJ_GET, &raw const attributes, size_of::<Attributes>())
+        })
+    })??;
+    let fd = RawFd::try_from(fd).map_err(io::Error::other)?;
+    // SAFETY: the call returned a new descriptor that nothing else owns.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+}
+
 impl Maps {
     fn open(directory: &Path) -> Result<Self, MapError> {
         let open = |name| Map::from_map_data(MapData::from_pin(directory.join(name))?);
@@ -82,24 +107,23 @@ impl Maps {
         for key in resolved.keys().flatten() {
             recency.entry(key.policy).or_default().touch(key.address.into());
         }
+        // A compromised server must not be able to change the rules.
+        let rules = MapData::from_fd(open_read_only(&directory.join(map::POLICY_RULES))?)?;
         let (rules, counters) =
-            (open(map::POLICY_RULES)?.try_into()?, open(map::POLICY_COUNTERS)?.try_into()?);
+            (Map::from_map_data(rules)?.try_into()?, open(map::POLICY_COUNTERS)?.try_into()?);
         Ok(Self { rules, counters, resolved, recency })
     }
 }
 
 impl EgressPolicy {
-    /// Creates a handle for the BPF maps that are pinned in `directory`, without opening them.
-    pub fn new(directory: PathBuf) -> Self {
-        Self { directory, maps: Mutex::default() }
+    /// Opens the BPF maps that are pinned in `directory`. Only this call needs privileges.
+    pub fn open(directory: &Path) -> Result<Self, MapError> {
+        Ok(Self { maps: Some(Maps::open(directory)?).into() })
     }
 
     fn with_maps<T>(&self, action: impl FnOnce(&mut Maps) -> Result<T, MapError>) -> Result<T, MapError> {
         let mut maps = self.maps.lock().unwrap_or_else(PoisonError::into_inner);
-        match &mut *maps {
-            Some(maps) => action(maps),
-            None => action(maps.insert(Maps::open(&self.directory)?)),
-        }
+        action(maps.as_mut().ok_or(io::Error::from(io::ErrorKind::NotFound))?)
     }
 
     /// Returns whether the service with the policy ID `policy` may resolve `name`. Policy 0 allows everything. Fails if
@@ -114,8 +138,9 @@ impl EgressPolicy {
         let Some(verdict) = self.violation(policy, name)? else { return Ok(true) };
         let key = CounterKey { policy, scope: Scope::Domains as u32, verdict };
         // Count the violation. Ignore errors, because a full counter map must not change the DNS response.
-        let _ =
-            self.with_maps(|maps| maps.counters.insert(key, maps.counters.get(&key, 0).unwrap_or(0) + 1, 0));
+        let _ = self.with_maps(|maps| {
+            maps.counters.insert(key, maps.counters.get(&key, 0).unwrap_or(0).saturating_add(1), 0)
+        });
         Ok(verdict != DENIED)
     }
 

@@ -2,7 +2,7 @@
 //!
 //! The [`server`] runs as a separate process, `meshd dns-server`, so names keep resolving while the daemon restarts.
 //! The agent (`mesh_agent`) computes a [`table::Table`] from its assignments and sends it over a Unix socket with
-//! [`client::DnsControl`]. The server answers queries for cluster names from that table and forwards other queries to
+//! [`mesh_helper`]. The server answers queries for cluster names from that table and forwards other queries to
 //! the upstream resolvers.
 //!
 //! The eBPF programs answer many queries for cluster names before they reach the server. [`kernel_names`] converts the
@@ -14,11 +14,9 @@ pub mod client;
 mod conformance;
 pub mod destinations;
 mod egress_policy;
-mod fd_passing;
 mod forward;
 pub mod index;
 pub mod kernel_names;
-mod lifecycle;
 mod limiter;
 mod message;
 pub mod name_key;

@@ -6,7 +6,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use boringtun::x25519;
 use minicbor::{Decode, Encode};
-use serde::{Deserialize, Serialize};
 
 /// A node's private key. `Debug` prints only the corresponding public key.
 ///
@@ -17,7 +16,7 @@ use serde::{Deserialize, Serialize};
 /// let public = PrivateKey::new([7; 32]).public();
 /// assert_eq!(PublicKey::parse(&public.to_string()), Some(public));
 /// ```
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
+#[derive(Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(transparent)]
 pub struct PrivateKey(#[cbor(n(0), with = "minicbor::bytes")] [u8; 32]);
 
@@ -44,8 +43,9 @@ impl fmt::Debug for PrivateKey {
 }
 
 /// A node's public key. `Display` formats it as Base64.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PublicKey(pub(crate) [u8; 32]);
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cbor(transparent)]
+pub struct PublicKey(#[cbor(n(0), with = "minicbor::bytes")] pub(crate) [u8; 32]);
 
 impl PublicKey {
     /// Parses a Base64-encoded key. Returns `None` unless `text` decodes to exactly 32 bytes.

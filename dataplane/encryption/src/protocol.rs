@@ -1,61 +1,40 @@
-//! Protocol on the control socket between meshd and the encryption server. Each message is one line of JSON.
-//!
-//! The server first sends its [`Identity`]. It then responds to each [`Settings`] message with the addresses of the
-//! peers with which it has a live session.
+//! The settings that meshd sends to the encryption server. [`mesh_helper::protocol`] defines the framing.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::net::Ipv4Addr;
-use std::os::unix::fs::MetadataExt;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 
 use crate::keys::{PrivateKey, PublicKey};
 
-/// Path of the running executable.
-pub const BINARY: &str = "/proc/self/exe";
+/// Name of the hidden meshd subcommand that runs the encryption server.
+pub const SUBCOMMAND: &str = "encryption-server";
 
-/// Line that the server prints to standard output once it has started. Any other line is an error message.
-pub const READY: &str = "ready";
+/// Version of the control protocol. Increment it when [`Settings`] or the reply changes.
+pub const PROTOCOL: u16 = 1;
 
 /// Keys and peers of the encryption server.
 ///
 /// A node keeps its previous key after a rotation, because other nodes may not know the new key yet. The server accepts
 /// packets for any pair of a local key and a peer's key. It sends with the newest pair that has an established session.
 /// A rotation therefore loses no packets, regardless of the order in which the nodes learn the new key.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Settings {
     /// Private keys of this node, newest first.
+    #[n(0)]
     pub keys: Vec<PrivateKey>,
     /// Nodes that share an encrypted network with this node, keyed by data path address.
+    #[n(1)]
     pub peers: BTreeMap<Ipv4Addr, PeerSettings>,
 }
 
 /// Settings for one peer node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct PeerSettings {
     /// Public keys of the peer, newest first. If this is empty, nothing is sent to the peer.
+    #[n(0)]
     pub keys: Vec<PublicKey>,
     /// Path MTU to the peer, in bytes.
+    #[n(1)]
     pub mtu: u16,
-}
-
-/// The listen address and executable of a running encryption server. meshd reuses a running server only if it listens
-/// on the required address and runs the same executable as meshd.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Identity {
-    address: Ipv4Addr,
-    /// Device and inode number of the executable.
-    binary: (u64, u64),
-}
-
-impl Identity {
-    pub fn new(address: Ipv4Addr) -> io::Result<Self> {
-        std::fs::metadata(BINARY).map(|file| Self { address, binary: (file.dev(), file.ino()) })
-    }
-}
-
-/// Serializes `value` as one line of JSON, including the newline.
-pub fn line(value: &impl Serialize) -> io::Result<String> {
-    Ok(serde_json::to_string(value)? + "\n")
 }

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use mesh_abi::addressing::{mac_number, marked_mac};
 use mesh_abi::encryption::ENCRYPTED_MARK;
+use mesh_helper::server::Progress;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, poll};
 
@@ -48,6 +49,7 @@ pub struct Tunnels {
     device: File,
     wire: Wire,
     state: Mutex<State>,
+    pub(crate) progress: Progress,
 }
 
 #[derive(Default)]
@@ -60,7 +62,11 @@ impl Tunnels {
     /// Binds the UDP socket to `address` in the calling thread's network namespace. The TAP `device` must be
     /// non-blocking.
     pub fn open(device: File, address: Ipv4Addr) -> io::Result<Self> {
-        Ok(Self { device, wire: Wire::bind(address)?, state: Mutex::default() })
+        Ok(Self::new(device, Wire::bind(address)?))
+    }
+
+    pub(crate) fn new(device: File, wire: Wire) -> Self {
+        Self { device, wire, state: Mutex::default(), progress: Progress::default() }
     }
 
     /// Applies `settings` and returns the peers that have a session and have recently sent a packet.
@@ -91,18 +97,21 @@ impl Tunnels {
                 Ok(_) | Err(Errno::EINTR) => {}
                 Err(error) => return Err(error.into()),
             }
-            let (mut state, now) = (self.state(), Instant::now());
-            if ready[0].any() != Some(false) {
-                self.encrypt(&mut state, &mut input, &mut output, now)?;
-            }
-            if ready[1].any() != Some(false) {
-                self.decrypt(&mut state, &mut input, &mut output, now);
-            }
-            if now - ticked >= Duration::from_millis(TICK_MILLIS.into()) {
-                ticked = now;
-                state.keys.iter().for_each(|key| key.limiter.reset_count());
-                state.peers.values_mut().for_each(|peer| peer.tick(&self.wire, now));
-            }
+            self.progress.step(|| {
+                let (mut state, now) = (self.state(), Instant::now());
+                if ready[0].any() != Some(false) {
+                    self.encrypt(&mut state, &mut input, &mut output, now)?;
+                }
+                if ready[1].any() != Some(false) {
+                    self.decrypt(&mut state, &mut input, &mut output, now);
+                }
+                if now - ticked >= Duration::from_millis(TICK_MILLIS.into()) {
+                    ticked = now;
+                    state.keys.iter().for_each(|key| key.limiter.reset_count());
+                    state.peers.values_mut().for_each(|peer| peer.tick(&self.wire, now));
+                }
+                io::Result::Ok(())
+            })?;
         }
     }
 

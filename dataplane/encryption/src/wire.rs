@@ -46,14 +46,12 @@ fn bind(address: Ipv4Addr) -> io::Result<UdpSocket> {
 }
 
 /// Non-blocking UDP socket bound to the encryption port.
-pub struct Wire(UdpSocket);
+pub struct Wire(pub UdpSocket);
 
 impl Wire {
     /// Binds the socket in the calling thread's network namespace. Requires `CAP_NET_ADMIN`.
     pub fn bind(address: Ipv4Addr) -> io::Result<Self> {
-        let socket = bind(address).map_err(|error| {
-            io::Error::other(format!("cannot listen on {address}:{ENCRYPTION_PORT}/udp: {error}"))
-        })?;
+        let socket = bind(address)?;
         socket.set_nonblocking(true)?;
         // Ignore ICMP "fragmentation needed" messages, which can be spoofed. The path MTU is configured, so it does not
         // have to be discovered.

@@ -6,16 +6,17 @@
 pub mod desired;
 mod key_ring;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::label::PUBLIC_KEYS;
-use mesh_dataplane::{Dataplane, DataplaneError, PathStatuses};
-use mesh_encryption::client::{Server, ServerError};
+use mesh_dataplane::{Dataplane, PathStatuses};
+use mesh_encryption::client::Launch;
 use mesh_encryption::{PeerSettings, PrivateKey, Settings};
+use mesh_helper::client::Supervisor;
 use mesh_process::essential;
 use mesh_rpc::backoff::Backoff;
 use mesh_rpc::clock::now;
@@ -38,18 +39,14 @@ const SERVER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// An error that prevents encrypted networks from sending to other nodes.
 #[derive(Debug, thiserror::Error)]
-enum EncryptionError {
-    #[error(transparent)]
-    Server(#[from] ServerError),
-    #[error(transparent)]
-    Device(#[from] DataplaneError),
-}
+#[error(transparent)]
+pub struct EncryptionError(#[from] mesh_helper::Error);
 
 /// A map from each peer's address to whether an encryption session with that peer is established. `Err` holds the
 /// reason why encryption is unavailable.
-pub type Sessions = Result<BTreeMap<Ipv4Addr, bool>, String>;
+pub type Sessions = Result<BTreeMap<Ipv4Addr, bool>, EncryptionError>;
 
-/// The state that the supervisor should put the encryption server in.
+/// The state that the reconciler should put the encryption server in.
 #[derive(Debug, Clone, PartialEq)]
 enum Target {
     /// No network configuration has been applied since the daemon started. An encryption server from before the
@@ -64,17 +61,20 @@ enum Target {
 pub struct Encryption {
     target: watch::Sender<Target>,
     queries: mpsc::Sender<oneshot::Sender<Sessions>>,
-    supervisor: AbortHandle,
+    reconciler: AbortHandle,
+    server: Arc<Supervisor<Launch>>,
+    control: PathBuf,
 }
 
 impl Encryption {
     /// Spawns the supervisor of the encryption server. `rotation` is the lifetime of this node's key. The lifetime
     /// begins when the managers start distributing the public key.
-    pub fn start(dataplane: &Arc<Dataplane>, run_dir: &Path, rotation: Duration) -> Self {
-        let supervisor = Supervisor {
-            dataplane: Arc::downgrade(dataplane),
+    pub fn start(dataplane: &Dataplane, run_dir: &Path, rotation: Duration) -> Self {
+        let (server, control) = (Arc::new(Supervisor::start()), run_dir.join(SOCKET));
+        let reconciler = Reconciler {
             paths: dataplane.paths(),
-            server: Server(run_dir.join(SOCKET)),
+            server: Arc::clone(&server),
+            control: control.clone(),
             file: run_dir.join(KEYS),
             ring: own_keys(run_dir),
             rotation,
@@ -84,7 +84,9 @@ impl Encryption {
         Self {
             target,
             queries,
-            supervisor: essential::spawn("encryption supervisor", supervisor.run(targets, query_receiver))
+            server,
+            control,
+            reconciler: essential::spawn("encryption reconciler", reconciler.run(targets, query_receiver))
                 .abort_handle(),
         }
     }
@@ -105,16 +107,23 @@ impl Encryption {
     /// Queries the encryption server for the state of its session with each peer.
     pub async fn sessions(&self) -> Sessions {
         let (query, reply) = oneshot::channel();
-        // Send the query to the tokio task that supervises the encryption server. Ignore a send error, which means that
-        // the supervisor has stopped. This method then returns an empty map.
+        // A send error means that the reconciler has stopped. This method then returns an empty map.
         let _ = self.queries.send(query).await;
         reply.await.unwrap_or(Ok(BTreeMap::new()))
     }
 
-    /// Aborts the tokio task that supervises the encryption server, so that the server is not restarted while the node
-    /// leaves the cluster.
-    pub fn stop(&self) {
-        self.supervisor.abort();
+    /// Stops the encryption server permanently when the node leaves the cluster. An error is logged.
+    pub async fn stop(&self) {
+        self.reconciler.abort();
+        // The channel closes once the reconciler has ended and can no longer start a server.
+        self.queries.closed().await;
+        log_stop(self.server.stop(self.control.clone()).await);
+    }
+}
+
+fn log_stop(stopped: Result<(), mesh_helper::Error>) {
+    if let Err(error) = stopped {
+        tracing::warn!(%error, "failed to stop the encryption server");
     }
 }
 
@@ -143,66 +152,64 @@ fn publish(ring: KeyRing, file: &Path) -> KeyRing {
 
 /// Stops the encryption server and deletes this node's keys.
 pub async fn clear(run_dir: &Path) {
-    Server(run_dir.join(SOCKET)).end().await;
+    log_stop(mesh_helper::client::stop(&run_dir.join(SOCKET)).await);
     // Ignore the error, because the key file does not exist if the node never started.
     let _ = std::fs::remove_file(run_dir.join(KEYS));
     node_description::set_list(PUBLIC_KEYS, None::<&str>);
 }
 
-struct Supervisor {
-    /// The node's dataplane. The reference is weak because a node that leaves the cluster waits up to 2 s for strong
-    /// references to be dropped.
-    dataplane: Weak<Dataplane>,
+/// The task that rotates this node's key and computes the encryption server's settings.
+struct Reconciler {
     paths: watch::Receiver<PathStatuses>,
-    server: Server,
+    server: Arc<Supervisor<Launch>>,
+    control: PathBuf,
     file: PathBuf,
     ring: KeyRing,
     rotation: Duration,
 }
 
-impl Supervisor {
+impl Reconciler {
     async fn run(
         mut self,
         mut targets: watch::Receiver<Target>,
         mut queries: mpsc::Receiver<oneshot::Sender<Sessions>>,
     ) {
-        let (mut backoff, mut last_error, mut query) = (BACKOFF, None, None::<oneshot::Sender<Sessions>>);
+        let (mut backoff, mut failed, mut query) = (BACKOFF, false, None::<oneshot::Sender<Sessions>>);
         let mut port = None;
-        while self.dataplane.strong_count() > 0 {
+        loop {
             port = port.or_else(|| mesh_encryption::hold_port().ok());
             let target = targets.borrow_and_update().clone();
-            let sessions = self.reconcile(&target).await.map_err(|error| error.to_string());
+            let sessions = self.reconcile(&target).await;
             match &sessions {
                 Ok(_) => backoff.reset(),
-                Err(error) if last_error.as_ref() != Some(error) => {
+                Err(error) if !failed => {
                     tracing::warn!(
-                        error,
+                        %error,
                         "overlay encryption failed; tasks on encrypted networks cannot reach other nodes"
                     );
                 }
                 Err(_) => {}
             }
-            last_error = sessions.clone().err();
+            failed = sessions.is_err();
             query.take().map(|query| query.send(sessions));
-            let serves = last_error.is_none() && matches!(target, Target::Encrypt(_));
+            let serves = !failed && matches!(target, Target::Encrypt(_));
             let wait = if serves {
                 self.ring.due_in(self.rotation, now())
             } else {
-                last_error.as_ref().map(|_| backoff.next_wait())
+                failed.then(|| backoff.next_wait())
             };
             tokio::select! {
                 changed = targets.changed() => if changed.is_err() { return },
                 Some(next) = queries.recv() => query = Some(next),
                 Ok(()) = self.paths.changed(), if serves => {}
-                () = self.server.gone(), if serves => {}
                 () = sleep(wait.unwrap_or_default()), if wait.is_some() => {}
             }
         }
     }
 
-    async fn reconcile(&mut self, target: &Target) -> Result<BTreeMap<Ipv4Addr, bool>, EncryptionError> {
+    async fn reconcile(&mut self, target: &Target) -> Sessions {
         if *target == Target::Stopped {
-            self.server.end().await;
+            log_stop(self.server.stop(self.control.clone()).await);
         }
         let Target::Encrypt(desired) = target else { return Ok(BTreeMap::new()) };
         if let Some(ring) = self.ring.confirmed(&desired.distributed_keys, now()) {
@@ -210,7 +217,8 @@ impl Supervisor {
         } else if self.ring.due_in(self.rotation, now()) == Some(Duration::ZERO) {
             self.ring = publish(self.ring.rotated(rand::random()), &self.file);
         }
-        let agreed = self.configure(desired.address, &self.settings(desired)).await?;
+        let launch = Launch::new(self.control.clone(), desired.address);
+        let agreed = self.server.publish(launch, Arc::new(self.settings(desired))).await?;
         Ok(desired.peers.keys().map(|peer| (*peer, agreed.contains(peer))).collect())
     }
 
@@ -221,22 +229,5 @@ impl Supervisor {
             .iter()
             .map(|(peer, keys)| (*peer, PeerSettings { keys: keys.clone(), mtu: mtu(peer) }));
         Settings { keys: self.ring.keys.clone(), peers: peers.collect() }
-    }
-
-    /// Sends `settings` to the encryption server, and returns the peers with which this node has an encrypted session.
-    /// If sending fails, restarts the server and sends the settings again.
-    async fn configure(
-        &self,
-        address: Ipv4Addr,
-        settings: &Settings,
-    ) -> Result<BTreeSet<Ipv4Addr>, EncryptionError> {
-        if let Ok(agreed) = self.server.configure(address, settings).await {
-            return Ok(agreed);
-        }
-        let Some(dataplane) = self.dataplane.upgrade() else { return Ok(BTreeSet::new()) };
-        self.server.end().await;
-        self.server.start(dataplane.open_encryption_device().await?, address).await?;
-        tracing::info!("started the encryption server");
-        Ok(self.server.configure(address, settings).await?)
     }
 }

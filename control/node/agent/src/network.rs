@@ -2,32 +2,34 @@
 //! process.
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::pin::Pin;
-use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::sync::Arc;
 
 use mesh_dataplane::desired::DNS_SERVER;
 use mesh_dataplane::{ApplyErrors, Dataplane, DataplaneError, Report};
-use mesh_dns::client::{ControlError, DnsControl, Launch};
+use mesh_dns::client::Launch;
 use mesh_dns::kernel_names::KernelNames;
+use mesh_dns::server::Args;
 use mesh_dns::table::{NODE, Table};
-use mesh_process::essential;
-use mesh_rpc::clock::now;
+use mesh_helper::client::Supervisor;
+use mesh_helper::{Location, OWN_EXECUTABLE};
 use tokio::sync::Mutex;
-use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::encryption::Encryption;
 use super::node_network::{DesiredNetwork, NetworkError, NodeNetwork};
 use super::resolver_config::DNS_PORT;
 
-/// The hidden `meshd` subcommand that runs the DNS server.
-pub const DNS_SUBCOMMAND: &str = "dns-server";
+const DNS_TABLE_FILE: &str = "dns.table";
 
-/// Delay before the DNS server is restarted after it has exited.
-const RESTART_DELAY: Duration = Duration::from_millis(200);
+/// An error in publishing the DNS table.
+#[derive(Debug, thiserror::Error)]
+enum DnsError {
+    #[error(transparent)]
+    Server(#[from] mesh_helper::Error),
+    #[error(transparent)]
+    Kernel(#[from] DataplaneError),
+}
 
 /// A handle to the node's dataplane, DNS server and overlay encryption. Clones share the same state.
 #[derive(Clone)]
@@ -44,28 +46,19 @@ impl Network {
     /// socket and files. `own` is the address at which this node listens for other nodes.
     pub fn new(dataplane: Arc<Dataplane>, encryption: Encryption, run_dir: &Path, own: SocketAddr) -> Self {
         let launch = dns_launch(run_dir, &dataplane, own);
-        let dns = Arc::new(Dns { launch, state: Mutex::default() });
+        let dns = Arc::new(Dns { launch, supervisor: Supervisor::start(), published: Mutex::default() });
         Self { dataplane, names_in_kernel: Arc::default(), dns, encryption }
     }
 
-    /// Stops the DNS server permanently when the node leaves the cluster. Fails if the exit request fails.
-    pub async fn stop_dns(&self) -> Result<(), ControlError> {
-        let mut state = self.dns.state.lock().await;
-        // Clear `last_table` so that the DNS server stays stopped. As long as `last_table` holds a DNS table,
-        // `restart_on_exit` restarts the server after every exit.
-        state.last_table = None;
-        state.server = None;
-        stop_dns_server(&self.dns.launch.control).await
+    /// Stops the DNS server when the node leaves the cluster. Fails if the server cannot be stopped.
+    pub async fn stop_dns(&self) -> Result<(), mesh_helper::Error> {
+        self.dns.supervisor.stop(self.dns.launch.location.control.clone()).await
     }
 }
 
 /// Stops the DNS server whose control socket is `control`. Succeeds if no server is listening there.
-pub async fn stop_dns_server(control: &Path) -> Result<(), ControlError> {
-    match DnsControl::connect(control).await {
-        Ok(server) => server.exit().await,
-        Err(ControlError::Connect { .. }) => Ok(()),
-        Err(error) => Err(error),
-    }
+pub async fn stop_dns_server(control: &Path) -> Result<(), mesh_helper::Error> {
+    mesh_helper::client::stop(control).await
 }
 
 /// Returns the path of the DNS server's control socket.
@@ -73,41 +66,39 @@ pub fn dns_socket(run_dir: &Path) -> PathBuf {
     run_dir.join("dns.sock")
 }
 
-/// Removes the DNS server's socket, lock, table and log files. Errors are logged.
-pub fn remove_dns_files(run_dir: &Path) {
-    for name in ["dns.sock", "dns.sock.lock", "dns.table", "dns.log"] {
-        let path = run_dir.join(name);
-        match std::fs::remove_file(&path) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                tracing::warn!(path = %path.display(), %error, "cannot remove one of the DNS server's files");
-            }
-            _ => {}
-        }
+/// Removes the DNS server's saved table. An error is logged.
+pub fn remove_dns_table(run_dir: &Path) {
+    if let Err(error) = std::fs::remove_file(run_dir.join(DNS_TABLE_FILE))
+        && error.kind() != std::io::ErrorKind::NotFound
+    {
+        tracing::warn!(%error, "cannot remove {DNS_TABLE_FILE}");
     }
 }
 
 fn dns_launch(run_dir: &Path, dataplane: &Dataplane, own: SocketAddr) -> Launch {
     Launch {
-        exe: PathBuf::from("/proc/self/exe"),
-        subcommand: vec![OsString::from(DNS_SUBCOMMAND)],
-        netns: Some(dataplane.dns_netns()),
-        maps: dataplane.map_directory(),
-        listen: SocketAddr::new(DNS_SERVER.into(), DNS_PORT),
-        node: Some(SocketAddr::new(NODE.into(), DNS_PORT)),
-        control: dns_socket(run_dir),
-        state: run_dir.join("dns.table"),
-        hold: Some(own),
-        log: run_dir.join("dns.log"),
+        executable: OWN_EXECUTABLE.into(),
+        location: Location {
+            control: dns_socket(run_dir),
+            listen: SocketAddr::new(DNS_SERVER.into(), DNS_PORT),
+            netns: Some(dataplane.dns_netns()),
+        },
+        args: Args {
+            node: Some(SocketAddr::new(NODE.into(), DNS_PORT)),
+            state: run_dir.join(DNS_TABLE_FILE),
+            hold: Some(own),
+            maps: Some(dataplane.map_directory()),
+        },
     }
 }
 
 impl Network {
     /// Sends the DNS table to the eBPF programs and to the DNS server, which handles the queries that the programs
     /// cannot answer. A failure of either update does not prevent the other.
-    async fn publish_dns(&self, table: &Arc<Table>) -> Result<(), String> {
+    async fn publish_dns(&self, table: &Arc<Table>) -> Result<(), DnsError> {
         let in_kernel = self.publish_dns_to_kernel(table).await;
-        self.dns.publish(table).await.map_err(|error| error.to_string())?;
-        in_kernel.map_err(|error| error.to_string())
+        self.dns.publish(table).await?;
+        Ok(in_kernel?)
     }
 
     async fn publish_dns_to_kernel(&self, table: &Arc<Table>) -> Result<(), DataplaneError> {
@@ -157,94 +148,19 @@ fn network_error(errors: &ApplyErrors) -> NetworkError {
 
 struct Dns {
     launch: Launch,
-    state: Mutex<DnsState>,
-}
-
-#[derive(Default)]
-struct DnsState {
-    server: Option<DnsControl>,
-    /// A guard that cancels the current `restart_on_exit` task when it is replaced, so that only one such task runs.
-    supervisor: Option<DropGuard>,
-    /// The DNS table that was last sent to the DNS server, without its version number.
-    last_table: Option<Arc<Table>>,
-    version: u64,
+    supervisor: Supervisor<Launch>,
+    /// The DNS table that the server last acknowledged.
+    published: Mutex<Option<Arc<Table>>>,
 }
 
 impl Dns {
     /// Sends `table` to the DNS server, unless the server already has the same DNS table.
-    async fn publish(self: &Arc<Self>, table: &Arc<Table>) -> Result<(), ControlError> {
-        let mut state = self.state.lock().await;
-        if state.server.is_some() && state.last_table.as_ref() == Some(table) {
-            return Ok(());
+    async fn publish(&self, table: &Arc<Table>) -> Result<(), mesh_helper::Error> {
+        let mut published = self.published.lock().await;
+        if published.take().as_ref() != Some(table) {
+            self.supervisor.publish(self.launch.clone(), Arc::clone(table)).await?;
         }
-        self.send_table(&mut state, table).await
-    }
-
-    async fn send_table(
-        self: &Arc<Self>,
-        state: &mut DnsState,
-        table: &Arc<Table>,
-    ) -> Result<(), ControlError> {
-        let server = match state.server.clone() {
-            Some(server) => server,
-            None => self.find().await?,
-        };
-        // Give the DNS table a version that is at least the current time in milliseconds, so that versions keep
-        // increasing across daemon restarts.
-        state.version = (state.version + 1).max(now().0 / 1_000_000);
-        let numbered = Table { version: state.version, ..Table::clone(table) };
-        server.publish(&numbered).await.inspect_err(|_| state.server = None)?;
-        state.last_table = Some(Arc::clone(table));
-        if state.server.is_none() {
-            state.server = Some(server.clone());
-            let replaced = CancellationToken::new();
-            drop(state.supervisor.replace(replaced.clone().drop_guard()));
-            essential::spawn(
-                "DNS server supervisor",
-                restart_on_exit(Arc::downgrade(self), server, replaced),
-            );
-        }
+        *published = Some(Arc::clone(table));
         Ok(())
-    }
-
-    async fn find(&self) -> Result<DnsControl, ControlError> {
-        let (server, origin) = DnsControl::adopt_or_spawn(&self.launch).await?;
-        tracing::info!(pid = server.pid(), ?origin, "connected to the DNS server");
-        Ok(server)
-    }
-}
-
-/// Waits for the DNS server to exit, and then restarts it with the last table. The server is not restarted if the
-/// `Network` has been dropped, `Network::stop_dns` has been called or `replaced` has been cancelled.
-///
-/// The future is boxed because a restart calls this function recursively.
-fn restart_on_exit(
-    dns: Weak<Dns>,
-    server: DnsControl,
-    replaced: CancellationToken,
-) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-    let restart = async move {
-        server.gone().await;
-        drop(server);
-        restart_with_retry(dns).await;
-    };
-    Box::pin(async move {
-        replaced.run_until_cancelled(restart).await;
-    })
-}
-
-async fn restart_with_retry(dns: Weak<Dns>) {
-    loop {
-        tokio::time::sleep(RESTART_DELAY).await;
-        let Some(dns) = dns.upgrade() else { return };
-        let mut state = dns.state.lock().await;
-        state.server = None;
-        let Some(table) = state.last_table.clone() else { return };
-        match dns.send_table(&mut state, &table).await {
-            // The DNS server is running again, so stop retrying. `send_table` has spawned a new tokio task that will
-            // restart the server if it exits again.
-            Ok(()) => return,
-            Err(error) => tracing::warn!(%error, "cannot restart the DNS server; retrying"),
-        }
     }
 }

@@ -2,6 +2,7 @@
 
 mod forward;
 mod reader;
+pub(crate) mod resolver;
 mod writer;
 
 use std::io;

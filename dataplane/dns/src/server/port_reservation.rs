@@ -13,27 +13,32 @@ use tokio::time::sleep;
 /// Delay before retrying a failed bind.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Keeps `address` bound until this future is dropped, retrying if the bind fails. Another socket can bind the port
-/// only if it sets `SO_REUSEPORT` and belongs to the same Unix user as this process.
-pub async fn hold(address: SocketAddr) {
-    while let Err(error) = keep(address).await {
-        tracing::debug!(%address, %error, "cannot reserve the daemon's cluster port; retrying");
-        sleep(RETRY_DELAY).await;
+/// A TCP socket that is bound but does not listen. Another socket can bind the port only if it sets `SO_REUSEPORT` and
+/// was created by the same Unix user.
+pub struct PortReservation {
+    socket: Socket,
+    address: SocketAddr,
+    bound: io::Result<()>,
+}
+
+impl PortReservation {
+    /// Creates the socket and tries to bind it. Call this as the daemon's user.
+    pub fn new(address: SocketAddr) -> io::Result<Self> {
+        let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+        // `SO_REUSEADDR` would let any user bind the port while no socket is listening.
+        socket.set_reuse_port(true)?;
+        Ok(Self { bound: socket.bind(&address.into()), socket, address })
     }
-}
 
-async fn keep(address: SocketAddr) -> io::Result<()> {
-    let _socket = bind(address)?;
-    std::future::pending().await
-}
-
-/// Binds a TCP socket without listening on it. `SO_REUSEADDR` is not set, because it would let any user bind the port
-/// while no socket is listening.
-fn bind(address: SocketAddr) -> io::Result<Socket> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
-    socket.set_reuse_port(true)?;
-    socket.bind(&address.into())?;
-    Ok(socket)
+    /// Keeps the port bound until this future is dropped, retrying if the bind has failed.
+    pub async fn hold(mut self) {
+        while let Err(error) = &self.bound {
+            tracing::debug!(address = %self.address, %error, "cannot reserve the daemon's cluster port; retrying");
+            sleep(RETRY_DELAY).await;
+            self.bound = self.socket.bind(&self.address.into());
+        }
+        std::future::pending::<()>().await;
+    }
 }
 
 #[cfg(test)]
@@ -58,8 +63,8 @@ mod needs_root {
 
     #[test]
     fn only_same_user_can_bind_reserved_port() {
-        let held = bind(([127, 0, 0, 1], 0).into()).unwrap();
-        let address = held.local_addr().unwrap().as_socket().unwrap();
+        let held = PortReservation::new(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = held.socket.local_addr().unwrap().as_socket().unwrap();
         let refused =
             |user| listen(address, user).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);
         assert!(refused(1_000));

@@ -1,7 +1,6 @@
 //! Answers UDP and TCP queries from the DNS table, the cache or upstream resolvers, and enforces per-client limits.
 
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -84,9 +83,9 @@ impl Default for Resolver {
 }
 
 impl Resolver {
-    /// Creates a resolver that enforces `mesh.egress` with the BPF maps that are pinned in `directory`.
-    pub fn with_maps(directory: PathBuf) -> Self {
-        Self { egress: EgressPolicy::new(directory), ..Self::default() }
+    /// Creates a resolver that enforces `mesh.egress` with the given BPF maps.
+    pub(super) fn with_egress(egress: EgressPolicy) -> Self {
+        Self { egress, ..Self::default() }
     }
 
     /// Replaces the DNS table, skipping any invalid names in `table`. Returns the invalid names that were not in the

@@ -2,10 +2,10 @@
 
 use std::fs::File;
 use std::io;
-use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::net::{IpAddr, SocketAddr};
 
+use mesh_helper::server::Descriptors;
+use mesh_helper::{Error, Location};
 use nix::sched::{CloneFlags, setns};
 use socket2::{Domain, Protocol, Socket, Type};
 
@@ -16,8 +16,6 @@ use crate::table::NODE;
 const RECEIVE_BUFFER: usize = 1 << 20;
 /// Maximum number of TCP connections waiting to be accepted.
 const BACKLOG: i32 = 256;
-/// Path of the current process's network namespace.
-const OWN_NETNS: &str = "/proc/self/ns/net";
 
 /// The kind of client that a listening socket serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,73 +37,23 @@ impl ClientKind {
     }
 }
 
-/// An error in opening the listening sockets.
-#[derive(Debug, thiserror::Error)]
-pub enum ListenError {
-    /// The network namespace could not be opened or entered.
-    #[error("cannot enter network namespace {}: {error}", .path.display())]
-    Netns { path: PathBuf, error: io::Error },
-    /// A socket could not be created or bound.
-    #[error("cannot listen on {address} ({protocol}): {error}")]
-    Socket {
-        address: SocketAddr,
-        /// The transport protocol: `udp` or `tcp`.
-        protocol: &'static str,
-        error: io::Error,
-    },
-    /// The thread that opens the sockets panicked.
-    #[error("the thread that opens sockets in network namespace {} panicked", .path.display())]
-    Thread {
-        /// Path of the network namespace.
-        path: PathBuf,
-    },
-}
-
-/// The UDP socket and TCP listener that receive queries from tasks.
-#[derive(Debug)]
-pub struct Sockets {
-    pub udp: UdpSocket,
-    pub tcp: TcpListener,
-    /// Inode number of the sockets' network namespace.
-    pub netns: u64,
-}
-
-impl Sockets {
-    /// Binds both sockets to `address` in the network namespace `netns`, or in the current namespace if it is `None`.
-    /// Fails if the namespace cannot be entered or a bind fails.
-    ///
-    /// Only a temporary thread enters the namespace. The process stays in the node's namespace, from which it queries
-    /// upstream resolvers.
-    pub fn open(netns: Option<&Path>, address: SocketAddr) -> Result<Self, ListenError> {
-        let inode = netns_inode(netns)?;
-        let Some(path) = netns else { return Self::open_here(inode, address) };
-        let thread = std::thread::scope(|scope| {
-            let inside = scope.spawn(|| {
-                let entered = File::open(path).and_then(|file| Ok(setns(file, CloneFlags::CLONE_NEWNET)?));
-                entered.map_err(|error| ListenError::Netns { path: path.to_owned(), error })?;
-                Self::open_here(inode, address)
-            });
-            inside.join()
-        });
-        thread.unwrap_or_else(|_| Err(ListenError::Thread { path: path.to_owned() }))
-    }
-
-    fn open_here(netns: u64, address: SocketAddr) -> Result<Self, ListenError> {
-        let fail = |protocol| move |error| ListenError::Socket { address, protocol, error };
-        let tcp: TcpListener = open(address, Type::STREAM).map_err(fail("tcp"))?.into();
-        // If `address` has port 0, UDP uses the port that the kernel chose for TCP.
-        let bound = tcp.local_addr().map_err(fail("tcp"))?;
-        let udp = open(bound, Type::DGRAM).map_err(fail("udp"))?.into();
-        Ok(Self { udp, tcp, netns })
-    }
-}
-
-/// Returns the inode number that identifies the network namespace at `netns`, or the current namespace if it is `None`.
-/// Fails if the path cannot be accessed.
-pub fn netns_inode(netns: Option<&Path>) -> Result<u64, ListenError> {
-    let path = netns.unwrap_or(Path::new(OWN_NETNS));
-    let metadata = std::fs::metadata(path);
-    metadata.map(|file| file.ino()).map_err(|error| ListenError::Netns { path: path.to_owned(), error })
+/// Opens the UDP socket and the TCP listener for queries from tasks. Fails if the network namespace cannot be entered
+/// or a bind fails.
+///
+/// Only a temporary thread enters the namespace. The process stays in the node's namespace, from which it queries
+/// upstream resolvers.
+pub fn open_for_tasks(Location { listen, netns, .. }: &Location) -> Result<Descriptors, Error> {
+    let inside = || {
+        if let Some(path) = netns {
+            let entered = File::open(path).and_then(|file| Ok(setns(file, CloneFlags::CLONE_NEWNET)?));
+            entered.map_err(Error::file("enter network namespace", path))?;
+        }
+        let socket =
+            |kind, name| open(*listen, kind).map_err(Error::io(format!("listen on {listen} ({name})")));
+        Ok([socket(Type::DGRAM, "udp")?.into(), socket(Type::STREAM, "tcp")?.into()])
+    };
+    std::thread::scope(|scope| scope.spawn(inside).join())
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// Opens a socket for queries from host processes, in the calling thread's network namespace.

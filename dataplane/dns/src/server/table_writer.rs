@@ -1,6 +1,6 @@
 //! Persists the latest published DNS table in the background.
 
-use std::path::PathBuf;
+use std::fs::File;
 use std::sync::{Arc, PoisonError};
 
 use mesh_process::essential;
@@ -15,14 +15,14 @@ use crate::table_file;
 /// it restarts with an older table, and the daemon sends the current table again.
 #[derive(Debug)]
 pub struct TableWriter {
-    path: PathBuf,
+    file: Arc<File>,
     latest: std::sync::Mutex<Option<Arc<Table>>>,
     writing: Mutex<()>,
 }
 
 impl TableWriter {
-    pub fn new(path: PathBuf) -> Self {
-        Self { path, latest: std::sync::Mutex::default(), writing: Mutex::default() }
+    pub fn new(file: File) -> Self {
+        Self { file: Arc::new(file), latest: std::sync::Mutex::default(), writing: Mutex::default() }
     }
 
     /// Schedules `table` to be written. A newer table supersedes it if the write has not started yet.
@@ -36,8 +36,8 @@ impl TableWriter {
     pub async fn flush(&self) {
         let _guard = self.writing.lock().await;
         let Some(table) = self.latest.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
-        let path = self.path.clone();
-        match tokio::task::spawn_blocking(move || table_file::save(&path, &table)).await {
+        let file = Arc::clone(&self.file);
+        match tokio::task::spawn_blocking(move || table_file::save(&file, &table)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::error!(%error, "cannot persist the DNS table"),
             Err(error) => {

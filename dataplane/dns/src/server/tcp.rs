@@ -8,11 +8,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_helper::server::Drain;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 
 use super::resolver::{Action, Resolver};
 use super::sockets::ClientKind;
@@ -25,24 +24,14 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time to read a query after its length prefix, or to write a response.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed `accept`, for example for lack of file descriptors or memory.
-pub const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Accepts connections until `stop` is cancelled.
-pub async fn serve(
-    resolver: Arc<Resolver>,
-    listener: TcpListener,
-    client_kind: ClientKind,
-    stop: CancellationToken,
-    alive: mpsc::Sender<()>,
-) {
-    loop {
-        let accepted = tokio::select! {
-            () = stop.cancelled() => return,
-            accepted = listener.accept() => accepted,
-        };
+/// Accepts connections until the shutdown.
+pub async fn serve(resolver: Arc<Resolver>, listener: TcpListener, client_kind: ClientKind, drain: Drain) {
+    while let Some(accepted) = drain.until_stopped(listener.accept()).await {
         match accepted {
             Ok((stream, peer)) => {
-                connection(&resolver, stream, client_kind.client(peer), stop.clone(), alive.clone());
+                connection(&resolver, stream, client_kind.client(peer), drain.clone());
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a DNS connection over TCP");
@@ -52,20 +41,14 @@ pub async fn serve(
     }
 }
 
-fn connection(
-    resolver: &Arc<Resolver>,
-    stream: TcpStream,
-    client: IpAddr,
-    stop: CancellationToken,
-    alive: mpsc::Sender<()>,
-) {
+fn connection(resolver: &Arc<Resolver>, stream: TcpStream, client: IpAddr, drain: Drain) {
     let Some(permit) = resolver.connection(client) else { return };
     let resolver = Arc::clone(resolver);
     tokio::spawn(async move {
-        if let Err(error) = serve_connection(&resolver, stream, client, &stop).await {
+        if let Err(error) = serve_connection(&resolver, stream, client, &drain).await {
             tracing::debug!(%error, %client, "DNS connection over TCP closed");
         }
-        drop((permit, alive));
+        drop((permit, drain));
     });
 }
 
@@ -73,15 +56,15 @@ async fn serve_connection(
     resolver: &Resolver,
     mut stream: TcpStream,
     client: IpAddr,
-    stop: &CancellationToken,
+    drain: &Drain,
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut packet = Vec::new();
     loop {
-        let length = tokio::select! {
-            () = stop.cancelled() => return Ok(()),
-            length = timeout(IDLE_TIMEOUT, stream.read_u16()) => length??,
+        let Some(length) = drain.until_stopped(timeout(IDLE_TIMEOUT, stream.read_u16())).await else {
+            return Ok(());
         };
+        let length = length??;
         if length > QUERY_MAX {
             return Err(io::Error::from(io::ErrorKind::InvalidData));
         }
@@ -112,17 +95,15 @@ mod tests {
     async fn seconds_until_closed(sent: &[u8]) -> u64 {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let stop = CancellationToken::new();
-        let (alive, mut pending_queries) = mpsc::channel(1);
-        let server = tokio::spawn(serve(Arc::default(), listener, ClientKind::Tasks, stop.clone(), alive));
+        let drain = Drain::default();
+        let server = tokio::spawn(serve(Arc::default(), listener, ClientKind::Tasks, drain.clone()));
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(sent).await.unwrap();
         let start = Instant::now();
         let end = stream.read(&mut [0; 1]).await;
         assert!(matches!(end, Ok(0) | Err(_)), "{end:?}");
-        stop.cancel();
+        drain.finish().await;
         server.await.unwrap();
-        assert_eq!(pending_queries.recv().await, None, "the connection task has finished");
         start.elapsed().as_secs()
     }
 

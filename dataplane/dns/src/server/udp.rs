@@ -10,9 +10,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_helper::server::{Drain, Progress};
 use tokio::net::UdpSocket;
-use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
 
 use super::resolver::{Action, Resolver};
 use super::sockets::ClientKind;
@@ -23,20 +22,17 @@ const QUERY_MAX: usize = 4096;
 /// Delay before the socket is read again after an error, such as running out of memory.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Answers queries until `stop` is cancelled. Queries that are already being forwarded continue in the background.
+/// Answers queries until the shutdown. Queries that are already being forwarded continue in the background.
 /// Unread queries stay in the socket, where a server process that has taken over the socket reads them.
-///
-/// A clone of `alive` is held until the last response is sent, so the caller can wait for pending queries by waiting
-/// for the channel to close.
 pub async fn serve(
     resolver: Arc<Resolver>,
     socket: Arc<UdpSocket>,
     client_kind: ClientKind,
-    stop: CancellationToken,
-    alive: mpsc::Sender<()>,
+    drain: Drain,
+    progress: Progress,
 ) {
     let mut packet = vec![0; QUERY_MAX];
-    while let Some(received) = stop.run_until_cancelled(socket.recv_from(&mut packet)).await {
+    while let Some(received) = drain.until_stopped(socket.recv_from(&mut packet)).await {
         let (length, source) = match received {
             Ok(received) => received,
             Err(error) => {
@@ -45,14 +41,15 @@ pub async fn serve(
                 continue;
             }
         };
-        match resolver.answer(client_kind.client(source), Transport::Udp, &packet[..length]) {
+        match progress.step(|| resolver.answer(client_kind.client(source), Transport::Udp, &packet[..length]))
+        {
             Action::Reply(response) => send(&socket, &response, source),
             Action::Drop => {}
             Action::Forward(pending) => {
-                let (resolver, socket, alive) = (Arc::clone(&resolver), Arc::clone(&socket), alive.clone());
+                let (resolver, socket, drain) = (Arc::clone(&resolver), Arc::clone(&socket), drain.clone());
                 tokio::spawn(async move {
                     send(&socket, &resolver.forward(pending).await, source);
-                    drop(alive);
+                    drop(drain);
                 });
             }
         }

@@ -64,7 +64,7 @@ async fn server_answers_known_clients_and_refuses_unknown_clients() {
 async fn query_log_contains_each_answered_query() {
     let (fixture, upstream) = (Fixture::new(), Upstream::start(found).await);
     fixture.serving(&table(1, 3, &[upstream.address])).await;
-    let mut watch = QueryWatch::start(&fixture.launch.control).await.unwrap();
+    let mut watch = QueryWatch::start(&fixture.launch.location.control).await.unwrap();
     for (from, name, expected) in [
         (CLIENT, "Web.", ["ann", "Web.", "A", "NOERROR", "10.0.1.2"]),
         (INTERNAL, "nosuch.", ["", "nosuch.", "A", "NXDOMAIN", ""]),
@@ -151,7 +151,7 @@ async fn malformed_packets_are_rejected_or_dropped() {
     let mut response = whole.clone();
     response[2] |= 0x80;
     for packet in [&response, &whole[..5], &[][..], &whole] {
-        socket.send_to(packet, fixture.launch.listen).await.unwrap();
+        socket.send_to(packet, fixture.launch.location.listen).await.unwrap();
     }
     let mut buffer = [0; 512];
     let length = timeout(TEST_TIMEOUT, socket.recv(&mut buffer)).await.unwrap().unwrap();

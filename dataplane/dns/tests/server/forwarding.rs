@@ -268,7 +268,7 @@ async fn service_names_resolve_while_upstream_query_limit_is_reached() {
     let socket = tokio::net::UdpSocket::bind((CLIENT, 0)).await.unwrap();
     for number in 0..400 {
         let packet = question(&format!("n{number}.example."), RecordType::A).to_vec().unwrap();
-        socket.send_to(&packet, fixture.launch.listen).await.unwrap();
+        socket.send_to(&packet, fixture.launch.location.listen).await.unwrap();
     }
     assert_eq!(fixture.dns_client(CLIENT).addresses("web.").await.1.len(), 1);
     assert_eq!(control.stats().await.unwrap().failed, 0, "the forwarded queries are still pending");

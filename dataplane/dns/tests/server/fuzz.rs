@@ -108,7 +108,7 @@ fn send_all(server: SocketAddr, pid: u32, seed: u64) -> (u64, u64) {
 async fn server_survives_malformed_query_flood_with_bounded_memory() {
     let fixture = Fixture::new();
     let control = fixture.serving(&table(1, 3, &[])).await;
-    let (server, pid) = (fixture.launch.listen, control.pid());
+    let (server, pid) = (fixture.launch.location.listen, control.helper.pid());
     let until =
         Instant::now() + Duration::from_mins(if std::env::var_os("MESH_LONG").is_some() { 10 } else { 0 });
     let mut first = None;

@@ -8,10 +8,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::RecordType;
-use mesh_dns::client::{ControlError, DnsControl, Origin, SpawnError, spawn_server};
-use mesh_dns::protocol::{Frame, Identity, LIFECYCLE, Lifecycle, LifecycleReply};
+use mesh_dns::client::DnsControl;
+use mesh_helper::Error;
+use mesh_helper::client::{Connection, Origin, Supervisor, spawn, stop};
+use mesh_helper::protocol::{Channel, Identity, LIFECYCLE, Lifecycle, LifecycleReply};
 use nix::sys::signal::{Signal, kill};
-use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
@@ -27,8 +28,8 @@ async fn until(condition: impl Fn() -> bool) {
     timeout(TEST_TIMEOUT, look).await.unwrap();
 }
 
-async fn wait_for_file(path: &Path) {
-    until(|| path.exists()).await;
+async fn wait_for_saved_table(path: &Path) {
+    until(|| String::from_utf8_lossy(&std::fs::read(path).unwrap()).contains("tasks.web")).await;
 }
 
 /// Returns whether all threads of a process are stopped. SIGSTOP does not stop them all at the same instant.
@@ -48,7 +49,7 @@ async fn running_server_is_reused_and_keeps_its_records() {
     assert_eq!(first.publish(&table(4, 3, &[])).await.unwrap().version, 4);
     drop(first);
     let (second, origin) = fixture.server().await;
-    assert_eq!((origin, fixture.processes()), (Origin::Adopted, vec![second.pid()]));
+    assert_eq!((origin, fixture.processes()), (Origin::Adopted, vec![second.helper.pid()]));
     assert_eq!(second.stats().await.unwrap().table_version, 4);
     assert_eq!(fixture.dns_client(CLIENT).addresses("web.").await.1.len(), 1);
 }
@@ -57,26 +58,26 @@ async fn running_server_is_reused_and_keeps_its_records() {
 async fn server_ignores_sighup_and_exits_on_sigterm() {
     let fixture = Fixture::new();
     let control = fixture.serving(&table(1, 3, &[])).await;
-    let pid = pid_of(control.pid());
+    let pid = pid_of(control.helper.pid());
     assert_eq!(nix::unistd::getsid(Some(pid)).unwrap(), pid);
-    let mode = std::fs::metadata(&fixture.launch.control).unwrap().permissions().mode();
-    assert_eq!(mode & 0o777, 0o660);
+    let mode = std::fs::metadata(&fixture.launch.location.control).unwrap().permissions().mode();
+    assert_eq!(mode & 0o777, 0o600);
     kill(pid, Signal::SIGHUP).unwrap();
     assert_eq!(control.stats().await.unwrap().table_version, 1);
     kill(pid, Signal::SIGTERM).unwrap();
-    timeout(TEST_TIMEOUT, control.gone()).await.unwrap();
-    assert!(matches!(control.stats().await, Err(ControlError::Gone)));
-    let again = DnsControl::connect(&fixture.launch.control).await;
-    assert!(matches!(again, Err(ControlError::Connect { .. })), "{again:?}");
+    timeout(TEST_TIMEOUT, control.helper.gone()).await.unwrap();
+    assert!(matches!(control.stats().await, Err(Error::Closed)));
+    let again = DnsControl::connect(&fixture.launch.location.control).await.map(drop);
+    assert!(matches!(again, Err(Error::Connect { .. })), "{again:?}");
 }
 
 #[tokio::test]
 async fn killed_server_restores_dns_records_from_state_file() {
     let fixture = Fixture::new();
     let control = fixture.serving(&table(9, 3, &[])).await;
-    wait_for_file(&fixture.launch.state).await;
-    kill(pid_of(control.pid()), Signal::SIGKILL).unwrap();
-    timeout(TEST_TIMEOUT, control.gone()).await.unwrap();
+    wait_for_saved_table(&fixture.launch.args.state).await;
+    kill(pid_of(control.helper.pid()), Signal::SIGKILL).unwrap();
+    timeout(TEST_TIMEOUT, control.helper.gone()).await.unwrap();
     let (control, origin) = fixture.server().await;
     assert_eq!(origin, Origin::Started);
     assert_eq!(fixture.dns_client(CLIENT).addresses("web.").await.1.len(), 1);
@@ -90,8 +91,8 @@ async fn query_for_removed_service_is_not_sent_upstream_after_restart() {
     with.services.insert(mesh_dns::table::service_digest("gone"));
     let control = fixture.serving(&with).await;
     control.publish(&table(2, 3, &[upstream.address])).await.unwrap();
-    kill(pid_of(control.pid()), Signal::SIGTERM).unwrap();
-    timeout(TEST_TIMEOUT, control.gone()).await.unwrap();
+    kill(pid_of(control.helper.pid()), Signal::SIGTERM).unwrap();
+    timeout(TEST_TIMEOUT, control.helper.gone()).await.unwrap();
     fixture.serving(&table(3, 3, &[upstream.address])).await;
     assert!(fixture.dns_client(CLIENT).addresses("gone.").await.1.is_empty());
     assert_eq!(upstream.count(), (0, 0));
@@ -101,12 +102,12 @@ async fn query_for_removed_service_is_not_sent_upstream_after_restart() {
 async fn corrupt_state_file_is_logged_and_renamed() {
     let fixture = Fixture::new();
     let control = fixture.serving(&table(1, 3, &[])).await;
-    wait_for_file(&fixture.launch.state).await;
-    kill(pid_of(control.pid()), Signal::SIGTERM).unwrap();
-    timeout(TEST_TIMEOUT, control.gone()).await.unwrap();
-    let mut bytes = std::fs::read(&fixture.launch.state).unwrap();
+    wait_for_saved_table(&fixture.launch.args.state).await;
+    kill(pid_of(control.helper.pid()), Signal::SIGTERM).unwrap();
+    timeout(TEST_TIMEOUT, control.helper.gone()).await.unwrap();
+    let mut bytes = std::fs::read(&fixture.launch.args.state).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
-    std::fs::write(&fixture.launch.state, &bytes).unwrap();
+    std::fs::write(&fixture.launch.args.state, &bytes).unwrap();
     let (control, _) = fixture.server().await;
     assert_eq!(
         fixture.dns_client(CLIENT).addresses("web.").await.0,
@@ -116,7 +117,7 @@ async fn corrupt_state_file_is_logged_and_renamed() {
     let aside = fixture.directory.join("dns.state.corrupt-1");
     assert_eq!(std::fs::read(&aside).unwrap(), bytes);
     let log = fixture.log();
-    assert!(log.contains(fixture.launch.state.to_str().unwrap()) && log.contains("checksum"), "{log}");
+    assert!(log.contains(fixture.launch.args.state.to_str().unwrap()) && log.contains("checksum"), "{log}");
     control.publish(&table(2, 3, &[])).await.unwrap();
     assert_eq!(fixture.dns_client(CLIENT).addresses("web.").await.1.len(), 1);
 }
@@ -124,17 +125,17 @@ async fn corrupt_state_file_is_logged_and_renamed() {
 #[tokio::test]
 async fn listen_failure_is_reported_in_log_file() {
     let mut fixture = Fixture::new();
-    let taken = std::net::TcpListener::bind(fixture.launch.listen).unwrap();
-    let refused = DnsControl::adopt_or_spawn(&fixture.launch).await.unwrap_err();
-    assert!(matches!(&refused, ControlError::Spawn(SpawnError::Ended { .. })), "{refused}");
+    let taken = std::net::TcpListener::bind(fixture.launch.location.listen).unwrap();
+    let refused = Connection::adopt_or_spawn(&fixture.launch).await.map(drop).unwrap_err();
+    assert!(matches!(&refused, Error::Start { reason, .. } if reason.contains("(tcp)")), "{refused}");
     assert!(
-        fixture.log().contains(&format!("listen on {} (tcp)", fixture.launch.listen)),
+        fixture.log().contains(&format!("listen on {} (tcp)", fixture.launch.location.listen)),
         "{}",
         fixture.log()
     );
     drop(taken);
-    fixture.launch.netns = Some(fixture.directory.join("no-such-netns"));
-    assert!(DnsControl::adopt_or_spawn(&fixture.launch).await.is_err());
+    fixture.launch.location.netns = Some(fixture.directory.join("no-such-netns"));
+    assert!(Connection::adopt_or_spawn(&fixture.launch).await.is_err());
     assert!(fixture.log().contains("no-such-netns"), "{}", fixture.log());
 }
 
@@ -164,10 +165,10 @@ async fn replacing_the_server_loses_no_queries() {
         .collect();
     for _ in 0..5 {
         let before = count.load(Ordering::Relaxed);
-        let pid = spawn_server(&fixture.launch).await.unwrap();
-        timeout(TEST_TIMEOUT, control.gone()).await.unwrap();
-        control = DnsControl::connect(&fixture.launch.control).await.unwrap();
-        assert_eq!(control.pid(), pid);
+        let pid = spawn(&fixture.launch).await.unwrap();
+        timeout(TEST_TIMEOUT, control.helper.gone()).await.unwrap();
+        control = DnsControl::connect(&fixture.launch.location.control).await.unwrap();
+        assert_eq!(control.helper.pid(), pid);
         assert!(count.load(Ordering::Relaxed) > before, "queries were answered during the takeover");
     }
     stop.store(true, Ordering::Relaxed);
@@ -176,7 +177,7 @@ async fn replacing_the_server_loses_no_queries() {
     }
     let connection = fixture.dns_client(CLIENT).tcp(&question("web.", RecordType::A)).await;
     assert_eq!(connection.answers.len(), 1);
-    assert!(fixture.log().contains("took over the sockets of the previous DNS server"));
+    assert!(fixture.log().contains("took over the sockets of the previous process"));
 }
 
 #[tokio::test]
@@ -184,10 +185,10 @@ async fn dns_server_is_replaced_when_listen_address_is_changed() {
     let mut fixture = Fixture::new();
     let former = fixture.serving(&table(1, 3, &[])).await;
     let old = fixture.dns_client(CLIENT);
-    fixture.launch.listen = Fixture::new().launch.listen;
+    fixture.launch.location.listen = Fixture::new().launch.location.listen;
     let (control, origin) = fixture.server().await;
     assert_eq!(origin, Origin::Started);
-    timeout(TEST_TIMEOUT, former.gone()).await.unwrap();
+    timeout(TEST_TIMEOUT, former.helper.gone()).await.unwrap();
     assert_eq!(
         fixture.dns_client(CLIENT).addresses("web.").await.1.len(),
         1,
@@ -195,7 +196,7 @@ async fn dns_server_is_replaced_when_listen_address_is_changed() {
     );
     let closed = timeout(TEST_TIMEOUT, async { while old.try_connect().await.is_ok() {} }).await;
     assert!(closed.is_ok(), "the old address still accepts connections");
-    assert_eq!(control.identity().listen, fixture.launch.listen);
+    assert_eq!(control.helper.identity().listen, fixture.launch.location.listen);
 }
 
 #[tokio::test]
@@ -206,11 +207,15 @@ async fn dns_server_is_replaced_when_executable_is_changed() {
     // file, and executing the copy would fail with `ETXTBSY`.
     let upgraded = fixture.directory.join("upgraded");
     assert!(
-        std::process::Command::new("cp").args([&fixture.launch.exe, &upgraded]).status().unwrap().success()
+        std::process::Command::new("cp")
+            .args([&fixture.launch.executable, &upgraded])
+            .status()
+            .unwrap()
+            .success()
     );
-    fixture.launch.exe = upgraded;
+    fixture.launch.executable = upgraded;
     assert_eq!(fixture.server().await.1, Origin::Started);
-    timeout(TEST_TIMEOUT, former.gone()).await.unwrap();
+    timeout(TEST_TIMEOUT, former.helper.gone()).await.unwrap();
     assert_eq!(fixture.dns_client(CLIENT).addresses("web.").await.1.len(), 1);
     assert_eq!(fixture.server().await.1, Origin::Adopted);
 }
@@ -219,12 +224,12 @@ async fn dns_server_is_replaced_when_executable_is_changed() {
 async fn unresponsive_dns_server_is_replaced() {
     let fixture = Fixture::new();
     let former = fixture.serving(&table(1, 3, &[])).await;
-    wait_for_file(&fixture.launch.state).await;
-    kill(pid_of(former.pid()), Signal::SIGSTOP).unwrap();
-    until(|| is_stopped(former.pid())).await;
+    wait_for_saved_table(&fixture.launch.args.state).await;
+    kill(pid_of(former.helper.pid()), Signal::SIGSTOP).unwrap();
+    until(|| is_stopped(former.helper.pid())).await;
     let (control, origin) = fixture.server().await;
     assert_eq!(origin, Origin::Started);
-    assert_ne!(control.pid(), former.pid());
+    assert_ne!(control.helper.pid(), former.helper.pid());
     assert_eq!(fixture.dns_client(CLIENT).addresses("web.").await.1.len(), 1);
 }
 
@@ -232,31 +237,52 @@ async fn unresponsive_dns_server_is_replaced() {
 async fn server_rejects_unknown_control_messages_as_unsupported() {
     let fixture = Fixture::new();
     fixture.server().await;
-    let mut stream = UnixStream::connect(&fixture.launch.control).await.unwrap();
-    stream.write_all(&Frame::encode(99, &7_u32).unwrap()).await.unwrap();
-    let answer = Frame::read(&mut stream).await.unwrap().unwrap();
-    assert_eq!(answer.protocol, LIFECYCLE);
-    assert_eq!(answer.decode::<LifecycleReply>().unwrap(), LifecycleReply::Unsupported);
-    stream.write_all(&Frame::encode(LIFECYCLE, &200_u8).unwrap()).await.unwrap();
-    let answer = Frame::read(&mut stream).await.unwrap().unwrap();
-    assert_eq!(answer.decode::<LifecycleReply>().unwrap(), LifecycleReply::Unsupported);
-    stream.write_all(&Frame::encode(LIFECYCLE, &Lifecycle::Hello).unwrap()).await.unwrap();
-    let answer = Frame::read(&mut stream).await.unwrap().unwrap();
-    assert!(matches!(answer.decode().unwrap(), LifecycleReply::Hello(Identity { .. })));
+    let mut channel =
+        Channel::connected(UnixStream::connect(&fixture.launch.location.control).await.unwrap());
+    for (protocol, body) in [(99, 0_u8), (LIFECYCLE, 200)] {
+        channel.send(protocol, &body).await.unwrap();
+        assert_eq!(channel.receive::<LifecycleReply>(LIFECYCLE).await.unwrap(), LifecycleReply::Unsupported);
+    }
+    assert!(matches!(channel.request(LIFECYCLE, &Lifecycle::Hello).await, Ok(LifecycleReply::Hello(_))));
+}
+
+#[tokio::test]
+async fn stop_kills_unresponsive_server() {
+    let fixture = Fixture::new();
+    let pid = spawn(&fixture.launch).await.unwrap();
+    kill(pid_of(pid), Signal::SIGSTOP).unwrap();
+    until(|| is_stopped(pid)).await;
+    stop(&fixture.launch.location.control).await.unwrap();
+    std::net::TcpListener::bind(fixture.launch.location.listen).unwrap();
+    assert!(!fixture.launch.location.control.exists());
+}
+
+#[tokio::test]
+async fn host_socket_is_bound_once_its_port_is_free() {
+    let (mut fixture, address) = (Fixture::new(), Fixture::new().launch.location.listen);
+    fixture.launch.args.node = Some(address);
+    let (taken, supervisor) = (std::net::TcpListener::bind(address).unwrap(), Supervisor::start());
+    supervisor.publish(fixture.launch.clone(), Arc::new(table(1, 3, &[]))).await.unwrap();
+    let (first, origin) = fixture.server().await;
+    assert_eq!(origin, Origin::Adopted);
+    drop(taken);
+    timeout(TEST_TIMEOUT, first.helper.gone()).await.unwrap();
+    std::net::TcpStream::connect(address).unwrap();
+    assert_eq!(fixture.dns_client(CLIENT).addresses("web.").await.1.len(), 1);
 }
 
 /// Simulates a DNS server from a different release. It reports `identity` in the handshake, and supports only the
 /// control messages `Hello` and `Exit`.
 async fn other_release(listener: tokio::net::UnixListener, identity: Identity) -> io::Result<()> {
     loop {
-        let (mut stream, _) = listener.accept().await?;
-        while let Ok(Some(frame)) = Frame::read(&mut stream).await {
-            let (reply, last) = match frame.decode::<Lifecycle>() {
-                Ok(Lifecycle::Hello) => (LifecycleReply::Hello(identity.clone()), false),
-                Ok(Lifecycle::Exit) => (LifecycleReply::Exiting, true),
-                _ => (LifecycleReply::Unsupported, false),
+        let mut channel = Channel::accepted(listener.accept().await?.0);
+        while let Ok(request) = channel.receive(LIFECYCLE).await {
+            let (reply, last) = match request {
+                Lifecycle::Hello => (LifecycleReply::Hello(identity.clone()), false),
+                Lifecycle::Exit => (LifecycleReply::Exiting, true),
+                Lifecycle::HandOver => (LifecycleReply::Unsupported, false),
             };
-            stream.write_all(&Frame::encode(LIFECYCLE, &reply).unwrap()).await?;
+            channel.send(LIFECYCLE, &reply).await.unwrap();
             if last {
                 return Ok(());
             }
@@ -267,17 +293,18 @@ async fn other_release(listener: tokio::net::UnixListener, identity: Identity) -
 #[tokio::test]
 async fn incompatible_server_is_stopped_and_replaced() {
     let fixture = Fixture::new();
-    let listener = tokio::net::UnixListener::bind(&fixture.launch.control).unwrap();
+    let listener = tokio::net::UnixListener::bind(&fixture.launch.location.control).unwrap();
     let identity = Identity {
         protocol: 77,
         pid: 1,
         listen: "127.0.0.9:1".parse().unwrap(),
         netns: 0,
         executable: (0, 0),
+        unbound: None,
     };
     let former = tokio::spawn(other_release(listener, identity));
-    let refused = DnsControl::connect(&fixture.launch.control).await.unwrap_err();
-    assert!(matches!(refused, ControlError::Incompatible { protocol: 77, .. }), "{refused}");
+    let refused = DnsControl::connect(&fixture.launch.location.control).await.map(drop).unwrap_err();
+    assert!(matches!(refused, Error::Incompatible { protocol: 77, .. }), "{refused}");
     let (control, origin) = fixture.server().await;
     assert_eq!(origin, Origin::Started);
     timeout(TEST_TIMEOUT, former).await.unwrap().unwrap().unwrap();

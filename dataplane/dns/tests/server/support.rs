@@ -11,8 +11,11 @@ use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode}
 use hickory_proto::rr::rdata::{A, SOA};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use imbl::OrdMap;
-use mesh_dns::client::{DnsControl, Launch, Origin};
+use mesh_dns::client::{DnsControl, Launch};
+use mesh_dns::server::Args;
 use mesh_dns::table::{Client, NameKind, NameTarget, Table, Zone};
+use mesh_helper::client::{Connection, Origin};
+use mesh_helper::{Location, log_file};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -41,23 +44,16 @@ impl Fixture {
         let directory = std::env::temp_dir().join(format!("mesh-dns-{}-{number}", std::process::id()));
         std::fs::create_dir_all(&directory).unwrap();
         let launch = Launch {
-            exe: env!("CARGO_BIN_EXE_mesh-dns-test-server").into(),
-            subcommand: Vec::new(),
-            netns: None,
-            listen: free_address(),
-            node: None,
-            control: directory.join("dns.sock"),
-            state: directory.join("dns.state"),
-            hold: None,
-            log: directory.join("dns.log"),
-            maps: directory.join("maps"),
+            executable: env!("CARGO_BIN_EXE_mesh-dns-test-server").into(),
+            location: Location { control: directory.join("dns.sock"), listen: free_address(), netns: None },
+            args: Args { node: None, state: directory.join("dns.state"), hold: None, maps: None },
         };
         Self { directory, launch }
     }
 
     pub async fn server(&self) -> (DnsControl, Origin) {
-        match DnsControl::adopt_or_spawn(&self.launch).await {
-            Ok(started) => started,
+        match Connection::adopt_or_spawn(&self.launch).await {
+            Ok((helper, origin)) => (DnsControl { helper }, origin),
             Err(error) => panic!("{error}\n{}", self.log()),
         }
     }
@@ -70,16 +66,16 @@ impl Fixture {
     }
 
     pub fn log(&self) -> String {
-        std::fs::read_to_string(&self.launch.log).unwrap_or_default()
+        std::fs::read_to_string(log_file(&self.launch.location.control)).unwrap_or_default()
     }
 
     pub fn dns_client(&self, from: Ipv4Addr) -> TestClient {
-        TestClient { server: self.launch.listen, from }
+        TestClient { server: self.launch.location.listen, from }
     }
 
     /// Returns the IDs of the running server processes that use this fixture's control socket.
     pub fn processes(&self) -> Vec<u32> {
-        let socket = self.launch.control.as_os_str().as_encoded_bytes();
+        let socket = self.launch.location.control.as_os_str().as_encoded_bytes();
         let runs_here = |pid: &u32| {
             let arguments = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
             arguments.split(|byte| *byte == 0).any(|argument| argument == socket)

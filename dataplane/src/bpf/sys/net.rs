@@ -8,10 +8,10 @@ use std::os::unix::fs::OpenOptionsExt;
 
 use nix::{Error, libc};
 
-/// Opens a persistent TAP device in the calling thread's network namespace, creating it if necessary. The file is
-/// non-blocking. Each frame starts with a `virtio_net_hdr` and may be a TSO frame without checksums
-/// (`Documentation/networking/tuntap.rst`).
-pub fn open_tap(name: &str) -> io::Result<File> {
+/// Opens a TAP device in the calling thread's network namespace, creating it if necessary. A new device disappears when
+/// the file is closed, unless `persist` is set. The file is non-blocking. Each frame starts with a `virtio_net_hdr` and
+/// may be a TSO frame without checksums (`Documentation/networking/tuntap.rst`).
+pub fn open_tap(name: &str, persist: bool) -> io::Result<File> {
     let file = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open("/dev/net/tun")?;
     let mut request = request(name);
     request.ifr_ifru.ifru_flags =
@@ -22,7 +22,9 @@ pub fn open_tap(name: &str) -> io::Result<File> {
     unsafe {
         Error::result(libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request))?;
         Error::result(libc::ioctl(file.as_raw_fd(), libc::TUNSETOFFLOAD, offloads))?;
-        Error::result(libc::ioctl(file.as_raw_fd(), libc::TUNSETPERSIST, libc::c_ulong::from(true)))?;
+        if persist {
+            Error::result(libc::ioctl(file.as_raw_fd(), libc::TUNSETPERSIST, libc::c_ulong::from(true)))?;
+        }
     }
     Ok(file)
 }

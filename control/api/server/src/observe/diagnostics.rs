@@ -52,7 +52,7 @@ const PEER_DOWN_BUT_REACHABLE: &str = "the peer is marked down but responds to p
 pub fn report(
     node: String,
     paths: Option<PathStatuses>,
-    sessions: &Result<BTreeMap<Ipv4Addr, bool>, String>,
+    sessions: &mesh_agent::encryption::Sessions,
 ) -> Diagnostics {
     let unchecked = paths
         .is_none()

@@ -3,13 +3,14 @@
 
 use std::fs::File;
 use std::io::{self, Write};
-use std::net::{TcpStream, ToSocketAddrs, UdpSocket};
+use std::net::{TcpStream, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::{UnixDatagram, UnixStream};
 use std::time::{Duration, Instant};
 
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 
+use super::resolver::resolve;
 use super::{LogRecord, OutputStream};
 use crate::error::RuntimeError;
 use crate::task::TaskLaunch;
@@ -95,24 +96,20 @@ impl Forwarder {
         }))
     }
 
-    /// Returns the connection to the log server, and connects first if necessary. The default syslog port is 514.
+    /// Returns the connection to the log server, and connects first if necessary.
     pub fn connect(&mut self) -> io::Result<&mut File> {
         if let Some(socket) = self.socket.take() {
             return Ok(self.socket.insert(socket));
         }
         let address = self.address.as_str();
-        let resolve = || {
-            let found = address.to_socket_addrs().or_else(|_| (address, 514).to_socket_addrs());
-            found?.next().ok_or(io::Error::from(io::ErrorKind::NotFound))
-        };
         let socket: OwnedFd = match self.scheme.as_str() {
             "unix" => UnixStream::connect(address)?.into(),
             "unixgram" => {
                 UnixDatagram::unbound().and_then(|socket| socket.connect(address).map(|()| socket))?.into()
             }
-            "tcp" => TcpStream::connect_timeout(&resolve()?, TIMEOUT)?.into(),
+            "tcp" => TcpStream::connect_timeout(&resolve(address)?, TIMEOUT)?.into(),
             _ => {
-                let server = resolve()?;
+                let server = resolve(address)?;
                 let socket = UdpSocket::bind(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
                 socket.connect(server).map(|()| socket)?.into()
             }

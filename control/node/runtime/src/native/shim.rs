@@ -5,6 +5,7 @@
 //!   writes its log and records its exit status. The shim outlives meshd and exits when the task does.
 //! - `shim exec DIR` and `shim probe DIR` run a command or a health check in the task.
 //! - `shim copy DIR VERB PATH` reads or writes the task's files.
+//! - `shim resolve ADDRESS` looks up a syslog server without privileges.
 
 pub mod copy;
 mod exec;
@@ -47,8 +48,9 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         (Some("copy"), Some([dir, verb, path])) => {
             copy::copy(&TaskDir::new(dir), &verb.to_string_lossy(), Path::new(path))
         }
+        (Some("resolve"), Some([address])) => crate::logs::resolver::main(&address.to_string_lossy()),
         _ => {
-            eprintln!("usage: shim run|exec|probe DIR | shim copy DIR VERB PATH");
+            eprintln!("usage: shim run|exec|probe DIR | shim copy DIR VERB PATH | shim resolve ADDRESS");
             ExitCode::from(USAGE)
         }
     }

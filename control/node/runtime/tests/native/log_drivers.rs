@@ -1,6 +1,8 @@
 //! The `syslog` and `journald` log drivers, and the cost of logging.
 
-use std::fs;
+use std::fs::{self, Permissions};
+use std::net::UdpSocket;
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixDatagram;
 use std::time::{Duration, Instant};
 
@@ -36,6 +38,34 @@ fn syslog_driver_sends_priority_and_tag() {
         let [out, err] = datagrams(node, &path, "syslog", &options).await;
         assert!(out.starts_with("<134>") && out.contains(" shell:1[") && out.ends_with("]: out\n"), "{out}");
         assert!(err.starts_with("<131>") && err.ends_with("]: err\n"), "{err}");
+    });
+}
+
+#[test]
+fn syslog_host_name_is_resolved_without_privileges() {
+    on_node(async |node| {
+        let server = UdpSocket::bind("127.0.0.1:0").expect("bind");
+        server.set_read_timeout(Some(TEST_TIMEOUT)).expect("timeout");
+        // Replace the resolver's files in the test's own mount namespace.
+        for (name, text) in [("hosts", "127.0.0.1 logs\n"), ("nsswitch.conf", "hosts: files\n")] {
+            let (file, target) = (node.dir.join(name), format!("/etc/{name}"));
+            fs::write(&file, text).expect("write");
+            fs::set_permissions(&file, Permissions::from_mode(0o644)).expect("chmod");
+            mount(Some(&file), target.as_str(), None::<&str>, MsFlags::MS_BIND, None::<&str>).expect("mount");
+        }
+        let address = format!("udp://logs:{}", server.local_addr().expect("address").port());
+        let options = [("syslog-address".to_owned(), address)].into();
+        let (mut first, mut second) = (shell(node, 83, "echo out").await, shell(node, 84, "true").await);
+        first.options.log_driver = Some(LogDriver { name: "syslog".to_owned(), options });
+        second.options.log_driver.clone_from(&first.options.log_driver);
+        let runtime = node.open().await;
+        run_to_end(&runtime, &first).await;
+        server.recv(&mut [0; 1024]).expect("a datagram");
+
+        fs::set_permissions(node.dir.join("hosts"), Permissions::from_mode(0o600)).expect("chmod");
+        runtime.prepare(&second).await.expect("prepare");
+        let error = runtime.start(&second.id).await.expect_err("only root can read the name");
+        assert!(error.to_string().contains("cannot resolve logs:"), "{error}");
     });
 }
 

@@ -5,8 +5,9 @@ use std::process::Command;
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
-use mesh_dns::client::{DnsControl, spawn_server};
+use mesh_dns::client::DnsControl;
 use mesh_dns::table::{Client, NODE, NODE_ZONE, NameKind, NameTarget, Table, Zone};
+use mesh_helper::client::spawn;
 
 use super::namespace::Netns;
 use crate::support::*;
@@ -33,13 +34,13 @@ fn ip(arguments: &str) {
 async fn loopback_listener_serves_only_host_processes() {
     let (node, neighbour, upstream) = (Netns::new(), Netns::new(), Upstream::start(found).await);
     let (mut fixture, server) = (Fixture::new(), SocketAddr::from((NODE, 53)));
-    fixture.launch.node = Some(server);
+    fixture.launch.args.node = Some(server);
     let launch = fixture.launch.clone();
     node.run(move || {
         let runtime = tokio::runtime::Runtime::new().unwrap();
-        runtime.block_on(spawn_server(&launch)).unwrap();
+        runtime.block_on(spawn(&launch)).unwrap();
     });
-    let control = DnsControl::connect(&fixture.launch.control).await.unwrap();
+    let control = DnsControl::connect(&fixture.launch.location.control).await.unwrap();
     control.publish(&published(upstream.address)).await.unwrap();
 
     let outside = neighbour.path.display().to_string();

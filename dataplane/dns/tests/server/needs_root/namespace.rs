@@ -9,6 +9,7 @@ use std::thread::JoinHandle;
 
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::RecordType;
+use mesh_helper::Helper as _;
 use nix::sched::{CloneFlags, unshare};
 
 use crate::support::*;
@@ -77,10 +78,10 @@ impl Drop for Netns {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dns_server_listens_in_own_netns_but_forwards_from_host_netns() {
     let (netns, upstream, mut fixture) = (Netns::new(), Upstream::start(found).await, Fixture::new());
-    fixture.launch.netns = Some(netns.path.clone());
-    fixture.launch.listen = (SERVER, 53).into();
+    fixture.launch.location.netns = Some(netns.path.clone());
+    fixture.launch.location.listen = (SERVER, 53).into();
     let control = fixture.serving(&table(1, 3, &[upstream.address])).await;
-    let server = fixture.launch.listen;
+    let server = fixture.launch.location.listen;
     let own = netns.ask(server, &question("web.", RecordType::A));
     assert_eq!(addresses(&own), (ResponseCode::NoError, vec!["10.0.1.2".parse().unwrap()]));
     let other = netns.ask(server, &question("example.com.", RecordType::A));
@@ -90,13 +91,13 @@ async fn dns_server_listens_in_own_netns_but_forwards_from_host_netns() {
 
     // The running DNS server may be reused only if it listens in the requested network namespace. Request a different
     // namespace, and check that a new server replaces the old server.
-    assert!(fixture.launch.matches(control.identity()));
+    assert!(fixture.launch.matches(control.helper.identity()));
     let again = Netns::new();
-    fixture.launch.netns = Some(again.path.clone());
-    assert!(!fixture.launch.matches(control.identity()));
+    fixture.launch.location.netns = Some(again.path.clone());
+    assert!(!fixture.launch.matches(control.helper.identity()));
     let (successor, _) = fixture.server().await;
-    tokio::time::timeout(TEST_TIMEOUT, control.gone()).await.unwrap();
-    assert_ne!(successor.pid(), control.pid());
+    tokio::time::timeout(TEST_TIMEOUT, control.helper.gone()).await.unwrap();
+    assert_ne!(successor.helper.pid(), control.helper.pid());
     let own = again.ask(server, &question("web.", RecordType::A));
     assert_eq!(addresses(&own).1.len(), 1);
 }

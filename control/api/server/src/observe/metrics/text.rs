@@ -123,9 +123,10 @@ fn write_policy(to: &mut Families<'_>, counts: &[PolicyCount]) -> fmt::Result {
             Verdict::Audited => "audit",
             _ => continue,
         };
-        *totals
+        let total = totals
             .entry([("service", service.as_str()), ("label", label.key()), ("action", action)])
-            .or_default() += count;
+            .or_default();
+        *total = total.saturating_add(*count);
     }
     let help = "Number of packets and DNS queries that matched no rule of a service's network policy.";
     to.family(

@@ -11,8 +11,8 @@ use rustix::net::{
 use tokio::io::Interest;
 use tokio::net::UnixStream;
 
-/// Number of descriptors that are passed: the UDP socket and the TCP listener.
-const COUNT: usize = 2;
+/// Number of descriptors that are passed. The DNS server of release 0.2.0 accepts no other number.
+pub const COUNT: usize = 2;
 
 /// Sends the sockets as ancillary data attached to one dummy byte.
 pub async fn send(stream: &UnixStream, sockets: [BorrowedFd<'_>; COUNT]) -> io::Result<()> {

@@ -1,0 +1,102 @@
+//! Runs helper processes: unprivileged servers that handle network input for meshd and outlive it.
+//!
+//! A helper has two halves. In meshd, a [`Helper`] describes the process, and a [`client::Supervisor`] starts or adopts
+//! it, sends it tables, and replaces it when it crashes or hangs. In the helper, [`server::main`] takes over the
+//! predecessor's sockets, confines the process and runs a [`server::Service`].
+//!
+//! meshd does not trust a helper. `docs/project/helpers.md` describes the design.
+
+pub mod client;
+mod error;
+mod process;
+pub mod protocol;
+pub mod server;
+
+use std::ffi::OsString;
+use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+pub use error::Error;
+use protocol::{Identity, Message};
+
+/// Path of the running executable.
+pub const OWN_EXECUTABLE: &str = "/proc/self/exe";
+
+/// The settings and the control protocol of a helper process.
+pub trait Helper: Send + Sync + 'static {
+    /// The name of the helper in log lines, such as `DNS server`.
+    const NAME: &str;
+    /// The version of the requests and replies. It starts at 1 and must increase whenever their encoding changes.
+    const PROTOCOL: u16;
+
+    /// The configuration that the helper serves from.
+    type Table: Send + Sync;
+    /// The helper's report after it has activated a table.
+    type Status: Send;
+    type Request: Message;
+    type Reply: Message;
+
+    fn location(&self) -> &Location;
+
+    /// Returns the executable, and all arguments except the flags of [`Location`].
+    fn command_line(&self) -> (&Path, Vec<OsString>);
+
+    /// Returns the request that activates `table`. `previous` is the last table that the helper acknowledged on the
+    /// same connection, so the request may hold only the differences.
+    fn publication(version: u64, table: &Self::Table, previous: Option<&Self::Table>) -> Self::Request;
+
+    /// Returns the table version and the status in `reply`, or `None` if the reply does not acknowledge a table.
+    fn acknowledgement(reply: Self::Reply) -> Option<(u64, Self::Status)>;
+
+    /// Returns whether a new process could bind this entry of [`Identity::unbound`]. A confined process cannot retry a
+    /// privileged bind, so the supervisor replaces the process instead.
+    fn can_bind(&self, _socket: u8) -> bool {
+        false
+    }
+
+    /// Returns whether a running process is equivalent to the process that these settings would start.
+    fn matches(&self, running: &Identity) -> bool {
+        let wanted = self.location().identity(Self::PROTOCOL, self.command_line().0);
+        wanted.is_ok_and(|wanted| wanted.executable == running.executable && wanted.listens_like(running))
+            && !running.unbound.iter().flatten().any(|socket| self.can_bind(*socket))
+    }
+}
+
+/// The addresses of a helper process.
+#[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
+pub struct Location {
+    /// Path of the Unix control socket
+    #[arg(long)]
+    pub control: PathBuf,
+    /// Address on which to receive network traffic
+    #[arg(long)]
+    pub listen: SocketAddr,
+    /// Path of the network namespace to listen in [default: the current namespace]
+    #[arg(long)]
+    pub netns: Option<PathBuf>,
+}
+
+impl Location {
+    fn identity(&self, protocol: u16, executable: &Path) -> Result<Identity, Error> {
+        let inspect = |path: &Path| path.metadata().map_err(Error::file("inspect", path));
+        let executable = inspect(executable)?;
+        Ok(Identity {
+            protocol,
+            pid: std::process::id(),
+            listen: self.listen,
+            netns: inspect(self.netns.as_deref().unwrap_or(Path::new("/proc/self/ns/net")))?.ino(),
+            executable: (executable.dev(), executable.ino()),
+            unbound: None,
+        })
+    }
+}
+
+/// Returns the file to which the helper with the control socket `control` logs, unless meshd logs to the journal.
+pub fn log_file(control: &Path) -> PathBuf {
+    control.with_extension("log")
+}
+
+fn lock_file(control: &Path) -> PathBuf {
+    control.with_added_extension("lock")
+}
