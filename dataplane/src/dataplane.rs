@@ -36,7 +36,6 @@ use crate::paths::{PathStatuses, Paths};
 use crate::policy::{self, Connection, PolicyCount, Verdict};
 use crate::probes::{ProbeResults, Probes};
 use crate::reconciler::{Applied, Reconciler, Report};
-use crate::sockmap::SockmapRedirect;
 use crate::vips::{self, VipView};
 
 /// Maximum number of flow records buffered for a slow subscriber. Older records are dropped.
@@ -55,9 +54,6 @@ pub struct Config {
     pub resync_every: Option<Duration>,
     /// Mode in which to attach the XDP program.
     pub xdp: XdpMode,
-    /// Whether tasks may opt in to sockmap redirect, which passes TCP data directly between the sockets of tasks on
-    /// this node. Defaults to `true`.
-    pub socket_lb: bool,
     /// Interval at which the network path to each peer node is checked for MTU and checksum problems. Defaults to one
     /// minute. With `None`, paths are checked only by [`Dataplane::check_paths`].
     pub check_paths_every: Option<Duration>,
@@ -73,7 +69,6 @@ impl Default for Config {
             flow_capacity: None,
             resync_every: Some(Duration::from_secs(30)),
             xdp: XdpMode::default(),
-            socket_lb: true,
             check_paths_every: Some(Duration::from_mins(1)),
             traffic_metrics: true,
         }
@@ -142,8 +137,7 @@ impl Dataplane {
             (verdict_program.map_err(background("the policy query program"))?, netns.clone());
         edges::set_enabled(&pins, config.traffic_metrics)?;
         let map_ids = programs.map_ids();
-        let sockets = SockmapRedirect::new(&pins, config.socket_lb);
-        let reconciler = Reconciler::new(&netns, &run_dir, programs, attached, config.xdp, sockets)?;
+        let reconciler = Reconciler::new(&netns, &run_dir, programs, attached, config.xdp)?;
         let (applied, healed) = (reconciler.applied.subscribe(), Arc::clone(&reconciler.healed));
         let reconciler = Arc::new(Mutex::new(reconciler));
         let (records, _) = broadcast::channel(FLOW_RECORD_BUFFER);
@@ -244,12 +238,6 @@ impl Dataplane {
     /// Subscribes to the XDP mode in effect. The value is `None` until the first state is applied.
     pub async fn xdp_status(&self) -> watch::Receiver<Option<XdpStatus>> {
         self.reconciler.lock().await.xdp_status.subscribe()
-    }
-
-    /// Subscribes to the status of sockmap redirect, which is `on` or `off (<reason>)`. The value is `None` while no
-    /// task requests sockmap redirect.
-    pub async fn socket_lb_status(&self) -> watch::Receiver<Option<String>> {
-        self.reconciler.lock().await.sockets.status.subscribe()
     }
 
     /// Subscribes to the status of the network path to each peer node. Subscribers are notified when a path's MTU

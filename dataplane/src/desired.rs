@@ -217,10 +217,6 @@ pub struct LocalEndpoint {
     ///
     /// Exactly one endpoint of each task has this field set. That endpoint gets the route to [`DNS_SERVER`].
     pub dns_client: Option<Ipv4Addr>,
-    /// Whether to pass TCP data directly between sockets (sockmap redirect, see [`mesh_abi::sockets`]). This applies
-    /// only to connections with other endpoints on this node that also set this flag.
-    #[serde(default)]
-    pub joins_sockets: bool,
     /// Network policy of the task's service, if it has one.
     #[serde(default)]
     pub policy: Option<Policy>,

@@ -54,7 +54,6 @@ pub mod policy;
 mod probes;
 mod reconciler;
 mod reserved_ports;
-mod sockmap;
 pub mod sysctl;
 pub mod uplinks;
 pub mod validate;

@@ -35,7 +35,6 @@ use crate::plan::{
 };
 use crate::policy::PolicyMaps;
 use crate::reserved_ports::ReservedPorts;
-use crate::sockmap::SockmapRedirect;
 use crate::validate::{Problem, remove_invalid};
 
 /// Maximum number of endpoints created or configured concurrently.
@@ -88,8 +87,6 @@ pub struct Reconciler {
     policies: PolicyMaps,
     /// BPF maps holding the DNS records with which the eBPF programs answer queries.
     pub names: NameMaps,
-    /// The state of sockmap redirect, which passes TCP data directly between the sockets of local tasks.
-    pub sockets: SockmapRedirect,
     reserved_ports: ReservedPorts,
     held_ports: HeldPorts,
     /// The most recently applied state. Subscribers can read it without waiting for the reconciler's lock.
@@ -134,7 +131,6 @@ impl Reconciler {
         programs: Programs,
         attached: BTreeSet<Attachment>,
         xdp: XdpMode,
-        sockets: SockmapRedirect,
     ) -> Result<Self, DataplaneError> {
         let pins = Pins::new(run_dir);
         set_host_sysctls(netns)?;
@@ -146,7 +142,6 @@ impl Reconciler {
             policies: PolicyMaps::open(&pins)?,
             names: NameMaps::open(&pins)?,
             tunnel_mtus: host_interfaces::tunnel_mtus(&pins)?,
-            sockets,
             pins,
             reserved_ports: ReservedPorts::new(netns, run_dir),
             held_ports: HeldPorts::new(netns),
@@ -312,7 +307,6 @@ impl Reconciler {
         if report.policy_writes > 0 {
             errors.extend(self.maps.invalidate_flow_cache().err().map(DataplaneError::from));
         }
-        self.sockets.follow(&state).await;
         self.follow_tunnel_uplink(&state.node, &interfaces);
         self.cached_interfaces = Some(interfaces);
 

@@ -57,10 +57,9 @@ type BenchError = Box<dyn Error + Send + Sync>;
 /// of results.
 type Part = (&'static str, &'static str, fn(&mut Vec<Row>) -> Result<(), BenchError>);
 
-const PARTS: [Part; 18] = [
+const PARTS: [Part; 17] = [
     ("dataplane: throughput vs plain routing", "others (× plain routing)", traffic::versus_routing),
     ("dataplane: traffic metrics", "× plain routing", traffic::metrics),
-    ("dataplane: sockmap redirect", "others", traffic::sockmap_redirect),
     ("dataplane: encrypted overlay", "unencrypted", traffic::encrypted),
     ("dataplane: network policy with 10,000 rules", "nftables", policy::many),
     ("dataplane: XDP with 10,000 published ports", "", packets::xdp_with_many_ports),

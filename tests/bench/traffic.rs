@@ -1,11 +1,9 @@
 //! Compares the throughput of the mesh with plain routing through the same nodes, and with other load balancers and
 //! overlays.
 
-use std::net::Ipv4Addr;
-
 use super::BenchError;
 use super::load::{Load, NetPath, Throughput, rates, serve};
-use super::network_tests::world::{PUBLISHED, TARGET, VIP, VNI, World};
+use super::network_tests::world::{PUBLISHED, TARGET, VIP, World};
 use super::peers::{Peer, Routed};
 use super::table::{Row, Target};
 use super::world::stay_on_one_cpu;
@@ -108,34 +106,6 @@ pub fn metrics(rows: &mut Vec<Row>) -> Result<(), BenchError> {
             let row =
                 Row::new(load.name(), &reference, reached.ratio, "× metrics off", Target::AtLeast(0.97));
             rows.push(row.with(&load.show(reached.rate)));
-        }
-        Ok(())
-    })
-}
-
-/// Measures the throughput between two tasks on one node that connect through a VIP and use sockmap redirect. The
-/// baseline is a loopback connection within one task.
-pub fn sockmap_redirect(rows: &mut Vec<Row>) -> Result<(), BenchError> {
-    on_one_cpu(async {
-        let mut world = World::with_service(1, 1).await;
-        for id in [2, 3] {
-            world.add_task(id.into(), 0, VNI, Ipv4Addr::new(10, 0, 1, 10 + id));
-        }
-        world.joined = [1, 2].into();
-        world.apply().await;
-        serve(&world.task(1).netns)?;
-        let paths = [(1, Ipv4Addr::LOCALHOST), (2, VIP), (3, VIP)]
-            .map(|(id, to)| NetPath::new(&world.task(id).netns, to, TARGET));
-        for load in TCP {
-            let reached = rates(&paths.each_ref(), load)?;
-            let (ours, others) = (reached[1], format!("without sockmap {:.2}", reached[2].ratio));
-            let row = match load {
-                Load::Requests => {
-                    Row::new(load.name(), &others, ours.ratio, "× loopback", Target::AtLeast(1.8))
-                }
-                _ => Row::without_target(load.name(), &others, ours.ratio, "× loopback"),
-            };
-            rows.push(row.with(&load.show(ours.rate)));
         }
         Ok(())
     })

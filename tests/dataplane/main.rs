@@ -19,7 +19,6 @@ mod ownership;
 mod path_checks;
 mod paths;
 mod policy;
-mod sockmap;
 mod takeover;
 mod traffic;
 mod upgrade;

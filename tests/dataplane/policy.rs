@@ -1,47 +1,13 @@
-//! Tests the parts of network policy that the packet tests cannot cover: sockmap redirect, encryption and eBPF map
-//! errors.
+//! Tests the parts of network policy that the packet tests cannot cover: encryption and eBPF map errors.
 
-use std::io::{Read, Write};
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::net::Ipv4Addr;
 use std::process::Command;
-use std::time::Instant;
 
 use mesh_dataplane::DataplaneError;
 use mesh_policy::Label;
 
-use crate::traffic::{TIMEOUT, tcp, tcp_server};
+use crate::traffic::{tcp, tcp_server};
 use crate::world::{TARGET, VIP, VNI, World, shell};
-
-#[tokio::test(flavor = "multi_thread")]
-async fn revoking_access_resets_sockmap_connections() {
-    let mut world = crate::sockmap::world().await;
-    world.guard(1, Label::Allow, "task2:80").await;
-    let listener = world.task(1).netns.run(|| TcpListener::bind(("0.0.0.0", TARGET))).unwrap().unwrap();
-    let connect = || {
-        let ends = [TcpStream::connect((VIP, TARGET)).unwrap(), listener.accept().unwrap().0];
-        ends.map(|end| end.set_read_timeout(Some(TIMEOUT)).map(|()| end).unwrap())
-    };
-    let pairs = world.task(2).netns.run(|| [connect(), connect()]).unwrap();
-    let carries = |[mut from, mut to]: [&TcpStream; 2]| {
-        from.write_all(b"x").unwrap();
-        // Wait until the byte arrives, or until the sender gets a TCP reset because the policy denied the packet.
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            assert!(Instant::now() < deadline, "the write was neither delivered nor rejected");
-            to.set_nonblocking(true).unwrap();
-            match (to.read(&mut [0]).is_ok(), from.take_error().unwrap()) {
-                (false, None) => std::thread::yield_now(),
-                (has_data, _) => return has_data,
-            }
-        }
-    };
-    let directions = [[&pairs[0][0], &pairs[0][1]], [&pairs[1][1], &pairs[1][0]]];
-    let before = world.nodes[0].packets("socket").await;
-    assert_eq!(directions.map(carries), [true; 2]);
-    assert_eq!(world.nodes[0].packets("socket").await - before, 2);
-    world.guard(1, Label::Allow, "task2:81").await;
-    assert_eq!(directions.map(carries), [false; 2]);
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rules_apply_on_encrypted_networks_and_survive_a_restart() {

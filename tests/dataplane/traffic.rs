@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
 use std::sync::mpsc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mesh_dataplane::netns::Netns;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
@@ -26,7 +26,7 @@ pub fn tcp_server(netns: &Netns, port: u16, name: &str) {
             std::thread::spawn(move || {
                 let _ = stream.write_all(format!("{name} {peer}\n").as_bytes());
                 let mut buffer = vec![0; 65_536];
-                while let Ok(length) = read_until_timeout(&mut stream, None, &mut buffer)
+                while let Ok(length) = stream.read(&mut buffer)
                     && length > 0
                     && stream.write_all(&buffer[..length]).is_ok()
                 {}
@@ -35,24 +35,6 @@ pub fn tcp_server(netns: &Netns, port: u16, name: &str) {
     };
     drop(netns.spawn(serve).unwrap());
     is_ready.recv().unwrap();
-}
-
-/// Reads from `from`, retrying on `WouldBlock` until `limit` has elapsed. The retry is needed because a blocking read
-/// on a socket in an eBPF sockmap sometimes fails with `WouldBlock` before its timeout.
-fn read_until_timeout(
-    from: &mut impl Read,
-    limit: Option<Duration>,
-    buffer: &mut [u8],
-) -> std::io::Result<usize> {
-    let begun = Instant::now();
-    loop {
-        match from.read(buffer) {
-            Err(error)
-                if error.kind() == ErrorKind::WouldBlock
-                    && limit.is_none_or(|limit| begun.elapsed() < limit) => {}
-            read => return read,
-        }
-    }
 }
 
 /// Starts a UDP server that replies to each datagram with `name`, the client's address and the payload.
@@ -85,8 +67,7 @@ pub struct EchoConnection {
 
 impl Read for EchoConnection {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
-        let limit = self.stream().read_timeout()?;
-        read_until_timeout(&mut self.reader, limit, buffer)
+        self.reader.read(buffer)
     }
 }
 

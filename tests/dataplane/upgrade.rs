@@ -187,3 +187,22 @@ async fn connections_opened_during_conntrack_copy_survive() {
     }
     wait_until_freed(old_flows);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn upgrade_stops_sockmap_redirect_of_previous_release() {
+    let mut world = World::with_service(1, 1).await;
+    let node = &mut world.nodes[0];
+    node.dataplane = None;
+    let pins = ["maps/SOCKET_OWNERS", "maps/SOCKETS", "links/socket_established", "links/socket_admit"]
+        .map(|pin| node.run_dir.join("bpf").join(pin));
+    // meshd recognises a pin by its name, so one map can stand in for all of them.
+    let layout = aya_obj::Map::new_from_params(MapType::Hash as u32, 16, 4, 1, 0);
+    let old = MapData::create(layout, "old", None).unwrap();
+    for pin in &pins {
+        old.pin(pin).unwrap();
+    }
+    let mut owners: HashMap<_, [u8; 16], u32> = node.map("SOCKET_OWNERS").try_into().unwrap();
+    owners.insert([1; 16], 1, 0).unwrap();
+    node.open().await;
+    assert_eq!((owners.keys().count(), pins.map(|pin| pin.exists())), (0, [false; 4]));
+}

@@ -98,7 +98,6 @@ pub struct Node {
     netns_path: PathBuf,
     pub dataplane: Option<Dataplane>,
     pub xdp: XdpMode,
-    pub socket_lb: bool,
     pub traffic_metrics: bool,
 }
 
@@ -126,7 +125,6 @@ impl Node {
             }),
             resync_every: None,
             xdp: self.xdp,
-            socket_lb: self.socket_lb,
             traffic_metrics: self.traffic_metrics,
             check_paths_every: None,
         };
@@ -177,8 +175,6 @@ pub struct World {
     pub vips: Vec<Vip>,
     pub published: Vec<PublishedPort>,
     pub reply: IngressReply,
-    /// IDs of the task interfaces whose sockets should use eBPF sockmap redirect.
-    pub joined: BTreeSet<EndpointId>,
     /// Network policy by task. Each task belongs to its own service, `task<ID>`.
     pub policies: BTreeMap<EndpointId, Policy>,
     pub switch: Netns,
@@ -203,7 +199,6 @@ impl World {
             vips: Vec::new(),
             published: Vec::new(),
             reply: IngressReply::Through,
-            joined: BTreeSet::new(),
             policies: BTreeMap::new(),
             switch,
             folder,
@@ -221,7 +216,6 @@ impl World {
                 netns_path,
                 dataplane: None,
                 xdp: XdpMode::Off,
-                socket_lb: true,
                 traffic_metrics: true,
             };
             node.open().await;
@@ -348,7 +342,6 @@ impl World {
                 ifname: task.ifname.to_owned(),
                 default_route: task.ifname == "eth0",
                 dns_client: (task.ifname == "eth0").then(|| dns_client(task.id)),
-                joins_sockets: self.joined.contains(&task.id),
                 policy: self.policies.get(&task.id).cloned(),
             })
         } else {

@@ -268,13 +268,7 @@ impl Lab {
 
     pub fn ctl_on(&self, node: u8, arguments: &[&str]) -> CmdOutput {
         let host = format!("unix://{}", self.socket(node).display());
-        let mut line = [&["-H", &host], arguments].concat();
-        if arguments.starts_with(&["service", "create"])
-            && std::env::var("MESH_SOCKET_LB").as_deref() == Ok("on")
-        {
-            line.insert(4, "--label=mesh.socket-lb=on");
-        }
-        meshctl(&line)
+        meshctl(&[&["-H", &host], arguments].concat())
     }
 
     pub fn socket(&self, node: u8) -> PathBuf {

@@ -53,23 +53,3 @@ fn task_reaches_itself_through_own_vip() {
         assert_ne!(addresses("web"), vec![Ipv4Addr::UNSPECIFIED]);
     });
 }
-
-#[test]
-fn adding_socket_lb_label_enables_sockmap_redirect_without_restarting_tasks() {
-    let lab = Lab::up("joined", 1);
-    lab.must("network create -d overlay app");
-    lab.must("service create --name web --network app --replicas 2 mesh/whoami:1");
-    let (task, all) = (lab.running("web").remove(0), task_ids(&lab, "web"));
-    lab.must("service update --label-add mesh.socket-lb=on web");
-    assert!(lab.must("info").contains("socket-lb=on"), "{}", lab.must("info"));
-    let writes = || lab.api(1, "/mesh/v1/counters")["Paths"]["socket"]["Packets"].as_u64().unwrap_or(0);
-    let before = writes();
-    assert_eq!(
-        lab.inside_task(1, &task.id, || responders(50, || whoami(SocketAddrV4::new(
-            addresses("web")[0],
-            80
-        )))),
-        all
-    );
-    assert!(writes() >= before + 50);
-}

@@ -10,7 +10,7 @@ use mesh_abi::drop::DropReason;
 use mesh_abi::edge::{DENIED_WINDOW, EdgeCounters, EdgeKey, EdgeUsage, OUTSIDE, Quota, Target};
 use mesh_abi::map;
 use mesh_abi::meter::{METERS_LEN, Meter};
-use mesh_abi::net::{Endpoint, JOINS_SOCKETS};
+use mesh_abi::net::Endpoint;
 use mesh_abi::record::Event;
 use mesh_policy::Label;
 use mesh_traffic::Counts;
@@ -195,21 +195,12 @@ fn requests_are_counted_when_per_flow_counters_are_exhausted() {
 }
 
 #[test]
-fn payload_is_not_counted_with_metrics_off_or_sockmap_redirect() {
+fn payload_is_not_counted_with_metrics_off() {
     let mut off = world();
     off.map::<Array<&mut MapData, u32>>(map::EDGE_METRICS).set(0, 0, 0).unwrap();
     let mut connection = Connection::open(off, [1000, 5000]);
     connection.exchange(200);
     assert_eq!(edges(&mut connection.world), BTreeMap::new());
-    drop(connection);
-    let mut redirected = world();
-    for (_, endpoint) in redirected.all::<u32, Endpoint>(map::ENDPOINTS_BY_ID) {
-        redirected.endpoint(Endpoint { flags: JOINS_SOCKETS, ..endpoint });
-    }
-    let mut connection = Connection::open(redirected, [1000, 5000]);
-    connection.exchange(200);
-    let counts = ann_to_bob(&mut connection.world);
-    assert_eq!([counts.opened, counts.redirected, counts.sent, counts.response_count()], [1, 1, 0, 0]);
 }
 
 #[test]

@@ -67,17 +67,5 @@ fn compiled_maps_and_programs_match_abi_definitions() {
         ebpf.maps().map(|(name, _)| name).filter(|name| !name.starts_with('.')).collect();
     assert_eq!(maps, BTreeSet::from(map::ALL));
     let programs: BTreeSet<&str> = ebpf.programs().map(|(name, _)| name).collect();
-    assert_eq!(
-        programs,
-        program::ALL
-            .into_iter()
-            .chain([
-                program::UPLINK_XDP,
-                program::SOCKET_ESTABLISHED,
-                program::SOCKET_ADMIT,
-                program::SOCKET_SEND,
-                program::SOCKET_RECEIVE
-            ])
-            .collect()
-    );
+    assert_eq!(programs, program::ALL.into_iter().chain([program::UPLINK_XDP,]).collect());
 }

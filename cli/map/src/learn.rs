@@ -21,8 +21,7 @@ pub struct Learned {
 /// Returns whether the edge's target has sent data or accepted a TCP connection. A UDP flow without a reply does not
 /// count, because the target's node may have denied it.
 fn has_passed(edge: &MapEdge) -> bool {
-    edge.traffic.received.is_some_and(|bytes| bytes != 0)
-        || (edge.traffic.opened != 0 && edge.protocol == "tcp")
+    edge.traffic.received != 0 || (edge.traffic.opened != 0 && edge.protocol == "tcp")
 }
 
 /// Quotes `text` as a YAML string that Compose does not interpolate.
@@ -111,7 +110,7 @@ mod tests {
     #[test]
     fn learned_labels_allow_only_successful_traffic() {
         let mut one_way = edge("shop_web", "shop_db", 8125);
-        one_way.traffic.received = Some(0);
+        one_way.traffic.received = 0;
         let udp = |edge| MapEdge { protocol: "udp".to_owned(), ..edge };
         let mut denied_datagrams = udp(denied_edge("shop_web", "shop_db", 53));
         denied_datagrams.traffic.opened = 1;

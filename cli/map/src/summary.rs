@@ -111,7 +111,7 @@ impl Summary {
         ];
         let problems =
             failures.iter().filter(|(_, count)| *count != 0).map(|(name, count)| format!("{name}: {count}"));
-        let bytes = traffic.sent.zip(traffic.received).map(|(sent, received)| sent.saturating_add(received));
+        let bytes = traffic.sent.saturating_add(traffic.received);
         let unit = match requests {
             Some(_) => "req/s",
             None if is_lookup(edge) => "DNS/s",
@@ -123,9 +123,7 @@ impl Summary {
             success: or_unmeasured(traffic.success_rate.map(percent)),
             p50: or_unmeasured(requests.and_then(|it| it.p50).map(duration)),
             p99: or_unmeasured(requests.and_then(|it| it.p99).map(duration)),
-            throughput: or_unmeasured(
-                bytes.map(|bytes| format!("{}B/s", number(per_second(bytes, traffic)))),
-            ),
+            throughput: format!("{}B/s", number(per_second(bytes, traffic))),
             problems: problems.collect::<Vec<_>>().join(", "),
         }
     }
@@ -142,7 +140,7 @@ impl Summary {
             _ if has_latency => [rate, format!("{success} · {p50}")],
             Health::Failing | Health::Degraded => [rate, format!("{success} ok")],
             _ if edge.port == 0 => [rate, "other".to_owned()],
-            _ => [if traffic.sent.is_some() { throughput } else { rate }, port],
+            _ => [throughput, port],
         }
     }
 }

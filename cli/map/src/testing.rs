@@ -18,8 +18,8 @@ pub fn edge(caller: &str, target: &str, port: u16) -> MapEdge {
     let traffic = EdgeTraffic {
         seconds: 60,
         opened: 60,
-        sent: Some(600),
-        received: Some(600),
+        sent: 600,
+        received: 600,
         success_rate: Some(1.0),
         ..EdgeTraffic::default()
     };
@@ -42,13 +42,6 @@ pub fn http_edge(caller: &str, target: &str, millis: u64) -> MapEdge {
 
 /// Returns an edge whose connections have all been denied.
 pub fn denied_edge(caller: &str, target: &str, port: u16) -> MapEdge {
-    let traffic = EdgeTraffic {
-        seconds: 60,
-        denied: 3,
-        sent: Some(0),
-        received: Some(0),
-        success_rate: Some(0.0),
-        ..EdgeTraffic::default()
-    };
+    let traffic = EdgeTraffic { seconds: 60, denied: 3, success_rate: Some(0.0), ..EdgeTraffic::default() };
     MapEdge { traffic, ..edge(caller, target, port) }
 }

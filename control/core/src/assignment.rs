@@ -278,8 +278,7 @@ pub struct ServiceView {
     /// The service's published ports, in both ingress and host mode.
     #[n(7)]
     pub published: Vec<PublishedView>,
-    /// Whether the service's connections may bypass the network stack through a sockmap redirect. See
-    /// [`SOCKET_LB`](crate::label::SOCKET_LB).
+    /// Unused, and always sent as `false`. Release 0.2.0 cannot decode a view without this field.
     #[n(8)]
     pub joins_sockets: bool,
     /// The share of traffic that goes to the new version of the service while a canary update is in progress.

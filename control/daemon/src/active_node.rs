@@ -94,7 +94,6 @@ pub fn dataplane_config(config: &Config) -> mesh_dataplane::Config {
         run_dir: config.run_dir.clone(),
         flow_capacity: config.max_connections.map(FlowCapacity::of_connections),
         xdp: config.xdp,
-        socket_lb: config.socket_lb,
         traffic_metrics: config.traffic_metrics,
         ..mesh_dataplane::Config::default()
     }
@@ -404,10 +403,6 @@ async fn start_agent(
         node_facts::follow(facts.clone(), config.uplinks.clone(), addresses, inbox.events(), stop.clone()),
     );
     essential::spawn("XDP label", node_description::follow("xdp", dataplane.xdp_status().await));
-    essential::spawn(
-        "socket-lb label",
-        node_description::follow("socket-lb", dataplane.socket_lb_status().await),
-    );
     essential::spawn(
         "reachability reports",
         mesh_agent::reachability::follow(dataplane.probe_results(), inbox.events()),

@@ -75,9 +75,8 @@ pub struct Config {
     pub uplinks: Vec<String>,
     /// XDP mode for the interface with the data path address. Defaults to `auto`.
     pub xdp: XdpMode,
-    /// Whether services may opt in to sockmap redirect, which passes data directly between local TCP sockets. Defaults
-    /// to `true`.
-    pub socket_lb: bool,
+    /// Whether the removed setting `socket-lb` is present, which causes a warning.
+    pub has_socket_lb: bool,
     /// Whether this node counts its traffic for the service map. Defaults to `true`.
     pub traffic_metrics: bool,
     /// Interval at which this node rotates its key for encrypted overlay networks. At least 5 seconds; defaults to 12
@@ -205,12 +204,8 @@ impl Config {
             data_path_port: settings.data_path_port.or(file.data_path_port),
             uplinks,
             xdp: xdp.parse().map_err(|reason: &str| invalid_value("xdp", &xdp, reason))?,
-            socket_lb: switch("socket-lb", settings.socket_lb.or(file.socket_lb), "auto")?,
-            traffic_metrics: switch(
-                "traffic-metrics",
-                settings.traffic_metrics.or(file.traffic_metrics),
-                "on",
-            )?,
+            has_socket_lb: settings.socket_lb.or(file.socket_lb).is_some(),
+            traffic_metrics: switch("traffic-metrics", settings.traffic_metrics.or(file.traffic_metrics))?,
             overlay_key_rotation: key_rotation(
                 settings.overlay_key_rotation.or(file.overlay_key_rotation).as_deref().unwrap_or("12h"),
             )?,
@@ -265,11 +260,11 @@ fn check_tls_names(names: Vec<String>, has_listener: bool) -> Result<Vec<String>
     }
 }
 
-/// Parses the on/off setting `name`. The argument `on` is the word that enables it, such as `auto`. Defaults to `true`.
-fn switch(name: &'static str, text: Option<String>, on: &str) -> Result<bool, ConfigError> {
+/// Parses the on/off setting `name`. Defaults to `true`.
+fn switch(name: &'static str, text: Option<String>) -> Result<bool, ConfigError> {
     match text {
         Some(text) if text == "off" => Ok(false),
-        Some(text) if text != on => Err(invalid_value(name, &text, format!("use {on} or off"))),
+        Some(text) if text != "on" => Err(invalid_value(name, &text, "use on or off")),
         _ => Ok(true),
     }
 }
@@ -367,6 +362,16 @@ fn cgroup_parent(text: &str) -> Result<String, ConfigError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn removed_setting_is_accepted_and_reported() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (text, expected) in [("", false), ("socket-lb = \"auto\"", true)] {
+            fs::write(&file, text).unwrap();
+            let settings = Settings { config: Some(file.path().to_owned()), ..Settings::default() };
+            assert_eq!(Config::new(settings).unwrap().has_socket_lb, expected);
+        }
+    }
 
     #[test]
     fn flags_override_file_and_file_overrides_defaults() {

@@ -25,7 +25,6 @@ use mesh_abi::net::{
 };
 use mesh_abi::policy::{CounterKey, ResolvedKey, ResolvedNames, RuleEntry, RuleKey};
 use mesh_abi::probe::ProbedPeer;
-use mesh_abi::sockets::{Reader, SocketOwner};
 use mesh_abi::{Be32, map, program};
 
 use crate::bpf::tcx::root_cause;
@@ -132,13 +131,10 @@ fn layouts() -> Vec<MapLayout> {
         layout::<u32, u32>(map::GENERATION, MapType::Array, Some(1)),
         layout::<u32, u32>(map::ENCRYPTION_DEVICE, MapType::Array, Some(1)),
         layout::<u32, u32>(map::HOST_DEVICE, MapType::Array, Some(1)),
-        layout::<SocketOwner, u32>(map::SOCKET_OWNERS, MapType::Hash, None),
-        layout::<FlowKey, u32>(map::SOCKETS, MapType::SockHash, None),
         layout::<u32, Meter>(map::METERS, MapType::Array, Some(METERS_LEN)),
         layout::<EdgeKey, EdgeCounters>(map::EDGES, MapType::Hash, None),
         layout::<u64, EdgeUsage>(map::EDGE_QUOTAS, MapType::Hash, None),
         layout::<u32, u32>(map::EDGE_METRICS, MapType::Array, Some(1)),
-        layout::<FlowKey, Reader>(map::READERS, MapType::LruHash, None),
         layout::<(), ()>(map::FLOW_RECORDS, MapType::RingBuf, Some(RECORD_BYTES)),
         layout::<u32, Count>(map::COUNTERS, MapType::PerCpuArray, Some(COUNTERS_LEN)),
         layout::<u32, u64>(map::DROPS, MapType::PerCpuArray, Some(DROPS_LEN)),
@@ -195,11 +191,6 @@ impl Pins {
         self.links().join(interface_names::link_pin(at.hook.program(), &at.interface))
     }
 
-    /// Returns the pin path of the link that attaches `program` to the root cgroup.
-    pub fn cgroup_link(&self, program: &str) -> PathBuf {
-        self.links().join(program)
-    }
-
     /// Returns the pin path of an XDP link. `suffix` distinguishes it from other XDP links.
     pub fn xdp_link(&self, suffix: &str) -> PathBuf {
         self.links().join(interface_names::link_pin(program::UPLINK_XDP, suffix))
@@ -244,8 +235,7 @@ impl Pins {
     pub fn remove_unknown(&self) -> Result<(), HostError> {
         remove_files(&self.links(), |pin| {
             let name = pin.split_once('-').map_or(pin, |(name, _)| name);
-            Hook::of_program(name).is_none()
-                && ![program::UPLINK_XDP, program::SOCKET_ESTABLISHED, program::SOCKET_ADMIT].contains(&name)
+            Hook::of_program(name).is_none() && name != program::UPLINK_XDP
         })?;
         remove_files(&self.maps(), |pin| Self::pinned_maps().all(|name| name != pin))
     }

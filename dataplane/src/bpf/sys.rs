@@ -14,7 +14,7 @@ use nix::libc;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-pub use self::net::{disable_udp_checksum, netns_cookie, open_tap, set_checksum_offload};
+pub use self::net::{disable_udp_checksum, open_tap, set_checksum_offload};
 
 /// `BPF_MAP_LOOKUP_BATCH` (kernel commit aa2e93b8e58e, Linux 5.6).
 const MAP_LOOKUP_BATCH: libc::c_long = 24;
@@ -59,7 +59,7 @@ fn check_layout<K, V>(kind: MapType, key_size: u32, value_size: u32) -> io::Resu
     )))
 }
 
-/// Returns whether maps of type `kind` store a single plain-data value per key, unlike per-CPU maps and sockmaps.
+/// Returns whether maps of type `kind` store a single plain-data value per key, unlike per-CPU maps.
 fn has_plain_entries(kind: MapType) -> bool {
     matches!(kind, MapType::Hash | MapType::LruHash | MapType::Array)
 }
@@ -237,27 +237,6 @@ fn run(program: BorrowedFd<'_>, mut frame: [u8; 64]) -> io::Result<u32> {
         return Err(io::Error::last_os_error());
     }
     Ok(attr.retval)
-}
-
-/// Attach type of a sockmap program.
-#[derive(Debug, Clone, Copy)]
-pub enum SocketHook {
-    /// `BPF_SK_MSG_VERDICT`: runs on each write to a socket in the map.
-    Send = 7,
-    /// `BPF_SK_SKB_VERDICT`: runs on each packet that a socket in the map receives.
-    Receive = 38,
-}
-
-/// Attaches a program to a sockmap. The program applies to sockets added afterwards and stays attached while the map
-/// exists. aya's own attach method would detach the program when meshd exits.
-pub fn attach_to_sockets(program: BorrowedFd<'_>, map: BorrowedFd<'_>, hook: SocketHook) -> io::Result<()> {
-    /// The bpf(2) command `BPF_PROG_ATTACH`.
-    const ATTACH: libc::c_long = 8;
-    let attr = [map.as_raw_fd(), program.as_raw_fd(), hook as i32];
-    // SAFETY: `attr` holds the first three fields of the kernel's struct (target, program and attach type), and the
-    // kernel only reads it.
-    let result = unsafe { libc::syscall(libc::SYS_bpf, ATTACH, attr.as_ptr(), size_of_val(&attr)) };
-    Ok(nix::Error::result(result).map(drop)?)
 }
 
 /// Reads a `T` from the start of a ring buffer record. Returns `None` if the record is too short.

@@ -7,9 +7,8 @@ use ipnet::Ipv4Net;
 use mesh_abi::balancing;
 use mesh_abi::balancing::LOOPBACK_ONLY;
 use mesh_abi::net::{
-    BLOCK_METADATA, DRAINING, DnsClient, EGRESS, ENCRYPTED, Endpoint, HOST_TUNNELS, JOINS_SOCKETS,
-    NodeAddress, NodeConfig, OFF_LINK, PUBLISHED_ONLY, Peer, REPLY_DIRECT, SERVICE_KNOWN, SHARED,
-    TaskInterface,
+    BLOCK_METADATA, DRAINING, DnsClient, EGRESS, ENCRYPTED, Endpoint, HOST_TUNNELS, NodeAddress, NodeConfig,
+    OFF_LINK, PUBLISHED_ONLY, Peer, REPLY_DIRECT, SERVICE_KNOWN, SHARED, TaskInterface,
 };
 use mesh_abi::policy::peer_key;
 use mesh_abi::{Be16, Be32};
@@ -231,7 +230,6 @@ impl DesiredMaps {
                 if entry.ifindex == 0 {
                     return;
                 }
-                entry.flags |= if local.joins_sockets { JOINS_SOCKETS } else { 0 };
                 entry.policy = local.policy.as_ref().map_or(0, |policy| policy.id);
                 self.task_interface(&entry, local, network);
             }

@@ -42,7 +42,7 @@ shared! {
     }
 
     /// Value of [`crate::map::EDGES`]. All counters only increase.
-    pub struct EdgeCounters: 1552 {
+    pub struct EdgeCounters: 1544 {
         /// The counters, indexed by [`Counter`].
         pub counts: [u64; COUNTERS],
         /// Number of HTTP responses by time to first byte, indexed by [`latency_bucket`].
@@ -100,8 +100,6 @@ pub enum Counter {
     Retransmitted,
     /// Sum of the TCP handshake times, from the SYN to the caller's ACK, in microseconds.
     HandshakeMicros,
-    /// Connections that use sockmap redirect. Their payload is not counted.
-    Redirected,
     /// Connections that the target closed or reset without replying to the caller's last data.
     Aborted,
     /// Connections that were aborted or carried a 5xx response.

@@ -20,7 +20,7 @@ use mesh_abi::edge::{
     COUNTERS, Counter, DENIED_WINDOW, EdgeCounters, EdgeKey, EdgeUsage, OCTAVES, OUTSIDE, ObservedFlow,
     Quota, STEPS, Target, latency_bucket,
 };
-use mesh_abi::net::{EndpointKey, JOINS_SOCKETS, PublishedKey};
+use mesh_abi::net::{EndpointKey, PublishedKey};
 
 use crate::conntrack::tables::find;
 use crate::maps::{
@@ -79,17 +79,16 @@ extern "C" fn observe_packet(
         store!(flow, sent_at = microseconds());
         return 0;
     }
-    let Some(is_redirected) = identify(observed, key, flow) else { return 1 };
+    if identify(observed, key, flow).is_none() {
+        return 1;
+    }
     store!(observed, direction = flow.get().direction.into());
     if key.protocol == UDP {
         if is_new != 0 {
             add_to_edge(observed, false, Counter::Opened, 1);
         }
     } else if flow.get().direction == Direction::Forward as u8 {
-        count_caller_handshake(header, observed, flow, is_redirected);
-    }
-    if is_redirected {
-        store!(observed, direction = 0);
+        count_caller_handshake(header, observed, flow);
     }
     count_payload(Skb(skb), observed, header.payload());
     if header.flags & (SYN | FIN | RST) != 0 && flow.get().direction == Direction::Reverse as u8 {
@@ -103,10 +102,10 @@ fn is_enabled() -> bool {
     EDGE_METRICS.get(0).is_some_and(|enabled| *enabled != 0)
 }
 
-/// Stores the flow's service map edge key and its forward conntrack key in `observed`. Returns whether the flow can use
-/// sockmap redirect, or `None` if the task at either end no longer exists.
+/// Stores the flow's service map edge key and its forward conntrack key in `observed`. Returns `None` if the task at
+/// either end no longer exists.
 #[inline(always)]
-fn identify(observed: &Shared<ObservedFlow>, key: &FlowKey, flow: &Shared<Flow>) -> Option<bool> {
+fn identify(observed: &Shared<ObservedFlow>, key: &FlowKey, flow: &Shared<Flow>) -> Option<()> {
     let edge = edge_of(observed);
     if flow.get().direction == Direction::Forward as u8 {
         store!(observed, flow = *key);
@@ -116,19 +115,17 @@ fn identify(observed: &Shared<ObservedFlow>, key: &FlowKey, flow: &Shared<Flow>)
         store!(edge, port = key.tuple.sport.get());
     }
     store!(edge, protocol = key.protocol.into(), caller = OUTSIDE);
-    let mut flags = 0;
     if flow.get().kind != Kind::Published as u8 {
         let caller = ENDPOINTS_BY_ID.lookup(flow.get().opener)?;
         store!(edge, caller = caller.workload);
-        flags = caller.flags;
     }
     if flow.get().kind == Kind::Egress as u8 {
         store!(edge, kind = Target::Address as u32, target = observed.get().flow.tuple.dst.get().into());
-        return Some(false);
+        return Some(());
     }
     let target = ENDPOINTS_BY_ID.lookup(flow.get().backend)?;
     store!(edge, kind = Target::Workload as u32, target = target.workload);
-    Some(key.protocol == TCP && flags & target.flags & JOINS_SOCKETS != 0)
+    Some(())
 }
 
 #[inline(always)]
@@ -139,12 +136,7 @@ fn edge_of(observed: &Shared<ObservedFlow>) -> &Shared<EdgeKey> {
 
 /// Counts a repeated SYN, or the ACK that completes a handshake. `flow` is the forward entry.
 #[inline(always)]
-fn count_caller_handshake(
-    header: &Header,
-    observed: &Shared<ObservedFlow>,
-    flow: &Shared<Flow>,
-    is_redirected: bool,
-) {
+fn count_caller_handshake(header: &Header, observed: &Shared<ObservedFlow>, flow: &Shared<Flow>) {
     if header.is_syn() {
         if flow.get().state == State::Opening as u8 {
             add_to_edge(observed, false, Counter::Unanswered, 1);
@@ -163,9 +155,6 @@ fn count_caller_handshake(
         add(counters, Counter::Opened as usize, 1);
         if started != 0 {
             add(counters, Counter::HandshakeMicros as usize, elapsed(started).into());
-        }
-        if is_redirected {
-            add(counters, Counter::Redirected as usize, 1);
         }
     }
 }

@@ -21,13 +21,12 @@ mod fabric;
 mod ingress;
 mod loopback;
 mod overlay;
-mod sockmap;
 mod task;
 mod xdp;
 
-use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_SHOT, TC_ACT_UNSPEC, sk_action::SK_PASS};
-use aya_ebpf::macros::{cgroup_skb, classifier, sk_msg, sock_ops, stream_verdict, xdp};
-use aya_ebpf::programs::{SkBuffContext, SkMsgContext, SockOpsContext, TcContext, XdpContext};
+use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_SHOT, TC_ACT_UNSPEC};
+use aya_ebpf::macros::{classifier, xdp};
+use aya_ebpf::programs::{TcContext, XdpContext};
 use mesh_abi::conntrack::{FlowKey, Tuple};
 use mesh_abi::policy::{PolicyQuery, QUERY_OFFSET, UNKNOWN_ENDPOINT};
 use mesh_abi::{Be16, drop::DropReason, probe::CHECK_VNI};
@@ -139,38 +138,6 @@ pub fn loopback_ingress(ctx: TcContext) -> i32 {
 #[classifier]
 pub fn dns_reply(ctx: TcContext) -> i32 {
     run!(ctx, dns::from_server)
-}
-
-/// Registers newly established TCP sockets for sockmap redirect. It is called for every TCP socket on the machine.
-#[sock_ops]
-pub fn socket_established(ctx: SockOpsContext) -> u32 {
-    sockmap::enter(&ctx);
-    SK_PASS
-}
-
-/// Handles a write to a TCP socket. If possible, sockmap redirect delivers the data directly to the socket at the other
-/// end of the connection.
-#[sk_msg]
-pub fn socket_send(ctx: SkMsgContext) -> u32 {
-    sockmap::redirect(&ctx);
-    SK_PASS
-}
-
-/// Makes a socket use one receive queue for all data, whether the data arrives through the TCP stack or through sockmap
-/// redirect.
-///
-/// Without this program, the socket would have two receive queues, and a read would stop at the end of the first. An
-/// application using edge-triggered polling would then assume that it had read everything.
-#[stream_verdict]
-pub fn socket_receive(_: SkBuffContext) -> u32 {
-    SK_PASS
-}
-
-/// Limits the receive memory of sockets that use sockmap redirect. The kernel runs this program for every packet that
-/// is delivered to a socket. Returns 0 to drop the packet, or 1 to accept it.
-#[cgroup_skb(ingress)]
-pub fn socket_admit(ctx: SkBuffContext) -> i32 {
-    i32::from(sockmap::overflows(&ctx) != Some(true))
 }
 
 /// Re-injects an IP fragment that arrived before the first fragment of its packet. The daemon holds such a fragment

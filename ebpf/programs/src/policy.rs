@@ -91,7 +91,7 @@ extern "C" fn enforce_allow(header: *mut Header, policy: u64, caller: u32, role:
 /// Returns the verdict of `mesh.allow`. If `caller` is `None`, only the rules that apply to every caller can match.
 /// `key` is scratch memory.
 #[inline(always)]
-pub fn caller_verdict(
+fn caller_verdict(
     key: &Shared<RuleKey>,
     policy: u64,
     caller: Option<&Endpoint>,

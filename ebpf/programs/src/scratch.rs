@@ -3,9 +3,8 @@
 //! The verifier allows 512 bytes of stack for a whole call chain, and `tests/packet/stack.rs` allows 384.
 //!
 //! Only one program uses a CPU's scratch memory at a time. The kernel runs tc programs with softirqs disabled, and it
-//! redirects a packet only after the program has returned. The flow cache relies on the same two facts. Socket programs
-//! can be interrupted by a tc program, so they must not use this module. `PREEMPT_RT` kernels can preempt
-//! softirqs, and are not supported.
+//! redirects a packet only after the program has returned. The flow cache relies on the same two facts. `PREEMPT_RT`
+//! kernels can preempt softirqs, and are not supported.
 
 use core::cell::UnsafeCell;
 

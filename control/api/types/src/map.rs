@@ -75,11 +75,11 @@ pub struct EdgeTraffic {
     pub denied: u64,
     /// Number of established connections that the target reset.
     pub reset: u64,
-    /// Payload bytes from the caller, including retransmissions. Null if the edge uses sockmap redirect.
-    pub sent: Option<u64>,
-    /// Payload bytes from the target, including retransmissions. Null if the edge uses sockmap redirect.
-    pub received: Option<u64>,
-    /// Number of retransmitted or reordered TCP segments. Null if the edge uses UDP or sockmap redirect.
+    /// Payload bytes from the caller, including retransmissions.
+    pub sent: u64,
+    /// Payload bytes from the target, including retransmissions.
+    pub received: u64,
+    /// Number of retransmitted or reordered TCP segments. Null if the edge uses UDP.
     pub retransmitted: Option<u64>,
     /// Mean duration of the TCP handshakes in nanoseconds.
     pub handshake: Option<u64>,

@@ -286,7 +286,7 @@ pub(super) fn service(
         balancing: Balancing::of(&service.spec.labels).unwrap_or_default(),
         keeps_addresses: service.spec.keeps_addresses(),
         publish_not_ready: service.spec.publishes_not_ready(),
-        joins_sockets: label::switch(&service.spec.labels, label::SOCKET_LB).unwrap_or_default(),
+        joins_sockets: false,
         canary: service.rejected_canary().or_else(|| service.canary()),
         clients: clients.filter(|_| ingress).cloned(),
         vips: vips.map(|(network, address)| (*network, *address)).collect(),

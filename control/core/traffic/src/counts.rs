@@ -56,7 +56,6 @@ counts! {
     received: Received,
     retransmitted: Retransmitted,
     handshake_micros: HandshakeMicros,
-    redirected: Redirected,
     aborted: Aborted,
     failed_connections: FailedConnections,
     latency_micros: LatencyMicros,

@@ -66,8 +66,6 @@ pub struct EdgeReport {
     pub seconds: u64,
     /// Whether the edge has ever carried an HTTP/1 response.
     pub is_http: bool,
-    /// Whether any connection on this edge has used sockmap redirect. The payload of such connections is not counted.
-    pub is_redirected: bool,
 }
 
 /// The total traffic from one caller to one version of a service.
@@ -188,7 +186,6 @@ impl History {
                 // Add one second, because a sample covers up to one second before its timestamp.
                 seconds: now.saturating_sub(from.max(series.first_seen)) + 1,
                 is_http: series.total.response_count() != 0,
-                is_redirected: series.total.redirected != 0,
             }
         });
         Report {

@@ -101,13 +101,11 @@ fn local_endpoints(set: &AssignmentSet, local: &LocalTask) -> Vec<(u32, Endpoint
     let gateway = local.endpoints.iter().position(|endpoint| open(&endpoint.network));
     let made = local.endpoints.iter().enumerate().filter_map(|(index, endpoint)| {
         let vni = set.networks.get(&endpoint.network)?.vni.0;
-        let service = set.endpoints.get(&endpoint.id).and_then(|view| set.services.get(&view.service));
         let location = Location::Local(LocalEndpoint {
             netns: local.netns.clone(),
             ifname: format!("eth{index}"),
             default_route: gateway == Some(index),
             dns_client: (index == 0).then_some(local.dns_client),
-            joins_sockets: service.is_some_and(|service| service.joins_sockets),
             policy: local.policy.clone(),
         });
         Some((endpoint.id.0, local.endpoint(vni, endpoint.address, location)))

@@ -40,7 +40,6 @@ pub fn endpoint(task: &LocalTask) -> Option<(u32, Endpoint)> {
         ifname: "eth0".to_owned(),
         default_route: true,
         dns_client: Some(task.dns_client),
-        joins_sockets: false,
         policy: task.policy.clone(),
     });
     let endpoint = task.endpoint(vni(task.dns_client), ADDRESS, location);

@@ -62,15 +62,3 @@ pub fn disable_udp_checksum(socket: &impl AsFd) -> io::Result<()> {
         unsafe { libc::setsockopt(socket, libc::SOL_SOCKET, libc::SO_NO_CHECK, (&raw const on).cast(), 4) };
     Ok(Error::result(result).map(drop)?)
 }
-
-/// Returns the cookie by which eBPF programs identify the calling thread's network namespace.
-pub fn netns_cookie() -> io::Result<u64> {
-    let socket = std::os::unix::net::UnixDatagram::unbound()?;
-    let (mut cookie, mut length) = (0_u64, 8);
-    let value = (&raw mut cookie).cast();
-    // SAFETY: `value` points to `cookie`, which is `length` bytes long. Both `cookie` and `length` outlive the call.
-    Error::result(unsafe {
-        libc::getsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_NETNS_COOKIE, value, &raw mut length)
-    })?;
-    Ok(cookie)
-}

@@ -71,16 +71,6 @@ extern "C" fn meter_packet(
     0
 }
 
-/// Counts a socket write of `bytes` bytes in the flow's byte counter. This is for writes that a sockmap redirect
-/// delivers, because they bypass the network stack. Returns `None` if the flow has no `METERS` entry.
-#[inline(always)]
-pub fn count_write(key: &FlowKey, flow: &Shared<Flow>, bytes: u32) -> Option<()> {
-    let (slot, meter) = find(tag(key, &flow.get()))?;
-    store!(meter, kept_until = (flow.get().seen / SECOND) as u32 + RESERVATION_SECS);
-    add(counter(slot, flow), bytes);
-    Some(())
-}
-
 /// Releases a closed flow's entry in the `METERS` map, and returns the flow's final counters.
 #[inline(always)]
 pub fn close(key: &FlowKey, flow: &Shared<Flow>) -> Option<Meter> {

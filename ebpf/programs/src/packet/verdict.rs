@@ -247,7 +247,7 @@ pub fn count_number(skb: impl Buffer, path: u32) {
     }
 }
 
-/// Counts one packet or one socket write in a traffic counter. `bytes` is the size to add. `path` selects the counter
+/// Counts one packet in a traffic counter. `bytes` is the size to add. `path` selects the counter
 /// and is a discriminant of `Path`.
 #[inline(always)]
 pub fn count_bytes(path: u32, bytes: u32) {

@@ -174,7 +174,6 @@ fn merge(store: &Store, responses: Vec<(String, NodeTraffic)>, mut warnings: Vec
             sum.counts.add(&part.counts);
             sum.seconds = sum.seconds.max(part.seconds);
             sum.is_http |= part.is_http;
-            sum.is_redirected |= part.is_redirected;
         }
     }
     let party = |party: &Party| {
@@ -182,14 +181,8 @@ fn merge(store: &Store, responses: Vec<(String, NodeTraffic)>, mut warnings: Vec
         let stack = service.and_then(|service| service.spec.labels.get(NAMESPACE_LABEL)).cloned();
         MapParty { kind: party.kind().to_owned(), name: party.to_string(), stack: stack.unwrap_or_default() }
     };
-    let show = |EdgeReport { edge, counts, seconds, is_http, is_redirected }| {
-        // Omit the payload metrics of an edge that uses sockmap redirect. They cover only the traffic to other nodes,
-        // and would be misleading.
-        let is_tcp = is_redirected || edge.protocol() == "tcp";
-        let mut traffic = show_traffic(&counts, seconds, is_http && !is_redirected, is_tcp);
-        if is_redirected {
-            (traffic.sent, traffic.received, traffic.retransmitted) = (None, None, None);
-        }
+    let show = |EdgeReport { edge, counts, seconds, is_http }| {
+        let traffic = show_traffic(&counts, seconds, is_http, edge.protocol() == "tcp");
         let (caller, target) = (party(&edge.caller), party(&edge.target));
         MapEdge { caller, target, port: edge.port, protocol: edge.protocol().to_owned(), traffic }
     };
@@ -223,8 +216,8 @@ fn show_traffic(counts: &Counts, seconds: u64, is_http: bool, is_tcp: bool) -> E
         unanswered: counts.unanswered,
         denied: counts.denied,
         reset: counts.reset,
-        sent: Some(counts.sent),
-        received: Some(counts.received),
+        sent: counts.sent,
+        received: counts.received,
         retransmitted: is_tcp.then_some(counts.retransmitted),
         handshake: nanos(counts.handshake_micros).checked_div(counts.opened).filter(|nanos| *nanos != 0),
         success_rate: (is_tcp && total != 0).then(|| 1.0 - failed as f64 / total as f64),

@@ -164,7 +164,7 @@ fn write_edge_counters<const N: usize>(
 fn write_edges(to: &mut Families<'_>, edges: &[(Edge, Counts)]) -> fmt::Result {
     let help = "Number of edges of the service map that have no series, because a node exports at most 500.";
     to.one("mesh_edges_omitted", help, &ConstGauge::new(edges.len().saturating_sub(EDGES_MAX) as u64))?;
-    let mut edges: Vec<_> = edges.iter().take(EDGES_MAX).collect();
+    let edges: Vec<_> = edges.iter().take(EDGES_MAX).collect();
     let metric =
         ("mesh_edge_connections", "Number of connection attempts and UDP flows on an edge, by result.");
     write_edge_counters(to, metric, &edges, |it| {
@@ -181,9 +181,6 @@ fn write_edges(to: &mut Families<'_>, edges: &[(Edge, Counts)]) -> fmt::Result {
         .iter()
         .map(|(edge, it)| (edge_labels(edge, None), ConstCounter::new(seconds(it.handshake_micros))));
     to.family("mesh_edge_handshake_seconds", help, handshakes)?;
-    for list in [&mut edges, &mut tcp] {
-        list.retain(|(_, counts)| counts.redirected == 0);
-    }
     let metric = ("mesh_edge_bytes", "Number of payload bytes on an edge, including retransmissions.");
     write_edge_counters(to, metric, &edges, |it| {
         [(Some(("direction", "sent")), it.sent), (Some(("direction", "received")), it.received)]

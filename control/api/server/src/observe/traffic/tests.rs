@@ -4,13 +4,7 @@ use super::*;
 
 fn part(target: Party, counts: Counts, seconds: u64) -> EdgeReport {
     let edge = Edge { caller: Party::Outside, target, port: 80, udp: false };
-    EdgeReport {
-        edge,
-        is_http: counts.response_count() != 0,
-        is_redirected: counts.redirected != 0,
-        counts,
-        seconds,
-    }
+    EdgeReport { edge, is_http: counts.response_count() != 0, counts, seconds }
 }
 
 fn merged(parts: impl IntoIterator<Item = EdgeReport>) -> Vec<MapEdge> {
@@ -40,14 +34,7 @@ fn merged_edge_sums_counts_and_uses_longest_period() {
 #[test]
 fn unmeasured_traffic_metrics_are_null() {
     let pooled = merged([part(web(), Counts { sent: 5, ..Counts::default() }, 60)]).remove(0).traffic;
-    assert_eq!(
-        (pooled.sent, pooled.requests, pooled.success_rate, pooled.handshake),
-        (Some(5), None, None, None)
-    );
-    let partly =
-        Counts { opened: 2, redirected: 1, sent: 5, responses: [0, 1, 0, 0, 0], ..Counts::default() };
-    let redirected = merged([part(web(), partly, 60)]).remove(0).traffic;
-    assert_eq!((redirected.opened, redirected.sent, redirected.requests), (2, None, None));
+    assert_eq!((pooled.sent, pooled.requests, pooled.success_rate, pooled.handshake), (5, None, None, None));
 }
 
 #[test]
