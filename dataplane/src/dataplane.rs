@@ -129,7 +129,7 @@ impl Dataplane {
         let capacity = config.flow_capacity.unwrap_or_else(|| FlowCapacity::of_memory(host::memory()));
         let owned = (pins.clone(), netns.clone());
         let loaded = spawn_blocking(move || take_over(&owned.0, &owned.1, capacity)).await;
-        let (mut programs, attached) = loaded.map_err(background("the BPF program loader"))??;
+        let (mut programs, maps, attached) = loaded.map_err(background("the BPF program loader"))??;
         let reorderer =
             Reorderer::start(&mut programs, &netns).map_err(background("the fragment reordering thread"))?;
         let verdict_program = programs.load_unattached(mesh_abi::program::POLICY_VERDICT)?.try_clone();
@@ -137,7 +137,7 @@ impl Dataplane {
             (verdict_program.map_err(background("the policy query program"))?, netns.clone());
         edges::set_enabled(&pins, config.traffic_metrics)?;
         let map_ids = programs.map_ids();
-        let reconciler = Reconciler::new(&netns, &run_dir, programs, attached, config.xdp)?;
+        let reconciler = Reconciler::new(&netns, &run_dir, programs, maps, attached, config.xdp)?;
         let (applied, healed) = (reconciler.applied.subscribe(), Arc::clone(&reconciler.healed));
         let reconciler = Arc::new(Mutex::new(reconciler));
         let (records, _) = broadcast::channel(FLOW_RECORD_BUFFER);

@@ -129,6 +129,7 @@ impl Reconciler {
         netns: &Netns,
         run_dir: &Path,
         programs: Programs,
+        maps: Maps,
         attached: BTreeSet<Attachment>,
         xdp: XdpMode,
     ) -> Result<Self, DataplaneError> {
@@ -138,7 +139,7 @@ impl Reconciler {
             run_dir: run_dir.to_owned(),
             devices: Devices::open(netns, run_dir)?,
             programs,
-            maps: Maps::open(&pins)?,
+            maps,
             policies: PolicyMaps::open(&pins)?,
             names: NameMaps::open(&pins)?,
             tunnel_mtus: host_interfaces::tunnel_mtus(&pins)?,

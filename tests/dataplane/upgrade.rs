@@ -2,17 +2,18 @@
 //! with the binaries of two releases.
 
 use std::collections::VecDeque;
-use std::net::Ipv4Addr;
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use aya::maps::{HashMap, MapData, MapInfo, MapType};
+use aya::maps::{Array, HashMap, Map, MapData, MapInfo, MapType};
 use aya::programs::{LinkOrder, SchedClassifier, TcAttachType};
 use aya::{Ebpf, EbpfLoader, Pod};
 use mesh_abi::conntrack::{Flow, FlowKey};
 use mesh_abi::net::{EndpointKey, Frontend};
-use mesh_abi::{map, program};
+use mesh_abi::{Be16, map, program};
 use mesh_dataplane::bpf::object::OBJECT;
 use mesh_dataplane::bpf::tcx;
 
@@ -205,4 +206,43 @@ async fn upgrade_stops_sockmap_redirect_of_previous_release() {
     owners.insert([1; 16], 1, 0).unwrap();
     node.open().await;
     assert_eq!((owners.keys().count(), pins.map(|pin| pin.exists())), (0, [false; 4]));
+}
+
+/// Returns whether `port` is in the `FOREIGN_PORTS` map of the node's programs. That map is not pinned.
+fn is_foreign(node: &Node, port: u16) -> bool {
+    let flows = flows_id(node);
+    let programs = aya::programs::loaded_programs().filter_map(|program| program.ok()?.map_ids().ok()?);
+    let has_name =
+        |id: &u32| MapInfo::from_id(*id).is_ok_and(|it| it.name_as_str() == Some(map::FOREIGN_PORTS));
+    let newest = programs.filter(|maps| maps.contains(&flows)).flatten().filter(has_name).max().unwrap();
+    let bitmap: Array<_, u64> = Map::Array(MapData::from_id(newest).unwrap()).try_into().unwrap();
+    let (index, bit) = map::port_bit(Be16::new(port));
+    bitmap.get(&index, 0).unwrap() & bit != 0
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn port_bitmap_is_rebuilt_from_published_ports_and_flows() {
+    const UNUSED: u16 = 9000;
+    const IDLE: u16 = 9001;
+    let mut world = World::with_service(1, 1).await;
+    tcp_server(&world.task(1).netns, TARGET, "1");
+    let _request = tcp(&world.client, (world.nodes[0].address, PUBLISHED)).unwrap();
+    let outside = world.client.run(|| TcpListener::bind((CLIENT, TARGET))).unwrap().unwrap();
+    let mut egress = world.task(1).netns.run(|| TcpStream::connect((CLIENT, TARGET))).unwrap().unwrap();
+    for number in [UNUSED, IDLE] {
+        world.published.iter_mut().for_each(|port| port.published = number.try_into().unwrap());
+        world.apply().await;
+    }
+    let foreign = |node: &Node| [PUBLISHED, IDLE, UNUSED, 5432].map(|port| is_foreign(node, port));
+    let node = &mut world.nodes[0];
+    assert_eq!(foreign(node), [false, false, false, true]);
+    node.dataplane = None;
+    // Release 0.2.0 does not have this map.
+    std::fs::remove_file(node.run_dir.join("bpf/maps").join(map::EGRESS_PORTS)).unwrap();
+    node.open().await;
+    assert_eq!(foreign(node), [false, false, true, true]);
+    // The remote end sends first, because a packet from the task would record the port again.
+    outside.accept().unwrap().0.write_all(b"x").unwrap();
+    egress.set_read_timeout(Some(TIMEOUT)).unwrap();
+    egress.read_exact(&mut [0]).unwrap();
 }

@@ -365,6 +365,8 @@ fn replacement_task_takes_over_nat_mapping_of_published_port() {
 fn new_egress_flow_invalidates_cached_host_delivery_verdict() {
     let mut world = open();
     let (outside, reply) = (mapped(NODE, ANN, 5000), |to: &str| udp(FAR, to).payload(&[1; 100]));
+    // The verdict is cached only for a port that is not foreign.
+    world.fill_ports(map::FOREIGN_PORTS, 0);
     world.uplink(&reply(&outside)).passed();
     world.task(ANN_IF, &udp("10.0.1.10:5000", FAR)).redirected();
     world.uplink(&reply(&outside)).reaches_task(ANN_IF, reply("10.0.1.10:5000"));

@@ -30,6 +30,7 @@ mod errors;
 mod fabric;
 mod floods;
 mod flow_cache;
+mod foreign;
 mod forged;
 mod fragments;
 mod fuzz;

@@ -200,11 +200,48 @@ const MUTANTS: &[Mutant] = &[
         original: "if packet.flags & (SYN | FIN | RST) == 0 {",
         replacement: "if packet.flags & (FIN | RST) == 0 {",
     },
+    Mutant {
+        name: "no port is foreign",
+        file: "ports.rs",
+        original: "contains(&FOREIGN_PORTS, port)",
+        replacement: "false",
+    },
+    Mutant {
+        name: "egress port treated as foreign",
+        file: "ports.rs",
+        original: "!contains(&EGRESS_PORTS, port)",
+        replacement: "true",
+    },
+    Mutant {
+        name: "fragment treated as foreign",
+        file: "ports.rs",
+        original: "&& half(20) & FRAGMENTED.to_be() == 0",
+        replacement: "",
+    },
+    Mutant {
+        name: "IP options read as a foreign port",
+        file: "ports.rs",
+        original: "&& half(14) as u8 == 0x45",
+        replacement: "",
+    },
+    Mutant {
+        name: "ICMP error treated as foreign",
+        file: "ports.rs",
+        original: "protocol == TCP",
+        replacement: "protocol != UDP",
+    },
+    Mutant {
+        name: "probe reply treated as foreign",
+        file: "ports.rs",
+        original: "|| sport.get() == PROBE_PORT",
+        replacement: "",
+    },
 ];
 
 /// The bugs that `make test` injects into the eBPF programs. Each entry holds the name of a bug and the name of a test
 /// that must detect it.
-const SAMPLE: [(&str, &str); 6] = [
+const SAMPLE: [(&str, &str); 7] = [
+    ("egress port treated as foreign", "foreign::egress_flow_keeps_removed_port"),
     ("absent UDP checksum filled in", "vip::vip_nat_preserves_absent_udp_checksum"),
     ("no bound on the TCP header", "malformed::tcp_header_longer_than_packet_is_dropped"),
     (

@@ -145,6 +145,8 @@ impl World {
 
     fn populate(&mut self) {
         self.configure(0);
+        self.fill_ports(map::FOREIGN_PORTS, u64::MAX);
+        self.fill_ports(map::EGRESS_PORTS, 0);
         self.map::<Array<_, u32>>(map::EDGE_METRICS).set(0, 1, 0).unwrap();
         self.endpoint(Endpoint {
             id: ANN,
@@ -282,6 +284,15 @@ impl World {
         let frontend = self.frontend(target, backends);
         let key = PublishedKey { address: ip(NODE), port: Be16::new(port), protocol, reserved: 0 };
         self.put(map::PUBLISHED_PORTS, key, frontend);
+        let (index, bit) = map::port_bit(key.port);
+        let mut foreign: Array<_, u64> = self.map(map::FOREIGN_PORTS);
+        foreign.set(index, foreign.get(&index, 0).unwrap() & !bit, 0).unwrap();
+    }
+
+    /// Sets every entry of the port bitmap `name` to `word`.
+    pub fn fill_ports(&mut self, name: &str, word: u64) {
+        let mut bitmap: Array<_, u64> = self.map(name);
+        (0..map::PORT_BITMAP_LEN).for_each(|index| bitmap.set(index, word, 0).unwrap());
     }
 
     /// Applies `change` to the load balancer entry (`Frontend`) of every published port.

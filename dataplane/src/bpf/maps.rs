@@ -6,7 +6,8 @@ use std::net::Ipv4Addr;
 
 use aya::Pod;
 use aya::maps::{Array, HashMap, IterableMap, MapData, MapError};
-use mesh_abi::conntrack::{TCP, UDP};
+use mesh_abi::addressing::INGRESS_VNI;
+use mesh_abi::conntrack::{Direction, Flow, FlowKey, Kind, TCP, UDP};
 use mesh_abi::kept::KeptAddress;
 use mesh_abi::net::{
     DnsClient, Endpoint, EndpointKey, Frontend, NodeAddress, NodeConfig, Peer, PublishedKey, TaskInterface,
@@ -75,7 +76,7 @@ impl<K: Pod, V: Pod> Hash<K, V> {
     }
 }
 
-/// Open handles to the pinned BPF maps that hold the node's network configuration.
+/// Open handles to the BPF maps that hold the node's network configuration.
 pub struct Maps {
     config: Array<MapData, NodeConfig>,
     encryption_device: Array<MapData, u32>,
@@ -92,12 +93,16 @@ pub struct Maps {
     published: Hash<PublishedKey, Frontend>,
     backend_slices: Array<MapData, u32>,
     generation: Array<MapData, u32>,
+    foreign_ports: Array<MapData, u64>,
 }
 
 impl Maps {
-    /// Opens the pinned maps.
-    pub fn open(pins: &Pins) -> Result<Self, BpfMapError> {
+    /// Opens the pinned maps, and fills `foreign_ports`, the [`map::FOREIGN_PORTS`] of this process's programs. Call
+    /// this after the links have been switched to those programs. Blocks while it reads the conntrack maps.
+    pub fn open(pins: &Pins, foreign_ports: Array<MapData, u64>) -> Result<Self, BpfMapError> {
+        put_all(&foreign_ports, map::FOREIGN_PORTS, (0..).zip(unused_ports(pins)?))?;
         Ok(Self {
+            foreign_ports,
             config: pins.open(map::CONFIG)?,
             encryption_device: pins.open(map::ENCRYPTION_DEVICE)?,
             host_device: pins.open(map::HOST_DEVICE)?,
@@ -261,9 +266,16 @@ impl Maps {
             FrontendKey::Vip(vni, address) => self.vips.insert(endpoint_key(vni, address), frontend.entry),
             FrontendKey::Published(address, port, protocol) => {
                 let key = published_key(address, port, protocol);
+                self.claim_port(key.port).map_err(BpfMapError::new("write", map::FOREIGN_PORTS))?;
                 self.published.insert(key, frontend.entry)
             }
         }
+    }
+
+    /// Removes `port` from [`map::FOREIGN_PORTS`]. Unpublishing the port does not undo this, because flows may remain.
+    fn claim_port(&mut self, port: Be16) -> Result<(), MapError> {
+        let (index, bit) = map::port_bit(port);
+        self.foreign_ports.set(index, self.foreign_ports.get(&index, 0)? & !bit, 0)
     }
 
     fn delete(&mut self, key: MapKey) -> Result<(), BpfMapError> {
@@ -288,6 +300,31 @@ impl Maps {
         let end = offset.saturating_add(len.min(map::BACKEND_SLICES_LEN));
         (offset..end).map(|index| self.backend_slices.get(&index, 0).unwrap_or(0)).collect()
     }
+}
+
+/// Returns a bitmap of the node's ports that are not published and have no flow. The conntrack maps are read because
+/// release 0.2.0 does not record its flows in [`map::EGRESS_PORTS`].
+fn unused_ports(pins: &Pins) -> Result<Vec<u64>, BpfMapError> {
+    let mut bitmap = vec![u64::MAX; map::PORT_BITMAP_LEN as usize];
+    let mut claim = |port| {
+        let (index, bit) = map::port_bit(port);
+        bitmap[index as usize] &= !bit;
+    };
+    for (key, _) in Hash::<PublishedKey, Frontend>::open(pins, map::PUBLISHED_PORTS)?.read_all::<Vec<_>>()? {
+        claim(key.port);
+    }
+    // Read `FLOWS` last, because the programs move entries there from the other two maps.
+    for name in [map::FLOWS_OPENING, map::REQUEST_FLOWS, map::FLOWS] {
+        Hash::<FlowKey, Flow>::open(pins, name)?.walk(|key, flow| {
+            let incoming =
+                if flow.kind == Kind::Egress as u8 { Direction::Reverse } else { Direction::Forward };
+            if key.vni == INGRESS_VNI && flow.direction == incoming as u8 {
+                claim(key.tuple.dport);
+            }
+            true
+        })?;
+    }
+    Ok(bitmap)
 }
 
 fn put_all<K: Pod, V: Pod>(

@@ -14,7 +14,7 @@ use aya::programs::links::FdLink;
 use mesh_abi::conntrack::SECOND;
 use mesh_abi::map;
 
-use super::maps::Hash;
+use super::maps::{Hash, Maps};
 use super::pins::{BpfMapError, FlowCapacity, Pins};
 use super::programs::Programs;
 use super::sys::copy_entries;
@@ -32,7 +32,7 @@ const PAUSE_MAX: u64 = 10 * SECOND;
 /// packet takes microseconds.
 const DRAIN_TIME: Duration = Duration::from_millis(1);
 
-/// Loads this release's programs and switches the pinned links to them. Returns the programs and their attachments.
+/// Loads this release's programs and switches the pinned links to them. Returns the programs, maps and attachments.
 ///
 /// If the programs cannot be loaded or a map cannot be copied, the previous programs and maps stay in use. This
 /// function blocks, so do not call it on a tokio worker thread.
@@ -40,7 +40,7 @@ pub fn take_over(
     pins: &Pins,
     netns: &Netns,
     capacity: FlowCapacity,
-) -> Result<(Programs, BTreeSet<Attachment>), DataplaneError> {
+) -> Result<(Programs, Maps, BTreeSet<Attachment>), DataplaneError> {
     pins.remove_replacements()?;
     let outdated = pins.outdated_maps();
     let mut programs = Programs::load(pins, netns, capacity, &outdated)?;
@@ -61,7 +61,8 @@ pub fn take_over(
     for error in errors {
         tracing::warn!(%error, "cannot upgrade BPF program attached by a previous meshd process");
     }
-    Ok((programs, attached))
+    let maps = Maps::open(pins, programs.take_map(map::FOREIGN_PORTS)?)?;
+    Ok((programs, maps, attached))
 }
 
 /// Makes the sockets that release 0.2.0 has added to its sockmap send ordinary packets, to which network policy applies.

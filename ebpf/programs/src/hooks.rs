@@ -29,14 +29,14 @@ use aya_ebpf::macros::{classifier, xdp};
 use aya_ebpf::programs::{TcContext, XdpContext};
 use mesh_abi::conntrack::{FlowKey, Tuple};
 use mesh_abi::policy::{PolicyQuery, QUERY_OFFSET, UNKNOWN_ENDPOINT};
-use mesh_abi::{Be16, drop::DropReason, probe::CHECK_VNI};
+use mesh_abi::{Be16, counter::Path, drop::DropReason, probe::CHECK_VNI};
 
 use crate::conntrack::flow_cache;
 use crate::maps::PAUSED_UNTIL;
 use crate::packet::early_fragments;
 use crate::packet::skb::{Skb, now};
-use crate::packet::verdict::{Reject, Verdict, count_drop, finish};
-use crate::{dns, policy, tunnel};
+use crate::packet::verdict::{Reject, Verdict, count_drop, count_number, finish};
+use crate::{dns, policy, ports, tunnel};
 
 /// Processes a packet and executes the verdict. The optional argument `$known` is a function that looks the packet up
 /// in the flow cache, and it runs first. On a cache miss, the function `$program` does the full packet processing.
@@ -93,6 +93,10 @@ pub fn uplink_ingress(ctx: TcContext) -> i32 {
     if Skb(ctx.skb.skb).has_vlan_tag() {
         return finish(Skb(ctx.skb.skb), Verdict::PASS);
     }
+    if ports::is_foreign(Skb(ctx.skb.skb)) {
+        count_number(Skb(ctx.skb.skb), Path::Pass as u32 + 1);
+        return TC_ACT_UNSPEC;
+    }
     run!(ctx, from_uplink, flow_cache::uplink_fast_path)
 }
 
@@ -131,6 +135,9 @@ pub fn ip_uplink_egress(ctx: TcContext) -> i32 {
 #[classifier]
 #[inline(always)]
 pub fn loopback_ingress(ctx: TcContext) -> i32 {
+    if ports::is_foreign(Skb(ctx.skb.skb)) {
+        return TC_ACT_UNSPEC;
+    }
     run!(ctx, loopback::from_host)
 }
 

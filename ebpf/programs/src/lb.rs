@@ -1,7 +1,6 @@
 //! Load balancing: selection of a backend for each flow to a VIP or published port.
 
 pub mod backend_choice;
-pub mod forwarded_ports;
 pub mod hashed;
 pub mod host_reply;
 pub mod ingress_reply;

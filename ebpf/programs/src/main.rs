@@ -33,6 +33,7 @@ mod lb;
 mod maps;
 mod packet;
 mod policy;
+mod ports;
 mod scratch;
 mod shared;
 mod tunnel;

@@ -27,7 +27,7 @@ use mesh_abi::net::{BLOCK_METADATA, EGRESS, NodeConfig, TaskInterface};
 
 use crate::conntrack::tables::find;
 use crate::lb::uplinks::own_address;
-use crate::maps::{EGRESS_SOURCES, HOST_DEVICE};
+use crate::maps::{EGRESS_PORTS, EGRESS_SOURCES, HOST_DEVICE};
 use crate::packet::next_hop::{FIB_LOOKUP_SIZE, INET, LOOPBACK_IFINDEX};
 use crate::packet::skb::{Cover, Skb, now};
 use crate::packet::verdict::{NET, Reject, Verdict, count};
@@ -35,7 +35,7 @@ use crate::packet::{ECHO_REPLY, Packet, PacketKind, nat};
 use crate::policy::{self, Role};
 use crate::shared::{Lookup, Shared};
 use crate::tunnel::overlay;
-use crate::{conntrack, lb};
+use crate::{conntrack, lb, ports};
 
 /// `-EINVAL`, the error of `bpf_fib_lookup` for a flag that the kernel does not support.
 const UNSUPPORTED_FLAG: u32 = (-22_i32).cast_unsigned();
@@ -167,6 +167,7 @@ pub fn send(packet: &mut Packet, new: &Tuple, config: &NodeConfig) -> Result<Ver
     if new.dst == CLOUD_METADATA && config.flags & BLOCK_METADATA != 0 {
         return Err(Reject::reset(DropReason::MetadataBlocked));
     }
+    ports::insert(&EGRESS_PORTS, new.sport);
     if new.src == TASK_CLIENT {
         let device = HOST_DEVICE.get(0).filter(|ifindex| **ifindex != 0).ok_or(DropReason::NotConfigured)?;
         count(packet.skb, Path::EgressHost);

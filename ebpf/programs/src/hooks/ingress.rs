@@ -30,16 +30,16 @@ use crate::conntrack::tables::find;
 use crate::conntrack::{self, flow_cache};
 use crate::hooks::egress;
 use crate::lb::uplinks::{self, own_address};
-use crate::lb::{self, Balance, forwarded_ports, hashed, host_reply, ingress_reply, owner_search};
-use crate::maps::{CONFIG, PEERS, PUBLISHED_PORTS, config};
+use crate::lb::{self, Balance, hashed, host_reply, ingress_reply, owner_search};
+use crate::maps::{CONFIG, FORWARDED_PORTS, PEERS, PUBLISHED_PORTS, config};
 use crate::packet::buffer::Buffer;
 use crate::packet::skb::{Skb, now};
 use crate::packet::verdict::{Reject, Verdict, count};
 use crate::packet::{ETH_IPV4, Frame, Packet, PacketKind, early_fragments, local_reply, nat};
 use crate::policy::{self, Role};
-use crate::scratch;
 use crate::shared::{Lookup, Shared, store};
 use crate::tunnel::{encryption, overlay, probe};
+use crate::{ports, scratch};
 
 /// Handles a packet that arrived on an uplink and was not decapsulated as tunnel traffic.
 ///
@@ -243,7 +243,7 @@ fn forward_to_node(
 ) -> Result<Verdict, Reject> {
     let mtu = overlay::tunnel_mtu(backend.node, config);
     overlay::fits(packet, mtu)?;
-    forwarded_ports::note(packet.tuple.dport);
+    ports::insert(&FORWARDED_PORTS, packet.tuple.dport);
     count(packet.skb, Path::IngressOut);
     let on_tunnel_uplink = packet.skb.ifindex() == config.uplink_ifindex;
     let from = if on_tunnel_uplink { mac_of(config.data_path_addr) } else { REPLY_VIA_INGRESS_MAC };

@@ -34,9 +34,9 @@ use crate::packet::{
     nat,
 };
 use crate::policy::{self, Role};
-use crate::scratch;
 use crate::shared::{Lookup, Shared};
 use crate::tunnel::{encryption, overlay, probe};
+use crate::{ports, scratch};
 
 /// Handles a packet that arrives on the VXLAN device or on the encryption TAP device. Drops the packet unless its
 /// sender is another cluster node.
@@ -161,6 +161,9 @@ pub fn to_uplink(skb: Skb) -> Result<Verdict, Reject> {
     };
     let first = u16::from_be_bytes([f0, f1]) & FRAGMENT_OFFSET == 0;
     if protocol != UDP || !first || u16::from_be_bytes([e0, e1]) != ETH_IPV4 || skb.is_own_tunnel() {
+        return Ok(Verdict::PASS);
+    }
+    if skb.mark() != CHECK_MARK && ports::is_foreign(skb) {
         return Ok(Verdict::PASS);
     }
     outgoing_datagram(skb, ETH_LEN, version)

@@ -27,12 +27,13 @@ use crate::conntrack::flow_cache::{self, Arrival, INNER, Plain, tunnel_origin, u
 use crate::conntrack::tables::has_request;
 use crate::hooks::ingress;
 use crate::lb::uplinks::own_address;
-use crate::lb::{forwarded_ports, hashed, host_reply};
-use crate::maps::{CONFIG, PEERS};
+use crate::lb::{hashed, host_reply};
+use crate::maps::{CONFIG, FORWARDED_PORTS, PEERS};
 use crate::packet::buffer::Buffer;
 use crate::packet::skb::{half_at, word_at};
 use crate::packet::verdict::{Verdict, count_bytes, count_drop, count_number};
 use crate::packet::{ETH_IPV4, is_mid_stream, nat, next_hop};
+use crate::ports;
 use crate::shared::Shared;
 use crate::tunnel::{self, overlay};
 
@@ -137,7 +138,7 @@ fn request(frame: XdpFrame, config: &NodeConfig) -> Option<bool> {
     let (data, end) = frame.linear();
     // SAFETY: the read runs only if the first 38 bytes are within the frame. It reads the destination port, which is
     // the two bytes at offset 36.
-    if data + 38 > end || !forwarded_ports::contains(Be16::from_raw(unsafe { half_at(data + 36) })) {
+    if data + 38 > end || !ports::contains(&FORWARDED_PORTS, Be16::from_raw(unsafe { half_at(data + 36) })) {
         return None;
     }
     let packet = Plain::read::<0>(frame, uplink_origin(frame.ifindex()))?;
