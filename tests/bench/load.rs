@@ -15,8 +15,8 @@ use super::table::median_f64;
 
 /// Duration of one throughput measurement. Each network path (a client and a server) is measured `ROUNDS` times,
 /// alternating with the other paths.
-const WINDOW: Duration = Duration::from_millis(60);
-const ROUNDS: usize = 21;
+const WINDOW: Duration = Duration::from_millis(20);
+const ROUNDS: usize = 101;
 
 /// Size of a request, a response or a datagram, in bytes.
 const SMALL: usize = 64;
@@ -126,15 +126,26 @@ pub struct Throughput {
     /// Throughput of this network path divided by that of the baseline, which is the first path passed to `rates`. The
     /// ratio is computed for each measurement round, and this field holds the median.
     pub ratio: f64,
+    /// Throughput of this path divided by that of the preceding path in the list, also as the median of the rounds.
+    pub ratio_to_previous: f64,
 }
 
 /// Measures each network path once per round for [`ROUNDS`] rounds, and returns the median throughput of each path.
+/// Every other round runs in reverse order, so that a change in the machine's speed favours no path.
 pub fn rates(paths: &[&NetPath], load: Load) -> Result<Vec<Throughput>, BenchError> {
-    let round = |_| paths.iter().map(|path| path.drive(load)).collect();
-    let rounds: Vec<Vec<f64>> = (0..ROUNDS).map(round).collect::<Result<_, _>>()?;
+    let round = |number: usize| {
+        let mut rates = vec![0.0; paths.len()];
+        for step in 0..paths.len() {
+            let path = if number.is_multiple_of(2) { step } else { paths.len() - 1 - step };
+            rates[path] = paths[path].drive(load)?;
+        }
+        Ok(rates)
+    };
+    let rounds: Vec<Vec<f64>> = (0..ROUNDS).map(round).collect::<Result<_, BenchError>>()?;
     let reached = |path: usize| Throughput {
         rate: median_f64(rounds.iter().map(|round| round[path])),
         ratio: median_f64(rounds.iter().map(|round| round[path] / round[0])),
+        ratio_to_previous: median_f64(rounds.iter().map(|round| round[path] / round[path.saturating_sub(1)])),
     };
     Ok((0..paths.len()).map(reached).collect())
 }

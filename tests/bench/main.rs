@@ -57,10 +57,11 @@ type BenchError = Box<dyn Error + Send + Sync>;
 /// of results.
 type Part = (&'static str, &'static str, fn(&mut Vec<Row>) -> Result<(), BenchError>);
 
-const PARTS: [Part; 17] = [
-    ("dataplane: throughput vs plain routing", "others (× plain routing)", traffic::versus_routing),
-    ("dataplane: traffic metrics", "× plain routing", traffic::metrics),
-    ("dataplane: encrypted overlay", "unencrypted", traffic::encrypted),
+const PARTS: [Part; 18] = [
+    ("dataplane: throughput vs plain routing", "others (× without mesh)", traffic::versus_routing),
+    ("dataplane: foreign traffic", "", traffic::foreign),
+    ("dataplane: traffic metrics", "", traffic::metrics),
+    ("dataplane: encrypted overlay", "", traffic::encrypted),
     ("dataplane: network policy with 10,000 rules", "nftables", policy::many),
     ("dataplane: XDP with 10,000 published ports", "", packets::xdp_with_many_ports),
     ("dataplane: verifier complexity", "", packets::verifier),

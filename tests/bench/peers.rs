@@ -13,8 +13,8 @@ use super::BenchError;
 use super::load::{Load, NetPath, serve};
 use super::network_tests::world::{PUBLISHED, TARGET, World, shell};
 
-/// The network paths for benchmarking plain kernel routing with two nodes. Every path ends at the same server, whose
-/// network namespace is attached to the first node.
+/// The network paths for benchmarking plain kernel routing with two nodes. The servers run on the first node, and in a
+/// network namespace that is attached to that node.
 pub struct Routed {
     /// The path from the external client through the first node.
     pub near: NetPath,
@@ -23,12 +23,16 @@ pub struct Routed {
     pub far: NetPath,
     /// The path from a client in a namespace on the second node to the server on the first node.
     pub across: NetPath,
+    /// The path from the external client to a server on the first node itself.
+    pub host: NetPath,
+    /// The path over the first node's loopback interface.
+    pub loopback: NetPath,
     behind: Vec<Netns>,
 }
 
 impl Routed {
     /// Connects a new network namespace to each node and adds the routes to these namespaces. The namespace behind node
-    /// N has the address 10.2.N.2. Starts the server in the namespace behind the first node.
+    /// N has the address 10.2.N.2. Starts the servers.
     pub async fn through(world: &World) -> Result<Self, BenchError> {
         let mut behind = Vec::new();
         for (own, node) in world.nodes.iter().enumerate() {
@@ -48,18 +52,22 @@ impl Routed {
             )?;
             behind.push(inside);
         }
-        shell(&world.nodes[0].netns, "ip route add 192.0.2.201 via 192.0.2.12")?;
+        let first = &world.nodes[0];
+        shell(&first.netns, "ip link set lo up; ip route add 192.0.2.201 via 192.0.2.12")?;
         shell(
             &world.client,
             "ip address add 192.0.2.201/24 dev eth0; ip route add 10.2.0.2 via 192.0.2.11
              ip route add 10.2.0.3 via 192.0.2.12 src 192.0.2.201",
         )?;
         serve(&behind[0])?;
+        serve(&first.netns)?;
         let path = |from, host| NetPath::new(from, Ipv4Addr::new(10, 2, 0, host), TARGET);
         Ok(Self {
             near: path(&world.client, 2),
             far: path(&world.client, 3),
             across: path(&behind[1], 2),
+            host: NetPath::new(&world.client, first.address, TARGET),
+            loopback: NetPath::new(&first.netns, Ipv4Addr::LOCALHOST, TARGET),
             behind,
         })
     }
@@ -89,17 +97,26 @@ const NGINX: &str =
     events {} stream { server { listen 8080; proxy_pass 10.2.0.2:80; } }";
 
 impl Peer {
-    /// Creates two nodes with plain routing and no eBPF programs. `path` selects the path to measure.
+    /// Creates two nodes without mesh: they have no eBPF programs, interfaces or routing rules of ours. They are the
+    /// baseline of every throughput table. `path` selects the path to measure.
     pub async fn bare(path: fn(&Routed) -> &NetPath) -> Result<Self, BenchError> {
-        let world = World::new(2).await;
+        let mut world = World::new(2).await;
+        for dataplane in world.nodes.iter_mut().filter_map(|node| node.dataplane.take()) {
+            dataplane.leave().await?;
+        }
         let routed = Routed::through(&world).await?;
         Ok(Self {
-            name: "without eBPF",
+            name: "without mesh",
             path: path(&routed).clone(),
             loaded_in: Duration::ZERO,
             process: None,
             nodes: (world, routed),
         })
+    }
+
+    /// Returns all routed paths through the two nodes.
+    pub fn routed(&self) -> &Routed {
+        &self.nodes.1
     }
 
     /// Loads an nftables ruleset on the server's node.

@@ -12,7 +12,7 @@ use super::peers::Peer;
 use super::rules::policy_of;
 use super::run::Context;
 use super::table::{Row, Target, median_f64};
-use super::traffic::on_one_cpu;
+use super::traffic::{feature_cost, on_one_cpu};
 use super::world::{self, ANN, ANN_IF, At, BOB, BOB_IF};
 
 const RULES: u32 = 10_000;
@@ -55,16 +55,14 @@ pub fn many(rows: &mut Vec<Row>) -> Result<(), BenchError> {
         worlds[1].policies.insert(1, many_rules("task1", "task2")?);
         worlds[1].apply().await;
         worlds.iter().try_for_each(|world| serve(&world.task(1).netns))?;
-        let ours = worlds.each_ref().map(|world| NetPath::new(&world.task(2).netns, VIP, TARGET));
+        let [off, on] = worlds.each_ref().map(|world| NetPath::new(&world.task(2).netns, VIP, TARGET));
         let routers =
             [Peer::bare(|routed| &routed.across).await?, Peer::bare(|routed| &routed.across).await?];
         routers[1].load_nftables(&nftables()?)?;
         for load in [Load::Connections, Load::Requests] {
-            let theirs = rates(&[&routers[0].path, &routers[1].path], load)?[1];
-            let (reference, reached) = (format!("{:.2}", theirs.ratio), rates(&ours.each_ref(), load)?[1]);
-            let row =
-                Row::new(load.name(), &reference, reached.ratio, "× without rules", Target::AtLeast(0.97));
-            rows.push(row.with(&load.show(reached.rate)));
+            let bare = &routers[0].path;
+            let theirs = format!("{:.2}", rates(&[bare, &routers[1].path], load)?[1].ratio);
+            rows.extend(feature_cost([bare, &off, &on], load, &theirs, "× without rules", 0.97)?);
         }
         Ok(())
     })?;

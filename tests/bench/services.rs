@@ -10,7 +10,7 @@ use super::load::{Load, NetPath, rates, serve};
 use super::network_tests::world::{TARGET, VIP, World};
 use super::peers::Peer;
 use super::table::{Row, Target, median_f64};
-use super::traffic::on_one_cpu;
+use super::traffic::{feature_cost, on_one_cpu};
 
 const SERVICES: u32 = 10_000;
 
@@ -24,7 +24,13 @@ async fn milliseconds(dataplane: &Dataplane, state: DesiredState) -> Result<f64,
 /// affect throughput.
 pub fn many(rows: &mut Vec<Row>) -> Result<(), BenchError> {
     on_one_cpu(async {
-        let worlds = [World::with_service(1, 1).await, World::with_service(1, 1).await];
+        let mut worlds = [World::with_service(2, 1).await, World::with_service(2, 1).await];
+        // The client runs on the first node, which gets the additional services.
+        for world in &mut worlds {
+            world.vips[0].backends = [2].into();
+            world.apply().await;
+        }
+        let bare = Peer::bare(|routed| &routed.across).await?;
         let (crowded, mut times) = (&worlds[1], Vec::new());
         let mut state = crowded.state(0);
         for more in 0..10 {
@@ -33,16 +39,10 @@ pub fn many(rows: &mut Vec<Row>) -> Result<(), BenchError> {
             times.push(milliseconds(crowded.nodes[0].dataplane(), state.clone()).await?);
         }
         let (mut loads, mut costs) = (Vec::new(), Vec::new());
-        for name in ["iptables", "nft"] {
-            for (few, many) in
-                Peer::balancers(&[name], 10).await.iter().zip(Peer::balancers(&[name], SERVICES).await)
-            {
-                loads.push(format!("{name} {} ms", many.loaded_in.as_millis()));
-                costs.push(format!(
-                    "{name} {:.2}",
-                    rates(&[&few.path, &many.path], Load::Connections)?[1].ratio
-                ));
-            }
+        for peer in Peer::balancers(&["iptables", "nft"], SERVICES).await {
+            let ratio = rates(&[&bare.routed().near, &peer.path], Load::Connections)?[1].ratio;
+            loads.push(format!("{} {} ms", peer.name, peer.loaded_in.as_millis()));
+            costs.push(format!("{} {ratio:.2}", peer.name));
         }
         let others = loads.join(", ") + " (1 backend each)";
         rows.push(Row::new(
@@ -59,11 +59,10 @@ pub fn many(rows: &mut Vec<Row>) -> Result<(), BenchError> {
             "ms",
             Target::AtMost(5.0),
         ));
-        worlds.iter().try_for_each(|world| serve(&world.task(1).netns))?;
-        let paths = worlds.each_ref().map(|world| NetPath::new(&world.task(1).netns, VIP, TARGET));
+        worlds.iter().try_for_each(|world| serve(&world.task(2).netns))?;
+        let [few, many] = worlds.each_ref().map(|world| NetPath::new(&world.task(1).netns, VIP, TARGET));
         for (load, others) in [(Load::Connections, costs.join(", ")), (Load::Requests, String::new())] {
-            let ratio = rates(&paths.each_ref(), load)?[1].ratio;
-            rows.push(Row::new(load.name(), &others, ratio, "× small cluster", Target::AtLeast(0.97)));
+            rows.extend(feature_cost([&bare.path, &few, &many], load, &others, "× small cluster", 0.97)?);
         }
         Ok(())
     })

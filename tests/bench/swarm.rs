@@ -30,11 +30,10 @@ type Step = fn(&Lifecycle) -> Duration;
 
 /// The measured steps of a service's lifecycle. Each tuple is `(label, duration getter, Docker runtime target, native
 /// runtime target)`. A target is the allowed duration, as a fraction of the time that Docker Swarm takes.
-const STEPS: [(&str, Step, f64, f64); 4] = [
+const STEPS: [(&str, Step, f64, f64); 3] = [
     ("create 20 replicas", |lifecycle| lifecycle.create, 1.0, 0.5),
     ("scale from 20 to 50 replicas", |lifecycle| lifecycle.scale, 1.0, 0.5),
     ("update 50 replicas, 10 at a time", |lifecycle| lifecycle.update, 0.6, 0.5),
-    ("remove 50 replicas", |lifecycle| lifecycle.remove, 1.0, 1.0),
 ];
 
 /// Measures the time to create, scale, update and remove a service. Compares Docker Swarm with meshd's Docker runtime
@@ -69,6 +68,15 @@ pub fn versus_swarm(rows: &mut Vec<Row>) -> Result<(), BenchError> {
             AtMost(native_share * theirs),
         ));
     }
+    // The native runtime has no such row, because its API does not show when the processes have exited.
+    let [ours, theirs] = [mesh, swarm].map(|lifecycle| lifecycle.remove.as_secs_f64());
+    rows.push(Row::new(
+        "remove 50 replicas, Docker runtime",
+        &format!("{theirs:.1}"),
+        ours,
+        "s",
+        AtMost(theirs),
+    ));
     let cost = idle_task_megabytes(&Lab::up(1, 1)?)?;
     rows.push(Row::new("memory overhead per idle native task", "", cost, "MB", AtMost(3.0)));
     Ok(())

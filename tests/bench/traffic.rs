@@ -1,5 +1,5 @@
-//! Compares the throughput of the mesh with plain routing through the same nodes, and with other load balancers and
-//! overlays.
+//! Compares the throughput of the mesh with plain routing through nodes without mesh, and with other load balancers
+//! and overlays.
 
 use super::BenchError;
 use super::load::{Load, NetPath, Throughput, rates, serve};
@@ -7,6 +7,9 @@ use super::network_tests::world::{PUBLISHED, TARGET, VIP, World};
 use super::peers::{Peer, Routed};
 use super::table::{Row, Target};
 use super::world::stay_on_one_cpu;
+
+/// Unit of a throughput that is relative to plain routing through nodes without mesh.
+const BASELINE: &str = "× without mesh";
 
 const TCP: [Load; 3] = [Load::Connections, Load::Requests, Load::Stream];
 
@@ -18,7 +21,7 @@ pub fn on_one_cpu(part: impl Future<Output = Result<(), BenchError>>) -> Result<
 }
 
 /// The network paths that a benchmark compares. The first element holds the named paths through the mesh. The second is
-/// a baseline that uses plain routing through the same nodes. The third holds other load balancers or overlays.
+/// a baseline that uses plain routing through nodes without mesh. The third holds other load balancers or overlays.
 type Comparison<'a> = (&'a [(&'a str, NetPath)], &'a NetPath, &'a [Peer]);
 
 /// Measures the throughput of the mesh, of plain routing and of the third-party systems in `peers`. Appends one result
@@ -41,13 +44,8 @@ fn compare(
         .map(|(peer, it)| format!("{} {:.2}", peer.name, it.ratio));
     let others = others.collect::<Vec<_>>().join(", ");
     for ((what, _), it) in ours.iter().zip(&reached[1..]) {
-        let row = Row::new(
-            &format!("{}, {what}", load.name()),
-            &others,
-            it.ratio,
-            "× plain routing",
-            Target::AtLeast(1.0),
-        );
+        let row =
+            Row::new(&format!("{}, {what}", load.name()), &others, it.ratio, BASELINE, Target::AtLeast(1.0));
         rows.push(row.with(&load.show(it.rate)));
     }
     Ok([reached[1], reached[reached.len() - 1]])
@@ -57,20 +55,19 @@ fn compare(
 pub fn versus_routing(rows: &mut Vec<Row>) -> Result<(), BenchError> {
     on_one_cpu(async {
         let world = World::with_service(2, 1).await;
-        let (routed, server, other) = (Routed::through(&world).await?, world.task(1), &world.task(2).netns);
+        let bare = Peer::bare(|routed| &routed.across).await?;
+        let (routed, server, other) = (bare.routed(), world.task(1), &world.task(2).netns);
         serve(&server.netns)?;
         let port = |node: usize| NetPath::new(&world.client, world.nodes[node].address, PUBLISHED);
-        let mut balancers = vec![Peer::bare(|routed| &routed.near).await?];
-        balancers.extend(Peer::balancers(&["iptables", "nft", "haproxy", "nginx"], 0).await);
-        let routers = [Peer::bare(|routed| &routed.far).await?];
-        let overlays = [Peer::bare(|routed| &routed.across).await?, Peer::bridge_and_vxlan().await?];
+        let balancers = Peer::balancers(&["iptables", "nft", "haproxy", "nginx"], 0).await;
+        let overlays = [Peer::bridge_and_vxlan().await?];
         let inside = [
             ("task to remote task", NetPath::new(other, server.address, TARGET)),
             ("VIP, remote backend", NetPath::new(other, VIP, TARGET)),
         ];
         for load in TCP {
             compare(rows, load, (&[("published port, local backend", port(0))], &routed.near, &balancers))?;
-            compare(rows, load, (&[("published port, remote backend", port(1))], &routed.far, &routers))?;
+            compare(rows, load, (&[("published port, remote backend", port(1))], &routed.far, &[]))?;
             let [ours, bridge] = compare(rows, load, (&inside, &routed.across, &overlays))?;
             if load == Load::Requests {
                 rows.push(Row::new(
@@ -86,6 +83,44 @@ pub fn versus_routing(rows: &mut Vec<Row>) -> Result<(), BenchError> {
     })
 }
 
+/// Measures how much mesh slows down traffic that is not its own: that of host processes, and routed packets.
+pub fn foreign(rows: &mut Vec<Row>) -> Result<(), BenchError> {
+    on_one_cpu(async {
+        let (world, bare) = (World::with_service(2, 1).await, Peer::bare(|routed| &routed.host).await?);
+        let nodes = [bare.routed(), &Routed::through(&world).await?];
+        for load in TCP.into_iter().chain([Load::Datagrams]) {
+            for (what, paths) in [
+                ("server on the node", nodes.map(|it| &it.host)),
+                ("loopback", nodes.map(|it| &it.loopback)),
+                ("routed through two nodes", nodes.map(|it| &it.across)),
+            ] {
+                let (label, reached) = (format!("{}, {what}", load.name()), rates(&paths, load)?[1]);
+                let row = Row::new(&label, "", reached.ratio, BASELINE, Target::AtLeast(0.95));
+                rows.push(row.with(&load.show(reached.rate)));
+            }
+        }
+        Ok(())
+    })
+}
+
+/// Measures the cost of a feature. `paths` are the baseline without mesh, mesh without the feature, and mesh with it.
+///
+/// Returns two rows for the last path. The first is relative to the baseline, and shows `others` for comparison. The
+/// second is relative to mesh without the feature, has the given `unit`, and should reach `target`.
+pub fn feature_cost(
+    paths: [&NetPath; 3],
+    load: Load,
+    others: &str,
+    unit: &str,
+    target: f64,
+) -> Result<[Row; 2], BenchError> {
+    let reached = rates(&paths, load)?[2];
+    Ok([
+        Row::without_target(load.name(), others, reached.ratio, BASELINE).with(&load.show(reached.rate)),
+        Row::new(load.name(), "", reached.ratio_to_previous, unit, Target::AtLeast(target)),
+    ])
+}
+
 /// Measures the throughput to a VIP on another node with and without the service map's counters.
 pub fn metrics(rows: &mut Vec<Row>) -> Result<(), BenchError> {
     on_one_cpu(async {
@@ -98,14 +133,9 @@ pub fn metrics(rows: &mut Vec<Row>) -> Result<(), BenchError> {
         worlds[0].apply().await;
         worlds.iter().try_for_each(|world| serve(&world.task(1).netns))?;
         let [off, on] = worlds.each_ref().map(|world| NetPath::new(&world.task(2).netns, VIP, TARGET));
-        let routed = Routed::through(&worlds[1]).await?;
+        let bare = Peer::bare(|routed| &routed.across).await?;
         for load in TCP {
-            let (reached, versus_routing) =
-                (rates(&[&off, &on], load)?[1], rates(&[&routed.across, &on], load)?[1]);
-            let reference = format!("{:.2}", versus_routing.ratio);
-            let row =
-                Row::new(load.name(), &reference, reached.ratio, "× metrics off", Target::AtLeast(0.97));
-            rows.push(row.with(&load.show(reached.rate)));
+            rows.extend(feature_cost([&bare.path, &off, &on], load, "", "× metrics off", 0.97)?);
         }
         Ok(())
     })
@@ -119,17 +149,10 @@ pub fn encrypted(rows: &mut Vec<Row>) -> Result<(), BenchError> {
         tunnels[0].configure(&worlds[1].keys(0, &[1], &[2]));
         tunnels[1].configure(&worlds[1].keys(1, &[2], &[1]));
         worlds.iter().try_for_each(|world| serve(&world.task(1).netns))?;
-        let paths = worlds.each_ref().map(|world| NetPath::new(&world.task(2).netns, VIP, TARGET));
+        let [off, on] = worlds.each_ref().map(|world| NetPath::new(&world.task(2).netns, VIP, TARGET));
+        let bare = Peer::bare(|routed| &routed.across).await?;
         for load in TCP {
-            let reached = rates(&paths.each_ref(), load)?;
-            let row = Row::new(
-                load.name(),
-                &load.show(reached[0].rate),
-                reached[1].ratio,
-                "× unencrypted",
-                Target::AtLeast(0.5),
-            );
-            rows.push(row.with(&load.show(reached[1].rate)));
+            rows.extend(feature_cost([&bare.path, &off, &on], load, "", "× unencrypted", 0.5)?);
         }
         Ok(())
     })
