@@ -74,6 +74,7 @@ const FILES: &[(Subject, &str, Outcome)] = &[
     (Worker, "data/cluster/fetched-images/* data/native/logs/*/log", Harmless),
     (Worker, "data/cluster/node.json.copy data/cluster/identity/ca.crt.copy", Harmless),
     (Worker, "run/dns.log run/dns.sock.lock run/reserved-ports", Harmless),
+    (Worker, "run/encryption.log run/encryption.sock.lock", Harmless),
     (Worker, "run/tasks/*/config.json run/tasks/*/shim.log run/tasks/*/exit.new", Harmless),
     (Worker, "data/node.json", Repaired),
     (Worker, "data/cluster/identity/ca.crt", Repaired),
