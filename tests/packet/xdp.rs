@@ -85,6 +85,20 @@ fn loopback_only_port_is_not_served_on_an_uplink() {
     }
 }
 
+#[test]
+fn xdp_relays_long_download_without_slow_path() {
+    let mut world = World::new();
+    world.publish(8080, 80, TCP, &[RIA]);
+    let mut run = |name, seq| {
+        let reply = tcp(&format!("{NODE}:8080"), &format!("{NEIGHBOUR}:40000"), ACK).seq(seq, 1);
+        let (.., frame) = At::Tunnel(INGRESS_VNI).frame(&reply.dmac(reply_mac(ip(NODE))));
+        let context = Context { ifindex: UPLINK, xdp: name == UPLINK_XDP, ..Context::default() };
+        world.run(Some(name), context, &frame).result
+    };
+    run(UPLINK_INGRESS, 1);
+    assert_eq!(run(UPLINK_XDP, 1_000_000), XDP_TX);
+}
+
 /// Runs the XDP and tc programs on the same random packets and compares their output. `flags` selects the load
 /// balancing method. Returns the number of SYNs that XDP forwarded.
 fn compare(flags: u16) -> usize {

@@ -40,6 +40,9 @@ const DATAGRAM: u32 = 1 << 29;
 ///
 /// The limit exists because only the slow path records a flow's sequence number. Conntrack needs a recent sequence
 /// number to validate a FIN or RST ([`mesh_abi::conntrack::Flow::is_in_window`]).
+///
+/// Replies that this node only relays to a client are exempt, because it does not record their sequence numbers. With
+/// the limit, XDP would miss most of a download: GRO merges the frames that XDP passes on into packets above the limit.
 const MAX_CACHED_ADVANCE: u32 = 1 << 15;
 
 /// Offset of the inner Ethernet frame within a VXLAN frame, in bytes.
@@ -171,7 +174,8 @@ pub fn of_packet(skb: impl Buffer, packet: &Plain, from: Be32) -> Option<&'stati
         && flow.get().epoch == FLOW_EPOCHS.get(index)?.get();
     let far = packet.is_tcp()
         && packet.number.wrapping_sub(flow.get().number) >= MAX_CACHED_ADVANCE
-        && key.origin & TUNNEL != TASK;
+        && key.origin & TUNNEL != TASK
+        && flow.get().paths != Path::ReplyIn as u32 + 1;
     let segment = skb.gso_size();
     let size = if segment == 0 { packet.total } else { packet.headers + segment };
     if !current || far || size > flow.get().verdict[4] { None } else { Some(flow) }
