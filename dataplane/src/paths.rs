@@ -10,7 +10,7 @@ mod check;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -56,7 +56,8 @@ pub struct Paths {
     /// Whether meshd has already tried to disable checksum offload. It tries only once, because some NICs reset their
     /// link when the setting changes.
     offload_tested: AtomicBool,
-    xdp_tested: AtomicBool,
+    /// Index of the interface on which the XDP self-test last completed, or 0.
+    xdp_tested: AtomicU32,
 }
 
 impl Paths {
@@ -79,7 +80,7 @@ impl Paths {
             applied,
             statuses: watch::Sender::new(known),
             offload_tested: false.into(),
-            xdp_tested: false.into(),
+            xdp_tested: 0.into(),
         }
     }
 
@@ -128,7 +129,7 @@ impl Paths {
         };
         let mut found = check_all(checker, peers).await;
         found.extend(self.try_without_offload(checker, &name, &found).await.unwrap_or_default());
-        self.try_xdp(checker, &found).await;
+        self.try_xdp(checker, uplink.ifindex, &found).await;
         let narrowed = |mtu: u16| (mtu < uplink.mtu).then(|| overlay_mtu(mtu));
         let mtus = found.iter().filter_map(|(peer, status)| Some((*peer, narrowed(status.mtu?)))).collect();
         if let Err(error) = self.reconciler.upgrade()?.lock().await.set_tunnel_mtus(mtus).await {
@@ -176,12 +177,12 @@ impl Paths {
     }
 
     /// Tests whether the NIC can transmit frames with `XDP_TX`, by sending test frames to peer nodes. Disables XDP if
-    /// no peer receives a test frame. Does nothing if an earlier call completed the test.
-    async fn try_xdp(&self, checker: Checker<'_>, found: &PathStatuses) -> Option<()> {
+    /// no peer receives a test frame. Does nothing if an earlier call completed the test on the interface `ifindex`.
+    async fn try_xdp(&self, checker: Checker<'_>, ifindex: u32, found: &PathStatuses) -> Option<()> {
         let mode = self.reconciler.upgrade()?.lock().await.xdp_status.borrow().as_ref()?.mode;
         let peers: Vec<_> =
             found.iter().filter(|(_, status)| status.faults.is_empty()).map(|(peer, _)| *peer).collect();
-        if mode == XdpMode::Off || peers.is_empty() || self.xdp_tested.load(Ordering::Relaxed) {
+        if mode == XdpMode::Off || peers.is_empty() || self.xdp_tested.load(Ordering::Relaxed) == ifindex {
             return None;
         }
         let mut sends = false;
@@ -195,7 +196,7 @@ impl Paths {
                 .await
                 .disable_xdp("the self-test failed: packets sent by XDP do not arrive");
         }
-        self.xdp_tested.store(true, Ordering::Relaxed);
+        self.xdp_tested.store(ifindex, Ordering::Relaxed);
         Some(())
     }
 }

@@ -2,9 +2,10 @@
 
 use mesh_dataplane::XdpMode;
 use mesh_dataplane::desired::{IngressReply, Method};
+use mesh_dataplane::netlink::Netlink;
 
 use crate::traffic::{ping, tcp, tcp_server};
-use crate::world::{CLIENT, PUBLISHED, TARGET, World, shell};
+use crate::world::{CLIENT, PUBLISHED, TARGET, World, plug, shell};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connection_survives_xdp_mode_changes() {
@@ -39,16 +40,22 @@ async fn connection_survives_xdp_mode_changes() {
 async fn xdp_is_disabled_if_its_self_test_cannot_transmit_packets() {
     // Run the XDP self-test on a working link and on a broken one. Turning GRO off breaks the link, because a veth
     // drops `XDP_TX` frames unless its peer has GRO enabled.
+    let mut world = World::with_service(2, 1).await;
+    (world.nodes[1].dataplane, world.nodes[1].xdp) = (None, XdpMode::Native);
+    world.nodes[1].open().await;
+    tcp_server(&world.task(1).netns, TARGET, "1");
     for (gro, mode) in [("on", XdpMode::Native), ("off", XdpMode::Off)] {
-        let mut world = World::with_service(2, 1).await;
+        // Replace the NIC, because each NIC is tested once.
+        let node = &world.nodes[1];
+        shell(&node.netns, "ip link delete eth0").unwrap();
+        plug(&Netlink::open(&world.switch).unwrap(), &node.netns, "n1", node.address).await;
+        shell(&node.netns, "ip link set eth0 address 02:00:00:00:00:12").unwrap();
         shell(&world.switch, &format!("ethtool -K n1 tx off gro {gro}")).unwrap();
-        (world.nodes[1].dataplane, world.nodes[1].xdp) = (None, XdpMode::Native);
-        world.nodes[1].open().await;
         world.apply().await;
+        node.dataplane().resync().await.unwrap();
         let paths = world.nodes[1].dataplane().check_paths().await;
         let status = world.nodes[1].dataplane().xdp_status().await.borrow().clone().unwrap();
         assert_eq!(status.mode, mode, "{status}: {paths:?}");
-        tcp_server(&world.task(1).netns, TARGET, "1");
         assert!(tcp(&world.client, (world.nodes[1].address, PUBLISHED)).unwrap().echo(100_000).unwrap());
     }
 }

@@ -52,6 +52,7 @@ impl Reconciler {
     /// Detaches the XDP program and keeps it disabled until meshd restarts.
     pub fn disable_xdp(&mut self, reason: &str) {
         let Some((name, uplink)) = self.tunnel_uplink.clone() else { return };
+        tracing::warn!(uplink = name, reason, "disabling XDP; the tc programs forward all traffic");
         self.xdp = XdpMode::Off;
         self.programs.configure_xdp(self.xdp, (&name, uplink.ifindex));
         self.xdp_status.send_replace(Some(XdpStatus { mode: self.xdp, reason: reason.to_owned() }));
