@@ -55,7 +55,9 @@ pub fn start(layout: &Layout) -> Result<(), LabError> {
 /// Sends `SIGKILL` to dockerd and waits until it and its containerd have exited.
 pub fn kill(layout: &Layout) -> Result<(), LabError> {
     let run = layout.engine_run();
-    let files = [run.join("pid"), run.join("exec/containerd/containerd.pid")];
+    let mut files = vec![run.join("pid")];
+    // dockerd starts its own containerd only if the host does not run one.
+    files.extend(Some(run.join("exec/containerd/containerd.pid")).filter(|file| file.exists()));
     let pids: Vec<i32> = files.iter().map(|file| read_pid(file)).collect::<Result<_, _>>()?;
     signal::kill(Pid::from_raw(pids[0]), Signal::SIGKILL)
         .map_err(LabError::system("send SIGKILL to dockerd"))?;

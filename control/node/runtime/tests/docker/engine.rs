@@ -69,13 +69,15 @@ impl Engine {
     /// Kills dockerd with SIGKILL, and waits until its containerd has exited too.
     pub fn crash(&self) {
         let pid_file = self.dir.join("run/containerd/containerd.pid");
-        let containerd = fs::read_to_string(&pid_file).expect("pid").trim().parse().expect("number");
-        let containerd =
-            pidfd_open(rustix::process::Pid::from_raw(containerd).expect("pid"), PidfdFlags::empty());
+        // dockerd starts its own containerd only if the host does not run one.
+        let containerd = fs::read_to_string(&pid_file).ok().map(|pid| {
+            let pid = rustix::process::Pid::from_raw(pid.trim().parse().expect("number")).expect("pid");
+            pidfd_open(pid, PidfdFlags::empty()).expect("containerd")
+        });
         let mut daemon = self.daemon.lock().expect("lock");
         daemon.kill().expect("kill");
         daemon.wait().expect("wait");
-        let containerd = containerd.expect("containerd");
+        let Some(containerd) = containerd else { return };
         poll(&mut [PollFd::new(containerd.as_fd(), PollFlags::POLLIN)], PollTimeout::NONE).expect("poll");
         fs::remove_file(pid_file).expect("pid");
     }
@@ -106,6 +108,8 @@ fn spawn(dir: &Path, cgroup: &str, live_restore: bool) -> Child {
     Command::new("dockerd")
         .args(["--data-root", &at("data"), "--exec-root", &at("run"), "--pidfile", &at("pid")])
         .args(["--host", &format!("unix://{}", at("sock")), "--cgroup-parent", &format!("/{cgroup}")])
+        // On a host with systemd, the default driver accepts only a slice as the parent.
+        .arg("--exec-opt=native.cgroupdriver=cgroupfs")
         .args(["--bridge=none", "--iptables=false", "--ip6tables=false", "--ip-forward=false"])
         .args(["--ip-masq=false", "--userland-proxy=false"])
         .arg(format!("--live-restore={live_restore}"))
