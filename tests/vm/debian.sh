@@ -89,6 +89,22 @@ unpack_stable_kernel() {
     unpack_kernel "${releases%%$'\n'*}"
 }
 
+# Unpacks Debian 13's kernel for physical machines, which has the drivers that the cloud kernel lacks. Also creates
+# ./initrd, which loads the modules for the emulated devices and the root file system.
+unpack_generic_kernel() {
+    local release module number=100
+    release=$(kernel_releases | sed -n '1s/-cloud//p')
+    unpack_kernel "$release"
+    install -D "$here/guest/initramfs" initramfs/init
+    cp "$cache/minimal/usr/bin/busybox" initramfs
+    for module in $(tool usr/sbin/modprobe -d . -S "$release" --show-depends -a ext4 igb nvme |
+        awk '$1 == "insmod" && !seen[$2]++ { print $2 }'); do
+        number=$((number + 1))
+        initramfs/busybox xzcat "$module" >"initramfs/$number.ko"
+    done
+    (cd initramfs && find . | ./busybox cpio -o -H newc >../initrd)
+}
+
 # Creates root.tar, a Debian 13 system with systemd and the given comma-separated packages.
 bootstrap() {
     TMPDIR=$scratch mmdebstrap --quiet --variant=apt --keyring="$keyring" --dpkgopt=force-unsafe-io \
@@ -101,4 +117,9 @@ fetch_basics() {
     cached tools unpack_with_dependencies qemu-system-x86 kmod
     cached kernel-stable unpack_stable_kernel
     cached minimal unpack_with_dependencies busybox-static ethtool iproute2 kmod runc
+}
+
+# Fetches a root file system with the tools of the packet and namespace tests. BusyBox's shell would run its own `ip`.
+fetch_test_root() {
+    cached test-root unpack_with_dependencies busybox-static dash ethtool iproute2 kmod nftables python3
 }

@@ -2,6 +2,7 @@
 
 fetch() {
     local releases release
+    fetch_test_root
     releases=$(kernel_releases)
     for release in $releases; do
         [ $# -eq 1 ] || [[ " ${*:2} " == *" ${release%.*+*} "* ]] || continue
@@ -13,15 +14,9 @@ fetch() {
 
 run() {
     local release failed=()
-    cp "$1" "$scratch/packet-tests"
     for release in $(<"$scratch/releases"); do
-        boot_minimal "kernel-$release" "$scratch/packet-tests"
-        step "booted Linux $(on 1 'uname -r')"
         # The skipped tests need the source tree, and do not depend on the kernel.
-        TIMEOUT=3600 on 1 'packet-tests --quiet --skip mutants:: --skip every_drop_reason_has_a_test' ||
-            failed+=("$release")
-        kill "$(<"$scratch/1/pid")"
-        wait
+        run_tests "kernel-$release" "$1" --quiet --skip mutants:: --skip every_drop_reason_has_a_test
     done
     [ "${#failed[@]}" -eq 0 ] || fail "the packet tests failed on ${failed[*]}"
 }

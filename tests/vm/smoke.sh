@@ -4,11 +4,9 @@
 fetch() { :; }
 
 run() {
-    boot_minimal kernel-stable "$1/meshd" "$1/meshctl"
-    step "booted Linux $(on 1 'uname -r')"
-    on 1 'meshd >/dev/console 2>&1 &
-        until [ -S /run/meshd.sock ]; do kill -0 $!; sleep 1; done
-        meshctl swarm init --dispatcher-heartbeat 60s >/dev/null'
+    boot_minimal 1 minimal kernel-stable "$1/meshd" "$1/meshctl"
+    start_meshd 1
+    on 1 'meshctl swarm init --dispatcher-heartbeat 60s >/dev/null'
     step 'created a cluster'
     on 1 'meshctl service create --detach --quiet --no-healthcheck --name web -p 8080:80 mesh/whoami:1'
     eventually client_address_is_preserved
