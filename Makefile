@@ -154,13 +154,31 @@ test-kernel: root ## start meshd on Debian 13's kernel in a virtual machine and 
 	@$(SUDO) tests/vm/run smoke $(abspath $(DEV_BIN))
 
 .PHONY: test-vm
-test-vm: test-kernel ## also test systemd, the Debian package and the packets on each Debian kernel (SERIES='6.12 …')
+test-vm: test-kernel test-vm-xdp test-vm-packet test-vm-netns ## run `test-kernel` and `test-vm-*`, and test systemd and the Debian package
 	@.ci/setup dist
 	@$(PACKAGING)/dist --fast $(DEV_BIN) $(TARGET)/test-dist
 	@$(SUDO) tests/vm/run package $(abspath $(TARGET))/test-dist/*.deb
 	@$(SUDO) tests/vm/run systemd $(abspath $(DEV_BIN))
-	@tests=$$(cargo test $(WORKSPACE) --test packet --no-run --message-format json | \
-	    sed -n 's|.*"executable":"\([^"]*/deps/packet-[^"]*\)".*|\1|p'); $(SUDO) tests/vm/run kernels "$$tests" $(SERIES)
+
+.PHONY: test-vm-xdp
+test-vm-xdp: root ## forward a published port with native XDP in the virtio_net and igb drivers
+	@.ci/setup vm
+	@cargo build $(WORKSPACE) --bin meshd --bin meshctl
+	@$(SUDO) tests/vm/run xdp $(abspath $(DEV_BIN))
+
+.PHONY: test-vm-packet
+test-vm-packet: root ## run the packet tests on each Debian kernel; SERIES='6.12 …' selects some
+	@.ci/setup vm
+	@$(call test_in_vm,packet,kernels) $(SERIES)
+
+.PHONY: test-vm-netns
+test-vm-netns: root ## run the namespace tests on Debian 13's kernel; TESTS='name …' selects some
+	@.ci/setup vm
+	@$(call test_in_vm,dataplane,namespaces) $(TESTS)
+
+# Builds the test program that the first argument names, and passes it to the suite of tests/vm that the second names.
+test_in_vm = tests=$$(cargo test $(WORKSPACE) --test $(1) --no-run --message-format json-render-diagnostics | \
+    sed -n 's|.*"executable":"\([^"]*/deps/$(1)-[^"]*\)".*|\1|p'); $(SUDO) tests/vm/run $(2) "$$tests"
 
 .PHONY: reference
 reference: setup ## regenerate the pages in docs/reference from the code
