@@ -69,7 +69,7 @@ pub fn new_network(store: &Store, now: Timestamp, rng: &mut Rng, number: u64) ->
     let name = format!("net{number}");
     let spec = NetworkSpec {
         name: name.parse().expect("the generated name should be valid"),
-        labels: mesh_core::spec::Labels::new(),
+        labels: [].into(),
         subnet: None,
         gateway: None,
         internal: false,
@@ -103,7 +103,7 @@ pub fn new_service(store: &Store, now: Timestamp, rng: &mut Rng, number: u64) ->
     let delay = Duration::from_millis(rng.between(0, 1_500));
     let spec = ServiceSpec {
         name: name.parse().expect("the generated name should be valid"),
-        labels: mesh_core::spec::Labels::new(),
+        labels: [].into(),
         mode,
         task: TaskSpec {
             container: ContainerSpec { image: "mesh/whoami:1".to_owned(), ..ContainerSpec::default() },

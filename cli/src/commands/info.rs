@@ -3,14 +3,13 @@
 use clap::Args;
 use mesh_api::engine::swarm::{Swarm, SwarmSpec};
 use mesh_api::engine::system::{MapUsage, SwarmInfo, SystemInfo};
-use mesh_api::mesh::{REPLACE_AFTER_DEFAULT, REPLACE_AFTER_LABEL};
+use mesh_api::label::{ClusterValues, Parsed};
 
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::Output;
 use crate::output::template::formatted;
 use crate::output::text::{go_duration, human_size, plural};
-use crate::parse::units;
 
 /// Arguments of `meshctl info`.
 #[derive(Debug, Args)]
@@ -130,8 +129,8 @@ fn settings(cluster: &Swarm) -> Vec<String> {
 
 /// Formats the cluster setting for how long a node may go without a heartbeat before its tasks are replaced.
 fn replace_after(spec: &SwarmSpec) -> String {
-    let text = spec.labels.get(REPLACE_AFTER_LABEL).map_or(REPLACE_AFTER_DEFAULT, String::as_str);
-    units::duration(text).map_or_else(|_| text.to_owned(), go_duration)
+    let labels = Parsed::<ClusterValues>::from(spec.labels.clone());
+    go_duration(labels.parsed().replace_after.as_nanos().try_into().unwrap_or(i64::MAX))
 }
 
 #[cfg(test)]
@@ -142,7 +141,7 @@ mod tests {
     fn info_shows_default_or_configured_delay_before_replacing_tasks() {
         let mut cluster = Swarm::default();
         for (label, shown) in [(None, "10s"), (Some("90000ms"), "1m30s")] {
-            let label = label.map(|text| (REPLACE_AFTER_LABEL.to_owned(), text.to_owned()));
+            let label = label.map(|text| (mesh_api::label::REPLACE_AFTER.to_owned(), text.to_owned()));
             cluster.spec.labels.extend(label);
             let line = format!("  Replace Tasks After: {shown} without a heartbeat");
             assert!(settings(&cluster).contains(&line), "{line}");

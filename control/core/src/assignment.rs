@@ -164,7 +164,7 @@ pub struct PeerView {
     #[n(1)]
     pub weight: u16,
     /// The node's public keys (at most two), which are used to encrypt overlay traffic. They come from its
-    /// [`PUBLIC_KEYS`](crate::label::PUBLIC_KEYS) label.
+    /// [`EngineInfo`](crate::engine_info::EngineInfo).
     #[n(2)]
     pub public_keys: Vec<String>,
 }

@@ -6,8 +6,8 @@ use std::str::FromStr;
 use minicbor::{Decode, Decoder, Encode, decode};
 use sha2::{Digest, Sha256};
 
-/// Maximum length of a name in bytes, which is that of one DNS label (RFC 1035 section 2.3.4).
-pub const NAME_MAX: usize = 63;
+pub use crate::label::NAME_MAX;
+use crate::label::is_name;
 
 /// The error returned when a string is not a valid [`Name`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -35,7 +35,7 @@ impl FromStr for Name {
     type Err = NameError;
 
     fn from_str(text: &str) -> Result<Self, NameError> {
-        if is_label(text) {
+        if is_name(text) {
             Ok(Self(text.to_owned()))
         } else {
             Err(NameError { text: text.chars().take(64).collect() })
@@ -72,20 +72,13 @@ pub fn is_sandbox(name: &str) -> bool {
     name.strip_prefix(SANDBOX_PREFIX).is_some_and(|id| id.parse::<crate::id::ServiceId>().is_ok())
 }
 
-fn is_label(text: &str) -> bool {
-    let edge = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
-    let bytes = text.as_bytes();
-    let inner = bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));
-    bytes.len() <= NAME_MAX && edge(bytes.first()) && edge(bytes.last()) && inner
-}
-
 /// Maximum length of a host name that Linux accepts, in bytes (sethostname(2)).
 const HOSTNAME_MAX: usize = 64;
 
 /// Returns whether `text` is a valid container host name of at most 64 bytes. The syntax is that of RFC 1123 section
 /// 2.1, except that `_` is also allowed inside a label.
 pub fn is_container_hostname(text: &str) -> bool {
-    text.len() <= HOSTNAME_MAX && text.split('.').all(is_label)
+    text.len() <= HOSTNAME_MAX && text.split('.').all(is_name)
 }
 
 /// Maximum length of a DNS name in text form, without a trailing dot (RFC 1035 section 2.3.4).
@@ -93,7 +86,7 @@ const DNS_NAME_MAX: usize = 253;
 
 /// Returns whether `text` is a valid network alias, such as `cache` or `login.example.com`.
 pub fn is_alias(text: &str) -> bool {
-    text.len() <= DNS_NAME_MAX && text.split('.').all(is_label)
+    text.len() <= DNS_NAME_MAX && text.split('.').all(is_name)
 }
 
 /// Returns whether `text` starts with `tasks.`. Such names cannot be aliases or host names, because `tasks.NAME`

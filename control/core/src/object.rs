@@ -11,11 +11,13 @@ use ipnet::IpNet;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+use crate::engine_info::EngineInfo;
 use crate::id::{ClusterId, NetworkId, NodeId, ServiceId, TaskId};
+use crate::label::Parsed;
 use crate::name::Name;
 use crate::port::{Port, Protocol, PublishMode};
 use crate::secret::SecretString;
-use crate::spec::{ClusterSpec, GenericAmount, Labels, NetworkSpec, NodeSpec, ServiceSpec, TaskSpec};
+use crate::spec::{ClusterSpec, GenericAmount, NetworkSpec, NodeSpec, ServiceSpec, TaskSpec};
 use crate::time::Timestamp;
 use crate::user::Users;
 use crate::version::{ClusterVersion, VersionRange};
@@ -166,7 +168,7 @@ pub struct NodeDescription {
     pub engine_version: String,
     /// Labels that the node reports itself. Constraints refer to them as `engine.labels.KEY`.
     #[n(6)]
-    pub engine_labels: Labels,
+    pub engine_labels: Parsed<EngineInfo>,
     /// The destinations of the node's routes. Subnet allocation avoids these ranges where possible.
     #[cbor(n(7), with = "mesh_encoding::foreign")]
     pub routes: Vec<IpNet>,

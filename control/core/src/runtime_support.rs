@@ -1,20 +1,9 @@
 //! Describes which container options a node's runtime supports.
 //!
-//! Each node reports its support in three engine labels, which are key-value pairs in the node's description. Their
-//! values are comma-separated lists. The scheduler does not place a task on a node that lacks a feature that the task
-//! needs. A missing label imposes no restriction.
+//! Each node reports its support in its [`EngineInfo`](crate::engine_info::EngineInfo). The scheduler does not place a
+//! task on a node that lacks a feature that the task needs.
 
-use std::borrow::Borrow;
-
-use crate::label::Labels;
 use crate::spec::{ContainerOptions, LogDriver, MountSource};
-
-/// Engine label that lists the node's log drivers.
-pub const LOG_DRIVERS: &str = "log-drivers";
-/// Engine label that lists the node's volume drivers.
-pub const VOLUME_DRIVERS: &str = "volume-drivers";
-/// Engine label that lists the [names](Feature::name) of the features that the node lacks.
-pub const UNSUPPORTED: &str = "unsupported-options";
 
 /// A container feature that some tasks require and that not every runtime supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,7 +24,7 @@ pub enum Feature {
 }
 
 impl Feature {
-    const ALL: [Self; 6] = [
+    pub(crate) const ALL: [Self; 6] = [
         Self::LogDriver,
         Self::VolumeDriver,
         Self::ExtendedLogOptions,
@@ -44,7 +33,7 @@ impl Feature {
         Self::AppArmor,
     ];
 
-    /// Returns the feature's name. A node's [`UNSUPPORTED`] engine label identifies features by these names.
+    /// Returns the feature's name. A node's engine labels identify features by these names.
     pub fn name(self) -> &'static str {
         match self {
             Self::LogDriver => "log-driver",
@@ -84,45 +73,47 @@ impl Feature {
             }
         }
     }
+}
 
-    fn is_missing(self, labels: &Labels, options: &ContainerOptions) -> bool {
-        let lists = |label: &str, item: &str| {
-            // Match a driver name with or without the suffix `:latest`, because users may omit that default tag from a
-            // plugin's name.
-            let matches = |entry: &str| entry == item || entry.strip_suffix(":latest") == Some(item);
-            labels.get(label).map(|list| list.split(',').any(matches))
-        };
-        let lacks_driver = |label, name: &str| !name.is_empty() && lists(label, name) == Some(false);
-        match self {
-            Self::LogDriver => options.log_driver.iter().any(|log| lacks_driver(LOG_DRIVERS, &log.name)),
-            Self::VolumeDriver => options.mounts.iter().any(|mount| match &mount.source {
-                MountSource::Volume { driver, .. } => lacks_driver(VOLUME_DRIVERS, driver),
+/// The drivers and features of a node's runtime. An empty list imposes no restriction.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RuntimeSupport {
+    pub log_drivers: Vec<String>,
+    pub volume_drivers: Vec<String>,
+    pub unsupported: Vec<Feature>,
+}
+
+impl RuntimeSupport {
+    /// Describes a runtime. `features` pairs each optional feature with whether the runtime supports it.
+    pub fn new<S: ToString>(log_drivers: &[S], volume_drivers: &[S], features: &[(Feature, bool)]) -> Self {
+        Self {
+            log_drivers: log_drivers.iter().map(S::to_string).collect(),
+            volume_drivers: volume_drivers.iter().map(S::to_string).collect(),
+            unsupported: features
+                .iter()
+                .filter(|(_, supported)| !supported)
+                .map(|(feature, _)| *feature)
+                .collect(),
+        }
+    }
+
+    /// Returns the first feature that `options` require but the runtime does not support.
+    pub fn missing_feature(&self, options: &ContainerOptions) -> Option<Feature> {
+        Feature::ALL.into_iter().find(|feature| match feature {
+            Feature::LogDriver => options.log_driver.iter().any(|log| lacks(&self.log_drivers, &log.name)),
+            Feature::VolumeDriver => options.mounts.iter().any(|mount| match &mount.source {
+                MountSource::Volume { driver, .. } => lacks(&self.volume_drivers, driver),
                 MountSource::Bind { .. } | MountSource::Tmpfs { .. } => false,
             }),
-            _ => self.is_needed(options) && lists(UNSUPPORTED, self.name()) == Some(true),
-        }
+            _ => feature.is_needed(options) && self.unsupported.contains(feature),
+        })
     }
 }
 
-/// Returns the first runtime feature that `options` require but a node does not support. `engine_labels` are that
-/// node's engine labels, which describe what its runtime supports.
-pub fn missing_feature(engine_labels: &Labels, options: &ContainerOptions) -> Option<Feature> {
-    Feature::ALL.into_iter().find(|feature| feature.is_missing(engine_labels, options))
-}
-
-/// Builds the engine labels that advertise a runtime's log drivers, volume drivers and unsupported features. `features`
-/// pairs each optional feature with whether the runtime supports it.
-pub fn labels<S: Borrow<str>>(
-    log_drivers: &[S],
-    volume_drivers: &[S],
-    features: &[(Feature, bool)],
-) -> Labels {
-    let unsupported = features.iter().filter(|(_, supported)| !supported).map(|(feature, _)| feature.name());
-    Labels::from([
-        (LOG_DRIVERS.to_owned(), log_drivers.join(",")),
-        (VOLUME_DRIVERS.to_owned(), volume_drivers.join(",")),
-        (UNSUPPORTED.to_owned(), unsupported.collect::<Vec<_>>().join(",")),
-    ])
+fn lacks(drivers: &[String], name: &str) -> bool {
+    // Users may omit the default tag from a plugin's name.
+    let matches = |driver: &String| driver == name || driver.strip_suffix(":latest") == Some(name);
+    !name.is_empty() && !drivers.is_empty() && !drivers.iter().any(matches)
 }
 
 fn has_extended_options(driver: &LogDriver) -> bool {

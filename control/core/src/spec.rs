@@ -28,17 +28,16 @@ use std::time::Duration;
 use ipnet::IpNet;
 use minicbor::{Decode, Encode};
 
-use crate::dependency::{self, Dependency};
 use crate::id::NetworkId;
-use crate::label;
+use crate::label::{self, ClusterValues, NetworkValues, NodeValues, Parsed, ServiceValues};
 use crate::name::Name;
 use crate::port::PublishedPort;
 use crate::secret::SecretString;
 
-pub use crate::label::Labels;
+pub use crate::label::{Device, IngressReply, Labels, Seccomp};
 pub use container_options::{
-    ContainerOptions, Device, DnsConfig, HostAddress, HostEntry, LogDriver, Mount, MountSource, Propagation,
-    Seccomp, SecurityOptions, Ulimit,
+    ContainerOptions, DnsConfig, HostAddress, HostEntry, LogDriver, Mount, MountSource, Propagation,
+    SecurityOptions, Ulimit,
 };
 pub use task_spec::{
     ConfigReference, Constraint, ConstraintKey, ContainerSpec, DEFAULT_STOP_GRACE_PERIOD, FileTarget,
@@ -54,7 +53,7 @@ pub struct ServiceSpec {
     pub name: Name,
     /// The service's labels. Labels that start with `mesh.` are options, see [`crate::label`].
     #[n(1)]
-    pub labels: Labels,
+    pub labels: Parsed<ServiceValues>,
     /// The service's mode and number of tasks.
     #[n(2)]
     pub mode: ServiceMode,
@@ -85,30 +84,12 @@ pub struct ServiceSpec {
 }
 
 impl ServiceSpec {
-    /// Returns how long a stopping task may take to finish its open connections. Returns `None` unless the
-    /// [`DRAIN`](label::DRAIN) label sets this time.
-    pub fn drain(&self) -> Option<Duration> {
-        label::drain(&self.labels).ok().flatten()
-    }
-
-    /// Returns the services that the [`DEPENDS_ON`](label::DEPENDS_ON) label lists.
-    pub fn dependencies(&self) -> Vec<Dependency> {
-        dependency::parse(&self.labels).unwrap_or_default()
-    }
-
     /// Returns whether tasks with the spec `task` are pinned to the node that has their local volumes.
     ///
     /// On another node they would start without their data. The [`MOVE_WITHOUT_DATA`](label::MOVE_WITHOUT_DATA) label
     /// turns pinning off.
     pub fn is_pinned_by_volumes(&self, task: &TaskSpec) -> bool {
-        task.node_volumes().next().is_some()
-            && !label::switch(&self.labels, label::MOVE_WITHOUT_DATA).unwrap_or_default()
-    }
-
-    /// Returns whether DNS includes tasks that are not yet healthy. See
-    /// [`PUBLISH_NOT_READY`](label::PUBLISH_NOT_READY).
-    pub fn publishes_not_ready(&self) -> bool {
-        label::switch(&self.labels, label::PUBLISH_NOT_READY).unwrap_or_default()
+        task.node_volumes().next().is_some() && !self.labels.parsed().move_without_data
     }
 
     /// Returns whether new TCP connections to the address of a stopping or ended task are redirected to the service's
@@ -121,8 +102,8 @@ impl ServiceSpec {
     /// - replicated services with volumes and more than one replica,
     /// - services that only attach a standalone container to a network.
     pub fn keeps_addresses(&self) -> bool {
-        if self.labels.contains_key(label::KEEP_ADDRESS) {
-            return label::switch(&self.labels, label::KEEP_ADDRESS).unwrap_or_default();
+        if let Some(keeps) = self.labels.parsed().keep_address {
+            return keeps;
         }
         let is_volume = |mount: &Mount| matches!(mount.source, MountSource::Volume { .. });
         let each_has_data = matches!(self.mode, ServiceMode::Replicated { replicas: 2.. })
@@ -272,7 +253,7 @@ pub struct NetworkSpec {
     #[n(0)]
     pub name: Name,
     #[n(1)]
-    pub labels: Labels,
+    pub labels: Parsed<NetworkValues>,
     /// The network's subnet. `None` allocates a free subnet from the cluster's address pool.
     #[cbor(n(2), with = "mesh_encoding::foreign")]
     pub subnet: Option<IpNet>,
@@ -314,7 +295,7 @@ pub struct NodeSpec {
     pub name: Option<String>,
     /// Labels that constraints refer to as `node.labels.KEY`.
     #[n(1)]
-    pub labels: Labels,
+    pub labels: Parsed<NodeValues>,
     #[n(2)]
     pub availability: Availability,
     /// The desired role. Raft membership follows it asynchronously.
@@ -399,7 +380,7 @@ impl RaftTicks {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct ClusterSpec {
     #[n(0)]
-    pub labels: Labels,
+    pub labels: Parsed<ClusterValues>,
     /// Number of tasks retained in the history of each replica, including the running task.
     #[n(1)]
     pub task_history_limit: u64,
@@ -444,8 +425,10 @@ pub struct ClusterSpec {
 
 impl Default for ClusterSpec {
     fn default() -> Self {
+        let labels = Parsed::default();
+        let &ClusterValues { ingress_reply, replace_after, .. } = labels.parsed();
         Self {
-            labels: Labels::new(),
+            labels,
             task_history_limit: 5,
             heartbeat: Duration::from_secs(1),
             certificate_life: Duration::from_hours(90 * 24),
@@ -455,23 +438,10 @@ impl Default for ClusterSpec {
             default_address_pool: vec![IpNet::new_assert(std::net::Ipv4Addr::new(10, 0, 0, 0).into(), 8)],
             subnet_prefix_len: 24,
             data_path_port: 4789,
-            ingress_reply: IngressReply::Through,
-            replace_after: Duration::from_secs(10),
+            ingress_reply,
+            replace_after,
             raft_ticks: RaftTicks::DEFAULT,
             force_rotate: 0,
         }
     }
-}
-
-/// The return path for replies from a published port.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
-pub enum IngressReply {
-    /// Replies return through the node that received the request.
-    #[default]
-    #[n(0)]
-    Through,
-    /// Replies go directly from the task's node to the client (direct server return). Their source address is that of
-    /// the node that received the request.
-    #[n(1)]
-    Direct,
 }

@@ -1,15 +1,9 @@
 //! Sanitising of untrusted text from nodes and clients before it is stored or displayed.
 
+pub(crate) use mesh_labels::excerpt;
+
 /// Maximum length of a stored status or error message, in bytes.
 pub(crate) const MESSAGE_MAX: usize = 1024;
-
-/// Maximum number of characters of user input that `excerpt` keeps.
-const EXCERPT_CHARS: usize = 64;
-
-/// Truncates user input so that it can be quoted in an error message.
-pub(crate) fn excerpt(text: &str) -> String {
-    text.chars().take(EXCERPT_CHARS).collect()
-}
 
 /// Truncates `text` to `max` bytes and replaces control characters with spaces, so that a node cannot inject line
 /// breaks or escape sequences into a user's terminal.

@@ -9,7 +9,6 @@ use mesh_agent::handle::{AgentHandle, Inbox, channel};
 use mesh_agent::image_fetcher::ImageFetcher;
 use mesh_agent::image_gc::{FetchedImages, ImageCollector};
 use mesh_agent::network::{Network, dns_socket, remove_dns_table, stop_dns_server};
-use mesh_agent::node_description;
 use mesh_agent::saved_state::{SavedState, SavedStateFile};
 use mesh_agent::session::{self, CloseReason, SessionSettings, SessionState};
 use mesh_api_server::engine::{Attachments, Engine};
@@ -112,8 +111,8 @@ impl ActiveNode {
         manager: ManagerStart,
         api: &RemoteApi,
     ) -> Result<Self, DaemonError> {
-        node_description::set_runtime(membership.runtime.as_str());
-        encryption::load_keys(&config.run_dir);
+        config.describer.set_runtime(membership.runtime.as_str());
+        encryption::load_keys(&config.run_dir, &config.describer);
         let tls = ReloadableTls::new(&keys.identity(), state.identity().load_trust()?)?;
         let saved = SavedStateFile::new(state.view()).load_or_reset()?;
         let membership_file = MembershipFile::new(state.clone(), membership);
@@ -142,6 +141,7 @@ impl ActiveNode {
         let (to_images, image_channel) = watch::channel(None);
         let settings = SessionSettings {
             node: membership.node,
+            describer: config.describer.clone(),
             tls: tls.clone(),
             addresses: addresses.reported(),
             outbox: agent.outbox.clone(),
@@ -152,7 +152,8 @@ impl ActiveNode {
         };
         let agent_cancel = CancellationToken::new();
         let stop_agent = agent_cancel.clone().drop_guard();
-        report_support(membership.runtime.config(config), agent_cancel.clone()).await;
+        report_support(membership.runtime.config(config), config.describer.clone(), agent_cancel.clone())
+            .await;
         let (session_state, session, end_session) = spawn_session(settings, managers.clone(), saved);
         essential::spawn("manager list writer", membership_file.clone().persist_managers(managers.watch()));
         essential::spawn("role writer", membership_file.clone().follow(agent.role_spec.clone()));
@@ -328,7 +329,7 @@ pub async fn clear(config: &Config, dataplane: Option<Arc<Dataplane>>) {
         tracing::warn!(%error, "failed to stop the DNS server");
     }
     remove_dns_table(&config.run_dir);
-    encryption::clear(&config.run_dir).await;
+    encryption::clear(&config.run_dir, &config.describer).await;
     let dataplane = match dataplane {
         Some(dataplane) => release(dataplane).await,
         None => None,
@@ -393,16 +394,17 @@ async fn start_agent(
     let dataplane = Arc::new(dataplane);
     let reader = dataplane.edge_reader().map_err(DaemonError::dataplane)?;
     let traffic = reader.map(|reader| TrafficRecorder::new(reader, dns_socket(&config.run_dir)));
-    let encryption = Encryption::start(&dataplane, &config.run_dir, config.overlay_key_rotation);
+    let encryption =
+        Encryption::start(&dataplane, &config.run_dir, config.overlay_key_rotation, &config.describer);
     let network = Network::new(Arc::clone(&dataplane), encryption, &config.run_dir, membership.listen_addr);
     let runtime = membership.runtime.config(config).open().await;
     let runtime = runtime.map_err(DaemonError::runtime)?;
     let facts = node_facts::gather(config, membership).await;
     essential::spawn(
         "host configuration watch",
-        node_facts::follow(facts.clone(), config.uplinks.clone(), addresses, inbox.events(), stop.clone()),
+        node_facts::follow(facts.clone(), config.clone(), addresses, inbox.events(), stop.clone()),
     );
-    essential::spawn("XDP label", node_description::follow("xdp", dataplane.xdp_status().await));
+    essential::spawn("XDP label", config.describer.clone().follow_xdp(dataplane.xdp_status().await));
     essential::spawn(
         "reachability reports",
         mesh_agent::reachability::follow(dataplane.probe_results(), inbox.events()),

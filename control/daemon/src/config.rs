@@ -4,7 +4,6 @@
 #[cfg(test)]
 mod reference;
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -12,11 +11,11 @@ use std::time::Duration;
 
 use mesh_agent::generic_resources;
 use mesh_agent::image_gc::GcPolicy;
+use mesh_agent::node_description::Describer;
 use mesh_api::user::TLS_PORT;
 use mesh_api_server::backend::RuntimeChoice;
 use mesh_api_server::tls::is_server_name;
 use mesh_core::label;
-use mesh_core::spec::GenericAmount;
 use mesh_dataplane::XdpMode;
 use mesh_rpc::MANAGEMENT_PORT;
 use serde::Deserialize;
@@ -91,8 +90,8 @@ pub struct Config {
     pub max_connections: Option<u32>,
     /// TCP address of the Prometheus endpoint. With `None`, metrics are served only on the API socket.
     pub metrics_addr: Option<SocketAddr>,
-    /// Generic resources that this node offers to tasks, keyed by kind.
-    pub generic: BTreeMap<String, GenericAmount>,
+    /// The source of this node's description, which includes the configured generic resources.
+    pub describer: Describer,
     /// Runtime to use if the init or join request does not specify one. Defaults to `auto`.
     pub runtime: RuntimeChoice,
     /// Name or absolute path of the OCI runtime that the native runtime uses. Defaults to `runc`.
@@ -216,7 +215,7 @@ impl Config {
             )?,
             max_connections: settings.max_connections.or(file.max_connections),
             metrics_addr: metrics.map(|text| address("metrics-addr", &text, METRICS_PORT)).transpose()?,
-            generic,
+            describer: Describer::new(generic),
             runtime: runtime.parse().map_err(|reason: &str| invalid_value("runtime", &runtime, reason))?,
             oci_runtime: settings.oci_runtime.or(file.oci_runtime).unwrap_or_else(|| "runc".into()),
             docker_socket: parse_docker_host(&docker)
@@ -361,6 +360,8 @@ fn cgroup_parent(text: &str) -> Result<String, ConfigError> {
 
 #[cfg(test)]
 mod tests {
+    use mesh_core::spec::GenericAmount;
+
     use super::*;
 
     #[test]
@@ -391,8 +392,9 @@ mod tests {
         assert_eq!(config.listen_addr.unwrap(), "0.0.0.0:2400");
         assert_eq!(config.metrics_addr, Some(([127, 0, 0, 1], 9323).into()));
         assert_eq!(config.run_dir, Path::new("/run/mesh"));
-        assert_eq!(config.generic["ssd"], GenericAmount::Discrete(2));
-        assert_eq!(config.generic["gpu"], GenericAmount::Named(["UUID1".to_owned()].into()));
+        let generic = config.describer.describe().generic;
+        assert_eq!(generic["ssd"], GenericAmount::Discrete(2));
+        assert_eq!(generic["gpu"], GenericAmount::Named(["UUID1".to_owned()].into()));
     }
 
     #[test]

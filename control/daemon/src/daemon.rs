@@ -15,7 +15,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mesh_agent::network::dns_socket;
-use mesh_agent::node_description;
 use mesh_agent::session::{CloseReason, SessionState};
 use mesh_api_server::backend::{InitRequest, JoinRequest};
 use mesh_api_server::engine::Engine;
@@ -126,7 +125,7 @@ impl Daemon {
                     state.move_cluster_aside()?;
                 }
                 state.clear_cluster()?;
-                node_description::set_runtime(NodeRuntime::preferred(config.runtime, &config).as_str());
+                config.describer.set_runtime(NodeRuntime::preferred(config.runtime, &config).as_str());
                 Status::Inactive
             }
         };

@@ -66,7 +66,7 @@ pub async fn stop_remaining(config: &Config) {
     if let Err(error) = stop_dns_server(&dns_socket(&config.run_dir)).await {
         tracing::warn!(%error, "failed to stop the DNS server");
     }
-    encryption::clear(&config.run_dir).await;
+    encryption::clear(&config.run_dir, &config.describer).await;
     tracing::info!("finished stopping tasks and helper processes");
 }
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_agent::node_description::describe;
+use mesh_agent::node_description::Describer;
 use mesh_core::spec::Availability;
 use mesh_core::version::VersionRange;
 use mesh_identity::tls::{NodeIdentity, joiner_config};
@@ -33,6 +33,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from
 pub struct JoinClient {
     /// Addresses of the managers to try, as `HOST:PORT`.
     pub remotes: Vec<String>,
+    pub describer: Describer,
     pub token: JoinToken,
     pub addresses: Addresses,
     /// The reason that this node cannot accept connections as a manager: it failed to listen on the manager port, or it
@@ -111,7 +112,7 @@ impl JoinClient {
         JoinRequest {
             secret: self.token.secret.to_string(),
             certificate_request: csr.request_pem.clone(),
-            description: Some(envelope::seal(&describe())),
+            description: Some(envelope::seal(&self.describer.describe())),
             advertise_addr: self.addresses.advertise.to_string(),
             data_path_addr: self.addresses.data_path.to_string(),
             manager_addr: if self.listen_error.is_none() {

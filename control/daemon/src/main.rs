@@ -11,7 +11,6 @@ use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser};
-use mesh_agent::node_description;
 use mesh_encryption::server as encryption_server;
 use mesh_process::essential;
 use meshd::args::{Command, CommandLine, Settings};
@@ -92,7 +91,6 @@ fn with_config(mut settings: Settings, work: impl FnOnce(&Config) -> ExitCode) -
 }
 
 fn run_daemon(config: &Config, stop_tasks: bool) -> ExitCode {
-    node_description::set_generic_resources(config.generic.clone());
     match if stop_tasks { start::stop_tasks(config) } else { start::run(config) } {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(&error, if error.is_permanent() { EX_CONFIG } else { 1 }),

@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use mesh_agent::facts::NodeFacts;
 use mesh_agent::handle::Event;
-use mesh_agent::node_description::{self, EXCLUDED_INTERFACES_LABEL, hostname};
+use mesh_agent::node_description::hostname;
 use mesh_agent::resolver_config::ResolverConfig;
-use mesh_core::label::PUBLISHED_ON;
 use mesh_dataplane::netlink::{Netlink, NetlinkError};
 use mesh_dataplane::netns::Netns;
 use mesh_dataplane::uplinks::{self, Uplinks};
@@ -34,16 +33,18 @@ pub async fn gather(config: &Config, membership: &Membership) -> NodeFacts {
         uplinks: Vec::new(),
         resolver: ResolverConfig::default(),
     };
-    refresh(facts, &config.uplinks).await
+    refresh(facts, config).await
 }
 
 /// Re-reads the hostname, uplink interfaces and resolver configuration, and returns `facts` with the new values. A
-/// value that cannot be read is left unchanged. `named` lists the uplinks that the daemon's configuration specifies.
-async fn refresh(mut facts: NodeFacts, named: &[String]) -> NodeFacts {
-    match find_uplinks(named, facts.data_path_addr).await {
+/// value that cannot be read is left unchanged.
+async fn refresh(mut facts: NodeFacts, config: &Config) -> NodeFacts {
+    match find_uplinks(&config.uplinks, facts.data_path_addr).await {
         Ok(Uplinks { names, addresses, path_mtu, left_out }) => {
-            node_description::set_list(PUBLISHED_ON, addresses);
-            node_description::set_list(EXCLUDED_INTERFACES_LABEL, left_out);
+            config.describer.update(|engine| {
+                engine.published_on = addresses.into_iter().map(IpAddr::V4).collect();
+                engine.excluded_interfaces = left_out;
+            });
             (facts.uplinks, facts.path_mtu) = (names, path_mtu);
         }
         Err(error) => tracing::warn!(%error, "failed to read the host's network interfaces"),
@@ -64,14 +65,14 @@ async fn find_uplinks(named: &[String], data_path_addr: IpAddr) -> Result<Uplink
 /// Sends the agent an event whenever the host information changes, until `stop` is cancelled.
 pub async fn follow(
     facts: NodeFacts,
-    named: Vec<String>,
+    config: Config,
     addresses: AddressFollower,
     agent: UnboundedSender<Event>,
     stop: CancellationToken,
 ) {
-    let (addresses, named) = (&addresses, &named);
+    let (addresses, config) = (&addresses, &config);
     let poll = |known| async move {
-        refresh(NodeFacts { data_path_addr: addresses.poll().await, ..known }, named).await
+        refresh(NodeFacts { data_path_addr: addresses.poll().await, ..known }, config).await
     };
     stop.run_until_cancelled(report_changes(facts, agent, poll)).await;
 }

@@ -182,7 +182,7 @@ async fn stop_node(config: &Config, failures: &mut Failures) {
         }
     }
     failures.check("stop the DNS server", stop_dns_server(&dns_socket(&config.run_dir)).await);
-    encryption::clear(&config.run_dir).await;
+    encryption::clear(&config.run_dir, &config.describer).await;
     // Skip the dataplane on an unsupported kernel, where meshd cannot have set it up.
     if check_kernel().is_ok() {
         match Dataplane::open(dataplane_config(config)).await {

@@ -5,9 +5,9 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mesh_agent::node_description;
+use mesh_agent::node_description::Describer;
 use mesh_api_server::backend::RuntimeChoice;
-use mesh_core::runtime_support::{LOG_DRIVERS, UNSUPPORTED, VOLUME_DRIVERS};
+use mesh_core::runtime_support::RuntimeSupport;
 use mesh_process::essential;
 use mesh_runtime::RuntimeConfig;
 use mesh_runtime::docker::DockerConfig;
@@ -165,31 +165,24 @@ pub async fn follow(
 ///
 /// Waits up to `FIRST_SUPPORT_TIMEOUT` for the runtime's first response, so that the labels are already set when the
 /// node registers with a manager.
-pub async fn report_support(runtime: RuntimeConfig, stop: CancellationToken) {
-    // Clear the node labels that describe the container runtime's features. They may be left over from a different
-    // runtime that the node used in a previous cluster.
-    for label in [LOG_DRIVERS, VOLUME_DRIVERS, UNSUPPORTED] {
-        node_description::set_list(label, None::<&str>);
-    }
-    let _late = timeout(FIRST_SUPPORT_TIMEOUT, update_support(&runtime)).await;
+pub async fn report_support(runtime: RuntimeConfig, describer: Describer, stop: CancellationToken) {
+    // The node may have used a different runtime in a previous cluster.
+    describer.update(|engine| engine.support = RuntimeSupport::default());
+    let _late = timeout(FIRST_SUPPORT_TIMEOUT, update_support(&runtime, &describer)).await;
     essential::spawn(
         "runtime feature watch",
         stop.run_until_cancelled_owned(async move {
             loop {
                 sleep(SUPPORT_INTERVAL).await;
-                update_support(&runtime).await;
+                update_support(&runtime, &describer).await;
             }
         }),
     );
 }
 
-async fn update_support(runtime: &RuntimeConfig) {
-    match runtime.support_labels().await {
-        Ok(labels) => {
-            for (label, list) in &labels {
-                node_description::set_list(label, list.split_terminator(','));
-            }
-        }
+async fn update_support(runtime: &RuntimeConfig, describer: &Describer) {
+    match runtime.support().await {
+        Ok(support) => describer.update(|engine| engine.support = support),
         Err(error) => tracing::debug!(%error, "cannot query the runtime's features; keeping the last result"),
     }
 }

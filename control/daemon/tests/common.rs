@@ -13,6 +13,7 @@ use fakes::{FakeNetwork, FakeRuntime};
 use mesh_agent::agent;
 use mesh_agent::facts::NodeFacts;
 use mesh_agent::handle::channel;
+use mesh_agent::node_description::Describer;
 use mesh_agent::resolver_config::ResolverConfig;
 use mesh_agent::saved_state::SavedStateFile;
 use mesh_agent::session::{self, CloseReason, NodeAddresses, SessionSettings, SessionState};
@@ -279,6 +280,7 @@ impl Cluster {
 pub fn join_client(token: JoinToken, remote: String, number: u8) -> JoinClient {
     let addr = [192, 0, 2, number];
     JoinClient {
+        describer: Describer::default(),
         runtime: meshd::runtime_choice::NodeRuntime::Native,
         remotes: vec![remote],
         token,
@@ -429,6 +431,7 @@ impl Worker {
         let tls = ReloadableTls::new(&admission.identity, admission.trust.clone()).unwrap();
         let (image_channel, images) = watch::channel(None);
         let settings = SessionSettings {
+            describer: Describer::default(),
             node: admission.membership.node,
             tls,
             addresses: fixed_addresses(&admission.membership),

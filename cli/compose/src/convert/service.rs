@@ -7,7 +7,8 @@ use mesh_api::engine::container_spec::{
     ContainerSpec, DnsConfig, Healthcheck as WireHealthcheck, LogDriver, Privileges, Ulimit as WireUlimit,
 };
 use mesh_api::engine::content::{ConfigReference, SecretReference};
-use mesh_api::engine::service::{DEPENDS_ON_LABEL, LOOPBACK_PORTS_LABEL, ServiceSpec, TaskSpec};
+use mesh_api::engine::service::{ServiceSpec, TaskSpec};
+use mesh_api::label::{DEPENDS_ON, LOOPBACK_PORTS};
 use serde_json::json;
 
 use super::{IMAGE_LABEL, Names, content, mount, network, policy};
@@ -40,8 +41,8 @@ pub fn spec(
         };
         format!("{}:{condition}", names.service(other))
     });
-    append(&mut labels, DEPENDS_ON_LABEL, dependencies);
-    append(&mut labels, LOOPBACK_PORTS_LABEL, policy::loopback_ports(service).map_err(at("ports"))?);
+    append(&mut labels, DEPENDS_ON, dependencies);
+    append(&mut labels, LOOPBACK_PORTS, policy::loopback_ports(service).map_err(at("ports"))?);
     let log_driver =
         |logging: &Logging| LogDriver { name: logging.driver.clone(), options: logging.options.clone() };
     Ok(ServiceSpec {

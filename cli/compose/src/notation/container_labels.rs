@@ -2,8 +2,8 @@
 //!
 //! meshd validates the values.
 
-use mesh_api::container_labels::{DEVICES, NO_NEW_PRIVILEGES, PRIVILEGED, SECURITY_OPT_PREFIX, SHM_SIZE};
 use mesh_api::engine::Map;
+use mesh_api::label::{DEVICES, NO_NEW_PRIVILEGES, PRIVILEGED, SECURITY_OPT_PREFIX, SHM_SIZE};
 
 /// Turns privileged mode on or off by editing the container's `labels`.
 pub fn set_privileged(labels: &mut Map, privileged: bool) {

@@ -17,9 +17,8 @@ mod update;
 mod wait;
 
 use clap::Args;
-use mesh_api::engine::service::{ServiceSpec, UPDATE_CANARY_AUTO_LABEL};
-use mesh_api::mesh::UPDATE_CANARY_LABEL;
-use mesh_api::policy::POLICY_LABEL;
+use mesh_api::engine::service::ServiceSpec;
+use mesh_api::label::{POLICY, UPDATE_CANARY, UPDATE_CANARY_AUTO};
 
 use crate::client::ImageOptions;
 use crate::commands::unsupported::UnsupportedServiceFlags;
@@ -89,17 +88,17 @@ impl SpecFlags {
         spec.rollback_config = self.rollback.apply(spec.rollback_config.take());
         match self.update_canary.as_deref() {
             Some("off" | "100%") => {
-                spec.labels.retain(|key, _| key != UPDATE_CANARY_LABEL && key != UPDATE_CANARY_AUTO_LABEL);
+                spec.labels.retain(|key, _| key != UPDATE_CANARY && key != UPDATE_CANARY_AUTO);
             }
-            Some(share) => drop(spec.labels.insert(UPDATE_CANARY_LABEL.to_owned(), share.to_owned())),
+            Some(share) => drop(spec.labels.insert(UPDATE_CANARY.to_owned(), share.to_owned())),
             None => {}
         }
         match self.update_canary_auto {
-            Some(true) => drop(spec.labels.insert(UPDATE_CANARY_AUTO_LABEL.to_owned(), "on".to_owned())),
-            Some(false) => drop(spec.labels.remove(UPDATE_CANARY_AUTO_LABEL)),
+            Some(true) => drop(spec.labels.insert(UPDATE_CANARY_AUTO.to_owned(), "on".to_owned())),
+            Some(false) => drop(spec.labels.remove(UPDATE_CANARY_AUTO)),
             None => {}
         }
-        spec.labels.extend(self.policy.clone().map(|mode| (POLICY_LABEL.to_owned(), mode)));
+        spec.labels.extend(self.policy.clone().map(|mode| (POLICY.to_owned(), mode)));
         if let Some(mode) = &self.endpoint_mode {
             spec.endpoint_spec.get_or_insert_default().mode.clone_from(mode);
         }

@@ -1,7 +1,8 @@
 //! The `meshctl service ls` command.
 
 use clap::Args;
-use mesh_api::engine::service::{LOOPBACK_PORTS_LABEL, PortConfig, Service, ServiceMode};
+use mesh_api::engine::service::{PortConfig, Service, ServiceMode};
+use mesh_api::label::{Parsed, ServiceValues};
 
 use crate::client::Client;
 use crate::error::CliError;
@@ -98,12 +99,10 @@ fn replicas(service: &Service) -> String {
 
 /// Formats the PORTS column. The ports that are published only on the loopback interface come last.
 fn ports_column(service: &Service) -> String {
-    let label = service.spec.labels.get(LOOPBACK_PORTS_LABEL).map_or("", String::as_str);
+    let labels = Parsed::<ServiceValues>::from(service.spec.labels.clone());
     let (private, public): (Vec<_>, Vec<_>) = service.endpoint.ports.iter().cloned().partition(|port| {
-        label.split(',').any(|entry| {
-            let (number, protocol) = entry.trim().split_once('/').unwrap_or((entry.trim(), "tcp"));
-            number.parse() == Ok(port.published_port) && protocol == port.protocol
-        })
+        u16::try_from(port.published_port)
+            .is_ok_and(|number| labels.parsed().is_loopback_only(number, port.protocol == "udp"))
     });
     let parts = [ports(&public), ports(&private).replace('*', "127.0.0.1")];
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")

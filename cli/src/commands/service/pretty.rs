@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use jiff::Timestamp;
-use mesh_api::container_labels;
 use mesh_api::engine::container_spec::{ContainerSpec, Healthcheck, LogDriver, Mount};
 use mesh_api::engine::service::{
     Endpoint, JobStatus, Placement, ResourceAmount, Service, ServiceMode, TaskSpec, UpdateConfig,
     UpdateStatus,
 };
+use mesh_api::label::{ContainerValues, Declared, HEALTH_HTTP};
 
 use super::flags::health;
 use crate::output::text::{go_duration, human_size, since};
@@ -199,7 +199,8 @@ impl Page {
         let capabilities = capabilities.into_iter().filter(|(_, names)| !names.is_empty());
         let capabilities = capabilities.map(|(what, names)| format!(" {what}: {}", names.join(", ")));
         self.section("Capabilities:", capabilities);
-        let options = container_labels::ALL.into_iter().filter_map(|label| {
+        let keys = ContainerValues::LABELS.iter().map(|label| label.key);
+        let options = keys.filter(|key| *key != HEALTH_HTTP).filter_map(|label| {
             let value = container.labels.get(label)?;
             Some(format!(" {label}={}", if value.starts_with('{') { "(custom profile)" } else { value }))
         });

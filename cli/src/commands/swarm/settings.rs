@@ -117,15 +117,14 @@ impl SettingFlags {
             spec.dispatcher.heartbeat_period = heartbeat;
         }
         if let Some(nanos) = self.replace_after {
-            spec.labels.insert(mesh_api::mesh::REPLACE_AFTER_LABEL.to_owned(), format!("{nanos}ns"));
+            spec.labels.insert(mesh_api::label::REPLACE_AFTER.to_owned(), format!("{nanos}ns"));
         }
         if let Some(block) = self.block_metadata {
             let value = if block { "on" } else { "off" };
-            spec.labels.insert(mesh_api::mesh::BLOCK_METADATA_LABEL.to_owned(), value.to_owned());
+            spec.labels.insert(mesh_api::label::BLOCK_METADATA.to_owned(), value.to_owned());
         }
-        spec.labels.extend(
-            self.policy.clone().map(|mode| (mesh_api::policy::DEFAULT_POLICY_LABEL.to_owned(), mode)),
-        );
+        spec.labels
+            .extend(self.policy.clone().map(|mode| (mesh_api::label::DEFAULT_POLICY.to_owned(), mode)));
         if let Some(reply) = self.ingress_reply {
             reply.apply(&mut spec.labels);
         }
@@ -158,7 +157,7 @@ impl IngressReply {
             Self::Through => "through",
             Self::Direct => "direct",
         };
-        labels.insert(mesh_api::mesh::INGRESS_REPLY_LABEL.to_owned(), word.to_owned());
+        labels.insert(mesh_api::label::INGRESS_REPLY.to_owned(), word.to_owned());
     }
 }
 

@@ -7,7 +7,7 @@ use mesh_api::engine::filter::Filters;
 use mesh_api::engine::node::Node;
 use mesh_api::engine::task::Task;
 use mesh_api::human::short_task_name;
-use mesh_api::mesh::MOVE_WITHOUT_DATA_LABEL;
+use mesh_api::label::{Parsed, ServiceValues};
 
 use crate::client::Client;
 use crate::error::CliError;
@@ -43,8 +43,9 @@ pub async fn volume_notes(
     let services = client.services(&Filters::default()).await?;
     let may_move_without_data = |task: &Task| {
         let service = services.iter().find(|service| service.id == task.service_id);
-        let label = service.and_then(|service| service.spec.labels.get(MOVE_WITHOUT_DATA_LABEL));
-        label.is_some_and(|label| label == "on")
+        service.is_some_and(|it| {
+            Parsed::<ServiceValues>::from(it.spec.labels.clone()).parsed().move_without_data
+        })
     };
     let mut lines = BTreeSet::new();
     for task in tasks.iter().filter(|task| !may_move_without_data(task)) {

@@ -8,15 +8,14 @@ use mesh_api::engine::swarm::{
     CaConfig, Dispatcher, EncryptionConfig, InitRequest, JoinTokens, Orchestration, Raft, Swarm, SwarmSpec,
 };
 use mesh_api::engine::{Version, is_empty_value};
-use mesh_api::mesh::{INGRESS_REPLY_LABEL, REPLACE_AFTER_LABEL};
-use mesh_core::label::{BLOCK_METADATA, DEFAULT_POLICY, duration};
+use mesh_api::label::{INGRESS_REPLY, REPLACE_AFTER};
 use mesh_core::object::Cluster;
 use mesh_core::spec::{ClusterSpec, IngressReply, RaftTicks};
 use serde_json::Value;
 
 use super::ConvertError;
 use super::tls::TrustRoots;
-use super::{duration_from_nanos, labels_with, nanos, network, time_text};
+use super::{duration_from_nanos, labels, nanos, network, time_text};
 
 /// Allowed heartbeat periods. A shorter period would overload the agents. With a longer period, the leader would detect
 /// failed nodes too late.
@@ -107,10 +106,10 @@ fn data_path_port(port: u32) -> Result<u16, ConvertError> {
 /// Fails if a setting is invalid or unsupported, in which case `spec` may be partly updated.
 pub fn change(spec: &mut ClusterSpec, wire: &SwarmSpec) -> Result<(), ConvertError> {
     reject_unsupported(wire)?;
-    let mut plain = wire.labels.clone();
-    spec.ingress_reply = ingress_reply(plain.remove(INGRESS_REPLY_LABEL).as_deref())?;
-    spec.replace_after = replace_after(plain.remove(REPLACE_AFTER_LABEL).as_deref())?;
-    spec.labels = labels_with("Labels", &plain, &[BLOCK_METADATA, DEFAULT_POLICY])?;
+    spec.labels = labels("Labels", &wire.labels)?;
+    spec.ingress_reply = spec.labels.parsed().ingress_reply;
+    spec.replace_after = spec.labels.parsed().replace_after;
+    spec.labels.edit(|labels| labels.retain(|key, _| key != INGRESS_REPLY && key != REPLACE_AFTER));
     if let Some(limit) = wire.orchestration.task_history_retention_limit {
         spec.task_history_limit = u64::try_from(limit).map_err(|_| {
             ConvertError::field("Orchestration.TaskHistoryRetentionLimit", format!("{limit} is negative"))
@@ -144,23 +143,6 @@ pub fn change(spec: &mut ClusterSpec, wire: &SwarmSpec) -> Result<(), ConvertErr
         spec.autolock = autolock;
     }
     Ok(())
-}
-
-fn ingress_reply(word: Option<&str>) -> Result<IngressReply, ConvertError> {
-    match word {
-        None | Some("through") => Ok(IngressReply::Through),
-        Some("direct") => Ok(IngressReply::Direct),
-        Some(other) => Err(ConvertError::field(
-            format!("Labels[{INGRESS_REPLY_LABEL}]"),
-            format!("{other:?}: expected \"through\" or \"direct\""),
-        )),
-    }
-}
-
-fn replace_after(text: Option<&str>) -> Result<Duration, ConvertError> {
-    let Some(text) = text else { return Ok(ClusterSpec::default().replace_after) };
-    let invalid = |reason: String| ConvertError::field(format!("Labels[{REPLACE_AFTER_LABEL}]"), reason);
-    duration(text).map_err(|error| invalid(error.to_string()))
 }
 
 fn heartbeat(nanos: i64) -> Result<Duration, ConvertError> {
@@ -234,12 +216,12 @@ pub fn show(cluster: &Cluster, tokens: Option<JoinTokens>) -> Swarm {
 }
 
 fn show_spec(spec: &ClusterSpec) -> SwarmSpec {
-    let mut labels = spec.labels.clone();
+    let mut labels = spec.labels.to_map();
     if spec.ingress_reply == IngressReply::Direct {
-        labels.insert(INGRESS_REPLY_LABEL.to_owned(), "direct".to_owned());
+        labels.insert(INGRESS_REPLY.to_owned(), "direct".to_owned());
     }
     if spec.replace_after != ClusterSpec::default().replace_after {
-        labels.insert(REPLACE_AFTER_LABEL.to_owned(), format!("{}ms", spec.replace_after.as_millis()));
+        labels.insert(REPLACE_AFTER.to_owned(), format!("{}ms", spec.replace_after.as_millis()));
     }
     SwarmSpec {
         name: "default".to_owned(),
@@ -268,7 +250,6 @@ fn show_spec(spec: &ClusterSpec) -> SwarmSpec {
 #[cfg(test)]
 mod tests {
     use mesh_api::decode::decode;
-    use mesh_api::mesh::REPLACE_AFTER_DEFAULT;
 
     use super::*;
 
@@ -334,12 +315,7 @@ mod tests {
         let text = r#"{"Spec":{"Labels":{"mesh.replace-after":"30s"}}}"#;
         assert_eq!(init(text).unwrap().replace_after, Duration::from_secs(30));
         assert!(init(r#"{"Spec":{"Labels":{"mesh.replace-after":"soon"}}}"#).is_err());
-        let unset = ClusterSpec::default().replace_after;
-        assert_eq!(
-            duration(REPLACE_AFTER_DEFAULT),
-            Ok(unset),
-            "REPLACE_AFTER_DEFAULT should match the cluster's default"
-        );
+        assert_eq!(init("{}").unwrap().replace_after, Duration::from_secs(10));
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Converts container specs, resource limits and reservations.
 
-use mesh_api::container_labels;
 use mesh_api::engine::container_spec::ContainerSpec as WireContainer;
 use mesh_api::engine::service::{ResourceAmount as WireAmount, Resources as WireResources};
+use mesh_api::label::HEALTH_HTTP;
 use mesh_core::name;
 use mesh_core::spec::{ContainerSpec, ResourceAmount, Resources};
 use mesh_core::template::{self, Context};
@@ -10,8 +10,7 @@ use mesh_runtime::task::signal_number;
 
 use super::ConvertError;
 use super::{
-    container_options, content, duration_from_nanos, generic, health, labels_with, nanos, privileges,
-    reject_nul,
+    container_options, content, duration_from_nanos, generic, health, labels, nanos, privileges, reject_nul,
 };
 
 pub(super) const FIELD: &str = "TaskTemplate.ContainerSpec";
@@ -30,13 +29,14 @@ pub fn container(wire: &WireContainer) -> Result<ContainerSpec, ConvertError> {
             reject_nul(&format!("{FIELD}.{name}[{at}]"), text)?;
         }
     }
-    let (health, plain) = health::read(wire)?;
+    let labels = labels(&format!("{FIELD}.Labels"), &wire.labels)?;
+    let health = health::read(wire, labels.parsed())?;
     let mut container = ContainerSpec {
         image: image(&wire.image)?,
         command: wire.command.clone(),
         args: wire.args.clone(),
         env: environment(&wire.env)?,
-        labels: labels_with(&format!("{FIELD}.Labels"), &plain, &container_labels::ALL)?,
+        labels: labels.to_map(),
         hostname: hostname(&wire.hostname)?,
         dir: directory(&wire.dir)?,
         user: user(&wire.user)?,
@@ -53,7 +53,8 @@ pub fn container(wire: &WireContainer) -> Result<ContainerSpec, ConvertError> {
         dns: container_options::dns(wire.dns_config.as_ref())?,
         hosts: container_options::hosts(&wire.hosts)?,
     };
-    privileges::apply(&mut container, wire.privileges.as_ref())?;
+    container.labels.remove(HEALTH_HTTP);
+    privileges::apply(&mut container, labels.parsed(), wire.privileges.as_ref())?;
     Ok(container)
 }
 

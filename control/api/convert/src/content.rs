@@ -27,7 +27,7 @@ const TEMPLATE_DRIVER: &str = "golang";
 pub fn spec(wire: &WireSpec) -> Result<ContentSpec, ConvertError> {
     let is_template = is_template(wire)?;
     let name = wire.name.parse().map_err(rule)?;
-    let mut labels = labels("Labels", &wire.labels)?;
+    let mut labels = labels::<label::ContentValues>("Labels", &wire.labels)?.to_map();
     let data = data(wire.data.as_ref())?.unwrap_or_default();
     if is_template {
         check_template(&data)?;
@@ -39,7 +39,7 @@ pub fn spec(wire: &WireSpec) -> Result<ContentSpec, ConvertError> {
 /// Returns the labels and data of a request to update a secret or config. Only labels can change. The data is returned
 /// so that the caller can check that it is unchanged.
 pub fn update(wire: &WireSpec) -> Result<(mesh_core::spec::Labels, Option<Data>), ConvertError> {
-    let mut labels = labels("Labels", &wire.labels)?;
+    let mut labels = labels::<label::ContentValues>("Labels", &wire.labels)?.to_map();
     if is_template(wire)? {
         labels.insert(label::TEMPLATE.to_owned(), TEMPLATE_DRIVER.to_owned());
     }

@@ -1,6 +1,6 @@
 //! Converts health checks.
 //!
-//! Docker's API has no HTTP health check, so the container label [`HEALTH_HTTP_LABEL`] configures one. Every client and
+//! Docker's API has no HTTP health check, so the container label [`HEALTH_HTTP`] configures one. Every client and
 //! Compose file can set a label.
 
 use std::time::Duration;
@@ -8,8 +8,7 @@ use std::time::Duration;
 use mesh_api::engine::Map;
 use mesh_api::engine::container_spec::{ContainerSpec as WireContainer, Healthcheck};
 
-use mesh_api::mesh::HEALTH_HTTP_LABEL;
-use mesh_core::port::Port;
+use mesh_api::label::{ContainerValues, HEALTH_HTTP};
 use mesh_core::spec::{ContainerSpec, HealthConfig, HealthTest};
 use mesh_runtime::health::{HealthCheck, Probe};
 
@@ -17,37 +16,33 @@ use super::ConvertError;
 use super::{duration_from_nanos, nanos, reject_nul};
 
 const FIELD: &str = "TaskTemplate.ContainerSpec.Healthcheck";
-const LABEL_FIELD: &str = "TaskTemplate.ContainerSpec.Labels[mesh.health-http]";
 
 /// Docker's minimum for a nonzero health check duration.
 const DURATION_MIN: Duration = Duration::from_millis(1);
 
-/// Returns the container's health check and its labels. The label [`HEALTH_HTTP_LABEL`] becomes an HTTP health check
-/// and is removed from the returned labels.
+/// Returns the container's health check. The label [`HEALTH_HTTP`] becomes an HTTP health check.
 ///
 /// Fails if a setting is invalid, or if both `Test` and that label are set.
-pub fn read(wire: &WireContainer) -> Result<(HealthConfig, Map), ConvertError> {
-    let mut labels = wire.labels.clone();
+pub fn read(wire: &WireContainer, labels: &ContainerValues) -> Result<HealthConfig, ConvertError> {
     let none = Healthcheck::default();
     let given = wire.healthcheck.as_ref().unwrap_or(&none);
-    let test = match labels.remove(HEALTH_HTTP_LABEL) {
+    let test = match labels.health_http.clone() {
         Some(_) if !given.test.is_empty() => {
             let reason =
-                format!("the label {HEALTH_HTTP_LABEL} also defines a health check; remove one of the two");
+                format!("the label {HEALTH_HTTP} also defines a health check; remove one of the two");
             return Err(ConvertError::field(format!("{FIELD}.Test"), reason));
         }
-        Some(text) => http(&text)?,
+        Some((port, path)) => HealthTest::Http { port, path },
         None => test(&given.test)?,
     };
-    let health = HealthConfig {
+    Ok(HealthConfig {
         test,
         interval: time("Interval", given.interval)?,
         timeout: time("Timeout", given.timeout)?,
         start_period: time("StartPeriod", given.start_period)?,
         start_interval: time("StartInterval", given.start_interval)?,
         retries: retries(given.retries)?,
-    };
-    Ok((health, labels))
+    })
 }
 
 fn test(words: &[String]) -> Result<HealthTest, ConvertError> {
@@ -66,25 +61,9 @@ fn test(words: &[String]) -> Result<HealthTest, ConvertError> {
         ("CMD-SHELL", _) => refuse("CMD-SHELL requires exactly one non-empty command string".to_owned()),
         _ => refuse(format!(
             "{kind:?}: expected NONE, CMD or CMD-SHELL (for an HTTP health check, set the container label \
-             {HEALTH_HTTP_LABEL}=PORT/PATH)"
+             {HEALTH_HTTP}=PORT/PATH)"
         )),
     }
-}
-
-/// Parses the value of the HTTP health check label: `PORT` or `PORT/PATH`.
-fn http(text: &str) -> Result<HealthTest, ConvertError> {
-    let invalid = || {
-        ConvertError::field(LABEL_FIELD, format!("{text:?}: expected PORT or PORT/PATH, such as 80/healthz"))
-    };
-    let (port, path) = match text.find('/') {
-        Some(at) => text.split_at(at),
-        None => (text, "/"),
-    };
-    let port: Port = port.parse().map_err(|_| invalid())?;
-    if !path.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err(invalid());
-    }
-    Ok(HealthTest::Http { port, path: path.to_owned() })
 }
 
 /// Converts a duration in nanoseconds, where zero means unset. Fails if it is negative or a nonzero value below 1 ms.
@@ -145,11 +124,11 @@ pub fn show_check(check: &HealthCheck) -> Option<Healthcheck> {
     })
 }
 
-/// Returns the container's labels for the API, including [`HEALTH_HTTP_LABEL`] if it has an HTTP health check.
+/// Returns the container's labels for the API, including [`HEALTH_HTTP`] if it has an HTTP health check.
 pub fn show_labels(container: &ContainerSpec) -> Map {
     let mut labels = container.user_labels();
     if let HealthTest::Http { port, path } = &container.health.test {
-        labels.insert(HEALTH_HTTP_LABEL.to_owned(), format!("{port}{path}"));
+        labels.insert(HEALTH_HTTP.to_owned(), format!("{port}{path}"));
     }
     labels
 }
@@ -157,6 +136,8 @@ pub fn show_labels(container: &ContainerSpec) -> Map {
 #[cfg(test)]
 mod tests {
     use mesh_api::decode::decode;
+
+    use mesh_core::port::Port;
 
     use super::*;
     use crate::container;
@@ -175,7 +156,7 @@ mod tests {
 
     #[test]
     fn health_checks_round_trip() {
-        let label = HEALTH_HTTP_LABEL;
+        let label = HEALTH_HTTP;
         for (check, labels, test) in [
             ("null", vec![], HealthTest::Inherit),
             (r#"{"Test":["NONE"]}"#, vec![], HealthTest::Disabled),
@@ -195,13 +176,14 @@ mod tests {
             let shown = container::show(&spec);
             assert_eq!((&shown.healthcheck, &shown.labels), (&wire.healthcheck, &wire.labels), "{check}");
         }
-        assert_eq!(super::http("80").unwrap(), http("/"), "the path should default to /");
+        let spec = container::container(&wire("null", &[(label, "80")])).unwrap();
+        assert_eq!(spec.health.test, http("/"), "the path should default to /");
     }
 
     #[test]
     fn zero_health_settings_are_treated_as_unset() {
         let check = r#"{"Interval":1000000,"Timeout":2000000000,"StartPeriod":0,"Retries":4,"startinterval":5000000}"#;
-        let (health, _) = read(&wire(check, &[])).unwrap();
+        let health = container::container(&wire(check, &[])).unwrap().health;
         assert_eq!(
             health,
             HealthConfig {
@@ -213,12 +195,12 @@ mod tests {
                 retries: Some(4),
             }
         );
-        assert_eq!(read(&wire("{}", &[])).unwrap().0, HealthConfig::default());
+        assert_eq!(container::container(&wire("{}", &[])).unwrap().health, HealthConfig::default());
     }
 
     #[test]
     fn invalid_health_setting_error_includes_field_name() {
-        let label = HEALTH_HTTP_LABEL;
+        let label = HEALTH_HTTP;
         for (check, labels, field) in [
             (r#"{"Interval":999999}"#, vec![], "Healthcheck.Interval"),
             (r#"{"Timeout":-1}"#, vec![], "Healthcheck.Timeout"),

@@ -41,15 +41,10 @@ pub mod tls;
 
 use std::time::Duration;
 
-use mesh_api::container_labels;
-use mesh_core::spec::Labels;
+use mesh_core::label::{self, Declared, LabelError, Parsed, Problem};
 use mesh_core::time::Timestamp;
-use mesh_core::{balancing, label};
 
 pub use self::error::ConvertError;
-
-/// Prefix of the labels that are reserved for this orchestrator's own settings.
-const OPTION_PREFIX: &str = "mesh.";
 
 /// Formats a time as RFC 3339 with up to nine fractional digits. Trailing zeros are omitted, as in Go's `RFC3339Nano`.
 pub fn time_text(time: Timestamp) -> String {
@@ -81,68 +76,20 @@ pub fn duration_from_nanos(field: &str, nanos: i64) -> Result<Duration, ConvertE
         .map_err(|_| ConvertError::field(field, format!("a duration cannot be negative ({nanos} ns)")))
 }
 
-/// Validates labels. Fails if a key is blank or starts with `mesh.`.
-pub fn labels(field: &str, labels: &mesh_api::engine::Map) -> Result<Labels, ConvertError> {
-    labels_with(field, labels, &[])
-}
-
-/// Validates labels. Fails if a key is blank, or if it has the reserved prefix `mesh.` and is not listed in `options`.
-/// The values of the listed labels are not checked.
-pub fn labels_with(
-    field: &str,
-    labels: &mesh_api::engine::Map,
-    options: &[&str],
-) -> Result<Labels, ConvertError> {
-    for key in labels.keys() {
-        if key.trim().is_empty() {
-            return Err(ConvertError::field(field, "a label key must not be empty"));
-        }
-        if key.starts_with(OPTION_PREFIX) && !options.contains(&key.as_str()) {
-            return Err(ConvertError::unsupported(format!("{field}[{key}]"), option_hint(key)));
-        }
+/// Parses the labels of a request. Fails if a key is blank, or if a `mesh.*` label is not declared in `T` or has an
+/// invalid value. The commands in `mesh_core` check the cluster version.
+pub fn labels<T: Declared>(field: &str, labels: &mesh_api::engine::Map) -> Result<Parsed<T>, ConvertError> {
+    if labels.keys().any(|key| key.trim().is_empty()) {
+        return Err(ConvertError::field(field, "a label key must not be empty"));
     }
-    Ok(labels.clone())
-}
-
-/// The `mesh.*` labels that are allowed on a service.
-const SERVICE_OPTIONS: [&str; 16] = [
-    balancing::METHOD,
-    balancing::AFFINITY,
-    balancing::PREFER,
-    label::ALLOW,
-    label::CLIENTS,
-    label::DEPENDS_ON,
-    label::DRAIN,
-    label::EGRESS,
-    label::KEEP_ADDRESS,
-    label::LOOPBACK_PORTS,
-    label::MOVE_WITHOUT_DATA,
-    label::POLICY,
-    label::PUBLISH_NOT_READY,
-    label::SOCKET_LB,
-    label::UPDATE_CANARY,
-    label::UPDATE_CANARY_AUTO,
-];
-
-/// Returns the error hint for a rejected `mesh.*` label. For a known label, the hint names the kind of object that
-/// accepts it. For an unknown label, the hint lists the known labels.
-fn option_hint(key: &str) -> String {
-    if SERVICE_OPTIONS.contains(&key) {
-        "this key is a service label; set it with --label, or under deploy.labels in a Compose file"
-            .to_owned()
-    } else if container_labels::ALL.contains(&key) {
-        "this key is a container label; set it with --container-label, or under labels in a Compose file"
-            .to_owned()
-    } else if key == label::WEIGHT {
-        "this key is a node label; set it with `node update --label-add`".to_owned()
-    } else {
-        let (services, nodes) = (SERVICE_OPTIONS.join(", "), label::WEIGHT);
-        let containers = container_labels::ALL.join(", ");
-        format!(
-            "the prefix \"mesh.\" is reserved; valid service labels: {services}; valid container labels: \
-             {containers}; valid node labels: {nodes}"
-        )
-    }
+    let labels = Parsed::from(labels.clone());
+    labels.check_request().map_err(|Problem { key, error }| match error {
+        LabelError::Unknown(scope) => {
+            ConvertError::unsupported(format!("{field}[{key}]"), label::hint(scope, &key))
+        }
+        _ => ConvertError::field(format!("{field}[{key}]"), error.to_string()),
+    })?;
+    Ok(labels)
 }
 
 /// Returns an error for `field` if `text` contains a NUL byte, which cannot be passed to a process.
@@ -174,6 +121,7 @@ mod tests {
 
     #[test]
     fn mesh_labels_are_rejected_where_they_are_unsupported() {
+        let (of_service, labels) = (labels::<label::ServiceValues>, labels::<label::NetworkValues>);
         let given = mesh_api::engine::Map::from([("mesh.lb".to_owned(), "least".to_owned())]);
         assert!(
             labels("Labels", &given).unwrap_err().to_string().starts_with("Labels[mesh.lb] is not supported")
@@ -181,7 +129,7 @@ mod tests {
         let given = mesh_api::engine::Map::from([("meshed".to_owned(), String::new())]);
         assert!(labels("Labels", &given).is_ok());
         let drain = mesh_api::engine::Map::from([("mesh.drain".to_owned(), "1s".to_owned())]);
-        assert!(labels("Labels", &drain).is_err() && labels_with("Labels", &drain, &["mesh.drain"]).is_ok());
+        assert!(labels("Labels", &drain).is_err() && of_service("Labels", &drain).is_ok());
         assert!(labels("Labels", &drain).unwrap_err().to_string().contains("deploy.labels"));
     }
 }

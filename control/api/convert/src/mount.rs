@@ -129,7 +129,7 @@ pub fn show(mount: &Mount) -> WireMount {
             let config = Driver { name: driver.clone(), options: driver_options.clone() };
             let options = VolumeOptions {
                 no_copy: *no_copy,
-                labels: labels.clone(),
+                labels: labels.to_map(),
                 driver_config: Some(config).filter(|config| *config != Driver::default()),
                 subpath: subpath.clone().unwrap_or_default(),
             };

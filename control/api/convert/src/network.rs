@@ -168,7 +168,7 @@ fn gateway(text: &str, subnet: Option<IpNet>) -> Result<Option<IpAddr>, ConvertE
 
 /// Returns the labels of `network` that the API shows, and the value of the internal label [`label::ENCRYPTED`].
 pub(crate) fn split_labels(network: &Network) -> (Map, Option<String>) {
-    let mut labels = network.spec.labels.clone();
+    let mut labels = network.spec.labels.to_map();
     let encryption = labels.remove(label::ENCRYPTED);
     (labels, encryption)
 }

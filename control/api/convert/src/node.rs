@@ -6,7 +6,6 @@ use mesh_api::engine::node::{
     Plugin,
 };
 use mesh_api::engine::service::{Platform, ResourceAmount};
-use mesh_core::label;
 use mesh_core::object::{Node, NodeState};
 use mesh_core::spec::{Availability, NodeSpec, Role};
 use mesh_core::store::Store;
@@ -15,7 +14,7 @@ use super::ConvertError;
 use super::container::show_amount;
 use super::peers::Peers;
 use super::tls::TrustRoots;
-use super::{generic, labels_with, time_text};
+use super::{generic, labels, time_text};
 
 /// Validates and converts a node spec. Fails if the role, the availability or a label is invalid.
 pub fn spec(wire: &WireSpec) -> Result<NodeSpec, ConvertError> {
@@ -31,7 +30,7 @@ pub fn spec(wire: &WireSpec) -> Result<NodeSpec, ConvertError> {
     }
     Ok(NodeSpec {
         name: Some(wire.name.clone()).filter(|name| !name.is_empty()),
-        labels: labels_with("Labels", &wire.labels, &[label::WEIGHT])?,
+        labels: labels("Labels", &wire.labels)?,
         availability: availability(&wire.availability)?,
         role,
     })
@@ -91,7 +90,7 @@ pub fn show(node: &Node, view: &View) -> WireNode {
 fn show_spec(spec: &NodeSpec) -> WireSpec {
     WireSpec {
         name: spec.name.clone().unwrap_or_default(),
-        labels: spec.labels.clone(),
+        labels: spec.labels.to_map(),
         role: spec.role.as_str().to_owned(),
         availability: availability_name(spec.availability).to_owned(),
     }
@@ -108,7 +107,7 @@ fn show_description(node: &Node, roots: &TrustRoots) -> NodeDescription {
         },
         engine: EngineDescription {
             engine_version: reported.engine_version.clone(),
-            labels: reported.engine_labels.clone(),
+            labels: reported.engine_labels.to_map(),
             plugins: vec![Plugin { kind: "Network".to_owned(), name: "overlay".to_owned() }],
         },
         tls_info: Some(roots.node_tls_info(node.issuer)),

@@ -1,70 +1,56 @@
 //! Options that extend or restrict a task's access to its node.
 //!
-//! A client sets them with the [`container_labels`] or with Docker's `Privileges` field. The labels stay in the stored
+//! A client sets them with container labels or with Docker's `Privileges` field. The labels stay in the stored
 //! spec. The API therefore returns each setting in the form that the client used, and the client can send the spec back
 //! unchanged.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use mesh_api::container_labels::{
-    self, APPARMOR, DEVICES, NO_NEW_PRIVILEGES, PRIVILEGED, SECCOMP, SELINUX, SHM_SIZE,
-};
 use mesh_api::engine::container_spec::{AppArmorOptions, Privileges, SeccompOptions, SelinuxContext};
 use mesh_api::engine::is_empty_value;
-use mesh_core::spec::{ContainerSpec, Device, Labels, Seccomp, SecurityOptions};
+use mesh_api::label::{
+    APPARMOR, ContainerValues, NO_NEW_PRIVILEGES, SECCOMP, SELINUX, SELINUX_IN_FIELD, ValueError,
+};
+use mesh_core::spec::{ContainerSpec, Labels, Seccomp, SecurityOptions};
 
 use super::ConvertError;
 
 const FIELD: &str = "TaskTemplate.ContainerSpec";
-/// Internal label that marks a container spec in which the client disabled SELinux with the `Privileges` field. The API
-/// then reports the setting in that field.
-const SELINUX_IN_FIELD: &str = "mesh.selinux-in-privileges";
 const UNCONFINED: &str = "unconfined";
-const SELINUX_UNSUPPORTED: &str = "SELinux labels can be disabled but not set";
 
-/// Sets the options of `container` from its labels and from Docker's `Privileges` field.
+/// Sets the options of `container` from the `values` of its labels and from Docker's `Privileges` field.
 ///
 /// Fails if a value is malformed or unsupported. Seccomp, `AppArmor` and no-new-privileges can each be configured by a
 /// label or in `privileges`, and using both for one setting is an error. Default values in `privileges` never conflict
 /// with a label.
-pub fn apply(container: &mut ContainerSpec, privileges: Option<&Privileges>) -> Result<(), ConvertError> {
+pub fn apply(
+    container: &mut ContainerSpec,
+    values: &ContainerValues,
+    privileges: Option<&Privileges>,
+) -> Result<(), ConvertError> {
     let ContainerSpec { labels, options, .. } = container;
-    labels.remove(SELINUX_IN_FIELD);
-    if let Some(privileges) = privileges {
-        options.security = read_privileges(privileges, labels)?;
+    let given = privileges.map(|wire| read_privileges(wire, labels)).transpose()?.unwrap_or_default();
+    let has_seccomp = given.seccomp != Seccomp::Default;
+    let in_field = [
+        (NO_NEW_PRIVILEGES, given.no_new_privileges),
+        (SECCOMP, has_seccomp),
+        (APPARMOR, given.apparmor_profile.is_some()),
+    ];
+    if let Some((key, _)) = in_field.iter().find(|(key, is_set)| *is_set && labels.contains_key(*key)) {
+        return Err(ConvertError::field(
+            format!("{FIELD}.Labels[{key}]"),
+            "this setting is also specified in the Privileges field; remove either the label or the field",
+        ));
     }
-    let given = options.security.clone();
-    for key in container_labels::ALL {
-        let Some(value) = labels.get(key) else { continue };
-        let invalid = |reason: &str| ConvertError::field(format!("{FIELD}.Labels[{key}]"), reason);
-        let security = &mut options.security;
-        match key {
-            PRIVILEGED => options.privileged = parse_switch(value).map_err(invalid)?,
-            DEVICES => options.devices = value.split(',').filter_map(device).collect(),
-            SHM_SIZE => options.shm_size_bytes = size(value).map_err(invalid)?,
-            NO_NEW_PRIVILEGES if !given.no_new_privileges => {
-                security.no_new_privileges = parse_switch(value).map_err(invalid)?;
-            }
-            SECCOMP if given.seccomp == Seccomp::Default => {
-                security.seccomp = match value.as_str() {
-                    "builtin" => Seccomp::Default,
-                    UNCONFINED => Seccomp::Unconfined,
-                    profile => custom_seccomp(profile).map_err(invalid)?,
-                };
-            }
-            APPARMOR if given.apparmor_profile.is_none() => security.apparmor_profile = Some(value.clone()),
-            // This container label disables SELinux. Accept the label without changing `security`. The Docker runtime
-            // reads the label directly, and the native runtime does not use SELinux.
-            SELINUX if value == "disable" => {}
-            SELINUX => return Err(invalid(SELINUX_UNSUPPORTED)),
-            _ => {
-                return Err(invalid(
-                    "this setting is also specified in the Privileges field; remove either the label or \
-                     the field",
-                ));
-            }
-        }
-    }
+    options.privileged = values.privileged;
+    options.devices.clone_from(&values.devices);
+    options.shm_size_bytes = values.shm_size_bytes;
+    // SELinux has no option. The Docker runtime reads the label, and the native runtime does not use SELinux.
+    options.security = SecurityOptions {
+        no_new_privileges: given.no_new_privileges || values.no_new_privileges,
+        seccomp: if has_seccomp { given.seccomp } else { values.seccomp.clone() },
+        apparmor_profile: given.apparmor_profile.or_else(|| values.apparmor_profile.clone()),
+    };
     Ok(())
 }
 
@@ -116,88 +102,41 @@ fn read_privileges(wire: &Privileges, labels: &mut Labels) -> Result<SecurityOpt
             labels.insert(SELINUX_IN_FIELD.to_owned(), String::new());
         }
         Some(context) if *context != SelinuxContext::default() => {
-            return Err(ConvertError::unsupported(field("SELinuxContext"), SELINUX_UNSUPPORTED));
+            return Err(ConvertError::unsupported(field("SELinuxContext"), ValueError::Selinux.to_string()));
         }
         _ => {}
     }
-    let seccomp = wire.seccomp.as_ref().map(read_seccomp).transpose();
+    let seccomp = wire.seccomp.as_ref().map(read_seccomp).transpose()?.unwrap_or_default();
     let apparmor_profile = match wire.app_armor.as_ref().map_or("", |options| &options.mode) {
         "" | "default" => None,
         "disabled" => Some(UNCONFINED.to_owned()),
         _ => return Err(ConvertError::field(field("AppArmor.Mode"), "expected default or disabled")),
     };
-    Ok(SecurityOptions {
-        no_new_privileges: wire.no_new_privileges,
-        seccomp: seccomp.map_err(|reason| ConvertError::field(field("Seccomp"), reason))?.unwrap_or_default(),
-        apparmor_profile,
-    })
+    Ok(SecurityOptions { no_new_privileges: wire.no_new_privileges, seccomp, apparmor_profile })
 }
 
-fn read_seccomp(wire: &SeccompOptions) -> Result<Seccomp, &'static str> {
+fn read_seccomp(wire: &SeccompOptions) -> Result<Seccomp, ConvertError> {
+    let invalid = |reason: &str| ConvertError::field(format!("{FIELD}.Privileges.Seccomp"), reason);
     match wire.mode.as_str() {
         "custom" => {
-            let bytes = STANDARD.decode(&wire.profile).map_err(|_| "the profile is not valid base64")?;
-            custom_seccomp(std::str::from_utf8(&bytes).map_err(|_| "the profile is not valid UTF-8")?)
+            let bytes =
+                STANDARD.decode(&wire.profile).map_err(|_| invalid("the profile is not valid base64"))?;
+            let profile =
+                std::str::from_utf8(&bytes).map_err(|_| invalid("the profile is not valid UTF-8"))?;
+            Seccomp::custom(profile).map_err(|error| invalid(&error.to_string()))
         }
-        _ if !wire.profile.is_empty() => Err("Profile is allowed only if Mode is custom"),
+        _ if !wire.profile.is_empty() => Err(invalid("Profile is allowed only if Mode is custom")),
         "" | "default" => Ok(Seccomp::Default),
         UNCONFINED => Ok(Seccomp::Unconfined),
-        _ => Err("expected Mode to be default, unconfined or custom"),
+        _ => Err(invalid("expected Mode to be default, unconfined or custom")),
     }
-}
-
-fn custom_seccomp(profile: &str) -> Result<Seccomp, &'static str> {
-    // Require `defaultAction`, because Docker applies no seccomp filter at all for an empty profile such as `{}`.
-    match serde_json::from_str::<serde_json::Value>(profile) {
-        Ok(json) if json["defaultAction"].is_string() => Ok(Seccomp::Custom(profile.to_owned())),
-        _ => Err("a seccomp profile must be a JSON object with a defaultAction"),
-    }
-}
-
-fn parse_switch(value: &str) -> Result<bool, &'static str> {
-    match value {
-        "on" | "true" => Ok(true),
-        "off" | "false" => Ok(false),
-        _ => Err("expected on or off"),
-    }
-}
-
-/// Parses a size such as `512m`. As in Docker, zero selects the default.
-fn size(value: &str) -> Result<Option<u64>, &'static str> {
-    let lower = value.to_ascii_lowercase();
-    let text = lower.strip_suffix('b').unwrap_or(&lower);
-    let (number, shift) = [('k', 10), ('m', 20), ('g', 30)]
-        .into_iter()
-        .find_map(|(unit, shift)| Some((text.strip_suffix(unit)?, shift)))
-        .unwrap_or((text, 0));
-    let bytes = number.parse::<u64>().ok().and_then(|number| number.checked_mul(1 << shift));
-    let bytes = bytes.ok_or("expected a size such as 512m or 2g")?;
-    Ok((bytes != 0).then_some(bytes))
-}
-
-/// Parses a device mapping of the form `HOST_PATH[:CONTAINER_PATH][:PERMISSIONS]`. Returns `None` if `text` is blank.
-/// The paths and permissions are validated later, in `mesh-core`.
-fn device(text: &str) -> Option<Device> {
-    let text = Some(text.trim()).filter(|text| !text.is_empty())?;
-    let (host_path, container_path, permissions) = match text.split_once(':') {
-        None => (text, text, "rwm"),
-        Some((host, rest)) => match rest.split_once(':') {
-            Some((container, permissions)) => (host, container, permissions),
-            None if rest.starts_with('/') => (host, rest, "rwm"),
-            None => (host, host, rest),
-        },
-    };
-    Some(Device {
-        host_path: host_path.to_owned(),
-        container_path: container_path.to_owned(),
-        permissions: permissions.to_owned(),
-    })
 }
 
 #[cfg(test)]
 mod tests {
     use mesh_api::decode::decode;
     use mesh_api::engine::container_spec::ContainerSpec as WireContainer;
+    use mesh_api::label::{DEVICES, PRIVILEGED, SHM_SIZE};
     use serde_json::{Value, json};
 
     use super::*;
@@ -262,9 +201,9 @@ mod tests {
     fn error_for_invalid_setting_includes_field_name() {
         let none = Value::Null;
         for (labels, privileges, message) in [
-            (json!({PRIVILEGED: "yes"}), none.clone(), "[mesh.privileged]: expected on or off"),
-            (json!({SHM_SIZE: "-1"}), none.clone(), "[mesh.shm-size]: expected a size"),
-            (json!({SHM_SIZE: "99999999999999g"}), none.clone(), "[mesh.shm-size]: expected a size"),
+            (json!({PRIVILEGED: "yes"}), none.clone(), "[mesh.privileged]: expected \"on\" or \"off\""),
+            (json!({SHM_SIZE: "-1"}), none.clone(), "[mesh.shm-size]: \"-1\" is not a valid size"),
+            (json!({SHM_SIZE: "99999999999999g"}), none.clone(), "is not a valid size"),
             (json!({SECCOMP: "{}"}), none.clone(), "seccomp]: a seccomp profile must be"),
             (
                 json!({SELINUX: "type:spc_t"}),

@@ -10,8 +10,8 @@ use mesh_api::engine::service::{
 };
 use mesh_api::engine::{Version, is_empty_value};
 use mesh_core::Obstacle;
-use mesh_core::dependency::Dependency;
 use mesh_core::id::NetworkId;
+use mesh_core::label::Dependency;
 use mesh_core::name::{Name, is_alias};
 use mesh_core::object::{AllocatedPort, Service};
 use mesh_core::port::{Port, Protocol, PublishMode, PublishedPort};
@@ -24,8 +24,7 @@ use mesh_core::store::Store;
 
 use super::ConvertError;
 use super::{
-    container, container_options, labels_with, mode, nanos, network, placement, policy, service_status,
-    time_text,
+    container, container_options, labels, mode, nanos, network, placement, policy, service_status, time_text,
 };
 
 /// Validates and converts a service spec, resolving network names in `store`. Fails if a field is invalid or
@@ -39,7 +38,7 @@ pub fn spec(wire: &WireSpec, store: &Store) -> Result<ServiceSpec, ConvertError>
     };
     Ok(ServiceSpec {
         name: name("Name", &wire.name)?,
-        labels: labels_with("Labels", &wire.labels, &crate::SERVICE_OPTIONS)?,
+        labels: labels("Labels", &wire.labels)?,
         mode,
         task: task(wire, store)?,
         endpoint: endpoint(wire.endpoint_spec.as_ref())?,
@@ -245,7 +244,7 @@ pub fn show(service: &Service, store: &Store) -> WireService {
 /// Returns the reason why `service` cannot reach its desired state, if any, in its API representation.
 pub fn show_obstacle(service: &Service, store: &Store) -> Option<WireObstacle> {
     let dependency = |Dependency { service, condition }, failed| WireObstacle::Dependency {
-        service: service.to_string(),
+        service,
         condition: condition.to_string(),
         failed,
     };
@@ -287,7 +286,7 @@ pub fn show_spec(spec: &ServiceSpec) -> WireSpec {
     }
     WireSpec {
         name: spec.name.to_string(),
-        labels: spec.labels.clone(),
+        labels: spec.labels.to_map(),
         networks: task_template.networks.clone().filter(|_| spec.legacy_networks),
         task_template,
         mode: Some(mode::show(spec.mode)),

@@ -22,7 +22,6 @@
 // Many types have several boolean fields, because they mirror the Docker API.
 #![allow(clippy::struct_excessive_bools)]
 
-pub mod container_labels;
 pub mod decode;
 pub mod engine;
 pub mod human;
@@ -30,6 +29,8 @@ pub mod map;
 pub mod mesh;
 pub mod policy;
 pub mod user;
+
+pub use mesh_labels as label;
 
 /// The newest supported Engine API version.
 pub const API_VERSION: &str = "1.53";

@@ -1,5 +1,4 @@
-//! Types for the `/mesh/v1` endpoints, and the `mesh.*` labels that clients use. These have no equivalent in the Docker
-//! API.
+//! Types for the `/mesh/v1` endpoints, which have no equivalent in the Docker API.
 //!
 //! `docs/reference/api.md` is generated from the doc comments of these types, so they describe the JSON form.
 
@@ -15,42 +14,9 @@ use crate::engine::content::ContentSpec;
 use crate::engine::network::NetworkCreate;
 use crate::engine::service::ServiceSpec;
 
-/// Cluster label that selects whether replies from published ports return through the node that received the request,
-/// or go directly to the client. `--ingress-reply` sets this label.
-///
-/// - Values: `through`, `direct`
-/// - Default: `through`
-pub const INGRESS_REPLY_LABEL: &str = "mesh.ingress-reply";
-
-/// Cluster label that sets how long a node may be unresponsive before its tasks are replaced. `--replace-after` sets
-/// this label.
-///
-/// - Values: A duration from the heartbeat timeout to `24h`
-/// - Default: `10s`
-pub const REPLACE_AFTER_LABEL: &str = "mesh.replace-after";
-
-/// Default value of [`REPLACE_AFTER_LABEL`].
-pub const REPLACE_AFTER_DEFAULT: &str = "10s";
-
-/// Cluster label that stops tasks from reaching the cloud metadata address.
-pub const BLOCK_METADATA_LABEL: &str = "mesh.block-metadata";
-
-/// Service label that pauses an update after a percentage of the tasks, such as `10%`, has been updated.
-pub const UPDATE_CANARY_LABEL: &str = "mesh.update-canary";
-
 /// Prefix of the status message of a paused canary update. Such an update pauses once it has updated the percentage of
 /// tasks that `mesh.update-canary` specifies.
 pub const CANARY_MESSAGE: &str = "canary: ";
-
-/// Container label that configures an HTTP health check, like `--health-http`. It cannot be combined with a health
-/// check command.
-///
-/// - Values: `PORT` or `PORT/PATH`
-/// - Default: No HTTP check
-pub const HEALTH_HTTP_LABEL: &str = "mesh.health-http";
-
-/// Service label that allows tasks to start on a node that does not have their volumes: `on` or `off`.
-pub const MOVE_WITHOUT_DATA_LABEL: &str = "mesh.move-without-data";
 
 /// A VIP or a published port with its backends, as programmed in the queried node's dataplane.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,11 +4,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::blank;
 
-/// Service label that selects whether network policy is enforced or only audited.
-pub const POLICY_LABEL: &str = "mesh.policy";
-/// Cluster label that sets the default network policy for services without `mesh.allow`.
-pub const DEFAULT_POLICY_LABEL: &str = "mesh.default-policy";
-
 /// Returns the warning for a rule of `mesh.allow` that names a service which does not exist.
 pub fn unknown_caller_warning(service: &str) -> String {
     format!(

@@ -25,7 +25,7 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-pub use parse::{RANGES_PER_PEER_MAX, RULES_MAX, RuleError, parse};
+pub use parse::{RANGES_PER_PEER_MAX, RULES_MAX, RuleError, RuleErrorKind, parse};
 
 /// Maximum number of DNS labels that are hashed separately in a lookup key. Any further labels share the last hash.
 const DOMAIN_LABELS: usize = 8;
@@ -52,15 +52,12 @@ pub enum Label {
 impl Label {
     pub const ALL: [Self; 3] = [Self::Allow, Self::Clients, Self::Egress];
 
-    /// Returns the label's key, such as `mesh.allow`.
+    /// Returns the label's key, such as `mesh.allow`. The declarations in `mesh-labels` take their keys from here.
     pub const fn key(self) -> &'static str {
-        const ALLOW: &str = "mesh.allow";
-        const CLIENTS: &str = "mesh.clients";
-        const EGRESS: &str = "mesh.egress";
         match self {
-            Self::Allow => ALLOW,
-            Self::Clients => CLIENTS,
-            Self::Egress => EGRESS,
+            Self::Allow => "mesh.allow",
+            Self::Clients => "mesh.clients",
+            Self::Egress => "mesh.egress",
         }
     }
 }

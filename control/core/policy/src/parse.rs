@@ -24,7 +24,38 @@ pub struct RuleError {
     pub position: usize,
     /// The rule, truncated to 64 characters.
     pub text: String,
-    pub reason: String,
+    pub reason: RuleErrorKind,
+}
+
+/// The reason why a rule is rejected.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RuleErrorKind {
+    #[error("the rule is empty; use \"none\" to allow nothing")]
+    Empty,
+    #[error("\"none\" cannot be combined with other rules")]
+    NoneWithOthers,
+    #[error("expected a host and port such as example.com:443, not a URL")]
+    Url,
+    #[error("a rule has at most one port or port range, and IPv6 is not supported")]
+    SeveralColons,
+    #[error("invalid port; use a port or range from 1 to 65535, such as 443, 8000-8099 or 53/udp")]
+    Port,
+    #[error("expected a service name; addresses belong in mesh.clients")]
+    AddressAsService,
+    #[error("invalid service name; use NAME, /FULL_NAME or a prefix such as /monitor_*")]
+    ServiceName,
+    #[error("invalid IPv4 address or subnet; use an address or a subnet such as 203.0.113.0/24")]
+    Subnet,
+    #[error("invalid destination; use a subnet, a DNS name or a wildcard such as *.example.com")]
+    Destination,
+    #[error("the subnet has host bits set; use {} or {}", .0.trunc(), .0.addr())]
+    HostBits(Ipv4Net),
+    #[error("a wildcard must be followed by fewer than {DOMAIN_LABELS} DNS labels")]
+    WildcardTooDeep,
+    #[error("{0} has more than {RANGES_PER_PEER_MAX} rules; use a port range")]
+    TooManyForPeer(Peer),
+    #[error("a label can have at most {RULES_MAX} rules")]
+    TooMany,
 }
 
 /// Parses a comma-separated list of rules, or `none`. Duplicates are removed.
@@ -38,20 +69,17 @@ pub fn parse(label: Label, text: &str, stack: &str) -> Result<Vec<Rule>, RuleErr
     }
     let mut by_peer = BTreeMap::<Peer, Vec<Option<Ports>>>::new();
     for (position, text) in (1..).zip(text.split(',').map(str::trim)) {
-        let error = |reason: String| RuleError { position, text: text.chars().take(64).collect(), reason };
+        let error = |reason| RuleError { position, text: text.chars().take(64).collect(), reason };
         let rule = rule(label, text, stack).map_err(error)?;
         let ranges = by_peer.entry(rule.peer.clone()).or_default();
         if ranges.contains(&rule.ports) {
             continue;
         }
         if ranges.len() == RANGES_PER_PEER_MAX {
-            return Err(error(format!(
-                "{} has more than {RANGES_PER_PEER_MAX} rules; use a port range",
-                rule.peer
-            )));
+            return Err(error(RuleErrorKind::TooManyForPeer(rule.peer)));
         }
         if rules.len() == RULES_MAX {
-            return Err(error(format!("a label can have at most {RULES_MAX} rules")));
+            return Err(error(RuleErrorKind::TooMany));
         }
         ranges.push(rule.ports);
         rules.push(rule);
@@ -59,15 +87,15 @@ pub fn parse(label: Label, text: &str, stack: &str) -> Result<Vec<Rule>, RuleErr
     Ok(rules)
 }
 
-fn rule(label: Label, text: &str, stack: &str) -> Result<Rule, String> {
+fn rule(label: Label, text: &str, stack: &str) -> Result<Rule, RuleErrorKind> {
     let (peer, ports) = match text.split_once(':') {
-        _ if text.is_empty() => return Err("the rule is empty; use \"none\" to allow nothing".to_owned()),
-        _ if text == "none" => return Err("\"none\" cannot be combined with other rules".to_owned()),
+        _ if text.is_empty() => return Err(RuleErrorKind::Empty),
+        _ if text == "none" => return Err(RuleErrorKind::NoneWithOthers),
         Some((_, rest)) if rest.starts_with("//") => {
-            return Err("expected a host and port such as example.com:443, not a URL".to_owned());
+            return Err(RuleErrorKind::Url);
         }
         Some((_, rest)) if rest.contains(':') => {
-            return Err("a rule has at most one port or port range, and IPv6 is not supported".to_owned());
+            return Err(RuleErrorKind::SeveralColons);
         }
         Some((peer, rest)) => (peer, Some(ports(rest)?)),
         None => (text, None),
@@ -81,17 +109,14 @@ fn rule(label: Label, text: &str, stack: &str) -> Result<Rule, String> {
     Ok(Rule { peer, ports })
 }
 
-fn ports(text: &str) -> Result<Ports, String> {
+fn ports(text: &str) -> Result<Ports, RuleErrorKind> {
     let (range, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let (first, last) = range.split_once('-').unwrap_or((range, range));
     match (first.parse(), last.parse(), protocol) {
         (Ok(first @ 1..), Ok(last), "tcp" | "udp") if first <= last => {
             Ok(Ports { first, last, udp: protocol == "udp" })
         }
-        _ => {
-            Err("invalid port; use a port or range from 1 to 65535, such as 443, 8000-8099 or 53/udp"
-                .to_owned())
-        }
+        _ => Err(RuleErrorKind::Port),
     }
 }
 
@@ -100,7 +125,7 @@ fn is_name(text: &str) -> bool {
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
 }
 
-fn service(text: &str, stack: &str) -> Result<Peer, String> {
+fn service(text: &str, stack: &str) -> Result<Peer, RuleErrorKind> {
     let name = match text.strip_prefix('/') {
         Some(full) => full.to_owned(),
         None if stack.is_empty() || text.is_empty() => text.to_owned(),
@@ -109,43 +134,31 @@ fn service(text: &str, stack: &str) -> Result<Peer, String> {
     match name.strip_suffix('*') {
         Some(prefix) if is_name(prefix) => Ok(Peer::ServicePrefix(prefix.to_owned())),
         None if is_name(&name) && !name.is_empty() => Ok(Peer::Service(name)),
-        _ if subnet(text).is_ok() => {
-            Err("expected a service name; addresses belong in mesh.clients".to_owned())
-        }
-        _ => Err("invalid service name; use NAME, /FULL_NAME or a prefix such as /monitor_*".to_owned()),
+        _ if subnet(text).is_ok() => Err(RuleErrorKind::AddressAsService),
+        _ => Err(RuleErrorKind::ServiceName),
     }
 }
 
-fn subnet(text: &str) -> Result<Peer, String> {
+fn subnet(text: &str) -> Result<Peer, RuleErrorKind> {
     let subnet = text.parse().or_else(|_| text.parse::<Ipv4Addr>().map(Ipv4Net::from));
     match subnet {
         Ok(subnet) if subnet == subnet.trunc() => Ok(Peer::Subnet(subnet.into())),
-        Ok(subnet) => {
-            Err(format!("the subnet has host bits set; use {} or {}", subnet.trunc(), subnet.addr()))
-        }
-        Err(_) => {
-            Err("invalid IPv4 address or subnet; use an address or a subnet such as 203.0.113.0/24"
-                .to_owned())
-        }
+        Ok(subnet) => Err(RuleErrorKind::HostBits(subnet)),
+        Err(_) => Err(RuleErrorKind::Subnet),
     }
 }
 
-fn domain(text: &str) -> Result<Peer, String> {
+fn domain(text: &str) -> Result<Peer, RuleErrorKind> {
     let name = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
     let is_valid = |name: &str| {
         name.len() <= DOMAIN_MAX && name.split('.').all(|label| is_name(label) && !label.is_empty())
     };
     match name.strip_prefix("*.") {
         _ if name == "*" => Ok(Peer::Subdomains(String::new())),
-        Some(parent) if parent.split('.').count() >= DOMAIN_LABELS => {
-            Err(format!("a wildcard must be followed by fewer than {DOMAIN_LABELS} DNS labels"))
-        }
+        Some(parent) if parent.split('.').count() >= DOMAIN_LABELS => Err(RuleErrorKind::WildcardTooDeep),
         Some(parent) if is_valid(parent) => Ok(Peer::Subdomains(parent.to_owned())),
         None if is_valid(&name) => Ok(Peer::Domain(name)),
-        _ => {
-            Err("invalid destination; use a subnet, a DNS name or a wildcard such as *.example.com"
-                .to_owned())
-        }
+        _ => Err(RuleErrorKind::Destination),
     }
 }
 
@@ -194,7 +207,7 @@ mod tests {
             (Label::Egress, "a,*.1.2.3.4.5.6.7.com", "fewer than 8"),
         ] {
             let error = parse(label, text, "shop").unwrap_err();
-            assert!(error.position == 2 && error.reason.contains(reason), "{text}: {error}");
+            assert!(error.position == 2 && error.reason.to_string().contains(reason), "{text}: {error}");
         }
     }
 

@@ -127,7 +127,7 @@ pub fn attach_container(
     let name = format!("{SANDBOX_PREFIX}{}", ServiceId::new(entropy));
     let spec = ServiceSpec {
         name: name.parse().map_err(|_| Refusal::invalid("name", name))?,
-        labels: task.container.labels.clone(),
+        labels: task.container.labels.clone().into(),
         mode: ServiceMode::Replicated { replicas: 1 },
         task,
         endpoint: EndpointSpec { mode: EndpointMode::Dnsrr, ports },

@@ -3,7 +3,6 @@
 use super::node::{JoinNode, new_node};
 use super::{find, network, validate};
 use crate::id::{ClusterId, Entropy};
-use crate::label::DEFAULT_POLICY;
 use crate::object::{Cluster, Meta, NodeState, VNI_MIN};
 use crate::refusal::Refusal;
 use crate::secret::SecretString;
@@ -61,7 +60,9 @@ pub fn init_cluster(
         return Err(Refusal::AlreadyInitialized);
     }
     validate::new_cluster(&request.spec)?;
-    let node = new_node(request.node)?;
+    let version = request.node.description.versions.max;
+    validate::declared(&request.spec.labels, None, version)?;
+    let node = new_node(request.node, version)?;
     let ingress = network::ingress(&request.spec, &node.description, entropy)?;
     let cluster = Cluster {
         id: request.id,
@@ -75,7 +76,7 @@ pub fn init_cluster(
         manager_token: request.manager_token,
         next_endpoint: 1,
         next_vni: VNI_MIN.0,
-        version: node.description.versions.max,
+        version,
         users: None,
     };
     let writes =
@@ -93,7 +94,7 @@ pub fn update_cluster(store: &Store, request: UpdateCluster, now: Timestamp) -> 
     }
     if let Some(spec) = request.spec {
         validate::cluster(&spec)?;
-        validate::label_of_version_2(&spec.labels, DEFAULT_POLICY, cluster.version)?;
+        validate::declared(&spec.labels, Some(&cluster.spec.labels), cluster.version)?;
         check_immutable_settings(&cluster.spec, &spec)?;
         cluster.spec = spec;
     }

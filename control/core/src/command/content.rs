@@ -21,7 +21,7 @@ pub fn create_content<K: ContentKind>(
     entropy: &mut dyn Entropy,
 ) -> Result<(Id<K>, Transaction), Refusal> {
     find::cluster(store)?;
-    validate::labels(&spec.labels, "labels")?;
+    check_labels(store, &spec.labels)?;
     if !(1..=K::DATA_MAX).contains(&spec.data.len()) {
         return Err(Refusal::ContentSize { rule: K::DATA_RULE });
     }
@@ -55,12 +55,17 @@ pub fn update_content<K: ContentKind>(
     if name != old.spec.name.as_str() || data.is_some_and(differs) {
         return Err(Refusal::OnlyLabels);
     }
-    validate::labels(&labels, "labels")?;
+    check_labels(store, &labels)?;
     labels.extend(
         old.spec.labels.get_key_value(label::TEMPLATE).map(|(key, text)| (key.clone(), text.clone())),
     );
     let content = Content { spec: ContentSpec { labels, ..old.spec.clone() }, ..Content::clone(old) };
     Ok(Transaction { at: now, writes: vec![Write::update(content.into())] })
+}
+
+fn check_labels(store: &Store, labels: &Labels) -> Result<(), Refusal> {
+    validate::labels(labels, "labels")?;
+    validate::declared::<label::ContentValues>(&labels.clone().into(), None, store.cluster_version())
 }
 
 /// Builds the transaction that removes a secret or config. Fails if it does not exist or a service still uses it.

@@ -37,7 +37,7 @@ pub(crate) fn truncate_description(description: &mut NodeDescription) -> Option<
     for word in [os, arch, engine_version] {
         sanitize_text(word, PLATFORM_FIELD_MAX);
     }
-    let labels = std::mem::take(engine_labels).into_iter().map(|(mut key, mut value)| {
+    let labels = engine_labels.to_map().into_iter().map(|(mut key, mut value)| {
         sanitize_text(&mut key, validate::LABELS_BYTES_MAX);
         sanitize_text(&mut value, validate::LABELS_BYTES_MAX);
         (key, value)

@@ -35,6 +35,7 @@ pub fn create_network(
 ) -> Result<(NetworkId, Transaction), Refusal> {
     let cluster = find::cluster(store)?;
     check(&spec)?;
+    validate::declared(&spec.labels, None, cluster.version)?;
     if store.network_by_name(spec.name.as_str()).is_some() {
         return Err(Refusal::NameTaken { kind: ObjectKind::Network, name: spec.name.to_string() });
     }
@@ -117,7 +118,7 @@ pub(super) fn ingress(
     let name = Name::from_str(INGRESS_NAME).map_err(|error| Refusal::invalid("name", error.to_string()))?;
     let spec = NetworkSpec {
         name,
-        labels: Labels::new(),
+        labels: [].into(),
         subnet: None,
         gateway: None,
         internal: false,

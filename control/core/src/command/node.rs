@@ -7,12 +7,12 @@ use std::sync::Arc;
 use super::description::{HOSTNAME_MAX, check_description, truncate_description};
 use super::{find, quorum, validate};
 use crate::id::NodeId;
-use crate::label;
 use crate::object::{ManagerStatus, Meta, Node, NodeDescription, NodeState, NodeStatus};
 use crate::refusal::Refusal;
 use crate::spec::{NodeSpec, Role};
 use crate::store::{Expect, Key, Store, Transaction, Write};
 use crate::time::Timestamp;
+use crate::version::ClusterVersion;
 
 /// A node's request to join the cluster.
 #[derive(Debug, Clone, PartialEq)]
@@ -44,7 +44,7 @@ pub fn join_node(store: &Store, request: JoinNode, now: Timestamp) -> Result<Tra
     }
     request.description.versions.check(store.cluster_version())?;
     check_addresses(store, request.id, request.addr, request.data_path_addr)?;
-    let mut node = new_node(request)?;
+    let mut node = new_node(request, store.cluster_version())?;
     disambiguate_hostname(store, &mut node);
     Ok(Transaction { at: now, writes: vec![Write::create(node.into())] })
 }
@@ -92,7 +92,7 @@ pub fn rejoin_node(
     if request.spec.role == Role::Worker {
         quorum::check_demotion(store, known, reachable)?;
     }
-    let mut rejoined = new_node(request)?;
+    let mut rejoined = new_node(request, store.cluster_version())?;
     disambiguate_hostname(store, &mut rejoined);
     let mut node = Node::clone(known);
     node.spec.role = rejoined.spec.role;
@@ -121,7 +121,7 @@ pub fn update_node(
     if !known.meta.is_current(version) {
         return Err(Refusal::OutOfSequence);
     }
-    validate::node(&spec)?;
+    validate::node(&spec, Some(&known.spec), store.cluster_version())?;
     if spec.role == Role::Worker {
         quorum::check_demotion(store, known, reachable)?;
     }
@@ -217,18 +217,15 @@ pub(crate) fn check_data_path_is_free(
     id: NodeId,
     data_path_addr: IpAddr,
 ) -> Result<(), Refusal> {
-    let data_path_text = data_path_addr.to_string();
     for other in other_live_nodes(store, id) {
-        let published_on =
-            other.description.engine_labels.get(label::PUBLISHED_ON).map_or("", String::as_str);
+        let published_on = &other.description.engine_labels.parsed().published_on;
         // Reject the data path address if another node has the same one. Also reject it if another node serves
         // published ports on that address, according to its `published-on` label.
         //
         // Ignore the label if this node already has the address. Otherwise, a malicious node could lock this node out
         // by adding the address to its own label.
         let is_new = store.node(id).is_none_or(|known| known.status.data_path_addr != data_path_addr);
-        if other.status.data_path_addr == data_path_addr
-            || (is_new && published_on.split(',').any(|it| it == data_path_text))
+        if other.status.data_path_addr == data_path_addr || (is_new && published_on.contains(&data_path_addr))
         {
             return Err(taken("data path address", data_path_addr, other));
         }
@@ -265,9 +262,9 @@ fn empty_transaction(now: Timestamp) -> Transaction {
     Transaction { at: now, writes: Vec::new() }
 }
 
-pub(super) fn new_node(request: JoinNode) -> Result<Node, Refusal> {
+pub(super) fn new_node(request: JoinNode, version: ClusterVersion) -> Result<Node, Refusal> {
     let JoinNode { id, spec, mut description, addr, data_path_addr, manager, issuer } = request;
-    validate::node(&spec)?;
+    validate::node(&spec, None, version)?;
     // Ignore the warning that `truncate_description` returns. The same warning is reported later, when the node opens
     // its session with the leader.
     truncate_description(&mut description);

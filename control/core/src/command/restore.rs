@@ -46,7 +46,7 @@ pub fn restore_cluster(
     manager.description.versions.check(cluster.version)?;
     cluster.next_endpoint = cluster.next_endpoint.saturating_add(ENDPOINT_GAP);
     cluster.next_vni = cluster.next_vni.saturating_add(VNI_GAP).min(VNI_MAX.0);
-    let mut manager = new_node(manager)?;
+    let mut manager = new_node(manager, cluster.version)?;
     disambiguate_hostname(backup, &mut manager);
 
     let others = backup.nodes().filter(|node| node.id != manager.id);

@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 
 use super::{find, validate};
 use crate::id::{Entropy, ServiceId};
-use crate::name::Name;
 use crate::object::{JobStatus, Meta, Service, ServiceEndpoint};
 use crate::orchestrate::spec_change;
+use crate::port::{Port, Protocol};
 use crate::refusal::Refusal;
 use crate::spec::ServiceSpec;
 use crate::store::{Expect, Key, ObjectKind, Store, Transaction, Write};
 use crate::time::Timestamp;
-use crate::{allocate, dependency, label, policy};
+use crate::{allocate, label, policy};
 
 /// Builds the transaction that creates a service and allocates its VIPs and published ports. An image without a tag
 /// gets `:latest`.
@@ -28,7 +28,7 @@ pub fn create_service(
     entropy: &mut dyn Entropy,
 ) -> Result<(ServiceId, Transaction), Refusal> {
     find::cluster(store)?;
-    validate::service(&mut spec)?;
+    validate::service(&mut spec, None, store.cluster_version())?;
     check_labels(store, &spec)?;
     if store.service_by_name(spec.name.as_str()).is_some() {
         return Err(Refusal::NameTaken { kind: ObjectKind::Service, name: spec.name.to_string() });
@@ -73,7 +73,7 @@ pub fn update_service(
     if !old.meta.is_current(version) {
         return Err(Refusal::OutOfSequence);
     }
-    validate::service(&mut spec)?;
+    validate::service(&mut spec, Some(&old.spec), store.cluster_version())?;
     check_labels(store, &spec)?;
     if spec.name != old.spec.name {
         return Err(Refusal::invalid("name", "renaming services is not supported"));
@@ -113,27 +113,24 @@ pub fn remove_service(store: &Store, id: ServiceId, now: Timestamp) -> Result<Tr
     Ok(Transaction { at: now, writes: vec![Write::Delete { key: Key::Service(id), expect: Expect::Any }] })
 }
 
-/// Validates the service labels for dependencies, loopback ports and network policy. Fails if one of them is invalid,
-/// or if a label requires a later cluster version.
+/// Checks the labels for network policy, loopback ports and dependencies against the rest of the spec and the other
+/// services.
 fn check_labels(store: &Store, spec: &ServiceSpec) -> Result<(), Refusal> {
     let invalid = |name: &str, reason: String| Refusal::invalid(format!("label {name}"), reason);
-    for name in [label::DEPENDS_ON, label::LOOPBACK_PORTS, label::UPDATE_CANARY_AUTO]
-        .into_iter()
-        .chain(label::POLICY_LABELS)
-    {
-        validate::label_of_version_2(&spec.labels, name, store.cluster_version())?;
-    }
     policy::validate(spec)?;
-    let ports = label::loopback_ports(&spec.labels);
-    for (number, protocol) in ports.map_err(|error| invalid(label::LOOPBACK_PORTS, error.to_string()))? {
-        if !spec.endpoint.ports.iter().any(|port| (port.published, port.protocol) == (Some(number), protocol))
+    for ports in &spec.labels.parsed().loopback_ports {
+        let (number, protocol) = (ports.first, if ports.udp { Protocol::Udp } else { Protocol::Tcp });
+        if !spec
+            .endpoint
+            .ports
+            .iter()
+            .any(|port| (port.published, port.protocol) == (Port::new(number), protocol))
         {
             let reason =
                 format!("the service does not publish port {number}/{protocol}; remove it from the label");
             return Err(invalid(label::LOOPBACK_PORTS, reason));
         }
     }
-    dependency::parse(&spec.labels).map_err(|error| invalid(label::DEPENDS_ON, error.to_string()))?;
     match find_cycle(store, spec) {
         Some(cycle) => Err(invalid(label::DEPENDS_ON, format!("dependency cycle: {}", cycle.join(" -> ")))),
         None => Ok(()),
@@ -144,21 +141,21 @@ fn check_labels(store: &Store, spec: &ServiceSpec) -> Result<(), Refusal> {
 /// The list starts and ends with `spec.name`.
 fn find_cycle(store: &Store, spec: &ServiceSpec) -> Option<Vec<String>> {
     // Maps each visited service to the service that depends on it.
-    let mut parents: BTreeMap<Name, &Name> = BTreeMap::new();
+    let mut parents: BTreeMap<&str, &str> = BTreeMap::new();
     let mut pending = vec![spec];
     while let Some(current) = pending.pop() {
-        for dependency::Dependency { service, .. } in current.dependencies() {
-            if service == spec.name {
+        for label::Dependency { service, .. } in &current.labels.parsed().depends_on {
+            if service == spec.name.as_str() {
                 let ancestors =
-                    std::iter::successors(Some(&current.name), |name| parents.get(*name).copied());
+                    std::iter::successors(Some(current.name.as_str()), |name| parents.get(*name).copied());
                 let mut cycle: Vec<_> =
-                    [&service].into_iter().chain(ancestors).map(Name::to_string).collect();
+                    [service.as_str()].into_iter().chain(ancestors).map(str::to_owned).collect();
                 cycle.reverse();
                 return Some(cycle);
             }
             parents.entry(service).or_insert_with_key(|name| {
-                pending.extend(store.service_by_name(name.as_str()).map(|found| &found.spec));
-                &current.name
+                pending.extend(store.service_by_name(name).map(|found| &found.spec));
+                current.name.as_str()
             });
         }
     }

@@ -4,6 +4,7 @@ mod attachment;
 mod cluster;
 mod content;
 mod fields;
+mod labels;
 mod network;
 mod node;
 mod options;

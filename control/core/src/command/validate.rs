@@ -10,12 +10,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::content_references;
-use crate::balancing::Balancing;
+use crate::label::{Declared, LabelError, Parsed, Problem};
 use crate::port::PublishMode;
 use crate::refusal::Refusal;
 use crate::spec::{
-    ClusterSpec, ContainerSpec, EndpointMode, EndpointSpec, HEARTBEATS_MISSED, Labels, NetworkAttachment,
-    NodeSpec, RaftTicks, ResourceAmount, Resources, ServiceMode, ServiceSpec, TaskSpec, UpdateConfig,
+    ClusterSpec, ContainerSpec, EndpointMode, EndpointSpec, HEARTBEATS_MISSED, Labels, MountSource,
+    NetworkAttachment, NodeSpec, RaftTicks, ResourceAmount, Resources, ServiceMode, ServiceSpec, TaskSpec,
+    UpdateConfig,
 };
 use crate::text::{excerpt, is_terminal_control};
 use crate::version::{ClusterVersion, NeedsUpgrade};
@@ -75,6 +76,22 @@ pub(super) fn labels(labels: &Labels, field: &str) -> Checked {
     require(!labels.contains_key(""), field, "label keys must not be empty")
 }
 
+/// Validates the `mesh.*` labels of an object against their declarations and the `cluster` version. For an update,
+/// `stored` holds the object's current labels.
+pub(super) fn declared<T: Declared>(
+    labels: &Parsed<T>,
+    stored: Option<&Parsed<T>>,
+    cluster: ClusterVersion,
+) -> Checked {
+    labels.check_write(stored, cluster).map_err(|Problem { key, error }| {
+        let reason = match error {
+            LabelError::NeedsUpgrade { required } => NeedsUpgrade { required, cluster }.to_string(),
+            other => other.to_string(),
+        };
+        Refusal::invalid(format!("label {key}"), reason)
+    })
+}
+
 fn text(text: &str, field: &str) -> Checked {
     require(text.len() <= TEXT_MAX, field, format!("must not be longer than {TEXT_MAX} bytes"))?;
     require(!text.contains('\0'), field, "must not contain a NUL character")
@@ -95,13 +112,18 @@ fn duration(duration: Duration, field: &str) -> Checked {
     require(duration <= DURATION_MAX, field, "must not be longer than a year")
 }
 
-/// Validates a service spec, and adds `:latest` to its image if that has neither a tag nor a digest.
-pub(super) fn service(spec: &mut ServiceSpec) -> Checked {
+/// Validates a service spec, and adds `:latest` to its image if that has neither a tag nor a digest. For an update,
+/// `stored` is the current spec.
+pub(super) fn service(
+    spec: &mut ServiceSpec,
+    stored: Option<&ServiceSpec>,
+    cluster: ClusterVersion,
+) -> Checked {
     let image = &mut spec.task.container.image;
     require(!image.is_empty(), "image", "image reference must be provided")?;
     *image = image::normalize(image).map_err(|error| Refusal::invalid("image", error.to_string()))?;
     labels(&spec.labels, "labels")?;
-    mesh_labels(&spec.labels)?;
+    service_labels(spec, stored, cluster)?;
     spec.network_options.values().try_for_each(|options| labels(options, "network driver options"))?;
     mode(spec.mode)?;
     if spec.mode.is_job() {
@@ -131,25 +153,23 @@ fn mode(mode: ServiceMode) -> Checked {
     }
 }
 
-/// Validates the values of the `mesh.*` labels that configure a service.
-fn mesh_labels(labels: &Labels) -> Checked {
-    Balancing::of(labels)
-        .map_err(|error| Refusal::invalid(format!("label {}", error.label), error.to_string()))?;
-    let field = format!("label {}", label::DRAIN);
-    let drain = label::drain(labels).map_err(|error| Refusal::invalid(&field, error.to_string()))?;
-    duration(drain.unwrap_or_default(), &field)?;
-    label::canary(labels)
-        .map_err(|error| Refusal::invalid(format!("label {}", label::UPDATE_CANARY), error.to_string()))?;
-    let field = format!("label {}", label::UPDATE_CANARY_AUTO);
-    let is_automatic = label::switch(labels, label::UPDATE_CANARY_AUTO)
-        .map_err(|error| Refusal::invalid(&field, error.to_string()))?;
-    let reason = format!("requires the label {}, such as --update-canary 10%", label::UPDATE_CANARY);
-    require(!is_automatic || labels.contains_key(label::UPDATE_CANARY), &field, reason)?;
-    for name in [label::KEEP_ADDRESS, label::MOVE_WITHOUT_DATA, label::PUBLISH_NOT_READY, label::SOCKET_LB] {
-        let read = label::switch(labels, name);
-        read.map_err(|error| Refusal::invalid(format!("label {name}"), error.to_string()))?;
+/// Validates the `mesh.*` labels of a service, its container and its volumes.
+fn service_labels(spec: &ServiceSpec, stored: Option<&ServiceSpec>, cluster: ClusterVersion) -> Checked {
+    declared(&spec.labels, stored.map(|old| &old.labels), cluster)?;
+    let of_container = |spec: &ServiceSpec| spec.task.container.labels.clone().into();
+    declared::<label::ContainerValues>(&of_container(spec), stored.map(of_container).as_ref(), cluster)?;
+    for mount in &spec.task.container.options.mounts {
+        if let MountSource::Volume { labels, .. } = &mount.source {
+            declared(labels, None, cluster)?;
+        }
     }
-    Ok(())
+    let values = spec.labels.parsed();
+    duration(values.drain.unwrap_or_default(), &format!("label {}", label::DRAIN))?;
+    require(
+        !values.automatic_canary || values.canary_percent.is_some(),
+        &format!("label {}", label::UPDATE_CANARY_AUTO),
+        format!("requires the label {}, such as --update-canary 10%", label::UPDATE_CANARY),
+    )
 }
 
 fn task(spec: &TaskSpec) -> Checked {
@@ -315,31 +335,15 @@ fn update(config: &UpdateConfig, what: &str) -> Checked {
     require(ratio, &format!("{what} max failure ratio"), "cannot be less than 0 or bigger than 1")
 }
 
-pub(super) fn node(spec: &NodeSpec) -> Checked {
+pub(super) fn node(spec: &NodeSpec, stored: Option<&NodeSpec>, cluster: ClusterVersion) -> Checked {
     labels(&spec.labels, "labels")?;
-    label::weight(&spec.labels)
-        .map_err(|error| Refusal::invalid(format!("label {}", label::WEIGHT), error.to_string()))?;
+    declared(&spec.labels, stored.map(|old| &old.labels), cluster)?;
     let named = spec.name.as_ref().is_none_or(|text| text.is_empty() || name::is_node_name(text));
     require(named, "name", "must be valid as a DNS name component")
 }
 
-/// Fails if `labels` contains `name` and the `cluster` version is below 2, because older nodes would ignore the label.
-pub(super) fn label_of_version_2(labels: &Labels, name: &str, cluster: ClusterVersion) -> Checked {
-    if cluster < 2 && labels.contains_key(name) {
-        return Err(Refusal::invalid(
-            format!("label {name}"),
-            NeedsUpgrade { required: 2, cluster }.to_string(),
-        ));
-    }
-    Ok(())
-}
-
 pub(super) fn cluster(spec: &ClusterSpec) -> Checked {
     labels(&spec.labels, "labels")?;
-    label::switch(&spec.labels, label::BLOCK_METADATA)
-        .map_err(|error| Refusal::invalid(format!("label {}", label::BLOCK_METADATA), error.to_string()))?;
-    crate::policy::parse_default(&spec.labels)
-        .map_err(|error| Refusal::invalid(format!("label {}", label::DEFAULT_POLICY), error.to_string()))?;
     let heartbeats = Duration::from_millis(100)..=Duration::from_hours(1);
     require(heartbeats.contains(&spec.heartbeat), "dispatcher heartbeat", "must be between 100ms and 1h")?;
     let least = spec.heartbeat * HEARTBEATS_MISSED;

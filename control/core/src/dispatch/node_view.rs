@@ -16,6 +16,7 @@ use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::label;
 use crate::object::{Cluster, EndpointId, Network, Node, NodeState, Service, Task, TaskState};
 use crate::policy::{self, Mode};
+use crate::port::Protocol;
 use crate::store::Store;
 use crate::template::{Context, TaskValues};
 
@@ -160,7 +161,7 @@ pub(super) fn settings(cluster: &Cluster) -> ClusterSettings {
         data_path_port: cluster.spec.data_path_port,
         ingress_reply: cluster.spec.ingress_reply,
         heartbeat: cluster.spec.heartbeat,
-        block_metadata: label::switch(&cluster.spec.labels, label::BLOCK_METADATA).unwrap_or_default(),
+        block_metadata: cluster.spec.labels.parsed().block_metadata,
     }
 }
 
@@ -174,12 +175,11 @@ const KEY_MAX: usize = 64;
 
 /// Returns the information about `node` that other nodes need, or `None` if `node` has left the cluster.
 pub(super) fn peer(node: &Node) -> Option<PeerView> {
-    let keys =
-        node.description.engine_labels.get(label::PUBLIC_KEYS).into_iter().flat_map(|keys| keys.split(','));
+    let keys = node.description.engine_labels.parsed().public_keys.iter();
     (node.status.state != NodeState::Disconnected).then(|| PeerView {
         address: node.status.data_path_addr,
-        weight: label::weight(&node.spec.labels).unwrap_or(label::DEFAULT_WEIGHT),
-        public_keys: keys.take(2).filter(|key| key.len() <= KEY_MAX).map(str::to_owned).collect(),
+        weight: node.spec.labels.parsed().weight,
+        public_keys: keys.take(2).filter(|key| key.len() <= KEY_MAX).cloned().collect(),
     })
 }
 
@@ -279,13 +279,17 @@ pub(super) fn service(
     let ingress =
         service.joins_ingress() && store.ingress_network().is_some_and(|network| is_visible(network.id));
     let published = service.endpoint.ports.iter().filter(|_| ingress);
-    let loopback_ports = label::loopback_ports(&service.spec.labels).unwrap_or_default();
+    let labels = service.spec.labels.parsed();
     let view = ServiceView {
         name: service.spec.name.to_string(),
         created: service.meta.created_version,
-        balancing: Balancing::of(&service.spec.labels).unwrap_or_default(),
+        balancing: Balancing {
+            method: labels.method,
+            affinity: labels.affinity,
+            prefer_local: labels.prefer_local,
+        },
         keeps_addresses: service.spec.keeps_addresses(),
-        publish_not_ready: service.spec.publishes_not_ready(),
+        publish_not_ready: labels.publish_not_ready,
         joins_sockets: false,
         canary: service.rejected_canary().or_else(|| service.canary()),
         clients: clients.filter(|_| ingress).cloned(),
@@ -297,7 +301,7 @@ pub(super) fn service(
                 target: port.target,
                 protocol: port.protocol,
                 mode: port.mode,
-                loopback_only: loopback_ports.contains(&(port.published, port.protocol)),
+                loopback_only: labels.is_loopback_only(port.published.get(), port.protocol == Protocol::Udp),
             })
             .collect(),
     };

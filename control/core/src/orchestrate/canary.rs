@@ -23,12 +23,12 @@ const HELD_MESSAGE_PREFIX: &str = "canary: ";
 
 impl Service {
     /// Returns the spec version that is being tried as a canary, and the percentage of new connections that it should
-    /// receive. Returns `None` unless an update is in progress or paused and the service has a valid canary label.
+    /// receive. Returns `None` unless an update is in progress or paused and the service has a canary label.
     /// Also returns `None` once the canary has passed its analysis.
     pub fn canary(&self) -> Option<Canary> {
         let is_between = matches!(state(self), Some(UpdateState::Updating | UpdateState::Paused))
             && self.analysis().is_none_or(|analysis| analysis.verdict != Verdict::Passed);
-        let percent = label::canary(&self.spec.labels).ok()?.filter(|_| is_between)?;
+        let percent = self.spec.labels.parsed().canary_percent.filter(|_| is_between)?;
         Some(Canary { spec_version: self.spec_version, percent })
     }
 
@@ -51,7 +51,7 @@ impl Service {
     }
 
     fn has_automatic_canary(&self) -> bool {
-        label::switch(&self.spec.labels, label::UPDATE_CANARY_AUTO) == Ok(true)
+        self.spec.labels.parsed().automatic_canary
     }
 
     /// Returns the spec version that failed its canary analysis, with a traffic share of 0%. Returns `None` if no
@@ -168,7 +168,9 @@ pub(super) fn exempt_from_rollback(old: &Service, new: &mut Service) {
     if old.spec.mode != new.spec.mode {
         previous.mode = new.spec.mode;
     }
-    previous.labels.retain(|key, _| after.contains_key(key) || !before.contains_key(key));
+    previous
+        .labels
+        .edit(|labels| labels.retain(|key, _| after.contains_key(key) || !before.contains_key(key)));
     let changed = after.iter().filter(|(key, value)| before.get(*key) != Some(value));
     previous.labels.extend(changed.map(|(key, value)| (key.clone(), value.clone())));
 }

@@ -1,4 +1,4 @@
-//! Delays the start and the updates of a service until its [dependencies](crate::dependency) are ready.
+//! Delays the start and the updates of a service until its [dependencies](crate::label::DEPENDS_ON) are ready.
 //!
 //! A service waits only until it has one task with its current spec. From then on, scaling and the rest of the update
 //! proceed even if a dependency fails. Restarts and rollbacks never wait, so that one failing service cannot stop the
@@ -10,8 +10,8 @@ use super::outdated::is_outdated;
 use super::slot::Slot;
 use super::task_facts::{is_completion, is_from_current_run, serving_rank};
 use super::update_status::is_rollback;
-use crate::dependency::{Condition, Dependency};
 use crate::id::ServiceId;
+use crate::label::{Condition, Dependency};
 use crate::name::Name;
 use crate::object::{Service, Task, TaskState};
 use crate::spec::ServiceMode;
@@ -19,11 +19,11 @@ use crate::store::{Delta, Store};
 
 /// Returns the first dependency that keeps `service` from creating tasks with its current spec.
 pub(super) fn awaited(store: &Store, service: &Service) -> Option<Dependency> {
-    let dependencies = service.spec.dependencies();
+    let dependencies = &service.spec.labels.parsed().depends_on;
     if dependencies.is_empty() || is_rollback(service) || has_begun(store, service) {
         return None;
     }
-    dependencies.into_iter().find(|dependency| !is_ready(store, dependency))
+    dependencies.iter().find(|dependency| !is_ready(store, dependency)).cloned()
 }
 
 /// Returns whether the dependencies of `service` allow it to create tasks with its current spec.
@@ -76,20 +76,20 @@ fn has_started(task: &Task) -> bool {
 
 /// An index from the name of a service to the services that depend on it.
 #[derive(Debug, Default)]
-pub(super) struct Dependents(BTreeSet<(Name, ServiceId)>);
+pub(super) struct Dependents(BTreeSet<(String, ServiceId)>);
 
 impl Dependents {
     pub(super) fn add(&mut self, service: &Service) {
-        for dependency in service.spec.dependencies() {
-            self.0.insert((dependency.service, service.id));
+        for dependency in &service.spec.labels.parsed().depends_on {
+            self.0.insert((dependency.service.clone(), service.id));
         }
     }
 
     /// Updates the index after a service was created, changed or removed.
     pub(super) fn update(&mut self, delta: &Delta<Service>) {
         if let Some(old) = &delta.old {
-            for dependency in old.spec.dependencies() {
-                self.0.remove(&(dependency.service, old.id));
+            for dependency in &old.spec.labels.parsed().depends_on {
+                self.0.remove(&(dependency.service.clone(), old.id));
             }
         }
         if let Some(new) = &delta.new {
@@ -99,8 +99,10 @@ impl Dependents {
 
     /// Returns the services that may be waiting for the service called `name`.
     pub(super) fn waiting_for(&self, store: &Store, name: &Name) -> Vec<ServiceId> {
-        let entries =
-            self.0.range((name.clone(), ServiceId::from_bits(0))..).take_while(|(of, _)| of == name);
+        let entries = self
+            .0
+            .range((name.to_string(), ServiceId::from_bits(0))..)
+            .take_while(|(of, _)| of == name.as_str());
         let services = entries.filter_map(|(_, id)| store.service(*id));
         services.filter(|service| !has_begun(store, service)).map(|service| service.id).collect()
     }

@@ -6,7 +6,7 @@ use super::dependencies::{awaited, current_tasks};
 use super::restart_policy::allows_at;
 use super::slot::Slot;
 use super::update_status::{is_paused, is_updating};
-use crate::dependency::Dependency;
+use crate::label::Dependency;
 use crate::object::{Service, Task, TaskState};
 use crate::spec::ServiceMode;
 use crate::store::Store;

@@ -154,7 +154,11 @@ fn departure(store: &Store, task: &Task) -> Option<TaskDeparture> {
     let is_rejected =
         service.rejected_canary().is_some_and(|canary| canary.spec_version == task.spec_version);
     let begun = || TaskDeparture {
-        drain: if is_rejected { Duration::ZERO } else { service.spec.drain().unwrap_or_else(by_default) },
+        drain: if is_rejected {
+            Duration::ZERO
+        } else {
+            service.spec.labels.parsed().drain.unwrap_or_else(by_default)
+        },
         deregistered: task.endpoints.is_empty(),
     };
     Some(task.departure.unwrap_or_else(begun))

@@ -10,7 +10,7 @@ use super::generic;
 use super::load::{NodeLoad, NodeLoads, takes_tasks};
 use crate::image::architecture;
 use crate::object::{AllocatedPort, Node, Task};
-use crate::runtime_support::{Feature, missing_feature};
+use crate::runtime_support::Feature;
 use crate::spec::{Placement, Platform, TaskSpec};
 
 /// A scheduling filter. The variants are in evaluation order.
@@ -86,7 +86,7 @@ pub(crate) fn is_suitable(node: &Node, spec: &TaskSpec) -> bool {
 }
 
 fn missing_runtime_feature(node: &Node, spec: &TaskSpec) -> Option<Feature> {
-    missing_feature(&node.description.engine_labels, &spec.container.options)
+    node.description.engine_labels.parsed().support.missing_feature(&spec.container.options)
 }
 
 fn is_supported(node: &Node, placement: &Placement) -> bool {

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::label::Labels;
+use crate::label::{Device, Parsed, Seccomp, VolumeValues};
 
 /// Container options that the agent passes to the runtime. The agent changes nothing except to render templates in
 /// mount sources.
@@ -66,20 +66,6 @@ pub struct ContainerOptions {
     pub host_network: bool,
 }
 
-/// A device of the node that a task can use.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Device {
-    /// Absolute path on the node. A directory stands for all devices below it.
-    #[n(0)]
-    pub host_path: String,
-    /// Absolute path in the task.
-    #[n(1)]
-    pub container_path: String,
-    /// Device cgroup permissions: a non-empty subset of `r` (read), `w` (write) and `m` (mknod).
-    #[n(2)]
-    pub permissions: String,
-}
-
 /// Kernel security settings of a task.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct SecurityOptions {
@@ -92,21 +78,6 @@ pub struct SecurityOptions {
     /// Name of an AppArmor profile that is loaded on the node, or `unconfined`. `None` selects the runtime's default.
     #[n(2)]
     pub apparmor_profile: Option<String>,
-}
-
-/// The system call filter of a task.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum Seccomp {
-    /// The runtime's default allow list.
-    #[default]
-    #[n(0)]
-    Default,
-    /// No filter.
-    #[n(1)]
-    Unconfined,
-    /// A profile in Docker's JSON format.
-    #[n(2)]
-    Custom(#[n(0)] String),
 }
 
 /// The propagation type of a bind mount. See `mount_namespaces(7)`.
@@ -200,7 +171,7 @@ pub enum MountSource {
         driver_options: BTreeMap<String, String>,
         /// Labels to set on the volume if it has to be created.
         #[n(3)]
-        labels: Labels,
+        labels: Parsed<VolumeValues>,
         /// Disables populating an empty volume with the image's files at the mount point.
         #[n(4)]
         no_copy: bool,

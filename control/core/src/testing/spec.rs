@@ -61,7 +61,7 @@ pub fn join_request(number: u32) -> JoinNode {
 pub fn service_spec(service: &str, replicas: u32) -> ServiceSpec {
     ServiceSpec {
         name: name(service),
-        labels: Labels::new(),
+        labels: [].into(),
         mode: ServiceMode::Replicated { replicas },
         task: TaskSpec {
             container: ContainerSpec { image: "mesh/whoami:1".to_owned(), ..ContainerSpec::default() },
@@ -84,7 +84,7 @@ pub fn service_spec(service: &str, replicas: u32) -> ServiceSpec {
 pub fn network_spec(network: &str) -> NetworkSpec {
     NetworkSpec {
         name: name(network),
-        labels: Labels::new(),
+        labels: [].into(),
         subnet: None,
         gateway: None,
         internal: false,
@@ -102,7 +102,7 @@ pub fn volume(name: &str) -> Mount {
         name: Some(name.to_owned()),
         driver: String::new(),
         driver_options: BTreeMap::new(),
-        labels: Labels::new(),
+        labels: [].into(),
         no_copy: false,
         subpath: None,
     };

@@ -8,7 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::stream::BoxStream;
 use mesh_agent::image_gc::FetchedImages;
-use mesh_agent::node_description::{describe, hostname};
+use mesh_agent::node_description::hostname;
 use mesh_api::engine::system::MapUsage;
 use mesh_api::mesh::{Counters, Diagnostics, DnsQueryRecord, Flow, Vip};
 use mesh_api_server::backend::{
@@ -142,7 +142,7 @@ impl DockerBackend for Daemon {
     }
 
     fn description(&self) -> NodeDescription {
-        describe()
+        self.inner.config.describer.describe()
     }
 
     fn images(&self) -> Arc<dyn Images> {

@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
-use mesh_agent::node_description::describe;
 use mesh_api_server::backend::InitRequest;
 use mesh_core::command::{InitCluster, JoinNode, init_cluster};
 use mesh_core::id::{ClusterId, NodeId};
@@ -87,6 +86,7 @@ pub fn first_membership(
 
 /// Returns the request that adds a cluster's first manager to the store.
 pub fn first_node(
+    config: &Config,
     membership: &Membership,
     availability: Availability,
     authority: &CertificateAuthority,
@@ -94,7 +94,7 @@ pub fn first_node(
     JoinNode {
         id: membership.node,
         spec: NodeSpec { availability, role: Role::Manager, ..NodeSpec::default() },
-        description: describe(),
+        description: config.describer.describe(),
         addr: membership.advertise_addr,
         data_path_addr: membership.data_path_addr,
         manager: membership.raft_id.map(|raft_id| ManagerStatus { raft_id, addr: membership.manager_addr() }),
@@ -126,7 +126,7 @@ fn first_transaction(
     if let Some(port) = config.data_path_port.filter(|_| !request.has_data_path_port) {
         spec.data_path_port = port;
     }
-    let node = first_node(membership, request.availability, authority);
+    let node = first_node(config, membership, request.availability, authority);
     let cluster = InitCluster {
         id: membership.cluster,
         spec,

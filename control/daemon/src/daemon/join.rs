@@ -47,6 +47,7 @@ impl Daemon {
             return self.rejoin(&member, &request, token, remotes).await;
         }
         let join_client = JoinClient {
+            describer: self.inner.config.describer.clone(),
             addresses: self.first_addresses(requested_by_join(&request), &remotes).await?,
             remotes,
             token,

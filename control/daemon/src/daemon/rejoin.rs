@@ -42,6 +42,7 @@ impl Daemon {
         let managers = resolve(&remotes).await;
         if is_expired {
             let join_client = JoinClient {
+                describer: self.inner.config.describer.clone(),
                 remotes,
                 token,
                 addresses: addresses.clone(),

@@ -58,7 +58,7 @@ impl Daemon {
             ..first_membership(node, cluster.id, &addresses, runtime)
         };
         let authority = authority(&cluster)?;
-        let manager = first_node(&membership, request.availability, &authority);
+        let manager = first_node(&self.inner.config, &membership, request.availability, &authority);
         let first = restore_cluster(&backup, manager, &request.removed_nodes, now())?;
         let trust = TrustBundle::from_pem(&cluster.trust)?;
         let identity = own_identity(&authority, &membership, cluster.spec.certificate_life)?;

@@ -9,6 +9,7 @@ use std::time::SystemTime;
 
 use mesh_agent::agent;
 use mesh_agent::handle::channel;
+use mesh_agent::node_description::Describer;
 use mesh_agent::saved_state::SavedStateFile;
 use mesh_agent::session::{self, CloseReason, SessionSettings, SessionState};
 use mesh_api_server::remote_api::RemoteApi;
@@ -150,6 +151,7 @@ impl Node {
     pub async fn apply(by: &Self, role: Role, addr: SocketAddr) -> Result<Joined, DaemonError> {
         let number = u8::try_from(by.store().nodes().count()).unwrap();
         let join_client = JoinClient {
+            describer: Describer::default(),
             runtime: meshd::runtime_choice::NodeRuntime::Native,
             remotes: vec![by.membership_file.now().manager_addr().to_string()],
             token: by.token(role),
@@ -195,6 +197,7 @@ impl Node {
         let file = SavedStateFile::new(dir.path().join("view"));
         let saved = file.load().unwrap();
         let settings = SessionSettings {
+            describer: Describer::default(),
             node: membership.node,
             tls: tls.clone(),
             addresses: super::fixed_addresses(&membership),

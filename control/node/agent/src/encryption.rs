@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::label::PUBLIC_KEYS;
 use mesh_dataplane::{Dataplane, PathStatuses};
 use mesh_encryption::client::Launch;
 use mesh_encryption::{PeerSettings, PrivateKey, Settings};
@@ -26,7 +25,7 @@ use tokio::time::{sleep, timeout};
 
 use self::desired::DesiredEncryption;
 use self::key_ring::KeyRing;
-use crate::node_description;
+use crate::node_description::Describer;
 
 const SOCKET: &str = "encryption.sock";
 const KEYS: &str = "encryption.keys";
@@ -69,14 +68,15 @@ pub struct Encryption {
 impl Encryption {
     /// Spawns the supervisor of the encryption server. `rotation` is the lifetime of this node's key. The lifetime
     /// begins when the managers start distributing the public key.
-    pub fn start(dataplane: &Dataplane, run_dir: &Path, rotation: Duration) -> Self {
+    pub fn start(dataplane: &Dataplane, run_dir: &Path, rotation: Duration, describer: &Describer) -> Self {
         let (server, control) = (Arc::new(Supervisor::start()), run_dir.join(SOCKET));
         let reconciler = Reconciler {
             paths: dataplane.paths(),
             server: Arc::clone(&server),
             control: control.clone(),
             file: run_dir.join(KEYS),
-            ring: own_keys(run_dir),
+            ring: own_keys(run_dir, describer),
+            describer: describer.clone(),
             rotation,
         };
         let ((target, targets), (queries, query_receiver)) =
@@ -131,31 +131,36 @@ fn log_stop(stopped: Result<(), mesh_helper::Error>) {
 ///
 /// Call this before the first session with a manager. Peers close their encryption sessions with a node that advertises
 /// no keys.
-pub fn load_keys(run_dir: &Path) {
-    own_keys(run_dir);
+pub fn load_keys(run_dir: &Path, describer: &Describer) {
+    own_keys(run_dir, describer);
 }
 
 /// Loads this node's key ring from `run_dir`, or generates one if none can be loaded. Saves the key ring and adds its
 /// public keys to the node description.
-fn own_keys(run_dir: &Path) -> KeyRing {
+fn own_keys(run_dir: &Path, describer: &Describer) -> KeyRing {
     let file = run_dir.join(KEYS);
-    publish(KeyRing::load(&file).unwrap_or_else(|| KeyRing::default().rotated(rand::random())), &file)
+    publish(
+        KeyRing::load(&file).unwrap_or_else(|| KeyRing::default().rotated(rand::random())),
+        &file,
+        describer,
+    )
 }
 
-fn publish(ring: KeyRing, file: &Path) -> KeyRing {
+fn publish(ring: KeyRing, file: &Path, describer: &Describer) -> KeyRing {
     if let Err(error) = ring.store(file) {
         tracing::warn!(%error, "cannot save the overlay encryption keys; a daemon restart will lose them");
     }
-    node_description::set_list(PUBLIC_KEYS, ring.keys.iter().map(PrivateKey::public));
+    let keys = ring.keys.iter().map(PrivateKey::public);
+    describer.update(|engine| engine.public_keys = keys.map(|key| key.to_string()).collect());
     ring
 }
 
 /// Stops the encryption server and deletes this node's keys.
-pub async fn clear(run_dir: &Path) {
+pub async fn clear(run_dir: &Path, describer: &Describer) {
     log_stop(mesh_helper::client::stop(&run_dir.join(SOCKET)).await);
     // Ignore the error, because the key file does not exist if the node never started.
     let _ = std::fs::remove_file(run_dir.join(KEYS));
-    node_description::set_list(PUBLIC_KEYS, None::<&str>);
+    describer.update(|engine| engine.public_keys.clear());
 }
 
 /// The task that rotates this node's key and computes the encryption server's settings.
@@ -165,6 +170,7 @@ struct Reconciler {
     control: PathBuf,
     file: PathBuf,
     ring: KeyRing,
+    describer: Describer,
     rotation: Duration,
 }
 
@@ -213,9 +219,9 @@ impl Reconciler {
         }
         let Target::Encrypt(desired) = target else { return Ok(BTreeMap::new()) };
         if let Some(ring) = self.ring.confirmed(&desired.distributed_keys, now()) {
-            self.ring = publish(ring, &self.file);
+            self.ring = publish(ring, &self.file, &self.describer);
         } else if self.ring.due_in(self.rotation, now()) == Some(Duration::ZERO) {
-            self.ring = publish(self.ring.rotated(rand::random()), &self.file);
+            self.ring = publish(self.ring.rotated(rand::random()), &self.file, &self.describer);
         }
         let launch = Launch::new(self.control.clone(), desired.address);
         let agreed = self.server.publish(launch, Arc::new(self.settings(desired))).await?;

@@ -4,9 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::Ipv4Addr;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use ipnet::{IpNet, Ipv4Net};
+use mesh_core::engine_info::EngineInfo;
+use mesh_core::label::Parsed;
 use mesh_core::object::NodeDescription;
 use mesh_core::spec::{GenericAmount, ResourceAmount};
 use mesh_core::version::VersionRange;
@@ -15,74 +17,55 @@ use tokio::sync::watch;
 
 pub mod listening;
 
-/// Generic resources, such as GPUs, that the operator has configured for this node.
-static GENERIC_RESOURCES: OnceLock<BTreeMap<String, GenericAmount>> = OnceLock::new();
-
-/// Sets this node's generic resources. Only the first call has an effect.
-pub fn set_generic_resources(generic: BTreeMap<String, GenericAmount>) {
-    GENERIC_RESOURCES.get_or_init(|| generic);
+/// The source of this node's description. Each component records its facts through a clone, and clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct Describer {
+    generic: BTreeMap<String, GenericAmount>,
+    engine: Arc<Mutex<EngineInfo>>,
 }
 
-/// Engine labels of this node, which the daemon updates at run time.
-static ENGINE_LABELS: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
-
-/// The engine label that holds the name of the container runtime, for placement constraints such as
-/// `engine.labels.runtime==docker`.
-pub const RUNTIME_LABEL: &str = "runtime";
-/// The engine label that lists the interfaces on which published ports are not available.
-pub const EXCLUDED_INTERFACES_LABEL: &str = "not-published-on";
-
-/// Maximum number of items listed in one engine label.
-const MAX_LABEL_ITEMS: usize = 32;
-
-/// Records the name of this node's container runtime in an engine label.
-pub fn set_runtime(runtime: &'static str) {
-    set_list(RUNTIME_LABEL, [runtime]);
-}
-
-/// Sets the engine label `label` to each new value of `status`, until the channel's sender is dropped. A value of
-/// `None` removes the label.
-pub async fn follow(label: &str, mut status: watch::Receiver<Option<impl ToString + Clone>>) {
-    while status.changed().await.is_ok() {
-        set_list(label, status.borrow().clone());
+impl Describer {
+    /// Describes a node for which the operator has configured the `generic` resources, such as GPUs.
+    pub fn new(generic: BTreeMap<String, GenericAmount>) -> Self {
+        Self { generic, engine: Arc::default() }
     }
-}
 
-/// Sets an engine label to a comma-separated list, truncated after 32 items. An empty list removes the label.
-pub fn set_list(label: &str, items: impl IntoIterator<Item: ToString>) {
-    let mut items = items.into_iter().map(|item| item.to_string());
-    let mut listed: Vec<String> = items.by_ref().take(MAX_LABEL_ITEMS).collect();
-    listed.extend(items.next().map(|_| "…".to_owned()));
-    if listed.is_empty() {
-        locked_labels().remove(label);
-    } else {
-        locked_labels().insert(label.to_owned(), listed.join(","));
+    /// Changes the facts that this node reports about itself.
+    pub fn update(&self, change: impl FnOnce(&mut EngineInfo)) {
+        change(&mut self.engine.lock().unwrap_or_else(PoisonError::into_inner));
     }
-}
 
-/// Returns the labels that this node reports about itself. Docker calls them engine labels.
-pub fn engine_labels() -> BTreeMap<String, String> {
-    locked_labels().clone()
-}
+    /// Records the name of this node's container runtime.
+    pub fn set_runtime(&self, runtime: &str) {
+        self.update(|engine| engine.runtime = Some(runtime.to_owned()));
+    }
 
-fn locked_labels() -> MutexGuard<'static, BTreeMap<String, String>> {
-    ENGINE_LABELS.lock().unwrap_or_else(PoisonError::into_inner)
-}
+    /// Records each new XDP status, until the channel's sender is dropped.
+    pub async fn follow_xdp(self, mut status: watch::Receiver<Option<impl ToString>>) {
+        while status.changed().await.is_ok() {
+            self.update(|engine| engine.xdp = status.borrow().as_ref().map(ToString::to_string));
+        }
+    }
 
-/// Returns the current description of this node. Blocks while reading `/proc`.
-pub fn describe() -> NodeDescription {
-    let engine_labels = engine_labels();
-    NodeDescription {
-        hostname: hostname(),
-        os: std::env::consts::OS.to_owned(),
-        arch: std::env::consts::ARCH.to_owned(),
-        resources: ResourceAmount { nano_cpus: nano_cpus(), memory_bytes: memory_bytes() },
-        generic: GENERIC_RESOURCES.get().cloned().unwrap_or_default(),
-        versions: VersionRange::SUPPORTED,
-        engine_version: env!("CARGO_PKG_VERSION").to_owned(),
-        engine_labels,
-        routes: routes(&read("/proc/net/route")),
-        listening: listening::now(),
+    /// Returns the facts that this node reports about itself, as Docker's engine labels.
+    pub fn engine_labels(&self) -> Parsed<EngineInfo> {
+        self.engine.lock().unwrap_or_else(PoisonError::into_inner).to_labels()
+    }
+
+    /// Returns the current description of this node. Blocks while reading `/proc`.
+    pub fn describe(&self) -> NodeDescription {
+        NodeDescription {
+            hostname: hostname(),
+            os: std::env::consts::OS.to_owned(),
+            arch: std::env::consts::ARCH.to_owned(),
+            resources: ResourceAmount { nano_cpus: nano_cpus(), memory_bytes: memory_bytes() },
+            generic: self.generic.clone(),
+            versions: VersionRange::SUPPORTED,
+            engine_version: env!("CARGO_PKG_VERSION").to_owned(),
+            engine_labels: self.engine_labels(),
+            routes: routes(&read("/proc/net/route")),
+            listening: listening::now(),
+        }
     }
 }
 

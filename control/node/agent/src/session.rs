@@ -33,7 +33,7 @@ use super::handle::Event;
 use super::manager_selector::{ManagerSelector, SelectorAction};
 use super::outbox::Outbox;
 use super::saved_state::SavedState;
-use crate::node_description::describe;
+use crate::node_description::Describer;
 
 /// Timeouts for requesting the digest (hash) of the local agent's assignments. The first timeout applies until the
 /// agent has replied once. The second applies afterwards.
@@ -98,6 +98,7 @@ pub struct NodeAddresses {
 #[derive(Clone)]
 pub struct SessionSettings {
     pub node: NodeId,
+    pub describer: Describer,
     /// This node's certificate and trust roots.
     pub tls: ReloadableTls,
     /// The node's current addresses. The session reports every change to the manager.
@@ -247,6 +248,6 @@ impl DigestClient {
     }
 }
 
-async fn describe_node() -> NodeDescription {
-    tokio::task::spawn_blocking(describe).await.unwrap_or_default()
+async fn describe_node(describer: Describer) -> NodeDescription {
+    tokio::task::spawn_blocking(move || describer.describe()).await.unwrap_or_default()
 }

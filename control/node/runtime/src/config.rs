@@ -3,8 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use mesh_core::label::Labels;
-use mesh_core::runtime_support::{self, Feature};
+use mesh_core::runtime_support::{Feature, RuntimeSupport};
 
 use crate::blocking::blocking;
 use crate::docker::{self, DockerConfig, DockerImages, DockerRuntime, DockerVolumes};
@@ -64,18 +63,17 @@ impl RuntimeConfig {
         }
     }
 
-    /// Returns the engine labels that list this runtime's drivers and unsupported features (see [`runtime_support`]).
-    /// The node reports these labels to the scheduler. Fails if the Docker Engine does not respond.
-    pub async fn support_labels(&self) -> Result<Labels, RuntimeError> {
+    /// Returns this runtime's drivers and unsupported features. Fails if the Docker Engine does not respond.
+    pub async fn support(&self) -> Result<RuntimeSupport, RuntimeError> {
         if let Self::Docker(config) = self {
-            return docker::support::labels(config).await;
+            return docker::support::query(config).await;
         }
         let mut log_drivers = vec!["json-file", "local", "none", "syslog"];
         log_drivers.extend(Path::new("/run/systemd/journal/socket").exists().then_some("journald"));
         let apparmor =
             std::fs::read("/sys/module/apparmor/parameters/enabled").is_ok_and(|on| on.starts_with(b"Y"));
         let features = [(Feature::ExtendedLogOptions, false), (Feature::AppArmor, apparmor)];
-        Ok(runtime_support::labels(&log_drivers, &["local"], &features))
+        Ok(RuntimeSupport::new(&log_drivers, &["local"], &features))
     }
 
     /// Kills all tasks and removes their cgroups or containers, but not their files. Reads no state file, so it also

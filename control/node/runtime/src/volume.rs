@@ -18,9 +18,7 @@ pub use crate::files::disk_usage;
 /// Name of the built-in volume driver, which stores volumes on the node.
 pub const LOCAL: &str = "local";
 
-/// Internal label that marks a volume whose metadata file is corrupt. It replaces the volume's own labels, and its
-/// value is the error message.
-pub const CORRUPT_LABEL: &str = "mesh.corrupt";
+pub use mesh_core::label::CORRUPT as CORRUPT_LABEL;
 
 /// The definition of a volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,7 +3,7 @@
 use clap::Args;
 use mesh_api::engine::container_spec::{ContainerSpec, Healthcheck};
 use mesh_api::engine::service::ServiceSpec;
-use mesh_api::mesh::HEALTH_HTTP_LABEL;
+use mesh_api::label::HEALTH_HTTP;
 
 use crate::error::CliError;
 use crate::parse::units;
@@ -49,7 +49,7 @@ impl HealthFlags {
         }
         let container = spec.task_template.container_spec.get_or_insert_default();
         if self.none {
-            container.labels.remove(HEALTH_HTTP_LABEL);
+            container.labels.remove(HEALTH_HTTP);
             container.healthcheck =
                 Some(Healthcheck { test: vec!["NONE".to_owned()], ..Healthcheck::default() });
         } else if self.is_given() {
@@ -69,7 +69,7 @@ impl HealthFlags {
             check.test.clear();
         }
         if let Some(line) = &self.command {
-            container.labels.remove(HEALTH_HTTP_LABEL);
+            container.labels.remove(HEALTH_HTTP);
             check.test = match line.as_str() {
                 "" => Vec::new(),
                 line => vec!["CMD-SHELL".to_owned(), line.to_owned()],
@@ -77,8 +77,8 @@ impl HealthFlags {
         }
         match self.http.as_deref() {
             None => {}
-            Some("") => drop(container.labels.remove(HEALTH_HTTP_LABEL)),
-            Some(request) => drop(container.labels.insert(HEALTH_HTTP_LABEL.to_owned(), request.to_owned())),
+            Some("") => drop(container.labels.remove(HEALTH_HTTP)),
+            Some(request) => drop(container.labels.insert(HEALTH_HTTP.to_owned(), request.to_owned())),
         }
         for (field, value) in [
             (&mut check.interval, self.interval),
@@ -95,7 +95,7 @@ impl HealthFlags {
 /// Formats the health check as one line for `inspect --pretty`. Returns `None` if the container uses the image's check.
 pub fn summary(container: &ContainerSpec) -> Option<String> {
     let test = container.healthcheck.as_ref().map_or(&[][..], |check| check.test.as_slice());
-    let http = container.labels.get(HEALTH_HTTP_LABEL).map(|request| format!("HTTP {request}"));
+    let http = container.labels.get(HEALTH_HTTP).map(|request| format!("HTTP {request}"));
     http.or_else(|| Some(test.join(" ")).filter(|line| !line.is_empty()))
 }
 
@@ -120,16 +120,16 @@ mod tests {
     }
 
     /// Applies the command-line flags in `words` to a container spec. The spec starts with `test` as its health check
-    /// command and `label` as the value of `HEALTH_HTTP_LABEL`. Returns the resulting command and label value.
+    /// command and `label` as the value of `HEALTH_HTTP`. Returns the resulting command and label value.
     fn check_after(test: &[&str], label: Option<&str>, words: &[&str]) -> (Vec<String>, Option<String>) {
         let mut known = ContainerSpec::default();
         if !test.is_empty() {
             let test = test.iter().copied().map(str::to_owned).collect();
             known.healthcheck = Some(Healthcheck { test, interval: 7, ..Healthcheck::default() });
         }
-        known.labels.extend(label.map(|label| (HEALTH_HTTP_LABEL.to_owned(), label.to_owned())));
+        known.labels.extend(label.map(|label| (HEALTH_HTTP.to_owned(), label.to_owned())));
         let changed = changed(known, words).unwrap();
-        let label = changed.labels.get(HEALTH_HTTP_LABEL).cloned();
+        let label = changed.labels.get(HEALTH_HTTP).cloned();
         (changed.healthcheck.unwrap_or_default().test, label)
     }
 

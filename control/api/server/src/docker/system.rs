@@ -4,7 +4,6 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::{HeaderValue, header};
 use axum::response::{IntoResponse, Response};
-use mesh_agent::node_description::RUNTIME_LABEL;
 use mesh_api::engine::system::{
     Component, PlatformName, Plugins, RemoteManager, SwarmInfo, SystemInfo, VersionResponse,
 };
@@ -157,7 +156,7 @@ fn managers(store: &Store) -> u64 {
 }
 
 fn describe(node: &NodeInfo, described: &NodeDescription, store: Option<&Store>) -> SystemInfo {
-    let runtime = described.engine_labels.get(RUNTIME_LABEL).map_or("native", String::as_str);
+    let runtime = described.engine_labels.parsed().runtime.as_deref().unwrap_or("native");
     SystemInfo {
         id: node.node.map(|id| id.to_string()).unwrap_or_default(),
         plugins: Plugins { network: vec!["overlay".to_owned()], ..Plugins::default() },

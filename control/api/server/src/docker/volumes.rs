@@ -69,7 +69,7 @@ pub async fn create(
         name: wanted.name,
         driver: wanted.driver,
         driver_options: wanted.driver_opts,
-        labels: labels("Labels", &wanted.labels)?,
+        labels: labels::<mesh_core::label::VolumeValues>("Labels", &wanted.labels)?.to_map(),
     };
     if spec.name.is_empty() {
         spec.name = mesh_runtime::volume::random_name()?;

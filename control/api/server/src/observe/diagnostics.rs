@@ -12,6 +12,7 @@ use axum::extract::State;
 use axum::response::Response;
 use futures_util::{StreamExt, stream};
 use mesh_api::mesh::{Diagnostics, PeerPath};
+use mesh_core::label_findings::LabelFindings;
 use mesh_core::object::{Node, NodeDescription, NodeState};
 use mesh_dataplane::{PathStatus, PathStatuses};
 use mesh_rpc::clock::now;
@@ -114,6 +115,12 @@ async fn gather(cluster: impl Cluster) -> Vec<Diagnostics> {
                 if path.round_trip == 0 { PEER_UNREACHABLE } else { PEER_DOWN_BUT_REACHABLE }.to_owned(),
             ];
         }
+    }
+    // The stored labels belong to no node, so the first report lists them.
+    if let Some(report) = reports.first_mut() {
+        let labels = LabelFindings::of(&cluster.store());
+        report.problems.extend(labels.invalid);
+        report.advice.extend(labels.retired);
     }
     reports
 }

@@ -185,7 +185,7 @@ async fn slow_client_gets_all_past_events_before_stream_ends() {
         let store = client.replicated.store();
         let spec = NetworkSpec {
             name: format!("net{number}").parse().unwrap(),
-            labels: Labels::new(),
+            labels: [].into(),
             subnet: None,
             gateway: None,
             internal: false,

@@ -2,11 +2,14 @@
 
 use axum::body::Body;
 use axum::http::Request;
+use mesh_core::object::Service;
+use mesh_core::store::{Transaction, Write};
+use mesh_manager::node_clients::NodeClients;
 use mesh_raft::StoreAccess;
 use mesh_runtime::images::registries::Login;
 use serde_json::{Value, json};
 
-use super::fake_daemon::Client;
+use super::fake_daemon::{Client, Membership, Parts};
 
 fn job(name: &str, mode: &Value) -> String {
     json!({"Name": name, "TaskTemplate": {"ContainerSpec": {"Image": "mesh/whoami:1"}}, "Mode": mode})
@@ -34,6 +37,27 @@ async fn inspect_shows_job_mode_and_status() {
         listed[0]["ServiceStatus"],
         json!({"RunningTasks": 0, "DesiredTasks": 2, "CompletedTasks": 0})
     );
+}
+
+#[tokio::test]
+async fn unusable_stored_labels_are_reported_to_clients() {
+    let parts = Parts { nodes: Some(NodeClients::default()), ..Parts::default() };
+    let client = Client::with_parts(Membership::Manager, parts);
+    client.post("/services/create", &job("web", &json!({"Global": {}}))).await;
+    let mut service = Service::clone(client.replicated.store().service_by_name("web").unwrap());
+    service.spec.labels = ["mesh.socket-lb", "mesh.clients"].map(|key| (key.into(), "on".into())).into();
+    let at = service.meta.updated_at;
+    client.replicated.apply(&Transaction { at, writes: vec![Write::update(service.into())] }).unwrap();
+
+    let report = client.get("/mesh/v1/cluster/diagnostics").await;
+    assert!(report["Problems"].to_string().contains("service web: label mesh.clients"), "{report}");
+    assert!(report["Advice"].to_string().contains("service web: label mesh.socket-lb"), "{report}");
+
+    let mut shown = client.get("/services/web").await;
+    shown["Spec"]["Labels"]["mesh.clients"] = json!("none");
+    let path = format!("/services/web/update?version={}", shown["Version"]["Index"]);
+    let updated = client.post(&path, &shown["Spec"].to_string()).await;
+    assert!(updated["Warnings"].to_string().contains("sockmap redirect has been removed"), "{updated}");
 }
 
 #[tokio::test]

@@ -12,7 +12,7 @@ use super::{Map, Version};
 use crate::blank;
 
 /// The label that holds the stack name on every object of a stack.
-pub const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
+pub const NAMESPACE_LABEL: &str = mesh_labels::STACK;
 
 /// A service, as returned by the API.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -76,15 +76,6 @@ fn known_obstacle<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<O
     let value = Option::<serde_json::Value>::deserialize(deserializer)?;
     Ok(value.and_then(|value| serde_json::from_value(value).ok()))
 }
-
-/// The service label that lists dependencies, as comma-separated `SERVICE:CONDITION` entries.
-pub const DEPENDS_ON_LABEL: &str = "mesh.depends-on";
-
-/// Service label that lets the leader finish or roll back a canary update.
-pub const UPDATE_CANARY_AUTO_LABEL: &str = "mesh.update-canary-auto";
-
-/// The service label that lists the ports to publish only on 127.0.0.1, as comma-separated `PORT/PROTOCOL` entries.
-pub const LOOPBACK_PORTS_LABEL: &str = "mesh.loopback-ports";
 
 /// The progress of a rebalance, which moves a service's tasks to spread them evenly over the nodes.
 /// `POST /mesh/v1/services/ID/rebalance?parallelism=N` starts a rebalance.

@@ -52,5 +52,8 @@ fn policy_needs_cluster_version_2() {
 fn policy_rule_for_unknown_service_is_accepted_and_reported() {
     let (mut fixture, spec) = (Fixture::new(), labelled(label::ALLOW, "web, later:80, other*"));
     fixture.service(spec.clone()).unwrap();
-    assert_eq!(crate::policy::unknown_callers(&fixture.store, &spec.labels), ["later".to_owned()].into());
+    assert_eq!(
+        crate::policy::unknown_callers(&fixture.store, spec.labels.parsed()),
+        ["later".to_owned()].into()
+    );
 }

@@ -64,10 +64,11 @@ fn disturb(cluster: &mut VirtualCluster, services: &mut Vec<ServiceId>, nets: &[
         (11, _) => drop(cluster.leave_cluster(node(number))),
         (12, _) => change_root(cluster),
         (13 | 14, Some(service)) => {
-            let (key, value) = (label::POLICY_LABELS[pick(cluster, 3)], ["none", ""][pick(cluster, 2)]);
+            let (key, value) =
+                (mesh_policy::Label::ALL[pick(cluster, 3)].key(), ["none", ""][pick(cluster, 2)]);
             let change = |spec: &mut ServiceSpec| {
                 spec.labels.insert(key.to_owned(), value.to_owned());
-                spec.labels.retain(|_, value| !value.is_empty());
+                spec.labels.edit(|labels| labels.retain(|_, value| !value.is_empty()));
             };
             cluster.update_service(service, change).unwrap();
         }

@@ -139,7 +139,7 @@ fn leader_limits_how_often_node_descriptions_are_written() {
 #[test]
 fn join_rejects_address_of_existing_node() {
     let mut cluster = VirtualCluster::new(2, 1);
-    let public = (crate::label::PUBLISHED_ON.to_owned(), "172.17.0.1,203.0.113.2".to_owned());
+    let public = ("published-on".to_owned(), "172.17.0.1,203.0.113.2".to_owned());
     cluster.describe(node(2), |reported| reported.engine_labels = [public.clone()].into());
     cluster.run_for(SOON);
     let advertised = command::JoinNode { addr: cluster.node(node(2)).status.addr, ..join_request(3) };

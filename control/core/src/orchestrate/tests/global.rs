@@ -126,11 +126,11 @@ fn global_tasks_are_added_and_removed_when_node_labels_are_changed() {
     let service = cluster.create_service(spec).unwrap();
     cluster.run_for(SOON);
     assert_eq!(cluster.live(service).len(), 0);
-    let yes = || -> crate::spec::Labels { [("agent".to_owned(), "yes".to_owned())].into() };
+    let yes = || [("agent".to_owned(), "yes".to_owned())].into();
     cluster.update_node(node(2), |spec| spec.labels = yes()).unwrap();
     cluster.update_node(node(3), |spec| spec.labels = yes()).unwrap();
     converge(&mut cluster, service, 2);
-    cluster.update_node(node(2), |spec| spec.labels.clear()).unwrap();
+    cluster.update_node(node(2), |spec| spec.labels = [].into()).unwrap();
     cluster.run_for(SOON);
     assert_eq!(by_node(&cluster, service).into_keys().collect::<Vec<_>>(), [node(3)]);
 }

@@ -213,7 +213,7 @@ fn switching_to_stop_first_order_during_drain_stops_old_task() {
 #[test]
 fn relabelling_a_node_causes_no_downtime_if_update_order_is_start_first() {
     let mut cluster = VirtualCluster::new(2, 5);
-    let zone = |value: &str| -> crate::spec::Labels { [("zone".to_owned(), value.to_owned())].into() };
+    let zone = |value: &str| [("zone".to_owned(), value.to_owned())].into();
     cluster.update_node(node(1), |spec| spec.labels = zone("a")).unwrap();
     let mut spec = start_first(1);
     spec.task.placement.constraints = vec!["node.labels.zone==a".parse().unwrap()];
@@ -278,7 +278,7 @@ fn scaling_down_removes_both_tasks_of_replica_that_is_being_moved() {
 type Breach = (&'static str, fn(&mut VirtualCluster, NodeId));
 
 const BREACHES: [Breach; 5] = [
-    ("node.labels.zone == a", |cluster, on| cluster.update_node(on, |spec| spec.labels.clear()).unwrap()),
+    ("node.labels.zone == a", |cluster, on| cluster.update_node(on, |spec| spec.labels = [].into()).unwrap()),
     ("node.labels.zone != b", |cluster, on| {
         let labels = [("zone".to_owned(), "b".to_owned())].into();
         cluster.update_node(on, |spec| spec.labels = labels).unwrap();

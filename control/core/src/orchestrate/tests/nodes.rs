@@ -77,7 +77,7 @@ fn paused_node_keeps_tasks_but_gets_no_new_ones() {
 #[test]
 fn tasks_move_when_node_stops_matching_constraints() {
     let mut cluster = VirtualCluster::new(2, 5);
-    let zone = |value: &str| -> crate::spec::Labels { [("zone".to_owned(), value.to_owned())].into() };
+    let zone = |value: &str| [("zone".to_owned(), value.to_owned())].into();
     cluster.update_node(node(1), |spec| spec.labels = zone("a")).unwrap();
     let mut spec = service_spec("web", 2);
     spec.task.placement.constraints = vec!["node.labels.zone==a".parse().unwrap()];

@@ -1,7 +1,7 @@
 //! Tests of rebalancing a service across nodes on request.
 
 use super::*;
-use crate::spec::{Labels, ServiceSpec};
+use crate::spec::ServiceSpec;
 
 /// Returns a cluster in which all tasks of the service run on node 1 and the other nodes are empty.
 fn crowded(nodes: u32, spec: ServiceSpec) -> (VirtualCluster, ServiceId) {
@@ -147,7 +147,7 @@ fn rebalance_respects_spread_preferences() {
         vec![crate::spec::SpreadPreference { descriptor: zone, is_bare_label: false }];
     let (mut cluster, service) = crowded(4, spec);
     for (number, value) in [(1, "a"), (2, "b"), (3, "b"), (4, "b")] {
-        let labels: Labels = [("zone".to_owned(), value.to_owned())].into();
+        let labels = [("zone".to_owned(), value.to_owned())].into();
         cluster.update_node(node(number), |spec| spec.labels = labels).unwrap();
     }
     cluster.rebalance_service(service, 1).unwrap();

@@ -1,11 +1,17 @@
 //! Tests the scheduling of tasks that use the host network or options that only some container runtimes support.
 
 use super::*;
-use crate::runtime_support::{Feature, labels};
+use crate::engine_info::EngineInfo;
+use crate::label::Parsed;
+use crate::runtime_support::{Feature, RuntimeSupport};
 use crate::spec::{ContainerOptions, LogDriver, MountSource};
 use crate::testing::volume;
 
 type Change = fn(&mut ContainerOptions);
+
+fn labels(log: &[&str], volume: &[&str], features: &[(Feature, bool)]) -> Parsed<EngineInfo> {
+    EngineInfo { support: RuntimeSupport::new(log, volume, features), ..EngineInfo::default() }.to_labels()
+}
 
 /// Returns a cluster of two nodes whose container runtimes lack the optional features, such as host networking and
 /// AppArmor.

@@ -25,7 +25,7 @@ use super::requests;
 use super::{CloseReason, SessionError, SessionKeeper, SessionState, close_requested, describe_node};
 use crate::handle::Event;
 use crate::heartbeat::{HEARTBEAT_TIMEOUT, HeartbeatAction, HeartbeatTimer};
-use crate::node_description::{describe, engine_labels, listening};
+use crate::node_description::listening;
 
 /// Delay between queuing a report for the manager and sending it. The delay lets several reports share one message.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
@@ -142,7 +142,8 @@ impl<'a> Connection<'a> {
                     self.update_description(node, &to).await?;
                 },
                 _ = timers.description_refresh.tick(), if self.refresh.is_empty() => {
-                    self.refresh.spawn_blocking_on(describe, &priority::normal());
+                    let describer = self.keeper.settings.describer.clone();
+                    self.refresh.spawn_blocking_on(move || describer.describe(), &priority::normal());
                 }
                 Ok(()) = addresses.changed() => send(&to, self.hello(None)).await?,
                 _ = timers.ports.tick(), if self.refresh.is_empty() => self.scan_ports(),
@@ -168,7 +169,7 @@ impl<'a> Connection<'a> {
         let mut client = DispatcherClient::new(channel.clone())
             .max_decoding_message_size(MESSAGE_MAX)
             .max_encoding_message_size(MESSAGE_MAX);
-        self.described = describe_node().await;
+        self.described = describe_node(self.keeper.settings.describer.clone()).await;
         let held = self.keeper.digest_client.digest().await;
         let held = self.keeper.cursor.open(held);
         let (to, queue) = mpsc::channel(16);
@@ -224,13 +225,14 @@ impl<'a> Connection<'a> {
     }
 
     fn scan_ports(&mut self) {
-        let described = self.described.clone();
+        let previous = self.described.clone();
+        let describer = self.keeper.settings.describer.clone();
         // Send the manager the node's current engine labels as well as the listening ports. The labels contain this
         // node's public keys for encrypted networks, and other nodes may be waiting for those keys.
         let scan = move || NodeDescription {
             listening: listening::now(),
-            engine_labels: engine_labels(),
-            ..described
+            engine_labels: describer.engine_labels(),
+            ..previous
         };
         self.refresh.spawn_blocking_on(scan, &priority::normal());
     }

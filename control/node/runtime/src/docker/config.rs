@@ -4,11 +4,7 @@ use std::path::PathBuf;
 
 /// Label that holds the task ID, as in Swarm.
 pub const LABEL_TASK: &str = "com.docker.swarm.task.id";
-/// Internal label that marks a container in a Docker Engine as managed by meshd. Its value is the `docker` subdirectory
-/// of the node's data directory.
-///
-/// The directory differs between nodes on one machine and does not change when the node joins another cluster.
-pub const LABEL_OWNER: &str = "mesh.data-dir";
+pub use mesh_core::label::DATA_DIR as LABEL_OWNER;
 
 /// The Docker Engine's socket and the directories that the Docker runtime uses.
 #[derive(Debug, Clone)]

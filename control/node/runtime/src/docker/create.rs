@@ -166,7 +166,7 @@ fn mount(mount: &spec::Mount, config: &DockerConfig) -> Mount {
             };
             let volume = MountVolumeOptions {
                 no_copy: Some(*no_copy),
-                labels: Some(labels.clone().into_iter().collect()),
+                labels: Some(labels.to_map().into_iter().collect()),
                 driver_config: Some(driver),
                 subpath: subpath.clone(),
             };

@@ -7,6 +7,7 @@ use bollard::models::ImageInspect;
 use bollard::query_parameters::{CreateImageOptions, RemoveImageOptions};
 use bollard::{Docker, body_try_stream};
 use futures_util::{Stream, StreamExt, stream};
+use mesh_core::label::LAYER;
 use mesh_image::Digest;
 use tokio::sync::Mutex;
 
@@ -16,10 +17,6 @@ use crate::error::RuntimeError;
 use crate::images::transfer::{self, Receiver, Sender};
 use crate::native::image::{Image, ImageConfig, ImageStore, built_in, config};
 use crate::task::TaskLaunch;
-
-/// Internal label that records which meshd binary a built-in image contains, so that an outdated image can be detected.
-/// Its value is the name of the directory from which the image was imported.
-const LABEL_LAYER: &str = "mesh.layer";
 
 /// The image from which a task's container is created.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -87,12 +84,12 @@ impl TaskImages {
         let name = layer.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let earlier = self.engine.image(reference).await?;
         let earlier_id = earlier.as_ref().and_then(|image| image.id.clone()).unwrap_or_default();
-        if earlier.and_then(|image| image.config?.labels?.remove(LABEL_LAYER)).as_ref() == Some(&name) {
+        if earlier.and_then(|image| image.config?.labels?.remove(LAYER)).as_ref() == Some(&name) {
             return Ok(earlier_id);
         }
         let (repository, tag) = reference.rsplit_once(':').unwrap_or((reference, "latest"));
         let mut changes =
-            vec![format!("ENTRYPOINT {:?}", config.entrypoint), format!("LABEL {LABEL_LAYER}={name}")];
+            vec![format!("ENTRYPOINT {:?}", config.entrypoint), format!("LABEL {LAYER}={name}")];
         changes.extend(config.env.iter().map(|entry| format!("ENV {entry}")));
         let options = CreateImageOptions {
             from_src: Some("-".to_owned()),

@@ -1,8 +1,7 @@
 //! Finds out which container options the Docker Engine supports.
 
 use bollard::query_parameters::ListPluginsOptions;
-use mesh_core::label::Labels;
-use mesh_core::runtime_support::{self, Feature};
+use mesh_core::runtime_support::{Feature, RuntimeSupport};
 use mesh_core::spec::ContainerOptions;
 
 use super::config::DockerConfig;
@@ -13,9 +12,8 @@ use crate::error::RuntimeError;
 /// The first API version with `VolumeOptions.Subpath`. Older engines ignore the field and mount the whole volume.
 const SUBPATH_API: (u32, u32) = (1, 45);
 
-/// Queries the Docker Engine and returns node labels that describe it (see [`runtime_support`]). The labels list the
-/// engine's log and volume drivers, and the features that it lacks. Fails if the engine does not respond.
-pub async fn labels(config: &DockerConfig) -> Result<Labels, RuntimeError> {
+/// Returns the Docker Engine's drivers and the features that it lacks. Fails if the engine does not respond.
+pub async fn query(config: &DockerConfig) -> Result<RuntimeSupport, RuntimeError> {
     let engine = Engine::new(config);
     let query = async |docker: bollard::Docker| {
         tokio::try_join!(docker.version(), docker.info(), docker.list_plugins(None::<ListPluginsOptions>))
@@ -36,7 +34,7 @@ pub async fn labels(config: &DockerConfig) -> Result<Labels, RuntimeError> {
         (Feature::AppArmor, info.security_options.iter().flatten().any(|it| it.starts_with("name=apparmor"))),
     ];
     let log = [drivers(builtin.log, "docker.logdriver/"), vec!["none".to_owned()]].concat();
-    Ok(runtime_support::labels(&log, &drivers(builtin.volume, "docker.volumedriver/"), &features))
+    Ok(RuntimeSupport::new(&log, &drivers(builtin.volume, "docker.volumedriver/"), &features))
 }
 
 /// Fails if the Docker Engine would silently ignore one of `options`. The scheduler normally avoids nodes that lack a
@@ -46,7 +44,7 @@ pub(super) async fn check(config: &DockerConfig, options: &ContainerOptions) -> 
     if !ignorable.iter().any(|feature| feature.is_needed(options)) {
         return Ok(());
     }
-    match runtime_support::missing_feature(&labels(config).await?, options) {
+    match query(config).await?.missing_feature(options) {
         Some(feature) => Err(RuntimeError::Invalid { field: "option", reason: feature.reason().to_owned() }),
         None => Ok(()),
     }

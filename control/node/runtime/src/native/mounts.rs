@@ -261,7 +261,7 @@ fn source(
                 name: name.clone(),
                 driver: driver.clone(),
                 driver_options: driver_options.clone(),
-                labels: labels.clone(),
+                labels: labels.to_map(),
             };
             let volume = volumes.use_volume(&spec)?;
             TaskSource::Volume(TaskVolume { fill: !no_copy, subpath: subpath.clone(), ..volume })

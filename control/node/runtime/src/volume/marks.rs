@@ -14,9 +14,7 @@ use crate::files::{create_private_dir, remove_file};
 use crate::state_file::{read, write_durable};
 use crate::task::TaskLaunch;
 
-/// Internal label that marks a volume that new tasks must not mount. The value is `moving` during a volume move, and
-/// `stale` for a copy that a move has left behind.
-pub const STALE_LABEL: &str = "mesh.stale";
+pub use mesh_core::label::STALE as STALE_LABEL;
 
 /// The contents of a marker file, which records that this node's copy of a volume is stale or being moved.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use mesh_core::runtime_support::UNSUPPORTED;
+use mesh_core::runtime_support::Feature;
 use mesh_core::spec::{Device, LogDriver, Mount, MountSource, Propagation, Seccomp};
 use mesh_runtime::{Runtime, RuntimeConfig};
 use nix::mount::{MsFlags, mount};
@@ -138,8 +138,8 @@ async fn volume_subpath_is_mounted_unless_engine_is_too_old() {
     let mut launch = launch(73);
     launch.options.mounts =
         vec![bound_volume("data", &directory(&node, "subpath-volume"), "/data", Some("inner"))];
-    let labels = RuntimeConfig::Docker(node.config.clone()).support_labels().await.expect("labels");
-    if labels[UNSUPPORTED].contains("volume-subpath") {
+    let support = RuntimeConfig::Docker(node.config.clone()).support().await.expect("support");
+    if support.unsupported.contains(&Feature::VolumeSubpath) {
         let error = runtime.prepare(&launch).await.expect_err("rejected");
         assert_eq!(error.to_string(), "invalid option: volume-subpath needs Docker Engine 26 or newer");
     } else {

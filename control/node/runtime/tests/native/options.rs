@@ -219,7 +219,7 @@ fn volume_with_read_only_option_rejects_writes() {
             name: Some("bound".to_owned()),
             driver: String::new(),
             driver_options: options.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
-            labels: std::collections::BTreeMap::new(),
+            labels: [].into(),
             no_copy: false,
             subpath: None,
         };

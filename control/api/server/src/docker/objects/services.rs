@@ -15,7 +15,7 @@ use mesh_core::command::{
     Refusal, create_service, rebalance_service, remove_service, rollback_service, update_service,
 };
 use mesh_core::id::Entropy;
-use mesh_core::label::{ALLOW, CLIENTS, EGRESS};
+use mesh_core::label::{ALLOW, CLIENTS, EGRESS, Parsed, ServiceValues};
 use mesh_core::object::Service;
 use mesh_core::policy;
 use mesh_core::secret::SecretString;
@@ -58,10 +58,12 @@ pub async fn create(
 /// Returns the warnings about a service's image and spec, or `None` if there are none.
 fn all_warnings(image_warning: Option<String>, wanted: &ServiceSpec, store: &Store) -> Option<Vec<String>> {
     let mut all: Vec<_> = image_warning.into_iter().chain(service::warnings(wanted)).collect();
+    let labels = Parsed::<ServiceValues>::from(wanted.labels.clone());
+    all.extend(labels.problems().map(|problem| problem.to_string()));
     all.extend(
-        policy::unknown_callers(store, &wanted.labels).iter().map(|name| unknown_caller_warning(name)),
+        policy::unknown_callers(store, labels.parsed()).iter().map(|name| unknown_caller_warning(name)),
     );
-    for name in policy::services_in_egress(store, &wanted.labels) {
+    for name in policy::services_in_egress(store, labels.parsed()) {
         all.push(format!(
             "label {EGRESS}: {name} is a service, so the rule has no effect; use {ALLOW} on {name}"
         ));

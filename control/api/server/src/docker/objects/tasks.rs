@@ -104,7 +104,7 @@ impl TaskFilter {
 
 /// Returns the labels that a `label` filter matches: those of the task's service and those of its container.
 fn labels(task: &Task, store: &Store) -> Map {
-    let service = store.service(task.service).map(|service| service.spec.labels.clone());
+    let service = store.service(task.service).map(|service| service.spec.labels.to_map());
     service.unwrap_or_default().into_iter().chain(task.spec.container.labels.clone()).collect()
 }
 

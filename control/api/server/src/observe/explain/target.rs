@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use mesh_api::mesh::DnsLookup;
 use mesh_core::id::{NetworkId, NodeId};
-use mesh_core::label::loopback_ports;
 use mesh_core::object::{Node, Service, Task, TaskState};
 use mesh_core::port::{Protocol, PublishMode};
 use mesh_core::store::{Key, Store};
@@ -317,8 +316,8 @@ fn published<'a>(
         };
         return Err(obstacle(format!("{name} does not publish port {port}"), fix));
     };
-    let is_private = loopback_ports(&service.spec.labels)
-        .is_ok_and(|ports| ports.contains(&(found.published, found.protocol)));
+    let is_private =
+        service.spec.labels.parsed().is_loopback_only(found.published.get(), found.protocol == Protocol::Udp);
     if is_private && !client.is_loopback() {
         let fix = "remove the port from the label mesh.loopback-ports".to_owned();
         return Err(obstacle(format!("{name} publishes port {port} only on 127.0.0.1"), fix));

@@ -37,7 +37,7 @@ fn update_stops_at_canary_percentage_until_label_is_removed() {
         assert!(!update(&cluster, service).is_held());
         assert_eq!(when_held(&mut cluster, service), tasks);
     }
-    cluster.update_service(service, |spec| spec.labels.clear()).unwrap();
+    cluster.update_service(service, |spec| spec.labels = [].into()).unwrap();
     until_state(&mut cluster, service, UpdateState::Completed);
     assert_eq!(images(&cluster, service), all(NEXT, 10));
 }
@@ -191,8 +191,9 @@ fn scaling_down_does_not_promote_an_automatic_canary() {
 #[test]
 fn automatic_canary_requires_a_percentage_and_can_be_disabled() {
     let (mut cluster, service) = automatic();
-    let refusal =
-        cluster.update_service(service, |spec| drop(spec.labels.remove(UPDATE_CANARY))).unwrap_err();
+    let refusal = cluster
+        .update_service(service, |spec| drop(spec.labels.edit(|labels| labels.remove(UPDATE_CANARY))))
+        .unwrap_err();
     assert!(refusal.to_string().contains("requires the label mesh.update-canary"), "{refusal}");
     set_share(&mut cluster, service, "10%");
     assert_eq!((when_held(&mut cluster, service), object(&cluster, service).analysis()), ([3, 1], None));

@@ -1,0 +1,116 @@
+//! The labels of the cluster, and of its nodes, networks, volumes, secrets and configs.
+
+use std::fmt;
+use std::time::Duration;
+
+use minicbor::{Decode, Encode};
+
+use crate::duration::duration;
+use crate::value::{Value, ValueError};
+
+crate::labels!(ClusterValues for Cluster {
+    /// Stops tasks from reaching the cloud metadata address, 169.254.169.254. It does not apply to tasks on the host
+    /// network. `--block-metadata` sets this label.
+    BLOCK_METADATA = "mesh.block-metadata" => block_metadata: bool {
+        since: 1,
+        parse: Value::switch => "`on`, `off`",
+        default: false => "`off`",
+        if_invalid: true => "`on`",
+    }
+
+    /// Selects what happens to connections from other services to a service without `mesh.allow`. `swarm update
+    /// --policy` sets this label.
+    DEFAULT_POLICY = "mesh.default-policy" => default_policy: Mode {
+        since: 2,
+        parse: |value| value.choice(&[Mode::Allow, Mode::Audit, Mode::Deny].map(|mode| (mode.name(), mode)))
+            => "`allow`, `audit`, `deny`",
+        default: Mode::Allow => "`allow`",
+        if_invalid: Mode::Deny => "`deny`",
+    }
+
+    /// Selects whether replies from published ports return through the node that received the request, or go directly
+    /// to the client. `--ingress-reply` sets this label.
+    INGRESS_REPLY = "mesh.ingress-reply" => ingress_reply: IngressReply {
+        since: 1,
+        parse: |value| value.choice(&[("through", IngressReply::Through), ("direct", IngressReply::Direct)])
+            => "`through`, `direct`",
+        default: IngressReply::Through => "`through`",
+        if_invalid: IngressReply::Through => "`through`",
+    }
+
+    /// Sets how long a node may be unresponsive before its tasks are replaced. `--replace-after` sets this label.
+    REPLACE_AFTER = "mesh.replace-after" => replace_after: Duration {
+        since: 1,
+        parse: |value| duration(value.text) => "A duration from the heartbeat timeout to `24h`",
+        default: Duration::from_secs(10) => "`10s`",
+        if_invalid: Duration::from_secs(10) => "`10s`",
+    }
+});
+
+crate::labels!(NodeValues for Node {
+    /// Sets the relative share of new connections that each of the node's tasks receives. For a service with
+    /// `mesh.lb=least`, connection counts take precedence over weights.
+    WEIGHT = "mesh.weight" => weight: u16 {
+        since: 1,
+        parse: weight => "`1` to `1000`",
+        default: DEFAULT_WEIGHT => "`100`",
+        if_invalid: DEFAULT_WEIGHT => "`100`",
+    }
+});
+
+crate::labels!(NetworkValues for Network {});
+
+crate::labels!(VolumeValues for Volume {});
+
+crate::labels!(ContentValues for Content {});
+
+/// The load balancing weight of a node that has no [`WEIGHT`] label.
+pub const DEFAULT_WEIGHT: u16 = 100;
+
+fn weight(value: Value) -> Result<u16, ValueError> {
+    value.parse_as("weight", "a number from 1 to 1000", |text| {
+        text.parse().ok().filter(|weight| (1..=1000).contains(weight))
+    })
+}
+
+/// The cluster's default network policy, as set by [`DEFAULT_POLICY`]. It applies to connections to services
+/// that have no `mesh.allow` label. Standalone containers and services on the host network are exempt.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Mode {
+    /// Connections are allowed.
+    #[default]
+    Allow,
+    /// Connections are allowed, but are counted as policy violations.
+    Audit,
+    /// Connections are rejected.
+    Deny,
+}
+
+impl Mode {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Allow => "allow",
+            Self::Audit => "audit",
+            Self::Deny => "deny",
+        }
+    }
+}
+
+impl fmt::Display for Mode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.name())
+    }
+}
+
+/// The return path for replies from a published port.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
+pub enum IngressReply {
+    /// Replies return through the node that received the request.
+    #[default]
+    #[n(0)]
+    Through,
+    /// Replies go directly from the task's node to the client (direct server return). Their source address is that of
+    /// the node that received the request.
+    #[n(1)]
+    Direct,
+}

@@ -1,0 +1,34 @@
+//! The `mesh.*` labels, which carry the options for which Docker's API has no field.
+//!
+//! Each label is one entry in a [`labels!`] block. The key's constant, the typed field, the API's allow list, the
+//! validation, the cluster version check and the row in `docs/reference/labels.md` all come from that entry. A spec
+//! holds its labels as [`Parsed`], which parses them when they are set or decoded.
+//!
+//! meshd uses this crate as `mesh_core::label`, and clients use it as `mesh_api::label`.
+//!
+//! # Examples
+//!
+//! ```
+//! use mesh_labels::{NodeValues, Parsed, WEIGHT};
+//!
+//! let labels = Parsed::<NodeValues>::from([(WEIGHT.to_owned(), "250".to_owned())]);
+//! assert_eq!(labels.parsed().weight, 250);
+//! ```
+
+mod cluster;
+mod container;
+mod declaration;
+mod duration;
+mod internal;
+mod parsed;
+mod service;
+mod value;
+
+pub use self::cluster::*;
+pub use self::container::*;
+pub use self::declaration::{Declaration, Declared, FromLabels, LabelError, Problem, Scope};
+pub use self::duration::duration;
+pub use self::internal::*;
+pub use self::parsed::{Parsed, SCOPES, hint};
+pub use self::service::*;
+pub use self::value::{Labels, Value, ValueError, excerpt};

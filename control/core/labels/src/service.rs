@@ -1,0 +1,270 @@
+//! The labels of services. Changing them does not replace any task.
+
+use std::fmt;
+use std::num::NonZeroU16;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_policy::{Label, Ports, Rule};
+use minicbor::{Decode, Encode};
+
+use crate::duration::duration;
+use crate::value::{Value, ValueError};
+
+crate::labels!(ServiceValues for Service {
+    /// Selects the load-balancing algorithm: round robin, a consistent hash of the flow, or the task with fewer
+    /// connections out of two candidates.
+    METHOD = "mesh.lb" => method: Option<Method> {
+        since: 1,
+        parse: |value| value.choice(&METHODS).map(Some) => "`rr`, `maglev`, `least`",
+        default: None
+            => "Round robin. Published ports hash UDP flows, and hash TCP connections above about 100 per second",
+        if_invalid: None => "the default",
+    }
+
+    /// Sends all connections from one client IP address to the same task.
+    AFFINITY = "mesh.affinity" => affinity: bool {
+        since: 1,
+        parse: |value| value.choice(&[("client-ip", true), ("none", false)]) => "`client-ip`, `none`",
+        default: false => "`none`",
+        if_invalid: false => "`none`",
+    }
+
+    /// Makes each node send the service's traffic only to tasks on that node, as long as one of those tasks is healthy.
+    /// It has no effect during a canary update.
+    PREFER = "mesh.prefer" => prefer_local: bool {
+        since: 1,
+        parse: |value| value.choice(&[("local", true), ("none", false)]) => "`local`, `none`",
+        default: false => "`none`",
+        if_invalid: false => "`none`",
+    }
+
+    /// Limits how long a stopping task's connections get to finish before the task receives its stop signal.
+    DRAIN = "mesh.drain" => drain: Option<Duration> {
+        since: 1,
+        parse: |value| duration(value.text).map(Some) => "A duration, such as `30s`",
+        default: None => "The stop grace period, or `1s` for the last task of a service with at most one replica",
+        if_invalid: None => "the default",
+    }
+
+    /// Redirects new TCP connections for the address of a stopping or ended task to the service's other tasks.
+    KEEP_ADDRESS = "mesh.keep-address" => keep_address: Option<bool> {
+        since: 1,
+        parse: |value| value.switch().map(Some) => "`on`, `off`",
+        default: None
+            => "`on`, except for `dnsrr` services, global services, and services with several replicas and a volume",
+        if_invalid: Some(false) => "`off`",
+    }
+
+    /// Allows a replacement task to start on a node that does not have the previous task's local volumes. The task then
+    /// starts without its data.
+    MOVE_WITHOUT_DATA = "mesh.move-without-data" => move_without_data: bool {
+        since: 1,
+        parse: Value::switch => "`on`, `off`",
+        default: false => "`off`",
+        if_invalid: false => "`off`",
+    }
+
+    /// Makes DNS return tasks before they are healthy. Clustered databases need this when their members must find each
+    /// other to become healthy.
+    PUBLISH_NOT_READY = "mesh.publish-not-ready" => publish_not_ready: bool {
+        since: 1,
+        parse: Value::switch => "`on`, `off`",
+        default: false => "`off`",
+        if_invalid: false => "`off`",
+    }
+
+    /// Suspends an update once the new version has this share of tasks and new connections. `--update-canary` sets this
+    /// label.
+    UPDATE_CANARY = "mesh.update-canary" => canary_percent: Option<u8> {
+        since: 1,
+        parse: |value| percentage(value).map(Some) => "`1%` to `99%`",
+        default: None => "No canary",
+        if_invalid: Some(1) => "`1%`",
+    }
+
+    /// Lets the leader finish or roll back a canary update, depending on the new version's request error rate. It
+    /// requires `mesh.update-canary`. `--update-canary-auto` sets this label.
+    UPDATE_CANARY_AUTO = "mesh.update-canary-auto" => automatic_canary: bool {
+        since: 2,
+        parse: Value::switch => "`on`, `off`",
+        default: false => "`off`",
+        if_invalid: false => "`off`",
+    }
+
+    /// Delays the service's start and its updates until other services are ready. `depends_on` in a Compose file sets
+    /// this label.
+    DEPENDS_ON = "mesh.depends-on" => depends_on: Vec<Dependency> {
+        since: 2,
+        parse: |value| value.list(dependency)
+            => "A comma-separated list of `SERVICE:started`, `SERVICE:healthy` or `SERVICE:completed`",
+        default: Vec::new() => "No dependencies",
+        if_invalid: vec![Dependency::never_ready()] => "a dependency that is never ready",
+    }
+
+    /// Restricts published ports to the address 127.0.0.1 of each node. A port such as `127.0.0.1:8080:80` in a Compose
+    /// file sets this label.
+    LOOPBACK_PORTS = "mesh.loopback-ports" => loopback_ports: Vec<Ports> {
+        since: 2,
+        parse: |value| value.list(port) => "A comma-separated list of published ports, such as `8080/tcp,53/udp`",
+        default: Vec::new() => "Ports are published on every address",
+        if_invalid: [false, true].map(|udp| Ports { first: 1, last: u16::MAX, udp }).into() => "all ports",
+    }
+
+    /// Lists the services that may connect to this service, and on which ports. In a stack, a name without a leading
+    /// `/` means a service of that stack. `--allow-from` sets this label.
+    ALLOW = Label::Allow.key() => allow: Option<Rules> {
+        since: 2,
+        parse: |value| rules(value, Label::Allow)
+            => "`none`, or a comma-separated list such as `app:5432, /monitor_*:9100-9199, logs:514/udp`",
+        default: None => "Set by `mesh.default-policy`",
+        if_invalid: Some(Rules::default()) => "`none`",
+    }
+
+    /// Lists the source addresses that may use the service's published ports. A port in a rule is the target port, not
+    /// the published port. `--allow-client` sets this label.
+    CLIENTS = Label::Clients.key() => clients: Option<Rules> {
+        since: 2,
+        parse: |value| rules(value, Label::Clients)
+            => "`none`, or a comma-separated list such as `203.0.113.0/24:443, 198.51.100.7`",
+        default: None => "All clients",
+        if_invalid: Some(Rules::default()) => "`none`",
+    }
+
+    /// Lists the destinations outside the cluster that the service's tasks may resolve and reach. `--allow-egress` sets
+    /// this label.
+    EGRESS = Label::Egress.key() => egress: Option<Rules> {
+        since: 2,
+        parse: |value| rules(value, Label::Egress)
+            => "`none`, or a comma-separated list such as `api.example.com:443, *.example.org, 10.8.0.0/16`",
+        default: None => "All destinations",
+        if_invalid: Some(Rules::default()) => "`none`",
+    }
+
+    /// Selects whether violations of the service's network policy are rejected or only reported. `--policy` sets this
+    /// label.
+    POLICY = "mesh.policy" => audit: bool {
+        since: 2,
+        parse: |value| value.choice(&[("audit", true), ("enforce", false)]) => "`enforce`, `audit`",
+        default: false => "`enforce`",
+        if_invalid: false => "`enforce`",
+    }
+});
+
+/// Docker's label that holds the name of an object's stack.
+pub const STACK: &str = "com.docker.stack.namespace";
+
+/// The rules of one network policy label. An empty list allows nothing.
+pub type Rules = Arc<Vec<Rule>>;
+
+impl ServiceValues {
+    /// Returns the rules of a network policy label, or `None` if the label is absent.
+    pub fn rules(&self, label: Label) -> Option<&Rules> {
+        match label {
+            Label::Allow => self.allow.as_ref(),
+            Label::Clients => self.clients.as_ref(),
+            Label::Egress => self.egress.as_ref(),
+        }
+    }
+
+    /// Returns whether the port `published` is restricted to 127.0.0.1.
+    pub fn is_loopback_only(&self, published: u16, udp: bool) -> bool {
+        self.loopback_ports.iter().any(|ports| ports.contains(published, udp))
+    }
+}
+
+/// A load-balancing algorithm, which selects the task for a new flow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub enum Method {
+    /// Selects each task in turn.
+    #[n(0)]
+    RoundRobin,
+    /// Selects a task by a consistent hash of the flow.
+    #[n(1)]
+    Maglev,
+    /// Compares two candidate tasks and selects the one with fewer connections.
+    #[n(2)]
+    LeastConnections,
+}
+
+const METHODS: [(&str, Method); 3] =
+    [("rr", Method::RoundRobin), ("maglev", Method::Maglev), ("least", Method::LeastConnections)];
+
+/// A service that must reach a state before another service starts or is updated.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Dependency {
+    pub service: String,
+    pub condition: Condition,
+}
+
+impl Dependency {
+    /// Returns a dependency on a name that no service can have. Clients that wait for the dependency print the name.
+    fn never_ready() -> Self {
+        Self { service: format!("(invalid label {DEPENDS_ON})"), condition: Condition::Started }
+    }
+}
+
+/// The state that a service must reach before the services that depend on it can start. Tasks with an outdated spec are
+/// ignored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Condition {
+    /// The process of a task has started.
+    Started,
+    /// A task is running, and passes its health check if it has one.
+    Healthy,
+    /// The job has completed successfully. For a service that is not a job, one task has exited with status 0.
+    Completed,
+}
+
+impl fmt::Display for Condition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Started => "started",
+            Self::Healthy => "healthy",
+            Self::Completed => "completed",
+        })
+    }
+}
+
+/// Maximum length of a name in bytes, which is that of one DNS label (RFC 1035 section 2.3.4).
+pub const NAME_MAX: usize = 63;
+
+/// Returns whether `text` is valid as the name of a service or network, or as one component of a host name.
+pub fn is_name(text: &str) -> bool {
+    let edge = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
+    let bytes = text.as_bytes();
+    let inner = bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));
+    bytes.len() <= NAME_MAX && edge(bytes.first()) && edge(bytes.last()) && inner
+}
+
+fn dependency(value: Value) -> Result<Dependency, ValueError> {
+    value.parse_as("dependency", "SERVICE:started, SERVICE:healthy or SERVICE:completed", |text| {
+        let (service, condition) = text.split_once(':').unwrap_or((text, "started"));
+        let conditions = [Condition::Started, Condition::Healthy, Condition::Completed];
+        let condition = conditions.into_iter().find(|known| known.to_string() == condition)?;
+        is_name(service).then(|| Dependency { service: service.to_owned(), condition })
+    })
+}
+
+fn percentage(value: Value) -> Result<u8, ValueError> {
+    value.parse_as("percentage", "1% to 99%, including the % sign", |text| {
+        text.strip_suffix('%')?.parse().ok().filter(|share| (1..100).contains(share))
+    })
+}
+
+fn port(value: Value) -> Result<Ports, ValueError> {
+    value.parse_as("port", "a number and a protocol, such as 8080/tcp", |text| {
+        let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+        let number = number.parse::<NonZeroU16>().ok()?.get();
+        matches!(protocol, "tcp" | "udp").then_some(Ports {
+            first: number,
+            last: number,
+            udp: protocol == "udp",
+        })
+    })
+}
+
+fn rules(value: Value, label: Label) -> Result<Option<Rules>, ValueError> {
+    let stack = value.labels.get(STACK).map_or("", String::as_str);
+    Ok(Some(mesh_policy::parse(label, value.text, stack)?.into()))
+}

@@ -1,0 +1,121 @@
+//! The facts that a node's meshd reports about itself.
+//!
+//! The facts travel as Docker's engine labels, because clients display those labels, placement constraints match them,
+//! and nodes of release 0.2.0 read them. Only this module knows the keys and the syntax.
+
+use std::net::IpAddr;
+
+use crate::label::{FromLabels, Labels, Parsed, Problem};
+use crate::runtime_support::{Feature, RuntimeSupport};
+
+const RUNTIME: &str = "runtime";
+const XDP: &str = "xdp";
+const PUBLIC_KEYS: &str = "overlay-keys";
+const PUBLISHED_ON: &str = "published-on";
+const EXCLUDED_INTERFACES: &str = "not-published-on";
+const LOG_DRIVERS: &str = "log-drivers";
+const VOLUME_DRIVERS: &str = "volume-drivers";
+const UNSUPPORTED: &str = "unsupported-options";
+
+/// Maximum number of entries in one list.
+const ENTRIES_MAX: usize = 32;
+
+/// The state of a node's runtime and dataplane.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct EngineInfo {
+    /// The name of the container runtime, for constraints such as `engine.labels.runtime==docker`.
+    pub runtime: Option<String>,
+    pub support: RuntimeSupport,
+    /// The XDP mode and the reason for it, for display.
+    pub xdp: Option<String>,
+    /// The node's public keys for encrypted networks, newest first. Managers pass them on without decoding them.
+    pub public_keys: Vec<String>,
+    /// The addresses on which the node serves published ports.
+    pub published_on: Vec<IpAddr>,
+    /// The interfaces that cannot serve published ports.
+    pub excluded_interfaces: Vec<String>,
+}
+
+impl EngineInfo {
+    /// Returns the facts as engine labels. Empty fields are omitted, and lists are truncated after 32 entries.
+    pub fn to_labels(&self) -> Parsed<Self> {
+        let Self { runtime, support, xdp, public_keys, published_on, excluded_interfaces } = self;
+        let labels = [
+            (RUNTIME, join(runtime)),
+            (XDP, join(xdp)),
+            (PUBLIC_KEYS, join(public_keys)),
+            (PUBLISHED_ON, join(published_on)),
+            (EXCLUDED_INTERFACES, join(excluded_interfaces)),
+            (LOG_DRIVERS, join(&support.log_drivers)),
+            (VOLUME_DRIVERS, join(&support.volume_drivers)),
+            (UNSUPPORTED, join(support.unsupported.iter().map(|feature| feature.name()))),
+        ];
+        labels
+            .into_iter()
+            .filter(|(_, text)| !text.is_empty())
+            .map(|(key, text)| (key.to_owned(), text))
+            .collect()
+    }
+}
+
+fn join(entries: impl IntoIterator<Item: ToString>) -> String {
+    let mut entries = entries.into_iter().map(|entry| entry.to_string());
+    let mut listed: Vec<_> = entries.by_ref().take(ENTRIES_MAX).collect();
+    listed.extend(entries.next().map(|_| "…".to_owned()));
+    listed.join(",")
+}
+
+impl FromLabels for EngineInfo {
+    /// Skips the keys, features and addresses that this release does not understand, because another release may have
+    /// reported them.
+    fn from_labels(labels: &Labels, _: &mut Vec<Problem>) -> Self {
+        let list = |key: &str| labels.get(key).into_iter().flat_map(|text| text.split(',')).take(ENTRIES_MAX);
+        let strings = |key| list(key).map(str::to_owned).collect();
+        let feature = |name: &str| Feature::ALL.into_iter().find(|feature| feature.name() == name);
+        Self {
+            runtime: labels.get(RUNTIME).cloned(),
+            support: RuntimeSupport {
+                log_drivers: strings(LOG_DRIVERS),
+                volume_drivers: strings(VOLUME_DRIVERS),
+                unsupported: list(UNSUPPORTED).filter_map(feature).collect(),
+            },
+            xdp: labels.get(XDP).cloned(),
+            public_keys: strings(PUBLIC_KEYS),
+            published_on: list(PUBLISHED_ON).filter_map(|text| text.parse().ok()).collect(),
+            excluded_interfaces: strings(EXCLUDED_INTERFACES),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_encoding::{decode, encode};
+
+    use super::*;
+
+    #[test]
+    fn engine_labels_keep_the_format_of_release_0_2_0() {
+        let info = EngineInfo {
+            runtime: Some("docker".into()),
+            support: RuntimeSupport::new(&["gelf", "none"], &["local"], &[(Feature::AppArmor, false)]),
+            xdp: Some("off (a, b)".into()),
+            public_keys: vec!["new".into(), "old".into()],
+            published_on: vec![[192, 0, 2, 1].into(), [192, 0, 2, 2].into()],
+            excluded_interfaces: vec!["gre0".into()],
+        };
+        let mut released = std::collections::BTreeMap::from([
+            ("runtime", "docker"),
+            ("log-drivers", "gelf,none"),
+            ("volume-drivers", "local"),
+            ("unsupported-options", "apparmor"),
+            ("xdp", "off (a, b)"),
+            ("overlay-keys", "new,old"),
+            ("published-on", "192.0.2.1,192.0.2.2"),
+            ("not-published-on", "gre0"),
+        ]);
+        assert_eq!(encode(&info.to_labels()), encode(&released));
+        released.extend([("unknown", "on"), ("unsupported-options", "unknown,apparmor")]);
+        let read: Parsed<EngineInfo> = decode(&encode(&released)).unwrap();
+        assert_eq!((read.parsed(), encode(&read)), (&info, encode(&released)));
+    }
+}
