@@ -152,8 +152,7 @@ impl ActiveNode {
         };
         let agent_cancel = CancellationToken::new();
         let stop_agent = agent_cancel.clone().drop_guard();
-        report_support(membership.runtime.config(config), config.describer.clone(), agent_cancel.clone())
-            .await;
+        report_support(config, membership.runtime, agent_cancel.clone()).await;
         let (session_state, session, end_session) = spawn_session(settings, managers.clone(), saved);
         essential::spawn("manager list writer", membership_file.clone().persist_managers(managers.watch()));
         essential::spawn("role writer", membership_file.clone().follow(agent.role_spec.clone()));

@@ -165,7 +165,8 @@ pub async fn follow(
 ///
 /// Waits up to `FIRST_SUPPORT_TIMEOUT` for the runtime's first response, so that the labels are already set when the
 /// node registers with a manager.
-pub async fn report_support(runtime: RuntimeConfig, describer: Describer, stop: CancellationToken) {
+pub async fn report_support(config: &Config, runtime: NodeRuntime, stop: CancellationToken) {
+    let (runtime, describer) = (runtime.config(config), config.describer.clone());
     // The node may have used a different runtime in a previous cluster.
     describer.update(|engine| engine.support = RuntimeSupport::default());
     let _late = timeout(FIRST_SUPPORT_TIMEOUT, update_support(&runtime, &describer)).await;
