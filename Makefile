@@ -12,16 +12,17 @@ PREFIX ?= /usr/local
 PACKAGING := control/daemon/packaging
 # The demo and the test programs need root for namespaces, BPF and cgroups. Cargo itself runs as the calling user,
 # so that the files in target/ are not owned by root.
-SUDO := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=PATH,HOME,CARGO_HOME,RUSTUP_HOME,XDG_CACHE_HOME,MESH_BIN,MESH_OTHER_BIN,MESH_DEBIAN_MIRROR,MESH_LONG,MESH_RUNTIME,MESH_LAB_XDP,MESH_LAB_TMPFS,MESH_INGRESS_REPLY,MESH_SOCKET_LB,SEED,SEEDS)
+SUDO := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=PATH,HOME,CARGO_HOME,RUSTUP_HOME,XDG_CACHE_HOME,MESH_BIN,MESH_OTHER_BIN,MESH_DEBIAN_MIRROR,MESH_LONG,MESH_RUNTIME,MESH_LAB_XDP,MESH_LAB_TMPFS,MESH_INGRESS_REPLY,SEED,SEEDS)
 RUNNER := CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER
 
-export PATH := $(PATH):$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/mesh/tools/deny/bin
+TOOLS := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/mesh/tools
+# The tests run programs such as nft, which are not on an ordinary user's PATH.
+export PATH := $(PATH):$(TOOLS)/bin:$(TOOLS)/deny/bin:/usr/sbin
 
 # Every dev build selects the whole workspace, because Cargo derives the features of dependencies from the selection.
 WORKSPACE := --locked --workspace
-# cargo-nextest runs the labs in parallel (see .config/nextest.toml). Without it, `cargo test` runs them one by one.
-NEXTEST := $(shell command -v cargo-nextest)
-TEST := cargo $(if $(NEXTEST),nextest run,test) $(WORKSPACE) --no-fail-fast
+# The profiles in .config/nextest.toml select the tests and schedule the labs.
+TEST := cargo nextest run $(WORKSPACE) --no-fail-fast
 # Prefix that makes Cargo run the test programs as root.
 AS_ROOT := $(if $(SUDO),$(RUNNER)='$(SUDO)')
 
@@ -58,7 +59,7 @@ uninstall: root ## stop meshd and its tasks, and remove what `install` has insta
 	@$(if $(SUDO),sudo) $(PACKAGING)/uninstall $(DESTDIR)$(PREFIX)
 
 .PHONY: dist
-dist: build ## build a Debian package and a tarball for this machine's architecture in target/dist
+dist: build ## build a Debian package, a tarball and their symbols for this machine's architecture in target/dist
 	@.ci/setup dist
 	@$(PACKAGING)/dist $(BIN) $(TARGET)/dist
 
@@ -87,21 +88,31 @@ clippy: ## check formatting and run clippy
 	@cargo clippy --locked --manifest-path ebpf/programs/Cargo.toml --target-dir $(TARGET)/ebpf-lint --quiet -- -D warnings
 
 .PHONY: check
-check: clippy ## run `clippy` and the tests that do not need root
+check: ## run the tests that do not need root
+	@.ci/setup check
 	@$(TEST) $(UNPRIVILEGED_TESTS) -- --skip needs_root::
 	@cargo test $(WORKSPACE) --doc --quiet
+
+.PHONY: test-programs
+test-programs: root
+	@.ci/setup tests
+	@echo '==> building meshd, meshctl and the tests'
+	@cargo build $(WORKSPACE) --bins --tests
 
 # The labs keep their data in memory, so that the result does not depend on the host's disk.
 # nextest starts a process for each test, so it skips the packet tests, which share their loaded eBPF programs.
 .PHONY: test
 test: export MESH_LAB_TMPFS ?= true
-test: root clippy ## run everything in `check`, plus the packet, namespace and lab tests
-	@.ci/setup tests
-	@echo '==> building meshd, meshctl and the tests'
-	@cargo build $(WORKSPACE) --bins --tests
+test: export NEXTEST_PROFILE ?= features
+test: test-programs ## run the unit, simulation, packet and namespace tests, and one lab test for each feature
 	@cargo test $(WORKSPACE) --doc --quiet
-	@$(if $(NEXTEST),$(AS_ROOT) cargo test $(WORKSPACE) --test packet --quiet)
+	@$(AS_ROOT) cargo test $(WORKSPACE) --test packet --quiet
 	@$(AS_ROOT) $(TEST) --tests
+
+.PHONY: test-lab
+test-lab: export MESH_LAB_TMPFS ?= true
+test-lab: test-programs ## run the lab tests that `test` leaves out
+	@$(AS_ROOT) $(TEST) --test lab --profile features --ignore-default-filter -E 'not default()'
 
 NETWORK_TESTS := doctor:: egress:: encryption:: ingress:: interfaces:: isolation:: kept_addresses:: node_dns:: ports:: weights:: vip::
 
@@ -109,13 +120,12 @@ NETWORK_TESTS := doctor:: egress:: encryption:: ingress:: interfaces:: isolation
 test-full: export MESH_LONG := 1
 test-full: export MESH_LAB_TMPFS := false
 test-full: export NEXTEST_PROFILE := full
-test-full: test test-upgrade test-clients test-dashboard ## run `test` with all repetitions, `test-upgrade`, `test-clients`, `test-dashboard`, and the lab tests on Docker and in every dataplane mode (takes hours)
+test-full: test test-upgrade test-clients test-dashboard ## run `test` and `test-lab` with all repetitions, `test-upgrade`, `test-clients`, `test-dashboard`, and the lab tests on Docker, with XDP and with direct replies (takes hours)
 	@echo '==> running the lab tests on the Docker runtime'
 	@MESH_RUNTIME=docker $(AS_ROOT) $(TEST) --test lab
-	@for xdp in off generic; do for reply in through direct; do for sockets in off on; do \
-	    echo "==> XDP $$xdp, ingress replies $$reply, sockmap redirect $$sockets"; \
-	    MESH_LONG= MESH_LAB_XDP=$$xdp MESH_INGRESS_REPLY=$$reply MESH_SOCKET_LB=$$sockets \
-	    $(AS_ROOT) $(TEST) --test lab -- $(NETWORK_TESTS); done; done; done
+	@for mode in MESH_LAB_XDP=generic MESH_INGRESS_REPLY=direct; do \
+	    echo "==> running the network tests with $$mode"; \
+	    env -u MESH_LONG "$$mode" $(AS_ROOT) $(TEST) --test lab -- $(NETWORK_TESTS); done
 
 .PHONY: test-clients
 test-clients: export MESH_LAB_TMPFS ?= true

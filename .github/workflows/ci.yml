@@ -30,10 +30,10 @@ jobs:
           curl -fsSL https://github.com/aya-rs/bpf-linker/releases/latest/download/bpf-linker-x86_64-unknown-linux-musl.tar.zst |
             tar --zstd -x -C "$HOME/.cargo/bin"
 
-      # This step runs outside the checkout, whose .cargo/config.toml would link the tools statically.
-      - name: Install cargo-nextest and cargo-deny
+      # This step runs outside the checkout, whose .cargo/config.toml would link the tool statically.
+      - name: Install cargo-deny
         working-directory: ${{ runner.temp }}
-        run: cargo install --locked cargo-nextest cargo-deny
+        run: cargo install --locked cargo-deny
 
       - name: Run the lints and the tests
         run: .ci/run

@@ -61,7 +61,7 @@ fn parse_link(text: &str) -> Option<(&str, &str)> {
 }
 
 /// Returns whether `text` defines a function `name` that has a test attribute and is not ignored.
-fn has_test(text: &str, name: &str) -> bool {
+pub fn has_test(text: &str, name: &str) -> bool {
     let signature = format!("fn {name}(");
     text.match_indices(&signature).any(|(at, _)| {
         let above = text[..at].rsplit_once('\n').map_or("", |(above, _)| above);

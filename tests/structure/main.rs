@@ -58,6 +58,19 @@ fn documented_guarantees_cite_tests_that_exist() {
     assert!(errors.is_empty(), "{}:\n{}", guarantees::PAGE, errors.join("\n"));
 }
 
+/// A renamed lab test would otherwise move from `make test` to `make test-lab` unnoticed.
+#[test]
+fn nextest_configuration_names_lab_tests_that_exist() {
+    let sources = Sources::of_repository();
+    for filter in include_str!("../../.config/nextest.toml").split("test(=").skip(1) {
+        let (module, test) = filter.split_once(')').unwrap().0.split_once("::").unwrap();
+        assert!(
+            guarantees::has_test(sources.text(&format!("tests/lab/{module}.rs")), test),
+            "{module}::{test}"
+        );
+    }
+}
+
 #[test]
 fn next_release_patch_applies_cleanly() {
     let mut git = std::process::Command::new("git");

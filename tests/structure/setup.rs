@@ -124,6 +124,15 @@ fn docker_client_is_installed_only_when_missing() {
 }
 
 #[test]
+fn nextest_is_built_once_if_missing() {
+    for mode in ["check", "tests"] {
+        let machine = Machine::with_apt(&[]).with_nightly_and_linker();
+        assert!(machine.setup(mode).calls.contains("cargo install cargo-nextest"));
+        assert!(!machine.setup(mode).calls.contains("cargo install"));
+    }
+}
+
+#[test]
 fn setup_needs_no_apt_packages_if_tools_are_already_installed() {
     for machine in [Machine::without_apt(), Machine::with_apt(&[])] {
         let machine = machine.with_nightly_and_linker().with_commands(TEST_TOOLS).with_commands("docker");
