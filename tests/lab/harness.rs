@@ -40,6 +40,11 @@ pub fn in_docker(test: impl FnOnce()) {
     test();
 }
 
+/// Makes this test's labs use the native runtime, regardless of `MESH_RUNTIME`.
+pub fn use_native_runtime() {
+    RUNTIME.set(Some("native".to_owned()));
+}
+
 /// Returns whether this test's labs use the Docker runtime.
 pub fn is_in_docker() -> bool {
     RUNTIME.with_borrow(|runtime| runtime.as_deref() == Some("docker"))

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::harness::{Lab, bin, is_in_docker};
+use crate::harness::{Lab, bin, is_in_docker, use_native_runtime};
 use crate::ingress::on;
 use crate::traffic::{responders, whoami};
 
@@ -142,11 +142,8 @@ pub fn wait_for_log(lab: &Lab, node: u8, message: &str, image: &str) {
 
 #[test]
 fn image_gc_keeps_imports_rollback_images_and_last_copies() {
-    // Skip this test with the Docker runtime. All test nodes then share one engine, so they never fetch images from
-    // each other.
-    if is_in_docker() {
-        return;
-    }
+    // With the Docker runtime, all nodes share one engine, so they never fetch images from each other.
+    use_native_runtime();
     let env = [("MESHD_IMAGE_GC_AGE", "200ms"), ("MESHD_IMAGE_GC_INTERVAL", "100ms")];
     let lab = Lab::with_env("gc", &["--nodes", "2"], &env);
     let layer = empty_layer(&lab);

@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::harness::{CmdOutput, Lab, bin, in_docker, is_in_docker};
+use crate::harness::{CmdOutput, Lab, bin, in_docker, use_native_runtime};
 use crate::tutorials::terminal;
 
 /// A shell command that runs until the container receives `SIGTERM`, and then exits with 42.
@@ -157,11 +157,8 @@ fn check_run(client: &Client) {
 
 #[test]
 fn standalone_containers_join_networks_and_survive_meshd_restart() {
-    if is_in_docker() {
-        // Skip this test on the Docker runtime. `docker.rs` tests the networking of standalone containers for that
-        // runtime.
-        return;
-    }
+    // `docker.rs` tests the networking of standalone containers on the Docker runtime.
+    use_native_runtime();
     let lab = Lab::up("run-net", 2);
     let (manager, worker) = (Client::meshctl(&lab, 1), Client::meshctl(&lab, 2));
     import_busybox(&lab, 2);

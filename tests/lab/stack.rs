@@ -51,11 +51,6 @@ pub struct Shop {
     notified: Notified,
 }
 
-/// Returns whether the Docker CLI is installed. Without it, the test uses `meshctl stack`.
-fn has_docker() -> bool {
-    Command::new("docker").args(["stack", "deploy", "--help"]).output().is_ok_and(|ran| ran.status.success())
-}
-
 /// Starts a webhook server on the lab's client host, outside the cluster. The shop's worker service calls the webhook
 /// to report the orders that it has processed.
 fn listen(lab: &Lab) -> Notified {
@@ -100,8 +95,6 @@ impl Shop {
     }
 
     pub fn run(&self, command: &str) {
-        let command =
-            if has_docker() { command.to_owned() } else { command.replace("docker stack", "meshctl stack") };
         let begun = Instant::now();
         self.lab.shell(docs::REPOSITORY, &format!("export DOCKER_HOST=$MESH_HOST\n{command}")).ok();
         println!("{:?} {command}", begun.elapsed());

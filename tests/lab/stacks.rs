@@ -41,16 +41,16 @@ configs: {{app: {{file: {CONTENT}}}}}
     )
 }
 
-/// Deploys `file` with the Docker CLI. Returns `None` if the CLI is not installed.
-fn docker_deploy(lab: &Lab, file: &str) -> Option<CmdOutput> {
+/// Deploys `file` with the Docker CLI.
+fn docker_deploy(lab: &Lab, file: &str) -> CmdOutput {
     let mut command = Command::new("docker");
     command.env("DOCKER_HOST", format!("unix://{}", lab.socket(1).display()));
     command.env("DOCKER_CONFIG", env!("CARGO_MANIFEST_DIR"));
     command.args(["stack", "deploy", "--detach=false", "--quiet", "-c", "-", "shop"]);
     let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = piped.spawn().ok()?;
+    let mut child = piped.spawn().expect("`.ci/setup tests` installs the Docker CLI");
     child.stdin.take().unwrap().write_all(file.as_bytes()).unwrap();
-    Some(child.wait_with_output().unwrap().into())
+    child.wait_with_output().unwrap().into()
 }
 
 fn tasks(lab: &Lab) -> BTreeSet<String> {
@@ -86,10 +86,8 @@ fn stack_can_be_deployed_updated_listed_and_removed() {
     // Redeploying the same file, with `meshctl` or with the Docker CLI, must not replace any task.
     assert!(deploy(&stack(2)).starts_with("Updating service shop_agent (id: "));
     assert_eq!(tasks(&lab), first);
-    if let Some(ran) = docker_deploy(&lab, &stack(2)) {
-        ran.ok();
-        assert_eq!(tasks(&lab), first, "redeploying with the Docker CLI should replace no task");
-    }
+    docker_deploy(&lab, &stack(2)).ok();
+    assert_eq!(tasks(&lab), first, "redeploying with the Docker CLI should replace no task");
 
     for option in ["internal: true", "driver_opts: {encrypted: 'true'}"] {
         let file = format!(

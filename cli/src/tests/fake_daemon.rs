@@ -88,14 +88,12 @@ impl FakeDaemon {
         buffer.text()
     }
 
-    /// Runs Docker's CLI against this daemon. Returns `None` if Docker is not installed.
-    pub async fn docker(&self, arguments: &[impl AsRef<std::ffi::OsStr>]) -> Option<std::process::Output> {
+    /// Runs Docker's CLI against this daemon. Panics if Docker is not installed.
+    pub async fn docker(&self, arguments: &[impl AsRef<std::ffi::OsStr>]) -> std::process::Output {
         let mut command = tokio::process::Command::new("docker");
         command.args(arguments).env("DOCKER_HOST", self.host()).env("DOCKER_API_VERSION", "1.50");
-        match command.env("DOCKER_CONFIG", self.dir.path()).output().await {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-            ran => Some(ran.unwrap()),
-        }
+        let ran = command.env("DOCKER_CONFIG", self.dir.path()).output().await;
+        ran.expect("this test needs the Docker CLI; `.ci/setup check` installs it")
     }
 
     /// Deletes the socket file, so that further connection attempts fail.

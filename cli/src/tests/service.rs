@@ -259,8 +259,7 @@ async fn mount_flag_parses_quoted_fields_like_docker() {
     ]);
     assert_eq!(daemon.meshctl(&arguments).await, "s1\n");
     assert_eq!(sent_mounts(), expected);
-    if let Some(ran) = daemon.docker(&arguments).await {
-        assert!(ran.status.success(), "{ran:?}");
-        assert_eq!(sent_mounts(), expected);
-    }
+    let ran = daemon.docker(&arguments).await;
+    assert!(ran.status.success(), "{ran:?}");
+    assert_eq!(sent_mounts(), expected);
 }

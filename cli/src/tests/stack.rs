@@ -1,7 +1,7 @@
 //! Tests for `meshctl stack`, including that it produces the same output and requests as Docker's CLI.
 //!
-//! The `stacks/` directory holds Compose files and the results recorded from Docker's CLI. If Docker is installed, the
-//! tests also check that the recordings are current.
+//! The `stacks/` directory holds Compose files and the results recorded from Docker's CLI. The tests also check that
+//! the recordings are current.
 
 use std::collections::BTreeSet;
 
@@ -36,12 +36,11 @@ fn empty_daemon() -> FakeDaemon {
     ])
 }
 
-/// Runs Docker's CLI and returns its standard output, or `None` if Docker is not installed. Panics if the command
-/// fails.
-async fn docker(daemon: &FakeDaemon, arguments: &[String]) -> Option<String> {
-    let ran = daemon.docker(arguments).await?;
+/// Runs Docker's CLI and returns its standard output. Panics if the command fails.
+async fn docker(daemon: &FakeDaemon, arguments: &[String]) -> String {
+    let ran = daemon.docker(arguments).await;
     assert!(ran.status.success(), "{ran:?}");
-    Some(String::from_utf8(ran.stdout).unwrap())
+    String::from_utf8(ran.stdout).unwrap()
 }
 
 fn arguments(verb: &str, files: &[&str]) -> Vec<String> {
@@ -77,12 +76,11 @@ async fn stack_config_output_matches_docker() {
         let expected = recorded(&format!("{name}.config")).replace("$FOLDER", FOLDER);
         let words: Vec<_> = arguments.iter().map(String::as_str).collect();
         assert_eq!(without_warnings(&daemon.meshctl(&words).await), expected, "{name}");
-        if let Some(theirs) = docker(&daemon, &arguments).await {
-            assert_eq!(
-                theirs, expected,
-                "the installed Docker CLI's output for {name} differs from the recording"
-            );
-        }
+        let theirs = docker(&daemon, &arguments).await;
+        assert_eq!(
+            theirs, expected,
+            "the installed Docker CLI's output for {name} differs from the recording"
+        );
     }
 }
 
@@ -97,13 +95,12 @@ async fn stack_deploy_sends_same_requests_as_docker() {
         let output = daemon.meshctl(&words).await;
         assert_eq!(requests(&daemon), expected, "{output}");
         assert!(without_warnings(&output).starts_with("Creating network shop_"), "{output}");
-        if docker(&daemon, &arguments).await.is_some() {
-            assert_eq!(
-                requests(&daemon),
-                expected,
-                "the installed Docker CLI's requests for {name} differ from the recording"
-            );
-        }
+        docker(&daemon, &arguments).await;
+        assert_eq!(
+            requests(&daemon),
+            expected,
+            "the installed Docker CLI's requests for {name} differ from the recording"
+        );
     }
 }
 

@@ -1,8 +1,8 @@
 //! Compares the output of `--format` with that of Docker's CLI.
 //!
 //! `templates.json` holds the daemon's API objects, keyed by request path. Each case in `templates.txt` is a command
-//! line followed by the output of Docker 28.2 as a JSON string, or by `error`. If Docker is installed, the same cases
-//! are also run with Docker's CLI.
+//! line followed by the output of Docker 28.2 as a JSON string, or by `error`. The same cases are also run with
+//! Docker's CLI.
 
 use serde_json::{Map, Value};
 
@@ -53,7 +53,7 @@ async fn format_flag_output_matches_recorded_docker_output() {
 async fn recorded_template_output_matches_installed_docker() {
     let daemon = daemon();
     for (arguments, expected) in cases() {
-        let Some(ran) = daemon.docker(&arguments).await else { return };
+        let ran = daemon.docker(&arguments).await;
         let failed = String::from_utf8_lossy(&ran.stderr).contains("template parsing error: ");
         assert_eq!(ran.status.success(), !failed, "{arguments:?}: {ran:?}");
         assert_eq!((!failed).then(|| String::from_utf8(ran.stdout).unwrap()), expected, "{arguments:?}");

@@ -13,10 +13,11 @@ fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime should start")
 }
 
-/// Proposes transactions until the process is killed. Does nothing unless it was started by `run_child`.
+/// Proposes transactions until the process is killed.
 #[test]
+#[ignore = "runs as the child process of another test"]
 fn child_process_proposes_transactions_until_it_is_killed() {
-    let (Ok(file), Ok(first)) = (std::env::var(FILE), std::env::var(FIRST)) else { return };
+    let (file, first) = (std::env::var(FILE).unwrap(), std::env::var(FIRST).unwrap());
     let first: u128 = first.parse().expect("environment variable should be a number");
     runtime().block_on(async {
         let config =
@@ -59,6 +60,7 @@ impl Drop for KillOnDrop {
 fn run_child(dir: &TempDir, first: u128, count: usize) -> Vec<u128> {
     let child = Command::new(std::env::current_exe().expect("test executable should be found"))
         .args([
+            "--ignored",
             "--exact",
             "tests::kill::child_process_proposes_transactions_until_it_is_killed",
             "--nocapture",

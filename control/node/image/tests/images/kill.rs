@@ -14,11 +14,11 @@ const DIR: &str = "MESH_IMAGE_KILL_DIR";
 /// Number of times that the child process is started and killed.
 const KILLS: u64 = 12;
 
-/// Modifies the image store in a loop. This test runs in a child process, which the parent test kills. Does nothing if
-/// `DIR` is not set in the environment.
+/// Modifies the image store in a loop.
 #[test]
+#[ignore = "runs as the child process of another test"]
 fn image_store_is_modified_in_loop_until_this_process_is_killed() {
-    let Some(dir) = std::env::var_os(DIR) else { return };
+    let dir = std::env::var_os(DIR).unwrap();
     let store = Store::open(Path::new(&dir)).unwrap();
     for number in 0.. {
         let mut layer = Layer::default();
@@ -43,6 +43,7 @@ fn image_store_has_no_partial_images_after_sigkill() {
     for kill in 1..=KILLS {
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args([
+                "--ignored",
                 "--exact",
                 "kill::image_store_is_modified_in_loop_until_this_process_is_killed",
                 "--nocapture",
