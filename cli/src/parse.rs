@@ -6,7 +6,10 @@ pub mod network;
 pub mod secret_config;
 pub mod time;
 
-pub use mesh_compose::notation::{capability, container_labels, fields, publish, shell_words, units};
+use mesh_compose::ReadError;
+pub use mesh_compose::notation::{
+    ValueError, capability, container_labels, fields, publish, shell_words, units,
+};
 
 /// Parses `KEY=VALUE`, or `KEY` with an empty value.
 pub fn label(text: &str) -> Result<(String, String), String> {
@@ -18,8 +21,8 @@ pub fn label(text: &str) -> Result<(String, String), String> {
 }
 
 /// Parses `--security-opt` into a container label and its value. A seccomp profile is read from its file.
-pub fn security_opt(text: &str) -> Result<(String, String), String> {
+pub fn security_opt(text: &str) -> Result<(String, String), container_labels::SecurityOptError> {
     container_labels::security_opt(text, |path| {
-        std::fs::read_to_string(path).map_err(|error| format!("cannot read seccomp profile {path}: {error}"))
+        std::fs::read_to_string(path).map_err(|error| ReadError::Io { path: path.into(), error })
     })
 }

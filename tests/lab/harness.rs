@@ -164,7 +164,7 @@ impl Lab {
 
     /// Starts a lab like [`Self::with_managers`] that uses the native runtime, regardless of `MESH_RUNTIME`.
     pub fn native_with_managers(name: &str, nodes: u8, managers: u8) -> Self {
-        RUNTIME.set(Some("native".to_owned()));
+        use_native_runtime();
         Self::with_managers(name, nodes, managers)
     }
 

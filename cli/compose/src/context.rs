@@ -53,7 +53,7 @@ impl LoadContext {
         let default = Some(self.path(".env")).filter(|path| paths.is_empty() && (self.stat)(path).is_some());
         let own = self.variables.clone();
         for path in paths.iter().chain(&default) {
-            let added = self.env_file(path).map_err(|message| ComposeError::new("", message))?;
+            let added = self.env_file(path)?;
             self.variables.extend(added.into_iter().filter(|(name, _)| !own.contains_key(name)));
         }
         Ok(())
@@ -66,7 +66,7 @@ impl LoadContext {
         enabled.any(|name| name.trim() == profile || name == "*")
     }
 
-    pub(crate) fn env_file(&self, path: &Path) -> Result<Variables, String> {
+    pub(crate) fn env_file(&self, path: &Path) -> Result<Variables, ReadError> {
         self.checked_env_file(path, &mut Vec::new())
     }
 
@@ -75,26 +75,39 @@ impl LoadContext {
         &self,
         path: &Path,
         unset_lines: &mut Vec<usize>,
-    ) -> Result<Variables, String> {
+    ) -> Result<Variables, ReadError> {
         dotenv::parse(&self.text(path)?, &self.variables, unset_lines)
-            .map_err(|reason| read_error(path, &reason))
+            .map_err(|error| ReadError::Syntax { path: path.to_owned(), error })
     }
 
     pub(crate) fn path(&self, path: &str) -> PathBuf {
         absolute_path(&self.base_dir, path)
     }
 
-    pub(crate) fn bytes(&self, path: &Path) -> Result<Vec<u8>, String> {
-        (self.read)(path).map_err(|error| read_error(path, &error.to_string()))
+    pub(crate) fn bytes(&self, path: &Path) -> Result<Vec<u8>, ReadError> {
+        (self.read)(path).map_err(|error| ReadError::Io { path: path.to_owned(), error })
     }
 
-    pub(crate) fn text(&self, path: &Path) -> Result<String, String> {
-        String::from_utf8(self.bytes(path)?).map_err(|_| read_error(path, "the file is not valid UTF-8"))
+    pub(crate) fn text(&self, path: &Path) -> Result<String, ReadError> {
+        String::from_utf8(self.bytes(path)?).map_err(|_| ReadError::NotText { path: path.to_owned() })
     }
 }
 
-fn read_error(path: &Path, reason: &str) -> String {
-    format!("cannot read {}: {reason}", path.display())
+/// The reason why a file that a Compose file or a flag refers to cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum ReadError {
+    #[error("cannot read {path}: {error}")]
+    Io { path: PathBuf, error: io::Error },
+    #[error("cannot read {path}: the file is not valid UTF-8")]
+    NotText { path: PathBuf },
+    #[error("cannot read {path}: {error}")]
+    Syntax { path: PathBuf, error: dotenv::SyntaxError },
+}
+
+impl From<ReadError> for ComposeError {
+    fn from(error: ReadError) -> Self {
+        Self::invalid(error.to_string())
+    }
 }
 
 /// Resolves a relative `path` against `base_dir` and removes `.` and `..` components. An absolute path is returned

@@ -81,14 +81,18 @@ pub fn stack(project: &Project, name: &str, context: &LoadContext) -> Result<Sta
 
 /// Parses a `pull_policy`. Image tags are resolved only during a deployment, so periodic policies such as `daily` are
 /// treated as `always`.
-fn pull_policy(policy: &str) -> Result<Option<ResolveImage>, String> {
+fn pull_policy(policy: &str) -> Result<Option<ResolveImage>, ComposeError> {
     Ok(Some(match policy {
         "" => return Ok(None),
         "always" | "daily" | "weekly" | "refresh" => ResolveImage::Always,
         "missing" | "if_not_present" => ResolveImage::Changed,
         "never" | "build" => ResolveImage::Never,
         _ if policy.starts_with("every_") => ResolveImage::Always,
-        _ => return Err(format!("unknown pull policy {policy:?}; use always, missing or never")),
+        _ => {
+            return Err(ComposeError::invalid(format!(
+                "unknown pull policy {policy:?}; use always, missing or never"
+            )));
+        }
     }))
 }
 

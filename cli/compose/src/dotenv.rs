@@ -3,17 +3,29 @@
 //! Single quotes keep a value literally. Double quotes allow escape sequences. Variables are substituted unless a value
 //! is in single quotes. A quoted value can span lines.
 
-use crate::variables::{Variables, substitute};
+use crate::variables::{TemplateError, Variables, substitute};
+
+/// An invalid line in an environment file. The error omits the line's text, which may contain a secret.
+#[derive(Debug, thiserror::Error)]
+pub enum SyntaxError {
+    #[error("line {line}: expected KEY=value")]
+    Name { line: usize },
+    #[error("line {line}: unterminated quote")]
+    Quote { line: usize },
+    #[error("line {line}: {error}")]
+    Variable { line: usize, error: TemplateError },
+}
 
 /// Parses an environment file. `environment` supplies the values of variables that the file refers to, and takes
 /// precedence over the file's earlier lines. Adds the number of each line that uses an unset variable to `unset_lines`.
-///
-/// Fails with a message that gives the line number. The message omits the line, which may contain a secret.
-pub fn parse(text: &str, environment: &Variables, unset_lines: &mut Vec<usize>) -> Result<Variables, String> {
+pub fn parse(
+    text: &str,
+    environment: &Variables,
+    unset_lines: &mut Vec<usize>,
+) -> Result<Variables, SyntaxError> {
     let (mut parsed, mut scope) = (Variables::new(), environment.clone());
     let mut lines = text.strip_prefix('\u{feff}').unwrap_or(text).lines().zip(1..);
     while let Some((line, number)) = lines.next() {
-        let invalid = |reason: &str| format!("line {number}: {reason}");
         let line = line.trim_start();
         if line.is_empty() || line.starts_with('#') {
             continue;
@@ -23,7 +35,7 @@ pub fn parse(text: &str, environment: &Variables, unset_lines: &mut Vec<usize>) 
             line.split_once(['=', ':']).map_or((line, None), |(name, value)| (name, Some(value)));
         let name = name.trim();
         if name.is_empty() || name.contains(char::is_whitespace) {
-            return Err(invalid("expected KEY=value"));
+            return Err(SyntaxError::Name { line: number });
         }
         let Some(value) = value else {
             parsed.extend(environment.get(name).map(|value| (name.to_owned(), value.clone())));
@@ -32,13 +44,13 @@ pub fn parse(text: &str, environment: &Variables, unset_lines: &mut Vec<usize>) 
         let template = match value.trim_start().split_at_checked(1) {
             Some((quote @ ("'" | "\""), first)) => {
                 let rest = lines.by_ref().flat_map(|(line, _)| ['\n'].into_iter().chain(line.chars()));
-                unquote(quote == "'", first.chars().chain(rest))
-                    .ok_or_else(|| invalid("unterminated quote"))?
+                unquote(quote == "'", first.chars().chain(rest)).ok_or(SyntaxError::Quote { line: number })?
             }
             _ => value.split(" #").next().unwrap_or_default().trim().to_owned(),
         };
         let mut unset = Vec::new();
-        let value = substitute(&template, &scope, &mut unset).map_err(|error| invalid(&error.to_string()))?;
+        let value = substitute(&template, &scope, &mut unset)
+            .map_err(|error| SyntaxError::Variable { line: number, error })?;
         unset_lines.extend((!unset.is_empty()).then_some(number));
         if !environment.contains_key(name) {
             scope.insert(name.to_owned(), value.clone());
@@ -76,7 +88,7 @@ mod tests {
     use super::*;
 
     fn parse(text: &str, environment: &Variables) -> Result<Variables, String> {
-        super::parse(text, environment, &mut Vec::new())
+        super::parse(text, environment, &mut Vec::new()).map_err(|error| error.to_string())
     }
 
     /// The examples come from the section on the `env_file` format of the Compose Specification.

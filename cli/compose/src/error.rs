@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use crate::notation::ValueError;
+
 /// A problem in a Compose file. Warnings have this type too.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub struct ComposeError {
@@ -16,6 +18,11 @@ pub struct ComposeError {
 impl ComposeError {
     pub(crate) fn new(key: impl Into<String>, message: impl Into<String>) -> Self {
         Self { location: None, key: key.into(), message: message.into() }
+    }
+
+    /// Creates an error without a key. The caller that knows the value's key adds it with [`at`].
+    pub(crate) fn invalid(message: impl Into<String>) -> Self {
+        Self::new("", message)
     }
 
     /// Prefixes the error's key with the dotted path `parent`.
@@ -39,9 +46,15 @@ impl fmt::Display for ComposeError {
     }
 }
 
-/// Returns a function that turns a message into an error about `key`.
-pub(crate) fn at(key: &str) -> impl Fn(String) -> ComposeError {
-    move |message| ComposeError::new(key, message)
+/// Returns a function that places an error under the dotted path `key`.
+pub(crate) fn at<E: Into<ComposeError>>(key: &str) -> impl Fn(E) -> ComposeError {
+    move |error| error.into().under(key)
+}
+
+impl From<ValueError> for ComposeError {
+    fn from(error: ValueError) -> Self {
+        Self::invalid(error.to_string())
+    }
 }
 
 /// The locations of the keys that have been read. Each entry holds a file name and a map from dotted path to line

@@ -186,7 +186,7 @@ impl Loader {
         if self.locations.0.len() >= MAX_FILES {
             return Err(ComposeError::new(key, format!("the project refers to more than {MAX_FILES} files")));
         }
-        let text = context.text(path).map_err(|message| ComposeError::new(key, message))?;
+        let text = context.text(path).map_err(|error| ComposeError::new(key, error.to_string()))?;
         Ok(SourceFile { name: path.display().to_string(), text })
     }
 }

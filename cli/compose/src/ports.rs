@@ -2,10 +2,11 @@
 
 use serde_json::{Value, json};
 
+use crate::notation::ValueError;
 use crate::notation::publish::{self, ShortForm};
 
 /// Expands a port in Compose's short syntax, such as `8080:80`, into long-syntax mappings.
-pub fn parse_short(text: &str) -> Result<Vec<Value>, String> {
+pub fn parse_short(text: &str) -> Result<Vec<Value>, ValueError> {
     let ShortForm { address, mut ports } = publish::parse_short(text)?;
     // Sort the ports as strings instead of numbers, to get the same order as the Docker CLI.
     ports.sort_by_key(|port| format!("{}/{}", port.target_port, port.protocol));

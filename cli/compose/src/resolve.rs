@@ -82,7 +82,7 @@ fn set_environment(
         let variables = if is_raw {
             raw_env_file(&path, context)
         } else {
-            context.checked_env_file(&path, &mut unset_lines)
+            context.checked_env_file(&path, &mut unset_lines).map_err(ComposeError::from)
         };
         // Omit the variable name from the warning. The supposed name may be the rest of a password that contains `$`.
         warnings.extend(unset_lines.into_iter().map(|line| {
@@ -111,15 +111,15 @@ fn set_environment(
 }
 
 /// Reads an environment file without interpreting quotes or variables.
-fn raw_env_file(path: &Path, context: &LoadContext) -> Result<Variables, String> {
+fn raw_env_file(path: &Path, context: &LoadContext) -> Result<Variables, ComposeError> {
     let text = context.text(path)?;
     let variables =
         env::lines(&text).map(|line| env::variable(line, |name| context.variables.get(name).cloned()));
-    variables.filter_map(Result::transpose).collect()
+    Ok(variables.filter_map(Result::transpose).collect::<Result<_, _>>()?)
 }
 
 /// Merges a service's `label_file` entries into `labels`, whose own entries take precedence.
-fn set_labels(service: &mut Fields, context: &LoadContext) -> Result<(), String> {
+fn set_labels(service: &mut Fields, context: &LoadContext) -> Result<(), ComposeError> {
     let Some(Value::Array(files)) = service.remove("label_file") else { return Ok(()) };
     let labels = service.entry("labels").or_insert_with(|| Fields::new().into());
     for path in files.iter().rev().filter_map(Value::as_str) {
@@ -134,12 +134,12 @@ fn set_labels(service: &mut Fields, context: &LoadContext) -> Result<(), String>
 
 /// Makes the sources of bind mounts absolute and expands a leading `~`. Windows paths are left unchanged. Fails if a
 /// bind mount has no source.
-fn resolve_mounts(service: &mut Fields, context: &LoadContext) -> Result<(), String> {
+fn resolve_mounts(service: &mut Fields, context: &LoadContext) -> Result<(), ComposeError> {
     let mounts = service.get_mut("volumes").and_then(Value::as_array_mut).into_iter().flatten();
     for mount in mounts.filter_map(Value::as_object_mut).filter(|mount| text(mount, "type") == "bind") {
         let source = text(mount, "source");
         if source.is_empty() {
-            return Err("a bind mount needs a source".to_owned());
+            return Err(ComposeError::invalid("a bind mount needs a source"));
         }
         let home = context.variables.get("HOME").filter(|_| source.starts_with('~'));
         let source = home.map_or_else(|| source.to_owned(), |home| source.replacen('~', home, 1));
@@ -156,10 +156,12 @@ fn resolve_mounts(service: &mut Fields, context: &LoadContext) -> Result<(), Str
     Ok(())
 }
 
-fn check_external_volume(volume: &Fields) -> Result<(), String> {
+fn check_external_volume(volume: &Fields) -> Result<(), ComposeError> {
     let conflict = ["driver", "driver_opts", "labels"].into_iter().find(|key| volume.contains_key(*key));
     match conflict.filter(|_| volume.contains_key("external")) {
-        Some(key) => Err(format!("`external` and `{key}` conflict; use only one of them")),
+        Some(key) => {
+            Err(ComposeError::invalid(format!("`external` and `{key}` conflict; use only one of them")))
+        }
         None => Ok(()),
     }
 }
@@ -168,26 +170,30 @@ fn check_external_volume(volume: &Fields) -> Result<(), String> {
 /// `external`. A missing name is taken from the deprecated `external.name`, or else from the `name` argument.
 ///
 /// Fails if the entry has both `name` and `external.name`.
-fn set_external_name(name: &str, entry: &mut Fields) -> Result<(), String> {
+fn set_external_name(name: &str, entry: &mut Fields) -> Result<(), ComposeError> {
     let Some(external) = entry.get_mut("external") else { return Ok(()) };
     let old = external.get("name").and_then(Value::as_str).map(str::to_owned);
     *external = true.into();
     if old.is_some() && entry.contains_key("name") {
-        return Err("`external.name` and `name` conflict; use only `name`".to_owned());
+        return Err(ComposeError::invalid("`external.name` and `name` conflict; use only `name`"));
     }
     entry.entry("name").or_insert_with(|| old.unwrap_or_else(|| name.to_owned()).into());
     Ok(())
 }
 
 /// Makes the `file` path of a secret or config absolute. Fails unless the entry has exactly one source of data.
-fn resolve_file(entry: &mut Fields, context: &LoadContext) -> Result<(), String> {
+fn resolve_file(entry: &mut Fields, context: &LoadContext) -> Result<(), ComposeError> {
     let sources =
         ["file", "environment", "content", "driver"].into_iter().filter(|key| entry.contains_key(*key));
     match sources.collect::<Vec<_>>().as_slice() {
         ["file"] => entry["file"] = context.path(text(entry, "file")).to_string_lossy().into(),
         [_] => {}
-        [] => return Err("set `file`, `environment` or `external`".to_owned()),
-        [one, other, ..] => return Err(format!("`{one}` and `{other}` conflict; use only one of them")),
+        [] => return Err(ComposeError::invalid("set `file`, `environment` or `external`")),
+        [one, other, ..] => {
+            return Err(ComposeError::invalid(format!(
+                "`{one}` and `{other}` conflict; use only one of them"
+            )));
+        }
     }
     Ok(())
 }

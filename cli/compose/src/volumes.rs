@@ -2,13 +2,15 @@
 
 use serde_json::{Value, json};
 
+use crate::error::ComposeError;
+
 /// The bind propagation modes.
 const PROPAGATIONS: [&str; 6] = ["rprivate", "private", "rshared", "shared", "rslave", "slave"];
 
 /// Expands a mount in short syntax (`[SOURCE:]TARGET[:OPTIONS]`) into a long-syntax mapping. Fails if a colon-separated
 /// part is empty, there are more than three parts, or an option is unknown.
-pub fn parse_short(text: &str) -> Result<Value, String> {
-    let invalid = |reason: &str| format!("invalid spec: {text}: {reason}");
+pub fn parse_short(text: &str) -> Result<Value, ComposeError> {
+    let invalid = |reason: &str| ComposeError::invalid(format!("invalid spec: {text}: {reason}"));
     let parts = if text.len() > 2 { split(text) } else { vec![text.to_owned()] };
     if parts.iter().any(String::is_empty) {
         return Err(invalid("empty section between colons"));
@@ -95,7 +97,7 @@ mod tests {
             ("data:/data:", "invalid spec: data:/data:: empty section between colons"),
             ("aa:/b:ro:x", "invalid spec: aa:/b:ro:x: too many colons"),
         ] {
-            assert_eq!(parse_short(text), Err(reason.to_owned()));
+            assert_eq!(parse_short(text), Err(ComposeError::invalid(reason)));
         }
     }
 }

@@ -63,7 +63,8 @@ pub struct AddArgs {
 }
 
 fn expiry(text: &str) -> Result<u64, String> {
-    let nanos = u64::try_from(duration(text)?).ok().filter(|nanos| *nanos > 0);
+    let nanos =
+        u64::try_from(duration(text).map_err(|error| error.to_string())?).ok().filter(|nanos| *nanos > 0);
     nanos.ok_or_else(|| "the duration must be positive".to_owned())
 }
 

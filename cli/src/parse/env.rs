@@ -31,7 +31,8 @@ pub fn key(variable: &str) -> &str {
 /// Adds `KEY=value` to `all`, replacing any earlier value of the key. A bare `KEY` takes its value from meshctl's
 /// environment, and is skipped if it is not set there.
 fn add(all: &mut Vec<String>, text: &str) -> Result<(), CliError> {
-    let found = variable(text, |key| std::env::var(key).ok()).map_err(CliError::Usage)?;
+    let found =
+        variable(text, |key| std::env::var(key).ok()).map_err(|error| CliError::Usage(error.to_string()))?;
     if let Some((key, value)) = found {
         all.retain(|known| self::key(known) != key);
         all.push(format!("{key}={value}"));

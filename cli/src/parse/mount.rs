@@ -2,23 +2,23 @@
 
 use mesh_api::engine::container_spec::{BindOptions, Mount, Ulimit, VolumeOptions};
 
-use super::{secret_config, units};
+use super::{ValueError, secret_config, units};
 
 /// Parses a `--mount` value such as `type=volume,source=NAME,target=PATH`. Fails if a field is invalid, the target is
 /// missing, or a bind mount has no source.
-pub fn mount(text: &str) -> Result<Mount, String> {
-    let invalid = |reason: String| format!("invalid --mount {text:?}: {reason}");
+pub fn mount(text: &str) -> Result<Mount, ValueError> {
+    let invalid = |error: ValueError| error.in_flag("--mount", text);
     let mut mount = Mount { kind: "volume".to_owned(), ..Mount::default() };
-    for part in &csv_fields(text).map_err(|reason| invalid(reason.to_owned()))? {
+    for part in &csv_fields(text).map_err(|reason| invalid(ValueError::Rule(reason)))? {
         let (name, value) =
             part.split_once('=').map_or((part.as_str(), None), |(name, value)| (name, Some(value)));
         set_option(&mut mount, &name.to_ascii_lowercase(), value).map_err(invalid)?;
     }
     if mount.target.is_empty() {
-        return Err(invalid("target is required".to_owned()));
+        return Err(invalid(ValueError::Rule("target is required")));
     }
     if mount.kind == "bind" && mount.source.is_empty() {
-        return Err(invalid("source is required for type bind".to_owned()));
+        return Err(invalid(ValueError::Rule("source is required for type bind")));
     }
     Ok(mount)
 }
@@ -50,7 +50,7 @@ fn csv_fields(text: &str) -> Result<Vec<String>, &'static str> {
     }
 }
 
-fn set_option(mount: &mut Mount, name: &str, value: Option<&str>) -> Result<(), String> {
+fn set_option(mount: &mut Mount, name: &str, value: Option<&str>) -> Result<(), ValueError> {
     // Handle the boolean mount options first, because they need no value. For example, `readonly` means
     // `readonly=true`.
     match name {
@@ -59,7 +59,7 @@ fn set_option(mount: &mut Mount, name: &str, value: Option<&str>) -> Result<(), 
         "bind-nonrecursive" => return boolean(name, value).map(|on| bind(mount).non_recursive = on),
         _ => {}
     }
-    let value = value.ok_or_else(|| format!("invalid field {name:?}: expected KEY=VALUE"))?;
+    let value = value.ok_or_else(|| ValueError::invalid("field", name, "expected KEY=VALUE"))?;
     match name {
         "type" => mount.kind = value.to_ascii_lowercase(),
         "source" | "src" => value.clone_into(&mut mount.source),
@@ -79,16 +79,21 @@ fn set_option(mount: &mut Mount, name: &str, value: Option<&str>) -> Result<(), 
             let octal = if value.starts_with('0') { value.to_owned() } else { format!("0{value}") };
             mount.tmpfs_options.get_or_insert_default().mode = secret_config::mode(&octal)?;
         }
-        _ => return Err(format!("unknown field {name:?}: expected type, source, target, readonly …")),
+        _ => {
+            return Err(ValueError::UnknownField {
+                name: name.to_owned(),
+                expected: "type, source, target, readonly …",
+            });
+        }
     }
     Ok(())
 }
 
-fn boolean(name: &str, value: Option<&str>) -> Result<bool, String> {
+fn boolean(name: &str, value: Option<&str>) -> Result<bool, ValueError> {
     match value {
         None | Some("true" | "1") => Ok(true),
         Some("false" | "0") => Ok(false),
-        Some(other) => Err(format!("{name} must be true or false, not {other:?}")),
+        Some(other) => Err(ValueError::Boolean { name: name.to_owned(), text: other.to_owned() }),
     }
 }
 
@@ -106,8 +111,9 @@ fn pair(text: &str) -> (String, String) {
 }
 
 /// Parses `NAME=SOFT[:HARD]`.
-pub fn ulimit(text: &str) -> Result<Ulimit, String> {
-    let invalid = || format!("invalid ulimit {text:?}: expected NAME=SOFT[:HARD], such as nofile=1024:4096");
+pub fn ulimit(text: &str) -> Result<Ulimit, ValueError> {
+    let invalid =
+        || ValueError::invalid("ulimit", text, "expected NAME=SOFT[:HARD], such as nofile=1024:4096");
     let (name, limits) = text.split_once('=').ok_or_else(invalid)?;
     let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
     let number = |text: &str| text.parse().map_err(|_| invalid());
@@ -159,7 +165,7 @@ mod tests {
             (r#"target=/a,"volume-opt=o=addr=x,rw"#, "a quote is not closed"),
             ("target", "expected KEY=VALUE"),
         ] {
-            let message = mount(text).unwrap_err();
+            let message = mount(text).unwrap_err().to_string();
             assert!(message.starts_with("invalid --mount") && message.contains(reason), "{message}");
         }
         assert!(ulimit("nofile").is_err() && ulimit("nofile=a").is_err() && host("db").is_err());

@@ -2,24 +2,31 @@
 
 use mesh_api::engine::service::NetworkAttachment;
 
+use super::ValueError;
+
 /// Parses a network attachment of the form `NAME` or `name=NAME,alias=ALIAS`. Fails if the name is missing or a field
 /// is unknown.
-pub fn network(text: &str) -> Result<NetworkAttachment, String> {
-    let invalid = |reason: String| format!("invalid --network {text:?}: {reason}");
+pub fn network(text: &str) -> Result<NetworkAttachment, ValueError> {
+    let invalid = |error: ValueError| error.in_flag("--network", text);
     let mut attachment = NetworkAttachment::default();
     if text.contains('=') {
         for (name, value) in super::fields(text).map_err(invalid)? {
             match name {
                 "name" => value.clone_into(&mut attachment.target),
                 "alias" => attachment.aliases.push(value.to_owned()),
-                other => return Err(invalid(format!("unknown field {other:?}: expected name or alias"))),
+                other => {
+                    return Err(invalid(ValueError::UnknownField {
+                        name: other.to_owned(),
+                        expected: "name or alias",
+                    }));
+                }
             }
         }
     } else {
         text.clone_into(&mut attachment.target);
     }
     if attachment.target.is_empty() {
-        return Err(invalid("the network name is missing".to_owned()));
+        return Err(invalid(ValueError::Rule("the network name is missing")));
     }
     Ok(attachment)
 }

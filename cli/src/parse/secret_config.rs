@@ -2,23 +2,25 @@
 
 use mesh_api::engine::content::{ConfigReference, FileTarget, SecretReference};
 
+use super::ValueError;
+
 /// The default file mode, which is world-readable.
 const DEFAULT_MODE: u32 = 0o444;
 
 /// Parses a `--secret` value. The secret's ID is left empty, and the caller must look it up by name.
-pub fn secret(text: &str) -> Result<SecretReference, String> {
+pub fn secret(text: &str) -> Result<SecretReference, ValueError> {
     let (secret_name, file) = source_and_file("--secret", text)?;
     Ok(SecretReference { file: Some(file), secret_name, secret_id: String::new() })
 }
 
 /// Parses a `--config` value. The config's ID is left empty, and the caller must look it up by name.
-pub fn config(text: &str) -> Result<ConfigReference, String> {
+pub fn config(text: &str) -> Result<ConfigReference, ValueError> {
     let (config_name, file) = source_and_file("--config", text)?;
     Ok(ConfigReference { file: Some(file), config_name, ..ConfigReference::default() })
 }
 
-fn source_and_file(flag: &str, text: &str) -> Result<(String, FileTarget), String> {
-    let invalid = |reason: String| format!("invalid {flag} {text:?}: {reason}");
+fn source_and_file(flag: &'static str, text: &str) -> Result<(String, FileTarget), ValueError> {
+    let invalid = |error: ValueError| error.in_flag(flag, text);
     let mut source = String::new();
     let mut file =
         FileTarget { name: String::new(), uid: "0".to_owned(), gid: "0".to_owned(), mode: DEFAULT_MODE };
@@ -31,9 +33,10 @@ fn source_and_file(flag: &str, text: &str) -> Result<(String, FileTarget), Strin
                 "gid" => value.clone_into(&mut file.gid),
                 "mode" => file.mode = mode(value).map_err(invalid)?,
                 _ => {
-                    return Err(invalid(format!(
-                        "unknown field {name:?}: expected source, target, uid, gid or mode"
-                    )));
+                    return Err(invalid(ValueError::UnknownField {
+                        name: name.to_owned(),
+                        expected: "source, target, uid, gid or mode",
+                    }));
                 }
             }
         }
@@ -41,7 +44,7 @@ fn source_and_file(flag: &str, text: &str) -> Result<(String, FileTarget), Strin
         text.clone_into(&mut source);
     }
     if source.is_empty() {
-        return Err(invalid("source is required".to_owned()));
+        return Err(invalid(ValueError::Rule("source is required")));
     }
     if file.name.is_empty() {
         file.name.clone_from(&source);
@@ -50,10 +53,10 @@ fn source_and_file(flag: &str, text: &str) -> Result<(String, FileTarget), Strin
 }
 
 /// Parses permission bits. The number is octal if it starts with `0` or `0o`, and decimal otherwise.
-pub fn mode(text: &str) -> Result<u32, String> {
+pub fn mode(text: &str) -> Result<u32, ValueError> {
     let octal = text.strip_prefix("0o").or_else(|| text.strip_prefix('0')).filter(|rest| !rest.is_empty());
     let number = octal.map_or_else(|| text.parse(), |digits| u32::from_str_radix(digits, 8));
-    number.map_err(|_| format!("mode {text:?} is not a number; expected a value such as 0440"))
+    number.map_err(|_| ValueError::Mode { text: text.to_owned() })
 }
 
 #[cfg(test)]
@@ -89,7 +92,7 @@ mod tests {
             ("source=a,mode=0999", "mode \"0999\" is not a number"),
             ("source=a,name=x", "unknown field \"name\""),
         ] {
-            let message = secret(text).unwrap_err();
+            let message = secret(text).unwrap_err().to_string();
             assert!(message.starts_with(&format!("invalid --secret {text:?}: ")), "{message}");
             assert!(message.contains(reason), "{message}");
         }

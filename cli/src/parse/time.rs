@@ -4,11 +4,12 @@ use jiff::civil::{Date, DateTime};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 
+use super::ValueError;
 use super::units;
 
 /// Parses a Unix time in seconds, an RFC 3339 date or time, or a duration before `now`. A date or time without an
 /// offset is interpreted in `zone`. Returns a Unix time in the API's format, `SECONDS[.FRACTION]`.
-pub fn timestamp(text: &str, now: Timestamp, zone: &TimeZone) -> Result<String, String> {
+pub fn timestamp(text: &str, now: Timestamp, zone: &TimeZone) -> Result<String, ValueError> {
     let seconds = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let (whole, part) = text.split_once('.').unwrap_or((text, "0"));
     if seconds(whole) && seconds(part) && part.len() <= 9 {
@@ -22,9 +23,11 @@ pub fn timestamp(text: &str, now: Timestamp, zone: &TimeZone) -> Result<String, 
         .or_else(|| local(text.parse::<Date>().ok()?.to_datetime(jiff::civil::Time::midnight()), zone));
     match time {
         Some(time) => Ok(format!("{}.{:09}", time.as_second(), time.subsec_nanosecond())),
-        None => Err(format!(
-            "invalid time {text:?}: expected a relative time (10m), a date (2026-01-31), a timestamp \
-             (2026-01-31T12:00:00Z) or a Unix time in seconds"
+        None => Err(ValueError::invalid(
+            "time",
+            text,
+            "expected a relative time (10m), a date (2026-01-31), a timestamp \
+             (2026-01-31T12:00:00Z) or a Unix time in seconds",
         )),
     }
 }

@@ -39,13 +39,16 @@ pub fn contents(
     .collect()
 }
 
-fn data(source: &Content, context: &LoadContext) -> Result<Vec<u8>, String> {
+fn data(source: &Content, context: &LoadContext) -> Result<Vec<u8>, ComposeError> {
     if !source.file.is_empty() {
-        return context.bytes(source.file.as_ref());
+        return Ok(context.bytes(source.file.as_ref())?);
     }
     let text = match source.environment.as_str() {
         "" => &source.inline,
-        name => context.variables.get(name).ok_or_else(|| format!("variable {name} is not set"))?,
+        name => context
+            .variables
+            .get(name)
+            .ok_or_else(|| ComposeError::invalid(format!("variable {name} is not set")))?,
     };
     Ok(text.clone().into_bytes())
 }
@@ -57,10 +60,12 @@ pub fn references(
     references: &[FileReference],
     contents: &BTreeMap<String, Content>,
     names: &Names<'_>,
-) -> Result<Vec<(String, FileTarget)>, String> {
+) -> Result<Vec<(String, FileTarget)>, ComposeError> {
     let mut found = Vec::new();
     for FileReference { source, target, uid, gid, mode } in references {
-        let content = contents.get(source).ok_or_else(|| format!("undefined {kind} {source:?}"))?;
+        let content = contents
+            .get(source)
+            .ok_or_else(|| ComposeError::invalid(format!("undefined {kind} {source:?}")))?;
         let or =
             |text: &str, default: &str| if text.is_empty() { default.to_owned() } else { text.to_owned() };
         let file = FileTarget {

@@ -5,10 +5,11 @@ use mesh_api::engine::container_spec::{
 };
 
 use super::Names;
+use crate::error::ComposeError;
 use crate::model::Mount;
 
 /// Converts a Compose mount into an Engine API mount. Fails if its options are invalid or its volume is undefined.
-pub fn mount(mount: &Mount, names: &Names<'_>) -> Result<WireMount, String> {
+pub fn mount(mount: &Mount, names: &Names<'_>) -> Result<WireMount, ComposeError> {
     check_options(mount)?;
     let mut converted = WireMount {
         kind: mount.kind.clone(),
@@ -39,26 +40,33 @@ fn absolute(target: &str) -> String {
 }
 
 /// Checks that the options and the source are valid for the mount's type.
-fn check_options(mount: &Mount) -> Result<(), String> {
+fn check_options(mount: &Mount) -> Result<(), ComposeError> {
     let options = [
         ("bind", mount.bind.is_some()),
         ("volume", mount.volume.is_some()),
         ("tmpfs", mount.tmpfs.is_some()),
     ];
     if let Some((other, _)) = options.into_iter().find(|(kind, is_given)| *is_given && *kind != mount.kind) {
-        return Err(format!("{other} options are incompatible with type {}", mount.kind));
+        return Err(ComposeError::invalid(format!(
+            "{other} options are incompatible with type {}",
+            mount.kind
+        )));
     }
     match (mount.kind.as_str(), mount.source.is_empty()) {
-        ("bind", true) => Err("invalid bind source, source cannot be empty".to_owned()),
-        ("tmpfs", false) => Err("invalid tmpfs source, source must be empty".to_owned()),
+        ("bind", true) => Err(ComposeError::invalid("invalid bind source, source cannot be empty")),
+        ("tmpfs", false) => Err(ComposeError::invalid("invalid tmpfs source, source must be empty")),
         _ => Ok(()),
     }
 }
 
 /// Returns a named volume's name in the cluster and its mount options. Fails if the volume is undefined.
-fn volume(mount: &Mount, names: &Names<'_>) -> Result<(String, Option<VolumeOptions>), String> {
+fn volume(mount: &Mount, names: &Names<'_>) -> Result<(String, Option<VolumeOptions>), ComposeError> {
     let source = &mount.source;
-    let volume = names.project.volumes.get(source).ok_or_else(|| format!("undefined volume {source:?}"))?;
+    let volume = names
+        .project
+        .volumes
+        .get(source)
+        .ok_or_else(|| ComposeError::invalid(format!("undefined volume {source:?}")))?;
     let mut options = VolumeOptions::default();
     if let Some(configured) = &mount.volume {
         (options.no_copy, options.subpath) = (configured.nocopy, configured.subpath.clone());

@@ -6,6 +6,7 @@ use mesh_api::engine::network::{HOST_NETWORK, Ipam, IpamConfig, NetworkCreate, O
 use mesh_api::engine::service::NetworkAttachment;
 
 use super::Names;
+use crate::error::ComposeError;
 use crate::model::{DEFAULT_NETWORK, Network, Service};
 
 /// Returns two lists that describe the networks used by the stack's services. The first holds the API requests that
@@ -74,11 +75,11 @@ pub fn attachments(
     name: &str,
     service: &Service,
     names: &Names<'_>,
-) -> Result<Vec<NetworkAttachment>, String> {
+) -> Result<Vec<NetworkAttachment>, ComposeError> {
     let mut attachments = Vec::new();
     if service.network_mode == HOST_NETWORK {
         if !service.networks.is_empty() {
-            return Err("network_mode: host cannot be combined with networks".to_owned());
+            return Err(ComposeError::invalid("network_mode: host cannot be combined with networks"));
         }
         attachments
             .push(NetworkAttachment { target: HOST_NETWORK.to_owned(), ..NetworkAttachment::default() });
@@ -86,7 +87,7 @@ pub fn attachments(
     for network in network_names(service) {
         let known = names.project.networks.get(network);
         if known.is_none() && network != DEFAULT_NETWORK {
-            return Err(format!("undefined network {network:?}"));
+            return Err(ComposeError::invalid(format!("undefined network {network:?}")));
         }
         let target = names.scoped(network, known.map_or("", |network| &network.name));
         let configured = service.networks.get(network).and_then(Option::as_ref);

@@ -6,14 +6,17 @@ use mesh_api::engine::service::{
     ResourceAmount, Resources, RestartPolicy, ServiceMode, Spread, UpdateConfig,
 };
 
+use crate::error::ComposeError;
 use crate::model::{self, Amount, Deploy, Port, Service, Update};
 use crate::notation::units;
 
-pub fn mode(deploy: &Deploy) -> Result<ServiceMode, String> {
+pub fn mode(deploy: &Deploy) -> Result<ServiceMode, ComposeError> {
     let none = ServiceMode::default();
     let replicas = deploy.replicas;
     if deploy.mode.starts_with("global") && replicas.is_some() {
-        return Err("replicas can only be used with replicated or replicated-job mode".to_owned());
+        return Err(ComposeError::invalid(
+            "replicas can only be used with replicated or replicated-job mode",
+        ));
     }
     match deploy.mode.as_str() {
         "" | "replicated" => Ok(ServiceMode { replicated: Some(Replicated { replicas }), ..none }),
@@ -23,7 +26,9 @@ pub fn mode(deploy: &Deploy) -> Result<ServiceMode, String> {
             let job = ReplicatedJob { max_concurrent: replicas, total_completions: replicas };
             Ok(ServiceMode { replicated_job: Some(job), ..none })
         }
-        other => Err(format!("unknown mode {other:?}; use replicated, global, replicated-job or global-job")),
+        other => Err(ComposeError::invalid(format!(
+            "unknown mode {other:?}; use replicated, global, replicated-job or global-job"
+        ))),
     }
 }
 
@@ -50,14 +55,14 @@ pub fn placement(placement: &model::Placement) -> Placement {
     }
 }
 
-pub fn resources(resources: &model::Resources) -> Result<Resources, String> {
+pub fn resources(resources: &model::Resources) -> Result<Resources, ComposeError> {
     Ok(Resources {
         limits: resources.limits.as_ref().map(amount).transpose()?,
         reservations: resources.reservations.as_ref().map(amount).transpose()?,
     })
 }
 
-fn amount(amount: &Amount) -> Result<ResourceAmount, String> {
+fn amount(amount: &Amount) -> Result<ResourceAmount, ComposeError> {
     let discrete =
         amount.generic_resources.iter().filter_map(|resource| resource.discrete_resource_spec.as_ref());
     Ok(ResourceAmount {
@@ -72,7 +77,7 @@ fn amount(amount: &Amount) -> Result<ResourceAmount, String> {
 
 /// Converts `deploy.restart_policy`, or the service's `restart` key if there is no such policy. Fails if `restart` is
 /// invalid.
-pub fn restart(service: &Service) -> Result<Option<RestartPolicy>, String> {
+pub fn restart(service: &Service) -> Result<Option<RestartPolicy>, ComposeError> {
     if let Some(policy) = &service.deploy.restart_policy {
         return Ok(Some(RestartPolicy {
             condition: match policy.condition.as_str() {
@@ -98,14 +103,15 @@ pub fn restart(service: &Service) -> Result<Option<RestartPolicy>, String> {
         "always" | "unless-stopped" => Ok(Some(policy("any", None))),
         "on-failure" => {
             let attempts = attempts.parse();
-            let invalid =
-                |_| "invalid restart policy format: maximum retry count must be an integer".to_owned();
+            let invalid = |_| {
+                ComposeError::invalid("invalid restart policy format: maximum retry count must be an integer")
+            };
             Ok(Some(policy("on-failure", Some(attempts.map_err(invalid)?))))
         }
-        _ => Err(format!(
+        _ => Err(ComposeError::invalid(format!(
             "unknown restart policy {:?}; use no, always, on-failure or unless-stopped",
             service.restart
-        )),
+        ))),
     }
 }
 
@@ -113,20 +119,21 @@ pub fn restart(service: &Service) -> Result<Option<RestartPolicy>, String> {
 ///
 /// Fails if a loopback port has no published port number. Also fails if a port is bound to another specific host
 /// address, because ignoring that address would expose the port on all interfaces.
-pub fn loopback_ports(service: &Service) -> Result<Vec<String>, String> {
+pub fn loopback_ports(service: &Service) -> Result<Vec<String>, ComposeError> {
     let restricted =
         service.ports.iter().filter(|port| !matches!(port.host_ip.as_str(), "" | "0.0.0.0" | "::"));
     let entry = |port: &Port| match (port.host_ip.as_str(), port.published) {
-        ("127.0.0.1", 0) => {
-            Err(format!("container port {} needs a host port, as in 127.0.0.1:8080:80", port.target))
-        }
+        ("127.0.0.1", 0) => Err(ComposeError::invalid(format!(
+            "container port {} needs a host port, as in 127.0.0.1:8080:80",
+            port.target
+        ))),
         ("127.0.0.1", number) => {
             Ok(format!("{number}/{}", if port.protocol.is_empty() { "tcp" } else { &port.protocol }))
         }
-        (address, _) => Err(format!(
+        (address, _) => Err(ComposeError::invalid(format!(
             "host address {address} is not supported, because a port is published on every node; use 127.0.0.1, or \
              remove the address to publish the port on all addresses"
-        )),
+        ))),
     };
     restricted.map(entry).collect()
 }

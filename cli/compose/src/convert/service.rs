@@ -132,7 +132,8 @@ fn labels(service: &Service, context: &LoadContext) -> Result<Map, ComposeError>
     }
     for option in &service.security_opt {
         let read = |path: &str| context.text(&context.path(path));
-        labels.extend([container_labels::security_opt(option, read).map_err(at("security_opt"))?]);
+        let label = container_labels::security_opt(option, read);
+        labels.extend([label.map_err(|error| ComposeError::new("security_opt", error.to_string()))?]);
     }
     Ok(labels)
 }
@@ -158,7 +159,7 @@ fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
     (add.into_iter().collect(), drop)
 }
 
-fn healthcheck(check: &Healthcheck) -> Result<WireHealthcheck, String> {
+fn healthcheck(check: &Healthcheck) -> Result<WireHealthcheck, ComposeError> {
     if !check.disable {
         return Ok(WireHealthcheck {
             test: check.test.clone(),
@@ -170,7 +171,7 @@ fn healthcheck(check: &Healthcheck) -> Result<WireHealthcheck, String> {
         });
     }
     if !check.test.is_empty() {
-        return Err("test and disable can't be set at the same time".to_owned());
+        return Err(ComposeError::invalid("test and disable can't be set at the same time"));
     }
     Ok(WireHealthcheck { test: vec!["NONE".to_owned()], ..WireHealthcheck::default() })
 }
@@ -197,14 +198,14 @@ fn ulimit(name: &str, limit: &Ulimit) -> WireUlimit {
     WireUlimit { name: name.to_owned(), hard, soft }
 }
 
-fn secrets(service: &Service, names: &Names<'_>) -> Result<Option<Vec<SecretReference>>, String> {
+fn secrets(service: &Service, names: &Names<'_>) -> Result<Option<Vec<SecretReference>>, ComposeError> {
     let found = content::references("secret", &service.secrets, &names.project.secrets, names)?;
     let reference =
         |(secret_name, file)| SecretReference { file: Some(file), secret_name, ..SecretReference::default() };
     Ok((!found.is_empty()).then(|| found.into_iter().map(reference).collect()))
 }
 
-fn configs(service: &Service, names: &Names<'_>) -> Result<Option<Vec<ConfigReference>>, String> {
+fn configs(service: &Service, names: &Names<'_>) -> Result<Option<Vec<ConfigReference>>, ComposeError> {
     let found = content::references("config", &service.configs, &names.project.configs, names)?;
     let reference =
         |(config_name, file)| ConfigReference { file: Some(file), config_name, ..ConfigReference::default() };

@@ -5,6 +5,23 @@
 use mesh_api::engine::Map;
 use mesh_api::label::{DEVICES, NO_NEW_PRIVILEGES, PRIVILEGED, SECURITY_OPT_PREFIX, SHM_SIZE};
 
+use crate::context::ReadError;
+
+/// The reason why a `--security-opt` option is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum SecurityOptError {
+    #[error(
+        "security option {option:?} is not supported: expected no-new-privileges, seccomp, apparmor or label=disable"
+    )]
+    Unsupported { option: String },
+    #[error("security option {option:?} needs a value")]
+    NoValue { option: String },
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    #[error("seccomp profile {path} is not valid JSON: {error}")]
+    Profile { path: String, error: serde_json::Error },
+}
+
 /// Turns privileged mode on or off by editing the container's `labels`.
 pub fn set_privileged(labels: &mut Map, privileged: bool) {
     set(labels, PRIVILEGED, privileged.then(|| "on".to_owned()));
@@ -37,14 +54,12 @@ fn container_path(device: &str) -> Option<&str> {
 
 /// Returns the name of the container label that stores a `--security-opt` option. `option` is `NAME`, `NAME=VALUE` or
 /// `NAME:VALUE`. Fails if `NAME` is unknown.
-pub fn security_opt_label(option: &str) -> Result<String, String> {
+pub fn security_opt_label(option: &str) -> Result<String, SecurityOptError> {
     match option.split(['=', ':']).next() {
         Some(name @ ("apparmor" | "label" | "no-new-privileges" | "seccomp")) => {
             Ok(format!("{SECURITY_OPT_PREFIX}{name}"))
         }
-        _ => Err(format!(
-            "security option {option:?} is not supported: expected no-new-privileges, seccomp, apparmor or label=disable"
-        )),
+        _ => Err(SecurityOptError::Unsupported { option: option.to_owned() }),
     }
 }
 
@@ -54,15 +69,15 @@ pub fn security_opt_label(option: &str) -> Result<String, String> {
 /// Fails if the option is unknown or lacks its value, or if the profile cannot be read as JSON.
 pub fn security_opt(
     option: &str,
-    read: impl FnOnce(&str) -> Result<String, String>,
-) -> Result<(String, String), String> {
+    read: impl FnOnce(&str) -> Result<String, ReadError>,
+) -> Result<(String, String), SecurityOptError> {
     let label = security_opt_label(option)?;
     let value = match option.split_once(['=', ':']) {
         None if label == NO_NEW_PRIVILEGES => "on".to_owned(),
-        None | Some((_, "")) => return Err(format!("security option {option:?} needs a value")),
+        None | Some((_, "")) => return Err(SecurityOptError::NoValue { option: option.to_owned() }),
         Some(("seccomp", path)) if !matches!(path, "builtin" | "unconfined") => {
             let profile = serde_json::from_str::<serde_json::Value>(&read(path)?);
-            profile.map_err(|error| format!("seccomp profile {path} is not valid JSON: {error}"))?.to_string()
+            profile.map_err(|error| SecurityOptError::Profile { path: path.to_owned(), error })?.to_string()
         }
         Some((_, value)) => value.to_owned(),
     };

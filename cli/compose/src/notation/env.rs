@@ -1,5 +1,7 @@
 //! Parses environment variables and environment files.
 
+use super::ValueError;
+
 /// Returns the lines of an environment file, without blank lines, comments and the byte order mark.
 pub fn lines(text: &str) -> impl Iterator<Item = &str> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
@@ -13,13 +15,13 @@ pub fn lines(text: &str) -> impl Iterator<Item = &str> {
 pub fn variable(
     text: &str,
     lookup: impl Fn(&str) -> Option<String>,
-) -> Result<Option<(String, String)>, String> {
+) -> Result<Option<(String, String)>, ValueError> {
     let (key, value) = match text.split_once('=') {
         Some((key, value)) => (key, Some(value.to_owned())),
         None => (text, lookup(text)),
     };
     if key.is_empty() || key.contains(char::is_whitespace) {
-        return Err(format!("invalid environment variable {text:?}: expected KEY=value"));
+        return Err(ValueError::invalid("environment variable", text, "expected KEY=value"));
     }
     Ok(value.map(|value| (key.to_owned(), value)))
 }

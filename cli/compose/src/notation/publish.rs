@@ -6,20 +6,21 @@ use std::ops::RangeInclusive;
 
 use mesh_api::engine::service::PortConfig;
 
+use super::ValueError;
+
 /// Parses one `--publish` value, expanding port ranges. Fails if the value is malformed, has a host address or uses
 /// SCTP.
-pub fn publish(text: &str) -> Result<Vec<PortConfig>, String> {
-    let invalid = |reason: String| format!("invalid --publish {text:?}: {reason}");
+pub fn publish(text: &str) -> Result<Vec<PortConfig>, ValueError> {
+    let invalid = |error: ValueError| error.in_flag("--publish", text);
     if text.contains('=') {
         return parse_long(text).map(|port| vec![port]).map_err(invalid);
     }
     let ShortForm { address, ports } = parse_short(text).map_err(invalid)?;
     if address.is_some() {
-        return Err(invalid(
+        return Err(invalid(ValueError::Rule(
             "a host address is not supported: remove it to publish the port on all addresses, and add the label \
-             mesh.loopback-ports=PORT/tcp to publish it only on 127.0.0.1"
-                .to_owned(),
-        ));
+             mesh.loopback-ports=PORT/tcp to publish it only on 127.0.0.1",
+        )));
     }
     ports.iter().try_for_each(|port| check_protocol(&port.protocol)).map_err(invalid)?;
     Ok(ports)
@@ -34,7 +35,7 @@ pub struct ShortForm {
     pub ports: Vec<PortConfig>,
 }
 
-fn parse_long(text: &str) -> Result<PortConfig, String> {
+fn parse_long(text: &str) -> Result<PortConfig, ValueError> {
     let mut port = PortConfig {
         protocol: "tcp".to_owned(),
         publish_mode: "ingress".to_owned(),
@@ -50,28 +51,33 @@ fn parse_long(text: &str) -> Result<PortConfig, String> {
             }
             "mode" if matches!(value, "ingress" | "host") => value.clone_into(&mut port.publish_mode),
             "mode" => {
-                return Err(format!("invalid publish mode value {value:?}: expected ingress or host"));
+                return Err(ValueError::invalid("publish mode value", value, "expected ingress or host"));
             }
             other => {
-                return Err(format!("unknown field {other:?}: expected target, published, protocol or mode"));
+                return Err(ValueError::UnknownField {
+                    name: other.to_owned(),
+                    expected: "target, published, protocol or mode",
+                });
             }
         }
     }
     if port.target_port == 0 {
-        return Err("missing mandatory field 'target'".to_owned());
+        return Err(ValueError::Rule("missing mandatory field 'target'"));
     }
     Ok(port)
 }
 
 /// Parses the short syntax for a published port, such as `8080:80/tcp`. Compose files use this syntax too. Unlike
 /// [`publish`], this function accepts a host address and SCTP.
-pub fn parse_short(text: &str) -> Result<ShortForm, String> {
+pub fn parse_short(text: &str) -> Result<ShortForm, ValueError> {
     let (numbers, word) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = protocol(if word.is_empty() { "tcp" } else { word })?;
     let mut parts = numbers.rsplitn(3, ':');
     let (target, published, address) = (parts.next().unwrap_or_default(), parts.next(), parts.next());
     let address = address.map(|text| {
-        text.trim_matches(['[', ']']).parse().map_err(|_| format!("invalid IP address {text:?}"))
+        text.trim_matches(['[', ']'])
+            .parse()
+            .map_err(|_| ValueError::invalid("IP address", text, "expected an address such as 127.0.0.1"))
     });
     let published = match published {
         None | Some("" | "0") => None,
@@ -95,13 +101,13 @@ pub fn parse_short(text: &str) -> Result<ShortForm, String> {
 fn pairs(
     published: Option<RangeInclusive<u32>>,
     target: &RangeInclusive<u32>,
-) -> Result<Vec<(u32, u32)>, String> {
+) -> Result<Vec<(u32, u32)>, ValueError> {
     let targets = target.clone();
     match published {
         None => Ok(targets.map(|target| (0, target)).collect()),
         Some(published) if length(target) == 0 => Ok(published.map(|port| (port, *target.start())).collect()),
         Some(published) if length(&published) == length(target) => Ok(published.zip(targets).collect()),
-        Some(_) => Err("the published and target port ranges must have the same length".to_owned()),
+        Some(_) => Err(ValueError::Rule("the published and target port ranges must have the same length")),
     }
 }
 
@@ -109,30 +115,30 @@ fn length(range: &RangeInclusive<u32>) -> u32 {
     range.end() - range.start()
 }
 
-fn protocol(word: &str) -> Result<String, String> {
+fn protocol(word: &str) -> Result<String, ValueError> {
     match word.to_ascii_lowercase().as_str() {
         word @ ("tcp" | "udp" | "sctp") => Ok(word.to_owned()),
-        _ => Err(format!("invalid protocol {word:?}: expected tcp or udp")),
+        _ => Err(ValueError::invalid("protocol", word, "expected tcp or udp")),
     }
 }
 
-fn check_protocol(word: &str) -> Result<(), String> {
-    if word == "sctp" { Err("sctp is not supported: use tcp or udp".to_owned()) } else { Ok(()) }
+fn check_protocol(word: &str) -> Result<(), ValueError> {
+    if word == "sctp" { Err(ValueError::Rule("sctp is not supported: use tcp or udp")) } else { Ok(()) }
 }
 
-fn range(text: &str) -> Result<RangeInclusive<u32>, String> {
+fn range(text: &str) -> Result<RangeInclusive<u32>, ValueError> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let (first, last) = (number(first)?, number(last)?);
     if first > last {
-        return Err(format!("invalid port range {text}: the start is greater than the end"));
+        return Err(ValueError::invalid("port range", text, "the start is greater than the end"));
     }
     Ok(first..=last)
 }
 
-fn number(text: &str) -> Result<u32, String> {
+fn number(text: &str) -> Result<u32, ValueError> {
     match text.parse::<u16>() {
         Ok(port) if port > 0 => Ok(u32::from(port)),
-        _ => Err(format!("invalid port {text:?}: expected a number from 1 to 65535")),
+        _ => Err(ValueError::invalid("port", text, "expected a number from 1 to 65535")),
     }
 }
 
@@ -144,7 +150,9 @@ mod tests {
         let format_port = |port: PortConfig| {
             format!("{}:{}/{} {}", port.published_port, port.target_port, port.protocol, port.publish_mode)
         };
-        publish(text).map(|ports| ports.into_iter().map(format_port).collect())
+        publish(text)
+            .map(|ports| ports.into_iter().map(format_port).collect())
+            .map_err(|error| error.to_string())
     }
 
     #[test]

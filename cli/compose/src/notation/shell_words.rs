@@ -5,15 +5,17 @@
 
 use std::str::{Chars, FromStr};
 
+use super::ValueError;
+
 /// The arguments of a command, parsed from a string with shell quoting.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ShellWords(pub Vec<String>);
 
 impl FromStr for ShellWords {
-    type Err = String;
+    type Err = ValueError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        split(text).map(Self).ok_or_else(|| format!("invalid command {text:?}: a quote is not closed"))
+    fn from_str(text: &str) -> Result<Self, ValueError> {
+        split(text).map(Self).ok_or_else(|| ValueError::invalid("command", text, "a quote is not closed"))
     }
 }
 
@@ -60,7 +62,7 @@ mod tests {
         assert_eq!(words(r#"a"b"'c' "" "c\"d\." 'e\f'"#).unwrap(), ["abc", "", "c\"d.", "e\\f"]);
         assert_eq!(words("a#b # c\nd").unwrap(), ["a#b", "d"]);
         for text in ["a 'b", "a \"b", "a \"b\\", "a\\"] {
-            assert!(words(text).unwrap_err().contains("a quote is not closed"), "{text}");
+            assert!(words(text).unwrap_err().to_string().contains("a quote is not closed"), "{text}");
         }
     }
 }

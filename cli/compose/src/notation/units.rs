@@ -1,9 +1,12 @@
 //! Parses and formats durations, and parses CPU counts and byte sizes.
 
+use super::ValueError;
+
 /// Parses a non-negative duration in Go's syntax (`1h2m3.5s`, `500ms`) into nanoseconds.
-pub fn duration(text: &str) -> Result<i64, String> {
-    let invalid =
-        || format!("invalid duration {text:?}: expected a number with a unit, such as 10s, 1m30s or 500ms");
+pub fn duration(text: &str) -> Result<i64, ValueError> {
+    let invalid = || {
+        ValueError::invalid("duration", text, "expected a number with a unit, such as 10s, 1m30s or 500ms")
+    };
     let mut rest = text;
     let mut total: u128 = 0;
     if text == "0" {
@@ -61,14 +64,14 @@ pub fn go_duration(nanos: i64) -> String {
 }
 
 /// Parses a number of CPUs, such as `0.5`. Returns billionths of a CPU.
-pub fn cpus(text: &str) -> Result<i64, String> {
+pub fn cpus(text: &str) -> Result<i64, ValueError> {
     decimal(text, 1_000_000_000)
         .and_then(|nanos| i64::try_from(nanos).ok())
-        .ok_or_else(|| format!("invalid number of CPUs {text:?}: expected a number, such as 0.5 or 2"))
+        .ok_or_else(|| ValueError::invalid("number of CPUs", text, "expected a number, such as 0.5 or 2"))
 }
 
 /// Parses a size such as `64m`, `1.5g` or `512k` into bytes. Units are powers of 1024, and the default unit is bytes.
-pub fn memory(text: &str) -> Result<i64, String> {
+pub fn memory(text: &str) -> Result<i64, ValueError> {
     let lower = text.trim().to_ascii_lowercase();
     let number = lower.trim_end_matches(|c: char| c.is_ascii_alphabetic()).trim_end();
     let unit = lower[number.len()..].trim_start();
@@ -80,10 +83,9 @@ pub fn memory(text: &str) -> Result<i64, String> {
         "t" | "tb" | "tib" => Some(1 << 40),
         _ => None,
     };
-    scale
-        .and_then(|scale| decimal(number, scale))
-        .and_then(|bytes| i64::try_from(bytes).ok())
-        .ok_or_else(|| format!("invalid size {text:?}: expected a number with a unit, such as 64m or 1.5g"))
+    scale.and_then(|scale| decimal(number, scale)).and_then(|bytes| i64::try_from(bytes).ok()).ok_or_else(
+        || ValueError::invalid("size", text, "expected a number with a unit, such as 64m or 1.5g"),
+    )
 }
 
 /// Parses a decimal `number` and multiplies it by `scale`, rounding down. Returns `None` for invalid input or on

@@ -69,7 +69,7 @@ impl Reader<'_> {
                 continue;
             }
             let text = self.text(port, &path)?;
-            read.extend(ports::parse_short(&text).map_err(|reason| value_error(&path, reason))?);
+            read.extend(ports::parse_short(&text).map_err(|error| value_error(&path, error.to_string()))?);
         }
         Ok(read.into())
     }
@@ -88,7 +88,7 @@ impl Reader<'_> {
                 }
                 (_, Some(keys)) if item.is_object() => self.mapping(keys, item, &path)?,
                 (Shape::Volumes, _) => volumes::parse_short(&self.text(item, &path)?)
-                    .map_err(|reason| value_error(&path, reason))?,
+                    .map_err(|error| value_error(&path, error.to_string()))?,
                 (Shape::Files, _) => entry("source", self.text(item, &path)?),
                 (Shape::Devices | Shape::Paths(_), _) => self.text(item, &path)?.into(),
                 _ => return Err(type_error(&path, "mapping")),

@@ -6,6 +6,7 @@ use serde_json::{Number, Value};
 use super::{Reader, type_error, value_error};
 use crate::ComposeError;
 use crate::keys::Shape;
+use crate::notation::ValueError;
 use crate::notation::shell_words::ShellWords;
 use crate::variables::substitute;
 
@@ -97,7 +98,7 @@ impl Reader<'_> {
         &mut self,
         value: &Value,
         path: &str,
-        parse: fn(&str) -> Result<i64, String>,
+        parse: fn(&str) -> Result<i64, ValueError>,
         reason: &str,
     ) -> Result<Value, ComposeError> {
         parse(&self.text(value, path)?).map(Value::from).map_err(|_| value_error(path, reason))
@@ -113,8 +114,10 @@ impl Reader<'_> {
             (_, Value::Array(_)) => self.strings(value, path).map(Value::from),
             (Shape::Test, _) => Ok(vec!["CMD-SHELL".to_owned(), self.text(value, path)?].into()),
             _ => {
-                let ShellWords(words) =
-                    self.text(value, path)?.parse().map_err(|reason: String| value_error(path, reason))?;
+                let ShellWords(words) = self
+                    .text(value, path)?
+                    .parse()
+                    .map_err(|error: ValueError| value_error(path, error.to_string()))?;
                 Ok(words.into())
             }
         }

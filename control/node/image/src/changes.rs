@@ -3,18 +3,15 @@
 use jiff::SignedDuration;
 
 use crate::config::{Healthcheck, ImageConfig};
-use crate::error::ImageError;
-
-const KNOWN: &str =
-    "use CMD, ENTRYPOINT, ENV, EXPOSE, HEALTHCHECK, LABEL, STOPSIGNAL, USER, VOLUME or WORKDIR";
+use crate::error::{ChangeError, ImageError};
 
 /// Applies one instruction, such as `CMD ["/bin/app"]`. Fails if it is unsupported or malformed.
 pub fn apply(config: &mut ImageConfig, change: &str) -> Result<(), ImageError> {
-    let refuse = |reason: String| ImageError::Change { text: change.chars().take(256).collect(), reason };
+    let refuse = |reason| ImageError::Change { text: change.chars().take(256).collect(), reason };
     let (instruction, rest) = change.trim().split_once(char::is_whitespace).unwrap_or((change.trim(), ""));
     let rest = rest.trim();
     if rest.is_empty() {
-        return Err(refuse(format!("expected an instruction and a value; {KNOWN}")));
+        return Err(refuse(ChangeError::Incomplete));
     }
     match instruction.to_ascii_uppercase().as_str() {
         "CMD" => config.cmd = command(rest),
@@ -45,7 +42,7 @@ pub fn apply(config: &mut ImageConfig, change: &str) -> Result<(), ImageError> {
         "WORKDIR" => config.working_dir = format!("{}/{rest}", config.working_dir.trim_end_matches('/')),
         "STOPSIGNAL" => rest.clone_into(&mut config.stop_signal),
         "HEALTHCHECK" => config.healthcheck = Some(healthcheck(rest).map_err(refuse)?),
-        _ => return Err(refuse(KNOWN.to_owned())),
+        _ => return Err(refuse(ChangeError::UnknownInstruction)),
     }
     Ok(())
 }
@@ -60,8 +57,8 @@ fn json_words(text: &str) -> Option<Vec<String>> {
 }
 
 /// Parses `KEY=value KEY="another value"` or the legacy form `KEY value`.
-fn pairs(text: &str) -> Result<Vec<(String, String)>, String> {
-    let words = shlex::split(text).ok_or("unterminated quote")?;
+fn pairs(text: &str) -> Result<Vec<(String, String)>, ChangeError> {
+    let words = shlex::split(text).ok_or(ChangeError::UnterminatedQuote)?;
     let pair = |word: &str| word.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned()));
     let pairs = match words.first().and_then(|first| pair(first)) {
         Some(_) => words.iter().map(|word| pair(word)).collect::<Option<Vec<_>>>(),
@@ -70,37 +67,38 @@ fn pairs(text: &str) -> Result<Vec<(String, String)>, String> {
             .map(|(key, value)| vec![(key.to_owned(), value.trim().to_owned())]),
     };
     let named = pairs.filter(|pairs| pairs.iter().all(|(key, _)| !key.is_empty()));
-    named.ok_or_else(|| "expected KEY=value".to_owned())
+    named.ok_or(ChangeError::Expected("KEY=value"))
 }
 
 /// Parses an `EXPOSE` argument into `PORT/PROTOCOL`. The protocol defaults to `tcp`.
-fn exposed(text: &str) -> Result<String, String> {
+fn exposed(text: &str) -> Result<String, ChangeError> {
     let (port, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let port_is_good = port.parse::<u16>().is_ok_and(|port| port > 0);
     if port_is_good && matches!(protocol, "tcp" | "udp" | "sctp") {
         return Ok(format!("{port}/{protocol}"));
     }
-    Err(format!("invalid port {text:?}: expected a value such as 80 or 53/udp"))
+    Err(ChangeError::Port { text: text.to_owned() })
 }
 
 /// Parses the arguments of `HEALTHCHECK`, such as `NONE` or `--interval=30s CMD curl -f http://localhost/`.
-fn healthcheck(text: &str) -> Result<Healthcheck, String> {
+fn healthcheck(text: &str) -> Result<Healthcheck, ChangeError> {
     let mut check = Healthcheck::default();
     let mut rest = text;
     while rest.starts_with("--") {
-        let (option, after) = rest.split_once(char::is_whitespace).ok_or("expected CMD or NONE")?;
-        let (name, value) = option.split_once('=').ok_or_else(|| format!("expected {option}=VALUE"))?;
-        let time = || {
-            nanoseconds(value)
-                .ok_or_else(|| format!("invalid duration {value:?}: expected a value such as 30s"))
-        };
+        let (option, after) =
+            rest.split_once(char::is_whitespace).ok_or(ChangeError::Expected("CMD or NONE"))?;
+        let (name, value) =
+            option.split_once('=').ok_or_else(|| ChangeError::NoValue { option: option.to_owned() })?;
+        let time = || nanoseconds(value).ok_or_else(|| ChangeError::Duration { text: value.to_owned() });
         match name {
             "--interval" => check.interval = time()?,
             "--timeout" => check.timeout = time()?,
             "--start-period" => check.start_period = time()?,
             "--start-interval" => check.start_interval = time()?,
-            "--retries" => check.retries = value.parse().map_err(|_| format!("invalid number {value:?}"))?,
-            _ => return Err(format!("unknown option {name}")),
+            "--retries" => {
+                check.retries = value.parse().map_err(|_| ChangeError::Number { text: value.to_owned() })?;
+            }
+            _ => return Err(ChangeError::UnknownOption { option: name.to_owned() }),
         }
         rest = after.trim_start();
     }
@@ -111,7 +109,7 @@ fn healthcheck(text: &str) -> Result<Healthcheck, String> {
             Some(words) => std::iter::once("CMD".to_owned()).chain(words).collect(),
             None => vec!["CMD-SHELL".to_owned(), line.to_owned()],
         },
-        _ => return Err("expected NONE, or CMD followed by a command".to_owned()),
+        _ => return Err(ChangeError::Expected("NONE, or CMD followed by a command")),
     };
     Ok(check)
 }

@@ -46,7 +46,7 @@ pub enum ImageError {
     Change {
         /// The invalid `--change` instruction, truncated to 256 characters.
         text: String,
-        reason: String,
+        reason: ChangeError,
     },
     /// Storing the image would leave the disk with less than the reserved amount of free space or inodes.
     #[error("no space left for the image: {} has {free_mb} MB free, and {reserve_mb} MB must stay free; \
@@ -78,6 +78,32 @@ pub enum ImageError {
     #[error("{} is corrupt ({reason}); run `meshctl image pull IMAGE` or `meshctl image load --input FILE` on this \
          node to repair the image", path.display())]
     Damaged { path: PathBuf, reason: String },
+}
+
+const INSTRUCTIONS: &str =
+    "CMD, ENTRYPOINT, ENV, EXPOSE, HEALTHCHECK, LABEL, STOPSIGNAL, USER, VOLUME or WORKDIR";
+
+/// The reason why a `--change` instruction is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum ChangeError {
+    #[error("expected an instruction and a value; use {INSTRUCTIONS}")]
+    Incomplete,
+    #[error("use {INSTRUCTIONS}")]
+    UnknownInstruction,
+    #[error("expected {0}")]
+    Expected(&'static str),
+    #[error("unterminated quote")]
+    UnterminatedQuote,
+    #[error("unknown option {option}")]
+    UnknownOption { option: String },
+    #[error("expected {option}=VALUE")]
+    NoValue { option: String },
+    #[error("invalid port {text:?}: expected a value such as 80 or 53/udp")]
+    Port { text: String },
+    #[error("invalid duration {text:?}: expected a value such as 30s")]
+    Duration { text: String },
+    #[error("invalid number {text:?}")]
+    Number { text: String },
 }
 
 impl ImageError {

@@ -124,7 +124,8 @@ fn add_layers(
     image: &Manifest,
     space: &FreeSpace,
 ) -> Result<NewImage, ImageError> {
-    let layers = diff_ids(&image.config, image.layers.len()).map_err(ImageError::archive)?;
+    let layers = diff_ids(&image.config, image.layers.len())
+        .map_err(|error| ImageError::archive(error.to_string()))?;
     for (file, expected) in image.layers.iter().zip(&layers) {
         if !writer.has_layer(*expected) {
             writer.add_layer(archive.open(file)?, *expected, space)?;
@@ -137,18 +138,25 @@ fn add_layers(
     Ok(NewImage { id: Digest::of(&image.config), config: image.config.clone(), references, chain: None })
 }
 
+/// The reason why an image's configuration cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum ConfigError {
+    #[error("invalid image configuration: {0}")]
+    Json(#[from] serde_json::Error),
+    #[error(
+        "the image has {found} layers and its configuration lists {declared}; both numbers must be equal \
+         and at most {LAYERS_MAX}"
+    )]
+    LayerCount { found: usize, declared: usize },
+}
+
 /// Returns the layer digests in an image configuration, lowest layer first. `found` is the number of layers in the
 /// manifest. Fails if the configuration is invalid, or if its layer count differs from `found` or exceeds `LAYERS_MAX`.
-pub fn diff_ids(config: &[u8], found: usize) -> Result<Vec<Digest>, String> {
-    let document: Document =
-        serde_json::from_slice(config).map_err(|error| format!("invalid image configuration: {error}"))?;
+pub fn diff_ids(config: &[u8], found: usize) -> Result<Vec<Digest>, ConfigError> {
+    let document: Document = serde_json::from_slice(config)?;
     let layers = document.rootfs.diff_ids;
     if layers.len() == found && found <= LAYERS_MAX {
         return Ok(layers);
     }
-    let declared = layers.len();
-    Err(format!(
-        "the image has {found} layers and its configuration lists {declared}; both numbers must be equal \
-         and at most {LAYERS_MAX}"
-    ))
+    Err(ConfigError::LayerCount { found, declared: layers.len() })
 }

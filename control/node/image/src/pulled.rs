@@ -105,5 +105,5 @@ impl Store {
 }
 
 fn layers(config: &[u8], found: usize) -> Result<Vec<Digest>, ImageError> {
-    diff_ids(config, found).map_err(|reason| ImageError::Manifest { reason })
+    diff_ids(config, found).map_err(|error| ImageError::Manifest { reason: error.to_string() })
 }

@@ -91,7 +91,7 @@ pub fn start(
     // Use a relative path for the console socket, because an absolute path could exceed the 108-byte limit for Unix
     // sockets. The code below changes the working directory to the task's directory, which also holds the PID file.
     let (pid_file, socket) = (format!("{own}.pid"), format!("{own}.console"));
-    let run = || -> io::Result<Result<Started, String>> {
+    let run = || -> io::Result<Result<Started, RuntimeError>> {
         set_child_subreaper(true)?;
         std::env::set_current_dir(dir.path())?;
         let memory_file = || memfd_create(c"oci", MemfdFlags::CLOEXEC).map(File::from);
@@ -113,12 +113,15 @@ pub fn start(
         if !wait_for_exit(runtime.id(), cancel, START_TIMEOUT_MS.try_into().unwrap_or(PollTimeout::MAX))? {
             runtime.kill()?;
             runtime.wait()?;
-            return Ok(Err("the OCI runtime did not start the process in time".to_owned()));
+            return Ok(Err(RuntimeError::start(
+                Origin::Task,
+                "the OCI runtime did not start the process in time".to_owned(),
+            )));
         }
         let status = runtime.wait()?;
         if !status.success() {
             let message = last_error(log);
-            return message.map(Err).ok_or_else(|| {
+            return message.map(|message| Err(classify(record, message))).ok_or_else(|| {
                 io::Error::other(format!("the OCI runtime failed ({status}) without logging an error"))
             });
         }
@@ -133,7 +136,7 @@ pub fn start(
     for name in [&pid_file, &socket] {
         let _absent = fs::remove_file(dir.file(name));
     }
-    result.map_err(RuntimeError::io("run", &record.oci.runtime))?.map_err(|message| classify(record, message))
+    result.map_err(RuntimeError::io("run", &record.oci.runtime))?
 }
 
 /// Waits until a process that [`start`] returned has executed its program, or has exited.
