@@ -1,4 +1,4 @@
-//! Tests the Prometheus metrics of nodes and of the cluster.
+//! Tests the Prometheus metrics of nodes and of the cluster, and the context in log lines.
 
 use crate::harness::Lab;
 use crate::ingress::on;
@@ -43,4 +43,19 @@ fn metrics_endpoint_has_values_for_traffic_tasks_and_cluster_state() {
         assert_eq!(value(&manager, series), Some(expected), "{series} in {manager}");
     }
     assert!(value(&manager, "swarm_raft_transaction_latency_seconds_count").unwrap() > 0.0, "{manager}");
+}
+
+#[test]
+fn log_lines_name_their_task_or_node_connection() {
+    let level = [("MESHD_LOG_LEVEL", "info,mesh_agent=debug,mesh_manager=debug")];
+    let lab = Lab::with_env("spans", &["--nodes", "1"], &level);
+    lab.ctl(&["service", "create", "--name", "web", "mesh/whoami:1"]).ok();
+    let log = String::from_utf8(lab.log(1)).unwrap();
+    for (span, event) in [
+        ("task{name=web.1.", "task operation finished"),
+        ("session{manager=", "manager session established"),
+        ("connection{from=", "agent session opened"),
+    ] {
+        assert!(log.lines().any(|line| line.contains(span) && line.contains(event)), "{span}: {log}");
+    }
 }

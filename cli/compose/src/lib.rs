@@ -51,7 +51,7 @@ mod yaml;
 
 use serde_json::{Map, Value};
 
-pub use self::context::{FileInfo, LoadContext};
+pub use self::context::{FileInfo, LoadContext, ReadError};
 pub use self::convert::{IMAGE_LABEL, NAMESPACE_LABEL, ResolveImage, Stack};
 pub use self::error::ComposeError;
 use self::error::Locations;

@@ -67,6 +67,14 @@ pub struct Peer {
     pub addr: SocketAddr,
 }
 
+impl Peer {
+    /// Returns the span in which this client's calls are served.
+    fn span(&self) -> tracing::Span {
+        let node = self.identity.map(|identity| tracing::field::display(identity.node));
+        tracing::error_span!(parent: None, "connection", from = %self.addr, node)
+    }
+}
+
 /// Returns the identity of a request's client. Fails if the client has no certificate or belongs to another cluster.
 pub fn member<T>(request: &tonic::Request<T>, cluster: ClusterId) -> Result<PeerIdentity, Status> {
     let peer = request.extensions().get::<Peer>().and_then(|peer| peer.identity);
@@ -128,6 +136,7 @@ pub async fn serve(
     };
     let servers = LIMITS.iter().zip(receivers).map(|(limits, connections)| {
         Server::builder()
+            .trace_fn(|request| request.extensions().get().map_or_else(tracing::Span::none, Peer::span))
             .max_concurrent_streams(limits.calls)
             .initial_stream_window_size(limits.call_window)
             .initial_connection_window_size(limits.window)

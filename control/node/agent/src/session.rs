@@ -24,6 +24,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::transport::Channel;
+use tracing::Instrument;
 
 use self::connection::Connection;
 pub use self::requests::RequestServer;
@@ -170,7 +171,9 @@ pub async fn keep(
             },
             Some(SelectorAction::Connect(manager)) => {
                 let mut connection = Connection::new(&mut keeper);
-                let result = connection.run(manager, selector.connect_timeout()).await;
+                let span = tracing::error_span!(parent: None, "session", %manager);
+                let result =
+                    connection.run(manager, selector.connect_timeout()).instrument(span.clone()).await;
                 let stable = connection.uptime() >= STABLE_SESSION;
                 keeper.settings.channel.send_replace(None);
                 keeper.settings.image_channel.send_replace(None);
@@ -178,9 +181,9 @@ pub async fn keep(
                 selector.session_ended(manager, stable);
                 let lost = SessionState::Lost { error: error.to_string() };
                 if *keeper.state.borrow() == lost {
-                    tracing::debug!(%manager, %error, "manager session failed");
+                    tracing::debug!(parent: &span, %error, "manager session failed");
                 } else {
-                    tracing::info!(%manager, %error, "manager session failed");
+                    tracing::info!(parent: &span, %error, "manager session failed");
                 }
                 keeper.state.send_replace(lost);
                 if matches!(error, SessionError::AgentHangs) {

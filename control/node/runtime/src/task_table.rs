@@ -11,6 +11,7 @@ use mesh_process::essential;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use tracing::Instrument;
 
 use crate::blocking::finished;
 use crate::container_events::{ContainerAction, ContainerEvents};
@@ -127,6 +128,7 @@ impl<R: Record> TaskTable<R> {
             locks.insert(task, Arc::downgrade(&lock));
             lock
         };
+        let step = step.in_current_span();
         finished(essential::spawn("task operation", async move {
             let _guard = lock.lock().await;
             step.await

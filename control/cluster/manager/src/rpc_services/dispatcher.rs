@@ -22,6 +22,7 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Request, Response, Status, Streaming};
+use tracing::Instrument;
 
 use crate::authorize::caller;
 use crate::leader::{Inbox, Input, Opened};
@@ -95,13 +96,16 @@ impl Dispatcher for DispatcherService {
         let opened = opened(peer.node, session, &hello, Some(outbound))?;
         send_to_leader(&leader, peer.node, Input::Opened(Box::new(opened))).await?;
         let raft = self.raft.clone();
-        tokio::spawn(async move {
+        tracing::debug!("agent session opened");
+        let forward = async move {
             // Forward the agent's messages to the leader's event loop. Stop early if the leader ends the session.
             ended.run_until_cancelled(listen(peer.node, session, inbound, &leader, &queue, &raft)).await;
             // Ignore a send error. Sending fails only if this manager's term as leader has ended, which closes all
             // sessions anyway.
             let _ = send_to_leader(&leader, peer.node, Input::Closed { node: peer.node, session }).await;
-        });
+            tracing::debug!("agent session closed");
+        };
+        tokio::spawn(forward.in_current_span());
         Ok(Response::new(ReceiverStream::new(messages)))
     }
 }
@@ -184,7 +188,10 @@ async fn listen(
                 }
             }
             Err(status) => {
-                tracing::warn!(%node, error = status.message(), "closing session after an invalid message from the agent");
+                tracing::warn!(
+                    error = status.message(),
+                    "closing session after an invalid message from the agent"
+                );
                 // Try to send the error to the agent. If the outgoing queue is full, the error is lost, but the agent
                 // still notices that the stream has ended.
                 let _ = queue.try_send(Err(status));

@@ -78,6 +78,7 @@ impl Peer {
     }
 
     /// Sends the messages from `queue`, reconnecting as needed, until the queue is closed.
+    #[tracing::instrument(name = "raft_peer", level = "error", parent = None, skip_all, fields(id = self.id, addr = %self.addr))]
     pub async fn run(mut self, mut queue: mpsc::Receiver<QueuedMessage>) {
         let mut backoff = Backoff::new(RECONNECT_BACKOFF.0, RECONNECT_BACKOFF.1);
         let mut last_logged = String::new();
@@ -93,7 +94,7 @@ impl Peer {
             self.drop_queued(&mut queue);
             let error = ended.to_string();
             if was_stable || error != last_logged {
-                tracing::info!(peer = self.id, addr = %self.addr, error, "Raft connection to a manager failed");
+                tracing::info!(error, "Raft connection to a manager failed");
                 last_logged = error;
             }
             tokio::select! {

@@ -16,6 +16,7 @@ use mesh_runtime::task::TaskLaunch;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 
 use super::Agent;
 use crate::handle::{Event, Outcome};
@@ -46,7 +47,8 @@ impl Agent {
         let stop_requested = entry.stop_requested.clone();
         let on_host = entry.uses_host_network();
         let drain = (operation == Operation::Drain).then(|| entry.begin_drain());
-        essential::spawn("task operation", async move {
+        let span = tracing::error_span!(parent: None, "task", name = %entry.task.name(), ?operation);
+        let run = async move {
             let done = match operation {
                 Operation::Prepare => match launch {
                     Ok(None) => Ok(Outcome::Cancelled),
@@ -74,10 +76,12 @@ impl Agent {
                 Operation::Remove => Ok(remove(&*runtime, &id, &events).await),
             };
             let outcome = done.unwrap_or_else(|error| Outcome::Failed(failure(&error)));
+            tracing::debug!(failed = matches!(outcome, Outcome::Failed(_)), "task operation finished");
             // Ignore a send error, which means that the agent has stopped. A restarted agent reads the task's state
             // from the runtime.
             let _ = events.send(Event::Done { task: id, outcome });
-        });
+        };
+        essential::spawn("task operation", run.instrument(span));
     }
 }
 
@@ -107,7 +111,9 @@ async fn prepare(
         (Err(RuntimeError::NoSuchImage { .. }), Some(images)) => images,
         (prepared, _) => return prepared.map(Outcome::Prepared),
     };
-    let fetched = tokio::spawn(fetch(images, launch.id, launch.image.clone(), stop_requested.clone()));
+    let fetched = tokio::spawn(
+        fetch(images, launch.id, launch.image.clone(), stop_requested.clone()).in_current_span(),
+    );
     let fetched = async { fetched.await.unwrap_or(Err(FetchError::NoManager)) };
     let mut fetching = pin!(stop_requested.run_until_cancelled(fetched));
     let fetched = if let Ok(fetched) = timeout(DOWNLOAD_REPORT_DELAY, &mut fetching).await {
@@ -167,7 +173,7 @@ async fn remove(runtime: &dyn Runtime, task: &TaskId, agent: &UnboundedSender<Ev
     let mut backoff = BACKOFF;
     while let Err(error) = runtime.remove(task).await {
         let wait = backoff.next_wait();
-        tracing::warn!(%task, %error, ?wait, "cannot remove a task; retrying");
+        tracing::warn!(%error, ?wait, "cannot remove a task; retrying");
         tokio::select! {
             () = agent.closed() => break,
             () = sleep(wait) => {}

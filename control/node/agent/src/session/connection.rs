@@ -265,7 +265,7 @@ impl<'a> Connection<'a> {
                 // agent, so that the manager can check that they are correct.
                 self.digest_request = Some(self.keeper.digest_client.request());
             }
-            tracing::info!(%manager, resumed, "manager session established");
+            tracing::info!(resumed, "manager session established");
             self.keeper.state.send_replace(SessionState::Open { manager, resumed });
         }
         Ok(())
