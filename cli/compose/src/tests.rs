@@ -289,3 +289,15 @@ fn privilege_and_device_options_are_converted_to_container_labels() {
     });
     assert_eq!(task["ContainerSpec"]["Labels"], labels);
 }
+
+/// The expected values are those of Docker 28. Docker 26 differs, so meshctl's tests cannot compare them with the
+/// installed CLI.
+#[test]
+fn dates_and_volume_subpaths_are_converted_as_in_docker_28() {
+    let file = "version: '3.13'\nvolumes: {data: }\nservices: {web: {image: app, environment: {DAY: 2026-01-02}, \
+                volumes: [{type: volume, source: data, target: /data, volume: {subpath: sub}}]}}";
+    let stack = read(&[file]).unwrap().stack("shop", &context()).unwrap();
+    let task = serde_json::to_value(&stack.services[0].task_template).unwrap();
+    assert_eq!(task["ContainerSpec"]["Env"][0], "DAY=2026-01-02 00:00:00 +0000 UTC");
+    assert_eq!(task["ContainerSpec"]["Mounts"][0]["VolumeOptions"]["Subpath"], "sub");
+}

@@ -76,9 +76,12 @@ async fn stack_config_output_matches_docker() {
         let expected = recorded(&format!("{name}.config")).replace("$FOLDER", FOLDER);
         let words: Vec<_> = arguments.iter().map(String::as_str).collect();
         assert_eq!(without_warnings(&daemon.meshctl(&words).await), expected, "{name}");
-        let theirs = docker(&daemon, &arguments).await;
+        // Docker 26, which Debian 13 has, indents lists differently from the recorded Docker 28.
+        let unindented =
+            |text: &str| text.lines().map(|line| line.trim_start().to_owned()).collect::<Vec<_>>();
         assert_eq!(
-            theirs, expected,
+            unindented(&docker(&daemon, &arguments).await),
+            unindented(&expected),
             "the installed Docker CLI's output for {name} differs from the recording"
         );
     }

@@ -1,5 +1,5 @@
 # Everything that a stack may have, in long and in short.
-version: "3.13"
+version: "3.12"
 
 x-logging: &logging
   logging: {driver: json-file, options: {max-size: 10m, max-file: 3}}
@@ -26,7 +26,6 @@ services:
       OCTAL: 0440
       EMPTY_SET: ""
       MESHCTL_SURELY_UNSET:
-      DAY: 2026-01-02
       PRICE: $$5
       GREETING: ${MESHCTL_SURELY_UNSET:-hello} ${MESHCTL_SURELY_UNSET}
     labels: [tier=front, plain]
@@ -42,7 +41,7 @@ services:
       - shared:/shared:nocopy
       - /cache
       - {type: tmpfs, target: /tmp, tmpfs: {size: 1000000}}
-      - {type: volume, source: outside, target: /outside, read_only: true, volume: {nocopy: true, subpath: sub}}
+      - {type: volume, source: outside, target: /outside, read_only: true, volume: {nocopy: true}}
     networks:
       front: {aliases: [www, shop]}
       partner:

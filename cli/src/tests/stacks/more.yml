@@ -1,5 +1,5 @@
 # Laid over the other file.
-version: "3.13"
+version: "3.12"
 services:
   web:
     image: mesh/whoami:2
