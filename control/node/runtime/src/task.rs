@@ -11,9 +11,11 @@ use mesh_core::assignment::NetworkView;
 use mesh_core::content::Data;
 use mesh_core::id::TaskId;
 use mesh_core::object::{AllocatedPort, TaskEndpoint};
-use mesh_core::spec::{ContainerOptions, FileTarget, HealthConfig, Resources};
+use mesh_core::spec::{ContainerOptions, FileTarget, HealthConfig, Resources, Ulimit};
 use mesh_core::time::Timestamp;
+use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::signal::Signal;
+use rustix::thread::{CapabilitySet, capability_is_in_bounding_set};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::image::merge;
@@ -235,6 +237,17 @@ pub fn signal_number(text: &str) -> Option<i32> {
         return SIGRTMIN.checked_add(offset).filter(|number| (SIGRTMIN..=SIGNAL_MAX).contains(number));
     }
     format!("SIG{name}").parse::<Signal>().ok().map(|signal| signal as i32)
+}
+
+/// Returns a task's default `core` ulimit. It disables core dumps, which could write secrets to the node's disk.
+///
+/// The limit is 1 byte, because 0 does not stop a dump to a pipe (core(5)). It is 0 only if meshd's own hard limit is 0
+/// and cannot be raised, as under sudo in a container. No task could start otherwise.
+pub(crate) fn default_core_limit() -> Ulimit {
+    let is_stuck_at_zero = getrlimit(Resource::RLIMIT_CORE).is_ok_and(|(_, hard)| hard == 0)
+        && capability_is_in_bounding_set(CapabilitySet::SYS_RESOURCE) == Ok(false);
+    let bytes = i64::from(!is_stuck_at_zero);
+    Ulimit { name: "core".to_owned(), soft: bytes, hard: bytes }
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use super::config::{DockerConfig, LABEL_OWNER};
 use super::gate;
 use super::images::ResolvedImage;
 use crate::native::mounts::is_api;
-use crate::task::TaskLaunch;
+use crate::task::{TaskLaunch, default_core_limit};
 
 /// A read-only bind mount of a node's file or directory into the container.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,9 +75,7 @@ fn host_config(launch: &TaskLaunch, bindings: Vec<Binding>, config: &DockerConfi
     let limit = |amount: u64| (amount != 0).then(|| signed(amount));
     let some = |list: &[String]| (!list.is_empty()).then(|| list.to_vec());
     let no = RestartPolicy { name: Some(RestartPolicyNameEnum::NO), maximum_retry_count: None };
-    // Disable core dumps unless the task sets its own `core` limit, because a dump could write secrets to the node's
-    // disk. The limit is 1 byte instead of 0, because a limit of 0 does not stop a dump to a pipe (core(5)).
-    let no_dumps = spec::Ulimit { name: "core".to_owned(), soft: 1, hard: 1 };
+    let no_dumps = default_core_limit();
     let no_dumps = options.ulimits.iter().all(|limit| limit.name != no_dumps.name).then_some(no_dumps);
     let ulimits = options.ulimits.iter().chain(&no_dumps).map(|limit| ResourcesUlimits {
         name: Some(limit.name.clone()),

@@ -109,7 +109,10 @@ async fn container_has_limits_capabilities_and_groups_from_its_spec() {
     // Do not compare the whole list of groups, because some container engines also list the user's primary group.
     assert!(groups.split_whitespace().any(|group| group == "12"), "{groups}");
     let limits = read("limits");
-    for (name, expected) in [("Max open files", ["100", "200"]), ("Max core file size", ["1", "1"])] {
+    // sudo sets the hard limit for core dumps to 0, and root in a container cannot raise it.
+    let raised = std::process::Command::new("prlimit").args(["--core=1", "true"]).output().expect("prlimit");
+    let core = if raised.status.success() { "1" } else { "0" };
+    for (name, expected) in [("Max open files", ["100", "200"]), ("Max core file size", [core, core])] {
         let limit = limits.lines().find_map(|line| line.strip_prefix(name)).expect(name);
         assert_eq!(limit.split_whitespace().take(2).collect::<Vec<_>>(), expected, "{name}");
     }

@@ -13,7 +13,7 @@ use crate::error::RuntimeError;
 use crate::exec::ExecCommand;
 use crate::native::task_dir::TaskRecord;
 use crate::native::user::User;
-use crate::task::merge;
+use crate::task::{default_core_limit, merge};
 
 /// Value of `PATH` if neither the image nor the task sets one.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -64,11 +64,8 @@ pub fn process(record: &TaskRecord, command: &ExecCommand, user: &User) -> Resul
 /// Returns the task's ulimits, and defaults for `core` and `nofile` unless the task sets them.
 fn rlimits(ulimits: &[Ulimit]) -> Result<Vec<PosixRlimit>, RuntimeError> {
     let files = getrlimit(Resource::RLIMIT_NOFILE).map_or(1024, |(_, hard)| hard.min(524_288));
-    // Disable core dumps, which could write secrets to the node's disk. Set `RLIMIT_CORE` to 1, because with 0 the
-    // kernel would still send dumps to a `core_pattern` pipe.
-    let mut limits =
-        vec![(PosixRlimitType::RlimitCore, 1, 1), (PosixRlimitType::RlimitNofile, files.min(65_536), files)];
-    for Ulimit { name, soft, hard } in ulimits {
+    let mut limits = vec![(PosixRlimitType::RlimitNofile, files.min(65_536), files)];
+    for Ulimit { name, soft, hard } in [default_core_limit()].iter().chain(ulimits) {
         let unknown = |_| RuntimeError::Invalid { field: "ulimit", reason: format!("{name:?}") };
         let kind = format!("RLIMIT_{}", name.to_uppercase()).parse().map_err(unknown)?;
         limits.retain(|(other, ..)| *other != kind);
