@@ -15,8 +15,8 @@ use std::{env, fs};
 use tempfile::TempDir;
 
 const REAL_COMMANDS: [&str; 8] = ["bash", "ln", "mkdir", "mktemp", "mv", "rm", "sed", "touch"];
-const TEST_TOOLS: &str =
-    "ip nft curl runc docker-registry ethtool dig kdig busybox buildah umoci musl-gcc nginx ssh sshd dockerd";
+const TEST_TOOLS: &str = "ip nft curl runc docker-registry ethtool dig kdig busybox buildah netavark umoci musl-gcc \
+     nginx ssh sshd dockerd";
 const BPF_CORE: &str = "libstd-rust-web-dev-bpf";
 
 struct Machine {
