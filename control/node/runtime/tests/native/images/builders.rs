@@ -114,7 +114,9 @@ fn image_built_by_buildah_can_be_run() {
     run(build(
         r#"export STORAGE_DRIVER=vfs
         mount -t tmpfs tmpfs /run
-        buildah build --layers --isolation chroot --timestamp 0 --tag built context
+        # By default, buildah raises these limits, which root in a container cannot do.
+        limits="--ulimit nofile=1024 --ulimit nproc=1024"
+        buildah build $limits --layers --isolation chroot --timestamp 0 --tag built context
         buildah push built oci-archive:image.tar
         cp -a "$(buildah mount "$(buildah from --pull-never built)")" rootfs"#,
     ));
