@@ -4,6 +4,7 @@ fetch() { fetch_test_root; }
 
 run() {
     local failed=()
-    run_tests kernel-stable "$@"
+    # The run is long, so a failure is printed at once.
+    run_tests kernel-stable "$@" --nocapture
     [ "${#failed[@]}" -eq 0 ] || fail 'the namespace tests failed'
 }
