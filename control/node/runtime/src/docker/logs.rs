@@ -119,7 +119,7 @@ impl Reader {
             while let Some(piece) = output.next().await {
                 // The engine's `since` parameter has a resolution of one second, so the response can include older
                 // records. Skip those records.
-                let record = record(piece?);
+                let record = record(piece.and_then(reject_error_frame)?);
                 is_old = if record.time == Timestamp::ZERO { is_old } else { record.time < since };
                 if is_old {
                     continue;
@@ -160,6 +160,18 @@ fn after(time: Timestamp) -> Timestamp {
 /// that is already later stays unchanged.
 fn with_monotonic_time(last: Option<Timestamp>, record: LogRecord) -> LogRecord {
     LogRecord { time: record.time.max(last.map_or(Timestamp::ZERO, after)), ..record }
+}
+
+/// Fails if `output` is an error that the engine sent after the response headers. Such a frame has the stream number
+/// 3, and bollard mistakes it for terminal output, including its 8-byte header.
+fn reject_error_frame(output: LogOutput) -> Result<LogOutput, bollard::errors::Error> {
+    if let LogOutput::Console { message } = &output
+        && let [3, 0, 0, 0, _, _, _, _, text @ ..] = &message[..]
+    {
+        let message = String::from_utf8_lossy(text).trim_end().to_owned();
+        return Err(bollard::errors::Error::DockerResponseServerError { status_code: 500, message });
+    }
+    Ok(output)
 }
 
 /// Parses a log line that starts with a timestamp. Output without a timestamp continues the previous line, and its
@@ -203,6 +215,14 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+
+    #[test]
+    fn error_frame_of_engine_is_not_task_output() {
+        let message = Bytes::from_static(b"\x03\0\0\0\0\0\0\x14Error grabbing logs\n");
+        let error = reject_error_frame(LogOutput::Console { message: message.clone() }).unwrap_err();
+        assert!(error.to_string().ends_with(": Error grabbing logs"), "{error}");
+        assert!(reject_error_frame(LogOutput::StdOut { message }).is_ok());
+    }
 
     #[test]
     fn timestamps_of_log_records_are_parsed_and_made_strictly_increasing() {
