@@ -20,7 +20,7 @@ pub fn excerpt(text: &str) -> String {
 pub enum ValueError {
     #[error("{text:?} is not a valid {kind}; use {usage}")]
     Malformed { text: String, kind: &'static str, usage: &'static str },
-    #[error("expected \"{}\", got {text:?}", choices.join("\" or \""))]
+    #[error("expected {}, got {text:?}", alternatives(choices))]
     Choice { text: String, choices: Vec<&'static str> },
     #[error(transparent)]
     Rule(#[from] RuleError),
@@ -66,5 +66,13 @@ impl Value<'_> {
         parse: impl FnOnce(&str) -> Option<T>,
     ) -> Result<T, ValueError> {
         parse(self.text).ok_or_else(|| ValueError::Malformed { text: excerpt(self.text), kind, usage })
+    }
+}
+
+fn alternatives(choices: &[&str]) -> String {
+    match choices {
+        [first, second] => format!("{first:?} or {second:?}"),
+        [only] => format!("{only:?}"),
+        _ => format!("one of {}", choices.join(", ")),
     }
 }
