@@ -9,7 +9,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use mesh_lab::layout::{CLIENT_ADDRESS, Machine};
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -319,8 +318,7 @@ fn policy_applies_from_first_packet_of_new_task() {
 
 #[test]
 fn revoking_access_resets_only_affected_connections() {
-    let (_, limit) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
-    setrlimit(Resource::RLIMIT_NOFILE, limit, limit).unwrap();
+    mesh_tests::raise_descriptor_limit().unwrap();
     let lab = lab_with_network("revoke");
     let db = start(&lab, "db", 2, "--allow-from near,far,friend --update-order start-first");
     let (callers, friend) =

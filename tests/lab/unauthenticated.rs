@@ -187,10 +187,7 @@ fn attack(config: &Arc<ClientConfig>, stop: &AtomicBool) -> usize {
 
 #[test]
 fn manager_stays_responsive_during_flood_from_unauthenticated_clients() {
-    // The flood needs more than the 1,024 descriptors that a login shell allows by default.
-    let files = nix::sys::resource::Resource::RLIMIT_NOFILE;
-    let (_, hard) = nix::sys::resource::getrlimit(files).unwrap();
-    nix::sys::resource::setrlimit(files, hard, hard).unwrap();
+    mesh_tests::raise_descriptor_limit().unwrap();
     let lab = Lab::up("guest", 2);
     lab.ctl(&["service", "create", "--name", "web", "--replicas", "4", "mesh/whoami:1"]).ok();
     let before = lab.running("web");

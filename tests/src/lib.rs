@@ -1,8 +1,16 @@
 //! Helpers shared by the test programs under `tests/`.
 
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+
 /// Returns `long` under `make test-full`, which sets `MESH_LONG`, and `short` otherwise.
 ///
 /// Tests use it to choose how often they repeat a scenario.
 pub fn count(short: usize, long: usize) -> usize {
     if std::env::var_os("MESH_LONG").is_some_and(|value| !value.is_empty()) { long } else { short }
+}
+
+/// Raises this process's soft limit on descriptors to the hard limit. A login shell allows only 1,024 by default.
+pub fn raise_descriptor_limit() -> nix::Result<()> {
+    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, hard, hard)
 }
