@@ -34,7 +34,6 @@ fn flood(client: &Netns, node: Ipv4Addr) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn existing_and_new_connections_work_during_spoofed_syn_flood() {
-    mesh_tests::raise_descriptor_limit().unwrap();
     let mut world = World::with_service(2, 2).await;
     for id in [1, 2] {
         tcp_server(&world.task(id).netns, TARGET, &id.to_string());

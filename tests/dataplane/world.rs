@@ -52,6 +52,8 @@ impl Folder {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         if number == 0 {
+            // The tests' servers never stop, so their sockets add up when one process runs all tests.
+            mesh_tests::raise_descriptor_limit().unwrap();
             remove_leftovers();
         }
         let path = PathBuf::from(format!("/run/{FOLDER}{}-{number}", std::process::id()));

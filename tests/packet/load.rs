@@ -31,6 +31,7 @@ fn verifier_accepts_programs_within_instruction_limit() {
         );
     }
     load_unmodified(&mut ebpf, program::UPLINK_XDP);
+    load_unmodified(&mut ebpf, program::UPLINK_XDP_GENERIC);
 }
 
 #[test]
@@ -67,5 +68,8 @@ fn compiled_maps_and_programs_match_abi_definitions() {
         ebpf.maps().map(|(name, _)| name).filter(|name| !name.starts_with('.')).collect();
     assert_eq!(maps, BTreeSet::from(map::ALL));
     let programs: BTreeSet<&str> = ebpf.programs().map(|(name, _)| name).collect();
-    assert_eq!(programs, program::ALL.into_iter().chain([program::UPLINK_XDP,]).collect());
+    assert_eq!(
+        programs,
+        program::ALL.into_iter().chain([program::UPLINK_XDP, program::UPLINK_XDP_GENERIC]).collect()
+    );
 }

@@ -131,7 +131,8 @@ impl Programs {
     /// Attaches or detaches the XDP program on the interface `uplink`, according to the requested XDP mode `wanted`.
     /// See [`xdp::configure`].
     pub fn configure_xdp(&mut self, wanted: XdpMode, uplink: (&str, u32)) -> Option<XdpStatus> {
-        let program = self.object.program_mut(program::UPLINK_XDP)?.try_into().ok()?;
+        let name = if wanted == XdpMode::Generic { program::UPLINK_XDP_GENERIC } else { program::UPLINK_XDP };
+        let program = self.object.program_mut(name)?.try_into().ok()?;
         Some(xdp::configure(program, &self.netns, &self.pins, wanted, uplink))
     }
 

@@ -107,6 +107,13 @@ pub fn uplink_xdp(ctx: XdpContext) -> u32 {
     xdp::from_uplink(xdp::XdpFrame(ctx.ctx))
 }
 
+/// [`uplink_xdp`] for generic mode, without support for fragmented frames. For a program with that support, Linux 6.12
+/// copies each packet without the length of its Ethernet header, so the tc hooks misread the packets that it passes.
+#[xdp]
+pub fn uplink_xdp_generic(ctx: XdpContext) -> u32 {
+    xdp::from_uplink(xdp::XdpFrame(ctx.ctx))
+}
+
 /// Handles outgoing packets at the tc egress hook of each uplink. Drops packets that spoof this node's tunnel traffic.
 /// Adds tunnel headers to the probes with which the daemon tests the network paths to other nodes.
 #[classifier]
