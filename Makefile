@@ -123,6 +123,7 @@ test-full: export NEXTEST_PROFILE := full
 test-full: test test-upgrade test-clients test-dashboard ## run `test` and `test-lab` with all repetitions, `test-upgrade`, `test-clients`, `test-dashboard`, and the lab tests on Docker, with XDP and with direct replies (takes hours)
 	@echo '==> running the lab tests on the Docker runtime'
 	@MESH_RUNTIME=docker $(AS_ROOT) $(TEST) --test lab
+	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored compose_directories::
 	@for mode in MESH_LAB_XDP=generic MESH_INGRESS_REPLY=direct; do \
 	    echo "==> running the network tests with $$mode"; \
 	    env -u MESH_LONG "$$mode" $(AS_ROOT) $(TEST) --test lab -- $(NETWORK_TESTS); done

@@ -294,6 +294,15 @@ impl Client {
         self.http.post::<Value>(&path, &Value::Null).await.map(|_| ())
     }
 
+    /// Sends `POST /mesh/v1/volumes/NAME/share`. Succeeds if the daemon is too old to have volume scopes.
+    pub async fn share_volume(&self, name: &str) -> Result<(), CliError> {
+        let path = format!("/mesh/v1/volumes/{}/share", percent_encode(name));
+        match self.http.post::<Value>(&path, &Value::Null).await {
+            Ok(_) | Err(CliError::Daemon { status: 404 | 501, .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Sends `DELETE /services/ID`.
     pub async fn remove_service(&self, reference: &str) -> Result<(), CliError> {
         self.remove(&format!("/services/{}", percent_encode(reference))).await

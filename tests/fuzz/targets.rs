@@ -186,8 +186,9 @@ fn volume(data: &[u8]) -> bool {
     let root = &Root::open(copied.path()).unwrap();
     drop(Unpack { root, directory: "/".as_ref(), name: None, ownership: Ownership::Archive }.run(data));
     let dir = tempfile::tempdir().unwrap();
-    drop(mesh_archive::volume::write_changes(dir.path(), data, io::sink(), drop));
-    mesh_archive::volume::apply_changes(dir.path(), data).is_ok()
+    let digests = mesh_archive::volume::Digests::default;
+    drop(mesh_archive::volume::write_changes(dir.path(), (&digests(), None), data, io::sink(), drop));
+    mesh_archive::volume::apply_changes(dir.path(), &digests(), data).is_ok()
         || mesh_archive::volume::read_tar(dir.path(), data).is_ok()
 }
 

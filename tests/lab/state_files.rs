@@ -88,7 +88,12 @@ const FILES: &[(Subject, &str, Outcome)] = &[
     (Worker, "data/native/images/references.json", PULL),
     (Worker, "data/native/volumes/data/volume.json", Advice(&["meshctl volume create"])),
     (Worker, "data/native/volumes/moved/volume.json", Advice(&["meshctl volume create"])),
-    (Worker, "data/native/stale-volumes/*", Advice(&["meshctl volume backup", "meshctl volume restore"])),
+    (Worker, "data/native/stale-volumes/moved.spare", Harmless),
+    (
+        Worker,
+        "data/native/stale-volumes/moved.json",
+        Advice(&["meshctl volume backup", "meshctl volume restore"]),
+    ),
     (Worker, "run/tasks/*/launch.json", TaskReplaced),
     (Worker, "run/tasks/*/shim.json", TaskReplaced),
     (Worker, "run/tasks/*/init.json", TaskReplaced),

@@ -308,7 +308,16 @@ fn upgrade_to_next_version_disturbs_no_traffic() {
 fn upgrade_from_last_release_disturbs_no_traffic() {
     let (old, new) = (other_release(), bin());
     let cluster = Cluster::start("release", &old);
-    let version = cluster.version();
+    let (lab, version) = (&cluster.lab, cluster.version());
+    lab.must("service create --name db --update-monitor 1s --mount source=rows,target=/data mesh/whoami:1");
+    lab.must("service create --name cache --replicas 2 --mount source=cache,target=/data mesh/whoami:1");
+    let files = || {
+        let tasks = ["db", "cache"].into_iter().flat_map(|service| lab.running(service));
+        tasks.map(|task| (task.node, format!("/proc/{}/root/data/node", task.pid))).collect::<Vec<_>>()
+    };
+    for (node, file) in files() {
+        std::fs::write(file, [node]).unwrap();
+    }
     cluster.under_load(|| {
         cluster.switch(&[1, 2, 4], &new);
         // The old release must also be able to read a Raft state file that the new release has created.
@@ -324,4 +333,12 @@ fn upgrade_from_last_release_disturbs_no_traffic() {
             cluster.assert_downgrade_is_refused(2, &old, &new);
         }
     });
+    lab.must("service update --force db");
+    lab.must("service update --force cache");
+    let found: Vec<_> = files().iter().map(|(node, file)| std::fs::read(file).unwrap() == [*node]).collect();
+    assert_eq!(found, [true; 3], "each task should find the volume that it had before the upgrade");
+    assert_eq!(
+        lab.must("volume ls --cluster --format {{.Name}}/{{.Scope}}"),
+        "cache/node\ncache/node\nrows/cluster\n"
+    );
 }

@@ -72,7 +72,8 @@ struct Database {
 
 impl Database {
     fn start(name: &str, megabytes: usize) -> Self {
-        let (lab, witness) = (Lab::with_managers(name, 5, MANAGERS), TempDir::new().unwrap());
+        // The witness is in memory, because a directory on a disk would pin the task.
+        let (lab, witness) = (Lab::with_managers(name, 5, MANAGERS), TempDir::new_in("/dev/shm").unwrap());
         lab.shell(concat!(env!("CARGO_MANIFEST_DIR"), "/lab/tutorials"), "./images postgres").ok();
         let create = format!(
             "service create --name db --constraint node.role==worker -p 5432:5432 --stop-grace-period 1m \

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::harness::{Lab, in_docker};
+use crate::harness::{Lab, in_docker, is_in_docker};
 
 #[test]
 fn volume_data_survives_task_replacement() {
@@ -60,7 +60,7 @@ fn assert_refused(lab: &Lab, line: &str, reason: &str) {
 /// Tests `volume move`, `volume backup` and `volume restore` through the manager n1, with a volume that starts on the
 /// worker n2.
 fn move_back_up_and_restore(lab: &Lab) {
-    let create = "service create --name web --constraint node.role==worker --restart-delay 10ms \
+    let create = "service create --name web --constraint node.role==worker --restart-delay 10ms --update-monitor 1s \
                   --mount source=data,target=/data mesh/whoami:1";
     let list = || lab.must("volume ls --cluster --format {{.Node}}/{{.Tasks}}/{{.Status}}");
     lab.must("node update --availability pause n3");
@@ -69,11 +69,11 @@ fn move_back_up_and_restore(lab: &Lab) {
     fs::write(data_file(lab), "one").unwrap();
 
     lab.ctl_on(3, &["volume", "create", "data"]).ok();
-    assert_refused(lab, "volume move data n3", "n2, n3 each have a volume data; select one with --from");
-    assert_refused(lab, "volume move --from n2 data n1", "does not meet the constraints");
+    assert_eq!(list(), "n2/web.1/current\nn3//unrelated\n");
+    assert_refused(lab, "volume move data n1", "does not meet the constraints");
     let task = lab.running("web").remove(0).id;
     lab.must("node update --availability drain n2");
-    let reason = "cannot move volume data: on n3, volume data: a different volume with this name exists";
+    let reason = "cannot move volume data: every suitable node has a different volume with the same name";
     lab.wait("the move error", || lab.must("service ps --no-trunc web").contains(reason).then_some(()));
     lab.must("node update --availability active n2");
     lab.wait("the move attempt to end", || (!list().contains("moving")).then_some(()));
@@ -83,14 +83,14 @@ fn move_back_up_and_restore(lab: &Lab) {
     assert_eq!(lab.must("volume move data n3"), "Moved data to n3.\n");
     assert_eq!(fs::read_to_string(data_file(lab)).unwrap(), "one");
     assert_eq!(list(), "n2//stale\nn3/web.1/current\n");
-    lab.must(
-        "service create -d --name other --constraint node.hostname==n2 --restart-condition none \
-         --mount source=data,target=/data mesh/whoami:1",
-    );
-    lab.wait("the stale copy to be refused", || {
-        lab.must("service ps --no-trunc other").contains("is a stale copy").then_some(())
-    });
-    lab.must("service rm other");
+    let other = "service create --name other --constraint node.hostname==n2 --mount source=data,target=/data \
+                 --label mesh.move-without-data=on mesh/whoami:1";
+    assert_refused(lab, other, "is one set of files that service web also mounts");
+    // A Docker Engine runs standalone containers by itself, and does not know the marks.
+    if !is_in_docker() {
+        let refused = lab.ctl_on(2, &["run", "--rm", "-v", "data:/data", "mesh/whoami:1"]);
+        assert!(refused.stderr.contains("is a stale copy"), "{refused:?}");
+    }
     lab.wait("the stale copy to be pruned", || {
         lab.ctl_on(2, &["volume", "prune", "--all", "--force"]).ok().contains("data").then_some(())
     });
@@ -123,14 +123,21 @@ fn volume_is_moved_backed_up_and_restored_from_manager() {
     let volumes = lab.disk(2).join("native/volumes").display().to_string();
     lab.lab(&["exec", "n2", "--", "mount", "-t", "tmpfs", "-o", "size=1m", "small", &volumes]).ok();
     assert_refused(&lab, "volume move data n2", "it needs 4 MB, but only 2 MB are free; it stays on n3");
-    assert_eq!(lab.must("volume ls --cluster --format {{.Node}}"), "n3\n");
+    // The second volume on n3 holds the contents from before the restore.
+    assert_eq!(lab.must("volume ls --cluster --format {{.Node}}"), "n3\nn3\n");
 
     lab.must("service scale web=0");
-    lab.wait("the volume to be removable", || {
-        (lab.ctl_on(3, &["volume", "rm", "data"]).code == 0).then_some(())
-    });
+    let lost = lab.disk(3).join("native/volumes/data").display().to_string();
+    lab.wait("the task to stop", || lab.must("service ps -q web").is_empty().then_some(()));
+    lab.lab(&["exec", "n3", "--", "rm", "-r", &lost]).ok();
     lab.ctl_on(2, &["volume", "create", "data"]).ok();
-    assert_refused(&lab, "volume backup data /dev/null", "was last used on n3, but only n2 has it");
+    lab.wait("the volume to be reported missing", || {
+        lab.must("volume ls --cluster --format {{.Status}}").contains("missing").then_some(())
+    });
+    assert_refused(&lab, "volume backup data /dev/null", "was last on n3 (n2: a different volume)");
+    lab.must("volume use data n2");
+    lab.must("service scale web=1");
+    assert_eq!(lab.running("web")[0].node, 2);
 }
 
 #[test]

@@ -1,11 +1,13 @@
 //! Rewrites the keys that are meant for `docker compose` into the keys that describe a Swarm stack.
 
+mod client_paths;
 mod dependencies;
 mod mounts;
 mod networks;
+mod ship;
 
+pub use self::client_paths::{CLIENT_PATH_KEY, ClientPaths, Deployed, NewVolume};
 pub use self::dependencies::start_order;
-pub use self::mounts::SHIP_KEY;
 use crate::model::{Project, Service};
 use crate::{ComposeError, LoadContext};
 
@@ -16,16 +18,17 @@ const DEFAULT_CPU_PERIOD: u32 = 100_000;
 /// has no effect. Fails if settings conflict or cannot work in a cluster.
 pub fn adapt(
     project: &mut Project,
+    stack: &str,
     context: &LoadContext,
     warnings: &mut Vec<ComposeError>,
-) -> Result<(), ComposeError> {
+) -> Result<ClientPaths, ComposeError> {
     dependencies::adapt(project, warnings)?;
     networks::adapt(project, warnings)?;
-    mounts::adapt(project, context, warnings)?;
+    mounts::adapt(project, warnings)?;
     for (name, service) in &mut project.services {
         resources(service).map_err(|error| error.under(&format!("services.{name}")))?;
     }
-    Ok(())
+    client_paths::adapt(project, stack, context)
 }
 
 /// Moves `scale` and the Compose version 2 resource keys, such as `mem_limit`, into `deploy`. Fails if `deploy` already

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
+use crate::adapt::Deployed;
 use crate::dotenv;
 use crate::error::ComposeError;
 use crate::variables::Variables;
@@ -18,6 +19,12 @@ pub struct LoadContext {
     pub read: fn(&Path) -> io::Result<Vec<u8>>,
     /// A function that returns the metadata of a regular file, or `None` for a directory or a missing file.
     pub stat: fn(&Path) -> Option<FileInfo>,
+    /// A function that returns the paths of a directory's entries.
+    pub list: fn(&Path) -> io::Result<Vec<PathBuf>>,
+    /// A function that resolves the symbolic links in a path.
+    pub real_path: fn(&Path) -> io::Result<PathBuf>,
+    /// The results of earlier deployments, which determine how relative paths are mounted.
+    pub deployed: Deployed,
     /// The enabled profiles. If the list is empty, the variable `COMPOSE_PROFILES` supplies them.
     pub profiles: Vec<String>,
 }
@@ -41,6 +48,9 @@ impl LoadContext {
             base_dir: base_dir.into(),
             read: |_| Err(io::ErrorKind::NotFound.into()),
             stat: |_| None,
+            list: |_| Err(io::ErrorKind::NotFound.into()),
+            real_path: |path| Ok(path.to_owned()),
+            deployed: Deployed::default(),
             profiles: Vec::new(),
         }
     }

@@ -14,7 +14,7 @@ use mesh_api::engine::network::NetworkCreate;
 pub use mesh_api::engine::service::NAMESPACE_LABEL;
 use mesh_api::engine::service::ServiceSpec;
 
-use super::adapt::start_order;
+use super::adapt::{ClientPaths, start_order};
 use super::error::at;
 use super::model::Project;
 use super::{ComposeError, LoadContext};
@@ -38,6 +38,7 @@ pub struct Stack {
     pub pull_policies: BTreeMap<String, ResolveImage>,
     /// The dotted path at which each object is defined in the Compose files, by object type and name.
     pub keys: BTreeMap<(&'static str, String), String>,
+    pub client_paths: ClientPaths,
     /// Warnings about settings that have no effect.
     pub warnings: Vec<ComposeError>,
 }

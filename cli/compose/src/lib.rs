@@ -51,6 +51,8 @@ mod yaml;
 
 use serde_json::{Map, Value};
 
+use self::adapt::CLIENT_PATH_KEY;
+pub use self::adapt::{ClientPaths, Deployed, NewVolume};
 pub use self::context::{FileInfo, LoadContext, ReadError};
 pub use self::convert::{IMAGE_LABEL, NAMESPACE_LABEL, ResolveImage, Stack};
 pub use self::error::ComposeError;
@@ -72,6 +74,8 @@ pub struct SourceFile {
 pub struct Compose {
     file: Map<String, Value>,
     locations: Locations,
+    /// Whether a file declares version 3, and so asks for the behaviour of `docker stack` instead of `docker compose`.
+    pub is_version_3: bool,
     /// Warnings from reading the files, for example about unset variables.
     pub warnings: Vec<ComposeError>,
 }
@@ -97,13 +101,31 @@ impl Compose {
                     _ => true,
                 }
             });
+            let mounts =
+                services.values_mut().filter_map(|it| it.get_mut("volumes")?.as_array_mut()).flatten();
+            for mark in
+                mounts.filter_map(|mount| mount.get_mut(CLIENT_PATH_KEY)).filter(|mark| **mark == true)
+            {
+                *mark = context.path(".").to_string_lossy().into();
+            }
         }
-        Ok(Self { file, locations: loader.locations, warnings: loader.warnings })
+        let Loader { locations, is_version_3, warnings, .. } = loader;
+        Ok(Self { file, locations, is_version_3, warnings })
     }
 
     /// Returns the project's top-level `name`.
     pub fn name(&self) -> Option<&str> {
         self.file.get("name")?.as_str()
+    }
+
+    /// Returns whether a service mounts a relative path that may become a volume. Only then does [`Self::stack`] need
+    /// [`Deployed::volumes`].
+    pub fn mounts_client_directory(&self, context: &LoadContext) -> bool {
+        let services = self.file.get("services").and_then(Value::as_object).into_iter().flat_map(Map::values);
+        let mounts = services.filter_map(|service| service["volumes"].as_array()).flatten();
+        let mut paths =
+            mounts.filter(|it| it[CLIENT_PATH_KEY].is_string()).filter_map(|it| it["source"].as_str());
+        paths.any(|path| (context.stat)(path.as_ref()).is_none())
     }
 
     /// Returns an error about the dotted path `key`, with the key's file and line.
@@ -127,8 +149,8 @@ impl Compose {
                 let mut project: Project = serde_path_to_error::deserialize(file).map_err(|error| {
                     ComposeError::new(error.path().to_string(), error.inner().to_string())
                 })?;
-                adapt::adapt(&mut project, context, &mut warnings)?;
-                convert::stack(&project, name, context)
+                let client_paths = adapt::adapt(&mut project, name, context, &mut warnings)?;
+                Ok(Stack { client_paths, ..convert::stack(&project, name, context)? })
             });
         let locate = |error| self.locations.locate(error);
         Ok(Stack { warnings: warnings.into_iter().map(locate).collect(), ..stack.map_err(locate)? })

@@ -25,6 +25,8 @@ const MAX_FILES: usize = 1000;
 pub struct Loader {
     /// Whether to substitute variables.
     pub interpolate: bool,
+    /// Whether one of the files declares version 3.
+    pub is_version_3: bool,
     pub locations: Locations,
     pub warnings: Vec<ComposeError>,
 }
@@ -84,6 +86,7 @@ impl Loader {
         let mut file = read.map_err(|error| own.locate(error))?;
         self.warnings.extend(reader.warnings.into_iter().map(|warning| own.locate(warning)));
         self.locations.0.extend(own.0);
+        self.is_version_3 |= resolve::is_version_3(&file);
         if file.get("version").is_none_or(|version| version == "3") {
             file.insert("version".to_owned(), DEFAULT_VERSION.into());
         }

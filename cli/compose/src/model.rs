@@ -247,16 +247,24 @@ pub struct Mount {
     pub bind: Option<BindOptions>,
     pub volume: Option<VolumeOptions>,
     pub tmpfs: Option<TmpfsOptions>,
-    /// Whether the source is a regular file on the client. `None` unless this is a bind mount whose source was a
-    /// relative path. See [`SHIP_KEY`](crate::adapt::SHIP_KEY).
+    /// The mark of a relative path. See [`CLIENT_PATH_KEY`](crate::adapt::CLIENT_PATH_KEY).
     #[serde(rename = "x-mesh-client-path")]
-    pub is_client_file: Option<bool>,
+    pub client_path: Option<serde_json::Value>,
+}
+
+impl Mount {
+    /// Returns the target as an absolute path. Like `docker compose`, treats a relative target as relative to `/`.
+    pub fn absolute_target(&self) -> String {
+        let target = &self.target;
+        if target.starts_with('/') { target.clone() } else { format!("/{}", target.trim_start_matches("./")) }
+    }
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct BindOptions {
     pub propagation: String,
+    pub create_host_path: Option<bool>,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -5,7 +5,7 @@ use std::path::Path;
 use serde_json::{Map, Value};
 
 use super::{ComposeError, LoadContext};
-use crate::adapt::SHIP_KEY;
+use crate::adapt::CLIENT_PATH_KEY;
 use crate::error::at;
 use crate::notation::env;
 use crate::variables::Variables;
@@ -21,7 +21,7 @@ pub fn resolve(
     context: &LoadContext,
     warnings: &mut Vec<ComposeError>,
 ) -> Result<(), ComposeError> {
-    let is_version_3 = text(file, "version").starts_with('3');
+    let is_version_3 = is_version_3(file);
     for (name, service) in entries(file, "services") {
         let key = format!("services.{name}");
         set_environment(&key, service, is_version_3, context, warnings)?;
@@ -41,6 +41,10 @@ pub fn resolve(
         }
     }
     Ok(())
+}
+
+pub fn is_version_3(file: &Fields) -> bool {
+    text(file, "version").starts_with('3')
 }
 
 fn entries<'a>(file: &'a mut Fields, section: &str) -> impl Iterator<Item = (&'a String, &'a mut Fields)> {
@@ -148,7 +152,10 @@ fn resolve_mounts(service: &mut Fields, context: &LoadContext) -> Result<(), Com
         if !is_windows {
             let path = context.path(&source);
             if !source.starts_with('/') {
-                mount.insert(SHIP_KEY.to_owned(), (context.stat)(&path).is_some().into());
+                // A directory with mount propagation stays a bind mount. `stack config` omits the mark `false`.
+                let propagates = mount.get("bind").is_some_and(|bind| bind["propagation"].is_string());
+                let is_replaced = !propagates || (context.stat)(&path).is_some();
+                mount.insert(CLIENT_PATH_KEY.to_owned(), is_replaced.into());
             }
             mount.insert("source".to_owned(), path.to_string_lossy().into());
         }

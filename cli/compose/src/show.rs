@@ -18,7 +18,7 @@ fn mapping(keys: &Keys, fields: &Map<String, Value>) -> Node {
     });
     let is_known = |name: &str| keys.list.iter().any(|key| key.name == name);
     let others = sorted(fields).filter(|(name, _)| !is_known(name));
-    let others = others.filter(|(name, value)| *name != crate::adapt::SHIP_KEY || **value == true);
+    let others = others.filter(|(name, value)| *name != crate::adapt::CLIENT_PATH_KEY || **value != false);
     Node::Mapping(known.chain(others.map(|(name, value)| (name.clone(), any(value)))).collect())
 }
 

@@ -1,6 +1,7 @@
 //! Tests for error messages, interpolation and merging. `cli/src/tests/stack.rs` compares whole files with the output
 //! of the Docker CLI.
 
+mod client_paths;
 mod specification;
 
 use std::io;
@@ -33,7 +34,11 @@ fn context() -> LoadContext {
                 gid: 6,
             })
         },
-        profiles: Vec::new(),
+        list: |path| match path.to_str() {
+            Some("/stack/sub") => Ok(vec!["/stack/sub/.env".into(), "/stack/sub/db.yml".into()]),
+            _ => Err(io::ErrorKind::NotFound.into()),
+        },
+        ..LoadContext::new("")
     }
 }
 
@@ -227,7 +232,6 @@ fn ignored_keys_and_unset_variables_produce_warnings() {
             (4, "services.web.build"),
             (6, "services.web.networks.a.ipv4_address"),
             (7, "services.web.volumes.0.bind.selinux"),
-            (7, "services.web.volumes.0"),
         ]
     );
     assert_eq!((stack.external_networks, stack.networks.len()), (vec!["b".to_owned()], 0));

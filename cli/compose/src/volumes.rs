@@ -23,6 +23,9 @@ pub fn parse_short(text: &str) -> Result<Value, ComposeError> {
     };
     let kind = if is_path(source) { "bind" } else { "volume" };
     let mut mount = json!({"type": kind, "source": source, "target": target});
+    if source.starts_with(['/', '~']) {
+        mount["bind"] = json!({"create_host_path": true});
+    }
     for option in options.split(',') {
         match option {
             "ro" => mount["read_only"] = true.into(),
@@ -70,7 +73,8 @@ fn is_path(source: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// The expected values come from the Docker CLI. The only exception is the error message for an empty string.
+    /// The expected values come from the Docker CLI. The exceptions are the error message for an empty string, and
+    /// `create_host_path`, which `docker compose` sets.
     #[test]
     fn short_mount_syntax_has_same_meaning_as_in_docker() {
         for (text, mount) in [
@@ -86,7 +90,10 @@ mod tests {
                 "./a:/a:rw,rshared",
                 json!({"type": "bind", "source": "./a", "target": "/a", "bind": {"propagation": "rshared"}}),
             ),
-            ("~/a:/a", json!({"type": "bind", "source": "~/a", "target": "/a"})),
+            (
+                "~/a:/a",
+                json!({"type": "bind", "source": "~/a", "target": "/a", "bind": {"create_host_path": true}}),
+            ),
             (r"C:\a:/a", json!({"type": "bind", "source": r"C:\a", "target": "/a"})),
         ] {
             assert_eq!(parse_short(text), Ok(mount), "{text}");

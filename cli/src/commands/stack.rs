@@ -3,6 +3,7 @@
 mod config;
 mod deploy;
 mod diff;
+mod directories;
 mod files;
 mod ls;
 pub mod name;

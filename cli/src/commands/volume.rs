@@ -4,6 +4,7 @@ pub mod locations;
 mod ls;
 mod prune;
 mod transfer;
+mod use_copy;
 
 use clap::{Args, Subcommand};
 use mesh_api::engine::volume::{LOCAL, VolumeCreate};
@@ -45,8 +46,10 @@ pub enum Verb {
     },
     /// Remove unused volumes from the node
     Prune(prune::PruneArgs),
-    /// Move a volume and its task to another node. Run this command on a manager
+    /// Move a volume and its tasks to another node. Run this command on a manager
     Move(transfer::MoveArgs),
+    /// Choose the copy with which a blocked volume continues, or give up its data. Run this command on a manager
+    Use(use_copy::UseArgs),
     /// Save the contents of a volume as a tar archive. Run this command on a manager
     Backup(transfer::BackupArgs),
     /// Replace the contents of a volume with a tar archive. Run this command on a manager
@@ -88,6 +91,7 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
         }
         Verb::Prune(args) => prune::run(&args, client, output).await,
         Verb::Move(args) => transfer::move_volume(&args, client, output).await,
+        Verb::Use(args) => use_copy::run(&args, client, output).await,
         Verb::Backup(args) => transfer::backup(&args, client, output).await,
         Verb::Restore(args) => transfer::restore(&args, client, output).await,
     }

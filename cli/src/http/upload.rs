@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, IsTerminal, PipeReader, Read};
+use std::io::{self, IsTerminal, PipeReader, PipeWriter, Read};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -52,10 +52,18 @@ impl Source {
     /// Returns a source that archives the absolute `path` on a background thread during the upload. `name` overrides
     /// the name of the top-level entry (see [`pack`]).
     pub fn packed(path: PathBuf, name: Option<OsString>) -> Result<Self, CliError> {
-        let (archive, to) = io::pipe()?;
         let shown = path.display().to_string();
-        let packing = thread::spawn(move || pack(&Root::open(Path::new("/"))?, &path, name.as_deref(), to));
-        Ok(Self { name: shown, reader: Box::new(ArchiveReader { archive, packing: Some(packing) }) })
+        Self::generated(shown, move |to| pack(&Root::open(Path::new("/"))?, &path, name.as_deref(), to))
+    }
+
+    /// Returns a source with the data that `write` produces on a background thread. `name` appears in error messages.
+    pub fn generated(
+        name: String,
+        write: impl FnOnce(PipeWriter) -> io::Result<()> + Send + 'static,
+    ) -> Result<Self, CliError> {
+        let (archive, to) = io::pipe()?;
+        let packing = thread::spawn(move || write(to));
+        Ok(Self { name, reader: Box::new(ArchiveReader { archive, packing: Some(packing) }) })
     }
 
     /// Returns a source that yields `prefix` before the data of this source.

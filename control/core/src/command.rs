@@ -24,7 +24,9 @@ mod tests;
 mod user;
 mod validate;
 mod volume;
+mod volume_scope;
 
+pub use crate::orchestrate::revive::revive_tasks;
 pub use crate::refusal::{PortUsage, Refusal, RefusalKind};
 pub use attachment::{ATTACHMENTS_MAX, AttachContainer, attach_container, sandbox_spec};
 pub use canary::record_canary_evidence;
@@ -49,4 +51,6 @@ pub use validate::{
     ALIASES_MAX, CONSTRAINTS_MAX, LABELS_BYTES_MAX, LABELS_MAX, LIST_BYTES_MAX, LIST_ENTRIES_MAX,
     NETWORKS_MAX, PORTS_MAX, REPLICAS_MAX,
 };
-pub use volume::{move_volume, record_volume};
+pub use volume::{end_move_step, move_volume, record_stamp_error, record_volume, use_volume};
+pub(crate) use volume_scope::new_volume;
+pub use volume_scope::{share_volume, volume_warnings};

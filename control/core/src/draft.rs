@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::id::Entropy;
-use crate::object::{EndpointId, Network, Node, Service, Task, TaskState, VolumeSet};
+use crate::object::{EndpointId, Network, Node, Service, Task, TaskState, Volume, VolumeSet};
 use crate::store::{Change, Delta, Expect, Key, Object, Store, TRANSACTION_MAX, Transaction, Write};
 use crate::time::Timestamp;
 
@@ -104,15 +104,34 @@ impl<'a> Draft<'a> {
         }
     }
 
+    /// Stores a volume set, or deletes it if it has no volumes.
     pub(crate) fn put_volume_set(&mut self, set: VolumeSet) {
-        let old = self.store.volume_set(set.id).cloned();
-        if old.as_deref() != Some(&set) {
-            self.change(Key::VolumeSet(set.id), Change::VolumeSet(Delta { old, new: Some(Arc::new(set)) }));
+        let (id, old) = (set.id, self.store.volume_set(set.id).cloned());
+        let new = (!set.names.is_empty()).then(|| Arc::new(set));
+        if old != new {
+            self.change(Key::VolumeSet(id), Change::VolumeSet(Delta { old, new }));
         }
     }
 
     pub(crate) fn delete_volume_set(&mut self, set: &Arc<VolumeSet>) {
         self.change(Key::VolumeSet(set.id), Change::VolumeSet(Delta { old: Some(set.clone()), new: None }));
+    }
+
+    pub(crate) fn put_volume(&mut self, volume: Volume) {
+        let old = self.store.volume(&volume.name).cloned();
+        if old.as_deref() != Some(&volume) {
+            self.change(
+                Key::Volume(volume.key()),
+                Change::Volume(Delta { old, new: Some(Arc::new(volume)) }),
+            );
+        }
+    }
+
+    pub(crate) fn delete_volume(&mut self, volume: &Arc<Volume>) {
+        self.change(
+            Key::Volume(volume.key()),
+            Change::Volume(Delta { old: Some(volume.clone()), new: None }),
+        );
     }
 
     pub(crate) fn delete_task(&mut self, task: &Arc<Task>) {

@@ -135,6 +135,10 @@ kinds! {
     ConfigKind => ConfigId,
     /// Marker type for the IDs of volume sets.
     VolumeSetKind => VolumeSetId,
+    /// Marker type for the IDs that the copies of a volume carry on disk.
+    VolumeKind => VolumeId,
+    /// Marker type for the store's keys of volumes, which are derived from their names.
+    VolumeNameKind => VolumeKey,
     /// Marker type for the IDs of agent sessions.
     SessionKind => SessionId,
 }

@@ -29,6 +29,7 @@ mod removed_networks;
 mod reports;
 #[cfg(test)]
 mod tests;
+mod volume_tracker;
 mod volumes;
 
 pub use crate::dispatch::Convergence;
@@ -53,6 +54,7 @@ use orphans::Orphans;
 use registration::Registration;
 use removed_networks::RemovedNetworks;
 use reports::StatusReports;
+use volume_tracker::VolumeTracker;
 use volumes::VolumePlanner;
 
 /// The state machine that tracks nodes and orchestrates, allocates, schedules and dispatches tasks. One instance lives
@@ -84,6 +86,7 @@ pub struct Leader {
     removed_networks: RemovedNetworks,
     reports: StatusReports,
     departures: DepartureTracker,
+    volume_tracker: VolumeTracker,
     volumes: VolumePlanner,
     orchestrator: Orchestrator,
     allocator: Allocator,
@@ -110,6 +113,7 @@ impl Leader {
             removed_networks: RemovedNetworks::new(store),
             reports: StatusReports::default(),
             departures: DepartureTracker::new(store, &dispatcher, now),
+            volume_tracker: VolumeTracker::new(store),
             volumes: VolumePlanner::new(store),
             orchestrator: Orchestrator::new(store, now),
             allocator: Allocator::new(store),
@@ -287,14 +291,24 @@ impl Leader {
         self.departures.committed(&self.store, &self.dispatcher, changes, now);
     }
 
+    /// Returns the timers that lead to new writes.
+    fn planning_timers(&self) -> [Option<Timestamp>; 4] {
+        [
+            self.orchestrator.wake_at(),
+            self.orphans.wake_at(),
+            self.volume_tracker.wake_at(),
+            self.volumes.wake_at(),
+        ]
+    }
+
     fn has_work(&self, now: Timestamp) -> bool {
-        let timers = [self.orchestrator.wake_at(), self.orphans.wake_at(), self.volumes.wake_at()];
-        timers.into_iter().flatten().any(|at| at <= now)
+        self.planning_timers().into_iter().flatten().any(|at| at <= now)
             || self.skewed.has_work()
             || self.liveness.has_work()
             || self.reports.has_work()
             || self.removed_networks.has_work()
             || self.departures.has_work()
+            || self.volume_tracker.has_work()
             || self.volumes.has_work()
             || self.orchestrator.has_work()
             || self.allocator.has_work()
@@ -324,9 +338,14 @@ impl Leader {
         self.removed_networks.plan(draft);
         self.departures.plan(draft);
         self.observe_draft(draft);
+        self.volume_tracker.plan(draft, &self.scheduler);
+        self.observe_draft(draft);
         self.volumes.plan(draft, &self.scheduler);
         self.observe_draft(draft);
         self.orchestrator.plan(draft);
+        self.observe_draft(draft);
+        // New tasks can mount new volumes.
+        self.volume_tracker.plan(draft, &self.scheduler);
         self.observe_draft(draft);
         self.allocator.plan(draft);
         self.observe_draft(draft);
@@ -343,6 +362,7 @@ impl Leader {
     /// batch that the leader is about to propose to Raft.
     fn observe(&mut self, store: &Store, changes: &[Change]) {
         for change in changes {
+            self.volume_tracker.observe(store, change);
             self.volumes.observe(store, change);
             self.orchestrator.observe(store, change);
             self.allocator.observe(change);
@@ -364,13 +384,22 @@ impl Leader {
                 if let Some(stored) = self.store.task(task.id) {
                     self.skewed.requeue(stored, now);
                 }
+                self.volume_tracker.requeue(&task.volumes);
                 self.orchestrator.requeue(task.service);
                 self.allocator.requeue(task.id);
                 self.scheduler.requeue(task.id, self.store.task(task.id));
             }
             Object::Service(service) => self.orchestrator.requeue(service.id),
             Object::Network(network) => self.removed_networks.requeue(network.id),
-            Object::VolumeSet(set) => self.volumes.requeue(&self.store, set),
+            Object::VolumeSet(set) => {
+                self.volume_tracker.requeue(&set.names);
+                self.volumes.requeue(&self.store, set);
+                self.scheduler.recheck_volumes();
+            }
+            Object::Volume(volume) => {
+                self.volume_tracker.requeue([&volume.name]);
+                self.scheduler.recheck_volumes();
+            }
             Object::Cluster(_) | Object::Secret(_) | Object::Config(_) => {}
         }
     }
@@ -379,8 +408,7 @@ impl Leader {
         let own = [self.liveness.wake_at(), self.in_flight.wake_at(), self.departures.wake_at()];
         // The timers for orchestration, orphaned tasks and volumes lead to new writes, so ignore them while a batch of
         // transactions is being committed. The leader wakes up anyway when the batch ends.
-        let waits = [self.orchestrator.wake_at(), self.orphans.wake_at(), self.volumes.wake_at()];
-        let waits = waits.into_iter().filter(|_| self.in_flight.is_idle());
+        let waits = self.planning_timers().into_iter().filter(|_| self.in_flight.is_idle());
         own.into_iter().chain(waits).flatten().min()
     }
 }

@@ -1,6 +1,9 @@
 //! The objects in the store. Each combines a user's spec with the state that managers assign and agents report.
 
+mod local_data;
+mod node;
 mod task_state;
+mod volume;
 mod volume_set;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,18 +14,24 @@ use ipnet::IpNet;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::engine_info::EngineInfo;
 use crate::id::{ClusterId, NetworkId, NodeId, ServiceId, TaskId};
-use crate::label::Parsed;
 use crate::name::Name;
 use crate::port::{Port, Protocol, PublishMode};
 use crate::secret::SecretString;
-use crate::spec::{ClusterSpec, GenericAmount, NetworkSpec, NodeSpec, ServiceSpec, TaskSpec};
+use crate::spec::{ClusterSpec, GenericAmount, Mount, NetworkSpec, ServiceSpec, TaskSpec};
+use crate::template;
 use crate::time::Timestamp;
 use crate::user::Users;
-use crate::version::{ClusterVersion, VersionRange};
+use crate::version::ClusterVersion;
 
+pub use local_data::{AnonymousVolumes, DirectoryPin, LocalData};
+pub use node::{ManagerStatus, Node, NodeDescription, NodeState, NodeStatus};
 pub use task_state::{ContainerStatus, Health, TaskDeparture, TaskState, TaskStatus};
+pub(crate) use volume::VOLUME_NAME_MAX;
+pub use volume::{
+    CopyState, ScopeOrigin, Stamp, StampAction, StampError, VOLUME_IDENTITY_VERSION, Volume, VolumeCopy,
+    VolumeReport,
+};
 pub use volume_set::{MovePhase, VolumeMove, VolumeSet};
 
 /// Version and timestamp metadata, which the store maintains for every object.
@@ -121,139 +130,6 @@ pub struct Cluster {
     pub users: Option<Users>,
 }
 
-/// A machine that has joined the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Node {
-    /// The node ID, which is assigned on joining and is the common name (CN) in the node's certificate.
-    #[n(0)]
-    pub id: NodeId,
-    #[n(1)]
-    pub meta: Meta,
-    /// The settings that the operator controls.
-    #[n(2)]
-    pub spec: NodeSpec,
-    /// The properties that the node's agent last reported.
-    #[n(3)]
-    pub description: NodeDescription,
-    /// The node's state as the managers observe it.
-    #[n(4)]
-    pub status: NodeStatus,
-    /// The node's Raft membership, or `None` if it is not a member. The desired role is `spec.role`.
-    #[n(5)]
-    pub manager: Option<ManagerStatus>,
-    /// SHA-256 of the DER-encoded root certificate that signed the node's certificate.
-    #[cbor(n(6), with = "minicbor::bytes")]
-    pub issuer: [u8; 32],
-}
-
-/// The properties that a node's agent reports about its machine.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
-pub struct NodeDescription {
-    #[n(0)]
-    pub hostname: String,
-    /// The operating system, such as `linux`.
-    #[n(1)]
-    pub os: String,
-    /// The CPU architecture, such as `x86_64` or `aarch64`.
-    #[n(2)]
-    pub arch: String,
-    /// The total CPU and memory available to tasks.
-    #[n(3)]
-    pub resources: crate::spec::ResourceAmount,
-    /// The node's total generic resources, such as GPUs. The key is the kind of resource.
-    #[n(4)]
-    pub generic: BTreeMap<String, GenericAmount>,
-    /// The version of meshd on the node.
-    #[n(5)]
-    pub engine_version: String,
-    /// Labels that the node reports itself. Constraints refer to them as `engine.labels.KEY`.
-    #[n(6)]
-    pub engine_labels: Parsed<EngineInfo>,
-    /// The destinations of the node's routes. Subnet allocation avoids these ranges where possible.
-    #[cbor(n(7), with = "mesh_encoding::foreign")]
-    pub routes: Vec<IpNet>,
-    /// Ports on which host processes on this node already listen.
-    ///
-    /// The scheduler avoids this node for tasks that publish one of these ports in host mode. Managers also reject a
-    /// request that starts publishing one of these ports in ingress mode. The managers skip that check if this node is
-    /// down, has left the cluster or is a drained worker.
-    #[n(8)]
-    pub listening: Vec<(Port, Protocol)>,
-    /// The cluster versions that the node's meshd supports.
-    #[n(9)]
-    pub versions: VersionRange,
-}
-
-/// The liveness of a node, as the managers observe it.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Encode, Decode)]
-pub enum NodeState {
-    /// The node has joined but not yet connected, or reports itself as unschedulable. It keeps its tasks but gets no
-    /// new ones.
-    #[default]
-    #[n(0)]
-    Unknown,
-    /// The node's agent is sending heartbeats.
-    #[n(1)]
-    Ready,
-    /// The node has missed three heartbeats in a row, or has had no usable data path address for that long.
-    #[n(2)]
-    Down,
-    /// The node has left the cluster and can be removed.
-    #[n(3)]
-    Disconnected,
-}
-
-impl NodeState {
-    /// Returns whether the node is down or has left, so that the state of its tasks is unknown.
-    pub fn is_down_or_left(self) -> bool {
-        matches!(self, Self::Down | Self::Disconnected)
-    }
-}
-
-/// A node's state and addresses, as recorded by the managers.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct NodeStatus {
-    #[n(0)]
-    pub state: NodeState,
-    /// An explanation of the state, such as why the node is not ready.
-    #[n(1)]
-    pub message: String,
-    /// The node's advertise address, used for management traffic.
-    #[n(2)]
-    pub addr: IpAddr,
-    /// The node's underlay address for overlay tunnels.
-    #[n(3)]
-    pub data_path_addr: IpAddr,
-    /// A deadline whose meaning depends on the node's state. If the node is down, its tasks are replaced at this time.
-    /// If the node announced a restart or has yet to connect to a restored cluster, it is not marked down before this
-    /// time. Otherwise the value is `None`.
-    #[n(4)]
-    pub replace_at: Option<Timestamp>,
-}
-
-impl NodeStatus {
-    /// Returns whether the node's tasks must be replaced. This is the case if the node has left the cluster, or if it
-    /// is down and the deadline `replace_at` has passed.
-    pub fn has_lost_tasks(&self, now: Timestamp) -> bool {
-        match self.state {
-            NodeState::Disconnected => true,
-            NodeState::Down => self.replace_at.is_none_or(|at| at <= now),
-            NodeState::Unknown | NodeState::Ready => false,
-        }
-    }
-}
-
-/// A manager's membership in the Raft group.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct ManagerStatus {
-    /// The manager's Raft ID, which is never reused.
-    #[n(0)]
-    pub raft_id: u64,
-    /// The address and port of the manager's management endpoint.
-    #[n(1)]
-    pub addr: std::net::SocketAddr,
-}
-
 /// A service: its spec, its allocated VIPs and ports, and the progress of operations on it.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct Service {
@@ -284,6 +160,10 @@ pub struct Service {
     /// progress.
     #[n(8)]
     pub rebalance: Option<Rebalance>,
+    /// The nodes on which the replicas have written to local directories, by replica number. The entries outlive the
+    /// tasks, so that scaling down and up again finds the data. `None` if the service predates cluster version 3.
+    #[cbor(n(9), tag(60003))]
+    pub directory_pins: Option<BTreeMap<u32, DirectoryPin>>,
 }
 
 /// The progress of a rebalance.
@@ -503,9 +383,78 @@ pub struct Task {
     /// expanded, unless it depends on the task's ID or node.
     #[n(19)]
     pub volumes: Vec<String>,
+    /// The stamps of the task's volumes with cluster scope, as of the task's assignment to its node. The node starts
+    /// the task only on current copies with these stamps or later ones.
+    #[cbor(n(20), tag(60003), skip_if = "mesh_encoding::is_default")]
+    pub stamps: BTreeMap<String, Stamp>,
+    /// The anonymous volumes that the task mounts instead of new ones, if it is assigned to their node.
+    #[cbor(n(21), tag(60003))]
+    pub inherited: Option<AnonymousVolumes>,
 }
 
 impl Task {
+    /// Creates a task of `service` for the replica number `slot`. The task has no node and no addresses yet.
+    pub(crate) fn new(id: TaskId, service: &Service, spec: TaskSpec, slot: u32, now: Timestamp) -> Self {
+        let host = service.endpoint.ports.iter().filter(|port| port.mode == PublishMode::Host);
+        let task = Self {
+            id,
+            meta: Meta { created_at: now, updated_at: now, ..Meta::default() },
+            service: service.id,
+            service_name: service.spec.name.clone(),
+            spec: Arc::new(spec),
+            spec_version: service.spec_version,
+            slot,
+            node: None,
+            desired_state: TaskState::Running,
+            status: TaskStatus {
+                state: TaskState::New,
+                timestamp: now,
+                message: "created".to_owned(),
+                err: String::new(),
+                container: None,
+            },
+            endpoints: Vec::new(),
+            host_ports: host.copied().collect(),
+            start_at: now,
+            restarts: Vec::new(),
+            running_at: None,
+            departure: None,
+            generic: BTreeMap::new(),
+            job_iteration: service.job.map(|job| job.iteration),
+            monitored: false,
+            volumes: Vec::new(),
+            stamps: BTreeMap::new(),
+            inherited: None,
+        };
+        Self { volumes: template::volume_names(&task), ..task }
+    }
+
+    /// Creates a task that is not meant to be stored. It shows which nodes and volumes a new task of `service` for the
+    /// replica number `slot` could use. A global service ignores `slot`.
+    pub(crate) fn sample(service: &Service, slot: u32) -> Self {
+        let mut spec = service.spec.task.clone();
+        spec.container.labels.extend(service.spec.template_labels());
+        let slot = if service.spec.mode.is_global() { 0 } else { slot };
+        Self::new(TaskId::from_bits(0), service, spec, slot, Timestamp::ZERO)
+    }
+
+    /// Returns each entry of [`Self::volumes`] with its mount.
+    pub(crate) fn volume_mounts(&self) -> impl Iterator<Item = (&String, &Mount)> {
+        let mounts = self.spec.container.options.mounts.iter();
+        self.volumes.iter().zip(mounts.filter(|mount| mount.source.node_volume().is_some()))
+    }
+
+    /// Returns the task that has created, or will create, this task's anonymous volumes.
+    pub fn anonymous_volume_creator(&self) -> TaskId {
+        self.inherited.filter(|it| Some(it.node) == self.node).map_or(self.id, |it| it.creator)
+    }
+
+    /// Returns what the task's node has reported about its mounts, or nothing if the task's process never started.
+    pub(crate) fn local_data(&self) -> LocalData {
+        let started = self.status.container.as_ref().filter(|it| it.pid != 0 || it.exit_code.is_some());
+        started.map(|container| container.local_data).unwrap_or_default()
+    }
+
     /// Returns whether the task is running, is meant to keep running, and is healthy or has no health check.
     pub fn accepts_connections(&self) -> bool {
         self.status.state == TaskState::Running
@@ -556,6 +505,18 @@ impl ServiceEndpoint {
 }
 
 impl Service {
+    /// Returns the mounts of the local volumes that all of the service's tasks have in common, with the volumes' names.
+    /// Omits a volume whose name depends on the slot, the task or the node.
+    pub(crate) fn common_volumes(&self) -> Vec<(String, Mount)> {
+        if self.spec.task.node_volumes().next().is_none() {
+            return Vec::new();
+        }
+        let (first, second) = (Task::sample(self, 1), Task::sample(self, 2));
+        let mounts = first.volume_mounts().zip(&second.volumes);
+        let common = mounts.filter(|((name, _), other)| name == other && Volume::is_valid_name(name));
+        common.map(|((name, mount), _)| (name.clone(), mount.clone())).collect()
+    }
+
     /// Returns whether the service joins the ingress network. Every service that publishes a port does, even in host
     /// mode.
     ///

@@ -23,6 +23,7 @@ mod rebalance;
 mod replicated;
 mod restart;
 mod restart_policy;
+pub(crate) mod revive;
 mod slot;
 mod slot_operations;
 mod slot_reconciler;
@@ -48,6 +49,7 @@ use dependencies::Dependents;
 pub use obstacle::Obstacle;
 use slot::Slot;
 use update::{Updater, failures};
+pub(crate) use update_status::monitor_period;
 use work_queue::WorkQueue;
 
 /// The part of the leader that creates, replaces and removes tasks. It reconciles the services and replica slots that
@@ -89,12 +91,13 @@ impl Orchestrator {
                 }
             }
             Change::VolumeSet(Delta { old, new }) => {
-                for set in old.iter().chain(new) {
-                    let tasks = set.nodes().flat_map(|node| store.node_tasks(node));
-                    self.queue
-                        .slots
-                        .extend(tasks.filter(|task| set.is_mounted_by(task)).map(|task| Slot::of(task)));
-                }
+                old.iter()
+                    .chain(new)
+                    .flat_map(|set| &set.names)
+                    .for_each(|name| self.volume_changed(store, name));
+            }
+            Change::Volume(Delta { old, new }) => {
+                old.iter().chain(new).take(1).for_each(|volume| self.volume_changed(store, &volume.name));
             }
             Change::Cluster(_) | Change::Network(_) | Change::Secret(_) | Change::Config(_) => {}
         }
@@ -104,6 +107,14 @@ impl Orchestrator {
     /// failed.
     pub(crate) fn requeue(&mut self, service: ServiceId) {
         self.queue.services.insert(service);
+    }
+
+    /// Queues the slots that mount the volume `name`, and the global services that may start or stop because of it.
+    fn volume_changed(&mut self, store: &Store, name: &str) {
+        self.queue.slots.extend(store.volume_tasks(name).map(|task| Slot::of(task)));
+        self.queue
+            .services
+            .extend(store.volume_services(name).map(|it| it.id).filter(|id| self.globals.contains(id)));
     }
 
     fn service_changed(&mut self, store: &Store, delta: &Delta<Service>) {
@@ -129,6 +140,15 @@ impl Orchestrator {
     /// If the node went down (see `leader/liveness.rs`), `slot_reconciler::reconcile` later replaces its tasks.
     fn node_changed(&mut self, store: &Store, delta: &Delta<Node>) {
         let Some(node) = delta.new.as_ref().or(delta.old.as_ref()) else { return };
+        let facts = |node: &Arc<Node>| (node.status.state, node.description.volumes.clone());
+        if delta.old.as_ref().map(facts) != delta.new.as_ref().map(facts) {
+            // The node's copies decide whether volumes on other nodes are usable.
+            if delta.old.iter().filter_map(|old| old.description.volumes.as_ref()).any(|it| it.is_outdated) {
+                store.volumes().for_each(|volume| self.volume_changed(store, &volume.name));
+            }
+            let copies = delta.old.iter().chain(&delta.new).flat_map(|node| node.volume_copies());
+            copies.for_each(|(name, _)| self.volume_changed(store, name));
+        }
         if let (Some(old), Some(new)) = (&delta.old, &delta.new)
             && is_same_for_placement(old, new)
         {

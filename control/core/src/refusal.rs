@@ -103,6 +103,16 @@ pub enum Refusal {
     /// A requested move of a local volume is not possible.
     #[error("cannot move volume {name}: {reason}")]
     VolumeCannotMove { name: String, reason: String },
+    /// A request conflicts with the scope or the state of a volume. `reason` also names the alternatives.
+    #[error("volume {name} {reason}")]
+    VolumeConflict { name: String, reason: String },
+    /// A node that is about to leave or be removed has the only current copy of volumes that services mount.
+    #[error(
+        "node {node} has the only current copy of these volumes: {}; drain the node or run `meshctl volume move` \
+         first. With --force, their tasks wait until the node joins again or you run `meshctl volume use`",
+        volumes.join(", ")
+    )]
+    VolumesAtRisk { node: String, volumes: Vec<String> },
     /// Another service already publishes the port.
     #[error("port '{port}' is already in use by service '{name}' ({service}) as {usage}")]
     PortTaken {
@@ -262,6 +272,8 @@ impl Refusal {
             | Self::NoPreviousSpec { .. }
             | Self::PinnedByVolumes { .. }
             | Self::VolumeCannotMove { .. }
+            | Self::VolumeConflict { .. }
+            | Self::VolumesAtRisk { .. }
             | Self::NodeNotDown { .. }
             | Self::NodeIsManager { .. }
             | Self::NodeNotManager { .. }

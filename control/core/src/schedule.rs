@@ -21,13 +21,14 @@ mod score;
 #[cfg(test)]
 mod tests;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::draft::{Draft, with_state};
 use crate::id::{NodeId, TaskId};
-use crate::object::{Node, Task, TaskState};
-use crate::spec::Availability;
-use crate::store::{Change, Delta, Store};
+use crate::object::{Node, Service, Task, TaskState};
+use crate::spec::{Availability, ResourceAmount};
+use crate::store::{Change, Delta, Store, VolumeGroup, VolumeObstacle};
 use candidates::Candidates;
 use failures::Failures;
 use filter::Explanation;
@@ -43,18 +44,26 @@ pub(crate) struct Scheduler {
     loads: NodeLoads,
     failures: Failures,
     pending: PendingTasks,
+    /// The pending tasks that wait for a volume with cluster scope or for a directory. They are not in `pending`.
+    blocked: BTreeSet<TaskId>,
+    /// Whether a change may have unblocked one of the `blocked` tasks.
+    is_recheck_due: bool,
 }
 
 impl Scheduler {
     pub(crate) fn new(store: &Store) -> Self {
         let mut pending = PendingTasks::default();
         store.tasks().filter(|task| is_pending(task)).for_each(|task| pending.add(task));
-        Self { loads: NodeLoads::new(store), failures: Failures::default(), pending }
+        let (loads, failures) = (NodeLoads::new(store), Failures::default());
+        Self { loads, failures, pending, blocked: BTreeSet::new(), is_recheck_due: false }
     }
 
     /// Updates the node loads and pending tasks from a change to the store. `change` is either committed or part of the
     /// transaction that is being built.
     pub(crate) fn observe(&mut self, change: &Change) {
+        if matches!(change, Change::Node(_) | Change::Service(_) | Change::Volume(_) | Change::VolumeSet(_)) {
+            self.recheck_volumes();
+        }
         match change {
             Change::Node(Delta { old, new }) => {
                 let Some(node) = new.as_ref().or(old.as_ref()).map(|node| node.id) else { return };
@@ -72,6 +81,9 @@ impl Scheduler {
                 if let (Some(old), Some(new)) = (old, new) {
                     self.failures.record(old, new);
                 }
+                if new.as_ref().is_none_or(|task| task.status.state.is_final()) {
+                    self.recheck_volumes();
+                }
                 self.set_task(task.id, new.as_ref());
             }
             Change::VolumeSet(Delta { new: Some(set), .. }) => self.pending.requeue_bound(set.node),
@@ -80,12 +92,18 @@ impl Scheduler {
             | Change::Service(_)
             | Change::Secret(_)
             | Change::Config(_)
-            | Change::VolumeSet(_) => {}
+            | Change::VolumeSet(_)
+            | Change::Volume(_) => {}
         }
     }
 
+    /// Queues the tasks that wait for a volume for another scheduling attempt.
+    pub(crate) fn recheck_volumes(&mut self) {
+        self.is_recheck_due = !self.blocked.is_empty();
+    }
+
     pub(crate) fn has_work(&self) -> bool {
-        self.pending.is_due()
+        self.pending.is_due() || self.is_recheck_due
     }
 
     /// Resets the scheduler's view of the task `id`. Call this when a transaction changed the task but failed to
@@ -102,6 +120,7 @@ impl Scheduler {
         } else {
             self.loads.set_task(id, task);
         }
+        self.blocked.remove(&id);
         match task.filter(|task| is_pending(task)) {
             Some(_) if self.pending.has(id) => {}
             Some(task) => self.pending.add(task),
@@ -121,6 +140,11 @@ impl Scheduler {
 
     /// Assigns pending tasks to nodes, until `draft`, the transaction being built, reaches its size limit.
     pub(crate) fn plan(&mut self, draft: &mut Draft<'_>) {
+        if std::mem::take(&mut self.is_recheck_due) {
+            for id in std::mem::take(&mut self.blocked) {
+                self.set_task(id, draft.store().task(id));
+            }
+        }
         while !draft.is_full()
             && let Some(task) = self.pending.next_preassigned()
         {
@@ -135,18 +159,81 @@ impl Scheduler {
     }
 
     /// Returns the nodes that could run `task` now, best first. Does not reserve any resources on those nodes.
-    pub(crate) fn rank_nodes<'a>(
-        &'a self,
-        task: &'a Task,
-        draft: &Draft<'_>,
-    ) -> impl Iterator<Item = NodeId> + use<'a> {
+    fn rank_nodes(&self, task: &Task, draft: &Draft<'_>) -> Vec<NodeId> {
         let scorer = self.scorer(task, draft);
         let mut candidates = Candidates::new(scorer);
-        std::iter::from_fn(move || candidates.take_best(scorer))
+        std::iter::from_fn(move || candidates.take_best(scorer)).collect()
+    }
+
+    /// Returns the nodes that could run all tasks of `group` with their services' current specs, best first. Prefers the
+    /// nodes that also suit the services without tasks. The tasks that are assigned to `home` need no further resources.
+    pub(crate) fn rank_for_volumes(
+        &self,
+        draft: &Draft<'_>,
+        group: &VolumeGroup,
+        home: Option<NodeId>,
+    ) -> Vec<NodeId> {
+        let (mut samples, mut total) = (BTreeMap::new(), ResourceAmount::default());
+        let is_home = |task: &Task| task.status.state >= TaskState::Assigned && task.node == home;
+        let arriving = group.tasks.iter().filter(|task| !is_home(task));
+        for service in arriving.filter_map(|task| group.services.get(&task.service)) {
+            let needs = service.spec.task.resources.reservations;
+            total.nano_cpus = total.nano_cpus.saturating_add(needs.nano_cpus);
+            total.memory_bytes = total.memory_bytes.saturating_add(needs.memory_bytes);
+            samples.entry(service.id).or_insert_with(|| Task::sample(service, 1));
+        }
+        let is_active = |service: &&Arc<Service>| {
+            service.spec.mode.is_global() || group.tasks.iter().any(|task| task.service == service.id)
+        };
+        let active: Vec<_> = group.services.values().filter(is_active).collect();
+        let mut samples = samples.into_values();
+        let Some(mut first) = samples.next().or_else(|| Some(Task::sample(active.first()?, 1))) else {
+            return Vec::new();
+        };
+        Arc::make_mut(&mut first.spec).resources.reservations = total;
+        let mut nodes = self.rank_nodes(&first, draft);
+        for other in samples {
+            let fitting = self.rank_nodes(&other, draft);
+            nodes.retain(|node| fitting.contains(node));
+        }
+        let suits = |node: &NodeId, service: &Service| {
+            self.loads.get(*node).is_some_and(|(node, _)| is_suitable(node, &service.spec.task))
+        };
+        nodes.retain(|node| active.iter().all(|service| suits(node, service)));
+        for pin in group.tasks.iter().filter_map(|task| draft.store().directory_pin(task)) {
+            nodes.retain(|node| *node == pin.node);
+        }
+        nodes.sort_by_key(|node| !group.services.values().all(|service| suits(node, service)));
+        nodes
+    }
+
+    /// Sets a task aside if it mounts a volume with cluster scope and cannot start on that volume's node yet, or if
+    /// it cannot start on the node that has its directories. Returns whether it did.
+    fn block_for_volumes(&mut self, draft: &mut Draft<'_>, task: &Task) -> bool {
+        let store = draft.store();
+        let is_there = || store.volumes_of(task).is_some_and(|set| Some(set.next_node()) == task.node);
+        let why = match store.task_obstacle(task) {
+            None if store.directory_pin(task).is_some_and(|pin| Some(pin.node) != task.node) => {
+                store.describe_directory_pin(task).unwrap_or_default()
+            }
+            None if !store.has_cluster_volumes(task) || is_there() => return false,
+            None | Some((_, VolumeObstacle::Preparing)) => String::new(),
+            Some((_, VolumeObstacle::Unplaced)) if self.rank_nodes(task, draft).is_empty() => {
+                Explanation::of(&self.loads, task).to_string()
+            }
+            Some((name, obstacle)) => store.describe_wait(name, obstacle),
+        };
+        explain(draft, task, &why);
+        self.pending.remove(task.id);
+        self.blocked.insert(task.id);
+        true
     }
 
     fn place_preassigned(&mut self, draft: &mut Draft<'_>, id: TaskId) {
         let Some(task) = draft.store().task(id).cloned() else { return };
+        if self.block_for_volumes(draft, &task) {
+            return;
+        }
         let outgoing = self.exclude_outgoing(draft, &task);
         let host = task.node.and_then(|node| self.loads.get(node));
         let mut why = Explanation::default();
@@ -204,6 +291,29 @@ impl Scheduler {
                 self.pending.remove(id);
                 continue;
             };
+            if draft.store().has_cluster_volumes(&task) || draft.store().directory_pin(&task).is_some() {
+                // Only the node that has its data can run the task.
+                self.pending.remove(id);
+                if !self.block_for_volumes(draft, &task) {
+                    self.pending.add(&task);
+                }
+                continue;
+            }
+            if let Some(node) = self.inherited_node(draft, &task) {
+                self.assign(
+                    draft,
+                    &task,
+                    node,
+                    "scheduler assigned task to the node of its anonymous volumes",
+                );
+                candidates = Candidates::new(self.scorer(example, draft));
+                continue;
+            }
+            if awaits_predecessor(draft.store(), &task) {
+                self.pending.remove(id);
+                self.blocked.insert(id);
+                continue;
+            }
             let Some(node) = candidates.take_best(self.scorer(example, draft)) else {
                 self.pending.mark_unschedulable(key, Explanation::of(&self.loads, example));
                 return;
@@ -211,6 +321,19 @@ impl Scheduler {
             self.assign(draft, &task, node, "scheduler assigned task to node");
             candidates.put_back(self.scorer(example, draft), node);
         }
+    }
+
+    /// Returns the node of the anonymous volumes that `task` inherits, if the task can use them there. A crash loop
+    /// does not make the task leave its data. Only a node that keeps failing to start the tasks does.
+    fn inherited_node(&self, draft: &Draft<'_>, task: &Task) -> Option<NodeId> {
+        let node = task.inherited?.node;
+        let ended = draft.store().slot_tasks(task.service, task.slot).filter(|it| it.status.state.is_final());
+        let was_declined = ended.max_by_key(|it| it.age()).is_some_and(|last| {
+            last.status.state == TaskState::Shutdown && !last.local_data().has_anonymous_volumes
+        });
+        let is_faulty = was_declined && self.failures.recent_failures(task, node, draft.now()) > 0;
+        self.scorer(task, draft).admitted(node)?;
+        (!is_faulty && !would_overlap(draft.store(), task, node)).then_some(node)
     }
 
     /// Sets the "no suitable node" error on each task of the group `key` that could not be placed. Stops when `draft`,
@@ -234,6 +357,9 @@ impl Scheduler {
         let claimed = self.loads.get(node).and_then(|(node, load)| generic::claim(node, &load.generic, task));
         let mut task = with_state(task, TaskState::Assigned, message, "", draft.now());
         task.node = Some(node);
+        task.inherited =
+            task.inherited.filter(|it| it.node != node || !would_overlap(draft.store(), &task, node));
+        task.stamps = draft.store().stamps_for(&task);
         task.generic = claimed.unwrap_or_default();
         let id = task.id;
         draft.put_task(task);
@@ -241,13 +367,36 @@ impl Scheduler {
     }
 }
 
+/// Returns whether `task` could run on `node` at the same time as another task of its replica. A task with the desired
+/// state `Ready` waits for the retired tasks to end.
+fn would_overlap(store: &Store, task: &Task, node: NodeId) -> bool {
+    let others = store.slot_tasks(task.service, task.slot).filter(|other| other.id != task.id);
+    others.filter(|other| other.node == Some(node)).any(|other| {
+        (TaskState::Assigned..=TaskState::Running).contains(&other.status.state)
+            && (other.should_run() || task.desired_state != TaskState::Ready)
+    })
+}
+
+/// Returns whether a stopping task may still hold ports or resources that `task` needs on the node of its anonymous
+/// volumes.
+fn awaits_predecessor(store: &Store, task: &Task) -> bool {
+    let node = task.inherited.and_then(|it| store.node(it.node));
+    node.filter(|node| takes_tasks(node) && is_suitable(node, &task.spec)).is_some_and(|node| {
+        let is_stopping = |other: &Arc<Task>| {
+            other.node == Some(node.id) && !other.should_run() && !other.status.state.is_final()
+        };
+        task.desired_state == TaskState::Ready && store.slot_tasks(task.service, task.slot).any(is_stopping)
+    })
+}
+
 /// Relaxes the scheduling filters for a task whose volumes are still on `node`, so that the task can run there until
 /// they move. Returns modified copies of the node and the task, or `None` if the task has no volumes on the node.
 ///
 /// A drained node is always treated as active. If the last volume move failed or could not start, a paused node is also
-/// treated as active and the task's placement constraints are ignored.
+/// treated as active and the task's placement constraints are ignored. Directories count as such a failure.
 fn waive_for_volumes(store: &Store, node: &Node, task: &Task) -> Option<(Node, Task)> {
-    let has_failed = store.volumes_of(task).filter(|set| set.node == node.id)?.error.is_some();
+    let has_failed = store.pinned_node(task) == Some(node.id)
+        || store.volumes_of(task).filter(|set| set.next_node() == node.id)?.error.is_some();
     let (mut node, mut task) = (node.clone(), task.clone());
     if has_failed || node.spec.availability == Availability::Drain {
         node.spec.availability = Availability::Active;

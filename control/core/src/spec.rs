@@ -92,6 +92,13 @@ impl ServiceSpec {
         task.node_volumes().next().is_some() && !self.labels.parsed().move_without_data
     }
 
+    /// Returns the service's labels in the form in which a task stores them for its templates.
+    pub(crate) fn template_labels(&self) -> impl Iterator<Item = (String, String)> {
+        self.labels
+            .iter()
+            .map(|(key, value)| (format!("{}{key}", label::SERVICE_LABEL_PREFIX), value.clone()))
+    }
+
     /// Returns whether new TCP connections to the address of a stopping or ended task are redirected to the service's
     /// other tasks.
     ///

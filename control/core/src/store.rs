@@ -16,12 +16,14 @@ mod history;
 mod index;
 mod integrity;
 mod kept_addresses;
+mod local_data;
 mod lookup;
 mod read;
 mod snapshot;
 #[cfg(test)]
 mod tests;
 mod transaction;
+mod volume_status;
 mod volumes;
 
 use std::net::IpAddr;
@@ -29,8 +31,8 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 
-use crate::id::{ConfigKind, NetworkId, NodeId, SecretKind, ServiceId, TaskId, VolumeSetId};
-use crate::object::{Cluster, Network, Node, Service, Task, VolumeSet};
+use crate::id::{ConfigKind, NetworkId, NodeId, SecretKind, ServiceId, TaskId, VolumeKey, VolumeSetId};
+use crate::object::{Cluster, Network, Node, Service, Task, Volume, VolumeSet};
 use crate::port::{Port, Protocol};
 use crate::spec::TaskSpec;
 
@@ -40,6 +42,8 @@ pub use format::{DecodeError, SNAPSHOT_MAX, TRANSACTION_MAX, decode};
 pub use history::{HISTORY_CHANGES, History};
 pub use lookup::{LookupError, ObjectKind, pick_one};
 pub use transaction::{Change, Conflict, Delta, Expect, Key, Object, Transaction, UniqueValue, Write};
+pub use volume_status::{StampOrder, VolumeObstacle};
+pub(crate) use volumes::VolumeGroup;
 
 /// The state of the cluster as of one Raft log entry.
 ///
@@ -80,6 +84,7 @@ pub struct Store {
     secrets: ContentTable<SecretKind>,
     configs: ContentTable<ConfigKind>,
     volume_sets: OrdMap<VolumeSetId, Arc<VolumeSet>>,
+    volumes: OrdMap<VolumeKey, Arc<Volume>>,
     /// The audit trail, by sequence number.
     audit: OrdMap<u64, Arc<AuditRecord>>,
     /// The most recently allocated address in each network. The search for the next address starts after it.
@@ -101,4 +106,12 @@ pub struct Store {
     ingress: Option<NetworkId>,
     volume_names: OrdSet<(String, VolumeSetId)>,
     volume_nodes: OrdSet<(NodeId, VolumeSetId)>,
+    /// The services whose tasks all mount a volume, by the volume's name.
+    volume_services: OrdSet<(String, ServiceId)>,
+    /// The tasks that mount a volume and have not ended, by the volume's name.
+    volume_tasks: OrdSet<(String, TaskId)>,
+    /// The nodes that report a copy of a volume, by the volume's name.
+    volume_copies: OrdSet<(String, NodeId)>,
+    /// The nodes whose volume reports come from a cluster backup.
+    outdated_reports: OrdSet<NodeId>,
 }

@@ -16,7 +16,7 @@ use crate::content::Data;
 use crate::id::NodeId;
 use crate::label::SERVICE_LABEL_PREFIX;
 use crate::name;
-use crate::object::Task;
+use crate::object::{Task, VOLUME_NAME_MAX};
 
 /// Maximum total cost of parsing and rendering all templates of one task. `Budget` measures cost in bytes. This limit
 /// allows about 130,000 evaluation steps, or several templates of the maximum size.
@@ -167,6 +167,20 @@ impl<'a> Context<'a> {
             }
         })
     }
+}
+
+/// Returns the value for [`Task::volumes`]. A template stays unexpanded if it depends on the task's ID or node, or if
+/// it does not produce a name.
+pub(crate) fn volume_names(task: &Task) -> Vec<String> {
+    let context = Context::new(TaskValues { task, node: NodeId::from_bits(0), hostname: "", arch: "" });
+    let render = |name: &str| {
+        // In a global service, the slot is the node's ID.
+        let is_stable = ![".Node", ".Task.ID", ".Task.Name"].iter().any(|field| name.contains(field))
+            && (task.slot > 0 || !name.contains(".Slot"));
+        let rendered = is_stable.then(|| context.render(name).ok()).flatten();
+        rendered.filter(|name| name.len() <= VOLUME_NAME_MAX).unwrap_or_else(|| name.to_owned())
+    };
+    task.spec.node_volumes().map(render).collect()
 }
 
 /// Replaces each `{{...}}` action in the host name template `text` with the letter `x`, so that the result can be

@@ -5,12 +5,14 @@
 
 mod agent;
 mod cluster;
+mod disk;
 mod helpers;
 mod scheduler_harness;
 mod spec;
 
 pub use agent::{Behaviour, FakeAgent};
 pub use cluster::{Sent, VirtualCluster};
+pub use disk::{Disk, DiskCopy};
 pub use helpers::scale_service;
 pub use scheduler_harness::SchedulerHarness;
 pub use spec::{init_request, join_request, network_spec, service_spec, volume};

@@ -11,6 +11,7 @@ use mesh_agent::image_gc::{FetchedImages, ImageCollector};
 use mesh_agent::network::{Network, dns_socket, remove_dns_table, stop_dns_server};
 use mesh_agent::saved_state::{SavedState, SavedStateFile};
 use mesh_agent::session::{self, CloseReason, SessionSettings, SessionState};
+use mesh_agent::volume_reporter;
 use mesh_api_server::engine::{Attachments, Engine};
 use mesh_api_server::observe::traffic::recorder::TrafficRecorder;
 use mesh_api_server::remote_api::RemoteApi;
@@ -64,6 +65,8 @@ pub struct ActiveNode {
     standalone: Option<StandaloneContainers>,
     agent: AgentHandle,
     session: watch::Receiver<SessionState>,
+    /// The RPC channel to the current manager, or `None` between sessions.
+    pub(crate) manager_channel: watch::Receiver<Option<tonic::transport::Channel>>,
     /// The error of the last scheduled backup, if it failed.
     pub(crate) backup_failure: watch::Receiver<Option<String>>,
     running: Mutex<Option<Running>>,
@@ -136,8 +139,7 @@ impl ActiveNode {
         let backups = LocalBackups { policy: config.backups.clone(), node: membership.node };
         let (report_failure, backup_failure) = watch::channel(None);
         essential::spawn("scheduled backups", backups.run(lifecycle.phase(), backup_key, report_failure));
-        let (agent, inbox) = channel();
-        let (to_manager, manager_channel) = watch::channel(None);
+        let ((agent, inbox), (to_manager, manager_channel)) = (channel(), watch::channel(None));
         let (to_images, image_channel) = watch::channel(None);
         let settings = SessionSettings {
             node: membership.node,
@@ -153,6 +155,7 @@ impl ActiveNode {
         let agent_cancel = CancellationToken::new();
         let stop_agent = agent_cancel.clone().drop_guard();
         report_support(config, membership.runtime, agent_cancel.clone()).await;
+        report_volumes(config, &membership, &agent, &agent_cancel);
         let (session_state, session, end_session) = spawn_session(settings, managers.clone(), saved);
         essential::spawn("manager list writer", membership_file.clone().persist_managers(managers.watch()));
         essential::spawn("role writer", membership_file.clone().follow(agent.role_spec.clone()));
@@ -162,10 +165,9 @@ impl ActiveNode {
             managers: managers.clone(),
         };
         essential::spawn("manager rediscovery", listening.run(session_state.clone(), agent_cancel.clone()));
-        let files = state.identity();
         let renewing = CertificateRenewer {
             keys: keys.clone(),
-            files: files.clone(),
+            files: state.identity(),
             tls: tls.clone(),
             managers: managers.watch(),
             role_spec: agent.role_spec.clone(),
@@ -185,12 +187,12 @@ impl ActiveNode {
                 });
                 let attachments = (membership.runtime == NodeRuntime::Docker).then(|| {
                     let engine = Engine::at(config.docker_socket.clone());
-                    Attachments::open(Arc::clone(&runtime), engine, manager_channel, agent_cancel)
+                    Attachments::open(Arc::clone(&runtime), engine, manager_channel.clone(), agent_cancel)
                 });
                 Ok(Self {
                     membership_file,
                     keys,
-                    files,
+                    files: state.identity(),
                     tls,
                     managers,
                     lifecycle,
@@ -202,6 +204,7 @@ impl ActiveNode {
                     standalone,
                     agent,
                     session: session_state,
+                    manager_channel,
                     backup_failure,
                     running: Mutex::new(Some(running)),
                 })
@@ -377,6 +380,15 @@ async fn remove_tasks(runtime: &dyn Runtime) {
         }
     });
     join_all(removals).await;
+}
+
+/// Reports the node's volumes to the leader until `stop` is cancelled.
+fn report_volumes(config: &Config, membership: &Membership, agent: &AgentHandle, stop: &CancellationToken) {
+    let (describer, volumes) = (config.describer.clone(), membership.runtime.config(config).volumes());
+    essential::spawn(
+        "volume reporter",
+        volume_reporter::run(describer, volumes, agent.clone(), stop.clone()),
+    );
 }
 
 /// Opens the dataplane and the runtime, then starts the agent, which adopts any existing tasks.

@@ -74,6 +74,13 @@ impl LocalBackups {
         self.blocking(move |backups| backups.write(kind, &store, Timestamp::now())).await
     }
 
+    /// Returns the time of the newest backup in seconds since the Unix epoch, or 0 if there is none. Blocking.
+    pub fn newest(&self) -> u64 {
+        let all =
+            [BackupKind::Scheduled, BackupKind::Upgrade].map(|kind| self.list(kind).unwrap_or_default());
+        all.iter().flatten().filter_map(|(time, _)| time.as_second().try_into().ok()).max().unwrap_or(0)
+    }
+
     /// Writes scheduled backups whenever this node is an active manager. `key` is the key that encrypts the existing
     /// backups, if known. Publishes the error of the latest attempt, if any, on `failure`. Returns when the manager's
     /// supervisor has stopped.

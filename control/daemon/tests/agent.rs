@@ -155,6 +155,8 @@ async fn with_task(runs: bool) -> (FakeRuntime, TaskId) {
         networks: Vec::new(),
         host_ports: Vec::new(),
         standalone: None,
+        stamps: [].into(),
+        volume_creator: None,
         files: Vec::new(),
     };
     runtime.prepare(&launch).await.unwrap();

@@ -14,13 +14,14 @@ pub fn mount(mount: &Mount, names: &Names<'_>) -> Result<WireMount, ComposeError
     let mut converted = WireMount {
         kind: mount.kind.clone(),
         source: mount.source.clone(),
-        target: absolute(&mount.target),
+        target: mount.absolute_target(),
         read_only: mount.read_only,
         consistency: mount.consistency.clone(),
-        bind_options: mount
-            .bind
-            .as_ref()
-            .map(|bind| BindOptions { propagation: bind.propagation.clone(), ..BindOptions::default() }),
+        bind_options: mount.bind.as_ref().map(|bind| BindOptions {
+            propagation: bind.propagation.clone(),
+            create_mountpoint: bind.create_host_path == Some(true),
+            ..BindOptions::default()
+        }),
         volume_options: None,
         tmpfs_options: mount.tmpfs.as_ref().map(|tmpfs| TmpfsOptions {
             size_bytes: tmpfs.size,
@@ -32,11 +33,6 @@ pub fn mount(mount: &Mount, names: &Names<'_>) -> Result<WireMount, ComposeError
         (converted.source, converted.volume_options) = volume(mount, names)?;
     }
     Ok(converted)
-}
-
-/// Returns the mount target as an absolute path. Like `docker compose`, treats a relative target as relative to `/`.
-fn absolute(target: &str) -> String {
-    if target.starts_with('/') { target.to_owned() } else { format!("/{}", target.trim_start_matches("./")) }
 }
 
 /// Checks that the options and the source are valid for the mount's type.

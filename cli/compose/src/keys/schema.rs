@@ -265,7 +265,7 @@ pub static VOLUME_MOUNT: Keys = Keys {
 static BIND: Keys = keys(&[
     key("propagation", Shape::Text),
     ignored("selinux", SELINUX),
-    ignored("create_host_path", "create the path on every node that can run the service"),
+    key("create_host_path", Shape::Boolean).keep_blank(),
     unsupported("recursive", "mounts below the source are always included; remove the key"),
 ]);
 

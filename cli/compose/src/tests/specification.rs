@@ -77,13 +77,13 @@ fn ports_bound_to_localhost_set_loopback_ports_label() {
 }
 
 #[test]
-fn relative_read_only_file_mounts_become_configs_or_secrets() {
+fn relative_file_mounts_become_configs_or_secrets() {
     let container = container(
-        "@volumes: ['./a.env:/etc/a:ro', './private.key:/etc/key:ro', './a.env:/rw', '/stack/a.env:/abs:ro', './dir:/d:ro']",
+        "@volumes: ['./a.env:/etc/a:ro', './private.key:/etc/key:ro', './a.env:/rw', '/stack/a.env:/abs:ro']",
     );
     let targets: Vec<_> =
         container["Mounts"].as_array().unwrap().iter().map(|mount| &mount["Target"]).collect();
-    assert_eq!(targets, ["/rw", "/abs", "/d"]);
+    assert_eq!(targets, ["/abs"]);
     assert_eq!(
         container["Configs"][0]["File"],
         json!({"Name": "/etc/a", "UID": "0", "GID": "0", "Mode": 0o444})
@@ -106,7 +106,7 @@ services:
     let web = container(file);
     assert_eq!(
         (&web["Env"], &web["Mounts"][0]["Source"]),
-        (&json!(["A=1", "B=2"]), &json!("/stack/sub/data"))
+        (&json!(["A=1", "B=2"]), &json!("shop_dir.sub.data"))
     );
 }
 

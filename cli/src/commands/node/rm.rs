@@ -17,7 +17,7 @@ pub struct RmArgs {
     /// Node names or IDs
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
-    /// Force remove a node from the swarm, such as a manager that is permanently lost
+    /// Force remove a node from the swarm, such as a manager that is permanently lost or a node with the only copy of a volume
     #[arg(short, long)]
     force: bool,
 }
@@ -40,7 +40,7 @@ pub async fn run(args: &RmArgs, client: &Client, output: &mut Output) -> Result<
 async fn abandoned_volumes(name: &str, client: &Client) -> Result<Vec<String>, CliError> {
     let describe = |task: &str, volume: &str| {
         format!(
-            "warning: volume {volume} stays on {name}; task {task} gets an empty volume unless you restored a copy"
+            "warning: volume {volume} stays on {name}; task {task} waits for it, or starts empty if it has node scope"
         )
     };
     volume_notes(&client.node(name).await?, client, describe).await

@@ -6,6 +6,7 @@ use mesh_api::engine::service::{Service, ServiceSpec};
 use mesh_api::policy::unknown_caller_warning;
 use mesh_compose::ResolveImage;
 
+use super::directories;
 use super::plan::{Deployment, StackFlags, keep_image};
 use super::rm::{RemovalOutcome, remove_services};
 use crate::client::{Client, ContentKind, ImageOptions};
@@ -19,7 +20,7 @@ use crate::output::Output;
 /// Arguments of `meshctl stack deploy`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  meshctl stack deploy -c stack.yml shop\n  meshctl stack deploy -c stack.yml -c production.yml --prune --detach=false shop"
+    after_help = "Examples:\n  meshctl stack deploy -c stack.yml shop\n  meshctl stack deploy -c stack.yml -c production.yml --prune --detach=false shop\n  meshctl stack deploy -c compose.yaml --fill-volumes yes shop"
 )]
 pub struct DeployArgs {
     #[command(flatten)]
@@ -81,6 +82,7 @@ pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Res
         Err(error) => return Err(error),
     }
     let Deployment { stack, existing, pruned, .. } = deployment;
+    directories::create_volumes(&stack, args.stack.fill_volumes, client, output).await?;
     for network in &stack.networks {
         output.line(&format!("Creating network {}", network.name))?;
         client
@@ -93,6 +95,9 @@ pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Res
         for content in contents {
             put_content(kind, content, client, output).await?;
         }
+    }
+    for name in ServiceSpec::shared_volumes(&stack.services).into_iter().chain(directories::shared(&stack)) {
+        client.share_volume(name).await?;
     }
     // A network policy rule may name a service of this stack that has not been created yet. Suppress the daemon's
     // warnings about such rules.

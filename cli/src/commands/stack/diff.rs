@@ -7,6 +7,7 @@ use mesh_api::engine::service::ServiceSpec;
 use mesh_compose::{IMAGE_LABEL, ResolveImage};
 use serde_json::Value;
 
+use super::directories;
 use super::plan::{Deployment, StackFlags};
 use crate::client::Client;
 use crate::error::CliError;
@@ -30,8 +31,13 @@ pub async fn run(args: &DiffArgs, client: &Client, output: &mut Output) -> Resul
     let deployment = Deployment::read(&args.stack, client, output).await?;
     // Planning does not resolve tags to digests, so treat an image as changed only if its name has changed.
     let plan = deployment.plan(|_| ResolveImage::Changed, client).await?;
-    let mut lines: Vec<_> =
-        deployment.stack.networks.iter().map(|it| format!("+ network {}", it.name)).collect();
+    let paths = &deployment.stack.client_paths;
+    for line in &paths.report {
+        output.note(line);
+    }
+    let volume = |it| format!("+ volume {}", directories::describe(it, args.stack.fill_volumes));
+    let mut lines: Vec<_> = paths.new_volumes.iter().map(volume).collect();
+    lines.extend(deployment.stack.networks.iter().map(|it| format!("+ network {}", it.name)));
     for (kind, contents) in [("secret", &plan.secrets), ("config", &plan.configs)] {
         lines.extend(contents.iter().filter(|it| it.is_new).map(|it| format!("+ {kind} {}", it.version)));
     }

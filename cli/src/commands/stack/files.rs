@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use mesh_compose::{Compose, ComposeError, FileInfo, LoadContext, SourceFile};
+use mesh_compose::{Compose, ComposeError, Deployed, FileInfo, LoadContext, SourceFile};
 
 use crate::error::CliError;
 use crate::output::Output;
@@ -55,6 +55,9 @@ impl FileFlags {
             base_dir: std::env::current_dir()?.join(base_dir),
             read: read_file,
             stat,
+            list: |dir| std::fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect(),
+            real_path: Path::canonicalize,
+            deployed: Deployed::default(),
             profiles: self.profile.clone(),
         };
         context.add_env_files(&self.env_file)?;

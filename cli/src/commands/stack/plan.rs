@@ -10,6 +10,7 @@ use mesh_api::engine::service::{Service, ServiceSpec};
 use mesh_api::mesh::{PlannedContent, StackPlan, StackProblem, StackRequest};
 use mesh_compose::{Compose, IMAGE_LABEL, ResolveImage, Stack};
 
+use super::directories::{self, Fill};
 use super::files::{FileFlags, warn};
 use super::name::{stack_name, with_stack};
 use crate::client::Client;
@@ -29,6 +30,10 @@ pub struct StackFlags {
     /// Prune services that are no longer referenced
     #[arg(long)]
     prune: bool,
+    /// Whether a writable directory with content, such as ./data, fills the new volume that replaces it. An existing
+    /// volume is never changed [default: ask]
+    #[arg(long, value_name = "ANSWER")]
+    pub fill_volumes: Option<Fill>,
 }
 
 /// The desired state of a stack from its Compose files, and the stack's currently deployed services.
@@ -46,18 +51,29 @@ impl Deployment {
     /// Reads the Compose files and the stack's existing objects, and prints warnings. Fails if a file is invalid, an
     /// external network is missing, or an existing network lacks a requested `encrypted` or `internal` setting.
     pub async fn read(flags: &StackFlags, client: &Client, output: &mut Output) -> Result<Self, CliError> {
-        let (compose, context) = flags.files.read(true, output)?;
+        let (compose, mut context) = flags.files.read(true, output)?;
         let name = flags.stack.as_deref().or(compose.name()).ok_or_else(|| {
             CliError::Usage(
                 "the stack has no name; pass one as an argument, or set `name` in the Compose file"
                     .to_owned(),
             )
         })?;
+        let filters = with_stack(Filters::default(), name);
+        let services = client.services(&filters).await?;
+        let container =
+            |it: &Service| Some((it.spec.name.clone(), it.spec.task_template.container_spec.clone()?));
+        context.deployed.containers = services.iter().filter_map(container).collect();
+        if compose.mounts_client_directory(&context) {
+            context.deployed.volumes = directories::volume_names(client).await?;
+        }
         let mut stack = compose.stack(name, &context)?;
         warn(&stack.warnings, output);
-        let filters = with_stack(Filters::default(), name);
+        directories::limit_host_path_creation(&mut stack, &context.deployed, client).await?;
+        if !compose.is_version_3 {
+            directories::reuse_anonymous_volumes(&mut stack, client).await?;
+        }
         let (mut existing, mut pruned) = (BTreeMap::new(), Vec::new());
-        for service in client.services(&filters).await? {
+        for service in services {
             if let Some(spec) = stack.services.iter_mut().find(|spec| spec.name == service.spec.name) {
                 spec.task_template.force_update = service.spec.task_template.force_update;
                 existing.insert(spec.name.clone(), service);

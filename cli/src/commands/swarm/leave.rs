@@ -10,7 +10,7 @@ use crate::output::Output;
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  meshctl swarm leave\n  meshctl swarm leave --force")]
 pub struct LeaveArgs {
-    /// Force this node to leave the swarm, ignoring warnings
+    /// Force this node to leave the swarm, even if it is a manager or has the only copy of a volume
     #[arg(short, long)]
     force: bool,
 }

@@ -36,6 +36,7 @@ const CLUSTER_FIELDS: &[(&str, &str)] = &[
     ("Name", "VOLUME NAME"),
     ("Node", "NODE"),
     ("Driver", "DRIVER"),
+    ("Scope", "SCOPE"),
     ("Tasks", "TASKS"),
     ("Status", "STATUS"),
 ];
@@ -48,10 +49,10 @@ pub async fn run(args: &LsArgs, client: &Client, output: &mut Output) -> Result<
             output.note(warning);
         }
         let row = |it: ClusterVolume| {
-            Row::new(CLUSTER_FIELDS, [it.name, it.node, it.driver, it.tasks.join(","), it.status])
+            Row::new(CLUSTER_FIELDS, [it.name, it.node, it.driver, it.scope, it.tasks.join(","), it.status])
         };
         let (columns, rows) =
-            (&["Name", "Node", "Driver", "Tasks", "Status"], volumes.into_iter().map(row).collect());
+            (&["Name", "Node", "Driver", "Scope", "Tasks", "Status"], volumes.into_iter().map(row).collect());
         return Listing { fields: CLUSTER_FIELDS, columns, rows }.show(&args.list, output);
     }
     let mut volumes = client.volumes(&args.list.filters()).await?;

@@ -68,7 +68,7 @@ pub struct RestoreArgs {
     /// Node on which to restore the volume [default: the node that has it]
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
-    /// Overwrite the volume's existing data, and stop the tasks that use the volume
+    /// Replace the volume's data, keep the old data as a stale volume, and restart the tasks that use the volume
     #[arg(short, long)]
     force: bool,
 }
@@ -113,7 +113,7 @@ pub async fn move_volume(args: &MoveArgs, client: &Client, output: &mut Output) 
     Ok(output.line(&format!("Moved {} to {node}.", volumes.join(", ")))?)
 }
 
-/// Downloads a tar archive of a volume. Warns if a task is using the volume.
+/// Downloads a tar archive of a volume. Warns if the selected copy is stale.
 pub async fn backup(args: &BackupArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let to_stdout = args.file.as_os_str() == "-";
     if to_stdout {
@@ -129,14 +129,8 @@ pub async fn backup(args: &BackupArgs, client: &Client, output: &mut Output) -> 
     let selected = volumes
         .iter()
         .filter(|it| it.name == args.volume && node.as_ref().is_none_or(|node| *node == it.node));
-    for volume in selected.filter(|volume| node.is_some() || !is_stale(volume)) {
-        if is_stale(volume) {
-            output.note(&format!("warning: the copy on {} is stale", volume.node));
-        } else if let Some(task) = volume.tasks.first() {
-            output.note(&format!(
-                "warning: task {task} is using the volume, so files that change during the backup can be inconsistent"
-            ));
-        }
+    for volume in selected.filter(|volume| node.is_some() && is_stale(volume)) {
+        output.note(&format!("warning: the copy on {} is stale", volume.node));
     }
     let path = format!(
         "/mesh/v1/volumes/{}/archive?node={}",
@@ -171,20 +165,34 @@ pub async fn restore(args: &RestoreArgs, client: &Client, output: &mut Output) -
     };
     let (name, node) = (percent_encode(&args.volume), encode(args.node.as_ref()));
     let path = format!("/mesh/v1/volumes/{name}/archive?node={node}&force={}", args.force);
-    let VolumeRestored { node, stopped } =
+    let VolumeRestored { node, stopped, restarted, previous, lacks_digest } =
         client.http().upload(Method::PUT, &path, archive.with_progress(ByteCounter::new("Sent"))).await?;
     for task in stopped {
-        output.note(&format!("stopped {task}, which used the old contents; its restart policy applies"));
+        let action = if restarted.contains(&task) { "restarting" } else { "stopped" };
+        output.note(&format!("{action} {task}, which used the old contents"));
+    }
+    if lacks_digest {
+        output.note("warning: the archive has no digest, so its contents could not be verified");
+    }
+    if !previous.is_empty() {
+        output.note(&format!(
+            "kept the old contents as the stale volume {previous}; to delete it, run `meshctl volume rm {previous}` \
+             on {node}"
+        ));
     }
     // Warn about tasks that use a volume with the same name on another node. Ignore a failure to list the volumes,
     // because the restore has already succeeded.
     let ClusterVolumes { volumes, .. } = client.http().get("/mesh/v1/volumes").await.unwrap_or_default();
     for other in volumes.iter().filter(|other| other.name == args.volume && other.node != node) {
         for task in &other.tasks {
-            output.note(&format!(
-                "warning: task {task} still uses the other volume of this name on {}",
-                other.node
-            ));
+            output.note(&if other.scope == "cluster" {
+                format!(
+                    "task {task} moves to {node}; its latest data stays on {} as a stale copy",
+                    other.node
+                )
+            } else {
+                format!("warning: task {task} still uses the other volume of this name on {}", other.node)
+            });
         }
     }
     Ok(output.line(&format!("Restored volume {} on {node}.", args.volume))?)

@@ -80,16 +80,7 @@ fn add_changed_fields(path: &str, old: &Value, new: &Value, changed: &mut Vec<St
 }
 
 fn stored(store: &Store, key: Key) -> Option<Object> {
-    match key {
-        Key::Cluster => store.cluster().cloned().map(Object::Cluster),
-        Key::Node(id) => store.node(id).cloned().map(Object::Node),
-        Key::Network(id) => store.network(id).cloned().map(Object::Network),
-        Key::Service(id) => store.service(id).cloned().map(Object::Service),
-        Key::Secret(id) => store.secrets().get(id).cloned().map(Object::Secret),
-        Key::Config(id) => store.configs().get(id).cloned().map(Object::Config),
-        Key::VolumeSet(id) => store.volume_set(id).cloned().map(Object::VolumeSet),
-        Key::Task(_) => None,
-    }
+    store.get(key).filter(|object| !matches!(object, Object::Task(_)))
 }
 
 /// Returns the kind, ID and name of `object`. Returns `None` for a task, and for a network that is marked as removed.
@@ -104,6 +95,7 @@ fn subject(object: &Object) -> Option<Subject> {
         Object::Secret(it) => ("secret", it.id.to_string(), it.spec.name.to_string()),
         Object::Config(it) => ("config", it.id.to_string(), it.spec.name.to_string()),
         Object::VolumeSet(it) => ("volume", it.id.to_string(), it.names.first().cloned().unwrap_or_default()),
+        Object::Volume(it) => ("volume", it.key().to_string(), it.name.clone()),
         Object::Network(_) | Object::Task(_) => return None,
     };
     Some(Subject { kind, id, name })
@@ -144,6 +136,9 @@ fn values(object: &Object) -> Value {
         Object::Secret(it) => json!({"Labels": it.spec.labels}),
         Object::Config(it) => json!({"Labels": it.spec.labels}),
         Object::VolumeSet(it) => json!({"Node": it.node.to_string(), "Move": it.transfer.is_some()}),
+        Object::Volume(it) => {
+            json!({"Scope": it.scope.to_string(), "Generation": it.stamp.map(|stamp| stamp.generation)})
+        }
         Object::Network(_) | Object::Task(_) => Value::Null,
     }
 }

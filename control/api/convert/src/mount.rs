@@ -72,11 +72,14 @@ fn bind(field: &str, wire: &WireMount) -> Result<MountSource, ConvertError> {
             format!("{name:?}: expected one of {}", Propagation::ALL.map(Propagation::as_str).join(", "));
         return Err(ConvertError::field(format!("{field}.BindOptions.Propagation"), reason));
     };
-    if (BindOptions { propagation: String::new(), ..options }) != BindOptions::default() {
-        let reason = "only Propagation can be set; remove the other bind options";
+    let create = options.create_mountpoint;
+    if (BindOptions { propagation: String::new(), create_mountpoint: false, ..options })
+        != BindOptions::default()
+    {
+        let reason = "only Propagation and CreateMountpoint can be set; remove the other bind options";
         return Err(ConvertError::unsupported(format!("{field}.BindOptions"), reason));
     }
-    Ok(MountSource::Bind { path: wire.source.clone(), propagation })
+    Ok(MountSource::Bind { path: wire.source.clone(), propagation, create })
 }
 
 fn volume(field: &str, wire: &WireMount) -> Result<MountSource, ConvertError> {
@@ -119,10 +122,12 @@ pub fn show(mount: &Mount) -> WireMount {
     let shown =
         WireMount { target: mount.target.clone(), read_only: mount.read_only, ..WireMount::default() };
     match &mount.source {
-        MountSource::Bind { path, propagation } => {
-            let options =
-                BindOptions { propagation: propagation.as_str().to_owned(), ..BindOptions::default() };
-            let bind_options = (*propagation != Propagation::default()).then_some(options);
+        MountSource::Bind { path, propagation, create } => {
+            let mut options = BindOptions { create_mountpoint: *create, ..BindOptions::default() };
+            if *propagation != Propagation::default() {
+                propagation.as_str().clone_into(&mut options.propagation);
+            }
+            let bind_options = Some(options).filter(|options| *options != BindOptions::default());
             WireMount { kind: "bind".to_owned(), source: path.clone(), bind_options, ..shown }
         }
         MountSource::Volume { name, driver, driver_options, labels, no_copy, subpath } => {
@@ -163,6 +168,7 @@ mod tests {
         for body in [
             r#"{"Type":"bind","Source":"/srv/{{.Task.Slot}}","Target":"/a","ReadOnly":true}"#,
             r#"{"Type":"bind","Source":"/","Target":"/a","BindOptions":{"Propagation":"rslave"}}"#,
+            r#"{"Type":"bind","Source":"/b","Target":"/a","BindOptions":{"CreateMountpoint":true}}"#,
             r#"{"Type":"volume","Source":"v","Target":"/a","VolumeOptions":{"Subpath":"b/c"}}"#,
             r#"{"Type":"volume","Target":"/a"}"#,
             r#"{"Type":"volume","Source":"v","Target":"/a","VolumeOptions":{"NoCopy":true,"Labels":{"a":"b"},

@@ -80,12 +80,21 @@ fn error_text(task: &Task, store: &Store) -> String {
     // has a node while it is still pending. Exclude tasks of global services (slot 0), which have a node for a
     // different reason.
     let is_bound = task.slot > 0 && task.node.is_some() && task.status.state == TaskState::Pending;
+    let may_wait =
+        task.should_run() && (task.status.state < TaskState::Starting || store.waits_for_node_recovery(task));
+    let obstacle = may_wait.then(|| store.task_obstacle(task)).flatten();
     if store.waits_for_node_recovery(task) && task.spec.container.labels.contains_key(ATTACHMENT) {
         "waiting until the attached container's node recovers".to_owned()
+    } else if let Some((name, obstacle)) = obstacle.filter(|(_, obstacle)| obstacle.name().is_some()) {
+        store.describe_wait(name, obstacle)
+    } else if let Some(text) = store.describe_directory_pin(task) {
+        text
     } else if store.waits_for_node_recovery(task) {
         format!("waiting because the node that holds the task's volume is down ({MOVE_WITHOUT_DATA_HINT})")
     } else if let Some(text) = volume_move(task, store) {
         text
+    } else if is_bound && !err.is_empty() && store.has_cluster_volumes(task) {
+        format!("{err}: the task must run on the node that holds its volume (see `meshctl volume move`)")
     } else if is_bound && !err.is_empty() {
         format!("{err}: the task must run on the node that holds its volume ({MOVE_WITHOUT_DATA_HINT})")
     } else if store.is_held_back(task) {
@@ -168,16 +177,13 @@ mod tests {
         assert_eq!(
             current_error(&cluster),
             "no suitable node (1 node not available for new tasks): the task must run on the node that \
-             holds its volume (set the service label mesh.move-without-data=on to start the task on another \
-             node without the volume's data)"
+             holds its volume (see `meshctl volume move`)"
         );
         cluster.silence(node);
         cluster.run_for(Duration::from_secs(5));
-        assert_eq!(
-            current_error(&cluster),
-            "waiting because the node that holds the task's volume is down (set the service label \
-             mesh.move-without-data=on to start the task on another node without the volume's data)"
-        );
+        let error = current_error(&cluster);
+        assert!(error.starts_with("waiting for volume data, which is on node"), "{error}");
+        assert!(error.contains("which is down; wait for the node, or run `meshctl volume use"), "{error}");
     }
 
     #[test]

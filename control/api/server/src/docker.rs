@@ -83,6 +83,9 @@ pub trait DockerBackend: Send + Sync + 'static {
     /// Returns this node's volume store.
     fn volumes(&self) -> Arc<dyn Volumes>;
 
+    /// Makes this node report its volumes to the managers again. Call this after changing a volume.
+    fn refresh_volumes(&self);
+
     /// Returns the usage of this node's eBPF maps, or `None` if the node is not in a cluster.
     fn map_usage(&self) -> Option<MapUsage>;
 }

@@ -360,13 +360,16 @@ impl Node for NodeService {
         Ok(Response::new(Done {}))
     }
 
+    async fn stamp_volume(&self, request: Request<VolumeRequest>) -> Reply<Done> {
+        volumes::node::stamp(&self.docker, request.into_inner()).await?;
+        Ok(Response::new(Done {}))
+    }
+
     async fn backup_volume(&self, request: Request<VolumeRequest>) -> Reply<Self::BackupVolumeStream> {
         Ok(until_closed(self, volumes::node::backup(&self.docker, request.get_ref()).await?))
     }
 
     async fn restore_volume(&self, request: Request<Streaming<VolumeMessage>>) -> Reply<RestoredVolume> {
-        Ok(Response::new(RestoredVolume {
-            stopped: volumes::node::restore(&self.docker, request.into_inner()).await?,
-        }))
+        Ok(Response::new(volumes::node::restore(&self.docker, request.into_inner()).await?))
     }
 }

@@ -198,6 +198,8 @@ pub struct ClusterVolume {
     pub node: String,
     /// The volume driver.
     pub driver: String,
+    /// A value of the label `mesh.scope`, or an empty string if no service has mounted the volume.
+    pub scope: String,
     /// The state of the copy, such as `current`, `stale` or the progress of a move.
     pub status: String,
     /// The names of the live tasks that mount the volume, such as `db.1`.
@@ -229,6 +231,12 @@ pub struct VolumeRestored {
     pub node: String,
     /// The names of the tasks that were stopped because they used the old contents.
     pub stopped: Vec<String>,
+    /// The names of the stopped tasks that are being replaced by new tasks.
+    pub restarted: Vec<String>,
+    /// The name of the stale volume that holds the old contents, if there were any.
+    pub previous: String,
+    /// Whether the archive had no digest, so that its contents could not be verified.
+    pub lacks_digest: bool,
 }
 
 /// The body of a request for a backup.

@@ -23,6 +23,7 @@ use mesh_rpc::proto::images_server::ImagesServer;
 use mesh_rpc::proto::join_server::JoinServer;
 use mesh_rpc::proto::managers_server::ManagersServer;
 use mesh_rpc::proto::node_requests_server::NodeRequestsServer;
+use mesh_rpc::proto::volumes_server::VolumesServer;
 use mesh_rpc::rediscovery::RediscoveryService;
 use mesh_rpc::{JOIN_MESSAGE_MAX, MESSAGE_MAX, priority};
 use tokio::net::TcpListener;
@@ -50,6 +51,7 @@ use crate::rpc_services::join::JoinService;
 use crate::rpc_services::managers::ManagersService;
 use crate::rpc_services::node_requests::NodeRequestsService;
 use crate::rpc_services::raft::RaftService;
+use crate::rpc_services::volumes::VolumesService;
 use crate::transport::{LocalManager, PeerTransport, TransportTask};
 use crate::volume_mover::VolumeMover;
 
@@ -157,6 +159,7 @@ impl Manager {
             .add_service(NodeRequestsServer::new(NodeRequestsService { clients: node_clients.clone() }))
             .add_service(ImagesServer::new(ImagesService::new(Arc::new(raft.clone()), node_clients.clone())))
             .add_service(AttachmentsServer::new(AttachmentsService { raft: raft.clone() }))
+            .add_service(VolumesServer::new(VolumesService { raft: raft.clone() }))
             .into_axum_router()
             .layer(from_fn_with_state(leader_client.clone(), forward_to_leader))
             .merge(api.layer(from_fn(at_normal_priority)));

@@ -9,6 +9,7 @@ pub mod join;
 pub mod managers;
 pub mod node_requests;
 pub mod raft;
+pub mod volumes;
 
 use mesh_raft::TransactError;
 use tonic::Status;

@@ -4,6 +4,8 @@
 //! The leader relays the data, because nodes accept calls only from the leader. Each step is idempotent, and copying
 //! transfers only the blocks that differ. A new leader can therefore resume an interrupted move.
 
+mod stamps;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,11 +13,13 @@ use std::time::Duration;
 
 use futures_util::future::{AbortHandle, abortable};
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use mesh_core::command::end_move_step;
 use mesh_core::id::{NodeId, VolumeSetId};
 use mesh_core::object::{MovePhase, VolumeMove, VolumeSet};
 use mesh_core::store::{Change, Expect, Key, Store, Transaction, Write};
 use mesh_raft::Raft;
 use mesh_rpc::clock::now;
+use mesh_rpc::envelope::seal;
 use mesh_rpc::proto::{Done, VolumeInfo, VolumeMessage, VolumeRequest};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{sleep, timeout};
@@ -49,7 +53,7 @@ const RELAY_MESSAGES: usize = 4;
 /// Maximum number of characters that are stored from a node's error message.
 const ERROR_MAX: usize = 500;
 
-/// The leader's background job that moves volumes between nodes and removes the records of deleted volumes.
+/// The leader's background job that moves volumes between nodes, stamps their copies and removes the records of deleted volumes.
 pub struct VolumeMover {
     pub raft: Raft,
     pub nodes: NodeClients,
@@ -68,6 +72,11 @@ impl CallError {
             && status.map_or(matches!(self.1.code(), Code::Unimplemented | Code::FailedPrecondition), |it| {
                 it != 503
             })
+    }
+
+    /// Returns the node's error message in a form that is safe to store and to print.
+    fn message(&self) -> String {
+        format!("{:.ERROR_MAX$}", self.1.message().replace(char::is_control, " "))
     }
 }
 
@@ -97,7 +106,13 @@ impl VolumeMover {
     /// stops or `stop` is cancelled.
     pub async fn run(self, stop: CancellationToken) {
         let term = || async {
+            // Wait for a linearizable read, because a new leader may not have applied all committed entries yet.
+            // Repeating an outdated step could overwrite the up-to-date copy of a volume.
+            while self.raft.read().await.is_err() {
+                sleep(RETRY_DELAY).await;
+            }
             tokio::select! {
+                () = self.follow_stamp_orders() => {}
                 () = self.follow_moves() => {}
                 () = self.forget_deleted_volumes() => {}
             }
@@ -112,11 +127,6 @@ impl VolumeMover {
             Change::VolumeSet(delta) => delta.old.iter().chain(&delta.new).any(|set| set.transfer.is_some()),
             _ => false,
         });
-        // Wait for a linearizable read, because a new leader may not have applied all committed entries yet. Repeating
-        // an outdated step could overwrite the up-to-date copy of a volume.
-        while self.raft.read().await.is_err() {
-            sleep(RETRY_DELAY).await;
-        }
         let mut running = FuturesUnordered::new();
         let mut steps: BTreeMap<(VolumeSetId, (u64, MovePhase)), AbortHandle> = BTreeMap::new();
         loop {
@@ -127,7 +137,9 @@ impl VolumeMover {
                 handle.abort();
             }
             for set in store.volume_sets() {
-                let Some(step) = step_of(set).filter(|(_, phase)| *phase != MovePhase::Stopping) else {
+                let Some(step) = step_of(set)
+                    .filter(|(_, phase)| !matches!(phase, MovePhase::Stopping | MovePhase::Verifying))
+                else {
                     continue;
                 };
                 steps.entry((set.id, step)).or_insert_with(|| {
@@ -159,10 +171,10 @@ impl VolumeMover {
                 match done {
                     Ok(()) => return None,
                     Err(error) if error.is_rejection() && !is_finishing => {
-                        let message = error.1.message().replace(char::is_control, " ");
                         return Some(format!(
-                            "on {}, {message:.ERROR_MAX$}",
-                            self.raft.store().hostname(error.0)
+                            "on {}, {}",
+                            self.raft.store().hostname(error.0),
+                            error.message()
                         ));
                     }
                     Err(CallError(node, status)) => {
@@ -182,22 +194,21 @@ impl VolumeMover {
         } else {
             tracing::info!(?volumes, %from, %to, ?phase, "completed a step of a volume move");
         }
-        let outcome =
-            |set: &VolumeSet| if error.is_some() { set.abandoned(error.clone()) } else { set.advanced() };
-        while !self.commit(&set, outcome).await {
+        while !self.commit(&set, |store, set| Some(end_move_step(store, set, error.clone(), now()))).await {
             sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Applies `change` to the stored volume set, provided that its move is still at the same step as in `known`.
-    /// Returns `false` if Raft is unavailable.
-    async fn commit(&self, known: &VolumeSet, change: impl Fn(&VolumeSet) -> VolumeSet) -> bool {
+    /// Commits the transaction that `change` builds from the stored volume set, provided that its move is still at the
+    /// same step as in `known`. Returns `false` if Raft is unavailable.
+    async fn commit(
+        &self,
+        known: &VolumeSet,
+        change: impl Fn(&Store, &VolumeSet) -> Option<Transaction>,
+    ) -> bool {
         let decide = |store: &Store| {
             let current = store.volume_set(known.id).filter(|set| step_of(set) == step_of(known));
-            let changed = current.and_then(|set| Some(change(set)).filter(|changed| *changed != **set));
-            Ok::<_, Infallible>(
-                changed.map(|set| Transaction { at: now(), writes: vec![Write::update(set.into())] }),
-            )
+            Ok::<_, Infallible>(current.and_then(|set| change(store, set)))
         };
         self.raft.transact(decide).await.is_ok()
     }
@@ -205,6 +216,16 @@ impl VolumeMover {
     /// Returns a client for `node` that has no response timeout, because computing a volume's size can take minutes.
     fn client(&self, node: NodeId) -> NodeClient {
         self.nodes.client(node, Duration::MAX)
+    }
+
+    fn request(&self, set: &VolumeSet, transfer: &VolumeMove, name: &str) -> VolumeRequest {
+        VolumeRequest {
+            volume: Some(VolumeInfo { name: name.to_owned(), ..VolumeInfo::default() }),
+            set: set.id.to_string(),
+            attempt: transfer.started,
+            stamp: self.raft.store().cluster_volume(name).and_then(|volume| volume.stamp.as_ref()).map(seal),
+            ..VolumeRequest::default()
+        }
     }
 
     /// Copies all volumes of the set from the source node to the target node, and periodically commits the progress.
@@ -217,7 +238,8 @@ impl VolumeMover {
         let tasks: Vec<_> = self.raft.store().volume_users(set).map(|task| task.id.to_string()).collect();
         let (is_final, mut volumes) = (transfer.phase == MovePhase::Syncing, Vec::new());
         for name in &set.names {
-            let request = VolumeRequest { tasks: tasks.clone(), is_final, ..request(set, transfer, name) };
+            let request =
+                VolumeRequest { tasks: tasks.clone(), is_final, ..self.request(set, transfer, name) };
             let found = self.client(transfer.from).prepare_volume_move(request).await;
             let found = found.map_err(|status| CallError(transfer.from, status))?.into_inner();
             if found.is_external {
@@ -232,7 +254,8 @@ impl VolumeMover {
         let (finished, compared) = (AtomicU64::new(0), &progress.compared);
         let copy_all = async {
             for volume in volumes {
-                let request = VolumeRequest { volume: Some(volume), ..request(set, transfer, "") };
+                let request = self.request(set, transfer, &volume.name);
+                let request = VolumeRequest { volume: Some(volume), ..request };
                 self.relay(transfer, request, progress).await?;
                 finished.fetch_add(compared.swap(0, Ordering::Relaxed), Ordering::Relaxed);
             }
@@ -244,7 +267,12 @@ impl VolumeMover {
                 let done = finished.load(Ordering::Relaxed).saturating_add(compared.load(Ordering::Relaxed));
                 let percent = u8::try_from((done.saturating_mul(100) / total).min(100)).unwrap_or(100);
                 let transfer = Some(VolumeMove { percent, ..transfer.clone() });
-                self.commit(set, |set| VolumeSet { transfer: transfer.clone(), ..set.clone() }).await;
+                let record = |_: &Store, set: &VolumeSet| {
+                    let writes =
+                        vec![Write::update(VolumeSet { transfer: transfer.clone(), ..set.clone() }.into())];
+                    (set.transfer != transfer).then(|| Transaction { at: now(), writes })
+                };
+                self.commit(set, record).await;
             }
         };
         tokio::select! {
@@ -297,7 +325,8 @@ impl VolumeMover {
     async fn finish(&self, set: &VolumeSet, transfer: &VolumeMove) -> Result<(), CallError> {
         let finish_on = async |node: NodeId| {
             for name in &set.names {
-                let request = VolumeRequest { is_current: node == set.node, ..request(set, transfer, name) };
+                let request =
+                    VolumeRequest { is_current: node == set.node, ..self.request(set, transfer, name) };
                 self.client(node)
                     .finish_volume_move(request)
                     .await
@@ -313,13 +342,19 @@ impl VolumeMover {
         Ok(())
     }
 
-    /// Periodically deletes unused volume sets whose volumes no longer exist. Polling is necessary because nodes do not
-    /// report the removal of a volume.
+    /// Periodically deletes unused volume sets whose volumes no longer exist. Polling is necessary because nodes
+    /// report their volumes only from cluster version 3.
     async fn forget_deleted_volumes(&self) {
         loop {
             sleep(CLEANUP_INTERVAL).await;
             let store = self.raft.store();
-            let unused = || store.volume_sets().filter(|set| set.transfer.is_none() && store.is_unused(set));
+            let has_node_scope =
+                |set: &VolumeSet| set.names.iter().all(|name| store.cluster_volume(name).is_none());
+            let unused = || {
+                store
+                    .volume_sets()
+                    .filter(|set| set.transfer.is_none() && store.is_unused(set) && has_node_scope(set))
+            };
             for node in unused().map(|set| set.node).collect::<BTreeSet<_>>() {
                 let Ok(list) = self.nodes.client(node, RESPONSE_TIMEOUT).list_volumes(Done {}).await else {
                     continue;
@@ -337,11 +372,6 @@ impl VolumeMover {
             }
         }
     }
-}
-
-fn request(set: &VolumeSet, transfer: &VolumeMove, name: &str) -> VolumeRequest {
-    let volume = Some(VolumeInfo { name: name.to_owned(), ..VolumeInfo::default() });
-    VolumeRequest { volume, set: set.id.to_string(), attempt: transfer.started, ..VolumeRequest::default() }
 }
 
 /// Forwards volume data from one node to the other, until the sending node signals the end of its data.

@@ -60,7 +60,38 @@ crate::labels!(NodeValues for Node {
 
 crate::labels!(NetworkValues for Network {});
 
-crate::labels!(VolumeValues for Volume {});
+crate::labels!(VolumeValues for Volume {
+    /// Selects whether a volume's name means one set of files in the whole cluster, or an independent copy on each
+    /// node as in Swarm.
+    VOLUME_SCOPE = "mesh.scope" => scope: Option<VolumeScope> {
+        since: 3,
+        parse: volume_scope => "`cluster`, `node`",
+        default: None => "`node` if only global services or one service with several replicas mount it, else `cluster`",
+        if_invalid: None => "the default",
+    }
+});
+
+/// The extent within which a volume's name refers to the same files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum VolumeScope {
+    /// The cluster has one current copy, and all tasks that mount the volume run on that copy's node.
+    #[n(0)]
+    Cluster,
+    /// Each node has an independent copy.
+    #[n(1)]
+    Node,
+}
+
+impl fmt::Display for VolumeScope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(if *self == Self::Cluster { "cluster" } else { "node" })
+    }
+}
+
+fn volume_scope(value: Value) -> Result<Option<VolumeScope>, ValueError> {
+    value.choice(&[("cluster", VolumeScope::Cluster), ("node", VolumeScope::Node)]).map(Some)
+}
 
 crate::labels!(ContentValues for Content {});
 

@@ -65,6 +65,23 @@ crate::labels!(ServiceValues for Service {
         if_invalid: false => "`off`",
     }
 
+    /// Keeps each replica on the node where it has mounted a writable directory of a local disk.
+    PIN_DIRECTORIES = "mesh.pin-directories" => pin_directories: Option<bool> {
+        since: 3,
+        parse: |value| value.switch().map(Some) => "`on`, `off`",
+        default: None => "`on`, except for services that were created before cluster version 3",
+        if_invalid: Some(true) => "`on`",
+    }
+
+    /// Passes a task's anonymous volumes to the task that replaces it on the same node. A Compose file that does not
+    /// declare version 3 sets this label.
+    REUSE_ANONYMOUS_VOLUMES = "mesh.reuse-anonymous-volumes" => reuse_anonymous_volumes: bool {
+        since: 3,
+        parse: Value::switch => "`on`, `off`",
+        default: false => "`off`",
+        if_invalid: false => "`off`",
+    }
+
     /// Makes DNS return tasks before they are healthy. Clustered databases need this when their members must find each
     /// other to become healthy.
     PUBLISH_NOT_READY = "mesh.publish-not-ready" => publish_not_ready: bool {

@@ -55,7 +55,8 @@ impl Allocator {
             | Change::Service(_)
             | Change::Secret(_)
             | Change::Config(_)
-            | Change::VolumeSet(_) => {}
+            | Change::VolumeSet(_)
+            | Change::Volume(_) => {}
         }
     }
 

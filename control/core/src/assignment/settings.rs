@@ -22,6 +22,9 @@ pub struct ClusterSettings {
     /// Whether tasks are blocked from reaching the cloud metadata address ([`crate::label::BLOCK_METADATA`]).
     #[n(3)]
     pub block_metadata: bool,
+    /// The number of tasks in each replica's history. `None` before cluster version 3.
+    #[cbor(n(4), tag(60003))]
+    pub task_history_limit: Option<u64>,
 }
 
 impl Default for ClusterSettings {
@@ -32,6 +35,7 @@ impl Default for ClusterSettings {
             ingress_reply: cluster.ingress_reply,
             heartbeat: cluster.heartbeat,
             block_metadata: false,
+            task_history_limit: None,
         }
     }
 }

@@ -96,6 +96,7 @@ pub fn rejoin_node(
     disambiguate_hostname(store, &mut rejoined);
     let mut node = Node::clone(known);
     node.spec.role = rejoined.spec.role;
+    rejoined.description.volumes = node.description.volumes.take();
     (node.description, node.issuer) = (rejoined.description, rejoined.issuer);
     (node.status.addr, node.status.data_path_addr) = (rejoined.status.addr, rejoined.status.data_path_addr);
     if node.status.state == NodeState::Disconnected {
@@ -133,8 +134,8 @@ pub fn update_node(
 /// Builds the transaction that removes a node. The leader then replaces the node's tasks and removes the node from
 /// Raft.
 ///
-/// Without `force`, the node must be `Down` or `Disconnected`, and must not be a Raft member. Even with `force`,
-/// removing a manager fails if the remaining managers would have no quorum.
+/// Without `force`, the node must be `Down` or `Disconnected`, and must not be a Raft member or have the only
+/// current copy of a volume that a service mounts. Even with `force`, removing a manager fails if the remaining managers would have no quorum.
 pub fn remove_node(
     store: &Store,
     id: NodeId,
@@ -148,6 +149,9 @@ pub fn remove_node(
     }
     if !node.status.state.is_down_or_left() && !force {
         return Err(Refusal::NodeNotDown { node: id });
+    }
+    if !force && let volumes @ [_, ..] = &store.volumes_at_risk(id)[..] {
+        return Err(Refusal::VolumesAtRisk { node: store.hostname(id), volumes: volumes.to_vec() });
     }
     quorum::check_manager_removal(store, node, reachable)?;
     let writes = vec![Write::Delete { key: Key::Node(id), expect: Expect::Version(node.meta.version) }];
@@ -265,6 +269,8 @@ fn empty_transaction(now: Timestamp) -> Transaction {
 pub(super) fn new_node(request: JoinNode, version: ClusterVersion) -> Result<Node, Refusal> {
     let JoinNode { id, spec, mut description, addr, data_path_addr, manager, issuer } = request;
     validate::node(&spec, None, version)?;
+    // A node reports its volumes only in a session.
+    description.volumes = None;
     // Ignore the warning that `truncate_description` returns. The same warning is reported later, when the node opens
     // its session with the leader.
     truncate_description(&mut description);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::find;
 use super::node::{JoinNode, disambiguate_hostname, new_node};
 use crate::id::NodeId;
-use crate::object::{Cluster, Node, NodeState, VNI_MAX};
+use crate::object::{Cluster, Node, NodeState, Task, TaskState, VNI_MAX, Volume, VolumeSet};
 use crate::refusal::Refusal;
 use crate::spec::Role;
 use crate::store::{Expect, Key, Store, Transaction, Write};
@@ -48,15 +48,18 @@ pub fn restore_cluster(
     cluster.next_vni = cluster.next_vni.saturating_add(VNI_GAP).min(VNI_MAX.0);
     let mut manager = new_node(manager, cluster.version)?;
     disambiguate_hostname(backup, &mut manager);
+    distrust_report(backup, &mut manager);
 
     let others = backup.nodes().filter(|node| node.id != manager.id);
     let write = |node: &Arc<Node>| {
         if removed.contains(&node.id) {
             return Write::Delete { key: Key::Node(node.id), expect: Expect::Version(node.meta.version) };
         }
-        Write::update(restored_node(node, &manager, cluster.spec.replace_after, now).into())
+        let mut node = restored_node(node, &manager, cluster.spec.replace_after, now);
+        distrust_report(backup, &mut node);
+        Write::update(node.into())
     };
-    let mut writes: Vec<_> = others.map(write).collect();
+    let mut writes: Vec<_> = cancel_volume_work(backup).chain(others.map(write)).collect();
     writes.push(Write::update(cluster.into()));
     writes.push(match backup.node(manager.id) {
         Some(replaced) => {
@@ -68,6 +71,28 @@ pub fn restore_cluster(
         None => Write::create(manager.into()),
     });
     Ok(Transaction { at: now, writes })
+}
+
+/// Makes the volumes with cluster scope wait until `node` has reported its disk again.
+fn distrust_report(backup: &Store, node: &mut Node) {
+    if backup.tracks_volumes() {
+        node.description.volumes.get_or_insert_default().is_outdated = true;
+    }
+}
+
+/// Returns the writes that cancel the moves, stamps and task starts that were in progress for volumes with cluster
+/// scope. The lost managers may have completed them long ago, so repeating them could make old data current.
+fn cancel_volume_work(backup: &Store) -> impl Iterator<Item = Write> {
+    let has_cluster_scope =
+        |set: &VolumeSet| set.names.iter().any(|name| backup.cluster_volume(name).is_some());
+    let moving = backup.volume_sets().filter(move |set| set.transfer.is_some() && has_cluster_scope(set));
+    let sets = moving.map(|set| VolumeSet { transfer: None, ..VolumeSet::clone(set) }.into());
+    let pending = backup.volumes().filter(|volume| volume.pending.is_some());
+    let volumes = pending.map(|it| Volume { pending: None, error: None, ..Volume::clone(it) }.into());
+    let is_starting = |task: &Task| task.should_run() && task.status.state < TaskState::Running;
+    let starting = backup.tasks().filter(move |task| !task.stamps.is_empty() && is_starting(task));
+    let tasks = starting.map(|task| Task { desired_state: TaskState::Shutdown, ..Task::clone(task) }.into());
+    sets.chain(volumes).chain(tasks).map(Write::update)
 }
 
 /// Returns `node`, a node from the backup, with its initial role and status in the restored cluster. `manager` is the

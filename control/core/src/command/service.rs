@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use super::{find, validate};
+use super::{find, validate, volume_scope};
 use crate::id::{Entropy, ServiceId};
-use crate::object::{JobStatus, Meta, Service, ServiceEndpoint};
+use crate::object::{JobStatus, Meta, Service, ServiceEndpoint, VOLUME_IDENTITY_VERSION};
 use crate::orchestrate::spec_change;
 use crate::port::{Port, Protocol};
 use crate::refusal::Refusal;
@@ -19,8 +19,8 @@ use crate::{allocate, label, policy};
 /// Builds the transaction that creates a service and allocates its VIPs and published ports. An image without a tag
 /// gets `:latest`.
 ///
-/// Fails if the spec is invalid, the name is in use, a referenced object does not exist, or an address or port is
-/// unavailable.
+/// Fails if the spec is invalid, the name is in use, a referenced object does not exist, an address or port is
+/// unavailable, or the spec conflicts with the scope of a volume.
 pub fn create_service(
     store: &Store,
     mut spec: ServiceSpec,
@@ -47,8 +47,11 @@ pub fn create_service(
         update: None,
         job,
         rebalance: None,
+        directory_pins: (store.cluster_version() >= VOLUME_IDENTITY_VERSION).then(BTreeMap::new),
     };
-    Ok((id, Transaction { at: now, writes: vec![Write::create(service.into())] }))
+    let mut writes = volume_scope::declare(store, &service)?;
+    writes.insert(0, Write::create(service.into()));
+    Ok((id, Transaction { at: now, writes }))
 }
 
 /// Builds the transaction that replaces a service's spec.
@@ -62,6 +65,7 @@ pub fn create_service(
 /// - `version` is stale or the spec is invalid.
 /// - The spec changes the service's name or its mode, such as from replicated to global.
 /// - A referenced object, an address or a port is unavailable.
+/// - The spec conflicts with the scope of a volume.
 pub fn update_service(
     store: &Store,
     id: ServiceId,
@@ -81,8 +85,11 @@ pub fn update_service(
     if std::mem::discriminant(&spec.mode) != std::mem::discriminant(&old.spec.mode) {
         return Err(Refusal::invalid("mode", "service mode change is not allowed"));
     }
-    let service = spec_change::updated(store, old, spec, now)?;
-    Ok(Transaction { at: now, writes: vec![Write::update(service.into())] })
+    let mut service = spec_change::updated(store, old, spec, now)?;
+    store.pin_running_replicas(&mut service);
+    let mut writes = volume_scope::declare(store, &service)?;
+    writes.insert(0, Write::update(service.into()));
+    Ok(Transaction { at: now, writes })
 }
 
 /// Builds the transaction that restores a service's previous spec. The current spec becomes the previous spec.
@@ -103,7 +110,9 @@ pub fn rollback_service(
         previous_spec: Some(Box::new(old.spec.clone())),
         ..spec_change::rolled_back(store, old, "manually requested rollback", now)?
     };
-    Ok(Transaction { at: now, writes: vec![Write::update(service.into())] })
+    let mut writes = volume_scope::declare(store, &service)?;
+    writes.insert(0, Write::update(service.into()));
+    Ok(Transaction { at: now, writes })
 }
 
 /// Builds the transaction that removes a service. The leader then stops and deletes its tasks. Fails if the service

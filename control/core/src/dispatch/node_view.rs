@@ -14,7 +14,9 @@ use crate::balancing::Balancing;
 use crate::content::Data;
 use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::label;
-use crate::object::{Cluster, EndpointId, Network, Node, NodeState, Service, Task, TaskState};
+use crate::object::{
+    Cluster, EndpointId, Network, Node, NodeState, Service, Task, TaskState, VOLUME_IDENTITY_VERSION,
+};
 use crate::policy::{self, Mode};
 use crate::port::Protocol;
 use crate::store::Store;
@@ -162,6 +164,8 @@ pub(super) fn settings(cluster: &Cluster) -> ClusterSettings {
         ingress_reply: cluster.spec.ingress_reply,
         heartbeat: cluster.spec.heartbeat,
         block_metadata: cluster.spec.labels.parsed().block_metadata,
+        task_history_limit: (cluster.version >= VOLUME_IDENTITY_VERSION)
+            .then_some(cluster.spec.task_history_limit),
     }
 }
 

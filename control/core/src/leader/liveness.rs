@@ -313,7 +313,9 @@ impl Liveness {
             self.record_write(old, new.as_deref(), now);
         }
         match change {
-            Change::Cluster(_) => {
+            Change::Cluster(Delta { old, new }) => {
+                // A new cluster version can allow more of a node's description to be stored.
+                self.recheck_claims |= old.as_ref().map(|it| it.version) != new.as_ref().map(|it| it.version);
                 (self.heartbeat, self.replace_after) = (heartbeat(store), replace_after(store));
                 self.changed.extend(self.silent.keys());
             }

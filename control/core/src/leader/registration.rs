@@ -11,7 +11,7 @@ use crate::command::{
     check_data_path_is_free, check_description, check_host_addresses, other_node_with_hostname,
     truncate_description,
 };
-use crate::object::{Node, NodeDescription};
+use crate::object::{Node, NodeDescription, VolumeReport};
 use crate::refusal::Refusal;
 use crate::store::Store;
 
@@ -19,6 +19,9 @@ use crate::store::Store;
 #[derive(Debug, Clone)]
 pub(super) struct Registration {
     description: NodeDescription,
+    /// The volume report to store, which is `Some(None)` if the node has no volumes. `None` keeps the stored report.
+    #[expect(clippy::option_option, reason = "the inner value is the stored field")]
+    volumes: Option<Option<VolumeReport>>,
     addr: IpAddr,
     pub(super) data_path_addr: IpAddr,
     /// A warning that the node's description was truncated, or `None` if it was not. The warning goes into the node's
@@ -36,10 +39,11 @@ impl Registration {
         addr: IpAddr,
         data_path_addr: IpAddr,
     ) -> Result<Self, Refusal> {
+        let volumes = description.volumes.take().map(VolumeReport::sanitized);
         let truncation_warning = truncate_description(&mut description);
         check_description(&description)?;
         description.versions.check(store.cluster_version())?;
-        Ok(Self { description, addr, data_path_addr, truncation_warning })
+        Ok(Self { description, volumes, addr, data_path_addr, truncation_warning })
     }
 
     /// Copies the reported description and addresses into `node`, except for values that are invalid or belong to
@@ -47,7 +51,9 @@ impl Registration {
     pub(super) fn apply(&self, store: &Store, node: &mut Node) -> Vec<String> {
         let mut warnings = Vec::new();
         warnings.extend(self.apply_addresses(store, node));
-        let last = std::mem::replace(&mut node.description, self.description.clone()).hostname;
+        let NodeDescription { hostname: last, volumes, .. } =
+            std::mem::replace(&mut node.description, self.description.clone());
+        node.description.volumes = self.volumes.clone().filter(|_| store.tracks_volumes()).unwrap_or(volumes);
         let reported = &self.description.hostname;
         if !last.eq_ignore_ascii_case(reported)
             && let Some(other) = other_node_with_hostname(store, node.id, reported)

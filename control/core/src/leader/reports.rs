@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::draft::Draft;
 use crate::id::{NodeId, SessionId, TaskId};
-use crate::object::{Task, TaskState, TaskStatus};
+use crate::object::{LocalData, Task, TaskState, TaskStatus, VOLUME_IDENTITY_VERSION};
 use crate::store::{Change, Store};
 use crate::text::{MESSAGE_MAX, sanitize_text};
 
@@ -62,6 +62,11 @@ impl StatusReports {
         let mut tasks = BTreeSet::new();
         for (id, mut status) in statuses {
             sanitize(&mut status);
+            if let Some(container) = &mut status.container
+                && store.cluster_version() < VOLUME_IDENTITY_VERSION
+            {
+                container.local_data = LocalData::default();
+            }
             let newer = self.waiting.get(&id).is_none_or(|(of, old)| *of != node || supersedes(&status, old));
             let progress = store.task(id).is_some_and(|task| is_progress(task, node, &status));
             if newer && progress {
@@ -138,6 +143,9 @@ fn write(draft: &mut Draft<'_>, id: TaskId, status: &TaskStatus) {
         let runs = Some(draft.now()).filter(|_| status.state == TaskState::Running);
         let running_at = task.running_at.or(runs);
         let task = Task { status: status.clone(), running_at, ..Task::clone(task) };
+        if let Some(service) = draft.store().with_directory_pin(&task) {
+            draft.put_service(service);
+        }
         draft.put_task(task);
     }
 }

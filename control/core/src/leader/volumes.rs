@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | `Copying`, `Syncing`, `Finishing` | Copy the data and mark the unused copy stale | `mesh_manager::volume_mover` |
 //! | `Stopping` | Prepare the next task and stop the running task | `orchestrate/slot_reconciler.rs` |
+//! | `Verifying` | Wait until the tasks are healthy, and move the volumes back if they are not | This module |
 //! | Any | Start the move, end `Stopping`, and abandon a move that cannot succeed | This module |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,11 +15,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::draft::Draft;
-use crate::id::{NodeId, TaskId, VolumeSetId};
+use crate::id::{NodeId, ServiceId, TaskId, VolumeSetId};
+use crate::label::VolumeScope;
 use crate::object::{MovePhase, Task, TaskState, VolumeMove, VolumeSet};
+use crate::orchestrate::monitor_period;
 use crate::schedule::Scheduler;
 use crate::spec::Availability;
-use crate::store::{Change, Delta, Store};
+use crate::store::{Change, Delta, Store, VolumeGroup};
 use crate::time::Timestamp;
 
 /// Interval at which the leader retries a volume move that could not start.
@@ -30,6 +33,15 @@ const FAILED_RETRY: Duration = Duration::from_secs(5);
 
 /// Maximum number of times that [`FAILED_RETRY`] doubles. The longest delay is about 11 minutes.
 const DOUBLINGS_MAX: u32 = 7;
+
+/// Interval at which the leader checks the tasks of a move that is in the `Verifying` phase.
+const VERIFY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Time for which tasks may fail on the target of a move, for example until their database has started.
+const VERIFY_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// Maximum time for which a move waits for a task that is neither healthy nor failing.
+const VERIFY_TIMEOUT_MAX: Duration = Duration::from_mins(15);
 
 /// The part of the leader that records local volumes as [`VolumeSet`]s and decides when they move to another node.
 #[derive(Debug, Default)]
@@ -66,10 +78,23 @@ impl VolumePlanner {
                 let nodes = new.iter().chain(old).take(1);
                 self.due.extend(nodes.flat_map(|node| store.node_volume_sets(node.id)).map(|set| set.id));
             }
-            Change::Service(Delta { old: Some(old), new: Some(new) }) if old.spec != new.spec => {
+            Change::Service(Delta { old, new: Some(new) })
+                if old.as_ref().is_none_or(|old| old.spec != new.spec) =>
+            {
+                let volumes = new.common_volumes();
+                self.due.extend(
+                    volumes.iter().filter_map(|(name, _)| store.volume_location(name)).map(|set| set.id),
+                );
                 store.service_tasks(new.id).for_each(|task| self.queue_sets(store, task));
             }
             Change::VolumeSet(Delta { old, new }) => self.due.extend(new.iter().chain(old).map(|set| set.id)),
+            Change::Volume(Delta { old, new: Some(new) }) => {
+                self.due.extend(store.volume_sets_named(&new.name).map(|set| set.id));
+                if new.scope == VolumeScope::Node && old.as_ref().is_none_or(|old| old.scope != new.scope) {
+                    let running = store.volume_tasks(&new.name).filter(|task| is_running_with_volumes(task));
+                    self.started.extend(running.map(|task| task.id));
+                }
+            }
             _ => {}
         }
     }
@@ -79,7 +104,9 @@ impl VolumePlanner {
     pub(super) fn committed(&mut self, change: &Change, now: Timestamp) {
         let Change::VolumeSet(Delta { old: Some(old), new }) = change else { return };
         let Some(transfer) = &old.transfer else { return };
-        if new.as_ref().is_some_and(|new| new.transfer.is_none() && new.node == transfer.from) {
+        let has_failed =
+            |new: &VolumeSet| new.transfer.is_none() && (new.node == transfer.from || transfer.is_return);
+        if new.as_deref().is_some_and(has_failed) {
             let count = self.failures.get(&old.id).map_or(0, |(count, _)| *count);
             self.failures.insert(old.id, (count + 1, now));
         }
@@ -87,7 +114,9 @@ impl VolumePlanner {
 
     fn queue_sets(&mut self, store: &Store, task: &Task) {
         let sets = task.volumes.iter().flat_map(|name| store.volume_sets_named(name));
-        self.due.extend(sets.filter(|set| set.nodes().any(|node| Some(node) == task.node)).map(|set| set.id));
+        let concerns =
+            |set: &&Arc<VolumeSet>| set.nodes().any(|node| task.node.is_none_or(|own| own == node));
+        self.due.extend(sets.filter(concerns).map(|set| set.id));
     }
 
     /// Queues a volume set to be checked again. Call this when a write to the set has failed to commit.
@@ -126,6 +155,10 @@ impl VolumePlanner {
                 Some(set) if draft.store().member(set.node).is_none() => forget(draft, &set),
                 Some(set) => {
                     let next = match &set.transfer {
+                        Some(transfer) if transfer.phase == MovePhase::Verifying => {
+                            self.timers.insert((draft.now().next_multiple_of(VERIFY_INTERVAL), id));
+                            verify(draft, &set, transfer)
+                        }
                         Some(transfer) => advance(draft.store(), &set, transfer),
                         None => self.start(draft, scheduler, &set),
                     };
@@ -138,17 +171,24 @@ impl VolumePlanner {
         }
     }
 
-    /// Starts moving the volumes in `set` if their task must leave its node. Returns a copy of the set that contains
-    /// either the new move or the reason why the move cannot start.
+    /// Starts moving the volumes in `set` if their tasks must leave their node, or need volumes on another node. Returns
+    /// a copy of the set that contains either the new move or the reason why the move cannot start.
     ///
     /// Returns `None` if no move is needed, the node is down or the retry delay has not passed.
-    fn start(&mut self, draft: &Draft<'_>, scheduler: &Scheduler, set: &VolumeSet) -> Option<VolumeSet> {
-        let store = draft.store();
-        let Some(task) = leaving_task(store, set) else {
+    fn start(&mut self, draft: &mut Draft<'_>, scheduler: &Scheduler, set: &VolumeSet) -> Option<VolumeSet> {
+        let store = &draft.store().clone();
+        let Some(group) = leaving_group(store, set) else {
             self.failures.remove(&set.id);
             return None;
         };
         if is_down(store, set.node) {
+            return None;
+        }
+        let retry = (draft.now().next_multiple_of(BLOCKED_RETRY), set.id);
+        let mut sets =
+            group.names.iter().filter_map(|name| store.cluster_volume(name).and(store.volume_location(name)));
+        if sets.any(|other| other.transfer.is_some()) {
+            self.timers.insert(retry);
             return None;
         }
         if let Some((count, last)) = self.failures.get(&set.id) {
@@ -159,16 +199,22 @@ impl VolumePlanner {
             }
         }
         let failures = self.failures.get(&set.id).map_or(0, |(count, _)| *count as usize);
+        let (set, others) = store.regrouped(set, &group, draft.entropy());
+        for other in others {
+            draft.put_volume_set(other);
+        }
         match store
-            .sharing_conflict(set)
-            .map_or_else(|| choose_target(draft, scheduler, set, task, failures), Err)
+            .move_blocker(&set)
+            .map_or_else(|| choose_target(draft, scheduler, &set, &group, failures), Err)
         {
-            Ok(to) => Some(set.moving_to(to, store.index(), false)),
+            Ok(Some(to)) => return Some(store.begin_move(&set, to, false)),
+            Ok(None) => drop(self.timers.insert(retry)),
             Err(reason) => {
-                self.timers.insert((draft.now().next_multiple_of(BLOCKED_RETRY), set.id));
-                Some(VolumeSet { error: Some(reason), ..set.clone() })
+                self.timers.insert(retry);
+                return Some(VolumeSet { error: Some(reason), ..set });
             }
         }
+        Some(set)
     }
 }
 
@@ -180,7 +226,7 @@ fn is_down(store: &Store, node: NodeId) -> bool {
     store.node(node).is_none_or(|node| node.status.state.is_down_or_left())
 }
 
-/// Records that the volumes of `task` are on the task's node and belong to its replica. If the task mounts volumes from
+/// Records that the node-scoped volumes of `task` are on the task's node and belong to its replica. If they are in
 /// several volume sets, merges those sets into one.
 fn record(draft: &mut Draft<'_>, task: &Task) {
     let store = draft.store().clone();
@@ -191,8 +237,9 @@ fn record(draft: &mut Draft<'_>, task: &Task) {
     {
         return;
     }
+    let names: Vec<_> = task.volumes.iter().filter(|name| !store.has_cluster_scope(name)).cloned().collect();
     let replica = (task.service_name.to_string(), task.slot);
-    let sets = task.volumes.iter().flat_map(|name| store.volume_sets_named(name));
+    let sets = names.iter().flat_map(|name| store.volume_sets_named(name));
     let sets: BTreeMap<_, _> = sets.map(|set| (set.id, set)).collect();
     let (mut here, elsewhere): (Vec<_>, Vec<_>) = sets.into_values().partition(|set| set.node == node);
     for set in elsewhere.into_iter().filter(|set| set.users.contains(&replica)) {
@@ -209,7 +256,7 @@ fn record(draft: &mut Draft<'_>, task: &Task) {
         merged.users.extend(set.users.iter().cloned());
         draft.delete_volume_set(set);
     }
-    merged.names.extend(task.volumes.iter().cloned());
+    merged.names.extend(names);
     if !merged.users.contains(&replica) {
         merged.users.retain(|(service, _)| store.service_by_name(service).is_some());
         merged.users.insert(replica);
@@ -229,38 +276,131 @@ fn forget(draft: &mut Draft<'_>, set: &Arc<VolumeSet>) {
     draft.delete_volume_set(set);
 }
 
-/// Returns a task that uses the volumes in `set` and must move to another node with them, for example because its node
-/// is being drained.
-fn leaving_task<'s>(store: &'s Store, set: &'s VolumeSet) -> Option<&'s Arc<Task>> {
-    let is_tied =
-        |task: &Task| set.is_portable() && store.volumes_of(task).is_some_and(|own| own.id == set.id);
-    store.volume_users(set).find(|task| task.should_run() && store.must_leave_node(task) && is_tied(task))
+/// Returns the volumes and tasks that move together if `set` must leave its node. That is the case if a task may not
+/// stay on the node, for example because it is drained, or if a task also needs a volume on another node.
+fn leaving_group(store: &Store, set: &VolumeSet) -> Option<VolumeGroup> {
+    let node = store.node(set.node)?;
+    let must_leave = |name: &&String| {
+        let is_split = |task: &Task| {
+            let mut sets = store.cluster_volumes_of(task).filter_map(|name| store.volume_location(name));
+            sets.any(|other| other.node != node.id)
+        };
+        let mut tasks = store.volume_tasks(name).filter(|task| task.should_run());
+        let mut globals = store.volume_services(name).filter(|service| service.spec.mode.is_global());
+        tasks.any(|task| (task.node == Some(node.id) && store.must_leave_node(task)) || is_split(task))
+            || globals.any(|service| !service.spec.task.placement.admits(node))
+    };
+    // A volume without data is placed again instead of being moved.
+    let has_data = |name: &&String| store.cluster_volume(name).is_some_and(|volume| volume.pending.is_none());
+    if let Some(name) = set.names.iter().filter(has_data).find(must_leave) {
+        return Some(store.volume_group([name]));
+    }
+    let is_tied = |task: &Task| {
+        set.is_portable()
+            && !store.has_cluster_volumes(task)
+            && store.volumes_of(task).is_some_and(|own| own.id == set.id)
+    };
+    let task = store
+        .volume_users(set)
+        .find(|task| task.should_run() && store.must_leave_node(task) && is_tied(task))?;
+    let services =
+        store.service(task.service).map(|service| (service.id, service.clone())).into_iter().collect();
+    Some(VolumeGroup { names: BTreeSet::new(), services, tasks: vec![task.clone()] })
 }
 
-/// Chooses the node to which `task` and its volumes move. Fails if no other node can run the task, or if every such
-/// node already has a volume of the same name.
+/// Chooses the node to which `set` moves, or returns `None` if the other volumes of `group` move to `set` instead. Fails
+/// if no other node can run the tasks, or if every such node already has a volume of the same name.
 ///
-/// Normally returns the node that the scheduler ranks highest. Each of the earlier `failures` shifts the choice to the
-/// next node, so that one broken node cannot block the move.
+/// Prefers a node that has other volumes of the group, and then the node that the scheduler ranks highest. Each of the
+/// earlier `failures` shifts the choice to the next node, so that one broken node cannot block the move.
 fn choose_target(
     draft: &Draft<'_>,
     scheduler: &Scheduler,
     set: &VolumeSet,
-    task: &Task,
+    group: &VolumeGroup,
     failures: usize,
-) -> Result<NodeId, String> {
+) -> Result<Option<NodeId>, String> {
     let store = draft.store();
-    let spec =
-        store.service(task.service).map_or_else(|| task.spec.clone(), |it| Arc::new(it.spec.task.clone()));
-    let next = Task { spec, node: None, ..task.clone() };
-    let mut suitable = scheduler.rank_nodes(&next, draft).peekable();
-    let reason = match suitable.peek() {
+    let volumes = || group.names.iter().filter_map(|name| store.cluster_volume(name));
+    // The oldest volume is the most likely to be in use, so it stays if it can.
+    let mut homes: Vec<_> = volumes()
+        .filter_map(|it| Some((it.meta.created_version, store.volume_location(&it.name)?)))
+        .collect();
+    homes.sort_by_key(|(age, home)| (*age, home.node));
+    let can_gather = |node: NodeId| {
+        homes.iter().all(|(_, other)| other.node == node || !store.has_name_conflict(other, node))
+            && scheduler.rank_for_volumes(draft, group, Some(node)).contains(&node)
+    };
+    if homes.iter().any(|(_, home)| home.node != set.node)
+        && let Some((_, home)) = homes.iter().find(|(_, home)| can_gather(home.node))
+    {
+        return Ok(Some(home.node).filter(|node| *node != set.node));
+    }
+    let mut suitable = scheduler.rank_for_volumes(draft, group, None);
+    suitable.retain(|node| *node != set.node);
+    let reason = match suitable.first() {
         Some(_) => "every suitable node has a different volume with the same name",
         None => "no other node can run the task",
     };
-    let free: Vec<_> =
-        suitable.filter(|node| !store.has_name_conflict(set, *node)).take(failures + 1).collect();
-    failures.checked_rem(free.len()).map(|index| free[index]).ok_or_else(|| reason.to_owned())
+    suitable.retain(|node| !store.has_name_conflict(set, *node));
+    failures.checked_rem(suitable.len()).map(|index| Some(suitable[index])).ok_or_else(|| reason.to_owned())
+}
+
+/// Ends the `Verifying` phase of a move once its tasks are healthy, or starts to move the volumes back if the tasks keep
+/// failing. Returns the updated set, or `None` if nothing changes.
+fn verify(draft: &Draft<'_>, set: &VolumeSet, transfer: &VolumeMove) -> Option<VolumeSet> {
+    let (store, waited) = (draft.store(), draft.now().since(set.meta.updated_at));
+    let target = store.hostname(set.node);
+    let ended =
+        |error: Option<String>| Some(VolumeSet { error: error.or(set.error.clone()), ..set.advanced() });
+    let node = store.node(set.node)?;
+    if node.status.state.is_down_or_left() {
+        return ended(Some(format!("node {target} is down")));
+    }
+    let slots = transfer.healthy.iter().flatten().filter(|_| set.node == transfer.to);
+    let unhealthy = slots.filter_map(|slot| Some((slot.0, is_failing(draft, set, transfer, *slot)?)));
+    let Some((service, is_failing)) = unhealthy.max_by_key(|(_, is_failing)| *is_failing) else {
+        // Wait for the node's report, so that the volumes do not appear to be missing.
+        let is_reported = |name: &String| {
+            let stamp = store.cluster_volume(name).and_then(|volume| volume.stamp);
+            stamp.is_none_or(|stamp| node.volume_copy(name).is_some_and(|copy| stamp.admits(copy)))
+        };
+        return ended(None).filter(|_| set.names.iter().all(is_reported) || waited >= VERIFY_TIMEOUT);
+    };
+    if waited < if is_failing { VERIFY_TIMEOUT } else { VERIFY_TIMEOUT_MAX } {
+        return None;
+    }
+    let service = &store.service(service)?.spec.name;
+    let error =
+        format!("the task did not become healthy on {target}; see `meshctl service ps --no-trunc {service}`");
+    if is_down(store, transfer.from) || !is_failing {
+        return ended(Some(error));
+    }
+    let mut back = store.begin_move(set, transfer.from, true);
+    let transfer =
+        back.transfer.take().map(|it| VolumeMove { is_return: true, healthy: Some([].into()), ..it });
+    Some(VolumeSet { transfer, error: Some(error), ..back })
+}
+
+/// Returns whether a task of `slot` has failed since the move `transfer` started. Returns `None` if the slot has a task
+/// that has stayed healthy for the service's monitoring period, or if the slot has been removed.
+fn is_failing(
+    draft: &Draft<'_>,
+    set: &VolumeSet,
+    transfer: &VolumeMove,
+    slot: (ServiceId, u32),
+) -> Option<bool> {
+    let monitor = monitor_period(&draft.store().service(slot.0)?.spec.update);
+    let tasks = draft.store().slot_tasks(slot.0, slot.1);
+    let tasks = tasks.filter(|it| it.meta.created_version > transfer.started && it.node == Some(set.node));
+    let tasks: Vec<_> = tasks.filter(|task| task.desired_state != TaskState::Remove).collect();
+    let is_stable = |task: &Task| {
+        task.accepts_connections() && task.running_at.is_some_and(|at| at + monitor <= draft.now())
+    };
+    let has_failed =
+        tasks.iter().any(|task| !task.status.err.is_empty() || task.status.state == TaskState::Complete);
+    let is_awaited = has_failed || tasks.iter().any(|task| task.should_run());
+    (is_awaited && !tasks.iter().any(|task| is_stable(task))).then_some(has_failed)
 }
 
 /// Abandons a volume move that cannot succeed or is no longer needed, or ends its `Stopping` phase once no task uses
@@ -270,10 +410,11 @@ fn advance(store: &Store, set: &VolumeSet, transfer: &VolumeMove) -> Option<Volu
         return None;
     }
     if let Some(reason) = obstacle(store, set, transfer) {
-        return Some(set.abandoned(Some(reason)));
+        let earlier = set.error.iter().map(|error| format!("{error}; cannot move back: "));
+        return Some(set.abandoned(Some(earlier.chain([reason]).collect())));
     }
     match transfer.phase {
-        MovePhase::Copying if !transfer.is_requested && leaving_task(store, set).is_none() => {
+        MovePhase::Copying if !transfer.is_requested && leaving_group(store, set).is_none() => {
             Some(set.abandoned(None))
         }
         MovePhase::Stopping if store.volume_users(set).next().is_none() => Some(set.advanced()),
@@ -287,7 +428,9 @@ fn obstacle(store: &Store, set: &VolumeSet, transfer: &VolumeMove) -> Option<Str
         return Some(format!("node {} is down", store.hostname(node)));
     }
     let target = store.hostname(transfer.to);
-    if store.node(transfer.to).is_some_and(|node| node.spec.availability != Availability::Active) {
+    if !transfer.is_return
+        && store.node(transfer.to).is_some_and(|node| node.spec.availability != Availability::Active)
+    {
         return Some(format!("node {target} no longer accepts tasks"));
     }
     if transfer.phase == MovePhase::Syncing {
@@ -302,5 +445,5 @@ fn obstacle(store: &Store, set: &VolumeSet, transfer: &VolumeMove) -> Option<Str
         let service = &task.service_name;
         format!("the task cannot start on {target}; see `meshctl service ps --no-trunc {service}`")
     });
-    failure.or_else(|| store.sharing_conflict(set))
+    failure.or_else(|| store.move_blocker(set))
 }

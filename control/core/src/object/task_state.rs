@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use minicbor::{Decode, Encode};
 
+use super::LocalData;
 use crate::time::Timestamp;
 
 /// The lifecycle state of a task. States only advance, and their numeric values match Swarm's.
@@ -88,6 +89,9 @@ pub struct ContainerStatus {
     /// The result of the task's health checks.
     #[n(3)]
     pub health: Health,
+    /// Empty before cluster version 3.
+    #[cbor(n(4), tag(60003), skip_if = "mesh_encoding::is_default")]
+    pub local_data: LocalData,
 }
 
 /// The health of a task according to its health checks.

@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use minicbor::{Decode, Encode};
 
 use super::{Meta, Task};
-use crate::id::{NodeId, VolumeSetId};
+use crate::id::{NodeId, ServiceId, VolumeSetId};
 
 /// A group of named local volumes on one node. Tasks mount these volumes together, so they move between nodes as a
 /// unit.
 ///
-/// The leader creates a set when a replica first runs with a local volume (`leader/volumes.rs`). The set is kept when
-/// the service is removed, so that a new service with the same name reuses the volumes.
+/// A [volume](super::Volume) with cluster scope is in at most one set. A volume with node scope is in one set for each
+/// node on which a replica has run with it (`leader/volumes.rs`). A set is kept when its services are removed, so that
+/// a new service reuses the volumes.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct VolumeSet {
     #[n(0)]
@@ -54,6 +55,13 @@ pub struct VolumeMove {
     /// The progress of the current copy operation, in percent.
     #[n(5)]
     pub percent: u8,
+    /// The service and slot of each task that was healthy when the move started. These slots must become healthy on the
+    /// target. `None` before cluster version 3, which has no `Verifying` phase.
+    #[cbor(n(6), tag(60003), skip_if = "mesh_encoding::is_default")]
+    pub healthy: Option<BTreeSet<(ServiceId, u32)>>,
+    /// Whether this move undoes an earlier move, after which the tasks did not become healthy.
+    #[cbor(n(7), tag(60003), skip_if = "mesh_encoding::is_default")]
+    pub is_return: bool,
 }
 
 /// The phases of a volume move, in order. A failed move skips to `Finishing` and leaves the volumes on the source node.
@@ -71,6 +79,9 @@ pub enum MovePhase {
     /// The volumes on `VolumeSet::node` become available to tasks again. The copy on the other node is marked as stale.
     #[n(3)]
     Finishing,
+    /// The tasks start on `VolumeSet::node`. If they do not become healthy on the target, the volumes move back.
+    #[cbor(n(4), tag(60003))]
+    Verifying,
 }
 
 impl VolumeSet {
@@ -92,10 +103,11 @@ impl VolumeSet {
         task.volumes.iter().any(|name| self.names.contains(name))
     }
 
-    /// Returns whether the volumes are moving to another node and the initial `Copying` phase is over. Tasks that mount
-    /// the volumes cannot start until the move ends.
+    /// Returns whether a move is between its `Copying` and `Verifying` phases. Tasks that mount the volumes cannot start
+    /// during that time.
     pub(crate) fn is_switching(&self) -> bool {
-        self.transfer.as_ref().is_some_and(|transfer| transfer.phase > MovePhase::Copying)
+        let phases = MovePhase::Stopping..=MovePhase::Finishing;
+        self.transfer.as_ref().is_some_and(|transfer| phases.contains(&transfer.phase))
     }
 
     /// Returns the node on which the next task with these volumes will start.
@@ -112,29 +124,20 @@ impl VolumeSet {
         self.transfer.iter().flat_map(|transfer| [transfer.from, transfer.to]).chain([self.node])
     }
 
-    /// Returns a copy of the set in which a move to the node `to` has started. `index` is the store's current Raft log
-    /// index.
-    pub(crate) fn moving_to(&self, to: NodeId, index: u64, is_requested: bool) -> Self {
-        let transfer = VolumeMove {
-            started: index,
-            from: self.node,
-            to,
-            phase: MovePhase::Copying,
-            is_requested,
-            percent: 0,
-        };
-        Self { transfer: Some(transfer), error: None, ..self.clone() }
+    /// Returns a copy of the set without the volume `name`. Storing a set without volumes deletes it.
+    pub(crate) fn without(&self, name: &str) -> Self {
+        Self { names: self.names.iter().filter(|other| *other != name).cloned().collect(), ..self.clone() }
     }
 
-    /// Returns a copy of the set with its move advanced to the next phase. After `Finishing`, the move is cleared.
-    #[must_use]
-    pub fn advanced(&self) -> Self {
+    /// Returns a copy of the set with its move advanced to the next phase. After the last phase, the move is cleared.
+    pub(crate) fn advanced(&self) -> Self {
         let Some(transfer) = &self.transfer else { return self.clone() };
         let (node, phase) = match transfer.phase {
             MovePhase::Copying => (self.node, Some(MovePhase::Stopping)),
             MovePhase::Stopping => (self.node, Some(MovePhase::Syncing)),
             MovePhase::Syncing => (transfer.to, Some(MovePhase::Finishing)),
-            MovePhase::Finishing => (self.node, None),
+            MovePhase::Finishing if transfer.healthy.is_some() => (self.node, Some(MovePhase::Verifying)),
+            MovePhase::Finishing | MovePhase::Verifying => (self.node, None),
         };
         let transfer = phase.map(|phase| VolumeMove { phase, percent: 0, ..transfer.clone() });
         Self { node, transfer, ..self.clone() }
@@ -142,8 +145,7 @@ impl VolumeSet {
 
     /// Returns a copy of the set in which the move is abandoned and skips to `Finishing`. `error` is the reason for the
     /// failure, or `None` if the move is merely no longer needed.
-    #[must_use]
-    pub fn abandoned(&self, error: Option<String>) -> Self {
+    pub(crate) fn abandoned(&self, error: Option<String>) -> Self {
         let finishing = |transfer| VolumeMove { phase: MovePhase::Finishing, ..transfer };
         Self { transfer: self.transfer.clone().map(finishing), error, ..self.clone() }
     }

@@ -83,7 +83,9 @@ impl Store {
     }
 
     fn has_no_node(&self, service: &Service) -> bool {
+        // A service with a cluster-scoped volume has a node, or waits for one.
         service.spec.mode.is_global()
+            && !self.has_cluster_volumes(&Task::sample(service, 0))
             && !self.service_tasks(service.id).any(|task| task.should_run())
             && !self.nodes().any(|node| Slot::on_node(service.id, node.id).may_get_task(self, service))
     }

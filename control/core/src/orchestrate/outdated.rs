@@ -80,7 +80,13 @@ pub(super) fn is_slot_outdated(store: &Store, service: &Service, slot: Slot, tas
     outdated && slot.may_get_task(store, service)
 }
 
-/// Returns the number of the service's slots that an update has to replace.
+/// Returns whether `tasks`, the tasks of `slot`, include a live task with an old spec that cannot be replaced yet.
+pub(super) fn is_slot_held_back(store: &Store, service: &Service, slot: Slot, tasks: &[Arc<Task>]) -> bool {
+    let mut live = tasks.iter().filter(|task| task.should_run() && !task.status.state.is_final());
+    live.any(|task| is_outdated(store, service, task)) && !slot.may_get_task(store, service)
+}
+
+/// Returns the number of the service's slots that an update has to replace, now or when their nodes allow it.
 pub(super) fn count_outdated_slots(store: &Store, service: &Service) -> u32 {
     let mut slots: BTreeMap<Slot, Vec<Arc<Task>>> = BTreeMap::new();
     for task in store.service_tasks(service.id) {
@@ -88,7 +94,8 @@ pub(super) fn count_outdated_slots(store: &Store, service: &Service) -> u32 {
     }
     let outdated = slots.into_iter().filter_map(|(slot, mut tasks)| {
         tasks.sort_by_key(|task| task.age());
-        is_slot_outdated(store, service, slot, &tasks).then_some(())
+        (is_slot_outdated(store, service, slot, &tasks) || is_slot_held_back(store, service, slot, &tasks))
+            .then_some(())
     });
     u32::try_from(outdated.count()).unwrap_or(u32::MAX)
 }

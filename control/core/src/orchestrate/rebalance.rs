@@ -111,7 +111,7 @@ fn successor(store: &Store, task: &Task) -> Option<Arc<Task>> {
 }
 
 /// Picks a task on `node` that can be moved to another node. The task must be running with the service's current spec,
-/// and no local volume may pin it to the node. It must also be the only active task of its replica slot.
+/// and no volume or directory may pin it to the node. It must also be the only active task of its replica slot.
 fn movable(store: &Store, service: &Service, rebalance: &Rebalance, node: NodeId) -> Option<Arc<Task>> {
     let is_only_live_task = |task: &Task| {
         Slot::of(task).tasks(store).iter().filter(|other| other.should_run()).count() == 1
@@ -119,7 +119,9 @@ fn movable(store: &Store, service: &Service, rebalance: &Rebalance, node: NodeId
     };
     let here = store.node_tasks(node).filter(|task| task.service == service.id && task.should_run());
     let good = here.filter(|task| {
-        let is_held = is_outdated(store, service, task) || service.spec.is_pinned_by_volumes(&task.spec);
+        let is_held = is_outdated(store, service, task)
+            || service.spec.is_pinned_by_volumes(&task.spec)
+            || store.directory_pin(task).is_some();
         task.status.state == TaskState::Running && !is_held
     });
     good.filter(|task| is_only_live_task(task)).max_by_key(|task| task.slot).cloned()

@@ -17,7 +17,7 @@ use crate::draft::Draft;
 use crate::object::{Service, Task, TaskState};
 
 /// Interval at which the leader checks whether the volumes that a task is waiting for have become available.
-const VOLUME_RETRY: Duration = Duration::from_millis(200);
+pub(super) const VOLUME_RETRY: Duration = Duration::from_millis(200);
 
 /// Creates the replacement for `last` if the restart policy allows it. `last` is the newest task of the replica `slot`.
 /// The new task then goes to the address allocator and the scheduler (`schedule.rs`).
@@ -68,7 +68,7 @@ pub(super) fn start_when_due(
         queue.wait_until(task.start_at, slot);
         return;
     }
-    if are_volumes_busy(draft.store(), task) {
+    if are_volumes_busy(draft.store(), task) || draft.store().task_obstacle(task).is_some() {
         queue.wait_until(draft.now().next_multiple_of(VOLUME_RETRY), slot);
     } else if start_first || !is_being_vacated(draft.store(), slot, task.node) {
         draft.put_task(Task { desired_state: TaskState::Running, ..Task::clone(task) });

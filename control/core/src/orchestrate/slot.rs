@@ -52,25 +52,59 @@ impl Slot {
     ///
     /// If the node is down, the task is kept until the node's deadline for reconnecting has passed. That deadline is
     /// `replace_at` in the node's status.
+    ///
+    /// A service that mounts a volume with cluster scope runs only on that volume's node, even if the node is drained.
     pub(super) fn may_keep_task(self, draft: &Draft<'_>, service: &Service) -> bool {
-        let is_here = |node: &Node| !node.status.has_lost_tasks(draft.now());
-        let may = |node: &Node| is_here(node) && may_host(node, service);
-        self.node.is_none_or(|node| draft.store().node(node).is_some_and(|node| may(node)))
+        let store = draft.store();
+        let Some(id) = self.node else { return true };
+        let Some(node) = store.node(id).filter(|node| !node.status.has_lost_tasks(draft.now())) else {
+            return false;
+        };
+        let Some(task) = self.cluster_volume_sample(store, service) else { return may_host(node, service) };
+        let is_live =
+            || self.tasks(store).iter().any(|task| task.should_run() && !task.status.state.is_final());
+        store.volumes_of(&task).is_some_and(|set| {
+            (set.next_node() == id && service.spec.task.placement.admits(node))
+                || (set.node == id && is_live())
+        })
     }
 
     /// Returns whether a new task may be created in this slot.
     ///
     /// A slot is tied to one node if its service is global or its data is in a local volume. That node must be ready
-    /// and active, and must satisfy the placement constraints. The volume must not be moving.
+    /// and active, and must satisfy the placement constraints. The volume must be usable and must not be moving. A
+    /// drained node counts as active if the volume has failed to leave it.
     pub(super) fn may_get_task(self, store: &Store, service: &Service) -> bool {
-        let takes_new = |node: &Node| {
-            node.status.state == NodeState::Ready && node.spec.availability == Availability::Active
+        let sample = self.cluster_volume_sample(store, service);
+        let volumes = match &sample {
+            Some(task) => store.cluster_volumes_of(task).find_map(|name| store.volume_location(name)),
+            None => self.volumes(store, service),
         };
-        let may = |node: &Node| takes_new(node) && may_host(node, service);
-        let volumes = self.volumes(store, service);
+        // A new volume gets its node only when a task needs it, but a global service's task needs a node from the start.
+        let obstacle = sample.as_ref().and_then(|task| store.task_obstacle(task));
+        let is_usable = obstacle.is_none_or(|(_, obstacle)| obstacle.name().is_none() && self.node.is_none());
+        let is_stuck = volumes.is_some_and(|set| set.error.is_some());
+        let may = |node: &Node| {
+            let accepts = match node.spec.availability {
+                Availability::Active => true,
+                Availability::Pause => false,
+                Availability::Drain => is_stuck,
+            };
+            accepts && node.status.state == NodeState::Ready && service.spec.task.placement.admits(node)
+        };
+        // A global service needs a task on the target before its volumes can switch to that node.
+        let is_first = || self.node.is_some() && self.tasks(store).iter().all(|task| !task.should_run());
         let node = self.node.or(volumes.map(|set| set.node));
-        volumes.is_none_or(|set| set.transfer.is_none())
+        is_usable
+            && volumes
+                .is_none_or(|set| (set.transfer.is_none() || is_first()) && Some(set.next_node()) == node)
             && node.is_none_or(|node| store.node(node).is_some_and(|node| may(node)))
+    }
+
+    /// Returns an example of this slot's next task if that task mounts a volume with cluster scope.
+    fn cluster_volume_sample(self, store: &Store, service: &Service) -> Option<Task> {
+        service.spec.task.node_volumes().next()?;
+        Some(Task::sample(service, self.number)).filter(|task| store.has_cluster_volumes(task))
     }
 
     /// Returns the volume set that ties this slot to a node, if any. The set is taken from the slot's newest task that

@@ -5,7 +5,6 @@
 //! rebalancing. The slot reconciler (`slot_reconciler.rs`) then carries out the remaining steps, based on the state of
 //! the store.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,9 +14,7 @@ use super::task_facts::{bind_to_volumes, is_being_vacated, is_completion, is_los
 use super::update_status::{is_monitored_by_update, order};
 use crate::draft::{Draft, with_state};
 use crate::id::{ServiceId, TaskId};
-use crate::label::SERVICE_LABEL_PREFIX;
-use crate::object::{Meta, Service, Task, TaskDeparture, TaskState, TaskStatus};
-use crate::port::PublishMode;
+use crate::object::{Service, Task, TaskDeparture, TaskState};
 use crate::spec::{MountSource, ServiceMode, TaskSpec, UpdateOrder};
 use crate::store::Store;
 
@@ -31,36 +28,11 @@ const LAST_TASK_DRAIN: Duration = Duration::from_secs(1);
 /// Builds a task for the replica slot `slot` from the service's current spec. The task has no IP addresses yet. It is
 /// assigned to a node only if the slot must run on a particular node.
 pub(super) fn new_task(draft: &mut Draft<'_>, service: &Service, slot: Slot) -> Task {
-    let now = draft.now();
-    let host = service.endpoint.ports.iter().filter(|port| port.mode == PublishMode::Host);
-    let task = Task {
-        id: TaskId::new(draft.entropy()),
-        meta: Meta { created_at: now, updated_at: now, ..Meta::default() },
-        service: service.id,
-        service_name: service.spec.name.clone(),
-        spec: Arc::new(task_spec(draft.store(), service)),
-        spec_version: service.spec_version,
-        slot: slot.number,
-        node: slot.node,
-        desired_state: TaskState::Running,
-        status: TaskStatus {
-            state: TaskState::New,
-            timestamp: now,
-            message: "created".to_owned(),
-            err: String::new(),
-            container: None,
-        },
-        endpoints: Vec::new(),
-        host_ports: host.copied().collect(),
-        start_at: now,
-        restarts: Vec::new(),
-        running_at: None,
-        departure: None,
-        generic: BTreeMap::new(),
-        job_iteration: service.job.map(|job| job.iteration),
-        monitored: false,
-        volumes: Vec::new(),
-    };
+    let (spec, id) = (task_spec(draft.store(), service), TaskId::new(draft.entropy()));
+    let previous =
+        service.spec.labels.parsed().reuse_anonymous_volumes.then(|| slot.tasks(draft.store()).pop());
+    let inherited = previous.flatten().and_then(|previous| previous.bequest());
+    let task = Task { node: slot.node, inherited, ..Task::new(id, service, spec, slot.number, draft.now()) };
     bind_to_volumes(draft.store(), task)
 }
 
@@ -82,9 +54,7 @@ fn task_spec(store: &Store, service: &Service) -> TaskSpec {
     if texts.any(|text| text.contains("{{") && text.contains("Labels"))
         || secrets.chain(configs).any(|content| content.view().is_template)
     {
-        let labels = service.spec.labels.iter();
-        let labels = labels.map(|(key, value)| (format!("{SERVICE_LABEL_PREFIX}{key}"), value.clone()));
-        spec.container.labels.extend(labels);
+        spec.container.labels.extend(service.spec.template_labels());
     }
     spec
 }

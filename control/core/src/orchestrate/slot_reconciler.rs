@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::outdated::is_outdated;
-use super::restart::{restart, start_when_due};
+use super::restart::{VOLUME_RETRY, restart, start_when_due};
 use super::restart_policy;
 use super::slot::Slot;
 use super::slot_operations::{clean_up, new_task, replace, retire};
@@ -21,8 +21,7 @@ use super::task_facts::{
 use super::update_status::{is_paused, order};
 use super::work_queue::WorkQueue;
 use crate::draft::Draft;
-use crate::id::NodeId;
-use crate::object::{AllocatedPort, Service, Task, TaskState};
+use crate::object::{AllocatedPort, Service, StampAction, Task, TaskState, VolumeSet};
 use crate::schedule::is_suitable;
 use crate::spec::{Availability, UpdateOrder};
 use crate::store::Store;
@@ -71,8 +70,10 @@ pub(super) fn reconcile(queue: &mut WorkQueue, draft: &mut Draft<'_>, service: &
     }
     let live = tasks.iter().filter(|task| task.should_run());
     if let Some(set) = live.filter_map(|task| draft.store().volumes_of(task)).find(|set| set.is_switching()) {
-        let node = set.next_node();
-        follow_volumes(draft, service, slot, &tasks, node);
+        let set = set.clone();
+        follow_volumes(draft, service, slot, &tasks, &set);
+        // The slot also waits for the other slots that mount the volumes.
+        queue.wait_until(draft.now().next_multiple_of(VOLUME_RETRY), slot);
         return clean_up(draft, slot);
     }
     let SlotTasks { serving, successor } = SlotTasks::select(draft, service, &tasks);
@@ -99,14 +100,23 @@ pub(super) fn reconcile(queue: &mut WorkQueue, draft: &mut Draft<'_>, service: &
     clean_up(draft, slot);
 }
 
-/// Reconciles a slot whose volumes are moving to `node` (see `leader/volumes.rs`). Prepares a replacement task on that
-/// node before stopping the running task, so that pulling the image causes no downtime. The replacement does not start
-/// until the move has finished.
-fn follow_volumes(draft: &mut Draft<'_>, service: &Service, slot: Slot, tasks: &[Arc<Task>], node: NodeId) {
+/// Reconciles a slot whose volumes in `set` are switching to another node (see `leader/volumes.rs`). Prepares a
+/// replacement task on that node. The running task stops only when all tasks that mount the volumes have a prepared
+/// replacement, so that pulling images causes no downtime. A running job is not interrupted.
+fn follow_volumes(
+    draft: &mut Draft<'_>,
+    service: &Service,
+    slot: Slot,
+    tasks: &[Arc<Task>],
+    set: &VolumeSet,
+) {
+    let node = set.next_node();
     let (lost, live): (Vec<_>, Vec<_>) =
         tasks.iter().filter(|task| task.should_run()).partition(|task| is_lost(draft, task));
     let (there, elsewhere): (Vec<_>, Vec<_>) = live.into_iter().partition(|task| task.node == Some(node));
-    if let (None, Some(last)) = (there.first(), elsewhere.last()) {
+    let is_running_job = service.spec.mode.is_job() && elsewhere.iter().any(|task| serving_rank(task) > 0);
+    // The replacement of a global service's task belongs to the other node's slot.
+    if let (None, Some(last), None, false) = (there.first(), elsewhere.last(), slot.node, is_running_job) {
         let fresh = new_task(draft, service, slot);
         let same = successor(draft.store(), service, last, fresh.clone());
         // During an update, the replacement normally keeps the old spec. Use the new spec if the old constraints
@@ -115,7 +125,8 @@ fn follow_volumes(draft: &mut Draft<'_>, service: &Service, slot: Slot, tasks: &
         let task = if is_admitted { same } else { fresh };
         draft.put_task(Task { node: Some(node), desired_state: TaskState::Ready, ..task });
     }
-    let is_prepared = there.iter().any(|task| task.status.state >= TaskState::Ready);
+    let is_prepared =
+        !is_running_job && (node == set.node || draft.store().unprepared_tasks(set).next().is_none());
     let stopping = elsewhere.into_iter().filter(|task| is_prepared || serving_rank(task) == 0);
     lost.into_iter().chain(stopping).for_each(|task| retire(draft, task, TaskState::Shutdown));
 }
@@ -195,6 +206,7 @@ fn blocks_successor(store: &Store, serving: &Task, next: &Task) -> bool {
     let node = serving.node.and_then(|node| store.node(node));
     let leaves = |task: &Task| !task.should_run() && is_active_on_live_node(store, task);
     competes_for_resources(serving, next)
+        && store.task_obstacle(next).is_none()
         && fits
         && node.is_some_and(|node| is_suitable(node, &next.spec))
         && !store.service_tasks(next.service).any(|task| leaves(task))
@@ -223,10 +235,19 @@ fn competes_for_resources(serving: &Task, next: &Task) -> bool {
 /// task must move if `bound_node` no longer returns that node.
 ///
 /// Returns `false` for a running task with movable volumes. `follow_volumes` replaces such a task once its data has
-/// been copied.
+/// been copied. Returns `true` for a task on a copy that is no longer the volume's current copy.
 fn has_to_move(store: &Store, service: &Service, task: &Task) -> bool {
     if task.status.state < TaskState::Assigned {
         return task.node != bound_node(store, task);
+    }
+    if store.has_cluster_volumes(task) {
+        return task.volumes.iter().filter_map(|name| store.cluster_volume(name)).any(|volume| {
+            volume.pending == Some(StampAction::Create)
+                || store.volume_location(&volume.name).is_some_and(|set| Some(set.node) != task.node)
+        });
+    }
+    if let Some(pin) = store.directory_pin(task) {
+        return task.node != Some(pin.node);
     }
     if let Some(set) = store.volumes_of(task).filter(|set| set.is_portable()) {
         return task.status.state < TaskState::Running && task.node != Some(set.node);

@@ -6,6 +6,7 @@ use super::task_facts::{bind_to_volumes, ended_by_itself};
 use super::update_status::state;
 use crate::object::{Service, Task, UpdateState};
 use crate::store::Store;
+use crate::template::volume_names;
 
 /// Returns whether a slot's most recent task (`last`) must wait for a rollback instead of being restarted.
 ///
@@ -36,7 +37,7 @@ pub(super) fn successor(store: &Store, service: &Service, last: &Task, fresh: Ta
     if keeps_version(store, service, last) {
         let (spec, host_ports) = (last.spec.clone(), last.host_ports.clone());
         let task = Task { spec, host_ports, spec_version: last.spec_version, ..fresh };
-        return bind_to_volumes(store, task);
+        return bind_to_volumes(store, Task { volumes: volume_names(&task), ..task });
     }
     let same = last.spec_version == service.spec_version;
     Task { monitored: same && last.monitored && !ended_by_itself(last), ..fresh }

@@ -5,11 +5,7 @@ use crate::id::NodeId;
 use crate::object::{Health, NodeState, Service, Task, TaskState};
 use crate::orchestrate::slot::Slot;
 use crate::store::Store;
-use crate::template::{Context, TaskValues};
 use crate::time::Timestamp;
-
-/// Maximum length of a volume name, in bytes. A node rejects a task whose template produces a longer name.
-const VOLUME_NAME_MAX: usize = 255;
 
 /// Returns whether the task completed, failed or was rejected, as opposed to being shut down. Only then does the
 /// restart delay apply.
@@ -81,25 +77,17 @@ pub(super) fn is_being_vacated(store: &Store, slot: Slot, next: Option<NodeId>) 
 }
 
 /// Returns the node that the task must run on, if any. For a global service, this is the node that the task was created
-/// for. Otherwise, it is the node that holds the volume data of the task's replica.
+/// for. Otherwise, it is the node that holds the volumes or directories of the task's replica.
 pub(super) fn bound_node(store: &Store, task: &Task) -> Option<NodeId> {
     match task.slot {
         0 => task.node,
-        _ => store.volumes_of(task).map(|set| set.next_node()),
+        _ => store.volumes_of(task).map(|set| set.next_node()).or_else(|| store.pinned_node(task)),
     }
 }
 
-/// Fills in the volume names of a new task, and pins the task to the node that stores these volumes. If the volumes are
-/// not available yet, sets the desired state to `Ready` so that the task is prepared but not started.
+/// Pins a new task to the node that stores its volumes. If the volumes are busy, sets the desired state to `Ready` so
+/// that the task is prepared but not started.
 pub(super) fn bind_to_volumes(store: &Store, mut task: Task) -> Task {
-    let context =
-        Context::new(TaskValues { task: &task, node: NodeId::from_bits(0), hostname: "", arch: "" });
-    let render = |name: &str| {
-        let is_stable = ![".Node", ".Task.ID", ".Task.Name"].iter().any(|field| name.contains(field));
-        let rendered = is_stable.then(|| context.render(name).ok()).flatten();
-        rendered.filter(|name| name.len() <= VOLUME_NAME_MAX).unwrap_or_else(|| name.to_owned())
-    };
-    task.volumes = task.spec.node_volumes().map(render).collect();
     task.node = bound_node(store, &task);
     if are_volumes_busy(store, &task) {
         task.desired_state = TaskState::Ready;

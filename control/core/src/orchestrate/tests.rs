@@ -4,6 +4,7 @@ mod attachments;
 mod dependencies;
 mod global;
 mod jobs;
+mod local_data;
 mod moves;
 mod nodes;
 mod random;
@@ -11,7 +12,9 @@ mod rebalance;
 mod restarts;
 mod states;
 mod update;
+mod volume_identity;
 mod volume_moves;
+mod volume_scopes;
 mod volumes;
 
 use std::collections::BTreeMap;

@@ -131,7 +131,7 @@ impl Updater {
             replace(draft, slot, order(service), Task { monitored: true, ..task });
             rollout.set(slot, &SlotProgress::of(draft, service, slot, self.takeover));
         }
-        let open = !rollout.waiting.is_empty() || !rollout.changing.is_empty();
+        let open = rollout.is_open();
         // Do not complete the service update until its start has been committed to the Raft log. Otherwise, a rollback
         // with no tasks to replace would start and complete in the same log entry. API clients would then never see the
         // status that explains the rollback.
@@ -154,9 +154,7 @@ impl Updater {
     fn wait(&mut self, service: &Service, rollout: Rollout) {
         let next = match rollout.changing.first() {
             Some((until, _)) => Some(*until).filter(|until| *until < SlotProgress::OPEN_END),
-            None => {
-                Some(rollout.monitored_until).filter(|_| rollout.waiting.is_empty() && is_updating(service))
-            }
+            None => Some(rollout.monitored_until).filter(|_| !rollout.is_open() && is_updating(service)),
         };
         self.timers.extend(next.map(|at| (service.id, at)));
         self.rollouts.insert(service.id, rollout);

@@ -99,7 +99,7 @@ pub(super) fn order(service: &Service) -> UpdateOrder {
 
 /// Returns how long a rolling update watches a new task for failures. This is the longer of the configured monitor
 /// period and the delay between updating tasks.
-pub(super) fn monitor_period(config: &UpdateConfig) -> Duration {
+pub(crate) fn monitor_period(config: &UpdateConfig) -> Duration {
     config.monitor.max(config.delay)
 }
 

@@ -148,7 +148,7 @@ pub struct Mount {
 /// The type and source of a [`Mount`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum MountSource {
-    /// A bind mount of an existing file or directory on the node.
+    /// A bind mount of a file or directory on the node.
     #[n(0)]
     Bind {
         /// The absolute path on the node.
@@ -157,11 +157,15 @@ pub enum MountSource {
         /// Direction in which mount events below `path` propagate between the node and the task.
         #[n(1)]
         propagation: Propagation,
+        /// Whether the node creates `path` as a directory if it does not exist. Otherwise, the task is rejected.
+        #[cbor(n(2), tag(60003), skip_if = "is_false")]
+        #[serde(default, skip_serializing_if = "mesh_encoding::is_default")]
+        create: bool,
     },
     /// A volume, which is created on the node if it does not exist.
     #[n(1)]
     Volume {
-        /// The volume's name. `None` creates an anonymous volume that is removed with the task.
+        /// The volume's name. `None` creates an anonymous volume for each task.
         #[n(0)]
         name: Option<String>,
         /// The volume driver. An empty string means `local`.
@@ -190,6 +194,12 @@ pub enum MountSource {
         #[n(1)]
         mode: Option<u32>,
     },
+}
+
+/// Returns whether a flag is unset. Unlike [`mesh_encoding::is_default`], this function also accepts the double
+/// reference that minicbor passes for a field of an enum variant.
+fn is_false(flag: &impl std::borrow::Borrow<bool>) -> bool {
+    !flag.borrow()
 }
 
 impl MountSource {

@@ -6,7 +6,7 @@ use super::{
     AUDIT_RECORDS_MAX, AuditRecord, Change, Conflict, Delta, Expect, Key, Object, Store, Transaction, Write,
 };
 use crate::content::Content;
-use crate::object::{Cluster, Meta, Network, Node, Service, Task, VolumeSet};
+use crate::object::{Cluster, Meta, Network, Node, Service, Task, Volume, VolumeSet};
 use crate::spec::TaskSpec;
 use crate::time::Timestamp;
 
@@ -61,6 +61,7 @@ impl Store {
                 Change::Secret(delta) => Change::Secret(reverse(delta)),
                 Change::Config(delta) => Change::Config(reverse(delta)),
                 Change::VolumeSet(delta) => Change::VolumeSet(reverse(delta)),
+                Change::Volume(delta) => Change::Volume(reverse(delta)),
             });
         }
     }
@@ -109,6 +110,7 @@ impl Store {
             Key::Secret(id) => Change::Secret(Delta { old: self.secrets.get(id).cloned(), new: None }),
             Key::Config(id) => Change::Config(Delta { old: self.configs.get(id).cloned(), new: None }),
             Key::VolumeSet(id) => Change::VolumeSet(Delta { old: self.volume_set(id).cloned(), new: None }),
+            Key::Volume(key) => Change::Volume(Delta { old: self.volumes.get(&key).cloned(), new: None }),
         };
         self.apply_change(change.clone());
         Ok(change)
@@ -152,6 +154,9 @@ impl Store {
             Object::VolumeSet(new) => {
                 Change::VolumeSet(delta(self.volume_set(new.id), new, |it: &mut VolumeSet| it.meta = meta))
             }
+            Object::Volume(new) => {
+                Change::Volume(delta(self.volumes.get(&new.key()), new, |it: &mut Volume| it.meta = meta))
+            }
             Object::Secret(new) => {
                 Change::Secret(delta(self.secrets.get(new.id), new, |it: &mut Content<_>| it.meta = meta))
             }
@@ -175,7 +180,11 @@ impl Store {
     pub(crate) fn apply_change(&mut self, change: Change) {
         match change {
             Change::Cluster(delta) => self.cluster = delta.new,
-            Change::Node(Delta { old, new }) => swap(&mut self.nodes, old, new, |node| node.id),
+            Change::Node(Delta { old, new }) => {
+                self.index_volume_report(old.as_deref(), new.as_deref());
+                swap(&mut self.nodes, old, new, |node| node.id);
+            }
+            Change::Volume(Delta { old, new }) => swap(&mut self.volumes, old, new, Volume::key),
             Change::Network(Delta { old, new }) => {
                 self.index_network(old.as_deref(), new.as_deref());
                 swap(&mut self.networks, old, new, |network| network.id);

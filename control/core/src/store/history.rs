@@ -128,6 +128,7 @@ fn change_weight(change: &Change) -> usize {
         Change::Secret(delta) => size(delta),
         Change::Config(delta) => size(delta),
         Change::VolumeSet(delta) => size(delta),
+        Change::Volume(delta) => size(delta),
     };
     1 + bytes / CHANGE_BYTES
 }

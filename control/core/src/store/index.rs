@@ -38,6 +38,7 @@ impl Store {
     pub(super) fn index_service(&mut self, old: Option<&Service>, new: Option<&Service>) {
         self.secrets.index_user(old, new);
         self.configs.index_user(old, new);
+        self.index_service_volumes(old, new);
         if let Some(old) = old {
             self.kept.release(old, new);
             self.service_names.remove(&*old.spec.name.as_str().to_ascii_lowercase());
@@ -80,6 +81,7 @@ impl Store {
     }
 
     pub(super) fn index_task(&mut self, old: Option<&Task>, new: Option<&Task>) {
+        self.index_task_volumes(old, new);
         if let Some(old) = old {
             if new.is_none() {
                 self.slots.remove(&(old.service, old.slot, old.id));

@@ -213,6 +213,7 @@ impl Store {
             && same(&self.secrets.all, &other.secrets.all)
             && same(&self.configs.all, &other.configs.all)
             && same(&self.volume_sets, &other.volume_sets)
+            && same(&self.volumes, &other.volumes)
     }
 
     /// Returns the object with this key, whatever its kind.
@@ -226,6 +227,7 @@ impl Store {
             Key::Secret(id) => self.secrets.get(id).cloned().map(Object::Secret),
             Key::Config(id) => self.configs.get(id).cloned().map(Object::Config),
             Key::VolumeSet(id) => self.volume_set(id).cloned().map(Object::VolumeSet),
+            Key::Volume(key) => self.volumes.get(&key).cloned().map(Object::Volume),
         }
     }
 }

@@ -12,7 +12,7 @@ use super::kept_addresses::KeptAddress;
 use super::{AuditRecord, Change, Delta, Store};
 use crate::content::{Config, Secret};
 use crate::id::{NetworkId, ServiceId};
-use crate::object::{Cluster, Network, Node, Service, Task, VolumeSet};
+use crate::object::{Cluster, Network, Node, Service, Task, Volume, VolumeSet};
 use crate::spec::TaskSpec;
 
 /// The body of a snapshot. Objects come before the objects that refer to them.
@@ -44,6 +44,8 @@ struct SnapshotBody {
     volume_sets: Vec<Arc<VolumeSet>>,
     #[cbor(n(12), tag(60002), skip_if = "mesh_encoding::is_default")]
     audit: Vec<(u64, AuditRecord)>,
+    #[cbor(n(13), tag(60003), skip_if = "mesh_encoding::is_default")]
+    volumes: Vec<Volume>,
 }
 
 impl Store {
@@ -71,6 +73,9 @@ impl Store {
         if !self.audit.is_empty() {
             hash_table(&mut all, &mut buffer, self.audit_after(0));
         }
+        if !self.volumes.is_empty() {
+            hash_table(&mut all, &mut buffer, self.volumes().map(Arc::as_ref));
+        }
         all.finalize().into()
     }
 
@@ -89,6 +94,7 @@ impl Store {
             cursors: self.cursors.iter().map(|(network, address)| (*network, *address)).collect(),
             kept: self.kept.iter().copied().collect(),
             volume_sets: self.volume_sets().cloned().collect(),
+            volumes: self.volumes().map(|volume| Volume::clone(volume)).collect(),
             audit: self.audit_after(0).map(|(sequence, record)| (sequence, record.clone())).collect(),
         })
     }
@@ -111,7 +117,10 @@ impl Store {
     }
 
     fn fill(&mut self, contents: SnapshotBody) -> Result<(), DecodeError> {
-        self.nodes.extend(contents.nodes.into_iter().map(|node| (node.id, node)));
+        for node in contents.nodes {
+            self.apply_change(Change::Node(Delta { old: None, new: Some(node) }));
+        }
+        self.volumes.extend(contents.volumes.into_iter().map(|volume| (volume.key(), Arc::new(volume))));
         for network in contents.networks {
             self.load_object(Change::Network(Delta { old: None, new: Some(network) }))?;
         }

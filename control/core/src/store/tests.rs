@@ -84,6 +84,8 @@ fn task(store: &Store, number: u128, id: u32, address: &str) -> Task {
         job_iteration: None,
         monitored: false,
         volumes: Vec::new(),
+        stamps: [].into(),
+        inherited: None,
     }
 }
 

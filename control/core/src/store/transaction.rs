@@ -8,8 +8,8 @@ use minicbor::{Decode, Encode};
 use super::audit::AuditRecord;
 use super::format::{self, DecodeError, TRANSACTION_MAX};
 use crate::content::{Config, Secret};
-use crate::id::{ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId, VolumeSetId};
-use crate::object::{Cluster, Meta, Network, Node, Service, Task, VolumeSet};
+use crate::id::{ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId, VolumeKey, VolumeSetId};
+use crate::object::{Cluster, Meta, Network, Node, Service, Task, Volume, VolumeSet};
 use crate::time::Timestamp;
 
 /// A list of writes that are applied atomically.
@@ -84,6 +84,8 @@ pub enum Object {
     Config(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<Config>),
     #[n(7)]
     VolumeSet(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<VolumeSet>),
+    #[cbor(n(8), tag(60003))]
+    Volume(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<Volume>),
 }
 
 /// The kind and ID of a stored object.
@@ -105,6 +107,8 @@ pub enum Key {
     Config(#[n(0)] ConfigId),
     #[n(7)]
     VolumeSet(#[n(0)] VolumeSetId),
+    #[cbor(n(8), tag(60003))]
+    Volume(#[n(0)] VolumeKey),
 }
 
 /// The effect of a write on one object.
@@ -118,6 +122,7 @@ pub enum Change {
     Secret(Delta<Secret>),
     Config(Delta<Config>),
     VolumeSet(Delta<VolumeSet>),
+    Volume(Delta<Volume>),
 }
 
 /// An object before and after a change.
@@ -252,6 +257,7 @@ impl Object {
             Self::Secret(secret) => Key::Secret(secret.id),
             Self::Config(config) => Key::Config(config.id),
             Self::VolumeSet(set) => Key::VolumeSet(set.id),
+            Self::Volume(volume) => Key::Volume(volume.key()),
         }
     }
 
@@ -265,11 +271,12 @@ impl Object {
             Self::Secret(secret) => secret.meta,
             Self::Config(config) => config.meta,
             Self::VolumeSet(set) => set.meta,
+            Self::Volume(volume) => volume.meta,
         }
     }
 
-    /// Returns whether the user-controlled fields of `self` and `other` are equal. Always returns `false` for tasks and
-    /// volume sets, which have no such fields.
+    /// Returns whether the user-controlled fields of `self` and `other` are equal. Always returns `false` for tasks,
+    /// volumes and volume sets, which have no such fields.
     pub(super) fn has_same_spec(&self, other: &Self) -> bool {
         match (self, other) {
             // The join tokens and the unlock key are not in `spec`, but users control them, so compare them too.
@@ -300,6 +307,7 @@ impl std::fmt::Display for Key {
             Self::Secret(id) => write!(f, "secret {id}"),
             Self::Config(id) => write!(f, "config {id}"),
             Self::VolumeSet(id) => write!(f, "volume set {id}"),
+            Self::Volume(key) => write!(f, "volume {key}"),
         }
     }
 }
@@ -313,4 +321,4 @@ macro_rules! object_from {
         }
     )*};
 }
-object_from!(Cluster, Node, Network, Service, Task, VolumeSet);
+object_from!(Cluster, Node, Network, Service, Task, VolumeSet, Volume);

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use super::Disk;
 use crate::assignment::{AssignmentDigest, AssignmentSet, AssignmentUpdate, EndpointView, GapError};
 use crate::id::TaskId;
-use crate::object::{ContainerStatus, EndpointId, Health, Task, TaskState, TaskStatus};
+use crate::object::{ContainerStatus, EndpointId, Health, LocalData, Task, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
 /// The simulated behaviour of a fake agent's tasks.
@@ -24,6 +25,8 @@ pub struct Behaviour {
     /// A startup failure to simulate, as (last state before the failure, final state). The last state before the
     /// failure must precede `Running`.
     pub breaks: Option<(TaskState, TaskState)>,
+    /// The mounts that a started task reports.
+    pub local_data: Option<LocalData>,
 }
 
 impl Default for Behaviour {
@@ -34,6 +37,7 @@ impl Default for Behaviour {
             linger: Duration::ZERO,
             ends: None,
             breaks: None,
+            local_data: None,
         }
     }
 }
@@ -49,6 +53,7 @@ pub struct FakeAgent {
     pub behaviour: Behaviour,
     /// Behaviour overrides, keyed by image reference.
     pub images: BTreeMap<String, Behaviour>,
+    pub disk: Disk,
     set: AssignmentSet,
     version: u64,
     states: BTreeMap<TaskId, TaskStatus>,
@@ -72,6 +77,12 @@ pub struct FakeAgent {
 }
 
 impl FakeAgent {
+    /// Returns the tasks that are running on the node.
+    pub fn running(&self) -> impl Iterator<Item = &Task> {
+        let is_running = |id| self.states.get(id).is_some_and(|status| status.state == TaskState::Running);
+        self.set.tasks.iter().filter(move |(id, _)| is_running(*id)).map(|(_, task)| task)
+    }
+
     /// Returns the agent's current assignments.
     pub fn set(&self) -> &AssignmentSet {
         &self.set
@@ -226,7 +237,17 @@ impl FakeAgent {
             self.due.remove(&(at, id, state));
             let known = self.states.get(&id).map_or(TaskState::Assigned, |status| status.state);
             if state > known && !known.is_final() {
-                self.states.insert(id, status(state, at));
+                // A task that a cluster backup knows as running may have ended long ago.
+                let is_lost =
+                    |task: &Task| !task.volumes.is_empty() && task.status.state == TaskState::Running;
+                let task = self.set.tasks.get(&id).filter(|_| state == TaskState::Running);
+                let fails = task.is_some_and(|task| is_lost(task) || !self.disk.start(task));
+                let state = if fails { TaskState::Failed } else { state };
+                let has_started = state == TaskState::Running || known == TaskState::Running;
+                let local_data = self.behaviour.local_data.filter(|_| has_started);
+                let container =
+                    local_data.map(|local_data| ContainerStatus { pid: 1, local_data, ..Default::default() });
+                self.states.insert(id, TaskStatus { container, ..status(state, at) });
                 self.unreported.insert(id);
                 self.plan(id, at);
             }

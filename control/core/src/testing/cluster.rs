@@ -2,6 +2,7 @@
 
 mod nodes;
 mod requests;
+mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -62,6 +63,8 @@ pub struct VirtualCluster {
     /// Nodes that missed the deadline for removing a stopping task from their load balancers. The leader gave up
     /// waiting for these nodes.
     pub overdue: Vec<NodeId>,
+    /// Whether the steps of volume moves complete by themselves. Otherwise, a test calls [`Self::end_move_step`].
+    pub moves_volumes: bool,
     /// Counts of the messages exchanged with agents.
     pub sent: Sent,
     /// Number of task lookups and scheduler filter runs that the leader has performed. See [`super::WORK`].
@@ -71,6 +74,8 @@ pub struct VirtualCluster {
     history: History,
     leader: Leader,
     wake_at: Option<Timestamp>,
+    /// The time of the next calls from the leader to the nodes' disks.
+    volume_calls_at: Option<Timestamp>,
     log: VecDeque<(Timestamp, Transaction)>,
     nodes: BTreeMap<NodeId, VirtualNode>,
     sessions: BTreeMap<SessionId, NodeId>,
@@ -133,6 +138,8 @@ impl VirtualCluster {
             loss: 0,
             cut: Vec::new(),
             overdue: Vec::new(),
+            moves_volumes: false,
+            volume_calls_at: None,
             sent: Sent::default(),
             #[cfg(test)]
             leader_work: 0,
@@ -186,6 +193,7 @@ impl VirtualCluster {
         self.applied = index;
         let changes = self.store.apply(index, transaction)?;
         self.history.replay(index, &changes);
+        self.plan_volume_calls(&changes);
         Ok((index, changes))
     }
 
@@ -278,7 +286,11 @@ impl VirtualCluster {
     fn next_at(&self) -> Option<Timestamp> {
         let log = self.log.front().map(|(at, _)| *at);
         let agents = self.agenda.first().map(|(at, _)| *at);
-        [self.wake_at, log, agents].into_iter().flatten().min().map(|at| at.max(self.now))
+        [self.wake_at, self.volume_calls_at, log, agents]
+            .into_iter()
+            .flatten()
+            .min()
+            .map(|at| at.max(self.now))
     }
 
     fn turn(&mut self, at: Timestamp) {
@@ -287,6 +299,8 @@ impl VirtualCluster {
             self.apply_next();
         } else if self.wake_at.is_some_and(|due| due <= at) {
             self.step(Event::Wake);
+        } else if self.volume_calls_at.take_if(|due| *due <= at).is_some() {
+            self.call_disks();
         } else if let Some((_, node)) = self.agenda.pop_first() {
             self.turn_node(node);
         }

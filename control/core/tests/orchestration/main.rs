@@ -3,6 +3,7 @@
 //!
 //! [`scenario`] runs random scenarios, one per seed. Set `SEEDS=n` to run `n` seeds, or `SEED=k` to replay and print
 //! one. [`sweep`] runs combinations of update settings and faults. The invariants are in [`rules`].
+//! [`disks`] runs random scenarios with volumes, and takes the same variables.
 
 // Allow panics throughout this crate, because all of it is test code. Clippy's own exemption covers only `#[test]`
 // functions.
@@ -12,6 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+mod disks;
 mod images;
 mod rules;
 mod scenario;
@@ -36,6 +38,25 @@ fn random_scenarios_preserve_invariants() {
     let seeds = from_environment("SEEDS").unwrap_or(default);
     let broken = broken(seeds, |seed| scenario::run(seed, false));
     assert!(broken.is_empty(), "{}replay one with SEED=k: {broken:#?}", count(&broken, seeds));
+}
+
+#[test]
+fn tasks_never_start_without_acknowledged_writes() {
+    let version = mesh_core::version::VersionRange::SUPPORTED.max;
+    if let Some(seed) = from_environment("SEED") {
+        return disks::run(seed, version, true);
+    }
+    let default = if std::env::var_os("MESH_LONG").is_some() { 10_000 } else { SEEDS };
+    let seeds = from_environment("SEEDS").unwrap_or(default);
+    let broken = broken(seeds, |seed| disks::run(seed, version, false));
+    assert!(broken.is_empty(), "{}replay one with SEED=k: {broken:#?}", count(&broken, seeds));
+}
+
+/// At cluster version 2, volumes have no identity and follow their slots.
+#[test]
+fn disk_scenarios_detect_placement_by_slot() {
+    let broken = broken(10, |seed| disks::run(seed, 2, false));
+    assert!(broken.values().any(|message| message.contains("instead of write")), "{broken:#?}");
 }
 
 /// Calls `work` once for each number in `0..count`, in parallel on all cores. Returns the panic messages of the calls

@@ -173,6 +173,10 @@ impl DockerBackend for Daemon {
         self.node_runtime().config(&self.inner.config).volumes()
     }
 
+    fn refresh_volumes(&self) {
+        self.inner.config.describer.refresh_volumes();
+    }
+
     fn map_usage(&self) -> Option<MapUsage> {
         Some(view::map_usage(&self.dataplane().ok()?.map_usage()))
     }

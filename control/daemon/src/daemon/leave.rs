@@ -1,22 +1,35 @@
 //! Handles requests to leave the cluster.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use mesh_agent::node_description::hostname;
+use mesh_core::command::Refusal;
+use mesh_core::object::CopyState;
 use mesh_core::spec::Role;
 use mesh_identity::LockError;
 use mesh_process::essential;
+use mesh_rpc::proto::Done;
+use mesh_rpc::proto::volumes_client::VolumesClient;
+use tokio::time::timeout;
 
 use super::{Daemon, Inner, Status};
 use crate::active_node::ActiveNode;
 use crate::error::DaemonError;
 use crate::manager_lifecycle::QuorumImpact;
 
+/// Maximum time for the managers to list the volumes that a leaving node would abandon.
+const MANAGER_TIMEOUT: Duration = Duration::from_secs(3);
+
 impl Daemon {
     /// Leaves the cluster: removes this node's tasks, dataplane state and membership, or cancels a join in progress.
     ///
-    /// A manager requires `force`, and first asks the other managers to remove it from the Raft group. Fails if the
-    /// node is not in a cluster, another membership change is in progress, or the saved state cannot be updated.
+    /// A manager requires `force`, and first asks the other managers to remove it from the Raft group. So does a
+    /// node with the only current copy of a volume that a service mounts. Fails if the node is not in a cluster, another membership change is in progress, or the saved state cannot be updated.
     pub async fn leave(&self, force: bool) -> Result<(), DaemonError> {
+        if !force {
+            self.check_volumes().await?;
+        }
         // Check how leaving would affect the Raft quorum. The check can be slow, so run it before locking the daemon's
         // status.
         let quorum_impact = if force { QuorumImpact::Unknown } else { self.quorum_impact().await };
@@ -52,6 +65,30 @@ impl Daemon {
         let daemon = self.clone();
         let done = essential::spawn("leave", async move { daemon.forget(member).await });
         done.await.map_err(|error| DaemonError::part("leave", &error))?
+    }
+
+    /// Fails if this node is a worker with the only current copy of a volume that a service mounts. If no manager
+    /// responds, every current copy with a stamp counts.
+    async fn check_volumes(&self) -> Result<(), DaemonError> {
+        let Some(member) = self.member().ok().filter(|member| !member.is_manager()) else { return Ok(()) };
+        let channel = member.manager_channel.borrow().clone();
+        let ask = async { VolumesClient::new(channel?).list_at_risk(Done {}).await.ok() };
+        let volumes = if let Ok(Some(response)) = timeout(MANAGER_TIMEOUT, ask).await {
+            response.into_inner().names
+        } else {
+            let store = member.membership().now().runtime.config(&self.inner.config).volumes();
+            let mut all = store
+                .list()
+                .await
+                .map_err(|error| DaemonError::part("volume check before leaving", &error))?;
+            all.retain(|volume| volume.stamp.is_some() && volume.copy().state != CopyState::Stale);
+            all.into_iter().map(|volume| volume.spec.name).collect()
+        };
+        if volumes.is_empty() {
+            Ok(())
+        } else {
+            Err(Refusal::VolumesAtRisk { node: hostname(), volumes }.into())
+        }
     }
 
     /// Returns the effect on the quorum if this node leaves, or `Unknown` if it is not an active manager.

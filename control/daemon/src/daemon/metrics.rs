@@ -8,7 +8,10 @@ use mesh_core::spec::Role;
 use mesh_dataplane::{Counters, MapUsage};
 use tokio::time::timeout;
 
+use nix::sys::statvfs::statvfs;
+
 use super::Daemon;
+use crate::backups::LocalBackups;
 
 /// Timeout for reading the DNS server's statistics. It keeps a stalled server from making the whole scrape time out.
 const DNS_STATS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -48,7 +51,14 @@ impl Daemon {
     fn node_metrics(&self) -> NodeMetrics {
         let (node, member) = (self.info(), self.member().ok());
         let tasks = member.as_ref().map(|member| member.agent().outbox.task_counts()).unwrap_or_default();
+        let config = &self.inner.config;
+        let backups = node.node.filter(|_| node.role == Some(Role::Manager));
+        let backups = backups.map(|node| LocalBackups { policy: config.backups.clone(), node });
+        let disk = statvfs(&config.data_dir).ok();
         NodeMetrics {
+            disk: disk
+                .map(|it| (it.blocks_available() * it.fragment_size(), it.blocks() * it.fragment_size())),
+            backed_up_at: backups.map(|backups| backups.newest()),
             is_active: node.state == LocalState::Active,
             is_manager: node.role == Some(Role::Manager),
             ids: node.cluster.zip(node.node),

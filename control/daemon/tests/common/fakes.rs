@@ -196,6 +196,7 @@ impl Runtime for FakeRuntime {
         self.check_fault()?;
         let health = self.check.lock().unwrap().clone();
         let prepared = PreparedTask {
+            local_data: mesh_core::object::LocalData::default(),
             netns: netns(launch.id).into(),
             container_id: format!("{:064x}", launch.id.bits()),
             health,

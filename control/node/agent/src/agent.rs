@@ -177,6 +177,10 @@ impl Agent {
             Event::Update(update) => self.update(update),
             // Ignore a send error, because the caller may have stopped waiting for the reply.
             Event::GetDigest(reply) => drop(reply.send(self.assignment_digest())),
+            Event::GetRetention(reply) => {
+                let limit = self.set.settings.task_history_limit;
+                drop(reply.send(limit.map(|limit| (self.set.names.clone(), limit))));
+            }
             Event::Runtime(RuntimeEvent::Exited { task, code }) => self.exited(task, code),
             Event::Runtime(RuntimeEvent::Gone { task }) => self.gone(task),
             Event::Runtime(RuntimeEvent::OutOfMemory { task }) => {
@@ -377,10 +381,24 @@ impl Agent {
         self.finish_host_shutdown();
     }
 
+    /// Returns whether a task that the managers do not know is still running on a volume of the task `id`. That happens
+    /// after a cluster restore, and the managers cannot make the task wait in that case.
+    fn awaits_unassigned_task(&self, id: TaskId) -> bool {
+        let Some(own) = self.tasks.get(&id).filter(|own| !own.task.stamps.is_empty()) else { return false };
+        self.tasks.values().any(|ManagedTask { task, run, .. }| {
+            let mut names = task.volumes.iter().map(String::as_str).chain(task.spec.node_volumes());
+            run.wanted == Wanted::Gone
+                && matches!(run.process, Process::Running { .. })
+                && names.any(|name| own.task.stamps.contains_key(name))
+        })
+    }
+
     fn advance(&mut self, id: TaskId) {
+        let may_start = !self.awaits_unassigned_task(id);
         while let Some(entry) = self.tasks.get_mut(&id) {
             match next(&entry.run) {
                 Step::Wait => return,
+                Step::Run(Operation::Start) if !may_start => return,
                 Step::Report(report) => {
                     self.unsaved |= report.state >= TaskState::Starting;
                     entry.report(report);

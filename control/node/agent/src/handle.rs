@@ -1,8 +1,9 @@
 //! The channels through which other components send events to the agent and observe its state.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use mesh_core::assignment::{AssignmentDigest, AssignmentUpdate, NodeRoleSpec};
+use mesh_core::assignment::{AssignmentDigest, AssignmentUpdate, ClusterNames, NodeRoleSpec};
 use mesh_core::id::TaskId;
 use mesh_core::object::Health;
 use mesh_dataplane::ProbeResults;
@@ -67,6 +68,9 @@ pub enum Event {
     RetrySave,
     /// A request for the version and digest of the agent's assignments. The reply is `None` before the first update.
     GetDigest(oneshot::Sender<Option<AssignmentDigest>>),
+    /// A request for what decides the lifetime of anonymous volumes: the existing services, and the length of a task
+    /// history. The reply is `None` before cluster version 3.
+    GetRetention(oneshot::Sender<Option<(Arc<ClusterNames>, u64)>>),
     /// The network reconciler has applied one version (`generation`) of the node's desired network state. Some parts
     /// may have failed.
     Applied {

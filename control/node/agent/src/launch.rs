@@ -76,6 +76,8 @@ pub fn launch(task: &Task, node: &NodeFacts, set: &AssignmentSet) -> Result<Task
         networks: networks(task, set),
         host_ports: task.host_ports.clone(),
         standalone: None,
+        stamps: task.stamps.clone(),
+        volume_creator: set.settings.task_history_limit.map(|_| task.anonymous_volume_creator()),
         files,
     })
 }

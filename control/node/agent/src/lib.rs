@@ -89,4 +89,5 @@ mod secret_files;
 pub mod session;
 pub mod task_state_machine;
 mod unassigned;
+pub mod volume_reporter;
 mod weights;

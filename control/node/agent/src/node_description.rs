@@ -9,11 +9,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use ipnet::{IpNet, Ipv4Net};
 use mesh_core::engine_info::EngineInfo;
 use mesh_core::label::Parsed;
-use mesh_core::object::NodeDescription;
+use mesh_core::object::{NodeDescription, VolumeReport};
 use mesh_core::spec::{GenericAmount, ResourceAmount};
 use mesh_core::version::VersionRange;
 use nix::unistd::{SysconfVar, gethostname, sysconf};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 pub mod listening;
 
@@ -22,17 +22,25 @@ pub mod listening;
 pub struct Describer {
     generic: BTreeMap<String, GenericAmount>,
     engine: Arc<Mutex<EngineInfo>>,
+    /// The report of the node's volumes, which [`crate::volume_reporter`] maintains. Only a session sends it.
+    pub(crate) volumes: watch::Sender<Option<VolumeReport>>,
+    pub(crate) volumes_changed: Arc<Notify>,
 }
 
 impl Describer {
     /// Describes a node for which the operator has configured the `generic` resources, such as GPUs.
     pub fn new(generic: BTreeMap<String, GenericAmount>) -> Self {
-        Self { generic, engine: Arc::default() }
+        Self { generic, ..Self::default() }
     }
 
     /// Changes the facts that this node reports about itself.
     pub fn update(&self, change: impl FnOnce(&mut EngineInfo)) {
         change(&mut self.engine.lock().unwrap_or_else(PoisonError::into_inner));
+    }
+
+    /// Makes the node list its volumes again and report them to the managers.
+    pub fn refresh_volumes(&self) {
+        self.volumes_changed.notify_one();
     }
 
     /// Records the name of this node's container runtime.
@@ -65,6 +73,7 @@ impl Describer {
             engine_labels: self.engine_labels(),
             routes: routes(&read("/proc/net/route")),
             listening: listening::now(),
+            volumes: None,
         }
     }
 }

@@ -92,6 +92,8 @@ pub fn task(id: u8, slot: u32) -> Task {
         job_iteration: None,
         monitored: false,
         volumes: Vec::new(),
+        stamps: [].into(),
+        inherited: None,
     }
 }
 

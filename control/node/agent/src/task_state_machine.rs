@@ -275,7 +275,7 @@ impl TaskRun {
 
     /// Returns the container status to report, or `None` if the task has not been prepared.
     pub fn container(&self) -> Option<ContainerStatus> {
-        let container_id = self.prepared.as_ref()?.container_id.clone();
+        let PreparedTask { container_id, local_data, .. } = self.prepared.as_ref()?;
         let (pid, exit_code) = match self.process {
             Process::None | Process::Gone => (0, None),
             Process::Running { pid } => (pid, None),
@@ -286,7 +286,13 @@ impl TaskRun {
             Process::Running { .. } if self.host_shutdown => Health::Stopping,
             _ => self.health,
         };
-        Some(ContainerStatus { container_id, pid, exit_code, health })
+        Some(ContainerStatus {
+            container_id: container_id.clone(),
+            pid,
+            exit_code,
+            health,
+            local_data: *local_data,
+        })
     }
 }
 

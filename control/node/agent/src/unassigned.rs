@@ -45,5 +45,7 @@ pub fn task(id: TaskId, service_name: &str, spec: TaskSpec, state: TaskState) ->
         job_iteration: None,
         monitored: false,
         volumes: Vec::new(),
+        stamps: [].into(),
+        inherited: None,
     })
 }

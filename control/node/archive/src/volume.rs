@@ -5,7 +5,11 @@
 //! copy or a hostile node supplies the data. All functions block and require root privileges.
 
 mod backup;
+mod digests;
 mod reader;
+mod seal;
+mod snapshot;
+mod stamp;
 mod sync;
 mod writer;
 
@@ -18,6 +22,9 @@ use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
 
 pub use self::backup::{read_tar, write_tar};
+pub use self::digests::Digests;
+pub use self::snapshot::Snapshot;
+pub use self::stamp::{Baseline, SETTLE_TIME};
 pub use self::sync::{apply_changes, write_changes, write_signatures};
 
 /// The extended attribute with the SELinux label. It depends on the host's policy, so it is not copied.

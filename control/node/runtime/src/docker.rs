@@ -68,6 +68,7 @@ use crate::task::{ExistingTask, PreparedTask, RuntimeEvent, TaskLaunch};
 use crate::task_table::TaskTable;
 use crate::usage::{ProcessTable, Usage};
 use crate::volume::Marks;
+use crate::volume::{Stage, check_stamps};
 
 /// Extra time, on top of a health check's timeout, for the engine to run the check.
 const EXEC_GRACE: Duration = Duration::from_secs(10);
@@ -197,6 +198,7 @@ async fn start(inner: Arc<Inner>, task: TaskId) -> Result<u32, RuntimeError> {
         return Err(provisioner::early_exit_error());
     }
     Marks::new(&inner.config.data_dir).check(&entry.record.launch)?;
+    check_stamps(&DockerVolumes::new(&inner.config), &entry.record.launch, Stage::Start).await?;
     dir.write_started()?;
     release::release(dir.path()).await?;
     inner.tasks.set_running(&entry, process.pid);
@@ -224,6 +226,7 @@ impl Runtime for DockerRuntime {
             if let Ok(entry) = inner.tasks.get(task) {
                 return Ok(entry.record.prepared.clone());
             }
+            check_stamps(&DockerVolumes::new(&inner.config), &launch, Stage::Prepare).await?;
             let record = inner.prepare(&launch).await;
             if record.is_err()
                 && let Err(error) = inner.remove(task).await
@@ -233,7 +236,7 @@ impl Runtime for DockerRuntime {
             }
             Ok(inner.tasks.add(record?).record.prepared.clone())
         };
-        self.inner.tasks.exclusive(task, prepare).await
+        Box::pin(self.inner.tasks.exclusive(task, prepare)).await
     }
 
     async fn start(&self, task: &TaskId) -> Result<u32, RuntimeError> {

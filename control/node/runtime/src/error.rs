@@ -98,6 +98,9 @@ pub enum RuntimeError {
          `meshctl volume rm {name}` on this node to start with an empty volume"
     )]
     StaleVolume { name: String },
+    /// The managers expected the current copy of a volume on this node, but the node does not have it.
+    #[error("this node does not have the current copy of volume {name}; see `meshctl volume ls --cluster`")]
+    NoCurrentCopy { name: String },
     /// A volume cannot be moved, backed up or restored.
     #[error("volume {name}: {reason}")]
     VolumeTransfer { name: String, reason: String },
@@ -245,6 +248,7 @@ impl RuntimeError {
             | Self::WrongState { .. }
             | Self::Copy { .. }
             | Self::StaleVolume { .. }
+            | Self::NoCurrentCopy { .. }
             | Self::VolumeTransfer { .. } => Origin::Task,
             Self::Start(failure) => failure.origin,
             Self::Engine { origin, .. } => *origin,

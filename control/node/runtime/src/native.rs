@@ -71,6 +71,7 @@ use crate::task::{ExistingTask, PreparedTask, RunState, RuntimeEvent, TaskFile, 
 use crate::task_table::TaskTable;
 use crate::usage::{ProcessTable, Usage};
 use crate::volume::Volumes;
+use crate::volume::{Stage, check_stamps};
 
 /// The native runtime of one node. Clones share the same state. Dropping the last clone leaves the tasks running.
 #[derive(Debug, Clone)]
@@ -205,6 +206,7 @@ impl Runtime for NativeRuntime {
     }
 
     async fn prepare(&self, launch: &TaskLaunch) -> Result<PreparedTask, RuntimeError> {
+        check_stamps(&self.inner.provisioner.volumes, launch, Stage::Prepare).await?;
         let (inner, launch) = (Arc::clone(&self.inner), launch.clone());
         let (task, prepare) = (launch.id, blocking(move || inner.prepare(launch)));
         self.inner.tasks.exclusive(task, self.inner.starts.clone().run(prepare)).await
@@ -212,6 +214,8 @@ impl Runtime for NativeRuntime {
 
     async fn start(&self, task: &TaskId) -> Result<u32, RuntimeError> {
         let (inner, task) = (Arc::clone(&self.inner), *task);
+        check_stamps(&inner.provisioner.volumes, &inner.tasks.prepared(task)?.record.launch, Stage::Start)
+            .await?;
         self.inner
             .tasks
             .exclusive(task, self.inner.starts.clone().run(blocking(move || inner.start(task))))

@@ -1,6 +1,7 @@
 //! The definition, state and events of a task, as the runtimes see them.
 
 mod image;
+mod local_data;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,7 +11,7 @@ use std::time::Duration;
 use mesh_core::assignment::NetworkView;
 use mesh_core::content::Data;
 use mesh_core::id::TaskId;
-use mesh_core::object::{AllocatedPort, TaskEndpoint};
+use mesh_core::object::{AllocatedPort, LocalData, Stamp, TaskEndpoint};
 use mesh_core::spec::{ContainerOptions, FileTarget, HealthConfig, Resources, Ulimit};
 use mesh_core::time::Timestamp;
 use nix::sys::resource::{Resource, getrlimit};
@@ -82,6 +83,13 @@ pub struct TaskLaunch {
     pub host_ports: Vec<AllocatedPort>,
     /// The settings of a container that belongs to no service (`docker run`). `None` for a service's task.
     pub standalone: Option<Standalone>,
+    /// The stamps that the copies of the task's cluster-scoped volumes must have, by volume name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub stamps: BTreeMap<String, Stamp>,
+    /// The task whose anonymous volumes this task mounts, which is usually the task itself. `None` for a standalone
+    /// container and before cluster version 3. The volumes are then removed with the container.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume_creator: Option<TaskId>,
     /// Secrets and configs. They are never serialized, so they do not appear in task records.
     #[serde(skip)]
     pub files: Vec<TaskFile>,
@@ -158,6 +166,8 @@ pub struct PreparedTask {
     pub container_id: String,
     /// The task's effective health check, if it has one.
     pub health: Option<HealthCheck>,
+    #[serde(default, skip_serializing_if = "mesh_encoding::is_default")]
+    pub local_data: LocalData,
 }
 
 /// State of a task's process.

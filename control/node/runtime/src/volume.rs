@@ -1,17 +1,22 @@
 //! Volumes: directories of the node that outlive the tasks that use them.
 
+pub mod anonymous;
 mod marks;
+mod stamp;
 pub mod transfer;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use async_trait::async_trait;
+use mesh_core::object::Stamp;
 use mesh_core::spec::Labels;
 use mesh_core::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 pub use self::marks::{Marks, STALE_LABEL};
+pub use self::stamp::report;
+pub(crate) use self::stamp::{Stage, check_stamps, read_stamp};
 use crate::error::RuntimeError;
 pub use crate::files::disk_usage;
 
@@ -42,6 +47,8 @@ pub struct Volume {
     pub mountpoint: PathBuf,
     /// IDs of the containers that use the volume.
     pub users: Vec<String>,
+    /// The identity of this copy, if it belongs to a volume with cluster scope.
+    pub stamp: Option<Stamp>,
 }
 
 impl VolumeSpec {
@@ -72,6 +79,12 @@ pub trait Volumes: Send + Sync + 'static {
 
     /// Creates a volume. If the name already exists, returns that volume unchanged.
     async fn create(&self, spec: VolumeSpec) -> Result<Volume, RuntimeError>;
+
+    /// Returns the main process of a running container that is not one of the node's tasks. Only a Docker Engine has
+    /// such containers.
+    async fn foreign_process(&self, _container: &str) -> Result<Option<u32>, RuntimeError> {
+        Ok(None)
+    }
 
     /// Removes a volume and its contents, and returns the number of bytes freed. Fails if the volume does not exist or
     /// is in use.

@@ -76,6 +76,7 @@ pub async fn create(
         spec.labels.insert(ANONYMOUS_LABEL.to_owned(), String::new());
     }
     let created = api.backend.volumes().create(spec).await?;
+    api.backend.refresh_volumes();
     Ok((StatusCode::CREATED, JsonResponse(show(&created))))
 }
 
@@ -99,6 +100,7 @@ pub async fn remove(
         Err(RuntimeError::NoSuchVolume { .. }) if params.flag("force") => {}
         other => drop(other?),
     }
+    api.backend.refresh_volumes();
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -134,6 +136,7 @@ pub async fn prune(
         }
         match volumes.remove(&volume.spec.name).await {
             Ok(freed) => {
+                api.backend.refresh_volumes();
                 pruned.space_reclaimed += freed;
                 pruned.volumes_deleted.push(volume.spec.name);
             }

@@ -14,6 +14,7 @@ use futures_util::{StreamExt, stream};
 use mesh_api::mesh::{Diagnostics, PeerPath};
 use mesh_core::label_findings::LabelFindings;
 use mesh_core::object::{Node, NodeDescription, NodeState};
+use mesh_core::object::{Task, VOLUME_IDENTITY_VERSION};
 use mesh_dataplane::{PathStatus, PathStatuses};
 use mesh_rpc::clock::now;
 use tokio::time::timeout;
@@ -116,9 +117,19 @@ async fn gather(cluster: impl Cluster) -> Vec<Diagnostics> {
             ];
         }
     }
-    // The stored labels belong to no node, so the first report lists them.
+    // The stored labels and the volumes belong to no single node, so the first report lists them.
     if let Some(report) = reports.first_mut() {
-        let labels = LabelFindings::of(&cluster.store());
+        let store = cluster.store();
+        let blocked = store.blocked_volumes().into_iter();
+        report.problems.extend(blocked.map(|(name, obstacle)| store.describe_obstacle(name, obstacle)));
+        report.advice.extend(store.volumes().filter_map(|volume| store.split_volume_warning(volume)));
+        if store.cluster_version() >= VOLUME_IDENTITY_VERSION {
+            report.advice.extend(store.services().filter_map(|service| service.unpinned_directory_warning()));
+        }
+        let pinned =
+            |task: &Task| Some(format!("task {}: {}", task.slot_name(), store.describe_directory_pin(task)?));
+        report.problems.extend(store.tasks().filter_map(|task| pinned(task)));
+        let labels = LabelFindings::of(&store);
         report.problems.extend(labels.invalid);
         report.advice.extend(labels.retired);
     }

@@ -262,7 +262,11 @@ impl Watcher {
 
     fn event(&self, index: u64, change: &Change, store: &Store) -> Option<WatchEvent> {
         let (kind, id, event) = match change {
-            Change::Cluster(_) | Change::Secret(_) | Change::Config(_) | Change::VolumeSet(_) => return None,
+            Change::Cluster(_)
+            | Change::Secret(_)
+            | Change::Config(_)
+            | Change::VolumeSet(_)
+            | Change::Volume(_) => return None,
             Change::Node(delta) => {
                 let id = either_version(delta)?.id.to_string();
                 (ObjectKind::Node, id, delta.new.as_ref().map(|found| put(index, self.node(found, store))))

@@ -150,6 +150,25 @@ pub struct ServiceSpec {
     pub endpoint_spec: Option<EndpointSpec>,
 }
 
+impl ServiceSpec {
+    /// Returns the names of the local volumes that several of `services` mount, unless all those services are global.
+    pub fn shared_volumes(services: &[Self]) -> Vec<&str> {
+        let mut users = std::collections::BTreeMap::<_, Vec<_>>::new();
+        for spec in services {
+            let mounts = spec.task_template.container_spec.iter().flat_map(|container| &container.mounts);
+            for name in mounts.filter_map(|mount| mount.node_volume()) {
+                users.entry(name).or_default().push(spec);
+            }
+        }
+        let is_global =
+            |it: &&Self| it.mode.as_ref().is_some_and(|it| it.global.is_some() || it.global_job.is_some());
+        users.retain(|_, users| {
+            users.iter().any(|it| it.name != users[0].name) && !users.iter().all(is_global)
+        });
+        users.into_keys().collect()
+    }
+}
+
 /// The scheduling mode of a service. At most one field is set.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

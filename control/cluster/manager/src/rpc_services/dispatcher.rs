@@ -7,8 +7,8 @@ use std::time::Duration;
 use mesh_core::assignment::AssignmentDigest;
 use mesh_core::id::{NodeId, SessionId, TaskId};
 use mesh_core::leader::Event;
-use mesh_core::object::{NodeDescription, TaskStatus};
-use mesh_core::version::NeedsUpgrade;
+use mesh_core::object::{LocalData, NodeDescription, TaskStatus, VOLUME_IDENTITY_VERSION};
+use mesh_core::version::{ClusterVersion, NeedsUpgrade};
 use mesh_raft::Raft;
 use mesh_rpc::entropy::SystemEntropy;
 use mesh_rpc::envelope;
@@ -84,7 +84,7 @@ impl Dispatcher for DispatcherService {
         let leader = self.leader().await?;
         let mut inbound = request.into_inner();
         let first = inbound.message().await?.and_then(|message| message.kind);
-        first.iter().try_for_each(|kind| check_version(kind, &self.raft))?;
+        first.iter().try_for_each(|kind| check_version(kind, self.raft.store().cluster_version()))?;
         let Some(agent_message::Kind::Hello(hello)) = first else {
             return Err(Status::invalid_argument("the first message of a session must be Hello"));
         };
@@ -181,7 +181,9 @@ async fn listen(
     raft: &Raft,
 ) {
     while let Some(kind) = next(&mut inbound, leader, queue).await {
-        match check_version(&kind, raft).and_then(|()| to_input(node, session, kind, queue)) {
+        match check_version(&kind, raft.store().cluster_version())
+            .and_then(|()| to_input(node, session, kind, queue))
+        {
             Ok(input) => {
                 if send_to_leader(leader, node, input).await.is_err() {
                     return;
@@ -203,15 +205,28 @@ async fn listen(
 
 /// Fails if an agent's node description or task statuses use a field that the cluster version does not support yet.
 /// Without this check, Raft would reject the leader's whole transaction, including the changes of other nodes.
-fn check_version(kind: &agent_message::Kind, raft: &Raft) -> Result<(), Status> {
-    match kind {
-        agent_message::Kind::Hello(Hello { description: Some(report), .. })
-        | agent_message::Kind::Statuses(Statuses { statuses: Some(report), .. }) => {
-            NeedsUpgrade::check(&report.body, raft.store().cluster_version())
-                .map_err(|error| Status::invalid_argument(error.to_string()))
+///
+/// Fields about volumes are ignored, because the leader drops them before cluster version 3. An agent still sends them
+/// after a backup from before the upgrade has been restored.
+fn check_version(kind: &agent_message::Kind, version: ClusterVersion) -> Result<(), Status> {
+    let is_old = version < VOLUME_IDENTITY_VERSION;
+    let report = match kind {
+        agent_message::Kind::Hello(Hello { description: Some(report), .. }) if is_old => {
+            let description = envelope::open("the node's description", Some(report))?;
+            &envelope::seal(&NodeDescription { volumes: None, ..description })
         }
-        _ => Ok(()),
-    }
+        agent_message::Kind::Statuses(Statuses { statuses: Some(report), .. }) if is_old => {
+            let mut statuses: Vec<(TaskId, TaskStatus)> = envelope::open("task statuses", Some(report))?;
+            for container in statuses.iter_mut().filter_map(|(_, status)| status.container.as_mut()) {
+                container.local_data = LocalData::default();
+            }
+            &envelope::seal(&statuses)
+        }
+        agent_message::Kind::Hello(Hello { description: Some(report), .. })
+        | agent_message::Kind::Statuses(Statuses { statuses: Some(report), .. }) => report,
+        _ => return Ok(()),
+    };
+    NeedsUpgrade::check(&report.body, version).map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
 fn to_input(
@@ -301,5 +316,15 @@ mod tests {
             to_input(NodeId::from_bits(1), SessionId::from_bits(1), kind, &queue).is_ok()
         };
         assert!(is_accepted(STATUSES_MAX) && !is_accepted(STATUSES_MAX + 1));
+    }
+
+    #[test]
+    fn volume_report_does_not_lock_agent_out_of_restored_older_cluster() {
+        let mut description = mesh_core::testing::join_request(2).description;
+        description.volumes = Some(mesh_core::object::VolumeReport::default());
+        let (description, version) = (envelope::seal(&description), VOLUME_IDENTITY_VERSION - 1);
+        assert!(NeedsUpgrade::check(&description.body, version).is_err());
+        let hello = Hello { description: Some(description), ..Hello::default() };
+        check_version(&agent_message::Kind::Hello(hello), version).unwrap();
     }
 }

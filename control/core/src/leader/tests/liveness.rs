@@ -237,8 +237,8 @@ fn tasks_on_down_node_are_replaced_after_ten_seconds() {
 }
 
 /// Two services each have one task with a local volume, and the node of each task goes down. One service has the
-/// `mesh.move-without-data` label, so its task is replaced on another node. The other service's task is not replaced
-/// unless its node is removed from the cluster.
+/// `mesh.move-without-data` label, so its task is replaced on another node. The other service's task waits for its node,
+/// and does not start elsewhere even if that node is removed from the cluster.
 #[test]
 fn task_with_volume_is_not_replaced_while_its_node_is_down() {
     let mut cluster = VirtualCluster::new(3, 1);
@@ -246,7 +246,7 @@ fn task_with_volume_is_not_replaced_while_its_node_is_down() {
         let mut spec = service_spec(name, 1);
         let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
         spec.labels.extend(labels);
-        spec.task.container.options.mounts = vec![volume("data")];
+        spec.task.container.options.mounts = vec![volume(name)];
         spec.task.placement.constraints = vec!["node.role==worker".parse().unwrap()];
         cluster.create_service(spec).unwrap()
     };
@@ -267,11 +267,9 @@ fn task_with_volume_is_not_replaced_while_its_node_is_down() {
             cluster.run_for(secs(60));
             cluster.remove_node(home, true).unwrap();
             cluster.run_for(SOON);
-            assert_ne!(
-                task(&cluster, service).node,
-                Some(home),
-                "the task should move once its node is removed"
-            );
+            let waiting = task(&cluster, service);
+            assert_eq!((waiting.node, waiting.status.state), (None, TaskState::Pending));
+            cluster.rejoin(home, crate::testing::join_request(4));
         }
     }
 }

@@ -1,11 +1,9 @@
-//! Tests of how the leader moves volumes between nodes. No data is copied. Instead, the tests commit the phase changes
-//! that `mesh_manager::volume_mover` would commit.
+//! Tests of how the leader moves volumes between nodes. The tests decide when each step of a move ends.
 
 use super::volumes::{on_crowded_node, only, set_env, with_volume};
 use super::*;
 use crate::command::{move_volume, record_volume};
 use crate::object::{MovePhase, VolumeSet};
-use crate::store::{Transaction, Write};
 
 fn set(cluster: &VirtualCluster) -> VolumeSet {
     let [set] = <[_; 1]>::try_from(cluster.store.volume_sets().collect::<Vec<_>>()).unwrap();
@@ -16,8 +14,8 @@ fn phase(cluster: &VirtualCluster) -> Option<MovePhase> {
     set(cluster).transfer.map(|transfer| transfer.phase)
 }
 
-fn put(cluster: &mut VirtualCluster, set: VolumeSet) {
-    cluster.commit(&Transaction { at: cluster.now, writes: vec![Write::update(set.into())] }).unwrap();
+fn fail_step(cluster: &mut VirtualCluster, error: &str) {
+    cluster.end_move_step(&set(cluster), Some(error.to_owned()));
 }
 
 /// Runs the cluster for `span`. Panics if a task that mounts the volume runs on a node without the current data, or
@@ -35,12 +33,11 @@ fn run_checked(cluster: &mut VirtualCluster, span: Duration) {
 
 /// Advances the volume move until it reaches the phase `wanted`, or until it has ended if `wanted` is `None`.
 fn advance_to(cluster: &mut VirtualCluster, wanted: Option<MovePhase>) {
-    for _ in 0..8 {
+    for _ in 0..12 {
         run_checked(cluster, secs(3));
         match phase(cluster) {
             current if current == wanted => return,
-            None | Some(MovePhase::Stopping) => {}
-            Some(_) => put(cluster, set(cluster).advanced()),
+            _ => cluster.end_move_step(&set(cluster), None),
         }
     }
     panic!("the move did not reach {wanted:?}: {:?}", set(cluster));
@@ -98,8 +95,7 @@ fn task_runs_on_drained_node_if_volume_move_fails() {
             drain(&mut cluster, home);
             advance_to(&mut cluster, Some(step));
             if is_rejected {
-                let failed = set(&cluster).abandoned(Some("no space".to_owned()));
-                put(&mut cluster, failed);
+                fail_step(&mut cluster, "no space");
             } else {
                 cluster.silence(set(&cluster).transfer.unwrap().to);
                 cluster.run_until(secs(30), |cluster| phase(cluster) == Some(MovePhase::Finishing)).unwrap();
@@ -148,8 +144,10 @@ fn constraint_change_moves_volume_before_update_proceeds() {
 }
 
 #[test]
-fn volume_does_not_move_while_two_tasks_share_it() {
-    let (mut cluster, service, home) = on_crowded_node(with_volume(1));
+fn volume_with_node_scope_does_not_move_while_two_tasks_share_it() {
+    let mut spec = with_volume(1);
+    super::volume_scopes::set_scope(&mut spec, "node");
+    let (mut cluster, service, home) = on_crowded_node(spec);
     let mut sidecar = with_volume(1);
     sidecar.name = "sidecar".parse().unwrap();
     sidecar.task.placement.constraints = vec![format!("node.id == {home}").parse().unwrap()];
@@ -213,8 +211,7 @@ fn failed_volume_move_restarts_task_on_old_node_despite_constraint() {
     let constraints = vec![format!("node.id != {home}").parse().unwrap()];
     cluster.update_service(service, |spec| spec.task.placement.constraints = constraints).unwrap();
     advance_to(&mut cluster, Some(MovePhase::Syncing));
-    let failed = set(&cluster).abandoned(Some("no space".to_owned()));
-    put(&mut cluster, failed);
+    fail_step(&mut cluster, "no space");
     complete_moves(&mut cluster);
     assert_eq!(assert_runs_with_data(&cluster, service), home);
 }
@@ -225,6 +222,8 @@ fn task_starts_on_node_where_its_deleted_volume_was_restored() {
     cluster.scale_service(service, 0).unwrap();
     cluster.run_for(secs(10));
     let other = cluster.store.nodes().map(|node| node.id).find(|node| *node != home).unwrap();
+    cluster.disk(home).copies.clear();
+    cluster.disk(other).get_or_create("data");
     let restored = record_volume(&cluster.store, "data", other, |_| false, cluster.now, &mut cluster.entropy);
     cluster.commit(&restored).unwrap();
     cluster.scale_service(service, 1).unwrap();
@@ -262,9 +261,8 @@ fn failed_volume_move_is_retried_with_another_target_node() {
     drain(&mut cluster, home);
     let targets = [(); 2].map(|()| {
         cluster.run_until(secs(60), |cluster| phase(cluster) == Some(MovePhase::Copying)).unwrap();
-        let (target, failed) =
-            (set(&cluster).transfer.unwrap().to, set(&cluster).abandoned(Some("full".to_owned())));
-        put(&mut cluster, failed);
+        let target = set(&cluster).transfer.unwrap().to;
+        fail_step(&mut cluster, "full");
         complete_moves(&mut cluster);
         target
     });
@@ -291,8 +289,7 @@ fn volume_move_error_omits_task_error() {
     cluster.set_behaviour(Behaviour { breaks, ..Behaviour::default() });
     drain(&mut cluster, home);
     advance_to(&mut cluster, Some(MovePhase::Copying));
-    let stopping = set(&cluster).advanced();
-    put(&mut cluster, stopping);
+    cluster.end_move_step(&set(&cluster), None);
     cluster.run_until(secs(30), |cluster| set(cluster).error.is_some()).unwrap();
     let error = set(&cluster).error.unwrap();
     let failed = cluster.store.tasks().find(|task| task.status.state == TaskState::Failed).unwrap();

@@ -2,6 +2,7 @@
 //! allows it to move without the data.
 
 use super::*;
+use crate::command::use_volume;
 use crate::label::MOVE_WITHOUT_DATA;
 use crate::object::UpdateState;
 use crate::spec::{Role, ServiceSpec, UpdateOrder};
@@ -104,7 +105,7 @@ fn old_task_is_stopped_despite_start_first_order_if_node_is_full() {
 }
 
 /// Updates a service while the node that holds one replica's volume is down. The other replicas are replaced
-/// immediately. The affected replica is replaced when its node returns.
+/// immediately. The affected replica is replaced when its node returns, and only then does the update complete.
 #[test]
 fn replica_is_not_updated_while_node_that_holds_its_volume_is_down() {
     let mut cluster = VirtualCluster::new(3, 7);
@@ -119,7 +120,7 @@ fn replica_is_not_updated_while_node_that_holds_its_volume_is_down() {
     cluster.run_for(secs(60));
     let state =
         |cluster: &VirtualCluster| cluster.store.service(service).unwrap().update.clone().unwrap().state;
-    assert_eq!(state(&cluster), UpdateState::Completed);
+    assert_eq!(state(&cluster), UpdateState::Updating);
     let is_new = |task: &Task| task.spec.container.env == ["A=1"];
     for task in cluster.live(service) {
         assert_eq!((is_new(&task), task.node), (task.slot != 1, Some(homes[&task.slot])));
@@ -131,6 +132,7 @@ fn replica_is_not_updated_while_node_that_holds_its_volume_is_down() {
         cluster.live(service).into_iter().map(|task| (task.slot, task.node.unwrap())).collect();
     assert_eq!((cluster.running(service), now), (3, homes));
     assert!(cluster.live(service).iter().all(is_new));
+    assert_eq!(state(&cluster), UpdateState::Completed);
 }
 
 #[test]
@@ -177,9 +179,9 @@ fn replica_with_volume_is_not_duplicated_if_node_goes_down_during_update() {
 
 /// The user actions that allow a task to leave a node that is down. The task then moves without its volume data.
 const RELEASES: [Trigger; 2] = [
-    ("removal", |cluster, service| {
-        let home = only(cluster, service).node.unwrap();
-        cluster.remove_node(home, true).unwrap();
+    ("volume use --empty", |cluster, _| {
+        let emptied = use_volume(&cluster.store, "data", None, cluster.now, &mut cluster.entropy).unwrap();
+        cluster.commit(&emptied).unwrap();
     }),
     ("label", |cluster, service| {
         let label = (MOVE_WITHOUT_DATA.to_owned(), "on".to_owned());
@@ -218,15 +220,15 @@ fn user_can_move_task_off_down_node_that_holds_its_volume() {
 }
 
 #[test]
-fn task_with_volume_can_move_if_it_never_started() {
+fn new_volume_is_placed_again_if_its_node_never_creates_it() {
     let mut cluster = VirtualCluster::new(3, 7);
-    cluster.set_behaviour(Behaviour { step: secs(30), ..Behaviour::default() });
     let service = cluster.create_service(with_volume(1)).unwrap();
-    cluster.run_for(SOON);
+    cluster.run_until(SOON, |cluster| cluster.store.volume_location("data").is_some()).unwrap();
     let first = only(&cluster, service).node.unwrap();
     cluster.silence(first);
     cluster.run_for(secs(20));
     assert_ne!(only(&cluster, service).node, Some(first));
+    assert_eq!(cluster.running(service), 1);
 }
 
 #[test]

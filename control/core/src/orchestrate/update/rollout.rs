@@ -28,17 +28,22 @@ impl Rollout {
         match self.stages.remove(&slot) {
             Some(SlotStage::Waiting { runs }) => drop(self.waiting.remove(&(runs, slot))),
             Some(SlotStage::Changing { until }) => drop(self.changing.remove(&(until, slot))),
-            Some(SlotStage::Done) | None => {}
+            Some(SlotStage::Done | SlotStage::HeldBack) | None => {}
         }
         match progress.stage {
             SlotStage::Waiting { runs } => drop(self.waiting.insert((runs, slot))),
             SlotStage::Changing { until } => drop(self.changing.insert((until, slot))),
-            SlotStage::Done => {}
+            SlotStage::Done | SlotStage::HeldBack => {}
         }
         if progress.stage != SlotStage::Done {
             self.stages.insert(slot, progress.stage);
         }
         self.monitored_until = self.monitored_until.max(progress.monitored_until);
+    }
+
+    /// Returns whether any slot is unfinished.
+    pub(super) fn is_open(&self) -> bool {
+        !self.stages.is_empty()
     }
 
     /// Removes a slot (one replica) from `changing` once the slot's update delay has passed. The slot then no longer

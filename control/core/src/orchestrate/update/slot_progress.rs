@@ -2,7 +2,7 @@
 
 use crate::draft::Draft;
 use crate::object::{Service, Task, TaskState};
-use crate::orchestrate::outdated::is_slot_outdated;
+use crate::orchestrate::outdated::{is_slot_held_back, is_slot_outdated};
 use crate::orchestrate::slot::Slot;
 use crate::orchestrate::task_facts::{ended_at, ended_by_itself};
 use crate::orchestrate::update_status::{config, monitor_period};
@@ -27,6 +27,9 @@ pub(super) enum SlotStage {
         /// Whether a task is running in the slot.
         runs: bool,
     },
+    /// The slot's task is outdated, but its node or its volumes do not allow a new task yet. The update continues with
+    /// the other slots, and does not complete.
+    HeldBack,
     /// The slot's task is being replaced.
     Changing {
         /// The time at which this replica stops counting against the update's parallelism limit. The value is
@@ -58,7 +61,15 @@ impl SlotProgress {
         let outdated = !was_attempted && is_slot_outdated(draft.store(), service, slot, &tasks);
         let runs = |task: &Task| task.should_run() && task.status.state == TaskState::Running;
         let runs = tasks.iter().any(|task| runs(task));
-        let stage = if outdated { SlotStage::Waiting { runs } } else { SlotStage::Done };
+        // A replacement that waits for its node to return has not run, and the old task may still be running.
+        let is_unconfirmed = last.is_some_and(|task| task.running_at.is_none());
+        let stage = if outdated {
+            SlotStage::Waiting { runs }
+        } else if is_unconfirmed || is_slot_held_back(draft.store(), service, slot, &tasks) {
+            SlotStage::HeldBack
+        } else {
+            SlotStage::Done
+        };
         Self { stage, monitored_until: Timestamp::ZERO }
     }
 

@@ -159,6 +159,21 @@ impl VirtualCluster {
     fn send_next_message(&mut self, id: NodeId, session: SessionId, beats: bool) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let is_digest_due = beats && node.beats.is_multiple_of(HEARTBEATS_PER_DIGEST);
+        let volumes = node.agent.disk.report();
+        if node.join.description.volumes.as_ref() != Some(&volumes) {
+            node.join.description.volumes = Some(volumes);
+            let (description, addr) = (Box::new(node.join.description.clone()), node.join.addr);
+            let data_path_addr = node.join.data_path_addr;
+            self.step(Event::SessionOpened {
+                node: id,
+                session,
+                description,
+                addr,
+                data_path_addr,
+                held: None,
+            });
+            return self.send_next_message(id, session, beats);
+        }
         if let Some((number, statuses)) = node.agent.report() {
             self.sent.reports += 1;
             self.step(Event::Statuses { node: id, session, number, statuses });
@@ -174,6 +189,7 @@ impl VirtualCluster {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         node.session = Some(session);
         self.sessions.insert(session, id);
+        node.join.description.volumes = Some(node.agent.disk.report());
         let (description, addr) = (Box::new(node.join.description.clone()), node.join.addr);
         let data_path_addr = node.join.data_path_addr;
         node.agent.begin_session();

@@ -105,6 +105,7 @@ impl<'a> Connection<'a> {
         let mut end = self.keeper.end.clone();
         let mut addresses = self.keeper.settings.addresses.clone();
         addresses.mark_unchanged();
+        let mut volumes = self.keeper.settings.describer.volumes.subscribe();
         let (to, mut from) = tokio::select! {
             _ = close_requested(&mut end) => return Ok(()),
             opened = self.connect(manager, connect_timeout) => opened?,
@@ -146,6 +147,7 @@ impl<'a> Connection<'a> {
                     self.refresh.spawn_blocking_on(move || describer.describe(), &priority::normal());
                 }
                 Ok(()) = addresses.changed() => send(&to, self.hello(None)).await?,
+                Ok(()) = volumes.changed() => send(&to, self.hello(None)).await?,
                 _ = timers.ports.tick(), if self.refresh.is_empty() => self.scan_ports(),
             }
         }
@@ -203,8 +205,9 @@ impl<'a> Connection<'a> {
 
     fn hello(&self, held: Option<AssignmentDigest>) -> agent_message::Kind {
         let addresses = *self.keeper.settings.addresses.borrow();
+        let volumes = self.keeper.settings.describer.volumes.borrow().clone();
         agent_message::Kind::Hello(Hello {
-            description: Some(envelope::seal(&self.described)),
+            description: Some(envelope::seal(&NodeDescription { volumes, ..self.described.clone() })),
             advertise_addr: addresses.advertise.to_string(),
             data_path_addr: addresses.data_path.to_string(),
             held: held.map(digest_to_proto),

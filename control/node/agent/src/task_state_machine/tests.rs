@@ -7,7 +7,12 @@ use mesh_core::spec::{HealthConfig, HealthTest};
 use super::*;
 
 fn prepared() -> PreparedTask {
-    PreparedTask { netns: PathBuf::from("/run/mesh/netns/t"), container_id: "c".repeat(64), health: None }
+    PreparedTask {
+        netns: PathBuf::from("/run/mesh/netns/t"),
+        container_id: "c".repeat(64),
+        health: None,
+        local_data: mesh_core::object::LocalData::default(),
+    }
 }
 
 /// Returns a prepared task that has a health check.

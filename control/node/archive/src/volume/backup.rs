@@ -1,10 +1,11 @@
 //! Converts between a tree and a tar archive that GNU tar can also read and write.
 //!
 //! Holes use the old GNU sparse format, and extended attributes use PAX records with the prefix `SCHILY.xattr.`. Tar
-//! cannot store sockets, and modification times are rounded down to whole seconds.
+//! cannot store sockets, and modification times are rounded down to whole seconds. [`seal`] describes the digest.
 
 use std::cell::RefCell;
 use std::fs::File;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, Read, Write};
 use std::ops::Range;
 use std::path::{Component, Path, PathBuf};
@@ -14,6 +15,8 @@ use rustix::fs::{FileType, major, makedev, minor};
 use tar::{Archive, Builder, EntryType, GnuExtSparseHeader, GnuSparseHeader, Header};
 
 use super::reader::{each_block, extents, walk};
+use super::seal::{self, ANNOUNCEMENT, Hashed};
+use super::stamp::Stamp;
 use super::writer::{Writer, invalid};
 use super::{Entry, EntryKind, as_bytes, as_path};
 use crate::{pax_records, with_path};
@@ -29,13 +32,25 @@ const HEADERS_MAX: usize = 64 << 20;
 /// A page of zeros for detecting holes. When a sparse file is restored, its all-zero pages are not written.
 const ZEROS: [u8; 4096] = [0; 4096];
 
-/// Writes the tree at `top` as a tar archive. Fails if the tree cannot be read or `to` cannot be written.
+/// Writes the tree at `top` as a tar archive with a digest.
+///
+/// Fails if the tree cannot be read, if it changes meanwhile, or if `to` cannot be written. The digest is then missing.
 pub fn write_tar(top: &Path, to: impl Write) -> io::Result<()> {
-    let mut archive = Builder::new(to);
+    let (mut archive, mut before, mut after) = (seal::start(to)?, DefaultHasher::new(), DefaultHasher::new());
     walk(top, &mut |entry, file| {
+        hash_metadata(&entry, file, &mut before)?;
         append(&mut archive, &entry, file).map_err(|error| with_path(as_path(&entry.path), &error))
     })?;
-    archive.into_inner()?.flush()
+    walk(top, &mut |entry, file| hash_metadata(&entry, file, &mut after))?;
+    if before.finish() != after.finish() {
+        return Err(io::Error::other("files changed during the backup; try again"));
+    }
+    seal::finish(archive)
+}
+
+fn hash_metadata(entry: &Entry, file: Option<&File>, hasher: &mut DefaultHasher) -> io::Result<()> {
+    (mesh_encoding::encode(entry), file.map(Stamp::of).transpose()?).hash(hasher);
+    Ok(())
 }
 
 fn append(archive: &mut Builder<impl Write>, entry: &Entry, file: Option<&File>) -> io::Result<()> {
@@ -120,11 +135,12 @@ fn fill_map(slots: &mut [GnuSparseHeader], extents: &mut impl Iterator<Item = Ra
     }
 }
 
-/// Extracts a tar archive into the empty directory `top`, and syncs it to disk.
+/// Extracts a tar archive into the empty directory `top`, and syncs it to disk. Returns whether the archive has a
+/// digest.
 ///
-/// Fails if the archive is truncated or malformed, if a path leads out of `top`, or if a file cannot be written.
-pub fn read_tar(top: &Path, from: impl Read) -> io::Result<()> {
-    let headers = RefCell::new(None);
+/// Fails if the archive is truncated or corrupt, if a path leads out of `top`, or if a file cannot be written.
+pub fn read_tar(top: &Path, from: impl Read) -> io::Result<bool> {
+    let (headers, from, mut is_announced) = (RefCell::new(None), Hashed::new(from), false);
     let (mut writer, mut archive) =
         (Writer::open(top)?, Archive::new(ArchiveInput { from, headers: &headers }));
     let (mut entries, mut buffer) = (archive.entries()?, Vec::new());
@@ -133,6 +149,9 @@ pub fn read_tar(top: &Path, from: impl Read) -> io::Result<()> {
         let Some(mut stored) = entries.next().transpose()? else { break };
         let xattrs = read_xattrs(&headers.take().unwrap_or_default())?;
         let Some(entry) = read_entry(&stored, xattrs)? else {
+            buffer.clear();
+            (&mut stored).take(TAR_BLOCK).read_to_end(&mut buffer)?;
+            is_announced |= buffer == ANNOUNCEMENT;
             io::copy(&mut stored, &mut io::sink())?;
             continue;
         };
@@ -149,8 +168,8 @@ pub fn read_tar(top: &Path, from: impl Read) -> io::Result<()> {
             offset += buffer.len() as u64;
         }
     }
-    io::copy(&mut archive.into_inner().from, &mut io::sink())?;
-    writer.finish()
+    let has_digest = seal::verify(archive.into_inner().from, is_announced)?;
+    writer.finish().map(|()| has_digest)
 }
 
 /// Returns the metadata of a tar entry, or `None` for a PAX global header. Fails if the entry is malformed or has an

@@ -18,7 +18,7 @@ use crate::pack::is_gone;
 use crate::{DEPTH_MAX, with_path};
 
 /// Size in bytes of the blocks in which files are compared and copied.
-const BLOCK_SIZE: u64 = 64 << 10;
+pub const BLOCK_SIZE: u64 = 64 << 10;
 
 /// Maximum size in bytes of an extended attribute's value, and of a file's list of attribute names (xattr(7)).
 const XATTR_MAX: usize = 64 << 10;
@@ -161,22 +161,29 @@ pub fn extents(file: &File, size: u64) -> io::Result<Vec<Range<u64>>> {
     Ok(extents)
 }
 
-/// Calls `visit` with the offset and the data of each block in `extent`. No block crosses a multiple of the block size.
-/// If the file has shrunk, the missing bytes are zeros.
+/// Splits `extent` into blocks. No block crosses a multiple of the block size.
+pub fn blocks(mut extent: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    std::iter::from_fn(move || {
+        let block = extent.start..(extent.start + 1).next_multiple_of(BLOCK_SIZE).min(extent.end);
+        extent.start = block.end;
+        (!block.is_empty()).then_some(block)
+    })
+}
+
+/// Returns the data of a block. If the file has shrunk, the missing bytes are zeros.
+pub fn read_block(file: &File, block: &Range<u64>) -> io::Result<Vec<u8>> {
+    let mut data = vec![0; usize::try_from(block.end - block.start).unwrap_or(0)];
+    match file.read_exact_at(&mut data, block.start) {
+        Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
+        _ => Ok(data),
+    }
+}
+
+/// Calls `visit` with the offset and the data of each block in `extent`.
 pub fn each_block(
     file: &File,
     extent: Range<u64>,
     mut visit: impl FnMut(u64, Vec<u8>) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut offset = extent.start;
-    while offset < extent.end {
-        let end = (offset + 1).next_multiple_of(BLOCK_SIZE).min(extent.end);
-        let mut block = vec![0; usize::try_from(end - offset).unwrap_or(0)];
-        match file.read_exact_at(&mut block, offset) {
-            Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => return Err(error),
-            _ => visit(offset, block)?,
-        }
-        offset = end;
-    }
-    Ok(())
+    blocks(extent).try_for_each(|block| visit(block.start, read_block(file, &block)?))
 }

@@ -8,10 +8,13 @@
 //! memory. Both streams are in path order. The source sends a change only after it has read all signatures up to that
 //! path and offset. Applying a change therefore never invalidates a signature that the source still needs.
 //!
+//! Each side keeps its [`Digests`] for the next pass, which then reads only the files that have changed.
+//!
 //! Each record is a big-endian `u32` length and that many bytes of CBOR. Both streams end with an `End` record.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
+use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -19,7 +22,9 @@ use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
 use sha2::{Digest, Sha256};
 
-use super::reader::{each_block, extents, walk};
+use super::digests::{BlockDigest, Digests, REMEMBERED_MAX};
+use super::reader::{BLOCK_SIZE, blocks, extents, read_block, walk};
+use super::stamp::{Baseline, Stamp};
 use super::writer::{Writer, invalid};
 use super::{Entry, EntryKind, as_path};
 
@@ -73,22 +78,26 @@ fn receive<T: for<'b> Decode<'b, ()>>(from: &mut impl Read) -> io::Result<T> {
     mesh_encoding::decode(&bytes).map_err(|error| invalid(&error.to_string()))
 }
 
-fn block_signature(offset: u64, data: &[u8]) -> Signature {
-    Signature::Block(offset, Sha256::digest(data).into())
+fn digest_of(data: &[u8]) -> BlockDigest {
+    Sha256::digest(data).into()
 }
 
 /// Writes the paths and block digests of the tree at `target` to `to`. Fails if the tree cannot be read or `to` cannot
 /// be written.
-pub fn write_signatures(target: &Path, mut to: impl Write) -> io::Result<()> {
+pub fn write_signatures(target: &Path, digests: &Digests, mut to: impl Write) -> io::Result<()> {
     walk(target, &mut |entry, file| {
         // Never update a file with several hard links in place, because that would also change it under its other
         // paths.
         let file = file.filter(|file| file.metadata().is_ok_and(|found| found.nlink() == 1));
-        send(&mut to, &Signature::Path(entry.path, file.is_some()))?;
-        if let (Some(file), EntryKind::File(size)) = (file, entry.kind) {
-            for extent in extents(file, size)? {
-                each_block(file, extent, |offset, data| send(&mut to, &block_signature(offset, &data)))?;
-            }
+        let Some(file) = file else { return send(&mut to, &Signature::Path(entry.path, false)) };
+        let stamp = Stamp::of(file)?;
+        digests.lock().validate(stamp);
+        send(&mut to, &Signature::Path(entry.path, true))?;
+        for block in extents(file, stamp.size)?.into_iter().flat_map(blocks) {
+            let known = digests.lock().get(stamp.inode, &block);
+            let digest = known.map_or_else(|| read_block(file, &block).map(|data| digest_of(&data)), Ok)?;
+            digests.lock().insert(stamp.inode, &block, digest);
+            send(&mut to, &Signature::Block(block.start, digest))?;
         }
         Ok(())
     })?;
@@ -97,16 +106,17 @@ pub fn write_signatures(target: &Path, mut to: impl Write) -> io::Result<()> {
 }
 
 /// Compares the tree at `source` with the target's `signatures`, and writes the differences. Calls `progress` with the
-/// size of each block that has been compared.
+/// size of each block that has been compared. Adds to `digests` only if there is a `baseline`.
 ///
 /// Fails if the tree cannot be read, a stream fails, or the signatures are truncated or malformed.
 pub fn write_changes(
     source: &Path,
+    (digests, baseline): (&Digests, Option<&Baseline>),
     mut signatures: impl Read,
     to: impl Write,
     mut progress: impl FnMut(u64),
 ) -> io::Result<()> {
-    let mut differ = Differ { next: receive(&mut signatures)?, signatures, to };
+    let mut differ = Differ { next: receive(&mut signatures)?, signatures, to, digests, baseline };
     walk(source, &mut |entry, file| {
         let keeps_data = differ.skip_to(Some(as_path(&entry.path)))? && file.is_some();
         let size = if let EntryKind::File(size) = entry.kind { size } else { 0 };
@@ -118,14 +128,16 @@ pub fn write_changes(
     differ.to.flush()
 }
 
-struct Differ<R, W> {
+struct Differ<'a, R, W> {
     /// The next unprocessed record from the target's signature stream.
     next: Signature,
     signatures: R,
     to: W,
+    digests: &'a Digests,
+    baseline: Option<&'a Baseline>,
 }
 
-impl<R: Read, W: Write> Differ<R, W> {
+impl<R: Read, W: Write> Differ<'_, R, W> {
     fn advance(&mut self) -> io::Result<Signature> {
         Ok(std::mem::replace(&mut self.next, receive(&mut self.signatures)?))
     }
@@ -169,41 +181,91 @@ impl<R: Read, W: Write> Differ<R, W> {
         keeps_data: bool,
         progress: &mut impl FnMut(u64),
     ) -> io::Result<()> {
-        let mut end = 0;
+        let (stamp, mut end) = (Stamp::of(file)?, 0);
+        self.digests.lock().validate(stamp);
+        let is_covered = self.baseline.is_some_and(|baseline| baseline.covers(file, &stamp));
         for extent in extents(file, size)?.into_iter().chain(std::iter::once(size..size)) {
             if keeps_data && extent.start > end {
                 send(&mut self.to, &TreeChange::PunchHole(end, extent.start - end))?;
             }
             end = extent.end;
-            each_block(file, extent, |offset, data| {
-                while matches!(self.next, Signature::Block(at, _) if at < offset) {
+            for block in blocks(extent) {
+                while matches!(self.next, Signature::Block(at, _) if at < block.start) {
                     self.advance()?;
                 }
-                progress(data.len() as u64);
-                let has_block = keeps_data && matches!(self.next, Signature::Block(at, _) if at == offset);
-                if has_block && self.next == block_signature(offset, &data) {
-                    return Ok(());
+                progress(block.end - block.start);
+                let theirs = match self.next {
+                    Signature::Block(at, digest) if keeps_data && at == block.start => Some(digest),
+                    _ => None,
+                };
+                if theirs.is_some() && theirs == self.digests.lock().get(stamp.inode, &block) {
+                    continue;
                 }
-                send(&mut self.to, &TreeChange::Write(offset, data.into()))
-            })?;
+                let data = read_block(file, &block)?;
+                let ours = (is_covered || theirs.is_some()).then(|| digest_of(&data));
+                if let Some(digest) = ours.filter(|_| is_covered) {
+                    self.digests.lock().insert(stamp.inode, &block, digest);
+                }
+                if theirs.is_none() || theirs != ours {
+                    send(&mut self.to, &TreeChange::Write(block.start, data.into()))?;
+                }
+            }
         }
         Ok(())
     }
 }
 
-/// Applies `changes` to the tree at `target`, and syncs it to disk.
+/// Applies `changes` to the tree at `target`, and syncs it to disk. Updates the `digests` that [`write_signatures`] is
+/// using. Nothing else may write to the tree while those digests are kept.
 ///
 /// Fails if a file cannot be written, or if the changes are truncated or malformed. The tree is then incomplete, but
 /// the copy can be retried into the same directory.
-pub fn apply_changes(target: &Path, mut changes: impl Read) -> io::Result<()> {
-    let mut writer = Writer::open(target)?;
+pub fn apply_changes(target: &Path, digests: &Digests, mut changes: impl Read) -> io::Result<()> {
+    const WHOLE_FILE: (Range<u64>, Option<BlockDigest>) = (0..u64::MAX, None);
+    let (mut writer, mut written) = (Writer::open(target)?, Vec::new());
     loop {
-        match receive(&mut changes)? {
-            TreeChange::Put(entry, keeps_data) => writer.put(entry, keeps_data)?,
-            TreeChange::Write(offset, data) => writer.write(offset, &data)?,
-            TreeChange::PunchHole(offset, length) => writer.punch_hole(offset, length)?,
+        let change = receive(&mut changes)?;
+        // Update a file's digests only at its end. Until then, `write_signatures` may be reading the file.
+        if !matches!(change, TreeChange::Write(..) | TreeChange::PunchHole(..)) {
+            let written = std::mem::take(&mut written);
+            writer.close_file()?.map_or(Ok(()), |file| remember(digests, &file, written))?;
+        } else if written.len() > REMEMBERED_MAX {
+            written = vec![WHOLE_FILE];
+        }
+        match change {
+            TreeChange::Put(entry, keeps_data) => {
+                writer.put(entry, keeps_data)?;
+                written.extend((!keeps_data).then_some(WHOLE_FILE));
+            }
+            TreeChange::Write(offset, data) => {
+                writer.write(offset, &data)?;
+                let length = data.len() as u64;
+                let digest = (length <= BLOCK_SIZE).then(|| digest_of(&data));
+                written.push((offset..offset.saturating_add(length), digest));
+            }
+            TreeChange::PunchHole(offset, length) => {
+                writer.punch_hole(offset, length)?;
+                written.push((offset..offset.saturating_add(length), None));
+            }
             TreeChange::Remove(path) => writer.remove(as_path(&path))?,
             TreeChange::End => return writer.finish(),
         }
     }
+}
+
+/// Updates the digests of `file`, given the ranges that were `written` and their new digests, where known.
+fn remember(
+    digests: &Digests,
+    file: &File,
+    written: Vec<(Range<u64>, Option<BlockDigest>)>,
+) -> io::Result<()> {
+    let (stamp, mut known) = (Stamp::of(file)?, digests.lock());
+    for (range, digest) in written.into_iter().chain([(stamp.size..u64::MAX, None)]) {
+        known.forget(stamp.inode, &range);
+        if let Some(digest) = digest {
+            known.insert(stamp.inode, &range, digest);
+        }
+    }
+    known.set_stamp(stamp);
+    Ok(())
 }

@@ -5,7 +5,7 @@ use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::{FileExt, PermissionsExt, lchown, symlink};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, lchown, symlink};
 use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{
@@ -14,7 +14,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use super::reader::xattr_names;
+use super::reader::{read_block, xattr_names};
 use super::{Entry, EntryKind, SELINUX_LABEL, as_path, path_in};
 use crate::pack::is_gone;
 use crate::{DEPTH_MAX, open_confined, tree, with_path};
@@ -67,7 +67,7 @@ impl Writer {
                 self.directory_times.insert(path.to_owned(), entry.modified);
             }
             EntryKind::File(size) => {
-                let file = File::options().write(true).create_new(!is_kept).open(&at)?;
+                let file = File::options().read(true).write(true).create_new(!is_kept).open(&at)?;
                 file.set_len(*size)?;
                 self.file = Some((file, entry));
                 return Ok(());
@@ -89,13 +89,24 @@ impl Writer {
         self.with_file(|file| file.write_all_at(data, offset))
     }
 
+    /// Returns whether the regular file from the last call to `put` has `data` at `offset`.
+    pub fn contains(&self, offset: u64, data: &[u8]) -> io::Result<bool> {
+        self.with_file(|file| Ok(read_block(file, &(offset..offset + data.len() as u64))? == data))
+    }
+
+    /// Returns whether `path` is a regular file without other hard links, which can be updated in place.
+    pub fn can_update(&self, path: &Path) -> bool {
+        let found = self.locate(path, false).and_then(|(_parent, at)| fs::symlink_metadata(at));
+        found.is_ok_and(|found| found.is_file() && found.nlink() == 1)
+    }
+
     /// Punches a hole in the regular file from the last call to `put`.
     pub fn punch_hole(&self, offset: u64, length: u64) -> io::Result<()> {
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         self.with_file(|file| Ok(fallocate(file, flags, offset, length)?))
     }
 
-    fn with_file(&self, change: impl FnOnce(&File) -> io::Result<()>) -> io::Result<()> {
+    fn with_file<T>(&self, change: impl FnOnce(&File) -> io::Result<T>) -> io::Result<T> {
         let (file, entry) = self.file.as_ref().ok_or_else(|| invalid("received data without a file"))?;
         change(file).map_err(|error| with_path(as_path(&entry.path), &error))
     }
@@ -114,19 +125,26 @@ impl Writer {
 
     /// Sets the remaining attributes, and syncs the file system.
     pub fn finish(mut self) -> io::Result<()> {
+        self.close()?;
+        Ok(syncfs(&self.top)?)
+    }
+
+    /// Sets the remaining attributes.
+    pub fn close(&mut self) -> io::Result<()> {
         self.close_file()?;
         for (path, modified) in &self.directory_times {
             let set = self.locate(path, false).and_then(|(_parent, at)| set_time(&at, *modified));
             set.map_err(|error| with_path(path, &error))?;
         }
-        Ok(syncfs(&self.top)?)
+        Ok(())
     }
 
-    fn close_file(&mut self) -> io::Result<()> {
-        let Some((_, entry)) = self.file.take() else { return Ok(()) };
+    /// Sets the attributes of the regular file from the last call to `put`, if there is one, and returns that file.
+    pub fn close_file(&mut self) -> io::Result<Option<File>> {
+        let Some((file, entry)) = self.file.take() else { return Ok(None) };
         let path = as_path(&entry.path);
         let set = self.locate(path, false).and_then(|(_parent, at)| set_attributes(&at, &entry));
-        set.map_err(|error| with_path(path, &error))
+        set.map(|()| Some(file)).map_err(|error| with_path(path, &error))
     }
 
     /// Opens the parent directory of `path`. Returns its descriptor and a `/proc/self/fd` path for the entry, which is

@@ -2,12 +2,17 @@
 //! tar.
 
 use std::fs::{self, File};
+use std::io::{Read, Write};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
+use std::time::Instant;
 use std::{io, thread};
 
-use mesh_archive::volume::{apply_changes, read_tar, write_changes, write_signatures, write_tar};
+use mesh_archive::volume::{
+    Baseline, Digests, SETTLE_TIME, Snapshot, apply_changes, read_tar, write_changes, write_signatures,
+    write_tar,
+};
 use rustix::fs::{XattrFlags, lgetxattr, llistxattr, lsetxattr};
 use tar::{Builder, EntryType, Header};
 use tempfile::TempDir;
@@ -59,6 +64,11 @@ fn describe(dir: &Path, time: &str) -> String {
 
 /// Syncs `target` with `source`, running the three stages concurrently. Returns the size of the change stream in bytes.
 fn sync(source: &Path, target: &Path) -> usize {
+    sync_with(source, target, &Default::default(), None)
+}
+
+/// Runs one pass of a move with the `digests` of the source and of the target.
+fn sync_with(source: &Path, target: &Path, digests: &[Digests; 2], baseline: Option<&Baseline>) -> usize {
     struct Counted(io::PipeReader, usize);
     impl io::Read for Counted {
         fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
@@ -67,10 +77,10 @@ fn sync(source: &Path, target: &Path) -> usize {
     }
     let ((signatures, to_source), (changes, to_target)) = (io::pipe().unwrap(), io::pipe().unwrap());
     thread::scope(|scope| {
-        scope.spawn(|| write_signatures(target, to_source).unwrap());
-        scope.spawn(|| write_changes(source, signatures, to_target, drop).unwrap());
+        scope.spawn(|| write_signatures(target, &digests[1], to_source).unwrap());
+        scope.spawn(|| write_changes(source, (&digests[0], baseline), signatures, to_target, drop).unwrap());
         let mut changes = Counted(changes, 0);
-        apply_changes(target, &mut changes).unwrap();
+        apply_changes(target, &digests[1], &mut changes).unwrap();
         changes.1
     })
 }
@@ -82,6 +92,9 @@ mod needs_root {
     fn sync_copies_exactly_and_detects_changes_by_content() {
         let (source, target) = (sample(), TempDir::new().unwrap());
         let (source, target) = (source.path(), target.path());
+        let (digests, copy) = (Default::default(), TempDir::new().unwrap());
+        let sync = |source, target| sync_with(source, target, &digests, Baseline::establish(source).as_ref());
+        let snapshot = Snapshot::new(source, copy.path()).update(None, &|| Ok(())).unwrap();
         assert!(sync(source, target) > 300_000);
         assert_eq!(describe(target, "%y"), describe(source, "%y"));
         assert!(sync(source, target) < 2000, "unchanged data should not be sent again");
@@ -96,16 +109,80 @@ mod needs_root {
         shell(target, "mkdir -p zz/surplus a/b/0");
         assert!(sync(source, target) < 70_000);
         assert_eq!(describe(target, "%y"), describe(source, "%y"));
+        snapshot.update(None, &|| Ok(())).unwrap();
+        assert_eq!(describe(copy.path(), "%y"), describe(source, "%y"));
+    }
+
+    /// A page that is already dirty can be changed through mmap(2) without a new timestamp. On tmpfs, that is always so.
+    #[test]
+    fn second_pass_skips_unchanged_files_but_not_mapped_ones() {
+        let megabytes = if std::env::var_os("MESH_LONG").is_some() { 1024 } else { 8 };
+        let bytes_read = || {
+            let counters = fs::read_to_string("/proc/self/io").unwrap();
+            counters.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap()
+        };
+        for (parent, megabytes, skips) in
+            [(env!("CARGO_TARGET_TMPDIR"), megabytes, true), ("/dev/shm", 1, false)]
+        {
+            let dirs = [(); 3].map(|()| TempDir::new_in(parent).unwrap());
+            let [source, target, copy] = dirs.each_ref().map(TempDir::path);
+            shell(source, &format!("head -c {megabytes}M /dev/zero >large; head -c 4096 /dev/zero >mapped"));
+            let script = "import mmap\nf = open('mapped', 'r+b'); m = mmap.mmap(f.fileno(), 0)\n\
+                          m[0] = 1; print(flush=True); input(); m[0] = 2";
+            let mut python = Command::new("python3");
+            python.args(["-c", script]).current_dir(source).stdin(Stdio::piped()).stdout(Stdio::piped());
+            let mut python = python.spawn().unwrap();
+            python.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+            // Let the files reach the age at which their timestamps are trusted.
+            thread::sleep(SETTLE_TIME);
+            let (digests, baseline) = (Default::default(), Baseline::establish(source));
+            sync_with(source, target, &digests, baseline.as_ref());
+            let snapshot = Snapshot::new(source, copy).update(baseline.as_ref(), &|| Ok(())).unwrap();
+            python.stdin.take().unwrap().write_all(b"\n").unwrap();
+            assert!(python.wait().unwrap().success());
+
+            let (before, start) = (bytes_read(), Instant::now());
+            sync_with(source, target, &digests, None);
+            println!("{parent}: the second pass over {megabytes} MiB took {:?}", start.elapsed());
+            snapshot.update(None, &|| Ok(())).unwrap();
+            // Under `cargo test`, the counter also includes the other tests of this program.
+            if skips && std::env::var_os("NEXTEST").is_some() && baseline.is_some() {
+                assert!(bytes_read() - before < (megabytes << 20) / 8, "the large file should not be read");
+            }
+            for dir in [target, copy] {
+                assert_eq!(fs::read(dir.join("mapped")).unwrap()[0], 2, "{parent}");
+            }
+        }
+    }
+
+    #[test]
+    fn restore_rejects_corrupt_archives() {
+        let (source, mut whole) = (TempDir::new().unwrap(), Vec::new());
+        shell(source.path(), "yes | head -c 2000 >a; yes | head -c 30000 >b");
+        write_tar(source.path(), &mut whole).unwrap();
+        let read = |archive: &[u8]| read_tar(TempDir::new().unwrap().path(), archive).ok();
+        assert_eq!(read(&whole), Some(true));
+        for at in (0..whole.len() - 512).step_by(515).chain([whole.len() - 490]) {
+            let (mut flipped, mut zeroed) = (whole.clone(), whole.clone());
+            flipped[at] ^= 1;
+            zeroed[at..].fill(0);
+            assert_eq!([read(&flipped), read(&zeroed), read(&whole[..at])], [None; 3], "offset {at}");
+        }
+        let mut foreign = shell(source.path(), "tar -c a b").into_bytes();
+        assert_eq!(read(&foreign), Some(false));
+        foreign[1024..].fill(0);
+        assert_eq!(read(&foreign), None);
     }
 
     #[test]
     fn volume_sync_rejects_truncated_change_stream() {
         let (source, target) = (sample(), TempDir::new().unwrap());
         let (mut signatures, mut changes) = (Vec::new(), Vec::new());
-        write_signatures(target.path(), &mut signatures).unwrap();
-        write_changes(source.path(), signatures.as_slice(), &mut changes, drop).unwrap();
+        write_signatures(target.path(), &Digests::default(), &mut signatures).unwrap();
+        write_changes(source.path(), (&Digests::default(), None), signatures.as_slice(), &mut changes, drop)
+            .unwrap();
         for length in [0, changes.len() / 2, changes.len() - 1] {
-            assert!(apply_changes(target.path(), &changes[..length]).is_err());
+            assert!(apply_changes(target.path(), &Digests::default(), &changes[..length]).is_err());
         }
         sync(source.path(), target.path());
         assert_eq!(describe(target.path(), "%y"), describe(source.path(), "%y"));

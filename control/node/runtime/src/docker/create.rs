@@ -82,7 +82,12 @@ fn host_config(launch: &TaskLaunch, bindings: Vec<Binding>, config: &DockerConfi
         soft: Some(limit.soft),
         hard: Some(limit.hard),
     });
-    let own = options.mounts.iter().map(|own| mount(own, config));
+    let binds: Vec<_> = options.mounts.iter().filter_map(|own| creating_bind(own, config)).collect();
+    let own = options
+        .mounts
+        .iter()
+        .filter(|own| creating_bind(own, config).is_none())
+        .map(|own| mount(own, config));
     let devices = options.devices.iter().map(|device| DeviceMapping {
         path_on_host: Some(device.host_path.clone()),
         path_in_container: Some(device.container_path.clone()),
@@ -104,6 +109,7 @@ fn host_config(launch: &TaskLaunch, bindings: Vec<Binding>, config: &DockerConfi
         pids_limit: limit(launch.resources.pids_limit),
         readonly_rootfs: Some(launch.read_only),
         mounts: Some(own.chain(bindings.into_iter().map(bind_mount)).collect()),
+        binds: some(&binds),
         group_add: some(&options.groups),
         cgroup_parent: config.cgroup_parent.clone(),
         cap_add: some(&options.capability_add),
@@ -132,6 +138,21 @@ fn security_options(launch: &TaskLaunch) -> Vec<String> {
     settings.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", value?))).collect()
 }
 
+/// Returns a bind mount that creates its source in the notation of `docker run --volume`, because engines before
+/// version 23 ignore `CreateMountpoint`. Returns `None` for other mounts, and for paths that the notation cannot hold.
+fn creating_bind(mount: &spec::Mount, config: &DockerConfig) -> Option<String> {
+    let MountSource::Bind { path, propagation, create: true } = &mount.source else { return None };
+    if is_api(Path::new(path), &config.api_socket) || path.contains(':') || mount.target.contains(':') {
+        return None;
+    }
+    let bind = format!("{path}:{}:{}", mount.target, if mount.read_only { "ro" } else { "rw" });
+    Some(if *propagation == Propagation::RPrivate {
+        bind
+    } else {
+        format!("{bind},{}", propagation.as_str())
+    })
+}
+
 fn bind_mount(binding: Binding) -> Mount {
     Mount {
         typ: Some(MountType::BIND),
@@ -146,15 +167,18 @@ fn mount(mount: &spec::Mount, config: &DockerConfig) -> Mount {
     let common =
         Mount { target: Some(mount.target.clone()), read_only: Some(mount.read_only), ..Mount::default() };
     match &mount.source {
-        MountSource::Bind { path, propagation } => {
+        MountSource::Bind { path, propagation, create } => {
             let is_api = is_api(Path::new(path), &config.api_socket);
             let source = if is_api { config.api_socket.display().to_string() } else { path.clone() };
             // Omit the propagation mode if it is the default, `rprivate`. The Docker Engine rejects an explicit
             // `rprivate` if the mount source contains the engine's data directory, for example if the source is `/`.
-            let bind_options = (*propagation != Propagation::RPrivate).then(|| MountBindOptions {
-                propagation: propagation.as_str().parse().ok(),
+            let propagation = Some(*propagation).filter(|mode| *mode != Propagation::RPrivate);
+            let options = MountBindOptions {
+                propagation: propagation.and_then(|mode| mode.as_str().parse().ok()),
+                create_mountpoint: (*create && !is_api).then_some(true),
                 ..MountBindOptions::default()
-            });
+            };
+            let bind_options = Some(options).filter(|options| *options != MountBindOptions::default());
             Mount { typ: Some(MountType::BIND), source: Some(source), bind_options, ..common }
         }
         MountSource::Volume { name, driver, driver_options, labels, no_copy, subpath } => {

@@ -74,6 +74,8 @@ impl Inner {
             let reason = "no command specified".to_owned();
             return Err(RuntimeError::Start(StartFailure { origin: Origin::Spec, reason }));
         }
+        let lasting = launch.with_lasting_volumes(&resolved.image.config.volumes);
+        let (has_anonymous_volumes, launch) = (lasting.is_some(), lasting.as_ref().unwrap_or(launch));
         let (images, engine) = (Arc::clone(&self.images), self.engine.clone());
         let (dir, wanted) = (self.task_dir(launch.id), launch.clone());
         let bindings = blocking(move || {
@@ -106,7 +108,9 @@ impl Inner {
         mount_writable_etc(launch, &container_id, pidfd.ok_or_else(early_exit_error)?).await?;
         let health = HealthCheck::resolve(&launch.health, &resolved.image.health_config(launch));
         let stop_signal = launch.stop_signal.or(resolved.image.config.stop_signal).unwrap_or(SIGTERM);
-        let prepared = PreparedTask { netns, container_id, health };
+        let wanted = launch.clone();
+        let local_data = blocking(move || Ok(wanted.local_data(has_anonymous_volumes))).await?;
+        let prepared = PreparedTask { netns, container_id, health, local_data };
         // Drop the contents of secrets and configs, so that they are not written to disk with the task's record.
         let launch = TaskLaunch { files: Vec::new(), ..launch.clone() };
         let record = TaskRecord {

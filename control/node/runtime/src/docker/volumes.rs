@@ -15,7 +15,7 @@ use super::engine::Engine;
 use crate::blocking::blocking;
 use crate::error::RuntimeError;
 use crate::files::disk_usage;
-use crate::volume::{Marks, Volume, VolumeSpec, Volumes};
+use crate::volume::{Marks, Volume, VolumeSpec, Volumes, read_stamp};
 
 /// The volumes of a node in its Docker Engine.
 #[derive(Debug, Clone)]
@@ -56,7 +56,9 @@ impl DockerVolumes {
         let name = found.name.strip_prefix(&self.prefix)?.to_owned();
         let created = found.created_at.and_then(|time| time.parse::<jiff::Timestamp>().ok());
         let created = created.and_then(|time| u64::try_from(time.as_nanosecond()).ok());
+        let is_plain = found.driver == crate::volume::LOCAL && found.options.is_empty();
         Some(Volume {
+            stamp: is_plain.then(|| read_stamp(found.mountpoint.as_ref())).flatten(),
             users: users.remove(&found.name).unwrap_or_default(),
             spec: VolumeSpec {
                 labels: self.marks.label(&name, found.labels.into_iter().collect()),
@@ -99,16 +101,22 @@ impl Volumes for DockerVolumes {
         volume.ok_or(RuntimeError::NoSuchVolume { name: spec.name })
     }
 
+    async fn foreign_process(&self, container: &str) -> Result<Option<u32>, RuntimeError> {
+        let pid = self.engine.state(container).await?.and_then(|state| state.pid);
+        Ok(pid.and_then(|pid| u32::try_from(pid).ok()).filter(|pid| *pid != 0))
+    }
+
     async fn remove(&self, name: &str) -> Result<u64, RuntimeError> {
         let found = self.list().await?.into_iter().find(|volume| volume.spec.name == name);
         let volume = found.ok_or_else(|| RuntimeError::NoSuchVolume { name: name.to_owned() })?;
         if !volume.users.is_empty() {
             return Err(RuntimeError::VolumeInUse { name: name.to_owned(), users: volume.users });
         }
-        let freed = blocking(move || Ok(disk_usage(&volume.mountpoint))).await?;
+        let mountpoint = volume.mountpoint.clone();
+        let freed = blocking(move || Ok(disk_usage(&mountpoint))).await?;
         let (full, none) = (format!("{}{name}", self.prefix), None::<RemoveVolumeOptions>);
         self.engine.call(async |docker| docker.remove_volume(&full, none).await).await?;
-        self.marks.clear(name)?;
+        self.marks.forget(&volume)?;
         Ok(freed)
     }
 }

@@ -13,6 +13,7 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use crate::error::{Origin, RuntimeError};
+use crate::freezer::was_frozen_since;
 use crate::health::health_tracker::HealthTracker;
 use crate::health::log::{HealthLog, HealthResult};
 use crate::health::{HealthCheck, ProbeOutcome};
@@ -71,7 +72,19 @@ async fn run(
     let mut last_discarded = false;
     loop {
         let (at, start) = (age(), now());
-        let outcome = match probe(runtime, task, tracker.check(), last_discarded).await {
+        // Pause while a backup has frozen the task, and discard the result of a check that the freeze interrupted.
+        let started = std::time::Instant::now();
+        let is_paused = || was_frozen_since(task, started);
+        let probed = if is_paused() {
+            None
+        } else {
+            Some(probe(runtime, task, tracker.check(), last_discarded).await)
+        };
+        let Some(probed) = probed.filter(|_| !is_paused()) else {
+            tokio::time::sleep(NODE_RETRY_DELAY.min(tracker.check().interval)).await;
+            continue;
+        };
+        let outcome = match probed {
             Probed::Task(outcome) => outcome,
             Probed::Ended => return,
             Probed::Node(error) => {

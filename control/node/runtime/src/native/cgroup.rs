@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::RuntimeError;
 
 /// Name of the child cgroup that the OCI runtime manages.
-const CONTAINER: &str = "container";
+pub const CONTAINER: &str = "container";
 
 /// Period of the CPU bandwidth limit in microseconds. This is the kernel's and Docker's default.
 pub const CPU_PERIOD_US: u64 = 100_000;

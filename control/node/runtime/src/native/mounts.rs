@@ -23,7 +23,7 @@ const DOCKER_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 const DOCKER_VOLUMES: &str = "/var/lib/docker/volumes";
 
 /// Maximum number of `VOLUME` entries in an image. Each costs the node a directory and a mount.
-const IMAGE_VOLUMES_MAX: usize = 256;
+pub(crate) const IMAGE_VOLUMES_MAX: usize = 256;
 
 /// A file system mount in a task. The task's supervisor process (shim) prepares the mount's source in
 /// [`super::rootfs`].
@@ -145,7 +145,7 @@ pub fn resolve(
         }
         let source = source(mount, volumes, &own.join(found.len().to_string()), api_socket)?;
         let propagation = match &mount.source {
-            MountSource::Bind { path, propagation } => {
+            MountSource::Bind { path, propagation, .. } => {
                 check_propagation(&bind_source(path, volumes), *propagation)?
             }
             _ => Propagation::RPrivate,
@@ -232,7 +232,7 @@ fn source(
         MountSource::Bind { path, .. } if is_api(Path::new(path), api_socket) => {
             TaskSource::ApiSocket(api_socket.to_owned())
         }
-        MountSource::Bind { path, .. } => {
+        MountSource::Bind { path, create, .. } => {
             let field = r#"mount config for type "bind""#;
             if !path.starts_with('/') {
                 return Err(invalid(
@@ -241,6 +241,11 @@ fn source(
                 ));
             }
             let found = bind_source(path, volumes);
+            if *create && !found.exists() {
+                create_public_dir(&found).map_err(|error| {
+                    invalid(field, format!("cannot create the bind source path {path}: {error}"))
+                })?;
+            }
             if !found.exists() {
                 return Err(invalid(field, format!("bind source path does not exist: {path}")));
             }
@@ -267,6 +272,13 @@ fn source(
             TaskSource::Volume(TaskVolume { fill: !no_copy, subpath: subpath.clone(), ..volume })
         }
     })
+}
+
+/// Creates `dir` and its missing parents with mode 755 (octal), as Docker does for the source of a bind mount.
+fn create_public_dir(dir: &Path) -> std::io::Result<()> {
+    let missing: Vec<_> = dir.ancestors().take_while(|dir| !dir.exists()).collect();
+    fs::create_dir_all(dir)?;
+    missing.iter().try_for_each(|dir| fs::set_permissions(dir, Permissions::from_mode(0o755)))
 }
 
 /// Returns the host path that a bind mount of `path` exposes. If `path` is in Docker's volume directory but does not

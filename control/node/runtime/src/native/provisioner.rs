@@ -122,7 +122,8 @@ impl Provisioner {
         let image = self.images.resolve(&launch.image)?;
         let dir = self.task_dir(launch.id);
         let health = HealthCheck::resolve(&launch.health, &image.health_config(launch));
-        let prepared = PreparedTask { netns: self.netns.join(&name), container_id: random_id()?, health };
+        let lasting = launch.with_lasting_volumes(&image.config.volumes);
+        let (launch, netns) = (lasting.as_ref().unwrap_or(launch), self.netns.join(&name));
         let overlay = self.overlays.join(&name);
         create_private_dir(dir.path())?;
         for part in ["upper", "work", "root"] {
@@ -138,9 +139,9 @@ impl Provisioner {
         let cgroups_path = self.cgroups.container_path(&name);
         let oci = OciSettings { runtime, cgroups_path, shim_cgroup, can_limit_swap: cgroup.can_limit_swap() };
         if launch.options.host_network {
-            netns::mount_of_process(std::process::id(), &prepared.netns)?;
+            netns::mount_of_process(std::process::id(), &netns)?;
         } else {
-            netns::create(&prepared.netns)?;
+            netns::create(&netns)?;
         }
         // Block the removal of volumes until the task's metadata file is written. From then on, that file marks the
         // task's volumes as in use.
@@ -157,6 +158,8 @@ impl Provisioner {
                 propagation: Propagation::RPrivate,
             });
         }
+        let local_data = launch.local_data(lasting.is_some());
+        let prepared = PreparedTask { netns, container_id: random_id()?, health, local_data };
         let record = TaskRecord {
             format: FORMAT,
             launch: launch.clone(),

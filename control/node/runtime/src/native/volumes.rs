@@ -21,10 +21,7 @@ use super::{NativeConfig, blocking};
 use crate::error::RuntimeError;
 use crate::files::{create_private_dir, disk_usage, remove_dir_all};
 use crate::state_file::{missing_if_corrupt, read, write_durable};
-use crate::volume::{CORRUPT_LABEL, Marks, Volume, VolumeSpec, Volumes};
-
-/// Maximum length of a directory name, in bytes.
-const NAME_MAX: usize = 255;
+use crate::volume::{CORRUPT_LABEL, Marks, Volume, VolumeSpec, Volumes, read_stamp};
 
 /// The native runtime's store of named volumes.
 #[derive(Debug, Clone)]
@@ -130,9 +127,14 @@ impl VolumeStore {
     fn remove(&self, name: &str) -> Result<u64, RuntimeError> {
         let _one_at_a_time = lock(&self.removed)?;
         let aside = self.unused_removal_path();
-        self.move_if_unused(name, &aside)?;
+        let volume = self.move_if_unused(name, &aside)?;
         let freed = disk_usage(&aside);
         remove_dir_all(&aside)?;
+        // Record the removal last, because the disk may have been full.
+        let _held = self.lock()?;
+        if self.listed_record(name)?.is_none() {
+            self.marks.forget(&volume)?;
+        }
         Ok(freed)
     }
 
@@ -148,7 +150,7 @@ impl VolumeStore {
         paths.find(|path| !path.exists()).unwrap_or_default()
     }
 
-    fn move_if_unused(&self, name: &str, to: &Path) -> Result<(), RuntimeError> {
+    fn move_if_unused(&self, name: &str, to: &Path) -> Result<Volume, RuntimeError> {
         let _held = self.lock()?;
         let volume = self.find(name)?;
         // Refuse the removal if any task's record is corrupt, because that task might be using the volume.
@@ -158,7 +160,7 @@ impl VolumeStore {
         }
         let dir = self.volumes.join(name);
         fs::rename(&dir, to).map_err(RuntimeError::io("remove", &dir))?;
-        self.marks.clear(name)
+        self.marks.clear(name).map(|()| volume)
     }
 
     fn record(&self, name: &str) -> Result<Option<VolumeRecord>, RuntimeError> {
@@ -195,6 +197,7 @@ impl VolumeStore {
         let dir = self.volumes.join(&record.spec.name);
         let own = users.iter().filter(|(used, _)| *used == dir);
         Volume {
+            stamp: read_stamp(&dir.join("_data")),
             mountpoint: dir.join("_data"),
             users: own.map(|(_, container)| container.clone()).collect(),
             spec: VolumeSpec {
@@ -230,11 +233,10 @@ fn lock(path: &Path) -> Result<Flock<File>, RuntimeError> {
 
 /// Checks a name against Docker's rule for the names of local volumes.
 fn check_name(name: &str) -> Result<(), RuntimeError> {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'.' | b'-');
-    let begins = name.bytes().next().is_some_and(|byte| byte.is_ascii_alphanumeric());
-    if begins && name.len() > 1 && name.len() <= NAME_MAX && name.bytes().all(plain) {
+    if mesh_core::object::Volume::is_valid_name(name) {
         return Ok(());
     }
+    let begins = name.bytes().next().is_some_and(|byte| byte.is_ascii_alphanumeric());
     if begins && name.len() == 1 {
         let reason =
             "volume name is too short, names should be at least two alphanumeric characters".to_owned();

@@ -2,19 +2,27 @@
 //! marked volume cannot start.
 //!
 //! The Docker Engine can neither rename a volume nor change its labels. Each mark is therefore a file
-//! `stale-volumes/NAME.json` in the runtime's data directory.
+//! `stale-volumes/NAME.json` in the runtime's data directory. `NAME.spare` reserves the disk space for a mark, and
+//! `NAME.removed` records that a user has removed the current copy of a volume with cluster scope.
 
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use mesh_core::object::{CopyState, Stamp};
 use mesh_core::spec::{Labels, MountSource};
 use serde::{Deserialize, Serialize};
 
+use super::Volume;
 use crate::error::RuntimeError;
 use crate::files::{create_private_dir, remove_file};
-use crate::state_file::{read, write_durable};
+use crate::state_file::{overwrite, read, write_durable};
 use crate::task::TaskLaunch;
 
 pub use mesh_core::label::STALE as STALE_LABEL;
+
+/// Time for which a node reports that a user has removed a volume. The managers need only one report.
+const REMOVAL_MEMORY: Duration = Duration::from_hours(30 * 24);
 
 /// The contents of a marker file, which records that this node's copy of a volume is stale or being moved.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,9 +65,58 @@ impl Marks {
         })
     }
 
+    /// Durably marks a volume. On a full disk, reuses the space of the volume's previous mark or of its spare file.
     pub(super) fn set(&self, name: &str, mark: &Mark) -> Result<(), RuntimeError> {
         create_private_dir(&self.0)?;
-        write_durable(&self.file(name), mark)
+        let file = self.file(name);
+        write_durable(&file, mark).or_else(|error| {
+            let Some(reused) =
+                [file.clone(), file.with_extension("spare")].into_iter().find(|it| it.exists())
+            else {
+                return Err(error);
+            };
+            let sync = |path: &Path| File::open(path)?.sync_all();
+            let reuse = || {
+                overwrite(&reused, &serde_json::to_vec(mark)?)?;
+                sync(&reused)?;
+                fs::rename(&reused, &file)?;
+                sync(&self.0)
+            };
+            reuse().map_err(RuntimeError::io("write", &file))
+        })
+    }
+
+    /// Reserves the disk space for marking a volume, so that the volume can leave a full disk.
+    pub(super) fn reserve(&self, name: &str) -> Result<(), RuntimeError> {
+        create_private_dir(&self.0)?;
+        remove_file(&self.file(name).with_extension("removed"))?;
+        let spare = self.file(name).with_extension("spare");
+        overwrite(&spare, &[b' '; 512]).map_err(RuntimeError::io("write", &spare))
+    }
+
+    /// Deletes the files of `volume`, which has just been removed. Records the removal if the copy was current and had
+    /// a stamp.
+    pub(crate) fn forget(&self, volume: &Volume) -> Result<(), RuntimeError> {
+        let file = self.file(&volume.spec.name);
+        self.clear(&volume.spec.name)?;
+        remove_file(&file.with_extension("spare"))?;
+        let Some(stamp) = volume.stamp.filter(|_| volume.copy().state == CopyState::Current) else {
+            return Ok(());
+        };
+        create_private_dir(&self.0)?;
+        write_durable(&file.with_extension("removed"), &stamp)
+    }
+
+    /// Returns the name and the last stamp of each current copy that a user has removed recently.
+    pub(super) fn removed(&self) -> Vec<(String, Stamp)> {
+        let entry = |path: PathBuf| {
+            let name = path.file_name()?.to_str()?.strip_suffix(".removed")?.to_owned();
+            if path.metadata().ok()?.modified().ok()?.elapsed().is_ok_and(|age| age > REMOVAL_MEMORY) {
+                drop(remove_file(&path));
+            }
+            Some((name, read(&path).ok()??))
+        };
+        fs::read_dir(&self.0).into_iter().flatten().flatten().filter_map(|it| entry(it.path())).collect()
     }
 
     /// Durably removes the file that marks a volume as stale or being moved, if the file exists.
@@ -68,7 +125,7 @@ impl Marks {
             return Ok(());
         }
         remove_file(&self.file(name))?;
-        std::fs::File::open(&self.0).and_then(|dir| dir.sync_all()).map_err(RuntimeError::io("sync", &self.0))
+        File::open(&self.0).and_then(|dir| dir.sync_all()).map_err(RuntimeError::io("sync", &self.0))
     }
 
     /// Returns a volume's `labels`, with [`STALE_LABEL`] set if the volume is stale or being moved, and removed

@@ -4,37 +4,50 @@
 //! starts. The source node marks its copy before the final transfer. Tasks cannot start with a marked copy, so neither
 //! copy can be used until the leader has committed the outcome.
 
-use std::fs::{self, File};
+mod backup;
+mod passes;
+mod restore;
+mod space;
+
+use std::fs::File;
 use std::io;
-use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
 use std::sync::Arc;
 
-use mesh_archive::volume::{apply_changes, read_tar, write_changes, write_signatures, write_tar};
+use mesh_archive::volume::{Baseline, apply_changes, write_changes, write_signatures};
 use mesh_core::id::TaskId;
-use rustix::fs::{CWD, RenameFlags, renameat_with, statvfs};
+use mesh_core::object::Stamp;
 
+use self::passes::Pass;
+pub use self::restore::Restored;
+use self::space::Space;
 use super::marks::Mark;
 use super::{CORRUPT_LABEL, STALE_LABEL, Volume, VolumeSpec, Volumes, disk_usage};
 use crate::Runtime;
 use crate::blocking::blocking;
 use crate::error::RuntimeError;
-use crate::files::remove_dir_all;
 use crate::images::transfer::{Receiver, Sender};
 use crate::task::{ExistingTask, RunState};
 
 /// An identifier for one attempt to move a group of volumes to another node.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MoveId {
     /// The ID of the volume set, which is the group of volumes that move together.
     pub set: String,
     /// The number that distinguishes this attempt from other moves of the same volumes (`VolumeMove::started`).
     pub attempt: u64,
+    /// The stamp of the volume's current copy, if the volume has cluster scope.
+    pub stamp: Option<Stamp>,
 }
 
 impl MoveId {
     fn mark(&self) -> Mark {
         Mark { set: self.set.clone(), attempt: Some(self.attempt) }
+    }
+
+    /// Returns whether this move may overwrite `copy`, which has the mark `mark`.
+    fn may_overwrite(&self, copy: &Volume, mark: &Mark) -> bool {
+        let is_same_volume = mark.set == self.set || (self.stamp.is_some() && copy.stamp.is_some());
+        is_same_volume && copy.copy().may_be_overwritten(self.stamp)
     }
 }
 
@@ -47,7 +60,7 @@ pub struct NamedVolume {
 }
 
 impl NamedVolume {
-    fn refuse(&self, reason: impl Into<String>) -> RuntimeError {
+    pub(super) fn refuse(&self, reason: impl Into<String>) -> RuntimeError {
         RuntimeError::VolumeTransfer { name: self.name.clone(), reason: reason.into() }
     }
 
@@ -56,7 +69,7 @@ impl NamedVolume {
     }
 
     /// Returns the volume if it exists, whatever its driver is.
-    async fn find_any(&self) -> Result<Option<Volume>, RuntimeError> {
+    pub(super) async fn find_any(&self) -> Result<Option<Volume>, RuntimeError> {
         Ok(self.volumes.list().await?.into_iter().find(|volume| volume.spec.name == self.name))
     }
 
@@ -104,7 +117,7 @@ impl NamedVolume {
     }
 
     /// Waits until no other transfer is writing to the volume, and locks it until the returned file is closed.
-    async fn lock(volume: &Volume) -> Result<File, RuntimeError> {
+    pub(super) async fn lock(volume: &Volume) -> Result<File, RuntimeError> {
         // Lock the parent of the volume's data directory, because a restore replaces the data directory.
         let dir = volume.mountpoint.with_file_name("");
         blocking(move || {
@@ -114,7 +127,7 @@ impl NamedVolume {
     }
 
     /// Runs `work` on the blocking thread pool.
-    async fn run<T: Send + 'static>(
+    pub(super) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> Result<T, RuntimeError> + Send + 'static,
     ) -> Result<T, RuntimeError> {
@@ -123,7 +136,7 @@ impl NamedVolume {
     }
 
     /// Checks that this node can be the source of a move. Returns the volume's definition and its disk usage in bytes.
-    /// Creates the volume if it is missing.
+    /// Creates the volume if it is missing, unless it has cluster scope.
     ///
     /// If `is_final` is set, also marks the volume as moving, so that no new task can use it. A volume with a non-local
     /// driver or with driver options has no data to copy, and is never checked or marked.
@@ -139,7 +152,10 @@ impl NamedVolume {
         if let Some(external) = self.find_any().await?.filter(|volume| !volume.spec.is_plain()) {
             return Ok((external.spec, 0));
         }
-        let volume = self.get_or_create().await?;
+        let volume = if id.stamp.is_some() { self.get().await? } else { self.get_or_create().await? };
+        if id.stamp.is_some_and(|stamp| !stamp.is_reached_by(&volume.copy())) {
+            return Err(self.refuse("it is not the current copy"));
+        }
         let (mark, lock) = (id.mark(), Self::lock(&volume).await?);
         let size = self
             .run(move |this| {
@@ -147,7 +163,8 @@ impl NamedVolume {
                 match this.volumes.marks().get(&this.name) {
                     Some(other) if other != mark => return Err(this.refuse("it is a stale copy")),
                     None if is_final => this.volumes.marks().set(&this.name, &mark)?,
-                    _ => {}
+                    None => this.volumes.marks().reserve(&this.name)?,
+                    Some(_) => {}
                 }
                 Ok(disk_usage(&volume.mountpoint))
             })
@@ -173,7 +190,13 @@ impl NamedVolume {
     ) -> Result<(), RuntimeError> {
         let source = self.get().await?.mountpoint;
         self.run(move |this| {
-            write_changes(&source, signatures, &mut changes, progress).map_err(this.failed())?;
+            // The source is marked before the final pass. No pass follows that one, so it needs no baseline.
+            let (pass, is_final) =
+                (Pass::begin(&source, None), this.volumes.marks().get(&this.name).is_some());
+            let baseline = if is_final { None } else { Baseline::establish(&source) };
+            write_changes(&source, (&pass.digests, baseline.as_ref()), signatures, &mut changes, progress)
+                .map_err(this.failed())?;
+            pass.keep(&source);
             if !source.exists() {
                 return Err(this.refuse("it was removed during the move"));
             }
@@ -195,28 +218,32 @@ impl NamedVolume {
         mut signatures: Sender,
     ) -> Result<(), RuntimeError> {
         let different = || self.refuse("a different volume with this name exists");
-        if self.find().await.map_err(|_| different())?.is_none() {
+        if let Some(copy) = self.find().await.map_err(|_| different())? {
+            if !id.may_overwrite(&copy, &self.volumes.marks().get(&self.name).ok_or_else(different)?) {
+                return Err(self
+                    .refuse("an unrelated stale volume has this name; remove it with `meshctl volume rm`"));
+            }
+        } else {
             let mark = id.mark();
             self.run(move |this| this.volumes.marks().set(&this.name, &mark)).await?;
-        } else if self.volumes.marks().get(&self.name).ok_or_else(different)?.set != id.set {
-            return Err(
-                self.refuse("an unrelated stale volume has this name; remove it with `meshctl volume rm`")
-            );
         }
         spec.labels.remove(CORRUPT_LABEL);
         let volume = self.volumes.create(spec).await?;
-        let (lock, target) = (Self::lock(&volume).await?, volume.mountpoint);
-        let (claimed, signed) = (target.clone(), target.clone());
-        let mut shortage = self.run(move |this| this.claim(&id, &claimed, size)).await?;
+        let (lock, target) = (Self::lock(&volume).await?, volume.mountpoint.clone());
+        let signed = target.clone();
+        let pass = Pass::begin(&target, Some(id.clone()));
+        // Require the margin only in the first pass, so that it cannot fail a move whose task has been stopped.
+        let (digests, keeps_margin) = (Arc::clone(&pass.digests), !pass.is_repeated);
+        let mut shortage = self.run(move |this| this.claim(&id, &volume, size, keeps_margin)).await?;
         if shortage.is_none() {
             let sign = self.run(move |this| {
-                write_signatures(&signed, &mut signatures)
+                write_signatures(&signed, &digests, &mut signatures)
                     .and_then(|()| signatures.finish())
                     .map_err(this.failed())
             });
             let apply = self.run(move |this| {
                 let _lock = lock;
-                match apply_changes(&target, changes) {
+                match apply_changes(&target, &pass.digests, changes).map(|()| pass.keep(&target)) {
                     Err(error) if error.kind() == io::ErrorKind::StorageFull => Ok(Some(error.to_string())),
                     applied => applied.map(|()| None).map_err(this.failed()),
                 }
@@ -236,19 +263,29 @@ impl NamedVolume {
     }
 
     /// Marks this node's copy of the volume as belonging to the move `id`. Returns `Some` with an error message if the
-    /// disk has no space for `size` bytes. Fails unless the copy is already marked for the same volume set.
-    fn claim(&self, id: &MoveId, target: &Path, size: u64) -> Result<Option<String>, RuntimeError> {
+    /// disk has no space for `size` bytes (see [`Space::shortage`]). Fails unless the copy is already marked for the
+    /// same volume set.
+    fn claim(
+        &self,
+        id: &MoveId,
+        copy: &Volume,
+        size: u64,
+        keeps_margin: bool,
+    ) -> Result<Option<String>, RuntimeError> {
         // Check the mark again now that the volume is locked. This request may come from a previous leader, and the
         // move may have ended in the meantime.
-        if self.volumes.marks().get(&self.name).is_none_or(|mark| mark.set != id.set) {
+        if self.volumes.marks().get(&self.name).is_none_or(|mark| !id.may_overwrite(copy, &mark)) {
             return Err(self.refuse("the move has ended"));
         }
         self.volumes.marks().set(&self.name, &id.mark())?;
-        let disk = statvfs(target).map_err(|error| self.refuse(error.to_string()))?;
-        let free = disk.f_bavail.saturating_mul(disk.f_frsize).saturating_add(disk_usage(target));
-        let megabytes = |bytes: u64| bytes.div_ceil(1_000_000);
-        Ok((free < size)
-            .then(|| format!("it needs {} MB, but only {} MB are free", megabytes(size), megabytes(free))))
+        self.volumes.marks().reserve(&self.name)?;
+        if let Some(stamp) = id.stamp {
+            copy.write_stamp(Stamp { generation: 0, ..stamp })?;
+        }
+        let target = &copy.mountpoint;
+        let mut space = Space::of(target).map_err(self.failed())?;
+        space.free = space.free.saturating_add(disk_usage(target));
+        Ok(space.shortage(size, keeps_margin))
     }
 
     /// Ends the move `id` on this node. If `is_current` is set, this node's copy holds the current data and becomes
@@ -262,100 +299,25 @@ impl NamedVolume {
         };
         self.run(move |this| {
             let (marks, _lock) = (this.volumes.marks(), lock);
+            if let Some(volume) = &volume {
+                Pass::forget(&volume.mountpoint);
+            }
             match marks.get(&this.name) {
                 Some(mark) if mark != id.mark() => Ok(()),
                 Some(mark) if !is_current && volume.is_some() => {
                     marks.set(&this.name, &Mark { attempt: None, ..mark })
                 }
-                _ => marks.clear(&this.name),
+                Some(_) => {
+                    // The mark goes last, so that a repeated call completes an interrupted one.
+                    volume.zip(id.stamp).map_or(Ok(()), |(volume, stamp)| volume.write_stamp(stamp))?;
+                    marks.clear(&this.name)?;
+                    // Only a later move needs the spare file, and that move tries again.
+                    drop(marks.reserve(&this.name));
+                    Ok(())
+                }
+                None => Ok(()),
             }
         })
         .await
-    }
-
-    /// Writes the contents of `volume` as a tar archive.
-    pub async fn backup(self, volume: Volume, mut archive: Sender) -> Result<(), RuntimeError> {
-        self.run(move |this| {
-            write_tar(&volume.mountpoint, &mut archive).and_then(|()| archive.finish()).map_err(this.failed())
-        })
-        .await
-    }
-
-    /// Replaces the volume's contents with a tar archive, and creates the volume if necessary. Then stops the tasks
-    /// that were running with the old contents, and returns their names.
-    ///
-    /// Fails without changing anything if the archive is invalid. Unless `overwrite` is set, also fails if the volume
-    /// has data, is in use, or is marked as stale or moving.
-    pub async fn restore(self, archive: Receiver, overwrite: bool) -> Result<Vec<String>, RuntimeError> {
-        let existed = self.find().await?.is_some();
-        let volume = self.get_or_create().await?;
-        let is_used = !self.users(&volume).await?.is_empty();
-        if !overwrite {
-            self.check_unused(&volume, is_used)?;
-        }
-        let (lock, other) = (Self::lock(&volume).await?, volume.mountpoint.with_file_name("_restore"));
-        let (staging, target) = (other.clone(), volume.clone());
-        let exchanged =
-            self.run(move |this| this.extract_and_exchange(archive, &staging, &target, overwrite)).await;
-        let mut stopped = Vec::new();
-        if exchanged.is_ok() {
-            let parent = other.with_file_name("");
-            let persist = move |this: &Self| {
-                File::open(parent).and_then(|dir| dir.sync_all()).map_err(this.failed())?;
-                this.volumes.marks().clear(&this.name)
-            };
-            let mut outcome = self.run(persist).await;
-            // Stop all of the volume's tasks even after an error, because they still have the old data directory
-            // mounted. Delete that directory only if every step has succeeded.
-            for task in self.users(&volume).await? {
-                let result = self.runtime.stop(&task.launch.id).await;
-                outcome = outcome.and(result.map(drop));
-                stopped.push(task.launch.name);
-            }
-            let old = other.display();
-            let replaced = format!("the contents were replaced and the old data is in {old}");
-            outcome.map_err(|error| self.refuse(format!("{replaced}, but a later step failed: {error}")))?;
-        }
-        blocking(move || remove_dir_all(&other)).await?;
-        drop(lock);
-        if exchanged.is_err() && !existed {
-            drop(self.volumes.remove(&self.name).await);
-        }
-        exchanged.map(|()| stopped)
-    }
-
-    /// Fails if the volume has data, is in use, or is marked as stale or moving.
-    fn check_unused(&self, volume: &Volume, is_used: bool) -> Result<(), RuntimeError> {
-        let has_data = fs::read_dir(&volume.mountpoint).map_err(self.failed())?.next().is_some();
-        if has_data || is_used || self.volumes.marks().get(&self.name).is_some() {
-            return Err(self.refuse("it has data or is in use; add --force to replace its contents"));
-        }
-        Ok(())
-    }
-
-    fn extract_and_exchange(
-        &self,
-        archive: Receiver,
-        staging: &Path,
-        volume: &Volume,
-        overwrite: bool,
-    ) -> Result<(), RuntimeError> {
-        remove_dir_all(staging)?;
-        let extract = || {
-            fs::create_dir(staging)?;
-            fs::set_permissions(staging, fs::Permissions::from_mode(0o755))?;
-            read_tar(staging, archive)
-        };
-        extract().map_err(|error| {
-            self.refuse(format!(
-                "cannot extract the input, which must be an uncompressed tar archive: {error}"
-            ))
-        })?;
-        // Check again that the volume is empty, because a task may have written to it during the upload.
-        if !overwrite {
-            self.check_unused(volume, false)?;
-        }
-        renameat_with(CWD, staging, CWD, &volume.mountpoint, RenameFlags::EXCHANGE)
-            .map_err(|error| self.refuse(error.to_string()))
     }
 }

@@ -110,7 +110,7 @@ async fn mount_propagation_is_applied_and_new_volume_is_filled_from_image() {
     let bind = |target: &str, propagation| Mount {
         target: target.to_owned(),
         read_only: false,
-        source: MountSource::Bind { path: shared_dir.display().to_string(), propagation },
+        source: MountSource::Bind { path: shared_dir.display().to_string(), propagation, create: false },
     };
     let mut launch = launch(72);
     launch.options.mounts = vec![

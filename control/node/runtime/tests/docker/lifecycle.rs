@@ -69,7 +69,11 @@ async fn hosts_file_and_resolv_conf_are_private_to_task_and_limited_in_size() {
 
     let own = node.engine.dir.join("hosts/own");
     fs::write(&own, "10.0.0.7 own\n").expect("file");
-    let source = MountSource::Bind { path: own.display().to_string(), propagation: Propagation::RPrivate };
+    let source = MountSource::Bind {
+        path: own.display().to_string(),
+        propagation: Propagation::RPrivate,
+        create: false,
+    };
     launch.options.mounts = vec![Mount { target: "/etc/hosts".to_owned(), read_only: true, source }];
     let pid = running(&runtime, &launch).await;
     assert_eq!(fs::read_to_string(inside(pid, "/etc/hosts")).expect("file"), "10.0.0.7 own\n");

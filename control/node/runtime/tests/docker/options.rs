@@ -42,7 +42,11 @@ async fn mounts_are_applied_and_volumes_outlive_tasks() {
             read_only: true,
             ..mount(
                 "/host",
-                MountSource::Bind { path: host.display().to_string(), propagation: Propagation::RPrivate },
+                MountSource::Bind {
+                    path: host.display().to_string(),
+                    propagation: Propagation::RPrivate,
+                    create: false,
+                },
             )
         },
         mount("/own", volume(None)),
@@ -135,7 +139,7 @@ async fn invalid_mount_and_user_fail_with_docker_messages() {
     let mut wrong = launch(53);
     wrong.options.mounts = vec![mount(
         "/a",
-        MountSource::Bind { path: "/no/such".to_owned(), propagation: Propagation::RPrivate },
+        MountSource::Bind { path: "/no/such".to_owned(), propagation: Propagation::RPrivate, create: false },
     )];
     let error = runtime.prepare(&wrong).await.expect_err("refused");
     let text = r#"invalid mount config for type "bind": bind source path does not exist: /no/such"#;

@@ -115,6 +115,7 @@ fn task_with_empty_image_can_run_program_from_mount() {
         let source = MountSource::Bind {
             path: node.config.exe.display().to_string(),
             propagation: Propagation::RPrivate,
+            create: false,
         };
         launch.options.mounts = vec![Mount { target: "/whoami".to_owned(), read_only: true, source }];
         running(node, &runtime, &launch).await;

@@ -29,7 +29,7 @@ pub fn volume(target: &str, subpath: Option<&str>, options: &[(&str, &str)]) -> 
 }
 
 fn bind(path: &Path, target: &str, propagation: Propagation) -> Mount {
-    let source = MountSource::Bind { path: path.display().to_string(), propagation };
+    let source = MountSource::Bind { path: path.display().to_string(), propagation, create: false };
     Mount { target: target.to_owned(), read_only: false, source }
 }
 

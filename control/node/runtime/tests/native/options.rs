@@ -143,8 +143,10 @@ fn bind_mount_of_docker_volume_path_exposes_native_volume() {
         fs::write(inside(running(node, &runtime, &owner).await, "/data/file"), "text").expect("write");
         let path = "/var/lib/docker/volumes/mesh-test-browsed".to_owned();
         let mut browser = launch(142);
-        browser.options.mounts =
-            vec![mount("/volume", MountSource::Bind { path, propagation: Propagation::RPrivate })];
+        browser.options.mounts = vec![mount(
+            "/volume",
+            MountSource::Bind { path, propagation: Propagation::RPrivate, create: false },
+        )];
         let pid = running(node, &runtime, &browser).await;
         assert_eq!(fs::read_to_string(inside(pid, "/volume/_data/file")).expect("read"), "text");
     });
@@ -160,6 +162,7 @@ fn mounts_are_applied_and_volumes_outlive_tasks() {
         let bind = |path: PathBuf| MountSource::Bind {
             path: path.display().to_string(),
             propagation: Propagation::RPrivate,
+            create: false,
         };
         let mut first = launch(41);
         first.options.mounts = vec![
@@ -226,7 +229,7 @@ fn volume_with_read_only_option_rejects_writes() {
         let mut launch = launch(48);
         let devices = Mount {
             read_only: true,
-            ..mount("/dev", MountSource::Bind { path, propagation: Propagation::RPrivate })
+            ..mount("/dev", MountSource::Bind { path, propagation: Propagation::RPrivate, create: false })
         };
         launch.options.mounts = vec![mount("/bound", bound), devices];
         launch.files = vec![file("/run/secrets/key", "0", 0o400, "hunter2")];
@@ -253,7 +256,14 @@ fn mounted_docker_socket_reaches_api_after_daemon_restart() {
             .into_iter()
             .zip(targets)
             .map(|(path, target)| {
-                mount(target, MountSource::Bind { path: path.to_owned(), propagation: Propagation::RPrivate })
+                mount(
+                    target,
+                    MountSource::Bind {
+                        path: path.to_owned(),
+                        propagation: Propagation::RPrivate,
+                        create: false,
+                    },
+                )
             })
             .collect();
         let pid = running(node, &runtime, &launch).await;
@@ -283,7 +293,11 @@ fn invalid_mounts_fail_with_docker_messages() {
             assert_eq!((error.origin(), node.leftovers(launch.id)), (Origin::Spec, Vec::new()));
             error.to_string()
         };
-        let missing = MountSource::Bind { path: "/no/such".to_owned(), propagation: Propagation::RPrivate };
+        let missing = MountSource::Bind {
+            path: "/no/such".to_owned(),
+            propagation: Propagation::RPrivate,
+            create: false,
+        };
         let text = r#"invalid mount config for type "bind": bind source path does not exist: /no/such"#;
         assert_eq!(refused(vec![mount("/a", missing)]).await, text);
         for target in ["/", "a", "/a/../b", "/proc/sys"] {

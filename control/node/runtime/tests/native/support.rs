@@ -247,6 +247,8 @@ pub fn launch(bits: u128) -> TaskLaunch {
         networks: Vec::new(),
         host_ports: Vec::new(),
         standalone: None,
+        stamps: [].into(),
+        volume_creator: None,
         files: Vec::new(),
     }
 }

@@ -13,8 +13,9 @@ use mesh_api::policy::unknown_caller_warning;
 use mesh_convert::{mode, service, service_status};
 use mesh_core::command::{
     Refusal, create_service, rebalance_service, remove_service, rollback_service, update_service,
+    volume_warnings,
 };
-use mesh_core::id::Entropy;
+use mesh_core::id::{Entropy, ServiceId};
 use mesh_core::label::{ALLOW, CLIENTS, EGRESS, Parsed, ServiceValues};
 use mesh_core::object::Service;
 use mesh_core::policy;
@@ -51,8 +52,20 @@ pub async fn create(
         Ok(create_service(store, spec, now(), entropy)?)
     })
     .await?;
-    let warnings = all_warnings(image_warning, &wanted, &replicated.store());
+    let store = replicated.store();
+    let warnings = with_volume_warnings(all_warnings(image_warning, &wanted, &store), &store, id, None);
     Ok((StatusCode::CREATED, JsonResponse(CreateResponse { id: id.to_string(), warnings })))
+}
+
+/// Adds the notes about the volumes of the service `id`, which has just been stored. `old` is the service before that.
+fn with_volume_warnings(
+    warnings: Option<Vec<String>>,
+    store: &Store,
+    id: ServiceId,
+    old: Option<&Service>,
+) -> Option<Vec<String>> {
+    let added = store.service(id).map(|service| volume_warnings(store, old, service));
+    Some(warnings.into_iter().chain(added).flatten().collect::<Vec<_>>()).filter(|all| !all.is_empty())
 }
 
 /// Returns the warnings about a service's image and spec, or `None` if there are none.
@@ -196,6 +209,10 @@ pub async fn update(
         Ok(((), update_service(store, found.id, version, spec, now())?))
     })
     .await?;
+    let warnings = match found {
+        Some(old) => with_volume_warnings(warnings, &replicated.store(), old.id, Some(old)),
+        None => warnings,
+    };
     Ok(JsonResponse(CreateResponse { warnings, ..CreateResponse::default() }))
 }
 

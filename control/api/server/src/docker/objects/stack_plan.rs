@@ -8,7 +8,8 @@ use mesh_api::engine::service::ServiceSpec;
 use mesh_api::mesh::{PlannedContent, PlannedService, StackPlan, StackProblem, StackRequest};
 use mesh_convert::{content, network, service};
 use mesh_core::command::{
-    Refusal, create_content, create_network, create_service, remove_service, update_content, update_service,
+    Refusal, create_content, create_network, create_service, remove_service, share_volume, update_content,
+    update_service,
 };
 use mesh_core::id::{ConfigKind, SecretKind};
 use mesh_core::spec::ServiceSpec as Spec;
@@ -59,6 +60,9 @@ impl Planner {
         for wanted in &request.configs {
             let planned = self.content::<ConfigKind>(wanted).map_err(problem("config", &wanted.name))?;
             self.plan.configs.push(planned);
+        }
+        for name in ServiceSpec::shared_volumes(&request.services) {
+            self.apply(&share_volume(&self.store, name, now())).map_err(problem("volume", name))?;
         }
         for wanted in request.services {
             let problem = problem("service", &wanted.name);

@@ -11,13 +11,13 @@ use axum::response::{IntoResponse, Response};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use mesh_api::mesh::{ClusterVolume, ClusterVolumes, VolumeMoveStatus, VolumeRestored};
-use mesh_core::command::{Refusal, move_volume, record_volume};
+use mesh_core::command::{Refusal, move_volume, record_volume, revive_tasks, share_volume, use_volume};
 use mesh_core::id::NodeId;
 use mesh_core::object::{NodeState, VolumeSet};
-use mesh_core::store::Store;
+use mesh_core::store::{Store, VolumeObstacle};
 use mesh_manager::node_clients::{RESPONSE_TIMEOUT, check_node_is_up};
 use mesh_rpc::clock::now;
-use mesh_rpc::proto::{Done, VolumeInfo, VolumeMessage, VolumeRequest};
+use mesh_rpc::proto::{Done, RestoredVolume, VolumeInfo, VolumeMessage, VolumeRequest};
 use mesh_runtime::volume::STALE_LABEL;
 use tokio::time::timeout;
 use tonic::Status;
@@ -84,6 +84,15 @@ async fn locate(
     if !params.text(parameter).is_empty() {
         return Ok(Some(store.find_node(params.text(parameter)).map_err(Refusal::from)?.id));
     }
+    if let Some(volume) = store.cluster_volume(name).filter(|volume| volume.stamp.is_some()) {
+        return match store.volume_obstacle(volume).filter(|obstacle| obstacle.name().is_some()) {
+            Some(obstacle) => Err(conflict(format!(
+                "{}; to use a particular node's copy for this command, add --{parameter}",
+                store.describe_obstacle(name, obstacle)
+            ))),
+            None => Ok(store.volume_location(name).map(|set| set.node)),
+        };
+    }
     let inventory = Inventory::read(api, store).await;
     let failures = &inventory.failures;
     // Also use the locations in the store. The inventory has no current copy if the node is unreachable, or if a move
@@ -144,6 +153,17 @@ pub async fn list(State(api): State<ClusterApi>) -> Result<Json<ClusterVolumes>,
             volumes.push(ClusterVolume { status: "unreachable".to_owned(), ..show(&store, node, volume) });
         }
     }
+    for (name, obstacle) in store.blocked_volumes() {
+        warnings.push(store.describe_obstacle(name, obstacle));
+    }
+    // A volume without any copy must not look as if it had never existed.
+    for volume in store.volumes().filter(|volume| volume.stamp.is_some()) {
+        if store.volume_obstacle(volume) == Some(VolumeObstacle::Missing) {
+            let (name, node, scope) = (volume.name.clone(), String::new(), volume.scope.to_string());
+            let (driver, status) = ("local".to_owned(), "missing".to_owned());
+            volumes.push(ClusterVolume { name, node, driver, scope, status, tasks: Vec::new() });
+        }
+    }
     volumes.sort_by(|one, other| (&one.name, &one.node).cmp(&(&other.name, &other.node)));
     Ok(Json(ClusterVolumes { volumes, warnings }))
 }
@@ -151,8 +171,12 @@ pub async fn list(State(api): State<ClusterApi>) -> Result<Json<ClusterVolumes>,
 fn show(store: &Store, node: NodeId, mut volume: VolumeInfo) -> ClusterVolume {
     let set = store.volume_sets_named(&volume.name).find(|set| set.node == node);
     let failure = set.and_then(|set| Some(format!("current (last move failed: {})", set.error.as_ref()?)));
-    let status =
-        set.and_then(|set| store.describe_move(set)).or(volume.labels.remove(STALE_LABEL)).or(failure);
+    let record = store.volume(&volume.name);
+    let obstacle = record.and_then(|it| store.volume_obstacle(it)).and_then(VolumeObstacle::name);
+    let is_other = set.is_none() && store.cluster_volume(&volume.name).is_some_and(|it| it.stamp.is_some());
+    let doubt = obstacle.filter(|name| !is_other || *name == "diverged").or(is_other.then_some("unrelated"));
+    let status = set.and_then(|set| store.describe_move(set)).or(volume.labels.remove(STALE_LABEL));
+    let status = status.or(doubt.map(str::to_owned)).or(failure);
     let users =
         store.node_tasks(node).filter(|task| task.should_run() && task.volumes.contains(&volume.name));
     ClusterVolume {
@@ -161,6 +185,7 @@ fn show(store: &Store, node: NodeId, mut volume: VolumeInfo) -> ClusterVolume {
         node: store.hostname(node),
         name: volume.name,
         driver: volume.driver,
+        scope: record.map(|it| it.scope.to_string()).unwrap_or_default(),
     }
 }
 
@@ -187,6 +212,36 @@ pub async fn start_move(
     })
     .await?;
     move_status(State(api), Path(id.to_string())).await
+}
+
+/// Handles `POST /mesh/v1/volumes/{name}/use`.
+///
+/// Makes the copy on the node `node` the volume's current copy. With `empty=true` instead, gives up the volume's data.
+/// Fails if the volume already has a usable current copy.
+pub async fn use_copy(
+    State(api): State<ClusterApi>,
+    Path(name): Path,
+    params: Params,
+) -> Result<StatusCode, ApiError> {
+    let node = Some(params.text("node")).filter(|node| !node.is_empty());
+    if node.is_some() == params.flag("empty") {
+        return Err(ApiError::field("node", "specify either a node or empty=true".to_owned()));
+    }
+    commit(api.cluster.manager()?.as_ref(), |store, entropy| {
+        let node = node.map(|node| store.find_node(node)).transpose().map_err(Refusal::from)?;
+        Ok(((), use_volume(store, &name, node.map(|node| node.id), now(), entropy)?))
+    })
+    .await?;
+    Ok(StatusCode::OK)
+}
+
+/// Handles `POST /mesh/v1/volumes/{name}/share`.
+///
+/// Announces that several services are about to mount a volume. A new volume then gets cluster scope even if its first
+/// service has several replicas. Does nothing if the volume already has a scope.
+pub async fn share(State(api): State<ClusterApi>, Path(name): Path) -> Result<StatusCode, ApiError> {
+    commit(api.cluster.manager()?.as_ref(), |store, _| Ok(((), share_volume(store, &name, now())))).await?;
+    Ok(StatusCode::OK)
 }
 
 /// Handles `GET /mesh/v1/volume-moves/ID`.
@@ -222,13 +277,16 @@ pub async fn backup(
 ) -> Result<Response, ApiError> {
     let store = api.cluster.manager()?.read().await?;
     let node = locate(&api, &store, &name, &params, "node").await?.ok_or_else(|| not_found(&name))?;
-    let messages = api
+    let mut messages = api
         .cluster
         .node_client(&store, node, RESPONSE_TIMEOUT)?
         .backup_volume(request(&name))
         .await?
         .into_inner();
-    let messages = messages.chain(stream::iter([Err(Status::unavailable("the transfer was interrupted"))]));
+    // Wait until the node has taken its snapshot, because an error in the response body cannot carry a message.
+    let first = stream::iter(messages.message().await?.map(Ok));
+    let messages =
+        first.chain(messages).chain(stream::iter([Err(Status::unavailable("the transfer was interrupted"))]));
     let data = messages
         .try_take_while(|message| std::future::ready(Ok(!message.end)))
         .map_ok(|message| message.data);
@@ -275,16 +333,18 @@ pub async fn restore(
         if store.volume_sets_named(&name).any(|set| is_moving(set)) {
             return Err(conflict(format!("volume {name} is being moved; try again when the move has ended")));
         }
+        let has_data_elsewhere = store.cluster_volume(&name).is_some_and(|volume| volume.stamp.is_some())
+            && store.volume_location(&name).is_some_and(|set| set.node != node);
+        if has_data_elsewhere && !params.flag("force") {
+            return Err(conflict(format!(
+                "volume {name} has data on another node; add --force to replace it"
+            )));
+        }
         let request = Some(VolumeRequest { overwrite: params.flag("force"), ..request(&name) });
         let first = stream::iter([VolumeMessage { request, ..VolumeMessage::default() }]);
         let upload = first.chain(tokio_stream::wrappers::ReceiverStream::new(upload));
-        let stopped = api
-            .cluster
-            .node_client(&store, node, Duration::MAX)?
-            .restore_volume(upload)
-            .await?
-            .into_inner()
-            .stopped;
+        let RestoredVolume { stopped, previous, lacks_digest } =
+            api.cluster.node_client(&store, node, Duration::MAX)?.restore_volume(upload).await?.into_inner();
         let inventory = Inventory::read(&api, &store).await;
         let may_have_copy = |node| {
             inventory.current(&name).chain(inventory.failures.iter().map(|it| it.0)).any(|it| it == node)
@@ -293,7 +353,15 @@ pub async fn restore(
             Ok(((), record_volume(store, &name, node, may_have_copy, now(), entropy)))
         })
         .await?;
-        Ok(Json(VolumeRestored { node: store.hostname(node), stopped }))
+        let restarted = if stopped.is_empty() {
+            Vec::new()
+        } else {
+            commit(replicated.as_ref(), |store, entropy| {
+                Ok(revive_tasks(store, node, &stopped, now(), entropy))
+            })
+            .await?
+        };
+        Ok(Json(VolumeRestored { node: store.hostname(node), stopped, restarted, previous, lacks_digest }))
     };
     tokio::join!(read, restore).1
 }

@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use mesh_rpc::proto::{VolumeInfo, VolumeList, VolumeMessage, VolumeRequest};
+use mesh_rpc::envelope::open;
+use mesh_rpc::proto::{RestoredVolume, VolumeInfo, VolumeList, VolumeMessage, VolumeRequest};
 use mesh_runtime::error::RuntimeError;
 use mesh_runtime::images::transfer::{Receiver, channel};
 use mesh_runtime::volume::VolumeSpec;
-use mesh_runtime::volume::transfer::{MoveId, NamedVolume};
-use tonic::Streaming;
+use mesh_runtime::volume::transfer::{MoveId, NamedVolume, Restored};
+use tonic::{Status, Streaming};
 use tracing::Instrument;
 
 use crate::cluster::nodes::expect_message;
@@ -28,8 +29,9 @@ fn volume(api: &DockerApi, request: &VolumeRequest) -> Result<NamedVolume, ApiEr
     Ok(NamedVolume { volumes: api.backend.volumes(), runtime, name })
 }
 
-fn move_id(request: &VolumeRequest) -> MoveId {
-    MoveId { set: request.set.clone(), attempt: request.attempt }
+fn move_id(request: &VolumeRequest) -> Result<MoveId, ApiError> {
+    let stamp = request.stamp.as_ref().map(|stamp| open("the stamp", Some(stamp))).transpose();
+    Ok(MoveId { set: request.set.clone(), attempt: request.attempt, stamp: stamp.map_err(Status::from)? })
 }
 
 fn info(spec: VolumeSpec, size: u64) -> VolumeInfo {
@@ -91,7 +93,7 @@ pub async fn list(api: &DockerApi) -> Result<VolumeList, ApiError> {
 pub async fn prepare_move(api: &DockerApi, request: &VolumeRequest) -> Result<VolumeInfo, ApiError> {
     let tasks: Vec<_> = request.tasks.iter().filter_map(|task| task.parse().ok()).collect();
     let (spec, size) =
-        volume(api, request)?.prepare_source(&move_id(request), &tasks, request.is_final).await?;
+        volume(api, request)?.prepare_source(&move_id(request)?, &tasks, request.is_final).await?;
     Ok(info(spec, size))
 }
 
@@ -116,14 +118,26 @@ pub async fn receive(
     messages: Streaming<VolumeMessage>,
 ) -> Result<Messages<VolumeMessage>, ApiError> {
     let ((request, changes), (sender, signatures)) = (input(messages).await?, channel());
-    let (volume, id) = (volume(api, &request)?, move_id(&request));
+    let (volume, id) = (volume(api, &request)?, move_id(&request)?);
     let VolumeInfo { name, labels, size, .. } = request.volume.unwrap_or_default();
     let spec = VolumeSpec { name, labels: labels.into_iter().collect(), ..VolumeSpec::default() };
     Ok(output(signatures, volume.receive(id, (spec, size), changes, sender)))
 }
 
 pub async fn finish_move(api: &DockerApi, request: &VolumeRequest) -> Result<(), ApiError> {
-    Ok(volume(api, request)?.finish(move_id(request), request.is_current).await?)
+    volume(api, request)?.finish(move_id(request)?, request.is_current).await?;
+    api.backend.refresh_volumes();
+    Ok(())
+}
+
+pub async fn stamp(api: &DockerApi, request: VolumeRequest) -> Result<(), ApiError> {
+    let action = open("the action", request.action.as_ref()).map_err(Status::from)?;
+    let stamp = open("the stamp", request.stamp.as_ref()).map_err(Status::from)?;
+    let volume = volume(api, &request)?;
+    let labels = request.volume.unwrap_or_default().labels.into_iter().collect();
+    let stamped = detach(volume.stamp(action, stamp, labels)).await;
+    api.backend.refresh_volumes();
+    stamped
 }
 
 pub async fn backup(api: &DockerApi, request: &VolumeRequest) -> Result<Messages<VolumeMessage>, ApiError> {
@@ -132,7 +146,13 @@ pub async fn backup(api: &DockerApi, request: &VolumeRequest) -> Result<Messages
     Ok(output(archive, volume.backup(found, sender)))
 }
 
-pub async fn restore(api: &DockerApi, messages: Streaming<VolumeMessage>) -> Result<Vec<String>, ApiError> {
+pub async fn restore(
+    api: &DockerApi,
+    messages: Streaming<VolumeMessage>,
+) -> Result<RestoredVolume, ApiError> {
     let (request, archive) = input(messages).await?;
-    detach(volume(api, &request)?.restore(archive, request.overwrite)).await
+    let restored = detach(volume(api, &request)?.restore(archive, request.overwrite)).await;
+    api.backend.refresh_volumes();
+    let Restored { stopped, previous, has_digest } = restored?;
+    Ok(RestoredVolume { stopped, previous: previous.unwrap_or_default(), lacks_digest: !has_digest })
 }

@@ -102,13 +102,18 @@ fn full_metrics() -> Metrics {
             is_manager: true,
             ids: Some((ClusterId::from_bits(1), NodeId::from_bits(2))),
             certificate_expires_at: Some(1_800_000_000),
+            disk: Some((1, 2)),
+            backed_up_at: Some(1_700_000_000),
             tasks: [(TaskState::Running, 2)].into(),
             ended_tasks: [(TaskState::Failed, 1)].into(),
         },
         dataplane: Some((counters, usage)),
         dns: Some(Stats { forwarded: 5, failed: 1, ..Stats::default() }),
         raft: Some(RaftMetrics { status: RaftStatus { term: 4, ..RaftStatus::default() }, commit_latency }),
-        cluster: Some(ClusterMetrics::new(&cluster.store, |_| 1)),
+        cluster: Some(ClusterMetrics {
+            blocked_volumes: vec![("data".to_owned(), "missing")],
+            ..ClusterMetrics::new(&cluster.store, |_| 1)
+        }),
         policy: vec![mesh_dataplane::policy::PolicyCount {
             policy: 1,
             service: "web".to_owned(),

@@ -250,6 +250,16 @@ fn write_node(to: &mut Families<'_>, node: &NodeMetrics) -> fmt::Result {
     to.flag("swarm_node_manager", "Whether this node is a manager.", node.is_manager)?;
     let help = "Whether this node is in a cluster, is unlocked, and is connected to a manager.";
     to.flag("mesh_node_active", help, node.is_active)?;
+    if let Some((free, size)) = node.disk {
+        let help = "Free space on the file system of meshd's data directory, in bytes.";
+        to.one("mesh_disk_free_bytes", help, &ConstGauge::new(free))?;
+        let help = "Size of the file system of meshd's data directory, in bytes.";
+        to.one("mesh_disk_size_bytes", help, &ConstGauge::new(size))?;
+    }
+    if let Some(time) = node.backed_up_at {
+        let help = "Time of this manager's newest cluster backup, in seconds since the Unix epoch, or 0 if it has none.";
+        to.one("mesh_backup_timestamp_seconds", help, &ConstGauge::new(time))?;
+    }
     if let Some(expires_at) = node.certificate_expires_at {
         let help =
             "Expiry time of this node's certificate, in seconds since the Unix epoch. Renewal is automatic.";
@@ -354,6 +364,11 @@ fn write_cluster(to: &mut Families<'_>, cluster: &ClusterMetrics) -> fmt::Result
     let degraded = ConstGauge::new(cluster.missing_tasks.len() as u64);
     let help = "Number of services with fewer running tasks than desired.";
     to.one("mesh_cluster_degraded_services", help, &degraded)?;
+    let help = "Is 1 for a volume that services mount but on which no task may start. Reported for at most 100 volumes.";
+    let blocked = cluster.blocked_volumes.iter().take(LISTED_SERVICES_MAX);
+    let blocked =
+        blocked.map(|(name, cause)| ([("volume", name.as_str()), ("cause", *cause)], ConstGauge::new(1_u64)));
+    to.family("mesh_volume_blocked", help, blocked)?;
     let missing = cluster.missing_tasks.iter().take(LISTED_SERVICES_MAX);
     let help = "Number of a service's desired tasks that are not running. Reported for at most 100 services.";
     let missing = missing.map(|(service, count)| (service.as_str(), *count));

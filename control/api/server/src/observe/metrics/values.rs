@@ -38,6 +38,10 @@ pub struct NodeMetrics {
     pub ids: Option<(ClusterId, NodeId)>,
     /// The expiry time of the node's certificate, in seconds since the Unix epoch.
     pub certificate_expires_at: Option<i64>,
+    /// The free and the total size of the file system that holds the data directory, in bytes.
+    pub disk: Option<(u64, u64)>,
+    /// The time of the newest cluster backup in this manager's backup directory, in seconds since the Unix epoch.
+    pub backed_up_at: Option<u64>,
     /// Number of local tasks in each state, including tasks that have ended.
     pub tasks: BTreeMap<TaskState, u64>,
     /// Number of tasks that have ended since the daemon started, by final state.
@@ -67,6 +71,8 @@ pub struct ClusterMetrics {
     /// Number of missing tasks by service name, relative to the service's desired task count. Services with no missing
     /// tasks are omitted.
     pub missing_tasks: BTreeMap<String, u64>,
+    /// The name of each volume on which no task may start, and the cause.
+    pub blocked_volumes: Vec<(String, &'static str)>,
 }
 
 /// Swarm's names for the node states.
@@ -87,7 +93,11 @@ impl ClusterMetrics {
             *tasks.entry(task.status.state).or_default() += 1;
         }
         let missing = store.services().map(|service| (service.spec.name.to_string(), missing_tasks(service)));
+        let blocked = store.blocked_volumes().into_iter();
         Self {
+            blocked_volumes: blocked
+                .filter_map(|(name, cause)| Some((name.to_owned(), cause.name()?)))
+                .collect(),
             index: store.index(),
             nodes: NODE_STATES.map(|(state, word)| (word, in_state(state))).into(),
             services: store.services().count() as u64,

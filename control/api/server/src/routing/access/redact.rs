@@ -175,11 +175,12 @@ fn redact_text(key: &str, text: &str) -> Option<String> {
 /// options. For an unhealthy task, removes the health check output from the end of the error.
 fn redact_task_error(error: &str) -> String {
     const UNHEALTHY: &str = "unhealthy container";
-    const PUBLIC_PREFIXES: [&str; 5] = [
+    const PUBLIC_PREFIXES: [&str; 6] = [
         "task: non-zero exit",
         "task: unhealthy container",
         "no suitable node",
         "update postponed",
+        "waiting for volume",
         "No such image",
     ];
     match error.split_once(UNHEALTHY) {

@@ -195,6 +195,8 @@ impl DockerBackend for FakeDaemon {
         Arc::new(VolumeStore::new(&self.runtime_config()))
     }
 
+    fn refresh_volumes(&self) {}
+
     fn engine(&self) -> Option<Engine> {
         self.data_dir.path().join("docker.sock").exists().then(|| self.engine.clone())
     }

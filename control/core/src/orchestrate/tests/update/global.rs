@@ -51,12 +51,13 @@ fn task_on_paused_node_is_updated_once_node_is_active() {
     cluster.update_node(node(3), |spec| spec.availability = Availability::Drain).unwrap();
     cluster.run_for(secs(1));
     set_image(&mut cluster, service, NEXT);
-    assert_eq!(update(&cluster, service).slots, 1);
-    until_state(&mut cluster, service, UpdateState::Completed);
+    assert_eq!(update(&cluster, service).slots, 2);
+    cluster.run_for(secs(60));
+    assert_eq!(update(&cluster, service).state, UpdateState::Updating);
     assert_eq!(images(&cluster, service), [(GOOD.into(), 1), (NEXT.into(), 1)].into());
     for number in [2, 3] {
         cluster.update_node(node(number), |spec| spec.availability = Availability::Active).unwrap();
     }
-    cluster.run_for(secs(2));
+    until_state(&mut cluster, service, UpdateState::Completed);
     assert_eq!(images(&cluster, service), all(NEXT, 3));
 }

@@ -28,7 +28,7 @@ fn mount_point(mount: &Mount, volumes: &[Volume]) -> MountPoint {
         ..MountPoint::default()
     };
     match &mount.source {
-        MountSource::Bind { path, propagation } => {
+        MountSource::Bind { path, propagation, .. } => {
             MountPoint { source: path.clone(), propagation: propagation.as_str().to_owned(), ..point("bind") }
         }
         MountSource::Volume { name, driver, .. } => {

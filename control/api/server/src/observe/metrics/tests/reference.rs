@@ -14,7 +14,7 @@ meshd exports these metrics in the Prometheus text format at `/metrics`, on its 
 [Metrics and logs](../guides/metrics-and-logs.md) shows how to collect them.";
 
 /// The description of each metric label.
-const LABELS: [(&str, &str); 21] = [
+const LABELS: [(&str, &str); 23] = [
     ("action", "`deny` for rejected traffic, and `audit` for traffic that passed in audit mode."),
     (
         "answer",
@@ -25,6 +25,10 @@ const LABELS: [(&str, &str); 21] = [
          limit.",
     ),
     ("caller", "The service that opened the connections, `(outside)` or `(container)`."),
+    (
+        "cause",
+        "`missing`, `diverged`, `unreachable`, `unverified` or `failed`. See [Blocked volumes](../operations/volumes.md#blocked-volumes).",
+    ),
     (
         "class",
         "The status class, from `1xx` to `5xx`, or `none` if the target closed the connection without a response.",
@@ -59,6 +63,7 @@ const LABELS: [(&str, &str); 21] = [
         "A service, the DNS names or the address of an external destination, `(container)` or `(other)`.",
     ),
     ("version", "The version of meshd."),
+    ("volume", "The name of a volume."),
 ];
 
 /// The label whose possible values differ between metrics. The reference page therefore lists its values with each

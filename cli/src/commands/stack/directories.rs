@@ -1,0 +1,241 @@
+//! Prepares the directories that a stack mounts: volumes that replace relative paths, and absolute paths on the nodes.
+
+use std::collections::BTreeSet;
+use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use clap::ValueEnum;
+use hyper::Method;
+use mesh_api::engine::container_spec::{BindOptions, Mount};
+use mesh_api::engine::filter::Filters;
+use mesh_api::engine::service::ServiceSpec;
+use mesh_api::label::REUSE_ANONYMOUS_VOLUMES;
+use mesh_api::mesh::{ClusterVolumes, UpgradeStatus, VolumeRestored};
+use mesh_api::percent_encode;
+use mesh_compose::{Deployed, NewVolume, Stack};
+
+use crate::client::Client;
+use crate::error::CliError;
+use crate::http::upload::Source;
+use crate::output::Output;
+use crate::output::byte_counter::ByteCounter;
+use crate::prompt;
+use crate::terminal::stdin_is_terminal;
+
+/// The first cluster version in which nodes can create the source of a bind mount and keep anonymous volumes.
+const LOCAL_DATA_VERSION: u16 = 3;
+
+/// The user ID, group ID and mode of a directory that Docker creates for a bind mount.
+const DEFAULT_ATTRIBUTES: (u32, u32, u32) = (0, 0, 0o755);
+
+/// The values of `--fill-volumes`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Fill {
+    /// Copy the directory's content into the volume
+    #[value(alias = "y")]
+    Yes,
+    /// Start with an empty volume
+    #[value(alias = "n")]
+    No,
+}
+
+/// Returns the names of the volumes on all nodes, including the known volumes of unreachable nodes.
+pub async fn volume_names(client: &Client) -> Result<BTreeSet<String>, CliError> {
+    let ClusterVolumes { volumes, .. } = match client.http().get("/mesh/v1/volumes").await {
+        // An older daemon cannot list the volumes. It cannot restore an archive either, so no volume is overwritten.
+        Err(CliError::Daemon { status: 404 | 501, .. }) => ClusterVolumes::default(),
+        listed => listed?,
+    };
+    Ok(volumes.into_iter().map(|volume| volume.name).collect())
+}
+
+async fn keeps_local_data(client: &Client) -> Result<bool, CliError> {
+    match client.http().get::<UpgradeStatus>("/mesh/v1/upgrade").await {
+        Err(CliError::Daemon { status: 404 | 501, .. }) => Ok(false),
+        status => Ok(status?.cluster_version >= LOCAL_DATA_VERSION),
+    }
+}
+
+/// Lets each task pass its anonymous volumes to the next one, as `docker compose` does, if the cluster supports that.
+pub async fn reuse_anonymous_volumes(stack: &mut Stack, client: &Client) -> Result<(), CliError> {
+    if keeps_local_data(client).await? {
+        for spec in &mut stack.services {
+            spec.labels.entry(REUSE_ANONYMOUS_VOLUMES.to_owned()).or_insert_with(|| "on".to_owned());
+        }
+    }
+    Ok(())
+}
+
+/// Clears `CreateMountpoint` where the cluster does not support it, and where a service already has the bind mount
+/// without it. Setting the option would restart that service, and could start it on an empty directory.
+pub async fn limit_host_path_creation(
+    stack: &mut Stack,
+    deployed: &Deployed,
+    client: &Client,
+) -> Result<(), CliError> {
+    let creates = |mount: &Mount| mount.bind_options.as_ref().is_some_and(|it| it.create_mountpoint);
+    let containers = stack.services.iter().filter_map(|spec| spec.task_template.container_spec.as_ref());
+    if !containers.flat_map(|container| &container.mounts).any(creates) {
+        return Ok(());
+    }
+    let is_supported = keeps_local_data(client).await?;
+    for spec in &mut stack.services {
+        let current = deployed.containers.get(&spec.name).map(|it| it.mounts.as_slice()).unwrap_or_default();
+        let mounts = spec.task_template.container_spec.iter_mut().flat_map(|container| &mut container.mounts);
+        for mount in mounts.filter(|mount| creates(mount)) {
+            let reason = if current.iter().any(|it| it.source == mount.source && !creates(it)) {
+                "the service was deployed without creating it"
+            } else if !is_supported {
+                "creating it needs cluster version 3"
+            } else {
+                continue;
+            };
+            let line = format!("{}: {} must exist on the nodes, because {reason}", spec.name, mount.source);
+            stack.client_paths.report.push(line);
+            let options = mount.bind_options.take().map(|it| BindOptions { create_mountpoint: false, ..it });
+            mount.bind_options = options.filter(|options| *options != BindOptions::default());
+        }
+    }
+    Ok(())
+}
+
+/// Returns the volumes that replace a directory which several tasks of one service mount. On the client, those tasks
+/// would see the same files. A global service keeps a copy on each node.
+pub fn shared(stack: &Stack) -> impl Iterator<Item = &str> {
+    let has_peers = |spec: &&ServiceSpec| {
+        spec.mode.as_ref().is_some_and(|mode| {
+            mode.replicated_job.is_some() || mode.replicated.as_ref().is_some_and(|it| it.replicas > Some(1))
+        })
+    };
+    stack
+        .services
+        .iter()
+        .filter(has_peers)
+        .flat_map(sources)
+        .filter(|name| stack.client_paths.volumes.contains(*name))
+}
+
+fn sources(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
+    spec.task_template.container_spec.iter().flat_map(|it| &it.mounts).map(|mount| mount.source.as_str())
+}
+
+/// Fails if some tasks would not get the files with which `volume` is about to be filled.
+async fn check_fill(stack: &Stack, volume: &NewVolume, client: &Client) -> Result<(), CliError> {
+    let mut users = stack.services.iter().filter(|spec| sources(spec).any(|name| name == volume.name));
+    let is_global = |spec: &ServiceSpec| {
+        spec.mode.as_ref().is_some_and(|it| it.global.is_some() || it.global_job.is_some())
+    };
+    let reason = if !keeps_local_data(client).await? {
+        "that needs cluster version 3; finalize the upgrade"
+    } else if users.all(is_global) {
+        "a global service has a copy on each node; mount the directory read-only"
+    } else {
+        return Ok(());
+    };
+    Err(CliError::Failed(format!(
+        "cannot fill volume {}, because {reason}, or use `--fill-volumes no`",
+        volume.name
+    )))
+}
+
+/// Returns the name of `volume` and its initial content.
+pub fn describe(volume: &NewVolume, fill: Option<Fill>) -> String {
+    let NewVolume { name, dir, .. } = volume;
+    match if volume.has_content { fill } else { Some(Fill::No) } {
+        Some(Fill::Yes) => format!("{name} (filled from {})", dir.display()),
+        Some(Fill::No) => format!("{name} (empty)"),
+        None => format!("{name} (filled from {} if you choose so)", dir.display()),
+    }
+}
+
+/// Prints the replacement of each path, and creates the new volumes that need files, subdirectories or an owner. The
+/// first task creates any other volume on its node.
+///
+/// Fails before it changes anything if a directory has content, `fill` is `None` and the user cannot be asked.
+pub async fn create_volumes(
+    stack: &Stack,
+    fill: Option<Fill>,
+    client: &Client,
+    output: &mut Output,
+) -> Result<(), CliError> {
+    let paths = &stack.client_paths;
+    let choose = |volume: &NewVolume| match fill {
+        _ if !volume.has_content => Ok(Fill::No),
+        Some(fill) => Ok(fill),
+        None => ask(volume, output),
+    };
+    let choices = paths.new_volumes.iter().map(choose).collect::<Result<Vec<_>, _>>()?;
+    for (volume, _) in paths.new_volumes.iter().zip(&choices).filter(|(_, fill)| **fill == Fill::Yes) {
+        check_fill(stack, volume, client).await?;
+    }
+    paths.report.iter().try_for_each(|line| output.line(line))?;
+    for (volume, fill) in paths.new_volumes.iter().zip(choices) {
+        if fill == Fill::No && volume.subpaths.is_empty() && attributes(&volume.dir) == DEFAULT_ATTRIBUTES {
+            continue;
+        }
+        output.line(&format!("Creating volume {}", describe(volume, Some(fill))))?;
+        let (node, name, owned) = (first_node(client).await?, &volume.name, volume.clone());
+        let archive = Source::generated(volume.dir.display().to_string(), move |to| pack(&owned, fill, to))?;
+        // Without `force`, the node refuses to replace a volume that has data.
+        let path = format!("/mesh/v1/volumes/{}/archive?node={node}", percent_encode(name));
+        let archive = archive.with_progress(ByteCounter::new("Sent"));
+        let created: Result<VolumeRestored, _> = client.http().upload(Method::PUT, &path, archive).await;
+        created.map_err(|error| CliError::Failed(format!("failed to create volume {name}: {error}")))?;
+    }
+    Ok(())
+}
+
+fn ask(volume: &NewVolume, output: &mut Output) -> Result<Fill, CliError> {
+    let (dir, name) = (volume.dir.display(), &volume.name);
+    let question = format!("{dir} has content. Copy it into the new volume {name}? [y/n] ");
+    let reply = if stdin_is_terminal() { prompt::line(&question, output)? } else { String::new() };
+    Fill::from_str(&reply, true).map_err(|_| {
+        CliError::Failed(format!(
+            "{dir} has content and becomes the new volume {name}; add `--fill-volumes yes` to copy the content, or \
+             `--fill-volumes no` to start with an empty volume"
+        ))
+    })
+}
+
+/// Returns the ID of the node on which to create a volume, preferably the connected node. The managers move the volume
+/// if its services cannot run there.
+async fn first_node(client: &Client) -> Result<String, CliError> {
+    let own = client.info().await?.swarm.node_id;
+    let nodes = client.nodes(&Filters::default()).await?.into_iter();
+    let usable = nodes.filter(|node| node.status.state == "ready" && node.spec.availability == "active");
+    let found = usable.map(|node| node.id).min_by_key(|id| *id != own);
+    found.ok_or_else(|| {
+        CliError::Failed("cannot create a volume, because no node is ready and active".to_owned())
+    })
+}
+
+/// Returns the user ID, group ID and mode that a task would see if `dir` were bind-mounted.
+fn attributes(dir: &Path) -> (u32, u32, u32) {
+    dir.metadata().map_or(DEFAULT_ATTRIBUTES, |dir| (dir.uid(), dir.gid(), dir.mode() & 0o7777))
+}
+
+/// Writes the initial content of `volume` as a tar archive.
+fn pack(volume: &NewVolume, fill: Fill, to: impl Write) -> io::Result<()> {
+    let mut archive = tar::Builder::new(to);
+    archive.follow_symlinks(false);
+    if fill == Fill::Yes {
+        archive.append_dir_all(".", volume.dir.canonicalize()?)?;
+    }
+    let dirs: BTreeSet<_> = volume.subpaths.iter().flat_map(|subpath| subpath.ancestors()).collect();
+    for dir in dirs.into_iter().chain(volume.subpaths.is_empty().then_some(Path::new(""))) {
+        let local = volume.dir.join(dir);
+        if fill == Fill::Yes && local.exists() {
+            continue;
+        }
+        let ((uid, gid, mode), mut header) = (attributes(&local), tar::Header::new_gnu());
+        header.set_entry_type(tar::EntryType::Directory);
+        header.set_uid(uid.into());
+        header.set_gid(gid.into());
+        header.set_mode(mode);
+        header.set_size(0);
+        header.set_mtime(jiff::Timestamp::now().as_second().unsigned_abs());
+        archive.append_data(&mut header, Path::new(".").join(dir), io::empty())?;
+    }
+    archive.finish()
+}

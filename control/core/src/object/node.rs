@@ -1,0 +1,165 @@
+//! The machines of a cluster, with what they report and what the managers observe.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use minicbor::{Decode, Encode};
+
+use super::{Meta, VolumeCopy, VolumeReport};
+use crate::engine_info::EngineInfo;
+use crate::id::NodeId;
+use crate::label::Parsed;
+use crate::port::{Port, Protocol};
+use crate::spec::{GenericAmount, NodeSpec};
+use crate::time::Timestamp;
+use crate::version::VersionRange;
+
+/// A machine that has joined the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct Node {
+    /// The node ID, which is assigned on joining and is the common name (CN) in the node's certificate.
+    #[n(0)]
+    pub id: NodeId,
+    #[n(1)]
+    pub meta: Meta,
+    /// The settings that the operator controls.
+    #[n(2)]
+    pub spec: NodeSpec,
+    /// The properties that the node's agent last reported.
+    #[n(3)]
+    pub description: NodeDescription,
+    /// The node's state as the managers observe it.
+    #[n(4)]
+    pub status: NodeStatus,
+    /// The node's Raft membership, or `None` if it is not a member. The desired role is `spec.role`.
+    #[n(5)]
+    pub manager: Option<ManagerStatus>,
+    /// SHA-256 of the DER-encoded root certificate that signed the node's certificate.
+    #[cbor(n(6), with = "minicbor::bytes")]
+    pub issuer: [u8; 32],
+}
+
+/// The properties that a node's agent reports about its machine.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct NodeDescription {
+    #[n(0)]
+    pub hostname: String,
+    /// The operating system, such as `linux`.
+    #[n(1)]
+    pub os: String,
+    /// The CPU architecture, such as `x86_64` or `aarch64`.
+    #[n(2)]
+    pub arch: String,
+    /// The total CPU and memory available to tasks.
+    #[n(3)]
+    pub resources: crate::spec::ResourceAmount,
+    /// The node's total generic resources, such as GPUs. The key is the kind of resource.
+    #[n(4)]
+    pub generic: BTreeMap<String, GenericAmount>,
+    /// The version of meshd on the node.
+    #[n(5)]
+    pub engine_version: String,
+    /// Labels that the node reports itself. Constraints refer to them as `engine.labels.KEY`.
+    #[n(6)]
+    pub engine_labels: Parsed<EngineInfo>,
+    /// The destinations of the node's routes. Subnet allocation avoids these ranges where possible.
+    #[cbor(n(7), with = "mesh_encoding::foreign")]
+    pub routes: Vec<IpNet>,
+    /// Ports on which host processes on this node already listen.
+    ///
+    /// The scheduler avoids this node for tasks that publish one of these ports in host mode. Managers also reject a
+    /// request that starts publishing one of these ports in ingress mode. The managers skip that check if this node is
+    /// down, has left the cluster or is a drained worker.
+    #[n(8)]
+    pub listening: Vec<(Port, Protocol)>,
+    /// The cluster versions that the node's meshd supports.
+    #[n(9)]
+    pub versions: VersionRange,
+    /// The node's named volumes. In the store, `None` means that the node has reported none. In a message from the
+    /// node, `None` leaves the stored report unchanged.
+    #[cbor(n(10), tag(60003), skip_if = "mesh_encoding::is_default")]
+    pub volumes: Option<VolumeReport>,
+}
+
+impl Node {
+    /// Returns the copies of volumes that the node has reported, by name.
+    pub fn volume_copies(&self) -> impl Iterator<Item = (&String, &VolumeCopy)> {
+        self.description.volumes.iter().flat_map(|report| &report.copies)
+    }
+
+    /// Returns the node's copy of the volume `name`, as the node has reported it.
+    pub fn volume_copy(&self, name: &str) -> Option<&VolumeCopy> {
+        self.description.volumes.as_ref()?.copies.get(name)
+    }
+}
+
+/// The liveness of a node, as the managers observe it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Encode, Decode)]
+pub enum NodeState {
+    /// The node has joined but not yet connected, or reports itself as unschedulable. It keeps its tasks but gets no
+    /// new ones.
+    #[default]
+    #[n(0)]
+    Unknown,
+    /// The node's agent is sending heartbeats.
+    #[n(1)]
+    Ready,
+    /// The node has missed three heartbeats in a row, or has had no usable data path address for that long.
+    #[n(2)]
+    Down,
+    /// The node has left the cluster and can be removed.
+    #[n(3)]
+    Disconnected,
+}
+
+impl NodeState {
+    /// Returns whether the node is down or has left, so that the state of its tasks is unknown.
+    pub fn is_down_or_left(self) -> bool {
+        matches!(self, Self::Down | Self::Disconnected)
+    }
+}
+
+/// A node's state and addresses, as recorded by the managers.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct NodeStatus {
+    #[n(0)]
+    pub state: NodeState,
+    /// An explanation of the state, such as why the node is not ready.
+    #[n(1)]
+    pub message: String,
+    /// The node's advertise address, used for management traffic.
+    #[n(2)]
+    pub addr: IpAddr,
+    /// The node's underlay address for overlay tunnels.
+    #[n(3)]
+    pub data_path_addr: IpAddr,
+    /// A deadline whose meaning depends on the node's state. If the node is down, its tasks are replaced at this time.
+    /// If the node announced a restart or has yet to connect to a restored cluster, it is not marked down before this
+    /// time. Otherwise the value is `None`.
+    #[n(4)]
+    pub replace_at: Option<Timestamp>,
+}
+
+impl NodeStatus {
+    /// Returns whether the node's tasks must be replaced. This is the case if the node has left the cluster, or if it
+    /// is down and the deadline `replace_at` has passed.
+    pub fn has_lost_tasks(&self, now: Timestamp) -> bool {
+        match self.state {
+            NodeState::Disconnected => true,
+            NodeState::Down => self.replace_at.is_none_or(|at| at <= now),
+            NodeState::Unknown | NodeState::Ready => false,
+        }
+    }
+}
+
+/// A manager's membership in the Raft group.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct ManagerStatus {
+    /// The manager's Raft ID, which is never reused.
+    #[n(0)]
+    pub raft_id: u64,
+    /// The address and port of the manager's management endpoint.
+    #[n(1)]
+    pub addr: std::net::SocketAddr,
+}

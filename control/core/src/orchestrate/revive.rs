@@ -1,0 +1,38 @@
+//! Replaces the tasks that the restore of a volume has stopped, whatever their restart policy is.
+
+use super::slot::Slot;
+use super::slot_operations::new_task;
+use super::successor_version::successor;
+use super::task_facts::ended_by_itself;
+use crate::draft::Draft;
+use crate::id::{Entropy, NodeId};
+use crate::object::{Task, TaskState};
+use crate::store::{Store, Transaction};
+use crate::time::Timestamp;
+
+/// Builds the transaction that replaces the tasks on `node` whose names are in `stopped`. Also returns the names of the
+/// tasks that have a replacement afterwards. A task that was being shut down anyway gets none.
+pub fn revive_tasks(
+    store: &Store,
+    node: NodeId,
+    stopped: &[String],
+    now: Timestamp,
+    entropy: &mut dyn Entropy,
+) -> (Vec<String>, Transaction) {
+    let (mut draft, mut replaced) = (Draft::new(store, now, entropy), Vec::new());
+    for last in store.node_tasks(node).filter(|task| stopped.contains(&task.name())) {
+        let Some(service) = store.service(last.service) else { continue };
+        let slot = Slot::of(last);
+        if slot.tasks(store).last().is_none_or(|newest| newest.id == last.id) {
+            if last.desired_state == TaskState::Remove || !(last.should_run() || ended_by_itself(last)) {
+                continue;
+            }
+            let fresh = new_task(&mut draft, service, slot);
+            draft.put_task(Task { desired_state: TaskState::Shutdown, ..Task::clone(last) });
+            draft.put_task(successor(store, service, last, fresh));
+        }
+        replaced.push(last.name());
+    }
+    let writes = draft.finish().transactions.into_iter().flat_map(|transaction| transaction.writes).collect();
+    (replaced, Transaction { at: now, writes })
+}

@@ -1,0 +1,147 @@
+//! Keeps replicas with the data in their bind-mounted directories and anonymous volumes.
+//!
+//! mesh cannot move either kind. A directory pins its replica to the node. Anonymous volumes only make their node the
+//! preferred one.
+
+use super::Store;
+use crate::id::NodeId;
+use crate::label::PIN_DIRECTORIES;
+use crate::object::{AnonymousVolumes, DirectoryPin, LocalData, Service, Task};
+use crate::spec::{MountSource, ServiceMode, TaskSpec};
+
+/// Directories that usually hold sockets, devices or kernel interfaces instead of data.
+const SYSTEM_DIRECTORIES: [&str; 5] = ["/dev/", "/proc/", "/run/", "/sys/", "/var/run/"];
+
+/// Returns the index and the source of each writable bind mount.
+fn writable_binds(spec: &TaskSpec) -> impl Iterator<Item = (usize, &String)> {
+    let mounts = spec.container.options.mounts.iter().enumerate();
+    mounts.filter_map(|(index, mount)| match &mount.source {
+        MountSource::Bind { path, .. } if !mount.read_only => Some((index, path)),
+        _ => None,
+    })
+}
+
+/// Returns whether a bind mount of `path` is likely to hold data.
+fn may_hold_data(path: &str) -> bool {
+    !SYSTEM_DIRECTORIES.iter().any(|top| format!("{path}/").starts_with(top))
+}
+
+impl Service {
+    /// Returns whether a rollback would mount `path` again.
+    fn had_directory(&self, path: &String) -> bool {
+        self.previous_spec.iter().any(|spec| writable_binds(&spec.task).any(|(_, other)| other == path))
+    }
+
+    /// Returns whether directories pin the service's replicas. Returns `None` if the service predates pinning and no
+    /// user has decided.
+    fn pins_directories(&self) -> Option<bool> {
+        let labels = self.spec.labels.parsed();
+        if labels.move_without_data || !matches!(self.spec.mode, ServiceMode::Replicated { .. }) {
+            return Some(false);
+        }
+        labels.pin_directories.or(self.directory_pins.as_ref().map(|_| true))
+    }
+
+    /// Returns a warning if the service may write to a node's directory, but is not pinned because of its age.
+    pub fn unpinned_directory_warning(&self) -> Option<String> {
+        let paths = writable_binds(&self.spec.task).map(|(_, path)| path.as_str());
+        let paths: Vec<_> = paths.filter(|path| may_hold_data(path)).collect();
+        (self.pins_directories().is_none() && !paths.is_empty()).then(|| {
+            format!(
+                "service {} writes to {} on its node, and its next task can start on a node without those files; set \
+                 the service label {PIN_DIRECTORIES}=on, or {PIN_DIRECTORIES}=off if every node has them",
+                self.spec.name,
+                paths.join(", ")
+            )
+        })
+    }
+}
+
+impl Store {
+    /// Returns the pin that ties `task` to a node. A pin applies while the task or the service's previous spec
+    /// mounts one of its directories, so that a rollback finds the data.
+    pub fn directory_pin(&self, task: &Task) -> Option<&DirectoryPin> {
+        writable_binds(&task.spec).next()?;
+        let service = self.service(task.service).filter(|it| it.pins_directories() == Some(true))?;
+        let pin = service.directory_pins.as_ref()?.get(&task.slot)?;
+        let is_mounted = |path| writable_binds(&task.spec).any(|(_, other)| other == path);
+        pin.paths.iter().any(|path| is_mounted(path) || service.had_directory(path)).then_some(pin)
+    }
+
+    /// Pins the running replicas of a service that predates pinning, once a user has asked for that. Their tasks may
+    /// not have reported their mounts, so every directory counts as local.
+    pub(crate) fn pin_running_replicas(&self, service: &mut Service) {
+        if service.directory_pins.is_some() || service.pins_directories() != Some(true) {
+            return;
+        }
+        let running = self.service_tasks(service.id).filter(|it| it.should_run() && it.running_at.is_some());
+        let pins = running.filter_map(|task| {
+            let paths = writable_binds(&task.spec).map(|(_, path)| path.clone());
+            let paths: Vec<_> = paths.filter(|path| may_hold_data(path)).collect();
+            let node = task.node.filter(|_| !paths.is_empty())?;
+            Some((task.slot, DirectoryPin { node, hostname: self.hostname(node), paths }))
+        });
+        service.directory_pins = Some(pins.collect());
+    }
+
+    /// Returns the node to which directories pin `task`, unless that node has left the cluster.
+    pub(crate) fn pinned_node(&self, task: &Task) -> Option<NodeId> {
+        Some(self.member(self.directory_pin(task)?.node)?.id)
+    }
+
+    /// Returns the task's service with a pin for the directories that the task has reported, or `None` if nothing needs
+    /// to be recorded. A pin that applies is never moved to another node.
+    pub(crate) fn with_directory_pin(&self, task: &Task) -> Option<Service> {
+        let reported = task.local_data().directories;
+        let local = writable_binds(&task.spec).filter(|(index, _)| reported & LocalData::bit(*index) != 0);
+        let mut paths: Vec<_> = local.map(|(_, path)| path.clone()).collect();
+        let node = task.node.filter(|_| !paths.is_empty() && task.should_run() && task.slot > 0)?;
+        let service = self.service(task.service).filter(|it| it.pins_directories().is_some())?;
+        let old = service.directory_pins.as_ref().and_then(|pins| pins.get(&task.slot));
+        let earlier = old.iter().filter(|old| old.node == node).flat_map(|old| &old.paths);
+        paths.extend(earlier.filter(|path| service.had_directory(path)).cloned());
+        paths.sort_unstable();
+        paths.dedup();
+        let pin = DirectoryPin { node, hostname: self.hostname(node), paths };
+        let is_taken = self.directory_pin(task).is_some_and(|pin| pin.node != node);
+        if is_taken || old == Some(&pin) || service.spec.mode.is_job() {
+            return None;
+        }
+        let mut service = Service::clone(service);
+        service.directory_pins.get_or_insert_default().insert(task.slot, pin);
+        Some(service)
+    }
+
+    /// Explains why a pinned task waits for its node, or stays on a node that it should leave. Returns `None` if the
+    /// pin has no such effect.
+    pub fn describe_directory_pin(&self, task: &Task) -> Option<String> {
+        let pin = self.directory_pin(task).filter(|_| task.should_run())?;
+        let node = self.member(pin.node).filter(|node| !node.status.state.is_down_or_left());
+        let effect = match node {
+            None => "waiting for node",
+            Some(node) if task.node.is_some_and(|own| own != node.id) => {
+                "waiting for its volumes to be on node"
+            }
+            Some(node) if !super::volumes::may_stay(node, &self.service(task.service)?.spec.task) => {
+                "cannot leave node"
+            }
+            Some(_) => return None,
+        };
+        Some(format!(
+            "{effect} {}, which has the directory {}; to run elsewhere, copy the directory and set the service label \
+             {PIN_DIRECTORIES}=off",
+            pin.hostname,
+            pin.paths.join(", ")
+        ))
+    }
+}
+
+impl Task {
+    /// Returns the anonymous volumes for the task that replaces this one. A task that never started passes on what it
+    /// has inherited.
+    pub(crate) fn bequest(&self) -> Option<AnonymousVolumes> {
+        let node = self.node.filter(|_| self.local_data().has_anonymous_volumes);
+        let own = node.map(|node| AnonymousVolumes { node, creator: self.anonymous_volume_creator() });
+        own.or(self.inherited)
+    }
+}

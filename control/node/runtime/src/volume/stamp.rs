@@ -1,0 +1,135 @@
+//! The identity of a node's copy of a volume with cluster scope. `mesh_core::object::Volume` is the managers' record.
+//!
+//! The stamp is a file next to the volume's data directory. Tasks cannot reach it, and it disappears with the data even
+//! if the volume is removed directly through a Docker Engine.
+
+use std::path::{Path, PathBuf};
+
+use mesh_core::label::{Parsed, VolumeValues};
+use mesh_core::object::{CopyState, Stamp, StampAction, VolumeCopy, VolumeReport};
+use mesh_core::spec::Labels;
+
+use super::marks::Mark;
+use super::transfer::NamedVolume;
+use super::{STALE_LABEL, Volume, VolumeSpec, Volumes};
+use crate::blocking::blocking;
+use crate::error::RuntimeError;
+use crate::state_file::{read, write_durable};
+use crate::task::TaskLaunch;
+
+fn stamp_file(mountpoint: &Path) -> PathBuf {
+    mountpoint.with_file_name("mesh-stamp.json")
+}
+
+/// Reads the stamp of the volume whose data is in `mountpoint`. An unreadable stamp counts as missing, so that tasks
+/// wait until a user chooses a copy.
+pub fn read_stamp(mountpoint: &Path) -> Option<Stamp> {
+    read(&stamp_file(mountpoint))
+        .inspect_err(|error| tracing::error!(%error, "cannot read a volume's stamp"))
+        .ok()?
+}
+
+impl Volume {
+    /// Returns the description of this copy that the managers use.
+    pub fn copy(&self) -> VolumeCopy {
+        let state = match self.spec.labels.get(STALE_LABEL).map(String::as_str) {
+            _ if !self.spec.is_plain() => CopyState::External,
+            None => CopyState::Current,
+            Some("stale") => CopyState::Stale,
+            Some(_) => CopyState::Moving,
+        };
+        let scope = Parsed::<VolumeValues>::from(self.spec.labels.clone()).parsed().scope;
+        VolumeCopy { state, stamp: self.stamp, scope }
+    }
+
+    /// Durably replaces the copy's stamp. Blocking.
+    pub(super) fn write_stamp(&self, stamp: Stamp) -> Result<(), RuntimeError> {
+        if read_stamp(&self.mountpoint) == Some(stamp) {
+            return Ok(());
+        }
+        write_durable(&stamp_file(&self.mountpoint), &stamp)
+    }
+}
+
+/// Lists the node's named volumes for the managers, including the stamped copies that a user has removed.
+pub async fn report(volumes: &dyn Volumes) -> Result<VolumeReport, RuntimeError> {
+    let mut listed = volumes.list().await?;
+    // A Docker Engine before version 23 does not label anonymous volumes, but gives them 64 hexadecimal digits.
+    listed.retain(|it| {
+        it.stamp.is_some()
+            || it.spec.name.len() != 64
+            || !it.spec.name.bytes().all(|byte| byte.is_ascii_hexdigit())
+    });
+    let marks = volumes.marks().clone();
+    let removed = blocking(move || Ok(marks.removed())).await?;
+    let removed = removed.into_iter().map(|(name, stamp)| {
+        (name, VolumeCopy { state: CopyState::Removed, stamp: Some(stamp), scope: None })
+    });
+    let copies = removed.chain(listed.iter().map(|volume| (volume.spec.name.clone(), volume.copy())));
+    Ok(VolumeReport { copies: copies.collect(), is_outdated: false })
+}
+
+/// The operation before which [`check_stamps`] checks a task's volumes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stage {
+    /// Preparing a task would create a missing volume. A move may still be writing to the copy.
+    Prepare,
+    Start,
+}
+
+/// Fails unless this node has the copies that the managers assigned the task for.
+pub async fn check_stamps(
+    volumes: &dyn Volumes,
+    launch: &TaskLaunch,
+    stage: Stage,
+) -> Result<(), RuntimeError> {
+    if launch.stamps.is_empty() {
+        return Ok(());
+    }
+    let listed = volumes.list().await?;
+    let is_present = |name: &str, stamp: Stamp| {
+        let copy = listed.iter().find(|volume| volume.spec.name == name).map(Volume::copy);
+        copy.is_some_and(|copy| match stage {
+            Stage::Prepare => stamp.generation_of(&copy).is_some(),
+            Stage::Start => stamp.admits(&copy),
+        })
+    };
+    let absent = launch.stamps.iter().find(|(name, stamp)| !is_present(name, **stamp));
+    absent.map_or(Ok(()), |(name, _)| Err(RuntimeError::NoCurrentCopy { name: name.clone() }))
+}
+
+impl NamedVolume {
+    /// Performs the leader's `action` on this node's copy. `stamp` is the stamp of the current copy, and `labels` are the
+    /// labels of a volume that has to be created. Does nothing if the action is repeated or outdated.
+    pub async fn stamp(self, action: StampAction, stamp: Stamp, labels: Labels) -> Result<(), RuntimeError> {
+        let is_due = |volume: Option<&Volume>| {
+            let copy = volume.map(Volume::copy);
+            action.is_due(stamp, copy.as_ref()).map_err(|error| self.refuse(error.to_string()))
+        };
+        let volume = match self.find_any().await? {
+            found if !is_due(found.as_ref())? => return Ok(()),
+            Some(volume) => volume,
+            None => {
+                self.volumes
+                    .create(VolumeSpec { name: self.name.clone(), labels, ..VolumeSpec::default() })
+                    .await?
+            }
+        };
+        let lock = Self::lock(&volume).await?;
+        // A move may have changed the copy while this call waited for the lock.
+        if !is_due(self.find_any().await?.as_ref())? {
+            return Ok(());
+        }
+        self.run(move |this| {
+            let (marks, _lock) = (this.volumes.marks(), lock);
+            if action == StampAction::Supersede {
+                return marks.set(&this.name, &Mark::default());
+            }
+            // The stamp comes last, because it makes the leader stop repeating the call.
+            marks.clear(&this.name)?;
+            marks.reserve(&this.name)?;
+            volume.write_stamp(stamp)
+        })
+        .await
+    }
+}

@@ -1,0 +1,50 @@
+//! Keeps the digests of a volume in memory from one pass of a move to the next. Without them, as after a restart of the
+//! daemon, a pass reads the whole volume.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use mesh_archive::volume::Digests;
+
+use super::MoveId;
+use crate::mutex::locked;
+
+/// Age at which digests are discarded, in case this node was not notified of the end of their move.
+const LIFETIME: Duration = Duration::from_hours(24);
+
+/// The digests of the passes that have succeeded, keyed by the volume's data directory.
+static KEPT: Mutex<BTreeMap<PathBuf, Pass>> = Mutex::new(BTreeMap::new());
+
+/// The state of one pass over a volume.
+pub struct Pass {
+    pub digests: Arc<Digests>,
+    /// Whether an earlier pass of the same move has succeeded.
+    pub is_repeated: bool,
+    /// The move that this node is the target of, or `None` on the source. The target's digests are valid only while the
+    /// move keeps tasks away from the volume.
+    receiving: Option<MoveId>,
+    ended: Instant,
+}
+
+impl Pass {
+    /// Begins a pass over the data directory `data`, and takes over the digests of the previous pass.
+    pub fn begin(data: &Path, receiving: Option<MoveId>) -> Self {
+        let earlier = locked(&KEPT).remove(data).filter(|earlier| earlier.receiving == receiving);
+        let (is_repeated, digests) = (earlier.is_some(), earlier.map(|it| it.digests).unwrap_or_default());
+        Self { digests, is_repeated, receiving, ended: Instant::now() }
+    }
+
+    /// Keeps the digests of this pass, which must have succeeded, for the next pass.
+    pub fn keep(self, data: &Path) {
+        let mut kept = locked(&KEPT);
+        kept.retain(|_, pass| pass.ended.elapsed() < LIFETIME);
+        kept.insert(data.to_owned(), Self { ended: Instant::now(), ..self });
+    }
+
+    /// Frees the digests of the data directory `data`.
+    pub fn forget(data: &Path) {
+        locked(&KEPT).remove(data);
+    }
+}

@@ -1,0 +1,126 @@
+//! Backs up the volumes of busy databases, and restores volumes that are in use.
+
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tempfile::TempDir;
+
+use crate::harness::{Lab, bin, count, in_docker};
+
+/// A shell script that keeps moving amounts between the rows of a table. Their sum is always 0.
+const SQLITE_LOAD: &str = "trap exit TERM; [ -e /data/db ] || sqlite3 /data/db 'begin; create table t (n, pad);
+        insert into t select 0, randomblob(200) from generate_series(1, 20000); create index i on t (pad); commit'
+    while :; do echo 'pragma synchronous=off; begin;
+        update t set n = n + 1, pad = randomblob(200) where rowid % 100 = 1;
+        update t set n = n - 1 where rowid % 100 = 2; commit;'; done | sqlite3 /data/db & touch /data/ready; wait";
+
+/// Starts the service `db`, which runs `script` with the host's `sqlite3` and has the volume `data`.
+fn start_sqlite(lab: &Lab, dir: &TempDir, script: &str) {
+    let import = "programs='/bin/sh /bin/touch /usr/bin/sqlite3'
+        tar -chf root.tar --hard-dereference $programs $(ldd $programs | grep -o '\\s/[^ ]*' | sort -u)
+        meshctl image import root.tar sqlite:3 -c 'ENV PATH=/bin:/usr/bin'";
+    lab.shell(dir, import).ok();
+    let create =
+        "service create --name db --restart-condition none --mount source=data,target=/data sqlite:3 sh -c";
+    lab.ctl(&create.split(' ').chain([script]).collect::<Vec<_>>()).ok();
+    lab.wait("the database", || fs::metadata(in_volume(lab, "ready")?).ok());
+}
+
+fn in_volume(lab: &Lab, file: &str) -> Option<String> {
+    Some(format!("/proc/{}/root/data/{file}", lab.running("db").first()?.pid))
+}
+
+fn back_up_and_restore_sqlite(lab: &Lab) {
+    let dir = TempDir::new().unwrap();
+    start_sqlite(lab, &dir, SQLITE_LOAD);
+    let check = "meshctl volume backup data data.tar; meshctl volume restore --node n1 copy data.tar
+        mkdir x; meshctl volume backup copy - | tar -xC x; meshctl volume rm copy
+        sqlite3 x/db 'pragma integrity_check; select sum(n) from t'; rm -r x";
+    for round in 0..count(3, 20) {
+        let output = lab.shell(&dir, check).ok();
+        assert!(output.ends_with("\nok\n0\n"), "backup {round}: {output}");
+    }
+
+    fs::write(in_volume(lab, "newer").unwrap(), "kept").unwrap();
+    let zeroed = "cp data.tar zeroed.tar; truncate -s 1M zeroed.tar; truncate -r data.tar zeroed.tar
+        meshctl volume restore --force data zeroed.tar";
+    let refused = lab.shell(&dir, zeroed);
+    assert!(refused.code == 1 && refused.stderr.contains("digest is missing"), "{refused:?}");
+    assert!(Path::new(&in_volume(lab, "newer").unwrap()).exists());
+
+    let old = lab.running("db").remove(0).id;
+    let restore = "meshctl volume restore --force data data.tar
+        meshctl volume backup --node n1 $(meshctl volume ls -q | grep data.before-restore-) - | tar -xO newer";
+    assert!(lab.shell(&dir, restore).ok().ends_with("kept"));
+    lab.wait("a new task", || lab.running("db").into_iter().find(|task| task.id != old));
+    assert!(!Path::new(&in_volume(lab, "newer").unwrap()).exists());
+    assert!(lab.must("volume ls --cluster --format {{.Status}}").contains("stale"));
+}
+
+#[test]
+fn busy_sqlite_is_backed_up_and_restored() {
+    back_up_and_restore_sqlite(&Lab::up("sqlite", 1));
+}
+
+#[test]
+fn busy_sqlite_in_docker_is_backed_up_and_restored() {
+    in_docker(|| back_up_and_restore_sqlite(&Lab::up("sqlited", 1)));
+}
+
+#[test]
+fn frozen_task_thaws_when_daemon_is_killed() {
+    let (lab, dir) = (Lab::native("thaw"), TempDir::new().unwrap());
+    start_sqlite(&lab, &dir, SQLITE_LOAD);
+    // Every pass visits all directories, so many directories make the freeze long enough to observe.
+    let prefix = in_volume(&lab, "dir").unwrap();
+    (0..3000).for_each(|number| fs::create_dir(format!("{prefix}{number}")).unwrap());
+    let groups = fs::read_to_string(format!("/proc/{}/cgroup", lab.running("db")[0].pid)).unwrap();
+    let group = groups.lines().find_map(|line| line.strip_prefix("0::")).unwrap();
+    let files = ["", "/unified"].map(|mount| format!("/sys/fs/cgroup{mount}{group}/cgroup.freeze"));
+    let is_frozen = || files.iter().find_map(|file| fs::read_to_string(file).ok()).unwrap() == "1\n";
+
+    let daemon = Pid::from_raw(lab.daemon(1));
+    let mut backup = Command::new(bin().join("meshctl"));
+    backup.env("MESH_HOST", format!("unix://{}", lab.socket(1).display()));
+    let mut backup = backup.args(["volume", "backup", "data", "-"]).stdout(Stdio::null()).spawn().unwrap();
+    while !is_frozen() {
+        assert_eq!(backup.try_wait().unwrap(), None, "the task should have been frozen");
+        std::thread::yield_now();
+    }
+    kill(daemon, Signal::SIGKILL).unwrap();
+    assert!(!backup.wait().unwrap().success());
+    lab.wait("the task to thaw", || (!is_frozen()).then_some(()));
+}
+
+#[test]
+fn busy_postgres_is_backed_up_and_restored() {
+    let (lab, dir) = (Lab::up("pgbackup", 1), TempDir::new().unwrap());
+    lab.shell(concat!(env!("CARGO_MANIFEST_DIR"), "/lab/tutorials"), "./images postgres").ok();
+    let start =
+        "gosu postgres pg_ctl -w start -o '-k /tmp -c jit=off -c shared_buffers=1MB -c max_wal_size=32MB'";
+    let client = "-e PGHOST=/tmp -e PGUSER=postgres";
+    let load = format!(
+        "chown postgres: /data; chmod 700 /data; gosu postgres initdb -N -k -A trust; {start}
+         pgbench -i; touch /data/ready; exec pgbench -c 2 -T 3600"
+    );
+    let create =
+        format!("service create --name db {client} --mount source=data,target=/data postgres:15 sh -ec");
+    lab.ctl(&create.split(' ').chain([load.as_str()]).collect::<Vec<_>>()).ok();
+    lab.wait_up_to(Duration::from_mins(3), "the database", || fs::metadata(in_volume(&lab, "ready")?).ok());
+    // Each transaction of pgbench adds the same amount to an account and to the history.
+    let check = format!(
+        "rm /data/postmaster.pid; {start}; pg_amcheck --install-missing --heapallindexed postgres
+         psql -Atc 'select (select sum(abalance) from pgbench_accounts) - coalesce(sum(delta), 0) from pgbench_history'"
+    );
+    let run = format!("run --rm {client} -v copy:/data postgres:15 sh -ec");
+    for round in 0..count(2, 20) {
+        lab.shell(&dir, "meshctl volume backup data - | meshctl volume restore --node n1 copy -").ok();
+        let output = lab.ctl(&run.split(' ').chain([check.as_str()]).collect::<Vec<_>>()).ok();
+        assert!(output.ends_with("\n0\n"), "backup {round}: {output}");
+        lab.wait("the copy to be removed", || (lab.ctl(&["volume", "rm", "copy"]).code == 0).then_some(()));
+    }
+}
