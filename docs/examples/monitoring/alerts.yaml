@@ -57,3 +57,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.service }} lacks {{ $value }} tasks"
+      - alert: MeshVolumeBlocked
+        expr: max by (volume, cause) (mesh_volume_blocked) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "No task can start on volume {{ $labels.volume }} ({{ $labels.cause }}); run meshctl doctor"
+      - alert: MeshBackupOld
+        expr: time() - max(mesh_backup_timestamp_seconds) > 2 * 86400
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "No manager has a cluster backup from the last two days"
+      - alert: MeshDiskFull
+        expr: mesh_disk_free_bytes / mesh_disk_size_bytes < 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its disk free"
