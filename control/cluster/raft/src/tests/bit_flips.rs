@@ -98,8 +98,12 @@ fn populate() -> PopulatedFile {
     driver.flush(&mut disk, &mut seen).expect("disk should be healthy");
     for number in 1..=SERVICES {
         let id = ProposalId(number.into());
-        let entry = proposal::encode(id, &user_transaction(driver.replica().store(), number), 1)
-            .expect("encoding should succeed");
+        let entry = proposal::encode(
+            id,
+            &user_transaction(driver.replica().store(), number),
+            store.cluster_version(),
+        )
+        .expect("encoding should succeed");
         driver.replica_mut().propose(id, entry).expect("the only voter should be the leader");
         driver.flush(&mut disk, &mut seen).expect("disk should be healthy");
     }
