@@ -48,7 +48,7 @@ impl Stamp {
     }
 }
 
-/// A point in time at which a tree's file system was synced. A pass over a tree needs a baseline if a later pass is to
+/// A point in time at which a tree's file system was synced. A pass needs a baseline so that the next pass can
 /// skip unchanged files.
 #[derive(Debug)]
 pub struct Baseline {

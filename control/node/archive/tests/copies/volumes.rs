@@ -143,7 +143,7 @@ mod needs_root {
 
             let (before, start) = (bytes_read(), Instant::now());
             sync_with(source, target, &digests, None);
-            println!("{parent}: the second pass over {megabytes} MiB took {:?}", start.elapsed());
+            println!("{parent}: syncing {megabytes} MiB again took {:?}", start.elapsed());
             snapshot.update(None, &|| Ok(())).unwrap();
             // Under `cargo test`, the counter also includes the other tests of this program.
             if skips && std::env::var_os("NEXTEST").is_some() && baseline.is_some() {

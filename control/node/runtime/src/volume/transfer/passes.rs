@@ -17,7 +17,7 @@ const LIFETIME: Duration = Duration::from_hours(24);
 /// The digests of the passes that have succeeded, keyed by the volume's data directory.
 static KEPT: Mutex<BTreeMap<PathBuf, Pass>> = Mutex::new(BTreeMap::new());
 
-/// The state of one pass over a volume.
+/// The state of one pass, which copies or compares the files of a volume.
 pub struct Pass {
     pub digests: Arc<Digests>,
     /// Whether an earlier pass of the same move has succeeded.
@@ -29,7 +29,7 @@ pub struct Pass {
 }
 
 impl Pass {
-    /// Begins a pass over the data directory `data`, and takes over the digests of the previous pass.
+    /// Begins a pass for the data directory `data`, and reuses the digests of the previous pass.
     pub fn begin(data: &Path, receiving: Option<MoveId>) -> Self {
         let earlier = locked(&KEPT).remove(data).filter(|earlier| earlier.receiving == receiving);
         let (is_repeated, digests) = (earlier.is_some(), earlier.map(|it| it.digests).unwrap_or_default());
