@@ -73,6 +73,8 @@ send_requests() { for _ in {1..20}; do download "$1" small; done; }
 # share, because GRO merges the packets that reach the tc programs. The XDP counter includes the tunnel headers of
 # requests, so it can slightly exceed the total.
 forwarded_bytes() {
+    # meshd caches a scrape for a second of the machine's clock, in which the machine can serve all requests of a step.
+    on "$1" 'sleep 1'
     curl -fsS -m 300 --noproxy '*' "http://192.0.2.1$1:9323/metrics" | grep ^mesh_dataplane_bytes_total |
         awk '/"xdp"/ { xdp = $2 } /"(ingress-out|reply-in)"/ { all += $2 } END { printf "%.0f %.0f\n", xdp, all }'
 }
