@@ -51,8 +51,17 @@ pub(super) struct VolumePlanner {
     /// Volume sets to check when the leader builds its next batch of writes.
     due: BTreeSet<VolumeSetId>,
     timers: BTreeSet<(Timestamp, VolumeSetId)>,
-    /// The number of failed moves and the time of the last failure, by volume set. Used for the retry backoff.
-    failures: BTreeMap<VolumeSetId, (u32, Timestamp)>,
+    failures: BTreeMap<VolumeSetId, Failures>,
+}
+
+/// The failed moves of a volume set that must leave its node.
+#[derive(Debug, Default)]
+struct Failures {
+    count: u32,
+    retry_at: Option<Timestamp>,
+    /// The targets on which the tasks did not become healthy. Such an attempt costs a minute of downtime, so it is not
+    /// repeated until a service of the volumes changes.
+    unhealthy_on: BTreeSet<NodeId>,
 }
 
 impl VolumePlanner {
@@ -85,7 +94,10 @@ impl VolumePlanner {
                 self.due.extend(
                     volumes.iter().filter_map(|(name, _)| store.volume_location(name)).map(|set| set.id),
                 );
-                store.service_tasks(new.id).for_each(|task| self.queue_sets(store, task));
+                for task in store.service_tasks(new.id) {
+                    self.queue_sets(store, task);
+                    store.volumes_of(task).map(|set| self.failures.remove(&set.id));
+                }
             }
             Change::VolumeSet(Delta { old, new }) => self.due.extend(new.iter().chain(old).map(|set| set.id)),
             Change::Volume(Delta { old, new: Some(new) }) => {
@@ -107,8 +119,10 @@ impl VolumePlanner {
         let has_failed =
             |new: &VolumeSet| new.transfer.is_none() && (new.node == transfer.from || transfer.is_return);
         if new.as_deref().is_some_and(has_failed) {
-            let count = self.failures.get(&old.id).map_or(0, |(count, _)| *count);
-            self.failures.insert(old.id, (count + 1, now));
+            let failures = self.failures.entry(old.id).or_default();
+            failures.retry_at = Some(now + FAILED_RETRY * (1 << failures.count.min(DOUBLINGS_MAX)));
+            failures.count += 1;
+            failures.unhealthy_on.extend(transfer.is_return.then_some(transfer.from));
         }
     }
 
@@ -191,14 +205,11 @@ impl VolumePlanner {
             self.timers.insert(retry);
             return None;
         }
-        if let Some((count, last)) = self.failures.get(&set.id) {
-            let retry_at = *last + FAILED_RETRY * (1 << (count - 1).min(DOUBLINGS_MAX));
-            if retry_at > draft.now() {
-                self.timers.insert((retry_at, set.id));
-                return None;
-            }
+        let failures = &*self.failures.entry(set.id).or_default();
+        if let Some(retry_at) = failures.retry_at.filter(|at| *at > draft.now()) {
+            self.timers.insert((retry_at, set.id));
+            return None;
         }
-        let failures = self.failures.get(&set.id).map_or(0, |(count, _)| *count as usize);
         let (set, others) = store.regrouped(set, &group, draft.entropy());
         for other in others {
             draft.put_volume_set(other);
@@ -318,7 +329,7 @@ fn choose_target(
     scheduler: &Scheduler,
     set: &VolumeSet,
     group: &VolumeGroup,
-    failures: usize,
+    failures: &Failures,
 ) -> Result<Option<NodeId>, String> {
     let store = draft.store();
     let volumes = || group.names.iter().filter_map(|name| store.cluster_volume(name));
@@ -329,6 +340,7 @@ fn choose_target(
     homes.sort_by_key(|(age, home)| (*age, home.node));
     let can_gather = |node: NodeId| {
         homes.iter().all(|(_, other)| other.node == node || !store.has_name_conflict(other, node))
+            && !failures.unhealthy_on.contains(&node)
             && scheduler.rank_for_volumes(draft, group, Some(node)).contains(&node)
     };
     if homes.iter().any(|(_, home)| home.node != set.node)
@@ -343,7 +355,14 @@ fn choose_target(
         None => "no other node can run the task",
     };
     suitable.retain(|node| !store.has_name_conflict(set, *node));
-    failures.checked_rem(suitable.len()).map(|index| Some(suitable[index])).ok_or_else(|| reason.to_owned())
+    if suitable.is_empty() {
+        return Err(reason.to_owned());
+    }
+    suitable.retain(|node| !failures.unhealthy_on.contains(node));
+    let reason =
+        "the task did not become healthy on any other node; correct the cause, and run `meshctl volume move`";
+    let index = (failures.count as usize).checked_rem(suitable.len()).ok_or(reason)?;
+    Ok(Some(suitable[index]))
 }
 
 /// Ends the `Verifying` phase of a move once its tasks are healthy, or starts to move the volumes back if the tasks keep

@@ -295,3 +295,25 @@ fn volume_move_error_omits_task_error() {
     let failed = cluster.store.tasks().find(|task| task.status.state == TaskState::Failed).unwrap();
     assert!(error.contains("cannot start on") && !error.contains(&failed.status.err), "{error}");
 }
+
+#[test]
+fn drain_tries_each_node_on_which_task_fails_only_once() {
+    let mut cluster = super::volume_scopes::cluster();
+    let service = cluster.create_service(with_volume(1)).unwrap();
+    converge(&mut cluster, service, 1);
+    let home = set(&cluster).node;
+    let breaks = Some((TaskState::Starting, TaskState::Failed));
+    cluster.set_behaviour(Behaviour { breaks, ..Behaviour::default() });
+    cluster.agent(home).behaviour = Behaviour::default();
+    drain(&mut cluster, home);
+    cluster.run_for(secs(600));
+    let task = only(&cluster, service).id;
+    cluster.run_for(secs(3600));
+    assert_eq!((only(&cluster, service).id, assert_runs_with_data(&cluster, service)), (task, home));
+    assert!(set(&cluster).error.unwrap().contains("on any other node"));
+
+    cluster.set_behaviour(Behaviour::default());
+    set_env(&mut cluster, service, "FIXED=1");
+    cluster.run_for(secs(600));
+    assert_ne!(assert_runs_with_data(&cluster, service), home);
+}
