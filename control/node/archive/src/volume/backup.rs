@@ -4,6 +4,7 @@
 //! cannot store sockets, and modification times are rounded down to whole seconds. [`seal`] describes the digest.
 
 use std::cell::RefCell;
+use std::error::Error;
 use std::fs::File;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, Read, Write};
@@ -28,9 +29,6 @@ const TAR_BLOCK: u64 = 512;
 
 /// Maximum size in bytes of one entry's headers, which are held in memory. It allows for 2.7 million extents.
 const HEADERS_MAX: usize = 64 << 20;
-
-/// A page of zeros for detecting holes. When a sparse file is restored, its all-zero pages are not written.
-const ZEROS: [u8; 4096] = [0; 4096];
 
 /// Writes the tree at `top` as a tar archive with a digest.
 ///
@@ -157,14 +155,18 @@ pub fn read_tar(top: &Path, from: impl Read) -> io::Result<bool> {
         };
         let size = if let EntryKind::File(size) = entry.kind { size } else { 0 };
         writer.put(entry, false)?;
-        let (is_sparse, mut offset) = (stored.header().entry_type() == EntryType::GNUSparse, 0);
-        let step = if is_sparse { ZEROS.len() } else { 64 << 10 };
+        if stored.header().entry_type() == EntryType::GNUSparse {
+            // Only `unpack` skips the holes. Reading the entry would produce all their zeros.
+            let cause =
+                |error: io::Error| error.source().map(ToString::to_string).map_or(error, io::Error::other);
+            writer.replace_file(|at| stored.unpack(at).map(drop).map_err(cause))?;
+            continue;
+        }
+        let mut offset = 0;
         while offset < size {
-            buffer.resize(usize::try_from(size - offset).unwrap_or(step).min(step), 0);
+            buffer.resize(usize::try_from(size - offset).unwrap_or(usize::MAX).min(64 << 10), 0);
             stored.read_exact(&mut buffer)?;
-            if !is_sparse || buffer != ZEROS[..buffer.len()] {
-                writer.write(offset, &buffer)?;
-            }
+            writer.write(offset, &buffer)?;
             offset += buffer.len() as u64;
         }
     }

@@ -89,6 +89,15 @@ impl Writer {
         self.with_file(|file| file.write_all_at(data, offset))
     }
 
+    /// Lets `create` replace the regular file from the last call to `put` with another regular file at the given path.
+    pub fn replace_file(&self, create: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
+        let (_, entry) = self.file.as_ref().ok_or_else(|| invalid("received data without a file"))?;
+        let path = as_path(&entry.path);
+        self.locate(path, false)
+            .and_then(|(_parent, at)| create(&at))
+            .map_err(|error| with_path(path, &error))
+    }
+
     /// Returns whether the regular file from the last call to `put` has `data` at `offset`.
     pub fn contains(&self, offset: u64, data: &[u8]) -> io::Result<bool> {
         self.with_file(|file| Ok(read_block(file, &(offset..offset + data.len() as u64))? == data))

@@ -247,3 +247,12 @@ mod needs_root {
         }
     }
 }
+
+#[test]
+fn restore_skips_terabytes_of_holes() {
+    let (source, copy, mut archive) = (TempDir::new().unwrap(), TempDir::new().unwrap(), Vec::new());
+    shell(source.path(), "truncate -s 8T huge; echo end >>huge");
+    write_tar(source.path(), &mut archive).unwrap();
+    read_tar(copy.path(), &archive[..]).unwrap();
+    assert_eq!(shell(copy.path(), "tail -c 4 huge; stat -c %s huge"), "end\n8796093022212\n");
+}
