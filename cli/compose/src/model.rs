@@ -311,7 +311,7 @@ pub struct Subnet {
     pub ip_range: String,
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Volume {
     pub name: String,

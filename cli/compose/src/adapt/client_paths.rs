@@ -46,8 +46,8 @@ pub struct NewVolume {
 pub struct ClientPaths {
     /// One line for each mount, which describes its replacement.
     pub report: Vec<String>,
-    /// The names of all volumes that replace directories, including the new ones.
-    pub volumes: BTreeSet<String>,
+    /// The names of all volumes that replace directories, including the new ones, and their keys in a Compose file.
+    pub volumes: BTreeMap<String, String>,
     pub new_volumes: Vec<NewVolume>,
 }
 
@@ -125,7 +125,7 @@ pub fn adapt(project: &mut Project, stack: &str, context: &LoadContext) -> Resul
     mounts.sort_by(|one, other| (&one.path, one.read_only).cmp(&(&other.path, other.read_only)));
     let mut chooser = Chooser::new(stack, &mounts, &context.deployed);
     mounts.iter().try_for_each(|mount| chooser.add_volume(mount, project))?;
-    let mut names = BTreeSet::new();
+    let mut names = BTreeMap::new();
     let (mut report, mut copies, mut volumes) = (Vec::new(), Vec::new(), Vec::new());
     for mount in &mounts {
         let (outcome, replacement) = match chooser.choose(mount) {
@@ -140,9 +140,14 @@ pub fn adapt(project: &mut Project, stack: &str, context: &LoadContext) -> Resul
             }
             Choice::Volume { root, key } => {
                 let subpath = relative(&root, &mount.path).1;
-                project.volumes.insert(key.clone(), Volume::default());
+                let declared = project.volumes.entry(key.clone()).or_default();
+                if *declared != (Volume { labels: declared.labels.clone(), ..Volume::default() }) {
+                    return Err(
+                        mount.error(format!("the directory is the volume {key}, which can only have labels"))
+                    );
+                }
                 let outcome = chooser.use_volume(&root, &key, &subpath);
-                names.insert(chooser.name(&key));
+                names.insert(chooser.name(&key), key.clone());
                 volumes.push(root);
                 (outcome, volume_mount(&key, &subpath))
             }
@@ -271,7 +276,7 @@ impl<'a> Chooser<'a> {
         }
         let key = volume_key(&mount.project_dir, &mount.path);
         let name = self.name(&key);
-        if project.volumes.contains_key(&key) {
+        if project.services.values().flat_map(|service| &service.volumes).any(|other| other.source == key) {
             return Err(mount.error(format!("the directory needs the volume name {key}; rename that volume")));
         }
         let is_inner =

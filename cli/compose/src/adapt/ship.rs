@@ -10,7 +10,7 @@ use mesh_api::engine::container_spec::ContainerSpec;
 
 use super::client_paths::{volume_key, volume_mount};
 use crate::LoadContext;
-use crate::model::{Content, FileReference, Mount, Project, Service, TmpfsOptions, Volume};
+use crate::model::{Content, FileReference, Mount, Project, Service, TmpfsOptions};
 
 /// Maximum size in bytes of a copied file. It equals the size limit of a secret.
 const FILE_BYTES_MAX: u64 = (500 << 10) - 1;
@@ -133,7 +133,7 @@ impl<'a> Shipper<'a> {
         for dir in tree.volumes.iter().filter(|dir| dir.starts_with(tree.dir) && is_visible(dir)) {
             let key = volume_key(tree.project_dir, dir);
             mounts.push(at(dir, volume_mount(&key, Path::new(""))));
-            project.volumes.insert(key, Volume::default());
+            project.volumes.entry(key).or_default();
         }
         project.services.entry(service.to_owned()).or_default().volumes.extend(mounts);
         Ok(count)

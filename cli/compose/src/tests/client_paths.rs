@@ -103,3 +103,19 @@ fn first_deployment_determines_how_directory_is_mounted() {
         assert!(outcome.contains(expected) && !outcome.contains("NewVolume"), "{mount}: {outcome}");
     }
 }
+
+#[test]
+fn directory_volume_can_be_declared_with_labels_only() {
+    let file =
+        |entry| format!("services: {{web: {{image: a, volumes: ['./x:/x']}}}}\nvolumes: {{dir.x: {entry}}}");
+    for deployed in [Deployed::default(), with_volume("shop_dir.x")] {
+        let stack = deploy(&file("{labels: {mesh.scope: cluster}}"), deployed.clone()).unwrap();
+        assert_eq!(
+            container(&stack).mounts[0].volume_options.as_ref().unwrap().labels["mesh.scope"],
+            "cluster"
+        );
+        assert!(
+            deploy(&file("{name: other}"), deployed).unwrap_err().message.contains("can only have labels")
+        );
+    }
+}

@@ -113,7 +113,7 @@ pub fn shared(stack: &Stack) -> impl Iterator<Item = &str> {
         .iter()
         .filter(has_peers)
         .flat_map(sources)
-        .filter(|name| stack.client_paths.volumes.contains(*name))
+        .filter(|name| stack.client_paths.volumes.contains_key(*name))
 }
 
 fn sources(spec: &ServiceSpec) -> impl Iterator<Item = &str> {

@@ -7,6 +7,7 @@ use mesh_api::engine::content::{ConfigReference, ContentSpec, SecretReference};
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::network::{ENCRYPTED_OPTION, Network, NetworkCreate};
 use mesh_api::engine::service::{Service, ServiceSpec};
+use mesh_api::label::VOLUME_SCOPE;
 use mesh_api::mesh::{PlannedContent, StackPlan, StackProblem, StackRequest};
 use mesh_compose::{Compose, IMAGE_LABEL, ResolveImage, Stack};
 
@@ -112,7 +113,12 @@ impl Deployment {
             services,
         };
         let plan: StackPlan = client.http().post("/mesh/v1/stacks/plan", &request).await?;
-        let Some(StackProblem { kind, name, message }) = plan.problem else { return Ok(plan) };
+        let Some(StackProblem { kind, name, mut message }) = plan.problem else { return Ok(plan) };
+        let mut volumes = self.stack.client_paths.volumes.iter().filter(|_| message.contains(VOLUME_SCOPE));
+        if let Some((_, key)) = volumes.find(|(name, _)| message.contains(&format!("{name} "))) {
+            message =
+                format!("{message}. For a directory, add `{key}: {{labels: …}}` to the top-level `volumes`");
+        }
         let key = self.stack.keys.iter().find(|((of, known), _)| *of == kind && *known == name);
         Err(self.compose.error(key.map_or(&name, |(_, key)| key), message).into())
     }
