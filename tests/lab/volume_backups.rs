@@ -2,14 +2,14 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
-use crate::harness::{Lab, bin, count, in_docker};
+use crate::harness::{Lab, bin, count, in_docker, wait_or_kill};
 
 /// A shell script that keeps moving amounts between the rows of a table. Their sum is always 0.
 const SQLITE_LOAD: &str = "trap exit TERM; [ -e /data/db ] || sqlite3 /data/db 'begin; create table t (n, pad);
@@ -20,7 +20,7 @@ const SQLITE_LOAD: &str = "trap exit TERM; [ -e /data/db ] || sqlite3 /data/db '
 
 /// Starts the service `db`, which runs `script` with the host's `sqlite3` and has the volume `data`.
 fn start_sqlite(lab: &Lab, dir: &TempDir, script: &str) {
-    let import = "programs='/bin/sh /bin/touch /usr/bin/sqlite3'
+    let import = "programs='/bin/sh /bin/sleep /bin/touch /usr/bin/sqlite3'
         tar -chf root.tar --hard-dereference $programs $(ldd $programs | grep -o '\\s/[^ ]*' | sort -u)
         meshctl image import root.tar sqlite:3 -c 'ENV PATH=/bin:/usr/bin'";
     lab.shell(dir, import).ok();
@@ -71,29 +71,83 @@ fn busy_sqlite_in_docker_is_backed_up_and_restored() {
     in_docker(|| back_up_and_restore_sqlite(&Lab::up("sqlited", 1)));
 }
 
+/// Reads a control file of the cgroup of process `pid`.
+fn read_cgroup(pid: i64, file: &str) -> String {
+    let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap();
+    let group = groups.lines().find_map(|line| line.strip_prefix("0::")).unwrap();
+    let files = ["", "/unified"].map(|mount| format!("/sys/fs/cgroup{mount}{group}/{file}"));
+    files.iter().find_map(|file| fs::read_to_string(file).ok()).unwrap()
+}
+
+fn is_frozen(pid: i64) -> bool {
+    read_cgroup(pid, "cgroup.freeze") == "1\n"
+}
+
+/// Starts backups until the freeze of one can be prolonged, by stopping the `meshd freeze` process. Returns meshctl and
+/// that process.
+fn hold_freeze(lab: &Lab, task: i64) -> (Child, Pid) {
+    let daemon = lab.daemon(1);
+    let find_freezer = || {
+        let processes = read_cgroup(daemon.into(), "cgroup.procs");
+        let is_freezer = |pid: &&str| {
+            fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|it| it.starts_with(b"meshd\0freeze"))
+        };
+        processes.split_whitespace().find(is_freezer).map(|pid| Pid::from_raw(pid.parse().unwrap()))
+    };
+    lab.wait_up_to(Duration::from_mins(2), "a freeze", || {
+        let mut backup = Command::new(bin().join("meshctl"));
+        backup.env("MESH_HOST", format!("unix://{}", lab.socket(1).display()));
+        let mut backup =
+            backup.args(["volume", "backup", "data", "-"]).stdout(Stdio::null()).spawn().unwrap();
+        while backup.try_wait().unwrap().is_none() {
+            if let Some(freezer) = is_frozen(task).then(find_freezer).flatten()
+                && kill(freezer, Signal::SIGSTOP).is_ok()
+            {
+                if is_frozen(task) {
+                    return Some((backup, freezer));
+                }
+                let _exited = kill(freezer, Signal::SIGCONT);
+            }
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        None
+    })
+}
+
 #[test]
-fn frozen_task_thaws_when_daemon_is_killed() {
+fn frozen_task_stays_healthy_and_thaws_when_client_or_daemon_fails() {
     let (lab, dir) = (Lab::native("thaw"), TempDir::new().unwrap());
-    start_sqlite(&lab, &dir, SQLITE_LOAD);
+    start_sqlite(&lab, &dir, "trap exit TERM; touch /data/ready; sleep 3600 & wait");
+    lab.must(
+        "service update --health-cmd true --health-interval 500ms --health-timeout 3s --health-retries 1 db",
+    );
     // Every pass visits all directories, so many directories make the freeze long enough to observe.
     let prefix = in_volume(&lab, "dir").unwrap();
     (0..3000).for_each(|number| fs::create_dir(format!("{prefix}{number}")).unwrap());
-    let groups = fs::read_to_string(format!("/proc/{}/cgroup", lab.running("db")[0].pid)).unwrap();
-    let group = groups.lines().find_map(|line| line.strip_prefix("0::")).unwrap();
-    let files = ["", "/unified"].map(|mount| format!("/sys/fs/cgroup{mount}{group}/cgroup.freeze"));
-    let is_frozen = || files.iter().find_map(|file| fs::read_to_string(file).ok()).unwrap() == "1\n";
+    let (task, daemon) = (lab.running("db")[0].pid, Pid::from_raw(lab.daemon(1)));
+    let wait_for_thaw = |freezer| {
+        // The kernel has already continued the process if the daemon has died.
+        let _exited = kill(freezer, Signal::SIGCONT);
+        lab.wait_up_to(Duration::from_mins(1), "the task to thaw", || (!is_frozen(task)).then_some(()));
+    };
 
-    let daemon = Pid::from_raw(lab.daemon(1));
-    let mut backup = Command::new(bin().join("meshctl"));
-    backup.env("MESH_HOST", format!("unix://{}", lab.socket(1).display()));
-    let mut backup = backup.args(["volume", "backup", "data", "-"]).stdout(Stdio::null()).spawn().unwrap();
-    while !is_frozen() {
-        assert_eq!(backup.try_wait().unwrap(), None, "the task should have been frozen");
-        std::thread::yield_now();
+    let (mut backup, freezer) = hold_freeze(&lab, task);
+    // The freeze outlasts the timeout of a health check.
+    std::thread::sleep(Duration::from_secs(5));
+    assert_eq!(wait_or_kill(&mut backup, Duration::ZERO), None);
+    wait_for_thaw(freezer);
+    assert_eq!(lab.running("db")[0].pid, task);
+
+    // If the daemon hangs, the task thaws at the deadline. That takes 30 seconds.
+    for signal in [Signal::SIGKILL, Signal::SIGSTOP].into_iter().take(count(1, 2)).rev() {
+        let (mut backup, freezer) = hold_freeze(&lab, task);
+        kill(daemon, signal).unwrap();
+        wait_for_thaw(freezer);
+        if signal == Signal::SIGSTOP {
+            kill(daemon, Signal::SIGCONT).unwrap();
+        }
+        assert!(!backup.wait().unwrap().success(), "{signal}");
     }
-    kill(daemon, Signal::SIGKILL).unwrap();
-    assert!(!backup.wait().unwrap().success());
-    lab.wait("the task to thaw", || (!is_frozen()).then_some(()));
 }
 
 #[test]
