@@ -185,6 +185,7 @@ async fn drain_lists_volumes_that_will_move() {
         ("GET /services", 200, services),
         ("POST /nodes/n2id/update", 200, ""),
         ("DELETE /nodes/n2", 200, ""),
+        ("GET /mesh/v1/nodes/n2id/immovable-data", 200, r#"["pinned"]"#),
     ]);
     assert!(
         daemon
@@ -194,7 +195,7 @@ async fn drain_lists_volumes_that_will_move() {
     );
     assert_eq!(
         daemon.meshctl(&["node", "update", "--availability", "drain", "n2"]).await,
-        "task shop_redis.1 stays on n2 until volume shop_data has been copied; see `meshctl service ps`\nn2\n"
+        "task shop_redis.1 stays on n2 until volume shop_data has been copied; see `meshctl service ps`\npinned\nn2\n"
     );
     assert_eq!(daemon.meshctl(&["node", "update", "--availability", "pause", "n2"]).await, "n2\n");
 }

@@ -48,7 +48,7 @@ pub struct UpdateArgs {
 }
 
 /// Updates a node's spec. If the node's role changes, waits for the change unless `--detach` is set. With
-/// `--availability drain`, lists the tasks that wait for their local volumes to be copied.
+/// `--availability drain`, lists the tasks that have data on the node.
 pub async fn run(args: &UpdateArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let id = node_reference(&args.node, client).await?;
     let before = client.node(&id).await.map_err(|error| error.or_no_such("node", &args.node))?;
@@ -60,7 +60,11 @@ pub async fn run(args: &UpdateArgs, client: &Client, output: &mut Output) -> Res
     };
     let notes = match args.availability.as_deref() {
         // If the notes about local volumes cannot be computed, drain the node without printing them.
-        Some("drain") => volume_notes(&before, client, describe).await.unwrap_or_default(),
+        Some("drain") => {
+            let path = format!("/mesh/v1/nodes/{}/immovable-data", before.id);
+            let notes = [volume_notes(&before, client, describe).await, client.http().get(&path).await];
+            notes.into_iter().flatten().flatten().collect()
+        }
         _ => Vec::new(),
     };
     update_spec(&before.id, client, |spec| apply(args, spec)).await?;

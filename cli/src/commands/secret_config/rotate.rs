@@ -122,7 +122,12 @@ async fn roll_out(
         }
         match client.update_service(&service.id, service.version.index, &spec, &ImageOptions::default()).await
         {
-            Ok(_) => changed.push(service),
+            Ok(warnings) => {
+                for warning in warnings {
+                    output.note(&warning);
+                }
+                changed.push(service);
+            }
             Err(error) => {
                 output.note(&format!("{}: {error}", service.spec.name));
                 failed = true;

@@ -36,7 +36,7 @@ pub async fn run(args: &ScaleArgs, client: &Client, output: &mut Output) -> Resu
     let mut scaled = Vec::new();
     let mut failed = false;
     for (name, replicas) in &args.targets {
-        match scale(name, *replicas, client).await {
+        match scale(name, *replicas, client, output).await {
             Ok(service) => {
                 output.line(&format!("{name} scaled to {replicas}"))?;
                 scaled.push((service, name));
@@ -60,11 +60,15 @@ fn report(name: &str, error: CliError, output: &mut Output) -> Result<bool, CliE
 }
 
 /// Scales one service and returns its state from before the update.
-async fn scale(name: &str, replicas: u64, client: &Client) -> Result<Service, CliError> {
+async fn scale(name: &str, replicas: u64, client: &Client, output: &mut Output) -> Result<Service, CliError> {
     let service = client.service(name).await.map_err(|error| error.or_no_such("service", name))?;
     let mut spec = service.spec.clone();
     set_replicas(spec.mode.get_or_insert_default(), replicas, "scale")?;
-    client.update_service(&service.id, service.version.index, &spec, &ImageOptions::default()).await?;
+    for warning in
+        client.update_service(&service.id, service.version.index, &spec, &ImageOptions::default()).await?
+    {
+        output.note(&warning);
+    }
     Ok(service)
 }
 

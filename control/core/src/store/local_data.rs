@@ -7,10 +7,13 @@ use super::Store;
 use crate::id::NodeId;
 use crate::label::PIN_DIRECTORIES;
 use crate::object::{AnonymousVolumes, DirectoryPin, LocalData, Service, Task};
-use crate::spec::{MountSource, ServiceMode, TaskSpec};
+use crate::spec::{MountSource, ServiceMode, ServiceSpec, TaskSpec, UpdateOrder};
 
 /// Directories that usually hold sockets, devices or kernel interfaces instead of data.
 const SYSTEM_DIRECTORIES: [&str; 5] = ["/dev/", "/proc/", "/run/", "/sys/", "/var/run/"];
+
+const ANONYMOUS_LOSS: &str = "the next task starts with empty anonymous volumes; `meshctl volume ls --cluster` lists \
+    the old ones. Use a named volume for data that must survive";
 
 /// Returns the index and the source of each writable bind mount.
 fn writable_binds(spec: &TaskSpec) -> impl Iterator<Item = (usize, &String)> {
@@ -127,13 +130,49 @@ impl Store {
             }
             Some(_) => return None,
         };
-        Some(format!(
-            "{effect} {}, which has the directory {}; to run elsewhere, copy the directory and set the service label \
-             {PIN_DIRECTORIES}=off",
-            pin.hostname,
-            pin.paths.join(", ")
-        ))
+        Some(format!("{effect} {}, {}", pin.hostname, describe_pin(pin)))
     }
+
+    /// Returns a note for each task on `node` that has data which a drain cannot move.
+    pub fn immovable_data(&self, node: NodeId) -> Vec<String> {
+        let host = self.hostname(node);
+        let note = |task: &Task| {
+            let effect = match self.directory_pin(task) {
+                Some(pin) => format!("stays on {host}, {}", describe_pin(pin)),
+                None if self.reuses_anonymous_volumes(task) => format!("leaves {host}, and {ANONYMOUS_LOSS}"),
+                None => return None,
+            };
+            Some(format!("task {} {effect}", task.slot_name()))
+        };
+        self.node_tasks(node).filter(|task| task.should_run()).filter_map(|task| note(task)).collect()
+    }
+
+    /// Returns a warning if an update to `spec` keeps tasks of `service` from passing on their anonymous volumes.
+    pub fn anonymous_volume_warning(&self, service: &Service, spec: &ServiceSpec) -> Option<String> {
+        let change = match spec.mode {
+            ServiceMode::Replicated { replicas: 0 } => "is scaled to 0",
+            _ if spec.update.order == UpdateOrder::StartFirst && spec.task != service.spec.task => {
+                "is updated start-first"
+            }
+            _ => return None,
+        };
+        let mut live = self.service_tasks(service.id).filter(|task| task.should_run());
+        live.any(|task| self.reuses_anonymous_volumes(task))
+            .then(|| format!("service {} {change}, so {ANONYMOUS_LOSS}", spec.name))
+    }
+
+    fn reuses_anonymous_volumes(&self, task: &Task) -> bool {
+        task.bequest().is_some()
+            && self.service(task.service).is_some_and(|it| it.spec.labels.parsed().reuse_anonymous_volumes)
+    }
+}
+
+fn describe_pin(pin: &DirectoryPin) -> String {
+    format!(
+        "which has the directory {}; to run elsewhere, copy the directory and set the service label \
+         {PIN_DIRECTORIES}=off",
+        pin.paths.join(", ")
+    )
 }
 
 impl Task {

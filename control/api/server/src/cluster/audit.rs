@@ -51,6 +51,11 @@ pub async fn with_caller(request: Request, next: Next<'_>) -> Response {
     CALLER.scope(caller.unwrap_or_default().to_owned(), next.run(request)).await
 }
 
+/// Attributes the changes that `work` makes in another Tokio task to the client of the current request.
+pub fn with_current_caller<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    CALLER.scope(CALLER.try_with(Clone::clone).unwrap_or_default(), work)
+}
+
 /// Appends audit records to `transaction` that describe its changes to `store`. Does nothing if the cluster version is
 /// below `AUDIT_VERSION`.
 pub fn add_records(store: &Store, transaction: &mut Transaction) {

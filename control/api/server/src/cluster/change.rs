@@ -6,6 +6,7 @@ use mesh_core::store::{Store, Transaction};
 use mesh_raft::proposal::ProposalEncodeError;
 use mesh_raft::{ProposeError, ReadError, StoreAccess, TransactError, transact};
 use mesh_rpc::entropy::SystemEntropy;
+use tracing::Instrument;
 
 use super::audit;
 use crate::error::ApiError;
@@ -32,6 +33,18 @@ pub async fn commit<T>(
             ApiError::Cluster { message: conflict.to_string(), retry: true }
         }
     })
+}
+
+/// Runs `work` to completion, even if the returned future is dropped because the client has disconnected.
+pub fn detach<T: Send + 'static, E: Into<ApiError> + Send + 'static>(
+    work: impl Future<Output = Result<T, E>> + Send + 'static,
+) -> impl Future<Output = Result<T, ApiError>> {
+    let work = tokio::spawn(audit::with_current_caller(work).in_current_span());
+    async {
+        work.await
+            .map_err(|error| ApiError::Cluster { message: error.to_string(), retry: true })?
+            .map_err(Into::into)
+    }
 }
 
 impl From<ReadError> for ApiError {

@@ -185,6 +185,7 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(POST, "/mesh/v1/volumes/{name}/move", volumes::cluster::start_move, Leader),
     Route::new(POST, "/mesh/v1/volumes/{name}/use", volumes::cluster::use_copy, Leader),
     Route::new(POST, "/mesh/v1/volumes/{name}/share", volumes::cluster::share, Leader),
+    Route::new(GET, "/mesh/v1/nodes/{id}/immovable-data", volumes::cluster::immovable_data, Leader),
     Route::new(GET, "/mesh/v1/volume-moves/{id}", volumes::cluster::move_status, Leader),
     Route::new(GET, "/mesh/v1/volumes/{name}/archive", volumes::cluster::backup, Leader),
     Route::new(PUT, "/mesh/v1/volumes/{name}/archive", volumes::cluster::restore, Leader).streams_body(),

@@ -137,6 +137,11 @@ fn anonymous_volumes_pass_to_next_task_without_preventing_failover() {
     set_env(&mut cluster, service, "A=1");
     let heir = settled(&mut cluster, service);
     assert_eq!((heir.node, heir.anonymous_volume_creator()), (first.node, first.id));
+    assert!(cluster.store.immovable_data(first.node.unwrap())[0].contains("empty anonymous volumes"));
+    let stored = cluster.store.service(service).unwrap();
+    let warnings =
+        [0, 1].map(|count| cluster.store.anonymous_volume_warning(stored, &service_spec("db", count)));
+    assert!(matches!(warnings, [Some(_), None]), "{warnings:?}");
 
     cluster.silence(first.node.unwrap());
     let moved = settled(&mut cluster, service);

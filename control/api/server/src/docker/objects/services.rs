@@ -15,7 +15,7 @@ use mesh_core::command::{
     Refusal, create_service, rebalance_service, remove_service, rollback_service, update_service,
     volume_warnings,
 };
-use mesh_core::id::{Entropy, ServiceId};
+use mesh_core::id::Entropy;
 use mesh_core::label::{ALLOW, CLIENTS, EGRESS, Parsed, ServiceValues};
 use mesh_core::object::Service;
 use mesh_core::policy;
@@ -53,23 +53,14 @@ pub async fn create(
     })
     .await?;
     let store = replicated.store();
-    let warnings = with_volume_warnings(all_warnings(image_warning, &wanted, &store), &store, id, None);
+    let mut warnings = all_warnings(image_warning, &wanted, &store);
+    warnings.extend(store.service(id).into_iter().flat_map(|new| volume_warnings(&store, None, new)));
+    let warnings = Some(warnings).filter(|all| !all.is_empty());
     Ok((StatusCode::CREATED, JsonResponse(CreateResponse { id: id.to_string(), warnings })))
 }
 
-/// Adds the notes about the volumes of the service `id`, which has just been stored. `old` is the service before that.
-fn with_volume_warnings(
-    warnings: Option<Vec<String>>,
-    store: &Store,
-    id: ServiceId,
-    old: Option<&Service>,
-) -> Option<Vec<String>> {
-    let added = store.service(id).map(|service| volume_warnings(store, old, service));
-    Some(warnings.into_iter().chain(added).flatten().collect::<Vec<_>>()).filter(|all| !all.is_empty())
-}
-
-/// Returns the warnings about a service's image and spec, or `None` if there are none.
-fn all_warnings(image_warning: Option<String>, wanted: &ServiceSpec, store: &Store) -> Option<Vec<String>> {
+/// Returns the warnings about a service's image and spec.
+fn all_warnings(image_warning: Option<String>, wanted: &ServiceSpec, store: &Store) -> Vec<String> {
     let mut all: Vec<_> = image_warning.into_iter().chain(service::warnings(wanted)).collect();
     let labels = Parsed::<ServiceValues>::from(wanted.labels.clone());
     all.extend(labels.problems().map(|problem| problem.to_string()));
@@ -88,7 +79,7 @@ fn all_warnings(image_warning: Option<String>, wanted: &ServiceSpec, store: &Sto
             "label {CLIENTS}: the service publishes no ports; to restrict other services, use {ALLOW}"
         ));
     }
-    (!all.is_empty()).then_some(all)
+    all
 }
 
 /// Returns whether the body of a create request names the service. An unnamed service gets a random name, so
@@ -188,11 +179,11 @@ pub async fn update(
         Some(login) => stored_login(login),
         None => spec_with_login(found, &params).registry_login.clone(),
     };
-    let warnings;
+    let mut warnings;
     let store = replicated.store();
     let found = store.find_service(&id).ok();
     if is_rollback {
-        warnings = found.map(|found| policy::rollback_warnings(found)).filter(|all| !all.is_empty());
+        warnings = found.map(|found| policy::rollback_warnings(found)).unwrap_or_default();
     } else {
         let present = found.map(|found| found.spec.task.container.image.clone());
         let login = found.map(|found| registry_login(found));
@@ -209,10 +200,12 @@ pub async fn update(
         Ok(((), update_service(store, found.id, version, spec, now())?))
     })
     .await?;
-    let warnings = match found {
-        Some(old) => with_volume_warnings(warnings, &replicated.store(), old.id, Some(old)),
-        None => warnings,
-    };
+    let after = replicated.store();
+    if let Some((old, new)) = found.and_then(|old| Some((old, after.service(old.id)?))) {
+        warnings.extend(volume_warnings(&after, Some(old), new));
+        warnings.extend(store.anonymous_volume_warning(old, &new.spec));
+    }
+    let warnings = Some(warnings).filter(|all| !all.is_empty());
     Ok(JsonResponse(CreateResponse { warnings, ..CreateResponse::default() }))
 }
 

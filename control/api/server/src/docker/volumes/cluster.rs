@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use crate::cluster::ClusterApi;
-use crate::cluster::change::commit;
+use crate::cluster::change::{commit, detach};
 use crate::cluster::nodes::NodeError;
 use crate::error::{ApiError, conflict};
 use crate::http::extract::{Params, Path};
@@ -244,6 +244,17 @@ pub async fn share(State(api): State<ClusterApi>, Path(name): Path) -> Result<St
     Ok(StatusCode::OK)
 }
 
+/// Handles `GET /mesh/v1/nodes/ID/immovable-data`.
+///
+/// Returns an array of messages about the directories and anonymous volumes that a drain of the node cannot move.
+pub async fn immovable_data(
+    State(api): State<ClusterApi>,
+    Path(id): Path,
+) -> Result<Json<Vec<String>>, ApiError> {
+    let store = api.cluster.manager()?.read().await?;
+    Ok(Json(store.immovable_data(store.find_node(&id).map_err(Refusal::from)?.id)))
+}
+
 /// Handles `GET /mesh/v1/volume-moves/ID`.
 ///
 /// Returns the `VolumeMoveStatus` of a move that was started earlier.
@@ -318,7 +329,7 @@ pub async fn restore(
         }
         drop(messages.send(VolumeMessage { end: true, ..VolumeMessage::default() }).await);
     };
-    let restore = async {
+    let restore = async move {
         let replicated = api.cluster.manager()?;
         let store = replicated.read().await?;
         let node = locate(&api, &store, &name, &params, "node").await?.ok_or_else(|| {
@@ -363,5 +374,6 @@ pub async fn restore(
         };
         Ok(Json(VolumeRestored { node: store.hostname(node), stopped, restarted, previous, lacks_digest }))
     };
-    tokio::join!(read, restore).1
+    // The stopped tasks must be restarted even if the client disconnects.
+    tokio::join!(read, detach(restore)).1
 }

@@ -11,8 +11,8 @@ use mesh_runtime::images::transfer::{Receiver, channel};
 use mesh_runtime::volume::VolumeSpec;
 use mesh_runtime::volume::transfer::{MoveId, NamedVolume, Restored};
 use tonic::{Status, Streaming};
-use tracing::Instrument;
 
+use crate::cluster::change::detach;
 use crate::cluster::nodes::expect_message;
 use crate::cluster::wire::Messages;
 use crate::docker::DockerApi;
@@ -59,14 +59,6 @@ async fn input(mut messages: Streaming<VolumeMessage>) -> Result<(VolumeRequest,
         }
     });
     Ok((request, receiver))
-}
-
-/// Runs `work` to completion, even if the returned future is dropped.
-fn detach<T: Send + 'static>(
-    work: impl Future<Output = Result<T, RuntimeError>> + Send + 'static,
-) -> impl Future<Output = Result<T, ApiError>> {
-    let work = tokio::spawn(work.in_current_span());
-    async { Ok(work.await.map_err(|error| ApiError::Cluster { message: error.to_string(), retry: true })??) }
 }
 
 /// Runs `work` and streams its output, which arrives on `data`, as gRPC messages. The stream finishes with an end
