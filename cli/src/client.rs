@@ -31,6 +31,8 @@ pub struct ImageOptions {
     pub login: Option<Login>,
     /// Whether to store the image name as it is, instead of pinning it to a digest.
     pub no_resolve: bool,
+    /// The stack deployment that the request belongs to, from its plan.
+    pub deployment: Option<u64>,
 }
 
 impl ImageOptions {
@@ -38,12 +40,18 @@ impl ImageOptions {
     /// stored for the image's registry.
     pub fn new(spec: &ServiceSpec, with_registry_auth: bool, no_resolve: bool) -> Self {
         let container = spec.task_template.container_spec.as_ref().filter(|_| with_registry_auth);
-        Self { login: container.and_then(|it| ConfigFile::of_user().find(&it.image)), no_resolve }
+        Self {
+            login: container.and_then(|it| ConfigFile::of_user().find(&it.image)),
+            no_resolve,
+            deployment: None,
+        }
     }
 
-    /// Returns the query parameter for these options, preceded by `separator`, or an empty string for the defaults.
+    /// Returns the query parameters for these options, preceded by `separator`, or an empty string for the defaults.
     fn query(&self, separator: char) -> String {
-        if self.no_resolve { format!("{separator}noResolveImage=1") } else { String::new() }
+        let deployment = self.deployment.map(|id| format!("&deployment={id}")).unwrap_or_default();
+        let image = if self.no_resolve { "&noResolveImage=1" } else { "" };
+        format!("{image}{deployment}").replacen('&', &separator.to_string(), 1)
     }
 }
 

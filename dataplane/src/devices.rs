@@ -224,7 +224,8 @@ impl Devices {
         }
         let wanted = routes(device);
         for present in inside.routes().await? {
-            if is_managed(&present, name) && !wanted.contains(&present) {
+            // The interface that takes over the default route replaces it, so that the task is never without one.
+            if is_dns_route(&present, name) && !wanted.contains(&present) {
                 inside.delete_route(&present).await?;
             }
         }
@@ -309,8 +310,9 @@ async fn read_task_end(
     }
     let addresses: Vec<IpNet> =
         inside.addresses(device).await?.into_iter().filter(|address| address.addr().is_ipv4()).collect();
-    let routes: BTreeSet<Route> =
-        inside.routes().await?.into_iter().filter(|route| is_managed(route, device)).collect();
+    let is_managed =
+        |it: &Route| is_dns_route(it, device) || (it.link == device && it.destination.prefix_len() == 0);
+    let routes: BTreeSet<Route> = inside.routes().await?.into_iter().filter(is_managed).collect();
     // Report the task's default route as missing if its interface lacks strict reverse path filtering (`rp_filter`). A
     // missing route makes the dataplane reconfigure the interface, which also enables `rp_filter`.
     let is_filtered =
@@ -351,8 +353,37 @@ async fn configure_interface(inside: &Netlink, device: &EndpointDevice) -> Resul
     if device.dns_route {
         sysctl::write_existing(inside.netns(), &[(&format!("net/ipv4/conf/{name}/route_localnet"), "1")])?;
     }
+    // The first interface of a task, which has the DNS route, has no predecessor.
+    if device.gateway.is_some() && !device.dns_route {
+        keep_previous_route(inside, name).await?;
+    }
     for route in routes(device) {
         inside.set_route(&route).await?;
+    }
+    Ok(())
+}
+
+/// Keeps a running task's outgoing connections on their interface when `successor` takes over the default route. The
+/// eBPF programs accept each of a task's addresses only on its own interface.
+async fn keep_previous_route(inside: &Netlink, successor: &str) -> Result<(), DeviceError> {
+    let routes = inside.routes().await?;
+    let address = async |route: &Route| {
+        let mut addresses = inside.addresses(&route.link).await?.into_iter();
+        Ok::<_, NetlinkError>(
+            addresses.find_map(|it| if let IpNet::V4(net) = it { Some(net.addr()) } else { None }),
+        )
+    };
+    let previous = routes.iter().find(|route| route.destination.prefix_len() == 0 && route.link != successor);
+    let Some(previous) = previous else { return Ok(()) };
+    // With routing rules, the loopback route in the `local` table would take precedence over this route.
+    let resolver = Ipv4Addr::from(DOCKER_DNS_SERVER);
+    if let Some(route) = routes.iter().find(|route| route.destination == host_route(resolver))
+        && let Some(source) = address(route).await?
+    {
+        inside.set_priority_route(resolver, &route.link, source).await?;
+    }
+    if let Some(source) = address(previous).await? {
+        inside.set_source_route(source, previous).await?;
     }
     Ok(())
 }
@@ -363,11 +394,8 @@ fn routes(device: &EndpointDevice) -> Vec<Route> {
     default.into_iter().chain(dns_routes(&device.inside).into_iter().filter(|_| device.dns_route)).collect()
 }
 
-/// Returns whether the dataplane manages `route`: the default route or a DNS server route through `device`. The kernel
-/// manages the connected routes.
-fn is_managed(route: &Route, device: &str) -> bool {
-    let to_dns = dns_routes(device).iter().any(|ours| ours.destination == route.destination);
-    route.link == device && (route.destination.prefix_len() == 0 || to_dns)
+fn is_dns_route(route: &Route, device: &str) -> bool {
+    route.link == device && dns_routes(device).iter().any(|ours| ours.destination == route.destination)
 }
 
 /// Returns the /32 routes to the DNS server and to Docker's resolver address, 127.0.0.11. The route to 127.0.0.11 takes

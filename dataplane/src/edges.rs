@@ -1,7 +1,7 @@
 //! Reads the service map's traffic counters ([`mesh_abi::edge`]). An edge is the traffic from one caller to one target.
 //! This module resolves both ends of each edge to names, and deletes idle edges.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -9,14 +9,18 @@ use std::time::{Duration, Instant};
 use aya::maps::{Array, MapData};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
-use mesh_abi::conntrack::UDP;
-use mesh_abi::edge::{Counter, EDGES_LEN, EdgeCounters, EdgeKey, EdgeUsage, OUTSIDE, Quota, Target};
+use mesh_abi::conntrack::{Direction, ENDING, Flow, FlowKey, Kind, State, UDP};
+use mesh_abi::edge::{
+    Counter, EDGES_LEN, EdgeCounters, EdgeKey, EdgeUsage, OUTSIDE, Quota, Target, TaskCounter, TaskCounters,
+    client_group,
+};
 use mesh_abi::map;
-use mesh_traffic::{Counts, Edge, Party, Sample};
+use mesh_traffic::{Counts, Edge, Party, Sample, WAITING_AFTER};
 use tokio::sync::watch;
 
 use crate::bpf::maps::Hash;
 use crate::bpf::pins::{BpfMapError, Pins};
+use crate::clock::monotonic_now;
 use crate::desired::{DesiredState, Endpoint, EndpointId};
 use crate::reconciler::Applied;
 
@@ -55,17 +59,13 @@ impl Workloads {
         let previous = std::mem::replace(&mut table.endpoints, state.endpoints.clone());
         for difference in previous.diff(&state.endpoints) {
             if let DiffItem::Add(_, new) | DiffItem::Update { new: (_, new), .. } = difference {
-                let name = new
-                    .service
-                    .clone()
-                    .map_or((Party::Container, 0), |name| (Party::Service(name), new.version));
-                table.names.insert(new.workload(), name);
+                table.names.insert(new.workload(), party(new));
             }
         }
     }
 
     fn get(&self, workload: u64) -> Option<(Party, u64)> {
-        if workload == OUTSIDE {
+        if workload == OUTSIDE || client_group(workload) != 0 {
             Some((Party::Outside, 0))
         } else {
             self.lock().names.get(&workload).cloned()
@@ -84,7 +84,10 @@ impl Workloads {
 pub struct EdgeReader {
     edges: Hash<EdgeKey, EdgeCounters>,
     quotas: Hash<u64, EdgeUsage>,
+    tasks: Hash<u32, TaskCounters>,
+    flows: Hash<FlowKey, Flow>,
     applied: watch::Receiver<Applied>,
+    previous_tasks: HashMap<u32, TaskCounters>,
     /// The counters at the previous reading, and the time at which they last changed.
     previous: HashMap<EdgeKey, (Box<EdgeCounters>, Instant)>,
     workloads: Workloads,
@@ -102,7 +105,18 @@ impl EdgeReader {
         let (edges, quotas) = (Hash::open(pins, map::EDGES)?, Hash::open(pins, map::EDGE_QUOTAS)?);
         let (mut previous, now) = (HashMap::new(), Instant::now());
         edges.walk(|key, counters| previous.insert(key, (Box::new(counters), now)).is_none())?;
-        Ok(Self { edges, quotas, applied, previous, workloads, pruned: now })
+        let (tasks, flows) = (Hash::open(pins, map::TASK_TRAFFIC)?, Hash::open(pins, map::FLOWS)?);
+        Ok(Self {
+            previous_tasks: tasks.read_all()?,
+            edges,
+            quotas,
+            tasks,
+            flows,
+            applied,
+            previous,
+            workloads,
+            pruned: now,
+        })
     }
 
     /// Returns whether the `EDGES` map was full when it was last read. While the map is full, traffic on new service
@@ -140,11 +154,71 @@ impl EdgeReader {
             };
             let edge =
                 Edge { caller: self.workloads.get(key.caller)?.0, target, port: key.port, udp: is_udp(&key) };
-            Some(Sample { edge, version, counts })
+            Some(Sample { edge, version, client: client_group(key.caller), counts })
         };
-        let samples = changed.into_iter().filter_map(sample).collect();
+        let mut samples: Vec<_> = changed.into_iter().filter_map(sample).collect();
+        self.read_tasks(&mut samples)?;
         self.delete_idle_edges(now)?;
         Ok(samples)
+    }
+
+    /// Appends the traffic of each task since the previous call. Responses below 500 are all counted as 2xx.
+    fn read_tasks(&mut self, samples: &mut Vec<Sample>) -> Result<(), BpfMapError> {
+        let previous = std::mem::replace(&mut self.previous_tasks, self.tasks.read_all()?);
+        let endpoints = self.workloads.lock().endpoints.clone();
+        for (id, new) in &self.previous_tasks {
+            let old = previous.get(id).copied().unwrap_or_default();
+            let count = |it: TaskCounter| new.counts[it as usize].saturating_sub(old.counts[it as usize]);
+            match endpoints.get(id) {
+                None if old == *new => self.tasks.remove(id)?,
+                Some(endpoint) if old != *new => {
+                    let responses = [0, count(TaskCounter::Served), 0, 0, count(TaskCounter::ServerErrors)];
+                    let counts =
+                        Counts { opened: count(TaskCounter::Opened), responses, ..Counts::default() };
+                    samples.push(Sample { edge: task_edge(endpoint), version: 0, client: 0, counts });
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the numbers of open and waiting TCP connections for each edge and task. Walks the conntrack table.
+    pub fn gauges(&self) -> Result<Vec<Sample>, BpfMapError> {
+        #[expect(clippy::cast_possible_truncation, reason = "`Flow::sent_at` has only the low 32 bits")]
+        let now = (monotonic_now() / 1000) as u32;
+        let mut groups = HashMap::<_, Counts>::new();
+        self.flows.walk(|key, flow| {
+            let is = |kind: Kind| flow.kind == kind as u8;
+            let is_open = flow.state == State::Established as u8 && flow.flags & ENDING == 0;
+            if is_open && flow.direction == Direction::Forward as u8 && !is(Kind::Remote) {
+                let caller = (!is(Kind::Published)).then_some(flow.opener);
+                let address = is(Kind::Egress).then_some(key.tuple.dst.get());
+                let counts =
+                    groups.entry((caller, flow.backend, address, flow.rewrite.dport.get())).or_default();
+                // A request that was sent during the walk has a negative age.
+                let age = u128::try_from(now.wrapping_sub(flow.sent_at).cast_signed()).unwrap_or(0);
+                counts.open += 1;
+                counts.waiting += u64::from(flow.awaits_response() && age >= WAITING_AFTER.as_micros());
+            }
+            true
+        })?;
+        let (endpoints, mut edges) = (self.workloads.lock().endpoints.clone(), BTreeMap::<_, Counts>::new());
+        for ((caller, backend, address, port), counts) in groups {
+            let caller = caller.map_or(Some(Party::Outside), |id| Some(party(endpoints.get(&id)?).0));
+            let Some((caller, backend)) = caller.zip(endpoints.get(&backend)) else { continue };
+            let (target, version) = if let Some(address) = address {
+                (Party::External(Ipv4Addr::from(address).to_string()), 0)
+            } else {
+                edges.entry((task_edge(backend), 0)).or_default().add(&counts);
+                party(backend)
+            };
+            edges.entry((Edge { caller, target, port, udp: false }, version)).or_default().add(&counts);
+        }
+        Ok(edges
+            .into_iter()
+            .map(|((edge, version), counts)| Sample { edge, version, client: 0, counts })
+            .collect())
     }
 
     fn delete_idle_edges(&mut self, now: Instant) -> Result<(), BpfMapError> {
@@ -177,6 +251,15 @@ impl EdgeReader {
         }
         Ok(())
     }
+}
+
+/// Returns the service of an endpoint's task, and the task's spec version.
+fn party(endpoint: &Endpoint) -> (Party, u64) {
+    endpoint.service.clone().map_or((Party::Container, 0), |name| (Party::Service(name), endpoint.version))
+}
+
+fn task_edge(endpoint: &Endpoint) -> Edge {
+    Edge { caller: party(endpoint).0, target: Party::Task(endpoint.task.clone()), port: 0, udp: false }
 }
 
 fn is_udp(key: &EdgeKey) -> bool {

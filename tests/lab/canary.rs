@@ -2,6 +2,7 @@
 //! traffic and a change of leader.
 
 use std::io::{Error, ErrorKind};
+use std::net::TcpStream;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
 use std::thread;
@@ -12,6 +13,7 @@ use serde_json::Value;
 use crate::failover::{StopOnDrop, leader};
 use crate::harness::{Lab, count, node_name};
 use crate::ingress::on;
+use crate::keep_alive::succeeds;
 use crate::traffic::{paced, whoami};
 
 /// Number of requests per second that all clients send together.
@@ -91,6 +93,35 @@ fn failing_canary_stops_receiving_traffic_within_five_seconds() {
     assert!(tasks.stderr.contains("Canary analysis of web failed"), "{tasks:?}");
     let events = lab.must("events --since 10m --until 0s --filter service=web");
     assert!(events.contains("canary=failed") && events.contains("failed on the new version"), "{events}");
+}
+
+/// Only one connection of the pool reaches the canary, and the client never closes a connection by itself.
+#[test]
+fn failing_canary_behind_keep_alive_connections_leaves_the_traffic() {
+    let lab = Lab::up("poolcan", 1);
+    create_web(&lab, "25%", "--rollback-monitor 1s");
+    let connect = || lab.client(|| TcpStream::connect(on(1, 8080))).unwrap();
+    let mut pool = vec![connect(), connect(), connect()];
+    lab.must("service update -d --env-add WHOAMI_FAIL_PERCENT=100 web");
+    pool.push(lab.wait("a connection to the canary", || {
+        let mut stream = connect();
+        (!succeeds(&mut stream).unwrap()).then_some(stream)
+    }));
+    let (begun, mut exposure) = (Instant::now(), Duration::ZERO);
+    lab.wait("the update to be rolled back", || {
+        for stream in &mut pool {
+            match succeeds(stream) {
+                Ok(true) => {}
+                Ok(false) => exposure = begun.elapsed(),
+                Err(_) => *stream = connect(),
+            }
+        }
+        (lab.cluster("/services/web")["UpdateStatus"]["State"] == "rollback_completed").then_some(())
+    });
+    println!("requests failed for {exposure:?}; {}", analysis(&lab));
+    // The limit is doubled, because this test runs beside other labs.
+    assert!(exposure <= 2 * MAX_EXPOSURE);
+    assert!(pool.iter_mut().all(|stream| succeeds(stream).unwrap()));
 }
 
 /// Every second update starts while the database, which both versions need, is unreachable. A second outage follows

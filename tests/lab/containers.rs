@@ -49,8 +49,8 @@ fn logs_of_all_tasks_are_available_from_any_manager() {
     following.kill().unwrap();
     following.wait().unwrap();
 
-    // A task's logs remain available after it has stopped.
-    lab.ctl(&["service", "scale", "web=3"]).ok();
+    // A task's logs remain available after it has been replaced.
+    lab.must("service update --force --update-parallelism 0 web");
     let log = lab.ctl(&["logs", "--raw", &fourth.id]).ok();
     assert!(log.starts_with("whoami: listening"), "{log}");
 }

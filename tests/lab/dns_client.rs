@@ -18,6 +18,12 @@ pub fn addresses(name: &str) -> Vec<Ipv4Addr> {
 /// data of each answer record.
 #[track_caller]
 pub fn query(name: &str, kind: u16) -> (u8, Vec<Vec<u8>>) {
+    query_at(SERVER, name, kind)
+}
+
+/// Sends a query like [`query`] to `server`.
+#[track_caller]
+pub fn query_at(server: (Ipv4Addr, u16), name: &str, kind: u16) -> (u8, Vec<Vec<u8>>) {
     let mut question = vec![0x12, 0x34, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
         question.push(u8::try_from(label.len()).unwrap());
@@ -28,7 +34,7 @@ pub fn query(name: &str, kind: u16) -> (u8, Vec<Vec<u8>>) {
     question.extend([0, 1]);
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-    socket.connect(SERVER).unwrap();
+    socket.connect(server).unwrap();
     socket.send(&question).unwrap();
     let mut answer = [0; 4096];
     let length = socket.recv(&mut answer).unwrap_or_else(|error| panic!("no answer for {name}: {error}"));

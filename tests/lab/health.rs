@@ -108,6 +108,26 @@ fn unhealthy_task_gets_no_connections_until_it_recovers() {
     assert!(!ps().contains("health check failed"), "{}", ps());
 }
 
+#[test]
+fn last_backend_keeps_serving_after_failed_health_check() {
+    let lab = Lab::up("lastone", 2);
+    lab.must(
+        "service create -q --name web -p 8080:80 --health-interval 500ms --health-retries 1000 mesh/whoami:1",
+    );
+    let task = lab.running("web").remove(0);
+    for (status, event) in [(503, "task_failing"), (200, "task_recovered")] {
+        set_health(&lab, &task, status);
+        lab.wait(&format!("the event {event}"), || {
+            lab.client(|| whoami(on(task.node, 8080))).unwrap();
+            lab.must("events --since 10m --until 0s").contains(event).then_some(())
+        });
+        lab.wait_converged();
+        for node in 1..=2 {
+            assert_eq!(lab.client(|| whoami(on(node, 8080))).unwrap()["task"], task.id, "after {event}");
+        }
+    }
+}
+
 /// A task that stays unhealthy fails. Its error contains `unhealthy container` and the health check's output. The
 /// restart policy then replaces the task.
 #[test]

@@ -82,6 +82,18 @@ fn connection(
     Ok(())
 }
 
+/// Sends one request on `stream` and leaves the connection open. Returns whether the response had the status 200.
+pub fn succeeds(stream: &mut TcpStream) -> io::Result<bool> {
+    stream.set_read_timeout(Some(IO_TIMEOUT))?;
+    stream.write_all(b"GET / HTTP/1.1\r\nHost: web\r\n\r\n")?;
+    match receive(stream) {
+        Ok(Received::Response(..)) => Ok(true),
+        Ok(Received::Fin) => Err(ErrorKind::UnexpectedEof.into()),
+        Err(error) if error.kind() == ErrorKind::InvalidData => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
 /// Reads one response or the end of the stream. Fails on a truncated or unexpected response.
 fn receive(stream: &mut TcpStream) -> io::Result<Received> {
     let (mut text, mut piece) = (String::new(), [0; 4096]);
@@ -120,6 +132,6 @@ fn parse_response(text: &str) -> io::Result<Option<Received>> {
     let task = body.lines().find_map(|line| line.strip_prefix("task="));
     match task.filter(|_| head.starts_with("HTTP/1.1 200")) {
         Some(task) => Ok(Some(Received::Response(task.to_owned(), header("connection") == Some("close")))),
-        None => Err(io::Error::other(format!("unexpected response {text:?}"))),
+        None => Err(io::Error::new(ErrorKind::InvalidData, format!("unexpected response {text:?}"))),
     }
 }

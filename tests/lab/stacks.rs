@@ -6,6 +6,8 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 
 use crate::harness::{CmdOutput, Lab, meshctl_stdin};
+use crate::ingress::{on, task_ids};
+use crate::traffic::whoami;
 
 /// An arbitrary existing file, used as the content of the secret and the config.
 const CONTENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
@@ -120,4 +122,41 @@ fn stack_can_be_deployed_updated_listed_and_removed() {
     assert!(tasks.as_array().unwrap().iter().all(|task| task["Status"]["State"] != "running"), "{tasks}");
     let networks = lab.ctl(&["network", "ls", "--filter", "scope=swarm", "--format", "{{.Name}}"]).ok();
     assert_eq!(networks, "ingress\n");
+}
+
+#[test]
+fn stack_rollback_restores_previous_deployment_without_rerunning_jobs() {
+    let lab = Lab::up("stackrb", 1);
+    let deploy = |version: u8| {
+        let image = format!("image: 'mesh/whoami:{version}'");
+        let quick = "deploy: {update_config: {monitor: 1s}, rollback_config: {monitor: 1s}}";
+        let file = format!(
+            "services:
+  db: {{image: 'mesh/whoami:1'}}
+  api: {{{image}, {quick}, ports: ['8080:80']}}
+  web: {{{image}, {quick}, ports: ['8081:80'], depends_on: [api]}}
+  migrate:
+    {image}
+    environment: {{WHOAMI_EXIT_AFTER: 100ms, WHOAMI_EXIT_CODE: '0'}}
+    healthcheck: {{disable: true}}
+    deploy: {{mode: replicated-job}}
+"
+        );
+        meshctl_stdin(&lab.socket(1), &["stack", "deploy", "--detach=false", "-c", "-", "shop"], &file).ok();
+    };
+    let versions = || lab.client(|| [8080, 8081].map(|port| whoami(on(1, port)).unwrap()["version"].clone()));
+    let untouched = || (task_ids(&lab, "shop_db"), lab.api(1, "/services/shop_migrate")["JobStatus"].take());
+    deploy(1);
+    deploy(2);
+    assert_eq!(versions(), ["2"; 2]);
+    let before = untouched();
+    assert!(before.1.is_object(), "{before:?}");
+
+    let rollback = lab.ctl(&["stack", "rollback", "shop"]);
+    assert!(rollback.code == 0 && rollback.stderr.contains("shop_migrate is a job"), "{rollback:?}");
+    assert_eq!(versions(), ["1"; 2]);
+    assert_eq!(untouched(), before);
+
+    let again = lab.ctl(&["stack", "rollback", "shop"]);
+    assert!(again.code == 1 && again.stderr.contains("no previous deployment"), "{again:?}");
 }

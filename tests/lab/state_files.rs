@@ -103,6 +103,7 @@ const FILES: &[(Subject, &str, Outcome)] = &[
     (Worker, "data/native/volumes/*/_data/** data/native/tasks/** run/tasks/*/oci/**", Unchecked),
     (Worker, "data/native/layers/** data/native/images/layers/*/tree/**", Unchecked),
     (Manager, "data/cluster/raft/state.born data/cluster/raft/state.reserve", Harmless),
+    (Manager, "run/manager-started", Harmless),
     (Manager, "data/cluster/raft/state.redb", Repaired),
     (Manager, "data/cluster/identity/manager.keys", REJOIN),
     (OnlyManager, "run/docker/*/started.json data/docker/images/write.lock", Harmless),

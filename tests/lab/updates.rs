@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Write};
-use std::net::SocketAddrV4;
+use std::net::{SocketAddrV4, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Mutex;
@@ -17,7 +17,7 @@ use serde_json::Value;
 use crate::failover::StopOnDrop;
 use crate::harness::{Lab, count, node_name};
 use crate::ingress::{on, task_ids};
-use crate::keep_alive::{KeepAliveResults, live};
+use crate::keep_alive::{KeepAliveResults, live, succeeds};
 use crate::traffic::{Load, assert_no_failures, load, responders, whoami};
 
 const NODES: u8 = 3;
@@ -245,4 +245,24 @@ fn assert_drained(longs: &[KeepAliveResults], retired: &Retired) {
         "a connection was closed only {least:?} after the shutdown of its task was requested"
     );
     assert!(delays.len() > KEEP_ALIVE_CLIENTS, "too few connections were closed for a meaningful test");
+}
+
+#[test]
+fn update_waits_for_old_task_and_reports_forced_kill() {
+    let lab = Lab::up("forced", 1);
+    lab.must(
+        "service create -q --name web -p 8080:80 --update-order start-first --update-monitor 100ms \
+         --label mesh.drain=1s --stop-grace-period 3s -e WHOAMI_SHUTDOWN_DELAY=5m mesh/whoami:1",
+    );
+    let mut pool = lab.client(|| [on(1, 8080); 2].map(|to| TcpStream::connect(to).unwrap()));
+    assert!(pool.iter_mut().all(|stream| succeeds(stream).unwrap()));
+    let update = lab.ctl(&["service", "update", "--env-rm", "WHOAMI_SHUTDOWN_DELAY", "web"]);
+    assert!(pool.iter_mut().all(|stream| succeeds(stream).is_err()), "the old task still responds");
+    let report = "killed after the grace period with 2 open connections";
+    assert!(update.code == 0 && update.stderr.contains(report), "{update:?}");
+    let tasks = lab.must("service ps --no-trunc web");
+    assert!(tasks.contains(report), "{tasks}");
+    lab.wait("the event task_killed", || {
+        lab.must("events --since 10m --until 0s").contains("task_killed").then_some(())
+    });
 }

@@ -2,9 +2,9 @@
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-use crate::dns_client::addresses;
+use crate::dns_client::{addresses, query_at};
 use crate::harness::Lab;
-use crate::ingress::task_ids;
+use crate::ingress::{on, task_ids};
 use crate::traffic::{responders, whoami, whoami_udp};
 
 #[test]
@@ -52,4 +52,31 @@ fn task_reaches_itself_through_own_vip() {
         assert!(addresses("nothing.of.this.name").is_empty());
         assert_ne!(addresses("web"), vec![Ipv4Addr::UNSPECIFIED]);
     });
+}
+
+#[test]
+fn publishing_first_port_keeps_the_task_and_its_dns() {
+    let lab = Lab::up("latepub", 2);
+    lab.must("network create -d overlay app");
+    for (name, options, port) in [("web", "--network app", 8080), ("alone", "", 8081)] {
+        lab.must(&format!("service create -q --name {name} {options} mesh/whoami:1"));
+        let task = lab.running(name).remove(0);
+        // A task without a network cannot resolve `web`, but it must still get a reply.
+        let resolve = || lab.inside_task(task.node, &task.id, || addresses("web"));
+        let vips = resolve();
+        assert_eq!(vips.len(), usize::from(name == "web"));
+        lab.must(&format!("service update -q --publish-add {port}:80 {name}"));
+        for node in 1..=2 {
+            let reply = lab.client(|| whoami(on(node, port))).unwrap();
+            assert_eq!(reply["task"], task.id, "{name} through n{node}");
+        }
+        assert_eq!(task_ids(&lab, name), [task.id.clone()].into());
+        assert_eq!(resolve(), vips, "{name}");
+        let docker_resolver = (Ipv4Addr::new(127, 0, 0, 11), 53);
+        let (_, answers) = lab.inside_task(task.node, &task.id, || query_at(docker_resolver, "web", 1));
+        assert_eq!(answers.len(), vips.len(), "{name}");
+        for vip in vips {
+            lab.inside_task(task.node, &task.id, || whoami(SocketAddrV4::new(vip, 80))).unwrap();
+        }
+    }
 }

@@ -7,7 +7,10 @@ use aya::maps::{Array, MapData};
 use mesh_abi::addressing::task_mac;
 use mesh_abi::conntrack::{REFUSED, TCP};
 use mesh_abi::drop::DropReason;
-use mesh_abi::edge::{DENIED_WINDOW, EdgeCounters, EdgeKey, EdgeUsage, OUTSIDE, Quota, Target};
+use mesh_abi::edge::{
+    ABANDONED_AFTER, DENIED_WINDOW, EdgeCounters, EdgeKey, EdgeUsage, OUTSIDE, Quota, Target, TaskCounter,
+    TaskCounters, client_group,
+};
 use mesh_abi::map;
 use mesh_abi::meter::{METERS_LEN, Meter};
 use mesh_abi::net::Endpoint;
@@ -33,6 +36,9 @@ fn world() -> World {
     }
     for (key, _) in world.all::<u64, EdgeUsage>(map::EDGE_QUOTAS) {
         world.remove::<u64, EdgeUsage>(map::EDGE_QUOTAS, &key);
+    }
+    for (id, _) in world.all::<u32, TaskCounters>(map::TASK_TRAFFIC) {
+        world.remove::<u32, TaskCounters>(map::TASK_TRAFFIC, &id);
     }
     for (id, endpoint) in world.all::<u32, Endpoint>(map::ENDPOINTS_BY_ID) {
         world.endpoint(Endpoint { workload: workload(id), ..endpoint });
@@ -173,6 +179,49 @@ fn request_is_not_aborted_if_the_client_closes_first() {
 }
 
 #[test]
+fn request_is_abandoned_only_if_the_client_closes_after_waiting() {
+    let (short, long) = (ABANDONED_AFTER / 2, ABANDONED_AFTER * 2);
+    for flags in [FIN, RST] {
+        for (has_request, waited, expected) in [(true, long, 1), (true, short, 0), (false, long, 0)] {
+            let mut connection = Connection::open(world(), [1000, 5000]);
+            connection.exchange(200);
+            connection.send(0, ACK, if has_request { REQUEST } else { b"" });
+            connection.world.loaded.clock.advance(Duration::from_micros(waited.into()));
+            (0..2).for_each(|_| connection.send(0, flags | ACK, b""));
+            let counts = ann_to_bob(&mut connection.world);
+            let failures = [counts.abandoned, counts.failed_connections, counts.aborted];
+            assert_eq!(failures, [expected, expected, 0], "{flags} {has_request} {waited}");
+        }
+    }
+}
+
+#[test]
+fn websocket_that_the_server_closes_normally_is_not_a_failure() {
+    let mut connection = Connection::open(world(), [1000, 5000]);
+    connection.exchange(101);
+    // The client's Close frame is the last data, and gets no reply (RFC 6455 section 5.5.1).
+    connection.send(1, ACK, b"\x88\x00");
+    connection.send(0, ACK, b"\x88\x80mask");
+    connection.send(1, FIN | ACK, b"");
+    connection.send(0, FIN | ACK, b"");
+    let counts = ann_to_bob(&mut connection.world);
+    assert_eq!(counts.responses, [1, 0, 0, 0, 0]);
+    assert_eq!([counts.aborted, counts.abandoned, counts.failed_connections], [0; 3]);
+}
+
+#[test]
+fn connections_and_responses_are_counted_for_the_serving_task() {
+    let mut connection = Connection::open(world(), [1000, 5000]);
+    for status in [200, 500, 404, 503, 301] {
+        connection.exchange(status);
+    }
+    let counters = [TaskCounter::Opened, TaskCounter::Served, TaskCounter::ServerErrors];
+    let tasks = connection.world.all::<u32, TaskCounters>(map::TASK_TRAFFIC).into_iter();
+    let counted: Vec<_> = tasks.map(|(id, task)| (id, counters.map(|it| task.counts[it as usize]))).collect();
+    assert_eq!(counted, [(BOB, [1, 3, 2])]);
+}
+
+#[test]
 fn caller_at_edge_quota_is_counted_on_overflow_edge() {
     let mut world = world();
     world.put(map::EDGE_QUOTAS, workload(ANN), EdgeUsage { edges: [0, 0, Quota::Internal.limit()] });
@@ -280,5 +329,5 @@ fn port_scan_and_syn_flood_cannot_fill_service_map() {
         connection.world.all::<EdgeKey, EdgeCounters>(map::EDGES).len(),
         2 + Quota::Unanswered.limit() as usize
     );
-    assert!(edges.keys().all(|(caller, ..)| *caller != OUTSIDE));
+    assert!(edges.keys().all(|(caller, ..)| *caller != OUTSIDE && client_group(*caller) == 0));
 }

@@ -1,9 +1,13 @@
 //! Tests for load balancing and NAT through VIPs.
 
+use std::collections::BTreeSet;
+
+use aya::maps::{MapData, PerCpuArray, PerCpuValues};
 use mesh_abi::conntrack::{Direction, Flow, FlowKey, Kind, State};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::map;
+use mesh_abi::net::{EndpointKey, Frontend};
 use mesh_abi::record::Event;
 
 use crate::packet::{ACK, FIN, RST, SYN, error, syn, tcp, udp};
@@ -192,6 +196,22 @@ fn vip_balances_new_flows_round_robin() {
     selected.sort_unstable();
     selected.dedup();
     assert_eq!(selected.len(), 3, "every backend should be selected");
+}
+
+#[test]
+fn round_robin_starts_at_random_backend() {
+    let mut world = World::new();
+    world.vip(&[ANN, BOB, RIA]);
+    let index = world.all::<EndpointKey, Frontend>(map::VIPS)[0].1.round_robin;
+    let mut selected = BTreeSet::new();
+    // The chance that 64 random starts miss a backend is below one in ten billion.
+    for port in 40_000..40_064 {
+        let mut counters: PerCpuArray<&mut MapData, u32> = world.map(map::ROUND_ROBIN);
+        let zeros = vec![0_u32; counters.get(&index, 0).unwrap().len()];
+        counters.set(index, PerCpuValues::try_from(zeros).unwrap(), 0).unwrap();
+        selected.insert(world.task(ANN_IF, &syn(&format!("10.0.1.10:{port}"), VIP_PORT)).destination());
+    }
+    assert_eq!(selected.len(), 3, "{selected:?}");
 }
 
 #[test]

@@ -21,7 +21,9 @@ pub struct Learned {
 /// Returns whether the edge's target has sent data or accepted a TCP connection. A UDP flow without a reply does not
 /// count, because the target's node may have denied it.
 fn has_passed(edge: &MapEdge) -> bool {
-    edge.traffic.received != 0 || (edge.traffic.opened != 0 && edge.protocol == "tcp")
+    edge.traffic.received != 0
+        || edge.traffic.open != 0
+        || (edge.traffic.opened != 0 && edge.protocol == "tcp")
 }
 
 /// Quotes `text` as a YAML string that Compose does not interpolate.
@@ -128,7 +130,13 @@ mod tests {
             udp(one_way),
             edge("shop_db", "(other)", 0),
         ];
-        let map = ServiceMap { observed_seconds: 7300, edges, warnings: vec!["node n2 is down".to_owned()] };
+        let map = ServiceMap {
+            observed_seconds: 7300,
+            edges,
+            warnings: vec!["node n2 is down".to_owned()],
+            tasks: Vec::new(),
+            skews: Vec::new(),
+        };
         let services = ["shop_web", "shop_db"].map(str::to_owned);
         let Learned { file, notes } = labels("shop", &services, &map, None);
         let expected = r#"

@@ -3,10 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use mesh_api::map::{EdgeTraffic, MapEdge, MapParty};
+use mesh_api::map::{EdgeRequests, EdgeTraffic, MapEdge, MapParty};
 
 /// The placeholder shown for a metric that cannot be measured.
 pub const NOT_MEASURED: &str = "not measured";
+
+/// Time after which a request counts as waiting.
+const WAITING_NANOS: u64 = 2_000_000_000;
 
 /// The health of an edge, service or node, in order of increasing severity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,15 +30,15 @@ impl Health {
     pub(crate) const ALL: [Self; 5] =
         [Self::Good, Self::Unknown, Self::Degraded, Self::Failing, Self::Denied];
 
-    /// Classifies an edge by its denied connections and its success rate.
+    /// Classifies an edge by its denied connections and its success rate. Only measured requests can make it good.
     pub fn of(traffic: &EdgeTraffic) -> Self {
         match traffic.success_rate {
             _ if traffic.denied != 0 => Self::Denied,
             Some(rate) if rate <= 0.95 => Self::Failing,
             Some(rate) if rate <= 0.995 => Self::Degraded,
             None if traffic.refused != 0 => Self::Failing,
-            Some(_) => Self::Good,
-            None => Self::Unknown,
+            Some(_) if traffic.requests.as_ref().is_some_and(|it| doubts(it) == [0; 2]) => Self::Good,
+            _ => Self::Unknown,
         }
     }
 
@@ -49,6 +52,14 @@ impl Health {
             Self::Denied => "denied",
         }
     }
+}
+
+/// Returns the numbers of 4xx responses and of waiting requests, each if it casts doubt on an edge's success rate.
+fn doubts(requests: &EdgeRequests) -> [u64; 2] {
+    let client_errors = requests.responses.get(3).copied().filter(|count| *count > requests.total / 2);
+    // Long waits are normal if the responses take that long too, as with long polling.
+    let waiting = Some(requests.waiting).filter(|_| requests.p99 < Some(WAITING_NANOS));
+    [client_errors, waiting].map(Option::unwrap_or_default)
 }
 
 /// Returns whether the edge stands for DNS queries that have failed.
@@ -101,6 +112,7 @@ impl Summary {
         let traffic = &edge.traffic;
         let requests = traffic.requests.as_ref();
         let or_unmeasured = |text: Option<String>| text.unwrap_or_else(|| NOT_MEASURED.to_owned());
+        let [client_errors, waiting] = requests.map(doubts).unwrap_or_default();
         let failures = [
             ("denied", traffic.denied),
             (if is_lookup(edge) { "no such name" } else { "refused" }, traffic.refused),
@@ -108,6 +120,9 @@ impl Summary {
             ("reset", traffic.reset),
             ("5xx", requests.and_then(|it| it.responses.get(4)).copied().unwrap_or(0)),
             ("no response", requests.map_or(0, |it| it.aborted)),
+            ("abandoned", requests.map_or(0, |it| it.abandoned)),
+            ("waiting", waiting),
+            ("4xx", client_errors),
         ];
         let problems =
             failures.iter().filter(|(_, count)| *count != 0).map(|(name, count)| format!("{name}: {count}"));
@@ -140,6 +155,7 @@ impl Summary {
             _ if has_latency => [rate, format!("{success} · {p50}")],
             Health::Failing | Health::Degraded => [rate, format!("{success} ok")],
             _ if edge.port == 0 => [rate, "other".to_owned()],
+            _ if traffic.open != 0 => [format!("{} open", traffic.open), port],
             _ => [throughput, port],
         }
     }
@@ -196,8 +212,9 @@ pub(crate) fn short_name<'a>(party: &'a MapParty, stack: &str) -> &'a str {
 /// Returns the service with the highest latency excluding its dependencies, and that latency in nanoseconds.
 ///
 /// A service that waits for a slow dependency looks slow too. The estimate is therefore the highest median latency of
-/// its incoming edges, minus the highest median latency of its outgoing edges.
-pub(crate) fn slowest_service(edges: &[MapEdge]) -> Option<(&MapParty, u64)> {
+/// its incoming edges, minus the highest median latency of its outgoing edges. The third value is a dependency whose
+/// latency is not measured, and is therefore part of the estimate.
+pub(crate) fn slowest_service(edges: &[MapEdge]) -> Option<(&MapParty, u64, Option<&MapParty>)> {
     let mut latencies = BTreeMap::<&MapParty, [u64; 2]>::new();
     for edge in edges {
         let Some(p50) = edge.traffic.requests.as_ref().and_then(|requests| requests.p50) else { continue };
@@ -208,7 +225,11 @@ pub(crate) fn slowest_service(edges: &[MapEdge]) -> Option<(&MapParty, u64)> {
         }
     }
     let own = latencies.into_iter().map(|(party, [served, awaited])| (party, served.saturating_sub(awaited)));
-    own.filter(|(party, own)| party.is_service() && *own != 0).max_by_key(|(_, own)| *own)
+    let (party, own) =
+        own.filter(|(party, own)| party.is_service() && *own != 0).max_by_key(|(_, own)| *own)?;
+    let is_unmeasured = |edge: &&MapEdge| edge.traffic.requests.as_ref().is_none_or(|it| it.p50.is_none());
+    let mut outgoing = edges.iter().filter(|edge| edge.caller == *party && edge.target != *party);
+    Some((party, own, outgoing.find(is_unmeasured).map(|edge| &edge.target)))
 }
 
 #[cfg(test)]
@@ -240,6 +261,20 @@ mod tests {
             http_edge("web", "search", 82),
             http_edge("search", "index", 2),
         ];
-        assert_eq!(slowest_service(&edges), Some((&edges[1].target, 80_000_000)));
+        assert_eq!(slowest_service(&edges), Some((&edges[1].target, 80_000_000, None)));
+        let edges = [http_edge("(outside)", "web", 84), edge("web", "db", 5432)];
+        assert_eq!(slowest_service(&edges).unwrap().2, Some(&edges[1].target));
+    }
+
+    #[test]
+    fn edge_is_not_good_while_requests_hang_or_mostly_get_4xx() {
+        let health = |change: fn(&mut EdgeRequests)| {
+            let mut traffic = http_edge("web", "app", 5).traffic;
+            change(traffic.requests.as_mut().unwrap());
+            Health::of(&traffic)
+        };
+        assert_eq!(health(|it| it.responses = vec![0, 5000, 0, 1000, 0]), Health::Good);
+        assert_eq!(health(|it| it.responses = vec![0, 0, 0, 6000, 0]), Health::Unknown);
+        assert_eq!(health(|it| it.waiting = 4), Health::Unknown);
     }
 }

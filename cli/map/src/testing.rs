@@ -15,14 +15,7 @@ pub fn party(name: &str) -> MapParty {
 
 /// Returns a service map edge with non-HTTP traffic at a rate of one TCP connection per second.
 pub fn edge(caller: &str, target: &str, port: u16) -> MapEdge {
-    let traffic = EdgeTraffic {
-        seconds: 60,
-        opened: 60,
-        sent: 600,
-        received: 600,
-        success_rate: Some(1.0),
-        ..EdgeTraffic::default()
-    };
+    let traffic = EdgeTraffic { seconds: 60, opened: 60, sent: 600, received: 600, ..EdgeTraffic::default() };
     MapEdge { caller: party(caller), target: party(target), port, protocol: "tcp".to_owned(), traffic }
 }
 
@@ -30,6 +23,7 @@ pub fn edge(caller: &str, target: &str, port: u16) -> MapEdge {
 pub fn http_edge(caller: &str, target: &str, millis: u64) -> MapEdge {
     let mut edge = edge(caller, target, 80);
     let (p50, p99) = (Some(millis * 1_000_000), Some(millis * 2_000_000));
+    edge.traffic.success_rate = Some(1.0);
     edge.traffic.requests = Some(EdgeRequests {
         total: 6000,
         responses: vec![0, 6000, 0, 0, 0],

@@ -6,10 +6,10 @@ use std::process::Stdio;
 use clap::Args;
 use futures_util::FutureExt;
 use mesh_api::engine::filter::Filters;
-use mesh_api::map::{MapEdge, ServiceMap};
+use mesh_api::map::{MapEdge, ServiceMap, Skew, TaskTraffic};
 use mesh_api::percent_encode;
 use mesh_map::dashboard::Dashboard;
-use mesh_map::summary::Summary;
+use mesh_map::summary::{NOT_MEASURED, Summary};
 use mesh_map::{Daemon, export, learn, terminal};
 
 use crate::client::Client;
@@ -28,7 +28,7 @@ const RESPONSE_MAX: usize = 256 << 20;
 #[command(
     after_help = "RATE counts requests for plain HTTP/1, and connections otherwise. P50 and P99 are the time to the \
                   first byte of a response.\n\nExamples:\n  meshctl map\n  meshctl map shop --since 15m\n  meshctl map \
-                  --watch\n  meshctl map --format dot | dot -Tsvg >map.svg"
+                  --watch\n  meshctl map --tasks web\n  meshctl map --format dot | dot -Tsvg >map.svg"
 )]
 pub struct MapArgs {
     /// Show only the traffic to or from this stack or service
@@ -43,6 +43,9 @@ pub struct MapArgs {
     /// Show a live view, in which you can select a row to see its tasks and flows
     #[arg(short, long, conflicts_with = "format")]
     watch: bool,
+    /// List the requests and connections of each task instead of the edges
+    #[arg(long, conflicts_with_all = ["format", "watch"])]
+    tasks: bool,
 }
 
 /// Arguments of `meshctl dashboard`.
@@ -118,6 +121,7 @@ const FIELDS: &[(&str, &str)] = &[
     ("P50", "P50"),
     ("P99", "P99"),
     ("Throughput", "THROUGHPUT"),
+    ("Open", "OPEN"),
     ("Problems", "PROBLEMS"),
 ];
 
@@ -193,6 +197,7 @@ pub async fn map(args: &MapArgs, client: &Client, output: &mut Output) -> Result
         ));
     }
     match format {
+        _ if args.tasks => list_tasks(&map.tasks, output)?,
         Some("json") => {
             output.json(&serde_json::to_value(&map).map_err(|error| CliError::Output(error.into()))?)?;
         }
@@ -202,11 +207,35 @@ pub async fn map(args: &MapArgs, client: &Client, output: &mut Output) -> Result
             let row = |edge: &MapEdge| {
                 let Summary { port, rate, success, p50, p99, throughput, problems } = Summary::of(edge);
                 let (caller, target) = (edge.caller.name.clone(), edge.target.name.clone());
-                Row::new(FIELDS, [caller, target, port, rate, success, p50, p99, throughput, problems])
+                Row::new(
+                    FIELDS,
+                    [
+                        caller,
+                        target,
+                        port,
+                        rate,
+                        success,
+                        p50,
+                        p99,
+                        throughput,
+                        edge.traffic.open.to_string(),
+                        problems,
+                    ],
+                )
             };
             let list = ListArgs { format: args.format.clone(), ..ListArgs::default() };
-            let columns =
-                &["Caller", "Target", "Port", "Rate", "Success", "P50", "P99", "Throughput", "Problems"];
+            let columns = &[
+                "Caller",
+                "Target",
+                "Port",
+                "Rate",
+                "Success",
+                "P50",
+                "P99",
+                "Throughput",
+                "Open",
+                "Problems",
+            ];
             Listing { fields: FIELDS, columns, rows: map.edges.iter().map(row).collect() }
                 .show(&list, output)?;
             if map.edges.is_empty() && list.is_table() {
@@ -214,7 +243,29 @@ pub async fn map(args: &MapArgs, client: &Client, output: &mut Output) -> Result
             }
         }
     }
+    for Skew { service, message } in map.skews.iter().filter(|_| format.is_none()) {
+        output.note(&format!("{service} has {message}"));
+    }
     Ok(())
+}
+
+fn list_tasks(tasks: &[TaskTraffic], output: &mut Output) -> Result<(), CliError> {
+    const FIELDS: &[(&str, &str)] = &[
+        ("Task", "TASK"),
+        ("Requests", "REQUESTS"),
+        ("Errors", "5XX"),
+        ("Opened", "NEW CONNECTIONS"),
+        ("Open", "OPEN"),
+    ];
+    let row = |it: &TaskTraffic| {
+        let [requests, errors, opened, open] =
+            [it.requests, it.requests.map(|_| it.server_errors), Some(it.opened), Some(it.open)]
+                .map(|count| count.map_or_else(|| NOT_MEASURED.to_owned(), |count| count.to_string()));
+        Row::new(FIELDS, [it.task.clone(), requests, errors, opened, open])
+    };
+    let columns = &["Task", "Requests", "Errors", "Opened", "Open"];
+    Listing { fields: FIELDS, columns, rows: tasks.iter().map(row).collect() }
+        .show(&ListArgs::default(), output)
 }
 
 /// Serves the dashboard until the user presses Ctrl-C. Fails if the daemon is not a manager or the port is in use.

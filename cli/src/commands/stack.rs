@@ -10,6 +10,7 @@ pub mod name;
 mod plan;
 mod ps;
 mod rm;
+mod rollback;
 mod services;
 
 use clap::Subcommand;
@@ -36,6 +37,8 @@ pub enum Verb {
     /// Remove one or more stacks
     #[command(aliases = ["remove", "down"])]
     Rm(rm::RmArgs),
+    /// Return the services of a stack to its previous deployment
+    Rollback(rollback::RollbackArgs),
     /// List the services in the stack
     Services(services::ServicesArgs),
 }
@@ -49,6 +52,7 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
         Verb::Ls(args) => ls::run(args, client, output).await,
         Verb::Ps(args) => ps::run(&args, client, output).await,
         Verb::Rm(args) => rm::run(&args, client, output).await,
+        Verb::Rollback(args) => rollback::run(&args, client, output).await,
         Verb::Services(args) => services::run(&args, client, output).await,
     }
 }

@@ -1,7 +1,9 @@
 //! The `meshctl vip` command, which shows the virtual IPs and published ports in the connected node's dataplane.
 
 use clap::Subcommand;
+use mesh_api::map::ServiceMap;
 use mesh_api::mesh::{Backend, Vip};
+use serde_json::json;
 
 use crate::client::Client;
 use crate::error::CliError;
@@ -19,7 +21,7 @@ pub enum Verb {
         after_help = "Examples:\n  meshctl vip ls\n  meshctl --node n2 vip ls --filter service=web"
     )]
     Ls(ListArgs),
-    /// Display detailed information on virtual IPs and published ports
+    /// Display detailed information on virtual IPs and published ports, with the traffic of each backend
     #[command(after_help = "Examples:\n  meshctl vip inspect web\n  meshctl vip inspect 10.0.1.2")]
     Inspect {
         /// Service names, virtual IPs or published port numbers
@@ -42,7 +44,14 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
     let vips: Vec<Vip> = client.http().get("/mesh/v1/vips").await?;
     match verb {
         Verb::Ls(args) => list(vips, &args, output),
-        Verb::Inspect { names } => inspect(&vips, &names, output),
+        Verb::Inspect { names } => {
+            // Each node counts only a part of a task's traffic, and only a manager can add up the parts.
+            let map: ServiceMap = client.http().get("/mesh/v1/map").await.unwrap_or_else(|error| {
+                output.note(&format!("The traffic of the backends is not shown: {error}"));
+                ServiceMap::default()
+            });
+            inspect(&vips, &map, &names, output)
+        }
     }
 }
 
@@ -97,7 +106,7 @@ fn backend_address(backend: &Backend) -> String {
     }
 }
 
-fn inspect(vips: &[Vip], names: &[String], output: &mut Output) -> Result<(), CliError> {
+fn inspect(vips: &[Vip], map: &ServiceMap, names: &[String], output: &mut Output) -> Result<(), CliError> {
     let mut found = Vec::new();
     let mut failed = false;
     for name in names {
@@ -119,7 +128,20 @@ fn inspect(vips: &[Vip], names: &[String], output: &mut Output) -> Result<(), Cl
             failed = true;
         }
     }
-    let value = serde_json::to_value(&found).map_err(|error| CliError::Output(error.into()))?;
+    let mut value = serde_json::to_value(&found).map_err(|error| CliError::Output(error.into()))?;
+    for (index, vip) in found.iter().enumerate() {
+        for (position, backend) in vip.backends.iter().enumerate() {
+            if let Some(it) = map.tasks.iter().find(|traffic| traffic.task == backend.task) {
+                let traffic =
+                    json!({"Requests": it.requests, "NewConnections": it.opened, "OpenConnections": it.open});
+                value[index]["Backends"][position]["LastMinute"] = traffic;
+            }
+        }
+        if let Some(skew) = map.skews.iter().find(|skew| skew.service == vip.service) {
+            value[index]["Skew"] = json!(skew.message);
+        }
+    }
+    map.warnings.iter().for_each(|warning| output.note(&format!("WARNING: {warning}")));
     output.json(&value)?;
     if failed { Err(CliError::AlreadyReported) } else { Ok(()) }
 }
@@ -167,7 +189,9 @@ mod tests {
 
     #[test]
     fn vip_inspect_command_prints_known_vips_and_reports_unknown_names() {
-        let text = captured(|output| inspect(&vips(), &["8080".to_owned(), "nope".to_owned()], output));
+        let text = captured(|output| {
+            inspect(&vips(), &ServiceMap::default(), &["8080".to_owned(), "nope".to_owned()], output)
+        });
         assert!(text.contains("\"PublishedPort\": 8080"), "{text}");
         assert!(
             text.contains("no such service, virtual IP or published port in this node's load balancer: nope"),

@@ -205,6 +205,7 @@ pub struct NetworkView {
 
 /// A task's attachment to one network, as sent to the nodes in that network.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct EndpointView {
     #[n(0)]
     pub network: NetworkId,
@@ -242,6 +243,10 @@ pub struct EndpointView {
     /// The service's `spec_version` when the task was created.
     #[n(10)]
     pub spec_version: u64,
+    /// Whether the endpoint is inactive only because of a failed health check with retries left. Load balancers and DNS
+    /// use such endpoints if the service has no active one.
+    #[cbor(n(11), tag(60003), skip_if = "mesh_encoding::is_default")]
+    pub is_failing: bool,
 }
 
 impl EndpointView {
@@ -401,6 +406,11 @@ impl AssignmentUpdate {
 }
 
 impl AssignmentSet {
+    /// Returns whether a canary analysis has taken this version of `service` out of the traffic.
+    pub fn is_withdrawn(&self, service: ServiceId, spec_version: u64) -> bool {
+        self.services.get(&service).is_some_and(|it| it.canary == Some(Canary { spec_version, percent: 0 }))
+    }
+
     /// Returns a copy of these assignments without secrets and configs. The copy is safe to write to disk.
     ///
     /// Removing a secret or config changes the digest of the assignments. When an agent restarts from such a copy, its

@@ -19,6 +19,7 @@ mod rebalance;
 mod restore;
 mod root_rotation;
 mod service;
+mod stack;
 #[cfg(test)]
 mod tests;
 mod user;
@@ -29,7 +30,7 @@ mod volume_scope;
 pub use crate::orchestrate::revive::revive_tasks;
 pub use crate::refusal::{PortUsage, Refusal, RefusalKind};
 pub use attachment::{ATTACHMENTS_MAX, AttachContainer, attach_container, sandbox_spec};
-pub use canary::record_canary_evidence;
+pub use canary::record_canary_analysis;
 pub use cluster::{InitCluster, UpdateCluster, finalize_upgrade, init_cluster, update_cluster};
 pub use content::{create_content, remove_content, update_content};
 pub use content_references::{REFERENCES_MAX, path_of as content_path};
@@ -46,6 +47,7 @@ pub(crate) use restore::RESTORE_GRACE;
 pub use restore::{RESTORE_INDEX_GAP, restore_cluster};
 pub use root_rotation::{NewRoot, RootStage, begin_root_rotation, finish_root_rotation, root_stage};
 pub use service::{create_service, remove_service, rollback_service, update_service};
+pub use stack::{StackRollback, record_deployment, rollback_stack};
 pub use user::{add_user, remove_user};
 pub use validate::{
     ALIASES_MAX, CONSTRAINTS_MAX, LABELS_BYTES_MAX, LABELS_MAX, LIST_BYTES_MAX, LIST_ENTRIES_MAX,

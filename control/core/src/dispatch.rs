@@ -237,6 +237,9 @@ impl Dispatcher {
         for (node, _) in self.convergence.sessions().filter(|_| old != new) {
             updates.entry(node).or_default().role_spec = Some(node_view::role_spec(entry.after, node));
         }
+        if entry.before.tracks_releases() != entry.after.tracks_releases() {
+            entry.after.nodes().for_each(|node| self.queue_node_endpoints(entry, updates, node.id));
+        }
     }
 
     fn node(&mut self, entry: Entry<'_>, updates: &mut ChangesByNode, delta: &Delta<Node>) {

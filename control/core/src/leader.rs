@@ -123,6 +123,14 @@ impl Leader {
         }
     }
 
+    /// Gives the other nodes time to boot before their tasks are replaced. Call this on the first leader after the
+    /// managers' machines have booted, as after a power cut. Otherwise the fastest machine would get all tasks.
+    pub fn await_boot(&mut self) {
+        if self.store.nodes().nth(1).is_some() {
+            self.liveness.await_boot();
+        }
+    }
+
     /// Returns the leader's replica of the store.
     pub fn store(&self) -> &Store {
         &self.store
@@ -365,7 +373,7 @@ impl Leader {
             self.volume_tracker.observe(store, change);
             self.volumes.observe(store, change);
             self.orchestrator.observe(store, change);
-            self.allocator.observe(change);
+            self.allocator.observe(store, change);
             self.scheduler.observe(change);
         }
     }

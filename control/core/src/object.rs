@@ -2,6 +2,7 @@
 
 mod local_data;
 mod node;
+mod release;
 mod task_state;
 mod volume;
 mod volume_set;
@@ -18,7 +19,7 @@ use crate::id::{ClusterId, NetworkId, NodeId, ServiceId, TaskId};
 use crate::name::Name;
 use crate::port::{Port, Protocol, PublishMode};
 use crate::secret::SecretString;
-use crate::spec::{ClusterSpec, GenericAmount, Mount, NetworkSpec, ServiceSpec, TaskSpec};
+use crate::spec::{ClusterSpec, GenericAmount, Mount, NetworkSpec, RestartCondition, ServiceSpec, TaskSpec};
 use crate::template;
 use crate::time::Timestamp;
 use crate::user::Users;
@@ -26,6 +27,7 @@ use crate::version::ClusterVersion;
 
 pub use local_data::{AnonymousVolumes, DirectoryPin, LocalData};
 pub use node::{ManagerStatus, Node, NodeDescription, NodeState, NodeStatus};
+pub use release::{RELEASE_VERSION, Release};
 pub use task_state::{ContainerStatus, Health, TaskDeparture, TaskState, TaskStatus};
 pub(crate) use volume::VOLUME_NAME_MAX;
 pub use volume::{
@@ -164,6 +166,8 @@ pub struct Service {
     /// tasks, so that scaling down and up again finds the data. `None` if the service predates cluster version 3.
     #[cbor(n(9), tag(60003))]
     pub directory_pins: Option<BTreeMap<u32, DirectoryPin>>,
+    #[cbor(n(10), tag(60003), skip_if = "mesh_encoding::is_default")]
+    pub release: Release,
 }
 
 /// The progress of a rebalance.
@@ -309,6 +313,10 @@ pub struct TaskEndpoint {
     /// The task's IP address in the network.
     #[n(2)]
     pub address: IpAddr,
+    /// Whether the task got this endpoint after its others, because its service published its first port.
+    #[cbor(n(3), tag(60003), skip_if = "mesh_encoding::is_default")]
+    #[serde(default)]
+    pub is_late: bool,
 }
 
 /// One run of a service's container.
@@ -349,7 +357,7 @@ pub struct Task {
     /// node's agent reports the status. The only exception is the `Orphaned` state, which the managers set.
     #[n(9)]
     pub status: TaskStatus,
-    /// The task's address in each network. The ingress network comes first if the service publishes ports.
+    /// The task's address in each network. The ingress network comes first, unless the task has joined it late.
     #[n(10)]
     pub endpoints: Vec<TaskEndpoint>,
     /// Host-mode ports that the task occupies on its node.
@@ -460,6 +468,18 @@ impl Task {
         self.status.state == TaskState::Running
             && self.desired_state == TaskState::Running
             && self.is_healthy()
+    }
+
+    /// Returns whether the task has failed its last health check, but has retries left and is meant to keep running.
+    pub fn is_failing(&self) -> bool {
+        self.status.state == TaskState::Running
+            && self.desired_state == TaskState::Running
+            && self.status.container.as_ref().is_some_and(|it| it.health == Health::Failing && it.pid != 0)
+    }
+
+    /// Returns whether the task belongs to a job that must never run twice, such as a database migration.
+    pub fn runs_at_most_once(&self) -> bool {
+        self.job_iteration.is_some() && self.spec.restart.condition == RestartCondition::None
     }
 
     /// Returns whether the task passes its health check or has none.

@@ -127,6 +127,11 @@ impl Orchestrator {
         self.queue.services.insert(service.id);
         self.queue.services.extend(self.dependents.waiting_for(store, &service.spec.name));
         self.dependents.update(delta);
+        if [&delta.old, &delta.new].map(|it| it.as_deref().is_some_and(rebalance::is_rebalancing))
+            == [true, false]
+        {
+            self.queue.services.extend(store.services().filter(|it| it.rebalance.is_some()).map(|it| it.id));
+        }
         if delta.new.is_some() && service.spec.mode.is_global() {
             self.globals.insert(service.id);
         } else {

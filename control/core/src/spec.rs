@@ -19,6 +19,7 @@
 //! Specs are persisted and sent between nodes. [`mesh_encoding`] describes how to add a field without breaking them.
 
 mod container_options;
+mod equivalence;
 mod task_spec;
 
 use std::collections::BTreeMap;

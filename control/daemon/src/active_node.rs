@@ -125,6 +125,7 @@ impl ActiveNode {
         // Start the manager component and the agent's session first, so that the node sends heartbeats. The remaining
         // steps can be slow, and the leader marks a node as down if it stays silent for too long.
         let context = NodeContext {
+            run_dir: config.run_dir.clone(),
             state: state.clone(),
             membership_file: membership_file.clone(),
             tls: tls.clone(),
@@ -177,9 +178,8 @@ impl ActiveNode {
         };
         essential::spawn("certificate renewal", renewing.run(agent_cancel.clone()));
         let running = Running { session, end_session, stop_agent };
-        match start_agent(config, state, &membership, addresses, image_channel, inbox, agent_cancel.clone())
-            .await
-        {
+        let cancel = agent_cancel.clone();
+        match start_agent(config, state, &membership, addresses, image_channel, inbox, cancel).await {
             Ok((dataplane, traffic, network, runtime)) => {
                 let standalone = (membership.runtime != NodeRuntime::Docker).then(|| {
                     let (events, manager) = (agent.events.clone(), manager_channel.clone());

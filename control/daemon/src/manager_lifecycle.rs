@@ -104,6 +104,7 @@ pub enum ManagerStart {
 pub struct NodeContext {
     /// The node's data directory.
     pub state: StateDir,
+    pub run_dir: std::path::PathBuf,
     pub membership_file: MembershipFile,
     /// The node's TLS identity and trusted roots.
     pub tls: ReloadableTls,

@@ -33,6 +33,7 @@ const RUN_ENTRIES: &[&str] = &[
     "dns.",
     "docker",
     "encryption.",
+    "manager-started",
     "netns",
     "reserved-ports",
     "tasks",

@@ -440,7 +440,7 @@ async fn wait_health(cluster: &Cluster, health: Health) -> Arc<Task> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn task_receives_traffic_only_while_healthy() {
+async fn only_task_keeps_its_traffic_while_health_check_has_retries_left() {
     let cluster = Cluster::start().await;
     let worker = Worker::join(&cluster).await;
     worker.runtime.set_health_check(check(u32::MAX));
@@ -464,7 +464,7 @@ async fn task_receives_traffic_only_while_healthy() {
         worker.runtime.set_healthy(false);
         let failing = wait_health(&cluster, Health::Failing).await;
         assert_eq!((failing.status.state, failing.status.err.as_str()), (TaskState::Running, health_error));
-        assert!(cluster.wait_converged(TEST_TIMEOUT).await.converged && !worker.network.serves(running.id));
+        assert!(cluster.wait_converged(TEST_TIMEOUT).await.converged && worker.network.serves(running.id));
         worker.runtime.set_healthy(true);
         let healthy = wait_health(&cluster, Health::Healthy).await;
         assert_eq!((healthy.id, healthy.status.err.as_str()), (running.id, ""));

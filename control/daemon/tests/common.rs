@@ -130,6 +130,7 @@ impl Cluster {
                 own: LocalManager { raft_id: 1, addr: self.addr },
                 tls: self.tls.clone(),
                 listener,
+                has_booted: false,
                 api: RemoteApi::default().routes(leader_client.clone()),
                 leader_client,
                 cluster,

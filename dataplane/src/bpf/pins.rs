@@ -16,7 +16,7 @@ use mesh_abi::conntrack::{Flow, FlowKey, FragmentKey, FragmentPorts, RequestRate
 use mesh_abi::counter::{COUNTERS_LEN, Count};
 use mesh_abi::dns::{DnsAddresses, DnsName, DnsNetworks};
 use mesh_abi::drop::DROPS_LEN;
-use mesh_abi::edge::{EdgeCounters, EdgeKey, EdgeUsage};
+use mesh_abi::edge::{EdgeCounters, EdgeKey, EdgeUsage, TaskCounters};
 use mesh_abi::kept::KeptAddress;
 use mesh_abi::meter::{METERS_LEN, Meter};
 use mesh_abi::net::{
@@ -134,6 +134,7 @@ fn layouts() -> Vec<MapLayout> {
         layout::<u32, u32>(map::HOST_DEVICE, MapType::Array, Some(1)),
         layout::<u32, Meter>(map::METERS, MapType::Array, Some(METERS_LEN)),
         layout::<EdgeKey, EdgeCounters>(map::EDGES, MapType::Hash, None),
+        layout::<u32, TaskCounters>(map::TASK_TRAFFIC, MapType::Hash, None),
         layout::<u64, EdgeUsage>(map::EDGE_QUOTAS, MapType::Hash, None),
         layout::<u32, u32>(map::EDGE_METRICS, MapType::Array, Some(1)),
         layout::<(), ()>(map::FLOW_RECORDS, MapType::RingBuf, Some(RECORD_BYTES)),

@@ -5,9 +5,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use futures_util::TryStreamExt;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteScope};
+use netlink_packet_route::rule::RuleAction;
 use rtnetlink::RouteMessageBuilder;
 
 use super::{Netlink, NetlinkError};
+
+/// The routing table of [`Netlink::set_source_route`].
+const SOURCE_TABLE: u8 = 100;
 
 /// A route in the main routing table.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -68,6 +72,17 @@ impl Netlink {
         let added = self.handle.route().add(message).replace().execute().await;
         added
             .map_err(|error| NetlinkError::new(format!("add route {address} dev {link} src {source}"), error))
+    }
+
+    /// Sends all packets with the address `source` along `route`, whatever the main table says. A namespace can have
+    /// one such route.
+    pub async fn set_source_route(&self, source: Ipv4Addr, route: &Route) -> Result<(), NetlinkError> {
+        let failed = |error| NetlinkError::new(format!("add {route} for packets from {source}"), error);
+        let mut message = self.message(route).await?;
+        message.header.table = SOURCE_TABLE;
+        self.handle.route().add(message).replace().execute().await.map_err(failed)?;
+        let rule = self.handle.rule().add().v4().source_prefix(source, 32).table_id(SOURCE_TABLE.into());
+        rule.action(RuleAction::ToTable).replace().execute().await.map_err(failed)
     }
 
     /// Deletes a route. Returns `false` if the route did not exist. Fails if the route's interface does not exist.

@@ -99,7 +99,7 @@ shared! {
         pub next_forward: u32,
         /// The sequence number after the responder's last data, or 0 if it is unknown.
         pub next_reverse: u32,
-        /// The low 31 bits of the acknowledgement number of the last HTTP response, and the bit [`HAS_FAILED`].
+        /// The [`ANSWERED_ACK`] bits of the last HTTP response, and the bits [`HAS_FAILED`] and [`IS_OPAQUE`].
         pub answered: u32,
     }
 
@@ -181,11 +181,13 @@ impl Flow {
         }
     }
 
-    /// Returns whether the initiator has sent data to which the responder has not replied yet.
+    /// Returns whether the initiator has sent data that may be an HTTP/1 request, and has had no reply yet.
     #[inline(always)]
     #[must_use]
     pub const fn awaits_response(&self) -> bool {
-        self.sent_at != 0 && (self.next_forward.wrapping_sub(self.answered) << 1).cast_signed() > 0
+        self.sent_at != 0
+            && self.answered & IS_OPAQUE == 0
+            && (self.next_forward.wrapping_sub(self.answered) << 2).cast_signed() > 0
     }
 
     /// Returns the key of the conntrack entry that tracks the opposite direction of this flow.
@@ -390,6 +392,11 @@ pub const REFUSED: u8 = 128;
 
 /// Bit of [`Flow::answered`]: the connection has been counted as [`crate::edge::Counter::FailedConnections`].
 pub const HAS_FAILED: u32 = 1 << 31;
+/// Bit of [`Flow::answered`]: the connection carries another protocol than HTTP/1, such as WebSocket or HTTP/2. Data in
+/// such a protocol does not need a reply.
+pub const IS_OPAQUE: u32 = 1 << 30;
+/// Mask of the bits of an acknowledgement number that [`Flow::answered`] holds.
+pub const ANSWERED_ACK: u32 = IS_OPAQUE - 1;
 
 /// IP protocol number of ICMP.
 pub const ICMP: u8 = 1;

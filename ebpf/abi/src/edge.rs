@@ -12,8 +12,20 @@ use crate::conntrack::FlowKey;
 /// Capacity of [`crate::map::EDGES`].
 pub const EDGES_LEN: u32 = 4096;
 
-/// The value of [`EdgeKey::caller`] for all clients of published ports.
+/// The value of [`EdgeKey::caller`] for any client of a published port. The next [`CLIENT_GROUPS`] values stand for
+/// groups of these clients.
 pub const OUTSIDE: u64 = 1;
+
+/// Number of groups into which outside clients are hashed by address. The groups let the canary analysis distinguish one
+/// failing client from many.
+pub const CLIENT_GROUPS: u64 = 8;
+
+/// Maximum number of edges of one client group. Its further traffic is counted as [`OUTSIDE`].
+pub const CLIENT_GROUP_EDGES: u32 = 128;
+
+/// Minimum time, in microseconds, that a caller must have waited for its request to count as abandoned. Some clients
+/// close their sending side right after the request, and still read the response.
+pub const ABANDONED_AFTER: u32 = 100_000;
 
 /// TCP window value that marks an RST as a rejection by `mesh.allow`. The caller's node checks for this value so that
 /// it does not count the denied connection a second time. TCP stacks ignore the window of an RST.
@@ -29,7 +41,7 @@ const FIRST_OCTAVE: u32 = 4;
 shared! {
     /// Key of [`crate::map::EDGES`].
     pub struct EdgeKey: 24 {
-        /// The [`crate::net::Endpoint::workload`] of the task that opened the flows, or [`OUTSIDE`].
+        /// The [`crate::net::Endpoint::workload`] of the task that opened the flows, or an [`OUTSIDE`] caller.
         pub caller: u64,
         /// The destination of the traffic. Its meaning depends on `kind`.
         pub target: u64,
@@ -42,11 +54,17 @@ shared! {
     }
 
     /// Value of [`crate::map::EDGES`]. All counters only increase.
-    pub struct EdgeCounters: 1544 {
+    pub struct EdgeCounters: 1552 {
         /// The counters, indexed by [`Counter`].
         pub counts: [u64; COUNTERS],
         /// Number of HTTP responses by time to first byte, indexed by [`latency_bucket`].
         pub latency: [[u64; STEPS]; OCTAVES],
+    }
+
+    /// Value of [`crate::map::TASK_TRAFFIC`]: the traffic that one endpoint has received. All counters only increase.
+    pub struct TaskCounters: 24 {
+        /// The counters, indexed by [`TaskCounter`].
+        pub counts: [u64; 3],
     }
 
     /// Value of [`crate::map::EDGE_QUOTAS`]: the number of edges that one caller has, indexed by [`Quota`].
@@ -102,12 +120,37 @@ pub enum Counter {
     HandshakeMicros,
     /// Connections that the target closed or reset without replying to the caller's last data.
     Aborted,
-    /// Connections that were aborted or carried a 5xx response.
+    /// Connections that the caller closed or reset after waiting for a reply for at least [`ABANDONED_AFTER`].
+    Abandoned,
+    /// Connections that were aborted, were abandoned or carried a 5xx response.
     FailedConnections,
     /// Sum of the times in [`EdgeCounters::latency`], in microseconds.
     LatencyMicros,
     /// HTTP/1 responses with the status 101. The next four indices count 2xx, 3xx, 4xx and 5xx responses.
     Status,
+}
+
+/// An index into [`TaskCounters::counts`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TaskCounter {
+    /// Completed TCP handshakes.
+    Opened,
+    /// HTTP/1 responses with a status below 500.
+    Served,
+    /// HTTP/1 responses with a 5xx status.
+    ServerErrors,
+}
+
+/// Returns the [`EdgeKey::caller`] of the outside client with this address, in host byte order.
+#[inline(always)]
+pub const fn outside_caller(address: u32) -> u64 {
+    OUTSIDE + 1 + crate::balancing::mix(address) as u64 % CLIENT_GROUPS
+}
+
+/// Returns the client group that `caller` stands for, counted from 1, or 0 if it is not a client group.
+#[inline(always)]
+pub const fn client_group(caller: u64) -> u64 {
+    if caller.wrapping_sub(OUTSIDE) <= CLIENT_GROUPS { caller - OUTSIDE } else { 0 }
 }
 
 /// Length of [`EdgeCounters::counts`].

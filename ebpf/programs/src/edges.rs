@@ -13,18 +13,20 @@
 use aya_ebpf::bindings::{__sk_buff, BPF_NOEXIST};
 use mesh_abi::addressing::INGRESS_VNI;
 use mesh_abi::conntrack::{
-    Direction, FIN_FORWARD, FIN_REVERSE, Flow, FlowKey, HAS_FAILED, INBOUND, Kind, State, TCP, UDP,
+    ANSWERED_ACK, Direction, FIN_FORWARD, FIN_REVERSE, Flow, FlowKey, HAS_FAILED, INBOUND, IS_OPAQUE, Kind,
+    State, TCP, UDP,
 };
 use mesh_abi::drop::DropReason;
 use mesh_abi::edge::{
-    COUNTERS, Counter, DENIED_WINDOW, EdgeCounters, EdgeKey, EdgeUsage, OCTAVES, OUTSIDE, ObservedFlow,
-    Quota, STEPS, Target, latency_bucket,
+    ABANDONED_AFTER, CLIENT_GROUP_EDGES, COUNTERS, Counter, DENIED_WINDOW, EdgeCounters, EdgeKey, EdgeUsage,
+    OCTAVES, OUTSIDE, ObservedFlow, Quota, STEPS, Target, TaskCounter, TaskCounters, client_group,
+    latency_bucket, outside_caller,
 };
 use mesh_abi::net::{EndpointKey, PublishedKey};
 
 use crate::conntrack::tables::find;
 use crate::maps::{
-    CONFIG, EDGE_METRICS, EDGE_QUOTAS, EDGES, ENDPOINTS, ENDPOINTS_BY_ID, PUBLISHED_PORTS, VIPS,
+    CONFIG, EDGE_METRICS, EDGE_QUOTAS, EDGES, ENDPOINTS, ENDPOINTS_BY_ID, PUBLISHED_PORTS, TASK_TRAFFIC, VIPS,
 };
 use crate::packet::skb::{Skb, microseconds};
 use crate::packet::{ACK, FIN, Header, Packet, PacketKind, RST, SYN};
@@ -36,6 +38,7 @@ const TCP_AT: usize = 34;
 
 /// Initial counters of a new edge. This is a static because the value is too large for the BPF stack.
 static ZERO: EdgeCounters = EdgeCounters { counts: [0; COUNTERS], latency: [[0; STEPS]; OCTAVES] };
+static NO_TRAFFIC: TaskCounters = TaskCounters { counts: [0; 3] };
 
 /// Counts a packet of a tracked flow on the slow path. Call this before the packet changes the flow's state.
 #[inline(always)]
@@ -93,6 +96,8 @@ extern "C" fn observe_packet(
     count_payload(Skb(skb), observed, header.payload());
     if header.flags & (SYN | FIN | RST) != 0 && flow.get().direction == Direction::Reverse as u8 {
         count_target_flags(skb, header, observed, flow.get().state.into(), flow.get().flags.into());
+    } else if header.flags & (FIN | RST) != 0 {
+        count_abandoned(header, observed, flow);
     }
     0
 }
@@ -114,7 +119,11 @@ fn identify(observed: &Shared<ObservedFlow>, key: &FlowKey, flow: &Shared<Flow>)
         store!(observed, flow = flow.get().partner(key.protocol));
         store!(edge, port = key.tuple.sport.get());
     }
-    store!(edge, protocol = key.protocol.into(), caller = OUTSIDE);
+    store!(
+        edge,
+        protocol = key.protocol.into(),
+        caller = outside_caller(observed.get().flow.tuple.src.get())
+    );
     if flow.get().kind != Kind::Published as u8 {
         let caller = ENDPOINTS_BY_ID.lookup(flow.get().opener)?;
         store!(edge, caller = caller.workload);
@@ -153,10 +162,50 @@ fn count_caller_handshake(header: &Header, observed: &Shared<ObservedFlow>, flow
         let started = flow.get().sent_at;
         let Some(counters) = counters(edge_of(observed), true) else { return };
         add(counters, Counter::Opened as usize, 1);
+        count_for_task(flow, TaskCounter::Opened);
         if started != 0 {
             add(counters, Counter::HandshakeMicros as usize, elapsed(started).into());
         }
     }
+}
+
+/// Counts the request that a caller gives up with a FIN or RST, if there is one. `flow` is the forward entry.
+#[inline(always)]
+fn count_abandoned(header: &Header, observed: &Shared<ObservedFlow>, flow: &Shared<Flow>) {
+    // A spoofed segment does not have the exact sequence number.
+    if flow.get().state == State::Established as u8
+        && flow.get().flags & (FIN_FORWARD | FIN_REVERSE) == 0
+        && header.seq == flow.get().next_forward
+        && flow.get().awaits_response()
+        && elapsed(flow.get().sent_at) >= ABANDONED_AFTER
+        && let Some(counters) = counters(edge_of(observed), true)
+    {
+        // Ignore a late response, because the request has been counted.
+        let answered = flow.get().answered & HAS_FAILED | header.seq.wrapping_add(1) & ANSWERED_ACK;
+        store!(flow, sent_at = 0, answered = answered);
+        add(counters, Counter::Abandoned as usize, 1);
+        count_failure(counters, flow);
+    }
+}
+
+/// Increments a counter of the task that serves `flow`.
+#[inline(always)]
+fn count_for_task(flow: &Shared<Flow>, counter: TaskCounter) -> Option<()> {
+    if flow.get().kind == Kind::Egress as u8 {
+        return None;
+    }
+    // SAFETY: `Shared` is transparent, and the helpers only read the key and the value.
+    let (task, zero) =
+        unsafe { (&(*flow.as_ptr()).backend, &*(&raw const NO_TRAFFIC).cast::<Shared<TaskCounters>>()) };
+    let counters = if let Some(counters) = TASK_TRAFFIC.lookup(task) {
+        counters
+    } else {
+        let _ = TASK_TRAFFIC.insert(task, zero, BPF_NOEXIST.into());
+        TASK_TRAFFIC.lookup(task)?
+    };
+    // SAFETY: the pointer refers to an aligned `u64` in the map's value.
+    unsafe { atomic_add(&raw mut (*counters.as_ptr()).counts[counter as usize], 1) };
+    Some(())
 }
 
 /// Counts refused, reset and aborted connections when the server sends a FIN or RST. For a SYN-ACK, records the initial
@@ -184,7 +233,7 @@ extern "C" fn count_target_flags(
     let Some(flow) = forward_entry(observed) else { return 1 };
     if state != State::Established as u32 {
         if header.flags & SYN != 0 {
-            store!(flow, next_reverse = header.seq.wrapping_add(1), answered = header.ack & !HAS_FAILED);
+            store!(flow, next_reverse = header.seq.wrapping_add(1), answered = header.ack & ANSWERED_ACK);
         }
         return 0;
     }
@@ -273,13 +322,14 @@ extern "C" fn observe_payload(
 #[inline(always)]
 fn count_response(skb: Skb, counters: &Shared<EdgeCounters>, flow: &Shared<Flow>) -> Option<()> {
     let [a0, a1, a2, a3, offset, _] = skb.peek::<{ TCP_AT + 8 }, 6>()?;
-    let ack = u32::from_be_bytes([a0, a1, a2, a3]) & !HAS_FAILED;
-    if ack == flow.get().answered & !HAS_FAILED {
+    let ack = u32::from_be_bytes([a0, a1, a2, a3]) & ANSWERED_ACK;
+    if ack == flow.get().answered & ANSWERED_ACK {
         return None;
     }
-    let [b'H', b'T', b'T', b'P', b'/', b'1', b'.', _, b' ', class @ b'1'..=b'5', _, last] =
-        skb.load(TCP_AT as u32 + u32::from(offset >> 4) * 4)?
+    let Some([b'H', b'T', b'T', b'P', b'/', b'1', b'.', _, b' ', class @ b'1'..=b'5', _, last]) =
+        skb.load(TCP_AT as u32 + u32::from(offset >> 4) * 4)
     else {
+        store!(flow, answered = flow.get().answered | IS_OPAQUE);
         return None;
     };
     // Skip interim responses such as 100 and 103, because a final response follows them. Count 101 (Switching
@@ -287,10 +337,14 @@ fn count_response(skb: Skb, counters: &Shared<EdgeCounters>, flow: &Shared<Flow>
     if class == b'1' && last != b'1' {
         return None;
     }
-    store!(flow, answered = flow.get().answered & HAS_FAILED | ack);
+    let protocol = if class == b'1' { IS_OPAQUE } else { 0 };
+    store!(flow, answered = flow.get().answered & HAS_FAILED | protocol | ack);
     add(counters, opaque(Counter::Status as usize + usize::from(class - b'1')), 1);
     if class == b'5' {
         count_failure(counters, flow);
+        count_for_task(flow, TaskCounter::ServerErrors);
+    } else {
+        count_for_task(flow, TaskCounter::Served);
     }
     let sent_at = flow.get().sent_at;
     if sent_at != 0 {
@@ -420,8 +474,18 @@ extern "C" fn create_edge(key: *const Shared<EdgeKey>, is_answered: u32) -> i32 
     let (Some(key), Ok(scratch)) = (unsafe { key.as_ref() }, scratch::get()) else { return 1 };
     let created = &scratch.edge;
     created.set(key.get());
-    // SAFETY: nothing writes to `key` while this function runs.
-    let key = unsafe { &*key.as_ptr() };
+    // SAFETY: nothing writes to `key` during the lookup.
+    let usage = EDGE_QUOTAS.lookup(unsafe { &(*key.as_ptr()).caller });
+    if client_group(key.get().caller) != 0
+        && usage.is_some_and(|usage| usage.get().edges[Quota::Internal as usize] >= CLIENT_GROUP_EDGES)
+    {
+        store!(created, caller = OUTSIDE);
+    }
+    // SAFETY: the next write to `created` follows the last use of this reference.
+    let key = unsafe { &*created.as_ptr() };
+    if EDGES.get_ptr(key).is_some() {
+        return 0;
+    }
     if EDGE_QUOTAS.get_ptr(&key.caller).is_none() {
         let _ = EDGE_QUOTAS.insert(&key.caller, Shared::new(EdgeUsage::default()), BPF_NOEXIST.into());
     }

@@ -2,12 +2,13 @@
 #![expect(clippy::cast_precision_loss, reason = "the values become pixels")]
 
 use maud::{Markup, html};
+use mesh_api::engine::event::Event;
 use mesh_api::map::{EdgeTraffic, TrafficHistory};
 use mesh_api::percent_encode;
 
 use super::widgets::{self, Query};
-use crate::Daemon;
 use crate::summary::{NOT_MEASURED, duration, number, percent, rate};
+use crate::{Daemon, filters};
 
 /// Height of a chart's plot area, in SVG user units.
 const HEIGHT: f64 = 100.0;
@@ -25,6 +26,7 @@ pub async fn last_hour(daemon: &Daemon, query: &Query) -> Result<Markup, String>
     let Some(latest) = history.minutes.last() else {
         return Ok(widgets::empty("No traffic in the last hour."));
     };
+    let markers = deployments(daemon, query.get("target"), history.now).await;
     let unit =
         if latest.traffic.requests.is_some() { "Requests per second" } else { "Connections per second" };
     let latencies: [Bars; 2] = [
@@ -35,14 +37,38 @@ pub async fn last_hour(daemon: &Daemon, query: &Query) -> Result<Markup, String>
     let time = |nanos: f64| duration(nanos as u64);
     Ok(html! {
         div.charts {
-            (chart(&history, unit, &[("front", |it| Some(rate(it)))], number))
-            (chart(&history, "Failure rate", &[("failures", |it| Some(1.0 - it.success_rate?))], percent))
-            (chart(&history, "Latency, p50 and p99", &latencies, time))
+            (chart(&history, &markers, unit, &[("front", |it| Some(rate(it)))], number))
+            (chart(&history, &markers, "Failure rate", &[("failures", |it| Some(1.0 - it.success_rate?))], percent))
+            (chart(&history, &markers, "Latency, p50 and p99", &latencies, time))
         }
     })
 }
 
-fn chart(history: &TrafficHistory, title: &str, kinds: &[Bars], show: impl Fn(f64) -> String) -> Markup {
+/// Returns the age in seconds and a description of each creation, update and rollback of `service` in the last hour.
+async fn deployments(daemon: &Daemon, service: &str, now: u64) -> Vec<(u64, &'static str)> {
+    let wanted = filters(&[("type", "service"), ("service", service)]);
+    let path = format!("/events?since={}&until={now}&{wanted}", now.saturating_sub(3600));
+    let marker = |event: Event| {
+        let attribute = |name: &str| event.actor.attributes.get(name).map(String::as_str);
+        let what = match (event.action.as_str(), attribute("updatestate.new")) {
+            _ if attribute("name") != Some(service) => return None,
+            ("create", _) => "Created",
+            (_, Some("updating")) => "Updated",
+            (_, Some("rollback_started")) => "Rolled back",
+            _ => return None,
+        };
+        Some((now.saturating_sub(event.time.unsigned_abs()), what))
+    };
+    daemon.lines(&path).await.unwrap_or_default().into_iter().filter_map(marker).collect()
+}
+
+fn chart(
+    history: &TrafficHistory,
+    markers: &[(u64, &str)],
+    title: &str,
+    kinds: &[Bars],
+    show: impl Fn(f64) -> String,
+) -> Markup {
     let minute_of = |start: u64| 59 - (history.now.saturating_sub(start) / 60).min(59);
     let bars = kinds.iter().flat_map(|(class, value)| {
         history
@@ -55,14 +81,22 @@ fn chart(history: &TrafficHistory, title: &str, kinds: &[Bars], show: impl Fn(f6
     html! {
         figure {
             figcaption { (title) span.detail { (maximum.map_or_else(|| NOT_MEASURED.to_owned(), |it| format!("peak {}", show(it)))) } }
+            div.scale { @for share in [1.0, 0.5, 0.0] {
+                span { @if let Some(top) = maximum.filter(|top| *top > 0.0 || share == 0.0) { (show(top * share)) } }
+            } }
             svg viewBox={ "0 0 60 " (HEIGHT) } preserveAspectRatio="none" role="img" aria-label=(title) {
+                line.grid x1="0" x2="60" y1="50%" y2="50%" {}
                 @for (class, minute, value) in &bars {
                     @let height = (value / maximum.unwrap_or(1.0) * HEIGHT).max(1.5);
                     rect class=(if *value > 0.0 { class } else { "zero" }) x={ (minute) ".1" } y=(format!("{:.1}", HEIGHT - height))
                         width="0.8" height=(format!("{height:.1}")) { title { (show(*value)) ", " (59 - minute) " min ago" } }
                 }
+                @for (seconds, what) in markers {
+                    @let x = format!("{:.2}", 59.0 + ((history.now % 60) as f64 - *seconds as f64) / 60.0);
+                    line.deployment x1=(x) x2=(x) y1="0" y2=(HEIGHT) { title { (what) " " (seconds / 60) " min ago" } }
+                }
             }
-            div.axis { span { "1 hour ago" } span { "now" } }
+            div.axis { span { "1 hour ago" } @if !markers.is_empty() { span { "┆ deployment" } } span { "now" } }
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use maud::{Markup, html};
 use mesh_api::engine::service::Service;
-use mesh_api::map::{MapEdge, MapParty};
+use mesh_api::map::{MapEdge, MapParty, TaskTraffic};
 
 use super::layout::{Layouts, Point, Shape};
 use super::widgets::{edge_link, edge_table, replicas, service_link, update_state};
@@ -20,6 +20,7 @@ const SCALE_MIN: f64 = 0.7;
 
 /// The context in which a graph is drawn.
 pub struct Canvas<'a> {
+    pub tasks: &'a [TaskTraffic],
     pub layouts: &'a Layouts,
     /// All services, by name.
     pub services: &'a BTreeMap<&'a str, &'a Service>,
@@ -88,19 +89,19 @@ impl Canvas<'_> {
     )]
     fn node(&self, party: &MapParty, (x, y): Point, (width, height): Point) -> Markup {
         let service = self.services.get(party.name.as_str()).filter(|_| party.is_service());
-        let (health, detail) =
-            match (service.map(|service| (replicas(service), update_state(service))), party.kind.as_str()) {
-                (Some(((health, count), Some((update, state)))), _) => {
-                    (health.max(update), format!("{count} {state}"))
-                }
-                (Some(((health, count), None)), _) => (health, format!("{count} tasks")),
-                (None, "service") => (Health::Unknown, "removed".to_owned()),
-                (None, "outside") => (Health::Unknown, "clients".to_owned()),
-                (None, "other") => (Health::Unknown, "destinations".to_owned()),
-                (None, "container") => (Health::Unknown, "standalone".to_owned()),
-                (None, "external") if !party.name.contains('.') => (Health::Unknown, "name".to_owned()),
-                (None, kind) => (Health::Unknown, kind.to_owned()),
-            };
+        let (health, detail) = match (
+            service.map(|service| (replicas(service), update_state(service, self.tasks))),
+            party.kind.as_str(),
+        ) {
+            (Some(((health, _), Some((update, state)))), _) => (health.max(update), state.to_owned()),
+            (Some((tasks, None)), _) => tasks,
+            (None, "service") => (Health::Unknown, "removed".to_owned()),
+            (None, "outside") => (Health::Unknown, "clients".to_owned()),
+            (None, "other") => (Health::Unknown, "destinations".to_owned()),
+            (None, "container") => (Health::Unknown, "standalone".to_owned()),
+            (None, "external") if !party.name.contains('.') => (Health::Unknown, "name".to_owned()),
+            (None, kind) => (Health::Unknown, kind.to_owned()),
+        };
         let name = short_name(party, self.stack).trim_matches(['(', ')']);
         // The space for text is 36 pixels narrower than the node. A character takes about 7.6 pixels, and can be
         // squeezed to 6. A name that is still too long is truncated.

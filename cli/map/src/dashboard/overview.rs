@@ -7,14 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use maud::{Markup, html};
 use mesh_api::engine::node::Node;
-use mesh_api::engine::service::{NAMESPACE_LABEL, Service};
+use mesh_api::engine::service::{NAMESPACE_LABEL, Obstacle, Service};
 use mesh_api::map::{MapEdge, MapParty, ServiceMap};
-use mesh_api::percent_encode;
 
 use super::graph::Canvas;
 use super::layout::Layouts;
 use super::widgets::{
-    self, Query, badge, edge_link, replicas, service_link, text, tile, update_state, value,
+    self, Query, badge, canary_errors, edge_link, replicas, service_link, text, tile, update_state, value,
 };
 use crate::Daemon;
 use crate::summary::{
@@ -37,8 +36,11 @@ fn by_name(services: &[Service]) -> BTreeMap<&str, &Service> {
 /// Renders the front page.
 pub async fn cluster(daemon: &Daemon, layouts: &Layouts, query: &Query) -> Result<Markup, String> {
     let path = query.map_path();
-    let (map, services, nodes): (ServiceMap, Vec<Service>, Vec<Node>) =
-        tokio::try_join!(daemon.get(&path), daemon.get("/services?status=true"), daemon.get("/nodes"))?;
+    let (map, services, nodes): (ServiceMap, Vec<Service>, Vec<Node>) = tokio::try_join!(
+        daemon.get(&path),
+        daemon.get("/services?status=true&obstacles=true"),
+        daemon.get("/nodes")
+    )?;
     let services = &by_name(&services);
     let mut stacks = BTreeMap::<_, Vec<_>>::new();
     for service in services.values() {
@@ -53,7 +55,14 @@ pub async fn cluster(daemon: &Daemon, layouts: &Layouts, query: &Query) -> Resul
             map.edges.iter().filter(|edge| is_member(&edge.caller) || is_member(&edge.target)).collect();
         cards.push(
             stack_card(
-                &Canvas { layouts, services, stack, width: query.width() - CARD_PADDING, has_table: false },
+                &Canvas {
+                    tasks: &map.tasks,
+                    layouts,
+                    services,
+                    stack,
+                    width: query.width() - CARD_PADDING,
+                    has_table: false,
+                },
                 &members,
                 edges,
             )
@@ -62,7 +71,7 @@ pub async fn cluster(daemon: &Daemon, layouts: &Layouts, query: &Query) -> Resul
     }
     Ok(html! {
         (totals(&map.edges, services.len(), &nodes))
-        div { (widgets::warnings(&map.warnings)) (problems(&map.edges, services, &nodes)) }
+        div { (widgets::warnings(&map.warnings)) (problems(&map, services, &nodes)) }
         @if services.is_empty() {
             section.card.welcome {
                 h2 { "No services yet" }
@@ -112,7 +121,10 @@ fn totals(edges: &[MapEdge], services: usize, nodes: &[Node]) -> Markup {
     let measured = |text: String| if total > 0.0 { text } else { NOT_MEASURED.to_owned() };
     let ready = nodes.iter().filter(|node| node.status.state == "ready").count();
     let slowest = match slowest_service(edges) {
-        Some((party, own)) => html! {
+        Some((party, own, Some(unmeasured))) => html! {
+            (widgets::party(party)) " " span.detail title={ "The latency of " (unmeasured.name) " is not measured" } { (duration(own)) " with unmeasured dependencies" }
+        },
+        Some((party, own, None)) => html! {
             (widgets::party(party)) " " span.detail title="Median latency, minus that of its slowest dependency" { (duration(own)) " by itself" }
         },
         None => value(NOT_MEASURED),
@@ -128,8 +140,37 @@ fn totals(edges: &[MapEdge], services: usize, nodes: &[Node]) -> Markup {
     }
 }
 
+/// Returns the severity, the kind and a description of each problem of `service`.
+fn service_problems(service: &Service, map: &ServiceMap) -> Vec<(Health, &'static str, String)> {
+    let mut found = Vec::new();
+    match (&service.obstacle, replicas(service)) {
+        (Some(Obstacle::TaskFailed { error, .. }), _) if service.job_status.is_some() => {
+            found.push((Health::Failing, "job failed", error.clone()));
+        }
+        (Some(Obstacle::Dependency { service, failed: true, .. }), _) => {
+            return vec![(Health::Failing, "blocked", format!("its new version waits for {service}"))];
+        }
+        (_, (health @ (Health::Failing | Health::Degraded), count)) => found.push((health, "tasks", count)),
+        _ => {}
+    }
+    if let Some(status) = &service.update_status {
+        let analysis = Some(&status.canary_analysis).filter(|text| !text.is_empty());
+        let detail = analysis
+            .map(|text| format!("canary analysis {text}"))
+            .or_else(|| canary_errors(service, &map.tasks));
+        let state = update_state(service, &map.tasks)
+            .or(status.canary_withdrawn.then_some((Health::Degraded, "rolled back")));
+        found.extend(
+            state.map(|(health, state)| (health, state, detail.unwrap_or_else(|| status.message.clone()))),
+        );
+    }
+    let skews = map.skews.iter().filter(|skew| skew.service == service.spec.name);
+    found.extend(skews.map(|skew| (Health::Unknown, "skew", skew.message.clone())));
+    found
+}
+
 /// Lists the nodes, services and edges that need attention, the worst first.
-fn problems(edges: &[MapEdge], services: &BTreeMap<&str, &Service>, nodes: &[Node]) -> Markup {
+fn problems(map: &ServiceMap, services: &BTreeMap<&str, &Service>, nodes: &[Node]) -> Markup {
     let mut found = Vec::new();
     for node in nodes.iter().filter(|node| node.status.state != "ready") {
         found.push((
@@ -141,28 +182,20 @@ fn problems(edges: &[MapEdge], services: &BTreeMap<&str, &Service>, nodes: &[Nod
         ));
     }
     for (name, service) in services {
-        let mut add =
-            |health, kind, detail| found.push((health, kind, service_link(name), (*name).to_owned(), detail));
-        if let (health @ (Health::Failing | Health::Degraded), count) = replicas(service) {
-            add(health, "tasks", format!("{count} running"));
-        }
-        if let Some(((health, state), status)) = update_state(service).zip(service.update_status.as_ref()) {
-            let detail = if status.canary_analysis.is_empty() || status.state != "updating" {
-                status.message.clone()
-            } else {
-                format!("canary analysis {}", status.canary_analysis)
-            };
-            add(health, state, detail);
+        for (health, kind, detail) in service_problems(service, map) {
+            found.push((health, kind, service_link(name), (*name).to_owned(), detail));
         }
     }
-    for edge in edges {
-        let health @ (Health::Degraded | Health::Failing | Health::Denied) = Health::of(&edge.traffic) else {
+    for edge in &map.edges {
+        let (health, Summary { success, problems, .. }) = (Health::of(&edge.traffic), Summary::of(edge));
+        let is_doubtful =
+            health == Health::Unknown && edge.traffic.requests.is_some() && !problems.is_empty();
+        if health < Health::Degraded && !is_doubtful {
             continue;
-        };
-        let Summary { success, problems, .. } = Summary::of(edge);
+        }
         let detail = if health == Health::Denied {
             "blocked by network policy".to_owned()
-        } else if edge.traffic.success_rate.is_none() {
+        } else if is_doubtful || edge.traffic.success_rate.is_none() {
             problems
         } else {
             format!("success {success} ({problems})")
@@ -191,12 +224,12 @@ fn problems(edges: &[MapEdge], services: &BTreeMap<&str, &Service>, nodes: &[Nod
 
 /// Renders the part of the service map that shows one service's incoming and outgoing traffic.
 pub async fn neighbours(daemon: &Daemon, layouts: &Layouts, query: &Query) -> Result<Markup, String> {
-    let path = format!("{}&service={}", query.map_path(), percent_encode(query.get("name")));
+    let path = query.service_map_path();
     let (map, services): (ServiceMap, Vec<Service>) =
-        tokio::try_join!(daemon.get(&path), daemon.get("/services?status=true"))?;
+        tokio::try_join!(daemon.get(&path), daemon.get("/services?status=true&obstacles=true"))?;
     let services = &by_name(&services);
     let stack = services.get(query.get("name")).map_or("", |service| stack_of(service));
-    let graph = Canvas { layouts, services, stack, width: query.width(), has_table: true }
+    let graph = Canvas { tasks: &map.tasks, layouts, services, stack, width: query.width(), has_table: true }
         .draw(map.edges.iter().collect())
         .await?;
     Ok(html! {

@@ -41,10 +41,8 @@ pub fn page(name: &str, query: &Query, host: &str) -> Option<Markup> {
                     (region(&format!("service?name={encoded}"), 2))
                     (card("Traffic", &format!("neighbours?name={encoded}"), 2))
                     (card("Incoming traffic in the last hour", &format!("charts?target={encoded}"), 5))
-                    div.columns {
-                        (card("Tasks", &format!("tasks?name={encoded}"), 2))
-                        (card("Addresses and backends", &format!("addresses?name={encoded}"), 5))
-                    }
+                    (card("Tasks", &format!("tasks?name={encoded}"), 2))
+                    (card("Addresses and backends", &format!("addresses?name={encoded}"), 5))
                     (card("Recent logs", &format!("logs?name={encoded}"), 5))
                 },
             )

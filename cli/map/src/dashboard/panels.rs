@@ -6,15 +6,16 @@ use mesh_api::engine::node::Node;
 use mesh_api::engine::service::{NAMESPACE_LABEL, Service, TaskSpec};
 use mesh_api::engine::task::Task;
 use mesh_api::human::{printable, short_task_name};
-use mesh_api::map::{MapEdge, ServiceMap};
+use mesh_api::map::{ClusterUsage, MapEdge, ServiceMap};
 use mesh_api::mesh::{Diagnostics, Flow, Vip};
 use mesh_api::percent_encode;
 use mesh_api::policy::ConnectionCheck;
 
 use super::widgets::{
-    self, Query, badge, edge_query, empty, replicas, table, text, tile, update_state, value,
+    self, Query, age, badge, bytes, edge_query, empty, meter, optional, replicas, table, text, tile,
+    update_state, value,
 };
-use crate::summary::{Health, NOT_MEASURED, Summary, duration, number};
+use crate::summary::{Health, Summary, duration, percent};
 use crate::{Daemon, filters};
 
 /// Maximum number of tasks, backends or log lines in a panel. The flow table shows a third as many rows.
@@ -27,7 +28,7 @@ const EXAMPLE_CLIENT: &str = "203.0.113.7";
 /// Returns the service `name` with its task counts.
 async fn find_service(daemon: &Daemon, name: &str) -> Result<Service, String> {
     let found: Vec<Service> =
-        daemon.get(&format!("/services?status=true&{}", filters(&[("name", name)]))).await?;
+        daemon.get(&format!("/services?status=true&obstacles=true&{}", filters(&[("name", name)]))).await?;
     found
         .into_iter()
         .find(|service| service.spec.name == name)
@@ -51,7 +52,8 @@ pub async fn service(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     let ports = Some(ports.collect::<Vec<_>>().join(", ")).filter(|ports| !ports.is_empty());
     let mut update = html! {};
     if let Some(status) = &service.update_status {
-        let state = update_state(&service);
+        let map: ServiceMap = daemon.get(&query.service_map_path()).await?;
+        let state = update_state(&service, &map.tasks);
         let tasks = if state.is_some() { daemon.tasks(&service.id).await? } else { Vec::new() };
         // Do not compare the whole spec, because a task's spec includes defaults that the service's spec omits.
         let is_current = |spec: &TaskSpec| {
@@ -87,7 +89,7 @@ pub async fn service(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     }
     Ok(html! {
         dl.tiles.facts {
-            (tile("Tasks", &badge(health, &format!("{count} running"))))
+            (tile("Tasks", &badge(health, &count)))
             (tile("Stack", &text(service.spec.labels.get(NAMESPACE_LABEL).map_or("none", String::as_str))))
             (tile("Image", &text(image(&service.spec.task_template))))
             (tile("Published ports", &text(ports.as_deref().unwrap_or("none"))))
@@ -98,22 +100,43 @@ pub async fn service(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
 
 /// Renders a table of a service's tasks. Tasks whose desired state is `running` come first.
 pub async fn tasks(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
-    let tasks = daemon.tasks_with_nodes(query.get("name")).await?;
+    let paths =
+        (query.service_map_path(), format!("/mesh/v1/usage?service={}", percent_encode(query.get("name"))));
+    let (tasks, map, usage) =
+        tokio::join!(daemon.tasks_with_nodes(query.get("name")), daemon.get(&paths.0), daemon.get(&paths.1));
+    let (tasks, map, usage): (_, ServiceMap, ClusterUsage) =
+        (tasks?, map.unwrap_or_default(), usage.unwrap_or_default());
     let row = |(task, node): &(Task, String)| {
         let check = task.status.container_status.as_ref().map_or("", |container| container.health.as_str());
         let (health, state) = match task.status.state.as_str() {
             "running" if check == "unhealthy" => (Health::Failing, check),
-            "running" if task.desired_state != "running" => (Health::Unknown, "replaced"),
-            state @ "running" => (Health::Good, state),
+            "running" if matches!(task.desired_state.as_str(), "shutdown" | "remove") => {
+                (Health::Unknown, "replaced")
+            }
+            "running" if check == "failing" => (Health::Degraded, check),
+            state @ "shutdown" if !task.status.err.is_empty() => (Health::Degraded, state),
+            state @ ("running" | "complete") => (Health::Good, state),
             state @ ("failed" | "rejected" | "orphaned") => (Health::Failing, state),
             state => (Health::Unknown, state),
         };
-        let state = html! { (badge(health, state)) @if !task.status.err.is_empty() { div.detail { (task.status.err) } } };
-        [text(short_task_name(&task.name)), text(node), text(image(&task.spec)), state]
+        let state = html! { (badge(health, state)) " " (age(&task.status.timestamp)) @if !task.status.err.is_empty() { div.detail { (task.status.err) } } };
+        let name = html! { (short_task_name(&task.name)) div.detail { (format!("{:.12}", task.id)) } };
+        let traffic = map.tasks.iter().find(|it| it.task == task.name);
+        let used = usage.nodes.iter().flat_map(|node| &node.tasks).find(|it| it.id == task.id);
+        let [requests, open, cpu, memory, disk] = [
+            optional(traffic.and_then(|it| it.requests)),
+            optional(traffic.map(|it| format!("{} open, {} new", it.open, it.opened))),
+            optional(used.map(|it| percent(it.cpus))),
+            optional(used.map(|it| bytes(it.memory.used))),
+            optional(used.map(|it| bytes(it.disk_bytes))),
+        ]
+        .map(|cell| if task.status.state == "running" { cell } else { text("") });
+        [name, text(node), text(image(&task.spec)), state, requests, open, cpu, memory, disk]
     };
     Ok(html! {
+        div { @for skew in &map.skews { p.notice.degraded { "This service has " (skew.message) "." } } }
         @if tasks.is_empty() { (empty("The service has no tasks.")) }
-        @else { (table(["Task", "Node", "Image", "State"], tasks.iter().take(ROWS_MAX).map(row))) }
+        @else { (table(["Task", "Node", "Image", "State", "Requests", "Connections", "CPU", "Memory", "Disk I/O"], tasks.iter().take(ROWS_MAX).map(row))) }
         @if tasks.len() > ROWS_MAX { p.empty { (tasks.len() - ROWS_MAX) " more tasks are not shown." } }
     })
 }
@@ -217,7 +240,6 @@ pub async fn edge(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     };
     let (traffic, Summary { rate, success, p50, p99, throughput, problems, .. }) =
         (&edge.traffic, Summary::of(edge));
-    let or_unmeasured = |text: Option<String>| value(text.as_deref().unwrap_or(NOT_MEASURED));
     let statuses = traffic.requests.as_ref().map(|requests| {
         let classes = (1..).zip(&requests.responses).filter(|(_, count)| **count != 0);
         classes.map(|(class, count)| format!("{class}xx: {count}")).collect::<Vec<_>>().join(", ")
@@ -228,21 +250,19 @@ pub async fn edge(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
             @for (caption, text) in [("Rate", rate), ("Success", success), ("p50", p50), ("p99", p99)] { (tile(caption, &value(&text))) }
         }
         dl.tiles.facts {
-            (tile("Responses", &or_unmeasured(statuses)))
+            (tile("Responses", &optional(statuses)))
+            (tile("Open connections", &text(traffic.open)))
             (tile("Throughput", &value(&throughput)))
-            (tile("TCP handshake", &or_unmeasured(traffic.handshake.map(duration))))
-            (tile("Retransmissions", &or_unmeasured(traffic.retransmitted.map(|count| count.to_string()))))
+            (tile("TCP handshake", &optional(traffic.handshake.map(duration))))
+            (tile("Retransmissions", &optional(traffic.retransmitted)))
         }
     })
 }
 
 /// Renders a table of the most recent flows between the caller and the target of a service map edge.
-#[expect(clippy::cast_precision_loss, reason = "three digits are displayed")]
 pub async fn flows(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     let flows = daemon.flows(&query.edge()).await?;
-    let size = |bytes: Option<u64>| {
-        value(&bytes.map_or_else(|| NOT_MEASURED.to_owned(), |bytes| format!("{}B", number(bytes as f64))))
-    };
+    let size = |count: Option<u64>| optional(count.map(bytes));
     let end = |task: &str, address: &str| html! { (short_task_name(task)) " " span.detail { (address) } };
     let row = |flow: &Flow| {
         let health = match flow.state.as_str() {
@@ -303,11 +323,12 @@ pub async fn explain(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     })
 }
 
-/// Renders the state and version of each node.
+/// Renders the state, version and resource usage of each node.
 pub async fn nodes(daemon: &Daemon) -> Result<Markup, String> {
     let running = format!("/tasks?{}", filters(&[("desired-state", "running")]));
     let (mut nodes, tasks): (Vec<Node>, Vec<Task>) =
         tokio::try_join!(daemon.get("/nodes"), daemon.get(&running))?;
+    let usage: ClusterUsage = daemon.get("/mesh/v1/usage").await.unwrap_or_default();
     nodes.sort_by_key(|node| (node.description.hostname.len(), node.description.hostname.clone()));
     let row = |node: &Node| {
         let role = match &node.manager_status {
@@ -321,6 +342,7 @@ pub async fn nodes(daemon: &Daemon) -> Result<Markup, String> {
             if node.status.state == "ready" { Health::Good } else { Health::Failing },
             &node.status.state,
         );
+        let used = usage.nodes.iter().find(|it| it.node == node.description.hostname);
         let count = tasks.iter().filter(|task| task.node_id == node.id).count();
         let (name, version) =
             (html! { strong { (node.description.hostname) } }, &node.description.engine.engine_version);
@@ -332,9 +354,14 @@ pub async fn nodes(daemon: &Daemon) -> Result<Markup, String> {
             text(&node.status.addr),
             text(version),
             text(count),
+            meter(used.map(|it| it.cpu), false),
+            meter(used.map(|it| it.memory), true),
+            meter(used.map(|it| it.disk), true),
         ]
     };
-    Ok(table(["Node", "State", "Role", "Availability", "Address", "Version", "Tasks"], nodes.iter().map(row)))
+    let headings =
+        ["Node", "State", "Role", "Availability", "Address", "Version", "Tasks", "CPU", "Memory", "Disk"];
+    Ok(table(headings, nodes.iter().map(row)))
 }
 
 /// Renders the findings of `meshctl doctor`.

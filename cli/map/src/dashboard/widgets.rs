@@ -2,13 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use jiff::Timestamp;
 use maud::{Markup, html};
-use mesh_api::engine::service::Service;
-use mesh_api::map::{MapEdge, MapParty};
+use mesh_api::engine::service::{Obstacle, Service};
+use mesh_api::human::human_duration;
+use mesh_api::map::{MapEdge, MapParty, TaskTraffic, Utilization};
 use mesh_api::percent_encode;
 use percent_encoding::percent_decode_str;
 
-use crate::summary::{Health, NOT_MEASURED, Summary};
+use crate::summary::{Health, NOT_MEASURED, Summary, number, percent};
 
 /// The periods that the user can select, as seconds and as text. The first is the default.
 pub const PERIODS: [(u32, &str); 4] =
@@ -36,6 +38,11 @@ impl Query {
     pub fn map_path(&self) -> String {
         let period = PERIODS.iter().find(|(seconds, _)| self.get("since").parse() == Ok(*seconds));
         format!("/mesh/v1/map?since={}s", period.unwrap_or(&PERIODS[0]).0)
+    }
+
+    /// Returns [`Self::map_path`] for only the service in the parameter `name`.
+    pub fn service_map_path(&self) -> String {
+        format!("{}&service={}", self.map_path(), percent_encode(self.get("name")))
     }
 
     /// Returns the width available for the requested page region, in CSS pixels, as reported by the browser.
@@ -74,25 +81,48 @@ pub fn party(party: &MapParty) -> Markup {
     html! { @if party.is_service() { a href=(service_link(&party.name)) { (party.name) } } @else { (party.name) } }
 }
 
-/// Returns the service's health based on its task counts, and the counts as `RUNNING/DESIRED`.
+/// Returns the service's health based on its tasks, and a short description such as `2/3 running`.
 pub fn replicas(service: &Service) -> (Health, String) {
-    let (running, desired) =
-        service.service_status.as_ref().map_or((0, 0), |it| (it.running_tasks, it.desired_tasks));
+    let status = service.service_status.as_ref();
+    let (running, desired, completed) =
+        status.map_or((0, 0, 0), |it| (it.running_tasks, it.desired_tasks, it.completed_tasks));
+    if service.job_status.is_some() {
+        let job = service.spec.mode.as_ref().and_then(|mode| mode.replicated_job.as_ref());
+        let total = job.map_or((completed + desired).max(1), |job| job.total_completions.unwrap_or(1));
+        return match service.obstacle {
+            Some(Obstacle::TaskFailed { .. }) => (Health::Failing, "job failed".to_owned()),
+            _ if completed >= total => (Health::Good, "job complete".to_owned()),
+            _ => (Health::Unknown, format!("{completed}/{total} complete")),
+        };
+    }
     let health = match running {
-        _ if service.job_status.is_some() || desired == 0 => Health::Unknown,
+        _ if desired == 0 => Health::Unknown,
         0 => Health::Failing,
         _ if running < desired => Health::Degraded,
         _ => Health::Good,
     };
-    (health, format!("{running}/{desired}"))
+    (health, format!("{running}/{desired} running"))
+}
+
+/// Describes the server errors of the service's canary, if they affect at least 5% of its requests in `tasks`.
+pub fn canary_errors(service: &Service, tasks: &[TaskTraffic]) -> Option<String> {
+    let canaries = || tasks.iter().filter(|it| it.is_canary && it.service == service.spec.name);
+    let requests = canaries().filter_map(|it| it.requests).fold(0, u64::saturating_add);
+    let errors = canaries().map(|it| it.server_errors).fold(0, u64::saturating_add);
+    (errors != 0 && errors >= requests / 20)
+        .then(|| format!("{errors} of {requests} requests failed on the new version"))
 }
 
 /// Returns the health and the display text of the service's update or rollback. Returns `None` unless one is in
 /// progress or paused.
-pub fn update_state(service: &Service) -> Option<(Health, &'static str)> {
+pub fn update_state(service: &Service, tasks: &[TaskTraffic]) -> Option<(Health, &'static str)> {
     let status = service.update_status.as_ref()?;
     Some(match status.state.as_str() {
+        "updating" | "paused" if status.canary_withdrawn || canary_errors(service, tasks).is_some() => {
+            (Health::Failing, "canary failing")
+        }
         "updating" => (Health::Unknown, "updating"),
+        "paused" if status.canary_analysis.starts_with("held") => (Health::Degraded, "canary held"),
         "paused" if status.message.starts_with(mesh_api::mesh::CANARY_MESSAGE) => (Health::Unknown, "canary"),
         "paused" | "rollback_paused" => (Health::Failing, "paused"),
         "rollback_started" => (Health::Degraded, "rolling back"),
@@ -107,6 +137,35 @@ pub fn badge(health: Health, text: &str) -> Markup {
 /// Renders a metric's value. The placeholder `NOT_MEASURED` is greyed out.
 pub fn value(text: &str) -> Markup {
     html! { @if text == NOT_MEASURED { span.unmeasured { (text) } } @else { (text) } }
+}
+
+/// Renders a metric that may not have been measured.
+pub fn optional(metric: Option<impl ToString>) -> Markup {
+    value(&metric.map_or_else(|| NOT_MEASURED.to_owned(), |metric| metric.to_string()))
+}
+
+#[expect(clippy::cast_precision_loss, reason = "three digits are displayed")]
+pub fn bytes(count: u64) -> String {
+    format!("{}B", number(count as f64))
+}
+
+/// Renders the used share of a resource as a bar with a caption.
+#[expect(clippy::cast_precision_loss, reason = "three digits are displayed")]
+pub fn meter(usage: Option<Utilization>, is_bytes: bool) -> Markup {
+    let Some(Utilization { used, capacity }) = usage.filter(|it| it.capacity != 0) else {
+        return value(NOT_MEASURED);
+    };
+    let share = used as f64 / capacity as f64;
+    html! { span.usage {
+        meter value=(format!("{share:.3}")) low="0.8" high="0.9" optimum="0" {} " "
+        @if is_bytes { (bytes(used)) " " span.detail { "of " (bytes(capacity)) } } @else { (percent(share)) }
+    } }
+}
+
+/// Renders an RFC 3339 time as its age.
+pub fn age(time: &str) -> Markup {
+    let seconds = time.parse().map(|then| Timestamp::now().duration_since(then).as_secs());
+    html! { @if let Ok(seconds) = seconds { time.detail datetime=(time) title=(time) { (human_duration(seconds).to_lowercase()) " ago" } } }
 }
 
 /// Renders an HTML tile that shows `caption`, and `value` in a large font.
@@ -148,7 +207,19 @@ pub fn edge_table(edges: &[&MapEdge]) -> Markup {
         let Summary { port, rate, success, p50, p99, problems, .. } = Summary::of(edge);
         let name = html! { a href=(edge_link(edge)) { (edge.caller.name) " → " (edge.target.name) } };
         let problems = html! { @if !problems.is_empty() { (badge(Health::of(&edge.traffic), &problems)) } };
-        [name, text(port), text(rate), value(&success), value(&p50), value(&p99), problems]
+        [
+            name,
+            text(port),
+            text(rate),
+            value(&success),
+            value(&p50),
+            value(&p99),
+            text(edge.traffic.open),
+            problems,
+        ]
     };
-    table(["Edge", "Port", "Rate", "Success", "p50", "p99", "Problems"], edges.iter().copied().map(row))
+    table(
+        ["Edge", "Port", "Rate", "Success", "p50", "p99", "Open", "Problems"],
+        edges.iter().copied().map(row),
+    )
 }

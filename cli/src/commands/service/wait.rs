@@ -1,5 +1,5 @@
-//! Waits for a service to converge after a change. A service has converged when its tasks are running and every node
-//! has applied the change.
+//! Waits for a service to converge after a change. A service has converged when its tasks are running, its old
+//! tasks have stopped, and every node has applied the change.
 //!
 //! The daemon streams task updates (`GET /mesh/v1/watch`), so no polling is needed. With `--monitor`, [`waiter`] then
 //! watches the tasks for failures during the update's monitoring period.
@@ -13,6 +13,7 @@ mod watch_state;
 use std::time::Duration;
 
 use mesh_api::engine::service::{Obstacle, Service, UpdateStatus};
+use mesh_api::human::short_task_name;
 use mesh_api::mesh::WatchEvent;
 
 pub use self::converged::wait_converged;
@@ -37,6 +38,8 @@ pub struct ServiceChange<'a> {
     /// The service's update status from before the change. It prevents the failure of an earlier update from being
     /// reported as a failure of this change.
     pub previous_update: Option<&'a UpdateStatus>,
+    /// The service's version before the change.
+    pub previous_version: u64,
     /// Whether the change is a rollback.
     pub rollback: bool,
     /// Whether the change is a rebalance.
@@ -51,7 +54,11 @@ impl<'a> ServiceChange<'a> {
 
     /// Describes a change to an existing service. `before` is the service as it was before the change.
     pub fn of(before: &'a Service, name: &'a str) -> Self {
-        Self { previous_update: before.update_status.as_ref(), ..Self::new(&before.id, name) }
+        Self {
+            previous_update: before.update_status.as_ref(),
+            previous_version: before.version.index,
+            ..Self::new(&before.id, name)
+        }
     }
 
     fn service_name(&self) -> &'a str {
@@ -96,7 +103,8 @@ pub async fn wait_for_services(
     Ok(())
 }
 
-/// Shows progress until all tasks of the service are running, or until a job service has completed.
+/// Shows progress until all tasks of the service are running, or until a job service has completed. Warns about the
+/// old tasks that had to be killed.
 ///
 /// Fails if the service is removed, or if a failure causes its update to be paused or rolled back. Also fails if the
 /// service waits for a dependency that has failed. `failed` lists the services that this command has already reported
@@ -104,12 +112,12 @@ pub async fn wait_for_services(
 async fn wait_complete(
     change: &ServiceChange<'_>,
     failed: &[String],
-    progress: &mut Progress,
+    mut progress: Progress,
     client: &Client,
     output: &mut Output,
 ) -> Result<Completion, CliError> {
     let mut state = WatchState::default();
-    watch_until(client, &watch_path(change), |event| {
+    let completion = watch_until(client, &watch_path(change), |event| {
         let Some((current, update)) = apply_event(&mut state, event, change)? else { return Ok(None) };
         progress.show(&current.view, output);
         match (current.completion, update.failure) {
@@ -121,7 +129,16 @@ async fn wait_complete(
             (completion, _) => Ok(completion),
         }
     })
-    .await
+    .await;
+    progress.finish(output);
+    for task in state.killed(change.previous_version) {
+        output.note(&format!(
+            "warning: task {} was {}; make it close its connections and exit on its stop signal",
+            short_task_name(&task.name),
+            task.status.err
+        ));
+    }
+    completion
 }
 
 /// Fails if the service waits for a dependency that cannot become ready.
@@ -131,8 +148,8 @@ fn check_dependency(state: &WatchState, failed_services: &[String]) -> Result<()
             if *failed || failed_services.contains(service) =>
         {
             Err(CliError::Failed(format!(
-                "dependency {service} has failed or does not exist; existing tasks keep running, and new tasks \
-                 start when {service} is ready"
+                "dependency {service} has failed, is held, was rolled back or does not exist; existing tasks keep \
+                 running, and new tasks start when {service} is ready"
             )))
         }
         _ => Ok(()),

@@ -72,8 +72,12 @@ pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Res
             ResolveFlag::Never => ResolveImage::Never,
         })
     };
+    let mut deployment_id = None;
     match deployment.plan(resolve, client).await {
-        Ok(plan) => deployment.adopt(&plan)?,
+        Ok(plan) => {
+            deployment.adopt(&plan)?;
+            deployment_id = Some(plan.deployment).filter(|id| *id != 0);
+        }
         // Deploy without the check if the daemon is too old to support it (404, 501), or if the stack's secrets and
         // configs are too large for one request (413).
         Err(error @ CliError::Daemon { status: 404 | 413 | 501, .. }) => {
@@ -106,8 +110,10 @@ pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Res
     for spec in stack.services {
         let name = spec.name.clone();
         let current = existing.get(&name);
-        let (id, warnings) =
-            put_service(spec, current, resolve(&name), args.with_registry_auth, client, output).await?;
+        let options =
+            ImageOptions::new(&spec, args.with_registry_auth, resolve(&name) == ResolveImage::Never);
+        let options = ImageOptions { deployment: deployment_id, ..options };
+        let (id, warnings) = put_service(spec, current, resolve(&name), &options, client, output).await?;
         warnings
             .iter()
             .filter(|warning| !expected.contains(warning))
@@ -160,17 +166,16 @@ async fn put_service(
     mut spec: ServiceSpec,
     current: Option<&Service>,
     resolve: ResolveImage,
-    with_registry_auth: bool,
+    options: &ImageOptions,
     client: &Client,
     output: &mut Output,
 ) -> Result<(String, Vec<String>), CliError> {
     find_ids::<SecretReference>(&mut spec, client).await?;
     find_ids::<ConfigReference>(&mut spec, client).await?;
     let name = spec.name.clone();
-    let image = ImageOptions::new(&spec, with_registry_auth, resolve == ResolveImage::Never);
     let Some(current) = current else {
         output.line(&format!("Creating service {name}"))?;
-        let created = client.create_service(&spec, &image).await;
+        let created = client.create_service(&spec, options).await;
         let created = created.map_err(|error| failed("create service", &name, &error))?;
         return Ok((created.id, created.warnings.unwrap_or_default()));
     };
@@ -178,7 +183,7 @@ async fn put_service(
     warn_about_downgrades::<SecretReference>(&mut spec, current, output);
     warn_about_downgrades::<ConfigReference>(&mut spec, current, output);
     keep_image(&mut spec, &current.spec, resolve);
-    let updated = client.update_service(&current.id, current.version.index, &spec, &image).await;
+    let updated = client.update_service(&current.id, current.version.index, &spec, options).await;
     let warnings = updated.map_err(|error| failed("update service", &name, &error))?;
     Ok((current.id.clone(), warnings))
 }

@@ -4,7 +4,7 @@ use mesh_api::engine::Map;
 use mesh_api::engine::event::{Actor, Event};
 use mesh_api::engine::filter::Filters;
 use mesh_core::content::Content;
-use mesh_core::object::{Health, Meta, Network, Node, Service, Task};
+use mesh_core::object::{Health, Meta, Network, Node, Service, Task, TaskState};
 use mesh_core::spec::{Labels, ServiceMode};
 use mesh_core::store::{AuditRecord, Change, ContentKind, Delta, Store};
 use mesh_core::time::Timestamp;
@@ -181,12 +181,33 @@ pub fn from_change(change: &Change, store: &Store, at: Timestamp) -> Option<Filt
     }
 }
 
+/// Returns a service event if `change` shows that a task has failed a health check, has recovered, or had to be killed.
+/// Unlike task events, it is visible without a filter.
+pub fn from_task_incident(change: &Change, store: &Store) -> Option<FilterableEvent> {
+    let Change::Task(Delta { old: Some(old), new: Some(new) }) = change else { return None };
+    let has_stopped = (old.status.state, new.status.state) == (TaskState::Running, TaskState::Shutdown);
+    let action = match (old.is_failing(), new.is_failing()) {
+        (false, true) => "task_failing",
+        (true, false) if new.accepts_connections() => "task_recovered",
+        _ if has_stopped && !new.status.err.is_empty() => "task_killed",
+        _ => return None,
+    };
+    let mut entry = service(store.service(new.service)?);
+    entry.set_attribute("task", new.name());
+    if !new.status.err.is_empty() {
+        entry.set_attribute("error", new.status.err.clone());
+    }
+    Some(entry.at(action, new.meta.updated_at))
+}
+
 /// Returns whether the change only saves the progress of a canary analysis, which happens every few seconds.
 fn adds_only_evidence(delta: &Delta<Service>) -> bool {
     let Some((old, new)) = delta.old.as_ref().zip(delta.new.as_ref()) else { return false };
     let analyses = old.analysis().zip(new.analysis());
     old.spec == new.spec
-        && analyses.is_some_and(|(old, new)| old.verdict == new.verdict && old.evidence != new.evidence)
+        && analyses.is_some_and(|(old, new)| {
+            (old.verdict, old.finding) == (new.verdict, new.finding) && old.evidence != new.evidence
+        })
 }
 
 fn from_delta<T>(
@@ -297,6 +318,9 @@ fn add_service_changes(entry: &mut FilterableEvent, old: &Service, new: &Service
     if let Some(analysis) = new.analysis().filter(|analysis| old.analysis() != Some(analysis)) {
         entry.set_attribute("canary", analysis.verdict.as_str());
         entry.set_attribute("canary.evidence", analysis.evidence.to_string());
+        if analysis.is_withdrawn() {
+            entry.set_attribute("canary.withdrawn", "true");
+        }
     }
 }
 

@@ -251,6 +251,10 @@ pub fn show_obstacle(service: &Service, store: &Store) -> Option<WireObstacle> {
     Some(match store.obstacle(service)? {
         Obstacle::Waiting(awaited) => dependency(awaited, false),
         Obstacle::DependencyFailed(awaited) => dependency(awaited, true),
+        Obstacle::TaskFailed(task) if task.status.err.is_empty() => WireObstacle::TaskFailed {
+            task_id: task.id.to_string(),
+            error: "the task was interrupted, and its restart policy forbids a second run".to_owned(),
+        },
         Obstacle::TaskFailed(task) => {
             WireObstacle::TaskFailed { task_id: task.id.to_string(), error: task.status.err.clone() }
         }

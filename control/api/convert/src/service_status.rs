@@ -23,6 +23,7 @@ pub fn show_update(update: &UpdateStatus) -> WireUpdate {
         completed_at: update.completed_at.map(time_text),
         message: update.message.clone(),
         canary_analysis: update.analysis.as_ref().map(ToString::to_string).unwrap_or_default(),
+        canary_withdrawn: update.analysis.as_ref().is_some_and(|analysis| analysis.is_withdrawn()),
     }
 }
 

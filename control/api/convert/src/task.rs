@@ -89,6 +89,8 @@ fn error_text(task: &Task, store: &Store) -> String {
         store.describe_wait(name, obstacle)
     } else if let Some(text) = store.describe_directory_pin(task) {
         text
+    } else if store.waits_for_node_recovery(task) && task.runs_at_most_once() {
+        "waiting for the task's node to report the result; `meshctl service update --force` runs the job again".to_owned()
     } else if store.waits_for_node_recovery(task) {
         format!("waiting because the node that holds the task's volume is down ({MOVE_WITHOUT_DATA_HINT})")
     } else if let Some(text) = volume_move(task, store) {
@@ -99,6 +101,8 @@ fn error_text(task: &Task, store: &Store) -> String {
         format!("{err}: the task must run on the node that holds its volume ({MOVE_WITHOUT_DATA_HINT})")
     } else if store.is_held_back(task) {
         "update postponed until this task's node accepts new tasks".to_owned()
+    } else if task.accepts_connections() && store.tracks_releases() && store.misses_ingress(task) {
+        "the published ports wait for a free address in the ingress network".to_owned()
     } else {
         err.clone()
     }

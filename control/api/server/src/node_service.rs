@@ -37,7 +37,7 @@ use crate::docker::{DockerApi, images, volumes};
 use crate::error::{ApiError, conflict};
 use crate::http::response;
 use crate::http::transfer::chunks;
-use crate::observe::{ObserveApi, capture, diagnostics, dns, flows, policy, traffic};
+use crate::observe::{ObserveApi, capture, diagnostics, dns, flows, policy, traffic, usage};
 
 /// Time between two samples of a container's resource usage.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -324,6 +324,11 @@ impl Node for NodeService {
         document(&traffic::local(&self.observe, &decode(request.get_ref())?).await?)
     }
 
+    async fn resources(&self, request: Request<Document>) -> Reply<Document> {
+        let (runtime, disk) = (self.docker.backend.runtime()?, self.observe.backend.disk_space());
+        document(&usage::local(&*runtime, disk, decode(request.get_ref())?).await)
+    }
+
     async fn version_traffic(
         &self,
         request: Request<mesh_rpc::proto::VersionTrafficRequest>,
@@ -333,6 +338,7 @@ impl Node for NodeService {
             .backend
             .traffic()?
             .ok_or_else(|| Status::failed_precondition("traffic metrics are off"))?;
+        recorder.update_gauges().await;
         document(&recorder.read(|recording| recording.history.versions(&request.get_ref().services)).await)
     }
 

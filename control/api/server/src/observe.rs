@@ -1,6 +1,6 @@
 //! The observability endpoints: metrics, flows, the service map, packet capture, DNS lookups and diagnostics.
 //!
-//! These handlers have no access to the node's runtime or membership. Flow lists and captures report when they omit
+//! These handlers have no control over the node's runtime or membership. Flow lists and captures report when they omit
 //! data.
 
 pub(crate) mod capture;
@@ -13,6 +13,7 @@ pub(crate) mod nodes;
 pub(crate) mod policy;
 pub(crate) mod status;
 pub mod traffic;
+pub(crate) mod usage;
 pub mod view;
 pub(crate) mod watch;
 
@@ -71,6 +72,9 @@ pub trait ObserveBackend: Send + Sync + 'static {
 
     /// Returns this node's metrics. The caller fills in the cluster metrics from the store.
     async fn metrics(&self) -> Metrics;
+
+    /// Returns the free and the total bytes of the file system that holds the node's data directory.
+    fn disk_space(&self) -> Option<(u64, u64)>;
 
     /// Returns a stream of the queries that this node's DNS server receives from now on.
     async fn follow_dns_queries(&self) -> Result<BoxStream<'static, DnsQueryRecord>, ApiError>;

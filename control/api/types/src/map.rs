@@ -11,11 +11,96 @@ pub struct ServiceMap {
     /// Time for which all responding nodes have been counting traffic, in seconds. A node's counts are reset when its
     /// meshd restarts.
     pub observed_seconds: u64,
-    /// The edges that had traffic in the requested period, sorted by caller, target and port.
+    /// The edges that have open connections or had traffic in the period, sorted by caller, target and port.
     pub edges: Vec<MapEdge>,
+    /// The traffic that each running task of the selected services has received, sorted by service and slot.
+    pub tasks: Vec<TaskTraffic>,
+    /// The services whose tasks receive very different shares of the traffic.
+    pub skews: Vec<Skew>,
     /// Warnings about nodes whose traffic is missing or incomplete.
     #[serde(skip_serializing_if = "blank")]
     pub warnings: Vec<String>,
+}
+
+/// The TCP traffic that one task has received from all callers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct TaskTraffic {
+    /// The name of the task's service.
+    pub service: String,
+    /// The task's full name.
+    pub task: String,
+    /// Whether the task runs the new version of a canary update.
+    pub is_canary: bool,
+    /// Number of plain HTTP/1 responses in the period. Null if no task of the service has sent one.
+    pub requests: Option<u64>,
+    /// Number of 5xx responses in the period.
+    pub server_errors: u64,
+    /// Number of connections that were opened in the period.
+    pub opened: u64,
+    /// Number of connections that are open now.
+    pub open: u64,
+}
+
+/// An uneven distribution of a service's traffic over its tasks.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Skew {
+    /// The service's name.
+    pub service: String,
+    /// A description for users.
+    pub message: String,
+}
+
+/// The current resource usage of the nodes.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ClusterUsage {
+    /// The nodes that have responded.
+    pub nodes: Vec<NodeUsage>,
+    /// One warning for each other node.
+    pub warnings: Vec<String>,
+}
+
+/// The resource usage of one node. A capacity of 0 means that the value could not be measured.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NodeUsage {
+    /// The node's host name.
+    pub node: String,
+    /// The time of all CPUs during the measurement, in clock ticks.
+    pub cpu: Utilization,
+    /// The memory that the kernel cannot reclaim, in bytes.
+    pub memory: Utilization,
+    /// The file system of meshd's data directory, in bytes.
+    pub disk: Utilization,
+    /// The node's running tasks of the selected service.
+    pub tasks: Vec<TaskUsage>,
+}
+
+/// The resource usage of one task.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct TaskUsage {
+    /// The task's ID.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// The number of CPUs that the task keeps busy.
+    pub cpus: f64,
+    /// The task's memory without its inactive page cache, and its limit, in bytes.
+    pub memory: Utilization,
+    /// Bytes that the task has read from and written to disks since it started.
+    pub disk_bytes: u64,
+}
+
+/// The used part of a resource.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Utilization {
+    /// The amount in use.
+    pub used: u64,
+    /// The total amount.
+    pub capacity: u64,
 }
 
 /// The traffic from one caller to one port of one target.
@@ -66,6 +151,8 @@ pub struct EdgeTraffic {
     pub seconds: u64,
     /// Number of completed TCP handshakes and new UDP flows.
     pub opened: u64,
+    /// Number of TCP connections that are open now.
+    pub open: u64,
     /// Number of connection attempts that got a reset, or that had no backend or route. For DNS queries, the number of
     /// failed lookups of a single-label name such as `db`.
     pub refused: u64,
@@ -84,7 +171,8 @@ pub struct EdgeTraffic {
     /// Mean duration of the TCP handshakes in nanoseconds.
     pub handshake: Option<u64>,
     /// The fraction of the requests that did not fail, from 0 to 1. If `Requests` is null, the fraction of the TCP
-    /// connections that were not refused, unanswered, denied or reset.
+    /// connections that were not refused, unanswered, denied or reset. It is then null if none failed, because a
+    /// handshake says nothing about the requests that follow.
     pub success_rate: Option<f64>,
     /// Request counts and latencies. Set only if the traffic is unencrypted HTTP/1.
     pub requests: Option<EdgeRequests>,
@@ -102,6 +190,10 @@ pub struct EdgeRequests {
     pub responses: Vec<u64>,
     /// Number of requests after which the target closed the connection without a response.
     pub aborted: u64,
+    /// Number of requests whose caller closed the connection after waiting for at least 100 ms.
+    pub abandoned: u64,
+    /// Number of requests that have now been waiting for a response for at least 2 s. They are not part of `Total`.
+    pub waiting: u64,
     /// Median time to first byte in nanoseconds.
     pub p50: Option<u64>,
     /// 99th percentile of the time to first byte in nanoseconds.

@@ -467,6 +467,19 @@ pub struct StackPlan {
     pub configs: Vec<PlannedContent>,
     /// The state of each service before and after the deployment.
     pub services: Vec<PlannedService>,
+    /// The value for the `deployment` parameter of the requests that create and update the services. It groups them for
+    /// a rollback of the stack.
+    pub deployment: u64,
+}
+
+/// The result of the rollback of a stack.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct StackRolledBack {
+    /// The IDs of the services that return to their previous specs.
+    pub services: Vec<String>,
+    /// Messages about the services that stay as they are, and about changes of network policy.
+    pub warnings: Vec<String>,
 }
 
 /// An object of a stack that the cluster would reject.

@@ -6,8 +6,8 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mesh_core::canary_analysis::{Evidence, Sampler, Verdict};
-use mesh_core::command::record_canary_evidence;
+use mesh_core::canary_analysis::{Analysis, Analyzer, Verdict};
+use mesh_core::command::record_canary_analysis;
 use mesh_core::id::{NodeId, ServiceId};
 use mesh_core::object::Task;
 use mesh_core::store::{Change, Store};
@@ -48,7 +48,7 @@ impl CanaryAnalyzer {
         while self.raft.read().await.is_err() {
             sleep(POLL_INTERVAL).await;
         }
-        let mut canaries = BTreeMap::<(ServiceId, u64), (Sampler, Evidence)>::new();
+        let mut canaries = BTreeMap::<(ServiceId, u64), Analyzer>::new();
         let mut analyses = self.raft.watch_changes(|change: &Change| match change {
             Change::Service(delta) => delta.new.iter().any(|it| it.running_analysis().is_some()),
             _ => false,
@@ -69,16 +69,16 @@ impl CanaryAnalyzer {
                 self.poll(&store, running.iter().map(|(it, _)| it.spec.name.to_string()).collect()).await;
             for (service, analysis) in &running {
                 let key = (service.id, analysis.spec_version);
-                let (sampler, evidence) =
-                    canaries.entry(key).or_insert_with(|| (Sampler::default(), analysis.evidence.clone()));
+                let analyzer = canaries.entry(key).or_insert_with(|| Analyzer::new(analysis.clone()));
                 let is_own = |report: &&VersionReport| {
                     report.edge.target.service() == Some(service.spec.name.as_str())
                 };
                 let own = round
                     .iter()
                     .map(|(node, reports)| (*node, reports.iter().filter(is_own).cloned().collect()));
-                sampler.add_round(key.1, own, evidence);
-                self.record(key, evidence).await;
+                analyzer.can_withdraw = store.tracks_releases();
+                let monitor = service.spec.update.monitor;
+                self.record(service.id, analyzer.add_round(own, analysis.ready_at, monitor, now())).await;
             }
             let is_urgent = running.iter().any(|(service, analysis)| {
                 let is_placed = |task: &Task| task.should_run() && task.node.is_some();
@@ -111,8 +111,8 @@ impl CanaryAnalyzer {
 
     /// Commits a canary's statistics and verdict to the store if the verdict has changed or a periodic save is due. A
     /// failed commit is logged and retried after the next poll.
-    async fn record(&self, (service, version): (ServiceId, u64), evidence: &Evidence) {
-        let decide = |store: &Store| record_canary_evidence(store, service, version, evidence, now());
+    async fn record(&self, service: ServiceId, analysis: &Analysis) {
+        let decide = |store: &Store| record_canary_analysis(store, service, analysis, now());
         // Check the local store first. Even a transaction without writes costs a round trip to the other managers.
         if decide(&self.raft.store()).is_some()
             && let Err(error) = self.raft.transact(|store| Ok::<_, Infallible>(decide(store))).await

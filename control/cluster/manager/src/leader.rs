@@ -73,20 +73,24 @@ pub enum Input {
 /// Runs the event loop whenever this manager is the leader. Returns when Raft stops or `stop` is cancelled.
 ///
 /// While the loop runs, `inbox` holds a sender for its input queue. The loop uses the `convergence` channel to publish
-/// which store changes each node has applied.
+/// which store changes each node has applied. See [`crate::manager::Parts`] for `has_booted`.
 pub async fn run(
     raft: Raft,
     inbox: watch::Sender<Option<Inbox>>,
     convergence: watch::Sender<Convergence>,
+    mut has_booted: bool,
     stop: CancellationToken,
 ) {
     let mut follower = HistoryFollower::new(raft.clone());
-    while follower.follow(&stop).await {
+    while follower.follow(&mut has_booted, &stop).await {
         let mut role = raft.status();
         let raft_term = role.borrow().term;
         tracing::info!(term = raft_term, "this manager became the leader");
         let (term_inbox, inputs) = Inbox::new();
         let mut term = Term::begin(&raft, follower, &convergence);
+        if std::mem::take(&mut has_booted) {
+            term.leader.await_boot();
+        }
         inbox.send_replace(Some(term_inbox));
         let lost = role.wait_for(|state| state.role != RaftRole::Leader);
         let in_sync = tokio::select! {

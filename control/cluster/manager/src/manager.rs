@@ -97,6 +97,9 @@ pub struct Parts {
     pub tls: ReloadableTls,
     /// The socket on which other nodes connect.
     pub listener: TcpListener,
+    /// Whether this is the manager's first start since its machine booted. If it then finds no leader, the other nodes
+    /// may be booting too.
+    pub has_booted: bool,
     /// The client that forwards requests to the leader.
     pub leader_client: LeaderClient,
     /// The user-facing HTTP API, served to other managers under [`API_PREFIX`](crate::forward::API_PREFIX).
@@ -124,8 +127,18 @@ impl Manager {
     /// Starts the gRPC endpoint, the Raft transport and the leader's tasks on the high-priority runtimes (see
     /// [`priority`]). Fails if a TLS configuration cannot be built.
     pub fn start(parts: Parts) -> Result<Self, IdentityError> {
-        let Parts { raft, transport, own, tls, listener, leader_client, api, cluster, managers: known } =
-            parts;
+        let Parts {
+            has_booted,
+            raft,
+            transport,
+            own,
+            tls,
+            listener,
+            leader_client,
+            api,
+            cluster,
+            managers: known,
+        } = parts;
         let control = priority::control();
         let _spawn_on_control = control.enter();
         let stopping = CancellationToken::new();
@@ -205,7 +218,7 @@ impl Manager {
             essential::spawn_until(
                 "leader loop",
                 stopped,
-                leader::run(raft.clone(), inbox, nodes, stopping.clone()),
+                leader::run(raft.clone(), inbox, nodes, has_booted, stopping.clone()),
             )
         };
         let stop = stopping.drop_guard();

@@ -1,4 +1,5 @@
-//! The leader's allocator, which assigns IP addresses to `New` tasks and moves them to `Pending`.
+//! The leader's allocator, which assigns IP addresses to `New` tasks and moves them to `Pending`. It also adds
+//! existing tasks to the ingress network when their service publishes its first port.
 //!
 //! The scheduler (`schedule.rs`) then places the pending tasks on nodes.
 
@@ -20,17 +21,17 @@ pub(crate) struct Allocator {
 
 impl Allocator {
     pub(crate) fn new(store: &Store) -> Self {
-        let queued = store.tasks().filter(|task| needs_addresses(task)).map(|task| task.id).collect();
+        let queued = store.tasks().filter(|task| needs_addresses(store, task)).map(|task| task.id).collect();
         Self { queued, blocked: BTreeSet::new() }
     }
 
     /// Updates the sets of queued and blocked tasks after a change to the store. The change does not have to be
     /// committed yet.
-    pub(crate) fn observe(&mut self, change: &Change) {
+    pub(crate) fn observe(&mut self, store: &Store, change: &Change) {
         match change {
             Change::Task(Delta { old, new }) => {
-                if let Some(task) = new.as_ref().filter(|task| needs_addresses(task)) {
-                    let is_known = old.as_ref().is_some_and(|old| needs_addresses(old))
+                if let Some(task) = new.as_ref().filter(|task| needs_addresses(store, task)) {
+                    let is_known = old.as_ref().is_some_and(|old| needs_addresses(store, old))
                         && self.blocked.contains(&task.id);
                     if !is_known {
                         self.queued.insert(task.id);
@@ -46,6 +47,8 @@ impl Allocator {
             }
             Change::Service(Delta { old: Some(old), new }) => {
                 if new.as_ref().is_none_or(|new| new.endpoint != old.endpoint) {
+                    let joining = store.service_tasks(old.id).filter(|task| needs_addresses(store, task));
+                    self.queued.extend(joining.map(|task| task.id));
                     self.queued.append(&mut self.blocked);
                 }
             }
@@ -75,7 +78,9 @@ impl Allocator {
         let mut full: BTreeSet<NetworkId> = BTreeSet::new();
         while let Some(id) = self.queued.first().copied().filter(|_| !draft.is_full()) {
             self.queued.remove(&id);
-            let Some(task) = draft.store().task(id).filter(|task| needs_addresses(task)).cloned() else {
+            let Some(task) =
+                draft.store().task(id).filter(|task| needs_addresses(draft.store(), task)).cloned()
+            else {
                 continue;
             };
             // Skip the task if one of its networks is known to have no free IP addresses. Make an exception if the
@@ -86,7 +91,9 @@ impl Allocator {
                 self.blocked.insert(id);
                 continue;
             }
+            let is_new = task.status.state == TaskState::New;
             match task_endpoints(draft.store(), &task) {
+                Ok(endpoints) if !is_new => draft.put_task(Task { endpoints, ..Task::clone(&task) }),
                 Ok(endpoints) => {
                     let pending =
                         with_state(&task, TaskState::Pending, "pending task scheduling", "", draft.now());
@@ -98,7 +105,7 @@ impl Allocator {
                         full.insert(*id);
                     }
                     let err = error.to_string();
-                    if task.status.err != err {
+                    if is_new && task.status.err != err {
                         draft.put_task(with_state(
                             &task,
                             TaskState::New,
@@ -113,6 +120,8 @@ impl Allocator {
     }
 }
 
-fn needs_addresses(task: &Task) -> bool {
-    task.status.state == TaskState::New && task.should_run()
+fn needs_addresses(store: &Store, task: &Task) -> bool {
+    let joins_late =
+        || !task.status.state.is_final() && store.tracks_releases() && store.misses_ingress(task);
+    task.should_run() && (task.status.state == TaskState::New || joins_late())
 }

@@ -4,7 +4,7 @@ use ipnet::IpNet;
 
 use super::next_address;
 use crate::id::NetworkId;
-use crate::object::{EndpointId, Network, Task, TaskEndpoint};
+use crate::object::{EndpointId, Network, Task, TaskEndpoint, TaskState};
 use crate::store::Store;
 
 /// The reason why a task's endpoints cannot be allocated. The message becomes the task's error.
@@ -21,16 +21,17 @@ pub(crate) enum AddressError {
     IdsExhausted,
 }
 
-/// Allocates an address and an endpoint ID in each of the task's networks, in the order of [`task_networks`].
+/// Returns the task's endpoints, followed by a new address and endpoint ID in each of its other [`task_networks`].
 ///
 /// Fails without allocating anything if a network is full or missing, or if the endpoint IDs are exhausted.
 pub(crate) fn task_endpoints(store: &Store, task: &Task) -> Result<Vec<TaskEndpoint>, AddressError> {
     let mut id = store.next_endpoint();
-    let mut endpoints = Vec::new();
-    for network in task_networks(store, task) {
+    let (mut endpoints, is_late) = (task.endpoints.clone(), task.status.state > TaskState::New);
+    let is_missing = |network: &NetworkId| task.endpoints.iter().all(|it| it.network != *network);
+    for network in task_networks(store, task).into_iter().filter(is_missing) {
         let network = store.network(network).ok_or(AddressError::Missing)?;
         let address = next_address(store, network, task.service).ok_or_else(|| full(network))?;
-        endpoints.push(TaskEndpoint { id, network: network.id, address });
+        endpoints.push(TaskEndpoint { id, network: network.id, address, is_late });
         id = EndpointId(id.0.checked_add(1).ok_or(AddressError::IdsExhausted)?);
     }
     Ok(endpoints)

@@ -83,6 +83,7 @@ fn sample(bits: u8) -> AssignmentSet {
         hostname: None,
         service: ServiceId::from_bits(1),
         node_is_away: false,
+        is_failing: false,
         active: bits.is_multiple_of(2),
         leaves: false,
         spec_version: 1,

@@ -1,9 +1,15 @@
-//! Simulates releases with random traffic, and feeds the counters through the [`Sampler`] as the leader does.
+//! Simulates releases with random traffic, and feeds the counters through the [`Analyzer`] as the leader does.
 
-use mesh_traffic::Party;
+mod pooled;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use mesh_abi::edge::{EdgeCounters, latency_bucket};
+use mesh_traffic::{Edge, Party, VersionReport};
 
 use super::*;
-use crate::id::Entropy;
+use crate::id::{Entropy, NodeId};
 use crate::testing::Seeded;
 
 /// Number of polling rounds per second, as in `mesh_manager::canary_analyzer`.
@@ -12,11 +18,24 @@ const OLD: u64 = 1;
 const NEW: u64 = 2;
 const MONITOR: Duration = Duration::from_secs(5);
 
+fn seeds(short: u64) -> std::ops::Range<u64> {
+    0..if std::env::var_os("MESH_LONG").is_some() { 10_000 } else { short }
+}
+
+/// Returns the counts of one response time.
+fn latency(millis: u32) -> Counts {
+    let mut counters = EdgeCounters::default();
+    counters.latency.as_flattened_mut()[latency_bucket(millis * 1000)] = 1;
+    Counts::between(&EdgeCounters::default(), &counters)
+}
+
 struct Release {
     random: Seeded,
     node: NodeId,
+    /// The counters by caller and version. A caller whose name is a number is a group of outside clients.
     totals: BTreeMap<(&'static str, u64), Counts>,
-    sampler: Sampler,
+    analyzer: Analyzer,
+    usual_latency: Counts,
     analysis: Analysis,
     rounds: u64,
 }
@@ -25,8 +44,9 @@ impl Release {
     fn new(seed: u64) -> Self {
         let mut random = Seeded(seed);
         let analysis = Analysis { spec_version: NEW, ready_at: Some(Timestamp::ZERO), ..Analysis::default() };
-        let (node, totals, sampler) = (NodeId::new(&mut random), BTreeMap::new(), Sampler::default());
-        Self { random, node, totals, sampler, analysis, rounds: 0 }
+        let (node, totals, analyzer) =
+            (NodeId::new(&mut random), BTreeMap::new(), Analyzer::new(analysis.clone()));
+        Self { random, node, totals, analyzer, usual_latency: latency(5), analysis, rounds: 0 }
     }
 
     fn chance(&mut self, probability: f64) -> bool {
@@ -37,19 +57,28 @@ impl Release {
     /// of the old and the new version.
     fn send(&mut self, caller: &'static str, requests: u64, rates: [f64; 2]) {
         for _ in 0..requests {
-            let is_new = self.chance(0.1);
+            let is_new = self.chance(0.1) && !self.analysis.is_withdrawn();
             let fails = self.chance(rates[usize::from(is_new)]);
             let counts = self.totals.entry((caller, if is_new { NEW } else { OLD })).or_default();
             counts.responses[if fails { 4 } else { 1 }] += 1;
             counts.failed_connections += u64::from(fails);
+            counts.opened += 1;
+            counts.add(&self.usual_latency);
         }
     }
 
     fn reports(&self) -> Vec<VersionReport> {
         let report = |((caller, version), counts): (&(&str, u64), &Counts)| {
+            let client = caller.parse().unwrap_or(0);
             let [caller, target] = [*caller, "web"].map(|name| Party::Service(name.to_owned()));
             VersionReport {
-                edge: Edge { caller, target, port: 80, udp: false },
+                client,
+                edge: Edge {
+                    caller: if client == 0 { caller } else { Party::Outside },
+                    target,
+                    port: 80,
+                    udp: false,
+                },
                 version: *version,
                 counts: counts.clone(),
             }
@@ -57,12 +86,18 @@ impl Release {
         self.totals.iter().map(report).collect()
     }
 
+    fn poll(&mut self, reports: Option<Vec<VersionReport>>) -> Verdict {
+        let (round, now) =
+            (reports.map(|it| (self.node, it)), Timestamp(self.rounds * 1_000_000_000 / ROUNDS));
+        self.analysis = self.analyzer.add_round(round, Some(Timestamp::ZERO), MONITOR, now).clone();
+        self.analysis.verdict
+    }
+
     /// Calls `traffic` once per simulated polling round until the analysis ends or the simulated clock reaches
     /// `seconds`. Returns the last verdict.
     fn run(&mut self, seconds: u64, mut traffic: impl FnMut(&mut Self)) -> Verdict {
         loop {
-            self.sampler.add_round(NEW, [(self.node, self.reports())], &mut self.analysis.evidence);
-            let verdict = self.analysis.decide(MONITOR, Timestamp(self.rounds * 1_000_000_000 / ROUNDS));
+            let verdict = self.poll(Some(self.reports()));
             if verdict.is_final() || self.rounds >= seconds * ROUNDS {
                 return verdict;
             }
@@ -74,8 +109,7 @@ impl Release {
 
 #[test]
 fn healthy_canary_passes_analysis_despite_dependency_outage() {
-    let seeds = if std::env::var_os("MESH_LONG").is_some() { 10_000 } else { 1_000 };
-    for seed in 0..seeds {
+    for seed in seeds(1000) {
         // In three out of four releases, simulate a ten-second outage of a dependency that both versions use.
         let (outage, start) = ([0.0, 0.05, 0.3, 1.0][usize::try_from(seed % 4).unwrap()], seed % 61);
         let verdict = Release::new(seed).run(1200, |release| {
@@ -176,7 +210,7 @@ fn traffic_is_ignored_if_node_missed_previous_polling_round() {
     let mut release = Release::new(4);
     release.run(1, |release| release.send("app", 50, [0.0; 2]));
     let before = release.analysis.evidence.clone();
-    release.sampler.add_round(NEW, [], &mut release.analysis.evidence);
+    release.poll(None);
     release.send("app", 1000, [0.0, 1.0]);
     assert_eq!((release.run(1, |_| {}), release.analysis.evidence), (Verdict::Running, before));
 }

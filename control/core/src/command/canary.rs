@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::canary_analysis::{Analysis, Evidence};
+use crate::canary_analysis::Analysis;
 use crate::id::ServiceId;
 use crate::orchestrate::canary;
 use crate::store::{Store, Transaction, Write};
@@ -12,23 +12,22 @@ use crate::time::Timestamp;
 /// since the last write is lost if the leader changes.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Builds the transaction that stores `evidence` for the canary with `spec_version`. Depending on the resulting
-/// verdict, the transaction also continues, holds or rolls back the update.
+/// Builds the transaction that stores `analysis`. Depending on its verdict, the transaction also
+/// continues, holds or rolls back the update.
 ///
 /// Returns `None` if that canary is not being analysed, or if nothing needs to be written yet.
-pub fn record_canary_evidence(
+pub fn record_canary_analysis(
     store: &Store,
     id: ServiceId,
-    spec_version: u64,
-    evidence: &Evidence,
+    analysis: &Analysis,
     now: Timestamp,
 ) -> Option<Transaction> {
     let service = store.service(id)?;
-    let stored = service.running_analysis().filter(|analysis| analysis.spec_version == spec_version)?;
-    let mut analysis = Analysis { evidence: evidence.clone(), ..stored.clone() };
-    analysis.verdict = analysis.decide(service.spec.update.monitor, now);
+    let stored = service.running_analysis().filter(|it| it.spec_version == analysis.spec_version)?;
+    let finding = analysis.finding.filter(|_| store.tracks_releases());
+    let analysis = Analysis { ready_at: stored.ready_at, finding, ..analysis.clone() };
     let is_due = analysis != stored && now.since(service.meta.updated_at) >= SAVE_INTERVAL;
-    (is_due || analysis.verdict != stored.verdict).then(|| Transaction {
+    (is_due || (analysis.verdict, finding) != (stored.verdict, stored.finding)).then(|| Transaction {
         at: now,
         writes: vec![Write::update(canary::with_analysis(store, service, analysis, now).into())],
     })

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use super::{find, validate, volume_scope};
 use crate::id::{Entropy, ServiceId};
-use crate::object::{JobStatus, Meta, Service, ServiceEndpoint, VOLUME_IDENTITY_VERSION};
+use crate::object::{JobStatus, Meta, Release, Service, ServiceEndpoint, VOLUME_IDENTITY_VERSION};
 use crate::orchestrate::spec_change;
 use crate::port::{Port, Protocol};
 use crate::refusal::Refusal;
@@ -36,6 +36,8 @@ pub fn create_service(
     spec_change::check_references(store, &spec.task)?;
     let id = ServiceId::new(entropy);
     let endpoint = allocate::service_endpoint(store, id, &spec, &ServiceEndpoint::default())?;
+    let waits = store.tracks_releases() && !spec.labels.parsed().depends_on.is_empty();
+    let awaits_since = waits.then(|| store.index());
     let job = spec.mode.is_job().then_some(JobStatus { iteration: 0, last_execution: now });
     let service = Service {
         id,
@@ -48,6 +50,7 @@ pub fn create_service(
         job,
         rebalance: None,
         directory_pins: (store.cluster_version() >= VOLUME_IDENTITY_VERSION).then(BTreeMap::new),
+        release: Release { awaits_since, ..Release::default() },
     };
     let mut writes = volume_scope::declare(store, &service)?;
     writes.insert(0, Write::create(service.into()));
@@ -59,6 +62,8 @@ pub fn create_service(
 /// The leader then replaces outdated tasks in a rolling update. If a rolling update is already running, the new spec
 /// supersedes it only if the spec changes the tasks. If a rolling update is paused, the new spec supersedes it unless
 /// only the replica count or the canary's share of traffic changes.
+///
+/// Replicas that have used up their restart attempts start again, unless the number of replicas changes.
 ///
 /// Fails if:
 ///
@@ -88,6 +93,9 @@ pub fn update_service(
     let mut service = spec_change::updated(store, old, spec, now)?;
     store.pin_running_replicas(&mut service);
     let mut writes = volume_scope::declare(store, &service)?;
+    if service.spec.mode == old.spec.mode {
+        writes.extend(store.with_new_attempts(&service).into_iter().map(|task| Write::update(task.into())));
+    }
     writes.insert(0, Write::update(service.into()));
     Ok(Transaction { at: now, writes })
 }

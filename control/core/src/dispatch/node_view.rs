@@ -236,7 +236,7 @@ pub(super) fn kept_addresses(
 /// Returns the task's endpoints, or an empty map if the task is unassigned or has ended.
 ///
 /// An endpoint is `active` while the task is running, is meant to keep running, and is healthy or has no health check.
-/// Agents use only active endpoints as load balancer backends (`desired_network.rs` in `mesh-agent`).
+/// Agents prefer active endpoints as load balancer backends (`desired_network.rs` in `mesh-agent`).
 pub(super) fn task_endpoints(store: &Store, task: Option<&Arc<Task>>) -> BTreeMap<EndpointId, EndpointView> {
     let Some((task, node)) = task.filter(|task| is_assigned(task)).and_then(|task| Some((task, task.node?)))
     else {
@@ -257,6 +257,7 @@ pub(super) fn task_endpoints(store: &Store, task: Option<&Arc<Task>>) -> BTreeMa
         hostname: hostname.clone(),
         service: task.service,
         active,
+        is_failing: task.is_failing() && store.tracks_releases(),
         leaves: task.desired_state > TaskState::Running,
         node_is_away,
         spec_version: task.spec_version,

@@ -33,6 +33,8 @@ use crate::time::Timestamp;
 pub(super) const TAKEOVER_GRACE: Duration = Duration::from_secs(5);
 /// Time that a node may stay silent after announcing a restart.
 pub(super) const RESTART_GRACE: Duration = Duration::from_secs(30);
+/// Time that nodes get to boot after a power cut before their tasks are replaced.
+const BOOT_GRACE: Duration = Duration::from_mins(2);
 
 /// Rate limit for writes of a node's description and status to the store: `(burst size, refill interval)`. A write that
 /// exceeds the limit is postponed. When the postponed write runs, it stores the node's latest state.
@@ -54,6 +56,8 @@ pub(super) struct Liveness {
     /// Nodes that have announced a restart of their daemon. Such a node may miss heartbeats for `RESTART_GRACE`. This
     /// grace period is not shortened if the node sends another heartbeat before it restarts.
     restarting: BTreeSet<NodeId>,
+    /// Nodes that have not connected since the managers booted. They get no new tasks.
+    booting: BTreeSet<NodeId>,
     /// Nodes whose stored state may need updating.
     changed: BTreeSet<NodeId>,
     /// Rate limiter for writes of each node's description and status.
@@ -117,6 +121,7 @@ impl Liveness {
             silent: BTreeMap::new(),
             reachability: ReachabilityReports::default(),
             restarting: BTreeSet::new(),
+            booting: BTreeSet::new(),
             changed: BTreeSet::new(),
             writes: RateLimiter::new(WRITE_RATE_LIMIT.0, WRITE_RATE_LIMIT.1),
             postponed: BTreeSet::new(),
@@ -146,6 +151,15 @@ impl Liveness {
             }
         }
         liveness
+    }
+
+    /// Postpones the replacement of every node's tasks by `BOOT_GRACE`. Nodes are still marked down as usual.
+    pub(super) fn await_boot(&mut self) {
+        for (node, deadline) in &mut self.deadlines {
+            deadline.last_seen = deadline.last_seen + BOOT_GRACE.saturating_sub(self.replace_after);
+            self.booting.insert(*node);
+            self.changed.insert(*node);
+        }
     }
 
     /// Returns the interval between a node's heartbeats.
@@ -181,7 +195,7 @@ impl Liveness {
         let late: Vec<_> =
             self.by_time.range(..(until, NodeId::from_bits(0))).map(|(_, node)| *node).collect();
         for node in late {
-            self.set_deadline(node, until, now);
+            self.set_deadline(node, until, self.deadlines.get(&node).map_or(now, |it| it.last_seen.max(now)));
         }
         for (node, deadline) in &mut self.silent {
             if deadline.replace_at(self.reachability.replace_delay(*node, self.replace_after))
@@ -209,6 +223,7 @@ impl Liveness {
     ) -> Option<SessionId> {
         self.changed.insert(node);
         self.restarting.remove(&node);
+        self.booting.remove(&node);
         let before = self.sessions.get(&node).filter(|session| session.id == id);
         let unschedulable_reason =
             before.map(|session| session.unschedulable_reason.clone()).unwrap_or_default();
@@ -435,6 +450,12 @@ impl Liveness {
                 node.status.state = session.state();
                 node.status.replace_at = restarted_by;
             }
+            None if is_alive && self.booting.contains(&node.id) && node.status.state == NodeState::Ready => {
+                node.status.state = NodeState::Unknown;
+                "waiting for the node to connect after the managers have booted"
+                    .clone_into(&mut node.status.message);
+            }
+            None if is_alive && self.booting.contains(&node.id) => {}
             None if is_alive && !node.status.state.is_down_or_left() => node.status.replace_at = restarted_by,
             _ if !is_alive && !node.status.state.is_down_or_left() => {
                 node.status.state = NodeState::Down;

@@ -416,8 +416,9 @@ fn is_failing(
     let is_stable = |task: &Task| {
         task.accepts_connections() && task.running_at.is_some_and(|at| at + monitor <= draft.now())
     };
-    let has_failed =
-        tasks.iter().any(|task| !task.status.err.is_empty() || task.status.state == TaskState::Complete);
+    let has_failed = tasks.iter().any(|task| {
+        (!task.status.err.is_empty() && task.departure.is_none()) || task.status.state == TaskState::Complete
+    });
     let is_awaited = has_failed || tasks.iter().any(|task| task.should_run());
     (is_awaited && !tasks.iter().any(|task| is_stable(task))).then_some(has_failed)
 }

@@ -108,7 +108,8 @@ pub enum Health {
     #[n(2)]
     Healthy,
     /// The last health check failed, but the retry limit has not been reached. The agent also reports this state if the
-    /// task's process has ended with an exit code that is not known yet. The task receives no new flows in this state.
+    /// task's process has ended with an exit code that is not known yet. The task receives new flows only while
+    /// its process runs and its service has no healthy task.
     #[n(3)]
     Failing,
     /// Too many consecutive health checks failed. The task is about to be stopped.

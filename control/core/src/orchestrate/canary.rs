@@ -54,11 +54,12 @@ impl Service {
         self.spec.labels.parsed().automatic_canary
     }
 
-    /// Returns the spec version that failed its canary analysis, with a traffic share of 0%. Returns `None` if no
-    /// analysis has failed or the rollback has completed.
+    /// Returns the spec version that its canary analysis has withdrawn, with a traffic share of 0%. Returns `None` once
+    /// the rollback has completed, or the user has overruled the analysis.
     pub fn rejected_canary(&self) -> Option<Canary> {
-        let analysis = self.analysis().filter(|analysis| analysis.verdict == Verdict::Failed)?;
-        (state(self) != Some(UpdateState::RollbackCompleted))
+        let analysis = self.analysis().filter(|analysis| analysis.is_withdrawn())?;
+        let is_overruled = !analysis.verdict.is_final() && self.canary().is_none();
+        (!is_overruled && state(self) != Some(UpdateState::RollbackCompleted))
             .then_some(Canary { spec_version: analysis.spec_version, percent: 0 })
     }
 }
@@ -120,8 +121,9 @@ pub(crate) fn with_analysis(store: &Store, service: &Service, analysis: Analysis
         Verdict::Running | Verdict::Passed => IN_PROGRESS.clone_into(&mut update.message),
         Verdict::TooLittleTraffic | Verdict::Inconclusive => {
             update.message = format!(
-                "{HELD_MESSAGE_PREFIX}analysis {analysis}. Wait for more traffic, finish the update with --update-canary \
-                 off, or roll it back"
+                "{HELD_MESSAGE_PREFIX}analysis {analysis}. {}, finish the update with --update-canary off, or roll \
+                 it back",
+                analysis.advice()
             );
         }
         Verdict::Failed => {

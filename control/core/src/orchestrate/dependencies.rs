@@ -1,5 +1,7 @@
 //! Delays the start and the updates of a service until its [dependencies](crate::label::DEPENDS_ON) are ready.
 //!
+//! A dependency is not ready during its own update, or after that update was rolled back.
+//!
 //! A service waits only until it has one task with its current spec. From then on, scaling and the rest of the update
 //! proceed even if a dependency fails. Restarts and rollbacks never wait, so that one failing service cannot stop the
 //! recovery of others.
@@ -9,11 +11,11 @@ use std::collections::BTreeSet;
 use super::outdated::is_outdated;
 use super::slot::Slot;
 use super::task_facts::{is_completion, is_from_current_run, serving_rank};
-use super::update_status::is_rollback;
+use super::update_status::{is_rollback, state};
 use crate::id::ServiceId;
 use crate::label::{Condition, Dependency};
 use crate::name::Name;
-use crate::object::{Service, Task, TaskState};
+use crate::object::{Service, Task, TaskState, UpdateState};
 use crate::spec::ServiceMode;
 use crate::store::{Delta, Store};
 
@@ -23,7 +25,7 @@ pub(super) fn awaited(store: &Store, service: &Service) -> Option<Dependency> {
     if dependencies.is_empty() || is_rollback(service) || has_begun(store, service) {
         return None;
     }
-    dependencies.iter().find(|dependency| !is_ready(store, dependency)).cloned()
+    dependencies.iter().find(|dependency| !is_ready(store, service, dependency)).cloned()
 }
 
 /// Returns whether the dependencies of `service` allow it to create tasks with its current spec.
@@ -41,12 +43,22 @@ pub(super) fn current_tasks<'a>(store: &'a Store, service: &'a Service) -> impl 
     })
 }
 
-fn has_begun(store: &Store, service: &Service) -> bool {
+pub(super) fn has_begun(store: &Store, service: &Service) -> bool {
     current_tasks(store, service).next().is_some()
 }
 
-fn is_ready(store: &Store, dependency: &Dependency) -> bool {
+/// Returns whether `dependency` has given up the version that `dependent` was deployed with.
+pub(super) fn was_rolled_back(dependent: &Service, dependency: &Service) -> bool {
+    dependent.release.awaits_since.is_some_and(|since| dependency.release.rolled_back_at > since)
+}
+
+fn is_ready(store: &Store, dependent: &Service, dependency: &Dependency) -> bool {
     let Some(service) = store.service_by_name(dependency.service.as_str()) else { return false };
+    // An update can be rolled back until it has completed.
+    let is_undecided = matches!(state(service), Some(UpdateState::Updating | UpdateState::Paused));
+    if (is_undecided && dependent.release.awaits_since.is_some()) || was_rolled_back(dependent, service) {
+        return false;
+    }
     let mut tasks = current_tasks(store, service);
     match (dependency.condition, service.spec.mode) {
         (_, ServiceMode::Replicated { replicas: 0 }) => true,

@@ -58,9 +58,10 @@ pub(super) fn plan_on_node(
     may_start: bool,
 ) {
     let may_get_task = slot.may_get_task(draft.store(), service);
+    let must_finish = |task: &Arc<Task>| task.runs_at_most_once() && task.status.state == TaskState::Running;
     if slot.is_gone(draft.store()) {
         empty(draft, slot);
-    } else if !slot.may_keep_task(draft, service) {
+    } else if !slot.may_keep_task(draft, service) && !slot.tasks(draft.store()).iter().any(must_finish) {
         end_run(draft, service, slot);
     } else if reconcile_run(queue, draft, service, slot) == JobProgress::None && may_get_task && may_start {
         fill(draft, service, slot);

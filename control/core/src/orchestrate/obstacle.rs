@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use super::dependencies::{awaited, current_tasks};
+use super::dependencies::{awaited, current_tasks, was_rolled_back};
 use super::restart_policy::allows_at;
 use super::slot::Slot;
 use super::update_status::{is_paused, is_updating};
 use crate::label::Dependency;
-use crate::object::{Service, Task, TaskState};
+use crate::object::{Service, Task, TaskState, UpdateStatus};
 use crate::spec::ServiceMode;
 use crate::store::Store;
 
@@ -17,7 +17,7 @@ pub enum Obstacle<'a> {
     /// The service waits for a dependency that is not ready yet.
     Waiting(Dependency),
     /// The service waits for a dependency that cannot become ready. The dependency does not exist, has no eligible
-    /// node, has a paused update, or has ended and will not be restarted.
+    /// node, has a paused or held update, was rolled back, or has ended and will not be restarted.
     DependencyFailed(Dependency),
     /// A task has failed, and the restart policy allows no replacement.
     TaskFailed(&'a Task),
@@ -31,7 +31,8 @@ impl Store {
     pub fn obstacle<'a>(&'a self, service: &'a Service) -> Option<Obstacle<'a>> {
         if let Some(dependency) = awaited(self, service) {
             let found = self.service_by_name(dependency.service.as_str());
-            let has_failed = found.is_none_or(|found| self.is_stuck(found));
+            let has_failed =
+                found.is_none_or(|found| self.is_stuck(found) || was_rolled_back(service, found));
             return Some(if has_failed {
                 Obstacle::DependencyFailed(dependency)
             } else {
@@ -51,9 +52,19 @@ impl Store {
             return None;
         }
         current_tasks(self, service).find(|task| {
-            matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
+            let state = task.status.state;
+            (matches!(state, TaskState::Failed | TaskState::Rejected)
+                || (task.runs_at_most_once() && state > TaskState::Complete))
                 && self.is_last(service, task)
         })
+    }
+
+    /// Returns the tasks of `service` that have used up their restart attempts, with those attempts reset.
+    pub(crate) fn with_new_attempts(&self, service: &Service) -> Vec<Task> {
+        let ended =
+            current_tasks(self, service).filter(|it| it.status.state.is_final() && !it.restarts.is_empty());
+        let given_up = ended.filter(|task| !service.spec.mode.is_job() && self.is_last(service, task));
+        given_up.map(|task| Task { restarts: Vec::new(), ..task.clone() }).collect()
     }
 
     /// Returns whether `service` needs user intervention to become ready. Call this only if another service is still
@@ -63,7 +74,11 @@ impl Store {
         let has_exited = !service.spec.mode.is_job()
             && tasks.peek().is_some()
             && tasks.all(|task| task.status.state == TaskState::Complete && self.is_last(service, task));
-        has_exited || is_paused(service) || self.failed_task(service).is_some() || self.has_no_node(service)
+        has_exited
+            || is_paused(service)
+            || service.update.as_ref().is_some_and(UpdateStatus::is_held)
+            || self.failed_task(service).is_some()
+            || self.has_no_node(service)
     }
 
     /// Returns whether `task`, which has ended, has no replacement and will not get one under the restart policy.

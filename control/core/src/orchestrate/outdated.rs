@@ -4,11 +4,26 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::slot::Slot;
+use super::task_facts::is_active_on_live_node;
 use crate::object::{AllocatedPort, Service, Task, TaskState};
-use crate::spec::{Placement, TaskSpec};
 use crate::store::Store;
 
 impl Store {
+    /// Returns whether the task's service publishes ports but the task is not attached to the ingress network. Returns
+    /// `false` for a task in state `New`, because the allocator has not attached it to any network yet.
+    pub fn misses_ingress(&self, task: &Task) -> bool {
+        let joined = |network| task.endpoints.iter().any(|endpoint| endpoint.network == network);
+        task.status.state > TaskState::New
+            && !task.spec.container.options.host_network
+            && self.service(task.service).is_some_and(|service| service.joins_ingress())
+            && self.ingress_network().is_some_and(|network| !joined(network.id))
+    }
+
+    /// Returns whether the task has been asked to stop, but may still serve its open connections on a node that is up.
+    pub fn is_stopping(&self, task: &Task) -> bool {
+        !task.should_run() && task.status.state == TaskState::Running && is_active_on_live_node(self, task)
+    }
+
     /// Returns whether the task no longer matches its service's spec, so that an update has to replace it. Also returns
     /// `true` if the service was removed.
     pub fn is_outdated(&self, task: &Task) -> bool {
@@ -25,12 +40,12 @@ impl Store {
 }
 
 /// Returns whether an update must replace the task. A task is replaced if its spec or host ports differ from the
-/// service's. It is also replaced if it needs the ingress network but is not attached to it.
+/// service's. Before cluster version 3, it is also replaced if it has yet to join the ingress network.
 pub(super) fn is_outdated(store: &Store, service: &Service, task: &Task) -> bool {
     task.spec_version != service.spec_version
         && (has_other_spec(store, service, task)
             || service.endpoint.host_ports() != sorted(&task.host_ports)
-            || misses_ingress(store, service, task))
+            || (!store.tracks_releases() && store.misses_ingress(task)))
 }
 
 /// Returns whether the task's spec differs from the service's. A difference in placement is ignored if the task's node
@@ -39,24 +54,15 @@ fn has_other_spec(store: &Store, service: &Service, task: &Task) -> bool {
     if *task.spec == service.spec.task {
         return false;
     }
-    let mut moved = TaskSpec::clone(&task.spec);
-    moved.container.labels = task.spec.container.user_labels();
-    if moved == service.spec.task {
-        return false;
+    if task.spec.force_update != service.spec.task.force_update {
+        return true;
     }
-    moved.placement = Placement::clone(&service.spec.task.placement);
+    let (mut own, wanted) = (task.spec.canonical(), service.spec.task.canonical());
     let node = task.node.and_then(|node| store.node(node));
-    let fits = node.is_some_and(|node| service.spec.task.placement.admits(node));
-    moved != service.spec.task || !fits
-}
-
-/// Returns whether the service publishes ports but the task is not attached to the ingress network. Returns `false` for
-/// a task in state `New`, because the allocator has not attached it to any network yet.
-fn misses_ingress(store: &Store, service: &Service, task: &Task) -> bool {
-    let joins = service.joins_ingress() && !task.spec.container.options.host_network;
-    let ingress = store.ingress_network().filter(|_| joins);
-    let joined = |network| task.endpoints.iter().any(|endpoint| endpoint.network == network);
-    task.status.state > TaskState::New && ingress.is_some_and(|network| !joined(network.id))
+    if node.is_some_and(|node| wanted.placement.admits(node)) {
+        own.placement.clone_from(&wanted.placement);
+    }
+    own != wanted
 }
 
 fn sorted(ports: &[AllocatedPort]) -> Vec<AllocatedPort> {

@@ -1,5 +1,7 @@
 //! Rebalances a service on request by moving tasks from the nodes with the most replicas to those with the fewest.
 //!
+//! Once the service is spread evenly, its tasks also move to even out the nodes' totals over all services.
+//!
 //! Up to `parallelism` tasks move at once, and each new task starts before the old one stops. The scheduler chooses the
 //! destination. If a move does not improve the spread, the move is cancelled and the rebalance ends. All other moves
 //! reduce the imbalance, so a rebalance always terminates.
@@ -10,7 +12,7 @@ use std::sync::Arc;
 use super::outdated::is_outdated;
 use super::slot::Slot;
 use super::slot_operations::{new_task, replace};
-use super::task_facts::ended_by_itself;
+use super::task_facts::{ended_by_itself, is_moving};
 use super::update_status::{is_paused, is_updating};
 use crate::draft::Draft;
 use crate::id::{NodeId, TaskId};
@@ -64,7 +66,15 @@ fn begin_move(
     spread: &Spread,
     (rebalance, slowest): (&mut Rebalance, MoveProgress),
 ) -> bool {
-    let Some(node) = spread.overloaded_node() else { return !rebalance.moving.is_empty() };
+    let overloaded = spread.overloaded_node();
+    // Services take turns to even out the nodes' totals. Otherwise they would all move a task to the same node.
+    if overloaded.is_none() && draft.store().services().any(|it| it.id < service.id && is_rebalancing(it)) {
+        return true;
+    }
+    let can_spare = |node: NodeId| movable(draft.store(), service, rebalance, node).is_some();
+    let Some(node) = overloaded.or_else(|| spread.busiest_node(can_spare)) else {
+        return !rebalance.moving.is_empty();
+    };
     let max_moves = usize::try_from(rebalance.parallelism).unwrap_or(usize::MAX);
     if slowest == MoveProgress::Unplaced || rebalance.moving.len() >= max_moves || is_updating(service) {
         return true;
@@ -81,6 +91,11 @@ fn begin_move(
     replace(draft, slot, UpdateOrder::StartFirst, successor);
     rebalance.moving.insert(task.id);
     true
+}
+
+/// Returns whether the service has a rebalance that does not wait for an update.
+pub(super) fn is_rebalancing(service: &Service) -> bool {
+    service.rebalance.is_some() && !is_updating(service)
 }
 
 /// Returns whether the service has a task that should run but is not running yet. Once such a task is running,
@@ -137,13 +152,22 @@ struct Spread {
     /// spreading by zone gives the position `[zone, node ID]`.
     paths: BTreeMap<NodeId, Vec<String>>,
     counts: BTreeMap<Vec<String>, u32>,
+    /// The number of tasks of all services on each eligible node.
+    totals: BTreeMap<NodeId, usize>,
 }
 
 impl Spread {
     fn new(store: &Store, service: &Service) -> Self {
         let nodes = store.nodes().filter(|node| is_suitable(node, &service.spec.task));
-        let paths = nodes.map(|node| (node.id, path(service, node))).collect();
-        let mut spread = Self { paths, counts: BTreeMap::new() };
+        let paths: BTreeMap<_, _> = nodes.map(|node| (node.id, path(service, node))).collect();
+        let stays = |task: &&Arc<Task>| {
+            task.should_run()
+                && !task.status.state.is_final()
+                && store.service(task.service).is_some_and(|service| !is_moving(service, task))
+        };
+        let totals =
+            paths.keys().map(|node| (*node, store.node_tasks(*node).filter(stays).count())).collect();
+        let mut spread = Self { paths, counts: BTreeMap::new(), totals };
         let mut slots: BTreeMap<u32, &Arc<Task>> = BTreeMap::new();
         for task in store.service_tasks(service.id).filter(|task| task.should_run()) {
             let slot = slots.entry(task.slot).or_insert(task);
@@ -175,6 +199,16 @@ impl Spread {
         self.overloaded_node_among(&nodes, 1)
     }
 
+    /// Returns the node with the most tasks of all services from which a task can move without worsening this service's
+    /// own spread. The destination must have at least two tasks fewer.
+    fn busiest_node(&self, can_spare: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+        let has_destination = |(from, total): &(&NodeId, &usize)| {
+            let mut emptier = self.totals.iter().filter(|(_, other)| **other + 1 < **total);
+            emptier.any(|(to, _)| self.surplus(**from, *to) > Some(0)) && can_spare(**from)
+        };
+        self.totals.iter().filter(has_destination).max_by_key(|(_, total)| **total).map(|(node, _)| *node)
+    }
+
     fn overloaded_node_among(&self, nodes: &[NodeId], depth: usize) -> Option<NodeId> {
         let mut branches: BTreeMap<&[String], Vec<NodeId>> = BTreeMap::new();
         for node in nodes {
@@ -198,14 +232,17 @@ impl Spread {
 
     /// Returns whether moving a task from node `from` to node `to` makes the distribution more even. The task counts in
     /// `self` must already include the move.
-    ///
-    /// If the nodes are in different placement groups (such as zones), compares the task counts of the outermost groups
-    /// that differ. Otherwise, compares the task counts of the two nodes. The move is an improvement if the source
-    /// still has at least as many tasks as the destination.
     fn move_improves_balance(&self, from: NodeId, to: NodeId) -> bool {
-        let (Some(from), Some(to)) = (self.paths.get(&from), self.paths.get(&to)) else { return false };
-        let fork = from.iter().zip(to).position(|(from, to)| from != to);
-        fork.is_some_and(|at| self.count(&from[..=at]) >= self.count(&to[..=at]))
+        self.surplus(from, to)
+            .is_some_and(|it| it >= 0 || (it == -1 && self.totals[&from] >= self.totals[&to]))
+    }
+
+    /// Returns how many more tasks of the service `from` has than `to`. If the nodes are in different placement groups
+    /// (such as zones), compares the outermost groups that differ. Returns `None` unless they are two eligible nodes.
+    fn surplus(&self, from: NodeId, to: NodeId) -> Option<i64> {
+        let (from, to) = (self.paths.get(&from)?, self.paths.get(&to)?);
+        let fork = from.iter().zip(to).position(|(from, to)| from != to)?;
+        Some(i64::from(self.count(&from[..=fork])) - i64::from(self.count(&to[..=fork])))
     }
 }
 

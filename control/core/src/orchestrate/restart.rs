@@ -39,7 +39,7 @@ pub(super) fn restart(
     }
     let fresh = new_task(draft, service, slot);
     let mut task = successor(draft.store(), service, last, fresh);
-    task.restarts = carried_restarts(&task, last, draft.now());
+    task.restarts = carried_restarts(draft.store(), &task, last, draft.now());
     if ended_by_itself(last) {
         task.start_at = draft.now() + last.spec.restart.delay;
     }

@@ -9,10 +9,14 @@ use super::slot::Slot;
 use super::successor_version::keeps_version;
 use super::task_facts::{ended_at, ended_by_itself, never_ran};
 use crate::draft::Draft;
-use crate::object::{Service, Task, TaskState};
+use crate::id::ServiceId;
+use crate::object::{NodeState, Service, Task, TaskState};
 use crate::spec::RestartCondition;
 use crate::store::Store;
 use crate::time::Timestamp;
+
+/// Time for which a dependency's new task excuses the failures of the tasks that need it.
+const DEPENDENCY_START_TIME: Duration = Duration::from_mins(10);
 
 /// Maximum number of restart times stored in a task. A policy with a higher `max_attempts` is effectively unlimited.
 const RESTART_HISTORY_MAX: usize = 1000;
@@ -24,6 +28,9 @@ pub(super) fn allows(draft: &Draft<'_>, service: &Service, slot: Slot, last: &Ta
 
 /// Returns whether the task `last`, which ended at the time `ended`, may be replaced under its restart policy.
 pub(super) fn allows_at(store: &Store, service: &Service, slot: Slot, last: &Task, ended: Timestamp) -> bool {
+    if last.runs_at_most_once() {
+        return !may_have_started(last);
+    }
     let policy = &last.spec.restart;
     let condition = match policy.condition {
         RestartCondition::None => false,
@@ -40,17 +47,57 @@ pub(super) fn allows_at(store: &Store, service: &Service, slot: Slot, last: &Tas
 /// Returns the restart times to store in `successor`, the task that replaces `last`.
 ///
 /// `now` is added to the list only if `last` ended on its own. Moving a task to another node therefore does not count
-/// as a restart. The list is empty if the spec version changed or the restart policy has no attempt limit.
-pub(super) fn carried_restarts(successor: &Task, last: &Task, now: Timestamp) -> Vec<Timestamp> {
+/// as a restart, and neither does a failure while the task [lacks a dependency](lacks_dependency).
+///
+/// The list is empty if the spec version changed or the restart policy has no attempt limit.
+pub(super) fn carried_restarts(
+    store: &Store,
+    successor: &Task,
+    last: &Task,
+    now: Timestamp,
+) -> Vec<Timestamp> {
     if last.spec.restart.max_attempts == 0 || last.spec_version != successor.spec_version {
         return Vec::new();
     }
-    let this = ended_by_itself(last).then_some(now);
+    let this = (ended_by_itself(last) && !lacks_dependency(store, last, now)).then_some(now);
     let window = last.spec.restart.window;
     let counts = |at: &Timestamp| window == Duration::ZERO || now.since(*at) < window;
     let restarts: Vec<_> = last.restarts.iter().copied().filter(counts).chain(this).collect();
     let surplus = restarts.len().saturating_sub(RESTART_HISTORY_MAX);
     restarts.into_iter().skip(surplus).collect()
+}
+
+/// Returns `false` only if the task's process is known not to have started.
+fn may_have_started(task: &Task) -> bool {
+    let has_exited = task.status.container.as_ref().is_some_and(|container| container.exit_code.is_some());
+    match task.status.state {
+        TaskState::New | TaskState::Pending => false,
+        TaskState::Shutdown => task.running_at.is_some() || has_exited,
+        _ => true,
+    }
+}
+
+/// Returns whether a service that `task` may need is on its way back, as a database is while its node boots.
+///
+/// Besides the declared dependencies, that can be any service with a volume in the task's networks. Two such services
+/// must not excuse each other's failures for ever, so for a task with a volume, only an absent node counts.
+fn lacks_dependency(store: &Store, task: &Task, now: Timestamp) -> bool {
+    let is_away = |other: &Task| {
+        other.node.and_then(|node| store.node(node)).is_some_and(|node| node.status.state != NodeState::Ready)
+    };
+    let is_returning = |service: ServiceId| {
+        let live = || store.service_tasks(service).filter(|it| it.should_run() && it.job_iteration.is_none());
+        let is_recent = |it: &Task| now.since(it.meta.created_at) < DEPENDENCY_START_TIME;
+        let crashes = store.service_tasks(service).filter(|it| ended_by_itself(it) && is_recent(it)).count();
+        let keeps_crashing = crashes > live().count();
+        let is_starting = |it: &Task| !it.accepts_connections() && is_recent(it) && !keeps_crashing;
+        live().next().is_some() && live().all(|other| is_starting(other) || is_away(other))
+    };
+    let declared = store.service(task.service).into_iter().flat_map(|it| &it.spec.labels.parsed().depends_on);
+    let declared = declared.filter_map(|it| Some(store.service_by_name(&it.service)?.id));
+    let neighbours = task.spec.networks.iter().flat_map(|it| store.network_tasks(it.network));
+    let stateful = neighbours.filter(|it| !it.volumes.is_empty() && (task.volumes.is_empty() || is_away(it)));
+    declared.chain(stateful.map(|other| other.service)).filter(|id| *id != task.service).any(is_returning)
 }
 
 fn has_attempts(store: &Store, service: &Service, last: &Task, ended: Timestamp) -> bool {

@@ -88,7 +88,7 @@ pub(super) fn replace(draft: &mut Draft<'_>, slot: Slot, order: UpdateOrder, mut
         }
     }
     if let Some(last) = live.last() {
-        task.restarts = carried_restarts(&task, last, draft.now());
+        task.restarts = carried_restarts(draft.store(), &task, last, draft.now());
     }
     if stays.is_none() && is_being_vacated(draft.store(), slot, task.node) {
         task.desired_state = TaskState::Ready;
@@ -150,7 +150,11 @@ fn is_last_serving_task(store: &Store, service: &Service, task: &Task) -> bool {
 /// Removes a task. A task that is unassigned or has ended is deleted at once. Any other task gets desired state
 /// `Remove`, so that its agent stops it first.
 pub(super) fn remove(draft: &mut Draft<'_>, task: &Arc<Task>) {
-    if task.status.state.is_final() || task.status.state < TaskState::Assigned {
+    // Commit the error of a forced kill before deleting the task, so that events and waiting clients report it.
+    let is_unreported = task.status.state == TaskState::Shutdown
+        && !task.status.err.is_empty()
+        && draft.base().task(task.id).is_some_and(|stored| stored.status.state == TaskState::Running);
+    if (task.status.state.is_final() && !is_unreported) || task.status.state < TaskState::Assigned {
         draft.delete_task(task);
     } else {
         retire(draft, task, TaskState::Remove);

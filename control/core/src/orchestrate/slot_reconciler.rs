@@ -225,7 +225,7 @@ fn competes_for_resources(serving: &Task, next: &Task) -> bool {
 }
 
 /// Returns whether a task must move because its node is draining or no longer satisfies the placement constraints. A
-/// drain does not move the task of a standalone container.
+/// drain does not move the task of a standalone container, or of a job that must not run twice.
 ///
 /// An up-to-date task is checked against the service's current constraints, because those can change without making the
 /// task outdated. An outdated task is checked against its own constraints, because the rolling update applies the new
@@ -245,6 +245,9 @@ fn has_to_move(store: &Store, service: &Service, task: &Task) -> bool {
             volume.pending == Some(StampAction::Create)
                 || store.volume_location(&volume.name).is_some_and(|set| Some(set.node) != task.node)
         });
+    }
+    if task.runs_at_most_once() {
+        return false;
     }
     if let Some(pin) = store.directory_pin(task) {
         return task.node != Some(pin.node);

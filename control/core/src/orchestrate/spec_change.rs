@@ -2,6 +2,7 @@
 //! version and sets its update status.
 
 use crate::allocate;
+use crate::canary_analysis::{Analysis, Verdict};
 use crate::id::{ConfigKind, SecretKind};
 use crate::object::{Service, UpdateState};
 use crate::orchestrate::{canary, dependencies, update_status};
@@ -25,6 +26,9 @@ pub(crate) fn updated(
     now: Timestamp,
 ) -> Result<Service, Refusal> {
     let mut service = with_spec(store, old, spec, now)?;
+    if store.tracks_releases() {
+        record_release(store, old, &mut service);
+    }
     // Return early if the service keeps its current rolling update despite this spec change. Do not replace
     // `previous_spec`, so that a rollback still undoes the whole rolling update.
     if keeps_current_update(old, &service) {
@@ -34,6 +38,28 @@ pub(crate) fn updated(
     service.previous_spec = previous(store, old, &service);
     let update = update_status::begin(store, old, &service, now);
     Ok(with_own_version(old, Service { update, ..service }))
+}
+
+/// Records in `new` whether the change from `old` releases a new version of the tasks.
+fn record_release(store: &Store, old: &Service, new: &mut Service) {
+    if new.spec_version == old.spec_version {
+        new.release.awaits_since.take_if(|_| dependencies::has_begun(store, old));
+        return;
+    }
+    // A forced restart is not the version that the dependents wait for.
+    let restarted = TaskSpec { force_update: new.spec.task.force_update, ..old.spec.task.clone() };
+    if !restarted.is_equivalent(&new.spec.task) {
+        (new.release.edited_at, new.release.rolled_back_at) = (store.index() + 1, 0);
+    }
+    new.release.awaits_since = Some(store.index());
+}
+
+/// Returns whether the current spec of `service` has not proved itself: it waits for a dependency, is being tried as a
+/// canary, or has paused its update.
+pub(crate) fn is_unreleased(store: &Store, service: &Service) -> bool {
+    service.canary().is_some()
+        || update_status::state(service) == Some(UpdateState::Paused)
+        || !dependencies::are_ready(store, service)
 }
 
 /// Returns a copy of the service `old` that is rolling back to its previous spec. In the copy, `previous_spec` is
@@ -47,8 +73,17 @@ pub(crate) fn rolled_back(
     now: Timestamp,
 ) -> Result<Service, Refusal> {
     let previous = old.previous_spec.as_deref().ok_or(Refusal::NoPreviousSpec { service: old.id })?;
-    let service = Service { previous_spec: None, ..with_spec(store, old, previous.clone(), now)? };
-    let update = update_status::begin_rollback(store, &service, message, now);
+    let mut service = Service { previous_spec: None, ..with_spec(store, old, previous.clone(), now)? };
+    if store.tracks_releases() && service.spec_version != old.spec_version {
+        (service.release.awaits_since, service.release.rolled_back_at) = (None, store.index() + 1);
+    }
+    let mut update = update_status::begin_rollback(store, &service, message, now);
+    // A withdrawn canary must not return to the traffic while it is being replaced.
+    if let Some((update, analysis)) =
+        update.as_mut().zip(old.rejected_canary().and(old.canary()).and(old.analysis()))
+    {
+        update.analysis = Some(Box::new(Analysis { verdict: Verdict::Failed, ..analysis.clone() }));
+    }
     Ok(with_own_version(old, Service { update, ..service }))
 }
 
@@ -93,7 +128,7 @@ fn with_spec(store: &Store, old: &Service, spec: ServiceSpec, now: Timestamp) ->
     check_references(store, &spec.task)?;
     let endpoint = allocate::service_endpoint(store, old.id, &spec, &old.endpoint)?;
     let mut service = Service { spec, endpoint, ..old.clone() };
-    if changes_tasks(old, &service) {
+    if changes_tasks(store, old, &service) {
         service.spec_version += 1;
         if let Some(job) = &mut service.job {
             (job.iteration, job.last_execution) = (job.iteration + 1, now);
@@ -102,12 +137,12 @@ fn with_spec(store: &Store, old: &Service, spec: ServiceSpec, now: Timestamp) ->
     Ok(service)
 }
 
-/// Returns whether changing the service from `old` to `new` may require its tasks to be replaced. Joining the ingress
-/// network requires new tasks, but leaving it does not.
-fn changes_tasks(old: &Service, new: &Service) -> bool {
-    old.spec.task != new.spec.task
+/// Returns whether changing the service from `old` to `new` may require its tasks to be replaced. Before cluster
+/// version 3, joining the ingress network requires new tasks.
+fn changes_tasks(store: &Store, old: &Service, new: &Service) -> bool {
+    !old.spec.task.is_equivalent(&new.spec.task)
         || old.endpoint.host_ports() != new.endpoint.host_ports()
-        || (new.joins_ingress() && !old.joins_ingress())
+        || (new.joins_ingress() && !old.joins_ingress() && !store.tracks_releases())
 }
 
 /// Fails with `ReferencesMissing` unless every secret and config that `spec` references exists with the given ID and

@@ -137,7 +137,12 @@ impl Updater {
         // status that explains the rollback.
         let committed = draft.base().service(service.id).map(|base| state(base));
         let begun = is_updating(service) && committed == Some(state(service));
-        if begun && !open && rollout.monitored_until <= draft.now() {
+        let has_ended = begun && !open && rollout.monitored_until <= draft.now();
+        // Old tasks serve their open connections until they have stopped. The end of each task resumes the update.
+        if has_ended && draft.store().service_tasks(service.id).any(|task| draft.store().is_stopping(task)) {
+            self.rollouts.insert(service.id, rollout);
+            return;
+        } else if has_ended {
             complete(draft, service);
             return;
         }

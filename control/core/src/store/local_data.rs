@@ -136,7 +136,7 @@ impl Store {
     /// Returns a note for each task on `node` that has data which a drain cannot move.
     pub fn immovable_data(&self, node: NodeId) -> Vec<String> {
         let host = self.hostname(node);
-        let note = |task: &Task| {
+        let describe = |task: &Task| {
             let effect = match self.directory_pin(task) {
                 Some(pin) => format!("stays on {host}, {}", describe_pin(pin)),
                 None if self.reuses_anonymous_volumes(task) => format!("leaves {host}, and {ANONYMOUS_LOSS}"),
@@ -144,7 +144,7 @@ impl Store {
             };
             Some(format!("task {} {effect}", task.slot_name()))
         };
-        self.node_tasks(node).filter(|task| task.should_run()).filter_map(|task| note(task)).collect()
+        self.node_tasks(node).filter(|task| task.should_run()).filter_map(|task| describe(task)).collect()
     }
 
     /// Returns a warning if an update to `spec` keeps tasks of `service` from passing on their anonymous volumes.

@@ -8,12 +8,17 @@ use ipnet::IpNet;
 
 use super::{AuditRecord, ContentTable, Key, Object, Store};
 use crate::id::{ConfigKind, NetworkId, NodeId, SecretKind, ServiceId, TaskId};
-use crate::object::{Cluster, EndpointId, Network, Node, Service, Task};
+use crate::object::{Cluster, EndpointId, Network, Node, RELEASE_VERSION, Service, Task};
 use crate::port::{Port, Protocol};
 use crate::spec::RaftTicks;
 use crate::version::{ClusterVersion, VersionRange};
 
 impl Store {
+    /// Returns whether the cluster has reached [`RELEASE_VERSION`].
+    pub fn tracks_releases(&self) -> bool {
+        self.cluster_version() >= RELEASE_VERSION
+    }
+
     /// Returns the audit records whose sequence number is above `sequence`, oldest first, with their sequence numbers.
     /// The first record of a cluster has the number 1.
     pub fn audit_after(&self, sequence: u64) -> impl DoubleEndedIterator<Item = (u64, &AuditRecord)> {

@@ -61,8 +61,12 @@ fn task(store: &Store, number: u128, id: u32, address: &str) -> Task {
         err: String::new(),
         container: None,
     };
-    let endpoint =
-        TaskEndpoint { id: EndpointId(id), network: net(store).id, address: address.parse().unwrap() };
+    let endpoint = TaskEndpoint {
+        id: EndpointId(id),
+        network: net(store).id,
+        address: address.parse().unwrap(),
+        is_late: false,
+    };
     Task {
         id: TaskId::from_bits(number),
         meta: crate::object::Meta::default(),

@@ -453,7 +453,8 @@ impl Store {
 
     /// Returns whether `task` must wait for its node to come back up instead of being replaced.
     ///
-    /// A task on a down node waits if it has local volumes there, or if it represents a standalone container there.
+    /// A task on a down node waits if it has local volumes there, if it represents a standalone container there, or if
+    /// it must not run a second time.
     pub fn waits_for_node_recovery(&self, task: &Task) -> bool {
         let node = task.node.and_then(|node| self.node(node));
         let is_down = node.is_some_and(|node| node.status.state == NodeState::Down);
@@ -462,8 +463,10 @@ impl Store {
             0 => service.spec.is_pinned_by_volumes(&task.spec),
             _ => self.volumes_of(task).is_some_and(|set| Some(set.node) == task.node),
         };
-        let is_bound =
-            service.spec.is_attachment() || has_data_there() || self.pinned_node(task) == task.node;
+        let is_bound = service.spec.is_attachment()
+            || (task.runs_at_most_once() && task.status.state >= TaskState::Assigned)
+            || has_data_there()
+            || self.pinned_node(task) == task.node;
         task.should_run() && !task.status.state.is_final() && is_bound
     }
 }

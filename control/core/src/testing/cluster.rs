@@ -203,6 +203,12 @@ impl VirtualCluster {
         self.new_leader_with(self.history.clone());
     }
 
+    /// Replaces the leader with one whose machine has just booted.
+    pub fn boot_leader(&mut self) {
+        self.new_leader();
+        self.leader.await_boot();
+    }
+
     /// Sets the virtual time to `now` and replaces the leader. The agents share this clock, so do not set it back while
     /// a task is starting or stopping.
     pub fn new_leader_at(&mut self, now: Timestamp) {

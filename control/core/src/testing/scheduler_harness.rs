@@ -51,7 +51,7 @@ impl SchedulerHarness {
             let base = self.store.clone();
             let mut draft = Draft::new(&base, self.now, &mut self.entropy);
             self.orchestrator.plan(&mut draft);
-            draft.take_changes().iter().for_each(|change| self.allocator.observe(change));
+            draft.take_changes().iter().for_each(|change| self.allocator.observe(draft.store(), change));
             self.allocator.plan(&mut draft);
             let allocated = draft.finish().transactions;
             self.commit(&allocated);

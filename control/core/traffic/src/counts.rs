@@ -19,6 +19,10 @@ macro_rules! counts {
             pub responses: [u64; 5],
             /// The time to first byte of the responses.
             pub latency: Histogram,
+            /// Number of TCP connections that are open now. This field and the next are gauges.
+            pub open: u64,
+            /// Number of open connections whose request has had no response for [`crate::WAITING_AFTER`].
+            pub waiting: u64,
         }
 
         impl Counts {
@@ -31,6 +35,18 @@ macro_rules! counts {
                     $($field: count(Counter::$counter as usize),)*
                     responses: std::array::from_fn(|class| count(Counter::Status as usize + class)),
                     latency: Histogram(buckets.filter(|(_, count)| *count != 0).collect()),
+                    ..Self::default()
+                }
+            }
+
+            /// Returns the traffic since the `old` totals, with the current gauges.
+            #[must_use]
+            pub fn since(&self, old: &Self) -> Self {
+                Self {
+                    $($field: self.$field.saturating_sub(old.$field),)*
+                    responses: std::array::from_fn(|class| self.responses[class].saturating_sub(old.responses[class])),
+                    latency: self.latency.since(&old.latency),
+                    ..*self
                 }
             }
 
@@ -41,6 +57,7 @@ macro_rules! counts {
                     *own = own.saturating_add(other);
                 }
                 self.latency.add(&other.latency);
+                (self.open, self.waiting) = (sum([self.open, other.open]), sum([self.waiting, other.waiting]));
             }
         }
     };
@@ -57,6 +74,7 @@ counts! {
     retransmitted: Retransmitted,
     handshake_micros: HandshakeMicros,
     aborted: Aborted,
+    abandoned: Abandoned,
     failed_connections: FailedConnections,
     latency_micros: LatencyMicros,
 }
@@ -73,7 +91,7 @@ impl Counts {
 
     /// Returns whether these counts show a reply from the target. Set `udp` if the edge carries UDP.
     pub fn is_answered(&self, udp: bool) -> bool {
-        self.received != 0 || (!udp && self.opened != 0)
+        self.received != 0 || self.response_count() != 0 || (!udp && self.opened != 0)
     }
 
     /// Returns the number of connection attempts that failed.
@@ -88,7 +106,8 @@ impl Counts {
     pub fn outcomes(&self, is_http: bool) -> (u64, u64) {
         let unopened = self.unopened();
         let (total, failed) = if is_http {
-            (sum([self.response_count(), self.aborted]), sum([self.responses[4], self.aborted]))
+            let unanswered = sum([self.aborted, self.abandoned]);
+            (sum([self.response_count(), unanswered]), sum([self.responses[4], unanswered]))
         } else {
             // A reset connection may have been opened in an earlier period, so count at least one attempt per reset.
             (self.opened.max(self.reset), self.reset)
@@ -110,6 +129,11 @@ impl Histogram {
                 Err(index) => self.0.insert(index, (*bucket, *count)),
             }
         }
+    }
+
+    fn since(&self, old: &Self) -> Self {
+        let before = |bucket| old.0.binary_search_by_key(bucket, |(own, _)| *own).map_or(0, |at| old.0[at].1);
+        Self(self.0.iter().map(|(bucket, count)| (*bucket, count.saturating_sub(before(bucket)))).collect())
     }
 
     /// Returns the number of values.

@@ -29,6 +29,8 @@ const EXTERNAL_MAX: usize = 512;
 pub struct History {
     started: u64,
     edges: BTreeMap<Edge, Series>,
+    /// The latest gauges. They also cover edges whose connections are open but idle.
+    gauges: Vec<Sample>,
     /// Number of evicted edges. Edges whose target never replied are not counted.
     dropped: u64,
     /// The most recent time at which any edge counted in `dropped` had traffic.
@@ -42,8 +44,8 @@ struct Series {
     total: Counts,
     /// The start time and the counts of each period that had traffic, oldest first.
     periods: VecDeque<(u64, Counts)>,
-    /// The time of the latest sample and the total counts, keyed by the spec version of the target's tasks.
-    versions: BTreeMap<u64, (u64, Counts)>,
+    /// The time of the latest sample and the total counts, by the target's spec version and the client group.
+    versions: BTreeMap<(u64, u64), (u64, Counts)>,
 }
 
 /// One node's part of the service map.
@@ -74,6 +76,9 @@ pub struct VersionReport {
     pub edge: Edge,
     /// The spec version of the target's tasks.
     pub version: u64,
+    /// See [`Sample::client`].
+    #[serde(default)]
+    pub client: u64,
     pub counts: Counts,
 }
 
@@ -106,11 +111,16 @@ impl Series {
 impl History {
     /// Creates an empty history that begins at `now`.
     pub fn new(now: u64) -> Self {
-        Self { started: now, edges: BTreeMap::new(), dropped: 0, dropped_until: 0 }
+        Self { started: now, edges: BTreeMap::new(), gauges: Vec::new(), dropped: 0, dropped_until: 0 }
+    }
+
+    /// Replaces the numbers of open and waiting connections that the reports include.
+    pub fn set_gauges(&mut self, gauges: Vec<Sample>) {
+        self.gauges = gauges;
     }
 
     /// Adds the traffic in `sample` at the time `now`.
-    pub fn record(&mut self, now: u64, Sample { edge, version, counts }: Sample) {
+    pub fn record(&mut self, now: u64, Sample { edge, version, client, counts }: Sample) {
         if !self.edges.contains_key(&edge) && !self.make_space(&edge, &counts) {
             return;
         }
@@ -119,7 +129,7 @@ impl History {
         series.last_seen = now;
         series.total.add(&counts);
         if version != 0 {
-            let (changed, total) = series.versions.entry(version).or_default();
+            let (changed, total) = series.versions.entry((version, client)).or_default();
             *changed = now;
             total.add(&counts);
         }
@@ -165,7 +175,7 @@ impl History {
         true
     }
 
-    /// Returns the traffic in the last `window` seconds for each edge that matches `wanted`, omitting idle edges. The
+    /// Returns the traffic in the last `window` seconds for each edge that matches `wanted`, omitting unused edges. The
     /// start of the window is rounded down to the history's resolution. If `window` is `None`, returns all-time totals.
     pub fn report(&self, now: u64, window: Option<u64>, wanted: impl Fn(&Edge) -> bool) -> Report {
         let from = window.map_or(0, |window| {
@@ -188,10 +198,18 @@ impl History {
                 is_http: series.total.response_count() != 0,
             }
         });
+        let mut edges: BTreeMap<_, _> = edges.map(|report| (report.edge.clone(), report)).collect();
+        for Sample { edge, counts, .. } in self.gauges.iter().filter(|it| wanted(&it.edge)) {
+            let is_http = self.edges.get(edge).is_some_and(|series| series.total.response_count() != 0);
+            let idle = || EdgeReport { edge: edge.clone(), counts: Counts::default(), seconds: 1, is_http };
+            if edges.len() < EDGES_MAX || edges.contains_key(edge) {
+                edges.entry(edge.clone()).or_insert_with(idle).counts.add(counts);
+            }
+        }
         Report {
             observed_secs: now.saturating_sub(self.started),
             dropped: if self.dropped_until >= from { self.dropped } else { 0 },
-            edges: edges.collect(),
+            edges: edges.into_values().collect(),
         }
     }
 
@@ -225,17 +243,23 @@ impl History {
     }
 
     /// Returns the total traffic of each edge whose target is in `services`, broken down by the target's spec version.
+    /// The gauges are separate entries.
     pub fn versions(&self, services: &[String]) -> Vec<VersionReport> {
         let is_wanted = |edge: &Edge| services.iter().any(|name| edge.target.service() == Some(name));
         let edges = self.edges.iter().filter(|(edge, _)| is_wanted(edge));
         let reports = edges.flat_map(|(edge, series)| {
-            series.versions.iter().map(|(version, (_, counts))| VersionReport {
+            series.versions.iter().map(|((version, client), (_, counts))| VersionReport {
                 edge: edge.clone(),
                 version: *version,
+                client: *client,
                 counts: counts.clone(),
             })
         });
-        reports.collect()
+        let gauges = self.gauges.iter().filter(|it| is_wanted(&it.edge)).cloned();
+        gauges
+            .map(|Sample { edge, version, client, counts }| VersionReport { edge, version, client, counts })
+            .chain(reports)
+            .collect()
     }
 }
 
@@ -249,6 +273,7 @@ mod tests {
         Sample {
             edge: Edge { caller: Party::Service(caller.to_owned()), target, port, udp: false },
             version: 1,
+            client: 0,
             counts,
         }
     }

@@ -17,7 +17,8 @@
 //! let [caller, target] = ["app", "db"].map(|name| Party::Service(name.to_owned()));
 //! let edge = Edge { caller, target, port: 5432, udp: false };
 //! let mut history = History::new(1_000);
-//! history.record(1_001, Sample { edge, version: 1, counts: Counts { opened: 3, ..Counts::default() } });
+//! let counts = Counts { opened: 3, ..Counts::default() };
+//! history.record(1_001, Sample { edge, version: 1, client: 0, counts });
 //! assert_eq!(history.report(1_002, Some(60), |_| true).edges[0].counts.opened, 3);
 //! ```
 
@@ -25,11 +26,15 @@ mod counts;
 mod history;
 
 use std::fmt;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 pub use counts::{Counts, Histogram};
 pub use history::{EDGES_MAX, EdgeReport, HISTORY_SECS, History, MINUTE_SECS, Report, VersionReport};
+
+/// Time without a response after which a request counts as waiting.
+pub const WAITING_AFTER: Duration = Duration::from_secs(2);
 
 /// One end of an [`Edge`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -45,6 +50,8 @@ pub enum Party {
     External(String),
     /// A catch-all for further destinations, once a caller has too many edges.
     Other,
+    /// The task with this name. An edge from a service to one of its tasks has all the traffic that the task receives.
+    Task(String),
 }
 
 impl Party {
@@ -56,6 +63,7 @@ impl Party {
             Self::Container => "container",
             Self::External(_) => "external",
             Self::Other => "other",
+            Self::Task(_) => "task",
         }
     }
 
@@ -70,7 +78,7 @@ impl Party {
 impl fmt::Display for Party {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Service(name) | Self::External(name) => f.write_str(name),
+            Self::Service(name) | Self::External(name) | Self::Task(name) => f.write_str(name),
             _ => write!(f, "({})", self.kind()),
         }
     }
@@ -103,5 +111,7 @@ pub struct Sample {
     pub edge: Edge,
     /// The spec version of the target's tasks, or 0 if the traffic reached no task.
     pub version: u64,
+    /// The [group](mesh_abi::edge::CLIENT_GROUPS) of an outside caller, or 0.
+    pub client: u64,
     pub counts: Counts,
 }

@@ -249,6 +249,11 @@ impl ObserveBackend for Daemon {
         self.collect_metrics().await
     }
 
+    fn disk_space(&self) -> Option<(u64, u64)> {
+        let disk = nix::sys::statvfs::statvfs(&self.inner.config.data_dir).ok()?;
+        Some((disk.blocks_available() * disk.fragment_size(), disk.blocks() * disk.fragment_size()))
+    }
+
     async fn follow_dns_queries(&self) -> Result<BoxStream<'static, DnsQueryRecord>, ApiError> {
         dns_query_stream::follow(self).await
     }

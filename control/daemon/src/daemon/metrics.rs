@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use mesh_api_server::backend::LocalState;
+use mesh_api_server::observe::ObserveBackend;
 use mesh_api_server::observe::metrics::{Metrics, NodeMetrics, RaftMetrics};
 use mesh_core::spec::Role;
 use mesh_dataplane::{Counters, MapUsage};
 use tokio::time::timeout;
-
-use nix::sys::statvfs::statvfs;
 
 use super::Daemon;
 use crate::backups::LocalBackups;
@@ -54,10 +53,8 @@ impl Daemon {
         let config = &self.inner.config;
         let backups = node.node.filter(|_| node.role == Some(Role::Manager));
         let backups = backups.map(|node| LocalBackups { policy: config.backups.clone(), node });
-        let disk = statvfs(&config.data_dir).ok();
         NodeMetrics {
-            disk: disk
-                .map(|it| (it.blocks_available() * it.fragment_size(), it.blocks() * it.fragment_size())),
+            disk: self.disk_space(),
             backed_up_at: backups.map(|backups| backups.newest()),
             is_active: node.state == LocalState::Active,
             is_manager: node.role == Some(Role::Manager),

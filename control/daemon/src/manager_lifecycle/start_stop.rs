@@ -254,6 +254,8 @@ impl ManagerSupervisor {
             own,
             tls: self.node.tls.clone(),
             listener,
+            // A reboot empties the run directory.
+            has_booted: std::fs::File::create_new(self.node.run_dir.join("manager-started")).is_ok(),
             leader_client: leader_client.clone(),
             api: self.node.api.routes(leader_client),
             cluster: membership.cluster,

@@ -239,7 +239,7 @@ impl Runtime for FakeRuntime {
     async fn connections(&self, task: &TaskId) -> Result<Connections, RuntimeError> {
         self.check_fault()?;
         let inbound = self.inbound.lock().unwrap().get(task).copied().unwrap_or(0);
-        Ok(Connections { inbound, unsent: 0 })
+        Ok(Connections { inbound, ..Connections::default() })
     }
 
     async fn processes(&self, task: &TaskId, _: &str) -> Result<ProcessTable, RuntimeError> {

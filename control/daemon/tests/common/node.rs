@@ -182,6 +182,7 @@ impl Node {
         let managers = KnownManagers::new(membership.managers.clone());
         let api = RemoteApi::default();
         let context = NodeContext {
+            run_dir: "/nonexistent".into(),
             state: state.clone(),
             membership_file: membership_file.clone(),
             tls: tls.clone(),

@@ -269,6 +269,8 @@ impl Agent {
         for (id, task) in &self.set.tasks {
             let Some(entry) = self.tasks.get_mut(id) else { continue };
             entry.run.awaits_secrets_and_configs = false;
+            entry.task.endpoints.clone_from(&task.endpoints);
+            entry.follow_withdrawal(&self.set);
             let wanted = Wanted::of(task.desired_state);
             entry.run.wanted = entry.run.wanted.max(wanted);
             departures.extend((wanted >= Wanted::Stopped).then_some((*id, task.departure)));
@@ -320,7 +322,8 @@ impl Agent {
             // operation ran. `Retry` and `Cancelled` mean that the operation did not complete.
             Outcome::Started(_) | Outcome::Drained | Outcome::Retry | Outcome::Cancelled => {}
             Outcome::Flushed => run.flushed = true,
-            Outcome::Stopped(code) => {
+            Outcome::Stopped { code, error } => {
+                run.stop_error = error.unwrap_or_default();
                 run.process = Process::Exited { code: code.unwrap_or(super::task_state_machine::KILLED) };
             }
             Outcome::Removed => run.removed = true,

@@ -41,6 +41,7 @@ fn facts(cluster: &VirtualCluster, id: NodeId) -> LocalFacts {
         dns: task.spec.container.dns.clone(),
         endpoints: task.endpoints.clone(),
         serving: serves(task),
+        is_failing: false,
         has_ended: false,
         policy: cluster.store.service(task.service).and_then(|it| of_service(it, Mode::Deny, &Label::ALL)),
         service: Some(task.service_name.to_string()),

@@ -95,16 +95,17 @@ fn endpoints(set: &AssignmentSet, facts: &LocalFacts) -> BTreeMap<u32, Endpoint>
 }
 
 /// Returns the endpoints of a local task in interface order. The first is `eth0` and carries the DNS traffic. The
-/// default route uses the first network that is not internal.
+/// default route uses the ingress network, and otherwise the first network that is not internal.
 fn local_endpoints(set: &AssignmentSet, local: &LocalTask) -> Vec<(u32, Endpoint)> {
     let open = |network: &NetworkId| set.networks.get(network).is_some_and(|view| !view.internal);
-    let gateway = local.endpoints.iter().position(|endpoint| open(&endpoint.network));
-    let made = local.endpoints.iter().enumerate().filter_map(|(index, endpoint)| {
+    let gateway = local.endpoints.iter().filter(|it| open(&it.network)).min_by_key(|it| !it.is_late);
+    let first = usize::from(egress::is_needed(&local.endpoints));
+    let made = (first..).zip(&local.endpoints).filter_map(|(index, endpoint)| {
         let vni = set.networks.get(&endpoint.network)?.vni.0;
         let location = Location::Local(LocalEndpoint {
             netns: local.netns.clone(),
             ifname: format!("eth{index}"),
-            default_route: gateway == Some(index),
+            default_route: gateway == Some(endpoint),
             dns_client: (index == 0).then_some(local.dns_client),
             policy: local.policy.clone(),
         });
@@ -121,22 +122,17 @@ type Backends = BTreeMap<(ServiceId, NetworkId), BTreeSet<u32>>;
 /// The managers clear `EndpointView::active` when a task fails its health check (`dispatch/node_view.rs` in
 /// `mesh_core`). For local tasks, this function also checks `facts`, because the agent sees a failure before the
 /// managers do.
-///
-/// Tasks on unreachable nodes, and canary tasks with a traffic share of 0%, are used only if there are no others.
 fn backends(set: &AssignmentSet, facts: &LocalFacts, present: &BTreeMap<u32, Endpoint>) -> Backends {
     let mut serving = BTreeMap::<_, Vec<_>>::new();
-    for (id, view) in set.endpoints.iter().filter(|(id, view)| present.contains_key(&id.0) && view.active) {
-        if serves(view, facts) {
+    for (id, view) in set.endpoints.iter().filter(|(id, _)| present.contains_key(&id.0)) {
+        if is_usable(view, facts) {
             serving.entry((view.service, view.network)).or_default().push((id.0, view));
         }
     }
     let choose = |((service, network), mut tasks): ((ServiceId, NetworkId), Vec<(u32, &EndpointView)>)| {
-        prefer(&mut tasks, |(_, view)| !is_lost(view, facts));
+        keep_best(&mut tasks, |(_, view)| view, set, facts);
         let service_view = set.services.get(&service);
         let canary = service_view.and_then(|service| service.canary);
-        if let Some(rejected) = canary.filter(|canary| canary.percent == 0) {
-            prefer(&mut tasks, |(_, view)| view.spec_version != rejected.spec_version);
-        }
         if service_view.is_some_and(|service| service.balancing.prefer_local) && canary.is_none() {
             prefer(&mut tasks, |(_, view)| view.node == facts.node.id);
         }
@@ -145,12 +141,27 @@ fn backends(set: &AssignmentSet, facts: &LocalFacts, present: &BTreeMap<u32, End
     serving.into_iter().map(choose).collect()
 }
 
-pub(crate) fn serves(view: &EndpointView, facts: &LocalFacts) -> bool {
-    if view.node == facts.node.id {
-        facts.tasks.get(&view.task).is_some_and(|task| task.serving)
-    } else {
-        !is_on_down_node(view, facts)
-    }
+/// Returns whether the endpoint can take new connections, at least as a last resort.
+pub(crate) fn is_usable(view: &EndpointView, facts: &LocalFacts) -> bool {
+    (view.active || view.is_failing)
+        && if view.node == facts.node.id {
+            facts.tasks.get(&view.task).is_some_and(|task| task.serving || task.is_failing)
+        } else {
+            !is_on_down_node(view, facts)
+        }
+}
+
+/// Drops the `tasks` on unreachable nodes, then withdrawn canaries, and then those that have failed their last health
+/// check. Skips each step that would leave no task.
+pub(crate) fn keep_best<T>(
+    tasks: &mut Vec<T>,
+    view: fn(&T) -> &EndpointView,
+    set: &AssignmentSet,
+    facts: &LocalFacts,
+) {
+    prefer(tasks, |it| !is_lost(view(it), facts));
+    prefer(tasks, |it| !set.is_withdrawn(view(it).service, view(it).spec_version));
+    prefer(tasks, |it| view(it).active && facts.tasks.get(&view(it).task).is_none_or(|task| task.serving));
 }
 
 fn vips(set: &AssignmentSet, backends: &Backends) -> Vec<Vip> {

@@ -16,7 +16,7 @@ use mesh_dataplane::validate::DNS_CLIENTS;
 use mesh_dns::table::{Client, NODE, NODE_ZONE, NameKind, NameTarget, ServicePort, Table, Zone};
 use mesh_dns::top_level::is_top_level_domain;
 
-use super::desired_network::serves;
+use super::desired_network::{is_usable, keep_best};
 use super::facts::{LocalFacts, LocalTask};
 use super::reachability::{is_lost, is_on_down_node, prefer};
 use super::resolver_config::DNS_PORT;
@@ -36,7 +36,7 @@ pub fn dns_table(set: &AssignmentSet, facts: &LocalFacts, version: u64) -> Table
         let joined = set.services.iter().filter(|(_, service)| service.aliases.contains_key(id));
         let mut services: Vec<_> = joined.map(|(id, service)| (*id, service)).collect();
         services.sort_by_key(|(_, service)| service.created);
-        let zone = ZoneBuilder { facts, network: *id, zone: empty_zone(&view.name, facts) };
+        let zone = ZoneBuilder { set, facts, network: *id, zone: empty_zone(&view.name, facts) };
         (view.vni.0, zone.build(&services, tasks.get(id).unwrap_or(&none)))
     };
     // `elsewhere` holds the networks in which this node has no task. Each of them gets an empty DNS zone.
@@ -134,6 +134,7 @@ fn tasks_by_network(set: &AssignmentSet) -> BTreeMap<NetworkId, Tasks<'_>> {
 }
 
 struct ZoneBuilder<'a> {
+    set: &'a AssignmentSet,
     facts: &'a LocalFacts,
     network: NetworkId,
     zone: Zone,
@@ -221,16 +222,22 @@ impl ZoneBuilder<'_> {
         self.zone.ports.extend(addresses.map(|address| (address, ports.clone())));
     }
 
-    /// Returns the addresses for a DNS name that resolves to several tasks, such as `tasks.SERVICE`. Only ready tasks
-    /// are listed, unless the service sets `publish_not_ready`. Tasks on nodes that fail this node's liveness probes
+    /// Returns the addresses for a DNS name that resolves to several tasks, such as `tasks.SERVICE`. It lists the load
+    /// balancers' backends, unless the service sets `publish_not_ready`.
+    ///
+    /// Tasks on nodes that fail this node's liveness probes
     /// are listed only if no other task qualifies.
     fn listed(&self, service: &ServiceView, tasks: &[&EndpointView]) -> Vec<IpAddr> {
         let is_listed = |view: &&EndpointView| {
-            let is_ready = view.active && serves(view, self.facts);
-            is_ready || service.publish_not_ready && !view.leaves && !is_on_down_node(view, self.facts)
+            is_usable(view, self.facts)
+                || service.publish_not_ready && !view.leaves && !is_on_down_node(view, self.facts)
         };
         let mut listed: Vec<&EndpointView> = tasks.iter().copied().filter(is_listed).collect();
-        prefer(&mut listed, |view| !is_lost(view, self.facts));
+        if service.publish_not_ready {
+            prefer(&mut listed, |view| !is_lost(view, self.facts));
+        } else {
+            keep_best(&mut listed, |view| view, self.set, self.facts);
+        }
         listed.into_iter().map(|view| view.address).collect()
     }
 }

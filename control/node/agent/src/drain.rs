@@ -4,14 +4,19 @@
 //! exited, [`flush`] waits for the peers to acknowledge the last data that it sent.
 
 use std::convert::Infallible;
+use std::path::Path;
+use std::pin::pin;
 use std::time::Duration;
 
 use mesh_core::id::TaskId;
 use mesh_runtime::Runtime;
-use mesh_runtime::error::Origin;
-use mesh_runtime::sockets::Connections;
+use mesh_runtime::error::{Origin, RuntimeError};
+use mesh_runtime::netns::run_in;
+use mesh_runtime::sockets::{Connection, Connections};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
+
+use crate::task_state_machine::KILLED;
 
 /// Maximum time that a stopping task keeps serving while it waits for all nodes to remove it from their load balancers.
 pub const DEREGISTRATION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -19,6 +24,13 @@ pub const DEREGISTRATION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval between polls of a draining task's connections. Other nodes may send packets just before they remove the
 /// task from their load balancers. The interval gives those packets time to arrive.
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
+/// Maximum interval between checks of a connection that stays open.
+const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Time before the end of the grace period at which the connections that the kill will cut are counted.
+const KILL_LEAD: Duration = Duration::from_millis(100);
+/// The delays before each reset of a withdrawn canary's connections. Other nodes may be late to stop sending new ones.
+const RESET_DELAYS: [Duration; 3] =
+    [Duration::from_millis(100), Duration::from_secs(1), Duration::from_secs(4)];
 /// Number of consecutive polls that must find no inbound connections before a task counts as drained.
 const IDLE_POLLS: u32 = 2;
 /// Interval at which `flush` checks whether the peers have acknowledged all data that an exited task sent.
@@ -32,25 +44,91 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 pub async fn drain(
     runtime: &dyn Runtime,
     task: &TaskId,
+    netns: &Path,
     time: Duration,
     cancel_drain: oneshot::Receiver<Infallible>,
 ) {
     let deadline = Instant::now() + time;
     let left = async {
-        let mut quiet = 0;
+        let (mut quiet, mut interval) = (0, POLL_INTERVAL);
         loop {
-            let is_quiet = read_connections(runtime, task).await.is_some_and(|seen| seen.inbound == 0);
-            quiet = if is_quiet { quiet + 1 } else { 0 };
+            let seen = read_connections(runtime, task).await;
+            quiet = if seen.as_ref().is_some_and(|seen| seen.inbound == 0) { quiet + 1 } else { 0 };
             if quiet == IDLE_POLLS {
                 return;
             }
-            sleep(POLL_INTERVAL).await;
+            // Counting is expensive, and needless as long as one of the connections stays open.
+            let mut open = seen.unwrap_or_default().established;
+            loop {
+                sleep(if quiet == 0 { interval } else { POLL_INTERVAL }).await;
+                interval = OPEN_POLL_INTERVAL.min(interval + interval / 4);
+                open = without_closed_tail(netns, open).await;
+                if open.is_empty() {
+                    break;
+                }
+            }
         }
     };
     tokio::select! {
         () = left => {}
         () = tokio::time::sleep_until(deadline) => {}
         _ = cancel_drain => {}
+    }
+}
+
+/// Removes connections from the end of `open` until the last one is still established.
+async fn without_closed_tail(netns: &Path, mut open: Vec<Connection>) -> Vec<Connection> {
+    let check = move || {
+        while open.pop_if(|last| !last.is_established().unwrap_or(false)).is_some() {}
+        Ok(open)
+    };
+    run_in(netns, check).await.unwrap_or_default()
+}
+
+/// Stops the task. Returns its exit status, and an error message if the task had to be killed. `netns` is `None` if the
+/// task has no network namespace of its own.
+pub async fn stop(
+    runtime: &dyn Runtime,
+    task: &TaskId,
+    netns: Option<&Path>,
+    grace_period: Duration,
+) -> Result<(Option<i32>, Option<String>), RuntimeError> {
+    // List the connections before the stop signal. They cannot be recognised as inbound once the listener is closed.
+    let before = match netns {
+        Some(netns) => read_connections(runtime, task).await.map(|seen| (netns, seen.established)),
+        None => None,
+    };
+    let mut stopping = pin!(runtime.stop(task));
+    let (code, how) = if let Ok(code) = timeout(grace_period.saturating_sub(KILL_LEAD), &mut stopping).await {
+        (code?, "before it had shut down".to_owned())
+    } else {
+        let count = async {
+            let (netns, open) = before?;
+            let count = move || open.iter().map(|it| it.is_established().map(usize::from)).sum();
+            run_in::<usize>(netns, count).await.ok()
+        };
+        let open = count
+            .await
+            .map(|count| format!(" with {count} open connection{}", if count == 1 { "" } else { "s" }));
+        (stopping.await?, format!("after the grace period{}", open.unwrap_or_default()))
+    };
+    Ok((code, (code == Some(KILLED)).then(|| format!("killed {how}"))))
+}
+
+/// Resets the inbound connections of a withdrawn canary, so that connection pools move to the old version.
+pub async fn reset_connections(netns: &Path) {
+    // The task may close its listener soon, after which its connections cannot be recognised as inbound.
+    let mut known = run_in(netns, Connections::count).await.unwrap_or_default().established;
+    for delay in RESET_DELAYS {
+        sleep(delay).await;
+        let known = std::mem::take(&mut known);
+        let reset =
+            move || known.iter().chain(&Connections::count()?.established).try_for_each(Connection::reset);
+        if let Err(error) = run_in(netns, reset).await
+            && netns.exists()
+        {
+            tracing::warn!(%error, "cannot reset the connections of a withdrawn canary");
+        }
     }
 }
 

@@ -4,6 +4,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::{IpNet, Ipv4Net};
+use mesh_core::object::TaskEndpoint;
 use mesh_dataplane::desired::{Endpoint, LOCAL_VNIS, LocalEndpoint, Location, Network, Vni};
 
 use super::facts::LocalTask;
@@ -15,6 +16,12 @@ use super::facts::LocalTask;
 const SUBNET: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(198, 18, 0, 0), 30);
 const GATEWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 18, 0, 1));
 const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 18, 0, 2));
+
+/// Returns whether a task with these `endpoints` has started without overlay networks. It keeps its egress-only network
+/// when it joins the ingress network, so that its open connections survive.
+pub fn is_needed(endpoints: &[TaskEndpoint]) -> bool {
+    endpoints.iter().all(|endpoint| endpoint.is_late)
+}
 
 /// Returns the private network that gives a task outbound access, or `None` if the task is attached to overlay
 /// networks. The private network uses the full `path_mtu` as its MTU, because its traffic is not tunnelled.
@@ -29,7 +36,7 @@ pub fn network(task: &LocalTask, path_mtu: u16) -> Option<(Vni, Network)> {
         ingress: false,
         encrypted: false,
     };
-    task.endpoints.is_empty().then_some((vni(task.dns_client), network))
+    is_needed(&task.endpoints).then_some((vni(task.dns_client), network))
 }
 
 /// Returns the task's endpoint in the private network that gives it outbound access, or `None` if the task is attached
@@ -38,12 +45,12 @@ pub fn endpoint(task: &LocalTask) -> Option<(u32, Endpoint)> {
     let location = Location::Local(LocalEndpoint {
         netns: task.netns.clone(),
         ifname: "eth0".to_owned(),
-        default_route: true,
+        default_route: task.endpoints.is_empty(),
         dns_client: Some(task.dns_client),
         policy: task.policy.clone(),
     });
     let endpoint = task.endpoint(vni(task.dns_client), ADDRESS, location);
-    task.endpoints.is_empty().then_some((endpoint_id(task.dns_client), endpoint))
+    is_needed(&task.endpoints).then_some((endpoint_id(task.dns_client), endpoint))
 }
 
 /// Returns the endpoint ID for a task without overlay networks. The ID is the integer value of `dns_client`, the

@@ -43,6 +43,8 @@ pub struct LocalTask {
     /// Whether the task accepts new flows: it is not draining, its process has not ended, and its health check, if any,
     /// passes.
     pub serving: bool,
+    /// Whether only a failed health check with retries left keeps the task from serving.
+    pub is_failing: bool,
     /// Whether the task's process has ended.
     pub has_ended: bool,
     /// Name of the task's service, or `None` for a standalone container that the managers attached to a network. A task

@@ -95,7 +95,11 @@ pub enum Outcome {
     /// The task's connections have closed, or draining has timed out or was cancelled.
     Drained,
     /// The process has stopped, with this exit code if it is known.
-    Stopped(Option<i32>),
+    Stopped {
+        code: Option<i32>,
+        /// The message for the task's status if the task had to be killed.
+        error: Option<String>,
+    },
     /// All TCP data that the task sent has been acknowledged, or waiting for the acknowledgements has timed out.
     Flushed,
     /// The task has been removed from the runtime.

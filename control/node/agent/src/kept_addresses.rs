@@ -68,7 +68,8 @@ fn task_addresses(
         all.entry((*service, *network)).or_default().given_up.insert(*address);
     }
     for view in set.endpoints.values() {
-        if should_redirect(view, facts) {
+        // Proxies such as Traefik connect to the tasks' own addresses.
+        if should_redirect(view, facts) || set.is_withdrawn(view.service, view.spec_version) {
             all.entry((view.service, view.network)).or_default().given_up.insert(view.address);
         } else if view.node == facts.node.id {
             all.entry((view.service, view.network)).or_default().members.insert(view.address);

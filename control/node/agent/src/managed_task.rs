@@ -14,14 +14,15 @@ use mesh_rpc::clock::now;
 use mesh_runtime::error::Origin;
 use mesh_runtime::health::prober::Prober;
 use tokio::sync::oneshot;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::egress;
 use super::facts::LocalTask;
 use super::saved_state::SavedTask;
 use super::task_state_machine::{DeparturePhase, EndpointPhase, Failure, Process, Report, TaskRun, Wanted};
 use super::unassigned::NO_SERVICE;
+use super::{drain, egress};
 
 /// Backoff between attempts to start or stop a task while the node is short of a resource.
 const SHORTAGE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(5));
@@ -74,6 +75,8 @@ pub(super) struct ManagedTask {
     pub drains_until: Option<Timestamp>,
     /// Sender that cancels draining when it is dropped.
     pub cancel_drain: Option<oneshot::Sender<Infallible>>,
+    /// The job that resets the connections of a withdrawn canary. Dropping it cancels the job.
+    withdrawal: Option<JoinSet<()>>,
     /// Retry state while a resource shortage prevents starting or stopping the task.
     pub shortage: Option<Shortage>,
     /// Token that is cancelled when the task must stop or the agent ends. It interrupts waits during the task's start.
@@ -112,6 +115,7 @@ impl ManagedTask {
             drain: Duration::ZERO,
             drains_until,
             cancel_drain: None,
+            withdrawal: None,
             shortage: None,
             stop_requested: CancellationToken::new(),
             started: None,
@@ -164,6 +168,26 @@ impl ManagedTask {
             self.cancel_drain = None;
         }
         self.run.departure == DeparturePhase::Deregistering && before != DeparturePhase::Deregistering
+    }
+
+    /// Resets the task's connections once its version is withdrawn, provided that another version can take them.
+    pub fn follow_withdrawal(&mut self, set: &AssignmentSet) {
+        let Task { service, spec_version, .. } = self.task;
+        let has_substitute = || {
+            set.endpoints
+                .values()
+                .any(|it| it.service == service && it.active && it.spec_version != spec_version)
+        };
+        if !set.is_withdrawn(service, spec_version) || self.uses_host_network() {
+            self.withdrawal = None;
+        } else if let Some(prepared) =
+            self.run.prepared.as_ref().filter(|_| self.withdrawal.is_none() && has_substitute())
+        {
+            let netns = prepared.netns.clone();
+            self.withdrawal
+                .insert(JoinSet::new())
+                .spawn(async move { drain::reset_connections(&netns).await });
+        }
     }
 
     /// Sets the deadline for draining the task's connections. Keeps an existing deadline, such as one that was set
@@ -233,7 +257,8 @@ impl ManagedTask {
     /// Returns the IDs of the task's network endpoints. A task without networks has a single endpoint, which is used
     /// only for outgoing traffic.
     pub fn endpoints(&self) -> impl Iterator<Item = u32> + '_ {
-        let egress = self.dns_client.filter(|_| self.task.endpoints.is_empty()).map(egress::endpoint_id);
+        let egress =
+            self.dns_client.filter(|_| egress::is_needed(&self.task.endpoints)).map(egress::endpoint_id);
         self.task.endpoints.iter().map(|endpoint| endpoint.id.0).chain(egress)
     }
 
@@ -256,6 +281,7 @@ impl ManagedTask {
             dns: self.task.spec.container.dns.clone(),
             endpoints: self.task.endpoints.clone(),
             serving: self.run.serves(),
+            is_failing: self.run.is_failing(),
             has_ended: self.run.process.has_ended(),
             service: Some(self.task.service_name.to_string()).filter(|name| !is_sandbox(name)),
             policy: set.policies.get(&self.task.service).or(self.last_policy.as_ref()).cloned(),

@@ -54,6 +54,7 @@ pub fn facts() -> LocalFacts {
 /// overlay network `front`.
 pub fn task(id: u8, slot: u32) -> Task {
     let endpoint = |subnet_index: u8, network: u128| TaskEndpoint {
+        is_late: false,
         id: EndpointId(u32::from(subnet_index) * 100 + u32::from(id)),
         network: net(network),
         address: address(subnet_index, id),
@@ -123,6 +124,7 @@ pub fn endpoint(subnet_index: u8, network: u128, id: u8, node: u128) -> (Endpoin
         hostname: None,
         service: ServiceId::from_bits(WEB),
         node_is_away: false,
+        is_failing: false,
         active: true,
         leaves: false,
         spec_version: 1,
@@ -199,6 +201,7 @@ pub fn local() -> LocalTask {
         dns: DnsConfig::default(),
         endpoints: task(2, 1).endpoints,
         serving: true,
+        is_failing: false,
         has_ended: false,
         policy: None,
         service: None,

@@ -149,6 +149,8 @@ pub struct TaskRun {
     /// Error message of the last failed health check. Empty while the check passes. `mark_process_gone` also uses this
     /// field to report that the process has exited and that the exit code is not known yet.
     pub health_error: String,
+    /// The message that reports a forced kill, or an empty string.
+    pub stop_error: String,
     /// Whether the process was killed for exceeding its memory limit.
     pub out_of_memory: bool,
     /// Desired state of the task's endpoints.
@@ -208,6 +210,7 @@ impl TaskRun {
             process: Process::None,
             health: Health::None,
             health_error: String::new(),
+            stop_error: String::new(),
             out_of_memory: false,
             endpoint_phase: EndpointPhase::Detached,
             settled: true,
@@ -271,6 +274,13 @@ impl TaskRun {
     /// health check fails.
     pub fn serves(&self) -> bool {
         self.endpoint_phase == EndpointPhase::Attached && !self.process.has_ended() && self.health.serves()
+    }
+
+    /// Returns whether only a failed health check with retries left keeps the task from serving.
+    pub fn is_failing(&self) -> bool {
+        self.endpoint_phase == EndpointPhase::Attached
+            && !self.process.has_ended()
+            && self.health == Health::Failing
     }
 
     /// Returns the container status to report, or `None` if the task has not been prepared.
@@ -423,7 +433,8 @@ fn shut_down(run: &TaskRun) -> Step {
         }
         Process::Gone | Process::Exited { .. } if has_to_flush(run) => Step::Run(Operation::Flush),
         Process::None | Process::Gone | Process::Exited { .. } => {
-            report_state(TaskState::Shutdown, if run.host_shutdown { HOST_SHUTDOWN } else { "shutdown" })
+            let message = if run.host_shutdown { HOST_SHUTDOWN } else { "shutdown" };
+            report(TaskState::Shutdown, message, run.stop_error.clone())
         }
     }
 }

@@ -13,7 +13,7 @@ use std::net::IpAddr;
 
 use mesh_core::port::Protocol;
 
-pub use self::connections::Connections;
+pub use self::connections::{Connection, Connections};
 pub use self::holder::PortHolder;
 
 /// A listening TCP socket or an unconnected UDP socket.

@@ -111,7 +111,9 @@ pub fn count_connection(backend: u32, change: i32) {
 #[inline(always)]
 fn next_round_robin(index: u32) -> u32 {
     let Some(count) = ROUND_ROBIN.get(index) else { return 0 };
-    count.set(count.get().wrapping_add(1));
+    // If every node and CPU started at the same backend, long-lived connections would pile up on that backend.
+    let last = if count.get() == 0 { random() >> 1 } else { count.get() };
+    count.set(last.wrapping_add(1));
     count.get()
 }
 

@@ -57,6 +57,12 @@ pub fn service_progress(
         }
         _ => {}
     }
+    if state.stopping() != 0 && progress.completion.take().is_some() {
+        progress
+            .view
+            .summary
+            .push(format!("draining: waiting for {} to stop", plural(state.stopping(), "old task")));
+    }
     Some(progress)
 }
 

@@ -86,7 +86,7 @@ mod tests {
             started_at: Some("2026-01-01T00:00:00Z".to_owned()),
             completed_at: None,
             message: "due to failure".to_owned(),
-            canary_analysis: String::new(),
+            ..UpdateStatus::default()
         }
     }
 

@@ -89,12 +89,8 @@ impl<'a> Waiter<'a> {
     }
 
     async fn wait_complete(&mut self, entry: &Pending<'_>) -> Result<Completion, CliError> {
-        let mut progress =
-            Progress::new(self.flags.quiet, self.output.interactive).with_prefix(&entry.prefix);
-        let completion =
-            wait_complete(entry.change, &self.failed, &mut progress, self.client, self.output).await;
-        progress.finish(self.output);
-        completion
+        let progress = Progress::new(self.flags.quiet, self.output.interactive).with_prefix(&entry.prefix);
+        wait_complete(entry.change, &self.failed, progress, self.client, self.output).await
     }
 
     /// Watches all converged services concurrently for task failures. Each service has its own monitoring period.

@@ -6,6 +6,9 @@ use mesh_api::engine::service::Service;
 use mesh_api::engine::task::Task;
 use mesh_api::mesh::{Object, ObjectKind, WatchEvent};
 
+/// Exit status of a process that SIGKILL has ended.
+const KILLED: i64 = 137;
+
 /// A local copy of a service and its tasks, built from the API's watch events received so far.
 #[derive(Default)]
 pub struct WatchState {
@@ -17,6 +20,8 @@ pub struct WatchState {
     /// Whether the API's watch stream has delivered the initial state of the service and its tasks.
     synced: bool,
     removed: bool,
+    /// The tasks that had to be killed when they were stopped, by ID. They stay here after they are deleted.
+    killed: BTreeMap<String, Task>,
 }
 
 struct WatchedTask {
@@ -26,6 +31,8 @@ struct WatchedTask {
     /// Whether the task is tied to a node on which it cannot run or be updated. This happens if the node is down, does
     /// not accept new tasks, or no longer satisfies the placement constraints.
     waits_for_node: bool,
+    /// Whether the task has been asked to stop, but may still serve its open connections.
+    stopping: bool,
 }
 
 /// The tasks of one slot. A global service has one slot per node.
@@ -63,8 +70,14 @@ impl WatchState {
                 self.rebalanced = moved.or(self.rebalanced);
                 self.service = Some(*service);
             }
-            WatchEvent::Put { object: Object::Task(task), outdated, waits_for_node, .. } => {
-                self.tasks.insert(task.id.clone(), WatchedTask { task: *task, outdated, waits_for_node });
+            WatchEvent::Put { object: Object::Task(task), outdated, waits_for_node, stopping, .. } => {
+                let exit_code = task.status.container_status.as_ref().map(|container| container.exit_code);
+                if task.status.state == "shutdown" && exit_code == Some(KILLED) && !task.status.err.is_empty()
+                {
+                    self.killed.insert(task.id.clone(), Task::clone(&task));
+                }
+                self.tasks
+                    .insert(task.id.clone(), WatchedTask { task: *task, outdated, waits_for_node, stopping });
             }
             WatchEvent::Put { .. } => {}
             WatchEvent::Delete { kind: ObjectKind::Service, .. } => self.removed = true,
@@ -85,6 +98,16 @@ impl WatchState {
         self.rebalanced
     }
 
+    /// Returns the number of old tasks that may still serve their open connections.
+    pub fn stopping(&self) -> u64 {
+        self.tasks.values().filter(|task| task.stopping).count() as u64
+    }
+
+    /// Returns the tasks that were killed after the store index `since`.
+    pub fn killed(&self, since: u64) -> impl Iterator<Item = &Task> {
+        self.killed.values().filter(move |task| task.version.index > since)
+    }
+
     /// Returns whether the service has been removed.
     pub fn is_removed(&self) -> bool {
         self.removed
@@ -99,7 +122,7 @@ impl WatchState {
     /// iteration are included.
     pub fn slots(&self, global: bool, job_iteration: Option<u64>) -> Slots<'_> {
         let mut slots: Slots<'_> = BTreeMap::new();
-        for WatchedTask { task, outdated, waits_for_node } in self.tasks.values() {
+        for WatchedTask { task, outdated, waits_for_node, .. } in self.tasks.values() {
             if job_iteration.is_some() && task.job_iteration.map(|version| version.index) != job_iteration {
                 continue;
             }

@@ -3,6 +3,7 @@
 //! An *edge* of the map is the traffic from one caller to one port of a target.
 
 pub mod recorder;
+mod tasks;
 #[cfg(test)]
 mod tests;
 
@@ -36,7 +37,7 @@ use crate::http::extract::Params;
 const CONCURRENCY: usize = 64;
 /// Timeout for fetching a node's traffic metrics. It is short, so that one hung node does not freeze a live view of the
 /// service map.
-const NODE_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum size of a node's response in bytes.
 const RESPONSE_MAX: usize = 16 << 20;
 /// Maximum length in bytes of a caller or target name in a node's response. The name of an external destination can be
@@ -44,7 +45,7 @@ const RESPONSE_MAX: usize = 16 << 20;
 const NAME_MAX: usize = 2048;
 
 /// The limit on concurrent cluster-wide queries. It bounds the memory that the nodes' responses occupy.
-static QUERIES: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(8);
+pub(super) static QUERIES: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(8);
 
 /// The leader's request for a node's traffic metrics.
 #[derive(Debug, Serialize, Deserialize)]
@@ -65,6 +66,8 @@ pub struct NodeTraffic {
     is_disabled: bool,
     is_full: bool,
     report: Report,
+    /// The traffic of each task, as edges from its service.
+    tasks: Vec<EdgeReport>,
     /// The counts per minute. Each key holds the minute's start in Unix seconds, and whether the counts are for HTTP/1
     /// edges.
     minutes: Vec<((u64, bool), Counts)>,
@@ -75,10 +78,13 @@ pub(crate) async fn local(api: &ObserveApi, query: &Query) -> Result<NodeTraffic
     let Some(recorder) = api.backend.traffic()? else {
         return Ok(NodeTraffic { is_disabled: true, ..NodeTraffic::default() });
     };
+    if matches!(query, Query::Edges { .. }) {
+        recorder.update_gauges().await;
+    }
     Ok(recorder.read(|recording| respond(query, &recording)).await)
 }
 
-fn respond(query: &Query, Recording { history, now, is_full }: &Recording<'_>) -> NodeTraffic {
+fn respond(query: &Query, Recording { history, tasks, now, is_full }: &Recording<'_>) -> NodeTraffic {
     let mut response = NodeTraffic { is_full: *is_full, ..NodeTraffic::default() };
     match query {
         Query::Edges { window, services } => {
@@ -87,6 +93,7 @@ fn respond(query: &Query, Recording { history, now, is_full }: &Recording<'_>) -
             let is_wanted =
                 |edge: &Edge| services.iter().all(|it| has(it, &edge.caller) || has(it, &edge.target));
             response.report = history.report(*now, *window, is_wanted);
+            response.tasks = tasks.report(*now, *window, is_wanted).edges;
         }
         Query::Minutes { caller, target, port } => {
             let is = |party: &Party, name: &str| name.is_empty() || party.to_string() == name;
@@ -125,8 +132,13 @@ pub(crate) async fn map(
     }
     let store = api.cluster.manager()?.read().await?;
     let services = selected_services(&store, params.text("service"), params.text("stack"))?;
-    let (responses, warnings) = gather(&api, &store, &Query::Edges { window, services }).await;
-    Ok(JsonResponse(merge(&store, responses, warnings)))
+    let (responses, warnings) =
+        gather(&api, &store, &Query::Edges { window, services: services.clone() }).await;
+    let reports = responses.iter().flat_map(|(_, node)| &node.tasks);
+    let (tasks, mut skews) = tasks::summarize(&store, services.as_ref(), reports, window, now());
+    // The traffic of a missing node could even out the shares.
+    skews.retain(|_| warnings.is_empty());
+    Ok(JsonResponse(ServiceMap { tasks, skews, ..merge(&store, responses, warnings) }))
 }
 
 /// Returns the names of the services that `service` or `stack` selects, or `None` if both are empty. Fails if both are
@@ -186,12 +198,19 @@ fn merge(store: &Store, responses: Vec<(String, NodeTraffic)>, mut warnings: Vec
         let (caller, target) = (party(&edge.caller), party(&edge.target));
         MapEdge { caller, target, port: edge.port, protocol: edge.protocol().to_owned(), traffic }
     };
-    ServiceMap { observed_seconds, edges: edges.into_values().map(show).collect(), warnings }
+    ServiceMap {
+        observed_seconds,
+        edges: edges.into_values().map(show).collect(),
+        warnings,
+        ..ServiceMap::default()
+    }
 }
 
 /// Returns whether a name from another node is safe to print and to use in a network policy rule.
 fn is_valid(party: &Party) -> bool {
-    let (Party::Service(name) | Party::External(name)) = party else { return true };
+    let (Party::Service(name) | Party::External(name)) = party else {
+        return !matches!(party, Party::Task(_));
+    };
     let separators: &[u8] = if party.service().is_some() { b"-_" } else { b"-_.," };
     (1..=NAME_MAX).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || separators.contains(&byte))
@@ -206,12 +225,15 @@ fn show_traffic(counts: &Counts, seconds: u64, is_http: bool, is_tcp: bool) -> E
         failed,
         responses: counts.responses.into(),
         aborted: counts.aborted,
+        abandoned: counts.abandoned,
+        waiting: counts.waiting,
         p50: counts.latency.percentile(50).map(nanos),
         p99: counts.latency.percentile(99).map(nanos),
     });
     EdgeTraffic {
         seconds: seconds.max(1),
         opened: counts.opened,
+        open: counts.open,
         refused: counts.refused,
         unanswered: counts.unanswered,
         denied: counts.denied,
@@ -220,7 +242,8 @@ fn show_traffic(counts: &Counts, seconds: u64, is_http: bool, is_tcp: bool) -> E
         received: counts.received,
         retransmitted: is_tcp.then_some(counts.retransmitted),
         handshake: nanos(counts.handshake_micros).checked_div(counts.opened).filter(|nanos| *nanos != 0),
-        success_rate: (is_tcp && total != 0).then(|| 1.0 - failed as f64 / total as f64),
+        success_rate: (is_tcp && total != 0 && (is_http || failed != 0))
+            .then(|| 1.0 - failed as f64 / total as f64),
         requests,
     }
 }

@@ -349,11 +349,18 @@ fn network_object(found: &mesh_core::object::Network) -> Object {
 fn task_event(index: u64, found: &Task, store: &Store) -> WatchEvent {
     let object = Object::Task(Box::new(task::show(found, store)));
     let waits_for_node = store.waits_for_node_recovery(found) || store.is_held_back(found);
-    WatchEvent::Put { index, object, outdated: store.is_outdated(found), waits_for_node, more: false }
+    WatchEvent::Put {
+        index,
+        object,
+        outdated: store.is_outdated(found),
+        waits_for_node,
+        stopping: store.is_stopping(found),
+        more: false,
+    }
 }
 
 fn put(index: u64, object: Object) -> WatchEvent {
-    WatchEvent::Put { index, object, outdated: false, waits_for_node: false, more: false }
+    WatchEvent::Put { index, object, outdated: false, waits_for_node: false, stopping: false, more: false }
 }
 
 /// Returns a changed object in its new version, or in its old version if the object was deleted. This is meant for

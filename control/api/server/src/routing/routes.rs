@@ -25,7 +25,9 @@ use crate::docker::engine::EngineRule::{
 use crate::docker::objects::{nodes, secrets_and_configs, services, stack_plan, tasks};
 use crate::docker::standalone::{attach, handlers as standalone};
 use crate::docker::{disk_usage, events, images, networks, prune, registries, system, unsupported, volumes};
-use crate::observe::{capture, diagnostics, dns, explain, flows, metrics, policy, status, traffic, watch};
+use crate::observe::{
+    capture, diagnostics, dns, explain, flows, metrics, policy, status, traffic, usage, watch,
+};
 
 const GET: Method = Method::GET;
 const HEAD: Method = Method::HEAD;
@@ -174,6 +176,7 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(GET, "/mesh/v1/explain", explain::explain, Leader).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/map", traffic::map, Leader).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/map/history", traffic::history, Leader).open_to(Viewer).verbatim(),
+    Route::new(GET, "/mesh/v1/usage", usage::of_cluster, Leader).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/digest", status::digest, Leader),
     Route::new(GET, "/mesh/v1/convergence", status::convergence, Leader),
     Route::new(GET, "/mesh/v1/upgrade", upgrade::status, Leader).open_to(Viewer).verbatim(),
@@ -190,6 +193,7 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(GET, "/mesh/v1/volumes/{name}/archive", volumes::cluster::backup, Leader),
     Route::new(PUT, "/mesh/v1/volumes/{name}/archive", volumes::cluster::restore, Leader).streams_body(),
     Route::new(POST, "/mesh/v1/stacks/plan", stack_plan::plan, Leader),
+    Route::new(POST, "/mesh/v1/stacks/{name}/rollback", stack_plan::rollback, Leader),
     Route::new(GET, "/mesh/v1/watch", watch::watch, Leader).endless(Always).open_to(Viewer),
     Route::new(POST, "/mesh/v1/services/{id}/rebalance", services::rebalance, Leader),
     Route::new(GET, "/mesh/v1/users", users::list, Leader),

@@ -127,6 +127,9 @@ pub struct UpdateStatus {
     /// The verdict and the evidence of an automatic canary analysis. This field is a mesh extension.
     #[serde(skip_serializing_if = "blank")]
     pub canary_analysis: String,
+    /// Whether the canary analysis has taken the new version out of the traffic. Docker does not have this field.
+    #[serde(skip_serializing_if = "blank")]
+    pub canary_withdrawn: bool,
 }
 
 /// The user-defined configuration of a service.

@@ -29,6 +29,9 @@ pub enum WatchEvent {
         /// error message gives the details.
         #[serde(default, skip_serializing_if = "blank")]
         waits_for_node: bool,
+        /// Whether the object is a task that has been asked to stop, but may still serve its open connections.
+        #[serde(default, skip_serializing_if = "blank")]
+        stopping: bool,
         /// Whether the next event belongs to the same atomic change. Clients should not act on the intermediate state.
         #[serde(default, skip_serializing_if = "blank")]
         more: bool,

@@ -31,10 +31,15 @@ impl HistoryFollower {
 
     /// Records commits until this manager becomes the leader, and then returns `true`. Returns `false` if Raft stops or
     /// `stop` is cancelled.
-    pub async fn follow(&mut self, stop: &CancellationToken) -> bool {
+    ///
+    /// Clears `is_first` if another manager leads meanwhile.
+    pub async fn follow(&mut self, is_first: &mut bool, stop: &CancellationToken) -> bool {
         let mut role = self.raft.status();
         loop {
-            let decided = role.wait_for(|state| matches!(state.role, RaftRole::Leader | RaftRole::Stopped));
+            let decided = role.wait_for(|state| {
+                *is_first &= state.leader.is_none() || state.role == RaftRole::Leader;
+                matches!(state.role, RaftRole::Leader | RaftRole::Stopped)
+            });
             tokio::select! {
                 () = stop.cancelled() => return false,
                 state = decided => return state.is_ok_and(|state| state.role == RaftRole::Leader),

@@ -16,12 +16,12 @@ fn spec_version_increments_only_when_update_affects_tasks() {
         (|spec| spec.task.container.image = "mesh/whoami:2".into(), 2),
         (|spec| spec.task.container.image = "mesh/whoami:2".into(), 2),
         (|spec| spec.task.force_update += 1, 3),
-        (|spec| spec.endpoint.ports.push(tcp(8080)), 4),
-        (|spec| spec.endpoint.ports.push(tcp(8081)), 4),
-        (|spec| spec.endpoint.ports.clear(), 4),
-        (|spec| spec.endpoint.ports.push(tcp(8080)), 5),
-        (|spec| spec.endpoint.ports.push(port(80, PublishMode::Host, Protocol::Tcp)), 6),
-        (|spec| spec.task.placement.constraints = vec!["node.role==worker".parse().unwrap()], 7),
+        (|spec| spec.endpoint.ports.push(tcp(8080)), 3),
+        (|spec| spec.endpoint.ports.push(tcp(8081)), 3),
+        (|spec| spec.endpoint.ports.clear(), 3),
+        (|spec| spec.endpoint.ports.push(tcp(8080)), 3),
+        (|spec| spec.endpoint.ports.push(port(80, PublishMode::Host, Protocol::Tcp)), 4),
+        (|spec| spec.task.placement.constraints = vec!["node.role==worker".parse().unwrap()], 5),
     ];
     let mut fixture = Fixture::new();
     let id = fixture.service(service_spec("web", 1)).unwrap();

@@ -194,3 +194,63 @@ fn global_service_reports_when_no_node_is_eligible() {
     cluster.run_for(secs(30));
     assert_eq!(obstacle(&cluster, web), "no node");
 }
+
+/// Makes the only task of `service` fail, and leaves time for a restart.
+fn crash(cluster: &mut VirtualCluster, service: ServiceId) {
+    let task = cluster.live(service)[0].clone();
+    end(cluster, &task, TaskState::Failed);
+    cluster.run_for(secs(10));
+}
+
+#[test]
+fn restart_attempts_are_not_used_up_while_node_of_dependency_is_down() {
+    let mut cluster = VirtualCluster::new(2, 5);
+    let (mut db, mut app) = (service_spec("db", 1), dependent("app", 1, "db:healthy"));
+    db.task.placement.constraints = vec!["node.hostname==n2".parse().unwrap()];
+    app.task.placement.constraints = vec!["node.hostname==n1".parse().unwrap()];
+    app.task.restart.max_attempts = 1;
+    let [_, app] = [db, app].map(|spec| cluster.create_service(spec).unwrap());
+    converge(&mut cluster, app, 1);
+    cluster.silence(node(2));
+    cluster.run_for(secs(10));
+    for _ in 0..3 {
+        crash(&mut cluster, app);
+        assert_eq!(cluster.running(app), 1);
+    }
+    cluster.resume(node(2));
+    cluster.run_for(secs(10));
+    for expected in [1, 0] {
+        crash(&mut cluster, app);
+        assert_eq!(cluster.running(app), expected, "failures should count again");
+    }
+}
+
+#[test]
+fn deploying_same_spec_revives_service_that_used_up_its_restart_attempts() {
+    let mut cluster = VirtualCluster::new(1, 5);
+    let mut spec = service_spec("web", 1);
+    spec.task.restart.max_attempts = 1;
+    let web = cluster.create_service(spec).unwrap();
+    converge(&mut cluster, web, 1);
+    crash(&mut cluster, web);
+    crash(&mut cluster, web);
+    assert_eq!(obstacle(&cluster, web), "task failed");
+    cluster.update_service(web, |_| {}).unwrap();
+    converge(&mut cluster, web, 1);
+}
+
+#[test]
+fn dependency_that_never_starts_excuses_failures_only_for_a_while() {
+    let mut cluster = VirtualCluster::new(1, 5);
+    let mut app = dependent("app", 1, "db:healthy");
+    app.task.restart.max_attempts = 1;
+    let [db, app] = [service_spec("db", 1), app].map(|spec| cluster.create_service(spec).unwrap());
+    converge(&mut cluster, app, 1);
+    let nowhere = vec!["node.hostname==none".parse().unwrap()];
+    cluster.update_service(db, |spec| spec.task.placement.constraints = nowhere).unwrap();
+    cluster.run_for(secs(700));
+    for expected in [1, 0] {
+        crash(&mut cluster, app);
+        assert_eq!(cluster.running(app), expected);
+    }
+}

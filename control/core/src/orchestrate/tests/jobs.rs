@@ -441,11 +441,11 @@ fn force_reconcile(cluster: &mut VirtualCluster, service: ServiceId) {
 }
 
 #[test]
-fn evicted_job_task_is_replaced_regardless_of_restart_policy() {
+fn evicted_job_task_is_replaced_although_it_has_not_failed() {
     for drains in [false, true] {
         let mut cluster = VirtualCluster::new(3, 5);
         let mut spec = job(1, 3);
-        spec.task.restart.condition = RestartCondition::None;
+        spec.task.restart.condition = RestartCondition::OnFailure;
         let service = cluster.create_service(spec).unwrap();
         cluster.run_for(secs(1));
         let on = unfinished(&cluster, service)[0].node.unwrap();
@@ -465,5 +465,30 @@ fn evicted_job_task_is_replaced_regardless_of_restart_policy() {
             cluster.run_for(secs(2));
         }
         assert_eq!(completed(&cluster, service), 3, "drains: {drains}");
+    }
+}
+
+#[test]
+fn job_without_restarts_runs_once_when_its_node_is_cut_off_or_drained() {
+    for drains in [false, true] {
+        let mut cluster = VirtualCluster::new(3, 5);
+        let mut spec = job(1, 1);
+        spec.task.restart.condition = RestartCondition::None;
+        let service = cluster.create_service(spec).unwrap();
+        converge(&mut cluster, service, 1);
+        let task = cluster.live(service)[0].clone();
+        let on = task.node.unwrap();
+        if drains {
+            cluster.update_node(on, |spec| spec.availability = Availability::Drain).unwrap();
+        } else {
+            cluster.silence(on);
+        }
+        cluster.run_for(secs(120));
+        assert_eq!(ids(&cluster.live(service)), [task.id], "drains: {drains}");
+        end(&mut cluster, &task, TaskState::Complete);
+        cluster.resume(on);
+        cluster.run_for(secs(10));
+        let runs = cluster.store.service_tasks(service).count();
+        assert_eq!((completed(&cluster, service), runs), (1, 1), "drains: {drains}");
     }
 }

@@ -225,3 +225,30 @@ fn host_shutdown_replaces_task_without_using_restart_attempt() {
     assert_eq!(cluster.running(service), 2);
     assert!(cluster.live(service).iter().all(|task| task.restarts.is_empty()));
 }
+
+#[test]
+fn replicas_stay_spread_when_workers_boot_late_after_power_cut() {
+    let (mut cluster, service) = running(3, 6);
+    let (before, now) = (by_node(&cluster, service), cluster.now);
+    for id in [1, 2, 3].map(node) {
+        cluster.silence(id);
+        cluster.agent(id).crash(now);
+    }
+    cluster.boot_leader();
+    cluster.resume(node(1));
+    cluster.run_for(secs(30));
+    assert_eq!(cluster.agent(node(1)).running().count(), 2, "the manager should restart only its own tasks");
+    cluster.resume(node(2));
+    cluster.resume(node(3));
+    cluster.run_for(secs(10));
+    assert_eq!((by_node(&cluster, service), cluster.running(service)), (before, 6));
+}
+
+#[test]
+fn tasks_are_replaced_if_worker_never_boots_after_power_cut() {
+    let (mut cluster, service) = running(2, 4);
+    cluster.silence(node(2));
+    cluster.boot_leader();
+    cluster.run_for(secs(150));
+    assert_eq!(by_node(&cluster, service), [(node(1), 4)].into());
+}

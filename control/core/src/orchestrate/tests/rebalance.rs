@@ -229,3 +229,23 @@ fn rebalance_ends_even_if_service_update_is_paused() {
     cluster.run_for(secs(30));
     assert!(is_over(&cluster, service), "the rebalance should end and leave outdated tasks to the updater");
 }
+
+#[test]
+fn rebalance_of_small_services_fills_new_node() {
+    let mut cluster = VirtualCluster::new(2, 7);
+    let services = ["a", "b", "c", "d"].map(|name| cluster.create_service(service_spec(name, 2)).unwrap());
+    cluster.run_for(SOON);
+    cluster.join(join_request(3)).unwrap();
+    cluster.run_for(secs(5));
+    let totals = |cluster: &mut VirtualCluster| [1, 2, 3].map(|it| cluster.agent(node(it)).running().count());
+    assert_eq!(totals(&mut cluster), [4, 4, 0]);
+    for service in services {
+        cluster.rebalance_service(service, 1).unwrap();
+    }
+    cluster.run_for(secs(60));
+    assert_eq!(totals(&mut cluster), [3, 3, 2]);
+    for service in services {
+        assert!(is_over(&cluster, service));
+        assert_eq!(counts(&cluster, service), [1, 1]);
+    }
+}

@@ -99,7 +99,7 @@ fn replica_that_exhausted_its_restarts_is_not_recreated() {
         4,
         "expected one attempt and three restarts"
     );
-    cluster.update_service(service, |spec| spec.labels = [("a".to_owned(), "b".to_owned())].into()).unwrap();
+    cluster.new_leader();
     cluster.run_for(SOON);
     assert_eq!(cluster.live(service).len(), 0, "reconciling again must not add an attempt");
     cluster.update_service(service, |spec| spec.mode = ServiceMode::Replicated { replicas: 2 }).unwrap();
@@ -134,7 +134,6 @@ fn with_exhausted_restarts() -> (VirtualCluster, ServiceId) {
 fn replica_that_reached_restart_limit_stays_stopped_after_restart_window_ends() {
     let (mut cluster, service) = with_exhausted_restarts();
     cluster.run_for(secs(600));
-    cluster.update_service(service, |spec| spec.labels = [("a".to_owned(), "b".to_owned())].into()).unwrap();
     cluster.new_leader();
     cluster.run_for(secs(1));
     assert!(cluster.live(service).is_empty());

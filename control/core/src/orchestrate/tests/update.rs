@@ -1,10 +1,12 @@
 //! Tests of rolling updates on virtual time, and helpers shared by the submodules.
 
 mod canary;
+mod equivalence;
 mod failures;
 mod global;
 mod leaders;
 mod orders;
+mod releases;
 mod rollback;
 mod secrets_and_configs;
 mod storm;

@@ -46,6 +46,8 @@ impl Agent {
             .transpose();
         let stop_requested = entry.stop_requested.clone();
         let on_host = entry.uses_host_network();
+        let netns = entry.run.prepared.as_ref().filter(|_| !on_host).map(|it| it.netns.clone());
+        let grace_period = entry.task.spec.container.stop_grace();
         let drain = (operation == Operation::Drain).then(|| entry.begin_drain());
         let span = tracing::error_span!(parent: None, "task", name = %entry.task.name(), ?operation);
         let run = async move {
@@ -60,11 +62,10 @@ impl Agent {
                 Operation::Start => runtime.start(&id).await.map(Outcome::Started),
                 // Skip connection draining for a task that shares the node's network namespace. The task's connections
                 // cannot be distinguished from the node's own.
-                Operation::Drain if on_host => Ok(Outcome::Drained),
                 Operation::Flush if on_host => Ok(Outcome::Flushed),
                 Operation::Drain => {
-                    if let Some((time, cancel_drain)) = drain {
-                        drain::drain(&*runtime, &id, time, cancel_drain).await;
+                    if let Some(((time, cancel_drain), netns)) = drain.zip(netns) {
+                        drain::drain(&*runtime, &id, &netns, time, cancel_drain).await;
                     }
                     Ok(Outcome::Drained)
                 }
@@ -72,7 +73,9 @@ impl Agent {
                     drain::flush(&*runtime, &id).await;
                     Ok(Outcome::Flushed)
                 }
-                Operation::Stop => runtime.stop(&id).await.map(Outcome::Stopped),
+                Operation::Stop => drain::stop(&*runtime, &id, netns.as_deref(), grace_period)
+                    .await
+                    .map(|(code, error)| Outcome::Stopped { code, error }),
                 Operation::Remove => Ok(remove(&*runtime, &id, &events).await),
             };
             let outcome = done.unwrap_or_else(|error| Outcome::Failed(failure(&error)));

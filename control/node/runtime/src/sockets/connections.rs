@@ -6,14 +6,34 @@ use std::io;
 use mesh_core::port::Protocol;
 
 use super::proc_net::{self, Socket, state};
+use super::sock_diag;
 
 /// Counts of a task's open TCP connections. Connections from the task to itself are excluded.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Connections {
     /// Number of connections to ports on which the task listens.
     pub inbound: usize,
     /// Number of connections that the task has closed, but whose data or FIN the peer has not yet acknowledged.
     pub unsent: usize,
+    /// The inbound connections that are established.
+    pub established: Vec<Connection>,
+}
+
+/// A TCP connection. Its methods block, and must run in the connection's network namespace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Connection(Socket);
+
+impl Connection {
+    /// Returns whether the connection is still established. This is far cheaper than [`Connections::count`], for which
+    /// the kernel scans the TCP table of the whole host.
+    pub fn is_established(&self) -> io::Result<bool> {
+        Ok(sock_diag::established(&self.0)?.is_some())
+    }
+
+    /// Resets the connection. Fails if the kernel lacks `CONFIG_INET_DIAG_DESTROY`.
+    pub fn reset(&self) -> io::Result<()> {
+        sock_diag::destroy(&self.0)
+    }
 }
 
 impl Connections {
@@ -32,6 +52,9 @@ impl Connections {
             let alive =
                 !matches!(socket.state, state::SYN_SENT | state::TIME_WAIT | state::CLOSE | state::LISTEN);
             connections.inbound += usize::from(alive && listening.contains(&socket.port));
+            if socket.state == state::ESTABLISHED && listening.contains(&socket.port) {
+                connections.established.push(Connection(socket));
+            }
             let closing = matches!(socket.state, state::FIN_WAIT1 | state::CLOSING | state::LAST_ACK);
             connections.unsent += usize::from(closing);
         }
@@ -82,7 +105,11 @@ mod tests {
             (11, 1, 1),
         ] {
             let seen = of(&[listens, (80, PEER, state)]);
-            assert_eq!(seen, Connections { inbound, unsent }, "state {state}");
+            assert_eq!(
+                (seen.inbound, seen.unsent, seen.established.len()),
+                (inbound, unsent, (state == 1).into()),
+                "state {state}"
+            );
             assert_eq!(of(&[(80, PEER, state)]).inbound, 0, "without a listener, the connection is outbound");
             for own in [LOOPBACK, OWN_ADDRESS] {
                 assert_eq!(
@@ -106,6 +133,6 @@ mod tests {
             + "   3: 0000000000000000FFFF00000100007F:0050 0000000000000000FFFF00000100007F:D431 01 0\n"
             + "   4: 0000000000000000FFFF00000F00000A:0050 0000000000000000FFFF00000F00000A:D431 01 0\n"
             + "nonsense\n";
-        assert_eq!(Connections::from_tables(&[HEAD.to_owned(), six]), Connections { inbound: 1, unsent: 0 });
+        assert_eq!(Connections::from_tables(&[HEAD.to_owned(), six]).inbound, 1);
     }
 }

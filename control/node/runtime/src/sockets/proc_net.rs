@@ -11,6 +11,7 @@ use super::Listener;
 
 /// The kernel's numbers for socket states.
 pub mod state {
+    pub const ESTABLISHED: u8 = 1;
     pub const SYN_SENT: u8 = 2;
     pub const FIN_WAIT1: u8 = 4;
     pub const TIME_WAIT: u8 = 6;
@@ -30,6 +31,7 @@ pub struct Socket {
     pub port: u16,
     /// Remote address.
     pub peer: IpAddr,
+    pub peer_port: u16,
     /// The kernel's number for the socket's state. [`state`] defines constants for some of the values.
     pub state: u8,
     /// ID of the user who owns the socket.
@@ -79,12 +81,20 @@ fn listeners_in(table: &str, protocol: Protocol) -> Vec<Listener> {
 fn socket(line: &str) -> Option<Socket> {
     let mut fields = line.split_ascii_whitespace().skip(1);
     let (local, port) = fields.next()?.rsplit_once(':')?;
-    let (peer, _) = fields.next()?.rsplit_once(':')?;
+    let (peer, peer_port) = fields.next()?.rsplit_once(':')?;
     let state = u8::from_str_radix(fields.next()?, 16).ok()?;
     let port = u16::from_str_radix(port, 16).ok()?;
     let uid = fields.nth(3).and_then(|uid| uid.parse().ok()).unwrap_or(0);
     let inode = fields.nth(1).and_then(|inode| inode.parse().ok()).unwrap_or(0);
-    Some(Socket { local: address(local)?, port, peer: address(peer)?, state, uid, inode })
+    Some(Socket {
+        local: address(local)?,
+        port,
+        peer: address(peer)?,
+        peer_port: u16::from_str_radix(peer_port, 16).ok()?,
+        state,
+        uid,
+        inode,
+    })
 }
 
 /// Parses an address that the kernel has printed as hexadecimal 32-bit words in host byte order.

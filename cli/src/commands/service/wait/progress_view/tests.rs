@@ -260,7 +260,14 @@ fn task_on_down_node_blocks_convergence() {
         let mut state = watched(WEB, &[test_task("a", 1, 1, "running", "running")]);
         let waits = TestTask { error: reason, outdated, ..test_task("b", 2, 1, "running", "running") };
         let WatchEvent::Put { index, object, outdated, .. } = waits.event() else { unreachable!() };
-        state.apply(WatchEvent::Put { index, object, outdated, waits_for_node: true, more: false });
+        state.apply(WatchEvent::Put {
+            index,
+            object,
+            outdated,
+            waits_for_node: true,
+            stopping: false,
+            more: false,
+        });
         let line = format!("2/2 running {reason}");
         assert_eq!(
             default_lines(&state),

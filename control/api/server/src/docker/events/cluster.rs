@@ -54,7 +54,10 @@ impl ClusterEvents {
             current if current.index() == index => self.store = current,
             _ => self.store.replay(index, changes),
         }
-        changes.iter().filter_map(|change| event::from_change(change, &self.store, at)).collect()
+        let events = |change| {
+            [event::from_change(change, &self.store, at), event::from_task_incident(change, &self.store)]
+        };
+        changes.iter().flat_map(events).flatten().collect()
     }
 
     fn follow_peers(&mut self, seen: Peers) -> Vec<FilterableEvent> {

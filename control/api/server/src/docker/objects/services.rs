@@ -12,8 +12,8 @@ use mesh_api::engine::service::{Obstacle, Service as WireService, ServiceSpec};
 use mesh_api::policy::unknown_caller_warning;
 use mesh_convert::{mode, service, service_status};
 use mesh_core::command::{
-    Refusal, create_service, rebalance_service, remove_service, rollback_service, update_service,
-    volume_warnings,
+    Refusal, create_service, rebalance_service, record_deployment, remove_service, rollback_service,
+    update_service, volume_warnings,
 };
 use mesh_core::id::Entropy;
 use mesh_core::label::{ALLOW, CLIENTS, EGRESS, Parsed, ServiceValues};
@@ -21,7 +21,7 @@ use mesh_core::object::Service;
 use mesh_core::policy;
 use mesh_core::secret::SecretString;
 use mesh_core::spec::ServiceSpec as Spec;
-use mesh_core::store::Store;
+use mesh_core::store::{Store, Transaction};
 use mesh_rpc::clock::now;
 use mesh_runtime::images::registries::Login;
 
@@ -49,7 +49,8 @@ pub async fn create(
     let id = commit(replicated.as_ref(), |store, entropy| {
         let wanted = with_name(&wanted, store, entropy);
         let spec = Spec { registry_login: registry_login.clone(), ..service::spec(&wanted, store)? };
-        Ok(create_service(store, spec, now(), entropy)?)
+        let (id, transaction) = create_service(store, spec, now(), entropy)?;
+        Ok((id, in_deployment(store, transaction, &params)?))
     })
     .await?;
     let store = replicated.store();
@@ -57,6 +58,18 @@ pub async fn create(
     warnings.extend(store.service(id).into_iter().flat_map(|new| volume_warnings(&store, None, new)));
     let warnings = Some(warnings).filter(|all| !all.is_empty());
     Ok((StatusCode::CREATED, JsonResponse(CreateResponse { id: id.to_string(), warnings })))
+}
+
+/// Makes `transaction` part of the stack deployment that the parameter `deployment` names, if there is one.
+fn in_deployment(
+    store: &Store,
+    mut transaction: Transaction,
+    params: &Params,
+) -> Result<Transaction, ApiError> {
+    if let Some(deployment) = params.number("deployment")? {
+        record_deployment(store, &mut transaction, deployment);
+    }
+    Ok(transaction)
 }
 
 /// Returns the warnings about a service's image and spec.
@@ -121,16 +134,17 @@ fn with_name(wanted: &ServiceSpec, store: &Store, entropy: &mut dyn Entropy) -> 
     wanted
 }
 
-/// Handles `GET /services`.
+/// Handles `GET /services`. With `obstacles=true`, each service that cannot converge has the reason.
 pub async fn list(State(api): State<ClusterApi>, params: Params) -> Result<Response, ApiError> {
     let replicated = api.cluster.manager()?;
     let filters = params.filters(&FILTERS)?;
     filters.check_values("mode", &MODES)?;
-    let with_status = params.flag("status");
+    let (with_status, with_obstacles) = (params.flag("status"), params.flag("obstacles"));
     let store = replicated.read().await?;
     let matching = store.services().filter(|found| matches(found, &filters));
     let show = |found: &Arc<Service>| WireService {
         service_status: with_status.then(|| service_status::counts(found, &store)),
+        obstacle: with_obstacles.then(|| service::show_obstacle(found, &store)).flatten(),
         ..service::show(found, &store)
     };
     response::list(matching.map(show)).await
@@ -197,7 +211,7 @@ pub async fn update(
             return Ok(((), rollback_service(store, found.id, version, now())?));
         }
         let spec = Spec { registry_login: registry_login(found), ..service::spec(&wanted, store)? };
-        Ok(((), update_service(store, found.id, version, spec, now())?))
+        Ok(((), in_deployment(store, update_service(store, found.id, version, spec, now())?, &params)?))
     })
     .await?;
     let after = replicated.store();

@@ -1,15 +1,17 @@
-//! Checks a whole stack by applying it to a copy of the store.
+//! Checks a whole stack by applying it to a copy of the store, and rolls a stack back.
 
 use axum::Json as JsonResponse;
 use axum::extract::State;
 use mesh_api::engine::content::ContentSpec;
 use mesh_api::engine::network::NetworkCreate;
-use mesh_api::engine::service::ServiceSpec;
-use mesh_api::mesh::{PlannedContent, PlannedService, StackPlan, StackProblem, StackRequest};
+use mesh_api::engine::service::{NAMESPACE_LABEL, ServiceSpec};
+use mesh_api::mesh::{
+    PlannedContent, PlannedService, StackPlan, StackProblem, StackRequest, StackRolledBack,
+};
 use mesh_convert::{content, network, service};
 use mesh_core::command::{
-    Refusal, create_content, create_network, create_service, remove_service, share_volume, update_content,
-    update_service,
+    Refusal, StackRollback, create_content, create_network, create_service, remove_service, rollback_stack,
+    share_volume, update_content, update_service,
 };
 use mesh_core::id::{ConfigKind, SecretKind};
 use mesh_core::spec::ServiceSpec as Spec;
@@ -19,8 +21,9 @@ use mesh_rpc::clock::now;
 use mesh_rpc::entropy::SystemEntropy;
 
 use crate::cluster::ClusterApi;
+use crate::cluster::change::commit;
 use crate::error::ApiError;
-use crate::http::extract::Json;
+use crate::http::extract::{Json, Path};
 
 /// Handles `POST /mesh/v1/stacks/plan`.
 ///
@@ -31,8 +34,30 @@ pub async fn plan(
     Json(request): Json<StackRequest>,
 ) -> Result<JsonResponse<StackPlan>, ApiError> {
     let mut planner = Planner { store: api.cluster.manager()?.read().await?, plan: StackPlan::default() };
+    let deployment = planner.store.index();
     let problem = planner.run(request).err();
-    Ok(JsonResponse(StackPlan { problem, ..planner.plan }))
+    Ok(JsonResponse(StackPlan { problem, deployment, ..planner.plan }))
+}
+
+/// Handles `POST /mesh/v1/stacks/{name}/rollback`.
+///
+/// Starts to return the services of a stack to the specs that they had before its last deployment, and returns a
+/// `StackRolledBack`. Jobs do not run again. Fails without changing anything if a service cannot be restored.
+pub async fn rollback(
+    State(api): State<ClusterApi>,
+    Path(name): Path,
+) -> Result<JsonResponse<StackRolledBack>, ApiError> {
+    let replicated = api.cluster.manager()?;
+    let done = commit(replicated.as_ref(), |store, _| {
+        let members: Vec<_> =
+            store.services().filter(|it| it.spec.labels.get(NAMESPACE_LABEL) == Some(&name)).collect();
+        let (StackRollback { restored, notes }, transaction) = rollback_stack(store, &members, now())?;
+        Ok((
+            StackRolledBack { services: restored.iter().map(ToString::to_string).collect(), warnings: notes },
+            transaction,
+        ))
+    });
+    Ok(JsonResponse(done.await?))
 }
 
 struct Planner {

@@ -113,10 +113,10 @@ fn healthy<'a>(store: &'a Store, service: &Service) -> impl Iterator<Item = &'a 
     let is_up = |task: &Task| {
         task.node.and_then(|node| store.node(node)).is_some_and(|node| !node.status.state.is_down_or_left())
     };
-    store
-        .service_tasks(service.id)
-        .map(AsRef::as_ref)
-        .filter(move |task| task.accepts_connections() && is_up(task))
+    let has_healthy = store.service_tasks(service.id).any(|task| task.accepts_connections() && is_up(task));
+    let is_backend =
+        if has_healthy || !store.tracks_releases() { Task::accepts_connections } else { Task::is_failing };
+    store.service_tasks(service.id).map(AsRef::as_ref).filter(move |task| is_backend(task) && is_up(task))
 }
 
 fn network_name(store: &Store, network: NetworkId) -> String {

@@ -195,8 +195,15 @@ fn write_edges(to: &mut Families<'_>, edges: &[(Edge, Counts)]) -> fmt::Result {
     );
     write_edge_counters(to, metric, &tcp, |it| {
         let [one, two, three, four, five] = it.responses;
-        [("1xx", one), ("2xx", two), ("3xx", three), ("4xx", four), ("5xx", five), ("none", it.aborted)]
-            .map(|(class, count)| (Some(("class", class)), count))
+        [
+            ("1xx", one),
+            ("2xx", two),
+            ("3xx", three),
+            ("4xx", four),
+            ("5xx", five),
+            ("none", it.aborted.saturating_add(it.abandoned)),
+        ]
+        .map(|(class, count)| (Some(("class", class)), count))
     })?;
     let help = "Time from the end of a plain HTTP/1 request to the first byte of its response, in seconds.";
     let mut family =

@@ -18,6 +18,10 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two readings of the eBPF counters. It limits the cost of frequent queries.
 const SAMPLE_PAUSE: Duration = Duration::from_millis(20);
+/// Minimum time between two walks of the conntrack table.
+const GAUGE_PAUSE: Duration = Duration::from_millis(500);
+/// Minimum ratio between that pause and the duration of a walk, which limits the cost of a large table.
+const GAUGE_PAUSE_FACTOR: u32 = 20;
 /// Timeout for requests to the node's DNS server. After a timeout, external destinations are recorded by IP address
 /// instead of by name.
 const DNS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -29,6 +33,8 @@ pub struct TrafficRecorder(Arc<Mutex<Recorder>>);
 /// The node's traffic history at the time of a query.
 pub struct Recording<'a> {
     pub history: &'a History,
+    /// The traffic of each task, as edges to a [`Party::Task`].
+    pub tasks: &'a History,
     /// The current time in seconds since the Unix epoch, from the monotonic clock that timestamps the history.
     pub now: u64,
     /// Whether the BPF map of edges is full, so that new edges are not counted.
@@ -38,6 +44,8 @@ pub struct Recording<'a> {
 struct Recorder {
     reader: EdgeReader,
     history: History,
+    tasks: History,
+    gauges_due: Instant,
     /// The recorder's start time on the wall clock and on the monotonic clock. History timestamps add the elapsed
     /// monotonic time to the wall-clock start, so they never jump.
     started: (Duration, Instant),
@@ -54,6 +62,8 @@ impl TrafficRecorder {
         Self(Arc::new(Mutex::new(Recorder {
             reader,
             history,
+            tasks: History::new(started.0.as_secs()),
+            gauges_due: started.1,
             started,
             sampled: started.1,
             dns_socket,
@@ -69,6 +79,27 @@ impl TrafficRecorder {
             ticks.tick().await;
             self.read(|_| ()).await;
         }
+    }
+
+    /// Counts the open connections for the following calls of [`Self::read`], unless the last count is recent.
+    pub async fn update_gauges(&self) {
+        let mut recorder = Arc::clone(&self.0).lock_owned().await;
+        let begun = Instant::now();
+        if begun < recorder.gauges_due {
+            return;
+        }
+        let walk = spawn_blocking(move || {
+            let gauges = recorder.reader.gauges();
+            recorder.gauges_due = begun + GAUGE_PAUSE.max(begun.elapsed() * GAUGE_PAUSE_FACTOR);
+            (gauges, recorder)
+        });
+        let Ok((gauges, mut recorder)) = walk.await else { return };
+        let gauges = gauges.inspect_err(|error| tracing::warn!(%error, "cannot count the open connections"));
+        let (tasks, mut edges): (Vec<_>, Vec<_>) =
+            gauges.unwrap_or_default().into_iter().partition(is_of_task);
+        recorder.resolve_names(&mut edges).await;
+        recorder.history.set_gauges(edges);
+        recorder.tasks.set_gauges(tasks);
     }
 
     /// Records the latest traffic, and then calls `query` with the history.
@@ -92,10 +123,15 @@ impl TrafficRecorder {
         }
         query(Recording {
             history: &recorder.history,
+            tasks: &recorder.tasks,
             now: recorder.now(),
             is_full: recorder.reader.is_full(),
         })
     }
+}
+
+fn is_of_task(sample: &Sample) -> bool {
+    matches!(sample.edge.target, Party::Task(_))
 }
 
 impl Recorder {
@@ -103,11 +139,21 @@ impl Recorder {
         (self.started.0 + self.started.1.elapsed()).as_secs()
     }
 
-    /// Replaces external addresses in `samples` with their DNS names, and adds the samples and the failed DNS queries
-    /// to the history.
     async fn record(&mut self, mut samples: Vec<Sample>) {
+        self.resolve_names(&mut samples).await;
+        let now = self.now();
+        for sample in samples {
+            let history = if is_of_task(&sample) { &mut self.tasks } else { &mut self.history };
+            history.record(now, sample);
+        }
+        self.sampled = Instant::now();
+    }
+
+    /// Replaces external addresses in `samples` with their DNS names. Also adds the failed DNS queries, which the DNS
+    /// server returns with the names, to the history.
+    async fn resolve_names(&mut self, samples: &mut [Sample]) {
         let (mut external, mut wanted) = (Vec::new(), Vec::new());
-        for Sample { edge: Edge { caller, target, .. }, .. } in &mut samples {
+        for Sample { edge: Edge { caller, target, .. }, .. } in samples {
             if let Party::External(name) = target
                 && let Ok(address) = name.parse()
             {
@@ -128,12 +174,12 @@ impl Recorder {
             Sample {
                 edge: Edge { caller, target: Party::External(name), port: 0, udp: false },
                 version: 0,
+                client: 0,
                 counts,
             }
         });
         let now = self.now();
-        samples.into_iter().chain(failed).for_each(|sample| self.history.record(now, sample));
-        self.sampled = Instant::now();
+        failed.for_each(|sample| self.history.record(now, sample));
     }
 
     /// Requests the names of the `wanted` addresses from the DNS server, reconnecting if necessary. Returns `None` on

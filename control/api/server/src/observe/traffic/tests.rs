@@ -33,7 +33,8 @@ fn merged_edge_sums_counts_and_uses_longest_period() {
 
 #[test]
 fn unmeasured_traffic_metrics_are_null() {
-    let pooled = merged([part(web(), Counts { sent: 5, ..Counts::default() }, 60)]).remove(0).traffic;
+    let pooled =
+        merged([part(web(), Counts { sent: 5, opened: 3, ..Counts::default() }, 60)]).remove(0).traffic;
     assert_eq!((pooled.sent, pooled.requests, pooled.success_rate, pooled.handshake), (5, None, None, None));
 }
 

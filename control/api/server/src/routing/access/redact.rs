@@ -34,7 +34,7 @@ const PUBLIC_KEYS: &[&str] = &[
     "Start", "End", "SystemTime", "LastTagTime",
     // States.
     "State", "Status", "DesiredState", "Message", "Health", "Availability", "Reachability", "LocalNodeState",
-    "Warnings", "CanaryAnalysis",
+    "Warnings", "CanaryAnalysis", "Reason", "Service", "TaskID",
     // Images.
     "Image", "ImageID", "from", "RepoTags", "RepoDigests", "Parent", "ParentId", "Layers",
     // Networks.

@@ -263,6 +263,10 @@ impl ObserveBackend for FakeDaemon {
         Metrics { node: NodeMetrics { is_manager, ..NodeMetrics::default() }, ..Metrics::default() }
     }
 
+    fn disk_space(&self) -> Option<(u64, u64)> {
+        None
+    }
+
     async fn follow_dns_queries(&self) -> Result<BoxStream<'static, DnsQueryRecord>, ApiError> {
         let items = futures_util::stream::iter([DnsQueryRecord {
             name: "web.".to_owned(),

@@ -1,11 +1,12 @@
 //! Tests of canary updates, which replace only a percentage of a service's tasks and then wait.
 
+use mesh_abi::edge::EdgeCounters;
 use mesh_traffic::{Counts, Edge, Party, VersionReport};
 
 use super::*;
 use crate::balancing::Canary;
-use crate::canary_analysis::{Analysis, Evidence, Sampler, Verdict};
-use crate::command::record_canary_evidence;
+use crate::canary_analysis::{Analysis, Analyzer, Evidence, Verdict};
+use crate::command::record_canary_analysis;
 use crate::label::{UPDATE_CANARY, UPDATE_CANARY_AUTO};
 use crate::spec::{ServiceMode, ServiceSpec};
 
@@ -89,33 +90,43 @@ fn automatic() -> (VirtualCluster, ServiceId) {
     (cluster, service)
 }
 
-/// Replaces the leader, waits 10 s and records one round of canary measurements. `requests` is the number of requests
+/// Replaces the leader, waits 10 s and records the measurements of that time. `requests` is the number of requests
 /// that the canary received, and `failed` is how many of them failed.
 fn analyse(cluster: &mut VirtualCluster, service: ServiceId, requests: u64, failed: u64) {
     cluster.new_leader();
-    cluster.run_for(secs(10));
-    let Analysis { spec_version, mut evidence, .. } = object(cluster, service).running_analysis().unwrap();
-    let report = |version, good, failed_connections| VersionReport {
-        edge: Edge { caller: Party::Outside, target: Party::Service("web".to_owned()), port: 80, udp: false },
-        version,
-        counts: Counts {
-            responses: [0, good, 0, 0, failed_connections],
-            failed_connections,
-            ..Counts::default()
-        },
+    cluster.run_for(secs(5));
+    let mut analysis = object(cluster, service).running_analysis().unwrap();
+    let report = |version, requests, failed_connections| {
+        let mut counters = EdgeCounters::default();
+        counters.latency[0][0] = requests;
+        VersionReport {
+            edge: Edge {
+                caller: Party::Outside,
+                target: Party::Service("web".to_owned()),
+                port: 80,
+                udp: false,
+            },
+            version,
+            client: 0,
+            counts: Counts {
+                opened: requests,
+                responses: [0, requests - failed_connections, 0, 0, failed_connections],
+                failed_connections,
+                ..Counts::between(&EdgeCounters::default(), &counters)
+            },
+        }
     };
-    let (node, mut sampler) = (cluster.store.nodes().next().unwrap().id, Sampler::default());
-    for reports in [vec![], vec![report(1, 9 * requests, 0), report(spec_version, requests - failed, failed)]]
-    {
-        sampler.add_round(spec_version, [(node, reports)], &mut evidence);
+    let (node, mut analyzer) = (cluster.store.nodes().next().unwrap().id, Analyzer::new(analysis.clone()));
+    let monitor = object(cluster, service).spec.update.monitor;
+    for round in 0..=4 {
+        let [requests, failed] = [requests, failed].map(|total| total * round / 4);
+        let reports = vec![report(1, 9 * requests, 0), report(analysis.spec_version, requests, failed)];
+        analysis = analyzer.add_round([(node, reports)], analysis.ready_at, monitor, cluster.now).clone();
+        cluster.run_for(secs(1));
     }
-    assert_eq!(
-        record_canary_evidence(&cluster.store, service, spec_version + 1, &evidence, cluster.now),
-        None
-    );
-    if let Some(transaction) =
-        record_canary_evidence(&cluster.store, service, spec_version, &evidence, cluster.now)
-    {
+    let other = Analysis { spec_version: analysis.spec_version + 1, ..analysis.clone() };
+    assert_eq!(record_canary_analysis(&cluster.store, service, &other, cluster.now), None);
+    if let Some(transaction) = record_canary_analysis(&cluster.store, service, &analysis, cluster.now) {
         cluster.commit(&transaction).unwrap();
     }
 }
@@ -149,7 +160,7 @@ fn failed_automatic_canary_loses_its_traffic_and_is_rolled_back() {
     let canary = object(&cluster, service).canary().unwrap();
     (0..2).for_each(|_| analyse(&mut cluster, service, 20, 4));
     assert_eq!(object(&cluster, service).rejected_canary(), Some(Canary { percent: 0, ..canary }));
-    let message = "update rolled back because 8 of 40 requests (20.0%) failed on the new version, and 0 of 360 \
+    let message = "update rolled back because 7 of 35 requests (20.0%) failed on the new version, and 0 of 315 \
                    requests (0.0%) on the old version";
     assert_eq!(update(&cluster, service).message, message);
     until_state(&mut cluster, service, UpdateState::RollbackCompleted);

@@ -240,3 +240,14 @@ fn update_stops_old_task_first_if_host_port_conflicts() {
         assert_eq!(images(&cluster, service), all(NEXT, tasks));
     }
 }
+
+#[test]
+fn update_is_not_completed_while_old_task_is_stopping() {
+    let config = UpdateConfig { monitor: secs(1), ..ordered(UpdateOrder::StartFirst, 1) };
+    let (mut cluster, service) = updating(2, 1, config);
+    cluster.set_image_behaviour(GOOD, Behaviour { stop: secs(8), ..Behaviour::default() });
+    set_image(&mut cluster, service, NEXT);
+    let took = until_state(&mut cluster, service, UpdateState::Completed);
+    assert_eq!(observed(&cluster, service, TaskState::Running), 1);
+    assert!((secs(8)..secs(10)).contains(&took), "the update should end with the old task: {took:?}");
+}

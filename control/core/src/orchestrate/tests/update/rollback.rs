@@ -126,7 +126,7 @@ fn failed_update_is_paused_if_rollback_needs_a_port_in_use() {
         crate::port::PublishedPort { published, target, protocol, mode }
     };
     cluster.update_service(service, |spec| spec.endpoint.ports = vec![port(8080)]).unwrap();
-    until_state(&mut cluster, service, UpdateState::Completed);
+    cluster.run_for(SOON);
     cluster.set_image_behaviour(
         BAD,
         Behaviour { ends: Some((secs(10), TaskState::Failed)), ..Behaviour::default() },

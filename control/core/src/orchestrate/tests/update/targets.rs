@@ -14,7 +14,7 @@ fn port(published: u16, mode: crate::port::PublishMode) -> crate::port::Publishe
 
 #[test]
 fn changing_task_spec_or_host_ports_replaces_tasks() {
-    use crate::port::PublishMode::{Host, Ingress};
+    use crate::port::PublishMode::Host;
     let cases: Vec<(&str, Change)> = vec![
         ("image", |spec| spec.task.container.image = NEXT.into()),
         ("args", |spec| spec.task.container.args.push("x".into())),
@@ -23,10 +23,9 @@ fn changing_task_spec_or_host_ports_replaces_tasks() {
         ("limit", |spec| spec.task.resources.pids_limit = 5),
         ("restart policy", |spec| spec.task.restart.max_attempts = 5),
         ("force", |spec| spec.task.force_update += 1),
-        ("first port through the mesh", |spec| spec.endpoint.ports.push(port(8080, Ingress))),
         ("port in host mode", |spec| spec.endpoint.ports.push(port(8081, Host))),
-        ("other port in host mode", |spec| spec.endpoint.ports[1] = port(8082, Host)),
-        ("no port in host mode", |spec| spec.endpoint.ports.truncate(1)),
+        ("other port in host mode", |spec| spec.endpoint.ports[0] = port(8082, Host)),
+        ("no port in host mode", |spec| spec.endpoint.ports.clear()),
     ];
     let (mut cluster, service) = updating(4, 2, UpdateConfig { parallelism: 0, ..UpdateConfig::default() });
     for (what, change) in cases {
@@ -249,4 +248,21 @@ fn resumed_update_clears_failures_and_retries_failed_replicas() {
         let left = if order == UpdateOrder::StartFirst { 3 } else { 1 };
         assert_eq!(images(&cluster, service), all(BAD, left), "{order:?}");
     }
+}
+
+#[test]
+fn running_tasks_join_ingress_network_when_first_port_is_published() {
+    let (mut cluster, service) = running(2, 2);
+    let before = ids(&cluster.live(service));
+    let first = port(8080, crate::port::PublishMode::Ingress);
+    cluster.update_service(service, |spec| spec.endpoint.ports.push(first)).unwrap();
+    cluster.run_for(SOON);
+    assert_eq!((ids(&cluster.live(service)), state_of(&cluster, service)), (before, None));
+    let ingress = cluster.store.ingress_network().unwrap().id;
+    for task in cluster.live(service) {
+        let joined: Vec<_> = task.endpoints.iter().map(|it| (it.network, it.is_late)).collect();
+        assert_eq!(joined, [(ingress, true)]);
+        assert!(cluster.agent(node(1)).sends_to(task.endpoints[0].id));
+    }
+    cluster.check_assignments();
 }

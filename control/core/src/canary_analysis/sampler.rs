@@ -1,0 +1,73 @@
+//! Converts the nodes' cumulative counters for one service into the traffic of each polling round.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesh_traffic::{Counts, Edge, VersionReport};
+
+use super::Outcomes;
+use crate::id::NodeId;
+
+/// A sender of requests: an edge, and the client group if its caller is outside the cluster.
+pub(super) type Source = (Edge, u64);
+
+/// The traffic to both versions in the same period.
+#[derive(Debug, Default)]
+pub(super) struct Traffic {
+    pub canary: Counts,
+    pub baseline: Counts,
+    /// Whether the edge has ever carried an HTTP/1 response.
+    pub is_http: bool,
+}
+
+impl Traffic {
+    pub(super) fn add(&mut self, other: &Self) {
+        self.canary.add(&other.canary);
+        self.baseline.add(&other.baseline);
+        self.is_http |= other.is_http;
+    }
+
+    /// Returns the outcomes on the canary and on the old version.
+    pub(super) fn outcomes(&self) -> [Outcomes; 2] {
+        [&self.canary, &self.baseline].map(|counts| Outcomes::of(counts, self.is_http))
+    }
+}
+
+/// The counters that each node reported in the previous round, by source and spec version.
+#[derive(Debug, Default)]
+pub(super) struct Sampler(BTreeMap<NodeId, BTreeMap<(Source, u64), Counts>>);
+
+impl Sampler {
+    /// Returns the traffic since the previous round. A node's traffic counts only if it has reported in both rounds.
+    pub(super) fn sample(
+        &mut self,
+        canary_version: u64,
+        round: impl IntoIterator<Item = (NodeId, Vec<VersionReport>)>,
+    ) -> BTreeMap<Source, Traffic> {
+        let previous = std::mem::take(&mut self.0);
+        for (node, reports) in round {
+            let totals = self.0.entry(node).or_default();
+            for VersionReport { edge, version, client, counts } in reports {
+                totals.entry(((edge, client), version)).or_default().add(&counts);
+            }
+        }
+        let answered = self.0.values().flatten().filter(|(_, counts)| counts.response_count() != 0);
+        let http: BTreeSet<_> = answered.map(|(((edge, _), _), _)| edge).collect();
+        let mut sources = BTreeMap::<_, Traffic>::new();
+        for (totals, before) in self.0.iter().filter_map(|(node, it)| Some((it, previous.get(node)?))) {
+            for (key @ (source, version), counts) in totals {
+                let traffic = sources.entry(source.clone()).or_default();
+                traffic.is_http = http.contains(&source.0);
+                let sum =
+                    if *version == canary_version { &mut traffic.canary } else { &mut traffic.baseline };
+                sum.add(&counts.since(before.get(key).unwrap_or(&Counts::default())));
+            }
+        }
+        sources
+    }
+
+    /// Returns the number of sources that the service has served in the last hour.
+    pub(super) fn source_count(&self) -> usize {
+        let served = self.0.values().flatten().filter(|(_, counts)| counts.is_answered(false));
+        served.map(|((source, _), _)| source).collect::<BTreeSet<_>>().len()
+    }
+}

@@ -1,0 +1,106 @@
+//! Commands that record the deployments of a stack, and undo the last one.
+
+use std::sync::Arc;
+
+use super::volume_scope;
+use crate::id::ServiceId;
+use crate::object::{Release, Service};
+use crate::orchestrate::spec_change::{is_unreleased, rolled_back};
+use crate::policy::rollback_warnings;
+use crate::refusal::Refusal;
+use crate::spec::ServiceMode;
+use crate::store::{Change, Delta, Object, Store, Transaction, Write};
+use crate::time::Timestamp;
+
+/// Makes the creation or update of a service in `transaction` part of the stack deployment that began at the log index
+/// `deployment`. A service that the deployment leaves as it is keeps its earlier record.
+pub fn record_deployment(store: &Store, transaction: &mut Transaction, deployment: u64) {
+    let Some(Write::Put { object: Object::Service(service), .. }) = transaction.writes.first_mut() else {
+        return;
+    };
+    let before = match store.service(service.id) {
+        _ if !store.tracks_releases() => return,
+        Some(old) if is_unreleased(store, old) && old.release.edited_at == 0 => old.release.before.clone(),
+        Some(old) if is_unreleased(store, old) => old.previous_spec.clone(),
+        Some(old) if old.spec == service.spec => return,
+        old => old.map(|old| Box::new(old.spec.clone())),
+    };
+    let began = deployment.min(store.index());
+    // Deploying the same files again must not separate the unreleased services from the rest of their deployment.
+    let is_repeated =
+        store.service(service.id).is_some_and(|old| old.spec == service.spec && old.release.edited_at == 0)
+            && store.services().all(|it| it.release.deployment != began);
+    let release = &mut Arc::make_mut(service).release;
+    let deployment = if is_repeated { release.deployment } else { began };
+    let awaits_since = release.awaits_since.map(|_| began);
+    *release = Release { deployment, before, edited_at: 0, awaits_since, ..*release };
+}
+
+/// The outcome of [`rollback_stack`].
+#[derive(Debug, Default)]
+pub struct StackRollback {
+    pub restored: Vec<ServiceId>,
+    /// The reasons why other services of the deployment stay as they are, and the changes of network policy.
+    pub notes: Vec<String>,
+}
+
+/// Builds the transaction that gives `services`, the services of one stack, the specs that they had before the stack's
+/// last deployment. Leaves jobs unchanged, because restoring a job's spec would run the job.
+///
+/// Fails if that deployment is unknown or already undone, if a service has been edited since, or if an earlier spec
+/// needs an object that no longer exists.
+pub fn rollback_stack(
+    store: &Store,
+    services: &[&Arc<Service>],
+    now: Timestamp,
+) -> Result<(StackRollback, Transaction), Refusal> {
+    let refuse = |reason: &str| {
+        Refusal::invalid(
+            "stack",
+            format!("{reason}; deploy the previous files, or use `meshctl service rollback`"),
+        )
+    };
+    let last = services.iter().map(|it| it.release.deployment).max().unwrap_or(0);
+    let deployed = || services.iter().filter(|it| it.release.deployment == last);
+    if deployed().all(|it| it.release.before.is_none()) {
+        return Err(refuse("no previous deployment is recorded"));
+    }
+    if let Some(edited) = services.iter().find(|it| it.release.edited_at > last && !it.spec.mode.is_job()) {
+        let name = &edited.spec.name;
+        return Err(refuse(&format!("service {name} was changed after the last `meshctl stack deploy`")));
+    }
+    let (mut outcome, mut writes, mut next) = (StackRollback::default(), Vec::new(), store.clone());
+    for old in deployed() {
+        let (name, mut service) = (&old.spec.name, Service::clone(old));
+        match service.release.before.take() {
+            None => outcome.notes.push(format!("{name} stays, although the deployment added it")),
+            Some(_) if old.spec.mode.is_job() => {
+                outcome.notes.push(format!("{name} is a job, which is neither undone nor run again"));
+            }
+            Some(before) if *before == old.spec => outcome.restored.push(old.id),
+            previous_spec => {
+                service.previous_spec = previous_spec;
+                outcome
+                    .notes
+                    .extend(rollback_warnings(&service).iter().map(|warning| format!("{name}: {warning}")));
+                service = rolled_back(&next, &service, "stack rolled back", now)?;
+                service.previous_spec = Some(Box::new(old.spec.clone()));
+                if let ServiceMode::Replicated { replicas } = service.spec.mode
+                    && service.spec.mode != old.spec.mode
+                {
+                    outcome.notes.push(format!("{name} is scaled back to {replicas}"));
+                }
+                for write in volume_scope::declare(&next, &service)? {
+                    writes.extend((!writes.contains(&write)).then_some(write));
+                }
+                outcome.restored.push(old.id);
+            }
+        }
+        next.apply_change(Change::Service(Delta {
+            old: Some(Arc::clone(old)),
+            new: Some(Arc::new(service.clone())),
+        }));
+        writes.push(Write::update(service.into()));
+    }
+    Ok((outcome, Transaction { at: now, writes }))
+}

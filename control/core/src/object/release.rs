@@ -1,0 +1,31 @@
+//! The record of how a service got its current spec, for its dependents and for the rollback of its stack.
+
+use minicbor::{Decode, Encode};
+
+use crate::spec::ServiceSpec;
+use crate::version::ClusterVersion;
+
+/// The first cluster version that has a [`Release`], withdraws canaries, keeps failing tasks as a last resort, and lets
+/// running tasks join the ingress network.
+pub const RELEASE_VERSION: ClusterVersion = 3;
+
+/// The origin of a service's spec. All numbers are indexes of the Raft log, and 0 means never.
+#[derive(Debug, Clone, Default, PartialEq, Encode, Decode)]
+pub struct Release {
+    /// The index at which the stack deployment began that last changed the service.
+    #[n(0)]
+    pub deployment: u64,
+    /// The spec that the deployment replaced. `None` if it created the service or has been rolled back.
+    #[n(1)]
+    pub before: Option<Box<ServiceSpec>>,
+    /// The last change of the tasks that was not part of a stack deployment.
+    #[n(2)]
+    pub edited_at: u64,
+    /// The index at which the current spec was deployed, unless that spec is known to have run. The spec waits for the
+    /// versions that its dependencies had then, or for their successors.
+    #[n(3)]
+    pub awaits_since: Option<u64>,
+    /// The rollback that restored the current spec.
+    #[n(4)]
+    pub rolled_back_at: u64,
+}

@@ -1,0 +1,109 @@
+//! Tests of services that are deployed together: the order of their updates, and the rollback of their stack.
+
+use super::*;
+use crate::command::{self, StackRollback};
+use crate::label::DEPENDS_ON;
+use crate::orchestrate::Obstacle;
+use crate::refusal::Refusal;
+
+/// Returns a cluster with a service that rolls back failed updates, and a second service that depends on it.
+fn stack() -> (VirtualCluster, ServiceId, ServiceId) {
+    let config = UpdateConfig { failure_action: FailureAction::Rollback, ..UpdateConfig::default() };
+    let (mut cluster, web) = updating(2, 2, config);
+    let mut spec = service_spec("proxy", 2);
+    spec.labels.insert(DEPENDS_ON.to_owned(), "web:healthy".to_owned());
+    let proxy = cluster.create_service(spec).unwrap();
+    converge(&mut cluster, proxy, 2);
+    (cluster, web, proxy)
+}
+
+/// Gives each service its image in one stack deployment.
+fn deploy(cluster: &mut VirtualCluster, services: &[(ServiceId, &str)]) {
+    let deployment = cluster.store.index();
+    for &(id, image) in services {
+        let old = object(cluster, id);
+        let (version, mut spec) = (old.meta.version, old.spec.clone());
+        image.clone_into(&mut spec.task.container.image);
+        let mut change = command::update_service(&cluster.store, id, version, spec, cluster.now).unwrap();
+        command::record_deployment(&cluster.store, &mut change, deployment);
+        cluster.commit(&change).unwrap();
+    }
+}
+
+/// Rolls back all services as one stack.
+fn roll_back(cluster: &mut VirtualCluster) -> Result<StackRollback, Refusal> {
+    let services: Vec<_> = cluster.store.services().collect();
+    let (outcome, transaction) = command::rollback_stack(&cluster.store, &services, cluster.now)?;
+    cluster.commit(&transaction).unwrap();
+    Ok(outcome)
+}
+
+#[test]
+fn dependent_waits_until_update_of_dependency_has_completed() {
+    let (mut cluster, web, proxy) = stack();
+    deploy(&mut cluster, &[(web, NEXT), (proxy, NEXT)]);
+    cluster.run_for(SOON);
+    assert_eq!(state_of(&cluster, web), Some(UpdateState::Updating));
+    assert_eq!((images(&cluster, web), images(&cluster, proxy)), (all(NEXT, 2), all(GOOD, 2)));
+    until_state(&mut cluster, proxy, UpdateState::Completed);
+    assert_eq!(images(&cluster, proxy), all(NEXT, 2));
+}
+
+#[test]
+fn rollback_of_dependency_does_not_release_dependent() {
+    let (mut cluster, web, proxy) = stack();
+    let before = ids(&cluster.live(proxy));
+    deploy(&mut cluster, &[(web, BAD), (proxy, NEXT)]);
+    until_state(&mut cluster, web, UpdateState::RollbackCompleted);
+    cluster.new_leader();
+    cluster.run_for(secs(30));
+    assert_eq!(ids(&cluster.live(proxy)), before);
+    assert!(matches!(cluster.store.obstacle(object(&cluster, proxy)), Some(Obstacle::DependencyFailed(_))));
+    deploy(&mut cluster, &[(web, NEXT), (proxy, NEXT)]);
+    until_state(&mut cluster, proxy, UpdateState::Completed);
+    assert_eq!(images(&cluster, proxy), all(NEXT, 2));
+}
+
+#[test]
+fn stack_rollback_restores_services_and_does_not_rerun_jobs() {
+    let (mut cluster, web, proxy) = stack();
+    let ends = Some((secs(1), TaskState::Complete));
+    cluster.set_image_behaviour("migrate:2", Behaviour { ends, ..Behaviour::default() });
+    let mut spec = service_spec("migrate", 0);
+    spec.mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
+    let job = cluster.create_service(spec).unwrap();
+    cluster.run_for(SOON);
+    deploy(&mut cluster, &[(job, "migrate:2"), (web, NEXT), (proxy, NEXT)]);
+    until_state(&mut cluster, proxy, UpdateState::Completed);
+    let runs =
+        |cluster: &VirtualCluster| cluster.store.service_tasks(job).map(|it| it.id).collect::<Vec<_>>();
+    let before = runs(&cluster);
+    let outcome = roll_back(&mut cluster).unwrap();
+    assert_eq!(outcome.restored.len(), 2);
+    assert_eq!(outcome.notes, ["migrate is a job, which is neither undone nor run again"]);
+    for service in [web, proxy] {
+        until_state(&mut cluster, service, UpdateState::RollbackCompleted);
+        assert_eq!(images(&cluster, service), all(GOOD, 2));
+    }
+    assert_eq!(runs(&cluster), before);
+    let again = roll_back(&mut cluster).unwrap_err().to_string();
+    assert!(again.contains("no previous deployment is recorded"), "{again}");
+}
+
+#[test]
+fn stack_rollback_is_refused_after_service_was_edited() {
+    let (mut cluster, web, proxy) = stack();
+    deploy(&mut cluster, &[(web, NEXT), (proxy, NEXT)]);
+    set_image(&mut cluster, web, "mesh/whoami:3");
+    let refusal = roll_back(&mut cluster).unwrap_err().to_string();
+    assert!(refusal.contains("service web was changed"), "{refusal}");
+}
+
+#[test]
+fn repeated_deployment_is_rolled_back_as_a_whole() {
+    let (mut cluster, web, proxy) = stack();
+    for _ in 0..2 {
+        deploy(&mut cluster, &[(web, NEXT), (proxy, NEXT)]);
+    }
+    assert_eq!(roll_back(&mut cluster).unwrap().restored.len(), 2);
+}
