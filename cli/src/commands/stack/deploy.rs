@@ -8,7 +8,7 @@ use mesh_compose::ResolveImage;
 
 use super::directories;
 use super::plan::{Deployment, StackFlags, keep_image};
-use super::rm::{RemovalOutcome, remove_services};
+use super::rm::{RemovalOutcome, remove_services, wait_for_tasks};
 use crate::client::{Client, ContentKind, ImageOptions};
 use crate::commands::secret_config::version::find_downgrades;
 use crate::commands::service::flags::WaitFlags;
@@ -134,6 +134,9 @@ pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Res
         return Err(CliError::Failed(
             "the stack was deployed, but some services could not be pruned".to_owned(),
         ));
+    }
+    if removal == RemovalOutcome::Removed && !args.detach {
+        wait_for_tasks(&pruned, client).await?;
     }
     Ok(())
 }

@@ -134,7 +134,7 @@ async fn remove_others(
 }
 
 /// Waits until all tasks of `services` have ended. The caller has already removed these services.
-async fn wait_for_tasks(services: &[Service], client: &Client) -> Result<(), CliError> {
+pub async fn wait_for_tasks(services: &[Service], client: &Client) -> Result<(), CliError> {
     let services: BTreeSet<&str> = services.iter().map(|service| service.id.as_str()).collect();
     let mut tasks = ActiveTasks { services, tasks: BTreeSet::new(), synced: false };
     watch_until(client, "/mesh/v1/watch?kinds=task", |event| {
