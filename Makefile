@@ -17,7 +17,7 @@ RUNNER := CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER
 
 TOOLS := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/mesh/tools
 # The tests run programs such as nft, which are not on an ordinary user's PATH.
-export PATH := $(PATH):$(TOOLS)/bin:$(TOOLS)/deny/bin:/usr/sbin
+export PATH := $(TOOLS)/docker/bin:$(PATH):$(TOOLS)/bin:$(TOOLS)/deny/bin:/usr/sbin
 
 # Every dev build selects the whole workspace, because Cargo derives the features of dependencies from the selection.
 WORKSPACE := --locked --workspace
@@ -120,7 +120,7 @@ NETWORK_TESTS := doctor:: egress:: encryption:: ingress:: interfaces:: isolation
 test-full: export MESH_LONG := 1
 test-full: export MESH_LAB_TMPFS := false
 test-full: export NEXTEST_PROFILE := full
-test-full: test test-upgrade test-clients test-dashboard ## run `test` and `test-lab` with all repetitions, `test-upgrade`, `test-clients`, `test-dashboard`, and the lab tests on Docker, with XDP and with direct replies (takes hours)
+test-full: test test-upgrade test-clients test-traffic test-dashboard ## run `test` and `test-lab` with all repetitions, `test-upgrade`, `test-clients`, `test-traffic`, `test-dashboard`, and the lab tests on Docker, with XDP and with direct replies (takes hours)
 	@echo '==> running the lab tests on the Docker runtime'
 	@MESH_RUNTIME=docker $(AS_ROOT) $(TEST) --test lab
 	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored compose_directories::
@@ -135,6 +135,13 @@ test-clients: root ## compare the API with a real Docker Swarm, and test docker-
 	@cargo build $(WORKSPACE) --bins --test lab
 	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture compat:: discovery::
 	@MESH_RUNTIME=docker $(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture compat::docker_py discovery::
+
+.PHONY: test-traffic
+test-traffic: export MESH_LAB_TMPFS ?= true
+test-traffic: root ## test canaries behind nginx, Caddy and Traefik, and update and break the example stack under load
+	@.ci/setup clients
+	@cargo build $(WORKSPACE) --bins --test lab
+	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture canary_matrix:: stack_traffic::
 
 .PHONY: test-dashboard
 test-dashboard: export MESH_LAB_TMPFS ?= true
