@@ -12,7 +12,7 @@ use imbl::ordmap::DiffItem;
 use mesh_abi::conntrack::{Direction, ENDING, Flow, FlowKey, Kind, State, UDP};
 use mesh_abi::edge::{
     Counter, EDGES_LEN, EdgeCounters, EdgeKey, EdgeUsage, OUTSIDE, Quota, Target, TaskCounter, TaskCounters,
-    client_group,
+    client_group, outside_caller,
 };
 use mesh_abi::map;
 use mesh_traffic::{Counts, Edge, Party, Sample, WAITING_AFTER};
@@ -193,9 +193,12 @@ impl EdgeReader {
             let is_open = flow.state == State::Established as u8 && flow.flags & ENDING == 0;
             if is_open && flow.direction == Direction::Forward as u8 && !is(Kind::Remote) {
                 let caller = (!is(Kind::Published)).then_some(flow.opener);
+                let client =
+                    if is(Kind::Published) { client_group(outside_caller(key.tuple.src.get())) } else { 0 };
                 let address = is(Kind::Egress).then_some(key.tuple.dst.get());
-                let counts =
-                    groups.entry((caller, flow.backend, address, flow.rewrite.dport.get())).or_default();
+                let counts = groups
+                    .entry((caller, client, flow.backend, address, flow.rewrite.dport.get()))
+                    .or_default();
                 // A request that was sent during the walk has a negative age.
                 let age = u128::try_from(now.wrapping_sub(flow.sent_at).cast_signed()).unwrap_or(0);
                 counts.open += 1;
@@ -204,20 +207,23 @@ impl EdgeReader {
             true
         })?;
         let (endpoints, mut edges) = (self.workloads.lock().endpoints.clone(), BTreeMap::<_, Counts>::new());
-        for ((caller, backend, address, port), counts) in groups {
+        for ((caller, client, backend, address, port), counts) in groups {
             let caller = caller.map_or(Some(Party::Outside), |id| Some(party(endpoints.get(&id)?).0));
             let Some((caller, backend)) = caller.zip(endpoints.get(&backend)) else { continue };
             let (target, version) = if let Some(address) = address {
                 (Party::External(Ipv4Addr::from(address).to_string()), 0)
             } else {
-                edges.entry((task_edge(backend), 0)).or_default().add(&counts);
+                edges.entry((task_edge(backend), 0, 0)).or_default().add(&counts);
                 party(backend)
             };
-            edges.entry((Edge { caller, target, port, udp: false }, version)).or_default().add(&counts);
+            edges
+                .entry((Edge { caller, target, port, udp: false }, version, client))
+                .or_default()
+                .add(&counts);
         }
         Ok(edges
             .into_iter()
-            .map(|((edge, version), counts)| Sample { edge, version, client: 0, counts })
+            .map(|((edge, version, client), counts)| Sample { edge, version, client, counts })
             .collect())
     }
 

@@ -196,6 +196,22 @@ fn request_is_abandoned_only_if_the_client_closes_after_waiting() {
 }
 
 #[test]
+fn only_a_new_request_is_abandoned_after_an_early_response() {
+    for (status, last, expected) in
+        [(200, REQUEST, 1), (200, &b"end of the upload"[..], 0), (101, REQUEST, 0)]
+    {
+        let mut connection = Connection::open(world(), [1000, 5000]);
+        connection.exchange(status);
+        connection.send(0, ACK, b"more of the upload");
+        connection.send(1, ACK, b"body of the response");
+        connection.send(0, ACK, last);
+        connection.world.loaded.clock.advance(Duration::from_secs(1));
+        connection.send(0, FIN | ACK, b"");
+        assert_eq!(ann_to_bob(&mut connection.world).abandoned, expected, "{status} {last:?}");
+    }
+}
+
+#[test]
 fn websocket_that_the_server_closes_normally_is_not_a_failure() {
     let mut connection = Connection::open(world(), [1000, 5000]);
     connection.exchange(101);

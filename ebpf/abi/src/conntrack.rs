@@ -187,7 +187,7 @@ impl Flow {
     pub const fn awaits_response(&self) -> bool {
         self.sent_at != 0
             && self.answered & IS_OPAQUE == 0
-            && (self.next_forward.wrapping_sub(self.answered) << 2).cast_signed() > 0
+            && (self.next_forward.wrapping_sub(self.answered) << 3).cast_signed() > 0
     }
 
     /// Returns the key of the conntrack entry that tracks the opposite direction of this flow.
@@ -395,8 +395,10 @@ pub const HAS_FAILED: u32 = 1 << 31;
 /// Bit of [`Flow::answered`]: the connection carries another protocol than HTTP/1, such as WebSocket or HTTP/2. Data in
 /// such a protocol does not need a reply.
 pub const IS_OPAQUE: u32 = 1 << 30;
+/// Bit of [`Flow::answered`]: the last HTTP response did not switch protocols, so a new request clears [`IS_OPAQUE`].
+pub const IS_HTTP: u32 = 1 << 29;
 /// Mask of the bits of an acknowledgement number that [`Flow::answered`] holds.
-pub const ANSWERED_ACK: u32 = IS_OPAQUE - 1;
+pub const ANSWERED_ACK: u32 = IS_HTTP - 1;
 
 /// IP protocol number of ICMP.
 pub const ICMP: u8 = 1;

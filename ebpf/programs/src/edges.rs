@@ -13,8 +13,8 @@
 use aya_ebpf::bindings::{__sk_buff, BPF_NOEXIST};
 use mesh_abi::addressing::INGRESS_VNI;
 use mesh_abi::conntrack::{
-    ANSWERED_ACK, Direction, FIN_FORWARD, FIN_REVERSE, Flow, FlowKey, HAS_FAILED, INBOUND, IS_OPAQUE, Kind,
-    State, TCP, UDP,
+    ANSWERED_ACK, Direction, FIN_FORWARD, FIN_REVERSE, Flow, FlowKey, HAS_FAILED, INBOUND, IS_HTTP,
+    IS_OPAQUE, Kind, State, TCP, UDP,
 };
 use mesh_abi::drop::DropReason;
 use mesh_abi::edge::{
@@ -305,6 +305,7 @@ extern "C" fn observe_payload(
         add(counters, Counter::Sent as usize, length.into());
         if is_new {
             store!(flow, next_forward = end, sent_at = microseconds());
+            resume_http(skb, flow);
         }
         return 0;
     }
@@ -315,6 +316,23 @@ extern "C" fn observe_payload(
     count_response(skb, counters, flow);
     store!(flow, sent_at = 0);
     0
+}
+
+/// Clears [`IS_OPAQUE`] on an HTTP/1 connection if this segment from the caller starts with a common method.
+///
+/// A response that overlaps an upload sets the bit. The rest of the upload needs no reply, but the next request does.
+#[inline(always)]
+fn resume_http(skb: Skb, flow: &Shared<Flow>) -> Option<()> {
+    if flow.get().answered & (IS_HTTP | IS_OPAQUE) != IS_HTTP | IS_OPAQUE {
+        return None;
+    }
+    let [offset, _] = skb.peek::<{ TCP_AT + 12 }, 2>()?;
+    let start = u32::from_ne_bytes(skb.load(TCP_AT as u32 + u32::from(offset >> 4) * 4)?);
+    let is = |method: [u8; 4]| start == u32::from_ne_bytes(method);
+    if is(*b"GET ") || is(*b"HEAD") || is(*b"POST") || is(*b"PUT ") || is(*b"PATC") || is(*b"DELE") {
+        store!(flow, answered = flow.get().answered & !IS_OPAQUE);
+    }
+    Some(())
 }
 
 /// Counts an HTTP/1 response if this segment from the target starts with a status line. Does nothing unless the target
@@ -337,7 +355,7 @@ fn count_response(skb: Skb, counters: &Shared<EdgeCounters>, flow: &Shared<Flow>
     if class == b'1' && last != b'1' {
         return None;
     }
-    let protocol = if class == b'1' { IS_OPAQUE } else { 0 };
+    let protocol = if class == b'1' { IS_OPAQUE } else { IS_HTTP };
     store!(flow, answered = flow.get().answered & HAS_FAILED | protocol | ack);
     add(counters, opaque(Counter::Status as usize + usize::from(class - b'1')), 1);
     if class == b'5' {

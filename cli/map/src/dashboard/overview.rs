@@ -238,3 +238,17 @@ pub async fn neighbours(daemon: &Daemon, layouts: &Layouts, query: &Query) -> Re
         @else { div { (graph) } }
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::totals;
+    use crate::testing::{edge, http_edge};
+
+    #[test]
+    fn service_with_unmeasured_dependency_is_not_blamed() {
+        for (dependency, is_blamed) in [(http_edge("web", "db", 2), true), (edge("web", "db", 5432), false)] {
+            let page = totals(&[http_edge("(outside)", "web", 84), dependency], 2, &[]).into_string();
+            assert_eq!(page.contains("by itself"), is_blamed, "{page}");
+        }
+    }
+}

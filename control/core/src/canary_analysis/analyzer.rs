@@ -60,8 +60,8 @@ struct Trial {
     /// The canary's outcomes in its first rounds with traffic.
     rounds: Vec<Outcomes>,
     total: Traffic,
-    /// The HTTP requests that are waiting now, on the canary and on the old version.
-    waiting: [u64; 2],
+    /// The HTTP requests that are waiting now, on the canary and on the old version, by client group.
+    waiting: BTreeMap<u64, [u64; 2]>,
     withdrawal: Option<(Timestamp, Symptom, Tally)>,
 }
 
@@ -94,6 +94,7 @@ impl Analyzer {
             verdict if verdict.is_final() => verdict,
             _ if self.analysis.is_withdrawn() => self.confirm(&sources, now),
             _ => {
+                self.trial.windows.history = self.sampler.history(self.analysis.spec_version);
                 let (warm_at, evidence) = (ready_at.map(|at| at + monitor), &mut self.analysis.evidence);
                 self.trial.add(&sources, warm_at.is_some_and(|at| at <= now), evidence);
                 add_scaled(&mut evidence.expected_failures, self.trial.windows.close(warm_at, now));
@@ -124,7 +125,7 @@ impl Analyzer {
             self.analysis.finding = Some(Finding::Withdrawn { symptom, affected, requests });
             return Verdict::Running;
         }
-        let ([_, client_errors, latency], hanging) = (self.trial.windows.records, self.hanging());
+        let ([_, client_errors, latency], hanging) = (self.trial.windows.records, self.hanging(None));
         let is_clear =
             client_errors.is_clear() && latency.is_clear() && hanging.excess() <= hanging.expected.ceil();
         if is_warm && is_clear && evidence.is_as_good() {
@@ -152,8 +153,8 @@ impl Analyzer {
 
     /// Returns a symptom that fills no windows, because the callers wait for ever or have moved to the old version.
     fn stalled(&self, is_warm: bool, is_starved: bool) -> Option<(Symptom, Tally)> {
-        let (Evidence { canary, baseline, .. }, hanging) = (&self.analysis.evidence, self.hanging());
-        if is_warm && hanging.exceeds(Symptom::Hanging) && (is_starved || hanging.is_significant()) {
+        let (Evidence { canary, baseline, .. }, hanging) = (&self.analysis.evidence, self.hanging(None));
+        if is_warm && self.is_hanging(is_starved) {
             return Some((Symptom::Hanging, hanging));
         }
         let mut failures = Tally::new((canary.requests, canary.failed), (baseline.requests, baseline.failed));
@@ -167,12 +168,27 @@ impl Analyzer {
             .then_some((Symptom::Failures, failures))
     }
 
-    fn hanging(&self) -> Tally {
-        let (Evidence { canary, baseline, .. }, [own, other]) = (&self.analysis.evidence, self.trial.waiting);
-        Tally::new(
-            (canary.requests.saturating_add(own), own),
-            (baseline.requests.saturating_add(other), other),
-        )
+    /// Returns whether the canary's waiting requests stand out, even without any one outside client if there are many.
+    fn is_hanging(&self, is_starved: bool) -> bool {
+        let stands_out =
+            |tally: Tally| tally.exceeds(Symptom::Hanging) && (is_starved || tally.is_significant());
+        let outside = self.trial.waiting.keys().filter(|client| **client != 0);
+        let mut others = outside.map(|client| self.hanging(Some(*client)));
+        // Do not wait for corroboration for ever if no other caller reaches the canary.
+        stands_out(self.hanging(None))
+            && (self.sampler.source_count() < MANY_SOURCES
+                || others.all(|it| stands_out(it) || (is_starved && it.requests == 0)))
+    }
+
+    /// Compares the waiting requests of both versions, ignoring the client group `without`.
+    fn hanging(&self, without: Option<u64>) -> Tally {
+        let ignored = without.and_then(|it| self.trial.clients.get(&it)).copied().unwrap_or_default();
+        let count = |version: usize, all: Outcomes| {
+            let others = self.trial.waiting.iter().filter(|(it, _)| Some(**it) != without);
+            let waiting = others.map(|(_, it)| it[version]).fold(0, u64::saturating_add);
+            (all.requests.saturating_sub(ignored[version].requests).saturating_add(waiting), waiting)
+        };
+        Tally::new(count(0, self.analysis.evidence.canary), count(1, self.analysis.evidence.baseline))
     }
 
     fn is_clearly_worse(&self) -> bool {
@@ -245,7 +261,7 @@ impl Trial {
         let add = |sum: &mut [Outcomes; 2], new: [Outcomes; 2]| {
             sum.iter_mut().zip(new).for_each(|(sum, it)| sum.add(it));
         };
-        let (mut round, mut http) = ([Outcomes::default(); 2], Traffic::default());
+        let (mut round, mut http) = ([Outcomes::default(); 2], BTreeMap::<u64, Traffic>::new());
         for ((edge, client), traffic) in sources {
             let mut outcomes = traffic.outcomes();
             add(&mut round, outcomes);
@@ -257,10 +273,11 @@ impl Trial {
             self.windows.add(edge, traffic);
             self.total.add(traffic);
             if traffic.is_http {
-                http.add(traffic);
+                http.entry(*client).or_default().add(traffic);
             }
         }
-        self.waiting = [http.canary.waiting, http.baseline.waiting];
+        self.waiting =
+            http.into_iter().map(|(client, it)| (client, [it.canary.waiting, it.baseline.waiting])).collect();
         evidence.canary.add(round[0]);
         evidence.baseline.add(round[1]);
         if round[0].requests != 0 && self.rounds.len() < STEADY_ROUNDS_MAX {

@@ -65,6 +65,21 @@ impl Sampler {
         sources
     }
 
+    /// Returns each edge's total traffic to the old version, including the traffic before the analysis. If several
+    /// earlier versions have served an edge, takes the fastest, so that a slow release cannot excuse a slow canary.
+    pub(super) fn history(&self, canary_version: u64) -> BTreeMap<Edge, Counts> {
+        let mut versions = BTreeMap::<_, BTreeMap<_, Counts>>::new();
+        for (((edge, _), version), counts) in self.0.values().flatten() {
+            if *version != canary_version && counts.latency.count() != 0 {
+                versions.entry(edge).or_default().entry(version).or_default().add(counts);
+            }
+        }
+        let fastest = versions.into_iter().filter_map(|(edge, totals)| {
+            Some((edge.clone(), totals.into_values().min_by_key(|it| it.latency.percentile(50))?))
+        });
+        fastest.collect()
+    }
+
     /// Returns the number of sources that the service has served in the last hour.
     pub(super) fn source_count(&self) -> usize {
         let served = self.0.values().flatten().filter(|(_, counts)| counts.is_answered(false));

@@ -161,6 +161,8 @@ pub(super) struct Windows {
     current: BTreeMap<Edge, Traffic>,
     /// The latest traffic to the old version. A caller with one connection never uses both versions at once.
     reference: BTreeMap<Edge, Counts>,
+    /// The latency reference for edges on which the old version has not responded during the analysis.
+    pub history: BTreeMap<Edge, Counts>,
     /// The results, in the order of [`Symptom::COUNTED`].
     pub records: [Record; 3],
 }
@@ -200,7 +202,11 @@ impl Windows {
     pub(super) fn tally(&self, symptom: Symptom, version: fn(&Traffic) -> &Counts) -> Tally {
         let none = Counts::default();
         let tallies = self.current.iter().map(|(edge, traffic)| {
-            symptom.tally(version(traffic), self.reference.get(edge).unwrap_or(&none), traffic.is_http)
+            let mut reference = self.reference.get(edge).unwrap_or(&none);
+            if symptom == Symptom::Latency && reference.latency.count() == 0 {
+                reference = self.history.get(edge).unwrap_or(&none);
+            }
+            symptom.tally(version(traffic), reference, traffic.is_http)
         });
         tallies.fold(Tally::default(), Tally::plus)
     }

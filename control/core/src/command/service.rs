@@ -63,7 +63,7 @@ pub fn create_service(
 /// supersedes it only if the spec changes the tasks. If a rolling update is paused, the new spec supersedes it unless
 /// only the replica count or the canary's share of traffic changes.
 ///
-/// Replicas that have used up their restart attempts start again, unless the number of replicas changes.
+/// Replicas that have used up their restart attempts start again.
 ///
 /// Fails if:
 ///
@@ -93,9 +93,7 @@ pub fn update_service(
     let mut service = spec_change::updated(store, old, spec, now)?;
     store.pin_running_replicas(&mut service);
     let mut writes = volume_scope::declare(store, &service)?;
-    if service.spec.mode == old.spec.mode {
-        writes.extend(store.with_new_attempts(&service).into_iter().map(|task| Write::update(task.into())));
-    }
+    writes.extend(store.with_new_attempts(&service).into_iter().map(|task| Write::update(task.into())));
     writes.insert(0, Write::update(service.into()));
     Ok(Transaction { at: now, writes })
 }

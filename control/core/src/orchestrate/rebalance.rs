@@ -66,17 +66,20 @@ fn begin_move(
     spread: &Spread,
     (rebalance, slowest): (&mut Rebalance, MoveProgress),
 ) -> bool {
+    let max_moves = usize::try_from(rebalance.parallelism).unwrap_or(usize::MAX);
+    if slowest == MoveProgress::Unplaced || rebalance.moving.len() >= max_moves {
+        return true;
+    }
     let overloaded = spread.overloaded_node();
     // Services take turns to even out the nodes' totals. Otherwise they would all move a task to the same node.
     if overloaded.is_none() && draft.store().services().any(|it| it.id < service.id && is_rebalancing(it)) {
         return true;
     }
     let can_spare = |node: NodeId| movable(draft.store(), service, rebalance, node).is_some();
-    let Some(node) = overloaded.or_else(|| spread.busiest_node(can_spare)) else {
+    let Some(node) = overloaded.or_else(|| spread.busiest_node(draft.store(), can_spare)) else {
         return !rebalance.moving.is_empty();
     };
-    let max_moves = usize::try_from(rebalance.parallelism).unwrap_or(usize::MAX);
-    if slowest == MoveProgress::Unplaced || rebalance.moving.len() >= max_moves || is_updating(service) {
+    if is_updating(service) {
         return true;
     }
     let Some(task) = movable(draft.store(), service, rebalance, node) else {
@@ -113,7 +116,7 @@ fn progress(store: &Store, spread: &Spread, task: TaskId) -> MoveProgress {
     };
     match (successor.node, old.node) {
         (None, _) if successor.status.err.is_empty() => MoveProgress::Unplaced,
-        (Some(to), Some(from)) if spread.move_improves_balance(from, to) => MoveProgress::InProgress,
+        (Some(to), Some(from)) if spread.move_improves_balance(store, from, to) => MoveProgress::InProgress,
         _ => MoveProgress::Failed,
     }
 }
@@ -152,22 +155,13 @@ struct Spread {
     /// spreading by zone gives the position `[zone, node ID]`.
     paths: BTreeMap<NodeId, Vec<String>>,
     counts: BTreeMap<Vec<String>, u32>,
-    /// The number of tasks of all services on each eligible node.
-    totals: BTreeMap<NodeId, usize>,
 }
 
 impl Spread {
     fn new(store: &Store, service: &Service) -> Self {
         let nodes = store.nodes().filter(|node| is_suitable(node, &service.spec.task));
         let paths: BTreeMap<_, _> = nodes.map(|node| (node.id, path(service, node))).collect();
-        let stays = |task: &&Arc<Task>| {
-            task.should_run()
-                && !task.status.state.is_final()
-                && store.service(task.service).is_some_and(|service| !is_moving(service, task))
-        };
-        let totals =
-            paths.keys().map(|node| (*node, store.node_tasks(*node).filter(stays).count())).collect();
-        let mut spread = Self { paths, counts: BTreeMap::new(), totals };
+        let mut spread = Self { paths, counts: BTreeMap::new() };
         let mut slots: BTreeMap<u32, &Arc<Task>> = BTreeMap::new();
         for task in store.service_tasks(service.id).filter(|task| task.should_run()) {
             let slot = slots.entry(task.slot).or_insert(task);
@@ -201,12 +195,13 @@ impl Spread {
 
     /// Returns the node with the most tasks of all services from which a task can move without worsening this service's
     /// own spread. The destination must have at least two tasks fewer.
-    fn busiest_node(&self, can_spare: impl Fn(NodeId) -> bool) -> Option<NodeId> {
-        let has_destination = |(from, total): &(&NodeId, &usize)| {
-            let mut emptier = self.totals.iter().filter(|(_, other)| **other + 1 < **total);
-            emptier.any(|(to, _)| self.surplus(**from, *to) > Some(0)) && can_spare(**from)
-        };
-        self.totals.iter().filter(has_destination).max_by_key(|(_, total)| **total).map(|(node, _)| *node)
+    fn busiest_node(&self, store: &Store, can_spare: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+        let mut totals: Vec<_> = self.paths.keys().map(|node| (total_tasks(store, *node), *node)).collect();
+        totals.sort_unstable();
+        totals.iter().rev().find_map(|&(total, from)| {
+            let mut emptier = totals.iter().take_while(|(other, _)| other + 1 < total);
+            (can_spare(from) && emptier.any(|(_, to)| self.surplus(from, *to) > Some(0))).then_some(from)
+        })
     }
 
     fn overloaded_node_among(&self, nodes: &[NodeId], depth: usize) -> Option<NodeId> {
@@ -232,9 +227,9 @@ impl Spread {
 
     /// Returns whether moving a task from node `from` to node `to` makes the distribution more even. The task counts in
     /// `self` must already include the move.
-    fn move_improves_balance(&self, from: NodeId, to: NodeId) -> bool {
+    fn move_improves_balance(&self, store: &Store, from: NodeId, to: NodeId) -> bool {
         self.surplus(from, to)
-            .is_some_and(|it| it >= 0 || (it == -1 && self.totals[&from] >= self.totals[&to]))
+            .is_some_and(|it| it >= 0 || (it == -1 && total_tasks(store, from) >= total_tasks(store, to)))
     }
 
     /// Returns how many more tasks of the service `from` has than `to`. If the nodes are in different placement groups
@@ -244,6 +239,12 @@ impl Spread {
         let fork = from.iter().zip(to).position(|(from, to)| from != to)?;
         Some(i64::from(self.count(&from[..=fork])) - i64::from(self.count(&to[..=fork])))
     }
+}
+
+/// Counts the tasks of all services on `node`, except for tasks that are moving away.
+fn total_tasks(store: &Store, node: NodeId) -> usize {
+    let live = store.node_tasks(node).filter(|task| task.should_run() && !task.status.state.is_final());
+    live.filter(|task| store.service(task.service).is_some_and(|service| !is_moving(service, task))).count()
 }
 
 /// Returns the node's position in the hierarchy that the service's placement preferences define: the node's value for

@@ -24,15 +24,21 @@ fn writable_binds(spec: &TaskSpec) -> impl Iterator<Item = (usize, &String)> {
     })
 }
 
-/// Returns whether a bind mount of `path` is likely to hold data.
-fn may_hold_data(path: &str) -> bool {
-    !SYSTEM_DIRECTORIES.iter().any(|top| format!("{path}/").starts_with(top))
+/// Returns the sources of the writable bind mounts that are likely to hold data.
+fn data_directories(spec: &TaskSpec) -> Vec<String> {
+    let paths = writable_binds(spec).map(|(_, path)| path.clone());
+    paths.filter(|path| !SYSTEM_DIRECTORIES.iter().any(|top| format!("{path}/").starts_with(top))).collect()
+}
+
+/// Returns whether `spec` has a writable bind mount of `path`.
+fn writes_to(spec: &TaskSpec, path: &str) -> bool {
+    writable_binds(spec).any(|(_, other)| other == path)
 }
 
 impl Service {
     /// Returns whether a rollback would mount `path` again.
-    fn had_directory(&self, path: &String) -> bool {
-        self.previous_spec.iter().any(|spec| writable_binds(&spec.task).any(|(_, other)| other == path))
+    fn had_directory(&self, path: &str) -> bool {
+        self.previous_spec.iter().any(|spec| writes_to(&spec.task, path))
     }
 
     /// Returns whether directories pin the service's replicas. Returns `None` if the service predates pinning and no
@@ -47,8 +53,7 @@ impl Service {
 
     /// Returns a warning if the service may write to a node's directory, but is not pinned because of its age.
     pub fn unpinned_directory_warning(&self) -> Option<String> {
-        let paths = writable_binds(&self.spec.task).map(|(_, path)| path.as_str());
-        let paths: Vec<_> = paths.filter(|path| may_hold_data(path)).collect();
+        let paths = data_directories(&self.spec.task);
         (self.pins_directories().is_none() && !paths.is_empty()).then(|| {
             format!(
                 "service {} writes to {} on its node, and its next task can start on a node without those files; set \
@@ -67,8 +72,7 @@ impl Store {
         writable_binds(&task.spec).next()?;
         let service = self.service(task.service).filter(|it| it.pins_directories() == Some(true))?;
         let pin = service.directory_pins.as_ref()?.get(&task.slot)?;
-        let is_mounted = |path| writable_binds(&task.spec).any(|(_, other)| other == path);
-        pin.paths.iter().any(|path| is_mounted(path) || service.had_directory(path)).then_some(pin)
+        pin.paths.iter().any(|path| writes_to(&task.spec, path) || service.had_directory(path)).then_some(pin)
     }
 
     /// Pins the running replicas of a service that predates pinning, once a user has asked for that. Their tasks may
@@ -79,8 +83,7 @@ impl Store {
         }
         let running = self.service_tasks(service.id).filter(|it| it.should_run() && it.running_at.is_some());
         let pins = running.filter_map(|task| {
-            let paths = writable_binds(&task.spec).map(|(_, path)| path.clone());
-            let paths: Vec<_> = paths.filter(|path| may_hold_data(path)).collect();
+            let paths = data_directories(&task.spec);
             let node = task.node.filter(|_| !paths.is_empty())?;
             Some((task.slot, DirectoryPin { node, hostname: self.hostname(node), paths }))
         });
@@ -151,7 +154,9 @@ impl Store {
     pub fn anonymous_volume_warning(&self, service: &Service, spec: &ServiceSpec) -> Option<String> {
         let change = match spec.mode {
             ServiceMode::Replicated { replicas: 0 } => "is scaled to 0",
-            _ if spec.update.order == UpdateOrder::StartFirst && spec.task != service.spec.task => {
+            _ if spec.update.order == UpdateOrder::StartFirst
+                && !spec.task.is_equivalent(&service.spec.task) =>
+            {
                 "is updated start-first"
             }
             _ => return None,

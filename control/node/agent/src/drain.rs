@@ -49,30 +49,32 @@ pub async fn drain(
     cancel_drain: oneshot::Receiver<Infallible>,
 ) {
     let deadline = Instant::now() + time;
-    let left = async {
-        let (mut quiet, mut interval) = (0, POLL_INTERVAL);
-        loop {
-            let seen = read_connections(runtime, task).await;
-            quiet = if seen.as_ref().is_some_and(|seen| seen.inbound == 0) { quiet + 1 } else { 0 };
-            if quiet == IDLE_POLLS {
-                return;
-            }
-            // Counting is expensive, and needless as long as one of the connections stays open.
-            let mut open = seen.unwrap_or_default().established;
-            loop {
-                sleep(if quiet == 0 { interval } else { POLL_INTERVAL }).await;
-                interval = OPEN_POLL_INTERVAL.min(interval + interval / 4);
-                open = without_closed_tail(netns, open).await;
-                if open.is_empty() {
-                    break;
-                }
-            }
-        }
-    };
     tokio::select! {
-        () = left => {}
+        () = until_idle(netns, || read_connections(runtime, task)) => {}
         () = tokio::time::sleep_until(deadline) => {}
         _ = cancel_drain => {}
+    }
+}
+
+/// Waits until `count` has found no inbound connections `IDLE_POLLS` times in a row.
+async fn until_idle<F: Future<Output = Option<Connections>>>(netns: &Path, mut count: impl FnMut() -> F) {
+    let (mut quiet, mut interval) = (0, POLL_INTERVAL);
+    loop {
+        let seen = count().await;
+        quiet = if seen.as_ref().is_some_and(|seen| seen.inbound == 0) { quiet + 1 } else { 0 };
+        if quiet == IDLE_POLLS {
+            return;
+        }
+        // Counting is expensive, and needless as long as one of the connections stays open.
+        let mut open = seen.unwrap_or_default().established;
+        loop {
+            sleep(if quiet == 0 { interval } else { POLL_INTERVAL }).await;
+            interval = OPEN_POLL_INTERVAL.min(interval + interval / 4);
+            open = without_closed_tail(netns, open).await;
+            if open.is_empty() {
+                break;
+            }
+        }
     }
 }
 
@@ -93,9 +95,9 @@ pub async fn stop(
     netns: Option<&Path>,
     grace_period: Duration,
 ) -> Result<(Option<i32>, Option<String>), RuntimeError> {
-    // List the connections before the stop signal. They cannot be recognised as inbound once the listener is closed.
+    // Record the listening ports before the stop signal, which usually closes them.
     let before = match netns {
-        Some(netns) => read_connections(runtime, task).await.map(|seen| (netns, seen.established)),
+        Some(netns) => read_connections(runtime, task).await.map(|seen| (netns, seen)),
         None => None,
     };
     let mut stopping = pin!(runtime.stop(task));
@@ -103,9 +105,8 @@ pub async fn stop(
         (code?, "before it had shut down".to_owned())
     } else {
         let count = async {
-            let (netns, open) = before?;
-            let count = move || open.iter().map(|it| it.is_established().map(usize::from)).sum();
-            run_in::<usize>(netns, count).await.ok()
+            let (netns, seen) = before?;
+            run_in(netns, move || Ok(seen.recount()?.established.len())).await.ok()
         };
         let open = count
             .await
@@ -118,12 +119,11 @@ pub async fn stop(
 /// Resets the inbound connections of a withdrawn canary, so that connection pools move to the old version.
 pub async fn reset_connections(netns: &Path) {
     // The task may close its listener soon, after which its connections cannot be recognised as inbound.
-    let mut known = run_in(netns, Connections::count).await.unwrap_or_default().established;
+    let before = run_in(netns, Connections::count).await.unwrap_or_default();
     for delay in RESET_DELAYS {
         sleep(delay).await;
-        let known = std::mem::take(&mut known);
-        let reset =
-            move || known.iter().chain(&Connections::count()?.established).try_for_each(Connection::reset);
+        let before = before.clone();
+        let reset = move || before.recount()?.established.iter().try_for_each(Connection::reset);
         if let Err(error) = run_in(netns, reset).await
             && netns.exists()
         {
@@ -154,5 +154,35 @@ async fn read_connections(runtime: &dyn Runtime, task: &TaskId) -> Option<Connec
             None
         }
         Err(_) => Some(Connections::default()),
+    }
+}
+
+#[cfg(test)]
+mod needs_root {
+    use std::cell::Cell;
+    use std::net::{TcpListener, TcpStream};
+
+    use nix::sched::{CloneFlags, unshare};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn drain_scans_tcp_table_once_while_connection_stays_open() {
+        unshare(CloneFlags::CLONE_NEWNET).unwrap();
+        for line in ["link set lo up", "address add 192.0.2.1/24 dev lo"] {
+            assert!(std::process::Command::new("ip").args(line.split(' ')).status().unwrap().success());
+        }
+        // The client gets the address 192.0.2.1, so the connection counts as inbound.
+        let listener = TcpListener::bind("192.0.2.2:80").unwrap();
+        let ends = (TcpStream::connect("192.0.2.2:80").unwrap(), listener.accept().unwrap());
+        let scans = Cell::new(0);
+        let mut idle = pin!(until_idle(Path::new("/proc/thread-self/ns/net"), || {
+            scans.set(scans.get() + 1);
+            std::future::ready(Connections::count().ok())
+        }));
+        timeout(POLL_INTERVAL * 8, &mut idle).await.unwrap_err();
+        assert_eq!(scans.get(), 1);
+        drop(ends);
+        timeout(Duration::from_secs(30), idle).await.unwrap();
     }
 }

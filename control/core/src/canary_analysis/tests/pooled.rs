@@ -139,3 +139,33 @@ fn bad_release_is_neither_promoted_nor_reported_as_withdrawn_in_old_cluster() {
     assert_eq!(release.run(400, |it| pool.send(it, reply)), Verdict::Inconclusive);
     assert!(!release.analysis.is_withdrawn());
 }
+
+#[test]
+fn latency_is_compared_with_earlier_traffic_if_old_version_is_idle() {
+    for (reply, expected) in [(Reply::Good, Verdict::Passed), (Reply::Slow, Verdict::Inconclusive)] {
+        let (mut release, mut pool) = (Release::new(0), Pool::new((1, u64::MAX)));
+        pool.send(&mut release, |_, _, _| Reply::Good);
+        pool.connections[0].version = NEW;
+        let respond = |_: &mut Release, _, version| if version == NEW { reply } else { Reply::Good };
+        assert_eq!(release.run(60, |it| pool.send(it, respond)), expected);
+        assert_eq!(release.analysis.is_withdrawn(), reply == Reply::Slow);
+    }
+}
+
+#[test]
+fn waiting_requests_withdraw_canary_only_if_corroborated() {
+    let clients = ["1", "2", "3", "4"];
+    for affected in [1, 2] {
+        let mut release = Release::new(0);
+        for client in clients.into_iter().take(affected) {
+            release.totals.entry((client, NEW)).or_default().waiting = 100;
+        }
+        let verdict = release.run(60, |release| {
+            for client in clients {
+                release.send(client, 12, [0.0; 2]);
+            }
+        });
+        assert_ne!(verdict, Verdict::Passed);
+        assert_eq!(release.analysis.is_withdrawn(), affected == 2);
+    }
+}

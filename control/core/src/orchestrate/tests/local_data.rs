@@ -142,6 +142,12 @@ fn anonymous_volumes_pass_to_next_task_without_preventing_failover() {
     let warnings =
         [0, 1].map(|count| cluster.store.anonymous_volume_warning(stored, &service_spec("db", count)));
     assert!(matches!(warnings, [Some(_), None]), "{warnings:?}");
+    for (variable, replaces_tasks) in [("A=1", false), ("A=2", true)] {
+        let mut next = stored.spec.clone();
+        next.update.order = UpdateOrder::StartFirst;
+        next.task.container.env.push(variable.to_owned());
+        assert_eq!(cluster.store.anonymous_volume_warning(stored, &next).is_some(), replaces_tasks);
+    }
 
     cluster.silence(first.node.unwrap());
     let moved = settled(&mut cluster, service);

@@ -102,9 +102,6 @@ fn replica_that_exhausted_its_restarts_is_not_recreated() {
     cluster.new_leader();
     cluster.run_for(SOON);
     assert_eq!(cluster.live(service).len(), 0, "reconciling again must not add an attempt");
-    cluster.update_service(service, |spec| spec.mode = ServiceMode::Replicated { replicas: 2 }).unwrap();
-    cluster.run_for(SOON);
-    assert_eq!(slots(&cluster, service), [2]);
 }
 
 #[test]
@@ -137,6 +134,20 @@ fn replica_that_reached_restart_limit_stays_stopped_after_restart_window_ends() 
     cluster.new_leader();
     cluster.run_for(secs(1));
     assert!(cluster.live(service).is_empty());
+}
+
+#[test]
+fn changing_labels_or_replica_count_revives_exhausted_replica() {
+    for replicas in [1, 2] {
+        let (mut cluster, service) = with_exhausted_restarts();
+        let redeployed = cluster.update_service(service, |spec| {
+            spec.labels = [("a".to_owned(), "b".to_owned())].into();
+            spec.mode = ServiceMode::Replicated { replicas };
+        });
+        redeployed.unwrap();
+        cluster.run_for(secs(10));
+        assert_eq!(slots(&cluster, service), Vec::from_iter(1..=replicas));
+    }
 }
 
 #[test]

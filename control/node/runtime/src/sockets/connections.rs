@@ -17,6 +17,8 @@ pub struct Connections {
     pub unsent: usize,
     /// The inbound connections that are established.
     pub established: Vec<Connection>,
+    /// The ports whose connections count as inbound.
+    pub listening: BTreeSet<u16>,
 }
 
 /// A TCP connection. Its methods block, and must run in the connection's network namespace.
@@ -40,13 +42,17 @@ impl Connections {
     /// Counts the connections in the calling thread's network namespace. Fails if `/proc/net` cannot be read. This call
     /// blocks.
     pub fn count() -> io::Result<Self> {
-        Ok(Self::from_tables(&proc_net::tables(Protocol::Tcp)?))
+        Self::default().recount()
     }
 
-    fn from_tables(tables: &[String; 2]) -> Self {
+    /// Counts the connections like [`Self::count`], but includes those of listeners closed since `self` was read.
+    pub fn recount(&self) -> io::Result<Self> {
+        Ok(Self::from_tables(&proc_net::tables(Protocol::Tcp)?, self.listening.clone()))
+    }
+
+    fn from_tables(tables: &[String; 2], mut listening: BTreeSet<u16>) -> Self {
         let sockets = || tables.iter().flat_map(|table| proc_net::sockets(table));
-        let listening: BTreeSet<u16> =
-            sockets().filter(|socket| socket.state == state::LISTEN).map(|socket| socket.port).collect();
+        listening.extend(sockets().filter(|socket| socket.state == state::LISTEN).map(|socket| socket.port));
         let mut connections = Self::default();
         for socket in sockets().filter(|socket| !is_internal(socket)) {
             let alive =
@@ -58,7 +64,7 @@ impl Connections {
             let closing = matches!(socket.state, state::FIN_WAIT1 | state::CLOSING | state::LAST_ACK);
             connections.unsent += usize::from(closing);
         }
-        connections
+        Self { listening, ..connections }
     }
 }
 
@@ -91,7 +97,9 @@ mod tests {
     #[test]
     #[cfg(target_endian = "little")]
     fn connections_are_counted_by_state_and_direction() {
-        let of = |sockets: &[(u16, &str, u8)]| Connections::from_tables(&[table(sockets), String::new()]);
+        let of = |sockets: &[(u16, &str, u8)]| {
+            Connections::from_tables(&[table(sockets), String::new()], BTreeSet::new())
+        };
         let listens = (80, NO_PEER, 10);
         for (state, inbound, unsent) in [
             (1, 1, 0),
@@ -114,13 +122,24 @@ mod tests {
             for own in [LOOPBACK, OWN_ADDRESS] {
                 assert_eq!(
                     of(&[listens, (80, own, state)]),
-                    Connections::default(),
+                    of(&[listens]),
                     "connections within the task do not count"
                 );
             }
         }
-        assert_eq!(of(&[listens, (40_000, PEER, 2)]), Connections::default());
-        assert_eq!(Connections::from_tables(&[String::new(), String::new()]), Connections::default());
+        assert_eq!(of(&[listens, (40_000, PEER, 2)]), of(&[listens]));
+        assert_eq!(
+            Connections::from_tables(&[String::new(), String::new()], BTreeSet::new()),
+            Connections::default()
+        );
+    }
+
+    #[test]
+    #[cfg(target_endian = "little")]
+    fn recount_includes_late_connections_of_closed_listener() {
+        let before = Connections::from_tables(&[table(&[(80, NO_PEER, 10)]), String::new()], BTreeSet::new());
+        let after = [table(&[(80, PEER, 1), (40_000, PEER, 1)]), String::new()];
+        assert_eq!(Connections::from_tables(&after, before.listening).established.len(), 1);
     }
 
     #[test]
@@ -133,6 +152,6 @@ mod tests {
             + "   3: 0000000000000000FFFF00000100007F:0050 0000000000000000FFFF00000100007F:D431 01 0\n"
             + "   4: 0000000000000000FFFF00000F00000A:0050 0000000000000000FFFF00000F00000A:D431 01 0\n"
             + "nonsense\n";
-        assert_eq!(Connections::from_tables(&[HEAD.to_owned(), six]).inbound, 1);
+        assert_eq!(Connections::from_tables(&[HEAD.to_owned(), six], BTreeSet::new()).inbound, 1);
     }
 }

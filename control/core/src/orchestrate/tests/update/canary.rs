@@ -7,7 +7,7 @@ use super::*;
 use crate::balancing::Canary;
 use crate::canary_analysis::{Analysis, Analyzer, Evidence, Verdict};
 use crate::command::record_canary_analysis;
-use crate::label::{UPDATE_CANARY, UPDATE_CANARY_AUTO};
+use crate::label::{DEPENDS_ON, UPDATE_CANARY, UPDATE_CANARY_AUTO};
 use crate::spec::{ServiceMode, ServiceSpec};
 
 fn set_share(cluster: &mut VirtualCluster, service: ServiceId, share: &str) {
@@ -208,4 +208,20 @@ fn automatic_canary_requires_a_percentage_and_can_be_disabled() {
     assert!(refusal.to_string().contains("requires the label mesh.update-canary"), "{refusal}");
     set_share(&mut cluster, service, "10%");
     assert_eq!((when_held(&mut cluster, service), object(&cluster, service).analysis()), ([3, 1], None));
+}
+
+#[test]
+fn dependent_waits_until_canary_of_dependency_is_promoted() {
+    let (mut cluster, web) = updating(2, 2, UpdateConfig::default());
+    let mut spec = service_spec("proxy", 1);
+    spec.labels.insert(DEPENDS_ON.to_owned(), "web:healthy".to_owned());
+    let proxy = cluster.create_service(spec).unwrap();
+    converge(&mut cluster, proxy, 1);
+    set_share(&mut cluster, web, "50%");
+    set_image(&mut cluster, web, NEXT);
+    set_image(&mut cluster, proxy, NEXT);
+    assert_eq!(when_held(&mut cluster, web), [1, 1]);
+    assert_eq!(images(&cluster, proxy), all(GOOD, 1));
+    cluster.update_service(web, |spec| spec.labels = [].into()).unwrap();
+    until_state(&mut cluster, proxy, UpdateState::Completed);
 }
