@@ -15,9 +15,11 @@ use tempfile::TempDir;
 use crate::browser::{Browser, KillOnDrop};
 use crate::failover::StopOnDrop;
 use crate::harness::{Lab, bin};
+use crate::ingress::on;
 use crate::run::import_busybox;
 use crate::stack::Shop;
 use crate::team::add_user;
+use crate::traffic::{load, post};
 
 /// JavaScript that lists the page's defects: elements that are cut off or overlap, and sections that show an error.
 const FIND_DEFECTS: &str = r#"
@@ -115,7 +117,7 @@ impl<'a> Viewer<'a> {
 #[test]
 #[ignore = "needs Chromium; run `make test-dashboard`"]
 fn dashboard_shows_denied_traffic_canary_and_failed_node() {
-    let shop = Shop::deployed(lab_with_tls());
+    let shop = Shop::deployed(lab_with_tls(), "");
     let (lab, ended) = (&shop.lab, AtomicBool::new(false));
     let viewer = Viewer::start(lab);
     thread::scope(|scope| {
@@ -132,7 +134,11 @@ fn dashboard_shows_denied_traffic_canary_and_failed_node() {
 
         viewer.browser.press(&format!("/shop_app{ENTER}"));
         viewer.wait_for(&["Recent logs", "shop_app.3"]);
-        viewer.check("service", "service?name=shop_app", &["shop_app.3", "shop_front", "proxy"]);
+        viewer.check(
+            "service",
+            "service?name=shop_app",
+            &["shop_app.3", "shop_front", "web", "CPU", "Memory"],
+        );
 
         lab.must("service update --allow-from-add app shop_cache");
         // Restart the workers so that they try to reconnect. Otherwise they would wait forever for replies on the
@@ -143,11 +149,21 @@ fn dashboard_shows_denied_traffic_canary_and_failed_node() {
 
         lab.must("service update -d --update-canary 10% --update-canary-auto --env-add NEW=1 shop_app");
         viewer.check("update", "service?name=shop_app", &["1 of 3 tasks", "failed on the new version"]);
+
+        lab.must(
+            "service create -d --name import --mode replicated-job --restart-condition none shop/app:1 false",
+        );
+        lab.must("service create -q --name api --replicas 2 -p 8081:80 mesh/whoami:1");
+        lab.must("service update -d --update-canary 50% --env-add WHOAMI_FAIL_PERCENT=100 api");
+        scope.spawn(|| lab.client(|| load(&[on(1, 8081)], 10, &ended)));
+        viewer.check("attention", "", &["job failed", "canary failing", "with unmeasured dependencies"]);
+        viewer.check("canary", "service?name=api", &["canary failing"]);
+        viewer.check("job", "service?name=import", &["failed"]);
     });
     lab.fault(&["crash", "n3"]);
     lab.wait_node_status(3, "down");
     viewer.check("failed-node", "", &["2/3", "n3"]);
-    viewer.check("nodes", "nodes", &["manager (leader)", "down", "Checked"]);
+    viewer.check("nodes", "nodes", &["manager (leader)", "down", "Checked", "CPU", "Memory", "Disk"]);
 }
 
 #[test]
@@ -193,7 +209,7 @@ fn dashboard_escapes_logs_and_renders_empty_and_large_clusters() {
     }
     lab.wait_converged();
     for port in 8080..8085 {
-        lab.client(|| crate::traffic::post(crate::ingress::on(1, port), "/", "")).unwrap();
+        lab.client(|| post(on(1, port), "/", "")).unwrap();
     }
     viewer.check("hundred", "", &["Services100", "api-40"]);
     assert_eq!(viewer.browser.run("return document.querySelectorAll('.graph .label').length"), 100);

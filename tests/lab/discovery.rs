@@ -10,9 +10,14 @@ use crate::traffic::whoami;
 
 const HOST: &str = "unix:///discovery/meshd.sock";
 
-/// Starts `program` as the service `name`, which mounts the discovery socket and does not run as root. The image has
-/// `config` in the file `/config.yml`.
-fn start_client(lab: &Lab, name: &str, (program, arguments): (&str, &str), options: &str, config: &str) {
+/// Returns the path at which `.ci/setup clients` installs Traefik.
+pub fn traefik() -> String {
+    let cache = env::var("XDG_CACHE_HOME").unwrap_or_else(|_| env::var("HOME").unwrap() + "/.cache");
+    format!("{cache}/mesh/tools/traefik/bin/traefik")
+}
+
+/// Imports the image `test/<name>:1`, which has the host's `program`, and `config` in the file `/config.yml`.
+pub fn import_program(lab: &Lab, name: &str, program: &str, config: &str) {
     let dir = tempfile::tempdir().unwrap();
     copy_program(program, &dir.path().join("root"));
     // Copy `/bin/true` to get the dynamic loader. Traefik needs the loader, but `ldd` does not list it for Traefik.
@@ -21,6 +26,11 @@ fn start_client(lab: &Lab, name: &str, (program, arguments): (&str, &str), optio
     let import =
         format!("tar -C root --mode a+rX -cf root.tar . && meshctl image import root.tar test/{name}:1");
     lab.shell(&dir, &import).ok();
+}
+
+/// Starts `program` as the service `name`, which mounts the discovery socket and does not run as root.
+fn start_client(lab: &Lab, name: &str, (program, arguments): (&str, &str), options: &str, config: &str) {
+    import_program(lab, name, program, config);
     lab.must(&format!(
         "service create -q --name {name} --network app --user 65534 --restart-condition none {options} \
          --mount type=bind,source=/run/mesh/discovery,target=/discovery,readonly test/{name}:1 {program} {arguments}"
@@ -56,13 +66,12 @@ fn task_keeps_discovery_socket_across_daemon_restart() {
 #[ignore = "needs Traefik and Prometheus; run `make test-clients`"]
 fn traefik_and_prometheus_discover_services() {
     let lab = lab_with_web("scrape");
-    let cache = env::var("XDG_CACHE_HOME").unwrap_or_else(|_| env::var("HOME").unwrap() + "/.cache");
-    let traefik = format!("{cache}/mesh/tools/traefik/bin/traefik");
+
     let config = format!(
         "global: {{checkNewVersion: false}}\nentryPoints: {{web: {{address: ':8000'}}}}\n\
          providers: {{swarm: {{endpoint: '{HOST}', exposedByDefault: false, refreshSeconds: 1}}}}\n"
     );
-    start_client(&lab, "traefik", (&traefik, "--configFile=/config.yml"), "-p 8081:8000", &config);
+    start_client(&lab, "traefik", (&traefik(), "--configFile=/config.yml"), "-p 8081:8000", &config);
     let job = |role: &str| {
         format!(
             "- {{job_name: {role}, dockerswarm_sd_configs: [{{host: '{HOST}', role: {role}, refresh_interval: 1s}}]}}\n"

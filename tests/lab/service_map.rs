@@ -163,6 +163,10 @@ fn flows_and_service_map_show_caller_and_target_names() {
         assert!(shown["Requests"].is_null(), "{shown}");
     }
     assert!(traffic(&lab, "app", "forbidden.example.com", 0)["Denied"].as_u64() >= Some(1));
+    assert!(lab.must("map db --format {{.Port}}={{.Success}}").contains("80=not measured\n"));
+    lab.wait("the map to show the open connection", || {
+        lab.must("map db --format {{.Port}}={{.Open}}").contains("80=1\n").then_some(())
+    });
     assert!(lab.must("map db --format {{.Port}}={{.P99}}").contains("80=not measured\n"));
     assert!(lab.must("map app --format {{.Target}}={{.Problems}}").contains("typo=no such name: 1\n"));
     assert!(lab.must("map --format mermaid").contains("admin"));
@@ -175,4 +179,47 @@ fn flows_and_service_map_show_caller_and_target_names() {
     let learned = lab.ctl(&["policy", "learn", "data"]);
     assert!(learned.code == 1 && learned.stdout.is_empty() && learned.stderr.contains("n2"), "{learned:?}");
     assert!(lab.must("policy learn --force data").contains("# The labels may be incomplete"));
+}
+
+#[test]
+fn map_and_vip_inspect_show_task_traffic_and_skew() {
+    let lab = lab_with_network("skew");
+    start(&lab, "web", 2, "--replicas 2");
+    let app = start(&lab, "app", 1, "");
+    lab.wait_converged();
+    inside(&lab, &app, || request_statuses(SocketAddrV4::new(vip("web"), 80), 100));
+    // Tasks are compared only after they have run for 10 s.
+    let skew = "uneven requests: 100 on web.";
+    let table = lab.wait("the map to report the skew", || {
+        thread::sleep(Duration::from_millis(500));
+        let shown = lab.ctl(&["map", "--tasks", "web"]);
+        let is_skewed = shown.stderr.contains(skew);
+        is_skewed.then_some(shown.ok())
+    });
+    let mut rows: Vec<Vec<_>> =
+        table.lines().skip(1).map(|row| row.split_whitespace().skip(1).take(3).collect()).collect();
+    rows.sort();
+    assert_eq!(rows, [["0", "0", "0"], ["100", "10", "1"]], "{table}");
+
+    let vips: Value = serde_json::from_str(&lab.must("vip inspect web")).unwrap();
+    let mut requests =
+        [0_usize, 1].map(|index| vips[0]["Backends"][index]["LastMinute"]["Requests"].as_u64());
+    requests.sort_unstable();
+    assert_eq!(requests, [Some(0), Some(100)], "{vips}");
+    assert!(vips[0]["Skew"].to_string().contains(skew), "{vips}");
+}
+
+#[test]
+fn usage_is_measured_for_nodes_and_tasks() {
+    let lab = lab_with_network("usage");
+    let web = start(&lab, "web", 2, "--limit-memory 64M");
+    let usage = lab.api(1, "/mesh/v1/usage?service=web");
+    assert_eq!(usage["Warnings"], json!([]));
+    let node = usage["Nodes"].as_array().unwrap().iter().find(|node| node["Node"] == "n2").unwrap();
+    for resource in ["Cpu", "Memory", "Disk"] {
+        assert!(node[resource]["Capacity"].as_u64() > Some(0), "{node}");
+    }
+    let task = &node["Tasks"][0];
+    assert!(task["ID"] == web.id && task["Memory"]["Used"].as_u64() > Some(0), "{node}");
+    assert_eq!(task["Memory"]["Capacity"].as_u64(), Some(64 << 20));
 }

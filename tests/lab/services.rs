@@ -139,4 +139,5 @@ fn several_services_can_be_scaled_at_once_and_tasks_can_be_rebalanced() {
         *counts.entry(task.node).or_insert(0) += 1;
     }
     assert_eq!(counts, [(1, 2), (2, 2), (3, 2)].into(), "{rebalanced:?}");
+    assert_eq!(lab.must("service rebalance --detach").lines().count(), 2, "the default is all services");
 }

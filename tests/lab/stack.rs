@@ -22,7 +22,7 @@ use crate::policy::inside;
 use crate::traffic::{Load, assert_no_failures, paced, post};
 
 const NODES: u8 = 3;
-const PORT: u16 = 8080;
+pub const PORT: u16 = 8080;
 /// Total orders per second, spread over `CLIENTS` clients.
 const RATE: u32 = 100;
 const CLIENTS: u32 = 10;
@@ -30,12 +30,21 @@ const CLIENTS: u32 = 10;
 /// timeout is long because processing orders keeps a slow machine's CPUs busy while new tasks start.
 const ROLLOUT_TIMEOUT: Duration = Duration::from_mins(5);
 /// The services whose definition depends on the variable `RELEASE` in the compose file.
-const CHANGED: [&str; 3] = ["shop_proxy", "shop_app", "shop_worker"];
+const CHANGED: [&str; 5] = ["shop_proxy", "shop_web", "shop_app", "shop_orders", "shop_worker"];
+/// The services that accept connections, with their ports.
+pub const SERVERS: [(&str, u16); 6] =
+    [("proxy", 80), ("web", 3000), ("app", 8000), ("orders", 50051), ("cache", 6379), ("db", 5432)];
+/// The command that deploys the shop without the shutdown recipes, up to the stack's name.
+pub const DEPLOY: &str = "meshctl stack deploy --detach=false -c docs/examples/stack/compose.yaml";
+/// The option that adds the shutdown recipes.
+pub const RECIPES: &str = "-c docs/examples/stack/graceful.yaml";
 /// The connections that the example shop makes.
-const USED_PAIRS: [&str; 6] = [
-    "proxy>app:8000",
+const USED_PAIRS: [&str; 8] = [
+    "proxy>web:3000",
+    "web>app:8000",
+    "app>orders:50051",
     "app>cache:6379",
-    "app>db:5432",
+    "orders>db:5432",
     "worker>cache:6379",
     "worker>db:5432",
     "worker>client:9000",
@@ -88,15 +97,20 @@ impl Shop {
     }
 
     /// Deploys the example stack in `lab`, which must have three nodes, with the commands from the documentation.
-    pub fn deployed(lab: Lab) -> Self {
-        let commands = documented_commands();
+    ///
+    /// `recipes` is [`RECIPES`] or empty.
+    pub fn deployed(lab: Lab, recipes: &str) -> Self {
+        let commands: Vec<_> = documented_commands().iter().map(|it| it.replace(RECIPES, recipes)).collect();
         Self::open(lab, &commands[deployment(&commands)])
     }
 
-    pub fn run(&self, command: &str) {
+    /// Runs `command` in a shell, asserts that it succeeds, and returns its standard error.
+    pub fn run(&self, command: &str) -> String {
         let begun = Instant::now();
-        self.lab.shell(docs::REPOSITORY, &format!("export DOCKER_HOST=$MESH_HOST\n{command}")).ok();
+        let ran = self.lab.shell(docs::REPOSITORY, &format!("export DOCKER_HOST=$MESH_HOST\n{command}"));
+        assert_eq!(ran.code, 0, "{ran:?}");
         println!("{:?} {command}", begun.elapsed());
+        ran.stderr
     }
 
     /// Sends `POST /orders` requests to the nodes in round-robin order until `stop` is set.
@@ -111,8 +125,30 @@ impl Shop {
         })
     }
 
+    /// Runs `work` while all clients place orders.
+    pub fn under_load(&self, work: impl FnOnce()) -> Vec<Load> {
+        let ended = &AtomicBool::new(false);
+        thread::scope(|scope| {
+            let stop_guard = StopOnDrop(ended);
+            let loads: Vec<_> =
+                (0..CLIENTS).map(|client| scope.spawn(move || self.order(client, ended))).collect();
+            work();
+            drop(stop_guard);
+            loads.into_iter().map(|load| load.join().unwrap()).collect()
+        })
+    }
+
+    /// Asserts that every request of `loads` has succeeded and has its row in the database.
+    pub fn assert_stored(&self, loads: &[Load]) {
+        let done = assert_no_failures(loads) as u64;
+        assert_eq!(
+            self.query_database("SELECT count(DISTINCT item) FROM orders WHERE item LIKE 'load %'"),
+            done
+        );
+    }
+
     /// Waits until the services in [`CHANGED`] have finished updating and all their tasks run `release`.
-    fn wait_released(&self, release: &str) {
+    pub fn wait_released(&self, release: &str) {
         for service in CHANGED {
             self.lab.wait_up_to(ROLLOUT_TIMEOUT, &format!("{service} to run release {release}"), || {
                 let shown = self.lab.cluster(&format!("/services/{service}"));
@@ -139,7 +175,7 @@ impl Shop {
         let path = file.path().display();
         self.run(&format!(
             "meshctl policy learn shop | tee {path} >&2
-             RELEASE=3 meshctl stack deploy --detach=false -c docs/examples/stack/compose.yaml -c {path} shop
+             RELEASE=3 {DEPLOY} {RECIPES} -c {path} shop
              meshctl swarm update --policy deny"
         ));
         self.lab.wait_converged();
@@ -150,11 +186,11 @@ impl Shop {
     fn assert_only_used_pairs_connect(&self) {
         let _other_server = self.lab.client(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 9001)).unwrap());
         let mut connected = Vec::new();
-        for caller in ["proxy", "app", "worker", "cache", "db"] {
+        for caller in ["proxy", "web", "app", "orders", "worker", "cache", "db"] {
             let task = self.lab.running(&format!("shop_{caller}")).remove(0);
-            let servers = [("proxy", 80), ("app", 8000), ("cache", 6379), ("db", 5432)];
+
             inside(&self.lab, &task, || {
-                let inside = servers.into_iter().filter(|(name, _)| *name != caller);
+                let inside = SERVERS.into_iter().filter(|(name, _)| *name != caller);
                 let inside = inside.filter_map(|(name, port)| Some((name, *addresses(name).first()?, port)));
                 for (name, address, port) in
                     inside.chain([9000, 9001].map(|port| ("client", CLIENT_ADDRESS, port)))
@@ -215,12 +251,8 @@ fn example_stack_loses_no_orders_during_updates_and_drain() {
 fn check_no_order_lost(commands: &[String]) {
     let (shop, update) =
         (Shop::open(Lab::up("stack", NODES), &commands[deployment(commands)]), deployment(commands).end);
-    let (ended, begun) = (AtomicBool::new(false), Instant::now());
-    let loads: Vec<Load> = thread::scope(|scope| {
-        let stop_guard = StopOnDrop(&ended);
-        let (shop, ended) = (&shop, &ended);
-        let loads: Vec<_> =
-            (0..CLIENTS).map(|client| scope.spawn(move || shop.order(client, ended))).collect();
+    let begun = Instant::now();
+    let loads = shop.under_load(|| {
         for release in ["2", "3"] {
             shop.run(&commands[update].replace("RELEASE=2", &format!("RELEASE={release}")));
             shop.wait_released(release);
@@ -231,12 +263,8 @@ fn check_no_order_lost(commands: &[String]) {
         shop.lab.must("service update -q --force shop_app");
         let time = Duration::from_secs(count(30, 300) as u64);
         thread::sleep(time.saturating_sub(begun.elapsed()));
-        drop(stop_guard);
-        loads.into_iter().map(|load| load.join().unwrap()).collect()
     });
-    let done = assert_no_failures(&loads) as u64;
-    println!("{done} orders in {:?}", begun.elapsed());
-    assert_eq!(shop.query_database("SELECT count(DISTINCT item) FROM orders WHERE item LIKE 'load %'"), done);
+    shop.assert_stored(&loads);
     let all = shop.query_database("SELECT count(*) FROM orders");
     shop.lab.wait_up_to(ROLLOUT_TIMEOUT, "the webhook to receive every order", || {
         (shop.notified.lock().unwrap().len() as u64 == all).then_some(())

@@ -160,3 +160,18 @@ fn stack_rollback_restores_previous_deployment_without_rerunning_jobs() {
     let again = lab.ctl(&["stack", "rollback", "shop"]);
     assert!(again.code == 1 && again.stderr.contains("no previous deployment"), "{again:?}");
 }
+
+#[test]
+fn stack_deploy_waits_for_pruned_tasks() {
+    let lab = Lab::up("prune", 1);
+    let common = "image: 'mesh/whoami:1', deploy: {update_config: {monitor: 100ms}}";
+    let deploy = |more: &str| {
+        let words = ["stack", "deploy", "--detach=false", "--prune", "-c", "-", "shop"];
+        meshctl_stdin(&lab.socket(1), &words, &format!("services:\n  web: {{{common}}}\n{more}")).ok();
+    };
+    deploy(&format!("  old: {{{common}, environment: {{WHOAMI_SHUTDOWN_DELAY: 3s}}}}"));
+    let executable = format!("/proc/{}/exe", lab.running("shop_old")[0].pid);
+    std::fs::read_link(&executable).unwrap();
+    deploy("");
+    assert!(std::fs::read_link(&executable).is_err(), "the pruned task is still running");
+}

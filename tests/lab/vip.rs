@@ -39,6 +39,28 @@ fn vip_reaches_all_replicas_over_tcp_and_udp() {
     }
 }
 
+/// Each node starts at a random backend of each VIP. The nodes agree on all five VIPs once in 60 million runs.
+#[test]
+fn first_connections_of_nodes_reach_different_tasks() {
+    let lab = Lab::up("firstcon", 3);
+    let networks = ["neta", "netb", "netc", "netd", "nete"];
+    for network in networks {
+        lab.must(&format!("network create -d overlay {network}"));
+    }
+    let attached = networks.join(" --network ");
+    lab.must(&format!("service create -q --name web --replicas 6 --network {attached} mesh/whoami:1"));
+    lab.wait_converged();
+    let tasks = lab.running("web");
+    let reached = networks.map(|network| {
+        let call = || whoami(SocketAddrV4::new(addresses(&format!("web.{network}"))[0], 80)).unwrap();
+        [1, 2, 3].map(|node| {
+            let caller = tasks.iter().find(|task| task.node == node).unwrap();
+            lab.inside_task(node, &caller.id, call)["task"].clone()
+        })
+    });
+    assert!(reached.iter().any(|ids| ids.iter().any(|id| *id != ids[0])), "{reached:?}");
+}
+
 #[test]
 fn task_reaches_itself_through_own_vip() {
     let lab = Lab::up("hairpin", 1);

@@ -71,12 +71,16 @@ fn busy_sqlite_in_docker_is_backed_up_and_restored() {
     in_docker(|| back_up_and_restore_sqlite(&Lab::up("sqlited", 1)));
 }
 
-/// Reads a control file of the cgroup of process `pid`.
-fn read_cgroup(pid: i64, file: &str) -> String {
+/// Returns the path of a control file of the cgroup of process `pid`.
+pub fn cgroup_file(pid: i64, file: &str) -> String {
     let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap();
     let group = groups.lines().find_map(|line| line.strip_prefix("0::")).unwrap();
     let files = ["", "/unified"].map(|mount| format!("/sys/fs/cgroup{mount}{group}/{file}"));
-    files.iter().find_map(|file| fs::read_to_string(file).ok()).unwrap()
+    files.into_iter().find(|file| fs::exists(file).unwrap()).unwrap()
+}
+
+fn read_cgroup(pid: i64, file: &str) -> String {
+    fs::read_to_string(cgroup_file(pid, file)).unwrap()
 }
 
 fn is_frozen(pid: i64) -> bool {

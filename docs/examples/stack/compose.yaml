@@ -1,5 +1,9 @@
-# An example shop: an nginx proxy, a Python application, Redis, PostgreSQL, and a worker that reports each order to an
-# HTTP endpoint outside the cluster. To deploy it, see "Deploy the example stack" in docs/guides/compose.md.
+# An example shop. To deploy it, see "Deploy the example stack" in docs/guides/compose.md.
+#
+#   proxy (nginx) -> web (Node.js, WebSockets) -> app (gunicorn) -> orders (gRPC) -> db (PostgreSQL)
+#
+# A job creates the database's tables. A worker, which `app` wakes up through Redis, reports each order to an HTTP
+# endpoint outside the cluster. The servers stop as their libraries do by default, unless you add graceful.yaml.
 version: "3.8"
 
 services:
@@ -17,16 +21,50 @@ services:
       replicas: 2
       update_config: {order: start-first}
 
+  web:
+    image: shop/app:${RELEASE:-1}
+    command: node web.js
+    networks: [front]
+    healthcheck:
+      test: curl -fs http://127.0.0.1:3000/health
+      interval: 2s
+      start_period: 1m
+    deploy:
+      replicas: 2
+      update_config: {order: start-first}
+
   app:
     image: shop/app:${RELEASE:-1}
     networks: [front, back]
-    secrets: [db-password]
     healthcheck:
       test: curl -fs http://127.0.0.1:8000/health
       interval: 2s
+      start_period: 1m
     deploy:
       replicas: 3
       update_config: {order: start-first}
+
+  orders:
+    image: shop/app:${RELEASE:-1}
+    command: python3 orders.py
+    networks: [back]
+    secrets: [db-password]
+    healthcheck:
+      test: [CMD, bash, -c, ": </dev/tcp/127.0.0.1/50051"]
+      interval: 2s
+      start_period: 1m
+    deploy:
+      replicas: 3
+      update_config: {order: start-first}
+
+  migrate:
+    image: shop/app:${RELEASE:-1}
+    command: python3 migrate.py
+    networks: [back]
+    secrets: [db-password]
+    deploy:
+      mode: replicated-job
+      restart_policy: {condition: none}
 
   worker:
     image: shop/app:${RELEASE:-1}
@@ -53,9 +91,6 @@ services:
     image: shop/postgres:15
     networks: [back]
     secrets: [db-password]
-    configs:
-      - source: schema
-        target: /docker-entrypoint-initdb.d/schema.sql
     environment:
       POSTGRES_PASSWORD_FILE: /run/secrets/db-password
     volumes: ["data:/var/lib/postgresql/data"]
@@ -84,5 +119,3 @@ configs:
     # Configs are immutable, so each release creates a config with a new name.
     name: nginx-${RELEASE:-1}
     file: nginx.conf
-  schema:
-    file: schema.sql

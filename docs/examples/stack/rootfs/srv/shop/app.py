@@ -1,25 +1,28 @@
-"""The shop's web application. `POST /orders` creates an order, and `GET /` returns the number of orders."""
+"""The shop's HTTP API. `POST /orders` creates an order, and `GET /` returns the number of orders."""
 
 import json
 import os
 
-from stores import cache, orders
+import grpc
+
+from stores import cache
+
+channel = grpc.insecure_channel("orders:50051")
+
+
+def call(method, **request):
+    return json.loads(channel.unary_unary(f"/shop.Orders/{method}")(json.dumps(request).encode()))
 
 
 def create_order(item):
-    with orders() as connection, connection.cursor() as cursor:
-        cursor.execute("INSERT INTO orders (item) VALUES (%s) RETURNING id", [item])
-        (order,) = cursor.fetchone()
+    created = call("Create", item=item)
     # Wake up a worker.
-    cache.lpush("new-orders", order)
-    return {"order": order}
+    cache.lpush("new-orders", created["order"])
+    return created
 
 
 def count():
-    with orders() as connection, connection.cursor() as cursor:
-        cursor.execute("SELECT count(*), count(*) FILTER (WHERE reported) FROM orders")
-        total, reported = cursor.fetchone()
-    return {"orders": total, "reported": reported, "visits": cache.incr("visits")}
+    return call("Count") | {"visits": cache.incr("visits")}
 
 
 def app(request, respond):
@@ -34,5 +37,6 @@ def app(request, respond):
         case _:
             status, body = "404 Not Found", {}
     body["release"] = os.environ["RELEASE"]
-    respond(status, [("Content-Type", "application/json")])
-    return [json.dumps(body).encode() + b"\n"]
+    content = json.dumps(body).encode() + b"\n"
+    respond(status, [("Content-Type", "application/json"), ("Content-Length", str(len(content)))])
+    return [content]

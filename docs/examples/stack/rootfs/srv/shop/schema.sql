@@ -1,6 +1,6 @@
-CREATE TABLE orders (
+CREATE TABLE IF NOT EXISTS orders (
     id bigserial PRIMARY KEY,
     item text NOT NULL,
     reported boolean NOT NULL DEFAULT false
 );
-CREATE INDEX orders_unreported ON orders (id) WHERE NOT reported;
+CREATE INDEX IF NOT EXISTS orders_unreported ON orders (id) WHERE NOT reported;

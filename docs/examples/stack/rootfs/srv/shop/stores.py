@@ -9,7 +9,7 @@ from redis.backoff import ExponentialBackoff
 from redis.exceptions import ConnectionError
 from redis.retry import Retry
 
-PASSWORD = Path("/run/secrets/db-password").read_text().strip()
+PASSWORD = Path("/run/secrets/db-password")
 
 # Reconnect when the Redis task is replaced, for example because its node is drained.
 cache = Redis("cache", retry=Retry(ExponentialBackoff(cap=1, base=0.05), 5), retry_on_error=[ConnectionError])
@@ -20,5 +20,5 @@ _thread = threading.local()
 def orders():
     """Returns the calling thread's PostgreSQL connection. A `with` block on the connection is one transaction."""
     if getattr(_thread, "connection", None) is None or _thread.connection.closed:
-        _thread.connection = psycopg2.connect(host="db", user="postgres", password=PASSWORD)
+        _thread.connection = psycopg2.connect(host="db", user="postgres", password=PASSWORD.read_text().strip())
     return _thread.connection

@@ -33,7 +33,7 @@ while True:
         # Wait for a new order. The list is only a wake-up signal: the orders are read from PostgreSQL.
         cache.brpop("new-orders", timeout=5)
         cache.delete("new-orders")
-    except (psycopg2.OperationalError, redis.ConnectionError):
+    except (psycopg2.Error, redis.ConnectionError):
         # The services of a stack start in any order.
         print("waiting for PostgreSQL and Redis", flush=True)
         time.sleep(1)
