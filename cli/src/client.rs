@@ -246,6 +246,11 @@ impl Client {
         self.list("/services?status=true&", filters).await
     }
 
+    /// Lists services with their task counts and the reasons why they do not converge.
+    pub async fn services_with_obstacles(&self, filters: &Filters) -> Result<Vec<Service>, CliError> {
+        self.list("/services?status=true&obstacles=true&", filters).await
+    }
+
     /// Sends `GET /services/ID`.
     pub async fn service(&self, reference: &str) -> Result<Service, CliError> {
         self.http.get(&format!("/services/{}", percent_encode(reference))).await

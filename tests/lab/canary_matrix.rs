@@ -26,7 +26,7 @@ const SERVER: &str = "
     require('http').createServer((request, response) => {
         if (request.url == '/health') return response.end();
         if (mode == 'hanging' && count++ % 2) return;
-        response.statusCode = mode == 'missing' ? 404 : mode == 'errors' && Math.random() < 0.2 ? 500 : 200;
+        response.statusCode = mode == 'missing' ? 404 : mode == 'errors' && count++ % 5 == 2 ? 500 : 200;
         setTimeout(() => response.end(mode ? 'version=new' : 'version=old'), mode == 'slow' ? 100 : 10);
     }).listen(3000);";
 
@@ -136,6 +136,7 @@ impl Cell<'_> {
         if *release == "good" {
             assert!(state == "completed", "{status}");
         } else {
+            assert!(*release != "errors" || state == "rollback_completed", "{status}");
             self.watch();
             let [old, new, other] = self.watch();
             assert!(

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use clap::Args;
 use jiff::Timestamp;
 use mesh_api::engine::filter::Filters;
-use mesh_api::engine::service::Service;
+use mesh_api::engine::service::{Obstacle, Service};
 use mesh_api::engine::task::Task;
 
 use crate::client::Client;
@@ -178,8 +178,13 @@ fn row(task: &Task, name: String, names: &Names, no_trunc: bool, now: Timestamp)
     )
 }
 
-/// Formats the canary analysis of the service's latest update as one line. Returns `None` if there is no analysis.
-pub fn canary_note(service: &Service) -> Option<String> {
+/// Formats the dependency that blocks the service, or else the canary analysis of its latest update, as one line.
+/// Returns `None` if there is neither.
+pub fn release_note(service: &Service) -> Option<String> {
+    if let Some(Obstacle::Dependency { service: dependency, condition, message, .. }) = &service.obstacle {
+        let cause = message.clone().unwrap_or_else(|| format!("is not {condition} yet"));
+        return Some(format!("New tasks of {} wait for {dependency}, which {cause}", service.spec.name));
+    }
     let analysis = &service.update_status.as_ref()?.canary_analysis;
     (!analysis.is_empty()).then(|| format!("Canary analysis of {} {analysis}", service.spec.name))
 }

@@ -3,7 +3,7 @@
 use clap::Args;
 
 use crate::client::Client;
-use crate::commands::task_list::{TaskArgs, canary_note, list_tasks};
+use crate::commands::task_list::{TaskArgs, list_tasks, release_note};
 use crate::error::CliError;
 use crate::output::Output;
 
@@ -20,7 +20,7 @@ pub struct PsArgs {
     tasks: TaskArgs,
 }
 
-/// Lists the tasks of the services, then prints any canary analysis results to standard error. If a service does not
+/// Lists the tasks of the services, then prints notes on their releases to standard error. If a service does not
 /// exist, prints an error, continues and fails at the end.
 pub async fn run(args: &PsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let mut filters = args.tasks.filters(client).await?;
@@ -29,7 +29,7 @@ pub async fn run(args: &PsArgs, client: &Client, output: &mut Output) -> Result<
         match client.service(name).await {
             Ok(service) => {
                 filters.add("service", &service.id);
-                notes.extend(canary_note(&service));
+                notes.extend(release_note(&service));
             }
             Err(error) if error.is_not_found() => {
                 output.note(&error.or_no_such("service", name).to_string());

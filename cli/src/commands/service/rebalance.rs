@@ -3,7 +3,6 @@
 use clap::Args;
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::service::Service;
-use mesh_api::percent_encode;
 
 use super::flags::WaitFlags;
 use super::wait::{ServiceChange, Waiter};
@@ -33,13 +32,11 @@ pub async fn run(args: &RebalanceArgs, client: &Client, output: &mut Output) -> 
     if names.is_empty() {
         let mut replicated = Filters::default();
         replicated.add("mode", "replicated");
-        let services: Vec<Service> = client
-            .http()
-            .get(&format!("/services?status=true&filters={}", percent_encode(&replicated.to_json())))
-            .await?;
-        for Service { spec, service_status, .. } in services {
+        for Service { spec, service_status, update_status, .. } in client.services(&replicated).await? {
             // The command would wait for ever for a service that cannot converge.
-            if service_status.is_some_and(|it| it.running_tasks < it.desired_tasks) {
+            if update_status.is_some_and(|it| !it.state.ends_with("completed")) {
+                output.note(&format!("skipping {}: its update is not finished", spec.name));
+            } else if service_status.is_some_and(|it| it.running_tasks < it.desired_tasks) {
                 output.note(&format!("skipping {}: not all its tasks are running", spec.name));
             } else {
                 names.push(spec.name);

@@ -38,7 +38,7 @@ pub struct ServiceChange<'a> {
     /// The service's update status from before the change. It prevents the failure of an earlier update from being
     /// reported as a failure of this change.
     pub previous_update: Option<&'a UpdateStatus>,
-    /// The service's version before the change.
+    /// A store index from before the change. Tasks that were killed up to this index are not reported.
     pub previous_version: u64,
     /// Whether the change is a rollback.
     pub rollback: bool,
@@ -56,7 +56,7 @@ impl<'a> ServiceChange<'a> {
     pub fn of(before: &'a Service, name: &'a str) -> Self {
         Self {
             previous_update: before.update_status.as_ref(),
-            previous_version: before.version.index,
+            previous_version: before.version.index.max(before.last_kill_index),
             ..Self::new(&before.id, name)
         }
     }
@@ -132,24 +132,30 @@ async fn wait_complete(
     .await;
     progress.finish(output);
     for task in state.killed(change.previous_version) {
-        output.note(&format!(
-            "warning: task {} was {}; make it close its connections and exit on its stop signal",
-            short_task_name(&task.name),
-            task.status.err
-        ));
+        let (name, error) = (short_task_name(&task.name), &task.status.err);
+        output.note(&format!("warning: task {name} was {error}; {}", kill_advice(error)));
     }
     completion
+}
+
+/// Returns the advice for a task that was killed with the message `error`.
+fn kill_advice(error: &str) -> &'static str {
+    if error.ends_with(" 0 open connections") {
+        "it did not exit on its stop signal, so handle the signal or use --init (`init: true` in a Compose file)"
+    } else {
+        "make it close its connections and exit on its stop signal"
+    }
 }
 
 /// Fails if the service waits for a dependency that cannot become ready.
 fn check_dependency(state: &WatchState, failed_services: &[String]) -> Result<(), CliError> {
     match state.service().and_then(|service| service.obstacle.as_ref()) {
-        Some(Obstacle::Dependency { service, failed, .. })
+        Some(Obstacle::Dependency { service, failed, message, .. })
             if *failed || failed_services.contains(service) =>
         {
             Err(CliError::Failed(format!(
-                "dependency {service} has failed, is held, was rolled back or does not exist; existing tasks keep \
-                 running, and new tasks start when {service} is ready"
+                "dependency {service} {}; existing tasks keep running, and new tasks start when {service} is ready",
+                message.as_deref().unwrap_or("is not ready")
             )))
         }
         _ => Ok(()),
@@ -216,4 +222,21 @@ fn apply_event(
 
 fn watch_path(change: &ServiceChange<'_>) -> String {
     format!("/mesh/v1/watch?kinds=service,task&service={}", percent_encode(change.id))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn change_starts_after_earlier_kills() {
+        let before = Service { last_kill_index: 9, ..Service::default() };
+        assert_eq!(ServiceChange::of(&before, "web").previous_version, 9);
+    }
+
+    #[test]
+    fn kill_without_connections_suggests_init() {
+        assert!(kill_advice("killed after the grace period with 0 open connections").contains("--init"));
+        assert!(!kill_advice("killed after the grace period with 10 open connections").contains("--init"));
+    }
 }

@@ -4,7 +4,7 @@ use clap::{Args, ValueEnum};
 use mesh_api::engine::content::{ConfigReference, ContentSpec, SecretReference};
 use mesh_api::engine::service::{Service, ServiceSpec};
 use mesh_api::policy::unknown_caller_warning;
-use mesh_compose::ResolveImage;
+use mesh_compose::{NAMESPACE_LABEL, ResolveImage};
 
 use super::directories;
 use super::plan::{Deployment, StackFlags, keep_image};
@@ -129,7 +129,13 @@ pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Res
     // When waiting for the services, keep monitoring their tasks after they have started, as Docker does. A task that
     // exits soon after starting is then reported as a failure.
     let flags = WaitFlags { detach: args.detach, quiet: args.quiet, monitor: true };
-    wait_for_services(&awaited, flags, client, output).await?;
+    if let Err(error) = wait_for_services(&awaited, flags, client, output).await {
+        if let Some(name) = existing.values().find_map(|it| it.spec.labels.get(NAMESPACE_LABEL)) {
+            output
+                .note(&format!("To return to the previous deployment, run `meshctl stack rollback {name}`."));
+        }
+        return Err(error);
+    }
     if removal == RemovalOutcome::Failed {
         return Err(CliError::Failed(
             "the stack was deployed, but some services could not be pruned".to_owned(),

@@ -5,7 +5,7 @@ use mesh_api::engine::filter::Filters;
 
 use super::name::{stack_name, with_stack};
 use crate::client::Client;
-use crate::commands::task_list::{TaskArgs, canary_note, show_tasks};
+use crate::commands::task_list::{TaskArgs, release_note, show_tasks};
 use crate::error::CliError;
 use crate::output::Output;
 
@@ -22,7 +22,7 @@ pub struct PsArgs {
     tasks: TaskArgs,
 }
 
-/// Lists the tasks of the stack's services, then prints any canary analysis results to standard error.
+/// Lists the tasks of the stack's services, then prints notes on their releases to standard error.
 pub async fn run(args: &PsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let filters = with_stack(args.tasks.filters(client).await?, &args.stack);
     let tasks = client.tasks(&filters).await?;
@@ -30,7 +30,7 @@ pub async fn run(args: &PsArgs, client: &Client, output: &mut Output) -> Result<
         return Err(CliError::Failed(format!("nothing found in stack: {}", args.stack)));
     }
     show_tasks(tasks, &args.tasks, client, output).await?;
-    let services = client.services(&with_stack(Filters::default(), &args.stack)).await?;
-    services.iter().filter_map(canary_note).for_each(|note| output.note(&note));
+    let services = client.services_with_obstacles(&with_stack(Filters::default(), &args.stack)).await?;
+    services.iter().filter_map(release_note).for_each(|note| output.note(&note));
     Ok(())
 }

@@ -238,14 +238,16 @@ pub fn show(service: &Service, store: &Store) -> WireService {
         job_status: service.job.map(service_status::show_job),
         rebalance: service.rebalance.as_ref().map(service_status::show_rebalance),
         obstacle: None,
+        last_kill_index: 0,
     }
 }
 
 /// Returns the reason why `service` cannot reach its desired state, if any, in its API representation.
 pub fn show_obstacle(service: &Service, store: &Store) -> Option<WireObstacle> {
-    let dependency = |Dependency { service, condition }, failed| WireObstacle::Dependency {
-        service,
-        condition: condition.to_string(),
+    let dependency = |awaited: Dependency, failed| WireObstacle::Dependency {
+        message: store.dependency_cause(service, &awaited),
+        condition: awaited.condition.to_string(),
+        service: awaited.service,
         failed,
     };
     Some(match store.obstacle(service)? {

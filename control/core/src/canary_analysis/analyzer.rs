@@ -24,6 +24,9 @@ const RESULT_TIMEOUT: Duration = Duration::from_mins(5);
 /// none. They are then discarded, because requests that are far apart in time are not comparable.
 const PAIRING_ROUNDS: u32 = 8;
 
+/// Number of rounds without a request after which the canary counts as having lost its callers.
+const IDLE_ROUNDS: u32 = 5;
+
 /// Time for which the old version is watched after it has taken over the canary's connections.
 const CONFIRMATION: Duration = Duration::from_secs(5);
 /// Maximum number of times that a withdrawn canary returns. Each withdrawal resets connections.
@@ -59,6 +62,8 @@ struct Trial {
     clients: BTreeMap<u64, [Outcomes; 2]>,
     /// The canary's outcomes in its first rounds with traffic.
     rounds: Vec<Outcomes>,
+    /// The number of rounds since the last request to the canary.
+    idle_rounds: u32,
     total: Traffic,
     /// The HTTP requests that are waiting now, on the canary and on the old version, by client group.
     waiting: BTreeMap<u64, [u64; 2]>,
@@ -128,7 +133,10 @@ impl Analyzer {
         let ([_, client_errors, latency], hanging) = (self.trial.windows.records, self.hanging(None));
         let is_clear =
             client_errors.is_clear() && latency.is_clear() && hanging.excess() <= hanging.expected.ceil();
-        if is_warm && is_clear && evidence.is_as_good() {
+        // One client could hide the failures of the others, by making its own requests to the old version fail.
+        let is_masked =
+            self.trial.failures_of_others().any(|it| it.is_significant() && it.exceeds(Symptom::Failures));
+        if is_warm && is_clear && !is_masked && evidence.is_as_good() {
             Verdict::Passed
         } else if is_starved {
             self.analysis.finding = self.trial.starvation();
@@ -160,7 +168,9 @@ impl Analyzer {
         let mut failures = Tally::new((canary.requests, canary.failed), (baseline.requests, baseline.failed));
         // Both versions may have begun to fail at once, which shows when the open window has been judged.
         failures.expected = failures.expected.max(self.analysis.evidence.expected_failures as f64 / SCALE);
-        if self.trial.windows.tally(Symptom::Failures, |it| &it.canary).affected != 0 {
+        if self.trial.idle_rounds < IDLE_ROUNDS
+            || self.trial.windows.tally(Symptom::Failures, |it| &it.canary).affected != 0
+        {
             return None;
         }
         let has_lost_callers = self.trial.starvation() == Some(Finding::KeptConnections);
@@ -198,21 +208,9 @@ impl Analyzer {
 
     /// Returns whether the canary's failures stand out even without any one outside client, if the service has many.
     fn is_corroborated(&self) -> bool {
-        let without = |client: Option<u64>| {
-            let [mut canary, mut baseline] = [Outcomes::default(); 2];
-            for (_, [own, other]) in self.trial.clients.iter().filter(|(it, _)| Some(**it) != client) {
-                canary.add(*own);
-                baseline.add(*other);
-            }
-            Tally::new(
-                (canary.requests, canary.failed),
-                (baseline.requests, baseline.failed.saturating_mul(2)),
-            )
-        };
-        let mut outside = self.trial.clients.keys().filter(|client| **client != 0);
-        without(None).affected >= FAILED_CONNECTIONS_MIN
+        self.trial.failures(None).affected >= FAILED_CONNECTIONS_MIN
             && (self.sampler.source_count() < MANY_SOURCES
-                || outside.all(|it| without(Some(*it)).is_significant()))
+                || self.trial.failures_of_others().all(Tally::is_significant))
     }
 
     /// Watches whether the symptom of a withdrawn canary follows its connections to the old version.
@@ -278,6 +276,7 @@ impl Trial {
         }
         self.waiting =
             http.into_iter().map(|(client, it)| (client, [it.canary.waiting, it.baseline.waiting])).collect();
+        self.idle_rounds = if round[0].requests == 0 { self.idle_rounds.saturating_add(1) } else { 0 };
         evidence.canary.add(round[0]);
         evidence.baseline.add(round[1]);
         if round[0].requests != 0 && self.rounds.len() < STEADY_ROUNDS_MAX {
@@ -291,6 +290,21 @@ impl Trial {
             *rounds += 1;
             !is_complete && canary.requests.max(baseline.requests) != 0 && *rounds < PAIRING_ROUNDS
         });
+    }
+
+    /// Compares the canary's failures with twice the old version's, ignoring the client group `without`.
+    fn failures(&self, without: Option<u64>) -> Tally {
+        let [mut canary, mut baseline] = [Outcomes::default(); 2];
+        for (_, [own, other]) in self.clients.iter().filter(|(it, _)| Some(**it) != without) {
+            canary.add(*own);
+            baseline.add(*other);
+        }
+        Tally::new((canary.requests, canary.failed), (baseline.requests, baseline.failed.saturating_mul(2)))
+    }
+
+    /// Returns, for each group of outside clients, the failures of all other callers.
+    fn failures_of_others(&self) -> impl Iterator<Item = Tally> {
+        self.clients.keys().filter(|client| **client != 0).map(|client| self.failures(Some(*client)))
     }
 
     /// Returns whether the canary has failed at the same rate from its first request to its last, within three standard

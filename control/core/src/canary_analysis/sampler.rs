@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh_traffic::{Counts, Edge, VersionReport};
+use mesh_traffic::{Counts, Edge, Party, VersionReport};
 
 use super::Outcomes;
 use crate::id::NodeId;
@@ -46,7 +46,11 @@ impl Sampler {
         let previous = std::mem::take(&mut self.0);
         for (node, reports) in round {
             let totals = self.0.entry(node).or_default();
-            for VersionReport { edge, version, client, counts } in reports {
+            for VersionReport { edge, version, client, mut counts } in reports {
+                // Anyone can send SYNs with a spoofed source and a wrong checksum, which no task answers.
+                if edge.caller == Party::Outside {
+                    counts.unanswered = 0;
+                }
                 totals.entry(((edge, client), version)).or_default().add(&counts);
             }
         }

@@ -26,14 +26,27 @@ pub fn record_deployment(store: &Store, transaction: &mut Transaction, deploymen
         old => old.map(|old| Box::new(old.spec.clone())),
     };
     let began = deployment.min(store.index());
-    // Deploying the same files again must not separate the unreleased services from the rest of their deployment.
-    let is_repeated =
-        store.service(service.id).is_some_and(|old| old.spec == service.spec && old.release.edited_at == 0)
-            && store.services().all(|it| it.release.deployment != began);
+    let retries = store.service(service.id).and_then(|old| failed_deployment(store, old));
     let release = &mut Arc::make_mut(service).release;
-    let deployment = if is_repeated { release.deployment } else { began };
     let awaits_since = release.awaits_since.map(|_| began);
-    *release = Release { deployment, before, edited_at: 0, awaits_since, ..*release };
+    *release = Release {
+        deployment: began,
+        before,
+        edited_at: 0,
+        amended_at: None,
+        awaits_since,
+        retries,
+        ..*release
+    };
+}
+
+/// Returns the deployment that has failed to release `service`, skipping deployments that were only further attempts.
+fn failed_deployment(store: &Store, service: &Service) -> Option<u64> {
+    let Release { deployment, retries, rolled_back_at, ref before, .. } = service.release;
+    let has_failed = is_unreleased(store, service) || (rolled_back_at > deployment && before.is_some());
+    let mut members = store.services().filter(|it| it.release.deployment == deployment);
+    has_failed
+        .then(|| retries.filter(|_| members.all(|it| it.release.retries.is_some())).unwrap_or(deployment))
 }
 
 /// The outcome of [`rollback_stack`].
@@ -54,20 +67,26 @@ pub fn rollback_stack(
     services: &[&Arc<Service>],
     now: Timestamp,
 ) -> Result<(StackRollback, Transaction), Refusal> {
-    let refuse = |reason: &str| {
-        Refusal::invalid(
-            "stack",
-            format!("{reason}; deploy the previous files, or use `meshctl service rollback`"),
-        )
-    };
-    let last = services.iter().map(|it| it.release.deployment).max().unwrap_or(0);
-    let deployed = || services.iter().filter(|it| it.release.deployment == last);
+    let refuse = |reason: &str| Refusal::invalid("stack", reason);
+    let latest = |before| services.iter().map(|it| it.release.deployment).filter(|it| *it < before).max();
+    let last = latest(u64::MAX).unwrap_or(0);
+    // A deployment that only tried the failed services again is undone together with the first attempt.
+    let attempts = services.iter().filter(|it| it.release.deployment == last).map(|it| it.release.retries);
+    let retried = attempts.map(|it| it.unwrap_or(last)).max();
+    let first = retried.filter(|_| retried == latest(last)).unwrap_or(last);
+    let deployed = || services.iter().filter(|it| it.release.deployment >= first);
     if deployed().all(|it| it.release.before.is_none()) {
-        return Err(refuse("no previous deployment is recorded"));
+        return Err(refuse(
+            "no previous deployment is recorded; the last deployment may already be undone. To return to an \
+             earlier version, deploy its files",
+        ));
     }
-    if let Some(edited) = services.iter().find(|it| it.release.edited_at > last && !it.spec.mode.is_job()) {
+    if let Some(edited) = services.iter().find(|it| it.release.edited_at > first && !it.spec.mode.is_job()) {
         let name = &edited.spec.name;
-        return Err(refuse(&format!("service {name} was changed after the last `meshctl stack deploy`")));
+        return Err(refuse(&format!(
+            "service {name} was changed after the last `meshctl stack deploy`; deploy the previous files, or use \
+             `meshctl service rollback`"
+        )));
     }
     let (mut outcome, mut writes, mut next) = (StackRollback::default(), Vec::new(), store.clone());
     for old in deployed() {
@@ -83,12 +102,17 @@ pub fn rollback_stack(
                 outcome
                     .notes
                     .extend(rollback_warnings(&service).iter().map(|warning| format!("{name}: {warning}")));
-                service = rolled_back(&next, &service, "stack rolled back", now)?;
+                service = rolled_back(&next, &service, "stack rollback requested", now)?;
                 service.previous_spec = Some(Box::new(old.spec.clone()));
                 if let ServiceMode::Replicated { replicas } = service.spec.mode
                     && service.spec.mode != old.spec.mode
                 {
                     outcome.notes.push(format!("{name} is scaled back to {replicas}"));
+                }
+                if old.release.amended_at.is_some() {
+                    outcome
+                        .notes
+                        .push(format!("{name} also loses the changes that were made after the deployment"));
                 }
                 for write in volume_scope::declare(&next, &service)? {
                     writes.extend((!writes.contains(&write)).then_some(write));

@@ -28,4 +28,10 @@ pub struct Release {
     /// The rollback that restored the current spec.
     #[n(4)]
     pub rolled_back_at: u64,
+    /// The earlier deployment that failed to release the service, if `deployment` is another attempt.
+    #[n(5)]
+    pub retries: Option<u64>,
+    /// The last change, other than of the tasks, that was not part of a stack deployment.
+    #[n(6)]
+    pub amended_at: Option<u64>,
 }

@@ -104,8 +104,10 @@ pub(super) fn with_held_message(
     };
     let analysis = if service.has_automatic_canary() { "analysis held: " } else { "" };
     let message = format!(
-        "{HELD_MESSAGE_PREFIX}{analysis}{detail}; to continue the update, remove the label {} (--update-canary off)",
-        label::UPDATE_CANARY
+        "{HELD_MESSAGE_PREFIX}{analysis}{detail}; to continue the update, remove the label {} with \
+         `meshctl service update --update-canary off {}`",
+        label::UPDATE_CANARY,
+        service.spec.name
     );
     let update =
         service.update.clone().filter(|it| it.state == UpdateState::Updating && it.message != message)?;
@@ -121,9 +123,10 @@ pub(crate) fn with_analysis(store: &Store, service: &Service, analysis: Analysis
         Verdict::Running | Verdict::Passed => IN_PROGRESS.clone_into(&mut update.message),
         Verdict::TooLittleTraffic | Verdict::Inconclusive => {
             update.message = format!(
-                "{HELD_MESSAGE_PREFIX}analysis {analysis}. {}, finish the update with --update-canary off, or roll \
-                 it back",
-                analysis.advice()
+                "{HELD_MESSAGE_PREFIX}analysis {analysis}. {}, finish the update with \
+                 `meshctl service update --update-canary off {}`, or roll it back",
+                analysis.advice(),
+                service.spec.name
             );
         }
         Verdict::Failed => {

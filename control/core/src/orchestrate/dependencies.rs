@@ -52,11 +52,15 @@ pub(super) fn was_rolled_back(dependent: &Service, dependency: &Service) -> bool
     dependent.release.awaits_since.is_some_and(|since| dependency.release.rolled_back_at > since)
 }
 
+/// Returns whether `dependent` must wait for an update of `dependency`, which can be rolled back until it completes.
+pub(super) fn awaits_update(dependent: &Service, dependency: &Service) -> bool {
+    matches!(state(dependency), Some(UpdateState::Updating | UpdateState::Paused))
+        && dependent.release.awaits_since.is_some()
+}
+
 fn is_ready(store: &Store, dependent: &Service, dependency: &Dependency) -> bool {
     let Some(service) = store.service_by_name(dependency.service.as_str()) else { return false };
-    // An update can be rolled back until it has completed.
-    let is_undecided = matches!(state(service), Some(UpdateState::Updating | UpdateState::Paused));
-    if (is_undecided && dependent.release.awaits_since.is_some()) || was_rolled_back(dependent, service) {
+    if awaits_update(dependent, service) || was_rolled_back(dependent, service) {
         return false;
     }
     let mut tasks = current_tasks(store, service);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::dependencies::{awaited, current_tasks, was_rolled_back};
+use super::dependencies::{awaited, awaits_update, current_tasks, was_rolled_back};
 use super::restart_policy::allows_at;
 use super::slot::Slot;
 use super::update_status::{is_paused, is_updating};
@@ -30,10 +30,7 @@ impl Store {
     /// in proportion to the number of tasks of the service and its dependencies.
     pub fn obstacle<'a>(&'a self, service: &'a Service) -> Option<Obstacle<'a>> {
         if let Some(dependency) = awaited(self, service) {
-            let found = self.service_by_name(dependency.service.as_str());
-            let has_failed =
-                found.is_none_or(|found| self.is_stuck(found) || was_rolled_back(service, found));
-            return Some(if has_failed {
+            return Some(if self.dependency_failure(service, &dependency).is_some() {
                 Obstacle::DependencyFailed(dependency)
             } else {
                 Obstacle::Waiting(dependency)
@@ -67,18 +64,43 @@ impl Store {
         given_up.map(|task| Task { restarts: Vec::new(), ..task.clone() }).collect()
     }
 
-    /// Returns whether `service` needs user intervention to become ready. Call this only if another service is still
-    /// waiting for `service` as a dependency.
-    fn is_stuck(&self, service: &Service) -> bool {
+    /// Describes why `dependent` still waits for `dependency`, as a phrase that follows the dependency's name. Returns
+    /// `None` if the dependency's tasks only have to reach the required condition.
+    pub fn dependency_cause(&self, dependent: &Service, dependency: &Dependency) -> Option<String> {
+        if let Some(failure) = self.dependency_failure(dependent, dependency) {
+            return Some(failure.to_owned());
+        }
+        let service = self.service_by_name(dependency.service.as_str())?;
+        if let Some(next) = awaited(self, service) {
+            return Some(format!("is waiting for its own dependency {}", next.service));
+        }
+        let step = if service.running_analysis().is_some() { "canary analysis" } else { "update" };
+        awaits_update(dependent, service).then(|| format!("has not finished its {step}"))
+    }
+
+    /// Returns the reason why `dependency` needs user intervention to become ready, if any. Call this only if
+    /// `dependent` is still waiting for `dependency`.
+    fn dependency_failure(&self, dependent: &Service, dependency: &Dependency) -> Option<&'static str> {
+        let Some(service) = self.service_by_name(dependency.service.as_str()) else {
+            return Some("does not exist");
+        };
         let mut tasks = current_tasks(self, service).peekable();
         let has_exited = !service.spec.mode.is_job()
             && tasks.peek().is_some()
             && tasks.all(|task| task.status.state == TaskState::Complete && self.is_last(service, task));
-        has_exited
-            || is_paused(service)
-            || service.update.as_ref().is_some_and(UpdateStatus::is_held)
-            || self.failed_task(service).is_some()
-            || self.has_no_node(service)
+        if was_rolled_back(dependent, service) {
+            Some("was rolled back")
+        } else if is_paused(service) {
+            Some("has a paused update")
+        } else if service.update.as_ref().is_some_and(UpdateStatus::is_held) {
+            Some("has a held canary")
+        } else if self.failed_task(service).is_some() {
+            Some("has failed")
+        } else if has_exited {
+            Some("has exited")
+        } else {
+            self.has_no_node(service).then_some("has no eligible node")
+        }
     }
 
     /// Returns whether `task`, which has ended, has no replacement and will not get one under the restart policy.

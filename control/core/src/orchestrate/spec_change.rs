@@ -44,12 +44,17 @@ pub(crate) fn updated(
 fn record_release(store: &Store, old: &Service, new: &mut Service) {
     if new.spec_version == old.spec_version {
         new.release.awaits_since.take_if(|_| dependencies::has_begun(store, old));
+        if new.spec != old.spec {
+            new.release.amended_at = Some(store.index() + 1);
+        }
         return;
     }
-    // A forced restart is not the version that the dependents wait for.
+    // A forced restart is not the version that the dependents wait for, and does not end the service's own wait.
     let restarted = TaskSpec { force_update: new.spec.task.force_update, ..old.spec.task.clone() };
     if !restarted.is_equivalent(&new.spec.task) {
         (new.release.edited_at, new.release.rolled_back_at) = (store.index() + 1, 0);
+    } else if !dependencies::are_ready(store, old) {
+        return;
     }
     new.release.awaits_since = Some(store.index());
 }

@@ -29,6 +29,10 @@ fn as_set<T: minicbor::Encode<()> + PartialEq>(items: &mut Vec<T>) {
     items.dedup();
 }
 
+/// The names of the signals from number 1 (`signal(7)`).
+const SIGNALS: &str = "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP TSTP \
+                       TTIN TTOU URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS";
+
 fn canonicalize_container(container: &mut ContainerSpec) {
     let image = container.image.strip_prefix("docker.io/").unwrap_or(&container.image);
     container.image =
@@ -36,7 +40,9 @@ fn canonicalize_container(container: &mut ContainerSpec) {
     container.labels = container.user_labels();
     container.stop_grace_period = Some(container.stop_grace());
     if let Some(signal) = &mut container.stop_signal {
-        *signal = signal.to_ascii_uppercase().replacen("SIG", "", 1);
+        let name =
+            signal.parse().ok().and_then(|number: usize| SIGNALS.split(' ').nth(number.checked_sub(1)?));
+        *signal = name.unwrap_or(signal).to_ascii_uppercase().replacen("SIG", "", 1);
     }
     // The order matters only among entries with the same name, so these sorts are stable.
     container.env.sort_by(|one, other| one.split('=').next().cmp(&other.split('=').next()));

@@ -52,8 +52,11 @@ pub fn service_progress(
                 completion: Some(Completion::NoEligibleNode),
             });
         }
-        Some(Obstacle::Dependency { service, condition, .. }) if progress.completion.is_none() => {
-            progress.view.summary.push(format!("dependency: waiting until {service} is {condition}"));
+        Some(Obstacle::Dependency { service, condition, message, .. }) if progress.completion.is_none() => {
+            progress.view.summary.push(match message {
+                Some(cause) => format!("dependency: {service} {cause}"),
+                None => format!("dependency: waiting until {service} is {condition}"),
+            });
         }
         _ => {}
     }

@@ -45,7 +45,7 @@ const RESPONSE_MAX: usize = 16 << 20;
 const NAME_MAX: usize = 2048;
 
 /// The limit on concurrent cluster-wide queries. It bounds the memory that the nodes' responses occupy.
-pub(super) static QUERIES: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(8);
+static QUERIES: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(8);
 
 /// The leader's request for a node's traffic metrics.
 #[derive(Debug, Serialize, Deserialize)]

@@ -13,7 +13,7 @@ use mesh_rpc::proto::Document;
 use mesh_runtime::Runtime;
 use tokio::time::{sleep, timeout};
 
-use super::traffic::{NODE_TIMEOUT, QUERIES};
+use super::traffic::NODE_TIMEOUT;
 use crate::cluster::ClusterApi;
 use crate::cluster::nodes::{NodeError, decode};
 use crate::error::ApiError;
@@ -23,6 +23,8 @@ use crate::http::extract::Params;
 const PERIOD: Duration = Duration::from_millis(500);
 /// Maximum number of tasks that one node measures for one request.
 const TASKS_MAX: usize = 50;
+/// Limits the concurrent measurements. They are slow, so they must not share the permits of other queries.
+static MEASUREMENTS: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(8);
 
 /// Handles `GET /mesh/v1/usage`.
 ///
@@ -33,7 +35,7 @@ pub(crate) async fn of_cluster(
     State(api): State<ClusterApi>,
     params: Params,
 ) -> Result<Json<ClusterUsage>, ApiError> {
-    let (store, _permit) = (api.cluster.manager()?.read().await?, QUERIES.acquire().await);
+    let (store, _permit) = (api.cluster.manager()?.read().await?, MEASUREMENTS.acquire().await);
     let service = Some(params.text("service")).filter(|name| !name.is_empty());
     let service =
         service.map(|name| store.find_service(name)).transpose().map_err(Refusal::from)?.map(|it| it.id);

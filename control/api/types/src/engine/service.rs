@@ -43,9 +43,13 @@ pub struct Service {
     #[serde(skip_serializing_if = "blank")]
     pub rebalance: Option<Rebalance>,
     /// The reason why the service does not converge. This field is an extension to the Docker API. A watch of a single
-    /// service reports any kind of reason, `GET /services/ID` reports only `Dependency`, and lists omit the field.
+    /// service reports any kind of reason, `GET /services/ID` reports only `Dependency`, and lists need `obstacles=true`.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "known_obstacle")]
     pub obstacle: Option<Obstacle>,
+    /// The highest version of the service's tasks that had to be killed, or 0 if there are none. This field is an
+    /// extension to the Docker API. Only `GET /services/ID` and lists with `status=true` report it.
+    #[serde(skip_serializing_if = "blank")]
+    pub last_kill_index: u64,
 }
 
 /// A reason why a service cannot reach its desired state.
@@ -58,8 +62,12 @@ pub enum Obstacle {
         service: String,
         /// The state that the dependency must reach: `started`, `healthy` or `completed`.
         condition: String,
-        /// True if the dependency does not exist, or has failed and will not be restarted.
+        /// True if the dependency cannot become ready without user intervention.
         failed: bool,
+        /// The cause, as a phrase that follows the dependency's name, such as `was rolled back`. Absent if the
+        /// dependency's tasks only have to reach `condition`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        message: Option<String>,
     },
     /// A task has failed, and the restart policy allows no replacement.
     TaskFailed {

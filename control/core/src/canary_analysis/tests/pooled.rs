@@ -169,3 +169,36 @@ fn waiting_requests_withdraw_canary_only_if_corroborated() {
         assert_eq!(release.analysis.is_withdrawn(), affected == 2);
     }
 }
+
+#[test]
+fn held_canary_is_rolled_back_if_it_fails_after_callers_reconnect() {
+    let (mut release, mut pool) = (Release::new(0), Pool::new((8, u64::MAX)));
+    assert_eq!(release.run(120, |it| pool.send(it, |_, _, _| Reply::Good)), Verdict::TooLittleTraffic);
+    pool.connections[0].version = NEW;
+    let reply = |it: &mut Release, _, version| {
+        if version == NEW && it.chance(0.2) { Reply::Error } else { Reply::Good }
+    };
+    assert_eq!(release.run(180, |it| pool.send(it, reply)), Verdict::Failed, "{}", release.analysis);
+}
+
+#[test]
+fn spoofed_syns_do_not_change_the_verdict() {
+    for (flooded, rate, expected) in [(NEW, 0.0, Verdict::Passed), (OLD, 0.2, Verdict::Failed)] {
+        let verdict = Release::new(0).run(120, |release| {
+            for client in ["1", "2", "3", "4"] {
+                release.send(client, 12, [0.0, rate]);
+                release.totals.entry((client, flooded)).or_default().unanswered += 30;
+            }
+        });
+        assert_eq!(verdict, expected);
+    }
+}
+
+#[test]
+fn one_outside_client_cannot_hide_the_failures_of_others() {
+    let verdict = Release::new(0).run(120, |release| {
+        release.send("1", 100, [0.5, 0.0]);
+        release.send("2", 25, [0.0, 0.2]);
+    });
+    assert_ne!(verdict, Verdict::Passed);
+}

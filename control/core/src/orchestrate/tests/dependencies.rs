@@ -100,6 +100,19 @@ fn service_keeps_old_version_until_migration_job_succeeds() {
 }
 
 #[test]
+fn dependency_cause_distinguishes_missing_from_waiting() {
+    let mut cluster = VirtualCluster::new(1, 5);
+    for (name, needs, expected) in
+        [("api", "db", "does not exist"), ("web", "api", "is waiting for its own dependency db")]
+    {
+        let id = cluster.create_service(dependent(name, 1, needs)).unwrap();
+        let service = cluster.store.service(id).unwrap();
+        let cause = cluster.store.dependency_cause(service, &service.spec.labels.parsed().depends_on[0]);
+        assert_eq!(cause.as_deref(), Some(expected));
+    }
+}
+
+#[test]
 fn rollback_skips_specs_that_never_ran() {
     let (mut cluster, web) = running(1, 1);
     let app = cluster.create_service(dependent("app", 1, "web")).unwrap();

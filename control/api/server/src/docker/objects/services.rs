@@ -17,7 +17,7 @@ use mesh_core::command::{
 };
 use mesh_core::id::Entropy;
 use mesh_core::label::{ALLOW, CLIENTS, EGRESS, Parsed, ServiceValues};
-use mesh_core::object::Service;
+use mesh_core::object::{Service, TaskState};
 use mesh_core::policy;
 use mesh_core::secret::SecretString;
 use mesh_core::spec::ServiceSpec as Spec;
@@ -145,9 +145,17 @@ pub async fn list(State(api): State<ClusterApi>, params: Params) -> Result<Respo
     let show = |found: &Arc<Service>| WireService {
         service_status: with_status.then(|| service_status::counts(found, &store)),
         obstacle: with_obstacles.then(|| service::show_obstacle(found, &store)).flatten(),
+        last_kill_index: if with_status { last_kill_index(found, &store) } else { 0 },
         ..service::show(found, &store)
     };
     response::list(matching.map(show)).await
+}
+
+/// Returns the highest version of the service's tasks that had to be killed, or 0 if there are none.
+fn last_kill_index(service: &Service, store: &Store) -> u64 {
+    let tasks = store.service_tasks(service.id);
+    let killed = tasks.filter(|task| task.status.state == TaskState::Shutdown && !task.status.err.is_empty());
+    killed.map(|task| task.meta.version).max().unwrap_or(0)
 }
 
 const MODES: [&str; 4] = ["replicated", "global", "replicated-job", "global-job"];
@@ -168,6 +176,7 @@ pub async fn inspect(
     let store = api.cluster.manager()?.read().await?;
     let found = store.find_service(&id).map_err(Refusal::from)?;
     let mut shown = service::show(found, &store);
+    shown.last_kill_index = last_kill_index(found, &store);
     shown.obstacle =
         service::show_obstacle(found, &store).filter(|it| matches!(it, Obstacle::Dependency { .. }));
     if params.flag("insertDefaults") {

@@ -26,7 +26,13 @@ fn spellings() -> impl Strategy<Value = TaskSpec> {
         let container = &mut task.container;
         container.env = env;
         container.image = String::from(if is_long[0] { "docker.io/library/redis:7" } else { "redis:7" });
-        container.stop_signal = Some(String::from(if is_long[1] { "SIGINT" } else { "INT" }));
+        container.stop_signal = Some(String::from(if is_long[1] {
+            "SIGINT"
+        } else if is_long[0] {
+            "2"
+        } else {
+            "INT"
+        }));
         container.stop_grace_period = is_long[2].then_some(container.stop_grace());
         let slash = if is_long[3] { "/" } else { "" };
         let mounts = volumes.iter().map(|name| Mount { target: format!("/{name}{slash}"), ..volume(name) });

@@ -55,6 +55,7 @@ fn rollback_of_dependency_does_not_release_dependent() {
     let before = ids(&cluster.live(proxy));
     deploy(&mut cluster, &[(web, BAD), (proxy, NEXT)]);
     until_state(&mut cluster, web, UpdateState::RollbackCompleted);
+    cluster.update_service(proxy, |spec| spec.task.force_update += 1).unwrap();
     cluster.new_leader();
     cluster.run_for(secs(30));
     assert_eq!(ids(&cluster.live(proxy)), before);
@@ -106,4 +107,21 @@ fn repeated_deployment_is_rolled_back_as_a_whole() {
         deploy(&mut cluster, &[(web, NEXT), (proxy, NEXT)]);
     }
     assert_eq!(roll_back(&mut cluster).unwrap().restored.len(), 2);
+}
+
+#[test]
+fn failed_deployment_is_rolled_back_together_with_its_retries() {
+    let (mut cluster, web, proxy) = stack();
+    let other = cluster.create_service(service_spec("other", 1)).unwrap();
+    converge(&mut cluster, other, 1);
+    for _ in 0..3 {
+        deploy(&mut cluster, &[(other, NEXT), (web, BAD), (proxy, NEXT)]);
+        until_state(&mut cluster, web, UpdateState::RollbackCompleted);
+    }
+    cluster.update_service(other, |spec| spec.labels = [("a".to_owned(), "b".to_owned())].into()).unwrap();
+    assert!(roll_back(&mut cluster).unwrap().notes.iter().any(|note| note.starts_with("other also loses")));
+    assert_eq!(
+        [other, web, proxy].map(|id| object(&cluster, id).spec.task.container.image.clone()),
+        [GOOD; 3]
+    );
 }
