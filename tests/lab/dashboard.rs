@@ -8,6 +8,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::sync::atomic::AtomicBool;
 use std::thread;
+use std::time::Duration;
 
 use serde_json::json;
 use tempfile::TempDir;
@@ -17,7 +18,7 @@ use crate::failover::StopOnDrop;
 use crate::harness::{Lab, bin};
 use crate::ingress::on;
 use crate::run::import_busybox;
-use crate::stack::Shop;
+use crate::stack::{RECIPES, Shop};
 use crate::team::add_user;
 use crate::traffic::{load, post};
 
@@ -117,16 +118,21 @@ impl<'a> Viewer<'a> {
 #[test]
 #[ignore = "needs Chromium; run `make test-dashboard`"]
 fn dashboard_shows_denied_traffic_canary_and_failed_node() {
-    let shop = Shop::deployed(lab_with_tls(), "");
+    let shop = Shop::deployed(lab_with_tls(), RECIPES);
     let (lab, ended) = (&shop.lab, AtomicBool::new(false));
     let viewer = Viewer::start(lab);
     thread::scope(|scope| {
         let _guard = StopOnDrop(&ended);
         scope.spawn(|| shop.order(0, &ended));
+        // The graph changes when the migration's edge leaves the map.
+        lab.wait_up_to(Duration::from_mins(2), "the migration's edge to expire", || {
+            thread::sleep(Duration::from_secs(1));
+            (!lab.must("map").contains("shop_migrate")).then_some(())
+        });
         viewer.check("shop", "", &["shop", "proxy", "worker", "192.0.2.200", "port 5432", "req/s"]);
         let positions = "return [...document.querySelectorAll('.graph .node g')].map((it) => it.getAttribute('transform'))";
         let before = viewer.browser.run(positions);
-        thread::sleep(std::time::Duration::from_secs(5));
+        thread::sleep(Duration::from_secs(5));
         assert!(
             before.as_array().unwrap().len() >= 7 && viewer.browser.run(positions) == before,
             "the layout moved"
@@ -156,7 +162,7 @@ fn dashboard_shows_denied_traffic_canary_and_failed_node() {
         lab.must("service create -q --name api --replicas 2 -p 8081:80 mesh/whoami:1");
         lab.must("service update -d --update-canary 50% --env-add WHOAMI_FAIL_PERCENT=100 api");
         scope.spawn(|| lab.client(|| load(&[on(1, 8081)], 10, &ended)));
-        viewer.check("attention", "", &["job failed", "canary failing", "with unmeasured dependencies"]);
+        viewer.check("attention", "", &["job failed", "canary failing"]);
         viewer.check("canary", "service?name=api", &["canary failing"]);
         viewer.check("job", "service?name=import", &["failed"]);
     });

@@ -96,7 +96,7 @@ fn chart(
                     line.deployment x1=(x) x2=(x) y1="0" y2=(HEIGHT) { title { (what) " " (seconds / 60) " min ago" } }
                 }
             }
-            div.axis { span { "1 hour ago" } @if !markers.is_empty() { span { "┆ deployment" } } span { "now" } }
+            div.axis { span { "1 hour ago" } @if !markers.is_empty() { span { "dashed: deployment" } } span { "now" } }
         }
     }
 }
