@@ -163,7 +163,7 @@ fn redact_text(key: &str, text: &str) -> Option<String> {
         }
         // Compose files often substitute passwords into commands, and a health check can print its arguments.
         "Command" | "Args" | "Cmd" | "Entrypoint" | "Path" | "Test" | "Output" => Some(REDACTED.to_owned()),
-        "Err" => Some(redact_task_error(text)),
+        "Err" | "Error" => Some(redact_task_error(text)),
         // The action of a Docker Engine's exec event includes the command, as in `exec_start: sh -c …`.
         "Action" | "status" if text.starts_with("exec_") => text.split(':').next().map(str::to_owned),
         "Action" | "status" => Some(text.to_owned()),
@@ -175,7 +175,8 @@ fn redact_text(key: &str, text: &str) -> Option<String> {
 /// options. For an unhealthy task, removes the health check output from the end of the error.
 fn redact_task_error(error: &str) -> String {
     const UNHEALTHY: &str = "unhealthy container";
-    const PUBLIC_PREFIXES: [&str; 6] = [
+    const PUBLIC_PREFIXES: [&str; 7] = [
+        "killed after the grace period",
         "task: non-zero exit",
         "task: unhealthy container",
         "no suitable node",
@@ -256,5 +257,12 @@ mod tests {
                 .contains("hunter2")
         );
         assert!(to_bytes(lines(Response::new("hunter2\n".into())).into_body(), usize::MAX).await.is_err());
+    }
+
+    #[test]
+    fn viewer_sees_why_a_job_has_failed() {
+        let obstacle =
+            serde_json::json!({"Reason": "TaskFailed", "TaskID": "a", "Error": "task: non-zero exit (1)"});
+        assert_eq!(parse(obstacle.to_string().as_bytes()).unwrap(), obstacle);
     }
 }
