@@ -122,9 +122,7 @@ fn operator_can_find_and_fix_denials() {
     }
     let rollback = lab.ctl(&["service", "rollback", "-d", "shop_db"]);
     assert!(
-        rollback
-            .stderr
-            .contains("the rollback changes mesh.clients from \"198.51.100.0/24, 192.0.2.200:80, 192"),
+        rollback.stderr.contains("the rollback keeps mesh.clients=\"198.51.100.0/24, 192.0.2.200:80, 192"),
         "{rollback:?}"
     );
 }

@@ -6,7 +6,7 @@ use mesh_policy::{Label, Peer, Policy, RuleList};
 
 use crate::id::ServiceId;
 pub use crate::label::Mode;
-use crate::label::{self, ServiceValues};
+use crate::label::{self, Labels, POLICY_LABELS, ServiceValues, UNSET};
 use crate::object::Service;
 use crate::port::Protocol;
 use crate::refusal::Refusal;
@@ -98,13 +98,75 @@ pub fn services_in_egress(store: &Store, labels: &ServiceValues) -> BTreeSet<Str
         .collect()
 }
 
-/// Returns a warning for each policy label that a rollback of `service` would change.
+/// Returns the policy labels of `current` that `wanted` omits. `mesh.policy=enforce` equals the default and is skipped.
+fn omitted(current: &ServiceSpec, wanted: &Labels) -> Labels {
+    POLICY_LABELS
+        .into_iter()
+        .filter(|key| !wanted.contains_key(*key) && (*key != label::POLICY || current.labels.parsed().audit))
+        .filter_map(|key| Some((key.to_owned(), current.labels.get(key)?.clone())))
+        .collect()
+}
+
+/// Removes the policy labels that have the value [`UNSET`].
+pub(crate) fn remove_unset(spec: &mut ServiceSpec) {
+    spec.labels.edit(|labels| {
+        labels.retain(|key, value| value.as_str() != UNSET || !POLICY_LABELS.contains(&key.as_str()))
+    });
+}
+
+/// Completes the spec `wanted` of an update, so that the policy of `current` changes only where `wanted` requests it.
+pub(crate) fn keep_omitted(current: &ServiceSpec, wanted: &mut ServiceSpec) {
+    let kept = omitted(current, &wanted.labels);
+    wanted.labels.extend(kept);
+    remove_unset(wanted);
+    // Names are relative to the stack. Without full names, `*` would match every service once the stack label is gone.
+    if let Some(rules) = &current.labels.parsed().allow
+        && wanted.labels.get(label::ALLOW) == current.labels.get(label::ALLOW)
+        && wanted.labels.parsed().allow.as_ref() != Some(rules)
+    {
+        let rules: Vec<_> = rules.iter().map(ToString::to_string).collect();
+        wanted.labels.insert(label::ALLOW.to_owned(), rules.join(", "));
+    }
+}
+
+/// Returns the spec `previous` with the policy of `current`, for a rollback. Fails if there are rules and `previous`
+/// uses the host network, where they would not apply.
+pub(crate) fn keep_in_rollback(
+    current: &ServiceSpec,
+    previous: &ServiceSpec,
+) -> Result<ServiceSpec, Refusal> {
+    let mut spec = previous.clone();
+    spec.labels.extend(POLICY_LABELS.map(|key| (key.to_owned(), value_or_unset(current, key).to_owned())));
+    keep_omitted(current, &mut spec);
+    if spec.task.container.options.host_network {
+        validate(&spec)?;
+    }
+    Ok(spec)
+}
+
+fn value_or_unset<'a>(spec: &'a ServiceSpec, key: &str) -> &'a str {
+    spec.labels.get(key).map_or(UNSET, String::as_str)
+}
+
+/// Describes each policy label of `current` that an update to the labels `wanted` keeps, and how to remove the label.
+pub fn kept_labels(current: &ServiceSpec, wanted: &Labels) -> Vec<String> {
+    let name = &current.name;
+    let describe = |(key, value): (String, String)| {
+        format!(
+            "service {name} keeps the omitted label {key}={value:?}; to remove it, set it to {UNSET:?} or run \
+             `meshctl service update --label-rm {key} {name}`"
+        )
+    };
+    omitted(current, wanted).into_iter().map(describe).collect()
+}
+
+/// Returns a warning for each policy label that had another value in the previous spec of `service`.
 pub fn rollback_warnings(service: &Service) -> Vec<String> {
     let warning = |key: &str| {
-        let [from, to] = [&service.spec, service.previous_spec.as_ref()?].map(|spec| {
-            spec.labels.get(key).map_or_else(|| "unset".to_owned(), |value| format!("{value:?}"))
-        });
-        (from != to).then(|| format!("warning: the rollback changes {key} from {from} to {to}"))
+        let (kept, old) =
+            (value_or_unset(&service.spec, key), value_or_unset(service.previous_spec.as_deref()?, key));
+        (kept != old)
+            .then(|| format!("warning: the rollback keeps {key}={kept:?}; the previous version had {old:?}"))
     };
-    Label::ALL.map(Label::key).into_iter().chain([label::POLICY]).filter_map(warning).collect()
+    POLICY_LABELS.into_iter().filter_map(warning).collect()
 }

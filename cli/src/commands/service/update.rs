@@ -3,6 +3,7 @@
 use clap::Args;
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::service::ServiceSpec;
+use mesh_api::label::{POLICY_LABELS, UNSET};
 
 use super::flags::container_lists::{ContainerListAddFlags, ContainerListRmFlags};
 use super::flags::lists::{ListAddFlags, ListRmFlags, NetworkIds};
@@ -95,6 +96,7 @@ async fn network_ids(args: &UpdateArgs, client: &Client) -> Result<NetworkIds, C
 }
 
 fn apply(args: &UpdateArgs, spec: &mut ServiceSpec, networks: &NetworkIds) -> Result<(), CliError> {
+    let before = spec.labels.clone();
     if args.force {
         spec.task_template.force_update = increment("ForceUpdate", spec.task_template.force_update)?;
     }
@@ -110,7 +112,12 @@ fn apply(args: &UpdateArgs, spec: &mut ServiceSpec, networks: &NetworkIds) -> Re
     args.container_lists_added.apply(spec);
     args.lists_removed.apply(spec, networks);
     args.lists_added.apply(spec, networks)?;
-    args.policy.apply(spec)
+    args.policy.apply(spec)?;
+    // The daemon keeps a policy label that is merely missing, so `--label-rm` has to request the removal.
+    for key in POLICY_LABELS.into_iter().filter(|key| before.contains_key(*key)) {
+        spec.labels.entry(key.to_owned()).or_insert_with(|| UNSET.to_owned());
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -143,6 +150,15 @@ mod tests {
             [("back", "n1id"), ("front", "n2id")].map(|(name, id)| (name.to_owned(), id.to_owned()));
         apply(&line.args, &mut spec, &networks.into()).map_err(|error| error.to_string())?;
         Ok(spec)
+    }
+
+    #[test]
+    fn label_rm_requests_removal_of_policy_label() {
+        let mut spec = changed("--allow-from-add app --allow-egress-add none");
+        let line = Line::try_parse_from(["update", "--label-rm", "mesh.allow", "web"]).unwrap();
+        apply(&line.args, &mut spec, &NetworkIds::new()).unwrap();
+        assert_eq!(spec.labels["mesh.allow"], UNSET);
+        assert_eq!(spec.labels["mesh.egress"], "none");
     }
 
     #[test]

@@ -26,7 +26,8 @@ pub struct DiffArgs {
     stack: StackFlags,
 }
 
-/// Prints the objects that a deployment would create (`+`), change (`~`) or remove (`-`).
+/// Prints the objects that a deployment would create (`+`), change (`~`) or remove (`-`), and the omitted policy
+/// labels that it would keep (`=`).
 pub async fn run(args: &DiffArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let deployment = Deployment::read(&args.stack, client, output).await?;
     // Planning does not resolve tags to digests, so treat an image as changed only if its name has changed.
@@ -55,6 +56,7 @@ pub async fn run(args: &DiffArgs, client: &Client, output: &mut Output) -> Resul
     if lines.is_empty() {
         output.note("No changes.");
     }
+    lines.extend(plan.services.iter().flat_map(|it| &it.kept_policy).map(|kept| format!("= {kept}")));
     Ok(lines.iter().try_for_each(|line| output.line(line))?)
 }
 

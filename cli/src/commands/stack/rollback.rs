@@ -16,7 +16,8 @@ use crate::output::Output;
 #[derive(Debug, Args)]
 #[command(
     after_help = "Undoes the last `meshctl stack deploy` that changed a service. Jobs, such as migrations, are \
-                        neither undone nor run again.\n\nExamples:\n  meshctl stack rollback shop"
+                        neither undone nor run again. Network policy stays unchanged.\
+                        \n\nExamples:\n  meshctl stack rollback shop"
 )]
 pub struct RollbackArgs {
     /// Name of the stack

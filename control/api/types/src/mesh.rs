@@ -478,7 +478,7 @@ pub struct StackPlan {
 pub struct StackRolledBack {
     /// The IDs of the services that return to their previous specs.
     pub services: Vec<String>,
-    /// Messages about the services that stay as they are, and about changes of network policy.
+    /// Messages about the services that stay as they are, and about the network policy that is kept.
     pub warnings: Vec<String>,
 }
 
@@ -517,4 +517,7 @@ pub struct PlannedService {
     pub current: Option<ServiceSpec>,
     /// Whether the service is a failed job that applying the new spec would not rerun.
     pub is_failed_job: bool,
+    /// One message for each network policy label that the request omits and the service keeps.
+    #[serde(skip_serializing_if = "blank")]
+    pub kept_policy: Vec<String>,
 }

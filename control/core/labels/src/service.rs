@@ -162,7 +162,7 @@ crate::labels!(ServiceValues for Service {
     /// label.
     POLICY = "mesh.policy" => audit: bool {
         since: 2,
-        parse: |value| value.choice(&[("audit", true), ("enforce", false)]) => "`enforce`, `audit`",
+        parse: is_audit => "`enforce`, `audit`",
         default: false => "`enforce`",
         if_invalid: false => "`enforce`",
     }
@@ -170,6 +170,13 @@ crate::labels!(ServiceValues for Service {
 
 /// Docker's label that holds the name of an object's stack.
 pub const STACK: &str = "com.docker.stack.namespace";
+
+/// The labels that make up a service's network policy.
+pub const POLICY_LABELS: [&str; 4] = [ALLOW, CLIENTS, EGRESS, POLICY];
+
+/// The value that removes one of the [`POLICY_LABELS`], which an update keeps if it merely omits them. The value is
+/// never stored. It is not a valid rule, and it is not empty, because an undefined Compose variable is.
+pub const UNSET: &str = "(unset)";
 
 /// The rules of one network policy label. An empty list allows nothing.
 pub type Rules = Arc<Vec<Rule>>;
@@ -282,6 +289,13 @@ fn port(value: Value) -> Result<Ports, ValueError> {
 }
 
 fn rules(value: Value, label: Label) -> Result<Option<Rules>, ValueError> {
+    if value.text == UNSET {
+        return Ok(None);
+    }
     let stack = value.labels.get(STACK).map_or("", String::as_str);
     Ok(Some(mesh_policy::parse(label, value.text, stack)?.into()))
+}
+
+fn is_audit(value: Value) -> Result<bool, ValueError> {
+    if value.text == UNSET { Ok(false) } else { value.choice(&[("audit", true), ("enforce", false)]) }
 }

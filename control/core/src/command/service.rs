@@ -28,6 +28,7 @@ pub fn create_service(
     entropy: &mut dyn Entropy,
 ) -> Result<(ServiceId, Transaction), Refusal> {
     find::cluster(store)?;
+    policy::remove_unset(&mut spec);
     validate::service(&mut spec, None, store.cluster_version())?;
     check_labels(store, &spec)?;
     if store.service_by_name(spec.name.as_str()).is_some() {
@@ -57,7 +58,7 @@ pub fn create_service(
     Ok((id, Transaction { at: now, writes }))
 }
 
-/// Builds the transaction that replaces a service's spec.
+/// Builds the transaction that replaces a service's spec. Network policy labels that `spec` omits are kept.
 ///
 /// The leader then replaces outdated tasks in a rolling update. If a rolling update is already running, the new spec
 /// supersedes it only if the spec changes the tasks. If a rolling update is paused, the new spec supersedes it unless
@@ -82,6 +83,7 @@ pub fn update_service(
     if !old.meta.is_current(version) {
         return Err(Refusal::OutOfSequence);
     }
+    policy::keep_omitted(&old.spec, &mut spec);
     validate::service(&mut spec, Some(&old.spec), store.cluster_version())?;
     check_labels(store, &spec)?;
     if spec.name != old.spec.name {
@@ -99,6 +101,7 @@ pub fn update_service(
 }
 
 /// Builds the transaction that restores a service's previous spec. The current spec becomes the previous spec.
+/// The network policy stays unchanged.
 ///
 /// Fails if `version` is stale or there is no previous spec. Also fails if the previous spec needs a resource that is
 /// no longer available, such as a removed network.

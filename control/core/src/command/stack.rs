@@ -53,7 +53,7 @@ fn failed_deployment(store: &Store, service: &Service) -> Option<u64> {
 #[derive(Debug, Default)]
 pub struct StackRollback {
     pub restored: Vec<ServiceId>,
-    /// The reasons why other services of the deployment stay as they are, and the changes of network policy.
+    /// The reasons why other services of the deployment stay as they are, and the network policy that is kept.
     pub notes: Vec<String>,
 }
 

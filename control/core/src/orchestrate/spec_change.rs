@@ -6,6 +6,7 @@ use crate::canary_analysis::{Analysis, Verdict};
 use crate::id::{ConfigKind, SecretKind};
 use crate::object::{Service, UpdateState};
 use crate::orchestrate::{canary, dependencies, update_status};
+use crate::policy;
 use crate::refusal::Refusal;
 use crate::spec::{ServiceSpec, TaskSpec};
 use crate::store::{ContentKind, Store};
@@ -68,9 +69,10 @@ pub(crate) fn is_unreleased(store: &Store, service: &Service) -> bool {
 }
 
 /// Returns a copy of the service `old` that is rolling back to its previous spec. In the copy, `previous_spec` is
-/// `None` and the update status has the message `message`.
+/// `None` and the update status has the message `message`. The network policy stays unchanged.
 ///
 /// Fails if there is no previous spec, or if that spec's secrets, configs, VIPs or ports are no longer available.
+/// Also fails if the network policy cannot apply to that spec.
 pub(crate) fn rolled_back(
     store: &Store,
     old: &Service,
@@ -78,11 +80,13 @@ pub(crate) fn rolled_back(
     now: Timestamp,
 ) -> Result<Service, Refusal> {
     let previous = old.previous_spec.as_deref().ok_or(Refusal::NoPreviousSpec { service: old.id })?;
-    let mut service = Service { previous_spec: None, ..with_spec(store, old, previous.clone(), now)? };
+    let spec = policy::keep_in_rollback(&old.spec, previous)?;
+    let note = if spec.labels == previous.labels { "" } else { update_status::POLICY_KEPT };
+    let mut service = Service { previous_spec: None, ..with_spec(store, old, spec, now)? };
     if store.tracks_releases() && service.spec_version != old.spec_version {
         (service.release.awaits_since, service.release.rolled_back_at) = (None, store.index() + 1);
     }
-    let mut update = update_status::begin_rollback(store, &service, message, now);
+    let mut update = update_status::begin_rollback(store, &service, &format!("{message}{note}"), now);
     // A withdrawn canary must not return to the traffic while it is being replaced.
     if let Some((update, analysis)) =
         update.as_mut().zip(old.rejected_canary().and(old.canary()).and(old.analysis()))

@@ -12,6 +12,9 @@ use crate::time::Timestamp;
 
 /// Status message of an update in progress.
 pub(super) const IN_PROGRESS: &str = "update in progress";
+/// Suffix of the status messages of a rollback to a spec that had another network policy.
+pub(super) const POLICY_KEPT: &str =
+    "; the network policy was kept, although the previous version had other rules";
 
 /// Returns the initial status of the rolling update from `old` to `service`. Returns `None` if the service is a job or
 /// has no outdated replicas to replace.
@@ -110,7 +113,9 @@ pub(super) fn complete(draft: &mut Draft<'_>, service: &Service) {
     } else {
         (UpdateState::Completed, "update completed")
     };
-    let (message, completed_at) = (message.to_owned(), Some(draft.now()));
+    let has_note = service.update.as_ref().is_some_and(|update| update.message.ends_with(POLICY_KEPT));
+    let note = if has_note { POLICY_KEPT } else { "" };
+    let (message, completed_at) = (format!("{message}{note}"), Some(draft.now()));
     let analysis = service.analysis().filter(|analysis| analysis.verdict.is_final()).cloned().map(Box::new);
     let update = service.update.clone().map(|update| UpdateStatus {
         state,

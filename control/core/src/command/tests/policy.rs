@@ -57,3 +57,18 @@ fn policy_rule_for_unknown_service_is_accepted_and_reported() {
         ["later".to_owned()].into()
     );
 }
+
+#[test]
+fn omitted_policy_label_is_kept_until_unset() {
+    let (mut fixture, spec) = (Fixture::new(), labelled(label::CLIENTS, "192.0.2.1"));
+    let id = fixture.service(spec.clone()).unwrap();
+    fixture.update(id, |spec| spec.labels = [].into()).unwrap();
+    assert_eq!(fixture.store.service(id).unwrap().spec.labels, spec.labels);
+    let kept = crate::policy::kept_labels(&spec, &label::Labels::new());
+    assert!(kept[0].ends_with("--label-rm mesh.clients web`"), "{kept:?}");
+
+    let unset = labelled(label::CLIENTS, label::UNSET).labels;
+    assert_eq!(unset.check_request(), Ok(()));
+    fixture.update(id, |spec| spec.labels = unset).unwrap();
+    assert_eq!(fixture.store.service(id).unwrap().spec.labels.get(label::CLIENTS), None);
+}

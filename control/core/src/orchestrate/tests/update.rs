@@ -6,6 +6,7 @@ mod failures;
 mod global;
 mod leaders;
 mod orders;
+mod policy;
 mod releases;
 mod rollback;
 mod secrets_and_configs;

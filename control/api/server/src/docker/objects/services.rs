@@ -85,7 +85,7 @@ fn all_warnings(image_warning: Option<String>, wanted: &ServiceSpec, store: &Sto
             "label {EGRESS}: {name} is a service, so the rule has no effect; use {ALLOW} on {name}"
         ));
     }
-    if wanted.labels.contains_key(CLIENTS)
+    if labels.parsed().clients.is_some()
         && wanted.endpoint_spec.as_ref().is_none_or(|spec| spec.ports.is_empty())
     {
         all.push(format!(
@@ -213,6 +213,8 @@ pub async fn update(
         let login = login.and_then(|login| Login::from_json(login.expose()).ok()).flatten();
         let warning = image_pin::pin(&api, &params, &mut wanted, present.as_deref(), login).await;
         warnings = all_warnings(warning, &wanted, &store);
+        let kept = found.into_iter().flat_map(|found| policy::kept_labels(&found.spec, &wanted.labels));
+        warnings.extend(kept.map(|label| format!("warning: {label}")));
     }
     commit(replicated.as_ref(), |store, _| {
         let found = store.find_service(&id).map_err(Refusal::from)?;

@@ -14,6 +14,7 @@ use mesh_core::command::{
     share_volume, update_content, update_service,
 };
 use mesh_core::id::{ConfigKind, SecretKind};
+use mesh_core::policy::kept_labels;
 use mesh_core::spec::ServiceSpec as Spec;
 use mesh_core::store::{ContentKind, Store, Transaction};
 use mesh_core::version::NeedsUpgrade;
@@ -168,7 +169,9 @@ impl Planner {
         };
         self.apply(&transaction)?;
         let planned = self.store.service(id).ok_or(Refusal::OutOfSequence)?;
+        let kept_policy = current.iter().flat_map(|it| kept_labels(&it.spec, &wanted.labels)).collect();
         Ok(PlannedService {
+            kept_policy,
             spec: self.show(&planned.spec),
             current: current.map(|current| self.show(&current.spec)),
             is_failed_job: planned.spec.mode.is_job() && self.store.failed_task(planned).is_some(),

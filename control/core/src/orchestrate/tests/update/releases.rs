@@ -31,7 +31,7 @@ fn deploy(cluster: &mut VirtualCluster, services: &[(ServiceId, &str)]) {
 }
 
 /// Rolls back all services as one stack.
-fn roll_back(cluster: &mut VirtualCluster) -> Result<StackRollback, Refusal> {
+pub(super) fn roll_back(cluster: &mut VirtualCluster) -> Result<StackRollback, Refusal> {
     let services: Vec<_> = cluster.store.services().collect();
     let (outcome, transaction) = command::rollback_stack(&cluster.store, &services, cluster.now)?;
     cluster.commit(&transaction).unwrap();
