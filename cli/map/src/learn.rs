@@ -20,7 +20,7 @@ pub struct Learned {
 
 /// Returns whether the edge's target has sent data or accepted a TCP connection. A UDP flow without a reply does not
 /// count, because the target's node may have denied it.
-fn has_passed(edge: &MapEdge) -> bool {
+pub(crate) fn has_passed(edge: &MapEdge) -> bool {
     edge.traffic.received != 0
         || edge.traffic.open != 0
         || (edge.traffic.opened != 0 && edge.protocol == "tcp")

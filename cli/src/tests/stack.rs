@@ -159,6 +159,27 @@ async fn existing_stack_is_updated_and_pruned_when_deployed_again() {
 }
 
 #[tokio::test]
+async fn deploy_that_blocks_traffic_needs_confirmation() {
+    let (daemon, _dir, path) = daemon_with_stack("services: {web: {image: 'app:1'}}\n");
+    let plan = r#"{"Services":[{"Current":{"Name":"shop_web"},"KeptPolicy":["kept label"],
+        "Spec":{"Name":"shop_web","Labels":{"mesh.allow":"none"}}}]}"#;
+    let map = r#"{"Edges":[{"Caller":{"Kind":"service","Name":"shop_old"},"Port":80,"Protocol":"tcp",
+        "Target":{"Kind":"service","Name":"shop_web"},"Traffic":{"Seconds":60,"Opened":1,"IdleSeconds":40}}]}"#;
+    daemon.set("POST /mesh/v1/stacks/plan", 200, plan);
+    daemon.set("GET /mesh/v1/policy", 200, r#"{"Default":"allow"}"#);
+    daemon.set("GET /mesh/v1/map", 200, map);
+    let blocked = "this change blocks shop_old -> shop_web:80, last used 40 seconds ago";
+    let diff = daemon.meshctl(&["stack", "diff", "-c", &path, "shop"]).await;
+    assert!(diff.ends_with(&format!("= kept label\n! {blocked}\n")), "{diff}");
+    let stopped = daemon.meshctl(&["stack", "deploy", "-c", &path, "shop"]).await;
+    assert!(stopped.contains(blocked) && daemon.changes().is_empty(), "{stopped}");
+    for flag in ["--confirm-blocking", "--prune"] {
+        let output = daemon.meshctl(&["stack", "deploy", flag, "-c", &path, "shop"]).await;
+        assert!(output.contains("Updating service shop_web"), "{output}");
+    }
+}
+
+#[tokio::test]
 async fn deploy_continues_but_fails_if_pruning_fails() {
     let (daemon, _dir, path) = daemon_with_stack("services: {web: {image: 'app:1'}}\n");
     daemon.set("DELETE /services/oldid", 403, r#"{"message":"denied"}"#);

@@ -9,6 +9,7 @@ use mesh_compose::{NAMESPACE_LABEL, ResolveImage};
 use super::directories;
 use super::plan::{Deployment, StackFlags, keep_image};
 use super::rm::{RemovalOutcome, remove_services, wait_for_tasks};
+use super::traffic::find_blocked;
 use crate::client::{Client, ContentKind, ImageOptions};
 use crate::commands::secret_config::version::find_downgrades;
 use crate::commands::service::flags::WaitFlags;
@@ -20,8 +21,9 @@ use crate::output::Output;
 /// Arguments of `meshctl stack deploy`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  meshctl stack deploy -c stack.yml shop\n  meshctl stack deploy -c stack.yml -c production.yml --prune --detach=false shop\n  meshctl stack deploy -c compose.yaml --fill-volumes yes shop"
+    after_help = "Examples:\n  meshctl stack deploy -c stack.yml shop\n  meshctl stack deploy -c stack.yml -c production.yml --prune --detach=false shop\n  meshctl stack deploy -c compose.yaml --fill-volumes yes shop\n  meshctl stack deploy -c compose.yaml -c policy.yaml --confirm-blocking shop"
 )]
+#[expect(clippy::struct_excessive_bools, reason = "each field is a command-line flag")]
 pub struct DeployArgs {
     #[command(flatten)]
     stack: StackFlags,
@@ -47,6 +49,9 @@ pub struct DeployArgs {
     /// Send registry authentication details to swarm agents
     #[arg(long)]
     with_registry_auth: bool,
+    /// Deploy even if the new network policy blocks traffic that has been in use
+    #[arg(long)]
+    confirm_blocking: bool,
 }
 
 /// The values of `--resolve-image`. They determine when a deployment resolves an image name to a digest.
@@ -75,6 +80,8 @@ pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Res
     let mut deployment_id = None;
     match deployment.plan(resolve, client).await {
         Ok(plan) => {
+            let blocked = find_blocked(&plan, &deployment.pruned, client, output).await;
+            confirm(blocked, args.confirm_blocking, output)?;
             deployment.adopt(&plan)?;
             deployment_id = Some(plan.deployment).filter(|id| *id != 0);
         }
@@ -145,6 +152,25 @@ pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Res
         wait_for_tasks(&pruned, client).await?;
     }
     Ok(())
+}
+
+/// Prints the result of the traffic check. Unless `is_confirmed`, fails if traffic is blocked or the check failed.
+fn confirm(
+    blocked: Result<Vec<String>, CliError>,
+    is_confirmed: bool,
+    output: &mut Output,
+) -> Result<(), CliError> {
+    let messages =
+        blocked.unwrap_or_else(|error| vec![format!("cannot check the change against the traffic: {error}")]);
+    for message in &messages {
+        output.note(message);
+    }
+    if messages.is_empty() || is_confirmed {
+        return Ok(());
+    }
+    Err(CliError::Failed(
+        "nothing was deployed; correct the rules, or deploy anyway with --confirm-blocking".to_owned(),
+    ))
 }
 
 /// Creates a secret or config, or updates its labels if it already exists. Fails if the data of an existing object

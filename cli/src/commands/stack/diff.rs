@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::directories;
 use super::plan::{Deployment, StackFlags};
+use super::traffic::find_blocked;
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::Output;
@@ -27,11 +28,12 @@ pub struct DiffArgs {
 }
 
 /// Prints the objects that a deployment would create (`+`), change (`~`) or remove (`-`), and the omitted policy
-/// labels that it would keep (`=`).
+/// labels that it would keep (`=`). Also prints the observed traffic that it would block (`!`).
 pub async fn run(args: &DiffArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let deployment = Deployment::read(&args.stack, client, output).await?;
     // Planning does not resolve tags to digests, so treat an image as changed only if its name has changed.
     let plan = deployment.plan(|_| ResolveImage::Changed, client).await?;
+    let blocked = find_blocked(&plan, &deployment.pruned, client, output).await?;
     let paths = &deployment.stack.client_paths;
     for line in &paths.report {
         output.note(line);
@@ -57,6 +59,7 @@ pub async fn run(args: &DiffArgs, client: &Client, output: &mut Output) -> Resul
         output.note("No changes.");
     }
     lines.extend(plan.services.iter().flat_map(|it| &it.kept_policy).map(|kept| format!("= {kept}")));
+    lines.extend(blocked.iter().map(|message| format!("! {message}")));
     Ok(lines.iter().try_for_each(|line| output.line(line))?)
 }
 

@@ -149,6 +149,8 @@ impl MapParty {
 pub struct EdgeTraffic {
     /// Length of the period in seconds, for computing rates. Time before the edge's first traffic is excluded.
     pub seconds: u64,
+    /// Time since the edge last had traffic, in seconds.
+    pub idle_seconds: Option<u64>,
     /// Number of completed TCP handshakes and new UDP flows.
     pub opened: u64,
     /// Number of TCP connections that are open now.

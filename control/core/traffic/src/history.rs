@@ -68,6 +68,9 @@ pub struct EdgeReport {
     pub seconds: u64,
     /// Whether the edge has ever carried an HTTP/1 response.
     pub is_http: bool,
+    /// Number of seconds since the edge last had traffic, if known.
+    #[serde(default)]
+    pub idle_secs: Option<u64>,
 }
 
 /// The total traffic from one caller to one version of a service.
@@ -196,12 +199,19 @@ impl History {
                 // Add one second, because a sample covers up to one second before its timestamp.
                 seconds: now.saturating_sub(from.max(series.first_seen)) + 1,
                 is_http: series.total.response_count() != 0,
+                idle_secs: Some(now.saturating_sub(series.last_seen)),
             }
         });
         let mut edges: BTreeMap<_, _> = edges.map(|report| (report.edge.clone(), report)).collect();
         for Sample { edge, counts, .. } in self.gauges.iter().filter(|it| wanted(&it.edge)) {
             let is_http = self.edges.get(edge).is_some_and(|series| series.total.response_count() != 0);
-            let idle = || EdgeReport { edge: edge.clone(), counts: Counts::default(), seconds: 1, is_http };
+            let idle = || EdgeReport {
+                edge: edge.clone(),
+                counts: Counts::default(),
+                seconds: 1,
+                is_http,
+                idle_secs: None,
+            };
             if edges.len() < EDGES_MAX || edges.contains_key(edge) {
                 edges.entry(edge.clone()).or_insert_with(idle).counts.add(counts);
             }

@@ -186,6 +186,7 @@ fn merge(store: &Store, responses: Vec<(String, NodeTraffic)>, mut warnings: Vec
             sum.counts.add(&part.counts);
             sum.seconds = sum.seconds.max(part.seconds);
             sum.is_http |= part.is_http;
+            sum.idle_secs = sum.idle_secs.into_iter().chain(part.idle_secs).min();
         }
     }
     let party = |party: &Party| {
@@ -193,8 +194,9 @@ fn merge(store: &Store, responses: Vec<(String, NodeTraffic)>, mut warnings: Vec
         let stack = service.and_then(|service| service.spec.labels.get(NAMESPACE_LABEL)).cloned();
         MapParty { kind: party.kind().to_owned(), name: party.to_string(), stack: stack.unwrap_or_default() }
     };
-    let show = |EdgeReport { edge, counts, seconds, is_http }| {
+    let show = |EdgeReport { edge, counts, seconds, is_http, idle_secs }| {
         let traffic = show_traffic(&counts, seconds, is_http, edge.protocol() == "tcp");
+        let traffic = EdgeTraffic { idle_seconds: idle_secs, ..traffic };
         let (caller, target) = (party(&edge.caller), party(&edge.target));
         MapEdge { caller, target, port: edge.port, protocol: edge.protocol().to_owned(), traffic }
     };
@@ -232,6 +234,7 @@ fn show_traffic(counts: &Counts, seconds: u64, is_http: bool, is_tcp: bool) -> E
     });
     EdgeTraffic {
         seconds: seconds.max(1),
+        idle_seconds: None,
         opened: counts.opened,
         open: counts.open,
         refused: counts.refused,

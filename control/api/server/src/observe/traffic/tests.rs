@@ -4,7 +4,7 @@ use super::*;
 
 fn part(target: Party, counts: Counts, seconds: u64) -> EdgeReport {
     let edge = Edge { caller: Party::Outside, target, port: 80, udp: false };
-    EdgeReport { edge, is_http: counts.response_count() != 0, counts, seconds }
+    EdgeReport { edge, is_http: counts.response_count() != 0, counts, seconds, idle_secs: Some(seconds) }
 }
 
 fn merged(parts: impl IntoIterator<Item = EdgeReport>) -> Vec<MapEdge> {
@@ -24,6 +24,7 @@ fn merged_edge_sums_counts_and_uses_longest_period() {
     let served = Counts { responses: [0, 6, 0, 0, 1], ..Counts::default() };
     let edges = merged([part(web(), served, 60), part(web(), Counts { denied: 1, ..Counts::default() }, 10)]);
     let [MapEdge { traffic, .. }] = &edges[..] else { panic!("{edges:?}") };
+    assert_eq!(traffic.idle_seconds, Some(10));
     let requests = traffic.requests.as_ref().unwrap();
     assert_eq!(
         (traffic.seconds, traffic.success_rate, requests.total, requests.p50),

@@ -1,0 +1,154 @@
+//! Finds the observed traffic that a change of network policy would block, for `stack diff` and `stack deploy`.
+
+use std::net::IpAddr;
+
+use mesh_api::human::human_duration;
+use mesh_api::label::{Labels, Parsed, Rules, ServiceValues};
+use mesh_api::map::MapEdge;
+use mesh_policy::{Label, Peer, Rule, domain_key, service_key};
+
+use crate::learn::has_passed;
+use crate::summary::Summary;
+
+/// A change of one policy label that can deny traffic which is allowed now.
+#[derive(Debug)]
+pub struct Restriction {
+    service: String,
+    label: Label,
+    /// The enforced rules before the change, or `None` if all traffic passes.
+    before: Option<Rules>,
+    after: Rules,
+}
+
+/// The effect of a [`Restriction`] on an edge of the service map, with a description for the user.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Impact {
+    Blocked(String),
+    /// The verdict depends on an address or name that the service map does not record.
+    Unknown(String),
+}
+
+/// Returns the restrictions that result from changing the labels of `service` from `before` to `after`.
+pub fn restrictions(
+    service: &str,
+    before: &Labels,
+    after: &Labels,
+    denies_by_default: bool,
+) -> Vec<Restriction> {
+    let enforced = |labels: &Labels, label: Label| {
+        let labels = Parsed::<ServiceValues>::from(labels.clone());
+        let default = (denies_by_default && label == Label::Allow).then(Rules::default);
+        labels.parsed().rules(label).cloned().or(default).filter(|_| !labels.parsed().audit)
+    };
+    let restriction = |label: Label| {
+        let (before, after) = (enforced(before, label), enforced(after, label)?);
+        let is_narrower = before.as_ref().is_none_or(|rules| rules.iter().any(|rule| !after.contains(rule)));
+        is_narrower.then(|| Restriction { service: service.to_owned(), label, before, after })
+    };
+    Label::ALL.into_iter().filter_map(restriction).collect()
+}
+
+impl Restriction {
+    /// Returns the effect on `edge`, or `None` if its traffic still passes or did not pass before.
+    pub fn impact(&self, edge: &MapEdge) -> Option<Impact> {
+        let (label, owner) = match (edge.caller.kind.as_str(), edge.target.kind.as_str()) {
+            ("outside", _) => (Label::Clients, &edge.target),
+            (_, "external" | "other") => (Label::Egress, &edge.caller),
+            _ => (Label::Allow, &edge.target),
+        };
+        let applies = label == self.label && owner.name == self.service && edge.caller != edge.target;
+        if !applies
+            || !has_passed(edge)
+            || self.before.as_ref().is_some_and(|rules| allows(rules, edge) == Some(false))
+        {
+            return None;
+        }
+        match allows(&self.after, edge) {
+            Some(true) => None,
+            Some(false) => Some(Impact::Blocked(describe(edge))),
+            None => Some(Impact::Unknown(describe(edge))),
+        }
+    }
+}
+
+fn describe(edge: &MapEdge) -> String {
+    let used = match edge.traffic.idle_seconds.and_then(|seconds| u32::try_from(seconds).ok()) {
+        _ if edge.traffic.open != 0 => "in use now".to_owned(),
+        Some(seconds) => format!("last used {} ago", human_duration(seconds.into()).to_lowercase()),
+        None => "used since meshd started".to_owned(),
+    };
+    format!("{} -> {}:{}, {used}", edge.caller.name, edge.target.name, Summary::of(edge).port)
+}
+
+/// Returns whether `rules` allow the traffic of `edge`, or `None` if the edge has too little detail to decide.
+fn allows(rules: &[Rule], edge: &MapEdge) -> Option<bool> {
+    if edge.target.kind == "other" {
+        return None;
+    }
+    let has_port =
+        |rule: &&Rule| rule.ports.is_none_or(|ports| ports.contains(edge.port, edge.protocol == "udp"));
+    // An external target lists all names that share its address, and the caller may need any of them.
+    let mut verdicts = edge.target.name.split(',').map(|target| {
+        let found: Vec<_> =
+            rules.iter().filter(has_port).map(|rule| covers(&rule.peer, edge, target)).collect();
+        let is_allowed = found.contains(&Some(true));
+        (is_allowed || !found.contains(&None)).then_some(is_allowed)
+    });
+    let first = verdicts.next()?;
+    if verdicts.all(|verdict| verdict == first) { first } else { None }
+}
+
+/// Returns whether `peer` covers the other end of `edge`, or `None` if that end's address is needed but unknown. Names
+/// are compared by the keys that the eBPF programs look up.
+fn covers(peer: &Peer, edge: &MapEdge, target: &str) -> Option<bool> {
+    let address = target.parse::<IpAddr>().ok();
+    let key = match peer {
+        Peer::Subnet(subnet) if subnet.prefix_len() == 0 => return Some(true),
+        Peer::Subnet(subnet) => return address.map(|address| subnet.contains(&address)),
+        Peer::Service(_) | Peer::ServicePrefix(_) if edge.caller.is_service() => {
+            service_key(&edge.caller.name)
+        }
+        Peer::Domain(_) | Peer::Subdomains(_) if address.is_none() => {
+            domain_key(target.rsplit_terminator('.').map(str::as_bytes))
+        }
+        _ => return Some(false),
+    };
+    let (prefix, bits) = peer.key();
+    Some((0..bits as usize).all(|bit| (prefix[bit / 8] ^ key[bit / 8]) & (0x80_u8 >> (bit % 8)) == 0))
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_api::label::{ALLOW, CLIENTS, EGRESS, POLICY, UNSET};
+
+    use super::*;
+    use crate::testing::{denied_edge, edge};
+
+    #[test]
+    fn only_newly_denied_traffic_is_reported() {
+        for (key, before, after, traffic, expected) in [
+            (ALLOW, "app, worker", "app", edge("worker", "db", 80), "blocked"),
+            (ALLOW, "app", "app:80/udp", edge("app", "db", 80), "blocked"),
+            (ALLOW, "app", UNSET, edge("app", "db", 80), "blocked"),
+            (ALLOW, "app", "a*:80", edge("app", "db", 80), ""),
+            (ALLOW, "app", "none", edge("worker", "db", 80), ""),
+            (ALLOW, "*", "none", edge("db", "db", 80), ""),
+            (ALLOW, "*", "none", denied_edge("app", "db", 80), ""),
+            (POLICY, "audit", "enforce", edge("(container)", "db", 80), "blocked"),
+            (CLIENTS, UNSET, "none", edge("(outside)", "db", 80), "blocked"),
+            (CLIENTS, UNSET, "192.0.2.1", edge("(outside)", "db", 80), "unknown"),
+            (EGRESS, UNSET, "*.example.com", edge("db", "a.example.com", 80), ""),
+            (EGRESS, UNSET, "*.example.com", edge("db", "example.com", 80), "blocked"),
+            (EGRESS, UNSET, "a.example", edge("db", "a.example,b.example", 80), "unknown"),
+            (EGRESS, UNSET, "10.0.0.0/8", edge("db", "10.0.0.1", 80), ""),
+        ] {
+            let [old, new] = [before, after].map(|value| Labels::from([(key.to_owned(), value.to_owned())]));
+            let found = match restrictions("db", &old, &new, true).iter().find_map(|it| it.impact(&traffic)) {
+                Some(Impact::Blocked(_)) => "blocked",
+                Some(Impact::Unknown(_)) => "unknown",
+                None => "",
+            };
+            assert_eq!(found, expected, "{key} from {before} to {after}: {traffic:?}");
+        }
+    }
+}

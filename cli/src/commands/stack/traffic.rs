@@ -1,0 +1,61 @@
+//! Checks a planned deployment against the traffic on the service map. [`mesh_map::impact`] makes the decisions.
+
+use mesh_api::engine::filter::Filters;
+use mesh_api::engine::service::Service;
+use mesh_api::human::human_duration;
+use mesh_api::label::POLICY_LABELS;
+use mesh_api::map::ServiceMap;
+use mesh_api::mesh::StackPlan;
+use mesh_api::policy::PolicyReport;
+use mesh_map::impact::{Impact, restrictions};
+
+use crate::client::Client;
+use crate::error::CliError;
+use crate::output::Output;
+
+/// Returns a message for each observed connection that the policy in `plan` would block, and prints warnings about the
+/// traffic that cannot be checked. Ignores callers that are `pruned` or gone. Fails if a request fails.
+pub async fn find_blocked(
+    plan: &StackPlan,
+    pruned: &[Service],
+    client: &Client,
+    output: &mut Output,
+) -> Result<Vec<String>, CliError> {
+    let mut changed: Vec<_> =
+        plan.services.iter().filter_map(|it| Some((it.current.as_ref()?, &it.spec))).collect();
+    changed
+        .retain(|(old, new)| POLICY_LABELS.into_iter().any(|key| old.labels.get(key) != new.labels.get(key)));
+    if changed.is_empty() {
+        return Ok(Vec::new());
+    }
+    let policy: PolicyReport = client.http().get("/mesh/v1/policy").await?;
+    let narrowed: Vec<_> = changed
+        .into_iter()
+        .flat_map(|(old, new)| restrictions(&new.name, &old.labels, &new.labels, policy.default == "deny"))
+        .collect();
+    if narrowed.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut remaining = client.services(&Filters::default()).await?;
+    remaining.retain(|service| pruned.iter().all(|gone| gone.id != service.id));
+    let mut map: ServiceMap = client.http().get("/mesh/v1/map?since=all").await?;
+    map.edges.retain(|edge| {
+        !edge.caller.is_service() || remaining.iter().any(|it| it.spec.name == edge.caller.name)
+    });
+    let period = human_duration(u32::try_from(map.observed_seconds).unwrap_or(u32::MAX).into());
+    output
+        .note(&format!("Checking the network policy against traffic observed for {}", period.to_lowercase()));
+    for warning in &map.warnings {
+        output.note(&format!("warning: the traffic check is incomplete: {warning}"));
+    }
+    let mut blocked = Vec::new();
+    for impact in map.edges.iter().filter_map(|edge| narrowed.iter().find_map(|it| it.impact(edge))) {
+        match impact {
+            Impact::Blocked(traffic) => blocked.push(format!("this change blocks {traffic}")),
+            Impact::Unknown(traffic) => output.note(&format!(
+                "warning: this change may block {traffic}; to find out, deploy with the label mesh.policy=audit"
+            )),
+        }
+    }
+    Ok(blocked)
+}
