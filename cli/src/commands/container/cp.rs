@@ -2,9 +2,9 @@
 
 mod destination;
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs;
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::thread;
 
@@ -26,7 +26,8 @@ use crate::output::Output;
 #[derive(Debug, Args)]
 #[command(
     after_help = "Only regular files, directories and links are copied. Files copied out of a container are owned \
-         by you and lose their setuid bits.\n\nExamples:\n  meshctl cp web.1:/etc/nginx .\n  meshctl cp \
+         by you and lose their setuid bits. A local TARGET that is a symbolic link to a directory needs a trailing \
+         slash.\n\nExamples:\n  meshctl cp web.1:/etc/nginx .\n  meshctl cp \
          index.html web.1:/usr/share/nginx/html/\n  meshctl cp site/. web.1:/srv\n  meshctl cp \
          web.1:/var/log - | tar -t"
 )]
@@ -102,20 +103,22 @@ impl Container<'_> {
     }
 
     async fn copy_out(&self, path: &str, args: &CpArgs, output: &mut Output) -> Result<(), CliError> {
-        let mut path = path.to_owned();
+        let (mut path, name) = remote_source(path);
+        let contents = name.is_none();
         let mut stat = self.stat_path(&path).await?;
-        let name = stat.name.clone();
         if args.follow_link && stat.mode & LINK != 0 {
-            path = stat.link_target;
-            stat = self.stat_path(&path).await?;
+            let link_target = stat.link_target;
+            stat = self.stat_path(&link_target).await?;
+            // With a trailing slash, the node follows the link and names the archive's top directory after the link.
+            path = if stat.mode & DIRECTORY == 0 { link_target } else { format!("{path}/") };
         }
         if args.target == "-" {
             return self.client.http().download(&self.target(&path), |piece| output.bytes(piece)).await;
         }
-        let contents = selects_contents(&path);
-        let copy_source = CopySource { name: &name, is_directory: stat.mode & DIRECTORY != 0, contents };
+        let copy_source =
+            CopySource { name: name.unwrap_or_default(), is_directory: stat.mode & DIRECTORY != 0, contents };
         let Destination { directory, name } =
-            resolve_destination(copy_source, &args.target, local_target_kind(&args.target))?;
+            resolve_destination(copy_source, &args.target, local_target_kind(&args.target)?)?;
         let mut directory = PathBuf::from(directory);
         let mut name = name.map(OsString::from);
         if let Some(name) = name.take_if(|_| contents) {
@@ -131,14 +134,7 @@ impl Container<'_> {
         let (mut archive, mut to) = io::pipe()?;
         let shown = directory.clone();
         let unpacking = thread::spawn(move || {
-            let root = Root::open(&directory)?;
-            let unpacker = Unpack {
-                root: &root,
-                directory: Path::new("/"),
-                name: name.as_deref(),
-                ownership: Ownership::Caller,
-            };
-            unpacker.run(&mut archive)?;
+            extract(&mut archive, &directory, name.as_deref())?;
             // Read and discard the padding after the end of the archive. Otherwise the download, which writes to this
             // pipe, would fail with a broken pipe.
             io::copy(&mut archive, &mut io::sink()).map(drop)
@@ -192,12 +188,33 @@ impl Container<'_> {
     }
 }
 
-/// Returns the kind of file at a local path, following symbolic links.
-fn local_target_kind(path: &str) -> TargetKind {
+/// Returns the path to request from the container and the name of its copy. The name is `None` if `path` selects a
+/// directory's contents. Both depend only on the command line, so that neither a task nor its node can choose them.
+fn remote_source(path: &str) -> (String, Option<&str>) {
+    match Path::new(path).file_name().and_then(OsStr::to_str) {
+        _ if selects_contents(path) => (path.to_owned(), None),
+        None => (format!("{path}/."), None),
+        name => (path.to_owned(), name),
+    }
+}
+
+/// Extracts an untrusted archive as `name` in `directory`, or directly into `directory` if `name` is `None`. Fails if an
+/// entry leads through a symbolic link, so no entry can reach the files next to `name`.
+fn extract(archive: impl Read, directory: &Path, name: Option<&OsStr>) -> io::Result<()> {
+    let root = Root::open(directory)?.without_symlinks();
+    Unpack { root: &root, directory: Path::new("/"), name, ownership: Ownership::Caller }.run(archive)
+}
+
+/// Returns the kind of file at a local path. Fails for a symbolic link to a directory unless the path ends in a slash,
+/// because an earlier copy from a task may have created the link.
+fn local_target_kind(path: &str) -> Result<TargetKind, CliError> {
     match fs::metadata(path) {
-        Ok(found) if found.is_dir() => TargetKind::Directory,
-        Ok(_) => TargetKind::File,
-        Err(_) => TargetKind::Nothing,
+        Ok(found) if found.is_dir() && Path::new(path).is_symlink() => Err(CliError::Failed(format!(
+            "cannot copy to {path}: it is a symbolic link; check where it leads, and use {path}/ to follow it"
+        ))),
+        Ok(found) if found.is_dir() => Ok(TargetKind::Directory),
+        Ok(_) => Ok(TargetKind::File),
+        Err(_) => Ok(TargetKind::Nothing),
     }
 }
 
@@ -235,6 +252,42 @@ mod tests {
         assert_eq!(split("web.1:/etc"), Some(("web.1", "/etc")));
         for path in ["./a:b", "/a:b", "a", "-", ":x"] {
             assert_eq!(split(path), None, "{path}");
+        }
+    }
+
+    #[test]
+    fn cp_takes_name_from_command_line() {
+        for (path, requested, name) in [
+            ("/w/app.log", "/w/app.log", Some("app.log")),
+            ("/w/", "/w/", Some("w")),
+            ("/w/.", "/w/.", None),
+            ("/w/..", "/w/../.", None),
+            ("/", "/", None),
+        ] {
+            assert_eq!(remote_source(path), (requested.to_owned(), name));
+        }
+    }
+
+    #[test]
+    fn cp_follows_no_link_from_task() {
+        for (link, target, local) in [("logs/a", "..", "out/a"), ("logs", ".", "out")] {
+            let dir = tempfile::tempdir().unwrap();
+            let mut archive = tar::Builder::new(Vec::new());
+            let mut header = tar::Header::new_gnu();
+            header.set_mode(0o644);
+            header.set_size(0);
+            header.set_mtime(1);
+            let mut link_header = header.clone();
+            link_header.set_entry_type(tar::EntryType::Symlink);
+            archive.append_link(&mut link_header, link, target).unwrap();
+            archive.append_data(&mut header, format!("{link}/.canary"), io::empty()).unwrap();
+            let archive = archive.into_inner().unwrap();
+            assert!(extract(archive.as_slice(), dir.path(), Some(OsStr::new("out"))).is_err());
+            assert!(!dir.path().join(".canary").exists());
+
+            let local = dir.path().join(local).display().to_string();
+            assert!(local_target_kind(&local).is_err(), "a later copy must not follow the link either");
+            assert_eq!(local_target_kind(&format!("{local}/")).unwrap(), TargetKind::Directory);
         }
     }
 }

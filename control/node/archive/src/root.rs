@@ -22,7 +22,7 @@ const PSEUDO_FILESYSTEMS: [u64; 6] = [0x9fa0, 0x6265_6572, 0x0027_e0eb, 0x6367_7
 
 /// A directory that acts as `/` for all paths and symlinks, as in a chroot.
 #[derive(Debug)]
-pub struct Root(OwnedFd);
+pub struct Root(OwnedFd, ResolveFlags);
 
 /// The metadata of a file inside a [`Root`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -54,7 +54,13 @@ impl Root {
     /// Opens `directory` as the root. Fails if it does not exist or is not a directory.
     pub fn open(directory: &Path) -> io::Result<Self> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        Ok(Self(openat(CWD, directory, flags, Mode::empty())?))
+        Ok(Self(openat(CWD, directory, flags, Mode::empty())?, ResolveFlags::IN_ROOT))
+    }
+
+    /// Returns a root in which a path that leads through a symlink fails with `ELOOP`.
+    #[must_use]
+    pub fn without_symlinks(self) -> Self {
+        Self(self.0, self.1 | ResolveFlags::NO_SYMLINKS)
     }
 
     /// Returns the metadata of the file at `path`. A symlink is not followed unless the path ends in a slash. Fails if
@@ -100,7 +106,7 @@ impl Root {
 
     fn at(&self, path: &Path, flags: OFlags) -> io::Result<OwnedFd> {
         let path = if path.as_os_str().is_empty() { Path::new("/") } else { path };
-        Ok(open_confined(&self.0, path, flags, ResolveFlags::IN_ROOT)?)
+        Ok(open_confined(&self.0, path, flags, self.1)?)
     }
 }
 
