@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::create_service;
+use super::description::HOSTNAME_MAX;
 use crate::allocate;
 use crate::id::{Entropy, NodeId, ServiceId};
 use crate::label::ATTACHMENT;
@@ -32,6 +33,10 @@ pub const ATTACHMENTS_MAX: usize = 1000;
 /// reserving the whole range of automatically assigned ports.
 const NODE_PORTS_MAX: usize = 256;
 
+/// Maximum total length in bytes of a container's network names and aliases. Together with [`ATTACHMENTS_MAX`], it
+/// limits how much one node can add to the cluster state.
+const NAMES_BYTES_MAX: usize = 4096;
+
 /// The image and arguments of the idle task that keeps a standalone container's network namespace alive. Every node has
 /// this image. The arguments make the image's program wait for a signal without opening a port.
 const IDLE_COMMAND: (&str, [&str; 2]) = ("mesh/whoami:1", ["--start-delay", "876000h"]);
@@ -47,6 +52,23 @@ pub struct AttachContainer {
     pub networks: Vec<(String, Vec<String>)>,
     /// Ports to publish on the container's node. They are always published in host mode.
     pub ports: Vec<PublishedPort>,
+}
+
+impl AttachContainer {
+    /// Fails if the names in the request are too long to store. Validating the service is not enough, because a host
+    /// name template of any length can expand to a valid name.
+    fn check_size(&self) -> Result<(), Refusal> {
+        if self.hostname.as_ref().is_some_and(|hostname| hostname.len() > HOSTNAME_MAX) {
+            return Err(Refusal::invalid("hostname", format!("must be at most {HOSTNAME_MAX} bytes long")));
+        }
+        let names = self.networks.iter().flat_map(|(network, aliases)| aliases.iter().chain([network]));
+        if names.map(String::len).sum::<usize>() > NAMES_BYTES_MAX {
+            let reason =
+                format!("a container's network names and aliases can have {NAMES_BYTES_MAX} bytes in total");
+            return Err(Refusal::invalid("network aliases", reason));
+        }
+        Ok(())
+    }
 }
 
 /// Returns the spec of a sandbox task: an idle task that holds the network namespace of the container called `name`.
@@ -85,6 +107,7 @@ pub fn attach_container(
     now: Timestamp,
     entropy: &mut dyn Entropy,
 ) -> Result<(ServiceId, Transaction), Refusal> {
+    wanted.check_size()?;
     let joined = |(network, aliases): &(String, Vec<String>)| {
         let own = Some(&wanted.name).filter(|name| is_alias(name) && !is_reserved(name));
         let aliases: BTreeSet<_> = aliases.iter().chain(own).cloned().collect();

@@ -7,6 +7,7 @@ use crate::object::{CopyState, MovePhase, ScopeOrigin, Stamp, StampAction, Volum
 use crate::refusal::Refusal;
 use crate::schedule::{is_suitable, takes_tasks};
 use crate::store::{Expect, Key, Object, StampOrder, Store, Transaction, VolumeGroup, Write};
+use crate::text::{MESSAGE_MAX, sanitize_text};
 use crate::time::Timestamp;
 use crate::version::NeedsUpgrade;
 
@@ -125,6 +126,12 @@ fn switch(
     put(store, objects, now)
 }
 
+/// Sanitises and truncates an error message that contains text from a node.
+fn stored_error(mut error: String) -> String {
+    sanitize_text(&mut error, MESSAGE_MAX);
+    error
+}
+
 /// Records that a node has rejected `order` with `error`. Returns `None` if the order is obsolete or nothing changes.
 pub fn record_stamp_error(
     store: &Store,
@@ -133,7 +140,7 @@ pub fn record_stamp_error(
     now: Timestamp,
 ) -> Option<Transaction> {
     let volume = store.volume(&order.name)?;
-    let error = Some(format!("on {}, {error}", store.hostname(order.node)));
+    let error = Some(stored_error(format!("on {}, {error}", store.hostname(order.node))));
     let is_new =
         (volume.pending, volume.stamp) == (Some(order.action), Some(order.stamp)) && volume.error != error;
     is_new.then(|| put(store, [Volume { error, ..Volume::clone(volume) }.into()], now))
@@ -145,7 +152,7 @@ pub fn end_move_step(store: &Store, set: &VolumeSet, error: Option<String>, now:
     let is_synced = error.is_none() && set.transfer.as_ref().is_some_and(|it| it.phase == MovePhase::Syncing);
     let volumes = set.names.iter().filter(|_| is_synced).filter_map(|name| store.cluster_volume(name));
     let volumes = volumes.map(|it| Volume { stamp: it.stamp.map(Stamp::next), ..Volume::clone(it) }.into());
-    let next = if error.is_some() { set.abandoned(error) } else { set.advanced() };
+    let next = if error.is_some() { set.abandoned(error.map(stored_error)) } else { set.advanced() };
     put(store, volumes.chain([next.into()]), now)
 }
 

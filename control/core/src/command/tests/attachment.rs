@@ -50,6 +50,23 @@ fn attach(fixture: &mut Fixture, node: u128) -> Result<(), Refusal> {
 }
 
 #[test]
+fn container_names_are_limited_in_bytes() {
+    let mut fixture = Fixture::new();
+    fixture.network(NetworkSpec { attachable: true, ..network_spec("open") }).unwrap();
+    let hostname = Some(["a{{", &" ".repeat(250_000), ".Task.Slot}}"].concat());
+    let aliases = (0..60).map(|number| format!("a{number:050}.b{number:050}")).collect();
+    for (wanted, limit) in [
+        (AttachContainer { hostname, ..in_network("open") }, "255 bytes"),
+        (AttachContainer { networks: vec![("open".into(), aliases)], ..in_network("open") }, "4096 bytes"),
+    ] {
+        let refusal =
+            attach_container(&fixture.store, NodeId::from_bits(1), wanted, AT, &mut fixture.entropy)
+                .unwrap_err();
+        assert!(refusal.to_string().contains(limit), "{refusal}");
+    }
+}
+
+#[test]
 fn containers_on_one_node_cannot_take_all_ip_addresses_of_network() {
     let mut cluster = crate::testing::VirtualCluster::new(3, 1);
     cluster.create_network(NetworkSpec { attachable: true, ..network_spec("open") }).unwrap();
