@@ -42,6 +42,7 @@ pub fn container(
     image: &ResolvedImage,
     bindings: Vec<Binding>,
     config: &DockerConfig,
+    log_driver: spec::LogDriver,
 ) -> ContainerCreateBody {
     let some = |list: &[String]| (!list.is_empty()).then(|| list.to_vec());
     let mut labels: HashMap<_, _> = launch.container_labels().into_iter().collect();
@@ -65,7 +66,10 @@ pub fn container(
         stop_timeout: Some(signed(launch.stop_grace_period.as_secs())),
         // Disable the Docker Engine's health checks, because meshd runs the checks itself.
         healthcheck: Some(HealthConfig { test: Some(vec!["NONE".to_owned()]), ..HealthConfig::default() }),
-        host_config: Some(host_config(launch, bindings, config)),
+        host_config: Some(HostConfig {
+            log_config: Some(log_config(log_driver)),
+            ..host_config(launch, bindings, config)
+        }),
         ..ContainerCreateBody::default()
     }
 }
@@ -100,10 +104,6 @@ fn host_config(launch: &TaskLaunch, bindings: Vec<Binding>, config: &DockerConfi
         shm_size: options.shm_size_bytes.map(signed),
         security_opt: some(&security_options(launch)),
         restart_policy: Some(no),
-        log_config: options.log_driver.as_ref().map(|driver| HostConfigLogConfig {
-            typ: Some(driver.name.clone()),
-            config: Some(driver.options.clone().into_iter().collect()),
-        }),
         memory: limit(launch.resources.limits.memory_bytes),
         nano_cpus: limit(launch.resources.limits.nano_cpus),
         pids_limit: limit(launch.resources.pids_limit),
@@ -119,6 +119,17 @@ fn host_config(launch: &TaskLaunch, bindings: Vec<Binding>, config: &DockerConfi
         oom_score_adj: Some(options.oom_score_adj.into()),
         ..HostConfig::default()
     }
+}
+
+/// Returns the log settings for `driver`. Only `json-file` has no default size limit, so it gets the defaults of
+/// Docker's `local` driver.
+fn log_config(driver: spec::LogDriver) -> HostConfigLogConfig {
+    let mut options: HashMap<String, String> = driver.options.into_iter().collect();
+    if driver.name == "json-file" && !options.contains_key("max-size") {
+        options.entry("max-file".to_owned()).or_insert_with(|| "5".to_owned());
+        options.insert("max-size".to_owned(), "20m".to_owned());
+    }
+    HostConfigLogConfig { typ: Some(driver.name), config: Some(options) }
 }
 
 /// Returns the task's security settings in the notation of `docker run --security-opt`.

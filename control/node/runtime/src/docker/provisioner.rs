@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use mesh_core::id::TaskId;
+use mesh_core::spec::LogDriver;
 use nix::libc::SIGTERM;
 use tokio::time::timeout;
 
@@ -84,7 +85,8 @@ impl Inner {
             dir.create(&wanted, &images.gate()?, &engine)
         })
         .await?;
-        let body = create::container(launch, &resolved, bindings, &self.config);
+        let log_driver = self.log_driver(launch).await?;
+        let body = create::container(launch, &resolved, bindings, &self.config, log_driver);
         let container_id = match self.engine.create(&launch.name, body.clone()).await {
             // The container name is already in use. The existing container was left by an earlier daemon, or by a
             // create request that succeeded after it timed out. Remove that container and retry.
@@ -124,6 +126,17 @@ impl Inner {
         };
         self.task_dir(record.launch.id).write_record(&record)?;
         Ok(record)
+    }
+
+    /// Returns the task's log driver, which is the engine's default driver unless the task names one.
+    async fn log_driver(&self, launch: &TaskLaunch) -> Result<LogDriver, RuntimeError> {
+        let own = launch.options.log_driver.clone();
+        let (mut name, options) = own.map(|driver| (driver.name, driver.options)).unwrap_or_default();
+        if name.is_empty() {
+            let info = self.engine.call(async |docker| docker.info().await).await?;
+            name = info.logging_driver.unwrap_or_default();
+        }
+        Ok(LogDriver { name, options })
     }
 
     async fn remove_containers(&self, task: TaskId) -> Result<(), RuntimeError> {

@@ -85,3 +85,14 @@ async fn log_driver_options_reach_the_engine() {
     runtime.remove(&launch.id).await.expect("remove");
     assert_eq!(node.leftovers(), Vec::<String>::new());
 }
+
+#[tokio::test]
+async fn log_has_size_limit_by_default() {
+    let node = Node::new(shared(), "loglimit");
+    let runtime = node.open().await;
+    let launch = launch(179);
+    running(&runtime, &launch).await;
+    let format = "{{index .HostConfig.LogConfig.Config \"max-size\"}}";
+    assert_eq!(node.engine.docker(&["inspect", "--format", format, &launch.name]), "20m");
+    runtime.remove(&launch.id).await.expect("remove");
+}
