@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Component, Path, PathBuf};
 
 use crate::adapt::Deployed;
+use crate::budget::{Budget, PROJECT_BYTES_MAX};
 use crate::dotenv;
 use crate::error::ComposeError;
 use crate::variables::Variables;
@@ -15,6 +16,9 @@ pub struct LoadContext {
     pub variables: Variables,
     /// The directory against which relative paths are resolved.
     pub base_dir: PathBuf,
+    /// The directory of the top-level project while an included or extended file is read, and `None` otherwise.
+    pub top_dir: Option<PathBuf>,
+    pub budget: Budget,
     /// The function that reads referenced files, such as environment files and secrets.
     pub read: fn(&Path) -> io::Result<Vec<u8>>,
     /// A function that returns the metadata of a regular file, or `None` for a directory or a missing file.
@@ -46,6 +50,8 @@ impl LoadContext {
         Self {
             variables: Variables::new(),
             base_dir: base_dir.into(),
+            top_dir: None,
+            budget: Budget::default(),
             read: |_| Err(io::ErrorKind::NotFound.into()),
             stat: |_| None,
             list: |_| Err(io::ErrorKind::NotFound.into()),
@@ -86,16 +92,52 @@ impl LoadContext {
         path: &Path,
         unset_lines: &mut Vec<usize>,
     ) -> Result<Variables, ReadError> {
-        dotenv::parse(&self.text(path)?, &self.variables, unset_lines)
-            .map_err(|error| ReadError::Syntax { path: path.to_owned(), error })
+        let variables = dotenv::parse(&self.text(path)?, &self.variables, unset_lines)
+            .map_err(|error| ReadError::Syntax { path: path.to_owned(), error })?;
+        self.budget.spend(variables.values().map(String::len).sum())?;
+        Ok(variables)
     }
 
     pub(crate) fn path(&self, path: &str) -> PathBuf {
         absolute_path(&self.base_dir, path)
     }
 
+    /// Returns the context for an included or extended file, whose paths are relative to `base_dir`.
+    pub(crate) fn nested(&self, base_dir: PathBuf) -> Self {
+        Self { base_dir, top_dir: Some(self.project_dir()), ..self.clone() }
+    }
+
+    fn project_dir(&self) -> PathBuf {
+        self.top_dir.clone().unwrap_or_else(|| self.path("."))
+    }
+
+    /// Returns whether `path` is in the top-level project's directory, without resolving symbolic links.
+    pub(crate) fn is_in_project(&self, path: &Path) -> bool {
+        path.starts_with(self.project_dir()) && path.components().all(|part| part != Component::ParentDir)
+    }
+
+    /// Fails if a path inside the project leads out of it. A link in a checkout must not publish the user's private
+    /// files.
+    pub(crate) fn check_links(&self, path: &Path) -> Result<(), ReadError> {
+        if !self.is_in_project(path) {
+            return Ok(());
+        }
+        let real = |path: &Path| {
+            (self.real_path)(path).map_err(|error| ReadError::Io { path: path.to_owned(), error })
+        };
+        let target = real(path)?;
+        if target.starts_with(real(&self.project_dir())?) {
+            Ok(())
+        } else {
+            Err(ReadError::Escapes { path: path.to_owned(), target })
+        }
+    }
+
     pub(crate) fn bytes(&self, path: &Path) -> Result<Vec<u8>, ReadError> {
-        (self.read)(path).map_err(|error| ReadError::Io { path: path.to_owned(), error })
+        self.check_links(path)?;
+        let bytes = (self.read)(path).map_err(|error| ReadError::Io { path: path.to_owned(), error })?;
+        self.budget.spend(bytes.len())?;
+        Ok(bytes)
     }
 
     pub(crate) fn text(&self, path: &Path) -> Result<String, ReadError> {
@@ -112,6 +154,12 @@ pub enum ReadError {
     NotText { path: PathBuf },
     #[error("cannot read {path}: {error}")]
     Syntax { path: PathBuf, error: dotenv::SyntaxError },
+    #[error(
+        "{path} leads through a symbolic link to {target}, outside the project; to use that path, name it directly"
+    )]
+    Escapes { path: PathBuf, target: PathBuf },
+    #[error("the project expands to more than {} MiB; remove repeated values and files", PROJECT_BYTES_MAX >> 20)]
+    TooLarge,
 }
 
 impl From<ReadError> for ComposeError {

@@ -39,7 +39,7 @@ pub struct Stack {
     /// The dotted path at which each object is defined in the Compose files, by object type and name.
     pub keys: BTreeMap<(&'static str, String), String>,
     pub client_paths: ClientPaths,
-    /// Warnings about settings that have no effect.
+    /// Warnings about settings that have no effect, or that give a service access to its node.
     pub warnings: Vec<ComposeError>,
 }
 

@@ -3,7 +3,7 @@
 //! Single quotes keep a value literally. Double quotes allow escape sequences. Variables are substituted unless a value
 //! is in single quotes. A quoted value can span lines.
 
-use crate::variables::{TemplateError, Variables, substitute};
+use crate::variables::{EXPANDED_BYTES_MAX, TemplateError, Variables, substitute};
 
 /// An invalid line in an environment file. The error omits the line's text, which may contain a secret.
 #[derive(Debug, thiserror::Error)]
@@ -25,6 +25,7 @@ pub fn parse(
 ) -> Result<Variables, SyntaxError> {
     let (mut parsed, mut scope) = (Variables::new(), environment.clone());
     let mut lines = text.strip_prefix('\u{feff}').unwrap_or(text).lines().zip(1..);
+    let mut bytes = 0;
     while let Some((line, number)) = lines.next() {
         let line = line.trim_start();
         if line.is_empty() || line.starts_with('#') {
@@ -51,6 +52,10 @@ pub fn parse(
         let mut unset = Vec::new();
         let value = substitute(&template, &scope, &mut unset)
             .map_err(|error| SyntaxError::Variable { line: number, error })?;
+        bytes += value.len();
+        if bytes > EXPANDED_BYTES_MAX {
+            return Err(SyntaxError::Variable { line: number, error: TemplateError::TooLarge });
+        }
         unset_lines.extend((!unset.is_empty()).then_some(number));
         if !environment.contains_key(name) {
             scope.insert(name.to_owned(), value.clone());

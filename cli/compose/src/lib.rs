@@ -29,6 +29,7 @@
 //! ```
 
 mod adapt;
+mod budget;
 mod context;
 mod convert;
 mod dotenv;
@@ -38,6 +39,7 @@ mod load;
 mod merge;
 mod model;
 pub mod notation;
+mod notices;
 mod ports;
 mod reader;
 mod resolve;
@@ -53,6 +55,7 @@ use serde_json::{Map, Value};
 
 use self::adapt::CLIENT_PATH_KEY;
 pub use self::adapt::{ClientPaths, Deployed, NewVolume};
+pub use self::budget::Budget;
 pub use self::context::{FileInfo, LoadContext, ReadError};
 pub use self::convert::{IMAGE_LABEL, NAMESPACE_LABEL, ResolveImage, Stack};
 pub use self::error::ComposeError;
@@ -150,6 +153,7 @@ impl Compose {
                     ComposeError::new(error.path().to_string(), error.inner().to_string())
                 })?;
                 let client_paths = adapt::adapt(&mut project, name, context, &mut warnings)?;
+                warnings.extend(notices::node_access(&project));
                 Ok(Stack { client_paths, ..convert::stack(&project, name, context)? })
             });
         let locate = |error| self.locations.locate(error);

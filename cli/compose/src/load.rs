@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use crate::error::Locations;
 use crate::keys::{FILE_KEYS, Shape};
 use crate::reader::Reader;
-use crate::{ComposeError, LoadContext, SourceFile, merge, resolve, yaml};
+use crate::{ComposeError, LoadContext, SourceFile, merge, notices, resolve, yaml};
 
 type Fields = Map<String, Value>;
 
@@ -75,11 +75,16 @@ impl Loader {
         if !document.value.is_object() {
             return Err(at_line(1, "top-level object must be a mapping".to_owned()));
         }
+        context.budget.spend(document.value.to_string().len())?;
         let own = Locations(vec![(source.name.clone(), document.lines)]);
-        let mut reader =
-            Reader { variables: self.interpolate.then_some(&context.variables), warnings: Vec::new() };
+        let mut reader = Reader {
+            variables: self.interpolate.then_some(&context.variables),
+            budget: &context.budget,
+            warnings: Vec::new(),
+        };
         let read = reader.read(&Shape::Mapping(&FILE_KEYS), &document.value, "").and_then(|read| {
             let Value::Object(mut file) = read else { return Ok(Map::new()) };
+            reader.warnings.extend(notices::outside_files(&file, context));
             resolve::resolve(&mut file, context, &mut reader.warnings)?;
             Ok(file)
         });
@@ -110,12 +115,13 @@ impl Loader {
         context: &LoadContext,
         depth: usize,
     ) -> Result<Fields, ComposeError> {
+        context.budget.spend(file["services"][name].to_string().len())?;
         let mut service = file["services"][name].as_object().cloned().unwrap_or_default();
         let Some(extends) = service.remove("extends") else { return Ok(service) };
         let key = format!("services.{name}.extends");
         let other = match extends["file"].as_str().map(|path| context.path(path)) {
             Some(path) => {
-                let context = LoadContext { base_dir: parent(&path), ..context.clone() };
+                let context = context.nested(parent(&path));
                 let source = self.source(&path, &context, &key)?;
                 // Errors are attributed to the last file that contains the key. Move the extended file to the front of
                 // the list, so that errors point to the extending file.
@@ -163,8 +169,11 @@ impl Loader {
                 return Err(ComposeError::new(key, "the files include each other in a cycle"));
             }
             let base_dir = paths(&entry["project_directory"]).pop().unwrap_or_else(|| parent(first));
-            let mut context = LoadContext { base_dir, ..context.clone() };
-            context.add_env_files(&paths(&entry["env_file"])).map_err(|error| error.under(&key))?;
+            let mut context = context.nested(base_dir);
+            let env_files = paths(&entry["env_file"]);
+            let used = env_files.iter().chain([&context.base_dir]);
+            self.warnings.extend(used.filter_map(|path| notices::outside_path(&key, path, &context)));
+            context.add_env_files(&env_files).map_err(|error| error.under(&key))?;
             let sources = files.iter().map(|path| self.source(path, &context, &key));
             let sources = sources.collect::<Result<Vec<_>, _>>()?;
             let included = self.project(&sources, &context, depth + 1)?;

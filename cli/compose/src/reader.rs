@@ -8,15 +8,16 @@ mod scalars;
 
 use serde_json::{Map, Value};
 
-use super::ComposeError;
 use super::keys::{EXTERNAL, Keys, Shape};
 use super::variables::Variables;
+use super::{Budget, ComposeError};
 use crate::notation::units;
 
 /// The state for validating and normalizing one Compose file.
 pub struct Reader<'a> {
     /// The variables to interpolate, or `None` to disable interpolation.
     pub variables: Option<&'a Variables>,
+    pub budget: &'a Budget,
     /// The warnings collected so far.
     pub warnings: Vec<ComposeError>,
 }

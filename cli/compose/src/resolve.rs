@@ -108,6 +108,7 @@ fn set_environment(
     if let Some(Value::Object(environment)) = service.remove("environment") {
         environment.into_iter().for_each(|(name, value)| set(name, value));
     }
+    context.budget.spend(all.values().filter_map(Value::as_str).map(str::len).sum())?;
     if !all.is_empty() {
         service.insert("environment".to_owned(), all.into());
     }

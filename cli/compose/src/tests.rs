@@ -2,6 +2,7 @@
 //! of the Docker CLI.
 
 mod client_paths;
+mod hostile;
 mod specification;
 
 use std::io;
@@ -278,7 +279,9 @@ fn privilege_and_device_options_are_converted_to_container_labels() {
                 security_opt: ['no-new-privileges:true', 'seccomp=seccomp.json', 'label:disable']";
     let compose = read(&[file]).unwrap();
     let stack = compose.stack("shop", &context()).unwrap();
-    assert_eq!(stack.warnings, []);
+    let notice = "has access to its node through: privileged, the host network, device /dev/fuse, \
+                  device /dev/sda:/dev/xvda:r, seccomp=seccomp.json, label:disable";
+    assert_eq!(stack.warnings.iter().map(|it| it.message.as_str()).collect::<Vec<_>>(), [notice]);
     assert_eq!((stack.networks.len(), stack.external_networks.len()), (0, 0));
     let task = serde_json::to_value(&stack.services[0].task_template).unwrap();
     assert_eq!(task["Networks"], serde_json::json!([{"Target": "host"}]));

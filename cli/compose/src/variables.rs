@@ -12,6 +12,11 @@ pub enum TemplateError {
     /// A `${...}` expression is malformed or nested too deeply.
     #[error("invalid interpolation format; write $$ for a literal dollar sign")]
     Syntax,
+    #[error(
+        "the variables expand to more than {} MiB; check for variables that repeat each other",
+        EXPANDED_BYTES_MAX >> 20
+    )]
+    TooLarge,
     /// A required variable has no value.
     #[error("required variable {name} is missing a value: {message}")]
     Missing {
@@ -20,6 +25,10 @@ pub enum TemplateError {
         message: String,
     },
 }
+
+/// Maximum size in bytes of an interpolated value, and of all values of an environment file. An API request has the
+/// same limit.
+pub const EXPANDED_BYTES_MAX: usize = 2 << 20;
 
 /// Maximum nesting depth of `${...}` expressions.
 const MAX_DEPTH: usize = 16;
@@ -43,6 +52,9 @@ pub fn substitute(
             // A dollar sign is literal if it is doubled, or if no variable name follows.
             "" => filled.push('$'),
             _ => filled.push_str(&evaluate(expression, variables, unset)?),
+        }
+        if filled.len() > EXPANDED_BYTES_MAX {
+            return Err(TemplateError::TooLarge);
         }
         rest = after;
     }

@@ -146,6 +146,9 @@ pub fn adapt(project: &mut Project, stack: &str, context: &LoadContext) -> Resul
                         mount.error(format!("the directory is the volume {key}, which can only have labels"))
                     );
                 }
+                if chooser.new.get(&mount.path).is_some_and(|volume| volume.has_content) {
+                    check_links(mount, context)?;
+                }
                 let outcome = chooser.use_volume(&root, &key, &subpath);
                 names.insert(chooser.name(&key), key.clone());
                 volumes.push(root);
@@ -309,17 +312,11 @@ impl<'a> Chooser<'a> {
     }
 }
 
-/// Fails if a path inside the project leads out of it. A link in a checkout must not publish the user's private files.
+/// Fails if a link leads out of the current project, or out of the project that `stack config` recorded in the mount.
 fn check_links(mount: &ClientMount<'_>, context: &LoadContext) -> Result<(), ComposeError> {
-    let real = |path| (context.real_path)(path).map_err(|error| mount.error(error));
-    let (path, project_dir) = (real(&mount.path)?, real(&mount.project_dir)?);
-    if mount.path.starts_with(&mount.project_dir) && !path.starts_with(project_dir) {
-        return Err(mount.error(format!(
-            "a symbolic link leads to {}, outside the project; to copy that path, mount it directly with `..`",
-            path.display()
-        )));
-    }
-    Ok(())
+    let recorded = LoadContext { top_dir: Some(mount.project_dir.clone()), ..context.clone() };
+    let checked = context.check_links(&mount.path).and_then(|()| recorded.check_links(&mount.path));
+    checked.map_err(|error| mount.error(error))
 }
 
 /// Copies the file or directory of `mount` to the nodes. Returns a description of the copy. `volumes` lists the

@@ -50,6 +50,7 @@ fn data(source: &Content, context: &LoadContext) -> Result<Vec<u8>, ComposeError
             .get(name)
             .ok_or_else(|| ComposeError::invalid(format!("variable {name} is not set")))?,
     };
+    context.budget.spend(text.len())?;
     Ok(text.clone().into_bytes())
 }
 

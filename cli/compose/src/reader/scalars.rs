@@ -23,6 +23,7 @@ impl Reader<'_> {
         let mut unset = Vec::new();
         let filled =
             substitute(text, variables, &mut unset).map_err(|error| value_error(path, error.to_string()))?;
+        self.budget.spend(filled.len()).map_err(|error| value_error(path, error.to_string()))?;
         let warning = |name| value_error(path, format!("variable {name} is not set; using an empty string"));
         self.warnings.extend(unset.into_iter().map(warning));
         Ok(filled)

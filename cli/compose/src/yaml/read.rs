@@ -22,6 +22,9 @@ const MAX_DEPTH: usize = 100;
 /// Maximum number of values in a document after alias expansion. This guards against "billion laughs" documents.
 const MAX_VALUES: usize = 200_000;
 
+/// Number of bytes of a repeated string or key that count as one more value towards [`MAX_VALUES`].
+const BYTES_PER_VALUE: usize = 128;
+
 /// Maximum length in bytes of a key path in `Document::lines`. Longer paths are not recorded, to limit memory use.
 const MAX_PATH: usize = 512;
 
@@ -114,6 +117,7 @@ impl Composer<'_> {
         };
         self.count(1, at)?;
         if let Some(anchor) = anchor {
+            self.count(size(&value), at)?;
             self.anchors.insert(anchor, value.clone());
         }
         Ok(value)
@@ -235,11 +239,14 @@ fn mappings(value: Value) -> Option<Vec<Map<String, Value>>> {
     values.into_iter().map(mapping).collect()
 }
 
-/// Returns the number of values in `value`, counting itself and all nested values.
+/// Returns the number of values in `value`, counting itself and all nested values. Long strings count as several.
 fn size(value: &Value) -> usize {
     1 + match value {
         Value::Array(items) => items.iter().map(size).sum(),
-        Value::Object(fields) => fields.values().map(size).sum(),
+        Value::Object(fields) => {
+            fields.iter().map(|(key, value)| key.len() / BYTES_PER_VALUE + size(value)).sum()
+        }
+        Value::String(text) => text.len() / BYTES_PER_VALUE,
         _ => 0,
     }
 }

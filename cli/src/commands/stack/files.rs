@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use mesh_compose::{Compose, ComposeError, Deployed, FileInfo, LoadContext, SourceFile};
+use mesh_compose::{Budget, Compose, ComposeError, Deployed, FileInfo, LoadContext, SourceFile};
 
 use crate::error::CliError;
 use crate::output::Output;
@@ -53,6 +53,8 @@ impl FileFlags {
                 .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
                 .collect(),
             base_dir: std::env::current_dir()?.join(base_dir),
+            top_dir: None,
+            budget: Budget::default(),
             read: read_file,
             stat,
             list: |dir| std::fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect(),
