@@ -198,8 +198,8 @@ fn remote_source(path: &str) -> (String, Option<&str>) {
     }
 }
 
-/// Extracts an untrusted archive as `name` in `directory`, or directly into `directory` if `name` is `None`. Fails if an
-/// entry leads through a symbolic link, so no entry can reach the files next to `name`.
+/// Extracts an untrusted archive as `name` in `directory`, or directly into `directory` if `name` is `None`. Fails if
+/// an entry leads through a symbolic link, so no entry can reach the files next to `name`.
 fn extract(archive: impl Read, directory: &Path, name: Option<&OsStr>) -> io::Result<()> {
     let root = Root::open(directory)?.without_symlinks();
     Unpack { root: &root, directory: Path::new("/"), name, ownership: Ownership::Caller }.run(archive)
