@@ -1,7 +1,7 @@
 //! Lists VIPs and published ports, together with their backends, for display to users.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use serde::Serialize;
 
@@ -14,8 +14,8 @@ pub struct VipView {
     pub network: Option<Vni>,
     /// Name of the VIP's network, or an empty string for a published port.
     pub network_name: String,
-    /// The VIP, or `None` for a published port. A published port is served on every address of the node's external
-    /// interfaces, unless it is restricted to loopback.
+    /// The VIP, or 127.0.0.1 for a port that is published only there. `None` for other published ports, which are
+    /// served on every address of the node's external interfaces.
     pub address: Option<IpAddr>,
     /// Published port and protocol, or `None` for a VIP.
     pub port: Option<(u16, Protocol)>,
@@ -52,7 +52,7 @@ pub fn vips(state: &DesiredState) -> Vec<VipView> {
     let published = state.published.iter().map(|port| VipView {
         network: None,
         network_name: String::new(),
-        address: None,
+        address: port.loopback_only.then_some(IpAddr::V4(Ipv4Addr::LOCALHOST)),
         port: Some((port.published.get(), port.protocol)),
         service: port.service.clone(),
         backends: backends(&port.backends),

@@ -120,6 +120,11 @@ fn port_with_loopback_address_is_reachable_only_from_the_nodes_themselves() {
         deploy: {update_config: {monitor: 1s}}}}}";
     Project::new(&lab, file).stack("deploy --detach=false").ok();
     assert!(lab.must("service ls").contains("*:8081->80/tcp, 127.0.0.1:8080->80/tcp"));
+    lab.wait("the private port to be listed", || {
+        lab.must("vip ls").contains("127.0.0.1:8080/tcp").then_some(())
+    });
+    let explained = lab.ctl(&["explain", "203.0.113.7", "n1:8080"]);
+    assert!(explained.stdout.contains("connect to 127.0.0.1:8080 on a node"), "{explained:?}");
     let task = &lab.running("s_web")[0];
     for node in [1, 2] {
         let check_private = || {

@@ -64,7 +64,7 @@ fn list(mut vips: Vec<Vip>, args: &ListArgs, output: &mut Output) -> Result<(), 
     });
     vips.sort_by(|one, other| {
         natural_order(&one.service, &other.service)
-            .then_with(|| natural_order(&address(one), &address(other)))
+            .then_with(|| natural_order(&one.frontend(), &other.frontend()))
     });
     let rows = vips.iter().map(|vip| row(vip, args.no_trunc)).collect();
     Listing { fields: FIELDS, columns: &["Service", "Address", "Network", "Count", "Backends"], rows }
@@ -81,7 +81,7 @@ fn row(vip: &Vip, no_trunc: bool) -> Row {
     Row::new(
         FIELDS,
         [
-            address(vip),
+            vip.frontend(),
             vip.service.clone(),
             network,
             vip.vni.to_string(),
@@ -89,14 +89,6 @@ fn row(vip: &Vip, no_trunc: bool) -> Row {
             if no_trunc { backends } else { ellipsis(&backends, 60) },
         ],
     )
-}
-
-/// Formats the ADDRESS column: the virtual IP, or `*:PORT/PROTOCOL` for a published port.
-fn address(vip: &Vip) -> String {
-    match vip.published_port {
-        0 => vip.address.clone(),
-        port => format!("*:{port}/{}", vip.protocol),
-    }
 }
 
 fn backend_address(backend: &Backend) -> String {
@@ -112,7 +104,7 @@ fn inspect(vips: &[Vip], map: &ServiceMap, names: &[String], output: &mut Output
     for name in names {
         let is_match = |vip: &&Vip| {
             vip.service == *name
-                || address(vip) == *name
+                || vip.frontend() == *name
                 || (vip.published_port != 0 && vip.published_port.to_string() == *name)
         };
         let before = found.len();

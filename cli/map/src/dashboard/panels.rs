@@ -176,9 +176,7 @@ pub async fn addresses(daemon: &Daemon, query: &Query) -> Result<Markup, String>
         rows.push((address, network.name.clone(), known.map_or_else(|| running.collect(), backends)));
     }
     let published = own().filter(|vip| vip.published_port != 0);
-    rows.extend(published.map(|vip| {
-        (format!("*:{}/{}", vip.published_port, vip.protocol), "published".to_owned(), backends(vip))
-    }));
+    rows.extend(published.map(|vip| (vip.frontend(), "published".to_owned(), backends(vip))));
     let row = |(address, network, backends): &(String, String, Vec<(String, String)>)| {
         let list = html! {
             @if backends.is_empty() { (badge(Health::Failing, "none")) }

@@ -30,7 +30,8 @@ pub struct Vip {
     /// VXLAN network identifier, or 0 for a published port.
     #[serde(rename = "VNI", skip_serializing_if = "blank")]
     pub vni: u32,
-    /// The VIP. Empty for a published port, which is reachable on every address of the node's uplinks.
+    /// The VIP, or 127.0.0.1 for a port that is published only there. Empty for other published ports, which are
+    /// reachable on every address of the node's uplinks.
     #[serde(skip_serializing_if = "blank")]
     pub address: String,
     /// The published port, or 0 for a VIP.
@@ -41,6 +42,17 @@ pub struct Vip {
     pub protocol: String,
     /// The backends that accept new flows.
     pub backends: Vec<Backend>,
+}
+
+impl Vip {
+    /// Returns the virtual IP, or `ADDRESS:PORT/PROTOCOL` for a published port. `*` stands for all addresses.
+    pub fn frontend(&self) -> String {
+        match (self.address.as_str(), self.published_port) {
+            (address, 0) => address.to_owned(),
+            ("", port) => format!("*:{port}/{}", self.protocol),
+            (address, port) => format!("{address}:{port}/{}", self.protocol),
+        }
+    }
 }
 
 /// A backend of a VIP or published port.

@@ -319,7 +319,10 @@ fn published<'a>(
     let is_private =
         service.spec.labels.parsed().is_loopback_only(found.published.get(), found.protocol == Protocol::Udp);
     if is_private && !client.is_loopback() {
-        let fix = "remove the port from the label mesh.loopback-ports".to_owned();
+        let fix = format!(
+            "connect to 127.0.0.1:{port} on a node, for example through SSH, or to {name}:{} from a service",
+            Port { number: found.target.get(), ..port }
+        );
         return Err(obstacle(format!("{name} publishes port {port} only on 127.0.0.1"), fix));
     }
     if service.spec.task.container.options.host_network {
