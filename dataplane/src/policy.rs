@@ -60,7 +60,9 @@ pub fn entries(policy: &Policy) -> Entries {
     let mut entries = Entries::new();
     for RuleList { label, rules, audit } in &policy.lists {
         let scope = scope_of(*label);
-        for scope in scopes(*label) {
+        // Without a default verdict for names, every name resolves, but only a listed name allows its addresses.
+        let restricts_names = rules.iter().all(|rule| rule.peer != Peer::Internet);
+        for scope in scopes(*label).filter(|scope| restricts_names || *scope != Scope::Domains) {
             entry(&mut entries, key(scope, ([0; 64], 0))).default = if *audit { AUDITED } else { DENIED };
         }
         let mut add = |key, range| push(entry(&mut entries, key), range);
@@ -77,6 +79,12 @@ pub fn entries(policy: &Policy) -> Entries {
                 add(key(Scope::Domains, rule.peer.key()), range);
                 let by_id = Peer::Subnet(std::net::IpAddr::V4(id.into()).into());
                 add(key(Scope::DomainRules, by_id.key()), range);
+                continue;
+            }
+            if rule.peer == Peer::Internet {
+                for subnet in mesh_policy::public_subnets() {
+                    add(key(scope, Peer::Subnet(subnet.into()).key()), range);
+                }
                 continue;
             }
             add(key(scope, rule.peer.key()), range);

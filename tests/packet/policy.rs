@@ -428,6 +428,26 @@ fn egress_is_limited_to_subnets_and_resolved_names() {
 }
 
 #[test]
+fn internet_rule_excludes_private_and_metadata_addresses() {
+    let mut world = guarded(&[(Label::Egress, "internet:443, db.corp:443")]);
+    resolve(&mut world, "db.corp", "172.16.0.2");
+    for (address, port, allowed) in [
+        ("8.8.8.8", 443, true),
+        ("8.8.8.8", 80, false),
+        ("172.32.0.1", 443, true),
+        ("172.16.0.1", 443, false),
+        ("169.254.169.254", 443, false),
+        ("168.63.129.16", 443, false),
+    ] {
+        resolve(&mut world, "a.example.org", address);
+        let outcome = world.task(BOB_IF, &syn(BOB_PORT, &format!("{address}:{port}")));
+        assert_eq!(outcome.output.cb[..2] != [2, BOB_IF], allowed, "{address}:{port}");
+        assert_eq!(world.new_drops(), Vec::from_iter((!allowed).then_some(DropReason::PolicyEgress)));
+    }
+    assert_ne!(world.task(BOB_IF, &syn(BOB_PORT, "172.16.0.2:443")).output.cb[..2], [2, BOB_IF]);
+}
+
+#[test]
 fn egress_flow_survives_dns_entry_eviction_but_not_rule_removal() {
     let mut world = guarded(&[(Label::Egress, "*.example.org")]);
     let key = resolve(&mut world, "a.example.org", "8.8.8.8");

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_api::human::{human_duration, printable};
 use mesh_api::map::{MapEdge, MapParty, ServiceMap};
-use mesh_policy::Label;
+use mesh_policy::{Label, Peer};
 
 use crate::summary::{Summary, edge_name, short_name};
 
@@ -66,7 +66,9 @@ pub fn labels(stack: &str, services: &[String], map: &ServiceMap, window: Option
                     "Several names share one address. Remove those that are not needed: {name}."
                 ));
             }
-            let peers = target.name.split(',').map(|peer| format!("{peer}:{port}"));
+            // `Peer` escapes a host name that is also a keyword.
+            let peers =
+                target.name.split(',').map(|peer| format!("{}:{port}", Peer::Domain(peer.to_owned())));
             rules.entry((&caller.name, Label::Egress)).or_default().extend(peers);
         } else if is_member(target) && caller.is_service() {
             let short = short_name(caller, stack);

@@ -153,7 +153,7 @@ crate::labels!(ServiceValues for Service {
     EGRESS = Label::Egress.key() => egress: Option<Rules> {
         since: 2,
         parse: |value| rules(value, Label::Egress)
-            => "`none`, or a comma-separated list such as `api.example.com:443, *.example.org, 10.8.0.0/16`",
+            => "`none`, or a comma-separated list such as `api.example.com:443, *.example.org, 10.8.0.0/16, internet`",
         default: None => "All destinations",
         if_invalid: Some(Rules::default()) => "`none`",
     }

@@ -14,6 +14,7 @@
 //! # Ok::<(), mesh_policy::RuleError>(())
 //! ```
 
+mod internet;
 mod parse;
 
 use std::fmt;
@@ -25,8 +26,11 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+pub use internet::public_subnets;
 pub use parse::{RANGES_PER_PEER_MAX, RULES_MAX, RuleError, RuleErrorKind, parse};
 
+/// The keyword for [`Peer::Internet`]. A host with this name is written with a trailing dot.
+const INTERNET: &str = "internet";
 /// Maximum number of DNS labels that are hashed separately in a lookup key. Any further labels share the last hash.
 const DOMAIN_LABELS: usize = 8;
 /// Marker bit that is set in the first byte of every service's lookup key. The wildcard `*` requires this bit, so it
@@ -143,10 +147,14 @@ pub enum Peer {
     /// The addresses of all subdomains of this DNS name, at any depth. An empty name matches every domain.
     #[n(4)]
     Subdomains(#[n(0)] String),
+    /// The addresses in [`public_subnets`]. The service may also resolve every name.
+    #[cbor(n(5), tag(60003))]
+    Internet,
 }
 
 impl Peer {
     /// Returns the peer's key for the BPF longest prefix match (LPM) trie, and the key's prefix length in bits.
+    /// The key of [`Self::Internet`] matches no address, because each of its subnets needs its own key.
     pub fn key(&self) -> ([u8; 64], u32) {
         let bits = |bytes: usize| u32::try_from(bytes.min(64) * 8).unwrap_or(u32::MAX);
         let labels = |name: &str| name.rsplit_terminator('.').count();
@@ -160,6 +168,7 @@ impl Peer {
                 }
                 (key, subnet.prefix_len().into())
             }
+            Self::Internet => ([0; 64], bits(64)),
             Self::Domain(name) => (domain_key(name.rsplit('.').map(str::as_bytes)), bits(64)),
             Self::Subdomains(name) => {
                 let (mut key, length) =
@@ -208,6 +217,8 @@ impl fmt::Display for Peer {
             Self::ServicePrefix(prefix) => write!(f, "/{prefix}*"),
             Self::Subnet(subnet) if subnet.prefix_len() == 32 => write!(f, "{}", subnet.addr()),
             Self::Subnet(subnet) => write!(f, "{subnet}"),
+            Self::Internet => f.write_str(INTERNET),
+            Self::Domain(name) if name.eq_ignore_ascii_case(INTERNET) => write!(f, "{name}."),
             Self::Domain(name) => f.write_str(name),
             Self::Subdomains(name) if name.is_empty() => f.write_str("*"),
             Self::Subdomains(name) => write!(f, "*.{name}"),

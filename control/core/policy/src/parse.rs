@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
 
-use crate::{DOMAIN_LABELS, Label, Peer, Ports, Rule};
+use crate::{DOMAIN_LABELS, INTERNET, Label, Peer, Ports, Rule};
 
 /// Maximum number of rules in one network policy label, such as `mesh.allow`.
 pub const RULES_MAX: usize = 1024;
@@ -103,6 +103,7 @@ fn rule(label: Label, text: &str, stack: &str) -> Result<Rule, RuleErrorKind> {
     let is_numeric = peer.bytes().all(|byte| byte.is_ascii_digit() || matches!(byte, b'.' | b'/'));
     let peer = match label {
         Label::Allow => service(peer, stack)?,
+        Label::Egress if peer.eq_ignore_ascii_case(INTERNET) => Peer::Internet,
         Label::Egress if !is_numeric => domain(peer)?,
         Label::Clients | Label::Egress => subnet(peer)?,
     };
@@ -184,6 +185,7 @@ mod tests {
             shown(Label::Egress, "API.example.com.:443,*.Example.org,*", ""),
             "api.example.com:443 *.example.org *"
         );
+        assert_eq!(shown(Label::Egress, "Internet:443, internet.:443", ""), "internet:443 internet.:443");
         assert_eq!(shown(Label::Egress, " none ", ""), "");
     }
 

@@ -164,6 +164,10 @@ fn service_labels(spec: &ServiceSpec, stored: Option<&ServiceSpec>, cluster: Clu
         }
     }
     let values = spec.labels.parsed();
+    for rule in values.egress.iter().flat_map(|rules| rules.iter()) {
+        NeedsUpgrade::check(&mesh_encoding::encode(rule), cluster)
+            .map_err(|error| Refusal::invalid(format!("label {}", label::EGRESS), error.to_string()))?;
+    }
     duration(values.drain.unwrap_or_default(), &format!("label {}", label::DRAIN))?;
     require(
         !values.automatic_canary || values.canary_percent.is_some(),

@@ -17,7 +17,7 @@ pub struct PolicyFlags {
     /// Allow only these clients to connect to the published ports, such as 203.0.113.0/24 or 198.51.100.7:443
     #[arg(long, value_name = "RULE", value_delimiter = ',')]
     allow_client: Vec<String>,
-    /// Allow only these destinations outside the cluster, such as api.example.com:443, 10.8.0.0/16 or none
+    /// Allow only these destinations outside the cluster, such as api.example.com:443, 10.8.0.0/16, internet or none
     #[arg(long, value_name = "RULE", value_delimiter = ',')]
     allow_egress: Vec<String>,
 }

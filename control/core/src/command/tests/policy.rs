@@ -49,6 +49,14 @@ fn policy_needs_cluster_version_2() {
 }
 
 #[test]
+fn internet_rule_needs_cluster_version_3() {
+    let validate =
+        |version| crate::command::validate::service(&mut labelled(label::EGRESS, "internet"), None, version);
+    assert!(validate(2).unwrap_err().to_string().contains("a feature of cluster version 3"));
+    validate(3).unwrap();
+}
+
+#[test]
 fn policy_rule_for_unknown_service_is_accepted_and_reported() {
     let (mut fixture, spec) = (Fixture::new(), labelled(label::ALLOW, "web, later:80, other*"));
     fixture.service(spec.clone()).unwrap();
