@@ -23,6 +23,8 @@ use mesh_abi::policy::{
 use nix::errno::Errno;
 use nix::{NixPath as _, libc};
 
+use crate::index::Upstreams;
+
 /// Maximum number of resolved addresses per service and node. The least recently resolved address is evicted first.
 const ADDRESSES_MAX: usize = 4096;
 
@@ -132,16 +134,32 @@ impl EgressPolicy {
         Ok(self.violation(policy, name)? != Some(DENIED))
     }
 
-    /// Returns whether the policy with the ID `policy` allows a query for `name`. Unlike [`Self::allows`], also
-    /// increments the policy's violation counter if no rule matches the name.
-    pub fn admit(&self, policy: u64, name: &Name) -> Result<bool, MapError> {
-        let Some(verdict) = self.violation(policy, name)? else { return Ok(true) };
+    /// Returns the part of `upstreams` through which the policy lets `name` be resolved, or `None` if the query must
+    /// not be forwarded. Fails if the maps cannot be read.
+    pub(crate) fn restrict(
+        &self,
+        policy: u64,
+        name: &Name,
+        upstreams: Upstreams,
+    ) -> Result<Option<Upstreams>, MapError> {
+        if self.allows(policy, name)? {
+            return Ok(Some(upstreams));
+        }
+        Ok(upstreams.restricted(name, |longer| self.allows(policy, longer).unwrap_or(false)))
+    }
+
+    /// Increments the policy's violation counter if no rule matches any of `names`, which are the forms of one queried
+    /// name. Returns whether the query counts as denied.
+    pub(crate) fn count_violation(&self, policy: u64, names: &[Name]) -> bool {
+        // `None`, which stands for a match, is the minimum.
+        let verdicts = names.iter().map(|name| self.violation(policy, name).ok().flatten());
+        let Some(verdict) = verdicts.min().flatten() else { return false };
         let key = CounterKey { policy, scope: Scope::Domains as u32, verdict };
         // Count the violation. Ignore errors, because a full counter map must not change the DNS response.
         let _ = self.with_maps(|maps| {
             maps.counters.insert(key, maps.counters.get(&key, 0).unwrap_or(0).saturating_add(1), 0)
         });
-        Ok(verdict != DENIED)
+        verdict == DENIED
     }
 
     /// Returns the policy's default verdict if no rule matches `name`. Returns `None` if a rule matches or the policy

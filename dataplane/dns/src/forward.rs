@@ -6,6 +6,7 @@
 
 mod cache;
 mod failover;
+mod search;
 mod socket;
 mod upstream;
 
@@ -119,7 +120,8 @@ impl Forwarder {
         // Return unless the query should be retried with the search domains. No retry is needed if the answer has a
         // record of the requested type, or if the name exists. A name without dots never counts as existing, because
         // clients rarely mean to look up a top-level domain.
-        let exists = name.iter().count() > 1 && answer.code() != ResponseCode::NXDomain;
+        let exists =
+            upstreams.query_bare_name && name.iter().count() > 1 && answer.code() != ResponseCode::NXDomain;
         if exists || has_type(&answer.message, kind) || upstreams.search.is_empty() {
             return;
         }

@@ -107,7 +107,7 @@ pub struct Upstreams {
     /// The resolvers' addresses, in order of preference.
     pub servers: Arc<[SocketAddr]>,
     /// Whether `servers` are the node's resolvers, whose answers are cached for all clients. `false` if the task
-    /// specifies its own resolvers.
+    /// specifies its own resolvers, or if network policy has removed some of the search domains.
     pub shared: bool,
     /// Whether to query the name as given, before trying the search domains.
     pub query_bare_name: bool,

@@ -44,22 +44,23 @@ impl Resolver {
                 &reason(table, &client, &request, &answer),
             );
         }
-        if !self.egress.allows(client.egress_policy, &request.query.name).unwrap_or(false) {
-            let reason = "the label mesh.egress of the task's service does not allow the name";
-            return Explanation {
-                source: AnswerSource::Policy,
-                ..from_table(ResponseCode::NXDomain, &[], reason)
-            };
-        }
+        let (policy, name) = (client.egress_policy, &request.query.name);
         let upstreams = table.upstreams_for(&client, &request.key, request.query.query_type);
+        let Ok(Some(upstreams)) = self.egress.restrict(policy, name, upstreams) else { return denied() };
         let cached = forwarder.cached(&request, &upstreams);
         let (answer, is_cached) = match cached {
             Some(answer) => (answer, true),
             None => (forwarder.query(&request, &upstreams).await, false),
         };
+        if answer.code() == ResponseCode::NXDomain && !self.egress.allows(policy, name).unwrap_or(false) {
+            return denied();
+        }
+        let names = upstreams.answered_names(name, &answer.message);
         // Record the resolved addresses as a real query would, because `meshctl explain` next checks whether network
         // policy allows connections to them.
-        if let Err(error) = self.egress.record(client.egress_policy, &request.query.name, &answer.message) {
+        if let Err(error) =
+            names.iter().try_for_each(|name| self.egress.record(policy, name, &answer.message))
+        {
             return from_table(
                 ResponseCode::ServFail,
                 &[],
@@ -115,6 +116,11 @@ fn reason(table: &Index, client: &Client, request: &Request, answer: &Answer<'_>
         Some((kind, network)) => format!("{kind} in network {network}{empty}"),
         None => format!("the queried name or address is internal to the cluster{empty}"),
     }
+}
+
+fn denied() -> Explanation {
+    let reason = "the label mesh.egress of the task's service does not allow the name";
+    Explanation { source: AnswerSource::Policy, ..from_table(ResponseCode::NXDomain, &[], reason) }
 }
 
 fn texts(records: &[Record]) -> Vec<String> {

@@ -172,11 +172,13 @@ impl Resolver {
             return reply(Counter::Refused, empty_answer(ResponseCode::Refused));
         }
         let egress_policy = client.egress_policy;
-        match self.egress.admit(egress_policy, &request.query.name) {
-            Ok(true) => {}
+        let upstreams = table.upstreams_for(client, &request.key, kind);
+        let upstreams = match self.egress.restrict(egress_policy, &request.query.name, upstreams) {
+            Ok(Some(upstreams)) => upstreams,
             // Answer a denied query with NXDOMAIN instead of REFUSED. After REFUSED, many resolvers would not try their
             // next search domain.
-            Ok(false) => {
+            Ok(None) => {
+                self.egress.count_violation(egress_policy, std::slice::from_ref(&request.query.name));
                 self.destinations.record_failure(&client.service, &request.query.name);
                 return reply(Counter::Refused, empty_answer(ResponseCode::NXDomain));
             }
@@ -184,10 +186,15 @@ impl Resolver {
                 tracing::warn!(%error, "cannot read the network policy rules");
                 return reply(Counter::Failed, empty_answer(ResponseCode::ServFail));
             }
-        }
-        let upstreams = table.upstreams_for(client, &request.key, kind);
+        };
         if let Some(answer) = forwarder.cached(&request, &upstreams) {
-            return Action::Reply(self.respond(&client.service, egress_policy, &request, &answer.message));
+            return Action::Reply(self.respond(
+                &client.service,
+                egress_policy,
+                &request,
+                &upstreams,
+                &answer.message,
+            ));
         }
         let Some(permit) = self.waiting.try_acquire(source) else {
             return reply(Counter::Limited, empty_answer(ResponseCode::ServFail));
@@ -207,8 +214,13 @@ impl Resolver {
     /// Queries the upstream servers and returns the encoded response.
     pub async fn forward(&self, pending: Pending) -> Vec<u8> {
         let answer = pending.forwarder.query(&pending.request, &pending.upstreams).await;
-        let response =
-            self.respond(&pending.service, pending.egress_policy, &pending.request, &answer.message);
+        let response = self.respond(
+            &pending.service,
+            pending.egress_policy,
+            &pending.request,
+            &pending.upstreams,
+            &answer.message,
+        );
         self.log.record_response(&response, || self.task(pending.source));
         response
     }
@@ -216,13 +228,26 @@ impl Resolver {
     /// Records the addresses in an upstream answer for egress policy and the service map, and returns the encoded
     /// response. The response is SERVFAIL if the policy's BPF map cannot be updated, because connections to the
     /// addresses would be denied.
-    fn respond(&self, service: &str, egress_policy: u64, request: &Request, answer: &Message) -> Vec<u8> {
-        if let Err(error) = self.egress.record(egress_policy, &request.query.name, answer) {
+    fn respond(
+        &self,
+        service: &str,
+        egress_policy: u64,
+        request: &Request,
+        upstreams: &Upstreams,
+        answer: &Message,
+    ) -> Vec<u8> {
+        let names = upstreams.answered_names(&request.query.name, answer);
+        if let Err(error) = names.iter().try_for_each(|name| self.egress.record(egress_policy, name, answer))
+        {
             tracing::warn!(%error, "cannot record resolved addresses for network policy");
             self.counters.add(Counter::Failed);
             return request.respond(&empty_answer(ResponseCode::ServFail));
         }
-        self.destinations.record(service, &request.query.name, answer);
+        if self.egress.count_violation(egress_policy, &names) {
+            self.destinations.record_failure(service, &request.query.name);
+        } else {
+            self.destinations.record(service, &request.query.name, answer);
+        }
         request.respond(answer)
     }
 
