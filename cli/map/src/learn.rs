@@ -61,7 +61,9 @@ pub fn labels(stack: &str, services: &[String], map: &ServiceMap, window: Option
         } else if !has_passed(edge) {
             notes.push(format!("Not allowed, because it never succeeded: {name} ({problems})."));
         } else if target.kind == "external" {
-            if target.name.contains(',') {
+            // A client of an SRV record needs the record's name as well as the host's.
+            let has_srv = target.name.split(',').any(|peer| peer.starts_with('_'));
+            if target.name.contains(',') && !has_srv {
                 notes.push(format!(
                     "Several names share one address. Remove those that are not needed: {name}."
                 ));

@@ -4,18 +4,20 @@
 //! The daemon queries this state with [`crate::protocol::Command::Destinations`]. The names come from untrusted tasks,
 //! so only valid host names are kept and every table has a size limit.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::Ipv4Addr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use hickory_proto::op::{Message, ResponseCode};
-use hickory_proto::rr::{Name, RData};
+use hickory_proto::rr::{Name, RData, Record};
 use minicbor::{Decode, Encode};
 
 /// Maximum number of resolved addresses that are kept per service. At the limit, the older half is evicted.
 const ADDRESSES_MAX: usize = 2048;
 /// Maximum number of names that are kept for each address that a service has resolved.
 const NAMES_MAX: usize = 8;
+/// Maximum number of SRV, MX and TXT records that are kept per service. At the limit, the oldest is evicted.
+const REFERRALS_MAX: usize = 64;
 /// Maximum number of distinct names per service for which failed queries are counted. The counts are cleared each time
 /// the daemon fetches them.
 const FAILED_MAX: usize = 16;
@@ -26,7 +28,7 @@ const SERVICES_MAX: usize = 256;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct DestinationNames {
     /// One sorted list for each requested (service, address) pair. The list holds the DNS names that the service
-    /// queried and that resolved to the address.
+    /// queried and that led to the address, directly or through an SRV or MX record.
     #[n(0)]
     pub names: Vec<Vec<String>>,
     /// The DNS queries that have failed since the previous request, as (service, name, count) tuples. A query counts as
@@ -76,6 +78,58 @@ struct Service {
     /// The previous contents of `newer`. An address moves back to `newer` when the service resolves it again.
     older: HashMap<Ipv4Addr, Vec<String>>,
     failed: BTreeMap<String, u64>,
+    /// The queried name and the target host of recent SRV and MX records, oldest first. TXT records have no target.
+    referrals: VecDeque<(String, Option<String>)>,
+}
+
+impl Service {
+    fn record_referrals(&mut self, name: &str, answer: &Message) {
+        for record in answer.answers.iter().take(REFERRALS_MAX) {
+            let target = match &record.data {
+                RData::SRV(srv) => host_name(&srv.target),
+                RData::MX(mx) => host_name(&mx.exchange),
+                RData::TXT(_) => None,
+                _ => continue,
+            };
+            let referral = (name.to_owned(), target);
+            self.referrals.retain(|known| *known != referral);
+            if self.referrals.len() >= REFERRALS_MAX {
+                self.referrals.pop_front();
+            }
+            self.referrals.push_back(referral);
+        }
+    }
+
+    /// Returns the sorted names that the service has looked up in order to connect to `address`.
+    fn names_of(&self, address: Ipv4Addr) -> Option<Vec<String>> {
+        let mut names = self.newer.get(&address).or_else(|| self.older.get(&address))?.clone();
+        for (name, target) in &self.referrals {
+            if target.as_ref().is_some_and(|target| names.contains(target)) && !names.contains(name) {
+                names.push(name.clone());
+            }
+        }
+        // A client of `_SERVICE._PROTOCOL.NAME` may read its options from the TXT record of `NAME`.
+        for (name, target) in &self.referrals {
+            let is_below =
+                |srv: &String| srv.starts_with('_') && srv.splitn(3, '.').nth(2) == Some(name.as_str());
+            if target.is_none() && names.iter().any(is_below) && !names.contains(name) {
+                names.push(name.clone());
+            }
+        }
+        names.truncate(NAMES_MAX);
+        names.sort_unstable();
+        Some(names)
+    }
+}
+
+/// Returns the records from which a client takes addresses: the answer section, and the additional records of SRV
+/// targets (RFC 2782).
+pub(crate) fn usable_records(answer: &Message) -> impl Iterator<Item = &Record> {
+    let is_target = move |extra: &&Record| {
+        let mut records = answer.answers.iter().take(REFERRALS_MAX);
+        records.any(|record| matches!(&record.data, RData::SRV(srv) if srv.target == extra.name))
+    };
+    answer.answers.iter().chain(answer.additionals.iter().filter(is_target))
 }
 
 /// Returns `name` in lower case and without the trailing dot, or `None` if it is not a host name.
@@ -116,8 +170,10 @@ impl Destinations {
         }
         let Some(name) = host_name(name) else { return };
         let mut services = self.lock();
-        let Service { newer, older, .. } = services.touch(service);
-        for record in &answer.answers {
+        let state = services.touch(service);
+        state.record_referrals(&name, answer);
+        let Service { newer, older, .. } = state;
+        for record in usable_records(answer) {
             let RData::A(address) = &record.data else { continue };
             if newer.len() >= ADDRESSES_MAX / 2 && !newer.contains_key(&address.0) {
                 *older = std::mem::take(newer);
@@ -146,12 +202,8 @@ impl Destinations {
     /// failed queries.
     pub fn take(&self, wanted: &[(String, Ipv4Addr)]) -> DestinationNames {
         let mut services = self.lock();
-        let names = |(service, address): &(String, Ipv4Addr)| {
-            let service = services.by_name.get(service)?;
-            let mut names = service.newer.get(address).or_else(|| service.older.get(address))?.clone();
-            names.sort_unstable();
-            Some(names)
-        };
+        let names =
+            |(service, address): &(String, Ipv4Addr)| services.by_name.get(service)?.names_of(*address);
         let names = wanted.iter().map(|key| names(key).unwrap_or_default()).collect();
         let failed = services.by_name.iter_mut().flat_map(|(service, state)| {
             std::mem::take(&mut state.failed).into_iter().map(|(name, count)| (service.clone(), name, count))
@@ -162,7 +214,7 @@ impl Destinations {
 
 #[cfg(test)]
 mod tests {
-    use hickory_proto::rr::Record;
+    use hickory_proto::rr::rdata::{SRV, TXT};
 
     use super::*;
     use crate::message::empty_answer;
@@ -205,5 +257,26 @@ mod tests {
         let failed = destinations.take(&[]).failed;
         assert_eq!((failed.len(), &failed[0]), (FAILED_MAX, &("app".to_owned(), "n0.example".to_owned(), 2)));
         assert_eq!(destinations.take(&[]).failed, []);
+    }
+
+    #[test]
+    fn destination_includes_srv_and_txt_names() {
+        let (destinations, name) = (Destinations::default(), |text: &str| Name::from_ascii(text).unwrap());
+        let options = || RData::TXT(TXT::new(vec!["a=b".to_owned()]));
+        let srv = RData::SRV(SRV::new(0, 0, 27017, name("a.example.")));
+        for (query, data) in
+            [("db.example.", options()), ("other.example.", options()), ("_db._tcp.db.example.", srv)]
+        {
+            let mut answer = empty_answer(ResponseCode::NoError);
+            answer.answers.push(Record::from_rdata(name(query), 60, data));
+            let additional = RData::A(Ipv4Addr::from_bits(2).into());
+            answer.additionals.push(Record::from_rdata(name("a.example."), 60, additional));
+            destinations.record("app", &name(query), &answer);
+        }
+        resolve(&destinations, "app", "a.example.", 1);
+        let found =
+            destinations.take(&[1, 2].map(|address| ("app".to_owned(), Ipv4Addr::from_bits(address))));
+        assert_eq!(found.names[0], ["_db._tcp.db.example", "a.example", "db.example"]);
+        assert_eq!(found.names[1], ["_db._tcp.db.example", "db.example"]);
     }
 }

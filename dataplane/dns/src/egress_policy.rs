@@ -23,6 +23,7 @@ use mesh_abi::policy::{
 use nix::errno::Errno;
 use nix::{NixPath as _, libc};
 
+use crate::destinations::usable_records;
 use crate::index::Upstreams;
 
 /// Maximum number of resolved addresses per service and node. The least recently resolved address is evicted first.
@@ -184,7 +185,7 @@ impl EgressPolicy {
         }
         let name = name_key(name);
         self.with_maps(|Maps { resolved, recency, .. }| {
-            for record in &answer.answers {
+            for record in usable_records(answer) {
                 let RData::A(address) = &record.data else { continue };
                 if let Some(evicted) = recency.entry(policy).or_default().touch(address.0) {
                     // Ignore errors, because the entry does not exist if its insertion failed earlier.
