@@ -46,6 +46,8 @@ struct WorkloadTable {
     names: HashMap<u64, (Party, u64)>,
     /// The endpoints of the last applied state.
     endpoints: OrdMap<EndpointId, Endpoint>,
+    /// Whether a state has been applied since meshd started.
+    is_loaded: bool,
 }
 
 impl Workloads {
@@ -56,6 +58,7 @@ impl Workloads {
     /// Records the service and version of each endpoint that was added or changed since the previous call.
     pub fn learn(&self, state: &DesiredState) {
         let mut table = self.lock();
+        table.is_loaded = true;
         let previous = std::mem::replace(&mut table.endpoints, state.endpoints.clone());
         for difference in previous.diff(&state.endpoints) {
             if let DiffItem::Add(_, new) | DiffItem::Update { new: (_, new), .. } = difference {
@@ -181,6 +184,11 @@ impl EdgeReader {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether the endpoints have been loaded. Until then, [`Self::gauges`] omits all connections.
+    pub fn knows_endpoints(&self) -> bool {
+        self.workloads.lock().is_loaded
     }
 
     /// Returns the numbers of open and waiting TCP connections for each edge and task. Walks the conntrack table.

@@ -210,6 +210,23 @@ fn map_and_vip_inspect_show_task_traffic_and_skew() {
 }
 
 #[test]
+fn learned_policy_includes_idle_connection_after_restart() {
+    let lab = lab_with_network("relearn");
+    let label = "--label com.docker.stack.namespace=shop";
+    start(&lab, "shop_db", 1, label);
+    let app = start(&lab, "shop_app", 2, label);
+    lab.wait_converged();
+    let _idle = inside(&lab, &app, || TcpStream::connect((vip("shop_db"), 80)).unwrap());
+    lab.fault(&["kill", "n2"]);
+    lab.fault(&["start", "n2"]);
+    let file = lab.wait("all nodes to report their traffic", || {
+        let learned = lab.ctl(&["policy", "learn", "shop"]);
+        (learned.code == 0).then_some(learned.stdout)
+    });
+    assert!(file.contains("app:80"), "{file}");
+}
+
+#[test]
 fn usage_is_measured_for_nodes_and_tasks() {
     let lab = lab_with_network("usage");
     let web = start(&lab, "web", 2, "--limit-memory 64M");

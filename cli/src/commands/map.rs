@@ -5,6 +5,7 @@ use std::process::Stdio;
 
 use clap::Args;
 use futures_util::FutureExt;
+use jiff::Timestamp;
 use mesh_api::engine::filter::Filters;
 use mesh_api::map::{MapEdge, ServiceMap, Skew, TaskTraffic};
 use mesh_api::percent_encode;
@@ -99,6 +100,14 @@ impl Period {
             "/mesh/v1/map?since={}",
             self.0.map_or_else(|| "all".to_owned(), |seconds| format!("{seconds}s"))
         )
+    }
+
+    /// Returns the seconds of this period during which all services existed. `created` has their RFC 3339 creation
+    /// times.
+    fn limited_to_age<'a>(self, created: impl Iterator<Item = &'a str>, now: Timestamp) -> Option<u64> {
+        let age =
+            |text: &str| u64::try_from(now.as_second() - text.parse::<Timestamp>().ok()?.as_second()).ok();
+        created.map(|text| age(text).unwrap_or(0)).chain(self.0.map(u64::from)).min()
     }
 
     fn describe(self) -> String {
@@ -323,9 +332,24 @@ pub async fn learn(args: &LearnArgs, client: &Client, output: &mut Output) -> Re
             "the labels could deny traffic that is in use, because {warnings}; use --force to print them anyway"
         )));
     }
+    let created = services.iter().map(|service| service.created_at.as_str());
+    let window = args.since.limited_to_age(created, Timestamp::now());
     let names: Vec<_> = services.into_iter().map(|service| service.spec.name).collect();
-    let learned = learn::labels(&args.stack, &names, &map, args.since.0.map(u64::from));
+    let learned = learn::labels(&args.stack, &names, &map, window);
     output.raw(&learned.file)?;
     learned.notes.iter().for_each(|note| output.note(note));
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn learning_period_starts_with_newest_service() {
+        let created = ["2026-01-01T00:00:00Z", "2026-01-01T09:58:00Z"];
+        let now: Timestamp = "2026-01-01T10:00:00Z".parse().unwrap();
+        let seconds = [None, Some(60)].map(|since| Period(since).limited_to_age(created.into_iter(), now));
+        assert_eq!(seconds, [Some(120), Some(60)]);
+    }
 }

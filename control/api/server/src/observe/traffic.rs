@@ -65,6 +65,8 @@ pub struct NodeTraffic {
     /// Whether the node runs with `--traffic-metrics off`.
     is_disabled: bool,
     is_full: bool,
+    /// Whether `report` omits the idle connections, as it does just after meshd has started.
+    lacks_gauges: bool,
     report: Report,
     /// The traffic of each task, as edges from its service.
     tasks: Vec<EdgeReport>,
@@ -84,8 +86,12 @@ pub(crate) async fn local(api: &ObserveApi, query: &Query) -> Result<NodeTraffic
     Ok(recorder.read(|recording| respond(query, &recording)).await)
 }
 
-fn respond(query: &Query, Recording { history, tasks, now, is_full }: &Recording<'_>) -> NodeTraffic {
-    let mut response = NodeTraffic { is_full: *is_full, ..NodeTraffic::default() };
+fn respond(
+    query: &Query,
+    Recording { history, tasks, now, is_full, has_gauges }: &Recording<'_>,
+) -> NodeTraffic {
+    let mut response =
+        NodeTraffic { is_full: *is_full, lacks_gauges: !*has_gauges, ..NodeTraffic::default() };
     match query {
         Query::Edges { window, services } => {
             let has =
@@ -174,7 +180,10 @@ fn selected_services(
 fn merge(store: &Store, responses: Vec<(String, NodeTraffic)>, mut warnings: Vec<String>) -> ServiceMap {
     let observed_seconds = responses.iter().map(|(_, node)| node.report.observed_secs).min().unwrap_or(0);
     let mut edges = BTreeMap::<Edge, EdgeReport>::new();
-    for (hostname, NodeTraffic { is_full, report, .. }) in responses {
+    for (hostname, NodeTraffic { is_full, lacks_gauges, report, .. }) in responses {
+        if lacks_gauges {
+            warnings.push(format!("node {hostname} has not counted its open connections yet"));
+        }
         if is_full || report.dropped != 0 {
             warnings.push(format!("node {hostname} reached its edge limit; some edges are missing"));
         }

@@ -39,6 +39,8 @@ pub struct Recording<'a> {
     pub now: u64,
     /// Whether the BPF map of edges is full, so that new edges are not counted.
     pub is_full: bool,
+    /// Whether the open connections have been counted successfully.
+    pub has_gauges: bool,
 }
 
 struct Recorder {
@@ -46,6 +48,7 @@ struct Recorder {
     history: History,
     tasks: History,
     gauges_due: Instant,
+    has_gauges: bool,
     /// The recorder's start time on the wall clock and on the monotonic clock. History timestamps add the elapsed
     /// monotonic time to the wall-clock start, so they never jump.
     started: (Duration, Instant),
@@ -64,6 +67,7 @@ impl TrafficRecorder {
             history,
             tasks: History::new(started.0.as_secs()),
             gauges_due: started.1,
+            has_gauges: false,
             started,
             sampled: started.1,
             dns_socket,
@@ -85,7 +89,7 @@ impl TrafficRecorder {
     pub async fn update_gauges(&self) {
         let mut recorder = Arc::clone(&self.0).lock_owned().await;
         let begun = Instant::now();
-        if begun < recorder.gauges_due {
+        if begun < recorder.gauges_due || !recorder.reader.knows_endpoints() {
             return;
         }
         let walk = spawn_blocking(move || {
@@ -95,11 +99,13 @@ impl TrafficRecorder {
         });
         let Ok((gauges, mut recorder)) = walk.await else { return };
         let gauges = gauges.inspect_err(|error| tracing::warn!(%error, "cannot count the open connections"));
+        let has_gauges = gauges.is_ok();
         let (tasks, mut edges): (Vec<_>, Vec<_>) =
             gauges.unwrap_or_default().into_iter().partition(is_of_task);
         recorder.resolve_names(&mut edges).await;
         recorder.history.set_gauges(edges);
         recorder.tasks.set_gauges(tasks);
+        recorder.has_gauges = has_gauges;
     }
 
     /// Records the latest traffic, and then calls `query` with the history.
@@ -126,6 +132,7 @@ impl TrafficRecorder {
             tasks: &recorder.tasks,
             now: recorder.now(),
             is_full: recorder.reader.is_full(),
+            has_gauges: recorder.has_gauges,
         })
     }
 }

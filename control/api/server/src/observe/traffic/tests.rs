@@ -49,3 +49,10 @@ fn merge_drops_invalid_names_and_timestamps() {
     let kept = merge_minutes(vec![(String::new(), NodeTraffic { minutes, ..NodeTraffic::default() })], 7150);
     assert_eq!(kept.iter().map(|it| (it.start, it.traffic.seconds)).collect::<Vec<_>>(), [(7140, 11)]);
 }
+
+#[test]
+fn uncounted_open_connections_cause_warning() {
+    let node = ("n2".to_owned(), NodeTraffic { lacks_gauges: true, ..NodeTraffic::default() });
+    let map = merge(&Store::default(), vec![node], Vec::new());
+    assert_eq!(map.warnings, ["node n2 has not counted its open connections yet"]);
+}
