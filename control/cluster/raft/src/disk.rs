@@ -3,6 +3,7 @@
 //! [`RedbDisk`] is the production implementation. Its state file consists of a header followed by a redb database
 //! whose rows can be encrypted. Tests and the simulation use an in-memory implementation.
 
+pub mod birth;
 mod body;
 mod copy_on_write;
 mod encryption;
@@ -98,6 +99,13 @@ pub trait Disk: Send {
     /// is left. Must not be called between an append and its sync.
     fn reencrypt_some(&mut self) -> Result<bool, DiskError> {
         Ok(true)
+    }
+    /// Atomically replaces the storage with a copy of the current state, which drops the deleted and overwritten rows
+    /// that remain in unused space. Must not be called between an append and its sync.
+    ///
+    /// Fails with [`DiskError::Full`] if the copy does not fit. Call [`Disk::recover`] before the next write.
+    fn rewrite(&mut self) -> Result<(), DiskError> {
+        Ok(())
     }
 }
 

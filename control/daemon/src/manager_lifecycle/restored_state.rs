@@ -12,11 +12,11 @@
 
 use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
+use std::path::Path;
 
 use mesh_identity::files::write_private;
 use mesh_raft::Alarm;
+use mesh_raft::disk::birth::{creation_time, record_path};
 
 use super::managers_client::PeerView;
 
@@ -93,17 +93,6 @@ pub(super) fn record_creation_time(state: &Path) -> io::Result<()> {
         Some(creation_time) => write_private(&record_path(state), creation_time.to_string().as_bytes()),
         None => Ok(()),
     }
-}
-
-/// Returns the path of the file that records the state file's creation time.
-fn record_path(state: &Path) -> PathBuf {
-    state.with_extension("born")
-}
-
-/// Returns a file's creation time in nanoseconds since the Unix epoch, if the file system provides it.
-fn creation_time(file: &Path) -> Option<u128> {
-    let creation_time = fs::metadata(file).and_then(|file| file.created()).ok()?;
-    creation_time.duration_since(UNIX_EPOCH).ok().map(|since| since.as_nanos())
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use redb::backends::FileBackend;
 use redb::{Builder, Database, ReadableDatabase as _, StorageBackend, WriteTransaction};
 
+use super::birth::replace_state_file;
 use super::body::{Backend, Body};
 use super::copy_on_write::CopyOnWrite;
 use super::encryption::Encryption;
@@ -131,6 +132,8 @@ impl RedbDisk {
     ) -> Result<(Self, PersistentState), DiskError> {
         let (mut disk, saved) =
             Self::open_verified(path, encryption, open_backend(path)?, Rollback::Refused)?;
+        // The previous process may have stopped in `rewrite` before its rename was durable.
+        sync_directory(path).map_err(|source| DiskError::io(path, "open", source))?;
         disk.reserve = Reserve::new(path);
         Ok((disk, saved))
     }
@@ -198,6 +201,22 @@ impl RedbDisk {
         self.journal_slot =
             journal::append(&*self.backend, self.format, &self.encryption, slot, commit, write)?;
         Ok(self.journal_slot.map(|_| self.backend.sync_data()).transpose()?.is_some())
+    }
+
+    /// Writes the state that is committed in redb to a new state file at `path`, and opens that file.
+    fn copy_to(&self, path: &Path) -> Result<Self, DiskError> {
+        let database =
+            self.database.as_ref().ok_or_else(|| DiskError::Missing { path: self.path.clone() })?;
+        let txn = database.begin_read().map_err(|error| redb_error(&self.path, "read", error.into()))?;
+        let saved =
+            table::read(&txn, &self.encryption).map_err(|error| table_error(&self.path, "read", error))?;
+        let failed = |source| DiskError::io(path, "create", source);
+        let file = File::create_new(path).map_err(failed)?;
+        std::fs::metadata(&self.path)
+            .and_then(|old| file.set_permissions(old.permissions()))
+            .map_err(failed)?;
+        Self::initialize(path, self.format, &self.encryption, &saved, &file_backend(path, file)?)?;
+        Self::attach(&self.path, &self.encryption, open_backend(path)?)
     }
 
     fn record_commit(&self, commit: u64) -> Result<(), DiskError> {
@@ -326,6 +345,25 @@ impl Disk for RedbDisk {
         }
         Ok(cursor.is_none())
     }
+
+    fn rewrite(&mut self) -> Result<(), DiskError> {
+        // Commit the journal's records to redb, from which the copy is read.
+        self.journal_slot = None;
+        self.sync()?;
+        let temp_path = self.path.with_extension("new");
+        // A file that a crash has left behind must not be truncated, because it can be a hard link to the state file.
+        let _ = std::fs::remove_file(&temp_path);
+        let copy = self.copy_to(&temp_path).inspect_err(|_| drop(std::fs::remove_file(&temp_path)))?;
+        // This error is never `Full`, because writes must stop while it is unknown which file would survive a crash.
+        replace_state_file(&temp_path, &self.path).map_err(|source| DiskError::Io {
+            path: self.path.clone(),
+            operation: "replace",
+            source,
+        })?;
+        *self = copy;
+        self.reserve = Reserve::new(&self.path);
+        Ok(())
+    }
 }
 
 fn builder() -> Builder {
@@ -448,7 +486,7 @@ fn redb_error(path: &Path, operation: &'static str, error: redb::Error) -> DiskE
     }
 }
 
-fn sync_directory(path: &Path) -> std::io::Result<()> {
+pub(super) fn sync_directory(path: &Path) -> std::io::Result<()> {
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use raft::eraftpb::{Entry, Snapshot};
 use redb::ReadableTable as _;
 
+use crate::disk::birth::{creation_time, record_path};
 use crate::disk::{
     Body, Compact, DataKey, Disk, DiskError, Encryption, Format, KeyRing, PersistentState, RedbDisk,
     WriteBatch,
@@ -184,4 +185,42 @@ async fn key_rotation_succeeds_during_proposals() {
         Raft::open(config(encrypted_with(2))).await.expect("the file should open with only the new key");
     assert!((0..=50).all(|number| has(&raft.store(), number)));
     raft.shutdown().await;
+}
+
+#[tokio::test]
+async fn key_rotation_leaves_no_row_under_old_key() {
+    const OLD: u32 = 0x5eed_c0de;
+    // An encrypted row starts with the format byte and the key ID.
+    const OLD_ROW: &[u8] = &[2, 0xde, 0xc0, 0xed, 0x5e];
+    let dir = TempDir::new("old-rows");
+    let config = |encryption| RaftConfig { encryption, ..RaftConfig::new(dir.file(), 1, 3) };
+    let raft = Raft::bootstrap(config(encrypted_with(OLD)), put(0)).await.unwrap();
+    for number in 1..50 {
+        raft.propose(put(number)).await.unwrap();
+    }
+    assert!(holds(&dir.file(), OLD_ROW));
+    raft.reencrypt(KeyRing::new(key(2)).with_previous(key(OLD))).await.unwrap();
+    assert!(!holds(&dir.file(), OLD_ROW));
+    raft.propose(put(50)).await.unwrap();
+    raft.shutdown().await;
+    let raft = Raft::open(config(encrypted_with(2))).await.unwrap();
+    assert!((0..=50).all(|number| has(&raft.store(), number)));
+    raft.shutdown().await;
+}
+
+#[test]
+fn rewrite_ignores_leftover_file_and_records_creation_time() {
+    let dir = TempDir::new("rewrite");
+    let (path, encryption) = (dir.file(), encrypted_with(1));
+    let saved = fill(&path, &encryption);
+    fs::hard_link(&path, path.with_extension("new")).unwrap();
+    fs::write(record_path(&path), "1").unwrap();
+    let (mut disk, _) = RedbDisk::open_encrypted(&path, &encryption).unwrap();
+    disk.rewrite().unwrap();
+    drop(disk);
+    assert!(open(&path, &encryption).unwrap() == saved);
+    assert_eq!(
+        fs::read_to_string(record_path(&path)).ok(),
+        creation_time(&path).map(|time| time.to_string())
+    );
 }

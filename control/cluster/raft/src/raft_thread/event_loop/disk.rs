@@ -69,7 +69,7 @@ impl<D: Disk> EventLoop<D> {
         }
         if !self.reencrypting.is_empty() {
             match self.disk.reencrypt_some() {
-                Ok(true) => self.reencrypting.drain(..).for_each(|reply| drop(reply.send(Ok(())))),
+                Ok(true) => return self.finish_reencryption(),
                 Ok(false) => {}
                 Err(error) => return self.handle_disk_error(error),
             }
@@ -81,6 +81,24 @@ impl<D: Disk> EventLoop<D> {
             }
         }
         Ok(())
+    }
+
+    /// Drops the old key's rows from the disk's unused space, and replies to the re-encryption requests. A lack of
+    /// space fails only those requests, so that the manager keeps accepting transactions.
+    fn finish_reencryption(&mut self) -> Result<(), FlushError> {
+        match self.disk.rewrite() {
+            Ok(()) => {
+                self.reencrypting.drain(..).for_each(|reply| drop(reply.send(Ok(()))));
+                Ok(())
+            }
+            Err(DiskError::Full { path }) => {
+                for reply in self.reencrypting.drain(..) {
+                    drop(reply.send(Err(DiskError::Full { path: path.clone() })));
+                }
+                self.disk.recover().or_else(|error| self.handle_disk_error(error))
+            }
+            Err(error) => self.handle_disk_error(error),
+        }
     }
 
     /// Raises an alarm if `error` is a full disk or an I/O error. Raft rejects writes while the alarm is active. Any
