@@ -12,7 +12,7 @@ use super::description::HOSTNAME_MAX;
 use crate::allocate;
 use crate::id::{Entropy, NodeId, ServiceId};
 use crate::label::ATTACHMENT;
-use crate::name::{SANDBOX_PREFIX, is_alias, is_reserved};
+use crate::name::{SANDBOX_PREFIX, is_alias};
 use crate::object::{Network, Service};
 use crate::port::{PublishMode, PublishedPort};
 use crate::refusal::Refusal;
@@ -44,7 +44,7 @@ const IDLE_COMMAND: (&str, [&str; 2]) = ("mesh/whoami:1", ["--start-delay", "876
 /// A request to attach a standalone container to networks or to publish its ports.
 #[derive(Debug, Clone, Default)]
 pub struct AttachContainer {
-    /// The container's name, or empty. It becomes a DNS alias if it is valid as one.
+    /// The container's name, or empty. It becomes a DNS alias if it is valid as one and has no dot.
     pub name: String,
     /// The container's host name, if the user set one.
     pub hostname: Option<String>,
@@ -99,7 +99,7 @@ pub fn sandbox_spec(mut name: String, hostname: Option<String>) -> TaskSpec {
 /// the container's network namespace.
 ///
 /// Fails if a network does not exist or is not attachable, or if the node would exceed its limit of containers, ports
-/// or addresses.
+/// or addresses. Also fails if an alias contains a dot.
 pub fn attach_container(
     store: &Store,
     node: NodeId,
@@ -109,7 +109,12 @@ pub fn attach_container(
 ) -> Result<(ServiceId, Transaction), Refusal> {
     wanted.check_size()?;
     let joined = |(network, aliases): &(String, Vec<String>)| {
-        let own = Some(&wanted.name).filter(|name| is_alias(name) && !is_reserved(name));
+        if let Some(alias) = aliases.iter().find(|alias| alias.contains('.')) {
+            let reason = "a container's alias cannot contain a dot, because it could shadow an external name; \
+                          remove the dot or create a service";
+            return Err(Refusal::invalid(format!("alias {:?}", excerpt(alias)), reason));
+        }
+        let own = Some(&wanted.name).filter(|name| is_alias(name) && !name.contains('.'));
         let aliases: BTreeSet<_> = aliases.iter().chain(own).cloned().collect();
         Ok(NetworkAttachment {
             network: attachable(store, network)?.id,

@@ -148,7 +148,9 @@ impl ZoneBuilder<'_> {
         for (id, service) in services {
             self.add_service(service, NameKind::Service, &service.name, of_service(id));
         }
-        for (id, service) in services {
+        let (containers, deployed): (Vec<_>, Vec<_>) =
+            services.iter().copied().partition(|(_, service)| name::is_sandbox(&service.name));
+        for (id, service) in &deployed {
             let aliases = service.aliases[&self.network].iter().map(|alias| alias.to_ascii_lowercase());
             for alias in aliases.collect::<BTreeSet<_>>() {
                 self.add_service(service, NameKind::Alias, &alias, of_service(id));
@@ -158,7 +160,7 @@ impl ZoneBuilder<'_> {
             self.add_task(view);
         }
         let mut taken = BTreeMap::new();
-        for (id, service) in services {
+        for (id, service) in &deployed {
             let listed = BTreeSet::from_iter(self.listed(service, of_service(id)));
             for view in of_service(id) {
                 let hostname = view.hostname.as_ref().map(|text| text.to_ascii_lowercase());
@@ -169,10 +171,30 @@ impl ZoneBuilder<'_> {
                 }
             }
         }
+        self.add_containers(&containers, tasks);
         for (id, service) in services.iter().filter(|(_, service)| !service.published.is_empty()) {
             self.add_ports(service, of_service(id));
         }
         self.zone
+    }
+
+    /// Adds the aliases and host names of standalone containers. Call this after adding all other names.
+    ///
+    /// Any worker can choose these names, so they get the lowest rank and never extend an existing name. Names with a
+    /// dot are omitted, because they could shadow an external name.
+    fn add_containers(&mut self, containers: &[(ServiceId, &ServiceView)], tasks: &Tasks<'_>) {
+        let mut names = BTreeMap::<String, BTreeSet<IpAddr>>::new();
+        for (id, container) in containers {
+            let views = tasks.get(id).map_or(&[][..], Vec::as_slice);
+            let hostnames = views.iter().filter_map(|view| view.hostname.as_ref());
+            for name in container.aliases[&self.network].iter().chain(hostnames) {
+                names.entry(name.to_ascii_lowercase()).or_default().extend(self.listed(container, views));
+            }
+        }
+        for (name, addresses) in names.into_iter().filter(|(name, _)| !name.contains('.')) {
+            let target = NameTarget { kind: NameKind::Hostname, addresses: addresses.into_iter().collect() };
+            self.zone.names.entry(name).or_insert(target);
+        }
     }
 
     /// Adds `addresses` to the DNS name `name`. Does nothing if the name already exists with a different `NameKind`,

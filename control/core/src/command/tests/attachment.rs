@@ -30,6 +30,9 @@ fn container_can_join_only_attachable_networks_and_gets_requested_aliases() {
     // A container name that contains a dot is accepted.
     let dotted = AttachContainer { name: "my.app".into(), ..in_network(&open.to_string()) };
     attach(dotted).unwrap();
+    let networks = vec![("open".into(), vec!["example.com".into()])];
+    let refusal = attach(AttachContainer { networks, ..in_network("open") }).unwrap_err();
+    assert!(refusal.to_string().contains("cannot contain a dot"), "{refusal}");
     let (id, transaction) = attach(in_network("open")).unwrap();
     fixture.apply(&transaction);
     let spec = &fixture.store.service(id).unwrap().spec;

@@ -78,6 +78,21 @@ fn services_can_share_an_alias_but_not_shadow_service_names() {
 }
 
 #[test]
+fn standalone_container_cannot_shadow_other_names() {
+    let mut set = with_neighbour("host.example.com");
+    set.endpoints.get_mut(&EndpointId(102)).unwrap().hostname = Some("cache".to_owned());
+    let container = service(&mut set, DB);
+    (container.name, container.created) = (format!("run-{}", ServiceId::from_bits(DB)), 0);
+    container.aliases.insert(net(FRONT), ["WWW", "cache", "example.com", "mine"].map(str::to_owned).to_vec());
+    let names = front(&set).names;
+    assert_eq!(names["www"], is(NameKind::Alias, &[address(1, 250)]));
+    assert_eq!(names["tasks.www"].addresses, [address(1, 2), address(1, 3)]);
+    assert_eq!(names["cache"].addresses, [address(1, 2)]);
+    assert_eq!(names["mine"], is(NameKind::Hostname, &[address(1, 66)]));
+    assert!(!names.contains_key("example.com") && !names.contains_key("host.example.com"));
+}
+
+#[test]
 fn shared_hostname_resolves_to_healthy_tasks_of_oldest_service() {
     let mut set = with_neighbour("cache");
     for id in [102, 103] {
