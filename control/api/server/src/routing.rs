@@ -4,6 +4,7 @@
 //! to this node, its Docker Engine, the leader ([`forward`]) or the node of a task ([`task_node`]).
 
 pub mod access;
+mod data_access;
 mod exec_relay;
 mod forward;
 pub mod remote_api;

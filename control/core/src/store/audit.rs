@@ -23,7 +23,7 @@ pub struct AuditRecord {
     /// The host name of the node that received the request.
     #[n(2)]
     pub node: String,
-    /// The kind of change: `create`, `update` or `remove`.
+    /// The kind of change: `create`, `update` or `remove`. An access to data has its own action, such as `exec`.
     #[n(3)]
     pub action: String,
     /// The type of the changed object, such as `service`.

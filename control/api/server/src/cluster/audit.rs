@@ -3,7 +3,7 @@
 //! The node that receives a request names the client in [`CALLER_HEADER`], which travels with the request to the
 //! leader. The leader adds the audit records to the transaction that makes the change. `GET /events` reports them.
 //!
-//! Requests that do not change the store, such as `exec`, appear only in the log of the node that received them.
+//! Requests that do not change the store, such as `exec`, are recorded by `routing/data_access.rs`.
 
 use axum::extract::Request;
 use axum::http::HeaderValue;
@@ -16,7 +16,7 @@ use super::ClusterBackend;
 use crate::http::next::Next;
 
 /// The header that names a request's client as `USER@NODE`. Any value that the client has sent is replaced.
-const CALLER_HEADER: &str = "mesh-caller";
+pub const CALLER_HEADER: &str = "mesh-caller";
 
 /// The first cluster version whose store has an audit trail.
 const AUDIT_VERSION: ClusterVersion = 2;
@@ -27,15 +27,17 @@ tokio::task_local! {
     static CALLER: String;
 }
 
-/// Serves a request and attributes its changes to `user` in the audit trail.
+/// Serves a request and attributes its changes to `user` in the audit trail. Set `is_audited` if the request is
+/// recorded even if its method is read-only.
 pub async fn serve_as(
     cluster: &dyn ClusterBackend,
     user: &str,
+    is_audited: bool,
     mut request: Request,
     next: Next<'_>,
 ) -> Response {
     request.headers_mut().remove(CALLER_HEADER);
-    if request.method().is_safe() {
+    if request.method().is_safe() && !is_audited {
         return next.run(request).await;
     }
     let node = percent_encode(&cluster.info().hostname);
@@ -62,10 +64,13 @@ pub fn add_records(store: &Store, transaction: &mut Transaction) {
     if store.cluster_version() < AUDIT_VERSION {
         return;
     }
+    let records = mesh_convert::audit::records(store, transaction);
+    transaction.writes.extend(records.into_iter().map(attributed));
+}
+
+/// Returns the write that appends `record` to the audit trail, with the client of the current request as its user.
+pub fn attributed(record: AuditRecord) -> Write {
     let caller = CALLER.try_with(Clone::clone).unwrap_or_default();
     let (user, node) = caller.split_once('@').unwrap_or(("unknown", ""));
-    for record in mesh_convert::audit::records(store, transaction) {
-        let record = AuditRecord { user: user.to_owned(), node: node.to_owned(), ..record };
-        transaction.writes.push(Write::Audit(record));
-    }
+    Write::Audit(AuditRecord { user: user.to_owned(), node: node.to_owned(), ..record })
 }

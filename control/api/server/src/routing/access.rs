@@ -107,7 +107,9 @@ pub async fn authorize(
             return Err(error);
         }
     };
-    let is_logged = !request.method().is_safe() || (user.is_some() && route.access == Access::Admin);
+    let is_audited = route.audited.is_some();
+    let is_logged =
+        is_audited || !request.method().is_safe() || (user.is_some() && route.access == Access::Admin);
     let user = match (user, request.extensions().get()) {
         (Some(name), _) => name.to_string(),
         (None, Some(PeerUid(uid))) => format!("uid:{uid}"),
@@ -117,7 +119,7 @@ pub async fn authorize(
         // The query is left out, because it can contain credentials such as build arguments.
         tracing::info!(user, method = %request.method(), path = request.uri().path(), "API request");
     }
-    let serving = audit::serve_as(cluster, &user, request, next);
+    let serving = audit::serve_as(cluster, &user, is_audited, request, next);
     if access == Access::Admin || route.disclosure == Disclosure::Verbatim {
         return Ok(serving.await);
     }

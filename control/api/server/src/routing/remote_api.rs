@@ -27,7 +27,7 @@ use tracing::Instrument;
 use super::forward::refused;
 use super::route::ServedBy;
 use super::state::Api;
-use super::{router, routes};
+use super::{data_access, router, routes};
 use crate::docker::unsupported;
 
 /// The routers that serve other nodes.
@@ -107,7 +107,9 @@ impl RemoteApi {
 
     async fn serve_forwarded(&self, leader_client: &LeaderClient, request: Request<Body>) -> Response {
         let (route, _) = routes::find(request.method(), request.uri().path());
-        if matches!(route.served_by, ServedBy::ThisNode | ServedBy::Engine) {
+        if matches!(route.served_by, ServedBy::ThisNode | ServedBy::Engine)
+            && request.uri().path() != data_access::RECORD_PATH
+        {
             return unsupported::unknown(request.method().clone(), request.uri().clone())
                 .await
                 .into_response();

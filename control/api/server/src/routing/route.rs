@@ -132,6 +132,8 @@ pub struct Route {
     /// Encodes the spec in the request body. Before a manager forwards the request to the leader, it checks the result
     /// for fields that the cluster's version does not support yet.
     pub encode_spec: SpecEncoder,
+    /// The action and the object type with which `data_access.rs` records each request in the audit trail.
+    pub audited: Option<(&'static str, &'static str)>,
 }
 
 impl Route {
@@ -163,6 +165,7 @@ impl Route {
             streams_body: false,
             is_repeatable: |_| true,
             encode_spec: |_, _| None,
+            audited: None,
         }
     }
 
@@ -187,6 +190,11 @@ impl Route {
     /// Turns off redaction, for a response that is not JSON or never contains a confidential value.
     pub fn verbatim(self) -> Self {
         Self { disclosure: Disclosure::Verbatim, ..self }
+    }
+
+    /// Records each request in the audit trail, for a route that accesses data without changing the store.
+    pub fn audited(self, action: &'static str, kind: &'static str) -> Self {
+        Self { audited: Some((action, kind)), ..self }
     }
 
     pub fn streams_body(self) -> Self {

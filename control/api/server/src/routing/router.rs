@@ -11,7 +11,7 @@ use super::access::{RedactionLimit, authorize};
 use super::route::{Route, ServedBy};
 use super::state::Api;
 use super::streams::{Streams, limit_streams};
-use super::{forward, routes, task_node};
+use super::{data_access, forward, routes, task_node};
 use crate::cluster::audit;
 use crate::docker::engine::{ClientUri, pass_to_engine};
 use crate::docker::standalone::handlers as standalone;
@@ -79,6 +79,7 @@ async fn serve_client(
     let next =
         if route.streams_body { next } else { Next::new(|request| read_body(large_bodies, request, next)) };
     let next = Next::new(|request| pass_to_engine(&api.node.docker, route.engine, request, next));
+    let next = Next::new(|request| data_access::serve(api, route, request, next));
     let next = Next::new(|request| limit_streams(streams, route, request, next));
     system::add_headers(
         authorize(&*api.cluster, redactions, route, credential, request, next).await.into_response(),
@@ -86,6 +87,10 @@ async fn serve_client(
 }
 
 async fn serve_manager(State(state): State<Arc<RouterState>>, mut request: Request) -> Response {
+    if request.uri().path() == data_access::RECORD_PATH {
+        let next = Next::new(|request| data_access::commit_record(&state.api, request));
+        return audit::with_caller(request, next).await;
+    }
     let route = find_route(&mut request);
     let next = Next::new(|request| dispatch_forwarded(state.api.clone(), route, request));
     let next = if route.streams_body {

@@ -69,7 +69,7 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
 
     Route::new(GET, "/swarm", swarm::inspect, Leader).open_to(Viewer),
     Route::new(POST, "/swarm/update", swarm::update, Leader),
-    Route::new(GET, "/swarm/unlockkey", swarm::unlock_key, Leader),
+    Route::new(GET, "/swarm/unlockkey", swarm::unlock_key, Leader).audited("read-key", "cluster"),
     Route::new(POST, "/swarm/init", swarm::init, ThisNode),
     Route::new(POST, "/swarm/join", swarm::join, ThisNode),
     Route::new(POST, "/swarm/leave", swarm::leave, ThisNode),
@@ -107,22 +107,27 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(GET, "/containers/{id}/stats", stats::of_container, TaskNode(Running)).endless(STREAM)
         .open_to(Viewer).verbatim(),
     Route::new(GET, "/containers/{id}/dns", dns::of_container, TaskNode(AnyState)),
-    Route::new(GET, "/containers/{id}/capture", capture::of_container, TaskNode(Running)).endless(Always),
+    Route::new(GET, "/containers/{id}/capture", capture::of_container, TaskNode(Running)).endless(Always)
+        .audited("capture", "container"),
     Route::new(HEAD, "/containers/{id}/archive", archive::head, TaskNode(Running)),
-    Route::new(GET, "/containers/{id}/archive", archive::read, TaskNode(Running)),
-    Route::new(PUT, "/containers/{id}/archive", archive::write, TaskNode(Running)).streams_body(),
+    Route::new(GET, "/containers/{id}/archive", archive::read, TaskNode(Running)).audited("copy-from", "container"),
+    Route::new(PUT, "/containers/{id}/archive", archive::write, TaskNode(Running)).streams_body()
+        .audited("copy-to", "container"),
     Route::new(POST, "/containers/{id}/start", unsupported::container, TaskNode(AnyState)).standalone(standalone::start),
     Route::new(POST, "/containers/{id}/stop", containers::stop, TaskNode(Stop)).standalone(standalone::stop),
     Route::new(POST, "/containers/{id}/restart", containers::stop, TaskNode(AnyState)).standalone(standalone::restart),
     Route::new(POST, "/containers/{id}/wait", containers::wait, TaskNode(Wait)).standalone(standalone::wait).endless(Always),
     Route::new(POST, "/containers/{id}/kill", containers::kill, TaskNode(Running)),
     Route::new(DELETE, "/containers/{id}", containers::remove, TaskNode(Remove)).standalone(standalone::remove),
-    Route::new(POST, "/containers/{id}/exec", exec::create, TaskNode(Running)),
-    Route::new(ANY, "/containers/{id}/attach", unsupported::container, TaskNode(AnyState)).standalone(attach::attach).endless(Always),
+    Route::new(POST, "/containers/{id}/exec", exec::create, TaskNode(Running)).audited("exec", "container"),
+    Route::new(ANY, "/containers/{id}/attach", unsupported::container, TaskNode(AnyState)).standalone(attach::attach).endless(Always)
+        .audited("attach", "container"),
     Route::new(POST, "/containers/{id}/resize", unsupported::container, TaskNode(AnyState)).standalone(attach::resize),
     Route::new(ANY, "/containers/{id}/changes", unsupported::changes, TaskNode(AnyState)),
-    Route::new(ANY, "/containers/{id}/export", unsupported::changes, TaskNode(AnyState)),
-    Route::new(ANY, "/containers/{id}/**", unsupported::container, TaskNode(AnyState)).standalone(unsupported::needs_engine),
+    Route::new(ANY, "/containers/{id}/export", unsupported::changes, TaskNode(AnyState))
+        .audited("export", "container"),
+    Route::new(ANY, "/containers/{id}/**", unsupported::container, TaskNode(AnyState)).standalone(unsupported::needs_engine)
+        .audited("access", "container"),
     Route::new(ANY, "/containers/**", unsupported::container, ThisNode),
 
     // This node upgrades the client's HTTP connection to a raw stream, and relays the stream to `/exec/{id}/attach` on
@@ -162,7 +167,7 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(ANY, "/build/**", unsupported::build, Engine),
     Route::new(ANY, "/session/**", unsupported::build, Engine),
     Route::new(ANY, "/grpc/**", unsupported::build, Engine),
-    Route::new(ANY, "/commit/**", unsupported::commit, Engine),
+    Route::new(ANY, "/commit/**", unsupported::commit, Engine).audited("commit", "container"),
 
     Route::new(GET, "/mesh/v1/vips", status::vips, ThisNode).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/counters", status::counters, ThisNode).open_to(Viewer).verbatim(),
@@ -181,17 +186,19 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(GET, "/mesh/v1/convergence", status::convergence, Leader),
     Route::new(GET, "/mesh/v1/upgrade", upgrade::status, Leader).open_to(Viewer).verbatim(),
     Route::new(POST, "/mesh/v1/upgrade/finalize", upgrade::finalize, Leader),
-    Route::new(POST, "/mesh/v1/backup", backup::create, ThisNode),
-    Route::new(GET, "/mesh/v1/backup/key", backup::key, Leader),
-    Route::new(POST, "/mesh/v1/restore", backup::restore, ThisNode).streams_body(),
+    Route::new(POST, "/mesh/v1/backup", backup::create, ThisNode).audited("backup", "cluster"),
+    Route::new(GET, "/mesh/v1/backup/key", backup::key, Leader).audited("read-key", "cluster"),
+    Route::new(POST, "/mesh/v1/restore", backup::restore, ThisNode).streams_body().audited("restore", "cluster"),
     Route::new(GET, "/mesh/v1/volumes", volumes::cluster::list, Leader).open_to(Viewer).verbatim(),
     Route::new(POST, "/mesh/v1/volumes/{name}/move", volumes::cluster::start_move, Leader),
     Route::new(POST, "/mesh/v1/volumes/{name}/use", volumes::cluster::use_copy, Leader),
     Route::new(POST, "/mesh/v1/volumes/{name}/share", volumes::cluster::share, Leader),
     Route::new(GET, "/mesh/v1/nodes/{id}/immovable-data", volumes::cluster::immovable_data, Leader),
     Route::new(GET, "/mesh/v1/volume-moves/{id}", volumes::cluster::move_status, Leader),
-    Route::new(GET, "/mesh/v1/volumes/{name}/archive", volumes::cluster::backup, Leader),
-    Route::new(PUT, "/mesh/v1/volumes/{name}/archive", volumes::cluster::restore, Leader).streams_body(),
+    Route::new(GET, "/mesh/v1/volumes/{name}/archive", volumes::cluster::backup, Leader)
+        .audited("backup", "volume"),
+    Route::new(PUT, "/mesh/v1/volumes/{name}/archive", volumes::cluster::restore, Leader).streams_body()
+        .audited("restore", "volume"),
     Route::new(POST, "/mesh/v1/stacks/plan", stack_plan::plan, Leader),
     Route::new(POST, "/mesh/v1/stacks/{name}/rollback", stack_plan::rollback, Leader),
     Route::new(GET, "/mesh/v1/watch", watch::watch, Leader).endless(Always).open_to(Viewer),

@@ -75,6 +75,40 @@ async fn audit_trail_records_user_and_field_names_without_values() {
 }
 
 #[tokio::test]
+async fn audit_trail_records_attempts_to_access_data() {
+    let client = Client::manager();
+    let (addr, ann) = (listen(&client).await, TestUser::add(&client, "ann", "admin").await);
+    for (call, expected) in [
+        ("POST /containers/web.1/exec", "ann exec container web.1"),
+        ("GET /containers/web.1/archive?path=/hunter2", "ann copy-from container web.1"),
+        ("PUT /containers/web.1/archive?path=/hunter2", "ann copy-to container web.1"),
+        ("GET /containers/web.1/capture", "ann capture container web.1"),
+        ("POST /containers/web.1/attach", "ann attach container web.1"),
+        ("GET /containers/a%0Ab/export", r"ann export container a\nb"),
+        ("POST /commit?container=web.1", "ann commit container web.1"),
+        ("POST /mesh/v1/backup", "ann backup cluster default"),
+        ("GET /mesh/v1/backup/key", "ann read-key cluster default"),
+        ("GET /mesh/v1/volumes/data/archive", "ann backup volume data"),
+        ("PUT /mesh/v1/volumes/data/archive", "ann restore volume data"),
+    ] {
+        ann.send(addr, request(call, "")).await.unwrap();
+        assert_eq!(trail(&client).last().unwrap(), expected);
+    }
+}
+
+#[tokio::test]
+async fn only_managers_can_submit_audit_records() {
+    let client = Client::manager();
+    let record = || {
+        let builder = Request::post("/audit-record?action=exec&kind=container&name=web.1");
+        builder.header("mesh-caller", "ann@n2").body(Body::empty()).unwrap()
+    };
+    assert!(!client.send_request(record()).await.status().is_success());
+    client.remote.cluster.clone().oneshot(record()).await.unwrap();
+    assert_eq!(trail(&client), ["ann exec container web.1"]);
+}
+
+#[tokio::test]
 async fn audit_events_are_sent_only_on_request() {
     let client = Client::manager();
     client.post("/services/create", WEB).await;

@@ -1,0 +1,108 @@
+//! Adds audit records for requests that access data without changing the store, such as `exec`.
+//!
+//! The manager that receives such a request sends the record to the leader. The request is served even if that fails,
+//! because operators need `exec` and `cp` to repair a cluster that has no quorum.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::{self, HeaderValue, StatusCode};
+use axum::response::Response;
+use mesh_api::percent_encode;
+use mesh_core::store::{AuditRecord, Transaction};
+use mesh_core::version::ClusterVersion;
+use mesh_manager::forward::Forwarded;
+use mesh_rpc::clock::now;
+use tokio::time::timeout;
+
+use super::forward;
+use super::route::Route;
+use super::state::Api;
+use crate::cluster::{audit, change};
+use crate::error::ApiError;
+use crate::http::extract::{Params, RawPath};
+use crate::http::next::Next;
+
+/// The path at which the leader accepts records. It is not in the route table, so only managers can call it.
+pub const RECORD_PATH: &str = "/audit-record";
+
+/// The first cluster version at which every leader serves [`RECORD_PATH`].
+const DATA_ACCESS_VERSION: ClusterVersion = 3;
+
+/// Maximum time for which a request waits for its record. The attempt to commit the record continues afterwards.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum number of characters of an object's name that are recorded.
+const NAME_MAX: usize = 255;
+
+/// Serves a request, and records it first if its route is audited. A cluster restore is recorded afterwards, because
+/// the node has no store until then.
+pub async fn serve(api: &Api, route: &Route, request: Request, next: Next<'_>) -> Response {
+    let Some((action, kind)) = route.audited else { return next.run(request).await };
+    let name = percent_encode(&object_name(kind, &request));
+    let uri = format!("{RECORD_PATH}?action={action}&kind={kind}&name={name}");
+    let caller = request.headers().get(audit::CALLER_HEADER).cloned();
+    if api.cluster.manager().is_ok() {
+        record(api.clone(), uri, caller).await;
+        return next.run(request).await;
+    }
+    let response = next.run(request).await;
+    if response.status().is_success() {
+        record(api.clone(), uri, caller).await;
+    }
+    response
+}
+
+/// Returns the name of the requested object as the client wrote it, truncated and with control characters escaped.
+fn object_name(kind: &str, request: &Request) -> String {
+    let name = match RawPath::decode(request.extensions()) {
+        _ if kind == "cluster" => "default".to_owned(),
+        Ok(name) if !name.is_empty() => name,
+        // `POST /commit` names its container in the query.
+        _ => Params::of(request.uri()).text(kind).to_owned(),
+    };
+    name.escape_default().take(NAME_MAX).collect()
+}
+
+/// Records the access that `uri` describes, and logs a failure. Does nothing unless this node is a manager.
+async fn record(api: Api, uri: String, caller: Option<HeaderValue>) {
+    if !api.cluster.manager().is_ok_and(|manager| manager.store().cluster_version() >= DATA_ACCESS_VERSION) {
+        return;
+    }
+    let sending = change::detach(async move {
+        let result = send_record(&api, uri, caller).await;
+        result.inspect_err(|error| tracing::warn!(%error, "failed to add the request to the audit trail"))
+    });
+    let _ = timeout(RECORD_TIMEOUT, sending).await;
+}
+
+/// Sends a record to the leader, which can be this node. Fails unless the leader confirms the commit.
+async fn send_record(api: &Api, uri: String, caller: Option<HeaderValue>) -> Result<(), ApiError> {
+    let failed = |message: String| ApiError::Cluster { message, retry: true };
+    let mut request =
+        http::Request::post(uri).body(Body::empty()).map_err(|error| failed(error.to_string()))?;
+    if let Some(caller) = caller {
+        request.headers_mut().insert(audit::CALLER_HEADER, caller);
+    }
+    let Some(leader) = api.cluster.leader_client() else {
+        return commit_record(api, request).await.map(drop);
+    };
+    let forwarded = forward::send(&leader, request).await.map_err(|error| forward::refused(&error, false))?;
+    let status = match forwarded {
+        Forwarded::Local(request) => commit_record(api, request).await?,
+        Forwarded::Answered(response) => response.status(),
+    };
+    if status.is_success() { Ok(()) } else { Err(failed(format!("the leader responded with {status}"))) }
+}
+
+/// Commits the record in the query of a request for [`RECORD_PATH`]. Fails if Raft cannot commit the record.
+pub async fn commit_record(api: &Api, request: Request) -> Result<StatusCode, ApiError> {
+    let params = Params::of(request.uri());
+    let [action, kind, name] = ["action", "kind", "name"].map(|key| params.text(key).to_owned());
+    let at = now();
+    let record = AuditRecord { at, action, kind, id: name.clone(), name, ..AuditRecord::default() };
+    let transaction = Transaction { at, writes: vec![audit::attributed(record)] };
+    let manager = api.cluster.manager()?;
+    change::commit(&*manager, |_, _| Ok((StatusCode::NO_CONTENT, transaction.clone()))).await
+}
