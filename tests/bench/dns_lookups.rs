@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use mesh_abi::dns::QUERY_INTERVAL;
 use mesh_dataplane::desired::DNS_SERVER;
 use mesh_dns::client::DnsControl;
 use mesh_dns::kernel_names::KernelNames;
@@ -141,6 +142,10 @@ impl Node {
                 socket.send(question)?;
                 let length = socket.recv(&mut answer)?;
                 times.push(begun.elapsed());
+                if kind != A && times.len().is_multiple_of(400) {
+                    // Refill the task's budget for queries to the DNS server.
+                    std::thread::sleep(Duration::from_nanos(400 * QUERY_INTERVAL));
+                }
                 if answer[3] & 15 != 0 || (kind == A) != (length > question.len()) {
                     return Err("unexpected DNS response".into());
                 }

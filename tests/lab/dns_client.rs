@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
-const SERVER: (Ipv4Addr, u16) = (Ipv4Addr::new(169, 254, 53, 53), 53);
+pub const SERVER: (Ipv4Addr, u16) = (Ipv4Addr::new(169, 254, 53, 53), 53);
 
 /// Returns the IPv4 addresses of `name`. The result is empty for NXDOMAIN, NODATA and SERVFAIL. Panics on other errors.
 #[track_caller]
@@ -24,6 +24,18 @@ pub fn query(name: &str, kind: u16) -> (u8, Vec<Vec<u8>>) {
 /// Sends a query like [`query`] to `server`.
 #[track_caller]
 pub fn query_at(server: (Ipv4Addr, u16), name: &str, kind: u16) -> (u8, Vec<Vec<u8>>) {
+    let question = encode(name, kind);
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
+    socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    socket.connect(server).unwrap();
+    socket.send(&question).unwrap();
+    let mut answer = [0; 4096];
+    let length = socket.recv(&mut answer).unwrap_or_else(|error| panic!("no answer for {name}: {error}"));
+    parse(&answer[..length], question.len())
+}
+
+/// Encodes a query for `name` with the record type `kind`.
+pub fn encode(name: &str, kind: u16) -> Vec<u8> {
     let mut question = vec![0x12, 0x34, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
         question.push(u8::try_from(label.len()).unwrap());
@@ -32,13 +44,7 @@ pub fn query_at(server: (Ipv4Addr, u16), name: &str, kind: u16) -> (u8, Vec<Vec<
     question.push(0);
     question.extend(kind.to_be_bytes());
     question.extend([0, 1]);
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
-    socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-    socket.connect(server).unwrap();
-    socket.send(&question).unwrap();
-    let mut answer = [0; 4096];
-    let length = socket.recv(&mut answer).unwrap_or_else(|error| panic!("no answer for {name}: {error}"));
-    parse(&answer[..length], question.len())
+    question
 }
 
 fn parse(answer: &[u8], mut at: usize) -> (u8, Vec<Vec<u8>>) {

@@ -24,6 +24,7 @@ mod dashboard;
 mod demo;
 mod discovery;
 mod disks;
+mod dns_budgets;
 mod dns_client;
 mod dns_updates;
 mod docker;

@@ -113,6 +113,8 @@ impl Both {
     /// answered, asserts that the userspace DNS server would give the same response. Otherwise, asserts that the
     /// program forwarded the query to that server.
     fn ask(&mut self, dns_task: DnsTask, message: &[u8]) -> bool {
+        // Refill the task's DNS budget.
+        self.world.age(1);
         let (interface, task, client) = dns_task;
         let outcome = self.world.task(interface, &udp(task, SERVER).payload(message));
         if outcome.output.cb[1] == DNS_IF {

@@ -1,13 +1,14 @@
 //! Tests for forwarding DNS queries to the DNS server and responses back to tasks.
 
 use mesh_abi::counter::Path;
+use mesh_abi::dns::QUERY_BURST;
 use mesh_abi::drop::DropReason;
 use mesh_abi::net::NodeConfig;
 use mesh_abi::program;
 
 use crate::outcome::Outcome;
 use crate::packet::{ACK, Packet, RST, SYN, arp, arp_reply, error, mac, ping, syn, tcp, udp};
-use crate::world::{ANN_IF, BOB_IF, DNS_IF, GATEWAY, NODE, VXLAN, World, ip};
+use crate::world::{ANN_IF, BOB_IF, CID_IF, DNS_IF, GATEWAY, NODE, VXLAN, World, ip};
 
 const ANN_PORT: &str = "10.0.1.10:40000";
 const CLIENT_PORT: &str = "198.18.0.1:40000";
@@ -23,6 +24,24 @@ fn task_query_reaches_dns_server_after_snat() {
     world.task(ANN_IF, &udp(ANN_PORT, SERVER)).reaches_task(DNS_IF, udp(CLIENT_PORT, SERVER));
     world.task(ANN_IF, &syn(ANN_PORT, SERVER)).reaches_task(DNS_IF, syn(CLIENT_PORT, SERVER));
     world.counted(Path::DnsQuestion, 2);
+}
+
+#[test]
+fn dns_flood_uses_up_only_the_budget_of_its_task() {
+    let mut world = World::new();
+    for (payload, cost) in [(&[0; 30][..], 1), (&[0; 600][..], 2)] {
+        for _ in 0..QUERY_BURST / cost {
+            let sent = udp(ANN_PORT, SERVER).payload(payload);
+            world.task(ANN_IF, &sent).reaches_task(DNS_IF, udp(CLIENT_PORT, SERVER).payload(payload));
+        }
+        for sent in [udp(ANN_PORT, SERVER), udp(ANN_PORT, "127.0.0.11:53"), syn(ANN_PORT, SERVER)] {
+            world.task(ANN_IF, &sent).dropped(DropReason::DnsLimited);
+        }
+        world
+            .task(CID_IF, &udp("10.0.1.11:40000", SERVER))
+            .reaches_task(DNS_IF, udp("198.18.0.2:40000", SERVER));
+        world.age(1);
+    }
 }
 
 #[test]

@@ -12,6 +12,7 @@ use mesh_helper::Error;
 use mesh_helper::client::Connection;
 
 use crate::destinations::DestinationNames;
+use crate::limited::{LimitedTask, REPORTED_MAX};
 use crate::protocol::{Command, CommandReply, Published};
 use crate::question::{AnsweredQuery, Explanation, Question};
 use crate::stats::Stats;
@@ -39,6 +40,16 @@ impl DnsControl {
     pub async fn stats(&self) -> Result<Stats, Error> {
         match self.helper.request(&Command::Stats).await? {
             CommandReply::Stats(stats) => Ok(stats),
+            _ => Err(Error::Unexpected),
+        }
+    }
+
+    /// Fetches up to 16 tasks that have recently exceeded a DNS limit.
+    pub async fn limited_tasks(&self) -> Result<Vec<LimitedTask>, Error> {
+        match self.helper.request(&Command::Limited).await? {
+            CommandReply::Limited(tasks) => {
+                Ok(tasks.into_iter().take(REPORTED_MAX).map(LimitedTask::sanitized).collect())
+            }
             _ => Err(Error::Unexpected),
         }
     }

@@ -81,7 +81,7 @@ fn resolved_key(policy: u64, address: Ipv4Addr) -> ResolvedKey {
 
 /// Opens a pinned map without write access, which aya cannot do.
 #[expect(unsafe_code, reason = "calls bpf(2)")]
-fn open_read_only(path: &Path) -> io::Result<OwnedFd> {
+pub fn open_read_only(path: &Path) -> io::Result<OwnedFd> {
     const BPF_OBJ_GET: libc::c_long = 7;
     const BPF_F_RDONLY: u32 = 1 << 3;
     #[repr(C)]

@@ -9,9 +9,9 @@
 
 mod zone;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -213,6 +213,11 @@ impl Index {
             IpAddr::V4(source) => self.table.clients.get(&dns_client(source.into()).into()),
             IpAddr::V6(_) => None,
         }
+    }
+
+    /// Returns all clients, by the source address of their queries.
+    pub(crate) fn clients(&self) -> &BTreeMap<Ipv4Addr, Client> {
+        &self.table.clients
     }
 
     /// Returns the client entry of the task with this ID.

@@ -17,6 +17,7 @@ mod egress_policy;
 mod forward;
 pub mod index;
 pub mod kernel_names;
+pub mod limited;
 mod limiter;
 mod message;
 pub mod name_key;

@@ -5,12 +5,13 @@ use std::net::Ipv4Addr;
 use minicbor::{Decode, Encode};
 
 use crate::destinations::DestinationNames;
+use crate::limited::LimitedTask;
 use crate::question::{AnsweredQuery, Explanation, Question};
 use crate::stats::Stats;
 use crate::table::{Table, TableUpdate};
 
 /// Protocol number of [`Command`] and [`CommandReply`] frames. Increment it when these types or [`Table`] change.
-pub const PROTOCOL: u16 = 6;
+pub const PROTOCOL: u16 = 7;
 
 /// A request from the daemon to the DNS server. Both must use the same [`PROTOCOL`] version.
 #[derive(Debug, Encode, Decode)]
@@ -34,6 +35,9 @@ pub enum Command {
     /// a DNS answer.
     #[n(5)]
     Destinations(#[n(0)] Vec<(String, Ipv4Addr)>),
+    /// Requests the tasks that have recently exceeded a DNS limit.
+    #[n(6)]
+    Limited,
 }
 
 /// A reply to a [`Command`].
@@ -56,6 +60,9 @@ pub enum CommandReply {
     /// The result of [`Command::Destinations`].
     #[n(5)]
     Destinations(#[n(0)] DestinationNames),
+    /// The result of [`Command::Limited`].
+    #[n(6)]
+    Limited(#[n(0)] Vec<LimitedTask>),
 }
 
 /// The DNS server's acknowledgement that it has activated a new DNS table.
@@ -80,7 +87,7 @@ mod tests {
         // Small bytes are often valid tags or lengths. With larger values, decoding would usually fail at once.
         #[test]
         fn decoding_random_control_message_does_not_panic(
-            variant in 0_u8..6,
+            variant in 0_u8..7,
             rest in prop::collection::vec(prop_oneof![0_u8..8, 0x80_u8..0x88], 0..64),
         ) {
             let body = [&[0x82, variant][..], &rest].concat();

@@ -35,6 +35,7 @@ use tokio::sync::broadcast::error::RecvError;
 
 use crate::client::Launch;
 use crate::egress_policy::EgressPolicy;
+use crate::limited::Rejections;
 pub use crate::message::Transport;
 use crate::protocol::{Command, CommandReply, PROTOCOL, Published};
 use crate::table::Table;
@@ -75,6 +76,7 @@ struct Resources {
     host: Option<[Option<OwnedFd>; 2]>,
     reservation: Option<PortReservation>,
     egress: EgressPolicy,
+    rejections: Rejections,
     state: File,
     /// The encoded table from the state file. It is decoded only in the sandbox, because a predecessor wrote it.
     saved: Vec<u8>,
@@ -84,10 +86,12 @@ impl Resources {
     fn open(Args { node, state, hold, maps }: Args) -> Result<Self, Error> {
         let egress = maps.as_deref().map(EgressPolicy::open).transpose().map_err(io::Error::other);
         let egress = egress.map_err(Error::io("open the network policy maps"))?.unwrap_or_default();
+        let rejections = maps.as_deref().map(Rejections::open).transpose().map_err(io::Error::other);
+        let rejections = rejections.map_err(Error::io("open the map of DNS budgets"))?.unwrap_or_default();
         let reservation = hold.map(PortReservation::new).transpose();
         let reservation = reservation.map_err(Error::io("reserve the daemon's cluster port"))?;
         let (file, saved) = table_file::open(&state).map_err(Error::file("open", &state))?;
-        Ok(Self { host: node.map(host_listener::open), reservation, egress, state: file, saved })
+        Ok(Self { host: node.map(host_listener::open), reservation, egress, rejections, state: file, saved })
     }
 }
 
@@ -108,10 +112,16 @@ impl Service for Server {
     /// The table that the client last sent on this connection, to which incremental updates are applied.
     type Session = Table;
 
+    fn configure(descriptors: &Descriptors) {
+        if let Err(error) = sockets::size_queues(descriptors) {
+            tracing::warn!(%error, "cannot resize the queues of the DNS sockets");
+        }
+    }
+
     fn start(sockets: Descriptors, resources: Resources, drain: &Drain) -> io::Result<Self> {
-        let Resources { host, reservation, egress, state, saved } = resources;
+        let Resources { host, reservation, egress, rejections, state, saved } = resources;
         let mut server = Self {
-            resolver: Arc::new(Resolver::with_egress(egress)),
+            resolver: Arc::new(Resolver::with_maps(egress, rejections)),
             table_writer: Arc::new(TableWriter::new(state)),
             loops: Vec::new(),
             publishing: Mutex::default(),
@@ -139,6 +149,7 @@ impl Service for Server {
                 self.publish(table.clone()).await
             }
             Command::Stats => CommandReply::Stats(self.resolver.stats()),
+            Command::Limited => CommandReply::Limited(self.resolver.limited_tasks()),
             Command::Explain(question) => CommandReply::Explained(self.resolver.explain(&question).await),
             Command::Destinations(wanted) => {
                 CommandReply::Destinations(self.resolver.destinations.take(&wanted))

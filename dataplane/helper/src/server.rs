@@ -50,6 +50,9 @@ pub trait Service: Sized + Send + Sync + 'static {
     /// The state of one control connection.
     type Session: Default + Send;
 
+    /// Sets options on the descriptors, which may come from an older release. The process still has its privileges.
+    fn configure(_descriptors: &Descriptors) {}
+
     /// Starts serving. The process is already confined, and a Tokio runtime is running.
     fn start(descriptors: Descriptors, resources: Self::Resources, drain: &Drain) -> io::Result<Self>;
 
@@ -120,6 +123,7 @@ fn run<S: Service>(
     // Capabilities belong to a thread, so no second thread may exist until they have been dropped.
     let takeover = Takeover::perform(location, S::Helper::PROTOCOL, listen, open);
     let takeover = runtime(&mut Builder::new_current_thread())?.block_on(takeover)?;
+    S::configure(&takeover.descriptors);
     S::SANDBOX
         .drop_privileges(&location.control.with_extension("root"))
         .map_err(Error::io("drop privileges"))?;

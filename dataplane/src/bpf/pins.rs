@@ -14,7 +14,7 @@ use aya::maps::{Map, MapData, MapError, MapInfo, MapType};
 use mesh_abi::balancing::{Affinity, AffinityKey};
 use mesh_abi::conntrack::{Flow, FlowKey, FragmentKey, FragmentPorts, RequestRate};
 use mesh_abi::counter::{COUNTERS_LEN, Count};
-use mesh_abi::dns::{DnsAddresses, DnsName, DnsNetworks};
+use mesh_abi::dns::{DnsAddresses, DnsBudget, DnsName, DnsNetworks};
 use mesh_abi::drop::DROPS_LEN;
 use mesh_abi::edge::{EdgeCounters, EdgeKey, EdgeUsage, TaskCounters};
 use mesh_abi::kept::KeptAddress;
@@ -118,6 +118,7 @@ fn layouts() -> Vec<MapLayout> {
         layout::<u32, u32>(map::CONNECTIONS, MapType::LruHash, None),
         layout::<u32, RequestRate>(map::SEARCH_RATE, MapType::Array, Some(1)),
         layout::<Be32, DnsClient>(map::DNS_CLIENTS, MapType::Hash, None),
+        layout::<Be32, DnsBudget>(map::DNS_BUDGETS, MapType::LruHash, None),
         layout::<Be32, DnsNetworks>(map::DNS_NETWORKS, MapType::Hash, None),
         layout::<DnsName, DnsAddresses>(map::DNS_NAMES, MapType::Hash, None),
         layout::<RuleKey, RuleEntry>(map::POLICY_RULES, MapType::LpmTrie, None),

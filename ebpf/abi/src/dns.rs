@@ -2,6 +2,7 @@
 //! DNS server.
 
 use crate::byte_order::Be32;
+use crate::conntrack::SECOND;
 
 /// TTL in seconds of DNS records for cluster names.
 ///
@@ -20,6 +21,13 @@ pub const NAME_MAX: usize = 88;
 pub const ADDRESSES_MAX: usize = 24;
 /// Maximum number of networks that the eBPF programs search when they resolve a name for a client.
 pub const NETWORKS_MAX: usize = 7;
+
+/// Number of queries per second that one task can send to the DNS server. Queries answered in eBPF do not count.
+pub const QUERY_RATE: u64 = 2_000;
+/// Number of queries that an idle task can send to the DNS server at once.
+pub const QUERY_BURST: u64 = 512;
+/// Time in which a task's [`DnsBudget`] regains one query, in nanoseconds.
+pub const QUERY_INTERVAL: u64 = SECOND / QUERY_RATE;
 
 const _: () = assert!(
     12 + NAME_MAX + 5 + 16 * ADDRESSES_MAX + 11 <= 512,
@@ -56,6 +64,15 @@ shared! {
         /// VNIs of the client's networks, in the order in which they are searched for a name.
         pub vnis: [u32; 7],
     }
+
+    /// Value of [`crate::map::DNS_BUDGETS`]: a token bucket for the packets that one task sends to the DNS server.
+    /// Both times are `CLOCK_MONOTONIC` nanoseconds.
+    pub struct DnsBudget: 16 {
+        /// Time at which the bucket is full again. Each query adds [`QUERY_INTERVAL`].
+        pub full_at: u64,
+        /// Time of the latest packet that was dropped because the bucket was empty, or 0 if there was none.
+        pub limited_at: u64,
+    }
 }
 
 /// Bit of [`DnsAddresses::flags`]: the name exists, but the map cannot hold all its addresses, so the DNS server must
@@ -87,6 +104,17 @@ impl DnsAddresses {
         }
         Some(value)
     }
+}
+
+/// Returns the number of queries that a frame of `length` bytes takes from a [`DnsBudget`].
+///
+/// A UDP frame pays for its memory in the server's receive queue. TCP bytes cost more, because one segment can hold
+/// many queries. If `gso_size` is not 0, the kernel later splits the frame into packets with that many payload bytes,
+/// and each packet counts.
+#[inline(always)]
+pub fn query_cost(length: u32, gso_size: u32, is_tcp: bool) -> u64 {
+    let for_bytes = if is_tcp { length / 64 } else { length / 512 };
+    1 + u64::from(for_bytes) + u64::from(length.checked_div(gso_size).unwrap_or(0))
 }
 
 /// Converts the ASCII letters in `word` to lower case. `word` holds eight bytes of a DNS name in wire format. The
@@ -127,6 +155,13 @@ mod tests {
         assert_eq!((&bytes[..11], name.length), (&b"\x05tasks\x03web\0"[..], 10));
         assert!(DnsName::new(7, &[1; NAME_MAX]).is_some());
         assert_eq!((DnsName::new(7, &[1; NAME_MAX + 1]), DnsName::new(7, b"")), (None, None));
+    }
+
+    #[test]
+    fn query_cost_grows_with_bytes_and_segments() {
+        assert_eq!([query_cost(80, 0, false), query_cost(1_400, 0, false)], [1, 3]);
+        assert_eq!(query_cost(1_400, 0, true), 22);
+        assert!(query_cost(42 + 128, 1, false) >= 128, "UDP_SEGMENT turns this frame into 128 datagrams");
     }
 
     #[test]

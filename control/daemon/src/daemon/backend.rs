@@ -222,6 +222,7 @@ impl ObserveBackend for Daemon {
         let dataplane = self.dataplane()?;
         let unrestored = dataplane.restore_host_settings().await;
         let paths = dataplane.check_paths().await;
+        let dns_limited = self.dns_limited_tasks().await;
         let encryption = self.member()?.encryption();
         let mut report = diagnostics::report(hostname(), paths, &encryption.sessions().await);
         report
@@ -229,6 +230,10 @@ impl ObserveBackend for Daemon {
             .extend(unrestored.iter().map(|error| format!("cannot restore a host setting: {error}")));
         let backup_failure = self.member()?.backup_failure.borrow().clone();
         report.problems.extend(backup_failure.map(|error| format!("scheduled backup failed: {error}")));
+        match dns_limited {
+            Some(tasks) => report.problems.extend(tasks.iter().map(ToString::to_string)),
+            None => report.advice.push("cannot check DNS limits: the DNS server does not respond".to_owned()),
+        }
         if engine.is_some_and(|info| info["LiveRestoreEnabled"] == false) {
             report.advice.push(
                 "tasks on this node stop when Docker restarts: set \"live-restore\": true in daemon.json"

@@ -7,6 +7,7 @@ use mesh_api_server::observe::ObserveBackend;
 use mesh_api_server::observe::metrics::{Metrics, NodeMetrics, RaftMetrics};
 use mesh_core::spec::Role;
 use mesh_dataplane::{Counters, MapUsage};
+use mesh_dns::limited::LimitedTask;
 use tokio::time::timeout;
 
 use super::Daemon;
@@ -20,7 +21,8 @@ impl Daemon {
     /// API server adds the cluster metrics from the store.
     pub async fn collect_metrics(&self) -> Metrics {
         let dns = async { self.dns_server().await.ok()?.stats().await.ok() };
-        let (dataplane, dns) = tokio::join!(self.dataplane_metrics(), timeout(DNS_STATS_TIMEOUT, dns));
+        let (dataplane, dns, dns_limited) =
+            tokio::join!(self.dataplane_metrics(), timeout(DNS_STATS_TIMEOUT, dns), self.dns_limited_tasks());
         let raft = self.manager().ok().map(|raft| RaftMetrics {
             status: raft.status().borrow().clone(),
             commit_latency: raft.commit_latency(),
@@ -37,9 +39,16 @@ impl Daemon {
             policy,
             edges,
             dns: dns.ok().flatten(),
+            dns_limited: dns_limited.unwrap_or_default(),
             raft,
             cluster: None,
         }
+    }
+
+    /// Returns the tasks that have recently exceeded a DNS limit, or `None` if the DNS server does not respond.
+    pub(super) async fn dns_limited_tasks(&self) -> Option<Vec<LimitedTask>> {
+        let tasks = async { self.dns_server().await.ok()?.limited_tasks().await.ok() };
+        timeout(DNS_STATS_TIMEOUT, tasks).await.ok().flatten()
     }
 
     async fn dataplane_metrics(&self) -> Option<(Counters, MapUsage)> {

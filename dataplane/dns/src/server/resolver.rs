@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use arc_swap::ArcSwapOption;
 use hickory_proto::op::{Message, ResponseCode};
+use mesh_abi::addressing::dns_client;
 
 use super::query_log::QueryLog;
 use crate::answer::authoritative;
@@ -13,6 +14,7 @@ use crate::destinations::Destinations;
 use crate::egress_policy::EgressPolicy;
 use crate::forward::Forwarder;
 use crate::index::{Index, UnusableName, Upstreams};
+use crate::limited::{LimitedTask, Rejections};
 use crate::limiter::{Limiter, Limits, Permit};
 use crate::message::{Request, Transport, empty_answer};
 use crate::stats::{Counter, Counters, Stats};
@@ -37,6 +39,7 @@ pub struct Resolver {
     pub(super) destinations: Destinations,
     waiting: Limiter,
     connections: Limiter,
+    rejections: Rejections,
     pub counters: Arc<Counters>,
     /// The query log for `meshctl dns watch`.
     pub log: QueryLog,
@@ -76,6 +79,7 @@ impl Default for Resolver {
             destinations: Destinations::default(),
             waiting: Limiter::new(FORWARD_LIMITS),
             connections: Limiter::new(CONNECTION_LIMITS),
+            rejections: Rejections::default(),
             counters: Arc::default(),
             log: QueryLog::default(),
         }
@@ -83,9 +87,9 @@ impl Default for Resolver {
 }
 
 impl Resolver {
-    /// Creates a resolver that enforces `mesh.egress` with the given BPF maps.
-    pub(super) fn with_egress(egress: EgressPolicy) -> Self {
-        Self { egress, ..Self::default() }
+    /// Creates a resolver that enforces `mesh.egress` and reports limited tasks with the given BPF maps.
+    pub(super) fn with_maps(egress: EgressPolicy, rejections: Rejections) -> Self {
+        Self { egress, rejections, ..Self::default() }
     }
 
     /// Replaces the DNS table, skipping any invalid names in `table`. Returns the invalid names that were not in the
@@ -120,9 +124,28 @@ impl Resolver {
         }
     }
 
+    /// Returns the tasks that have recently exceeded a DNS limit.
+    pub fn limited_tasks(&self) -> Vec<LimitedTask> {
+        self.table().map(|index| self.rejections.recent(index.clients())).unwrap_or_default()
+    }
+
+    /// Acquires a permit for the task at `source`, or records the rejection. A task has one source address for each of
+    /// the two DNS server addresses, and both share the task's permits.
+    fn acquire(&self, limiter: &Limiter, source: IpAddr) -> Option<Permit> {
+        let client = match source {
+            IpAddr::V4(source) => IpAddr::V4(dns_client(source.into()).into()),
+            IpAddr::V6(_) => source,
+        };
+        let permit = limiter.try_acquire(client);
+        if permit.is_none() {
+            self.rejections.record(client);
+        }
+        permit
+    }
+
     /// Acquires a permit for a TCP connection from `source`. Returns `None` if the connection limit is reached.
     pub fn connection(&self, source: IpAddr) -> Option<Permit> {
-        let permit = self.connections.try_acquire(source);
+        let permit = self.acquire(&self.connections, source);
         self.counters.add(if permit.is_some() { Counter::Connections } else { Counter::Limited });
         permit
     }
@@ -196,7 +219,7 @@ impl Resolver {
                 &answer.message,
             ));
         }
-        let Some(permit) = self.waiting.try_acquire(source) else {
+        let Some(permit) = self.acquire(&self.waiting, source) else {
             return reply(Counter::Limited, empty_answer(ResponseCode::ServFail));
         };
         let (request, forwarder) = (Box::new(request), Arc::clone(forwarder));
@@ -256,5 +279,19 @@ impl Resolver {
         let table = self.table();
         let client = table.as_ref().and_then(|table| table.client(source));
         client.map(|client| client.task.clone()).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_dns_server_addresses_share_one_limit() {
+        let resolver = Resolver::default();
+        let connect = |source: [u8; 4]| resolver.connection(source.into());
+        let _held: Vec<_> = std::iter::from_fn(|| connect([198, 18, 1, 1])).collect();
+        assert!(connect([198, 16, 1, 1]).is_none());
+        assert!(connect([198, 16, 1, 2]).is_some());
     }
 }

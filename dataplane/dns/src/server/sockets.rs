@@ -7,15 +7,16 @@ use std::net::{IpAddr, SocketAddr};
 use mesh_helper::server::Descriptors;
 use mesh_helper::{Error, Location};
 use nix::sched::{CloneFlags, setns};
-use socket2::{Domain, Protocol, Socket, Type};
+use nix::sys::socket::{setsockopt, sockopt};
+use socket2::{Domain, Protocol, SockRef, Socket, Type};
 
 use crate::table::NODE;
 
 /// Requested size of the UDP socket's receive buffer, in bytes. The buffer holds queries while the server is not
-/// reading. The kernel limits the size to `net.core.rmem_max`.
-const RECEIVE_BUFFER: usize = 1 << 20;
-/// Maximum number of TCP connections waiting to be accepted.
-const BACKLOG: i32 = 256;
+/// reading. The kernel doubles the size, which then holds several seconds of one task's [`mesh_abi::dns::QUERY_RATE`].
+const RECEIVE_BUFFER: usize = 8 << 20;
+/// Maximum number of TCP connections waiting to be accepted. One task's budget needs seconds to fill the queue.
+const BACKLOG: i32 = 4096;
 
 /// The kind of client that a listening socket serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,6 +57,15 @@ pub fn open_for_tasks(Location { listen, netns, .. }: &Location) -> Result<Descr
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
+/// Sets the queue sizes of the sockets that [`open_for_tasks`] has opened in this process or in a predecessor.
+pub fn size_queues([udp, tcp]: &Descriptors) -> io::Result<()> {
+    if setsockopt(udp, sockopt::RcvBufForce, &RECEIVE_BUFFER).is_err() {
+        // Without `CAP_NET_ADMIN`, the kernel limits the size to `net.core.rmem_max`.
+        SockRef::from(udp).set_recv_buffer_size(RECEIVE_BUFFER)?;
+    }
+    SockRef::from(tcp).listen(BACKLOG)
+}
+
 /// Opens a socket for queries from host processes, in the calling thread's network namespace.
 pub fn open_for_node(address: SocketAddr, kind: Type) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind, None::<Protocol>)?;
@@ -79,8 +89,6 @@ fn open(address: SocketAddr, kind: Type) -> io::Result<Socket> {
     }
     if kind == Type::STREAM {
         socket.set_reuse_address(true)?;
-    } else {
-        socket.set_recv_buffer_size(RECEIVE_BUFFER)?;
     }
     bind(socket, address, kind)
 }

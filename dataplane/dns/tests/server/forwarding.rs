@@ -280,6 +280,8 @@ async fn service_names_resolve_while_upstream_query_limit_is_reached() {
         assert_eq!(answer.metadata.response_code, ResponseCode::ServFail);
     }
     assert_eq!(control.stats().await.unwrap().limited, 144);
+    let limited = control.limited_tasks().await.unwrap();
+    assert_eq!(limited.iter().map(|it| it.task.as_str()).collect::<Vec<_>>(), ["ann"]);
 }
 
 #[tokio::test]

@@ -9,6 +9,7 @@ use mesh_core::id::{ClusterId, NodeId};
 use mesh_core::object::TaskState;
 use mesh_core::testing::{VirtualCluster, service_spec};
 use mesh_dataplane::{Counters, FlowTable, MapUsage, Traffic};
+use mesh_dns::limited::LimitedTask;
 use mesh_dns::stats::Stats;
 use mesh_raft::RaftStatus;
 use mesh_traffic::{Counts, Edge, Party};
@@ -109,6 +110,7 @@ fn full_metrics() -> Metrics {
         },
         dataplane: Some((counters, usage)),
         dns: Some(Stats { forwarded: 5, failed: 1, ..Stats::default() }),
+        dns_limited: vec![LimitedTask { task: "t1".to_owned(), service: "web".to_owned() }],
         raft: Some(RaftMetrics { status: RaftStatus { term: 4, ..RaftStatus::default() }, commit_latency }),
         cluster: Some(ClusterMetrics {
             blocked_volumes: vec![("data".to_owned(), "missing")],
@@ -151,6 +153,7 @@ fn output_follows_prometheus_text_format() {
         ("mesh_dataplane_packets_total{path=\"local\"}", 7.0),
         ("mesh_dns_questions_total{answer=\"kernel\"}", 7.0),
         ("mesh_dns_questions_total{answer=\"forwarded\"}", 5.0),
+        ("mesh_dns_task_limited{service=\"web\",task=\"t1\"}", 1.0),
         ("mesh_raft_term", 4.0),
         ("swarm_manager_nodes{state=\"ready\"}", 2.0),
         ("mesh_cluster_tasks{state=\"running\"}", 3.0),

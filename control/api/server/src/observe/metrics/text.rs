@@ -7,6 +7,7 @@ use std::time::Duration;
 use mesh_core::object::TaskState;
 use mesh_dataplane::policy::{PolicyCount, Verdict};
 use mesh_dataplane::{Counters, MapUsage};
+use mesh_dns::limited::LimitedTask;
 use mesh_dns::stats::Stats;
 use mesh_raft::RaftRole;
 use mesh_traffic::{Counts, Edge};
@@ -57,6 +58,7 @@ impl Collector for Metrics {
             write_edges(to, &self.edges)?;
         }
         write_dns(to, self.dataplane.as_ref().map(|(counters, _)| counters), self.dns.as_ref())?;
+        write_dns_limited(to, &self.dns_limited)?;
         if let Some(raft) = &self.raft {
             write_raft(to, raft)?;
         }
@@ -333,6 +335,16 @@ fn write_dns(to: &mut Families<'_>, counters: Option<&Counters>, dns: Option<&St
     let Some(dns) = dns else { return Ok(()) };
     let help = "Number of forwarded DNS queries that no upstream resolver answered.";
     to.one("mesh_dns_upstream_failures", help, &ConstCounter::new(dns.failed))
+}
+
+fn write_dns_limited(to: &mut Families<'_>, tasks: &[LimitedTask]) -> fmt::Result {
+    if tasks.is_empty() {
+        return Ok(());
+    }
+    let labels = tasks.iter().map(|it| [("service", it.service.as_str()), ("task", it.task.as_str())]);
+    let help =
+        "Whether the task has exceeded a DNS limit in the last five minutes. At most 16 tasks are listed.";
+    to.family("mesh_dns_task_limited", help, labels.map(|labels| (labels, ConstGauge::new(1_u64))))
 }
 
 fn write_raft(to: &mut Families<'_>, raft: &RaftMetrics) -> fmt::Result {

@@ -6,6 +6,7 @@ use mesh_core::id::{ClusterId, NodeId};
 use mesh_core::object::{NodeState, Service, TaskState};
 use mesh_core::store::Store;
 use mesh_dataplane::{Counters, MapUsage};
+use mesh_dns::limited::LimitedTask;
 use mesh_dns::stats::Stats;
 use mesh_raft::RaftStatus;
 use prometheus_client::metrics::histogram::Histogram;
@@ -22,6 +23,8 @@ pub struct Metrics {
     pub edges: Vec<(mesh_traffic::Edge, mesh_traffic::Counts)>,
     /// The DNS server's counters.
     pub dns: Option<Stats>,
+    /// The tasks that have recently exceeded a DNS limit.
+    pub dns_limited: Vec<LimitedTask>,
     /// The Raft metrics, if the node is a manager.
     pub raft: Option<RaftMetrics>,
     /// The cluster-wide metrics, if the node is a manager.

@@ -14,7 +14,7 @@ meshd exports these metrics in the Prometheus text format at `/metrics`, on its 
 [Metrics and logs](../guides/metrics-and-logs.md) shows how to collect them.";
 
 /// The description of each metric label.
-const LABELS: [(&str, &str); 23] = [
+const LABELS: [(&str, &str); 24] = [
     ("action", "`deny` for rejected traffic, and `audit` for traffic that passed in audit mode."),
     (
         "answer",
@@ -62,6 +62,7 @@ const LABELS: [(&str, &str); 23] = [
         "target",
         "A service, the DNS names or the address of an external destination, `(container)` or `(other)`.",
     ),
+    ("task", "The ID of a task."),
     ("version", "The version of meshd."),
     ("volume", "The name of a volume."),
 ];
