@@ -31,6 +31,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Network policy denies {{ $labels.caller }} access to {{ $labels.target }}:{{ $labels.port }}"
+      - alert: MeshDnsLimited
+        expr: mesh_dns_task_limited > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Task {{ $labels.task }} of {{ $labels.service }} exceeds its DNS limits and loses queries"
       - alert: MeshEdgesOmitted
         expr: mesh_edges_omitted > 0
         for: 15m
