@@ -141,7 +141,7 @@ test-traffic: export MESH_LAB_TMPFS ?= true
 test-traffic: root ## test canaries behind nginx, Caddy and Traefik, and update and break the example stack under load
 	@.ci/setup clients
 	@cargo build $(WORKSPACE) --bins --test lab
-	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture canary_matrix:: stack_traffic:: dns_budgets::
+	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture canary_matrix:: stack_traffic:: _budgets::
 
 .PHONY: test-dashboard
 test-dashboard: export MESH_LAB_TMPFS ?= true

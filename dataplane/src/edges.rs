@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use aya::maps::{Array, MapData};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
-use mesh_abi::conntrack::{Direction, ENDING, Flow, FlowKey, Kind, State, UDP};
+use mesh_abi::conntrack::{Direction, ENDING, Flow, FlowKey, Kind, State, TCP, UDP};
 use mesh_abi::edge::{
     Counter, EDGES_LEN, EdgeCounters, EdgeKey, EdgeUsage, OUTSIDE, Quota, Target, TaskCounter, TaskCounters,
     client_group, outside_caller,
@@ -198,7 +198,8 @@ impl EdgeReader {
         let mut groups = HashMap::<_, Counts>::new();
         self.flows.walk(|key, flow| {
             let is = |kind: Kind| flow.kind == kind as u8;
-            let is_open = flow.state == State::Established as u8 && flow.flags & ENDING == 0;
+            let is_open =
+                key.protocol == TCP && flow.state == State::Established as u8 && flow.flags & ENDING == 0;
             if is_open && flow.direction == Direction::Forward as u8 && !is(Kind::Remote) {
                 let caller = (!is(Kind::Published)).then_some(flow.opener);
                 let client =

@@ -35,6 +35,7 @@ mod encryption;
 mod explain;
 mod failover;
 mod firewall;
+mod flow_budgets;
 mod harness;
 mod health;
 mod helpers;

@@ -20,6 +20,7 @@ mod run;
 mod wire;
 mod world;
 
+mod budgets;
 mod checksums;
 mod cluster_names;
 mod collisions;

@@ -313,6 +313,18 @@ fn outgoing_packet_recreates_evicted_conntrack_entry_for_replies() {
 }
 
 #[test]
+fn eviction_does_not_defeat_revocation_of_udp_flow() {
+    let mut world = guarded(&[(Label::Allow, "app")]);
+    for _ in 0..2 {
+        from_ria(&mut world, udp(RIA_PORT, BOB_PORT)).bytes_to(BOB_IF);
+        world.task(BOB_IF, &udp(BOB_PORT, RIA_PORT)).redirected();
+    }
+    assert_eq!(world.flows(), (0, 2), "no entry should be evictable");
+    world.guard(BOB, &policy_of(1, "db", &[(Label::Allow, "none")]));
+    from_ria(&mut world, udp(RIA_PORT, BOB_PORT)).kept_from(BOB_IF, DropReason::PolicyAllow);
+}
+
+#[test]
 fn new_rule_blocks_open_flows_in_both_directions() {
     for before in [&[][..], &[(Label::Allow, "app")]] {
         let mut world = guarded(before);

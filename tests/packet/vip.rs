@@ -146,15 +146,15 @@ fn udp_flow_keeps_its_backend() {
 }
 
 #[test]
-fn established_udp_flow_stays_in_evictable_conntrack_map() {
+fn established_udp_flow_of_task_cannot_be_evicted() {
     let mut world = World::new();
     world.vip(&[BOB]);
     world.task(ANN_IF, &udp(ANN_PORT, VIP_PORT)).reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
     world.task(BOB_IF, &udp(BOB_PORT, ANN_PORT)).reaches_task(ANN_IF, udp(VIP_PORT, ANN_PORT));
     assert_eq!(world.flows(), (2, 0));
     world.task(ANN_IF, &udp(ANN_PORT, VIP_PORT)).reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
-    assert_eq!(world.flows(), (2, 0), "UDP flows can be spoofed, so they should stay in the LRU map");
-    for (_, flow) in world.all::<FlowKey, Flow>(map::FLOWS_OPENING) {
+    assert_eq!(world.flows(), (0, 2), "the flow should have left the LRU map");
+    for (_, flow) in world.all::<FlowKey, Flow>(map::FLOWS) {
         assert_eq!(flow.state, State::Established as u8);
     }
 }

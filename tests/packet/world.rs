@@ -12,6 +12,7 @@ use std::time::Duration;
 use aya::maps::{Array, HashMap, MapData, PerCpuArray, RingBuf};
 use aya::{Ebpf, Pod};
 use mesh_abi::addressing::{INGRESS_VNI, mac_of, task_mac};
+use mesh_abi::budget::{Budget, Owner};
 use mesh_abi::conntrack::{Flow, FlowKey, FragmentKey, FragmentPorts, RequestRate, Tuple};
 use mesh_abi::counter::{Count, Path};
 use mesh_abi::dns::{DnsAddresses, DnsName, DnsNetworks};
@@ -502,6 +503,7 @@ fn clear(ebpf: &mut Ebpf) {
     }
     let mut rate: Array<_, RequestRate> = ebpf.map_mut(map::REQUEST_RATE).unwrap().try_into().unwrap();
     rate.set(0, RequestRate::default(), 0).unwrap();
+    clear_map::<Owner, Budget>(ebpf, map::FLOW_BUDGETS);
     clear_map::<FragmentKey, FragmentPorts>(ebpf, map::FRAGMENTS);
     clear_map::<FabricKey, u32>(ebpf, map::FABRIC);
     let mut ring = RingBuf::try_from(ebpf.map_mut(map::FLOW_RECORDS).unwrap()).unwrap();

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use aya::EbpfLoader;
 use aya::maps::{Map, MapData, MapError, MapInfo, MapType};
 use mesh_abi::balancing::{Affinity, AffinityKey};
+use mesh_abi::budget::{Budget, Owner};
 use mesh_abi::conntrack::{Flow, FlowKey, FragmentKey, FragmentPorts, RequestRate};
 use mesh_abi::counter::{COUNTERS_LEN, Count};
 use mesh_abi::dns::{DnsAddresses, DnsBudget, DnsName, DnsNetworks};
@@ -57,7 +58,7 @@ impl BpfMapError {
 /// Capacities of the conntrack maps, in entries. Each flow uses two entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FlowCapacity {
-    /// Capacity for established TCP connections.
+    /// Capacity for established TCP connections and for the established UDP flows of tasks.
     pub established: u32,
     /// Capacity of the map for flows that tasks initiate. Established TCP connections are not stored in this map.
     pub opening: u32,
@@ -127,6 +128,7 @@ fn layouts() -> Vec<MapLayout> {
         layout::<FlowKey, Flow>(map::FLOWS_OPENING, MapType::LruHash, None),
         layout::<FlowKey, Flow>(map::REQUEST_FLOWS, MapType::LruHash, None),
         layout::<FlowKey, Flow>(map::FLOWS, MapType::Hash, None),
+        layout::<Owner, Budget>(map::FLOW_BUDGETS, MapType::Hash, None),
         layout::<u32, RequestRate>(map::REQUEST_RATE, MapType::Array, Some(1)),
         layout::<FragmentKey, FragmentPorts>(map::FRAGMENTS, MapType::LruHash, None),
         layout::<u32, u64>(map::EGRESS_PORTS, MapType::Array, Some(map::PORT_BITMAP_LEN)),

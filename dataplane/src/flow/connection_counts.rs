@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use mesh_abi::conntrack::{Direction, Flow, FlowKey, State};
+use mesh_abi::conntrack::{Direction, Flow, FlowKey, State, TCP};
 use mesh_abi::map;
 
 use crate::bpf::maps::Hash;
@@ -20,8 +20,11 @@ pub fn recount(pins: &Pins) -> Result<(), BpfMapError> {
     for count in counts.values_mut() {
         *count = 0;
     }
-    Hash::open(pins, map::FLOWS)?.walk(|_: FlowKey, flow: Flow| {
-        if flow.state == State::Established as u8 && flow.direction == Direction::Forward as u8 {
+    Hash::open(pins, map::FLOWS)?.walk(|key: FlowKey, flow: Flow| {
+        if key.protocol == TCP
+            && flow.state == State::Established as u8
+            && flow.direction == Direction::Forward as u8
+        {
             counts.entry(flow.backend).and_modify(|count| *count += 1);
         }
         true

@@ -2,8 +2,9 @@
 //!
 //! A flow is deleted once it has been idle for longer than the timeout for its protocol and state. An established TCP
 //! connection is not deleted while the local task still has a socket for it, however long it has been idle.
+//! Flows of removed tasks expire early. After each pass, the collector renews the [`budgets`].
 
-use std::collections::HashMap as Remembered;
+use std::collections::{BTreeMap, HashMap as Remembered};
 use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,18 +16,21 @@ use mesh_abi::map;
 use mesh_process::essential;
 use tokio::sync::watch;
 
+use super::budgets;
 use super::connection_counts::recount;
 use super::task_sockets::TaskSockets;
 use crate::bpf::maps::Hash;
 use crate::bpf::pins::{BpfMapError, Pins};
 use crate::clock::monotonic_now;
+use crate::desired::DesiredState;
 use crate::map_usage::FlowTable;
 use crate::reconciler::Applied;
 
 /// Interval between garbage collection passes.
 const GC_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Idle timeout for closed connections while the `FLOWS` map is more than half full, in nanoseconds.
+/// Idle timeout in nanoseconds for flows that may be abandoned, and for closed connections while the `FLOWS` map is
+/// more than half full.
 const PRESSURE_TIMEOUT: u64 = 5 * SECOND;
 
 /// Delay in nanoseconds before the garbage collector checks a conntrack entry again. It applies to an entry that has
@@ -52,6 +56,7 @@ pub struct Collector {
     stop: Arc<AtomicBool>,
     collected: Arc<AtomicU64>,
     usages: Vec<TableUsage>,
+    blocked: watch::Receiver<BTreeMap<String, u64>>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -64,18 +69,27 @@ impl Collector {
         let stop = Arc::new(AtomicBool::new(false));
         let collected = Arc::new(AtomicU64::new(0));
         let maps = map::FLOW_MAPS.into_iter().map(|name| FlowMap::open(pins, name));
-        let (mut maps, mut tasks) = (maps.collect::<Result<Vec<_>, _>>()?, TaskSockets::new(applied));
+        let (mut maps, mut tasks) = (maps.collect::<Result<Vec<_>, _>>()?, TaskSockets::new(applied.clone()));
         let usages = maps.iter().map(|map| map.usage.clone()).collect();
         let (stopped, count) = (Arc::clone(&stop), Arc::clone(&collected));
         let pins = pins.clone();
+        let capacity =
+            u64::from(pins.entries(map::FLOWS).ok_or("cannot read the capacity of the FLOWS map")?);
+        let (report, blocked) = watch::channel(BTreeMap::new());
         let thread = thread::Builder::new().name("flow-gc".to_owned()).spawn(move || {
             let _guard = essential::Guard("conntrack garbage collector");
             while !stopped.load(Ordering::Relaxed) {
-                match pass(&mut maps, &mut tasks, monotonic_now()) {
+                let now = monotonic_now();
+                let state = applied.borrow().state.clone();
+                match pass(&mut maps, &mut tasks, state.as_ref(), now) {
                     Ok(gone) => {
                         count.fetch_add(gone, Ordering::Relaxed);
                     }
                     Err(error) => tracing::warn!(%error, "cannot delete expired conntrack entries"),
+                }
+                match budgets::grant(&pins, capacity, state.as_deref()) {
+                    Ok(owners) => drop(report.send_replace(owners)),
+                    Err(error) => tracing::warn!(%error, "cannot renew the budgets of the connection table"),
                 }
                 if let Err(error) = recount(&pins) {
                     tracing::warn!(%error, "cannot update the connection counts of backends");
@@ -83,7 +97,7 @@ impl Collector {
                 thread::park_timeout(GC_INTERVAL);
             }
         })?;
-        Ok(Self { stop, collected, usages, thread: Some(thread) })
+        Ok(Self { stop, collected, usages, blocked, thread: Some(thread) })
     }
 
     /// Returns the usage of each conntrack map as of the last garbage collection pass.
@@ -94,6 +108,11 @@ impl Collector {
             limit: usage.limit,
         };
         self.usages.iter().map(read).collect()
+    }
+
+    /// Returns the tasks and clients that are at their limit of open flows, with their numbers of entries.
+    pub fn blocked_owners(&self) -> BTreeMap<String, u64> {
+        self.blocked.borrow().clone()
     }
 
     /// Returns the number of entries deleted so far.
@@ -115,10 +134,16 @@ impl Drop for Collector {
 }
 
 /// Deletes every flow that has ended, and returns the number of deleted entries.
-fn pass(maps: &mut [FlowMap], tasks: &mut TaskSockets, now: u64) -> Result<u64, BpfMapError> {
+fn pass(
+    maps: &mut [FlowMap],
+    tasks: &mut TaskSockets,
+    state: Option<&Arc<DesiredState>>,
+    now: u64,
+) -> Result<u64, BpfMapError> {
     let tasks_loaded = tasks.begin();
     let delete = |map: &mut FlowMap| {
         map.tasks_loaded = tasks_loaded;
+        map.state = state.cloned();
         map.still_in_use.retain(|_, since| now.saturating_sub(*since) < RECHECK_AFTER);
         map.delete_idle(now, tasks)
     };
@@ -138,6 +163,8 @@ struct FlowMap {
     /// Whether the list of local tasks has been loaded. The garbage collector needs the list to check whether a task
     /// still has a socket for a flow.
     tasks_loaded: bool,
+    /// The applied state at the start of the current pass.
+    state: Option<Arc<DesiredState>>,
     /// Conntrack entries that have timed out but were kept because their flow is still in use. Each value is the time
     /// at which the flow was found to be in use.
     still_in_use: Remembered<FlowKey, u64>,
@@ -168,6 +195,7 @@ impl FlowMap {
             half,
             under_pressure: false,
             tasks_loaded: false,
+            state: None,
             still_in_use,
         })
     }
@@ -229,11 +257,53 @@ impl FlowMap {
         //   that list to check for an open socket before it deletes the flow.
         let may_expire_early =
             if flow.kind == Kind::Remote as u8 { self.under_pressure } else { self.tasks_loaded };
+        let exists = |id: u32| self.state.as_ref().is_none_or(|state| state.endpoints.contains_key(&id));
+        let idle = now.saturating_sub(flow.seen);
+        if idle > PRESSURE_TIMEOUT && self.tasks_loaded && may_be_abandoned(flow, self.under_pressure, exists)
+        {
+            return true;
+        }
         let limit = if ending && (flow.is_over() || may_expire_early) {
             if closed && self.under_pressure { PRESSURE_TIMEOUT } else { conntrack::CLOSED_LIMIT }
         } else {
             idle_limit(key.protocol, flow.state, flow.flags)
         };
-        now.saturating_sub(flow.seen) > limit
+        idle > limit
+    }
+}
+
+/// Returns whether an open flow should expire early unless its task has a socket for it. `exists` returns whether an
+/// endpoint ID is still in use.
+fn may_be_abandoned(flow: &Flow, under_pressure: bool, exists: impl Fn(u32) -> bool) -> bool {
+    if flow.state < State::Established as u8 || flow.is_over() {
+        false
+    } else if flow.kind == Kind::Published as u8 {
+        // A client can complete the handshake with an ACK that the task's kernel discards.
+        under_pressure || !exists(flow.backend)
+    } else if flow.kind == Kind::Remote as u8 {
+        // The backend may be missing only because its node is unreachable for a while.
+        under_pressure && !exists(flow.backend)
+    } else {
+        flow.opener != 0 && !exists(flow.opener)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flows_expire_early_after_task_removal_or_under_pressure() {
+        for (kind, expected) in [
+            (Kind::Published, [false, true, true, true]),
+            (Kind::Remote, [false, false, false, true]),
+            (Kind::Vip, [false, false, true, true]),
+        ] {
+            let flow =
+                Flow { kind: kind as u8, state: State::Established as u8, opener: 1, ..Flow::default() };
+            let cases = [(false, true), (true, true), (false, false), (true, false)];
+            let found = cases.map(|(pressure, exists)| may_be_abandoned(&flow, pressure, |_| exists));
+            assert_eq!(found, expected, "{kind:?}");
+        }
     }
 }

@@ -62,10 +62,8 @@ impl TaskSockets {
         if !self.open.contains_key(netns) {
             self.open.insert(netns.clone(), open(netns));
         }
-        // If the `sock_diag` query fails, assume that the socket does not exist. The caller will then delete the
-        // connection's conntrack entry. This is acceptable, because the caller only checks entries that have already
-        // timed out.
-        self.open[netns].as_ref().is_some_and(|socket| connection.is_alive(socket).unwrap_or(false))
+        // If the `sock_diag` query fails, assume that the socket exists, so that no live connection is deleted.
+        self.open[netns].as_ref().is_none_or(|socket| connection.is_alive(socket).unwrap_or(true))
     }
 }
 

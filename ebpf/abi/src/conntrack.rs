@@ -12,8 +12,9 @@
 //! [`FLOWS_OPENING`](crate::map::FLOWS_OPENING) and flows from external clients in
 //! [`REQUEST_FLOWS`](crate::map::REQUEST_FLOWS), so an external flood cannot evict a task's flows. A TCP flow is
 //! *proven* once one side presents a sequence number that it can only have learned from the other side
-//! ([`Flow::is_proven_by`]). It then moves to [`FLOWS`](crate::map::FLOWS), which never evicts. UDP and ICMP flows
-//! cannot be proven and stay in the LRU maps. A key is in one map at a time.
+//! ([`Flow::is_proven_by`]). It then moves to [`FLOWS`](crate::map::FLOWS), which never evicts. An established UDP
+//! flow moves too if a task has opened it. Other UDP flows and ICMP flows stay in the LRU maps, as do flows that exceed
+//! a [budget](crate::budget). A key is in one map at a time.
 //!
 //! # Spoofed FIN and RST
 //!

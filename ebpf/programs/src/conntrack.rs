@@ -2,6 +2,7 @@
 //!
 //! `mesh_abi::conntrack` explains how entries are paired and how they move between the maps.
 
+mod budgets;
 mod egress_ports;
 pub mod flow_cache;
 pub mod meter;
@@ -33,6 +34,8 @@ use crate::{edges, scratch};
 
 /// Return value of [`claim`] if it has created the conntrack entry. Any other value is an error.
 const CREATED: i32 = 0;
+/// Return value of [`open_flow`] if the initiator has reached its limit of open flows.
+const BLOCKED: i32 = 2;
 /// Start of the preferred port range for source NAT. If a flow's own source port is already in use, the flow gets a
 /// port from this range instead. The range lies above Linux's default ephemeral ports. Egress flows use a separate
 /// range.
@@ -175,6 +178,12 @@ extern "C" fn touch_flow(
             finish(Skb(skb), key, flow, segment, now);
         }
         return 1;
+    }
+    // A UDP stream in which only the responder sends never becomes established, but must not be evicted either.
+    let settled = if segment.is_forward() { State::Established } else { State::Replied };
+    if later && key.protocol == UDP && flow.get().state >= settled as u8 {
+        promote(key, flow);
+        return 0;
     }
     if flow.get().state < State::Established as u8 {
         return i32::from(!advance(key, flow, segment));
@@ -372,11 +381,14 @@ pub fn new_flow() -> Result<&'static Shared<Flow>, DropReason> {
 /// Two flows can reach one backend through different VIPs or published ports, with the same source address and port.
 /// The new flow's source port is then rewritten, so that each reply matches only one of the flows.
 ///
-/// Fails with `NoSourcePort` if no port is free. If the entries cannot be stored, the packet is forwarded untracked.
+/// Fails with `NoSourcePort` if no port is free, and with `FlowBudget` if the initiator has too many open flows.
+/// If the entries cannot be stored, the packet is forwarded untracked.
 #[inline(always)]
 pub fn open(packet: &mut Packet, key: &FlowKey, flow: &Shared<Flow>, now: u64) -> Result<(), DropReason> {
-    if open_flow(packet.skb.0, packet.header, key, flow, now) != 0 {
-        return Err(DropReason::NoSourcePort);
+    match open_flow(packet.skb.0, packet.header, key, flow, now) {
+        0 => {}
+        BLOCKED => return Err(DropReason::FlowBudget),
+        _ => return Err(DropReason::NoSourcePort),
     }
     meter::open(packet, key, flow);
     Ok(())
@@ -401,6 +413,10 @@ extern "C" fn open_flow(
     let skb = Skb(skb);
     edges::count_first_packet(skb, header, key, flow);
     store!(flow, seen = now, created = (now / SECOND) as u32);
+    // A mid-stream segment has an acknowledgement number. Its connection is already open, so it is not blocked.
+    if flow.get().number == 0 && budgets::is_blocked(key, flow) {
+        return BLOCKED;
+    }
     let mut result = EXISTS;
     for attempt in 0..MAX_PORT_ATTEMPTS {
         result = try_source_port(skb.0, key, flow, now, attempt);

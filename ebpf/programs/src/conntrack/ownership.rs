@@ -6,7 +6,7 @@ use mesh_abi::net::EndpointKey;
 
 use crate::conntrack::tables::{find, mirror, opening};
 use crate::conntrack::{forget, new_flow};
-use crate::maps::{ENDPOINTS, FLOWS_OPENING};
+use crate::maps::{ENDPOINTS, FLOWS, FLOWS_OPENING};
 use crate::shared::{Lookup, Shared, store};
 
 /// Looks up the conntrack entry for a packet from the endpoint `sender`. If the address of either side now belongs to
@@ -40,6 +40,7 @@ fn is_inherited(key: &FlowKey, flow: &Shared<Flow>, sender: u32) -> bool {
 pub fn restore_reply_entry(key: &FlowKey, flow: &Shared<Flow>) {
     let partner = flow.get().partner(UDP);
     if FLOWS_OPENING.get_ptr(&partner).is_none()
+        && FLOWS.get_ptr(&partner).is_none()
         && let Some(mirrored) = mirror(key, flow)
     {
         let _ = FLOWS_OPENING.insert(&partner, mirrored, u64::from(BPF_NOEXIST));
@@ -64,6 +65,10 @@ extern "C" fn insert_inbound(key: *const FlowKey, opener: u32, backend: u32, now
     store!(flow, flags = INBOUND, opener = opener, seen = now, created = (now / SECOND) as u32);
     let Some(mirrored) = mirror(key, flow) else { return 1 };
     let map = opening(Kind::Direct as u8);
-    let inserted = map.insert(&flow.get().partner(UDP), mirrored, u64::from(BPF_ANY));
+    let partner = flow.get().partner(UDP);
+    // Entries of an earlier flow in `FLOWS` would hide the new entries.
+    let _ = FLOWS.remove(key);
+    let _ = FLOWS.remove(&partner);
+    let inserted = map.insert(&partner, mirrored, u64::from(BPF_ANY));
     i32::from(inserted.is_err() || map.insert(key, flow, u64::from(BPF_ANY)).is_err())
 }

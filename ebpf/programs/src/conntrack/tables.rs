@@ -2,8 +2,9 @@
 
 use aya_ebpf::{bindings::BPF_NOEXIST, maps::LruHashMap};
 use mesh_abi::addressing::INGRESS_VNI;
-use mesh_abi::conntrack::{Direction, Flow, FlowKey, Kind, TCP};
+use mesh_abi::conntrack::{Direction, Flow, FlowKey, Kind, TCP, UDP};
 
+use crate::conntrack::budgets;
 use crate::maps::{FLOWS, FLOWS_OPENING, REQUEST_FLOWS, REQUEST_RATE};
 use crate::scratch;
 use crate::shared::{Lookup, Shared, store};
@@ -11,11 +12,11 @@ use crate::shared::{Lookup, Shared, store};
 /// `-EEXIST`, the error for inserting a key that is already in the map.
 pub const EXISTS: i32 = -17;
 
-/// Looks up a conntrack entry in `FLOWS`, `FLOWS_OPENING` and `REQUEST_FLOWS`. `FLOWS`, the map of established TCP
+/// Looks up a conntrack entry in `FLOWS`, `FLOWS_OPENING` and `REQUEST_FLOWS`. `FLOWS`, the map of established
 /// flows, is checked both first and last, because another CPU may move the entry into `FLOWS` during the lookup.
 #[inline(always)]
 pub fn find(key: &FlowKey) -> Option<&'static Shared<Flow>> {
-    let kept = || if key.protocol == TCP { FLOWS.lookup(key) } else { None };
+    let kept = || FLOWS.lookup(key);
     let entry = if key.vni == INGRESS_VNI {
         kept().or_else(|| REQUEST_FLOWS.lookup(key)).or_else(|| FLOWS_OPENING.lookup(key))
     } else {
@@ -52,17 +53,40 @@ pub fn mirror(key: &FlowKey, flow: &Shared<Flow>) -> Option<&'static Shared<Flow
     Some(other)
 }
 
-/// Moves the conntrack entries of a TCP flow from their LRU map to `FLOWS`, where they cannot be evicted. `flow` must
-/// be the entry for packets from the initiator. If `FLOWS` is full, the entries stay in the LRU map.
-#[inline(never)]
+/// Moves the conntrack entries of a TCP flow, or of a task's UDP flow, to `FLOWS`, where they cannot be evicted. For
+/// TCP, `flow` must be the entry for packets from the initiator. If `FLOWS` is full or the initiator's budget is used
+/// up, the entries stay in their LRU map.
+#[inline(always)]
 pub fn promote(key: &FlowKey, flow: &Shared<Flow>) {
-    if key.protocol != TCP {
-        return;
+    if admit(key, flow) {
+        move_pair(key, flow);
     }
+}
+
+/// Returns whether the flow should move to `FLOWS` now. If so, charges the flow to its initiator.
+#[inline(never)]
+fn admit(key: &FlowKey, flow: &Shared<Flow>) -> bool {
+    let is_proven = key.protocol == TCP || (key.protocol == UDP && !flow.get().is_outside(true));
+    if !is_proven || FLOWS.get_ptr(key).is_some() {
+        return false;
+    }
+    if budgets::charge(key, flow) {
+        return true;
+    }
+    if flow.get().is_outside(true) {
+        note_overflow(flow);
+    }
+    false
+}
+
+#[inline(never)]
+fn move_pair(key: &FlowKey, flow: &Shared<Flow>) {
     let partner = flow.get().partner(key.protocol);
     let single = flow.get().kind == Kind::Remote as u8;
     if !single {
-        let Some(other) = find(&partner).or_else(|| mirror(key, flow)) else { return };
+        let rebuild =
+            || if flow.get().direction == Direction::Forward as u8 { mirror(key, flow) } else { None };
+        let Some(other) = find(&partner).or_else(rebuild) else { return };
         if !try_promote(&partner, other) {
             return;
         }
@@ -80,23 +104,24 @@ pub fn promote(key: &FlowKey, flow: &Shared<Flow>) {
     }
 }
 
-/// Inserts one conntrack entry into `FLOWS`, the map of established TCP flows. Returns whether that succeeded.
-///
-/// If `FLOWS` is full, the entry stays in its LRU map and may be evicted. In that case, this function temporarily
-/// switches published ports to hash-based load balancing for new connections. With hashing, a connection keeps its
-/// backend even if its entry is evicted.
+/// Inserts one conntrack entry into `FLOWS`, the map of established flows. Returns whether that succeeded.
 #[inline(always)]
 fn try_promote(key: &FlowKey, flow: &Shared<Flow>) -> bool {
     match FLOWS.insert(key, flow, u64::from(BPF_NOEXIST)) {
         Ok(()) => return true,
         Err(EXISTS) => {}
-        Err(_) => {
-            if let Some(rate) = REQUEST_RATE.get(0) {
-                rate.update(|rate| rate.overflow(flow.get().seen));
-            }
-        }
+        Err(_) => note_overflow(flow),
     }
     false
+}
+
+/// Temporarily switches published ports to hash-based load balancing, because `flow` has to stay in its LRU map. With
+/// hashing, a connection keeps its backend even if its entry is evicted.
+#[inline(always)]
+fn note_overflow(flow: &Shared<Flow>) {
+    if let Some(rate) = REQUEST_RATE.get(0) {
+        rate.update(|rate| rate.overflow(flow.get().seen));
+    }
 }
 
 /// Removes both conntrack entries of a flow from whichever map holds them.

@@ -93,6 +93,7 @@ fn full_metrics() -> Metrics {
     };
     let usage = MapUsage {
         flow_tables: vec![FlowTable { name: "opening", entries: 2, limit: 4096 }],
+        blocked_owners: [("client 192.0.2.7".to_owned(), 50_000)].into(),
         ..MapUsage::default()
     };
     let commit_latency = Histogram::new([0.001, 0.5]);

@@ -310,6 +310,9 @@ fn write_map_usage(to: &mut Families<'_>, usage: &MapUsage) -> fmt::Result {
     let entries = usage.flow_tables.iter().map(|table| (table.name, table.entries));
     let help = "Number of entries in each connection tracking table. A connection uses two entries.";
     to.each("mesh_dataplane_flow_entries", help, "table", ConstGauge::new, entries)?;
+    let blocked = usage.blocked_owners.iter().map(|(owner, entries)| (owner.as_str(), *entries));
+    let help = "Number of connection tracking entries of each task or client that is at its limit.";
+    to.each("mesh_dataplane_blocked_owner_entries", help, "owner", ConstGauge::new, blocked)?;
     let limits = usage.flow_tables.iter().map(|table| (table.name, table.limit));
     let help = "Maximum number of entries in each connection tracking table.";
     to.each("mesh_dataplane_flow_entries_limit", help, "table", ConstGauge::new, limits)

@@ -1,0 +1,173 @@
+//! Divides the `FLOWS` map among tasks and outside clients. [`mesh_abi::budget`] defines the budgets.
+//!
+//! Each limit is a fraction of the space that the other owners leave free. A single owner can therefore use most of an
+//! idle map, but never all of it (Choudhury and Hahne, "Dynamic queue length thresholds", 1998).
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::Ipv4Addr;
+
+use mesh_abi::budget::{Budget, FLOW_BUDGETS_LEN, Owner, entries_per_flow};
+use mesh_abi::conntrack::{Direction, Flow, FlowKey, SECOND, State};
+use mesh_abi::map;
+
+use crate::bpf::maps::Hash;
+use crate::bpf::pins::{BpfMapError, Pins};
+use crate::clock::monotonic_now;
+use crate::desired::{DesiredState, Location};
+
+/// Time for which the programs enforce a budget, in nanoseconds.
+const LIFETIME: u64 = 30 * SECOND;
+
+/// Divisor of the map's capacity that gives the minimum share. An owner with fewer entries is never blocked.
+const MINIMUM_SHARE_DIVISOR: u64 = 1024;
+
+/// Numbers of conntrack entries.
+#[derive(Debug, Clone, Copy, Default)]
+struct Usage {
+    all: u64,
+    /// Entries of flows that have not been closed.
+    open: u64,
+}
+
+/// The usage of the `FLOWS` map by each owner and group.
+struct Census {
+    capacity: u64,
+    owners: HashMap<Owner, Usage>,
+}
+
+impl Census {
+    fn add(&mut self, owner: Owner, entries: u64, is_open: bool) {
+        for payer in [owner.group()].into_iter().chain((owner.id != 0).then_some(owner)) {
+            let usage = self.owners.entry(payer).or_default();
+            usage.all += entries;
+            usage.open += if is_open { entries } else { 0 };
+        }
+    }
+
+    fn usage(&self, owner: Owner) -> Usage {
+        self.owners.get(&owner).copied().unwrap_or_default()
+    }
+
+    /// Returns the number of entries that are free for the group of `owner`, if only the `counted` entries are in use.
+    /// Clients leave an eighth of their space to the tasks, however many addresses they have.
+    fn free(&self, owner: Owner, counted: fn(Usage) -> u64) -> u64 {
+        let space = self.capacity.saturating_sub(counted(self.usage(Owner::TASKS)));
+        let space = if owner.group() == Owner::CLIENTS { space * 7 / 8 } else { space };
+        space.saturating_sub(counted(self.usage(Owner::CLIENTS)))
+    }
+
+    /// Returns the next budget of `owner`. An owner is blocked at 3/4 of its space, but is granted up to 7/8. The
+    /// difference holds closed flows, and the flows that open before the next census.
+    fn budget(&self, owner: Owner, expires: u64) -> Budget {
+        let (own, free) = (self.usage(owner), self.free(owner, |usage| usage.all));
+        if owner == owner.group() {
+            return Budget { granted: free * 15 / 16, expires, ..Budget::default() };
+        }
+        let limit = (3 * self.free(owner, |usage| usage.open)).max(self.capacity / MINIMUM_SHARE_DIVISOR);
+        let granted = ((own.all + free) * 7 / 8).saturating_sub(own.all);
+        Budget { granted, spent: 0, expires, is_blocked: u64::from(own.open > limit) }
+    }
+
+    /// Returns the budgets of both groups, of the owners above the minimum share, and of the `local` tasks.
+    fn budgets(&self, local: impl Iterator<Item = Owner>, expires: u64) -> HashMap<Owner, Budget> {
+        let large = self.owners.iter().filter(|(_, usage)| usage.all > self.capacity / MINIMUM_SHARE_DIVISOR);
+        let owners =
+            [Owner::TASKS, Owner::CLIENTS].into_iter().chain(large.map(|(owner, _)| *owner)).chain(local);
+        owners.take(FLOW_BUDGETS_LEN as usize).map(|owner| (owner, self.budget(owner, expires))).collect()
+    }
+}
+
+/// Counts the entries of `FLOWS` and replaces all budgets. Returns the name of each blocked owner, with the number of
+/// entries of its open flows. Fails if a map cannot be read or written.
+pub fn grant(
+    pins: &Pins,
+    capacity: u64,
+    state: Option<&DesiredState>,
+) -> Result<BTreeMap<String, u64>, BpfMapError> {
+    let mut census = Census { capacity, owners: HashMap::new() };
+    Hash::open(pins, map::FLOWS)?.walk(|key: FlowKey, flow: Flow| {
+        if flow.direction == Direction::Forward as u8 {
+            census.add(
+                Owner::of(&key, &flow),
+                entries_per_flow(flow.kind),
+                flow.state != State::Closing as u8,
+            );
+        }
+        true
+    })?;
+    let endpoints = state.into_iter().flat_map(|state| state.endpoints.iter());
+    let local = endpoints.filter(|(_, endpoint)| matches!(endpoint.location, Location::Local(_)));
+    let budgets = census.budgets(local.map(|(id, _)| Owner::task(*id)), monotonic_now() + LIFETIME);
+    let mut installed: Hash<Owner, Budget> = Hash::open(pins, map::FLOW_BUDGETS)?;
+    for (owner, _) in installed.read_all::<Vec<(Owner, Budget)>>()? {
+        if !budgets.contains_key(&owner) {
+            installed.remove(&owner)?;
+        }
+    }
+    let mut blocked = BTreeMap::<String, u64>::new();
+    for (owner, budget) in budgets {
+        installed.insert(owner, budget)?;
+        if budget.is_blocked != 0 {
+            *blocked.entry(name(owner, state)).or_default() += census.usage(owner).open;
+        }
+    }
+    Ok(blocked)
+}
+
+fn name(owner: Owner, state: Option<&DesiredState>) -> String {
+    if owner.group() == Owner::CLIENTS {
+        return format!("client {}", Ipv4Addr::from_bits(owner.id));
+    }
+    match state.and_then(|state| state.endpoints.get(&owner.id)) {
+        Some(endpoint) if !endpoint.task.is_empty() => format!("task {}", endpoint.task),
+        _ => format!("endpoint {}", owner.id),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_abi::Be32;
+
+    use super::*;
+
+    const CAPACITY: u64 = 1 << 16;
+
+    fn client(address: u32) -> Owner {
+        Owner::client(Be32::new(address))
+    }
+
+    /// Lets each of `owners` in turn spend all that it is granted.
+    fn filled_by(owners: impl IntoIterator<Item = Owner>, is_open: bool) -> Census {
+        let mut census = Census { capacity: CAPACITY, owners: HashMap::new() };
+        for owner in owners {
+            let granted = census.budget(owner, 0).granted.min(census.budget(owner.group(), 0).granted);
+            census.add(owner, granted, is_open);
+        }
+        census
+    }
+
+    #[test]
+    fn one_owner_gets_most_of_idle_table_but_not_all() {
+        for greedy in [client(1), Owner::task(1)] {
+            let census = filled_by([greedy; 10], true);
+            assert!(census.usage(greedy).all > CAPACITY * 3 / 4);
+            assert_eq!(census.budgets(std::iter::empty(), 0)[&greedy].is_blocked, 1);
+            for other in [client(2), Owner::task(2), Owner::CLIENTS, Owner::TASKS] {
+                let budget = census.budget(other, 0);
+                assert!(budget.is_blocked == 0 && budget.granted > CAPACITY / 16, "{other:?}: {budget:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn many_clients_leave_space_for_tasks() {
+        let census = filled_by((1..1000).map(client), true);
+        assert!(census.budget(Owner::task(1), 0).granted > CAPACITY / 10);
+        assert_eq!(census.budget(client(1000), 0).is_blocked, 0);
+    }
+
+    #[test]
+    fn closed_connections_do_not_block_their_owner() {
+        assert_eq!(filled_by([client(1); 10], false).budget(client(1), 0).is_blocked, 0);
+    }
+}
