@@ -46,6 +46,10 @@ pub struct DesiredState {
     /// Underlay IP addresses that the other nodes use for VXLAN traffic. VXLAN packets from any other source are
     /// dropped.
     pub peers: BTreeSet<IpAddr>,
+    /// All addresses that the other nodes report. At these addresses and at those in `peers`, local tasks cannot use
+    /// the published ports of a service that has `mesh.allow`.
+    #[serde(default)]
+    pub peer_addresses: BTreeSet<Ipv4Addr>,
     /// Peers that receive liveness probes from this node. These are the peers that run tasks to which this node may
     /// send traffic.
     #[serde(default)]
@@ -319,8 +323,8 @@ pub struct PublishedPort {
     /// Whether only host processes that connect to 127.0.0.1 can reach the port.
     #[serde(default)]
     pub loopback_only: bool,
-    /// Network policy of the service, if it restricts which clients may connect. Only the `mesh.clients` rules are
-    /// needed here.
+    /// Network policy of the service, if it restricts which clients may connect. Only the `mesh.clients` rules and
+    /// the presence of `mesh.allow` are needed here.
     #[serde(default)]
     pub policy: Option<Policy>,
 }

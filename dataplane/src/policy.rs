@@ -138,7 +138,7 @@ pub(crate) fn wanted<'a>(
     published: &'a [PublishedPort],
 ) -> BTreeMap<u64, &'a Policy> {
     let of_ports = published.iter().filter_map(|port| port.policy.as_ref());
-    // A published port carries only the `mesh.clients` part of a policy. Collect the local tasks' policies last, so
+    // A published port carries only a part of a policy. Collect the local tasks' policies last, so
     // that a complete policy overwrites the partial one.
     let of_tasks = state.endpoints.values().filter_map(|endpoint| match &endpoint.location {
         Location::Local(local) => local.policy.as_ref(),

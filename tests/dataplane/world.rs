@@ -295,6 +295,7 @@ impl World {
                 block_metadata: false,
             },
             peers: others.filter(|address| *address != here).collect(),
+            peer_addresses: BTreeSet::new(),
             probed: BTreeSet::new(),
             networks: self.networks.clone(),
             endpoints: self.tasks.iter().map(|task| (task.id, self.endpoint(task, node))).collect(),

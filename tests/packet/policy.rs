@@ -3,6 +3,7 @@
 use std::net::Ipv4Addr;
 
 use mesh_abi::addressing::{INGRESS_VNI, request_mac, task_mac};
+use mesh_abi::balancing::LOOPBACK_ONLY;
 use mesh_abi::conntrack::{Flow, TCP, UDP};
 use mesh_abi::drop::DropReason;
 use mesh_abi::egress::node_port;
@@ -10,6 +11,7 @@ use mesh_abi::net::{Endpoint, Frontend};
 use mesh_abi::policy::{
     DENIED, PolicyQuery, QUERY_OFFSET, ResolvedKey, ResolvedNames, UNKNOWN_ENDPOINT, peer_key,
 };
+use mesh_abi::probe::ProbedPeer;
 use mesh_abi::record::Event;
 use mesh_abi::{map, program};
 use mesh_dataplane::policy::{Connection, Counterpart};
@@ -401,6 +403,49 @@ fn task_cannot_bypass_allow_rules_through_published_port() {
         let outcome = world.tunnel(INGRESS_VNI, PEER, &syn(from, "192.0.2.12:8080").dmac(request_mac(BOB)));
         assert_eq!(outcome.output.cb[..2] == [2, BOB_IF], arrives, "{from}");
     }
+}
+
+#[test]
+fn tunnel_reaches_loopback_port_only_for_loopback_clients() {
+    let mut world = published(&[], BOB);
+    world.change_ports(|port| Frontend { flags: LOOPBACK_ONLY, ..port });
+    let request = |from: &str| syn(from, "192.0.2.12:8080").dmac(request_mac(BOB));
+    for from in [CLIENT, "192.0.2.12:40000", "169.254.53.55:14000"] {
+        world.tunnel(INGRESS_VNI, PEER, &request(from)).dropped(DropReason::UnknownPublished);
+    }
+    world.tunnel(INGRESS_VNI, PEER, &request("169.254.53.54:40000")).bytes_to(BOB_IF);
+}
+
+#[test]
+fn host_packet_on_task_veth_is_dropped() {
+    let frame = udp(ANN_PORT, BOB_PORT).bytes();
+    World::new().frame(program::TASK_INGRESS, BOB_IF, &frame).dropped(DropReason::HostToTask);
+}
+
+#[test]
+fn task_is_refused_at_every_address_of_another_node() {
+    let mut world = published(&[(Label::Allow, "/*")], RIA);
+    world.put(map::PEER_ADDRESSES, ip("9.9.9.9"), 0_u8);
+    for (to, refused) in
+        [("192.0.2.12:8080", true), ("9.9.9.9:8080", true), ("9.9.9.9:22", false), ("8.8.8.8:8080", false)]
+    {
+        assert_eq!(world.task(BOB_IF, &syn(BOB_PORT, to)).output.cb[..2] == [2, BOB_IF], refused, "{to}");
+        assert_eq!(world.new_drops(), Vec::from_iter(refused.then_some(DropReason::PolicyAllow)));
+    }
+    // A reported address has no effect on an outside client that has this address.
+    world.uplink(&syn("9.9.9.9:40000", PUBLISHED)).redirected();
+}
+
+#[test]
+fn reported_address_affects_clients_only_after_proof() {
+    let mut world = published(&[(Label::Allow, "none")], BOB);
+    world.put(map::PROBED_PEERS, ip(PEER), ProbedPeer { token: 7, answers: 0 });
+    world.uplink(&syn("192.0.2.12:14000", PUBLISHED)).bytes_to(BOB_IF);
+    let forwarded = syn(CLIENT, "192.0.2.12:8080").dmac(request_mac(BOB));
+    world.tunnel(INGRESS_VNI, "192.0.2.13", &forwarded).bytes_to(BOB_IF);
+    let echo = udp("192.0.2.12:7946", "192.0.2.11:40000").payload(&7_u64.to_ne_bytes());
+    assert_eq!(world.uplink(&echo).output.result, 2);
+    world.uplink(&syn("192.0.2.12:14001", PUBLISHED)).kept_from(BOB_IF, DropReason::PolicyAllow);
 }
 
 /// Records, as the DNS server would, that `name` has resolved to `address` for `BOB`.

@@ -10,7 +10,7 @@ mod settings;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use imbl::OrdMap;
@@ -167,12 +167,15 @@ pub struct PeerView {
     /// [`EngineInfo`](crate::engine_info::EngineInfo).
     #[n(2)]
     pub public_keys: Vec<String>,
+    /// All IPv4 addresses that the node reports as its own.
+    #[cbor(n(3), tag(60003), skip_if = "mesh_encoding::is_default")]
+    pub addresses: Vec<Ipv4Addr>,
 }
 
 impl PeerView {
     /// Creates a peer at `address` with the default weight and no public keys.
     pub fn at(address: IpAddr) -> Self {
-        Self { address, weight: DEFAULT_WEIGHT, public_keys: Vec::new() }
+        Self { address, weight: DEFAULT_WEIGHT, public_keys: Vec::new(), addresses: Vec::new() }
     }
 }
 

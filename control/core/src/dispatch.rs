@@ -237,6 +237,16 @@ impl Dispatcher {
         for (node, _) in self.convergence.sessions().filter(|_| old != new) {
             updates.entry(node).or_default().role_spec = Some(node_view::role_spec(entry.after, node));
         }
+        if crate::policy::default_mode(entry.before) != crate::policy::default_mode(entry.after) {
+            for service in entry.after.services().filter(|service| service.joins_ingress()) {
+                self.queue_service(
+                    entry,
+                    updates,
+                    self.convergence.sessions().map(|(node, _)| node),
+                    service.id,
+                );
+            }
+        }
         if entry.before.tracks_releases() != entry.after.tracks_releases() {
             entry.after.nodes().for_each(|node| self.queue_node_endpoints(entry, updates, node.id));
         }
@@ -437,8 +447,8 @@ impl Dispatcher {
         nodes: impl IntoIterator<Item = NodeId>,
         id: ServiceId,
     ) {
-        let [before, after] =
-            [entry.before, entry.after].map(|store| store.service(id).map(|it| (it, node_view::clients(it))));
+        let [before, after] = [entry.before, entry.after]
+            .map(|store| store.service(id).map(|it| (it, node_view::clients(store, it))));
         // Compare the old and new client policies only once. If they are equal, the loop builds both views from the new
         // policy. The views then share its rules, so comparing the rules for each node takes constant time.
         let is_same = before.as_ref().zip(after.as_ref()).is_some_and(|(old, new)| old.1 == new.1);

@@ -86,6 +86,7 @@ pub struct Maps {
     kept_addresses: Hash<EndpointKey, KeptAddress>,
     endpoints: Hash<EndpointKey, Endpoint>,
     endpoints_by_id: Hash<u32, Endpoint>,
+    peer_addresses: Hash<Be32, u8>,
     node_addresses: Hash<Be32, NodeAddress>,
     egress_sources: Hash<u32, Be32>,
     dns_clients: Hash<Be32, DnsClient>,
@@ -111,6 +112,7 @@ impl Maps {
             kept_addresses: Hash::open(pins, map::KEPT_ADDRESSES)?,
             endpoints: Hash::open(pins, map::ENDPOINTS)?,
             endpoints_by_id: Hash::open(pins, map::ENDPOINTS_BY_ID)?,
+            peer_addresses: Hash::open(pins, map::PEER_ADDRESSES)?,
             node_addresses: Hash::open(pins, map::NODE_ADDRESSES)?,
             egress_sources: Hash::open(pins, map::EGRESS_SOURCES)?,
             dns_clients: Hash::open(pins, map::DNS_CLIENTS)?,
@@ -144,6 +146,7 @@ impl Maps {
             self.endpoints
                 .read_as(|key| MapKey::Endpoint(key.vni, key.address.into()), MapValue::Endpoint)?,
             self.endpoints_by_id.read_as(MapKey::EndpointById, MapValue::Endpoint)?,
+            self.peer_addresses.read_as(|key| MapKey::PeerAddress(key.into()), |_| MapValue::Present)?,
             self.node_addresses.read_as(|key| MapKey::NodeAddress(key.into()), MapValue::NodeAddress)?,
             self.egress_sources
                 .read_as(MapKey::EgressSource, |value| MapValue::EgressSource(value.into()))?,
@@ -241,6 +244,7 @@ impl Maps {
                 self.endpoints.insert(endpoint_key(vni, address), value)
             }
             (MapKey::EndpointById(key), MapValue::Endpoint(value)) => self.endpoints_by_id.insert(key, value),
+            (MapKey::PeerAddress(key), MapValue::Present) => self.peer_addresses.insert(key.into(), 0),
             (MapKey::NodeAddress(key), MapValue::NodeAddress(value)) => {
                 self.node_addresses.insert(key.into(), value)
             }
@@ -288,6 +292,7 @@ impl Maps {
             MapKey::KeptAddress(vni, address) => self.kept_addresses.remove(&endpoint_key(vni, address)),
             MapKey::Endpoint(vni, address) => self.endpoints.remove(&endpoint_key(vni, address)),
             MapKey::EndpointById(key) => self.endpoints_by_id.remove(&key),
+            MapKey::PeerAddress(key) => self.peer_addresses.remove(&key.into()),
             MapKey::NodeAddress(key) => self.node_addresses.remove(&key.into()),
             MapKey::EgressSource(key) => self.egress_sources.remove(&key),
             MapKey::DnsClient(key) => self.dns_clients.remove(&key.into()),

@@ -197,6 +197,7 @@ impl<'a> Touched<'a> {
         DesiredState {
             node: state.node.clone(),
             peers: state.peers.clone(),
+            peer_addresses: state.peer_addresses.clone(),
             probed: BTreeSet::new(),
             networks: state.networks.clone(),
             endpoints: self

@@ -180,6 +180,8 @@ impl DesiredMaps {
         }
         let host = interfaces.index(interface_names::HOST);
         self.entries.extend((host != 0).then_some((MapKey::HostDevice, MapValue::HostDevice(host))));
+        self.entries
+            .extend(state.peer_addresses.iter().map(|it| (MapKey::PeerAddress(*it), MapValue::Present)));
         for peer in &state.peers {
             if let IpAddr::V4(peer) = peer {
                 let on_link =

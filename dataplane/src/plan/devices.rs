@@ -23,6 +23,8 @@ const OVERLAY_MTU: u16 = 65_485;
 pub enum Hook {
     /// Handles packets that a task sends. The program is attached to the host end of the task's veth pair.
     TaskEgress,
+    /// Drops packets that host processes send into the host end of a task's veth pair.
+    TaskIngress,
     /// Handles packets from other nodes. The program is attached to the VXLAN device or the encryption TAP device.
     OverlayIngress,
     /// Prepends an Ethernet header to packets that arrive on a raw IP uplink, because [`Self::UplinkIngress`] expects
@@ -42,8 +44,9 @@ pub enum Hook {
 }
 
 impl Hook {
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::TaskEgress,
+        Self::TaskIngress,
         Self::OverlayIngress,
         Self::IpUplinkIngress,
         Self::IpUplinkEgress,
@@ -57,6 +60,7 @@ impl Hook {
     pub const fn program(self) -> &'static str {
         match self {
             Self::TaskEgress => program::TASK_EGRESS,
+            Self::TaskIngress => program::TASK_INGRESS,
             Self::OverlayIngress => program::OVERLAY_INGRESS,
             Self::IpUplinkIngress => program::IP_UPLINK_INGRESS,
             Self::IpUplinkEgress => program::IP_UPLINK_EGRESS,
@@ -70,7 +74,7 @@ impl Hook {
     /// Returns the side of the interface (ingress or egress) to which this hook's program attaches.
     pub const fn direction(self) -> TcAttachType {
         match self {
-            Self::UplinkEgress | Self::IpUplinkEgress => TcAttachType::Egress,
+            Self::TaskIngress | Self::UplinkEgress | Self::IpUplinkEgress => TcAttachType::Egress,
             _ => TcAttachType::Ingress,
         }
     }
@@ -183,9 +187,9 @@ impl DeviceState {
             .iter()
             .filter_map(|(id, endpoint)| endpoint_device(state, *id, endpoint).map(|device| (*id, device)))
             .collect();
-        attached.extend(
-            endpoints.keys().map(|id| Attachment::new(Hook::TaskEgress, &interface_names::host_side(*id))),
-        );
+        for name in endpoints.keys().copied().map(interface_names::host_side) {
+            attached.extend([Hook::TaskEgress, Hook::TaskIngress].map(|hook| Attachment::new(hook, &name)));
+        }
         let overlay = Some(OverlayDevice { port: state.node.data_path_port, mtu: OVERLAY_MTU });
         let encryption = state.networks.values().any(|network| network.encrypted);
         attached

@@ -23,6 +23,7 @@ impl fmt::Display for MapKey {
             Self::KeptAddress(vni, address) => write!(f, "kept-address {vni}/{address}"),
             Self::Endpoint(vni, address) => write!(f, "endpoint {vni}/{address}"),
             Self::EndpointById(id) => write!(f, "endpoint-by-id {id}"),
+            Self::PeerAddress(address) => write!(f, "peer-address {address}"),
             Self::NodeAddress(address) => write!(f, "node-address {address}"),
             Self::EgressSource(ifindex) => write!(f, "egress-source {ifindex}"),
             Self::DnsClient(address) => write!(f, "dns-client {address}"),
@@ -71,6 +72,7 @@ impl fmt::Display for MapValue {
                 }
                 f.write_str(if at.flags & DRAINING == 0 { "" } else { " draining" })
             }
+            Self::Present => f.write_str("present"),
             Self::NodeAddress(at) => write!(f, "uplink {}", at.ifindex),
             Self::EgressSource(address) => write!(f, "{address}"),
             Self::DnsClient(client) => write!(f, "interface {} address {:?}", client.ifindex, client.address),

@@ -25,6 +25,8 @@ pub enum MapKey {
     HostDevice,
     /// A peer node, keyed by the address that it uses for overlay traffic.
     Peer(Ipv4Addr),
+    /// An address that a peer node reports as its own.
+    PeerAddress(Ipv4Addr),
     /// The host end of a task's veth pair, by interface index.
     TaskInterface(u32),
     /// Key of an entry in the `KEPT_ADDRESSES` map. The entry maps a task's network and IP address to the task's
@@ -55,6 +57,8 @@ pub enum MapValue {
     /// Index of the interface on which the node receives packets from its tasks.
     HostDevice(u32),
     Peer(Peer),
+    /// Value for [`MapKey::PeerAddress`], whose map is a set.
+    Present,
     TaskInterface(TaskInterface),
     KeptAddress(KeptAddress),
     /// Value for both [`MapKey::Endpoint`] and [`MapKey::EndpointById`].

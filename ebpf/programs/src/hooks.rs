@@ -4,6 +4,7 @@
 //!
 //! ```text
 //! task veth ----------> task_egress -------> task, tunnel, uplink, DNS server or host
+//! host to task veth --> task_ingress ------> drop
 //! uplink (driver) ----> uplink_xdp --------> same uplink, or uplink_ingress
 //! uplink (incoming) --> uplink_ingress ----> task, tunnel, uplink or host
 //! VXLAN or TAP device > overlay_ingress ---> task, tunnel, uplink or host
@@ -73,6 +74,15 @@ pub fn task_egress(ctx: TcContext) -> i32 {
         return drop_tagged(Skb(ctx.skb.skb));
     }
     run!(ctx, task::from_task, flow_cache::task_fast_path)
+}
+
+/// Drops every packet that the host sends into a task's veth, because such a packet would bypass network policy.
+/// Attached at tc egress of the host-side veth. The other programs deliver with `bpf_redirect_peer`, which skips this
+/// hook.
+#[classifier]
+pub fn task_ingress(ctx: TcContext) -> i32 {
+    count_drop(DropReason::HostToTask);
+    finish(Skb(ctx.skb.skb), Verdict::DROP)
 }
 
 /// Handles decapsulated and decrypted packets. Attached at tc ingress of the VXLAN device and the encryption TAP

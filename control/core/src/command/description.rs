@@ -15,6 +15,9 @@ use crate::text::sanitize_text;
 /// generic resources (such as GPUs) that it offers.
 const ENTRIES_MAX: usize = 4096;
 
+/// Maximum number of interface addresses stored per node. Every other node receives them.
+const ADDRESSES_MAX: usize = 64;
+
 /// Maximum encoded size of a node description, in bytes. Every change to a node writes the whole description to the
 /// Raft log.
 const BYTES_MAX: usize = 128 << 10;
@@ -30,6 +33,10 @@ const PLATFORM_FIELD_MAX: usize = 64;
 ///
 /// Returns a warning that names the truncated lists, or `None` if no list was truncated.
 pub(crate) fn truncate_description(description: &mut NodeDescription) -> Option<String> {
+    // Prefer public addresses, because most private addresses on a crowded host belong to local bridges.
+    description.addresses.sort_by_key(|address| (address.is_private(), *address));
+    description.addresses.truncate(ADDRESSES_MAX);
+    description.addresses.shrink_to_fit();
     let NodeDescription {
         hostname, os, arch, engine_version, engine_labels, routes, listening, generic, ..
     } = description;

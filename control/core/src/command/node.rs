@@ -269,8 +269,9 @@ fn empty_transaction(now: Timestamp) -> Transaction {
 pub(super) fn new_node(request: JoinNode, version: ClusterVersion) -> Result<Node, Refusal> {
     let JoinNode { id, spec, mut description, addr, data_path_addr, manager, issuer } = request;
     validate::node(&spec, None, version)?;
-    // A node reports its volumes only in a session.
+    // A node reports its volumes and interface addresses only in a session.
     description.volumes = None;
+    description.addresses.clear();
     // Ignore the warning that `truncate_description` returns. The same warning is reported later, when the node opens
     // its session with the leader.
     truncate_description(&mut description);

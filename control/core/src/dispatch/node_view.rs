@@ -17,7 +17,7 @@ use crate::label;
 use crate::object::{
     Cluster, EndpointId, Network, Node, NodeState, Service, Task, TaskState, VOLUME_IDENTITY_VERSION,
 };
-use crate::policy::{self, Mode};
+use crate::policy;
 use crate::port::Protocol;
 use crate::store::Store;
 use crate::template::{Context, TaskValues};
@@ -125,7 +125,7 @@ pub(super) fn network_assignments(store: &Store, networks: &BTreeSet<NetworkId>)
         kept_addresses: networks.iter().flat_map(|id| kept_addresses(store, *id)).collect(),
         services: services
             .filter_map(|it| {
-                service(store, it, clients(it).as_ref(), |network| networks.contains(&network))
+                service(store, it, clients(store, it).as_ref(), |network| networks.contains(&network))
                     .map(|view| (it.id, view))
             })
             .collect(),
@@ -184,6 +184,7 @@ pub(super) fn peer(node: &Node) -> Option<PeerView> {
         address: node.status.data_path_addr,
         weight: node.spec.labels.parsed().weight,
         public_keys: keys.take(2).filter(|key| key.len() <= KEY_MAX).cloned().collect(),
+        addresses: node.description.addresses.clone(),
     })
 }
 
@@ -266,8 +267,13 @@ pub(super) fn task_endpoints(store: &Store, task: Option<&Arc<Task>>) -> BTreeMa
 }
 
 /// Returns the part of the network policy of `service` that every node applies to the service's published ports.
-pub(super) fn clients(service: &Service) -> Option<Policy> {
-    policy::of_service(service, Mode::Allow, &[Label::Clients])
+/// The list for `mesh.allow` is empty, because none of its rules lets a task use a published port.
+pub(super) fn clients(store: &Store, service: &Service) -> Option<Policy> {
+    let mut part = policy::of_service(service, policy::default_mode(store), &[Label::Allow, Label::Clients])?;
+    for list in part.lists.iter_mut().filter(|list| list.label == Label::Allow) {
+        list.rules = Arc::default();
+    }
+    Some(part)
 }
 
 /// Returns the description of a service that is sent to nodes. The description covers only the networks for which

@@ -51,9 +51,13 @@ impl Registration {
     pub(super) fn apply(&self, store: &Store, node: &mut Node) -> Vec<String> {
         let mut warnings = Vec::new();
         warnings.extend(self.apply_addresses(store, node));
-        let NodeDescription { hostname: last, volumes, .. } =
+        let NodeDescription { hostname: last, volumes, addresses, .. } =
             std::mem::replace(&mut node.description, self.description.clone());
         node.description.volumes = self.volumes.clone().filter(|_| store.tracks_volumes()).unwrap_or(volumes);
+        if !store.tracks_volumes() || node.description.addresses.is_empty() {
+            // The addresses need the same cluster version as the volumes. A restarted agent omits both at first.
+            node.description.addresses = addresses;
+        }
         let reported = &self.description.hostname;
         if !last.eq_ignore_ascii_case(reported)
             && let Some(other) = other_node_with_hostname(store, node.id, reported)

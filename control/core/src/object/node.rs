@@ -1,7 +1,7 @@
 //! The machines of a cluster, with what they report and what the managers observe.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
 use minicbor::{Decode, Encode};
@@ -80,6 +80,9 @@ pub struct NodeDescription {
     /// node, `None` leaves the stored report unchanged.
     #[cbor(n(10), tag(60003), skip_if = "mesh_encoding::is_default")]
     pub volumes: Option<VolumeReport>,
+    /// The IPv4 addresses of the node's interfaces. They are not verified.
+    #[cbor(n(11), tag(60003), skip_if = "mesh_encoding::is_default")]
+    pub addresses: Vec<Ipv4Addr>,
 }
 
 impl Node {

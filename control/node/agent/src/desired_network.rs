@@ -27,9 +27,11 @@ pub fn desired_state(set: &AssignmentSet, facts: &LocalFacts) -> DesiredState {
         set_weights(set, backends, &mut endpoints);
     }
     let others = others(set, facts);
+    let peers = others.keys().filter_map(|id| set.peers.get(id));
     DesiredState {
         node: local_node(set, facts),
         peers: others.values().copied().collect(),
+        peer_addresses: peers.flat_map(|peer| &peer.addresses).copied().collect(),
         probed: set.endpoints.values().filter_map(|view| others.get(&view.node)).copied().collect(),
         networks: networks(set, facts),
         kept_addresses: kept_addresses(set, facts, &backends),

@@ -12,6 +12,7 @@ use mesh_core::label::Parsed;
 use mesh_core::object::{NodeDescription, VolumeReport};
 use mesh_core::spec::{GenericAmount, ResourceAmount};
 use mesh_core::version::VersionRange;
+use nix::ifaddrs::getifaddrs;
 use nix::unistd::{SysconfVar, gethostname, sysconf};
 use tokio::sync::{Notify, watch};
 
@@ -60,6 +61,11 @@ impl Describer {
         self.engine.lock().unwrap_or_else(PoisonError::into_inner).to_labels()
     }
 
+    /// Returns [`Self::describe`] with the node's interface addresses, which only a session reports.
+    pub(crate) fn describe_for_session(&self) -> NodeDescription {
+        NodeDescription { addresses: addresses(), ..self.describe() }
+    }
+
     /// Returns the current description of this node. Blocks while reading `/proc`.
     pub fn describe(&self) -> NodeDescription {
         NodeDescription {
@@ -74,6 +80,7 @@ impl Describer {
             routes: routes(&read("/proc/net/route")),
             listening: listening::now(),
             volumes: None,
+            addresses: Vec::new(),
         }
     }
 }
@@ -85,6 +92,14 @@ fn read(path: &str) -> String {
 /// Returns the machine's host name, or an empty string if it cannot be read.
 pub fn hostname() -> String {
     gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
+}
+
+/// Returns the IPv4 addresses at which other machines may reach this node, in ascending order.
+fn addresses() -> Vec<Ipv4Addr> {
+    let all = getifaddrs().inspect_err(|error| tracing::warn!(%error, "cannot list the node's addresses"));
+    let ipv4 = all.into_iter().flatten().filter_map(|it| Some(it.address?.as_sockaddr_in()?.ip()));
+    let found: BTreeSet<_> = ipv4.filter(|it| !it.is_loopback() && !it.is_link_local()).collect();
+    found.into_iter().collect()
 }
 
 fn nano_cpus() -> u64 {

@@ -17,17 +17,19 @@ use aya_ebpf::bindings::{
     BPF_FIB_LKUP_RET_SUCCESS, BPF_FIB_LOOKUP_SKIP_NEIGH, BPF_FIB_LOOKUP_SRC, bpf_fib_lookup as FibLookup,
 };
 use aya_ebpf::helpers::bpf_fib_lookup;
-use mesh_abi::Be32;
 use mesh_abi::addressing::{CLOUD_METADATA, HOST_DEVICE_MAC, OWN_NET, TASK_CLIENT};
 use mesh_abi::conntrack::{Flow, FlowKey, ICMP, Kind, TCP, Tuple, UDP};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::egress::is_node_port;
-use mesh_abi::net::{BLOCK_METADATA, EGRESS, NodeConfig, TaskInterface};
+use mesh_abi::net::{BLOCK_METADATA, EGRESS, NodeConfig, PublishedKey, TaskInterface};
+use mesh_abi::{Be16, Be32};
 
 use crate::conntrack::tables::find;
 use crate::lb::uplinks::own_address;
-use crate::maps::{EGRESS_PORTS, EGRESS_SOURCES, HOST_DEVICE};
+use crate::maps::{
+    CONFIG, EGRESS_PORTS, EGRESS_SOURCES, HOST_DEVICE, PEER_ADDRESSES, PEERS, PUBLISHED_PORTS,
+};
 use crate::packet::next_hop::{FIB_LOOKUP_SIZE, INET, LOOPBACK_IFINDEX};
 use crate::packet::skb::{Cover, Skb, now};
 use crate::packet::verdict::{NET, Reject, Verdict, count};
@@ -175,12 +177,32 @@ pub fn send(packet: &mut Packet, new: &Tuple, config: &NodeConfig) -> Result<Ver
         nat::set_macs(packet.skb, [0; 6], HOST_DEVICE_MAC)?;
         return Ok(Verdict::inject(*device));
     }
+    // Apply `mesh.allow` here, because the other node may not recognise the source address after NAT. The caller is 0,
+    // because no rule lets a task use a published port.
+    let guard = peer_port_policy(packet.dst.raw(), packet.tuple.dport.raw().into(), packet.protocol.into());
+    policy::check_caller(packet, guard, 0, Role::Transit)?;
     let local = own_address(new.src).ok_or(Reject::reset(DropReason::NoRoute))?;
     let mtu = packet.skb.interface_mtu(local.ifindex);
     overlay::fits(packet, mtu)?;
     count(packet.skb, Path::EgressOut);
     translate(packet, new)?;
     Ok(Verdict::uplink(local.ifindex).with_max_size(mtu))
+}
+
+/// Returns the policy ID of the service that publishes `port` if `address` belongs to another node, and otherwise 0.
+/// Both are in network byte order. This is a BPF global function, so the verifier checks it only once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn peer_port_policy(address: u32, port: u32, protocol: u32) -> u64 {
+    let Some(config) = CONFIG.get(0) else { return 0 };
+    let (address, port) = (Be32::from_raw(address), Be16::from_raw(port as u16));
+    let key = PublishedKey { address: config.data_path_addr, port, protocol: protocol as u8, reserved: 0 };
+    let Some(frontend) = PUBLISHED_PORTS.lookup(key).filter(|it| it.is_public()) else { return 0 };
+    if PEERS.get_ptr(address).is_some() || PEER_ADDRESSES.get_ptr(address).is_some() {
+        frontend.policy
+    } else {
+        0
+    }
 }
 
 /// Returns the flow's conntrack entry if the packet is a reply on an egress flow, and `None` otherwise.

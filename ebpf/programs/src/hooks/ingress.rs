@@ -18,8 +18,8 @@
 
 use mesh_abi::Be32;
 use mesh_abi::addressing::{
-    INGRESS_VNI, REPLY_MARK, REPLY_VIA_INGRESS_MAC, REQUEST_MARK, SEARCH_MARK, UNKNOWN_MARK, mac_number,
-    mac_of, marked_mac,
+    INGRESS_VNI, LOOPBACK_CLIENT, REPLY_MARK, REPLY_VIA_INGRESS_MAC, REQUEST_MARK, SEARCH_MARK, UNKNOWN_MARK,
+    mac_number, mac_of, marked_mac,
 };
 use mesh_abi::conntrack::{Flow, FlowKey, Kind, REPLY_VIA_INGRESS, SEEKING_OWNER, State, Tuple, UDP};
 use mesh_abi::counter::Path;
@@ -31,7 +31,7 @@ use crate::conntrack::{self, flow_cache};
 use crate::hooks::egress;
 use crate::lb::uplinks::{self, own_address};
 use crate::lb::{self, Balance, hashed, host_reply, ingress_reply, owner_search};
-use crate::maps::{CONFIG, FORWARDED_PORTS, PEERS, PUBLISHED_PORTS, config};
+use crate::maps::{CONFIG, FORWARDED_PORTS, PUBLISHED_PORTS, config};
 use crate::packet::buffer::Buffer;
 use crate::packet::skb::{Skb, now};
 use crate::packet::verdict::{Reject, Verdict, count};
@@ -386,7 +386,7 @@ fn accept(packet: &mut Packet, id: u32, node: Be32, config: &NodeConfig) -> Resu
     }
     // Drop the request if peer A forwarded it but it is addressed to a different peer B. Replies return through the
     // forwarding peer, so A could otherwise intercept B's traffic.
-    if packet.tuple.dst != node && PEERS.lookup(packet.tuple.dst).is_some() {
+    if packet.tuple.dst != node && policy::is_proven_peer(packet.tuple.dst) {
         return Err(DropReason::TunnelMark.into());
     }
     nat::clamp_mss(packet, || overlay::tunnel_mtu(node, config))?;
@@ -406,6 +406,11 @@ fn accept(packet: &mut Packet, id: u32, node: Be32, config: &NodeConfig) -> Resu
     let backend = lb::endpoint_by_id(id).ok_or(Reject::reset(DropReason::UnknownBackend))?;
     let frontend = published(&packet.tuple, packet.protocol, config.data_path_addr)
         .ok_or(Reject::reset(DropReason::UnknownPublished))?;
+    // A loopback-only port serves only the processes of a node. Replies to their reserved address never leave the
+    // cluster, so a machine that forges such a request cannot read the response.
+    if !frontend.is_public() && packet.tuple.src != LOOPBACK_CLIENT {
+        return Err(DropReason::UnknownPublished.into());
+    }
     if backend.ifindex == 0 {
         return Err(Reject::reset(DropReason::NotLocal));
     }

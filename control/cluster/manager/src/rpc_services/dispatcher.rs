@@ -206,14 +206,14 @@ async fn listen(
 /// Fails if an agent's node description or task statuses use a field that the cluster version does not support yet.
 /// Without this check, Raft would reject the leader's whole transaction, including the changes of other nodes.
 ///
-/// Fields about volumes are ignored, because the leader drops them before cluster version 3. An agent still sends them
-/// after a backup from before the upgrade has been restored.
+/// Volumes and addresses are ignored, because the leader drops them before cluster version 3. An agent still sends
+/// them after a backup from before the upgrade has been restored.
 fn check_version(kind: &agent_message::Kind, version: ClusterVersion) -> Result<(), Status> {
     let is_old = version < VOLUME_IDENTITY_VERSION;
     let report = match kind {
         agent_message::Kind::Hello(Hello { description: Some(report), .. }) if is_old => {
             let description = envelope::open("the node's description", Some(report))?;
-            &envelope::seal(&NodeDescription { volumes: None, ..description })
+            &envelope::seal(&NodeDescription { volumes: None, addresses: Vec::new(), ..description })
         }
         agent_message::Kind::Statuses(Statuses { statuses: Some(report), .. }) if is_old => {
             let mut statuses: Vec<(TaskId, TaskStatus)> = envelope::open("task statuses", Some(report))?;

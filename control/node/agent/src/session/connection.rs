@@ -144,7 +144,7 @@ impl<'a> Connection<'a> {
                 },
                 _ = timers.description_refresh.tick(), if self.refresh.is_empty() => {
                     let describer = self.keeper.settings.describer.clone();
-                    self.refresh.spawn_blocking_on(move || describer.describe(), &priority::normal());
+                    self.refresh.spawn_blocking_on(move || describer.describe_for_session(), &priority::normal());
                 }
                 Ok(()) = addresses.changed() => send(&to, self.hello(None)).await?,
                 Ok(()) = volumes.changed() => send(&to, self.hello(None)).await?,
@@ -206,8 +206,13 @@ impl<'a> Connection<'a> {
     fn hello(&self, held: Option<AssignmentDigest>) -> agent_message::Kind {
         let addresses = *self.keeper.settings.addresses.borrow();
         let volumes = self.keeper.settings.describer.volumes.borrow().clone();
+        let mut description = NodeDescription { volumes, ..self.described.clone() };
+        if description.volumes.is_none() {
+            // The volume report exists only from cluster version 3, before which a manager may refuse the addresses.
+            description.addresses.clear();
+        }
         agent_message::Kind::Hello(Hello {
-            description: Some(envelope::seal(&NodeDescription { volumes, ..self.described.clone() })),
+            description: Some(envelope::seal(&description)),
             advertise_addr: addresses.advertise.to_string(),
             data_path_addr: addresses.data_path.to_string(),
             held: held.map(digest_to_proto),

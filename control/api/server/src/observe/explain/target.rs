@@ -251,7 +251,9 @@ pub fn task_at(store: &Store, address: Ipv4Addr) -> Option<&Arc<Task>> {
 fn node_at(store: &Store, address: Ipv4Addr) -> Option<&Arc<Node>> {
     let has_address =
         |node: &&Arc<Node>| [node.status.addr, node.status.data_path_addr].contains(&address.into());
-    store.nodes().filter(has_address).min_by_key(|node| node.status.state.is_down_or_left())
+    let reports_address = |node: &&Arc<Node>| node.description.addresses.contains(&address);
+    let nodes = store.nodes().filter(has_address).chain(store.nodes().filter(reports_address));
+    nodes.min_by_key(|node| node.status.state.is_down_or_left())
 }
 
 /// Returns the service that publishes `port` on `node`.
