@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use mesh_api::human::human_duration;
 use mesh_api::label::{Labels, Parsed, Rules, ServiceValues};
 use mesh_api::map::MapEdge;
-use mesh_policy::{Label, Peer, Rule, domain_key, service_key};
+use mesh_policy::{Label, Peer, Rule, domain_key, public_subnets, service_key};
 
 use crate::learn::has_passed;
 use crate::summary::Summary;
@@ -105,6 +105,10 @@ fn covers(peer: &Peer, edge: &MapEdge, target: &str) -> Option<bool> {
     let key = match peer {
         Peer::Subnet(subnet) if subnet.prefix_len() == 0 => return Some(true),
         Peer::Subnet(subnet) => return address.map(|address| subnet.contains(&address)),
+        Peer::Internet => {
+            let IpAddr::V4(address) = address? else { return Some(false) };
+            return Some(public_subnets().iter().any(|subnet| subnet.contains(&address)));
+        }
         Peer::Service(_) | Peer::ServicePrefix(_) if edge.caller.is_service() => {
             service_key(&edge.caller.name)
         }
