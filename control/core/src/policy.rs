@@ -6,7 +6,7 @@ use mesh_policy::{Label, Peer, Policy, RuleList};
 
 use crate::id::ServiceId;
 pub use crate::label::Mode;
-use crate::label::{self, Labels, POLICY_LABELS, ServiceValues, UNSET};
+use crate::label::{self, KEPT_LABELS, LOOPBACK_PORTS, Labels, POLICY_LABELS, ServiceValues, UNSET};
 use crate::object::Service;
 use crate::port::Protocol;
 use crate::refusal::Refusal;
@@ -107,10 +107,40 @@ fn omitted(current: &ServiceSpec, wanted: &Labels) -> Labels {
         .collect()
 }
 
+/// Returns the ports that `current` restricts to 127.0.0.1 and `wanted` publishes on every address, as a value for
+/// [`LOOPBACK_PORTS`]. Returns `None` if there are none.
+fn opened_ports(current: &ServiceSpec, wanted: &ServiceSpec) -> Option<String> {
+    let opened = wanted.endpoint.ports.iter().filter_map(|port| {
+        let (number, protocol) = (port.published?.get(), port.protocol);
+        let is_private =
+            |spec: &ServiceSpec| spec.labels.parsed().is_loopback_only(number, protocol == Protocol::Udp);
+        (is_private(current) && !is_private(wanted)).then(|| format!("{number}/{protocol}"))
+    });
+    opened.reduce(|list, port| format!("{list},{port}"))
+}
+
+/// Restricts each port of `wanted` to 127.0.0.1 if `current` does.
+fn keep_loopback_ports(current: &ServiceSpec, wanted: &mut ServiceSpec) {
+    let Some(mut ports) = opened_ports(current, wanted) else { return };
+    if let Some(own) = wanted.labels.get(LOOPBACK_PORTS).filter(|own| !own.is_empty()) {
+        ports = format!("{own},{ports}");
+    }
+    wanted.labels.insert(LOOPBACK_PORTS.to_owned(), ports);
+}
+
+/// Returns the warning for a change of `spec` that has kept `ports` restricted to 127.0.0.1 without being asked to.
+pub fn loopback_warning(spec: &ServiceSpec, ports: &str) -> String {
+    let name = &spec.name;
+    format!(
+        "warning: service {name} still publishes {ports} only on 127.0.0.1; to open all its ports, run \
+         `meshctl service update --label-rm {LOOPBACK_PORTS} {name}`"
+    )
+}
+
 /// Removes the policy labels that have the value [`UNSET`].
 pub(crate) fn remove_unset(spec: &mut ServiceSpec) {
     spec.labels.edit(|labels| {
-        labels.retain(|key, value| value.as_str() != UNSET || !POLICY_LABELS.contains(&key.as_str()))
+        labels.retain(|key, value| value.as_str() != UNSET || !KEPT_LABELS.contains(&key.as_str()))
     });
 }
 
@@ -118,6 +148,9 @@ pub(crate) fn remove_unset(spec: &mut ServiceSpec) {
 pub(crate) fn keep_omitted(current: &ServiceSpec, wanted: &mut ServiceSpec) {
     let kept = omitted(current, &wanted.labels);
     wanted.labels.extend(kept);
+    if !wanted.labels.contains_key(LOOPBACK_PORTS) {
+        keep_loopback_ports(current, wanted);
+    }
     remove_unset(wanted);
     // Names are relative to the stack. Without full names, `*` would match every service once the stack label is gone.
     if let Some(rules) = &current.labels.parsed().allow
@@ -138,6 +171,7 @@ pub(crate) fn keep_in_rollback(
     let mut spec = previous.clone();
     spec.labels.extend(POLICY_LABELS.map(|key| (key.to_owned(), value_or_unset(current, key).to_owned())));
     keep_omitted(current, &mut spec);
+    keep_loopback_ports(current, &mut spec);
     if spec.task.container.options.host_network {
         validate(&spec)?;
     }
@@ -168,5 +202,7 @@ pub fn rollback_warnings(service: &Service) -> Vec<String> {
         (kept != old)
             .then(|| format!("warning: the rollback keeps {key}={kept:?}; the previous version had {old:?}"))
     };
-    POLICY_LABELS.into_iter().filter_map(warning).collect()
+    let ports = service.previous_spec.as_deref().and_then(|previous| opened_ports(&service.spec, previous));
+    let loopback = ports.map(|ports| loopback_warning(&service.spec, &ports));
+    POLICY_LABELS.into_iter().filter_map(warning).chain(loopback).collect()
 }

@@ -3,7 +3,7 @@
 use clap::Args;
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::service::ServiceSpec;
-use mesh_api::label::{POLICY_LABELS, UNSET};
+use mesh_api::label::{KEPT_LABELS, UNSET};
 
 use super::flags::container_lists::{ContainerListAddFlags, ContainerListRmFlags};
 use super::flags::lists::{ListAddFlags, ListRmFlags, NetworkIds};
@@ -114,7 +114,7 @@ fn apply(args: &UpdateArgs, spec: &mut ServiceSpec, networks: &NetworkIds) -> Re
     args.lists_added.apply(spec, networks)?;
     args.policy.apply(spec)?;
     // The daemon keeps a policy label that is merely missing, so `--label-rm` has to request the removal.
-    for key in POLICY_LABELS.into_iter().filter(|key| before.contains_key(*key)) {
+    for key in KEPT_LABELS.into_iter().filter(|key| before.contains_key(*key)) {
         spec.labels.entry(key.to_owned()).or_insert_with(|| UNSET.to_owned());
     }
     Ok(())

@@ -123,7 +123,7 @@ crate::labels!(ServiceValues for Service {
     /// file sets this label.
     LOOPBACK_PORTS = "mesh.loopback-ports" => loopback_ports: Vec<Ports> {
         since: 2,
-        parse: |value| value.list(port) => "A comma-separated list of published ports, such as `8080/tcp,53/udp`",
+        parse: port_list => "A comma-separated list of published ports, such as `8080/tcp,53/udp`",
         default: Vec::new() => "Ports are published on every address",
         if_invalid: [false, true].map(|udp| Ports { first: 1, last: u16::MAX, udp }).into() => "all ports",
     }
@@ -174,7 +174,10 @@ pub const STACK: &str = "com.docker.stack.namespace";
 /// The labels that make up a service's network policy.
 pub const POLICY_LABELS: [&str; 4] = [ALLOW, CLIENTS, EGRESS, POLICY];
 
-/// The value that removes one of the [`POLICY_LABELS`], which an update keeps if it merely omits them. The value is
+/// The labels that an update removes only if it sets them to [`UNSET`].
+pub const KEPT_LABELS: [&str; 5] = [ALLOW, CLIENTS, EGRESS, POLICY, LOOPBACK_PORTS];
+
+/// The value that removes one of the [`KEPT_LABELS`], which an update keeps if it merely omits them. The value is
 /// never stored. It is not a valid rule, and it is not empty, because an undefined Compose variable is.
 pub const UNSET: &str = "(unset)";
 
@@ -274,6 +277,10 @@ fn percentage(value: Value) -> Result<u8, ValueError> {
     value.parse_as("percentage", "1% to 99%, including the % sign", |text| {
         text.strip_suffix('%')?.parse().ok().filter(|share| (1..100).contains(share))
     })
+}
+
+fn port_list(value: Value) -> Result<Vec<Ports>, ValueError> {
+    if value.text == UNSET { Ok(Vec::new()) } else { value.list(port) }
 }
 
 fn port(value: Value) -> Result<Ports, ValueError> {

@@ -80,3 +80,22 @@ fn omitted_policy_label_is_kept_until_unset() {
     fixture.update(id, |spec| spec.labels = unset).unwrap();
     assert_eq!(fixture.store.service(id).unwrap().spec.labels.get(label::CLIENTS), None);
 }
+
+#[test]
+fn loopback_port_opens_only_on_request() {
+    let key = label::LOOPBACK_PORTS;
+    let (mut fixture, private, public) =
+        (Fixture::new(), labelled(key, "8080/tcp"), labelled(key, label::UNSET));
+    assert_eq!(public.labels.check_request(), Ok(()));
+    let id = fixture.service(private.clone()).unwrap();
+    fixture.update(id, |spec| spec.labels = [].into()).unwrap();
+    assert_eq!(fixture.store.service(id).unwrap().spec.labels, private.labels);
+    fixture.update(id, |spec| spec.labels = public.labels).unwrap();
+    assert_eq!(fixture.store.service(id).unwrap().spec.labels.get(key), None);
+
+    let mut previous = labelled(key, "53/udp");
+    previous.endpoint.ports.push(port(53, PublishMode::Ingress, Protocol::Udp));
+    assert_eq!(crate::policy::keep_in_rollback(&private, &previous).unwrap().labels[key], "53/udp,8080/tcp");
+    let unpublished = publishing("web", &[]);
+    assert_eq!(crate::policy::keep_in_rollback(&private, &unpublished).unwrap().labels.get(key), None);
+}

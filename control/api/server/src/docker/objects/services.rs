@@ -16,7 +16,7 @@ use mesh_core::command::{
     update_service, volume_warnings,
 };
 use mesh_core::id::Entropy;
-use mesh_core::label::{ALLOW, CLIENTS, EGRESS, Parsed, ServiceValues};
+use mesh_core::label::{ALLOW, CLIENTS, EGRESS, LOOPBACK_PORTS, Parsed, ServiceValues};
 use mesh_core::object::{Service, TaskState};
 use mesh_core::policy;
 use mesh_core::secret::SecretString;
@@ -229,6 +229,10 @@ pub async fn update(
     if let Some((old, new)) = found.and_then(|old| Some((old, after.service(old.id)?))) {
         warnings.extend(volume_warnings(&after, Some(old), new));
         warnings.extend(store.anonymous_volume_warning(old, &new.spec));
+        if !is_rollback && !wanted.labels.contains_key(LOOPBACK_PORTS) {
+            let kept = new.spec.labels.get(LOOPBACK_PORTS);
+            warnings.extend(kept.map(|ports| policy::loopback_warning(&new.spec, ports)));
+        }
     }
     let warnings = Some(warnings).filter(|all| !all.is_empty());
     Ok(JsonResponse(CreateResponse { warnings, ..CreateResponse::default() }))
