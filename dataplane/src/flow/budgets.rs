@@ -18,8 +18,12 @@ use crate::desired::{DesiredState, Location};
 /// Time for which the programs enforce a budget, in nanoseconds.
 const LIFETIME: u64 = 30 * SECOND;
 
-/// Divisor of the map's capacity that gives the minimum share. An owner with fewer entries is never blocked.
+/// Divisor of the map's capacity that gives the minimum share. A client with fewer entries has no budget of its own.
 const MINIMUM_SHARE_DIVISOR: u64 = 1024;
+
+/// Divisor of the map's capacity that gives the lowest limit of open entries. Without this floor, a few owners that
+/// fill the map would get every other owner blocked.
+const LOWEST_LIMIT_DIVISOR: u64 = 8;
 
 /// Numbers of conntrack entries.
 #[derive(Debug, Clone, Copy, Default)]
@@ -63,7 +67,7 @@ impl Census {
         if owner == owner.group() {
             return Budget { granted: free * 15 / 16, expires, ..Budget::default() };
         }
-        let limit = (3 * self.free(owner, |usage| usage.open)).max(self.capacity / MINIMUM_SHARE_DIVISOR);
+        let limit = (3 * self.free(owner, |usage| usage.open)).max(self.capacity / LOWEST_LIMIT_DIVISOR);
         let granted = ((own.all + free) * 7 / 8).saturating_sub(own.all);
         Budget { granted, spent: 0, expires, is_blocked: u64::from(own.open > limit) }
     }
@@ -164,6 +168,14 @@ mod tests {
         let census = filled_by((1..1000).map(client), true);
         assert!(census.budget(Owner::task(1), 0).granted > CAPACITY / 10);
         assert_eq!(census.budget(client(1000), 0).is_blocked, 0);
+    }
+
+    #[test]
+    fn full_table_does_not_block_bystander() {
+        let mut census = Census { capacity: CAPACITY, owners: HashMap::new() };
+        census.add(client(1), CAPACITY / 16, true);
+        census.add(client(2), CAPACITY * 13 / 16, true);
+        assert_eq!([1, 2].map(|address| census.budget(client(address), 0).is_blocked), [0, 1]);
     }
 
     #[test]
