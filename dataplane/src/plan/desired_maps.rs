@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::Ipv4Net;
 use mesh_abi::balancing;
 use mesh_abi::balancing::LOOPBACK_ONLY;
+use mesh_abi::map::PEER_ADDRESSES_LEN;
 use mesh_abi::net::{
     BLOCK_METADATA, DRAINING, DnsClient, EGRESS, ENCRYPTED, Endpoint, HOST_TUNNELS, NodeAddress, NodeConfig,
     OFF_LINK, PUBLISHED_ONLY, Peer, REPLY_DIRECT, SERVICE_KNOWN, SHARED, TaskInterface,
@@ -180,8 +181,9 @@ impl DesiredMaps {
         }
         let host = interfaces.index(interface_names::HOST);
         self.entries.extend((host != 0).then_some((MapKey::HostDevice, MapValue::HostDevice(host))));
-        self.entries
-            .extend(state.peer_addresses.iter().map(|it| (MapKey::PeerAddress(*it), MapValue::Present)));
+        // Leave half of the map free, because a plan adds entries before it removes the old ones.
+        let reported = state.peer_addresses.iter().take(PEER_ADDRESSES_LEN as usize / 2);
+        self.entries.extend(reported.map(|it| (MapKey::PeerAddress(*it), MapValue::Present)));
         for peer in &state.peers {
             if let IpAddr::V4(peer) = peer {
                 let on_link =
