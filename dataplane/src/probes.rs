@@ -1,6 +1,5 @@
 //! Sends liveness probes ([`mesh_abi::probe`]) to other nodes. A node is probed if this node sends traffic to its
-//! tasks. Every other peer is probed until its first reply, which proves to network policy that the peer's address
-//! belongs to a node.
+//! tasks.
 //!
 //! Probing runs on a dedicated thread and does not involve the managers. The agent acts on the results in
 //! `control/node/agent/src/reachability.rs`.
@@ -103,42 +102,34 @@ struct Peer {
 
 impl Prober {
     fn round(&mut self, state: &DesiredState) -> Result<(), DataplaneError> {
-        self.read_replies(state)?;
-        if self.peers.is_empty() {
+        if state.probed.is_empty() && self.peers.is_empty() {
             return Ok(());
         }
+        self.read_replies(state)?;
         let own = state.node.data_path_addr;
         let socket = self.socket.take().filter(|(bound, _)| *bound == own);
         let socket = socket.map_or_else(|| open(own), |(_, socket)| Ok(socket)).map_err(failed)?;
         for (address, peer) in &mut self.peers {
-            if peer.entry.answers == 0 || state.probed.contains(&IpAddr::V4(*address)) {
-                peer.send_probes(*address, &socket);
-            }
+            peer.send_probes(*address, &socket);
         }
         self.socket = Some((own, socket));
         Ok(())
     }
 
     /// Reads each peer's reply count from the `PROBED_PEERS` map and passes the result to the peer's failure detector.
-    /// Also adds and removes map entries to match the peers in `state`.
+    /// Also adds and removes map entries to match the probed nodes in `state`.
     fn read_replies(&mut self, state: &DesiredState) -> Result<(), BpfMapError> {
-        let wanted = &state.peers | &state.probed;
-        self.peers.retain(|address, _| wanted.contains(&IpAddr::V4(*address)));
+        self.peers.retain(|address, _| state.probed.contains(&IpAddr::V4(*address)));
         let mut entries: BTreeMap<Be32, ProbedPeer> = self.map.read_all()?;
-        for address in &wanted {
+        for address in &state.probed {
             let IpAddr::V4(address) = *address else { continue };
             let peer = self.peers.entry(address).or_default();
             match entries.remove(&address.into()) {
                 Some(entry) if entry.token == peer.entry.token => peer.end_round(address, entry),
-                previous => {
-                    // Keep the count of the previous meshd process, so that the address stays proven.
-                    let answers = previous.map_or(0, |entry| entry.answers);
-                    peer.entry = ProbedPeer { token: rand::random(), answers };
+                _ => {
+                    peer.entry = ProbedPeer { token: rand::random(), answers: 0 };
                     self.map.insert(address.into(), peer.entry)?;
                 }
-            }
-            if !state.probed.contains(&IpAddr::V4(address)) {
-                peer.detector = Detector::default();
             }
         }
         entries.keys().try_for_each(|gone| self.map.remove(gone))

@@ -11,7 +11,6 @@ use mesh_abi::net::{Endpoint, Frontend};
 use mesh_abi::policy::{
     DENIED, PolicyQuery, QUERY_OFFSET, ResolvedKey, ResolvedNames, UNKNOWN_ENDPOINT, peer_key,
 };
-use mesh_abi::probe::ProbedPeer;
 use mesh_abi::record::Event;
 use mesh_abi::{map, program};
 use mesh_dataplane::policy::{Connection, Counterpart};
@@ -434,18 +433,6 @@ fn task_is_refused_at_every_address_of_another_node() {
     }
     // A reported address has no effect on an outside client that has this address.
     world.uplink(&syn("9.9.9.9:40000", PUBLISHED)).redirected();
-}
-
-#[test]
-fn reported_address_affects_clients_only_after_proof() {
-    let mut world = published(&[(Label::Allow, "none")], BOB);
-    world.put(map::PROBED_PEERS, ip(PEER), ProbedPeer { token: 7, answers: 0 });
-    world.uplink(&syn("192.0.2.12:14000", PUBLISHED)).bytes_to(BOB_IF);
-    let forwarded = syn(CLIENT, "192.0.2.12:8080").dmac(request_mac(BOB));
-    world.tunnel(INGRESS_VNI, "192.0.2.13", &forwarded).bytes_to(BOB_IF);
-    let echo = udp("192.0.2.12:7946", "192.0.2.11:40000").payload(&7_u64.to_ne_bytes());
-    assert_eq!(world.uplink(&echo).output.result, 2);
-    world.uplink(&syn("192.0.2.12:14001", PUBLISHED)).kept_from(BOB_IF, DropReason::PolicyAllow);
 }
 
 /// Records, as the DNS server would, that `name` has resolved to `address` for `BOB`.

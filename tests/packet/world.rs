@@ -24,7 +24,6 @@ use mesh_abi::net::{
     Peer, PublishedKey, TaskInterface,
 };
 use mesh_abi::policy::{PingKey, ResolvedKey, ResolvedNames};
-use mesh_abi::probe::ProbedPeer;
 use mesh_abi::record::FlowRecord;
 use mesh_abi::{Be16, Be32, map, program};
 
@@ -190,9 +189,6 @@ impl World {
         self.put(map::DNS_CLIENTS, ip("198.18.0.1"), DnsClient { ifindex: ANN_IF, address: ip("10.0.1.10") });
         self.put(map::PEERS, ip(PEER), Peer { tunnel_mtu: 1450, flags: 0 });
         self.put(map::PEERS, ip(PEER2), Peer { tunnel_mtu: 0, flags: 0 });
-        for peer in [PEER, PEER2] {
-            self.put(map::PROBED_PEERS, ip(peer), ProbedPeer { token: 1, answers: 1 });
-        }
         let local = NodeAddress { ifindex: UPLINK, mac: UPLINK_MAC, flags: 0 };
         self.put(map::NODE_ADDRESSES, ip(NODE), local);
     }

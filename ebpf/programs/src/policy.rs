@@ -25,8 +25,7 @@ use mesh_abi::record::Event;
 
 use crate::conntrack::records::record_packet;
 use crate::maps::{
-    ENDPOINTS_BY_ID, NODE_ADDRESSES, PEERS, PINGS, POLICY_COUNTERS, POLICY_RULES, PROBED_PEERS,
-    RESOLVED_ADDRESSES,
+    ENDPOINTS_BY_ID, NODE_ADDRESSES, PEERS, PINGS, POLICY_COUNTERS, POLICY_RULES, RESOLVED_ADDRESSES,
 };
 use crate::packet::skb::now;
 use crate::packet::verdict::Reject;
@@ -166,17 +165,10 @@ fn may_be_task(client: Be32, requested: Be32) -> bool {
     client == TASK_CLIENT || (client != requested && is_node(client))
 }
 
-/// Returns whether `address` belongs to this node, or is the proven data path address of another node.
+/// Returns whether `address` belongs to this node, or is the data path address of another node.
 #[inline(always)]
 fn is_node(address: Be32) -> bool {
-    is_proven_peer(address) || NODE_ADDRESSES.get_ptr(address).is_some()
-}
-
-/// Returns whether another node has proved that it receives traffic at `address`, by echoing a probe's secret token. A
-/// worker can report any address, so an address without this proof must not affect outside clients.
-#[inline(always)]
-pub fn is_proven_peer(address: Be32) -> bool {
-    PROBED_PEERS.lookup(address).is_some_and(|peer| peer.get().answers != 0)
+    PEERS.get_ptr(address).is_some() || NODE_ADDRESSES.get_ptr(address).is_some()
 }
 
 /// Returns the address to match against `mesh.clients`. This is normally the source address `client`. The reserved
