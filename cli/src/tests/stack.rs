@@ -236,7 +236,11 @@ async fn stack_deploy_waits_for_stable_tasks_when_detach_is_false() {
         daemon.add("GET /mesh/v1/watch", 200, &watched(update, state).replace("MONITOR", "60000000000"));
     }
     let output = daemon.meshctl(&words).await;
-    assert!(output.ends_with("tasks are stable...\nservice update paused: task t1 failed\n"), "{output}");
+    let hint = "To return to the previous deployment, run `meshctl stack rollback shop`.";
+    assert!(
+        output.ends_with(&format!("tasks are stable...\n{hint}\nservice update paused: task t1 failed\n")),
+        "{output}"
+    );
 }
 
 #[tokio::test]

@@ -260,8 +260,10 @@ impl Keys {
     /// Keeps the key file in sync with the cluster's unlock key and autolock setting until Raft stops.
     pub async fn follow(self, raft: Raft) {
         let mut changes = raft.watch_changes(|change| matches!(change, Change::Cluster(_)));
+        let mut failures = 0_u32;
         loop {
             let result = self.reconcile_latest(&raft).await;
+            failures = if matches!(result, Ok(()) | Err(KeysError::Read(_))) { 0 } else { failures + 1 };
             let waited = async {
                 match &result {
                     Ok(()) => std::future::pending().await,
@@ -270,7 +272,8 @@ impl Keys {
                     Err(KeysError::Read(_)) => sleep(RETRY_DELAY).await,
                     Err(error) => {
                         tracing::error!(%error, "failed to apply the cluster's unlock key and autolock setting; retrying");
-                        sleep(RETRY_DELAY).await;
+                        // Back off, because each attempt can fill the disk with a copy of the state.
+                        sleep(RETRY_DELAY * (1 << failures.min(8)) / 2).await;
                     }
                 }
             };

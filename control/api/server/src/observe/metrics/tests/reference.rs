@@ -14,7 +14,7 @@ meshd exports these metrics in the Prometheus text format at `/metrics`, on its 
 [Metrics and logs](../guides/metrics-and-logs.md) shows how to collect them.";
 
 /// The description of each metric label.
-const LABELS: [(&str, &str); 24] = [
+const LABELS: [(&str, &str); 25] = [
     ("action", "`deny` for rejected traffic, and `audit` for traffic that passed in audit mode."),
     (
         "answer",
@@ -39,6 +39,7 @@ const LABELS: [(&str, &str); 24] = [
     ("le", "The upper bound of a histogram bucket."),
     ("location", "`local` for tasks on this node, and `remote` for tasks on other nodes."),
     ("node_id", "The ID of this node."),
+    ("owner", "A task, or the address of an outside client."),
     ("path", "A [packet path](drop-reasons.md#path-counters)."),
     (
         "port",
