@@ -83,11 +83,11 @@ fn example_stack_loses_no_dns_answer_during_flood() {
     };
     wait_for_answer(&neighbour.id);
 
-    let stop = AtomicBool::new(false);
+    let ended = AtomicBool::new(false);
     let loads = shop.under_load(|| {
         thread::scope(|scope| {
-            let _stop_guard = StopOnDrop(&stop);
-            scope.spawn(|| inside(lab, &noisy, || flood(&stop)));
+            let _stop_guard = StopOnDrop(&ended);
+            scope.spawn(|| inside(lab, &noisy, || flood(&ended)));
             for number in 0..500 {
                 inside(lab, &neighbour, || assert_answered(&format!("n{number}.example.com")));
                 thread::sleep(Duration::from_millis(20));

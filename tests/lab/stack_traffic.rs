@@ -173,10 +173,10 @@ fn map_never_shows_broken_service_as_healthy() {
             });
         }
     };
-    let stop = AtomicBool::new(false);
+    let ended = AtomicBool::new(false);
     thread::scope(|scope| {
-        let _guard = StopOnDrop(&stop);
-        scope.spawn(|| shop.order(0, &stop));
+        let _guard = StopOnDrop(&ended);
+        scope.spawn(|| shop.order(0, &ended));
         with_web_sockets(lab, 1, break_each);
     });
 }

@@ -140,7 +140,7 @@ pub fn loopback_warning(spec: &ServiceSpec, ports: &str) -> String {
 /// Removes the policy labels that have the value [`UNSET`].
 pub(crate) fn remove_unset(spec: &mut ServiceSpec) {
     spec.labels.edit(|labels| {
-        labels.retain(|key, value| value.as_str() != UNSET || !KEPT_LABELS.contains(&key.as_str()))
+        labels.retain(|key, value| value.as_str() != UNSET || !KEPT_LABELS.contains(&key.as_str()));
     });
 }
 

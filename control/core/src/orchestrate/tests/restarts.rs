@@ -146,7 +146,7 @@ fn changing_labels_or_replica_count_revives_exhausted_replica() {
         });
         redeployed.unwrap();
         cluster.run_for(secs(10));
-        assert_eq!(slots(&cluster, service), Vec::from_iter(1..=replicas));
+        assert_eq!(slots(&cluster, service), (1..=replicas).collect::<Vec<_>>());
     }
 }
 

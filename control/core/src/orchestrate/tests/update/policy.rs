@@ -25,7 +25,7 @@ fn automatic_rollback_keeps_policy_and_warns() {
     let labels = [(STACK, "shop"), (ALLOW, "*")].map(|(key, value)| (key.to_owned(), value.to_owned()));
     cluster
         .update_service(service, |spec| {
-            (spec.labels, spec.task.container.image) = (labels.into(), BAD.into())
+            (spec.labels, spec.task.container.image) = (labels.into(), BAD.into());
         })
         .unwrap();
     until_state(&mut cluster, service, UpdateState::RollbackCompleted);
