@@ -338,7 +338,6 @@ impl Dataplane {
         let map_bytes = self.map_ids.iter().copied().filter_map(map_bytes).sum();
         MapUsage {
             map_bytes,
-            blocked_owners: self.collector.blocked_owners(),
             ..MapUsage::new(self.applied.borrow().state.as_deref(), self.collector.tables())
         }
     }

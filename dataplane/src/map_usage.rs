@@ -1,6 +1,5 @@
 //! Usage statistics of the BPF maps.
 
-use std::collections::BTreeMap;
 use std::os::fd::{AsFd, AsRawFd};
 
 use aya::maps::MapData;
@@ -25,9 +24,6 @@ pub struct MapUsage {
     pub remote_endpoints: u64,
     /// Usage of each conntrack map.
     pub flow_tables: Vec<FlowTable>,
-    /// Tasks and clients that are at their limit of open flows, such as `client 192.0.2.7`, with their numbers of
-    /// conntrack entries.
-    pub blocked_owners: BTreeMap<String, u64>,
     /// Kernel memory currently used by the BPF maps, in bytes.
     pub map_bytes: u64,
 }

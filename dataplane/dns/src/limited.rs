@@ -3,7 +3,6 @@
 //! The eBPF programs limit each task's query rate. The server limits its forwarded queries and TCP connections.
 
 use std::collections::{BTreeMap, HashMap};
-use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,11 +12,18 @@ use aya::maps::{HashMap as BpfHashMap, Map, MapData, MapError};
 use mesh_abi::conntrack::SECOND;
 use mesh_abi::dns::DnsBudget;
 use mesh_abi::{Be32, map};
+use mesh_process::limits::{ReachedLimit, Resource};
 use minicbor::{Decode, Encode};
 use nix::time::{ClockId, clock_gettime};
 
 use crate::egress_policy::open_read_only;
 use crate::table::{Client, NODE};
+
+const DNS: Resource = Resource {
+    name: "dns",
+    finding: "exceeded its DNS limits in the last 5 minutes, so some of its queries failed; `meshctl dns watch` \
+              shows the queries",
+};
 
 /// Time for which a task is reported after it has exceeded a limit, in minutes.
 const REPORT_MINUTES: u64 = 5;
@@ -45,15 +51,10 @@ impl LimitedTask {
     }
 }
 
-impl fmt::Display for LimitedTask {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { task, service } = self;
+impl From<LimitedTask> for ReachedLimit {
+    fn from(LimitedTask { task, service }: LimitedTask) -> Self {
         let of = if service.is_empty() { "" } else { " of service " };
-        write!(
-            f,
-            "task {task}{of}{service} exceeded its DNS limits in the last {REPORT_MINUTES} minutes, so some \
-             of its queries failed; `meshctl dns watch` shows the queries"
-        )
+        Self { resource: DNS, owner: format!("task {task}{of}{service}") }
     }
 }
 

@@ -2,10 +2,12 @@
 //!
 //! - [`essential`] ends the process when a background task or thread that it depends on fails.
 //! - [`journal`] detects the systemd journal and passes it on to helper processes.
+//! - [`limits`] records the owners that have reached their limit of a shared resource.
 //! - [`quarantine`] moves corrupt state files aside.
 //!
 //! This crate depends on no other crate of the workspace, so that every layer can use it.
 
 pub mod essential;
 pub mod journal;
+pub mod limits;
 pub mod quarantine;

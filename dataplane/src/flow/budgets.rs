@@ -3,17 +3,24 @@
 //! Each limit is a fraction of the space that the other owners leave free. A single owner can therefore use most of an
 //! idle map, but never all of it (Choudhury and Hahne, "Dynamic queue length thresholds", 1998).
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::net::Ipv4Addr;
 
 use mesh_abi::budget::{Budget, FLOW_BUDGETS_LEN, Owner, entries_per_flow};
 use mesh_abi::conntrack::{Direction, Flow, FlowKey, SECOND, State};
 use mesh_abi::map;
+use mesh_process::limits::Resource;
 
 use crate::bpf::maps::Hash;
 use crate::bpf::pins::{BpfMapError, Pins};
 use crate::clock::monotonic_now;
 use crate::desired::{DesiredState, Location};
+
+pub const CONNECTION_TABLE: Resource = Resource {
+    name: "connection-table",
+    finding: "is at its limit in the connection table and cannot open new connections: inspect them with `meshctl \
+              flow ls`, or raise meshd's --max-connections",
+};
 
 /// Time for which the programs enforce a budget, in nanoseconds.
 const LIFETIME: u64 = 30 * SECOND;
@@ -81,13 +88,9 @@ impl Census {
     }
 }
 
-/// Counts the entries of `FLOWS` and replaces all budgets. Returns the name of each blocked owner, with the number of
-/// entries of its open flows. Fails if a map cannot be read or written.
-pub fn grant(
-    pins: &Pins,
-    capacity: u64,
-    state: Option<&DesiredState>,
-) -> Result<BTreeMap<String, u64>, BpfMapError> {
+/// Counts the entries of `FLOWS` and replaces all budgets. Returns the names of the blocked owners. Fails if a map
+/// cannot be read or written.
+pub fn grant(pins: &Pins, capacity: u64, state: Option<&DesiredState>) -> Result<Vec<String>, BpfMapError> {
     let mut census = Census { capacity, owners: HashMap::new() };
     Hash::open(pins, map::FLOWS)?.walk(|key: FlowKey, flow: Flow| {
         if flow.direction == Direction::Forward as u8 {
@@ -108,11 +111,11 @@ pub fn grant(
             installed.remove(&owner)?;
         }
     }
-    let mut blocked = BTreeMap::<String, u64>::new();
+    let mut blocked = Vec::new();
     for (owner, budget) in budgets {
         installed.insert(owner, budget)?;
         if budget.is_blocked != 0 {
-            *blocked.entry(name(owner, state)).or_default() += census.usage(owner).open;
+            blocked.push(name(owner, state));
         }
     }
     Ok(blocked)

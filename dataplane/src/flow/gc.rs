@@ -4,7 +4,7 @@
 //! connection is not deleted while the local task still has a socket for it, however long it has been idle.
 //! Flows of removed tasks expire early. After each pass, the collector renews the [`budgets`].
 
-use std::collections::{BTreeMap, HashMap as Remembered};
+use std::collections::HashMap as Remembered;
 use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -56,7 +56,6 @@ pub struct Collector {
     stop: Arc<AtomicBool>,
     collected: Arc<AtomicU64>,
     usages: Vec<TableUsage>,
-    blocked: watch::Receiver<BTreeMap<String, u64>>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -75,7 +74,6 @@ impl Collector {
         let pins = pins.clone();
         let capacity =
             u64::from(pins.entries(map::FLOWS).ok_or("cannot read the capacity of the FLOWS map")?);
-        let (report, blocked) = watch::channel(BTreeMap::new());
         let thread = thread::Builder::new().name("flow-gc".to_owned()).spawn(move || {
             let _guard = essential::Guard("conntrack garbage collector");
             while !stopped.load(Ordering::Relaxed) {
@@ -88,7 +86,7 @@ impl Collector {
                     Err(error) => tracing::warn!(%error, "cannot delete expired conntrack entries"),
                 }
                 match budgets::grant(&pins, capacity, state.as_deref()) {
-                    Ok(owners) => drop(report.send_replace(owners)),
+                    Ok(owners) => budgets::CONNECTION_TABLE.set_owners(owners),
                     Err(error) => tracing::warn!(%error, "cannot renew the budgets of the connection table"),
                 }
                 if let Err(error) = recount(&pins) {
@@ -97,7 +95,7 @@ impl Collector {
                 thread::park_timeout(GC_INTERVAL);
             }
         })?;
-        Ok(Self { stop, collected, usages, blocked, thread: Some(thread) })
+        Ok(Self { stop, collected, usages, thread: Some(thread) })
     }
 
     /// Returns the usage of each conntrack map as of the last garbage collection pass.
@@ -108,11 +106,6 @@ impl Collector {
             limit: usage.limit,
         };
         self.usages.iter().map(read).collect()
-    }
-
-    /// Returns the tasks and clients that are at their limit of open flows, with their numbers of entries.
-    pub fn blocked_owners(&self) -> BTreeMap<String, u64> {
-        self.blocked.borrow().clone()
     }
 
     /// Returns the number of entries deleted so far.

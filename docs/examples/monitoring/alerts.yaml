@@ -31,11 +31,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Network policy denies {{ $labels.caller }} access to {{ $labels.target }}:{{ $labels.port }}"
-      - alert: MeshDnsLimited
-        expr: mesh_dns_task_limited > 0
+      - alert: MeshLimitReached
+        expr: mesh_limit_reached > 0
         labels: {severity: warning}
         annotations:
-          summary: "Task {{ $labels.task }} of {{ $labels.service }} exceeds its DNS limits and loses queries"
+          summary: "{{ $labels.owner }} has reached its limit of {{ $labels.resource }}; run meshctl doctor"
       - alert: MeshEdgesOmitted
         expr: mesh_edges_omitted > 0
         for: 15m

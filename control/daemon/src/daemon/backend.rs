@@ -221,7 +221,6 @@ impl ObserveBackend for Daemon {
         let engine = async { self.engine()?.inspect("/info").await }.await;
         let dataplane = self.dataplane()?;
         let unrestored = dataplane.restore_host_settings().await;
-        let blocked = dataplane.map_usage().blocked_owners;
         let paths = dataplane.check_paths().await;
         let dns_limited = self.dns_limited_tasks().await;
         let encryption = self.member()?.encryption();
@@ -229,12 +228,7 @@ impl ObserveBackend for Daemon {
         report
             .problems
             .extend(unrestored.iter().map(|error| format!("cannot restore a host setting: {error}")));
-        report.problems.extend(blocked.iter().map(|(owner, entries)| {
-            format!(
-                "{owner} is at its limit in the connection table ({entries} entries) and cannot open new \
-                 connections: inspect them with `meshctl flow ls`, or raise meshd's --max-connections"
-            )
-        }));
+        report.problems.extend(mesh_process::limits::recent().iter().map(ToString::to_string));
         let backup_failure = self.member()?.backup_failure.borrow().clone();
         report.problems.extend(backup_failure.map(|error| format!("scheduled backup failed: {error}")));
         match dns_limited {

@@ -7,7 +7,7 @@ use mesh_api_server::observe::ObserveBackend;
 use mesh_api_server::observe::metrics::{Metrics, NodeMetrics, RaftMetrics};
 use mesh_core::spec::Role;
 use mesh_dataplane::{Counters, MapUsage};
-use mesh_dns::limited::LimitedTask;
+use mesh_process::limits::{self, ReachedLimit};
 use tokio::time::timeout;
 
 use super::Daemon;
@@ -39,16 +39,16 @@ impl Daemon {
             policy,
             edges,
             dns: dns.ok().flatten(),
-            dns_limited: dns_limited.unwrap_or_default(),
+            reached_limits: [limits::recent(), dns_limited.unwrap_or_default()].concat(),
             raft,
             cluster: None,
         }
     }
 
     /// Returns the tasks that have recently exceeded a DNS limit, or `None` if the DNS server does not respond.
-    pub(super) async fn dns_limited_tasks(&self) -> Option<Vec<LimitedTask>> {
+    pub(super) async fn dns_limited_tasks(&self) -> Option<Vec<ReachedLimit>> {
         let tasks = async { self.dns_server().await.ok()?.limited_tasks().await.ok() };
-        timeout(DNS_STATS_TIMEOUT, tasks).await.ok().flatten()
+        Some(timeout(DNS_STATS_TIMEOUT, tasks).await.ok()??.into_iter().map(ReachedLimit::from).collect())
     }
 
     async fn dataplane_metrics(&self) -> Option<(Counters, MapUsage)> {

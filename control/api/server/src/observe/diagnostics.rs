@@ -30,7 +30,7 @@ use crate::http::response::{json_lines, line};
 const NODE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Bytes allowed per cluster node in a diagnostics response. A response describes the network path to every other node,
-/// so its size grows with the cluster. The size limit is `RESPONSE_BYTES_PER_NODE * (nodes + 16)`. Adding 16 leaves
+/// so its size grows with the cluster. The size limit is `RESPONSE_BYTES_PER_NODE * (nodes + 128)`. Adding 128 leaves
 /// space for the responding node to report its own problems.
 const RESPONSE_BYTES_PER_NODE: usize = 1024;
 
@@ -168,7 +168,7 @@ async fn fetch(cluster: &impl Cluster, node: &Node) -> Result<Diagnostics, NodeE
         return Err(NodeError::Down);
     }
     let response = cluster
-        .diagnostics(node.id, RESPONSE_BYTES_PER_NODE * (cluster.store().nodes().count() + 16))
+        .diagnostics(node.id, RESPONSE_BYTES_PER_NODE * (cluster.store().nodes().count() + 128))
         .await?;
     serde_json::from_slice(&response).map_err(|_| NodeError::InvalidResponse)
 }

@@ -93,7 +93,6 @@ fn full_metrics() -> Metrics {
     };
     let usage = MapUsage {
         flow_tables: vec![FlowTable { name: "opening", entries: 2, limit: 4096 }],
-        blocked_owners: [("client 192.0.2.7".to_owned(), 50_000)].into(),
         ..MapUsage::default()
     };
     let commit_latency = Histogram::new([0.001, 0.5]);
@@ -111,7 +110,7 @@ fn full_metrics() -> Metrics {
         },
         dataplane: Some((counters, usage)),
         dns: Some(Stats { forwarded: 5, failed: 1, ..Stats::default() }),
-        dns_limited: vec![LimitedTask { task: "t1".to_owned(), service: "web".to_owned() }],
+        reached_limits: vec![LimitedTask { task: "t1".to_owned(), service: "web".to_owned() }.into()],
         raft: Some(RaftMetrics { status: RaftStatus { term: 4, ..RaftStatus::default() }, commit_latency }),
         cluster: Some(ClusterMetrics {
             blocked_volumes: vec![("data".to_owned(), "missing")],
@@ -154,7 +153,7 @@ fn output_follows_prometheus_text_format() {
         ("mesh_dataplane_packets_total{path=\"local\"}", 7.0),
         ("mesh_dns_questions_total{answer=\"kernel\"}", 7.0),
         ("mesh_dns_questions_total{answer=\"forwarded\"}", 5.0),
-        ("mesh_dns_task_limited{service=\"web\",task=\"t1\"}", 1.0),
+        ("mesh_limit_reached{resource=\"dns\",owner=\"task t1 of service web\"}", 1.0),
         ("mesh_raft_term", 4.0),
         ("swarm_manager_nodes{state=\"ready\"}", 2.0),
         ("mesh_cluster_tasks{state=\"running\"}", 3.0),

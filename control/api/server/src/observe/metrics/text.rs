@@ -7,8 +7,8 @@ use std::time::Duration;
 use mesh_core::object::TaskState;
 use mesh_dataplane::policy::{PolicyCount, Verdict};
 use mesh_dataplane::{Counters, MapUsage};
-use mesh_dns::limited::LimitedTask;
 use mesh_dns::stats::Stats;
+use mesh_process::limits::ReachedLimit;
 use mesh_raft::RaftRole;
 use mesh_traffic::{Counts, Edge};
 use prometheus_client::collector::Collector;
@@ -58,7 +58,7 @@ impl Collector for Metrics {
             write_edges(to, &self.edges)?;
         }
         write_dns(to, self.dataplane.as_ref().map(|(counters, _)| counters), self.dns.as_ref())?;
-        write_dns_limited(to, &self.dns_limited)?;
+        write_reached_limits(to, &self.reached_limits)?;
         if let Some(raft) = &self.raft {
             write_raft(to, raft)?;
         }
@@ -310,9 +310,6 @@ fn write_map_usage(to: &mut Families<'_>, usage: &MapUsage) -> fmt::Result {
     let entries = usage.flow_tables.iter().map(|table| (table.name, table.entries));
     let help = "Number of entries in each connection tracking table. A connection uses two entries.";
     to.each("mesh_dataplane_flow_entries", help, "table", ConstGauge::new, entries)?;
-    let blocked = usage.blocked_owners.iter().map(|(owner, entries)| (owner.as_str(), *entries));
-    let help = "Number of connection tracking entries of each task or client that is at its limit.";
-    to.each("mesh_dataplane_blocked_owner_entries", help, "owner", ConstGauge::new, blocked)?;
     let limits = usage.flow_tables.iter().map(|table| (table.name, table.limit));
     let help = "Maximum number of entries in each connection tracking table.";
     to.each("mesh_dataplane_flow_entries_limit", help, "table", ConstGauge::new, limits)
@@ -340,14 +337,13 @@ fn write_dns(to: &mut Families<'_>, counters: Option<&Counters>, dns: Option<&St
     to.one("mesh_dns_upstream_failures", help, &ConstCounter::new(dns.failed))
 }
 
-fn write_dns_limited(to: &mut Families<'_>, tasks: &[LimitedTask]) -> fmt::Result {
-    if tasks.is_empty() {
+fn write_reached_limits(to: &mut Families<'_>, limits: &[ReachedLimit]) -> fmt::Result {
+    if limits.is_empty() {
         return Ok(());
     }
-    let labels = tasks.iter().map(|it| [("service", it.service.as_str()), ("task", it.task.as_str())]);
-    let help =
-        "Whether the task has exceeded a DNS limit in the last five minutes. At most 16 tasks are listed.";
-    to.family("mesh_dns_task_limited", help, labels.map(|labels| (labels, ConstGauge::new(1_u64))))
+    let labels = limits.iter().map(|it| [("resource", it.resource.name), ("owner", it.owner.as_str())]);
+    let help = "Whether the client, task, user or node in `owner` has recently reached its limit of a shared resource.";
+    to.family("mesh_limit_reached", help, labels.map(|labels| (labels, ConstGauge::new(1_u64))))
 }
 
 fn write_raft(to: &mut Families<'_>, raft: &RaftMetrics) -> fmt::Result {

@@ -6,8 +6,8 @@ use mesh_core::id::{ClusterId, NodeId};
 use mesh_core::object::{NodeState, Service, TaskState};
 use mesh_core::store::Store;
 use mesh_dataplane::{Counters, MapUsage};
-use mesh_dns::limited::LimitedTask;
 use mesh_dns::stats::Stats;
+use mesh_process::limits::ReachedLimit;
 use mesh_raft::RaftStatus;
 use prometheus_client::metrics::histogram::Histogram;
 
@@ -23,8 +23,8 @@ pub struct Metrics {
     pub edges: Vec<(mesh_traffic::Edge, mesh_traffic::Counts)>,
     /// The DNS server's counters.
     pub dns: Option<Stats>,
-    /// The tasks that have recently exceeded a DNS limit.
-    pub dns_limited: Vec<LimitedTask>,
+    /// The owners that have recently reached their limit of a shared resource.
+    pub reached_limits: Vec<ReachedLimit>,
     /// The Raft metrics, if the node is a manager.
     pub raft: Option<RaftMetrics>,
     /// The cluster-wide metrics, if the node is a manager.
