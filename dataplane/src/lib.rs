@@ -32,7 +32,6 @@
 
 pub mod bpf;
 pub mod capture;
-mod clock;
 mod counters;
 mod dataplane;
 pub mod desired;
@@ -62,7 +61,6 @@ mod vips;
 pub use bpf::pins::{BpfMapError, FlowCapacity};
 pub use bpf::programs::LoadError;
 pub use bpf::xdp::{XdpMode, XdpStatus};
-pub use clock::monotonic_now;
 pub use counters::{Counters, Traffic};
 pub use dataplane::{Config, Dataplane};
 pub use devices::{DeviceError, open_encryption_device};
@@ -71,6 +69,8 @@ pub use error::{ApplyErrors, DataplaneError};
 pub use flow::{FlowCounters, FlowEvent, FlowKind, FlowPath, FlowRecord, FlowState, LiveFlow};
 pub use host::{HostError, check_kernel};
 pub use map_usage::{FlowTable, MapUsage};
+use mesh_process::clock;
+pub use mesh_process::clock::monotonic_now;
 pub use mtu::overlay_mtu;
 pub use paths::{PathFault, PathStatus, PathStatuses};
 pub use plan::{CapacityError, MapOperation};

@@ -35,6 +35,22 @@ pub struct EgressPolicy {
     maps: Mutex<Option<Maps>>,
 }
 
+/// The result of looking up a queried name in a policy's rules.
+#[derive(Debug, Clone, Copy)]
+pub struct CheckedName {
+    /// The network policy ID of the client's service, or 0 if the service has no `mesh.egress` label.
+    pub policy: u64,
+    /// The policy's default verdict, if no rule matches the name.
+    violation: Option<u32>,
+}
+
+impl CheckedName {
+    /// Returns whether the name itself must not be resolved.
+    pub fn is_denied(self) -> bool {
+        self.violation == Some(DENIED)
+    }
+}
+
 #[derive(Debug)]
 struct Maps {
     rules: LpmTrie<MapData, [u8; KEY_DATA_LEN], RuleEntry>,
@@ -129,32 +145,32 @@ impl EgressPolicy {
         action(maps.as_mut().ok_or(io::Error::from(io::ErrorKind::NotFound))?)
     }
 
-    /// Returns whether the service with the policy ID `policy` may resolve `name`. Policy 0 allows everything. Fails if
-    /// the maps cannot be read.
-    pub fn allows(&self, policy: u64, name: &Name) -> Result<bool, MapError> {
-        Ok(self.violation(policy, name)? != Some(DENIED))
-    }
-
-    /// Returns the part of `upstreams` through which the policy lets `name` be resolved, or `None` if the query must
-    /// not be forwarded. Fails if the maps cannot be read.
+    /// Checks a query for `name` against the policy with the ID `policy`. Policy 0 allows everything. Fails if the maps
+    /// cannot be read.
+    ///
+    /// Also returns the part of `upstreams` through which `name` may be resolved, or `None` if the query must not be
+    /// forwarded.
     pub(crate) fn restrict(
         &self,
         policy: u64,
         name: &Name,
         upstreams: Upstreams,
-    ) -> Result<Option<Upstreams>, MapError> {
-        if self.allows(policy, name)? {
-            return Ok(Some(upstreams));
+    ) -> Result<(CheckedName, Option<Upstreams>), MapError> {
+        let checked = CheckedName { policy, violation: self.violation(policy, name)? };
+        if !checked.is_denied() {
+            return Ok((checked, Some(upstreams)));
         }
-        Ok(upstreams.restricted(name, |longer| self.allows(policy, longer).unwrap_or(false)))
+        let allows = |longer: &Name| self.violation(policy, longer).is_ok_and(|found| found != Some(DENIED));
+        Ok((checked, upstreams.restricted(name, allows)))
     }
 
-    /// Increments the policy's violation counter if no rule matches any of `names`, which are the forms of one queried
-    /// name. Returns whether the query counts as denied.
-    pub(crate) fn count_violation(&self, policy: u64, names: &[Name]) -> bool {
-        // `None`, which stands for a match, is the minimum.
-        let verdicts = names.iter().map(|name| self.violation(policy, name).ok().flatten());
-        let Some(verdict) = verdicts.min().flatten() else { return false };
+    /// Increments the policy's violation counter if no rule matches the queried name or its `expansion` by a search
+    /// domain. Returns whether the query counts as denied.
+    pub(crate) fn count_violation(&self, checked: CheckedName, expansion: Option<&Name>) -> bool {
+        let CheckedName { policy, violation: Some(verdict) } = checked else { return false };
+        if expansion.is_some_and(|name| self.violation(policy, name).ok().flatten().is_none()) {
+            return false;
+        }
         let key = CounterKey { policy, scope: Scope::Domains as u32, verdict };
         // Count the violation. Ignore errors, because a full counter map must not change the DNS response.
         let _ = self.with_maps(|maps| {

@@ -4,6 +4,7 @@
 //! records instead of the upstream's response. It also cannot fail over between servers in the way that the `failover`
 //! module does.
 
+mod backoff;
 mod cache;
 mod failover;
 mod search;
@@ -22,6 +23,7 @@ use tokio::time::timeout;
 use crate::index::Upstreams;
 use crate::message::{Request, empty_answer};
 use crate::stats::{Counter, Counters};
+pub use backoff::Backoff;
 use cache::{Cache, SHORT_TTL, has_type};
 use failover::UnresponsiveServers;
 use upstream::UpstreamQuery;
@@ -89,8 +91,8 @@ impl Forwarder {
     }
 
     /// Queries the upstream servers. The answer is SERVFAIL if all servers fail. Only answers from the node's resolvers
-    /// (`upstreams.shared`) are cached.
-    pub async fn query(&self, request: &Request, upstreams: &Upstreams) -> UpstreamAnswer {
+    /// (`upstreams.shared`) are cached. They count against the share of `service`.
+    pub async fn query(&self, service: &str, request: &Request, upstreams: &Upstreams) -> UpstreamAnswer {
         self.counters.add(Counter::Forwarded);
         let query = upstream_query(request);
         let mut answer = UpstreamAnswer::failure();
@@ -104,7 +106,7 @@ impl Forwarder {
             // DNS messages and does not otherwise use their IDs.
             let server = upstreams.servers.iter().position(|server| Some(*server) == answer.from);
             answer.message.metadata.id = server.and_then(|index| index.try_into().ok()).unwrap_or(u16::MAX);
-            self.cache.insert(&query, upstreams, &answer.message, Instant::now());
+            self.cache.insert(service, &query, upstreams, &answer.message, Instant::now());
         }
         answer
     }

@@ -6,15 +6,14 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use aya::maps::{HashMap as BpfHashMap, Map, MapData, MapError};
 use mesh_abi::conntrack::SECOND;
 use mesh_abi::dns::DnsBudget;
 use mesh_abi::{Be32, map};
+use mesh_process::clock::monotonic_now;
 use mesh_process::limits::{ReachedLimit, Resource};
 use minicbor::{Decode, Encode};
-use nix::time::{ClockId, clock_gettime};
 
 use crate::egress_policy::open_read_only;
 use crate::table::{Client, NODE};
@@ -105,11 +104,4 @@ impl Rejections {
 
 fn is_recent(time: u64, now: u64) -> bool {
     time != 0 && now.saturating_sub(time) < REPORT_MINUTES * 60 * SECOND
-}
-
-/// Returns `CLOCK_MONOTONIC`, the clock of the eBPF programs, in nanoseconds.
-fn monotonic_now() -> u64 {
-    // The call cannot fail for this clock.
-    let time = clock_gettime(ClockId::CLOCK_MONOTONIC).map_or(Duration::ZERO, Duration::from);
-    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }

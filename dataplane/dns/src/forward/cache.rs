@@ -1,7 +1,13 @@
 //! Caches upstream answers in hickory-resolver's [`ResponseCache`], which expires and evicts entries and counts
 //! TTLs down. This module adds a memory limit and decides how long each answer is kept.
+//!
+//! hickory's cache cannot evict by owner. Each size class therefore has two caches. A service can fill a quarter of the
+//! first. Its further answers go to the second, where they compete only with those of other services over their share.
 
-use std::time::Instant;
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, HashMap};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
@@ -19,8 +25,8 @@ const NEGATIVE_TTL_MAX: u32 = 300;
 /// Time that a failure or an unreliable answer is cached, in seconds. RFC 9520 section 3.2 requires failures to be
 /// cached for at least one second.
 pub const SHORT_TTL: u32 = 1;
-/// The size classes of the cache, as (maximum entry size in bytes, maximum number of entries). They total about 8 MiB.
-/// An answer that fits no class is not cached.
+/// The size classes of the cache, as (maximum entry size in bytes, maximum number of entries). They total about 8 MiB
+/// for each of the two caches. An answer that fits no class is not cached.
 ///
 /// The classes bound memory use. hickory limits only the number of entries, and a task can make an upstream server send
 /// 64 KiB answers.
@@ -30,11 +36,46 @@ const STRING_OVERHEAD: usize = 48;
 
 /// The cached answers of one list of upstream servers.
 #[derive(Debug)]
-pub struct Cache([(usize, ResponseCache); SIZE_CLASSES.len()]);
+pub struct Cache([SizeClass; SIZE_CLASSES.len()]);
+
+#[derive(Debug)]
+struct SizeClass {
+    /// Maximum size of an entry, in bytes.
+    size_max: usize,
+    /// Maximum number of one service's entries in `within_share`.
+    share: u64,
+    within_share: ResponseCache,
+    over_share: ResponseCache,
+    /// The expiry times of each service's entries in `within_share`.
+    expiries: Mutex<HashMap<String, BinaryHeap<Reverse<Instant>>>>,
+}
+
+impl SizeClass {
+    /// Returns the cache for an entry of `service` that lasts until `expiry`, and charges the entry to the service.
+    fn charge(&self, service: &str, expiry: Instant, now: Instant) -> &ResponseCache {
+        let mut expiries = self.expiries.lock().unwrap_or_else(PoisonError::into_inner);
+        if !expiries.contains_key(service) {
+            expiries.retain(|_, held| held.iter().any(|Reverse(expiry)| *expiry > now));
+        }
+        let held = expiries.entry(service.to_owned()).or_default();
+        while held.peek().is_some_and(|Reverse(expiry)| *expiry <= now) {
+            held.pop();
+        }
+        if held.len() as u64 >= self.share {
+            return &self.over_share;
+        }
+        held.push(Reverse(expiry));
+        &self.within_share
+    }
+}
 
 impl Default for Cache {
     fn default() -> Self {
-        Self(SIZE_CLASSES.map(|(size, entries)| (size, ResponseCache::new(entries, TtlConfig::default()))))
+        Self(SIZE_CLASSES.map(|(size_max, entries)| {
+            let [within_share, over_share] =
+                [entries; 2].map(|it| ResponseCache::new(it, TtlConfig::default()));
+            SizeClass { size_max, share: entries / 4, within_share, over_share, expiries: Mutex::default() }
+        }))
     }
 }
 
@@ -42,15 +83,23 @@ impl Cache {
     /// Returns the cached answer, with its TTLs reduced by its age.
     pub fn get(&self, query: &UpstreamQuery, upstreams: &Upstreams, now: Instant) -> Option<Message> {
         let key = key(query, upstreams);
-        let mut answer = self.0.iter().find_map(|(_, cache)| cache.get(&key, now)?.ok())?;
+        let mut caches = self.0.iter().flat_map(|class| [&class.within_share, &class.over_share]);
+        let mut answer = caches.find_map(|cache| cache.get(&key, now)?.ok())?;
         // Remove the last record, which is not part of the real answer. `Cache::insert` appends this dummy record
         // because its TTL controls when the cache entry expires.
         answer.answers.pop();
         Some(answer)
     }
 
-    /// Caches an answer if its TTLs and its size allow that.
-    pub fn insert(&self, query: &UpstreamQuery, upstreams: &Upstreams, answer: &Message, now: Instant) {
+    /// Caches an answer to a query of `service`, if its TTLs and its size allow that.
+    pub fn insert(
+        &self,
+        service: &str,
+        query: &UpstreamQuery,
+        upstreams: &Upstreams,
+        answer: &Message,
+        now: Instant,
+    ) {
         let kind = query.query.query_type;
         let Some(seconds) = lifetime(answer, kind).filter(|seconds| *seconds > 0) else { return };
         // Store negative responses as positive entries too, because the negative entries of hickory's cache cannot hold
@@ -62,7 +111,8 @@ impl Cache {
         entry.answers.reserve_exact(1);
         entry.answers.push(Record::update0(Name::root(), seconds, kind));
         let size: usize = entry.all_sections().map(memory_size).sum();
-        if let Some((_, cache)) = self.0.iter().find(|(size_max, _)| size <= *size_max) {
+        if let Some(class) = self.0.iter().find(|class| size <= class.size_max) {
+            let cache = class.charge(service, now + Duration::from_secs(seconds.into()), now);
             cache.insert(key(query, upstreams), Ok(entry), now);
         }
     }

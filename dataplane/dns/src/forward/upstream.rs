@@ -23,7 +23,7 @@ use super::socket::ConnectedSockets;
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between UDP transmissions of a query. hickory sends a query up to three times. The interval is short enough
 /// that all three are sent before the upstream server is considered unresponsive.
-const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(400);
+pub const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(400);
 
 /// The parts of a client's query that are forwarded.
 #[derive(Debug, Clone)]

@@ -46,13 +46,15 @@ impl Resolver {
         }
         let (policy, name) = (client.egress_policy, &request.query.name);
         let upstreams = table.upstreams_for(&client, &request.key, request.query.query_type);
-        let Ok(Some(upstreams)) = self.egress.restrict(policy, name, upstreams) else { return denied() };
+        let Ok((checked, Some(upstreams))) = self.egress.restrict(policy, name, upstreams) else {
+            return denied();
+        };
         let cached = forwarder.cached(&request, &upstreams);
         let (answer, is_cached) = match cached {
             Some(answer) => (answer, true),
-            None => (forwarder.query(&request, &upstreams).await, false),
+            None => (forwarder.query(&client.service, &request, &upstreams).await, false),
         };
-        if answer.code() == ResponseCode::NXDomain && !self.egress.allows(policy, name).unwrap_or(false) {
+        if answer.code() == ResponseCode::NXDomain && checked.is_denied() {
             return denied();
         }
         let names = upstreams.answered_names(name, &answer.message);

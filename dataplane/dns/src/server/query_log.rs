@@ -1,5 +1,7 @@
 //! The query log behind `meshctl dns watch`. Responses are decoded and logged only while there is a subscriber.
 
+use std::collections::HashMap;
+use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -33,14 +35,14 @@ impl QueryLog {
         self.watchers.subscribe()
     }
 
-    /// Logs the encoded DNS response `answer` if there is a subscriber and the rate limit allows it. The closure `task`
-    /// returns the ID of the task that sent the query.
-    pub fn record_response(&self, answer: &[u8], task: impl FnOnce() -> String) {
+    /// Logs the encoded DNS response `answer` if there is a subscriber and the rate limit of `client` allows it. The
+    /// closure `task` returns the ID of the task that sent the query.
+    pub fn record_response(&self, client: IpAddr, answer: &[u8], task: impl FnOnce() -> String) {
         if self.watchers.receiver_count() == 0 {
             return;
         }
         let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(left_out) = window.take(Instant::now()) else { return };
+        let Some(left_out) = window.take(client, Instant::now()) else { return };
         drop(window);
         let Ok(message) = Message::from_vec(answer) else { return };
         let first_query = message.queries.first();
@@ -62,20 +64,26 @@ impl QueryLog {
 struct RateWindow {
     start: Option<Instant>,
     logged: u32,
+    per_client: HashMap<IpAddr, u32>,
     left_out: u64,
 }
 
 impl RateWindow {
     /// Counts one query against the rate limit. Returns `None` if the query must not be logged. Otherwise returns how
     /// many queries were skipped since the last logged query.
-    fn take(&mut self, now: Instant) -> Option<u64> {
+    ///
+    /// A client gets three quarters of the entries that the other clients leave.
+    fn take(&mut self, client: IpAddr, now: Instant) -> Option<u64> {
         if self.start.is_none_or(|start| now.duration_since(start) >= Duration::from_secs(1)) {
             (self.start, self.logged) = (Some(now), 0);
+            self.per_client.clear();
         }
-        if self.logged == ENTRIES_PER_SECOND_MAX {
+        let own = self.per_client.entry(client).or_default();
+        if *own >= 3 * (ENTRIES_PER_SECOND_MAX - self.logged) {
             self.left_out += 1;
             return None;
         }
+        *own += 1;
         self.logged += 1;
         Some(std::mem::take(&mut self.left_out))
     }
@@ -86,17 +94,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn query_log_skips_and_counts_queries_over_rate_limit() {
+    fn query_log_skips_and_counts_queries_over_share_of_client() {
         let (mut window, start) = (RateWindow::default(), Instant::now());
-        let mut logged = |millis| {
-            (0..ENTRIES_PER_SECOND_MAX + 7).filter_map(|_| window.take(start + millis)).collect::<Vec<_>>()
+        let mut logged = |client: u8, millis| {
+            let (client, now) = (IpAddr::from([198, 18, 0, client]), start + Duration::from_millis(millis));
+            (0..1000).filter_map(|_| window.take(client, now)).collect::<Vec<_>>()
         };
-        assert_eq!(logged(Duration::ZERO), vec![0; ENTRIES_PER_SECOND_MAX as usize]);
-        assert_eq!(logged(Duration::from_millis(999)), []);
-        let next = logged(Duration::from_secs(1));
-        assert_eq!(
-            (next.len(), next[0], next[1]),
-            (ENTRIES_PER_SECOND_MAX as usize, 7 + u64::from(ENTRIES_PER_SECOND_MAX) + 7, 0)
-        );
+        assert_eq!(logged(1, 0), vec![0; 375]);
+        assert_eq!(logged(1, 999), []);
+        let other = logged(2, 999);
+        assert_eq!((other.len(), other[0], other[1]), (94, 625 + 1000, 0));
+        let rest: usize = (3..20).map(|client| logged(client, 999).len()).sum();
+        assert_eq!(375 + 94 + rest, ENTRIES_PER_SECOND_MAX as usize);
+        assert_eq!(logged(1, 1000).len(), 375);
     }
 }

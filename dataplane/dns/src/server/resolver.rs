@@ -11,8 +11,8 @@ use mesh_abi::addressing::dns_client;
 use super::query_log::QueryLog;
 use crate::answer::authoritative;
 use crate::destinations::Destinations;
-use crate::egress_policy::EgressPolicy;
-use crate::forward::Forwarder;
+use crate::egress_policy::{CheckedName, EgressPolicy};
+use crate::forward::{Backoff, Forwarder};
 use crate::index::{Index, UnusableName, Upstreams};
 use crate::limited::{LimitedTask, Rejections};
 use crate::limiter::{Limiter, Limits, Permit};
@@ -38,6 +38,7 @@ pub struct Resolver {
     pub(super) egress: EgressPolicy,
     pub(super) destinations: Destinations,
     waiting: Limiter,
+    backoff: Backoff,
     connections: Limiter,
     rejections: Rejections,
     pub counters: Arc<Counters>,
@@ -61,14 +62,22 @@ pub enum Action {
 #[derive(Debug)]
 pub struct Pending {
     source: IpAddr,
-    /// The network policy ID of the client's service, or 0 if the service has no `mesh.egress` label.
-    egress_policy: u64,
+    checked: CheckedName,
     /// Name of the client's service.
     service: String,
     request: Box<Request>,
     upstreams: Upstreams,
     forwarder: Arc<Forwarder>,
     _permit: Permit,
+}
+
+/// Returns the address under which the limits count a query from `source`. A task has one source address for each of
+/// the two DNS server addresses, and both share the task's limits.
+fn owner(source: IpAddr) -> IpAddr {
+    match source {
+        IpAddr::V4(source) => IpAddr::V4(dns_client(source.into()).into()),
+        IpAddr::V6(_) => source,
+    }
 }
 
 impl Default for Resolver {
@@ -78,6 +87,7 @@ impl Default for Resolver {
             egress: EgressPolicy::default(),
             destinations: Destinations::default(),
             waiting: Limiter::new(FORWARD_LIMITS),
+            backoff: Backoff::default(),
             connections: Limiter::new(CONNECTION_LIMITS),
             rejections: Rejections::default(),
             counters: Arc::default(),
@@ -129,13 +139,9 @@ impl Resolver {
         self.table().map(|index| self.rejections.recent(index.clients())).unwrap_or_default()
     }
 
-    /// Acquires a permit for the task at `source`, or records the rejection. A task has one source address for each of
-    /// the two DNS server addresses, and both share the task's permits.
+    /// Acquires a permit for the task at `source`, or records the rejection.
     fn acquire(&self, limiter: &Limiter, source: IpAddr) -> Option<Permit> {
-        let client = match source {
-            IpAddr::V4(source) => IpAddr::V4(dns_client(source.into()).into()),
-            IpAddr::V6(_) => source,
-        };
+        let client = owner(source);
         let permit = limiter.try_acquire(client);
         if permit.is_none() {
             self.rejections.record(client);
@@ -162,7 +168,7 @@ impl Resolver {
             }
         };
         if let Action::Reply(response) = &action {
-            self.log.record_response(response, || self.task(source));
+            self.log.record_response(owner(source), response, || self.task(source));
         }
         action
     }
@@ -194,26 +200,26 @@ impl Resolver {
             // upstream, so forwarding could loop. REFUSED makes such a resolver try its next server.
             return reply(Counter::Refused, empty_answer(ResponseCode::Refused));
         }
-        let egress_policy = client.egress_policy;
         let upstreams = table.upstreams_for(client, &request.key, kind);
-        let upstreams = match self.egress.restrict(egress_policy, &request.query.name, upstreams) {
-            Ok(Some(upstreams)) => upstreams,
-            // Answer a denied query with NXDOMAIN instead of REFUSED. After REFUSED, many resolvers would not try their
-            // next search domain.
-            Ok(None) => {
-                self.egress.count_violation(egress_policy, std::slice::from_ref(&request.query.name));
-                self.destinations.record_failure(&client.service, &request.query.name);
-                return reply(Counter::Refused, empty_answer(ResponseCode::NXDomain));
-            }
-            Err(error) => {
-                tracing::warn!(%error, "cannot read the network policy rules");
-                return reply(Counter::Failed, empty_answer(ResponseCode::ServFail));
-            }
-        };
+        let (checked, upstreams) =
+            match self.egress.restrict(client.egress_policy, &request.query.name, upstreams) {
+                Ok((checked, Some(upstreams))) => (checked, upstreams),
+                // Answer a denied query with NXDOMAIN instead of REFUSED. After REFUSED, many resolvers would not try their
+                // next search domain.
+                Ok((checked, None)) => {
+                    self.egress.count_violation(checked, None);
+                    self.destinations.record_failure(&client.service, &request.query.name);
+                    return reply(Counter::Refused, empty_answer(ResponseCode::NXDomain));
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "cannot read the network policy rules");
+                    return reply(Counter::Failed, empty_answer(ResponseCode::ServFail));
+                }
+            };
         if let Some(answer) = forwarder.cached(&request, &upstreams) {
             return Action::Reply(self.respond(
                 &client.service,
-                egress_policy,
+                checked,
                 &request,
                 &upstreams,
                 &answer.message,
@@ -222,10 +228,14 @@ impl Resolver {
         let Some(permit) = self.acquire(&self.waiting, source) else {
             return reply(Counter::Limited, empty_answer(ResponseCode::ServFail));
         };
+        if !self.backoff.admit(owner(source), Instant::now()) {
+            self.rejections.record(owner(source));
+            return reply(Counter::Limited, empty_answer(ResponseCode::ServFail));
+        }
         let (request, forwarder) = (Box::new(request), Arc::clone(forwarder));
         Action::Forward(Pending {
             source,
-            egress_policy,
+            checked,
             service: client.service.clone(),
             request,
             upstreams,
@@ -236,15 +246,17 @@ impl Resolver {
 
     /// Queries the upstream servers and returns the encoded response.
     pub async fn forward(&self, pending: Pending) -> Vec<u8> {
-        let answer = pending.forwarder.query(&pending.request, &pending.upstreams).await;
+        let (client, sent_at) = (owner(pending.source), Instant::now());
+        let answer = pending.forwarder.query(&pending.service, &pending.request, &pending.upstreams).await;
+        self.backoff.finished(client, sent_at, Instant::now());
         let response = self.respond(
             &pending.service,
-            pending.egress_policy,
+            pending.checked,
             &pending.request,
             &pending.upstreams,
             &answer.message,
         );
-        self.log.record_response(&response, || self.task(pending.source));
+        self.log.record_response(client, &response, || self.task(pending.source));
         response
     }
 
@@ -254,19 +266,19 @@ impl Resolver {
     fn respond(
         &self,
         service: &str,
-        egress_policy: u64,
+        checked: CheckedName,
         request: &Request,
         upstreams: &Upstreams,
         answer: &Message,
     ) -> Vec<u8> {
         let names = upstreams.answered_names(&request.query.name, answer);
-        if let Err(error) = names.iter().try_for_each(|name| self.egress.record(egress_policy, name, answer))
+        if let Err(error) = names.iter().try_for_each(|name| self.egress.record(checked.policy, name, answer))
         {
             tracing::warn!(%error, "cannot record resolved addresses for network policy");
             self.counters.add(Counter::Failed);
             return request.respond(&empty_answer(ResponseCode::ServFail));
         }
-        if self.egress.count_violation(egress_policy, &names) {
+        if self.egress.count_violation(checked, names.get(1)) {
             self.destinations.record_failure(service, &request.query.name);
         } else {
             self.destinations.record(service, &request.query.name, answer);

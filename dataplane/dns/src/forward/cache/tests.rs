@@ -1,7 +1,6 @@
 //! Tests of the response cache with simulated time.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use hickory_proto::rr::rdata::{A, CNAME, SOA, TXT};
 
@@ -48,7 +47,7 @@ fn start() -> Instant {
 /// Returns for how many seconds the cache serves `answer`, or `None` if it is not cached at all.
 fn cached_seconds(answer: &Message) -> Option<u64> {
     let (cache, query, start) = (Cache::default(), question("a.example."), start());
-    cache.insert(&query, &upstreams(), answer, start);
+    cache.insert("web", &query, &upstreams(), answer, start);
     let get = |second: u64| cache.get(&query, &upstreams(), start + Duration::from_millis(second * 1000 + 1));
     assert_eq!(get(0)?, *answer);
     (1..=4000).find(|second| get(*second).is_none())
@@ -90,7 +89,13 @@ fn truncated(mut answer: Message) -> Message {
 #[test]
 fn cached_ttls_decrease_with_age() {
     let (cache, query, start) = (Cache::default(), question("a.example."), start());
-    cache.insert(&query, &upstreams(), &answer(ResponseCode::NoError, vec![address(30)], vec![]), start);
+    cache.insert(
+        "web",
+        &query,
+        &upstreams(),
+        &answer(ResponseCode::NoError, vec![address(30)], vec![]),
+        start,
+    );
     let found = cache.get(&query, &upstreams(), start + Duration::from_secs(12)).unwrap();
     assert_eq!(found.answers[0].ttl, 18);
 }
@@ -99,7 +104,7 @@ fn cached_ttls_decrease_with_age() {
 fn cache_key_includes_query_type_and_flags_but_not_letter_case() {
     let (cache, query, now) = (Cache::default(), question("a.example."), start());
     let found = answer(ResponseCode::NoError, vec![address(30)], vec![]);
-    cache.insert(&question("A.Example."), &upstreams(), &found, now);
+    cache.insert("web", &question("A.Example."), &upstreams(), &found, now);
     assert!(cache.get(&query, &upstreams(), now).is_some());
     for other in [
         UpstreamQuery { query: Query::query(name("a.example."), RecordType::AAAA), ..query },
@@ -120,12 +125,12 @@ fn cache_key_includes_query_type_and_flags_but_not_letter_case() {
 fn large_answers_are_evicted_when_cache_exceeds_memory_limit() {
     let (cache, now) = (Cache::default(), start());
     let small = answer(ResponseCode::NoError, vec![address(60)], vec![]);
-    cache.insert(&question("small."), &upstreams(), &small, now);
+    cache.insert("web", &question("small."), &upstreams(), &small, now);
     let text = Record::from_rdata(name("a.example."), 60, RData::TXT(TXT::new(vec!["x".repeat(255); 120])));
     let large = answer(ResponseCode::NoError, vec![address(60), text], vec![]);
     let queries: Vec<_> = (0..1000).map(|number| question(&format!("n{number}."))).collect();
     for query in &queries {
-        cache.insert(query, &upstreams(), &large, now);
+        cache.insert("web", query, &upstreams(), &large, now);
     }
     // The answers take 30 MB in total, so the cache must have evicted most of them. The assertion allows a wide range,
     // because the cache evicts in batches and may briefly exceed its size limit.
@@ -142,7 +147,7 @@ fn full_cache_makes_room_for_frequently_queried_name() {
     let look_up = |text: &str| {
         let hit = cache.get(&question(text), &upstreams(), now).is_some();
         if !hit {
-            cache.insert(&question(text), &upstreams(), &long_lived, now);
+            cache.insert("web", &question(text), &upstreams(), &long_lived, now);
         }
         hit
     };
@@ -158,4 +163,19 @@ fn full_cache_makes_room_for_frequently_queried_name() {
         }
     }
     assert!(hit, "entries with long TTLs must not keep a popular name out");
+}
+
+#[test]
+fn busy_service_does_not_evict_answers_of_other_services() {
+    let (cache, now) = (Cache::default(), start());
+    let found = answer(ResponseCode::NoError, vec![address(3600)], vec![]);
+    cache.insert("web", &question("quiet."), &upstreams(), &found, now);
+    for query in (0..5000).map(|number| question(&format!("n{number}."))) {
+        // The cache prefers names that are queried repeatedly.
+        for _ in 0..3 {
+            cache.get(&query, &upstreams(), now);
+        }
+        cache.insert("crawler", &query, &upstreams(), &found, now);
+    }
+    assert!(cache.get(&question("quiet."), &upstreams(), now).is_some());
 }

@@ -1,4 +1,4 @@
-//! The clock that meshd shares with the eBPF programs.
+//! The clock that meshd and its helpers share with the eBPF programs.
 
 /// Returns `CLOCK_MONOTONIC` in nanoseconds.
 pub fn monotonic_now() -> u64 {
