@@ -92,6 +92,7 @@ fn is_known_difference(line: &str, options: &str) -> bool {
         ("family", Some(38..)) | ("syscall", Some(303 | 310 | 311 | 329..=331 | 425..=427 | 450..=466)) => {
             true
         }
+        _ if line.contains("/pids.max") => !options.contains("pids"),
         _ => KNOWN_DIFFERENCES.iter().any(|prefix| line.starts_with(prefix)),
     }
 }

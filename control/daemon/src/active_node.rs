@@ -9,6 +9,7 @@ use mesh_agent::handle::{AgentHandle, Inbox, channel};
 use mesh_agent::image_fetcher::ImageFetcher;
 use mesh_agent::image_gc::{FetchedImages, ImageCollector};
 use mesh_agent::network::{Network, dns_socket, remove_dns_table, stop_dns_server};
+use mesh_agent::pressure::PressureMonitor;
 use mesh_agent::saved_state::{SavedState, SavedStateFile};
 use mesh_agent::session::{self, CloseReason, SessionSettings, SessionState};
 use mesh_agent::volume_reporter;
@@ -424,6 +425,10 @@ async fn start_agent(
     let (images, fetched) =
         (membership.runtime.config(config).images(), FetchedImages::new(&state.cluster()));
     let image_fetcher = ImageFetcher::new(Arc::clone(&images), fetched.clone(), image_channel.clone());
+    let (volumes, events) = (membership.runtime.config(config).volumes(), inbox.events());
+    let monitor =
+        PressureMonitor { runtime: Arc::clone(&runtime), images: Arc::clone(&images), volumes, events };
+    essential::spawn("pressure monitor", stop.clone().run_until_cancelled_owned(monitor.run()));
     let (node, policy, manager) = (membership.node, config.image_gc, image_channel);
     let collector = ImageCollector { node, policy, images, fetched, runtime: Arc::clone(&runtime), manager };
     essential::spawn("image garbage collector", stop.clone().run_until_cancelled_owned(collector.run()));

@@ -190,6 +190,11 @@ impl Agent {
                     entry.run.out_of_memory = entry.task.spec.resources.limits.memory_bytes > 0;
                 }
             }
+            Event::Evicted { task, error } => {
+                if let Some(entry) = self.tasks.get_mut(&task) {
+                    entry.run.eviction = Some(error);
+                }
+            }
             Event::Health { task, health, health_error } => {
                 if let Some(entry) = self.tasks.get_mut(&task).filter(|entry| entry.run.check().is_some()) {
                     entry.set_health(health, health_error);

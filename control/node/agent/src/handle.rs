@@ -30,6 +30,8 @@ pub enum Event {
         /// Error message of the failed health check, if any.
         health_error: Option<String>,
     },
+    /// A task is about to be killed because it fills the node's disk. `error` is the message for its status.
+    Evicted { task: TaskId, error: String },
     /// A task's image is still being downloaded.
     AwaitsImage { task: TaskId },
     /// The timeout for removing a stopping task from the load balancers of all nodes has expired.

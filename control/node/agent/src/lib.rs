@@ -80,6 +80,7 @@ mod network_renderer;
 pub mod node_description;
 pub mod node_network;
 pub mod outbox;
+pub mod pressure;
 pub mod reachability;
 pub mod resolver_config;
 #[cfg(any(test, feature = "testing"))]

@@ -153,6 +153,8 @@ pub struct TaskRun {
     pub stop_error: String,
     /// Whether the process was killed for exceeding its memory limit.
     pub out_of_memory: bool,
+    /// The error to report if the process was killed for filling the node's disk.
+    pub eviction: Option<String>,
     /// Desired state of the task's endpoints.
     pub endpoint_phase: EndpointPhase,
     /// Whether the agent has finished applying `endpoint_phase` to the node's network. For `Draining` and `Detached`, a
@@ -212,6 +214,7 @@ impl TaskRun {
             health_error: String::new(),
             stop_error: String::new(),
             out_of_memory: false,
+            eviction: None,
             endpoint_phase: EndpointPhase::Detached,
             settled: true,
             departure: DeparturePhase::None,
@@ -408,6 +411,9 @@ fn watch(run: &TaskRun) -> Step {
 
 /// Returns the final report for a process that exited by itself or was stopped for being unhealthy.
 fn ended(run: &TaskRun, code: i32) -> Step {
+    if let Some(error) = run.eviction.as_ref().filter(|_| code == KILLED) {
+        return report(TaskState::Failed, "started", error.clone());
+    }
     let unhealthy =
         (run.health == Health::Unhealthy).then(|| format!("unhealthy container ({})", run.health_error));
     let err = match (code, unhealthy) {

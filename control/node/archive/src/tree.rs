@@ -1,6 +1,7 @@
 //! Creates, measures and removes directory trees. A task can make a tree arbitrarily deep, so these functions limit
 //! their stack use and their number of open file descriptors.
 
+use std::collections::HashSet;
 use std::ffi::CStr;
 use std::fs;
 use std::io;
@@ -100,17 +101,40 @@ pub fn unescape_mount_point(field: &str) -> PathBuf {
 
 /// Returns the disk space that the files under `dir` occupy, in bytes. Entries that cannot be read are skipped.
 pub fn disk_usage(dir: &Path) -> u64 {
-    let (mut left, mut bytes) = (vec![dir.to_owned()], 0);
+    let mut bytes = 0;
+    walk(dir, |found| bytes += if found.is_dir() { 0 } else { found.blocks() * 512 });
+    bytes
+}
+
+/// The disk space and the inodes that deleting a directory tree would free.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Footprint {
+    pub bytes: u64,
+    pub inodes: u64,
+}
+
+/// Measures the tree under `dir`. Unlike [`disk_usage`], it counts directories, and counts hard links only once.
+pub fn footprint(dir: &Path) -> Footprint {
+    let (mut total, mut linked) = (Footprint::default(), HashSet::new());
+    walk(dir, |found| {
+        if found.is_dir() || found.nlink() == 1 || linked.insert(found.ino()) {
+            total.bytes += found.blocks() * 512;
+            total.inodes += 1;
+        }
+    });
+    total
+}
+
+/// Calls `visit` for each entry under `dir` that can be read.
+fn walk(dir: &Path, mut visit: impl FnMut(&fs::Metadata)) {
+    let mut left = vec![dir.to_owned()];
     while let Some(dir) = left.pop() {
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-            match entry.metadata() {
-                Ok(found) if found.is_dir() => left.push(entry.path()),
-                Ok(found) => bytes += found.blocks() * 512,
-                Err(_) => {}
-            }
+            let Ok(found) = entry.metadata() else { continue };
+            left.extend(found.is_dir().then(|| entry.path()));
+            visit(&found);
         }
     }
-    bytes
 }
 
 #[cfg(test)]
@@ -135,5 +159,14 @@ mod tests {
         assert_eq!(disk_usage(&tree), disk_usage(&outside));
         remove(&tree).expect("removed");
         assert!(!tree.exists() && outside.join("file").exists());
+    }
+
+    #[test]
+    fn footprint_counts_hard_links_once() {
+        let dir = tempfile::tempdir_in("/dev/shm").expect("directory");
+        fs::create_dir(dir.path().join("inner")).expect("directory");
+        fs::write(dir.path().join("file"), vec![1; 1 << 16]).expect("file");
+        fs::hard_link(dir.path().join("file"), dir.path().join("inner/link")).expect("link");
+        assert_eq!(footprint(dir.path()), Footprint { bytes: 1 << 16, inodes: 2 });
     }
 }

@@ -32,6 +32,7 @@ mod task_dir;
 mod volumes;
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -275,6 +276,22 @@ impl Runtime for DockerRuntime {
         let entry = self.inner.tasks.running(*task)?;
         let pid = entry.record.process.pid;
         usage::read(&entry.record.prepared.netns, move || TaskCgroup::of_process(pid)).await
+    }
+
+    async fn writable_layer(&self, task: &TaskId) -> Option<PathBuf> {
+        // Read the container's mount table, because the engine reports no directory with the containerd image store.
+        let pid = self.inner.tasks.running(*task).ok()?.record.process.pid;
+        let mounts = tokio::fs::read(format!("/proc/{pid}/mountinfo")).await.ok()?;
+        let mounts = String::from_utf8_lossy(&mounts);
+        let root = mounts.lines().find(|line| line.split(' ').nth(4) == Some("/"))?;
+        let upper =
+            root.rsplit(' ').next()?.split(',').find_map(|option| option.strip_prefix("upperdir="))?;
+        let upper = mesh_archive::tree::unescape_mount_point(upper);
+        if upper.is_absolute() {
+            return Some(upper);
+        }
+        // The `overlay2` driver uses relative paths for an image with many layers.
+        Some(self.inner.engine.settings().await.ok()?.root_dir.join("overlay2").join(upper))
     }
 
     async fn stat(&self, task: &TaskId, path: &str) -> Result<FileInfo, RuntimeError> {

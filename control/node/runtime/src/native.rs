@@ -247,6 +247,10 @@ impl Runtime for NativeRuntime {
         usage::read(&entry.record.prepared.netns, move || Ok(cgroup)).await
     }
 
+    async fn writable_layer(&self, task: &TaskId) -> Option<PathBuf> {
+        Some(self.inner.tasks.get(*task).ok()?.record.overlay.join("upper"))
+    }
+
     async fn exec(&self, task: &TaskId, command: &ExecCommand) -> Result<ExecSession, RuntimeError> {
         exec::start(&self.inner.exe, &self.running_dir(*task)?, command).await
     }

@@ -1,5 +1,6 @@
 //! The interface that the native runtime and the Docker runtime implement.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -76,6 +77,12 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Returns the current resource usage of a running task.
     async fn usage(&self, task: &TaskId) -> Result<Usage, RuntimeError>;
+
+    /// Returns the directory that holds the files which a task has written outside its mounts. Returns `None` if the
+    /// task does not exist, or if the Docker Engine does not use overlayfs.
+    async fn writable_layer(&self, _task: &TaskId) -> Option<PathBuf> {
+        None
+    }
 
     /// Starts a command in a running task.
     async fn exec(&self, task: &TaskId, command: &ExecCommand) -> Result<ExecSession, RuntimeError>;

@@ -249,6 +249,23 @@ pub fn signal_number(text: &str) -> Option<i32> {
     format!("SIG{name}").parse::<Signal>().ok().map(|signal| signal as i32)
 }
 
+/// Returns the kernel's limit on the number of processes and threads, or `None` if it cannot be read.
+pub(crate) fn kernel_pids_limit() -> Option<u64> {
+    let number = |path: &str| std::fs::read_to_string(path).ok()?.trim().parse::<u64>().ok();
+    ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"].into_iter().filter_map(number).min()
+}
+
+/// Returns the process limit of a task that sets none. It is half of the kernel's limit, so that a fork bomb leaves
+/// process IDs for the other tasks.
+pub fn default_pids_limit() -> Option<u64> {
+    kernel_pids_limit().map(|limit| limit / 2)
+}
+
+/// Returns the maximum number of processes and threads of a task with these `resources`.
+pub(crate) fn pids_limit(resources: &Resources) -> Option<u64> {
+    Some(resources.pids_limit).filter(|limit| *limit > 0).or_else(default_pids_limit)
+}
+
 /// Returns a task's default `core` ulimit. It disables core dumps, which could write secrets to the node's disk.
 ///
 /// The limit is 1 byte, because 0 does not stop a dump to a pipe (core(5)). It is 0 only if meshd's own hard limit is 0

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use async_trait::async_trait;
+pub use mesh_archive::tree::{Footprint, footprint};
 use mesh_core::object::Stamp;
 use mesh_core::spec::Labels;
 use mesh_core::time::Timestamp;

@@ -15,7 +15,7 @@ pub struct ResourceFlags {
     /// Limit the memory per task, in bytes or with a unit, such as 64m
     #[arg(long, value_name = "BYTES", value_parser = units::memory)]
     limit_memory: Option<i64>,
-    /// Limit the number of processes per task (0 = unlimited)
+    /// Limit the number of processes per task (0 = half of the node's limit)
     #[arg(long, value_name = "NUMBER")]
     limit_pids: Option<i64>,
     /// Reserve a number of CPUs per task, such as 0.5

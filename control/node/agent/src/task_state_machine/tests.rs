@@ -54,6 +54,15 @@ fn oom_kill_is_reported_in_task_error() {
 }
 
 #[test]
+fn evicted_task_fails_only_after_its_process_has_exited() {
+    let evicted =
+        TaskRun { eviction: Some("evicted".to_owned()), ..live(TaskState::Running, Wanted::Running) };
+    assert_eq!(next(&evicted), Step::Wait);
+    let killed = TaskRun { process: Process::Exited { code: KILLED }, ..evicted };
+    assert_eq!(next(&killed), report(TaskState::Failed, "started", "evicted".to_owned()));
+}
+
+#[test]
 fn next_step_of_task_depends_on_its_health_status() {
     use TaskState::{Failed, Running, Starting};
     let run = |state, health| with_health(state, health, Wanted::Running);

@@ -18,7 +18,7 @@ use super::config::{DockerConfig, LABEL_OWNER};
 use super::gate;
 use super::images::ResolvedImage;
 use crate::native::mounts::is_api;
-use crate::task::{TaskLaunch, default_core_limit};
+use crate::task::{TaskLaunch, default_core_limit, pids_limit};
 
 /// A read-only bind mount of a node's file or directory into the container.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -106,7 +106,7 @@ fn host_config(launch: &TaskLaunch, bindings: Vec<Binding>, config: &DockerConfi
         restart_policy: Some(no),
         memory: limit(launch.resources.limits.memory_bytes),
         nano_cpus: limit(launch.resources.limits.nano_cpus),
-        pids_limit: limit(launch.resources.pids_limit),
+        pids_limit: pids_limit(&launch.resources).map(signed),
         readonly_rootfs: Some(launch.read_only),
         mounts: Some(own.chain(bindings.into_iter().map(bind_mount)).collect()),
         binds: some(&binds),

@@ -8,7 +8,7 @@ use std::fs;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bollard::errors::Error as BollardError;
 use bollard::models::{ContainerCreateBody, ContainerState, ImageInspect};
@@ -30,6 +30,8 @@ const TIMEOUT: u64 = 60;
 const ARCHIVE_TIMEOUT: Duration = Duration::from_hours(1);
 /// Timeout for creating a container, which includes copying image contents into new volumes.
 const CREATE_TIMEOUT: Duration = Duration::from_mins(10);
+/// Time for which the engine's [`Settings`] are cached. They change only when the engine restarts.
+const SETTINGS_LIFETIME: Duration = Duration::from_secs(10);
 /// The HTTP status that this client puts into its error when the Docker Engine does not respond.
 const UNAVAILABLE: u16 = 503;
 /// Error texts that mean that the engine's host has run out of a resource or has an I/O error.
@@ -63,6 +65,15 @@ pub struct OwnContainer {
     pub task: TaskId,
 }
 
+/// The parts of the engine's configuration that the runtime depends on.
+#[derive(Debug, Clone)]
+pub struct Settings {
+    /// Name of the default log driver.
+    pub log_driver: String,
+    /// Directory of the engine's images, containers and volumes.
+    pub root_dir: PathBuf,
+}
+
 /// A client for one Docker Engine. Clones share the connection.
 #[derive(Debug, Clone)]
 pub struct Engine {
@@ -70,12 +81,18 @@ pub struct Engine {
     /// Value of the [`LABEL_OWNER`] label on this node's containers.
     owner: String,
     client: Arc<Mutex<Option<Docker>>>,
+    settings: Arc<Mutex<Option<(Instant, Settings)>>>,
 }
 
 impl Engine {
     /// Creates a client without connecting. The first request connects.
     pub fn new(config: &DockerConfig) -> Self {
-        Self { socket: config.socket.clone(), owner: config.owner(), client: Arc::default() }
+        Self {
+            socket: config.socket.clone(),
+            owner: config.owner(),
+            client: Arc::default(),
+            settings: Arc::default(),
+        }
     }
 
     /// Returns the path of the engine's socket.
@@ -150,6 +167,21 @@ impl Engine {
             "request to the Docker Engine at {socket} failed: {cause}; check that dockerd is running"
         );
         RuntimeError::Engine { status: UNAVAILABLE, reason, origin: Origin::Node }
+    }
+
+    /// Returns the engine's settings. They are cached, because the engine runs several programs for each `info` request.
+    pub async fn settings(&self) -> Result<Settings, RuntimeError> {
+        let cached = locked(&self.settings).clone();
+        if let Some((_, settings)) = cached.filter(|(read_at, _)| read_at.elapsed() < SETTINGS_LIFETIME) {
+            return Ok(settings);
+        }
+        let info = self.call(async |docker| docker.info().await).await?;
+        let settings = Settings {
+            log_driver: info.logging_driver.unwrap_or_default(),
+            root_dir: info.docker_root_dir.unwrap_or_default().into(),
+        };
+        *locked(&self.settings) = Some((Instant::now(), settings.clone()));
+        Ok(settings)
     }
 
     /// Creates a container and returns its ID.

@@ -181,8 +181,7 @@ impl Images for DockerImages {
     }
 
     async fn directory(&self) -> Result<PathBuf, RuntimeError> {
-        let info = self.engine.call(async |docker| docker.info().await).await?;
-        Ok(info.docker_root_dir.unwrap_or_default().into())
+        Ok(self.engine.settings().await?.root_dir)
     }
 
     async fn inspect(&self, name: &str) -> Result<Details, RuntimeError> {

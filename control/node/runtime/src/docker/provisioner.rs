@@ -133,8 +133,7 @@ impl Inner {
         let own = launch.options.log_driver.clone();
         let (mut name, options) = own.map(|driver| (driver.name, driver.options)).unwrap_or_default();
         if name.is_empty() {
-            let info = self.engine.call(async |docker| docker.info().await).await?;
-            name = info.logging_driver.unwrap_or_default();
+            name = self.engine.settings().await?.log_driver;
         }
         Ok(LogDriver { name, options })
     }
@@ -183,6 +182,9 @@ impl Inner {
         let kept = timeout(SAVE_LOG_TIMEOUT, keeping).await.map_err(|_| "timed out".to_owned());
         if let Err(reason) = kept.and_then(|kept| kept.map_err(|error| error.to_string())) {
             tracing::warn!(%task, reason, "failed to save the log of a removed task");
+        }
+        if let Ok(entry) = self.tasks.get(task) {
+            self.logs.set_owner(&entry.record.launch);
         }
     }
 }

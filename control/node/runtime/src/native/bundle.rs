@@ -26,6 +26,7 @@ use super::cgroup::{CPU_PERIOD_US, cpu_quota_us};
 use super::mounts::{TaskSource, is_system_path};
 use super::task_dir::TaskRecord;
 use crate::error::RuntimeError;
+use crate::task::pids_limit;
 
 /// Paths that Docker masks in addition to those in [`get_default_maskedpaths`].
 const MASKED_PATHS: [&str; 2] = ["/proc/interrupts", "/sys/devices/virtual/powercap"];
@@ -160,8 +161,8 @@ fn resources(
         }
         resources.set_memory(Some(memory.build()?));
     }
-    if wanted.pids_limit > 0 {
-        resources.set_pids(Some(LinuxPidsBuilder::default().limit(signed(wanted.pids_limit)).build()?));
+    if let Some(limit) = pids_limit(wanted) {
+        resources.set_pids(Some(LinuxPidsBuilder::default().limit(signed(limit)).build()?));
     }
     Ok(resources)
 }

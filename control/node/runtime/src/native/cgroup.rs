@@ -17,6 +17,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use serde::{Deserialize, Serialize};
 
 use crate::error::RuntimeError;
+use crate::task::kernel_pids_limit;
 
 /// Name of the child cgroup that the OCI runtime manages.
 pub const CONTAINER: &str = "container";
@@ -157,11 +158,8 @@ impl Cgroups {
     /// Limits all tasks together to seven eighths of the kernel's process limit. This reserves PIDs for meshd and the
     /// rest of the node, even if tasks have no limit of their own.
     fn limit_all_pids(&self) {
-        let number = |path: &str| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok();
-        let most =
-            ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"].into_iter().filter_map(number);
         let mount = self.hierarchies.legacy_mount("pids").unwrap_or(&self.hierarchies.unified);
-        if let Some(most) = most.min() {
+        if let Some(most) = kernel_pids_limit() {
             // Ignore errors, because `pids.max` does not exist if the kernel lacks the pids controller.
             let _not_there = fs::write(mount.join(&self.prefix).join("pids.max"), (most / 8 * 7).to_string());
         }

@@ -1,7 +1,9 @@
 //! The log directories of a node's tasks.
 //!
-//! Logs outlive their tasks, so that users can see why a task failed. The oldest logs are removed first.
+//! Logs outlive their tasks, so that users can see why a task failed. A service with more than its share of
+//! them loses its own logs first.
 
+use std::collections::HashMap;
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -12,6 +14,7 @@ use mesh_core::spec::LogDriver;
 
 use crate::error::RuntimeError;
 use crate::files::{create_private_dir, remove_dir_all};
+use crate::task::TaskLaunch;
 
 /// Default maximum size in bytes of each of a task's two log files.
 pub const PART_BYTES_MAX: u64 = 4 << 20;
@@ -21,6 +24,9 @@ const RETAINED_BYTES_MAX: u64 = 256 << 20;
 
 /// Maximum number of logs that are kept after their tasks were removed.
 const RETAINED_LOGS_MAX: usize = 200;
+
+/// Name of the file in a log directory that holds the name of the task's service.
+const OWNER_FILE: &str = "service";
 
 /// Largest log file size, in bytes, that a task can request through its log driver options.
 const PART_BYTES_REQUESTED_MAX: u64 = 64 << 20;
@@ -99,8 +105,18 @@ impl LogStore {
         Ok(directory)
     }
 
-    /// Deletes the logs of tasks that no longer exist, oldest first. Stops when the remaining logs of such tasks are
-    /// within `RETAINED_LOGS_MAX` and `RETAINED_BYTES_MAX`.
+    /// Records the service of a task's log, if the log exists.
+    pub fn set_owner(&self, launch: &TaskLaunch) {
+        if launch.standalone.is_none()
+            && let Some(service) = launch.container_labels().get("com.docker.swarm.service.name")
+        {
+            // Ignore errors. A log without the file counts towards the share of the standalone containers.
+            let _ = fs::write(self.of(launch.id).join(OWNER_FILE), service);
+        }
+    }
+
+    /// Deletes logs of tasks that no longer exist, until the remaining logs of such tasks are within
+    /// `RETAINED_LOGS_MAX` and `RETAINED_BYTES_MAX`.
     pub fn prune(&self, exists: impl Fn(TaskId) -> bool) -> Result<(), RuntimeError> {
         let entries = fs::read_dir(&self.0).map_err(RuntimeError::io("list", &self.0))?;
         let ended = entries.flatten().filter(|entry| {
@@ -108,20 +124,38 @@ impl LogStore {
             !task.is_some_and(&exists)
         });
         let mut kept: Vec<_> = ended.filter_map(|entry| RetainedLog::inspect(&entry.path()).ok()).collect();
-        kept.sort_unstable_by_key(|log| std::cmp::Reverse(log.changed));
-        let mut bytes = 0u64;
-        for (index, log) in kept.iter().enumerate() {
-            bytes = bytes.saturating_add(log.bytes);
-            if index >= RETAINED_LOGS_MAX || bytes > RETAINED_BYTES_MAX {
-                remove_dir_all(&log.path)?;
-            }
+        kept.sort_unstable_by_key(|log| log.changed);
+        while let Some(index) = next_to_delete(&kept) {
+            remove_dir_all(&kept.remove(index).path)?;
         }
         Ok(())
     }
 }
 
+/// Returns the index of the log to delete, or `None` if `logs` are within the limits. `logs` are sorted oldest first.
+///
+/// The service that holds the most loses its oldest log, if it has several and holds over a quarter of the exceeded
+/// limit. Otherwise the oldest of all logs is deleted, so that the logs of removed services do not stay forever.
+fn next_to_delete(logs: &[RetainedLog]) -> Option<usize> {
+    let is_too_large = logs.iter().map(|log| log.bytes).sum::<u64>() > RETAINED_BYTES_MAX;
+    if !is_too_large && logs.len() <= RETAINED_LOGS_MAX {
+        return None;
+    }
+    let share = if is_too_large { RETAINED_BYTES_MAX } else { RETAINED_LOGS_MAX as u64 } / 4;
+    let mut services = HashMap::<&str, (u64, Vec<usize>)>::new();
+    for (index, log) in logs.iter().enumerate() {
+        let (held, indices) = services.entry(&log.service).or_default();
+        *held += if is_too_large { log.bytes } else { 1 };
+        indices.push(index);
+    }
+    let largest = services.into_values().filter(|(held, indices)| *held > share && indices.len() > 1).max();
+    Some(largest.map_or(0, |(_, indices)| indices[0]))
+}
+
 struct RetainedLog {
     path: PathBuf,
+    /// Name of the task's service. It is empty for a standalone container.
+    service: String,
     /// Last modification time, as seconds and nanoseconds since the Unix epoch.
     changed: (i64, i64),
     bytes: u64,
@@ -130,7 +164,9 @@ struct RetainedLog {
 impl RetainedLog {
     fn inspect(path: &Path) -> io::Result<Self> {
         let own = fs::metadata(path)?;
-        let mut log = Self { path: path.to_owned(), changed: (own.mtime(), own.mtime_nsec()), bytes: 0 };
+        let service = fs::read_to_string(path.join(OWNER_FILE)).unwrap_or_default();
+        let mut log =
+            Self { path: path.to_owned(), service, changed: (own.mtime(), own.mtime_nsec()), bytes: 0 };
         for part in fs::read_dir(path)? {
             let part = part?.metadata()?;
             log.changed = log.changed.max((part.mtime(), part.mtime_nsec()));
@@ -183,5 +219,26 @@ mod tests {
         let there: Vec<bool> = tasks.iter().map(|task| logs.of(*task).exists()).collect();
         assert_eq!(there.iter().filter(|there| !**there).count(), 1);
         assert!(!there[RETAINED_LOGS_MAX], "the oldest log of a removed task is pruned");
+    }
+
+    #[test]
+    fn crash_looping_service_displaces_only_its_own_logs() {
+        let next = |services: &[(&str, usize, u64)]| {
+            let logs = services.iter().flat_map(|&(service, count, bytes)| {
+                let log = move |_| RetainedLog {
+                    path: PathBuf::new(),
+                    service: service.into(),
+                    changed: (0, 0),
+                    bytes,
+                };
+                (0..count).map(log)
+            });
+            next_to_delete(&logs.collect::<Vec<_>>())
+        };
+        assert_eq!(next(&[("db", 3, 1), ("looping", 197, 1)]), None);
+        assert_eq!(next(&[("db", 3, 1), ("looping", 198, 1)]), Some(3));
+        assert_eq!(next(&[("db", 60, 1), ("verbose", 32, 8 << 20)]), Some(60));
+        let even = [("a", 1, 1), ("b", 50, 1), ("c", 50, 1), ("d", 50, 1), ("e", 50, 1)];
+        assert_eq!(next(&even), Some(0), "no service is over its share");
     }
 }

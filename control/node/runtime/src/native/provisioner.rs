@@ -172,6 +172,7 @@ impl Provisioner {
             overlay,
             logs: self.logs.create(launch.id)?,
         };
+        self.logs.set_owner(launch);
         dir.write_record(&record)?;
         Ok(record)
     }

@@ -9,6 +9,7 @@ use mesh_runtime::Runtime;
 use mesh_runtime::copy::{CopyFailure, CopyTarget};
 use mesh_runtime::error::{Origin, RuntimeError};
 use mesh_runtime::images::transfer::{Receiver, channel};
+use mesh_runtime::task::default_pids_limit;
 use tar::{Archive, Builder, Header};
 
 use crate::engine::shared;
@@ -48,6 +49,8 @@ async fn runtime_can_copy_files_and_report_processes_and_resource_usage() {
     };
     tokio::join!(sending, runtime.copy_to(&launch.id, &target, receiver)).1.expect("put");
     assert_eq!(fs::read_to_string(inside(pid, "/etc/note")).expect("file"), "kept");
+    let layer = runtime.writable_layer(&launch.id).await.expect("the engine uses overlayfs");
+    assert_eq!(fs::read_to_string(layer.join("etc/note")).expect("file in the layer"), "kept");
     let (found, copied) = runtime.copy_from(&launch.id, "/etc/note").await.expect("get");
     assert_eq!((found.name.as_str(), found.size, found.mode), ("note", 4, 0o100_640));
     assert_eq!(text(copied).await, "kept");
@@ -60,6 +63,7 @@ async fn runtime_can_copy_files_and_report_processes_and_resource_usage() {
     assert_eq!((&table.titles[..], table.rows.len()), (&["PID".to_owned(), "COMMAND".to_owned()][..], 1));
     let usage = runtime.usage(&launch.id).await.expect("usage");
     assert!(usage.memory.bytes > 0 && usage.pids.current > 0, "{usage:?}");
+    assert_eq!(usage.pids.limit, Some(default_pids_limit().expect("the kernel's limit")));
     assert!(usage.cpu.total > Duration::ZERO && usage.cpu.total < usage.cpu.node, "{usage:?}");
     runtime.remove(&launch.id).await.expect("remove");
     assert_eq!(node.leftovers(), Vec::<String>::new());

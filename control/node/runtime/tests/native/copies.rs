@@ -119,7 +119,8 @@ fn resource_usage_is_reported_for_task_without_limits() {
         let after = runtime.usage(&launch.id).await.expect("usage");
         assert!(after.cpu.total > before.cpu.total && after.cpu.node > before.cpu.node, "{after:?}");
         assert!(after.memory.bytes > 0 && after.memory.limit > after.memory.bytes, "{:?}", after.memory);
-        assert!(after.pids.current > 0 && after.pids.limit.is_none(), "{:?}", after.pids);
+        assert!(after.pids.current > 0 && after.pids.limit.is_some(), "{:?}", after.pids);
+        assert_eq!(after.pids.limit, mesh_runtime::task::default_pids_limit());
         let processes = runtime.processes(&launch.id, "-o pid,args").await.expect("processes");
         assert_eq!(processes.rows[0][0], pid.to_string());
         runtime.remove(&launch.id).await.expect("remove");
