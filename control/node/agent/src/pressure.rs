@@ -113,7 +113,7 @@ impl PressureMonitor {
                 WRITABLE_LAYER.reached(owner(launch));
             }
             Err(error) => {
-                tracing::warn!(task = launch.name, %error, "cannot evict a task that fills the disk")
+                tracing::warn!(task = launch.name, %error, "cannot evict a task that fills the disk");
             }
         }
     }
@@ -183,7 +183,7 @@ async fn deleted(path: PathBuf) {
     }
 }
 
-/// Returns the number of threads on the node (proc_loadavg(5)).
+/// Returns the number of threads on the node.
 fn thread_count() -> Option<u64> {
     fs::read_to_string("/proc/loadavg").ok()?.split_once('/')?.1.split(' ').next()?.parse().ok()
 }
