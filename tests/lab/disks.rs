@@ -44,11 +44,11 @@ fn disk_size() -> u64 {
 }
 
 /// Separate loop-mounted file systems for the managers' data directories.
-struct Disks<'a>(&'a Lab);
+pub struct Disks<'a>(&'a Lab);
 
 impl<'a> Disks<'a> {
-    /// Moves the data directory of each of the first `managers` nodes to a new ext4 file system.
-    fn mount(lab: &'a Lab, managers: u8) -> Self {
+    /// Moves the data directory of each of the first `managers` nodes to a new ext4 file system of `bytes`.
+    pub fn mount(lab: &'a Lab, managers: u8, bytes: u64) -> Self {
         let disks = Self(lab);
         for manager in 1..=managers {
             let (directory, name) = (lab.disk(manager), node_name(manager).to_string());
@@ -56,7 +56,7 @@ impl<'a> Disks<'a> {
             // Keep the disk image in memory. If all images were on one real disk, one manager's writes would delay the
             // other managers.
             let image = Path::new("/dev/shm").join(format!("{}-{name}.img", lab.name()));
-            std::fs::File::create(&image).unwrap().set_len(disk_size()).unwrap();
+            std::fs::File::create(&image).unwrap().set_len(bytes).unwrap();
             run("mkfs.ext4", &["-q", "-m", "0", path(&image)]);
             lab.fault(&["term", &name]);
             std::fs::rename(&directory, &aside).unwrap();
@@ -125,7 +125,7 @@ fn path(path: &Path) -> &str {
 }
 
 #[track_caller]
-fn run(program: &str, arguments: &[&str]) {
+pub fn run(program: &str, arguments: &[&str]) {
     let ran = Command::new(program).args(arguments).output().unwrap();
     assert!(ran.status.success(), "{program} {arguments:?}: {ran:?}");
 }
@@ -144,7 +144,7 @@ struct Trial<'a> {
 
 impl<'a> Trial<'a> {
     fn new(lab: &'a Lab, managers: u8) -> Self {
-        let disks = Disks::mount(lab, managers);
+        let disks = Disks::mount(lab, managers, disk_size());
         let create =
             ["service", "create", "--name", "web", "--mode", "global", "-p", "8080:80", "mesh/whoami:1"];
         lab.ctl(&create).ok();

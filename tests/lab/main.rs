@@ -23,6 +23,7 @@ mod crash;
 mod dashboard;
 mod demo;
 mod discovery;
+mod disk_budgets;
 mod disks;
 mod dns_budgets;
 mod dns_client;
