@@ -5,7 +5,9 @@
 
 mod disk;
 
+use std::collections::HashMap;
 use std::fs;
+use std::mem::replace;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -73,7 +75,7 @@ impl PressureMonitor {
     }
 
     async fn keep_evicting(&self, directory: &Path) {
-        let mut measured: Option<(Instant, Disk)> = None;
+        let (mut measured, mut sizes) = (None::<(Instant, Disk)>, HashMap::new());
         loop {
             sleep(CHECK_INTERVAL).await;
             let Some(disk) = nearly_full(directory).await else {
@@ -84,7 +86,13 @@ impl PressureMonitor {
                 continue;
             }
             let mut layers = self.layers(directory).await;
-            layers.retain(|(task, _)| matches!(task.state, RunState::Running { .. }));
+            let earlier =
+                replace(&mut sizes, layers.iter().map(|(task, layer)| (task.launch.id, *layer)).collect());
+            layers.retain(|(task, layer)| {
+                let before = earlier.get(&task.launch.id).copied().unwrap_or_default();
+                matches!(task.state, RunState::Running { .. })
+                    && disk.is_filled_by(*layer, measured.map(|(_, then)| (then, before)))
+            });
             measured = Some((Instant::now(), disk));
             // Read the free space again, because it may have been freed during the measurement.
             let Some(disk) = nearly_full(directory).await else { continue };

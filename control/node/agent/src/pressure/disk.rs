@@ -10,6 +10,8 @@ const FREE_MIN: u64 = 100;
 /// Share of a disk, in thousandths, that a writable layer can always keep. Without this floor, every task would exceed
 /// its share once a volume has filled the disk.
 const GUARANTEED: u64 = 100;
+/// Share of a disk, in thousandths, above which a layer counts as the cause of a full disk even if it does not grow.
+const DOMINANT: u64 = 500;
 /// Share of a disk, in thousandths, below which a tree is too small to be named as a cause.
 const REPORTED_MIN: u64 = 10;
 
@@ -28,6 +30,11 @@ impl Capacity {
 
     fn is_short(self) -> bool {
         self.size > 0 && self.share(self.free) < FREE_MIN
+    }
+
+    /// Returns the free amount that has been lost since `earlier`, if that is more than a tenth.
+    fn loss_since(self, earlier: Self) -> Option<u64> {
+        earlier.free.checked_sub(self.free).filter(|loss| *loss > earlier.free / 10)
     }
 }
 
@@ -55,7 +62,21 @@ impl Disk {
 
     /// Returns whether the free bytes or inodes have shrunk by more than a tenth since `earlier`.
     pub fn has_shrunk(self, earlier: Self) -> bool {
-        self.0.iter().zip(earlier.0).any(|(now, then)| now.free < then.free - then.free / 10)
+        self.0.iter().zip(earlier.0).any(|(now, then)| now.loss_since(then).is_some())
+    }
+
+    /// Returns whether `layer` is the cause of the shortage. It is if it holds most of the disk, or if it has taken most
+    /// of the space that was lost since the `earlier` measurement of the disk and the layer.
+    pub fn is_filled_by(self, layer: Footprint, earlier: Option<(Self, Footprint)>) -> bool {
+        let amounts = |tree: Footprint| [tree.bytes, tree.inodes];
+        (0..2).filter(|index| self.0[*index].is_short()).any(|index| {
+            let (capacity, held) = (self.0[index], amounts(layer)[index]);
+            capacity.share(held) > DOMINANT
+                || earlier.is_some_and(|(then, before)| {
+                    let growth = held.saturating_sub(amounts(before)[index]);
+                    capacity.loss_since(then.0[index]).is_some_and(|loss| growth > loss / 2)
+                })
+        })
     }
 
     /// Returns the largest layer that holds over three quarters of the space that everything else leaves free.
@@ -102,6 +123,15 @@ mod tests {
         assert_eq!(evicted([900, 50], &[[90, 1], [1, 700]]), Some(1), "inodes count too");
         assert_eq!(evicted([90, 400], &[[200, 590]]), None, "the layer is within its share of the bytes");
         assert_eq!(evicted([0, 0], &[[100, 100], [5, 5]]), None, "something else has filled the disk");
+    }
+
+    #[test]
+    fn large_layer_is_not_blamed_when_another_writer_fills_the_disk() {
+        let disk = |free| Disk([Capacity { size: 1000, free }, Capacity { size: 0, free: 0 }]);
+        let layer = |bytes| Footprint { bytes, inodes: 1 };
+        let is_blamed = |before, now| disk(10).is_filled_by(layer(now), Some((disk(90), layer(before))));
+        assert_eq!([is_blamed(200, 205), is_blamed(200, 275), is_blamed(600, 600)], [false, true, true]);
+        assert!(!disk(10).is_filled_by(layer(200), None), "one measurement shows no growth");
     }
 
     #[test]
