@@ -1,6 +1,7 @@
 //! Flow information for display to users. The information comes from the flow events that the eBPF programs write to a
 //! ring buffer, and from snapshots of the conntrack maps.
 
+mod allowances;
 mod budgets;
 mod connection_counts;
 mod gc;

@@ -9,6 +9,7 @@ use std::sync::mpsc;
 use aya::maps::{HashMap, MapData};
 use mesh_abi::addressing::INGRESS_VNI;
 use mesh_abi::conntrack::{CLOSED_LIMIT, Direction, Flow, FlowKey, SECOND, State, TCP, Tuple};
+use mesh_abi::{Be16, Be32};
 use mesh_dataplane::netns::Netns;
 
 use crate::traffic::{RawSocket, tcp, tcp_server};
@@ -138,4 +139,35 @@ async fn idle_connections_survive_forged_resets() {
     for (number, connection) in idle.iter_mut().enumerate() {
         assert!(connection.echo(1000).unwrap(), "connection {number}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn full_table_loses_only_fake_connections() {
+    /// Number of connections that takes a client to its limit.
+    const FORWARDED: u16 = 44_000;
+    let world = World::with_service(1, 1).await;
+    let node = &world.nodes[0];
+    tcp_server(&world.task(1).netns, TARGET, "1");
+    wait_for_uptime(CLOSED_LIMIT).await;
+    let _real = tcp(&world.client, (node.address, PUBLISHED)).unwrap();
+    let mut flows = flows(node);
+    let (real, flow) = flows.iter().map(Result::unwrap).find(|(key, _)| key.vni == INGRESS_VNI).unwrap();
+    let before = node.dataplane().counters().await.unwrap().flows_expired;
+    let seen = flow.seen - 90 * SECOND;
+    // The task listens on `TARGET`. It could forward a connection to another port without having a socket.
+    let [fake, relayed] = [TARGET, TARGET + 1].map(|port| {
+        let port = Be16::new(port);
+        let key = FlowKey { tuple: Tuple { sport: port, ..real.tuple }, ..real };
+        let rewrite = Tuple { sport: port, dport: port, ..flow.rewrite };
+        flows.insert(key, Flow { rewrite, seen, ..flow }, 0).unwrap();
+        key
+    });
+    for port in 0..FORWARDED {
+        let key =
+            FlowKey { tuple: Tuple { src: Be32::new(9), sport: Be16::new(port), ..real.tuple }, ..real };
+        let forwarded = Flow { state: flow.state, ..Flow::remote(&key, flow.backend, flow.service, seen) };
+        flows.insert(key, forwarded, 0).unwrap();
+    }
+    node.wait_expired(before + u64::from(FORWARDED) + 1).await;
+    assert_eq!([real, fake, relayed].map(|key| flows.get(&key, 0).is_ok()), [true, false, true]);
 }

@@ -1,73 +1,274 @@
-//! Tests that a task which exhausts its budget in the connection table does not disturb the example shop.
+//! Tests that a task or client which exhausts its share of each dataplane table does not disturb the example shop.
 
-use std::io;
-use std::net::{Ipv4Addr, UdpSocket};
+use std::io::{self, Read};
+use std::net::{Ipv4Addr, SocketAddrV4, TcpStream, UdpSocket};
+use std::ops::Range;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
+use socket2::{Domain, Protocol, Socket, Type};
+
 use crate::dns_client::addresses;
-use crate::harness::{Lab, RunningTask};
+use crate::harness::{Lab, RunningTask, bin};
+use crate::ingress::on;
 use crate::policy::inside;
-use crate::stack::Shop;
+use crate::stack::{PORT, Shop};
+use crate::traffic::{get, request, whoami};
 
-/// Number of flows that fit into a lab node's table.
-const CAPACITY: usize = 131_072;
-/// Number of sockets on each side of the flood. Each pair of sockets makes one flow.
-const SOCKETS: u16 = 370;
+/// The smallest value of `--max-connections`. The tables for handshakes then have 4,096 entries.
+const CAPACITY: usize = 32_768;
+/// Number of flows or packets in one round of a flood. One round is more than a table for handshakes can hold.
+const ROUND: u16 = 5_000;
+/// The port on which the service `sink` publishes its HTTP server, and its UDP port [`ECHO`].
+const SINK: u16 = 8090;
+/// A UDP port in the task `sink` on which the test answers.
+const ECHO: u16 = 5000;
+const SYN: u8 = 2;
+const ACK: u8 = 16;
 
-fn sockets(lab: &Lab, task: &RunningTask) -> Vec<UdpSocket> {
-    let bind = |index: u16| {
-        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 20_000 + index)).unwrap();
-        socket.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
-        socket
-    };
-    inside(lab, task, || (0..SOCKETS).map(bind).collect())
+/// The sender of a flood: the task `greedy`, or the outside address with this last byte.
+#[derive(Clone, Copy)]
+enum Sender {
+    Task,
+    Client(u8),
 }
 
-/// Establishes a UDP flow to `server`, which is reachable at `address`.
-fn exchange(client: &UdpSocket, server: &UdpSocket, address: Ipv4Addr) -> io::Result<()> {
-    let to = (address, server.local_addr()?.port());
+/// One round of a flood. The arguments are the sender's address, the VIP of `sink` and unused source ports.
+type Round = fn(Ipv4Addr, Ipv4Addr, Range<u16>);
+
+/// The floods, each with the text that follows its sender's name in `meshctl doctor`.
+const FLOODS: [(Sender, &str, Round); 7] = [
+    (Sender::Client(61), "has so many handshakes", |from, _, ports| segments(from, SINK, ports, SYN)),
+    (Sender::Client(62), "has so many handshakes", |from, _, ports| datagrams(from, on(1, SINK + 1), ports)),
+    (Sender::Client(63), "sends segments of more unknown", |from, _, ports| {
+        (0..2).for_each(|half| {
+            segments(from, PORT, ports.start + half * 30_000..ports.end + half * 30_000, ACK)
+        });
+    }),
+    (Sender::Client(64), "filled the connection table", fake_connections),
+    (Sender::Task, "has so many handshakes", |from, vip, ports| {
+        datagrams(from, SocketAddrV4::new(vip, 9), ports)
+    }),
+    (Sender::Task, "sends fragmented packets", |from, vip, ids| fragments(from, vip, ids, 0x2000)),
+    (Sender::Task, "sends more fragments out of order", |from, vip, ids| fragments(from, vip, ids, 200)),
+];
+
+fn raw(protocol: i32, from: Ipv4Addr) -> Socket {
+    let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(protocol))).unwrap();
+    socket.bind(&SocketAddrV4::new(from, 0).into()).unwrap();
+    socket.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
+    socket
+}
+
+/// Sends a TCP segment to n1. Only a SYN has a correct checksum, so that the task's kernel discards all others.
+fn segment(socket: &Socket, from: SocketAddrV4, port: u16, ack: u32, flags: u8) {
+    let to = on(1, port);
+    let [high, low] = [ack >> 16, ack & 0xffff].map(|half| u16::try_from(half).unwrap());
+    let mut words =
+        [from.port(), port, 0, u16::from(flags != SYN), high, low, 0x5000 | u16::from(flags), 9999, 0, 0];
+    let pseudo = u64::from(from.ip().to_bits()) + u64::from(to.ip().to_bits()) + 6 + 20;
+    let sum = words.iter().fold(pseudo, |sum, word| sum + u64::from(*word)) % 0xffff;
+    words[8] = !u16::try_from(sum).unwrap() ^ if flags == SYN { 0 } else { 0x55 };
+    socket.send_to(words.map(u16::to_be_bytes).as_flattened(), &to.into()).unwrap();
+}
+
+fn segments(from: Ipv4Addr, to: u16, ports: Range<u16>, flags: u8) {
+    let socket = raw(6, from);
+    ports.for_each(|port| segment(&socket, SocketAddrV4::new(from, port), to, 1, flags));
+}
+
+/// Completes handshakes with ACKs that the dataplane accepts and the task's kernel does not.
+fn fake_connections(from: Ipv4Addr, _: Ipv4Addr, ports: Range<u16>) {
+    let (socket, mut reply) = (raw(6, from), [0; 80]);
+    for port in ports {
+        let from = SocketAddrV4::new(from, port);
+        segment(&socket, from, SINK, 0, SYN);
+        while (&socket).read(&mut reply).is_ok() {
+            if reply[22..24] == port.to_be_bytes() {
+                let seq = u32::from_be_bytes(reply[24..28].try_into().unwrap());
+                segment(&socket, from, SINK, seq.wrapping_add(1), ACK);
+                break;
+            }
+        }
+    }
+}
+
+fn datagrams(from: Ipv4Addr, to: SocketAddrV4, ports: Range<u16>) {
+    let socket = raw(17, from);
+    for port in ports {
+        socket.send_to([port, to.port(), 8, 0].map(u16::to_be_bytes).as_flattened(), &to.into()).unwrap();
+    }
+}
+
+/// Sends one fragment of each of many packets. `field` holds the flags and the offset.
+fn fragments(from: Ipv4Addr, to: Ipv4Addr, ids: Range<u16>, field: u16) {
+    let (socket, mut packet) = (raw(255, from), [0; 1004]);
+    packet[12..28].copy_from_slice([from.octets(), to.octets(), [0, 9, 0, 9], [8, 0, 0, 0]].as_flattened());
+    for id in ids {
+        packet[..10].copy_from_slice([0x4500, 1004, id, field, 0x4011].map(u16::to_be_bytes).as_flattened());
+        socket.send_to(&packet, &SocketAddrV4::new(to, 0).into()).unwrap();
+    }
+}
+
+fn bind(port: u16) -> UdpSocket {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).unwrap();
+    socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    socket
+}
+
+/// Sends a request from `client` to `server`, which is reachable at `to`. Runs `meanwhile` before the reply is sent.
+fn exchange(
+    client: &UdpSocket,
+    server: &UdpSocket,
+    to: SocketAddrV4,
+    meanwhile: impl FnOnce(),
+) -> io::Result<()> {
     client.send_to(b"1", to)?;
-    server.send_to(b"2", server.recv_from(&mut [0])?.1)?;
-    client.recv(&mut [0])?;
-    client.send_to(b"3", to)?;
-    server.recv(&mut [0]).map(drop)
+    let (_, from) = server.recv_from(&mut [0])?;
+    meanwhile();
+    server.send_to(b"2", from)?;
+    assert_eq!(client.recv_from(&mut [0])?.1, to.into());
+    Ok(())
 }
 
-/// Opens at most 3,700 flows per second until a flow fails. Returns the number of opened flows.
-fn fill(clients: &[UdpSocket], servers: &[UdpSocket], address: Ipv4Addr) -> usize {
-    let pairs = clients.iter().flat_map(|client| {
-        thread::sleep(Duration::from_millis(100));
-        servers.iter().map(move |server| (client, server))
-    });
-    pairs.take_while(|(client, server)| exchange(client, server, address).is_ok()).count()
+/// The shop, and three tasks on n1: `greedy` floods `sink`, and `neighbour` uses it.
+struct Site<'a> {
+    lab: &'a Lab,
+    greedy: RunningTask,
+    neighbour: RunningTask,
+    sink: RunningTask,
+    vip: Ipv4Addr,
+}
+
+impl<'a> Site<'a> {
+    fn new(lab: &'a Lab) -> Self {
+        lab.must("network create -d overlay flood");
+        let ports = format!("sink -p {SINK}:80 -p {SINK}:{ECHO}/udp -p {}:9/udp", SINK + 1);
+        let [greedy, neighbour, sink] = ["greedy", "neighbour", &ports].map(|service| {
+            let options = "--network flood --constraint node.hostname==n1";
+            lab.must(&format!("service create -q --name {service} {options} mesh/whoami:1"));
+            lab.running(service.split(' ').next().unwrap()).remove(0)
+        });
+        lab.wait_converged();
+        let vip = lab.wait("the sink's VIP", || inside(lab, &greedy, || addresses("sink").pop()));
+        Self { lab, greedy, neighbour, sink, vip }
+    }
+
+    fn is_named(&self, owner: &str, finding: &str) -> bool {
+        self.lab.ctl(&["doctor"]).stderr.lines().any(|line| line.contains(owner) && line.contains(finding))
+    }
+
+    /// Repeats `round` until doctor names its sender. A client and a task await a UDP reply during each round.
+    fn flood(&self, sender: Sender, finding: &str, round: Round) {
+        let (lab, server) = (self.lab, inside(self.lab, &self.sink, || bind(ECHO)));
+        let (owner, from) = match sender {
+            Sender::Task => {
+                ("task greedy".to_owned(), inside(lab, &self.sink, || addresses("tasks.greedy"))[0])
+            }
+            Sender::Client(byte) => (format!("client 192.0.2.{byte}"), Ipv4Addr::new(192, 0, 2, byte)),
+        };
+        let ip = |line: String| {
+            assert!(lab.client(|| Command::new("ip").args(line.split(' ')).status()).unwrap().success())
+        };
+        if matches!(sender, Sender::Client(_)) {
+            ip(format!("address add {from}/32 dev lo"));
+            // Keep the client's kernel from answering the SYN-ACKs with resets.
+            ip(format!("rule add from {from} ipproto tcp dport {SINK} blackhole"));
+        }
+        let mut starts = (0..6).map(|round| 1024 + round * ROUND).cycle();
+        lab.wait_up_to(Duration::from_mins(2), &format!("the finding that {owner} {finding}"), || {
+            let start = starts.next().unwrap();
+            let run = || round(from, self.vip, start..start + ROUND);
+            let run =
+                || if let Sender::Task = sender { inside(lab, &self.greedy, run) } else { lab.client(run) };
+            let (client, task) = (lab.client(|| bind(0)), inside(lab, &self.neighbour, || bind(0)));
+            let inner =
+                || exchange(&task, &server, SocketAddrV4::new(self.vip, ECHO), run).expect("a task's reply");
+            exchange(&client, &server, on(1, SINK), inner).expect("a client's reply");
+            thread::sleep(Duration::from_millis(500));
+            self.is_named(&owner, finding).then_some(())
+        });
+        let again = || UdpSocket::bind((from, 0)).unwrap();
+        let (socket, to) = match sender {
+            Sender::Task => (inside(lab, &self.greedy, again), SocketAddrV4::new(self.vip, ECHO)),
+            Sender::Client(_) => (lab.client(again), on(1, SINK)),
+        };
+        socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+        lab.wait("the sender to be served again", || exchange(&socket, &server, to, || ()).ok());
+        println!("{owner} {finding}");
+    }
+
+    /// Waits until the connection table of n1 is less than half full.
+    fn wait_table_recovers(&self) {
+        self.lab.wait_up_to(Duration::from_mins(2), "the connection table to recover", || {
+            let metrics = self.lab.client(|| get(on(1, crate::metrics::PORT), "/metrics")).ok()?;
+            let entries =
+                crate::metrics::value(&metrics, "mesh_dataplane_flow_entries{table=\"established\"}");
+            (entries.unwrap() < f64::from(u32::try_from(CAPACITY).unwrap())).then_some(())
+        });
+    }
+
+    /// Establishes at most 1,800 UDP flows per second until `greedy` is refused, and then removes that task.
+    fn fill_connection_table(&self) {
+        let lab = self.lab;
+        let [clients, servers] = [&self.greedy, &self.sink]
+            .map(|task| inside(lab, task, || (20_000..20_182).map(bind).collect::<Vec<_>>()));
+        let establish = |client: &UdpSocket, server: &UdpSocket| {
+            let to = SocketAddrV4::new(self.vip, server.local_addr()?.port());
+            exchange(client, server, to, || ()).and_then(|()| exchange(client, server, to, || ()))
+        };
+        let pairs = clients.iter().flat_map(|client| {
+            thread::sleep(Duration::from_millis(100));
+            servers.iter().map(move |server| (client, server))
+        });
+        let mut opened = 0;
+        let mut pairs = pairs.cycle();
+        while pairs.next().is_some_and(|(client, server)| establish(client, server).is_ok()) {
+            opened += 1;
+            assert!(opened < 4 * CAPACITY, "the task was never refused");
+        }
+        assert!(opened > CAPACITY / 2, "{opened} flows");
+        lab.wait("doctor to name the task", || {
+            self.is_named("task greedy", "connection table").then_some(())
+        });
+        establish(&clients[0], &servers[0]).expect("the oldest flow should survive");
+        inside(lab, &self.greedy, || whoami(SocketAddrV4::new(self.vip, 80)))
+            .expect("UDP should not block TCP");
+        drop((clients, servers));
+        lab.must("service rm greedy");
+    }
 }
 
 #[test]
-#[ignore = "takes two minutes; run `make test-traffic`"]
-fn task_at_flow_budget_does_not_disturb_shop() {
-    let shop = Shop::deployed(Lab::up("budgets", 3), "");
-    let lab = &shop.lab;
-    lab.must("network create -d overlay flood");
-    let [greedy, sink] = ["greedy", "sink"].map(|name| {
-        let options = "--network flood --constraint node.hostname==n1";
-        lab.must(&format!("service create -q --name {name} {options} mesh/whoami:1"));
-        lab.running(name).remove(0)
-    });
-    let address = lab.wait("the sink's address", || inside(lab, &greedy, || addresses("tasks.sink").pop()));
-    let findings = || lab.ctl(&["doctor"]).stderr;
+#[ignore = "takes three minutes; run `make test-traffic`"]
+fn owners_at_their_limits_do_not_disturb_shop() {
+    let folder = tempfile::tempdir().unwrap();
+    let meshd = folder.path().join("meshd");
+    let script =
+        format!("#!/bin/bash\nexec {} \"${{@/#131072/{CAPACITY}}}\"\n", bin().join("meshd").display());
+    std::fs::write(&meshd, script).unwrap();
+    std::fs::set_permissions(&meshd, PermissionsExt::from_mode(0o755)).unwrap();
+    let lab = Lab::with_env("budgets", &["--nodes", "3"], &[("MESH_MESHD", meshd.to_str().unwrap())]);
+    let shop = Shop::deployed(lab, "");
+    let (lab, site) = (&shop.lab, Site::new(&shop.lab));
+    let (inner, outer) = (SocketAddrV4::new(site.vip, 80), on(1, SINK));
+    let with_idle_connections = |work: &dyn Fn()| {
+        let mut task = inside(lab, &site.neighbour, || TcpStream::connect(inner)).unwrap();
+        let mut client = lab.client(|| TcpStream::connect(outer)).unwrap();
+        work();
+        site.wait_table_recovers();
+        request(&mut task, inner, "/").expect("a task's idle connection");
+        request(&mut client, outer, "/").expect("a client's idle connection");
+    };
     let loads = shop.under_load(|| {
-        let (clients, servers) = (sockets(lab, &greedy), sockets(lab, &sink));
-        let opened = fill(&clients, &servers, address);
-        assert!((CAPACITY / 2..CAPACITY).contains(&opened), "{opened} flows");
-        lab.wait("doctor to name the task", || findings().contains("task greedy").then_some(()));
-        exchange(&clients[0], &servers[0], address).expect("the oldest flow should survive");
-        assert_eq!(inside(lab, &sink, || addresses("tasks.sink")), [address]);
-        drop((clients, servers));
-        lab.must("service rm greedy");
-        lab.wait_up_to(Duration::from_mins(1), "the removed task's flows to be deleted", || {
-            (!findings().contains("connection table")).then_some(())
-        });
+        for (sender, finding, round) in FLOODS {
+            with_idle_connections(&|| site.flood(sender, finding, round));
+        }
+        with_idle_connections(&|| site.fill_connection_table());
     });
     shop.assert_stored(&loads);
+    let findings = lab.ctl(&["doctor"]).stderr;
+    assert!(!findings.contains("task shop_") && !findings.contains("client 192.0.2.200"), "{findings}");
 }

@@ -4,6 +4,8 @@ use std::net::UdpSocket;
 
 use aya::maps::Array;
 use mesh_abi::addressing::{HOST_DEVICE_MAC, INGRESS_VNI};
+use mesh_abi::allowance::Table;
+use mesh_abi::budget::Owner;
 use mesh_abi::conntrack::{Flow, FlowKey, Kind, Tuple};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
@@ -243,6 +245,7 @@ fn one_task_cannot_exhaust_egress_ports() {
         world.put(map::FLOWS, FlowKey::new(INGRESS_VNI, to, TCP), held);
     }
     world.task(ANN_IF, &syn("10.0.1.10:40001", FAR)).dropped(DropReason::NoSourcePort);
+    assert_eq!(crate::allowances::limited(&mut world, Table::SourcePorts), [Owner::task(ANN)]);
     let mut served = 0;
     for port in 0..50 {
         let sent = world.task(CID_IF, &syn(&format!("10.0.1.11:{}", 40000 + 2 * port), FAR));

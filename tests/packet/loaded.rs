@@ -4,14 +4,16 @@ use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{LazyLock, Mutex};
 
+use aya::maps::Array;
 use aya::programs::{Program, SchedClassifier};
 use aya::{Ebpf, EbpfLoader};
-use mesh_abi::{map, program};
+use mesh_abi::allowance::Share;
+use mesh_abi::{allowance, map, program};
 use mesh_dataplane::netns::Netns;
 
 use crate::clock::Clock;
 use crate::run::Tunnel;
-use crate::world::{FLOWS_CAPACITY, NEIGHBOUR, NODE, PEER, REQUESTS_CAPACITY, UPLINK};
+use crate::world::{FLOWS_CAPACITY, NEIGHBOUR, NODE, OPENING_CAPACITY, PEER, REQUESTS_CAPACITY, UPLINK};
 
 /// The eBPF object, loaded once and used by one test at a time.
 pub struct Loaded {
@@ -43,8 +45,12 @@ fn load() -> Loaded {
     netns.run(make_interfaces).unwrap();
     let mut loader = EbpfLoader::new();
     loader.map_max_entries(map::FLOWS, FLOWS_CAPACITY).map_max_entries(map::REQUEST_FLOWS, REQUESTS_CAPACITY);
+    let (shares, slots) = allowance::shares(OPENING_CAPACITY, REQUESTS_CAPACITY);
+    loader.map_max_entries(map::FLOWS_OPENING, OPENING_CAPACITY).map_max_entries(map::EXCESS_ENTRIES, slots);
     let (object, clock) = (object(), Clock::new());
     let mut ebpf = loader.load(&object).unwrap();
+    let mut array: Array<_, Share> = Array::try_from(ebpf.map_mut(map::SHARES).unwrap()).unwrap();
+    (0..).zip(shares).for_each(|(index, share)| array.set(index, share, 0).unwrap());
     let mut programs = HashMap::new();
     for name in program::ALL.into_iter().chain([program::UPLINK_XDP]) {
         let program = if crate::SIMULATE_CLOCK {

@@ -20,6 +20,7 @@ mod run;
 mod wire;
 mod world;
 
+mod allowances;
 mod budgets;
 mod checksums;
 mod cluster_names;

@@ -27,7 +27,7 @@ const FAR: u32 = 9;
 /// Returns a test node with a published port whose only backend is the local task `BOB`. When this node has no
 /// conntrack entry for a TCP connection, it queries the node `PEER` for the connection's backend. These queries are
 /// rate limited, and `queries` is the initial value of the rate limiter's counter.
-fn world(queries: u32) -> World {
+pub fn world(queries: u32) -> World {
     let mut world = World::new();
     world.publish(8080, 80, TCP, &[BOB, RIA]);
     world.change_ports(|port| Frontend { count: 1, owners: 1, ..port });

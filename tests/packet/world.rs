@@ -12,6 +12,8 @@ use std::time::Duration;
 use aya::maps::{Array, HashMap, MapData, PerCpuArray, RingBuf};
 use aya::{Ebpf, Pod};
 use mesh_abi::addressing::{INGRESS_VNI, mac_of, task_mac};
+use mesh_abi::allowance::{Allowance, AllowanceKey};
+use mesh_abi::balancing::{Affinity, AffinityKey};
 use mesh_abi::budget::{Budget, Owner};
 use mesh_abi::conntrack::{Flow, FlowKey, FragmentKey, FragmentPorts, RequestRate, Tuple};
 use mesh_abi::counter::{Count, Path};
@@ -65,6 +67,8 @@ pub const UPLINK_MAC: [u8; 6] = [2, 0, 0, 0, 0, 6];
 pub const FLOWS_CAPACITY: u32 = 66_000;
 /// Capacity of the LRU map of flows from clients to published ports. The map is small so that a flood fills it quickly.
 pub const REQUESTS_CAPACITY: u32 = 4_096;
+/// Capacity of the LRU map of flows that tasks open.
+pub const OPENING_CAPACITY: u32 = 4_096;
 
 pub fn ip(text: &str) -> Be32 {
     text.parse::<Ipv4Addr>().unwrap().into()
@@ -505,6 +509,8 @@ fn clear(ebpf: &mut Ebpf) {
     let mut rate: Array<_, RequestRate> = ebpf.map_mut(map::REQUEST_RATE).unwrap().try_into().unwrap();
     rate.set(0, RequestRate::default(), 0).unwrap();
     clear_map::<Owner, Budget>(ebpf, map::FLOW_BUDGETS);
+    clear_map::<AllowanceKey, Allowance>(ebpf, map::ALLOWANCES);
+    clear_map::<AffinityKey, Affinity>(ebpf, map::AFFINITIES);
     clear_map::<FragmentKey, FragmentPorts>(ebpf, map::FRAGMENTS);
     clear_map::<FabricKey, u32>(ebpf, map::FABRIC);
     let mut ring = RingBuf::try_from(ebpf.map_mut(map::FLOW_RECORDS).unwrap()).unwrap();

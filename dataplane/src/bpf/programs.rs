@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use aya::maps::{Map, MapError};
+use aya::maps::{Array, Map, MapError};
 use aya::programs::links::FdLink;
 use aya::programs::{LinkOrder, ProgramError, ProgramFd, SchedClassifier, TcAttachType};
 use aya::{Ebpf, EbpfError};
+use mesh_abi::allowance::{self, Share};
 use mesh_abi::{map, program};
 
 use super::pins::{BpfMapError, FlowCapacity, Pins, RECORD_BYTES};
@@ -53,6 +54,12 @@ fn hint(error: &EbpfError) -> &'static str {
     }
 }
 
+fn write_shares(object: &mut Ebpf, shares: &[Share]) -> Result<(), MapError> {
+    let missing = || MapError::InvalidName { name: map::SHARES.to_owned() };
+    let mut array = Array::<_, Share>::try_from(object.map_mut(map::SHARES).ok_or_else(missing)?)?;
+    (0..).zip(shares).try_for_each(|(index, share)| array.set(index, share, 0))
+}
+
 /// The loaded eBPF programs. Also holds the pin paths and the network namespace that are needed to attach them.
 #[derive(Debug)]
 pub struct Programs {
@@ -81,11 +88,15 @@ impl Programs {
             (map::FLOWS_OPENING, capacity.opening),
             (map::REQUEST_FLOWS, capacity.requests),
         ];
-        for (name, entries) in sizes {
-            loader.map_max_entries(name, pins.entries(name).unwrap_or(entries));
-        }
-        loader.map_max_entries(map::FLOW_RECORDS, RECORD_BYTES);
-        let object = loader.load(OBJECT).map_err(|source| LoadError::Object { source })?;
+        let [_, opening, requests] = sizes.map(|(name, entries)| {
+            let entries = pins.entries(name).unwrap_or(entries);
+            loader.map_max_entries(name, entries);
+            entries
+        });
+        let (shares, slots) = allowance::shares(opening, requests);
+        loader.map_max_entries(map::EXCESS_ENTRIES, slots).map_max_entries(map::FLOW_RECORDS, RECORD_BYTES);
+        let mut object = loader.load(OBJECT).map_err(|source| LoadError::Object { source })?;
+        write_shares(&mut object, &shares).map_err(|error| LoadError::Object { source: error.into() })?;
         let mut programs = Self { object, pins: pins.clone(), netns: netns.clone() };
         for hook in Hook::ALL {
             programs.load_unattached(hook.program())?;

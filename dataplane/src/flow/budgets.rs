@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::net::Ipv4Addr;
 
 use mesh_abi::budget::{Budget, FLOW_BUDGETS_LEN, Owner, entries_per_flow};
-use mesh_abi::conntrack::{Direction, Flow, FlowKey, SECOND, State};
+use mesh_abi::conntrack::{Flow, FlowKey, SECOND, State, TCP};
 use mesh_abi::map;
 use mesh_process::limits::Resource;
 
@@ -16,7 +16,7 @@ use crate::bpf::pins::{BpfMapError, Pins};
 use crate::clock::monotonic_now;
 use crate::desired::{DesiredState, Location};
 
-pub const CONNECTION_TABLE: Resource = Resource {
+const CONNECTION_TABLE: Resource = Resource {
     name: "connection-table",
     finding: "is at its limit in the connection table and cannot open new connections: inspect them with `meshctl \
               flow ls`, or raise meshd's --max-connections",
@@ -32,26 +32,44 @@ const MINIMUM_SHARE_DIVISOR: u64 = 1024;
 /// fill the map would get every other owner blocked.
 const LOWEST_LIMIT_DIVISOR: u64 = 8;
 
+/// Divisor of an owner's space that gives the part that UDP flows leave to TCP connections. A UDP flow has no end, so
+/// short exchanges keep their entries for minutes.
+const TCP_RESERVE_DIVISOR: u64 = 16;
+
 /// Numbers of conntrack entries.
 #[derive(Debug, Clone, Copy, Default)]
 struct Usage {
     all: u64,
     /// Entries of flows that have not been closed.
     open: u64,
+    /// Entries of TCP connections that have not been closed.
+    open_tcp: u64,
 }
 
 /// The usage of the `FLOWS` map by each owner and group.
-struct Census {
+pub struct Census {
     capacity: u64,
     owners: HashMap<Owner, Usage>,
 }
 
 impl Census {
-    fn add(&mut self, owner: Owner, entries: u64, is_open: bool) {
+    /// Starts a census of a map with `capacity` entries.
+    pub fn new(capacity: u64) -> Self {
+        Self { capacity, owners: HashMap::new() }
+    }
+
+    /// Counts both entries of a flow, given its forward entry.
+    pub fn add_flow(&mut self, key: &FlowKey, flow: &Flow) {
+        let is_open = flow.state != State::Closing as u8;
+        self.add(Owner::of(key, flow), entries_per_flow(flow.kind), is_open, key.protocol);
+    }
+
+    fn add(&mut self, owner: Owner, entries: u64, is_open: bool, protocol: u8) {
         for payer in [owner.group()].into_iter().chain((owner.id != 0).then_some(owner)) {
             let usage = self.owners.entry(payer).or_default();
             usage.all += entries;
             usage.open += if is_open { entries } else { 0 };
+            usage.open_tcp += if is_open && protocol == TCP { entries } else { 0 };
         }
     }
 
@@ -76,7 +94,15 @@ impl Census {
         }
         let limit = (3 * self.free(owner, |usage| usage.open)).max(self.capacity / LOWEST_LIMIT_DIVISOR);
         let granted = ((own.all + free) * 7 / 8).saturating_sub(own.all);
-        Budget { granted, spent: 0, expires, is_blocked: u64::from(own.open > limit) }
+        let tcp_reserve = (own.all + free) / TCP_RESERVE_DIVISOR;
+        Budget {
+            granted,
+            spent: 0,
+            expires,
+            tcp_reserve: u32::try_from(tcp_reserve).unwrap_or(u32::MAX),
+            is_blocked: (own.open > limit).into(),
+            is_tcp_blocked: (own.open > limit && own.open_tcp > tcp_reserve).into(),
+        }
     }
 
     /// Returns the budgets of both groups, of the owners above the minimum share, and of the `local` tasks.
@@ -88,20 +114,9 @@ impl Census {
     }
 }
 
-/// Counts the entries of `FLOWS` and replaces all budgets. Returns the names of the blocked owners. Fails if a map
-/// cannot be read or written.
-pub fn grant(pins: &Pins, capacity: u64, state: Option<&DesiredState>) -> Result<Vec<String>, BpfMapError> {
-    let mut census = Census { capacity, owners: HashMap::new() };
-    Hash::open(pins, map::FLOWS)?.walk(|key: FlowKey, flow: Flow| {
-        if flow.direction == Direction::Forward as u8 {
-            census.add(
-                Owner::of(&key, &flow),
-                entries_per_flow(flow.kind),
-                flow.state != State::Closing as u8,
-            );
-        }
-        true
-    })?;
+/// Replaces all budgets according to `census`, and reports and returns the blocked owners. Fails if the map cannot be
+/// read or written.
+pub fn grant(pins: &Pins, census: &Census, state: Option<&DesiredState>) -> Result<Vec<Owner>, BpfMapError> {
     let endpoints = state.into_iter().flat_map(|state| state.endpoints.iter());
     let local = endpoints.filter(|(_, endpoint)| matches!(endpoint.location, Location::Local(_)));
     let budgets = census.budgets(local.map(|(id, _)| Owner::task(*id)), monotonic_now() + LIFETIME);
@@ -115,13 +130,15 @@ pub fn grant(pins: &Pins, capacity: u64, state: Option<&DesiredState>) -> Result
     for (owner, budget) in budgets {
         installed.insert(owner, budget)?;
         if budget.is_blocked != 0 {
-            blocked.push(name(owner, state));
+            blocked.push(owner);
         }
     }
+    CONNECTION_TABLE.set_owners(blocked.iter().map(|owner| name(*owner, state)));
     Ok(blocked)
 }
 
-fn name(owner: Owner, state: Option<&DesiredState>) -> String {
+/// Returns the name of `owner` for `meshctl doctor`.
+pub fn name(owner: Owner, state: Option<&DesiredState>) -> String {
     if owner.group() == Owner::CLIENTS {
         return format!("client {}", Ipv4Addr::from_bits(owner.id));
     }
@@ -134,6 +151,7 @@ fn name(owner: Owner, state: Option<&DesiredState>) -> String {
 #[cfg(test)]
 mod tests {
     use mesh_abi::Be32;
+    use mesh_abi::conntrack::UDP;
 
     use super::*;
 
@@ -145,10 +163,10 @@ mod tests {
 
     /// Lets each of `owners` in turn spend all that it is granted.
     fn filled_by(owners: impl IntoIterator<Item = Owner>, is_open: bool) -> Census {
-        let mut census = Census { capacity: CAPACITY, owners: HashMap::new() };
+        let mut census = Census::new(CAPACITY);
         for owner in owners {
             let granted = census.budget(owner, 0).granted.min(census.budget(owner.group(), 0).granted);
-            census.add(owner, granted, is_open);
+            census.add(owner, granted, is_open, TCP);
         }
         census
     }
@@ -158,7 +176,7 @@ mod tests {
         for greedy in [client(1), Owner::task(1)] {
             let census = filled_by([greedy; 10], true);
             assert!(census.usage(greedy).all > CAPACITY * 3 / 4);
-            assert_eq!(census.budgets(std::iter::empty(), 0)[&greedy].is_blocked, 1);
+            assert_eq!(census.budgets(std::iter::empty(), 0)[&greedy].is_tcp_blocked, 1);
             for other in [client(2), Owner::task(2), Owner::CLIENTS, Owner::TASKS] {
                 let budget = census.budget(other, 0);
                 assert!(budget.is_blocked == 0 && budget.granted > CAPACITY / 16, "{other:?}: {budget:?}");
@@ -175,10 +193,19 @@ mod tests {
 
     #[test]
     fn full_table_does_not_block_bystander() {
-        let mut census = Census { capacity: CAPACITY, owners: HashMap::new() };
-        census.add(client(1), CAPACITY / 16, true);
-        census.add(client(2), CAPACITY * 13 / 16, true);
+        let mut census = Census::new(CAPACITY);
+        census.add(client(1), CAPACITY / 16, true, TCP);
+        census.add(client(2), CAPACITY * 13 / 16, true, TCP);
         assert_eq!([1, 2].map(|address| census.budget(client(address), 0).is_blocked), [0, 1]);
+    }
+
+    #[test]
+    fn udp_flows_do_not_block_tcp_of_their_task() {
+        let (mut census, task) = (Census::new(CAPACITY), Owner::task(1));
+        let budget = census.budget(task, 0);
+        census.add(task, budget.granted - u64::from(budget.tcp_reserve), true, UDP);
+        let budget = census.budget(task, 0);
+        assert_eq!((budget.is_blocked, budget.is_tcp_blocked, budget.granted), (1, 0, CAPACITY / 16));
     }
 
     #[test]

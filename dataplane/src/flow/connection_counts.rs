@@ -3,34 +3,38 @@
 
 use std::collections::BTreeMap;
 
-use mesh_abi::conntrack::{Direction, Flow, FlowKey, State, TCP};
+use mesh_abi::conntrack::{Flow, FlowKey, State, TCP};
 use mesh_abi::map;
 
 use crate::bpf::maps::Hash;
 use crate::bpf::pins::{BpfMapError, Pins};
 
-/// Recomputes the per-backend connection counts in the `CONNECTIONS` map from the established conntrack entries. Does
-/// nothing if that map is empty.
-pub fn recount(pins: &Pins) -> Result<(), BpfMapError> {
-    let mut counted = Hash::open(pins, map::CONNECTIONS)?;
-    let mut counts: BTreeMap<u32, u32> = counted.read_all()?;
-    if counts.is_empty() {
-        return Ok(());
+/// New counts for the backends in the `CONNECTIONS` map.
+pub struct Recount {
+    map: Hash<u32, u32>,
+    counts: BTreeMap<u32, u32>,
+}
+
+impl Recount {
+    /// Starts the count of each backend at 0. Fails if the map cannot be read.
+    pub fn start(pins: &Pins) -> Result<Self, BpfMapError> {
+        let map = Hash::open(pins, map::CONNECTIONS)?;
+        let counts = map.read_all::<Vec<_>>()?.into_iter().map(|(backend, _)| (backend, 0)).collect();
+        Ok(Self { map, counts })
     }
-    for count in counts.values_mut() {
-        *count = 0;
-    }
-    Hash::open(pins, map::FLOWS)?.walk(|key: FlowKey, flow: Flow| {
-        if key.protocol == TCP
-            && flow.state == State::Established as u8
-            && flow.direction == Direction::Forward as u8
-        {
-            counts.entry(flow.backend).and_modify(|count| *count += 1);
+
+    /// Counts the forward entry of a flow if the flow is an established connection.
+    pub fn add(&mut self, key: &FlowKey, flow: &Flow) {
+        if key.protocol == TCP && flow.state == State::Established as u8 {
+            self.counts.entry(flow.backend).and_modify(|count| *count += 1);
         }
-        true
-    })?;
-    counts.into_iter().try_for_each(|(backend, count)| match count {
-        0 => counted.remove(&backend),
-        _ => counted.insert(backend, count),
-    })
+    }
+
+    /// Replaces the counts in the map. Fails if the map cannot be written.
+    pub fn write(mut self) -> Result<(), BpfMapError> {
+        self.counts.into_iter().try_for_each(|(backend, count)| match count {
+            0 => self.map.remove(&backend),
+            _ => self.map.insert(backend, count),
+        })
+    }
 }

@@ -20,6 +20,17 @@ use crate::desired::{DesiredState, Vni};
 use crate::netns::Netns;
 use crate::reconciler::Applied;
 
+/// The state of a TCP connection in its local task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SocketState {
+    /// The task has a socket for the connection, or its sockets cannot be queried.
+    Open,
+    /// The task is gone, has closed the connection, or listens on the port without having accepted the connection.
+    Closed,
+    /// The task has no socket on the port. It has closed the connection or forwards it.
+    Absent,
+}
+
 /// Looks up TCP sockets in the network namespaces of local tasks.
 pub struct TaskSockets {
     applied: watch::Receiver<Applied>,
@@ -52,18 +63,21 @@ impl TaskSockets {
         self.open.clear();
     }
 
-    /// Returns whether the local task still has a socket for this TCP flow. Returns `true` until the task list has been
+    /// Returns the state of the local task's socket for this TCP flow. Returns `Open` until the task list has been
     /// loaded.
-    pub fn has_socket(&mut self, key: &FlowKey, flow: &Flow) -> bool {
+    pub fn state(&mut self, key: &FlowKey, flow: &Flow) -> SocketState {
         let connection = Connection::new(key, flow);
         let address = (connection.vni, *connection.local.ip());
-        let Some(tasks) = &self.tasks else { return true };
-        let Some(netns) = tasks.get(&address) else { return false };
+        let Some(tasks) = &self.tasks else { return SocketState::Open };
+        let Some(netns) = tasks.get(&address) else { return SocketState::Closed };
         if !self.open.contains_key(netns) {
             self.open.insert(netns.clone(), open(netns));
         }
         // If the `sock_diag` query fails, assume that the socket exists, so that no live connection is deleted.
-        self.open[netns].as_ref().is_none_or(|socket| connection.is_alive(socket).unwrap_or(true))
+        self.open[netns]
+            .as_ref()
+            .and_then(|socket| connection.state(socket).ok())
+            .unwrap_or(SocketState::Open)
     }
 }
 
@@ -95,18 +109,18 @@ impl Connection {
         Self { vni, local: super::source(&sent), remote: super::destination(&sent) }
     }
 
-    /// Returns whether a socket exists for this connection. Sockets in the `LISTEN`, `TIME-WAIT` and `CLOSE` states do
-    /// not count.
-    fn is_alive(&self, socket: &Socket) -> io::Result<bool> {
+    /// Looks up the socket that would receive a segment of this connection.
+    fn state(&self, socket: &Socket) -> io::Result<SocketState> {
         socket.send_to(&self.request(), &SocketAddr::new(0, 0), 0)?;
         let (response, _) = socket.recv_from_full()?;
         let response = NetlinkMessage::deserialize(&response)
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         Ok(match response.payload {
-            NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(found)) => {
-                !matches!(found.header.state, TCP_CLOSE | TCP_LISTEN | TCP_TIME_WAIT)
-            }
-            _ => false,
+            NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(found)) => match found.header.state {
+                TCP_CLOSE | TCP_LISTEN | TCP_TIME_WAIT => SocketState::Closed,
+                _ => SocketState::Open,
+            },
+            _ => SocketState::Absent,
         })
     }
 
@@ -186,13 +200,16 @@ mod tests {
         let local = v4(client.local_addr().unwrap());
         let connection = Connection { vni: 1, local, remote: v4(client.peer_addr().unwrap()) };
         let socket = Socket::new(NETLINK_SOCK_DIAG).unwrap();
-        assert!(connection.is_alive(&socket).unwrap());
+        let is_alive = || connection.state(&socket).unwrap() == SocketState::Open;
+        assert!(is_alive());
         client.shutdown(std::net::Shutdown::Write).unwrap();
-        assert!(connection.is_alive(&socket).unwrap(), "a half-closed connection should still have a socket");
+        assert!(is_alive(), "a half-closed connection should still have a socket");
         drop(served);
         drop(client);
-        assert!(!connection.is_alive(&socket).unwrap(), "socket should be closed or in TIME-WAIT");
+        assert!(!is_alive(), "socket should be closed or in TIME-WAIT");
         let listening = Connection { vni: 1, local: v4(listener.local_addr().unwrap()), remote: local };
-        assert!(!listening.is_alive(&socket).unwrap());
+        assert_eq!(listening.state(&socket).unwrap(), SocketState::Closed);
+        let forwarded = Connection { local: "192.0.2.1:1".parse().unwrap(), ..listening };
+        assert_eq!(forwarded.state(&socket).unwrap(), SocketState::Absent);
     }
 }

@@ -4,7 +4,7 @@
 //! (`dataplane/src/flow/budgets.rs`). The programs only spend the budgets, so they need not track deletions.
 
 use crate::byte_order::Be32;
-use crate::conntrack::{Flow, FlowKey, Kind};
+use crate::conntrack::{Direction, Flow, FlowKey, Kind};
 
 shared! {
     /// A task or client that opens flows, or the group of all tasks or all clients.
@@ -23,8 +23,12 @@ shared! {
         pub spent: u64,
         /// Expiry time in `CLOCK_MONOTONIC` nanoseconds. Budgets expire so that a stopped daemon blocks no traffic.
         pub expires: u64,
-        /// 1 if the owner has so many open flows that its new flows are dropped, otherwise 0.
-        pub is_blocked: u64,
+        /// Number of the granted entries that only TCP flows may use.
+        pub tcp_reserve: u32,
+        /// 1 if the owner has so many open flows that its new UDP flows and pings are dropped, otherwise 0.
+        pub is_blocked: u16,
+        /// 1 if the owner's new TCP connections are dropped too, otherwise 0.
+        pub is_tcp_blocked: u16,
     }
 }
 
@@ -47,10 +51,13 @@ impl Owner {
         Self { is_client: 1, id: address.get() }
     }
 
-    /// Returns the initiator of a flow. For a flow to a published port, pass the forward entry.
+    /// Returns the initiator of a flow, given either of its entries.
     #[inline(always)]
     pub const fn of(key: &FlowKey, flow: &Flow) -> Self {
-        if flow.is_outside(true) { Self::client(key.tuple.src) } else { Self::task(flow.opener) }
+        if !flow.is_outside(true) {
+            return Self::task(flow.opener);
+        }
+        Self::client(if flow.direction == Direction::Reverse as u8 { key.tuple.dst } else { key.tuple.src })
     }
 
     /// Returns [`Self::TASKS`] for a task and [`Self::CLIENTS`] for a client.

@@ -14,7 +14,8 @@
 //! *proven* once one side presents a sequence number that it can only have learned from the other side
 //! ([`Flow::is_proven_by`]). It then moves to [`FLOWS`](crate::map::FLOWS), which never evicts. An established UDP
 //! flow moves too if a task has opened it. Other UDP flows and ICMP flows stay in the LRU maps, as do flows that exceed
-//! a [budget](crate::budget). A key is in one map at a time.
+//! a [budget](crate::budget). [Allowances](crate::allowance) keep one owner from evicting the entries of others. A key
+//! is in one map at a time.
 //!
 //! # Spoofed FIN and RST
 //!

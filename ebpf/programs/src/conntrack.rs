@@ -12,7 +12,9 @@ pub mod tables;
 
 use aya_ebpf::bindings::{__sk_buff, BPF_ANY, BPF_NOEXIST};
 use mesh_abi::Be16;
+use mesh_abi::allowance::Table;
 use mesh_abi::balancing::mix;
+use mesh_abi::budget::Owner;
 use mesh_abi::conntrack::{
     Direction, ENDING, FIN_FORWARD, FIN_REVERSE, Flow, FlowKey, Kind, REFUSED, REOPEN_AFTER, RESET_OUTSIDE,
     SECOND, STRAY_REPLY, State, TCP, Tuple, UDP, idle_limit,
@@ -29,8 +31,9 @@ use crate::maps::ENDPOINTS_BY_ID;
 use crate::packet::skb::{Skb, random};
 use crate::packet::verdict::count;
 use crate::packet::{ACK, FIN, Header, Packet, PacketKind, RST, SYN};
+use crate::scratch::Scratch;
 use crate::shared::{Shared, store};
-use crate::{edges, scratch};
+use crate::{allowances, edges, scratch};
 
 /// Return value of [`claim`] if it has created the conntrack entry. Any other value is an error.
 const CREATED: i32 = 0;
@@ -167,6 +170,7 @@ extern "C" fn touch_flow(
     let Some(segment) = (unsafe { segment.as_ref() }) else { return 1 };
     let later = since(flow.get().seen, now) >= SECOND;
     if later {
+        allowances::renew_flow(key, flow, since(flow.get().seen, now));
         store!(flow, seen = now);
     }
     let is_between_tasks = flow.get().kind == Kind::Direct as u8 || flow.get().kind == Kind::Vip as u8;
@@ -426,7 +430,12 @@ extern "C" fn open_flow(
     }
     match result {
         CREATED => insert_forward(skb, key, flow, now),
-        EXISTS => return 1,
+        EXISTS => {
+            if flow.get().kind == Kind::Egress as u8 {
+                allowances::report(Table::SourcePorts, Owner::task(flow.get().opener));
+            }
+            return 1;
+        }
         _ => count(skb, Path::Stateless),
     }
     0
@@ -532,6 +541,7 @@ fn insert_forward(skb: Skb, key: &FlowKey, flow: &Shared<Flow>, now: u64) {
         count(skb, Path::Stateless);
         return;
     }
+    allowances::admit_flow(key, flow);
     record(skb, Event::New, key, flow, now);
 }
 
@@ -539,8 +549,10 @@ fn insert_forward(skb: Skb, key: &FlowKey, flow: &Shared<Flow>, now: u64) {
 /// entry, in which case the flow stays untracked.
 #[inline(never)]
 pub fn remember_remote(packet: &Packet, key: &FlowKey, backend: u32, service: u32, now: u64) {
-    let flow = Flow { number: packet.ack, ..Flow::remote(key, backend, service, now) };
-    let _ = opening(flow.kind).insert(key, Shared::new(flow), u64::from(BPF_ANY));
+    let Ok(Scratch { flow, .. }) = scratch::get() else { return };
+    flow.set(Flow { number: packet.ack, ..Flow::remote(key, backend, service, now) });
+    allowances::admit_flow(key, flow);
+    let _ = opening(Kind::Remote as u8).insert(key, flow, u64::from(BPF_ANY));
 }
 
 /// Looks up the conntrack entry for the request direction of a flow. Call this when a reply arrives from another node.

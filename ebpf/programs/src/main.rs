@@ -25,6 +25,7 @@
     reason = "a map key that is passed by value is copied on the stack"
 )]
 
+mod allowances;
 mod conntrack;
 mod dns;
 mod edges;

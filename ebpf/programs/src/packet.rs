@@ -13,10 +13,12 @@ pub mod verdict;
 use core::ops::{Deref, DerefMut};
 
 use aya_ebpf::bindings::__sk_buff;
+use mesh_abi::allowance::Table;
 use mesh_abi::conntrack::{FlowKey, FragmentKey, FragmentPorts, ICMP, TCP, Tuple, UDP};
 use mesh_abi::drop::DropReason;
 use mesh_abi::{Be16, Be32};
 
+use crate::allowances;
 use crate::maps::{AWAITED_FRAGMENTS, EARLY_FRAGMENTS, FRAGMENTS};
 use crate::packet::buffer::Buffer;
 use crate::packet::skb::Skb;
@@ -434,6 +436,7 @@ impl<'a> Packet<'a> {
 
     #[inline(always)]
     fn remember_ports(&self) {
+        allowances::admit(Table::Fragments, allowances::sender(self), &self.fragment_key());
         let ports = FragmentPorts { sport: self.tuple.sport, dport: self.tuple.dport };
         // Store the ports from this first fragment, because the later fragments have no transport header. If the insert
         // fails, the later fragments are dropped and counted as drops, so the error can be ignored.

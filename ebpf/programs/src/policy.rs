@@ -14,6 +14,8 @@ use aya_ebpf::bindings::BPF_NOEXIST;
 use aya_ebpf::maps::lpm_trie::Key;
 use mesh_abi::Be32;
 use mesh_abi::addressing::{LOOPBACK, LOOPBACK_CLIENT, TASK_CLIENT};
+use mesh_abi::allowance::Table;
+use mesh_abi::budget::Owner;
 use mesh_abi::conntrack::{ICMP, SECOND};
 use mesh_abi::drop::DropReason;
 use mesh_abi::net::Endpoint;
@@ -30,8 +32,8 @@ use crate::maps::{
 use crate::packet::skb::now;
 use crate::packet::verdict::Reject;
 use crate::packet::{Header, Packet, PacketKind, RST};
-use crate::scratch;
 use crate::shared::{Lookup, Shared, atomic_add, store};
+use crate::{allowances, scratch};
 
 /// Time for which a task accepts ICMP messages from a task that it has pinged, in nanoseconds.
 const PING_TIMEOUT: u64 = 10 * SECOND;
@@ -108,10 +110,14 @@ fn caller_verdict(
 }
 
 /// Records a ping to the endpoint `target`, so that `mesh.allow` does not deny the reply. `policy` is the policy ID of
-/// the sender's service.
+/// the service of the endpoint `sender`.
 #[inline(never)]
-pub fn note_ping(policy: u64, target: u32) {
-    let _ = PINGS.insert(PingKey { policy, target, reserved: 0 }, now(), 0);
+pub fn note_ping(policy: u64, sender: u32, target: u32) {
+    let (key, now) = (PingKey { policy, target, reserved: 0 }, now());
+    if PINGS.lookup(&key).is_none_or(|sent| now.saturating_sub(*sent) >= SECOND) {
+        allowances::admit(Table::Pings, Owner::task(sender), &key);
+        let _ = PINGS.insert(&key, now, 0);
+    }
 }
 
 /// Applies `mesh.clients` to a packet to or from a published port, before NAT. Also applies `mesh.allow` if the client

@@ -10,6 +10,7 @@ use core::cell::UnsafeCell;
 
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::PerCpuArray;
+use mesh_abi::allowance::ExcessEntry;
 use mesh_abi::conntrack::Flow;
 use mesh_abi::drop::DropReason;
 use mesh_abi::edge::{EdgeKey, ObservedFlow};
@@ -37,6 +38,8 @@ pub struct Scratch {
     pub observed: Shared<ObservedFlow>,
     /// Key of the edge that [`crate::edges`] is creating.
     pub edge: Shared<EdgeKey>,
+    /// Entry for which [`crate::allowances`] is looking for a slot.
+    pub excess: Shared<ExcessEntry>,
     header: UnsafeCell<Header>,
 }
 

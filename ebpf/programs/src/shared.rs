@@ -69,6 +69,19 @@ pub unsafe fn atomic_add(counter: *mut u64, amount: u64) {
     }
 }
 
+/// Atomically adds `amount` to a counter, and returns the counter's previous value.
+///
+/// # Safety
+/// `counter` must point to an aligned `u64` in a map value.
+#[inline(always)]
+pub unsafe fn atomic_fetch_add(counter: *mut u64, mut amount: u64) -> u64 {
+    // SAFETY: the caller guarantees that the pointer is valid.
+    unsafe {
+        asm!("{1} = atomic_fetch_add((u64 *)({0} + 0), {1})", in(reg) counter, inout(reg) amount, options(nostack));
+    }
+    amount
+}
+
 /// Writes the named fields of a [`Shared`] struct, in order: `store!(flow, seen = now, number = 0)`.
 macro_rules! store {
     ($shared:expr, $($field:ident = $value:expr),+ $(,)?) => {{

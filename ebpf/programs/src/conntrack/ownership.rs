@@ -4,6 +4,7 @@ use aya_ebpf::bindings::{BPF_ANY, BPF_NOEXIST};
 use mesh_abi::conntrack::{Direction, Flow, FlowKey, INBOUND, Kind, SECOND, UDP};
 use mesh_abi::net::EndpointKey;
 
+use crate::allowances;
 use crate::conntrack::tables::{find, mirror, opening};
 use crate::conntrack::{forget, new_flow};
 use crate::maps::{ENDPOINTS, FLOWS, FLOWS_OPENING};
@@ -63,6 +64,7 @@ extern "C" fn insert_inbound(key: *const FlowKey, opener: u32, backend: u32, now
     let (Some(key), Ok(flow)) = (unsafe { key.as_ref() }, new_flow()) else { return 1 };
     store!(flow, rewrite = key.tuple, partner_vni = key.vni, backend = backend, kind = Kind::Direct as u8);
     store!(flow, flags = INBOUND, opener = opener, seen = now, created = (now / SECOND) as u32);
+    allowances::admit_flow(key, flow);
     let Some(mirrored) = mirror(key, flow) else { return 1 };
     let map = opening(Kind::Direct as u8);
     let partner = flow.get().partner(UDP);

@@ -6,8 +6,8 @@ use mesh_abi::conntrack::{Direction, Flow, FlowKey, Kind, TCP, UDP};
 
 use crate::conntrack::budgets;
 use crate::maps::{FLOWS, FLOWS_OPENING, REQUEST_FLOWS, REQUEST_RATE};
-use crate::scratch;
 use crate::shared::{Lookup, Shared, store};
+use crate::{allowances, scratch};
 
 /// `-EEXIST`, the error for inserting a key that is already in the map.
 pub const EXISTS: i32 = -17;
@@ -97,6 +97,7 @@ fn move_pair(key: &FlowKey, flow: &Shared<Flow>) {
         }
         return;
     }
+    allowances::refund_flow(key, flow);
     let opening = opening(flow.get().kind);
     let _ = opening.remove(key);
     if !single {

@@ -147,7 +147,7 @@ fn send_plain(
     let role = Role::of_request(packet, false);
     policy::check_caller(packet, endpoint.policy, interface.endpoint, role)?;
     if interface.policy != 0 && packet.is_ping() {
-        policy::note_ping(interface.policy, endpoint.id);
+        policy::note_ping(interface.policy, interface.endpoint, endpoint.id);
     }
     overlay::forward(packet, endpoint, config)
 }

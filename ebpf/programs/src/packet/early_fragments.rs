@@ -15,9 +15,11 @@ use aya_ebpf::bindings::{__sk_buff, BPF_F_INGRESS, BPF_RB_AVAIL_DATA};
 use aya_ebpf::helpers::{bpf_clone_redirect, bpf_skb_load_bytes, bpf_skb_store_bytes};
 use mesh_abi::Be32;
 use mesh_abi::addressing::INGRESS_VNI;
+use mesh_abi::allowance::Table;
 use mesh_abi::counter::Path;
 use mesh_abi::fragment::{EarlyFragment, FRAME_MAX, Origin, RING_BYTES};
 
+use crate::allowances;
 use crate::maps::{CONFIG, COPIED_FRAGMENT, EARLY_FRAGMENTS, NODE_ADDRESSES, REPLAYED_FRAGMENT};
 use crate::packet::buffer::Buffer;
 use crate::packet::skb::Skb;
@@ -56,6 +58,10 @@ fn copy(packet: &Packet, node: Be32) -> Option<()> {
         // Copy the fragment only if it is addressed to this node. Fragments for other hosts are simply routed onwards
         // and need no copy.
         NODE_ADDRESSES.get_ptr(packet.dst)?;
+    }
+    let has_backlog = EARLY_FRAGMENTS.query(u64::from(BPF_RB_AVAIL_DATA)) > u64::from(RING_BYTES / 8 * 3);
+    if has_backlog && !allowances::take(Table::EarlyFragments, allowances::sender(packet)) {
+        return None;
     }
     // SAFETY: no other reference to the per-CPU buffer exists. Only this function uses the buffer, and tc programs run
     // with softirqs disabled.
