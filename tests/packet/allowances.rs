@@ -69,10 +69,10 @@ fn task_flood_evicts_no_flow_of_other_tasks() {
     world.vip(&[ANN]);
     let (client, vip) = ("10.0.1.11:4000", "10.0.1.100:53");
     world.task(BOB_IF, &udp(client, vip)).bytes_to(ANN_IF);
-    let ports = || 1..=2 * OPENING_CAPACITY;
+    let ports = || 1..=OPENING_CAPACITY;
     world.flood(ports().map(|port| (ANN_IF, udp(&format!("10.0.1.10:{port}"), "10.0.1.20:80"))));
     for port in ports() {
-        world.tunnel(BLUE, PEER, &udp(&format!("10.0.1.20:{port}"), "10.0.1.11:81")).redirected();
+        world.tunnel(BLUE, PEER, &udp(&format!("10.0.1.20:{port}"), "10.0.1.11:81"));
     }
     world.task(ANN_IF, &udp("10.0.1.10:53", client)).reaches_task(BOB_IF, udp(vip, client));
     let named = limited(&mut world, Table::Opening);

@@ -68,7 +68,7 @@ pub const FLOWS_CAPACITY: u32 = 66_000;
 /// Capacity of the LRU map of flows from clients to published ports. The map is small so that a flood fills it quickly.
 pub const REQUESTS_CAPACITY: u32 = 4_096;
 /// Capacity of the LRU map of flows that tasks open.
-pub const OPENING_CAPACITY: u32 = 4_096;
+pub const OPENING_CAPACITY: u32 = 16_384;
 
 pub fn ip(text: &str) -> Be32 {
     text.parse::<Ipv4Addr>().unwrap().into()

@@ -14,7 +14,7 @@ use crate::maps::{
 };
 use crate::packet::Header;
 use crate::packet::skb::{now, random};
-use crate::scratch;
+use crate::scratch::{self, Scratch};
 use crate::shared::{Lookup, Shared, atomic_add, atomic_fetch_add, store};
 
 /// Maximum debt of a bucket, in periods. An owner holds at most five buckets of entries, so refunds for the entries of
@@ -40,9 +40,21 @@ pub fn take(table: Table, owner: Owner) -> bool {
 /// Charges `owner` for the entry `key`, which the caller is about to insert. May evict an excess entry.
 #[inline(always)]
 pub fn admit<K: Copy>(table: Table, owner: Owner, key: &K) {
-    if charge(table as u32, owner.is_client, owner.id, 1, WHOLE_PERIOD) == 0 {
-        add_excess(table, owner, key);
+    const { assert!(size_of::<K>() <= size_of::<FlowKey>()) };
+    let Ok(Scratch { excess, .. }) = scratch::get() else { return };
+    // SAFETY: the entry is aligned to eight bytes and starts with a field that has space for a `K`. No reference to the
+    // value inside `excess` exists.
+    unsafe { excess.as_ptr().cast::<K>().write(*key) };
+    if is_excess(excess, table, owner, 1) {
+        find_slot(excess);
     }
+}
+
+/// Charges `owner` for new entries, and returns whether they need slots. Stores the owner in `excess`.
+#[inline(always)]
+fn is_excess(excess: &Shared<ExcessEntry>, table: Table, owner: Owner, entries: u64) -> bool {
+    store!(excess, allowance = AllowanceKey { owner, table: table as u32 });
+    charge(table as u32, owner.is_client, owner.id, entries, WHOLE_PERIOD) == 0
 }
 
 /// Charges the initiator of a new flow for the flow's entries in their LRU map. May evict excess entries.
@@ -57,13 +69,15 @@ pub fn admit_flow(key: &FlowKey, flow: &Shared<Flow>) {
 extern "C" fn admit_new_flow(key: *const FlowKey, flow: *const Shared<Flow>) -> i32 {
     // SAFETY: the only caller, `admit_flow`, passes references.
     let (Some(key), Some(flow)) = (unsafe { key.as_ref() }, unsafe { flow.as_ref() }) else { return 1 };
-    let (table, owner) = (table_of(flow), Owner::of(key, &flow.get()));
-    if charge(table as u32, owner.is_client, owner.id, entries_per_flow(flow.get().kind), WHOLE_PERIOD) != 0 {
+    let Ok(Scratch { excess, .. }) = scratch::get() else { return 1 };
+    if !is_excess(excess, table_of(flow), Owner::of(key, &flow.get()), entries_per_flow(flow.get().kind)) {
         return 0;
     }
-    add_excess(table, owner, key);
+    store!(excess, key = *key);
+    find_slot(excess);
     if flow.get().kind != Kind::Remote as u8 {
-        add_excess(table, owner, &flow.get().partner(key.protocol));
+        store!(excess, key = flow.get().partner(key.protocol));
+        find_slot(excess);
     }
     1
 }
@@ -154,20 +168,25 @@ extern "C" fn charge(table: u32, is_client: u32, id: u32, entries: u64, duration
     i32::from(debt < share.get().period)
 }
 
-/// Stores `key` in a slot of `table`.
-#[inline(always)]
-fn add_excess<K: Copy>(table: Table, owner: Owner, key: &K) {
-    const { assert!(size_of::<K>() <= size_of::<FlowKey>()) };
-    let Ok(scratch) = scratch::get() else { return };
-    store!(&scratch.excess, allowance = AllowanceKey { owner, table: table as u32 }, added_at = now());
-    // SAFETY: the entry is aligned to eight bytes and starts with a field that has space for a `K`. No reference to the
-    // entry exists.
-    unsafe { scratch.excess.as_ptr().cast::<K>().write(*key) };
+/// Stores `entry` in a slot of its table, and reports its owner if that evicts an entry in use. Returns 0 otherwise.
+/// This is a BPF global function, so the verifier checks its loop only once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn find_slot(entry: *const Shared<ExcessEntry>) -> i32 {
+    // SAFETY: all callers pass a reference.
+    let Some(entry) = (unsafe { entry.as_ref() }) else { return 0 };
+    store!(entry, added_at = now());
     for attempt in 0..=ACTIVE_ATTEMPTS {
-        if try_slot(&raw const scratch.excess, attempt) != KEPT {
-            break;
+        match try_slot(entry, attempt) {
+            KEPT => {}
+            REPLACED => break,
+            _ => {
+                let key = entry.get().allowance;
+                return i32::from(report_owner(key.table, key.owner.is_client, key.owner.id) == 0);
+            }
         }
     }
+    0
 }
 
 /// Result of [`try_slot`]: the slot keeps its entry.
@@ -178,12 +197,11 @@ const REPLACED: u32 = 1;
 const DISPLACED: u32 = 2;
 
 /// Tries to store `entry` in a slot, and evicts the slot's previous entry. The first attempt takes the oldest slot.
-/// Further attempts take random slots, because long-lived entries can occupy many consecutive slots. Reports
-/// the owner of `entry` if the evicted entry was in use.
+/// Further attempts take random slots, because long-lived entries can occupy many consecutive slots.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn try_slot(entry: *const Shared<ExcessEntry>, attempt: u32) -> u32 {
-    // SAFETY: the only caller, `add_excess`, passes a reference.
+    // SAFETY: the only caller, `find_slot`, passes a reference.
     let Some(entry) = (unsafe { entry.as_ref() }) else { return REPLACED };
     let Some(share) = SHARES.get(entry.get().allowance.table) else { return REPLACED };
     // SAFETY: the field is an aligned `u64` in a map value.
@@ -194,12 +212,6 @@ extern "C" fn try_slot(entry: *const Shared<ExcessEntry>, attempt: u32) -> u32 {
     let result = if slot.get().added_at == 0 { REPLACED } else { evict(slot, attempt, entry.get().added_at) };
     if result != KEPT {
         slot.set(entry.get());
-    }
-    // The bucket exists, because its owner has just been charged.
-    if result == DISPLACED
-        && let Some(allowance) = ALLOWANCES.lookup(&entry.get().allowance)
-    {
-        store!(allowance, limited_at = entry.get().added_at);
     }
     result
 }
@@ -245,7 +257,7 @@ fn evict(slot: &Shared<ExcessEntry>, attempt: u32, now: u64) -> u32 {
 
 #[inline(always)]
 fn key_of<K>(slot: &Shared<ExcessEntry>) -> &K {
-    // SAFETY: `add_excess` has stored a key at the aligned start of the entry, and every key type is valid for any bit
+    // SAFETY: a key is stored at the aligned start of the entry, and every key type is valid for any bit
     // pattern. Only BPF helpers and plain loads read the key.
     unsafe { &*slot.as_ptr().cast() }
 }
