@@ -44,12 +44,12 @@ const FLOODS: [(Sender, &str, Round); 7] = [
     (Sender::Client(62), "has so many handshakes", |from, _, ports| datagrams(from, on(1, SINK + 1), ports)),
     (Sender::Client(63), "sends segments of more unknown", |from, _, ports| {
         (0..2).for_each(|half| {
-            segments(from, PORT, ports.start + half * 30_000..ports.end + half * 30_000, ACK)
+            segments(from, PORT, ports.start + half * 30_000..ports.end + half * 30_000, ACK);
         });
     }),
     (Sender::Client(64), "filled the connection table", fake_connections),
     (Sender::Task, "has so many handshakes", |from, vip, ports| {
-        datagrams(from, SocketAddrV4::new(vip, 9), ports)
+        datagrams(from, SocketAddrV4::new(vip, 9), ports);
     }),
     (Sender::Task, "sends fragmented packets", |from, vip, ids| fragments(from, vip, ids, 0x2000)),
     (Sender::Task, "sends more fragments out of order", |from, vip, ids| fragments(from, vip, ids, 200)),
@@ -170,7 +170,7 @@ impl<'a> Site<'a> {
             Sender::Client(byte) => (format!("client 192.0.2.{byte}"), Ipv4Addr::new(192, 0, 2, byte)),
         };
         let ip = |line: String| {
-            assert!(lab.client(|| Command::new("ip").args(line.split(' ')).status()).unwrap().success())
+            assert!(lab.client(|| Command::new("ip").args(line.split(' ')).status()).unwrap().success());
         };
         if matches!(sender, Sender::Client(_)) {
             ip(format!("address add {from}/32 dev lo"));

@@ -327,6 +327,8 @@ impl World {
         let [uplink, task] =
             [program::UPLINK_INGRESS, program::TASK_EGRESS].map(|name| self.loaded.program(name));
         let receive = || {
+            // An LRU map does not evict the newest entries of another CPU.
+            stay_on_one_cpu();
             for (ifindex, packet) in packets {
                 let program = if ifindex == UPLINK { uplink } else { task };
                 test_run(program, Context { ifindex, ..Context::default() }, &packet.bytes()).unwrap();
