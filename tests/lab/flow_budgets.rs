@@ -8,6 +8,8 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
+use mesh_api::map::ServiceMap;
+use mesh_lab::layout::CLIENT_ADDRESS;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::dns_client::addresses;
@@ -210,6 +212,46 @@ impl<'a> Site<'a> {
         });
     }
 
+    /// Lets `greedy` scan the ports of `sink` and of the client, and checks that the service map still shows the others.
+    fn fill_service_map(&self) {
+        let lab = self.lab;
+        inside(lab, &self.greedy, || {
+            let socket = bind(0);
+            for (port, to) in (10_000..13_000).flat_map(|port| [(port, self.vip), (port, CLIENT_ADDRESS)]) {
+                socket.send_to(b"?", (to, port)).unwrap();
+            }
+        });
+        inside(lab, &self.neighbour, || bind(0).send_to(b"new", (self.vip, 7))).unwrap();
+        lab.wait("the map to show the scan, the shop and the neighbour's new edge", || {
+            let map: ServiceMap = serde_json::from_value(lab.api(1, "/mesh/v1/map?since=all")).unwrap();
+            let has = |(caller, port)| map.edges.iter().any(|it| it.caller.name == caller && it.port == port);
+            [("greedy", 0), ("shop_orders", 5432), ("neighbour", 7)].into_iter().all(has).then_some(())
+        });
+    }
+
+    /// Lets a task on n2, whose tables have the lab's usual size, take all its source ports to one destination.
+    fn fill_source_ports(&self) {
+        let lab = self.lab;
+        let [hoarder, caller] = ["hoarder", "caller"].map(|name| {
+            lab.must(&format!(
+                "service create -q --name {name} --constraint node.hostname==n2 mesh/whoami:1"
+            ));
+            lab.running(name).remove(0)
+        });
+        let (server, to) = (lab.client(|| bind(ECHO)), SocketAddrV4::new(CLIENT_ADDRESS, ECHO));
+        let establish = |port: &u16| {
+            thread::sleep(Duration::from_millis(if port.is_multiple_of(150) { 100 } else { 0 }));
+            let client = bind(*port);
+            (0..2).all(|_| exchange(&client, &server, to, || ()).is_ok())
+        };
+        let taken = inside(lab, &hoarder, || (1024..u16::MAX).take_while(establish).count());
+        assert!((15_000..40_000).contains(&taken), "{taken} ports");
+        lab.wait("doctor to name the task", || self.is_named("task hoarder", "source port").then_some(()));
+        let served = inside(lab, &caller, || (2001..2021).filter(establish).count());
+        assert!(served >= 18, "{served} of 20 flows of another task");
+        lab.must("service rm hoarder");
+    }
+
     /// Establishes at most 1,800 UDP flows per second until `greedy` is refused, and then removes that task.
     fn fill_connection_table(&self) {
         let lab = self.lab;
@@ -246,8 +288,8 @@ impl<'a> Site<'a> {
 fn owners_at_their_limits_do_not_disturb_shop() {
     let folder = tempfile::tempdir().unwrap();
     let meshd = folder.path().join("meshd");
-    let script =
-        format!("#!/bin/bash\nexec {} \"${{@/#131072/{CAPACITY}}}\"\n", bin().join("meshd").display());
+    let shrink = format!("[[ $* == */n2* ]] || set -- \"${{@/#131072/{CAPACITY}}}\"");
+    let script = format!("#!/bin/bash\n{shrink}\nexec {} \"$@\"\n", bin().join("meshd").display());
     std::fs::write(&meshd, script).unwrap();
     std::fs::set_permissions(&meshd, PermissionsExt::from_mode(0o755)).unwrap();
     let lab = Lab::with_env("budgets", &["--nodes", "3"], &[("MESH_MESHD", meshd.to_str().unwrap())]);
@@ -266,6 +308,8 @@ fn owners_at_their_limits_do_not_disturb_shop() {
         for (sender, finding, round) in FLOODS {
             with_idle_connections(&|| site.flood(sender, finding, round));
         }
+        with_idle_connections(&|| site.fill_service_map());
+        with_idle_connections(&|| site.fill_source_ports());
         with_idle_connections(&|| site.fill_connection_table());
     });
     shop.assert_stored(&loads);
