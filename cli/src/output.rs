@@ -18,6 +18,8 @@ pub struct Output {
     err: Box<dyn Write>,
     /// Whether both streams are terminals, so that progress can be redrawn in place.
     pub interactive: bool,
+    /// Whether standard output is a terminal, which would execute the control characters in a text.
+    is_terminal: bool,
 }
 
 impl Output {
@@ -27,23 +29,32 @@ impl Output {
             out: Box::new(io::stdout()),
             err: Box::new(io::stderr()),
             interactive: io::stdout().is_terminal() && io::stderr().is_terminal(),
+            is_terminal: io::stdout().is_terminal(),
         }
     }
 
     /// Creates a non-interactive output that writes to the given streams.
     #[cfg(test)]
     pub fn to(out: impl Write + 'static, err: impl Write + 'static) -> Self {
-        Self { out: Box::new(out), err: Box::new(err), interactive: false }
+        Self { out: Box::new(out), err: Box::new(err), interactive: false, is_terminal: false }
     }
 
-    /// Writes `text` and a newline to standard output.
+    /// Writes `text` and a newline to standard output. A terminal receives the text [`without_escapes`].
     pub fn line(&mut self, text: &str) -> io::Result<()> {
-        writeln!(self.out, "{text}")
+        if self.is_terminal {
+            writeln!(self.out, "{}", without_escapes(text))
+        } else {
+            writeln!(self.out, "{text}")
+        }
     }
 
-    /// Writes `text` unchanged to standard output and flushes it.
+    /// Writes `text` to standard output and flushes it. A terminal receives the text [`without_escapes`].
     pub fn raw(&mut self, text: &str) -> io::Result<()> {
-        self.bytes(text.as_bytes())
+        if self.is_terminal {
+            self.bytes(without_escapes(text).as_bytes())
+        } else {
+            self.bytes(text.as_bytes())
+        }
     }
 
     /// Writes binary data, such as an archive, to standard output and flushes it.
@@ -58,14 +69,10 @@ impl Output {
         self.err.flush()
     }
 
-    /// Writes a progress message, warning or error as a line to standard error.
-    ///
-    /// The text can come from a task or another node, so control characters other than newline and tab are replaced
-    /// with spaces. This prevents terminal escape injection.
+    /// Writes a progress message, warning or error as a line to standard error, [`without_escapes`].
     pub fn note(&mut self, text: &str) {
-        let is_unsafe = |character: char| character.is_control() && !matches!(character, '\n' | '\t');
         // Ignore write errors, so that a closed standard error does not abort the command.
-        let _ = writeln!(self.err, "{}", text.replace(is_unsafe, " "));
+        let _ = writeln!(self.err, "{}", without_escapes(text));
     }
 
     /// Writes a prompt to standard error, without a trailing newline.
@@ -81,6 +88,29 @@ impl Output {
         let mut serializer = serde_json::Serializer::with_formatter(&mut text, formatter);
         serde::Serialize::serialize(value, &mut serializer)?;
         text.push(b'\n');
-        self.out.write_all(&text)
+        self.raw(&String::from_utf8_lossy(&text))
+    }
+}
+
+/// Replaces the control characters other than newline and tab with spaces. Names and errors can come from a task or
+/// another node, which must not be able to send escape sequences to the user's terminal.
+fn without_escapes(text: &str) -> String {
+    text.replace(|character: char| character.is_control() && !matches!(character, '\n' | '\t'), " ")
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::tests::captured;
+
+    #[test]
+    fn terminal_receives_no_escape_sequences() {
+        for (is_terminal, expected) in [(true, "a [2J\n\tb  "), (false, "a\x1b[2J\n\tb\r\u{9b}")] {
+            let shown = captured(|output| {
+                output.is_terminal = is_terminal;
+                output.line("a\x1b[2J")?;
+                Ok(output.raw("\tb\r\u{9b}")?)
+            });
+            assert_eq!(shown, expected);
+        }
     }
 }

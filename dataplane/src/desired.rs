@@ -46,8 +46,11 @@ pub struct DesiredState {
     /// Underlay IP addresses that the other nodes use for VXLAN traffic. VXLAN packets from any other source are
     /// dropped.
     pub peers: BTreeSet<IpAddr>,
-    /// All addresses that the other nodes report. At these addresses and at those in `peers`, local tasks cannot use
-    /// the published ports of a service that has `mesh.allow`.
+    /// The `peers` whose address the managers could not verify. Such an address may belong to an outside client, so it
+    /// does not count as a node's until it has echoed a probe.
+    #[serde(default)]
+    pub unproven_peers: BTreeSet<IpAddr>,
+    /// All addresses that the other nodes report. They matter only for `guarded`.
     #[serde(default)]
     pub peer_addresses: BTreeSet<Ipv4Addr>,
     /// Peers that receive liveness probes from this node. These are the peers that run tasks to which this node may
@@ -67,6 +70,9 @@ pub struct DesiredState {
     pub vips: Vec<Vip>,
     /// Published ports, which clients reach at the addresses of the node's external interfaces (uplinks).
     pub published: Vec<PublishedPort>,
+    /// Published ports on other nodes that local tasks may not use.
+    #[serde(default)]
+    pub guarded: Vec<GuardedPort>,
 }
 
 impl DesiredState {
@@ -82,6 +88,7 @@ impl DesiredState {
     pub fn sort(&mut self) {
         self.vips.sort_by(|a, b| a.service.cmp(&b.service));
         self.published.sort_by(|a, b| a.service.cmp(&b.service));
+        self.guarded.sort_by(|a, b| a.policy.service.cmp(&b.policy.service));
         self.kept_addresses.sort_by(|a, b| a.service.cmp(&b.service));
     }
 
@@ -103,6 +110,7 @@ impl DesiredState {
         self.endpoints = rest.endpoints;
         extend_except_replaced(&mut self.vips, rest.vips, &old.vips, |it| &it.service);
         extend_except_replaced(&mut self.published, rest.published, &old.published, |it| &it.service);
+        extend_except_replaced(&mut self.guarded, rest.guarded, &old.guarded, |it| &it.policy.service);
         extend_except_replaced(&mut self.kept_addresses, rest.kept_addresses, &old.kept_addresses, |it| {
             &it.service
         });
@@ -327,4 +335,16 @@ pub struct PublishedPort {
     /// the presence of `mesh.allow` are needed here.
     #[serde(default)]
     pub policy: Option<Policy>,
+}
+
+/// A port that a service with `mesh.allow` publishes on other nodes. The caller's node must refuse its tasks there,
+/// because the receiving node cannot always tell them from outside clients.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GuardedPort {
+    pub published: NonZeroU16,
+    pub protocol: Protocol,
+    /// The addresses of the nodes that publish the port in host mode, or `None` if every node publishes it.
+    pub addresses: Option<BTreeSet<Ipv4Addr>>,
+    /// The same part of the service's policy as in [`PublishedPort::policy`].
+    pub policy: Policy,
 }

@@ -132,12 +132,13 @@ fn changes(old: &Entries, new: &Entries) -> Vec<(RuleKey, Option<RuleEntry>)> {
     additions
 }
 
-/// Returns the policies that a node needs, by ID. `state` must contain all local endpoints.
+/// Returns the policies that a node needs, by ID. `state` must contain all local endpoints and guarded ports.
 pub(crate) fn wanted<'a>(
     state: &'a DesiredState,
     published: &'a [PublishedPort],
 ) -> BTreeMap<u64, &'a Policy> {
     let of_ports = published.iter().filter_map(|port| port.policy.as_ref());
+    let of_ports = of_ports.chain(state.guarded.iter().map(|port| &port.policy));
     // A published port carries only a part of a policy. Collect the local tasks' policies last, so
     // that a complete policy overwrites the partial one.
     let of_tasks = state.endpoints.values().filter_map(|endpoint| match &endpoint.location {

@@ -1,5 +1,5 @@
 //! Sends liveness probes ([`mesh_abi::probe`]) to other nodes. A node is probed if this node sends traffic to its
-//! tasks.
+//! tasks. A peer with an unproven address is also probed until its first reply, which is the proof.
 //!
 //! Probing runs on a dedicated thread and does not involve the managers. The agent acts on the results in
 //! `control/node/agent/src/reachability.rs`.
@@ -102,7 +102,7 @@ struct Peer {
 
 impl Prober {
     fn round(&mut self, state: &DesiredState) -> Result<(), DataplaneError> {
-        if state.probed.is_empty() && self.peers.is_empty() {
+        if state.probed.is_empty() && state.unproven_peers.is_empty() && self.peers.is_empty() {
             return Ok(());
         }
         self.read_replies(state)?;
@@ -110,26 +110,34 @@ impl Prober {
         let socket = self.socket.take().filter(|(bound, _)| *bound == own);
         let socket = socket.map_or_else(|| open(own), |(_, socket)| Ok(socket)).map_err(failed)?;
         for (address, peer) in &mut self.peers {
-            peer.send_probes(*address, &socket);
+            if peer.entry.answers == 0 || state.probed.contains(&IpAddr::V4(*address)) {
+                peer.send_probes(*address, &socket);
+            }
         }
         self.socket = Some((own, socket));
         Ok(())
     }
 
     /// Reads each peer's reply count from the `PROBED_PEERS` map and passes the result to the peer's failure detector.
-    /// Also adds and removes map entries to match the probed nodes in `state`.
+    /// Also adds and removes map entries to match the probed and the unproven nodes in `state`.
     fn read_replies(&mut self, state: &DesiredState) -> Result<(), BpfMapError> {
-        self.peers.retain(|address, _| state.probed.contains(&IpAddr::V4(*address)));
+        let wanted = &state.probed | &state.unproven_peers;
+        self.peers.retain(|address, _| wanted.contains(&IpAddr::V4(*address)));
         let mut entries: BTreeMap<Be32, ProbedPeer> = self.map.read_all()?;
-        for address in &state.probed {
+        for address in &wanted {
             let IpAddr::V4(address) = *address else { continue };
             let peer = self.peers.entry(address).or_default();
             match entries.remove(&address.into()) {
                 Some(entry) if entry.token == peer.entry.token => peer.end_round(address, entry),
-                _ => {
-                    peer.entry = ProbedPeer { token: rand::random(), answers: 0 };
+                previous => {
+                    // Keep the count of the previous meshd process, so that the address stays proven.
+                    let answers = previous.map_or(0, |entry| entry.answers);
+                    peer.entry = ProbedPeer { token: rand::random(), answers };
                     self.map.insert(address.into(), peer.entry)?;
                 }
+            }
+            if !state.probed.contains(&IpAddr::V4(address)) {
+                peer.detector = Detector::default();
             }
         }
         entries.keys().try_for_each(|gone| self.map.remove(gone))

@@ -2,13 +2,14 @@
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::process::Command;
+use std::time::Instant;
 
 use mesh_dataplane::DataplaneError;
 use mesh_policy::Label;
 use socket2::SockRef;
 
-use crate::traffic::{tcp, tcp_server};
-use crate::world::{TARGET, VIP, VNI, World, shell};
+use crate::traffic::{TIMEOUT, tcp, tcp_server};
+use crate::world::{CLIENT, PUBLISHED, TARGET, VIP, VNI, World, shell};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rules_apply_on_encrypted_networks_and_survive_a_restart() {
@@ -65,4 +66,21 @@ async fn host_process_cannot_send_into_task_veth() {
     socket.set_broadcast(true).unwrap();
     let sent = socket.send_to(b"hello", (Ipv4Addr::BROADCAST, TARGET));
     assert!(node.drops("host-to-task").await > 0, "{sent:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unproven_peer_counts_as_node_after_echoing_probe() {
+    let mut world = World::with_service(2, 1).await;
+    tcp_server(&world.task(1).netns, TARGET, "1");
+    world.set_policy(1, Label::Allow, "none");
+    let mut state = world.state(0);
+    state.peers.insert(CLIENT.into());
+    state.unproven_peers.clone_from(&state.peers);
+    world.nodes[0].dataplane().apply(state).await.unwrap();
+    let (port, started) = ((world.nodes[0].address, PUBLISHED), Instant::now());
+    while tcp(&world.nodes[1].netns, port).is_ok() {
+        assert!(started.elapsed() < TIMEOUT, "the real node should be refused");
+        tokio::time::sleep(TIMEOUT / 100).await;
+    }
+    assert_eq!(tcp(&world.client, port).unwrap().name, "1");
 }

@@ -2,14 +2,20 @@
 //! regardless of the task's node.
 
 use std::io::{BufRead, BufReader};
+use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use std::{fs, thread};
 
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde_json::Value;
 
 use crate::call::{Outcome, call};
 use crate::docker::docker;
-use crate::harness::{Lab, RunningTask, TIMEOUT, bin};
+use crate::failover::StopOnDrop;
+use crate::harness::{Lab, RunningTask, TIMEOUT, bin, in_docker};
 
 fn slot(task: &RunningTask) -> u64 {
     task.value["Slot"].as_u64().unwrap()
@@ -134,16 +140,54 @@ fn stats_top_and_cp_work_through_any_manager() {
             assert!(top.lines().any(|line| line.split_whitespace().nth(1) == Some(&pid)), "{top}");
 
             let (sent, got) = (path(format!("{slot}-{manager}")), path(format!("{slot}-{manager}-back")));
-            std::fs::write(&sent, &slot).unwrap();
+            fs::write(&sent, &slot).unwrap();
             lab.ctl_on(manager, &["cp", &sent, &format!("{slot}:/note")]).ok();
-            let inside = std::fs::read_to_string(format!("/proc/{pid}/root/note")).unwrap();
+            let inside = fs::read_to_string(format!("/proc/{pid}/root/note")).unwrap();
             lab.ctl_on(manager, &["cp", &format!("{slot}:/note"), &got]).ok();
-            assert_eq!((&inside, &std::fs::read_to_string(got).unwrap()), (&slot, &slot));
+            assert_eq!((&inside, &fs::read_to_string(got).unwrap()), (&slot, &slot));
         }
         let missing = lab.ctl_on(manager, &["cp", "web.1:/none", "-"]);
         let words = "Error response from daemon: Could not find the file /none in container web.1";
         assert!(missing.code == 1 && missing.stderr.starts_with(words), "{missing:?}");
     }
+}
+
+/// A Docker Engine follows a link that replaces a directory while it packs that directory.
+#[test]
+fn cp_from_hostile_task_writes_only_its_target() {
+    in_docker(|| {
+        let (lab, home) = (Lab::up("hostile", 1), tempfile::tempdir().unwrap());
+        lab.must("service create -q --name web --mount type=volume,src=data,dst=/w mesh/whoami:1");
+        let task = Path::new("/proc").join(lab.running("web")[0].pid.to_string()).join("root/w");
+        let (directory, link, canary) = (task.join("logs/a"), task.join("link"), home.path().join("canary"));
+        fs::create_dir_all(&directory).unwrap();
+        for name in (0..1_500).map(|number| format!("{number:0200}")).chain(["canary".to_owned()]) {
+            fs::write(directory.join(name), "").unwrap();
+        }
+        fs::write(task.join("canary"), "").unwrap();
+        symlink("..", &link).unwrap();
+        symlink("/w/logs/a/.", task.join("app.log")).unwrap();
+        fs::write(&canary, "mine").unwrap();
+        lab.shell(&home, "meshctl cp -L web.1:/w/app.log .; test -f app.log/canary").ok();
+        let stop = AtomicBool::new(false);
+        thread::scope(|scope| {
+            let _guard = StopOnDrop(&stop);
+            scope.spawn(|| {
+                while !stop.load(Ordering::Relaxed) {
+                    renameat_with(CWD, &directory, CWD, &link, RenameFlags::EXCHANGE).unwrap();
+                    thread::sleep(Duration::from_millis(1));
+                }
+            });
+            // A copy may fail, but it must leave the files next to its target alone.
+            lab.shell(
+                &home,
+                "for try in $(seq 30); do meshctl cp web.1:/w/logs out || true; rm -rf out; done",
+            )
+            .ok();
+        });
+        assert_eq!(fs::read_to_string(canary).unwrap(), "mine");
+        assert_eq!(fs::read_dir(&home).unwrap().count(), 2);
+    });
 }
 
 #[test]

@@ -59,6 +59,7 @@ mod operate;
 mod parity;
 mod path;
 mod policy;
+mod policy_bypass;
 mod ports;
 mod proxies;
 mod recovery;

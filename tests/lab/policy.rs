@@ -45,7 +45,7 @@ pub fn inside<T: Send>(lab: &Lab, task: &RunningTask, work: impl FnOnce() -> T +
 
 /// Returns whether a request succeeded. Panics on any error other than `ConnectionRefused`.
 #[track_caller]
-fn is_served<T>(result: io::Result<T>) -> bool {
+pub fn is_served<T>(result: io::Result<T>) -> bool {
     result.inspect_err(|error| assert_eq!(error.kind(), ErrorKind::ConnectionRefused)).is_ok()
 }
 

@@ -7,12 +7,13 @@ use mesh_abi::balancing::LOOPBACK_ONLY;
 use mesh_abi::conntrack::{Flow, TCP, UDP};
 use mesh_abi::drop::DropReason;
 use mesh_abi::egress::node_port;
-use mesh_abi::net::{Endpoint, Frontend};
+use mesh_abi::net::{Endpoint, Frontend, Peer, PublishedKey, UNPROVEN};
 use mesh_abi::policy::{
     DENIED, PolicyQuery, QUERY_OFFSET, ResolvedKey, ResolvedNames, UNKNOWN_ENDPOINT, peer_key,
 };
+use mesh_abi::probe::ProbedPeer;
 use mesh_abi::record::Event;
-use mesh_abi::{map, program};
+use mesh_abi::{Be16, map, program};
 use mesh_dataplane::policy::{Connection, Counterpart};
 use mesh_policy::{Label, domain_key};
 use rand::rngs::StdRng;
@@ -421,18 +422,61 @@ fn host_packet_on_task_veth_is_dropped() {
     World::new().frame(program::TASK_INGRESS, BOB_IF, &frame).dropped(DropReason::HostToTask);
 }
 
+/// Records that the service with policy 1 publishes the TCP port `port` at another node's `address`.
+fn guard_port(world: &mut World, address: &str, port: u16) {
+    let key = PublishedKey { address: ip(address), port: Be16::new(port), protocol: TCP, reserved: 0 };
+    world.put(map::GUARDED_PORTS, key, 1_u64);
+}
+
 #[test]
 fn task_is_refused_at_every_address_of_another_node() {
     let mut world = published(&[(Label::Allow, "/*")], RIA);
     world.put(map::PEER_ADDRESSES, ip("9.9.9.9"), 0_u8);
-    for (to, refused) in
-        [("192.0.2.12:8080", true), ("9.9.9.9:8080", true), ("9.9.9.9:22", false), ("8.8.8.8:8080", false)]
-    {
+    guard_port(&mut world, "0.0.0.0", 8080);
+    guard_port(&mut world, "9.9.9.9", 81);
+    for (to, refused) in [
+        ("192.0.2.12:8080", true),
+        ("9.9.9.9:8080", true),
+        ("9.9.9.9:22", false),
+        ("8.8.8.8:8080", false),
+        ("9.9.9.9:81", true),
+        ("192.0.2.12:81", false),
+    ] {
         assert_eq!(world.task(BOB_IF, &syn(BOB_PORT, to)).output.cb[..2] == [2, BOB_IF], refused, "{to}");
         assert_eq!(world.new_drops(), Vec::from_iter(refused.then_some(DropReason::PolicyAllow)));
     }
     // A reported address has no effect on an outside client that has this address.
     world.uplink(&syn("9.9.9.9:40000", PUBLISHED)).redirected();
+}
+
+#[test]
+fn audit_mode_counts_task_once_on_its_own_node() {
+    let mut world = published(&[], BOB);
+    let mut policy = policy_of(1, "db", &[(Label::Allow, "none")]);
+    policy.lists[0].audit = true;
+    world.guard(BOB, &policy);
+    guard_port(&mut world, "9.9.9.9", 8080);
+    let audited =
+        |world: &mut World| world.records().iter().filter(|it| it.event == Event::Audited as u8).count();
+    world.task(BOB_IF, &syn(BOB_PORT, "9.9.9.9:8080")).redirected();
+    assert_eq!(audited(&mut world), 1);
+    for (from, expected) in [("192.0.2.12:14000", 0), ("192.0.2.12:40000", 1)] {
+        world.uplink(&syn(from, PUBLISHED)).bytes_to(BOB_IF);
+        assert_eq!(audited(&mut world), expected, "{from}");
+    }
+}
+
+#[test]
+fn reported_address_affects_clients_only_after_proof() {
+    let mut world = published(&[(Label::Allow, "none")], BOB);
+    world.put(map::PEERS, ip(PEER), Peer { tunnel_mtu: 0, flags: UNPROVEN });
+    world.put(map::PROBED_PEERS, ip(PEER), ProbedPeer { token: 7, answers: 0 });
+    let forwarded = |from| syn(from, "192.0.2.12:8080").dmac(request_mac(BOB));
+    world.uplink(&syn("192.0.2.12:14000", PUBLISHED)).bytes_to(BOB_IF);
+    world.tunnel(INGRESS_VNI, "192.0.2.13", &forwarded(CLIENT)).bytes_to(BOB_IF);
+    world.uplink(&udp("192.0.2.12:7946", "192.0.2.11:40000").payload(&7_u64.to_ne_bytes()));
+    world.uplink(&syn("192.0.2.12:14001", PUBLISHED)).kept_from(BOB_IF, DropReason::PolicyAllow);
+    world.tunnel(INGRESS_VNI, "192.0.2.13", &forwarded("203.0.113.9:40001")).dropped(DropReason::TunnelMark);
 }
 
 /// Records, as the DNS server would, that `name` has resolved to `address` for `BOB`.

@@ -489,6 +489,7 @@ fn clear(ebpf: &mut Ebpf) {
     clear_map::<u32, Endpoint>(ebpf, map::ENDPOINTS_BY_ID);
     clear_map::<Be32, Peer>(ebpf, map::PEERS);
     clear_map::<Be32, u8>(ebpf, map::PEER_ADDRESSES);
+    clear_map::<PublishedKey, u64>(ebpf, map::GUARDED_PORTS);
     clear_map::<Be32, NodeAddress>(ebpf, map::NODE_ADDRESSES);
     clear_map::<u32, Be32>(ebpf, map::EGRESS_SOURCES);
     clear_map::<ClientKey, u8>(ebpf, map::ROUTED_CLIENTS);

@@ -193,7 +193,15 @@ impl World {
         let (node, addr) = (self.agents[agent].node, self.agents[agent].address());
         let end = Session { agent, node, last_arrival: self.now, broken: false };
         self.leading(id)?.sessions.insert(session, end);
-        Some(leader::Event::SessionOpened { node, session, description, addr, data_path_addr: addr, held })
+        Some(leader::Event::SessionOpened {
+            node,
+            session,
+            description,
+            addr,
+            data_path_addr: addr,
+            source: Some(addr),
+            held,
+        })
     }
 
     /// Makes manager `id` close the session of the agent at `index`. The close message names the current leader, if

@@ -1,14 +1,16 @@
-//! Finds the observed traffic that a change of network policy would block, for `stack diff` and `stack deploy`.
+//! Finds the observed traffic that a deployment would block, for `stack diff` and `stack deploy`.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use mesh_api::engine::service::{PortConfig, ServiceSpec};
 use mesh_api::human::human_duration;
 use mesh_api::label::{Labels, Parsed, Rules, ServiceValues};
 use mesh_api::map::MapEdge;
 use mesh_policy::{Label, Peer, Rule, domain_key, public_subnets, service_key};
 
 use crate::learn::has_passed;
-use crate::summary::Summary;
+use crate::summary::port_name;
 
 /// A change of one policy label that can deny traffic which is allowed now.
 #[derive(Debug)]
@@ -71,13 +73,54 @@ impl Restriction {
     }
 }
 
+/// The specs of all services by name. The specs refer to networks by name.
+pub type Specs = BTreeMap<String, ServiceSpec>;
+
+fn networks(spec: &ServiceSpec) -> BTreeSet<&str> {
+    spec.task_template.networks.iter().flatten().map(|it| it.target.as_str()).collect()
+}
+
+/// Returns the ports of `before` that `after` publishes neither under the same number nor for the same task port.
+fn removed_ports<'a>(
+    before: &'a ServiceSpec,
+    after: &'a ServiceSpec,
+) -> impl Iterator<Item = &'a PortConfig> {
+    let ports = |spec: &'a ServiceSpec| spec.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports);
+    ports(before).filter(move |old| {
+        let mut same_protocol = ports(after).filter(|new| new.protocol == old.protocol);
+        !same_protocol
+            .any(|new| new.target_port == old.target_port || new.published_port == old.published_port)
+    })
+}
+
+/// Returns whether changing a service from `before` to `after` removes a network or a published port.
+pub fn disconnects(before: &ServiceSpec, after: &ServiceSpec) -> bool {
+    !networks(before).is_subset(&networks(after)) || removed_ports(before, after).next().is_some()
+}
+
+/// Returns the effect on `edge` if the change from `before` to `after` removes its published port, or the last network
+/// that its two services share.
+pub fn disconnection(before: &Specs, after: &Specs, edge: &MapEdge) -> Option<Impact> {
+    let (old, new) = (before.get(&edge.target.name)?, after.get(&edge.target.name)?);
+    let is_cut = if edge.caller.kind == "outside" {
+        removed_ports(old, new)
+            .any(|port| port.target_port == u32::from(edge.port) && port.protocol == edge.protocol)
+    } else {
+        let shares = |specs: &Specs, target| {
+            Some(!networks(specs.get(&edge.caller.name)?).is_disjoint(&networks(target)))
+        };
+        shares(before, old)? && !shares(after, new)?
+    };
+    (is_cut && edge.target.is_service() && has_passed(edge)).then(|| Impact::Blocked(describe(edge)))
+}
+
 fn describe(edge: &MapEdge) -> String {
     let used = match edge.traffic.idle_seconds.and_then(|seconds| u32::try_from(seconds).ok()) {
         _ if edge.traffic.open != 0 => "in use now".to_owned(),
         Some(seconds) => format!("last used {} ago", human_duration(seconds.into()).to_lowercase()),
         None => "used since meshd started".to_owned(),
     };
-    format!("{} -> {}:{}, {used}", edge.caller.name, edge.target.name, Summary::of(edge).port)
+    format!("{} -> {}:{}, {used}", edge.caller.name, edge.target.name, port_name(edge))
 }
 
 /// Returns whether `rules` allow the traffic of `edge`, or `None` if the edge has too little detail to decide.
@@ -127,6 +170,32 @@ mod tests {
 
     use super::*;
     use crate::testing::{denied_edge, edge};
+
+    #[test]
+    fn removed_network_or_port_is_reported() {
+        let specs = |network: &str, published: u16, target: u16| -> Specs {
+            let spec = |network: &str| {
+                let text = format!(
+                    r#"{{"TaskTemplate": {{"Networks": [{{"Target": "{network}"}}]}}, "EndpointSpec":
+                    {{"Ports": [{{"Protocol": "tcp", "PublishedPort": {published}, "TargetPort": {target}}}]}}}}"#
+                );
+                mesh_api::decode::decode(text.as_bytes()).unwrap()
+            };
+            [("app".to_owned(), spec(network)), ("db".to_owned(), spec("back"))].into()
+        };
+        let before = specs("back", 8080, 80);
+        for (after, expected) in [
+            (specs("back", 8080, 81), [false, false]),
+            (specs("back", 8081, 80), [false, false]),
+            (specs("front", 8080, 80), [true, false]),
+            (specs("back", 8081, 81), [false, true]),
+        ] {
+            let found = ["app", "(outside)"]
+                .map(|caller| disconnection(&before, &after, &edge(caller, "db", 80)).is_some());
+            assert_eq!(found, expected, "{after:?}");
+            assert_eq!(disconnects(&before["app"], &after["app"]), expected.contains(&true));
+        }
+    }
 
     #[test]
     fn only_newly_denied_traffic_is_reported() {

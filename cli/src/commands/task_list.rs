@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use clap::Args;
 use jiff::Timestamp;
 use mesh_api::engine::filter::Filters;
-use mesh_api::engine::service::{Obstacle, Service};
+use mesh_api::engine::service::{Obstacle, PortConfig, Service, ServiceSpec};
 use mesh_api::engine::task::Task;
 
 use crate::client::Client;
@@ -59,6 +59,8 @@ pub async fn show_tasks(
     let mut names = Names::default();
     if !args.no_resolve && !args.list.quiet {
         names.fetch(client).await?;
+    } else if !args.list.quiet && tasks.iter().any(|task| !task.status.port_status.ports.is_empty()) {
+        names.fetch_specs(client).await?;
     }
     let no_trunc = args.list.no_trunc || args.list.quiet;
     let style = Style { no_trunc, history: args.list.is_table() };
@@ -94,17 +96,23 @@ impl TaskArgs {
 struct Names {
     services: BTreeMap<String, String>,
     nodes: BTreeMap<String, String>,
+    /// The services' specs by ID, which determine the address of each published port.
+    specs: BTreeMap<String, ServiceSpec>,
 }
 
 impl Names {
     async fn fetch(&mut self, client: &Client) -> Result<(), CliError> {
-        let all = Filters::default();
-        for service in client.services(&all).await? {
-            self.services.insert(service.id, service.spec.name);
-        }
-        for node in client.nodes(&all).await? {
+        self.fetch_specs(client).await?;
+        self.services = self.specs.iter().map(|(id, spec)| (id.clone(), spec.name.clone())).collect();
+        for node in client.nodes(&Filters::default()).await? {
             self.nodes.insert(node.id, node.description.hostname);
         }
+        Ok(())
+    }
+
+    async fn fetch_specs(&mut self, client: &Client) -> Result<(), CliError> {
+        let services = client.services(&Filters::default()).await?;
+        self.specs = services.into_iter().map(|service| (service.id, service.spec)).collect();
         Ok(())
     }
 
@@ -156,13 +164,12 @@ fn row(task: &Task, name: String, names: &Names, no_trunc: bool, now: Timestamp)
         error if no_trunc => format!("\"{error}\""),
         error => format!("\"{}\"", ellipsis(error, ERROR_WIDTH)),
     };
-    let ports: Vec<_> = task
-        .status
-        .port_status
-        .ports
-        .iter()
-        .map(|port| format!("*:{}->{}/{}", port.published_port, port.target_port, port.protocol))
-        .collect();
+    let describe = |port: &PortConfig| {
+        let is_private = names.specs.get(&task.service_id).is_some_and(|spec| spec.is_loopback_only(port));
+        let address = if is_private { "127.0.0.1" } else { "*" };
+        format!("{address}:{}->{}/{}", port.published_port, port.target_port, port.protocol)
+    };
+    let ports: Vec<_> = task.status.port_status.ports.iter().map(describe).collect();
     Row::new(
         FIELDS,
         [
@@ -209,6 +216,8 @@ mod tests {
         let names = Names {
             services: [("s".to_owned(), "web".to_owned())].into(),
             nodes: [("n".to_owned(), "n1".to_owned())].into(),
+            specs: [("s".to_owned(), decode(br#"{"Labels":{"mesh.loopback-ports":"81/tcp"}}"#).unwrap())]
+                .into(),
         };
         let now = "2026-01-01T00:00:09Z".parse().unwrap();
         let style = Style { no_trunc: args.no_trunc || args.quiet, history: args.is_table() };
@@ -248,6 +257,20 @@ mod tests {
             ..ListArgs::default()
         };
         assert_eq!(shown(tasks(), &lines), "web.1 \nweb.1 \"task: non-zero exit (137) and much more\"\n");
+    }
+
+    #[test]
+    fn loopback_only_host_port_shows_its_address() {
+        let mut task = task("a", 1, 1, "running", "running", "");
+        let port = |published_port| PortConfig {
+            published_port,
+            target_port: 8,
+            protocol: "tcp".to_owned(),
+            ..PortConfig::default()
+        };
+        task.status.port_status.ports = vec![port(80), port(81)];
+        let ports = ListArgs { format: Some("{{.Ports}}".to_owned()), ..ListArgs::default() };
+        assert_eq!(shown(vec![task], &ports), "*:80->8/tcp,127.0.0.1:81->8/tcp\n");
     }
 
     #[test]

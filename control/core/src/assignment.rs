@@ -170,12 +170,21 @@ pub struct PeerView {
     /// All IPv4 addresses that the node reports as its own.
     #[cbor(n(3), tag(60003), skip_if = "mesh_encoding::is_default")]
     pub addresses: Vec<Ipv4Addr>,
+    /// Whether the managers have no proof that `address` belongs to the node.
+    #[cbor(n(4), tag(60003), skip_if = "mesh_encoding::is_default")]
+    pub is_unproven: bool,
 }
 
 impl PeerView {
     /// Creates a peer at `address` with the default weight and no public keys.
     pub fn at(address: IpAddr) -> Self {
-        Self { address, weight: DEFAULT_WEIGHT, public_keys: Vec::new(), addresses: Vec::new() }
+        Self {
+            address,
+            weight: DEFAULT_WEIGHT,
+            public_keys: Vec::new(),
+            addresses: Vec::new(),
+            is_unproven: false,
+        }
     }
 }
 

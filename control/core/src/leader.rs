@@ -188,8 +188,8 @@ impl Leader {
                     }
                 }
             }
-            Event::SessionOpened { node, session, description, addr, data_path_addr, held } => {
-                let registration = Registration::new(&self.store, *description, addr, data_path_addr);
+            Event::SessionOpened { node, session, description, addr, data_path_addr, source, held } => {
+                let registration = Registration::new(&self.store, *description, addr, data_path_addr, source);
                 self.open(node, session, registration, held, now, actions);
             }
             Event::SessionClosed { node, session } => self.close(node, session),

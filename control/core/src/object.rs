@@ -26,7 +26,7 @@ use crate::user::Users;
 use crate::version::ClusterVersion;
 
 pub use local_data::{AnonymousVolumes, DirectoryPin, LocalData};
-pub use node::{ManagerStatus, Node, NodeDescription, NodeState, NodeStatus};
+pub use node::{ADDRESS_PROOF_VERSION, ManagerStatus, Node, NodeDescription, NodeState, NodeStatus};
 pub use release::{RELEASE_VERSION, Release};
 pub use task_state::{ContainerStatus, Health, TaskDeparture, TaskState, TaskStatus};
 pub(crate) use volume::VOLUME_NAME_MAX;
@@ -213,6 +213,9 @@ pub struct UpdateStatus {
     /// rollback's status.
     #[cbor(n(6), tag(60002), skip_if = "mesh_encoding::is_default")]
     pub analysis: Option<Box<crate::canary_analysis::Analysis>>,
+    /// Whether this is a rollback that has kept the network policy, although the previous spec had another one.
+    #[cbor(n(7), tag(60003), skip_if = "mesh_encoding::is_default")]
+    pub kept_policy: bool,
 }
 
 /// The state of a rolling update, as defined by Swarm.

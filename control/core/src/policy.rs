@@ -1,12 +1,14 @@
 //! Derives a service's network policy from its labels and the cluster's default. [`mesh_policy`] defines the rules.
 
+mod loopback;
+
 use std::collections::BTreeSet;
 
 use mesh_policy::{Label, Peer, Policy, RuleList};
 
 use crate::id::ServiceId;
 pub use crate::label::Mode;
-use crate::label::{self, KEPT_LABELS, LOOPBACK_PORTS, Labels, POLICY_LABELS, ServiceValues, UNSET};
+use crate::label::{self, CLIENTS, LOOPBACK_PORTS, Labels, POLICY_LABELS, ServiceValues, UNSET};
 use crate::object::Service;
 use crate::port::Protocol;
 use crate::refusal::Refusal;
@@ -48,6 +50,12 @@ pub fn of_service(service: &Service, default: Mode, labels: &[Label]) -> Option<
 /// Checks that the policy labels of `spec` agree with its networks and ports.
 pub(crate) fn validate(spec: &ServiceSpec) -> Result<(), Refusal> {
     let invalid = |key: &str, reason: String| Err(Refusal::invalid(format!("label {key}"), reason));
+    if spec.task.container.options.host_network && !spec.labels.parsed().loopback_ports.is_empty() {
+        return invalid(
+            LOOPBACK_PORTS,
+            "a task on the host network chooses the addresses that it listens on".to_owned(),
+        );
+    }
     for label in Label::ALL {
         let rules = match spec.labels.parsed().rules(label) {
             None => continue,
@@ -107,50 +115,20 @@ fn omitted(current: &ServiceSpec, wanted: &Labels) -> Labels {
         .collect()
 }
 
-/// Returns the ports that `current` restricts to 127.0.0.1 and `wanted` publishes on every address, as a value for
-/// [`LOOPBACK_PORTS`]. Returns `None` if there are none.
-fn opened_ports(current: &ServiceSpec, wanted: &ServiceSpec) -> Option<String> {
-    let opened = wanted.endpoint.ports.iter().filter_map(|port| {
-        let (number, protocol) = (port.published?.get(), port.protocol);
-        let is_private =
-            |spec: &ServiceSpec| spec.labels.parsed().is_loopback_only(number, protocol == Protocol::Udp);
-        (is_private(current) && !is_private(wanted)).then(|| format!("{number}/{protocol}"))
-    });
-    opened.reduce(|list, port| format!("{list},{port}"))
-}
-
-/// Restricts each port of `wanted` to 127.0.0.1 if `current` does.
-fn keep_loopback_ports(current: &ServiceSpec, wanted: &mut ServiceSpec) {
-    let Some(mut ports) = opened_ports(current, wanted) else { return };
-    if let Some(own) = wanted.labels.get(LOOPBACK_PORTS).filter(|own| !own.is_empty()) {
-        ports = format!("{own},{ports}");
-    }
-    wanted.labels.insert(LOOPBACK_PORTS.to_owned(), ports);
-}
-
-/// Returns the warning for a change of `spec` that has kept `ports` restricted to 127.0.0.1 without being asked to.
-pub fn loopback_warning(spec: &ServiceSpec, ports: &str) -> String {
-    let name = &spec.name;
-    format!(
-        "warning: service {name} still publishes {ports} only on 127.0.0.1; to open all its ports, run \
-         `meshctl service update --label-rm {LOOPBACK_PORTS} {name}`"
-    )
-}
-
-/// Removes the policy labels that have the value [`UNSET`].
+/// Removes the value [`UNSET`] from the policy labels.
 pub(crate) fn remove_unset(spec: &mut ServiceSpec) {
     spec.labels.edit(|labels| {
-        labels.retain(|key, value| value.as_str() != UNSET || !KEPT_LABELS.contains(&key.as_str()));
+        labels.retain(|key, value| value.as_str() != UNSET || !POLICY_LABELS.contains(&key.as_str()));
     });
+    loopback::remove_unset(spec);
 }
 
 /// Completes the spec `wanted` of an update, so that the policy of `current` changes only where `wanted` requests it.
-pub(crate) fn keep_omitted(current: &ServiceSpec, wanted: &mut ServiceSpec) {
+/// Fails if a loopback-only port cannot stay private.
+pub(crate) fn keep_omitted(current: &ServiceSpec, wanted: &mut ServiceSpec) -> Result<(), Refusal> {
     let kept = omitted(current, &wanted.labels);
     wanted.labels.extend(kept);
-    if !wanted.labels.contains_key(LOOPBACK_PORTS) {
-        keep_loopback_ports(current, wanted);
-    }
+    loopback::keep(current, wanted)?;
     remove_unset(wanted);
     // Names are relative to the stack. Without full names, `*` would match every service once the stack label is gone.
     if let Some(rules) = &current.labels.parsed().allow
@@ -160,18 +138,18 @@ pub(crate) fn keep_omitted(current: &ServiceSpec, wanted: &mut ServiceSpec) {
         let rules: Vec<_> = rules.iter().map(ToString::to_string).collect();
         wanted.labels.insert(label::ALLOW.to_owned(), rules.join(", "));
     }
+    Ok(())
 }
 
 /// Returns the spec `previous` with the policy of `current`, for a rollback. Fails if there are rules and `previous`
-/// uses the host network, where they would not apply.
+/// uses the host network, where they would not apply. Also fails if a loopback-only port cannot stay private.
 pub(crate) fn keep_in_rollback(
     current: &ServiceSpec,
     previous: &ServiceSpec,
 ) -> Result<ServiceSpec, Refusal> {
     let mut spec = previous.clone();
     spec.labels.extend(POLICY_LABELS.map(|key| (key.to_owned(), value_or_unset(current, key).to_owned())));
-    keep_omitted(current, &mut spec);
-    keep_loopback_ports(current, &mut spec);
+    keep_omitted(current, &mut spec)?;
     if spec.task.container.options.host_network {
         validate(&spec)?;
     }
@@ -182,16 +160,67 @@ fn value_or_unset<'a>(spec: &'a ServiceSpec, key: &str) -> &'a str {
     spec.labels.get(key).map_or(UNSET, String::as_str)
 }
 
-/// Describes each policy label of `current` that an update to the labels `wanted` keeps, and how to remove the label.
-pub fn kept_labels(current: &ServiceSpec, wanted: &Labels) -> Vec<String> {
-    let name = &current.name;
+/// Describes each restriction of the spec `updated` that the request's labels `wanted` omit, and how to remove it.
+pub fn kept_labels(updated: &ServiceSpec, wanted: &Labels) -> Vec<String> {
+    let name = &updated.name;
     let describe = |(key, value): (String, String)| {
         format!(
             "service {name} keeps the omitted label {key}={value:?}; to remove it, set it to {UNSET:?} or run \
              `meshctl service update --label-rm {key} {name}`"
         )
     };
-    omitted(current, wanted).into_iter().map(describe).collect()
+    omitted(updated, wanted)
+        .into_iter()
+        .map(describe)
+        .chain(loopback::describe_kept(updated, wanted))
+        .collect()
+}
+
+/// Checks a deployment that has changed the store from `before` to `after`, and has given a service the spec `planned`
+/// for a request with the labels `wanted`. Fails if the service takes a restricted published port over from another
+/// service, for example by a new name, and neither restricts nor explicitly opens it.
+pub fn check_port_takeover(
+    before: &Store,
+    after: &Store,
+    planned: &ServiceSpec,
+    wanted: &Labels,
+) -> Result<(), Refusal> {
+    for port in &planned.endpoint.ports {
+        let Some(number) = port.published else { continue };
+        let publishes = |service: &Service| {
+            service
+                .spec
+                .endpoint
+                .ports
+                .iter()
+                .any(|it| (it.published, it.protocol) == (port.published, port.protocol))
+        };
+        let released =
+            |old: &Service| publishes(old) && after.service(old.id).is_none_or(|new| !publishes(new));
+        for old in before.services().filter(|old| released(old)) {
+            let key = if loopback::is_private(planned, *port) {
+                continue;
+            } else if loopback::is_private(&old.spec, *port) && !loopback::is_unset(wanted) {
+                LOOPBACK_PORTS
+            } else if old.spec.labels.contains_key(CLIENTS)
+                && !planned.labels.contains_key(CLIENTS)
+                && !wanted.contains_key(CLIENTS)
+            {
+                CLIENTS
+            } else {
+                continue;
+            };
+            let reason = format!(
+                "port {number}/{} moves here from service {}, which restricts it with {key}={:?}; restrict it here \
+                 too, or set the label to {UNSET:?} to open it",
+                port.protocol,
+                old.spec.name,
+                value_or_unset(&old.spec, key)
+            );
+            return Err(Refusal::invalid(format!("label {key}"), reason));
+        }
+    }
+    Ok(())
 }
 
 /// Returns a warning for each policy label that had another value in the previous spec of `service`.
@@ -202,7 +231,9 @@ pub fn rollback_warnings(service: &Service) -> Vec<String> {
         (kept != old)
             .then(|| format!("warning: the rollback keeps {key}={kept:?}; the previous version had {old:?}"))
     };
-    let ports = service.previous_spec.as_deref().and_then(|previous| opened_ports(&service.spec, previous));
-    let loopback = ports.map(|ports| loopback_warning(&service.spec, &ports));
+    let loopback = service.previous_spec.as_deref().and_then(|previous| {
+        loopback::describe_kept(&keep_in_rollback(&service.spec, previous).ok()?, &previous.labels)
+    });
+    let loopback = loopback.map(|kept| format!("warning: {kept}"));
     POLICY_LABELS.into_iter().filter_map(warning).chain(loopback).collect()
 }

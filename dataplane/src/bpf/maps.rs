@@ -87,6 +87,7 @@ pub struct Maps {
     endpoints: Hash<EndpointKey, Endpoint>,
     endpoints_by_id: Hash<u32, Endpoint>,
     peer_addresses: Hash<Be32, u8>,
+    guarded_ports: Hash<PublishedKey, u64>,
     node_addresses: Hash<Be32, NodeAddress>,
     egress_sources: Hash<u32, Be32>,
     dns_clients: Hash<Be32, DnsClient>,
@@ -113,6 +114,7 @@ impl Maps {
             endpoints: Hash::open(pins, map::ENDPOINTS)?,
             endpoints_by_id: Hash::open(pins, map::ENDPOINTS_BY_ID)?,
             peer_addresses: Hash::open(pins, map::PEER_ADDRESSES)?,
+            guarded_ports: Hash::open(pins, map::GUARDED_PORTS)?,
             node_addresses: Hash::open(pins, map::NODE_ADDRESSES)?,
             egress_sources: Hash::open(pins, map::EGRESS_SOURCES)?,
             dns_clients: Hash::open(pins, map::DNS_CLIENTS)?,
@@ -147,6 +149,10 @@ impl Maps {
                 .read_as(|key| MapKey::Endpoint(key.vni, key.address.into()), MapValue::Endpoint)?,
             self.endpoints_by_id.read_as(MapKey::EndpointById, MapValue::Endpoint)?,
             self.peer_addresses.read_as(|key| MapKey::PeerAddress(key.into()), |_| MapValue::Present)?,
+            self.guarded_ports.read_as(
+                |key| MapKey::GuardedPort(key.address.into(), key.port.get(), read_protocol(key)),
+                MapValue::Policy,
+            )?,
             self.node_addresses.read_as(|key| MapKey::NodeAddress(key.into()), MapValue::NodeAddress)?,
             self.egress_sources
                 .read_as(MapKey::EgressSource, |value| MapValue::EgressSource(value.into()))?,
@@ -245,6 +251,9 @@ impl Maps {
             }
             (MapKey::EndpointById(key), MapValue::Endpoint(value)) => self.endpoints_by_id.insert(key, value),
             (MapKey::PeerAddress(key), MapValue::Present) => self.peer_addresses.insert(key.into(), 0),
+            (MapKey::GuardedPort(address, port, protocol), MapValue::Policy(id)) => {
+                self.guarded_ports.insert(published_key(address, port, protocol), id)
+            }
             (MapKey::NodeAddress(key), MapValue::NodeAddress(value)) => {
                 self.node_addresses.insert(key.into(), value)
             }
@@ -293,6 +302,9 @@ impl Maps {
             MapKey::Endpoint(vni, address) => self.endpoints.remove(&endpoint_key(vni, address)),
             MapKey::EndpointById(key) => self.endpoints_by_id.remove(&key),
             MapKey::PeerAddress(key) => self.peer_addresses.remove(&key.into()),
+            MapKey::GuardedPort(address, port, protocol) => {
+                self.guarded_ports.remove(&published_key(address, port, protocol))
+            }
             MapKey::NodeAddress(key) => self.node_addresses.remove(&key.into()),
             MapKey::EgressSource(key) => self.egress_sources.remove(&key),
             MapKey::DnsClient(key) => self.dns_clients.remove(&key.into()),
@@ -354,6 +366,9 @@ fn published_key(address: Ipv4Addr, port: u16, protocol: Protocol) -> PublishedK
 }
 
 fn read_published(key: PublishedKey) -> FrontendKey {
-    let protocol = if key.protocol == TCP { Protocol::Tcp } else { Protocol::Udp };
-    FrontendKey::Published(key.address.into(), key.port.get(), protocol)
+    FrontendKey::Published(key.address.into(), key.port.get(), read_protocol(key))
+}
+
+fn read_protocol(key: PublishedKey) -> Protocol {
+    if key.protocol == TCP { Protocol::Tcp } else { Protocol::Udp }
 }

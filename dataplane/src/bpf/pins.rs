@@ -108,6 +108,7 @@ fn layouts() -> Vec<MapLayout> {
         layout::<u32, Endpoint>(map::ENDPOINTS_BY_ID, MapType::Hash, None),
         layout::<Be32, Peer>(map::PEERS, MapType::Hash, None),
         layout::<Be32, u8>(map::PEER_ADDRESSES, MapType::Hash, None),
+        layout::<PublishedKey, u64>(map::GUARDED_PORTS, MapType::Hash, None),
         layout::<Be32, NodeAddress>(map::NODE_ADDRESSES, MapType::Hash, None),
         layout::<u32, Be32>(map::EGRESS_SOURCES, MapType::Hash, None),
         layout::<EndpointKey, Frontend>(map::VIPS, MapType::Hash, None),

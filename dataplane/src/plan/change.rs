@@ -197,6 +197,8 @@ impl<'a> Touched<'a> {
         DesiredState {
             node: state.node.clone(),
             peers: state.peers.clone(),
+            unproven_peers: state.unproven_peers.clone(),
+            guarded: state.guarded.clone(),
             peer_addresses: state.peer_addresses.clone(),
             probed: BTreeSet::new(),
             networks: state.networks.clone(),

@@ -24,6 +24,9 @@ impl fmt::Display for MapKey {
             Self::Endpoint(vni, address) => write!(f, "endpoint {vni}/{address}"),
             Self::EndpointById(id) => write!(f, "endpoint-by-id {id}"),
             Self::PeerAddress(address) => write!(f, "peer-address {address}"),
+            Self::GuardedPort(address, port, protocol) => {
+                write!(f, "guarded-port {address}:{port}/{protocol:?}")
+            }
             Self::NodeAddress(address) => write!(f, "node-address {address}"),
             Self::EgressSource(ifindex) => write!(f, "egress-source {ifindex}"),
             Self::DnsClient(address) => write!(f, "dns-client {address}"),
@@ -72,6 +75,7 @@ impl fmt::Display for MapValue {
                 }
                 f.write_str(if at.flags & DRAINING == 0 { "" } else { " draining" })
             }
+            Self::Policy(id) => write!(f, "policy {id:#x}"),
             Self::Present => f.write_str("present"),
             Self::NodeAddress(at) => write!(f, "uplink {}", at.ifindex),
             Self::EgressSource(address) => write!(f, "{address}"),

@@ -27,6 +27,8 @@ pub enum MapKey {
     Peer(Ipv4Addr),
     /// An address that a peer node reports as its own.
     PeerAddress(Ipv4Addr),
+    /// A published port on another node that local tasks may not use. The address 0.0.0.0 stands for all other nodes.
+    GuardedPort(Ipv4Addr, u16, Protocol),
     /// The host end of a task's veth pair, by interface index.
     TaskInterface(u32),
     /// Key of an entry in the `KEPT_ADDRESSES` map. The entry maps a task's network and IP address to the task's
@@ -59,6 +61,8 @@ pub enum MapValue {
     Peer(Peer),
     /// Value for [`MapKey::PeerAddress`], whose map is a set.
     Present,
+    /// Policy ID of the service that publishes a [`MapKey::GuardedPort`].
+    Policy(u64),
     TaskInterface(TaskInterface),
     KeptAddress(KeptAddress),
     /// Value for both [`MapKey::Endpoint`] and [`MapKey::EndpointById`].

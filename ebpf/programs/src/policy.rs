@@ -16,7 +16,8 @@ use mesh_abi::Be32;
 use mesh_abi::addressing::{LOOPBACK, LOOPBACK_CLIENT, TASK_CLIENT};
 use mesh_abi::conntrack::{ICMP, SECOND};
 use mesh_abi::drop::DropReason;
-use mesh_abi::net::Endpoint;
+use mesh_abi::egress::is_node_port;
+use mesh_abi::net::{Endpoint, UNPROVEN};
 use mesh_abi::policy::{
     AUDITED, CounterKey, DENIED, HEADER_BITS, KEY_DATA_LEN, MAX_NESTING, PEER_BITS, PeerKey, PingKey,
     PolicyQuery, ResolvedKey, RuleEntry, RuleKey, SAME_SERVICE, Scope, UNKNOWN_ENDPOINT, UNRESTRICTED,
@@ -25,7 +26,8 @@ use mesh_abi::record::Event;
 
 use crate::conntrack::records::record_packet;
 use crate::maps::{
-    ENDPOINTS_BY_ID, NODE_ADDRESSES, PEERS, PINGS, POLICY_COUNTERS, POLICY_RULES, RESOLVED_ADDRESSES,
+    ENDPOINTS_BY_ID, NODE_ADDRESSES, PEERS, PINGS, POLICY_COUNTERS, POLICY_RULES, PROBED_PEERS,
+    RESOLVED_ADDRESSES,
 };
 use crate::packet::skb::now;
 use crate::packet::verdict::Reject;
@@ -46,8 +48,8 @@ pub enum Role {
     Request,
     /// A packet from the side that accepted the connection.
     Reply,
-    /// A request to a published port that is checked before load balancing. The backend's node checks it again, so this
-    /// first check counts only denials.
+    /// A request to a published port that another check also sees, such as the one after load balancing. Only denials
+    /// are counted.
     Transit,
 }
 
@@ -148,6 +150,10 @@ extern "C" fn enforce_clients(header: *mut Header, policy: u64, port: u32, reque
     let client = if role == Role::Reply as u32 { header.tuple.dst } else { header.tuple.src };
     if may_be_task(client, Be32::from_raw(requested)) {
         let verdict = caller_verdict(&scratch.rule, policy, None, port as u16, header.protocol);
+        // The caller's node has already counted a task's request (`hooks::egress`).
+        let is_counted =
+            role != Role::Reply as u32 && client != TASK_CLIENT && is_node_port(header.tuple.sport.get());
+        let role = if is_counted { Role::Transit as u32 } else { role };
         if report(header, policy, Scope::Allow, verdict, role) == DENIED {
             return Scope::Allow as u32;
         }
@@ -165,10 +171,20 @@ fn may_be_task(client: Be32, requested: Be32) -> bool {
     client == TASK_CLIENT || (client != requested && is_node(client))
 }
 
-/// Returns whether `address` belongs to this node, or is the data path address of another node.
+/// Returns whether `address` belongs to this node, or is the proven data path address of another node.
 #[inline(always)]
 fn is_node(address: Be32) -> bool {
-    PEERS.get_ptr(address).is_some() || NODE_ADDRESSES.get_ptr(address).is_some()
+    is_proven_peer(address) || NODE_ADDRESSES.get_ptr(address).is_some()
+}
+
+/// Returns whether another node has proved that it receives traffic at its data path address `address`, either to the
+/// managers or by echoing a probe's secret token. A worker can report any address, so an address without this proof
+/// must not affect outside clients.
+#[inline(always)]
+pub fn is_proven_peer(address: Be32) -> bool {
+    PEERS.lookup(address).is_some_and(|peer| {
+        peer.flags & UNPROVEN == 0 || PROBED_PEERS.lookup(address).is_some_and(|it| it.get().answers != 0)
+    })
 }
 
 /// Returns the address to match against `mesh.clients`. This is normally the source address `client`. The reserved

@@ -68,7 +68,7 @@ pub async fn run(args: &StatsArgs, client: &Client, output: &mut Output) -> Resu
             interrupted = &mut ctrl_c => return Ok(interrupted?),
         };
         if output.interactive && !args.no_stream {
-            output.raw(CLEAR)?;
+            output.bytes(CLEAR.as_bytes())?;
         }
         let rows = stats.iter().map(|(container, stats)| row(container, stats, args.no_trunc)).collect();
         Listing { fields: FIELDS, columns: COLUMNS, rows }.show(&list, output)?;

@@ -2,7 +2,6 @@
 
 use clap::Args;
 use mesh_api::engine::service::{PortConfig, Service, ServiceMode};
-use mesh_api::label::{Parsed, ServiceValues};
 
 use crate::client::Client;
 use crate::error::CliError;
@@ -99,11 +98,8 @@ fn replicas(service: &Service) -> String {
 
 /// Formats the PORTS column. The ports that are published only on the loopback interface come last.
 fn ports_column(service: &Service) -> String {
-    let labels = Parsed::<ServiceValues>::from(service.spec.labels.clone());
-    let (private, public): (Vec<_>, Vec<_>) = service.endpoint.ports.iter().cloned().partition(|port| {
-        u16::try_from(port.published_port)
-            .is_ok_and(|number| labels.parsed().is_loopback_only(number, port.protocol == "udp"))
-    });
+    let (private, public): (Vec<_>, Vec<_>) =
+        service.endpoint.ports.iter().cloned().partition(|port| service.spec.is_loopback_only(port));
     let parts = [ports(&public), ports(&private).replace('*', "127.0.0.1")];
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
 }

@@ -49,7 +49,7 @@ pub struct DeployArgs {
     /// Send registry authentication details to swarm agents
     #[arg(long)]
     with_registry_auth: bool,
-    /// Deploy even if the new network policy blocks traffic that has been in use
+    /// Deploy even if the change blocks traffic that has been in use
     #[arg(long)]
     confirm_blocking: bool,
 }
@@ -169,7 +169,7 @@ fn confirm(
         return Ok(());
     }
     Err(CliError::Failed(
-        "nothing was deployed; correct the rules, or deploy anyway with --confirm-blocking".to_owned(),
+        "nothing was deployed; correct the files, or deploy anyway with --confirm-blocking".to_owned(),
     ))
 }
 

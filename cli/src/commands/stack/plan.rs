@@ -7,7 +7,7 @@ use mesh_api::engine::content::{ConfigReference, ContentSpec, SecretReference};
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::network::{ENCRYPTED_OPTION, Network, NetworkCreate};
 use mesh_api::engine::service::{Service, ServiceSpec};
-use mesh_api::label::{LOOPBACK_PORTS, Parsed, ServiceValues, UNSET, VOLUME_SCOPE};
+use mesh_api::label::VOLUME_SCOPE;
 use mesh_api::mesh::{PlannedContent, StackPlan, StackProblem, StackRequest};
 use mesh_compose::{Compose, IMAGE_LABEL, ResolveImage, Stack};
 
@@ -77,13 +77,6 @@ impl Deployment {
         for service in services {
             if let Some(spec) = stack.services.iter_mut().find(|spec| spec.name == service.spec.name) {
                 spec.task_template.force_update = service.spec.task_template.force_update;
-                for port in open_ports(spec, &service.spec) {
-                    output.note(&format!(
-                        "warning: this change opens port {port} of {} on every address; to keep it private, start it \
-                         with `127.0.0.1:` in the Compose file",
-                        spec.name
-                    ));
-                }
                 existing.insert(spec.name.clone(), service);
             } else if flags.prune {
                 pruned.push(service);
@@ -142,25 +135,6 @@ impl Deployment {
         }
         Ok(())
     }
-}
-
-/// Returns the ports that `current` restricts to 127.0.0.1 and `spec` publishes on every address. Makes `spec` request
-/// that change explicitly, because the daemon keeps the restriction if its label is merely missing.
-fn open_ports(spec: &mut ServiceSpec, current: &ServiceSpec) -> Vec<u16> {
-    let [old, new] =
-        [&current.labels, &spec.labels].map(|labels| Parsed::<ServiceValues>::from(labels.clone()));
-    let ports = spec.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports);
-    let opened: Vec<u16> = ports
-        .filter_map(|port| {
-            let (number, udp) = (u16::try_from(port.published_port).ok()?, port.protocol == "udp");
-            (old.parsed().is_loopback_only(number, udp) && !new.parsed().is_loopback_only(number, udp))
-                .then_some(number)
-        })
-        .collect();
-    if !opened.is_empty() {
-        spec.labels.entry(LOOPBACK_PORTS.to_owned()).or_insert_with(|| UNSET.to_owned());
-    }
-    opened
 }
 
 fn rename<R: ContentReference>(
@@ -229,20 +203,4 @@ fn check_unchanged(wanted: &NetworkCreate, current: &Network) -> Result<(), CliE
          Compose file or remove the stack first",
         wanted.name
     )))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn dropping_loopback_address_requests_open_port() {
-        let json = r#"{"EndpointSpec": {"Ports": [{"PublishedPort": 8080}]}}"#;
-        let mut public: ServiceSpec = serde_json::from_str(json).unwrap();
-        let mut private = public.clone();
-        private.labels.insert(LOOPBACK_PORTS.to_owned(), "8080/tcp".to_owned());
-        assert_eq!(open_ports(&mut private.clone(), &private), Vec::<u16>::new());
-        assert_eq!(open_ports(&mut public, &private), [8080_u16]);
-        assert_eq!(public.labels[LOOPBACK_PORTS], UNSET);
-    }
 }

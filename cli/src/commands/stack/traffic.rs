@@ -7,13 +7,13 @@ use mesh_api::label::POLICY_LABELS;
 use mesh_api::map::ServiceMap;
 use mesh_api::mesh::StackPlan;
 use mesh_api::policy::PolicyReport;
-use mesh_map::impact::{Impact, restrictions};
+use mesh_map::impact::{Impact, Specs, disconnection, disconnects, restrictions};
 
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::Output;
 
-/// Returns a message for each observed connection that the policy in `plan` would block, and prints warnings about the
+/// Returns a message for each observed connection that `plan` would block, and prints warnings about the
 /// traffic that cannot be checked. Ignores callers that are `pruned` or gone. Fails if a request fails.
 pub async fn find_blocked(
     plan: &StackPlan,
@@ -23,17 +23,17 @@ pub async fn find_blocked(
 ) -> Result<Vec<String>, CliError> {
     let mut changed: Vec<_> =
         plan.services.iter().filter_map(|it| Some((it.current.as_ref()?, &it.spec))).collect();
+    let has_removal = changed.iter().any(|(old, new)| disconnects(old, new));
     changed
         .retain(|(old, new)| POLICY_LABELS.into_iter().any(|key| old.labels.get(key) != new.labels.get(key)));
-    if changed.is_empty() {
-        return Ok(Vec::new());
+    let mut narrowed = Vec::new();
+    if !changed.is_empty() {
+        let policy: PolicyReport = client.http().get("/mesh/v1/policy").await?;
+        for (old, new) in changed {
+            narrowed.extend(restrictions(&new.name, &old.labels, &new.labels, policy.default == "deny"));
+        }
     }
-    let policy: PolicyReport = client.http().get("/mesh/v1/policy").await?;
-    let narrowed: Vec<_> = changed
-        .into_iter()
-        .flat_map(|(old, new)| restrictions(&new.name, &old.labels, &new.labels, policy.default == "deny"))
-        .collect();
-    if narrowed.is_empty() {
+    if narrowed.is_empty() && !has_removal {
         return Ok(Vec::new());
     }
     let mut remaining = client.services(&Filters::default()).await?;
@@ -43,13 +43,18 @@ pub async fn find_blocked(
         !edge.caller.is_service() || remaining.iter().any(|it| it.spec.name == edge.caller.name)
     });
     let period = human_duration(u32::try_from(map.observed_seconds).unwrap_or(u32::MAX).into());
-    output
-        .note(&format!("Checking the network policy against traffic observed for {}", period.to_lowercase()));
+    output.note(&format!("Checking the change against traffic observed for {}", period.to_lowercase()));
     for warning in &map.warnings {
         output.note(&format!("warning: the traffic check is incomplete: {warning}"));
     }
     let mut blocked = Vec::new();
-    for impact in map.edges.iter().filter_map(|edge| narrowed.iter().find_map(|it| it.impact(edge))) {
+    let before = if has_removal { specs(remaining, client).await? } else { Specs::new() };
+    let mut after = before.clone();
+    after.extend(plan.services.iter().map(|it| (it.spec.name.clone(), it.spec.clone())));
+    let impact = |edge| {
+        disconnection(&before, &after, edge).or_else(|| narrowed.iter().find_map(|it| it.impact(edge)))
+    };
+    for impact in map.edges.iter().filter_map(impact) {
         match impact {
             Impact::Blocked(traffic) => blocked.push(format!("this change blocks {traffic}")),
             Impact::Unknown(traffic) => output.note(&format!(
@@ -58,4 +63,16 @@ pub async fn find_blocked(
         }
     }
     Ok(blocked)
+}
+
+/// Returns the specs of `services`, with network names in place of IDs as in a plan.
+async fn specs(services: Vec<Service>, client: &Client) -> Result<Specs, CliError> {
+    let networks = client.networks(&Filters::default()).await?;
+    let mut specs: Specs = services.into_iter().map(|it| (it.spec.name.clone(), it.spec)).collect();
+    for attachment in specs.values_mut().flat_map(|spec| spec.task_template.networks.iter_mut().flatten()) {
+        if let Some(network) = networks.iter().find(|network| network.id == attachment.target) {
+            attachment.target.clone_from(&network.name);
+        }
+    }
+    Ok(specs)
 }

@@ -49,6 +49,8 @@ pub struct Opened {
     pub addr: IpAddr,
     /// The node's address for overlay tunnel traffic.
     pub data_path_addr: IpAddr,
+    /// The source address of the session's connection, or `None` if the connection may have passed a proxy.
+    pub source: Option<IpAddr>,
     /// Version and digest of the assignments (tasks and network state) that the agent still has from an earlier
     /// session.
     pub held: Option<AssignmentDigest>,
@@ -248,10 +250,10 @@ impl<'a> Term<'a> {
     /// Registers an agent's session and returns the `SessionOpened` event for it. Returns `None` if the agent has
     /// repeated its `Hello` message, but the session has already ended.
     fn opened(&mut self, opened: Opened) -> Option<Event> {
-        let Opened { node, session, description, addr, data_path_addr, held, outbound } = opened;
+        let Opened { node, session, description, addr, data_path_addr, source, held, outbound } = opened;
         self.sessions.extend(outbound.map(|outbound| (session, (node, outbound))));
         let description = Box::new(description);
-        let event = Event::SessionOpened { node, session, description, addr, data_path_addr, held };
+        let event = Event::SessionOpened { node, session, description, addr, data_path_addr, source, held };
         Some(event).filter(|_| self.sessions.contains_key(&session))
     }
 

@@ -70,6 +70,7 @@ pub(crate) fn put(number: u128) -> Transaction {
         spec: mesh_core::spec::NodeSpec::default(),
         description: mesh_core::object::NodeDescription::default(),
         status: NodeStatus {
+            is_data_path_unproven: false,
             state: NodeState::Unknown,
             message: String::new(),
             addr,

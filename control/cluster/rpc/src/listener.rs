@@ -68,6 +68,12 @@ pub struct Peer {
 }
 
 impl Peer {
+    /// Returns the client's address if the client has used a privileged source port, as meshd does. A proxy or load
+    /// balancer uses other ports, so a client cannot pass off such a machine's address as its own.
+    pub fn direct_address(&self) -> Option<std::net::IpAddr> {
+        (self.addr.port() < slots::FIRST_UNPRIVILEGED_PORT).then(|| self.addr.ip().to_canonical())
+    }
+
     /// Returns the span in which this client's calls are served.
     fn span(&self) -> tracing::Span {
         let node = self.identity.map(|identity| tracing::field::display(identity.node));

@@ -179,6 +179,8 @@ pub const KEPT_LABELS: [&str; 5] = [ALLOW, CLIENTS, EGRESS, POLICY, LOOPBACK_POR
 
 /// The value that removes one of the [`KEPT_LABELS`], which an update keeps if it merely omits them. The value is
 /// never stored. It is not a valid rule, and it is not empty, because an undefined Compose variable is.
+///
+/// In [`LOOPBACK_PORTS`], the value can also be an entry of the list. It then opens the ports that are not listed.
 pub const UNSET: &str = "(unset)";
 
 /// The rules of one network policy label. An empty list allows nothing.
@@ -280,7 +282,8 @@ fn percentage(value: Value) -> Result<u8, ValueError> {
 }
 
 fn port_list(value: Value) -> Result<Vec<Ports>, ValueError> {
-    if value.text == UNSET { Ok(Vec::new()) } else { value.list(port) }
+    let entries = value.list(|entry| if entry.text == UNSET { Ok(None) } else { port(entry).map(Some) })?;
+    Ok(entries.into_iter().flatten().collect())
 }
 
 fn port(value: Value) -> Result<Ports, ValueError> {

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use super::description::{HOSTNAME_MAX, check_description, truncate_description};
 use super::{find, quorum, validate};
 use crate::id::NodeId;
-use crate::object::{ManagerStatus, Meta, Node, NodeDescription, NodeState, NodeStatus};
+use crate::object::{
+    ADDRESS_PROOF_VERSION, ManagerStatus, Meta, Node, NodeDescription, NodeState, NodeStatus,
+};
 use crate::refusal::Refusal;
 use crate::spec::{NodeSpec, Role};
 use crate::store::{Expect, Key, Store, Transaction, Write};
@@ -98,6 +100,9 @@ pub fn rejoin_node(
     node.spec.role = rejoined.spec.role;
     rejoined.description.volumes = node.description.volumes.take();
     (node.description, node.issuer) = (rejoined.description, rejoined.issuer);
+    if node.status.data_path_addr != rejoined.status.data_path_addr {
+        node.status.is_data_path_unproven = rejoined.status.is_data_path_unproven;
+    }
     (node.status.addr, node.status.data_path_addr) = (rejoined.status.addr, rejoined.status.data_path_addr);
     if node.status.state == NodeState::Disconnected {
         (node.status.state, node.status.message) = (NodeState::Down, rejoined.status.message);
@@ -278,6 +283,14 @@ pub(super) fn new_node(request: JoinNode, version: ClusterVersion) -> Result<Nod
     check_description(&description)?;
     check_host_addresses(addr, data_path_addr)?;
     let message = "waiting for the node to connect".to_owned();
-    let status = NodeStatus { state: NodeState::Unknown, message, addr, data_path_addr, replace_at: None };
+    let is_data_path_unproven = version >= ADDRESS_PROOF_VERSION;
+    let status = NodeStatus {
+        state: NodeState::Unknown,
+        message,
+        addr,
+        data_path_addr,
+        replace_at: None,
+        is_data_path_unproven,
+    };
     Ok(Node { id, meta: Meta::default(), spec, description, status, manager, issuer })
 }

@@ -83,7 +83,7 @@ pub fn update_service(
     if !old.meta.is_current(version) {
         return Err(Refusal::OutOfSequence);
     }
-    policy::keep_omitted(&old.spec, &mut spec);
+    policy::keep_omitted(&old.spec, &mut spec)?;
     validate::service(&mut spec, Some(&old.spec), store.cluster_version())?;
     check_labels(store, &spec)?;
     if spec.name != old.spec.name {

@@ -185,6 +185,8 @@ pub(super) fn peer(node: &Node) -> Option<PeerView> {
         weight: node.spec.labels.parsed().weight,
         public_keys: keys.take(2).filter(|key| key.len() <= KEY_MAX).cloned().collect(),
         addresses: node.description.addresses.clone(),
+        // Managers are trusted.
+        is_unproven: node.status.is_data_path_unproven && node.manager.is_none(),
     })
 }
 

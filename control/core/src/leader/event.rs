@@ -46,6 +46,8 @@ pub enum Event {
         addr: IpAddr,
         /// The address of the node's tunnel endpoint, or 0.0.0.0 if no working interface has that address.
         data_path_addr: IpAddr,
+        /// The source address of the session's connection, or `None` if the connection may have passed a proxy.
+        source: Option<IpAddr>,
         /// Version and digest of the assignments that the agent kept from an earlier session.
         held: Option<AssignmentDigest>,
     },

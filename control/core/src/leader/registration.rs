@@ -11,7 +11,7 @@ use crate::command::{
     check_data_path_is_free, check_description, check_host_addresses, other_node_with_hostname,
     truncate_description,
 };
-use crate::object::{Node, NodeDescription, VolumeReport};
+use crate::object::{ADDRESS_PROOF_VERSION, Node, NodeDescription, VolumeReport};
 use crate::refusal::Refusal;
 use crate::store::Store;
 
@@ -24,6 +24,8 @@ pub(super) struct Registration {
     volumes: Option<Option<VolumeReport>>,
     addr: IpAddr,
     pub(super) data_path_addr: IpAddr,
+    /// The address from which the node has connected, if it proves that the node receives traffic there.
+    source: Option<IpAddr>,
     /// A warning that the node's description was truncated, or `None` if it was not. The warning goes into the node's
     /// status message.
     truncation_warning: Option<String>,
@@ -38,12 +40,13 @@ impl Registration {
         mut description: NodeDescription,
         addr: IpAddr,
         data_path_addr: IpAddr,
+        source: Option<IpAddr>,
     ) -> Result<Self, Refusal> {
         let volumes = description.volumes.take().map(VolumeReport::sanitized);
         let truncation_warning = truncate_description(&mut description);
         check_description(&description)?;
         description.versions.check(store.cluster_version())?;
-        Ok(Self { description, volumes, addr, data_path_addr, truncation_warning })
+        Ok(Self { description, volumes, addr, data_path_addr, source, truncation_warning })
     }
 
     /// Copies the reported description and addresses into `node`, except for values that are invalid or belong to
@@ -51,6 +54,8 @@ impl Registration {
     pub(super) fn apply(&self, store: &Store, node: &mut Node) -> Vec<String> {
         let mut warnings = Vec::new();
         warnings.extend(self.apply_addresses(store, node));
+        node.status.is_data_path_unproven = store.cluster_version() >= ADDRESS_PROOF_VERSION
+            && self.source != Some(node.status.data_path_addr);
         let NodeDescription { hostname: last, volumes, addresses, .. } =
             std::mem::replace(&mut node.description, self.description.clone());
         node.description.volumes = self.volumes.clone().filter(|_| store.tracks_volumes()).unwrap_or(volumes);

@@ -72,6 +72,7 @@ fn opened(number: u32, session: u128) -> Event {
         description: Box::new(join.description),
         addr: join.addr,
         data_path_addr: join.data_path_addr,
+        source: Some(join.addr),
         held: None,
     }
 }
@@ -258,12 +259,13 @@ fn session_is_refused_if_node_is_unknown_or_description_invalid() {
         (unknown_node.close, unknown_node.send),
         (vec![(SessionId::from_bits(9), SessionEnd::Removed)], vec![])
     );
-    let Event::SessionOpened { node, session, mut description, addr, data_path_addr, held } = opened(1, 8)
+    let Event::SessionOpened { node, session, mut description, addr, data_path_addr, source, held } =
+        opened(1, 8)
     else {
         unreachable!()
     };
     description.hostname.clear();
-    let invalid = Event::SessionOpened { node, session, description, addr, data_path_addr, held };
+    let invalid = Event::SessionOpened { node, session, description, addr, data_path_addr, source, held };
     let refused = leader.step(invalid, now, &mut entropy).close;
     assert!(matches!(refused[..], [(_, SessionEnd::Description(_))]), "{refused:?}");
 }
@@ -271,12 +273,13 @@ fn session_is_refused_if_node_is_unknown_or_description_invalid() {
 #[test]
 fn change_to_node_description_does_not_resend_task_assignments() {
     let (mut leader, mut store, mut entropy, now) = single_node_leader();
-    let Event::SessionOpened { node, session, mut description, addr, data_path_addr, held } = opened(1, 7)
+    let Event::SessionOpened { node, session, mut description, addr, data_path_addr, source, held } =
+        opened(1, 7)
     else {
         unreachable!()
     };
     description.hostname = "renamed".to_owned();
-    let again = Event::SessionOpened { node, session, description, addr, data_path_addr, held };
+    let again = Event::SessionOpened { node, session, description, addr, data_path_addr, source, held };
     let actions = leader.step(again, now, &mut entropy);
     assert_eq!((actions.send.len(), actions.close.len()), (0, 0));
     settle(&mut leader, &mut store, actions, now, &mut entropy);

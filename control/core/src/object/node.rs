@@ -123,6 +123,9 @@ impl NodeState {
     }
 }
 
+/// The cluster version from which the managers record whether a node has proved its data path address.
+pub const ADDRESS_PROOF_VERSION: crate::version::ClusterVersion = 3;
+
 /// A node's state and addresses, as recorded by the managers.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct NodeStatus {
@@ -142,6 +145,10 @@ pub struct NodeStatus {
     /// time. Otherwise the value is `None`.
     #[n(4)]
     pub replace_at: Option<Timestamp>,
+    /// Whether the node's latest session came from an address other than `data_path_addr`, or there has been none. It
+    /// is never set before cluster version 3, because older nodes rely on the receiving node to refuse their tasks.
+    #[cbor(n(5), tag(60003), skip_if = "mesh_encoding::is_default")]
+    pub is_data_path_unproven: bool,
 }
 
 impl NodeStatus {

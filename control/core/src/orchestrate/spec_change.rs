@@ -81,12 +81,12 @@ pub(crate) fn rolled_back(
 ) -> Result<Service, Refusal> {
     let previous = old.previous_spec.as_deref().ok_or(Refusal::NoPreviousSpec { service: old.id })?;
     let spec = policy::keep_in_rollback(&old.spec, previous)?;
-    let note = if spec.labels == previous.labels { "" } else { update_status::POLICY_KEPT };
+    let kept_policy = spec.labels != previous.labels;
     let mut service = Service { previous_spec: None, ..with_spec(store, old, spec, now)? };
     if store.tracks_releases() && service.spec_version != old.spec_version {
         (service.release.awaits_since, service.release.rolled_back_at) = (None, store.index() + 1);
     }
-    let mut update = update_status::begin_rollback(store, &service, &format!("{message}{note}"), now);
+    let mut update = update_status::begin_rollback(store, &service, message, kept_policy, now);
     // A withdrawn canary must not return to the traffic while it is being replaced.
     if let Some((update, analysis)) =
         update.as_mut().zip(old.rejected_canary().and(old.canary()).and(old.analysis()))

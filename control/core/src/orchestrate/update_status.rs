@@ -13,8 +13,7 @@ use crate::time::Timestamp;
 /// Status message of an update in progress.
 pub(super) const IN_PROGRESS: &str = "update in progress";
 /// Suffix of the status messages of a rollback to a spec that had another network policy.
-pub(super) const POLICY_KEPT: &str =
-    "; the network policy was kept, although the previous version had other rules";
+const POLICY_KEPT: &str = "; the network policy was kept, although the previous version had other rules";
 
 /// Returns the initial status of the rolling update from `old` to `service`. Returns `None` if the service is a job or
 /// has no outdated replicas to replace.
@@ -28,14 +27,22 @@ pub(super) fn begin(store: &Store, old: &Service, service: &Service, now: Timest
     (update.slots > 0 || awaits_first_tasks && service.spec_version > old.spec_version).then_some(update)
 }
 
-/// Returns the initial status of a rollback, or `None` if the service is a job.
+/// Returns the initial status of a rollback, or `None` if the service is a job. `kept_policy` is set if the previous
+/// spec had another network policy.
 pub(super) fn begin_rollback(
     store: &Store,
     service: &Service,
     message: &str,
+    kept_policy: bool,
     now: Timestamp,
 ) -> Option<UpdateStatus> {
-    status(store, service, UpdateState::RollbackStarted, message, now)
+    let update = status(store, service, UpdateState::RollbackStarted, &with_note(message, kept_policy), now)?;
+    Some(UpdateStatus { kept_policy: kept_policy && store.tracks_releases(), ..update })
+}
+
+/// Returns the status message `message`, followed by [`POLICY_KEPT`] if `kept_policy` is set.
+pub(super) fn with_note(message: &str, kept_policy: bool) -> String {
+    format!("{message}{}", if kept_policy { POLICY_KEPT } else { "" })
 }
 
 /// Builds the initial status of a rolling update or rollback. Returns `None` for a job service, because jobs are run
@@ -55,6 +62,7 @@ fn status(
         slots: count_outdated_slots(store, service),
         failed: BTreeSet::new(),
         analysis: None,
+        kept_policy: false,
     })
 }
 
@@ -113,14 +121,12 @@ pub(super) fn complete(draft: &mut Draft<'_>, service: &Service) {
     } else {
         (UpdateState::Completed, "update completed")
     };
-    let has_note = service.update.as_ref().is_some_and(|update| update.message.ends_with(POLICY_KEPT));
-    let note = if has_note { POLICY_KEPT } else { "" };
-    let (message, completed_at) = (format!("{message}{note}"), Some(draft.now()));
+    let completed_at = Some(draft.now());
     let analysis = service.analysis().filter(|analysis| analysis.verdict.is_final()).cloned().map(Box::new);
     let update = service.update.clone().map(|update| UpdateStatus {
         state,
         completed_at,
-        message,
+        message: with_note(message, update.kept_policy),
         analysis,
         ..update
     });

@@ -4,13 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use mesh_core::assignment::{AssignmentSet, EndpointView, NetworkView, PublishedView, ServiceView};
+use mesh_core::assignment::{AssignmentSet, EndpointView, NetworkView, PeerView, PublishedView, ServiceView};
 use mesh_core::id::{NetworkId, NodeId, ServiceId};
 use mesh_core::{balancing, port, spec};
 use mesh_dataplane::desired::{
-    Balancing, DesiredState, Endpoint, IngressReply, LocalEndpoint, LocalNode, Location, Method, Network,
-    Protocol, PublishedPort, VXLAN_OVERHEAD, Vip,
+    Balancing, DesiredState, Endpoint, GuardedPort, IngressReply, LocalEndpoint, LocalNode, Location, Method,
+    Network, Protocol, PublishedPort, VXLAN_OVERHEAD, Vip,
 };
+use mesh_policy::{Label, Policy};
 
 use super::egress;
 use super::facts::{LocalFacts, LocalTask};
@@ -28,9 +29,14 @@ pub fn desired_state(set: &AssignmentSet, facts: &LocalFacts) -> DesiredState {
     }
     let others = others(set, facts);
     let peers = others.keys().filter_map(|id| set.peers.get(id));
+    // A node can claim the address of a node that is down, which must not cancel that node's proof.
+    let proven: BTreeSet<_> =
+        peers.clone().filter(|peer| !peer.is_unproven).map(|peer| peer.address).collect();
     DesiredState {
         node: local_node(set, facts),
         peers: others.values().copied().collect(),
+        unproven_peers: others.values().filter(|address| !proven.contains(address)).copied().collect(),
+        guarded: guarded(set, &others),
         peer_addresses: peers.flat_map(|peer| &peer.addresses).copied().collect(),
         probed: set.endpoints.values().filter_map(|view| others.get(&view.node)).copied().collect(),
         networks: networks(set, facts),
@@ -206,6 +212,32 @@ fn published(
     ports.collect()
 }
 
+/// Returns the public ports that services with `mesh.allow` publish on the nodes `others`.
+fn guarded(set: &AssignmentSet, others: &BTreeMap<NodeId, IpAddr>) -> Vec<GuardedPort> {
+    let mut nodes = BTreeMap::<ServiceId, BTreeSet<NodeId>>::new();
+    for view in set.endpoints.values().filter(|view| others.contains_key(&view.node)) {
+        nodes.entry(view.service).or_default().insert(view.node);
+    }
+    let addresses = |service: &ServiceId| {
+        let peers = nodes.get(service).into_iter().flatten().filter_map(|node| set.peers.get(node));
+        let data_path =
+            |peer: &PeerView| if let IpAddr::V4(address) = peer.address { Some(address) } else { None };
+        peers.flat_map(|peer| peer.addresses.iter().copied().chain(data_path(peer))).collect()
+    };
+    let mut guarded = Vec::new();
+    for (id, service) in &set.services {
+        let has_allow = |policy: &&Policy| policy.lists.iter().any(|list| list.label == Label::Allow);
+        let Some(policy) = service.clients.as_ref().filter(has_allow) else { continue };
+        guarded.extend(service.published.iter().filter(|port| !port.loopback_only).map(|port| GuardedPort {
+            published: port.published,
+            protocol: protocol_of(*port),
+            addresses: (port.mode == port::PublishMode::Host).then(|| addresses(id)),
+            policy: policy.clone(),
+        }));
+    }
+    guarded
+}
+
 /// Returns the inactive task endpoints in the ingress network, grouped by service. An endpoint is inactive if it does
 /// not accept new connections.
 fn inactive(
@@ -230,20 +262,23 @@ fn published_port(
     backends: BTreeSet<u32>,
     inactive: BTreeSet<u32>,
 ) -> PublishedPort {
-    let protocol = match port.protocol {
-        port::Protocol::Tcp => Protocol::Tcp,
-        port::Protocol::Udp => Protocol::Udp,
-    };
     PublishedPort {
         published: port.published,
         target: port.target,
-        protocol,
+        protocol: protocol_of(port),
         service: service.name.clone(),
         backends,
         balancing: balancing_of(service),
         policy: service.clients.clone(),
         inactive,
         loopback_only: port.loopback_only,
+    }
+}
+
+fn protocol_of(port: PublishedView) -> Protocol {
+    match port.protocol {
+        port::Protocol::Tcp => Protocol::Tcp,
+        port::Protocol::Udp => Protocol::Udp,
     }
 }
 

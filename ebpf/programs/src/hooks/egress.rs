@@ -27,9 +27,7 @@ use mesh_abi::{Be16, Be32};
 
 use crate::conntrack::tables::find;
 use crate::lb::uplinks::own_address;
-use crate::maps::{
-    CONFIG, EGRESS_PORTS, EGRESS_SOURCES, HOST_DEVICE, PEER_ADDRESSES, PEERS, PUBLISHED_PORTS,
-};
+use crate::maps::{EGRESS_PORTS, EGRESS_SOURCES, GUARDED_PORTS, HOST_DEVICE, PEER_ADDRESSES, PEERS};
 use crate::packet::next_hop::{FIB_LOOKUP_SIZE, INET, LOOPBACK_IFINDEX};
 use crate::packet::skb::{Cover, Skb, now};
 use crate::packet::verdict::{NET, Reject, Verdict, count};
@@ -180,7 +178,8 @@ pub fn send(packet: &mut Packet, new: &Tuple, config: &NodeConfig) -> Result<Ver
     // Apply `mesh.allow` here, because the other node may not recognise the source address after NAT. The caller is 0,
     // because no rule lets a task use a published port.
     let guard = peer_port_policy(packet.dst.raw(), packet.tuple.dport.raw().into(), packet.protocol.into());
-    policy::check_caller(packet, guard, 0, Role::Transit)?;
+    let role = Role::of_request(packet, true);
+    policy::check_caller(packet, guard, 0, role)?;
     let local = own_address(new.src).ok_or(Reject::reset(DropReason::NoRoute))?;
     let mtu = packet.skb.interface_mtu(local.ifindex);
     overlay::fits(packet, mtu)?;
@@ -189,20 +188,19 @@ pub fn send(packet: &mut Packet, new: &Tuple, config: &NodeConfig) -> Result<Ver
     Ok(Verdict::uplink(local.ifindex).with_max_size(mtu))
 }
 
-/// Returns the policy ID of the service that publishes `port` if `address` belongs to another node, and otherwise 0.
+/// Returns the policy ID of the service with `mesh.allow` that publishes `port` at another node's `address`, or 0.
 /// Both are in network byte order. This is a BPF global function, so the verifier checks it only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn peer_port_policy(address: u32, port: u32, protocol: u32) -> u64 {
-    let Some(config) = CONFIG.get(0) else { return 0 };
     let (address, port) = (Be32::from_raw(address), Be16::from_raw(port as u16));
-    let key = PublishedKey { address: config.data_path_addr, port, protocol: protocol as u8, reserved: 0 };
-    let Some(frontend) = PUBLISHED_PORTS.lookup(key).filter(|it| it.is_public()) else { return 0 };
-    if PEERS.get_ptr(address).is_some() || PEER_ADDRESSES.get_ptr(address).is_some() {
-        frontend.policy
-    } else {
-        0
+    let mut key = PublishedKey { address, port, protocol: protocol as u8, reserved: 0 };
+    if let Some(policy) = GUARDED_PORTS.lookup(&key) {
+        return *policy;
     }
+    key.address = Be32::ZERO;
+    let Some(policy) = GUARDED_PORTS.lookup(&key) else { return 0 };
+    if PEERS.get_ptr(address).is_some() || PEER_ADDRESSES.get_ptr(address).is_some() { *policy } else { 0 }
 }
 
 /// Returns the flow's conntrack entry if the packet is a reply on an egress flow, and `None` otherwise.

@@ -31,7 +31,7 @@ use crate::conntrack::{self, flow_cache};
 use crate::hooks::egress;
 use crate::lb::uplinks::{self, own_address};
 use crate::lb::{self, Balance, hashed, host_reply, ingress_reply, owner_search};
-use crate::maps::{CONFIG, FORWARDED_PORTS, PEERS, PUBLISHED_PORTS, config};
+use crate::maps::{CONFIG, FORWARDED_PORTS, PUBLISHED_PORTS, config};
 use crate::packet::buffer::Buffer;
 use crate::packet::skb::{Skb, now};
 use crate::packet::verdict::{Reject, Verdict, count};
@@ -386,7 +386,7 @@ fn accept(packet: &mut Packet, id: u32, node: Be32, config: &NodeConfig) -> Resu
     }
     // Drop the request if peer A forwarded it but it is addressed to a different peer B. Replies return through the
     // forwarding peer, so A could otherwise intercept B's traffic.
-    if packet.tuple.dst != node && PEERS.lookup(packet.tuple.dst).is_some() {
+    if packet.tuple.dst != node && policy::is_proven_peer(packet.tuple.dst) {
         return Err(DropReason::TunnelMark.into());
     }
     nat::clamp_mss(packet, || overlay::tunnel_mtu(node, config))?;

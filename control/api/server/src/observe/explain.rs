@@ -17,6 +17,7 @@ use mesh_core::id::NodeId;
 use mesh_core::label::ENCRYPTED;
 use mesh_core::object::{Task, TaskState};
 use mesh_core::store::Store;
+use mesh_dataplane::desired::TASK_CLIENT;
 use mesh_dataplane::policy::{Connection, Counterpart, Verdict};
 use mesh_manager::node_clients::{NodeClient, RESPONSE_TIMEOUT};
 use mesh_policy::Label;
@@ -172,12 +173,13 @@ impl Explainer<'_> {
             format!("{host} is outside the networks of {name}; mesh does not check the route to it"),
         );
         self.report_policy(task, &verdicts, &format!("{}:{}", self.host, self.port))?;
-        // If the target is a published port on a node, continue as for an external client. The source address is that
-        // of the task's node, or `TASK_CLIENT` if the task connects to its own node.
-        let Some((route, source)) = target::through_node(self.store, task, addresses[0], self.port)? else {
+        // If the target is a published port on a node, continue as for a task on the backend's node that connects to
+        // `requested`. The caller's node applies `mesh.allow` even if the receiving node would not recognise a task.
+        let Some((route, requested)) = target::through_node(self.store, task, addresses[0], self.port)?
+        else {
             return Ok(());
         };
-        self.reach(&route, None, |_| Counterpart::Client { source, requested: addresses[0] }).await
+        self.reach(&route, None, |_| Counterpart::Client { source: TASK_CLIENT, requested }).await
     }
 
     /// Resolves the target's host name on behalf of `task`. The DNS check fails if the name has no IPv4 address.
@@ -235,7 +237,11 @@ impl Explainer<'_> {
                     String::new()
                 }
                 (Some(caller), _) => format!("/{}:{}", caller.service_name, route.port),
-                (None, Counterpart::Client { source, .. }) => format!("{source}:{}", route.port),
+                (
+                    None,
+                    Counterpart::Client { source: TASK_CLIENT, requested: source }
+                    | Counterpart::Client { source, .. },
+                ) => format!("{source}:{}", route.port),
                 (None, _) => String::new(),
             };
             self.report_policy(own[0].0.task, &verdicts, &peer)?;

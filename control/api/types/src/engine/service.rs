@@ -162,6 +162,13 @@ pub struct ServiceSpec {
 }
 
 impl ServiceSpec {
+    /// Returns whether the service publishes `port` only on 127.0.0.1.
+    pub fn is_loopback_only(&self, port: &PortConfig) -> bool {
+        let labels = crate::label::Parsed::<crate::label::ServiceValues>::from(self.labels.clone());
+        u16::try_from(port.published_port)
+            .is_ok_and(|number| labels.parsed().is_loopback_only(number, port.protocol == "udp"))
+    }
+
     /// Returns the names of the local volumes that several of `services` mount, unless all those services are global.
     pub fn shared_volumes(services: &[Self]) -> Vec<&str> {
         let mut users = std::collections::BTreeMap::<_, Vec<_>>::new();

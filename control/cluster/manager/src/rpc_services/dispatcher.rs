@@ -12,6 +12,7 @@ use mesh_core::version::{ClusterVersion, NeedsUpgrade};
 use mesh_raft::Raft;
 use mesh_rpc::entropy::SystemEntropy;
 use mesh_rpc::envelope;
+use mesh_rpc::listener::Peer;
 use mesh_rpc::proto::dispatcher_server::Dispatcher;
 use mesh_rpc::proto::{
     self, AgentMessage, Applied, Heartbeat, Hello, ManagerMessage, Reachable, Statuses, Unschedulable,
@@ -81,6 +82,7 @@ impl Dispatcher for DispatcherService {
         request: Request<Streaming<AgentMessage>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
         let peer = caller(&request)?;
+        let source = request.extensions().get::<Peer>().and_then(Peer::direct_address);
         let leader = self.leader().await?;
         let mut inbound = request.into_inner();
         let first = inbound.message().await?.and_then(|message| message.kind);
@@ -93,13 +95,15 @@ impl Dispatcher for DispatcherService {
         let session = SessionId::new(&mut SystemEntropy);
         let ended = CancellationToken::new();
         let outbound = Outbound { queue: queue.clone(), _open: ended.clone().drop_guard() };
-        let opened = opened(peer.node, session, &hello, Some(outbound))?;
+        let opened = opened(peer.node, session, source, &hello, Some(outbound))?;
         send_to_leader(&leader, peer.node, Input::Opened(Box::new(opened))).await?;
         let raft = self.raft.clone();
         tracing::debug!("agent session opened");
         let forward = async move {
             // Forward the agent's messages to the leader's event loop. Stop early if the leader ends the session.
-            ended.run_until_cancelled(listen(peer.node, session, inbound, &leader, &queue, &raft)).await;
+            ended
+                .run_until_cancelled(listen(peer.node, session, source, inbound, &leader, &queue, &raft))
+                .await;
             // Ignore a send error. Sending fails only if this manager's term as leader has ended, which closes all
             // sessions anyway.
             let _ = send_to_leader(&leader, peer.node, Input::Closed { node: peer.node, session }).await;
@@ -139,6 +143,7 @@ impl DispatcherService {
 fn opened(
     node: NodeId,
     session: SessionId,
+    source: Option<IpAddr>,
     hello: &Hello,
     outbound: Option<Outbound>,
 ) -> Result<Opened, Status> {
@@ -149,6 +154,7 @@ fn opened(
         description,
         addr: address("advertise address", &hello.advertise_addr)?,
         data_path_addr: address("data path address", &hello.data_path_addr)?,
+        source,
         held: hello.held.as_ref().map(decode_digest).transpose()?,
         outbound,
     })
@@ -175,6 +181,7 @@ async fn send_to_leader(leader: &Inbox, node: NodeId, input: Input) -> Result<()
 async fn listen(
     node: NodeId,
     session: SessionId,
+    source: Option<IpAddr>,
     mut inbound: Streaming<AgentMessage>,
     leader: &Inbox,
     queue: &Queue,
@@ -182,7 +189,7 @@ async fn listen(
 ) {
     while let Some(kind) = next(&mut inbound, leader, queue).await {
         match check_version(&kind, raft.store().cluster_version())
-            .and_then(|()| to_input(node, session, kind, queue))
+            .and_then(|()| to_input(node, session, source, kind, queue))
         {
             Ok(input) => {
                 if send_to_leader(leader, node, input).await.is_err() {
@@ -232,11 +239,14 @@ fn check_version(kind: &agent_message::Kind, version: ClusterVersion) -> Result<
 fn to_input(
     node: NodeId,
     session: SessionId,
+    source: Option<IpAddr>,
     kind: agent_message::Kind,
     queue: &Queue,
 ) -> Result<Input, Status> {
     Ok(match kind {
-        agent_message::Kind::Hello(hello) => Input::Opened(Box::new(opened(node, session, &hello, None)?)),
+        agent_message::Kind::Hello(hello) => {
+            Input::Opened(Box::new(opened(node, session, source, &hello, None)?))
+        }
         agent_message::Kind::Heartbeat(Heartbeat { number }) => {
             let kind = Some(manager_message::Kind::Heartbeat(Heartbeat { number }));
             // If the queue is full, the heartbeat reply is dropped. This is harmless, because the queued messages also
@@ -313,7 +323,7 @@ mod tests {
             };
             let statuses = envelope::seal(&vec![(TaskId::from_bits(1), status); count]);
             let kind = agent_message::Kind::Statuses(Statuses { number: 1, statuses: Some(statuses) });
-            to_input(NodeId::from_bits(1), SessionId::from_bits(1), kind, &queue).is_ok()
+            to_input(NodeId::from_bits(1), SessionId::from_bits(1), None, kind, &queue).is_ok()
         };
         assert!(is_accepted(STATUSES_MAX) && !is_accepted(STATUSES_MAX + 1));
     }

@@ -380,6 +380,7 @@ fn node(id: NodeId, role: Role, manager: Option<ManagerStatus>, padding: String)
         spec: NodeSpec { role, ..NodeSpec::default() },
         description: NodeDescription { hostname: padding, ..NodeDescription::default() },
         status: NodeStatus {
+            is_data_path_unproven: false,
             state: NodeState::Unknown,
             message: String::new(),
             addr,

@@ -46,7 +46,7 @@ const MAX_NODE_ADDRESS_TOTAL: usize = 256;
 ///
 /// A task with its own network namespace may bind a lower port. However, the task's connections always have an
 /// unprivileged source port when they leave the node.
-const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
+pub(super) const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
 /// Maximum number of connections from one worker. A worker needs one connection for its session and one for images.
 /// While reconnecting, it briefly needs two more. The limit is low because each connection can buffer several large

@@ -81,21 +81,60 @@ fn omitted_policy_label_is_kept_until_unset() {
     assert_eq!(fixture.store.service(id).unwrap().spec.labels.get(label::CLIENTS), None);
 }
 
+/// Returns a spec that publishes port 80 as `published` and port 53/udp, with `private` as its loopback-only ports.
+fn with_loopback(name: &str, published: u16, private: &str) -> ServiceSpec {
+    let mut spec = publishing(name, &[tcp(published), port(53, PublishMode::Host, Protocol::Udp)]);
+    spec.labels.extend((!private.is_empty()).then(|| (label::LOOPBACK_PORTS.to_owned(), private.to_owned())));
+    spec
+}
+
 #[test]
 fn loopback_port_opens_only_on_request() {
     let key = label::LOOPBACK_PORTS;
-    let (mut fixture, private, public) =
-        (Fixture::new(), labelled(key, "8080/tcp"), labelled(key, label::UNSET));
-    assert_eq!(public.labels.check_request(), Ok(()));
-    let id = fixture.service(private.clone()).unwrap();
-    fixture.update(id, |spec| spec.labels = [].into()).unwrap();
-    assert_eq!(fixture.store.service(id).unwrap().spec.labels, private.labels);
-    fixture.update(id, |spec| spec.labels = public.labels).unwrap();
-    assert_eq!(fixture.store.service(id).unwrap().spec.labels.get(key), None);
+    for (published, requested, expected) in [
+        (8080, "", Some("8080/tcp")),
+        (9090, "", Some("9090/tcp")),
+        (8080, "53/udp", Some("53/udp,8080/tcp")),
+        (8080, "(unset),53/udp", Some("53/udp")),
+        (9090, "(unset)", None),
+    ] {
+        let (mut fixture, wanted) = (Fixture::new(), with_loopback("web", published, requested));
+        assert_eq!(wanted.labels.check_request(), Ok(()));
+        let id = fixture.service(with_loopback("web", 8080, "8080/tcp")).unwrap();
+        fixture.update(id, |spec| *spec = wanted.clone()).unwrap();
+        let updated = &fixture.store.service(id).unwrap().spec;
+        assert_eq!(updated.labels.get(key).map(String::as_str), expected, "{requested}");
+        let kept = crate::policy::kept_labels(updated, &wanted.labels);
+        assert_eq!(kept.is_empty(), requested.contains(label::UNSET), "{kept:?}");
+    }
+}
 
-    let mut previous = labelled(key, "53/udp");
-    previous.endpoint.ports.push(port(53, PublishMode::Ingress, Protocol::Udp));
-    assert_eq!(crate::policy::keep_in_rollback(&private, &previous).unwrap().labels[key], "53/udp,8080/tcp");
-    let unpublished = publishing("web", &[]);
-    assert_eq!(crate::policy::keep_in_rollback(&private, &unpublished).unwrap().labels.get(key), None);
+#[test]
+fn rollback_keeps_loopback_port_private_or_fails() {
+    let (private, key) = (with_loopback("web", 8080, "8080/tcp"), label::LOOPBACK_PORTS);
+    let restored = |previous: &ServiceSpec| crate::policy::keep_in_rollback(&private, previous);
+    assert_eq!(restored(&with_loopback("web", 9090, "53/udp")).unwrap().labels[key], "53/udp,9090/tcp");
+    let mut unpublished = publishing("web", &[]);
+    assert_eq!(restored(&unpublished).unwrap().labels.get(key), None);
+    unpublished.task.container.options.host_network = true;
+    for previous in [unpublished, with_loopback("web", 0, "")] {
+        assert!(restored(&previous).unwrap_err().to_string().contains("would open a port"));
+    }
+}
+
+#[test]
+fn renamed_service_cannot_open_restricted_port() {
+    for (key, value) in [(label::LOOPBACK_PORTS, "8080/tcp"), (label::CLIENTS, "192.0.2.1")] {
+        let mut fixture = Fixture::new();
+        let id = fixture.service(labelled(key, value)).unwrap();
+        let before = fixture.store.clone();
+        fixture.apply(&remove_service(&before, id, AT).unwrap());
+        let check = |planned: &ServiceSpec, wanted: &ServiceSpec| {
+            crate::policy::check_port_takeover(&before, &fixture.store, planned, &wanted.labels).is_ok()
+        };
+        let (public, elsewhere) = (publishing("new", &[tcp(8080)]), publishing("new", &[tcp(8081)]));
+        assert!(!check(&public, &public), "{key}");
+        assert!(check(&elsewhere, &elsewhere) && check(&public, &labelled(key, label::UNSET)), "{key}");
+        assert!(check(&labelled(key, value), &labelled(key, value)), "{key}");
+    }
 }

@@ -65,16 +65,42 @@ fn advertise_address_is_rejected_if_another_node_has_it() {
     let joined = command::join_node(&store, join_request(2), now).unwrap();
     let actions = commit(&mut leader, &mut store, &joined, now, &mut entropy);
     settle(&mut leader, &mut store, actions, now, &mut entropy);
-    let Event::SessionOpened { node, session, description, addr, data_path_addr, held } = opened(2, 8) else {
+    let Event::SessionOpened { node, session, description, addr, data_path_addr, source, held } =
+        opened(2, 8)
+    else {
         unreachable!()
     };
     let others = store.node(self::node(1)).unwrap().status.addr;
-    let event = Event::SessionOpened { node, session, description, addr: others, data_path_addr, held };
+    let event =
+        Event::SessionOpened { node, session, description, addr: others, data_path_addr, source, held };
     let actions = leader.step(event, now, &mut entropy);
     settle(&mut leader, &mut store, actions, now, &mut entropy);
     let status = &store.node(node).unwrap().status;
     assert_eq!((status.state, status.addr), (NodeState::Ready, addr));
     assert!(status.message.contains("advertise address"), "{}", status.message);
+}
+
+#[test]
+fn data_path_address_is_unproven_without_session_from_it() {
+    let (mut leader, mut store, mut entropy, mut now) = single_node_leader();
+    let joined = command::join_node(&store, join_request(2), now).unwrap();
+    let actions = commit(&mut leader, &mut store, &joined, now, &mut entropy);
+    settle(&mut leader, &mut store, actions, now, &mut entropy);
+    assert!(store.node(node(2)).unwrap().status.is_data_path_unproven);
+    let (own, claimed) = (join_request(2).addr, [203, 0, 113, 9].into());
+    for (reported, from, is_unproven) in
+        [(own, Some(own), false), (claimed, Some(own), true), (own, None, true)]
+    {
+        let mut event = opened(2, 8);
+        if let Event::SessionOpened { data_path_addr, source, .. } = &mut event {
+            (*data_path_addr, *source) = (reported, from);
+        }
+        now = now + Duration::from_secs(1);
+        let actions = leader.step(event, now, &mut entropy);
+        settle(&mut leader, &mut store, actions, now, &mut entropy);
+        let status = &store.node(node(2)).unwrap().status;
+        assert_eq!((status.data_path_addr, status.is_data_path_unproven), (reported, is_unproven));
+    }
 }
 
 #[test]
@@ -101,14 +127,15 @@ fn node_description_is_truncated_and_sanitized() {
 #[test]
 fn session_is_refused_if_node_description_is_too_large() {
     let (mut leader, _, mut entropy, now) = single_node_leader();
-    let Event::SessionOpened { node, session, mut description, addr, data_path_addr, held } = opened(1, 8)
+    let Event::SessionOpened { node, session, mut description, addr, data_path_addr, source, held } =
+        opened(1, 8)
     else {
         unreachable!()
     };
     let names = |kind: u32| (0..1000).map(|piece| format!("{kind}-{piece}-{}", "x".repeat(200))).collect();
     let kinds = (0..10).map(|kind| (format!("gpu{kind}"), crate::spec::GenericAmount::Named(names(kind))));
     description.generic = kinds.collect();
-    let event = Event::SessionOpened { node, session, description, addr, data_path_addr, held };
+    let event = Event::SessionOpened { node, session, description, addr, data_path_addr, source, held };
     let refused = leader.step(event, now, &mut entropy).close;
     assert!(matches!(refused[..], [(_, SessionEnd::Description(_))]), "{refused:?}");
 }
@@ -221,6 +248,7 @@ fn registration_rejects_node_with_incompatible_version() {
     let store = VirtualCluster::new(1, 1).store;
     let crate::command::JoinNode { mut description, addr, .. } = crate::testing::join_request(2);
     description.versions.min = store.cluster_version() + 1;
-    let refusal = super::super::registration::Registration::new(&store, description, addr, addr).unwrap_err();
+    let refusal =
+        super::super::registration::Registration::new(&store, description, addr, addr, None).unwrap_err();
     assert!(matches!(refusal, crate::refusal::Refusal::UnsupportedVersion(_)), "{refusal}");
 }

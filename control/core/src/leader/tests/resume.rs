@@ -133,11 +133,11 @@ fn held() -> (Leader, Store, Seeded, Timestamp, AssignmentDigest) {
 /// the version and digest of the assignments that the agent claims to have.
 fn resumed(leader: &mut Leader, held: AssignmentDigest, now: Timestamp) -> AssignmentUpdate {
     let seed = leader.store().index() << 32 | held.version << 8 | u64::from(held.digest[0]);
-    let Event::SessionOpened { node, description, addr, data_path_addr, .. } = opened(1, 0) else {
+    let Event::SessionOpened { node, description, addr, data_path_addr, source, .. } = opened(1, 0) else {
         unreachable!()
     };
     let (session, held) = (SessionId::new(&mut Seeded(seed)), Some(held));
-    let event = Event::SessionOpened { node, session, description, addr, data_path_addr, held };
+    let event = Event::SessionOpened { node, session, description, addr, data_path_addr, source, held };
     leader.step(event, now, &mut Seeded(1)).send.remove(0).1
 }
 

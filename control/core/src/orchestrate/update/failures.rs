@@ -12,7 +12,7 @@ use crate::orchestrate::slot::Slot;
 use crate::orchestrate::spec_change::rolled_back;
 use crate::orchestrate::task_facts::{ended_at, ended_by_itself};
 use crate::orchestrate::update_status::{
-    config, is_monitored_by_update, is_rollback, is_updating, monitor_period,
+    config, is_monitored_by_update, is_rollback, is_updating, monitor_period, with_note,
 };
 use crate::orchestrate::work_queue::WorkQueue;
 use crate::spec::{FailureAction, UpdateConfig};
@@ -125,20 +125,24 @@ fn apply_failure_action(draft: &Draft<'_>, service: Service, task: TaskId) -> Se
     let paused = format!("update paused {reason}");
     match config(&service).failure_action {
         FailureAction::Continue => service,
-        FailureAction::Pause => pause(service, paused),
+        FailureAction::Pause => pause(service, &paused),
         FailureAction::Rollback if is_rollback(&service) => {
-            pause(service, format!("rollback paused {reason}"))
+            pause(service, &format!("rollback paused {reason}"))
         }
         FailureAction::Rollback => {
             let message = format!("update rolled back {reason}");
             rolled_back(draft.store(), &service, &message, draft.now())
-                .unwrap_or_else(|refusal| pause(service, format!("{paused}; no rollback: {refusal}")))
+                .unwrap_or_else(|refusal| pause(service, &format!("{paused}; no rollback: {refusal}")))
         }
     }
 }
 
-fn pause(service: Service, message: String) -> Service {
+fn pause(service: Service, message: &str) -> Service {
     let state = if is_rollback(&service) { UpdateState::RollbackPaused } else { UpdateState::Paused };
-    let update = service.update.map(|update| UpdateStatus { state, message, ..update });
+    let update = service.update.map(|update| UpdateStatus {
+        state,
+        message: with_note(message, update.kept_policy),
+        ..update
+    });
     Service { update, ..service }
 }

@@ -89,6 +89,7 @@ fn secret_cannot_be_deleted_during_service_update_if_previous_spec_uses_it() {
     service.spec = web(&store).spec.clone();
     let status = |state| UpdateStatus {
         analysis: None,
+        kept_policy: false,
         state,
         started_at: AT,
         completed_at: None,

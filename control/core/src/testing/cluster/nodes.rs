@@ -170,6 +170,7 @@ impl VirtualCluster {
                 description,
                 addr,
                 data_path_addr,
+                source: Some(addr),
                 held: None,
             });
             return self.send_next_message(id, session, beats);
@@ -194,7 +195,15 @@ impl VirtualCluster {
         let data_path_addr = node.join.data_path_addr;
         node.agent.begin_session();
         let held = node.agent.held();
-        self.step(Event::SessionOpened { node: id, session, description, addr, data_path_addr, held });
+        self.step(Event::SessionOpened {
+            node: id,
+            session,
+            description,
+            addr,
+            data_path_addr,
+            source: Some(addr),
+            held,
+        });
         if self.nodes[&id].session == Some(session) {
             self.send_next_message(id, session, false);
         }

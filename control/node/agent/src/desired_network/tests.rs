@@ -78,6 +78,33 @@ fn host_mode_port_has_only_local_backends() {
 }
 
 #[test]
+fn host_mode_port_is_guarded_only_on_nodes_with_tasks() {
+    let (mut set, web) = (samples::set(), ServiceId::from_bits(samples::WEB));
+    let guarded = |set: &AssignmentSet| -> Vec<_> {
+        desired_state(set, &samples::facts()).guarded.into_iter().map(|port| port.addresses).collect()
+    };
+    assert_eq!(guarded(&set), []);
+    let lists = vec![mesh_policy::RuleList { label: Label::Allow, rules: Vec::new().into(), audit: false }];
+    set.services.get_mut(&web).unwrap().clients = Some(Policy { id: 1, service: "Web".into(), lists });
+    assert_eq!(guarded(&set), [None]);
+    set.services.get_mut(&web).unwrap().published[0].mode = port::PublishMode::Host;
+    let peers = std::sync::Arc::make_mut(&mut set.peers);
+    peers.get_mut(&NodeId::from_bits(samples::THERE)).unwrap().addresses = vec![[9, 9, 9, 9].into()];
+    peers.insert(NodeId::from_bits(99), PeerView::at([192, 0, 2, 99].into()));
+    assert_eq!(guarded(&set), [Some([[9, 9, 9, 9].into(), [192, 0, 2, 12].into()].into())]);
+}
+
+#[test]
+fn claim_does_not_cancel_proof_of_address() {
+    let mut set = samples::set();
+    for (id, last) in [(98, 12), (99, 200)] {
+        let claim = PeerView { is_unproven: true, ..PeerView::at([192, 0, 2, last].into()) };
+        std::sync::Arc::make_mut(&mut set.peers).insert(NodeId::from_bits(id), claim);
+    }
+    assert_eq!(desired_state(&set, &samples::facts()).unproven_peers, [[192, 0, 2, 200].into()].into());
+}
+
+#[test]
 fn inactive_endpoint_is_reachable_but_not_a_backend() {
     let mut set = samples::set();
     for id in [3, 103] {

@@ -16,7 +16,7 @@ use mesh_core::command::{
     update_service, volume_warnings,
 };
 use mesh_core::id::Entropy;
-use mesh_core::label::{ALLOW, CLIENTS, EGRESS, LOOPBACK_PORTS, Parsed, ServiceValues};
+use mesh_core::label::{ALLOW, CLIENTS, EGRESS, Parsed, ServiceValues};
 use mesh_core::object::{Service, TaskState};
 use mesh_core::policy;
 use mesh_core::secret::SecretString;
@@ -213,8 +213,6 @@ pub async fn update(
         let login = login.and_then(|login| Login::from_json(login.expose()).ok()).flatten();
         let warning = image_pin::pin(&api, &params, &mut wanted, present.as_deref(), login).await;
         warnings = all_warnings(warning, &wanted, &store);
-        let kept = found.into_iter().flat_map(|found| policy::kept_labels(&found.spec, &wanted.labels));
-        warnings.extend(kept.map(|label| format!("warning: {label}")));
     }
     commit(replicated.as_ref(), |store, _| {
         let found = store.find_service(&id).map_err(Refusal::from)?;
@@ -229,9 +227,9 @@ pub async fn update(
     if let Some((old, new)) = found.and_then(|old| Some((old, after.service(old.id)?))) {
         warnings.extend(volume_warnings(&after, Some(old), new));
         warnings.extend(store.anonymous_volume_warning(old, &new.spec));
-        if !is_rollback && !wanted.labels.contains_key(LOOPBACK_PORTS) {
-            let kept = new.spec.labels.get(LOOPBACK_PORTS);
-            warnings.extend(kept.map(|ports| policy::loopback_warning(&new.spec, ports)));
+        if !is_rollback {
+            let kept = policy::kept_labels(&new.spec, &wanted.labels);
+            warnings.extend(kept.iter().map(|label| format!("warning: {label}")));
         }
     }
     let warnings = Some(warnings).filter(|all| !all.is_empty());

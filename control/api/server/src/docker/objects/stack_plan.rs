@@ -14,7 +14,7 @@ use mesh_core::command::{
     share_volume, update_content, update_service,
 };
 use mesh_core::id::{ConfigKind, SecretKind};
-use mesh_core::policy::kept_labels;
+use mesh_core::policy::{check_port_takeover, kept_labels};
 use mesh_core::spec::ServiceSpec as Spec;
 use mesh_core::store::{ContentKind, Store, Transaction};
 use mesh_core::version::NeedsUpgrade;
@@ -34,7 +34,8 @@ pub async fn plan(
     State(api): State<ClusterApi>,
     Json(request): Json<StackRequest>,
 ) -> Result<JsonResponse<StackPlan>, ApiError> {
-    let mut planner = Planner { store: api.cluster.manager()?.read().await?, plan: StackPlan::default() };
+    let store = api.cluster.manager()?.read().await?;
+    let mut planner = Planner { before: store.clone(), store, plan: StackPlan::default() };
     let deployment = planner.store.index();
     let problem = planner.run(request).err();
     Ok(JsonResponse(StackPlan { problem, deployment, ..planner.plan }))
@@ -62,6 +63,8 @@ pub async fn rollback(
 }
 
 struct Planner {
+    /// The store before the deployment.
+    before: Store,
     /// A private copy of the store, to which the planned changes are applied one by one.
     store: Store,
     plan: StackPlan,
@@ -169,9 +172,9 @@ impl Planner {
         };
         self.apply(&transaction)?;
         let planned = self.store.service(id).ok_or(Refusal::OutOfSequence)?;
-        let kept_policy = current.iter().flat_map(|it| kept_labels(&it.spec, &wanted.labels)).collect();
+        check_port_takeover(&self.before, &self.store, &planned.spec, &wanted.labels)?;
         Ok(PlannedService {
-            kept_policy,
+            kept_policy: kept_labels(&planned.spec, &wanted.labels),
             spec: self.show(&planned.spec),
             current: current.map(|current| self.show(&current.spec)),
             is_failed_job: planned.spec.mode.is_job() && self.store.failed_task(planned).is_some(),

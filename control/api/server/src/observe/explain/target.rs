@@ -11,7 +11,6 @@ use mesh_core::id::{NetworkId, NodeId};
 use mesh_core::object::{Node, Service, Task, TaskState};
 use mesh_core::port::{Protocol, PublishMode};
 use mesh_core::store::{Key, Store};
-use mesh_dataplane::desired::TASK_CLIENT;
 use mesh_policy::Label;
 
 use crate::error::ApiError;
@@ -285,7 +284,7 @@ pub fn of_client<'a>(
 }
 
 /// Returns the route from `task` to a published port, if `address` belongs to a node that publishes `port`. Also
-/// returns the connection's source address as that node sees it.
+/// returns the address that `mesh.clients` takes for the connection's source.
 pub fn through_node<'a>(
     store: &'a Store,
     task: &Task,
@@ -298,7 +297,7 @@ pub fn through_node<'a>(
         return Ok(None);
     };
     let own = task.node.filter(|own| *own != node.id).and_then(|own| store.node(own));
-    let source = own.and_then(|own| ipv4(own.status.data_path_addr)).unwrap_or(TASK_CLIENT);
+    let source = own.and_then(|own| ipv4(own.status.data_path_addr)).unwrap_or(address);
     Ok(Some((published(store, service, Some(node.id), port, source)?, source)))
 }
 

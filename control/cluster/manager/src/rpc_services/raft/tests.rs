@@ -14,6 +14,7 @@ const ANONYMOUS: NodeId = NodeId::from_bits(4);
 fn store() -> Store {
     let addr = std::net::Ipv4Addr::LOCALHOST.into();
     let status = NodeStatus {
+        is_data_path_unproven: false,
         state: NodeState::Unknown,
         message: String::new(),
         addr,

@@ -1,10 +1,13 @@
 //! Tests that updates, deployments and rollbacks change a network policy only on request.
 
+use std::collections::BTreeSet;
+
 use proptest::prelude::*;
 
 use super::*;
 use crate::command;
-use crate::label::{ALLOW, Labels, POLICY_LABELS, Parsed, STACK, ServiceValues, UNSET};
+use crate::label::{ALLOW, LOOPBACK_PORTS, Labels, POLICY_LABELS, Parsed, STACK, ServiceValues, UNSET};
+use crate::port::{Port, Protocol, PublishMode, PublishedPort};
 use crate::testing::cases;
 
 /// The values that a request can give each of the [`POLICY_LABELS`].
@@ -34,28 +37,77 @@ fn automatic_rollback_keeps_policy_and_warns() {
     assert!(update(&cluster, service).message.contains("the network policy was kept"));
 }
 
-/// Replaces the image and all labels of a service. meshctl records its stack deployments, and Docker's CLI does not.
-fn replace(cluster: &mut VirtualCluster, id: ServiceId, image: &str, labels: Labels, is_recorded: bool) {
+/// The published ports that a request can have, each as its number and the task's port. The number 0 is dynamic.
+const PORTS: [&[(u16, u16)]; 7] = [
+    &[(8080, 80)],
+    &[(9090, 80)],
+    &[(8080, 80), (9090, 81)],
+    &[(8080, 81), (9090, 80)],
+    &[(8080, 80), (9090, 80)],
+    &[(0, 80)],
+    &[],
+];
+
+/// The values that a request can give [`LOOPBACK_PORTS`].
+const PRIVATE: [&str; 5] = ["8080/tcp", "9090/tcp", "8080/tcp,9090/tcp", UNSET, "(unset),8080/tcp"];
+
+/// Replaces the image, the ports and all labels of a service, and returns whether the request was accepted. meshctl
+/// records its stack deployments, and Docker's CLI does not.
+fn replace(
+    cluster: &mut VirtualCluster,
+    id: ServiceId,
+    (image, ports, labels): (&str, &[(u16, u16)], Labels),
+    is_recorded: bool,
+) -> bool {
     let old = object(cluster, id);
     let (version, mut spec) = (old.meta.version, old.spec.clone());
     (spec.labels, spec.task.container.image) = (labels.into(), image.into());
-    let mut change = command::update_service(&cluster.store, id, version, spec, cluster.now).unwrap();
+    let port = |(published, target): &(u16, u16)| PublishedPort {
+        published: Port::new(*published),
+        target: Port::new(*target).unwrap(),
+        protocol: Protocol::Tcp,
+        mode: PublishMode::Ingress,
+    };
+    spec.endpoint.ports = ports.iter().map(port).collect();
+    let mut change = match command::update_service(&cluster.store, id, version, spec, cluster.now) {
+        Ok(change) => change,
+        Err(refusal) => {
+            assert!(refusal.to_string().contains(LOOPBACK_PORTS), "{refusal}");
+            return false;
+        }
+    };
     if is_recorded {
         command::record_deployment(&cluster.store, &mut change, cluster.store.index());
     }
     cluster.commit(&change).unwrap();
+    true
+}
+
+/// Returns the port numbers, of the nodes and of the tasks, that are reachable only at 127.0.0.1, and the public ones.
+fn exposure(service: &Service) -> [BTreeSet<u16>; 2] {
+    let [private, public] = [true, false].map(|is_private| {
+        let labels = service.spec.labels.parsed();
+        let ports = service.endpoint.ports.iter();
+        let ports = ports.filter(|port| labels.is_loopback_only(port.published.get(), false) == is_private);
+        ports.flat_map(|port| [port.published.get(), port.target.get()]).collect::<BTreeSet<_>>()
+    });
+    [&private - &public, public]
 }
 
 proptest! {
-    #![proptest_config(cases(60))]
+    #![proptest_config(cases(100))]
 
     #[test]
     fn policy_changes_only_on_explicit_request(
-        steps in prop::collection::vec((0..5_u8, 0..3_usize, prop::array::uniform4(0..8_usize), 0..8_u64), 1..15),
+        steps in prop::collection::vec(
+            (0..5_u8, 0..3_usize, prop::array::uniform5(0..8_usize), 0..PORTS.len(), 0..8_u64),
+            1..15,
+        ),
     ) {
         let (mut cluster, service) = with_automatic_rollback();
         let mut requested = Parsed::<ServiceValues>::default();
-        for (action, image, choices, pause) in steps {
+        let mut private = BTreeSet::new();
+        for (action, image, choices, ports, pause) in steps {
             match action {
                 // A rollback is refused if there is nothing to undo.
                 0 => drop(cluster.rollback_service(service)),
@@ -63,15 +115,26 @@ proptest! {
                 _ => {
                     // A choice beyond the values omits the label.
                     let chosen = |at: usize| VALUES[at].get(choices[at]).copied().map(str::to_owned);
-                    let labels: Labels =
+                    let rules: Labels =
                         (0..4_usize).filter_map(|at| Some((POLICY_LABELS[at].to_owned(), chosen(at)?))).collect();
-                    requested.extend(labels.clone());
-                    replace(&mut cluster, service, [GOOD, NEXT, BAD][image], labels, action > 2);
+                    let (mut labels, loopback) = (rules.clone(), PRIVATE.get(choices[4]));
+                    labels.extend(loopback.map(|list| (LOOPBACK_PORTS.to_owned(), (*list).to_owned())));
+                    if replace(&mut cluster, service, ([GOOD, NEXT, BAD][image], PORTS[ports], labels), action > 2) {
+                        requested.extend(rules);
+                        private.retain(|_| loopback.is_none_or(|list| !list.contains(UNSET)));
+                    }
                 }
             }
-            prop_assert_eq!(object(&cluster, service).spec.labels.parsed(), requested.parsed());
-            cluster.run_for(secs(pause));
-            prop_assert_eq!(object(&cluster, service).spec.labels.parsed(), requested.parsed());
+            // The second check follows any automatic rollback.
+            for pause in [0, pause] {
+                cluster.run_for(secs(pause));
+                let current = object(&cluster, service);
+                let rules = ServiceValues { loopback_ports: Vec::new(), ..current.spec.labels.parsed().clone() };
+                prop_assert_eq!(&rules, requested.parsed());
+                let [still_private, public] = exposure(current);
+                prop_assert!(private.is_disjoint(&public), "{private:?} became public: {:?}", current.endpoint);
+                private = still_private;
+            }
         }
     }
 }

@@ -1,0 +1,117 @@
+//! Tests the ways in which a network policy could fail open, or be turned against outside clients.
+
+use std::net::{Ipv4Addr, SocketAddrV4};
+
+use mesh_lab::layout::{CLIENT_ADDRESS, Machine};
+
+use crate::harness::{Lab, node_name};
+use crate::ingress::on;
+use crate::policy::{inside, is_served, lab_with_network, start};
+use crate::traffic::whoami;
+
+/// The options of a service that no task may call, with a port in ingress mode and one in host mode.
+const GUARDED: &str = "--allow-from none -p 8080:80 -p mode=host,published=8081,target=80";
+
+fn run_on(lab: &Lab, node: &str, script: &str) {
+    lab.lab(&["exec", node, "--", "sh", "-ec", script]).ok();
+}
+
+#[test]
+fn worker_cannot_lock_out_client_by_claiming_its_address() {
+    let lab = lab_with_network("claim");
+    lab.must("swarm update --policy deny");
+    start(&lab, "web", 1, "-p 8080:80");
+    let token = lab.must("swarm join-token -q worker");
+    lab.ctl_on(2, &["swarm", "leave"]).ok();
+    // The worker has the address only on an unconnected interface, and never answers ARP for it.
+    let claim = format!(
+        "echo 1 >/proc/sys/net/ipv4/conf/all/arp_ignore; echo 2 >/proc/sys/net/ipv4/conf/all/arp_announce
+        ip link add x0 type veth peer name x1; ip addr add {CLIENT_ADDRESS}/32 dev x0
+        ip link set x0 up; ip link set x1 up"
+    );
+    run_on(&lab, "n2", &claim);
+    let address = CLIENT_ADDRESS.to_string();
+    lab.ctl_on(
+        2,
+        &["swarm", "join", "--token", token.trim(), "--data-path-addr", &address, "192.0.2.11:2377"],
+    )
+    .ok();
+    // A task that starts on n1 afterwards shows that n1 has learned the claim.
+    start(&lab, "later", 1, "");
+    assert!(is_served(lab.client(|| whoami(on(1, 8080)))));
+}
+
+#[test]
+fn task_is_refused_at_second_address_of_another_node() {
+    let lab = lab_with_network("second");
+    // The task's packets come from n2's second address, so n1 takes them for an outside client's.
+    run_on(&lab, "n1", "ip addr add 192.0.2.111/24 dev eth0");
+    run_on(
+        &lab,
+        "n2",
+        "ip addr add 192.0.2.112/24 dev eth0; ip route add 192.0.2.111 dev eth0 src 192.0.2.112",
+    );
+    start(&lab, "db", 1, GUARDED);
+    let app = start(&lab, "app", 2, "");
+    for port in [8080, 8081].map(|port| SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 111), port)) {
+        lab.wait("the client to be served", || lab.client(|| whoami(port)).ok());
+        lab.wait("the task to be refused", || {
+            (!inside(&lab, &app, || is_served(whoami(port)))).then_some(())
+        });
+    }
+}
+
+#[test]
+fn other_node_stays_refused_after_reboot_without_probes() {
+    let lab = lab_with_network("unprobed");
+    let db = start(&lab, "db", 1, &format!("--restart-delay 0s {GUARDED}"));
+    lab.fault(&["crash", "n2"]);
+    lab.fault(&["crash", "n1"]);
+    lab.fault(&["start", "n1"]);
+    let block = "nft 'add table ip test; add chain ip test out { type filter hook output priority 0; }; \
+                 add rule ip test out udp dport 7946 drop'";
+    run_on(&lab, "n1", block);
+    lab.fault(&["start", "n2"]);
+    lab.wait_state(2, "active");
+    let app = start(&lab, "app", 2, "");
+    lab.wait("db to run again", || lab.running("db").into_iter().find(|task| task.id != db.id));
+    for port in [on(1, 8080), on(1, 8081)] {
+        lab.wait("the client to be served", || lab.client(|| whoami(port)).ok());
+        assert!(!inside(&lab, &app, || is_served(whoami(port))), "a task reached {port}");
+        let is_open = lab.inside(Machine::Node(node_name(2)), || is_served(whoami(port)));
+        assert!(!is_open, "a process on the host network reached {port}");
+    }
+}
+
+#[test]
+fn restricted_ports_open_only_on_request() {
+    let (lab, dir) = (Lab::up("private", 1), tempfile::tempdir().unwrap());
+    let deploy = |name: &str, port: u16, labels: &str| {
+        let service = format!(
+            "image: 'mesh/whoami:1', ports: ['{port}:80', '127.0.0.1:81:81'], deploy: {{labels: {{{labels}}}}}"
+        );
+        std::fs::write(dir.path().join("compose.yaml"), format!("services: {{{name}: {{{service}}}}}"))
+            .unwrap();
+        lab.shell(&dir, "meshctl stack deploy --prune --confirm-blocking -c compose.yaml s")
+    };
+    let is_private = |port: u16| lab.must("service ls").contains(&format!("127.0.0.1:{port}->80/tcp"));
+    deploy("db", 8080, "").ok();
+    lab.must(
+        "service update -d --label-add mesh.loopback-ports=81/tcp,8080/tcp --allow-client-add 127.0.0.1 s_db",
+    );
+    let kept = deploy("db", 8080, "");
+    assert!(is_private(8080) && kept.stderr.contains("s_db keeps 8080/tcp on 127.0.0.1"), "{kept:?}");
+    assert!(lab.must("service inspect s_db").contains("mesh.clients"));
+    deploy("db", 9090, "").ok();
+    assert!(is_private(9090));
+    let renamed = deploy("database", 9090, "");
+    assert!(
+        renamed.code == 1 && renamed.stderr.contains("9090/tcp moves here from service s_db"),
+        "{renamed:?}"
+    );
+    deploy("db", 9090, "mesh.loopback-ports: (unset)").ok();
+    assert!(lab.must("service ls").contains("*:9090->80/tcp, 127.0.0.1:81->81/tcp"));
+    deploy("db", 8080, "mesh.loopback-ports: 8080/tcp").ok();
+    lab.must("stack rollback -d s");
+    assert!(is_private(9090));
+}
