@@ -29,7 +29,7 @@ mod volume_scope;
 
 pub use crate::orchestrate::revive::revive_tasks;
 pub use crate::refusal::{PortUsage, Refusal, RefusalKind};
-pub use attachment::{ATTACHMENTS_MAX, AttachContainer, attach_container, sandbox_spec};
+pub use attachment::{ATTACHMENTS_MAX, AttachContainer, attach_container, attached_node, sandbox_spec};
 pub use canary::record_canary_analysis;
 pub use cluster::{InitCluster, UpdateCluster, finalize_upgrade, init_cluster, update_cluster};
 pub use content::{create_content, remove_content, update_content};

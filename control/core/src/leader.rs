@@ -160,6 +160,7 @@ impl Leader {
             self.propose(now, entropy, &mut actions);
         }
         actions.acknowledge = self.reports.acknowledged();
+        actions.throttled = std::mem::take(&mut self.reports.throttled);
         actions.wake_at = self.next_wake();
         self.requested_wake = actions.wake_at;
         actions
@@ -300,8 +301,9 @@ impl Leader {
     }
 
     /// Returns the timers that lead to new writes.
-    fn planning_timers(&self) -> [Option<Timestamp>; 4] {
+    fn planning_timers(&self) -> [Option<Timestamp>; 5] {
         [
+            self.reports.wake_at(),
             self.orchestrator.wake_at(),
             self.orphans.wake_at(),
             self.volume_tracker.wake_at(),

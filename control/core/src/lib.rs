@@ -29,6 +29,7 @@ pub mod content;
 mod dispatch;
 mod draft;
 pub mod engine_info;
+pub mod fair_log;
 pub mod id;
 pub mod image;
 pub mod label_findings;

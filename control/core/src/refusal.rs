@@ -56,6 +56,9 @@ pub enum Refusal {
         field: String,
         reason: String,
     },
+    /// A node has exceeded its limit of what it may add to the cluster state.
+    #[error("invalid {field}: {reason}")]
+    OverLimit { field: String, reason: String },
     /// The data of a secret or config is empty or too large.
     #[error("{rule}")]
     ContentSize {
@@ -254,6 +257,7 @@ impl Refusal {
             }
             Self::OutOfSequence => RefusalKind::OutOfSequence,
             Self::Invalid { .. }
+            | Self::OverLimit { .. }
             | Self::ContentSize { .. }
             | Self::OnlyLabels
             | Self::ReferencesMissing { .. }
@@ -290,6 +294,11 @@ impl Refusal {
             | Self::PoolExhausted
             | Self::IdsExhausted { .. } => RefusalKind::Exhausted,
         }
+    }
+
+    /// Creates an error for a field with which a node exceeds its limit.
+    pub(crate) fn over_limit(field: impl Into<String>, reason: impl Into<String>) -> Self {
+        Self::OverLimit { field: field.into(), reason: reason.into() }
     }
 
     /// Creates an error for an invalid field value.

@@ -85,8 +85,7 @@ pub struct Store {
     configs: ContentTable<ConfigKind>,
     volume_sets: OrdMap<VolumeSetId, Arc<VolumeSet>>,
     volumes: OrdMap<VolumeKey, Arc<Volume>>,
-    /// The audit trail, by sequence number.
-    audit: OrdMap<u64, Arc<AuditRecord>>,
+    audit: audit::AuditTrail,
     /// The most recently allocated address in each network. The search for the next address starts after it.
     cursors: OrdMap<NetworkId, IpAddr>,
     /// Former IP addresses of ended tasks. Until such an address is allocated again, new TCP connections to it are

@@ -4,7 +4,6 @@
 //! the container shares. The task is pinned to the container's node, and the service is removed when the task ends.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use super::create_service;
@@ -13,7 +12,7 @@ use crate::allocate;
 use crate::id::{Entropy, NodeId, ServiceId};
 use crate::label::ATTACHMENT;
 use crate::name::{SANDBOX_PREFIX, is_alias};
-use crate::object::{Network, Service};
+use crate::object::Network;
 use crate::port::{PublishMode, PublishedPort};
 use crate::refusal::Refusal;
 use crate::secret::SecretString;
@@ -59,13 +58,16 @@ impl AttachContainer {
     /// name template of any length can expand to a valid name.
     fn check_size(&self) -> Result<(), Refusal> {
         if self.hostname.as_ref().is_some_and(|hostname| hostname.len() > HOSTNAME_MAX) {
-            return Err(Refusal::invalid("hostname", format!("must be at most {HOSTNAME_MAX} bytes long")));
+            return Err(Refusal::over_limit(
+                "hostname",
+                format!("must be at most {HOSTNAME_MAX} bytes long"),
+            ));
         }
         let names = self.networks.iter().flat_map(|(network, aliases)| aliases.iter().chain([network]));
-        if names.map(String::len).sum::<usize>() > NAMES_BYTES_MAX {
+        if names.map(|name| name.len().max(1)).sum::<usize>() > NAMES_BYTES_MAX {
             let reason =
                 format!("a container's network names and aliases can have {NAMES_BYTES_MAX} bytes in total");
-            return Err(Refusal::invalid("network aliases", reason));
+            return Err(Refusal::over_limit("network aliases", reason));
         }
         Ok(())
     }
@@ -93,6 +95,14 @@ pub fn sandbox_spec(mut name: String, hostname: Option<String>) -> TaskSpec {
         networks: Vec::new(),
         force_update: 0,
     }
+}
+
+/// Returns the node of the standalone container for which [`attach_container`] has created `spec`, or `None` for the
+/// spec of any other task.
+pub fn attached_node(spec: &TaskSpec) -> Option<NodeId> {
+    let here =
+        spec.placement.constraints.first().filter(|_| spec.container.labels.contains_key(ATTACHMENT))?;
+    here.value.parse().ok()
 }
 
 /// Builds the transaction that attaches a standalone container on `node`. It creates a service whose only task holds
@@ -128,21 +138,23 @@ pub fn attach_container(
         value: node.to_string(),
         written: format!("node.id=={node}"),
     };
-    let is_here = |service: &&Arc<Service>| {
-        service.spec.is_attachment() && service.spec.task.placement.constraints.contains(&here)
-    };
-    let others: BTreeMap<_, _> =
-        store.services().filter(is_here).map(|service| (service.id, &**service)).collect();
+    // The task of a removed service keeps its addresses until the node reports that the task has ended.
+    let unfinished = store.node_tasks(node).filter(|task| !task.status.state.is_final());
+    let others: BTreeMap<_, _> = (store.services().map(|service| (service.id, &service.spec.task)))
+        .chain(unfinished.map(|task| (task.service, &*task.spec)))
+        .filter(|(_, spec)| attached_node(spec) == Some(node))
+        .collect();
     if networks.is_empty() && wanted.ports.is_empty() {
         return Err(Refusal::invalid("networks", "specify at least one network or published port"));
     }
-    let published: usize = others.values().map(|service| service.spec.endpoint.ports.len()).sum();
+    let published: usize =
+        others.keys().filter_map(|id| store.service(*id)).map(|it| it.spec.endpoint.ports.len()).sum();
     if published + wanted.ports.len() > NODE_PORTS_MAX {
         let reason = format!("the containers of one node can publish at most {NODE_PORTS_MAX} ports");
-        return Err(Refusal::invalid("ports", reason));
+        return Err(Refusal::over_limit("ports", reason));
     }
     if others.len() >= ATTACHMENTS_MAX {
-        return Err(Refusal::invalid(
+        return Err(Refusal::over_limit(
             "node",
             format!("the node already has the maximum of {ATTACHMENTS_MAX} attached containers"),
         ));
@@ -171,10 +183,10 @@ pub fn attach_container(
 /// Fails if one node's standalone containers already use their quota of IP addresses in `network`. The quota prevents a
 /// single node from exhausting the network. It is half of the addresses that nothing else is using.
 ///
-/// `own` contains the services that represent the node's containers.
+/// `own` contains the task spec of each service that represents one of the node's containers.
 fn check_address_quota(
     store: &Store,
-    own: &BTreeMap<ServiceId, &Service>,
+    own: &BTreeMap<ServiceId, &TaskSpec>,
     network: &Network,
 ) -> Result<(), Refusal> {
     let is_own = |owner: &Key| match owner {
@@ -183,8 +195,7 @@ fn check_address_quota(
     };
     let of_others = store.network_addresses(network.id).filter(|(_, owner)| !is_own(owner)).count();
     let share = allocate::address_count(network).saturating_sub(of_others).div_ceil(2);
-    let is_there =
-        |service: &&&Service| service.spec.task.networks.iter().any(|joined| joined.network == network.id);
+    let is_there = |spec: &&&TaskSpec| spec.networks.iter().any(|joined| joined.network == network.id);
     if own.values().filter(is_there).count() < share {
         return Ok(());
     }
@@ -192,7 +203,7 @@ fn check_address_quota(
         "this node already has {share} containers in the network; the containers of one node may use at \
          most half of the available addresses"
     );
-    Err(Refusal::invalid(format!("network {}", network.spec.name), reason))
+    Err(Refusal::over_limit(format!("network {}", network.spec.name), reason))
 }
 
 /// Returns the network whose name or full ID is `text`. Fails if it does not exist or is not attachable.

@@ -107,7 +107,7 @@ pub(crate) fn check_description(description: &NodeDescription) -> Result<(), Ref
     match encoded_len(description) {
         bytes if bytes > BYTES_MAX => {
             let reason = format!("size of {bytes} bytes exceeds the limit of {BYTES_MAX} bytes");
-            Err(Refusal::invalid("node description", reason))
+            Err(Refusal::over_limit("node description", reason))
         }
         _ => Ok(()),
     }

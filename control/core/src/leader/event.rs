@@ -135,6 +135,8 @@ pub struct Actions {
     /// Nodes that did not confirm in time that they have removed stopping tasks from their load balancers. The leader
     /// stops those tasks without the confirmation.
     pub overdue: Vec<NodeId>,
+    /// Nodes that change the statuses of their tasks faster than the leader writes them.
+    pub throttled: BTreeSet<NodeId>,
     /// The time at which the caller must deliver [`Event::Wake`] to the leader, unless another event arrives first.
     /// This time replaces any previously requested time.
     pub wake_at: Option<Timestamp>,

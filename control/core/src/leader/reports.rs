@@ -7,21 +7,29 @@
 //! sends the changed endpoints to the other nodes, which update their load balancers.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
+use super::rate_limiter::RateLimiter;
 use crate::draft::Draft;
 use crate::id::{NodeId, SessionId, TaskId};
 use crate::object::{LocalData, Task, TaskState, TaskStatus, VOLUME_IDENTITY_VERSION};
 use crate::store::{Change, Store};
 use crate::text::{MESSAGE_MAX, sanitize_text};
+use crate::time::Timestamp;
 
 /// Maximum length of a container ID, in ASCII letters and digits.
 const CONTAINER_ID_MAX: usize = 64;
 /// Maximum number of buffered task statuses. If a report would exceed this limit, the leader closes the session, and
 /// the agent resends the report in its next session.
 const WAITING_MAX: usize = 1 << 20;
+/// Maximum number of unacknowledged reports of one session. Further reports are merged into the last one.
+const OPEN_REPORTS_MAX: usize = 64;
+/// Rate limit for each node's statuses that keep their task's state, such as a change in health:
+/// `(burst size, refill interval)`. Without it, one node could fill every batch of the leader's writes.
+const DETAIL_RATE_LIMIT: (u32, Duration) = (4096, Duration::from_millis(10));
 
 /// The status reports that have not been committed yet.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct StatusReports {
     waiting: BTreeMap<TaskId, (NodeId, TaskStatus)>,
     /// Unacknowledged reports of each session, in order of arrival.
@@ -31,6 +39,26 @@ pub(super) struct StatusReports {
     /// Agent sessions that may have a status report ready to be acknowledged. A session is added when its agent sends a
     /// report. It is also added when a reported task status is committed or becomes obsolete.
     ready: BTreeSet<SessionId>,
+    /// The limiter that enforces [`DETAIL_RATE_LIMIT`].
+    details: RateLimiter,
+    /// The time of the next write, if the limiter has postponed all waiting statuses.
+    postponed_until: Option<Timestamp>,
+    /// The nodes whose statuses the limiter has postponed since the leader last took this set.
+    pub(super) throttled: BTreeSet<NodeId>,
+}
+
+impl Default for StatusReports {
+    fn default() -> Self {
+        Self {
+            waiting: BTreeMap::new(),
+            open: BTreeMap::new(),
+            sessions: BTreeMap::new(),
+            ready: BTreeSet::new(),
+            details: RateLimiter::new(DETAIL_RATE_LIMIT.0, DETAIL_RATE_LIMIT.1),
+            postponed_until: None,
+            throttled: BTreeSet::new(),
+        }
+    }
 }
 
 /// An agent's report of task statuses that the leader has not acknowledged yet.
@@ -71,10 +99,15 @@ impl StatusReports {
             let progress = store.task(id).is_some_and(|task| is_progress(task, node, &status));
             if newer && progress {
                 self.waiting.insert(id, (node, status));
+                self.postponed_until = None;
             }
-            tasks.extend(Some(id).filter(|id| self.waiting.contains_key(id)));
+            tasks.extend(Some(id).filter(|id| self.waiting.get(id).is_some_and(|(of, _)| *of == node)));
         }
-        self.open.entry(session).or_default().push_back(OpenReport { number, tasks });
+        let open = self.open.entry(session).or_default();
+        if open.len() >= OPEN_REPORTS_MAX {
+            tasks.extend(open.pop_back().into_iter().flat_map(|last| last.tasks));
+        }
+        open.push_back(OpenReport { number, tasks });
         self.sessions.insert(node, session);
         self.ready.insert(session);
         Ok(())
@@ -124,16 +157,35 @@ impl StatusReports {
     }
 
     pub(super) fn has_work(&self) -> bool {
-        !self.waiting.is_empty()
+        !self.waiting.is_empty() && self.postponed_until.is_none()
+    }
+
+    /// Returns the time at which a postponed status can be written.
+    pub(super) fn wake_at(&self) -> Option<Timestamp> {
+        self.postponed_until
     }
 
     /// Adds the buffered task statuses to `draft`, the leader's next transaction, until the transaction is full.
-    pub(super) fn plan(&self, draft: &mut Draft<'_>) {
-        for (id, (_, status)) in &self.waiting {
+    pub(super) fn plan(&mut self, draft: &mut Draft<'_>) {
+        self.postponed_until = None;
+        let mut postponed = Vec::new();
+        for (id, (node, status)) in &self.waiting {
             if draft.is_full() {
                 return;
             }
+            if draft.store().task(*id).is_some_and(|task| task.status.state == status.state) {
+                let allowed_at = self.details.next(*node);
+                if allowed_at > draft.now() {
+                    self.throttled.insert(*node);
+                    postponed.push(allowed_at);
+                    continue;
+                }
+                self.details.take(*node, draft.now());
+            }
             write(draft, *id, status);
+        }
+        if postponed.len() == self.waiting.len() {
+            self.postponed_until = postponed.into_iter().min();
         }
     }
 }
@@ -182,5 +234,27 @@ fn sanitize(status: &mut TaskStatus) {
         if id.len() > CONTAINER_ID_MAX || !id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
             container.container_id = String::new();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{VirtualCluster, service_spec};
+
+    #[test]
+    fn unacknowledged_reports_of_session_are_bounded() {
+        let mut cluster = VirtualCluster::new(1, 1);
+        let service = cluster.create_service(service_spec("web", 1)).unwrap();
+        cluster.run_until(Duration::from_mins(1), |cluster| cluster.running(service) == 1).unwrap();
+        let task = cluster.store.service_tasks(service).next().unwrap();
+        let (mut reports, session) = (StatusReports::default(), SessionId::from_bits(1));
+        for number in 1..=1000_u64 {
+            let statuses = vec![(task.id, TaskStatus { message: number.to_string(), ..task.status.clone() })];
+            reports.add(&cluster.store, NodeId::from_bits(1), session, number, statuses).unwrap();
+        }
+        assert_eq!(reports.open[&session].len(), OPEN_REPORTS_MAX);
+        reports.waiting.clear();
+        assert_eq!(reports.acknowledged(), [(session, 1000)]);
     }
 }

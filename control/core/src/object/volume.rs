@@ -248,6 +248,11 @@ impl StampAction {
 }
 
 impl VolumeReport {
+    /// Returns whether the report is too large to be stored completely.
+    pub fn exceeds_limit(&self) -> bool {
+        self.copies.iter().map(|entry| mesh_encoding::encoded_len(&entry)).sum::<usize>() > REPORT_BYTES_MAX
+    }
+
     /// Returns the form in which a node's report is stored, or `None` if it is empty. Drops invalid names, and the
     /// entries that exceed the size limit. Copies with a stamp are dropped last.
     pub(crate) fn sanitized(self) -> Option<Self> {
@@ -274,7 +279,9 @@ mod tests {
         let mut copies: BTreeMap<_, _> = (0..5000).map(|number| (format!("{number:0200}"), copy)).collect();
         let stamp = Some(Stamp { id: VolumeId::from_bits(1), generation: 1 });
         copies.extend([("zz".to_owned(), VolumeCopy { stamp, ..copy }), ("a\x1b[2J".to_owned(), copy)]);
-        let stored = VolumeReport { copies, is_outdated: true }.sanitized().unwrap();
+        let reported = VolumeReport { copies, is_outdated: true };
+        let stored = reported.clone().sanitized().unwrap();
+        assert!(reported.exceeds_limit() && !stored.exceeds_limit());
         assert!(mesh_encoding::encoded_len(&stored) <= REPORT_BYTES_MAX && !stored.is_outdated);
         assert_eq!(stored.copies.keys().filter(|name| name.len() < 200).collect::<Vec<_>>(), ["zz"]);
     }

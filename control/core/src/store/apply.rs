@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{
-    AUDIT_RECORDS_MAX, AuditRecord, Change, Conflict, Delta, Expect, Key, Object, Store, Transaction, Write,
-};
+use super::{Change, Conflict, Delta, Expect, Key, Object, Store, Transaction, Write};
 use crate::content::Content;
 use crate::object::{Cluster, Meta, Network, Node, Service, Task, Volume, VolumeSet};
 use crate::spec::TaskSpec;
@@ -63,14 +61,6 @@ impl Store {
                 Change::VolumeSet(delta) => Change::VolumeSet(reverse(delta)),
                 Change::Volume(delta) => Change::Volume(reverse(delta)),
             });
-        }
-    }
-
-    fn append_audit(&mut self, record: AuditRecord) {
-        let sequence = self.audit.get_max().map_or(0, |(last, _)| *last) + 1;
-        self.audit.insert(sequence, Arc::new(record));
-        if let Some(oldest) = sequence.checked_sub(AUDIT_RECORDS_MAX as u64) {
-            self.audit.remove(&oldest);
         }
     }
 

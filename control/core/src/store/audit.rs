@@ -4,12 +4,26 @@
 //! Records produce no [`Change`](super::Change), so a copy of the store that is updated with
 //! [`replay`](super::Store::replay) does not receive them.
 
+use std::sync::Arc;
+
 use minicbor::{Decode, Encode};
 
+use super::Store;
+use crate::fair_log::{Entry, FairLog};
 use crate::time::Timestamp;
+use crate::version::ClusterVersion;
 
-/// Maximum number of records in the audit trail. Beyond this limit, each new record evicts the oldest.
+/// Maximum number of records in the audit trail. A record counts once for every started [`RECORD_BYTES`].
 pub const AUDIT_RECORDS_MAX: usize = 5000;
+const RECORD_BYTES: usize = 1024;
+
+/// The first cluster version at which the trail evicts by owner. All managers must evict the same records.
+const FAIR_EVICTION_VERSION: ClusterVersion = 3;
+
+/// The owner of a record: its user, and whether it describes a change instead of an access to data.
+type Owner = (Arc<str>, bool);
+
+pub(super) type AuditTrail = FairLog<Owner, Arc<AuditRecord>, AUDIT_RECORDS_MAX>;
 
 /// An audit record of a change that an API client made to one object. It contains the names of the changed fields, but
 /// never their values.
@@ -40,10 +54,42 @@ pub struct AuditRecord {
     pub fields: Vec<String>,
 }
 
+impl AuditRecord {
+    pub(super) fn into_entry(self) -> Entry<Owner, Arc<Self>> {
+        let is_change = matches!(self.action.as_str(), "create" | "update" | "remove");
+        let weight = mesh_encoding::encoded_len(&self).div_ceil(RECORD_BYTES);
+        Entry { owner: (self.user.as_str().into(), is_change), weight, item: Arc::new(self) }
+    }
+}
+
+impl Store {
+    /// Returns the audit records whose sequence number is above `sequence`, oldest first, with their sequence numbers.
+    /// The first record of a cluster has the number 1, and a missing number belongs to an evicted record.
+    pub fn audit_after(&self, sequence: u64) -> impl DoubleEndedIterator<Item = (u64, &AuditRecord)> {
+        self.audit.after(sequence).map(|(sequence, record)| (sequence, record.as_ref()))
+    }
+
+    /// Returns the oldest record of the user who holds most of the audit trail, if the trail is full.
+    pub fn oldest_audit_record_of_dominant_user(&self) -> Option<&AuditRecord> {
+        self.audit.oldest_of_dominant_owner().map(|entry| entry.item.as_ref())
+    }
+
+    pub(super) fn append_audit(&mut self, record: AuditRecord) {
+        if self.cluster_version() >= FAIR_EVICTION_VERSION {
+            return self.audit.push(record.into_entry());
+        }
+        let sequence = self.audit.next_sequence();
+        self.audit.insert(sequence, record.into_entry());
+        self.audit.remove(sequence.saturating_sub(AUDIT_RECORDS_MAX as u64));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::{Expect, Key, Store, Transaction, Write};
+    use crate::object::Cluster;
+    use crate::store::{Expect, Key, Transaction, Write};
+    use crate::testing::VirtualCluster;
     use crate::version::NeedsUpgrade;
 
     fn transaction(records: usize) -> Transaction {
@@ -58,6 +104,32 @@ mod tests {
         let restored = Store::from_snapshot(&store.to_snapshot()).unwrap();
         let kept: Vec<_> = restored.audit_after(0).map(|(sequence, _)| sequence).collect();
         assert_eq!((kept.len(), kept[0]), (AUDIT_RECORDS_MAX, 3));
+    }
+
+    #[test]
+    fn flood_of_records_evicts_neither_changes_nor_other_users() {
+        let write = |user: &str, action: &str| {
+            Write::Audit(AuditRecord { user: user.into(), action: action.into(), ..AuditRecord::default() })
+        };
+        let apply = |store: &mut Store, writes| {
+            store.apply(store.index() + 1, &Transaction { at: Timestamp(1), writes }).unwrap();
+        };
+        for (version, oldest) in [(2, [4, 5, 6]), (3, [1, 2, 6])] {
+            let mut store = VirtualCluster::new(1, 1).store;
+            let cluster = Cluster { version, ..Cluster::clone(store.cluster().unwrap()) };
+            apply(
+                &mut store,
+                vec![Write::update(cluster.into()), write("ann", "update"), write("bob", "exec")],
+            );
+            apply(&mut store, vec![write("ann", "exec"); AUDIT_RECORDS_MAX]);
+            let mut restored = Store::from_snapshot(&store.to_snapshot()).unwrap();
+            for store in [&mut store, &mut restored] {
+                apply(store, vec![write("bob", "remove")]);
+                let kept: Vec<_> = store.audit_after(0).map(|(sequence, _)| sequence).collect();
+                assert_eq!((kept.len(), &kept[..3]), (AUDIT_RECORDS_MAX, &oldest[..]));
+                assert_eq!(store.oldest_audit_record_of_dominant_user().unwrap().user, "ann");
+            }
+        }
     }
 
     #[test]

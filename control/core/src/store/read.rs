@@ -6,7 +6,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use ipnet::IpNet;
 
-use super::{AuditRecord, ContentTable, Key, Object, Store};
+use super::{ContentTable, Key, Object, Store};
 use crate::id::{ConfigKind, NetworkId, NodeId, SecretKind, ServiceId, TaskId};
 use crate::object::{Cluster, EndpointId, Network, Node, RELEASE_VERSION, Service, Task};
 use crate::port::{Port, Protocol};
@@ -17,12 +17,6 @@ impl Store {
     /// Returns whether the cluster has reached [`RELEASE_VERSION`].
     pub fn tracks_releases(&self) -> bool {
         self.cluster_version() >= RELEASE_VERSION
-    }
-
-    /// Returns the audit records whose sequence number is above `sequence`, oldest first, with their sequence numbers.
-    /// The first record of a cluster has the number 1.
-    pub fn audit_after(&self, sequence: u64) -> impl DoubleEndedIterator<Item = (u64, &AuditRecord)> {
-        self.audit.range(sequence + 1..).map(|(sequence, record)| (*sequence, record.as_ref()))
     }
 
     /// Returns the cluster's Raft timing, or the default if the store has no cluster yet.

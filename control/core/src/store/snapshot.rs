@@ -70,7 +70,7 @@ impl Store {
         if !self.volume_sets.is_empty() {
             hash_table(&mut all, &mut buffer, self.volume_sets().map(Arc::as_ref));
         }
-        if !self.audit.is_empty() {
+        if self.audit_after(0).next().is_some() {
             hash_table(&mut all, &mut buffer, self.audit_after(0));
         }
         if !self.volumes.is_empty() {
@@ -151,8 +151,9 @@ impl Store {
         for address in contents.kept {
             self.kept.insert(address);
         }
-        self.audit =
-            contents.audit.into_iter().map(|(sequence, record)| (sequence, Arc::new(record))).collect();
+        for (sequence, record) in contents.audit {
+            self.audit.insert(sequence, record.into_entry());
+        }
         self.index = contents.index;
         Ok(())
     }

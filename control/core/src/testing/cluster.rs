@@ -336,7 +336,8 @@ impl VirtualCluster {
         {
             self.leader_work += super::WORK.get();
         }
-        let Actions { propose, oversized, send, acknowledge, close, overdue, wake_at } = actions;
+        let Actions { propose, oversized, send, acknowledge, close, overdue, throttled, wake_at } = actions;
+        assert!(throttled.is_empty(), "well-behaved agents stay within the rate limit");
         assert_eq!(oversized, [], "every change fits into a log entry");
         self.wake_at = wake_at;
         self.overdue.extend(overdue);

@@ -115,6 +115,30 @@ fn containers_on_one_node_cannot_take_all_ip_addresses_of_network() {
 }
 
 #[test]
+fn node_that_never_stops_removed_containers_cannot_exhaust_network() {
+    let mut cluster = crate::testing::VirtualCluster::new(2, 1);
+    cluster.create_network(NetworkSpec { attachable: true, ..in_subnet("open", "10.50.0.0/28") }).unwrap();
+    let (node, mut attached) = (NodeId::from_bits(2), Vec::new());
+    while let Ok((service, transaction)) =
+        attach_container(&cluster.store, node, in_network("open"), cluster.now, &mut cluster.entropy)
+    {
+        cluster.commit(&transaction).unwrap();
+        attached.push(service);
+    }
+    cluster.run_for(Duration::from_secs(5));
+    // The cluster does not run, so the node reports nothing about the tasks of the removed services.
+    for service in attached {
+        cluster.remove_service(service).unwrap();
+    }
+    let attach = |cluster: &mut crate::testing::VirtualCluster| {
+        attach_container(&cluster.store, node, in_network("open"), cluster.now, &mut cluster.entropy)
+    };
+    assert!(matches!(attach(&mut cluster), Err(Refusal::OverLimit { .. })));
+    cluster.run_for(Duration::from_secs(30));
+    attach(&mut cluster).unwrap();
+}
+
+#[test]
 fn attached_containers_are_limited_per_node() {
     let mut fixture = Fixture::new();
     fixture.network(NetworkSpec { attachable: true, ..in_subnet("open", "10.50.0.0/16") }).unwrap();

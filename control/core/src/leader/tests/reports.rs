@@ -32,6 +32,24 @@ fn status_report_never_moves_task_state_backwards() {
 }
 
 #[test]
+fn flapping_status_is_postponed_but_new_state_is_not() {
+    let (mut leader, mut store, mut entropy, now, task) = with_task();
+    let mut step = |event, now| {
+        let actions = leader.step(event, now, &mut entropy);
+        let (is_throttled, wake_at) = (actions.throttled.contains(&node(1)), actions.wake_at);
+        settle(&mut leader, &mut store, actions, now, &mut entropy);
+        (is_throttled, wake_at, store.task(task.id).unwrap().status.message.clone())
+    };
+    let running = |message: &str| report(&task, 7, TaskState::Running, message);
+    let written = (0..5000).take_while(|number| !step(running(&number.to_string()), now).0).count();
+    assert_eq!(written, 1 + 4096);
+    let (_, wake_at, stored) = step(running("latest"), now);
+    assert_eq!((wake_at, stored.as_str()), (Some(now + Duration::from_millis(10)), "4096"));
+    assert_eq!(step(Event::Wake, wake_at.unwrap()).2, "latest");
+    assert_eq!(step(report(&task, 7, TaskState::Failed, "crashed"), wake_at.unwrap()).2, "crashed");
+}
+
+#[test]
 fn duplicate_status_report_is_not_written_to_store() {
     let (mut leader, mut store, mut entropy, now, task) = with_task();
     for _ in 0..3 {
