@@ -18,6 +18,9 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of nodes that are queried concurrently.
 const MAX_CONCURRENT_QUERIES: usize = 32;
 
+/// Maximum size of a node's description of an image, in bytes. It allows for about 900 layers.
+const DESCRIPTION_MAX: usize = 64 << 10;
+
 /// The description of an image that a node reported. It has not been verified. Values are ordered by creation time, so
 /// the maximum is the newest image.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,7 +75,7 @@ pub async fn query_node(
     node: NodeId,
     reference: &str,
 ) -> Result<Option<FoundImage>, QueryFailed> {
-    let mut client = clients.client(node, QUERY_TIMEOUT);
+    let mut client = clients.client(node, QUERY_TIMEOUT).max_decoding_message_size(DESCRIPTION_MAX);
     let call = client.describe_image(ImageReference { reference: reference.to_owned() });
     match timeout(QUERY_TIMEOUT, call).await.map_err(|_| QueryFailed)?.map(tonic::Response::into_inner) {
         Ok(ImageDescription { id, created, layers, size, collectable }) => {

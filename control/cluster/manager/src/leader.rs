@@ -11,9 +11,9 @@ use std::time::Instant;
 
 use futures_util::future::join_all;
 use mesh_core::assignment::{AssignmentDigest, AssignmentUpdate};
-use mesh_core::command::leave_cluster;
+use mesh_core::command::{Refusal, leave_cluster};
 use mesh_core::id::{NodeId, SessionId};
-use mesh_core::leader::{Actions, Convergence, Event, Leader};
+use mesh_core::leader::{Actions, Convergence, Event, Leader, SessionEnd};
 use mesh_core::object::NodeDescription;
 use mesh_core::store::{Store, Transaction};
 use mesh_core::time::SteadyClock;
@@ -27,6 +27,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use crate::limits::{self, NODE_REPORTS, TASK_STATUSES};
 use crate::rpc_services::dispatcher::Outbound;
 
 mod history_follower;
@@ -276,7 +277,11 @@ impl<'a> Term<'a> {
 
     fn execute(&mut self, actions: Actions) {
         // Ignore `wake_at`. The event loop sleeps until `Leader::next_stall_check`, which takes it into account.
-        let Actions { propose, oversized, send, acknowledge, close, overdue, wake_at: _ } = actions;
+        let Actions { propose, oversized, send, acknowledge, close, overdue, throttled, wake_at: _ } =
+            actions;
+        for node in throttled {
+            limits::reached(TASK_STATUSES, node);
+        }
         for object in oversized {
             tracing::error!(%object, "skipped a change that is too large for the Raft log");
         }
@@ -300,7 +305,11 @@ impl<'a> Term<'a> {
         }
         for (session, end) in close {
             self.send_to_agent(session, manager_message::Kind::Close(Close { reason: end.to_string() }));
-            self.sessions.remove(&session);
+            if let (Some((node, _)), SessionEnd::Description(Refusal::OverLimit { .. })) =
+                (self.sessions.remove(&session), end)
+            {
+                limits::reached(NODE_REPORTS, node);
+            }
         }
         self.propose(propose);
     }

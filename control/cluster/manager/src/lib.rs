@@ -25,6 +25,7 @@ pub mod image_finder;
 pub mod leader;
 pub mod leader_finder;
 pub mod leadership;
+mod limits;
 pub mod manager;
 pub mod node_clients;
 pub mod rediscovery;

@@ -154,6 +154,8 @@ impl Manager {
             .max_encoding_message_size(MESSAGE_MAX);
         let join =
             JoinServer::new(JoinService { raft: raft.clone() }).max_decoding_message_size(JOIN_MESSAGE_MAX);
+        let attachments = AttachmentsServer::new(AttachmentsService { raft: raft.clone() })
+            .max_decoding_message_size(JOIN_MESSAGE_MAX);
         let node_clients = NodeClients::default();
         let entering = JoiningManagers::default();
         let managers = ManagersServer::new(ManagersService::new(raft.clone(), tls.clone(), entering.clone()));
@@ -171,7 +173,7 @@ impl Manager {
             .add_service(managers)
             .add_service(NodeRequestsServer::new(NodeRequestsService { clients: node_clients.clone() }))
             .add_service(ImagesServer::new(ImagesService::new(Arc::new(raft.clone()), node_clients.clone())))
-            .add_service(AttachmentsServer::new(AttachmentsService { raft: raft.clone() }))
+            .add_service(attachments)
             .add_service(VolumesServer::new(VolumesService { raft: raft.clone() }))
             .into_axum_router()
             .layer(from_fn_with_state(leader_client.clone(), forward_to_leader))

@@ -37,7 +37,7 @@ pub mod proto {
 pub const MESSAGE_MAX: usize = 32 << 20;
 
 /// Maximum size in bytes of a request to join the cluster, and of its response. The limit is low because a joining
-/// client may have no certificate. Messages that announce manager addresses have the same limit.
+/// client may have no certificate. Messages that announce manager addresses or attach a container have the same limit.
 pub const JOIN_MESSAGE_MAX: usize = 64 << 10;
 
 /// Response header of `Images.Fetch` that holds the ID of the node that supplies the image.

@@ -21,6 +21,7 @@ use mesh_core::id::ClusterId;
 use mesh_core::spec::Role;
 use mesh_identity::PeerIdentity;
 use mesh_process::essential;
+use mesh_process::limits::Resource;
 use rustls::ServerConfig;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -57,6 +58,12 @@ const BACKLOG: usize = 128;
 /// Maximum number of IP addresses that the listener remembers. It remembers an address when a node authenticates from
 /// that address.
 const ADDRESSES_REMEMBERED: usize = 4096;
+
+const CONNECTIONS: Resource = Resource {
+    name: "management-connections",
+    finding: "opened too many connections to the management port or to --tls-addr, so its oldest ones were closed; \
+              if you do not know it, block it in the firewall",
+};
 
 /// The client of a connection.
 #[derive(Debug, Clone, Copy)]
@@ -172,7 +179,7 @@ struct OpenConnections(Mutex<Connections>);
 #[derive(Debug, Default)]
 struct Connections {
     slots: Slots,
-    evict: HashMap<SlotId, CancellationToken>,
+    evict: HashMap<SlotId, (Party, CancellationToken)>,
     /// Source IP addresses from which authenticated nodes have connected. These may differ from the node addresses
     /// recorded in the cluster's store.
     seen: BTreeSet<IpAddr>,
@@ -186,18 +193,24 @@ impl OpenConnections {
     fn open(self: &Arc<Self>, addr: SocketAddr, is_node: &IsNodeAddress) -> Slot {
         let mut connections = self.lock();
         let is_known = connections.seen.contains(&addr.ip()) || is_node(addr.ip());
-        let (id, victim) = connections.slots.open(Party::at(addr, is_known));
+        let party = Party::at(addr, is_known);
+        let (id, victim) = connections.slots.open(party);
         connections.end(victim);
         let evicted = CancellationToken::new();
-        connections.evict.insert(id, evicted.clone());
+        connections.evict.insert(id, (party, evicted.clone()));
         Slot { id, evicted, connections: Arc::clone(self) }
     }
 }
 
 impl Connections {
     fn end(&mut self, victim: Option<SlotId>) {
-        if let Some(evicted) = victim.and_then(|id| self.evict.remove(&id)) {
-            evicted.cancel();
+        let Some((party, evicted)) = victim.and_then(|id| self.evict.remove(&id)) else { return };
+        evicted.cancel();
+        match party {
+            Party::Unknown(addr) | Party::Address(addr) => CONNECTIONS.reached(format_args!("client {addr}")),
+            Party::Worker(node) => CONNECTIONS.reached(format_args!("node {node}")),
+            // The retries of other daemons pile up in the listen backlog while this manager is paused.
+            Party::Root(_) | Party::Manager(_) => {}
         }
     }
 }
@@ -251,6 +264,7 @@ impl Slot {
             Role::Worker => Party::Worker(peer.node),
             Role::Manager => Party::Manager(peer.node),
         };
+        connections.evict.entry(self.id).and_modify(|(owner, _)| *owner = party);
         let victim = connections.slots.assign(self.id, party);
         connections.end(victim);
     }

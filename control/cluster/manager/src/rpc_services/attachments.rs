@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use mesh_core::command::{AttachContainer, Refusal, RefusalKind, attach_container, remove_service};
-use mesh_core::id::ServiceId;
+use mesh_core::id::{NodeId, ServiceId};
 use mesh_core::object::{Task, TaskState};
 use mesh_core::store::{Change, Delta, Store};
 use mesh_raft::{CommitStream, Raft, transact};
@@ -20,6 +20,7 @@ use tonic::{Request, Response, Status};
 
 use super::transact_status;
 use crate::authorize::caller;
+use crate::limits::{self, ATTACHED_CONTAINERS};
 
 /// Maximum time for a sandbox task to reach the `Running` state. A sandbox task holds the network namespace of a
 /// standalone container.
@@ -63,7 +64,7 @@ impl Attachments for AttachmentsService {
         let attach = |store: &Store| {
             let made = attach_container(store, node, wanted.clone(), now(), &mut SystemEntropy);
             made.map(|(service, transaction)| (service, Some(transaction)))
-                .map_err(|refusal| refused(&refusal))
+                .map_err(|refusal| refused(node, &refusal))
         };
         let service = transact(&self.raft, attach).await.map_err(transact_status)?;
         let mut cleanup = ServiceCleanup { raft: self.raft.clone(), service: Some(service) };
@@ -75,7 +76,10 @@ impl Attachments for AttachmentsService {
     }
 }
 
-fn refused(refusal: &Refusal) -> Status {
+fn refused(node: NodeId, refusal: &Refusal) -> Status {
+    if matches!(refusal, Refusal::OverLimit { .. }) {
+        limits::reached(ATTACHED_CONTAINERS, node);
+    }
     match refusal.kind() {
         RefusalKind::NotFound => Status::not_found(refusal.to_string()),
         _ => Status::failed_precondition(refusal.to_string()),

@@ -2,12 +2,15 @@
 //! [`crate::leader`].
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::BoxStream;
 use mesh_core::assignment::AssignmentDigest;
 use mesh_core::id::{NodeId, SessionId, TaskId};
 use mesh_core::leader::Event;
-use mesh_core::object::{LocalData, NodeDescription, TaskStatus, VOLUME_IDENTITY_VERSION};
+use mesh_core::object::{LocalData, NodeDescription, TaskStatus, VOLUME_IDENTITY_VERSION, VolumeReport};
 use mesh_core::version::{ClusterVersion, NeedsUpgrade};
 use mesh_raft::Raft;
 use mesh_rpc::entropy::SystemEntropy;
@@ -17,7 +20,7 @@ use mesh_rpc::proto::{
     self, AgentMessage, Applied, Heartbeat, Hello, ManagerMessage, Reachable, Statuses, Unschedulable,
     agent_message, manager_message,
 };
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -25,7 +28,8 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::Instrument;
 
 use crate::authorize::caller;
-use crate::leader::{Inbox, Input, Opened};
+use crate::leader::{Ended, Inbox, Input, Opened};
+use crate::limits::{self, ASSIGNMENTS, NODE_REPORTS};
 
 /// Maximum number of nodes that an agent can report as reachable in one message. Further entries are ignored.
 const REACHABLE_MAX: usize = 4096;
@@ -50,13 +54,15 @@ pub struct DispatcherService {
     pub raft: Raft,
 }
 
-/// The queue of messages to one agent.
-type Queue = mpsc::Sender<Result<ManagerMessage, Status>>;
+/// The queue of messages to one agent. A message can hold a part of the node's [`Inbox::unread_bytes`].
+type Queue = mpsc::Sender<(Result<ManagerMessage, Status>, Option<OwnedSemaphorePermit>)>;
 
 /// The handle for sending messages to an agent. Dropping it ends the session.
 #[derive(Debug)]
 pub struct Outbound {
+    node: NodeId,
     queue: Queue,
+    unread_bytes: Arc<Semaphore>,
     _open: DropGuard,
 }
 
@@ -68,13 +74,22 @@ pub struct NotSent;
 impl Outbound {
     /// Queues a message without waiting. Fails if the queue is full or closed.
     pub fn send(&self, message: ManagerMessage) -> Result<(), NotSent> {
-        self.queue.try_send(Ok(message)).map_err(|_| NotSent)
+        let bytes = match &message.kind {
+            Some(manager_message::Kind::Assignments(update)) => update.body.len(),
+            _ => 0,
+        };
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+        let Ok(permit) = Arc::clone(&self.unread_bytes).try_acquire_many_owned(bytes) else {
+            limits::reached(ASSIGNMENTS, self.node);
+            return Err(NotSent);
+        };
+        self.queue.try_send((Ok(message), Some(permit))).map_err(|_| NotSent)
     }
 }
 
 #[tonic::async_trait]
 impl Dispatcher for DispatcherService {
-    type SessionStream = ReceiverStream<Result<ManagerMessage, Status>>;
+    type SessionStream = BoxStream<'static, Result<ManagerMessage, Status>>;
 
     async fn session(
         &self,
@@ -85,6 +100,7 @@ impl Dispatcher for DispatcherService {
         let mut inbound = request.into_inner();
         let first = inbound.message().await?.and_then(|message| message.kind);
         first.iter().try_for_each(|kind| check_version(kind, self.raft.store().cluster_version()))?;
+        let bytes = first.as_ref().map_or(0, payload_bytes);
         let Some(agent_message::Kind::Hello(hello)) = first else {
             return Err(Status::invalid_argument("the first message of a session must be Hello"));
         };
@@ -92,9 +108,16 @@ impl Dispatcher for DispatcherService {
         self.confirm().await?;
         let session = SessionId::new(&mut SystemEntropy);
         let ended = CancellationToken::new();
-        let outbound = Outbound { queue: queue.clone(), _open: ended.clone().drop_guard() };
+        let outbound = Outbound {
+            node: peer.node,
+            queue: queue.clone(),
+            unread_bytes: leader.unread_bytes(peer.node),
+            _open: ended.clone().drop_guard(),
+        };
+        let not_leader = |Ended| Status::unavailable("this manager is no longer the leader");
+        let permit = leader.reserve(peer.node, bytes).await.map_err(not_leader)?;
         let opened = opened(peer.node, session, &hello, Some(outbound))?;
-        send_to_leader(&leader, peer.node, Input::Opened(Box::new(opened))).await?;
+        leader.put_reserved(permit, Input::Opened(Box::new(opened))).await.map_err(not_leader)?;
         let raft = self.raft.clone();
         tracing::debug!("agent session opened");
         let forward = async move {
@@ -102,11 +125,11 @@ impl Dispatcher for DispatcherService {
             ended.run_until_cancelled(listen(peer.node, session, inbound, &leader, &queue, &raft)).await;
             // Ignore a send error. Sending fails only if this manager's term as leader has ended, which closes all
             // sessions anyway.
-            let _ = send_to_leader(&leader, peer.node, Input::Closed { node: peer.node, session }).await;
+            let _ = leader.put(peer.node, Input::Closed { node: peer.node, session }).await;
             tracing::debug!("agent session closed");
         };
         tokio::spawn(forward.in_current_span());
-        Ok(Response::new(ReceiverStream::new(messages)))
+        Ok(Response::new(ReceiverStream::new(messages).map(|(message, _permit)| message).boxed()))
     }
 }
 
@@ -143,6 +166,9 @@ fn opened(
     outbound: Option<Outbound>,
 ) -> Result<Opened, Status> {
     let description: NodeDescription = envelope::open("the node's description", hello.description.as_ref())?;
+    if description.volumes.as_ref().is_some_and(VolumeReport::exceeds_limit) {
+        limits::reached(NODE_REPORTS, node);
+    }
     Ok(Opened {
         node,
         session,
@@ -164,11 +190,19 @@ fn decode_digest(held: &proto::AssignmentDigest) -> Result<AssignmentDigest, Sta
 
 /// Parses an IP address from a request. `what` names the field in the `InvalidArgument` error.
 pub fn address(what: &str, text: &str) -> Result<IpAddr, Status> {
-    text.parse().map_err(|_| Status::invalid_argument(format!("invalid {what} {text:?}")))
+    let excerpt = &text[..text.floor_char_boundary(64)];
+    text.parse().map_err(|_| Status::invalid_argument(format!("invalid {what} {excerpt:?}")))
 }
 
-async fn send_to_leader(leader: &Inbox, node: NodeId, input: Input) -> Result<(), Status> {
-    leader.put(node, input).await.map_err(|_| Status::unavailable("this manager is no longer the leader"))
+/// Returns the size of the parts of a message that can be large and reach the leader's inbox.
+fn payload_bytes(kind: &agent_message::Kind) -> usize {
+    match kind {
+        agent_message::Kind::Hello(Hello { description: Some(payload), .. })
+        | agent_message::Kind::Statuses(Statuses { statuses: Some(payload), .. })
+        | agent_message::Kind::Reachable(Reachable { nodes: Some(payload) }) => payload.body.len(),
+        agent_message::Kind::Unschedulable(Unschedulable { reason }) => reason.len(),
+        _ => 0,
+    }
 }
 
 /// Passes the agent's messages to the leader until the session ends or a message is invalid.
@@ -181,11 +215,12 @@ async fn listen(
     raft: &Raft,
 ) {
     while let Some(kind) = next(&mut inbound, leader, queue).await {
+        let Ok(permit) = leader.reserve(node, payload_bytes(&kind)).await else { return };
         match check_version(&kind, raft.store().cluster_version())
             .and_then(|()| to_input(node, session, kind, queue))
         {
             Ok(input) => {
-                if send_to_leader(leader, node, input).await.is_err() {
+                if leader.put_reserved(permit, input).await.is_err() {
                     return;
                 }
             }
@@ -196,7 +231,7 @@ async fn listen(
                 );
                 // Try to send the error to the agent. If the outgoing queue is full, the error is lost, but the agent
                 // still notices that the stream has ended.
-                let _ = queue.try_send(Err(status));
+                let _ = queue.try_send((Err(status), None));
                 return;
             }
         }
@@ -241,12 +276,13 @@ fn to_input(
             let kind = Some(manager_message::Kind::Heartbeat(Heartbeat { number }));
             // If the queue is full, the heartbeat reply is dropped. This is harmless, because the queued messages also
             // show the agent that the manager is alive.
-            let _ = queue.try_send(Ok(ManagerMessage { kind }));
+            let _ = queue.try_send((Ok(ManagerMessage { kind }), None));
             Input::Event(Event::Heartbeat { node, session })
         }
         agent_message::Kind::Statuses(Statuses { number, statuses }) => {
             let statuses: Vec<(TaskId, TaskStatus)> = envelope::open("task statuses", statuses.as_ref())?;
             if statuses.len() > STATUSES_MAX {
+                limits::reached(NODE_REPORTS, node);
                 return Err(Status::invalid_argument(
                     "the agent's report exceeds the maximum number of task statuses per message",
                 ));
@@ -316,6 +352,25 @@ mod tests {
             to_input(NodeId::from_bits(1), SessionId::from_bits(1), kind, &queue).is_ok()
         };
         assert!(is_accepted(STATUSES_MAX) && !is_accepted(STATUSES_MAX + 1));
+        assert!(limits::is_listed(NODE_REPORTS, NodeId::from_bits(1)));
+    }
+
+    #[test]
+    fn sessions_of_node_share_limit_of_unread_assignments() {
+        let (node, (inbox, _inputs)) = (NodeId::from_bits(1), Inbox::new());
+        let session = || {
+            let (queue, messages) = mpsc::channel(QUEUE_CAPACITY);
+            let unread_bytes = inbox.unread_bytes(node);
+            (Outbound { node, queue, unread_bytes, _open: CancellationToken::new().drop_guard() }, messages)
+        };
+        let send = |to: &Outbound| {
+            let update = proto::Envelope { body: vec![0; mesh_rpc::MESSAGE_MAX] };
+            to.send(ManagerMessage { kind: Some(manager_message::Kind::Assignments(update)) }).is_ok()
+        };
+        let ((old, unread), (new, _messages)) = (session(), session());
+        assert_eq!([send(&old), send(&old), send(&new)], [true, true, false]);
+        drop((old, unread));
+        assert!(send(&new) && limits::is_listed(ASSIGNMENTS, node));
     }
 
     #[test]

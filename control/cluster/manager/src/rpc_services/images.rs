@@ -27,6 +27,7 @@ use tonic::{Request, Response, Status};
 use self::transfers::Transfers;
 use crate::authorize::caller;
 use crate::image_finder::{FoundImage, nodes, query_node, query_nodes};
+use crate::limits::{self, NODE_REPORTS};
 use crate::node_clients::NodeClients;
 
 /// Timeout for a source node to accept the `SaveImage` RPC, which exports one of its images.
@@ -34,6 +35,9 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of nodes that are tried as the source of one image transfer.
 const MAX_SOURCES: usize = 4;
+
+/// Maximum number of references, layers and nodes in one request. A decoded entry is far larger than its encoding.
+const ENTRIES_MAX: usize = 1 << 14;
 
 /// The server of the `Images` service.
 pub struct ImagesService {
@@ -105,16 +109,17 @@ impl ImagesService {
             request.not_from.iter().filter_map(|node| node.parse().ok()).collect();
         excluded.extend(task.node);
         let image = &task.spec.container.image;
+        let known: BTreeSet<_> = request.layers.iter().collect();
         for _ in 0..MAX_SOURCES {
             let FoundImage { node, mut layers, size, .. } = self.find(store, task, &excluded).await?;
             // Check the digest, because it comes from an untrusted node and `fetch` copies it into a response header.
             // An oversized header could close the connection to the node that requested the image.
             let missing_layer = layers
                 .iter()
-                .find(|layer| !request.layers.contains(layer))
+                .find(|layer| !known.contains(layer))
                 .filter(|layer| looks_like_digest(layer))
                 .cloned();
-            layers.retain(|layer| request.layers.contains(layer));
+            layers.retain(|layer| known.contains(layer));
             let wanted = SaveImageRequest { reference: image.clone(), known_layers: layers };
             if let Ok(Ok(response)) =
                 timeout(SAVE_TIMEOUT, self.clients.client(node, SAVE_TIMEOUT).save_image(wanted)).await
@@ -136,6 +141,15 @@ impl ImagesService {
 /// Returns whether `text` has the prefix and the length of a SHA-256 digest.
 fn looks_like_digest(text: &str) -> bool {
     text.strip_prefix("sha256:").is_some_and(|hex| hex.len() == 64)
+}
+
+/// Fails if the lists in `request` have more than [`ENTRIES_MAX`] `entries`.
+fn check_entries<T>(request: &Request<T>, entries: usize) -> Result<(), Status> {
+    if entries <= ENTRIES_MAX {
+        return Ok(());
+    }
+    limits::reached(NODE_REPORTS, caller(request)?.node);
+    Err(Status::invalid_argument(format!("the request lists {entries} entries (limit: {ENTRIES_MAX})")))
 }
 
 /// Returns the task with this `id`. Fails if it does not exist or is not assigned to the caller.
@@ -181,6 +195,7 @@ impl Images for ImagesService {
         &self,
         request: Request<FetchImageRequest>,
     ) -> Result<Response<Self::FetchStream>, Status> {
+        check_entries(&request, request.get_ref().layers.len() + request.get_ref().not_from.len())?;
         let store = self.store.store();
         let task = task_of_caller(&store, &request, &request.get_ref().task_id)?;
         let node = caller(&request)?.node;
@@ -214,6 +229,7 @@ impl Images for ImagesService {
         &self,
         request: Request<ImageReferences>,
     ) -> Result<Response<ImageReferences>, Status> {
+        check_entries(&request, request.get_ref().references.len())?;
         // Use a linearizable read. A deposed leader may not know the newest services, and would report their images as
         // unused.
         let store = self.store.read().await.map_err(|error| Status::unavailable(error.to_string()))?;

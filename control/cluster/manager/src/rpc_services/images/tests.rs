@@ -225,3 +225,11 @@ fn unschedulable_node_remains_an_image_source() {
     cluster.run_for(Duration::from_secs(5));
     assert_eq!(find_node_running_image(&cluster.store, &task, &BTreeSet::new()), None);
 }
+
+#[tokio::test]
+async fn request_with_too_many_entries_is_refused() {
+    let nodes = Nodes::new("web:1");
+    let refused = nodes.fetch(nodes.ids[1], &vec![nodes.ids[2]; ENTRIES_MAX + 1]).await.err().unwrap();
+    assert_eq!(refused.code(), Code::InvalidArgument);
+    assert!(limits::is_listed(NODE_REPORTS, nodes.ids[1]));
+}

@@ -17,6 +17,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use crate::limits::{self, IMAGE_TRANSFERS};
+
 /// Minimum number of bytes that a transfer must relay within [`PROGRESS_TIMEOUT`].
 const MIN_PROGRESS: usize = 256 << 10;
 /// Time within which an image transfer must relay at least [`MIN_PROGRESS`] bytes. A slower transfer is aborted.
@@ -55,6 +57,7 @@ impl Transfers {
             && let Some(oldest) = of_node.pop_front()
         {
             oldest.cancel();
+            limits::reached(IMAGE_TRANSFERS, to);
         }
         let transfer = CancellationToken::new();
         of_node.push_back(transfer.clone());
