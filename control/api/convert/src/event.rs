@@ -3,9 +3,10 @@
 use mesh_api::engine::Map;
 use mesh_api::engine::event::{Actor, Event};
 use mesh_api::engine::filter::Filters;
+use mesh_core::command::attached_node;
 use mesh_core::content::Content;
 use mesh_core::object::{Health, Meta, Network, Node, Service, Task, TaskState};
-use mesh_core::spec::{Labels, ServiceMode};
+use mesh_core::spec::{Labels, ServiceMode, TaskSpec};
 use mesh_core::store::{AuditRecord, Change, ContentKind, Delta, Store};
 use mesh_core::time::Timestamp;
 use mesh_runtime::container_events::{ContainerAction, ContainerEvent};
@@ -37,11 +38,16 @@ pub const FILTERS: [&str; 15] = [
 /// starts with `web`.
 const KINDS: [&str; 8] = ["service", "node", "network", "task", "container", "image", "secret", "config"];
 
+/// The action of the `audit` event that reports evicted records.
+const LOST: &str = "lost";
+
 /// An event together with the data that filters are matched against.
 #[derive(Debug, Clone)]
 pub struct FilterableEvent {
     /// The event as it is sent to clients.
     pub event: Event,
+    /// The object against whose share of the event history the event counts, such as `service web`.
+    pub owner: String,
     labels: Labels,
     /// The objects that the event concerns, each as `(type, ID, name)`. Besides the event's own object, the list
     /// contains a task's service and node, or a container's image.
@@ -54,12 +60,22 @@ impl FilterableEvent {
         Timestamp(u64::try_from(self.event.time_nano).unwrap_or(0))
     }
 
+    /// Returns the size of the event's attributes and labels in bytes. All other fields are short.
+    pub fn text_bytes(&self) -> usize {
+        let pairs = self.event.actor.attributes.iter().chain(&self.labels);
+        pairs.map(|(key, value)| 2 * size_of::<String>() + key.len() + value.len()).sum()
+    }
+
     /// Returns whether the event passes `filters`.
     ///
     /// Task events match only if the `type` filter includes `task`, because Docker has no such events and its clients
     /// may not handle them.
     pub fn matches(&self, filters: &Filters) -> bool {
         let Event { kind, action, scope, .. } = &self.event;
+        if kind == "audit" && action == LOST {
+            // Any of the lost records could have matched.
+            return true;
+        }
         let named = |word: &str, wanted: &str| {
             let starts = |text: &String| text.starts_with(wanted);
             self.subjects.iter().any(|(kind, id, name)| *kind == word && (starts(id) || starts(name)))
@@ -87,7 +103,12 @@ impl FilterableEvent {
             scope: "swarm".to_owned(),
             ..Event::default()
         };
-        Self { event, labels: labels.clone(), subjects: vec![(kind, id, name)] }
+        Self {
+            event,
+            owner: format!("{kind} {name}"),
+            labels: labels.clone(),
+            subjects: vec![(kind, id, name)],
+        }
     }
 
     fn set_attribute(&mut self, attribute: &str, text: impl Into<String>) {
@@ -160,6 +181,13 @@ pub fn from_audit_record(record: &AuditRecord) -> FilterableEvent {
         entry.set_attribute("fields", fields.join(" "));
     }
     entry.at(action, *at)
+}
+
+/// Returns the `audit` event that reports the eviction of `count` records from before the time `before`.
+pub fn lost_audit_records(count: u64, before: Timestamp) -> FilterableEvent {
+    let mut entry = FilterableEvent::new("audit", "trail".to_owned(), String::new(), &Labels::default());
+    entry.event.actor.attributes = Map::from([("records".to_owned(), count.to_string())]);
+    entry.at(LOST, before)
 }
 
 /// Returns the event for a store change, or `None` if the change has no event. `store` is the state after the change,
@@ -276,7 +304,8 @@ pub fn from_peer_change(
 
 fn node(node: &Node) -> FilterableEvent {
     let name = node.spec.name.clone().unwrap_or_else(|| node.description.hostname.clone());
-    FilterableEvent::new("node", node.id.to_string(), name, &node.spec.labels)
+    let entry = FilterableEvent::new("node", node.id.to_string(), name, &node.spec.labels);
+    FilterableEvent { owner: format!("node {}", node.id), ..entry }
 }
 
 fn add_node_changes(entry: &mut FilterableEvent, old: &Node, new: &Node) {
@@ -298,7 +327,13 @@ fn content<K: ContentKind>(content: &Content<K>) -> FilterableEvent {
 
 fn service(service: &Service) -> FilterableEvent {
     let spec = &service.spec;
-    FilterableEvent::new("service", service.id.to_string(), spec.name.to_string(), &spec.labels)
+    let entry = FilterableEvent::new("service", service.id.to_string(), spec.name.to_string(), &spec.labels);
+    FilterableEvent { owner: service_owner(spec.name.as_str(), &spec.task), ..entry }
+}
+
+/// Returns the owner of the events of a service and its tasks. A node owns the services that it has created.
+fn service_owner(name: &str, spec: &TaskSpec) -> String {
+    attached_node(spec).map_or_else(|| format!("service {name}"), |node| format!("node {node}"))
 }
 
 fn add_service_changes(entry: &mut FilterableEvent, old: &Service, new: &Service) {
@@ -328,6 +363,7 @@ fn task(task: &Task, store: &Store) -> FilterableEvent {
     let mut entry =
         FilterableEvent::new("task", task.id.to_string(), task.name(), &task.spec.container.user_labels());
     let service = (task.service.to_string(), task.service_name.to_string());
+    entry.owner = service_owner(&service.1, &task.spec);
     entry.set_attribute("service", service.1.clone());
     entry.subjects.push(("service", service.0, service.1));
     if let Some(id) = task.node {

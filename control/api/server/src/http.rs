@@ -1,22 +1,21 @@
 //! The HTTP server for this node's sockets, and helpers for requests and responses. Nothing here accesses the daemon.
 //!
-//! The server limits the number of connections. It closes a connection if the client takes too long to send its request
+//! The server limits the connections of each client. It closes a connection if the client takes too long to send its request
 //! headers, or stops reading a response that is not a stream.
 
 pub mod body;
 pub mod extract;
 mod listener;
 pub mod next;
+pub mod owner;
 pub mod response;
+pub mod shares;
 pub mod socket;
 pub mod transfer;
 pub mod version;
 mod write_timeout;
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -30,12 +29,12 @@ use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use hyper_util::service::TowerToHyperService;
 use mesh_rpc::descriptors::is_in_fd_reserve;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
-use tokio::time::sleep;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::time::{sleep, timeout};
 use tower::{Service, ServiceExt};
 
 pub use self::listener::{Credential, Listener, PeerUid};
+use self::shares::{Permit, Shares};
 use self::write_timeout::WriteTimeoutStream;
 
 /// Timeout for receiving the request line and headers of an HTTP request. Idle connections are also closed after this
@@ -48,25 +47,16 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a request head, in bytes. The head can carry registry credentials.
 const HEAD_MAX: usize = 128 << 10;
 
-/// Maximum number of concurrent TCP connections from one IP address.
-const CONNECTIONS_PER_ADDRESS: usize = 4;
+/// The response on a connection that exceeds its client's share.
+const REFUSAL: &[u8] =
+    b"HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\nconnection: close\r\n\r\n\
+    {\"message\":\"this client has too many open connections to meshd: close some and try again\"}\n";
 
-/// One semaphore for each client IP address that has open connections. Each semaphore limits the connections from its
-/// address.
-#[derive(Default)]
-struct AddressLimits(BTreeMap<IpAddr, Arc<Semaphore>>);
+/// Maximum time for sending [`REFUSAL`], which fits into the empty buffer of a new socket.
+const REFUSAL_TIMEOUT: Duration = Duration::from_millis(100);
 
-impl AddressLimits {
-    fn take(&mut self, source: IpAddr) -> Result<OwnedSemaphorePermit, TryAcquireError> {
-        self.0.retain(|_, address_permit| address_permit.available_permits() < CONNECTIONS_PER_ADDRESS);
-        Arc::clone(self.0.entry(source).or_insert_with(|| Arc::new(Semaphore::new(CONNECTIONS_PER_ADDRESS))))
-            .try_acquire_owned()
-    }
-}
-
-/// Serves `service` until `shutdown` resolves and the requests in progress have finished. At most `connections`
-/// connections are served at once, and further clients wait in the listen backlog. A connection stops counting towards
-/// this limit when it is upgraded.
+/// Serves `service` until `shutdown` resolves and the requests in progress have finished. The clients get [`Shares`] of
+/// `connections` connections. A connection stops counting when it is upgraded.
 pub async fn serve<L, S>(
     listener: L,
     connections: usize,
@@ -77,30 +67,26 @@ pub async fn serve<L, S>(
     S: Service<Request, Response = Response, Error = Infallible> + Clone + Send + 'static,
     S::Future: Send,
 {
-    let permits = Arc::new(Semaphore::new(connections));
-    let mut address_limits = AddressLimits::default();
+    let shares = Shares::with_owner_max(connections, L::CONNECTIONS_PER_OWNER);
     let open = GracefulShutdown::new();
     let mut shutdown = std::pin::pin!(shutdown);
     loop {
         let (stream, permit) = tokio::select! {
             () = &mut shutdown => break,
-            accepted = accept(&listener, &permits) => accepted,
+            accepted = accept(&listener, &shares) => accepted,
         };
-        let Ok(address_permit) = L::source(&stream).map(|source| address_limits.take(source)).transpose()
-        else {
-            continue;
-        };
-        let uid = L::peer_uid(&stream);
+        let (uid, owner) = (L::peer_uid(&stream), permit.owner().clone());
         let service = service.clone().map_request(move |mut request: Request| {
             if let Some(uid) = uid {
                 request.extensions_mut().insert(uid);
             }
+            request.extensions_mut().insert(owner.clone());
             request
         });
         let connection = serve_connection(stream, service, open.watcher());
         tokio::spawn(async move {
             connection.await;
-            drop((permit, address_permit));
+            drop(permit);
         });
     }
     open.shutdown().await;
@@ -135,13 +121,21 @@ pub async fn serve_connection<S>(
     }
 }
 
-async fn accept<L: Listener>(
-    listener: &L,
-    permits: &Arc<Semaphore>,
-) -> (L::Stream, Option<OwnedSemaphorePermit>) {
-    // Acquiring a permit cannot fail, because the semaphore is never closed.
-    let permit = Arc::clone(permits).acquire_owned().await.ok();
-    (next_connection(listener).await, permit)
+/// Waits for a connection that is within its client's share. Further connections of the operator wait. Those of other
+/// clients are refused, because they would block the listen backlog.
+async fn accept<L: Listener>(listener: &L, shares: &Shares) -> (L::Stream, Permit) {
+    loop {
+        let mut stream = next_connection(listener).await;
+        let owner = L::owner(&stream);
+        if owner.is_operator() {
+            return (stream, shares.take(&owner).await);
+        }
+        match shares.try_take(&owner) {
+            Some(permit) => return (stream, permit),
+            // Ignore the result, because the connection is closed in any case.
+            None => drop(timeout(REFUSAL_TIMEOUT, stream.write_all(REFUSAL)).await),
+        }
+    }
 }
 
 /// Waits for a connection. Logs errors and retries.
@@ -168,7 +162,7 @@ pub async fn next_connection<L: Listener>(listener: &L) -> L::Stream {
 mod tests {
     use axum::Router;
     use axum::routing::get;
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::io::AsyncReadExt;
     use tokio::net::{UnixListener, UnixStream};
 
     use super::*;

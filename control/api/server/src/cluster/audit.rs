@@ -5,12 +5,15 @@
 //!
 //! Requests that do not change the store, such as `exec`, are recorded by `routing/data_access.rs`.
 
+use std::time::Duration;
+
 use axum::extract::Request;
 use axum::http::HeaderValue;
 use axum::response::Response;
 use mesh_api::percent_encode;
 use mesh_core::store::{AuditRecord, Store, Transaction, Write};
 use mesh_core::version::ClusterVersion;
+use mesh_process::limits::Resource;
 
 use super::ClusterBackend;
 use crate::http::next::Next;
@@ -20,6 +23,15 @@ pub const CALLER_HEADER: &str = "mesh-caller";
 
 /// The first cluster version whose store has an audit trail.
 const AUDIT_VERSION: ClusterVersion = 2;
+
+/// The age below which the eviction of a record is reported. Evicting older records is routine.
+const RECENT: Duration = Duration::from_hours(1);
+
+const AUDIT_TRAIL: Resource = Resource {
+    name: "audit-trail",
+    finding: "filled the audit trail within an hour, so its recent records are being lost; inspect them with \
+              `meshctl events --filter type=audit --since 1h`",
+};
 
 tokio::task_local! {
     /// The value of [`CALLER_HEADER`] in the request that the current Tokio task is serving. It is task-local so that
@@ -66,6 +78,10 @@ pub fn add_records(store: &Store, transaction: &mut Transaction) {
     }
     let records = mesh_convert::audit::records(store, transaction);
     transaction.writes.extend(records.into_iter().map(attributed));
+    let oldest = store.oldest_audit_record_of_dominant_user();
+    if let Some(oldest) = oldest.filter(|oldest| transaction.at.since(oldest.at) < RECENT) {
+        AUDIT_TRAIL.reached(format_args!("user {}", oldest.user));
+    }
 }
 
 /// Returns the write that appends `record` to the audit trail, with the client of the current request as its user.

@@ -23,6 +23,8 @@ pub enum NodeError {
     Ended,
     #[error("the log stream stalled")]
     LogStalled,
+    #[error("this client is reading too many logs from the node")]
+    TooManyLogs,
     #[error("the connection to the node was lost")]
     ConnectionLost,
     #[error("its meshd runs with --traffic-metrics off")]

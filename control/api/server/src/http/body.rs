@@ -9,10 +9,11 @@ use axum::body::{Body, Bytes};
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use http_body_util::BodyExt;
-use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::next::Next;
+use super::owner::Owner;
+use super::shares::{Permit, Shares};
 use crate::error::ApiError;
 
 /// Maximum size of a buffered request body, in bytes.
@@ -35,18 +36,18 @@ const READ_TIMEOUT: Duration = Duration::from_secs(20);
 const DISCARD_MAX: usize = 256 << 20;
 
 /// The semaphore that limits concurrent large request bodies.
-pub struct LargeBodies(Semaphore);
+pub struct LargeBodies(Shares);
 
 impl Default for LargeBodies {
     fn default() -> Self {
-        Self(Semaphore::new(LARGE_BODIES_MAX))
+        Self(Shares::new(LARGE_BODIES_MAX))
     }
 }
 
 /// Buffers the request body, and then passes the request to `next`.
 pub async fn read_body(permits: &LargeBodies, request: Request, next: Next<'_>) -> Response {
     let (parts, body) = request.into_parts();
-    match read(body, &permits.0).await {
+    match read(body, &permits.0, &Owner::of(&parts.headers)).await {
         Ok((bytes, _permit)) => next.run(Request::from_parts(parts, Body::from(bytes))).await,
         Err(error) => error.into_response(),
     }
@@ -54,21 +55,20 @@ pub async fn read_body(permits: &LargeBodies, request: Request, next: Next<'_>) 
 
 /// Reads a whole request body. A body above `LARGE_BODY_THRESHOLD` is returned with a permit from `permits`. Fails if
 /// the body is too large, too slow or truncated, or if no permit becomes free in time.
-async fn read(mut body: Body, permits: &Semaphore) -> Result<(Bytes, Option<SemaphorePermit<'_>>), ApiError> {
+async fn read(mut body: Body, permits: &Shares, owner: &Owner) -> Result<(Bytes, Option<Permit>), ApiError> {
     let slow = |_| ApiError::SlowBody { limit: READ_TIMEOUT };
     let mut text = Vec::new();
     if !timeout(READ_TIMEOUT, fill(&mut body, &mut text, LARGE_BODY_THRESHOLD)).await.map_err(slow)?? {
         return Ok((text.into(), None));
     }
-    let busy = |_| ApiError::Busy { limit: LARGE_BODIES_MAX };
-    // `acquire` cannot fail, because the semaphore is never closed. `ok()` therefore discards no error.
-    let permit = timeout(READ_TIMEOUT, permits.acquire()).await.map_err(busy)?.ok();
+    let permit = timeout(READ_TIMEOUT, permits.take(owner)).await.ok().or_else(|| permits.try_take(owner));
+    let permit = permit.ok_or(ApiError::Busy { limit: LARGE_BODIES_MAX })?;
     if timeout(READ_TIMEOUT, fill(&mut body, &mut text, BODY_MAX)).await.map_err(slow)?? {
         drop((text, permit));
         discard_body(body).await;
         return Err(ApiError::TooLarge { limit: BODY_MAX });
     }
-    Ok((text.into(), permit))
+    Ok((text.into(), Some(permit)))
 }
 
 /// Buffers a whole request or response body that this server proxies, for example to the Docker Engine. The body does
@@ -132,28 +132,29 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn concurrency_limit_applies_only_to_large_bodies() {
-        let permits = LargeBodies::default().0;
-        let large = || read(Body::from(vec![b'x'; LARGE_BODY_THRESHOLD + 1]), &permits);
+        let (permits, ann, bob) = (LargeBodies::default().0, Owner::new("user ann"), Owner::new("user bob"));
+        let large = |owner| read(Body::from(vec![b'x'; LARGE_BODY_THRESHOLD + 1]), &permits, owner);
         let mut held = Vec::new();
-        for _ in 0..LARGE_BODIES_MAX {
-            held.push(large().await.unwrap());
+        for _ in 0..LARGE_BODIES_MAX * 3 / 4 {
+            held.push(large(&ann).await.unwrap());
         }
-        assert!(matches!(large().await, Err(ApiError::Busy { .. })));
-        read(Body::from("small"), &permits).await.unwrap();
+        assert!(matches!(large(&ann).await, Err(ApiError::Busy { .. })));
+        read(Body::from("small"), &permits, &ann).await.unwrap();
+        large(&bob).await.unwrap();
         drop(held.pop());
-        large().await.unwrap();
+        large(&ann).await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
     async fn stalled_body_times_out_and_releases_permit() {
-        let permits = LargeBodies::default().0;
+        let (permits, owner) = (Shares::new(1), Owner::default());
         for size in [1, LARGE_BODY_THRESHOLD + 1] {
             let first_chunk = stream::iter([Ok::<_, Infallible>(Bytes::from(vec![b'x'; size]))]);
             let (body, started) = (Body::from_stream(first_chunk.chain(stream::pending())), Instant::now());
-            assert!(matches!(read(body, &permits).await, Err(ApiError::SlowBody { .. })));
+            assert!(matches!(read(body, &permits, &owner).await, Err(ApiError::SlowBody { .. })));
             assert!(started.elapsed() <= READ_TIMEOUT + Duration::from_secs(1), "{:?}", started.elapsed());
         }
-        assert_eq!(permits.available_permits(), LARGE_BODIES_MAX);
+        assert!(permits.try_take(&owner).is_some());
     }
 
     #[tokio::test]

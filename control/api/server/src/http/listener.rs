@@ -1,11 +1,12 @@
 //! A common trait for Unix and TCP listeners.
 
 use std::io;
-use std::net::IpAddr;
 use std::os::fd::AsRawFd;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+
+use super::owner::Owner;
 
 /// The user ID of a Unix socket's client. The server adds it to the extensions of each request.
 #[derive(Debug, Clone, Copy)]
@@ -16,13 +17,14 @@ pub trait Listener: Send + Sync + 'static {
     /// An accepted connection.
     type Stream: AsyncRead + AsyncWrite + AsRawFd + Unpin + Send + 'static;
 
+    /// Maximum number of concurrent connections of one owner, even if its share would allow more.
+    const CONNECTIONS_PER_OWNER: usize;
+
     /// Waits for the next connection.
     fn accept(&self) -> impl Future<Output = io::Result<Self::Stream>> + Send;
 
-    /// Returns the peer's IP address, for the per-address connection limit. Unix sockets return `None`.
-    fn source(_: &Self::Stream) -> Option<IpAddr> {
-        None
-    }
+    /// Returns the client against whose share the connection counts.
+    fn owner(stream: &Self::Stream) -> Owner;
 
     /// Returns the user ID of the peer's process. TCP sockets return `None`.
     fn peer_uid(_: &Self::Stream) -> Option<PeerUid> {
@@ -32,6 +34,12 @@ pub trait Listener: Send + Sync + 'static {
 
 impl Listener for UnixListener {
     type Stream = UnixStream;
+
+    const CONNECTIONS_PER_OWNER: usize = usize::MAX;
+
+    fn owner(stream: &UnixStream) -> Owner {
+        stream.peer_cred().map(Owner::of_process).unwrap_or_default()
+    }
 
     fn peer_uid(stream: &UnixStream) -> Option<PeerUid> {
         Some(PeerUid(stream.peer_cred().ok()?.uid()))
@@ -45,8 +53,10 @@ impl Listener for UnixListener {
 impl Listener for TcpListener {
     type Stream = TcpStream;
 
-    fn source(stream: &TcpStream) -> Option<IpAddr> {
-        Some(stream.peer_addr().ok()?.ip())
+    const CONNECTIONS_PER_OWNER: usize = 4;
+
+    fn owner(stream: &TcpStream) -> Owner {
+        stream.peer_addr().map(|addr| Owner::new(format_args!("client {}", addr.ip()))).unwrap_or_default()
     }
 
     async fn accept(&self) -> io::Result<TcpStream> {

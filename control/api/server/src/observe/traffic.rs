@@ -8,10 +8,12 @@ mod tasks;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use axum::Json as JsonResponse;
 use axum::extract::State;
+use axum::http::HeaderMap;
 use futures_util::{StreamExt, stream};
 use mesh_api::engine::service::NAMESPACE_LABEL;
 use mesh_api::map::{
@@ -32,6 +34,8 @@ use crate::cluster::ClusterApi;
 use crate::cluster::nodes::{NodeError, decode};
 use crate::error::ApiError;
 use crate::http::extract::Params;
+use crate::http::owner::Owner;
+use crate::http::shares::Shares;
 
 /// Maximum number of nodes that are queried concurrently.
 const CONCURRENCY: usize = 64;
@@ -45,7 +49,7 @@ const RESPONSE_MAX: usize = 16 << 20;
 const NAME_MAX: usize = 2048;
 
 /// The limit on concurrent cluster-wide queries. It bounds the memory that the nodes' responses occupy.
-static QUERIES: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(8);
+static QUERIES: LazyLock<Shares> = LazyLock::new(|| Shares::new(8));
 
 /// The leader's request for a node's traffic metrics.
 #[derive(Debug, Serialize, Deserialize)]
@@ -124,6 +128,7 @@ fn respond(
 /// - `stack`: selects the edges that start or end at a service of this stack.
 pub(crate) async fn map(
     State(api): State<ClusterApi>,
+    headers: HeaderMap,
     params: Params,
 ) -> Result<JsonResponse<ServiceMap>, ApiError> {
     let window = match params.text("since") {
@@ -139,7 +144,8 @@ pub(crate) async fn map(
     let store = api.cluster.manager()?.read().await?;
     let services = selected_services(&store, params.text("service"), params.text("stack"))?;
     let (responses, warnings) =
-        gather(&api, &store, &Query::Edges { window, services: services.clone() }).await;
+        gather(&api, &Owner::of(&headers), &store, &Query::Edges { window, services: services.clone() })
+            .await;
     let reports = responses.iter().flat_map(|(_, node)| &node.tasks);
     let (tasks, mut skews) = tasks::summarize(&store, services.as_ref(), reports, window, now());
     // The traffic of a missing node could even out the shares.
@@ -268,12 +274,13 @@ fn show_traffic(counts: &Counts, seconds: u64, is_http: bool, is_tcp: bool) -> E
 /// - `port`: selects the edges to this port.
 pub(crate) async fn history(
     State(api): State<ClusterApi>,
+    headers: HeaderMap,
     params: Params,
 ) -> Result<JsonResponse<TrafficHistory>, ApiError> {
     let [caller, target] = ["caller", "target"].map(|name| params.text(name).to_owned());
     let query = Query::Minutes { caller, target, port: params.number("port")? };
     let store = api.cluster.manager()?.read().await?;
-    let (responses, warnings) = gather(&api, &store, &query).await;
+    let (responses, warnings) = gather(&api, &Owner::of(&headers), &store, &query).await;
     let now = Duration::from_nanos(now().0).as_secs();
     Ok(JsonResponse(TrafficHistory { now, minutes: merge_minutes(responses, now), warnings }))
 }
@@ -295,8 +302,13 @@ fn merge_minutes(responses: Vec<(String, NodeTraffic)>, now: u64) -> Vec<Traffic
 
 /// Sends `query` to all nodes that have not left the cluster. Returns the responses with the nodes' host names, and a
 /// warning for each node that failed or has traffic metrics off.
-async fn gather(api: &ClusterApi, store: &Store, query: &Query) -> (Vec<(String, NodeTraffic)>, Vec<String>) {
-    let _permit = QUERIES.acquire().await;
+async fn gather(
+    api: &ClusterApi,
+    owner: &Owner,
+    store: &Store,
+    query: &Query,
+) -> (Vec<(String, NodeTraffic)>, Vec<String>) {
+    let _permit = QUERIES.take(owner).await;
     let request = &Document { json: serde_json::to_vec(query).unwrap_or_default() };
     let query_node = |node: NodeId| async move {
         let client = api.cluster.node_client(store, node, 2 * NODE_TIMEOUT).map_err(|_| NodeError::Down)?;

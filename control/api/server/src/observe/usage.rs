@@ -1,9 +1,11 @@
 //! Measures the CPU, memory and disk usage of the nodes and of one service's tasks.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
+use axum::http::HeaderMap;
 use futures_util::future::join_all;
 use mesh_api::map::{ClusterUsage, NodeUsage, TaskUsage, Utilization};
 use mesh_core::command::Refusal;
@@ -18,13 +20,15 @@ use crate::cluster::ClusterApi;
 use crate::cluster::nodes::{NodeError, decode};
 use crate::error::ApiError;
 use crate::http::extract::Params;
+use crate::http::owner::Owner;
+use crate::http::shares::Shares;
 
 /// Time over which the CPU usage is averaged.
 const PERIOD: Duration = Duration::from_millis(500);
 /// Maximum number of tasks that one node measures for one request.
 const TASKS_MAX: usize = 50;
 /// Limits the concurrent measurements. They are slow, so they must not share the permits of other queries.
-static MEASUREMENTS: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(8);
+static MEASUREMENTS: LazyLock<Shares> = LazyLock::new(|| Shares::new(8));
 
 /// Handles `GET /mesh/v1/usage`.
 ///
@@ -33,9 +37,11 @@ static MEASUREMENTS: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(
 /// - `service`: also measures the tasks of the service with this name or ID, up to 50 on each node.
 pub(crate) async fn of_cluster(
     State(api): State<ClusterApi>,
+    headers: HeaderMap,
     params: Params,
 ) -> Result<Json<ClusterUsage>, ApiError> {
-    let (store, _permit) = (api.cluster.manager()?.read().await?, MEASUREMENTS.acquire().await);
+    let (store, _permit) =
+        (api.cluster.manager()?.read().await?, MEASUREMENTS.take(&Owner::of(&headers)).await);
     let service = Some(params.text("service")).filter(|name| !name.is_empty());
     let service =
         service.map(|name| store.find_service(name)).transpose().map_err(Refusal::from)?.map(|it| it.id);

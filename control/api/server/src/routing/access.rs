@@ -6,8 +6,6 @@
 
 mod redact;
 
-use std::sync::Arc;
-
 use axum::extract::Request;
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
@@ -16,7 +14,6 @@ use mesh_core::store::Store;
 use mesh_core::user::UserRole;
 use mesh_rpc::clock::now;
 use percent_encoding::percent_decode_str;
-use tokio::sync::Semaphore;
 
 use super::route::{Access, Disclosure, Endless, Route};
 use crate::cluster::{ClusterBackend, audit};
@@ -24,17 +21,19 @@ use crate::error::ApiError;
 use crate::http::body::discard_body;
 use crate::http::extract::Params;
 use crate::http::next::Next;
+use crate::http::owner::Owner;
+use crate::http::shares::Shares;
 use crate::http::{Credential, PeerUid};
 
-/// Maximum number of redacted responses that one listener holds in memory. Further requests wait.
+/// Maximum number of redacted responses that one listener holds in memory. Requests beyond a client's share wait.
 pub const REDACTIONS_MAX: usize = 16;
 
 /// The semaphore that enforces [`REDACTIONS_MAX`].
-pub struct RedactionLimit(Arc<Semaphore>);
+pub struct RedactionLimit(Shares);
 
 impl Default for RedactionLimit {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(REDACTIONS_MAX)))
+        Self(Shares::new(REDACTIONS_MAX))
     }
 }
 
@@ -44,6 +43,13 @@ pub struct Identity {
     pub access: Access,
     /// The user's name, or `None` for a client of a Unix socket.
     pub user: Option<Name>,
+}
+
+impl Identity {
+    /// Returns the user as an owner of the API's resources, or `None` for a client of a Unix socket.
+    pub fn owner(&self) -> Option<Owner> {
+        self.user.as_ref().map(|name| Owner::new(format_args!("user {name}")))
+    }
 }
 
 /// Identifies the client. Fails if its certificate has expired, has been revoked or cannot be checked.
@@ -95,18 +101,21 @@ pub async fn authorize(
     RedactionLimit(permits): &RedactionLimit,
     route: &Route,
     credential: Credential,
-    request: Request,
+    mut request: Request,
     next: Next<'_>,
 ) -> Result<Response, ApiError> {
     let identity = authenticate(cluster, credential).await;
     let identity = identity.and_then(|identity| check(identity.access, route, &request).map(|()| identity));
-    let Identity { access, user } = match identity {
+    let identity = match identity {
         Ok(identity) => identity,
         Err(error) => {
             discard_body(request.into_body()).await;
             return Err(error);
         }
     };
+    let owner = identity.owner().or_else(|| request.extensions().get().cloned()).unwrap_or_default();
+    owner.write_to(request.headers_mut());
+    let Identity { access, user } = identity;
     let is_audited = route.audited.is_some();
     let is_logged =
         is_audited || !request.method().is_safe() || (user.is_some() && route.access == Access::Admin);
@@ -123,9 +132,7 @@ pub async fn authorize(
     if access == Access::Admin || route.disclosure == Disclosure::Verbatim {
         return Ok(serving.await);
     }
-    // Acquiring a permit cannot fail, because the semaphore is never closed.
-    let permit =
-        if route.endless == Endless::Never { Arc::clone(permits).acquire_owned().await.ok() } else { None };
+    let permit = if route.endless == Endless::Never { Some(permits.take(&owner).await) } else { None };
     match serving.await {
         response if !response.status().is_success() => Ok(response),
         response if route.endless == Endless::Never => redact::document(response, permit).await,

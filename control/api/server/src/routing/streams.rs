@@ -1,35 +1,34 @@
-//! Limits the number of concurrent streaming responses. This keeps a quarter of the API socket's connection limit
-//! available for short requests.
-
-use std::sync::Arc;
+//! Limits the number of concurrent streaming responses. This keeps half of a client's connections available for
+//! short requests.
 
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header::CONNECTION;
 use axum::response::{IntoResponse, Response};
 use http_body_util::BodyExt;
-use tokio::sync::Semaphore;
 
 use super::route::Route;
 use crate::error::ApiError;
 use crate::http::next::Next;
+use crate::http::owner::Owner;
+use crate::http::shares::Shares;
 
-/// Maximum number of concurrent connections to the API socket.
-pub const CONNECTIONS_MAX: usize = 256;
+/// Maximum number of concurrent connections to each socket, and of the users with each role.
+pub const CONNECTIONS_MAX: usize = 512;
 
 /// Maximum number of concurrent streaming responses.
-const STREAMS_MAX: usize = CONNECTIONS_MAX - CONNECTIONS_MAX / 4;
+const STREAMS_MAX: usize = CONNECTIONS_MAX / 2;
 
 /// The semaphore that limits concurrent streaming responses.
-pub struct Streams(Arc<Semaphore>);
+pub struct Streams(Shares);
 
 impl Default for Streams {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(STREAMS_MAX)))
+        Self(Shares::new(STREAMS_MAX))
     }
 }
 
-/// Rejects a streaming request with status 503 if too many streaming responses are open.
+/// Rejects a streaming request with status 503 if its owner has used up its share of the streams.
 /// The rejection also closes the connection, so that it stops counting against [`CONNECTIONS_MAX`].
 pub async fn limit_streams(
     Streams(permits): &Streams,
@@ -40,10 +39,11 @@ pub async fn limit_streams(
     if !route.endless.applies(request.uri()) {
         return next.run(request).await;
     }
-    let Ok(permit) = Arc::clone(permits).try_acquire_owned() else {
+    let owner = Owner::of(request.headers());
+    let Some(permit) = permits.try_take(&owner) else {
         let message = format!(
-            "too many event, log, stats or exec streams are open on this node (limit: {STREAMS_MAX}): \
-                 close some and try again"
+            "too many event, log, stats or exec streams are open on this node ({owner} has used up its share of \
+             {STREAMS_MAX}): close some and try again"
         );
         return ([(CONNECTION, "close")], ApiError::Cluster { message, retry: true }).into_response();
     };
@@ -68,7 +68,7 @@ mod tests {
             limit_streams(&streams, route, request, Next::new(|_| async { "response" })).await
         };
         let mut open = Vec::new();
-        for _ in 0..STREAMS_MAX {
+        for _ in 0..STREAMS_MAX * 3 / 4 {
             open.push(send("/events").await);
         }
         for target in [

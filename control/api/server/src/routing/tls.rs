@@ -20,7 +20,6 @@ use mesh_rpc::listener::UnauthenticatedQuota;
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -34,6 +33,7 @@ use super::streams::CONNECTIONS_MAX;
 use crate::cluster::store::ReplicatedStore;
 use crate::error::ApiError;
 use crate::http::response::closed;
+use crate::http::shares::{Permit, Shares};
 use crate::http::{Credential, next_connection, serve_connection};
 
 /// Maximum number of connections whose client has not been authenticated.
@@ -68,7 +68,7 @@ pub struct TlsListener {
 /// admins.
 struct RoleServer {
     router: Router,
-    permits: Arc<Semaphore>,
+    permits: Shares,
 }
 
 /// The TLS configuration for one user CA and one list of server names.
@@ -91,7 +91,7 @@ struct Session {
     stream: TlsStream<TcpStream>,
     fingerprint: [u8; 32],
     router: Router,
-    permit: OwnedSemaphorePermit,
+    permit: Permit,
 }
 
 /// Serves the API on `listener` until the API server shuts down.
@@ -102,7 +102,7 @@ pub(crate) async fn serve(api: Api, listener: TlsListener) {
     names.extend(bound.map(|ip| ip.to_string()));
     let [viewers, admins] = [(); 2].map(|()| RoleServer {
         router: router::for_clients(api.clone()),
-        permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+        permits: Shares::new(CONNECTIONS_MAX),
     });
     let server = Arc::new(Server { api: api.clone(), names, acceptor: Mutex::default(), viewers, admins });
     let (quota, open) = (UnauthenticatedQuota::new(UNAUTHENTICATED_MAX), GracefulShutdown::new());
@@ -184,13 +184,15 @@ impl Server {
     }
 
     /// Returns the router for the user's role and a connection permit. Fails if the certificate is not valid or the
-    /// connection limit for that role has been reached.
-    async fn admit(&self, fingerprint: [u8; 32]) -> Result<(Router, OwnedSemaphorePermit), ApiError> {
-        let access = authenticate(&*self.api.cluster, Credential::Certificate(fingerprint)).await?.access;
-        let role = if access == Access::Admin { &self.admins } else { &self.viewers };
-        let permit = Arc::clone(&role.permits).try_acquire_owned().map_err(|_| ApiError::Cluster {
+    /// user has used up its share of that role's connections.
+    async fn admit(&self, fingerprint: [u8; 32]) -> Result<(Router, Permit), ApiError> {
+        let identity = authenticate(&*self.api.cluster, Credential::Certificate(fingerprint)).await?;
+        let role = if identity.access == Access::Admin { &self.admins } else { &self.viewers };
+        let owner = identity.owner().unwrap_or_default();
+        let permit = role.permits.try_take(&owner).ok_or_else(|| ApiError::Cluster {
             message: format!(
-                "too many users with this role are connected (limit: {CONNECTIONS_MAX} connections)"
+                "{owner} has used up its share of the {CONNECTIONS_MAX} connections for its role: close some and \
+                 try again"
             ),
             retry: true,
         })?;

@@ -238,10 +238,18 @@ async fn discovery_client_cannot_guess_exec_commands() {
 #[tokio::test]
 async fn requests_wait_while_too_many_redacted_responses_are_unread() {
     let (router, mut unread) = (discovery(&cluster().await), Vec::new());
-    let list = || router.clone().oneshot(request("GET /services", ""));
-    for _ in 0..crate::routing::access::REDACTIONS_MAX {
+    let list_as = |name: &str| {
+        let mut request = request("GET /services", "");
+        request.extensions_mut().insert(crate::http::owner::Owner::new(name));
+        // The client's own value of the header must be ignored.
+        request.headers_mut().insert("mesh-owner", "task b".parse().unwrap());
+        router.clone().oneshot(request)
+    };
+    let list = || list_as("task a");
+    for _ in 0..crate::routing::access::REDACTIONS_MAX * 3 / 4 {
         unread.push(list().await.unwrap());
     }
+    assert_eq!(list_as("task b").await.unwrap().status(), 200);
     assert!(tokio::time::timeout(std::time::Duration::from_millis(200), list()).await.is_err());
     unread.pop();
     assert_eq!(list().await.unwrap().status(), 200);

@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use axum::body::Body;
 use axum::http::{HeaderValue, Request};
 use mesh_api::engine::event::Event;
+use mesh_core::store::{AUDIT_RECORDS_MAX, AuditRecord, Transaction, Write};
 use mesh_raft::StoreAccess;
 use serde_json::json;
 use tower::ServiceExt;
@@ -124,6 +125,25 @@ async fn audit_events_are_sent_only_on_request() {
         assert_eq!(event.actor.attributes["object"], "service");
         assert_eq!(plain.next::<Event>().await.unwrap().kind, plain_kind);
     }
+}
+
+#[tokio::test]
+async fn flood_of_audit_records_is_reported_and_keeps_changes() {
+    let client = Client::manager();
+    client.post("/services/create", WEB).await;
+    let at = mesh_rpc::clock::now();
+    let record = AuditRecord { at, user: "eve".into(), action: "exec".into(), ..AuditRecord::default() };
+    let writes = vec![Write::Audit(record); AUDIT_RECORDS_MAX + 1];
+    client.replicated.apply(&Transaction { at, writes }).unwrap();
+    client.ask("DELETE", "/services/web", "").await;
+
+    let filters = escape(r#"{"type":["audit"],"service":["web"]}"#);
+    let mut audit = Lines::open(&client, &format!("/events?since=1&filters={filters}")).await;
+    for (action, records) in [("create", None), ("lost", Some("3")), ("remove", None)] {
+        let Event { action: found, actor, .. } = audit.next().await.unwrap();
+        assert_eq!((found.as_str(), actor.attributes.get("records").map(String::as_str)), (action, records));
+    }
+    assert!(mesh_process::limits::recent().iter().any(|limit| limit.owner == "user eve"));
 }
 
 #[tokio::test]

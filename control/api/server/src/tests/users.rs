@@ -150,6 +150,26 @@ async fn revocation_closes_only_that_users_streams() {
 }
 
 #[tokio::test]
+async fn user_at_stream_and_connection_limit_does_not_block_others() {
+    let client = Client::manager();
+    let addr = listen(&client).await;
+    let (ann, bob) =
+        (TestUser::add(&client, "ann", "viewer").await, TestUser::add(&client, "bob", "viewer").await);
+    let mut held = Vec::new();
+    for (call, refusal) in [("GET /events", "share of 256"), ("GET /_ping", "share of the 512 connections")] {
+        let refused = loop {
+            let mut connection = ann.connect(addr).await;
+            match connection.send_request(request(call, "")).await.unwrap() {
+                response if response.status() == 200 => held.push((connection, response)),
+                response => break text(response.map(axum::body::Body::new)).await,
+            }
+        };
+        assert!(refused.contains("user ann") && refused.contains(refusal), "{refused}");
+        assert_eq!(bob.send(addr, request(call, "")).await.unwrap().status(), 200);
+    }
+}
+
+#[tokio::test]
 async fn unauthenticated_connections_time_out_and_do_not_block_users() {
     let client = Client::manager();
     let (addr, user) = (listen(&client).await, TestUser::add(&client, "ann", "viewer").await);
@@ -161,6 +181,8 @@ async fn unauthenticated_connections_time_out_and_do_not_block_users() {
     }
     assert_eq!(user.send(addr, request("GET /_ping", "")).await.unwrap().status(), 200);
     assert_eq!(idle[0].try_read(&mut [0]).ok(), Some(0), "the oldest connection should be evicted");
+    let limits = mesh_process::limits::recent();
+    assert!(limits.iter().any(|it| it.owner == "client 127.0.0.66" && it.resource.name != "api"));
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(11)).await;
     tokio::time::resume();

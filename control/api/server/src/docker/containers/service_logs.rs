@@ -3,12 +3,14 @@
 //! The leader first fetches the existing records and merges them by time. With `follow`, it then forwards new records
 //! as they arrive.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::body::Bytes;
 use axum::extract::State;
+use axum::http::HeaderMap;
 use axum::response::Response;
 use futures_util::future::join_all;
 use futures_util::stream::{BoxStream, FuturesUnordered};
@@ -19,7 +21,7 @@ use mesh_core::id::{NodeId, ServiceId, TaskId};
 use mesh_core::object::{Task, TaskState};
 use mesh_core::store::Store;
 use mesh_core::time::Timestamp;
-use mesh_manager::node_clients::{NodeClients, RESPONSE_TIMEOUT};
+use mesh_manager::node_clients::{NodeClients, REQUESTS_MAX, RESPONSE_TIMEOUT};
 use mesh_rpc::envelope::seal;
 use mesh_rpc::proto::LogsRequest;
 use mesh_runtime::logs::{LogQuery, LogRecord};
@@ -34,6 +36,8 @@ use crate::cluster::store::StoreEvent;
 use crate::cluster::{ClusterApi, wire};
 use crate::error::ApiError;
 use crate::http::extract::{Params, Path};
+use crate::http::owner::Owner;
+use crate::http::shares::{Permit, Shares};
 
 /// Maximum number of response chunks that are queued for a slow client.
 const QUEUE_LENGTH: usize = 64;
@@ -44,26 +48,44 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before reopening the log stream of a followed task.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// Maximum number of logs that are read from one node. The rest of the leader's calls to the node stay available.
+const LOGS_PER_NODE: usize = REQUESTS_MAX as usize * 7 / 8;
+
+/// Takes a permit to read one log from `node`, unless `owner` has used up its share of [`LOGS_PER_NODE`].
+fn log_permit(node: NodeId, owner: &Owner) -> Option<Permit> {
+    static OPEN: Mutex<BTreeMap<NodeId, Shares>> = Mutex::new(BTreeMap::new());
+    let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
+    open.entry(node).or_insert_with(|| Shares::new(LOGS_PER_NODE)).try_take(owner)
+}
+
 /// Handles `GET /services/ID/logs`.
 pub async fn of_service(
     State(api): State<ClusterApi>,
     Path(id): Path,
+    headers: HeaderMap,
     params: Params,
 ) -> Result<Response, ApiError> {
     let store = api.cluster.manager()?.store();
     let service = store.find_service(&id).map_err(Refusal::from)?;
-    collect(&api, Scope::Service(service.id), service.spec.task.container.options.tty, &params)
+    collect(
+        &api,
+        Scope::Service(service.id),
+        service.spec.task.container.options.tty,
+        Owner::of(&headers),
+        &params,
+    )
 }
 
 /// Handles `GET /tasks/ID/logs`.
 pub async fn of_task(
     State(api): State<ClusterApi>,
     Path(id): Path,
+    headers: HeaderMap,
     params: Params,
 ) -> Result<Response, ApiError> {
     let store = api.cluster.manager()?.store();
     let task = store.find_task(&id).map_err(Refusal::from)?;
-    collect(&api, Scope::Task(task.id), task.spec.container.options.tty, &params)
+    collect(&api, Scope::Task(task.id), task.spec.container.options.tty, Owner::of(&headers), &params)
 }
 
 /// The service or task whose logs are requested.
@@ -127,7 +149,13 @@ fn context(task: &Task) -> String {
     )
 }
 
-fn collect(api: &ClusterApi, scope: Scope, tty: bool, params: &Params) -> Result<Response, ApiError> {
+fn collect(
+    api: &ClusterApi,
+    scope: Scope,
+    tty: bool,
+    owner: Owner,
+    params: &Params,
+) -> Result<Response, ApiError> {
     // As in Docker, logs are sent in stdout/stderr frames unless the container has a terminal. The query parameter
     // `frames` turns framing on even with a terminal. `meshctl` always sets that parameter.
     let format = LogFormat { frames: !tty || params.flag("frames"), timestamps: params.flag("timestamps") };
@@ -135,6 +163,7 @@ fn collect(api: &ClusterApi, scope: Scope, tty: bool, params: &Params) -> Result
     let collector = Collector {
         api: api.clone(),
         clients: api.cluster.node_clients().ok_or(ApiError::NotManager)?,
+        owner,
         scope,
         query: logs::query(params)?,
         format,
@@ -168,6 +197,7 @@ type Records = BoxStream<'static, Result<LogRecord, Status>>;
 struct Collector {
     api: ClusterApi,
     clients: NodeClients,
+    owner: Owner,
     scope: Scope,
     query: LogQuery,
     format: LogFormat,
@@ -303,12 +333,18 @@ impl Collector {
 
     /// Requests a task's log from its node.
     async fn open(&self, source: &Source, follow: bool) -> Result<Records, Failure> {
+        let permit = log_permit(source.node, &self.owner);
+        let permit = permit.ok_or_else(|| source.failure(NodeError::TooManyLogs))?;
+        let decode = move |record| {
+            let _held = &permit;
+            wire::decode_log(record)
+        };
         let query = Some(seal(&remaining_query(self.query, source, follow)));
         let mut node = self.clients.client(source.node, RESPONSE_TIMEOUT);
         let response =
             timeout(NODE_TIMEOUT, node.logs(LogsRequest { container: source.task.to_string(), query })).await;
         match response.map_err(|_| source.failure(NodeError::TimedOut { limit: NODE_TIMEOUT }))? {
-            Ok(records) => Ok(records.into_inner().map_ok(wire::decode_log).boxed()),
+            Ok(records) => Ok(records.into_inner().map_ok(decode).boxed()),
             // Treat a missing log as empty. The task never ran, or its log has been deleted.
             Err(status) if status.code() == Code::NotFound => Ok(futures_util::stream::empty().boxed()),
             Err(status) => Err(source.failure(NodeError::Call(status))),
@@ -351,5 +387,14 @@ mod tests {
         let query = LogQuery { tail: Some(0), ..LogQuery::default() };
         assert_eq!(remaining_query(query, &source(true), true).tail, Some(0));
         assert_eq!(remaining_query(query, &source(false), true).tail, None);
+    }
+
+    #[test]
+    fn followed_logs_of_one_user_leave_calls_to_node_for_others() {
+        let (node, ann) = (NodeId::from_bits(404), Owner::new("user ann"));
+        let held: Vec<_> = std::iter::from_fn(|| log_permit(node, &ann)).collect();
+        assert_eq!(held.len(), 2688);
+        assert!(log_permit(node, &Owner::new("user bob")).is_some());
+        assert!(log_permit(NodeId::from_bits(405), &ann).is_some());
     }
 }

@@ -4,7 +4,9 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::StreamExt;
-use mesh_convert::event::{FilterableEvent, from_audit_record};
+use mesh_convert::event::{FilterableEvent, from_audit_record, lost_audit_records};
+use mesh_core::store::Store;
+use mesh_core::time::Timestamp;
 
 use super::{StreamClosed, Subscriber, sleep_until};
 use crate::cluster::store::ReplicatedStore;
@@ -20,6 +22,7 @@ pub(super) fn send_audit_events(
     let (mut changes, store) = (replicated.events(), replicated.store());
     let mut last = store.audit_after(0).next_back().map_or(0, |(sequence, _)| sequence);
     if let Some(since) = subscriber.since {
+        past.extend(losses(&store, since, subscriber.until));
         let records = store.audit_after(0).map(|(_, record)| record);
         past.extend(records.filter(|record| record.at >= since).map(from_audit_record));
     }
@@ -33,9 +36,27 @@ pub(super) fn send_audit_events(
             let store = replicated.store();
             let records: Vec<_> = store.audit_after(last).collect();
             for (sequence, record) in records {
+                if sequence > last + 1 {
+                    subscriber.emit(&lost_audit_records(sequence - last - 1, record.at)).await?;
+                }
                 subscriber.emit(&from_audit_record(record)).await?;
                 last = sequence;
             }
         }
     }
+}
+
+/// Returns one event for all evicted records that can be from between `since` and `until`. Its time is that of the
+/// record after the last gap in the trail.
+fn losses(store: &Store, since: Timestamp, until: Option<Timestamp>) -> Option<FilterableEvent> {
+    let until = until.unwrap_or(Timestamp(u64::MAX));
+    let (mut count, mut end, mut previous) = (0, since, (0, Timestamp::ZERO));
+    for (sequence, record) in store.audit_after(0) {
+        let missing = sequence - previous.0 - 1;
+        if missing > 0 && record.at >= since && previous.1 <= until {
+            (count, end) = (count + missing, record.at.min(until));
+        }
+        previous = (sequence, record.at);
+    }
+    (count > 0).then(|| lost_audit_records(count, end))
 }

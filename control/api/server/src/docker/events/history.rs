@@ -1,19 +1,32 @@
 //! A manager's in-memory history of cluster events, from which `GET /events?since=TIME` is served.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use mesh_convert::event::{self, FilterableEvent};
+use mesh_core::fair_log::{Entry, FairLog};
 use mesh_core::store::Store;
 use mesh_core::time::Timestamp;
+use mesh_process::limits::Resource;
 use tokio::sync::{mpsc, oneshot};
 
 use super::cluster::ClusterEvents;
 use crate::cluster::store::ReplicatedStore;
 
-/// Maximum number of events in the history. Task events are counted separately, so that a crashing service does not
-/// displace the other events. Docker keeps 256 events.
+/// Maximum number of events in the history. Task events are counted separately, because they are far more frequent.
+/// An event counts once for every started [`EVENT_BYTES`]. Docker keeps 256 events.
 const EVENTS_MAX: usize = 1024;
+const EVENT_BYTES: usize = 4096;
+
+/// The age below which the eviction of an event is reported. Task events are exempt, because any large deployment
+/// evicts them.
+const RECENT: Duration = Duration::from_mins(1);
+
+const EVENT_HISTORY: Resource = Resource {
+    name: "event-history",
+    finding: "filled the event history within a minute, so its recent events are being lost; inspect them with \
+              `meshctl events --since 1m`",
+};
 
 /// The recorded events, and the state of the store after the last recorded change.
 type Snapshot = (Vec<FilterableEvent>, Store);
@@ -62,22 +75,69 @@ impl EventHistory {
 /// The most recent events, oldest first.
 #[derive(Default)]
 struct Recent {
-    tasks: VecDeque<FilterableEvent>,
-    others: VecDeque<FilterableEvent>,
+    tasks: FairLog<String, Arc<FilterableEvent>, EVENTS_MAX>,
+    others: FairLog<String, Arc<FilterableEvent>, EVENTS_MAX>,
 }
 
 impl Recent {
     fn extend(&mut self, events: Vec<FilterableEvent>) {
         for item in events {
-            let queue = if item.event.kind == "task" { &mut self.tasks } else { &mut self.others };
-            if queue.len() == EVENTS_MAX {
-                queue.pop_front();
+            let is_task = item.event.kind == "task";
+            let log = if is_task { &mut self.tasks } else { &mut self.others };
+            if let Some(oldest) = log.oldest_of_dominant_owner().filter(|_| !is_task)
+                && item.time().since(oldest.item.time()) < RECENT
+            {
+                EVENT_HISTORY.reached(&oldest.owner);
             }
-            queue.push_back(item);
+            let (owner, weight) = (item.owner.clone(), item.text_bytes().div_ceil(EVENT_BYTES));
+            log.push(Entry { owner, weight, item: Arc::new(item) });
         }
     }
 
     fn all(&self) -> Vec<FilterableEvent> {
-        self.others.iter().chain(&self.tasks).cloned().collect()
+        self.others
+            .after(0)
+            .chain(self.tasks.after(0))
+            .map(|(_, item)| FilterableEvent::clone(item))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_core::command::{AttachContainer, attach_container};
+    use mesh_core::id::NodeId;
+    use mesh_core::spec::NetworkSpec;
+    use mesh_core::testing::{VirtualCluster, network_spec, service_spec};
+
+    use super::*;
+
+    #[test]
+    fn busy_service_or_node_displaces_only_its_own_events() {
+        let mut cluster = VirtualCluster::new(1, 1);
+        cluster.create_network(NetworkSpec { attachable: true, ..network_spec("open") }).unwrap();
+        let node = NodeId::from_bits(1);
+        for name in ["quiet", "busy"] {
+            cluster.create_service(service_spec(name, 1)).unwrap();
+            let wanted =
+                AttachContainer { networks: vec![("open".into(), Vec::new())], ..Default::default() };
+            let made = attach_container(&cluster.store, node, wanted, cluster.now, &mut cluster.entropy);
+            cluster.commit(&made.unwrap().1).unwrap();
+        }
+        cluster.run_for(Duration::from_secs(5));
+        let events = event::replay_since(&cluster.store, Timestamp::ZERO);
+        assert!(events.iter().all(|item| !item.owner.contains("run-")), "a node owns its containers' events");
+        let is_busy = |item: &FilterableEvent| item.owner == "service busy";
+        let count_others = |events: &[FilterableEvent]| events.iter().filter(|item| !is_busy(item)).count();
+        let mut recent = Recent::default();
+        recent.extend(events.clone());
+        recent.extend(
+            events.iter().filter(|item| is_busy(item)).cycle().take(8 * EVENTS_MAX).cloned().collect(),
+        );
+        assert_eq!(
+            (recent.all().len(), count_others(&recent.all())),
+            (2 * EVENTS_MAX, count_others(&events))
+        );
+        assert!(mesh_process::limits::recent().iter().any(|limit| limit.owner == "service busy"));
     }
 }

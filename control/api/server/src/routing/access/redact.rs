@@ -12,10 +12,10 @@ use axum::response::Response;
 use futures_util::StreamExt;
 use serde_json::Value;
 use serde_json::value::RawValue;
-use tokio::sync::OwnedSemaphorePermit;
 
 use crate::error::ApiError;
 use crate::http::response::{line, list_with};
+use crate::http::shares::Permit;
 
 /// The placeholder that replaces a confidential value.
 const REDACTED: &str = "<redacted>";
@@ -59,7 +59,7 @@ const PUBLIC_KEYS: &[&str] = &[
 /// A redacted response body and its `RedactionLimit` permit. The permit is released once the body has been sent.
 struct HeldText {
     text: Bytes,
-    _permit: Option<OwnedSemaphorePermit>,
+    _permit: Option<Permit>,
 }
 
 impl AsRef<[u8]> for HeldText {
@@ -70,10 +70,7 @@ impl AsRef<[u8]> for HeldText {
 
 /// Redacts a response that is one JSON value, and holds `permit` while the result is in memory. Fails if the response
 /// is not JSON.
-pub async fn document(
-    response: Response,
-    permit: Option<OwnedSemaphorePermit>,
-) -> Result<Response, ApiError> {
+pub async fn document(response: Response, permit: Option<Permit>) -> Result<Response, ApiError> {
     let (mut parts, body) = response.into_parts();
     parts.headers.remove(CONTENT_LENGTH);
     let text = to_bytes(body, JSON_MAX).await.map_err(cannot_redact)?;
