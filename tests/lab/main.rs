@@ -51,6 +51,7 @@ mod lab_commands;
 mod large_writes;
 mod linearizability;
 mod lost_nodes;
+mod manager_budgets;
 mod manager_outage;
 mod metrics;
 mod node_dns;

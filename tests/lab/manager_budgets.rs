@@ -1,0 +1,343 @@
+//! Tests that an owner which exhausts its share of a manager's resources disturbs neither the example shop nor other
+//! users and nodes.
+
+mod rogue;
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, thread};
+
+use mesh_core::id::TaskId;
+use mesh_core::object::{CopyState, TaskState, VolumeCopy, VolumeReport};
+use mesh_core::port::{Port, Protocol, PublishMode, PublishedPort};
+use mesh_identity::certificate_from_pem;
+use mesh_lab::layout::Machine;
+use mesh_rpc::envelope::seal;
+use mesh_rpc::proto::agent_message::Kind;
+use mesh_rpc::proto::images_client::ImagesClient;
+use mesh_rpc::proto::{AttachRequest, AttachedNetwork, FetchImageRequest, Heartbeat};
+use rustls::pki_types::PrivateKeyDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use tempfile::TempDir;
+use tonic::transport::Channel;
+
+use self::rogue::{NODE, Rogue, Session};
+use crate::call::{Outcome, call};
+use crate::discovery::import_program;
+use crate::harness::{Lab, TIMEOUT, node_name};
+use crate::stack::Shop;
+
+/// A function that exhausts a resource, calls its second argument meanwhile, and then checks the recovery.
+type Flood = fn(&World, &dyn Fn());
+
+/// The floods, each with a part of doctor's finding. `ROGUE` stands for the hostile worker. The finding is empty where
+/// the limit only delays its owner or prunes old data.
+const FLOODS: [(Flood, &str); 14] = [
+    (
+        |world, check| idle_connections(world, Machine::Client, 2377, check),
+        "client 192.0.2.200 opened too many",
+    ),
+    (
+        |world, check| idle_connections(world, Machine::Node(node_name(NODE)), 2376, check),
+        "client 192.0.2.14 opened too",
+    ),
+    (viewer_connections, "user eve used up its share"),
+    (task_connections, "task TASK used up its share"),
+    (node_connections, "ROGUE opened too many connections"),
+    (inbox, ""),
+    (large_reports, "ROGUE sent a description"),
+    (crash_loop, ""),
+    (flapping_statuses, "ROGUE changes the statuses"),
+    (image_transfers, "ROGUE fetched too many images"),
+    (
+        |world, check| containers(world, "small", "half of the available addresses", check),
+        "ROGUE exceeded its",
+    ),
+    (events, "service noisy filled the event history"),
+    (audit_records, "user uid:0 filled the audit trail"),
+    (
+        |world, check| containers(world, "large", "maximum of 1000 attached containers", check),
+        "ROGUE exceeded its",
+    ),
+];
+
+/// A Perl program that keeps as many streams and idle connections on the discovery socket as it can get.
+const HOG: &str = r#"$SIG{PIPE} = "IGNORE";
+    while (1) {
+        socket(my $s, 1, 1, 0); connect($s, pack("S a108", 1, "/discovery/meshd.sock"));
+        syswrite($s, "GET /events HTTP/1.1\r\nhost: x\r\n\r\n") if ++$count < 200;
+        if ($count < 200) { push @streams, $s } else { $idle[$count % 600] = $s }
+        select(undef, undef, undef, 0.01);
+    }"#;
+
+struct World<'a> {
+    lab: &'a Lab,
+    rogue: Rogue,
+    /// The directory with the certificates of the viewers bob and eve, and of the admin ann.
+    users: TempDir,
+}
+
+impl World<'_> {
+    fn findings(&self) -> String {
+        self.lab.ctl(&["doctor", "--local"]).stderr
+    }
+
+    fn as_user(&self, user: &str, line: &str) -> String {
+        let line = format!("unset MESH_HOST; meshctl -H tcp://192.0.2.11:2376 --cert-path {user} {line}");
+        self.lab.client(|| self.lab.shell(&self.users, &line)).ok()
+    }
+
+    /// Checks that a viewer, an admin, a client of the discovery socket and an honest worker are served.
+    fn assert_others_work(&self) {
+        self.as_user("bob", "events --since 1s --until 0s");
+        self.as_user("ann", "service scale probe=2");
+        self.lab.must("service scale probe=0");
+        let discovery = "unix:///run/mesh/discovery/meshd.sock events --since 1s --until 0s";
+        self.lab.shell("/", &format!("meshctl lab exec n1 -- meshctl -H {discovery}")).ok();
+    }
+
+    /// Creates the service `doomed` on the rogue, and waits until the rogue has `replicas` tasks.
+    fn assign(&self, replicas: usize, options: &str) -> (Session, Vec<TaskId>) {
+        let session = self.rogue.session(|_| {});
+        let place = format!("--name doomed --constraint node.hostname==n{NODE} --replicas {replicas}");
+        self.lab.must(&format!("service create -d {place} {options}"));
+        let assigned = || Some(rogue::tasks(self.lab, &["assigned"])).filter(|it| it.len() == replicas);
+        (session, self.lab.wait("tasks on the rogue", assigned))
+    }
+
+    /// Reports that all tasks of the rogue have ended, and waits until the manager has removed them.
+    fn end_tasks(&self, session: &Session) {
+        self.lab.ctl(&["service", "rm", "doomed"]);
+        self.lab.wait_up_to(4 * TIMEOUT, "the rogue's tasks to end", || {
+            let tasks = rogue::tasks(self.lab, &["assigned", "running"]);
+            session.report(&tasks, TaskState::Failed, "");
+            thread::sleep(Duration::from_millis(200));
+            tasks.is_empty().then_some(())
+        });
+    }
+}
+
+fn idle_connections(world: &World, from: Machine, port: u16, check: &dyn Fn()) {
+    let connect = |_| TcpStream::connect(("192.0.2.11", port)).unwrap();
+    let mut held: Vec<_> = world.lab.inside(from, || (0..300).map(connect).collect());
+    check();
+    let mut newest = held.pop().unwrap();
+    newest.set_read_timeout(Some(TIMEOUT)).unwrap();
+    assert_eq!(newest.read(&mut [0]).unwrap(), 0, "the manager should close an idle connection");
+}
+
+fn viewer_connections(world: &World, check: &dyn Fn()) {
+    let read = |file: &str| fs::read_to_string(world.users.path().join("eve").join(file)).unwrap();
+    let mut roots = RootCertStore::empty();
+    roots.add(certificate_from_pem(&read("ca.pem")).unwrap()).unwrap();
+    let key = PrivateKeyDer::from_pem_slice(read("key.pem").as_bytes()).unwrap();
+    let chain = vec![certificate_from_pem(&read("cert.pem")).unwrap()];
+    let config = ClientConfig::builder().with_root_certificates(roots).with_client_auth_cert(chain, key);
+    let config = Arc::new(config.unwrap());
+    let get = |path: &str| {
+        let tls = ClientConnection::new(Arc::clone(&config), "n1".try_into().unwrap()).unwrap();
+        let (mut stream, mut status) =
+            (StreamOwned::new(tls, TcpStream::connect("192.0.2.11:2376").unwrap()), [0; 12]);
+        stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: x\r\n\r\n").as_bytes()).unwrap();
+        stream.read_exact(&mut status).unwrap();
+        status.ends_with(b"200").then_some(stream)
+    };
+    let fill = |path| world.lab.client(|| std::iter::from_fn(|| get(path)).collect::<Vec<_>>());
+    let held = ["/events", "/_ping"].map(fill);
+    assert!(held[0].len() == 192 && held[1].len() >= 191, "{:?}", held.each_ref().map(Vec::len));
+    check();
+    drop(held);
+    world.lab.wait("eve to get a stream again", || world.lab.client(|| get("/events")));
+}
+
+fn task_connections(world: &World, check: &dyn Fn()) {
+    world.lab.must(
+        "service create -q --name hog --constraint node.hostname==n1 --stop-grace-period 1s \
+         --mount type=bind,source=/run/mesh/discovery,target=/discovery,readonly \
+         test/perl:1 /usr/bin/perl /config.yml",
+    );
+    let task = world.lab.running("hog").remove(0).id;
+    let request = r#"socket($s, 1, 1, 0); connect($s, pack("S a108", 1, "/discovery/meshd.sock"));
+        $SIG{PIPE} = "IGNORE"; syswrite($s, "GET /_ping HTTP/1.0\r\n\r\n"); print <$s>"#;
+    world.lab.wait("the task's connections to be refused", || {
+        let response = world.lab.ctl(&["exec", &task, "/usr/bin/perl", "-e", request]);
+        response.stdout.contains("too many open connections").then_some(())
+    });
+    check();
+    world.lab.must("service rm hog");
+}
+
+fn node_connections(world: &World, check: &dyn Fn()) {
+    let _held: Vec<_> = (0..20).map(|_| world.rogue.connect()).collect();
+    check();
+}
+
+fn inbox(world: &World, check: &dyn Fn()) {
+    let session = world.rogue.session(|_| {});
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            for _ in 0..20 {
+                (0..1000).for_each(|number| session.send(Kind::Heartbeat(Heartbeat { number })));
+                thread::sleep(Duration::from_millis(200));
+            }
+        });
+        check();
+    });
+}
+
+fn large_reports(world: &World, check: &dyn Fn()) {
+    let copy = VolumeCopy { state: CopyState::Current, stamp: None, scope: None };
+    let copies = (0..5000).map(|number| (format!("{number:0200}"), copy)).collect();
+    let session = world.rogue.session(|it| it.volumes = Some(VolumeReport { copies, is_outdated: false }));
+    check();
+    session.report(&vec![TaskId::from_bits(1); 20_000], TaskState::Running, "");
+    let reason = world.rogue.run(session.ended).unwrap();
+    assert!(reason.contains("maximum number of task statuses"), "{reason}");
+    let amount = || mesh_core::spec::GenericAmount::Named([format!("{:060}", 1)].into());
+    let generic = (0..2000).map(|number| (format!("k{number:050}"), amount())).collect();
+    let reason = world.rogue.run(world.rogue.session(|it| it.generic = generic).ended).unwrap();
+    assert!(reason.contains("exceeds the limit of 131072 bytes"), "{reason}");
+    let _session = world.rogue.session(|it| it.volumes = Some(VolumeReport::default()));
+    world.lab.wait("the rogue to be ready", || {
+        (world.lab.api(1, &format!("/nodes/n{NODE}"))["Status"]["State"] == "ready").then_some(())
+    });
+}
+
+/// Fills the task history of a service, and the network `small` with its kept addresses.
+fn crash_loop(world: &World, check: &dyn Fn()) {
+    let (session, _) = world.assign(4, "--network small --restart-delay 1ms mesh/whoami:1");
+    let mut failed = std::collections::BTreeSet::new();
+    world.lab.wait_up_to(4 * TIMEOUT, "40 tasks to fail", || {
+        let tasks = rogue::tasks(world.lab, &["assigned"]);
+        session.report(&tasks, TaskState::Failed, "");
+        failed.extend(tasks);
+        (failed.len() >= 40).then_some(())
+    });
+    check();
+    assert!(rogue::tasks(world.lab, &["failed"]).len() <= 4 * 5);
+    world.end_tasks(&session);
+}
+
+fn flapping_statuses(world: &World, check: &dyn Fn()) {
+    let (session, tasks) = world.assign(100, "mesh/whoami:1");
+    let flap = |rounds| {
+        for round in 0..rounds {
+            session.report(&tasks, TaskState::Running, &format!("round {round}"));
+            thread::sleep(Duration::from_millis(100));
+        }
+    };
+    world.lab.wait_up_to(4 * TIMEOUT, "the rate limit", || {
+        flap(20);
+        world.findings().contains("changes the statuses").then_some(())
+    });
+    thread::scope(|scope| {
+        scope.spawn(|| flap(50));
+        check();
+    });
+    world.end_tasks(&session);
+}
+
+fn image_transfers(world: &World, check: &dyn Fn()) {
+    let (session, tasks) = world.assign(1, "test/perl:1");
+    let request = FetchImageRequest { task_id: tasks[0].to_string(), ..FetchImageRequest::default() };
+    let fetch = |channel: &Channel| {
+        let (mut client, request) = (ImagesClient::new(channel.clone()), request.clone());
+        world.rogue.runtime.spawn(async move { client.fetch(request).await })
+    };
+    let channels = [(); 2].map(|()| world.rogue.connect());
+    let _unread: Vec<_> = channels.iter().cycle().take(12).map(fetch).collect();
+    check();
+    world.end_tasks(&session);
+}
+
+/// Attaches containers to `network` until the manager refuses one with the error text `limit`.
+fn containers(world: &World, network: &str, limit: &str, check: &dyn Fn()) {
+    let (rogue, session) = (&world.rogue, world.rogue.session(|_| {}));
+    let channels = [(); 6].map(|()| rogue.connect());
+    let networks = vec![AttachedNetwork { network: network.to_owned(), aliases: Vec::new() }];
+    let plain = AttachRequest { networks, ..AttachRequest::default() };
+    let attach = |count, request: &AttachRequest| {
+        let calls: Vec<_> =
+            channels.iter().cycle().take(count).map(|it| rogue.attach(it, request.clone())).collect();
+        world.lab.wait_up_to(2 * TIMEOUT, "the containers to be attached", || {
+            thread::sleep(Duration::from_millis(200));
+            session.report(&rogue::tasks(world.lab, &["assigned"]), TaskState::Running, "");
+            calls.iter().all(tokio::task::JoinHandle::is_finished).then_some(())
+        });
+        let errors = calls.into_iter().filter_map(|call| rogue.run(call).unwrap().err());
+        errors.map(|status| status.message().to_owned()).collect::<String>()
+    };
+    let port =
+        |target| PublishedPort { published: None, target, protocol: Protocol::Tcp, mode: PublishMode::Host };
+    let ports = Some(seal(&(1..=257).filter_map(Port::new).map(port).collect::<Vec<_>>()));
+    assert!(attach(1, &AttachRequest { ports, ..plain.clone() }).contains("at most 256 ports"));
+    assert!(attach(1, &AttachRequest { hostname: "a".repeat(300), ..plain.clone() }).contains("255 bytes"));
+    assert!((0..100).any(|_| attach(48, &plain).contains(limit)));
+    check();
+    world.end_tasks(&session);
+    assert_eq!(attach(1, &plain), "");
+    world.end_tasks(&session);
+}
+
+fn events(world: &World, check: &dyn Fn()) {
+    world.lab.must("service create -d --name noisy --replicas 0 mesh/whoami:1");
+    for number in 0..1100 {
+        let mut service = world.lab.api(1, "/services/noisy");
+        service["Spec"]["Labels"]["number"] = number.to_string().into();
+        let path = format!("/services/noisy/update?version={}", service["Version"]["Index"]);
+        call(&world.lab.socket(1), "POST", &path, Some(&service["Spec"]), TIMEOUT);
+    }
+    check();
+    let created = world.lab.must("events --since 1h --until 0s --filter type=service --filter event=create");
+    assert!(created.contains("name=shop_db"), "{created}");
+}
+
+fn audit_records(world: &World, check: &dyn Fn()) {
+    for _ in 0..5000 {
+        let outcome = call(&world.lab.socket(1), "GET", "/containers/none/archive?path=/", None, TIMEOUT);
+        assert!(matches!(outcome, Outcome::Response { status: 404, .. }), "{outcome:?}");
+    }
+    check();
+    let trail =
+        world.as_user("bob", "events --since 1h --until 0s --filter type=audit --filter event=create");
+    assert!(trail.contains("name=shop_db") && trail.contains("audit lost trail"), "{trail}");
+}
+
+#[test]
+#[ignore = "takes five minutes; run `make test-traffic`"]
+fn owners_at_manager_limits_do_not_disturb_shop() {
+    mesh_tests::raise_descriptor_limit().unwrap();
+    let lab = Lab::with_env("managers", &["--nodes", "4"], &[("MESHD_TLS_ADDR", "0.0.0.0")]);
+    lab.must(&format!("node update --availability drain n{NODE}"));
+    let shop = Shop::deployed(lab, "");
+    let lab = &shop.lab;
+    import_program(lab, "perl", "/usr/bin/perl", HOG);
+    let users = tempfile::tempdir().unwrap();
+    let setup = "meshctl user add ann --role admin; for name in bob eve; do meshctl user add $name --role viewer; done
+        meshctl network create -d overlay --attachable --subnet 10.77.0.0/28 small
+        meshctl network create -d overlay --attachable --subnet 10.78.0.0/16 large
+        meshctl service create -q --name probe --replicas 0 --network small --constraint node.hostname==n2 mesh/whoami:1
+        meshctl doctor";
+    lab.shell(&users, setup).ok();
+    let world = World { lab, rogue: Rogue::take_over(lab), users };
+    lab.must(&format!("node update --availability active n{NODE}"));
+    let loads = shop.under_load(|| {
+        for (number, (flood, finding)) in FLOODS.into_iter().enumerate() {
+            println!("flood {number}: {finding}");
+            flood(&world, &|| {
+                let mut finding = finding.replace("ROGUE", &format!("node {}", world.rogue.id));
+                if finding.contains("TASK") {
+                    finding = finding.replace("TASK", &lab.running("hog")[0].id);
+                }
+                lab.wait(&finding, || world.findings().contains(&finding).then_some(()));
+                world.assert_others_work();
+            });
+        }
+    });
+    shop.assert_stored(&loads);
+    let findings = world.findings();
+    assert!(["user ann", "user bob", "shop_"].iter().all(|name| !findings.contains(name)), "{findings}");
+}
