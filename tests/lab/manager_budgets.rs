@@ -86,7 +86,9 @@ impl World<'_> {
     }
 
     fn as_user(&self, user: &str, line: &str) -> String {
-        let line = format!("unset MESH_HOST; meshctl -H tcp://192.0.2.11:2376 --cert-path {user} {line}");
+        let line = format!(
+            "unset MESH_HOST; timeout 120 meshctl -H tcp://192.0.2.11:2376 --cert-path {user} {line}"
+        );
         self.lab.client(|| self.lab.shell(&self.users, &line)).ok()
     }
 

@@ -154,8 +154,9 @@ impl Manager {
             .max_encoding_message_size(MESSAGE_MAX);
         let join =
             JoinServer::new(JoinService { raft: raft.clone() }).max_decoding_message_size(JOIN_MESSAGE_MAX);
-        let attachments = AttachmentsServer::new(AttachmentsService { raft: raft.clone() })
-            .max_decoding_message_size(JOIN_MESSAGE_MAX);
+        let attachments =
+            AttachmentsServer::new(AttachmentsService { raft: raft.clone(), admission: Arc::default() })
+                .max_decoding_message_size(JOIN_MESSAGE_MAX);
         let node_clients = NodeClients::default();
         let entering = JoiningManagers::default();
         let managers = ManagersServer::new(ManagersService::new(raft.clone(), tls.clone(), entering.clone()));

@@ -2,6 +2,7 @@
 //! that is created for it.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::command::{AttachContainer, Refusal, RefusalKind, attach_container, remove_service};
@@ -14,6 +15,7 @@ use mesh_rpc::entropy::SystemEntropy;
 use mesh_rpc::envelope::open;
 use mesh_rpc::proto::attachments_server::Attachments;
 use mesh_rpc::proto::{AttachRequest, AttachResponse};
+use tokio::sync::Mutex;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
@@ -29,6 +31,9 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The service that creates sandbox tasks for standalone containers.
 pub struct AttachmentsService {
     pub raft: Raft,
+    /// The lock under which a container is checked against its node's limits and stored. Transactions that create
+    /// different services do not conflict, so concurrent calls could otherwise exceed the limits together.
+    pub admission: Arc<Mutex<()>>,
 }
 
 /// A guard that cleans up after a failed `Attach` call. When dropped, it removes the service that was created to run
@@ -61,13 +66,20 @@ impl Attachments for AttachmentsService {
         let hostname = Some(hostname).filter(|hostname| !hostname.is_empty());
         let wanted = AttachContainer { name, hostname, networks, ports };
         let commits = self.raft.commits();
-        let attach = |store: &Store| {
-            let made = attach_container(store, node, wanted.clone(), now(), &mut SystemEntropy);
-            made.map(|(service, transaction)| (service, Some(transaction)))
-                .map_err(|refusal| refused(node, &refusal))
-        };
-        let service = transact(&self.raft, attach).await.map_err(transact_status)?;
-        let mut cleanup = ServiceCleanup { raft: self.raft.clone(), service: Some(service) };
+        let (raft, admission) = (self.raft.clone(), Arc::clone(&self.admission).lock_owned().await);
+        // Commit in a separate task, so that a cancelled call neither releases the lock early nor skips the cleanup.
+        let created = tokio::spawn(async move {
+            let attach = |store: &Store| {
+                let made = attach_container(store, node, wanted.clone(), now(), &mut SystemEntropy);
+                made.map(|(service, transaction)| (service, Some(transaction)))
+                    .map_err(|refusal| refused(node, &refusal))
+            };
+            let service = transact(&raft, attach).await.map_err(transact_status)?;
+            drop(admission);
+            Ok::<_, Status>((service, ServiceCleanup { raft, service: Some(service) }))
+        });
+        let (service, mut cleanup) =
+            created.await.map_err(|error| Status::unavailable(error.to_string()))??;
         let started = timeout(START_TIMEOUT, wait_for_task(commits, service, || self.raft.store())).await;
         let late = |_| Status::unavailable("timed out waiting for the container's network sandbox to start");
         let task_id = started.map_err(late)??;
