@@ -39,7 +39,7 @@ const LABELS: [(&str, &str); 25] = [
     ("le", "The upper bound of a histogram bucket."),
     ("location", "`local` for tasks on this node, and `remote` for tasks on other nodes."),
     ("node_id", "The ID of this node."),
-    ("owner", "A task, or the address of an outside client."),
+    ("owner", "A client, task, service, user, node or volume, as `meshctl doctor` names it."),
     ("path", "A [packet path](drop-reasons.md#path-counters)."),
     (
         "port",
@@ -47,6 +47,10 @@ const LABELS: [(&str, &str); 25] = [
     ),
     ("protocol", "`tcp` or `udp`."),
     ("reason", "A [drop reason](drop-reasons.md#drop-reasons)."),
+    (
+        "resource",
+        "A [shared resource](../concepts/shared-resources.md), such as `connection-table` or `dns`.",
+    ),
     (
         "result",
         "`opened`, `refused`, `unanswered` or `denied`. See [Service map](../guides/service-map.md#what-is-counted).",
@@ -63,7 +67,6 @@ const LABELS: [(&str, &str); 25] = [
         "target",
         "A service, the DNS names or the address of an external destination, `(container)` or `(other)`.",
     ),
-    ("task", "The ID of a task."),
     ("version", "The version of meshd."),
     ("volume", "The name of a volume."),
 ];
