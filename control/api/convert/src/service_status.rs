@@ -134,6 +134,7 @@ mod tests {
     #[test]
     fn update_rebalance_and_job_statuses_serialize_to_api_format() {
         let update = UpdateStatus {
+            kept_policy: false,
             analysis: None,
             state: UpdateState::RollbackStarted,
             started_at: Timestamp::ZERO,

@@ -171,7 +171,8 @@ impl Node for NodeService {
             Err(unknown) => (self.docker.backend.runtime()?, container.parse().map_err(|_| unknown)?, false),
         };
         let records = runtime.logs(&task, open("the log query", query.as_ref())?).await.map_err(failed)?;
-        Ok(mark_terminal(until_closed(self, records.map_ok(wire::encode_log).err_into()), is_terminal))
+        let messages = records.map_ok(|record| stream::iter(wire::encode_log(record)).map(Ok::<_, Status>));
+        Ok(mark_terminal(until_closed(self, messages.err_into::<Status>().try_flatten()), is_terminal))
     }
 
     async fn stats(&self, request: Request<ContainerRequest>) -> Reply<Self::StatsStream> {

@@ -15,8 +15,15 @@ pub fn output_stream(stderr: bool) -> OutputStream {
     if stderr { OutputStream::Stderr } else { OutputStream::Stdout }
 }
 
-pub fn encode_log(LogRecord { time, stream, text }: LogRecord) -> proto::LogRecord {
-    proto::LogRecord { time: time.0, stderr: stream == OutputStream::Stderr, text: text.into() }
+/// Maximum size of the text in one message of a log, in bytes.
+pub const LOG_TEXT_MAX: usize = 128 << 10;
+
+/// Converts a record to messages. Only a long line from a terminal on the Docker runtime needs more than one.
+pub fn encode_log(LogRecord { time, stream, text }: LogRecord) -> Vec<proto::LogRecord> {
+    let stderr = stream == OutputStream::Stderr;
+    text.chunks(LOG_TEXT_MAX)
+        .map(|text| proto::LogRecord { time: time.0, stderr, text: text.into() })
+        .collect()
 }
 
 pub fn decode_log(proto::LogRecord { time, stderr, text }: proto::LogRecord) -> LogRecord {

@@ -48,9 +48,6 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before reopening the log stream of a followed task.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Maximum size of a log record from a node, in bytes. Both runtimes split lines at 16 KiB.
-const RECORD_BYTES_MAX: usize = 256 << 10;
-
 /// Maximum number of logs that are read from one node. The rest of the leader's calls to the node stay available.
 const LOGS_PER_NODE: usize = REQUESTS_MAX as usize * 7 / 8;
 
@@ -343,8 +340,10 @@ impl Collector {
             wire::decode_log(record)
         };
         let query = Some(seal(&remaining_query(self.query, source, follow)));
-        let mut node =
-            self.clients.client(source.node, RESPONSE_TIMEOUT).max_decoding_message_size(RECORD_BYTES_MAX);
+        let mut node = self
+            .clients
+            .client(source.node, RESPONSE_TIMEOUT)
+            .max_decoding_message_size(2 * wire::LOG_TEXT_MAX);
         let response =
             timeout(NODE_TIMEOUT, node.logs(LogsRequest { container: source.task.to_string(), query })).await;
         match response.map_err(|_| source.failure(NodeError::TimedOut { limit: NODE_TIMEOUT }))? {
