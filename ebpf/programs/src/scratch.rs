@@ -10,13 +10,14 @@ use core::cell::UnsafeCell;
 
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::PerCpuArray;
+use mesh_abi::Be32;
 use mesh_abi::allowance::ExcessEntry;
+use mesh_abi::cache::FlowCacheKey;
 use mesh_abi::conntrack::Flow;
 use mesh_abi::drop::DropReason;
 use mesh_abi::edge::{EdgeKey, ObservedFlow};
 use mesh_abi::policy::RuleKey;
 
-use crate::conntrack::flow_cache::Arrival;
 use crate::packet::Header;
 use crate::shared::Shared;
 
@@ -45,6 +46,20 @@ pub struct Scratch {
 
 // SAFETY: each CPU has its own value, and only one program uses that value at a time.
 unsafe impl Sync for Scratch {}
+
+/// A packet's cache key before NAT, and the values that the cache's invalidation counters had before the slow path
+/// looked anything up.
+///
+/// A writer changes a map first and increments a counter afterwards. A verdict that was computed from the old contents
+/// of the map is therefore cached with the old counter value, and no later packet uses that verdict.
+#[derive(Clone, Copy)]
+pub struct Arrival {
+    pub key: FlowCacheKey,
+    /// Sender of the packet. See [`mesh_abi::cache::CachedFlow::from`].
+    pub from: Be32,
+    pub generation: u32,
+    pub epoch: u32,
+}
 
 /// Returns this CPU's scratch memory. The lookup cannot fail, but the verifier requires the check.
 #[inline(always)]

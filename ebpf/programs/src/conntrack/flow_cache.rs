@@ -23,7 +23,7 @@ use crate::packet::next_hop::cache_period;
 use crate::packet::skb::{Cover, Skb, half_at, word_at};
 use crate::packet::verdict::{Verdict, count_number};
 use crate::packet::{ACK, ETH_IPV4, FIN, FRAGMENTED, Packet, PacketKind, RST, SYN, nat};
-use crate::scratch::{self, Scratch};
+use crate::scratch::{self, Arrival, Scratch};
 use crate::shared::{Shared, store};
 use crate::{edges, tunnel};
 
@@ -227,20 +227,6 @@ fn observed(flow: &Shared<CachedFlow>) -> &Shared<ObservedFlow> {
 pub fn count(skb: impl Buffer, flow: &Shared<CachedFlow>) {
     count_number(skb, flow.get().paths & 0xff);
     count_number(skb, flow.get().paths >> 8 & 0xff);
-}
-
-/// A packet's cache key before NAT, and the values that the cache's invalidation counters had before the slow path
-/// looked anything up.
-///
-/// A writer changes a map first and increments a counter afterwards. A verdict that was computed from the old contents
-/// of the map is therefore cached with the old counter value, and no later packet uses that verdict.
-#[derive(Clone, Copy)]
-pub struct Arrival {
-    key: FlowCacheKey,
-    /// Sender of the packet. See [`CachedFlow::from`].
-    from: Be32,
-    generation: u32,
-    epoch: u32,
 }
 
 impl Arrival {

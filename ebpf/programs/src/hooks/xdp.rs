@@ -23,7 +23,7 @@ use mesh_abi::net::NodeConfig;
 use mesh_abi::probe::{PROBE_PORT, XDP_TEST_REQUEST};
 use mesh_abi::{Be16, Be32};
 
-use crate::conntrack::flow_cache::{self, Arrival, INNER, Plain, tunnel_origin, uplink_origin};
+use crate::conntrack::flow_cache::{self, INNER, Plain, tunnel_origin, uplink_origin};
 use crate::conntrack::tables::has_request;
 use crate::hooks::ingress;
 use crate::lb::uplinks::own_address;
@@ -34,6 +34,7 @@ use crate::packet::skb::{half_at, word_at};
 use crate::packet::verdict::{Verdict, count_bytes, count_drop, count_number};
 use crate::packet::{ETH_IPV4, is_mid_stream, nat, next_hop};
 use crate::ports;
+use crate::scratch::Arrival;
 use crate::shared::Shared;
 use crate::tunnel::{self, overlay};
 
