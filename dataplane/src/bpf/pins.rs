@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use aya::EbpfLoader;
 use aya::maps::{Map, MapData, MapError, MapInfo, MapType};
-use mesh_abi::allowance::{Allowance, AllowanceKey};
+use mesh_abi::allowance::{Allowance, AllowanceKey, ExcessEntry};
 use mesh_abi::balancing::{Affinity, AffinityKey};
 use mesh_abi::budget::{Budget, Owner};
 use mesh_abi::conntrack::{Flow, FlowKey, FragmentKey, FragmentPorts, RequestRate};
@@ -133,6 +133,7 @@ fn layouts() -> Vec<MapLayout> {
         layout::<FlowKey, Flow>(map::FLOWS, MapType::Hash, None),
         layout::<Owner, Budget>(map::FLOW_BUDGETS, MapType::Hash, None),
         layout::<AllowanceKey, Allowance>(map::ALLOWANCES, MapType::LruHash, None),
+        layout::<u32, ExcessEntry>(map::EXCESS_ENTRIES, MapType::Array, None),
         layout::<u32, RequestRate>(map::REQUEST_RATE, MapType::Array, Some(1)),
         layout::<FragmentKey, FragmentPorts>(map::FRAGMENTS, MapType::LruHash, None),
         layout::<u32, u64>(map::EGRESS_PORTS, MapType::Array, Some(map::PORT_BITMAP_LEN)),

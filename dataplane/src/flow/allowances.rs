@@ -14,12 +14,12 @@ const RESOURCES: [Resource; TABLES_LEN as usize] = [
     Resource {
         name: "task-handshakes",
         finding: "has so many handshakes and short UDP flows that it evicts some while they are in use: inspect them \
-                  with `meshctl flow ls`, or raise meshd's --max-connections",
+                  with `meshctl flow ls`, and let it reuse its sockets",
     },
     Resource {
         name: "client-handshakes",
         finding: "has so many handshakes and UDP flows to published ports that it evicts some while they are in use: \
-                  block the address, or raise meshd's --max-connections",
+                  block the address, or spread its traffic over more nodes",
     },
     Resource {
         name: "fragments",

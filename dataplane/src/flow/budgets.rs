@@ -19,7 +19,7 @@ use crate::desired::{DesiredState, Location};
 const CONNECTION_TABLE: Resource = Resource {
     name: "connection-table",
     finding: "is at its limit in the connection table and cannot open new connections: inspect them with `meshctl \
-              flow ls`, or raise meshd's --max-connections",
+              flow ls`, or raise meshd's --max-connections and reboot the node",
 };
 
 /// Time for which the programs enforce a budget, in nanoseconds.
