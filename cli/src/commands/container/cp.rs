@@ -26,8 +26,8 @@ use crate::output::Output;
 #[derive(Debug, Args)]
 #[command(
     after_help = "Only regular files, directories and links are copied. Files copied out of a container are owned \
-         by you and lose their setuid bits. A local TARGET that is a symbolic link to a directory needs a trailing \
-         slash.\n\nExamples:\n  meshctl cp web.1:/etc/nginx .\n  meshctl cp \
+         by you and lose their setuid bits. A local TARGET must not be a device or a symbolic link. To follow a \
+         link to a directory, add a trailing slash.\n\nExamples:\n  meshctl cp web.1:/etc/nginx .\n  meshctl cp \
          index.html web.1:/usr/share/nginx/html/\n  meshctl cp site/. web.1:/srv\n  meshctl cp \
          web.1:/var/log - | tar -t"
 )]
@@ -205,17 +205,21 @@ fn extract(archive: impl Read, directory: &Path, name: Option<&OsStr>) -> io::Re
     Unpack { root: &root, directory: Path::new("/"), name, ownership: Ownership::Caller }.run(archive)
 }
 
-/// Returns the kind of file at a local path. Fails for a symbolic link to a directory unless the path ends in a slash,
-/// because an earlier copy from a task may have created the link.
+/// Returns the kind of file at a local path. Fails for a symbolic link unless the path ends in a slash, because an
+/// earlier copy from a task may have created the link. Also fails for a special file, which the copy would replace.
 fn local_target_kind(path: &str) -> Result<TargetKind, CliError> {
-    match fs::metadata(path) {
-        Ok(found) if found.is_dir() && Path::new(path).is_symlink() => Err(CliError::Failed(format!(
-            "cannot copy to {path}: it is a symbolic link; check where it leads, and use {path}/ to follow it"
-        ))),
-        Ok(found) if found.is_dir() => Ok(TargetKind::Directory),
-        Ok(_) => Ok(TargetKind::File),
-        Err(_) => Ok(TargetKind::Nothing),
-    }
+    let reason = match fs::symlink_metadata(path) {
+        Err(_) => return Ok(TargetKind::Nothing),
+        Ok(found) if found.is_dir() => return Ok(TargetKind::Directory),
+        Ok(found) if found.is_file() => return Ok(TargetKind::File),
+        Ok(_) if Path::new(path).is_dir() => {
+            format!("it is a symbolic link; check where it leads, and use {path}/ to follow it")
+        }
+        Ok(_) => "it is a symbolic link or a special file; name a regular file, or - for a tar archive on standard \
+                  output"
+            .to_owned(),
+    };
+    Err(CliError::Failed(format!("cannot copy to {path}: {reason}")))
 }
 
 /// Resolves a local source. Returns its absolute path, its file name and whether it is a directory.
@@ -265,6 +269,13 @@ mod tests {
             ("/", "/", None),
         ] {
             assert_eq!(remote_source(path), (requested.to_owned(), name));
+        }
+    }
+
+    #[test]
+    fn cp_replaces_no_device_or_link() {
+        for path in ["/dev/null", "/proc/self/exe"] {
+            assert!(local_target_kind(path).is_err(), "{path}");
         }
     }
 
