@@ -80,16 +80,19 @@ fn networks(spec: &ServiceSpec) -> BTreeSet<&str> {
     spec.task_template.networks.iter().flatten().map(|it| it.target.as_str()).collect()
 }
 
-/// Returns the ports of `before` that `after` publishes neither under the same number nor for the same task port.
+/// Returns the ports of `before` that `after` no longer publishes under the same number and to the same clients.
 fn removed_ports<'a>(
     before: &'a ServiceSpec,
     after: &'a ServiceSpec,
 ) -> impl Iterator<Item = &'a PortConfig> {
     let ports = |spec: &'a ServiceSpec| spec.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports);
     ports(before).filter(move |old| {
-        let mut same_protocol = ports(after).filter(|new| new.protocol == old.protocol);
-        !same_protocol
-            .any(|new| new.target_port == old.target_port || new.published_port == old.published_port)
+        !ports(after).any(|new| {
+            (&new.protocol, new.published_port) == (&old.protocol, old.published_port)
+                && (old.published_port != 0 || new.target_port == old.target_port)
+                && (new.publish_mode != "host" || old.publish_mode == "host")
+                && (!after.is_loopback_only(new) || before.is_loopback_only(old))
+        })
     })
 }
 
@@ -184,9 +187,16 @@ mod tests {
             [("app".to_owned(), spec(network)), ("db".to_owned(), spec("back"))].into()
         };
         let before = specs("back", 8080, 80);
+        let (mut private, mut in_host_mode) = (before.clone(), before.clone());
+        for (private, in_host_mode) in private.values_mut().zip(in_host_mode.values_mut()) {
+            private.labels.insert("mesh.loopback-ports".to_owned(), "8080/tcp".to_owned());
+            in_host_mode.endpoint_spec.as_mut().unwrap().ports[0].publish_mode = "host".to_owned();
+        }
         for (after, expected) in [
             (specs("back", 8080, 81), [false, false]),
-            (specs("back", 8081, 80), [false, false]),
+            (specs("back", 8081, 80), [false, true]),
+            (private, [false, true]),
+            (in_host_mode, [false, true]),
             (specs("front", 8080, 80), [true, false]),
             (specs("back", 8081, 81), [false, true]),
         ] {

@@ -58,7 +58,8 @@ pub async fn find_blocked(
         match impact {
             Impact::Blocked(traffic) => blocked.push(format!("this change blocks {traffic}")),
             Impact::Unknown(traffic) => output.note(&format!(
-                "warning: this change may block {traffic}; to find out, deploy with the label mesh.policy=audit"
+                "warning: this change may block {traffic}; the label mesh.policy=audit shows it, but suspends all \
+                 rules of the service until you set the label to enforce"
             )),
         }
     }

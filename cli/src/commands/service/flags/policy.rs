@@ -92,7 +92,9 @@ fn edit(spec: &mut ServiceSpec, label: Label, added: &[String], removed: &[Strin
         };
         rules.retain(|(_, rule)| !is_gone(rule));
         if rules.len() == before {
-            return Err(CliError::Failed(format!("{key} has no rule {text}; see `meshctl policy ls`")));
+            return Err(CliError::Failed(format!(
+                "{key} has no rule {text}; write it as `meshctl policy ls` shows it, with any leading /"
+            )));
         }
     }
     for text in added {
