@@ -239,6 +239,8 @@ pub const DNS_SERVER: Ipv4Addr = Ipv4Addr::new(169, 254, 53, 53);
 
 /// Source address of a task's connections to its own node, including the node's published ports.
 pub const TASK_CLIENT: Ipv4Addr = Ipv4Addr::from_bits(mesh_abi::addressing::TASK_CLIENT.get());
+/// Address of the metadata service of most clouds, which [`LocalNode::block_metadata`] blocks.
+pub const CLOUD_METADATA: Ipv4Addr = Ipv4Addr::from_bits(mesh_abi::addressing::CLOUD_METADATA.get());
 
 /// Transport protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

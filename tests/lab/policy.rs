@@ -134,6 +134,7 @@ fn explain_reports_first_failed_check() {
     start(&lab, "web", 2, "");
     lab.must("service create -q --name idle --network net --replicas 0 mesh/whoami:1");
     lab.must("service create -q --name alone --allow-egress 192.0.2.200:80 mesh/whoami:1");
+    lab.must("swarm update --block-metadata");
     lab.wait_converged();
     let vip = inside(&lab, &lab.running("app")[0], || addresses("web")[0]);
     for (source, target, expected) in [
@@ -145,6 +146,7 @@ fn explain_reports_first_failed_check() {
         ("alone", &format!("{vip}:80"), "FAILED network alone shares no network with web"),
         ("alone", "192.0.2.200:80", "ok policy mesh.egress of alone has the rule 192.0.2.200:80"),
         ("alone", "192.0.2.200:81", "FAILED policy mesh.egress of alone does not allow 192.0.2.200:81"),
+        ("app", "169.254.169.254:80", "FAILED policy the cluster blocks the metadata address"),
         ("alone", "wbe:80", "FAILED dns no service in the networks of alone has the name wbe"),
         (&address(&lab.running("app")[0]).to_string(), "web:80", "ok listener"),
         ("app", "idle:80", "FAILED backends idle has no running, healthy task"),

@@ -17,7 +17,7 @@ use mesh_core::id::NodeId;
 use mesh_core::label::ENCRYPTED;
 use mesh_core::object::{Task, TaskState};
 use mesh_core::store::Store;
-use mesh_dataplane::desired::TASK_CLIENT;
+use mesh_dataplane::desired::{CLOUD_METADATA, TASK_CLIENT};
 use mesh_dataplane::policy::{Connection, Counterpart, Verdict};
 use mesh_manager::node_clients::{NodeClient, RESPONSE_TIMEOUT};
 use mesh_policy::Label;
@@ -161,6 +161,12 @@ impl Explainer<'_> {
             return self.reach(&route, Some(task), caller).await;
         }
         let endpoint = target::egress_endpoint(self.store, task)?;
+        let is_blocked = self.store.cluster().is_some_and(|it| it.spec.labels.parsed().block_metadata);
+        if is_blocked && addresses.contains(&CLOUD_METADATA) {
+            let detail = format!("the cluster blocks the metadata address {CLOUD_METADATA} for all tasks");
+            let fix = "meshctl swarm update --block-metadata=false".to_owned();
+            return Err(Obstacle { check: "policy", detail, fix }.into());
+        }
         let mut verdicts = BTreeSet::new();
         for address in &addresses {
             let counterpart = Counterpart::Destination(*address);
@@ -172,14 +178,14 @@ impl Explainer<'_> {
             "network",
             format!("{host} is outside the networks of {name}; mesh does not check the route to it"),
         );
-        self.report_policy(task, &verdicts, &format!("{}:{}", self.host, self.port))?;
+        let egress = self.report_policy(task, &verdicts, &format!("{}:{}", self.host, self.port));
         // If the target is a published port on a node, continue as for a task on the backend's node that connects to
         // `requested`. The caller's node applies `mesh.allow` even if the receiving node would not recognise a task.
-        let Some((route, requested)) = target::through_node(self.store, task, addresses[0], self.port)?
-        else {
-            return Ok(());
-        };
-        self.reach(&route, None, |_| Counterpart::Client { source: TASK_CLIENT, requested }).await
+        if let Some((route, requested)) = target::through_node(self.store, task, addresses[0], self.port)? {
+            self.reach(&route, None, |_| Counterpart::Client { source: TASK_CLIENT, requested }).await?;
+        }
+        // Report a denial of egress last, because its fix widens the policy and cannot lift the other obstacles.
+        Ok(egress?)
     }
 
     /// Resolves the target's host name on behalf of `task`. The DNS check fails if the name has no IPv4 address.
