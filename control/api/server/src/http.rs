@@ -127,11 +127,9 @@ async fn accept<L: Listener>(listener: &L, shares: &Shares) -> (L::Stream, Permi
     loop {
         let mut stream = next_connection(listener).await;
         let owner = L::owner(&stream);
-        if owner.is_operator() {
-            return (stream, shares.take(&owner).await);
-        }
         match shares.try_take(&owner) {
             Some(permit) => return (stream, permit),
+            None if owner.is_operator() => return (stream, shares.take(&owner).await),
             // Ignore the result, because the connection is closed in any case.
             None => drop(timeout(REFUSAL_TIMEOUT, stream.write_all(REFUSAL)).await),
         }

@@ -10,6 +10,9 @@ use tokio::net::unix::UCred;
 /// The header that carries a request's owner, also to the leader. Any value that the client has sent is replaced.
 const HEADER: &str = "mesh-owner";
 
+/// The name of the owner of each connection whose process has exited.
+const EXITED: &str = "a client whose process has exited";
+
 /// The name of a client as `meshctl doctor` prints it, such as `user ann` or `task ID`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Owner(Arc<str>);
@@ -41,14 +44,14 @@ impl Owner {
     }
 
     /// Returns the task or container of a Unix socket's client, or its user if the client runs on the host. All clients
-    /// whose process has already exited have the default owner.
+    /// whose process has already exited have the same owner.
     pub fn of_process(peer: UCred) -> Self {
         static OWN_CGROUPS: LazyLock<String> =
             LazyLock::new(|| std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default());
         // The process ID is 0 if the client is outside this process's PID namespace.
         let Some(pid) = peer.pid().filter(|pid| *pid != 0) else { return Self::of_uid(peer.uid()) };
         let Ok(cgroups) = std::fs::read_to_string(format!("/proc/{pid}/cgroup")) else {
-            return Self::default();
+            return Self::new(EXITED);
         };
         Self::of_container(&cgroups, &OWN_CGROUPS).unwrap_or_else(|| Self::of_uid(peer.uid()))
     }
@@ -57,6 +60,11 @@ impl Owner {
     pub fn is_operator(&self) -> bool {
         static OPERATOR: LazyLock<Owner> = LazyLock::new(|| Owner::of_uid(nix::unistd::geteuid().as_raw()));
         *self == *OPERATOR
+    }
+
+    /// Returns whether the owner stands for processes that have exited. A task can pass itself off as this owner.
+    pub fn has_exited(&self) -> bool {
+        *self.0 == *EXITED
     }
 
     fn of_uid(uid: u32) -> Self {

@@ -11,7 +11,7 @@ use super::owner::Owner;
 const API: Resource = Resource {
     name: "api",
     finding: "used up its share of the API's connections, streams or request buffers, so some of its requests \
-              failed; make it close the connections that it does not need",
+              failed or waited; make it close the connections that it does not need",
 };
 
 /// A pool of permits. An owner can hold three quarters of the permits that the others leave free. The
@@ -71,7 +71,8 @@ impl Shares {
         let mut held = self.held();
         let own = held.get(owner).copied().unwrap_or(0);
         let of_others = if owner.is_operator() { 0 } else { held.values().sum::<usize>() - own };
-        if own >= self.0.owner_max || 4 * own >= 3 * self.0.capacity.saturating_sub(of_others) {
+        let most = if owner.has_exited() { 1 } else { self.0.owner_max };
+        if own >= most || 4 * own >= 3 * self.0.capacity.saturating_sub(of_others) {
             return None;
         }
         held.insert(owner.clone(), own + 1);
@@ -116,5 +117,6 @@ mod tests {
         assert!(mesh_process::limits::recent().iter().all(|limit| limit.owner != "innocent"));
         drop(held);
         assert!(shares.held().is_empty());
+        assert_eq!(take_all("a client whose process has exited").len(), 1);
     }
 }
