@@ -7,7 +7,6 @@ mod disk;
 
 use std::collections::HashMap;
 use std::fs;
-use std::mem::replace;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -75,23 +74,23 @@ impl PressureMonitor {
     }
 
     async fn keep_evicting(&self, directory: &Path) {
-        let (mut measured, mut sizes) = (None::<(Instant, Disk)>, HashMap::new());
+        // `first` is the first measurement since the disk became nearly full.
+        let (mut measured, mut first) = (None::<(Instant, Disk)>, None::<(Disk, HashMap<_, _>)>);
         loop {
             sleep(CHECK_INTERVAL).await;
             let Some(disk) = nearly_full(directory).await else {
-                measured = None;
+                (measured, first) = (None, None);
                 continue;
             };
             if measured.is_some_and(|(at, then)| at.elapsed() < MEASURE_INTERVAL && !disk.has_shrunk(then)) {
                 continue;
             }
             let mut layers = self.layers(directory).await;
-            let earlier =
-                replace(&mut sizes, layers.iter().map(|(task, layer)| (task.launch.id, *layer)).collect());
+            let sizes = || layers.iter().map(|(task, layer)| (task.launch.id, *layer)).collect();
+            let (then, sizes) = first.get_or_insert_with(|| (disk, sizes()));
             layers.retain(|(task, layer)| {
-                let before = earlier.get(&task.launch.id).copied().unwrap_or_default();
-                matches!(task.state, RunState::Running { .. })
-                    && disk.is_filled_by(*layer, measured.map(|(_, then)| (then, before)))
+                let before = sizes.get(&task.launch.id).copied().unwrap_or_default();
+                matches!(task.state, RunState::Running { .. }) && disk.is_filled_by(*layer, *then, before)
             });
             measured = Some((Instant::now(), disk));
             // Read the free space again, because it may have been freed during the measurement.
@@ -99,7 +98,7 @@ impl PressureMonitor {
             if let Some((task, layer)) = disk.over_share(layers) {
                 let path = self.runtime.writable_layer(&task.launch.id).await;
                 self.evict(&task.launch, layer).await;
-                measured = None;
+                (measured, first) = (None, None);
                 let _elapsed = timeout(DELETION_TIMEOUT, deleted(path.unwrap_or_default())).await;
             }
         }

@@ -12,8 +12,8 @@ const FREE_MIN: u64 = 100;
 const GUARANTEED: u64 = 100;
 /// Share of a disk, in thousandths, above which a layer counts as the cause of a full disk even if it does not grow.
 const DOMINANT: u64 = 500;
-/// Share of a disk, in thousandths, below which a tree is too small to be named as a cause.
-const REPORTED_MIN: u64 = 10;
+/// Share of a disk, in thousandths, below which a tree or its growth is too small to be a cause.
+const NOTICEABLE: u64 = 10;
 
 /// The bytes or the inodes of a file system. `size` is 0 if the file system does not count them.
 #[derive(Debug, Clone, Copy)]
@@ -30,11 +30,6 @@ impl Capacity {
 
     fn is_short(self) -> bool {
         self.size > 0 && self.share(self.free) < FREE_MIN
-    }
-
-    /// Returns the free amount that has been lost since `earlier`, if that is more than a tenth.
-    fn loss_since(self, earlier: Self) -> Option<u64> {
-        earlier.free.checked_sub(self.free).filter(|loss| *loss > earlier.free / 10)
     }
 }
 
@@ -62,20 +57,18 @@ impl Disk {
 
     /// Returns whether the free bytes or inodes have shrunk by more than a tenth since `earlier`.
     pub fn has_shrunk(self, earlier: Self) -> bool {
-        self.0.iter().zip(earlier.0).any(|(now, then)| now.loss_since(then).is_some())
+        self.0.iter().zip(earlier.0).any(|(now, then)| now.free < then.free - then.free / 10)
     }
 
-    /// Returns whether `layer` is the cause of the shortage. It is if it holds most of the disk, or if it has taken most
-    /// of the space that was lost since the `earlier` measurement of the disk and the layer.
-    pub fn is_filled_by(self, layer: Footprint, earlier: Option<(Self, Footprint)>) -> bool {
+    /// Returns whether `layer` is the cause of the shortage. It is if it holds most of the disk, or if it has grown
+    /// noticeably from its size `before`, and has taken most of the space that the disk has lost since `then`.
+    pub fn is_filled_by(self, layer: Footprint, then: Self, before: Footprint) -> bool {
         let amounts = |tree: Footprint| [tree.bytes, tree.inodes];
         (0..2).filter(|index| self.0[*index].is_short()).any(|index| {
             let (capacity, held) = (self.0[index], amounts(layer)[index]);
-            capacity.share(held) > DOMINANT
-                || earlier.is_some_and(|(then, before)| {
-                    let growth = held.saturating_sub(amounts(before)[index]);
-                    capacity.loss_since(then.0[index]).is_some_and(|loss| growth > loss / 2)
-                })
+            let growth = held.saturating_sub(amounts(before)[index]);
+            let loss = then.0[index].free.saturating_sub(capacity.free);
+            capacity.share(held) > DOMINANT || (capacity.share(growth) >= NOTICEABLE && growth > loss / 2)
         })
     }
 
@@ -88,7 +81,7 @@ impl Disk {
 
     /// Returns the owner of the largest tree, unless that tree is negligible.
     pub fn largest<T>(self, trees: Vec<(T, Footprint)>) -> Option<T> {
-        Some(self.largest_if(trees, |capacity, held| capacity.share(held) >= REPORTED_MIN)?.0)
+        Some(self.largest_if(trees, |capacity, held| capacity.share(held) >= NOTICEABLE)?.0)
     }
 
     /// Returns the tree with the largest share of a capacity that is short, among the amounts that pass `test`.
@@ -129,9 +122,12 @@ mod tests {
     fn large_layer_is_not_blamed_when_another_writer_fills_the_disk() {
         let disk = |free| Disk([Capacity { size: 1000, free }, Capacity { size: 0, free: 0 }]);
         let layer = |bytes| Footprint { bytes, inodes: 1 };
-        let is_blamed = |before, now| disk(10).is_filled_by(layer(now), Some((disk(90), layer(before))));
+        let is_blamed = |before, now| disk(10).is_filled_by(layer(now), disk(90), layer(before));
         assert_eq!([is_blamed(200, 205), is_blamed(200, 275), is_blamed(600, 600)], [false, true, true]);
-        assert!(!disk(10).is_filled_by(layer(200), None), "one measurement shows no growth");
+        assert!(
+            !disk(0).is_filled_by(layer(202), disk(2), layer(200)),
+            "taking the last bytes is not the cause"
+        );
     }
 
     #[test]
