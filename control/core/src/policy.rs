@@ -1,6 +1,6 @@
 //! Derives a service's network policy from its labels and the cluster's default. [`mesh_policy`] defines the rules.
 
-mod loopback;
+pub(crate) mod loopback;
 
 use std::collections::BTreeSet;
 
@@ -32,10 +32,16 @@ fn policy_id(service: ServiceId) -> u64 {
 /// The cluster's `default` policy applies if the service has no `mesh.allow` label. Services on the host network and
 /// standalone containers are exempt from the default.
 pub fn of_service(service: &Service, default: Mode, labels: &[Label]) -> Option<Policy> {
+    let is_exempt = service.spec.task.container.options.host_network;
+    of_endpoints(service, if is_exempt { Mode::Allow } else { default }, labels)
+}
+
+/// Builds the policy for the endpoints of `service`. Unlike [`of_service`], it applies `default` to a service on the
+/// host network, whose tasks from an earlier spec can still have endpoints.
+pub(crate) fn of_endpoints(service: &Service, default: Mode, labels: &[Label]) -> Option<Policy> {
     let spec = &service.spec;
     let audit = spec.labels.parsed().audit;
-    let has_default =
-        default != Mode::Allow && !spec.is_attachment() && !spec.task.container.options.host_network;
+    let has_default = default != Mode::Allow && !spec.is_attachment();
     let list = |label: &Label| match spec.labels.parsed().rules(*label) {
         Some(rules) => Some(RuleList { label: *label, rules: rules.clone(), audit }),
         None if *label == Label::Allow && has_default => {
@@ -53,7 +59,8 @@ pub(crate) fn validate(spec: &ServiceSpec) -> Result<(), Refusal> {
     if spec.task.container.options.host_network && !spec.labels.parsed().loopback_ports.is_empty() {
         return invalid(
             LOOPBACK_PORTS,
-            "a task on the host network chooses the addresses that it listens on".to_owned(),
+            "a task on the host network chooses the addresses that it listens on; remove the label, and make \
+             the program listen on 127.0.0.1".to_owned(),
         );
     }
     for label in Label::ALL {
@@ -123,21 +130,37 @@ pub(crate) fn remove_unset(spec: &mut ServiceSpec) {
     loopback::remove_unset(spec);
 }
 
-/// Completes the spec `wanted` of an update, so that the policy of `current` changes only where `wanted` requests it.
-/// Fails if a loopback-only port cannot stay private.
-pub(crate) fn keep_omitted(current: &ServiceSpec, wanted: &mut ServiceSpec) -> Result<(), Refusal> {
+/// Completes the spec `wanted` of an update, so that the policy of `service` changes only where `wanted` requests it.
+///
+/// Fails if a loopback-only port cannot stay private. Also fails if `wanted` repeats `mesh.allow` under another stack
+/// label, where its names would mean other services.
+pub(crate) fn keep_in_update(service: &Service, wanted: &mut ServiceSpec) -> Result<(), Refusal> {
+    if let Some(rules) = reinterpreted_rules(&service.spec, wanted) {
+        let reason = format!(
+            "its names are relative to the stack, which this update changes; write full names, such as {rules:?}"
+        );
+        return Err(Refusal::invalid(format!("label {}", label::ALLOW), reason));
+    }
+    keep_omitted(&loopback::with_dropped_ports(service), wanted)
+}
+
+/// Returns the `mesh.allow` rules of `current` with full names, if the same text has another meaning in `wanted`.
+fn reinterpreted_rules(current: &ServiceSpec, wanted: &ServiceSpec) -> Option<String> {
+    let rules = current.labels.parsed().allow.as_ref()?;
+    let is_reinterpreted = wanted.labels.get(label::ALLOW) == current.labels.get(label::ALLOW)
+        && wanted.labels.parsed().allow.as_ref() != Some(rules);
+    is_reinterpreted.then(|| rules.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))
+}
+
+/// Gives `wanted` the restrictions of `current` that it omits. Fails if a loopback-only port cannot stay private.
+fn keep_omitted(current: &ServiceSpec, wanted: &mut ServiceSpec) -> Result<(), Refusal> {
     let kept = omitted(current, &wanted.labels);
     wanted.labels.extend(kept);
     loopback::keep(current, wanted)?;
     remove_unset(wanted);
     // Names are relative to the stack. Without full names, `*` would match every service once the stack label is gone.
-    if let Some(rules) = &current.labels.parsed().allow
-        && wanted.labels.get(label::ALLOW) == current.labels.get(label::ALLOW)
-        && wanted.labels.parsed().allow.as_ref() != Some(rules)
-    {
-        let rules: Vec<_> = rules.iter().map(ToString::to_string).collect();
-        wanted.labels.insert(label::ALLOW.to_owned(), rules.join(", "));
-    }
+    let rules = reinterpreted_rules(current, wanted);
+    wanted.labels.extend(rules.map(|rules| (label::ALLOW.to_owned(), rules)));
     Ok(())
 }
 
@@ -232,7 +255,10 @@ pub fn rollback_warnings(service: &Service) -> Vec<String> {
             .then(|| format!("warning: the rollback keeps {key}={kept:?}; the previous version had {old:?}"))
     };
     let loopback = service.previous_spec.as_deref().and_then(|previous| {
-        loopback::describe_kept(&keep_in_rollback(&service.spec, previous).ok()?, &previous.labels)
+        loopback::describe_kept(
+            &keep_in_rollback(&loopback::with_dropped_ports(service), previous).ok()?,
+            &previous.labels,
+        )
     });
     let loopback = loopback.map(|kept| format!("warning: {kept}"));
     POLICY_LABELS.into_iter().filter_map(warning).chain(loopback).collect()

@@ -3,6 +3,7 @@
 use super::node::{JoinNode, new_node};
 use super::{find, network, validate};
 use crate::id::{ClusterId, Entropy};
+use crate::label::{BLOCK_METADATA, DEFAULT_POLICY};
 use crate::object::{Cluster, Meta, NodeState, VNI_MIN};
 use crate::refusal::Refusal;
 use crate::secret::SecretString;
@@ -92,7 +93,12 @@ pub fn update_cluster(store: &Store, request: UpdateCluster, now: Timestamp) -> 
     if !cluster.meta.is_current(request.version) {
         return Err(Refusal::OutOfSequence);
     }
-    if let Some(spec) = request.spec {
+    if let Some(mut spec) = request.spec {
+        // As with a service's policy, omitting a restriction does not remove it.
+        for key in [DEFAULT_POLICY, BLOCK_METADATA] {
+            let kept = cluster.spec.labels.get(key).filter(|_| !spec.labels.contains_key(key));
+            spec.labels.extend(kept.map(|value| (key.to_owned(), value.clone())));
+        }
         validate::cluster(&spec)?;
         validate::declared(&spec.labels, Some(&cluster.spec.labels), cluster.version)?;
         check_immutable_settings(&cluster.spec, &spec)?;

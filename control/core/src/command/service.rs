@@ -83,7 +83,8 @@ pub fn update_service(
     if !old.meta.is_current(version) {
         return Err(Refusal::OutOfSequence);
     }
-    policy::keep_omitted(&old.spec, &mut spec)?;
+    let opens_ports = policy::loopback::is_unset(&spec.labels);
+    policy::keep_in_update(old, &mut spec)?;
     validate::service(&mut spec, Some(&old.spec), store.cluster_version())?;
     check_labels(store, &spec)?;
     if spec.name != old.spec.name {
@@ -93,6 +94,7 @@ pub fn update_service(
         return Err(Refusal::invalid("mode", "service mode change is not allowed"));
     }
     let mut service = spec_change::updated(store, old, spec, now)?;
+    service.release.dropped_private_ports.retain(|_| !opens_ports);
     store.pin_running_replicas(&mut service);
     let mut writes = volume_scope::declare(store, &service)?;
     writes.extend(store.with_new_attempts(&service).into_iter().map(|task| Write::update(task.into())));

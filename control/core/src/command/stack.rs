@@ -36,7 +36,7 @@ pub fn record_deployment(store: &Store, transaction: &mut Transaction, deploymen
         amended_at: None,
         awaits_since,
         retries,
-        ..*release
+        ..std::mem::take(release)
     };
 }
 

@@ -7,11 +7,11 @@ use mesh_policy::{Label, Policy};
 use super::node_view::is_assigned;
 use crate::id::{NodeId, ServiceId};
 use crate::object::Task;
-use crate::policy::{default_mode, of_service};
+use crate::policy::{default_mode, of_endpoints};
 use crate::store::{Change, Store};
 
 fn policy(store: &Store, service: ServiceId) -> Option<Policy> {
-    of_service(store.service(service)?, default_mode(store), &Label::ALL)
+    of_endpoints(store.service(service)?, default_mode(store), &Label::ALL)
 }
 
 fn services_on(store: &Store, node: NodeId) -> BTreeSet<ServiceId> {

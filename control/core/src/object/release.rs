@@ -2,6 +2,7 @@
 
 use minicbor::{Decode, Encode};
 
+use crate::port::PublishedPort;
 use crate::spec::ServiceSpec;
 use crate::version::ClusterVersion;
 
@@ -34,4 +35,8 @@ pub struct Release {
     /// The last change, other than of the tasks, that was not part of a stack deployment.
     #[n(6)]
     pub amended_at: Option<u64>,
+    /// The loopback-only ports that earlier specs published and the current spec does not. They are private again when
+    /// a later spec publishes them.
+    #[cbor(n(7), skip_if = "mesh_encoding::is_default")]
+    pub dropped_private_ports: Vec<PublishedPort>,
 }

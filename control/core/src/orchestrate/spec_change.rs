@@ -45,7 +45,8 @@ pub(crate) fn updated(
 fn record_release(store: &Store, old: &Service, new: &mut Service) {
     if new.spec_version == old.spec_version {
         new.release.awaits_since.take_if(|_| dependencies::has_begun(store, old));
-        if new.spec != old.spec {
+        // A rollback keeps the policy, so it loses no change of the policy.
+        if policy::keep_in_rollback(&new.spec, &old.spec).ok().as_ref() != Some(&new.spec) {
             new.release.amended_at = Some(store.index() + 1);
         }
         return;
@@ -80,7 +81,7 @@ pub(crate) fn rolled_back(
     now: Timestamp,
 ) -> Result<Service, Refusal> {
     let previous = old.previous_spec.as_deref().ok_or(Refusal::NoPreviousSpec { service: old.id })?;
-    let spec = policy::keep_in_rollback(&old.spec, previous)?;
+    let spec = policy::keep_in_rollback(&policy::loopback::with_dropped_ports(old), previous)?;
     let kept_policy = spec.labels != previous.labels;
     let mut service = Service { previous_spec: None, ..with_spec(store, old, spec, now)? };
     if store.tracks_releases() && service.spec_version != old.spec_version {
@@ -137,6 +138,9 @@ fn with_spec(store: &Store, old: &Service, spec: ServiceSpec, now: Timestamp) ->
     check_references(store, &spec.task)?;
     let endpoint = allocate::service_endpoint(store, old.id, &spec, &old.endpoint)?;
     let mut service = Service { spec, endpoint, ..old.clone() };
+    if store.tracks_releases() {
+        service.release.dropped_private_ports = policy::loopback::dropped_private_ports(old, &service.spec);
+    }
     if changes_tasks(store, old, &service) {
         service.spec_version += 1;
         if let Some(job) = &mut service.job {

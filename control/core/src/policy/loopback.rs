@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use crate::label::{LOOPBACK_PORTS, Labels, Parsed, ServiceValues, UNSET};
+use crate::object::Service;
 use crate::port::{Protocol, PublishedPort};
 use crate::refusal::Refusal;
 use crate::spec::ServiceSpec;
@@ -29,7 +30,7 @@ pub(super) fn is_private(spec: &ServiceSpec, port: PublishedPort) -> bool {
 }
 
 /// Returns whether `labels` request to open the ports that they do not list.
-pub(super) fn is_unset(labels: &Labels) -> bool {
+pub(crate) fn is_unset(labels: &Labels) -> bool {
     entries(labels).any(|entry| entry == UNSET)
 }
 
@@ -37,17 +38,46 @@ pub(super) fn is_unset(labels: &Labels) -> bool {
 pub(super) fn remove_unset(spec: &mut ServiceSpec) {
     if is_unset(&spec.labels) {
         let list = entries(&spec.labels).filter(|entry| *entry != UNSET).collect::<Vec<_>>().join(",");
-        spec.labels.edit(|labels| {
-            labels.remove(LOOPBACK_PORTS);
-            labels.extend((!list.is_empty()).then(|| (LOOPBACK_PORTS.to_owned(), list)));
-        });
+        set_list(spec, list);
     }
+}
+
+/// Sets the label to `list`, or removes the label if `list` is empty.
+fn set_list(spec: &mut ServiceSpec, list: String) {
+    spec.labels.edit(|labels| {
+        labels.remove(LOOPBACK_PORTS);
+        labels.extend((!list.is_empty()).then(|| (LOOPBACK_PORTS.to_owned(), list)));
+    });
+}
+
+/// Returns the spec of `service` as if it still published the loopback-only ports that it has dropped.
+pub(crate) fn with_dropped_ports(service: &Service) -> ServiceSpec {
+    let (mut spec, dropped) = (service.spec.clone(), &service.release.dropped_private_ports);
+    if !dropped.is_empty() {
+        let list = entries(&spec.labels).map(str::to_owned).chain(dropped.iter().copied().filter_map(entry));
+        let list = list.collect::<Vec<_>>().join(",");
+        set_list(&mut spec, list);
+        spec.endpoint.ports.extend(dropped);
+    }
+    spec
+}
+
+/// Returns the loopback-only ports of `old`, including those it has dropped, whose task ports `new` does not publish.
+pub(crate) fn dropped_private_ports(old: &Service, new: &ServiceSpec) -> Vec<PublishedPort> {
+    let private = old.spec.endpoint.ports.iter().filter(|port| is_private(&old.spec, **port));
+    let is_dropped =
+        |port: &&PublishedPort| !new.endpoint.ports.iter().any(|it| has_same_target(*it, **port));
+    private.chain(&old.release.dropped_private_ports).filter(is_dropped).copied().collect()
+}
+
+fn has_same_target(one: PublishedPort, other: PublishedPort) -> bool {
+    (one.target, one.protocol) == (other.target, other.protocol)
 }
 
 /// Returns whether `current` publishes the number of `port`, or the task's port behind it, only on 127.0.0.1.
 fn was_private(current: &ServiceSpec, port: PublishedPort) -> bool {
-    let has_same_target = |old: &PublishedPort| (old.target, old.protocol) == (port.target, port.protocol);
-    let mut of_target = current.endpoint.ports.iter().copied().filter(has_same_target).peekable();
+    let mut of_target =
+        current.endpoint.ports.iter().copied().filter(|old| has_same_target(*old, port)).peekable();
     is_private(current, port) || (of_target.peek().is_some() && of_target.all(|old| is_private(current, old)))
 }
 
@@ -68,7 +98,13 @@ pub(super) fn keep(current: &ServiceSpec, wanted: &mut ServiceSpec) -> Result<()
     if wanted.task.container.options.host_network {
         return Err(refuse("using the host network".to_owned()));
     }
-    let mut list: Vec<_> = entries(&wanted.labels).map(str::to_owned).collect();
+    // A port that the update stops publishing loses its entry, which the user may never have written.
+    let names_port_of = |spec: &ServiceSpec, entry: &str| {
+        let labels = Parsed::<ServiceValues>::from([(LOOPBACK_PORTS.to_owned(), entry.to_owned())]);
+        spec.endpoint.ports.iter().any(|port| lists(labels.parsed(), *port))
+    };
+    let is_needed = |entry: &&str| names_port_of(wanted, entry) || !names_port_of(current, entry);
+    let mut list: Vec<_> = entries(&wanted.labels).filter(is_needed).map(str::to_owned).collect();
     for port in wanted
         .endpoint
         .ports
@@ -82,7 +118,7 @@ pub(super) fn keep(current: &ServiceSpec, wanted: &mut ServiceSpec) -> Result<()
     if list.iter().map(String::as_str).collect::<BTreeSet<_>>() == entries(&current.labels).collect() {
         list = entries(&current.labels).map(str::to_owned).collect();
     }
-    wanted.labels.extend((!list.is_empty()).then(|| (LOOPBACK_PORTS.to_owned(), list.join(","))));
+    set_list(wanted, list.join(","));
     Ok(())
 }
 

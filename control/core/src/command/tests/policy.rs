@@ -81,6 +81,26 @@ fn omitted_policy_label_is_kept_until_unset() {
     assert_eq!(fixture.store.service(id).unwrap().spec.labels.get(label::CLIENTS), None);
 }
 
+#[test]
+fn omitted_default_policy_is_kept() {
+    let mut fixture = Fixture::new();
+    fixture.apply(&set_default(&fixture, "deny").unwrap());
+    let (version, spec) = (fixture.store.cluster().unwrap().meta.version, Some(ClusterSpec::default()));
+    let request = UpdateCluster { version, spec, ..UpdateCluster::default() };
+    fixture.apply(&update_cluster(&fixture.store, request, AT).unwrap());
+    assert_eq!(crate::policy::default_mode(&fixture.store), label::Mode::Deny);
+}
+
+#[test]
+fn relative_rules_cannot_be_repeated_outside_their_stack() {
+    let (mut fixture, outside) = (Fixture::new(), labelled(label::ALLOW, "*"));
+    let mut spec = outside.clone();
+    spec.labels.insert(label::STACK.to_owned(), "shop".to_owned());
+    let id = fixture.service(spec).unwrap();
+    let refusal = fixture.update(id, |spec| spec.labels = outside.labels).unwrap_err();
+    assert!(refusal.to_string().contains("such as \"/shop_*\""), "{refusal}");
+}
+
 /// Returns a spec that publishes port 80 as `published` and port 53/udp, with `private` as its loopback-only ports.
 fn with_loopback(name: &str, published: u16, private: &str) -> ServiceSpec {
     let mut spec = publishing(name, &[tcp(published), port(53, PublishMode::Host, Protocol::Udp)]);
@@ -94,6 +114,7 @@ fn loopback_port_opens_only_on_request() {
     for (published, requested, expected) in [
         (8080, "", Some("8080/tcp")),
         (9090, "", Some("9090/tcp")),
+        (9090, "8080/tcp", Some("9090/tcp")),
         (8080, "53/udp", Some("53/udp,8080/tcp")),
         (8080, "(unset),53/udp", Some("53/udp")),
         (9090, "(unset)", None),

@@ -37,6 +37,16 @@ fn automatic_rollback_keeps_policy_and_warns() {
     assert!(update(&cluster, service).message.contains("the network policy was kept"));
 }
 
+#[test]
+fn default_policy_covers_old_tasks_of_service_that_moves_to_host_network() {
+    let (cluster, id) = with_automatic_rollback();
+    let mut service = Service::clone(object(&cluster, id));
+    service.spec.task.container.options.host_network = true;
+    let (deny, labels) = (crate::policy::Mode::Deny, &mesh_policy::Label::ALL);
+    assert!(crate::policy::of_service(&service, deny, labels).is_none());
+    assert!(crate::policy::of_endpoints(&service, deny, labels).is_some());
+}
+
 /// The published ports that a request can have, each as its number and the task's port. The number 0 is dynamic.
 const PORTS: [&[(u16, u16)]; 7] = [
     &[(8080, 80)],
@@ -133,7 +143,9 @@ proptest! {
                 prop_assert_eq!(&rules, requested.parsed());
                 let [still_private, public] = exposure(current);
                 prop_assert!(private.is_disjoint(&public), "{private:?} became public: {:?}", current.endpoint);
-                private = still_private;
+                // A task's port stays private even if it is not published for a while.
+                private.retain(|port| [80, 81].contains(port));
+                private.extend(still_private);
             }
         }
     }
