@@ -131,8 +131,10 @@ fn exchange(
     let (_, from) = server.recv_from(&mut [0])?;
     meanwhile();
     server.send_to(b"2", from)?;
-    assert_eq!(client.recv_from(&mut [0])?.1, to.into());
-    Ok(())
+    match client.recv_from(&mut [0])?.1 {
+        source if source == to.into() => Ok(()),
+        source => Err(io::Error::other(format!("the flow was evicted, so the reply came from {source}"))),
+    }
 }
 
 /// The shop, and three tasks on n1: `greedy` floods `sink`, and `neighbour` uses it.
@@ -252,7 +254,7 @@ impl<'a> Site<'a> {
         lab.must("service rm hoarder");
     }
 
-    /// Establishes at most 1,800 UDP flows per second until `greedy` is refused, and then removes that task.
+    /// Establishes at most 1,800 UDP flows per second until `greedy` is refused or loses a flow, and then removes that task.
     fn fill_connection_table(&self) {
         let lab = self.lab;
         let [clients, servers] = [&self.greedy, &self.sink]
