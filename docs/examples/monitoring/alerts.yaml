@@ -35,7 +35,7 @@ groups:
         expr: mesh_limit_reached > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.owner }} has reached its limit of {{ $labels.resource }}; run meshctl doctor"
+          summary: "{{ $labels.owner }} uses too much of the shared resource {{ $labels.resource }}; run meshctl doctor"
       - alert: MeshEdgesOmitted
         expr: mesh_edges_omitted > 0
         for: 15m
