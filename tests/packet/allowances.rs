@@ -80,6 +80,19 @@ fn task_flood_evicts_no_flow_of_other_tasks() {
 }
 
 #[test]
+fn steady_client_over_allowance_loses_no_recent_flow() {
+    let mut world = published();
+    for second in 0..30_u32 {
+        // Reused ports refresh entries in the oldest slots, so that new entries need other slots.
+        let [new, reused] = [second, second.saturating_sub(9)].map(|second| second * 100);
+        let ports = (reused..reused + 25).chain(new..new + 100);
+        world.flood(ports.map(|port| (UPLINK, udp(&greedy(port), PUBLISHED))));
+        world.age(1);
+    }
+    assert_eq!(limited(&mut world, Table::Requests), []);
+}
+
+#[test]
 fn completed_handshakes_use_no_allowance() {
     let mut world = published();
     world.uplink(&udp(&greedy(0), PUBLISHED)).redirected();

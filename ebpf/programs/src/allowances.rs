@@ -20,10 +20,15 @@ use crate::shared::{Lookup, Shared, atomic_add, atomic_fetch_add, store};
 /// Maximum debt of a bucket, in periods. An owner holds at most five buckets of entries, so refunds for the entries of
 /// a flood cannot pay off this debt.
 const MAX_DEBT: u64 = 6;
-/// Number of other slots to try before an entry is evicted that may soon get a reply.
-const RECENT_ATTEMPTS: u32 = 4;
+/// Number of other slots to try before an entry of an idle, established flow is evicted.
+const IDLE_ATTEMPTS: u32 = 4;
+/// Number of other slots to try before an entry is evicted that may soon get a reply. If a quarter of the slots hold
+/// such entries, one search in four billion evicts one.
+const RECENT_ATTEMPTS: u32 = 16;
+/// Time after its last packet in which a flow that is not established may still get a reply, in nanoseconds.
+const REPLY_TIME: u64 = 2 * SECOND;
 /// Number of other slots to try before an entry of an active, established flow is evicted.
-const ACTIVE_ATTEMPTS: u32 = 31;
+const ACTIVE_ATTEMPTS: u32 = 43;
 /// Duration for which a new entry is charged. [`charge`] reduces it to the table's period.
 const WHOLE_PERIOD: u64 = u64::MAX;
 
@@ -238,6 +243,10 @@ fn evict(slot: &Shared<ExcessEntry>, attempt: u32, now: u64) -> u32 {
         }
         return PINGS.remove(key_of::<PingKey>(slot)).map_or(REPLACED, |()| outcome(attempts));
     }
+    // Skip a new entry without a lookup, because a flood finds nothing else.
+    if attempt < if_within(slot.get().added_at, REPLY_TIME) {
+        return KEPT;
+    }
     let (map, key) =
         (if table == Table::Requests as u32 { &REQUEST_FLOWS } else { &FLOWS_OPENING }, key_of(slot));
     // The flow may have ended, and another owner's flow may have the same key by now.
@@ -245,9 +254,9 @@ fn evict(slot: &Shared<ExcessEntry>, attempt: u32, now: u64) -> u32 {
     let Some(flow) = map.lookup(key).filter(is_same) else { return REPLACED };
     let attempts = match flow.get().state {
         state if state == State::Closing as u8 => 0,
-        state if state != State::Established as u8 => if_within(flow.get().seen, 2 * SECOND),
+        state if state != State::Established as u8 => if_within(flow.get().seen, REPLY_TIME),
         _ if now.saturating_sub(flow.get().seen) < 30 * SECOND => ACTIVE_ATTEMPTS,
-        _ => RECENT_ATTEMPTS,
+        _ => IDLE_ATTEMPTS,
     };
     if attempt < attempts {
         return KEPT;
