@@ -77,7 +77,9 @@ fn fill_volume(lab: &Lab) {
     fill(&root.join("data"), CHUNK, 3).unwrap();
     wait_for_finding(lab, "volume hoard is the largest", true);
     assert_eq!(lab.running("keeper")[0].id, task.id);
-    fs::read_dir(root.join("data")).unwrap().for_each(|file| fs::remove_file(file.unwrap().path()).unwrap());
+    for file in fs::read_dir(root.join("data")).unwrap() {
+        fs::remove_file(file.unwrap().path()).unwrap();
+    }
     wait_for_finding(lab, "is the largest", false);
 }
 

@@ -249,8 +249,8 @@ impl<'a> Site<'a> {
         let taken = inside(lab, &hoarder, || (1024..u16::MAX).take_while(establish).count());
         assert!((15_000..40_000).contains(&taken), "{taken} ports");
         lab.wait("doctor to name the task", || self.is_named("task hoarder", "source port").then_some(()));
-        let served = inside(lab, &caller, || (2001..2021).filter(establish).count());
-        assert!(served >= 18, "{served} of 20 flows of another task");
+        let opened = inside(lab, &caller, || (2001..2021).filter(establish).count());
+        assert!(opened >= 18, "{opened} of 20 flows of another task");
         lab.must("service rm hoarder");
     }
 

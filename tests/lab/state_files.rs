@@ -71,7 +71,7 @@ const RECREATE: Outcome = Advice(&["systemctl stop", "mv", "systemctl start", "m
 const FILES: &[(Subject, &str, Outcome)] = &[
     (Worker, "data/cluster/view.increment", Repaired),
     (Worker, "data/meshd.lock data/native/images/use.lock data/native/images/write.lock", Harmless),
-    (Worker, "data/cluster/fetched-images/* data/native/logs/*/log", Harmless),
+    (Worker, "data/cluster/fetched-images/* data/native/logs/*/log data/native/logs/*/service", Harmless),
     (Worker, "data/cluster/node.json.copy data/cluster/identity/ca.crt.copy", Harmless),
     (Worker, "run/dns.log run/dns.sock.lock run/reserved-ports", Harmless),
     (Worker, "run/encryption.log run/encryption.sock.lock", Harmless),

@@ -43,10 +43,11 @@ fn find(bug_kind: Bug, managers: u64) -> Option<(u64, Violation)> {
     let hint = known_seed(bug_kind, managers);
     let mut failures =
         hint.into_iter().chain(0..SEEDS).filter_map(|seed| Some((seed, run_plan(plan(seed)).err()?)));
-    // The injected bug `AckBeforeSync` acknowledges writes before they are synced to disk. The test needs a seed for
-    // which this bug loses data. Skip seeds for which the only symptom is a cluster that does not converge.
+    // The tests of these two bugs need a seed for which the bug loses data. Skip seeds for which the only symptom is a
+    // stalled cluster.
     let is_stuck = |violation: &Violation| {
-        bug_kind == Bug::AckBeforeSync && matches!(violation, Violation::NotConverged { .. })
+        matches!(bug_kind, Bug::AckBeforeSync | Bug::SkippedChangeCheck)
+            && matches!(violation, Violation::NotConverged { .. } | Violation::NoLeader { .. })
     };
     let found = failures.find(|(_, failure)| !is_stuck(&failure.violation));
     let (seed, failure) = found.unwrap_or_else(|| panic!("{bug_kind:?} was not found in {SEEDS} seeds"));
