@@ -243,10 +243,6 @@ fn evict(slot: &Shared<ExcessEntry>, attempt: u32, now: u64) -> u32 {
         }
         return PINGS.remove(key_of::<PingKey>(slot)).map_or(REPLACED, |()| outcome(attempts));
     }
-    // Skip a new entry without a lookup, because a flood finds nothing else.
-    if attempt < if_within(slot.get().added_at, REPLY_TIME) {
-        return KEPT;
-    }
     let (map, key) =
         (if table == Table::Requests as u32 { &REQUEST_FLOWS } else { &FLOWS_OPENING }, key_of(slot));
     // The flow may have ended, and another owner's flow may have the same key by now.
