@@ -21,10 +21,10 @@ const SEEDS: u64 = 200;
 /// only to save time. If a test becomes slow, enter the seed that the test prints.
 fn known_seed(bug: Bug, managers: u64) -> Option<u64> {
     match (bug, managers) {
-        (Bug::AckBeforeSync, 3) => Some(168),
+        (Bug::AckBeforeSync, 3) => Some(31),
         (Bug::DoubleVip | Bug::LostStatus, 3) => Some(1),
         (Bug::EarlyStatusAck, 3) => Some(2),
-        (Bug::SkippedChangeCheck, 3) => Some(4),
+        (Bug::SkippedChangeCheck, 3) => Some(2),
         (Bug::StaleRead, 3) => Some(15),
         (Bug::WallClockTimers, 1) => Some(5),
         _ => None,

@@ -13,7 +13,7 @@ use crate::fair_log::{Entry, FairLog};
 use crate::time::Timestamp;
 use crate::version::ClusterVersion;
 
-/// Maximum number of records in the audit trail. A record counts once for every started [`RECORD_BYTES`].
+/// Maximum number of records in the audit trail. A record counts once for every started KiB.
 pub const AUDIT_RECORDS_MAX: usize = 5000;
 const RECORD_BYTES: usize = 1024;
 
