@@ -23,8 +23,7 @@ fn known_seed(bug: Bug, managers: u64) -> Option<u64> {
     match (bug, managers) {
         (Bug::AckBeforeSync, 3) => Some(31),
         (Bug::DoubleVip | Bug::LostStatus, 3) => Some(1),
-        (Bug::EarlyStatusAck, 3) => Some(2),
-        (Bug::SkippedChangeCheck, 3) => Some(2),
+        (Bug::EarlyStatusAck | Bug::SkippedChangeCheck, 3) => Some(2),
         (Bug::StaleRead, 3) => Some(15),
         (Bug::WallClockTimers, 1) => Some(5),
         _ => None,
