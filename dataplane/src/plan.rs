@@ -15,6 +15,7 @@ mod change;
 mod desired_maps;
 mod devices;
 mod display;
+pub mod guarded_ports;
 mod kept_addresses;
 mod maglev;
 mod maps;

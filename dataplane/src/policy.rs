@@ -16,13 +16,14 @@ use mesh_abi::policy::{
     RuleKey, SAME_SERVICE, Scope, UNKNOWN_ENDPOINT, UNRESTRICTED, peer_key,
 };
 use mesh_policy::{Label, Peer, Policy, RANGES_PER_PEER_MAX, Rule, RuleList};
+use mesh_process::limits::Resource;
 use serde::{Deserialize, Serialize};
 
 use crate::bpf::maps::Hash;
 use crate::bpf::pins::{BpfMapError, Pins};
 use crate::bpf::sys;
 use crate::desired::{DesiredState, EndpointId, Location, PublishedPort};
-use crate::plan::fnv1a;
+use crate::plan::{fnv1a, guarded_ports};
 
 // During an update, a map entry holds both the old and the new rules for a peer. Each set can include one implicit
 // rule.
@@ -146,6 +147,23 @@ pub(crate) fn wanted<'a>(
         Location::Remote(_) => None,
     });
     of_ports.chain(of_tasks).map(|policy| (policy.id, policy)).collect()
+}
+
+/// Reports to `meshctl doctor` which parts of `state` do not fit in the maps of guarded ports.
+pub(crate) fn report_limits(state: &DesiredState) {
+    const PORTS: Resource = Resource {
+        name: "guarded-ports",
+        finding: "has `mesh.allow` and more published ports than this node can list, so the node's tasks can also be \
+                  refused at these and nearby ports of all other nodes: publish fewer ports",
+    };
+    const ADDRESSES: Resource = Resource {
+        name: "node-addresses",
+        finding: "has more node addresses than this node can list, so its tasks count as outside clients at some of \
+                  them: remove unused nodes and addresses, or restrict the published ports with `mesh.clients`",
+    };
+    PORTS.set_owners(guarded_ports::broadened(&state.guarded).map(|name| format!("service {name}")));
+    let is_full = state.peer_addresses.len() > guarded_ports::ADDRESSES_MAX;
+    ADDRESSES.set_owners(is_full.then(|| "the cluster".to_owned()));
 }
 
 /// The entries of a policy as they are in the kernel.

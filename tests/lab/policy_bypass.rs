@@ -1,16 +1,19 @@
 //! Tests the ways in which a network policy could fail open, or be turned against outside clients.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 
 use mesh_lab::layout::{CLIENT_ADDRESS, Machine};
+use socket2::SockRef;
 
+use crate::dns_client::addresses;
 use crate::harness::{Lab, node_name};
 use crate::ingress::on;
-use crate::policy::{inside, is_served, lab_with_network, start};
+use crate::isolation::drops;
+use crate::policy::{inside, is_served, lab_with_network, start, start_changing_resolver};
 use crate::traffic::whoami;
 
 /// The options of a service that no task may call, with a port in ingress mode and one in host mode.
-const GUARDED: &str = "--allow-from none -p 8080:80 -p mode=host,published=8081,target=80";
+const GUARDED: &str = "--allow-from none -p 7070:80 -p mode=host,published=7071,target=80";
 
 fn run_on(lab: &Lab, node: &str, script: &str) {
     lab.lab(&["exec", node, "--", "sh", "-ec", script]).ok();
@@ -43,22 +46,63 @@ fn worker_cannot_lock_out_client_by_claiming_its_address() {
 
 #[test]
 fn task_is_refused_at_second_address_of_another_node() {
-    let lab = lab_with_network("second");
+    refuse_task_at_second_address(&lab_with_network("second"));
+}
+
+/// Checks the ports of two services, of which one needs more guarded ports than a node can list.
+pub fn refuse_task_at_second_address(lab: &Lab) {
+    run_on(lab, "n1", "for n in $(seq 50); do ip addr add 172.31.0.$n/32 dev eth0; done");
     // The task's packets come from n2's second address, so n1 takes them for an outside client's.
-    run_on(&lab, "n1", "ip addr add 192.0.2.111/24 dev eth0");
+    run_on(lab, "n1", "ip addr add 192.0.2.111/24 dev eth0");
     run_on(
-        &lab,
+        lab,
         "n2",
         "ip addr add 192.0.2.112/24 dev eth0; ip route add 192.0.2.111 dev eth0 src 192.0.2.112",
     );
-    start(&lab, "db", 1, GUARDED);
-    let app = start(&lab, "app", 2, "");
-    for port in [8080, 8081].map(|port| SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 111), port)) {
+    start(lab, "db", 1, GUARDED);
+    let ports: Vec<_> = (6000..6200).map(|port| format!("-p mode=host,published={port},target=80")).collect();
+    start(lab, "wide", 1, &format!("--allow-from none {}", ports.join(" ")));
+    let app = start(lab, "app", 2, "");
+    for port in [7070, 7071, 6199].map(|port| SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 111), port)) {
         lab.wait("the client to be served", || lab.client(|| whoami(port)).ok());
-        lab.wait("the task to be refused", || {
-            (!inside(&lab, &app, || is_served(whoami(port)))).then_some(())
-        });
+        lab.wait("the task to be refused", || (!inside(lab, &app, || is_served(whoami(port)))).then_some(()));
     }
+    let is_named = || lab.ctl_on(2, &["doctor", "--local"]).stderr.contains("service wide has `mesh.allow`");
+    lab.wait("doctor to name the service", || is_named().then_some(()));
+    lab.must("service rm wide");
+    lab.wait("the finding to end", || (!is_named()).then_some(()));
+}
+
+#[test]
+fn host_process_cannot_send_into_task_veth() {
+    let lab = lab_with_network("veth");
+    let db = start(&lab, "db", 1, "--allow-from none");
+    let server = inside(&lab, &db, || UdpSocket::bind("0.0.0.0:5000")).unwrap();
+    server.set_nonblocking(true).unwrap();
+    let before = drops(&lab, 1, "host-to-task");
+    lab.inside(Machine::Node(node_name(1)), || {
+        let names = nix::ifaddrs::getifaddrs().unwrap().map(|it| it.interface_name);
+        for name in names.filter(|name| name.starts_with("mv")) {
+            let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
+            socket.set_broadcast(true).unwrap();
+            SockRef::from(&socket).bind_device(Some(name.as_bytes())).unwrap();
+            socket.send_to(b"x", (Ipv4Addr::BROADCAST, 5000)).unwrap();
+        }
+    });
+    lab.wait("the datagram to be dropped", || {
+        server.recv(&mut [0]).expect_err("the task should not receive the datagram");
+        (drops(&lab, 1, "host-to-task") > before).then_some(())
+    });
+}
+
+#[test]
+fn allowed_name_resolves_through_search_domain_of_node() {
+    let lab = lab_with_network("search");
+    start_changing_resolver(&lab);
+    std::fs::write(lab.disk(1).join("resolv.conf"), "nameserver 127.0.0.1\nsearch corp.example\n").unwrap();
+    let app = start(&lab, "app", 1, "--allow-egress mail.corp.example");
+    lab.wait("the full name to resolve", || inside(&lab, &app, || addresses("mail.corp.example").pop()));
+    assert_eq!(inside(&lab, &app, || ["mail", "other"].map(|name| addresses(name).len())), [1, 0]);
 }
 
 #[test]
@@ -75,7 +119,7 @@ fn other_node_stays_refused_after_reboot_without_probes() {
     lab.wait_state(2, "active");
     let app = start(&lab, "app", 2, "");
     lab.wait("db to run again", || lab.running("db").into_iter().find(|task| task.id != db.id));
-    for port in [on(1, 8080), on(1, 8081)] {
+    for port in [on(1, 7070), on(1, 7071)] {
         lab.wait("the client to be served", || lab.client(|| whoami(port)).ok());
         assert!(!inside(&lab, &app, || is_served(whoami(port))), "a task reached {port}");
         let is_open = lab.inside(Machine::Node(node_name(2)), || is_served(whoami(port)));

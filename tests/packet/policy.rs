@@ -434,6 +434,7 @@ fn task_is_refused_at_every_address_of_another_node() {
     world.put(map::PEER_ADDRESSES, ip("9.9.9.9"), 0_u8);
     guard_port(&mut world, "0.0.0.0", 8080);
     guard_port(&mut world, "9.9.9.9", 81);
+    guard_port(&mut world, "255.255.255.255", 512);
     for (to, refused) in [
         ("192.0.2.12:8080", true),
         ("9.9.9.9:8080", true),
@@ -441,6 +442,9 @@ fn task_is_refused_at_every_address_of_another_node() {
         ("8.8.8.8:8080", false),
         ("9.9.9.9:81", true),
         ("192.0.2.12:81", false),
+        ("9.9.9.9:767", true),
+        ("9.9.9.9:768", false),
+        ("8.8.8.8:767", false),
     ] {
         assert_eq!(world.task(BOB_IF, &syn(BOB_PORT, to)).output.cb[..2] == [2, BOB_IF], refused, "{to}");
         assert_eq!(world.new_drops(), Vec::from_iter(refused.then_some(DropReason::PolicyAllow)));

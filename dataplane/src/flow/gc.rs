@@ -111,6 +111,9 @@ impl Collector {
                 if let Err(error) = allowances::report(&pins, state.as_deref(), previous) {
                     tracing::warn!(%error, "cannot read the allowances of tasks and clients");
                 }
+                if let Some(state) = &state {
+                    crate::policy::report_limits(state);
+                }
                 // The programs read a coarse clock, which can be slightly behind.
                 previous = now.saturating_sub(SECOND);
                 thread::park_timeout(GC_INTERVAL);

@@ -6,7 +6,6 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::Ipv4Net;
 use mesh_abi::balancing;
 use mesh_abi::balancing::LOOPBACK_ONLY;
-use mesh_abi::map::{GUARDED_PORTS_LEN, PEER_ADDRESSES_LEN};
 use mesh_abi::net::{
     BLOCK_METADATA, DRAINING, DnsClient, EGRESS, ENCRYPTED, Endpoint, HOST_TUNNELS, NodeAddress, NodeConfig,
     OFF_LINK, PUBLISHED_ONLY, Peer, REPLY_DIRECT, SERVICE_KNOWN, SHARED, TaskInterface, UNPROVEN,
@@ -15,9 +14,9 @@ use mesh_abi::policy::peer_key;
 use mesh_abi::{Be16, Be32};
 use mesh_policy::service_key;
 
-use super::kept_addresses;
 use super::maps::{FrontendKey, MapKey, MapValue};
 use super::service_numbers::ServiceNumbers;
+use super::{guarded_ports, kept_addresses};
 use crate::desired::{
     self, Balancing, DesiredState, EndpointId, IngressReply, LocalEndpoint, Location, Method, Network,
     Protocol, PublishedPort,
@@ -181,7 +180,7 @@ impl DesiredMaps {
         }
         let host = interfaces.index(interface_names::HOST);
         self.entries.extend((host != 0).then_some((MapKey::HostDevice, MapValue::HostDevice(host))));
-        self.guarded_ports(state);
+        self.entries.extend(guarded_ports::entries(state));
         for peer in &state.peers {
             if let IpAddr::V4(peer) = peer {
                 let on_link =
@@ -204,23 +203,6 @@ impl DesiredMaps {
                 self.entries.insert(MapKey::NodeAddress(*address), MapValue::NodeAddress(entry));
             }
         }
-    }
-
-    /// Adds the entries with which this node refuses its tasks at the published ports of other nodes. Leaves half of
-    /// each map free, because a plan adds entries before it removes the old ones.
-    fn guarded_ports(&mut self, state: &DesiredState) {
-        let reported = state.peer_addresses.iter().take(PEER_ADDRESSES_LEN as usize / 2);
-        self.entries.extend(reported.map(|it| (MapKey::PeerAddress(*it), MapValue::Present)));
-        let mut guarded = BTreeMap::new();
-        for port in &state.guarded {
-            // A worker could report 0.0.0.0 as its address.
-            let listed = port.addresses.iter().flatten().copied().filter(|it| !it.is_unspecified());
-            for address in listed.chain(port.addresses.is_none().then_some(Ipv4Addr::UNSPECIFIED)) {
-                let key = MapKey::GuardedPort(address, port.published.get(), port.protocol);
-                guarded.insert(key, MapValue::Policy(port.policy.id));
-            }
-        }
-        self.entries.extend(guarded.into_iter().take(GUARDED_PORTS_LEN as usize / 2));
     }
 
     fn endpoint(

@@ -33,6 +33,10 @@ const PLATFORM_FIELD_MAX: usize = 64;
 ///
 /// Returns a warning that names the truncated lists, or `None` if no list was truncated.
 pub(crate) fn truncate_description(description: &mut NodeDescription) -> Option<String> {
+    let mut truncated = Vec::new();
+    if description.addresses.len() > ADDRESSES_MAX {
+        truncated.push(format!("{ADDRESSES_MAX} addresses at which to enforce mesh.allow"));
+    }
     // Prefer public addresses, because most private addresses on a crowded host belong to local bridges.
     description.addresses.sort_by_key(|address| (address.is_private(), *address));
     description.addresses.truncate(ADDRESSES_MAX);
@@ -50,9 +54,8 @@ pub(crate) fn truncate_description(description: &mut NodeDescription) -> Option<
         (key, value)
     });
     *engine_labels = labels.collect();
-    let mut truncated = Vec::new();
     if routes.len() > ENTRIES_MAX {
-        truncated.push("routes");
+        truncated.push(format!("{ENTRIES_MAX} routes"));
         // Sort routes to private address ranges first, so that truncating the list keeps them. These routes matter
         // most, because they can overlap overlay subnets, which also come from private ranges.
         routes.sort_by_key(|route| (!is_private(route), route.prefix_len(), *route));
@@ -61,19 +64,16 @@ pub(crate) fn truncate_description(description: &mut NodeDescription) -> Option<
         routes.sort();
     }
     if listening.len() > ENTRIES_MAX {
-        truncated.push("listening ports");
+        truncated.push(format!("{ENTRIES_MAX} listening ports"));
         listening.truncate(ENTRIES_MAX);
         listening.shrink_to_fit();
     }
     if let Some(first) = generic.keys().nth(ENTRIES_MAX).cloned() {
-        truncated.push("generic resources");
+        truncated.push(format!("{ENTRIES_MAX} generic resources"));
         generic.split_off(&first);
     }
     (!truncated.is_empty()).then(|| {
-        format!(
-            "the node reported more than {ENTRIES_MAX} {}; the excess entries are ignored",
-            truncated.join(" and ")
-        )
+        format!("the node reported more than {}; the excess entries are ignored", truncated.join(" and "))
     })
 }
 

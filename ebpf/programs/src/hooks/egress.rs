@@ -22,6 +22,7 @@ use mesh_abi::conntrack::{Flow, FlowKey, ICMP, Kind, TCP, Tuple, UDP};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::egress::is_node_port;
+use mesh_abi::map::GUARDED_BLOCK_LEN;
 use mesh_abi::net::{BLOCK_METADATA, EGRESS, NodeConfig, PublishedKey, TaskInterface};
 use mesh_abi::{Be16, Be32};
 
@@ -198,9 +199,16 @@ extern "C" fn peer_port_policy(address: u32, port: u32, protocol: u32) -> u64 {
     if let Some(policy) = GUARDED_PORTS.lookup(&key) {
         return *policy;
     }
+    if PEERS.get_ptr(address).is_none() && PEER_ADDRESSES.get_ptr(address).is_none() {
+        return 0;
+    }
     key.address = Be32::ZERO;
-    let Some(policy) = GUARDED_PORTS.lookup(&key) else { return 0 };
-    if PEERS.get_ptr(address).is_some() || PEER_ADDRESSES.get_ptr(address).is_some() { *policy } else { 0 }
+    if let Some(policy) = GUARDED_PORTS.lookup(&key) {
+        return *policy;
+    }
+    key.address = Be32::from_raw(u32::MAX);
+    key.port = Be16::new(port.get() & !(GUARDED_BLOCK_LEN - 1));
+    GUARDED_PORTS.lookup(&key).map_or(0, |policy| *policy)
 }
 
 /// Returns the flow's conntrack entry if the packet is a reply on an egress flow, and `None` otherwise.
