@@ -1,16 +1,17 @@
 //! Reads a task's log files. The shim, which is the process that supervises the task, may still be writing and rotating
 //! them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use tokio::fs::File;
 use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -41,6 +42,32 @@ pub fn read(dir: PathBuf, query: LogQuery, ended: impl Future<Output = ()> + Sen
         }
     });
     ReceiverStream::new(records).boxed()
+}
+
+/// Returns a channel that announces each change of the file `path`. All callers share one poller for a file, so that
+/// idle followers cost no CPU time. The poller ends when the last of the returned values is dropped.
+fn watch_file(path: PathBuf) -> Arc<watch::Sender<()>> {
+    static POLLERS: Mutex<BTreeMap<PathBuf, Weak<watch::Sender<()>>>> = Mutex::new(BTreeMap::new());
+    let mut pollers = POLLERS.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(changes) = pollers.get(&path).and_then(Weak::upgrade) {
+        return changes;
+    }
+    let changes = Arc::new(watch::Sender::new(()));
+    let weak = Arc::downgrade(&changes);
+    pollers.retain(|_, poller| poller.strong_count() > 0);
+    pollers.insert(path.clone(), weak.clone());
+    tokio::spawn(async move {
+        let mut previous = None;
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let state = tokio::fs::metadata(&path).await.ok().map(|it| (it.ino(), it.len(), it.mtime_nsec()));
+            let Some(changes) = weak.upgrade() else { return };
+            if previous.replace(state) != Some(state) {
+                changes.send_replace(());
+            }
+        }
+    });
+    changes
 }
 
 struct Reader {
@@ -90,6 +117,8 @@ impl Reader {
     async fn follow(&self, mut part: Option<Part>, ended: impl Future<Output = ()>) -> io::Result<()> {
         let mut ended = std::pin::pin!(ended);
         let mut over = false;
+        let poller = watch_file(self.dir.join("log"));
+        let mut changes = poller.subscribe();
         loop {
             // Check for a rotation first, and then read the current file to its end. The writer never appends to a
             // rotated file, so no record is missed when switching to the next file.
@@ -108,7 +137,7 @@ impl Reader {
                 Some(next) => part = Some(next),
                 None if over => return Ok(()),
                 None => tokio::select! {
-                    () = sleep(POLL_INTERVAL) => {}
+                    _ = changes.changed() => {}
                     () = &mut ended => over = true,
                 },
             }
