@@ -12,7 +12,7 @@ use nix::sys::statvfs::{Statvfs, statvfs};
 
 use crate::disks::{Disks, run};
 use crate::dns_client::addresses;
-use crate::harness::{Lab, RunningTask, node_name};
+use crate::harness::{Lab, RunningTask, in_docker, node_name};
 use crate::policy::inside;
 use crate::stack::{RECIPES, Shop};
 
@@ -83,14 +83,18 @@ fn fill_volume(lab: &Lab) {
     wait_for_finding(lab, "is the largest", false);
 }
 
+fn size_of_files(dir: &Path) -> u64 {
+    let size = |file: io::Result<fs::DirEntry>| file.and_then(|it| it.metadata()).map_or(0, |it| it.len());
+    fs::read_dir(dir).unwrap().map(size).sum()
+}
+
 fn fill_logs(lab: &Lab) {
     let logs = lab.disk(1).join("native/logs");
     let (task, root) = start(lab, "verbose", "");
     fs::write(root.join("etc/hosts"), vec![b'#'; 2 << 20]).expect_err("/etc/hosts should be limited");
     let line = "x".repeat(1023) + "\n";
     fs::write(format!("/proc/{}/fd/1", task.pid), line.repeat(20 << 10)).unwrap();
-    let size = |file: io::Result<fs::DirEntry>| file.and_then(|it| it.metadata()).map_or(0, |it| it.len());
-    let bytes: u64 = on_n1(lab, || fs::read_dir(logs.join(&task.id)).unwrap().map(size).sum());
+    let bytes = on_n1(lab, || size_of_files(&logs.join(&task.id)));
     assert!((3 << 20..9 << 20).contains(&bytes), "{bytes} bytes of logs");
 
     lab.must("service rm verbose");
@@ -126,6 +130,40 @@ fn fill_memory_and_processes(lab: &Lab) {
     lab.must("service rm bomb");
 }
 
+/// Gives the node a template, and meshctl an environment file, that would expand without bounds.
+fn expand_text(lab: &Lab) {
+    let dir = tempfile::tempdir().unwrap();
+    let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).unwrap();
+    write("template", r#"{{if eq .Node.Hostname "n1"}}{{range 99999}}{{range 99999}}x{{end}}{{end}}{{end}}"#);
+    lab.shell(&dir, "meshctl config create --template-driver golang endless template").ok();
+    lab.must(&format!("service create -d --name endless {ON_N1} --config endless mesh/whoami:1"));
+    wait_for_error(lab, "endless", "needs too much time or memory");
+    write(".env", &format!("A=x\n{}", "A=$A$A\n".repeat(40)));
+    write("compose.yaml", "services: {web: {image: 'mesh/whoami:1'}}");
+    let refused = lab.shell(&dir, "meshctl stack deploy -c compose.yaml doubling");
+    assert!(refused.stderr.contains("more than 2 MiB"), "{refused:?}");
+}
+
+#[test]
+#[ignore = "deploys the example stack; run `make test-traffic`"]
+fn example_stack_survives_verbose_task_on_docker() {
+    in_docker(|| {
+        let shop = Shop::deployed(Lab::up("logfill", 3), RECIPES);
+        let loads = shop.under_load(|| {
+            let (task, _) = start(&shop.lab, "verbose", "");
+            let megabyte = ("x".repeat(9999) + "\n").repeat(100);
+            for _ in 0..150 {
+                fs::write(format!("/proc/{}/fd/1", task.pid), &megabyte).unwrap();
+                thread::sleep(Duration::from_millis(50));
+            }
+            let id = task.value["Status"]["ContainerStatus"]["ContainerID"].as_str().unwrap();
+            let bytes = size_of_files(&shop.lab.engine_data().join("containers").join(id));
+            assert!((60_000_000..101_000_000).contains(&bytes), "{bytes} bytes of logs");
+        });
+        shop.assert_stored(&loads);
+    });
+}
+
 #[test]
 #[ignore = "deploys the example stack; run `make test-traffic`"]
 fn example_stack_survives_task_that_fills_its_node() {
@@ -134,7 +172,8 @@ fn example_stack_survives_task_that_fills_its_node() {
     let shop = Shop::deployed(lab, RECIPES);
     let lab = &shop.lab;
     let database = lab.running("shop_db").remove(0);
-    let steps: [fn(&Lab); 5] = [
+    let steps: [fn(&Lab); 6] = [
+        expand_text,
         |lab| fill_writable_layer(lab, "bytes", CHUNK),
         |lab| fill_writable_layer(lab, "inodes", 0),
         fill_volume,

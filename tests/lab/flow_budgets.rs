@@ -1,5 +1,7 @@
 //! Tests that a task or client which exhausts its share of each dataplane table does not disturb the example shop.
 
+mod maps;
+
 use std::io::{self, Read};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpStream, UdpSocket};
 use std::ops::Range;
@@ -16,6 +18,7 @@ use crate::dns_client::addresses;
 use crate::harness::{Lab, RunningTask, bin};
 use crate::ingress::on;
 use crate::policy::inside;
+use crate::policy_bypass::refuse_task_at_second_address;
 use crate::stack::{PORT, Shop};
 use crate::traffic::{get, request, whoami};
 
@@ -204,6 +207,21 @@ impl<'a> Site<'a> {
         println!("{owner} {finding}");
     }
 
+    /// Restarts meshd between the rounds of a client's flood, while another client awaits a UDP reply.
+    fn flood_across_restart(&self) {
+        let (lab, server) = (self.lab, inside(self.lab, &self.sink, || bind(ECHO)));
+        let round = |ports| lab.client(|| datagrams(Ipv4Addr::new(192, 0, 2, 62), on(1, SINK + 1), ports));
+        let flood = || {
+            round(40_000..40_000 + ROUND);
+            lab.fault(&["kill", "n1"]);
+            lab.fault(&["start", "n1"]);
+            lab.wait_state(1, "active");
+            lab.wait_converged();
+            round(50_000..50_000 + ROUND);
+        };
+        exchange(&lab.client(|| bind(0)), &server, on(1, SINK), flood).expect("a client's reply");
+    }
+
     /// Waits until the connection table of n1 is less than half full.
     fn wait_table_recovers(&self) {
         self.lab.wait_up_to(Duration::from_mins(2), "the connection table to recover", || {
@@ -286,7 +304,7 @@ impl<'a> Site<'a> {
 }
 
 #[test]
-#[ignore = "takes three minutes; run `make test-traffic`"]
+#[ignore = "takes six minutes; run `make test-traffic`"]
 fn owners_at_their_limits_do_not_disturb_shop() {
     let folder = tempfile::tempdir().unwrap();
     let meshd = folder.path().join("meshd");
@@ -311,10 +329,15 @@ fn owners_at_their_limits_do_not_disturb_shop() {
             with_idle_connections(&|| site.flood(sender, finding, round));
         }
         with_idle_connections(&|| site.fill_service_map());
+        with_idle_connections(&|| site.flood_client_tables());
         with_idle_connections(&|| site.fill_source_ports());
         with_idle_connections(&|| site.fill_connection_table());
+        site.fill_map_history();
+        lab.must("network create -d overlay net");
+        with_idle_connections(&|| refuse_task_at_second_address(lab));
+        let findings = lab.ctl(&["doctor"]).stderr;
+        assert!(!findings.contains("task shop_") && !findings.contains("client 192.0.2.200"), "{findings}");
+        with_idle_connections(&|| site.flood_across_restart());
     });
     shop.assert_stored(&loads);
-    let findings = lab.ctl(&["doctor"]).stderr;
-    assert!(!findings.contains("task shop_") && !findings.contains("client 192.0.2.200"), "{findings}");
 }

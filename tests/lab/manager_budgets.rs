@@ -2,32 +2,31 @@
 //! users and nodes.
 
 mod rogue;
+mod users;
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
-use std::sync::Arc;
+use std::io::Read;
+use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
+use std::thread;
 use std::time::Duration;
-use std::{fs, thread};
 
 use mesh_core::id::TaskId;
 use mesh_core::object::{CopyState, TaskState, VolumeCopy, VolumeReport};
 use mesh_core::port::{Port, Protocol, PublishMode, PublishedPort};
-use mesh_identity::certificate_from_pem;
 use mesh_lab::layout::Machine;
 use mesh_rpc::envelope::seal;
 use mesh_rpc::proto::agent_message::Kind;
 use mesh_rpc::proto::images_client::ImagesClient;
 use mesh_rpc::proto::{AttachRequest, AttachedNetwork, FetchImageRequest, Heartbeat};
-use rustls::pki_types::PrivateKeyDer;
-use rustls::pki_types::pem::PemObject;
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use socket2::{Domain, Socket, Type};
 use tempfile::TempDir;
 use tonic::transport::Channel;
 
 use self::rogue::{NODE, Rogue, Session};
 use crate::call::{Outcome, call};
 use crate::discovery::import_program;
-use crate::harness::{Lab, TIMEOUT, node_name};
+use crate::harness::{CmdOutput, Lab, TIMEOUT, node_name};
+use crate::isolation::address;
+use crate::policy::inside;
 use crate::stack::Shop;
 
 /// A function that exhausts a resource, calls its second argument meanwhile, and then checks the recovery.
@@ -35,7 +34,7 @@ type Flood = fn(&World, &dyn Fn());
 
 /// The floods, each with a part of doctor's finding. `ROGUE` stands for the hostile worker. The finding is empty where
 /// the limit only delays its owner or prunes old data.
-const FLOODS: [(Flood, &str); 14] = [
+const FLOODS: [(Flood, &str); 19] = [
     (
         |world, check| idle_connections(world, Machine::Client, 2377, check),
         "client 192.0.2.200 opened too many",
@@ -44,7 +43,12 @@ const FLOODS: [(Flood, &str); 14] = [
         |world, check| idle_connections(world, Machine::Node(node_name(NODE)), 2376, check),
         "client 192.0.2.14 opened too",
     ),
-    (viewer_connections, "user eve used up its share"),
+    (users::connections, "user eve used up its share"),
+    (users::large_bodies, ""),
+    (users::unread_responses, ""),
+    (users::queries, ""),
+    (users::followed_logs, "user eve used up its share"),
+    (unread_assignments, "ROGUE has left 64 MiB"),
     (task_connections, "task TASK used up its share"),
     (node_connections, "ROGUE opened too many connections"),
     (inbox, ""),
@@ -59,7 +63,9 @@ const FLOODS: [(Flood, &str); 14] = [
     (events, "service noisy filled the event history"),
     (audit_records, "user uid:0 filled the audit trail"),
     (
-        |world, check| containers(world, "large", "maximum of 1000 attached containers", check),
+        |world, check| {
+            containers(world, "large", "maximum of 1000 attached containers", &|| ping_sweep(world, check))
+        },
         "ROGUE exceeded its",
     ),
 ];
@@ -76,7 +82,7 @@ const HOG: &str = r#"$SIG{PIPE} = "IGNORE";
 struct World<'a> {
     lab: &'a Lab,
     rogue: Rogue,
-    /// The directory with the certificates of the viewers bob and eve, and of the admin ann.
+    /// The directory with the certificates of the viewers bob and eve, and of the admins ann and max.
     users: TempDir,
 }
 
@@ -86,10 +92,14 @@ impl World<'_> {
     }
 
     fn as_user(&self, user: &str, line: &str) -> String {
+        self.try_as_user(user, line).ok()
+    }
+
+    fn try_as_user(&self, user: &str, line: &str) -> CmdOutput {
         let line = format!(
             "unset MESH_HOST; timeout 120 meshctl -H tcp://192.0.2.11:2376 --cert-path {user} {line}"
         );
-        self.lab.client(|| self.lab.shell(&self.users, &line)).ok()
+        self.lab.client(|| self.lab.shell(&self.users, &line))
     }
 
     /// Checks that a viewer, an admin, a client of the discovery socket and an honest worker are served.
@@ -131,30 +141,6 @@ fn idle_connections(world: &World, from: Machine, port: u16, check: &dyn Fn()) {
     assert_eq!(newest.read(&mut [0]).unwrap(), 0, "the manager should close an idle connection");
 }
 
-fn viewer_connections(world: &World, check: &dyn Fn()) {
-    let read = |file: &str| fs::read_to_string(world.users.path().join("eve").join(file)).unwrap();
-    let mut roots = RootCertStore::empty();
-    roots.add(certificate_from_pem(&read("ca.pem")).unwrap()).unwrap();
-    let key = PrivateKeyDer::from_pem_slice(read("key.pem").as_bytes()).unwrap();
-    let chain = vec![certificate_from_pem(&read("cert.pem")).unwrap()];
-    let config = ClientConfig::builder().with_root_certificates(roots).with_client_auth_cert(chain, key);
-    let config = Arc::new(config.unwrap());
-    let get = |path: &str| {
-        let tls = ClientConnection::new(Arc::clone(&config), "n1".try_into().unwrap()).unwrap();
-        let (mut stream, mut status) =
-            (StreamOwned::new(tls, TcpStream::connect("192.0.2.11:2376").unwrap()), [0; 12]);
-        stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: x\r\n\r\n").as_bytes()).unwrap();
-        stream.read_exact(&mut status).unwrap();
-        status.ends_with(b"200").then_some(stream)
-    };
-    let fill = |path| world.lab.client(|| std::iter::from_fn(|| get(path)).collect::<Vec<_>>());
-    let held = ["/events", "/_ping"].map(fill);
-    assert!(held[0].len() == 192 && held[1].len() >= 191, "{:?}", held.each_ref().map(Vec::len));
-    check();
-    drop(held);
-    world.lab.wait("eve to get a stream again", || world.lab.client(|| get("/events")));
-}
-
 fn task_connections(world: &World, check: &dyn Fn()) {
     world.lab.must(
         "service create -q --name hog --constraint node.hostname==n1 --stop-grace-period 1s \
@@ -188,6 +174,61 @@ fn inbox(world: &World, check: &dyn Fn()) {
         });
         check();
     });
+}
+
+/// Assigns 6 MB of configs to the rogue again and again, while it reads nothing.
+fn unread_assignments(world: &World, check: &dyn Fn()) {
+    let lab = world.lab;
+    lab.shell("/", "for n in {1..12}; do head -c 500000 /dev/zero | meshctl config create c$n -; done").ok();
+    let configs: Vec<_> = (1..=12).map(|number| format!("--config c{number}")).collect();
+    let (session, _) = world.assign(0, &format!("{} mesh/whoami:1", configs.join(" ")));
+    let paused = session.reading.blocking_lock();
+    let is_closed = || world.findings().contains("assignments unread");
+    lab.wait_up_to(4 * TIMEOUT, "the session to be closed", || {
+        lab.must("service scale -d doomed=1");
+        let assigned = || Some(rogue::tasks(lab, &["assigned"])).filter(|it| !it.is_empty() || is_closed());
+        let tasks = lab.wait("a task on the rogue", assigned);
+        lab.must("service scale -d doomed=0");
+        if is_closed() {
+            return Some(());
+        }
+        session.report(&tasks, TaskState::Shutdown, "");
+        thread::sleep(Duration::from_millis(500));
+        None
+    });
+    check();
+    drop(paused);
+    world.end_tasks(&world.rogue.session(|_| {}));
+}
+
+/// Lets a task ping the rogue's 1,000 containers, while a neighbour on the same node needs its own replies.
+fn ping_sweep(world: &World, check: &dyn Fn()) {
+    let lab = world.lab;
+    let services = [("sweeper", "none"), ("pinger", "none"), ("pinged", "pinger")];
+    let [sweeper, pinger, target] = services.map(|(name, callers)| {
+        let options = format!("--network large --allow-from {callers} --constraint node.hostname==n2");
+        lab.must(&format!("service create -d --name {name} {options} mesh/whoami:1"));
+        lab.wait("the task to run", || lab.running(name).pop())
+    });
+    let [sweeping, mut pinging] = [&sweeper, &pinger].map(|task| {
+        inside(lab, task, || Socket::new(Domain::IPV4, Type::RAW, Some(socket2::Protocol::ICMPV4))).unwrap()
+    });
+    pinging.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let ping = |socket: &Socket, to: Ipv4Addr| {
+        socket.send_to(&[8, 0, 0xf7, 0xff, 0, 0, 0, 0], &SocketAddrV4::new(to, 0).into()).unwrap();
+    };
+    lab.wait("doctor to name the task", || {
+        (2..1000).for_each(|host| ping(&sweeping, Ipv4Addr::from_bits(0x0a4e_0000 + host)));
+        let mut reply = [0; 28];
+        ping(&pinging, address(&target));
+        pinging.read_exact(&mut reply).unwrap();
+        assert_eq!(reply[20], 0, "the neighbour should get an echo reply");
+        thread::sleep(Duration::from_secs(1));
+        let findings = lab.ctl_on(2, &["doctor", "--local"]).stderr;
+        findings.lines().any(|it| it.contains("task sweeper") && it.contains("pings so many")).then_some(())
+    });
+    check();
+    lab.must("service rm sweeper pinger pinged");
 }
 
 fn large_reports(world: &World, check: &dyn Fn()) {
@@ -318,7 +359,8 @@ fn owners_at_manager_limits_do_not_disturb_shop() {
     let lab = &shop.lab;
     import_program(lab, "perl", "/usr/bin/perl", HOG);
     let users = tempfile::tempdir().unwrap();
-    let setup = "meshctl user add ann --role admin; for name in bob eve; do meshctl user add $name --role viewer; done
+    let setup = "for name in ann max; do meshctl user add $name --role admin; done
+        for name in bob eve; do meshctl user add $name --role viewer; done
         meshctl network create -d overlay --attachable --subnet 10.77.0.0/28 small
         meshctl network create -d overlay --attachable --subnet 10.78.0.0/16 large
         meshctl service create -q --name probe --replicas 0 --network small --constraint node.hostname==n2 mesh/whoami:1

@@ -15,7 +15,7 @@ use mesh_rpc::proto::dispatcher_client::DispatcherClient;
 use mesh_rpc::proto::{AgentMessage, AttachRequest, Heartbeat, Hello, Statuses, manager_message};
 use serde_json::Value;
 use tokio::runtime::Runtime;
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, mpsc};
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -36,6 +36,8 @@ pub struct Rogue {
 /// An agent session that sends heartbeats and discards its assignments.
 pub struct Session {
     sender: mpsc::Sender<AgentMessage>,
+    /// A lock whose holder keeps the session from reading its assignments.
+    pub reading: Arc<Mutex<()>>,
     /// The task that returns the reason why the manager has ended the session.
     pub ended: JoinHandle<String>,
 }
@@ -70,7 +72,10 @@ impl Rogue {
             Hello { description: Some(seal(&description)), advertise_addr, data_path_addr, held: None };
         let (sender, messages) = mpsc::channel(16);
         sender.try_send(AgentMessage { kind: Some(Kind::Hello(hello)) }).unwrap();
-        let (mut client, heartbeats) = (DispatcherClient::new(self.connect()), sender.downgrade());
+        let (mut client, heartbeats) = (
+            DispatcherClient::new(self.connect()).max_decoding_message_size(mesh_rpc::MESSAGE_MAX),
+            sender.downgrade(),
+        );
         let replies = self.run(async move { client.session(ReceiverStream::new(messages)).await });
         let mut replies = replies.unwrap().into_inner();
         self.runtime.spawn(async move {
@@ -81,8 +86,11 @@ impl Rogue {
                 tokio::time::sleep(Duration::from_millis(300)).await;
             }
         });
+        let reading = Arc::new(Mutex::new(()));
+        let turn = Arc::clone(&reading);
         let ended = self.runtime.spawn(async move {
             loop {
+                drop(turn.lock().await);
                 match replies.message().await.map(|reply| reply.map(|reply| reply.kind)) {
                     Ok(Some(Some(manager_message::Kind::Close(close)))) => return close.reason,
                     Ok(Some(_)) => {}
@@ -90,7 +98,7 @@ impl Rogue {
                 }
             }
         });
-        Session { sender, ended }
+        Session { sender, reading, ended }
     }
 
     /// Starts an `Attach` call, which ends when the container's task runs.
