@@ -5,6 +5,7 @@ use std::path::{Component, Path, PathBuf};
 
 use crate::adapt::Deployed;
 use crate::budget::{Budget, PROJECT_BYTES_MAX};
+use crate::dialect::Dialect;
 use crate::dotenv;
 use crate::error::ComposeError;
 use crate::variables::Variables;
@@ -31,6 +32,10 @@ pub struct LoadContext {
     pub deployed: Deployed,
     /// The enabled profiles. If the list is empty, the variable `COMPOSE_PROFILES` supplies them.
     pub profiles: Vec<String>,
+    /// The meaning to give the files. `None` selects Swarm's if a file declares version 3, and Compose's otherwise.
+    pub dialect: Option<Dialect>,
+    /// The stack's name, which is the value of `COMPOSE_PROJECT_NAME`. `None` takes the name from the project.
+    pub project_name: Option<String>,
 }
 
 /// The size and ownership of a regular file.
@@ -58,6 +63,8 @@ impl LoadContext {
             real_path: |path| Ok(path.to_owned()),
             deployed: Deployed::default(),
             profiles: Vec::new(),
+            dialect: None,
+            project_name: None,
         }
     }
 

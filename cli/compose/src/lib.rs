@@ -32,6 +32,7 @@ mod adapt;
 mod budget;
 mod context;
 mod convert;
+mod dialect;
 mod dotenv;
 mod error;
 mod keys;
@@ -58,6 +59,7 @@ pub use self::adapt::{ClientPaths, Deployed, NewVolume};
 pub use self::budget::Budget;
 pub use self::context::{FileInfo, LoadContext, ReadError};
 pub use self::convert::{IMAGE_LABEL, NAMESPACE_LABEL, ResolveImage, Stack};
+pub use self::dialect::Dialect;
 pub use self::error::ComposeError;
 use self::error::Locations;
 use self::keys::{FILE_KEYS, Shape};
@@ -79,6 +81,8 @@ pub struct Compose {
     locations: Locations,
     /// Whether a file declares version 3, and so asks for the behaviour of `docker stack` instead of `docker compose`.
     pub is_version_3: bool,
+    /// The meaning that the files were given.
+    pub dialect: Dialect,
     /// Warnings from reading the files, for example about unset variables.
     pub warnings: Vec<ComposeError>,
 }
@@ -113,7 +117,8 @@ impl Compose {
             }
         }
         let Loader { locations, is_version_3, warnings, .. } = loader;
-        Ok(Self { file, locations, is_version_3, warnings })
+        let dialect = context.dialect.unwrap_or(if is_version_3 { Dialect::Swarm } else { Dialect::Compose });
+        Ok(Self { file, locations, is_version_3, dialect, warnings })
     }
 
     /// Returns the project's top-level `name`.

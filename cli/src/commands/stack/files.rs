@@ -61,6 +61,8 @@ impl FileFlags {
             real_path: Path::canonicalize,
             deployed: Deployed::default(),
             profiles: self.profile.clone(),
+            dialect: None,
+            project_name: None,
         };
         context.add_env_files(&self.env_file)?;
         let compose = Compose::read(&files, &context, interpolate)?;
