@@ -76,7 +76,8 @@ impl LoadContext {
         let default = Some(self.path(".env")).filter(|path| paths.is_empty() && (self.stat)(path).is_some());
         let own = self.variables.clone();
         for path in paths.iter().chain(&default) {
-            let added = self.env_file(path)?;
+            let fixed = if self.dialect == Some(Dialect::Swarm) { &self.variables } else { &own };
+            let added = self.env_file(path, fixed, &self.variables, &mut Vec::new())?;
             self.variables.extend(added.into_iter().filter(|(name, _)| !own.contains_key(name)));
         }
         Ok(())
@@ -89,17 +90,15 @@ impl LoadContext {
         enabled.any(|name| name.trim() == profile || name == "*")
     }
 
-    pub(crate) fn env_file(&self, path: &Path) -> Result<Variables, ReadError> {
-        self.checked_env_file(path, &mut Vec::new())
-    }
-
-    /// Reads an environment file, and adds the number of each line that uses an unset variable to `unset_lines`.
-    pub(crate) fn checked_env_file(
+    /// Reads the environment file at `path`. [`dotenv::parse`] describes the other arguments.
+    pub(crate) fn env_file(
         &self,
         path: &Path,
+        environment: &Variables,
+        earlier: &Variables,
         unset_lines: &mut Vec<usize>,
     ) -> Result<Variables, ReadError> {
-        let variables = dotenv::parse(&self.text(path)?, &self.variables, unset_lines)
+        let variables = dotenv::parse(&self.text(path)?, environment, earlier, unset_lines)
             .map_err(|error| ReadError::Syntax { path: path.to_owned(), error })?;
         self.budget.spend(variables.values().map(String::len).sum())?;
         Ok(variables)

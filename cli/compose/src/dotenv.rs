@@ -17,13 +17,17 @@ pub enum SyntaxError {
 }
 
 /// Parses an environment file. `environment` supplies the values of variables that the file refers to, and takes
-/// precedence over the file's earlier lines. Adds the number of each line that uses an unset variable to `unset_lines`.
+/// precedence over the file's earlier lines. Those take precedence over the variables of `earlier` files.
+///
+/// Adds the number of each line that uses an unset variable to `unset_lines`.
 pub fn parse(
     text: &str,
     environment: &Variables,
+    earlier: &Variables,
     unset_lines: &mut Vec<usize>,
 ) -> Result<Variables, SyntaxError> {
-    let (mut parsed, mut scope) = (Variables::new(), environment.clone());
+    let (mut parsed, mut scope) = (Variables::new(), earlier.clone());
+    scope.extend(environment.clone());
     let mut lines = text.strip_prefix('\u{feff}').unwrap_or(text).lines().zip(1..);
     let mut bytes = 0;
     while let Some((line, number)) = lines.next() {
@@ -93,7 +97,7 @@ mod tests {
     use super::*;
 
     fn parse(text: &str, environment: &Variables) -> Result<Variables, String> {
-        super::parse(text, environment, &mut Vec::new()).map_err(|error| error.to_string())
+        super::parse(text, environment, &Variables::new(), &mut Vec::new()).map_err(|error| error.to_string())
     }
 
     /// The examples come from the section on the `env_file` format of the Compose Specification.

@@ -8,8 +8,11 @@
 //!
 //! 1. `yaml` parses the text.
 //! 2. `reader` validates it against the schema in `keys`, interpolates variables and expands short syntax.
-//! 3. `resolve` loads environment files, makes paths absolute and names external resources.
+//! 3. `resolve` makes paths absolute and names external resources.
 //! 4. `load` follows `extends` and `include`, and `merge` applies each override file to the first file.
+//! 5. `project` applies the profiles, and `environment` loads the environment files.
+//!
+//! Most steps depend on the [`Dialect`]. For example, Swarm's meaning loads environment files before the merge.
 //!
 //! `show` then prints the result for `stack config`. For `stack deploy`, `unsupported` reports keys without effect, and
 //! the result is deserialized into the types in `model`. `adapt` rewrites the keys that are meant for a single host,
@@ -34,6 +37,7 @@ mod context;
 mod convert;
 mod dialect;
 mod dotenv;
+mod environment;
 mod error;
 mod keys;
 mod load;
@@ -42,6 +46,7 @@ mod model;
 pub mod notation;
 mod notices;
 mod ports;
+mod project;
 mod reader;
 mod resolve;
 mod show;
@@ -78,8 +83,10 @@ pub struct SourceFile {
 #[derive(Debug)]
 pub struct Compose {
     file: Map<String, Value>,
+    sources: Vec<SourceFile>,
+    interpolate: bool,
     locations: Locations,
-    /// Whether a file declares version 3, and so asks for the behaviour of `docker stack` instead of `docker compose`.
+    /// Whether a file declares version 3 and has Swarm's meaning.
     pub is_version_3: bool,
     /// The meaning that the files were given.
     pub dialect: Dialect,
@@ -97,28 +104,24 @@ impl Compose {
         context: &LoadContext,
         interpolate: bool,
     ) -> Result<Self, ComposeError> {
-        let mut loader = Loader { interpolate, ..Loader::default() };
+        let context = &project::context(files, context);
+        let dialect = context.dialect.unwrap_or(Dialect::Compose);
+        let mut loader = Loader {
+            interpolate,
+            dialect,
+            is_version_3: false,
+            locations: Locations::default(),
+            warnings: Vec::new(),
+        };
         let mut file = loader.project(files, context, 0).map_err(|error| loader.locations.locate(error))?;
-        if let Some(Value::Object(services)) = file.get_mut("services") {
-            services.retain(|_, service| {
-                match service.as_object_mut().and_then(|it| it.remove("profiles")) {
-                    Some(Value::Array(profiles)) => {
-                        profiles.iter().filter_map(Value::as_str).any(|profile| context.has_profile(profile))
-                    }
-                    _ => true,
-                }
-            });
-            let mounts =
-                services.values_mut().filter_map(|it| it.get_mut("volumes")?.as_array_mut()).flatten();
-            for mark in
-                mounts.filter_map(|mount| mount.get_mut(CLIENT_PATH_KEY)).filter(|mark| **mark == true)
-            {
-                *mark = context.path(".").to_string_lossy().into();
-            }
+        let Loader { locations, is_version_3, mut warnings, .. } = loader;
+        if dialect == Dialect::Compose {
+            merge::normalize(&Shape::Mapping(&FILE_KEYS), &mut file);
         }
-        let Loader { locations, is_version_3, warnings, .. } = loader;
-        let dialect = context.dialect.unwrap_or(if is_version_3 { Dialect::Swarm } else { Dialect::Compose });
-        Ok(Self { file, locations, is_version_3, dialect, warnings })
+        project::apply_profiles(&mut file, context);
+        resolve::finish(&mut file, context, &mut warnings).map_err(|error| locations.locate(error))?;
+        let warnings = warnings.into_iter().map(|warning| locations.locate(warning)).collect();
+        Ok(Self { file, sources: files.to_vec(), interpolate, locations, is_version_3, dialect, warnings })
     }
 
     /// Returns the project's top-level `name`.
@@ -143,7 +146,7 @@ impl Compose {
 
     /// Returns the merged file as YAML, as `stack config` prints it.
     pub fn to_yaml(&self) -> String {
-        show::show(&self.file)
+        show::show(&self.file, self.interpolate && self.dialect == Dialect::Compose)
     }
 
     /// Builds the requests that deploy the stack `name`. References to secrets and configs have no IDs yet, so the

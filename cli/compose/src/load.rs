@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use crate::error::Locations;
 use crate::keys::{FILE_KEYS, Shape};
 use crate::reader::Reader;
-use crate::{ComposeError, LoadContext, SourceFile, merge, notices, resolve, yaml};
+use crate::{ComposeError, Dialect, LoadContext, SourceFile, merge, notices, resolve, yaml};
 
 type Fields = Map<String, Value>;
 
@@ -21,11 +21,11 @@ const MAX_DEPTH: usize = 16;
 const MAX_FILES: usize = 1000;
 
 /// The state that is shared while the files of one project are read.
-#[derive(Default)]
 pub struct Loader {
     /// Whether to substitute variables.
     pub interpolate: bool,
-    /// Whether one of the files declares version 3.
+    pub dialect: Dialect,
+    /// Whether one of the files declares version 3 and has Swarm's meaning.
     pub is_version_3: bool,
     pub locations: Locations,
     pub warnings: Vec<ComposeError>,
@@ -41,49 +41,64 @@ impl Loader {
     ) -> Result<Fields, ComposeError> {
         let mut merged: Option<Fields> = None;
         for source in files {
-            let (mut file, replaced) = self.file(source, context)?;
-            let names = file["services"].as_object().into_iter().flat_map(Map::keys);
-            let services =
-                names.map(|name| Ok((name.clone(), self.service(&file, name, context, 0)?.into())));
-            let services = services.collect::<Result<Fields, ComposeError>>()?;
-            file.insert("services".to_owned(), services.into());
-            self.include(&mut file, context, depth)?;
-            match &mut merged {
-                None => merged = Some(file),
-                Some(merged) => {
-                    for path in &replaced {
-                        remove(merged, path);
-                    }
-                    merge::merge(merged, file);
-                }
+            for document in self.parse(source)? {
+                let (mut file, replaced) = self.file(source, document, context)?;
+                self.include(&mut file, &replaced, context, depth)?;
+                let names = file["services"].as_object().into_iter().flat_map(Map::keys);
+                let services =
+                    names.map(|name| Ok((name.clone(), self.service(&file, name, context, 0)?.into())));
+                let services = services.collect::<Result<Fields, ComposeError>>()?;
+                file.insert("services".to_owned(), services.into());
+                merged = Some(self.merged(merged, file, &replaced));
             }
         }
         Ok(merged.unwrap_or_default())
     }
 
-    /// Reads one file. Also returns the paths of the keys that are tagged `!reset` or `!override`.
-    fn file(
-        &mut self,
-        source: &SourceFile,
-        context: &LoadContext,
-    ) -> Result<(Fields, Vec<Vec<String>>), ComposeError> {
+    /// Removes the keys `replaced` from `base`, and merges `over` into it.
+    fn merged(&self, base: Option<Fields>, over: Fields, replaced: &[Vec<String>]) -> Fields {
+        let Some(mut base) = base else { return over };
+        for path in replaced {
+            remove(&mut base, path);
+        }
+        merge::merge(self.dialect, &mut base, over);
+        base
+    }
+
+    fn parse(&self, source: &SourceFile) -> Result<Vec<yaml::Document>, ComposeError> {
         let at_line = |line, message: String| ComposeError {
             location: Some((source.name.clone(), line)),
             ..ComposeError::new("", message)
         };
-        let document = yaml::parse(&source.text).map_err(|error| at_line(error.line, error.reason))?;
-        if !document.value.is_object() {
+        let documents =
+            yaml::parse(&source.text, self.dialect).map_err(|error| at_line(error.line, error.reason))?;
+        if !documents.iter().all(|document| document.value.is_object()) {
             return Err(at_line(1, "top-level object must be a mapping".to_owned()));
         }
+        Ok(documents)
+    }
+
+    /// Reads one document of `source`. Also returns the paths of the keys that are tagged `!reset` or `!override`.
+    fn file(
+        &mut self,
+        source: &SourceFile,
+        document: yaml::Document,
+        context: &LoadContext,
+    ) -> Result<(Fields, Vec<Vec<String>>), ComposeError> {
         context.budget.spend(document.value.to_string().len())?;
         let own = Locations(vec![(source.name.clone(), document.lines)]);
         let mut reader = Reader {
             variables: self.interpolate.then_some(&context.variables),
+            dialect: self.dialect,
             budget: &context.budget,
             warnings: Vec::new(),
         };
         let read = reader.read(&Shape::Mapping(&FILE_KEYS), &document.value, "").and_then(|read| {
             let Value::Object(mut file) = read else { return Ok(Map::new()) };
+            if self.dialect == Dialect::Compose {
+                file.remove("version");
+                resolve::anchor_files(&mut file, context);
+            }
             reader.warnings.extend(notices::outside_files(&file, context));
             resolve::resolve(&mut file, context, &mut reader.warnings)?;
             Ok(file)
@@ -92,7 +107,7 @@ impl Loader {
         self.warnings.extend(reader.warnings.into_iter().map(|warning| own.locate(warning)));
         self.locations.0.extend(own.0);
         self.is_version_3 |= resolve::is_version_3(&file);
-        if file.get("version").is_none_or(|version| version == "3") {
+        if self.dialect == Dialect::Swarm && file.get("version").is_none_or(|version| version == "3") {
             file.insert("version".to_owned(), DEFAULT_VERSION.into());
         }
         file.entry("services").or_insert_with(|| Map::new().into());
@@ -125,9 +140,13 @@ impl Loader {
                 let source = self.source(&path, &context, &key)?;
                 // Errors are attributed to the last file that contains the key. Move the extended file to the front of
                 // the list, so that errors point to the extending file.
-                let (file, _) = self.file(&source, &context)?;
-                self.locations.0.rotate_right(1);
-                Some((file, context))
+                let mut file = None;
+                for document in self.parse(&source)? {
+                    let (over, replaced) = self.file(&source, document, &context)?;
+                    self.locations.0.rotate_right(1);
+                    file = Some(self.merged(file, over, &replaced));
+                }
+                file.map(|file| (file, context))
             }
             None => None,
         };
@@ -145,14 +164,16 @@ impl Loader {
         for path in &replaced {
             remove(&mut merged, path);
         }
-        merge::merge_service(&mut merged, service);
+        merge::merge_service(self.dialect, &mut merged, service);
         Ok(merged)
     }
 
-    /// Adds the services and other resources of the projects that `file` includes. Fails if a name is defined twice.
+    /// Adds the services and other resources of the projects that `file` includes. If a name is defined twice,
+    /// the definition in `file` overrides the other with Compose's meaning, and causes an error with Swarm's.
     fn include(
         &mut self,
         file: &mut Fields,
+        replaced: &[Vec<String>],
         context: &LoadContext,
         depth: usize,
     ) -> Result<(), ComposeError> {
@@ -176,8 +197,13 @@ impl Loader {
             context.add_env_files(&env_files).map_err(|error| error.under(&key))?;
             let sources = files.iter().map(|path| self.source(path, &context, &key));
             let sources = sources.collect::<Result<Vec<_>, _>>()?;
-            let included = self.project(&sources, &context, depth + 1)?;
-            for (section, entries) in included.into_iter().filter(|(section, _)| !section.starts_with("x-")) {
+            let mut included = self.project(&sources, &context, depth + 1)?;
+            included.retain(|section, entries| entries.is_object() && !section.starts_with("x-"));
+            if self.dialect == Dialect::Compose {
+                *file = self.merged(Some(included), std::mem::take(file), replaced);
+                continue;
+            }
+            for (section, entries) in included {
                 let Value::Object(entries) = entries else { continue };
                 let own = file.entry(&section).or_insert_with(|| Map::new().into());
                 for (name, entry) in entries {

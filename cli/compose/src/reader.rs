@@ -1,22 +1,24 @@
 //! Validates a Compose file against the schema, interpolates variables and normalizes values.
 //!
 //! Durations become nanoseconds, sizes become bytes, and short syntax is expanded. A known key is dropped if its value
-//! is null. It is also dropped if its value is `false`, zero or empty, unless its schema sets `keeps_blank`.
+//! is null. It is also dropped if its value is `false`, zero or empty, unless its schema sets `keeps_blank`. With
+//! Compose's meaning, such values override earlier files, so [`crate::merge::normalize`] drops them after the merge.
 
 mod lists;
 mod scalars;
 
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::keys::{EXTERNAL, Keys, Shape};
 use super::variables::Variables;
-use super::{Budget, ComposeError};
+use super::{Budget, ComposeError, Dialect};
 use crate::notation::units;
 
 /// The state for validating and normalizing one Compose file.
 pub struct Reader<'a> {
     /// The variables to interpolate, or `None` to disable interpolation.
     pub variables: Option<&'a Variables>,
+    pub dialect: Dialect,
     pub budget: &'a Budget,
     /// The warnings collected so far.
     pub warnings: Vec<ComposeError>,
@@ -43,10 +45,16 @@ impl Reader<'_> {
                 self.quantity(value, path, units::memory, "must be a size, such as 64m")
             }
             Shape::Command | Shape::Test => self.command(shape, value, path),
-            Shape::StringOrList | Shape::Paths(_) if value.is_string() => {
-                Ok(vec![self.text(value, path)?].into())
+            Shape::Paths(_) if value.is_string() => Ok(vec![self.text(value, path)?].into()),
+            Shape::StringOrList => {
+                let texts = if value.is_string() {
+                    vec![self.text(value, path)?]
+                } else {
+                    self.strings(value, path)?
+                };
+                Ok(texts.into_iter().filter(|text| !text.is_empty()).collect())
             }
-            Shape::StringList | Shape::StringOrList => self.strings(value, path).map(Value::from),
+            Shape::StringList => self.strings(value, path).map(Value::from),
             Shape::Hosts => self.hosts(value, path),
             Shape::Labels | Shape::Variables | Shape::Options => self.pairs(shape, value, path),
             Shape::Ports => self.ports(value, path),
@@ -63,7 +71,8 @@ impl Reader<'_> {
 
     /// Reads a mapping with the schema `keys`. Fails on missing, unknown or invalid keys.
     fn mapping(&mut self, keys: &Keys, value: &Value, path: &str) -> Result<Value, ComposeError> {
-        if value.is_null() && keys.is_optional {
+        let is_compose = self.dialect == Dialect::Compose;
+        if value.is_null() && (keys.is_optional || is_compose) && keys.required.is_empty() {
             return Ok(Map::new().into());
         }
         let fields = fields(value, path)?;
@@ -74,7 +83,13 @@ impl Reader<'_> {
         for (name, value) in fields {
             let path = child(path, name);
             let (value, keeps_blank) = match keys.list.iter().find(|key| key.name == name) {
-                Some(_) if value.is_null() => continue,
+                Some(key) if value.is_null() => {
+                    // A null command restores the image's command.
+                    if is_compose && matches!(key.shape, Shape::Command) {
+                        read.insert(name.clone(), Value::Null);
+                    }
+                    continue;
+                }
                 Some(key) => (self.read(&key.shape, value, &path)?, key.keeps_blank),
                 None if name.starts_with("x-") => (self.any(value, &path)?, true),
                 None => return Err(unknown(&path, name, keys)),
@@ -84,7 +99,7 @@ impl Reader<'_> {
                     "ignored: the image's entrypoint cannot be cleared; set `entrypoint` to the command";
                 self.warnings.push(ComposeError::new(&path, message));
             }
-            if keeps_blank || !is_blank(&value) {
+            if is_compose || keeps_blank || !is_blank(&value) {
                 read.insert(name.clone(), value);
             }
         }
@@ -94,7 +109,11 @@ impl Reader<'_> {
     /// Reads a mapping whose keys are user-chosen names, such as `services` or `ulimits`.
     fn named(&mut self, shape: &Shape, value: &Value, path: &str) -> Result<Value, ComposeError> {
         if let (Shape::Networks | Shape::Dependencies, Value::Array(_)) = (shape, value) {
-            let options = if matches!(shape, Shape::Networks) { Value::Null } else { Map::new().into() };
+            let options = match (shape, self.dialect) {
+                (Shape::Networks, _) => Value::Null,
+                (_, Dialect::Compose) => json!({"condition": "service_started", "required": true}),
+                (_, Dialect::Swarm) => json!({}),
+            };
             let names = self.strings(value, path)?.into_iter();
             return Ok(names.map(|name| (name, options.clone())).collect::<Map<_, _>>().into());
         }

@@ -1,33 +1,116 @@
 //! Resolves a Compose file's references to environment files, relative paths and external resources.
 
-use std::path::Path;
+use serde_json::{Map, Value, json};
 
-use serde_json::{Map, Value};
-
-use super::{ComposeError, LoadContext};
+use super::{ComposeError, Dialect, LoadContext};
 use crate::adapt::CLIENT_PATH_KEY;
+use crate::environment::{inherit, set_environment, set_labels};
 use crate::error::at;
-use crate::notation::env;
-use crate::variables::Variables;
 
 type Fields = Map<String, Value>;
 
-/// Resolves a Compose file's environment files, relative paths and external resources, and appends warnings
-/// to `warnings`.
+/// The key under which a service carries the error from its `env_file` until its profiles are known.
+const ENV_FILE_ERROR_KEY: &str = "env_file error";
+
+/// Resolves the references that depend on the directory and variables of one Compose file, before it is merged.
 ///
-/// Fails if an environment file cannot be read, a bind mount has no source, or options conflict.
+/// Fails if a bind mount has no source, or if options conflict.
 pub fn resolve(
     file: &mut Fields,
     context: &LoadContext,
     warnings: &mut Vec<ComposeError>,
 ) -> Result<(), ComposeError> {
-    let is_version_3 = is_version_3(file);
+    let (is_version_3, is_swarm) = (is_version_3(file), context.dialect == Some(Dialect::Swarm));
     for (name, service) in entries(file, "services") {
         let key = format!("services.{name}");
-        set_environment(&key, service, is_version_3, context, warnings)?;
-        set_labels(service, context).map_err(at(&format!("{key}.label_file")))?;
+        if is_swarm {
+            if let Err(error) = set_environment(&key, service, is_version_3, context, warnings) {
+                service.insert(ENV_FILE_ERROR_KEY.to_owned(), error.message.into());
+            }
+            set_labels(service, context).map_err(at(&format!("{key}.label_file")))?;
+        } else if let Some(Value::Object(variables)) = service.get_mut("environment") {
+            inherit(variables, false, context).map_err(at(&key))?;
+        }
         resolve_mounts(service, context).map_err(at(&format!("{key}.volumes")))?;
     }
+    if is_swarm { resolve_resources(file, context) } else { Ok(()) }
+}
+
+/// Makes the paths of the files that [`finish`] uses absolute, and expands a leading `~`.
+pub fn anchor_files(file: &mut Fields, context: &LoadContext) {
+    for section in ["services", "secrets", "configs"] {
+        for (name, value) in entries(file, section).flat_map(|(_, entry)| entry) {
+            let items = match (name.as_str(), value) {
+                ("env_file" | "label_file", Value::Array(items)) => items.as_mut_slice(),
+                ("file", value) => std::slice::from_mut(value),
+                _ => continue,
+            };
+            for item in items {
+                let path = if item.is_object() { &mut item["path"] } else { item };
+                if let Some(text) = path.as_str().filter(|text| !text.is_empty()) {
+                    *path = context.path(&expand_home(text, context)).to_string_lossy().into();
+                }
+            }
+        }
+    }
+}
+
+fn expand_home(path: &str, context: &LoadContext) -> String {
+    let home = context.variables.get("HOME").filter(|_| path.starts_with('~'));
+    home.map_or_else(|| path.to_owned(), |home| path.replacen('~', home, 1))
+}
+
+/// Resolves the remaining references of the merged `file`, which has only the enabled services.
+///
+/// Fails if an environment file cannot be read, or if options conflict.
+pub fn finish(
+    file: &mut Fields,
+    context: &LoadContext,
+    warnings: &mut Vec<ComposeError>,
+) -> Result<(), ComposeError> {
+    let is_compose = context.dialect == Some(Dialect::Compose);
+    for (name, service) in entries(file, "services") {
+        let key = format!("services.{name}");
+        if let Some(Value::String(message)) = service.remove(ENV_FILE_ERROR_KEY) {
+            return Err(ComposeError::new(format!("{key}.env_file"), message));
+        }
+        let mounts = service.get_mut("volumes").and_then(Value::as_array_mut).into_iter().flatten();
+        for mark in mounts.filter_map(|mount| mount.get_mut(CLIENT_PATH_KEY)).filter(|mark| **mark == true) {
+            *mark = context.path(".").to_string_lossy().into();
+        }
+        if is_compose {
+            set_environment(&key, service, false, context, warnings)?;
+            service.remove("env_file");
+            set_labels(service, context).map_err(at(&format!("{key}.label_file")))?;
+            if let Some(check) = service.get_mut("healthcheck").filter(|check| check["disable"] == true) {
+                *check = json!({"disable": true});
+            }
+        }
+    }
+    if is_compose {
+        depend_on_links(file);
+        resolve_resources(file, context)?;
+    }
+    Ok(())
+}
+
+/// Makes each service depend on the services in its `links`.
+fn depend_on_links(file: &mut Fields) {
+    let names: std::collections::BTreeSet<_> =
+        entries(file, "services").map(|(name, _)| name.clone()).collect();
+    for (_, service) in entries(file, "services") {
+        let links = service.get("links").and_then(Value::as_array).cloned().unwrap_or_default();
+        for name in links.iter().filter_map(|link| names.get(link.as_str()?.split(':').next()?)) {
+            let dependency = &mut service.entry("depends_on").or_insert(Value::Null)[name];
+            if dependency.is_null() {
+                *dependency = json!({"condition": "service_started"});
+            }
+        }
+    }
+}
+
+/// Names the external networks, volumes, secrets and configs, and checks the sources of the others.
+fn resolve_resources(file: &mut Fields, context: &LoadContext) -> Result<(), ComposeError> {
     for section in ["networks", "volumes", "secrets", "configs"] {
         for (name, entry) in entries(file, section) {
             let key = format!("{section}.{name}");
@@ -56,87 +139,6 @@ fn text<'a>(fields: &'a Fields, name: &str) -> &'a str {
     fields.get(name).and_then(Value::as_str).unwrap_or_default()
 }
 
-/// Merges a service's `env_file` variables into `environment`, whose own entries take precedence. A variable without a
-/// value takes its value from the user's environment, if it is set there.
-///
-/// A file that declares version 3 follows the rules of `docker stack`, so that its meaning does not change: environment
-/// files are read literally, and an empty value counts as missing.
-fn set_environment(
-    key: &str,
-    service: &mut Fields,
-    is_version_3: bool,
-    context: &LoadContext,
-    warnings: &mut Vec<ComposeError>,
-) -> Result<(), ComposeError> {
-    let mut all = Fields::new();
-    let mut set = |name: String, value: Value| {
-        let is_missing = value.is_null() || (is_version_3 && value == "");
-        let known = context.variables.get(&name).filter(|_| is_missing);
-        all.insert(name, known.map_or(value, |known| known.as_str().into()));
-    };
-    let key = format!("{key}.env_file");
-    for file in service.get("env_file").and_then(Value::as_array).into_iter().flatten() {
-        let path = context.path(file.get("path").unwrap_or(file).as_str().unwrap_or_default());
-        if file["required"] == false && (context.stat)(&path).is_none() {
-            continue;
-        }
-        let is_implicitly_raw = is_version_3 && file.is_string();
-        let is_raw = is_implicitly_raw || file["format"] == "raw";
-        let mut unset_lines = Vec::new();
-        let variables = if is_raw {
-            raw_env_file(&path, context)
-        } else {
-            context.checked_env_file(&path, &mut unset_lines).map_err(ComposeError::from)
-        };
-        // Omit the variable name from the warning. The supposed name may be the rest of a password that contains `$`.
-        warnings.extend(unset_lines.into_iter().map(|line| {
-            let hint = "to keep a dollar sign, put the value in single quotes";
-            ComposeError::new(
-                &key,
-                format!("line {line} of {} uses an unset variable; {hint}", path.display()),
-            )
-        }));
-        for (name, value) in variables.map_err(at(&key))? {
-            if is_implicitly_raw && value.starts_with(['"', '\'']) {
-                let message =
-                    format!("the quotes are part of the value of {name}; to strip them, remove `version`");
-                warnings.push(ComposeError::new(&key, message));
-            }
-            set(name, value.into());
-        }
-    }
-    if let Some(Value::Object(environment)) = service.remove("environment") {
-        environment.into_iter().for_each(|(name, value)| set(name, value));
-    }
-    context.budget.spend(all.values().filter_map(Value::as_str).map(str::len).sum())?;
-    if !all.is_empty() {
-        service.insert("environment".to_owned(), all.into());
-    }
-    Ok(())
-}
-
-/// Reads an environment file without interpreting quotes or variables.
-fn raw_env_file(path: &Path, context: &LoadContext) -> Result<Variables, ComposeError> {
-    let text = context.text(path)?;
-    let variables =
-        env::lines(&text).map(|line| env::variable(line, |name| context.variables.get(name).cloned()));
-    Ok(variables.filter_map(Result::transpose).collect::<Result<_, _>>()?)
-}
-
-/// Merges a service's `label_file` entries into `labels`, whose own entries take precedence.
-fn set_labels(service: &mut Fields, context: &LoadContext) -> Result<(), ComposeError> {
-    let Some(Value::Array(files)) = service.remove("label_file") else { return Ok(()) };
-    let labels = service.entry("labels").or_insert_with(|| Fields::new().into());
-    for path in files.iter().rev().filter_map(Value::as_str) {
-        for (name, value) in context.env_file(&context.path(path))? {
-            if labels.get(&name).is_none() {
-                labels[name] = value.into();
-            }
-        }
-    }
-    Ok(())
-}
-
 /// Makes the sources of bind mounts absolute and expands a leading `~`. Windows paths are left unchanged. Fails if a
 /// bind mount has no source.
 fn resolve_mounts(service: &mut Fields, context: &LoadContext) -> Result<(), ComposeError> {
@@ -146,8 +148,7 @@ fn resolve_mounts(service: &mut Fields, context: &LoadContext) -> Result<(), Com
         if source.is_empty() {
             return Err(ComposeError::invalid("a bind mount needs a source"));
         }
-        let home = context.variables.get("HOME").filter(|_| source.starts_with('~'));
-        let source = home.map_or_else(|| source.to_owned(), |home| source.replacen('~', home, 1));
+        let source = expand_home(source, context);
         let is_windows =
             source.get(1..3).is_some_and(|rest| matches!(rest, ":\\" | ":/")) || source.starts_with(r"\\");
         if !is_windows {

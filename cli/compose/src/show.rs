@@ -7,8 +7,22 @@ use super::keys::{FILE_KEYS, Keys, Shape};
 use crate::notation::units::go_duration;
 
 /// Formats a parsed Compose file as YAML. `file` must already be normalized and merged with any override files.
-pub fn show(file: &Map<String, Value>) -> String {
-    write(&mapping(&FILE_KEYS, file))
+/// If `escapes` is set, the dollar signs in values are doubled, so that reading the output gives the same values.
+pub fn show(file: &Map<String, Value>, escapes: bool) -> String {
+    let mut node = mapping(&FILE_KEYS, file);
+    if escapes {
+        escape(&mut node);
+    }
+    write(&node)
+}
+
+fn escape(node: &mut Node) {
+    match node {
+        Node::Scalar(Value::String(text)) => *text = text.replace('$', "$$"),
+        Node::Scalar(_) => {}
+        Node::List(items) => items.iter_mut().for_each(escape),
+        Node::Mapping(entries) => entries.iter_mut().for_each(|(_, value)| escape(value)),
+    }
 }
 
 fn mapping(keys: &Keys, fields: &Map<String, Value>) -> Node {

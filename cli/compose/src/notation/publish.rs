@@ -74,7 +74,7 @@ pub fn parse_short(text: &str) -> Result<ShortForm, ValueError> {
     let protocol = protocol(if word.is_empty() { "tcp" } else { word })?;
     let mut parts = numbers.rsplitn(3, ':');
     let (target, published, address) = (parts.next().unwrap_or_default(), parts.next(), parts.next());
-    let address = address.map(|text| {
+    let address = address.filter(|text| !text.is_empty()).map(|text| {
         text.trim_matches(['[', ']'])
             .parse()
             .map_err(|_| ValueError::invalid("IP address", text, "expected an address such as 127.0.0.1"))
@@ -162,6 +162,7 @@ mod tests {
             ("80", vec!["0:80/tcp ingress"]),
             ("53:53/udp", vec!["53:53/udp ingress"]),
             ("53/UDP", vec!["0:53/udp ingress"]),
+            (":443:443", vec!["443:443/tcp ingress"]),
             ("0:80", vec!["0:80/tcp ingress"]),
             ("8000-8001:80-81", vec!["8000:80/tcp ingress", "8001:81/tcp ingress"]),
             ("8000-8001:80", vec!["8000:80/tcp ingress", "8001:80/tcp ingress"]),

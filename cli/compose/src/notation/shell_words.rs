@@ -6,6 +6,7 @@
 use std::str::{Chars, FromStr};
 
 use super::ValueError;
+use crate::Dialect;
 
 /// The arguments of a command, parsed from a string with shell quoting.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -15,23 +16,32 @@ impl FromStr for ShellWords {
     type Err = ValueError;
 
     fn from_str(text: &str) -> Result<Self, ValueError> {
-        split(text).map(Self).ok_or_else(|| ValueError::invalid("command", text, "a quote is not closed"))
+        Self::parse(text, Dialect::Swarm)
+    }
+}
+
+impl ShellWords {
+    /// Splits `text`. With Compose's meaning, `#` does not start a comment, and `\n` and `\t` are control characters.
+    pub(crate) fn parse(text: &str, dialect: Dialect) -> Result<Self, ValueError> {
+        split(text, dialect)
+            .map(Self)
+            .ok_or_else(|| ValueError::invalid("command", text, "a quote is not closed"))
     }
 }
 
 /// Splits `text` into arguments. Returns `None` if it ends inside a quote or after a backslash.
-fn split(text: &str) -> Option<Vec<String>> {
+fn split(text: &str, dialect: Dialect) -> Option<Vec<String>> {
     let mut chars = text.chars();
     let mut words = Vec::new();
     let mut word: Option<String> = None;
     while let Some(ch) = chars.next() {
         match ch {
             ' ' | '\t' | '\r' | '\n' => words.extend(word.take()),
-            '#' if word.is_none() => {
+            '#' if word.is_none() && dialect == Dialect::Swarm => {
                 chars.find(|ch| *ch == '\n');
             }
-            '\'' | '"' => quoted(ch, &mut chars, word.get_or_insert_default())?,
-            '\\' => word.get_or_insert_default().push(chars.next()?),
+            '\'' | '"' => quoted(ch, dialect, &mut chars, word.get_or_insert_default())?,
+            '\\' => word.get_or_insert_default().push(escaped(chars.next()?, dialect)),
             ch => word.get_or_insert_default().push(ch),
         }
     }
@@ -40,13 +50,21 @@ fn split(text: &str) -> Option<Vec<String>> {
 }
 
 /// Appends the characters up to the closing `quote` to `word`. Returns `None` if the quote is not closed.
-fn quoted(quote: char, chars: &mut Chars<'_>, word: &mut String) -> Option<()> {
+fn quoted(quote: char, dialect: Dialect, chars: &mut Chars<'_>, word: &mut String) -> Option<()> {
     loop {
         match chars.next()? {
             ch if ch == quote => return Some(()),
-            '\\' if quote == '"' => word.push(chars.next()?),
+            '\\' if quote == '"' => word.push(escaped(chars.next()?, dialect)),
             ch => word.push(ch),
         }
+    }
+}
+
+fn escaped(ch: char, dialect: Dialect) -> char {
+    match (ch, dialect) {
+        ('n', Dialect::Compose) => '\n',
+        ('t', Dialect::Compose) => '\t',
+        _ => ch,
     }
 }
 

@@ -115,9 +115,7 @@ impl Reader<'_> {
             (_, Value::Array(_)) => self.strings(value, path).map(Value::from),
             (Shape::Test, _) => Ok(vec!["CMD-SHELL".to_owned(), self.text(value, path)?].into()),
             _ => {
-                let ShellWords(words) = self
-                    .text(value, path)?
-                    .parse()
+                let ShellWords(words) = ShellWords::parse(&self.text(value, path)?, self.dialect)
                     .map_err(|error: ValueError| value_error(path, error.to_string()))?;
                 Ok(words.into())
             }

@@ -10,7 +10,9 @@ fn load(text: &str, context: &LoadContext) -> Result<Stack, ComposeError> {
 #[test]
 fn expansion_bombs_are_rejected() {
     let doubling = format!("A=x\n{}", "A=$A$A\n".repeat(24));
-    let error = dotenv::parse(&doubling, &Variables::new(), &mut Vec::new()).map(drop).unwrap_err();
+    let error = dotenv::parse(&doubling, &Variables::new(), &Variables::new(), &mut Vec::new())
+        .map(drop)
+        .unwrap_err();
     assert!(error.to_string().contains("more than 2 MiB"), "{error}");
     for (text, message) in [
         ("x-a: $A$A$A".to_owned(), "more than 2 MiB"),

@@ -6,6 +6,7 @@ use libyaml_safer::{EventData, Mark, Parser, ScalarStyle};
 use serde_json::{Map, Value};
 
 use super::scalar::{number_text, resolve};
+use crate::Dialect;
 
 /// An error from parsing a YAML document.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -41,30 +42,41 @@ pub struct Document {
     pub replaced: Vec<Vec<String>>,
 }
 
-/// Parses the first YAML document in `text`. Its value is null if there is no document.
+/// Parses the YAML documents in `text`, and returns at least one. Swarm's meaning ignores all but the first document,
+/// and the tags that an alias repeats.
 ///
 /// Fails on invalid YAML, on duplicate keys, and if the document exceeds the depth or size limit.
-pub fn parse(text: &str) -> Result<Document, YamlError> {
+pub fn parse(text: &str, dialect: Dialect) -> Result<Vec<Document>, YamlError> {
     // Make sure that the text ends with a newline. The parser panics if a block scalar ends the input without one.
     let text = format!("{}\n", text.strip_suffix('\n').unwrap_or(text));
     let mut parser = Parser::new();
     parser.set_input(text.as_bytes());
     let mut composer = Composer {
         parser,
+        dialect,
         anchors: BTreeMap::new(),
         values: 0,
         path: Vec::new(),
         document: Document::default(),
     };
-    loop {
+    let mut documents = Vec::new();
+    while documents.is_empty() || dialect == Dialect::Compose {
         match composer.next_event()? {
-            (EventData::StreamStart { .. } | EventData::DocumentStart { .. }, _) => {}
-            (EventData::StreamEnd, _) => return Ok(composer.document),
+            (
+                EventData::StreamStart { .. }
+                | EventData::DocumentStart { .. }
+                | EventData::DocumentEnd { .. },
+                _,
+            ) => {}
+            (EventData::StreamEnd, _) => break,
             (event, line) => {
-                return Ok(Document { value: composer.value(event, line, 0)?, ..composer.document });
+                let value = composer.value(event, line, 0)?;
+                let document = Document { value, ..std::mem::take(&mut composer.document) };
+                documents.extend((!document.value.is_null()).then_some(document));
             }
         }
     }
+    Ok(if documents.is_empty() { vec![Document::default()] } else { documents })
 }
 
 fn error_at(line: usize, reason: impl Into<String>) -> YamlError {
@@ -75,9 +87,17 @@ fn line_of(mark: Mark) -> usize {
     usize::try_from(mark.line).unwrap_or_default() + 1
 }
 
+#[derive(Clone)]
+struct Anchor {
+    value: Value,
+    /// The paths of the tagged keys, relative to the value.
+    replaced: Vec<Vec<String>>,
+}
+
 struct Composer<'a> {
     parser: Parser<&'a [u8]>,
-    anchors: BTreeMap<String, Value>,
+    dialect: Dialect,
+    anchors: BTreeMap<String, Anchor>,
     /// Number of values parsed so far, including alias expansions.
     values: usize,
     /// The keys and list indexes that lead to the current value.
@@ -99,11 +119,18 @@ impl Composer<'_> {
         if depth > MAX_DEPTH {
             return Err(error_at(at, format!("more than {MAX_DEPTH} levels of nesting")));
         }
+        let first_tag = self.document.replaced.len();
+        if matches!(tag(&event), "!reset" | "!override") {
+            self.replace(&[], at)?;
+        }
         let (anchor, value) = match event {
             EventData::Alias { anchor } => {
                 let unknown =
                     || error_at(at, format!("anchor {anchor:?} is not defined, or contains itself"));
-                let value = self.anchors.get(&anchor).cloned().ok_or_else(unknown)?;
+                let Anchor { value, replaced } = self.anchors.get(&anchor).cloned().ok_or_else(unknown)?;
+                if self.dialect == Dialect::Compose {
+                    replaced.iter().try_for_each(|path| self.replace(path, at))?;
+                }
                 self.count(size(&value), at)?;
                 return Ok(value);
             }
@@ -118,7 +145,10 @@ impl Composer<'_> {
         self.count(1, at)?;
         if let Some(anchor) = anchor {
             self.count(size(&value), at)?;
-            self.anchors.insert(anchor, value.clone());
+            let (tags, outer) = (&self.document.replaced[first_tag..], self.keys().count());
+            let replaced: Vec<_> = tags.iter().map(|path| path[outer..].to_vec()).collect();
+            self.count(replaced.iter().map(Vec::len).sum(), at)?;
+            self.anchors.insert(anchor, Anchor { value: value.clone(), replaced });
         }
         Ok(value)
     }
@@ -134,13 +164,23 @@ impl Composer<'_> {
         self.path.push(name);
         if self.path.iter().map(String::len).sum::<usize>() <= MAX_PATH {
             self.document.lines.insert(self.path.join("."), line);
-            if matches!(tag(&event), "!reset" | "!override") {
-                self.document.replaced.push(self.path.clone());
-            }
         }
         let value = self.value(event, line, depth + 1);
         self.path.pop();
         value
+    }
+
+    /// Returns the path at which the current value ends up.
+    fn keys(&self) -> impl Iterator<Item = &String> {
+        self.path.iter().filter(|key| *key != "<<" || self.dialect == Dialect::Swarm)
+    }
+
+    /// Records a `!reset` or `!override` tag at the path `inner` below the current value.
+    fn replace(&mut self, inner: &[String], at: usize) -> Result<(), YamlError> {
+        if self.keys().chain(inner).map(String::len).sum::<usize>() <= MAX_PATH {
+            self.document.replaced.push(self.keys().chain(inner).cloned().collect());
+        }
+        self.count(self.path.len() + inner.len(), at)
     }
 
     fn count(&mut self, more: usize, at: usize) -> Result<(), YamlError> {
@@ -170,6 +210,9 @@ impl Composer<'_> {
             let (event, at) = self.next_event()?;
             if event == EventData::MappingEnd {
                 break;
+            }
+            if matches!(tag(&event), "!reset" | "!override") {
+                return Err(error_at(at, "the tag belongs after the key and its colon"));
             }
             let is_merge =
                 matches!(&event, EventData::Scalar { value, style: ScalarStyle::Plain, .. } if value == "<<");
@@ -258,7 +301,7 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> Result<Value, YamlError> {
-        super::parse(text).map(|document| document.value)
+        super::parse(text, Dialect::Swarm).map(|mut documents| documents.remove(0).value)
     }
 
     /// YAML 1.2 forbids these documents, but Docker's parser accepts them.

@@ -1,0 +1,72 @@
+//! Determines the settings of a whole project: its dialect, its name and its enabled services.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Map, Value};
+
+use crate::variables::substitute;
+use crate::{Dialect, LoadContext, SourceFile, yaml};
+
+const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
+
+/// Returns a copy of `context` that has a dialect. With Compose's meaning, it also has `COMPOSE_PROJECT_NAME`.
+pub fn context(files: &[SourceFile], context: &LoadContext) -> LoadContext {
+    // The loader reports syntax errors.
+    let documents: Vec<_> =
+        files.iter().flat_map(|file| yaml::parse(&file.text, Dialect::Swarm)).flatten().collect();
+    let values = |key: &'static str| {
+        documents.iter().filter_map(move |document| match &document.value[key] {
+            Value::String(text) => substitute(text, &context.variables, &mut Vec::new()).ok(),
+            Value::Number(number) => Some(number.to_string()),
+            _ => None,
+        })
+    };
+    let is_version_3 = values("version").any(|version| version.starts_with('3'));
+    let declared = if is_version_3 { Dialect::Swarm } else { Dialect::Compose };
+    let mut context = context.clone();
+    if *context.dialect.get_or_insert(declared) == Dialect::Compose {
+        let dir = context.path(".").file_name().map(|name| name.to_string_lossy().into_owned());
+        let derived = values("name").rev().chain(dir).map(|name| normalized_name(&name));
+        let given = context.project_name.iter().chain(context.variables.get(NAME_VARIABLE)).cloned();
+        let name = given.chain(derived).find(|name| !name.is_empty());
+        context.variables.extend(name.map(|name| (NAME_VARIABLE.to_owned(), name)));
+    }
+    context
+}
+
+/// Converts `name` to lower case, and removes the characters that `docker compose` does not allow in a project name.
+fn normalized_name(name: &str) -> String {
+    let name = name.to_lowercase().replace(|it: char| !it.is_ascii_alphanumeric() && !"_-".contains(it), "");
+    name.trim_start_matches(['_', '-']).to_owned()
+}
+
+/// Removes the services whose profiles are not enabled. With Compose's meaning, also removes the secrets and configs
+/// that only those services use, so that their files need not exist.
+pub fn apply_profiles(file: &mut Map<String, Value>, context: &LoadContext) {
+    let Some(Value::Object(services)) = file.get_mut("services") else { return };
+    let before = contents(services);
+    services.retain(|_, service| match service.as_object_mut().and_then(|it| it.remove("profiles")) {
+        Some(Value::Array(profiles)) => {
+            profiles.iter().filter_map(Value::as_str).any(|profile| context.has_profile(profile))
+        }
+        _ => true,
+    });
+    for (section, name) in before.difference(&contents(services)) {
+        if let (Some(Dialect::Compose), Some(Value::Object(entries))) =
+            (context.dialect, file.get_mut(*section))
+        {
+            entries.remove(name);
+        }
+    }
+}
+
+/// Returns the section and name of each secret and config that `services` use.
+fn contents(services: &Map<String, Value>) -> BTreeSet<(&'static str, String)> {
+    let used = |section: &'static str| {
+        let lists =
+            services.values().flat_map(move |service| [&service[section], &service["build"][section]]);
+        let references = lists.filter_map(Value::as_array).flatten();
+        references.filter_map(move |it| Some((section, it.get("source").unwrap_or(it).as_str()?.to_owned())))
+    };
+    used("secrets").chain(used("configs")).collect()
+}
