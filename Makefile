@@ -135,6 +135,7 @@ test-clients: root ## compare the API with a real Docker Swarm, and test docker-
 	@cargo build $(WORKSPACE) --bins --test lab
 	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture compat:: discovery::
 	@MESH_RUNTIME=docker $(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture compat::docker_py discovery::
+	@cargo test $(WORKSPACE) --lib -- --ignored generated_projects_match_docker_compose
 
 .PHONY: test-traffic
 test-traffic: export MESH_LAB_TMPFS ?= true

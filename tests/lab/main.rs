@@ -18,6 +18,7 @@ mod canary_matrix;
 mod compat;
 mod compose;
 mod compose_directories;
+mod compose_projects;
 mod containers;
 mod crash;
 mod dashboard;

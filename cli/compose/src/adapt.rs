@@ -5,6 +5,7 @@ mod dependencies;
 mod mounts;
 mod networks;
 mod ship;
+pub mod single_host;
 
 pub use self::client_paths::{CLIENT_PATH_KEY, ClientPaths, Deployed, NewVolume};
 pub use self::dependencies::start_order;

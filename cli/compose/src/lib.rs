@@ -36,6 +36,7 @@ mod budget;
 mod context;
 mod convert;
 mod dialect;
+mod differences;
 mod dotenv;
 mod environment;
 mod error;
@@ -154,12 +155,41 @@ impl Compose {
     ///
     /// Fails if a service is invalid or refers to an undefined resource, or if a referenced file cannot be read.
     pub fn stack(&self, name: &str, context: &LoadContext) -> Result<Stack, ComposeError> {
+        let mut stack = self.convert(name, context, self.dialect)?;
+        if self.dialect == Dialect::Swarm {
+            let context = LoadContext {
+                dialect: Some(Dialect::Compose),
+                project_name: Some(name.to_owned()),
+                budget: Budget::default(),
+                ..context.clone()
+            };
+            // Give both results Swarm's behaviour. `adapt::behaviour` warns about the differences at run time.
+            let other = Self::read(&self.sources, &context, self.interpolate).and_then(|other| {
+                Self { dialect: Dialect::Swarm, ..other }.convert(name, &context, Dialect::Compose)
+            });
+            let warnings = match other {
+                Ok(other) => differences::warnings(&stack, &other),
+                Err(error) => vec![ComposeError {
+                    message: format!("an error with `--dialect compose`: {}", error.message),
+                    ..error
+                }],
+            };
+            stack.warnings.extend(warnings.into_iter().map(|warning| self.locations.locate(warning)));
+        }
+        Ok(stack)
+    }
+
+    /// Builds the requests for files that were read in the dialect `reading`.
+    fn convert(&self, name: &str, context: &LoadContext, reading: Dialect) -> Result<Stack, ComposeError> {
         let (file, mut warnings) = (Value::Object(self.file.clone()), Vec::new());
         let stack =
             unsupported::check(&Shape::Mapping(&FILE_KEYS), &file, "", &mut warnings).and_then(|()| {
                 let mut project: Project = serde_path_to_error::deserialize(file).map_err(|error| {
                     ComposeError::new(error.path().to_string(), error.inner().to_string())
                 })?;
+                if reading == Dialect::Compose {
+                    adapt::single_host::adapt(&mut project, &mut warnings)?;
+                }
                 let client_paths = adapt::adapt(&mut project, name, context, &mut warnings)?;
                 warnings.extend(notices::node_access(&project));
                 Ok(Stack { client_paths, ..convert::stack(&project, name, context)? })

@@ -199,6 +199,7 @@ pub struct Logging {
 #[serde(default)]
 pub struct Attachment {
     pub aliases: Vec<String>,
+    pub ipv4_address: serde_json::Value,
     pub driver_opts: Map,
 }
 
@@ -247,6 +248,9 @@ pub struct Mount {
     pub bind: Option<BindOptions>,
     pub volume: Option<VolumeOptions>,
     pub tmpfs: Option<TmpfsOptions>,
+    /// The options of the `local` driver for an anonymous volume that stands for a `tmpfs` entry.
+    #[serde(skip)]
+    pub driver_opts: Option<Map>,
     /// The mark of a relative path. See [`CLIENT_PATH_KEY`](crate::adapt::CLIENT_PATH_KEY).
     #[serde(rename = "x-mesh-client-path")]
     pub client_path: Option<serde_json::Value>,

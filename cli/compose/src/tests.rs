@@ -2,12 +2,17 @@
 //! of the Docker CLI.
 
 mod client_paths;
+mod dialects;
+mod generated;
 mod hostile;
 mod specification;
 
 use std::io;
 
 use super::*;
+
+/// A file that gives a project Swarm's meaning.
+const VERSION_3: &str = "version: '3'";
 
 fn context() -> LoadContext {
     let variables = [("SET", "set"), ("NUMBER", "7"), ("EMPTY", ""), ("HOME", "/home/me")];
@@ -152,8 +157,8 @@ fn conflicting_options_and_undefined_references_are_rejected() {
         ("@restart: x", "4: services.web.restart: unknown restart policy \"x\""),
         ("@pull_policy: x", "4: services.web.pull_policy: unknown pull policy \"x\""),
         (
-            "@healthcheck: {test: a, disable: true}",
-            "4: services.web.healthcheck: test and disable can't be set",
+            "version: '3'\nservices: {web: {image: a, healthcheck: {test: a, disable: true}}}",
+            "2: services.web.healthcheck: test and disable can't be set",
         ),
         ("@env_file: nope.env", "4: services.web.env_file: cannot read /stack/nope.env: entity not found"),
         (
@@ -185,7 +190,8 @@ fn conflicting_options_and_undefined_references_are_rejected() {
         error_message("include: [loop.yml]").ends_with("include.0: the files include each other in a cycle")
     );
     assert!(
-        error_message("include: [sub/db.yml]\nservices: {db: {}}").contains("services.db is defined twice")
+        error_message("version: '3'\ninclude: [sub/db.yml]\nservices: {db: {}}")
+            .contains("services.db is defined twice")
     );
 }
 
@@ -246,13 +252,14 @@ fn empty_or_zero_values_in_override_file_are_ignored_except_for_replicas() {
     let over = "@command: []\nenvironment: {A: '', B: '3'}\nstop_grace_period: 0s\ndeploy: {replicas: 0}";
     let expected = "command:\n  - a\n  - b\ndeploy:\n  replicas: 0\nenvironment:\n  A: \"1\"\n  B: \"3\"\n\
                     stop_grace_period: 5s\n";
-    assert_eq!(merged(&[base, over]), expected);
+    assert_eq!(merged(&[base, over, VERSION_3]), expected);
 }
 
 /// When the Docker CLI merges two Compose files, it drops some values of the base file that the override file does not
 /// mention. This crate deliberately keeps them.
 #[test]
 fn merging_compose_files_keeps_values_that_are_only_in_base_file() {
+    let merged = |files: &[&str]| merged(&[files, &[VERSION_3]].concat());
     let ports = merged(&["@ports: ['53:53', '53:53/udp', 90, 91]", "@user: me"]);
     assert_eq!(ports.matches("target:").count(), 4, "{ports}");
     assert_eq!(

@@ -79,7 +79,7 @@ fn network_mode(
 }
 
 /// Adds a DNS alias on each network of the service.
-fn add_alias(service: &mut Service, alias: &str) {
+pub fn add_alias(service: &mut Service, alias: &str) {
     if service.networks.is_empty() {
         service.networks.insert(DEFAULT_NETWORK.to_owned(), None);
     }

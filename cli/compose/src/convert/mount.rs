@@ -22,7 +22,11 @@ pub fn mount(mount: &Mount, names: &Names<'_>) -> Result<WireMount, ComposeError
             create_mountpoint: bind.create_host_path == Some(true),
             ..BindOptions::default()
         }),
-        volume_options: None,
+        volume_options: mount.driver_opts.clone().map(|options| VolumeOptions {
+            no_copy: true,
+            driver_config: Some(Driver { name: "local".to_owned(), options }),
+            ..VolumeOptions::default()
+        }),
         tmpfs_options: mount.tmpfs.as_ref().map(|tmpfs| TmpfsOptions {
             size_bytes: tmpfs.size,
             mode: tmpfs.mode,

@@ -119,7 +119,8 @@ fn override_tag_replaces_list_of_earlier_file() {
 
 #[test]
 fn port_in_long_syntax_overrides_port_in_short_syntax() {
-    let web = &services(&["@ports: ['8080:80']", "@ports: [{published: 8080, target: 81}]"])["web"];
+    let web =
+        &services(&["@ports: ['8080:80']", "@ports: [{published: 8080, target: 81}]", VERSION_3])["web"];
     let ports = web["EndpointSpec"]["Ports"].as_array().unwrap();
     assert!(ports.len() == 1 && ports[0]["TargetPort"] == 81, "{ports:?}");
 }

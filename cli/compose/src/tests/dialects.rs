@@ -1,0 +1,106 @@
+//! Tests for the differences between Compose's and Swarm's way of reading files.
+
+use super::*;
+
+fn stack(files: &[&str]) -> Stack {
+    read(files).unwrap().stack("shop", &context()).unwrap()
+}
+
+const BASE: &str = "networks: {n: {internal: true}}
+services: {web: {image: a, privileged: true, command: [dev], env_file: a.env, environment: {K: '1'}, networks: [n]}}";
+
+const OVERRIDE: &str = "networks: {n: {}}
+services: {web: {privileged: false, command: [], env_file: !override [sub/.env], environment: {K: ''}}}";
+
+#[test]
+fn blank_values_override_base_file() {
+    assert_eq!(
+        merged(&[BASE, OVERRIDE]),
+        "environment:\n  K: \"\"\n  TAG: from-sub\nnetworks:\n  \"n\": null\n"
+    );
+    assert!(stack(&[BASE, OVERRIDE]).networks[0].internal);
+    assert_eq!(
+        merged(&["@healthcheck: {test: a}", "@healthcheck: {disable: true}"]),
+        "healthcheck:\n  disable: true\n"
+    );
+}
+
+#[test]
+fn version_3_warns_only_about_actual_differences() {
+    let differences = |files: &[&str]| {
+        let warnings = stack(&[files, &[VERSION_3]].concat()).warnings.into_iter();
+        let texts = warnings.filter_map(|it| {
+            Some(it.key + it.message.strip_prefix("`docker compose` would")?.split(';').next()?)
+        });
+        texts.collect::<Vec<_>>()
+    };
+    assert_eq!(
+        differences(&[BASE, OVERRIDE]),
+        [
+            "networks.n use other values for Internal",
+            "services.web use other values for Args, Env.A, Env.B, Env.EMPTY, Env.K, Env.SET, …"
+        ]
+    );
+    assert_eq!(
+        differences(&["@ports: ['90:90']\ndns: 192.0.2.1", "@ports: ['80:80']\ndns: 192.0.2.1"]),
+        [""; 0]
+    );
+}
+
+#[test]
+fn project_name_comes_from_file_or_directory() {
+    let service = "@user: $COMPOSE_PROJECT_NAME";
+    assert_eq!(merged(&[service]), "user: stack\n");
+    assert_eq!(merged(&[service, "name: My.$SET"]), "user: myset\n");
+    assert_eq!(merged(&[service, VERSION_3]), "");
+}
+
+#[test]
+fn config_output_keeps_dialect_and_values() {
+    let files = [BASE, "@command: [$$SET]\nenv_file: sub/.env"];
+    assert_eq!(stack(&[&read(&files).unwrap().to_yaml()]).services, stack(&files).services);
+}
+
+#[test]
+fn later_documents_and_aliased_tags_apply() {
+    let over = "x-a: &a {user: !reset null}\nservices: {web: {<<: *a}}\n---\nservices: {web: {tty: true}}";
+    assert_eq!(merged(&["@user: me", over]), "tty: true\n");
+    assert_eq!(merged(&["@user: me", over, VERSION_3]), "user: me\n");
+}
+
+#[test]
+fn empty_values_and_disabled_env_files_are_accepted() {
+    let disabled = "services: {off: {image: a, profiles: [dev], env_file: absent.env}}";
+    for version in ["{}", VERSION_3] {
+        let services = stack(&["@ports: [':443:443']\ndns_search: ''", disabled, version]).services;
+        assert_eq!(services, stack(&["@ports: ['443:443']", version]).services);
+        assert!(read(&["@env_file: absent.env", version]).unwrap_err().message.starts_with("cannot read"));
+    }
+    assert!(
+        stack(&[disabled, "services: {off: {secrets: [a]}}\nsecrets: {a: {file: absent}}"])
+            .secrets
+            .is_empty()
+    );
+}
+
+#[test]
+fn hostname_and_tmpfs_options_work_as_on_one_host() {
+    let task = serde_json::json!(
+        stack(&["@hostname: exc1\ntmpfs: ['/run:size=1M,exec,uid=5']"]).services[0].task_template
+    );
+    assert_eq!(task["Networks"][0]["Aliases"][0], "exc1");
+    let driver = &task["ContainerSpec"]["Mounts"][0]["VolumeOptions"]["DriverConfig"];
+    assert_eq!(driver["Options"]["o"], "nosuid,nodev,size=1M,uid=5");
+}
+
+#[test]
+fn reliance_on_one_host_is_reported() {
+    let fixed = "@networks: {default: {ipv4_address: 192.0.2.1}}";
+    assert_errors(&[(
+        &format!("{fixed}\ndns: 192.0.2.1"),
+        "5: services.web.dns: not supported: tasks get their",
+    )]);
+    let other = "services: {db: {image: a, dns: 192.0.2.10, volumes: ['/srv:/b:ro']}}";
+    let warnings = stack(&[fixed, "@volumes: ['/srv:/a']", other]).warnings;
+    assert!(warnings.iter().any(|it| it.message.starts_with("db, web mount /srv")), "{warnings:?}");
+}
