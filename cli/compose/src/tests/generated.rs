@@ -1,6 +1,6 @@
 //! Compares `stack config` with the real `docker-compose config` on generated projects.
 //!
-//! [`canonical`] removes the differences that `docs/reference/compose-dialects.md` lists. Keep the two in step.
+//! [`canonical`] removes the differences that `docs/concepts/compose-dialects.md` lists. Keep the two in step.
 
 use std::collections::BTreeMap;
 use std::fs;

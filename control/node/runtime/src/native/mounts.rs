@@ -92,8 +92,11 @@ pub struct Device {
 impl Device {
     /// Parses the options `type`, `device` and `o` of a local volume. Returns `None` for a plain directory.
     ///
-    /// Fails for an unknown option, a missing device, or the type `tmpfs`.
-    pub fn of_options(options: &BTreeMap<String, String>) -> Result<Option<Self>, RuntimeError> {
+    /// Fails for an unknown option, a missing device, or a named volume of the type `tmpfs`.
+    pub fn of_options(
+        options: &BTreeMap<String, String>,
+        is_named: bool,
+    ) -> Result<Option<Self>, RuntimeError> {
         let known = ["type", "device", "o"];
         if let Some(other) = options.keys().find(|key| !known.contains(&key.as_str())) {
             return Err(invalid(
@@ -104,7 +107,7 @@ impl Device {
         let option = |key| options.get(key).filter(|value| !value.is_empty()).cloned();
         match (option("type"), option("device"), option("o")) {
             (None, None, None) => Ok(None),
-            (Some(kind), _, _) if kind == "tmpfs" => {
+            (Some(kind), _, _) if is_named && kind == "tmpfs" => {
                 let reason = "a tmpfs volume would not be shared between tasks; use a mount of type tmpfs";
                 Err(invalid("volume option", reason.to_owned()))
             }
@@ -254,7 +257,7 @@ fn source(
         MountSource::Tmpfs { size_bytes, mode } => TaskSource::Tmpfs { size_bytes: *size_bytes, mode: *mode },
         MountSource::Volume { name: None, driver, driver_options, no_copy, subpath, .. } => {
             check_driver(driver)?;
-            let device = Device::of_options(driver_options)?;
+            let device = Device::of_options(driver_options, false)?;
             TaskSource::Volume(TaskVolume {
                 device,
                 subpath: subpath.clone(),

@@ -73,7 +73,7 @@ impl VolumeStore {
     /// The caller must hold [`Self::lock`] until the task's record is written.
     pub fn use_volume(&self, spec: &VolumeSpec) -> Result<TaskVolume, RuntimeError> {
         let volume = self.get_or_create(spec)?;
-        let device = Device::of_options(&volume.spec.driver_options)?;
+        let device = Device::of_options(&volume.spec.driver_options, true)?;
         Ok(TaskVolume { dir: self.volumes.join(&spec.name), fill: true, device, subpath: None })
     }
 
@@ -92,7 +92,7 @@ impl VolumeStore {
     fn get_or_create(&self, spec: &VolumeSpec) -> Result<Volume, RuntimeError> {
         check_name(&spec.name)?;
         check_driver(&spec.driver)?;
-        Device::of_options(&spec.driver_options)?;
+        Device::of_options(&spec.driver_options, true)?;
         let dir = self.volumes.join(&spec.name);
         if self.record(&spec.name)?.is_none() {
             create_data_dir(&dir)?;

@@ -53,7 +53,10 @@ impl TaskLaunch {
         let mut own = self.container_labels();
         own.retain(|key, _| key == SERVICE_LABEL || key == TASK_LABEL);
         for mount in &mut launch.options.mounts {
-            if let MountSource::Volume { name: name @ None, labels, .. } = &mut mount.source {
+            // A tmpfs has no data to keep.
+            if let MountSource::Volume { name: name @ None, labels, driver_options, .. } = &mut mount.source
+                && driver_options.get("type").is_none_or(|kind| kind != "tmpfs")
+            {
                 let target = Path::new(&mount.target).components().collect::<PathBuf>().display().to_string();
                 let digest = Sha256::digest(format!("{creator}{target}"));
                 *name = Some(digest.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat());
