@@ -99,7 +99,8 @@ fn failed_migration_fails_the_deploy_and_old_version_keeps_serving() {
         assert_eq!(task_ids(&lab, "shop_app"), first);
         assert_eq!(
             project.stack("diff").ok(),
-            "~ service shop_migrate\n    the job has failed and runs again\n"
+            "~ service shop_migrate\n    the job has failed and runs again\n\
+             ~ service shop_app\n    its unfinished update continues\n"
         );
 
         deploy(2, "CREATE TABLE release2 ();").ok();
@@ -175,6 +176,7 @@ secrets: {{key: {{file: key}}}}
     );
     project.stack("deploy").ok();
     assert_eq!(project.stack("diff").ok(), "");
+    lab.wait("the first task", || lab.running("s_a").pop());
 
     project.write("compose.yaml", &file(2, "two", 8081));
     project.write("key", "two");
@@ -185,6 +187,7 @@ secrets: {{key: {{file: key}}}}
     Mode.Replicated.Replicas: 1 -> 2
     TaskTemplate.ContainerSpec.Env.PASSWORD: changed
     TaskTemplate.ContainerSpec.Secrets.0.SecretName: \"s_key\" -> \"s_key.v2\"
+    its tasks are replaced
 "
     );
     project.stack("deploy --detach=false").ok();

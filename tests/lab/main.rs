@@ -78,6 +78,7 @@ mod services;
 mod sessions;
 mod signals;
 mod stack;
+mod stack_build;
 mod stack_traffic;
 mod stacks;
 mod state_files;

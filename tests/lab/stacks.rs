@@ -86,12 +86,12 @@ fn stack_can_be_deployed_updated_listed_and_removed() {
     assert_eq!(secret, std::fs::read(CONTENT).unwrap());
 
     // Redeploying the same file, with `meshctl` or with the Docker CLI, must not replace any task.
-    assert!(deploy(&stack(2)).starts_with("Updating service shop_agent (id: "));
+    assert_eq!(deploy(&stack(2)), "Service shop_agent is up to date\nService shop_web is up to date\n");
     assert_eq!(tasks(&lab), first);
     docker_deploy(&lab, &stack(2)).ok();
     assert_eq!(tasks(&lab), first, "redeploying with the Docker CLI should replace no task");
 
-    for option in ["internal: true", "driver_opts: {encrypted: 'true'}"] {
+    for option in ["attachable: true", "internal: true", "driver_opts: {encrypted: 'true'}"] {
         let file = format!(
             "{{services: {{agent: {{image: 'mesh/whoami:1'}}}}, networks: {{default: {{{option}}}}}}}"
         );

@@ -121,11 +121,9 @@ fn user_access_follows_role_and_ends_on_revocation() {
     assert_ne!(on_client(&lab, dir, "meshctl --context bob ps").code, 0);
 }
 
-#[test]
-fn ssh_host_reaches_the_api_socket() {
-    let (lab, temporary) = (Lab::up("ssh", 1), tempfile::tempdir().unwrap());
-    let (dir, path) = (temporary.path(), temporary.path().display());
-    start_web(&lab, dir);
+/// Writes a program `ssh` to `dir` that reaches the first node. The program appends its traffic to the file `sent`.
+pub fn set_up_ssh(lab: &Lab, dir: &Path) {
+    let path = dir.display();
     let server = format!(
         "HostKey {path}/host\nAuthorizedKeysFile {path}/user.pub\nStrictModes no\nUsePAM yes\nSetEnv PATH={}:/usr/bin\n",
         bin().display()
@@ -134,7 +132,7 @@ fn ssh_host_reaches_the_api_socket() {
     let client = format!(
         "IdentityFile {path}/user\nBatchMode yes\nStrictHostKeyChecking no\nUserKnownHostsFile /dev/null\n\
          LogLevel ERROR\nProxyCommand meshctl lab exec n1 -- sh -c \
-         'echo >> {path}/logins; mkdir -p /run/sshd; exec /usr/sbin/sshd -i -f {path}/sshd_config'\n"
+         'echo >> {path}/logins; mkdir -p /run/sshd; tee -a {path}/sent | /usr/sbin/sshd -i -f {path}/sshd_config'\n"
     );
     let wrapper = format!("#!/bin/sh\nexec /usr/bin/ssh -F {path}/ssh_config \"$@\"\n");
     for (name, text) in [("sshd_config", server), ("ssh_config", client), ("ssh", wrapper)] {
@@ -142,6 +140,14 @@ fn ssh_host_reaches_the_api_socket() {
     }
     lab.shell(dir, "chmod +x ssh; for key in host user; do ssh-keygen -q -t ed25519 -N '' -f $key; done")
         .ok();
+}
+
+#[test]
+fn ssh_host_reaches_the_api_socket() {
+    let (lab, temporary) = (Lab::up("ssh", 1), tempfile::tempdir().unwrap());
+    let dir = temporary.path();
+    start_web(&lab, dir);
+    set_up_ssh(&lab, dir);
     let run = |user: &str, line: &str| {
         lab.shell(
             dir,

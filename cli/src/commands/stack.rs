@@ -1,5 +1,6 @@
 //! The `meshctl stack` command. A stack is the set of objects whose namespace label holds the stack's name.
 
+mod build;
 mod config;
 mod deploy;
 mod diff;
@@ -7,7 +8,9 @@ mod directories;
 mod files;
 mod ls;
 pub mod name;
+mod networks;
 mod plan;
+mod project;
 mod ps;
 mod rm;
 mod rollback;

@@ -117,7 +117,7 @@ const SERVICES: &str = r#"[
 fn daemon_with_stack(file: &str) -> (FakeDaemon, tempfile::TempDir, String) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("stack.yml");
-    std::fs::write(&path, file).unwrap();
+    std::fs::write(&path, format!("version: '3'\n{file}")).unwrap();
     let network = r#"[{"Name":"shop_default","Id":"netid","Labels":{"com.docker.stack.namespace":"shop"}}]"#;
     let secret = r#"{"ID":"keyid","Version":{"Index":9},"Spec":{"Name":"shop_key"}}"#;
     let daemon = FakeDaemon::new(&[
@@ -156,6 +156,51 @@ async fn existing_stack_is_updated_and_pruned_when_deployed_again() {
     }
     let pruned = daemon.meshctl(&["stack", "up", "--prune", "--compose-file", &path, "shop"]).await;
     assert_eq!(pruned, "Removing service shop_old\nUpdating service shop_web (id: webid)\n");
+}
+
+#[tokio::test]
+async fn stack_keeps_its_dialect_until_the_flag_changes_it() {
+    let (daemon, _dir, path) = daemon_with_stack("");
+    daemon.set("POST /services/create", 201, r#"{"ID":"webid"}"#);
+    let label = r#""mesh.stack-dialect":"compose""#;
+    let recorded = SERVICES.replacen(r#""Labels":{"#, &format!(r#""Labels":{{{label},"#), 1);
+    for (cluster, services, version, flag, is_compose) in [
+        (3, "[]", "", "-q", true),
+        (2, "[]", "", "-q", false),
+        (3, "[]", "version: '3.8'", "-q", false),
+        (3, SERVICES, "", "-q", false),
+        (3, SERVICES, "", "--dialect=compose", true),
+        (3, &recorded, "version: '3.8'", "-q", true),
+        (3, &recorded, "", "--dialect=swarm", false),
+    ] {
+        daemon.set("GET /mesh/v1/upgrade", 200, &format!(r#"{{"ClusterVersion":{cluster}}}"#));
+        daemon.set("GET /services", 200, services);
+        std::fs::write(&path, format!("{version}\nservices: {{web: {{image: 'app:1'}}}}")).unwrap();
+        let output = daemon.meshctl(&["stack", "deploy", flag, "-c", &path, "shop"]).await;
+        assert_eq!(daemon.changes()[0].contains(label), is_compose, "{services} {version} {flag} {output}");
+    }
+}
+
+#[tokio::test]
+async fn deploy_follows_the_plan() {
+    let (daemon, _dir, path) = daemon_with_stack("services: {old: {image: a}, web: {image: 'app:1'}}\n");
+    let plan = r#"{"ObsoleteSecrets":["shop_key"],"Services":[{"Effect":"Unchanged"},
+        {"Effect":"ReplacesTasks","Spec":{"TaskTemplate":{"ContainerSpec":{"Image":"app:1@sha256:new"}}}}]}"#;
+    daemon.set("POST /mesh/v1/stacks/plan", 200, plan);
+    assert_eq!(
+        daemon.meshctl(&["stack", "deploy", "-c", &path, "shop"]).await,
+        "Service shop_old is up to date\nUpdating service shop_web (id: webid): its tasks are replaced\n\
+         Removing secret shop_key\n"
+    );
+    let changes = daemon.changes();
+    assert!(changes.len() == 2 && changes[0].contains("app:1@sha256:new"), "{changes:?}");
+}
+
+#[tokio::test]
+async fn generated_image_name_is_never_pulled() {
+    let (daemon, _dir, path) = daemon_with_stack("services: {web: {build: .}}\n");
+    let output = daemon.meshctl(&["stack", "deploy", "-c", &path, "shop"]).await;
+    assert!(output.contains("has no image yet; add --build") && daemon.changes().is_empty(), "{output}");
 }
 
 #[tokio::test]
@@ -278,8 +323,11 @@ async fn errors_from_stack_commands_contain_their_cause() {
         "{output}"
     );
     assert!(output.contains("give the changed secret or config a new `name`"), "{output}");
-    std::fs::write(&path, "services: {web: {image: a, networks: [n]}}\nnetworks: {n: {external: true}}\n")
-        .unwrap();
+    std::fs::write(
+        &path,
+        "version: '3'\nservices: {web: {image: a, networks: [n]}}\nnetworks: {n: {external: true}}\n",
+    )
+    .unwrap();
     let output = daemon.meshctl(&["stack", "deploy", "-c", &path, "shop"]).await;
     assert!(output.starts_with("network \"n\" is declared as external, but could not be found."), "{output}");
     assert!(daemon.meshctl(&["stack", "deploy", "shop"]).await.contains("--compose-file <FILE>"));

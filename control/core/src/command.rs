@@ -47,7 +47,7 @@ pub(crate) use restore::RESTORE_GRACE;
 pub use restore::{RESTORE_INDEX_GAP, restore_cluster};
 pub use root_rotation::{NewRoot, RootStage, begin_root_rotation, finish_root_rotation, root_stage};
 pub use service::{create_service, remove_service, rollback_service, update_service};
-pub use stack::{StackRollback, record_deployment, rollback_stack};
+pub use stack::{StackRollback, has_unfinished_update, record_deployment, rollback_stack};
 pub use user::{add_user, remove_user};
 pub use validate::{
     ALIASES_MAX, CONSTRAINTS_MAX, LABELS_BYTES_MAX, LABELS_MAX, LIST_BYTES_MAX, LIST_ENTRIES_MAX,

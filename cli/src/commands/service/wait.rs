@@ -28,6 +28,11 @@ use crate::output::Output;
 use crate::output::progress::Progress;
 use crate::watch::watch_until;
 
+/// Number of failed starts after which the command stops waiting for a service. Some failures are
+/// tolerated, because tasks may fail until their dependencies are ready. With the default restart delay, this many
+/// failures take about a minute.
+const MAX_FAILURES: u32 = 10;
+
 /// A change that the current command made to a service. The command waits until the change has taken effect.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ServiceChange<'a> {
@@ -44,6 +49,8 @@ pub struct ServiceChange<'a> {
     pub rollback: bool,
     /// Whether the change is a rebalance.
     pub rebalance: bool,
+    /// Whether to stop waiting for a replica that keeps failing before the service has converged.
+    pub limits_restarts: bool,
 }
 
 impl<'a> ServiceChange<'a> {
@@ -125,6 +132,12 @@ async fn wait_complete(
                 "service rolled back: {reason}; run `meshctl service ps --no-trunc {}` for details",
                 change.service_name()
             ))),
+            (None, None)
+                if change.limits_restarts
+                    && state.failures(change.previous_version) >= MAX_FAILURES as usize =>
+            {
+                Err(keeps_failing(change))
+            }
             (None, _) => check_dependency(&state, failed).map(|()| None),
             (completion, _) => Ok(completion),
         }
@@ -136,6 +149,14 @@ async fn wait_complete(
         output.note(&format!("warning: task {name} was {error}; {}", kill_advice(error)));
     }
     completion
+}
+
+fn keeps_failing(change: &ServiceChange<'_>) -> CliError {
+    CliError::Failed(format!(
+        "tasks failed {MAX_FAILURES} times shortly after starting; run `meshctl service ps --no-trunc {}` \
+         for details",
+        change.service_name()
+    ))
 }
 
 /// Returns the advice for a task that was killed with the message `error`.

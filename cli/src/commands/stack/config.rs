@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::files::FileFlags;
+use super::files::{FileFlags, warn};
 use crate::error::CliError;
 use crate::output::Output;
 
@@ -21,6 +21,8 @@ pub struct ConfigArgs {
 
 /// Merges the Compose files and prints the result as YAML.
 pub fn run(args: &ConfigArgs, output: &mut Output) -> Result<(), CliError> {
-    let (compose, _) = args.files.read(!args.skip_interpolation, output)?;
+    let files = args.files.open()?;
+    let (compose, _) = files.read(files.context.dialect, !args.skip_interpolation)?;
+    warn(&compose.warnings, output);
     Ok(output.raw(&compose.to_yaml())?)
 }

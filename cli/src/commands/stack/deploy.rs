@@ -1,13 +1,16 @@
 //! The `meshctl stack deploy` command.
 
-use clap::{Args, ValueEnum};
+use clap::Args;
 use mesh_api::engine::content::{ConfigReference, ContentSpec, SecretReference};
+use mesh_api::engine::filter::Filters;
 use mesh_api::engine::service::{Service, ServiceSpec};
+use mesh_api::mesh::StackPlan;
 use mesh_api::policy::unknown_caller_warning;
-use mesh_compose::{NAMESPACE_LABEL, ResolveImage};
 
+use super::build::{prune_images, send_images};
 use super::directories;
-use super::plan::{Deployment, StackFlags, keep_image};
+use super::name::with_stack;
+use super::plan::{Deployment, StackFlags, describe_effect};
 use super::rm::{RemovalOutcome, remove_services, wait_for_tasks};
 use super::traffic::find_blocked;
 use crate::client::{Client, ContentKind, ImageOptions};
@@ -21,16 +24,12 @@ use crate::output::Output;
 /// Arguments of `meshctl stack deploy`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  meshctl stack deploy -c stack.yml shop\n  meshctl stack deploy -c stack.yml -c production.yml --prune --detach=false shop\n  meshctl stack deploy -c compose.yaml --fill-volumes yes shop\n  meshctl stack deploy -c compose.yaml -c policy.yaml --confirm-blocking shop"
+    after_help = "Examples:\n  meshctl stack deploy --build\n  meshctl stack deploy -c stack.yml shop\n  meshctl stack deploy -c stack.yml -c production.yml --prune --detach=false shop\n  meshctl stack deploy -c compose.yaml --fill-volumes yes shop\n  meshctl stack deploy -c compose.yaml -c policy.yaml --confirm-blocking shop"
 )]
-#[expect(clippy::struct_excessive_bools, reason = "each field is a command-line flag")]
 pub struct DeployArgs {
     #[command(flatten)]
     stack: StackFlags,
-    /// When to resolve image names to digests, for services that set no pull policy
-    #[arg(long, value_name = "WHEN", default_value = "always")]
-    resolve_image: ResolveFlag,
-    /// Exit immediately instead of waiting for the stack services to converge [default: true]
+    /// Exit immediately instead of waiting for the stack services to converge [default: true, or false with --build]
     #[arg(
         short,
         long,
@@ -38,62 +37,37 @@ pub struct DeployArgs {
         num_args = 0..=1,
         require_equals = true,
         default_missing_value = "true",
-        default_value = "true",
-        hide_default_value = true,
         hide_possible_values = true
     )]
-    detach: bool,
-    /// Suppress progress output
-    #[arg(short, long)]
-    quiet: bool,
-    /// Send registry authentication details to swarm agents
-    #[arg(long)]
-    with_registry_auth: bool,
+    detach: Option<bool>,
     /// Deploy even if the change blocks traffic that has been in use
     #[arg(long)]
     confirm_blocking: bool,
-}
-
-/// The values of `--resolve-image`. They determine when a deployment resolves an image name to a digest.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum ResolveFlag {
-    /// On every deployment
-    Always,
-    /// Only if the image name in the Compose file has changed
-    Changed,
-    /// Never. A new image name is not pinned to a digest
-    Never,
 }
 
 /// Creates or updates the networks, secrets, configs and services that the Compose files describe. The daemon checks
 /// the whole stack first, so that an invalid file changes nothing.
 pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let mut deployment = Deployment::read(&args.stack, client, output).await?;
-    let policies = std::mem::take(&mut deployment.stack.pull_policies);
-    let resolve = |name: &str| {
-        policies.get(name).copied().unwrap_or(match args.resolve_image {
-            ResolveFlag::Always => ResolveImage::Always,
-            ResolveFlag::Changed => ResolveImage::Changed,
-            ResolveFlag::Never => ResolveImage::Never,
-        })
-    };
-    let mut deployment_id = None;
-    match deployment.plan(resolve, client).await {
+    let plan = match deployment.plan(client, output).await {
         Ok(plan) => {
             let blocked = find_blocked(&plan, &deployment.pruned, client, output).await;
             confirm(blocked, args.confirm_blocking, output)?;
             deployment.adopt(&plan)?;
-            deployment_id = Some(plan.deployment).filter(|id| *id != 0);
+            plan
         }
         // Deploy without the check if the daemon is too old to support it (404, 501), or if the stack's secrets and
         // configs are too large for one request (413).
         Err(error @ CliError::Daemon { status: 404 | 413 | 501, .. }) => {
             output.note(&format!("warning: cannot check the stack before deploying it: {error}"));
+            StackPlan::default()
         }
         Err(error) => return Err(error),
-    }
-    let Deployment { stack, existing, pruned, .. } = deployment;
-    directories::create_volumes(&stack, args.stack.fill_volumes, client, output).await?;
+    };
+    let Deployment { name, stack, existing, pruned, images, .. } = &deployment;
+    let fills = directories::choose_fills(stack, args.stack.fill_volumes, client, output).await?;
+    send_images(images, client, output).await?;
+    directories::create_volumes(stack, fills, client, output).await?;
     for network in &stack.networks {
         output.line(&format!("Creating network {}", network.name))?;
         client
@@ -101,43 +75,37 @@ pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Res
             .await
             .map_err(|error| failed("create network", &network.name, &error))?;
     }
-    let removal = remove_services(&pruned, client, output).await?;
-    for (kind, contents) in [(ContentKind::Secret, &stack.secrets), (ContentKind::Config, &stack.configs)] {
-        for content in contents {
-            put_content(kind, content, client, output).await?;
+    let removal = remove_services(pruned, client, output).await?;
+    for (kind, contents, planned) in [
+        (ContentKind::Secret, &stack.secrets, &plan.secrets),
+        (ContentKind::Config, &stack.configs, &plan.configs),
+    ] {
+        for (at, content) in contents.iter().enumerate() {
+            if planned.get(at).is_none_or(|it| it.is_new || it.changes_labels) {
+                put_content(kind, content, client, output).await?;
+            }
         }
     }
-    for name in ServiceSpec::shared_volumes(&stack.services).into_iter().chain(directories::shared(&stack)) {
+    for name in ServiceSpec::shared_volumes(&stack.services).into_iter().chain(directories::shared(stack)) {
         client.share_volume(name).await?;
     }
-    // A network policy rule may name a service of this stack that has not been created yet. Suppress the daemon's
-    // warnings about such rules.
-    let expected: Vec<_> = stack.services.iter().map(|spec| unknown_caller_warning(&spec.name)).collect();
-    let mut changed = Vec::new();
-    for spec in stack.services {
-        let name = spec.name.clone();
-        let current = existing.get(&name);
-        let options =
-            ImageOptions::new(&spec, args.with_registry_auth, resolve(&name) == ResolveImage::Never);
-        let options = ImageOptions { deployment: deployment_id, ..options };
-        let (id, warnings) = put_service(spec, current, resolve(&name), &options, client, output).await?;
-        warnings
-            .iter()
-            .filter(|warning| !expected.contains(warning))
-            .for_each(|warning| output.note(warning));
-        changed.push((id, name, current));
-    }
-    let awaited: Vec<_> = changed
-        .iter()
-        .map(|(id, name, current)| {
-            current.map_or_else(|| ServiceChange::new(id, name), |before| ServiceChange::of(before, name))
-        })
-        .collect();
+    let ids = put_services(&deployment, &plan, client, output).await?;
+    prune(&deployment, &plan, client, output).await?;
+    let changes = stack.services.iter().zip(&ids).map(|(ServiceSpec { name, .. }, id)| ServiceChange {
+        limits_restarts: args.stack.build,
+        ..existing
+            .get(name)
+            .map_or_else(|| ServiceChange::new(id, name), |before| ServiceChange::of(before, name))
+    });
     // When waiting for the services, keep monitoring their tasks after they have started, as Docker does. A task that
     // exits soon after starting is then reported as a failure.
-    let flags = WaitFlags { detach: args.detach, quiet: args.quiet, monitor: true };
-    if let Err(error) = wait_for_services(&awaited, flags, client, output).await {
-        if let Some(name) = existing.values().find_map(|it| it.spec.labels.get(NAMESPACE_LABEL)) {
+    let flags = WaitFlags {
+        detach: args.detach.unwrap_or(!args.stack.build),
+        quiet: args.stack.quiet,
+        monitor: true,
+    };
+    if let Err(error) = wait_for_services(&changes.collect::<Vec<_>>(), flags, client, output).await {
+        if !existing.is_empty() {
             output
                 .note(&format!("To return to the previous deployment, run `meshctl stack rollback {name}`."));
         }
@@ -148,8 +116,74 @@ pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Res
             "the stack was deployed, but some services could not be pruned".to_owned(),
         ));
     }
-    if removal == RemovalOutcome::Removed && !args.detach {
-        wait_for_tasks(&pruned, client).await?;
+    if removal == RemovalOutcome::Removed && !flags.detach {
+        wait_for_tasks(pruned, client).await?;
+    }
+    Ok(())
+}
+
+/// Creates or updates the services that are not up to date according to `plan`. Returns the IDs of all services.
+async fn put_services(
+    deployment: &Deployment,
+    plan: &StackPlan,
+    client: &Client,
+    output: &mut Output,
+) -> Result<Vec<String>, CliError> {
+    let services = &deployment.stack.services;
+    // A network policy rule may name a service of this stack that has not been created yet. Suppress the daemon's
+    // warnings about such rules.
+    let expected: Vec<_> = services.iter().map(|spec| unknown_caller_warning(&spec.name)).collect();
+    let mut ids = Vec::new();
+    for (at, spec) in services.iter().enumerate() {
+        let (current, planned) = (deployment.existing.get(&spec.name), plan.services.get(at));
+        let (id, warnings) = match (current, planned, planned.and_then(describe_effect)) {
+            (Some(current), Some(planned), None) => {
+                output.line(&format!("Service {} is up to date", spec.name))?;
+                (
+                    current.id.clone(),
+                    planned.kept_policy.iter().map(|label| format!("warning: {label}")).collect(),
+                )
+            }
+            (.., effect) => {
+                put_service(spec.clone(), current, effect, &deployment.options[&spec.name], client, output)
+                    .await?
+            }
+        };
+        warnings
+            .iter()
+            .filter(|warning| !expected.contains(warning))
+            .for_each(|warning| output.note(warning));
+        ids.push(id);
+    }
+    Ok(ids)
+}
+
+/// Removes the secrets, configs and built images that no rollback needs any more. A failed removal is only a warning.
+async fn prune(
+    deployment: &Deployment,
+    plan: &StackPlan,
+    client: &Client,
+    output: &mut Output,
+) -> Result<(), CliError> {
+    for (kind, names) in
+        [(ContentKind::Secret, &plan.obsolete_secrets), (ContentKind::Config, &plan.obsolete_configs)]
+    {
+        if names.is_empty() {
+            continue;
+        }
+        let all = client.contents(kind, &Filters::default()).await?;
+        for content in all.iter().filter(|it| names.contains(&it.spec.name)) {
+            let what = format!("{} {}", kind.name(), content.spec.name);
+            output.line(&format!("Removing {what}"))?;
+            if let Err(error) = client.remove_content(kind, &content.id).await {
+                output.note(&format!("warning: cannot remove {what}: {error}"));
+            }
+        }
+    }
+    if !deployment.images.is_empty()
+        && let Err(error) = prune_images(&with_stack(Filters::default(), &deployment.name), client).await
+    {
+        output.note(&format!("warning: cannot remove the stack's old images: {error}"));
     }
     Ok(())
 }
@@ -200,7 +234,7 @@ async fn put_content(
 async fn put_service(
     mut spec: ServiceSpec,
     current: Option<&Service>,
-    resolve: ResolveImage,
+    effect: Option<&str>,
     options: &ImageOptions,
     client: &Client,
     output: &mut Output,
@@ -214,10 +248,10 @@ async fn put_service(
         let created = created.map_err(|error| failed("create service", &name, &error))?;
         return Ok((created.id, created.warnings.unwrap_or_default()));
     };
-    output.line(&format!("Updating service {name} (id: {})", current.id))?;
+    let effect = effect.map(|text| format!(": {text}")).unwrap_or_default();
+    output.line(&format!("Updating service {name} (id: {}){effect}", current.id))?;
     warn_about_downgrades::<SecretReference>(&mut spec, current, output);
     warn_about_downgrades::<ConfigReference>(&mut spec, current, output);
-    keep_image(&mut spec, &current.spec, resolve);
     let updated = client.update_service(&current.id, current.version.index, &spec, options).await;
     let warnings = updated.map_err(|error| failed("update service", &name, &error))?;
     Ok((current.id.clone(), warnings))

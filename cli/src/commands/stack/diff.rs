@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use mesh_api::engine::service::ServiceSpec;
-use mesh_compose::{IMAGE_LABEL, ResolveImage};
+use mesh_compose::IMAGE_LABEL;
 use serde_json::Value;
 
 use super::directories;
-use super::plan::{Deployment, StackFlags};
+use super::plan::{Deployment, StackFlags, describe_effect};
 use super::traffic::find_blocked;
 use crate::client::Client;
 use crate::error::CliError;
@@ -20,7 +20,7 @@ const ENV: &str = "TaskTemplate.ContainerSpec.Env";
 /// Arguments of `meshctl stack diff`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  meshctl stack diff -c compose.yaml shop\n  meshctl stack diff -c compose.yaml --prune shop"
+    after_help = "Examples:\n  meshctl stack diff --build\n  meshctl stack diff -c compose.yaml shop\n  meshctl stack diff -c compose.yaml --prune shop"
 )]
 pub struct DiffArgs {
     #[command(flatten)]
@@ -31,8 +31,7 @@ pub struct DiffArgs {
 /// labels that it would keep (`=`). Also prints the observed traffic that it would block (`!`).
 pub async fn run(args: &DiffArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let deployment = Deployment::read(&args.stack, client, output).await?;
-    // Planning does not resolve tags to digests, so treat an image as changed only if its name has changed.
-    let plan = deployment.plan(|_| ResolveImage::Changed, client).await?;
+    let plan = deployment.plan(client, output).await?;
     let blocked = find_blocked(&plan, &deployment.pruned, client, output).await?;
     let paths = &deployment.stack.client_paths;
     for line in &paths.report {
@@ -43,6 +42,12 @@ pub async fn run(args: &DiffArgs, client: &Client, output: &mut Output) -> Resul
     lines.extend(deployment.stack.networks.iter().map(|it| format!("+ network {}", it.name)));
     for (kind, contents) in [("secret", &plan.secrets), ("config", &plan.configs)] {
         lines.extend(contents.iter().filter(|it| it.is_new).map(|it| format!("+ {kind} {}", it.version)));
+        lines.extend(
+            contents
+                .iter()
+                .filter(|it| it.changes_labels)
+                .map(|it| format!("~ {kind} {}: labels", it.version)),
+        );
     }
     lines.extend(deployment.pruned.iter().map(|service| format!("- service {}", service.spec.name)));
     for service in &plan.services {
@@ -50,10 +55,14 @@ pub async fn run(args: &DiffArgs, client: &Client, output: &mut Output) -> Resul
             lines.push(format!("+ service {}", service.spec.name));
             continue;
         };
-        let mut changes = changes(current, &service.spec);
-        changes.extend(service.is_failed_job.then(|| "the job has failed and runs again".to_owned()));
-        lines.extend((!changes.is_empty()).then(|| format!("~ service {}", service.spec.name)));
-        lines.extend(changes.iter().map(|change| format!("    {change}")));
+        if let Some(effect) = describe_effect(service) {
+            lines.push(format!("~ service {}", service.spec.name));
+            lines.extend(changes(current, &service.spec).iter().map(|change| format!("    {change}")));
+            lines.push(format!("    {effect}"));
+        }
+    }
+    for (kind, names) in [("secret", &plan.obsolete_secrets), ("config", &plan.obsolete_configs)] {
+        lines.extend(names.iter().map(|name| format!("- {kind} {name}")));
     }
     if lines.is_empty() {
         output.note("No changes.");

@@ -50,7 +50,8 @@ pub async fn volume_names(client: &Client) -> Result<BTreeSet<String>, CliError>
     Ok(volumes.into_iter().map(|volume| volume.name).collect())
 }
 
-async fn keeps_local_data(client: &Client) -> Result<bool, CliError> {
+/// Returns whether the cluster has version 3 or a later version.
+pub async fn is_cluster_version_3(client: &Client) -> Result<bool, CliError> {
     match client.http().get::<UpgradeStatus>("/mesh/v1/upgrade").await {
         Err(CliError::Daemon { status: 404 | 501, .. }) => Ok(false),
         status => Ok(status?.cluster_version >= LOCAL_DATA_VERSION),
@@ -59,7 +60,7 @@ async fn keeps_local_data(client: &Client) -> Result<bool, CliError> {
 
 /// Lets each task pass its anonymous volumes to the next one, as `docker compose` does, if the cluster supports that.
 pub async fn reuse_anonymous_volumes(stack: &mut Stack, client: &Client) -> Result<(), CliError> {
-    if keeps_local_data(client).await? {
+    if is_cluster_version_3(client).await? {
         for spec in &mut stack.services {
             spec.labels.entry(REUSE_ANONYMOUS_VOLUMES.to_owned()).or_insert_with(|| "on".to_owned());
         }
@@ -79,7 +80,7 @@ pub async fn limit_host_path_creation(
     if !containers.flat_map(|container| &container.mounts).any(creates) {
         return Ok(());
     }
-    let is_supported = keeps_local_data(client).await?;
+    let is_supported = is_cluster_version_3(client).await?;
     for spec in &mut stack.services {
         let current = deployed.containers.get(&spec.name).map(|it| it.mounts.as_slice()).unwrap_or_default();
         let mounts = spec.task_template.container_spec.iter_mut().flat_map(|container| &mut container.mounts);
@@ -126,7 +127,7 @@ async fn check_fill(stack: &Stack, volume: &NewVolume, client: &Client) -> Resul
     let is_global = |spec: &ServiceSpec| {
         spec.mode.as_ref().is_some_and(|it| it.global.is_some() || it.global_job.is_some())
     };
-    let reason = if !keeps_local_data(client).await? {
+    let reason = if !is_cluster_version_3(client).await? {
         "that needs cluster version 3; finalize the upgrade"
     } else if users.all(is_global) {
         "a global service has a copy on each node; mount the directory read-only"
@@ -149,16 +150,15 @@ pub fn describe(volume: &NewVolume, fill: Option<Fill>) -> String {
     }
 }
 
-/// Prints the replacement of each path, and creates the new volumes that need files, subdirectories or an owner. The
-/// first task creates any other volume on its node.
+/// Returns for each new volume whether its directory fills it. Changes nothing.
 ///
-/// Fails before it changes anything if a directory has content, `fill` is `None` and the user cannot be asked.
-pub async fn create_volumes(
+/// Fails if a directory has content, `fill` is `None` and the user cannot be asked.
+pub async fn choose_fills(
     stack: &Stack,
     fill: Option<Fill>,
     client: &Client,
     output: &mut Output,
-) -> Result<(), CliError> {
+) -> Result<Vec<Fill>, CliError> {
     let paths = &stack.client_paths;
     let choose = |volume: &NewVolume| match fill {
         _ if !volume.has_content => Ok(Fill::No),
@@ -169,6 +169,18 @@ pub async fn create_volumes(
     for (volume, _) in paths.new_volumes.iter().zip(&choices).filter(|(_, fill)| **fill == Fill::Yes) {
         check_fill(stack, volume, client).await?;
     }
+    Ok(choices)
+}
+
+/// Prints the replacement of each path, and creates the new volumes that need files, subdirectories or an owner. The
+/// first task creates any other volume on its node.
+pub async fn create_volumes(
+    stack: &Stack,
+    choices: Vec<Fill>,
+    client: &Client,
+    output: &mut Output,
+) -> Result<(), CliError> {
+    let paths = &stack.client_paths;
     paths.report.iter().try_for_each(|line| output.line(line))?;
     for (volume, fill) in paths.new_volumes.iter().zip(choices) {
         if fill == Fill::No && volume.subpaths.is_empty() && attributes(&volume.dir) == DEFAULT_ATTRIBUTES {

@@ -5,8 +5,10 @@ use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use clap::Args;
-use mesh_compose::{Budget, Compose, ComposeError, Deployed, FileInfo, LoadContext, SourceFile};
+use clap::{Args, ValueEnum};
+use mesh_compose::{
+    Budget, Compose, ComposeError, Dialect, FileInfo, LoadContext, SourceFile, directory_name,
+};
 
 use crate::error::CliError;
 use crate::output::Output;
@@ -14,6 +16,18 @@ use crate::output::Output;
 /// Maximum size of a Compose file or a file that it references, in bytes. The limit guards against endless files such
 /// as `/dev/zero`.
 const MAX_READ: u64 = 16 << 20;
+
+/// The names of a project's Compose file and of its override file, in the order in which `docker compose` tries them.
+const FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+const OVERRIDE_NAMES: [&str; 4] = [
+    "compose.override.yml",
+    "compose.override.yaml",
+    "docker-compose.override.yml",
+    "docker-compose.override.yaml",
+];
+
+/// The name of standard input in messages.
+const STDIN: &str = "<stdin>";
 
 impl From<ComposeError> for CliError {
     fn from(error: ComposeError) -> Self {
@@ -24,51 +38,128 @@ impl From<ComposeError> for CliError {
 /// The flags that select Compose files and their variables.
 #[derive(Debug, Args)]
 pub struct FileFlags {
-    /// Path to a Compose file, or '-' to read from STDIN. If repeated, later files override earlier ones
-    #[arg(short = 'c', long, value_name = "FILE", value_delimiter = ',', required = true)]
-    compose_file: Vec<String>,
+    /// Path to a Compose file, or '-' to read from STDIN. If repeated, later files override earlier ones [default:
+    /// `$COMPOSE_FILE`, or compose.yaml and compose.override.yaml in this directory or a parent]
+    #[arg(short = 'c', long, value_name = "FILE", value_delimiter = ',')]
+    pub compose_file: Vec<String>,
     /// Read variables from this file instead of the .env file next to the Compose file
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
     /// Include the services of this profile [default: `$COMPOSE_PROFILES`]
     #[arg(long, value_name = "NAME")]
     profile: Vec<String>,
+    /// The meaning of the files. Later deployments of the stack keep it [default: swarm if a file declares version 3,
+    /// and otherwise compose]
+    #[arg(long)]
+    dialect: Option<DialectFlag>,
+}
+
+/// The values of `--dialect`.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum DialectFlag {
+    /// The meaning that `docker compose` gives the files
+    Compose,
+    /// The meaning that `docker stack deploy` gives the files
+    Swarm,
+}
+
+/// The texts of a project's Compose files, and its variables.
+pub struct Files {
+    pub sources: Vec<SourceFile>,
+    pub context: LoadContext,
 }
 
 impl FileFlags {
-    /// Reads and merges the Compose files, and prints their warnings. Relative paths in all files are resolved against
-    /// the directory of the first file, or against the current directory if the first file is `-`.
-    pub fn read(&self, interpolate: bool, output: &mut Output) -> Result<(Compose, LoadContext), CliError> {
-        let files = self.compose_file.iter().map(|path| {
-            let bytes = if path == "-" { read_limited(io::stdin()) } else { read_file(Path::new(path)) };
-            let text = bytes.and_then(|bytes| String::from_utf8(bytes).map_err(io::Error::other));
-            let text = text.map_err(|source| CliError::File { path: path.clone(), source })?;
-            Ok(SourceFile { name: if path == "-" { "<stdin>" } else { path }.to_owned(), text })
-        });
-        let files = files.collect::<Result<Vec<_>, CliError>>()?;
-        let first = self.compose_file.first().filter(|path| *path != "-").map(PathBuf::from);
-        let base_dir = first.and_then(|path| path.parent().map(Path::to_owned)).unwrap_or_default();
+    /// Reads the files that the flags name, or finds them as `docker compose` does. Relative paths in all files are
+    /// resolved against the directory of the first file, or against the current directory if the first file is `-`.
+    pub fn open(&self) -> Result<Files, CliError> {
         let mut context = LoadContext {
             variables: std::env::vars_os()
                 .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
                 .collect(),
-            base_dir: std::env::current_dir()?.join(base_dir),
-            top_dir: None,
-            budget: Budget::default(),
             read: read_file,
             stat,
             list: |dir| std::fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect(),
             real_path: Path::canonicalize,
-            deployed: Deployed::default(),
             profiles: self.profile.clone(),
-            dialect: None,
-            project_name: None,
+            dialect: self.dialect.map(|flag| match flag {
+                DialectFlag::Compose => Dialect::Compose,
+                DialectFlag::Swarm => Dialect::Swarm,
+            }),
+            ..LoadContext::new(std::env::current_dir()?)
         };
+        let mut paths = self.compose_file.clone();
+        if paths.is_empty() {
+            context.add_env_files(&self.env_file)?;
+            paths = discover(&context)?;
+        }
+        let sources = paths.iter().map(|path| {
+            let bytes = if path == "-" { read_limited(io::stdin()) } else { read_file(Path::new(path)) };
+            let text = bytes.and_then(|bytes| String::from_utf8(bytes).map_err(io::Error::other));
+            let text = text.map_err(|source| CliError::File { path: path.clone(), source })?;
+            Ok(SourceFile { name: if path == "-" { STDIN } else { path }.to_owned(), text })
+        });
+        let sources = sources.collect::<Result<_, CliError>>()?;
+        context.base_dir.extend(paths.first().and_then(|path| Path::new(path).parent()));
         context.add_env_files(&self.env_file)?;
-        let compose = Compose::read(&files, &context, interpolate)?;
-        warn(&compose.warnings, output);
-        Ok((compose, context))
+        Ok(Files { sources, context })
     }
+}
+
+impl Files {
+    /// Merges the files in `dialect`, or in the dialect that they declare. Fails if a file is invalid.
+    pub fn read(
+        &self,
+        dialect: Option<Dialect>,
+        interpolate: bool,
+    ) -> Result<(Compose, LoadContext), CliError> {
+        let context = LoadContext { dialect, budget: Budget::default(), ..self.context.clone() };
+        Ok((Compose::read(&self.sources, &context, interpolate)?, context))
+    }
+
+    /// Returns the value of `COMPOSE_PROJECT_NAME`, the top-level name or the directory's name. Fails if there is none.
+    pub fn project_name(&self, compose: &Compose) -> Result<String, CliError> {
+        let given = self
+            .context
+            .variables
+            .get("COMPOSE_PROJECT_NAME")
+            .map(String::as_str)
+            .into_iter()
+            .chain(compose.name());
+        let has_dir = self.sources.first().is_some_and(|file| file.name != STDIN);
+        let mut names = given.map(str::to_owned).chain(has_dir.then(|| directory_name(&self.context)));
+        names.find(|name| !name.is_empty()).ok_or_else(|| {
+            CliError::Usage(
+                "the stack has no name; pass one as an argument, or set `name` in the Compose file"
+                    .to_owned(),
+            )
+        })
+    }
+}
+
+/// Returns the files in `COMPOSE_FILE`, or else the Compose file and the override file in the base directory or in its
+/// nearest parent that has a Compose file.
+fn discover(context: &LoadContext) -> Result<Vec<String>, CliError> {
+    let variable = |name: &str| context.variables.get(name).map(String::as_str).filter(|it| !it.is_empty());
+    if let Some(list) = variable("COMPOSE_FILE") {
+        return Ok(list
+            .split(variable("COMPOSE_PATH_SEPARATOR").unwrap_or(":"))
+            .map(str::to_owned)
+            .collect());
+    }
+    for dir in context.base_dir.ancestors() {
+        let find = |names: [&str; 4]| {
+            let path = names.into_iter().map(|name| dir.join(name)).find(|path| path.is_file())?;
+            Some(path.strip_prefix(&context.base_dir).unwrap_or(&path).display().to_string())
+        };
+        if let Some(file) = find(FILE_NAMES) {
+            return Ok([file].into_iter().chain(find(OVERRIDE_NAMES)).collect());
+        }
+    }
+    Err(CliError::Usage(
+        "found no compose.yaml in this directory or its parents; name a file with --compose-file <FILE>"
+            .to_owned(),
+    ))
 }
 
 pub fn warn(warnings: &[ComposeError], output: &mut Output) {

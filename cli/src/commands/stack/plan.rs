@@ -2,19 +2,23 @@
 
 use std::collections::BTreeMap;
 
-use clap::Args;
-use mesh_api::engine::content::{ConfigReference, ContentSpec, SecretReference};
+use clap::{Args, ValueEnum};
+use mesh_api::engine::content::{Base64, ConfigReference, ContentSpec, SecretReference};
 use mesh_api::engine::filter::Filters;
-use mesh_api::engine::network::{ENCRYPTED_OPTION, Network, NetworkCreate};
 use mesh_api::engine::service::{Service, ServiceSpec};
 use mesh_api::label::VOLUME_SCOPE;
-use mesh_api::mesh::{PlannedContent, StackPlan, StackProblem, StackRequest};
-use mesh_compose::{Compose, IMAGE_LABEL, ResolveImage, Stack};
+use mesh_api::mesh::{
+    ImageLookup, PlannedContent, PlannedService, ServiceEffect, StackPlan, StackProblem, StackRequest,
+};
+use mesh_compose::{Build, Compose, IMAGE_LABEL, ImageName, ResolveImage, Stack};
 
+use super::build::{BuiltImage, Tool, build_images};
 use super::directories::{self, Fill};
 use super::files::{FileFlags, warn};
 use super::name::{stack_name, with_stack};
-use crate::client::Client;
+use super::networks::{check_external, check_unchanged};
+use super::project::{self, Project};
+use crate::client::{Client, ImageOptions};
 use crate::commands::force_counter::increment;
 use crate::commands::service::flags::secret_config::ContentReference;
 use crate::error::CliError;
@@ -22,8 +26,10 @@ use crate::output::Output;
 
 /// The arguments that describe the desired state of a stack.
 #[derive(Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "each field is a command-line flag")]
 pub struct StackFlags {
-    /// Name of the stack [default: the top-level name in the Compose file]
+    /// Name of the stack [default: `$COMPOSE_PROJECT_NAME`, the top-level name in the Compose file, or the name of
+    /// its directory]
     #[arg(value_name = "STACK", value_parser = stack_name)]
     stack: Option<String>,
     #[command(flatten)]
@@ -35,10 +41,37 @@ pub struct StackFlags {
     /// volume is never changed [default: ask]
     #[arg(long, value_name = "ANSWER")]
     pub fill_volumes: Option<Fill>,
+    /// Build the images of the services that have a `build` section
+    #[arg(long)]
+    pub build: bool,
+    /// The program that builds the images [default: docker if a Docker Engine is running, and otherwise buildah]
+    #[arg(long, value_name = "PROGRAM", requires = "build")]
+    builder: Option<Tool>,
+    /// When to resolve image names to digests, for services that set no pull policy
+    #[arg(long, value_name = "WHEN", default_value = "always")]
+    resolve_image: ResolveFlag,
+    /// Suppress progress output
+    #[arg(short, long)]
+    pub quiet: bool,
+    /// Send registry authentication details to swarm agents
+    #[arg(long)]
+    with_registry_auth: bool,
+}
+
+/// The values of `--resolve-image`. They determine when a deployment resolves an image name to a digest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum ResolveFlag {
+    /// On every deployment
+    Always,
+    /// Only if the image name in the Compose file has changed
+    Changed,
+    /// Never. A new image name is not pinned to a digest
+    Never,
 }
 
 /// The desired state of a stack from its Compose files, and the stack's currently deployed services.
 pub struct Deployment {
+    pub name: String,
     compose: Compose,
     /// The desired stack, without the networks that already exist.
     pub stack: Stack,
@@ -46,20 +79,26 @@ pub struct Deployment {
     pub existing: BTreeMap<String, Service>,
     /// The services that `--prune` removes.
     pub pruned: Vec<Service>,
+    /// The images that `--build` has produced. They have not been sent to the cluster.
+    pub images: Vec<BuiltImage>,
+    /// The options of the request that creates or updates each service, by service name.
+    pub options: BTreeMap<String, ImageOptions>,
 }
 
 impl Deployment {
-    /// Reads the Compose files and the stack's existing objects, and prints warnings. Fails if a file is invalid, an
-    /// external network is missing, or an existing network lacks a requested `encrypted` or `internal` setting.
+    /// Reads the Compose files and the stack's existing objects, builds images and prints warnings. Fails if a file is
+    /// invalid, a build fails, an external network is missing, or an existing network has other settings.
     pub async fn read(flags: &StackFlags, client: &Client, output: &mut Output) -> Result<Self, CliError> {
-        let (compose, mut context) = flags.files.read(true, output)?;
-        let name = flags.stack.as_deref().or(compose.name()).ok_or_else(|| {
-            CliError::Usage(
-                "the stack has no name; pass one as an argument, or set `name` in the Compose file"
-                    .to_owned(),
-            )
-        })?;
-        let filters = with_stack(Filters::default(), name);
+        let Project { name, compose, mut context } =
+            Project::read(&flags.files, flags.stack.as_deref(), client, output).await?;
+        // Build first, because the cluster may change during a long build.
+        let images = if flags.build {
+            build_images(&compose.builds(&name, &context)?, flags.builder, flags.quiet, client, output)
+                .await?
+        } else {
+            Vec::new()
+        };
+        let filters = with_stack(Filters::default(), &name);
         let services = client.services(&filters).await?;
         let container =
             |it: &Service| Some((it.spec.name.clone(), it.spec.task_template.container_spec.clone()?));
@@ -67,7 +106,8 @@ impl Deployment {
         if compose.mounts_client_directory(&context) {
             context.deployed.volumes = directories::volume_names(client).await?;
         }
-        let mut stack = compose.stack(name, &context)?;
+        let mut stack = compose.stack(&name, &context)?;
+        stack.services.iter_mut().for_each(|spec| project::record(compose.dialect, spec));
         warn(&stack.warnings, output);
         directories::limit_host_path_creation(&mut stack, &context.deployed, client).await?;
         if !compose.is_version_3 {
@@ -85,34 +125,76 @@ impl Deployment {
         check_external(&stack.external_networks, client).await?;
         for current in client.networks(&filters).await? {
             for wanted in stack.networks.extract_if(.., |wanted| wanted.name == current.name) {
-                check_unchanged(&wanted, &current)?;
+                check_unchanged(&wanted, &current, output)?;
             }
         }
-        Ok(Self { compose, stack, existing, pruned })
+        let mut deployment =
+            Self { name, compose, stack, existing, pruned, images, options: BTreeMap::new() };
+        deployment.choose_images(flags, output)?;
+        Ok(deployment)
     }
 
-    /// Requests a dry run of the deployment from the daemon. `resolve` returns the image resolution policy for a
-    /// service name. Fails if the daemon would reject an object. The error gives the object's location in the Compose
-    /// files.
-    pub async fn plan(
-        &self,
-        resolve: impl Fn(&str) -> ResolveImage,
-        client: &Client,
-    ) -> Result<StackPlan, CliError> {
-        let mut services = self.stack.services.clone();
-        for spec in &mut services {
-            if let Some(current) = self.existing.get(&spec.name) {
-                keep_image(spec, &current.spec, resolve(&spec.name));
+    /// Gives each service its built image, its current image, or a name that the plan resolves. Fails if an image
+    /// can come only from a build, and `--build` is not set.
+    fn choose_images(&mut self, flags: &StackFlags, output: &mut Output) -> Result<(), CliError> {
+        let default = match flags.resolve_image {
+            ResolveFlag::Always => ResolveImage::Always,
+            ResolveFlag::Changed => ResolveImage::Changed,
+            ResolveFlag::Never => ResolveImage::Never,
+        };
+        for spec in &mut self.stack.services {
+            let mut resolve = self.stack.pull_policies.get(&spec.name).copied().unwrap_or(default);
+            let current = self.existing.get(&spec.name).map(|it| &it.spec);
+            let current = current.filter(|it| it.labels.get(IMAGE_LABEL) == spec.labels.get(IMAGE_LABEL));
+            let name = Build::with_tag(image(spec));
+            if let Some(origin) = self.stack.built_images.get(&name) {
+                if flags.build {
+                    self.images.iter().for_each(|image| image.apply(spec));
+                } else if let Some(current) = current {
+                    let platforms =
+                        current.task_template.placement.iter().flat_map(|it| it.platforms.clone());
+                    spec.task_template.placement.get_or_insert_default().platforms = platforms.collect();
+                    // A registry may have an unrelated image under a generated name.
+                    resolve = if *origin == ImageName::Generated { ResolveImage::Never } else { resolve };
+                } else if *origin == ImageName::Generated {
+                    return Err(CliError::Failed(format!(
+                        "service {} has no image yet; add --build, or set `image`",
+                        spec.name
+                    )));
+                }
             }
+            if let Some(current) = current.and_then(|it| it.task_template.container_spec.as_ref())
+                && resolve != ResolveImage::Always
+                && !image(spec).contains('@')
+            {
+                image(spec).clone_from(&current.image);
+            }
+            let options = ImageOptions::new(spec, flags.with_registry_auth, resolve == ResolveImage::Never);
+            self.options.insert(spec.name.clone(), options);
         }
+        if !flags.build && !self.stack.built_images.is_empty() {
+            output.note("warning: the `build` sections are ignored; to build the images, add --build");
+        }
+        Ok(())
+    }
+
+    /// Requests a dry run of the deployment from the daemon, and prints its warnings. Fails if the daemon would reject
+    /// an object. The error gives the object's location in the Compose files.
+    pub async fn plan(&self, client: &Client, output: &mut Output) -> Result<StackPlan, CliError> {
+        let lookup = |options: &ImageOptions| ImageLookup {
+            resolve: !options.no_resolve,
+            registry_auth: options.login.as_ref().map(|login| Base64(login.to_header())),
+        };
         let request = StackRequest {
             networks: self.stack.networks.clone(),
             removed_services: self.pruned.iter().map(|service| service.id.clone()).collect(),
             secrets: self.stack.secrets.clone(),
             configs: self.stack.configs.clone(),
-            services,
+            services: self.stack.services.clone(),
+            images: self.options.iter().map(|(name, options)| (name.clone(), lookup(options))).collect(),
         };
         let plan: StackPlan = client.http().post("/mesh/v1/stacks/plan", &request).await?;
+        plan.warnings.iter().for_each(|warning| output.note(warning));
         let Some(StackProblem { kind, name, mut message }) = plan.problem else { return Ok(plan) };
         let mut volumes = self.stack.client_paths.volumes.iter().filter(|_| message.contains(VOLUME_SCOPE));
         if let Some((_, key)) = volumes.find(|(name, _)| message.contains(&format!("{name} "))) {
@@ -123,15 +205,22 @@ impl Deployment {
         Err(self.compose.error(key.map_or(&name, |(_, key)| key), message).into())
     }
 
-    /// Gives the secrets and configs the versioned names from `plan`. Also increments `ForceUpdate` in the specs of
-    /// failed jobs, so that the deployment runs those jobs again.
+    /// Adopts the images and the versions of secrets and configs from `plan`. Also increments `ForceUpdate` in the specs
+    /// of failed jobs, so that the deployment runs those jobs again.
     pub fn adopt(&mut self, plan: &StackPlan) -> Result<(), CliError> {
         let Stack { secrets, configs, services, .. } = &mut self.stack;
         rename::<SecretReference>(secrets, &plan.secrets, services);
         rename::<ConfigReference>(configs, &plan.configs, services);
-        for (spec, _) in services.iter_mut().zip(&plan.services).filter(|(_, planned)| planned.is_failed_job)
-        {
-            spec.task_template.force_update = increment("ForceUpdate", spec.task_template.force_update)?;
+        for (spec, planned) in services.iter_mut().zip(&plan.services) {
+            if planned.is_failed_job {
+                spec.task_template.force_update = increment("ForceUpdate", spec.task_template.force_update)?;
+            }
+            let options = self.options.entry(spec.name.clone()).or_default();
+            options.deployment = Some(plan.deployment).filter(|id| *id != 0);
+            if let Some(container) = &planned.spec.task_template.container_spec {
+                image(spec).clone_from(&container.image);
+                options.no_resolve = true;
+            }
         }
         Ok(())
     }
@@ -152,55 +241,19 @@ fn rename<R: ContentReference>(
     }
 }
 
-/// Copies the already resolved image from `current` to `spec`, unless the image name has changed or `resolve` is
-/// `Always`.
-pub fn keep_image(spec: &mut ServiceSpec, current: &ServiceSpec, resolve: ResolveImage) {
-    let is_same_image = spec.labels.get(IMAGE_LABEL) == current.labels.get(IMAGE_LABEL);
-    if let (Some(container), Some(current)) =
-        (&mut spec.task_template.container_spec, &current.task_template.container_spec)
-        && is_same_image
-        && resolve != ResolveImage::Always
-    {
-        container.image.clone_from(&current.image);
-    }
+fn image(spec: &mut ServiceSpec) -> &mut String {
+    &mut spec.task_template.container_spec.get_or_insert_default().image
 }
 
-async fn check_external(networks: &[String], client: &Client) -> Result<(), CliError> {
-    for name in networks {
-        let invalid = |reason: String| {
-            CliError::Failed(format!("network {name:?} is declared as external, but {reason}"))
-        };
-        match client.network(name).await {
-            Ok(network) if network.scope == "swarm" => {}
-            Ok(network) => {
-                let scope = network.scope;
-                return Err(invalid(format!("it is not in the right scope: {scope:?} instead of \"swarm\"")));
-            }
-            Err(error) if error.is_not_found() => {
-                return Err(invalid(format!(
-                    "could not be found. You need to create a swarm-scoped network before the stack is deployed: \
-                     `meshctl network create {name}`"
-                )));
-            }
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(())
-}
-
-/// Fails if a network should be encrypted or internal but exists without that setting. Networks cannot be changed.
-fn check_unchanged(wanted: &NetworkCreate, current: &Network) -> Result<(), CliError> {
-    let what =
-        if wanted.options.contains_key(ENCRYPTED_OPTION) && !current.options.contains_key(ENCRYPTED_OPTION) {
-            ENCRYPTED_OPTION
-        } else if wanted.internal && !current.internal {
-            "internal"
-        } else {
-            return Ok(());
-        };
-    Err(CliError::Failed(format!(
-        "network {} already exists and is not {what}; networks cannot be changed, so rename the network in the \
-         Compose file or remove the stack first",
-        wanted.name
-    )))
+/// Describes the effect of a deployment on the tasks of an existing service. Returns `None` if the service is up to date.
+pub fn describe_effect(planned: &PlannedService) -> Option<&'static str> {
+    Some(match planned.effect {
+        _ if planned.is_failed_job => "the job has failed and runs again",
+        ServiceEffect::Unchanged => return None,
+        ServiceEffect::KeepsTasks => "no task is replaced",
+        ServiceEffect::ReplacesTasks => "its tasks are replaced",
+        ServiceEffect::RunsJob => "the job runs again",
+        ServiceEffect::RestartsTasks => "its failed tasks start again",
+        ServiceEffect::ContinuesUpdate => "its unfinished update continues",
+    })
 }

@@ -22,6 +22,7 @@ mod metrics;
 mod prune;
 mod service_logs;
 mod services;
+mod stack_plan;
 mod stream;
 mod swarm;
 mod tls_client;

@@ -2,17 +2,19 @@
 //!
 //! `docs/reference/api.md` is generated from the doc comments of these types, so they describe the JSON form.
 
+mod stack;
 mod watch;
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::stack::{
+    ImageLookup, PlannedContent, PlannedService, ServiceEffect, StackPlan, StackProblem, StackRequest,
+    StackRolledBack,
+};
 pub use self::watch::{Object, ObjectKind, WatchEvent};
 use crate::blank;
-use crate::engine::content::ContentSpec;
-use crate::engine::network::NetworkCreate;
-use crate::engine::service::ServiceSpec;
 
 /// Prefix of the status message of a paused canary update. Such an update pauses once it has updated the percentage of
 /// tasks that `mesh.update-canary` specifies.
@@ -447,89 +449,4 @@ pub struct DroppedManager {
     /// The manager's address as `address:port`.
     #[serde(skip_serializing_if = "blank")]
     pub addr: String,
-}
-
-/// The objects of a stack, for `POST /mesh/v1/stacks/plan`.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct StackRequest {
-    /// The networks to create, in the request format of `POST /networks/create`.
-    pub networks: Vec<NetworkCreate>,
-    /// Names or IDs of the services to remove.
-    pub removed_services: Vec<String>,
-    /// The secrets with their data. If a secret exists with different data, a new version is planned.
-    pub secrets: Vec<ContentSpec>,
-    /// The configs with their data. If a config exists with different data, a new version is planned.
-    pub configs: Vec<ContentSpec>,
-    /// The services to create or update. They refer to secrets and configs by name only.
-    pub services: Vec<ServiceSpec>,
-}
-
-/// The result of checking a stack. Each list has the same order as in the request.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct StackPlan {
-    /// The first object that the cluster would reject. If this is set, the plan's lists of secrets, configs and
-    /// services are incomplete.
-    #[serde(skip_serializing_if = "blank")]
-    pub problem: Option<StackProblem>,
-    /// The version of each secret that the services would use.
-    pub secrets: Vec<PlannedContent>,
-    /// The version of each config that the services would use.
-    pub configs: Vec<PlannedContent>,
-    /// The state of each service before and after the deployment.
-    pub services: Vec<PlannedService>,
-    /// The value for the `deployment` parameter of the requests that create and update the services. It groups them for
-    /// a rollback of the stack.
-    pub deployment: u64,
-}
-
-/// The result of the rollback of a stack.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct StackRolledBack {
-    /// The IDs of the services that return to their previous specs.
-    pub services: Vec<String>,
-    /// Messages about the services that stay as they are, and about the network policy that is kept.
-    pub warnings: Vec<String>,
-}
-
-/// An object of a stack that the cluster would reject.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct StackProblem {
-    /// The object type: `network`, `secret`, `config` or `service`.
-    pub kind: String,
-    /// The object's name.
-    pub name: String,
-    /// The error message that the API would return if the object were deployed.
-    pub message: String,
-}
-
-/// The version of a secret or config that has the requested data.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct PlannedContent {
-    /// The name in the request, such as `key`.
-    pub name: String,
-    /// The name of the version, such as `key` or `key.v2`.
-    pub version: String,
-    /// Whether the version has to be created.
-    pub is_new: bool,
-}
-
-/// A service before and after a deployment. Both specs refer to networks, secrets and configs by name.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct PlannedService {
-    /// The spec that the cluster would store.
-    pub spec: ServiceSpec,
-    /// The current spec, if the service exists.
-    #[serde(skip_serializing_if = "blank")]
-    pub current: Option<ServiceSpec>,
-    /// Whether the service is a failed job that applying the new spec would not rerun.
-    pub is_failed_job: bool,
-    /// One message for each network policy label that the request omits and the service keeps.
-    #[serde(skip_serializing_if = "blank")]
-    pub kept_policy: Vec<String>,
 }

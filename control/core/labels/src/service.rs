@@ -73,6 +73,15 @@ crate::labels!(ServiceValues for Service {
         if_invalid: Some(true) => "`on`",
     }
 
+    /// Records the meaning that `meshctl stack deploy` gives the Compose files of the service's stack. Change it with
+    /// that command's flag `--dialect`.
+    STACK_DIALECT = "mesh.stack-dialect" => is_compose_stack: bool {
+        since: 3,
+        parse: |value| value.choice(&[("compose", true), ("swarm", false)]) => "`compose`, `swarm`",
+        default: false => "`swarm`",
+        if_invalid: false => "`swarm`",
+    }
+
     /// Passes a task's anonymous volumes to the task that replaces it on the same node. A Compose file that does not
     /// declare version 3 sets this label.
     REUSE_ANONYMOUS_VOLUMES = "mesh.reuse-anonymous-volumes" => reuse_anonymous_volumes: bool {

@@ -4,13 +4,37 @@ use std::sync::Arc;
 
 use super::volume_scope;
 use crate::id::ServiceId;
-use crate::object::{Release, Service};
+use crate::object::{Release, Service, UpdateState};
 use crate::orchestrate::spec_change::{is_unreleased, rolled_back};
 use crate::policy::rollback_warnings;
 use crate::refusal::Refusal;
-use crate::spec::ServiceMode;
+use crate::spec::{ServiceMode, TaskSpec};
 use crate::store::{Change, Delta, Object, Store, Transaction, Write};
 use crate::time::Timestamp;
+
+impl Store {
+    /// Returns the task specs whose images, secrets and other resources must be kept: those of the services and the
+    /// unfinished tasks, and those that the rollback of a service or stack can restore.
+    pub fn needed_task_specs(&self) -> impl Iterator<Item = &TaskSpec> {
+        let tasks = self.tasks().filter(|task| !task.status.state.is_final()).map(|task| &*task.spec);
+        self.services().flat_map(|service| service.task_specs()).chain(tasks)
+    }
+}
+
+impl Service {
+    /// Returns the current task spec, and the task specs that the rollback of the service or its stack can restore.
+    pub fn task_specs(&self) -> impl Iterator<Item = &TaskSpec> {
+        let specs = [Some(&self.spec), self.previous_spec.as_deref(), self.release.before.as_deref()];
+        specs.into_iter().flatten().map(|spec| &spec.task)
+    }
+}
+
+/// Returns whether the update or rollback of `service` is paused, is a canary or waits for a dependency. A deployment
+/// takes such an update over even if the spec stays the same.
+pub fn has_unfinished_update(store: &Store, service: &Service) -> bool {
+    is_unreleased(store, service)
+        || service.update.as_ref().is_some_and(|it| it.state == UpdateState::RollbackPaused)
+}
 
 /// Makes the creation or update of a service in `transaction` part of the stack deployment that began at the log index
 /// `deployment`. A service that the deployment leaves as it is keeps its earlier record.

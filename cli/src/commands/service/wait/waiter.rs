@@ -4,9 +4,10 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use mesh_api::engine::filter::Filters;
 
 use super::progress_view::Completion;
-use super::{ServiceChange, Stability, monitor, wait_complete, wait_converged};
+use super::{MAX_FAILURES, ServiceChange, Stability, keeps_failing, monitor, wait_complete, wait_converged};
 use crate::client::Client;
 use crate::commands::logs;
 use crate::commands::service::flags::WaitFlags;
@@ -16,11 +17,6 @@ use crate::output::progress::Progress;
 
 /// Time for which tasks are monitored for failures if the service has no update configuration.
 const DEFAULT_MONITOR: Duration = Duration::from_secs(5);
-
-/// Number of failed monitoring periods after which the command stops waiting for a service. Some failures are
-/// tolerated, because tasks may fail until their dependencies are ready. With the default restart delay, this many
-/// failures take about a minute.
-const MAX_FAILURES: u32 = 10;
 
 /// The state of a command that is waiting for services to converge.
 pub struct Waiter<'a> {
@@ -136,12 +132,17 @@ impl<'a> Waiter<'a> {
     }
 
     /// Prints a service's error and adds the service to `failed`, so that the command can keep waiting for the other
-    /// services. If the error is a task failure, first prints the task's last log lines.
+    /// services. If a task has failed, first prints that task's last log lines.
     ///
     /// Returns the error instead if there are no other services, or if the connection to the daemon failed.
     async fn fail(&mut self, entry: &Pending<'_>, error: CliError) -> Result<(), CliError> {
-        if let CliError::TaskFailed { task_id, .. } = &error {
-            for line in logs::last_lines(task_id, self.client).await {
+        let task_id = match &error {
+            CliError::TaskFailed { task_id, .. } => Some(task_id.clone()),
+            CliError::Failed(_) => last_failed_task(entry.change, self.client).await,
+            _ => None,
+        };
+        if let Some(task_id) = task_id {
+            for line in logs::last_lines(&task_id, self.client).await {
                 self.output.note(&format!("{}output: {line}", entry.prefix));
             }
         }
@@ -156,10 +157,12 @@ impl<'a> Waiter<'a> {
     }
 }
 
-fn keeps_failing(change: &ServiceChange<'_>) -> CliError {
-    CliError::Failed(format!(
-        "tasks failed {MAX_FAILURES} times shortly after starting; run `meshctl service ps --no-trunc {}` \
-         for details",
-        change.service_name()
-    ))
+/// Returns the ID of the service's last task that has failed since `change`.
+async fn last_failed_task(change: &ServiceChange<'_>, client: &Client) -> Option<String> {
+    let mut filters = Filters::default();
+    filters.add("service", change.id);
+    let tasks = client.tasks(&filters).await.ok()?.into_iter();
+    let failed =
+        tasks.filter(|task| task.status.state == "failed" && task.version.index > change.previous_version);
+    failed.max_by_key(|task| task.version.index).map(|task| task.id)
 }

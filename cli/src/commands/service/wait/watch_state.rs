@@ -22,6 +22,8 @@ pub struct WatchState {
     removed: bool,
     /// The tasks that had to be killed when they were stopped, by ID. They stay here after they are deleted.
     killed: BTreeMap<String, Task>,
+    /// The version and the replica of each failed task of the current spec, by ID. Deleted tasks stay here.
+    failed: BTreeMap<String, (u64, String)>,
 }
 
 struct WatchedTask {
@@ -76,6 +78,10 @@ impl WatchState {
                 {
                     self.killed.insert(task.id.clone(), Task::clone(&task));
                 }
+                if !outdated && matches!(task.status.state.as_str(), "failed" | "rejected") {
+                    let replica = task.name.rsplit_once('.').unwrap_or_default().0.to_owned();
+                    self.failed.entry(task.id.clone()).or_insert((task.version.index, replica));
+                }
                 self.tasks
                     .insert(task.id.clone(), WatchedTask { task: *task, outdated, waits_for_node, stopping });
             }
@@ -106,6 +112,15 @@ impl WatchState {
     /// Returns the tasks that were killed after the store index `since`.
     pub fn killed(&self, since: u64) -> impl Iterator<Item = &Task> {
         self.killed.values().filter(move |task| task.version.index > since)
+    }
+
+    /// Returns the highest number of tasks of one replica that have failed after the store index `since`.
+    pub fn failures(&self, since: u64) -> usize {
+        let mut counts = BTreeMap::new();
+        for (_, replica) in self.failed.values().filter(|(version, _)| *version > since) {
+            *counts.entry(replica).or_default() += 1;
+        }
+        counts.into_values().max().unwrap_or(0)
     }
 
     /// Returns whether the service has been removed.

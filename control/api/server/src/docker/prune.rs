@@ -2,7 +2,7 @@
 //! rules in this module.
 //!
 //! On a manager, pruning keeps the networks, images and named volumes that any service uses, even if no task is
-//! running. Both the current and the previous spec of the service count. Pruning also keeps the networks of stacks that
+//! running. The specs that a rollback can restore count too. Pruning also keeps the networks of stacks that
 //! have services.
 //!
 //! A worker does not know the services, so it keeps all named volumes but may prune an image that a service needs.
@@ -139,15 +139,9 @@ fn is_needed(network: &Network, store: &Store) -> bool {
     let is_of_stack = |labels: &Map| stack.is_some() && labels.get(NAMESPACE_LABEL) == stack;
     network.spec.ingress
         || store.services().any(|service| is_of_stack(&service.spec.labels))
-        || service_tasks(store).any(|task| task.networks.iter().any(|joined| joined.network == network.id))
-}
-
-/// Returns the current and previous task specs of all services.
-fn service_tasks(store: &Store) -> impl Iterator<Item = &TaskSpec> {
-    store.services().flat_map(|service| {
-        let previous = service.previous_spec.as_ref().map(|spec| &spec.task);
-        [&service.spec.task].into_iter().chain(previous)
-    })
+        || store
+            .needed_task_specs()
+            .any(|task| task.networks.iter().any(|joined| joined.network == network.id))
 }
 
 /// The images and named volumes that the cluster's services reference, whether or not their tasks are running.
@@ -181,8 +175,8 @@ impl ServiceNeeds {
             names.collect::<Vec<_>>()
         };
         Self {
-            images: service_tasks(store).map(|task| task.container.image.clone()).collect(),
-            volumes: service_tasks(store).flat_map(named).collect(),
+            images: store.needed_task_specs().map(|task| task.container.image.clone()).collect(),
+            volumes: store.needed_task_specs().flat_map(named).collect(),
             is_unknown: false,
         }
     }
@@ -193,7 +187,7 @@ impl ServiceNeeds {
         self.is_unknown || self.volumes.iter().any(|wanted| template::matches_rendered(wanted, name))
     }
 
-    /// Returns whether the current or previous spec of a service uses `image`.
+    /// Returns whether a service or its rollback needs `image`.
     pub fn has_image(&self, image: &Summary) -> bool {
         self.images.iter().any(|wanted| match wanted.split_once('@') {
             Some((_, digest)) => {

@@ -43,7 +43,12 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// long.
 pub fn login(headers: &HeaderMap) -> Result<Option<Login>, ApiError> {
     let Some(value) = headers.get(HEADER) else { return Ok(None) };
-    let text = value.to_str().ok().filter(|text| text.len() <= LOGIN_MAX).unwrap_or("?");
+    parse_login(value.to_str().unwrap_or("?"))
+}
+
+/// Parses a value of the `X-Registry-Auth` header. Fails if the value is malformed or too long.
+pub fn parse_login(text: &str) -> Result<Option<Login>, ApiError> {
+    let text = if text.len() <= LOGIN_MAX { text } else { "?" };
     Login::from_header(text).map_err(|error| ApiError::field("X-Registry-Auth", error.to_string()))
 }
 

@@ -180,11 +180,7 @@ fn image_key(reference: &str) -> &str {
 
 /// Returns the [`image_key`] of every image that the cluster runs or may roll back to.
 fn needed_images(store: &Store) -> BTreeSet<&str> {
-    let specs = store
-        .services()
-        .flat_map(|service| [&service.spec].into_iter().chain(service.previous_spec.as_deref()));
-    let tasks = store.tasks().filter(|task| !task.status.state.is_final()).map(|task| &*task.spec);
-    specs.map(|spec| &spec.task).chain(tasks).map(|task| image_key(&task.container.image)).collect()
+    store.needed_task_specs().map(|task| image_key(&task.container.image)).collect()
 }
 
 #[tonic::async_trait]

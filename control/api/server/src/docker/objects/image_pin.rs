@@ -23,7 +23,6 @@ use tokio::time::sleep;
 
 use crate::cluster::ClusterApi;
 use crate::docker::registries::query_registry;
-use crate::http::extract::Params;
 
 /// The placeholder digest that the API reports for the images that are built into meshd. Without a digest, Docker
 /// clients would print a warning. The placeholder is removed from the image name before a service is stored.
@@ -55,11 +54,11 @@ enum Resolution {
 /// registry credentials. Returns a warning if the digest comes from a worker or cannot be determined.
 ///
 /// For a service update, `current_image` is the image name before the update. If the update keeps that name, no digest
-/// is appended, because changing the name would replace the service's tasks. Nor is a digest appended if `params`
-/// contains `noResolveImage=1`. If an update keeps the tag and the lookup fails, the service keeps its current digest.
+/// is appended, because changing the name would replace the service's tasks. Nor is a digest appended if `no_resolve`
+/// is set. If an update keeps the tag and the lookup fails, the service keeps its current digest.
 pub async fn pin(
     api: &ClusterApi,
-    params: &Params,
+    no_resolve: bool,
     wanted: &mut ServiceSpec,
     current_image: Option<&str>,
     login: Option<Login>,
@@ -70,7 +69,7 @@ pub async fn pin(
     }
     // Return early if the client has disabled the lookup or this node is not a manager. The latter needs no warning,
     // because the caller then rejects the request.
-    let (clients, store) = nodes(api).filter(|_| !params.flag("noResolveImage"))?;
+    let (clients, store) = nodes(api).filter(|_| !no_resolve)?;
     // Return early if the image name is invalid. The error is reported later, when the service spec is validated.
     let reference = normalize(&container.image).ok()?;
     if reference.contains('@') || current_image == Some(&reference) || is_built_in(&reference) {

@@ -45,7 +45,7 @@ pub async fn create(
     let replicated = api.cluster.manager()?;
     let login = login_of(&headers, &wanted)?;
     let registry_login = login.as_ref().map_or_else(SecretString::default, stored_login);
-    let image_warning = image_pin::pin(&api, &params, &mut wanted, None, login).await;
+    let image_warning = image_pin::pin(&api, params.flag("noResolveImage"), &mut wanted, None, login).await;
     let id = commit(replicated.as_ref(), |store, entropy| {
         let wanted = with_name(&wanted, store, entropy);
         let spec = Spec { registry_login: registry_login.clone(), ..service::spec(&wanted, store)? };
@@ -117,7 +117,7 @@ fn login_of(headers: &HeaderMap, wanted: &ServiceSpec) -> Result<Option<Login>, 
 }
 
 /// Serializes registry credentials for the store.
-fn stored_login(login: &Login) -> SecretString {
+pub fn stored_login(login: &Login) -> SecretString {
     SecretString::new(login.to_json())
 }
 
@@ -211,7 +211,8 @@ pub async fn update(
         let present = found.map(|found| found.spec.task.container.image.clone());
         let login = found.map(|found| registry_login(found));
         let login = login.and_then(|login| Login::from_json(login.expose()).ok()).flatten();
-        let warning = image_pin::pin(&api, &params, &mut wanted, present.as_deref(), login).await;
+        let warning =
+            image_pin::pin(&api, params.flag("noResolveImage"), &mut wanted, present.as_deref(), login).await;
         warnings = all_warnings(warning, &wanted, &store);
     }
     commit(replicated.as_ref(), |store, _| {

@@ -1,0 +1,123 @@
+//! Builds the images of a project with Docker or buildah, and sends them to the connected node. The other nodes copy
+//! an image from there when a task needs it.
+
+mod archive;
+mod builder;
+mod send;
+
+use std::collections::BTreeSet;
+
+use mesh_api::engine::filter::Filters;
+use mesh_api::engine::service::{Platform, ServiceSpec};
+use mesh_compose::Build;
+
+use self::archive::ImageArchive;
+use self::builder::Builder;
+pub use self::builder::Tool;
+pub use self::send::{prune_images, send_images};
+use crate::client::Client;
+use crate::error::CliError;
+use crate::output::Output;
+
+/// An image that has been built on this machine.
+pub struct BuiltImage {
+    /// The image's names, each with a tag.
+    names: Vec<String>,
+    archive: ImageArchive,
+}
+
+impl BuiltImage {
+    /// Pins the service to this image and its platform, if the service uses one of the image's names.
+    pub fn apply(&self, spec: &mut ServiceSpec) {
+        let task = &mut spec.task_template;
+        let image = &mut task.container_spec.get_or_insert_default().image;
+        let name = Build::with_tag(image);
+        if self.names.contains(&name) {
+            *image = format!("{name}@{}", self.archive.id);
+            let architecture = self.archive.architecture.clone();
+            task.placement.get_or_insert_default().platforms =
+                vec![Platform { architecture, os: "linux".to_owned() }];
+        }
+    }
+}
+
+/// Runs `builds` for the nodes' platform. Changes nothing in the cluster. With `quiet`, shows the output of a build
+/// only if that build fails.
+pub async fn build_images(
+    builds: &[Build],
+    tool: Option<Tool>,
+    quiet: bool,
+    client: &Client,
+    output: &mut Output,
+) -> Result<Vec<BuiltImage>, CliError> {
+    if builds.is_empty() {
+        output.note("No service has a `build` section, so there is nothing to build.");
+        return Ok(Vec::new());
+    }
+    let nodes = client.nodes(&Filters::default()).await?;
+    let names = nodes.iter().map(|node| architecture(&node.description.platform.architecture));
+    let architectures = names.filter(|name| !name.is_empty()).collect();
+    let platforms =
+        builds.iter().map(|build| platform(build, &architectures)).collect::<Result<Vec<_>, _>>()?;
+    let builder = Builder::find(tool, quiet).await?;
+    let mut images = Vec::new();
+    for (build, platform) in builds.iter().zip(platforms) {
+        let image = &build.image;
+        if !quiet {
+            output.note(&format!("Building image {image} for {platform} with {}", builder.tool.program()));
+        }
+        let failed = |reason: String| {
+            CliError::Failed(format!("cannot build image {image}: {reason}; nothing was deployed"))
+        };
+        let archive = builder.build(build, &platform).await.map_err(|error| failed(error.to_string()))?;
+        if archive.architecture != architecture(&platform) {
+            return Err(failed(format!("the result is for {} instead of {platform}", archive.architecture)));
+        }
+        images.push(BuiltImage { names: [image].into_iter().chain(&build.tags).cloned().collect(), archive });
+    }
+    Ok(images)
+}
+
+/// Returns the name that images use for the architecture in `text`, such as `x86_64` or `linux/arm64/v8`.
+fn architecture(text: &str) -> &str {
+    match text.trim_start_matches("linux/").split('/').next().unwrap_or_default() {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    }
+}
+
+/// Returns the platform to build for. Fails unless `build` allows exactly one of the nodes' `architectures`.
+fn platform(build: &Build, architectures: &BTreeSet<&str>) -> Result<String, CliError> {
+    let of_nodes: Vec<_> = architectures.iter().map(|name| format!("linux/{name}")).collect();
+    let allowed = if build.platforms.is_empty() { &of_nodes } else { &build.platforms };
+    match allowed.iter().filter(|it| architectures.contains(architecture(it))).collect::<Vec<_>>()[..] {
+        [only] => Ok(only.clone()),
+        _ => Err(CliError::Failed(format!(
+            "cannot choose a platform for image {}; set the service's `platform` to one of the nodes' platforms: {}",
+            build.image,
+            of_nodes.join(", ")
+        ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn platform_must_match_one_kind_of_node() {
+        for (nodes, allowed, expected) in [
+            (&["aarch64"][..], &[][..], Some("linux/arm64")),
+            (&["aarch64"], &["linux/amd64", "linux/arm64/v8"], Some("linux/arm64/v8")),
+            (&["aarch64", "x86_64"], &["linux/amd64"], Some("linux/amd64")),
+            (&["aarch64", "x86_64"], &[], None),
+            (&["x86_64"], &["linux/arm64", "windows/amd64"], None),
+        ] {
+            let build =
+                Build { platforms: allowed.iter().map(ToString::to_string).collect(), ..Build::default() };
+            let chosen = platform(&build, &nodes.iter().copied().map(architecture).collect());
+            assert_eq!(chosen.ok().as_deref(), expected, "{nodes:?} {allowed:?}");
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Sends built images to the connected node, without the layers that the node already has.
+
+use std::collections::BTreeSet;
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use hyper::Method;
+use mesh_api::engine::filter::Filters;
+use mesh_api::engine::image::{ImageInspect, ImagesPruned, Progress};
+use mesh_api::percent_encode;
+
+use super::BuiltImage;
+use crate::client::Client;
+use crate::error::CliError;
+use crate::http::upload::Source;
+use crate::output::Output;
+use crate::output::byte_counter::ByteCounter;
+use crate::output::text::{decimal_size, plural};
+
+/// Sends `images` to the node. Moves their tags only when all images have arrived.
+pub async fn send_images(
+    images: &[BuiltImage],
+    client: &Client,
+    output: &mut Output,
+) -> Result<(), CliError> {
+    if images.is_empty() {
+        return Ok(());
+    }
+    let is_native = client.info().await?.default_runtime == "native";
+    let mut stored = Vec::new();
+    for image in client.images(&Filters::default()).await? {
+        stored.extend(inspect(&image.id, client).await?);
+    }
+    for image in images {
+        let (archive, name) = (&image.archive, image.names.join(", "));
+        if stored.iter().any(|it| it.id == archive.id) {
+            output.line(&format!("Image {name} is up to date"))?;
+            continue;
+        }
+        let all = archive.layers.iter().cloned().collect();
+        let missing = missing_layers(&archive.layers, &stored, is_native);
+        let sent = match send(image, &missing, client, output).await {
+            // The node may have removed a layer in the meantime, or found it corrupt.
+            Err(error @ CliError::Daemon { .. }) if missing != all => {
+                output.note(&format!("warning: {error}; trying again with all layers"));
+                send(image, &all, client, output).await
+            }
+            sent => sent,
+        };
+        let failed = |reason: &str| {
+            CliError::Failed(format!("cannot send image {name}: {reason}; nothing was deployed"))
+        };
+        sent.map_err(|error| failed(&error.to_string()))?;
+        stored.push(inspect(&archive.id, client).await?.ok_or_else(|| {
+            failed("the node does not know the image by its ID; if its Docker Engine uses the containerd image store, \
+                 turn that store off or use a registry")
+        })?);
+    }
+    for image in images {
+        for name in &image.names {
+            client.tag_image(&image.archive.id, name).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn inspect(id: &str, client: &Client) -> Result<Option<ImageInspect>, CliError> {
+    match client.http().get(&format!("/images/{id}/json")).await {
+        Err(error) if error.is_not_found() => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+/// Returns those of an image's `layers` that a node with the `stored` images needs. The native runtime reuses any
+/// layer, but a Docker Engine reuses a layer only on top of the same lower layers.
+fn missing_layers(layers: &[String], stored: &[ImageInspect], is_native: bool) -> BTreeSet<String> {
+    let is_stored = |at: usize| {
+        let mut images = stored.iter().map(|image| &image.root_fs.layers);
+        images.any(|it| if is_native { it.contains(&layers[at]) } else { it.starts_with(&layers[..=at]) })
+    };
+    (0..layers.len()).filter(|at| !is_stored(*at)).map(|at| layers[at].clone()).collect()
+}
+
+async fn send(
+    image: &BuiltImage,
+    layers: &BTreeSet<String>,
+    client: &Client,
+    output: &mut Output,
+) -> Result<(), CliError> {
+    let (archive, name, layers) = (image.archive.clone(), image.names.join(", "), layers.clone());
+    let (total, size) = (plural(archive.layers.len() as u64, "layer"), decimal_size(archive.size(&layers)));
+    output.line(&format!("Sending image {name}: {} of {total} ({size})", layers.len()))?;
+    let write = move |to| archive.write(&layers, GzEncoder::new(to, Compression::fast()))?.finish().map(drop);
+    let source = Source::generated(name, write)?.with_progress(ByteCounter::new("Sent"));
+    let Progress { error, .. } = client.http().upload(Method::POST, "/images/load?quiet=1", source).await?;
+    // A Docker Engine reports a failed load in the body of a successful response.
+    if error.is_empty() { Ok(()) } else { Err(CliError::Daemon { status: 500, message: error }) }
+}
+
+/// Removes the node's untagged images that match `filters`. The node keeps those that a task or a rollback needs.
+pub async fn prune_images(filters: &Filters, client: &Client) -> Result<(), CliError> {
+    let path = format!("/images/prune?filters={}", percent_encode(&filters.to_json()));
+    client.http().with_timeout(client.http().post::<ImagesPruned>(&path, &())).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn docker_reuses_only_a_prefix_of_layers() {
+        let layers = |text: &str| text.chars().map(String::from).collect::<Vec<_>>();
+        let mut stored = [ImageInspect::default()];
+        stored[0].root_fs.layers = layers("abcd");
+        for (is_native, expected) in [(true, "x"), (false, "bdx")] {
+            assert_eq!(String::from_iter(missing_layers(&layers("abxdb"), &stored, is_native)), expected);
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! Determines the name of a stack and the meaning of its Compose files.
+
+use mesh_api::engine::filter::Filters;
+use mesh_api::engine::service::{Service, ServiceSpec};
+use mesh_api::label::STACK_DIALECT;
+use mesh_compose::{Compose, Dialect, LoadContext};
+
+use super::directories::is_cluster_version_3;
+use super::files::{FileFlags, warn};
+use super::name::with_stack;
+use crate::client::Client;
+use crate::error::CliError;
+use crate::output::Output;
+
+/// The value of [`STACK_DIALECT`] for Compose's meaning. A service without the label has Swarm's meaning, because it
+/// may come from Docker's CLI or from an earlier meshctl.
+const COMPOSE: &str = "compose";
+
+/// The Compose files of a stack, read in the stack's dialect.
+pub struct Project {
+    pub name: String,
+    pub compose: Compose,
+    pub context: LoadContext,
+}
+
+impl Project {
+    /// Reads the files for the stack `name`, or for the stack that the project names. The dialect comes from the flag,
+    /// or else from the deployed stack, or else from the files. Fails if a file is invalid.
+    pub async fn read(
+        flags: &FileFlags,
+        name: Option<&str>,
+        client: &Client,
+        output: &mut Output,
+    ) -> Result<Self, CliError> {
+        let mut files = flags.open()?;
+        files.context.project_name = name.map(str::to_owned);
+        let chosen = files.context.dialect;
+        // The stack's record can be found only by its name, and the files may be valid only in the recorded dialect.
+        let (preview, _) = files.read(chosen, true).or_else(|error| {
+            [Dialect::Swarm, Dialect::Compose]
+                .into_iter()
+                .find_map(|it| files.read(Some(it), true).ok())
+                .ok_or(error)
+        })?;
+        let is_named = name.is_some();
+        let name = name.map_or_else(|| files.project_name(&preview), |name| Ok(name.to_owned()))?;
+        let is_implied = !is_named && preview.name() != Some(&name);
+        if is_implied || flags.compose_file.is_empty() {
+            let paths: Vec<_> = files.sources.iter().map(|file| file.name.as_str()).collect();
+            output.note(&format!("Using {} for stack {name}", paths.join(", ")));
+        }
+        files.context.project_name = Some(name.clone());
+        let services = client.services(&with_stack(Filters::default(), &name)).await?;
+        // An earlier meshctl ignored `COMPOSE_PROJECT_NAME`. The same command must not start a second, empty stack.
+        if let Some(other) =
+            preview.name().filter(|_| is_implied && services.is_empty() && !flags.compose_file.is_empty())
+            && !client.services(&with_stack(Filters::default(), other)).await?.is_empty()
+        {
+            return Err(CliError::Usage(format!(
+                "COMPOSE_PROJECT_NAME is {name}, but the files name the existing stack {other}; pass one of the names as an argument"
+            )));
+        }
+        let mut dialect =
+            if chosen.is_some() { chosen } else { recorded(&services, &preview.service_names(&name))? };
+        if dialect.unwrap_or(preview.dialect) == Dialect::Compose && !is_cluster_version_3(client).await? {
+            let problem = "the dialect `compose` needs cluster version 3";
+            if chosen.is_some() {
+                return Err(CliError::Failed(format!(
+                    "{problem}; finalize the upgrade, or use `--dialect swarm`"
+                )));
+            }
+            output.note(&format!("warning: {problem}, so stack {name} gets the dialect `swarm`"));
+            dialect = Some(Dialect::Swarm);
+        } else if chosen.is_none() && dialect.is_some_and(|it| it != preview.dialect) {
+            let (kept, other) =
+                if preview.dialect == Dialect::Swarm { (COMPOSE, "swarm") } else { ("swarm", COMPOSE) };
+            output.note(&format!(
+                "Stack {name} keeps the dialect `{kept}`. To change it, add `--dialect {other}`."
+            ));
+        }
+        let (compose, context) = files.read(dialect, true)?;
+        warn(&compose.warnings, output);
+        Ok(Self { name, compose, context })
+    }
+}
+
+/// Records `dialect` in the spec of a service.
+pub fn record(dialect: Dialect, spec: &mut ServiceSpec) {
+    match dialect {
+        Dialect::Compose => spec.labels.insert(STACK_DIALECT.to_owned(), COMPOSE.to_owned()),
+        Dialect::Swarm => spec.labels.remove(STACK_DIALECT),
+    };
+}
+
+/// Returns the dialect of the deployed `services`, or `None` for a new stack. Prefers the services that are `defined`
+/// in the files, because the others have missed the latest deployments. Fails if the services disagree.
+fn recorded(services: &[Service], defined: &[String]) -> Result<Option<Dialect>, CliError> {
+    let is_defined = |service: &Service| defined.contains(&service.spec.name);
+    let has_defined = services.iter().any(is_defined);
+    let specs = services.iter().filter(|it| is_defined(it) || !has_defined).map(|it| &it.spec);
+    let (compose, swarm): (Vec<_>, Vec<_>) =
+        specs.partition(|spec| spec.labels.get(STACK_DIALECT).is_some_and(|it| it == COMPOSE));
+    match (compose.first(), swarm.first()) {
+        (None, None) => Ok(None),
+        (Some(_), None) => Ok(Some(Dialect::Compose)),
+        (None, Some(_)) => Ok(Some(Dialect::Swarm)),
+        (Some(one), Some(other)) => Err(CliError::Failed(format!(
+            "service {} has the dialect `compose`, but {} has `swarm`; choose one with --dialect",
+            one.name, other.name
+        ))),
+    }
+}

@@ -1,0 +1,129 @@
+//! Tests `meshctl stack deploy --build` over SSH.
+
+use std::fs;
+
+use crate::docs;
+use crate::harness::{CmdOutput, Lab, in_docker};
+use crate::ingress::{on, task_ids};
+use crate::stack::{PORT, Shop};
+use crate::team::set_up_ssh;
+use crate::traffic::get;
+
+const PROJECT: &str = r#"mkdir site; cd site; cp /usr/bin/busybox .
+mkdir libs; ldd busybox | grep -o '/[^ ]*' | xargs -r cp --parents -L -t libs || true
+echo 'FROM scratch
+COPY libs busybox /
+COPY index.html /www/
+CMD ["/busybox", "sh", "-c", "/busybox grep crash /www/index.html && exit 3; exec /busybox httpd -f -h /www"]' >Dockerfile
+echo 'services: {web: {build: ., init: true, configs: [page], deploy: {mode: global, update_config: {monitor: 2s, parallelism: 0}}}}
+configs: {page: {file: index.html}}' >compose.yaml
+echo 'services: {web: {ports: ["8080:80"]}}' >compose.override.yaml"#;
+
+/// A developer's machine, which has its own buildah storage and reaches the first node over SSH.
+struct Laptop<'a> {
+    lab: &'a Lab,
+    dir: tempfile::TempDir,
+}
+
+impl<'a> Laptop<'a> {
+    fn new(lab: &'a Lab) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        set_up_ssh(lab, dir.path());
+        let path = dir.path().display();
+        let storage =
+            format!("[storage]\ndriver = 'vfs'\nrunroot = '{path}/run'\ngraphroot = '{path}/storage'\n");
+        fs::write(dir.path().join("storage.conf"), storage).unwrap();
+        // buildah writes a cache to `/var/lib`, whatever its storage is.
+        let wrapper = "#!/bin/sh\nexec unshare -m sh -c 'mount -t tmpfs none /var/lib && exec /usr/bin/buildah \"$@\"' - \"$@\"\n";
+        fs::write(dir.path().join("buildah"), wrapper).unwrap();
+        lab.shell(dir.path(), "chmod +x buildah").ok();
+        Self { lab, dir }
+    }
+
+    /// Runs `script`. Also returns the number of bytes that the script has sent over SSH.
+    fn run(&self, script: &str) -> (CmdOutput, u64) {
+        let (socket, sent) = (self.lab.socket(1), self.dir.path().join("sent"));
+        fs::write(&sent, "").unwrap();
+        let script = format!(
+            "export PATH=$PWD:$PATH CONTAINERS_STORAGE_CONF=$PWD/storage.conf MESH_HOST=ssh://root@n1{}\n{script}",
+            socket.display()
+        );
+        (self.lab.shell(self.dir.path(), &script), sent.metadata().unwrap().len())
+    }
+}
+
+fn wait_for_page(lab: &Lab, text: &str) {
+    lab.wait(&format!("the page to contain {text}"), || {
+        lab.client(|| get(on(2, PORT), "/")).ok().filter(|it| it.contains(text))
+    });
+}
+
+/// Releases a site several times. `deploy` is the command that builds and deploys it.
+fn check_releases(lab: &Lab, deploy: &str) {
+    let laptop = Laptop::new(lab);
+    laptop.run(PROJECT).0.ok();
+    let release = |page: &str| laptop.run(&format!("cd site; echo {page} >index.html; {deploy}"));
+    let (first, full) = release("one");
+    first.ok();
+    let (second, sent) = release("two");
+    let second = second.ok();
+    assert!(second.contains(": 1 of 2 layers") && second.contains("its tasks are replaced"), "{second}");
+    assert!(sent < full / 10, "{sent} of {full} bytes");
+    wait_for_page(lab, "two");
+
+    let state = || (task_ids(lab, "site_web"), lab.must("config ls -q"), lab.must("image ls -q"));
+    let before = state();
+    for command in [deploy, "meshctl stack deploy"] {
+        let again = laptop.run(&format!("cd site/libs; {command} --detach")).0.ok();
+        assert!(again.ends_with("Service site_web is up to date\n"), "{again}");
+    }
+    let (broken, _) = laptop.run(&format!("cd site; rm index.html; {deploy}"));
+    assert!(broken.code == 1 && broken.stderr.contains("cannot build image"), "{broken:?}");
+    assert_eq!(state(), before);
+
+    let (crashed, _) = release("crash");
+    assert!(crashed.code == 1 && crashed.stderr.contains("output: crash"), "{crashed:?}");
+    assert!(crashed.stdout.contains("Removing config site_page\n"), "{crashed:?}");
+    lab.must("stack rollback site");
+    wait_for_page(lab, "two");
+    // The tag still names the failed release.
+    let diff = laptop
+        .run("cd site; sed -i 's/build:/image: site-web, build:/' compose.yaml; meshctl stack diff")
+        .0
+        .ok();
+    assert!(diff.contains("ContainerSpec.Image: ") && diff.contains("its tasks are replaced"), "{diff}");
+}
+
+#[test]
+fn release_sends_only_changed_layers() {
+    check_releases(&Lab::up("build", 2), "meshctl stack deploy --build --builder buildah");
+}
+
+#[test]
+#[ignore = "starts three Docker Engines; `make test-full` runs it"]
+fn docker_builds_releases_for_docker_nodes() {
+    let engine = ENGINE;
+    let deploy = format!(
+        "DOCKER_HOST=unix://{} meshctl stack deploy --build --builder docker",
+        engine.socket().display()
+    );
+    in_docker(|| check_releases(&Lab::up("dbuild", 2), &deploy));
+}
+
+#[test]
+#[ignore = "builds and sends a Debian image; `make test-full` runs it"]
+fn example_stack_is_released_with_one_command() {
+    let shop = Shop::deployed(Lab::up("source", 3), "");
+    let laptop = Laptop::new(&shop.lab);
+    laptop.run(&format!("cp -r {}/docs .", docs::REPOSITORY)).0.ok();
+    let commands = docs::commands("docs/guides/deploy-from-source.md", Some("Release the example stack"));
+    let (database, mut last) = (task_ids(&shop.lab, "shop_db"), 0);
+    for (_, command) in &commands[1..] {
+        let (ran, sent) = laptop.run(&format!("{}\n{command}", commands[0].1));
+        println!("{command}\n{}sent {sent} bytes", ran.ok());
+        last = sent;
+    }
+    assert!(last < 200_000, "the release sent {last} bytes");
+    wait_for_page(&shop.lab, "views");
+    assert_eq!(task_ids(&shop.lab, "shop_db"), database);
+}
