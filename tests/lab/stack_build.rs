@@ -3,7 +3,7 @@
 use std::fs;
 
 use crate::docs;
-use crate::harness::{CmdOutput, Lab, in_docker};
+use crate::harness::{CmdOutput, Lab};
 use crate::ingress::{on, task_ids};
 use crate::stack::{PORT, Shop};
 use crate::team::set_up_ssh;
@@ -100,14 +100,28 @@ fn release_sends_only_changed_layers() {
 }
 
 #[test]
-#[ignore = "starts three Docker Engines; `make test-full` runs it"]
-fn docker_builds_releases_for_docker_nodes() {
-    let engine = ENGINE;
-    let deploy = format!(
-        "DOCKER_HOST=unix://{} meshctl stack deploy --build --builder docker",
-        engine.socket().display()
+#[ignore = "repeats a test with another builder; `make test-full` runs it"]
+fn docker_builds_releases() {
+    let lab = Lab::native_with_managers("dbuild", 2, 1);
+    lab.start_default_engine(1);
+    // The current context leads to meshd, so meshctl must find the engine in another context.
+    let config = tempfile::tempdir().unwrap();
+    let variable = format!("DOCKER_CONFIG={}", config.path().display());
+    lab.shell(
+        "/",
+        &format!(
+            "{variable} docker context create rootless --docker host=unix://{}",
+            lab.engine_socket().display()
+        ),
+    )
+    .ok();
+    check_releases(
+        &lab,
+        &format!(
+            "{variable} DOCKER_HOST=unix://{} meshctl stack deploy --build --builder docker",
+            lab.socket(1).display()
+        ),
     );
-    in_docker(|| check_releases(&Lab::up("dbuild", 2), &deploy));
 }
 
 #[test]

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use mesh_api::engine::service::NAMESPACE_LABEL;
 use serde_json::{Map, Value};
 
-use crate::convert::NAMESPACE_LABEL;
 use crate::error::{ComposeError, at};
 use crate::keys::{BUILD, Shape};
+use crate::resolve::expand_home;
 use crate::variables::Variables;
 use crate::{LoadContext, unsupported};
 
@@ -81,7 +82,7 @@ pub fn anchor(file: &mut Fields, context: &LoadContext) {
         };
         for path in paths {
             if let Some(text) = path.as_str().filter(|text| !text.is_empty() && !is_remote(text)) {
-                *path = context.path(&context.expand_home(text)).to_string_lossy().into();
+                *path = context.path(&expand_home(text, context)).to_string_lossy().into();
             }
         }
     }
@@ -151,7 +152,8 @@ pub fn builds(file: &Fields, stack: &str, context: &LoadContext) -> Result<Vec<B
         match builds.iter().find(|other| other.image == build.image) {
             Some(other) if *other == build => {}
             Some(_) => {
-                let message = format!("another service builds {image} with other settings; rename one of the images");
+                let message =
+                    format!("another service builds {image} with other settings; rename one of the images");
                 return Err(ComposeError::new(key, message));
             }
             None => builds.push(build),
@@ -167,7 +169,8 @@ fn convert(image: &str, service: &Value, context: &LoadContext) -> Result<Build,
         return Err(ComposeError::invalid("a built image gets a new digest; remove the digest from `image`"));
     }
     if values(&section["additional_contexts"], context).iter().any(|it| it.contains("=service:")) {
-        let message = "not supported: another service as a context; use the stages of one Dockerfile and `target`";
+        let message =
+            "not supported: another service as a context; use the stages of one Dockerfile and `target`";
         return Err(ComposeError::new("additional_contexts", message));
     }
     let text = |key: &str| section[key].as_str().map(str::to_owned);
@@ -204,7 +207,9 @@ fn values(value: &Value, context: &LoadContext) -> Vec<String> {
     let text = |value: &Value| match value {
         Value::Null => None,
         Value::String(text) => Some(text.clone()),
-        Value::Object(_) => Some(["soft", "hard"].map(|key| value[key].as_i64().unwrap_or(0).to_string()).join(":")),
+        Value::Object(_) => {
+            Some(["soft", "hard"].map(|key| value[key].as_i64().unwrap_or(0).to_string()).join(":"))
+        }
         other => Some(other.to_string()),
     };
     let pair = |(key, value): (&String, &Value)| {
@@ -217,14 +222,24 @@ fn values(value: &Value, context: &LoadContext) -> Vec<String> {
     }
 }
 
-fn add_secret(build: &mut Build, reference: &Value, file: &Fields, context: &LoadContext) -> Result<(), ComposeError> {
+fn add_secret(
+    build: &mut Build,
+    reference: &Value,
+    file: &Fields,
+    context: &LoadContext,
+) -> Result<(), ComposeError> {
     if let Some(key) = ["uid", "gid", "mode"].into_iter().find(|key| reference.get(key).is_some()) {
-        return Err(ComposeError::invalid(format!("set {key} in the Dockerfile's `RUN --mount=type=secret` instead")));
+        return Err(ComposeError::invalid(format!(
+            "set {key} in the Dockerfile's `RUN --mount=type=secret` instead"
+        )));
     }
     let name = reference["source"].as_str().unwrap_or_default();
     let secret = file.get("secrets").map_or(&Value::Null, |secrets| &secrets[name]);
     let source = if let Some(variable) = secret["environment"].as_str() {
-        let value = context.variables.get(variable).ok_or_else(|| ComposeError::invalid(format!("variable {variable} is not set")))?;
+        let value = context
+            .variables
+            .get(variable)
+            .ok_or_else(|| ComposeError::invalid(format!("variable {variable} is not set")))?;
         // The project must not choose the name, or its `.env` file could set `LD_PRELOAD` for the builder.
         let variable = format!("MESH_BUILD_SECRET_{}", build.environment.len());
         build.environment.insert(variable.clone(), value.clone());
@@ -233,11 +248,15 @@ fn add_secret(build: &mut Build, reference: &Value, file: &Fields, context: &Loa
         context.check_links(Path::new(path))?;
         format!("src={path}")
     } else {
-        return Err(ComposeError::invalid(format!("define the secret {name:?} with `file` or `environment`")));
+        return Err(ComposeError::invalid(format!(
+            "define the secret {name:?} with `file` or `environment`"
+        )));
     };
     let id = reference["target"].as_str().unwrap_or(name);
     if id.contains(',') || source.contains(',') {
-        return Err(ComposeError::invalid(format!("the target and path of secret {name:?} must not contain a comma")));
+        return Err(ComposeError::invalid(format!(
+            "the target and path of secret {name:?} must not contain a comma"
+        )));
     }
     build.flags.push(format!("--secret=id={id},{source}"));
     Ok(())

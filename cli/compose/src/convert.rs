@@ -15,6 +15,7 @@ pub use mesh_api::engine::service::NAMESPACE_LABEL;
 use mesh_api::engine::service::ServiceSpec;
 
 use super::adapt::{ClientPaths, start_order};
+use super::build::ImageName;
 use super::error::at;
 use super::model::Project;
 use super::{ComposeError, LoadContext};
@@ -38,6 +39,8 @@ pub struct Stack {
     pub pull_policies: BTreeMap<String, ResolveImage>,
     /// The dotted path at which each object is defined in the Compose files, by object type and name.
     pub keys: BTreeMap<(&'static str, String), String>,
+    /// The images that the `build` sections produce, by name and tag.
+    pub built_images: BTreeMap<String, ImageName>,
     pub client_paths: ClientPaths,
     /// Warnings about settings that have no effect, or that give a service access to its node.
     pub warnings: Vec<ComposeError>,
@@ -97,6 +100,11 @@ fn pull_policy(policy: &str) -> Result<Option<ResolveImage>, ComposeError> {
     }))
 }
 
+/// Returns a service's name in the cluster. A service name is a DNS label, so dots become dashes.
+pub fn service_name(stack: &str, name: &str) -> String {
+    format!("{stack}_{}", name.replace('.', "-"))
+}
+
 /// A helper that prefixes resource names with the stack's name and adds the stack's namespace label to resources.
 struct Names<'a> {
     stack: &'a str,
@@ -109,9 +117,8 @@ impl Names<'_> {
         if explicit.is_empty() { format!("{}_{name}", self.stack) } else { explicit.to_owned() }
     }
 
-    /// Returns a service's name in the cluster. A service name is a DNS label, so dots become dashes.
     fn service(&self, name: &str) -> String {
-        self.scoped(&name.replace('.', "-"), "")
+        service_name(self.stack, name)
     }
 
     /// Returns a copy of `labels` with the stack's namespace label added.

@@ -2,8 +2,10 @@
 //!
 //! Keys are listed in the order in which `stack config` prints them.
 
+mod build;
 mod schema;
 
+pub use self::build::BUILD;
 use self::schema::{ATTACHMENT, DEPENDENCY, DEVICE, FILE, ULIMIT, VOLUME_MOUNT};
 pub use self::schema::{EXTERNAL, FILE_KEYS, PORT, SERVICE};
 

@@ -33,6 +33,7 @@
 
 mod adapt;
 mod budget;
+mod build;
 mod context;
 mod convert;
 mod dialect;
@@ -63,6 +64,7 @@ use serde_json::{Map, Value};
 use self::adapt::CLIENT_PATH_KEY;
 pub use self::adapt::{ClientPaths, Deployed, NewVolume};
 pub use self::budget::Budget;
+pub use self::build::{Build, ImageName};
 pub use self::context::{FileInfo, LoadContext, ReadError};
 pub use self::convert::{IMAGE_LABEL, NAMESPACE_LABEL, ResolveImage, Stack};
 pub use self::dialect::Dialect;
@@ -71,6 +73,7 @@ use self::error::Locations;
 use self::keys::{FILE_KEYS, Shape};
 use self::load::Loader;
 use self::model::Project;
+pub use self::project::directory_name;
 pub use self::variables::Variables;
 
 /// The text of a Compose file, and the file name to show in errors and warnings.
@@ -130,6 +133,17 @@ impl Compose {
         self.file.get("name")?.as_str()
     }
 
+    /// Returns the names that the services have in the stack `stack`.
+    pub fn service_names(&self, stack: &str) -> Vec<String> {
+        let names = self.file.get("services").and_then(Value::as_object).into_iter().flat_map(Map::keys);
+        names.map(|name| convert::service_name(stack, name)).collect()
+    }
+
+    /// Returns the builds of the images of the stack `stack`. Fails if a `build` section cannot be honoured.
+    pub fn builds(&self, stack: &str, context: &LoadContext) -> Result<Vec<Build>, ComposeError> {
+        build::builds(&self.file, stack, context).map_err(|error| self.locations.locate(error))
+    }
+
     /// Returns whether a service mounts a relative path that may become a volume. Only then does [`Self::stack`] need
     /// [`Deployed::volumes`].
     pub fn mounts_client_directory(&self, context: &LoadContext) -> bool {
@@ -181,7 +195,9 @@ impl Compose {
 
     /// Builds the requests for files that were read in the dialect `reading`.
     fn convert(&self, name: &str, context: &LoadContext, reading: Dialect) -> Result<Stack, ComposeError> {
-        let (file, mut warnings) = (Value::Object(self.file.clone()), Vec::new());
+        let mut file = self.file.clone();
+        let built_images = build::replace_with_images(&mut file, name);
+        let (file, mut warnings) = (Value::Object(file), Vec::new());
         let stack =
             unsupported::check(&Shape::Mapping(&FILE_KEYS), &file, "", &mut warnings).and_then(|()| {
                 let mut project: Project = serde_path_to_error::deserialize(file).map_err(|error| {
@@ -192,7 +208,7 @@ impl Compose {
                 }
                 let client_paths = adapt::adapt(&mut project, name, context, &mut warnings)?;
                 warnings.extend(notices::node_access(&project));
-                Ok(Stack { client_paths, ..convert::stack(&project, name, context)? })
+                Ok(Stack { built_images, client_paths, ..convert::stack(&project, name, context)? })
             });
         let locate = |error| self.locations.locate(error);
         Ok(Stack { warnings: warnings.into_iter().map(locate).collect(), ..stack.map_err(locate)? })

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use crate::error::Locations;
 use crate::keys::{FILE_KEYS, Shape};
 use crate::reader::Reader;
-use crate::{ComposeError, Dialect, LoadContext, SourceFile, merge, notices, resolve, yaml};
+use crate::{ComposeError, Dialect, LoadContext, SourceFile, build, merge, notices, resolve, yaml};
 
 type Fields = Map<String, Value>;
 
@@ -101,6 +101,7 @@ impl Loader {
             }
             reader.warnings.extend(notices::outside_files(&file, context));
             resolve::resolve(&mut file, context, &mut reader.warnings)?;
+            build::anchor(&mut file, context);
             Ok(file)
         });
         let mut file = read.map_err(|error| own.locate(error))?;
@@ -198,6 +199,7 @@ impl Loader {
             let sources = files.iter().map(|path| self.source(path, &context, &key));
             let sources = sources.collect::<Result<Vec<_>, _>>()?;
             let mut included = self.project(&sources, &context, depth + 1)?;
+            build::set_default_contexts(&mut included, &context);
             included.retain(|section, entries| entries.is_object() && !section.starts_with("x-"));
             if self.dialect == Dialect::Compose {
                 *file = self.merged(Some(included), std::mem::take(file), replaced);

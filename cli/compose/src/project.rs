@@ -25,13 +25,18 @@ pub fn context(files: &[SourceFile], context: &LoadContext) -> LoadContext {
     let declared = if is_version_3 { Dialect::Swarm } else { Dialect::Compose };
     let mut context = context.clone();
     if *context.dialect.get_or_insert(declared) == Dialect::Compose {
-        let dir = context.path(".").file_name().map(|name| name.to_string_lossy().into_owned());
-        let derived = values("name").rev().chain(dir).map(|name| normalized_name(&name));
+        let derived =
+            values("name").rev().map(|name| normalized_name(&name)).chain([directory_name(&context)]);
         let given = context.project_name.iter().chain(context.variables.get(NAME_VARIABLE)).cloned();
         let name = given.chain(derived).find(|name| !name.is_empty());
         context.variables.extend(name.map(|name| (NAME_VARIABLE.to_owned(), name)));
     }
     context
+}
+
+/// Returns the project name that `docker compose` derives from the base directory. The result may be empty.
+pub fn directory_name(context: &LoadContext) -> String {
+    normalized_name(&context.path(".").file_name().unwrap_or_default().to_string_lossy())
 }
 
 /// Converts `name` to lower case, and removes the characters that `docker compose` does not allow in a project name.

@@ -55,7 +55,7 @@ pub fn anchor_files(file: &mut Fields, context: &LoadContext) {
     }
 }
 
-fn expand_home(path: &str, context: &LoadContext) -> String {
+pub fn expand_home(path: &str, context: &LoadContext) -> String {
     let home = context.variables.get("HOME").filter(|_| path.starts_with('~'));
     home.map_or_else(|| path.to_owned(), |home| path.replacen('~', home, 1))
 }

@@ -1,6 +1,7 @@
 //! Tests for error messages, interpolation and merging. `cli/src/tests/stack.rs` compares whole files with the output
 //! of the Docker CLI.
 
+mod build;
 mod client_paths;
 mod dialects;
 mod generated;
@@ -226,7 +227,7 @@ fn environment_variables_and_paths_are_resolved() {
 #[test]
 fn ignored_keys_and_unset_variables_produce_warnings() {
     let compose = read(&[
-        "@build: .\nuser: $NOPE\nnetworks: {a: {ipv4_address: 192.0.2.1}}\nvolumes: ['./data:/data:z']",
+        "@platform: linux\nuser: $NOPE\nnetworks: {a: {ipv4_address: 192.0.2.1}}\nvolumes: ['./data:/data:z']",
         "networks: {a: {external: {name: b}}}",
     ])
     .unwrap();
@@ -236,7 +237,7 @@ fn ignored_keys_and_unset_variables_produce_warnings() {
         warnings.map(|it| (it.location.as_ref().unwrap().1, it.key.as_str())).collect::<Vec<_>>(),
         [
             (5, "services.web.user"),
-            (4, "services.web.build"),
+            (4, "services.web.platform"),
             (6, "services.web.networks.a.ipv4_address"),
             (7, "services.web.volumes.0.bind.selinux"),
         ]

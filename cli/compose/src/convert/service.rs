@@ -26,9 +26,7 @@ pub fn spec(
     context: &LoadContext,
 ) -> Result<ServiceSpec, ComposeError> {
     if service.image.is_empty() {
-        let message =
-            "no image specified; images are not built, so build and push the image, and set `image`";
-        return Err(ComposeError::new("image", message));
+        return Err(ComposeError::new("image", "no image specified; set `image` or `build`"));
     }
     let deploy = &service.deploy;
     let mut labels = names.labels(&deploy.labels);

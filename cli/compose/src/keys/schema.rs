@@ -36,7 +36,7 @@ const SELINUX: &str = "files are not relabelled; on SELinux hosts, label the pat
 
 /// The schema of a service.
 pub static SERVICE: Keys = keys(&[
-    ignored("build", "images are not built; build the image first, and push or import it"),
+    key("build", Shape::Short(&super::build::BUILD)).keep_blank(),
     key("cap_add", Shape::StringList),
     key("cap_drop", Shape::StringList),
     ignored("cgroupns_mode", SWARM_CGROUP),

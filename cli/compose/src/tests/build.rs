@@ -7,7 +7,8 @@ fn read(texts: &[&str], dialect: Dialect) -> (Compose, LoadContext) {
     let mut context = LoadContext { dialect: Some(dialect), ..LoadContext::new("/shop") };
     context.variables.insert("TOKEN".into(), "t".into());
     context.read = |_| Ok(b"services: {a: {build: {target: x}}, b: {build: src}}".to_vec());
-    let files: Vec<_> = texts.iter().map(|text| SourceFile { name: "f".into(), text: (*text).into() }).collect();
+    let files: Vec<_> =
+        texts.iter().map(|text| SourceFile { name: "f".into(), text: (*text).into() }).collect();
     (Compose::read(&files, &context, true).unwrap(), context)
 }
 
@@ -27,13 +28,18 @@ fn every_build_key_is_honoured_or_refused() {
             Shape::Variables | Shape::Labels | Shape::Hosts | Shape::Ulimits => "{a: 1}",
             _ => "1",
         };
-        assert_ne!(builds(&format!("services: {{web: {{build: {{{}: {value}}}}}}}", key.name)), plain, "{key:?}");
+        assert_ne!(
+            builds(&format!("services: {{web: {{build: {{{}: {value}}}}}}}", key.name)),
+            plain,
+            "{key:?}"
+        );
     }
 }
 
 #[test]
 fn merged_build_becomes_flags_and_keeps_secrets_local() {
-    let over = "services: {web: {build: {dockerfile: D, args: [A=1, TOKEN, UNSET], ssh: [default], secrets: [npm]}}}
+    let over =
+        "services: {web: {build: {dockerfile: D, args: [A=1, TOKEN, UNSET], ssh: [default], secrets: [npm]}}}
 secrets: {npm: {environment: TOKEN}}";
     for dialect in [Dialect::Compose, Dialect::Swarm] {
         let (compose, context) = read(&["services: {web: {build: src}}", over], dialect);
@@ -56,7 +62,8 @@ fn included_builds_use_their_own_directory() {
 
 #[test]
 fn shared_image_is_built_once() {
-    let file = |other: &str| format!("services: {{a: {{image: x, build: .}}, b: {{image: x, build: {other}}}}}");
+    let file =
+        |other: &str| format!("services: {{a: {{image: x, build: .}}, b: {{image: x, build: {other}}}}}");
     assert_eq!(builds(&file(".")).unwrap().len(), 1);
     assert_eq!(builds(&file("b")).unwrap_err().key, "services.b.build");
 }
