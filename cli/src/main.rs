@@ -10,6 +10,7 @@
 //! - [`client`] sends requests to the daemon, and [`watch`] streams changes to cluster objects.
 //! - [`output`] writes to standard output and standard error, and [`prompt`] reads user input.
 
+mod bool_flags;
 mod cli;
 mod client;
 mod commands;
@@ -29,7 +30,6 @@ mod watch;
 
 use std::process::ExitCode;
 
-use clap::Parser;
 use clap::error::ErrorKind;
 
 use crate::cli::Cli;
@@ -40,7 +40,7 @@ use crate::output::Output;
 const USAGE_ERROR: u8 = 64;
 
 fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
+    let cli = match bool_flags::parse::<Cli>(std::env::args_os()) {
         Ok(cli) => cli,
         Err(error) => return ExitCode::from(print_clap_error(&error)),
     };

@@ -46,7 +46,7 @@ pub struct LogsArgs {
     #[arg(long, value_name = "TIME")]
     until: Option<String>,
     /// Number of lines to show from the end of the logs of each task
-    #[arg(short = 'n', long, value_name = "LINES", default_value = "all")]
+    #[arg(short = 'n', long, value_name = "LINES", default_value = "all", allow_negative_numbers = true)]
     tail: String,
     /// Show timestamps
     #[arg(short, long)]

@@ -19,7 +19,7 @@ use crate::output::text::{ago, ellipsis, short_id, short_image, title};
 const ERROR_WIDTH: usize = 30;
 
 /// Flags that `service ps`, `node ps` and `stack ps` share.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub struct TaskArgs {
     #[command(flatten)]
     pub list: ListArgs,
@@ -62,8 +62,7 @@ pub async fn show_tasks(
     } else if !args.list.quiet && tasks.iter().any(|task| !task.status.port_status.ports.is_empty()) {
         names.fetch_specs(client).await?;
     }
-    let no_trunc = args.list.no_trunc || args.list.quiet;
-    let style = Style { no_trunc, history: args.list.is_table() };
+    let style = Style { no_trunc: args.list.no_trunc, history: args.list.is_table() };
     listing(tasks, &names, style, Timestamp::now()).show(&args.list, output)
 }
 

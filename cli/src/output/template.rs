@@ -36,7 +36,8 @@ impl Template {
     fn parse_with(text: &str, apply: fn(&str, &[Value]) -> Option<Value>) -> Result<Self, CliError> {
         let text = text.replace("\\t", "\t").replace("\\n", "\n");
         let parse = |field| {
-            let mut engine = Engine::new(&Budget::new(usize::MAX), field, display);
+            let mut engine = Engine::new(&Budget::new(usize::MAX), field, display)
+                .formatter("printf", go_value::printf_argument);
             for name in ["json", "join", "split", "lower", "upper", "title", "pad", "truncate"] {
                 engine = engine.function(name, move |args| {
                     apply(name, args)

@@ -5,7 +5,6 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use clap::Parser;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -75,7 +74,7 @@ impl FakeDaemon {
     pub async fn meshctl(&self, arguments: &[&str]) -> String {
         let host = self.host();
         let line = ["meshctl", "-H", &host].into_iter().chain(arguments.iter().copied());
-        let cli = match Cli::try_parse_from(line) {
+        let cli = match crate::bool_flags::parse::<Cli>(line) {
             Ok(cli) => cli,
             Err(error) => return error.to_string(),
         };

@@ -83,6 +83,11 @@ async fn inspect_and_rm_continue_after_error_for_one_secret_or_config() {
         daemon.meshctl(&["config", "inspect", "nope", "app", "--format", "{{.Spec.Data}}"]).await,
         "no such config: nope\nYT0xCg==\n"
     );
+    let format = r#"{{printf "%s" .Spec.Data}}{{json .Spec.Data}}"#;
+    assert_eq!(
+        daemon.meshctl(&["config", "inspect", "app", "--format", format]).await,
+        "a=1\n\"YT0xCg==\"\n"
+    );
     let page = daemon.meshctl(&["config", "inspect", "--pretty", "app"]).await;
     assert!(
         page.starts_with("ID:\t\t\tc1id\nName:\t\t\tapp\n") && page.ends_with("Data:\na=1\n\n"),

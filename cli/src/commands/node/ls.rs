@@ -2,6 +2,7 @@
 
 use clap::Args;
 use mesh_api::engine::node::Node;
+use mesh_api::engine::swarm::TlsInfo;
 
 use crate::client::Client;
 use crate::error::CliError;
@@ -28,6 +29,7 @@ const FIELDS: &[(&str, &str)] = &[
     ("Availability", "AVAILABILITY"),
     ("ManagerStatus", "MANAGER STATUS"),
     ("EngineVersion", "ENGINE VERSION"),
+    ("TLSStatus", "TLS STATUS"),
     ("Address", "ADDRESS"),
     ("Marked", "ID"),
 ];
@@ -35,16 +37,17 @@ const FIELDS: &[(&str, &str)] = &[
 /// Lists nodes, sorted by hostname.
 pub async fn run(args: &LsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let nodes = client.nodes(&args.list.filters()).await?;
-    let own = client.info().await?.swarm.node_id;
-    listing(nodes, &own).show(&args.list, output)
+    let swarm = client.info().await?.swarm;
+    listing(nodes, &swarm.node_id, swarm.cluster.as_ref().map(|cluster| &cluster.tls_info))
+        .show(&args.list, output)
 }
 
-fn listing(mut nodes: Vec<Node>, own: &str) -> Listing {
+fn listing(mut nodes: Vec<Node>, own: &str, cluster_tls: Option<&TlsInfo>) -> Listing {
     nodes.sort_by(|one, other| {
         let names = natural_order(&one.description.hostname, &other.description.hostname);
         names.then_with(|| one.id.cmp(&other.id))
     });
-    let rows = nodes.into_iter().map(|node| row(node, own)).collect();
+    let rows = nodes.into_iter().map(|node| row(node, own, cluster_tls)).collect();
     Listing {
         fields: FIELDS,
         columns: &["Marked", "Hostname", "Status", "Availability", "ManagerStatus", "EngineVersion"],
@@ -52,12 +55,17 @@ fn listing(mut nodes: Vec<Node>, own: &str) -> Listing {
     }
 }
 
-fn row(node: Node, own: &str) -> Row {
+fn row(node: Node, own: &str, cluster_tls: Option<&TlsInfo>) -> Row {
     let is_own = node.id == own;
     let manager = match node.manager_status {
         Some(status) if status.leader => "Leader".to_owned(),
         Some(status) => title(&status.reachability),
         None => String::new(),
+    };
+    let tls_status = match node.description.tls_info.as_ref().zip(cluster_tls) {
+        None => "Unknown",
+        Some((of_node, of_cluster)) if of_node == of_cluster => "Ready",
+        Some(_) => "Needs Rotation",
     };
     let marked = if is_own { format!("{} *", node.id) } else { node.id.clone() };
     Row::new(
@@ -70,6 +78,7 @@ fn row(node: Node, own: &str) -> Row {
             title(&node.spec.availability),
             manager,
             node.description.engine.engine_version,
+            tls_status.to_owned(),
             node.status.addr,
             marked,
         ],
@@ -92,8 +101,9 @@ mod tests {
             "Spec":{"Availability":"active"},"Status":{"State":"ready"},"ManagerStatus":{"Leader":true,
             "Reachability":"reachable"}}]"#;
         let nodes: Vec<Node> = decode(nodes.as_bytes()).unwrap();
-        let text =
-            captured(|output| listing(nodes, "aaaaaaaaaaaaaaaaaaaaaaaaa").show(&ListArgs::default(), output));
+        let text = captured(|output| {
+            listing(nodes, "aaaaaaaaaaaaaaaaaaaaaaaaa", None).show(&ListArgs::default(), output)
+        });
         assert_eq!(
             text,
             "ID                            HOSTNAME   STATUS    AVAILABILITY   MANAGER STATUS   ENGINE VERSION\n\
@@ -108,6 +118,16 @@ mod tests {
         let nodes = format!("[{}]", ["n10", "n2", "n1"].map(node).join(","));
         let nodes: Vec<Node> = decode(nodes.as_bytes()).unwrap();
         let args = ListArgs { quiet: true, ..ListArgs::default() };
-        assert_eq!(captured(|output| listing(nodes, "").show(&args, output)), "n1id\nn2id\nn10id\n");
+        assert_eq!(captured(|output| listing(nodes, "", None).show(&args, output)), "n1id\nn2id\nn10id\n");
+    }
+
+    #[test]
+    fn tls_status_compares_node_with_cluster() {
+        let nodes = br#"[{"ID":"a"},{"ID":"b","Description":{"TLSInfo":{"TrustRoot":"new"}}},
+            {"ID":"c","Description":{"TLSInfo":{"TrustRoot":"old"}}}]"#;
+        let tls = TlsInfo { trust_root: "new".to_owned(), ..TlsInfo::default() };
+        let args = ListArgs { format: Some("{{.TLSStatus}}".to_owned()), ..ListArgs::default() };
+        let text = captured(|output| listing(decode(nodes).unwrap(), "", Some(&tls)).show(&args, output));
+        assert_eq!(text, "Unknown\nReady\nNeeds Rotation\n");
     }
 }

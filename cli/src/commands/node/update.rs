@@ -33,17 +33,7 @@ pub struct UpdateArgs {
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
     /// Exit immediately instead of waiting for a --role change to take effect
-    #[arg(
-        short,
-        long,
-        value_name = "BOOL",
-        num_args = 0..=1,
-        require_equals = true,
-        default_missing_value = "true",
-        default_value = "false",
-        hide_default_value = true,
-        hide_possible_values = true
-    )]
+    #[arg(short, long)]
     detach: bool,
 }
 

@@ -39,7 +39,10 @@ pub async fn run(args: &PsArgs, client: &Client, output: &mut Output) -> Result<
         }
     }
     if filters.get("service").is_some() {
-        list_tasks(&filters, &args.tasks, client, output).await?;
+        // Docker prints whole IDs for `service ps -q`, but not for `node ps -q` or `stack ps -q`.
+        let mut tasks = args.tasks.clone();
+        tasks.list.no_trunc |= tasks.list.quiet;
+        list_tasks(&filters, &tasks, client, output).await?;
     }
     for note in &notes {
         output.note(note);

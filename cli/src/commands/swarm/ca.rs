@@ -30,17 +30,7 @@ pub struct CaArgs {
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     cert_expiry: Option<i64>,
     /// Exit immediately instead of waiting for the root rotation to converge
-    #[arg(
-        short,
-        long,
-        value_name = "BOOL",
-        num_args = 0..=1,
-        require_equals = true,
-        default_missing_value = "true",
-        default_value = "false",
-        hide_default_value = true,
-        hide_possible_values = true
-    )]
+    #[arg(short, long)]
     detach: bool,
     /// Suppress progress output
     #[arg(short, long)]

@@ -8,12 +8,14 @@
 //! |---|---|
 //! | struct, `time.Time` | `Function`, which is always true and cannot be iterated over, like a struct |
 //! | `time.Duration` | `Uint`; all other integers are `Int` |
+//! | `[]byte` with UTF-8 text | a struct that has the text in place of its fields, and prints as base64 |
 //! | nil pointer | `Nil` |
 //! | nil slice, nil map, missing map key | an empty value that is recognised by its address |
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use mesh_template::{ToValue, Value, map_field};
 use serde::de::value::{MapDeserializer, SeqDeserializer};
 use serde::de::{DeserializeOwned, Deserializer, IntoDeserializer, Visitor};
@@ -87,6 +89,14 @@ pub fn display(value: &Value) -> Value {
     }
 }
 
+/// Prepares `value` for `printf`, which formats a byte slice as text.
+pub fn printf_argument(value: &Value) -> Value {
+    match struct_parts(value) {
+        Some([text @ Value::String(_), ..]) => text,
+        _ => display(value),
+    }
+}
+
 /// Encodes a value as Go's `encoding/json` does, with struct fields in the order of their declaration.
 pub fn to_json(value: &Value) -> String {
     match value {
@@ -127,9 +137,9 @@ fn struct_parts(value: &Value) -> Option<[Value; 3]> {
     parts.to_vec().try_into().ok()
 }
 
-/// Converts `value` to a Go `time.Duration` or `time.Time` if the field `name` of the struct `parent` has that type in
-/// Docker. Returns other values unchanged.
-fn with_time_types(parent: &str, name: &str, value: Value) -> Value {
+/// Converts `value` to a Go `time.Duration`, `time.Time` or `[]byte` if the field `name` of the struct `parent` has
+/// that type in Docker. Returns other values unchanged.
+fn with_go_type(parent: &str, name: &str, value: Value) -> Value {
     let is_time = match name {
         "CreatedAt" => parent != "Volume",
         "Created" => parent == "Network",
@@ -138,6 +148,11 @@ fn with_time_types(parent: &str, name: &str, value: Value) -> Value {
     };
     match &value {
         Value::Int(nanos) if DURATIONS.contains(&name) => Value::Uint(nanos.cast_unsigned()),
+        Value::String(encoded) if (parent, name) == ("ContentSpec", "Data") => {
+            let text =
+                BASE64_STANDARD.decode(&**encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+            new_struct(text.as_deref().unwrap_or(encoded).to_value(), encoded, &to_json(&value))
+        }
         Value::String(time) if is_time => {
             new_struct(map(std::iter::empty()), &go_time(time).to_uppercase(), &to_json(&value))
         }
@@ -253,7 +268,7 @@ impl IntoDeserializer<'_, Error> for Recorder<'_> {
 
 fn record_struct(name: &str, json: &Json, fields: Entries<'_>) -> Value {
     let fields: Vec<_> =
-        fields.into_iter().map(|(key, value)| (key, with_time_types(name, key, value))).collect();
+        fields.into_iter().map(|(key, value)| (key, with_go_type(name, key, value))).collect();
     let texts: Vec<_> = fields.iter().map(|(_, value)| display(value).to_string()).collect();
     // Build the struct's JSON form from the fields that were present in the daemon's response. The result matches
     // Docker's JSON, because the daemon omits the same fields as Go's `omitempty`.

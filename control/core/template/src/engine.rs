@@ -42,10 +42,7 @@ impl Engine {
     ) -> Self {
         let engine =
             Self { base: gotmpl::Template::new(MAIN), functions: BUILTINS.into(), budget: budget.clone() };
-        let engine = FORMATTERS.into_iter().fold(engine, |engine, name| {
-            let budget = budget.clone();
-            engine.function(name, move |args| format(name, args.iter().map(display), &budget))
-        });
+        let engine = FORMATTERS.into_iter().fold(engine, |engine, name| engine.formatter(name, display));
         let (get_budget, range_budget) = (budget.clone(), budget.clone());
         engine
             .function("index", index)
@@ -67,6 +64,13 @@ impl Engine {
                 (Value::Function(method), args) => method(args).map_err(reason),
                 _ => Err("can't give argument to non-function".to_owned()),
             })
+    }
+
+    /// Sets how the built-in formatting function `name`, such as `printf`, converts its arguments.
+    #[must_use]
+    pub fn formatter(self, name: &'static str, display: fn(&Value) -> Value) -> Self {
+        let budget = self.budget.clone();
+        self.function(name, move |args| format(name, args.iter().map(display), &budget))
     }
 
     /// Adds a template function.

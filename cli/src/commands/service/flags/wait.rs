@@ -6,17 +6,7 @@ use clap::Args;
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub struct WaitFlags {
     /// Exit immediately instead of waiting for the service to converge
-    #[arg(
-        short,
-        long,
-        value_name = "BOOL",
-        num_args = 0..=1,
-        require_equals = true,
-        default_missing_value = "true",
-        default_value = "false",
-        hide_default_value = true,
-        hide_possible_values = true
-    )]
+    #[arg(short, long)]
     pub detach: bool,
     /// Suppress progress output
     #[arg(short, long)]
