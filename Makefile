@@ -133,7 +133,7 @@ test-clients: export MESH_LAB_TMPFS ?= true
 test-clients: root ## compare the API with a real Docker Swarm, and test docker-py, Traefik and Prometheus on both runtimes
 	@.ci/setup clients
 	@cargo build $(WORKSPACE) --bins --test lab
-	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture compat:: discovery::
+	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture compat:: compose_behaviour:: discovery::
 	@MESH_RUNTIME=docker $(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture compat::docker_py discovery::
 
 .PHONY: test-traffic

@@ -17,6 +17,7 @@ mod canary;
 mod canary_matrix;
 mod compat;
 mod compose;
+mod compose_behaviour;
 mod compose_directories;
 mod containers;
 mod crash;

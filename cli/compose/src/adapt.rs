@@ -1,10 +1,12 @@
 //! Rewrites the keys that are meant for `docker compose` into the keys that describe a Swarm stack.
 
+pub mod behaviour;
 mod client_paths;
 mod dependencies;
 mod mounts;
 mod networks;
 mod ship;
+mod templates;
 
 pub use self::client_paths::{CLIENT_PATH_KEY, ClientPaths, Deployed, NewVolume};
 pub use self::dependencies::start_order;
@@ -24,6 +26,7 @@ pub fn adapt(
 ) -> Result<ClientPaths, ComposeError> {
     dependencies::adapt(project, warnings)?;
     networks::adapt(project, warnings)?;
+    networks::replace_dots(project, stack, warnings)?;
     mounts::adapt(project, warnings)?;
     for (name, service) in &mut project.services {
         resources(service).map_err(|error| error.under(&format!("services.{name}")))?;

@@ -158,6 +158,12 @@ impl Compose {
                     ComposeError::new(error.path().to_string(), error.inner().to_string())
                 })?;
                 let client_paths = adapt::adapt(&mut project, name, context, &mut warnings)?;
+                let written = self.file.get("services").unwrap_or(&Value::Null);
+                if self.dialect == Dialect::Compose {
+                    adapt::behaviour::apply(&mut project, written, &mut warnings);
+                } else {
+                    adapt::behaviour::warn(&project, written, &mut warnings);
+                }
                 warnings.extend(notices::node_access(&project));
                 Ok(Stack { client_paths, ..convert::stack(&project, name, context)? })
             });

@@ -32,7 +32,7 @@ pub struct Service {
     pub devices: Vec<String>,
     pub dns: Vec<String>,
     pub dns_search: Vec<String>,
-    pub entrypoint: Vec<String>,
+    pub entrypoint: Option<Vec<String>>,
     pub environment: BTreeMap<String, Option<String>>,
     /// Entries of the form `HOST:IP`.
     pub extra_hosts: Vec<String>,

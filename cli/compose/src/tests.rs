@@ -1,6 +1,7 @@
 //! Tests for error messages, interpolation and merging. `cli/src/tests/stack.rs` compares whole files with the output
 //! of the Docker CLI.
 
+mod behaviour;
 mod client_paths;
 mod hostile;
 mod specification;

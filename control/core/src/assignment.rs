@@ -255,8 +255,8 @@ pub struct EndpointView {
     /// The service's `spec_version` when the task was created.
     #[n(10)]
     pub spec_version: u64,
-    /// Whether the endpoint is inactive only because of a failed health check with retries left. Load balancers and DNS
-    /// use such endpoints if the service has no active one.
+    /// Whether the endpoint is inactive only because of a failed health check with retries left, or within
+    /// `mesh.start-grace`. Load balancers and DNS use such endpoints if the service has no active one.
     #[cbor(n(11), tag(60003), skip_if = "mesh_encoding::is_default")]
     pub is_failing: bool,
 }

@@ -480,6 +480,19 @@ impl Task {
             && self.status.container.as_ref().is_some_and(|it| it.health == Health::Failing && it.pid != 0)
     }
 
+    /// Returns whether the task is not healthy, but receives connections if its service has no healthy task.
+    pub fn is_last_resort(&self) -> bool {
+        self.is_failing()
+            || (self.status.state == TaskState::Starting
+                && self.desired_state == TaskState::Running
+                && self
+                    .status
+                    .container
+                    .as_ref()
+                    .is_some_and(|it| it.health == Health::Starting && it.pid != 0)
+                && self.spec.container.label_values().start_grace.is_some())
+    }
+
     /// Returns whether the task belongs to a job that must never run twice, such as a database migration.
     pub fn runs_at_most_once(&self) -> bool {
         self.job_iteration.is_some() && self.spec.restart.condition == RestartCondition::None

@@ -1,5 +1,7 @@
 //! Adapts single-host networking: bridge networks, network modes, container names and links.
 
+use std::collections::BTreeMap;
+
 use mesh_api::engine::network::HOST_NETWORK;
 
 use super::ignored;
@@ -32,6 +34,34 @@ pub fn adapt(project: &mut Project, warnings: &mut Vec<ComposeError>) -> Result<
             warnings.push(ignored(key, "a service on the host network has no DNS name"));
         } else if alias != name {
             add_alias(service, &alias);
+        }
+    }
+    Ok(())
+}
+
+/// Replaces the dots in network names with dashes, because a network's name is a DNS label. Fails if that would join
+/// two networks.
+pub fn replace_dots(
+    project: &mut Project,
+    stack: &str,
+    warnings: &mut Vec<ComposeError>,
+) -> Result<(), ComposeError> {
+    let mut originals = BTreeMap::new();
+    for (name, network) in &mut project.networks {
+        let (key, scoped) = (format!("networks.{name}"), format!("{stack}_{name}"));
+        let original = if network.name.is_empty() { &scoped } else { &network.name }.clone();
+        let label = original.replace('.', "-");
+        if let Some(other) = originals.insert(label.clone(), original.clone()).filter(|it| *it != original) {
+            let message =
+                format!("{other} and {original} would both be named {label}; rename one of the networks");
+            return Err(ComposeError::new(key, message));
+        }
+        if label != original {
+            if original != scoped {
+                let message = format!("the network is named {label}, because its name cannot contain a dot");
+                warnings.push(ComposeError::new(key, message));
+            }
+            network.name = label;
         }
     }
     Ok(())

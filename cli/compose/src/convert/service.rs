@@ -82,7 +82,7 @@ fn container(
     Ok(ContainerSpec {
         image: service.image.clone(),
         labels: names.labels(&labels(service, context)?),
-        command: service.entrypoint.clone(),
+        command: service.entrypoint.clone().unwrap_or_default(),
         args: service.command.clone(),
         hostname: service.hostname.clone(),
         env: environment(service),

@@ -95,6 +95,9 @@ pub fn replicas(service: &Service) -> (Health, String) {
             _ => (Health::Unknown, format!("{completed}/{total} complete")),
         };
     }
+    if completed > 0 && running + completed >= desired {
+        return (Health::Good, format!("{completed}/{desired} complete"));
+    }
     let health = match running {
         _ if desired == 0 => Health::Unknown,
         0 => Health::Failing,

@@ -73,7 +73,7 @@ fn mode_name(mode: Option<&ServiceMode>) -> &'static str {
     }
 }
 
-/// Formats the REPLICAS column: running and desired tasks, plus completed tasks for a job.
+/// Formats the REPLICAS column: running and desired tasks, plus completed tasks.
 fn replicas(service: &Service) -> String {
     let status = service.service_status.unwrap_or_default();
     let counts = format!("{}/{}", status.running_tasks, status.desired_tasks);
@@ -89,6 +89,7 @@ fn replicas(service: &Service) -> String {
             format!("{counts} ({done}/{} completed)", status.desired_tasks + done)
         }
         Some(ServiceMode { global: Some(_), .. }) => counts,
+        _ if done > 0 => format!("{counts} ({done}/{} completed)", status.desired_tasks),
         _ => match placement.map_or(0, |placement| placement.max_replicas) {
             0 => counts,
             max => format!("{counts} (max {max} per node)"),

@@ -69,7 +69,14 @@ pub fn counts(service: &Service, store: &Store) -> ServiceStatus {
     };
     // Tasks on a node that is down are not counted as running, because their real state is unknown.
     let state = |task: &Task| if is_lost(task) { TaskState::Orphaned } else { task.status.state };
-    count(service.spec.mode, run.is_some(), tasks.map(|task| (state(task), task.desired_state)))
+    let mut counts =
+        count(service.spec.mode, run.is_some(), tasks.map(|task| (state(task), task.desired_state)));
+    if matches!(service.spec.mode, ServiceMode::Replicated { .. })
+        && counts.running_tasks < counts.desired_tasks
+    {
+        counts.completed_tasks = store.finished_replicas(service) as u64;
+    }
+    counts
 }
 
 /// Counts a service's running, desired and completed tasks. Each item of `tasks` is a task's observed state and desired

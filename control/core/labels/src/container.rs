@@ -1,10 +1,13 @@
-//! The labels of containers. `mesh-convert` copies their values into fields of the container spec.
+//! The labels of containers. `mesh-convert` copies most of their values into fields of the container spec.
 
 use std::num::NonZeroU16;
+use std::time::Duration;
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+use crate::duration::duration;
+use crate::is_name;
 use crate::value::{Value, ValueError};
 
 crate::labels!(ContainerValues for Container {
@@ -76,6 +79,32 @@ crate::labels!(ContainerValues for Container {
         default: None => "No HTTP check",
         if_invalid: None => "the default",
     }
+
+    /// Extends the start period of the health check to at least this time. Until its first check passes, the task
+    /// receives connections if its service has no healthy task.
+    START_GRACE = "mesh.start-grace" => start_grace: Option<Duration> {
+        since: 3,
+        parse: |value| duration(value.text).map(Some) => "A duration, such as `10m`",
+        default: None => "A task receives no connections until it is healthy",
+        if_invalid: None => "the default",
+    }
+
+    /// Maps names to the task's own address in its `/etc/hosts`. A network alias gets the address in that network.
+    OWN_NAMES = "mesh.own-names" => own_names: Vec<String> {
+        since: 3,
+        parse: host_names => "A comma-separated list of host names, which may be empty",
+        default: Vec::new() => "No names",
+        if_invalid: Vec::new() => "the default",
+    }
+
+    /// Applies the restart condition only when the task's program exits by itself. A task that mesh or a reboot has
+    /// stopped is replaced, and exit status 0 does not fail a stop-first update.
+    UNTIL_EXIT = "mesh.until-exit" => until_exit: bool {
+        since: 3,
+        parse: Value::switch => "`on`, `off`",
+        default: false => "`off`",
+        if_invalid: false => "`off`",
+    }
 });
 
 /// Prefix of the labels for `--security-opt`. The option's name follows it.
@@ -146,6 +175,13 @@ fn size(value: Value) -> Result<Option<u64>, ValueError> {
         number.parse::<u64>().ok()?.checked_mul(1 << shift)
     })?;
     Ok((bytes != 0).then_some(bytes))
+}
+
+fn host_names(value: Value) -> Result<Vec<String>, ValueError> {
+    value.parse_as("list of names", "host names, such as web,db.internal", |text| {
+        let names = text.split_terminator(',').map(str::trim);
+        names.map(|name| name.split('.').all(is_name).then(|| name.to_owned())).collect()
+    })
 }
 
 fn port_and_path(value: Value) -> Result<(NonZeroU16, String), ValueError> {

@@ -260,7 +260,7 @@ pub(super) fn task_endpoints(store: &Store, task: Option<&Arc<Task>>) -> BTreeMa
         hostname: hostname.clone(),
         service: task.service,
         active,
-        is_failing: task.is_failing() && store.tracks_releases(),
+        is_failing: task.is_last_resort() && store.tracks_releases(),
         leaves: task.desired_state > TaskState::Running,
         node_is_away,
         spec_version: task.spec_version,

@@ -56,6 +56,14 @@ impl Store {
         })
     }
 
+    /// Counts the replicas of `service` that have exited with status 0 as [`UNTIL_EXIT`](crate::label::UNTIL_EXIT)
+    /// expects, and will not be restarted.
+    pub fn finished_replicas(&self, service: &Service) -> usize {
+        let complete = current_tasks(self, service).filter(|task| task.status.state == TaskState::Complete);
+        let expected = complete.filter(|task| task.spec.container.label_values().until_exit);
+        expected.filter(|task| self.stays_ended(service, task)).count()
+    }
+
     /// Returns the tasks of `service` that have used up their restart attempts, with those attempts reset.
     pub(crate) fn with_new_attempts(&self, service: &Service) -> Vec<Task> {
         let ended =
@@ -105,9 +113,13 @@ impl Store {
 
     /// Returns whether `task`, which has ended, has no replacement and will not get one under the restart policy.
     fn is_last(&self, service: &Service, task: &Task) -> bool {
+        self.stays_ended(service, task) && Slot::of(task).may_get_task(self, service)
+    }
+
+    /// Returns whether `task` is the newest of its slot, and the restart policy allows no replacement.
+    fn stays_ended(&self, service: &Service, task: &Task) -> bool {
         let slot = Slot::of(task);
         !allows_at(self, service, slot, task, task.meta.updated_at)
-            && slot.may_get_task(self, service)
             && slot.tasks(self).iter().all(|other| other.id == task.id || is_superseded(other, task))
     }
 

@@ -10,7 +10,7 @@ use super::successor_version::keeps_version;
 use super::task_facts::{ended_at, ended_by_itself, never_ran};
 use crate::draft::Draft;
 use crate::id::ServiceId;
-use crate::object::{NodeState, Service, Task, TaskState};
+use crate::object::{Health, NodeState, Service, Task, TaskState};
 use crate::spec::RestartCondition;
 use crate::store::Store;
 use crate::time::Timestamp;
@@ -33,7 +33,7 @@ pub(super) fn allows_at(store: &Store, service: &Service, slot: Slot, last: &Tas
     }
     let policy = &last.spec.restart;
     let condition = match policy.condition {
-        RestartCondition::None => false,
+        RestartCondition::None => was_interrupted(last) && last.spec.container.label_values().until_exit,
         RestartCondition::Any if !service.spec.mode.is_job() => true,
         RestartCondition::OnFailure | RestartCondition::Any => last.status.state != TaskState::Complete,
     };
@@ -65,6 +65,11 @@ pub(super) fn carried_restarts(
     let restarts: Vec<_> = last.restarts.iter().copied().filter(counts).chain(this).collect();
     let surplus = restarts.len().saturating_sub(RESTART_HISTORY_MAX);
     restarts.into_iter().skip(surplus).collect()
+}
+
+/// Returns whether the task was shut down, lost its node, or was stopped for being unhealthy.
+fn was_interrupted(task: &Task) -> bool {
+    !ended_by_itself(task) || task.status.container.as_ref().is_some_and(|it| it.health == Health::Unhealthy)
 }
 
 /// Returns `false` only if the task's process is known not to have started.

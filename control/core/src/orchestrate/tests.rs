@@ -11,6 +11,7 @@ mod random;
 mod rebalance;
 mod restarts;
 mod states;
+mod until_exit;
 mod update;
 mod volume_identity;
 mod volume_moves;

@@ -7,7 +7,7 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ConfigId, NetworkId, SecretId};
-use crate::label::{Labels, SERVICE_LABEL_PREFIX};
+use crate::label::{ContainerValues, FromLabels, Labels, SERVICE_LABEL_PREFIX};
 use crate::port::Port;
 use crate::spec::{ContainerOptions, DnsConfig, HostEntry};
 
@@ -53,7 +53,8 @@ pub struct ContainerSpec {
     /// The image reference, such as `mesh/whoami:1`. If the user gave neither a tag nor a digest, it ends in `:latest`.
     #[n(0)]
     pub image: String,
-    /// The command, which replaces the image's entrypoint unless it is empty.
+    /// The command, which replaces the image's entrypoint unless it is empty. A single empty string removes the
+    /// entrypoint.
     #[n(1)]
     pub command: Vec<String>,
     #[n(2)]
@@ -104,6 +105,11 @@ pub struct ContainerSpec {
 }
 
 impl ContainerSpec {
+    /// Parses the container's `mesh.*` labels.
+    pub fn label_values(&self) -> ContainerValues {
+        ContainerValues::from_labels(&self.labels, &mut Vec::new())
+    }
+
     /// Returns the container's labels without those that start with [`SERVICE_LABEL_PREFIX`].
     pub fn user_labels(&self) -> Labels {
         let mut labels = self.labels.clone();

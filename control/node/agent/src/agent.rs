@@ -450,7 +450,9 @@ impl Agent {
                     let _ = events.send(Event::Health { task: id, health, health_error });
                 };
                 let log = self.outbox.open_health_log(id);
-                entry.prober = Some(Prober::start(runtime, id, check.clone(), age, health, log, report));
+                let check =
+                    check.clone().with_start_grace(entry.task.spec.container.label_values().start_grace);
+                entry.prober = Some(Prober::start(runtime, id, check, age, health, log, report));
             }
         }
     }

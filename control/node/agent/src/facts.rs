@@ -43,7 +43,7 @@ pub struct LocalTask {
     /// Whether the task accepts new flows: it is not draining, its process has not ended, and its health check, if any,
     /// passes.
     pub serving: bool,
-    /// Whether only a failed health check with retries left keeps the task from serving.
+    /// Whether only its health check keeps the task from serving, and the check can still pass.
     pub is_failing: bool,
     /// Whether the task's process has ended.
     pub has_ended: bool,

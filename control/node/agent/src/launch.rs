@@ -3,7 +3,7 @@
 //! A new spec field reaches the container by being copied in [`launch()`]. `mesh_runtime` then reads it in
 //! `native/bundle.rs` and `docker/create.rs`.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use mesh_core::assignment::AssignmentSet;
 use mesh_core::id::TaskId;
@@ -52,6 +52,7 @@ pub fn launch(task: &Task, node: &NodeFacts, set: &AssignmentSet) -> Result<Task
     let files = secret_files::files(set, spec, &env, &context)?;
     let on_host = spec.options.host_network;
     let hostname = spec.hostname.as_ref().map(|text| context.render_hostname(text)).transpose()?;
+    let address = if on_host { Some(node.data_path_addr) } else { own_address(task, set) };
     let gateway = node.data_path_addr.to_string();
     Ok(TaskLaunch {
         id: task.id,
@@ -61,9 +62,9 @@ pub fn launch(task: &Task, node: &NodeFacts, set: &AssignmentSet) -> Result<Task
         args: spec.args.clone(),
         env: environment(task, node, env),
         labels: spec.user_labels(),
-        hosts: spec.hosts.iter().map(|host| host.line(&gateway)).collect(),
+        hosts: spec.hosts.iter().map(|host| host.line(&gateway)).chain(own_names(task, address)).collect(),
         hostname: hostname.or_else(|| on_host.then(|| node.hostname.clone())),
-        address: if on_host { Some(node.data_path_addr) } else { own_address(task, set) },
+        address,
         dir: spec.dir.clone(),
         user: spec.user.clone(),
         resources: task.spec.resources.clone(),
@@ -106,6 +107,18 @@ fn own_address(task: &Task, set: &AssignmentSet) -> Option<IpAddr> {
     let is_ingress =
         |endpoint: &&TaskEndpoint| set.networks.get(&endpoint.network).is_some_and(|view| view.ingress);
     task.endpoints.iter().min_by_key(is_ingress).map(|endpoint| endpoint.address)
+}
+
+/// Returns the lines of `/etc/hosts` for [`OWN_NAMES`](mesh_core::label::OWN_NAMES). A name that is not a network alias
+/// gets `default_address`.
+fn own_names(task: &Task, default_address: Option<IpAddr>) -> impl Iterator<Item = String> {
+    task.spec.container.label_values().own_names.into_iter().map(move |name| {
+        let has_alias = |endpoint: &&TaskEndpoint| {
+            task.spec.networks.iter().any(|it| it.network == endpoint.network && it.aliases.contains(&name))
+        };
+        let address = task.endpoints.iter().find(has_alias).map(|endpoint| endpoint.address);
+        format!("{} {name}", address.or(default_address).unwrap_or(Ipv4Addr::LOCALHOST.into()))
+    })
 }
 
 /// Returns `options` with the templates in bind mount paths and volume names rendered.

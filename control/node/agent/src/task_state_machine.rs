@@ -172,8 +172,10 @@ pub struct TaskRun {
     pub failure: Option<Failure>,
     /// Whether the task has been removed from the runtime.
     pub removed: bool,
-    /// Whether the task is being stopped because the host is shutting down.
+    /// Whether the task is being stopped because the host is shutting down, or was ended by a reboot.
     pub host_shutdown: bool,
+    /// Whether the task has the label [`UNTIL_EXIT`](mesh_core::label::UNTIL_EXIT).
+    pub until_exit: bool,
 }
 
 /// The next action for a task.
@@ -223,6 +225,7 @@ impl TaskRun {
             failure: None,
             removed: false,
             host_shutdown: false,
+            until_exit: false,
         }
     }
 
@@ -279,11 +282,11 @@ impl TaskRun {
         self.endpoint_phase == EndpointPhase::Attached && !self.process.has_ended() && self.health.serves()
     }
 
-    /// Returns whether only a failed health check with retries left keeps the task from serving.
+    /// Returns whether only its health check keeps the task from serving, and the check can still pass.
     pub fn is_failing(&self) -> bool {
         self.endpoint_phase == EndpointPhase::Attached
             && !self.process.has_ended()
-            && self.health == Health::Failing
+            && matches!(self.health, Health::Starting | Health::Failing)
     }
 
     /// Returns the container status to report, or `None` if the task has not been prepared.
@@ -411,8 +414,12 @@ fn watch(run: &TaskRun) -> Step {
 
 /// Returns the final report for a process that exited by itself or was stopped for being unhealthy.
 fn ended(run: &TaskRun, code: i32) -> Step {
+    if run.host_shutdown {
+        return report_state(TaskState::Shutdown, HOST_SHUTDOWN);
+    }
     if let Some(error) = run.eviction.as_ref().filter(|_| code == KILLED) {
-        return report(TaskState::Failed, "started", error.clone());
+        let state = if run.until_exit { TaskState::Shutdown } else { TaskState::Failed };
+        return report(state, "started", error.clone());
     }
     let unhealthy =
         (run.health == Health::Unhealthy).then(|| format!("unhealthy container ({})", run.health_error));

@@ -112,6 +112,13 @@ impl HealthCheck {
             retries: spec.retries.or(image.retries).unwrap_or(RETRIES),
         })
     }
+
+    /// Extends the start period to at least `grace`, without making the checks less frequent.
+    #[must_use]
+    pub fn with_start_grace(self, grace: Option<Duration>) -> Self {
+        let Some(start_period) = grace.filter(|grace| *grace > self.start_period) else { return self };
+        Self { start_period, start_interval: self.start_interval.min(self.interval), ..self }
+    }
 }
 
 /// The result of one health check.

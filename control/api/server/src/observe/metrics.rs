@@ -51,9 +51,13 @@ async fn text(cluster: &dyn ClusterBackend, backend: &dyn ObserveBackend) -> Str
     Metrics { cluster, ..backend.metrics().await }.into_text()
 }
 
-/// Returns the number of desired tasks of `service` minus the number of its running tasks, but at least 0. Returns 0
+/// Returns the number of desired tasks of `service` that are neither running nor finished. Returns 0
 /// for jobs, whose tasks are meant to exit.
 fn missing_tasks(service: &Service, store: &Store) -> u64 {
     let counts = counts(service, store);
-    if service.spec.mode.is_job() { 0 } else { counts.desired_tasks.saturating_sub(counts.running_tasks) }
+    if service.spec.mode.is_job() {
+        0
+    } else {
+        counts.desired_tasks.saturating_sub(counts.running_tasks + counts.completed_tasks)
+    }
 }

@@ -117,7 +117,7 @@ pub struct JobStatus {
 pub struct ServiceStatus {
     pub running_tasks: u64,
     pub desired_tasks: u64,
-    /// Number of job tasks that completed successfully.
+    /// Number of job tasks that completed successfully, or of finished replicas with the label `mesh.until-exit`.
     pub completed_tasks: u64,
 }
 

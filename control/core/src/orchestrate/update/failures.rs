@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::draft::Draft;
 use crate::id::{ServiceId, TaskId};
-use crate::object::{Service, Task, UpdateState, UpdateStatus};
+use crate::object::{Service, Task, TaskState, UpdateState, UpdateStatus};
 use crate::orchestrate::canary::old_version_slots;
 use crate::orchestrate::slot::Slot;
 use crate::orchestrate::spec_change::rolled_back;
@@ -15,7 +15,7 @@ use crate::orchestrate::update_status::{
     config, is_monitored_by_update, is_rollback, is_updating, monitor_period, with_note,
 };
 use crate::orchestrate::work_queue::WorkQueue;
-use crate::spec::{FailureAction, UpdateConfig};
+use crate::spec::{FailureAction, RestartCondition, UpdateConfig, UpdateOrder};
 use crate::time::Timestamp;
 
 /// Records the tasks that failed during a rolling update. Only the services and replica slots in `queue` are examined.
@@ -91,7 +91,12 @@ fn was_retired_first(draft: &Draft<'_>, task: &Task) -> bool {
 fn is_failure(draft: &Draft<'_>, config: &UpdateConfig, task: &Task, takeover: Timestamp) -> bool {
     let monitored = |at: Timestamp| ended_at(draft, task) <= at.max(takeover) + monitor_period(config);
     let early = task.running_at.is_none_or(monitored);
-    ended_by_itself(task) && task.departure.is_none() && early
+    // In a start-first update, a task that exits at once leaves the old task running.
+    let has_finished = task.status.state == TaskState::Complete
+        && config.order == UpdateOrder::StopFirst
+        && task.spec.restart.condition != RestartCondition::Any
+        && task.spec.container.label_values().until_exit;
+    ended_by_itself(task) && task.departure.is_none() && early && !has_finished
 }
 
 /// Returns a copy of `service` with the tasks in `failures` added to its update status. Also applies the update's

@@ -52,6 +52,12 @@ impl Agent {
             run.settled = true;
         }
         let container = &saved.task.spec.container;
+        run.until_exit = container.label_values().until_exit;
+        // A reboot removes the network namespace. The exit status then does not show that the program had finished,
+        // because many servers exit with status 0 on SIGTERM.
+        run.host_shutdown = run.until_exit
+            && run.process != Process::None
+            && run.prepared.as_ref().is_none_or(|prepared| !prepared.netns.exists());
         let has_contents = !container.secrets.is_empty() || !container.configs.is_empty();
         if has_contents && run.process == Process::None && !is_final(run.state) {
             // Prepare the task again after the managers have resent its secrets and configs. Secrets and configs are

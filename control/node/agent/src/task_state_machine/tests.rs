@@ -437,3 +437,20 @@ fn task_is_drained_then_stopped_then_removed_on_shutdown() {
         ]
     );
 }
+
+#[test]
+fn reboot_and_eviction_shut_down_task_that_runs_until_exit() {
+    let exited = |code| TaskRun {
+        process: Process::Exited { code },
+        until_exit: true,
+        ..live(TaskState::Running, Wanted::Running)
+    };
+    for (run, state) in [
+        (exited(0), TaskState::Complete),
+        (exited(KILLED), TaskState::Failed),
+        (TaskRun { host_shutdown: true, ..exited(0) }, TaskState::Shutdown),
+        (TaskRun { eviction: Some("full".to_owned()), ..exited(KILLED) }, TaskState::Shutdown),
+    ] {
+        assert!(matches!(next(&run), Step::Report(report) if report.state == state), "{run:?}");
+    }
+}

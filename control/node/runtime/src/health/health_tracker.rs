@@ -280,4 +280,11 @@ mod tests {
         );
         assert_eq!(adopted(Health::Healthy, false), [(10, Health::Failing), (2030, Health::Unhealthy)]);
     }
+
+    #[test]
+    fn start_grace_spares_slow_starter_until_its_deadline() {
+        let tracker = || HealthTracker::new(check().with_start_grace(Some(millis(30_000))), Health::None);
+        assert!(matches!(simulate(tracker(), 60_000, |now| now > 20_000)[..], [(_, Health::Healthy)]));
+        assert!(matches!(simulate(tracker(), 60_000, |_| false)[..], [(30_000.., Health::Unhealthy)]));
+    }
 }

@@ -46,7 +46,8 @@ pub struct ImageConfig {
 
 impl ImageConfig {
     /// Returns a task's command line by Docker's rules. A non-empty `command` replaces the entry point and discards the
-    /// image's arguments. Non-empty `args` replace the image's arguments.
+    /// image's arguments. Non-empty `args` replace the image's arguments. The command `[""]` only removes the entry
+    /// point.
     pub fn command_line(&self, command: &[String], args: &[String]) -> Vec<String> {
         let (program, arguments) = self.command(command, args);
         [program, arguments].concat()
@@ -55,6 +56,9 @@ impl ImageConfig {
     /// Returns a task's command line in two parts: the entry point and the arguments. The rules are the same as for
     /// [`Self::command_line`].
     pub fn command<'a>(&'a self, command: &'a [String], args: &'a [String]) -> (&'a [String], &'a [String]) {
+        if command == [""] {
+            return (&[], if args.is_empty() { &self.cmd } else { args });
+        }
         let program = if command.is_empty() { &self.entrypoint } else { command };
         let arguments = if args.is_empty() && command.is_empty() { &self.cmd } else { args };
         (program, arguments)

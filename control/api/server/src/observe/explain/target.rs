@@ -113,8 +113,11 @@ fn healthy<'a>(store: &'a Store, service: &Service) -> impl Iterator<Item = &'a 
         task.node.and_then(|node| store.node(node)).is_some_and(|node| !node.status.state.is_down_or_left())
     };
     let has_healthy = store.service_tasks(service.id).any(|task| task.accepts_connections() && is_up(task));
-    let is_backend =
-        if has_healthy || !store.tracks_releases() { Task::accepts_connections } else { Task::is_failing };
+    let is_backend = if has_healthy || !store.tracks_releases() {
+        Task::accepts_connections
+    } else {
+        Task::is_last_resort
+    };
     store.service_tasks(service.id).map(AsRef::as_ref).filter(move |task| is_backend(task) && is_up(task))
 }
 

@@ -1,0 +1,121 @@
+//! Makes tasks behave like the containers of `docker compose`, or warns where Swarm's behaviour differs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesh_api::engine::network::HOST_NETWORK;
+use mesh_api::label::{OWN_NAMES, START_GRACE, UNTIL_EXIT, is_name};
+use mesh_template::Budget;
+use serde_json::Value;
+
+use super::templates;
+use crate::ComposeError;
+use crate::model::{Project, Service};
+
+/// The time that a task has to pass its first health check. Compose has no limit, but a broken release must fail.
+const DEFAULT_START_GRACE: &str = "10m";
+
+/// Gives the services of the adapted `project` Compose's behaviour. `written` is the `services` section of the merged
+/// file. A label that the file sets keeps its value.
+pub fn apply(project: &mut Project, written: &Value, warnings: &mut Vec<ComposeError>) {
+    let mut owners = BTreeMap::<String, usize>::new();
+    for name in project.services.iter().flat_map(|(name, service)| dns_names(name, service)) {
+        *owners.entry(name).or_default() += 1;
+    }
+    let budget = Budget::new(templates::BUDGET);
+    for (name, service) in &mut project.services {
+        set_own_names(name, service, &owners);
+        let deploy = &service.deploy;
+        // The author of these policies relies on a failed health check to end the task.
+        if deploy.update_config.is_none() && deploy.restart_policy.is_none() {
+            set_default(service, START_GRACE, DEFAULT_START_GRACE);
+        }
+        if has_compose_restart(service, &written[name]) {
+            set_default(service, UNTIL_EXIT, "on");
+            if service.restart.is_empty() {
+                "on-failure".clone_into(&mut service.restart);
+            }
+        }
+        if let Some(entrypoint) = service.entrypoint.as_mut().filter(|it| it.is_empty() || **it == [""]) {
+            // Only the node knows the image's command. See `ImageConfig::command` in `mesh_runtime`.
+            *entrypoint = if service.command.is_empty() {
+                vec![String::new()]
+            } else {
+                std::mem::take(&mut service.command)
+            };
+        }
+        for (variable, value) in &mut service.environment {
+            let key = format!("services.{name}.environment.{variable}");
+            warnings.extend(value.as_mut().and_then(|value| templates::escape(&key, value, &budget)));
+        }
+        for mount in service.volumes.iter_mut().filter(|mount| mount.kind == "bind") {
+            warnings.extend(templates::escape(
+                &format!("services.{name}.volumes"),
+                &mut mount.source,
+                &budget,
+            ));
+        }
+    }
+}
+
+/// Warns about the settings of `project` that suggest that its author expects the effects of [`apply`].
+pub fn warn(project: &Project, written: &Value, warnings: &mut Vec<ComposeError>) {
+    for (name, service) in &project.services {
+        let mut differs = |key: &str, effect: &str| {
+            let message =
+                format!("{effect}, or pass `--dialect compose` for the behaviour of `docker compose`");
+            warnings.push(ComposeError::new(format!("services.{name}.{key}"), message));
+        };
+        if service.entrypoint.as_ref().is_some_and(Vec::is_empty) {
+            differs(
+                "entrypoint",
+                "ignored: Swarm keeps the image's entrypoint; set `entrypoint` to the command",
+            );
+        }
+        if has_compose_restart(service, &written[name])
+            && service.restart.is_empty()
+            && !service.command.is_empty()
+        {
+            differs("command", "Swarm runs the command again after exit status 0; set `restart`");
+        }
+        let test = service.healthcheck.as_ref().map(|check| check.test.join(" ") + " ").unwrap_or_default();
+        let uses = [format!("//{name}/"), format!("//{name}:"), format!("//{name} "), format!("-h {name} ")];
+        if uses.iter().any(|text| test.contains(text)) && service.hostname != *name {
+            differs(
+                "healthcheck",
+                "in Swarm, the service's name reaches only healthy tasks; check 127.0.0.1",
+            );
+        }
+    }
+}
+
+/// Returns whether the service may stay finished. A job and a service with a `deploy` section restart as in Swarm.
+fn has_compose_restart(service: &Service, written: &Value) -> bool {
+    written.get("deploy").is_none()
+        && service.deploy.mode.is_empty()
+        && !matches!(service.restart.as_str(), "always" | "unless-stopped")
+}
+
+fn dns_names(name: &str, service: &Service) -> BTreeSet<String> {
+    let aliases = service.networks.values().flatten().flat_map(|attachment| &attachment.aliases);
+    aliases.cloned().chain([name.to_owned()]).collect()
+}
+
+/// Lets each task bind to the service's names. `owners` counts the services that have each name.
+///
+/// Tasks discover their peers through a shared alias or a `dnsrr` name, so those names are left to DNS.
+fn set_own_names(name: &str, service: &mut Service, owners: &BTreeMap<String, usize>) {
+    if service.network_mode == HOST_NETWORK || service.deploy.endpoint_mode.eq_ignore_ascii_case("dnsrr") {
+        return;
+    }
+    let is_own = |alias: &String| {
+        (alias == name || owners.get(alias) == Some(&1))
+            && alias.split('.').all(is_name)
+            && !service.extra_hosts.iter().any(|host| host.split(':').next() == Some(alias))
+    };
+    let names: Vec<_> = dns_names(name, service).into_iter().filter(is_own).collect();
+    set_default(service, OWN_NAMES, &names.join(","));
+}
+
+fn set_default(service: &mut Service, label: &str, value: &str) {
+    service.labels.entry(label.to_owned()).or_insert_with(|| value.to_owned());
+}

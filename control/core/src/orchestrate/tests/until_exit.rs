@@ -1,0 +1,79 @@
+//! Tests of the label `mesh.until-exit`.
+
+use super::*;
+use crate::label::UNTIL_EXIT;
+use crate::object::{Health, UpdateState};
+
+fn started(condition: RestartCondition) -> (VirtualCluster, ServiceId, Task) {
+    let mut cluster = VirtualCluster::new(3, 5);
+    let mut spec = service_spec("seed", 1);
+    spec.task.restart.condition = condition;
+    spec.task.container.labels.insert(UNTIL_EXIT.to_owned(), "on".to_owned());
+    let service = cluster.create_service(spec).unwrap();
+    converge(&mut cluster, service, 1);
+    let task = cluster.live(service)[0].clone();
+    (cluster, service, task)
+}
+
+fn drain(cluster: &mut VirtualCluster, task: &Task) {
+    cluster.update_node(task.node.unwrap(), |spec| spec.availability = Availability::Drain).unwrap();
+}
+
+#[test]
+fn interrupted_task_is_replaced_under_every_condition() {
+    let interruptions: [fn(&mut VirtualCluster, &Task); 4] = [
+        drain,
+        |cluster, task| cluster.silence(task.node.unwrap()),
+        |cluster, task| end(cluster, task, TaskState::Shutdown),
+        |cluster, task| {
+            let mut task = task.clone();
+            task.status.state = TaskState::Failed;
+            task.status.container.as_mut().unwrap().health = Health::Unhealthy;
+            let writes = vec![crate::store::Write::update(task.into())];
+            cluster.commit(&crate::store::Transaction { at: cluster.now, writes }).unwrap();
+        },
+    ];
+    for condition in [RestartCondition::None, RestartCondition::OnFailure] {
+        for (at, interrupt) in interruptions.iter().enumerate() {
+            let (mut cluster, service, task) = started(condition);
+            interrupt(&mut cluster, &task);
+            cluster.run_for(secs(120));
+            assert_eq!(cluster.running(service), 1, "{condition:?} {at}");
+            assert_ne!(cluster.live(service)[0].id, task.id);
+        }
+    }
+}
+
+#[test]
+fn exited_task_stays_ended_when_its_node_is_drained() {
+    for (condition, state, finished) in [
+        (RestartCondition::OnFailure, TaskState::Complete, 1),
+        (RestartCondition::None, TaskState::Failed, 0),
+    ] {
+        let (mut cluster, service, task) = started(condition);
+        end(&mut cluster, &task, state);
+        cluster.run_for(secs(1));
+        drain(&mut cluster, &task);
+        cluster.new_leader();
+        cluster.run_for(secs(60));
+        assert_eq!(cluster.store.service_tasks(service).count(), 1);
+        assert_eq!(cluster.store.finished_replicas(cluster.store.service(service).unwrap()), finished);
+    }
+}
+
+#[test]
+fn only_nonzero_exit_pauses_update() {
+    for (state, result) in
+        [(TaskState::Complete, UpdateState::Completed), (TaskState::Failed, UpdateState::Paused)]
+    {
+        let (mut cluster, service, task) = started(RestartCondition::OnFailure);
+        end(&mut cluster, &task, TaskState::Complete);
+        cluster.run_for(secs(1));
+        cluster.update_service(service, |spec| spec.task.force_update += 1).unwrap();
+        converge(&mut cluster, service, 1);
+        let task = cluster.live(service)[0].clone();
+        end(&mut cluster, &task, state);
+        cluster.run_for(secs(60));
+        assert_eq!(cluster.store.service(service).unwrap().update.as_ref().unwrap().state, result);
+    }
+}
