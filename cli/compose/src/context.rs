@@ -15,6 +15,9 @@ use crate::variables::Variables;
 pub struct LoadContext {
     /// The user's environment variables.
     pub variables: Variables,
+    /// The values that the variables from environment files have with Swarm's meaning. There, a reference to a variable
+    /// prefers an earlier file to an earlier line.
+    pub swarm_variables: Variables,
     /// The directory against which relative paths are resolved.
     pub base_dir: PathBuf,
     /// The directory of the top-level project while an included or extended file is read, and `None` otherwise.
@@ -54,6 +57,7 @@ impl LoadContext {
     pub fn new(base_dir: impl Into<PathBuf>) -> Self {
         Self {
             variables: Variables::new(),
+            swarm_variables: Variables::new(),
             base_dir: base_dir.into(),
             top_dir: None,
             budget: Budget::default(),
@@ -76,9 +80,15 @@ impl LoadContext {
         let default = Some(self.path(".env")).filter(|path| paths.is_empty() && (self.stat)(path).is_some());
         let own = self.variables.clone();
         for path in paths.iter().chain(&default) {
-            let fixed = if self.dialect == Some(Dialect::Swarm) { &self.variables } else { &own };
-            let added = self.env_file(path, fixed, &self.variables, &mut Vec::new())?;
+            let swarm = self.variables.clone().into_iter().chain(self.swarm_variables.clone()).collect();
+            // Read the file only once, because it may be a pipe.
+            let text = self.text(path)?;
+            let read = |fixed| self.parse_env(path, &text, fixed, &self.variables, &mut Vec::new());
+            let fixed = if self.dialect == Some(Dialect::Swarm) { &swarm } else { &own };
+            let added = read(fixed)?;
+            let for_swarm = read(&swarm).unwrap_or_else(|_| added.clone());
             self.variables.extend(added.into_iter().filter(|(name, _)| !own.contains_key(name)));
+            self.swarm_variables.extend(for_swarm.into_iter().filter(|(name, _)| !own.contains_key(name)));
         }
         Ok(())
     }
@@ -90,15 +100,16 @@ impl LoadContext {
         enabled.any(|name| name.trim() == profile || name == "*")
     }
 
-    /// Reads the environment file at `path`. [`dotenv::parse`] describes the other arguments.
-    pub(crate) fn env_file(
+    /// Parses the `text` of the environment file at `path`. [`dotenv::parse`] describes the other arguments.
+    pub(crate) fn parse_env(
         &self,
         path: &Path,
+        text: &str,
         environment: &Variables,
         earlier: &Variables,
         unset_lines: &mut Vec<usize>,
     ) -> Result<Variables, ReadError> {
-        let variables = dotenv::parse(&self.text(path)?, environment, earlier, unset_lines)
+        let variables = dotenv::parse(text, environment, earlier, unset_lines)
             .map_err(|error| ReadError::Syntax { path: path.to_owned(), error })?;
         self.budget.spend(variables.values().map(String::len).sum())?;
         Ok(variables)

@@ -2,8 +2,6 @@
 //!
 //! With Swarm's meaning, this happens in each Compose file. With Compose's meaning, it happens after the merge.
 
-use std::path::Path;
-
 use serde_json::{Map, Value};
 
 use crate::error::at;
@@ -37,12 +35,13 @@ pub fn set_environment(
             continue;
         }
         let is_implicitly_raw = is_literal && file.is_string();
+        let text = context.text(&path).map_err(at(&key))?;
         let mut unset_lines = Vec::new();
         let variables = if is_implicitly_raw || file["format"] == "raw" {
-            raw_env_file(&path, &scope, context)
+            raw_env_file(&text, &scope)
         } else {
             let earlier = if is_compose { &read } else { &none };
-            context.env_file(&path, &scope, earlier, &mut unset_lines).map_err(ComposeError::from)
+            context.parse_env(&path, &text, &scope, earlier, &mut unset_lines).map_err(ComposeError::from)
         };
         // Omit the variable name from the warning. The supposed name may be the rest of a password that contains `$`.
         warnings.extend(unset_lines.into_iter().map(|line| {
@@ -87,9 +86,8 @@ pub fn inherit(
 }
 
 /// Reads an environment file without interpreting quotes or variables. `scope` supplies the values of bare names.
-fn raw_env_file(path: &Path, scope: &Variables, context: &LoadContext) -> Result<Variables, ComposeError> {
-    let text = context.text(path)?;
-    let variables = env::lines(&text).map(|line| env::variable(line, |name| scope.get(name).cloned()));
+fn raw_env_file(text: &str, scope: &Variables) -> Result<Variables, ComposeError> {
+    let variables = env::lines(text).map(|line| env::variable(line, |name| scope.get(name).cloned()));
     Ok(variables.filter_map(Result::transpose).collect::<Result<_, _>>()?)
 }
 
@@ -98,9 +96,13 @@ pub fn set_labels(service: &mut Fields, context: &LoadContext) -> Result<(), Com
     let Some(Value::Array(files)) = service.remove("label_file") else { return Ok(()) };
     let labels = service.entry("labels").or_insert_with(|| Fields::new().into());
     for path in files.iter().rev().filter_map(Value::as_str).map(|path| context.path(path)) {
-        for (name, value) in
-            context.env_file(&path, &context.variables, &Variables::new(), &mut Vec::new())?
-        {
+        for (name, value) in context.parse_env(
+            &path,
+            &context.text(&path)?,
+            &context.variables,
+            &Variables::new(),
+            &mut Vec::new(),
+        )? {
             if labels.get(&name).is_none() {
                 labels[name] = value.into();
             }

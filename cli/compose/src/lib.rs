@@ -195,6 +195,8 @@ impl Compose {
 
     /// Builds the requests for files that were read in the dialect `reading`.
     fn convert(&self, name: &str, context: &LoadContext, reading: Dialect) -> Result<Stack, ComposeError> {
+        let context =
+            &project::context(&self.sources, &LoadContext { dialect: Some(reading), ..context.clone() });
         let mut file = self.file.clone();
         let built_images = build::replace_with_images(&mut file, name);
         let (file, mut warnings) = (Value::Object(file), Vec::new());

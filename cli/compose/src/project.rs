@@ -30,6 +30,8 @@ pub fn context(files: &[SourceFile], context: &LoadContext) -> LoadContext {
         let given = context.project_name.iter().chain(context.variables.get(NAME_VARIABLE)).cloned();
         let name = given.chain(derived).find(|name| !name.is_empty());
         context.variables.extend(name.map(|name| (NAME_VARIABLE.to_owned(), name)));
+    } else {
+        context.variables.append(&mut context.swarm_variables);
     }
     context
 }

@@ -94,11 +94,6 @@ impl Reader<'_> {
                 None if name.starts_with("x-") => (self.any(value, &path)?, true),
                 None => return Err(unknown(&path, name, keys)),
             };
-            if name == "entrypoint" && is_blank(&value) {
-                let message =
-                    "ignored: the image's entrypoint cannot be cleared; set `entrypoint` to the command";
-                self.warnings.push(ComposeError::new(&path, message));
-            }
             if is_compose || keeps_blank || !is_blank(&value) {
                 read.insert(name.clone(), value);
             }

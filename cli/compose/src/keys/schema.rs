@@ -51,7 +51,7 @@ pub static SERVICE: Keys = keys(&[
     key("dns", Shape::StringOrList),
     key("dns_search", Shape::StringOrList),
     ignored("domainname", "put the domain in `hostname`"),
-    key("entrypoint", Shape::Command),
+    key("entrypoint", Shape::Command).keep_blank(),
     key("environment", Shape::Variables),
     key("env_file", Shape::Paths(&ENV_FILE)),
     key("expose", Shape::StringList),

@@ -104,3 +104,14 @@ fn reliance_on_one_host_is_reported() {
     let warnings = stack(&[fixed, "@volumes: ['/srv:/a']", other]).warnings;
     assert!(warnings.iter().any(|it| it.message.starts_with("db, web mount /srv")), "{warnings:?}");
 }
+
+#[test]
+fn later_env_file_prefers_its_own_lines_only_for_compose() {
+    let mut context = context();
+    context.read = |path| Ok(if path.ends_with("first") { "A=1" } else { "A=2\nB=$A" }.into());
+    context.add_env_files(&["first".into(), "second".into()]).unwrap();
+    for (dialect, expected) in [(Dialect::Compose, "2"), (Dialect::Swarm, "1")] {
+        context.dialect = Some(dialect);
+        assert_eq!(project::context(&[], &context).variables["B"], expected);
+    }
+}

@@ -185,6 +185,8 @@ fn canonical_service(path: &[&str], value: &mut Value) -> bool {
     match path {
         ["profiles" | "label_file"] | ["volumes", CLIENT_PATH_KEY] | ["depends_on", _, "restart"] => false,
         ["networks"] => *value != json!({"default": {}}),
+        ["build", "dockerfile"] => value != "Dockerfile",
+        ["build", "context"] => !value.as_str().unwrap().ends_with("My.App"),
         ["ports", "mode"] => value != "ingress",
         ["ports", "protocol"] => value != "tcp",
         ["depends_on", _, "required"] | ["volumes", "bind", "create_host_path"] => *value != true,
