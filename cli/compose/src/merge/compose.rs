@@ -3,7 +3,7 @@
 //! Mappings are merged key by key. Scalars and commands are replaced, even by `false`, zero or an empty value. Lists
 //! are appended, and an item replaces an earlier item with the same [`identity`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
@@ -29,7 +29,12 @@ pub fn merge_fields(shape: &Shape, base: &mut Fields, over: Fields) {
             (_, Value::Null) => {}
             (Value::Object(base), Value::Object(over)) => merge_fields(&inner, base, over),
             (Value::Array(base), Value::Array(over)) if name == "config" => merge_subnets(base, over),
-            (Value::Array(base), Value::Array(over)) => base.extend(over),
+            (Value::Array(base), Value::Array(over)) => {
+                // Skip repeated items only in extensions. `normalize` handles the other lists.
+                let known: BTreeSet<_> =
+                    base.iter().filter(|_| matches!(inner, Shape::Text)).map(Value::to_string).collect();
+                base.extend(over.into_iter().filter(|item| !known.contains(&item.to_string())));
+            }
             (base, over) => *base = over,
         }
     }

@@ -16,7 +16,7 @@ services: {web: {privileged: false, command: [], env_file: !override [sub/.env],
 fn blank_values_override_base_file() {
     assert_eq!(
         merged(&[BASE, OVERRIDE]),
-        "environment:\n  K: \"\"\n  TAG: from-sub\nnetworks:\n  \"n\": null\n"
+        "environment:\n  K: \"\"\n  TAG: from-sub\nnetworks:\n  \"n\": null\ninternal: true\n"
     );
     assert!(stack(&[BASE, OVERRIDE]).networks[0].internal);
     assert_eq!(

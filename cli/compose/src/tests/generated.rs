@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::LazyLock;
 
 use rand::prelude::*;
 use serde_json::json;
@@ -21,12 +22,19 @@ const SHELL: [(&str, &str); 4] =
 
 const RESOURCES: [&str; 4] = ["networks", "volumes", "secrets", "configs"];
 
+/// The service keys with lists in which an item can override a different item.
+const KEYED_LISTS: &str =
+    "build configs deploy devices environment labels ports secrets sysctls tmpfs volumes";
+
+static VALUES: LazyLock<String> = LazyLock::new(|| {
+    fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/src/tests/generated.txt")).unwrap()
+});
+
 /// A key and its possible values.
 type Choices = (&'static str, Vec<&'static str>);
 
 fn choices(section: &str) -> Vec<Choices> {
-    let lines =
-        include_str!("generated.txt").lines().skip_while(|line| *line != format!("[{section}]")).skip(1);
+    let lines = VALUES.lines().skip_while(|line| *line != format!("[{section}]")).skip(1);
     let rows = lines.map_while(|line| line.split_once(" | "));
     rows.map(|(key, values)| (key, values.split(" | ").collect())).collect()
 }
@@ -57,6 +65,15 @@ impl Generator {
     fn service(&mut self, parents: &[&str]) -> String {
         let separators = [vec![": "; 10], vec![": !override ", ": !reset "]].concat();
         let mut entries = self.entries(&self.keys.clone(), 0.55, &separators);
+        // Compose drops an item that repeats an earlier one, even if another item has overridden the earlier one.
+        for (key, values) in
+            self.keys.iter_mut().filter(|(key, _)| KEYED_LISTS.split(' ').any(|it| it == *key))
+        {
+            values.retain(|value| {
+                !entries.iter().any(|entry| entry.starts_with(*key) && entry.ends_with(value))
+            });
+        }
+        self.keys.retain(|(_, values)| !values.is_empty());
         if !entries.iter().any(|entry| entry.starts_with("image")) {
             entries.push("image: app".to_owned());
         }
@@ -82,13 +99,18 @@ impl Generator {
             self.service(&["parent", outer]),
             self.resources(1.0),
         );
-        let mut over = format!("services:\n  web: {}\n{}", self.service(&[outer]), self.resources(0.6));
+        let other = "{file: sub/common.yml, service: other}";
+        let mut over = format!("services:\n  web: {}\n{}", self.service(&[other]), self.resources(0.6));
         if self.rng.random() {
             let (service, alias) = (self.service(&[]), self.pick(&["web: *a", "parent: {<<: *a}"]));
             over = format!("{over}---\nx-a: &a {service}\nservices:\n  {alias}\n");
         }
-        let common =
-            format!("services:\n  root: {}\n  common: {}\n", self.service(&[]), self.service(&["root"]));
+        let common = format!(
+            "services:\n  root: {}\n  other: {}\n  common: {}\n",
+            self.service(&[]),
+            self.service(&[]),
+            self.service(&["root"])
+        );
         let included = format!("services:\n  {}: {}\n", self.pick(&["extra", "parent"]), self.service(&[]));
         let files = [
             ("base.yml", base),
