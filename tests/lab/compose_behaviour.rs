@@ -35,9 +35,11 @@ services:
 "#;
 
 /// Imports an image whose entrypoint fails, when appended to `docker` or `meshctl`.
-const IMPORT: &str = r#"image import -c 'ENTRYPOINT ["false"]' -c 'CMD ["echo", "image command"]' root.tar probe:1"#;
+const IMPORT: &str =
+    r#"image import -c 'ENTRYPOINT ["false"]' -c 'CMD ["echo", "image command"]' root.tar probe:1"#;
 
-const DEPLOY: &str = "timeout 120 meshctl stack deploy --detach=false --resolve-image never -c compose.yaml p";
+const DEPLOY: &str =
+    "timeout 120 meshctl stack deploy --detach=false --resolve-image never -c compose.yaml p";
 
 /// Prints the logs of all services, and the state of each task.
 const OBSERVE: &str = r"for service in web slow seed cleared; do meshctl service logs --raw p_$service; done
@@ -58,7 +60,8 @@ fn project(lab: &Lab) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("compose.yaml"), PROJECT).unwrap();
     copy_program("/bin/busybox", &dir.path().join("root"));
-    let script = "for name in sh echo false grep httpd printf sleep wget; do ln -s busybox root/bin/$name; done
+    let script =
+        "for name in sh echo false grep httpd printf sleep wget; do ln -s busybox root/bin/$name; done
         mkdir root/www; echo ok >root/www/index.html; tar -C root -cf root.tar .";
     lab.shell(&dir, script).ok();
     dir
@@ -84,7 +87,10 @@ fn compose_project_starts_once_and_survives_reboot() {
     let dir = project(&lab);
     lab.shell(&dir, &format!("meshctl {IMPORT}; {DEPLOY}")).ok();
     wait_for_expected(&lab, &dir, OBSERVE);
-    assert_eq!(lab.must("service ls --filter name=p_seed --format {{.Replicas}}").trim(), "0/1 (1/1 completed)");
+    assert_eq!(
+        lab.must("service ls --filter name=p_seed --format {{.Replicas}}").trim(),
+        "0/1 (1/1 completed)"
+    );
     let web = lab.must("service ps -q p_web");
 
     lab.fault(&["crash", "n1"]);

@@ -19,6 +19,7 @@ mod compat;
 mod compose;
 mod compose_behaviour;
 mod compose_directories;
+mod compose_projects;
 mod containers;
 mod crash;
 mod dashboard;

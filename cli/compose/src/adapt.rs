@@ -6,6 +6,7 @@ mod dependencies;
 mod mounts;
 mod networks;
 mod ship;
+pub mod single_host;
 mod templates;
 
 pub use self::client_paths::{CLIENT_PATH_KEY, ClientPaths, Deployed, NewVolume};

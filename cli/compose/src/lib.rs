@@ -8,8 +8,11 @@
 //!
 //! 1. `yaml` parses the text.
 //! 2. `reader` validates it against the schema in `keys`, interpolates variables and expands short syntax.
-//! 3. `resolve` loads environment files, makes paths absolute and names external resources.
+//! 3. `resolve` makes paths absolute and names external resources.
 //! 4. `load` follows `extends` and `include`, and `merge` applies each override file to the first file.
+//! 5. `project` applies the profiles, and `environment` loads the environment files.
+//!
+//! Most steps depend on the [`Dialect`]. For example, Swarm's meaning loads environment files before the merge.
 //!
 //! `show` then prints the result for `stack config`. For `stack deploy`, `unsupported` reports keys without effect, and
 //! the result is deserialized into the types in `model`. `adapt` rewrites the keys that are meant for a single host,
@@ -33,7 +36,9 @@ mod budget;
 mod context;
 mod convert;
 mod dialect;
+mod differences;
 mod dotenv;
+mod environment;
 mod error;
 mod keys;
 mod load;
@@ -42,6 +47,7 @@ mod model;
 pub mod notation;
 mod notices;
 mod ports;
+mod project;
 mod reader;
 mod resolve;
 mod show;
@@ -78,8 +84,10 @@ pub struct SourceFile {
 #[derive(Debug)]
 pub struct Compose {
     file: Map<String, Value>,
+    sources: Vec<SourceFile>,
+    interpolate: bool,
     locations: Locations,
-    /// Whether a file declares version 3, and so asks for the behaviour of `docker stack` instead of `docker compose`.
+    /// Whether a file declares version 3 and has Swarm's meaning.
     pub is_version_3: bool,
     /// The meaning that the files were given.
     pub dialect: Dialect,
@@ -97,28 +105,24 @@ impl Compose {
         context: &LoadContext,
         interpolate: bool,
     ) -> Result<Self, ComposeError> {
-        let mut loader = Loader { interpolate, ..Loader::default() };
+        let context = &project::context(files, context);
+        let dialect = context.dialect.unwrap_or(Dialect::Compose);
+        let mut loader = Loader {
+            interpolate,
+            dialect,
+            is_version_3: false,
+            locations: Locations::default(),
+            warnings: Vec::new(),
+        };
         let mut file = loader.project(files, context, 0).map_err(|error| loader.locations.locate(error))?;
-        if let Some(Value::Object(services)) = file.get_mut("services") {
-            services.retain(|_, service| {
-                match service.as_object_mut().and_then(|it| it.remove("profiles")) {
-                    Some(Value::Array(profiles)) => {
-                        profiles.iter().filter_map(Value::as_str).any(|profile| context.has_profile(profile))
-                    }
-                    _ => true,
-                }
-            });
-            let mounts =
-                services.values_mut().filter_map(|it| it.get_mut("volumes")?.as_array_mut()).flatten();
-            for mark in
-                mounts.filter_map(|mount| mount.get_mut(CLIENT_PATH_KEY)).filter(|mark| **mark == true)
-            {
-                *mark = context.path(".").to_string_lossy().into();
-            }
+        let Loader { locations, is_version_3, mut warnings, .. } = loader;
+        if dialect == Dialect::Compose {
+            merge::normalize(&Shape::Mapping(&FILE_KEYS), &mut file);
         }
-        let Loader { locations, is_version_3, warnings, .. } = loader;
-        let dialect = context.dialect.unwrap_or(if is_version_3 { Dialect::Swarm } else { Dialect::Compose });
-        Ok(Self { file, locations, is_version_3, dialect, warnings })
+        project::apply_profiles(&mut file, context);
+        resolve::finish(&mut file, context, &mut warnings).map_err(|error| locations.locate(error))?;
+        let warnings = warnings.into_iter().map(|warning| locations.locate(warning)).collect();
+        Ok(Self { file, sources: files.to_vec(), interpolate, locations, is_version_3, dialect, warnings })
     }
 
     /// Returns the project's top-level `name`.
@@ -143,7 +147,7 @@ impl Compose {
 
     /// Returns the merged file as YAML, as `stack config` prints it.
     pub fn to_yaml(&self) -> String {
-        show::show(&self.file)
+        show::show(&self.file, self.interpolate && self.dialect == Dialect::Compose)
     }
 
     /// Builds the requests that deploy the stack `name`. References to secrets and configs have no IDs yet, so the
@@ -151,12 +155,41 @@ impl Compose {
     ///
     /// Fails if a service is invalid or refers to an undefined resource, or if a referenced file cannot be read.
     pub fn stack(&self, name: &str, context: &LoadContext) -> Result<Stack, ComposeError> {
+        let mut stack = self.convert(name, context, self.dialect)?;
+        if self.dialect == Dialect::Swarm {
+            let context = LoadContext {
+                dialect: Some(Dialect::Compose),
+                project_name: Some(name.to_owned()),
+                budget: Budget::default(),
+                ..context.clone()
+            };
+            // Give both results Swarm's behaviour. `adapt::behaviour` warns about the differences at run time.
+            let other = Self::read(&self.sources, &context, self.interpolate).and_then(|other| {
+                Self { dialect: Dialect::Swarm, ..other }.convert(name, &context, Dialect::Compose)
+            });
+            let warnings = match other {
+                Ok(other) => differences::warnings(&stack, &other),
+                Err(error) => vec![ComposeError {
+                    message: format!("an error with `--dialect compose`: {}", error.message),
+                    ..error
+                }],
+            };
+            stack.warnings.extend(warnings.into_iter().map(|warning| self.locations.locate(warning)));
+        }
+        Ok(stack)
+    }
+
+    /// Builds the requests for files that were read in the dialect `reading`.
+    fn convert(&self, name: &str, context: &LoadContext, reading: Dialect) -> Result<Stack, ComposeError> {
         let (file, mut warnings) = (Value::Object(self.file.clone()), Vec::new());
         let stack =
             unsupported::check(&Shape::Mapping(&FILE_KEYS), &file, "", &mut warnings).and_then(|()| {
                 let mut project: Project = serde_path_to_error::deserialize(file).map_err(|error| {
                     ComposeError::new(error.path().to_string(), error.inner().to_string())
                 })?;
+                if reading == Dialect::Compose {
+                    adapt::single_host::adapt(&mut project, &mut warnings)?;
+                }
                 let client_paths = adapt::adapt(&mut project, name, context, &mut warnings)?;
                 let written = self.file.get("services").unwrap_or(&Value::Null);
                 if self.dialect == Dialect::Compose {
