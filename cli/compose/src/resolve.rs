@@ -31,6 +31,12 @@ pub fn resolve(
         } else if let Some(Value::Object(variables)) = service.get_mut("environment") {
             inherit(variables, false, context).map_err(at(&key))?;
         }
+        if !is_swarm && context.top_dir.is_some() {
+            // Compose fills in this default before it merges an extended or included file.
+            for (_, dependency) in entries(service, "depends_on") {
+                dependency.entry("required").or_insert(true.into());
+            }
+        }
         resolve_mounts(service, context).map_err(at(&format!("{key}.volumes")))?;
     }
     if is_swarm { resolve_resources(file, context) } else { Ok(()) }

@@ -116,7 +116,7 @@ impl Generator {
             ("base.yml", base),
             ("over.yml", over),
             ("sub/common.yml", common),
-            ("sub/included.yml", included),
+            ("sub/included.yml", included.replace("A: null, ", "")),
         ];
         let mut files = BTreeMap::from(files.map(|(name, text)| (name.to_owned(), text)));
         for dir in ["", "sub/"] {
