@@ -94,9 +94,8 @@ impl Reader<'_> {
                 None if name.starts_with("x-") => (self.any(value, &path)?, true),
                 None => return Err(unknown(&path, name, keys)),
             };
-            if name == "entrypoint" && is_blank(&value) {
-                let message =
-                    "ignored: the image's entrypoint cannot be cleared; set `entrypoint` to the command";
+            if name == "entrypoint" && !is_compose && is_blank(&value) {
+                let message = "ignored: Swarm keeps the image's entrypoint; set it to the command, or pass `--dialect compose`";
                 self.warnings.push(ComposeError::new(&path, message));
             }
             if is_compose || keeps_blank || !is_blank(&value) {

@@ -65,12 +65,6 @@ pub fn warn(project: &Project, written: &Value, warnings: &mut Vec<ComposeError>
                 format!("{effect}, or pass `--dialect compose` for the behaviour of `docker compose`");
             warnings.push(ComposeError::new(format!("services.{name}.{key}"), message));
         };
-        if service.entrypoint.as_ref().is_some_and(Vec::is_empty) {
-            differs(
-                "entrypoint",
-                "ignored: Swarm keeps the image's entrypoint; set `entrypoint` to the command",
-            );
-        }
         if has_compose_restart(service, &written[name])
             && service.restart.is_empty()
             && !service.command.is_empty()

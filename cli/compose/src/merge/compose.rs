@@ -59,7 +59,8 @@ pub fn normalize(shape: &Shape, fields: &mut Fields) {
             Value::Null if !key.name.is_empty() => return false,
             _ => {}
         }
-        key.keeps_blank || !is_blank(value)
+        // `adapt::behaviour` distinguishes these keys from absent ones even if they are empty.
+        key.keeps_blank || matches!(key.name, "entrypoint" | "deploy") || !is_blank(value)
     });
 }
 
