@@ -94,6 +94,10 @@ impl Reader<'_> {
                 None if name.starts_with("x-") => (self.any(value, &path)?, true),
                 None => return Err(unknown(&path, name, keys)),
             };
+            if name == "entrypoint" && !is_compose && is_blank(&value) {
+                let message = "ignored: Swarm keeps the image's entrypoint; set it to the command, or pass `--dialect compose`";
+                self.warnings.push(ComposeError::new(&path, message));
+            }
             if is_compose || keeps_blank || !is_blank(&value) {
                 read.insert(name.clone(), value);
             }
