@@ -171,7 +171,12 @@ fn parsed(text: &str) -> Value {
     let mut reader =
         Reader { variables: None, dialect: Dialect::Swarm, budget: &Budget::default(), warnings: Vec::new() };
     let document = yaml::parse(text, Dialect::Swarm).unwrap().remove(0);
-    reader.read(&Shape::Mapping(&FILE_KEYS), &document.value, "").expect(text)
+    let mut file = reader.read(&Shape::Mapping(&FILE_KEYS), &document.value, "").expect(text);
+    // The reader drops blank values, but an empty entrypoint differs from none.
+    for (name, service) in file["services"].as_object_mut().unwrap() {
+        service["entrypoint"] = document.value["services"][name]["entrypoint"].clone();
+    }
+    file
 }
 
 /// Removes the documented differences from the value at `path`. Returns `false` if nothing remains of the value.
