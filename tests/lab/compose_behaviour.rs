@@ -7,32 +7,7 @@ use tempfile::TempDir;
 use crate::docker::copy_program;
 use crate::harness::{Lab, in_docker};
 
-/// Each service prints one line. `slow` becomes healthy only after it has used up its retries and `seed` has called it.
-const PROJECT: &str = r#"
-x-base: &base {image: "probe:1", stop_grace_period: 1s, networks: [app.net]}
-networks: {app.net: {}}
-services:
-  web:
-    <<: *base
-    container_name: box
-    entrypoint: [sh, -ec, "httpd -p web:80 -h /www; echo web bound; exec sleep 1d"]
-    healthcheck: {test: "wget -qO- http://web/ && wget -qO- http://box/", interval: 1s, retries: 60}
-    restart: "no"
-  slow:
-    <<: *base
-    entrypoint:
-      - sh
-      - -c
-      - until grep -qs xxx /checks; do sleep 0.1; done; echo slow waited; exec httpd -fvv -h /www 2>/requests
-    healthcheck: {test: "printf x >>/checks; grep -q url /requests", interval: 200ms, retries: 1}
-  seed:
-    <<: *base
-    entrypoint: []
-    command: [sh, -c, 'until wget -qO/page http://slow/ 2>/error; do sleep 0.2; done; echo "seed $$NAME"']
-    environment: {NAME: "${RELEASE:-1}.{{ .Ext }}"}
-    depends_on: {web: {condition: service_healthy}, slow: {condition: service_started}}
-  cleared: {<<: *base, entrypoint: [], depends_on: [seed]}
-"#;
+const PROJECT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/lab/compose_behaviour.yaml");
 
 /// Imports an image whose entrypoint fails, when appended to `docker` or `meshctl`.
 const IMPORT: &str =
@@ -58,7 +33,7 @@ const EXPECTED: [&str; 8] = [
 
 fn project(lab: &Lab) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
-    std::fs::write(dir.path().join("compose.yaml"), PROJECT).unwrap();
+    std::fs::copy(PROJECT, dir.path().join("compose.yaml")).unwrap();
     copy_program("/bin/busybox", &dir.path().join("root"));
     let script =
         "for name in sh echo false grep httpd printf sleep wget; do ln -s busybox root/bin/$name; done
