@@ -104,24 +104,8 @@ fn release_sends_only_changed_layers() {
 fn docker_builds_releases() {
     let lab = Lab::native_with_managers("dbuild", 2, 1);
     lab.start_default_engine(1);
-    // The current context leads to meshd, so meshctl must find the engine in another context.
-    let config = tempfile::tempdir().unwrap();
-    let variable = format!("DOCKER_CONFIG={}", config.path().display());
-    lab.shell(
-        "/",
-        &format!(
-            "{variable} docker context create rootless --docker host=unix://{}",
-            lab.engine_socket().display()
-        ),
-    )
-    .ok();
-    check_releases(
-        &lab,
-        &format!(
-            "{variable} DOCKER_HOST=unix://{} meshctl stack deploy --build --builder docker",
-            lab.socket(1).display()
-        ),
-    );
+    let engine = format!("DOCKER_HOST=unix://{}", lab.engine_socket().display());
+    check_releases(&lab, &format!("{engine} meshctl stack deploy --build"));
 }
 
 #[test]

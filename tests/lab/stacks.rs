@@ -15,7 +15,8 @@ const CONTENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
 /// Returns a Compose file for the test stack. `replicas` is the replica count of the stack's `web` service.
 fn stack(replicas: u8) -> String {
     format!(
-        "services:
+        "version: '3.8'
+services:
   web:
     image: mesh/whoami:1
     ports: ['8085:80']

@@ -251,7 +251,8 @@ impl Planner {
 
     /// Returns the effect of `transaction`, which has changed a service from `old` to `new`.
     fn effect(&self, old: &Service, new: &Service, transaction: &Transaction) -> ServiceEffect {
-        let is_same = old.spec == new.spec;
+        let is_same =
+            old.spec == new.spec && old.release.dropped_private_ports == new.release.dropped_private_ports;
         let starts_update =
             new.spec_version != old.spec_version && new.update.as_ref().is_some_and(|it| it.slots > 0);
         if old.job.as_ref().map(|job| job.iteration) != new.job.as_ref().map(|job| job.iteration) {
