@@ -238,9 +238,9 @@ fn ignored_keys_and_unset_variables_produce_warnings() {
         warnings.map(|it| (it.location.as_ref().unwrap().1, it.key.as_str())).collect::<Vec<_>>(),
         [
             (5, "services.web.user"),
-            (4, "services.web.platform"),
             (6, "services.web.networks.a.ipv4_address"),
             (7, "services.web.volumes.0.bind.selinux"),
+            (4, "services.web.platform"),
         ]
     );
     assert_eq!((stack.external_networks, stack.networks.len()), (vec!["b".to_owned()], 0));
@@ -302,6 +302,8 @@ fn privilege_and_device_options_are_converted_to_container_labels() {
         "mesh.security-opt.no-new-privileges": "true",
         "mesh.security-opt.seccomp": r#"{"defaultAction":"SCMP_ACT_LOG"}"#,
         "mesh.shm-size": "1073741824",
+        "mesh.start-grace": "10m",
+        "mesh.until-exit": "on",
     });
     assert_eq!(task["ContainerSpec"]["Labels"], labels);
 }
