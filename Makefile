@@ -124,6 +124,7 @@ test-full: test test-upgrade test-clients test-traffic test-dashboard ## run `te
 	@echo '==> running the lab tests on the Docker runtime'
 	@MESH_RUNTIME=docker $(AS_ROOT) $(TEST) --test lab
 	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored compose_directories::
+	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored stack_build::
 	@for mode in MESH_LAB_XDP=generic MESH_INGRESS_REPLY=direct; do \
 	    echo "==> running the network tests with $$mode"; \
 	    env -u MESH_LONG "$$mode" $(AS_ROOT) $(TEST) --test lab -- $(NETWORK_TESTS); done
@@ -133,8 +134,9 @@ test-clients: export MESH_LAB_TMPFS ?= true
 test-clients: root ## compare the API with a real Docker Swarm, and test docker-py, Traefik and Prometheus on both runtimes
 	@.ci/setup clients
 	@cargo build $(WORKSPACE) --bins --test lab
-	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture compat:: discovery::
+	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture compat:: compose_behaviour:: discovery::
 	@MESH_RUNTIME=docker $(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture compat::docker_py discovery::
+	@cargo test $(WORKSPACE) --lib -- --ignored generated_projects_match_docker_compose
 
 .PHONY: test-traffic
 test-traffic: export MESH_LAB_TMPFS ?= true

@@ -5,6 +5,7 @@ use std::path::{Component, Path, PathBuf};
 
 use crate::adapt::Deployed;
 use crate::budget::{Budget, PROJECT_BYTES_MAX};
+use crate::dialect::Dialect;
 use crate::dotenv;
 use crate::error::ComposeError;
 use crate::variables::Variables;
@@ -14,6 +15,9 @@ use crate::variables::Variables;
 pub struct LoadContext {
     /// The user's environment variables.
     pub variables: Variables,
+    /// The values that the variables from environment files have with Swarm's meaning. There, a reference to a variable
+    /// prefers an earlier file to an earlier line.
+    pub swarm_variables: Variables,
     /// The directory against which relative paths are resolved.
     pub base_dir: PathBuf,
     /// The directory of the top-level project while an included or extended file is read, and `None` otherwise.
@@ -31,6 +35,10 @@ pub struct LoadContext {
     pub deployed: Deployed,
     /// The enabled profiles. If the list is empty, the variable `COMPOSE_PROFILES` supplies them.
     pub profiles: Vec<String>,
+    /// The meaning to give the files. `None` selects Swarm's if a file declares version 3, and Compose's otherwise.
+    pub dialect: Option<Dialect>,
+    /// The stack's name, which is the value of `COMPOSE_PROJECT_NAME`. `None` takes the name from the project.
+    pub project_name: Option<String>,
 }
 
 /// The size and ownership of a regular file.
@@ -49,6 +57,7 @@ impl LoadContext {
     pub fn new(base_dir: impl Into<PathBuf>) -> Self {
         Self {
             variables: Variables::new(),
+            swarm_variables: Variables::new(),
             base_dir: base_dir.into(),
             top_dir: None,
             budget: Budget::default(),
@@ -58,6 +67,8 @@ impl LoadContext {
             real_path: |path| Ok(path.to_owned()),
             deployed: Deployed::default(),
             profiles: Vec::new(),
+            dialect: None,
+            project_name: None,
         }
     }
 
@@ -69,8 +80,15 @@ impl LoadContext {
         let default = Some(self.path(".env")).filter(|path| paths.is_empty() && (self.stat)(path).is_some());
         let own = self.variables.clone();
         for path in paths.iter().chain(&default) {
-            let added = self.env_file(path)?;
+            let swarm = self.variables.clone().into_iter().chain(self.swarm_variables.clone()).collect();
+            // Read the file only once, because it may be a pipe.
+            let text = self.text(path)?;
+            let read = |fixed| self.parse_env(path, &text, fixed, &self.variables, &mut Vec::new());
+            let fixed = if self.dialect == Some(Dialect::Swarm) { &swarm } else { &own };
+            let added = read(fixed)?;
+            let for_swarm = read(&swarm).unwrap_or_else(|_| added.clone());
             self.variables.extend(added.into_iter().filter(|(name, _)| !own.contains_key(name)));
+            self.swarm_variables.extend(for_swarm.into_iter().filter(|(name, _)| !own.contains_key(name)));
         }
         Ok(())
     }
@@ -82,17 +100,16 @@ impl LoadContext {
         enabled.any(|name| name.trim() == profile || name == "*")
     }
 
-    pub(crate) fn env_file(&self, path: &Path) -> Result<Variables, ReadError> {
-        self.checked_env_file(path, &mut Vec::new())
-    }
-
-    /// Reads an environment file, and adds the number of each line that uses an unset variable to `unset_lines`.
-    pub(crate) fn checked_env_file(
+    /// Parses the `text` of the environment file at `path`. [`dotenv::parse`] describes the other arguments.
+    pub(crate) fn parse_env(
         &self,
         path: &Path,
+        text: &str,
+        environment: &Variables,
+        earlier: &Variables,
         unset_lines: &mut Vec<usize>,
     ) -> Result<Variables, ReadError> {
-        let variables = dotenv::parse(&self.text(path)?, &self.variables, unset_lines)
+        let variables = dotenv::parse(text, environment, earlier, unset_lines)
             .map_err(|error| ReadError::Syntax { path: path.to_owned(), error })?;
         self.budget.spend(variables.values().map(String::len).sum())?;
         Ok(variables)
