@@ -25,7 +25,7 @@ fn with_values(command: Command) -> Command {
 }
 
 fn with_value(mut flag: Arg) -> Arg {
-    if matches!(flag.get_action(), ArgAction::SetTrue) {
+    if matches!(flag.get_action(), ArgAction::SetTrue) && !flag.is_require_equals_set() {
         flag = flag.action(ArgAction::Set).value_name("BOOL").num_args(0..=1).require_equals(true);
         flag = flag.default_value("false").default_missing_value("true");
     } else if flag.get_value_parser().type_id() != TypeId::of::<bool>() {

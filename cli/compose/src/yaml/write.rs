@@ -210,7 +210,7 @@ mod tests {
             ("a\r", r#""a\r""#),
         ] {
             assert_eq!(quoted(text), written);
-            assert_eq!(parse(written).unwrap().value, text);
+            assert_eq!(parse(written, crate::Dialect::Swarm).unwrap().remove(0).value, text);
         }
     }
 
@@ -228,6 +228,6 @@ mod tests {
     fn document_round_trips_through_parse_and_write() {
         let text = "a: 1\nb:\n  - x\n  - c: |-\n      1\n\n      2\n    d: {}\n  - - 1\n    - []\n  - |2+\n     a\n\ne: |\n  x\n\
                     f: \"a \\nb\"\ng: null\n";
-        assert_eq!(write(&node(parse(text).unwrap().value)), text);
+        assert_eq!(write(&node(parse(text, crate::Dialect::Swarm).unwrap().remove(0).value)), text);
     }
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::label::UNTIL_EXIT;
-use crate::object::{Health, UpdateState};
+use crate::object::{ContainerStatus, Health, LocalData, UpdateState};
 
 fn started(condition: RestartCondition) -> (VirtualCluster, ServiceId, Task) {
     let mut cluster = VirtualCluster::new(3, 5);
@@ -28,7 +28,13 @@ fn interrupted_task_is_replaced_under_every_condition() {
         |cluster, task| {
             let mut task = task.clone();
             task.status.state = TaskState::Failed;
-            task.status.container.as_mut().unwrap().health = Health::Unhealthy;
+            task.status.container = Some(ContainerStatus {
+                container_id: String::new(),
+                pid: 0,
+                exit_code: Some(0),
+                health: Health::Unhealthy,
+                local_data: LocalData::default(),
+            });
             let writes = vec![crate::store::Write::update(task.into())];
             cluster.commit(&crate::store::Transaction { at: cluster.now, writes }).unwrap();
         },
