@@ -301,6 +301,8 @@ fn privilege_and_device_options_are_converted_to_container_labels() {
         "mesh.security-opt.no-new-privileges": "true",
         "mesh.security-opt.seccomp": r#"{"defaultAction":"SCMP_ACT_LOG"}"#,
         "mesh.shm-size": "1073741824",
+        "mesh.start-grace": "10m",
+        "mesh.until-exit": "on",
     });
     assert_eq!(task["ContainerSpec"]["Labels"], labels);
 }
