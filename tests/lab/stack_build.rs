@@ -113,7 +113,8 @@ fn docker_builds_releases() {
 fn example_stack_is_released_with_one_command() {
     let shop = Shop::deployed(Lab::up("source", 3), "");
     let laptop = Laptop::new(&shop.lab);
-    laptop.run(&format!("cp -r {}/docs .", docs::REPOSITORY)).0.ok();
+    // The vfs driver would copy the whole base image for each build step.
+    laptop.run(&format!("sed -i s/vfs/overlay/ storage.conf; cp -r {}/docs .", docs::REPOSITORY)).0.ok();
     let commands = docs::commands("docs/guides/deploy-from-source.md", Some("Release the example stack"));
     let (database, mut last) = (task_ids(&shop.lab, "shop_db"), 0);
     for (_, command) in &commands[1..] {
