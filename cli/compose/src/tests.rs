@@ -237,9 +237,9 @@ fn ignored_keys_and_unset_variables_produce_warnings() {
         warnings.map(|it| (it.location.as_ref().unwrap().1, it.key.as_str())).collect::<Vec<_>>(),
         [
             (5, "services.web.user"),
-            (4, "services.web.platform"),
             (6, "services.web.networks.a.ipv4_address"),
             (7, "services.web.volumes.0.bind.selinux"),
+            (4, "services.web.platform"),
         ]
     );
     assert_eq!((stack.external_networks, stack.networks.len()), (vec!["b".to_owned()], 0));
