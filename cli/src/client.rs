@@ -8,7 +8,7 @@ use mesh_api::engine::filter::Filters;
 use mesh_api::engine::image::{ImageRemoval, ImageSummary, ImagesPruned, Progress};
 use mesh_api::engine::network::{Network, NetworkCreate, NetworkCreated, NetworksPruned};
 use mesh_api::engine::node::{Node, NodeSpec};
-use mesh_api::engine::service::{Service, ServiceSpec};
+use mesh_api::engine::service::{JobStatus, Service, ServiceSpec};
 use mesh_api::engine::swarm::{InitRequest, JoinRequest, Swarm, SwarmSpec, UnlockKey};
 use mesh_api::engine::system::{SystemInfo, VersionResponse};
 use mesh_api::engine::task::Task;
@@ -305,6 +305,11 @@ impl Client {
     pub async fn rebalance_service(&self, id: &str, parallelism: u32) -> Result<(), CliError> {
         let path = format!("/mesh/v1/services/{}/rebalance?parallelism={parallelism}", percent_encode(id));
         self.http.post::<Value>(&path, &Value::Null).await.map(|_| ())
+    }
+
+    /// Sends `POST /mesh/v1/services/ID/run`.
+    pub async fn run_job(&self, id: &str) -> Result<JobStatus, CliError> {
+        self.http.post(&format!("/mesh/v1/services/{}/run", percent_encode(id)), &Value::Null).await
     }
 
     /// Sends `POST /mesh/v1/volumes/NAME/share`. Succeeds if the daemon is too old to have volume scopes.

@@ -141,3 +141,24 @@ fn several_services_can_be_scaled_at_once_and_tasks_can_be_rebalanced() {
     assert_eq!(counts, [(1, 2), (2, 2), (3, 2)].into(), "{rebalanced:?}");
     assert_eq!(lab.must("service rebalance --detach").lines().count(), 2, "the default is all services");
 }
+
+#[test]
+fn scheduled_job_runs_on_time_and_on_request() {
+    let lab = Lab::up("schedule", 1);
+    let last_run = || lab.must("service ls --format {{.LastRun}}");
+    lab.must("service create --name job --schedule manual mesh/whoami:1 --exit-after 10ms --exit-code 3");
+    assert_eq!(last_run(), "never\n");
+    assert_eq!(lab.ctl(&["service", "run", "job"]).code, 1);
+    assert!(last_run().starts_with("failed"));
+
+    lab.ctl(&["service", "update", "--args=--exit-after 10ms --exit-code 0", "job"]).ok();
+    lab.must("service run job");
+    assert!(last_run().starts_with("succeeded"));
+    assert_eq!(inspect(&lab, "job", "{{.JobStatus.JobIteration.Index}} {{.ScheduleStatus.Failures}}"), "2 1");
+
+    lab.ctl(&["service", "update", "--schedule", "* * * * * *", "--schedule-timezone", "Asia/Tokyo", "job"])
+        .ok();
+    lab.wait("a scheduled run to end", || {
+        (inspect(&lab, "job", "{{.ScheduleStatus.LastRun.Iteration}}") != "2").then_some(())
+    });
+}

@@ -9,6 +9,7 @@ mod ps;
 mod rebalance;
 mod rm;
 mod rollback;
+mod run;
 mod scale;
 mod update;
 pub(super) mod wait;
@@ -41,6 +42,8 @@ pub enum Verb {
     Update(Box<update::UpdateArgs>),
     /// Redistribute the tasks of one or more services evenly across the nodes
     Rebalance(rebalance::RebalanceArgs),
+    /// Start a run of a job now
+    Run(run::RunArgs),
     /// Revert changes to a service's configuration
     Rollback(rollback::RollbackArgs),
     /// Remove one or more services
@@ -59,6 +62,7 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
         Verb::Scale(args) => scale::run(&args, client, output).await,
         Verb::Update(args) => update::run(&args, client, output).await,
         Verb::Rebalance(args) => rebalance::run(&args, client, output).await,
+        Verb::Run(args) => run::run(&args, client, output).await,
         Verb::Rollback(args) => rollback::run(&args, client, output).await,
         Verb::Rm(args) => rm::run(&args, client, output).await,
     }

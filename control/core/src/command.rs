@@ -46,7 +46,7 @@ pub use rebalance::rebalance_service;
 pub(crate) use restore::RESTORE_GRACE;
 pub use restore::{RESTORE_INDEX_GAP, restore_cluster};
 pub use root_rotation::{NewRoot, RootStage, begin_root_rotation, finish_root_rotation, root_stage};
-pub use service::{create_service, remove_service, rollback_service, update_service};
+pub use service::{create_service, remove_service, rollback_service, run_job, update_service};
 pub use stack::{StackRollback, record_deployment, rollback_stack};
 pub use user::{add_user, remove_user};
 pub use validate::{

@@ -3,6 +3,7 @@
 mod local_data;
 mod node;
 mod release;
+mod schedule;
 mod task_state;
 mod volume;
 mod volume_set;
@@ -28,6 +29,7 @@ use crate::version::ClusterVersion;
 pub use local_data::{AnonymousVolumes, DirectoryPin, LocalData};
 pub use node::{ADDRESS_PROOF_VERSION, ManagerStatus, Node, NodeDescription, NodeState, NodeStatus};
 pub use release::{RELEASE_VERSION, Release};
+pub use schedule::{EndedRun, ScheduleStatus};
 pub use task_state::{ContainerStatus, Health, TaskDeparture, TaskState, TaskStatus};
 pub(crate) use volume::VOLUME_NAME_MAX;
 pub use volume::{
@@ -168,6 +170,10 @@ pub struct Service {
     pub directory_pins: Option<BTreeMap<u32, DirectoryPin>>,
     #[cbor(n(10), tag(60003), skip_if = "mesh_encoding::is_default")]
     pub release: Release,
+    /// The state of a scheduled job. It outlives the label `mesh.schedule` until an update runs the job, so that
+    /// removing the label does not start a run.
+    #[cbor(n(11), tag(60003))]
+    pub schedule: Option<Box<ScheduleStatus>>,
 }
 
 /// The progress of a rebalance.

@@ -12,6 +12,7 @@
 //! 4. Creating, replacing and removing tasks: [`slot_operations`], [`restart`].
 //! 5. Reconciling one slot: [`slot_reconciler`].
 //! 6. Whole services: [`replicated`], [`global`], [`job`], rolling updates ([`update`]) and [`rebalance`].
+//! 7. The runs of scheduled jobs: [`timetable`], [`scheduled`].
 
 pub(crate) mod canary;
 mod dependencies;
@@ -24,6 +25,7 @@ mod replicated;
 mod restart;
 mod restart_policy;
 pub(crate) mod revive;
+pub(crate) mod scheduled;
 mod slot;
 mod slot_operations;
 mod slot_reconciler;
@@ -32,6 +34,7 @@ mod successor_version;
 mod task_facts;
 #[cfg(test)]
 mod tests;
+pub(crate) mod timetable;
 mod update;
 mod update_status;
 mod work_queue;
@@ -197,6 +200,7 @@ impl Orchestrator {
             self.plan_slot(draft, slot);
         }
         job::start_queued_jobs(&mut self.queue, draft);
+        scheduled::plan(&mut self.queue, draft, self.updater.takeover);
         self.updater.plan(draft);
     }
 
@@ -208,6 +212,10 @@ impl Orchestrator {
             return slot_operations::remove_all(draft, id);
         };
         if end_attachment(draft, &service) {
+            return true;
+        }
+        if service.schedule.is_some() {
+            self.queue.scheduled_jobs.insert(id);
             return true;
         }
         let done = match service.spec.mode {
@@ -236,6 +244,7 @@ impl Orchestrator {
         }
         let queue = &mut self.queue;
         match service.spec.mode {
+            _ if service.schedule.is_some() => drop(queue.scheduled_jobs.insert(service.id)),
             ServiceMode::Replicated { .. } => {
                 slot_reconciler::reconcile(queue, draft, &service, slot);
                 queue.services.extend(service.rebalance.as_ref().map(|_| service.id));

@@ -103,6 +103,8 @@ pub enum Refusal {
         crate::label::MOVE_WITHOUT_DATA
     )]
     PinnedByVolumes { service: String },
+    #[error("cannot run service {service}: {reason}")]
+    CannotRun { service: String, reason: &'static str },
     /// A requested move of a local volume is not possible.
     #[error("cannot move volume {name}: {reason}")]
     VolumeCannotMove { name: String, reason: String },
@@ -275,6 +277,7 @@ impl Refusal {
             | Self::NoIngress
             | Self::NoPreviousSpec { .. }
             | Self::PinnedByVolumes { .. }
+            | Self::CannotRun { .. }
             | Self::VolumeCannotMove { .. }
             | Self::VolumeConflict { .. }
             | Self::VolumesAtRisk { .. }

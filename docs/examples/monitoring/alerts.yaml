@@ -62,6 +62,16 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.service }} lacks {{ $value }} tasks"
+      - alert: MeshJobFailed
+        expr: max by (service) (mesh_job_last_run_failed) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The last run of {{ $labels.service }} failed; see meshctl service inspect --pretty"
+      - alert: MeshJobSkipped
+        expr: max by (service) (increase(mesh_job_skipped_runs_total[1d])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.service }} skipped a run; see meshctl service inspect --pretty"
       - alert: MeshVolumeBlocked
         expr: max by (volume, cause) (mesh_volume_blocked) > 0
         for: 2m

@@ -18,7 +18,8 @@ pub fn mode(deploy: &Deploy) -> Result<ServiceMode, ComposeError> {
             "replicas can only be used with replicated or replicated-job mode",
         ));
     }
-    match deploy.mode.as_str() {
+    let is_scheduled = deploy.mode.is_empty() && deploy.labels.contains_key(mesh_api::label::SCHEDULE);
+    match if is_scheduled { "replicated-job" } else { deploy.mode.as_str() } {
         "" | "replicated" => Ok(ServiceMode { replicated: Some(Replicated { replicas }), ..none }),
         "global" => Ok(ServiceMode { global: Some(Global {}), ..none }),
         "global-job" => Ok(ServiceMode { global_job: Some(Global {}), ..none }),

@@ -42,6 +42,12 @@ fn depends_on_sets_start_order_and_label_and_job_mode() {
 }
 
 #[test]
+fn service_with_schedule_is_a_job() {
+    let file = "services: {backup: {image: a, deploy: {labels: {mesh.schedule: '@daily'}}}}";
+    assert!(services(&[file])["backup"]["Mode"]["ReplicatedJob"].is_object());
+}
+
+#[test]
 fn version_2_keys_become_resources_and_mounts() {
     let file =
         "version: '2.4'\nservices: {web: {image: a, mem_limit: 64m, mem_reservation: 1024, cpu_quota: 50000,

@@ -142,6 +142,12 @@ fn totals(edges: &[MapEdge], services: usize, nodes: &[Node]) -> Markup {
 
 /// Returns the severity, the kind and a description of each problem of `service`.
 fn service_problems(service: &Service, map: &ServiceMap) -> Vec<(Health, &'static str, String)> {
+    if let Some(schedule) = &service.schedule_status {
+        let failed = schedule.error().map(|error| (Health::Failing, "run failed", error.to_owned()));
+        let skipped = (schedule.recent_skips > 0)
+            .then(|| (Health::Degraded, "run skipped", schedule.skip_reason.clone()));
+        return failed.into_iter().chain(skipped).collect();
+    }
     let mut found = Vec::new();
     match (&service.obstacle, replicas(service)) {
         (Some(Obstacle::TaskFailed { error, .. }), _) if service.job_status.is_some() => {

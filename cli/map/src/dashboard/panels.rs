@@ -90,6 +90,11 @@ pub async fn service(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     Ok(html! {
         dl.tiles.facts {
             (tile("Tasks", &badge(health, &count)))
+            @if let Some(schedule) = &service.schedule_status {
+                @let now = jiff::Timestamp::now().as_second();
+                (tile("Next run", &text(schedule.describe_next(now))))
+                (tile("Last run", &text(schedule.describe_last(now))))
+            }
             (tile("Stack", &text(service.spec.labels.get(NAMESPACE_LABEL).map_or("none", String::as_str))))
             (tile("Image", &text(image(&service.spec.task_template))))
             (tile("Published ports", &text(ports.as_deref().unwrap_or("none"))))

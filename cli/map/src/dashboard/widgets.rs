@@ -86,6 +86,16 @@ pub fn replicas(service: &Service) -> (Health, String) {
     let status = service.service_status.as_ref();
     let (running, desired, completed) =
         status.map_or((0, 0, 0), |it| (it.running_tasks, it.desired_tasks, it.completed_tasks));
+    if let Some(schedule) = &service.schedule_status {
+        let (health, text) = match &schedule.last_run {
+            _ if schedule.error().is_some() => (Health::Failing, "run failed"),
+            _ if schedule.recent_skips > 0 => (Health::Degraded, "run skipped"),
+            _ if schedule.running => (Health::Unknown, "job running"),
+            Some(_) => (Health::Good, "run succeeded"),
+            None => (Health::Unknown, "no run yet"),
+        };
+        return (health, text.to_owned());
+    }
     if service.job_status.is_some() {
         let job = service.spec.mode.as_ref().and_then(|mode| mode.replicated_job.as_ref());
         let total = job.map_or((completed + desired).max(1), |job| job.total_completions.unwrap_or(1));

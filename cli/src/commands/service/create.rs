@@ -19,7 +19,7 @@ use crate::output::Output;
 #[derive(Debug, Args)]
 #[command(
     override_usage = "meshctl service create [OPTIONS] IMAGE [COMMAND] [ARG...]",
-    after_help = "Examples:\n  meshctl service create --name web --replicas 3 -p 8080:80 mesh/whoami:1\n  meshctl service create --name api --network name=back,alias=db -e KEY=value mesh/whoami:1\n  meshctl service create --name agent --mode global --constraint node.role==worker mesh/whoami:1\n  meshctl service create --name vpn --network host --device /dev/net/tun --cap-add NET_ADMIN vpn:1"
+    after_help = "Examples:\n  meshctl service create --name web --replicas 3 -p 8080:80 mesh/whoami:1\n  meshctl service create --name api --network name=back,alias=db -e KEY=value mesh/whoami:1\n  meshctl service create --name agent --mode global --constraint node.role==worker mesh/whoami:1\n  meshctl service create --name vpn --network host --device /dev/net/tun --cap-add NET_ADMIN vpn:1\n  meshctl service create --name report --schedule '0 3 * * *' --schedule-timezone Europe/Berlin report:1"
 )]
 pub struct CreateArgs {
     #[command(flatten)]
@@ -27,9 +27,9 @@ pub struct CreateArgs {
     /// Service name [default: a random name]
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     name: String,
-    /// Service mode
-    #[arg(long, value_name = "MODE", default_value = "replicated")]
-    mode: Mode,
+    /// Service mode [default: replicated, or replicated-job with --schedule]
+    #[arg(long, value_name = "MODE")]
+    mode: Option<Mode>,
     #[command(flatten)]
     lists: ListFlags,
     #[command(flatten)]
@@ -58,9 +58,10 @@ pub async fn run(args: &CreateArgs, client: &Client, output: &mut Output) -> Res
 
 fn spec(args: &CreateArgs) -> Result<ServiceSpec, CliError> {
     let (image, command) = args.image.split("service create")?;
+    let default_mode = if args.spec.has_schedule() { Mode::ReplicatedJob } else { Mode::Replicated };
     let mut spec = ServiceSpec {
         name: args.name.clone(),
-        mode: Some(args.mode.to_spec()),
+        mode: Some(args.mode.unwrap_or(default_mode).to_spec()),
         endpoint_spec: Some(EndpointSpec { mode: "vip".to_owned(), ports: Vec::new() }),
         ..ServiceSpec::default()
     };

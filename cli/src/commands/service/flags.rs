@@ -12,6 +12,7 @@ pub mod policy;
 mod resources;
 mod restart;
 pub mod scale;
+mod schedule;
 pub mod secret_config;
 mod update;
 mod wait;
@@ -47,6 +48,8 @@ pub struct SpecFlags {
     resources: resources::ResourceFlags,
     #[command(flatten)]
     restart: restart::RestartFlags,
+    #[command(flatten)]
+    schedule: schedule::ScheduleFlags,
     #[command(flatten, next_help_heading = "Update")]
     update: update::UpdateFlags,
     /// Pause updates once this percentage of tasks is updated, such as 10%, and send the same percentage of new
@@ -70,6 +73,11 @@ pub struct SpecFlags {
 }
 
 impl SpecFlags {
+    /// Returns whether `--schedule` is set.
+    pub fn has_schedule(&self) -> bool {
+        self.schedule.schedule.is_some()
+    }
+
     /// Returns the settings of `--with-registry-auth` and `--no-resolve-image` for the image in `spec`.
     pub fn image_options(&self, spec: &ServiceSpec) -> ImageOptions {
         ImageOptions::new(spec, self.with_registry_auth, self.no_resolve_image)
@@ -80,6 +88,7 @@ impl SpecFlags {
     pub fn apply(&self, spec: &mut ServiceSpec) -> Result<(), CliError> {
         self.unsupported.check()?;
         self.scale.apply(spec)?;
+        self.schedule.apply(spec);
         self.container.apply(spec);
         self.health.apply(spec)?;
         self.resources.apply(&mut spec.task_template.resources);

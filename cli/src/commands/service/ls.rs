@@ -27,7 +27,14 @@ const FIELDS: &[(&str, &str)] = &[
     ("Replicas", "REPLICAS"),
     ("Image", "IMAGE"),
     ("Ports", "PORTS"),
+    ("NextRun", "NEXT RUN"),
+    ("LastRun", "LAST RUN"),
 ];
+
+const COLUMNS: &[&str] = &["ID", "Name", "Mode", "Replicas", "Image", "Ports", "NextRun", "LastRun"];
+
+/// Number of leading [`FIELDS`] that Docker has. The others appear only in a list with a scheduled job.
+const DOCKER_FIELDS: usize = 6;
 
 /// Lists services, sorted by name.
 pub async fn run(args: &LsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
@@ -40,19 +47,25 @@ pub fn list_services(services: Vec<Service>, args: &ListArgs, output: &mut Outpu
 }
 
 fn listing(services: Vec<Service>, no_trunc: bool) -> Listing {
+    let count =
+        if services.iter().any(|it| it.schedule_status.is_some()) { FIELDS.len() } else { DOCKER_FIELDS };
+    let fields = &FIELDS[..count];
     // Sort the rows instead of the services, because a `Service` is large and expensive to move.
-    let mut rows: Vec<(String, Row)> =
-        services.into_iter().map(|service| (service.spec.name.clone(), row(&service, no_trunc))).collect();
+    let mut rows: Vec<(String, Row)> = services
+        .into_iter()
+        .map(|service| (service.spec.name.clone(), row(&service, fields, no_trunc)))
+        .collect();
     rows.sort_by(|(one, _), (other, _)| natural_order(one, other));
     let rows = rows.into_iter().map(|(_, row)| row).collect();
-    Listing { fields: FIELDS, columns: &["ID", "Name", "Mode", "Replicas", "Image", "Ports"], rows }
+    Listing { fields, columns: &COLUMNS[..count], rows }
 }
 
-fn row(service: &Service, no_trunc: bool) -> Row {
+fn row(service: &Service, fields: &[(&'static str, &'static str)], no_trunc: bool) -> Row {
     let spec = &service.spec;
     let image = spec.task_template.container_spec.as_ref().map(|container| container.image.clone());
+    let (schedule, now) = (service.schedule_status.as_ref(), jiff::Timestamp::now().as_second());
     Row::new(
-        FIELDS,
+        fields,
         [
             if no_trunc { service.id.clone() } else { short_id(&service.id) },
             spec.name.clone(),
@@ -60,6 +73,8 @@ fn row(service: &Service, no_trunc: bool) -> Row {
             replicas(service),
             short_image(&image.unwrap_or_default()).to_owned(),
             ports_column(service),
+            schedule.map(|it| it.describe_next(now)).unwrap_or_default(),
+            schedule.map(|it| it.describe_last(now)).unwrap_or_default(),
         ],
     )
 }
@@ -80,6 +95,9 @@ fn replicas(service: &Service) -> String {
     let done = status.completed_tasks;
     let placement = service.spec.task_template.placement.as_ref();
     match &service.spec.mode {
+        _ if service.schedule_status.as_ref().is_some_and(|it| !it.running) => {
+            format!("{}/0", status.running_tasks)
+        }
         Some(ServiceMode { replicated_job: Some(job), .. }) => {
             format!("{counts} ({done}/{} completed)", job.total_completions.unwrap_or(1))
         }

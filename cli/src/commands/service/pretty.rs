@@ -5,6 +5,7 @@ use std::fmt::Write;
 
 use jiff::Timestamp;
 use mesh_api::engine::container_spec::{ContainerSpec, Healthcheck, LogDriver, Mount};
+use mesh_api::engine::schedule::ScheduleStatus;
 use mesh_api::engine::service::{
     Endpoint, JobStatus, Placement, ResourceAmount, Service, ServiceMode, TaskSpec, UpdateConfig,
     UpdateStatus,
@@ -25,7 +26,10 @@ pub fn pretty(service: &Service, networks: &BTreeMap<String, String>, now: Times
     page.line(&format!("Name:\t\t{}", spec.name));
     page.pairs("Labels:", &spec.labels);
     page.mode(spec.mode.as_ref());
-    page.job(service.job_status.as_ref(), now);
+    match &service.schedule_status {
+        Some(status) => page.schedule(status, now),
+        None => page.job(service.job_status.as_ref(), now),
+    }
     page.update(service.update_status.as_ref(), now);
     let task = &spec.task_template;
     page.placement(task.placement.as_ref());
@@ -80,6 +84,22 @@ impl Page {
             self.line("Service Mode:\tGlobal Job");
         } else {
             self.line("Service Mode:\tGlobal");
+        }
+    }
+
+    fn schedule(&mut self, status: &ScheduleStatus, now: Timestamp) {
+        self.line("ScheduleStatus:");
+        self.line(&format!(" Next Run:\t{}", status.next_run.as_deref().unwrap_or("not scheduled")));
+        self.line(&format!(" Last Run:\t{}", status.describe_last(now.as_second())));
+        if let Some(error) = status.error() {
+            self.line(&format!(" Error:\t\t{error}"));
+        }
+        self.line(&format!(" Failed Runs:\t{}", status.failures));
+        if status.skips > 0 {
+            self.line(&format!(
+                " Skipped Runs:\t{}, most recently because {}",
+                status.skips, status.skip_reason
+            ));
         }
     }
 

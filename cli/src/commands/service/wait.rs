@@ -12,6 +12,7 @@ mod watch_state;
 
 use std::time::Duration;
 
+use mesh_api::engine::schedule::ScheduleStatus;
 use mesh_api::engine::service::{Obstacle, Service, UpdateStatus};
 use mesh_api::human::short_task_name;
 use mesh_api::mesh::WatchEvent;
@@ -44,6 +45,8 @@ pub struct ServiceChange<'a> {
     pub rollback: bool,
     /// Whether the change is a rebalance.
     pub rebalance: bool,
+    /// The iteration of the job that the command has started with `service run`.
+    pub run: Option<u64>,
 }
 
 impl<'a> ServiceChange<'a> {
@@ -125,6 +128,8 @@ async fn wait_complete(
                 "service rolled back: {reason}; run `meshctl service ps --no-trunc {}` for details",
                 change.service_name()
             ))),
+            // The leader ends the run of a scheduled job whose dependency has failed.
+            (None, _) if state.service().is_some_and(|it| it.schedule_status.is_some()) => Ok(None),
             (None, _) => check_dependency(&state, failed).map(|()| None),
             (completion, _) => Ok(completion),
         }
@@ -212,12 +217,41 @@ fn apply_event(
     if state.is_removed() {
         return Err(CliError::NoSuch { kind: "service", name: change.service_name().to_owned() });
     }
-    let Some(Service { update_status, obstacle, .. }) = state.service() else { return Ok(None) };
+    let Some(Service { update_status, obstacle, schedule_status, .. }) = state.service() else {
+        return Ok(None);
+    };
     let update = UpdateProgress::read(update_status.as_ref(), change)?;
+    if let Some(status) = schedule_status {
+        let completion = schedule_completion(status, change)?;
+        let progress = change.run.and_then(|_| service_progress(state, &update, false));
+        let view = progress.map(|it| it.view).unwrap_or_default();
+        return Ok(Some((ServiceProgress { view, completion }, update)));
+    }
     if let Some(Obstacle::TaskFailed { task_id, error }) = obstacle {
         return Err(CliError::TaskFailed { task_id: task_id.clone(), error: error.clone() });
     }
     Ok(service_progress(state, &update, change.rebalance).map(|progress| (progress, update)))
+}
+
+/// Returns the outcome of a change to a scheduled job, or `None` while the run that the command started is in progress.
+/// Fails if that run has failed.
+fn schedule_completion(
+    status: &ScheduleStatus,
+    change: &ServiceChange<'_>,
+) -> Result<Option<Completion>, CliError> {
+    let Some(run) = change.run else {
+        return Ok(Some(Completion::Scheduled(status.next_run.as_ref().and_then(|at| at.parse().ok()))));
+    };
+    let Some(last) = status.last_run.as_ref().filter(|last| last.iteration >= run) else { return Ok(None) };
+    match (last.error.clone(), last.task_id.clone()) {
+        _ if last.iteration > run => Err(CliError::Failed(format!(
+            "a later run has replaced the result of this run; see `meshctl service ps {}`",
+            change.service_name()
+        ))),
+        (None, _) => Ok(Some(Completion::JobComplete)),
+        (Some(error), Some(task_id)) => Err(CliError::TaskFailed { task_id, error }),
+        (Some(error), None) => Err(CliError::Failed(format!("the run failed: {error}"))),
+    }
 }
 
 fn watch_path(change: &ServiceChange<'_>) -> String {

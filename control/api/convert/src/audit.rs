@@ -130,6 +130,7 @@ fn values(object: &Object) -> Value {
         Object::Service(it) => {
             let mut fields = json!(service::show_spec(&it.spec));
             fields["RegistryAuth"] = json!(it.spec.registry_login.expose());
+            fields["JobIteration"] = json!(it.job.map(|job| job.iteration));
             fields["Rebalance"] = json!(it.rebalance.as_ref().map(|rebalance| rebalance.started_at.0));
             fields
         }

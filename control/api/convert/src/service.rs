@@ -236,6 +236,7 @@ pub fn show(service: &Service, store: &Store) -> WireService {
         update_status: service.update.as_ref().map(service_status::show_update),
         service_status: None,
         job_status: service.job.map(service_status::show_job),
+        schedule_status: service.schedule.as_ref().map(|it| service_status::show_schedule(it).into()),
         rebalance: service.rebalance.as_ref().map(service_status::show_rebalance),
         obstacle: None,
         last_kill_index: 0,

@@ -1,10 +1,11 @@
 //! Converts a service's status: update, job and rebalance progress, and task counts.
 
 use mesh_api::engine::Version;
+use mesh_api::engine::schedule::{EndedRun, ScheduleStatus as WireSchedule};
 use mesh_api::engine::service::Rebalance as WireRebalance;
 use mesh_api::engine::service::{JobStatus as WireJob, ServiceStatus, UpdateStatus as WireUpdate};
 use mesh_core::object::{
-    JobStatus, NodeState, Rebalance, Service, Task, TaskState, UpdateState, UpdateStatus,
+    JobStatus, NodeState, Rebalance, ScheduleStatus, Service, Task, TaskState, UpdateState, UpdateStatus,
 };
 use mesh_core::spec::ServiceMode;
 use mesh_core::store::Store;
@@ -42,6 +43,25 @@ pub fn update_state_name(state: UpdateState) -> &'static str {
 /// Converts a job status to its API representation.
 pub fn show_job(job: JobStatus) -> WireJob {
     WireJob { job_iteration: Version { index: job.iteration }, last_execution: time_text(job.last_execution) }
+}
+
+/// Converts the state of a scheduled job to its API representation.
+pub fn show_schedule(status: &ScheduleStatus) -> WireSchedule {
+    WireSchedule {
+        next_run: status.next_run.map(time_text),
+        running: status.is_running,
+        scheduled_for: status.scheduled_for.map(time_text),
+        last_run: status.last_run.as_ref().map(|run| EndedRun {
+            iteration: run.iteration,
+            ended_at: time_text(run.ended_at),
+            error: run.error.clone(),
+            task_id: run.task.map(|id| id.to_string()),
+        }),
+        failures: status.failures,
+        skips: status.skips,
+        recent_skips: status.recent_skips,
+        skip_reason: status.skip_reason.clone(),
+    }
 }
 
 /// Converts the progress of a rebalance to its API representation.

@@ -16,6 +16,7 @@ pub mod generic;
 pub mod image;
 pub mod network;
 pub mod node;
+pub mod schedule;
 pub mod service;
 pub mod stats;
 pub mod swarm;

@@ -21,6 +21,7 @@ mod declaration;
 mod duration;
 mod internal;
 mod parsed;
+mod schedule;
 mod service;
 mod value;
 
@@ -30,5 +31,6 @@ pub use self::declaration::{Declaration, Declared, FromLabels, LabelError, Probl
 pub use self::duration::duration;
 pub use self::internal::*;
 pub use self::parsed::{Parsed, SCOPES, hint};
+pub use self::schedule::{Overlap, Schedule};
 pub use self::service::*;
 pub use self::value::{Labels, Value, ValueError, excerpt};

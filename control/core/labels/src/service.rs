@@ -5,10 +5,12 @@ use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jiff::tz::TimeZone;
 use mesh_policy::{Label, Ports, Rule};
 use minicbor::{Decode, Encode};
 
 use crate::duration::duration;
+use crate::schedule::{Overlap, Schedule, time_zone};
 use crate::value::{Value, ValueError};
 
 crate::labels!(ServiceValues for Service {
@@ -117,6 +119,50 @@ crate::labels!(ServiceValues for Service {
             => "A comma-separated list of `SERVICE:started`, `SERVICE:healthy` or `SERVICE:completed`",
         default: Vec::new() => "No dependencies",
         if_invalid: vec![Dependency::never_ready()] => "a dependency that is never ready",
+    }
+
+    /// Runs a job at the given times, instead of when it is created or updated. `--schedule` sets this label.
+    SCHEDULE = "mesh.schedule" => schedule: Option<Schedule> {
+        since: 3,
+        parse: |value| Schedule::parse(value).map(Some) => "A cron expression, such as `0 3 * * *`, or `manual`",
+        default: None => "No schedule",
+        if_invalid: Some(Schedule::Manual) => "`manual`",
+    }
+
+    /// Selects the time zone of `mesh.schedule`. `--schedule-timezone` sets this label.
+    SCHEDULE_TIMEZONE = "mesh.schedule-timezone" => time_zone: Option<TimeZone> {
+        since: 3,
+        parse: |value| time_zone(value).map(Some) => "An IANA name, such as `Europe/Berlin`",
+        default: Some(TimeZone::UTC) => "`UTC`",
+        if_invalid: None => "no further runs",
+    }
+
+    /// Stops a run of a scheduled job after this time, and counts it as failed. `--schedule-timeout` sets this label.
+    SCHEDULE_TIMEOUT = "mesh.schedule-timeout" => run_timeout: Option<Duration> {
+        since: 3,
+        parse: |value| duration(value.text).map(|it| (!it.is_zero()).then_some(it))
+            => "A duration, such as `1h`, or `0` for no limit",
+        default: None => "`0`",
+        if_invalid: None => "`0`",
+    }
+
+    /// Selects what happens to a run that is due before the previous run has ended. `--schedule-overlap` sets this
+    /// label.
+    SCHEDULE_OVERLAP = "mesh.schedule-overlap" => overlap: Overlap {
+        since: 3,
+        parse: |value| value.choice(&[("wait", Overlap::Wait), ("skip", Overlap::Skip), ("replace", Overlap::Replace)])
+            => "`wait`, `skip`, `replace`",
+        default: Overlap::Wait => "`wait`",
+        if_invalid: Overlap::Wait => "`wait`",
+    }
+
+    /// Selects whether one late run makes up for the runs that could not start within a minute of their time.
+    /// `--schedule-missed` sets this label.
+    SCHEDULE_MISSED = "mesh.schedule-missed" => skips_missed: bool {
+        since: 3,
+        parse: |value| value.choice(&[("run-once", false), ("skip", true)]) => "`run-once`, `skip`",
+        default: false => "`run-once`",
+        if_invalid: false => "`run-once`",
     }
 
     /// Restricts published ports to the address 127.0.0.1 of each node. A port such as `127.0.0.1:8080:80` in a Compose

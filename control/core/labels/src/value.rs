@@ -22,6 +22,10 @@ pub enum ValueError {
     Malformed { text: String, kind: &'static str, usage: &'static str },
     #[error("expected {}, got {text:?}", alternatives(choices))]
     Choice { text: String, choices: Vec<&'static str> },
+    #[error(
+        "{text:?} is not a valid schedule ({reason}); use MINUTE HOUR DAY MONTH WEEKDAY, such as \"0 3 * * *\""
+    )]
+    Schedule { text: String, reason: String },
     #[error(transparent)]
     Rule(#[from] RuleError),
     #[error("a seccomp profile must be a JSON object with a defaultAction")]

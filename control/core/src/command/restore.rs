@@ -60,6 +60,8 @@ pub fn restore_cluster(
         Write::update(node.into())
     };
     let mut writes: Vec<_> = cancel_volume_work(backup).chain(others.map(write)).collect();
+    let jobs = backup.services().filter_map(|service| service.with_restored_schedule(backup, now));
+    writes.extend(jobs.map(|job| Write::update(job.into())));
     writes.push(Write::update(cluster.into()));
     writes.push(match backup.node(manager.id) {
         Some(replaced) => {

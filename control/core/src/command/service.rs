@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use super::{find, validate, volume_scope};
 use crate::id::{Entropy, ServiceId};
 use crate::object::{JobStatus, Meta, Release, Service, ServiceEndpoint, VOLUME_IDENTITY_VERSION};
-use crate::orchestrate::spec_change;
+use crate::orchestrate::{scheduled, spec_change, timetable};
 use crate::port::{Port, Protocol};
 use crate::refusal::Refusal;
 use crate::spec::ServiceSpec;
@@ -40,7 +40,7 @@ pub fn create_service(
     let waits = store.tracks_releases() && !spec.labels.parsed().depends_on.is_empty();
     let awaits_since = waits.then(|| store.index());
     let job = spec.mode.is_job().then_some(JobStatus { iteration: 0, last_execution: now });
-    let service = Service {
+    let mut service = Service {
         id,
         meta: Meta::default(),
         spec,
@@ -52,7 +52,9 @@ pub fn create_service(
         rebalance: None,
         directory_pins: (store.cluster_version() >= VOLUME_IDENTITY_VERSION).then(BTreeMap::new),
         release: Release { awaits_since, ..Release::default() },
+        schedule: None,
     };
+    service.adopt_schedule(store, None, now);
     let mut writes = volume_scope::declare(store, &service)?;
     writes.insert(0, Write::create(service.into()));
     Ok((id, Transaction { at: now, writes }))
@@ -124,6 +126,22 @@ pub fn rollback_service(
     let mut writes = volume_scope::declare(store, &service)?;
     writes.insert(0, Write::update(service.into()));
     Ok(Transaction { at: now, writes })
+}
+
+/// Builds the transaction that starts a run of a job, and returns that run. The job's schedule is not affected.
+///
+/// Fails if the service is not a job, is scaled to zero or is still running.
+pub fn run_job(store: &Store, id: ServiceId, now: Timestamp) -> Result<(JobStatus, Transaction), Refusal> {
+    let old = find::service(store, id)?;
+    let mut service = Service::clone(old);
+    service.begin_run(None, now);
+    let reason = match service.job {
+        None => "it is not a job; use `meshctl service update --force` to restart its tasks",
+        _ if timetable::is_suspended(&old.spec) => "it is scaled to 0; use `meshctl service scale` first",
+        _ if scheduled::is_busy(store, old) => "its previous run has not ended; see `meshctl service ps`",
+        Some(job) => return Ok((job, Transaction { at: now, writes: vec![Write::update(service.into())] })),
+    };
+    Err(Refusal::CannotRun { service: old.spec.name.to_string(), reason })
 }
 
 /// Builds the transaction that removes a service. The leader then stops and deletes its tasks. Fails if the service

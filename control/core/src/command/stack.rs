@@ -58,7 +58,7 @@ pub struct StackRollback {
 }
 
 /// Builds the transaction that gives `services`, the services of one stack, the specs that they had before the stack's
-/// last deployment. Leaves jobs unchanged, because restoring a job's spec would run the job.
+/// last deployment. Leaves jobs without a schedule unchanged, because restoring their specs would run them.
 ///
 /// Fails if that deployment is unknown or already undone, if a service has been edited since, or if an earlier spec
 /// needs an object that no longer exists.
@@ -81,7 +81,7 @@ pub fn rollback_stack(
              earlier version, deploy its files",
         ));
     }
-    if let Some(edited) = services.iter().find(|it| it.release.edited_at > first && !it.spec.mode.is_job()) {
+    if let Some(edited) = services.iter().find(|it| it.release.edited_at > first && !it.runs_on_update()) {
         let name = &edited.spec.name;
         return Err(refuse(&format!(
             "service {name} was changed after the last `meshctl stack deploy`; deploy the previous files, or use \
@@ -93,7 +93,7 @@ pub fn rollback_stack(
         let (name, mut service) = (&old.spec.name, Service::clone(old));
         match service.release.before.take() {
             None => outcome.notes.push(format!("{name} stays, although the deployment added it")),
-            Some(_) if old.spec.mode.is_job() => {
+            Some(_) if old.runs_on_update() => {
                 outcome.notes.push(format!("{name} is a job, which is neither undone nor run again"));
             }
             Some(before) if *before == old.spec => outcome.restored.push(old.id),

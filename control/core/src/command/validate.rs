@@ -5,6 +5,7 @@
 
 mod health;
 mod options;
+mod schedule;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -126,6 +127,7 @@ pub(super) fn service(
     service_labels(spec, stored, cluster)?;
     spec.network_options.values().try_for_each(|options| labels(options, "network driver options"))?;
     mode(spec.mode)?;
+    schedule::check(spec)?;
     if spec.mode.is_job() {
         let plain = [spec.update, spec.rollback].iter().all(|config| *config == UpdateConfig::default());
         require(plain, "update config", "Jobs may not have an update config")?;

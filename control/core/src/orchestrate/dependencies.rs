@@ -22,7 +22,7 @@ use crate::store::{Delta, Store};
 /// Returns the first dependency that keeps `service` from creating tasks with its current spec.
 pub(super) fn awaited(store: &Store, service: &Service) -> Option<Dependency> {
     let dependencies = &service.spec.labels.parsed().depends_on;
-    if dependencies.is_empty() || is_rollback(service) || has_begun(store, service) {
+    if dependencies.is_empty() || service.is_idle() || is_rollback(service) || has_begun(store, service) {
         return None;
     }
     dependencies.iter().find(|dependency| !is_ready(store, service, dependency)).cloned()
@@ -60,6 +60,9 @@ pub(super) fn awaits_update(dependent: &Service, dependency: &Service) -> bool {
 
 fn is_ready(store: &Store, dependent: &Service, dependency: &Dependency) -> bool {
     let Some(service) = store.service_by_name(dependency.service.as_str()) else { return false };
+    if let Some(schedule) = &service.schedule {
+        return dependency.condition != Condition::Completed || schedule.succeeded_at.is_some();
+    }
     if awaits_update(dependent, service) || was_rolled_back(dependent, service) {
         return false;
     }

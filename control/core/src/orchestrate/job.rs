@@ -21,7 +21,7 @@ use crate::spec::ServiceMode;
 
 /// The progress of one slot of a job in the job's current run. A slot is a position for one task and its replacements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum JobProgress {
+pub(super) enum JobProgress {
     /// The slot has no task that belongs to the job's current run.
     None,
     /// The job's slot has a task that is running, is starting or will be restarted.
@@ -72,7 +72,7 @@ pub(super) fn plan_on_node(
 /// uncommitted changes, reaches its size limit.
 pub(super) fn start_queued_jobs(queue: &mut WorkQueue, draft: &mut Draft<'_>) {
     while let Some(id) = queue.jobs_with_capacity.first().copied().filter(|_| !draft.is_full()) {
-        let service = draft.store().service(id).cloned();
+        let service = draft.store().service(id).filter(|it| !it.is_idle()).cloned();
         if service.is_none_or(|service| start_completions(draft, &service)) {
             queue.jobs_with_capacity.remove(&id);
         }
@@ -97,7 +97,12 @@ fn reconcile_run(queue: &mut WorkQueue, draft: &mut Draft<'_>, service: &Service
 }
 
 /// Returns the progress of one replica slot in the job's current run. `tasks` are the slot's tasks, in any order.
-fn progress(draft: &Draft<'_>, service: &Service, slot: Slot, tasks: &[&Arc<Task>]) -> JobProgress {
+pub(super) fn progress(
+    draft: &Draft<'_>,
+    service: &Service,
+    slot: Slot,
+    tasks: &[&Arc<Task>],
+) -> JobProgress {
     let present = || {
         let tasks = tasks.iter().filter(|task| task.desired_state != TaskState::Remove);
         tasks.filter(|task| is_from_current_run(service, task))
@@ -149,7 +154,7 @@ fn start_completions(draft: &mut Draft<'_>, service: &Service) -> bool {
 
 /// Shuts down the remaining tasks in one slot of a job, and does not replace them. Tasks that completed in the job's
 /// current run are left unchanged.
-fn end_run(draft: &mut Draft<'_>, service: &Service, slot: Slot) {
+pub(super) fn end_run(draft: &mut Draft<'_>, service: &Service, slot: Slot) {
     for task in slot.tasks(draft.store()) {
         if task.should_run() && !is_completion(service, &task) {
             retire(draft, &task, TaskState::Shutdown);

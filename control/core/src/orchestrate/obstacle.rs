@@ -39,13 +39,14 @@ impl Store {
         if let Some(task) = self.failed_task(service) {
             return Some(Obstacle::TaskFailed(task));
         }
-        self.has_no_node(service).then_some(Obstacle::NoEligibleNode)
+        (service.schedule.is_none() && self.has_no_node(service)).then_some(Obstacle::NoEligibleNode)
     }
 
     /// Returns a failed task of `service` that will not be replaced. Returns `None` during an update, because the
-    /// update's failure action decides what happens next. Also returns `None` while the service is scaling down.
+    /// update's failure action decides what happens next. Also returns `None` while the service is scaling down,
+    /// and for a scheduled job, whose failed runs do not concern its deployment.
     pub fn failed_task<'a>(&'a self, service: &'a Service) -> Option<&'a Task> {
-        if is_updating(service) || self.is_scaling_down(service) {
+        if is_updating(service) || self.is_scaling_down(service) || service.schedule.is_some() {
             return None;
         }
         current_tasks(self, service).find(|task| {
@@ -88,7 +89,11 @@ impl Store {
         let has_exited = !service.spec.mode.is_job()
             && tasks.peek().is_some()
             && tasks.all(|task| task.status.state == TaskState::Complete && self.is_last(service, task));
-        if was_rolled_back(dependent, service) {
+        if service.schedule.is_some() {
+            service
+                .is_idle()
+                .then_some("is a scheduled job that has never succeeded (see `meshctl service run`)")
+        } else if was_rolled_back(dependent, service) {
             Some("was rolled back")
         } else if is_paused(service) {
             Some("has a paused update")

@@ -11,7 +11,8 @@ use crate::store::{Store, Transaction};
 use crate::time::Timestamp;
 
 /// Builds the transaction that replaces the tasks on `node` whose names are in `stopped`. Also returns the names of the
-/// tasks that have a replacement afterwards. A task that was being shut down anyway gets none.
+/// tasks that have a replacement afterwards. A task that was being shut down anyway gets none, and neither does
+/// the task of a scheduled job.
 pub fn revive_tasks(
     store: &Store,
     node: NodeId,
@@ -21,7 +22,7 @@ pub fn revive_tasks(
 ) -> (Vec<String>, Transaction) {
     let (mut draft, mut replaced) = (Draft::new(store, now, entropy), Vec::new());
     for last in store.node_tasks(node).filter(|task| stopped.contains(&task.name())) {
-        let Some(service) = store.service(last.service) else { continue };
+        let Some(service) = store.service(last.service).filter(|it| it.schedule.is_none()) else { continue };
         let slot = Slot::of(last);
         if slot.tasks(store).last().is_none_or(|newest| newest.id == last.id) {
             if last.desired_state == TaskState::Remove || !(last.should_run() || ended_by_itself(last)) {

@@ -15,7 +15,7 @@ use super::update_status::{is_monitored_by_update, order};
 use crate::draft::{Draft, with_state};
 use crate::id::{ServiceId, TaskId};
 use crate::object::{Service, Task, TaskDeparture, TaskState};
-use crate::spec::{MountSource, ServiceMode, TaskSpec, UpdateOrder};
+use crate::spec::{MountSource, RestartCondition, ServiceMode, TaskSpec, UpdateOrder};
 use crate::store::Store;
 
 /// Default time for connections to drain from a service's last running task.
@@ -42,6 +42,12 @@ pub(super) fn new_task(draft: &mut Draft<'_>, service: &Service, slot: Slot) -> 
 /// to the service's labels, the labels are copied into the spec.
 fn task_spec(store: &Store, service: &Service) -> TaskSpec {
     let mut spec = service.spec.task.clone();
+    // Under the default restart policy, a failing run would repeat for ever and never report its failure.
+    if service.schedule.is_some()
+        && (spec.restart.condition, spec.restart.max_attempts) == (RestartCondition::Any, 0)
+    {
+        spec.restart.condition = RestartCondition::None;
+    }
     let container = &spec.container;
     let sources = container.options.mounts.iter().filter_map(|mount| match &mount.source {
         MountSource::Bind { path, .. } => Some(path),

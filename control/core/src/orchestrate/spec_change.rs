@@ -132,8 +132,8 @@ fn with_own_version(old: &Service, mut service: Service) -> Service {
 }
 
 /// Returns a copy of `old` that has the new `spec`, with its VIPs and ports allocated. If the change affects existing
-/// tasks, raises the spec version and, for a job, starts a new run. Fails if a referenced secret or config is missing,
-/// or if a VIP or port cannot be allocated.
+/// tasks, raises the spec version and, for a job without a schedule, starts a new run. Fails if a referenced secret or
+/// config is missing, or if a VIP or port cannot be allocated.
 fn with_spec(store: &Store, old: &Service, spec: ServiceSpec, now: Timestamp) -> Result<Service, Refusal> {
     check_references(store, &spec.task)?;
     let endpoint = allocate::service_endpoint(store, old.id, &spec, &old.endpoint)?;
@@ -143,10 +143,12 @@ fn with_spec(store: &Store, old: &Service, spec: ServiceSpec, now: Timestamp) ->
     }
     if changes_tasks(store, old, &service) {
         service.spec_version += 1;
-        if let Some(job) = &mut service.job {
-            (job.iteration, job.last_execution) = (job.iteration + 1, now);
+        if old.runs_on_update() && service.runs_on_update() {
+            service.schedule = None;
+            service.begin_run(None, now);
         }
     }
+    service.adopt_schedule(store, Some(&old.spec), now);
     Ok(service)
 }
 

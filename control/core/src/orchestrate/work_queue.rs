@@ -14,6 +14,8 @@ pub(super) struct WorkQueue {
     pub slots: BTreeSet<Slot>,
     /// Replicated jobs in which a replica has finished. Each of these jobs may now have capacity to start another task.
     pub jobs_with_capacity: BTreeSet<ServiceId>,
+    /// Scheduled jobs, which are always reconciled as a whole.
+    pub scheduled_jobs: BTreeSet<ServiceId>,
     timers: BTreeSet<(Timestamp, Slot)>,
 }
 
@@ -23,7 +25,10 @@ impl WorkQueue {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.services.is_empty() && self.slots.is_empty() && self.jobs_with_capacity.is_empty()
+        self.services.is_empty()
+            && self.slots.is_empty()
+            && self.jobs_with_capacity.is_empty()
+            && self.scheduled_jobs.is_empty()
     }
 
     /// Schedules `slot` to be reconciled at time `at`.

@@ -3,7 +3,7 @@
 //!
 //! [`scenario`] runs random scenarios, one per seed. Set `SEEDS=n` to run `n` seeds, or `SEED=k` to replay and print
 //! one. [`sweep`] runs combinations of update settings and faults. The invariants are in [`rules`].
-//! [`disks`] runs random scenarios with volumes, and takes the same variables.
+//! [`disks`] runs random scenarios with volumes, and [`calendar`] with scheduled jobs. Both take the same variables.
 
 // Allow panics throughout this crate, because all of it is test code. Clippy's own exemption covers only `#[test]`
 // functions.
@@ -13,10 +13,12 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+mod calendar;
 mod disks;
 mod images;
 mod rules;
 mod scenario;
+mod scheduled;
 mod sweep;
 
 /// Number of random scenarios to run by default. With `MESH_LONG` set (`make test-full`), `SEEDS_LONG` applies instead.
@@ -49,6 +51,17 @@ fn tasks_never_start_without_acknowledged_writes() {
     let default = if std::env::var_os("MESH_LONG").is_some() { 10_000 } else { SEEDS };
     let seeds = from_environment("SEEDS").unwrap_or(default);
     let broken = broken(seeds, |seed| disks::run(seed, version, false));
+    assert!(broken.is_empty(), "{}replay one with SEED=k: {broken:#?}", count(&broken, seeds));
+}
+
+#[test]
+fn year_of_schedules_repeats_and_hides_no_run() {
+    if let Some(seed) = from_environment("SEED") {
+        return calendar::run(seed);
+    }
+    let seeds =
+        from_environment("SEEDS").unwrap_or(if std::env::var_os("MESH_LONG").is_some() { 30 } else { 2 });
+    let broken = broken(seeds, calendar::run);
     assert!(broken.is_empty(), "{}replay one with SEED=k: {broken:#?}", count(&broken, seeds));
 }
 

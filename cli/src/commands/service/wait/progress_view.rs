@@ -26,6 +26,8 @@ pub enum Completion {
     NoEligibleNode,
     /// All tasks of the job have completed.
     JobComplete,
+    /// The job waits for its next scheduled time, if it has one.
+    Scheduled(Option<jiff::Timestamp>),
 }
 
 /// A service's progress towards convergence.

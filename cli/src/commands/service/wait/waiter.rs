@@ -81,6 +81,14 @@ impl<'a> Waiter<'a> {
                     }
                     Completion::Running { .. } => self.report(&entry, "verify: Service converged"),
                     Completion::JobComplete => self.report(&entry, "job complete"),
+                    Completion::Scheduled(next) => {
+                        let next = next.map_or("not scheduled".to_owned(), |at| at.to_string());
+                        let name = entry.change.service_name();
+                        self.report(
+                            &entry,
+                            &format!("next run: {next}; `meshctl service run {name}` starts a run now"),
+                        );
+                    }
                 }
             }
             pending = self.monitor(running).await?;

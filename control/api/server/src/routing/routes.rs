@@ -203,6 +203,7 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(POST, "/mesh/v1/stacks/{name}/rollback", stack_plan::rollback, Leader),
     Route::new(GET, "/mesh/v1/watch", watch::watch, Leader).endless(Always).open_to(Viewer),
     Route::new(POST, "/mesh/v1/services/{id}/rebalance", services::rebalance, Leader),
+    Route::new(POST, "/mesh/v1/services/{id}/run", services::run, Leader).repeatable_if(|_| false),
     Route::new(GET, "/mesh/v1/users", users::list, Leader),
     // Never retry this request. If the first attempt succeeded, a retry could not return the issued certificate.
     Route::new(POST, "/mesh/v1/users", users::add, Leader).repeatable_if(|_| false).versioned(users::encode_cluster),

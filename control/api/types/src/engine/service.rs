@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::container_spec::{ContainerSpec, LogDriver};
 use super::generic::GenericResource;
+use super::schedule::ScheduleStatus;
 use super::{Map, Version};
 use crate::blank;
 
@@ -38,6 +39,9 @@ pub struct Service {
     /// Status of the job's latest run. Set only if the service is a job.
     #[serde(skip_serializing_if = "blank")]
     pub job_status: Option<JobStatus>,
+    /// The next run and the results of a scheduled job. This field is an extension to the Docker API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub schedule_status: Option<Box<ScheduleStatus>>,
     /// Progress of the current rebalance, which moves tasks to spread them evenly over the nodes. This field is an
     /// extension to the Docker API.
     #[serde(skip_serializing_if = "blank")]

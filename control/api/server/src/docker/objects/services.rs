@@ -8,11 +8,11 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use mesh_api::engine::CreateResponse;
 use mesh_api::engine::filter::Filters;
-use mesh_api::engine::service::{Obstacle, Service as WireService, ServiceSpec};
+use mesh_api::engine::service::{JobStatus, Obstacle, Service as WireService, ServiceSpec};
 use mesh_api::policy::unknown_caller_warning;
 use mesh_convert::{mode, service, service_status};
 use mesh_core::command::{
-    Refusal, create_service, rebalance_service, record_deployment, remove_service, rollback_service,
+    Refusal, create_service, rebalance_service, record_deployment, remove_service, rollback_service, run_job,
     update_service, volume_warnings,
 };
 use mesh_core::id::Entropy;
@@ -280,6 +280,18 @@ pub async fn rebalance(
     })
     .await?;
     Ok(StatusCode::OK)
+}
+
+/// Handles `POST /mesh/v1/services/ID/run`.
+///
+/// Starts a run of a job, and returns its `JobStatus` without waiting for the run. Fails if the service is not a job,
+/// is scaled to zero or is still running.
+pub async fn run(State(api): State<ClusterApi>, Path(id): Path) -> Result<JsonResponse<JobStatus>, ApiError> {
+    let job = commit(api.cluster.manager()?.as_ref(), |store, _| {
+        Ok(run_job(store, store.find_service(&id).map_err(Refusal::from)?.id, now())?)
+    })
+    .await?;
+    Ok(JsonResponse(service_status::show_job(job)))
 }
 
 /// Handles `DELETE /services/ID`.

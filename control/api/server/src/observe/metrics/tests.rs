@@ -113,6 +113,7 @@ fn full_metrics() -> Metrics {
         reached_limits: vec![LimitedTask { task: "t1".to_owned(), service: "web".to_owned() }.into()],
         raft: Some(RaftMetrics { status: RaftStatus { term: 4, ..RaftStatus::default() }, commit_latency }),
         cluster: Some(ClusterMetrics {
+            jobs: [("backup".to_owned(), mesh_core::object::ScheduleStatus::default())].into(),
             blocked_volumes: vec![("data".to_owned(), "missing")],
             ..ClusterMetrics::new(&cluster.store, |_| 1)
         }),

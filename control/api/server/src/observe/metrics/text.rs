@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use mesh_core::object::TaskState;
+use mesh_core::object::{ScheduleStatus, TaskState};
+use mesh_core::time::Timestamp;
 use mesh_dataplane::policy::{PolicyCount, Verdict};
 use mesh_dataplane::{Counters, MapUsage};
 use mesh_dns::stats::Stats;
@@ -390,5 +391,21 @@ fn write_cluster(to: &mut Families<'_>, cluster: &ClusterMetrics) -> fmt::Result
     let missing = cluster.missing_tasks.iter().take(LISTED_SERVICES_MAX);
     let help = "Number of a service's desired tasks that are not running. Reported for at most 100 services.";
     let missing = missing.map(|(service, count)| (service.as_str(), *count));
-    to.each("mesh_service_missing_tasks", help, "service", ConstGauge::new, missing)
+    to.each("mesh_service_missing_tasks", help, "service", ConstGauge::new, missing)?;
+    write_jobs(to, &cluster.jobs)
+}
+
+fn write_jobs(to: &mut Families<'_>, jobs: &BTreeMap<String, ScheduleStatus>) -> fmt::Result {
+    let each =
+        |value: fn(&ScheduleStatus) -> u64| jobs.iter().map(move |(name, job)| (name.as_str(), value(job)));
+    let help = "Whether the last run of a scheduled job has failed or timed out.";
+    let failed = each(|job| job.last_run.as_ref().is_some_and(|run| run.error.is_some()).into());
+    to.each("mesh_job_last_run_failed", help, "service", ConstGauge::new, failed)?;
+    let help = "Number of runs of a scheduled job that failed or timed out.";
+    to.each("mesh_job_failed_runs", help, "service", ConstCounter::new, each(|job| job.failures))?;
+    let help = "Number of a job's scheduled times that did not start a run.";
+    to.each("mesh_job_skipped_runs", help, "service", ConstCounter::new, each(|job| job.skips))?;
+    let help = "Unix time at which a scheduled job last succeeded, or 0 if it never has.";
+    let times = each(|job| job.succeeded_at.unwrap_or_default().since(Timestamp::ZERO).as_secs());
+    to.each("mesh_job_last_success_timestamp_seconds", help, "service", ConstGauge::new, times)
 }

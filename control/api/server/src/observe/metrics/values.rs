@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mesh_core::id::{ClusterId, NodeId};
-use mesh_core::object::{NodeState, Service, TaskState};
+use mesh_core::object::{NodeState, ScheduleStatus, Service, TaskState};
 use mesh_core::store::Store;
 use mesh_dataplane::{Counters, MapUsage};
 use mesh_dns::stats::Stats;
@@ -76,6 +76,8 @@ pub struct ClusterMetrics {
     pub missing_tasks: BTreeMap<String, u64>,
     /// The name of each volume on which no task may start, and the cause.
     pub blocked_volumes: Vec<(String, &'static str)>,
+    /// The state of each scheduled job, by service name.
+    pub jobs: BTreeMap<String, ScheduleStatus>,
 }
 
 /// Swarm's names for the node states.
@@ -100,6 +102,10 @@ impl ClusterMetrics {
         Self {
             blocked_volumes: blocked
                 .filter_map(|(name, cause)| Some((name.to_owned(), cause.name()?)))
+                .collect(),
+            jobs: store
+                .services()
+                .filter_map(|it| Some((it.spec.name.to_string(), *it.schedule.clone()?)))
                 .collect(),
             index: store.index(),
             nodes: NODE_STATES.map(|(state, word)| (word, in_state(state))).into(),

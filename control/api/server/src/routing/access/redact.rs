@@ -31,10 +31,10 @@ const PUBLIC_KEYS: &[&str] = &[
     "SecretID", "SecretName", "ConfigID", "ConfigName", "Kind", "Type", "Scope", "scope", "Driver", "Role", "Present",
     // Times.
     "Created", "CreatedAt", "UpdatedAt", "StartedAt", "FinishedAt", "CompletedAt", "Timestamp", "LastExecution",
-    "Start", "End", "SystemTime", "LastTagTime",
+    "Start", "End", "SystemTime", "LastTagTime", "NextRun", "ScheduledFor", "EndedAt",
     // States.
     "State", "Status", "DesiredState", "Message", "Health", "Availability", "Reachability", "LocalNodeState",
-    "Warnings", "CanaryAnalysis", "Reason", "Service", "TaskID",
+    "Warnings", "CanaryAnalysis", "Reason", "Service", "TaskID", "SkipReason",
     // Images.
     "Image", "ImageID", "from", "RepoTags", "RepoDigests", "Parent", "ParentId", "Layers",
     // Networks.

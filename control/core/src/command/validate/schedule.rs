@@ -1,0 +1,22 @@
+//! Validation of the labels of scheduled jobs.
+
+use super::{Checked, duration, require};
+use crate::label::{SCHEDULE, SCHEDULE_TIMEOUT, Schedule};
+use crate::orchestrate::timetable::time_after;
+use crate::spec::ServiceSpec;
+use crate::time::Timestamp;
+
+pub(super) fn check(spec: &ServiceSpec) -> Checked {
+    let (values, field) = (spec.labels.parsed(), format!("label {SCHEDULE}"));
+    let Some(schedule) = &values.schedule else {
+        let reason = format!("requires the label {SCHEDULE}, such as --schedule '0 3 * * *'");
+        let mut options = spec.labels.keys().filter(|key| key.starts_with(SCHEDULE));
+        return options.try_for_each(|key| require(false, &format!("label {key}"), &reason));
+    };
+    let reason =
+        "only a job can have a schedule; create the service with the mode replicated-job or global-job";
+    require(spec.mode.is_job(), &field, reason)?;
+    let matches = *schedule == Schedule::Manual || time_after(values, Timestamp::ZERO).is_some();
+    require(matches, &field, "no date matches; use `manual` for a job that runs only on request")?;
+    duration(values.run_timeout.unwrap_or_default(), &format!("label {SCHEDULE_TIMEOUT}"))
+}

@@ -1,0 +1,56 @@
+//! The state of a scheduled job. `orchestrate/timetable.rs` and `orchestrate/scheduled.rs` advance it.
+
+use minicbor::{Decode, Encode};
+
+use crate::id::TaskId;
+use crate::time::Timestamp;
+
+/// The progress and the results of a scheduled job. They do not depend on the task history.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct ScheduleStatus {
+    /// The earliest scheduled time that has neither started a run nor been counted as skipped.
+    #[n(0)]
+    pub next_run: Option<Timestamp>,
+    /// Sorted, inclusive ranges of scheduled times that must not start a run if the clock passes them again.
+    #[n(1)]
+    pub used: Vec<(Timestamp, Timestamp)>,
+    /// Whether the job's current iteration is in progress. Otherwise, the job gets no tasks.
+    #[n(2)]
+    pub is_running: bool,
+    /// The scheduled time of the current iteration, or `None` if a user has started it.
+    #[n(3)]
+    pub scheduled_for: Option<Timestamp>,
+    /// The last run that has ended.
+    #[n(4)]
+    pub last_run: Option<EndedRun>,
+    /// The end of the last successful run.
+    #[n(5)]
+    pub succeeded_at: Option<Timestamp>,
+    /// Total number of runs that did not succeed.
+    #[n(6)]
+    pub failures: u64,
+    /// Total number of scheduled times that did not start a run.
+    #[n(7)]
+    pub skips: u64,
+    /// Number of skipped runs since a run last started on time.
+    #[n(8)]
+    pub recent_skips: u64,
+    /// The reason for the last skipped run, as a message for users.
+    #[n(9)]
+    pub skip_reason: String,
+}
+
+/// The result of one run of a scheduled job.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct EndedRun {
+    #[n(0)]
+    pub iteration: u64,
+    #[n(1)]
+    pub ended_at: Timestamp,
+    /// The reason for the failure, or `None` if the run succeeded.
+    #[n(2)]
+    pub error: Option<String>,
+    /// A task of the run that did not complete.
+    #[n(3)]
+    pub task: Option<TaskId>,
+}

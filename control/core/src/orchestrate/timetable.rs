@@ -1,0 +1,175 @@
+//! Keeps the account of a scheduled job's times. Each time either starts one run or is counted as skipped.
+//!
+//! The account is part of the service, so one write both starts a run and uses up its time. It holds ranges of used
+//! times instead of only the latest time. Otherwise, a clock that was a year ahead for a moment would stop the job for
+//! a year.
+
+use std::time::Duration;
+
+use crate::label::ServiceValues;
+use crate::object::{EndedRun, ScheduleStatus, Service, TaskState};
+use crate::spec::{ServiceMode, ServiceSpec};
+use crate::store::Store;
+use crate::time::Timestamp;
+
+/// Delay after which a run that has not started counts as missed.
+pub(super) const START_DEADLINE: Duration = Duration::from_mins(1);
+
+/// Maximum number of skipped runs that are counted at once. It limits the leader's work after a large clock step.
+const COUNTED_SKIPS_MAX: usize = 1000;
+
+/// Maximum number of ranges in [`ScheduleStatus::used`].
+const RANGES_MAX: usize = 16;
+
+fn to_timestamp(second: u64) -> Option<Timestamp> {
+    second.checked_mul(1_000_000_000).map(Timestamp)
+}
+
+/// Returns the first time after `at` in the schedule that `labels` define.
+pub(crate) fn time_after(labels: &ServiceValues, at: Timestamp) -> Option<Timestamp> {
+    to_timestamp(
+        labels.schedule.as_ref()?.after(at.since(Timestamp::ZERO).as_secs(), labels.time_zone.as_ref()?)?,
+    )
+}
+
+fn latest_time(labels: &ServiceValues, at: Timestamp) -> Option<Timestamp> {
+    to_timestamp(
+        labels.schedule.as_ref()?.latest(at.since(Timestamp::ZERO).as_secs(), labels.time_zone.as_ref()?)?,
+    )
+}
+
+/// Returns whether a job is scaled to zero, which suspends its schedule.
+pub(crate) fn is_suspended(spec: &ServiceSpec) -> bool {
+    matches!(spec.mode, ServiceMode::ReplicatedJob { total_completions: 0, .. })
+}
+
+impl ScheduleStatus {
+    /// Returns the first scheduled time after `at` that is not used up.
+    pub(super) fn unused_after(&self, spec: &ServiceSpec, at: Timestamp) -> Option<Timestamp> {
+        let labels = spec.labels.parsed();
+        let first = time_after(labels, at).filter(|_| !is_suspended(spec))?;
+        self.used.iter().try_fold(first, |next, &(from, to)| {
+            if (from..=to).contains(&next) { time_after(labels, to) } else { Some(next) }
+        })
+    }
+
+    /// Returns the time of the run that is due at `now`, if any. Counts all earlier due runs as skipped for `reason`.
+    pub(super) fn catch_up(&mut self, spec: &ServiceSpec, now: Timestamp, reason: &str) -> Option<Timestamp> {
+        // The stored time is the later one if the clock has stepped back.
+        self.next_run = self.next_run.into_iter().chain(self.unused_after(spec, now)).min();
+        let first = self.next_run.filter(|at| *at <= now)?;
+        if let Some(latest) = latest_time(spec.labels.parsed(), now).filter(|at| *at > first) {
+            let times = std::iter::successors(Some(first), |at| self.unused_after(spec, *at));
+            let count = times.take_while(|at| *at < latest).take(COUNTED_SKIPS_MAX).count();
+            self.count_skips(count as u64, reason);
+            self.next_run = self.unused_after(spec, latest - Duration::from_secs(1));
+        }
+        self.next_run.filter(|at| *at <= now)
+    }
+
+    /// Skips the run at the time `due`.
+    pub(super) fn skip(&mut self, spec: &ServiceSpec, due: Timestamp, reason: &str) {
+        self.count_skips(1, reason);
+        self.next_run = self.unused_after(spec, due);
+    }
+
+    fn count_skips(&mut self, count: u64, reason: &str) {
+        self.skips += count;
+        self.recent_skips += count;
+        reason.clone_into(&mut self.skip_reason);
+    }
+
+    /// Records that the time `due` must never start another run.
+    pub(super) fn use_up(&mut self, spec: &ServiceSpec, due: Timestamp) {
+        let index = self.used.partition_point(|(from, _)| *from <= due);
+        match self.used[..index].last_mut() {
+            Some((_, to)) if time_after(spec.labels.parsed(), *to) == Some(due) => *to = due,
+            _ => self.used.insert(index, (due, due)),
+        }
+        if self.used.len() > RANGES_MAX {
+            // Merge the two ranges at the end that is further from the present.
+            let first = if index > RANGES_MAX / 2 { 0 } else { RANGES_MAX - 1 };
+            self.used[first].1 = self.used.remove(first + 1).1;
+        }
+        self.next_run = self.unused_after(spec, due);
+    }
+}
+
+impl Service {
+    /// Returns whether the service is a job that runs again when its tasks change.
+    pub fn runs_on_update(&self) -> bool {
+        self.spec.mode.is_job() && self.spec.labels.parsed().schedule.is_none()
+    }
+
+    /// Returns whether the service is a scheduled job that is between two runs.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.schedule.as_ref().is_some_and(|status| !status.is_running)
+    }
+
+    /// Sets the next run of a service that is new, or whose spec was `old`. A run that is already due stays due unless
+    /// the schedule has changed.
+    pub(crate) fn adopt_schedule(&mut self, store: &Store, old: Option<&ServiceSpec>, now: Timestamp) {
+        fn times(spec: &ServiceSpec) -> impl PartialEq + '_ {
+            (&spec.labels.parsed().schedule, &spec.labels.parsed().time_zone, is_suspended(spec))
+        }
+        if self.schedule.is_none() && self.spec.labels.parsed().schedule.is_some() {
+            let is_running =
+                store.service_tasks(self.id).any(|it| it.should_run() && !it.status.state.is_final());
+            self.schedule = Some(ScheduleStatus { is_running, ..ScheduleStatus::default() }.into());
+        }
+        if let Some(status) = &mut self.schedule
+            && old.is_none_or(|old| times(old) != times(&self.spec))
+        {
+            status.used.retain(|(from, _)| *from <= now);
+            status.next_run = status.unused_after(&self.spec, now);
+        }
+    }
+
+    /// Begins the next iteration of a job.
+    pub(crate) fn begin_run(&mut self, scheduled_for: Option<Timestamp>, now: Timestamp) {
+        if let Some(job) = &mut self.job {
+            (job.iteration, job.last_execution) = (job.iteration + 1, now);
+        }
+        if let Some(status) = &mut self.schedule {
+            (status.is_running, status.scheduled_for) = (true, scheduled_for);
+            // A run is not part of a deployment, so the rollback of a dependency must not block it.
+            self.release.awaits_since = None;
+        }
+    }
+
+    /// Records the result of the run in progress, if there is one. The orchestrator then stops its remaining tasks.
+    pub(super) fn finish_run(&mut self, store: &Store, result: Result<(), String>, now: Timestamp) {
+        let (Some(status), Some(job)) = (self.schedule.as_mut().filter(|it| it.is_running), self.job) else {
+            return;
+        };
+        let tasks = store.service_tasks(self.id).filter(|it| it.job_iteration == Some(job.iteration));
+        let task = tasks
+            .filter(|it| result.is_err() && it.status.state != TaskState::Complete)
+            .max_by_key(|it| it.age());
+        let error = result.err().map(|reason| match task.filter(|it| !it.status.err.is_empty()) {
+            Some(task) => format!("{reason}: {}", task.status.err),
+            None => reason,
+        });
+        match error {
+            Some(_) => status.failures += 1,
+            None => status.succeeded_at = Some(now),
+        }
+        status.is_running = false;
+        status.last_run =
+            Some(EndedRun { iteration: job.iteration, ended_at: now, error, task: task.map(|it| it.id) });
+    }
+
+    /// Returns a scheduled job of `backup` without the runs that the lost cluster may have carried out. Returns `None`
+    /// for other services.
+    pub(crate) fn with_restored_schedule(&self, backup: &Store, now: Timestamp) -> Option<Self> {
+        const REASON: &str = "the cluster was restored from a backup";
+        let mut status = self.schedule.clone()?;
+        if let Some(due) = status.catch_up(&self.spec, now, REASON) {
+            status.count_skips(1, REASON);
+            status.use_up(&self.spec, due);
+        }
+        let mut service = Self { schedule: Some(status), ..self.clone() };
+        service.finish_run(backup, Err(REASON.to_owned()), now);
+        Some(service)
+    }
+}
