@@ -11,7 +11,7 @@ use super::outdated::is_outdated;
 use super::slot::Slot;
 use super::slot_operations::{empty, retire};
 use super::task_facts::is_active_on_live_node;
-use super::timetable::{START_DEADLINE, is_suspended};
+use super::timetable::{START_DEADLINE, TASK_FAILED, is_suspended};
 use super::work_queue::WorkQueue;
 use crate::draft::Draft;
 use crate::label::Overlap;
@@ -98,7 +98,7 @@ fn advance(draft: &Draft<'_>, service: &mut Service, informed_at: Timestamp) -> 
         deadline = labels.run_timeout.map(|timeout| *started_at + timeout);
         let is_overdue = is_informed && deadline.is_some_and(|at| at <= now);
         if let Some(result) =
-            result(draft, service).or_else(|| is_overdue.then(|| Err("timed out".to_owned())))
+            result(draft, service).or_else(|| is_overdue.then(|| Err("the run timed out".to_owned())))
         {
             service.finish_run(store, result, now);
         }
@@ -166,7 +166,7 @@ fn result(draft: &Draft<'_>, service: &Service) -> Option<Result<(), String>> {
     };
     Some(Err(match store.obstacle(service) {
         _ if is_suspended(&service.spec) => "the job was scaled to 0".to_owned(),
-        _ if has_failed => "a task did not complete".to_owned(),
+        _ if has_failed => TASK_FAILED.to_owned(),
         _ if completed >= required => return Some(Ok(())),
         Some(Obstacle::Waiting(_)) => return None,
         Some(Obstacle::DependencyFailed(it)) => {

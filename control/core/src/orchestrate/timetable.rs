@@ -15,6 +15,9 @@ use crate::time::Timestamp;
 /// Delay after which a run that has not started counts as missed.
 pub(super) const START_DEADLINE: Duration = Duration::from_mins(1);
 
+/// The error of a run whose task has ended without success. The task's own error replaces it, if there is one.
+pub(super) const TASK_FAILED: &str = "a task did not complete";
+
 /// Maximum number of skipped runs that are counted at once. It limits the leader's work after a large clock step.
 const COUNTED_SKIPS_MAX: usize = 1000;
 
@@ -147,6 +150,7 @@ impl Service {
             .filter(|it| result.is_err() && it.status.state != TaskState::Complete)
             .max_by_key(|it| it.age());
         let error = result.err().map(|reason| match task.filter(|it| !it.status.err.is_empty()) {
+            Some(task) if reason == TASK_FAILED => task.status.err.clone(),
             Some(task) => format!("{reason}: {}", task.status.err),
             None => reason,
         });

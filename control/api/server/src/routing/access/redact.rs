@@ -182,6 +182,7 @@ fn redact_task_error(error: &str) -> String {
         "No such image",
     ];
     match error.split_once(UNHEALTHY) {
+        _ if error == "the run timed out" => error.to_owned(),
         _ if !PUBLIC_PREFIXES.iter().any(|prefix| error.starts_with(prefix)) => REDACTED.to_owned(),
         Some((before, _)) => format!("{before}{UNHEALTHY}"),
         None => error.to_owned(),
