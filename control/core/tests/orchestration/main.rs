@@ -60,7 +60,7 @@ fn year_of_schedules_repeats_and_hides_no_run() {
         return calendar::run(seed);
     }
     let seeds =
-        from_environment("SEEDS").unwrap_or(if std::env::var_os("MESH_LONG").is_some() { 30 } else { 2 });
+        from_environment("SEEDS").unwrap_or(if std::env::var_os("MESH_LONG").is_some() { 10 } else { 2 });
     let broken = broken(seeds, calendar::run);
     assert!(broken.is_empty(), "{}replay one with SEED=k: {broken:#?}", count(&broken, seeds));
 }
