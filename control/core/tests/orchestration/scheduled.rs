@@ -230,16 +230,18 @@ fn dependencies_apply_to_each_run() {
 }
 
 #[test]
-fn runs_continue_when_node_of_volume_is_drained() {
+fn runs_follow_their_volume_from_drained_node() {
     let (mut cluster, id) = hourly(&[]);
     cluster.moves_volumes = true;
     cluster.update_service(id, |spec| spec.task.container.options.mounts.push(volume("dumps"))).unwrap();
     cluster.run_for(minutes(61));
     let first = cluster.live(id)[0].node.unwrap();
     cluster.update_node(first, |spec| spec.availability = Availability::Drain).unwrap();
-    assert_eq!(runs_after(&mut cluster, id, 70), [2, 0, 0]);
+    // The second run starts the move, and finishes on the drained node.
+    assert_eq!(runs_after(&mut cluster, id, 130), [3, 0, 0]);
     assert!(!status(&cluster, id).is_running, "{:?}", cluster.live(id));
     assert_eq!(cluster.live(id)[0].node, cluster.store.volume_location("dumps").map(|set| set.node));
+    assert_ne!(cluster.live(id)[0].node, Some(first));
 }
 
 #[test]
