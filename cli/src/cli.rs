@@ -8,14 +8,15 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 
 use crate::client::{Client, ContentKind};
 use crate::commands::{
-    capture, completion, container, context, dns, doctor, events, exec, flow, image, info, inspect, lab,
-    login, logs, map, network, node, policy, secret_config, service, stack, swarm, system, user, version,
-    vip, volume,
+    capture, completion, container, context, debug, dns, doctor, events, exec, flow, image, info, inspect,
+    lab, login, logs, map, network, node, policy, port_forward, secret_config, service, stack, swarm, system,
+    user, version, vip, volume,
 };
 use crate::context::{ContextStore, DEFAULT_CONTEXT};
 use crate::endpoint::{Endpoint, tls_files_in};
 use crate::error::CliError;
 use crate::output::Output;
+use crate::suggest;
 
 /// Manage a mesh cluster with Docker-compatible commands
 #[derive(Debug, Parser)]
@@ -145,6 +146,10 @@ enum Command {
     Top(container::top::TopArgs),
     /// Execute a command in a running container on any node
     Exec(exec::ExecArgs),
+    /// Run a shell or another tool in a temporary container that shares a task's network and processes
+    Debug(debug::DebugArgs),
+    /// Forward local ports to a service or a task on any node
+    PortForward(port_forward::PortForwardArgs),
     /// Create and run a standalone container that is not part of a service
     Run(container::run::RunArgs),
     /// Manage containers
@@ -189,19 +194,39 @@ pub fn run(cli: Cli, output: &mut Output) -> Result<u8, CliError> {
     let status = runtime.block_on(async {
         match cli.command {
             Command::Exec(args) => exec::run(&args, &Client::new(cli.target.endpoint()?), output).await,
+            Command::Debug(args) => debug::run(&args, &Client::new(cli.target.endpoint()?), output).await,
             Command::Run(args) => {
                 container::run::run(&args, &Client::new(cli.target.endpoint()?), output).await
             }
             command => request(command, &cli.target, output).await.map(|()| 0),
         }
     });
+    let status = runtime.block_on(report(status, &cli.target, output));
     // Do not wait for blocking threads: a read from the terminal may never return.
     runtime.shutdown_background();
     status
 }
 
-/// Runs a command in the caller's tokio runtime, for tests. Does nothing for the `exec`, `run`, `lab`, `man` and
-/// `completion` commands.
+/// Prints the error of a command that may have named a missing object, followed by suggestions.
+async fn report(result: Result<u8, CliError>, target: &Target, output: &mut Output) -> Result<u8, CliError> {
+    let result = match result {
+        Err(error @ (CliError::Daemon { .. } | CliError::NoSuch { .. } | CliError::Failed(_))) => {
+            output.note(&error.to_string());
+            Err(CliError::AlreadyReported)
+        }
+        other => other,
+    };
+    if matches!(result, Ok(1..) | Err(CliError::AlreadyReported))
+        && let Ok(endpoint) = target.endpoint()
+    {
+        let words: Vec<_> = env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
+        suggest::stack_names(&words.join(" "), &Client::new(endpoint), output).await;
+    }
+    result
+}
+
+/// Runs a command in the caller's tokio runtime, for tests. Does nothing for the `exec`, `debug`, `run`, `lab`, `man`
+/// and `completion` commands.
 #[cfg(test)]
 pub async fn run_async(cli: Cli, output: &mut Output) -> Result<(), CliError> {
     request(cli.command, &cli.target, output).await
@@ -253,7 +278,9 @@ async fn request(command: Command, target: &Target, output: &mut Output) -> Resu
         Command::Wait(args) => container::run(container::Verb::Wait(args), &client, output).await,
         Command::Rm(args) => container::run(container::Verb::Rm(args), &client, output).await,
         Command::Inspect(args) => inspect::run(&args, &client, output).await,
+        Command::PortForward(args) => port_forward::run(&args, &client, output).await,
         Command::Exec(_)
+        | Command::Debug(_)
         | Command::Run(_)
         | Command::Context(_)
         | Command::Lab(_)

@@ -20,6 +20,7 @@ mod http;
 mod output;
 mod parse;
 mod prompt;
+mod suggest;
 mod terminal;
 mod terminal_mode;
 #[cfg(test)]

@@ -10,7 +10,11 @@ pub mod table;
 pub mod template;
 pub mod text;
 
+use std::collections::VecDeque;
 use std::io::{self, IsTerminal, Write};
+
+/// Number of messages that [`Output::take_notes`] can return.
+const NOTES_MAX: usize = 16;
 
 /// Standard output and standard error of a command.
 pub struct Output {
@@ -20,6 +24,7 @@ pub struct Output {
     pub interactive: bool,
     /// Whether standard output is a terminal, which would execute the control characters in a text.
     is_terminal: bool,
+    notes: VecDeque<String>,
 }
 
 impl Output {
@@ -30,13 +35,20 @@ impl Output {
             err: Box::new(io::stderr()),
             interactive: io::stdout().is_terminal() && io::stderr().is_terminal(),
             is_terminal: io::stdout().is_terminal(),
+            notes: VecDeque::new(),
         }
     }
 
     /// Creates a non-interactive output that writes to the given streams.
     #[cfg(test)]
     pub fn to(out: impl Write + 'static, err: impl Write + 'static) -> Self {
-        Self { out: Box::new(out), err: Box::new(err), interactive: false, is_terminal: false }
+        Self {
+            out: Box::new(out),
+            err: Box::new(err),
+            interactive: false,
+            is_terminal: false,
+            notes: VecDeque::new(),
+        }
     }
 
     /// Writes `text` and a newline to standard output. A terminal receives the text [`without_escapes`].
@@ -73,6 +85,13 @@ impl Output {
     pub fn note(&mut self, text: &str) {
         // Ignore write errors, so that a closed standard error does not abort the command.
         let _ = writeln!(self.err, "{}", without_escapes(text));
+        self.notes.push_front(text.to_owned());
+        self.notes.truncate(NOTES_MAX);
+    }
+
+    /// Removes and returns the latest messages that [`Self::note`] has written.
+    pub fn take_notes(&mut self) -> VecDeque<String> {
+        std::mem::take(&mut self.notes)
     }
 
     /// Writes a prompt to standard error, without a trailing newline.

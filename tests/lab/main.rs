@@ -64,6 +64,7 @@ mod policy;
 mod policy_bypass;
 mod ports;
 mod proxies;
+mod reach;
 mod recovery;
 mod registry;
 mod reset;

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use crate::harness::{CmdOutput, Lab, bin, node_name};
+use crate::reach::Session;
 
 /// Runs a script on the client machine, with its own Docker configuration in `dir`.
 fn on_client(lab: &Lab, dir: &Path, script: &str) -> CmdOutput {
@@ -96,6 +97,9 @@ fn user_access_follows_role_and_ends_on_revocation() {
         );
         run("ann", &format!("service update -d --label-add by={program} web")).ok();
     }
+    let mut forward = Command::new(bin().join("meshctl"));
+    forward.args("--context ann port-forward web 0:7000".split(' ')).env("DOCKER_CONFIG", dir.join("docker"));
+    lab.client(|| Session::start(&mut forward).assert_forwards(&lab));
     // Check that audit events are replicated: ann sent her updates to n2, and bob reads the events from n3.
     let audit = lab.wait("both updates in the audit trail", || {
         let audit = on_client(&lab, dir, "meshctl --context bob events --since 1h --until 0s").ok();
@@ -153,6 +157,10 @@ fn ssh_host_reaches_the_api_socket() {
     assert_eq!(fs::read(dir.join("logins")).unwrap().len(), 1, "requests should share one connection");
     let exec = format!("exec -i {} /usr/bin/busybox cat <<< hello", lab.running("web")[0].id);
     assert_eq!(run("root", &exec).ok(), "hello\n");
+    let mut forward = Command::new(bin().join("meshctl"));
+    forward.env("PATH", format!("{path}:{}:/usr/bin", bin().display())).env("MESH_LAB", lab.name());
+    forward.arg(format!("-Hssh://root@n1{}", lab.socket(1).display()));
+    Session::start(forward.args(["port-forward", "web", "0:7000"])).assert_forwards(&lab);
     run("root", "service scale web=2").ok();
     let refused = run("unknown-user", "service ls").stderr;
     assert!(refused.contains("Permission denied") && refused.contains("Cannot connect"), "{refused}");

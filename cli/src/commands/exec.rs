@@ -28,10 +28,15 @@ pub struct ExecArgs {
 
 /// Runs the command in the container and returns its exit status, or 0 with `--detach`.
 pub async fn run(args: &ExecArgs, client: &Client, output: &mut Output) -> Result<u8, CliError> {
-    let process = &args.process;
+    let id = client.create_exec(&args.container, &request(args.command.clone(), &args.process)?).await?;
+    start(&id, &args.process, client, output).await
+}
+
+/// Returns the request that creates an exec instance for `cmd`. Fails if the flags are invalid.
+pub(super) fn request(cmd: Vec<String>, process: &ProcessFlags) -> Result<ExecCreate, CliError> {
     process.check_terminal()?;
-    let command = ExecCreate {
-        cmd: args.command.clone(),
+    Ok(ExecCreate {
+        cmd,
         env: env::environment(&process.env, &[])?,
         user: process.user.clone().unwrap_or_default(),
         working_dir: process.workdir.clone().unwrap_or_default(),
@@ -41,16 +46,25 @@ pub async fn run(args: &ExecArgs, client: &Client, output: &mut Output) -> Resul
         tty: process.tty,
         console_size: terminal::size().filter(|_| process.tty),
         ..ExecCreate::default()
-    };
-    let id = client.create_exec(&args.container, &command).await?;
+    })
+}
+
+/// Starts the exec instance `id`, relays its streams and returns its exit status.
+pub(super) async fn start(
+    id: &str,
+    process: &ProcessFlags,
+    client: &Client,
+    output: &mut Output,
+) -> Result<u8, CliError> {
+    let console_size = terminal::size().filter(|_| process.tty);
     let path = format!("/exec/{id}/start");
-    let start = ExecStart { detach: process.detach, tty: process.tty, console_size: command.console_size };
+    let start = ExecStart { detach: process.detach, tty: process.tty, console_size };
     if process.detach {
         client.http().post::<serde_json::Value>(&path, &start).await?;
         return Ok(0);
     }
     let connection = client.http().upgrade(&path, &start).await?;
     process.relay_streams(connection, &format!("/exec/{id}/resize"), client, output).await?;
-    let status = client.exec(&id).await?.exit_code.unwrap_or(1);
+    let status = client.exec(id).await?.exit_code.unwrap_or(1);
     Ok(u8::try_from(status).unwrap_or(u8::MAX))
 }

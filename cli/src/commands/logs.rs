@@ -1,5 +1,7 @@
 //! The `meshctl logs` and `meshctl service logs` commands, which print the output of tasks on any node.
 
+pub mod previous;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -26,15 +28,25 @@ const EXCERPT_LINES: usize = 30;
 const EXCERPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Arguments of `meshctl logs`.
-#[expect(clippy::struct_excessive_bools, reason = "each bool is a command-line flag")]
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  meshctl logs web\n  meshctl logs -f --tail 10 web\n  meshctl logs --since 10m -t web.1"
+    after_help = "Examples:\n  meshctl logs web\n  meshctl logs -f --tail 10 web\n  meshctl logs --since 10m -t web.1\n  meshctl logs --previous web.1"
 )]
 pub struct LogsArgs {
     /// Name or ID of a service, a task or a container
     #[arg(value_name = "SERVICE|TASK")]
     target: String,
+    #[command(flatten)]
+    flags: LogFlags,
+}
+
+/// The flags that all `logs` commands share.
+#[expect(clippy::struct_excessive_bools, reason = "each bool is a command-line flag")]
+#[derive(Debug, Args)]
+pub struct LogFlags {
+    /// Show only the last task that has ended in each slot, for example after a crash
+    #[arg(short, long, conflicts_with = "follow")]
+    pub previous: bool,
     /// Follow log output
     #[arg(short, long)]
     follow: bool,
@@ -65,26 +77,39 @@ pub struct LogsArgs {
     no_resolve: bool,
 }
 
+impl LogFlags {
+    /// Returns the API path for the logs of the stack, service or task at `object`, ready for further query parameters.
+    pub fn path(&self, object: &str) -> String {
+        format!("{object}/logs?details={}&", !self.raw)
+    }
+}
+
 /// Prints the log of a service, a task or a container.
 pub async fn run(args: &LogsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
+    if args.flags.previous {
+        return previous::run(args, client, output).await;
+    }
     let target = match find_logs_path(args, client).await {
         // Fall back to treating the target as a container. Status 404 means that it is not a service or task. Status
         // 503 means that the node cannot look up services and tasks, for example because it is a worker.
         Err(CliError::Daemon { status: 404 | 503, .. }) => container_logs_path(args),
         found => found?,
     };
-    print(args, &target, client, output).await
+    print(&args.flags, &target, client, output).await
 }
 
 /// Prints the logs of a service or task. The target can also be `SERVICE.SLOT`.
 pub async fn run_for_service(args: &LogsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
+    if args.flags.previous {
+        return previous::run(args, client, output).await;
+    }
     let missing = || CliError::NoSuch { kind: "task or service", name: args.target.clone() };
     let printed = match find_logs_path(args, client).await {
         Err(error) if error.is_not_found() && args.target.contains('.') => {
-            print(args, &container_logs_path(args), client, output).await
+            print(&args.flags, &container_logs_path(args), client, output).await
         }
         Err(error) => Err(error),
-        Ok(target) => return print(args, &target, client, output).await,
+        Ok(target) => return print(&args.flags, &target, client, output).await,
     };
     printed.map_err(|error| if error.is_not_found() { missing() } else { error })
 }
@@ -108,7 +133,12 @@ pub async fn last_lines(task_id: &str, client: &Client) -> Vec<String> {
 
 /// Prints the logs from the API path `target` until they end or the user presses Ctrl-C. With `--follow`, a lost
 /// connection is reopened. However, losing the connection before the first log line is an error.
-async fn print(args: &LogsArgs, target: &str, client: &Client, output: &mut Output) -> Result<(), CliError> {
+pub async fn print(
+    args: &LogFlags,
+    target: &str,
+    client: &Client,
+    output: &mut Output,
+) -> Result<(), CliError> {
     let mut reader = Reader { args, client, prefixes: BTreeMap::new(), last: None };
     let read = async {
         loop {
@@ -138,7 +168,7 @@ async fn find_logs_path(args: &LogsArgs, client: &Client) -> Result<String, CliE
     let name = percent_encode(&args.target);
     let of = async |kind: &str| {
         let found = client.http().get::<serde_json::Value>(&format!("/{kind}/{name}")).await;
-        found.map(|_| format!("/{kind}/{name}/logs?details={}&", !args.raw))
+        found.map(|_| args.flags.path(&format!("/{kind}/{name}")))
     };
     match of("services").await {
         Err(error) if error.is_not_found() => of("tasks").await,
@@ -147,7 +177,7 @@ async fn find_logs_path(args: &LogsArgs, client: &Client) -> Result<String, CliE
 }
 
 struct Reader<'a> {
-    args: &'a LogsArgs,
+    args: &'a LogFlags,
     client: &'a Client,
     /// Cache of log line prefixes, keyed by task ID. A prefix identifies the task and its node.
     prefixes: BTreeMap<String, String>,

@@ -5,6 +5,7 @@ mod deploy;
 mod diff;
 mod directories;
 mod files;
+mod logs;
 mod ls;
 pub mod name;
 mod plan;
@@ -30,6 +31,8 @@ pub enum Verb {
     Deploy(deploy::DeployArgs),
     /// Show what a deployment would change
     Diff(diff::DiffArgs),
+    /// Fetch the logs of all services in the stack
+    Logs(logs::LogsArgs),
     /// List stacks
     #[command(alias = "list")]
     Ls(ls::LsArgs),
@@ -50,6 +53,7 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
         Verb::Config(args) => config::run(&args, output),
         Verb::Deploy(args) => deploy::run(&args, client, output).await,
         Verb::Diff(args) => diff::run(&args, client, output).await,
+        Verb::Logs(args) => logs::run(&args, client, output).await,
         Verb::Ls(args) => ls::run(args, client, output).await,
         Verb::Ps(args) => ps::run(&args, client, output).await,
         Verb::Rm(args) => rm::run(&args, client, output).await,

@@ -182,6 +182,7 @@ impl ActiveNode {
         let cancel = agent_cancel.clone();
         match start_agent(config, state, &membership, addresses, image_channel, inbox, cancel).await {
             Ok((dataplane, traffic, network, runtime)) => {
+                mesh_runtime::debug::remove_all(&runtime).await;
                 let standalone = (membership.runtime != NodeRuntime::Docker).then(|| {
                     let (events, manager) = (agent.events.clone(), manager_channel.clone());
                     StandaloneContainers::open(Arc::clone(&runtime), events, manager, agent_cancel.clone())

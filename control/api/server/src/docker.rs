@@ -38,6 +38,7 @@ use self::events::EventHistory;
 use self::standalone::StandaloneContainers;
 use crate::cluster::ClusterBackend;
 use crate::error::ApiError;
+use crate::http::shares::Shares;
 use crate::http::transfer::Uploads;
 
 /// This node's containers, images and volumes, and the sources of `docker info` and `docker events`.
@@ -99,6 +100,8 @@ pub struct DockerApi {
     pub closing: watch::Receiver<bool>,
     /// The exec sessions in this node's containers.
     pub exec_sessions: ExecSessions,
+    /// Limits the debug containers on this node.
+    pub debug_containers: Shares,
     /// Limits concurrent image uploads.
     pub image_uploads: Uploads,
     /// Limits concurrent file uploads. The limit is separate so that image uploads cannot delay `docker cp`.

@@ -257,6 +257,11 @@ impl From<ApiError> for Status {
 /// transport has failed, and the HTTP status is 503.
 impl From<Status> for ApiError {
     fn from(error: Status) -> Self {
+        if error.code() == Code::Unimplemented && error.message().is_empty() {
+            let message =
+                "the other node runs an older meshd, which lacks this feature: upgrade it".to_owned();
+            return Self::Refused { status: StatusCode::NOT_IMPLEMENTED, message };
+        }
         let code = error.details().try_into().map_or(0, u16::from_be_bytes);
         let status = StatusCode::from_u16(code).unwrap_or(StatusCode::SERVICE_UNAVAILABLE);
         Self::Refused { status, message: error.message().to_owned() }

@@ -15,11 +15,12 @@ use mesh_manager::node_clients::NodeClient;
 use mesh_rpc::envelope::{open, seal};
 use mesh_rpc::proto::node_server::{Node, NodeServer};
 use mesh_rpc::proto::{
-    CaptureRequest, CheckConnectionRequest, ContainerRequest, CreateExecRequest, DiagnosticsRequest,
-    Document, Done, Envelope, ExecInput, ExecOutput, ExecReference, ExitStatus, Flow, FlowsRequest,
-    ImageDescription, ImageReference, KillRequest, LogRecord, LogsRequest, PathRequest, Piece,
-    ReadArchiveResponse, RemoveRequest, ResizeExecRequest, ResolveRequest, RestoredVolume, SaveImageRequest,
-    TopRequest, UsageSample, VolumeInfo, VolumeList, VolumeMessage, VolumeRequest, WriteArchiveRequest,
+    CaptureRequest, CheckConnectionRequest, ContainerRequest, CreateDebugRequest, CreateExecRequest,
+    DiagnosticsRequest, Document, Done, Envelope, ExecInput, ExecOutput, ExecReference, ExitStatus, Flow,
+    FlowsRequest, ForwardPortRequest, ImageDescription, ImageReference, KillRequest, LogRecord, LogsRequest,
+    ObtainImageRequest, PathRequest, Piece, ReadArchiveResponse, RemoveRequest, ResizeExecRequest,
+    ResolveRequest, RestoredVolume, SaveImageRequest, TopRequest, UsageSample, VolumeInfo, VolumeList,
+    VolumeMessage, VolumeRequest, WriteArchiveRequest,
 };
 use mesh_runtime::copy::CopyTarget;
 use mesh_runtime::task::{RunState, RuntimeEvent};
@@ -32,9 +33,13 @@ use tower::util::BoxCloneSyncService;
 
 use crate::cluster::nodes::{decode, expect_message};
 use crate::cluster::wire::{self, Messages};
-use crate::docker::containers::{self, archive, exec_runner, find, find_running, is_running, show};
+use crate::docker::containers::exec_sessions::DebugSession;
+use crate::docker::containers::{
+    self, archive, debug, exec_runner, find, find_running, is_running, port_forward, show,
+};
 use crate::docker::{DockerApi, images, volumes};
 use crate::error::{ApiError, conflict};
+use crate::http::owner::Owner;
 use crate::http::response;
 use crate::http::transfer::chunks;
 use crate::observe::{ObserveApi, capture, diagnostics, dns, flows, policy, traffic, usage};
@@ -89,6 +94,7 @@ impl Node for NodeService {
     type CaptureStream = Messages<Piece>;
     type ReadArchiveStream = Messages<ReadArchiveResponse>;
     type StartExecStream = Messages<ExecOutput>;
+    type ForwardPortStream = Messages<Piece>;
     type SaveImageStream = Messages<Piece>;
     type FlowsStream = Messages<Flow>;
     type SendVolumeStream = Messages<VolumeMessage>;
@@ -262,9 +268,29 @@ impl Node for NodeService {
 
     async fn create_exec(&self, request: Request<CreateExecRequest>) -> Reply<ExecReference> {
         let CreateExecRequest { container, command } = request.into_inner();
-        let id =
-            exec_runner::create(&self.docker, &container, open("the command", command.as_ref())?).await?;
+        let id = exec_runner::create(&self.docker, &container, open("the command", command.as_ref())?, None)
+            .await?;
         Ok(Response::new(ExecReference { id: id.to_string() }))
+    }
+
+    async fn create_debug(&self, request: Request<CreateDebugRequest>) -> Reply<ExecReference> {
+        let CreateDebugRequest { container, command, image, owner } = request.into_inner();
+        let (command, owner) = (open("the command", command.as_ref())?, Owner::new(owner));
+        let id = exec_runner::create(&self.docker, &container, command, Some(DebugSession { image, owner }))
+            .await?;
+        Ok(Response::new(ExecReference { id: id.to_string() }))
+    }
+
+    async fn obtain_image(&self, request: Request<Streaming<ObtainImageRequest>>) -> Reply<Done> {
+        debug::obtain_image(&self.docker, request.into_inner()).await?;
+        Ok(Response::new(Done {}))
+    }
+
+    async fn forward_port(
+        &self,
+        request: Request<Streaming<ForwardPortRequest>>,
+    ) -> Reply<Self::ForwardPortStream> {
+        Ok(until_closed(self, port_forward::start(&self.docker, request.into_inner()).await?.map(Ok)))
     }
 
     async fn start_exec(&self, request: Request<Streaming<ExecInput>>) -> Reply<Self::StartExecStream> {

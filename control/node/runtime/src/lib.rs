@@ -24,6 +24,7 @@ mod blocking;
 mod config;
 pub mod container_events;
 pub mod copy;
+pub mod debug;
 pub mod docker;
 pub mod error;
 pub mod exec;
@@ -56,7 +57,8 @@ pub use self::runtime::Runtime;
 /// Runs the helper process that `args` selects and returns its exit code, or returns `None` for a normal start.
 ///
 /// `args` includes the program name. The helpers are `PROGRAM shim`, `PROGRAM gate`, `PROGRAM init`,
-/// `PROGRAM freeze` and `PROGRAM whoami`. The program names `whoami` and `/sbin/docker-init` also select a helper.
+/// `PROGRAM debug`, `PROGRAM freeze` and `PROGRAM whoami`. The program names `whoami` and `/sbin/docker-init` also
+/// select a helper.
 ///
 /// Helpers are re-executions of the daemon's binary. A program that uses this crate must call this function at the
 /// start of `main`, before it spawns any thread.
@@ -70,6 +72,7 @@ pub fn run_reexec(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> 
         return Some(native::init::main(args));
     }
     match args.next()?.to_str()? {
+        "debug" => Some(debug::helper::main(args)),
         "freeze" => Some(freezer::main(args)),
         "gate" => Some(docker::gate::main(args)),
         "shim" => Some(native::shim::main(args)),

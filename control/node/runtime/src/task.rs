@@ -24,6 +24,8 @@ pub use self::image::{Image, ImageConfig};
 use crate::exec::TerminalSize;
 use crate::health::HealthCheck;
 
+/// Path at which a container finds meshd's binary, if the container runs one of its helpers.
+pub(crate) const HELPER_PATH: &str = "/.mesh/gate";
 /// Highest signal number on Linux.
 pub(crate) const SIGNAL_MAX: i32 = 64;
 /// The first real-time signal that glibc makes available to programs.
@@ -105,9 +107,25 @@ pub struct Standalone {
     pub auto_remove: bool,
     /// The initial size of the container's terminal, if the client has specified it.
     pub terminal_size: Option<TerminalSize>,
+    /// The task whose namespaces the runtime lets the container join, if this is a debug container.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub debugs: Option<DebugTarget>,
+}
+
+/// The task that a [debug container](crate::debug) inspects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DebugTarget {
+    pub task: TaskId,
+    /// ID of the task's main process on the node.
+    pub pid: u32,
 }
 
 impl TaskLaunch {
+    /// Returns the inspected task if this is a debug container.
+    pub fn debug_target(&self) -> Option<DebugTarget> {
+        self.standalone?.debugs
+    }
+
     /// Returns the task's hostname. As in Docker, the default is the first 12 characters of the container ID.
     pub fn hostname_in<'a>(&'a self, container_id: &'a str) -> &'a str {
         self.hostname.as_deref().unwrap_or_else(|| container_id.get(..12).unwrap_or(container_id))

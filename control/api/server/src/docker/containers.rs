@@ -4,12 +4,14 @@
 //! (`node_service.rs`) on that node, so `logs` and `exec` work from every manager.
 
 pub mod archive;
+pub mod debug;
 mod engine_containers;
 pub mod exec;
 pub mod exec_runner;
 pub mod exec_sessions;
 mod filter;
 pub mod logs;
+pub mod port_forward;
 pub mod service_logs;
 pub mod show;
 pub mod stats;

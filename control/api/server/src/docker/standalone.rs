@@ -201,6 +201,7 @@ impl StandaloneContainers {
             sandbox: sandbox.map(|sandbox| sandbox.launch.id),
             auto_remove: new.auto_remove,
             terminal_size: new.terminal_size,
+            debugs: None,
         });
         mesh_agent::host_network::add_node_files(&mut launch).await?;
         let prepared = self.runtime.prepare(&launch).await?;

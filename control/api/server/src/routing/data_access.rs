@@ -3,6 +3,8 @@
 //! The manager that receives such a request sends the record to the leader. The request is served even if that fails,
 //! because operators need `exec` and `cp` to repair a cluster that has no quorum.
 
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -14,7 +16,7 @@ use mesh_core::store::{AuditRecord, Transaction};
 use mesh_core::version::ClusterVersion;
 use mesh_manager::forward::Forwarded;
 use mesh_rpc::clock::now;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::forward;
 use super::route::Route;
@@ -36,15 +38,46 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of characters of an object's name that are recorded.
 const NAME_MAX: usize = 255;
 
+/// Time for which one record covers a user's further connections to the same task and port. A record for each
+/// connection would displace the user's other records.
+const TUNNEL_RECORD_INTERVAL: Duration = Duration::from_mins(1);
+
+/// The URI of a record and the user whom it names.
+type RecordKey = (String, Option<HeaderValue>);
+
+/// The forwarded connections that were recorded within the last [`TUNNEL_RECORD_INTERVAL`].
+#[derive(Default)]
+pub struct RecentTunnels(Mutex<BTreeMap<RecordKey, Instant>>);
+
+impl RecentTunnels {
+    fn current(&self) -> MutexGuard<'_, BTreeMap<RecordKey, Instant>> {
+        let mut recent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        recent.retain(|_, recorded| recorded.elapsed() < TUNNEL_RECORD_INTERVAL);
+        recent
+    }
+}
+
 /// Serves a request, and records it first if its route is audited. A cluster restore is recorded afterwards, because
 /// the node has no store until then.
-pub async fn serve(api: &Api, route: &Route, request: Request, next: Next<'_>) -> Response {
+pub async fn serve(
+    api: &Api,
+    tunnels: &RecentTunnels,
+    route: &Route,
+    request: Request,
+    next: Next<'_>,
+) -> Response {
     let Some((action, kind)) = route.audited else { return next.run(request).await };
-    let name = percent_encode(&object_name(kind, &request));
+    let port = Params::of(request.uri()).number("port").ok().flatten().filter(|_| route.is_tunnel);
+    let port = port.map(|port| format!(":{port}")).unwrap_or_default();
+    let name = percent_encode(&(object_name(kind, &request) + &port));
     let uri = format!("{RECORD_PATH}?action={action}&kind={kind}&name={name}");
     let caller = request.headers().get(audit::CALLER_HEADER).cloned();
     if api.cluster.manager().is_ok() {
-        record(api.clone(), uri, caller).await;
+        let key = (uri.clone(), caller.clone());
+        let is_covered = tunnels.current().contains_key(&key);
+        if !is_covered && record(api.clone(), uri, caller).await && route.is_tunnel {
+            tunnels.current().insert(key, Instant::now());
+        }
         return next.run(request).await;
     }
     let response = next.run(request).await;
@@ -65,16 +98,17 @@ fn object_name(kind: &str, request: &Request) -> String {
     name.escape_default().take(NAME_MAX).collect()
 }
 
-/// Records the access that `uri` describes, and logs a failure. Does nothing unless this node is a manager.
-async fn record(api: Api, uri: String, caller: Option<HeaderValue>) {
+/// Records the access that `uri` describes, and logs a failure. Does nothing unless this node is a manager. Returns
+/// whether the record was committed in time.
+async fn record(api: Api, uri: String, caller: Option<HeaderValue>) -> bool {
     if !api.cluster.manager().is_ok_and(|manager| manager.store().cluster_version() >= DATA_ACCESS_VERSION) {
-        return;
+        return false;
     }
     let sending = change::detach(async move {
         let result = send_record(&api, uri, caller).await;
         result.inspect_err(|error| tracing::warn!(%error, "failed to add the request to the audit trail"))
     });
-    let _ = timeout(RECORD_TIMEOUT, sending).await;
+    matches!(timeout(RECORD_TIMEOUT, sending).await, Ok(Ok(())))
 }
 
 /// Sends a record to the leader, which can be this node. Fails unless the leader confirms the commit.

@@ -1,11 +1,11 @@
-//! Relays a client's upgraded connection to an exec session on the node of the task.
+//! Relays a client's upgraded connection to an exec session or a forwarded port on the node of the task.
 
 use std::convert::Infallible;
 
 use axum::body::{Body, Bytes};
 use axum::extract::{FromRequest, Request, State};
 use axum::http::Method;
-use axum::http::header::USER_AGENT;
+use axum::http::header::{CONTENT_LENGTH, USER_AGENT};
 use axum::response::Response;
 use futures_util::FutureExt;
 use mesh_api::engine::container::ExecStart;
@@ -20,6 +20,7 @@ use crate::docker::containers::exec::{attach, switch_protocols, take_upgrade};
 use crate::docker::containers::exec_sessions::unknown;
 use crate::error::ApiError;
 use crate::http::extract::{Json, Path, RawPath};
+use crate::http::next::Next;
 
 /// Maximum number of input chunks that are queued for the command.
 const INPUT_QUEUE_LENGTH: usize = 16;
@@ -28,6 +29,26 @@ const INPUT_QUEUE_LENGTH: usize = 16;
 /// output that arrives together with the headers. Docker has a similar delay, because it starts the command only after
 /// sending the headers.
 const DOCKER_PY_OUTPUT_DELAY: std::time::Duration = std::time::Duration::from_millis(100);
+
+/// Returns a request body, and the channel that supplies its data.
+fn input_body() -> (mpsc::Sender<Bytes>, Body) {
+    let (to, input) = mpsc::channel(INPUT_QUEUE_LENGTH);
+    (to, Body::from_stream(ReceiverStream::new(input).map(Ok::<_, Infallible>)))
+}
+
+/// Serves a request that may upgrade its connection. `next` receives the client's data as the request body, and the
+/// client receives the response body.
+pub async fn tunnel(mut request: Request, next: Next<'_>) -> Response {
+    let Some(upgrade) = take_upgrade(&mut request) else { return next.run(request).await };
+    let (to, input) = input_body();
+    request.headers_mut().remove(CONTENT_LENGTH);
+    let response = next.run(request.map(|_| input)).await;
+    if response.status().is_success() {
+        switch_protocols(upgrade, to, response.into_body(), false)
+    } else {
+        response
+    }
+}
 
 /// Handles `POST /exec/ID/start`. Starts the command and upgrades the client's connection to carry its input and
 /// output.
@@ -40,8 +61,7 @@ pub async fn start(
     let agent = request.headers().get(USER_AGENT);
     let is_docker_py = agent.is_some_and(|agent| agent.as_bytes().starts_with(b"docker-sdk-python"));
     let Json(wanted) = Json::<ExecStart>::from_request(request, &()).await?;
-    let (to, input) = mpsc::channel::<Bytes>(INPUT_QUEUE_LENGTH);
-    let input = Body::from_stream(ReceiverStream::new(input).map(Ok::<_, Infallible>));
+    let (to, input) = input_body();
     let size =
         wanted.console_size.map(|[rows, columns]| format!("&h={rows}&w={columns}")).unwrap_or_default();
     let target = format!("/exec/{id}/attach?detach={}{size}", u8::from(wanted.detach));

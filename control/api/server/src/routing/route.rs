@@ -124,6 +124,9 @@ pub struct Route {
     pub disclosure: Disclosure,
     /// Whether the handler reads the request body as a stream. `http/body.rs` buffers all other bodies.
     pub streams_body: bool,
+    /// Whether each request carries one forwarded connection. `exec_relay.rs` connects the client's upgraded connection
+    /// to the bodies of the request and the response.
+    pub is_tunnel: bool,
     /// Returns whether a request with this body may be resent after the leader has failed without responding.
     ///
     /// A request is usually safe to resend, because it cannot take effect twice. A repeated create request fails
@@ -163,6 +166,7 @@ impl Route {
             access: Access::Admin,
             disclosure: Disclosure::Redacted,
             streams_body: false,
+            is_tunnel: false,
             is_repeatable: |_| true,
             encode_spec: |_, _| None,
             audited: None,
@@ -199,6 +203,10 @@ impl Route {
 
     pub fn streams_body(self) -> Self {
         Self { streams_body: true, ..self }
+    }
+
+    pub fn tunnel(self) -> Self {
+        Self { is_tunnel: true, ..self.streams_body() }
     }
 
     pub fn repeatable_if(self, is_repeatable: fn(&[u8]) -> bool) -> Self {

@@ -11,7 +11,7 @@ use super::access::{RedactionLimit, authorize};
 use super::route::{Route, ServedBy};
 use super::state::Api;
 use super::streams::{Streams, limit_streams};
-use super::{data_access, forward, routes, task_node};
+use super::{data_access, exec_relay, forward, routes, task_node};
 use crate::cluster::audit;
 use crate::docker::engine::{ClientUri, pass_to_engine};
 use crate::docker::standalone::handlers as standalone;
@@ -29,12 +29,13 @@ struct RouterState {
     large_bodies: LargeBodies,
     streams: Streams,
     redactions: RedactionLimit,
+    tunnels: data_access::RecentTunnels,
 }
 
 impl RouterState {
     fn new(api: Api) -> Arc<Self> {
-        let (large_bodies, streams, redactions) = Default::default();
-        Arc::new(Self { api, large_bodies, streams, redactions })
+        let (large_bodies, streams, redactions, tunnels) = Default::default();
+        Arc::new(Self { api, large_bodies, streams, redactions, tunnels })
     }
 }
 
@@ -68,7 +69,7 @@ async fn serve_client(
     Extension(credential): Extension<Credential>,
     mut request: Request,
 ) -> Response {
-    let RouterState { api, large_bodies, streams, redactions } = &*state;
+    let RouterState { api, large_bodies, streams, redactions, tunnels } = &*state;
     if let Err(error) = strip_version(&mut request) {
         discard_body(request.into_body()).await;
         return system::add_headers(error.into_response());
@@ -79,8 +80,9 @@ async fn serve_client(
     let next =
         if route.streams_body { next } else { Next::new(|request| read_body(large_bodies, request, next)) };
     let next = Next::new(|request| pass_to_engine(&api.node.docker, route.engine, request, next));
-    let next = Next::new(|request| data_access::serve(api, route, request, next));
+    let next = Next::new(|request| data_access::serve(api, tunnels, route, request, next));
     let next = Next::new(|request| limit_streams(streams, route, request, next));
+    let next = if route.is_tunnel { Next::new(|request| exec_relay::tunnel(request, next)) } else { next };
     system::add_headers(
         authorize(&*api.cluster, redactions, route, credential, request, next).await.into_response(),
     )

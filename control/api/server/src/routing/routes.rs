@@ -17,10 +17,10 @@ use super::route::Route;
 use super::route::ServedBy::{Engine, Leader, TaskNode, ThisNode};
 use super::route::TaskOperation::{AnyState, Exec, Inspect, Remove, Running, Stop, Wait};
 use crate::admin::{backup, swarm, upgrade, users};
-use crate::docker::containers::{self, archive, exec, logs, service_logs, stats};
+use crate::docker::containers::{self, archive, debug, exec, logs, port_forward, service_logs, stats};
 use crate::docker::engine::EngineRule::{
-    AddVersions, CreateContainer, IfExec, IfLocalDriver, IfNetwork, IfPull, ListNetworks, PruneContainers,
-    PruneNetworks,
+    AddVersions, CreateContainer, IfExec, IfLocalDriver, IfNetwork, IfPull, ListNetworks, Never,
+    PruneContainers, PruneNetworks,
 };
 use crate::docker::objects::{nodes, secrets_and_configs, services, stack_plan, tasks};
 use crate::docker::standalone::{attach, handlers as standalone};
@@ -201,6 +201,13 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
         .audited("restore", "volume"),
     Route::new(POST, "/mesh/v1/stacks/plan", stack_plan::plan, Leader),
     Route::new(POST, "/mesh/v1/stacks/{name}/rollback", stack_plan::rollback, Leader),
+    Route::new(GET, "/mesh/v1/stacks/{name}/logs", service_logs::of_stack, Leader).endless(FOLLOW)
+        .open_to(Viewer).verbatim(),
+    Route::new(POST, "/mesh/v1/containers/{id}/port-forward", port_forward::open, TaskNode(Running)).engine(Never)
+        .tunnel().endless(Always).audited("port-forward", "container"),
+    Route::new(POST, "/mesh/v1/containers/{id}/debug", debug::create, TaskNode(Running)).engine(Never)
+        .audited("debug", "container"),
+    Route::new(POST, "/mesh/v1/containers/{id}/debug-image", debug::send_image, Leader).endless(Always),
     Route::new(GET, "/mesh/v1/watch", watch::watch, Leader).endless(Always).open_to(Viewer),
     Route::new(POST, "/mesh/v1/services/{id}/rebalance", services::rebalance, Leader),
     Route::new(GET, "/mesh/v1/users", users::list, Leader),

@@ -9,7 +9,9 @@ use crate::admin::{AdminApi, AdminBackend};
 use crate::backend::Backend;
 use crate::cluster::{ClusterApi, ClusterBackend};
 use crate::docker::DockerApi;
+use crate::docker::containers::debug;
 use crate::docker::containers::exec_sessions::ExecSessions;
+use crate::http::shares::Shares;
 use crate::http::transfer::Uploads;
 use crate::node_service::NodeService;
 use crate::observe::ObserveApi;
@@ -31,6 +33,7 @@ impl Api {
             backend: backend.clone(),
             closing: closing.clone(),
             exec_sessions: ExecSessions::default(),
+            debug_containers: Shares::new(debug::CONTAINERS_MAX),
             image_uploads: Uploads::default(),
             file_uploads: Uploads::default(),
         };

@@ -84,6 +84,11 @@ async fn audit_trail_records_attempts_to_access_data() {
         ("GET /containers/web.1/archive?path=/hunter2", "ann copy-from container web.1"),
         ("PUT /containers/web.1/archive?path=/hunter2", "ann copy-to container web.1"),
         ("GET /containers/web.1/capture", "ann capture container web.1"),
+        ("POST /mesh/v1/containers/web.1/port-forward?port=80", "ann port-forward container web.1:80"),
+        ("POST /mesh/v1/containers/web.1/debug", "ann debug container web.1"),
+        // A second connection to the same port adds no record.
+        ("POST /mesh/v1/containers/web.1/port-forward?port=80", "ann debug container web.1"),
+        ("POST /mesh/v1/containers/web.1/port-forward?port=81", "ann port-forward container web.1:81"),
         ("POST /containers/web.1/attach", "ann attach container web.1"),
         ("GET /containers/a%0Ab/export", r"ann export container a\nb"),
         ("POST /commit?container=web.1", "ann commit container web.1"),

@@ -14,7 +14,7 @@ use bollard::models::{
 use mesh_core::label;
 use mesh_core::spec::{self, MountSource, Propagation, Seccomp};
 
-use super::config::{DockerConfig, LABEL_OWNER};
+use super::config::{DockerConfig, LABEL_OWNER, LABEL_TASK};
 use super::gate;
 use super::images::ResolvedImage;
 use crate::native::mounts::is_api;
@@ -47,6 +47,7 @@ pub fn container(
     let some = |list: &[String]| (!list.is_empty()).then(|| list.to_vec());
     let mut labels: HashMap<_, _> = launch.container_labels().into_iter().collect();
     labels.insert(LABEL_OWNER.to_owned(), config.owner());
+    labels.insert(LABEL_TASK.to_owned(), launch.id.to_string());
     let verb = if launch.options.init { "hold-init" } else { "hold" };
     ContainerCreateBody {
         image: Some(image.name.clone()),
@@ -72,6 +73,14 @@ pub fn container(
         }),
         ..ContainerCreateBody::default()
     }
+}
+
+/// Makes a new container join the network and PID namespaces of the container `other`.
+pub fn join_namespaces(body: &mut ContainerCreateBody, other: &str) {
+    body.network_disabled = Some(false);
+    let host = body.host_config.get_or_insert_default();
+    host.network_mode = Some(format!("container:{other}"));
+    host.pid_mode.clone_from(&host.network_mode);
 }
 
 fn host_config(launch: &TaskLaunch, bindings: Vec<Binding>, config: &DockerConfig) -> HostConfig {

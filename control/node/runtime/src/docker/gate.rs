@@ -37,7 +37,7 @@ use crate::native::shim::{EXEC_FAILED, EXEC_NOT_TRIED, NOT_TRIED, probe_status};
 
 /// Path of the gate inside a container. The gate is the helper binary that delays the task's program until the network
 /// is ready.
-pub const PROGRAM: &str = "/.mesh/gate";
+pub const PROGRAM: &str = crate::task::HELPER_PATH;
 /// Path of a FIFO inside the container. The daemon uses the FIFO to signal that the task's program may start.
 pub const GO: &str = "/.mesh/go";
 /// The FIFO on which the container's first process (the gate) reports why the task's program could not be started.
@@ -202,7 +202,7 @@ fn wait_with_timeout(child: u32, limit: Duration) -> io::Result<u8> {
 }
 
 /// Kills and reaps children until none remain. The children of a killed child are reparented to this process.
-fn kill_children() -> io::Result<()> {
+pub fn kill_children() -> io::Result<()> {
     loop {
         for child in children()? {
             // Ignore errors, because the child may have exited already.

@@ -86,7 +86,10 @@ impl Inner {
         })
         .await?;
         let log_driver = self.log_driver(launch).await?;
-        let body = create::container(launch, &resolved, bindings, &self.config, log_driver);
+        let mut body = create::container(launch, &resolved, bindings, &self.config, log_driver);
+        if let Some(target) = launch.debug_target() {
+            create::join_namespaces(&mut body, self.tasks.running(target.task)?.container());
+        }
         let container_id = match self.engine.create(&launch.name, body.clone()).await {
             // The container name is already in use. The existing container was left by an earlier daemon, or by a
             // create request that succeeded after it timed out. Remove that container and retry.

@@ -63,6 +63,12 @@ pub fn config(
             LinuxNamespaceType::Cgroup => !has_legacy_cgroups,
             _ => true,
         });
+        if let Some(target) = record.launch.debug_target()
+            && let Some(pids) =
+                namespaces.iter_mut().find(|namespace| namespace.typ() == LinuxNamespaceType::Pid)
+        {
+            pids.set_path(Some(format!("/proc/{}/ns/pid", target.pid).into()));
+        }
         let network = LinuxNamespaceBuilder::default().typ(LinuxNamespaceType::Network);
         namespaces.push(network.path(&record.prepared.netns).build()?);
     }

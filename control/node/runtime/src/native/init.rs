@@ -44,7 +44,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 
 /// Blocks all signals, so that [`watch`] can wait for them. Then forks, and executes the command in the child with
 /// signals unblocked.
-fn start(program: &CString, command: &[CString]) -> io::Result<Pid> {
+pub fn start(program: &CString, command: &[CString]) -> io::Result<Pid> {
     SigSet::all().thread_block()?;
     match syscalls::fork_single_threaded()? {
         ForkResult::Parent { child } => Ok(child),
@@ -83,7 +83,7 @@ fn watch(child: Pid) -> io::Result<u8> {
 
 /// Reaps exited children until it reaps `child`, and returns the exit status of `child`. Returns `None` if `child` is
 /// not among the exited children.
-fn reap(child: Pid) -> io::Result<Option<u8>> {
+pub fn reap(child: Pid) -> io::Result<Option<u8>> {
     loop {
         match wait(WaitOptions::NOHANG) {
             Ok(Some((pid, status))) if pid.as_raw_nonzero().get() == child.as_raw() => {

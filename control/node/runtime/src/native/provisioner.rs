@@ -24,7 +24,7 @@ use crate::health::HealthCheck;
 use crate::logs::Forwarder;
 use crate::netns;
 use crate::state_file::missing_if_corrupt;
-use crate::task::{PreparedTask, SIGNAL_MAX, TaskLaunch};
+use crate::task::{HELPER_PATH, PreparedTask, SIGNAL_MAX, TaskLaunch};
 use crate::task_table::KILL_TIMEOUT;
 
 /// Maximum length of a hostname on Linux, in bytes.
@@ -149,10 +149,11 @@ impl Provisioner {
         let own = overlay.join("volumes");
         let mut mounts =
             mounts::resolve(launch, &image.config.volumes, &self.volumes, &own, &self.api_socket)?;
-        if launch.options.init {
+        let debug_helper = launch.debug_target().map(|_| HELPER_PATH);
+        if let Some(target) = debug_helper.or(launch.options.init.then_some(init::PATH)) {
             let source = TaskSource::Path(self.images.built_in_layer()?.join("bin/whoami"));
             mounts.push(TaskMount {
-                target: init::PATH.into(),
+                target: target.into(),
                 read_only: true,
                 source,
                 propagation: Propagation::RPrivate,

@@ -1,6 +1,8 @@
 //! The `docker exec` endpoints. The client may connect to any manager. The command runs on the task's node
 //! (`exec_runner.rs`). `routing/exec_relay.rs` connects the two.
 
+use std::time::Duration;
+
 use axum::body::{Body, Bytes};
 use axum::extract::Request;
 use axum::http::header::{CONNECTION, CONTENT_TYPE, UPGRADE};
@@ -34,6 +36,10 @@ const DEFAULT_TERMINAL_SIZE: TerminalSize = TerminalSize { rows: 24, columns: 80
 /// Size of the buffer for one read from the client, in bytes.
 const READ_BUFFER_SIZE: usize = 16 << 10;
 
+/// Time between the empty frames of an idle debug session or forwarded connection. Only a failed write distinguishes a
+/// client that has disconnected from a client that has half-closed its connection.
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+
 /// Handles `POST /containers/ID/exec`.
 pub async fn create(
     Extension(mut target): Extension<Target>,
@@ -44,7 +50,8 @@ pub async fn create(
     Ok((StatusCode::CREATED, JsonResponse(ExecCreated { id: created.into_inner().id })))
 }
 
-fn command(body: ExecCreate) -> Result<ExecCommand, ApiError> {
+/// Validates the body of an exec request.
+pub fn command(body: ExecCreate) -> Result<ExecCommand, ApiError> {
     if body.cmd.is_empty() {
         return Err(ApiError::field("Cmd", "No exec command specified"));
     }
@@ -164,7 +171,7 @@ async fn relay(connection: impl AsyncRead + AsyncWrite, to: mpsc::Sender<Bytes>,
     let writing = async move {
         while let Some(Ok(frame)) = output.frame().await {
             if let Ok(data) = frame.into_data()
-                && client_output.write_all(&data).await.is_err()
+                && (client_output.write_all(&data).await.is_err() || client_output.flush().await.is_err())
             {
                 return;
             }

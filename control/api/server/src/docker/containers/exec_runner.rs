@@ -9,14 +9,16 @@ use mesh_rpc::envelope::open;
 use mesh_rpc::proto::{ExecInput, ExecOutput};
 use mesh_runtime::exec::{ExecCommand, ExecSession, TerminalSize};
 use mesh_runtime::logs::OutputStream;
+use mesh_runtime::native::is_built_in;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tracing::Instrument;
 
-use super::exec_sessions::{ExecId, ExecState, unknown};
-use super::{find_running, find_task};
+use super::exec_sessions::{DebugSession, ExecId, ExecState, unknown};
+use super::{debug, find_running, find_task};
+use crate::cluster::change;
 use crate::cluster::nodes::expect_message;
 use crate::docker::DockerApi;
 use crate::error::{ApiError, conflict};
@@ -25,11 +27,19 @@ use crate::error::{ApiError, conflict};
 const OUTPUT_QUEUE_LENGTH: usize = 16;
 
 /// Creates an exec session for `command` in a running container, without starting the command. Fails if too many exec
-/// commands are running on this node.
-pub async fn create(api: &DockerApi, container: &str, command: ExecCommand) -> Result<ExecId, ApiError> {
+/// commands are running on this node, or if the node lacks the image of a `debug` session.
+pub async fn create(
+    api: &DockerApi,
+    container: &str,
+    command: ExecCommand,
+    debug: Option<DebugSession>,
+) -> Result<ExecId, ApiError> {
     let (_, found) = find_running(api, container).await?;
+    if let Some(debug) = debug.as_ref().filter(|debug| !is_built_in(&debug.image)) {
+        api.backend.images().inspect(&debug.image).await?;
+    }
     let id = ExecId { task: found.launch.id, number: SystemEntropy.next_u128() };
-    if !api.exec_sessions.create(id, command) {
+    if !api.exec_sessions.create(id, command, debug) {
         return Err(conflict(
             "too many exec commands are running on this node: wait for some to exit and try again".to_owned(),
         ));
@@ -40,7 +50,7 @@ pub async fn create(api: &DockerApi, container: &str, command: ExecCommand) -> R
 pub async fn inspect(api: &DockerApi, id: String) -> Result<ExecInspect, ApiError> {
     let exec: ExecId = id.parse()?;
     let (running, pid, exit_code) = match api.exec_sessions.get(exec).ok_or_else(|| unknown(&id))? {
-        ExecState::Created(_) => (false, 0, None),
+        ExecState::Created(..) => (false, 0, None),
         ExecState::Running { pid, .. } => (true, i64::from(pid), None),
         ExecState::Exited { code } => (false, 0, Some(i64::from(code))),
     };
@@ -67,16 +77,29 @@ pub async fn start(
     let size = size.map(|size| open("the terminal size", Some(&size))).transpose()?;
     let exec: ExecId = id.parse()?;
     let runtime = api.backend.runtime()?;
-    let mut command = api.exec_sessions.begin(exec).map_err(|state| match state {
+    let (mut command, debug) = api.exec_sessions.begin(exec).map_err(|state| match state {
         Some(_) => conflict(format!("Error: Exec command {id} is already running")),
         None => unknown(&id),
     })?;
     command.terminal = command.terminal.map(|created| size.unwrap_or(created));
-    let started = runtime.exec(&exec.task, &command).await;
-    let session = started.inspect_err(|_| api.exec_sessions.set(exec, ExecState::Exited { code: 126 }))?;
-    api.exec_sessions.set(exec, ExecState::Running { pid: session.pid, resize: session.resize.clone() });
-    let is_terminal = command.terminal.is_some();
-    let mut output = run(api, exec, session, input, is_terminal);
+    let (is_terminal, is_debug) = (command.terminal.is_some(), debug.is_some());
+    let (docker, task) = (api.clone(), exec.task);
+    // Start the command in the background. A cancelled request would leave the session marked as running.
+    let starting = async move {
+        let api = &docker;
+        let started = match debug {
+            Some(_) if detach => {
+                Err(ApiError::unsupported("Detach", "a debug container ends with its client"))
+            }
+            Some(debug) => debug::start(api, task, debug, command).await,
+            None => runtime.exec(&task, &command).await.map_err(ApiError::from),
+        };
+        let session =
+            started.inspect_err(|_| api.exec_sessions.set(exec, ExecState::Exited { code: 126 }))?;
+        api.exec_sessions.set(exec, ExecState::Running { pid: session.pid, resize: session.resize.clone() });
+        Ok::<_, ApiError>(run(api, exec, session, input, is_terminal, is_debug))
+    };
+    let mut output = change::detach(starting).await?;
     if detach {
         tokio::spawn(async move { while output.recv().await.is_some() {} });
         return Ok((stream::empty().boxed(), is_terminal));
@@ -92,6 +115,7 @@ fn run(
     session: ExecSession,
     input: Streaming<ExecInput>,
     is_terminal: bool,
+    is_debug: bool,
 ) -> mpsc::Receiver<ExecOutput> {
     let (to, output) = mpsc::channel(OUTPUT_QUEUE_LENGTH);
     let sessions = api.exec_sessions.clone();
@@ -102,8 +126,8 @@ fn run(
             let chunk = tokio::select! {
                 chunk = chunks.next() => chunk,
                 // If the command has a terminal, leave the loop when the client disconnects. The code after the loop
-                // then closes the terminal.
-                () = to.closed(), if is_terminal => break,
+                // then closes the terminal. A debug container also ends with its client.
+                () = to.closed(), if is_terminal || is_debug => break,
                 _ = &mut input_task, if is_terminal => break,
             };
             let Some(Ok((stream, text))) = chunk else { break };

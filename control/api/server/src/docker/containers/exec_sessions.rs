@@ -9,6 +9,7 @@ use mesh_core::id::TaskId;
 use mesh_runtime::exec::{ExecCommand, Resize};
 
 use crate::error::ApiError;
+use crate::http::owner::Owner;
 
 /// Maximum number of stored exec sessions. The oldest session that is not running is evicted first.
 const SESSIONS_MAX: usize = 256;
@@ -50,11 +51,18 @@ pub fn unknown(id: &str) -> ApiError {
     ApiError::NotFound { kind: "exec instance", reference: id.to_owned() }
 }
 
+/// The settings of an exec session whose command runs in a debug container.
+#[derive(Clone)]
+pub struct DebugSession {
+    pub image: String,
+    pub owner: Owner,
+}
+
 /// The state of an exec session.
 #[derive(Clone)]
 pub enum ExecState {
     /// The command has not been started yet.
-    Created(ExecCommand),
+    Created(Box<ExecCommand>, Option<DebugSession>),
     Running {
         /// The command's process ID on the host.
         pid: u32,
@@ -72,7 +80,7 @@ pub struct ExecSessions(Arc<Mutex<BTreeMap<ExecId, (u64, ExecState)>>>);
 
 impl ExecSessions {
     /// Stores a session that has not been started yet. Returns `false` if the table is full of running sessions.
-    pub fn create(&self, id: ExecId, command: ExecCommand) -> bool {
+    pub fn create(&self, id: ExecId, command: ExecCommand, debug: Option<DebugSession>) -> bool {
         let mut sessions = self.lock();
         let order = sessions.values().map(|(order, _)| *order).max().map_or(0, |last| last.saturating_add(1));
         if sessions.len() >= SESSIONS_MAX {
@@ -82,7 +90,7 @@ impl ExecSessions {
             };
             sessions.remove(&oldest);
         }
-        sessions.insert(id, (order, ExecState::Created(command)));
+        sessions.insert(id, (order, ExecState::Created(Box::new(command), debug)));
         true
     }
 
@@ -100,11 +108,11 @@ impl ExecSessions {
 
     /// Marks a session as running and returns its command. Fails with the current state if the session was already
     /// started, or with `None` if it is unknown.
-    pub fn begin(&self, id: ExecId) -> Result<ExecCommand, Option<ExecState>> {
+    pub fn begin(&self, id: ExecId) -> Result<(ExecCommand, Option<DebugSession>), Option<ExecState>> {
         let mut sessions = self.lock();
         let (_, state) = sessions.get_mut(&id).ok_or(None)?;
         match std::mem::replace(state, ExecState::Running { pid: 0, resize: None }) {
-            ExecState::Created(command) => Ok(command),
+            ExecState::Created(command, debug) => Ok((*command, debug)),
             other => {
                 *state = other.clone();
                 Err(Some(other))
@@ -134,7 +142,7 @@ mod tests {
     fn running_exec_session_cannot_be_started_again_or_evicted() {
         let sessions = ExecSessions::default();
         let id = |number| ExecId { task: TaskId::from_bits(1), number };
-        let create = |number| assert!(sessions.create(id(number), ExecCommand::default()));
+        let create = |number| assert!(sessions.create(id(number), ExecCommand::default(), None));
         let (first, second) = (id(9000), id(8000));
         create(9000);
         assert!(sessions.begin(first).is_ok());

@@ -1,4 +1,4 @@
-//! `GET /services/ID/logs` and `GET /tasks/ID/logs`: collects task logs from all nodes.
+//! Collects the logs of a stack, a service or a task from all nodes.
 //!
 //! The leader first fetches the existing records and merges them by time. With `follow`, it then forwards new records
 //! as they arrive.
@@ -18,6 +18,7 @@ use futures_util::{StreamExt, TryStreamExt};
 use mesh_api::engine::frames::{self, FrameKind};
 use mesh_core::command::Refusal;
 use mesh_core::id::{NodeId, ServiceId, TaskId};
+use mesh_core::label::STACK;
 use mesh_core::object::{Task, TaskState};
 use mesh_core::store::Store;
 use mesh_core::time::Timestamp;
@@ -88,32 +89,62 @@ pub async fn of_task(
     collect(&api, Scope::Task(task.id), task.spec.container.options.tty, Owner::of(&headers), &params)
 }
 
-/// The service or task whose logs are requested.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Handles `GET /mesh/v1/stacks/NAME/logs`.
+///
+/// Streams the logs of all services in a stack. The parameters are those of Docker's `GET /services/ID/logs`, and the
+/// response is always multiplexed.
+pub async fn of_stack(
+    State(api): State<ClusterApi>,
+    Path(name): Path,
+    headers: HeaderMap,
+    params: Params,
+) -> Result<Response, ApiError> {
+    if stack_services(&api.cluster.manager()?.store(), &name).next().is_none() {
+        return Err(ApiError::NotFound { kind: "stack", reference: name });
+    }
+    collect(&api, Scope::Stack(name), false, Owner::of(&headers), &params)
+}
+
+fn stack_services(store: &Store, stack: &str) -> impl Iterator<Item = ServiceId> {
+    let members =
+        store.services().filter(move |it| it.spec.labels.get(STACK).is_some_and(|name| name == stack));
+    members.map(|service| service.id)
+}
+
+/// The stack, service or task whose logs are requested.
+#[derive(Debug, Clone, PartialEq, Eq)]
 enum Scope {
+    Stack(String),
     Service(ServiceId),
     Task(TaskId),
 }
 
 impl Scope {
     /// Returns a log source for each requested task that has been assigned to a node.
-    fn sources(self, store: &Store) -> Vec<Source> {
+    fn sources(&self, store: &Store) -> Vec<Source> {
         let source = |task: &Task| {
             let (context, had_started) = (context(task), task.status.state >= TaskState::Running);
             let node = task.node?;
             let host = store.hostname(node);
             Some(Source { task: task.id, node, host, context, had_started, since: Timestamp::ZERO })
         };
-        match self {
+        match *self {
+            Self::Stack(ref name) => {
+                stack_services(store, name).flat_map(|id| Self::Service(id).sources(store)).collect()
+            }
             Self::Service(id) => store.service_tasks(id).filter_map(|task| source(task)).collect(),
             Self::Task(id) => store.task(id).and_then(|task| source(task)).into_iter().collect(),
         }
     }
 
     /// Returns whether the response may later have to include the logs of new tasks. This is true if the request is for
-    /// a service that still exists.
-    fn can_gain_tasks(self, store: &Store) -> bool {
-        matches!(self, Self::Service(id) if store.service(id).is_some())
+    /// a stack or service that still exists.
+    fn can_gain_tasks(&self, store: &Store) -> bool {
+        match self {
+            Self::Stack(name) => stack_services(store, name).next().is_some(),
+            Self::Service(id) => store.service(*id).is_some(),
+            Self::Task(_) => false,
+        }
     }
 }
 

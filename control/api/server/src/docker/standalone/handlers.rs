@@ -40,6 +40,8 @@ const EXIT_CODE_NEVER_RAN: i32 = 125;
 /// manager, fails if `name` is an ID prefix that also matches a task in the store.
 pub async fn find(api: &DockerApi, name: &str) -> Result<Option<ExistingTask>, ApiError> {
     let found = containers::find(api, name).await.ok().map(|(_, found)| found);
+    // The handlers for tasks serve a debug container, because they work on both runtimes.
+    let found = found.filter(|found| found.launch.debug_target().is_none());
     let Some(mut found) = found.filter(|found| found.launch.standalone.is_some()) else { return Ok(None) };
     // Wait for a pending start. The container can write output before the runtime records it as running. A client that
     // reacts to that output, for example with `kill`, would otherwise get a "not running" error.
