@@ -210,9 +210,14 @@ pub fn run(cli: Cli, output: &mut Output) -> Result<u8, CliError> {
 /// Prints the error of a command that may have named a missing object, followed by suggestions.
 async fn report(result: Result<u8, CliError>, target: &Target, output: &mut Output) -> Result<u8, CliError> {
     let result = match result {
-        Err(error @ (CliError::Daemon { .. } | CliError::NoSuch { .. } | CliError::Failed(_))) => {
+        Err(
+            error @ (CliError::Daemon { .. }
+            | CliError::NoSuch { .. }
+            | CliError::Failed(_)
+            | CliError::Usage(_)),
+        ) => {
             output.note(&error.to_string());
-            Err(CliError::AlreadyReported)
+            Ok(error.exit_status())
         }
         other => other,
     };

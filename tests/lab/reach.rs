@@ -115,7 +115,7 @@ fn debug_container_sees_task_and_is_always_removed() {
 
 #[test]
 fn stack_logs_previous_logs_and_name_suggestions() {
-    let lab = Lab::up("stacklogs", 1);
+    let lab = Lab::up("stklogs", 1);
     import_busybox(&lab, 1);
     let stack = "version: '3'\nvolumes: {data: {}}\nservices:
       web: &web {image: busybox, init: true, command: [sh, -c, 'echo $$MESH_TASK_ID; exec sleep 999']}
@@ -136,6 +136,6 @@ fn stack_logs_previous_logs_and_name_suggestions() {
         network inspect default,volume inspect data,volume backup data -";
     for line in lines.split(',') {
         let ran = lab.ctl(&line.split(' ').collect::<Vec<_>>());
-        assert!(ran.code == 1 && ran.stderr.contains("Did you mean shop_"), "{line}: {ran:?}");
+        assert!(ran.code != 0 && ran.stderr.contains("Did you mean shop_"), "{line}: {ran:?}");
     }
 }
