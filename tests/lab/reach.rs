@@ -44,7 +44,7 @@ impl Session {
                 let (mut from, mut to, mut received) = (&ends[sender], &ends[1 - sender], Vec::new());
                 std::thread::scope(|scope| {
                     scope.spawn(|| {
-                        from.write_all(&sent).and_then(|()| from.shutdown(Shutdown::Write)).unwrap()
+                        from.write_all(&sent).and_then(|()| from.shutdown(Shutdown::Write)).unwrap();
                     });
                     to.read_to_end(&mut received).unwrap();
                 });

@@ -182,7 +182,6 @@ impl ActiveNode {
         let cancel = agent_cancel.clone();
         match start_agent(config, state, &membership, addresses, image_channel, inbox, cancel).await {
             Ok((dataplane, traffic, network, runtime)) => {
-                mesh_runtime::debug::remove_all(&runtime).await;
                 let standalone = (membership.runtime != NodeRuntime::Docker).then(|| {
                     let (events, manager) = (agent.events.clone(), manager_channel.clone());
                     StandaloneContainers::open(Arc::clone(&runtime), events, manager, agent_cancel.clone())
@@ -412,6 +411,7 @@ async fn start_agent(
     let network = Network::new(Arc::clone(&dataplane), encryption, &config.run_dir, membership.listen_addr);
     let runtime = membership.runtime.config(config).open().await;
     let runtime = runtime.map_err(DaemonError::runtime)?;
+    mesh_runtime::debug::remove_all(&runtime).await;
     let facts = node_facts::gather(config, membership).await;
     essential::spawn(
         "host configuration watch",
