@@ -89,7 +89,7 @@ pub async fn of_task(
     collect(&api, Scope::Task(task.id), task.spec.container.options.tty, Owner::of(&headers), &params)
 }
 
-/// Handles `GET /mesh/v1/stacks/NAME/logs`.
+/// Handles `GET /mesh/v1/stacks/{name}/logs`.
 ///
 /// Streams the logs of all services in a stack. The parameters are those of Docker's `GET /services/ID/logs`, and the
 /// response is always multiplexed.
