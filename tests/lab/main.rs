@@ -66,6 +66,7 @@ mod policy;
 mod policy_bypass;
 mod ports;
 mod proxies;
+mod reach;
 mod recovery;
 mod registry;
 mod reset;

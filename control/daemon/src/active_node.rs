@@ -411,6 +411,7 @@ async fn start_agent(
     let network = Network::new(Arc::clone(&dataplane), encryption, &config.run_dir, membership.listen_addr);
     let runtime = membership.runtime.config(config).open().await;
     let runtime = runtime.map_err(DaemonError::runtime)?;
+    mesh_runtime::debug::remove_all(&runtime).await;
     let facts = node_facts::gather(config, membership).await;
     essential::spawn(
         "host configuration watch",
