@@ -189,6 +189,8 @@ fn unread_assignments(world: &World, check: &dyn Fn()) {
         let assigned = || Some(rogue::tasks(lab, &["assigned"])).filter(|it| !it.is_empty() || is_closed());
         let tasks = lab.wait("a task on the rogue", assigned);
         lab.must("service scale -d doomed=0");
+        // Let the leader send its batch, because a report on a closed session would fail.
+        thread::sleep(Duration::from_secs(1));
         if is_closed() {
             return Some(());
         }

@@ -52,11 +52,19 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of logs that are read from one node. The rest of the leader's calls to the node stay available.
 const LOGS_PER_NODE: usize = REQUESTS_MAX as usize * 7 / 8;
 
+/// Maximum number of logs that one node is opening at a time. A larger burst would delay the node's other work.
+const OPENING_PER_NODE: usize = 16;
+
+/// Returns the permits for the open logs of `node`, and for the logs that it is opening.
+fn shares(node: NodeId) -> (Shares, Shares) {
+    static SHARES: Mutex<BTreeMap<NodeId, (Shares, Shares)>> = Mutex::new(BTreeMap::new());
+    let mut all = SHARES.lock().unwrap_or_else(PoisonError::into_inner);
+    all.entry(node).or_insert_with(|| (Shares::new(LOGS_PER_NODE), Shares::new(OPENING_PER_NODE))).clone()
+}
+
 /// Takes a permit to read one log from `node`, unless `owner` has used up its share of [`LOGS_PER_NODE`].
 fn log_permit(node: NodeId, owner: &Owner) -> Option<Permit> {
-    static OPEN: Mutex<BTreeMap<NodeId, Shares>> = Mutex::new(BTreeMap::new());
-    let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
-    open.entry(node).or_insert_with(|| Shares::new(LOGS_PER_NODE)).try_take(owner)
+    shares(node).0.try_take(owner)
 }
 
 /// Handles `GET /services/ID/logs`.
@@ -375,8 +383,11 @@ impl Collector {
             .clients
             .client(source.node, RESPONSE_TIMEOUT)
             .max_decoding_message_size(2 * wire::LOG_TEXT_MAX);
-        let response =
-            timeout(NODE_TIMEOUT, node.logs(LogsRequest { container: source.task.to_string(), query })).await;
+        let call = async {
+            let _opening = shares(source.node).1.take(&self.owner).await;
+            node.logs(LogsRequest { container: source.task.to_string(), query }).await
+        };
+        let response = timeout(NODE_TIMEOUT, call).await;
         match response.map_err(|_| source.failure(NodeError::TimedOut { limit: NODE_TIMEOUT }))? {
             Ok(records) => Ok(records.into_inner().map_ok(decode).boxed()),
             // Treat a missing log as empty. The task never ran, or its log has been deleted.
