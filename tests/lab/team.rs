@@ -164,7 +164,9 @@ fn ssh_host_reaches_the_api_socket() {
     let exec = format!("exec -i {} /usr/bin/busybox cat <<< hello", lab.running("web")[0].id);
     assert_eq!(run("root", &exec).ok(), "hello\n");
     let mut forward = Command::new(bin().join("meshctl"));
-    forward.env("PATH", format!("{path}:{}:/usr/bin", bin().display())).env("MESH_LAB", lab.name());
+    forward
+        .env("PATH", format!("{}:{}:/usr/bin", dir.display(), bin().display()))
+        .env("MESH_LAB", lab.name());
     forward.arg(format!("-Hssh://root@n1{}", lab.socket(1).display()));
     Session::start(forward.args(["port-forward", "web", "0:7000"])).assert_forwards(&lab);
     run("root", "service scale web=2").ok();
