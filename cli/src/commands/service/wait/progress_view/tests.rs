@@ -78,6 +78,7 @@ fn progress_lines(state: &WatchState, update: &UpdateProgress) -> Vec<String> {
         Completion::Running { .. } => "running".to_owned(),
         Completion::NoEligibleNode => "no node".to_owned(),
         Completion::JobComplete => "complete".to_owned(),
+        Completion::Scheduled(_) => "scheduled".to_owned(),
     });
     progress
         .view
