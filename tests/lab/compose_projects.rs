@@ -137,8 +137,9 @@ impl Project<'_> {
     fn prepare(&self) {
         let root = self.home.join("root");
         copy_program("/bin/busybox", &root);
-        let links = "mkdir probe etc; for name in $(busybox --list); do ln -s /bin/busybox probe/$name; done";
-        self.lab.shell(&root, links).ok();
+        let install =
+            "mkdir probe etc; for name in $(busybox --list); do ln -s /bin/busybox probe/$name; done";
+        self.lab.shell(&root, install).ok();
         let (mut lines, mut users) = (vec!["services:".to_owned()], BTreeSet::from(["root"]));
         for (name, service) in self.services() {
             fs::write(root.join(format!("probe/{name}.sh")), self.probe(name, service)).unwrap();

@@ -64,7 +64,7 @@ const FLOODS: [(Flood, &str); 19] = [
     (audit_records, "user uid:0 filled the audit trail"),
     (
         |world, check| {
-            containers(world, "large", "maximum of 1000 attached containers", &|| ping_sweep(world, check))
+            containers(world, "large", "maximum of 1000 attached containers", &|| ping_sweep(world, check));
         },
         "ROGUE exceeded its",
     ),

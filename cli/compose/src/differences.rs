@@ -71,7 +71,7 @@ fn make_comparable(name: &str, value: &mut Value) {
             items.dedup();
         }
         (_, Value::Object(fields)) => {
-            fields.iter_mut().for_each(|(name, value)| make_comparable(name, value))
+            fields.iter_mut().for_each(|(name, value)| make_comparable(name, value));
         }
         _ => {}
     }

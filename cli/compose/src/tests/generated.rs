@@ -183,7 +183,7 @@ fn parsed(text: &str) -> Value {
 fn canonical(path: &[&str], value: &mut Value, project: &str) -> bool {
     match value {
         Value::Object(fields) => {
-            fields.retain(|name, value| canonical(&[path, &[name]].concat(), value, project))
+            fields.retain(|name, value| canonical(&[path, &[name]].concat(), value, project));
         }
         Value::Array(items) => items.retain_mut(|item| canonical(path, item, project)),
         _ => {}
