@@ -224,16 +224,14 @@ async fn worker_keeps_only_assigned_tasks_after_losing_its_state() {
     let service = cluster.create_service("web", 1).await;
     let task = cluster.wait_running(1).await.remove(0);
     assert!(cluster.wait_converged(TEST_TIMEOUT).await.converged);
-    let away = worker.stop().await;
-    away.forget();
+    let away = worker.stop().await.without_state();
     let worker = away.start().await;
     worker.served().await;
     assert!(cluster.wait_converged(TEST_TIMEOUT).await.converged && worker.network.serves(task.id));
     assert_eq!(cluster.wait_running(1).await.remove(0).id, task.id);
     assert_eq!(worker.runtime.log(task.id), ["prepare", "start"]);
 
-    let away = worker.stop().await;
-    away.forget();
+    let away = worker.stop().await.without_state();
     cluster.remove_service(service).await;
     let worker = away.start().await;
     worker.runtime.wait_for(task.id, "remove").await;

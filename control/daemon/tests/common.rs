@@ -385,9 +385,9 @@ pub struct StoppedWorker {
 }
 
 impl StoppedWorker {
-    /// Deletes the file in which the worker saves its tasks and the cluster state that the manager last sent.
-    pub fn forget(&self) {
-        std::fs::remove_file(self.dir.path().join("view")).unwrap();
+    /// Gives the worker an empty disk. Deleting its state file would race with the stopped agent's last write.
+    pub fn without_state(self) -> Self {
+        Self { dir: memory_dir(), ..self }
     }
 
     pub async fn start(self) -> Worker {
