@@ -3,9 +3,11 @@
 use std::cmp::Ordering;
 
 use croner::parser::{CronParser, FixedTimeRule, Year};
-use croner::{CivilDate, CivilDateTime, CivilTime, Cron, CronDateTime, CronError, Resolution, Weekday};
+use croner::{
+    CivilDate, CivilDateTime, CivilTime, Cron, CronDateTime, CronError, JobType, Resolution, Weekday,
+};
 use jiff::civil::DateTime;
-use jiff::tz::{AmbiguousOffset, TimeZone};
+use jiff::tz::{AmbiguousOffset, TimeZone, TimeZoneTransition};
 use jiff::{SignedDuration, Timestamp, Zoned};
 
 use crate::value::{Value, ValueError, excerpt};
@@ -53,14 +55,32 @@ impl Schedule {
     /// Returns the first scheduled time after `second`. Both are in seconds since the Unix epoch.
     pub fn after(&self, second: u64, zone: &TimeZone) -> Option<u64> {
         let Self::Cron(cron) = self else { return None };
-        cron.find_next_occurrence(&LocalTime::new(second, zone)?, false).ok()?.second()
+        let from = LocalTime::new(second, zone)?;
+        let next = cron.find_next_occurrence(&from, false).ok()?;
+        let mut changes =
+            zone.following(from.0.timestamp()).take_while(|it| it.timestamp() < next.0.timestamp());
+        changes.find_map(|change| run_after_gap(cron, zone, &change)).or(next.second())
     }
 
     /// Returns the last scheduled time up to and including `second`. Both are in seconds since the Unix epoch.
     pub fn latest(&self, second: u64, zone: &TimeZone) -> Option<u64> {
         let Self::Cron(cron) = self else { return None };
-        cron.find_previous_occurrence(&LocalTime::new(second, zone)?, true).ok()?.second()
+        let last = cron.find_previous_occurrence(&LocalTime::new(second, zone)?, true).ok()?;
+        let end = LocalTime::new(second + 1, zone)?.0.timestamp();
+        let mut changes = zone.preceding(end).take_while(|it| it.timestamp() > last.0.timestamp());
+        changes.find_map(|change| run_after_gap(cron, zone, &change)).or(last.second())
     }
+}
+
+/// Returns the time of `change` if it makes the local clock jump over a fixed time of `cron`. croner 5 drops such a run
+/// if the jump ends on a day that does not match, which can happen in `America/Nuuk`.
+fn run_after_gap(cron: &Cron, zone: &TimeZone, change: &TimeZoneTransition<'_>) -> Option<u64> {
+    let at = u64::try_from(change.timestamp().as_second()).ok()?;
+    let before = LocalTime::new(at.checked_sub(1)?, zone)?.0.offset();
+    let gap = u64::try_from(change.offset().seconds() - before.seconds()).ok()?;
+    let without_change =
+        cron.find_next_occurrence(&LocalTime::new(at, &before.to_time_zone())?, true).ok()?;
+    (cron.determine_job_type() == JobType::FixedTime && without_change.second()? < at + gap).then_some(at)
 }
 
 /// Looks up a time zone in the database that is built into the binary. The machine's database may be absent, or may

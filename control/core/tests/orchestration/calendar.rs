@@ -46,17 +46,19 @@ const LORD_HOWE: Zone = Zone {
     july_offset: 10 * HOUR + 30,
     changes: [92 * DAY + 15 * HOUR, 274 * DAY + 15 * HOUR + 30],
 };
+/// Changes at the same moments as Berlin, and so loses the last hour of a Saturday.
+const NUUK: Zone = Zone { name: "America/Nuuk", january_offset: -2 * HOUR, july_offset: -HOUR, ..BERLIN };
 
 impl Zone {
-    /// Returns the times at which the local clock shows one of `minutes` of the day. A fixed time is the first moment
-    /// at which the clock has reached that minute.
-    fn times(&self, minutes: &[i64], is_fixed: bool) -> BTreeSet<Timestamp> {
+    /// Returns the times at which the local clock shows one of `minutes` of each `period`. A fixed time is the first
+    /// moment at which the clock has reached that minute. The first period starts on a Friday.
+    fn times(&self, minutes: &[i64], period: i64, is_fixed: bool) -> BTreeSet<Timestamp> {
         let (mut times, mut reached) = (BTreeSet::new(), self.january_offset);
         for utc in (15..400 * DAY).step_by(15) {
             let is_july = (self.changes[0]..self.changes[1]).contains(&utc);
             let local = utc + if is_july { self.july_offset } else { self.january_offset };
             let first = if is_fixed { reached + 15 } else { local };
-            if (first..=local).step_by(15).any(|it| minutes.contains(&it.rem_euclid(DAY))) {
+            if (first..=local).step_by(15).any(|it| minutes.contains(&it.rem_euclid(period))) {
                 times.insert(NEW_YEAR + Duration::from_mins(utc.unsigned_abs()));
             }
             reached = reached.max(local);
@@ -103,18 +105,21 @@ impl Ledger {
 }
 
 fn create_jobs(cluster: &mut VirtualCluster) -> Vec<Ledger> {
-    let jobs: [(_, _, &[i64], _); 5] = [
+    let jobs: [(_, _, &[i64], _); 6] = [
         ("30 2 * * *", BERLIN, &[150], (SCHEDULE_OVERLAP, "wait")),
         ("*/30 2 * * *", BERLIN, &[120, 150], (SCHEDULE_OVERLAP, "skip")),
         ("30 1,2 * * *", NEW_YORK, &[90, 150], (SCHEDULE_MISSED, "run-once")),
         ("45 1 * * *", LORD_HOWE, &[105], (SCHEDULE_MISSED, "skip")),
         ("15 2 * * *", LORD_HOWE, &[135], (SCHEDULE_MISSED, "run-once")),
+        ("30 23 * * SAT", NUUK, &[2 * DAY - 30], (SCHEDULE_MISSED, "run-once")),
     ];
     let jobs = jobs.into_iter().enumerate().map(|(number, (cron, zone, minutes, option))| {
         let mut spec = spec(cron, &[(SCHEDULE_TIMEZONE, zone.name), option]);
         spec.name = format!("job{number}").parse().unwrap();
         let id = cluster.create_service(spec).unwrap();
-        let (expected, previous) = (zone.times(minutes, !cron.starts_with('*')), status(cluster, id).clone());
+        let period = if cron.ends_with('*') { DAY } else { 7 * DAY };
+        let (expected, previous) =
+            (zone.times(minutes, period, !cron.starts_with('*')), status(cluster, id).clone());
         Ledger { id, expected, previous, started: [].into(), skipped: [].into(), tasks: [].into() }
     });
     jobs.collect()
