@@ -183,6 +183,11 @@ impl Agent {
             }
             Event::Runtime(RuntimeEvent::Exited { task, code }) => self.exited(task, code),
             Event::Runtime(RuntimeEvent::Gone { task }) => self.gone(task),
+            Event::Runtime(RuntimeEvent::Interrupted { task }) => {
+                if let Some(entry) = self.tasks.get_mut(&task) {
+                    entry.run.interrupted = true;
+                }
+            }
             Event::Runtime(RuntimeEvent::OutOfMemory { task }) => {
                 if let Some(entry) = self.tasks.get_mut(&task) {
                     // Set `out_of_memory` only if the task has a memory limit. If the OOM killer kills a task without a

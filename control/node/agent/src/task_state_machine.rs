@@ -176,6 +176,8 @@ pub struct TaskRun {
     pub host_shutdown: bool,
     /// Whether the task has the label [`UNTIL_EXIT`](mesh_core::label::UNTIL_EXIT).
     pub until_exit: bool,
+    /// Whether the Docker Engine has stopped the process, for example because the engine was restarted.
+    pub interrupted: bool,
 }
 
 /// The next action for a task.
@@ -226,6 +228,7 @@ impl TaskRun {
             removed: false,
             host_shutdown: false,
             until_exit: false,
+            interrupted: false,
         }
     }
 
@@ -424,6 +427,9 @@ fn ended(run: &TaskRun, code: i32) -> Step {
     let unhealthy =
         (run.health == Health::Unhealthy).then(|| format!("unhealthy container ({})", run.health_error));
     let err = match (code, unhealthy) {
+        (_, None) if run.until_exit && run.interrupted => {
+            return report_state(TaskState::Shutdown, "stopped by the Docker Engine");
+        }
         (0, None) => return report_state(TaskState::Complete, "finished"),
         (0, Some(why)) => format!("task: {why}"),
         (_, None) if run.out_of_memory => {

@@ -8,15 +8,16 @@ use std::fs;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bollard::errors::Error as BollardError;
 use bollard::models::{ContainerCreateBody, ContainerState, ImageInspect};
 use bollard::query_parameters::{
-    CreateContainerOptions, InspectContainerOptions, ListContainersOptions, RemoveContainerOptions,
-    StartContainerOptions,
+    CreateContainerOptions, EventsOptions, InspectContainerOptions, ListContainersOptions,
+    RemoveContainerOptions, StartContainerOptions,
 };
 use bollard::{API_DEFAULT_VERSION, Docker};
+use futures_util::TryStreamExt;
 use mesh_core::id::TaskId;
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 
@@ -202,6 +203,21 @@ impl Engine {
         let none = None::<InspectContainerOptions>;
         let found = self.call(async |docker| found(docker.inspect_container(id, none).await)).await?;
         Ok(found.map(|container| container.state.unwrap_or_default()))
+    }
+
+    /// Returns whether the engine has seen a container exit, without having sent it a signal. The engine remembers its
+    /// last 256 events, and none from before its own start.
+    pub async fn has_exited_by_itself(&self, id: &str) -> Result<bool, RuntimeError> {
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+        let options = EventsOptions {
+            since: Some("1".to_owned()),
+            until: Some(format!("{}.{:09}", now.as_secs(), now.subsec_nanos())),
+            filters: Some(HashMap::from([("container".to_owned(), vec![id.to_owned()])])),
+        };
+        let events: Vec<_> =
+            self.call(async |docker| docker.events(Some(options)).try_collect().await).await?;
+        let has = |action| events.iter().any(|event| event.action.as_deref() == Some(action));
+        Ok(has("die") && !has("kill"))
     }
 
     /// Removes a container and its anonymous volumes, killing it if it is running. Succeeds if the container does not

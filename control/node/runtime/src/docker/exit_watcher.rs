@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mesh_core::id::TaskId;
+use mesh_core::label::UNTIL_EXIT;
 use mesh_process::essential;
 use tokio::time::{sleep, timeout};
 
@@ -48,6 +49,12 @@ async fn on_exit(inner: &Weak<Inner>, task: TaskId, entry: &Weak<TaskEntry>) {
         inner.tasks.publish(RuntimeEvent::Gone { task }).await;
         query.await
     };
+    // Many servers exit with status 0 on SIGTERM, so the status does not show that the program has finished its work.
+    if entry.record.launch.labels.contains_key(UNTIL_EXIT)
+        && !inner.engine.has_exited_by_itself(entry.container()).await.unwrap_or(false)
+    {
+        inner.tasks.publish(RuntimeEvent::Interrupted { task }).await;
+    }
     let state =
         if code == EXIT_KILLED { inner.engine.state(entry.container()).await.ok().flatten() } else { None };
     inner.tasks.set_exited(&entry, code, state.is_some_and(|state| state.oom_killed == Some(true))).await;

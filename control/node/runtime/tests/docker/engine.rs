@@ -82,7 +82,14 @@ impl Engine {
         fs::remove_file(pid_file).expect("pid");
     }
 
-    /// Starts dockerd again after a crash.
+    /// Stops dockerd gracefully, as a package upgrade does.
+    pub fn stop(&self) {
+        let mut daemon = self.daemon.lock().unwrap_or_else(PoisonError::into_inner);
+        let _ended = kill(Pid::from_raw(i32::try_from(daemon.id()).expect("pid")), Signal::SIGTERM);
+        let _ended = daemon.wait();
+    }
+
+    /// Starts dockerd again after a stop or a crash.
     pub fn restart(&self) {
         let _old = fs::remove_file(self.dir.join("pid"));
         let _old = fs::remove_file(self.socket());
@@ -122,9 +129,7 @@ fn spawn(dir: &Path, cgroup: &str, live_restore: bool) -> Child {
 
 impl Drop for Engine {
     fn drop(&mut self) {
-        let mut daemon = self.daemon.lock().unwrap_or_else(PoisonError::into_inner);
-        let _ended = kill(Pid::from_raw(i32::try_from(daemon.id()).expect("pid")), Signal::SIGTERM);
-        let _ended = daemon.wait();
+        self.stop();
         // Kill all processes in the engine's cgroups, because containers outlive dockerd if live-restore is enabled.
         let group = Path::new("/sys/fs/cgroup");
         let groups = fs::read_dir(group).expect("cgroups").flatten().map(|entry| entry.path());

@@ -4,9 +4,12 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_core::label::UNTIL_EXIT;
 use mesh_runtime::Runtime;
 use mesh_runtime::error::Origin;
 use mesh_runtime::task::{RunState, RuntimeEvent};
+use nix::sys::signal::{SIGTERM, kill};
+use nix::unistd::Pid;
 use tokio::time::{sleep, timeout};
 
 use crate::engine::{Engine, shared};
@@ -98,6 +101,29 @@ async fn task_exit_is_reported_after_engine_restarts_without_live_restore() {
     assert_eq!(node.leftovers(), Vec::<String>::new());
 }
 
+#[tokio::test]
+async fn engine_restart_is_distinguished_from_own_exit() {
+    let node = Node::new(Arc::new(Engine::start(false)), "restarted");
+    let runtime = node.open().await;
+    let mut events = runtime.events();
+    for (mut task, is_restarted) in [(launch(35), false), (launch(36), true)] {
+        task.labels.insert(UNTIL_EXIT.to_owned(), "on".to_owned());
+        let pid = running(&runtime, &task).await;
+        if is_restarted {
+            node.engine.stop();
+            node.engine.restart();
+        } else {
+            kill(Pid::from_raw(pid.cast_signed()), SIGTERM).expect("signal");
+        }
+        let mut seen = Vec::new();
+        while !seen.contains(&RuntimeEvent::Exited { task: task.id, code: 0 }) {
+            seen.push(next(&mut events).await);
+        }
+        assert_eq!(seen.contains(&RuntimeEvent::Interrupted { task: task.id }), is_restarted);
+        runtime.remove(&task.id).await.expect("remove");
+    }
+}
+
 /// The task exits while the Docker Engine is down, so the runtime cannot read the exit status yet. The runtime must
 /// wait until the engine restarts and then report the engine's status. It must not report the task as killed.
 #[tokio::test]
@@ -109,11 +135,7 @@ async fn exit_status_survives_engine_outage() {
     let pid = running(&runtime, &job).await;
     node.engine.crash();
     // Make the task exit while the engine is down. Its program, `whoami`, exits with status 0 on SIGTERM.
-    nix::sys::signal::kill(
-        nix::unistd::Pid::from_raw(i32::try_from(pid).expect("pid")),
-        nix::sys::signal::SIGTERM,
-    )
-    .expect("signal");
+    kill(Pid::from_raw(pid.cast_signed()), SIGTERM).expect("signal");
     assert_eq!(next(&mut events).await, RuntimeEvent::Gone { task: job.id });
     sleep(Duration::from_secs(5)).await;
     node.engine.restart();
