@@ -31,15 +31,21 @@ impl Session {
         stream
     }
 
-    /// Checks that `port-forward` reaches port 7000 of the service `web`, and that either end can close first.
-    pub fn assert_forwards(&self, lab: &Lab) {
+    /// Opens a connection to port 7000 of the service `web`, and returns the client's end and the task's end.
+    fn both_ends(&self, lab: &Lab) -> [TcpStream; 2] {
         let task = &lab.running("web")[0];
         let listener = lab.inside_task(task.node, &task.id, || TcpListener::bind("127.0.0.1:7000").unwrap());
         listener.set_nonblocking(true).unwrap();
+        let ends = [self.connect(), lab.wait("the forwarded connection", || listener.accept().ok()).0];
+        ends[1].set_read_timeout(Some(TIMEOUT)).unwrap();
+        ends
+    }
+
+    /// Checks that `port-forward` reaches port 7000 of the service `web`, and that either end can close first.
+    pub fn assert_forwards(&self, lab: &Lab) {
         let sent: Vec<u8> = (0..=250).cycle().take(1 << 20).collect();
         for first in [0, 1] {
-            let ends = [self.connect(), lab.wait("the forwarded connection", || listener.accept().ok()).0];
-            ends[1].set_read_timeout(Some(TIMEOUT)).unwrap();
+            let ends = self.both_ends(lab);
             for sender in [first, 1 - first] {
                 let (mut from, mut to, mut received) = (&ends[sender], &ends[1 - sender], Vec::new());
                 std::thread::scope(|scope| {
@@ -75,6 +81,12 @@ fn port_forward_follows_replaced_task() {
     session.assert_forwards(&lab);
     lab.must("service update -q --constraint-rm node.hostname==n3 --constraint-add node.hostname==n2 web");
     session.assert_forwards(&lab);
+    let ends = session.both_ends(&lab);
+    drop(session);
+    for mut end in ends {
+        let error = end.read(&mut [0]).expect_err("an interrupted transfer should not look complete");
+        assert_eq!(error.kind(), ErrorKind::ConnectionReset);
+    }
 }
 
 #[test]

@@ -13,10 +13,11 @@ use futures_util::stream::{self, StreamExt};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use mesh_api::engine::filter::Filters;
-use mesh_api::engine::frames::{Decoder, FrameKind};
+use mesh_api::engine::frames::{Decoder, FrameKind, encode};
 use mesh_api::engine::task::Task;
 use serde_json::Value;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use socket2::SockRef;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
@@ -163,15 +164,16 @@ impl Forwarder<'_> {
 
     /// Forwards one connection. Resets it after a failure, so that truncated data does not look complete.
     async fn forward(&self, mut socket: TcpStream, port: NonZeroU16) {
+        // Request the reset now, so that the kernel also sends it if meshctl is interrupted.
+        let _closed = socket.set_zero_linger();
         let failure = match self.connect(port).await {
             Ok(daemon) => match relay(&mut socket, TokioIo::new(daemon)).await {
-                Ok(()) => return,
+                Ok(()) => return drop(SockRef::from(&socket).set_linger(None)),
                 Err(error) => format!("a connection to port {port} was interrupted: {error}"),
             },
             Err(error) => error.to_string(),
         };
         self.note(&failure);
-        let _closed = socket.set_zero_linger();
     }
 }
 
@@ -184,13 +186,18 @@ fn select_task<'a>(tasks: &'a [Task], current: &str) -> Option<&'a Task> {
 /// Relays data until meshd closes its connection. Fails if the task's data has not ended by then.
 async fn relay(socket: &mut TcpStream, daemon: impl Stream) -> io::Result<()> {
     socket.set_nodelay(true)?;
-    let (from_client, mut to_client) = socket.split();
+    let (mut from_client, mut to_client) = socket.split();
     let (mut from_daemon, mut to_daemon) = tokio::io::split(daemon);
     let upload = async {
-        // The download must continue after an error, because the task may have replied before it closed.
-        let _ = tokio::io::copy_buf(&mut BufReader::with_capacity(BUFFER_BYTES, from_client), &mut to_daemon)
-            .await;
-        let _ = to_daemon.shutdown().await;
+        let mut buffer = vec![0; BUFFER_BYTES];
+        loop {
+            let length = from_client.read(&mut buffer).await?;
+            let written = to_daemon.write_all(&encode(FrameKind::Stdout, &buffer[..length])).await;
+            // The download must continue after a failed write, because the task may have replied before it closed.
+            if written.and(to_daemon.flush().await).is_err() || length == 0 {
+                return io::Result::Ok(());
+            }
+        }
     };
     let mut download = pin!(async {
         let (mut decoder, mut buffer, mut has_ended) = (Decoder::default(), vec![0; BUFFER_BYTES], false);
@@ -218,7 +225,10 @@ async fn relay(socket: &mut TcpStream, daemon: impl Stream) -> io::Result<()> {
     });
     tokio::select! {
         result = &mut download => result,
-        () = upload => download.await,
+        result = upload => {
+            result?;
+            download.await
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Relays one TCP connection of `meshctl port-forward` to a task.
 //!
-//! The task's data is framed, because an SSH connection cannot be half-closed towards the client, and because the
-//! client must be able to distinguish the end of the data from a lost connection.
+//! The data is framed, because an SSH connection cannot be half-closed towards the client, and because both ends must
+//! be able to distinguish the end of the data from a lost connection.
 
 use std::convert::Infallible;
 use std::io;
@@ -12,10 +12,11 @@ use std::time::Duration;
 use axum::Extension;
 use axum::body::Body;
 use axum::http::StatusCode;
-use mesh_api::engine::frames::{FrameKind, encode};
+use mesh_api::engine::frames::{Decoder, FrameKind, encode};
 use mesh_rpc::proto::{ForwardPortRequest, Piece};
 use mesh_runtime::netns;
 use mesh_runtime::task::ExistingTask;
+use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::mpsc;
@@ -44,8 +45,8 @@ fn port(number: u64) -> Result<u16, ApiError> {
 /// Handles `POST /mesh/v1/containers/ID/port-forward`.
 ///
 /// Opens a TCP connection inside the task, or fails with status 502. The client upgrades its connection as for Docker's
-/// `attach`, and then sends raw data. The response has the multiplexed format of Docker's logs. Standard output carries
-/// the task's data, and an empty frame there marks its end. Empty frames on standard error are heartbeats.
+/// `attach`. Both directions then have the multiplexed format of Docker's logs. Standard output carries the data, and an
+/// empty frame there marks its end. Empty frames on standard error are meshd's heartbeats.
 ///
 /// - `port`: the task's TCP port.
 /// - `dryRun`: if true, only checks that the client can reach the container.
@@ -116,17 +117,22 @@ async fn relay(
     input: impl Stream<Item = Result<Vec<u8>, Status>>,
     to: mpsc::Sender<Piece>,
 ) {
+    // Request the reset now, so that the kernel also sends it if meshd exits.
+    let _closed = socket.set_zero_linger();
     let (mut from_task, mut to_task) = socket.split();
     let upload = async {
-        let mut input = pin!(input);
-        while let Some(data) = input.next().await {
-            // The download must continue after a failed write, because the task may have replied before it closed.
-            if to_task.write_all(&data.map_err(io::Error::other)?).await.is_err() {
-                break;
+        let (mut input, mut decoder) = (pin!(input), Decoder::default());
+        while let Some(piece) = input.next().await {
+            decoder.push(&piece.map_err(io::Error::other)?);
+            while let Some((_, data)) = decoder.next_frame().map_err(io::Error::other)? {
+                // The download must continue after a failed write, because the task may have replied before it closed.
+                if data.is_empty() || to_task.write_all(&data).await.is_err() {
+                    let _closed = to_task.shutdown().await;
+                    return Ok(());
+                }
             }
         }
-        let _closed = to_task.shutdown().await;
-        io::Result::Ok(())
+        Err(io::Error::from(io::ErrorKind::UnexpectedEof))
     };
     let download = async {
         let mut buffer = vec![0; READ_BUFFER_BYTES];
@@ -144,8 +150,8 @@ async fn relay(
         both = async { tokio::try_join!(upload, download) } => both.is_ok(),
         _ = timeout(CONNECTION_LIFETIME, send_heartbeats(&to)) => false,
     };
-    if !is_complete {
-        let _closed = socket.set_zero_linger();
+    if is_complete {
+        let _closed = SockRef::from(&socket).set_linger(None);
     }
 }
 
