@@ -29,6 +29,7 @@ fn send(world: &World, user: &str, text: &str) -> Connection {
     let socket = world.lab.client(|| Socket::new(Domain::IPV4, Type::STREAM, None)).unwrap();
     // With a small window, unread responses stay in the manager's memory instead of the kernel's.
     socket.set_recv_buffer_size(4096).unwrap();
+    socket.set_tcp_nodelay(true).unwrap();
     socket.connect(&on(1, 2376).into()).unwrap();
     let mut stream = StreamOwned::new(tls, TcpStream::from(socket));
     stream.write_all(text.as_bytes()).unwrap();
@@ -90,8 +91,18 @@ pub fn unread_responses(world: &World, check: &dyn Fn()) {
 
 pub fn queries(world: &World, check: &dyn Fn()) {
     for path in ["/mesh/v1/usage", "/mesh/v1/map"] {
-        let held = [(); 16].map(|()| send(world, "max", &request(path).repeat(20)));
-        wait_for_response(world, send(world, "bob", &request(path)));
+        // Connect first, so that the requests complete at the same time.
+        let start = |user| send(world, user, request(path).trim_end());
+        let (mut held, mut other) = ([(); 60].map(|()| start("max")), start("bob"));
+        for stream in held.iter_mut().chain([&mut other]) {
+            stream.write_all(b"\r\n\r\n").unwrap();
+        }
+        wait_for_response(world, other);
+        let waiting = held.iter_mut().filter_map(|stream| {
+            stream.sock.set_nonblocking(true).unwrap();
+            stream.read(&mut [0]).err()
+        });
+        assert!(waiting.count() > 8, "bob should be served while max exceeds the limit of {path}");
         check();
         drop(held);
         wait_for_response(world, send(world, "max", &request(path)));
