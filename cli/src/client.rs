@@ -307,6 +307,12 @@ impl Client {
         self.http.post::<Value>(&path, &Value::Null).await.map(|_| ())
     }
 
+    /// Sends `POST /mesh/v1/networks/ID/attachable`.
+    pub async fn set_attachable(&self, name: &str, value: bool) -> Result<(), CliError> {
+        let path = format!("/mesh/v1/networks/{}/attachable?value={value}", percent_encode(name));
+        self.http.post::<Value>(&path, &Value::Null).await.map(drop)
+    }
+
     /// Sends `POST /mesh/v1/services/ID/run`.
     pub async fn run_job(&self, id: &str) -> Result<JobStatus, CliError> {
         self.http.post(&format!("/mesh/v1/services/{}/run", percent_encode(id)), &Value::Null).await

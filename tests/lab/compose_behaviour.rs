@@ -74,7 +74,8 @@ fn compose_project_starts_once_and_survives_reboot() {
         let tasks = lab.ctl(&["service", "ps", "-q", "-f", "desired-state=running", "p_web"]).stdout;
         (!tasks.is_empty() && tasks != web).then_some(())
     });
-    lab.shell(&dir, &format!("RELEASE=2 {DEPLOY}")).ok();
+    lab.shell(&dir, &format!("RELEASE=2 ATTACHABLE=true {DEPLOY}")).ok();
+    assert_eq!(lab.api(1, "/networks/p_app-net")["Attachable"], true);
     let runs = |service: &str| lab.must(&format!("service ps -q {service}")).lines().count();
     assert_eq!(["p_cleared", "p_seed", "p_slow", "p_web"].map(runs), [1, 2, 2, 2]);
 }

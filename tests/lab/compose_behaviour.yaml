@@ -1,6 +1,6 @@
 # Each service prints one line. `slow` becomes healthy only after it has used up its retries and `seed` has called it.
 x-base: &base {image: "probe:1", stop_grace_period: 1s, networks: [app.net]}
-networks: {app.net: {}}
+networks: {app.net: {attachable: "${ATTACHABLE:-false}"}}
 services:
   web:
     <<: *base

@@ -3,7 +3,7 @@
 use std::fs;
 
 use crate::docs;
-use crate::harness::{CmdOutput, Lab};
+use crate::harness::{CmdOutput, Lab, in_docker};
 use crate::ingress::{on, task_ids};
 use crate::stack::{PORT, Shop};
 use crate::team::set_up_ssh;
@@ -106,6 +106,22 @@ fn docker_builds_releases() {
     lab.start_default_engine(1);
     let engine = format!("DOCKER_HOST=unix://{}", lab.engine_socket().display());
     check_releases(&lab, &format!("{engine} meshctl stack deploy --build"));
+}
+
+#[test]
+#[ignore = "repeats a test with another builder; `make test-full` runs it"]
+fn preview_on_engine_of_node_keeps_its_tags() {
+    in_docker(|| {
+        let lab = Lab::up("ownbuild", 1);
+        let script = format!(
+            "{PROJECT}; export DOCKER_HOST=unix://{}
+            echo one >index.html; meshctl stack deploy --build; before=$(docker images -q site-web)
+            echo two >index.html; meshctl stack diff --build; test $before = $(docker images -q site-web)
+            meshctl stack deploy --build; test $before != $(docker images -q site-web)",
+            lab.engine_socket().display()
+        );
+        lab.shell(tempfile::tempdir().unwrap(), &script).ok();
+    });
 }
 
 #[test]

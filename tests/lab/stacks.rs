@@ -92,13 +92,13 @@ fn stack_can_be_deployed_updated_listed_and_removed() {
     docker_deploy(&lab, &stack(2)).ok();
     assert_eq!(tasks(&lab), first, "redeploying with the Docker CLI should replace no task");
 
-    for option in ["attachable: true", "internal: true", "driver_opts: {encrypted: 'true'}"] {
+    for option in ["internal: true", "driver_opts: {encrypted: 'true'}"] {
         let file = format!(
             "{{services: {{agent: {{image: 'mesh/whoami:1'}}}}, networks: {{default: {{{option}}}}}}}"
         );
         let refused =
             meshctl_stdin(&lab.socket(1), &["stack", "deploy", "--prune", "-c", "-", "shop"], &file);
-        assert!(refused.code == 1 && refused.stderr.contains("networks cannot be changed"), "{refused:?}");
+        assert!(refused.code == 1 && refused.stderr.contains("cannot be changed"), "{refused:?}");
     }
 
     deploy(&stack(3));

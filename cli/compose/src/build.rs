@@ -51,6 +51,11 @@ pub struct Build {
 }
 
 impl Build {
+    /// Returns all names of the image.
+    pub fn names(&self) -> impl Iterator<Item = &String> {
+        [&self.image].into_iter().chain(&self.tags)
+    }
+
     /// Appends the default tag to an image name that has none.
     pub fn with_tag(name: &str) -> String {
         let has_tag = name.rsplit('/').next().is_some_and(|last| last.contains(':'));

@@ -35,7 +35,7 @@ pub use cluster::{InitCluster, UpdateCluster, finalize_upgrade, init_cluster, up
 pub use content::{create_content, remove_content, update_content};
 pub use content_references::{REFERENCES_MAX, path_of as content_path};
 pub(crate) use description::{check_description, truncate_description};
-pub use network::{create_network, remove_network, subnet_warning};
+pub use network::{create_network, remove_network, set_attachable, subnet_warning};
 pub use node::{
     JoinNode, join_node, leave_cluster, record_certificate, rejoin_node, remove_node, update_node,
 };

@@ -24,6 +24,7 @@ pub fn apply(project: &mut Project, written: &Value, warnings: &mut Vec<ComposeE
     let budget = Budget::new(templates::BUDGET);
     for (name, service) in &mut project.services {
         set_own_names(name, service, &owners);
+        warnings.extend(warn_about_listener(name, service));
         let deploy = &service.deploy;
         // The author of these policies relies on a failed health check to end the task.
         if deploy.update_config.is_none() && deploy.restart_policy.is_none() {
@@ -108,6 +109,27 @@ fn set_own_names(name: &str, service: &mut Service, owners: &BTreeMap<String, us
     };
     let names: Vec<_> = dns_names(name, service).into_iter().filter(is_own).collect();
     set_default(service, OWN_NAMES, &names.join(","));
+}
+
+/// Returns a warning if a service with published ports seems to listen at one of its names. A task receives those ports
+/// at its address in the ingress network, which has no name.
+fn warn_about_listener(name: &str, service: &Service) -> Option<ComposeError> {
+    service.ports.first()?;
+    let command = [service.entrypoint.as_deref().unwrap_or_default(), &service.command].concat().join(" ");
+    let variables =
+        service.environment.iter().filter_map(|(key, value)| Some(format!("{key}={}", value.as_ref()?)));
+    let mut settings = command.split(" -").map(str::to_owned).chain(variables).map(|it| it.to_lowercase());
+    let names = dns_names(name, service);
+    let own = settings.find_map(|setting| {
+        let (key, value) = setting.split_once(['=', ' '])?;
+        let is_listener = matches!(key.trim_start_matches('-'), "b" | "host" | "network.host")
+            || (key.contains("bind") || key.contains("listen")) && !key.contains("advertise");
+        let mut words = value.split(' ').next()?.split([',', ':', '/', '\'', '"']);
+        words.find_map(|word| names.get(word)).filter(|_| is_listener)
+    })?;
+    let message =
+        format!("a server that listens only at {own} does not receive published ports; listen at 0.0.0.0");
+    Some(ComposeError::new(format!("services.{name}.ports"), message))
 }
 
 fn set_default(service: &mut Service, label: &str, value: &str) {

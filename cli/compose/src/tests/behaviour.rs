@@ -85,3 +85,17 @@ fn version_3_file_warns_about_swarm_behaviour() {
     let warnings = stack(text).warnings;
     assert_eq!(warnings.iter().filter(|it| it.to_string().contains("--dialect compose")).count(), 2);
 }
+
+#[test]
+fn published_server_at_own_name_gets_warning() {
+    for (settings, count) in [
+        ("ports: [80], command: gunicorn -b web:80 app", 1),
+        ("ports: [80], environment: ['KAFKA_LISTENERS=A://web:80']", 1),
+        ("ports: [80], environment: ['KAFKA_ADVERTISED_LISTENERS=A://web:80']", 0),
+        ("ports: [80], command: serve --bind 0.0.0.0 web", 0),
+        ("command: gunicorn -b web:80 app", 0),
+    ] {
+        let warnings = stack(&format!("services: {{web: {{image: a, {settings}}}}}")).warnings;
+        assert_eq!(warnings.len(), count, "{settings}: {warnings:?}");
+    }
+}

@@ -14,6 +14,7 @@ use mesh_compose::Build;
 use self::archive::ImageArchive;
 use self::builder::Builder;
 pub use self::builder::Tool;
+use self::send::inspect;
 pub use self::send::{prune_images, send_images};
 use crate::client::Client;
 use crate::error::CliError;
@@ -60,10 +61,29 @@ pub async fn build_images(
     let platforms =
         builds.iter().map(|build| platform(build, &architectures)).collect::<Result<Vec<_>, _>>()?;
     let builder = Builder::find(tool, quiet).await?;
+    let mut tagged = Vec::new();
+    for name in builds.iter().flat_map(Build::names) {
+        tagged.extend(inspect(name, client).await?.map(|image| (name, image.id)));
+    }
+    let images = run_builds(builds.iter().zip(platforms), &builder, output).await;
+    // If the builder is the node's own Docker Engine, then the builds have moved the node's tags.
+    for (name, id) in tagged {
+        if builder.tool == Tool::Docker && inspect(name, client).await?.is_some_and(|image| image.id != id) {
+            client.tag_image(&id, name).await?;
+        }
+    }
+    images
+}
+
+async fn run_builds(
+    builds: impl Iterator<Item = (&Build, String)>,
+    builder: &Builder,
+    output: &mut Output,
+) -> Result<Vec<BuiltImage>, CliError> {
     let mut images = Vec::new();
-    for (build, platform) in builds.iter().zip(platforms) {
+    for (build, platform) in builds {
         let image = &build.image;
-        if !quiet {
+        if !builder.quiet {
             output.note(&format!("Building image {image} for {platform} with {}", builder.tool.program()));
         }
         let failed = |reason: String| {
@@ -73,7 +93,7 @@ pub async fn build_images(
         if archive.architecture != architecture(&platform) {
             return Err(failed(format!("the result is for {} instead of {platform}", archive.architecture)));
         }
-        images.push(BuiltImage { names: [image].into_iter().chain(&build.tags).cloned().collect(), archive });
+        images.push(BuiltImage { names: build.names().cloned().collect(), archive });
     }
     Ok(images)
 }

@@ -68,13 +68,7 @@ pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Res
     let fills = directories::choose_fills(stack, args.stack.fill_volumes, client, output).await?;
     send_images(images, client, output).await?;
     directories::create_volumes(stack, fills, client, output).await?;
-    for network in &stack.networks {
-        output.line(&format!("Creating network {}", network.name))?;
-        client
-            .create_network(network)
-            .await
-            .map_err(|error| failed("create network", &network.name, &error))?;
-    }
+    put_networks(&deployment, client, output).await?;
     let removal = remove_services(pruned, client, output).await?;
     for (kind, contents, planned) in [
         (ContentKind::Secret, &stack.secrets, &plan.secrets),
@@ -118,6 +112,21 @@ pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Res
     }
     if removal == RemovalOutcome::Removed && !flags.detach {
         wait_for_tasks(pruned, client).await?;
+    }
+    Ok(())
+}
+
+async fn put_networks(deployment: &Deployment, client: &Client, output: &mut Output) -> Result<(), CliError> {
+    for network in &deployment.stack.networks {
+        output.line(&format!("Creating network {}", network.name))?;
+        client
+            .create_network(network)
+            .await
+            .map_err(|error| failed("create network", &network.name, &error))?;
+    }
+    for (name, value) in &deployment.attachable {
+        output.line(&format!("Updating network {name}"))?;
+        client.set_attachable(name, *value).await.map_err(|error| failed("update network", name, &error))?;
     }
     Ok(())
 }

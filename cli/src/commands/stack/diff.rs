@@ -40,6 +40,9 @@ pub async fn run(args: &DiffArgs, client: &Client, output: &mut Output) -> Resul
     let volume = |it| format!("+ volume {}", directories::describe(it, args.stack.fill_volumes));
     let mut lines: Vec<_> = paths.new_volumes.iter().map(volume).collect();
     lines.extend(deployment.stack.networks.iter().map(|it| format!("+ network {}", it.name)));
+    lines.extend(
+        deployment.attachable.iter().map(|(name, value)| format!("~ network {name}: attachable: {value}")),
+    );
     for (kind, contents) in [("secret", &plan.secrets), ("config", &plan.configs)] {
         lines.extend(contents.iter().filter(|it| it.is_new).map(|it| format!("+ {kind} {}", it.version)));
         lines.extend(

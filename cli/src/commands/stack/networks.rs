@@ -31,7 +31,7 @@ pub async fn check_external(networks: &[String], client: &Client) -> Result<(), 
     Ok(())
 }
 
-/// Fails if `wanted` would behave differently from the existing network `current`, because networks cannot be changed.
+/// Fails if `wanted` would behave differently from the existing network `current`, other than in `attachable`.
 /// Warns about differences that have no effect on the network's behaviour.
 pub fn check_unchanged(
     wanted: &NetworkCreate,
@@ -42,7 +42,6 @@ pub fn check_unchanged(
     let present = current.ipam.config.first().cloned().unwrap_or_default();
     let subnet = |text: &str| text.parse().ok().map(|net: IpNet| net.trunc());
     let differences = [
-        ("attachable", wanted.attachable != current.attachable),
         ("internal", wanted.internal != current.internal),
         (
             ENCRYPTED_OPTION,
@@ -56,7 +55,7 @@ pub fn check_unchanged(
     let name = &wanted.name;
     if let Some((setting, _)) = differences.into_iter().find(|(_, differs)| *differs) {
         return Err(CliError::Failed(format!(
-            "network {name} already exists with another value of `{setting}`; networks cannot be changed, so rename the \
+            "network {name} already exists with another value of `{setting}`; that cannot be changed, so rename the \
              network in the Compose file, or restore the value that `meshctl network inspect {name}` shows"
         )));
     }
@@ -64,7 +63,7 @@ pub fn check_unchanged(
         || !wanted.options.iter().eq(current.options.iter().filter(|(key, _)| *key != VNI_OPTION))
     {
         output.note(&format!(
-            "warning: network {name} keeps its labels and driver options, because networks cannot be changed"
+            "warning: network {name} keeps its labels and driver options, which cannot be changed"
         ));
     }
     Ok(())

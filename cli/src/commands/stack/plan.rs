@@ -79,6 +79,8 @@ pub struct Deployment {
     pub existing: BTreeMap<String, Service>,
     /// The services that `--prune` removes.
     pub pruned: Vec<Service>,
+    /// The new value of `attachable` for each existing network in which it changes, by name.
+    pub attachable: BTreeMap<String, bool>,
     /// The images that `--build` has produced. They have not been sent to the cluster.
     pub images: Vec<BuiltImage>,
     /// The options of the request that creates or updates each service, by service name.
@@ -123,13 +125,17 @@ impl Deployment {
             }
         }
         check_external(&stack.external_networks, client).await?;
+        let mut attachable = BTreeMap::new();
         for current in client.networks(&filters).await? {
             for wanted in stack.networks.extract_if(.., |wanted| wanted.name == current.name) {
                 check_unchanged(&wanted, &current, output)?;
+                if wanted.attachable != current.attachable {
+                    attachable.insert(wanted.name, wanted.attachable);
+                }
             }
         }
         let mut deployment =
-            Self { name, compose, stack, existing, pruned, images, options: BTreeMap::new() };
+            Self { name, compose, stack, existing, pruned, attachable, images, options: BTreeMap::new() };
         deployment.choose_images(flags, output)?;
         Ok(deployment)
     }

@@ -1,4 +1,4 @@
-//! Commands that create and remove networks.
+//! Commands that create, change and remove networks.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -51,6 +51,17 @@ pub fn create_network(
     let network = new_network(spec, subnet, allocate::next_vni(store)?, entropy)?;
     let id = network.id;
     Ok((id, Transaction { at: now, writes: vec![Write::create(network.into())] }))
+}
+
+/// Builds the transaction that sets whether standalone containers may join `network`. Containers that have already
+/// joined stay. Fails for the ingress network.
+pub fn set_attachable(network: &Network, attachable: bool, now: Timestamp) -> Result<Transaction, Refusal> {
+    if network.spec.ingress {
+        return Err(Refusal::invalid("attachable", "the ingress network cannot be changed"));
+    }
+    let mut network = network.clone();
+    network.spec.attachable = attachable;
+    Ok(Transaction { at: now, writes: vec![Write::update(network.into())] })
 }
 
 /// Returns a warning for the user if the network's subnet overlaps a route of a node.

@@ -50,7 +50,7 @@ pub enum BuildError {
 pub struct Builder {
     pub tool: Tool,
     docker_context: Option<&'static str>,
-    quiet: bool,
+    pub quiet: bool,
 }
 
 impl Builder {
@@ -93,7 +93,7 @@ impl Builder {
             fs::write(&dockerfile, text)?;
             command.arg("--file").arg(dockerfile);
         }
-        command.args([&build.image].into_iter().chain(&build.tags).map(|name| format!("--tag={name}")));
+        command.args(build.names().map(|name| format!("--tag={name}")));
         command.args(["--force-rm", "--platform", platform, "--iidfile"]).arg(&id_file);
         self.run(command.args(&build.flags).args(["--", &build.context]).envs(&build.environment)).await?;
         let id = fs::read_to_string(id_file)?;

@@ -64,7 +64,8 @@ pub async fn send_images(
     Ok(())
 }
 
-async fn inspect(id: &str, client: &Client) -> Result<Option<ImageInspect>, CliError> {
+/// Looks up an image on the node by its name or ID.
+pub async fn inspect(id: &str, client: &Client) -> Result<Option<ImageInspect>, CliError> {
     match client.http().get(&format!("/images/{id}/json")).await {
         Err(error) if error.is_not_found() => Ok(None),
         found => found.map(Some),

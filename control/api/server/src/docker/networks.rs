@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::network::{HOST_NETWORK, Ipam, Network as WireNetwork, NetworkCreate, NetworkCreated};
 use mesh_convert::{network, time_text};
-use mesh_core::command::{Refusal, create_network, remove_network, subnet_warning};
+use mesh_core::command::{Refusal, create_network, remove_network, set_attachable, subnet_warning};
 use mesh_core::id::{NetworkId, NodeId};
 use mesh_core::object::{Network, TaskEndpoint, TaskState};
 use mesh_core::store::{ObjectKind, Store};
@@ -204,6 +204,26 @@ fn container(name: &str, attachment: &TaskEndpoint, subnet: IpNet) -> Value {
         "IPv4Address": format!("{}/{}", attachment.address, subnet.prefix_len()),
         "IPv6Address": "",
     })
+}
+
+/// Handles `POST /mesh/v1/networks/ID/attachable`.
+///
+/// Sets whether standalone containers may join the network. Containers that have already joined stay.
+///
+/// - `value`: the new setting.
+pub async fn attachable(
+    State(api): State<ClusterApi>,
+    Path(id): Path,
+    params: Params,
+) -> Result<StatusCode, ApiError> {
+    commit(api.cluster.manager()?.as_ref(), |store, _| {
+        Ok((
+            (),
+            set_attachable(store.find_network(&id).map_err(Refusal::from)?, params.flag("value"), now())?,
+        ))
+    })
+    .await?;
+    Ok(StatusCode::OK)
 }
 
 /// Handles `DELETE /networks/ID`.

@@ -199,6 +199,7 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
         .audited("backup", "volume"),
     Route::new(PUT, "/mesh/v1/volumes/{name}/archive", volumes::cluster::restore, Leader).streams_body()
         .audited("restore", "volume"),
+    Route::new(POST, "/mesh/v1/networks/{id}/attachable", networks::attachable, Leader),
     Route::new(POST, "/mesh/v1/stacks/plan", stack_plan::plan, Leader),
     Route::new(POST, "/mesh/v1/stacks/{name}/rollback", stack_plan::rollback, Leader),
     Route::new(GET, "/mesh/v1/stacks/{name}/logs", service_logs::of_stack, Leader).endless(FOLLOW)

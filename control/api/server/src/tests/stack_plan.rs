@@ -63,4 +63,7 @@ async fn rotated_and_foreign_secrets_are_never_obsolete() {
         client.post("/secrets/create", &secret(name, "Mg==").to_string()).await;
     }
     assert_eq!(deploy(&client, secret("key", "MQ==")).await["ObsoleteSecrets"], json!([]));
+    // The file drops the secret `key`, whose version 2 the service has used.
+    deploy(&client, secret("other", "MQ==")).await;
+    assert_eq!(deploy(&client, secret("other", "Mg==")).await["ObsoleteSecrets"], json!([]));
 }

@@ -142,7 +142,7 @@ impl Planner {
 
     /// Returns the names of the stack's secrets or configs that have been superseded and that nothing needs any more.
     /// These are the versions before those in `planned`, and objects with other names that only a rollback has needed
-    /// so far. A later version stays, because `meshctl secret rotate` may have stored the only copy of its data.
+    /// so far. Any other version stays, because `meshctl secret rotate` may have stored the only copy of its data.
     fn obsolete<K: ContentKind>(&self, planned: &[PlannedContent]) -> Vec<String> {
         let services = &self.plan.services;
         let Some(stack) = services.iter().find_map(|it| it.spec.labels.get(NAMESPACE_LABEL)) else {
@@ -156,11 +156,13 @@ impl Planner {
         let own =
             K::table(&self.store).iter().filter(|it| it.spec.labels.get(NAMESPACE_LABEL) == Some(stack));
         let obsolete = own.filter(|found| {
-            let is_older = |it: &PlannedContent| {
-                Some(version(found.spec.name.as_str(), &it.name)? < version(&it.version, &it.name)?)
-            };
-            let is_superseded =
-                planned.iter().filter_map(is_older).min().unwrap_or_else(|| used.contains(&found.id));
+            let name = found.spec.name.as_str();
+            let is_older =
+                |it: &PlannedContent| Some(version(name, &it.name)? < version(&it.version, &it.name)?);
+            let may_be_rotated =
+                name.rsplit_once(".v").is_some_and(|(base, _)| version(name, base).is_some());
+            let is_dropped = used.contains(&found.id) && !may_be_rotated;
+            let is_superseded = planned.iter().filter_map(is_older).min().unwrap_or(is_dropped);
             is_superseded && !needed.contains(&found.id)
         });
         obsolete.map(|found| found.spec.name.to_string()).collect()
