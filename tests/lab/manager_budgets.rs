@@ -189,17 +189,14 @@ fn unread_assignments(world: &World, check: &dyn Fn()) {
         let assigned = || Some(rogue::tasks(lab, &["assigned"])).filter(|it| !it.is_empty() || is_closed());
         let tasks = lab.wait("a task on the rogue", assigned);
         lab.must("service scale -d doomed=0");
-        // Let the leader send its batch, because a report on a closed session would fail.
-        thread::sleep(Duration::from_secs(1));
-        if is_closed() {
-            return Some(());
-        }
         session.report(&tasks, TaskState::Shutdown, "");
         thread::sleep(Duration::from_millis(500));
-        None
+        is_closed().then_some(())
     });
     check();
     drop(paused);
+    // A new session shares the limit, so it would be closed while the old assignments are unread.
+    world.rogue.run(session.ended).unwrap();
     world.end_tasks(&world.rogue.session(|_| {}));
 }
 
