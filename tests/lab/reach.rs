@@ -121,8 +121,10 @@ fn debug_container_sees_task_and_is_always_removed() {
     assert!(processes.contains("whoami") && !processes.contains("sleep"), "{processes}");
 
     let _session = start();
-    lab.must("service update -q --force web");
+    lab.must("service update -q --cap-add SYS_PTRACE web");
     lab.wait("the removal after the task was replaced", is_clean);
+    let refused = lab.ctl(&["debug", "web.1", "true"]);
+    assert!(refused.code != 0 && refused.stderr.contains("has CAP_SYS_PTRACE"), "{refused:?}");
 }
 
 #[test]

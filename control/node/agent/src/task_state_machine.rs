@@ -176,7 +176,7 @@ pub struct TaskRun {
     pub host_shutdown: bool,
     /// Whether the task has the label [`UNTIL_EXIT`](mesh_core::label::UNTIL_EXIT).
     pub until_exit: bool,
-    /// Whether the Docker Engine has stopped the process, for example because the engine was restarted.
+    /// Whether the Docker Engine has stopped a job or a task with `until_exit`, for example in its own restart.
     pub interrupted: bool,
 }
 
@@ -427,7 +427,7 @@ fn ended(run: &TaskRun, code: i32) -> Step {
     let unhealthy =
         (run.health == Health::Unhealthy).then(|| format!("unhealthy container ({})", run.health_error));
     let err = match (code, unhealthy) {
-        (_, None) if run.until_exit && run.interrupted => {
+        (_, None) if run.interrupted => {
             return report_state(TaskState::Shutdown, "stopped by the Docker Engine");
         }
         (0, None) => return report_state(TaskState::Complete, "finished"),

@@ -37,6 +37,14 @@ pub async fn start(
     image: String,
     mut command: ExecCommand,
 ) -> Result<ExecSession, RuntimeError> {
+    if could_escape(&target.launch.options) {
+        let message = format!(
+            "task {} has CAP_SYS_PTRACE, so it could take over its node while a debug container starts; use `meshctl \
+             exec` or `meshctl cp`, or remove the capability",
+            target.launch.name
+        );
+        return Err(RuntimeError::start(Origin::Task, message));
+    }
     let exited = || RuntimeError::start(Origin::Task, format!("task {} is not running", target.launch.name));
     let RunState::Running { pid } = target.state else { return Err(exited()) };
     let process = ProcessIdentity::of(pid).map_err(|_| exited())?;
@@ -50,6 +58,14 @@ pub async fn start(
         .ok_or_else(exited)?;
     command.argv.splice(..0, [HELPER_PATH, "debug"].map(str::to_owned));
     runtime.exec(&id, &command).await
+}
+
+/// Returns whether a task would gain access to its node by tracing runc, which enters the task's PID namespace while it
+/// still has the node's root directory. A privileged task has that access anyway.
+fn could_escape(options: &ContainerOptions) -> bool {
+    let can_trace =
+        |name: &String| matches!(name.to_uppercase().trim_start_matches("CAP_"), "ALL" | "SYS_PTRACE");
+    !options.privileged && options.capability_add.iter().any(can_trace)
 }
 
 /// Returns the definition of a debug container. The container resolves names like `target`, but gets none of its

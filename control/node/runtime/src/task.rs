@@ -243,8 +243,8 @@ pub enum RuntimeEvent {
     /// The task's main process was killed, and the kernel's OOM killer has killed at least one process of this task.
     /// [`RuntimeEvent::Exited`] follows.
     OutOfMemory { task: TaskId },
-    /// The Docker Engine has stopped the task's main process, or has restarted since the process ran. Published only for
-    /// a task with the label `mesh.until-exit`. [`RuntimeEvent::Exited`] follows.
+    /// The Docker Engine has stopped the task's main process. Published only after exit status 0, or for a task with
+    /// the label `mesh.until-exit`. [`RuntimeEvent::Exited`] follows.
     Interrupted { task: TaskId },
     /// The process has exited.
     Exited {

@@ -205,8 +205,9 @@ impl Engine {
         Ok(found.map(|container| container.state.unwrap_or_default()))
     }
 
-    /// Returns whether the engine has seen a container exit, without having sent it a signal. The engine remembers its
-    /// last 256 events, and none from before its own start.
+    /// Returns whether a container has exited without a signal from the engine.
+    ///
+    /// The engine forgets its events when it restarts. Without `live-restore`, that restart has stopped the container.
     pub async fn has_exited_by_itself(&self, id: &str) -> Result<bool, RuntimeError> {
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
         let options = EventsOptions {
@@ -217,7 +218,10 @@ impl Engine {
         let events: Vec<_> =
             self.call(async |docker| docker.events(Some(options)).try_collect().await).await?;
         let has = |action| events.iter().any(|event| event.action.as_deref() == Some(action));
-        Ok(has("die") && !has("kill"))
+        if has("die") || has("kill") {
+            return Ok(!has("kill"));
+        }
+        Ok(self.call(async |docker| docker.info().await).await?.live_restore_enabled == Some(true))
     }
 
     /// Removes a container and its anonymous volumes, killing it if it is running. Succeeds if the container does not

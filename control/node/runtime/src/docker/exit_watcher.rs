@@ -50,8 +50,8 @@ async fn on_exit(inner: &Weak<Inner>, task: TaskId, entry: &Weak<TaskEntry>) {
         query.await
     };
     // Many servers exit with status 0 on SIGTERM, so the status does not show that the program has finished its work.
-    if entry.record.launch.labels.contains_key(UNTIL_EXIT)
-        && !inner.engine.has_exited_by_itself(entry.container()).await.unwrap_or(false)
+    if (code == 0 || entry.record.launch.labels.contains_key(UNTIL_EXIT))
+        && !inner.engine.has_exited_by_itself(entry.container()).await.unwrap_or(true)
     {
         inner.tasks.publish(RuntimeEvent::Interrupted { task }).await;
     }

@@ -4,7 +4,6 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::label::UNTIL_EXIT;
 use mesh_runtime::Runtime;
 use mesh_runtime::error::Origin;
 use mesh_runtime::task::{RunState, RuntimeEvent};
@@ -106,8 +105,7 @@ async fn engine_restart_is_distinguished_from_own_exit() {
     let node = Node::new(Arc::new(Engine::start(false)), "restarted");
     let runtime = node.open().await;
     let mut events = runtime.events();
-    for (mut task, is_restarted) in [(launch(35), false), (launch(36), true)] {
-        task.labels.insert(UNTIL_EXIT.to_owned(), "on".to_owned());
+    for (task, is_restarted) in [(launch(35), false), (launch(36), true)] {
         let pid = running(&runtime, &task).await;
         if is_restarted {
             node.engine.stop();
