@@ -504,6 +504,14 @@ impl Task {
         self.job_iteration.is_some() && self.spec.restart.condition == RestartCondition::None
     }
 
+    /// Returns whether the task belongs to a job and its program may be running. The node's report of a start can be late.
+    pub(crate) fn is_job_in_progress(&self) -> bool {
+        self.job_iteration.is_some()
+            && self.should_run()
+            && self.desired_state != TaskState::Ready
+            && (TaskState::Assigned..=TaskState::Running).contains(&self.status.state)
+    }
+
     /// Returns whether the task passes its health check or has none.
     pub(crate) fn is_healthy(&self) -> bool {
         self.status.container.as_ref().is_none_or(|container| container.health.serves())

@@ -183,7 +183,9 @@ impl Scheduler {
             samples.entry(service.id).or_insert_with(|| Task::sample(service, 1));
         }
         let is_active = |service: &&Arc<Service>| {
-            service.spec.mode.is_global() || group.tasks.iter().any(|task| task.service == service.id)
+            service.spec.mode.is_global()
+                || (service.schedule.is_some() && group.tasks.is_empty())
+                || group.tasks.iter().any(|task| task.service == service.id)
         };
         let active: Vec<_> = group.services.values().filter(is_active).collect();
         let mut samples = samples.into_values();

@@ -140,6 +140,7 @@ fn values(object: &Object) -> Value {
         Object::Volume(it) => {
             json!({"Scope": it.scope.to_string(), "Generation": it.stamp.map(|stamp| stamp.generation)})
         }
-        Object::Network(_) | Object::Task(_) => Value::Null,
+        Object::Network(it) => json!({"Attachable": it.spec.attachable}),
+        Object::Task(_) => Value::Null,
     }
 }

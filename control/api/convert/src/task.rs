@@ -90,7 +90,11 @@ fn error_text(task: &Task, store: &Store) -> String {
     } else if let Some(text) = store.describe_directory_pin(task) {
         text
     } else if store.waits_for_node_recovery(task) && task.runs_at_most_once() {
-        "waiting for the task's node to report the result; `meshctl service update --force` runs the job again".to_owned()
+        let is_scheduled = store.service(task.service).is_some_and(|it| it.schedule.is_some());
+        let verb = if is_scheduled { "run" } else { "update --force" };
+        format!(
+            "waiting for the task's node to report the result; `meshctl service {verb}` runs the job again"
+        )
     } else if store.waits_for_node_recovery(task) {
         format!("waiting because the node that holds the task's volume is down ({MOVE_WITHOUT_DATA_HINT})")
     } else if let Some(text) = volume_move(task, store) {

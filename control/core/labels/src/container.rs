@@ -98,7 +98,7 @@ crate::labels!(ContainerValues for Container {
     }
 
     /// Applies the restart condition only when the task's program exits by itself. A task that mesh or a reboot has
-    /// stopped is replaced, and exit status 0 does not fail a stop-first update.
+    /// stopped is replaced, and exit status 0 fails a stop-first update only if the old task was still running.
     UNTIL_EXIT = "mesh.until-exit" => until_exit: bool {
         since: 3,
         parse: Value::switch => "`on`, `off`",

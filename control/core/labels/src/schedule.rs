@@ -15,6 +15,10 @@ use crate::value::{Value, ValueError, excerpt};
 /// Maximum length of a cron expression in bytes.
 const EXPRESSION_MAX: usize = 512;
 
+/// Number of years after which a search gives up if it finds only times that daylight saving time removes. croner
+/// would otherwise try each second of those gaps for thousands of years.
+const GAP_YEARS_MAX: u16 = 12;
+
 /// The times at which a job runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Schedule {
@@ -114,6 +118,9 @@ impl LocalTime {
         let found = self.0.time_zone().to_ambiguous_zoned(time);
         let earlier = Self(found.clone().earlier().ok()?);
         Some(match found.offset() {
+            AmbiguousOffset::Gap { .. } if time.year().abs_diff(self.0.year()) > GAP_YEARS_MAX => {
+                return None;
+            }
             AmbiguousOffset::Gap { .. } => Resolution::Gap,
             AmbiguousOffset::Unambiguous { .. } => Resolution::Single(earlier),
             AmbiguousOffset::Fold { .. } => Resolution::Ambiguous(earlier, Self(found.later().ok()?)),

@@ -134,11 +134,13 @@ pub fn rollback_service(
 pub fn run_job(store: &Store, id: ServiceId, now: Timestamp) -> Result<(JobStatus, Transaction), Refusal> {
     let old = find::service(store, id)?;
     let mut service = Service::clone(old);
+    scheduled::end_lost_run(store, &mut service, now);
+    let is_busy = scheduled::is_busy(store, &service);
     service.begin_run(None, now);
     let reason = match service.job {
         None => "it is not a job; use `meshctl service update --force` to restart its tasks",
         _ if timetable::is_suspended(&old.spec) => "it is scaled to 0; use `meshctl service scale` first",
-        _ if scheduled::is_busy(store, old) => "its previous run has not ended; see `meshctl service ps`",
+        _ if is_busy => "its previous run has not ended; see `meshctl service ps`",
         Some(job) => return Ok((job, Transaction { at: now, writes: vec![Write::update(service.into())] })),
     };
     Err(Refusal::CannotRun { service: old.spec.name.to_string(), reason })

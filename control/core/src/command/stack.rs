@@ -29,7 +29,7 @@ impl Service {
     }
 }
 
-/// Returns whether the update or rollback of `service` is paused, is a canary or waits for a dependency. A deployment
+/// Returns whether the update or rollback of `service` is paused, is a canary or has no healthy task. A deployment
 /// takes such an update over even if the spec stays the same.
 pub fn has_unfinished_update(store: &Store, service: &Service) -> bool {
     is_unreleased(store, service)
@@ -82,7 +82,7 @@ pub struct StackRollback {
 }
 
 /// Builds the transaction that gives `services`, the services of one stack, the specs that they had before the stack's
-/// last deployment. Leaves jobs without a schedule unchanged, because restoring their specs would run them.
+/// last deployment. Skips finished services and jobs without a schedule, because restoring their specs would run them.
 ///
 /// Fails if that deployment is unknown or already undone, if a service has been edited since, or if an earlier spec
 /// needs an object that no longer exists.
@@ -119,6 +119,12 @@ pub fn rollback_stack(
             None => outcome.notes.push(format!("{name} stays, although the deployment added it")),
             Some(_) if old.runs_on_update() => {
                 outcome.notes.push(format!("{name} is a job, which is neither undone nor run again"));
+            }
+            Some(_)
+                if store.finished_replicas(old) > 0
+                    && old.update.as_ref().is_none_or(|it| it.failed.is_empty()) =>
+            {
+                outcome.notes.push(format!("{name} has finished, and is neither undone nor run again"));
             }
             Some(before) if *before == old.spec => outcome.restored.push(old.id),
             previous_spec => {

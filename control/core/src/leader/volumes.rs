@@ -288,7 +288,8 @@ fn forget(draft: &mut Draft<'_>, set: &Arc<VolumeSet>) {
 }
 
 /// Returns the volumes and tasks that move together if `set` must leave its node. That is the case if a task may not
-/// stay on the node, for example because it is drained, or if a task also needs a volume on another node.
+/// stay on the node, for example because it is drained, or if a task also needs a volume on another node. A
+/// drain also moves the volumes of a scheduled job between its runs.
 fn leaving_group(store: &Store, set: &VolumeSet) -> Option<VolumeGroup> {
     let node = store.node(set.node)?;
     let must_leave = |name: &&String| {
@@ -298,8 +299,10 @@ fn leaving_group(store: &Store, set: &VolumeSet) -> Option<VolumeGroup> {
         };
         let mut tasks = store.volume_tasks(name).filter(|task| task.should_run());
         let mut globals = store.volume_services(name).filter(|service| service.spec.mode.is_global());
+        let is_drained = node.spec.availability == Availability::Drain;
         tasks.any(|task| (task.node == Some(node.id) && store.must_leave_node(task)) || is_split(task))
             || globals.any(|service| !service.spec.task.placement.admits(node))
+            || (is_drained && store.volume_services(name).any(|service| service.schedule.is_some()))
     };
     // A volume without data is placed again instead of being moved.
     let has_data = |name: &&String| store.cluster_volume(name).is_some_and(|volume| volume.pending.is_none());

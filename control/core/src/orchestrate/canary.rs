@@ -24,9 +24,10 @@ const HELD_MESSAGE_PREFIX: &str = "canary: ";
 impl Service {
     /// Returns the spec version that is being tried as a canary, and the percentage of new connections that it should
     /// receive. Returns `None` unless an update is in progress or paused and the service has a canary label.
-    /// Also returns `None` once the canary has passed its analysis.
+    /// Also returns `None` once the canary has passed its analysis, and if the update returns to the old version.
     pub fn canary(&self) -> Option<Canary> {
         let is_between = matches!(state(self), Some(UpdateState::Updating | UpdateState::Paused))
+            && self.previous_spec.is_some()
             && self.analysis().is_none_or(|analysis| analysis.verdict != Verdict::Passed);
         let percent = self.spec.labels.parsed().canary_percent.filter(|_| is_between)?;
         Some(Canary { spec_version: self.spec_version, percent })

@@ -112,9 +112,10 @@ fn advance(draft: &Draft<'_>, service: &mut Service, informed_at: Timestamp) -> 
     let skips = service.schedule.as_ref()?.skips;
     let due = service.schedule.as_mut()?.catch_up(&service.spec, now, reason);
     if let Some(due) = due {
-        if is_informed && lost_at.is_some_and(|at| at <= now) {
-            service.finish_run(store, Err("the task's node is down".to_owned()), now);
-        } else if is_informed && labels.overlap == Overlap::Replace {
+        if is_informed {
+            end_lost_run(store, service, now);
+        }
+        if is_informed && labels.overlap == Overlap::Replace {
             service.finish_run(store, Err("replaced by the next run".to_owned()), now);
         }
         let (is_busy, is_missed) = (is_busy(store, service), now.since(due) > START_DEADLINE);
@@ -134,6 +135,13 @@ fn advance(draft: &Draft<'_>, service: &mut Service, informed_at: Timestamp) -> 
     let times =
         [status.next_run, status.unused_after(&service.spec, now), deadline, lost_at, Some(informed_at)];
     times.into_iter().flatten().filter(|at| *at > now).min()
+}
+
+/// Records the run in progress as failed, if the nodes of all its unfinished tasks are lost.
+pub(crate) fn end_lost_run(store: &Store, service: &mut Service, now: Timestamp) {
+    if lost_at(store, service).is_some_and(|at| at <= now) {
+        service.finish_run(store, Err("the task's node is down".to_owned()), now);
+    }
 }
 
 /// Returns the time at which the nodes of all unfinished tasks count as lost, or `None` unless they are all down.

@@ -114,7 +114,7 @@ fn follow_volumes(
     let (lost, live): (Vec<_>, Vec<_>) =
         tasks.iter().filter(|task| task.should_run()).partition(|task| is_lost(draft, task));
     let (there, elsewhere): (Vec<_>, Vec<_>) = live.into_iter().partition(|task| task.node == Some(node));
-    let is_running_job = service.spec.mode.is_job() && elsewhere.iter().any(|task| serving_rank(task) > 0);
+    let is_running_job = elsewhere.iter().any(|task| task.is_job_in_progress());
     // The replacement of a global service's task belongs to the other node's slot.
     if let (None, Some(last), None, false) = (there.first(), elsewhere.last(), slot.node, is_running_job) {
         let fresh = new_task(draft, service, slot);
@@ -127,7 +127,9 @@ fn follow_volumes(
     }
     let is_prepared =
         !is_running_job && (node == set.node || draft.store().unprepared_tasks(set).next().is_none());
-    let stopping = elsewhere.into_iter().filter(|task| is_prepared || serving_rank(task) == 0);
+    let stopping = elsewhere
+        .into_iter()
+        .filter(|task| is_prepared || (serving_rank(task) == 0 && !task.is_job_in_progress()));
     lost.into_iter().chain(stopping).for_each(|task| retire(draft, task, TaskState::Shutdown));
 }
 

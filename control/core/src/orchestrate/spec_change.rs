@@ -62,9 +62,13 @@ fn record_release(store: &Store, old: &Service, new: &mut Service) {
 }
 
 /// Returns whether the current spec of `service` has not proved itself: it waits for a dependency, is being tried as a
-/// canary, or has paused its update.
+/// canary, has paused its update, or is being rolled out and has not had a healthy task.
 pub(crate) fn is_unreleased(store: &Store, service: &Service) -> bool {
+    let replaces_tasks =
+        service.update.as_ref().is_some_and(|it| it.state == UpdateState::Updating && it.slots > 0);
+    let mut tasks = store.service_tasks(service.id).filter(|task| task.spec_version == service.spec_version);
     service.canary().is_some()
+        || (replaces_tasks && tasks.all(|task| task.running_at.is_none()))
         || update_status::state(service) == Some(UpdateState::Paused)
         || !dependencies::are_ready(store, service)
 }
@@ -114,7 +118,16 @@ fn keeps_current_update(old: &Service, new: &Service) -> bool {
 ///
 /// The result is normally `old.spec`. It is `old.previous_spec` if the spec has not changed, if `old.spec` was still
 /// being tried as a canary, or if the update to `old.spec` was still waiting for a dependency.
+///
+/// It is `None`, as after a rollback, if the change abandons a canary by returning to the old version's tasks.
 fn previous(store: &Store, old: &Service, new: &Service) -> Option<Box<ServiceSpec>> {
+    let has_new_tasks = |spec: &ServiceSpec| spec.task.is_equivalent(&new.spec.task);
+    if old.canary().is_some()
+        && !has_new_tasks(&old.spec)
+        && old.previous_spec.as_deref().is_some_and(has_new_tasks)
+    {
+        return None;
+    }
     let never_ran = update_status::is_updating(old) && !dependencies::are_ready(store, old);
     let same = new.spec == old.spec || old.canary().is_some() || never_ran;
     if same { old.previous_spec.clone() } else { Some(Box::new(old.spec.clone())) }

@@ -147,7 +147,8 @@ impl Store {
             };
             Some(format!("task {} {effect}", task.slot_name()))
         };
-        self.node_tasks(node).filter(|task| task.should_run()).filter_map(|task| describe(task)).collect()
+        let live = self.node_tasks(node).filter(|task| task.should_run() && !task.status.state.is_final());
+        live.filter_map(|task| describe(task)).collect()
     }
 
     /// Returns a warning if an update to `spec` keeps tasks of `service` from passing on their anonymous volumes.

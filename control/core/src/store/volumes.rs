@@ -427,7 +427,8 @@ impl Store {
             })
         };
         self.volume_users(set).filter(move |task| {
-            task.should_run() && task.status.state == TaskState::Running && !has_successor(task)
+            task.is_job_in_progress()
+                || (task.should_run() && task.status.state == TaskState::Running && !has_successor(task))
         })
     }
 

@@ -74,6 +74,7 @@ fn invalid_schedules_are_refused() {
     for (spec, expected) in [
         (spec("0 25 * * *", &[]), "not a valid schedule"),
         (spec("0 3 30 2 *", &[]), "no date matches"),
+        (spec("* * 2 25-31 3 +0", &[(SCHEDULE_TIMEZONE, "Europe/Berlin")]), "no date matches"),
         (spec("@daily", &[(SCHEDULE_TIMEZONE, "Berlin")]), "not a valid time zone"),
         (ServiceSpec { mode: ServiceMode::Global, ..spec("@daily", &[]) }, "only a job"),
         (
@@ -205,6 +206,16 @@ fn lost_node_does_not_block_later_runs() {
     cluster.silence(cluster.live(id)[0].node.unwrap());
     assert_eq!(runs_after(&mut cluster, id, 610)[1], 1);
     assert_eq!(error(&cluster, id), None);
+}
+
+#[test]
+fn lost_node_does_not_block_requested_run() {
+    let (mut cluster, id) = hourly(&[]);
+    cluster.run_until(minutes(61), |it| it.running(id) == 1).unwrap();
+    cluster.silence(cluster.live(id)[0].node.unwrap());
+    cluster.run_for(minutes(20));
+    run_now(&mut cluster, id).unwrap();
+    assert_eq!((runs_after(&mut cluster, id, 20), error(&cluster, id)), ([2, 1, 0], None));
 }
 
 #[test]

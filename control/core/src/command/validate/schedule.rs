@@ -6,6 +6,9 @@ use crate::orchestrate::timetable::time_after;
 use crate::spec::ServiceSpec;
 use crate::time::Timestamp;
 
+/// The start of 2026. A schedule must have a time under current daylight saving rules.
+const RECENT: Timestamp = Timestamp(1_767_225_600_000_000_000);
+
 pub(super) fn check(spec: &ServiceSpec) -> Checked {
     let (values, field) = (spec.labels.parsed(), format!("label {SCHEDULE}"));
     let Some(schedule) = &values.schedule else {
@@ -16,7 +19,7 @@ pub(super) fn check(spec: &ServiceSpec) -> Checked {
     let reason =
         "only a job can have a schedule; create the service with the mode replicated-job or global-job";
     require(spec.mode.is_job(), &field, reason)?;
-    let matches = *schedule == Schedule::Manual || time_after(values, Timestamp::ZERO).is_some();
+    let matches = *schedule == Schedule::Manual || time_after(values, RECENT).is_some();
     require(matches, &field, "no date matches; use `manual` for a job that runs only on request")?;
     duration(values.run_timeout.unwrap_or_default(), &format!("label {SCHEDULE_TIMEOUT}"))
 }

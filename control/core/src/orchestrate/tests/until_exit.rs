@@ -68,14 +68,19 @@ fn exited_task_stays_ended_when_its_node_is_drained() {
 }
 
 #[test]
-fn only_nonzero_exit_pauses_update() {
-    for (state, result) in
-        [(TaskState::Complete, UpdateState::Completed), (TaskState::Failed, UpdateState::Paused)]
-    {
+fn exit_pauses_update_unless_both_versions_finish() {
+    for (has_finished, state, result) in [
+        (true, TaskState::Complete, UpdateState::Completed),
+        (true, TaskState::Failed, UpdateState::Paused),
+        (false, TaskState::Complete, UpdateState::Paused),
+    ] {
         let (mut cluster, service, task) = started(RestartCondition::OnFailure);
-        end(&mut cluster, &task, TaskState::Complete);
+        if has_finished {
+            end(&mut cluster, &task, TaskState::Complete);
+        }
         cluster.run_for(secs(1));
         cluster.update_service(service, |spec| spec.task.force_update += 1).unwrap();
+        cluster.run_until(secs(60), |it| it.live(service).iter().all(|live| live.id != task.id)).unwrap();
         converge(&mut cluster, service, 1);
         let task = cluster.live(service)[0].clone();
         end(&mut cluster, &task, state);

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use super::volumes::{only, set_env, with_volume};
 use super::*;
-use crate::command::{finalize_upgrade, share_volume, volume_warnings};
-use crate::label::{VOLUME_SCOPE, VolumeScope};
+use crate::command::{finalize_upgrade, run_job, share_volume, volume_warnings};
+use crate::label::{SCHEDULE, VOLUME_SCOPE, VolumeScope};
 use crate::object::{MovePhase, UpdateState};
 use crate::spec::{Mount, MountSource, ServiceSpec, UpdateOrder};
 use crate::testing::{init_request, volume};
@@ -85,6 +85,29 @@ fn job_runs_on_node_of_volume_and_delays_its_move() {
     end(&mut cluster, &task, TaskState::Complete);
     cluster.run_for(secs(30));
     assert_ne!(common_node(&cluster, 1), home);
+}
+
+#[test]
+fn drain_moves_volume_of_scheduled_job_without_interrupting_its_start() {
+    for is_starting in [false, true] {
+        let mut cluster = cluster();
+        let ends = Some((secs(1), TaskState::Complete));
+        cluster.set_behaviour(Behaviour { step: secs(5), ends, ..Behaviour::default() });
+        let mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
+        let labels = [(SCHEDULE.into(), "manual".into())].into();
+        let job =
+            cluster.create_service(ServiceSpec { labels, mode, ..mounting("backup", 1, &["data"]) }).unwrap();
+        for time in [60, if is_starting { 1 } else { 60 }] {
+            cluster.commit(&run_job(&cluster.store, job, cluster.now).unwrap().1).unwrap();
+            cluster.run_for(secs(time));
+        }
+        let home = cluster.store.volume_location("data").unwrap().node;
+        cluster.update_node(home, |spec| spec.availability = Availability::Drain).unwrap();
+        cluster.run_for(secs(120));
+        assert_ne!(cluster.store.volume_location("data").unwrap().node, home);
+        let states: Vec<_> = cluster.store.service_tasks(job).map(|task| task.status.state).collect();
+        assert_eq!(states, [TaskState::Complete; 2]);
+    }
 }
 
 #[test]

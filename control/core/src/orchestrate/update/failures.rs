@@ -95,8 +95,16 @@ fn is_failure(draft: &Draft<'_>, config: &UpdateConfig, task: &Task, takeover: T
     let has_finished = task.status.state == TaskState::Complete
         && config.order == UpdateOrder::StopFirst
         && task.spec.restart.condition != RestartCondition::Any
-        && task.spec.container.label_values().until_exit;
+        && task.spec.container.label_values().until_exit
+        && !replaces_server(draft, task);
     ended_by_itself(task) && task.departure.is_none() && early && !has_finished
+}
+
+/// Returns whether the previous version of `task` was running until it was stopped.
+fn replaces_server(draft: &Draft<'_>, task: &Task) -> bool {
+    let previous =
+        Slot::of(task).tasks(draft.store()).into_iter().rfind(|it| it.spec_version < task.spec_version);
+    previous.is_some_and(|it| it.running_at.is_some() && !ended_by_itself(&it))
 }
 
 /// Returns a copy of `service` with the tasks in `failures` added to its update status. Also applies the update's

@@ -44,6 +44,19 @@ fn update_stops_at_canary_percentage_until_label_is_removed() {
 }
 
 #[test]
+fn update_to_old_version_replaces_canary() {
+    let (mut cluster, service) = updating(2, 4, UpdateConfig::default());
+    set_share(&mut cluster, service, "25%");
+    for _ in 0..2 {
+        set_image(&mut cluster, service, NEXT);
+        assert_eq!(when_held(&mut cluster, service), [3, 1]);
+        set_image(&mut cluster, service, GOOD);
+        until_state(&mut cluster, service, UpdateState::Completed);
+        assert_eq!(images(&cluster, service), all(GOOD, 4));
+    }
+}
+
+#[test]
 fn canary_update_keeps_one_old_task_and_can_be_rolled_back() {
     let (mut cluster, service) = updating(2, 1, UpdateConfig::default());
     set_share(&mut cluster, service, "10%");

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::command::{self, StackRollback};
-use crate::label::DEPENDS_ON;
+use crate::label::{DEPENDS_ON, UNTIL_EXIT};
 use crate::orchestrate::Obstacle;
 use crate::refusal::Refusal;
 
@@ -123,5 +123,34 @@ fn failed_deployment_is_rolled_back_together_with_its_retries() {
     assert_eq!(
         [other, web, proxy].map(|id| object(&cluster, id).spec.task.container.image.clone()),
         [GOOD; 3]
+    );
+}
+
+#[test]
+fn stack_rollback_skips_versions_that_never_became_healthy() {
+    let (mut cluster, web, _) = stack();
+    for image in ["stuck:1", "stuck:2"] {
+        cluster.set_image_behaviour(image, Behaviour { step: secs(600), ..Behaviour::default() });
+        deploy(&mut cluster, &[(web, image)]);
+        cluster.run_for(secs(30));
+    }
+    roll_back(&mut cluster).unwrap();
+    assert_eq!(object(&cluster, web).spec.task.container.image, GOOD);
+}
+
+#[test]
+fn stack_rollback_does_not_rerun_finished_service() {
+    let mut cluster = VirtualCluster::new(1, 5);
+    cluster.set_behaviour(Behaviour { ends: Some((secs(1), TaskState::Complete)), ..Behaviour::default() });
+    let mut spec = service_spec("seed", 1);
+    spec.task.restart.condition = RestartCondition::OnFailure;
+    spec.task.container.labels.insert(UNTIL_EXIT.to_owned(), "on".to_owned());
+    let seed = cluster.create_service(spec).unwrap();
+    cluster.run_for(secs(30));
+    deploy(&mut cluster, &[(seed, NEXT)]);
+    cluster.run_for(secs(30));
+    assert_eq!(
+        roll_back(&mut cluster).unwrap().notes,
+        ["seed has finished, and is neither undone nor run again"]
     );
 }
