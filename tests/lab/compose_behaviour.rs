@@ -76,6 +76,7 @@ fn compose_project_starts_once_and_survives_reboot() {
     });
     lab.shell(&dir, &format!("RELEASE=2 ATTACHABLE=true {DEPLOY}")).ok();
     assert_eq!(lab.api(1, "/networks/p_app-net")["Attachable"], true);
+    assert!(lab.must("events --since 1h --until 0s --filter type=audit").contains("Attachable"));
     let runs = |service: &str| lab.must(&format!("service ps -q {service}")).lines().count();
     assert_eq!(["p_cleared", "p_seed", "p_slow", "p_web"].map(runs), [1, 2, 2, 2]);
 }

@@ -77,6 +77,8 @@ fn check_releases(lab: &Lab, deploy: &str) {
         let again = laptop.run(&format!("cd site/libs; {command} --detach")).0.ok();
         assert!(again.ends_with("Service site_web is up to date\n"), "{again}");
     }
+    let (planted, _) = laptop.run("cd site/libs; chown 54321 ../compose.yaml; meshctl stack diff");
+    assert!(planted.stderr.contains("belongs to another user"), "{planted:?}");
     let (broken, _) = laptop.run(&format!("cd site; rm index.html; {deploy}"));
     assert!(broken.code == 1 && broken.stderr.contains("cannot build image"), "{broken:?}");
     assert_eq!(state(), before);
@@ -87,10 +89,11 @@ fn check_releases(lab: &Lab, deploy: &str) {
     lab.must("stack rollback site");
     wait_for_page(lab, "two");
     // The tag still names the failed release.
-    let diff = laptop
-        .run("cd site; sed -i 's/build:/image: site-web, build:/' compose.yaml; meshctl stack diff")
-        .0
-        .ok();
+    let diff_after =
+        |edit: &str| laptop.run(&format!("cd site; sed -i '{edit}' compose.yaml; meshctl stack diff")).0.ok();
+    let diff = diff_after("s/build:/image: site-web, build:/");
+    assert!(!diff.contains("ContainerSpec.Image: "), "{diff}");
+    let diff = diff_after("s/build: .,//");
     assert!(diff.contains("ContainerSpec.Image: ") && diff.contains("its tasks are replaced"), "{diff}");
 }
 

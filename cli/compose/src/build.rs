@@ -30,6 +30,10 @@ const FLAGS: [(&str, &str); 12] = [
     ("ulimits", "ulimit"),
 ];
 
+/// The prefixes that make buildah write an image to a file or a server (containers-transports(5)).
+const TRANSPORTS: &str =
+    "atomic containers-storage dir docker docker-archive docker-daemon oci oci-archive ostree sif tarball";
+
 /// The instructions for building one image.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Build {
@@ -189,11 +193,27 @@ fn convert(image: &str, service: &Value, context: &LoadContext) -> Result<Build,
         ..Build::default()
     };
     context.check_links(Path::new(&build.context)).map_err(at("context"))?;
+    let others = section["additional_contexts"].as_object().into_iter().flat_map(Map::values);
+    for path in others.filter_map(Value::as_str) {
+        context.check_links(Path::new(path)).map_err(at("additional_contexts"))?;
+    }
+    if let Some(name) =
+        build.names().find(|name| TRANSPORTS.split(' ').any(|it| name.split(':').next() == Some(it)))
+    {
+        return Err(ComposeError::invalid(format!(
+            "{name} is a destination for buildah; give the image another name"
+        )));
+    }
     if let Some(path) = text("dockerfile") {
         if build.inline_dockerfile.is_some() {
             return Err(ComposeError::invalid("set only one of `dockerfile` and `dockerfile_inline`"));
         }
         let dir = Path::new(if is_remote(&build.context) { "" } else { &build.context });
+        if !is_remote(&build.context) {
+            context
+                .check_links(&context.path(&dir.join(&path).to_string_lossy()))
+                .map_err(at("dockerfile"))?;
+        }
         build.flags.push(format!("--file={}", dir.join(path).display()));
     }
     for (key, flag) in FLAGS {

@@ -163,7 +163,8 @@ async fn stack_keeps_its_dialect_until_the_flag_changes_it() {
     let (daemon, _dir, path) = daemon_with_stack("");
     daemon.set("POST /services/create", 201, r#"{"ID":"webid"}"#);
     let label = r#""mesh.stack-dialect":"compose""#;
-    let recorded = SERVICES.replacen(r#""Labels":{"#, &format!(r#""Labels":{{{label},"#), 1);
+    let reuse = format!(r#""{}":"on""#, mesh_api::label::REUSE_ANONYMOUS_VOLUMES);
+    let recorded = SERVICES.replacen(r#""Labels":{"#, &format!(r#""Labels":{{{label},{reuse},"#), 1);
     for (cluster, services, version, flag, is_compose) in [
         (3, "[]", "", "-q", true),
         (2, "[]", "", "-q", false),
@@ -172,12 +173,15 @@ async fn stack_keeps_its_dialect_until_the_flag_changes_it() {
         (3, SERVICES, "", "--dialect=compose", true),
         (3, &recorded, "version: '3.8'", "-q", true),
         (3, &recorded, "", "--dialect=swarm", false),
+        (3, &recorded, "version: '3.8'", "--dialect=swarm", false),
     ] {
         daemon.set("GET /mesh/v1/upgrade", 200, &format!(r#"{{"ClusterVersion":{cluster}}}"#));
         daemon.set("GET /services", 200, services);
         std::fs::write(&path, format!("{version}\nservices: {{web: {{image: 'app:1'}}}}")).unwrap();
         let output = daemon.meshctl(&["stack", "deploy", flag, "-c", &path, "shop"]).await;
-        assert_eq!(daemon.changes()[0].contains(label), is_compose, "{services} {version} {flag} {output}");
+        let change = daemon.changes().remove(0);
+        assert_eq!(change.contains(label), is_compose, "{services} {version} {flag} {output}");
+        assert!(change.contains(&reuse) || services != recorded, "anonymous volumes should stay in use");
     }
 }
 
@@ -194,6 +198,18 @@ async fn deploy_follows_the_plan() {
     );
     let changes = daemon.changes();
     assert!(changes.len() == 2 && changes[0].contains("app:1@sha256:new"), "{changes:?}");
+}
+
+#[tokio::test]
+async fn secret_that_became_external_is_not_pruned() {
+    let file = "services: {web: {image: a}}\nsecrets: {key: {external: true, name: shop_key}}";
+    let (daemon, _dir, path) = daemon_with_stack(file);
+    let plan = r#"{"ObsoleteSecrets":["shop_key"],"Services":[{"Effect":"Unchanged"}]}"#;
+    daemon.set("POST /mesh/v1/stacks/plan", 200, plan);
+    assert_eq!(
+        daemon.meshctl(&["stack", "deploy", "-c", &path, "shop"]).await,
+        "Service shop_web is up to date\n"
+    );
 }
 
 #[tokio::test]

@@ -84,8 +84,10 @@ pub fn warn(project: &Project, written: &Value, warnings: &mut Vec<ComposeError>
 }
 
 /// Returns whether the service may stay finished. A job and a service with a `deploy` section restart as in Swarm.
+/// By default, so does a service with published ports, because its exit is an outage.
 fn has_compose_restart(service: &Service, written: &Value) -> bool {
     written.get("deploy").is_none()
+        && (service.ports.is_empty() || !service.restart.is_empty())
         && service.deploy.mode.is_empty()
         && !matches!(service.restart.as_str(), "always" | "unless-stopped")
 }

@@ -67,3 +67,15 @@ fn shared_image_is_built_once() {
     assert_eq!(builds(&file(".")).unwrap().len(), 1);
     assert_eq!(builds(&file("b")).unwrap_err().key, "services.b.build");
 }
+
+#[test]
+fn build_cannot_follow_link_or_write_file() {
+    for section in
+        ["context: link", "dockerfile: link", "additional_contexts: {x: link}", "tags: ['oci:file']"]
+    {
+        let (compose, mut context) =
+            read(&[&format!("services: {{a: {{build: {{{section}}}}}}}")], Dialect::Compose);
+        context.real_path = |path| Ok(if path.ends_with("link") { "/home".into() } else { path.into() });
+        compose.builds("shop", &context).expect_err(section);
+    }
+}

@@ -192,6 +192,8 @@ fn check_dependency(state: &WatchState, failed_services: &[String]) -> Result<()
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stability {
     Stable,
+    /// All tasks have exited successfully, and the restart policy does not replace them.
+    Finished,
     /// The service is no longer converged, for example because a task has failed.
     Unstable,
 }
@@ -216,9 +218,13 @@ async fn monitor(
     };
     tokio::select! {
         biased;
-        outcome = failure => outcome,
-        () = settled => Ok(Stability::Stable),
+        outcome = failure => return outcome,
+        () = settled => {}
     }
+    let slots = state.slots(false, None);
+    let has_finished =
+        !slots.is_empty() && slots.values().all(|slot| !slot.is_live() && progress_view::is_complete(slot));
+    Ok(if has_finished { Stability::Finished } else { Stability::Stable })
 }
 
 /// Applies an event from the daemon's watch stream to `state`, and returns the service's resulting progress.

@@ -137,23 +137,51 @@ impl Files {
     }
 }
 
+/// Returns whether the directory of `file` is `dir` or lies below it, both with and without following links.
+fn is_below(dir: &Path, file: &Path) -> bool {
+    let file = dir.join(file);
+    let real = file.parent().and_then(|parent| parent.canonicalize().ok());
+    file.starts_with(dir)
+        && !file.iter().any(|part| part == "..")
+        && real.is_none_or(|it| it.starts_with(dir))
+}
+
+fn untrusted(path: &str, reason: &str) -> CliError {
+    CliError::Usage(format!(
+        "refusing to use {path}, because {reason}; if you trust it, pass it with --compose-file"
+    ))
+}
+
 /// Returns the files in `COMPOSE_FILE`, or else the Compose file and the override file in the base directory or in its
 /// nearest parent that has a Compose file.
 fn discover(context: &LoadContext) -> Result<Vec<String>, CliError> {
     let variable = |name: &str| context.variables.get(name).map(String::as_str).filter(|it| !it.is_empty());
     if let Some(list) = variable("COMPOSE_FILE") {
-        return Ok(list
-            .split(variable("COMPOSE_PATH_SEPARATOR").unwrap_or(":"))
-            .map(str::to_owned)
-            .collect());
+        let separator = variable("COMPOSE_PATH_SEPARATOR").unwrap_or(":");
+        let paths: Vec<_> = list.split(separator).map(str::to_owned).collect();
+        // The first file's directory becomes the project, whose files are uploaded without a warning.
+        let first = paths.first().filter(|_| std::env::var_os("COMPOSE_FILE").is_none());
+        return match first.filter(|path| !is_below(&context.base_dir, Path::new(path))) {
+            Some(path) => Err(untrusted(path, "an environment file selects it from outside this directory")),
+            None => Ok(paths),
+        };
     }
+    let owner = |path: &Path| path.symlink_metadata().ok().map(|it| it.uid());
+    let trusted = [Some(0), Some(nix::unistd::geteuid().as_raw()), owner(&context.base_dir)];
     for dir in context.base_dir.ancestors() {
         let find = |names: [&str; 4]| {
             let path = names.into_iter().map(|name| dir.join(name)).find(|path| path.is_file())?;
             Some(path.strip_prefix(&context.base_dir).unwrap_or(&path).display().to_string())
         };
         if let Some(file) = find(FILE_NAMES) {
-            return Ok([file].into_iter().chain(find(OVERRIDE_NAMES)).collect());
+            let paths: Vec<_> = [file].into_iter().chain(find(OVERRIDE_NAMES)).collect();
+            // Any user can put a file into a parent such as `/tmp`.
+            let is_foreign =
+                |path: &&String| dir != context.base_dir && !trusted.contains(&owner(Path::new(path)));
+            return match paths.iter().find(is_foreign) {
+                Some(path) => Err(untrusted(path, "it belongs to another user")),
+                None => Ok(paths),
+            };
         }
     }
     Err(CliError::Usage(
@@ -184,4 +212,22 @@ fn read_limited(source: impl Read) -> io::Result<Vec<u8>> {
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, "the file is too large"));
     }
     Ok(data)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn environment_file_cannot_widen_project() {
+        let dir = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("/", dir.path().join("root")).unwrap();
+        let mut context = LoadContext::new(dir.path().canonicalize().unwrap());
+        for (list, is_accepted) in
+            [("./c.yml:../d.yml", true), ("a/../../c.yml", false), ("root/c.yml", false), ("/c.yml", false)]
+        {
+            context.variables.insert("COMPOSE_FILE".to_owned(), list.to_owned());
+            assert_eq!(discover(&context).is_ok(), is_accepted, "{list}");
+        }
+    }
 }

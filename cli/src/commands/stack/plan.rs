@@ -6,7 +6,7 @@ use clap::{Args, ValueEnum};
 use mesh_api::engine::content::{Base64, ConfigReference, ContentSpec, SecretReference};
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::service::{Service, ServiceSpec};
-use mesh_api::label::VOLUME_SCOPE;
+use mesh_api::label::{REUSE_ANONYMOUS_VOLUMES, VOLUME_SCOPE};
 use mesh_api::mesh::{
     ImageLookup, PlannedContent, PlannedService, ServiceEffect, StackPlan, StackProblem, StackRequest,
 };
@@ -119,6 +119,10 @@ impl Deployment {
         for service in services {
             if let Some(spec) = stack.services.iter_mut().find(|spec| spec.name == service.spec.name) {
                 spec.task_template.force_update = service.spec.task_template.force_update;
+                // A change of the dialect or version must not leave the data in anonymous volumes behind.
+                if let Some((key, value)) = service.spec.labels.get_key_value(REUSE_ANONYMOUS_VOLUMES) {
+                    spec.labels.entry(key.clone()).or_insert_with(|| value.clone());
+                }
                 existing.insert(spec.name.clone(), service);
             } else if flags.prune {
                 pruned.push(service);
@@ -136,13 +140,18 @@ impl Deployment {
         }
         let mut deployment =
             Self { name, compose, stack, existing, pruned, attachable, images, options: BTreeMap::new() };
-        deployment.choose_images(flags, output)?;
+        deployment.choose_images(flags, client, output).await?;
         Ok(deployment)
     }
 
     /// Gives each service its built image, its current image, or a name that the plan resolves. Fails if an image
     /// can come only from a build, and `--build` is not set.
-    fn choose_images(&mut self, flags: &StackFlags, output: &mut Output) -> Result<(), CliError> {
+    async fn choose_images(
+        &mut self,
+        flags: &StackFlags,
+        client: &Client,
+        output: &mut Output,
+    ) -> Result<(), CliError> {
         let default = match flags.resolve_image {
             ResolveFlag::Always => ResolveImage::Always,
             ResolveFlag::Changed => ResolveImage::Changed,
@@ -160,8 +169,15 @@ impl Deployment {
                     let platforms =
                         current.task_template.placement.iter().flat_map(|it| it.platforms.clone());
                     spec.task_template.placement.get_or_insert_default().platforms = platforms.collect();
-                    // A registry may have an unrelated image under a generated name.
-                    resolve = if *origin == ImageName::Generated { ResolveImage::Never } else { resolve };
+                    // A registry may have an unrelated image under a generated name. After a rollback, the tag of a
+                    // built image still names the failed release.
+                    if *origin == ImageName::Generated
+                        || (!self.stack.pull_policies.contains_key(&spec.name)
+                            && has_built_image(current, &self.name, client).await?)
+                    {
+                        output.note(&format!("Service {} keeps its built image", spec.name));
+                        resolve = ResolveImage::Never;
+                    }
                 } else if *origin == ImageName::Generated {
                     return Err(CliError::Failed(format!(
                         "service {} has no image yet; add --build, or set `image`",
@@ -199,7 +215,15 @@ impl Deployment {
             services: self.stack.services.clone(),
             images: self.options.iter().map(|(name, options)| (name.clone(), lookup(options))).collect(),
         };
-        let plan: StackPlan = client.http().post("/mesh/v1/stacks/plan", &request).await?;
+        let mut plan: StackPlan = client.http().post("/mesh/v1/stacks/plan", &request).await?;
+        // An object that the files declare, but do not create, is external.
+        for (kind, own, obsolete) in [
+            ("secret", &request.secrets, &mut plan.obsolete_secrets),
+            ("config", &request.configs, &mut plan.obsolete_configs),
+        ] {
+            let is_declared = |name: &String| self.stack.keys.contains_key(&(kind, name.clone()));
+            obsolete.retain(|name| !is_declared(name) || own.iter().any(|it| it.name == *name));
+        }
         plan.warnings.iter().for_each(|warning| output.note(warning));
         let Some(StackProblem { kind, name, mut message }) = plan.problem else { return Ok(plan) };
         let mut volumes = self.stack.client_paths.volumes.iter().filter(|_| message.contains(VOLUME_SCOPE));
@@ -245,6 +269,13 @@ fn rename<R: ContentReference>(
             reference.set("", &planned.version);
         }
     }
+}
+
+/// Returns whether the service is pinned to an image that `--build` has sent to the connected node for `stack`.
+async fn has_built_image(spec: &ServiceSpec, stack: &str, client: &Client) -> Result<bool, CliError> {
+    let built = client.images(&with_stack(Filters::default(), stack)).await?;
+    let container = spec.task_template.container_spec.as_ref();
+    Ok(container.is_some_and(|container| built.iter().any(|it| container.image.ends_with(&it.id))))
 }
 
 fn image(spec: &mut ServiceSpec) -> &mut String {

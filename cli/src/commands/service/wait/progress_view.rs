@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mesh_api::engine::service::{Obstacle, ReplicatedJob, Service};
 use mesh_api::engine::task::Task;
+use mesh_api::label::START_GRACE;
 
 use super::update_status::UpdateProgress;
 use super::watch_state::{SlotTasks, Slots, WatchState};
@@ -99,6 +100,16 @@ fn mode_progress(
     let restart = service.spec.task_template.restart_policy.as_ref().map_or("", |policy| &policy.condition);
     let may_complete = matches!(restart, "none" | "on-failure");
     let mut progress = task_progress(replicas, &slots, update, monitor, may_complete);
+    let mut tasks = slots.values().filter_map(|slot| slot.current);
+    if tasks.any(|task| task.status.state == "starting" && !task.status.err.is_empty())
+        && let Some(grace) =
+            service.spec.task_template.container_spec.as_ref().and_then(|it| it.labels.get(START_GRACE))
+    {
+        let name = &service.spec.name;
+        progress.view.summary.push(format!(
+            "health: a task has at least {grace} to pass its check; see `meshctl logs {name}`"
+        ));
+    }
     if let Some(moved) = state.rebalanced().filter(|_| rebalance) {
         let so_far = if service.rebalance.is_some() { " so far" } else { "" };
         progress.view.summary.push(format!("rebalance: {} moved{so_far}", plural(moved, "task")));
@@ -201,7 +212,7 @@ fn error(slot: &SlotTasks<'_>, task: &Task) -> String {
 }
 
 /// Returns whether a replica has completed, which means that its most recently ended task exited successfully.
-fn is_complete(slot: &SlotTasks<'_>) -> bool {
+pub fn is_complete(slot: &SlotTasks<'_>) -> bool {
     slot.ended.is_some_and(|task| task.status.state == "complete")
 }
 

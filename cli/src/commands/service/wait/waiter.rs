@@ -117,6 +117,9 @@ impl<'a> Waiter<'a> {
         let mut unstable = Vec::new();
         for ((mut entry, _), outcome) in running.into_iter().zip(outcomes) {
             match outcome {
+                Ok(Stability::Finished) => {
+                    self.report(&entry, "verify: Service has exited with status 0, and is not restarted");
+                }
                 Ok(Stability::Stable) => self.report(&entry, "verify: Service converged"),
                 Err(error) => self.fail(&entry, error).await?,
                 Ok(Stability::Unstable) => {

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
@@ -78,7 +79,7 @@ impl Builder {
 
     /// Builds and exports an image. The image also stays in the tool's store, as the cache for the next build.
     pub async fn build(&self, build: &Build, platform: &str) -> Result<ImageArchive, BuildError> {
-        let dir = tempfile::tempdir()?;
+        let dir = tempfile::Builder::new().permissions(PermissionsExt::from_mode(0o700)).tempdir()?;
         let [id_file, dockerfile, archive] =
             ["id", "Dockerfile", "image.tar"].map(|name| dir.path().join(name));
         let mut command = self.command("build");
