@@ -210,10 +210,12 @@ fn lost_node_does_not_block_later_runs() {
 
 #[test]
 fn lost_node_does_not_block_requested_run() {
-    let (mut cluster, id) = hourly(&[]);
+    let mut cluster = cluster(1);
+    let id = cluster.create_service(spec("manual", &[])).unwrap();
+    run_now(&mut cluster, id).unwrap();
     cluster.run_until(minutes(61), |it| it.running(id) == 1).unwrap();
     cluster.silence(cluster.live(id)[0].node.unwrap());
-    cluster.run_for(minutes(20));
+    cluster.run_for(minutes(610));
     run_now(&mut cluster, id).unwrap();
     assert_eq!((runs_after(&mut cluster, id, 20), error(&cluster, id)), ([2, 1, 0], None));
 }
