@@ -123,7 +123,8 @@ fn preview_on_engine_of_node_keeps_its_tags() {
             meshctl stack deploy --build; test $before != $(docker images -q site-web)",
             lab.engine_socket().display()
         );
-        lab.shell(tempfile::tempdir().unwrap(), &script).ok();
+        let dir = tempfile::tempdir().unwrap();
+        lab.shell(&dir, &script).ok();
     });
 }
 
