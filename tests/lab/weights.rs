@@ -1,4 +1,4 @@
-//! Tests how node weights and canary updates distribute new connections.
+//! Tests how node weights, zones and canary updates distribute new connections.
 
 use crate::harness::Lab;
 use crate::ingress::on;
@@ -34,4 +34,22 @@ fn connections_are_distributed_by_node_weight_and_canary_percentage() {
     }
     assert!(lab.ctl(&["service", "update", "--update-canary", "0.1", "web"]).stderr.contains("1% to 99%"));
     assert!(lab.ctl(&["node", "update", "--label-add", "mesh.weight=0", "n2"]).stderr.contains("1 to 1000"));
+}
+
+#[test]
+fn connections_leave_their_zone_only_if_it_has_no_task() {
+    let lab = Lab::up("zones", 3);
+    for (node, zone) in [(1, "cloud"), (2, "cloud"), (3, "home")] {
+        lab.must(&format!("node update --label-add mesh.zone={zone} n{node}"));
+    }
+    let options = "--replicas 2 --constraint node.role==worker --label mesh.lb=rr -p 8080:80";
+    lab.must(&format!("service create --name web {options} mesh/whoami:1"));
+    for (change, percent) in [("add mesh.prefer=none", 50), ("rm mesh.prefer --label-rm mesh.lb", 100)] {
+        lab.must(&format!("service update --label-{change} web"));
+        assert_eq!(share(&lab, "node", "n2"), percent);
+    }
+    lab.fault(&["crash", "n2"]);
+    lab.wait("the other zone to serve", || {
+        lab.client(|| whoami(on(1, 8080))).ok().filter(|it| it["node"] == "n3")
+    });
 }

@@ -173,6 +173,9 @@ pub struct PeerView {
     /// Whether the managers have no proof that `address` belongs to the node.
     #[cbor(n(4), tag(60003), skip_if = "mesh_encoding::is_default")]
     pub is_unproven: bool,
+    /// The node's [`ZONE`](crate::label::ZONE).
+    #[cbor(n(5), tag(60003))]
+    pub zone: Option<String>,
 }
 
 impl PeerView {
@@ -184,6 +187,7 @@ impl PeerView {
             public_keys: Vec::new(),
             addresses: Vec::new(),
             is_unproven: false,
+            zone: None,
         }
     }
 }

@@ -20,6 +20,9 @@ pub struct Balancing {
     /// Whether a node sends the service's traffic only to tasks on that node, as long as one of those tasks is healthy.
     #[n(2)]
     pub prefer_local: bool,
+    /// Whether the service has opted out of preferring the caller's zone.
+    #[cbor(n(3), tag(60003), skip_if = "mesh_encoding::is_default")]
+    pub ignores_zones: bool,
 }
 
 /// The share of traffic that the new version of a service receives during a canary update.

@@ -249,6 +249,14 @@ impl Dispatcher {
         }
         if entry.before.tracks_releases() != entry.after.tracks_releases() {
             entry.after.nodes().for_each(|node| self.queue_node_endpoints(entry, updates, node.id));
+            for service in entry.after.services() {
+                self.queue_service(
+                    entry,
+                    updates,
+                    self.convergence.sessions().map(|(node, _)| node),
+                    service.id,
+                );
+            }
         }
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use minicbor::{Decode, Encode};
 
 use crate::duration::duration;
+use crate::is_name;
 use crate::value::{Value, ValueError};
 
 crate::labels!(ClusterValues for Cluster {
@@ -55,6 +56,15 @@ crate::labels!(NodeValues for Node {
         parse: weight => "`1` to `1000`",
         default: DEFAULT_WEIGHT => "`100`",
         if_invalid: DEFAULT_WEIGHT => "`100`",
+    }
+
+    /// Names the node's site. Replicas spread across zones, and new connections prefer tasks in the caller's zone.
+    ZONE = "mesh.zone" => zone: Option<String> {
+        since: 3,
+        parse: |value| value.parse_as("zone", "a name, such as eu-1", |it| is_name(it).then(|| Some(it.to_owned())))
+            => "A name, such as `eu-1`",
+        default: None => "No zone",
+        if_invalid: None => "the default",
     }
 });
 

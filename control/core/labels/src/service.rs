@@ -32,13 +32,14 @@ crate::labels!(ServiceValues for Service {
         if_invalid: false => "`none`",
     }
 
-    /// Makes each node send the service's traffic only to tasks on that node, as long as one of those tasks is healthy.
-    /// It has no effect during a canary update.
-    PREFER = "mesh.prefer" => prefer_local: bool {
+    /// Selects the tasks that a node uses while one of them is healthy: its own, those in its zone, or any. It has no
+    /// effect during a canary update.
+    PREFER = "mesh.prefer" => locality: Locality {
         since: 1,
-        parse: |value| value.choice(&[("local", true), ("none", false)]) => "`local`, `none`",
-        default: false => "`none`",
-        if_invalid: false => "`none`",
+        parse: |value| value.choice(&[("local", Locality::Node), ("zone", Locality::Zone), ("none", Locality::Any)])
+            => "`local`, `zone`, `none`",
+        default: Locality::Zone => "`zone`",
+        if_invalid: Locality::Zone => "`zone`",
     }
 
     /// Limits how long a stopping task's connections get to finish before the task receives its stop signal.
@@ -312,6 +313,15 @@ impl fmt::Display for Condition {
 
 /// Maximum length of a name in bytes, which is that of one DNS label (RFC 1035 section 2.3.4).
 pub const NAME_MAX: usize = 63;
+
+/// The tasks that a node prefers for new connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Locality {
+    /// The node's own tasks, and then those in its zone.
+    Node,
+    Zone,
+    Any,
+}
 
 /// Returns whether `text` is valid as the name of a service or network, or as one component of a host name.
 pub fn is_name(text: &str) -> bool {

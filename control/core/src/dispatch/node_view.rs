@@ -187,6 +187,7 @@ pub(super) fn peer(node: &Node) -> Option<PeerView> {
         addresses: node.description.addresses.clone(),
         // Managers are trusted.
         is_unproven: node.status.is_data_path_unproven && node.manager.is_none(),
+        zone: node.spec.labels.parsed().zone.clone(),
     })
 }
 
@@ -299,7 +300,8 @@ pub(super) fn service(
         balancing: Balancing {
             method: labels.method,
             affinity: labels.affinity,
-            prefer_local: labels.prefer_local,
+            prefer_local: labels.locality == label::Locality::Node,
+            ignores_zones: labels.locality == label::Locality::Any && store.tracks_releases(),
         },
         keeps_addresses: service.spec.keeps_addresses(),
         publish_not_ready: labels.publish_not_ready,

@@ -86,6 +86,12 @@ pub struct NodeDescription {
 }
 
 impl Node {
+    /// Returns the zone in which the node counts when the tasks of `spec` are spread. Explicit placement preferences
+    /// replace the spreading across zones.
+    pub(crate) fn spread_zone(&self, spec: &crate::spec::TaskSpec) -> Option<&str> {
+        self.spec.labels.parsed().zone.as_deref().filter(|_| spec.placement.preferences.is_empty())
+    }
+
     /// Returns the copies of volumes that the node has reported, by name.
     pub fn volume_copies(&self) -> impl Iterator<Item = (&String, &VolumeCopy)> {
         self.description.volumes.iter().flat_map(|report| &report.copies)

@@ -248,9 +248,10 @@ fn total_tasks(store: &Store, node: NodeId) -> usize {
 }
 
 /// Returns the node's position in the hierarchy that the service's placement preferences define: the node's value for
-/// each preference (such as its zone), followed by the node ID.
+/// each preference or else its zone, followed by the node ID.
 fn path(service: &Service, node: &Node) -> Vec<String> {
     let preferences = service.spec.task.placement.preferences.iter();
     let branches = preferences.map(|preference| preference.descriptor.value_of(node).into_owned());
-    branches.chain([node.id.to_string()]).collect()
+    let zone = node.spread_zone(&service.spec.task).unwrap_or_default().to_owned();
+    branches.chain([zone, node.id.to_string()]).collect()
 }

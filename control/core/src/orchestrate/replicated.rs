@@ -73,7 +73,7 @@ fn scale_down(
     let is_old = |(_, task): &&(u32, Arc<Task>)| task.spec_version != service.spec_version;
     let baseline = service.running_analysis().and_then(|_| slots.iter().find(is_old)).map(|(slot, _)| *slot);
     let mut copies: BTreeMap<NodeId, u32> = BTreeMap::new();
-    let mut ranked: Vec<(u32, u32)> = slots
+    let mut ranked: Vec<_> = slots
         .into_iter()
         .map(|(slot, task)| {
             // Rank the replicas on each node as 1, 2, 3 and so on. Scaling down removes the highest ranks first, so it
@@ -84,11 +84,18 @@ fn scale_down(
                 *count += 1;
                 *count
             });
-            (nth, slot)
+            (nth, slot, task.node)
         })
         .collect();
-    ranked.sort_by_key(|(nth, slot)| (baseline != Some(*slot), *nth));
-    for (_, slot) in ranked.split_off(wanted) {
+    ranked.sort_by_key(|(nth, ..)| *nth);
+    // Rank the replicas again within their zones, so that no zone loses its last replica while another has several.
+    let mut in_zone = BTreeMap::new();
+    for (nth, _, node) in ranked.iter_mut().filter(|(nth, ..)| *nth != u32::MAX) {
+        let zone = node.and_then(|node| draft.store().node(node)?.spread_zone(&service.spec.task));
+        *nth = *in_zone.entry(zone).and_modify(|count| *count += 1).or_insert(1);
+    }
+    ranked.sort_by_key(|(nth, slot, _)| (baseline != Some(*slot), *nth));
+    for (_, slot, _) in ranked.split_off(wanted) {
         empty(draft, Slot::numbered(service.id, slot));
         if draft.is_full() {
             return false;

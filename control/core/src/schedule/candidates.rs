@@ -4,7 +4,10 @@
 //! service and on which the service has not failed repeatedly. It reads them from an index that is already sorted by
 //! load, so placing a few tasks does not scan every node. The second phase returns the remaining nodes by score.
 //!
-//! With placement preferences, nodes are selected from a `PreferenceTree`.
+//! With placement preferences, nodes are selected from a `PreferenceTree`. Otherwise, if nodes have zones, each task
+//! goes to the best node of the zones that have the fewest tasks of the service.
+
+use std::collections::BTreeMap;
 
 use super::load::Position;
 use super::preference_tree::PreferenceTree;
@@ -23,15 +26,25 @@ pub(super) enum Candidates {
     Rest(ScoredNodes),
     /// All suitable nodes, grouped by placement preference.
     Tree(PreferenceTree),
+    /// The number of the service's tasks and the suitable nodes in each zone. Nodes without a zone form one group.
+    Zones(BTreeMap<Option<String>, (u32, ScoredNodes)>),
 }
 
 impl Candidates {
     pub(super) fn new(scorer: Scorer<'_>) -> Self {
-        if scorer.task.spec.placement.preferences.is_empty() {
-            Self::Fresh(None)
-        } else {
-            Self::Tree(PreferenceTree::new(scorer))
+        if !scorer.task.spec.placement.preferences.is_empty() {
+            return Self::Tree(PreferenceTree::new(scorer));
         }
+        if scorer.loads.zoned.is_empty() {
+            return Self::Fresh(None);
+        }
+        let mut zones = BTreeMap::<_, (u32, ScoredNodes)>::new();
+        for (node, load) in scorer.loads.iter() {
+            let (tasks, nodes) = zones.entry(node.spec.labels.parsed().zone.clone()).or_default();
+            *tasks += load.of_service(scorer.task.service);
+            nodes.put(scorer, node.id);
+        }
+        Self::Zones(zones)
     }
 
     /// Removes and returns the best node that still passes all filters. Call `put_back` after assigning a task to it.
@@ -52,6 +65,11 @@ impl Candidates {
             Self::Fresh(_) => None,
             Self::Rest(nodes) => nodes.take_best(scorer),
             Self::Tree(tree) => tree.take_best(scorer),
+            Self::Zones(zones) => {
+                let ranked =
+                    zones.values_mut().filter_map(|(tasks, nodes)| Some((nodes.zone_rank(*tasks)?, nodes)));
+                ranked.min_by_key(|(rank, _)| *rank)?.1.take_best(scorer)
+            }
         }
     }
 
@@ -63,6 +81,13 @@ impl Candidates {
             Self::Fresh(_) => {}
             Self::Rest(nodes) => nodes.put(scorer, node),
             Self::Tree(tree) => tree.put_back(scorer, node),
+            Self::Zones(zones) => {
+                let zone = scorer.loads.get(node).map(|(node, _)| &node.spec.labels.parsed().zone);
+                if let Some((tasks, nodes)) = zone.and_then(|zone| zones.get_mut(zone)) {
+                    *tasks += 1;
+                    nodes.put(scorer, node);
+                }
+            }
         }
     }
 }

@@ -73,6 +73,8 @@ pub(super) struct NodeLoads {
     /// Nodes that accept tasks, sorted by reserved share and then by task count. A node's reserved share is the
     /// reserved fraction of its CPU or of its memory, whichever is larger.
     by_share: BTreeSet<Position>,
+    /// The nodes that have a zone.
+    pub zoned: BTreeSet<NodeId>,
 }
 
 /// Returns whether the task is assigned to a node and has not ended.
@@ -127,6 +129,8 @@ impl NodeLoads {
 
     pub(super) fn put_node(&mut self, node: &Arc<Node>) {
         self.nodes.entry(node.id).or_default().node = Some(node.clone());
+        self.zoned.remove(&node.id);
+        self.zoned.extend(node.spec.labels.parsed().zone.as_ref().map(|_| node.id));
         self.reposition(node.id);
     }
 
@@ -134,6 +138,7 @@ impl NodeLoads {
         if let Some(load) = self.nodes.get_mut(&node) {
             load.node = None;
         }
+        self.zoned.remove(&node);
         self.reposition(node);
     }
 

@@ -77,6 +77,12 @@ impl Scorer<'_> {
 }
 
 impl ScoredNodes {
+    /// Returns the sort key of a zone that has these nodes and `tasks` tasks of the service, or `None` if there are no
+    /// nodes. Failures come first, so that one broken zone cannot attract every attempt.
+    pub(super) fn zone_rank(&self, tasks: u32) -> Option<(usize, u32, Score)> {
+        self.heap.peek().map(|Reverse(best)| (best.recent_failures, tasks, *best))
+    }
+
     pub(super) fn take_best(&mut self, scorer: Scorer<'_>) -> Option<NodeId> {
         while let Some(Reverse(score)) = self.heap.pop() {
             if scorer.admitted(score.node).is_some() {

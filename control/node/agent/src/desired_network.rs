@@ -140,6 +140,9 @@ fn backends(set: &AssignmentSet, facts: &LocalFacts, present: &BTreeMap<u32, End
     let choose = |((service, network), mut tasks): ((ServiceId, NetworkId), Vec<(u32, &EndpointView)>)| {
         keep_best(&mut tasks, |(_, view)| view, set, facts);
         let service_view = set.services.get(&service);
+        if let Some(service) = service_view {
+            prefer_zone(&mut tasks, |(_, view)| view, service, set, facts);
+        }
         let canary = service_view.and_then(|service| service.canary);
         if service_view.is_some_and(|service| service.balancing.prefer_local) && canary.is_none() {
             prefer(&mut tasks, |(_, view)| view.node == facts.node.id);
@@ -170,6 +173,24 @@ pub(crate) fn keep_best<T>(
     prefer(tasks, |it| !is_lost(view(it), facts));
     prefer(tasks, |it| !set.is_withdrawn(view(it).service, view(it).spec_version));
     prefer(tasks, |it| view(it).active && facts.tasks.get(&view(it).task).is_none_or(|task| task.serving));
+}
+
+/// Keeps only the `tasks` in this node's zone, if there are any. Does nothing if the service has opted out, or if all
+/// nodes must choose from the same tasks, as for canary shares, affinity and Maglev.
+pub(crate) fn prefer_zone<T>(
+    tasks: &mut Vec<T>,
+    view: fn(&T) -> &EndpointView,
+    service: &ServiceView,
+    set: &AssignmentSet,
+    facts: &LocalFacts,
+) {
+    let zone = |node: NodeId| set.peers.get(&node)?.zone.as_ref();
+    let balancing::Balancing { method, affinity, ignores_zones, .. } = service.balancing;
+    let needs_all =
+        ignores_zones || affinity || method == Some(balancing::Method::Maglev) || service.canary.is_some();
+    if let Some(own) = zone(facts.node.id).filter(|_| !needs_all) {
+        prefer(tasks, |it| zone(view(it).node) == Some(own));
+    }
 }
 
 fn vips(set: &AssignmentSet, backends: &Backends) -> Vec<Vip> {

@@ -16,7 +16,7 @@ use mesh_dataplane::validate::DNS_CLIENTS;
 use mesh_dns::table::{Client, NODE, NODE_ZONE, NameKind, NameTarget, ServicePort, Table, Zone};
 use mesh_dns::top_level::is_top_level_domain;
 
-use super::desired_network::{is_usable, keep_best};
+use super::desired_network::{is_usable, keep_best, prefer_zone};
 use super::facts::{LocalFacts, LocalTask};
 use super::reachability::{is_lost, is_on_down_node, prefer};
 use super::resolver_config::DNS_PORT;
@@ -161,7 +161,7 @@ impl ZoneBuilder<'_> {
         }
         let mut taken = BTreeMap::new();
         for (id, service) in &deployed {
-            let listed = BTreeSet::from_iter(self.listed(service, of_service(id)));
+            let listed = BTreeSet::from_iter(addresses(&self.listed(service, of_service(id))));
             for view in of_service(id) {
                 let hostname = view.hostname.as_ref().map(|text| text.to_ascii_lowercase());
                 let Some(hostname) = hostname.filter(|text| !name::is_reserved(text)) else { continue };
@@ -188,7 +188,10 @@ impl ZoneBuilder<'_> {
             let views = tasks.get(id).map_or(&[][..], Vec::as_slice);
             let hostnames = views.iter().filter_map(|view| view.hostname.as_ref());
             for name in container.aliases[&self.network].iter().chain(hostnames) {
-                names.entry(name.to_ascii_lowercase()).or_default().extend(self.listed(container, views));
+                names
+                    .entry(name.to_ascii_lowercase())
+                    .or_default()
+                    .extend(addresses(&self.listed(container, views)));
             }
         }
         for (name, addresses) in names.into_iter().filter(|(name, _)| !name.contains('.')) {
@@ -207,14 +210,19 @@ impl ZoneBuilder<'_> {
         }
     }
 
-    /// Adds `NAME` and `tasks.NAME` for a service name or alias.
+    /// Adds `NAME` and `tasks.NAME` for a service name or alias. `tasks.NAME` covers all zones of nodes, because tasks
+    /// discover their peers with it.
     fn add_service(&mut self, service: &ServiceView, kind: NameKind, name: &str, tasks: &[&EndpointView]) {
-        let tasks = self.listed(service, tasks);
-        match service.vips.get(&self.network) {
-            Some(vip) => self.add(name, kind, &[*vip]),
-            None => self.add(name, kind, &tasks),
+        let mut tasks = self.listed(service, tasks);
+        self.add(&format!("tasks.{name}"), kind, &addresses(&tasks));
+        if let Some(vip) = service.vips.get(&self.network) {
+            self.add(name, kind, &[*vip]);
+        } else {
+            if !service.publish_not_ready {
+                prefer_zone(&mut tasks, |view| view, service, self.set, self.facts);
+            }
+            self.add(name, kind, &addresses(&tasks));
         }
-        self.add(&format!("tasks.{name}"), kind, &tasks);
         if let Some(vip) = service.vips.get(&self.network).filter(|_| kind == NameKind::Service) {
             self.add_pointer(*vip, name);
         }
@@ -244,12 +252,12 @@ impl ZoneBuilder<'_> {
         self.zone.ports.extend(addresses.map(|address| (address, ports.clone())));
     }
 
-    /// Returns the addresses for a DNS name that resolves to several tasks, such as `tasks.SERVICE`. It lists the load
+    /// Returns the endpoints for a DNS name that resolves to several tasks, such as `tasks.SERVICE`. It lists the load
     /// balancers' backends, unless the service sets `publish_not_ready`.
     ///
     /// Tasks on nodes that fail this node's liveness probes
     /// are listed only if no other task qualifies.
-    fn listed(&self, service: &ServiceView, tasks: &[&EndpointView]) -> Vec<IpAddr> {
+    fn listed<'t>(&self, service: &ServiceView, tasks: &[&'t EndpointView]) -> Vec<&'t EndpointView> {
         let is_listed = |view: &&EndpointView| {
             is_usable(view, self.facts)
                 || service.publish_not_ready && !view.leaves && !is_on_down_node(view, self.facts)
@@ -260,8 +268,12 @@ impl ZoneBuilder<'_> {
         } else {
             keep_best(&mut listed, |view| view, self.set, self.facts);
         }
-        listed.into_iter().map(|view| view.address).collect()
+        listed
     }
+}
+
+fn addresses(tasks: &[&EndpointView]) -> Vec<IpAddr> {
+    tasks.iter().map(|view| view.address).collect()
 }
 
 fn service_port(port: PublishedView) -> ServicePort {

@@ -137,3 +137,33 @@ proptest! {
         prop_assert!(branches.values().all(|nodes| even(nodes)), "{:?}", branches);
     }
 }
+
+/// Returns a cluster with three nodes in one zone, and node 4 in another.
+fn with_zones() -> VirtualCluster {
+    let mut cluster = VirtualCluster::new(4, 1);
+    for (number, zone) in [(1, "a"), (2, "a"), (3, "a"), (4, "b")] {
+        label(&mut cluster, number, &[(crate::label::ZONE, zone)]);
+    }
+    cluster
+}
+
+#[test]
+fn replicas_stay_spread_across_zones_when_scaled() {
+    let mut cluster = with_zones();
+    let service = create(&mut cluster, "web", 2, |_| {});
+    for (replicas, in_small_zone) in [(2, 1), (6, 3), (4, 2), (2, 1)] {
+        cluster.scale_service(service, replicas).unwrap();
+        cluster.run_for(SOON);
+        assert_eq!(placed(&cluster, service)[&4], in_small_zone);
+    }
+    let flat = create(&mut cluster, "flat", 4, |spec| prefer(spec, &["none"]));
+    assert_eq!(placed(&cluster, flat).len(), 4);
+}
+
+#[test]
+fn single_replicas_use_all_nodes_of_all_zones() {
+    let mut cluster = with_zones();
+    let services = ["a", "b", "c", "d"].map(|name| create(&mut cluster, name, 1, |_| {}));
+    let nodes: Vec<_> = services.iter().flat_map(|id| placed(&cluster, *id).into_keys()).collect();
+    assert_eq!(nodes, [1, 2, 3, 4]);
+}

@@ -232,3 +232,30 @@ fn peer_reachability_determines_whether_remote_task_is_a_backend() {
         assert_eq!(state.probed, state.peers, "the peer is still probed, so that its recovery is detected");
     }
 }
+
+#[test]
+fn own_zone_is_preferred_unless_service_needs_all_tasks() {
+    let edits: [fn(&mut ServiceView); 5] = [
+        |_| {},
+        |it| it.balancing.ignores_zones = true,
+        |it| it.balancing.affinity = true,
+        |it| it.balancing.method = Some(balancing::Method::Maglev),
+        |it| it.canary = Some(balancing::Canary { spec_version: 9, percent: 10 }),
+    ];
+    for (edit, count) in edits.into_iter().zip([1, 2, 2, 2, 2]) {
+        let (mut set, facts) = (samples::set(), samples::facts());
+        for (id, peer) in std::sync::Arc::make_mut(&mut set.peers) {
+            peer.zone = Some(id.to_string());
+        }
+        let web = set.endpoints[&EndpointId(2)].service;
+        edit(&mut set.services[&web]);
+        let state = desired_state(&set, &facts);
+        assert_eq!([vip(&state, 4097).backends.len(), state.published[0].backends.len()], [count; 2]);
+        set.services[&web].vips.clear();
+        let table = dns_table(&set, &facts, 1);
+        assert_eq!(
+            ["web", "tasks.web"].map(|name| table.zones[&4097].names[name].addresses.len()),
+            [count, 2]
+        );
+    }
+}
