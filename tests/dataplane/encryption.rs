@@ -2,6 +2,7 @@
 
 use std::io::Read;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 
 use socket2::Socket;
 
@@ -123,17 +124,40 @@ async fn external_packet_with_spoofed_overlay_source_is_dropped() {
     assert_eq!(server.recv_from(&mut [0]).unwrap().1.to_string(), "10.0.3.4:9");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn encrypted_tcp_survives_one_percent_packet_loss() {
+/// Echoes 10 MB while the server's node drops the packets that match the nftables expression `dropped`. The client's
+/// node sends the old framing if `is_legacy` is set. Returns the share of its TCP segments that the client resent.
+async fn echo_with_drops(dropped: &str, is_legacy: bool) -> f64 {
     let mut world = world().await;
     for node in &world.nodes {
         shell(&node.netns, "ethtool -K eth0 tx off tx-udp-segmentation off").unwrap();
     }
-    let tunnels = world.encrypt().await;
+    let (tunnels, mut client) = (world.encrypt().await, world.keys(1, &[2], &[1]));
+    client.peers.values_mut().for_each(|peer| peer.is_legacy = is_legacy);
     tunnels[0].configure(&world.keys(0, &[1], &[2]));
-    tunnels[1].configure(&world.keys(1, &[2], &[1]));
-    let lossy = "table ip f { chain i { type filter hook input priority 0; numgen inc mod 100 0 drop; }; }";
+    tunnels[1].configure(&client);
     let mut connection = tcp(&world.task(2).netns, (VIP, TARGET)).unwrap();
-    shell(&world.nodes[0].netns, &format!("nft '{lossy}'")).unwrap();
+    assert!(connection.echo(100_000).unwrap());
+    let rule =
+        format!("nft 'table ip f {{ chain i {{ type filter hook input priority 0; {dropped} drop; }}; }}'");
+    shell(&world.nodes[0].netns, &rule).unwrap();
+    let start = Instant::now();
     assert!(connection.echo(10_000_000).unwrap());
+    let counters =
+        world.task(2).netns.run(|| std::fs::read_to_string("/proc/thread-self/net/snmp")).unwrap().unwrap();
+    let tcp: Vec<_> = counters.lines().rfind(|line| line.starts_with("Tcp:")).unwrap().split(' ').collect();
+    let [sent, resent] = [11, 12].map(|column| tcp[column].parse::<f64>().unwrap());
+    println!("{dropped}, legacy {is_legacy}: resent {resent} of {sent} segments in {:?}", start.elapsed());
+    resent / sent
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn encrypted_tcp_survives_one_percent_packet_loss() {
+    let old = echo_with_drops("numgen inc mod 100 0", true).await;
+    let new = echo_with_drops("numgen inc mod 100 0", false).await;
+    assert!(new < old, "a lost datagram should not discard its whole frame");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn encrypted_tcp_survives_smaller_mtu_without_icmp() {
+    echo_with_drops("ip length > 1300", false).await;
 }

@@ -403,8 +403,11 @@ impl World {
     /// seed. `own` holds the seeds for the keys of `node`, and `others` holds the seeds for the keys of the other node.
     pub fn keys(&self, node: usize, own: &[u8], others: &[u8]) -> Settings {
         let key = |number: &u8| PrivateKey::new([*number; 32]);
-        let peer =
-            PeerSettings { keys: others.iter().map(|number| key(number).public()).collect(), mtu: 1500 };
+        let peer = PeerSettings {
+            keys: others.iter().map(|number| key(number).public()).collect(),
+            mtu: 1500,
+            is_legacy: false,
+        };
         Settings { keys: own.iter().map(key).collect(), peers: [(self.nodes[1 - node].address, peer)].into() }
     }
 

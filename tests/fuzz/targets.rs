@@ -24,6 +24,7 @@ use mesh_core::testing::{Seeded, VirtualCluster, join_request};
 use mesh_core::time::Timestamp;
 use mesh_dns::server::{Action, Resolver, Transport};
 use mesh_dns::table::{Client, NameKind, NameTarget, Table, Zone};
+use mesh_encryption::framing::{Decoder, Encoder, FRAME_MAX, MTU_MIN};
 use mesh_identity::{CertificateAuthority, JoinToken, TrustBundle, UnlockKey};
 use mesh_rpc::envelope::open;
 use mesh_rpc::proto::{AgentMessage, JoinRequest, agent_message};
@@ -34,7 +35,7 @@ use prost::Message;
 pub type Target = fn(&[u8]) -> bool;
 
 /// The targets, each with the name of its corpus directory.
-pub const TARGETS: [(&str, Target); 9] = [
+pub const TARGETS: [(&str, Target); 10] = [
     ("api", api),
     ("backup", backup),
     ("compose", compose),
@@ -43,6 +44,7 @@ pub const TARGETS: [(&str, Target); 9] = [
     ("raft", raft),
     ("rpc", rpc),
     ("token", token),
+    ("tunnel", tunnel),
     ("volume", volume),
 ];
 
@@ -142,11 +144,29 @@ fn raft(data: &[u8]) -> bool {
     mesh_raft::wire::decode(data).is_ok()
 }
 
-/// Treats the input as the messages that nodes and managers exchange, as the values inside those messages, and as
-/// pieces of encrypted frames.
+/// Treats the input as a sequence of decrypted messages from a peer. Then sends and receives each resulting frame.
+fn tunnel(mut data: &[u8]) -> bool {
+    let (mut decoder, mut frames) = (Decoder::default(), Vec::new());
+    while let [_, _, high, low, ..] = *data
+        && let Some((message, rest)) = data.split_at_checked(u16::from_be_bytes([high, low]).max(1).into())
+    {
+        decoder.add(&mut message.to_vec(), |frame| frames.push(frame.to_vec()));
+        data = rest;
+    }
+    decoder.flush(|frame| frames.push(frame.to_vec()));
+    for frame in &frames {
+        assert!(frame.len() <= FRAME_MAX);
+        let mut decoder = Decoder::default();
+        Encoder::default().split(frame, MTU_MIN, false, |message| {
+            assert!(message.len() < MTU_MIN.into());
+            decoder.add(&mut message.to_vec(), |copy| assert_eq!(copy.len(), frame.len()));
+        });
+    }
+    !frames.is_empty()
+}
+
+/// Treats the input as the messages that nodes and managers exchange, and as the values inside those messages.
 fn rpc(data: &[u8]) -> bool {
-    let mut reassembler = mesh_encryption::pieces::Reassembler::default();
-    data.chunks(32).for_each(|piece| drop(reassembler.add(piece)));
     let join = |description| {
         let joined = join_node(&STORE, JoinNode { description, ..join_request(9) }, NOW);
         joined.map(|transaction| commit(&transaction)).is_ok()

@@ -2,11 +2,12 @@
 
 use std::net::SocketAddrV4;
 use std::sync::atomic::AtomicBool;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mesh_lab::layout::Machine;
 
-use crate::failover::StopOnDrop;
+use crate::dns_client::addresses;
+use crate::failover::{StopOnDrop, vip};
 use crate::harness::{Lab, count, node_name};
 use crate::isolation::address;
 use crate::traffic::{assert_no_failures, get, paced, whoami, whoami_udp};
@@ -89,4 +90,29 @@ fn encryption_server_runs_only_while_needed() {
         };
         lab.wait("the encryption server and its device to be removed", || (!is_left()).then_some(()));
     }
+}
+
+#[test]
+fn task_behind_dead_tunnel_gets_no_connections() {
+    let lab = Lab::up("deadtun", 2);
+    let (task, _) = deploy(&lab);
+    let wait_for_tasks = |count| {
+        let listed = || lab.inside_task(1, &task, || addresses("tasks.web")).len();
+        lab.wait(&format!("{count} usable tasks"), || (listed() == count).then_some(()));
+    };
+    let nft = |command| lab.lab(&["exec", "n2", "--", "nft", command]).ok();
+    wait_for_tasks(2);
+    // The eBPF programs still echo the plaintext probes, and n2 can still send.
+    nft("table inet f { chain i { type filter hook input priority 0; udp dport 7946 drop; }; }");
+    let start = Instant::now();
+    wait_for_tasks(1);
+    println!("avoided the dead tunnel after {:?}", start.elapsed());
+    for _ in 0..10 {
+        assert_eq!(
+            lab.inside_task(1, &task, || whoami(SocketAddrV4::new(vip("web"), 80))).unwrap()["node"],
+            "n1"
+        );
+    }
+    nft("delete table inet f");
+    wait_for_tasks(2);
 }

@@ -406,8 +406,13 @@ async fn start_agent(
     let dataplane = Arc::new(dataplane);
     let reader = dataplane.edge_reader().map_err(DaemonError::dataplane)?;
     let traffic = reader.map(|reader| TrafficRecorder::new(reader, dns_socket(&config.run_dir)));
-    let encryption =
-        Encryption::start(&dataplane, &config.run_dir, config.overlay_key_rotation, &config.describer);
+    let encryption = Encryption::start(
+        &dataplane,
+        &config.run_dir,
+        config.overlay_key_rotation,
+        &config.describer,
+        inbox.events(),
+    );
     let network = Network::new(Arc::clone(&dataplane), encryption, &config.run_dir, membership.listen_addr);
     let runtime = membership.runtime.config(config).open().await;
     let runtime = runtime.map_err(DaemonError::runtime)?;

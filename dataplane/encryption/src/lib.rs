@@ -4,22 +4,24 @@
 //! meshd's agent starts and configures it through [`client`].
 //!
 //! The eBPF programs pass frames to the process through a TAP device ([`mesh_abi::encryption`]). [`Tunnels`] reads each
-//! frame, splits it to fit the path MTU (`pieces`), encrypts the pieces (`peer`) and sends them over UDP (`wire`).
+//! frame, packs or splits it to fit the path MTU ([`framing`]), encrypts the messages (`peer`) and sends them over UDP
+//! (`wire`). Probes inside the tunnel measure the path (`path`).
 //!
 //! A node's private keys never leave the node. The managers distribute the public keys, which reach this crate as
 //! [`Settings`].
 
 pub mod client;
+pub mod framing;
 mod keys;
+mod path;
 mod peer;
-pub mod pieces;
 mod protocol;
 pub mod server;
 mod tunnels;
 mod wire;
 
+pub use framing::OVERHEAD;
 pub use keys::{PrivateKey, PublicKey};
-pub use pieces::OVERHEAD;
 pub use protocol::{PeerSettings, Settings};
 pub use tunnels::Tunnels;
 pub use wire::hold_port;

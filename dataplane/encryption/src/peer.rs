@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 use boringtun::noise::rate_limiter::RateLimiter;
 use boringtun::noise::{Tunn, TunnResult};
 
+use crate::framing::{Decoder, Encoder, Probe, WIREGUARD_OVERHEAD};
 use crate::keys::{PrivateKey, PublicKey};
-use crate::pieces::{self, Reassembler, WIREGUARD_OVERHEAD};
+use crate::path::Path;
 use crate::protocol::PeerSettings;
 use crate::wire::Wire;
 
@@ -20,7 +21,7 @@ const HANDSHAKE_RETRY: Duration = Duration::from_secs(1);
 /// Age at which a session is rekeyed if traffic has not already triggered a rekey. Sessions expire after 180 s.
 const REKEY_AFTER: Duration = Duration::from_secs(140);
 
-/// Interval between keepalives. A peer counts as down after three intervals without a packet from it.
+/// Interval between keepalives. A legacy peer counts as down after three intervals without a packet from it.
 const KEEPALIVE: Duration = Duration::from_secs(2);
 
 /// Maximum number of frames queued per peer while there is no session.
@@ -29,6 +30,9 @@ const MAX_QUEUED_FRAMES: usize = 32;
 /// Rate limit for handshakes, per second. Above this rate, a peer that starts a handshake must prove its source address
 /// with a `WireGuard` cookie.
 const HANDSHAKE_RATE_LIMIT: u64 = 200;
+
+/// The type of a `WireGuard` cookie reply. Anyone who knows a public key can earn such a message.
+const COOKIE_REPLY: u8 = 3;
 
 /// One of this node's private keys, with its handshake rate limiter.
 pub struct LocalKey {
@@ -55,18 +59,15 @@ struct Pair {
 /// Sessions, queued frames and reassembly state for one peer node.
 pub struct Peer {
     address: Ipv4Addr,
-    mtu: u16,
+    is_legacy: bool,
+    path: Path,
     /// `WireGuard` state for each combination of a local key and a peer key, newest first.
     pairs: Vec<Pair>,
     /// Number of `WireGuard` tunnels created for this peer so far. It is used to give each new tunnel a unique index.
     last_tunnel_index: u32,
-    /// Sequence number of the last frame sent. The peer needs it to reassemble a frame that spans several datagrams.
-    ///
-    /// The first number is random, so that the peer does not mix up frames from before and after a restart of this
-    /// process.
-    frame_number: u64,
+    encoder: Encoder,
     queued: VecDeque<(Instant, Vec<u8>)>,
-    reassembler: Reassembler,
+    pub decoder: Decoder,
     last_keepalive: Option<Instant>,
     last_received: Option<Instant>,
 }
@@ -76,14 +77,15 @@ impl Peer {
     pub fn new(address: Ipv4Addr) -> Self {
         Self {
             address,
-            mtu: 0,
+            is_legacy: true,
+            path: Path::default(),
             pairs: Vec::new(),
             last_tunnel_index: 0,
             // Use `RandomState` as the source of randomness. In a static binary, the `rand` crate would open
             // `/dev/urandom`, which does not exist in this process's empty chroot.
-            frame_number: RandomState::new().hash_one(address),
+            encoder: Encoder::new(RandomState::new().hash_one(address)),
             queued: VecDeque::new(),
-            reassembler: Reassembler::default(),
+            decoder: Decoder::default(),
             last_keepalive: None,
             last_received: None,
         }
@@ -111,7 +113,7 @@ impl Peer {
             });
             self.pairs.push(pair);
         }
-        self.mtu = settings.mtu;
+        (self.path.limit, self.is_legacy) = (settings.mtu, settings.is_legacy);
     }
 
     /// Finds the newest combination of a local key and a peer key that has an established session. Returns its index in
@@ -120,9 +122,34 @@ impl Peer {
         self.pairs.iter().position(|pair| pair.tunnel.time_since_last_handshake().is_some())
     }
 
-    /// Returns whether a session exists and a packet arrived from the peer within the last three keepalive intervals.
+    /// Returns whether the peer replies to probes. A legacy peer only has to send keepalives.
     pub fn is_up(&self, now: Instant) -> bool {
-        self.session().is_some() && self.last_received.is_some_and(|at| now - at < KEEPALIVE * 3)
+        let is_heard = self.last_received.is_some_and(|at| now - at < KEEPALIVE * 3);
+        self.session().is_some() && if self.is_legacy { is_heard } else { self.path.is_up() }
+    }
+
+    /// Sends one round of probes, unless the peer would not understand them.
+    pub fn probe(&mut self, wire: &Wire, buffer: &mut [u8]) {
+        if !self.is_legacy {
+            for size in self.path.round() {
+                self.send_message(wire, buffer, |encoder| Some(encoder.probe(size)));
+            }
+        }
+    }
+
+    /// Sends the message that `encode` returns, if there is a session. Returns the message's length.
+    fn send_message(
+        &mut self,
+        wire: &Wire,
+        buffer: &mut [u8],
+        encode: impl FnOnce(&mut Encoder) -> Option<&[u8]>,
+    ) -> Option<usize> {
+        let (session, message) = (self.session(), encode(&mut self.encoder)?);
+        if let TunnResult::WriteToNetwork(datagram) = self.pairs[session?].tunnel.encapsulate(message, buffer)
+        {
+            wire.send(self.address, datagram);
+        }
+        Some(message.len())
     }
 
     /// Runs the `WireGuard` timers, sends keepalives and drops queued frames that have expired.
@@ -157,37 +184,53 @@ impl Peer {
         self.queued.retain(|(since, _)| now - *since < HANDSHAKE_RETRY);
     }
 
-    /// Encrypts and sends a frame, or queues it if there is no session. `buffer` must hold twice the maximum frame
-    /// size.
+    /// Sends a frame, or queues it if there is no session. A small frame waits for [`Self::send_packed`]. `buffer` must
+    /// hold twice the maximum frame size.
     pub fn send(&mut self, frame: &[u8], wire: &Wire, buffer: &mut [u8], now: Instant) {
         let Some(index) = self.session() else {
             self.queued.extend((self.queued.len() < MAX_QUEUED_FRAMES).then(|| (now, frame.to_vec())));
             return;
         };
-        self.frame_number = self.frame_number.wrapping_add(1);
+        let mtu = self.path.mtu();
+        while !self.is_legacy {
+            if self.encoder.pack(frame, mtu) {
+                return;
+            }
+            if !self.send_packed(wire, buffer) {
+                break;
+            }
+        }
         let (mut filled, mut segment_size) = (0, 0);
-        pieces::split_frame(frame, self.frame_number, self.mtu, |piece| {
-            segment_size = segment_size.max(piece.len() + WIREGUARD_OVERHEAD);
+        self.encoder.split(frame, mtu, self.is_legacy, |message| {
+            segment_size = segment_size.max(message.len() + WIREGUARD_OVERHEAD);
             if let TunnResult::WriteToNetwork(encrypted) =
-                self.pairs[index].tunnel.encapsulate(piece, &mut buffer[filled..])
+                self.pairs[index].tunnel.encapsulate(message, &mut buffer[filled..])
             {
                 filled += encrypted.len();
             }
         });
         wire.send_many(self.address, &buffer[..filled], segment_size);
+        self.path.sent(segment_size);
+    }
+
+    /// Sends the small frames that [`Self::send`] has collected. Returns whether there were any.
+    pub fn send_packed(&mut self, wire: &Wire, buffer: &mut [u8]) -> bool {
+        self.send_message(wire, buffer, Encoder::take_packed)
+            .inspect(|length| self.path.sent(*length))
+            .is_some()
     }
 
     /// Sends the queued frames if a session exists.
-    pub fn flush(&mut self, wire: &Wire, buffer: &mut [u8]) {
+    pub fn send_queued(&mut self, wire: &Wire, buffer: &mut [u8]) {
         if !self.queued.is_empty() && self.session().is_some() {
             for (since, frame) in std::mem::take(&mut self.queued) {
                 self.send(&frame, wire, buffer, since);
             }
+            self.send_packed(wire, buffer);
         }
     }
 
-    /// Decrypts a datagram from this peer. One Ethernet frame can span several datagrams. The frame is returned once
-    /// all of its datagrams have arrived.
+    /// Decrypts a datagram from this peer, and calls `deliver` with each frame that the datagram completes.
     ///
     /// The method tries each combination of a local key and a peer key in turn. Decryption succeeds only with the
     /// combination that the datagram was encrypted for.
@@ -197,18 +240,32 @@ impl Peer {
         wire: &Wire,
         buffer: &mut [u8],
         now: Instant,
-    ) -> Option<Vec<u8>> {
+        mut deliver: impl FnMut(&mut [u8]),
+    ) {
+        let (mut probe, lacked_session) = (None, !self.path.is_up() && self.session().is_none());
         for pair in &mut self.pairs {
-            let mut frame = None;
+            let mut is_cookie = datagram.first() == Some(&COOKIE_REPLY);
             match pair.tunnel.decapsulate(Some(self.address.into()), datagram, buffer) {
                 TunnResult::Err(_) => continue,
-                TunnResult::WriteToTunnelV4(piece, _) => frame = self.reassembler.add(piece),
-                TunnResult::WriteToNetwork(response) => wire.send(self.address, response),
+                TunnResult::WriteToTunnelV4(message, _) => probe = self.decoder.add(message, &mut deliver),
+                TunnResult::WriteToNetwork(response) => {
+                    is_cookie = response.first() == Some(&COOKIE_REPLY);
+                    wire.send(self.address, response);
+                }
                 TunnResult::Done | TunnResult::WriteToTunnelV6(..) => {}
             }
-            self.last_received = Some(now);
-            return frame;
+            if !is_cookie {
+                self.last_received = Some(now);
+            }
+            break;
         }
-        None
+        match probe {
+            Some(Probe::Request(size)) => {
+                _ = self.send_message(wire, buffer, |encoder| Some(encoder.reply(size)))
+            }
+            Some(Probe::Reply(size)) => self.path.replied(size),
+            None if lacked_session && self.session().is_some() => self.probe(wire, buffer),
+            None => {}
+        }
     }
 }

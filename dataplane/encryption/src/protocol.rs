@@ -11,7 +11,7 @@ use crate::keys::{PrivateKey, PublicKey};
 pub const SUBCOMMAND: &str = "encryption-server";
 
 /// Version of the control protocol. Increment it when [`Settings`] or the reply changes.
-pub const PROTOCOL: u16 = 1;
+pub const PROTOCOL: u16 = 2;
 
 /// Keys and peers of the encryption server.
 ///
@@ -37,4 +37,7 @@ pub struct PeerSettings {
     /// Path MTU to the peer, in bytes.
     #[n(1)]
     pub mtu: u16,
+    /// Whether the peer may predate cluster version 3, and so understand only frames that are sent in pieces.
+    #[n(2)]
+    pub is_legacy: bool,
 }

@@ -17,12 +17,12 @@ use mesh_helper::server::Progress;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, poll};
 
+use crate::framing::FRAME_MAX;
 use crate::peer::{LocalKey, Peer};
-use crate::pieces::FRAME_MAX;
 use crate::protocol::Settings;
 use crate::wire::Wire;
 
-/// Interval at which the `WireGuard` timers run, in milliseconds.
+/// Interval at which the `WireGuard` timers run and probes are sent, in milliseconds.
 const TICK_MILLIS: u8 = 250;
 
 /// Maximum number of consecutive reads from the TAP device or from the UDP socket before the event loop switches to the
@@ -56,6 +56,26 @@ pub struct Tunnels {
 struct State {
     keys: Vec<LocalKey>,
     peers: BTreeMap<Ipv4Addr, Peer>,
+    /// The peers that may hold data back until the end of the current turn.
+    active: Vec<Ipv4Addr>,
+}
+
+impl State {
+    /// Returns a peer, and remembers it for [`Self::end_turn`].
+    fn activate(&mut self, address: Ipv4Addr) -> Option<&mut Peer> {
+        if !self.active.contains(&address) {
+            self.active.push(address);
+        }
+        self.peers.get_mut(&address)
+    }
+
+    fn end_turn(&mut self, mut flush: impl FnMut(Ipv4Addr, &mut Peer)) {
+        for address in self.active.drain(..) {
+            if let Some(peer) = self.peers.get_mut(&address) {
+                flush(address, peer);
+            }
+        }
+    }
 }
 
 impl Tunnels {
@@ -69,9 +89,9 @@ impl Tunnels {
         Self { device, wire, state: Mutex::default(), progress: Progress::default() }
     }
 
-    /// Applies `settings` and returns the peers that have a session and have recently sent a packet.
+    /// Applies `settings` and returns the peers that can be reached through their tunnels.
     pub fn configure(&self, settings: &Settings) -> BTreeSet<Ipv4Addr> {
-        let State { keys, peers } = &mut *self.state();
+        let State { keys, peers, .. } = &mut *self.state();
         let mut before = std::mem::take(keys);
         for key in &settings.keys {
             let known = before.extract_if(.., |known| known.private == *key).next();
@@ -93,7 +113,10 @@ impl Tunnels {
         loop {
             let mut ready =
                 [self.device.as_fd(), self.wire.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
-            match poll(&mut ready, TICK_MILLIS) {
+            match poll(
+                &mut ready,
+                TICK_MILLIS.saturating_sub(ticked.elapsed().as_millis().try_into().unwrap_or(u8::MAX)),
+            ) {
                 Ok(_) | Err(Errno::EINTR) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -108,7 +131,10 @@ impl Tunnels {
                 if now - ticked >= Duration::from_millis(TICK_MILLIS.into()) {
                     ticked = now;
                     state.keys.iter().for_each(|key| key.limiter.reset_count());
-                    state.peers.values_mut().for_each(|peer| peer.tick(&self.wire, now));
+                    for peer in state.peers.values_mut() {
+                        peer.tick(&self.wire, now);
+                        peer.probe(&self.wire, &mut output);
+                    }
                 }
                 io::Result::Ok(())
             })?;
@@ -127,30 +153,34 @@ impl Tunnels {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                 length => input.get(..length?).unwrap_or_default(),
             };
-            if let Some(peer) = destination(frame).and_then(|node| state.peers.get_mut(&node)) {
+            if let Some(peer) = destination(frame).and_then(|node| state.activate(node)) {
                 peer.send(frame, &self.wire, output, now);
             }
         }
+        state.end_turn(|_, peer| _ = peer.send_packed(&self.wire, output));
         Ok(())
     }
 
     fn decrypt(&self, state: &mut State, input: &mut [u8], output: &mut [u8], now: Instant) {
         for _ in 0..MAX_READS_PER_TURN {
-            let Some((from, datagrams)) = self.wire.receive(input) else { return };
-            let Some(peer) = state.peers.get_mut(&from) else { continue };
+            let Some((from, datagrams)) = self.wire.receive(input) else { break };
+            let Some(peer) = state.activate(from) else { continue };
             for datagram in datagrams {
-                if let Some(mut frame) = peer.receive(datagram, &self.wire, output, now)
-                    && let Some(node) = frame.get_mut(PEER_MAC)
-                {
-                    // The eBPF programs read the sender's IP address from the frame's destination MAC address. Set that
-                    // field from the authenticated peer's address, so that the sender cannot forge it.
-                    node.copy_from_slice(&marked_mac(ENCRYPTED_MARK, from.into()));
-                    // Ignore write errors. The kernel rejects malformed frames, and such frames should be dropped.
-                    let _ = (&self.device).write(&frame);
-                }
+                peer.receive(datagram, &self.wire, output, now, |frame| self.deliver(from, frame));
             }
-            peer.flush(&self.wire, output);
+            peer.send_queued(&self.wire, output);
         }
+        state.end_turn(|from, peer| peer.decoder.flush(|frame| self.deliver(from, frame)));
+    }
+
+    /// Writes a decrypted frame to the TAP device.
+    fn deliver(&self, from: Ipv4Addr, frame: &mut [u8]) {
+        let Some(node) = frame.get_mut(PEER_MAC) else { return };
+        // The eBPF programs read the sender's IP address from the frame's destination MAC address. Set that field from
+        // the authenticated peer's address, so that the sender cannot forge it.
+        node.copy_from_slice(&marked_mac(ENCRYPTED_MARK, from.into()));
+        // Ignore write errors. The kernel rejects malformed frames, and such frames should be dropped.
+        let _ = (&self.device).write(frame);
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

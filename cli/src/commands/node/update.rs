@@ -14,7 +14,7 @@ use crate::parse::label;
 /// Arguments of `meshctl node update`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  meshctl node update --availability drain n2\n  meshctl node update --label-add zone=a n2\n  meshctl node update --role manager n2"
+    after_help = "Examples:\n  meshctl node update --availability drain n2\n  meshctl node update --label-add mesh.zone=home n2\n  meshctl node update --role manager n2"
 )]
 pub struct UpdateArgs {
     /// Node name or ID, or 'self' for the current node

@@ -11,7 +11,7 @@ use crate::engine_info::EngineInfo;
 use crate::id::NodeId;
 use crate::label::Parsed;
 use crate::port::{Port, Protocol};
-use crate::spec::{GenericAmount, NodeSpec};
+use crate::spec::{GenericAmount, NodeSpec, TaskSpec};
 use crate::time::Timestamp;
 use crate::version::VersionRange;
 
@@ -88,7 +88,7 @@ pub struct NodeDescription {
 impl Node {
     /// Returns the zone in which the node counts when the tasks of `spec` are spread. Explicit placement preferences
     /// replace the spreading across zones.
-    pub(crate) fn spread_zone(&self, spec: &crate::spec::TaskSpec) -> Option<&str> {
+    pub(crate) fn spread_zone(&self, spec: &TaskSpec) -> Option<&str> {
         self.spec.labels.parsed().zone.as_deref().filter(|_| spec.placement.preferences.is_empty())
     }
 

@@ -11,7 +11,7 @@ mod saving;
 mod takeover;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,6 +50,7 @@ use super::task_state_machine::{
 pub struct Agent {
     node: NodeFacts,
     probed: ProbeResults,
+    dead_tunnels: BTreeSet<IpAddr>,
     runtime: Arc<dyn Runtime>,
     /// Source of the images that the runtime lacks. With `None`, a missing image is an error.
     images: Option<Arc<ImageFetcher>>,
@@ -120,6 +121,7 @@ pub async fn start<N: NodeNetwork>(
     let mut agent = Agent {
         node,
         probed: ProbeResults::new(),
+        dead_tunnels: BTreeSet::new(),
         runtime,
         images,
         file,
@@ -216,6 +218,7 @@ impl Agent {
             Event::Facts(reply) => drop(reply.send(self.node.clone())),
             Event::Node(node) => self.node = *node,
             Event::Probed(results) => self.probed = results,
+            Event::DeadTunnels(peers) => self.dead_tunnels = peers,
             Event::HostShutdown { deregister, stopped } => self.begin_host_shutdown(deregister, stopped),
             Event::Reconcile => {}
             Event::Ping(reply) => drop(reply.send(())),

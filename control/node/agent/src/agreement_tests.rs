@@ -56,7 +56,7 @@ fn facts(cluster: &VirtualCluster, id: NodeId) -> LocalFacts {
         path_mtu: 1500,
         resolver: ResolverConfig::default(),
     };
-    LocalFacts { node, tasks, peers: [].into() }
+    LocalFacts { node, tasks, peers: [].into(), dead_tunnels: [].into() }
 }
 
 type Serving = BTreeMap<(String, ServiceId), BTreeSet<IpAddr>>;

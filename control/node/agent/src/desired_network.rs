@@ -16,7 +16,7 @@ use mesh_policy::{Label, Policy};
 use super::egress;
 use super::facts::{LocalFacts, LocalTask};
 use super::kept_addresses::kept_addresses;
-use super::reachability::{is_lost, is_on_down_node, prefer};
+use super::reachability::{has_dead_tunnel, is_lost, is_on_down_node, prefer};
 use super::weights::set_weights;
 
 /// Computes the node's desired networks, endpoints, VIPs and published ports. `Dataplane::apply` programs the result
@@ -162,8 +162,8 @@ pub(crate) fn is_usable(view: &EndpointView, facts: &LocalFacts) -> bool {
         }
 }
 
-/// Drops the `tasks` on unreachable nodes, then withdrawn canaries, and then those that have failed their last health
-/// check. Skips each step that would leave no task.
+/// Drops the `tasks` on unreachable nodes or behind dead tunnels, then withdrawn canaries, and then those that have
+/// failed their last health check. Skips each step that would leave no task.
 pub(crate) fn keep_best<T>(
     tasks: &mut Vec<T>,
     view: fn(&T) -> &EndpointView,
@@ -171,6 +171,7 @@ pub(crate) fn keep_best<T>(
     facts: &LocalFacts,
 ) {
     prefer(tasks, |it| !is_lost(view(it), facts));
+    prefer(tasks, |it| !has_dead_tunnel(view(it), set, facts));
     prefer(tasks, |it| !set.is_withdrawn(view(it).service, view(it).spec_version));
     prefer(tasks, |it| view(it).active && facts.tasks.get(&view(it).task).is_none_or(|task| task.serving));
 }

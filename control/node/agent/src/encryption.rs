@@ -6,8 +6,8 @@
 pub mod desired;
 mod key_ring;
 
-use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +25,7 @@ use tokio::time::{sleep, timeout};
 
 use self::desired::DesiredEncryption;
 use self::key_ring::KeyRing;
+use crate::handle::Event;
 use crate::node_description::Describer;
 
 const SOCKET: &str = "encryption.sock";
@@ -35,6 +36,9 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_
 
 /// Maximum time that a network update waits for the encryption server.
 const SERVER_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Interval at which meshd reads the results of the encryption server's probes.
+const STATUS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// An error that prevents encrypted networks from sending to other nodes.
 #[derive(Debug, thiserror::Error)]
@@ -67,8 +71,14 @@ pub struct Encryption {
 
 impl Encryption {
     /// Spawns the supervisor of the encryption server. `rotation` is the lifetime of this node's key. The lifetime
-    /// begins when the managers start distributing the public key.
-    pub fn start(dataplane: &Dataplane, run_dir: &Path, rotation: Duration, describer: &Describer) -> Self {
+    /// begins when the managers start distributing the public key. The `agent` is notified of dead tunnels.
+    pub fn start(
+        dataplane: &Dataplane,
+        run_dir: &Path,
+        rotation: Duration,
+        describer: &Describer,
+        agent: mpsc::UnboundedSender<Event>,
+    ) -> Self {
         let (server, control) = (Arc::new(Supervisor::start()), run_dir.join(SOCKET));
         let reconciler = Reconciler {
             paths: dataplane.paths(),
@@ -78,6 +88,8 @@ impl Encryption {
             ring: own_keys(run_dir, describer),
             describer: describer.clone(),
             rotation,
+            agent,
+            dead: BTreeSet::new(),
         };
         let ((target, targets), (queries, query_receiver)) =
             (watch::channel(Target::Unknown), mpsc::channel(1));
@@ -172,6 +184,9 @@ struct Reconciler {
     ring: KeyRing,
     describer: Describer,
     rotation: Duration,
+    agent: mpsc::UnboundedSender<Event>,
+    /// The dead tunnels that the agent knows of.
+    dead: BTreeSet<IpAddr>,
 }
 
 impl Reconciler {
@@ -197,9 +212,16 @@ impl Reconciler {
                 Err(_) => {}
             }
             failed = sessions.is_err();
+            let probed = match &target {
+                Target::Encrypt(desired) if !desired.is_legacy && !desired.peers.is_empty() => Some(desired),
+                _ => None,
+            };
+            self.report_dead(probed, &sessions);
             query.take().map(|query| query.send(sessions));
             let serves = !failed && matches!(target, Target::Encrypt(_));
-            let wait = if serves {
+            let wait = if serves && probed.is_some() {
+                Some(STATUS_INTERVAL)
+            } else if serves {
                 self.ring.due_in(self.rotation, now())
             } else {
                 failed.then(|| backoff.next_wait())
@@ -210,6 +232,21 @@ impl Reconciler {
                 Ok(()) = self.paths.changed(), if serves => {}
                 () = sleep(wait.unwrap_or_default()), if wait.is_some() => {}
             }
+        }
+    }
+
+    /// Notifies the agent if the set of `probed` peers without a working tunnel has changed.
+    fn report_dead(&mut self, probed: Option<&DesiredEncryption>, sessions: &Sessions) {
+        let is_dead = |peer: &&Ipv4Addr| !sessions.as_ref().is_ok_and(|all| all.get(peer) == Some(&true));
+        let dead = probed
+            .iter()
+            .flat_map(|it| it.peers.keys())
+            .filter(is_dead)
+            .map(|peer| IpAddr::V4(*peer))
+            .collect();
+        if self.dead != dead {
+            self.dead = dead;
+            let _stopped = self.agent.send(Event::DeadTunnels(self.dead.clone()));
         }
     }
 
@@ -230,10 +267,9 @@ impl Reconciler {
 
     fn settings(&self, desired: &DesiredEncryption) -> Settings {
         let mtu = |peer| self.paths.borrow().get(peer).and_then(|path| path.mtu).unwrap_or(desired.mtu);
-        let peers = desired
-            .peers
-            .iter()
-            .map(|(peer, keys)| (*peer, PeerSettings { keys: keys.clone(), mtu: mtu(peer) }));
+        let peers = desired.peers.iter().map(|(peer, keys)| {
+            (*peer, PeerSettings { keys: keys.clone(), mtu: mtu(peer), is_legacy: desired.is_legacy })
+        });
         Settings { keys: self.ring.keys.clone(), peers: peers.collect() }
     }
 }

@@ -75,6 +75,8 @@ pub struct LocalFacts {
     pub tasks: BTreeMap<TaskId, LocalTask>,
     /// Reachability of other nodes, according to this node's probes.
     pub peers: BTreeMap<NodeId, Reachability>,
+    /// The data path addresses of the peers that do not reply through the encrypted tunnel.
+    pub dead_tunnels: BTreeSet<IpAddr>,
 }
 
 /// First address of 198.18.0.0/15 (RFC 2544), the range for the source addresses of the tasks' DNS queries.

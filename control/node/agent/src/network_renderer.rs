@@ -92,7 +92,7 @@ impl NetworkRenderer {
         let old_summary =
             std::mem::replace(&mut self.summary, AssignmentSet { endpoints, ..without_services(set) });
         let is_local = |old: &LocalFacts| {
-            (&old.node, &old.peers) == (&facts.node, &facts.peers)
+            (&old.node, &old.peers, &old.dead_tunnels) == (&facts.node, &facts.peers, &facts.dead_tunnels)
                 && changes.peers.is_empty()
                 && changes.networks.is_empty()
         };
@@ -127,10 +127,12 @@ impl NetworkRenderer {
     }
 }
 
-/// Returns a copy of `set` that contains only the cluster settings, the peers and the networks.
+/// Returns a copy of `set` that contains only the cluster's version and settings, the peers and the networks.
 fn without_services(set: &AssignmentSet) -> AssignmentSet {
     let (peers, networks) = (Arc::clone(&set.peers), set.networks.clone());
-    AssignmentSet { settings: set.settings, peers, networks, ..AssignmentSet::default() }
+    let mut copy = AssignmentSet { settings: set.settings, peers, networks, ..AssignmentSet::default() };
+    copy.role_spec.cluster_version = set.role_spec.cluster_version;
+    copy
 }
 
 fn network(set: &AssignmentSet, summary: &AssignmentSet, facts: &LocalFacts) -> DesiredNetwork {

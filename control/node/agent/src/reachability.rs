@@ -39,6 +39,13 @@ pub(crate) fn is_lost(view: &EndpointView, facts: &LocalFacts) -> bool {
     facts.peers.get(&view.node) == Some(&Reachability::Lost)
 }
 
+/// Returns whether the endpoint's traffic needs an encrypted tunnel that does not work.
+pub(crate) fn has_dead_tunnel(view: &EndpointView, set: &AssignmentSet, facts: &LocalFacts) -> bool {
+    !facts.dead_tunnels.is_empty()
+        && set.networks.get(&view.network).is_some_and(|network| network.encrypted)
+        && set.peers.get(&view.node).is_some_and(|peer| facts.dead_tunnels.contains(&peer.address))
+}
+
 fn is_reachable(view: &EndpointView, facts: &LocalFacts) -> bool {
     facts.peers.get(&view.node) == Some(&Reachability::Reachable)
 }

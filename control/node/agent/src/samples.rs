@@ -47,7 +47,12 @@ pub fn node() -> NodeFacts {
 /// Returns the state that the agent observes on the sample node. It consists of the node's network settings and a
 /// single task with ID 2.
 pub fn facts() -> LocalFacts {
-    LocalFacts { node: node(), tasks: [(TaskId::from_bits(2), local())].into(), peers: [].into() }
+    LocalFacts {
+        node: node(),
+        tasks: [(TaskId::from_bits(2), local())].into(),
+        peers: [].into(),
+        dead_tunnels: [].into(),
+    }
 }
 
 /// Returns task `id` of the service `web`. It has the address `10.0.0.ID` in the ingress network and `10.0.1.ID` in the

@@ -14,7 +14,12 @@ impl Agent {
     fn facts(&self) -> LocalFacts {
         let local = self.tasks.iter().filter_map(|(id, entry)| Some((*id, entry.local(&self.set)?)));
         let peers = reachability::by_node(&self.set, &self.probed);
-        LocalFacts { node: self.node.clone(), tasks: local.collect(), peers }
+        LocalFacts {
+            node: self.node.clone(),
+            tasks: local.collect(),
+            peers,
+            dead_tunnels: self.dead_tunnels.clone(),
+        }
     }
 
     /// Recomputes the desired network configuration. If it has changed, publishes it under a new generation number.

@@ -4,9 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use mesh_core::assignment::{AssignmentSet, PeerView};
+use mesh_core::version::ClusterVersion;
 use mesh_encryption::PublicKey;
 
 use crate::facts::NodeFacts;
+
+const FRAMING_VERSION: ClusterVersion = 3;
 
 /// The encryption settings of a node that has an encrypted network.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,6 +22,8 @@ pub struct DesiredEncryption {
     pub distributed_keys: Vec<PublicKey>,
     /// Public keys of the peers that have tasks in this node's encrypted networks, by data path address.
     pub peers: BTreeMap<Ipv4Addr, Vec<PublicKey>>,
+    /// Whether a node may be too old for probes through the tunnel, and for the other messages of cluster version 3.
+    pub is_legacy: bool,
 }
 
 impl DesiredEncryption {
@@ -39,7 +44,8 @@ impl DesiredEncryption {
                 _ => None,
             });
         let distributed_keys = set.peers.get(&node.id).map(keys).unwrap_or_default();
-        Some(Self { address, mtu: node.path_mtu, distributed_keys, peers: peers.collect() })
+        let is_legacy = set.role_spec.cluster_version < FRAMING_VERSION;
+        Some(Self { address, mtu: node.path_mtu, distributed_keys, peers: peers.collect(), is_legacy })
     }
 }
 

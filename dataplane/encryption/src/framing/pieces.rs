@@ -1,41 +1,21 @@
 //! Splits frames into pieces that fit the path MTU, and reassembles them. Performs no I/O.
 //!
-//! A frame from the TAP device can hold up to 64 KiB of TCP data. Sending it in opaque pieces avoids computing headers
-//! and checksums for each TCP segment. If one piece is lost, the whole frame is lost.
-//!
-//! boringtun only carries payloads that look like IP packets, so each piece starts with a 20-byte pseudo IPv4 header:
-//! `0x45`, `0x00`, piece length (2 bytes), offset in the frame (4), frame length (4) and frame number (8). All fields
-//! are big-endian.
+//! If one piece is lost, the whole frame is lost. After the common header, a piece has its offset in the frame (4
+//! bytes), the frame's length (4) and the frame's number (8).
 
 use std::collections::VecDeque;
+
+use super::{FRAME_MAX, capacity};
 
 /// Maximum number of partly received frames that are buffered for reassembly, per peer.
 const MAX_PARTIAL_FRAMES: usize = 4;
 
 /// Size in bytes of the header that starts each piece of a split frame.
-const HEADER: usize = 20;
-
-/// Bytes that `WireGuard` adds to each piece: message type, receiver index, counter and authentication tag.
-pub const WIREGUARD_OVERHEAD: usize = 32;
-
-/// Size of the outer IPv4 and UDP headers, in bytes.
-const OUTER: usize = 28;
-
-/// Size of the `virtio_net_hdr` and Ethernet header that precede the IP packet in a frame, in bytes.
-pub const FRAME_HEADER: usize = 24;
-
-/// Maximum size of a frame, in bytes.
-pub const FRAME_MAX: usize = FRAME_HEADER + (1 << 16);
-
-/// Bytes that the encrypted tunnel adds to an IP packet. If the packet plus this overhead exceeds the path MTU, the
-/// packet is split into several datagrams.
-pub const OVERHEAD: u16 = 104;
-
-const _: () = assert!(OVERHEAD as usize == OUTER + WIREGUARD_OVERHEAD + HEADER + FRAME_HEADER);
+pub const HEADER: usize = 20;
 
 /// Splits a frame to fit `mtu` and calls `each` with every piece. All pieces except the last have the same size.
 pub fn split_frame(frame: &[u8], number: u64, mtu: u16, mut each: impl FnMut(&[u8])) {
-    let payload_size = usize::from(mtu.max(576)) - OUTER - WIREGUARD_OVERHEAD - HEADER;
+    let payload_size = capacity(mtu) - HEADER;
     let word = |value: usize| u32::try_from(value).unwrap_or(u32::MAX);
     let mut piece = Vec::with_capacity(HEADER + payload_size);
     for (index, part) in frame.chunks(payload_size).enumerate() {
@@ -91,6 +71,7 @@ impl Reassembler {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::framing::{FRAME_HEADER, OVERHEAD};
 
     fn pieces(frame: &[u8], number: u64) -> Vec<Vec<u8>> {
         let mut pieces = Vec::new();

@@ -1,0 +1,181 @@
+//! The messages that travel inside the `WireGuard` sessions, one in each datagram. Performs no I/O.
+//!
+//! boringtun carries only payloads that look like IP packets. A message therefore has at least 20 bytes, and starts
+//! with `0x45`, its kind and its length (2 bytes). All numbers are big-endian.
+//!
+//! | Kind | Contents |
+//! |---|---|
+//! | 0 | A piece of any other frame (`pieces.rs`). Before cluster version 3, all frames are sent in pieces. |
+//! | 1 | Whole frames, each after its length (2 bytes) |
+//! | 2 | One segment of a large TCP frame (`segments.rs`) |
+//! | 3 | A probe, which is padded to the size that it tests |
+//! | 4 | The reply to a probe, with the size of the probe's outer IP packet (2 bytes) |
+
+mod pieces;
+mod segments;
+
+use self::pieces::Reassembler;
+use self::segments::Run;
+
+/// Bytes that `WireGuard` adds to each message: message type, receiver index, counter and authentication tag.
+pub const WIREGUARD_OVERHEAD: usize = 32;
+
+/// Bytes that the outer IPv4, UDP and `WireGuard` headers add to a message.
+const OUTER: usize = 28 + WIREGUARD_OVERHEAD;
+
+/// Size of the `virtio_net_hdr` and Ethernet header that precede the IP packet in a frame, in bytes.
+const FRAME_HEADER: usize = 24;
+
+/// Maximum size of a frame, in bytes.
+pub const FRAME_MAX: usize = FRAME_HEADER + (1 << 16);
+
+/// Maximum number of bytes that the tunnel adds to an IP packet. A packet that does not fit the path MTU is split.
+pub const OVERHEAD: u16 = 104;
+
+const _: () = assert!(OVERHEAD as usize == OUTER + pieces::HEADER + FRAME_HEADER);
+
+/// The size of an IP packet that every path must carry (RFC 791).
+pub const MTU_MIN: u16 = 576;
+
+const HEADER: usize = 4;
+const MESSAGE_MIN: usize = 20;
+
+const PIECE: u8 = 0;
+const FRAMES: u8 = 1;
+const SEGMENT: u8 = 2;
+const PROBE: u8 = 3;
+const REPLY: u8 = 4;
+
+/// Encodes a length that is known to fit into 16 bits.
+fn length_bytes(length: usize) -> [u8; 2] {
+    u16::try_from(length).unwrap_or(u16::MAX).to_be_bytes()
+}
+
+/// Replaces the contents of `buffer` with a message that consists of `parts`, and returns the message.
+fn encode<'a>(buffer: &'a mut Vec<u8>, kind: u8, parts: &[&[u8]]) -> &'a [u8] {
+    let length = (HEADER + parts.iter().map(|part| part.len()).sum::<usize>()).max(MESSAGE_MIN);
+    buffer.clear();
+    for part in [&[0x45, kind][..], &length_bytes(length)].iter().chain(parts) {
+        buffer.extend_from_slice(part);
+    }
+    buffer.resize(length, 0);
+    buffer
+}
+
+/// Returns the maximum size of a message on a path with this MTU.
+fn capacity(mtu: u16) -> usize {
+    usize::from(mtu.max(MTU_MIN)) - OUTER
+}
+
+/// The sending side of the framing, for one peer.
+#[derive(Default)]
+pub struct Encoder {
+    /// The number of the last frame that was split.
+    number: u64,
+    /// The frames that will share a message, each after its length.
+    packed: Vec<u8>,
+    message: Vec<u8>,
+}
+
+impl Encoder {
+    /// Creates an encoder. `random` keeps the peer from mixing up frames from before and after a restart.
+    pub fn new(random: u64) -> Self {
+        Self { number: random, ..Self::default() }
+    }
+
+    /// Adds `frame` to the message that [`Self::take_packed`] returns. Returns `false` if the frame does not fit.
+    pub fn pack(&mut self, frame: &[u8], mtu: u16) -> bool {
+        let fits = HEADER + self.packed.len() + 2 + frame.len() <= capacity(mtu);
+        if fits {
+            self.packed.extend_from_slice(&length_bytes(frame.len()));
+            self.packed.extend_from_slice(frame);
+        }
+        fits
+    }
+
+    /// Removes and returns the message with the packed frames, if there are any.
+    pub fn take_packed(&mut self) -> Option<&[u8]> {
+        self.packed.first()?;
+        let message = encode(&mut self.message, FRAMES, &[&self.packed]);
+        self.packed.clear();
+        Some(message)
+    }
+
+    /// Splits a frame to fit `mtu`, and calls `each` with every message. All messages except the last have one size.
+    pub fn split(&mut self, frame: &[u8], mtu: u16, only_pieces: bool, mut each: impl FnMut(&[u8])) {
+        self.number = self.number.wrapping_add(1);
+        if only_pieces || segments::split(frame, self.number, mtu, &mut self.message, &mut each).is_none() {
+            pieces::split_frame(frame, self.number, mtu, each);
+        }
+    }
+
+    /// Returns a probe whose outer IP packet has `size` bytes, or the smallest possible probe.
+    pub fn probe(&mut self, size: u16) -> &[u8] {
+        encode(&mut self.message, PROBE, &[&vec![0; usize::from(size).saturating_sub(OUTER + HEADER)]])
+    }
+
+    /// Returns the reply to a probe of `size` bytes.
+    pub fn reply(&mut self, size: u16) -> &[u8] {
+        encode(&mut self.message, REPLY, &[&size.to_be_bytes()])
+    }
+}
+
+/// A message that tests the path. The value is the size of the probe's outer IP packet, in bytes.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Probe {
+    Request(u16),
+    Reply(u16),
+}
+
+/// The receiving side of the framing, for one peer.
+#[derive(Default)]
+pub struct Decoder {
+    pieces: Reassembler,
+    run: Run,
+}
+
+impl Decoder {
+    /// Calls `deliver` with the frames that `message` completes, or returns a probe. Ignores a malformed message.
+    pub fn add(&mut self, message: &mut [u8], mut deliver: impl FnMut(&mut [u8])) -> Option<Probe> {
+        let (&mut [_, kind, ..], mut body) = message.split_first_chunk_mut::<HEADER>()?;
+        if kind != SEGMENT {
+            self.flush(&mut deliver);
+        }
+        match kind {
+            PIECE => deliver(&mut self.pieces.add(message)?),
+            FRAMES => {
+                while let Some((length, rest)) = body.split_first_chunk_mut() {
+                    let (frame, rest) = rest.split_at_mut_checked(u16::from_be_bytes(*length).into())?;
+                    frame.get(FRAME_HEADER)?;
+                    deliver(frame);
+                    body = rest;
+                }
+            }
+            SEGMENT => self.run.add(body, deliver)?,
+            PROBE => return Some(Probe::Request((OUTER + message.len()).try_into().ok()?)),
+            REPLY => return Some(Probe::Reply(u16::from_be_bytes(*body.first_chunk()?))),
+            _ => {}
+        }
+        None
+    }
+
+    /// Delivers the TCP segments that have been collected. Call this before waiting for further messages.
+    pub fn flush(&mut self, deliver: impl FnMut(&mut [u8])) {
+        self.run.flush(deliver);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_frames_share_a_message_in_order() {
+        let (mut encoder, mut frames) = (Encoder::default(), Vec::new());
+        assert_eq!([1, 2, 3].map(|byte| encoder.pack(&[byte; 700], 1500)), [true, true, false]);
+        let mut message = encoder.take_packed().unwrap().to_vec();
+        Decoder::default().add(&mut message, |frame| frames.push(frame.to_vec()));
+        assert_eq!(frames, [[1; 700], [2; 700]]);
+        assert_eq!(encoder.take_packed(), None);
+    }
+}
