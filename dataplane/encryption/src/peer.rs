@@ -261,7 +261,7 @@ impl Peer {
         }
         match probe {
             Some(Probe::Request(size)) => {
-                _ = self.send_message(wire, buffer, |encoder| Some(encoder.reply(size)))
+                _ = self.send_message(wire, buffer, |encoder| Some(encoder.reply(size)));
             }
             Some(Probe::Reply(size)) => self.path.replied(size),
             None if lacked_session && self.session().is_some() => self.probe(wire, buffer),

@@ -244,9 +244,8 @@ fn own_zone_is_preferred_unless_service_needs_all_tasks() {
     ];
     for (edit, count) in edits.into_iter().zip([1, 2, 2, 2, 2]) {
         let (mut set, facts) = (samples::set(), samples::facts());
-        for (id, peer) in std::sync::Arc::make_mut(&mut set.peers) {
-            peer.zone = Some(id.to_string());
-        }
+        let own = PeerView { zone: Some("home".to_owned()), ..PeerView::at(facts.node.data_path_addr) };
+        std::sync::Arc::make_mut(&mut set.peers).insert(facts.node.id, own);
         let web = set.endpoints[&EndpointId(2)].service;
         edit(&mut set.services[&web]);
         let state = desired_state(&set, &facts);
