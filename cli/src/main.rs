@@ -40,6 +40,9 @@ use crate::output::Output;
 /// Exit status for usage errors (`EX_USAGE` of sysexits.h).
 const USAGE_ERROR: u8 = 64;
 
+/// Exit status after standard output was closed, as if by `SIGPIPE`. The command may not have finished its work.
+const BROKEN_PIPE: u8 = 141;
+
 fn main() -> ExitCode {
     let cli = match bool_flags::parse::<Cli>(std::env::args_os()) {
         Ok(cli) => cli,
@@ -48,7 +51,9 @@ fn main() -> ExitCode {
     let mut output = Output::standard();
     match cli::run(cli, &mut output) {
         Ok(status) => ExitCode::from(status),
-        Err(CliError::Output(error)) if error.kind() == std::io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
+        Err(CliError::Output(error)) if error.kind() == std::io::ErrorKind::BrokenPipe => {
+            ExitCode::from(BROKEN_PIPE)
+        }
         Err(CliError::AlreadyReported) => ExitCode::from(1),
         Err(error) => {
             output.note(&error.to_string());

@@ -81,7 +81,7 @@ purge_keeps_state() {
 reinstallation_resumes_cluster() {
     quietly 'dpkg -i mesh_*.deb'
     eventually published_port_works
-    on 1 'meshctl volume ls -q | grep -qx data'
+    on 1 'meshctl volume ls -q | grep -x data'
 }
 
 # The tasks are still running when the reset starts.

@@ -14,7 +14,7 @@ const INTRODUCTION: &str = "
 `meshctl` is the command-line client of [meshd](meshd.md). Its commands and flags follow Docker's CLI. This page lists
 every command with its options. `meshctl COMMAND --help` also shows examples.
 
-The exit status is 0 on success, 64 for a usage error and 1 for other errors. `exec`, `run` and `lab exec` return the
+The exit status is 0 on success, 64 for a usage error, 141 if the output was closed early and 1 for other errors. `exec`, `run` and `lab exec` return the
 status of the command that they ran.
 
 ## Global options

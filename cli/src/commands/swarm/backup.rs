@@ -91,8 +91,7 @@ pub async fn backup(args: BackupArgs, client: &Client, output: &mut Output) -> R
     }
     let backup = client.http().post_for_bytes("/mesh/v1/backup", &BackupRequest { passphrase }).await?;
     if file == "-" {
-        // Return `CliError::Failed`. With `CliError::Output`, a broken pipe would exit with status 0 although the
-        // backup is incomplete.
+        // With `CliError::Output`, a broken pipe would print no message.
         return output
             .bytes(&backup)
             .map_err(|error| CliError::Failed(format!("cannot write the backup: {error}")));

@@ -143,8 +143,7 @@ pub async fn backup(args: &BackupArgs, client: &Client, output: &mut Output) -> 
             .http()
             .download(&path, |bytes| output.bytes(bytes).map(|()| counter.add(bytes.len())))
             .await;
-        // Convert write errors to `CliError::Failed`. With `CliError::Output`, a broken pipe would exit with status 0
-        // although the backup is incomplete.
+        // With `CliError::Output`, a broken pipe would print no message.
         return saved.map_err(|error| match error {
             CliError::Output(error) => CliError::Failed(format!("cannot write the backup: {error}")),
             other => other,
