@@ -262,6 +262,11 @@ impl Writer {
         Ok(removed)
     }
 
+    /// Returns the store that this writer has locked.
+    pub fn store(&self) -> &Store {
+        &self.store
+    }
+
     /// Deletes the unused images that have no tag or are corrupt, or all unused images if `all` is set. Also removes
     /// layers that a killed process left behind.
     pub fn prune(&mut self, all: bool, in_use: &InUse) -> Result<Removed, ImageError> {

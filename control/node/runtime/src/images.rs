@@ -82,6 +82,6 @@ pub trait Images: Send + Sync + 'static {
     /// of the user that runs the daemon.
     async fn pull(&self, reference: &str, login: Option<Login>, steps: Steps) -> Result<(), RuntimeError>;
 
-    /// Removes untagged images, or all images if `all` is set. Keeps the images that a task uses and those in `kept`.
-    async fn prune(&self, all: bool, kept: BTreeSet<Digest>) -> Result<Removed, RuntimeError>;
+    /// Removes the `selected` images that no task uses. Keeps those with a tag, unless `all` is set.
+    async fn prune(&self, all: bool, selected: BTreeSet<Digest>) -> Result<Removed, RuntimeError>;
 }

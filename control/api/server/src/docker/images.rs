@@ -276,8 +276,8 @@ pub async fn prune(
     let is_kept = |image: &Summary| {
         needs.has_image(image) || !wanted.selects(&image.labels, Timestamp::ZERO + created(image))
     };
-    let kept = images.list().await?.into_iter().filter(is_kept).map(|image| image.id);
-    let removed = images.prune(all, kept.collect()).await?;
+    let selected = images.list().await?.into_iter().filter(|image| !is_kept(image)).map(|image| image.id);
+    let removed = images.prune(all, selected.collect()).await?;
     let space_reclaimed = removed.reclaimed;
     let images_deleted = Some(removals(removed)).filter(|removals| !removals.is_empty());
     Ok(JsonResponse(ImagesPruned { images_deleted, space_reclaimed }))

@@ -1,6 +1,6 @@
 //! Implements `Images` with the Docker Engine's image store, for this node's API and for transfers between nodes.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -8,8 +8,8 @@ use async_trait::async_trait;
 use bollard::auth::DockerCredentials;
 use bollard::models::{CreateImageInfo, ImageDeleteResponseItem, ImageInspect, ImageSummary};
 use bollard::query_parameters::{
-    CreateImageOptions, ImportImageOptions, ListContainersOptions, ListImagesOptions, PruneImagesOptions,
-    RemoveImageOptions, TagImageOptions,
+    CreateImageOptions, ImportImageOptions, ListContainersOptions, ListImagesOptions, RemoveImageOptions,
+    TagImageOptions,
 };
 use bollard::{Docker, body_try_stream};
 use futures_util::StreamExt;
@@ -163,13 +163,13 @@ fn details(image: ImageInspect) -> Result<Details, RuntimeError> {
     })
 }
 
-fn removed(items: Vec<ImageDeleteResponseItem>, reclaimed: u64) -> Removed {
+fn removed(items: Vec<ImageDeleteResponseItem>) -> Removed {
     let removals = items.into_iter().filter_map(|item| match item {
         ImageDeleteResponseItem { untagged: Some(reference), .. } => Some(Removal::Untagged(reference)),
         // A `deleted` entry in the engine's response holds the digest of either an image or a layer.
         ImageDeleteResponseItem { deleted, .. } => deleted?.parse().ok().map(Removal::Deleted),
     });
-    Removed { removals: removals.collect(), reclaimed }
+    Removed { removals: removals.collect(), reclaimed: 0 }
 }
 
 #[async_trait]
@@ -273,25 +273,18 @@ impl Images for DockerImages {
         let options = RemoveImageOptions { force, ..Default::default() };
         let gone =
             self.engine.call(async |docker| docker.remove_image(name, Some(options), None).await).await;
-        Ok(removed(gone?, 0))
+        Ok(removed(gone?))
     }
 
-    async fn prune(&self, all: bool, kept: BTreeSet<Digest>) -> Result<Removed, RuntimeError> {
+    async fn prune(&self, all: bool, selected: BTreeSet<Digest>) -> Result<Removed, RuntimeError> {
         let options = ListImagesOptions { shared_size: true, ..Default::default() };
         let listed = self.engine.call(async |docker| docker.list_images(Some(options)).await).await?;
         let is_wanted =
             |image: &ImageSummary| all || without_placeholders(image.repo_tags.clone()).is_empty();
-        let wanted: Vec<_> = listed.into_iter().filter(is_wanted).collect();
-        let is_kept = |image: &ImageSummary| image.id.parse().is_ok_and(|id: Digest| kept.contains(&id));
-        if wanted.iter().any(is_kept) {
-            // Remove the images one by one, because the engine's prune request cannot exclude the images that the
-            // caller wants to keep.
-            return self.remove_unused(wanted.into_iter().filter(|image| !is_kept(image)).collect()).await;
-        }
-        let dangling = HashMap::from([("dangling".to_owned(), vec![(!all).to_string()])]);
-        let options = PruneImagesOptions { filters: Some(dangling) };
-        let pruned = self.engine.transfer(async |docker| docker.prune_images(Some(options)).await).await?;
-        Ok(removed(pruned.images_deleted.unwrap_or_default(), bytes(pruned.space_reclaimed)))
+        let is_selected =
+            |image: &ImageSummary| image.id.parse().is_ok_and(|id: Digest| selected.contains(&id));
+        // The engine's prune request cannot be limited to a list of images.
+        self.remove_unused(listed.into_iter().filter(is_wanted).filter(is_selected).collect()).await
     }
 
     async fn pull(&self, reference: &str, login: Option<Login>, steps: Steps) -> Result<(), RuntimeError> {

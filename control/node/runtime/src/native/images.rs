@@ -142,9 +142,10 @@ impl Images for NativeImages {
         pull(self, reference, login, &steps).await
     }
 
-    async fn prune(&self, all: bool, kept: BTreeSet<Digest>) -> Result<Removed, RuntimeError> {
+    async fn prune(&self, all: bool, selected: BTreeSet<Digest>) -> Result<Removed, RuntimeError> {
         let prune = move |writer: &mut Writer, in_use: &InUse| {
-            let kept = kept.into_iter().map(|id| (id, String::new()));
+            let ids = writer.store().list()?.into_iter().map(|image| image.id);
+            let kept = ids.filter(|id| !selected.contains(id)).map(|id| (id, String::new()));
             writer.prune(all, &in_use.clone().into_iter().chain(kept).collect())
         };
         self.with_use_suspended(prune).await
