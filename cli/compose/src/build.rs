@@ -204,6 +204,7 @@ fn convert(image: &str, service: &Value, context: &LoadContext) -> Result<Build,
             "{name} is a destination for buildah; give the image another name"
         )));
     }
+    let default_file = Path::new(&build.context).join("Dockerfile");
     if let Some(path) = text("dockerfile") {
         if build.inline_dockerfile.is_some() {
             return Err(ComposeError::invalid("set only one of `dockerfile` and `dockerfile_inline`"));
@@ -215,6 +216,8 @@ fn convert(image: &str, service: &Value, context: &LoadContext) -> Result<Build,
                 .map_err(at("dockerfile"))?;
         }
         build.flags.push(format!("--file={}", dir.join(path).display()));
+    } else if (context.stat)(&default_file).is_some() {
+        context.check_links(&default_file).map_err(at("context"))?;
     }
     for (key, flag) in FLAGS {
         for value in values(&section[key], context) {

@@ -148,7 +148,7 @@ fn is_below(dir: &Path, file: &Path) -> bool {
 
 fn untrusted(path: &str, reason: &str) -> CliError {
     CliError::Usage(format!(
-        "refusing to use {path}, because {reason}; if you trust it, pass it with --compose-file"
+        "refusing to use {path}, because {reason}; if you trust it, name the Compose file with --compose-file"
     ))
 }
 
@@ -178,7 +178,9 @@ fn discover(context: &LoadContext) -> Result<Vec<String>, CliError> {
             // Any user can put a file into a parent such as `/tmp`.
             let is_foreign =
                 |path: &&String| dir != context.base_dir && !trusted.contains(&owner(Path::new(path)));
-            return match paths.iter().find(is_foreign) {
+            let variables =
+                Some(dir.join(".env")).filter(|it| it.exists()).map(|it| it.display().to_string());
+            return match paths.iter().chain(&variables).find(is_foreign) {
                 Some(path) => Err(untrusted(path, "it belongs to another user")),
                 None => Ok(paths),
             };

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::volume_scope;
 use crate::id::ServiceId;
-use crate::object::{Release, Service, UpdateState};
+use crate::object::{Release, Service, TaskState, UpdateState};
 use crate::orchestrate::spec_change::{is_unreleased, rolled_back};
 use crate::policy::rollback_warnings;
 use crate::refusal::Refusal;
@@ -73,6 +73,12 @@ fn failed_deployment(store: &Store, service: &Service) -> Option<u64> {
         .then(|| retries.filter(|_| members.all(|it| it.release.retries.is_some())).unwrap_or(deployment))
 }
 
+/// Returns whether the last task of `service` that had `spec` exited successfully by itself.
+fn has_finished(store: &Store, service: ServiceId, spec: &TaskSpec) -> bool {
+    let tasks = store.service_tasks(service).filter(|task| task.spec.is_equivalent(spec));
+    tasks.max_by_key(|task| task.age()).is_some_and(|task| task.status.state == TaskState::Complete)
+}
+
 /// The outcome of [`rollback_stack`].
 #[derive(Debug, Default)]
 pub struct StackRollback {
@@ -120,10 +126,7 @@ pub fn rollback_stack(
             Some(_) if old.runs_on_update() => {
                 outcome.notes.push(format!("{name} is a job, which is neither undone nor run again"));
             }
-            Some(_)
-                if store.finished_replicas(old) > 0
-                    && old.update.as_ref().is_none_or(|it| it.failed.is_empty()) =>
-            {
+            Some(before) if store.finished_replicas(old) > 0 && has_finished(store, old.id, &before.task) => {
                 outcome.notes.push(format!("{name} has finished, and is neither undone nor run again"));
             }
             Some(before) if *before == old.spec => outcome.restored.push(old.id),

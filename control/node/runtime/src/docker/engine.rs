@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bollard::errors::Error as BollardError;
-use bollard::models::{ContainerCreateBody, ContainerState, ImageInspect};
+use bollard::models::{ContainerCreateBody, ContainerState, EventMessage, ImageInspect};
 use bollard::query_parameters::{
     CreateContainerOptions, EventsOptions, InspectContainerOptions, ListContainersOptions,
     RemoveContainerOptions, StartContainerOptions,
@@ -19,6 +19,7 @@ use bollard::query_parameters::{
 use bollard::{API_DEFAULT_VERSION, Docker};
 use futures_util::TryStreamExt;
 use mesh_core::id::TaskId;
+use nix::libc::{SIGHUP, SIGUSR1, SIGUSR2};
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 
 use super::config::{DockerConfig, LABEL_OWNER, LABEL_TASK};
@@ -215,8 +216,13 @@ impl Engine {
             until: Some(format!("{}.{:09}", now.as_secs(), now.subsec_nanos())),
             filters: Some(HashMap::from([("container".to_owned(), vec![id.to_owned()])])),
         };
-        let events: Vec<_> =
+        let mut events: Vec<EventMessage> =
             self.call(async |docker| docker.events(Some(options)).try_collect().await).await?;
+        // These signals usually request a reload or a status report.
+        let harmless = [SIGHUP, SIGUSR1, SIGUSR2].map(Some);
+        let signal =
+            |event: &EventMessage| event.actor.as_ref()?.attributes.as_ref()?.get("signal")?.parse().ok();
+        events.retain(|event| !harmless.contains(&signal(event)));
         let has = |action| events.iter().any(|event| event.action.as_deref() == Some(action));
         if has("die") || has("kill") {
             return Ok(!has("kill"));

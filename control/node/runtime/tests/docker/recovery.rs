@@ -111,6 +111,7 @@ async fn engine_restart_is_distinguished_from_own_exit() {
             node.engine.stop();
             node.engine.restart();
         } else {
+            node.engine.docker(&["kill", "--signal=USR2", &task.name]);
             kill(Pid::from_raw(pid.cast_signed()), SIGTERM).expect("signal");
         }
         let mut seen = Vec::new();

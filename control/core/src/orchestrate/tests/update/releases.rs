@@ -153,4 +153,13 @@ fn stack_rollback_does_not_rerun_finished_service() {
         roll_back(&mut cluster).unwrap().notes,
         ["seed has finished, and is neither undone nor run again"]
     );
+
+    // A server is restored even after a repeated deployment has accepted that its new version exits.
+    cluster.set_image_behaviour("server:1", Behaviour::default());
+    for image in ["server:1", NEXT, NEXT] {
+        deploy(&mut cluster, &[(seed, image)]);
+        cluster.run_for(secs(30));
+    }
+    roll_back(&mut cluster).unwrap();
+    assert_eq!(object(&cluster, seed).spec.task.container.image, "server:1");
 }
