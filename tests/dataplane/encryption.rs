@@ -152,9 +152,9 @@ async fn echo_with_drops(dropped: &str, is_legacy: bool) -> f64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn encrypted_tcp_survives_one_percent_packet_loss() {
-    let old = echo_with_drops("numgen inc mod 100 0", true).await;
-    let new = echo_with_drops("numgen inc mod 100 0", false).await;
-    assert!(new < old, "a lost datagram should not discard its whole frame");
+    echo_with_drops("numgen inc mod 100 0", true).await;
+    let resent = echo_with_drops("numgen inc mod 100 0", false).await;
+    assert!(resent < 0.1, "a lost datagram should not discard its whole frame");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -24,7 +24,7 @@ use mesh_core::testing::{Seeded, VirtualCluster, join_request};
 use mesh_core::time::Timestamp;
 use mesh_dns::server::{Action, Resolver, Transport};
 use mesh_dns::table::{Client, NameKind, NameTarget, Table, Zone};
-use mesh_encryption::framing::{Decoder, Encoder, FRAME_MAX, MTU_MIN};
+use mesh_encryption::framing::{Decoder, Encoder, FRAME_MAX, MTU_MIN, WIREGUARD_OVERHEAD};
 use mesh_identity::{CertificateAuthority, JoinToken, TrustBundle, UnlockKey};
 use mesh_rpc::envelope::open;
 use mesh_rpc::proto::{AgentMessage, JoinRequest, agent_message};
@@ -156,9 +156,11 @@ fn tunnel(mut data: &[u8]) -> bool {
     decoder.flush(|frame| frames.push(frame.to_vec()));
     for frame in &frames {
         assert!(frame.len() <= FRAME_MAX);
-        let mut decoder = Decoder::default();
+        let (mut decoder, mut sent) = (Decoder::default(), 0);
         Encoder::default().split(frame, MTU_MIN, false, |message| {
-            assert!(message.len() < MTU_MIN.into());
+            sent += message.len() + WIREGUARD_OVERHEAD;
+            // The server's send buffer has twice the size of the largest frame.
+            assert!(message.len() < MTU_MIN.into() && sent <= 2 * frame.len().max(4096));
             decoder.add(&mut message.to_vec(), |copy| assert_eq!(copy.len(), frame.len()));
         });
     }

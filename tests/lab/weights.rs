@@ -48,6 +48,8 @@ fn connections_leave_their_zone_only_if_it_has_no_task() {
         lab.must(&format!("service update --label-{change} web"));
         assert_eq!(share(&lab, "node", "n2"), percent);
     }
+    let explained = lab.must("explain 192.0.2.200 n1:8080");
+    assert!(explained.contains("(zone cloud)") && !explained.contains("reaches n3"), "{explained}");
     lab.fault(&["crash", "n2"]);
     lab.wait("the other zone to serve", || {
         lab.client(|| whoami(on(1, 8080))).ok().filter(|it| it["node"] == "n3")

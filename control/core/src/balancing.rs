@@ -7,6 +7,7 @@
 use minicbor::{Decode, Encode};
 
 pub use crate::label::Method;
+use crate::label::{Locality, ServiceValues};
 
 /// The load-balancing options parsed from a service's labels.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
@@ -23,6 +24,24 @@ pub struct Balancing {
     /// Whether the service has opted out of preferring the caller's zone.
     #[cbor(n(3), tag(60003), skip_if = "mesh_encoding::is_default")]
     pub ignores_zones: bool,
+}
+
+impl Balancing {
+    /// Returns the options that a service's labels select.
+    pub fn of(labels: &ServiceValues) -> Self {
+        Self {
+            method: labels.method,
+            affinity: labels.affinity,
+            prefer_local: labels.locality == Locality::Node,
+            ignores_zones: labels.locality == Locality::Any,
+        }
+    }
+
+    /// Returns whether new connections prefer the caller's zone. For a `canary`, affinity and Maglev, all nodes must
+    /// choose from the same tasks.
+    pub fn prefers_zone(self, canary: Option<Canary>) -> bool {
+        !self.ignores_zones && !self.affinity && self.method != Some(Method::Maglev) && canary.is_none()
+    }
 }
 
 /// The share of traffic that the new version of a service receives during a canary update.

@@ -294,15 +294,13 @@ pub(super) fn service(
         service.joins_ingress() && store.ingress_network().is_some_and(|network| is_visible(network.id));
     let published = service.endpoint.ports.iter().filter(|_| ingress);
     let labels = service.spec.labels.parsed();
+    let mut balancing = Balancing::of(labels);
+    // Nodes from before cluster version 3 do not know this field.
+    balancing.ignores_zones &= store.tracks_releases();
     let view = ServiceView {
         name: service.spec.name.to_string(),
         created: service.meta.created_version,
-        balancing: Balancing {
-            method: labels.method,
-            affinity: labels.affinity,
-            prefer_local: labels.locality == label::Locality::Node,
-            ignores_zones: labels.locality == label::Locality::Any && store.tracks_releases(),
-        },
+        balancing,
         keeps_addresses: service.spec.keeps_addresses(),
         publish_not_ready: labels.publish_not_ready,
         joins_sockets: false,

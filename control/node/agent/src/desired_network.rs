@@ -176,8 +176,7 @@ pub(crate) fn keep_best<T>(
     prefer(tasks, |it| view(it).active && facts.tasks.get(&view(it).task).is_none_or(|task| task.serving));
 }
 
-/// Keeps only the `tasks` in this node's zone, if there are any. Does nothing if the service has opted out, or if all
-/// nodes must choose from the same tasks, as for canary shares, affinity and Maglev.
+/// Keeps only the `tasks` in this node's zone, if there are any and the service prefers them.
 pub(crate) fn prefer_zone<T>(
     tasks: &mut Vec<T>,
     view: fn(&T) -> &EndpointView,
@@ -186,10 +185,7 @@ pub(crate) fn prefer_zone<T>(
     facts: &LocalFacts,
 ) {
     let zone = |node: NodeId| set.peers.get(&node)?.zone.as_ref();
-    let balancing::Balancing { method, affinity, ignores_zones, .. } = service.balancing;
-    let needs_all =
-        ignores_zones || affinity || method == Some(balancing::Method::Maglev) || service.canary.is_some();
-    if let Some(own) = zone(facts.node.id).filter(|_| !needs_all) {
+    if let Some(own) = zone(facts.node.id).filter(|_| service.balancing.prefers_zone(service.canary)) {
         prefer(tasks, |it| zone(view(it).node) == Some(own));
     }
 }

@@ -216,7 +216,8 @@ impl Explainer<'_> {
         let backends = route.backends()?;
         let backends = &backends[..backends.len().min(BACKENDS_MAX)];
         let names: Vec<_> = backends.iter().map(|backend| backend.task.name()).collect();
-        self.pass("backends", names.join(", "));
+        let zone = route.zone().map(|zone| format!(" (zone {zone})")).unwrap_or_default();
+        self.pass("backends", names.join(", ") + &zone);
         if let Some(from) = route.node {
             self.check_paths(from, backends).await?;
         }

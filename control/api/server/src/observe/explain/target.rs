@@ -7,6 +7,7 @@ use std::num::NonZeroU16;
 use std::sync::Arc;
 
 use mesh_api::mesh::DnsLookup;
+use mesh_core::balancing::Balancing;
 use mesh_core::id::{NetworkId, NodeId};
 use mesh_core::object::{Node, Service, Task, TaskState};
 use mesh_core::port::{Protocol, PublishMode};
@@ -74,6 +75,8 @@ pub struct Route<'a> {
     pub node: Option<NodeId>,
     /// The port on which the tasks receive the connection.
     pub port: Port,
+    /// Whether a load balancer chooses the task. Otherwise, the caller has the tasks' own addresses.
+    is_balanced: bool,
     /// Name of the target's service.
     service: String,
     /// The tasks that accept the connection, each with the network on which that task receives it.
@@ -87,8 +90,23 @@ impl<'a> Route<'a> {
             let endpoint = task.endpoints.iter().find(|endpoint| endpoint.network == *network)?;
             Some(Backend { task, network: *network, endpoint: endpoint.id.0, address: endpoint.address })
         };
-        let backends: Vec<_> = self.tasks.iter().filter_map(backend).collect();
+        let zone = self.zone();
+        let used = self.tasks.iter().filter(|(task, _)| zone.is_none() || self.zone_of(task.node) == zone);
+        let backends: Vec<_> = used.filter_map(backend).collect();
         if backends.is_empty() { Err(no_backends(&self.service)) } else { Ok(backends) }
+    }
+
+    /// Returns the zone in which the connection stays, if there is one.
+    pub fn zone(&self) -> Option<&'a String> {
+        let (zone, service) = (self.zone_of(self.node)?, self.store.service_by_name(&self.service)?);
+        let canary = service.rejected_canary().or_else(|| service.canary());
+        let has_task = self.tasks.iter().any(|(task, _)| self.zone_of(task.node) == Some(zone));
+        (self.is_balanced && has_task && Balancing::of(service.spec.labels.parsed()).prefers_zone(canary))
+            .then_some(zone)
+    }
+
+    fn zone_of(&self, node: Option<NodeId>) -> Option<&'a String> {
+        self.store.node(node?)?.spec.labels.parsed().zone.as_ref()
     }
 
     /// Returns the node address to which a client connects in order to reach `backend`.
@@ -215,13 +233,14 @@ pub fn in_networks<'a>(
             Some(_) => {}
             None => tasks.extend(healthy(store, service).map(|task| (task, network.id))),
         }
-        found = Some((service.spec.name.to_string(), format!("{host} is in network {name}")));
+        found = Some((service.spec.name.to_string(), format!("{host} is in network {name}"), own.is_none()));
     }
-    Ok(found.map(|(service, description)| Route {
+    Ok(found.map(|(service, description, is_balanced)| Route {
         store,
         description,
         node: task.node,
         port,
+        is_balanced,
         service,
         tasks,
     }))
@@ -340,7 +359,7 @@ fn published<'a>(
         healthy(store, service).filter(is_reachable).filter_map(|task| Some((task, ingress?))).collect();
     let description = format!("{name} publishes its port {} as {port}", found.target);
     let port = Port { number: found.target.get(), ..port };
-    Ok(Route { store, description, node, port, service: name.to_string(), tasks })
+    Ok(Route { store, description, node, port, is_balanced: true, service: name.to_string(), tasks })
 }
 
 /// Returns the obstacle to report when the network policy `label` of the task's service denies a connection. `rule` is
