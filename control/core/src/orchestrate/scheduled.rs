@@ -1,7 +1,6 @@
 //! Starts and ends the runs of scheduled jobs. During a run, [`job`] manages the tasks as for any other job.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use super::global;
@@ -11,11 +10,11 @@ use super::outdated::is_outdated;
 use super::slot::Slot;
 use super::slot_operations::{empty, retire};
 use super::task_facts::is_active_on_live_node;
-use super::timetable::{START_DEADLINE, TASK_FAILED, is_suspended};
+use super::timetable::{START_DEADLINE, TASK_FAILED, is_suspended, unfinished};
 use super::work_queue::WorkQueue;
 use crate::draft::Draft;
 use crate::label::Overlap;
-use crate::object::{NodeState, Service, Task, TaskState};
+use crate::object::{NodeState, Service, TaskState};
 use crate::spec::ServiceMode;
 use crate::store::Store;
 use crate::time::{CLOCK_TOLERANCE, Timestamp};
@@ -45,10 +44,6 @@ pub(super) fn plan(queue: &mut WorkQueue, draft: &mut Draft<'_>, takeover: Times
 
 fn slots(store: &Store, service: &Service) -> BTreeSet<Slot> {
     store.service_tasks(service.id).map(|task| Slot::of(task)).collect()
-}
-
-fn unfinished<'s>(store: &'s Store, service: &Service) -> impl Iterator<Item = &'s Arc<Task>> + use<'s> {
-    store.service_tasks(service.id).filter(|task| task.should_run() && !task.status.state.is_final())
 }
 
 /// Returns whether a job has a run in progress, or a task that is still stopping.

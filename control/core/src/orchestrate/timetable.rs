@@ -4,10 +4,11 @@
 //! times instead of only the latest time. Otherwise, a clock that was a year ahead for a moment would stop the job for
 //! a year.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::label::ServiceValues;
-use crate::object::{EndedRun, ScheduleStatus, Service, TaskState};
+use crate::object::{EndedRun, ScheduleStatus, Service, Task, TaskState};
 use crate::spec::{ServiceMode, ServiceSpec};
 use crate::store::Store;
 use crate::time::Timestamp;
@@ -44,6 +45,14 @@ fn latest_time(labels: &ServiceValues, at: Timestamp) -> Option<Timestamp> {
 /// Returns whether a job is scaled to zero, which suspends its schedule.
 pub(crate) fn is_suspended(spec: &ServiceSpec) -> bool {
     matches!(spec.mode, ServiceMode::ReplicatedJob { total_completions: 0, .. })
+}
+
+/// Returns the tasks of `service` that should run and have not ended.
+pub(super) fn unfinished<'s>(
+    store: &'s Store,
+    service: &Service,
+) -> impl Iterator<Item = &'s Arc<Task>> + use<'s> {
+    store.service_tasks(service.id).filter(|task| task.should_run() && !task.status.state.is_final())
 }
 
 impl ScheduleStatus {
@@ -116,8 +125,7 @@ impl Service {
             (&spec.labels.parsed().schedule, &spec.labels.parsed().time_zone, is_suspended(spec))
         }
         if self.schedule.is_none() && self.spec.labels.parsed().schedule.is_some() {
-            let is_running =
-                store.service_tasks(self.id).any(|it| it.should_run() && !it.status.state.is_final());
+            let is_running = unfinished(store, self).next().is_some();
             self.schedule = Some(ScheduleStatus { is_running, ..ScheduleStatus::default() }.into());
         }
         if let Some(status) = &mut self.schedule
