@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::label::ServiceValues;
-use crate::object::{EndedRun, ScheduleStatus, Service, Task, TaskState};
+use crate::object::{EndedRun, NodeState, ScheduleStatus, Service, Task, TaskState};
 use crate::spec::{ServiceMode, ServiceSpec};
 use crate::store::Store;
 use crate::time::Timestamp;
@@ -18,6 +18,10 @@ pub(super) const START_DEADLINE: Duration = Duration::from_mins(1);
 
 /// The error of a run whose task has ended without success. The task's own error replaces it, if there is one.
 pub(super) const TASK_FAILED: &str = "a task did not complete";
+
+/// The end of the error of a run whose task cannot be stopped, because its node is down.
+const MAY_OVERLAP: &str =
+    "; the task may still be running and overlap later runs, so reconnect or shut down its node";
 
 /// Maximum number of skipped runs that are counted at once. It limits the leader's work after a large clock step.
 const COUNTED_SKIPS_MAX: usize = 1000;
@@ -150,6 +154,10 @@ impl Service {
 
     /// Records the result of the run in progress, if there is one. The orchestrator then stops its remaining tasks.
     pub(super) fn finish_run(&mut self, store: &Store, result: Result<(), String>, now: Timestamp) {
+        let is_unreachable = unfinished(store, self)
+            .filter_map(|task| store.node(task.node?))
+            .any(|node| node.status.state == NodeState::Down);
+        let result = result.map_err(|reason| if is_unreachable { reason + MAY_OVERLAP } else { reason });
         let (Some(status), Some(job)) = (self.schedule.as_mut().filter(|it| it.is_running), self.job) else {
             return;
         };

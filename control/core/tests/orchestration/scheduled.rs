@@ -217,6 +217,7 @@ fn lost_node_does_not_block_requested_run() {
     cluster.silence(cluster.live(id)[0].node.unwrap());
     cluster.run_for(minutes(610));
     run_now(&mut cluster, id).unwrap();
+    assert!(error(&cluster, id).unwrap().contains("may still be running"));
     assert_eq!((runs_after(&mut cluster, id, 20), error(&cluster, id)), ([2, 1, 0], None));
 }
 
