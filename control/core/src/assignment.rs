@@ -157,7 +157,7 @@ pub struct AssignmentDigest {
 /// The information about a node that all nodes receive.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct PeerView {
-    /// The node's underlay address for overlay tunnels.
+    /// The node's [number](crate::object::NodeStatus::number), which is usually its data path address.
     #[n(0)]
     pub address: IpAddr,
     /// Relative load-balancing weight of the node's tasks. See [`WEIGHT`](crate::label::WEIGHT).
@@ -176,6 +176,12 @@ pub struct PeerView {
     /// The node's [`ZONE`](crate::label::ZONE).
     #[cbor(n(5), tag(60003))]
     pub zone: Option<String>,
+    /// The addresses at which the node's tunnel may be reachable. The list is empty while encryption is off.
+    #[cbor(n(6), tag(60003), skip_if = "mesh_encoding::is_default")]
+    pub candidates: Vec<IpAddr>,
+    /// Whether the node is down. It is set only in the stages of encryption that test paths.
+    #[cbor(n(7), tag(60003), skip_if = "mesh_encoding::is_default")]
+    pub is_away: bool,
 }
 
 impl PeerView {
@@ -188,6 +194,8 @@ impl PeerView {
             addresses: Vec::new(),
             is_unproven: false,
             zone: None,
+            candidates: Vec::new(),
+            is_away: false,
         }
     }
 }
@@ -263,6 +271,9 @@ pub struct EndpointView {
     /// `mesh.start-grace`. Load balancers and DNS use such endpoints if the service has no active one.
     #[cbor(n(11), tag(60003), skip_if = "mesh_encoding::is_default")]
     pub is_failing: bool,
+    /// Whether this is the ingress endpoint of a task that is also attached to an encrypted network.
+    #[cbor(n(12), tag(60003), skip_if = "mesh_encoding::is_default")]
+    pub is_encrypted: bool,
 }
 
 impl EndpointView {

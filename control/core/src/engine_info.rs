@@ -3,8 +3,9 @@
 //! The facts travel as Docker's engine labels, because clients display those labels, placement constraints match them,
 //! and nodes of release 0.2.0 read them. Only this module knows the keys and the syntax.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
+use crate::encryption::{REPORTED_MAX, Stage};
 use crate::label::{FromLabels, Labels, Parsed, Problem};
 use crate::runtime_support::{Feature, RuntimeSupport};
 
@@ -16,6 +17,9 @@ const EXCLUDED_INTERFACES: &str = "not-published-on";
 const LOG_DRIVERS: &str = "log-drivers";
 const VOLUME_DRIVERS: &str = "volume-drivers";
 const UNSUPPORTED: &str = "unsupported-options";
+const ENCRYPTION_STAGE: &str = "encryption-stage";
+const UNREACHABLE_PEERS: &str = "unreachable-peers";
+const CANDIDATES: &str = "tunnel-addresses";
 
 /// Maximum number of entries in one list.
 const ENTRIES_MAX: usize = 32;
@@ -34,18 +38,37 @@ pub struct EngineInfo {
     pub published_on: Vec<IpAddr>,
     /// The interfaces that cannot serve published ports.
     pub excluded_interfaces: Vec<String>,
+    /// The stage of encryption that the agent has applied, or `None` for [`Stage::Off`].
+    pub encryption_stage: Option<Stage>,
+    /// The numbers of up to [`REPORTED_MAX`] peers that do not reply over the path that the next stage will use.
+    pub unreachable_peers: Vec<Ipv4Addr>,
+    /// Up to [`REPORTED_MAX`] interface addresses at which the node's tunnel may be reachable.
+    pub candidates: Vec<IpAddr>,
 }
 
 impl EngineInfo {
     /// Returns the facts as engine labels. Empty fields are omitted, and lists are truncated after 32 entries.
     pub fn to_labels(&self) -> Parsed<Self> {
-        let Self { runtime, support, xdp, public_keys, published_on, excluded_interfaces } = self;
+        let Self {
+            runtime,
+            support,
+            xdp,
+            public_keys,
+            published_on,
+            excluded_interfaces,
+            encryption_stage,
+            unreachable_peers,
+            candidates,
+        } = self;
         let labels = [
             (RUNTIME, join(runtime)),
             (XDP, join(xdp)),
             (PUBLIC_KEYS, join(public_keys)),
             (PUBLISHED_ON, join(published_on)),
             (EXCLUDED_INTERFACES, join(excluded_interfaces)),
+            (ENCRYPTION_STAGE, join(encryption_stage.map(Stage::name))),
+            (UNREACHABLE_PEERS, join(unreachable_peers)),
+            (CANDIDATES, join(candidates)),
             (LOG_DRIVERS, join(&support.log_drivers)),
             (VOLUME_DRIVERS, join(&support.volume_drivers)),
             (UNSUPPORTED, join(support.unsupported.iter().map(|feature| feature.name()))),
@@ -83,6 +106,9 @@ impl FromLabels for EngineInfo {
             public_keys: strings(PUBLIC_KEYS),
             published_on: list(PUBLISHED_ON).filter_map(|text| text.parse().ok()).collect(),
             excluded_interfaces: strings(EXCLUDED_INTERFACES),
+            encryption_stage: list(ENCRYPTION_STAGE).find_map(Stage::from_name),
+            unreachable_peers: list(UNREACHABLE_PEERS).take(REPORTED_MAX).flat_map(str::parse).collect(),
+            candidates: list(CANDIDATES).take(REPORTED_MAX).flat_map(str::parse).collect(),
         }
     }
 }
@@ -102,6 +128,7 @@ mod tests {
             public_keys: vec!["new".into(), "old".into()],
             published_on: vec![[192, 0, 2, 1].into(), [192, 0, 2, 2].into()],
             excluded_interfaces: vec!["gre0".into()],
+            ..EngineInfo::default()
         };
         let mut released = std::collections::BTreeMap::from([
             ("runtime", "docker"),

@@ -28,6 +28,7 @@ pub mod command;
 pub mod content;
 mod dispatch;
 mod draft;
+pub mod encryption;
 pub mod engine_info;
 pub mod fair_log;
 pub mod id;

@@ -132,6 +132,9 @@ pub struct Cluster {
     /// The user accounts that may access the API over TLS, or `None` if there are none.
     #[cbor(n(12), tag(60002))]
     pub users: Option<Users>,
+    /// The current stage of cluster-wide encryption.
+    #[cbor(n(13), tag(60003), skip_if = "mesh_encoding::is_default")]
+    pub encryption: crate::encryption::Stage,
 }
 
 /// A service: its spec, its allocated VIPs and ports, and the progress of operations on it.

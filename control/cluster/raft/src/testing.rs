@@ -71,6 +71,8 @@ pub(crate) fn put(number: u128) -> Transaction {
         description: mesh_core::object::NodeDescription::default(),
         status: NodeStatus {
             is_data_path_unproven: false,
+            assigned_number: None,
+            nat_addr: None,
             state: NodeState::Unknown,
             message: String::new(),
             addr,

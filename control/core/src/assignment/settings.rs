@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use minicbor::{Decode, Encode};
 
+use crate::encryption::Stage;
 use crate::spec::{ClusterSpec, IngressReply};
 
 /// The cluster settings that agents and the dataplane need.
@@ -25,6 +26,9 @@ pub struct ClusterSettings {
     /// The number of tasks in each replica's history. `None` before cluster version 3.
     #[cbor(n(4), tag(60003))]
     pub task_history_limit: Option<u64>,
+    /// The stage of cluster-wide encryption that the node must apply.
+    #[cbor(n(5), tag(60003), skip_if = "mesh_encoding::is_default")]
+    pub encryption: Stage,
 }
 
 impl Default for ClusterSettings {
@@ -36,6 +40,7 @@ impl Default for ClusterSettings {
             heartbeat: cluster.heartbeat,
             block_metadata: false,
             task_history_limit: None,
+            encryption: Stage::Off,
         }
     }
 }

@@ -84,6 +84,7 @@ fn sample(bits: u8) -> AssignmentSet {
         service: ServiceId::from_bits(1),
         node_is_away: false,
         is_failing: false,
+        is_encrypted: false,
         active: bits.is_multiple_of(2),
         leaves: false,
         spec_version: 1,

@@ -2,6 +2,7 @@
 
 use super::node::{JoinNode, new_node};
 use super::{find, network, validate};
+use crate::encryption::Stage;
 use crate::id::{ClusterId, Entropy};
 use crate::label::{BLOCK_METADATA, DEFAULT_POLICY};
 use crate::object::{Cluster, Meta, NodeState, VNI_MIN};
@@ -79,6 +80,7 @@ pub fn init_cluster(
         next_vni: VNI_MIN.0,
         version,
         users: None,
+        encryption: Stage::Off,
     };
     let writes =
         vec![Write::create(cluster.into()), Write::create(node.into()), Write::create(ingress.into())];

@@ -291,6 +291,8 @@ pub(super) fn new_node(request: JoinNode, version: ClusterVersion) -> Result<Nod
         data_path_addr,
         replace_at: None,
         is_data_path_unproven,
+        assigned_number: None,
+        nat_addr: None,
     };
     Ok(Node { id, meta: Meta::default(), spec, description, status, manager, issuer })
 }

@@ -166,6 +166,7 @@ pub(super) fn settings(cluster: &Cluster) -> ClusterSettings {
         block_metadata: cluster.spec.labels.parsed().block_metadata,
         task_history_limit: (cluster.version >= VOLUME_IDENTITY_VERSION)
             .then_some(cluster.spec.task_history_limit),
+        encryption: cluster.encryption,
     }
 }
 
@@ -188,6 +189,8 @@ pub(super) fn peer(node: &Node) -> Option<PeerView> {
         // Managers are trusted.
         is_unproven: node.status.is_data_path_unproven && node.manager.is_none(),
         zone: node.spec.labels.parsed().zone.clone(),
+        candidates: Vec::new(),
+        is_away: false,
     })
 }
 
@@ -262,6 +265,7 @@ pub(super) fn task_endpoints(store: &Store, task: Option<&Arc<Task>>) -> BTreeMa
         service: task.service,
         active,
         is_failing: task.is_last_resort() && store.tracks_releases(),
+        is_encrypted: false,
         leaves: task.desired_state > TaskState::Running,
         node_is_away,
         spec_version: task.spec_version,

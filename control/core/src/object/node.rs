@@ -155,9 +155,21 @@ pub struct NodeStatus {
     /// is never set before cluster version 3, because older nodes rely on the receiving node to refuse their tasks.
     #[cbor(n(5), tag(60003), skip_if = "mesh_encoding::is_default")]
     pub is_data_path_unproven: bool,
+    /// The number from 240.0.0.0/8 that identifies the node if `data_path_addr` cannot, because that address is behind
+    /// NAT, is an IPv6 address, or also belongs to another node. Such a node is reachable only through the tunnel.
+    #[cbor(n(6), tag(60003))]
+    pub assigned_number: Option<Ipv4Addr>,
+    /// The source address of the node's latest session, if NAT has translated it.
+    #[cbor(n(7), tag(60003))]
+    pub nat_addr: Option<IpAddr>,
 }
 
 impl NodeStatus {
+    /// Returns the IPv4 address that identifies the node in the dataplane.
+    pub fn number(&self) -> IpAddr {
+        self.assigned_number.map_or(self.data_path_addr, IpAddr::V4)
+    }
+
     /// Returns whether the node's tasks must be replaced. This is the case if the node has left the cluster, or if it
     /// is down and the deadline `replace_at` has passed.
     pub fn has_lost_tasks(&self, now: Timestamp) -> bool {

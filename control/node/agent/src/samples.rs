@@ -40,6 +40,7 @@ pub fn node() -> NodeFacts {
         data_path_addr: [192, 0, 2, 11].into(),
         uplinks: vec!["eth0".into()],
         path_mtu: 1500,
+        manager_addresses: [].into(),
         resolver: ResolverConfig { servers: vec![([192, 0, 2, 53], 53).into()], search: vec![] },
     }
 }
@@ -130,6 +131,7 @@ pub fn endpoint(subnet_index: u8, network: u128, id: u8, node: u128) -> (Endpoin
         service: ServiceId::from_bits(WEB),
         node_is_away: false,
         is_failing: false,
+        is_encrypted: false,
         active: true,
         leaves: false,
         spec_version: 1,

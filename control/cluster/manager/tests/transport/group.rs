@@ -381,6 +381,8 @@ fn node(id: NodeId, role: Role, manager: Option<ManagerStatus>, padding: String)
         description: NodeDescription { hostname: padding, ..NodeDescription::default() },
         status: NodeStatus {
             is_data_path_unproven: false,
+            assigned_number: None,
+            nat_addr: None,
             state: NodeState::Unknown,
             message: String::new(),
             addr,

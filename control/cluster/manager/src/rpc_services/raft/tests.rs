@@ -15,6 +15,8 @@ fn store() -> Store {
     let addr = std::net::Ipv4Addr::LOCALHOST.into();
     let status = NodeStatus {
         is_data_path_unproven: false,
+        assigned_number: None,
+        nat_addr: None,
         state: NodeState::Unknown,
         message: String::new(),
         addr,
