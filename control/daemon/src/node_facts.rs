@@ -30,6 +30,7 @@ pub async fn gather(config: &Config, membership: &Membership) -> NodeFacts {
         hostname: String::new(),
         data_path_addr: membership.data_path_addr,
         path_mtu: 0,
+        manager_addresses: [].into(),
         uplinks: Vec::new(),
         resolver: ResolverConfig::default(),
     };
@@ -112,6 +113,7 @@ mod tests {
             data_path_addr: [192, 0, 2, 11].into(),
             uplinks: Vec::new(),
             path_mtu: 1500,
+            manager_addresses: [].into(),
             resolver: ResolverConfig::default(),
         };
         let (agent, mut events) = mpsc::unbounded_channel();

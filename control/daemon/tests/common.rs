@@ -374,7 +374,15 @@ pub fn service(name: &str, replicas: u32) -> ServiceSpec {
 /// Returns the host information of a node with one uplink.
 pub fn facts(id: NodeId, hostname: &str, data_path_addr: IpAddr) -> NodeFacts {
     let (hostname, uplinks) = (hostname.to_owned(), vec!["eth0".to_owned()]);
-    NodeFacts { id, hostname, data_path_addr, uplinks, path_mtu: 1500, resolver: ResolverConfig::default() }
+    NodeFacts {
+        id,
+        hostname,
+        data_path_addr,
+        uplinks,
+        path_mtu: 1500,
+        manager_addresses: [].into(),
+        resolver: ResolverConfig::default(),
+    }
 }
 
 /// A worker whose daemon has stopped while its tasks keep running.

@@ -54,6 +54,7 @@ fn facts(cluster: &VirtualCluster, id: NodeId) -> LocalFacts {
         data_path_addr: cluster.node(id).status.data_path_addr,
         uplinks: Vec::new(),
         path_mtu: 1500,
+        manager_addresses: [].into(),
         resolver: ResolverConfig::default(),
     };
     LocalFacts { node, tasks, peers: [].into(), dead_tunnels: [].into() }

@@ -27,6 +27,9 @@ pub struct NodeFacts {
     pub path_mtu: u16,
     /// The node's own DNS resolver configuration.
     pub resolver: ResolverConfig,
+    /// The resolved addresses through which this node joined the cluster, at most 8. They may be the only addresses at
+    /// which the node reaches a manager.
+    pub manager_addresses: BTreeSet<IpAddr>,
 }
 
 /// A task that is attached to this node's network.
